@@ -1,55 +1,34 @@
 //! Ports that take TLS and known clients only.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpListener;
-use std::process::Command;
 
+use loadtest_scripted_engine::TestEngine;
+use loadtest_testbed::blocking::{Running, post, wait_for};
+use loadtest_testbed::{Certificates, Role};
 use serde_json::json;
 
 use crate::gateway::engine;
-use crate::replicated::role::{Role, http};
-use crate::replicated::tls::certificates;
-use crate::running::{Running, run, text, wait_for};
+use crate::programs::{curl, prepare, run, start, text};
 
 const CLIENTS: &str = "ask token reader r3ader\nwrite token picker p1cker\n\
                        administer token ops 0ps\nask service-account monitoring/grafana\n";
 
 /// A double of the Kubernetes API server that reviews tokens; one is valid. Its kubeconfig.
 fn api_server(valid: &'static str) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listener.local_addr().expect("an address");
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let mut reader = BufReader::new(&stream);
-            let mut length = 0;
-            for line in reader.by_ref().lines().map_while(Result::ok) {
-                let line = line.to_ascii_lowercase();
-                if let Some(value) = line.strip_prefix("content-length:") {
-                    length = value.trim().parse().expect("a number");
-                }
-                if line.is_empty() {
-                    break;
-                }
-            }
-            let mut body = vec![0; length];
-            reader.read_exact(&mut body).expect("a body");
-            let review = json!({
-                "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "metadata": {},
-                "spec": {"token": ""},
-                "status": {
-                    "authenticated": text(&body).contains(valid),
-                    "user": {"username": "system:serviceaccount:monitoring:grafana"},
-                },
-            });
-            let review = review.to_string();
-            let head =
-                "HTTP/1.1 201 Created\r\nconnection: close\r\ncontent-type: application/json";
-            let answer = format!("{head}\r\ncontent-length: {}\r\n\r\n{review}", review.len());
-            // A client that has left is none of the test's concern.
-            let _ = (&stream).write_all(answer.as_bytes());
-        }
+    let server = TestEngine::on_thread("", move |mut asked| async move {
+        let review = json!({
+            "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "metadata": {},
+            "spec": {"token": ""},
+            "status": {
+                "authenticated": asked.body.contains(valid),
+                "user": {"username": "system:serviceaccount:monitoring:grafana"},
+            },
+        });
+        let headers = "connection: close\r\ncontent-type: application/json\r\n";
+        asked.answer(201, headers, &review.to_string()).await;
     });
+
+    let address = server.address;
     format!(
         "{{apiVersion: v1, kind: Config, current-context: c, users: [{{name: u, user: {{}}}}], \
          clusters: [{{name: c, cluster: {{server: 'http://{address}'}}}}], \
@@ -60,44 +39,40 @@ fn api_server(valid: &'static str) -> String {
 #[test]
 fn clients_do_what_they_have_the_right_to() {
     let folder = tempfile::tempdir().expect("a folder");
-    certificates(folder.path());
+    let certificates = Certificates::make(folder.path()).expect("certificates");
     let file = |name: &str, content: &str| {
         let path = folder.path().join(name);
-        if !content.is_empty() {
-            fs::write(&path, content).expect("written");
-        }
+        fs::write(&path, content).expect("written");
         path.to_str().expect("UTF-8").to_owned()
     };
-    let (certificate, key, ca) = (
-        file("cert.pem", ""),
-        file("key.pem", ""),
-        file("ca.pem", ""),
-    );
+    let key = certificates.key(Certificates::NODE).display().to_string();
+    let ca = certificates.ca().display().to_string();
     let clients = file("clients", CLIENTS);
     let [reader, picker, ops] =
         ["r3ader", "p1cker", "0ps"].map(|token| file(token, &format!("{token}\n")));
-    let access =
-        format!("access={{certificate: {certificate}, key: {key}, ca: {ca}, clients: {clients}}}");
-    let kubeconfig = file("kubeconfig", &api_server("gr4fana"));
-    let standalone = Running::start_with(&["--set", &access], &[("KUBECONFIG", &kubeconfig)]);
-    assert!(standalone.http.starts_with("https://"));
-    let curl = |path: &str, header: &str| {
-        let output = Command::new("curl")
-            .args(["--silent", "--cacert", &ca, "--header", header])
-            .args(["--write-out", "%{http_code}"])
-            .arg(format!("{}{path}", standalone.http))
-            .output();
-        text(&output.expect("curl is installed").stdout)
+
+    let mut server = prepare(Role::Standalone, &[]);
+    server.settings["access"] = certificates.section(Certificates::NODE);
+    server.settings["access"]["clients"] = json!(clients);
+    server.variable("KUBECONFIG", file("kubeconfig", &api_server("gr4fana")));
+    let standalone = Running::start(server);
+    assert!(standalone.http().starts_with("https://"));
+
+    let ask = |path: &str, header: &str| {
+        curl(
+            &(standalone.http() + path),
+            &["--cacert", &ca, "--header", header],
+        )
     };
     // Probes send no credentials.
-    assert!(curl("/readyz", "x: y").ends_with("200"));
-    assert!(curl("/metrics", "x: y").ends_with("401"));
+    assert_eq!(ask("/readyz", "x: y").0, 200);
+    assert_eq!(ask("/metrics", "x: y").0, 401);
 
     let command = |name: &[&str], token: &str| {
         let output = run(&[name, &["--ca", &ca, "--token-file", token]].concat());
         (output.status.code(), text(&output.stderr))
     };
-    let list = ["endpoints", "--server", &standalone.grpc];
+    let list = ["endpoints", "--server", &standalone.grpc()];
     assert_eq!(command(&list, &reader).0, Some(0));
     assert_eq!(command(&list, &file("gr4fana", "gr4fana")).0, Some(0));
     let (code, said) = command(&list, &file("unknown", "unknown"));
@@ -106,7 +81,7 @@ fn clients_do_what_they_have_the_right_to() {
         "forget",
         "default/10.9.9.9:8000",
         "--http",
-        &standalone.http,
+        &standalone.http(),
     ];
     let (code, said) = command(&forget, &picker);
     assert!(code == Some(2) && said.contains("administer"), "{said}");
@@ -117,34 +92,26 @@ fn clients_do_what_they_have_the_right_to() {
 
     let gateway = |scorer: &str| {
         let access = format!("access={{ca: {ca}, token_file: {picker}}}");
-        Role::start(&[
-            "gateway",
+        let args = [
             "--endpoint",
             &engine(),
-            "--listen",
-            "127.0.0.1:0",
-            "--http",
-            "127.0.0.1:0",
             "--scorer",
             scorer,
             "--set",
             &access,
-        ])
+        ];
+        start(Role::GatewayWithoutIndex, &args)
     };
-    let chat = |gateway: &Role| {
+    let chat = |gateway: &Running| {
         let body =
             r#"{"model": "q", "messages": [{"role": "user", "content": "Hi, how are you?"}]}"#;
-        let asked = Command::new("curl")
-            .args(["--silent", "--header", "content-type: application/json"])
-            .args(["--data", body])
-            .arg(format!("{}/chat/completions", gateway.at("listen")))
-            .output();
-        assert!(asked.expect("curl is installed").status.success());
+        let (status, answer) = post(&(gateway.listen() + "/chat/completions"), body);
+        assert_eq!(status, 200, "{answer}");
     };
-    let asking = gateway(&standalone.grpc);
+    let asking = gateway(&standalone.grpc());
     wait_for("a question of the gateway", || {
         chat(&asking);
-        let metrics = curl("/metrics", "authorization: Bearer r3ader");
+        let (_, metrics) = ask("/metrics", "authorization: Bearer r3ader");
         let scores = |line: &str| {
             line.starts_with("kvatlas_scorer_requests_total{") && line.contains("\"score\"")
         };
@@ -153,24 +120,27 @@ fn clients_do_what_they_have_the_right_to() {
 
     // TLS at one end only, and an authority that is not known.
     let plain = |url: &str| url.replace("https://", "http://");
-    let encrypted = asking.at("http").replace("http://", "https://");
+    let encrypted = asking.http().replace("http://", "https://");
     for (args, advice) in [
         (
-            ["endpoints", "--server", &plain(&standalone.grpc)],
+            ["endpoints", "--server", &plain(&standalone.grpc())],
             "use https://",
         ),
-        (["why", "--http", &plain(&standalone.http)], "use https://"),
-        (["endpoints", "--server", &standalone.grpc], "set --ca"),
-        (["why", "--http", &standalone.http], "set --ca"),
+        (
+            ["why", "--http", &plain(&standalone.http())],
+            "use https://",
+        ),
+        (["endpoints", "--server", &standalone.grpc()], "set --ca"),
+        (["why", "--http", &standalone.http()], "set --ca"),
         (["why", "--http", &encrypted], "without https://"),
     ] {
         let said = text(&run(&args).stderr);
         assert!(said.contains(advice), "{args:?}: {said}");
     }
-    let misled = gateway(&plain(&standalone.grpc));
+    let misled = gateway(&plain(&standalone.grpc()));
     wait_for("advice to the gateway", || {
         chat(&misled);
-        let (_, found) = http("GET", &format!("{}/v1/process", misled.at("http")));
+        let (_, found) = misled.get("/v1/process");
         found.contains("https:// in epp.scorers").then_some(())
     });
 
@@ -179,9 +149,9 @@ fn clients_do_what_they_have_the_right_to() {
         let doctor = [
             "doctor",
             "--server",
-            &standalone.grpc,
+            &standalone.grpc(),
             "--http",
-            &standalone.http,
+            &standalone.http(),
         ];
         let output = run(&[&doctor[..], &["--ca", &ca, "--token-file", &reader]].concat());
         text(&output.stdout)

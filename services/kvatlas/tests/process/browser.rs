@@ -1,33 +1,27 @@
 //! A real Chromium, driven by the WebDriver protocol.
 
-use std::io::Write;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use loadtest_testbed::blocking::{KillOnDrop, free_port, post, request, wait_for};
 use serde_json::{Value, json};
-
-use crate::replicated::role::free_port;
-use crate::running::wait_for;
 
 /// What the protocol calls the id of an element.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
 /// A browser with one page; both end when it is dropped.
 pub(crate) struct Browser {
-    driver: Child,
+    _driver: KillOnDrop,
     session: String,
 }
 
 impl Browser {
     pub(crate) fn open(page: &str) -> Self {
         let port = free_port();
-        let driver = Command::new("chromedriver")
-            .arg(format!("--port={port}"))
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("chromedriver runs; ./test.sh installs it");
+        let mut driver = Command::new("chromedriver");
+        driver.arg(format!("--port={port}"));
+        driver.stdout(Stdio::null()).stderr(Stdio::null());
         let mut browser = Self {
-            driver,
+            _driver: KillOnDrop::spawn(&mut driver),
             session: format!("http://127.0.0.1:{port}/session"),
         };
         let args = [
@@ -54,20 +48,8 @@ impl Browser {
 
     /// The answer's value; `None` if the driver does not answer.
     fn post(&self, path: &str, body: &Value) -> Option<Value> {
-        let mut curl = Command::new("curl")
-            .args(["--silent", "--max-time", "60", "--data-binary", "@-"])
-            .args(["--header", "content-type: application/json"])
-            .arg(format!("{}{path}", self.session))
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("curl is installed");
-        let mut input = curl.stdin.take().expect("piped");
-        let sent = input.write_all(body.to_string().as_bytes());
-        drop(input);
-        let output = curl.wait_with_output().expect("curl ends");
-        sent.ok()?;
-        let mut answer: Value = serde_json::from_slice(&output.stdout).ok()?;
+        let (_, answer) = post(&format!("{}{path}", self.session), &body.to_string());
+        let mut answer: Value = answer.parse().ok()?;
         Some(answer["value"].take())
     }
 
@@ -120,12 +102,6 @@ impl Browser {
 impl Drop for Browser {
     fn drop(&mut self) {
         // The driver ends its browser with the session.
-        let _ = Command::new("curl")
-            .args(["--silent", "--max-time", "10", "--request", "DELETE"])
-            .arg(&self.session)
-            .stdout(Stdio::null())
-            .status();
-        let _ = self.driver.kill();
-        let _ = self.driver.wait();
+        request("DELETE", &self.session, None);
     }
 }

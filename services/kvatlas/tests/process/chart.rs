@@ -4,9 +4,11 @@ use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::{free_port, wait_for};
+
 use crate::gateway::engine;
-use crate::replicated::role::{Role, curl, free_port, http, ready};
-use crate::running::{run, text, wait_for};
+use crate::programs::{run, start, text};
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
 
@@ -66,51 +68,23 @@ fn the_chart_takes_its_values_and_gives_the_manifests() {
 fn panels_alerts_and_autoscalers_ask_for_metrics_that_exist() {
     let engine = engine();
     let peer = format!("ohio=http://127.0.0.1:{}", free_port());
-    let gateway = Role::start(&[
-        "gateway",
-        "--peer",
-        &peer,
-        "--endpoint",
-        &engine,
-        "--listen",
-        "127.0.0.1:0",
-        "--http",
-        "127.0.0.1:0",
-        "--bind",
-        "tcp://127.0.0.1:0",
-        "--grpc",
-        "127.0.0.1:0",
-    ]);
+    let gateway = start(Role::Gateway, &["--peer", &peer, "--endpoint", &engine]);
     let folder = tempfile::tempdir().expect("a folder");
-    let listen = format!("127.0.0.1:{}", free_port());
-    let store = Role::start(&[
-        "store",
-        "--node-id",
-        "1",
-        "--listen",
-        &listen,
-        "--http",
-        "127.0.0.1:0",
-        "--data",
-        folder.path().to_str().expect("UTF-8"),
-    ]);
-    ready(&gateway.at("http"));
+    let data = folder.path().to_str().expect("UTF-8");
+    let store = start(Role::StoreNode, &["--node-id", "1", "--data", data]);
+    gateway.ready();
 
     // The series of queries begin with the first one.
     let query = r#"{"model": "q", "tokens": [1]}"#;
-    curl(
-        &format!("{}/v1/score", gateway.at("http")),
-        &["--data", query],
-    );
+    gateway.post("/v1/score", query);
 
     // Until the engine has been asked for its load.
-    let scraped = format!("{}/metrics", gateway.at("http"));
     wait_for("a load", || {
-        let (_, metrics) = http("GET", &scraped);
+        let (_, metrics) = gateway.get("/metrics");
         metrics.contains("average_queue_size 1").then_some(())
     });
     let metrics = [gateway, store].map(|role| {
-        let (status, text) = http("GET", &format!("{}/metrics", role.at("http")));
+        let (status, text) = role.get("/metrics");
         assert_eq!(status, 200);
         lint(&text);
         text

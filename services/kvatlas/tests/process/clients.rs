@@ -3,9 +3,12 @@
 use std::fs;
 use std::process::Command;
 
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::{Running, wait_for};
 use serde_json::{Value, json};
 
-use crate::running::{Engine, Running, python, recordings, text, wait_for};
+use crate::programs::{python, start, text};
+use crate::publisher::{Engine, recordings};
 
 const TAG: &str = "v0.32.0-sha256_cbor";
 const MODEL: &str = "Qwen3-32B";
@@ -14,10 +17,13 @@ const ENDPOINT: &str = "10.9.8.7:8000";
 /// A standalone with one engine's recording, and the recording's last request.
 fn fleet() -> (Running, Engine, Value) {
     let folder = recordings().join("model");
-    let standalone = Running::start(&["--model", &format!("{MODEL}={}", folder.display())]);
+    let standalone = start(
+        Role::Standalone,
+        &["--model", &format!("{MODEL}={}", folder.display())],
+    );
     let engine = Engine::play(&standalone, TAG, &format!("kv@{ENDPOINT}@{MODEL}"));
     wait_for("the whole recording", || {
-        let (_, body) = standalone.curl("/v1/endpoints", None);
+        let (_, body) = standalone.get("/v1/endpoints");
         let list: Value = serde_json::from_str(&body).expect("JSON");
         let next = list
             .pointer("/endpoints/0/next_sequence")
@@ -55,7 +61,7 @@ fn python_grpc_uses_reflection_and_generated_stubs() {
         "../../scorer/server/tests/peers/grpc_client.py",
         &[
             "--target",
-            standalone.grpc.trim_start_matches("http://"),
+            standalone.grpc().trim_start_matches("http://"),
             "--model",
             MODEL,
             "--tokens",
@@ -73,7 +79,7 @@ fn the_python_client_passes_its_tests() {
     let (standalone, _engine, last) = fleet();
     let file = tempfile::NamedTempFile::new().expect("a file");
     let described = json!({
-        "url": standalone.http,
+        "url": standalone.http(),
         "model": MODEL,
         "endpoint": ENDPOINT,
         "tokens": last["prompt_token_ids"],
@@ -95,7 +101,7 @@ fn curl_gets_scores_in_every_dialect() {
     let ids = &last["prompt_token_ids"];
     let whole = last["prompt_tokens"].as_u64().expect("tokens") / 32 * 32;
     let ask = |path: &str, body: Value| {
-        let (status, answer) = standalone.curl(path, Some(&body.to_string()));
+        let (status, answer) = standalone.post(path, &body.to_string());
         assert_eq!(status, 200, "{path}: {answer}");
         serde_json::from_str::<Value>(&answer).expect("JSON")
     };
@@ -116,11 +122,11 @@ fn curl_gets_scores_in_every_dialect() {
 #[test]
 fn curl_gets_health_metrics_and_clear_errors() {
     let (standalone, _engine, _) = fleet();
-    assert_eq!(standalone.curl("/healthz", None).0, 200);
+    assert_eq!(standalone.get("/healthz").0, 200);
     wait_for("readiness", || {
-        (standalone.curl("/readyz", None).0 == 200).then_some(())
+        (standalone.get("/readyz").0 == 200).then_some(())
     });
-    let (status, metrics) = standalone.curl("/metrics", None);
+    let (status, metrics) = standalone.get("/metrics");
     assert_eq!(status, 200);
     for name in [
         "kvatlas_scorer_",
@@ -129,13 +135,10 @@ fn curl_gets_health_metrics_and_clear_errors() {
     ] {
         assert!(metrics.contains(name), "no {name}");
     }
-    let (status, said) = standalone.curl(
-        "/query",
-        Some("{\"model_name\":\"none\",\"token_ids\":[1]}"),
-    );
+    let (status, said) = standalone.post("/query", "{\"model_name\":\"none\",\"token_ids\":[1]}");
     assert_eq!(status, 404, "{said}");
-    let (status, said) = standalone.curl("/query", Some("{\"token_ids\":[1]}"));
+    let (status, said) = standalone.post("/query", "{\"token_ids\":[1]}");
     assert_eq!(status, 400, "{said}");
-    let (status, said) = standalone.curl("/query", Some("{"));
+    let (status, said) = standalone.post("/query", "{");
     assert_eq!(status, 400, "{said}");
 }

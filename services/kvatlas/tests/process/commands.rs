@@ -2,10 +2,13 @@
 
 use std::fs;
 
+use loadtest_scripted_engine::TestEngine;
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::{post, wait_for};
 use serde_json::{Value, json};
 
-use crate::engine_double::EngineDouble;
-use crate::running::{Engine, Running, parsed, recordings, run, settled, text, wait_for};
+use crate::programs::{parsed, run, start, text};
+use crate::publisher::{Engine, recordings, settled};
 
 const TAG: &str = "v0.32.0-sha256_cbor";
 const MODEL: &str = "Qwen3-32B";
@@ -15,7 +18,7 @@ const TOPIC: &str = "kv@10.1.2.3:8000@Qwen3-32B";
 fn endpoints_and_score_show_what_a_libzmq_engine_published() {
     let folder = recordings().join("model");
     let source = format!("{MODEL}={}", folder.display());
-    let standalone = Running::start(&["--model", &source]);
+    let mut standalone = start(Role::Standalone, &["--model", &source]);
     let engine = Engine::play(&standalone, TAG, TOPIC);
     let endpoint = settled(&standalone, &engine);
     assert_eq!(endpoint["address"], "10.1.2.3:8000");
@@ -37,16 +40,10 @@ fn endpoints_and_score_show_what_a_libzmq_engine_published() {
         .collect();
     let ids = ids.join(",");
     let body = body.path().to_str().expect("UTF-8");
+    let server = standalone.grpc();
     for input in [["--chat", body], ["--tokens", &ids]] {
         let asked = [
-            &[
-                "score",
-                "--server",
-                &standalone.grpc,
-                "--json",
-                "--model",
-                MODEL,
-            ][..],
+            &["score", "--server", &server, "--json", "--model", MODEL][..],
             &input,
         ]
         .concat();
@@ -62,7 +59,7 @@ fn endpoints_and_score_show_what_a_libzmq_engine_published() {
     }
     let chat = json!({"model": MODEL, "messages": [{"role": "user", "content": "hi"}]});
     fs::write(body, chat.to_string()).expect("a body");
-    let asked = ["score", "--server", &standalone.grpc, "--chat", body];
+    let asked = ["score", "--server", &standalone.grpc(), "--chat", body];
     let mistyped = run(&[&asked[..], &["--candidate", "10.1.2.4:8000"]].concat());
     assert!(text(&mistyped.stdout).contains("10.1.2.4:8000 is not known"));
     assert_eq!(standalone.terminate(), Some(0));
@@ -70,13 +67,13 @@ fn endpoints_and_score_show_what_a_libzmq_engine_published() {
 
 #[test]
 fn an_adapter_is_learned_from_events() {
-    let standalone = Running::start(&[]);
+    let standalone = start(Role::Standalone, &[]);
     let engine = Engine::play(&standalone, TAG, TOPIC);
     settled(&standalone, &engine);
     let asked = [
         "score",
         "--server",
-        &standalone.grpc,
+        &standalone.grpc(),
         "--json",
         "--model",
         "my-adapter",
@@ -87,19 +84,22 @@ fn an_adapter_is_learned_from_events() {
 
 #[test]
 fn doctor_says_what_is_wrong_and_how_to_mend_it() {
-    let standalone = Running::start(&["--set", "models=[{name: Qwen3-32B, block_size: 16}]"]);
+    let standalone = start(
+        Role::Standalone,
+        &["--set", "models=[{name: Qwen3-32B, block_size: 16}]"],
+    );
     let doctor = [
         "doctor",
         "--server",
-        &standalone.grpc,
+        &standalone.grpc(),
         "--http",
-        &standalone.http,
+        &standalone.http(),
         "--json",
     ];
     let nobody = run(&doctor);
     assert_eq!(nobody.status.code(), Some(1));
     assert_eq!(parsed(&nobody)[0]["subject"], "endpoints");
-    let (_, findings) = standalone.curl("/v1/findings", None);
+    let (_, findings) = standalone.get("/v1/findings");
     assert!(
         findings.contains("no publisher has been heard"),
         "{findings}"
@@ -115,64 +115,92 @@ fn doctor_says_what_is_wrong_and_how_to_mend_it() {
     assert!(printed.contains("no tokenizer"), "{printed}");
 }
 
+/// An engine whose `/tokenize` answers with `tokens`. With a key, it refuses requests without that key.
+fn tokenizing_engine(
+    key: Option<&str>,
+    tokens: impl Fn(&Value) -> Value + Send + Sync + 'static,
+) -> TestEngine {
+    let authorization = key.map(|key| format!("Bearer {key}"));
+
+    TestEngine::on_thread("", move |mut asked| {
+        let is_allowed =
+            authorization.is_none() || asked.header("authorization") == authorization.as_deref();
+        let status = if is_allowed { 200 } else { 401 };
+
+        let body = json!({"tokens": tokens(&asked.body.parse().expect("JSON"))}).to_string();
+        async move { asked.answer(status, "connection: close\r\n", &body).await }
+    })
+}
+
 /// An engine whose template and tokenizer are ours, and one whose are not.
 #[test]
 fn doctor_compares_tokens_with_a_running_engine() {
     let folder = recordings().join("model");
-    let standalone = Running::start(&["--model", &format!("{MODEL}={}", folder.display())]);
+    let standalone = start(
+        Role::Standalone,
+        &["--model", &format!("{MODEL}={}", folder.display())],
+    );
     let _engine = Engine::play(&standalone, TAG, TOPIC);
-    let ours = |body: &Value| {
+    let score_url = standalone.http() + "/v1/score";
+    let ours = move |body: &Value| {
         let input = if body.get("prompt").is_some() {
             "completion"
         } else {
             "chat"
         };
         let asked = json!({ "model": MODEL, input: body, "include_token_ids": true });
-        let (status, answer) = standalone.curl("/v1/score", Some(&asked.to_string()));
+        let (status, answer) = post(&score_url, &asked.to_string());
         assert_eq!(status, 200, "{answer}");
         serde_json::from_str::<Value>(&answer).expect("JSON")["token_ids"].clone()
     };
     let key = tempfile::NamedTempFile::new().expect("a file");
     fs::write(key.path(), "s3cret\n").expect("a key");
     let key = ["--engine-key-file", key.path().to_str().expect("UTF-8")];
-    let examine = |url: &str, key: &[&str]| {
+    let examine = |engine: &TestEngine, key: &[&str]| {
+        let url = format!("http://{}", engine.address);
         let args = [
             "doctor",
             "--server",
-            &standalone.grpc,
+            &standalone.grpc(),
             "--http",
-            &standalone.http,
+            &standalone.http(),
             "--json",
         ];
-        let output = run(&[&args[..], &["--engine", url, "--model", MODEL], key].concat());
+        let output = run(&[&args[..], &["--engine", &url, "--model", MODEL], key].concat());
         let printed = text(&output.stdout) + &text(&output.stderr);
         assert!(!printed.contains("s3cret"), "{printed}");
         printed
     };
 
+    let same = tokenizing_engine(Some("s3cret"), ours);
+    let said = examine(&same, &[]);
+    assert!(said.contains("--engine-key-file"), "{said}");
+    let said = examine(&same, &key);
+    assert!(!said.contains("/tokenize"), "{said}");
+    assert!(!said.contains("the engine's"), "{said}");
     let probes = scorer_server::Probe::all(MODEL).len();
-    std::thread::scope(|scope| {
-        let tokens = |body: &Value| json!({ "tokens": ours(body) });
-        let same = EngineDouble::start(scope, 1 + probes, Some("s3cret"), tokens);
-        let said = examine(&same, &[]);
-        assert!(said.contains("--engine-key-file"), "{said}");
-        let said = examine(&same, &key);
-        assert!(!said.contains("/tokenize"), "{said}");
-        assert!(!said.contains("the engine's"), "{said}");
-        let other = EngineDouble::start(scope, probes, None, |_| json!({ "tokens": [1, 2, 3] }));
-        let said = examine(&other, &[]);
-        assert_eq!(
-            said.matches("the engine's 3 tokens").count(),
-            probes,
-            "{said}"
-        );
-    });
+    assert_eq!(same.count(), 1 + probes);
+
+    let other = tokenizing_engine(None, |_| json!([1, 2, 3]));
+    let said = examine(&other, &[]);
+    assert_eq!(
+        said.matches("the engine's 3 tokens").count(),
+        probes,
+        "{said}"
+    );
 }
 
 #[test]
 fn an_endpoint_that_is_gone_is_forgotten_when_told_or_in_time() {
-    let standalone = Running::start(&["--set", "ingest.forget_after=1s"]);
-    let endpoints = || parsed(&run(&["endpoints", "--server", &standalone.grpc, "--json"]));
+    let standalone = start(Role::Standalone, &["--set", "ingest.forget_after=1s"]);
+    let endpoints = || {
+        parsed(&run(&[
+            "endpoints",
+            "--server",
+            &standalone.grpc(),
+            "--json",
+        ]))
+    };
     let gone = || {
         wait_for("an empty list", || {
             (endpoints().as_array()?.is_empty()).then_some(())
@@ -184,7 +212,7 @@ fn an_endpoint_that_is_gone_is_forgotten_when_told_or_in_time() {
         "forget",
         "default/10.1.2.3:8000",
         "--http",
-        &standalone.http,
+        &standalone.http(),
     ]);
     assert!(forgotten.status.success(), "{}", text(&forgotten.stderr));
     let audited = standalone.logged("forget default/10.1.2.3:8000");
@@ -214,7 +242,7 @@ fn doctor_says_that_nothing_answers() {
 
 #[test]
 fn a_command_finds_its_process_through_the_configuration_file() {
-    let standalone = Running::start(&[]);
+    let standalone = start(Role::Standalone, &[]);
     let file = tempfile::NamedTempFile::new().expect("a file");
     let path = file.path().to_str().expect("UTF-8");
     let list_endpoints = |admin_address: &str| {
@@ -222,7 +250,7 @@ fn a_command_finds_its_process_through_the_configuration_file() {
         run(&["endpoints", "--json", "--config", path])
     };
 
-    let listed = list_endpoints(standalone.http.trim_start_matches("http://"));
+    let listed = list_endpoints(standalone.http().trim_start_matches("http://"));
     assert_eq!(parsed(&listed), json!([]));
 
     let refused = list_endpoints("127.0.0.1:1");
@@ -235,17 +263,22 @@ fn a_command_finds_its_process_through_the_configuration_file() {
 fn the_index_survives_a_restart_on_disk() {
     let folder = tempfile::tempdir().expect("a folder");
     let data = folder.path().to_str().expect("UTF-8");
-    let standalone = Running::start(&["--data", data]);
+    let standalone = start(Role::Standalone, &["--data", data]);
     let engine = Engine::play(&standalone, TAG, TOPIC);
     let before = settled(&standalone, &engine);
     // Killed without a graceful shutdown, and before the loss of the engine can lower its trust.
     drop(standalone);
     drop(engine);
-    let standalone = Running::start(&["--data", data]);
+    let standalone = start(Role::Standalone, &["--data", data]);
     let after = wait_for("the stored index", || {
-        parsed(&run(&["endpoints", "--server", &standalone.grpc, "--json"]))
-            .get(0)
-            .cloned()
+        parsed(&run(&[
+            "endpoints",
+            "--server",
+            &standalone.grpc(),
+            "--json",
+        ]))
+        .get(0)
+        .cloned()
     });
     for field in ["address", "next_sequence", "blocks", "incarnation", "trust"] {
         assert_eq!(before[field], after[field], "{field}");

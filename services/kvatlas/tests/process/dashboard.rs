@@ -2,28 +2,30 @@
 
 use std::fs;
 
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::{Running, free_address, wait_for};
 use serde_json::{Value, json};
 
 use crate::browser::Browser;
 use crate::gateway::engine;
-use crate::replicated::role::{Role, curl, free_port, ready};
-use crate::running::{Engine, Running, parsed, recordings, run, settled, text, wait_for};
+use crate::programs::{curl, parsed, prepare, run, start, text};
+use crate::publisher::{Engine, recordings, settled};
 
 const TAG: &str = "v0.32.0-sha256_cbor";
 
 #[test]
 fn the_page_is_there_unless_it_is_turned_off() {
-    let standalone = Running::start(&[]);
-    let (status, page) = standalone.curl("/", None);
+    let standalone = start(Role::Standalone, &[]);
+    let (status, page) = standalone.get("/");
     assert!(status == 200 && page.contains("<title>KVAtlas</title>"));
-    let without = Running::start(&["--set", "dashboard=false"]);
-    assert_eq!(without.curl("/", None).0, 404);
+    let without = start(Role::Standalone, &["--set", "dashboard=false"]);
+    assert_eq!(without.get("/").0, 404);
 }
 
 #[test]
 fn endpoints_shared_blocks_and_findings_are_shown_and_names_stay_text() {
-    let standalone = Running::start(&[]);
-    let browser = Browser::open(&standalone.http);
+    let standalone = start(Role::Standalone, &[]);
+    let browser = Browser::open(&standalone.http());
     browser.shows("#findings", "publisher has been heard");
     // The page follows without being loaded again.
     let model = format!("<b>m</b>\u{202e}{}", "m".repeat(400));
@@ -51,12 +53,17 @@ fn the_page_and_the_commands_describe_a_late_start_in_the_same_words() {
     let second = tempfile::NamedTempFile::new().expect("a file");
     fs::write(&second, messages.nth(1).expect("two messages")).expect("written");
 
-    let standalone = Running::start(&[]);
-    let to = std::slice::from_ref(&standalone.events);
+    let standalone = start(Role::Standalone, &[]);
+    let to = &[standalone.events()];
     let _engine = Engine::connect(to, second.path(), "kv@10.9.8.7:8000@Qwen3-32B", &[]);
-    let ask = |command| text(&run(&[command, "--http", &standalone.http]).stdout);
+    let ask = |command| text(&run(&[command, "--http", &standalone.http()]).stdout);
     wait_for("the second message", || {
-        let list = parsed(&run(&["endpoints", "--server", &standalone.grpc, "--json"]));
+        let list = parsed(&run(&[
+            "endpoints",
+            "--server",
+            &standalone.grpc(),
+            "--json",
+        ]));
         (list[0]["next_sequence"] == 2).then_some(())
     });
 
@@ -70,7 +77,7 @@ fn the_page_and_the_commands_describe_a_late_start_in_the_same_words() {
     );
     assert!(!doctor.contains("replay"), "{doctor}");
 
-    let browser = Browser::open(&standalone.http);
+    let browser = Browser::open(&standalone.http());
     browser.shows("#learning", summary);
     browser.click("#learning a");
     browser.shows("#endpoints tbody", progress);
@@ -80,13 +87,13 @@ fn the_page_and_the_commands_describe_a_late_start_in_the_same_words() {
 
 #[test]
 fn the_question_box_says_who_holds_a_prompt_and_where_it_ends() {
-    let standalone = Running::start(&[]);
+    let standalone = start(Role::Standalone, &[]);
     let engine = Engine::play(&standalone, TAG, "kv@10.9.8.7:8000@Qwen3-32B");
     settled(&standalone, &engine);
     let requests = recordings().join(format!("traces/{TAG}.requests.jsonl"));
     let requests = fs::read_to_string(requests).expect("requests");
     let last: Value = serde_json::from_str(requests.lines().last().expect("a line")).expect("JSON");
-    let browser = Browser::open(&standalone.http);
+    let browser = Browser::open(&standalone.http());
     browser.click("a[href='#ask']");
     // The only model is filled in.
     wait_for("the model", || {
@@ -111,24 +118,18 @@ fn the_question_box_says_who_holds_a_prompt_and_where_it_ends() {
     assert_eq!(input(r#"[{"role":"user"}]"#)[0], "chat");
 }
 
-fn gateway(engines: &[&str]) -> Role {
-    let mut args = vec![
-        "gateway",
-        "--listen",
-        "127.0.0.1:0",
-        "--http",
-        "127.0.0.1:0",
-    ];
-    args.extend(["--grpc", "127.0.0.1:0", "--bind", "tcp://127.0.0.1:0"]);
-    args.extend(engines.iter().flat_map(|engine| ["--endpoint", engine]));
-    let gateway = Role::start(&args);
-    ready(&gateway.at("http"));
+fn gateway(engines: &[&str]) -> Running {
+    let mut server = prepare(Role::Gateway, &[]);
+    server.flags("--endpoint", engines);
+
+    let gateway = Running::start(server);
+    gateway.ready();
     gateway
 }
 
 /// The answer's status.
-fn send(gateway: &Role, id: &str, body: &str) -> u16 {
-    let url = format!("{}/chat/completions", gateway.at("listen"));
+fn send(gateway: &Running, id: &str, body: &str) -> u16 {
+    let url = format!("{}/chat/completions", gateway.listen());
     let id = format!("x-request-id: {id}");
     curl(&url, &["--header", &id, "--data-binary", body]).0
 }
@@ -142,7 +143,7 @@ fn requests_are_counted_and_each_has_a_row_and_a_link() {
     for id in ["one", "t<b>&o"] {
         assert_eq!(send(&gateway, id, CHAT), 200);
     }
-    let page = gateway.at("http");
+    let page = gateway.http();
     let browser = Browser::open(&format!("{page}/#overview?model=q"));
     browser.shows("#panels .panel:nth-child(1)", "1 of 1");
     browser.shows("#panels .panel:nth-child(2)", "2 in ");
@@ -166,13 +167,13 @@ fn requests_are_counted_and_each_has_a_row_and_a_link() {
 #[test]
 fn an_engine_has_a_view_with_its_own_state_figures_and_requests() {
     let working = engine();
-    let dead = format!("127.0.0.1:{}", free_port());
+    let dead = free_address();
     let gateway = gateway(&[&format!("{working}=first"), &format!("{dead}=my engine")]);
     for id in ["one", "two"] {
         assert_eq!(send(&gateway, id, CHAT), 200);
     }
 
-    let browser = Browser::open(&format!("{}/#endpoints?q=first", gateway.at("http")));
+    let browser = Browser::open(&format!("{}/#endpoints?q=first", gateway.http()));
     browser.click("#endpoints td a");
     browser.shows("#engine h2", &format!("first {working} up"));
     browser.shows("#engine dl", "0 requests in flight");
@@ -196,25 +197,19 @@ fn a_row_opens_its_own_request_although_another_has_the_same_id() {
     assert_eq!(send(&gateway, "twice", CHAT), 200);
     assert_eq!(send(&gateway, "twice", "{"), 400);
 
-    let browser = Browser::open(&format!("{}/#requests", gateway.at("http")));
+    let browser = Browser::open(&format!("{}/#requests", gateway.http()));
     browser.click("#requests tr:nth-child(2) td a");
     browser.shows("#why .state", "200");
 }
 
 #[test]
 fn a_gateway_whose_scorer_is_away_counts_its_own_requests() {
-    let (engine, scorer) = (engine(), format!("127.0.0.1:{}", free_port()));
-    let free = [
-        "gateway",
-        "--listen",
-        "127.0.0.1:0",
-        "--http",
-        "127.0.0.1:0",
-    ];
-    let gateway = Role::start(&[&free[..], &["--endpoint", &engine, "--scorer", &scorer]].concat());
-    ready(&gateway.at("http"));
+    let (engine, scorer) = (engine(), free_address());
+    let args = ["--endpoint", &engine, "--scorer", &scorer];
+    let gateway = start(Role::GatewayWithoutIndex, &args);
+    gateway.ready();
     assert_eq!(send(&gateway, "one", CHAT), 200);
-    let browser = Browser::open(&gateway.at("http"));
+    let browser = Browser::open(&gateway.http());
     browser.shows("#panels .panel:nth-child(2)", "1 in ");
     browser.shows("#source", "Only this picker");
     browser.shows(
@@ -227,9 +222,9 @@ fn a_gateway_whose_scorer_is_away_counts_its_own_requests() {
 
 #[test]
 fn dead_engines_and_failed_requests_come_first_with_doctors_findings() {
-    let engines = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+    let engines = [free_address(), free_address()];
     let gateway = gateway(&[&engines[0], &engines[1]]);
-    let page = gateway.at("http");
+    let page = gateway.http();
     let browser = Browser::open(&page);
     browser.narrow();
     browser.shows("#trouble.bad", "0 of 2 engines up");
@@ -240,7 +235,7 @@ fn dead_engines_and_failed_requests_come_first_with_doctors_findings() {
         return view.scrollWidth <= view.clientWidth";
     assert_eq!(browser.run(is_narrow), true);
     wait_for("the same findings", || {
-        let served: Value = curl(&format!("{page}/v1/findings"), &[]).1.parse().ok()?;
+        let served: Value = gateway.get("/v1/findings").1.parse().ok()?;
         let printed = parsed(&run(&["doctor", "--json", "--http", &page]));
         let subjects = |found: &Value| -> Option<Vec<_>> {
             let found = found.as_array()?.iter();
@@ -264,9 +259,9 @@ fn a_browser_logs_in_where_clients_are_listed() {
     let clients = tempfile::NamedTempFile::new().expect("a file");
     fs::write(clients.path(), "ask token reader r3ader\n").expect("written");
     let access = format!("access.clients={}", clients.path().display());
-    let standalone = Running::start(&["--set", &access]);
-    assert_eq!(standalone.curl("/v1/stats", None).0, 401);
-    let browser = Browser::open(&standalone.http);
+    let standalone = start(Role::Standalone, &["--set", &access]);
+    assert_eq!(standalone.get("/v1/stats").0, 401);
+    let browser = Browser::open(&standalone.http());
     browser.write("#login input", "wrong");
     browser.click("#login button");
     browser.shows("#login", "not known");
@@ -282,8 +277,8 @@ fn a_browser_logs_in_where_clients_are_listed() {
 
 #[test]
 fn the_page_says_that_it_is_cut_off_and_recovers() {
-    let standalone = Running::start(&[]);
-    let browser = Browser::open(&standalone.http);
+    let standalone = start(Role::Standalone, &[]);
+    let browser = Browser::open(&standalone.http());
     browser.shows("#status", "No engine");
     // A proxy without a backend.
     browser.run("window.real = fetch; fetch = async () => new Response('', { status: 404 })");
@@ -305,8 +300,8 @@ fn the_page_says_that_it_is_cut_off_and_recovers() {
 
 #[test]
 fn alike_findings_are_joined_and_errors_come_first() {
-    let standalone = Running::start(&[]);
-    let browser = Browser::open(&standalone.http);
+    let standalone = start(Role::Standalone, &[]);
+    let browser = Browser::open(&standalone.http());
     browser.run(
         "const findings = [1, 2].map((n) => ({ level: 'warning', subject: `e${n}`, seen: `${n} lost`, advice: 'a' }));
          const real = fetch;

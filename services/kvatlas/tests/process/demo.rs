@@ -4,13 +4,14 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::{TcpListener, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use loadtest_testbed::blocking::{KillOnDrop, free_port, get, wait_for};
 use serde_json::Value;
 
 use crate::browser::Browser;
-use crate::replicated::role::{curl, free_port};
-use crate::running::{kvatlas, recordings, run, text, wait_for};
+use crate::programs::{curl, kvatlas, run, text};
+use crate::publisher::recordings;
 
 #[test]
 fn every_prediction_equals_vllm_by_content() {
@@ -74,16 +75,8 @@ fn a_wrong_figure_is_found_and_fails() {
     assert_eq!(printed.matches("DIFFERENT").count(), 1, "{printed}");
 }
 
-struct Killed(Child);
-
-impl Drop for Killed {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
-
 fn json_at(url: &str) -> Option<Value> {
-    curl(url, &[]).1.parse().ok()
+    get(url).1.parse().ok()
 }
 
 #[test]
@@ -97,7 +90,7 @@ fn the_served_demo_routes_beside_round_robin_through_a_crash_and_a_drain() {
         "demo", "--only", "xxhash", "--serve", &port, "--listen", "0",
     ]);
     command.current_dir(elsewhere.path()).stdout(Stdio::null());
-    let _demo = Killed(command.spawn().expect("kvatlas"));
+    let _demo = KillOnDrop::spawn(&mut command);
 
     let comparison = wait_for("40 compared requests", || {
         let comparison = json_at(&format!("{dashboard}/v1/overview"))?["demo"].take();
@@ -181,7 +174,7 @@ fn the_replicated_demo_answers_the_readme_and_leaves_nothing_behind_when_killed(
         .env("TMPDIR", temporary.path())
         .env("KVATLAS_CONFIG", "of-another-deployment.yaml")
         .stdout(Stdio::piped());
-    let mut demo = Killed(command.spawn().expect("kvatlas"));
+    let mut demo = KillOnDrop::spawn(&mut command);
 
     let output = BufReader::new(demo.0.stdout.as_mut().expect("piped"));
     let lines = output.lines().map_while(Result::ok);

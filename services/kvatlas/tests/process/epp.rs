@@ -4,10 +4,12 @@
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 
+use loadtest_testbed::blocking::{block_on, wait_for};
+use loadtest_testbed::{Metrics, Role};
 use serde_json::Value;
 
-use crate::replicated::role::{Role, http, ready};
-use crate::running::{Engine, Running, kvatlas, parsed, run, text, wait_for};
+use crate::programs::{kvatlas, parsed, prepare, run, start, start_as_typed, text};
+use crate::publisher::Engine;
 
 /// Engines that take connections and never answer.
 pub(crate) struct Engines([TcpListener; 2]);
@@ -36,7 +38,7 @@ impl Engines {
 }
 
 /// Free ports, in the flags of other pickers, and a quick end.
-pub(crate) const FREE: [&str; 8] = [
+const FREE: [&str; 8] = [
     "--grpc-port",
     "0",
     "--grpc-health-port",
@@ -53,13 +55,6 @@ fn tracking() -> String {
         "/../../testdata/manifests/tracking.yaml"
     )
     .to_owned()
-}
-
-pub(crate) fn value(metrics: &str, name: &str) -> Option<f64> {
-    let line = metrics
-        .lines()
-        .find(|line| line.starts_with(&format!("{name} ")))?;
-    line.rsplit(' ').next()?.parse().ok()
 }
 
 #[test]
@@ -81,15 +76,20 @@ fn a_picker_starts_with_the_flags_of_other_pickers_and_drains() {
         "--tracing=false",
         "--metrics-endpoint-auth=false",
     ];
-    let mut picker = Role::start(&[&own[..], &FREE].concat());
-    let bound: Result<SocketAddr, _> = picker.at("ext_proc").parse();
+    let mut picker = start_as_typed(&[&own[..], &FREE].concat());
+    let bound: Result<SocketAddr, _> = picker.announced("ext_proc").parse();
     assert!(bound.expect("an address").ip().is_unspecified());
-    let url = picker.at("http");
-    ready(&url);
-    let (status, metrics) = http("GET", &format!("{url}/metrics"));
+    picker.ready();
+    let (status, metrics) = picker.get("/metrics");
     assert_eq!(status, 200);
-    assert_eq!(value(&metrics, "kvatlas_epp_endpoints"), Some(1.0));
-    assert_eq!(value(&metrics, "kvatlas_epp_scorers"), Some(0.0));
+    assert_eq!(
+        Metrics::parse(&metrics).value("kvatlas_epp_endpoints"),
+        Some(1.0)
+    );
+    assert_eq!(
+        Metrics::parse(&metrics).value("kvatlas_epp_scorers"),
+        Some(0.0)
+    );
     assert!(metrics.contains("kvatlas_epp_decision_seconds_bucket{le=\"+Inf\"} 0"));
     assert_eq!(picker.terminate(), Some(0));
 }
@@ -102,14 +102,8 @@ fn manifests_are_followed_and_broken_ones_are_said() {
     fs::copy(tracking(), path("pool.yaml")).expect("copied");
     fs::write(path("endpoints.yaml"), engines.manifest(2)).expect("written");
     let manifests = folder.path().to_str().expect("UTF-8");
-    let own = ["epp", "--manifests", manifests, "--http", "127.0.0.1:0"];
-    let picker = Role::start(&[&own[..], &FREE].concat());
-    let metric = |name: &str| {
-        value(
-            &http("GET", &format!("{}/metrics", picker.at("http"))).1,
-            name,
-        )
-    };
+    let picker = start(Role::Picker, &["--manifests", manifests]);
+    let metric = |name: &str| picker.metric(name);
     assert_eq!(metric("kvatlas_epp_endpoints"), Some(2.0));
     fs::write(path("endpoints.yaml"), engines.manifest(1)).expect("written");
     wait_for("the change", || {
@@ -159,14 +153,20 @@ fn a_standalone_takes_manifests_as_they_are() {
         .into_iter()
         .filter(|flag| !["--drain-timeout", "5s"].contains(flag))
         .collect();
-    let mut standalone = Role::start(&[&own[..], &free].concat());
-    ready(&standalone.at("http"));
-    let (_, metrics) = http("GET", &format!("{}/metrics", standalone.at("http")));
-    assert_eq!(value(&metrics, "kvatlas_epp_endpoints"), Some(2.0));
-    assert_eq!(value(&metrics, "kvatlas_epp_scorers"), Some(1.0));
+    let mut standalone = start_as_typed(&[&own[..], &free].concat());
+    standalone.ready();
+    let (_, metrics) = standalone.get("/metrics");
+    assert_eq!(
+        Metrics::parse(&metrics).value("kvatlas_epp_endpoints"),
+        Some(2.0)
+    );
+    assert_eq!(
+        Metrics::parse(&metrics).value("kvatlas_epp_scorers"),
+        Some(1.0)
+    );
     // The policy's model is known before any engine has spoken, by both names.
     for model in ["Qwen3-32B", "Qwen/Qwen3-32B"] {
-        let server = standalone.at("grpc");
+        let server = standalone.grpc();
         let asked = ["score", "--server", &server, "--json", "--model", model];
         let answer = parsed(&run(&[&asked[..], &["--tokens", "1,2,3"]].concat()));
         assert_eq!(answer["model"], Value::from("Qwen3-32B"), "{answer}");
@@ -199,10 +199,10 @@ fn a_tokenizer_by_flag_keeps_the_policys_settings_and_contradictions_end_the_sta
         "127.0.0.1:0",
     ];
     let model = format!("Qwen/Qwen3-32B={}", folder.path().display());
-    let standalone = Role::start(&[&own[..], &["--model", &model]].concat());
-    ready(&standalone.at("http"));
+    let standalone = start_as_typed(&[&own[..], &["--model", &model]].concat());
+    standalone.ready();
     // The policy's other name for it is known too.
-    let server = standalone.at("grpc");
+    let server = standalone.grpc();
     let asked = [
         "score",
         "--server",
@@ -234,16 +234,11 @@ fn a_pool_without_endpoints_is_warned_of_whenever_it_turns_empty() {
     fs::copy(tracking(), path("pool.yaml")).expect("copied");
     fs::write(path("endpoints.yaml"), &none).expect("written");
     let manifests = folder.path().to_str().expect("UTF-8");
-    let log = folder.path().join("log");
-    let own = ["epp", "--manifests", manifests, "--http", "127.0.0.1:0"];
-    let child = kvatlas(&[&own[..], &FREE].concat())
-        .stderr(fs::File::create(&log).expect("a log"))
-        .spawn()
-        .expect("kvatlas starts");
-    let _running = Killed(child);
+    let mut picker = prepare(Role::Picker, &["--manifests", manifests]);
+    block_on(async { picker.spawn() });
     let warned = |times: usize| {
         wait_for("a warning that names the fix", || {
-            let said = fs::read_to_string(&log).expect("a log");
+            let said = picker.log().text().expect("a log");
             let lines = said.lines().filter(|line| {
                 let warning = line.contains("WARN") && line.contains("has no ready endpoint");
                 warning && line.contains("--endpoint") && line.contains("KVAtlasEndpoints")
@@ -254,7 +249,7 @@ fn a_pool_without_endpoints_is_warned_of_whenever_it_turns_empty() {
     warned(1);
     fs::write(path("endpoints.yaml"), engines.manifest(2)).expect("written");
     wait_for("two endpoints", || {
-        let said = fs::read_to_string(&log).expect("a log");
+        let said = picker.log().text().expect("a log");
         said.contains("endpoints=2").then_some(())
     });
     fs::write(path("endpoints.yaml"), &none).expect("written");
@@ -263,19 +258,14 @@ fn a_pool_without_endpoints_is_warned_of_whenever_it_turns_empty() {
 
 #[test]
 fn routing_by_load_alone_is_warned_of() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let log = folder.path().join("log");
     let engines = Engines::new();
     let [engine, _] = engines.addresses();
-    let by_load = ["--set", "epp.strategy=load", "--http", "127.0.0.1:0"];
-    let own = [&["epp", "--endpoint", &engine][..], &by_load, &FREE].concat();
-    let child = kvatlas(&own)
-        .stderr(fs::File::create(&log).expect("a log"))
-        .spawn()
-        .expect("kvatlas starts");
-    let _running = Killed(child);
+    let args = ["--endpoint", &engine, "--set", "epp.strategy=load"];
+    let mut picker = prepare(Role::Picker, &args);
+    block_on(async { picker.spawn() });
+
     wait_for("a warning that names the setting", || {
-        let said = fs::read_to_string(&log).expect("a log");
+        let said = picker.log().text().expect("a log");
         let mut lines = said.lines().filter(|line| line.contains("WARN"));
         let found = lines.find(|line| line.contains("by load alone"))?;
         found.contains("epp.strategy").then_some(())
@@ -293,23 +283,21 @@ fn an_engine_outside_the_pool_keeps_its_blocks_while_it_is_connected() {
     let [connected, gone] = addresses;
     fs::copy(tracking(), path("pool.yaml")).expect("copied");
     fs::write(path("endpoints.yaml"), engines.manifest(2)).expect("written");
-    let standalone = Running::start(&[
-        "--manifests",
-        folder.path().to_str().expect("UTF-8"),
-        "--ext-proc",
-        "127.0.0.1:0",
-        "--health",
-        "127.0.0.1:0",
-        "--set",
-        "epp.departure_grace=1s",
-    ]);
+    let manifests = folder.path().to_str().expect("UTF-8");
+    let args = ["--manifests", manifests, "--set", "epp.departure_grace=1s"];
+    let standalone = start(Role::StandaloneWithPicker, &args);
     let publish = |address: &str| {
         let mut engine = Engine::stepwise(&standalone, "exp-dp", &format!("kv@{address}@m"));
         engine.publish(1);
         engine
     };
     let listed = || -> Vec<String> {
-        let list = parsed(&run(&["endpoints", "--server", &standalone.grpc, "--json"]));
+        let list = parsed(&run(&[
+            "endpoints",
+            "--server",
+            &standalone.grpc(),
+            "--json",
+        ]));
         let list = list.as_array().expect("a list").iter();
         list.map(|endpoint| endpoint["address"].as_str().expect("text").to_owned())
             .collect()
@@ -319,22 +307,12 @@ fn an_engine_outside_the_pool_keeps_its_blocks_while_it_is_connected() {
     wait_for("both", || (listed().len() == 2).then_some(()));
     drop(other);
     wait_for("its end", || {
-        let (_, report) = standalone.curl("/v1/ingest", None);
+        let (_, report) = standalone.get("/v1/ingest");
         report.contains("\"connections\":0").then_some(())
     });
     fs::write(path("endpoints.yaml"), engines.manifest(0)).expect("written");
     wait_for("the removal", || (!listed().contains(&gone)).then_some(()));
     assert_eq!(listed(), [connected]);
-}
-
-/// A process that ends with the test.
-pub(crate) struct Killed(pub(crate) std::process::Child);
-
-impl Drop for Killed {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 #[test]

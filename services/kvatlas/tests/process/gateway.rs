@@ -1,10 +1,12 @@
 //! The gateway as users start it. What it does with requests is tested where the proxy is.
 
 use loadtest_scripted_engine::TestEngine;
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::{free_address, post, wait_for};
 use serde_json::json;
 
-use crate::replicated::role::{Role, curl, free_port, http, ready};
-use crate::running::{Engine, parsed, recordings, run, text, wait_for};
+use crate::programs::{curl, parsed, run, start, text};
+use crate::publisher::{Engine, recordings};
 
 /// An engine that answers everything with its list of models and the rank that it was asked for,
 /// and says its load.
@@ -25,25 +27,15 @@ pub(crate) fn engine() -> String {
 #[test]
 fn a_gateway_has_everything_inside_or_asks_a_scorer() {
     let engine = engine();
-    let own = [
-        "gateway",
-        "--endpoint",
-        &engine,
-        "--listen",
-        "127.0.0.1:0",
-        "--http",
-        "127.0.0.1:0",
-        "--set",
-        "gateway.drain_delay=1h",
-    ];
-    let inside = ["--bind", "tcp://127.0.0.1:0", "--grpc", "127.0.0.1:0"];
-    let whole = Role::start(&[&own[..], &inside].concat());
-    let scorer = whole.at("grpc").replace("http://", "");
-    let thin = || Role::start(&[&own[..], &["--scorer", &scorer]].concat());
+    let own = ["--endpoint", &engine, "--set", "gateway.drain_delay=1h"];
+    let whole = start(Role::Gateway, &own);
+    let scorer = whole.grpc().replace("http://", "");
+    let with_scorer = [&own[..], &["--scorer", &scorer]].concat();
+    let thin = || start(Role::GatewayWithoutIndex, &with_scorer);
     let mut gateways = [thin(), thin(), whole];
     for (gateway, id) in gateways.iter().zip(["first", "second", "third"]) {
-        ready(&gateway.at("http"));
-        let url = gateway.at("listen");
+        gateway.ready();
+        let url = gateway.listen();
         let id = format!("x-request-id: {id}");
         for (method, path) in [("GET", "models"), ("POST", "chat/completions")] {
             let url = format!("{url}/{path}");
@@ -53,11 +45,11 @@ fn a_gateway_has_everything_inside_or_asks_a_scorer() {
                 "{path}: {body}"
             );
         }
-        let (_, metrics) = http("GET", &format!("{}/metrics", gateway.at("http")));
+        let (_, metrics) = gateway.get("/metrics");
         assert!(metrics.contains("kvatlas_gateway_answers_total{status=\"2xx\"} 2"));
     }
     // The scorer explains the requests of every gateway.
-    let operators = gateways[2].at("http");
+    let operators = gateways[2].http();
     let why = |id: &str| run(&["why", id, "--http", &operators]);
     for id in ["first", "second", "third"] {
         let said = text(&why(id).stdout);
@@ -68,7 +60,7 @@ fn a_gateway_has_everything_inside_or_asks_a_scorer() {
     assert_eq!(why("nobody").status.code(), Some(1));
     // Also the last request of a gateway that ends, and one with a long id.
     let id = "x".repeat(4096);
-    let url = format!("{}/chat/completions", gateways[0].at("listen"));
+    let url = format!("{}/chat/completions", gateways[0].listen());
     let header = format!("x-request-id: {id}");
     assert_eq!(
         curl(&url, &["--request", "POST", "--header", &header]).0,
@@ -84,12 +76,10 @@ fn a_gateway_has_everything_inside_or_asks_a_scorer() {
 
 #[test]
 fn the_log_names_the_flag_for_the_tokenizer_of_an_engine_that_comes_later() {
-    let away = format!("127.0.0.1:{}", free_port());
-    let own = ["gateway", "--endpoint", &away, "--listen", "127.0.0.1:0"];
-    let inside = ["--bind", "tcp://127.0.0.1:0", "--grpc", "127.0.0.1:0"];
-    let gateway = Role::start(&[&own[..], &inside, &["--http", "127.0.0.1:0"]].concat());
-    ready(&gateway.at("http"));
-    let added = run(&["pool", "add", &engine(), "--http", &gateway.at("http")]);
+    let away = free_address();
+    let gateway = start(Role::Gateway, &["--endpoint", &away]);
+    gateway.ready();
+    let added = run(&["pool", "add", &engine(), "--http", &gateway.http()]);
     assert!(added.status.success());
     assert!(!text(&added.stdout).contains("epp.endpoints"));
     gateway.logged("--model q=DIRECTORY");
@@ -100,18 +90,9 @@ fn the_log_names_the_flag_for_the_tokenizer_of_an_engine_that_comes_later() {
 #[test]
 fn a_request_goes_to_the_rank_that_holds_it_as_its_pod_counts_them() {
     let address = engine();
-    let own = ["gateway", "--endpoint", &address, "--listen", "127.0.0.1:0"];
-    let free = [
-        "--http",
-        "127.0.0.1:0",
-        "--bind",
-        "tcp://127.0.0.1:0",
-        "--grpc",
-        "127.0.0.1:0",
-    ];
-    let gateway = Role::start(&[&own[..], &free].concat());
-    ready(&gateway.at("http"));
-    let events = [gateway.at("events")];
+    let gateway = start(Role::Gateway, &["--endpoint", &address]);
+    gateway.ready();
+    let events = [gateway.events()];
     let publish = |rank: &str, recording: &str| {
         let recording = recordings().join(format!("experiments/{recording}.jsonl"));
         let topic = format!("kv@{address}@q");
@@ -123,9 +104,9 @@ fn a_request_goes_to_the_rank_that_holds_it_as_its_pod_counts_them() {
     // What the second recording begins with, and one token more.
     let prompt: Vec<u32> = (0..65).map(|at| 1 + 3 * at).collect();
     let body = json!({"model": "q", "prompt": prompt}).to_string();
-    let url = format!("{}/completions", gateway.at("listen"));
+    let url = format!("{}/completions", gateway.listen());
     wait_for("the rank", || {
-        let (_, answer) = curl(&url, &["--data-binary", &body]);
+        let (_, answer) = post(&url, &body);
         answer.contains(r#""rank":"5""#).then_some(())
     });
 }

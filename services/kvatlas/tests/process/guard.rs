@@ -4,9 +4,10 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::Stdio;
 
+use loadtest_testbed::blocking::{Running, get, wait_for};
+
 use crate::gateway::engine;
-use crate::replicated::role::{Role, curl, http, ready};
-use crate::running::{python, run, text, wait_for};
+use crate::programs::{curl, python, run, start_as_typed, text};
 
 /// Routes of vLLM, SGLang, TensorRT-LLM, llama-server and Ollama. `{id}` is one segment.
 const ADMINISTRATION: [&str; 14] = [
@@ -95,10 +96,10 @@ fn status(address: &str, method: &str, path: &str) -> String {
     status(address, method, location)
 }
 
-fn gateway(engine: &str, more: &[&str]) -> Role {
+fn gateway(engine: &str, more: &[&str]) -> Running {
     let own = ["gateway", "--endpoint", engine, "--listen", "127.0.0.1:0"];
     let free = ["--bind", "tcp://127.0.0.1:0", "--grpc", "127.0.0.1:0"];
-    Role::start(&[&own[..], &free, more].concat())
+    start_as_typed(&[&own[..], &free, more].concat())
 }
 
 #[test]
@@ -114,7 +115,7 @@ fn no_spelling_of_a_path_reaches_a_fastapi_servers_administration() {
         &engine,
         &["--http", "127.0.0.1:0", "--set", "gateway.path_prefix=/llm"],
     );
-    let url = role.at("listen");
+    let url = role.listen();
     let gateway = url.split('/').nth(2).expect("an address");
     let chat = || status(gateway, "POST", "/llm/v1//chat/%63ompletions/");
     wait_for("a chat", || (chat() == "200").then_some(()));
@@ -147,17 +148,17 @@ fn no_spelling_of_a_path_reaches_a_fastapi_servers_administration() {
 #[test]
 fn a_gateway_that_looks_closed_says_that_it_is_not_and_one_flag_closes_it() {
     let engine = engine();
-    let is_warned = |gateway: &Role| {
+    let is_warned = |gateway: &Running| {
         let local = gateway
-            .at("http")
+            .http()
             .replace("[::]", "127.0.0.1")
             .replace("0.0.0.0", "127.0.0.1");
         assert_ne!(
             local,
-            gateway.at("http"),
+            gateway.http(),
             "the start line has the bound address"
         );
-        let doctor = run(&["doctor", "--server", &gateway.at("grpc"), "--http", &local]);
+        let doctor = run(&["doctor", "--server", &gateway.grpc(), "--http", &local]);
         (text(&doctor.stdout).contains("--private"), local)
     };
     // A page whose name was pointed at this machine.
@@ -176,7 +177,9 @@ fn a_gateway_that_looks_closed_says_that_it_is_not_and_one_flag_closes_it() {
     let private = gateway(&engine, &["--http", ":0", "--private"]);
     let (warned, url) = is_warned(&private);
     assert!(!warned);
-    ready(&url);
+    wait_for("readiness", || {
+        (get(&format!("{url}/readyz")).0 == 200).then_some(())
+    });
     for (path, expected) in [
         ("/v1/store/backup", 403),
         ("/", 403),
@@ -185,8 +188,8 @@ fn a_gateway_that_looks_closed_says_that_it_is_not_and_one_flag_closes_it() {
     ] {
         assert_eq!(stranger(&url, path, &[]), expected, "{path}");
     }
-    assert_eq!(http("GET", &format!("{url}/v1/endpoints")).0, 200);
-    assert_eq!(stranger(&private.at("listen"), "/models", &[]), 200);
+    assert_eq!(get(&format!("{url}/v1/endpoints")).0, 200);
+    assert_eq!(stranger(&private.listen(), "/models", &[]), 200);
 }
 
 #[test]
@@ -200,7 +203,7 @@ fn the_log_and_the_metrics_have_a_keys_name() {
         ("sk-1", "completions"),
         ("sk-1", "set_lora"),
     ] {
-        let url = format!("{}/{path}", gateway.at("listen"));
+        let url = format!("{}/{path}", gateway.listen());
         curl(&url, &["--request", "POST", "--oauth2-bearer", key]);
     }
     assert_eq!(gateway.logged("/v1/set_lora")["key"], "ann");
@@ -213,7 +216,7 @@ fn the_log_and_the_metrics_have_a_keys_name() {
     let lines =
         counts.map(|(name, count)| format!("gateway_key_{name}_total{{key=\"ann\"}} {count}\n"));
     wait_for("the counts", || {
-        let (_, metrics) = http("GET", &format!("{}/metrics", gateway.at("http")));
+        let (_, metrics) = gateway.get("/metrics");
         lines
             .iter()
             .all(|line| metrics.contains(line))

@@ -1,7 +1,11 @@
 //! A model with sliding-window layers beside full attention: four groups that
 //! each announce their own blocks, of which only one is prefix-complete.
 
-use crate::running::{Engine, Running, parsed, run, settled};
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::Running;
+
+use crate::programs::{parsed, run, start};
+use crate::publisher::{Engine, settled};
 
 const MODEL: &str = "Qwen3-32B";
 
@@ -15,7 +19,7 @@ fn reusable(standalone: &Running) -> u64 {
     let asked = [
         "score",
         "--server",
-        &standalone.grpc,
+        &standalone.grpc(),
         "--json",
         "--model",
         MODEL,
@@ -30,7 +34,7 @@ fn reusable(standalone: &Running) -> u64 {
 /// messages it was asked.
 #[test]
 fn the_full_attention_group_decides_as_the_engine_reported() {
-    let standalone = Running::start(&[]);
+    let standalone = start(Role::Standalone, &[]);
     let mut engine = Engine::stepwise(&standalone, "exp-hybrid", "kv@10.1.1.1:8000@Qwen3-32B");
     for (messages, cached) in [(1, 288), (1, 288), (9, 0)] {
         engine.publish(messages);

@@ -11,13 +11,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use flate2::read::GzDecoder;
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::{Running, wait_for};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use ureq::Agent;
 use zeromq::{Socket, SocketRecv, SocketSend, XPubSocket, ZmqMessage};
 
-use crate::running::{Running, recordings, wait_for};
+use crate::programs::start;
+use crate::publisher::recordings;
 
 const MODEL: &str = "recorded";
 const ALL_FEATURES: &str = "ranks+draft+adapters+salts+pictures+cold";
@@ -123,7 +126,7 @@ fn play(recording: &str, placement: Placement) {
 
         let publisher = publishers
             .entry(request.rank)
-            .or_insert_with(|| Publisher::connect(&scorer.standalone.events));
+            .or_insert_with(|| Publisher::connect(&scorer.standalone.events()));
         for message in &request.messages {
             publisher.publish(STANDARD.decode(message).unwrap());
         }
@@ -159,7 +162,7 @@ impl Scorer {
         let models =
             json!([{"name": MODEL, "source": model, "server": server, "adapters": adapters}]);
         let scorer = Self {
-            standalone: Running::start(&["--set", &format!("models={models}")]),
+            standalone: start(Role::Standalone, &["--set", &format!("models={models}")]),
             agent: Agent::config_builder().proxy(None).build().into(),
         };
 
@@ -177,14 +180,14 @@ impl Scorer {
     }
 
     fn listed(&self, rank: u32) -> Value {
-        let url = format!("{}/v1/endpoints", self.standalone.http);
+        let url = format!("{}/v1/endpoints", self.standalone.http());
         let body = self.agent.get(url).call().unwrap().into_body();
         let list: Value = serde_json::from_reader(body.into_reader()).unwrap();
         row_of_rank(&list, rank)
     }
 
     fn score(&self, question: &Value) -> Result<Value, ureq::Error> {
-        let url = format!("{}/v1/score", self.standalone.http);
+        let url = format!("{}/v1/score", self.standalone.http());
         let request = self.agent.post(url).content_type("application/json");
         let body = request.send(question.to_string())?.into_body();
         Ok(serde_json::from_reader(body.into_reader()).unwrap())

@@ -3,19 +3,11 @@
 use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::process::{Child, Command};
+use std::process::Command;
 
-use crate::replicated::role::{curl, free_port};
-use crate::running::{kvatlas, wait_for};
+use loadtest_testbed::blocking::{KillOnDrop, free_address, get, wait_for};
 
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+use crate::programs::kvatlas;
 
 /// The reading end, which must stay open, and the writing end.
 fn blocked_log() -> (UnixStream, OwnedFd) {
@@ -30,7 +22,7 @@ fn blocked_log() -> (UnixStream, OwnedFd) {
 fn a_process_whose_log_is_blocked_exits_after_an_error() {
     let (_unread, full) = blocked_log();
     let mut command = kvatlas(&["standalone", "--set", "no.such=setting"]);
-    let mut process = KillOnDrop(command.stderr(full).spawn().unwrap());
+    let mut process = KillOnDrop::spawn(command.stderr(full));
 
     let status = wait_for("the end", || process.0.try_wait().unwrap());
     assert_eq!(status.code(), Some(2));
@@ -39,13 +31,13 @@ fn a_process_whose_log_is_blocked_exits_after_an_error() {
 #[test]
 fn a_process_whose_log_is_blocked_starts_serves_and_stops() {
     let (_unread, full) = blocked_log();
-    let http = format!("127.0.0.1:{}", free_port());
+    let http = free_address();
     let mut command = kvatlas(&["standalone", "--http", &http]);
     command.args(["--grpc=127.0.0.1:0", "--bind=tcp://127.0.0.1:0"]);
-    let mut process = KillOnDrop(command.stderr(full).spawn().unwrap());
+    let mut process = KillOnDrop::spawn(command.stderr(full));
 
     wait_for("readiness", || {
-        let (status, _) = curl(&format!("http://{http}/readyz"), &["--max-time", "5"]);
+        let (status, _) = get(&format!("http://{http}/readyz"));
         (status == 200).then_some(())
     });
 

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use crate::epp::FREE;
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::{Running, free_address, wait_for};
+
 use crate::gateway::engine;
-use crate::replicated::role::{Role, free_port, http, ready};
-use crate::running::wait_for;
+use crate::programs::start;
 
 /// Types and series without their values, once the engine is up and its load is known.
-fn series(role: &Role) -> Vec<String> {
+fn series(role: &Running) -> Vec<String> {
     let metrics = wait_for("an engine that is up", || {
-        let (_, metrics) = http("GET", &format!("{}/metrics", role.at("http")));
+        let (_, metrics) = role.get("/metrics");
         let is_up = metrics.contains("kvatlas_epp_engines{state=\"up\"} 1");
         let has_model = metrics.contains("model=\"q\",role=");
         (is_up && has_model && metrics.contains("average_queue_size")).then_some(metrics)
@@ -30,12 +31,11 @@ fn series(role: &Role) -> Vec<String> {
 #[test]
 fn an_engine_that_is_not_up_is_a_member_and_no_ready_pod() {
     let engine = engine();
-    let dead = format!("127.0.0.1:{}", free_port());
-    let pool = ["epp", "--endpoint", &engine, "--endpoint", &dead];
-    let picker = Role::start(&[&pool[..], &["--http", "127.0.0.1:0"], &FREE].concat());
+    let dead = free_address();
+    let picker = start(Role::Picker, &["--endpoint", &engine, "--endpoint", &dead]);
 
     wait_for("one ready pod of two members", || {
-        let (_, metrics) = http("GET", &format!("{}/metrics", picker.at("http")));
+        let (_, metrics) = picker.get("/metrics");
         let has_one_ready = metrics.contains("inference_pool_ready_pods{name=\"fixed\"} 1");
         (has_one_ready && metrics.contains("kvatlas_epp_endpoints 2\n")).then_some(())
     });
@@ -44,12 +44,9 @@ fn an_engine_that_is_not_up_is_a_member_and_no_ready_pod() {
 #[test]
 fn metrics_are_named_as_released_and_need_no_request() {
     let engine = engine();
-    let pool = ["--endpoint", &engine, "--http", "127.0.0.1:0"];
-    let picker = Role::start(&[&["epp"][..], &pool, &FREE].concat());
-    let ports = ["--listen", "127.0.0.1:0", "--grpc", "127.0.0.1:0"];
-    let own = ["gateway", "--bind", "tcp://127.0.0.1:0"];
-    let gateway = Role::start(&[&own[..], &pool, &ports].concat());
-    ready(&gateway.at("http"));
+    let picker = start(Role::Picker, &["--endpoint", &engine]);
+    let gateway = start(Role::Gateway, &["--endpoint", &engine]);
+    gateway.ready();
     let all: BTreeSet<_> = [&picker, &gateway].into_iter().flat_map(series).collect();
     let lines: String = all.iter().map(|line| format!("{line}\n")).collect();
     let seen = concat!(env!("CARGO_TARGET_TMPDIR"), "/metrics.txt");

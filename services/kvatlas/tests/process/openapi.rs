@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::{Running, wait_for};
 use serde_json::{Value, json};
 
 use crate::gateway::engine;
-use crate::pick::PICKER;
-use crate::replicated::role::curl;
-use crate::running::{Engine, Running, settled, wait_for};
+use crate::programs::{curl, start};
+use crate::publisher::{Engine, settled};
 
 /// What a value has that its schema does not allow, and every field that the schema does not name.
 fn mistakes(spec: &Value, schema: &Value, value: &Value, at: &str) -> Vec<String> {
@@ -59,7 +60,7 @@ fn send(process: &Running, method: &str, path: &str, body: Option<&str>) -> (u16
         "content-type: application/json",
     ];
     args.extend(body.into_iter().flat_map(|body| ["--data-binary", body]));
-    let (status, text) = curl(&format!("{}{path}", process.http), &args);
+    let (status, text) = curl(&format!("{}{path}", process.http()), &args);
     (status, text.parse().unwrap_or(Value::String(text)))
 }
 
@@ -82,7 +83,7 @@ fn example_path(path: &str, operation: &Value) -> String {
 #[test]
 fn every_operation_answers_and_fails_as_described() {
     let address = engine();
-    let process = Running::start(&[&["--endpoint", &address][..], &PICKER].concat());
+    let process = start(Role::StandaloneWithPicker, &["--endpoint", &address]);
     let publisher = Engine::play(
         &process,
         "v0.32.0-sha256_cbor",

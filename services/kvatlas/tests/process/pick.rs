@@ -2,6 +2,8 @@
 
 use std::io::Write;
 
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::{block_on, free_address, wait_for};
 use proto_api::v1::pick_report::Event;
 use proto_api::v1::pick_request::Input;
 use proto_api::v1::picker_client::PickerClient;
@@ -13,12 +15,9 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::epp::FREE;
 use crate::gateway::engine;
-use crate::replicated::role::{Role, curl, free_port, ready};
-use crate::running::{Engine, Running, parsed, recordings, run, settled, text, wait_for};
-
-pub(crate) const PICKER: [&str; 4] = ["--ext-proc", "127.0.0.1:0", "--health", "127.0.0.1:0"];
+use crate::programs::{curl, parsed, run, start, text};
+use crate::publisher::{Engine, recordings, settled};
 
 fn post(url: &str, token: &str, body: &Value) -> (u16, Value) {
     let (token, body) = (format!("authorization: Bearer {token}"), body.to_string());
@@ -86,21 +85,16 @@ async fn over_grpc(url: String, address: &str) {
 #[test]
 fn every_picker_picks_over_http_and_grpc() {
     let address = engine();
-    let pool = ["--endpoint", "candidates", "--http", "127.0.0.1:0"];
-    let index = ["--bind", "tcp://127.0.0.1:0", "--grpc", "127.0.0.1:0"];
+    let pool = ["--endpoint", "candidates"];
+    let whole = start(Role::Gateway, &pool);
+    let (scorer, decisions) = (whole.grpc(), whole.http());
     let own_port = ["--set", "epp.pick_grpc=127.0.0.1:0"];
-    let gateway = ["gateway", "--listen", "127.0.0.1:0"];
-    let whole = Role::start(&[&gateway[..], &pool, &index].concat());
-    let (scorer, decisions) = (whole.at("grpc"), whole.at("http"));
-    let scorer = ["--scorer", &scorer];
-    let others = [
-        Role::start(&[&gateway[..], &pool, &scorer, &own_port].concat()),
-        Role::start(&[&["epp"][..], &pool, &FREE, &scorer, &own_port].concat()),
-    ];
+    let args = [pool, ["--scorer", &scorer], own_port].concat();
+    let others = [Role::GatewayWithoutIndex, Role::Picker].map(|role| start(role, &args));
     for (number, role) in others.iter().chain([&whole]).enumerate() {
-        let (url, id) = (role.at("http"), format!("request-{number}"));
-        ready(&url);
-        over_grpc(role.at("grpc"), &address);
+        let (url, id) = (role.http(), format!("request-{number}"));
+        role.ready();
+        over_grpc(role.grpc(), &address);
         let request = json!({"request_id": id, "tokens": [1, 2, 3], "ttl_ms": 1});
         let (_, pick) = post(&format!("{url}/v1/pick"), "", &request);
         assert_eq!(pick["endpoints"][0]["address"], address, "{pick}");
@@ -135,15 +129,15 @@ fn only_callers_that_may_write_bring_engines() {
     std::fs::write(&clients, "ask token reader r\nwrite token trainer w\n").expect("written");
     let clients = format!("access.clients={}", clients.path().display());
     let own = ["--endpoint", "candidates", "--set", &clients];
-    let process = Running::start(&[&own[..], &PICKER].concat());
+    let process = start(Role::StandaloneWithPicker, &own);
     let request = json!({"text": "a", "candidates": [engine()]});
     let code = |path: &str, token| {
-        let (status, answer) = post(&format!("{}{path}", process.http), token, &request);
+        let (status, answer) = post(&format!("{}{path}", process.http()), token, &request);
         format!("{status} {}", answer["code"].as_str().unwrap_or("ok"))
     };
     assert_eq!(code("/v1/pick", "other"), "401 unauthenticated");
     assert_eq!(code("/v1/pick", "r"), "409 failed_precondition");
-    let (url, body) = (format!("{}/v1/pick", process.http), request.to_string());
+    let (url, body) = (format!("{}/v1/pick", process.http()), request.to_string());
     let page = [
         "-H",
         "origin: https://a.example",
@@ -159,7 +153,7 @@ fn only_callers_that_may_write_bring_engines() {
 
 #[test]
 fn a_process_without_a_picker_says_how_to_get_one() {
-    let (status, answer) = Running::start(&[]).curl("/v1/pick", Some("{}"));
+    let (status, answer) = start(Role::Standalone, &[]).post("/v1/pick", "{}");
     assert!(
         status == 409 && answer.contains("--endpoint candidates"),
         "{answer}"
@@ -168,18 +162,16 @@ fn a_process_without_a_picker_says_how_to_get_one() {
 
 #[test]
 fn a_command_administers_engines_and_names_the_one_that_is_away() {
-    let (up, away) = (engine(), format!("127.0.0.1:{}", free_port()));
-    let own = [
-        "epp",
+    let (up, away) = (engine(), free_address());
+    let args = [
         "--endpoint",
         &up,
         "--endpoint",
         &away,
-        "--http",
-        "127.0.0.1:0",
+        "--set=epp.engine_kind=vllm",
     ];
-    let picker = Role::start(&[&own[..], &FREE, &["--set", "epp.engine_kind=vllm"]].concat());
-    let url = picker.at("http");
+    let picker = start(Role::Picker, &args);
+    let url = picker.http();
     let pool = |args: &[&str]| {
         let output = run(&[&["pool"], args, &["--http", &url]].concat());
         (
@@ -209,8 +201,8 @@ fn a_command_administers_engines_and_names_the_one_that_is_away() {
 }
 
 /// By the events of a real vLLM that has computed the tokens 100 to 199 in blocks of 32.
-#[tokio::test]
-async fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
+#[test]
+fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
     let (holder, idle) = (engine(), engine());
     let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
     not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -227,7 +219,10 @@ async fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
         "--set",
         "epp.serve.decision_timeout=60s",
     ];
-    let process = Running::start(&[&pool[..], &settings, &patient, &PICKER].concat());
+    let process = start(
+        Role::StandaloneWithPicker,
+        &[&pool[..], &settings, &patient].concat(),
+    );
     let recorded = std::fs::read_to_string(recordings().join("experiments/tiers.jsonl")).unwrap();
     let step: Value = recorded.lines().next().unwrap().parse().unwrap();
     let mut events = tempfile::NamedTempFile::new().expect("a file");
@@ -240,17 +235,17 @@ async fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
         let message = json!({"seq_b64": format!("AAAAAAAAAA{digit}="), "payload_b64": payload});
         writeln!(events, "{message}").expect("written");
     }
-    let (to, topic) = ([process.events.clone()], format!("kv@{holder}@q"));
+    let (to, topic) = ([process.events()], format!("kv@{holder}@q"));
     let mut publisher = Engine::connect(&to, events.path(), &topic, &["--step"]);
     publisher.publish(step["messages"][0].as_array().unwrap().len() as u64);
     settled(&process, &publisher);
     wait_for("engines that are up", || {
-        let pool = parsed(&run(&["pool", "--http", &process.http, "--json"]));
+        let pool = parsed(&run(&["pool", "--http", &process.http(), "--json"]));
         (0..2)
             .all(|at| pool["endpoints"][at]["state"] == "up")
             .then_some(())
     });
-    let findings = || text(&run(&["doctor", "--http", &process.http]).stdout);
+    let findings = || text(&run(&["doctor", "--http", &process.http()]).stdout);
     let found = findings();
     assert!(found.contains("1 endpoint in the index, "), "{found}");
     assert!(
@@ -258,20 +253,23 @@ async fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
         "{found}"
     );
     assert!(
-        run(&["pool", "drain", &holder, "--http", &process.http])
+        run(&["pool", "drain", &holder, "--http", &process.http()])
             .status
             .success()
     );
-    let mut picker = PickerClient::connect(process.grpc.clone())
-        .await
-        .expect("a connection");
-    let up_to = |end| PickRequest {
-        input: Some(Input::Tokens(PickTokens {
-            ids: (100..end).collect(),
-        })),
-        ..Default::default()
+    let pick_up_to = |end| {
+        let request = PickRequest {
+            input: Some(Input::Tokens(PickTokens {
+                ids: (100..end).collect(),
+            })),
+            ..Default::default()
+        };
+        block_on(async {
+            let mut picker = PickerClient::connect(process.grpc()).await?;
+            Ok(picker.pick(request).await?.into_inner())
+        })
     };
-    let pick = picker.pick(up_to(140)).await.expect("a pick").into_inner();
+    let pick = pick_up_to(140);
     let (first, source) = (&pick.endpoints[0], pick.source.as_ref().expect("a source"));
     assert_eq!((&first.address, first.reusable_tokens), (&idle, 32));
     assert_eq!((&source.address, source.tokens), (&holder, 32));
@@ -281,7 +279,7 @@ async fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
     );
     assert!(!source.kv_request_id.is_empty());
     process.logged("p2p port refuses connections");
-    let pick = picker.pick(up_to(200)).await.expect("a pick").into_inner();
+    let pick = pick_up_to(200);
     assert_eq!(pick.source, None);
     let found = findings();
     assert!(
@@ -291,7 +289,7 @@ async fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
     run(&[
         "score",
         "--server",
-        &process.grpc,
+        &process.grpc(),
         "--model",
         "q",
         "--prompt",
@@ -305,21 +303,21 @@ async fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
 fn engines_with_one_p2p_port_are_a_finding_and_the_log_says_how_to_end_a_drain() {
     let (first, second) = (engine(), engine());
     let pool = ["--endpoint", &first, "--endpoint", &second, "--fetch"];
-    let process = Running::start(&[&pool[..], &PICKER].concat());
+    let process = start(Role::StandaloneWithPicker, &pool);
     wait_for("the finding", || {
-        let (_, findings) = process.curl("/v1/findings", None);
+        let (_, findings) = process.get("/v1/findings");
         findings.contains("share the p2p port 5710").then_some(())
     });
     for address in [&first, &second] {
-        run(&["pool", "drain", address, "--http", &process.http]);
+        run(&["pool", "drain", address, "--http", &process.http()]);
     }
     process.logged("kvatlas pool add");
 }
 
 #[test]
 fn a_process_without_a_pool_says_where_engines_are_administered() {
-    let process = Running::start(&[]);
-    let paused = run(&["pool", "pause", "--http", &process.http]);
+    let process = start(Role::Standalone, &[]);
+    let paused = run(&["pool", "pause", "--http", &process.http()]);
     let message = text(&paused.stderr);
     assert!(message.contains("Ask a gateway or a picker"), "{message}");
 }

@@ -1,43 +1,34 @@
 //! Several pickers of one pool, and one picker of several pools.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use loadtest_scripted_engine::TestEngine;
+use loadtest_testbed::blocking::{Running, free_address, wait_for};
+use loadtest_testbed::{Port, Role};
 use serde_json::{Value, json};
 
-use crate::epp::{FREE, value};
 use crate::gateway::engine;
-use crate::replicated::role::{Role, curl, free_port, http, ready};
-use crate::running::{run, text, wait_for};
+use crate::programs::{curl, run, start, text};
 
-fn metric(picker: &Role, name: &str) -> f64 {
-    let metrics = http("GET", &format!("{}/metrics", picker.at("http"))).1;
-    value(&metrics, name).unwrap_or_else(|| panic!("{name} in {metrics}"))
+fn metric(picker: &Running, name: &str) -> f64 {
+    picker.metric(name).expect(name)
 }
 
-fn picker(args: &[&str]) -> Role {
-    Role::start(&[args, &["--http", "127.0.0.1:0"], &FREE].concat())
+fn picker(args: &[&str]) -> Running {
+    let quick_end = ["--set", "epp.serve.drain_delay=0s"];
+    start(Role::Picker, &[args, &quick_end].concat())
 }
 
 #[test]
 fn pickers_share_readings_and_read_by_themselves_without_the_scorer() {
     let engine = engine();
-    let own = [
-        "standalone",
-        "--endpoint",
-        &engine,
-        "--bind",
-        "tcp://127.0.0.1:0",
-    ];
-    let ports = ["--http", "127.0.0.1:0", "--grpc", "127.0.0.1:0"];
-    let whole = Role::start(&[&own[..], &ports, &FREE[..4]].concat());
-    let scorer = whole.at("grpc").replace("http://", "");
-    let thin = || picker(&["epp", "--endpoint", &engine, "--scorer", &scorer]);
+    let whole = start(Role::StandaloneWithPicker, &["--endpoint", &engine]);
+    let scorer = whole.grpc().replace("http://", "");
+    let thin = || picker(&["--endpoint", &engine, "--scorer", &scorer]);
     let mut pickers = vec![thin(), thin(), whole];
-    let own = |picker: &Role| metric(picker, "kvatlas_epp_scrapes_total");
-    let shared = |picker: &Role| metric(picker, "kvatlas_epp_scrapes_shared_total");
+    let own = |picker: &Running| metric(picker, "kvatlas_epp_scrapes_total");
+    let shared = |picker: &Running| metric(picker, "kvatlas_epp_scrapes_shared_total");
     wait_for("two pickers that take more loads than they read", || {
         let followers = pickers.iter().filter(|it| shared(it) > own(it));
         (followers.count() >= 2).then_some(())
@@ -70,18 +61,18 @@ fn one_picker_has_a_port_and_metrics_for_each_pool() {
     let folder = tempfile::tempdir().expect("a folder");
     let pools = pool("a", &[engine()]) + &pool("b", &[engine(), engine()]);
     std::fs::write(folder.path().join("pools.yaml"), pools).expect("written");
-    let address = format!("127.0.0.1:{}", free_port());
+    let address = free_address();
     let further = format!("epp.pools.b={address}");
     let manifests = folder.path().to_str().expect("UTF-8");
-    let args = ["epp", "--manifests", manifests, "--set", &further];
-    let refused = text(&run(&args).stderr);
+    let args = ["--manifests", manifests, "--set", &further];
+    let refused = text(&run(&[&["epp"], &args[..]].concat()).stderr);
     assert!(
         refused.contains("epp.pools") && refused.contains("epp.pool.name"),
         "{refused}"
     );
 
     let mut picker = picker(&[&args[..], &["--pool-name", "a"]].concat());
-    ready(&picker.at("http"));
+    picker.ready();
     let pods = |pool| {
         metric(
             &picker,
@@ -96,24 +87,23 @@ fn one_picker_has_a_port_and_metrics_for_each_pool() {
 }
 
 /// A scorer at a port that stays when it is started again, and two pickers that ask it.
-fn scorer_and_pickers(front_end: &[&str], engines: &[String]) -> (Role, [Role; 2]) {
-    let grpc = format!("127.0.0.1:{}", free_port());
-    let ports = ["--bind", "tcp://127.0.0.1:0", "--http", "127.0.0.1:0"];
-    let scorer = Role::start(&[&["standalone", "--grpc", &grpc][..], &ports].concat());
+fn scorer_and_pickers(front_end: Role, engines: &[String]) -> (Running, [Running; 2]) {
+    let scorer = start(Role::Standalone, &[]);
+    let grpc = scorer.server.address(Port::Grpc).to_string();
 
-    let mut args = vec!["--http", "127.0.0.1:0", "--scorer", &grpc];
+    let mut args = vec!["--scorer", &grpc];
     for engine in engines {
         args.extend(["--endpoint", engine]);
     }
-    let pickers = [(); 2].map(|()| Role::start(&[front_end, &args].concat()));
+    let pickers = [(); 2].map(|()| start(front_end, &args));
     for picker in &pickers {
-        ready(&picker.at("http"));
+        picker.ready();
         reaches(picker, "kvatlas_epp_other_pickers", 1.0);
     }
     (scorer, pickers)
 }
 
-fn reaches(picker: &Role, name: &str, wanted: f64) {
+fn reaches(picker: &Running, name: &str, wanted: f64) {
     wait_for(name, || (metric(picker, name) == wanted).then_some(()));
 }
 
@@ -126,11 +116,10 @@ fn post(url: &str, body: &Value) -> Value {
 #[test]
 fn a_ticket_counts_at_every_picker_and_ends_at_any() {
     const OTHERS: &str = "kvatlas_epp_other_pickers_requests";
-    let epp = [&["epp"][..], &FREE].concat();
-    let (mut scorer, [mut owner, other]) = scorer_and_pickers(&epp, &[engine()]);
+    let (mut scorer, [mut owner, other]) = scorer_and_pickers(Role::Picker, &[engine()]);
 
     let request = json!({"tokens": [1, 2, 3], "ttl_ms": 600_000});
-    let pick = |picker: &Role| post(&format!("{}/v1/pick", picker.at("http")), &request);
+    let pick = |picker: &Running| post(&format!("{}/v1/pick", picker.http()), &request);
     let first = pick(&owner);
     reaches(&other, OTHERS, 1.0);
 
@@ -138,15 +127,15 @@ fn a_ticket_counts_at_every_picker_and_ends_at_any() {
     scorer.kill();
     reaches(&other, OTHERS, 0.0);
     pick(&owner);
-    scorer.again();
+    scorer.start_again();
     reaches(&other, OTHERS, 2.0);
 
     let done = json!({"reports": [{"ticket": first["ticket"], "event": "done"}]});
     wait_for("the ticket's end", || {
-        post(&format!("{}/v1/pick/report", other.at("http")), &done);
+        post(&format!("{}/v1/pick/report", other.http()), &done);
         (metric(&owner, "kvatlas_pick_tickets") == 1.0).then_some(())
     });
-    let again = post(&format!("{}/v1/pick/report", other.at("http")), &done);
+    let again = post(&format!("{}/v1/pick/report", other.http()), &done);
     assert_eq!(again["unknown_tickets"], json!([first["ticket"]]));
 
     owner.kill();
@@ -155,31 +144,15 @@ fn a_ticket_counts_at_every_picker_and_ends_at_any() {
 
 /// An engine that stores one response, and counts the requests for stored responses.
 fn storing_engine(id: &'static str, lookups: Arc<AtomicUsize>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
-
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
-            if head
-                .iter()
-                .any(|line| line.starts_with("GET /v1/responses/"))
-            {
-                lookups.fetch_add(1, Relaxed);
-            }
-
-            let body = json!({"data": [{"id": "q"}], "id": id}).to_string();
-            let head = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-type: application/json";
-            // A client that has left is none of the test's concern.
-            let _ = write!(
-                &stream,
-                "{head}\r\ncontent-length: {}\r\n\r\n{body}",
-                body.len()
-            );
+    let engine = TestEngine::on_thread("", move |asked| {
+        if asked.head.starts_with("GET /v1/responses/") {
+            lookups.fetch_add(1, Relaxed);
         }
+
+        let body = json!({"data": [{"id": "q"}], "id": id}).to_string();
+        async move { asked.answer_json(&body).await }
     });
-    address
+    engine.address.to_string()
 }
 
 #[test]
@@ -187,9 +160,9 @@ fn a_stored_response_is_found_through_another_gateway_without_asking_engines() {
     let lookups = Arc::new(AtomicUsize::new(0));
     let ids = ["resp_1", "resp_2", "resp_3"];
     let engines = ids.map(|id| storing_engine(id, Arc::clone(&lookups)));
-    let (_scorer, gateways) = scorer_and_pickers(&["gateway", "--listen", "127.0.0.1:0"], &engines);
+    let (_scorer, gateways) = scorer_and_pickers(Role::GatewayWithoutIndex, &engines);
 
-    let url = |gateway: &Role| format!("{}/responses", gateway.at("listen"));
+    let url = |gateway: &Running| format!("{}/responses", gateway.listen());
     let first = post(&url(&gateways[0]), &json!({"model": "q", "input": "a"}));
     let next_turn = json!({"model": "q", "input": "b", "previous_response_id": first["id"]});
 

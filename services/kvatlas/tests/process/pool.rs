@@ -2,12 +2,13 @@
 
 use std::process::Command;
 
+use loadtest_testbed::blocking::{KillOnDrop, Running, free_address, wait_for};
+use loadtest_testbed::{Certificates, Role};
 use serde_json::Value;
 
-use crate::epp::{Engines, FREE, Killed, value};
-use crate::replicated::role::{Role, free_port, http};
-use crate::replicated::tls::certificates;
-use crate::running::{Engine, Running, kvatlas, parsed, run, text, wait_for};
+use crate::epp::Engines;
+use crate::programs::{parsed, prepare, run, start, text};
+use crate::publisher::Engine;
 
 /// The pool's endpoints as `address drained listed_by`.
 fn listed(url: &str) -> Vec<String> {
@@ -33,9 +34,8 @@ fn listed(url: &str) -> Vec<String> {
 fn endpoints_are_added_drained_and_removed_while_a_picker_serves() {
     let engines = Engines::new();
     let [first, second] = engines.addresses();
-    let own = ["epp", "--endpoint", &first, "--http", "127.0.0.1:0"];
-    let picker = Role::start(&[&own[..], &FREE].concat());
-    let url = picker.at("http");
+    let picker = start(Role::Picker, &["--endpoint", &first]);
+    let url = picker.http();
     let change = |change: &str, endpoint: &str| {
         let output = run(&["pool", change, endpoint, "--http", &url]);
         let said = text(&output.stdout) + &text(&output.stderr);
@@ -53,8 +53,7 @@ fn endpoints_are_added_drained_and_removed_while_a_picker_serves() {
         code == Some(0) && said.contains("drained") && said.contains("requests"),
         "{said}"
     );
-    let (_, metrics) = http("GET", &format!("{url}/metrics"));
-    assert_eq!(value(&metrics, "kvatlas_epp_endpoints"), Some(1.0));
+    assert_eq!(picker.metric("kvatlas_epp_endpoints"), Some(1.0));
     assert_eq!(change("remove", "two").0, Some(0));
     assert_eq!(listed(&url), [format!("{first} true operator")]);
     let (code, said) = change("remove", "three");
@@ -69,16 +68,8 @@ fn endpoints_are_added_drained_and_removed_while_a_picker_serves() {
 fn engines_announce_themselves_and_nobody_else() {
     let engines = Engines::new();
     let [address, _] = engines.addresses();
-    let own = [
-        "--endpoint",
-        "announced",
-        "--ext-proc",
-        "127.0.0.1:0",
-        "--health",
-        "127.0.0.1:0",
-    ];
-    let standalone = Running::start(&own);
-    assert_eq!(listed(&standalone.http), [""; 0]);
+    let standalone = start(Role::StandaloneWithPicker, &["--endpoint", "announced"]);
+    assert_eq!(listed(&standalone.http()), [""; 0]);
     let connect = |topic: &str| {
         let mut engine = Engine::stepwise(&standalone, "exp-dp", topic);
         engine.publish(1);
@@ -88,44 +79,39 @@ fn engines_announce_themselves_and_nobody_else() {
     let engine = connect(&format!("kv@{address}@m"));
     let expected = [format!("{address} false engine")];
     wait_for("the engine", || {
-        (listed(&standalone.http) == expected).then_some(())
+        (listed(&standalone.http()) == expected).then_some(())
     });
-    let (_, findings) = standalone.curl("/v1/ingest", None);
+    let (_, findings) = standalone.get("/v1/ingest");
     assert!(findings.contains("epp.announced_networks"), "{findings}");
     drop(engine);
     wait_for("its end", || {
-        listed(&standalone.http).is_empty().then_some(())
+        listed(&standalone.http()).is_empty().then_some(())
     });
 }
 
 #[test]
 fn engines_loads_are_read_over_tls() {
     let folder = tempfile::tempdir().expect("a folder");
-    certificates(folder.path());
+    let certificates = Certificates::make(folder.path()).expect("certificates");
     std::fs::create_dir(folder.path().join("a")).expect("new");
     let metrics = "HTTP/1.1 200 OK\r\n\r\nvllm:num_requests_waiting 1\nvllm:num_requests_running 2\n\
                    vllm:kv_cache_usage_perc 0.5\n";
     std::fs::write(folder.path().join("a/metrics"), metrics).expect("written");
-    let port = free_port();
-    let engine = Command::new("openssl")
-        .args([
-            "s_server", "-HTTP", "-quiet", "-cert", "cert.pem", "-key", "key.pem",
-        ])
-        .args(["-accept", &format!("127.0.0.1:{port}")])
-        .current_dir(folder.path())
-        .spawn()
-        .expect("openssl is installed");
-    let _engine = Killed(engine);
-    let url = format!("https://127.0.0.1:{port}/a");
-    let http_address = format!("127.0.0.1:{}", free_port());
-    let own = ["epp", "--endpoint", &url, "--http", &http_address];
-    let child = kvatlas(&[&own[..], &FREE].concat())
-        .env("SSL_CERT_FILE", folder.path().join("ca.pem"))
-        .spawn()
-        .expect("kvatlas starts");
-    let _picker = Killed(child);
+
+    let address = free_address();
+    let mut engine = Command::new("openssl");
+    engine.args(["s_server", "-HTTP", "-quiet", "-accept", &address]);
+    engine
+        .arg("-cert")
+        .arg(certificates.certificate(Certificates::NODE));
+    engine.arg("-key").arg(certificates.key(Certificates::NODE));
+    let _engine = KillOnDrop::spawn(engine.current_dir(folder.path()));
+
+    let url = format!("https://{address}/a");
+    let mut server = prepare(Role::Picker, &["--endpoint", &url]);
+    server.variable("SSL_CERT_FILE", certificates.ca().display());
+    let picker = Running::start(server);
     wait_for("a load", || {
-        let (_, metrics) = http("GET", &format!("http://{http_address}/metrics"));
-        (value(&metrics, "kvatlas_epp_loads_fresh") == Some(1.0)).then_some(())
+        (picker.metric("kvatlas_epp_loads_fresh") == Some(1.0)).then_some(())
     });
 }

@@ -2,11 +2,13 @@
 
 use std::fs;
 
+use loadtest_testbed::blocking::{free_port, wait_for};
+use loadtest_testbed::{Role, Signal};
 use serde_json::{Value, json};
 
 use crate::gateway::engine;
-use crate::replicated::role::{Role, curl, free_port};
-use crate::running::{Engine, recordings, run, text, wait_for};
+use crate::programs::{curl, run, start, text};
+use crate::publisher::{Engine, recordings};
 
 #[test]
 fn a_gateway_takes_endpoints_peers_limits_rewrites_and_models_on_sighup() {
@@ -15,31 +17,24 @@ fn a_gateway_takes_endpoints_peers_limits_rewrites_and_models_on_sighup() {
     let [first, second] = [engine(), engine()];
     write(json!({"epp": {"endpoints": [first]}}));
 
-    let gateway = Role::start(&[
-        "gateway",
-        "--listen=127.0.0.1:0",
-        "--http=127.0.0.1:0",
-        "--grpc=127.0.0.1:0",
-        "--bind=tcp://127.0.0.1:0",
-        "--config",
-        file.path().to_str().expect("UTF-8"),
-    ]);
+    let config = file.path().to_str().expect("UTF-8");
+    let gateway = start(Role::Gateway, &["--config", config]);
     let printed = |command: &str, wanted: &str| {
         wait_for(wanted, || {
-            let output = text(&run(&[command, "--http", &gateway.at("http")]).stdout);
+            let output = text(&run(&[command, "--http", &gateway.http()]).stdout);
             output.contains(wanted).then_some(output)
         })
     };
     let answered = |port: &str, path: &str, options: &[&str], wanted: &str| {
         wait_for(wanted, || {
-            let (_, body) = curl(&(gateway.at(port) + path), options);
+            let (_, body) = curl(&(gateway.announced(port) + path), options);
             body.contains(wanted).then_some(())
         });
     };
 
     let events = recordings().join("traces/v0.35.0-sha256_cbor-swa.events.jsonl");
     let mut publisher = Engine::connect(
-        &[gateway.at("events")],
+        &[gateway.events()],
         &events,
         &format!("kv@{second}@announced"),
         &["--step"],
@@ -57,7 +52,7 @@ fn a_gateway_takes_endpoints_peers_limits_rewrites_and_models_on_sighup() {
         "gateway": {"body_bytes": "1KiB", "path_prefix": "/llm"},
         "models": [{"name": "renamed", "aliases": ["announced", "alias"]}],
     }));
-    gateway.signal("-HUP");
+    gateway.signal(Signal::HUP);
     gateway.logged("SIGHUP");
 
     let pool = printed("pool", &second);

@@ -9,7 +9,6 @@ mod membership;
 mod mistakes;
 mod one_view;
 mod redis;
-pub(crate) mod role;
 mod rolling;
 mod scoring;
-pub(crate) mod tls;
+mod tls;

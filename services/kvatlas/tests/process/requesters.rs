@@ -2,13 +2,14 @@
 
 use std::fs;
 
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::{Running, wait_for};
 use proto_api::label_of_conversation_id;
 use serde_json::{Value, json};
 
 use crate::browser::Browser;
 use crate::gateway::engine;
-use crate::replicated::role::{Role, curl, ready};
-use crate::running::{parsed, run, text, wait_for};
+use crate::programs::{curl, parsed, run, start, text};
 
 /// The id, the API key and the conversation of each request.
 const REQUESTS: [(&str, &str, &str); 3] = [
@@ -19,20 +20,20 @@ const REQUESTS: [(&str, &str, &str); 3] = [
 
 /// A gateway whose report has all [`REQUESTS`]. Its engine reports three prompt tokens for each, and
 /// no cached tokens.
-fn gateway_after_requests() -> (Role, tempfile::NamedTempFile) {
+fn gateway_after_requests() -> (Running, tempfile::NamedTempFile) {
     let keys = tempfile::NamedTempFile::new().expect("a file");
     let lines = "sk-ann name=ann tenant=lab\nsk-bob name=bob\n";
     fs::write(keys.path(), lines).expect("written");
 
     let engine = engine();
     let keys_path = keys.path().display().to_string();
-    let pool = ["gateway", "--endpoint", &engine, "--keys", &keys_path];
-    let ports = ["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"];
-    let index = ["--grpc", "127.0.0.1:0", "--bind", "tcp://127.0.0.1:0"];
-    let gateway = Role::start(&[&pool[..], &ports, &index].concat());
-    ready(&gateway.at("http"));
+    let gateway = start(
+        Role::Gateway,
+        &["--endpoint", &engine, "--keys", &keys_path],
+    );
+    gateway.ready();
 
-    let url = format!("{}/chat/completions", gateway.at("listen"));
+    let url = format!("{}/chat/completions", gateway.listen());
     for (id, key, conversation) in REQUESTS {
         let messages = json!([{"role": "user", "content": format!("{id} ").repeat(100)}]);
         let arguments = [
@@ -54,15 +55,15 @@ fn gateway_after_requests() -> (Role, tempfile::NamedTempFile) {
     (gateway, keys)
 }
 
-fn read(gateway: &Role, path: &str) -> Value {
-    let (_, body) = curl(&format!("{}{path}", gateway.at("http")), &[]);
+fn read(gateway: &Running, path: &str) -> Value {
+    let (_, body) = gateway.get(path);
     body.parse().expect("JSON")
 }
 
 #[test]
 fn why_and_report_name_key_tenant_and_conversation_but_no_secret() {
     let (gateway, _keys) = gateway_after_requests();
-    let http = gateway.at("http");
+    let http = gateway.http();
 
     let explained = text(&run(&["why", "r1", "--http", &http]).stdout);
     let label = label_of_conversation_id("first-secret");
@@ -103,7 +104,7 @@ fn page_report_and_metrics_count_the_same_tokens() {
     let (gateway, _keys) = gateway_after_requests();
     let report = &read(&gateway, "/v1/savings")["fleet"];
     let page = &read(&gateway, "/v1/overview")["total"];
-    let (_, metrics) = curl(&format!("{}/metrics", gateway.at("http")), &[]);
+    let (_, metrics) = gateway.get("/metrics");
 
     assert_eq!(report["prompt_tokens"], 3 * REQUESTS.len());
     for (field, metric) in [
@@ -123,7 +124,7 @@ fn page_report_and_metrics_count_the_same_tokens() {
 #[test]
 fn the_page_leads_from_a_cause_to_the_requests_of_one_key() {
     let (gateway, _keys) = gateway_after_requests();
-    let browser = Browser::open(&gateway.at("http"));
+    let browser = Browser::open(&gateway.http());
 
     browser.shows("#causes", "By key: ann 67 %, bob 33 %");
     browser.click("#causes a[href='#requests?key=ann']");

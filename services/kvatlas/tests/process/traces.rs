@@ -1,8 +1,9 @@
 //! Spans of both paths at a collector that speaks OTLP.
 
-use std::process::Command;
 use std::sync::{Arc, Mutex};
 
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::Running;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
 };
@@ -15,8 +16,8 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
 use crate::gateway::engine;
-use crate::replicated::role::{Role, curl, ready};
-use crate::running::{Engine, Running, settled};
+use crate::programs::{curl, prepare, start};
+use crate::publisher::{Engine, settled};
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const CALLER: &str = "b7ad6b7169203331";
@@ -81,21 +82,14 @@ fn a_question_continues_its_callers_trace_and_events_have_spans() {
     let runtime = Runtime::new().expect("threads");
     let collector = Collector::default();
     let endpoint = format!("telemetry.otlp.endpoint={}", collector.start(&runtime));
-    let standalone = Running::start(&["--set", &endpoint]);
+    let mut standalone = start(Role::Standalone, &["--set", &endpoint]);
     let mut engine = Engine::stepwise(&standalone, "exp-hybrid", "kv@10.1.1.1:8000@Qwen3-32B");
     engine.publish(1);
     settled(&standalone, &engine);
-    let asked = Command::new("curl")
-        .args([
-            "--silent",
-            "--fail",
-            &format!("{}/v1/score", standalone.http),
-        ])
-        .args(["--header", &format!("traceparent: 00-{TRACE}-{CALLER}-01")])
-        .args(["--header", "content-type: application/json"])
-        .args(["--data", r#"{"model": "Qwen3-32B", "tokens": [1, 2, 3]}"#])
-        .output();
-    assert!(asked.expect("curl is installed").status.success());
+    let url = standalone.http() + "/v1/score";
+    let caller = format!("traceparent: 00-{TRACE}-{CALLER}-01");
+    let query = r#"{"model": "Qwen3-32B", "tokens": [1, 2, 3]}"#;
+    assert_eq!(curl(&url, &["--header", &caller, "--json", query]).0, 200);
     assert_eq!(standalone.terminate(), Some(0));
 
     let (request, score) = (collector.named("/v1/score"), collector.named("score"));
@@ -110,17 +104,21 @@ fn a_question_continues_its_callers_trace_and_events_have_spans() {
 fn one_trace_has_the_gateway_its_decision_and_the_scorer() {
     let runtime = Runtime::new().expect("threads");
     let collector = Collector::default();
-    // As operators of Kubernetes set it.
-    let variables = [("OTEL_EXPORTER_OTLP_ENDPOINT", &*collector.start(&runtime))];
-    let scorer = Running::start_with(&[], &variables);
-    let (engine, address) = (engine(), scorer.grpc.replace("http://", ""));
-    let listen = ["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"];
+    let collector_url = collector.start(&runtime);
+    let start_traced = |role, args: &[&str]| {
+        let mut server = prepare(role, args);
+        // As operators of Kubernetes set it.
+        server.variable("OTEL_EXPORTER_OTLP_ENDPOINT", &collector_url);
+        Running::start(server)
+    };
+
+    let mut scorer = start_traced(Role::Standalone, &[]);
+    let (engine, address) = (engine(), scorer.grpc().replace("http://", ""));
     let peers = ["--endpoint", &engine, "--scorer", &address];
     let at_once = ["--set", "gateway.drain_delay=0s"];
-    let args = [&["gateway"][..], &listen, &peers, &at_once].concat();
-    let mut gateway = Role::start_with(&args, &variables);
-    ready(&gateway.at("http"));
-    let url = format!("{}/chat/completions", gateway.at("listen"));
+    let mut gateway = start_traced(Role::GatewayWithoutIndex, &[&peers[..], &at_once].concat());
+    gateway.ready();
+    let url = format!("{}/chat/completions", gateway.listen());
     let caller = format!("traceparent: 00-{TRACE}-{CALLER}-01");
     let chat = r#"{"model": "q", "messages": [{"role": "user", "content": "Hi, how are you?"}]}"#;
     assert_eq!(curl(&url, &["--header", &caller, "--data", chat]).0, 200);

@@ -2,7 +2,10 @@
 
 use std::fs;
 
-use crate::running::{Running, kvatlas, parsed, run, text, wait_for};
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::wait_for;
+
+use crate::programs::{kvatlas, parsed, run, start, text};
 
 #[test]
 fn the_check_reads_the_files_of_the_role() {
@@ -62,17 +65,16 @@ fn an_endpoint_stays_while_a_line_or_a_flag_names_it() {
     let [flagged, twice, new] = (sockets.each_ref()).map(|it| it.local_addr().unwrap().to_string());
     let list = folder.path().join("engines.txt");
     fs::write(&list, format!("{flagged}\nhttp://{twice}/v1/\n{twice}\n")).unwrap();
-    let ports = ["--ext-proc", "127.0.0.1:0", "--health", "127.0.0.1:0"];
     let pool = [
         "--manifests",
         list.to_str().unwrap(),
         "--endpoint",
         &flagged,
     ];
-    let standalone = Running::start(&[ports, pool].concat());
+    let standalone = start(Role::StandaloneWithPicker, &pool);
     fs::write(&list, format!("{twice}\n{new}\n")).unwrap();
     let pool = wait_for("the new endpoint", || {
-        Some(standalone.curl("/v1/pool", None).1).filter(|pool| pool.contains(&new))
+        Some(standalone.get("/v1/pool").1).filter(|pool| pool.contains(&new))
     });
     assert!(pool.contains(&flagged) && pool.contains(&twice), "{pool}");
 }
@@ -82,8 +84,11 @@ fn a_process_that_refuses_is_not_replaced_by_the_one_on_this_machine() {
     let folder = tempfile::tempdir().unwrap();
     let clients = folder.path().join("clients");
     fs::write(&clients, "ask token anna t0ken-0123456789abcdef\n").unwrap();
-    let closed = Running::start(&["--set", &format!("access.clients={}", clients.display())]);
-    let said = text(&run(&["endpoints", "--http", &closed.http]).stderr);
+    let closed = start(
+        Role::Standalone,
+        &["--set", &format!("access.clients={}", clients.display())],
+    );
+    let said = text(&run(&["endpoints", "--http", &closed.http()]).stderr);
     assert!(said.contains("unknown client"), "{said}");
 }
 
@@ -100,10 +105,9 @@ fn a_plain_list_of_endpoints_is_followed_and_one_address_serves_all_commands() {
         format!("\u{feff}# ours\r\nhttp://{first}/v1 # a\r\n"),
     )
     .unwrap();
-    let ports = ["--ext-proc", "127.0.0.1:0", "--health", "127.0.0.1:0"];
-    let standalone =
-        Running::start(&[&ports[..], &["--manifests", list.to_str().unwrap()]].concat());
-    let ask = |args: &[&str]| run(&[args, &["--json", "--http", &standalone.http]].concat());
+    let manifests = ["--manifests", list.to_str().unwrap()];
+    let standalone = start(Role::StandaloneWithPicker, &manifests);
+    let ask = |args: &[&str]| run(&[args, &["--json", "--http", &standalone.http()]].concat());
     let only = |address: std::net::SocketAddr| {
         let pool = parsed(&ask(&["pool"]));
         let listed = pool["endpoints"].as_array()?;
@@ -113,7 +117,7 @@ fn a_plain_list_of_endpoints_is_followed_and_one_address_serves_all_commands() {
     fs::write(&list, "no address").unwrap();
     wait_for("a finding", || {
         standalone
-            .curl("/v1/process", None)
+            .get("/v1/process")
             .1
             .contains("line 1")
             .then_some(())

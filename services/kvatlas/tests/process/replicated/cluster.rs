@@ -1,126 +1,96 @@
 //! Three nodes of a store, with ingestors, scorers and an engine around them.
 
+use loadtest_testbed::blocking::{Running, block_on, wait_for};
+use loadtest_testbed::{Port, Role, Server, Testbed};
 use serde_json::Value;
-use tempfile::TempDir;
 
-use super::role::{Role, free_port, ready};
-use crate::running::{Engine, parsed, recordings, run, text, wait_for};
+use crate::programs::{parsed, prepare, run, testbed, text};
+use crate::publisher::{Engine, recordings};
 
 pub(super) const MODEL: &str = "Qwen3-32B";
 const TAG: &str = "v0.32.0-sha256_cbor";
 
 /// One node and where it is.
 pub(super) struct Node {
-    pub(super) role: Role,
+    pub(super) process: Running,
     pub(super) id: u64,
     pub(super) address: String,
 }
 
-/// Nodes of one store. Their data goes with the folder.
+/// Nodes of one store.
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
     /// Given to every process of it.
     pub(super) extra: Vec<String>,
-    folder: TempDir,
+    bed: Testbed,
 }
 
 impl Cluster {
     /// Three nodes that make a store of themselves.
     pub(super) fn three() -> Self {
-        Self::with(&[])
+        Self::start(3, &[])
     }
 
-    /// The same with more settings.
-    pub(super) fn with(extra: &[&str]) -> Self {
-        let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
-        Self::of(ports, extra)
-    }
-
-    /// Nodes at these ports that make a store of themselves.
-    pub(super) fn of(ports: Vec<u16>, extra: &[&str]) -> Self {
+    /// So many nodes that make a store of themselves. Returns when they are ready.
+    pub(super) fn start(count: u64, extra: &[&str]) -> Self {
         let mut cluster = Self {
             nodes: Vec::new(),
             extra: extra.iter().map(|&arg| arg.to_owned()).collect(),
-            folder: tempfile::tempdir().expect("a folder"),
+            bed: testbed(),
         };
-        let peers: Vec<String> = (1..)
-            .zip(&ports)
-            .map(|(id, port)| format!("{id}: \"127.0.0.1:{port}\""))
-            .collect();
-        let peers = format!("store.peers={{{}}}", peers.join(", "));
-        let more = ["--set", &peers, "--set", "store.bootstrap=true"];
-        for (id, port) in (1..).zip(ports) {
-            let node = cluster.node(id, port, &more);
-            cluster.nodes.push(node);
+
+        for server in block_on(cluster.bed.raft_nodes(count)) {
+            cluster.add(server);
         }
         for node in &cluster.nodes {
-            ready(&node.role.at("http"));
+            node.process.ready();
         }
         cluster
     }
 
+    /// Prepares a node that makes no store.
+    pub(super) fn prepare_node(&self, id: u64) -> Server {
+        block_on(self.bed.raft_node(id))
+    }
+
     /// Starts a node beside the others.
-    pub(super) fn node(&self, id: u64, port: u16, more: &[&str]) -> Node {
-        let address = format!("127.0.0.1:{port}");
-        let data = self.data(id);
-        let (id_text, http) = (id.to_string(), format!("127.0.0.1:{}", free_port()));
-        let args = [
-            "store",
-            "--node-id",
-            &id_text,
-            "--listen",
-            &address,
-            "--http",
-            &http,
-            "--data",
-            &data,
-        ];
-        Node {
-            role: self.start(&[&args, more].concat()),
-            id,
-            address,
-        }
+    pub(super) fn add(&mut self, mut server: Server) {
+        server.args(&self.extra);
+        self.nodes.push(Node {
+            id: server.settings["store"]["node_id"].as_u64().expect("an ID"),
+            address: server.address(Port::Listen).to_string(),
+            process: Running::start(server),
+        });
+    }
+
+    pub(super) fn ingestor(&self, more: &[&str]) -> Running {
+        self.start_client(prepare(Role::Ingestor, more))
+    }
+
+    pub(super) fn scorer(&self, more: &[&str]) -> Running {
+        self.start_client(prepare_scorer(more))
+    }
+
+    /// A scorer at a gRPC address that other processes were given before.
+    pub(super) fn scorer_at(&self, grpc: &str) -> Running {
+        let mut scorer = prepare_scorer(&[]);
+        scorer.set_address(Port::Grpc, grpc.parse().expect("an address"));
+        self.start_client(scorer)
+    }
+
+    fn start_client(&self, mut server: Server) -> Running {
+        let addresses = self.nodes.iter().map(|node| &node.address);
+        server.flags("--store", addresses).args(&self.extra);
+        Running::start(server)
     }
 
     /// Where a node keeps its data.
     pub(super) fn data(&self, id: u64) -> String {
-        let data = self.folder.path().join(format!("node-{id}"));
-        data.into_os_string().into_string().expect("UTF-8")
-    }
-
-    fn start(&self, args: &[&str]) -> Role {
-        let extra: Vec<&str> = self.extra.iter().map(String::as_str).collect();
-        Role::start(&[args, &extra].concat())
-    }
-
-    /// An ingestor; where engines connect stays the same when it is restarted.
-    pub(super) fn ingestor(&self, more: &[&str]) -> Role {
-        let (bind, http) = (
-            format!("tcp://127.0.0.1:{}", free_port()),
-            format!("127.0.0.1:{}", free_port()),
-        );
-        let args = ["ingestor", "--bind", &bind, "--http", &http];
-        let stores = self.addresses();
-        self.start(&[&args, &stores[..], more].concat())
-    }
-
-    /// A scorer, with the model's tokenizer.
-    pub(super) fn scorer(&self, more: &[&str]) -> Role {
-        let [grpc, http] = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
-        self.scorer_at(&grpc, &http, more)
-    }
-
-    /// The same at these addresses.
-    pub(super) fn scorer_at(&self, grpc: &str, http: &str, more: &[&str]) -> Role {
-        let model = format!("{MODEL}={}", recordings().join("model").display());
-        let args = ["scorer", "--grpc", grpc, "--http", http, "--model", &model];
-        let stores = self.addresses();
-        self.start(&[&args, &stores[..], more].concat())
-    }
-
-    fn addresses(&self) -> Vec<&str> {
-        let nodes = self.nodes.iter();
-        nodes.flat_map(|node| ["--store", &node.address]).collect()
+        self.bed
+            .folder()
+            .join(format!("store-{id}"))
+            .display()
+            .to_string()
     }
 
     /// Runs `kvatlas store ACTION` at the given node.
@@ -156,10 +126,16 @@ impl Cluster {
     }
 }
 
+/// A scorer with the model's tokenizer, and without a store.
+pub(super) fn prepare_scorer(more: &[&str]) -> Server {
+    let model = format!("{MODEL}={}", recordings().join("model").display());
+    prepare(Role::Scorer, &[&["--model", &model], more].concat())
+}
+
 /// An engine that publishes to one or several ingestors as it is told.
-pub(super) fn engine(ingestors: &[&Role], address: &str, more: &[&str]) -> Engine {
+pub(super) fn engine(ingestors: &[&Running], address: &str, more: &[&str]) -> Engine {
     let events = recordings().join(format!("traces/{TAG}.events.jsonl"));
-    let to: Vec<String> = ingestors.iter().map(|role| role.at("events")).collect();
+    let to: Vec<String> = ingestors.iter().map(|role| role.events()).collect();
     let topic = format!("kv@{address}@{MODEL}");
     Engine::connect(&to, &events, &topic, &[&["--step"], more].concat())
 }
@@ -189,25 +165,14 @@ pub(super) fn recorded() -> u64 {
         .count() as u64
 }
 
-/// The one endpoint as a scorer lists it, once it has seen everything that was
-/// published.
-pub(super) fn settled(scorer: &Role, engine: &Engine) -> Value {
-    wait_for("the whole index", || {
-        let list = run(&["endpoints", "--server", &scorer.at("grpc"), "--json"]);
-        let list: Value = serde_json::from_str(&text(&list.stdout)).ok()?;
-        let endpoint = list.get(0)?.clone();
-        (endpoint["next_sequence"] == engine.published).then_some(endpoint)
-    })
-}
-
 /// How many tokens of the recording's last prompt an endpoint holds.
-pub(super) fn reusable(scorer: &Role) -> u64 {
+pub(super) fn reusable(scorer: &Running) -> u64 {
     let (ids, _) = last_prompt();
     let ids: Vec<String> = ids.iter().map(u32::to_string).collect();
     let args = [
         "score",
         "--server",
-        &scorer.at("grpc"),
+        &scorer.grpc(),
         "--json",
         "--model",
         MODEL,

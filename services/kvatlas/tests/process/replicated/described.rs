@@ -1,17 +1,16 @@
 //! Scorers take tokenizers and rendering rules from what engines say, in one process or in several.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
 use std::path::Path;
 
+use loadtest_scripted_engine::TestEngine;
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::{Running, post, wait_for};
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
-use super::role::{Role, curl, free_port, ready};
-use crate::epp::FREE;
-use crate::running::{Running, recordings, run, text, wait_for};
+use crate::programs::{run, start, text};
+use crate::publisher::recordings;
 
-const ANY_PORT: &str = "127.0.0.1:0";
 const KEY: &str = "s3cret";
 
 /// An engine that answers everything with its version and its model `q`, and with three tokens if
@@ -20,26 +19,14 @@ fn engine(kind: &str, version: &str, root: &Path) -> String {
     let models = json!([{"id": "q", "owned_by": kind, "root": root}]);
     let description = json!({"version": version, "data": models});
 
-    let listener = TcpListener::bind(ANY_PORT).expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-            let head: String = lines.take_while(|line| !line.is_empty()).collect();
-
-            let mut body = description.clone();
-            if head.contains(KEY) {
-                body["tokens"] = json!([1, 2, 3]);
-            }
-            let body = body.to_string();
-            let answer = format!(
-                "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
-                body.len()
-            );
-            let _ = stream.write_all(answer.as_bytes());
+    let engine = TestEngine::on_thread("", move |asked| {
+        let mut body = description.clone();
+        if asked.head.contains(KEY) {
+            body["tokens"] = json!([1, 2, 3]);
         }
+        async move { asked.answer_json(&body.to_string()).await }
     });
-    address
+    engine.address.to_string()
 }
 
 /// Asks `/v1/score` or `/v1/pick` about a chat with text parts at one engine.
@@ -48,13 +35,13 @@ fn ask(server: &str, path: &str, engine: &str) -> Value {
     let chat = json!({"model": "q", "messages": [{"role": "user", "content": parts}]});
     let body = json!({"chat": chat, "candidates": [engine]}).to_string();
 
-    let (_, answer) = curl(&format!("{server}{path}"), &["--data-binary", &body]);
+    let (_, answer) = post(&format!("{server}{path}"), &body);
     answer.parse().expect("JSON")
 }
 
 fn ready_standalone(engine: &str) -> Running {
-    let standalone = Running::start(&[&["--endpoint", engine], &FREE[..4]].concat());
-    ready(&standalone.http);
+    let standalone = start(Role::StandaloneWithPicker, &["--endpoint", engine]);
+    standalone.ready();
     standalone
 }
 
@@ -66,28 +53,28 @@ fn every_process_renders_for_each_engine_as_a_standalone_does_from_its_first_ans
         engine("sglang", "1.0.1", &root),
     ];
     let lengths = engines.each_ref().map(|engine| {
-        let first = ask(&ready_standalone(engine).http, "/v1/pick", engine);
+        let first = ask(&ready_standalone(engine).http(), "/v1/pick", engine);
         assert_eq!(first["mode"], "tracking", "{first}");
         first["prompt_tokens"].clone()
     });
     assert_ne!(lengths[0], lengths[1]);
 
-    let store = Cluster::of(vec![free_port()], &[]);
+    let store = Cluster::start(1, &[]);
     let scorers = [(); 2].map(|()| store.scorer(&[]));
     let addresses = scorers
         .each_ref()
-        .map(|scorer| scorer.at("grpc").replace("http://", ""));
+        .map(|scorer| scorer.grpc().replace("http://", ""));
 
-    let mut args = vec!["gateway", "--listen", ANY_PORT, "--http", ANY_PORT];
+    let mut args = Vec::new();
     for (scorer, engine) in addresses.iter().zip(&engines) {
         args.extend(["--scorer", scorer, "--endpoint", engine]);
     }
-    let gateways = [(); 2].map(|()| Role::start(&args));
+    let gateways = [(); 2].map(|()| start(Role::GatewayWithoutIndex, &args));
 
     for (roles, path) in [(&scorers, "/v1/score"), (&gateways, "/v1/pick")] {
         for role in roles {
             let length_at =
-                |engine: &String| ask(&role.at("http"), path, engine)["prompt_tokens"].take();
+                |engine: &String| ask(&role.http(), path, engine)["prompt_tokens"].take();
             wait_for(&format!("lengths {lengths:?} from {path}"), || {
                 (engines.each_ref().map(length_at) == lengths).then_some(())
             });
@@ -102,16 +89,16 @@ fn scorers_without_pickers_ask_the_engines_of_the_ingestors_pool_with_their_key(
     let key = format!("epp.scrape.key_file={}", key.path().display());
     let engine = engine("sglang", "1.0.1", Path::new("/absent"));
 
-    let store = Cluster::of(vec![free_port()], &[]);
+    let store = Cluster::start(1, &[]);
     let scorers = [(); 2].map(|()| store.scorer(&["--set", &key]));
-    let addresses = scorers.each_ref().map(|scorer| scorer.at("grpc"));
+    let addresses = scorers.each_ref().map(|scorer| scorer.grpc());
     let addresses = format!("epp.scorers={}", json!(addresses));
     let _ingestors =
         [(); 2].map(|()| store.ingestor(&["--endpoint", &engine, "--set", &addresses]));
 
     for scorer in &scorers {
         wait_for("the engine's tokens", || {
-            (ask(&scorer.at("http"), "/v1/score", &engine)["prompt_tokens"] == 3).then_some(())
+            (ask(&scorer.http(), "/v1/score", &engine)["prompt_tokens"] == 3).then_some(())
         });
     }
 }
@@ -125,9 +112,9 @@ fn a_broken_tokenizer_is_a_finding_of_a_ready_standalone() {
     let doctor = run(&[
         "doctor",
         "--server",
-        &standalone.grpc,
+        &standalone.grpc(),
         "--http",
-        &standalone.http,
+        &standalone.http(),
     ]);
     let findings = text(&doctor.stdout);
     assert!(findings.contains("tokenizer.json"), "{findings}");

@@ -5,29 +5,19 @@ mod support;
 use std::fs;
 use std::path::Path;
 
+use loadtest_testbed::blocking::{Running, free_address, wait_for};
+use loadtest_testbed::{Certificates, Role, Signal};
+
 use self::support::{
     HoldingEngine, awaited, gateway, is_used, pool, progress, scorer_addresses, start_waiting,
 };
 use super::cluster::Cluster;
-use super::role::{Role, free_port, ready};
-use super::tls::certificates;
-use crate::running::{run, text, wait_for};
+use crate::programs::{run, start, text};
 
-/// A standalone that keeps its ports when it restarts.
-fn standalone(more: &[&str]) -> Role {
-    let [grpc, http] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
-    let ports = [
-        "--bind",
-        "tcp://127.0.0.1:0",
-        "--grpc",
-        &grpc,
-        "--http",
-        &http,
-    ];
-
-    let role = Role::start(&[&["standalone"], &ports[..], more].concat());
-    ready(&role.at("http"));
-    role
+fn standalone(more: &[&str]) -> Running {
+    let standalone = start(Role::Standalone, more);
+    standalone.ready();
+    standalone
 }
 
 #[test]
@@ -36,7 +26,7 @@ fn one_command_drains_at_all_gateways_and_outlives_every_process() {
     let _ingestors = [cluster.ingestor(&[]), cluster.ingestor(&[])];
     let mut scorers = [cluster.scorer(&[]), cluster.scorer(&[])];
     for scorer in &scorers {
-        ready(&scorer.at("http"));
+        scorer.ready();
     }
 
     let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
@@ -71,15 +61,21 @@ fn one_command_drains_at_all_gateways_and_outlives_every_process() {
     }
     assert!(!is_used(&drained, &gateways[1]), "without any scorer");
 
-    gateways.iter_mut().for_each(Role::kill);
-    cluster.nodes.iter_mut().for_each(|node| node.role.kill());
-    cluster.nodes.iter_mut().for_each(|node| node.role.again());
+    gateways.iter_mut().for_each(Running::kill);
+    cluster
+        .nodes
+        .iter_mut()
+        .for_each(|node| node.process.kill());
+    cluster
+        .nodes
+        .iter_mut()
+        .for_each(|node| node.process.start_again());
     for scorer in &mut scorers {
-        scorer.again();
-        ready(&scorer.at("http"));
+        scorer.start_again();
+        scorer.ready();
     }
     for gateway in &mut gateways {
-        gateway.again();
+        gateway.start_again();
         assert!(!is_used(&drained, gateway), "from its first request on");
     }
 
@@ -89,20 +85,20 @@ fn one_command_drains_at_all_gateways_and_outlives_every_process() {
 
 #[test]
 fn a_scorer_an_ingestor_and_a_store_node_drain_too() {
-    let scorer_address = format!("127.0.0.1:{}", free_port());
+    let scorer_address = free_address();
     let scorers = format!("epp.scorers=[{scorer_address}]");
-    let cluster = Cluster::with(&["--set", &scorers]);
+    let cluster = Cluster::start(3, &["--set", &scorers]);
     let ingestor = cluster.ingestor(&[]);
-    let scorer = cluster.scorer_at(&scorer_address, "127.0.0.1:0", &[]);
-    ready(&scorer.at("http"));
+    let scorer = cluster.scorer_at(&scorer_address);
+    scorer.ready();
 
     let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
     let endpoints = ["--endpoint", &drained.address, &other.address];
     let gateways = [(); 2].map(|()| gateway(&scorer_address, &endpoints));
 
-    for process in [&scorer, &ingestor, &cluster.nodes[2].role] {
+    for process in [&scorer, &ingestor, &cluster.nodes[2].process] {
         wait_for("the pickers' pool", || {
-            let listed = run(&["pool", "--http", &process.at("http")]).stdout;
+            let listed = run(&["pool", "--http", &process.http()]).stdout;
             String::from_utf8_lossy(&listed)
                 .contains(&drained.address)
                 .then_some(())
@@ -116,7 +112,7 @@ fn a_scorer_an_ingestor_and_a_store_node_drain_too() {
         assert!(gateways.iter().all(|gateway| is_used(&drained, gateway)));
     }
 
-    let url = scorer.at("http");
+    let url = scorer.http();
     for refused in [
         &["drain", "nobody"][..],
         &["drain", &other.address, "--this-picker"],
@@ -132,7 +128,7 @@ fn a_drain_that_is_not_shared_holds_at_its_picker_and_waits_only_for_that() {
     let endpoints = ["--endpoint", &drained.address, &other.address];
     let newest = standalone(&[]);
     let older_format = standalone(&["--set", "store.keep_format=true"]);
-    let no_scorer = format!("127.0.0.1:{}", free_port());
+    let no_scorer = free_address();
 
     for (scorers, flags, reason) in [
         (scorer_addresses(&[&newest]), &["--this-picker"][..], None),
@@ -174,8 +170,8 @@ fn a_running_picker_writes_its_drains_to_a_store_that_has_lost_them() {
     pool(&running, &["drain", &drained.address]);
 
     in_memory.kill();
-    in_memory.again();
-    ready(&in_memory.at("http"));
+    in_memory.start_again();
+    in_memory.ready();
 
     let started_later = gateway(&scorers, &endpoints);
     wait_for("the drain in the new store", || {
@@ -192,7 +188,7 @@ fn a_frozen_picker_is_awaited_and_a_dead_one_is_only_named() {
     let [asked, frozen, mut dead] =
         [(); 3].map(|()| gateway(&scorer_addresses(&[&scorer]), &endpoints));
 
-    frozen.signal("-STOP");
+    frozen.signal(Signal::STOP);
     dead.kill();
     pool(&asked, &["drain", &drained.address]);
     wait_for("the dead picker to be given up", || {
@@ -202,7 +198,7 @@ fn a_frozen_picker_is_awaited_and_a_dead_one_is_only_named() {
     let names = awaited(&asked, &drained).join("; ");
     assert!(names.contains("which no scorer hears"), "{names}");
 
-    frozen.signal("-CONT");
+    frozen.signal(Signal::CONT);
     let said = pool(&asked, &["drain", &drained.address, "--wait"]);
     assert!(
         said.contains("has vanished, and another one runs there"),
@@ -251,7 +247,7 @@ fn a_terminating_pod_stays_drained_also_for_a_process_without_a_picker() {
 
     for process in [&gateway, &scorer] {
         wait_for("the pickers' pool", || {
-            let listed = run(&["pool", "--http", &process.at("http")]).stdout;
+            let listed = run(&["pool", "--http", &process.http()]).stdout;
             text(&listed).contains(&terminating.address).then_some(())
         });
         let listed = &progress(process, &terminating)["endpoints"][0];
@@ -277,13 +273,13 @@ fn a_drain_ends_when_its_pod_has_left_all_pickers_and_no_new_pod_inherits_it() {
         let manifests = ["--manifests", file.to_str().expect("UTF-8")];
         gateway(&scorer_addresses(&[&scorer]), &manifests)
     });
-    let await_listed = |gateway: &Role, count: usize| {
+    let await_listed = |gateway: &Running, count: usize| {
         wait_for("the pool's change", || {
             let listed = progress(gateway, &drained)["endpoints"].as_array()?.len();
             (listed == count).then_some(())
         });
     };
-    let await_end = |gateway: &Role| {
+    let await_end = |gateway: &Running| {
         wait_for("the drain's end", || {
             (progress(gateway, &drained)["drain"]["shared"] == false).then_some(())
         });
@@ -311,7 +307,7 @@ fn a_drain_ends_when_its_pod_has_left_all_pickers_and_no_new_pod_inherits_it() {
         assert_eq!(gateway.terminate(), Some(0));
     }
     with_pod(&files[0], "two");
-    gateways[0].again();
+    gateways[0].start_again();
     assert!(is_used(&drained, &gateways[0]));
     await_end(&gateways[0]);
 }
@@ -351,7 +347,7 @@ fn a_pod_that_has_left_is_awaited_for_its_requests_and_is_not_added_back() {
 #[test]
 fn adding_at_a_picker_that_hears_no_scorer_says_so() {
     let engine = HoldingEngine::start();
-    let no_scorer = format!("127.0.0.1:{}", free_port());
+    let no_scorer = free_address();
     let asked = gateway(&no_scorer, &["--endpoint", &engine.address]);
 
     let said = pool(&asked, &["add", &engine.address]);
@@ -362,7 +358,7 @@ fn adding_at_a_picker_that_hears_no_scorer_says_so() {
 #[test]
 fn the_right_to_write_drains_neither_at_a_scorer_nor_at_the_store() {
     let folder = tempfile::tempdir().expect("a folder");
-    certificates(folder.path());
+    let certificates = Certificates::make(folder.path()).expect("certificates");
     let path = |name: &str| folder.path().join(name).display().to_string();
     let allow = |file: &str, text: &str| fs::write(path(file), text).expect("written");
     allow(
@@ -375,27 +371,24 @@ fn the_right_to_write_drains_neither_at_a_scorer_nor_at_the_store() {
     );
     allow("writer", "p1cker");
     allow("administrator", "tru5ted");
-    super::tls::certificate(folder.path(), "scorer", "scorer.key", "scorer.pem");
+    certificates.issue("scorer").expect("a certificate");
 
-    let tls = |certificate: &str, key: &str| {
-        let [certificate, key, ca] = [certificate, key, "ca.pem"].map(path);
-        format!("certificate: {certificate}, key: {key}, ca: {ca}")
-    };
-    let node_tls = format!("store.tls={{{}}}", tls("cert.pem", "key.pem"));
+    let node_tls = format!("store.tls={}", certificates.section(Certificates::NODE));
     let node_clients = format!("access.clients={}", path("at-store"));
-    let mut cluster = Cluster::with(&["--set", &node_tls, "--set", &node_clients]);
+    let mut cluster = Cluster::start(3, &["--set", &node_tls, "--set", &node_clients]);
 
     cluster.extra.clear();
-    let own = tls("scorer.pem", "scorer.key");
-    let scorer_tls = format!("store.tls={{{own}}}");
-    let access = format!("access={{{own}, clients: {}}}", path("at-scorer"));
+    let mut own = certificates.section("scorer");
+    let scorer_tls = format!("store.tls={own}");
+    own["clients"] = path("at-scorer").into();
+    let access = format!("access={own}");
     let scorer = cluster.scorer(&["--set", &scorer_tls, "--set", &access]);
 
     let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
     let [writer, administrator] = ["writer", "administrator"].map(|token| {
         let access = format!(
             "access={{ca: {}, token_file: {}}}",
-            path("ca.pem"),
+            certificates.ca().display(),
             path(token)
         );
         let more = [
@@ -405,10 +398,10 @@ fn the_right_to_write_drains_neither_at_a_scorer_nor_at_the_store() {
             &drained.address,
             &other.address,
         ];
-        gateway(&scorer.at("grpc"), &more)
+        gateway(&scorer.grpc(), &more)
     });
 
-    let await_answer = |gateway: &Role, expected: &str| {
+    let await_answer = |gateway: &Running, expected: &str| {
         wait_for(expected, || {
             let said = pool(gateway, &["drain", &drained.address]);
             assert!(said.contains("only this picker"), "{said}");
@@ -419,7 +412,7 @@ fn the_right_to_write_drains_neither_at_a_scorer_nor_at_the_store() {
     assert!(is_used(&drained, &administrator));
 
     // A script must not stop the engine that the other gateway uses.
-    let url = writer.at("http");
+    let url = writer.http();
     let refusal = wait_for("a --wait that knows the other gateway", || {
         let output = run(&["pool", "drain", &drained.address, "--wait", "--http", &url]);
         (!output.status.success()).then(|| text(&output.stderr))

@@ -4,9 +4,13 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::cluster::{Cluster, engine, settled};
-use super::role::{curl, free_port, http, ready};
-use crate::running::{parsed, run, text, wait_for};
+use loadtest_testbed::Port;
+use loadtest_testbed::blocking::{Running, get, wait_for};
+use serde_json::json;
+
+use super::cluster::{Cluster, engine};
+use crate::programs::{curl, parsed, run, text};
+use crate::publisher::settled;
 
 /// Waits until the store has this many members, all of them ready voters.
 fn await_voters(cluster: &Cluster, count: usize) {
@@ -21,9 +25,9 @@ fn await_voters(cluster: &Cluster, count: usize) {
 }
 
 fn restart_empty(cluster: &mut Cluster, at: usize) {
-    cluster.nodes[at].role.kill();
+    cluster.nodes[at].process.kill();
     fs::remove_dir_all(cluster.data(cluster.nodes[at].id)).expect("emptied");
-    cluster.nodes[at].role.again();
+    cluster.nodes[at].process.start_again();
 }
 
 #[test]
@@ -39,7 +43,7 @@ fn an_emptied_node_returns_by_itself_and_a_removed_one_by_command_only() {
     // Node 1 is the one that would create a store.
     for at in [0, 2] {
         restart_empty(&mut cluster, at);
-        ready(&cluster.nodes[at].role.at("http"));
+        cluster.nodes[at].process.ready();
         await_voters(&cluster, 3);
     }
     done(&cluster, &["join", "--node", &third]);
@@ -48,16 +52,16 @@ fn an_emptied_node_returns_by_itself_and_a_removed_one_by_command_only() {
 
     done(&cluster, &["remove", "3"]);
     restart_empty(&mut cluster, 2);
-    let url = cluster.nodes[2].role.at("http");
+    let url = cluster.nodes[2].process.http();
     wait_for("the leader's refusal", || {
-        let (_, said) = http("GET", &format!("{url}/readyz"));
+        let (_, said) = get(&format!("{url}/readyz"));
         said.contains("node 3 was removed").then_some(())
     });
     let second_store = cluster.command(&cluster.nodes[2].address, &["init"]);
     let said = text(&second_store.stderr);
     assert!(said.contains("is in a store already"), "{said}");
     for query in ["", "?force=true"] {
-        let (status, said) = http("GET", &format!("{url}/v1/store/backup{query}"));
+        let (status, said) = get(&format!("{url}/v1/store/backup{query}"));
         assert_eq!(status, 503, "{said}");
     }
     await_voters(&cluster, 2);
@@ -67,28 +71,23 @@ fn an_emptied_node_returns_by_itself_and_a_removed_one_by_command_only() {
 
 #[test]
 fn a_new_node_joins_when_the_file_of_the_running_leader_names_it() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let [first, second] = [free_port(), free_port()];
-    let alone = format!("{{1: '127.0.0.1:{first}'}}");
-    let both = format!("{{1: '127.0.0.1:{first}', 2: '127.0.0.1:{second}'}}");
-    let file = folder.path().join("store.yaml");
-    let write = |peers: &str| {
-        let settings = format!("store: {{bootstrap: true, peers: {peers}}}");
-        fs::write(&file, settings).expect("written");
-    };
+    let mut cluster = Cluster::start(1, &[]);
+    let mut added = cluster.prepare_node(2);
+    let peers = json!({"1": cluster.nodes[0].address, "2": added.address(Port::Listen)});
+    let both = json!({"store": {"peers": peers}});
+    added.set(both.clone());
+    cluster.add(added);
+    cluster.nodes[1].process.logged("does not name node 2");
 
-    write(&alone);
-    let mut cluster = Cluster::of(Vec::new(), &[]);
-    let leader = cluster.node(1, first, &["--config", file.to_str().expect("UTF-8")]);
-    ready(&leader.role.at("http"));
-    let added = cluster.node(2, second, &["--set", &format!("store.peers={both}")]);
-    added.role.logged("does not name node 2");
+    let leader = &mut cluster.nodes[0].process;
+    fs::write(
+        leader.server.settings_file(),
+        "store: {peers: [not, a, map}",
+    )
+    .expect("written");
+    leader.logged("the previous settings stay in effect");
 
-    write("[not, a, map");
-    leader.role.logged("the previous settings stay in effect");
-
-    write(&both);
-    cluster.nodes.extend([leader, added]);
+    leader.server.set(both).write_settings().expect("written");
     await_voters(&cluster, 2);
 }
 
@@ -96,11 +95,11 @@ fn a_new_node_joins_when_the_file_of_the_running_leader_names_it() {
 fn nodes_that_are_emptied_one_after_another_make_a_new_store() {
     let mut cluster = Cluster::three();
     // Without a leader, node 1 is not admitted, and finds the data of node 2.
-    cluster.nodes[2].role.kill();
+    cluster.nodes[2].process.kill();
     restart_empty(&mut cluster, 0);
-    let url = cluster.nodes[0].role.at("http");
+    let url = cluster.nodes[0].process.http();
     let said = wait_for("a request for admission", || {
-        let (_, said) = http("GET", &format!("{url}/readyz"));
+        let (_, said) = get(&format!("{url}/readyz"));
         said.contains("through store.peers").then_some(said)
     });
     assert!(said.contains("start all nodes of store.peers"), "{said}");
@@ -115,7 +114,7 @@ fn nodes_that_are_emptied_one_after_another_make_a_new_store() {
 #[test]
 fn a_removal_that_leaves_no_majority_is_refused() {
     let mut cluster = Cluster::three();
-    cluster.nodes[2].role.kill();
+    cluster.nodes[2].process.kill();
     cluster.leader(Some(2));
     let first = cluster.nodes[0].address.clone();
     for healthy in ["1", "2"] {
@@ -136,7 +135,7 @@ fn clients_outlive_the_only_node_that_they_were_given() {
     let mut publisher = engine(&[&ingestor], "10.1.2.3:8000", &[]);
     publisher.publish(20);
     settled(&scorer, &publisher);
-    cluster.nodes[0].role.kill();
+    cluster.nodes[0].process.kill();
     publisher.publish(20);
     assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
 }
@@ -155,34 +154,34 @@ fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 #[test]
 fn a_deleted_snapshot_is_written_again_and_recover_names_a_missing_one() {
-    let mut cluster = Cluster::of(vec![free_port()], &[]);
+    let mut cluster = Cluster::start(1, &[]);
     let [backup, recovered, target] = [8, 5, 9].map(|id| cluster.data(id));
     fs::create_dir(&backup).expect("a folder");
-    let url = format!("{}/v1/store/backup", cluster.nodes[0].role.at("http"));
+    let url = format!("{}/v1/store/backup", cluster.nodes[0].process.http());
     curl(&url, &["--output-dir", &backup, "-OJ"]);
-    cluster.nodes[0].role.kill();
+    cluster.nodes[0].process.kill();
 
     // A recovered node begins with a snapshot.
-    let port = free_port();
-    let address = format!("127.0.0.1:{port}");
+    let server = cluster.prepare_node(5);
+    let address = server.address(Port::Listen).to_string();
     let recover = |from: &str, data: &str, id: &str| {
         let own = ["--node-id", id, "--advertise", &address, "--data", data];
         text(&run(&[&["store", "recover", "--from", from], &own[..]].concat()).stderr)
     };
     recover(&backup, &recovered, "5");
-    let mut node = cluster.node(5, port, &[]);
-    ready(&node.role.at("http"));
+    let mut node = Running::start(server);
+    node.ready();
 
     let snapshots = Path::new(&recovered).join("snapshots");
     fs::remove_dir_all(&snapshots).expect("removed");
-    node.role.logged("the snapshot's file is gone");
+    node.logged("the snapshot's file is gone");
     wait_for("a new file", || {
         snapshots.join("1.kva").exists().then_some(())
     });
-    node.role.restart();
-    ready(&node.role.at("http"));
+    node.restart();
+    node.ready();
 
-    node.role.kill();
+    node.kill();
     fs::remove_dir_all(&snapshots).expect("removed");
     let said = recover(&recovered, &target, "5");
     assert!(
@@ -196,14 +195,14 @@ fn a_deleted_snapshot_is_written_again_and_recover_names_a_missing_one() {
 
 #[test]
 fn verify_and_recover_only_read() {
-    let mut cluster = Cluster::of(vec![free_port()], &[]);
+    let mut cluster = Cluster::start(1, &[]);
     let [node, backup, empty] = [1, 8, 9].map(|id| cluster.data(id));
     for folder in [&backup, &empty] {
         fs::create_dir(folder).expect("a folder");
     }
-    let url = format!("{}/v1/store/backup", cluster.nodes[0].role.at("http"));
+    let url = format!("{}/v1/store/backup", cluster.nodes[0].process.http());
     curl(&url, &["--output-dir", &backup, "-OJ"]);
-    cluster.nodes[0].role.kill();
+    cluster.nodes[0].process.kill();
     assert!(parsed(&run(&["store", "verify", "--json", &backup]))["revision"].as_u64() > Some(0));
 
     for (from, is_source) in [(&node, true), (&backup, true), (&empty, false)] {

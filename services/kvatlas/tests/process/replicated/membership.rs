@@ -1,18 +1,19 @@
 //! Making a store, changing its nodes and moving its index, by command.
 
 use std::process::Command;
-use std::slice::from_ref;
 
-use super::cluster::{Cluster, engine, recorded, settled};
-use super::role::{free_port, http, ready};
-use crate::running::{self, Engine, Running, recordings, run, text, wait_for};
+use loadtest_testbed::blocking::{get, wait_for};
+use loadtest_testbed::{Port, Role};
+
+use super::cluster::{Cluster, engine, recorded};
+use crate::programs::{run, start, text};
+use crate::publisher::{Engine, recordings, settled};
 
 #[test]
 fn a_store_is_made_grown_and_shrunk_by_commands() {
-    let mut cluster = Cluster::of(Vec::new(), &[]);
+    let mut cluster = Cluster::start(0, &[]);
     for id in 1..=3 {
-        let node = cluster.node(id, free_port(), &[]);
-        cluster.nodes.push(node);
+        cluster.add(cluster.prepare_node(id));
     }
     let at = |cluster: &Cluster, id: usize| cluster.nodes[id - 1].address.clone();
     let first = at(&cluster, 1);
@@ -32,13 +33,13 @@ fn a_store_is_made_grown_and_shrunk_by_commands() {
         assert!(said.contains(why), "{action:?}: {said}");
     };
     // Nothing has begun: alive, not ready, and it says what to do.
-    let url = cluster.nodes[0].role.at("http");
-    let (status, said) = http("GET", &format!("{url}/readyz"));
+    let url = cluster.nodes[0].process.http();
+    let (status, said) = get(&format!("{url}/readyz"));
     assert_eq!(status, 503);
     assert!(said.contains("store init"), "{said}");
 
     done(&cluster, &first, &["init"]);
-    ready(&url);
+    cluster.nodes[0].process.ready();
     refused(&cluster, &first, &["init"], "already");
     let ingestor = cluster.ingestor(&[]);
     let scorer = cluster.scorer(&[]);
@@ -49,7 +50,7 @@ fn a_store_is_made_grown_and_shrunk_by_commands() {
     for id in [2, 3] {
         let node = format!("{id}={}", at(&cluster, id));
         done(&cluster, &first, &["join", "--node", &node]);
-        ready(&cluster.nodes[id - 1].role.at("http"));
+        cluster.nodes[id - 1].process.ready();
         let id_text = id.to_string();
         wait_for("a vote", || {
             let promoted = cluster.command(&first, &["promote", &id_text]);
@@ -74,7 +75,7 @@ fn a_store_is_made_grown_and_shrunk_by_commands() {
         Some(2)
     );
     wait_for("the removed node's word", || {
-        let (status, said) = http("GET", &format!("{url}/readyz"));
+        let (status, said) = get(&format!("{url}/readyz"));
         (status == 503 && said.contains("removed")).then_some(())
     });
     assert_ne!(next, 0);
@@ -100,7 +101,7 @@ fn one_survivor_goes_on_by_command() {
             .then_some(())
     });
     for lost in [1, 2] {
-        cluster.nodes[lost].role.kill();
+        cluster.nodes[lost].process.kill();
     }
     let said = wait_for("the loss", || {
         let output = cluster.command(&address, &["status"]);
@@ -108,7 +109,7 @@ fn one_survivor_goes_on_by_command() {
     });
     assert!(said.contains("no majority"), "{said}");
 
-    cluster.nodes[0].role.kill();
+    cluster.nodes[0].process.kill();
     let (data, before) = (cluster.data(1), cluster.data(9));
     std::fs::rename(&data, &before).expect("moved");
     let recovered = run(&[
@@ -124,8 +125,8 @@ fn one_survivor_goes_on_by_command() {
         &address,
     ]);
     assert!(recovered.status.success(), "{}", text(&recovered.stderr));
-    cluster.nodes[0].role.again();
-    ready(&cluster.nodes[0].role.at("http"));
+    cluster.nodes[0].process.start_again();
+    cluster.nodes[0].process.ready();
     publisher.publish(20);
     assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
 }
@@ -153,20 +154,20 @@ fn a_backup_is_taken_while_serving_and_moves_between_stores() {
         assert!(taken.expect("curl is installed").success());
         path(name)
     };
-    let alone = Running::start(&[]);
+    let alone = start(Role::Standalone, &[]);
     let mut publisher = Engine::connect(
-        from_ref(&alone.events),
+        &[alone.events()],
         &recordings().join("traces/v0.32.0-sha256_cbor.events.jsonl"),
         "kv@10.1.2.3:8000@Qwen3-32B",
         &["--step"],
     );
     publisher.publish(10);
-    let before = running::settled(&alone, &publisher);
-    let backup = back_up(&alone.http, "of-a-standalone");
+    let before = settled(&alone, &publisher);
+    let backup = back_up(&alone.http(), "of-a-standalone");
 
-    let mut cluster = Cluster::of(Vec::new(), &[]);
-    let port = free_port();
-    let address = format!("127.0.0.1:{port}");
+    let mut cluster = Cluster::start(0, &[]);
+    let server = cluster.prepare_node(1);
+    let address = server.address(Port::Listen).to_string();
     let args = [
         "store",
         "recover",
@@ -178,21 +179,20 @@ fn a_backup_is_taken_while_serving_and_moves_between_stores() {
     let node = ["--node-id", "1", "--advertise", &address];
     let recovered = run(&[&args[..], &node].concat());
     assert!(recovered.status.success(), "{}", text(&recovered.stderr));
-    let node = cluster.node(1, port, &[]);
-    cluster.nodes.push(node);
+    cluster.add(server);
     let scorer = cluster.scorer(&[]);
     assert_eq!(settled(&scorer, &publisher)["blocks"], before["blocks"]);
 
-    let backup = back_up(&cluster.nodes[0].role.at("http"), "of-a-node");
-    let again = Running::start(&["--data", &backup]);
-    let after = running::settled(&again, &publisher);
+    let backup = back_up(&cluster.nodes[0].process.http(), "of-a-node");
+    let again = start(Role::Standalone, &["--data", &backup]);
+    let after = settled(&again, &publisher);
     for field in ["incarnation", "next_sequence", "blocks"] {
         assert_eq!(before[field], after[field], "{field}");
     }
     assert_eq!(after["trust"], "suspect", "no engine has confirmed it");
     drop((cluster, again));
     publisher.publish(10);
-    running::settled(&alone, &publisher);
+    settled(&alone, &publisher);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Configurations that a role cannot run with.
 
-use crate::running::{run, text};
+use crate::programs::{run, text};
 
 fn check(role: &str, settings: &[&str]) -> String {
     let sets = settings.iter().flat_map(|setting| ["--set", setting]);

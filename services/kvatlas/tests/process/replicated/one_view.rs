@@ -5,17 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use loadtest_scripted_engine::TestEngine;
+use loadtest_testbed::blocking::{Running, free_address, get, post, wait_for};
+use loadtest_testbed::{Metrics, Port, Role, loopback};
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
-use super::role::{Role, curl, free_port, http, ready};
 use crate::browser::Browser;
-use crate::epp::value;
-use crate::running::{parsed, run, text, wait_for};
+use crate::programs::{curl, parsed, prepare, run, text};
 
 const CHAT: &str = r#"{"model": "q", "messages": [{"role": "user", "content": "hi"}]}"#;
-
-const ANY_PORT: &str = "127.0.0.1:0";
 
 /// An engine of the model `q`, whose queue the test sets. Only its metrics show that it takes one of
 /// each prompt's three tokens from its cache.
@@ -63,21 +61,21 @@ impl LoadedEngine {
 /// Two processes of every role.
 struct Deployment {
     store: Cluster,
-    ingestors: [Role; 2],
-    scorers: [Role; 2],
-    gateways: [Role; 2],
+    ingestors: [Running; 2],
+    scorers: [Running; 2],
+    gateways: [Running; 2],
 }
 
 impl Deployment {
     fn start(engine: &LoadedEngine, gateway_flags: &[&str]) -> Self {
-        let scorers = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+        let scorers = [free_address(), free_address()];
         let to_scorers = ["--scorer", &scorers[0], "--scorer", &scorers[1]];
 
-        let store = Cluster::of(vec![free_port(), free_port()], &to_scorers);
+        let store = Cluster::start(2, &to_scorers);
         let gateway_flags = [&to_scorers, gateway_flags].concat();
         let deployment = Self {
             ingestors: [(); 2].map(|()| store.ingestor(&["--endpoint", &engine.address])),
-            scorers: [0, 1].map(|index| store.scorer_at(&scorers[index], ANY_PORT, &[])),
+            scorers: [0, 1].map(|index| store.scorer_at(&scorers[index])),
             gateways: [(); 2].map(|()| gateway(&engine.address, &gateway_flags)),
             store,
         };
@@ -92,11 +90,11 @@ impl Deployment {
 
     /// The HTTP address of every process.
     fn urls(&self) -> Vec<String> {
-        let nodes = self.store.nodes.iter().map(|node| &node.role);
+        let nodes = self.store.nodes.iter().map(|node| &node.process);
         let others = [&self.ingestors, &self.scorers, &self.gateways]
             .into_iter()
             .flatten();
-        nodes.chain(others).map(|role| role.at("http")).collect()
+        nodes.chain(others).map(|role| role.http()).collect()
     }
 
     /// Waits until a command prints the same at every process, and that has all of `wanted`.
@@ -112,18 +110,14 @@ impl Deployment {
     }
 }
 
-fn gateway(engine: &str, flags: &[&str]) -> Role {
-    let own = [
-        "gateway",
-        "--listen",
-        ANY_PORT,
-        "--http",
-        ANY_PORT,
-        "--endpoint",
-        engine,
-    ];
-    let gateway = Role::start(&[&own, flags, &["--set", "gateway.drain_delay=1ms"]].concat());
-    ready(&gateway.at("http"));
+fn gateway(engine: &str, flags: &[&str]) -> Running {
+    let mut server = prepare(Role::GatewayWithoutIndex, flags);
+    server.args(["--endpoint", engine, "--set", "gateway.drain_delay=1ms"]);
+    // A successor gets another port, and so another name.
+    server.set_address(Port::Http, loopback(0));
+
+    let gateway = Running::start(server);
+    gateway.ready();
     gateway
 }
 
@@ -132,7 +126,7 @@ fn printed(command: &[&str], url: &str) -> String {
 }
 
 fn overview(url: &str) -> Value {
-    let (status, answer) = http("GET", &format!("{url}/v1/overview"));
+    let (status, answer) = get(&format!("{url}/v1/overview"));
     assert_eq!(status, 200, "{answer}");
     answer.parse().expect("JSON")
 }
@@ -149,8 +143,8 @@ fn states(url: &str) -> Vec<String> {
 }
 
 /// The port of a process, with which its name ends.
-fn name_end(role: &Role) -> String {
-    let url = role.at("http");
+fn name_end(role: &Running) -> String {
+    let url = role.http();
     url[url.rfind(':').expect("a port")..].to_owned()
 }
 
@@ -160,7 +154,7 @@ fn every_process_answers_the_commands_for_the_whole_cluster() {
     let deployment = Deployment::start(&engine, &[]);
 
     for (gateway, id) in deployment.gateways.iter().zip(["first", "second"]) {
-        let url = format!("{}/chat/completions", gateway.at("listen"));
+        let url = format!("{}/chat/completions", gateway.listen());
         let header = format!("x-request-id: {id}");
         assert_eq!(
             curl(&url, &["--header", &header, "--data-binary", CHAT]).0,
@@ -172,7 +166,7 @@ fn every_process_answers_the_commands_for_the_whole_cluster() {
     let roles = "gateway 2 ready; ingestor 2 ready; scorer 2 ready; store 2 ready";
     deployment.all_print(&["doctor"], &[roles]);
 
-    let store_node = deployment.store.nodes[0].role.at("http");
+    let store_node = deployment.store.nodes[0].process.http();
     let listed = run(&["endpoints", "--http", &store_node]);
     assert!(listed.status.success(), "{}", text(&listed.stderr));
 
@@ -184,25 +178,24 @@ fn every_process_answers_the_commands_for_the_whole_cluster() {
     }
 
     // Only one gateway gets this engine, at whose address nobody listens.
-    let dead = format!("127.0.0.1:{}", free_port());
+    let dead = free_address();
     let [knowing, unaware] = &deployment.gateways;
-    run(&["pool", "add", &dead, "--http", &knowing.at("http")]);
-    assert!(printed(&["pool"], &knowing.at("http")).contains(&dead));
+    run(&["pool", "add", &dead, "--http", &knowing.http()]);
+    assert!(printed(&["pool"], &knowing.http()).contains(&dead));
 
     let trouble = format!("error: endpoint {dead}");
     let not_listed = format!("{}; starting at ", name_end(unaware));
     let wanted = [&trouble, "pickers disagree: not listed at ", &not_listed];
     deployment.all_print(&["doctor"], &wanted);
 
-    let scorer = deployment.scorers[0].at("http");
+    let scorer = deployment.scorers[0].http();
     wait_for("doctor's count in the gauge", || {
         let found = parsed(&run(&["doctor", "--json", "--http", &scorer]));
-        let metrics = http("GET", &format!("{scorer}/metrics")).1;
-        let gauge = value(&metrics, "kvatlas_process_findings")?;
+        let gauge = deployment.scorers[0].metric("kvatlas_process_findings")?;
         (gauge as usize == found.as_array()?.len()).then_some(())
     });
 
-    for page in [scorer, unaware.at("http")] {
+    for page in [scorer, unaware.http()] {
         let browser = Browser::open(&page);
         browser.shows("#verdict", "1 of 2 engines up");
         browser.shows("#verdict", "Pickers disagree about 1 endpoint");
@@ -218,15 +211,12 @@ fn every_process_answers_the_commands_for_the_whole_cluster() {
 fn every_scorer_has_the_hit_rate_of_the_engines_counters_and_counts_them_once() {
     let engine = LoadedEngine::start();
     let deployment = Deployment::start(&engine, &[]);
-    let scorers = deployment
-        .scorers
-        .each_ref()
-        .map(|scorer| scorer.at("http"));
+    let scorers = deployment.scorers.each_ref().map(|scorer| scorer.http());
     let report = |url: &str| parsed(&run(&["report", "--json", "--http", url]))["fleet"].take();
     let counted = |url: &str| report(url)["engine_metrics"]["requests"].as_u64();
     let chat = |url: String| {
         let url = format!("{url}/chat/completions");
-        assert_eq!(curl(&url, &["--data-binary", CHAT]).0, 200);
+        assert_eq!(post(&url, CHAT).0, 200);
     };
 
     // The first reading is a baseline, so requests count only from then on.
@@ -239,7 +229,7 @@ fn every_scorer_has_the_hit_rate_of_the_engines_counters_and_counts_them_once() 
     }
 
     for gateway in &deployment.gateways {
-        chat(gateway.at("listen"));
+        chat(gateway.listen());
     }
     for scorer in &scorers {
         wait_for("the counters' hits in the report and on the page", || {
@@ -252,8 +242,8 @@ fn every_scorer_has_the_hit_rate_of_the_engines_counters_and_counts_them_once() 
             is_corrected.then_some(())
         });
 
-        let metrics = http("GET", &format!("http://{}/metrics", engine.address)).1;
-        let served = value(&metrics, "vllm:time_to_first_token_seconds_count");
+        let metrics = get(&format!("http://{}/metrics", engine.address)).1;
+        let served = Metrics::parse(&metrics).value("vllm:time_to_first_token_seconds_count");
         assert!(counted(scorer) <= served.map(|requests| requests as u64));
     }
 
@@ -266,7 +256,7 @@ fn every_scorer_has_the_hit_rate_of_the_engines_counters_and_counts_them_once() 
 fn a_vanished_process_is_a_finding_until_it_is_replaced_and_one_that_has_left_is_none() {
     let engine = LoadedEngine::start();
     let mut deployment = Deployment::start(&engine, &[]);
-    let node = deployment.store.nodes[0].role.at("http");
+    let node = deployment.store.nodes[0].process.http();
     let count = |state: &str| states(&node).iter().filter(|other| *other == state).count();
 
     assert_eq!(deployment.gateways[0].terminate(), Some(0));
@@ -286,7 +276,7 @@ fn a_vanished_process_is_a_finding_until_it_is_replaced_and_one_that_has_left_is
     });
     assert_eq!(found.matches("it has vanished").count(), 1, "{found}");
 
-    deployment.gateways[1].again();
+    deployment.gateways[1].start_again();
     wait_for("its successor", || (count("replaced") == 1).then_some(()));
     assert!(!printed(&["doctor"], &node).contains("vanished"));
 
@@ -297,13 +287,13 @@ fn a_vanished_process_is_a_finding_until_it_is_replaced_and_one_that_has_left_is
     });
 
     deployment.scorers[1].kill();
-    let gateway = deployment.gateways[1].at("http");
+    let gateway = deployment.gateways[1].http();
     let listed = run(&["pool", "--http", &gateway]);
     assert!(text(&listed.stdout).contains(&engine.address));
     assert!(text(&listed.stderr).contains("because no scorer answers"));
     assert!(text(&run(&["why", "--http", &node]).stderr).contains("no scorer answers"));
 
-    let no_scorer = format!("127.0.0.1:{}", free_port());
+    let no_scorer = free_address();
     wait_for("the node's own part", || {
         let found = printed(&["doctor", "--server", &no_scorer], &node);
         found
@@ -316,22 +306,18 @@ fn a_vanished_process_is_a_finding_until_it_is_replaced_and_one_that_has_left_is
 #[test]
 fn a_scorer_that_is_not_ready_asks_another_or_says_that_it_has_only_its_own_part() {
     // Nobody listens at the store's address, so neither scorer becomes ready.
-    let address = || format!("127.0.0.1:{}", free_port());
-    let store = address();
-    let start = |grpc: &str, other: &str| {
-        let http = address();
-        let ports = ["scorer", "--grpc", grpc, "--http", &http];
-        Role::start(&[&ports[..], &["--store", &store, "--scorer", other]].concat())
-    };
-    let (first_grpc, second_grpc) = (address(), address());
+    let store = free_address();
+    let [mut first, mut second] = [(); 2].map(|()| prepare(Role::Scorer, &["--store", &store]));
+    first.flags("--scorer", [second.address(Port::Grpc)]);
+    second.flags("--scorer", [first.address(Port::Grpc)]);
 
-    let first = start(&first_grpc, &second_grpc);
-    assert!(overview(&first.at("http"))["own_part_only"].is_string());
+    let first = Running::start(first);
+    assert!(overview(&first.http())["own_part_only"].is_string());
 
     // The second scorer answers itself, and does not pass the question back.
-    let _second = start(&second_grpc, &first_grpc);
+    let _second = Running::start(second);
     let relayed = wait_for("the answer of the second scorer", || {
-        let answer = overview(&first.at("http"));
+        let answer = overview(&first.http());
         (answer["is_relayed"] == true).then_some(answer)
     });
     assert!(relayed["own_part_only"].is_null(), "{relayed}");
@@ -359,13 +345,13 @@ fn the_requests_that_wait_at_all_gateways_are_a_figure_and_a_verdict() {
                 "--data-binary",
                 CHAT,
             ])
-            .arg(format!("{}/chat/completions", gateway.at("listen")))
+            .arg(format!("{}/chat/completions", gateway.listen()))
             .stdout(Stdio::null())
             .spawn();
         clients.push(client.expect("curl is installed"));
     }
 
-    let scorer = deployment.scorers[1].at("http");
+    let scorer = deployment.scorers[1].http();
     let browser = Browser::open(&scorer);
     browser.narrow();
     browser.shows(

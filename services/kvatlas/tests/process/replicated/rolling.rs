@@ -5,14 +5,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use loadtest_testbed::blocking::{Running, free_port};
 use proto_api::v1::score_request::Input;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ReplicaState, ScoreRequest, ScoreResponse, TokenIds};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::cluster::{Cluster, MODEL, engine, last_prompt, recorded, reusable, settled};
-use super::role::{Role, free_port, ready};
+use super::cluster::{Cluster, MODEL, engine, last_prompt, recorded, reusable};
+use crate::publisher::settled;
 
 /// Asks one of several scorers, and the next one if it is unavailable, as gRPC
 /// clients do.
@@ -23,12 +24,12 @@ struct Client {
 }
 
 impl Client {
-    fn start(scorers: &[&Role]) -> Self {
+    fn start(scorers: &[&Running]) -> Self {
         let (stop, asked) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicU64::new(0)),
         );
-        let urls: Vec<String> = scorers.iter().map(|scorer| scorer.at("grpc")).collect();
+        let urls: Vec<String> = scorers.iter().map(|scorer| scorer.grpc()).collect();
         let (until, count) = (Arc::clone(&stop), Arc::clone(&asked));
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -118,23 +119,23 @@ fn a_rolling_restart_fails_nobody() {
     publisher.publish(20);
     for scorer in &scorers {
         settled(scorer, &publisher);
-        ready(&scorer.at("http"));
+        scorer.ready();
     }
     let client = Client::start(&scorers.each_ref());
     for at in 0..cluster.nodes.len() {
-        cluster.nodes[at].role.restart();
+        cluster.nodes[at].process.restart();
         publisher.publish(5);
-        ready(&cluster.nodes[at].role.at("http"));
+        cluster.nodes[at].process.ready();
     }
     for ingestor in &mut ingestors {
         ingestor.restart();
         publisher.publish(5);
-        ready(&ingestor.at("http"));
+        ingestor.ready();
     }
     for scorer in &mut scorers {
         scorer.restart();
         publisher.publish(5);
-        ready(&scorer.at("http"));
+        scorer.ready();
     }
     publisher.publish(recorded() - publisher.published);
     for scorer in &scorers {

@@ -1,8 +1,10 @@
 //! From an engine's events to a score, while processes are killed.
 
-use super::cluster::{Cluster, engine, last_prompt, recorded, reusable, settled};
-use super::role::{free_port, http, ready};
-use crate::running::{parsed, run, text, wait_for};
+use loadtest_testbed::blocking::wait_for;
+
+use super::cluster::{Cluster, engine, last_prompt, recorded, reusable};
+use crate::programs::{parsed, run, text};
+use crate::publisher::settled;
 
 const ENGINE: &str = "10.1.2.3:8000";
 
@@ -11,21 +13,21 @@ fn a_killed_leader_costs_nothing_and_a_cold_scorer_knows_all() {
     let mut cluster = Cluster::three();
     let ingestor = cluster.ingestor(&[]);
     let scorer = cluster.scorer(&[]);
-    ready(&ingestor.at("http"));
-    ready(&scorer.at("http"));
+    ingestor.ready();
+    scorer.ready();
     let mut publisher = engine(&[&ingestor], ENGINE, &[]);
     publisher.publish(20);
     assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
 
     let leader = cluster.leader(None);
-    cluster.nodes[leader].role.kill();
+    cluster.nodes[leader].process.kill();
     publisher.publish(20);
     let next = cluster.leader(Some(leader));
     assert_ne!(next, leader);
     assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
 
-    cluster.nodes[leader].role.again();
-    ready(&cluster.nodes[leader].role.at("http"));
+    cluster.nodes[leader].process.start_again();
+    cluster.nodes[leader].process.ready();
     publisher.publish(recorded() - 40);
     let endpoint = settled(&scorer, &publisher);
     assert_eq!(endpoint["trust"], "exact");
@@ -35,7 +37,7 @@ fn a_killed_leader_costs_nothing_and_a_cold_scorer_knows_all() {
 
     // This scorer has only the snapshot.
     let cold = cluster.scorer(&[]);
-    ready(&cold.at("http"));
+    cold.ready();
     assert_eq!(reusable(&cold), whole);
 }
 
@@ -48,14 +50,14 @@ fn all_nodes_killed_at_once_come_back_with_everything() {
     publisher.publish(30);
     let before = settled(&scorer, &publisher);
     for node in &mut cluster.nodes {
-        node.role.kill();
+        node.process.kill();
     }
     scorer.kill();
     for node in &mut cluster.nodes {
-        node.role.again();
+        node.process.start_again();
     }
-    scorer.again();
-    ready(&scorer.at("http"));
+    scorer.start_again();
+    scorer.ready();
     let after = settled(&scorer, &publisher);
     for field in ["incarnation", "next_sequence", "blocks", "trust"] {
         assert_eq!(before[field], after[field], "{field}");
@@ -67,7 +69,7 @@ fn all_nodes_killed_at_once_come_back_with_everything() {
 
 #[test]
 fn the_scorer_logs_that_the_last_ingestor_hears_nothing() {
-    let cluster = Cluster::of(vec![free_port()], &[]);
+    let cluster = Cluster::start(1, &[]);
     let mut ingestor = cluster.ingestor(&[]);
     let scorer = cluster.scorer(&[]);
     let mut publisher = engine(&[&ingestor], ENGINE, &[]);
@@ -101,12 +103,7 @@ fn two_ingestors_of_one_engine_count_once() {
     let mut reference = engine(&[&alone], "10.9.9.9:8000", &[]);
     reference.publish(recorded());
     wait_for("both engines", || {
-        let list = parsed(&run(&[
-            "endpoints",
-            "--server",
-            &scorer.at("grpc"),
-            "--json",
-        ]));
+        let list = parsed(&run(&["endpoints", "--server", &scorer.grpc(), "--json"]));
         let blocks = |address: &str| {
             let list = list.as_array()?;
             let found = list
@@ -126,15 +123,8 @@ fn operators_commands_reach_separate_roles() {
     let soon = ["--set", "ingest.forget_after=2s"];
     let (one, two) = (cluster.ingestor(&soon), cluster.ingestor(&soon));
     let scorer = cluster.scorer(&[]);
-    ready(&scorer.at("http"));
-    let list = || {
-        parsed(&run(&[
-            "endpoints",
-            "--server",
-            &scorer.at("grpc"),
-            "--json",
-        ]))
-    };
+    scorer.ready();
+    let list = || parsed(&run(&["endpoints", "--server", &scorer.grpc(), "--json"]));
     let gone = || {
         wait_for("an empty list", || {
             list().as_array()?.is_empty().then_some(())
@@ -147,13 +137,13 @@ fn operators_commands_reach_separate_roles() {
         "doctor",
         "--json",
         "--server",
-        &scorer.at("grpc"),
+        &scorer.grpc(),
         "--http",
-        &scorer.at("http"),
+        &scorer.http(),
         "--ingestor",
-        &one.at("http"),
+        &one.http(),
         "--ingestor",
-        &two.at("http"),
+        &two.http(),
     ];
     let found = text(&run(&doctor).stdout);
     assert!(!found.contains("no report"), "{found}");
@@ -162,11 +152,11 @@ fn operators_commands_reach_separate_roles() {
         assert_eq!(output.status.code(), Some(code), "{}", text(&output.stdout));
         text(&output.stderr)
     };
-    let unknown = refused("west/10.1.2.3:8000", &one.at("http"), 1);
+    let unknown = refused("west/10.1.2.3:8000", &one.http(), 1);
     assert!(unknown.contains("default/10.1.2.3:8000"), "{unknown}");
-    let scorers = refused("default/10.1.2.3:8000", &scorer.at("http"), 2);
+    let scorers = refused("default/10.1.2.3:8000", &scorer.http(), 2);
     assert!(scorers.contains("http://INGESTOR:7501"), "{scorers}");
-    let forget = ["forget", "default/10.1.2.3:8000", "--http", &one.at("http")];
+    let forget = ["forget", "default/10.1.2.3:8000", "--http", &one.http()];
     let forgotten = run(&forget);
     assert!(forgotten.status.success(), "{}", text(&forgotten.stderr));
     gone();
@@ -184,19 +174,18 @@ fn operators_commands_reach_separate_roles() {
 fn an_ingestor_without_its_store_is_alive_and_not_ready() {
     let mut cluster = Cluster::three();
     let ingestor = cluster.ingestor(&[]);
-    let url = ingestor.at("http");
-    ready(&url);
+    ingestor.ready();
     for node in &mut cluster.nodes {
-        node.role.kill();
+        node.process.kill();
     }
     let said = wait_for("not ready", || {
-        let (status, said) = http("GET", &format!("{url}/readyz"));
+        let (status, said) = ingestor.get("/readyz");
         (status == 503).then_some(said)
     });
     assert!(said.contains("store"), "{said}");
-    assert_eq!(http("GET", &format!("{url}/healthz")).0, 200);
+    assert_eq!(ingestor.get("/healthz").0, 200);
     for node in &mut cluster.nodes {
-        node.role.again();
+        node.process.start_again();
     }
-    ready(&url);
+    ingestor.ready();
 }

@@ -8,11 +8,11 @@ use std::thread::spawn;
 use std::time::Duration;
 
 use loadtest_scripted_engine::{Asked, TestEngine};
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::{KillOnDrop, Running, get, post, wait_for};
 use serde_json::{Value, json};
 
-use crate::epp::Killed;
-use crate::replicated::role::{Role, curl, free_port, http, ready};
-use crate::running::{kvatlas, run, text, wait_for};
+use crate::programs::{kvatlas, run, start, text};
 
 /// One of two idle engines misses so many requests about once in a billion runs.
 const REQUESTS: usize = 30;
@@ -53,12 +53,12 @@ impl HoldingEngine {
     }
 
     /// Sends requests through the gateway until one arrives here.
-    pub(super) fn hold_request_of(&self, gateway: &Role) -> HeldRequest {
+    pub(super) fn hold_request_of(&self, gateway: &Running) -> HeldRequest {
         self.state.holds_next.store(true, SeqCst);
         let is_holding = || self.state.is_holding.load(SeqCst);
 
         while !is_holding() {
-            let url = gateway.at("listen");
+            let url = gateway.listen();
             let request = spawn(move || chat_at(&url));
             wait_for("a request's fate", || {
                 (request.is_finished() || is_holding()).then_some(())
@@ -83,17 +83,15 @@ async fn answer(asked: Asked, state: Arc<EngineState>) {
 }
 
 /// The value of `--scorer` for these processes.
-pub(super) fn scorer_addresses(scorers: &[impl Borrow<Role>]) -> String {
-    let addresses = scorers.iter().map(|scorer| scorer.borrow().at("grpc"));
+pub(super) fn scorer_addresses(scorers: &[impl Borrow<Running>]) -> String {
+    let addresses = scorers.iter().map(|scorer| scorer.borrow().grpc());
     let addresses: Vec<_> = addresses.collect();
     addresses.join(", ").replace("http://", "")
 }
 
 /// A gateway that routes by load, and keeps its ports when it restarts.
-pub(super) fn gateway(scorers: &str, more: &[&str]) -> Role {
-    let [listen, http] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+pub(super) fn gateway(scorers: &str, more: &[&str]) -> Running {
     let scorers = format!("epp.scorers=[{scorers}]");
-    let ports = ["gateway", "--listen", &listen, "--http", &http];
     let settings = [
         scorers.as_str(),
         "epp.strategy=load",
@@ -101,14 +99,17 @@ pub(super) fn gateway(scorers: &str, more: &[&str]) -> Role {
     ];
     let settings = settings.map(|setting| ["--set", setting]);
 
-    let role = Role::start(&[&ports, settings.as_flattened(), more].concat());
-    ready(&role.at("http"));
+    let role = start(
+        Role::GatewayWithoutIndex,
+        &[settings.as_flattened(), more].concat(),
+    );
+    role.ready();
     assert_eq!(chat(&role), 200);
     role
 }
 
-fn chat(gateway: &Role) -> u16 {
-    chat_at(&gateway.at("listen"))
+fn chat(gateway: &Running) -> u16 {
+    chat_at(&gateway.listen())
 }
 
 fn chat_at(url: &str) -> u16 {
@@ -116,12 +117,11 @@ fn chat_at(url: &str) -> u16 {
     let content = format!("{} is a new question", NUMBER.fetch_add(1, SeqCst));
     let body = json!({"model": "q", "messages": [{"role": "user", "content": content}]});
 
-    let args = ["--max-time", "120", "--json", &body.to_string()];
-    curl(&format!("{url}/chat/completions"), &args).0
+    post(&format!("{url}/chat/completions"), &body.to_string()).0
 }
 
 /// Whether the gateway sends the engine any of a number of new requests. All must be answered.
-pub(super) fn is_used(engine: &HoldingEngine, gateway: &Role) -> bool {
+pub(super) fn is_used(engine: &HoldingEngine, gateway: &Running) -> bool {
     let before = engine.state.requests.load(SeqCst);
     (0..REQUESTS).any(|_| {
         assert_eq!(chat(gateway), 200);
@@ -130,31 +130,31 @@ pub(super) fn is_used(engine: &HoldingEngine, gateway: &Role) -> bool {
 }
 
 /// Runs `kvatlas pool` at a process, and returns all that it has said. It must succeed.
-pub(super) fn pool(process: &Role, args: &[&str]) -> String {
-    let output = run(&[&["pool"], args, &["--http", &process.at("http")]].concat());
+pub(super) fn pool(process: &Running, args: &[&str]) -> String {
+    let output = run(&[&["pool"], args, &["--http", &process.http()]].concat());
     let said = text(&output.stdout) + &text(&output.stderr);
     assert!(output.status.success(), "{args:?}: {said}");
     said
 }
 
-pub(super) fn start_waiting(process: &Role, engine: &HoldingEngine) -> Killed {
-    let url = process.at("http");
+pub(super) fn start_waiting(process: &Running, engine: &HoldingEngine) -> KillOnDrop {
+    let url = process.http();
     let mut command = kvatlas(&["pool", "drain", &engine.address, "--wait", "--http", &url]);
-    Killed(command.stdout(Stdio::null()).spawn().expect("starts"))
+    KillOnDrop::spawn(command.stdout(Stdio::null()))
 }
 
-pub(super) fn progress(process: &Role, engine: &HoldingEngine) -> Value {
+pub(super) fn progress(process: &Running, engine: &HoldingEngine) -> Value {
     let url = format!(
         "{}/v1/pool/drains?endpoint={}",
-        process.at("http"),
+        process.http(),
         engine.address
     );
-    let (status, body) = http("GET", &url);
+    let (status, body) = get(&url);
     assert_eq!(status, 200, "{body}");
     serde_json::from_str(&body).expect("JSON")
 }
 
-pub(super) fn awaited(process: &Role, engine: &HoldingEngine) -> Vec<String> {
+pub(super) fn awaited(process: &Running, engine: &HoldingEngine) -> Vec<String> {
     let names = progress(process, engine)["drain"]["awaited"].take();
     serde_json::from_value(names).expect("names")
 }
