@@ -170,6 +170,6 @@ fn clients_do_what_they_have_the_right_to() {
     wait_for("no finding", || {
         let found = examine();
         let is_found = broken.iter().any(|text| found.contains(text));
-        (!is_found && found.contains("findings")).then_some(())
+        (!is_found && found.contains(" finding")).then_some(())
     });
 }
