@@ -32,6 +32,8 @@ impl Browser {
             // By default a browser also contacts its vendor's servers.
             "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
             "--no-proxy-server",
+            // Hidden pages that every start would render.
+            "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,SpareRendererForSitePerProcess",
         ];
         let options = json!({ "goog:chromeOptions": { "args": args } });
         let wanted = json!({ "capabilities": { "alwaysMatch": options } });

@@ -58,6 +58,8 @@ fn every_role_takes_the_configuration_of_the_manifests() {
 #[test]
 fn the_chart_takes_its_values_and_gives_the_manifests() {
     let checked = Command::new(format!("{DEPLOY}/kubernetes/check.sh"))
+        // Each of its many Helm runs is too short to need garbage collection.
+        .env("GOGC", "off")
         .output()
         .expect("bash");
     let said = text(&checked.stdout) + &text(&checked.stderr);
