@@ -13,6 +13,7 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::Settings;
 use crate::findings::Findings;
 
 pub(crate) const MODEL: &str = "chaos";
@@ -25,7 +26,7 @@ pub(crate) const ENGINES: usize = 6;
 const CAPACITY: usize = 192;
 
 /// Between two steps of one engine, on average.
-const PAUSE: Duration = Duration::from_millis(8);
+pub(crate) const PAUSE: Duration = Duration::from_millis(8);
 
 /// How much of a delay an engine with a given rate makes up for.
 const BACKLOG: Duration = Duration::from_secs(1);
@@ -61,11 +62,7 @@ pub(crate) struct Fleet {
 
 impl Fleet {
     /// The engines start paused.
-    pub(crate) async fn start(
-        seed: u64,
-        events_per_second: Option<u64>,
-        findings: &Findings,
-    ) -> Result<Self> {
+    pub(crate) async fn start(seed: u64, settings: &Settings, findings: &Findings) -> Result<Self> {
         let mut fleet = Self {
             ports: Vec::new(),
             incarnations: (0..=ENGINES).map(|_| AtomicU32::new(1)).collect(),
@@ -86,8 +83,11 @@ impl Fleet {
                 Arc::clone(&fleet.engines[number]),
                 fleet.working.subscribe(),
             );
-            let rate = events_per_second.map(|all| all as f64 / ENGINES as f64);
-            let driver = drive(engine, number, seed, rate, working, findings.clone());
+            let pace = match settings.events_per_second {
+                Some(all) => Pace::EventsPerSecond(all as f64 / ENGINES as f64),
+                None => Pace::MeanPause(PAUSE * settings.pause_factor),
+            };
+            let driver = drive(engine, number, seed, pace, working, findings.clone());
             fleet.drivers.spawn(driver);
         }
         Ok(fleet)
@@ -131,12 +131,19 @@ impl Fleet {
     }
 }
 
-/// Runs random prompts on one engine while the fleet is working, at `rate` block events a second.
+/// How fast one engine works.
+#[derive(Clone, Copy)]
+enum Pace {
+    EventsPerSecond(f64),
+    MeanPause(Duration),
+}
+
+/// Runs random prompts on one engine while the fleet is working.
 async fn drive(
     engine: Arc<Mutex<Engine>>,
     number: usize,
     seed: u64,
-    rate: Option<f64>,
+    pace: Pace,
     mut working: watch::Receiver<bool>,
     findings: Findings,
 ) {
@@ -155,9 +162,11 @@ async fn drive(
         drop(engine);
         findings.count("block_events", events);
         let now = Instant::now();
-        due = match rate {
-            Some(rate) => due.max(now - BACKLOG) + Duration::from_secs_f64(events as f64 / rate),
-            None => now + PAUSE.mul_f64(random.random_range(0.2..1.8)),
+        due = match pace {
+            Pace::EventsPerSecond(rate) => {
+                due.max(now - BACKLOG) + Duration::from_secs_f64(events as f64 / rate)
+            }
+            Pace::MeanPause(pause) => now + pause.mul_f64(random.random_range(0.2..1.8)),
         };
         // A timer takes a millisecond even if it is due.
         match due > now {

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
 use crate::client::{Client, is_transport_error, longest_match};
-use crate::cluster::Scorer;
+use crate::cluster::Cluster;
 use crate::findings::Findings;
 use crate::fleet::{ANCHOR_BLOCKS, MODEL, anchor};
 
@@ -24,7 +24,8 @@ const PACE: Duration = Duration::from_millis(2);
 const CALLERS: usize = 3;
 
 /// The callers run until the result is dropped.
-pub(crate) fn start(scorers: &[Scorer], findings: &Findings) -> anyhow::Result<JoinSet<()>> {
+pub(crate) fn start(cluster: &Cluster, findings: &Findings) -> anyhow::Result<JoinSet<()>> {
+    let scorers = &cluster.scorers;
     let mut tasks = JoinSet::new();
     let mut ready = Vec::new();
     for scorer in scorers {
@@ -39,6 +40,7 @@ pub(crate) fn start(scorers: &[Scorer], findings: &Findings) -> anyhow::Result<J
             clients: clients.collect::<Result<_, _>>()?,
             ready: ready.clone(),
             offset,
+            pause: PACE * cluster.settings.pause_factor,
             findings: findings.clone(),
         };
         tasks.spawn(caller.run());
@@ -57,6 +59,7 @@ struct Caller {
     clients: Vec<Client>,
     ready: Vec<watch::Receiver<bool>>,
     offset: usize,
+    pause: Duration,
     findings: Findings,
 }
 
@@ -69,7 +72,7 @@ impl Caller {
                 let what = format!("no scorer answers a call: {}", tried.join("; "));
                 self.findings.violation("availability", what);
             }
-            tokio::time::sleep(PACE).await;
+            tokio::time::sleep(self.pause).await;
         }
     }
 

@@ -107,6 +107,10 @@ pub(crate) struct Settings {
     /// thousands.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) events_per_second: Option<u64>,
+    /// Engines, writers and clients pause so many times as long between their messages.
+    /// Without it, their load takes all the CPU time that a debug build can get.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) pause_factor: u32,
     /// Nodes keep their whole log, and lost-disks begins when it has so many entries;
     /// default: snapshots keep the log short.
     #[arg(long)]

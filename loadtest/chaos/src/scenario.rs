@@ -15,8 +15,8 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-use crate::Backend;
 use crate::world::World;
+use crate::{Backend, fleet};
 
 /// Which faults, in which order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -155,6 +155,9 @@ impl Scenario {
         }
         world.recover().await?;
         dice.wait(100..300).await;
+        // An index learns of an engine's restart from its next message.
+        tokio::time::sleep(2 * fleet::PAUSE * world.cluster.settings.pause_factor).await;
+
         world.compare().await?;
         world.heal().await;
         Ok(())

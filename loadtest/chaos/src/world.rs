@@ -46,7 +46,7 @@ impl World {
         seed: u64,
         findings: &Findings,
     ) -> Result<Self> {
-        let fleet = Fleet::start(seed, settings.events_per_second, findings).await?;
+        let fleet = Fleet::start(seed, settings, findings).await?;
         let mut warm = WarmEngine::start(seed).await?;
         let mut cluster = Cluster::prepare(settings, dir, &fleet, warm.ports).await?;
         cluster.start().await?;
@@ -101,6 +101,7 @@ impl World {
                 working: self.writing.subscribe(),
                 in_flight: Arc::clone(&self.in_flight),
                 last: self.last_ack.clone(),
+                pause_factor: self.cluster.settings.pause_factor,
                 findings: self.findings.clone(),
             };
             self.tasks.spawn(writer.run());
@@ -119,6 +120,7 @@ impl World {
                 chains: self.chains.clone(),
                 findings: self.findings.clone(),
                 random: SmallRng::seed_from_u64(seed ^ 0x00c4_ec4e ^ index as u64),
+                pause_factor: self.cluster.settings.pause_factor,
             };
             self.tasks.spawn(checker.run());
         }

@@ -97,6 +97,7 @@ pub(crate) struct Writer {
     pub(crate) in_flight: Arc<RwLock<()>>,
     pub(crate) last: LastAck,
     pub(crate) findings: Findings,
+    pub(crate) pause_factor: u32,
 }
 
 #[derive(Default)]
@@ -118,7 +119,7 @@ impl Writer {
             // Writing may have been paused before the lock was taken.
             if *self.working.borrow() {
                 number = self.write(number, &mut connections).await;
-                tokio::time::sleep(PACE).await;
+                tokio::time::sleep(PACE * self.pause_factor).await;
             }
         }
     }
@@ -147,7 +148,7 @@ impl Writer {
             }
             self.findings.count("append_retries", 1);
             self.next_target(&status, connections);
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_PAUSE * self.pause_factor).await;
         }
     }
 

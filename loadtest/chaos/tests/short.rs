@@ -22,8 +22,13 @@ fn suite(arguments: &[&str]) -> Output {
         .expect("the suite runs")
 }
 
-/// Runs a scenario; not one violation.
+/// Runs a scenario under a load that a debug build keeps up with.
 fn holds(arguments: &[&str], runs: usize) {
+    holds_at_full_load(&[arguments, &["--pause-factor", "8"]].concat(), runs);
+}
+
+/// For faults that should meet full queues and a long Raft log.
+fn holds_at_full_load(arguments: &[&str], runs: usize) {
     let output = suite(arguments);
     let printed = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -39,7 +44,7 @@ fn the_leader_dies() {
 
 #[test]
 fn all_nodes_lose_power() {
-    holds(&["power-loss", "--seed", "1"], 1);
+    holds_at_full_load(&["power-loss", "--seed", "1"], 1);
 }
 
 #[test]
@@ -54,12 +59,12 @@ fn nodes_are_cut_off() {
 
 #[test]
 fn processes_freeze() {
-    holds(&["freeze", "--seed", "1"], 1);
+    holds_at_full_load(&["freeze", "--seed", "1"], 1);
 }
 
 #[test]
 fn files_are_damaged() {
-    holds(&["damaged-disk", "--seed", "1"], 1);
+    holds_at_full_load(&["damaged-disk", "--seed", "1"], 1);
 }
 
 #[test]

@@ -1,14 +1,17 @@
 //! The leader and the nodes' log positions, as the nodes report them.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use loadtest_testbed::{Port, grpc, retry};
+use loadtest_testbed::{Certificates, Port, grpc, retry};
 use proto_api::v1::store_admin_client::StoreAdminClient;
 use proto_api::v1::{StoreNode as NodeStatus, StoreRole, StoreStatusRequest};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tonic::Request;
 
-use super::{Cluster, StoreNode};
+use super::Cluster;
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
@@ -114,30 +117,36 @@ impl Cluster {
         .await
     }
 
-    /// The status of every node that answers.
+    /// The status of every node that answers. All are asked at once, so that their positions compare.
     async fn statuses(&self) -> Vec<NodeStatus> {
-        let mut statuses = Vec::new();
-        for node in self
-            .nodes
-            .iter()
-            .filter(|node| node.member.server.is_running())
-        {
-            if let Ok(Ok(answer)) = tokio::time::timeout(ANSWER_LIMIT, self.status_of(node)).await {
-                statuses.push(answer);
+        let mut calls = JoinSet::new();
+        for node in &self.nodes {
+            let server = &node.member.server;
+            if server.is_running() {
+                let call = status_of(
+                    node.id,
+                    server.address(Port::Listen),
+                    self.certificates.clone(),
+                );
+                calls.spawn(async { timeout(ANSWER_LIMIT, call).await? });
             }
         }
-        statuses
-    }
 
-    async fn status_of(&self, node: &StoreNode) -> Result<NodeStatus> {
-        let address = node.member.server.address(Port::Listen);
-        let endpoint = grpc::store_endpoint(address, self.certificates.as_ref())?;
-        let mut client = StoreAdminClient::new(endpoint.connect().await?);
-        let mut request = Request::new(StoreStatusRequest {});
-        request.set_timeout(ANSWER_LIMIT);
-        let status = client.status(request).await?.into_inner();
-        let mut own = status.nodes.into_iter().filter_map(|node| node.node);
-        own.find(|status| status.node_id == node.id)
-            .context("the node says nothing of itself")
+        calls.join_all().await.into_iter().flatten().collect()
     }
+}
+
+async fn status_of(
+    id: u64,
+    address: SocketAddr,
+    certificates: Option<Certificates>,
+) -> Result<NodeStatus> {
+    let endpoint = grpc::store_endpoint(address, certificates.as_ref())?;
+    let mut client = StoreAdminClient::new(endpoint.connect().await?);
+    let mut request = Request::new(StoreStatusRequest {});
+    request.set_timeout(ANSWER_LIMIT);
+    let status = client.status(request).await?.into_inner();
+    let mut own = status.nodes.into_iter().filter_map(|node| node.node);
+    own.find(|status| status.node_id == id)
+        .context("the node says nothing of itself")
 }

@@ -25,7 +25,7 @@ const RATE_MIN: f64 = 0.95;
 /// given, and no question may fail.
 pub(super) async fn lost_disks(world: &mut World, dice: &mut Dice) -> Result<()> {
     let settings = world.cluster.settings.clone();
-    let _callers = load::start(&world.cluster.scorers, &world.findings)?;
+    let _callers = load::start(&world.cluster, &world.findings)?;
     let entries = settings.log_entries.unwrap_or(0);
     world.step(format!("wait for a log of {entries} entries"));
     while world.cluster.log_entries().await < entries {

@@ -102,7 +102,7 @@ pub(super) async fn upgrade(world: &mut World, dice: &mut Dice) -> Result<()> {
     order.remove(order.iter().position(holds_state).context("no state")?);
     restart_each(world, dice, &order, Some(&settings.kvatlas)).await?;
     world.step("one process of the older release is left");
-    let load = load::start(&world.cluster.scorers, &world.findings)?;
+    let load = load::start(&world.cluster, &world.findings)?;
     tokio::time::sleep(if settings.backend.is_redis() {
         CHALLENGE
     } else {
@@ -120,7 +120,7 @@ pub(super) async fn upgrade(world: &mut World, dice: &mut Dice) -> Result<()> {
     world.resume();
     restart_all(world, dice, Some(&settings.kvatlas)).await?;
     world.step("wait for the new format");
-    let _load = load::start(&world.cluster.scorers, &world.findings)?;
+    let _load = load::start(&world.cluster, &world.findings)?;
     let upgraded = Instant::now();
     while world.cluster.rules_version().await <= older_rules {
         ensure!(

@@ -129,7 +129,7 @@ pub(super) async fn restart_each(
     order: &[Who],
     binary: Option<&Path>,
 ) -> Result<()> {
-    let load = load::start(&world.cluster.scorers, &world.findings)?;
+    let load = load::start(&world.cluster, &world.findings)?;
     dice.wait(200..400).await;
     for &who in order {
         world.check_exits();
