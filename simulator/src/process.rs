@@ -1,5 +1,4 @@
-//! The processes that the demo and the tests run beside the engines: started, signalled, measured, and
-//! killed when dropped.
+//! Child processes and free ports, for the replicated demo. The test bed builds on them.
 
 use std::collections::VecDeque;
 use std::fs::{self, OpenOptions};
@@ -66,14 +65,6 @@ impl Program {
         }
     }
 
-    /// A program that inherits this process's output. `args` are separated by spaces.
-    pub fn without_log(binary: &Path, name: &str, args: &str) -> Self {
-        let args = args.split(' ').map(str::to_owned);
-        let mut program = Self::new(binary, Path::new(""), name, args);
-        program.log = None;
-        program
-    }
-
     /// A role of `kvatlas`. Its settings and its log are `NAME.yaml` and `NAME.log` in the
     /// folder.
     pub fn role(
@@ -133,12 +124,6 @@ impl Program {
 }
 
 impl Process {
-    /// Starts the same program again. Call it after the process has ended.
-    pub fn start_again(&mut self) -> Result<()> {
-        *self = self.program.start()?;
-        Ok(())
-    }
-
     pub fn name(&self) -> &str {
         &self.program.name
     }
@@ -179,41 +164,10 @@ impl Process {
         let killed = self.child.kill().await;
         killed.with_context(|| format!("kill {}", self.name()))
     }
-
-    /// Sends SIGTERM and waits for the exit. Kills the process and fails after `limit`.
-    pub async fn terminate(&mut self, limit: Duration) -> Result<ExitStatus> {
-        self.signal("TERM").await?;
-        match tokio::time::timeout(limit, self.child.wait()).await {
-            Ok(status) => Ok(status?),
-            Err(_) => {
-                self.kill().await?;
-                bail!("{} did not end within {limit:?} of SIGTERM", self.name())
-            }
-        }
-    }
-
-    /// `name` is without `SIG`.
-    pub async fn signal(&self, name: &str) -> Result<()> {
-        let id = self.id.to_string();
-        let mut command = Command::new("kill");
-        let sent = command.args(["-s", name, &id]).stderr(Stdio::null());
-        if !sent.status().await.context("run kill")?.success() {
-            bail!("{} has ended and takes no SIG{name}", self.name());
-        }
-        Ok(())
-    }
-
-    pub fn resident_bytes(&self) -> Result<u64> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.id))
-            .with_context(|| format!("{} has ended", self.name()))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kib = line.and_then(|line| line.split_whitespace().next());
-        Ok(kib.context("no VmRSS:")?.parse::<u64>()? << 10)
-    }
 }
 
 /// Probes `/readyz` at this port of 127.0.0.1 once. Any answer but 200 is the error.
-pub async fn readyz(port: u16) -> Result<()> {
+async fn readyz(port: u16) -> Result<()> {
     let mut answer = Vec::new();
     let exchange = async {
         let mut stream = TcpStream::connect(loopback(port)).await?;
@@ -264,16 +218,4 @@ pub async fn free_ports<const N: usize>() -> Result<[u16; N]> {
         *port = free_port().await?;
     }
     Ok(ports)
-}
-
-/// Returns when something listens on a port of 127.0.0.1.
-pub async fn wait_for_port(port: u16, limit: Duration) -> Result<()> {
-    let deadline = Instant::now() + limit;
-    while Instant::now() < deadline {
-        if TcpStream::connect(loopback(port)).await.is_ok() {
-            return Ok(());
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    bail!("nothing listens on port {port} after {limit:?}")
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use simulator::engine::CacheEvent;
+use simulator::process::loopback;
 use simulator::publisher::{Publisher, PublisherConfig};
 use simulator::{EventsEndpoint, unix_time};
 
 use crate::cache::Cache;
 use crate::feed::Feed;
-use crate::loopback;
 use crate::payload::payload;
 use crate::prompts::Prompt;
 

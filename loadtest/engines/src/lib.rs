@@ -1,4 +1,4 @@
-//! Simulated engines with real caches and real sockets, and the processes they are run against.
+//! Simulated engines with real caches and real sockets, and a proxy that injects network faults.
 //!
 //! An [`Engine`] runs prompts through a [`Cache`] and publishes the changes as vLLM does, replay
 //! socket included. Its cache is the ground truth that an index is compared with. This crate shares
@@ -10,7 +10,6 @@
 mod cache;
 mod engine;
 mod feed;
-mod harness;
 mod payload;
 mod prompts;
 mod proxy;
@@ -18,10 +17,6 @@ mod proxy;
 pub use cache::Cache;
 pub use engine::{Engine, Ports};
 pub use feed::Feed;
-pub use harness::{kvatlas_for_tests, until_interrupted};
 pub use payload::{payload, stamp};
 pub use prompts::{BLOCK_SIZE, Population, Prompt};
 pub use proxy::{Proxy, Quality};
-pub use simulator::process::{
-    Process, Program, free_port, free_ports, loopback, readyz, wait_for_port,
-};

@@ -249,10 +249,12 @@ impl Server {
 
     /// Needs Linux.
     pub fn resident_bytes(&self) -> Result<u64> {
-        let process = self.process.as_ref();
-        process
-            .with_context(|| format!("{} does not run", self.name()))?
-            .resident_bytes()
+        let status = fs::read_to_string(format!("/proc/{}/status", self.id()?))?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        let kib = line.and_then(|line| line.split_whitespace().next());
+
+        let kib = kib.with_context(|| format!("{} has ended", self.name()))?;
+        Ok(kib.parse::<u64>()? << 10)
     }
 
     pub fn signal(&self, signal: Signal) -> Result<()> {
