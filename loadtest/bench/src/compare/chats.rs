@@ -28,6 +28,9 @@ const CACHE_TOKENS_PER_WORD: usize = 4;
 /// Of all connections together. Each connection sends at least one.
 const SLICE_REQUESTS: u64 = 4;
 
+/// After so many requests without any KV event, a gateway stops asking its scorer.
+const REQUESTS_UNTIL_ESTIMATES: u64 = 100;
+
 /// The share of the next turns' tokens that must be cached, and be predicted as cached. The turns
 /// repeat 96%, but a turn can overtake the KV events of the previous one.
 const HIT_RATE_MIN: f64 = 0.8;
@@ -78,6 +81,14 @@ impl Chats {
         for engine in pool {
             chat(&mut Client::connect(engine).await?, &first_turn).await?;
         }
+
+        if router == Router::GatewayWithoutEvents {
+            let mut client = Client::connect(server.address(Port::Listen)).await?;
+            let one_word = Traffic::one_at_a_time(Prompts::New, 1);
+            for number in 0..REQUESTS_UNTIL_ESTIMATES {
+                chat(&mut client, &one_word.body(0, number)).await?;
+            }
+        }
         Self::connect(router, server, traffic, engines).await
     }
 
@@ -87,7 +98,7 @@ impl Chats {
         pool: &[SocketAddr],
     ) -> Result<Self> {
         let gateway = start_measured_gateway(binary, pool).await?;
-        Self::connect(Router::GatewayWithoutEvents, gateway, traffic, Vec::new()).await
+        Self::connect(Router::Gateway, gateway, traffic, Vec::new()).await
     }
 
     async fn connect(
@@ -174,12 +185,15 @@ impl Subject for Chats {
     }
 
     async fn verify(&mut self) -> Result<()> {
-        match self.router {
-            Router::Gateway => wait_for_events(&self.server, &self.engines).await?,
-            Router::GatewayWithoutEvents => {}
+        let mode = match self.router {
+            Router::Gateway => {
+                wait_for_events(&self.server, &self.engines).await?;
+                "tracking"
+            }
+            Router::GatewayWithoutEvents => "estimated",
             // The slices have checked that every request was served.
             Router::Smg => return Ok(()),
-        }
+        };
 
         let metrics = self.server.metrics().await?;
         let growth = |name: &str, labels: &[&str]| {
@@ -187,11 +201,11 @@ impl Subject for Chats {
         };
 
         let requests = self.requests as f64;
-        let tracked = growth("kvatlas_epp_decisions_total", &["tracking"]);
+        let decided = growth("kvatlas_epp_decisions_total", &[mode]);
         let fallbacks = growth("kvatlas_epp_fallbacks_total", &[]);
         ensure!(
-            tracked == requests && fallbacks == 0.0,
-            "{tracked} of {requests} requests were routed by their tokens, with {fallbacks} fallbacks"
+            decided == requests && fallbacks == 0.0,
+            "{decided} of {requests} requests were routed in the mode `{mode}`, with {fallbacks} fallbacks"
         );
 
         let not_up = metrics.sum("kvatlas_epp_engines_not_up", &[]);
