@@ -40,5 +40,7 @@ jobs:
           key: tools-${{ runner.arch }}-${{ hashFiles('test.sh') }}
       - run: ./test.sh
       - run: ./test.sh --alone
+      - name: Memory order of the index
+        run: RUSTFLAGS='--cfg kvatlas_loom' cargo test --locked -p scorer-index --lib --target-dir target/loom loom_tests
       - name: Known vulnerabilities
         run: PATH="$PATH:$PWD/target/tools/bin" cargo deny check advisories

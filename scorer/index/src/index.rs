@@ -1,15 +1,15 @@
 //! The public interface of the index.
 
 use std::sync::Arc;
-use std::sync::atomic::{Ordering, fence};
+use std::sync::atomic::Ordering;
 
 use hashbrown::HashSet;
-use parking_lot::Mutex;
 use proto_model::{BlockKey, Delta, Holder, Medium, MediumSet};
 
 use crate::lookup::lookup;
 use crate::shared::{Core, SharedIndex, TornRead};
 use crate::sharing::{MAX_SETS, sharing};
+use crate::sync::{Mutex, fence};
 use crate::table::SUB_TABLES;
 use crate::writer::Writer;
 use crate::{Matches, Scratch, Sharing};
@@ -22,7 +22,7 @@ const LOCK_FREE_ATTEMPTS: usize = 16;
 #[derive(Debug)]
 pub struct PrefixIndex {
     shared: Arc<SharedIndex>,
-    writer: Mutex<Writer>,
+    pub(crate) writer: Mutex<Writer>,
 }
 
 impl PrefixIndex {

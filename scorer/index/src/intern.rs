@@ -8,7 +8,7 @@ mod edits;
 mod space;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
@@ -17,6 +17,7 @@ use proto_model::MediumSet;
 use crate::lanes;
 use crate::lanes::{SetId, SetView};
 use crate::shared::{Core, SET_PAGE, SetPage};
+use crate::sync::{AtomicU64, spare_word};
 use edits::EditCache;
 use space::Space;
 
@@ -290,10 +291,9 @@ fn find_word(core: &Core, offset: u32) -> Option<&AtomicU64> {
 
 /// Like [`find_word`] for the writer, whose core has all pages.
 fn word(core: &Core, offset: u32) -> &AtomicU64 {
-    static NOWHERE: AtomicU64 = AtomicU64::new(0);
     let word = find_word(core, offset);
     debug_assert!(word.is_some(), "set record {offset} lies in no page");
-    word.unwrap_or(&NOWHERE)
+    word.unwrap_or_else(spare_word)
 }
 
 /// The number of blocks that refer to a record; 0 if its page has been dropped.

@@ -33,6 +33,7 @@ mod model_tests;
 mod page;
 mod shared;
 mod sharing;
+mod sync;
 mod table;
 mod writer;
 

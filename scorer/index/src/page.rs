@@ -12,14 +12,15 @@
 //! with a group's checksum are taken to be the group's keys. A false match is as unlikely as two
 //! blocks with the same key.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use proto_model::BlockKey;
 use proto_model::processor::prefetch;
 
 use crate::lanes::SetId;
+use crate::sync::{AtomicU32, AtomicU64, IS_LOOM};
 
-pub(crate) const PAGE: usize = 1024;
+pub(crate) const PAGE: usize = if IS_LOOM { 64 } else { 1024 };
 
 pub(crate) const GROUP: usize = 8;
 

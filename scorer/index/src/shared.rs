@@ -1,15 +1,10 @@
 //! The structures that readers see. One writer changes them while any number of readers read them,
 //! through atomics only, except for [`Core::slots`]. Readers write nothing but the pages' shortcuts.
 
-#[cfg(test)]
-mod interleave;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
-use std::sync::{Arc, OnceLock};
-
-use arc_swap::ArcSwap;
 use hashbrown::HashMap;
-use parking_lot::RwLock;
 use proto_model::processor::prefetch;
 use proto_model::{BlockKey, Holder, Medium, MediumSet};
 
@@ -17,10 +12,11 @@ use crate::lanes;
 use crate::lanes::{SetId, SetView};
 use crate::page::GroupChecksum;
 use crate::page::{PAGE, Page};
+use crate::sync::{ArcSwap, AtomicU32, AtomicU64, IS_LOOM, OnceLock, RwLock, fence};
 use crate::table::{KeyHash, SUB_TABLES, SubTable};
 
 /// Words per set page; no record is longer.
-pub(crate) const SET_PAGE: usize = 8192;
+pub(crate) const SET_PAGE: usize = if IS_LOOM { 64 } else { 8192 };
 
 /// The most keys that are prefetched together. Their lines stay in the first-level cache.
 const PREFETCH_BURST: usize = 64;
@@ -177,8 +173,6 @@ impl Core {
     /// The block in a slot, if the slot is occupied and has this key.
     #[inline]
     fn block_at(&self, slot: u32, key: u64) -> Result<Option<Found<'_>>, TornRead> {
-        #[cfg(test)]
-        interleave::now(self);
         let (page, offset) = self.page(slot)?;
         page.prefetch(offset);
         Ok(page

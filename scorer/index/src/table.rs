@@ -18,11 +18,13 @@
 //! slot of a later entry, so the key in the slot decides.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use proto_model::processor::prefetch;
 
-pub(crate) const SUB_TABLES: usize = 256;
+use crate::sync::{AtomicU8, AtomicU16, AtomicU32, AtomicU64, IS_LOOM};
+
+pub(crate) const SUB_TABLES: usize = if IS_LOOM { 4 } else { 256 };
 
 const BUCKET: usize = 8;
 
@@ -68,7 +70,7 @@ impl KeyHash {
     #[inline]
     pub(crate) fn unpack(packed: u32) -> Self {
         Self {
-            sub: (packed >> TAG_BITS) as usize,
+            sub: (packed >> TAG_BITS) as usize % SUB_TABLES,
             tag: packed % (1 << TAG_BITS),
         }
     }

@@ -1,6 +1,6 @@
 //! The single writer: applies deltas with atomic stores that readers may see at any time.
 //!
-//! These rules make lock-free reads correct:
+//! These rules make lock-free reads correct, and `loom_tests` checks them:
 //!
 //! 1. Write order: a block's key comes before its set and its table entry. A block whose set is
 //!    empty counts as absent, even with an entry. A set's record is written before its id. A group's
@@ -25,11 +25,13 @@ mod changes;
 mod compact;
 mod groups;
 mod holder_slots;
+#[cfg(all(test, kvatlas_loom))]
+mod loom_tests;
 mod prefetch;
 mod purge;
 mod stale;
 
-use std::hash::{BuildHasher, Hasher, RandomState};
+use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -39,6 +41,7 @@ use crate::intern::Interner;
 use crate::lanes::MEDIA;
 use crate::page::{PAGE, Page};
 use crate::shared::{Core, SharedIndex, directory};
+use crate::sync::RandomState;
 use crate::table::{SUB_TABLES, SubTable};
 use crate::{IndexLimits, IndexStats};
 use arena::Arena;
@@ -88,7 +91,7 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(limits: IndexLimits) -> Self {
-        let core = Arc::new(Core::new(RandomState::new().build_hasher().finish()));
+        let core = Arc::new(Core::new(RandomState::default().build_hasher().finish()));
         let mut writer = Self {
             limits,
             shared: Arc::new(SharedIndex::new(Arc::clone(&core))),

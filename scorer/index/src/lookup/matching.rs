@@ -1,12 +1,11 @@
 //! The result of a lookup, and the memory that lookups reuse.
 
-use std::sync::atomic::AtomicU64;
-
 use proto_model::{Holder, Medium};
 
 use super::survivors::Survivors;
 use crate::lanes::SPAN;
 use crate::shared::live_holder;
+use crate::sync::AtomicU64;
 
 /// How much of the prompt one holder holds, from the first block on, without a
 /// hole. At least one block.

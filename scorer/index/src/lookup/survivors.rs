@@ -6,13 +6,14 @@
 #[cfg(test)]
 mod tests;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use proto_model::{Holder, Medium};
 
 use super::matching::MatchCollector;
 use crate::lanes::{SetId, SetView};
 use crate::shared::{Core, TornRead};
+use crate::sync::AtomicU64;
 use crate::{HolderFilter, Match, lanes};
 
 /// The media bits of a lane: none for the GPU.
