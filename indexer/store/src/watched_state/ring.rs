@@ -126,10 +126,19 @@ impl Ring {
             if may_hold && self.holds.contains_key(&self.floor) {
                 break;
             }
+            self.drop_oldest();
+        }
+    }
 
-            let Some(oldest) = self.items.pop_front() else {
-                break;
-            };
+    /// Drops the deltas up to and including `revision`.
+    pub(crate) fn drop_through(&mut self, revision: Revision) {
+        while self.floor < revision.min(self.head()) {
+            self.drop_oldest();
+        }
+    }
+
+    fn drop_oldest(&mut self) {
+        if let Some(oldest) = self.items.pop_front() {
             self.bytes -= oldest.bytes;
             self.floor = oldest.revision;
             self.floor_fingerprint = oldest.fingerprint;

@@ -266,7 +266,11 @@ enum RingRead {
 }
 
 fn read_ring(shared: &SharedState, at: Position) -> RingRead {
-    let core = shared.core.lock();
+    let mut core = shared.core.lock();
+    if shared.settings.has_one_reader {
+        core.ring.drop_through(at.revision);
+    }
+
     match core.ring.after(at) {
         After::Next(applied) => {
             let position = Position {
