@@ -34,8 +34,8 @@ const PENDING_BYTES: usize = 32 << 20;
 /// Most appends in flight, besides one that renews the lease. No publisher is in two of them.
 const APPENDS: usize = 4;
 
-/// The most messages that the driver takes from the queue before it looks at its other inputs.
-const INBOUND_BURST: usize = 32;
+/// The most entries that the driver takes from the queue before it looks at its other inputs.
+const INBOUND_AT_ONCE: usize = 32;
 
 /// Most checks of idle engines at a time.
 const IDLE_CHECKS: usize = 256;
@@ -153,7 +153,7 @@ impl Driver {
                 Some(check) = self.idle_checks.next() => self.publishers.idle_checked(&check),
                 () = &mut batch_timer, if due.is_some() => {}
                 inbound = inputs.inbound.recv(), if is_queue_open && has_capacity => match inbound {
-                    Some(inbound) => self.handle_burst(inbound, &mut inputs.inbound),
+                    Some(inbound) => self.handle_waiting(inbound, &mut inputs.inbound),
                     None => is_queue_open = false,
                 },
                 Some(replayed) = inputs.replayed.recv(), if has_capacity => {
@@ -179,11 +179,11 @@ impl Driver {
         }
     }
 
-    /// Handles `first` and the messages that wait behind it, until they fill a batch.
-    fn handle_burst(&mut self, first: Inbound, queue: &mut mpsc::Receiver<Inbound>) {
+    /// Handles `first` and the entries that wait behind it, until they fill a batch.
+    fn handle_waiting(&mut self, first: Inbound, queue: &mut mpsc::Receiver<Inbound>) {
         self.handle_inbound(first);
 
-        for _ in 1..INBOUND_BURST {
+        for _ in 1..INBOUND_AT_ONCE {
             if self.publishers.pending_bytes() >= self.limits.bytes {
                 return;
             }
@@ -211,7 +211,7 @@ impl Driver {
                 does_replay_work.store(answer, Ordering::Relaxed);
             }
             Inbound::Replaced(endpoint) => self.publishers.replaced(&endpoint),
-            Inbound::Live(live) => self.publishers.live(*live),
+            Inbound::Live(burst) => self.publishers.live(burst),
             Inbound::Closed {
                 connection,
                 is_drained,

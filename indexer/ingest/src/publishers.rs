@@ -21,12 +21,13 @@ use crate::append::BatchLimits;
 use crate::findings::{Description, FindingKind};
 use crate::lease::LeaseKeeper;
 use crate::order::{ReplayEnd, SecondOpinion, Work};
-use crate::receive::queue::{ConnectionId, LiveMessage};
+use crate::receive::queue::{Burst, ConnectionId, StreamRun};
 use crate::receive::resolver::Stream;
 use crate::replay::{ReplayNews, Replayed, Replayer};
 use crate::settings::{IngestSettings, ModelSettings};
 use crate::translate::models::{Models, hash_rules};
 use crate::translate::{SettingsProbe, TranslateContext, Translator};
+use crate::zmtp::Reservation;
 use connections::OpenConnection;
 use decode_steps::DECODE_BATCH_INTERVAL;
 use idle::IdleEngines;
@@ -142,39 +143,54 @@ impl Publishers {
         views
     }
 
-    pub(crate) fn live(&mut self, live: LiveMessage) {
-        let LiveMessage {
-            connection,
-            stream,
-            received,
-            permit,
-            share,
-        } = live;
-        let publisher = match self.admit(connection, &stream) {
+    pub(crate) fn live(&mut self, burst: Burst) {
+        let share = Arc::new(burst.share);
+        for run in burst.runs {
+            self.live_run(burst.connection, run, Arc::clone(&share));
+        }
+        drop(burst.permit);
+    }
+
+    fn live_run(&mut self, connection: ConnectionId, run: StreamRun, share: Arc<Reservation>) {
+        let publisher = match self.admit(connection, &run.stream) {
             Ok(publisher) => publisher,
-            Err(full) => return self.refuse(&stream, &full),
+            Err(full) => {
+                for _ in &run.messages {
+                    self.refuse(&run.stream, &full);
+                }
+                return;
+            }
         };
 
         // A batch costs an embedded store little.
         let batches_decode_steps = !self.settings.is_alone && !self.settings.batch_delay.is_zero();
         let has_capacity = self.held_bytes < HELD_BYTES;
+        let now = Instant::now();
+
         self.update(&publisher, |known, context| {
-            let sequence = received.sequence;
-            let now = Instant::now();
-            known.heard = Some((sequence, now));
-
-            let pending = known.translator.translate(received, context);
-            if batches_decode_steps {
-                known.decode_steps.note(&pending, now);
-            }
-
             let alone = known.connections.len() <= 1;
-            known.sequencer.live(pending, alone, has_capacity);
             known.shares.push(share);
 
-            clashes::check_shared_name(known, &publisher, connection, sequence, &context.findings);
+            for received in run.messages {
+                let sequence = received.sequence;
+                known.heard = Some((sequence, now));
+
+                let pending = known.translator.translate(received, context);
+                if batches_decode_steps {
+                    known.decode_steps.note(&pending, now);
+                }
+
+                known.sequencer.live(pending, alone, has_capacity);
+                clashes::check_shared_name(
+                    known,
+                    &publisher,
+                    connection,
+                    sequence,
+                    &context.findings,
+                );
+                known.report_notes(&publisher, context);
+            }
         });
-        drop(permit);
     }
 
     pub(crate) fn replayed(&mut self, replayed: Replayed) {
@@ -478,9 +494,7 @@ impl Publishers {
             metrics.replaying.dec();
         }
 
-        for note in known.sequencer.take_notes() {
-            known.note(note, publisher, &self.context);
-        }
+        known.report_notes(publisher, &self.context);
         start_replay_tasks(known, publisher, &self.replayer);
 
         let is_held_back =

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -22,12 +23,12 @@ use crate::decode::parse_live;
 use crate::findings::{Description, FindingKind, Findings};
 use crate::metrics::IngestMetrics;
 use crate::network::{self, Socket};
-use crate::translate::{PayloadReader, PayloadSettings};
+use crate::translate::{PayloadReader, PayloadSettings, ReceivedMessage};
 use crate::zmtp::{
-    Budget, Dialler, Incoming, MessageLimits, Received, SocketType, ZmtpConnection, ZmtpError,
+    Budget, Dialler, Incoming, MessageLimits, Reservation, SocketType, ZmtpConnection, ZmtpError,
 };
-use queue::{ConnectionId, Inbound, LiveMessage, QueueSender};
-use resolver::{PublisherResolver, StreamCache};
+use queue::{Burst, ConnectionId, Inbound, QueueSender, StreamRun};
+use resolver::{PublisherResolver, Stream, StreamCache};
 
 /// Time allowed for the TCP connection, and again for the ZMTP handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -242,8 +243,11 @@ impl Receiver<'_> {
                 incoming = connection.receive_or_sign() => incoming?,
             };
             let is_queued = match incoming {
-                Incoming::Message(message) => {
-                    connection.keep_alive_during(self.forward(message)).await?
+                Incoming::Message(first) => {
+                    let messages = std::iter::once(first.frames).chain(connection.buffered());
+                    let burst = messages.take(self.context.queue.burst_messages).collect();
+                    let forwarding = self.forward(burst, first.reservation);
+                    connection.keep_alive_during(forwarding).await?
                 }
                 Incoming::Alive(time) => {
                     let sending = self.context.queue.send(Inbound::Alive {
@@ -272,24 +276,58 @@ impl Receiver<'_> {
                 Ok(message) => message,
                 Err(error) => return matches!(error, ZmtpError::Closed),
             };
-            if !self.forward(message).await {
+            if !self
+                .forward(vec![message.frames], message.reservation)
+                .await
+            {
                 return false;
             }
         }
     }
 
-    /// Decodes and queues one message. False if the driver has ended.
-    async fn forward(&mut self, message: Received) -> bool {
-        let Received {
-            frames,
-            reservation,
-        } = message;
-        let metrics = &self.context.metrics;
-        let size: usize = frames.iter().map(|frame| frame.len()).sum();
-        metrics.received.inc();
+    /// Decodes and queues messages. False if the driver has ended.
+    async fn forward(
+        &mut self,
+        messages: Vec<Vec<Bytes>>,
+        reservation: Option<Reservation>,
+    ) -> bool {
+        let ReceiveContext { metrics, queue, .. } = self.context;
+        let size: usize = messages.iter().flatten().map(Bytes::len).sum();
+        metrics.received.inc_by(messages.len() as u64);
         metrics.received_bytes.inc_by(size as u64);
 
-        let frame = match parse_live(&frames) {
+        let Some((share, permit)) = queue.admit(&self.share, messages.len(), size).await else {
+            return false;
+        };
+        // From here on the queue's permit counts the messages.
+        drop(reservation);
+
+        let burst = Burst {
+            connection: self.id,
+            runs: self.decode_all(&messages),
+            permit,
+            share,
+        };
+        queue.send(Inbound::Live(burst)).await
+    }
+
+    fn decode_all(&mut self, messages: &[Vec<Bytes>]) -> Vec<StreamRun> {
+        let mut runs: Vec<StreamRun> = Vec::new();
+        for (stream, received) in messages.iter().filter_map(|frames| self.decode(frames)) {
+            match runs.last_mut() {
+                Some(run) if Arc::ptr_eq(&run.stream, &stream) => run.messages.push(received),
+                _ => runs.push(StreamRun {
+                    stream,
+                    messages: vec![received],
+                }),
+            }
+        }
+        runs
+    }
+
+    /// `None` if the message belongs to no publisher, which is reported.
+    fn decode(&mut self, frames: &[Bytes]) -> Option<(Arc<Stream>, ReceivedMessage)> {
+        let frame = match parse_live(frames) {
             Ok(frame) => frame,
             Err(error) => {
                 self.reject("frame", || Description {
@@ -297,15 +335,9 @@ impl Receiver<'_> {
                     expected: "3 frames: topic, sequence, payload".to_owned(),
                     advice: "point only the engines' KV event publishers at this socket".to_owned(),
                 });
-                return true;
+                return None;
             }
         };
-
-        let Some((share, permit)) = self.context.queue.admit(&self.share, size).await else {
-            return false;
-        };
-        // From here on the queue's permit counts the message.
-        drop(reservation);
 
         let received = self
             .payloads
@@ -314,8 +346,8 @@ impl Receiver<'_> {
         let resolved = self
             .cache
             .resolve(self.resolver, topic, received.rank(), self.id.remote);
-        let stream = match resolved {
-            Ok(stream) => stream,
+        match resolved {
+            Ok(stream) => Some((stream, received)),
             Err(error) => {
                 self.reject(error.label(), || Description {
                     seen: format!(
@@ -328,18 +360,9 @@ impl Receiver<'_> {
                         "set the engine's KVEventsConfig.topic, or configure the socket's identity"
                             .to_owned(),
                 });
-                return true;
+                None
             }
-        };
-
-        let live = LiveMessage {
-            connection: self.id,
-            stream,
-            received,
-            permit,
-            share,
-        };
-        self.context.queue.send(Inbound::Live(Box::new(live))).await
+        }
     }
 
     fn reject(&self, cause: &'static str, describe: impl FnOnce() -> Description) {

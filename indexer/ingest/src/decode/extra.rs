@@ -25,6 +25,10 @@ pub(super) fn read_extra_keys(
     let blocks = bounded_array(reader, FIELD, marker, reader.limits.hashes)?;
     let mut lists = Vec::new();
     for block in 0..blocks {
+        if reader.skip_exactly(&[Marker::Null.to_u8()]) {
+            continue;
+        }
+
         let keys = read_block(reader)?;
         if keys.is_empty() {
             continue;
@@ -53,10 +57,6 @@ pub(super) fn read_salt(reader: &mut Reader<'_>) -> Result<Option<String>, Fault
 
 fn read_block(reader: &mut Reader<'_>) -> Result<Vec<ExtraKey>, Fault> {
     let marker = reader.marker()?;
-    if marker == Marker::Null {
-        return Ok(Vec::new());
-    }
-
     let length = bounded_array(reader, FIELD, marker, reader.limits.extra_keys)?;
     reader.charge(length.saturating_mul(size_of::<ExtraKey>()))?;
     let mut keys = Vec::with_capacity(length);

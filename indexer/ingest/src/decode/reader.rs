@@ -8,7 +8,7 @@ use super::{BatchError, BlockRemoved, BlockStored, Limits};
 
 /// Elements that a vector may keep between events. A larger vector is freed, so that one large
 /// message does not pin its memory.
-const SPARE_ELEMENTS: usize = 8 * 1024;
+const SPARE_ELEMENTS: usize = 64 * 1024;
 
 /// Vectors that are used again, so that reading an event allocates nothing.
 #[derive(Debug, Default)]

@@ -319,7 +319,7 @@ impl ReadyQueue {
 
     /// Takes the next messages up to the limits, but always at least one.
     pub(super) fn next_messages(&mut self, messages: usize, bytes: usize) -> Vec<PendingMessage> {
-        let mut taken = Vec::new();
+        let mut taken = Vec::with_capacity(self.steps.len().min(messages));
         let mut size = 0;
         while let Some(AppendStep::Message(next)) = self.front() {
             size += next.bytes();

@@ -74,7 +74,7 @@ pub(crate) struct TrackedPublisher {
     pub(crate) connections: Vec<(ConnectionId, Option<IpAddr>)>,
     /// Its messages' reservations in their connections' shares. They are released when no message
     /// waits for a batch.
-    pub(crate) shares: Vec<Reservation>,
+    pub(crate) shares: Vec<Arc<Reservation>>,
     /// Whether it waits for a batch.
     pub(crate) queued: bool,
     pub(crate) decode_steps: DecodeSteps,
@@ -182,7 +182,13 @@ impl TrackedPublisher {
     }
 
     /// Counts and reports what the sequencer noticed.
-    pub(crate) fn note(&mut self, note: Note, publisher: &Publisher, context: &TranslateContext) {
+    pub(crate) fn report_notes(&mut self, publisher: &Publisher, context: &TranslateContext) {
+        for note in self.sequencer.take_notes() {
+            self.note(note, publisher, context);
+        }
+    }
+
+    fn note(&mut self, note: Note, publisher: &Publisher, context: &TranslateContext) {
         let metrics = &context.metrics;
         let findings = &context.findings;
         let subject = || publisher.to_string();

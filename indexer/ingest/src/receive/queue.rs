@@ -1,5 +1,8 @@
 //! The bounded queue between connections and the driver.
 //!
+//! Messages travel in bursts: those that one read has returned. Under load, the cost of passing
+//! the queue is thus shared by many messages.
+//!
 //! Each connection has a share. Its messages count against that share until they go into a batch,
 //! so a flood waits in its own socket, and not in front of other connections' messages.
 //!
@@ -14,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use common_server::metrics::SignedGauge;
 use proto_model::Endpoint;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::resolver::Stream;
 use crate::metrics::IngestMetrics;
@@ -22,9 +25,14 @@ use crate::settings::IngestSettings;
 use crate::translate::ReceivedMessage;
 use crate::zmtp::{Budget, Dialler, Reservation};
 
-/// Bytes on the wire of one connection's messages that wait for a batch. A message counts as 1 KiB
-/// at least, and a larger one than the share waits alone.
+/// Bytes on the wire of one connection's messages that wait for a batch. A larger burst waits alone.
 const SHARE_BYTES: usize = 1 << 20;
+
+/// A message counts as this much at least, because a short one grows when it is decoded.
+const MESSAGE_BYTES_MIN: usize = 1 << 10;
+
+/// The most messages of one burst. Other connections of the thread wait while it is decoded.
+const BURST_MESSAGES: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct ConnectionId {
@@ -52,7 +60,7 @@ pub(crate) enum Inbound {
     },
     /// The engine's process has restarted, or its events may have been another engine's.
     Replaced(Endpoint),
-    Live(Box<LiveMessage>),
+    Live(Burst),
     Closed {
         connection: ConnectionId,
         /// Whether the ingestor is stopping, and has read the connection to its end.
@@ -60,20 +68,29 @@ pub(crate) enum Inbound {
     },
 }
 
+/// Consecutive live messages of one connection.
 #[derive(Debug)]
-pub(crate) struct LiveMessage {
+pub(crate) struct Burst {
     pub(crate) connection: ConnectionId,
-    pub(crate) stream: Arc<Stream>,
-    pub(crate) received: ReceivedMessage,
+    /// Only one, unless the connection carries several publishers.
+    pub(crate) runs: Vec<StreamRun>,
     pub(crate) permit: QueuePermit,
     /// Its part of the connection's share.
     pub(crate) share: Reservation,
+}
+
+/// Consecutive messages of one publisher.
+#[derive(Debug)]
+pub(crate) struct StreamRun {
+    pub(crate) stream: Arc<Stream>,
+    pub(crate) messages: Vec<ReceivedMessage>,
 }
 
 /// Capacity in the queue, released on drop.
 #[derive(Debug)]
 pub(crate) struct QueuePermit {
     _reservation: Reservation,
+    places: OwnedSemaphorePermit,
     size: i64,
     messages: SignedGauge,
     bytes: SignedGauge,
@@ -81,7 +98,7 @@ pub(crate) struct QueuePermit {
 
 impl Drop for QueuePermit {
     fn drop(&mut self) {
-        self.messages.dec();
+        self.messages.dec_by(self.places.num_permits() as i64);
         self.bytes.dec_by(self.size);
     }
 }
@@ -92,7 +109,10 @@ impl Drop for QueuePermit {
 pub(crate) struct QueueSender {
     queue: mpsc::Sender<Inbound>,
     bytes: Budget,
+    messages: Arc<Semaphore>,
     share_bytes: usize,
+    /// The most messages that [`Self::admit`] takes at a time.
+    pub(crate) burst_messages: usize,
     pub(crate) time_slice: TimeSlice,
     metrics: IngestMetrics,
 }
@@ -106,7 +126,9 @@ impl QueueSender {
         let sender = Self {
             queue,
             bytes: Budget::new(settings.queue_budget()),
+            messages: Arc::new(Semaphore::new(settings.queue_messages)),
             share_bytes: SHARE_BYTES.min(settings.queue_budget() / 4),
+            burst_messages: BURST_MESSAGES.min(settings.queue_messages),
             time_slice: TimeSlice::new(settings),
             metrics: metrics.clone(),
         };
@@ -118,22 +140,32 @@ impl QueueSender {
         Budget::new(self.share_bytes)
     }
 
-    /// Reserves `size` bytes for a message, in its connection's share and in the queue.
+    /// Reserves room for `messages` of `size` bytes in all, in their connection's share and in
+    /// the queue.
     pub(crate) async fn admit(
         &self,
         share: &Budget,
+        messages: usize,
         size: usize,
     ) -> Option<(Reservation, QueuePermit)> {
-        let share = self.reserve(share, size).await?;
-        let reservation = self.reserve(&self.bytes, size).await?;
+        let counted = size.max(messages * MESSAGE_BYTES_MIN);
+        let share = self.reserve(share, counted).await?;
+        let reservation = self.reserve(&self.bytes, counted).await?;
+
+        if self.messages.available_permits() < messages {
+            self.metrics.queue_waits.inc();
+        }
+        let places = Arc::clone(&self.messages).acquire_many_owned(messages as u32);
+        let places = places.await.ok()?;
 
         let permit = QueuePermit {
             _reservation: reservation,
+            places,
             size: i64::try_from(size).unwrap_or(i64::MAX),
             messages: self.metrics.queue_messages.clone(),
             bytes: self.metrics.queue_bytes.clone(),
         };
-        permit.messages.inc();
+        permit.messages.inc_by(messages as i64);
         permit.bytes.inc_by(permit.size);
         Some((share, permit))
     }
@@ -211,14 +243,35 @@ mod tests {
         };
         let (queue, _receiver) = QueueSender::new(&settings, &metrics);
         let shares = [queue.share(), queue.share()];
-        let first = queue.admit(&shares[0], 4096).await.unwrap();
+        let first = queue.admit(&shares[0], 1, 4096).await.unwrap();
         assert_eq!(metrics.queue_bytes.get(), 4096);
-        let second = queue.admit(&shares[1], 1);
+        let second = queue.admit(&shares[1], 1, 1);
         tokio::pin!(second);
         assert!(futures::poll!(second.as_mut()).is_pending());
         assert_eq!(metrics.queue_waits.get(), 1);
         drop(first);
         assert!(second.await.is_some());
         assert_eq!(metrics.queue_messages.get(), 0);
+    }
+
+    #[tokio::test]
+    async fn every_message_of_a_burst_counts_against_the_limit() {
+        let metrics = IngestMetrics::register(&mut Registry::default());
+        let settings = IngestSettings {
+            queue_messages: 5,
+            ..IngestSettings::default()
+        };
+        let (queue, _receiver) = QueueSender::new(&settings, &metrics);
+        let share = queue.share();
+        assert_eq!(queue.burst_messages, 5);
+
+        let first = queue.admit(&share, 3, 100).await.unwrap();
+        let mut second = std::pin::pin!(queue.admit(&share, 3, 100));
+        assert!(futures::poll!(second.as_mut()).is_pending());
+        assert_eq!(metrics.queue_messages.get(), 3);
+        assert_eq!(metrics.queue_waits.get(), 1);
+
+        drop(first);
+        assert!(second.await.is_some());
     }
 }

@@ -4,6 +4,7 @@
 //! over the cores. Only the events that the second half must hash keep their tokens. Consecutive events
 //! that differ only in their blocks are joined, because vLLM sends an event for each evicted block.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -142,15 +143,16 @@ pub(crate) struct PayloadSettings {
 #[derive(Debug)]
 pub(crate) struct PayloadReader {
     settings: PayloadSettings,
-    spare: Spare,
+}
+
+thread_local! {
+    /// A thread's connections share these vectors, which therefore stay in the processor's cache.
+    static SPARE: RefCell<Spare> = RefCell::default();
 }
 
 impl PayloadReader {
     pub(crate) fn new(settings: PayloadSettings) -> Self {
-        Self {
-            settings,
-            spare: Spare::default(),
-        }
+        Self { settings }
     }
 
     pub(crate) fn read(
@@ -167,7 +169,8 @@ impl PayloadReader {
 
         let keep_originals = keep_originals.load(Ordering::Relaxed);
         let visit = |visit: Visit<'_>| message.visit(visit, keep_originals);
-        let (timestamp, content) = match decode_batch(payload, limits, &mut self.spare, visit) {
+        let decoded = SPARE.with_borrow_mut(|spare| decode_batch(payload, limits, spare, visit));
+        let (timestamp, content) = match decoded {
             Ok(summary) => {
                 message.rank = summary.data_parallel_rank;
                 message.errors = summary.errors;

@@ -93,6 +93,7 @@ pub(crate) fn events_command(
     let model = pending.first().map(|first| &first.model);
     let mut spaces: Vec<Arc<KeySpace>> = Vec::new();
     let mut messages = Vec::with_capacity(pending.len());
+    let mut indexes = Vec::new();
 
     for next in pending {
         let new_spaces = next.spaces.iter().filter(|space| !spaces.contains(space));
@@ -102,7 +103,7 @@ pub(crate) fn events_command(
             break;
         }
 
-        let mut indexes = Vec::with_capacity(next.spaces.len());
+        indexes.clear();
         for space in &next.spaces {
             let known = spaces.iter().position(|other| other == space);
             if known.is_none() {

@@ -1,5 +1,7 @@
 //! One TCP connection to a ZeroMQ socket, after the handshake.
 
+use std::cell::Cell;
+use std::future::poll_fn;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -173,6 +175,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         }
     }
 
+    /// The frames of the messages that have been read together with the last one.
+    pub(crate) fn buffered(&mut self) -> impl Iterator<Item = Vec<Bytes>> {
+        std::iter::from_fn(|| self.decoder.next_message(&mut self.buffer))
+    }
+
     /// Decides how long a silence may last, and which side ends it.
     pub(crate) fn set_recovery(&mut self, dialler: Dialler, can_replay: bool) {
         self.heartbeat.dialler = dialler;
@@ -319,12 +326,30 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
 }
 
 /// Safe to cancel.
+///
+/// A connection that waits between messages leaves its buffer to the thread's next reader. Idle
+/// connections then hold no memory, and reads go to memory that is in the processor's cache.
 async fn read_into(
     buffer: &mut BytesMut,
     stream: &mut (impl AsyncRead + Unpin),
 ) -> std::io::Result<usize> {
-    buffer.reserve(READ_BYTES);
-    stream.read_buf(&mut buffer.limit(READ_BYTES)).await
+    thread_local! {
+        static UNUSED: Cell<BytesMut> = Cell::default();
+    }
+
+    poll_fn(|context| {
+        if buffer.capacity() == 0 {
+            *buffer = UNUSED.take();
+        }
+        buffer.reserve(READ_BYTES);
+
+        let read = pin!(stream.read_buf(&mut buffer.limit(READ_BYTES))).poll(context);
+        if read.is_pending() && buffer.is_empty() {
+            UNUSED.set(std::mem::take(buffer));
+        }
+        read
+    })
+    .await
 }
 
 #[cfg(test)]

@@ -108,6 +108,19 @@ impl Decoder {
         Ok(None)
     }
 
+    /// The next item, if it is a valid message that lies whole in `buffer`. Anything else is left
+    /// to [`Self::next`].
+    pub(crate) fn next_message(&mut self, buffer: &mut BytesMut) -> Option<Vec<Bytes>> {
+        if !begins_with_message(buffer) {
+            return None;
+        }
+        match self.next(buffer) {
+            Ok(Some(Item::Message(frames))) => Some(frames),
+            // A refused frame stays in the buffer, and is refused again.
+            _ => None,
+        }
+    }
+
     /// Checks a frame's header against the protocol and the limits. Returns the frame's length.
     fn admit(&self, header: &Header) -> Result<usize, ZmtpError> {
         if header.flags & !(MORE | LONG | COMMAND) != 0
@@ -144,7 +157,22 @@ impl Decoder {
     }
 }
 
-fn read_header(buffer: &BytesMut) -> Option<Header> {
+/// Whether all frames of a message come next, without a command between them.
+fn begins_with_message(mut bytes: &[u8]) -> bool {
+    while let Some(header) = read_header(bytes)
+        && header.flags & COMMAND == 0
+        && let Ok(length) = usize::try_from(header.length)
+        && let Some(rest) = bytes[header.size..].get(length..)
+    {
+        if header.flags & MORE == 0 {
+            return true;
+        }
+        bytes = rest;
+    }
+    false
+}
+
+fn read_header(buffer: &[u8]) -> Option<Header> {
     let flags = *buffer.first()?;
     if flags & LONG == 0 {
         let length = u64::from(*buffer.get(1)?);
