@@ -1,12 +1,13 @@
 //! Appending batches to the store.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use indexer_store::{AppendError, Appended, Backoff, IndexWriter};
 use proto_model::{Batch, Command, Cursor, EventsCommand, Publisher, Rules};
 
-use crate::metrics::IngestMetrics;
+use crate::metrics::ByKind;
 
 /// Estimated bytes of one batch, which a single message may exceed. Stores accept several times as
 /// much.
@@ -46,19 +47,19 @@ pub(crate) struct StoreHealth {
 /// Appends the same batch again until the store accepts or refuses it. A batch whose outcome is
 /// unknown may be there already, and duplicates are harmless.
 pub(crate) async fn append_until_known(
-    writer: Arc<dyn IndexWriter>,
-    mut batch: Batch,
+    writer: &dyn IndexWriter,
+    batch: &Batch,
     backoff: Backoff,
-    health: Arc<StoreHealth>,
-    metrics: IngestMetrics,
+    health: &StoreHealth,
+    appends: &ByKind,
 ) -> Result<Appended, AppendError> {
     let mut failures = 0_u32;
-    let mut needs_newest_format = batch.rules_needed() >= Rules::FOURTH;
+    let mut sent = Cow::Borrowed(batch);
     loop {
-        match writer.append(&batch).await {
+        match writer.append(&sent).await {
             Err(error) if error.retryable() => {
                 failures = failures.saturating_add(1);
-                metrics.appends.add("retried", 1);
+                appends.add("retried", 1);
                 if failures == 1 {
                     let error = &error as &dyn std::error::Error;
                     tracing::warn!(error, "append failed; trying again");
@@ -69,9 +70,9 @@ pub(crate) async fn append_until_known(
             }
             // A store with an older format refuses inner markers, and an older store rejects them.
             Err(AppendError::Refused { .. } | AppendError::Closed { .. })
-                if std::mem::take(&mut needs_newest_format) =>
+                if matches!(sent, Cow::Borrowed(_)) && batch.rules_needed() >= Rules::FOURTH =>
             {
-                batch.omit_inner_markers()
+                sent.to_mut().omit_inner_markers();
             }
             result => {
                 if failures > 0 {

@@ -314,23 +314,26 @@ impl Driver {
             self.metrics.batch_messages.observe(messages);
         }
 
-        let appending = append_until_known(
-            Arc::clone(&self.writer),
-            batch,
-            self.settings.backoff,
-            Arc::clone(&self.health),
-            self.metrics.clone(),
-        );
+        let writer = Arc::clone(&self.writer);
+        let backoff = self.settings.backoff;
+        let health = Arc::clone(&self.health);
+        let appends = self.metrics.appends.clone();
         let started_at = Instant::now();
 
         // A separate task makes progress while the driver translates messages.
-        let answer = tokio::spawn(appending);
+        let task = tokio::spawn(async move {
+            let answer = append_until_known(&*writer, &batch, backoff, &health, &appends).await;
+            (answer, batch)
+        });
+
         self.appends.push(Box::pin(async move {
-            let answer = answer.await.unwrap_or_else(|error| {
-                Err(AppendError::Closed {
-                    reason: format!("append task ended: {error}"),
-                })
-            });
+            let (answer, works) = match task.await {
+                Ok((answer, batch)) => (answer, with_commands(works, batch)),
+                Err(error) => {
+                    let reason = format!("append task ended: {error}");
+                    (Err(AppendError::Closed { reason }), works)
+                }
+            };
             FinishedAppend {
                 works,
                 has_renewal,
@@ -439,6 +442,14 @@ fn is_refused_for_leases(error: &AppendError, has_renewal: bool, needs_leases: b
         AppendError::TooLarge { .. } => has_renewal,
         _ => false,
     }
+}
+
+/// The batch has a command for each work, in the same order.
+fn with_commands(works: Vec<PublisherWork>, batch: Batch) -> Vec<PublisherWork> {
+    let pairs = works.into_iter().zip(batch.commands);
+    pairs
+        .map(|((publisher, work), command)| (publisher, work.with_command(command)))
+        .collect()
 }
 
 fn message_count(works: &[PublisherWork]) -> usize {

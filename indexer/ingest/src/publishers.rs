@@ -257,6 +257,7 @@ impl Publishers {
                 continue;
             }
 
+            let pending_before = self.pending_bytes;
             let taken = self.update(&publisher, |known, _| {
                 known.queued = false;
                 let name = Publisher::clone(&publisher);
@@ -272,7 +273,7 @@ impl Publishers {
 
             // A command without messages counts as one message of one byte.
             let messages = work.messages();
-            let bytes: usize = messages.iter().map(|message| message.bytes()).sum();
+            let bytes = pending_before.saturating_sub(self.pending_bytes);
             left.messages = left.messages.saturating_sub(messages.len().max(1));
             left.bytes = left.bytes.saturating_sub(bytes.max(1));
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use proto_model::{Command, Cursor, EventsCommand, Incarnation, Publisher};
 
 use super::Sequencer;
-use crate::translate::pending::{PendingMessage, events_command};
+use crate::translate::pending::{PendingMessage, events_command, take_changes_back};
 
 /// One command's worth of work. It goes back to [`Sequencer::done`] with the outcome, or to
 /// [`Sequencer::put_back`] if it was not appended.
@@ -31,6 +31,15 @@ pub(crate) enum Work {
 }
 
 impl Work {
+    /// Takes back what [`Sequencer::take_command`] has moved into the command.
+    #[must_use]
+    pub(crate) fn with_command(mut self, command: Command) -> Self {
+        if let (Self::Messages(messages), Command::Events(command)) = (&mut self, command) {
+            take_changes_back(messages, command);
+        }
+        self
+    }
+
     pub(crate) fn messages(&self) -> &[PendingMessage] {
         match self {
             Self::Messages(messages) => messages,
@@ -139,6 +148,8 @@ impl Sequencer {
     }
 
     /// [`Self::take`] as a command. `model` is the one that the publisher serves.
+    ///
+    /// The work lacks its changes until [`Work::with_command`], which must precede its return.
     pub(crate) fn take_command(
         &mut self,
         publisher: Publisher,

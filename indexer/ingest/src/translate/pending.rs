@@ -86,45 +86,63 @@ impl PendingMessage {
 
 /// Puts one publisher's messages into one command, as far as they share the model and few enough
 /// key spaces. Returns how many were taken, usually all.
+///
+/// Their changes move into the command, and [`take_changes_back`] returns them.
 pub(crate) fn events_command(
     publisher: Publisher,
-    pending: &[PendingMessage],
+    pending: &mut [PendingMessage],
 ) -> (EventsCommand, usize) {
-    let model = pending.first().map(|first| &first.model);
+    let model = pending.first().map(|first| Arc::clone(&first.model));
     let mut spaces: Vec<Arc<KeySpace>> = Vec::new();
     let mut messages = Vec::with_capacity(pending.len());
-    let mut indexes = Vec::new();
 
     for next in pending {
         let new_spaces = next.spaces.iter().filter(|space| !spaces.contains(space));
         let is_full =
             spaces.len() + new_spaces.count() > SPACES_PER_COMMAND && !messages.is_empty();
-        if is_full || Some(&next.model) != model {
+        if is_full || Some(&next.model) != model.as_ref() {
             break;
         }
 
-        indexes.clear();
-        for space in &next.spaces {
-            let known = spaces.iter().position(|other| other == space);
-            if known.is_none() {
-                spaces.push(Arc::clone(space));
-            }
-            indexes.push(index(known.unwrap_or(spaces.len() - 1)));
+        if !spaces.starts_with(&next.spaces) {
+            share_spaces(next, &mut spaces);
         }
-
-        let mut message = next.message.clone();
-        renumber_spaces(&mut message, &indexes);
-        messages.push(message);
+        messages.push(Message {
+            changes: std::mem::take(&mut next.message.changes),
+            ..next.message
+        });
     }
 
     let taken = messages.len();
     let command = EventsCommand {
         publisher,
-        model: model.map_or_else(String::new, ToString::to_string),
+        model: model.as_deref().unwrap_or_default().to_owned(),
         spaces: spaces.iter().map(|space| KeySpace::clone(space)).collect(),
         messages,
     };
     (command, taken)
+}
+
+/// Makes the messages whole again after [`events_command`], because they may have to be sent again.
+pub(crate) fn take_changes_back(pending: &mut [PendingMessage], command: EventsCommand) {
+    for (pending, sent) in pending.iter_mut().zip(command.messages) {
+        pending.message = sent;
+    }
+}
+
+/// Adds the message's key spaces to those of a command, and gives the message that list.
+fn share_spaces(pending: &mut PendingMessage, spaces: &mut Vec<Arc<KeySpace>>) {
+    let mut indexes = Vec::with_capacity(pending.spaces.len());
+    for space in &pending.spaces {
+        let known = spaces.iter().position(|other| other == space);
+        if known.is_none() {
+            spaces.push(Arc::clone(space));
+        }
+        indexes.push(index(known.unwrap_or(spaces.len() - 1)));
+    }
+
+    renumber_spaces(&mut pending.message, &indexes);
+    pending.spaces.clone_from(spaces);
 }
 
 /// Replaces the message's own indexes of key spaces by those of the command.
@@ -209,24 +227,34 @@ mod tests {
 
     #[test]
     fn messages_share_spaces_and_keep_their_meaning() {
-        let messages = [
+        let mut messages = [
             pending(0, "m", &[16, 32]),
             pending(1, "m", &[32, 64]),
             pending(2, "m", &[16]),
         ];
-        let (command, taken) = events_command(publisher(), &messages);
+        let (command, taken) = events_command(publisher(), &mut messages);
         assert_eq!((taken, command.spaces.len()), (3, 3));
         assert_eq!(sizes(&command), [16, 32, 32, 64, 16]);
     }
 
     #[test]
+    fn a_message_that_is_sent_again_without_the_others_keeps_its_meaning() {
+        let mut messages = [pending(0, "m", &[16]), pending(1, "m", &[64, 32])];
+        let (command, _) = events_command(publisher(), &mut messages);
+        take_changes_back(&mut messages, command);
+
+        let (again, _) = events_command(publisher(), &mut messages[1..]);
+        assert_eq!(sizes(&again), [64, 32]);
+    }
+
+    #[test]
     fn a_command_ends_where_the_model_changes_or_spaces_run_out() {
-        let messages = [pending(0, "m", &[16]), pending(1, "n", &[16])];
-        assert_eq!(events_command(publisher(), &messages).1, 1);
-        let many: Vec<PendingMessage> = (0..70)
+        let mut messages = [pending(0, "m", &[16]), pending(1, "n", &[16])];
+        assert_eq!(events_command(publisher(), &mut messages).1, 1);
+        let mut many: Vec<PendingMessage> = (0..70)
             .map(|number| pending(u64::from(number), "m", &[number]))
             .collect();
-        let (command, taken) = events_command(publisher(), &many);
+        let (command, taken) = events_command(publisher(), &mut many);
         assert_eq!((taken, command.spaces.len()), (64, 64));
     }
 }

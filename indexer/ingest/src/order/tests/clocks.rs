@@ -94,7 +94,7 @@ impl Bench {
                 return;
             };
             let outcome = self.state.apply(&command, &mut Vec::new());
-            self.sequencer.done(work, &outcome);
+            self.sequencer.done(work.with_command(command), &outcome);
         }
         panic!("never comes to rest: {:?}", self.sequencer);
     }
@@ -202,7 +202,7 @@ fn the_tail_of_a_life_that_another_writer_saw_end_resets_nothing() {
     };
     let mut first = bench.published[0].clone();
     first.message = new_life;
-    let (command, _) = events_command(Bench::publisher(), &[first]);
+    let (command, _) = events_command(Bench::publisher(), &mut [first]);
     let command = Command::Events(command);
     bench.state.apply(&command, &mut Vec::new());
     bench.live(101 * SECOND);

@@ -51,7 +51,8 @@ fn append_one(sequencer: &mut Sequencer, state: &mut State) -> bool {
         return false;
     };
 
-    sequencer.done(work, &state.apply(&command, &mut Vec::new()));
+    let outcome = state.apply(&command, &mut Vec::new());
+    sequencer.done(work.with_command(command), &outcome);
     true
 }
 

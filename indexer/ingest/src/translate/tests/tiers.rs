@@ -59,7 +59,7 @@ impl Pipeline {
         self.sequence += 1;
 
         let pending = self.translator.translate(received, &self.context);
-        let (command, _) = events_command(self.publisher(), &[pending]);
+        let (command, _) = events_command(self.publisher(), &mut [pending]);
         let outcome = self.state.apply(&Command::Events(command), &mut Vec::new());
         assert_eq!(outcome.applied, 1, "{outcome:?}");
     }
