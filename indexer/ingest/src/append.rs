@@ -1,7 +1,6 @@
 //! Appending batches to the store.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use indexer_store::{AppendError, Appended, Backoff, IndexWriter};

@@ -31,6 +31,10 @@ use crate::settings::{IngestSettings, ModelSettings};
 /// The driver stops reading the queue at this many estimated bytes of pending messages.
 const PENDING_BYTES: usize = 32 << 20;
 
+/// An embedded store gets a batch as soon as this much is pending. A batch costs it little, and a small
+/// one passes the state and the scorer while it is still in the processor's cache.
+const EMBEDDED_BATCH_BYTES: usize = 8 << 10;
+
 /// Most appends in flight, besides one that renews the lease. No publisher is in two of them.
 const APPENDS: usize = 4;
 
@@ -184,7 +188,7 @@ impl Driver {
         self.handle_inbound(first);
 
         for _ in 1..INBOUND_AT_ONCE {
-            if self.publishers.pending_bytes() >= self.limits.bytes {
+            if self.is_batch_worthwhile() {
                 return;
             }
             let Ok(inbound) = queue.try_recv() else {
@@ -250,6 +254,12 @@ impl Driver {
         self.appends_with_work > 0 || self.publishers.has_ready() || self.publishers.has_waiting()
     }
 
+    /// Whether so much is pending that waiting for more would gain nothing.
+    fn is_batch_worthwhile(&self) -> bool {
+        let pending = self.publishers.pending_bytes();
+        pending >= self.limits.bytes || (self.settings.is_alone && pending >= EMBEDDED_BATCH_BYTES)
+    }
+
     fn may_append(&self) -> bool {
         self.appends_with_work < APPENDS
     }
@@ -276,8 +286,7 @@ impl Driver {
             return self.append_with_renewal();
         }
 
-        let is_full = self.publishers.pending_bytes() >= self.limits.bytes;
-        let is_due = || is_full || self.publishers.due().is_none_or(is_past);
+        let is_due = || self.is_batch_worthwhile() || self.publishers.due().is_none_or(is_past);
         if self.may_append() && self.publishers.has_ready() && is_due() {
             let (batch, works) = self.publishers.take_batch(self.limits, false);
             if !works.is_empty() {

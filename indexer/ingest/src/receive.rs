@@ -25,7 +25,8 @@ use crate::metrics::IngestMetrics;
 use crate::network::{self, Socket};
 use crate::translate::{PayloadReader, PayloadSettings, ReceivedMessage};
 use crate::zmtp::{
-    Budget, Dialler, Incoming, MessageLimits, Reservation, SocketType, ZmtpConnection, ZmtpError,
+    Budget, Dialler, Frames, Incoming, MessageLimits, Reservation, SocketType, ZmtpConnection,
+    ZmtpError,
 };
 use queue::{Burst, ConnectionId, Inbound, QueueSender, StreamRun};
 use resolver::{PublisherResolver, Stream, StreamCache};
@@ -286,11 +287,7 @@ impl Receiver<'_> {
     }
 
     /// Decodes and queues messages. False if the driver has ended.
-    async fn forward(
-        &mut self,
-        messages: Vec<Vec<Bytes>>,
-        reservation: Option<Reservation>,
-    ) -> bool {
+    async fn forward(&mut self, messages: Vec<Frames>, reservation: Option<Reservation>) -> bool {
         let ReceiveContext { metrics, queue, .. } = self.context;
         let size: usize = messages.iter().flatten().map(Bytes::len).sum();
         metrics.received.inc_by(messages.len() as u64);
@@ -311,15 +308,17 @@ impl Receiver<'_> {
         queue.send(Inbound::Live(burst)).await
     }
 
-    fn decode_all(&mut self, messages: &[Vec<Bytes>]) -> Vec<StreamRun> {
+    fn decode_all(&mut self, messages: &[Frames]) -> Vec<StreamRun> {
         let mut runs: Vec<StreamRun> = Vec::new();
         for (stream, received) in messages.iter().filter_map(|frames| self.decode(frames)) {
             match runs.last_mut() {
                 Some(run) if Arc::ptr_eq(&run.stream, &stream) => run.messages.push(received),
-                _ => runs.push(StreamRun {
-                    stream,
-                    messages: vec![received],
-                }),
+                _ => {
+                    let expected = if runs.is_empty() { messages.len() } else { 1 };
+                    let mut messages = Vec::with_capacity(expected);
+                    messages.push(received);
+                    runs.push(StreamRun { stream, messages });
+                }
             }
         }
         runs

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 pub(crate) use connection::{Received, ZmtpConnection};
-pub(crate) use frame::{Decoder, Item, MessageLimits};
+pub(crate) use frame::{Decoder, Frames, Item, MessageLimits};
 #[cfg(test)]
 pub(crate) use frame::{encode_command, encode_message};
 pub(crate) use handshake::SocketType;

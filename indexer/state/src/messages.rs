@@ -1,16 +1,27 @@
 //! Which messages of a command are applied, and where the command stops.
 
-use proto_model::{Change, EventsCommand, Outcome, SequenceGap};
+use proto_model::{Change, EventsCommand, Message, Outcome, SequenceGap};
 
 use crate::changes::Changes;
 use crate::limits::StateLimits;
 use crate::order::{OrderVerdict, PublisherPosition};
 use crate::publisher::PublisherState;
 
+/// Most changes have a block or two, and would wait for memory one after the other. So the first
+/// blocks of the changes of several messages are prefetched together.
+const PREFETCHED_MESSAGES: usize = 8;
+const FIRST_BLOCKS: usize = 4;
+
 /// Applies messages up to the first gap.
 pub(crate) fn apply_messages(changes: &mut Changes<'_, '_>, command: &EventsCommand) -> Outcome {
     let mut outcome = Outcome::default();
-    for message in &command.messages {
+    let mut upcoming = command.messages.chunks(PREFETCHED_MESSAGES);
+
+    for (number, message) in command.messages.iter().enumerate() {
+        if number.is_multiple_of(PREFETCHED_MESSAGES) {
+            prefetch(changes.state, upcoming.next().unwrap_or_default());
+        }
+
         let mut verdict = changes.state.position.judge(message);
         if verdict == OrderVerdict::Restart {
             changes.restart(message);
@@ -47,6 +58,24 @@ pub(crate) fn apply_messages(changes: &mut Changes<'_, '_>, command: &EventsComm
         }
     }
     outcome
+}
+
+fn prefetch(state: &PublisherState, messages: &[Message]) {
+    for change in messages.iter().flat_map(|message| &message.changes) {
+        match change {
+            Change::Stored { blocks, .. } => {
+                for block in blocks.iter().take(FIRST_BLOCKS) {
+                    state.table.prefetch_hash(block.hash.0);
+                }
+            }
+            Change::Removed { hashes, .. } => {
+                for hash in hashes.iter().take(FIRST_BLOCKS) {
+                    state.table.prefetch_hash(hash.0);
+                }
+            }
+            _ => {}
+        }
+    }
 }
 
 /// The outcome for an unknown publisher if none of its messages can be applied: then the

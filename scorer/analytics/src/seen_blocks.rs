@@ -169,7 +169,13 @@ impl SeenBlocks {
 
     /// Announces that these blocks are about to be noted.
     pub(crate) fn prefetch(&self, keys: &[BlockKey]) {
-        self.0.read().recent.prefetch(keys);
+        let state = self.0.read();
+        state.recent.prefetch(keys);
+        for &key in keys {
+            if let Some(sample) = sample_of(key) {
+                state.samples[sample].prefetch(&[key]);
+            }
+        }
     }
 
     pub(crate) fn note_stored(&self, keys: &[BlockKey], now: Instant) {

@@ -192,7 +192,8 @@ impl PayloadReader {
 impl HashedMessage {
     pub(crate) fn visit(&mut self, visit: Visit<'_>, keep_originals: bool) {
         match visit {
-            Visit::Begin(_) => self.events.clear(),
+            // Most messages join into one removal and one store.
+            Visit::Begin(_) => self.events = Vec::with_capacity(2),
             Visit::Stored(event) if event.medium != Medium::Gpu => self.offloaded(event),
             Visit::Stored(event) => self.stored(event, keep_originals),
             Visit::Removed(event) => self.removed(event, 1),
@@ -217,10 +218,13 @@ impl HashedMessage {
             return;
         }
 
+        // Unlike a clone, this leaves room for the few hashes that a decode step adds.
+        let mut hashes = Vec::new();
+        hashes.extend_from_slice(&event.block_hashes);
         self.events.push(HashedEvent::Removed {
             medium: event.medium,
             group,
-            hashes: event.block_hashes.clone(),
+            hashes,
             events: count,
         });
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use proto_model::{Change, EventsCommand, KeySpace, Message, Publisher, Timestamp};
+use smallvec::SmallVec;
 
 use crate::translate::ReceivedMessage;
 
@@ -13,7 +14,7 @@ const SPACES_PER_COMMAND: usize = 64;
 pub(crate) struct PendingMessage {
     /// Its changes name key spaces by their index in `spaces`.
     pub(crate) message: Message,
-    pub(crate) spaces: Vec<Arc<KeySpace>>,
+    pub(crate) spaces: SmallVec<[Arc<KeySpace>; 2]>,
     pub(crate) model: Arc<str>,
     /// Whether the message came from a replay, and so from the running engine.
     pub(crate) replayed: bool,
@@ -43,7 +44,7 @@ impl PendingMessage {
                 stream: None,
                 changes: Vec::new(),
             },
-            spaces: Vec::new(),
+            spaces: SmallVec::new(),
             model,
             replayed: false,
             unverified: false,
@@ -142,7 +143,7 @@ fn share_spaces(pending: &mut PendingMessage, spaces: &mut Vec<Arc<KeySpace>>) {
     }
 
     renumber_spaces(&mut pending.message, &indexes);
-    pending.spaces.clone_from(spaces);
+    pending.spaces = spaces.as_slice().into();
 }
 
 /// Replaces the message's own indexes of key spaces by those of the command.

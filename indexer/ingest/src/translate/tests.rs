@@ -151,7 +151,7 @@ fn older_readers_get_no_key_space_that_they_cannot_read() {
     for event in [draft, hybrid] {
         let entry = one(&mut translator, &context, event);
         assert_eq!(entry.message.changes, [Change::Unreadable]);
-        assert_eq!(entry.spaces, []);
+        assert_eq!(entry.spaces[..], []);
     }
     let plain = one(&mut translator, &context, stored(&[1], 4));
     assert_eq!(locals(&plain).len(), 1);

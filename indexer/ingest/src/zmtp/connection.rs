@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 
@@ -15,7 +15,7 @@ use super::handshake::{
     opening,
 };
 use super::heartbeat::{Beat, Dialler, Heartbeat, Incoming, PING, PONG};
-use super::{Budget, Decoder, Item, MessageLimits, Reservation, ZmtpError};
+use super::{Budget, Decoder, Frames, Item, MessageLimits, Reservation, ZmtpError};
 use crate::network::Socket;
 
 /// Bytes of one read; large enough that a burst costs few calls.
@@ -45,7 +45,7 @@ pub(crate) struct ZmtpConnection<S = Socket> {
 
 #[derive(Debug)]
 pub(crate) struct Received {
-    pub(crate) frames: Vec<Bytes>,
+    pub(crate) frames: Frames,
     /// Held until the message is counted elsewhere; small ones have none.
     pub(crate) reservation: Option<Reservation>,
 }
@@ -176,7 +176,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
     }
 
     /// The frames of the messages that have been read together with the last one.
-    pub(crate) fn buffered(&mut self) -> impl Iterator<Item = Vec<Bytes>> {
+    pub(crate) fn buffered(&mut self) -> impl Iterator<Item = Frames> {
         std::iter::from_fn(|| self.decoder.next_message(&mut self.buffer))
     }
 

@@ -1,6 +1,7 @@
 //! Bytes to whole messages. Pure: no socket, no clock.
 
 use bytes::{Buf, Bytes, BytesMut};
+use smallvec::SmallVec;
 
 use super::ZmtpError;
 
@@ -19,9 +20,12 @@ pub(crate) struct MessageLimits {
     pub(crate) frames: usize,
 }
 
+/// The frames of one message. Those of a live message need no allocation.
+pub(crate) type Frames = SmallVec<[Bytes; 3]>;
+
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Item {
-    Message(Vec<Bytes>),
+    Message(Frames),
     /// A command, still encoded.
     Command(Bytes),
 }
@@ -31,7 +35,7 @@ pub(crate) enum Item {
 #[derive(Debug)]
 pub(crate) struct Decoder {
     limits: MessageLimits,
-    frames: Vec<Bytes>,
+    frames: Frames,
     /// Bytes of `frames`.
     held: usize,
     announced: usize,
@@ -58,7 +62,7 @@ impl Decoder {
     pub(crate) fn new(limits: MessageLimits) -> Self {
         Self {
             limits,
-            frames: Vec::new(),
+            frames: Frames::new(),
             held: 0,
             announced: 0,
             greeted: false,
@@ -110,7 +114,7 @@ impl Decoder {
 
     /// The next item, if it is a valid message that lies whole in `buffer`. Anything else is left
     /// to [`Self::next`].
-    pub(crate) fn next_message(&mut self, buffer: &mut BytesMut) -> Option<Vec<Bytes>> {
+    pub(crate) fn next_message(&mut self, buffer: &mut BytesMut) -> Option<Frames> {
         if !begins_with_message(buffer) {
             return None;
         }

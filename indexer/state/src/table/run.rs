@@ -1,6 +1,7 @@
 //! A run: up to 63 blocks of one key space, and bit masks that say everything else about them.
 
 use std::iter::repeat_n;
+use std::ops::Range;
 use std::sync::Arc;
 
 use proto_model::Medium;
@@ -103,6 +104,14 @@ impl Run {
     #[inline]
     pub(super) fn prefetch_block(&self, position: usize) {
         prefetch(&self.blocks[position]);
+    }
+
+    #[inline]
+    pub(super) fn prefetch_blocks(&self, positions: Range<usize>) {
+        const BLOCKS_PER_LINE: usize = 64 / size_of::<Block>();
+
+        let blocks = self.blocks[positions].iter().rev();
+        blocks.step_by(BLOCKS_PER_LINE).for_each(prefetch);
     }
 
     /// The blocks that are found only behind their parent, and not in an index of keys.

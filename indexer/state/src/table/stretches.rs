@@ -152,6 +152,7 @@ impl Table {
         mut on_removed: impl FnMut(u64),
     ) -> usize {
         let mut removal = RunRemoval::default();
+        let total = hashes.len();
         let mut count = 0;
         let mut probes = [Probe::default(); PREFETCHED_BLOCKS];
 
@@ -172,6 +173,11 @@ impl Table {
                     // This moves only blocks of the previous run, so `found` stays valid.
                     self.finish_removal(&removal, medium);
                     removal = self.begin_removal(number, medium, &is_selected);
+
+                    // Engines evict a prompt from its last block to its first.
+                    let position = position_of(found.slot);
+                    let first = position.saturating_sub(total - count);
+                    self.runs[number].prefetch_blocks(first..position);
 
                     runs_met += 1;
                     if runs_met == SCATTERED_RUNS {

@@ -53,7 +53,7 @@ impl Bench {
         };
         let entry = PendingMessage {
             message,
-            spaces: vec![],
+            spaces: Default::default(),
             model: "m".into(),
             replayed: false,
             unverified: false,

@@ -147,7 +147,7 @@ impl World {
                 stream: None,
                 changes: vec![change],
             },
-            spaces: vec![Arc::clone(&self.space)],
+            spaces: smallvec::smallvec![Arc::clone(&self.space)],
             model: "m".into(),
             replayed: false,
             unverified: false,

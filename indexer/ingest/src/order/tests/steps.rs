@@ -22,7 +22,7 @@ pub(super) fn entry(sequence: u64, time: u64) -> PendingMessage {
     };
     PendingMessage {
         message,
-        spaces: Vec::new(),
+        spaces: Default::default(),
         model: "m".into(),
         replayed: false,
         unverified: false,
