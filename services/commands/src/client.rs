@@ -174,16 +174,17 @@ impl AskArgs {
         url: &str,
         body: Option<String>,
     ) -> Result<(u16, String)> {
-        let tls = if url.starts_with("https://") {
-            self.http_tls()?
-        } else {
-            TlsConfig::builder().build()
-        };
+        let mut tls = TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(rustls::crypto::ring::default_provider().into());
+        if url.starts_with("https://") {
+            tls = tls.root_certs(self.http_authorities()?);
+        }
+
         let config = ureq::Agent::config_builder()
             .timeout_global(Some(timeout))
             .timeout_connect(Some(HTTP_TIMEOUT))
             .http_status_as_error(false)
-            .tls_config(tls)
+            .tls_config(tls.build())
             .build();
 
         let mut request = ureq::http::Request::builder()
@@ -270,7 +271,7 @@ impl AskArgs {
         Ok(Some(decode_text(&pem).map_or(pem, String::into_bytes)))
     }
 
-    fn http_tls(&self) -> Result<TlsConfig> {
+    fn http_authorities(&self) -> Result<RootCerts> {
         let mut authorities = Vec::new();
         if let Some(pem) = self.authority()? {
             for item in parse_pem(&pem) {
@@ -284,8 +285,7 @@ impl AskArgs {
             }
         }
 
-        let tls = TlsConfig::builder().root_certs(RootCerts::from(authorities));
-        Ok(tls.build())
+        Ok(RootCerts::from(authorities))
     }
 }
 

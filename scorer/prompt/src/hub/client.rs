@@ -58,10 +58,13 @@ impl<'a> Client<'a> {
             return Err(bad("it needs http or https and a host"));
         }
 
+        let tls = TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(rustls::crypto::ring::default_provider().into())
+            .root_certs(authorities());
         let settings = Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
-            .tls_config(TlsConfig::builder().root_certs(authorities()).build())
+            .tls_config(tls.build())
             .user_agent(concat!("kvatlas/", env!("CARGO_PKG_VERSION")))
             .build();
         Ok(Self {
