@@ -25,6 +25,8 @@ export KVATLAS_PYTHON="$peers/bin/python"
 export KVATLAS_BINARY="${KVATLAS_BINARY:-$target/debug/kvatlas}"
 # Tests of whole clusters mostly wait, so it takes two more tests than cores to keep the cores busy.
 export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$(($(getconf _NPROCESSORS_ONLN) + 2))}"
+# By default nextest starts each test through a copy of itself, so that Ctrl-Z cannot race with the start.
+export NEXTEST_DOUBLE_SPAWN=0
 # Property tests try the same cases everywhere. Another number tries others.
 export PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-1}"
 
@@ -249,7 +251,7 @@ lint_scripts() {
   # Scripts import their neighbours by name, so each folder is a program of its own.
   for folder in $(dirname "${files[@]}" | sort -u); do
     printf '%s\n' "${files[@]}" | grep -x "$folder/[^/]*" |
-      xargs "$linters/bin/mypy" --config-file lint/mypy.ini --cache-dir "$linters/cache/$folder"
+      xargs "$linters/bin/mypy" --config-file lint/mypy.ini --cache-dir "$linters/cache"
   done
   scripts sh | xargs -r shellcheck
   mapfile -t files < <(scripts js)
@@ -312,6 +314,7 @@ case "$*" in
     # Without a developer's build to reuse, as in CI, one pass compiles and lints each crate.
     if ! compgen -G "$target/debug/incremental/*" >/dev/null; then
       export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}" RUSTC_WORKSPACE_WRAPPER="$linting_compiler"
+      export CARGO_PROFILE_DEV_CODEGEN_UNITS=1
     fi
     prepare_programs
     prepare_nextest

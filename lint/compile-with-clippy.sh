@@ -2,4 +2,22 @@
 # A RUSTC_WORKSPACE_WRAPPER that lints each crate of the workspace while it compiles it.
 # `cargo clippy` would check every crate and all its dependencies a second time.
 # It needs bash: dash drops variables with a hyphen in their name, such as CARGO_BIN_EXE_loadtest-bench.
-exec clippy-driver "$@" -D warnings
+
+flags=(-D warnings)
+
+# Tests start thousands of processes. At a fixed address, these need not relocate themselves first.
+if [[ $OSTYPE == linux* ]]; then
+  flags+=(-C relocation-model=static)
+fi
+
+# Whether all of this code is compiled once more with its unit tests.
+is_linted_with_tests() {
+  [[ " $* " != *" --test "* && " $* " =~ /src/(lib|main)\.rs\  ]] &&
+    ! grep -q '^test = false' "$CARGO_MANIFEST_DIR/Cargo.toml" &&
+    ! grep -rqF 'not(test)' "$CARGO_MANIFEST_DIR/src"
+}
+
+if is_linted_with_tests "$@"; then
+  exec "$@" "${flags[@]}"
+fi
+exec clippy-driver "$@" "${flags[@]}"

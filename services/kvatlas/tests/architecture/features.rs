@@ -1,6 +1,7 @@
 //! All cargo commands share their compiled dependencies. `common/features` explains how.
 
 use std::collections::BTreeSet;
+use std::sync::LazyLock;
 
 use crate::assert_none;
 use crate::workspace::{Workspace, cargo};
@@ -15,18 +16,20 @@ const DEFAULT_MEMBERS: &str = concat!(
     "/../../Cargo.toml"
 );
 
-/// A line with name, version and features for each crate that is compiled for the selected packages.
-fn compiled(selection: &str, edges: &str) -> BTreeSet<String> {
-    // Without a target, the tree confuses a build script's copy of a crate with the program's.
+/// Without a target, the tree confuses a build script's copy of a crate with the program's.
+static HOST: LazyLock<String> = LazyLock::new(|| {
     let version = cargo(&["-vV"]);
     let host = version.lines().find_map(|line| line.strip_prefix("host: "));
-    let target = format!("--target={}", host.unwrap());
+    format!("--target={}", host.unwrap())
+});
 
+/// A line with name, version and features for each crate that is compiled for the selected packages.
+fn compiled(selection: &str, edges: &str) -> BTreeSet<String> {
     let tree = cargo(&[
         "tree",
         selection,
         edges,
-        &target,
+        &HOST,
         "--prefix=none",
         "--format={p} {f}",
     ]);
