@@ -23,12 +23,15 @@ pub async fn get(url: &str) -> Result<String> {
 ///
 /// Like a Kubernetes probe, it sends no credentials and accepts any certificate.
 pub(crate) fn exchange(method: &str, url: &str, json: Option<&str>) -> Result<(u16, String)> {
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(rustls::crypto::ring::default_provider().into())
+        .disable_verification(true);
     let config = Agent::config_builder()
         .timeout_global(Some(ANSWER_LIMIT))
         .http_status_as_error(false)
         .max_redirects(0)
         .proxy(None)
-        .tls_config(TlsConfig::builder().disable_verification(true).build());
+        .tls_config(tls.build());
     let agent = config.build().new_agent();
 
     let request = Request::builder().method(method).uri(url);
