@@ -50,11 +50,13 @@ impl LocalHash {
     /// - item: `02 | len LE (4) | identifier | offset LE (8)`
     /// - bytes: `03 | len LE (4) | bytes`
     #[must_use]
+    #[inline]
     pub fn of(tokens: &[TokenId], extras: &[ExtraKey]) -> Self {
         Self::of_iter(tokens, extras.iter().map(ExtraKey::borrowed))
     }
 
     /// [`LocalHash::of`] with borrowed extra keys.
+    #[inline]
     pub(crate) fn of_iter<'a>(
         tokens: &[TokenId],
         extras: impl ExactSizeIterator<Item = ExtraRef<'a>>,
@@ -62,7 +64,12 @@ impl LocalHash {
         if extras.len() == 0 {
             return Self(plain(tokens));
         }
+        Self::with_extras(tokens, extras)
+    }
 
+    /// Not inlined, because the hasher's large state would cost every plain block a stack frame.
+    #[inline(never)]
+    fn with_extras<'a>(tokens: &[TokenId], extras: impl Iterator<Item = ExtraRef<'a>>) -> Self {
         let mut hasher = Xxh3::with_seed(SEED);
         hasher.update(tokens.as_bytes());
         hasher.update(&EXTRAS_SEPARATOR.to_le_bytes());
