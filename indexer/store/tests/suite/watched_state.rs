@@ -236,3 +236,25 @@ async fn a_copy_of_the_state_stays_as_it_was() {
     assert_eq!(state.image().collect::<Vec<_>>(), before);
     assert_eq!((revision, watched.revision()), (Revision(1), Revision(3)));
 }
+
+#[tokio::test]
+async fn the_only_reader_frees_the_deltas_that_it_has_applied_and_can_still_resume() {
+    let settings = StateSettings {
+        has_one_reader: true,
+        ..StateSettings::default()
+    };
+    let state = WatchedState::new(State::new(StateLimits::default()), Revision(10), settings);
+    for number in 1..=3 {
+        state.apply(&batch(number)).unwrap();
+    }
+
+    // Asking for revision 12 shows that 11 is applied.
+    let mut stream = state.watch(Some(Revision(10)));
+    next(&mut stream).await.unwrap();
+    next(&mut stream).await.unwrap();
+    drop(stream);
+    assert_eq!(state.stats().resumable, Revision(11));
+
+    let resumed = next(&mut state.watch(Some(Revision(11)))).await.unwrap();
+    assert_eq!(resumed.position().unwrap().revision, Revision(12));
+}

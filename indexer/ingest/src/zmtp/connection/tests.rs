@@ -201,3 +201,45 @@ async fn after_back_pressure_an_answer_confirms_the_time_of_its_own_heartbeat() 
         "{sign:?}"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_ends_before_a_command_an_unfinished_message_or_an_invalid_one() {
+    let message = |number| vec![1, 1, 0, 0, 1, number];
+    let ping = b"\x04\x07\x04PING\x00\x64".to_vec();
+    let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
+    let mut next_burst = async || -> Result<Vec<u8>, ZmtpError> {
+        let first = connection.receive().await?.frames;
+        let burst = std::iter::once(first).chain(connection.buffered());
+        Ok(burst.map(|frames| frames[1][0]).collect())
+    };
+
+    let sent = [
+        message(1),
+        message(2),
+        ping,
+        message(3),
+        message(4),
+        message(5),
+    ]
+    .concat();
+    let (now, later) = sent.split_at(sent.len() - 1);
+    peer.write_all(now).await.unwrap();
+    assert_eq!(next_burst().await.unwrap(), [1, 2]);
+    assert_eq!(next_burst().await.unwrap(), [3, 4]);
+
+    let with_unknown_flag = [1, 1, 0, 0x80, 1, 7];
+    let sent = [later, &message(6), &with_unknown_flag].concat();
+    peer.write_all(&sent).await.unwrap();
+    assert_eq!(next_burst().await.unwrap(), [5, 6]);
+    assert!(matches!(next_burst().await, Err(ZmtpError::Flags { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_connection_holds_no_buffer() {
+    let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
+    peer.write_all(&[0, 1, 9]).await.unwrap();
+    connection.receive().await.unwrap();
+
+    assert!(futures::poll!(pin!(connection.receive())).is_pending());
+    assert_eq!(connection.buffer.capacity(), 0);
+}
