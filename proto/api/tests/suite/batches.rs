@@ -306,6 +306,10 @@ fn memory_is_bounded_before_it_is_taken() {
         Err(InvalidBatch::TooLarge { limit: 16_000 })
     );
     assert!(request.batch(17_000).is_ok());
+
+    let far_too_large = one_run(100_000);
+    let refusing = allocation_counter::measure(|| assert!(far_too_large.batch(16_000).is_err()));
+    assert!(refusing.bytes_max <= 16_000, "{refusing:?}");
 }
 
 #[test]
