@@ -4,6 +4,7 @@
 mod advice;
 mod client;
 mod expiry;
+mod provider;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,6 +22,7 @@ pub use self::client::{ClientTls, TlsClient, system_authorities};
 use self::expiry::Expiry;
 pub(crate) use self::expiry::register;
 pub use self::expiry::watch_certificate;
+pub use self::provider::crypto_provider;
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use crate::reload::ReloadTimer;
 
@@ -313,8 +315,7 @@ fn server_config(
     client_authority: Option<Vec<CertificateDer<'static>>>,
     anonymous_clients: bool,
 ) -> Result<ServerConfig, TlsError> {
-    // The provider is named explicitly, so that no other linked provider is picked.
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let config = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(TlsError::Pair)?;

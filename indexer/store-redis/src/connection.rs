@@ -61,7 +61,7 @@ pub(crate) async fn check_tls(settings: &RedisSettings) -> Result<(), ConnectErr
     }
 
     // This fails only if the process already has a provider, which is fine.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = common_server::tls::crypto_provider().install_default();
 
     // Building a client reads the files. Nothing connects to the address.
     let built = client(settings, "localhost:1", RedisConnectionInfo::default()).await;

@@ -23,6 +23,7 @@ pub async fn get(url: &str) -> Result<String> {
 ///
 /// Like a Kubernetes probe, it sends no credentials and accepts any certificate.
 pub(crate) fn exchange(method: &str, url: &str, json: Option<&str>) -> Result<(u16, String)> {
+    #[expect(deprecated, reason = "see `common_server::tls::crypto_provider`")]
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(rustls::crypto::ring::default_provider().into())
         .disable_verification(true);

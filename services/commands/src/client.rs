@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use common_server::config::{decode_text, entries, read_bounded, read_text};
 use common_server::diagnosis::with_causes;
-use common_server::tls::{TlsSettingNames, system_authorities};
+use common_server::tls::{TlsSettingNames, crypto_provider, system_authorities};
 use futures::future::BoxFuture;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::scorer_client::ScorerClient;
@@ -174,8 +174,8 @@ impl AskArgs {
         url: &str,
         body: Option<String>,
     ) -> Result<(u16, String)> {
-        let mut tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(rustls::crypto::ring::default_provider().into());
+        let mut tls =
+            TlsConfig::builder().unversioned_rustls_crypto_provider(crypto_provider().into());
         if url.starts_with("https://") {
             tls = tls.root_certs(self.http_authorities()?);
         }

@@ -94,7 +94,7 @@ impl ClientTls {
             authorities.add_parsable_certificates(system_authorities().iter().cloned());
         }
 
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(super::provider::crypto_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(TlsError::Pair)?

@@ -65,7 +65,7 @@ impl ServerCertVerifier for Trusting {
 
 /// The certificate and the ALPN protocol of a handshake.
 async fn handshake(picker: &Picker) -> (Vec<u8>, Option<Vec<u8>>) {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(common_server::tls::crypto_provider());
     let trusting = Arc::new(Trusting {
         provider: Arc::clone(&provider),
         seen: Mutex::default(),

@@ -58,6 +58,7 @@ impl<'a> Client<'a> {
             return Err(bad("it needs http or https and a host"));
         }
 
+        #[expect(deprecated, reason = "see `common_server::tls::crypto_provider`")]
         let tls = TlsConfig::builder()
             .unversioned_rustls_crypto_provider(rustls::crypto::ring::default_provider().into())
             .root_certs(authorities());
