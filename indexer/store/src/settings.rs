@@ -21,9 +21,9 @@ pub struct StateSettings {
     /// Memory for recent deltas, in bytes. A watcher that resumes from before the oldest delta gets
     /// a snapshot.
     pub ring_bytes: usize,
-    /// Whether one reader in this process is all that ever watches. Deltas are then dropped once it
-    /// has applied them, so that new ones reuse memory that is still in the processor's cache.
-    pub has_one_reader: bool,
+    /// Drops deltas as soon as the first watcher has applied them, until a second watch begins. This
+    /// suits a store in its scorer's process, which mostly has no other reader.
+    pub expects_one_watch: bool,
     /// How long a watch may be idle before it sends a heartbeat.
     pub heartbeat: Duration,
     /// Watches open at a time. One more ends at once with `Unavailable`.
@@ -36,7 +36,7 @@ impl Default for StateSettings {
             limits: StateLimits::default(),
             keep_format: false,
             ring_bytes: 64 << 20,
-            has_one_reader: false,
+            expects_one_watch: false,
             heartbeat: Duration::from_secs(1),
             watchers_max: 1024,
         }

@@ -162,7 +162,7 @@ const BLOCK_BYTES: usize = 48;
 pub fn embedded_settings(config: &Config) -> EmbeddedSettings {
     let mut state = stores::state_settings(&config.store.source());
     state.ring_bytes = config.store.history.as_usize();
-    state.has_one_reader = true;
+    state.expects_one_watch = true;
     if config.store.blocks.is_none() {
         let capacity = memory::share(4) / BLOCK_BYTES;
         state.limits.blocks = state.limits.blocks.max(capacity);

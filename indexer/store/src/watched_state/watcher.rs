@@ -140,6 +140,7 @@ impl StateWatcher {
             return Err(WatchError::Unavailable { reason });
         }
         core.watchers += 1;
+        core.watches_begun += 1;
         self.guard = Some(WatchGuard(Arc::clone(&self.shared)));
 
         if let Some(position) = after
@@ -267,7 +268,7 @@ enum RingRead {
 
 fn read_ring(shared: &SharedState, at: Position) -> RingRead {
     let mut core = shared.core.lock();
-    if shared.settings.has_one_reader {
+    if shared.settings.expects_one_watch && core.watches_begun == 1 {
         core.ring.drop_through(at.revision);
     }
 

@@ -238,23 +238,36 @@ async fn a_copy_of_the_state_stays_as_it_was() {
 }
 
 #[tokio::test]
-async fn the_only_reader_frees_the_deltas_that_it_has_applied_and_can_still_resume() {
+async fn applied_deltas_are_dropped_only_until_a_second_watch_begins() {
     let settings = StateSettings {
-        has_one_reader: true,
+        expects_one_watch: true,
         ..StateSettings::default()
     };
     let state = WatchedState::new(State::new(StateLimits::default()), Revision(10), settings);
-    for number in 1..=3 {
+    for number in 1..=5 {
         state.apply(&batch(number)).unwrap();
     }
+    let next_revision = async |stream: &mut WatchStream| {
+        let item = next(stream).await.unwrap();
+        item.position().expect("no snapshot").revision.0
+    };
 
     // Asking for revision 12 shows that 11 is applied.
-    let mut stream = state.watch(Some(Revision(10)));
-    next(&mut stream).await.unwrap();
-    next(&mut stream).await.unwrap();
-    drop(stream);
+    let mut first = state.watch(Some(Revision(10)));
+    assert_eq!(next_revision(&mut first).await, 11);
+    assert_eq!(next_revision(&mut first).await, 12);
     assert_eq!(state.stats().resumable, Revision(11));
 
-    let resumed = next(&mut state.watch(Some(Revision(11)))).await.unwrap();
-    assert_eq!(resumed.position().unwrap().revision, Revision(12));
+    // The second watcher can resume, although the first runs ahead while it is away.
+    assert_eq!(
+        next_revision(&mut state.watch(Some(Revision(11)))).await,
+        12
+    );
+    for revision in 13..=15 {
+        assert_eq!(next_revision(&mut first).await, revision);
+    }
+    assert_eq!(
+        next_revision(&mut state.watch(Some(Revision(12)))).await,
+        13
+    );
 }
