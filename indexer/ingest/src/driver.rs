@@ -38,7 +38,7 @@ const EMBEDDED_BATCH_BYTES: usize = 8 << 10;
 /// Most appends in flight, besides one that renews the lease. No publisher is in two of them.
 const APPENDS: usize = 4;
 
-/// The most entries that the driver takes from the queue before it looks at its other inputs.
+/// After this many messages from the queue, the driver looks at its other inputs.
 const INBOUND_AT_ONCE: usize = 32;
 
 /// Most checks of idle engines at a time.
@@ -185,15 +185,14 @@ impl Driver {
 
     /// Handles `first` and the entries that wait behind it, until they fill a batch.
     fn handle_waiting(&mut self, first: Inbound, queue: &mut mpsc::Receiver<Inbound>) {
+        let mut handled = first.messages();
         self.handle_inbound(first);
 
-        for _ in 1..INBOUND_AT_ONCE {
-            if self.is_batch_worthwhile() {
-                return;
-            }
-            let Ok(inbound) = queue.try_recv() else {
-                return;
-            };
+        while handled < INBOUND_AT_ONCE
+            && !self.is_batch_worthwhile()
+            && let Ok(inbound) = queue.try_recv()
+        {
+            handled += inbound.messages();
             self.handle_inbound(inbound);
         }
     }
@@ -337,7 +336,8 @@ impl Driver {
 
         self.appends.push(Box::pin(async move {
             let (answer, works) = match task.await {
-                Ok((answer, batch)) => (answer, with_commands(works, batch)),
+                Ok((answer, batch)) => (answer, restore_works(works, batch)),
+                // The changes are gone with the task, but a closed store gets no further batch.
                 Err(error) => {
                     let reason = format!("append task ended: {error}");
                     (Err(AppendError::Closed { reason }), works)
@@ -454,10 +454,10 @@ fn is_refused_for_leases(error: &AppendError, has_renewal: bool, needs_leases: b
 }
 
 /// The batch has a command for each work, in the same order.
-fn with_commands(works: Vec<PublisherWork>, batch: Batch) -> Vec<PublisherWork> {
+fn restore_works(works: Vec<PublisherWork>, batch: Batch) -> Vec<PublisherWork> {
     let pairs = works.into_iter().zip(batch.commands);
     pairs
-        .map(|((publisher, work), command)| (publisher, work.with_command(command)))
+        .map(|((publisher, work), command)| (publisher, work.restored_from(command)))
         .collect()
 }
 

@@ -143,15 +143,18 @@ impl Publishers {
         views
     }
 
-    pub(crate) fn live(&mut self, burst: Burst) {
-        let share = Arc::new(burst.share);
+    pub(crate) fn live(&mut self, mut burst: Burst) {
+        let mut left: usize = burst.runs.iter().map(|run| run.messages.len()).sum();
         for run in burst.runs {
-            self.live_run(burst.connection, run, Arc::clone(&share));
+            // A publisher that must wait holds only its own part of a relay's share.
+            let share = burst.share.split_off(run.messages.len(), left);
+            left -= run.messages.len();
+            self.live_run(burst.connection, run, share);
         }
         drop(burst.permit);
     }
 
-    fn live_run(&mut self, connection: ConnectionId, run: StreamRun, share: Arc<Reservation>) {
+    fn live_run(&mut self, connection: ConnectionId, run: StreamRun, share: Reservation) {
         let publisher = match self.admit(connection, &run.stream) {
             Ok(publisher) => publisher,
             Err(full) => {
@@ -257,6 +260,7 @@ impl Publishers {
                 continue;
             }
 
+            // The work cannot tell its size, because its changes move into the command.
             let pending_before = self.pending_bytes;
             let taken = self.update(&publisher, |known, _| {
                 known.queued = false;

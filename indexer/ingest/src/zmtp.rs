@@ -94,6 +94,14 @@ pub(crate) struct Budget {
 #[derive(Debug)]
 pub(crate) struct Reservation(OwnedSemaphorePermit);
 
+impl Reservation {
+    /// Takes `parts` of `all` equal parts out of this reservation.
+    pub(crate) fn split_off(&mut self, parts: usize, all: usize) -> Self {
+        let kib = self.0.num_permits() * parts / all;
+        Self(self.0.split(kib).expect("the parts are at most all"))
+    }
+}
+
 impl Budget {
     pub(crate) fn new(bytes: usize) -> Self {
         let total = kib(bytes);

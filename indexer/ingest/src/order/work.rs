@@ -33,7 +33,7 @@ pub(crate) enum Work {
 impl Work {
     /// Takes back what [`Sequencer::take_command`] has moved into the command.
     #[must_use]
-    pub(crate) fn with_command(mut self, command: Command) -> Self {
+    pub(crate) fn restored_from(mut self, command: Command) -> Self {
         if let (Self::Messages(messages), Command::Events(command)) = (&mut self, command) {
             take_changes_back(messages, command);
         }
@@ -149,7 +149,7 @@ impl Sequencer {
 
     /// [`Self::take`] as a command. `model` is the one that the publisher serves.
     ///
-    /// The work lacks its changes until [`Work::with_command`], which must precede its return.
+    /// The work lacks its changes until [`Work::restored_from`], which must precede its return.
     pub(crate) fn take_command(
         &mut self,
         publisher: Publisher,

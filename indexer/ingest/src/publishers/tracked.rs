@@ -74,7 +74,7 @@ pub(crate) struct TrackedPublisher {
     pub(crate) connections: Vec<(ConnectionId, Option<IpAddr>)>,
     /// Its messages' reservations in their connections' shares. They are released when no message
     /// waits for a batch.
-    pub(crate) shares: Vec<Arc<Reservation>>,
+    pub(crate) shares: Vec<Reservation>,
     /// Whether it waits for a batch.
     pub(crate) queued: bool,
     pub(crate) decode_steps: DecodeSteps,

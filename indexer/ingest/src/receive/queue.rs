@@ -68,6 +68,16 @@ pub(crate) enum Inbound {
     },
 }
 
+impl Inbound {
+    /// Anything but a burst counts as one.
+    pub(crate) fn messages(&self) -> usize {
+        match self {
+            Self::Live(burst) => burst.permit.places.num_permits(),
+            _ => 1,
+        }
+    }
+}
+
 /// Consecutive live messages of one connection.
 #[derive(Debug)]
 pub(crate) struct Burst {

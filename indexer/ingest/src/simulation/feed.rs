@@ -103,7 +103,7 @@ impl Feed {
         }
         let outcome = apply(&command);
         match delivery {
-            Delivery::Acknowledged => self.sequencer.done(work.with_command(command), &outcome),
+            Delivery::Acknowledged => self.sequencer.done(work.restored_from(command), &outcome),
             _ => self.unacknowledged = Some((command, work)),
         }
     }

@@ -94,7 +94,7 @@ impl Bench {
                 return;
             };
             let outcome = self.state.apply(&command, &mut Vec::new());
-            self.sequencer.done(work.with_command(command), &outcome);
+            self.sequencer.done(work.restored_from(command), &outcome);
         }
         panic!("never comes to rest: {:?}", self.sequencer);
     }

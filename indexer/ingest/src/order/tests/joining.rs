@@ -52,7 +52,7 @@ fn append_one(sequencer: &mut Sequencer, state: &mut State) -> bool {
     };
 
     let outcome = state.apply(&command, &mut Vec::new());
-    sequencer.done(work.with_command(command), &outcome);
+    sequencer.done(work.restored_from(command), &outcome);
     true
 }
 

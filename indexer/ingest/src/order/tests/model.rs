@@ -186,7 +186,7 @@ impl World {
         let mut deltas = Vec::new();
         let outcome = self.state.apply(&command, &mut deltas);
         deltas.into_iter().for_each(|delta| self.follow(delta));
-        self.sequencer.done(work.with_command(command), &outcome);
+        self.sequencer.done(work.restored_from(command), &outcome);
         self.collect_replay();
     }
 
