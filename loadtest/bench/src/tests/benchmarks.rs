@@ -39,6 +39,13 @@ fn a_store_has_what_the_engines_hold_and_is_started_over() {
 }
 
 #[test]
+fn events_reach_a_scorer_through_tls_and_tokens() {
+    let arguments = "store --stores raft-tls --engines 2 --events 2000 --seconds 1 --rate 1000";
+    let row = &tables(arguments)[0]["rows"][0];
+    assert!(row["delay p50 ms"].as_f64() > Some(0.0), "{row}");
+}
+
+#[test]
 fn a_scorer_that_starts_during_churn_ends_with_what_the_engines_hold() {
     // The history is still filling in so short a run.
     let arguments = "soak --minutes 0.08 --memberships 20000 --engines 4 --rate 5000 --growth 1000 \

@@ -25,14 +25,14 @@ const WORKING_MS: Range<u64> = 100..6_000;
 /// The gateway looks at engines every 2 s, and waits 3 s for an answer.
 const NOTICED_WITHIN: Duration = Duration::from_secs(7);
 
-/// A frozen engine keeps its requests for at least this long.
+/// A frozen engine keeps its requests for at least this long. The gateway gives up a silent one after 10 s.
 const KEPT_FOR: Duration = Duration::from_secs(9);
 
 #[test]
 fn requests_survive_engines_that_die_and_freeze() {
     let mut retries = 0;
 
-    for scenario in (0..3).map(draw_scenario) {
+    for scenario in (0..4).map(draw_scenario) {
         for trace in run(&scenario) {
             assert_eq!(violation(&scenario, &trace), None, "\n{scenario}{trace}");
 
@@ -86,7 +86,9 @@ fn draw_scenario(seed: u64) -> Scenario {
     fleet.add_engines(ENGINES, Role::Whole, MODELS[0]);
 
     let rng = &mut SmallRng::seed_from_u64(seed);
-    let faults = (1..ENGINES).flat_map(|engine| draw_faults(engine, rng));
+    let survivor = seed as usize % ENGINES;
+    let failing = (0..ENGINES).filter(|engine| *engine != survivor);
+    let faults = failing.flat_map(|engine| draw_faults(engine, rng));
 
     let requests = (0..REQUESTS).map(|number| ClientRequest {
         number: number as usize,
@@ -108,15 +110,22 @@ fn draw_scenario(seed: u64) -> Scenario {
 fn draw_faults(engine: usize, rng: &mut SmallRng) -> Vec<Fault> {
     let mut faults = Vec::new();
     let mut works_from = Duration::ZERO;
+    let mut was_frozen = false;
 
     while works_from < TRAFFIC {
-        let (kind, lasts_ms) = if rng.random_ratio(2, 3) {
+        let is_killed_while_frozen = was_frozen && rng.random_ratio(1, 2);
+        let (kind, lasts_ms) = if is_killed_while_frozen || rng.random_ratio(2, 3) {
             (FaultKind::Dead, DEAD_MS)
         } else {
             (FaultKind::Frozen, FROZEN_MS)
         };
 
-        let begins_at = works_from + Duration::from_millis(rng.random_range(WORKING_MS));
+        was_frozen = kind == FaultKind::Frozen;
+
+        let mut begins_at = works_from;
+        if !is_killed_while_frozen {
+            begins_at += Duration::from_millis(rng.random_range(WORKING_MS));
+        }
         works_from = begins_at + Duration::from_millis(rng.random_range(lasts_ms));
         faults.push(Fault {
             kind,

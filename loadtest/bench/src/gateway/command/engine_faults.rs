@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
-use loadtest_testbed::eventually;
+use loadtest_testbed::{LIMIT, eventually, retry_promptly};
 use serde_json::json;
 use simulator::{EngineSim, Faults};
 use tokio::task::JoinSet;
@@ -132,9 +132,13 @@ async fn measure_outage(
     let ended = Instant::now();
     let is_back = async || {
         let is_used = requests(engine) > at_last;
-        Ok((is_used && stack.state(engine).await? == "up").then_some(()))
+        ensure!(
+            is_used && stack.state(engine).await? == "up",
+            "the engine has not returned"
+        );
+        Ok(())
     };
-    let back = eventually("the engine's return", is_back).await;
+    let back = retry_promptly(LIMIT, is_back).await;
     let back = back.ok().map(|()| ended.elapsed());
     let [answered, failed, given_up] = load.counts();
     let (names, late) = ([name_of(&front_end), name_of(&outage)], at_last - at_limit);
