@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # A RUSTC_WORKSPACE_WRAPPER that lints each crate of the workspace while it compiles it.
 # `cargo clippy` would check every crate and all its dependencies a second time.
-# It needs bash: dash drops variables with a hyphen in their name, such as CARGO_BIN_EXE_loadtest-bench.
+# It needs bash: dash drops variables with a hyphen in their name, such as CARGO_BIN_EXE_loadtest-chaos.
 
 flags=(-D warnings)
 
@@ -14,7 +14,7 @@ fi
 is_linted_with_tests() {
   [[ " $* " != *" --test "* && " $* " =~ /src/(lib|main)\.rs\  ]] &&
     ! grep -q '^test = false' "$CARGO_MANIFEST_DIR/Cargo.toml" &&
-    ! grep -rqF 'not(test)' "$CARGO_MANIFEST_DIR/src"
+    ! grep -rqE 'cfg.*not\(.*\btest\b' "$CARGO_MANIFEST_DIR/src"
 }
 
 if is_linted_with_tests "$@"; then
