@@ -118,7 +118,7 @@ impl Health {
         }
 
         self.next_probe = None;
-        if self.failures.raise_doubt(now) || self.begins_to_stall(&overdue) {
+        if self.failures.are_suspicious(now) || self.begins_to_stall(&overdue) {
             (None, HealthTier::Doubted)
         } else {
             (None, HealthTier::Healthy)

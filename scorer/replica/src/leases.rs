@@ -1,7 +1,7 @@
 //! A replica's copy of the ingestors' leases.
 //!
 //! A dead ingestor says nothing, so a lease lapses by this process's clock at the moment of a
-//! question.
+//! query.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -8,6 +8,8 @@
 //! An answer takes one [`Content`], reads its revision, and only then looks up. The follower
 //! advances the revision only after it has applied everything up to it. So an answer may be newer
 //! than the revision that it reports, but never older.
+//!
+//! The content also has the store's open questions about blocks' ancestors, which the scorer answers.
 
 mod content;
 mod directory;

@@ -1,4 +1,4 @@
-//! Records the routes that pickers report.
+//! Records the routes that pickers report. The scorer's answers and sweeps take the same way to a store.
 //!
 //! ```text
 //!  Record ─▶ names ─▶ queue of the store ─▶ batches, two in flight ─▶ append

@@ -1,7 +1,7 @@
 //! A separate runtime for the scorer's gRPC and HTTP servers.
 //!
 //! In a process that also ingests and applies events (`kvatlas standalone`), queries in a shared
-//! runtime would wait behind a flood of events. `loadtest-bench score --parts load` measures the
+//! runtime would wait behind a flood of events. `loadtest-bench score` measures the
 //! p99 of `Score` while events are applied.
 
 use std::future::Future;

@@ -1,5 +1,5 @@
 //! Since when a scorer has run without a break. Pickers do not report to a scorer that is frozen, so its
-//! history of requests is whole only from its last freeze on.
+//! record of requests is whole only from its last freeze on.
 
 use std::time::UNIX_EPOCH;
 

@@ -193,7 +193,7 @@ async fn answer(request: Request<Incoming>, state: Arc<State>) -> Result<Respons
     if request.uri().path() == "/metrics" {
         return Ok(Response::new(full(state.metrics())));
     }
-    // A question of the engine monitor. Envoy and the gateway give each client's request an id.
+    // A query of the engine monitor. Envoy and the gateway give each client's request an id.
     if request.method() == "GET" && !request.headers().contains_key("x-request-id") {
         return Ok(state.completion(&Value::Null, StatusCode::NOT_FOUND));
     }

@@ -10,7 +10,7 @@ use crate::publishers::now_micros;
 use crate::quantiles::Quantiles;
 use crate::store::ScorerView;
 
-const QUESTION_PAUSE: Duration = Duration::from_millis(100);
+const POLL_PAUSE: Duration = Duration::from_millis(100);
 
 /// A disturbance counts from this long before it was seen until this long after. It begins between
 /// two samples, and a node purges its log after the snapshot.
@@ -28,7 +28,7 @@ pub(super) async fn sample_ages(mut scorer: ScorerView, time: Duration) -> Resul
     let mut ages = Vec::new();
 
     while started.elapsed() < time {
-        tokio::time::sleep(QUESTION_PAUSE).await;
+        tokio::time::sleep(POLL_PAUSE).await;
         let newest = scorer.newest().await?.into_values().max().unwrap_or(0);
         ages.push(Age {
             answered: Instant::now(),

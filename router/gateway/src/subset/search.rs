@@ -24,10 +24,10 @@ use crate::admit::circles::VIA_HEADER;
 use crate::gateway::Gateway;
 
 /// How long an engine may take to say whether it has an object.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A peer waits for its own engines.
-const PEER_LOOKUP_TIMEOUT: Duration = LOOKUP_TIMEOUT.saturating_mul(2);
+const PEER_SEARCH_TIMEOUT: Duration = SEARCH_TIMEOUT.saturating_mul(2);
 
 const GONE_AFTER: Duration = Duration::from_secs(60);
 
@@ -263,8 +263,8 @@ impl Gateway {
             client = client.with_header(VIA_HEADER, via.clone());
         }
         let limit = match engine.peer() {
-            Some(_) => PEER_LOOKUP_TIMEOUT,
-            None => LOOKUP_TIMEOUT,
+            Some(_) => PEER_SEARCH_TIMEOUT,
+            None => SEARCH_TIMEOUT,
         };
 
         let answer = client.with_long_answers().get(path, limit).await;

@@ -108,7 +108,7 @@ impl Failures {
     }
 
     /// After several failures, other engines are preferred for a moment. Their outcomes show who is at fault.
-    pub(super) fn raise_doubt(&self, now: Instant) -> bool {
+    pub(super) fn are_suspicious(&self, now: Instant) -> bool {
         const DOUBTED_FOR: Duration = Duration::from_secs(2);
 
         self.streak.count >= SEVERAL && self.streak.last_is_within(DOUBTED_FOR, now)
