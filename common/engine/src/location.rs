@@ -15,7 +15,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
 use common_server::config::host_port;
-use common_server::tls::system_authorities;
+use common_server::tls::{crypto_provider, system_authorities};
 
 #[cfg(feature = "in-memory")]
 use crate::in_memory::{Transport, connect_transport};
@@ -59,7 +59,9 @@ static TLS: LazyLock<TlsConnector> = LazyLock::new(|| {
     let mut trusted = RootCertStore::empty();
     trusted.add_parsable_certificates(system_authorities().iter().cloned());
 
-    let mut config = ClientConfig::builder()
+    let mut config = ClientConfig::builder_with_provider(crypto_provider().into())
+        .with_safe_default_protocol_versions()
+        .expect("ring has the default versions")
         .with_root_certificates(trusted)
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
+use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
@@ -301,7 +301,8 @@ fn self_signed() -> Result<ServerConfig, TlsError> {
         .distinguished_name
         .push(DnType::OrganizationName, "KVAtlas");
 
-    let key = KeyPair::generate().map_err(TlsError::SelfSigned)?;
+    // With its default curves, Envoy refuses the P-384 key that the library would choose.
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(TlsError::SelfSigned)?;
     let certificate = params.self_signed(&key).map_err(TlsError::SelfSigned)?;
     let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
     server_config(vec![certificate.der().clone()], key, None, false)

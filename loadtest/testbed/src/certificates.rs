@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    PKCS_ECDSA_P256_SHA256,
 };
 use serde_json::{Value, json};
 
@@ -67,7 +68,7 @@ impl Certificates {
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate = params.signed_by(&key, &issuer)?;
 
         replace(&self.key(common_name), &key.serialize_pem())?;
@@ -76,7 +77,7 @@ impl Certificates {
 
     /// Makes an authority that signs from now on. The older ones stay trusted.
     pub fn trust_new_authority(&self) -> Result<()> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate = authority_params().self_signed(&key)?.pem();
         replace(&self.key(AUTHORITY), &key.serialize_pem())?;
         replace(&self.certificate(AUTHORITY), &certificate)?;

@@ -150,7 +150,8 @@ impl Gateway {
             .answer_anyone(client, request, early_head, &mut reached)
             .await;
 
-        if is_from_peer && let Ok(name) = HeaderValue::from_str(&self.settings.cluster) {
+        if is_from_peer && let Ok(name) = HeaderValue::from_bytes(self.settings.cluster.as_bytes())
+        {
             response.headers_mut().insert(CLUSTER_HEADER, name);
             response
                 .headers_mut()

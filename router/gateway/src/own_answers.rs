@@ -29,7 +29,7 @@ impl Gateway {
         };
 
         let mut response = typed("ok\n".into(), "text/plain");
-        if let Ok(chain) = HeaderValue::try_from(chain.to_string()) {
+        if let Ok(chain) = HeaderValue::from_bytes(chain.to_string().as_bytes()) {
             response.headers_mut().insert(GATEWAYS_HEADER, chain);
         }
         response
@@ -43,7 +43,7 @@ pub(crate) fn refusal(refused: &Refused, path: &str) -> Response<Bytes> {
     *response.status_mut() =
         StatusCode::from_u16(immediate.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     for (name, value) in immediate.headers {
-        if let Ok(value) = HeaderValue::try_from(value) {
+        if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
             response.headers_mut().insert(name, value);
         }
     }

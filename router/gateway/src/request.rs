@@ -138,7 +138,7 @@ impl EngineRequest {
             if is_left_out {
                 continue;
             }
-            if let Ok(value) = HeaderValue::from_str(value) {
+            if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
                 headers.insert(HeaderName::from_static(name), value);
             }
         }
@@ -187,6 +187,24 @@ fn clean_request_headers(headers: &mut HeaderMap) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_header_that_is_set_may_have_any_letters() {
+        let changes = Changes {
+            body: None,
+            set_headers: vec![("x-model", "模型-größe".to_owned())],
+            remove_headers: Vec::new(),
+        };
+        let (head, ()) = Request::new(()).into_parts();
+        let path = PathAndQuery::from_static("/");
+        let request = EngineRequest::new(head, &path, Bytes::new(), EarlyHead::default());
+
+        let built = request.build(&changes, true, true);
+        assert_eq!(
+            built.headers()["x-model"].as_bytes(),
+            "模型-größe".as_bytes()
+        );
+    }
 
     #[test]
     fn a_retry_keeps_the_priority_and_loses_what_was_chosen_for_the_first_engine() {

@@ -192,7 +192,7 @@ impl AskArgs {
             .uri(url)
             .header("content-type", "application/json");
         if let Some(authorization) = authorization {
-            request = request.header("authorization", authorization);
+            request = request.header("authorization", authorization.as_bytes());
         }
         let request = request.body(body.unwrap_or_default())?;
 
@@ -232,7 +232,7 @@ impl AskArgs {
         }
         let token = self
             .bearer()?
-            .map(AsciiMetadataValue::try_from)
+            .map(|bearer| AsciiMetadataValue::try_from(bearer.as_bytes()))
             .transpose()
             .context("--token-file")?;
 

@@ -48,7 +48,7 @@ pub fn read_keys(path: &Path) -> io::Result<Vec<(usize, String)>> {
 /// `Bearer KEY`, as a header's value that is never logged.
 pub fn bearer_header(key: &str) -> io::Result<HeaderValue> {
     let text = format!("Bearer {}", key.trim());
-    let mut header = HeaderValue::try_from(text).map_err(io::Error::other)?;
+    let mut header = HeaderValue::from_bytes(text.as_bytes()).map_err(io::Error::other)?;
     header.set_sensitive(true);
     Ok(header)
 }

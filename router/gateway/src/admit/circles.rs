@@ -57,7 +57,7 @@ impl CircleGuard {
 impl Via {
     pub(crate) fn write(&self, headers: &mut HeaderMap) {
         let text = format!("{:x};{}", self.number, self.gateways);
-        if let Ok(value) = HeaderValue::try_from(text) {
+        if let Ok(value) = HeaderValue::from_bytes(text.as_bytes()) {
             headers.insert(VIA_HEADER, value);
         }
     }

@@ -164,7 +164,7 @@ pub(crate) fn relocate(answer: &mut HeaderMap, engine: &BaseUrl, prefix: &str) {
 
     // With a second slash, browsers would read the path as a host.
     let path = path.trim_start_matches(['/', '\\']);
-    if let Ok(location) = HeaderValue::try_from(format!("{prefix}/{path}")) {
+    if let Ok(location) = HeaderValue::from_bytes(format!("{prefix}/{path}").as_bytes()) {
         answer.insert(LOCATION, location);
     }
 }

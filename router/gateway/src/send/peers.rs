@@ -74,7 +74,8 @@ impl EngineRequest {
         let malformed = clusters.malformed().map(str::to_owned);
         if let Some(regions) = malformed.or_else(|| clusters.regions()) {
             // Names of regions are valid in a header, and an empty list allows none.
-            let regions = HeaderValue::try_from(regions).unwrap_or(HeaderValue::from_static(""));
+            let regions =
+                HeaderValue::from_bytes(regions.as_bytes()).unwrap_or(HeaderValue::from_static(""));
             self.headers.insert(REGIONS_HEADER, regions);
         }
         if clusters.has_crossed {
@@ -132,7 +133,7 @@ impl Gateway {
         headers.remove(REGIONS_HEADER);
 
         for (name, value) in added {
-            if let Ok(value) = HeaderValue::try_from(value) {
+            if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
                 headers.insert(name, value);
             }
         }

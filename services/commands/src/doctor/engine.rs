@@ -45,7 +45,7 @@ impl Engine {
             );
         } else if !variable.trim().is_empty() {
             let bearer = format!("Bearer {}", variable.trim());
-            let mut header = HeaderValue::try_from(bearer).context(KEY_VARIABLE)?;
+            let mut header = HeaderValue::from_bytes(bearer.as_bytes()).context(KEY_VARIABLE)?;
             header.set_sensitive(true);
             key = EngineKey::Header(header);
         }
