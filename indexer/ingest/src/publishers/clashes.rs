@@ -130,5 +130,6 @@ pub(super) fn check_shared_name(
     };
     let subject = publisher.to_string();
     findings.clear(FindingKind::Lost, &subject);
+    findings.clear(FindingKind::ClockWentBack, &subject);
     findings.add(FindingKind::SharedName, &subject, describe);
 }

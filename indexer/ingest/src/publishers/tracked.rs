@@ -229,6 +229,8 @@ impl TrackedPublisher {
                 metrics.restarts.add("ingestor", 1);
                 clear_findings_of_past_engine(&subject(), context);
             }
+            // The messages of two processes under one name look like that too.
+            Note::ClockWentBack if self.has_shared_name() => {}
             Note::ClockWentBack => {
                 findings.add(FindingKind::ClockWentBack, &subject(), describe_clock);
             }

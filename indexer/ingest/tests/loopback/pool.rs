@@ -392,5 +392,6 @@ async fn two_publishers_under_one_name_are_named_as_the_cause() {
         }
     }
     expect_finding(&rig, FindingKind::SharedName).await;
-    assert_eq!(rig.ingestor.findings().list().len(), 1);
+    let findings = rig.ingestor.findings().list();
+    assert_eq!(findings.len(), 1, "{findings:?}");
 }
