@@ -32,7 +32,6 @@ pub(crate) struct Checker {
     pub(crate) chains: Vec<AppendedChains>,
     pub(crate) findings: Findings,
     pub(crate) random: SmallRng,
-    pub(crate) pause_factor: u32,
 }
 
 /// What one process of the scorer has reported so far.
@@ -49,7 +48,7 @@ impl Checker {
     pub(crate) async fn run(mut self) {
         let mut seen = self.new_process();
         loop {
-            tokio::time::sleep(PAUSE * self.pause_factor).await;
+            tokio::time::sleep(PAUSE).await;
             if self.starts.load(Ordering::SeqCst) != seen.starts {
                 seen = self.new_process();
             }

@@ -120,7 +120,6 @@ impl World {
                 chains: self.chains.clone(),
                 findings: self.findings.clone(),
                 random: SmallRng::seed_from_u64(seed ^ 0x00c4_ec4e ^ index as u64),
-                pause_factor: self.cluster.settings.pause_factor,
             };
             self.tasks.spawn(checker.run());
         }
