@@ -23,8 +23,8 @@ PATH="$PATH:$tools/bin"
 export KVATLAS_PYTHON="$peers/bin/python"
 # The program of this build, for the tests that would build one of their own.
 export KVATLAS_BINARY="${KVATLAS_BINARY:-$target/debug/kvatlas}"
-# Tests of whole clusters mostly wait, so it takes two more tests than cores to keep the cores busy.
-export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$(($(getconf _NPROCESSORS_ONLN) + 2))}"
+# Tests of whole clusters mostly wait, so it takes four more tests than cores to keep the cores busy.
+export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$(($(getconf _NPROCESSORS_ONLN) + 4))}"
 # By default nextest starts each test through a copy of itself, so that Ctrl-Z cannot race with the start.
 export NEXTEST_DOUBLE_SPAWN=0
 # Property tests try the same cases everywhere. Another number tries others.
