@@ -36,8 +36,11 @@ struct Picker {
 
 /// Serves ext_proc and gRPC health checks, with TLS, until the process is ended.
 pub(super) async fn serve(address: SocketAddr, endpoints: Vec<SocketAddr>) -> Result<()> {
-    let certified = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
-    let identity = Identity::from_pem(certified.cert.pem(), certified.signing_key.serialize_pem());
+    // Envoy refuses the default curve of this library.
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+    let certificate = rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?;
+    let identity = Identity::from_pem(certificate.pem(), key.serialize_pem());
+
     let picker = ExternalProcessorServer::new(Picker {
         endpoints: Arc::new(endpoints),
         next: Arc::default(),

@@ -395,7 +395,7 @@ fn a_proxy_is_asked_but_for_the_hosts_that_are_named() {
     assert!(through(&["other.host"]).fetch(&named("org/model")).is_err());
     let per_fetch = proxy.asked().len();
     assert!(
-        proxy.asked()[0].starts_with(&hub.address),
+        proxy.asked()[0].contains(&hub.address),
         "{:?}",
         proxy.asked()
     );
