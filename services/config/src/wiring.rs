@@ -162,7 +162,8 @@ const BLOCK_BYTES: usize = 48;
 pub fn embedded_settings(config: &Config) -> EmbeddedSettings {
     let mut state = stores::state_settings(&config.store.source());
     state.ring_bytes = config.store.history.as_usize();
-    state.expects_one_watch = true;
+    // With a journal, a client of `Index.Watch` may resume from before the start.
+    state.expects_one_watch = config.store.data.is_none();
     if config.store.blocks.is_none() {
         let capacity = memory::share(4) / BLOCK_BYTES;
         state.limits.blocks = state.limits.blocks.max(capacity);
