@@ -67,7 +67,7 @@ impl Sequencer {
         }
     }
 
-    fn finish_messages(&mut self, messages: Vec<PendingMessage>, outcome: &Outcome) {
+    fn finish_messages(&mut self, mut messages: Vec<PendingMessage>, outcome: &Outcome) {
         if outcome.applied > 0 {
             self.stale.advance(self.expected());
             if messages.iter().any(|message| !message.replayed) {
@@ -75,6 +75,8 @@ impl Sequencer {
             }
         }
         if let Some(gap) = outcome.gap {
+            // After a restart, a handled message may have the same sequence as the one beyond the gap.
+            messages.drain(..handled(outcome).min(messages.len()));
             self.fill_gap(messages, gap);
         }
     }
@@ -130,6 +132,11 @@ impl Sequencer {
     }
 }
 
+/// The leading messages of a command that the state has dealt with.
+fn handled(outcome: &Outcome) -> usize {
+    (outcome.applied + outcome.duplicates + outcome.stale) as usize
+}
+
 /// Whether the first message of a connection, at `index`, was applied only because its sequence
 /// fits. A new incarnation may have reached the same sequence unobserved.
 fn is_applied_by_sequence_alone(
@@ -139,10 +146,9 @@ fn is_applied_by_sequence_alone(
 ) -> bool {
     let first = messages.get(index).map(|first| first.message.sequence);
     let left_out = outcome.gap.is_some_and(|gap| Some(gap.found) <= first);
-    let handled = (outcome.applied + outcome.duplicates + outcome.stale) as usize;
 
     // If the message is not the command's first, the counts may refer to earlier messages. (A
     // restart that it reveals is also a gap, because its sequence is not 0.)
     let applied = index > 0 || (outcome.duplicates == 0 && outcome.stale == 0);
-    applied && !left_out && handled > index
+    applied && !left_out && handled(outcome) > index
 }

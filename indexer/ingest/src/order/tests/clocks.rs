@@ -327,3 +327,25 @@ fn a_first_message_is_not_mistaken_for_another_of_its_number() {
     bench.live(300 * SECOND);
     assert_eq!(bench.cursor().trust, Trust::Suspect);
 }
+
+#[test]
+fn a_sequence_that_comes_twice_in_one_command_is_one_restart() {
+    for first_time in [0, 102 * SECOND] {
+        let mut bench = Bench::new(false);
+        let sent = [
+            (0, 100 * SECOND),
+            (1, first_time),
+            (1, 103 * SECOND),
+            (2, 104 * SECOND),
+        ];
+        for (sequence, timestamp) in sent {
+            let mut entry = bench.publish(timestamp, vec![]);
+            entry.message.sequence = sequence;
+            bench.sequencer.live(entry, true, true);
+        }
+        bench.settle();
+
+        let cursor = bench.cursor();
+        assert_eq!((cursor.incarnation.0, cursor.next), (2, 3), "{first_time}");
+    }
+}
