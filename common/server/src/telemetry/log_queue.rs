@@ -25,8 +25,9 @@ const GAP: &str = "gap in the log";
 /// `PIPE_BUF`. Up to this size, a write is not mixed with those of other processes on the same pipe.
 const ATOMIC_WRITE_BYTES: usize = 4096;
 
-/// The pause between two batches, so that a busy process does not wake the writer for each line.
-const BATCH_INTERVAL: Duration = Duration::from_millis(2);
+/// The pause between two batches, so that a busy process does not wake the writer for each line. That
+/// would cost a gateway several percent of a request's CPU time.
+const BATCH_INTERVAL: Duration = Duration::from_millis(25);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
