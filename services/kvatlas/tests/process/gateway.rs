@@ -103,6 +103,15 @@ fn a_request_goes_to_the_rank_that_holds_it_as_its_pod_counts_them() {
     let _engines = [publish("8", "exp-joiner"), publish("13", "exp-dp")];
     // What the second recording begins with, and one token more.
     let prompt: Vec<u32> = (0..65).map(|at| 1 + 3 * at).collect();
+
+    // A request before the second rank's events would count as cached at the first.
+    let score_url = format!("{}/v1/score", gateway.http());
+    let query = json!({"model": "q", "tokens": prompt}).to_string();
+    wait_for("the second rank's blocks", || {
+        let (_, answer) = post(&score_url, &query);
+        answer.contains(r#""rank":13"#).then_some(())
+    });
+
     let body = json!({"model": "q", "prompt": prompt}).to_string();
     let url = format!("{}/completions", gateway.listen());
     wait_for("the rank", || {

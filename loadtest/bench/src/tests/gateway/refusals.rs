@@ -46,6 +46,15 @@ async fn bodies_that_are_no_request_are_400() {
     assert_refused(&answer, 400);
     let served: u64 = bench.engines.iter().map(|engine| engine.served()).sum();
     assert_eq!(served, 0);
+
+    // The log is written in order, so a later request's line shows that it is complete.
+    let answer = bench.ask(chat("later")).await;
+    let seen = bench.assert_served(&answer, "later");
+    bench
+        .gateway
+        .handled(seen.header("x-request-id"))
+        .await
+        .unwrap();
     let log = bench.gateway.picker.log().text().unwrap();
     assert!(!log.contains(SECRET));
 }
