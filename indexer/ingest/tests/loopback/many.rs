@@ -86,12 +86,13 @@ async fn a_flood_waits_in_its_own_socket_while_others_get_through() {
     let mut flood = subscribed("flood", &rig, &mut peers).await;
     let mut quiet = subscribed("quiet", &rig, &mut peers).await;
     burst(&mut flood, &mut peers).await;
-    // One batch is in flight, and a share of 1,024 messages waits behind it.
+    // One batch is in flight, and a share of 1,024 messages waits behind it. The share takes only whole
+    // bursts, which have up to 64.
     let heard = || async {
         let views = rig.ingestor.publishers().await;
         views.first().and_then(|view| view.heard).unwrap_or(0)
     };
-    let is_stopped = || async { heard().await >= 1024 };
+    let is_stopped = || async { heard().await >= 1024 - 64 };
     eventually(is_stopped, || "the flood fills its share".to_owned()).await;
     for _ in 0..10 {
         quiet.store(&mut peers, true).await;
