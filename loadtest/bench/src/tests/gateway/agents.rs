@@ -20,6 +20,13 @@ async fn gateway(index: &Server, speed: f64) -> (Gateway, Fleet) {
     let manifests = Manifests::new(&fleet.addresses(), Mode::Tracking);
     let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests).patient();
     setup.scorers = vec![index.address(Port::Grpc)];
+
+    // A sample would show such an engine as busy long after its request has ended.
+    if speed == 0.0 {
+        let rarely = ["epp.scrape.interval=5m", "epp.scrape.stale_after=10m"];
+        setup.settings.extend(rarely.map(str::to_owned));
+    }
+
     let gateway = Gateway::start(programs(), &setup).await.unwrap();
     (gateway, fleet)
 }
