@@ -20,13 +20,6 @@ async fn gateway(index: &Server, speed: f64) -> (Gateway, Fleet) {
     let manifests = Manifests::new(&fleet.addresses(), Mode::Tracking);
     let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests).patient();
     setup.scorers = vec![index.address(Port::Grpc)];
-
-    // A sample would show such an engine as busy long after its request has ended.
-    if speed == 0.0 {
-        let rarely = ["epp.scrape.interval=5m", "epp.scrape.stale_after=10m"];
-        setup.settings.extend(rarely.map(str::to_owned));
-    }
-
     let gateway = Gateway::start(programs(), &setup).await.unwrap();
     (gateway, fleet)
 }
@@ -35,8 +28,7 @@ async fn gateway(index: &Server, speed: f64) -> (Gateway, Fleet) {
 async fn an_agent_stays_with_its_engine_over_every_interface() {
     let index = index().await;
     let (gateway, _fleet) = gateway(&index, 0.0).await;
-
-    // The first turns overlap, so that the agents spread over the engines.
+    // One for each engine, so that all have room.
     let turns_at_once = Arc::new(Semaphore::new(3));
     let mut working = JoinSet::new();
     for (number, interface) in (0..).zip(Interface::ALL.into_iter().cycle().take(8)) {
@@ -49,21 +41,12 @@ async fn an_agent_stays_with_its_engine_over_every_interface() {
         let gateway = gateway.envoy.inference;
         let turns_at_once = Arc::clone(&turns_at_once);
         working.spawn(async move {
-            let worked = agent.work(gateway, HOST, 1, &turns_at_once).await;
+            let worked = agent.work(gateway, HOST, 20, &turns_at_once).await;
             worked.unwrap();
             agent
         });
     }
-    let mut agents = working.join_all().await;
-
-    // Later turns do not, because a short conversation rightly leaves an engine that is busy.
-    for _ in 1..20 {
-        for agent in &mut agents {
-            let worked = agent.work(gateway.envoy.inference, HOST, 1, &turns_at_once);
-            worked.await.unwrap();
-        }
-    }
-    for agent in agents {
+    for agent in working.join_all().await {
         assert_eq!(agent.moved(), None);
     }
 }
