@@ -1,6 +1,6 @@
 apiVersion: v2
 name: kvatlas
-description: A KV-cache-aware router for LLM inference engines such as vLLM and SGLang
+description: A replicated KV-cache index for vLLM and SGLang, with a KV-cache-aware router on top
 type: application
 version: 0.2.0
 appVersion: 0.2.0

@@ -29,10 +29,10 @@ def multi_node(release: Release, settings: str) -> None:
 
         step("a worker stays away, and doctor names its ranks")
         space.kubectl("scale", "statefulset/worker-1", "--replicas=0")
-        wait_for("the finding", lambda: "Not heard: rank 2, 3" in findings(release))
+        wait_for("the finding", lambda: "No KV events from rank 2, 3" in findings(release))
         space.kubectl("scale", "statefulset/worker-1", "--replicas=1")
         wait_for_all_ranks(release)
-        wait_for("the finding's end", lambda: "Not heard" not in findings(release))
+        wait_for("the finding's end", lambda: "No KV events from" not in findings(release))
 
         step("a whole group is deleted")
         replace(release, "leader-0-0", "worker-0-0")

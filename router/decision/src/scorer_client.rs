@@ -283,7 +283,7 @@ pub enum ScoreError {
     #[error("no time is left to ask")]
     NoTime,
     /// A scorer answered, but has not heard from its store for too long.
-    #[error("scorer {scorer} last heard its store {age:?} ago, more than {bound:?}")]
+    #[error("scorer {scorer} last reached its store {age:?} ago, more than {bound:?}")]
     TooOld {
         scorer: String,
         age: Duration,

@@ -32,10 +32,10 @@ impl UnheardLog {
             tracing::warn!(
                 store,
                 publishers = unheard,
-                "no ingestor hears some engines, so they are suspect; `kvatlas doctor` names them"
+                "no ingestor has contact with some engines, so they are suspect; `kvatlas doctor` names them"
             );
         } else if unheard == 0 && before > 0 {
-            tracing::info!(store, "no engine is unheard any more");
+            tracing::info!(store, "ingestors have contact with all engines again");
         }
     }
 }

@@ -278,6 +278,6 @@ mod tests {
             })
         };
         assert_eq!(found(json!([peer])), []);
-        assert_eq!(found(json!([]))[0].seen, "no publisher has been heard");
+        assert_eq!(found(json!([]))[0].seen, "no engine has sent KV events");
     }
 }

@@ -44,7 +44,7 @@ pub(super) fn ranks_unheard(
         let listed: Vec<_> = unheard.take(LISTED_RANKS_MAX).map(u32::to_string).collect();
         let description = Description {
             seen: format!(
-                "it has {} data-parallel ranks, and {} of them publish here. Not heard: rank {}",
+                "it has {} data-parallel ranks, and {} of them publish here. No KV events from rank {}",
                 engine.ranks.len(),
                 heard.len(),
                 listed.join(", ")

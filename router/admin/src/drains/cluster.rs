@@ -127,7 +127,7 @@ impl ClusterDrains {
 
             let name = picker.name();
             match picker.presence {
-                PickerPresence::Missing => awaited.insert(format!("{name}, which no scorer hears")),
+                PickerPresence::Missing => awaited.insert(format!("{name}, which is connected to no scorer")),
                 PickerPresence::Vanished if pickers.has_joined_beside(&picker) => {
                     troubles.insert(format!(
                         "an earlier picker on {} has vanished, and another one runs there. If that \

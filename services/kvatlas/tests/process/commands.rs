@@ -101,7 +101,7 @@ fn doctor_says_what_is_wrong_and_how_to_mend_it() {
     assert_eq!(parsed(&nobody)[0]["subject"], "endpoints");
     let (_, findings) = standalone.get("/v1/findings");
     assert!(
-        findings.contains("no publisher has been heard"),
+        findings.contains("no engine has sent KV events"),
         "{findings}"
     );
 

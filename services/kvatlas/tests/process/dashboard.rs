@@ -26,7 +26,7 @@ fn the_page_is_there_unless_it_is_turned_off() {
 fn endpoints_shared_blocks_and_findings_are_shown_and_names_stay_text() {
     let standalone = start(Role::Standalone, &[]);
     let browser = Browser::open(&standalone.http());
-    browser.shows("#findings", "publisher has been heard");
+    browser.shows("#findings", "engine has sent KV events");
     // The page follows without being loaded again.
     let model = format!("<b>m</b>\u{202e}{}", "m".repeat(400));
     let engine = Engine::play(&standalone, TAG, &format!("kv@10.9.8.7:8000@{model}"));

@@ -43,7 +43,7 @@ fn no_publisher(context: &PublisherContext<'_>) -> Option<Diagnosis> {
     Some(Diagnosis {
         level: Level::Error,
         subject: "endpoints".to_owned(),
-        seen: "no publisher has been heard".to_owned(),
+        seen: "no engine has sent KV events".to_owned(),
         expected: "at least one engine with KV events on".to_owned(),
         advice: format!(
             "if `kvatlas pool` lacks your engines, check their addresses or their pods' labels. Otherwise \
@@ -161,7 +161,7 @@ fn unheard(
          forget CLUSTER/ADDRESS, or wait for ingest.forget_after"
     };
     let seen = format!(
-        "trust suspect: no ingestor has heard it for {} s",
+        "trust suspect: no ingestor has had contact with it for {} s",
         endpoint.unheard_ms / 1000
     );
     Some(warning(

@@ -66,7 +66,7 @@ fn not_followed(subject: String, state: i32, age_ms: u64, trouble: &str) -> Opti
         level: Level::Error,
         subject,
         seen: format!(
-            "the store was last heard {} s ago: {trouble}",
+            "the store last answered {} s ago: {trouble}",
             age_ms / 1000
         ),
         expected: "changes, or a heartbeat each second".to_owned(),

@@ -196,7 +196,7 @@ fn a_frozen_picker_is_awaited_and_a_dead_one_is_only_named() {
         troubles.contains("has vanished").then_some(())
     });
     let names = awaited(&asked, &drained).join("; ");
-    assert!(names.contains("which no scorer hears"), "{names}");
+    assert!(names.contains("which is connected to no scorer"), "{names}");
 
     frozen.signal(Signal::CONT);
     let said = pool(&asked, &["drain", &drained.address, "--wait"]);

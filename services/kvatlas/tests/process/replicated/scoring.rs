@@ -77,7 +77,7 @@ fn the_scorer_logs_that_the_last_ingestor_hears_nothing() {
     settled(&scorer, &publisher);
 
     ingestor.kill();
-    let warning = scorer.logged("no ingestor hears some engines");
+    let warning = scorer.logged("no ingestor has contact with some engines");
     assert_eq!(warning["publishers"], 1, "{warning}");
 }
 
