@@ -65,10 +65,7 @@ fn not_followed(subject: String, state: i32, age_ms: u64, trouble: &str) -> Opti
     Some(Diagnosis {
         level: Level::Error,
         subject,
-        seen: format!(
-            "the store last answered {} s ago: {trouble}",
-            age_ms / 1000
-        ),
+        seen: format!("the store last answered {} s ago: {trouble}", age_ms / 1000),
         expected: "changes, or a heartbeat each second".to_owned(),
         advice: "bring the store back (kvatlas store status --at NODE shows its nodes); until \
                  then the scorer uses the index that it has"
