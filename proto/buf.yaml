@@ -1,7 +1,6 @@
 # The public API. `internal` is between KVAtlas's own processes, and `compat` is llm-d's.
 #
-# test.sh compares it with the last release. After a release, run:
-#   buf build proto --exclude-source-info --output proto/golden/released.binpb
+# test.sh compares it with the last release, which docs/contributing/releasing.md says how to record.
 version: v2
 modules:
   - path: .
@@ -18,9 +17,3 @@ lint:
     ENUM_ZERO_VALUE_SUFFIX: [kvatlas/v1/index.proto]
 breaking:
   use: [FILE]
-  # Release 110cea05 has none of these options.
-  except:
-    - FILE_SAME_GO_PACKAGE
-    - FILE_SAME_JAVA_MULTIPLE_FILES
-    - FILE_SAME_JAVA_OUTER_CLASSNAME
-    - FILE_SAME_JAVA_PACKAGE

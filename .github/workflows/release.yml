@@ -1,10 +1,12 @@
 # A tag such as v0.2.0 gives an image in the repository's registry, and a draft of a release.
+# Started by hand, the workflow builds and checks the packages, and publishes nothing.
 # docs/contributing/releasing.md explains the scripts, which also run on your own machine.
 name: release
 
 on:
   push:
     tags: ["v*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -18,6 +20,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - run: deploy/release/version.sh "$GITHUB_REF_NAME"
+        if: github.event_name == 'push'
 
   test:
     needs: version
@@ -53,6 +56,7 @@ jobs:
 
   publish:
     needs: [test, build]
+    if: github.event_name == 'push'
     runs-on: ubuntu-24.04
     permissions:
       contents: write

@@ -16,6 +16,10 @@ require "$chart" chart.sh
 require "$packages/SHA256SUMS" checksums.sh
 (cd "$packages" && sha256sum --check --quiet SHA256SUMS)
 
+# A second run may replace a draft, but not the files and the image that users have.
+is_draft="$(gh release list --limit 1000 --json tagName,isDraft --jq ".[] | select(.tagName == \"$tag\") | .isDraft")"
+[[ "$is_draft" != *false* ]] || fail "the release $tag is published already; release a new version instead"
+
 images=()
 for each in x86_64 aarch64; do
   select_architecture "$each"
@@ -34,7 +38,8 @@ podman manifest push --all --rm "$manifest" "docker://$repository:$version"
 # The notes are this version's section of the changelog. Its links must work outside the repository.
 url="$(gh repo view --json url --jq .url)"
 awk -v version="$version" '/^## / { wanted = ($2 == version); next } wanted' CHANGELOG.md |
-  sed "s|](docs/|]($url/blob/$tag/docs/|g" >"$scratch/notes.md"
+  sed -e "s|](docs/|]($url/blob/$tag/docs/|g" -e "s|](#|]($url/blob/$tag/CHANGELOG.md#|g" >"$scratch/notes.md"
 printf '\nThe container image is %s.\n' "\`$repository:$version\`" >>"$scratch/notes.md"
 
+[ -z "$is_draft" ] || gh release delete "$tag" --yes
 gh release create "$tag" --draft --verify-tag --title "KVAtlas $version" --notes-file "$scratch/notes.md" "$packages"/*
