@@ -352,7 +352,7 @@ impl<'a, 's> Query<'a, 's> {
     }
 
     fn tracked(&self, response: v1::ScoreResponse) -> ScoredPrompt {
-        ScoredPrompt::tracked(response, self.request.parsed.bytes)
+        ScoredPrompt::tracked(response, &self.request.parsed)
     }
 
     fn untokenised(&self, text_match: TextMatch, reason: FallbackReason) -> ScoredPrompt {

@@ -9,7 +9,7 @@ use router_monitor::{Engine, EngineId};
 
 use super::Holdings;
 use crate::memory::Placement;
-use crate::request::BYTES_PER_TOKEN;
+use crate::request::{BYTES_PER_TOKEN, ParsedRequest};
 use crate::{FallbackReason, Mode};
 
 /// Tokens that do not grow with the body: a template's own text, or an image behind a short URL. A
@@ -46,7 +46,7 @@ impl ScoredPrompt {
         Self {
             mode,
             fallback: None,
-            prompt_tokens: u32::try_from(bytes / BYTES_PER_TOKEN).unwrap_or(u32::MAX),
+            prompt_tokens: guessed_tokens(bytes),
             holdings: Holdings::default(),
             counted_tokens: 0,
             peers: Vec::new(),
@@ -63,21 +63,26 @@ impl ScoredPrompt {
         }
     }
 
-    pub(super) fn tracked(response: v1::ScoreResponse, bytes: usize) -> Self {
-        let guessed = Self::unscored(Mode::Tracking, bytes);
+    pub(super) fn tracked(response: v1::ScoreResponse, request: &ParsedRequest<'_>) -> Self {
+        let guessed = Self::unscored(Mode::Tracking, request.bytes);
         let lengths = response
             .renderings
             .iter()
             .map(|rendering| rendering.prompt_tokens);
         let counted_tokens = lengths
             .fold(response.prompt_tokens, u32::max)
-            .min(tokens_max(bytes));
+            .min(tokens_max(request.bytes));
 
         // The scorer does not count tokens after the first image or the first prompt.
         let prompt_tokens = match response.prompt_extent() {
-            v1::PromptExtent::UntilMedia | v1::PromptExtent::FirstPrompt => {
-                counted_tokens.max(guessed.prompt_tokens)
+            // The guess for the whole prompt can be below the counted tokens. Every engine with the
+            // system prompt would then seem to have the picture too.
+            v1::PromptExtent::UntilMedia => {
+                let rest = request.bytes_from_media().map_or(0, guessed_tokens);
+                let with_rest = counted_tokens.saturating_add(rest);
+                with_rest.max(guessed.prompt_tokens)
             }
+            v1::PromptExtent::FirstPrompt => counted_tokens.max(guessed.prompt_tokens),
             _ => counted_tokens,
         };
 
@@ -176,6 +181,10 @@ impl TextMatch {
         let matched = row.map_or(0, |row| row.matched_blocks);
         (f64::from(matched) / f64::from(self.blocks.max(1))).min(1.0)
     }
+}
+
+fn guessed_tokens(bytes: usize) -> u32 {
+    u32::try_from(bytes / BYTES_PER_TOKEN).unwrap_or(u32::MAX)
 }
 
 fn tokens_max(bytes: usize) -> u32 {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use proto_api::v1;
 use router_decision::{End, Mode, PickerSettings, RequestEvent, RouteRequest, Subset, SubsetEntry};
 use router_discovery::{Strategy, TrackingRouting};
+use serde_json::json;
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -269,6 +270,38 @@ async fn text_behind_a_picture_counts_only_where_all_before_it_is_held() {
     };
     let (_scorer, picker) = picked_with_picture(vec![exact(A, 12), exact(B, 4)]).await;
     assert_eq!(picker.first(long_chat()).await, A);
+}
+
+#[tokio::test]
+async fn a_picture_counts_behind_a_text_of_short_tokens() {
+    let data = format!("data:image/png;base64,{}", "A".repeat(30_000));
+    for url in ["https://example.com/cat.png", &data] {
+        // Both engines have the 4,000 tokens before the picture, which have only two bytes each.
+        let until_media = v1::ScoreResponse {
+            prompt_tokens: 4_000,
+            prompt_extent: v1::PromptExtent::UntilMedia.into(),
+            by_text: Some(seen_by_b(90)),
+            ..rows(Vec::from([A, B].map(|address| v1::EndpointScore {
+                score: 1.0,
+                ..row(address, 0, 250)
+            })))
+        };
+        let scorer = answering(until_media).await;
+        let picker = precise(&scorer, &[A, B]);
+
+        for conversation in 0..20 {
+            let text = format!("{conversation}{}", " x".repeat(4_000));
+            let body = json!({
+                "model": "m",
+                "messages": [{"role": "user", "content": [
+                    {"type": "text", "text": text},
+                    {"type": "image_url", "image_url": {"url": url}},
+                ]}],
+            });
+            let request = post("/v1/chat/completions", &body.to_string());
+            assert_eq!(picker.first(request).await, B, "{}", &url[..5]);
+        }
+    }
 }
 
 #[tokio::test]

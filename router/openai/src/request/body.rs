@@ -107,8 +107,9 @@ pub struct BodyFields {
     members_start: usize,
     /// Strings that are [media](crate::request::multimodal), without their quotes.
     pub media: Vec<Range<usize>>,
-    /// The body seems to have a picture, a sound or a video, also one that a URL names.
-    pub has_media_parts: bool,
+    /// Where the body seems to have a picture, a sound or a video, also one that a URL names. A part
+    /// can have several positions.
+    pub media_parts: Vec<usize>,
     pub named_media: Vec<NamedMedia>,
     /// The bytes that comparisons of prompts skip, in order: all but the end of each media string,
     /// and text that clients change in every turn without effect on the tokens.
@@ -245,7 +246,7 @@ impl BodyFields {
             values: members.values,
             members_start: before_object + 1,
             media: scanned.media,
-            has_media_parts: scanned.has_media_parts,
+            media_parts: scanned.media_parts,
             named_media: scanned.named_media,
             ignored: scanned.ignored,
             turns: scanned.turns,

@@ -34,7 +34,7 @@ const CACHE_CONTROL_BYTES: usize = 128;
 #[derive(Default)]
 pub(super) struct Scanned {
     pub(super) media: Vec<Range<usize>>,
-    pub(super) has_media_parts: bool,
+    pub(super) media_parts: Vec<usize>,
     pub(super) named_media: Vec<NamedMedia>,
     pub(super) ignored: Vec<Range<usize>>,
     pub(super) turns: Vec<Turn>,
@@ -83,7 +83,7 @@ pub(super) fn scan(json: &[u8]) -> Result<Scanned, BodyError> {
                     // The types of content parts, and the fields of SGLang's and Ollama's own routes.
                     b"image" | b"images" | b"image_url" | b"image_data" | b"input_image"
                     | b"audio_url" | b"audio_data" | b"input_audio" | b"video_url"
-                    | b"video_data" | b"input_video" => found.has_media_parts = true,
+                    | b"video_data" | b"input_video" => found.media_parts.push(string.start),
                     b"uuid" if depth == PART_DEPTH => {
                         part_uuid = string_after_key(json, string.end).or(part_uuid);
                     }
