@@ -287,9 +287,9 @@ async fn a_picture_counts_behind_a_text_of_short_tokens() {
             })))
         };
         let scorer = answering(until_media).await;
-        let picker = precise(&scorer, &[A, B]);
 
         for conversation in 0..20 {
+            let picker = precise(&scorer, &[A, B]);
             let text = format!("{conversation}{}", " x".repeat(4_000));
             let body = json!({
                 "model": "m",
