@@ -29,7 +29,7 @@ pub use deployment::{Gateway, GatewaySetup};
 pub use echo::{EchoEngine, Seen};
 pub use envoy::{Envoy, Pool};
 pub use index::{Fleet, start_index};
-pub(crate) use index::{TOKENIZER, start_discoverable_engines, start_engines};
+pub(crate) use index::{TOKENIZER, caught_up, start_discoverable_engines, start_engines};
 pub use manifests::{Manifests, Mode, Model};
 pub use programs::Programs;
 pub use stack::{FrontEnd, Outage, Stack};

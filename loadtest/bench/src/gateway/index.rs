@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
-use loadtest_testbed::{Port, Role, Server, Testbed, loopback};
+use loadtest_testbed::{Port, Role, Server, Testbed, eventually, loopback};
 use serde_json::json;
 use simulator::engine::Generation;
 use simulator::{EngineSim, EventsEndpoint, SimConfig, Tokenizer};
@@ -61,6 +61,22 @@ impl Fleet {
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.engines.iter().map(EngineSim::address).collect()
     }
+
+    pub fn engines(&self) -> &[EngineSim] {
+        &self.engines
+    }
+}
+
+/// Waits until the index has every engine's last message.
+pub(crate) async fn caught_up(index: &Server, engines: &[EngineSim]) -> Result<()> {
+    eventually("the engines' last messages", async || {
+        let listing = index.get_json("/v1/endpoints").await?;
+        let rows = listing["endpoints"].as_array().into_iter().flatten();
+        let seen: u64 = rows.filter_map(|row| row["next_sequence"].as_u64()).sum();
+        let sent: u64 = engines.iter().map(|engine| engine.stats().sequence).sum();
+        Ok((seen == sent).then_some(()))
+    })
+    .await
 }
 
 /// As [`start_engines`], but like vLLM 0.32, which tells a gateway where it publishes KV events.

@@ -13,7 +13,9 @@ use simulator::engine::CacheEvent;
 use simulator::{EngineSim, Faults, SimConfig};
 
 use crate::gateway::command::world::{HOST, MODEL};
-use crate::gateway::{Client, TOKENIZER, post, start_discoverable_engines, start_gateway};
+use crate::gateway::{
+    Client, TOKENIZER, caught_up, post, start_discoverable_engines, start_gateway,
+};
 
 const ENGINES: usize = 4;
 const BLOCK_TOKENS: usize = 16;
@@ -102,20 +104,7 @@ impl Fleet {
 
     /// Waits until the index has every engine's last message.
     pub(super) async fn caught_up(&self) -> Result<()> {
-        let sent: u64 = self
-            .engines
-            .iter()
-            .map(|engine| engine.stats().sequence)
-            .sum();
-        eventually("the engines' last messages", async || {
-            let rows = self.endpoints().await?;
-            let seen: u64 = rows
-                .iter()
-                .filter_map(|row| row["next_sequence"].as_u64())
-                .sum();
-            Ok((seen == sent).then_some(()))
-        })
-        .await
+        caught_up(&self.gateways[0], &self.engines).await
     }
 
     /// The most listed blocks of an engine over a cache's blocks, and each engine's trust.

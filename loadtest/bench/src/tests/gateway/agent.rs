@@ -12,7 +12,6 @@ use rand::SeedableRng;
 use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::SmallRng;
 use serde_json::{Value, json};
-use tokio::sync::Semaphore;
 
 use crate::gateway::{Client, post_bytes, with_header};
 
@@ -108,24 +107,8 @@ impl Agent {
         Some(format!("{}-{turn}", self.task))
     }
 
-    /// So many turns through a gateway, over one connection. Of all agents only so many
-    /// wait for an answer at the same time as `turns_at_once` lets.
-    pub(crate) async fn work(
-        &mut self,
-        gateway: SocketAddr,
-        host: &str,
-        turns: usize,
-        turns_at_once: &Semaphore,
-    ) -> Result<()> {
-        let mut client = Client::connect(gateway).await?;
-        for _ in 0..turns {
-            let _turn = turns_at_once.acquire().await?;
-            self.turn(&mut client, host).await?;
-        }
-        Ok(())
-    }
-
-    async fn turn(&mut self, client: &mut Client, host: &str) -> Result<()> {
+    /// Sends the next turn through a gateway, and keeps the answer.
+    pub(crate) async fn turn(&mut self, gateway: SocketAddr, host: &str) -> Result<()> {
         self.listen();
         let body = self.body().to_string();
         let path = self.interface.path();
@@ -138,7 +121,7 @@ impl Agent {
         };
         let id = format!("{}-{}", self.task, self.turns);
         let request = with_header(request, "x-request-id", &id);
-        let answer = client.ask(request).await?;
+        let answer = Client::once(gateway, request).await?;
         let status = answer.status;
         ensure!(status == 200, "{}: {status}: {}", self.task, answer.text());
         self.engines.push(answer.header("x-engine").to_owned());

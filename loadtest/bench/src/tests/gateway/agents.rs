@@ -1,53 +1,101 @@
 //! Coding agents, whose conversations are worth most where they were before.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use loadtest_testbed::{Port, Server};
+use futures::future::try_join_all;
+use loadtest_testbed::{Port, Role, Server, Testbed, eventually};
 use serde_json::json;
-use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
+use simulator::engine::Generation;
 
-use crate::gateway::{Fleet, Gateway, GatewaySetup, Manifests, Mode, Pool, post};
+use crate::gateway::{
+    Fleet, Gateway, GatewaySetup, Manifests, Mode, Pool, TOKENIZER, caught_up, post,
+};
 use crate::tests::gateway::agent::{Agent, Coding, Interface};
 use crate::tests::gateway::bench::{CHAT, HOST, programs};
-use crate::tests::gateway::rounds::{MODEL, index};
+use crate::tests::gateway::rounds::MODEL;
+
+/// With the default profile, because these engines' hashes are not those of vLLM 0.10.
+async fn index() -> Server {
+    let bed = Testbed::new(&programs().kvatlas).unwrap();
+    let mut index = bed.server("index", Role::Standalone).await.unwrap();
+    index.set(json!({"models": [{"name": MODEL, "source": TOKENIZER}]}));
+    index.start().await.unwrap();
+    index
+}
 
 /// Before three engines, of which each is so much faster than a real one; 0: at once.
 async fn gateway(index: &Server, speed: f64) -> (Gateway, Fleet) {
-    let fleet = Fleet::start(3, MODEL, index, |config| config.speed = speed);
+    let fleet = Fleet::start(3, MODEL, index, |config| {
+        config.speed = speed;
+        // The scorer would render messages and responses for vLLM 0.10, which the simulator cannot.
+        config.engine.generation = Generation::V0_32;
+    });
     let fleet = fleet.await.unwrap();
+
     let manifests = Manifests::new(&fleet.addresses(), Mode::Tracking);
     let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests).patient();
     setup.scorers = vec![index.address(Port::Grpc)];
+
+    // A sample would show such an engine as busy long after its request has ended.
+    if speed == 0.0 {
+        let rarely = ["epp.scrape.interval=5m", "epp.scrape.stale_after=10m"];
+        setup.settings.extend(rarely.map(str::to_owned));
+    }
+
     let gateway = Gateway::start(programs(), &setup).await.unwrap();
     (gateway, fleet)
 }
 
-#[tokio::test]
-async fn an_agent_stays_with_its_engine_over_every_interface() {
-    let index = index().await;
-    let (gateway, _fleet) = gateway(&index, 0.0).await;
-    // One for each engine, so that all have room.
-    let turns_at_once = Arc::new(Semaphore::new(3));
-    let mut working = JoinSet::new();
-    for (number, interface) in (0..).zip(Interface::ALL.into_iter().cycle().take(8)) {
+/// One agent for each interface, and one more with a screenshot.
+fn agents() -> Vec<Agent> {
+    let interfaces = Interface::ALL.into_iter().cycle().take(8);
+    let agent = |(number, interface)| {
         let mut agent = Agent::new(interface, MODEL, number, number >= 4);
         agent.coding = match (interface, number) {
             (Interface::Messages, 0..4) => Some(Coding::Gzip),
             (Interface::Responses, _) => Some(Coding::Zstd),
             _ => None,
         };
-        let gateway = gateway.envoy.inference;
-        let turns_at_once = Arc::clone(&turns_at_once);
-        working.spawn(async move {
-            let worked = agent.work(gateway, HOST, 20, &turns_at_once).await;
-            worked.unwrap();
-            agent
-        });
+        agent
+    };
+    (0..).zip(interfaces).map(agent).collect()
+}
+
+async fn idle(picker: &Server) {
+    let is_idle = async || {
+        let metrics = picker.metrics().await?;
+        let in_flight = metrics.value("kvatlas_epp_requests_in_flight");
+        Ok((in_flight == Some(0.0)).then_some(()))
+    };
+    eventually("no request in flight", is_idle).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_agent_stays_with_its_engine_over_every_interface() {
+    let index = index().await;
+    let (gateway, fleet) = gateway(&index, 0.0).await;
+    let envoy = gateway.envoy.inference;
+    let mut agents = agents();
+
+    // The first turns overlap, so that the agents spread over the engines.
+    let first_turns = agents.iter_mut().map(|agent| agent.turn(envoy, HOST));
+    try_join_all(first_turns).await.unwrap();
+
+    // Later turns do not, because a short conversation rightly leaves an engine that is busy.
+    for _ in 1..20 {
+        // A real agent's tools take longer than its engine's events.
+        caught_up(&index, fleet.engines()).await.unwrap();
+
+        for agent in &mut agents {
+            idle(&gateway.picker).await;
+            agent.turn(envoy, HOST).await.unwrap();
+        }
     }
-    for agent in working.join_all().await {
-        assert_eq!(agent.moved(), None);
+
+    for agent in agents {
+        if let Some(request_id) = agent.moved() {
+            panic!("moved: {}", gateway.handled(&request_id).await.unwrap());
+        }
     }
 }
 
