@@ -5,9 +5,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use loadtest_testbed::ResidentMemory;
 
 use crate::quantiles::Quantiles;
-use crate::usage::{processor_seconds, resident_bytes};
+use crate::usage::processor_seconds;
 
 /// The duration of the warm-up, as a share of the measurement's.
 const WARM_UP_SHARE: f64 = 0.2;
@@ -133,7 +134,7 @@ impl Meter {
 
         self.latencies.extend(subject.take_latencies());
         for &process in &self.processes {
-            self.resident_bytes_sum += resident_bytes(process)?;
+            self.resident_bytes_sum += ResidentMemory::of(process)?.bytes;
         }
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use loadtest_testbed::ResidentMemory;
 
 /// What a process uses at one moment.
 #[derive(Debug, Clone, Copy, Default)]
@@ -21,26 +22,15 @@ pub(crate) struct Usage {
 impl Usage {
     /// `data` is the folder of its files, which need not exist.
     pub(crate) fn of(process: u32, data: &Path) -> Result<Self> {
-        let status = fs::read_to_string(format!("/proc/{process}/status"))
-            .with_context(|| format!("process {process} has ended"))?;
-        let bytes = |name: &str| -> Result<u64> {
-            let line = status.lines().find_map(|line| line.strip_prefix(name));
-            let kib = line.and_then(|line| line.split_whitespace().next());
-            Ok(kib.with_context(|| format!("no {name}"))?.parse::<u64>()? << 10)
-        };
+        let resident = ResidentMemory::of(process)?;
         Ok(Self {
-            resident_bytes: bytes("VmRSS:")?,
-            peak_resident_bytes: bytes("VmHWM:")?,
+            resident_bytes: resident.bytes,
+            peak_resident_bytes: resident.peak_bytes,
             disk_bytes: disk_bytes(data),
             written_bytes: written_bytes(process).unwrap_or(0),
             processor_seconds: processor_seconds(process)?,
         })
     }
-}
-
-pub(crate) fn resident_bytes(process: u32) -> Result<u64> {
-    let no_data = Path::new("");
-    Ok(Usage::of(process, no_data)?.resident_bytes)
 }
 
 fn written_bytes(process: u32) -> Option<u64> {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use loadtest_engines::{Engine, Population};
-use loadtest_testbed::{Port, Role, Testbed, retry};
+use loadtest_testbed::{Port, ResidentMemory, Role, Testbed, retry};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -84,7 +84,7 @@ pub(crate) async fn run(settings: &Settings) -> Result<()> {
                 );
             }
         }
-        let resident = standalone.resident_bytes()?;
+        let resident = ResidentMemory::of(standalone.id()?)?.bytes;
         println!(
             "{checkpoint:>10} {held:>12} {rate:>9.0} {:>5} MB",
             resident >> 20

@@ -247,16 +247,6 @@ impl Server {
         id.with_context(|| format!("{} does not run", self.name()))
     }
 
-    /// Needs Linux.
-    pub fn resident_bytes(&self) -> Result<u64> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.id()?))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kib = line.and_then(|line| line.split_whitespace().next());
-
-        let kib = kib.with_context(|| format!("{} has ended", self.name()))?;
-        Ok(kib.parse::<u64>()? << 10)
-    }
-
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let id = Pid::from_raw(self.id()?.try_into()?).context("a process ID of 0")?;
         kill_process(id, signal).with_context(|| format!("send {signal:?} to {}", self.name()))

@@ -114,9 +114,12 @@ async fn measure_outage(
     let busiest = stack.engines.iter().max_by_key(|engine| requests(engine));
     let engine = busiest.unwrap_or(&stack.engines[0]);
     let limit = Duration::from_secs(if outage == Outage::Stalled { 20 } else { 5 });
+
     outage.begin(engine).await?;
-    let (began, at_first) = (Instant::now(), requests(engine));
-    let (mut noticed, mut at_limit) = (None, at_first);
+    let began = Instant::now();
+    let at_first = requests(engine);
+    let mut at_limit = at_first;
+    let mut noticed = None;
     while began.elapsed() < limit + WATCHED {
         let arrived = requests(engine);
         if began.elapsed() < limit {
@@ -127,7 +130,9 @@ async fn measure_outage(
         }
         sleep(POLL).await;
     }
-    let (state, at_last) = (stack.state(engine).await?, requests(engine));
+    let state = stack.state(engine).await?;
+    let at_last = requests(engine);
+
     outage.end(engine).await?;
     let ended = Instant::now();
     let is_back = async || {
@@ -140,8 +145,10 @@ async fn measure_outage(
     };
     let back = retry_promptly(LIMIT, is_back).await;
     let back = back.ok().map(|()| ended.elapsed());
+
     let [answered, failed, given_up] = load.counts();
-    let (names, late) = ([name_of(&front_end), name_of(&outage)], at_last - at_limit);
+    let late = at_last - at_limit;
+    let names = [name_of(&front_end), name_of(&outage)];
     let run = names.join(", ");
     let counts = [at_limit - at_first, late, answered, failed, given_up];
     let row = names.into_iter().chain([state, seconds(noticed)]);
@@ -149,6 +156,7 @@ async fn measure_outage(
         row.chain(counts.map(|count| count.to_string()))
             .chain([seconds(back)]),
     );
+
     report.check(noticed.is_some_and(|after| after <= limit), || {
         format!("{run}: not noticed within {limit:?}")
     });
@@ -179,7 +187,9 @@ async fn measure_trouble(
             ..Faults::default()
         });
     }
-    let (began, mut states) = (Instant::now(), BTreeSet::new());
+
+    let began = Instant::now();
+    let mut states = BTreeSet::new();
     let mut causing = JoinSet::from_iter([cause(trouble, stack.address)]);
     let caused = loop {
         for engine in &stack.engines {
@@ -189,9 +199,12 @@ async fn measure_trouble(
             break caused?;
         }
     };
-    let (names, counts @ [_, failed, _]) =
-        ([name_of(&front_end), name_of(&trouble)], load.counts());
-    let (run, states) = (names.join(", "), Vec::from_iter(states).join(" "));
+
+    let counts @ [_, failed, _] = load.counts();
+    let names = [name_of(&front_end), name_of(&trouble)];
+    let run = names.join(", ");
+    let states = Vec::from_iter(states).join(" ");
+
     if let Err(error) = caused {
         report.finding(format!("{run}: {error:#}"));
     }
@@ -217,7 +230,9 @@ async fn cause(trouble: Trouble, address: SocketAddr) -> Result<()> {
         );
         return Ok(());
     }
-    let (began, mut number) = (Instant::now(), 0);
+
+    let began = Instant::now();
+    let mut number = 0;
     while began.elapsed() < WATCHED {
         number += 1;
         let messages = json!([{"role": "user", "content": text(20, number)}]);
@@ -250,7 +265,8 @@ async fn under_load(
     development: bool,
 ) -> Result<(Stack, Load)> {
     let stack = Stack::start(programs, front_end, ENGINES, |config| {
-        (config.speed, config.development) = (1.0, development);
+        config.speed = 1.0;
+        config.development = development;
     });
     let stack = stack.await?;
     for engine in &stack.engines {

@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use loadtest_testbed::{Port, eventually};
+use loadtest_testbed::{Port, ResidentMemory, eventually};
 
 use self::streams::Streams;
 use crate::Report;
 use crate::gateway::command::world::{MODEL, World, raw, said};
 use crate::gateway::{Programs, start_index};
-use crate::usage::{open_files, resident_bytes};
+use crate::usage::open_files;
 
 /// How it is run.
 #[derive(Debug, clap::Args)]
@@ -161,7 +161,7 @@ impl Standing {
         let picker = &world.gateway.picker;
         let metrics = picker.metrics().await?;
         Ok(Self {
-            memory: resident_bytes(picker.id()?)?,
+            memory: ResidentMemory::of(picker.id()?)?.bytes,
             files: open_files(picker.id()?)?,
             streams: metrics.sum("kvatlas_epp_streams_open", &[]),
             buffered: metrics.sum("kvatlas_epp_buffered_bytes", &[]),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use loadtest_testbed::{LIMIT, Port, Server};
+use loadtest_testbed::{LIMIT, Port, ResidentMemory, Server};
 use tokio::time::timeout;
 
 use crate::Report;
@@ -17,7 +17,7 @@ use crate::gateway::command::world::{CHAT, HOST, echoes, said, text};
 use crate::gateway::{
     Body, Client, EchoEngine, MakeRequest, Programs, Steady, post, start_gateway, with_header,
 };
-use crate::usage::{open_files, resident_bytes};
+use crate::usage::open_files;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -69,7 +69,7 @@ fn measure(
     after: &str,
     per_stream: Option<u64>,
 ) -> Result<u64> {
-    let bytes = resident_bytes(gateway.id()?)?;
+    let bytes = ResidentMemory::of(gateway.id()?)?.bytes;
     report.row([
         after.to_owned(),
         (bytes >> 20).to_string(),
@@ -106,7 +106,7 @@ async fn streams(
         open.push(stream);
     }
 
-    let now = resident_bytes(gateway.id()?)?;
+    let now = ResidentMemory::of(gateway.id()?)?.bytes;
     let each = now.saturating_sub(before) / count as u64;
     let after = format!("{count} streams open");
     measure(report, gateway, &after, Some(each))?;
