@@ -21,6 +21,8 @@ jobs:
       - uses: actions/checkout@v7
       - run: deploy/release/version.sh "$GITHUB_REF_NAME"
         if: github.event_name == 'push'
+      - run: deploy/release/version.sh
+        if: github.event_name != 'push'
 
   test:
     needs: version

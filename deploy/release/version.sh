@@ -18,7 +18,7 @@ for field in version appVersion; do
     refuse "deploy/chart/Chart.yaml has another $field; set it, and run deploy/kubernetes/render.sh"
 done
 
-if grep -rnE '(REGISTRY/|image: )kvatlas:[0-9]' docs deploy/kubernetes | grep -vF "kvatlas:$version" >&2; then
+if grep -rnE '(REGISTRY/|image: )kvatlas:[0-9]' docs deploy/kubernetes | grep -vwF "kvatlas:$version" >&2; then
   refuse "the lines above give the image another tag; edit the docs, and run deploy/kubernetes/render.sh"
 fi
 

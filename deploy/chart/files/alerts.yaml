@@ -70,7 +70,7 @@ groups:
     expr: max(kvatlas_scorer_unheard_publishers{job="kvatlas"} > 0 and kvatlas_scorer_unheard_publishers{job="kvatlas"} >= kvatlas_scorer_publishers{job="kvatlas"})
     for: 2m
     annotations:
-      summary: No ingestor hears any engine, so the index does not follow the caches. Check the ingestors and their network to the engines.
+      summary: No ingestor has contact with any engine, so the index does not follow the caches. Check the ingestors and their network to the engines.
   - alert: KVAtlasEnginesNotIndexed
     expr: max(kvatlas_scorer_missing_engines{job="kvatlas"}) > 0
     for: 5m

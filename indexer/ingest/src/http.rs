@@ -147,7 +147,7 @@ fn unknown_endpoint(endpoint: &Endpoint, rank: Option<Rank>, seen: &BTreeSet<Pub
     let rank_of = rank.map_or_else(String::new, |rank| format!(" rank {} of", rank.0));
     let listed = listed.join(", ");
     format!(
-        "the store does not know{rank_of} {endpoint}; this ingestor has: {listed}. A scorer with \
+        "the store does not know{rank_of} {endpoint}; endpoints at this ingestor: {listed}. A scorer with \
          scorer.stores lists endpoints under the store's label; here the cluster of their own name \
          is meant\n"
     )
@@ -169,6 +169,6 @@ mod tests {
         assert!(text.contains("rank 3 of default/10.0.0.2:8000"), "{text}");
         assert_eq!(text.matches("10.0.0.1:8000").count(), 1, "{text}");
         let text = unknown_endpoint(&endpoint("10.0.0.2:8000"), None, &BTreeSet::new());
-        assert!(text.contains("this ingestor has: none"), "{text}");
+        assert!(text.contains("endpoints at this ingestor: none"), "{text}");
     }
 }

@@ -330,7 +330,7 @@ impl LeaseKeeper {
         let is_recent = |heard_at: &Instant| now - *heard_at <= HEARD_WITHIN;
         if let Some(heard_at) = standing.heard_at.filter(is_recent) {
             if std::mem::take(&mut entry.is_loss_logged) {
-                tracing::info!(%publisher, "this ingestor has contact with the engine again");
+                tracing::info!(%publisher, "this ingestor receives the engine's KV events again");
             }
             entry.heard_at = clock.at_least(heard_at);
             entry.unheard_since = None;

@@ -217,21 +217,20 @@ impl<'a> ParsedRequest<'a> {
 
     pub(crate) fn has_media(&self) -> bool {
         self.text()
-            .is_some_and(|(_, fields)| !fields.media_parts.is_empty())
+            .is_some_and(|(_, fields)| fields.has_media_parts)
     }
 
-    /// The part of [`bytes`](Self::bytes) from the prompt's first media part on; `None` if none is found.
+    /// The part of [`bytes`](Self::bytes) that follows the type of the prompt's first media part. `None`
+    /// if no such type is found.
     pub(crate) fn bytes_from_media(&self) -> Option<usize> {
         let (text, fields) = self.text()?;
         let prompt = self.prompt_range()?;
-        let mut parts = fields.media_parts.iter();
-        let start = *parts.find(|position| prompt.contains(position))?;
+        let mut types = fields.media_types.iter();
+        let start = *types.find(|position| prompt.contains(position))?;
 
         let strings_before = |end| fields.media.partition_point(|string| string.start < end);
         let strings = &fields.media[strings_before(start)..strings_before(prompt.end)];
-
-        // A picture that a URL names costs as much as one in the body.
-        Some(text_bytes(&text[start..prompt.end], strings).max(MEDIA_BYTES))
+        Some(text_bytes(&text[start..prompt.end], strings))
     }
 
     /// Whether the request has a prompt that engines may have cached.

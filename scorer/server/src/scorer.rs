@@ -133,7 +133,7 @@ impl Scorer {
     pub fn sample_keys(&self, after: u64) -> Result<KeySample, Failure> {
         let mut replicas = self.scoring.replicas().iter();
         if !replicas.any(|replica| replica.state() == ReplicaState::Live) {
-            let text = "the scorer does not reach its store, so its sample of block keys would be \
+            let text = "the scorer cannot reach its store, so its sample of block keys would be \
                         old: run kvatlas doctor in its cluster";
             return Err(Failure::new(FailureKind::Unavailable, text));
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use proto_api::v1;
 use router_discovery::EstimatedRouting;
 use router_monitor::{Engine, EngineId};
+use router_openai::MEDIA_BYTES;
 
 use super::Holdings;
 use crate::memory::Placement;
@@ -75,11 +76,11 @@ impl ScoredPrompt {
 
         // The scorer does not count tokens after the first image or the first prompt.
         let prompt_tokens = match response.prompt_extent() {
-            // The guess for the whole prompt can be below the counted tokens. Every engine with the
-            // system prompt would then seem to have the picture too.
+            // The rest must add to the length, or every engine with the system prompt would seem to have
+            // the image too. It is at least one image, which may be no more than a URL in the body.
             v1::PromptExtent::UntilMedia => {
-                let rest = request.bytes_from_media().map_or(0, guessed_tokens);
-                let with_rest = counted_tokens.saturating_add(rest);
+                let rest_bytes = request.bytes_from_media().unwrap_or(0).max(MEDIA_BYTES);
+                let with_rest = counted_tokens.saturating_add(guessed_tokens(rest_bytes));
                 with_rest.max(guessed.prompt_tokens)
             }
             v1::PromptExtent::FirstPrompt => counted_tokens.max(guessed.prompt_tokens),

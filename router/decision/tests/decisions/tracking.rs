@@ -1,12 +1,13 @@
 //! Precise routing: by what engines announced.
 
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
 use proto_api::v1;
 use router_decision::{End, Mode, PickerSettings, RequestEvent, RouteRequest, Subset, SubsetEntry};
 use router_discovery::{Strategy, TrackingRouting};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -272,36 +273,65 @@ async fn text_behind_a_picture_counts_only_where_all_before_it_is_held() {
     assert_eq!(picker.first(long_chat()).await, A);
 }
 
+/// Both engines have the 4,000 tokens before a picture. B has seen nine tenths of the text.
+async fn scorer_with_text_before_picture() -> ScorerDouble {
+    let holder = |address| v1::EndpointScore {
+        score: 1.0,
+        ..row(address, 0, 250)
+    };
+    let until_media = v1::ScoreResponse {
+        prompt_tokens: 4_000,
+        prompt_extent: v1::PromptExtent::UntilMedia.into(),
+        by_text: Some(seen_by_b(90)),
+        ..rows(vec![holder(A), holder(B)])
+    };
+    answering(until_media).await
+}
+
+/// A chat that begins with 4,000 tokens of only two bytes each.
+fn chat_of_short_tokens(conversation: usize, before: &Value, after: &[Value]) -> RouteRequest {
+    let text = json!({"type": "text", "text": format!("{conversation}{}", " x".repeat(4_000))});
+    let content = Vec::from_iter([before, &text].into_iter().chain(after));
+    let body = json!({"model": "m", "messages": [{"role": "user", "content": content}]});
+    post("/v1/chat/completions", &body.to_string())
+}
+
 #[tokio::test]
 async fn a_picture_counts_behind_a_text_of_short_tokens() {
+    let scorer = scorer_with_text_before_picture().await;
+    let greeting = json!({"type": "text", "text": "Hi"});
     let data = format!("data:image/png;base64,{}", "A".repeat(30_000));
-    for url in ["https://example.com/cat.png", &data] {
-        // Both engines have the 4,000 tokens before the picture, which have only two bytes each.
-        let until_media = v1::ScoreResponse {
-            prompt_tokens: 4_000,
-            prompt_extent: v1::PromptExtent::UntilMedia.into(),
-            by_text: Some(seen_by_b(90)),
-            ..rows(Vec::from([A, B].map(|address| v1::EndpointScore {
-                score: 1.0,
-                ..row(address, 0, 250)
-            })))
-        };
-        let scorer = answering(until_media).await;
 
+    for part in [
+        json!({"type": "image_url", "image_url": {"url": data}}),
+        json!({"type": "image_url", "image_url": {"url": "https://example.com/cat.png"}}),
+        json!({"type": "video", "video": "https://example.com/cat.mp4"}),
+    ] {
         for conversation in 0..20 {
             let picker = precise(&scorer, &[A, B]);
-            let text = format!("{conversation}{}", " x".repeat(4_000));
-            let body = json!({
-                "model": "m",
-                "messages": [{"role": "user", "content": [
-                    {"type": "text", "text": text},
-                    {"type": "image_url", "image_url": {"url": url}},
-                ]}],
-            });
-            let request = post("/v1/chat/completions", &body.to_string());
-            assert_eq!(picker.first(request).await, B, "{}", &url[..5]);
+            let request = chat_of_short_tokens(conversation, &greeting, slice::from_ref(&part));
+            assert_eq!(picker.first(request).await, B, "{:.60}", part.to_string());
         }
     }
+}
+
+#[tokio::test]
+async fn only_the_text_behind_a_picture_is_added_to_the_counted_tokens() {
+    let scorer = scorer_with_text_before_picture().await;
+    let picker = precise(&scorer, &[A, B]);
+    let no_picture = json!({"type": "tool_use", "input": {"image": "nginx", "kind": "image"}});
+    let data = format!("data:image/png;base64,{}", "A".repeat(30_000));
+    let after = [
+        json!({"type": "image_url", "image_url": {"url": data}}),
+        json!({"type": "text", "text": "why ".repeat(2_000)}),
+    ];
+
+    let request = chat_of_short_tokens(0, &no_picture, &after);
+    let routed = picker.route(request).await.unwrap();
+
+    // The picture has 1,024 tokens, the text 2,000, and their JSON a few.
+    let tokens = routed.prompt_tokens;
+    assert!((7_024..7_064).contains(&tokens), "{tokens}");
 }
 
 #[tokio::test]

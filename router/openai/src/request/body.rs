@@ -107,9 +107,10 @@ pub struct BodyFields {
     members_start: usize,
     /// Strings that are [media](crate::request::multimodal), without their quotes.
     pub media: Vec<Range<usize>>,
-    /// Where the body seems to have a picture, a sound or a video, also one that a URL names. A part
-    /// can have several positions.
-    pub media_parts: Vec<usize>,
+    /// The body seems to have a picture, a sound or a video, also one that a URL names.
+    pub has_media_parts: bool,
+    /// Where the first such content parts have their `type`.
+    pub media_types: Vec<usize>,
     pub named_media: Vec<NamedMedia>,
     /// The bytes that comparisons of prompts skip, in order: all but the end of each media string,
     /// and text that clients change in every turn without effect on the tokens.
@@ -246,7 +247,8 @@ impl BodyFields {
             values: members.values,
             members_start: before_object + 1,
             media: scanned.media,
-            media_parts: scanned.media_parts,
+            has_media_parts: scanned.has_media_parts,
+            media_types: scanned.media_types,
             named_media: scanned.named_media,
             ignored: scanned.ignored,
             turns: scanned.turns,

@@ -14,7 +14,7 @@ use crate::tests::gateway::agent::{Agent, Coding, Interface};
 use crate::tests::gateway::bench::{CHAT, HOST, programs};
 use crate::tests::gateway::rounds::MODEL;
 
-/// With the default profile, because these engines' hashes are not those of vLLM 0.10.
+/// Unlike that of `start_index`, this index does not expect the block hashes of vLLM 0.10.
 async fn index() -> Server {
     let bed = Testbed::new(&programs().kvatlas).unwrap();
     let mut index = bed.server("index", Role::Standalone).await.unwrap();
@@ -46,7 +46,7 @@ async fn gateway(index: &Server, speed: f64) -> (Gateway, Fleet) {
     (gateway, fleet)
 }
 
-/// One agent for each interface, and one more with a screenshot.
+/// Two agents for each interface, of which the second has a screenshot.
 fn agents() -> Vec<Agent> {
     let interfaces = Interface::ALL.into_iter().cycle().take(8);
     let agent = |(number, interface)| {
@@ -77,7 +77,7 @@ async fn an_agent_stays_with_its_engine_over_every_interface() {
     let envoy = gateway.envoy.inference;
     let mut agents = agents();
 
-    // The first turns overlap, so that the agents spread over the engines.
+    // The first turns overlap, so that several engines get the system prompt.
     let first_turns = agents.iter_mut().map(|agent| agent.turn(envoy, HOST));
     try_join_all(first_turns).await.unwrap();
 

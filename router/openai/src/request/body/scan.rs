@@ -16,8 +16,8 @@ const MESSAGE_DEPTH: usize = 3;
 /// A content part is an object in a list in a message.
 const PART_DEPTH: usize = MESSAGE_DEPTH + 2;
 
-/// The uuids of later content parts are not read.
-const NAMED_MEDIA_MAX: usize = 256;
+/// The uuids and positions of later content parts are not kept.
+const MEDIA_PARTS_MAX: usize = 256;
 
 /// Later turns are no part of a conversation's opening.
 const TURNS_MAX: usize = 16;
@@ -34,7 +34,8 @@ const CACHE_CONTROL_BYTES: usize = 128;
 #[derive(Default)]
 pub(super) struct Scanned {
     pub(super) media: Vec<Range<usize>>,
-    pub(super) media_parts: Vec<usize>,
+    pub(super) has_media_parts: bool,
+    pub(super) media_types: Vec<usize>,
     pub(super) named_media: Vec<NamedMedia>,
     pub(super) ignored: Vec<Range<usize>>,
     pub(super) turns: Vec<Turn>,
@@ -83,7 +84,7 @@ pub(super) fn scan(json: &[u8]) -> Result<Scanned, BodyError> {
                     // The types of content parts, and the fields of SGLang's and Ollama's own routes.
                     b"image" | b"images" | b"image_url" | b"image_data" | b"input_image"
                     | b"audio_url" | b"audio_data" | b"input_audio" | b"video_url"
-                    | b"video_data" | b"input_video" => found.media_parts.push(string.start),
+                    | b"video_data" | b"input_video" => found.note_media_part(json, string.start),
                     b"uuid" if depth == PART_DEPTH => {
                         part_uuid = string_after_key(json, string.end).or(part_uuid);
                     }
@@ -108,7 +109,7 @@ pub(super) fn scan(json: &[u8]) -> Result<Scanned, BodyError> {
                     found.note_item(&item, position + 1);
                 } else if depth == PART_DEPTH
                     && let Some(uuid) = part_uuid.take()
-                    && found.named_media.len() < NAMED_MEDIA_MAX
+                    && found.named_media.len() < MEDIA_PARTS_MAX
                 {
                     let part = &json[part_start..=position];
                     found.named_media.push(NamedMedia::new(uuid, part));
@@ -142,6 +143,17 @@ impl Scanned {
 
         self.item_ends.truncate(ITEMS_MAX - 1);
         self.item_ends.push(end);
+    }
+
+    /// The string at `start` may also be a tool's argument or a message, so only a type has its position kept.
+    fn note_media_part(&mut self, json: &[u8], start: usize) {
+        self.has_media_parts = true;
+
+        let before_colon = json[..start - 1].trim_ascii_end().strip_suffix(b":");
+        let is_type = before_colon.is_some_and(|key| key.trim_ascii_end().ends_with(br#""type""#));
+        if is_type && self.media_types.len() < MEDIA_PARTS_MAX {
+            self.media_types.push(start);
+        }
     }
 
     /// `string` is without its quotes.
