@@ -330,7 +330,7 @@ async fn only_the_text_behind_a_picture_is_added_to_the_counted_tokens() {
     let routed = picker.route(request).await.unwrap();
 
     // The picture has 1,024 tokens, the text 2,000, and their JSON a few.
-    let tokens = routed.prompt_tokens;
+    let tokens = routed.observer.explanation().prompt_tokens;
     assert!((7_024..7_064).contains(&tokens), "{tokens}");
 }
 
