@@ -175,7 +175,10 @@ def wrong_template(run: Run) -> None:
     run.expect(found, f"no finding within {REQUESTS_TO_NOTICE_A_WRONG_TEMPLATE} requests")
     run.notes += [f"after {len(run.traffic.turns)} requests: {finding}" for finding in found]
     run.traffic.send(30 - len(run.traffic.turns), conversations=6)
-    run.violations += [f"a conversation moved: {turn}" for turn in run.traffic.turns if turn.has_moved]
+
+    # The conversations do not all fit one engine's cache. A spill leaves a prefix that the router has found.
+    moved = [turn for turn in run.traffic.turns if turn.has_moved and turn.reason != "spill"]
+    run.violations += [f"a conversation was not found at its engine: {turn}" for turn in moved]
 
 
 @dataclass(frozen=True)
