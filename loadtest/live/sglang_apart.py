@@ -99,14 +99,14 @@ def unreachable(run: Run) -> None:
     def tries() -> float:
         return total(broken, f'http_requests_total.*endpoint="{APIS[0]}"')
 
-    # The decode engine gives up after 15 s. So the questions go together, and their tries fail together.
+    # The decode engine gives up after 15 s. Without salts, the cached prefix would keep all questions at the good pair.
     enough = tries() + FAILURES_TO_AVOID_A_PAIR
-    with steady_questions(run, seconds_between=1) as sent:
+    with steady_questions(run, seconds_between=1, salted=True) as sent:
         wait_for("two tries of the broken pair", lambda: tries() >= enough, pause=0.5)
     expect_answers(run, "until the pair has failed twice", sent)
 
     before = tries()
-    with steady_questions(run, seconds_between=2) as sent:
+    with steady_questions(run, seconds_between=2, salted=True) as sent:
         time.sleep(SECONDS_OF_AVOIDING)
         probes = tries() - before
         run.expect_finding("while the pair is avoided", re.escape(broken.address), "transfer")

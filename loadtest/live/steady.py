@@ -17,8 +17,11 @@ Sent = list[tuple[Question, Future[str]]]
 
 
 @contextmanager
-def steady_questions(run: Run, seconds_between: float) -> Iterator[Sent]:
-    """Sends completions, half of them streamed. A question that waits does not hold up the next."""
+def steady_questions(run: Run, seconds_between: float, salted: bool = False) -> Iterator[Sent]:
+    """Sends completions, half of them streamed. A question that waits does not hold up the next.
+
+    All begin with the same few tokens. SGLang caches even those, unless each question is `salted`.
+    """
     sent: Sent = []
     has_ended = threading.Event()
 
@@ -26,6 +29,8 @@ def steady_questions(run: Run, seconds_between: float) -> Iterator[Sent]:
         for streamed in itertools.cycle((False, True)):
             if sum(not text.done() for _, text in sent) < OPEN_QUESTIONS_MAX:
                 asked = question(run.engines[0], APIS[0], streamed, words=20)
+                if salted:
+                    asked.body["cache_salt"] = str(random.random())
                 sent.append((asked, clients.submit(asked.text)))
             if has_ended.wait(seconds_between):
                 return
