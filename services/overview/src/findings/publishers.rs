@@ -271,7 +271,7 @@ mod tests {
         assert!(
             at(&[routed("10.0.0.2:8000")], 0)[0]
                 .seen
-                .contains("no publisher")
+                .contains("no engine has sent")
         );
     }
 
