@@ -372,6 +372,12 @@ fn explain_candidates(decision: &Decision) -> String {
     }
 
     let mut text = table.render();
+    if decision.prompt_tokens != prompt_tokens(decision) {
+        text += &format!(
+            "the table is for the {} prompt tokens that the picker assumed\n",
+            decision.prompt_tokens
+        );
+    }
     if let Some(peer) = choice(decision).and_then(|endpoint| endpoint.peer.as_ref()) {
         text += &format!(
             "{:.3} s of its wait are network delay; `kvatlas why` in {} names the engine\n",
@@ -506,6 +512,29 @@ mod tests {
         decision.exact = true;
         assert_eq!(predicted(&decision), Some(0));
         assert!(explained(&decision).contains("had just been sent"));
+    }
+
+    #[test]
+    fn the_table_names_its_prompt_length_if_the_engine_counted_another() {
+        let line = "the table is for the 2000 prompt tokens that the picker assumed\n";
+
+        for (counted, has_line) in [(500, true), (2_000, false)] {
+            let mut decision = Decision {
+                prompt_tokens: 2_000,
+                endpoints: vec![ConsideredEndpoint::default()],
+                result: Some(DecisionResult {
+                    status: Some(200),
+                    prompt_tokens: Some(counted),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            decision.tokens = decision.count_tokens();
+
+            let text = explained(&decision);
+            assert!(text.contains(&format!(", {counted} tokens\n")), "{text}");
+            assert_eq!(text.contains(line), has_line, "{text}");
+        }
     }
 
     #[test]

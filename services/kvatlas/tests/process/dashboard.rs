@@ -203,6 +203,41 @@ fn a_row_opens_its_own_request_although_another_has_the_same_id() {
 }
 
 #[test]
+fn the_prediction_is_a_part_of_the_prompt_as_the_engine_counted_it() {
+    let gateway = gateway(&[&engine()]);
+    assert_eq!(send(&gateway, "one", CHAT), 200);
+    let mut decision = wait_for("the decision", || {
+        let listed: Value = gateway.get("/v1/decisions").1.parse().ok()?;
+        listed["decisions"].get(0).cloned()
+    });
+    decision["prompt_tokens"] = json!(900);
+    decision["endpoints"][0]["cached_tokens"] = json!(810);
+    decision["tokens"] = json!({"prompt": 500, "cached": 448});
+
+    let browser = Browser::open(&gateway.http());
+    for (mode, fallback, fetched, predicted) in [
+        ("estimated", None, 0, 450),
+        ("estimated", None, 32, 482),
+        ("tracking", Some("multimodal"), 0, 450),
+        ("tracking", None, 0, 500),
+    ] {
+        decision["mode"] = json!(mode);
+        decision["fallback"] = json!(fallback);
+        decision["fetched_tokens"] = json!(fetched);
+
+        let shown = browser.run(&format!(
+            "return import('./requests.js').then((it) => {{
+                it.explain('one', {decision});
+                return document.querySelector('#why dl').textContent;
+            }})"
+        ));
+        let shown = shown.as_str().expect("text");
+        assert!(shown.contains(&format!("{predicted} estimated")), "{shown}");
+        assert!(shown.contains("for the 900 prompt tokens"), "{shown}");
+    }
+}
+
+#[test]
 fn a_gateway_whose_scorer_is_away_counts_its_own_requests() {
     let (engine, scorer) = (engine(), free_address());
     let args = ["--endpoint", &engine, "--scorer", &scorer];

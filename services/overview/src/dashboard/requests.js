@@ -12,8 +12,8 @@ import { count, find, plain, Table } from './table.js';
  *   prompt_tokens: number | null, duration_us: number | null, first_token_us: number | null, refusal: string | null}} Result
  * @typedef {{new: number, held_elsewhere: number, evicted: number, changed: number, rewritten?: number, not_cacheable?: number, not_indexed?: number,
  *   unexplained?: number, reasons?: string[], unused_ms: number | null, changed_at: string | null}} Causes
- * @typedef {{request_id: string, picker: string, decided_at_ms: number, model: string, reason: string, fallback: string | null, prompt_tokens: number,
- *   decision_us: number, queue_us: number | null, eligible: number, prefill: string | null, source: string | null, fetched_tokens: number,
+ * @typedef {{request_id: string, picker: string, decided_at_ms: number, model: string, mode: string, reason: string, fallback: string | null,
+ *   prompt_tokens: number, decision_us: number, queue_us: number | null, eligible: number, prefill: string | null, source: string | null, fetched_tokens: number,
  *   endpoints: Candidate[], result: Result | null, causes: Causes | null, exact?: boolean,
  *   tokens: {prompt: number, cached: number | null, estimated?: boolean} | null,
  *   key: string | null, tenant: string | null, conversation: string | null}} Decision
@@ -72,13 +72,25 @@ const engineOf = (row) => row.result?.served_by || row.endpoints[0]?.address;
 /** @param {Decision} row */
 const promptOf = (row) => row.tokens?.prompt ?? row.prompt_tokens;
 
+/** As `Decision::tokens_held_by`: an estimate is scaled to the prompt's real length. @param {Decision} row @param {Candidate} candidate */
+function heldBy(row, candidate) {
+  if (row.mode === 'tracking' && !row.fallback) return Math.min(candidate.cached_tokens, promptOf(row));
+
+  const estimated = Math.min(candidate.cached_tokens, row.prompt_tokens);
+  return Math.floor((promptOf(row) * estimated) / Math.max(1, row.prompt_tokens));
+}
+
 /** Without exact events, the index lacks what the picker remembers of the prompts that it has sent. @param {Decision} row */
 function predictedOf(row) {
   if (row.tokens?.estimated && row.tokens.cached !== null) return row.tokens.cached;
 
-  const held = (row.endpoints.find((candidate) => candidate.address === engineOf(row)) ?? row.endpoints[0])?.cached_tokens;
-  const byIndex = row.result?.predicted_tokens ?? held;
-  return row.exact || row.prefill || !held ? byIndex : Math.max(byIndex, held);
+  const byIndex = row.result?.predicted_tokens ?? undefined;
+  const serving = row.endpoints.find((candidate) => candidate.address === engineOf(row)) ?? row.endpoints[0];
+  if (!serving) return byIndex;
+
+  const held = heldBy(row, serving);
+  if (byIndex === undefined) return held + row.fetched_tokens;
+  return row.exact || row.prefill ? byIndex : Math.max(byIndex, held);
 }
 
 /** The server counts the tokens of an answered request. An open one has only its prediction. @param {Decision} row */
@@ -228,6 +240,7 @@ function facts(row) {
       causes.unexplained && `${count(causes.unexplained)} unexplained`)],
     ['Reasons', plain(causes?.reasons?.join(', '))],
     ['Picker', plain(row.picker)],
+    ['Table', choice && row.prompt_tokens !== promptOf(row) && `for the ${count(row.prompt_tokens)} prompt tokens that the picker assumed`],
   ];
 }
 
