@@ -176,7 +176,7 @@ def wrong_template(run: Run) -> None:
     run.notes += [f"after {len(run.traffic.turns)} requests: {finding}" for finding in found]
     run.traffic.send(30 - len(run.traffic.turns), conversations=6)
 
-    # The conversations do not all fit one engine's cache. A spill leaves a prefix that the router has found.
+    # A spill is no violation: the router found the prefix, and chose an engine with a lower cost.
     moved = [turn for turn in run.traffic.turns if turn.has_moved and turn.reason != "spill"]
     run.violations += [f"a conversation was not found at its engine: {turn}" for turn in moved]
 
