@@ -1,11 +1,14 @@
 #!/usr/bin/env bash
-# Packs the wheel's program and the manual into an archive, for hosts without Python.
+# Packs the wheel's program into an archive for hosts without Python, with the manual and the files
+# that its steps use.
 
 # shellcheck source=deploy/release/common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 
 unpack_program "$scratch/$archive_name"
-cp -r --parents ./*.md docs deploy/config "$scratch/$archive_name"
+git ls-files -z ':(glob)*.md' docs deploy/{chart,compose.yaml,config,kubernetes,local} \
+  proto/{kvatlas,python,service-config.json} |
+  xargs -0 cp --parents --target-directory "$scratch/$archive_name"
 chmod -R u=rwX,go=rX "$scratch/$archive_name"
 
 # Equal contents make equal archives.
