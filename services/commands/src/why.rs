@@ -372,12 +372,13 @@ fn explain_candidates(decision: &Decision) -> String {
     }
 
     let mut text = table.render();
-    if decision.prompt_tokens != prompt_tokens(decision) {
-        text += &format!(
-            "the table is for the {} prompt tokens that the picker assumed\n",
-            decision.prompt_tokens
-        );
+
+    let assumed = decision.prompt_tokens;
+    let counted = prompt_tokens(decision);
+    if assumed != counted {
+        text += &format!("the table is for the {assumed} prompt tokens that the picker assumed\n");
     }
+
     if let Some(peer) = choice(decision).and_then(|endpoint| endpoint.peer.as_ref()) {
         text += &format!(
             "{:.3} s of its wait are network delay; `kvatlas why` in {} names the engine\n",

@@ -80,7 +80,7 @@ function heldBy(row, candidate) {
   return Math.floor((promptOf(row) * estimated) / Math.max(1, row.prompt_tokens));
 }
 
-/** Without exact events, the index lacks what the picker remembers of the prompts that it has sent. @param {Decision} row */
+/** The same prediction as `kvatlas why` prints. @param {Decision} row */
 function predictedOf(row) {
   if (row.tokens?.estimated && row.tokens.cached !== null) return row.tokens.cached;
 
@@ -90,6 +90,8 @@ function predictedOf(row) {
 
   const held = heldBy(row, serving);
   if (byIndex === undefined) return held + row.fetched_tokens;
+
+  // Without exact events, the index lacks what the picker remembers of the prompts that it has sent.
   return row.exact || row.prefill ? byIndex : Math.max(byIndex, held);
 }
 
@@ -240,7 +242,7 @@ function facts(row) {
       causes.unexplained && `${count(causes.unexplained)} unexplained`)],
     ['Reasons', plain(causes?.reasons?.join(', '))],
     ['Picker', plain(row.picker)],
-    ['Table', choice && row.prompt_tokens !== promptOf(row) && `for the ${count(row.prompt_tokens)} prompt tokens that the picker assumed`],
+    ['Engines', choice && row.prompt_tokens !== promptOf(row) && `compared for the ${count(row.prompt_tokens)} prompt tokens that the picker assumed`],
   ];
 }
 
