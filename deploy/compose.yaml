@@ -5,6 +5,8 @@
 #   export MODEL=Qwen/Qwen3-32B ENGINES='[10.0.0.1:8000, 10.0.0.2:8000]'
 #   docker compose -f deploy/compose.yaml up
 #
+# If you have an image, name it in KVATLAS_IMAGE instead of building one.
+#
 # Clients use http://localhost:8080/v1. Engines publish their events to port 5557 or 5567 of
 # this machine, with the addresses above in their topics and a replay_endpoint on port 5558
 # (docs/guides/engines/kv-events.md).

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Packs the wheel's program into an archive for hosts without Python, with the manual and the files
-# that its steps use.
+# Packs the wheel's program into an archive for hosts without Python, with the manual, the chart,
+# example configurations and the API definitions.
 
 # shellcheck source=deploy/release/common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 
 unpack_program "$scratch/$archive_name"
-git ls-files -z ':(glob)*.md' docs deploy/{chart,compose.yaml,config,kubernetes,local} \
-  proto/{kvatlas,python,service-config.json} |
+git ls-files -z ':(glob)*.md' docs deploy/{chart,compose.yaml,config,kubernetes,local/replicated.sh} \
+  proto/{golden,kvatlas,python,service-config.json} testdata/envoy |
   xargs -0 cp --parents --target-directory "$scratch/$archive_name"
 chmod -R u=rwX,go=rX "$scratch/$archive_name"
 
