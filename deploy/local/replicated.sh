@@ -11,7 +11,7 @@
 # Scorers serve gRPC on 50051 and 50052, and HTTP on 8090 and 8091. Store nodes listen on
 # 7400, 7410 and 7420, each with HTTP on the next port.
 set -euo pipefail
-kvatlas="${KVATLAS:-$(command -v target/release/kvatlas || command -v kvatlas || echo target/debug/kvatlas)}"
+kvatlas="${KVATLAS:-$(command -v target/release/kvatlas || command -v kvatlas || command -v ./kvatlas || echo target/debug/kvatlas)}"
 dir=./kvatlas-local
 
 endpoints=()
@@ -30,6 +30,10 @@ done
 
 command -v "$kvatlas" >/dev/null || {
   echo "no $kvatlas; set KVATLAS to the program, or build it with: cargo build --release --bin kvatlas" >&2
+  exit 1
+}
+command -v curl >/dev/null || {
+  echo "no curl, which checks that the processes are ready; install it" >&2
   exit 1
 }
 mkdir -p "$dir"

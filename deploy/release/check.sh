@@ -80,6 +80,15 @@ score_with_grpcurl() {
   grep reusableTokens <<<"$answer"
 }
 
+# This runs on the host, because pip downloads the build backend.
+check_client_source() {
+  echo "=== The client's source in the archive"
+  tar -xzf "$archive" -C "$scratch"
+  use_build_tools
+  pip wheel --quiet --no-deps --wheel-dir "$scratch" "$scratch/$archive_name/proto/python" ||
+    fail "the archive's proto/python does not build; add the missing file to archive.sh"
+}
+
 check_wheels() {
   echo "=== The wheel, without a compiler"
   start_container "$python_image" cc gcc cargo
@@ -118,6 +127,7 @@ require "$archive" archive.sh
 require "$image_file" image.sh
 unpack_program "$scratch/expected"
 
+check_client_source
 check_wheels
 check_archive
 check_image
