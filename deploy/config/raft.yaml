@@ -5,9 +5,7 @@
 #   kvatlas ingestor --config raft.yaml
 #   kvatlas scorer   --config raft.yaml
 #
-# Every key is in docs/reference/configuration.md. To check the file for a store node:
-#
-#   kvatlas config check --config raft.yaml --role store --set store.node_id=1 --set store.advertise=store-1:7400
+# Every key is in docs/reference/configuration.md; `kvatlas config check --role ROLE` checks.
 cluster: default
 store:
   # What ingestors and scorers use.
