@@ -8,13 +8,15 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $secret }}
+  annotations:
+    # Running clients have this authority and these tokens, also after a reinstallation.
+    helm.sh/resource-policy: keep
 {{- if $kept }}
 {{- $others := regexReplaceAll "# From access.serviceAccounts:\n.*\n?" (b64dec $kept.clients) "" | trimSuffix "\n" }}
 data: {{ printf "%s\n%s" $others $accounts | b64enc | set $kept "clients" | toJson }}
 {{- else if or (not .Values.access.job) (include "kvatlas.seesCluster" .) }}
 {{- include "kvatlas.newCredentials" . }}
 {{- else }}
-  annotations:
     argocd.argoproj.io/sync-wave: "-2"
     {{- /* Argo CD does not compare hooks, so a change of the accounts must show here to start a sync. */}}
     checksum/service-accounts: {{ sha256sum $accounts | quote }}
