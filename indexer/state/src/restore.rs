@@ -266,6 +266,7 @@ impl Restorer {
 
         self.state.parked_total += state.parked.len();
         self.state.blocks_total += state.table.weight();
+        self.state.weight_bounds.include(&state);
         let publishers = &mut self.state.publishers;
         publishers.insert(Arc::new(image.publisher), SharedPublisher::new(state));
         Ok(())

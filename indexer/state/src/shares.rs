@@ -33,6 +33,27 @@ struct Demand {
     removed: usize,
 }
 
+/// Upper bounds of the publishers' weights, which spare a full state a search for every message.
+///
+/// They rise with every change and become exact with every search. So they differ between copies, and
+/// may only rule out a search that would find nobody.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct WeightBounds {
+    of_all: usize,
+    /// Of the publishers whose blocks off the GPU can give way.
+    with_off_gpu: usize,
+}
+
+impl WeightBounds {
+    pub(crate) fn include(&mut self, state: &PublisherState) {
+        let weight = state.table.weight();
+        self.of_all = self.of_all.max(weight);
+        if weight > self.with_off_gpu && state.off_gpu() > 0 {
+            self.with_off_gpu = weight;
+        }
+    }
+}
+
 impl State {
     /// Drops blocks until those of the command fit, or nobody else has to give way.
     pub(crate) fn free_capacity_for(&mut self, command: &EventsCommand, deltas: &mut Vec<Delta>) {
@@ -67,35 +88,64 @@ impl State {
         }
     }
 
-    fn is_within_share(&self, state: &PublisherState) -> bool {
-        state.table.weight() <= self.limits.blocks / self.publishers.len()
+    fn share(&self) -> usize {
+        self.limits.blocks / self.publishers.len()
+    }
+
+    fn is_within_share(&self, publisher: &Publisher) -> bool {
+        let state = self.publishers.get(publisher);
+        state.is_some_and(|state| state.table.weight() <= self.share())
     }
 
     /// A requester beyond its share takes nothing from publishers within theirs.
-    fn most_off_gpu(&self, requester: &Publisher) -> Option<Arc<Publisher>> {
-        let may_take_from_all = self.is_within_share(self.publishers.get(requester)?);
-        let (name, state) = self
-            .publishers
-            .iter()
-            .filter(|(_, state)| may_take_from_all || !self.is_within_share(state))
-            .max_by_key(|(_, state)| state.off_gpu())?;
-        (state.off_gpu() > 0).then(|| Arc::clone(name))
-    }
-
-    fn oversized(&self, requester: &Publisher) -> Option<Arc<Publisher>> {
-        if !self.is_within_share(self.publishers.get(requester)?) {
+    fn most_off_gpu(&mut self, requester: &Publisher) -> Option<Arc<Publisher>> {
+        let spared_weight = if self.is_within_share(requester) {
+            0
+        } else {
+            self.share()
+        };
+        if self.weight_bounds.with_off_gpu <= spared_weight {
             return None;
         }
 
-        let (name, largest) = self
-            .publishers
-            .iter()
-            .max_by_key(|(_, state)| state.table.weight())?;
-        let held = largest.table.weight();
-        let mean_of_others = (self.blocks_total - held).checked_div(self.publishers.len() - 1)?;
+        let (name, off_gpu) = self.search_most(|state| {
+            if state.table.weight() > spared_weight {
+                state.off_gpu()
+            } else {
+                0
+            }
+        })?;
+        (off_gpu > 0).then_some(name)
+    }
 
-        let is_oversized = !self.is_within_share(largest) && held > OVERSIZED * mean_of_others;
-        is_oversized.then(|| Arc::clone(name))
+    fn oversized(&mut self, requester: &Publisher) -> Option<Arc<Publisher>> {
+        if !self.is_oversized(self.weight_bounds.of_all) || !self.is_within_share(requester) {
+            return None;
+        }
+
+        let (name, weight) = self.search_most(|state| state.table.weight())?;
+        self.is_oversized(weight).then_some(name)
+    }
+
+    fn is_oversized(&self, weight: usize) -> bool {
+        let of_others = self.blocks_total.saturating_sub(weight);
+        let mean = of_others.checked_div(self.publishers.len() - 1);
+        weight > self.share() && mean.is_some_and(|mean| weight > OVERSIZED * mean)
+    }
+
+    /// The last publisher with the highest `measure`, and that value. Linear in the number of publishers.
+    fn search_most(
+        &mut self,
+        measure: impl Fn(&PublisherState) -> usize,
+    ) -> Option<(Arc<Publisher>, usize)> {
+        self.weight_bounds = WeightBounds::default();
+        let measured = self.publishers.iter().map(|(name, state)| {
+            self.weight_bounds.include(state);
+            (name, measure(state))
+        });
+
+        let (name, most) = measured.max_by_key(|(_, value)| *value)?;
+        Some((Arc::clone(name), most))
     }
 
     fn give_way(
@@ -173,5 +223,74 @@ impl PublisherState {
         self.empty_table(context);
         self.table = kept;
         self.update_all_members(&mut context.deltas);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto_model::{
+        Command, Endpoint, EngineHash, Extras, KeySpace, Message, Profile, Rank, Timestamp,
+    };
+
+    use super::*;
+
+    fn store(state: &mut State, rank: u32, medium: Medium, blocks: u64) {
+        let publisher = Publisher {
+            endpoint: Endpoint::new("c", "a").unwrap(),
+            rank: Rank(rank),
+        };
+        let sequence = state.cursor(&publisher).map_or(0, |cursor| cursor.next);
+        let hashes = (0..blocks).map(|block| EngineHash(1000 * sequence + block));
+
+        let events = EventsCommand {
+            publisher,
+            model: "m".to_owned(),
+            spaces: vec![KeySpace {
+                profile: Profile::Engine,
+                model: "m".to_owned(),
+                lora: None,
+                block_size: 16,
+                extras: Extras::Published,
+            }],
+            messages: vec![Message {
+                sequence,
+                timestamp: Timestamp(sequence + 1),
+                stream: None,
+                changes: vec![Change::StoredByHash {
+                    space: 0,
+                    medium,
+                    group: 0,
+                    hashes: hashes.collect(),
+                }],
+            }],
+        };
+        state.apply(&Command::Events(events), &mut Vec::new());
+    }
+
+    /// A search shows by making a loose bound exact.
+    fn store_causes_search(state: &mut State, rank: u32) -> bool {
+        state.weight_bounds.of_all += 1;
+        let loose = state.weight_bounds.of_all;
+
+        store(state, rank, Medium::Gpu, 10);
+        state.weight_bounds.of_all < loose
+    }
+
+    #[test]
+    fn full_state_searches_its_publishers_only_while_one_can_give_way() {
+        let mut state = State::new(StateLimits {
+            rules: Rules::SECOND,
+            blocks: 100,
+            ..StateLimits::default()
+        });
+        let [beyond_share, within_share, with_tier] = [0, 1, 2];
+        store(&mut state, beyond_share, Medium::Gpu, 50);
+        store(&mut state, within_share, Medium::Gpu, 20);
+        store(&mut state, with_tier, Medium::Gpu, 25);
+        store(&mut state, with_tier, Medium::Cpu, 5);
+
+        assert!(!store_causes_search(&mut state, beyond_share));
+        assert!(store_causes_search(&mut state, within_share));
+        assert!(!store_causes_search(&mut state, within_share));
     }
 }

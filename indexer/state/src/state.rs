@@ -18,6 +18,7 @@ use crate::messages::{apply_messages, outcome_if_unknown, spaces_fit};
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::routes::RecordedRoutes;
 use crate::shared_publisher::SharedPublisher;
+use crate::shares::WeightBounds;
 
 /// Everything that the index knows of all publishers.
 ///
@@ -31,6 +32,7 @@ pub struct State {
     pub(crate) holders: HolderNumbers,
     pub(crate) parked_total: usize,
     pub(crate) blocks_total: usize,
+    pub(crate) weight_bounds: WeightBounds,
     pub(crate) routes: RecordedRoutes,
     pub(crate) drains: Arc<StoredDrains>,
     pub(crate) leases: StoredLeases,
@@ -47,6 +49,7 @@ impl State {
             holders: HolderNumbers { next: 1 },
             parked_total: 0,
             blocks_total: 0,
+            weight_bounds: WeightBounds::default(),
             routes: RecordedRoutes::default(),
             drains: Arc::default(),
             leases: StoredLeases::default(),
@@ -431,6 +434,7 @@ impl State {
         let cache_ended = context.cache_ended;
 
         self.blocks_total = blocks_elsewhere.saturating_add(state.table.weight());
+        self.weight_bounds.include(state);
         outcome.cursor = Some(state.cursor());
         if !self.routes.is_empty() {
             self.routes.follow(publisher, cache_ended, from, deltas);

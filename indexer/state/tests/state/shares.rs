@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use indexer_state::{State, StateLimits};
+use indexer_state::{Restorer, State, StateLimits};
 use proto_model::Medium::{Cpu, Disk, Gpu};
 use proto_model::Trust::{Exact, Partial, Suspect};
 use proto_model::*;
@@ -132,4 +132,27 @@ fn at_its_own_limit_a_publisher_prefers_the_gpu() {
     small.store(0, Cpu, 0..10);
     small.store(0, Gpu, 10..15);
     assert_eq!(small.held(0), (5, 0, Partial));
+}
+
+#[test]
+fn full_state_chooses_who_gives_way_alike_after_a_restore() {
+    for medium in [Gpu, Cpu] {
+        let limits = StateLimits {
+            rules: Rules::SECOND,
+            blocks: 100,
+            ..StateLimits::default()
+        };
+        let mut small = Small::with(limits.clone());
+        small.store(0, medium, 0..100);
+
+        let mut restorer = Restorer::new(limits);
+        for piece in small.0.image() {
+            restorer.push(piece).expect("in order");
+        }
+        small.0 = restorer.finish().expect("complete");
+        small.store(1, Gpu, 0..5);
+
+        assert_eq!(small.held(0), (0, 0, Partial), "{medium}");
+        assert_eq!(small.held(1), (5, 0, Exact), "{medium}");
+    }
 }
