@@ -67,6 +67,7 @@ VALUES=../chart/examples/model-group.yaml gives 'store.redis.mode=cluster,store.
   'backend: redis' 'prefix: a'
 gives 'size=replicated,store.redis.urls={redis://r}' 'backend: redis' '!prefix:'
 gives access.enabled=true metrics-token: '!kind: Job'
+gives access.enabled=true 'helm.sh/resource-policy: keep'
 gives access.enabled=true,access.job=true 'args: [fill-secret, q-access, --seed, q-access-seed]'
 gives access.enabled=true,access.job=true,access.secret=own '!q-access'
 VALUES=../chart/examples/autoscaling/values.yaml gives size=replicated --set=epp.pool.deletion_cost=true \

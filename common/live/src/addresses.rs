@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::access::TokenFile;
+use common_server::channel::Dialer;
 use common_server::dns::{LOOKUP_INTERVAL, LOOKUP_TIMEOUT};
 use common_server::telemetry::inject_current;
 use common_server::tls::{ClientTls, TlsClient};
@@ -155,21 +156,25 @@ impl ScorerAddresses {
             .inspect_err(|error| tracing::error!(scorer = %address, %error, "unusable address"))
             .ok()?
             .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
             .initial_stream_window_size(4 << 20)
             .initial_connection_window_size(16 << 20)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .keep_alive_while_idle(true);
 
-        let channel = match tls_host {
-            None => endpoint.connect_lazy(),
-            Some(host) => TlsClient::new(self.tls.clone()).connect_lazy(&endpoint, host),
+        // No `KeptChannel`: the channel ends when no name has its address, and a refused call must
+        // not cost the next `Score` a handshake.
+        let dialer = match tls_host {
+            None => Dialer::new(endpoint, None),
+            Some(host) => {
+                let tls = TlsClient::new(self.tls.clone());
+                Dialer::new(endpoint, Some(tls)).certificate_name(host)
+            }
         };
         Some(Arc::new(ScorerChannel {
             address,
             is_encrypted: tls_host.is_some(),
-            channel,
+            channel: dialer.connect_lazy(),
             token: self.token.clone(),
         }))
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::tls::TlsClient;
-use indexer_store::grpc::call_failure;
+use indexer_store::grpc::{ExpectedStore, call_failure};
 use proto_api::v1;
 use proto_api::v1::store_admin_client::StoreAdminClient;
 use proto_api::v1::{
@@ -12,6 +12,7 @@ use proto_api::v1::{
     StoreStatusRequest, UpdateStoreRequest,
 };
 use serde::Serialize;
+use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Response, Status};
 
 use crate::host::{self, Channel};
@@ -30,6 +31,8 @@ const HOPS_MAX: usize = 8;
 
 /// The wait when no leader is known.
 const HOP_PAUSE: Duration = Duration::from_millis(250);
+
+type Stub = StoreAdminClient<InterceptedService<Channel, ExpectedStore>>;
 
 /// Administers a cluster through any of its nodes.
 #[derive(Debug, Clone)]
@@ -120,7 +123,7 @@ impl AdminClient {
         let request = InitialiseStoreRequest {
             members: members.iter().map(member).collect(),
         };
-        let mut client = self.client(&self.address)?;
+        let mut client = self.client(&self.address, ExpectedStore::default())?;
         self.outcome(&self.address, client.initialise(request).await)
     }
 
@@ -167,7 +170,7 @@ impl AdminClient {
         let request = UpdateStoreRequest {
             member: Some(member(&(id, address.to_owned()))),
         };
-        let mut client = self.client(&self.address)?;
+        let mut client = self.client(&self.address, ExpectedStore::default())?;
         self.outcome(&self.address, client.update(request).await)
     }
 
@@ -205,6 +208,7 @@ impl AdminClient {
             .filter(|node| node.address != self.address);
         if let Some(leader) = leader
             && let Ok(from_leader) = self.status_at(&leader.address).await
+            && (contacted.cluster.is_none() || from_leader.cluster == contacted.cluster)
         {
             return Ok(from_leader);
         }
@@ -212,26 +216,27 @@ impl AdminClient {
     }
 
     async fn status_at(&self, address: &str) -> Result<ClusterStatus, AdminError> {
-        let mut client = self.client(address)?;
+        let mut client = self.client(address, ExpectedStore::default())?;
         let status = client.status(StoreStatusRequest {}).await;
         let status = status.map_err(|status| self.unreachable(address, &status))?;
         Ok(status.into_inner().into())
     }
 
-    /// Follows hints until a leader has answered.
-    async fn at_leader<F>(
-        &self,
-        call: impl Fn(StoreAdminClient<Channel>) -> F,
-    ) -> Result<(), AdminError>
+    /// Follows hints until a leader has answered. A hint never leads into another store.
+    async fn at_leader<F>(&self, call: impl Fn(Stub) -> F) -> Result<(), AdminError>
     where
         F: Future<Output = Result<Response<StoreAdminReply>, Status>>,
     {
         let mut address = self.address.clone();
+        let mut store = ExpectedStore::default();
         let mut hops = 0;
         loop {
-            let client = self.client(&address)?;
+            let client = self.client(&address, store.clone())?;
             let reply = call(client).await;
             hops += 1;
+            if let Ok(reply) = &reply {
+                store = ExpectedStore::from_response(reply.metadata());
+            }
 
             let refusal = reply
                 .as_ref()
@@ -251,14 +256,15 @@ impl AdminClient {
         }
     }
 
-    fn client(&self, address: &str) -> Result<StoreAdminClient<Channel>, AdminError> {
+    fn client(&self, address: &str, store: ExpectedStore) -> Result<Stub, AdminError> {
         let endpoint = endpoint(address);
         let endpoint = endpoint.map_err(|status| self.unreachable(address, &status))?;
-        Ok(StoreAdminClient::new(host::connect(
+        let channel = host::connect(
             endpoint.timeout(CALL_TIMEOUT),
             self.tls.as_ref(),
             self.caller.as_deref(),
-        )))
+        );
+        Ok(StoreAdminClient::with_interceptor(channel, store))
     }
 
     fn outcome(

@@ -3,9 +3,9 @@
 //! The crate's unit tests replace this module by `simulation::host`. A node must reach these things
 //! through this module only, or a seed does not repeat its run.
 
+use common_server::channel::Dialer;
+pub(crate) use common_server::channel::KeptChannel as Channel;
 use common_server::tls::TlsClient;
-use indexer_store::grpc::connect_lazy;
-pub(crate) use tonic::transport::Channel;
 use tonic::transport::Endpoint;
 
 use crate::disk::{Disk, DiskSettings, OpenError};
@@ -18,7 +18,7 @@ pub(crate) fn connect(
     caller: Option<&RaftSettings>,
 ) -> Channel {
     let local_address = caller.and_then(|caller| caller.local_address);
-    connect_lazy(&endpoint.local_address(local_address), tls)
+    Channel::new(Dialer::new(endpoint, tls.cloned()).local_address(local_address))
 }
 
 /// Blocks.

@@ -16,7 +16,7 @@
 //!  service, tasks                              the calls that a node serves; its background work
 //!  store                                       starts and stops a node
 //!  bootstrap, http, member_findings,           what the program runs beside a node,
-//!  remote_status                               or beside a client
+//!  remote_status, followed_store               or beside a client
 //!  recovery                                    a new cluster from one node's data
 //! ```
 //!
@@ -29,6 +29,7 @@ mod bootstrap;
 mod cluster;
 mod compat;
 pub mod disk;
+mod followed_store;
 #[cfg(test)]
 mod golden;
 mod health;
@@ -59,11 +60,13 @@ mod watch;
 
 pub use admin::{AdminClient, AdminError, ClusterStatus, JointVoters, MemberStatus, RefusalReason};
 pub use bootstrap::bootstrap;
+pub use followed_store::learn_members;
 pub use http::http_routes;
 pub use member_findings::{MemberFindings, check_members, member_state};
 pub use recovery::{BackupSummary, Recovered, check_backup, recover};
-pub use remote_status::{StatusClient, learn_members};
+pub use remote_status::StatusClient;
 pub use rpc::client::server;
+pub use service::store_guard::StoreGuard;
 pub use settings::{MemberPattern, RaftSettings, RaftTuning};
 #[cfg(test)]
 use simulation::{host, host as runtime};

@@ -1,17 +1,25 @@
 //! Findings about the members of a store. The nodes check each other. Scorers check the store that
 //! they follow, because `kvatlas doctor` asks scorers.
+//!
+//! Only a node that is known to be down is said to need a start, a removal or a recovery. A node that
+//! is slow, or whose name leads to its former address, returns by itself.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::future::BoxFuture;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::admin::{ClusterStatus, MemberStatus};
+use crate::remote_status::DNS_DELAY_MAX;
 use crate::status::Role;
 use crate::store::RaftStore;
+use crate::types::NodeId;
+
+const GUIDE: &str = "docs/guides/operate/store.md";
 
 /// Periodically checks all members from one of them. Never returns.
 pub fn check_members(node: Arc<RaftStore>) -> BoxFuture<'static, ()> {
@@ -41,7 +49,8 @@ fn unjoined_peers(store: &RaftStore, status: &ClusterStatus) -> Vec<Diagnosis> {
         subject: format!("store node {id} at {address}"),
         seen: "store.peers names it, but it has not joined the store".to_owned(),
         expected: "each node of store.peers as a member".to_owned(),
-        advice: "start the node and read its log, or delete it from store.peers".to_owned(),
+        advice: "read the node's log; if there is no such node, delete it from store.peers"
+            .to_owned(),
     };
     peers.into_iter().map(finding).collect()
 }
@@ -51,6 +60,8 @@ fn unjoined_peers(store: &RaftStore, status: &ClusterStatus) -> Vec<Diagnosis> {
 pub struct MemberFindings {
     diagnoses: Diagnoses,
     previous_subjects: BTreeSet<String>,
+    /// Since when nothing has listened at a member's address.
+    vacant_since: BTreeMap<NodeId, Instant>,
 }
 
 impl MemberFindings {
@@ -60,7 +71,7 @@ impl MemberFindings {
     /// Reports only what two updates in a row have found, because a restarting node misses one.
     /// `of_settings` are the findings about configured nodes that are no members.
     pub fn update(&mut self, status: &ClusterStatus, of_settings: Vec<Diagnosis>) {
-        let mut found = diagnose(status);
+        let mut found = diagnose(status, &self.down_members(status));
         found.extend(of_settings);
         let subjects = found
             .iter()
@@ -71,6 +82,41 @@ impl MemberFindings {
         self.diagnoses.set(found);
         self.previous_subjects = subjects;
     }
+
+    /// The members at whose address nothing listens, unless that may be a former address.
+    fn down_members(&mut self, status: &ClusterStatus) -> Vec<NodeId> {
+        let before = std::mem::take(&mut self.vacant_since);
+        let mut down = Vec::new();
+
+        for member in status.nodes.iter().filter(|member| is_vacant(member)) {
+            let id = member.node_id;
+            let since = before.get(&id).copied().unwrap_or_else(Instant::now);
+            self.vacant_since.insert(id, since);
+
+            let has_host_name = member.address.parse::<SocketAddr>().is_err();
+            let may_have_moved = has_host_name && since.elapsed() < DNS_DELAY_MAX;
+            if !may_have_moved && !is_heard(status, id) {
+                down.push(id);
+            }
+        }
+        down
+    }
+}
+
+/// Whether the member's host says that nothing listens. A status has only the error's text.
+fn is_vacant(member: &MemberStatus) -> bool {
+    let reason = member.unreachable.as_deref();
+    reason.is_some_and(|reason| reason.contains("refused"))
+}
+
+/// Whether the node leads, or answers at the address of any member.
+fn is_heard(status: &ClusterStatus, id: NodeId) -> bool {
+    let own = status
+        .nodes
+        .iter()
+        .filter(|member| !status.is_foreign(member));
+    let mut reports = own.filter_map(|member| member.node.as_ref());
+    status.leader_id == Some(id) || reports.any(|node| node.node_id == id)
 }
 
 /// A member's state in a word or two, for the operators' page.
@@ -85,7 +131,7 @@ pub fn member_state(status: &ClusterStatus, member: &MemberStatus) -> String {
     }
 }
 
-fn diagnose(status: &ClusterStatus) -> Vec<Diagnosis> {
+fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Diagnosis> {
     let mut answering = status
         .nodes
         .iter()
@@ -108,10 +154,12 @@ fn diagnose(status: &ClusterStatus) -> Vec<Diagnosis> {
 
     let mut found = Vec::new();
     if has_lost_majority {
-        found.push(lost_majority(status, &absent));
+        found.push(lost_majority(status, &absent, down));
     }
     for (member, reason) in absent {
-        let advice = if has_lost_majority {
+        let advice = if !down.contains(&member.node_id) {
+            advice_unless_down(status, member)
+        } else if has_lost_majority {
             "start it again".to_owned()
         } else {
             let id = member.node_id;
@@ -128,6 +176,37 @@ fn diagnose(status: &ClusterStatus) -> Vec<Diagnosis> {
     found
 }
 
+fn advice_unless_down(status: &ClusterStatus, member: &MemberStatus) -> String {
+    if is_empty(member) {
+        return format!(
+            "it joins by itself if it has store.peers and the store has a leader; otherwise see \
+             its log, and {GUIDE}"
+        );
+    }
+
+    if member.node.is_some() {
+        "its address leads to another process; this ends by itself if DNS is only late, and \
+         otherwise correct the DNS record or store.peers"
+            .to_owned()
+    } else if is_heard(status, member.node_id) {
+        "the node runs; check its CPU and disk, and DNS and the network between the nodes"
+            .to_owned()
+    } else {
+        format!(
+            "it may be slow or cut off, or DNS may be late; check its process, its CPU and disk, \
+             and the network. If its host is gone, see {GUIDE}"
+        )
+    }
+}
+
+/// Whether the member itself answers, and has none of the store's data.
+fn is_empty(member: &MemberStatus) -> bool {
+    let node = member.node.as_ref();
+    node.is_some_and(|node| {
+        node.node_id == member.node_id && node.cluster.is_none() && node.last_log.is_none()
+    })
+}
+
 /// Why a member does not take part in the cluster, if it does not.
 fn absence(status: &ClusterStatus, member: &MemberStatus) -> Option<String> {
     let Some(node) = &member.node else {
@@ -137,16 +216,20 @@ fn absence(status: &ClusterStatus, member: &MemberStatus) -> Option<String> {
 
     if status.is_foreign(member) {
         Some("a node of another store is there".to_owned())
-    } else if status.cluster.is_some() && node.cluster.is_none() {
-        Some("a node with an empty directory is there".to_owned())
     } else if node.node_id != member.node_id {
         Some(format!("node {} is there", node.node_id))
+    } else if status.cluster.is_some() && is_empty(member) {
+        Some("a node with an empty directory is there".to_owned())
     } else {
         None
     }
 }
 
-fn lost_majority(status: &ClusterStatus, absent: &[(&MemberStatus, String)]) -> Diagnosis {
+fn lost_majority(
+    status: &ClusterStatus,
+    absent: &[(&MemberStatus, String)],
+    down: &[NodeId],
+) -> Diagnosis {
     let addresses: Vec<_> = status
         .nodes
         .iter()
@@ -158,29 +241,46 @@ fn lost_majority(status: &ClusterStatus, absent: &[(&MemberStatus, String)]) -> 
         seen += &format!("; {}: {reason}", subject(member));
     }
 
-    let mut advice = "start the nodes that are down".to_owned();
-    let with_longest_log = status
-        .nodes
-        .iter()
-        .filter_map(|member| member.node.as_ref())
-        .max_by_key(|node| node.last_log);
-    if let Some(node) = with_longest_log {
-        advice += &format!(
-            ". Only if they are lost for good, stop node {id} and recover from its data \
-             directory: kvatlas store recover --from DIR --data NEW_DIR --node-id {id} \
-             --advertise {}",
-            node.address,
-            id = node.node_id
-        );
-    }
-
     Diagnosis {
         level: Level::Error,
         subject: format!("store {}", addresses.join(", ")),
         seen,
         expected: "more than half of the nodes".to_owned(),
-        advice,
+        advice: majority_advice(status, down),
     }
+}
+
+fn majority_advice(status: &ClusterStatus, down: &[NodeId]) -> String {
+    let voters = || status.nodes.iter().filter(|member| member.voter);
+    let remaining = voters().filter(|member| !down.contains(&member.node_id) && !is_empty(member));
+    let may_have_majority = remaining.count() > voters().count() / 2;
+
+    let with_longest_log = status
+        .nodes
+        .iter()
+        .filter(|member| absence(status, member).is_none())
+        .filter_map(|member| member.node.as_ref())
+        .max_by_key(|node| node.last_log);
+    let Some(node) = with_longest_log.filter(|_| !may_have_majority) else {
+        return format!(
+            "the store goes on by itself once most nodes reach each other; check their processes, \
+             CPU and disks, DNS and the network. If hosts are gone or have new addresses, see {GUIDE}"
+        );
+    };
+
+    let first_step = if down.is_empty() {
+        "too many nodes have lost their data, so"
+    } else {
+        "start the nodes that are down, or name their new addresses with `kvatlas store update`. \
+         Only if they are lost for good,"
+    };
+    format!(
+        "{first_step} stop node {id} and recover from its data directory: kvatlas store recover \
+         --from DIR --data NEW_DIR --node-id {id} --advertise {}. On Kubernetes, follow \
+         {GUIDE}#recover-from-a-lost-quorum instead",
+        node.address,
+        id = node.node_id
+    )
 }
 
 fn subject(member: &MemberStatus) -> String {
@@ -256,7 +356,7 @@ mod tests {
 
     #[test]
     fn a_lost_majority_has_the_reasons_and_the_command_that_goes_on() {
-        let found = diagnose(&status(None, ["refused", "", "timed out"]));
+        let found = diagnose(&status(None, ["refused", "", "timed out"]), &[1, 3]);
         assert_eq!(found.len(), 3, "{found:?}");
         for reason in ["answer: refused", "answer: timed out"] {
             assert!(found[0].seen.contains(reason), "{}", found[0].seen);
@@ -275,12 +375,65 @@ mod tests {
             let node = member.node.as_mut().unwrap();
             (node.node_id, node.cluster) = (9, Some(format!("{cluster:016x}")));
         }
-        let found = diagnose(&other);
+        let found = diagnose(&other, &[]);
         let seen: Vec<_> = found.iter().map(|found| &*found.seen).collect();
         assert_eq!(
             seen,
             ["node 9 is there", "a node of another store is there"]
         );
+    }
+
+    /// All advice after the store has had this status for `time`.
+    async fn advice_after(time: Duration, status: &ClusterStatus) -> String {
+        let mut findings = MemberFindings::default();
+        findings.down_members(status);
+        sleep(time).await;
+
+        let found = diagnose(status, &findings.down_members(status));
+        found.into_iter().map(|finding| finding.advice).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn advice_never_starts_removes_or_recovers_a_node_that_may_be_healthy() {
+        let slow = "no response within 2000 ms";
+        let mut moved = status(None, ["", "", "refused"]);
+        moved.nodes[1].node.as_mut().unwrap().node_id = 3;
+
+        for (case, time, status) in [
+            ("slow", DNS_DELAY_MAX, status(Some(1), ["", "", slow])),
+            ("two slow", DNS_DELAY_MAX, status(None, ["", slow, slow])),
+            ("election", DNS_DELAY_MAX, status(None, ["", "", ""])),
+            ("leads", DNS_DELAY_MAX, status(Some(1), ["refused", "", ""])),
+            ("moved", DNS_DELAY_MAX, moved),
+            (
+                "late DNS",
+                DNS_DELAY_MAX / 2,
+                status(None, ["", "refused", "refused"]),
+            ),
+        ] {
+            let advice = advice_after(time, &status).await;
+
+            assert!(!advice.is_empty(), "{case}");
+            for word in ["start", "remove", "recover"] {
+                assert!(!advice.contains(word), "{case}: {advice}");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn advice_has_the_commands_for_nodes_that_stay_down_or_have_lost_their_data() {
+        let one_down = status(Some(1), ["", "", "refused"]);
+        let mut two_empty = status(None, ["", "", ""]);
+        for member in &mut two_empty.nodes[1..] {
+            let node = member.node.as_mut().unwrap();
+            node.cluster = None;
+            node.last_log = None;
+        }
+
+        for (status, command) in [(one_down, "store remove 3"), (two_empty, "--node-id 1")] {
+            let advice = advice_after(DNS_DELAY_MAX, &status).await;
+            assert!(advice.contains(command), "{advice}");
+        }
     }
 
     #[test]
@@ -291,6 +444,6 @@ mod tests {
             nodes: Vec::new(),
             joint: None,
         };
-        assert_eq!(diagnose(&status), []);
+        assert_eq!(diagnose(&status, &[]), []);
     }
 }

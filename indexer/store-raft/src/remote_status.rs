@@ -7,14 +7,14 @@ use common_server::tls::TlsClient;
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
-use indexer_store::grpc::{RemoteSettings, RemoteStore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::admin::{AdminClient, ClusterStatus};
 use crate::rpc::client::INSPECT_TIMEOUT;
 use crate::status::Role;
 
-const LEARN_INTERVAL: Duration = Duration::from_secs(5);
+/// How long DNS may have a node's former address. That is twice the TTL of CoreDNS on Kubernetes.
+pub(crate) const DNS_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// The other nodes are asked if the first has given no current status by then.
 const HEDGE_AFTER: Duration = Duration::from_millis(250);
@@ -37,30 +37,39 @@ impl StatusClient {
     /// The status from a node that reaches the leader, or else from any node. A single node may be
     /// partitioned from the others.
     pub fn best_status(&self) -> BoxFuture<'_, Option<ClusterStatus>> {
-        Box::pin(async move {
-            let requests = self.0.iter().enumerate().map(|(index, client)| async move {
+        Box::pin(async move { self.statuses_until(is_current).await.pop() })
+    }
+
+    /// The nodes' answers as they arrive, up to the first that `is_enough`.
+    pub(crate) async fn statuses_until(
+        &self,
+        is_enough: impl Fn(&ClusterStatus) -> bool,
+    ) -> Vec<ClusterStatus> {
+        let mut answers = FuturesUnordered::new();
+        for (index, client) in self.0.iter().enumerate() {
+            answers.push(async move {
                 if index > 0 {
                     sleep(HEDGE_AFTER).await;
                 }
                 client.status().await
             });
-            let mut answers: FuturesUnordered<_> = requests.collect();
+        }
 
-            let started_at = Instant::now();
-            let mut deadline = started_at + REPLY_TIMEOUT;
-            let mut outdated = None;
-            while let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await {
-                let Ok(status) = answer else {
-                    continue;
-                };
-                if is_current(&status) {
-                    return Some(status);
-                }
-                outdated = Some(status);
-                deadline = started_at + BETTER_REPLY_TIMEOUT;
+        let started_at = Instant::now();
+        let mut deadline = started_at + REPLY_TIMEOUT;
+        let mut statuses = Vec::new();
+        while let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await {
+            let Ok(status) = answer else {
+                continue;
+            };
+            let is_last = is_enough(&status);
+            statuses.push(status);
+            if is_last {
+                break;
             }
-            outdated
-        })
+            deadline = started_at + BETTER_REPLY_TIMEOUT;
+        }
+        statuses
     }
 
     /// The configured addresses that are no member's, and at which nothing answers.
@@ -92,44 +101,9 @@ async fn diagnose_address(client: &AdminClient) -> Option<Diagnosis> {
         subject: format!("store address {}", client.address),
         seen: format!("it leads to no node of the store: {reason}"),
         expected: "a node at each address, because a starting process knows only these".to_owned(),
-        advice: "start the node, or correct store.addresses (--store) and restart".to_owned(),
+        advice: "check that a node runs there, or correct store.addresses (--store) and restart"
+            .to_owned(),
     })
-}
-
-/// Periodically gives a client the store's members, so that the client outlives the nodes that it
-/// was configured with. Never returns.
-pub fn learn_members(store: RemoteStore, settings: RemoteSettings) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        let tls = settings.tls.as_ref();
-        let mut cluster = None;
-        let mut members = Vec::new();
-
-        loop {
-            let mut status = current_status(&settings.addresses, tls).await;
-            if status.is_none() {
-                // Another store may have taken over a learnt address.
-                let from_members = current_status(&members, tls).await;
-                status = from_members.filter(|status| status.cluster == cluster);
-            }
-
-            if let Some(status) = status {
-                members = status
-                    .nodes
-                    .iter()
-                    .filter(|member| !status.is_foreign(member))
-                    .map(|member| member.address.clone())
-                    .collect();
-                store.learn_members(members.clone());
-                cluster = status.cluster;
-            }
-            sleep(LEARN_INTERVAL).await;
-        }
-    })
-}
-
-async fn current_status(addresses: &[String], tls: Option<&TlsClient>) -> Option<ClusterStatus> {
-    let status = StatusClient::new(addresses, tls).best_status().await;
-    status.filter(is_current)
 }
 
 /// Whether the leader that the status names answers as one, and serves. A removed node names its last

@@ -38,6 +38,7 @@ use crate::rpc::client::MemberClient;
 use crate::rpc::network::Links;
 use crate::service::admin::AdminService;
 use crate::service::admission::AdmittedService;
+use crate::service::store_guard::StoreGuard;
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::status::NodeStatus;
@@ -68,7 +69,14 @@ impl RaftStore {
         let admin = StoreAdminServer::new(AdminService {
             node: Arc::clone(&self.node),
         });
-        Routes::new(raft).add_service(admin)
+        Routes::new(raft).add_service(self.guarded(admin))
+    }
+
+    /// Makes `service` refuse the calls that are meant for another store.
+    #[must_use]
+    pub fn guarded<S>(&self, service: S) -> StoreGuard<S> {
+        let health = Arc::clone(&self.node.cluster.health);
+        StoreGuard { service, health }
     }
 
     #[must_use]
@@ -355,7 +363,7 @@ pub(crate) async fn open(settings: &RaftSettings) -> Result<StateMachine, StartE
             (None, Revision(0), empty)
         }
     };
-    let watched = WatchedState::new(state, revision, settings.state.clone());
+    let watched = WatchedState::replica(state, revision, settings.state.clone());
 
     // Without a snapshot the history has not begun, even if the head names a cluster.
     let begun = if revision > Revision(0) {

@@ -1,16 +1,23 @@
 //! Opens a connection to one address, with the login and TLS of the settings.
 
+use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::dns::{LOOKUP_TIMEOUT, name_moved};
 use indexer_store::host_and_port;
 use redis::aio::MultiplexedConnection;
+use redis::io::AsyncDNSResolver;
 use redis::{
     AsyncConnectionConfig, Client, ClientTlsConfig, ConnectionAddr, IntoConnectionInfo,
-    RedisConnectionInfo, TlsCertificates,
+    RedisConnectionInfo, RedisFuture, TlsCertificates,
 };
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
+use tokio::net::lookup_host;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::{ConnectError, LinkError};
 use crate::settings::{Login, RedisSettings, TlsSettings};
@@ -25,6 +32,46 @@ pub(crate) fn unbracketed(host: &str) -> &str {
     inner.unwrap_or(host)
 }
 
+/// The addresses that a host name had when a connection was opened. A wrong server accepts every
+/// command, so only DNS shows that the connection must be given up.
+#[derive(Clone)]
+pub(crate) struct ResolvedName {
+    addresses: Arc<[SocketAddr]>,
+    moved: Arc<AbortOnDropHandle<()>>,
+}
+
+impl ResolvedName {
+    async fn look_up(address: &str) -> Result<Self, LinkError> {
+        let (host, port) = split(address)?;
+        let found = timeout(LOOKUP_TIMEOUT, lookup_host((host.clone(), port))).await;
+        let addresses: Arc<[SocketAddr]> = found
+            .map_err(|_| LinkError::Redis("the name could not be looked up in time".to_owned()))?
+            .map_err(|error| LinkError::Redis(error.to_string()))?
+            .collect();
+
+        let known: Vec<_> = addresses.iter().map(SocketAddr::ip).collect();
+        let moved = tokio::spawn(async move { name_moved(&host, &known).await });
+        Ok(Self {
+            addresses,
+            moved: Arc::new(AbortOnDropHandle::new(moved)),
+        })
+    }
+
+    pub(crate) fn has_moved(&self) -> bool {
+        self.moved.is_finished()
+    }
+}
+
+impl AsyncDNSResolver for ResolvedName {
+    fn resolve<'a, 'b: 'a>(
+        &'a self,
+        _host: &'b str,
+        _port: u16,
+    ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
+        Box::pin(async { Ok(Box::new(self.addresses.iter().copied()) as _) })
+    }
+}
+
 /// A connection whose commands may wait on the server for as long as `blocking`.
 pub(crate) async fn open_connection(
     settings: &RedisSettings,
@@ -32,8 +79,10 @@ pub(crate) async fn open_connection(
     login: &Login,
     database: u16,
     blocking: Duration,
-) -> Result<MultiplexedConnection, LinkError> {
+) -> Result<(MultiplexedConnection, ResolvedName), LinkError> {
+    let name = ResolvedName::look_up(address).await?;
     let config = AsyncConnectionConfig::new()
+        .set_dns_resolver(name.clone())
         .set_connection_timeout(Some(COMMAND_TIMEOUT))
         .set_response_timeout(Some(COMMAND_TIMEOUT + blocking));
 
@@ -51,6 +100,7 @@ pub(crate) async fn open_connection(
     client
         .get_multiplexed_async_connection_with_config(&config)
         .await
+        .map(|connection| (connection, name))
         .map_err(|error| LinkError::Redis(LinkError::from(error).to_string()))
 }
 
@@ -76,10 +126,7 @@ async fn client(
     address: &str,
     login: RedisConnectionInfo,
 ) -> Result<Client, LinkError> {
-    let (host, port) = host_and_port(address)
-        .ok_or_else(|| LinkError::Redis(format!("{address:?} is not host:port")))?;
-    let host = unbracketed(host).to_owned();
-
+    let (host, port) = split(address)?;
     match &settings.tls {
         None => {
             let info = ConnectionAddr::Tcp(host, port).into_connection_info()?;
@@ -96,6 +143,12 @@ async fn client(
             Ok(Client::build_with_tls(info, certificates(tls).await?)?)
         }
     }
+}
+
+fn split(address: &str) -> Result<(String, u16), LinkError> {
+    let (host, port) = host_and_port(address)
+        .ok_or_else(|| LinkError::Redis(format!("{address:?} is not host:port")))?;
+    Ok((unbracketed(host).to_owned(), port))
 }
 
 async fn certificates(tls: &TlsSettings) -> Result<TlsCertificates, LinkError> {

@@ -18,7 +18,7 @@ use redis::{Cmd, FromRedisValue, Pipeline, ScriptInvocation};
 pub(crate) use reply::{HashFields, ScriptReply, flat_pairs};
 pub(crate) use server::{ServerInfo, check_commands};
 
-use crate::connection::open_connection;
+use crate::connection::{ResolvedName, open_connection};
 use crate::error::LinkError;
 use crate::master::Master;
 use crate::settings::RedisSettings;
@@ -45,6 +45,7 @@ struct LinkState {
 struct Connected {
     number: u64,
     address: Arc<str>,
+    name: ResolvedName,
     connection: MultiplexedConnection,
     server: Arc<ServerInfo>,
 }
@@ -90,19 +91,6 @@ impl Link {
             .await
     }
 
-    /// Runs a command whose refusal by the server is not an error.
-    pub(crate) async fn command_or_refusal(&self, command: &Cmd) -> Result<(), LinkError> {
-        let connected = self.connected().await?;
-        let mut connection = connected.connection.clone();
-        let request = async {
-            match command.exec_async(&mut connection).await {
-                Err(error) if is_refusal_only(&error) => Ok(()),
-                result => result,
-            }
-        };
-        self.reply(&connected, request).await
-    }
-
     pub(crate) async fn commands<T: FromRedisValue>(
         &self,
         commands: &Pipeline,
@@ -134,12 +122,31 @@ impl Link {
         let connected = match self.current() {
             // Another task has done the work during the wait for the lock.
             Some(connected) if connected.server.is_recent() => return Ok(connected),
+            Some(connected) if connected.name.has_moved() => {
+                let followed = Box::pin(self.follow_name(connected)).await;
+                followed.inspect_err(|_| self.disconnect())?
+            }
             Some(connected) => self.with_fresh_info(connected).await?,
             None => Box::pin(self.connect()).await?,
         };
 
         *self.shared.current.lock() = Some(connected.clone());
         Ok(connected)
+    }
+
+    /// Keeps the connection only if the name's new address leads to the same server, as with a
+    /// service that has several proxies.
+    async fn follow_name(&self, mut connected: Connected) -> Result<Connected, LinkError> {
+        let at_new_address = self.connect().await?;
+        if !at_new_address.server.is_same(&connected.server) {
+            let address = &connected.address;
+            return Err(LinkError::Redis(format!(
+                "{address} leads to another server"
+            )));
+        }
+
+        connected.name = at_new_address.name;
+        self.with_fresh_info(connected).await
     }
 
     /// Reads the server's `INFO` again, and drops the connection if that fails.
@@ -161,7 +168,7 @@ impl Link {
         let blocking = self.shared.blocking;
 
         let opening = async {
-            let mut connection = open_connection(
+            let (mut connection, name) = open_connection(
                 settings,
                 &address,
                 &settings.login,
@@ -171,13 +178,14 @@ impl Link {
             .await
             .map_err(|error| LinkError::Redis(format!("{address}: {error}")))?;
             let server = ServerInfo::read(&mut connection).await?;
-            Ok((connection, server))
+            Ok((connection, name, server))
         };
-        let (connection, server) = self.while_master(&address, opening).await.flatten()?;
+        let (connection, name, server) = self.while_master(&address, opening).await.flatten()?;
 
         Ok(Connected {
             number: self.shared.connects.fetch_add(1, Ordering::Relaxed) + 1,
             address: address.into(),
+            name,
             connection,
             server: Arc::new(server),
         })

@@ -10,23 +10,24 @@
 
 mod client;
 mod compat;
+mod expected_store;
 mod metrics;
 mod older_readers;
 mod server;
 
-use common_server::tls::TlsClient;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use crate::settings::host_and_port;
 
 pub use client::{RemoteSettings, RemoteStore, call_failure};
+pub use expected_store::ExpectedStore;
 pub use older_readers::requested_watch;
 pub use server::{StoreService, StoreServiceSettings};
 
 /// The metadata by which a writer says that it renews leases itself.
 const RENEWS_LEASES: &str = "kvatlas-leases";
 
-/// The node at `host:port`, for [`connect_lazy`].
+/// The node at `host:port`.
 ///
 /// # Errors
 /// With a description of what is wrong with the address.
@@ -34,16 +35,5 @@ pub fn endpoint(address: &str) -> Result<Endpoint, String> {
     if host_and_port(address).is_none() {
         return Err("expected host:port".to_owned());
     }
-    let endpoint =
-        Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
-    Ok(endpoint.tcp_nodelay(true))
-}
-
-/// A connection to a node, with or without TLS. It connects on first use.
-#[must_use]
-pub fn connect_lazy(endpoint: &Endpoint, tls: Option<&TlsClient>) -> Channel {
-    match tls {
-        Some(tls) => tls.connect_lazy(endpoint, endpoint.uri().host().unwrap_or_default()),
-        None => endpoint.connect_lazy(),
-    }
+    Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())
 }

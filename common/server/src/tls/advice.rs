@@ -70,7 +70,7 @@ impl TlsSettingNames {
                 .to_owned()
         } else if has(&["certificate expired", "certificate: expired"]) {
             "the server's certificate has expired: replace it on the server".to_owned()
-        } else if has(&["timed out"]) || !has(&DISCONNECT_ERRORS) {
+        } else if has(&["timed out", "name has moved"]) || !has(&DISCONNECT_ERRORS) {
             return None;
         } else if is_encrypted {
             format!("does the server accept this client's certificate? see {certificate}")

@@ -1,20 +1,15 @@
 //! Client TLS for connections to other KVAtlas processes.
 
-use std::error::Error;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Weak};
 
-use hyper::Uri;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tonic::transport::{Channel, Endpoint};
-use tower::{ServiceExt, service_fn};
+use tower::BoxError;
 
 use super::{TlsError, certificates, private_key, read};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
@@ -65,22 +60,14 @@ impl TlsClient {
         self.files.tls.config().await.map(drop)
     }
 
-    /// A gRPC connection that is made when it is first used. The server's certificate has to be for
-    /// `host`. The URL of `endpoint` begins with `http://`; its TCP options do not apply.
-    #[must_use]
-    pub fn connect_lazy(&self, endpoint: &Endpoint, host: &str) -> Channel {
-        let mut tcp = HttpConnector::new();
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(endpoint.get_connect_timeout());
-
-        let host = host.trim_matches(['[', ']']).to_owned();
-        let files = Arc::clone(&self.files);
-        endpoint.connect_with_connector_lazy(service_fn(move |url: Uri| {
-            let files = Arc::clone(&files);
-            let tcp = tcp.clone();
-            let host = host.clone();
-            async move { files.connect(tcp, url, host).await.map(TokioIo::new) }
-        }))
+    /// The server's certificate has to be for `host`.
+    pub(crate) async fn handshake<S>(&self, host: &str, stream: S) -> Result<TlsStream<S>, BoxError>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let host = ServerName::try_from(host.to_owned())?;
+        let connector = TlsConnector::from(self.files.read().await?);
+        Ok(connector.connect(host, stream).await?)
     }
 }
 
@@ -123,18 +110,6 @@ struct ClientFiles {
 }
 
 impl ClientFiles {
-    async fn connect(
-        &self,
-        tcp: HttpConnector,
-        url: Uri,
-        host: String,
-    ) -> Result<TlsStream<TcpStream>, Box<dyn Error + Send + Sync>> {
-        let host = ServerName::try_from(host)?;
-        let tcp = tcp.oneshot(url).await?.into_inner();
-        let connector = TlsConnector::from(self.read().await?);
-        Ok(connector.connect(host, tcp).await?)
-    }
-
     /// Builds the configuration from the files. Falls back to the last good one while they are
     /// unusable.
     async fn read(&self) -> Result<Arc<ClientConfig>, TlsError> {

@@ -82,7 +82,7 @@ impl Link {
 
         if status.code() == Code::FailedPrecondition && !self.warned {
             self.warned = true;
-            // Wrong cluster, node or version: an operator must act.
+            // Wrong cluster, node or version: an operator must act, unless DNS is only late.
             tracing::warn!(
                 target_node = self.target.id,
                 address = %self.target.address,

@@ -97,8 +97,8 @@ impl AdmittedService {
 
         Status::failed_precondition(format!(
             "this is node {id}, and the call is for another node, or for another directory \
-             than the one that node {id} was added with; correct the node's address, or \
-             remove it, then join it again with an empty directory"
+             than the one that node {id} was added with; this ends by itself if DNS is only late \
+             after a restart, and otherwise `kvatlas doctor` names the cause"
         ))
     }
 }

@@ -22,6 +22,9 @@ const INFO_MAX_AGE: Duration = Duration::from_secs(1);
 /// Replicas acknowledge every second. One that has not for this many seconds is left out.
 const REPLICA_LAG_MAX: u64 = 5;
 
+/// The identity of a server that states none.
+const UNNAMED: &str = "unnamed";
+
 /// A server's answer to INFO.
 #[derive(Debug)]
 pub(crate) struct ServerInfo {
@@ -50,12 +53,16 @@ impl ServerInfo {
         let identity = field("run_id").or_else(|| field("master_replid"));
 
         Ok(Self {
-            identity: identity.unwrap_or("unnamed").to_owned(),
+            identity: identity.unwrap_or(UNNAMED).to_owned(),
             append_only_file: field("aof_enabled") != Some("0"),
             replicas: replicas_in_sync(&info),
             clock,
             asked_at,
         })
+    }
+
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        self.identity == other.identity && self.identity != UNNAMED
     }
 
     pub(crate) fn is_recent(&self) -> bool {

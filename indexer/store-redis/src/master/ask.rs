@@ -7,7 +7,7 @@ use indexer_store::host_and_port;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, Value};
 
-use crate::connection::{info_field, open_connection, unbracketed};
+use crate::connection::{ResolvedName, info_field, open_connection, unbracketed};
 use crate::error::LinkError;
 use crate::settings::{RedisSettings, Topology};
 use crate::stored::Keys;
@@ -29,6 +29,7 @@ pub(super) struct Informant {
 
 struct Session {
     connection: MultiplexedConnection,
+    name: ResolvedName,
     /// Optional commands that were refused on this connection, by their second word.
     refused: Vec<&'static str>,
 }
@@ -43,18 +44,20 @@ impl Informant {
         }
     }
 
-    /// Keeps the connection unless there is an error.
+    /// Keeps the connection unless there is an error, or the host name has moved.
     pub(super) async fn ask(&mut self, settings: &RedisSettings) -> Result<Report, LinkError> {
         let login = match &settings.topology {
             Topology::Sentinel { .. } => &settings.sentinel_login,
             _ => &settings.login,
         };
         let mut session = match self.session.take() {
-            Some(session) => session,
-            None => {
+            Some(session) if !session.name.has_moved() => session,
+            _ => {
                 let opening = open_connection(settings, &self.address, login, 0, Duration::ZERO);
+                let (connection, name) = Box::pin(opening).await?;
                 Session {
-                    connection: Box::pin(opening).await?,
+                    connection,
+                    name,
                     refused: Vec::new(),
                 }
             }

@@ -66,6 +66,9 @@ impl Informants {
         now: Instant,
     ) -> bool {
         match report {
+            Ok(report) if self.is_stranger(address, &report, now) => {
+                self.reports.remove(address);
+            }
             Ok(report) => {
                 self.errors.remove(address);
                 let received = ReceivedReport {
@@ -89,6 +92,35 @@ impl Informants {
         self.reports.retain(|informant, _| is_wanted(informant));
         self.errors.retain(|informant, _| is_wanted(informant));
         is_wanted(address)
+    }
+
+    /// Whether a learnt address leads to another deployment of Redis, whose epochs mean nothing here.
+    /// Only a configured informant that answers can show that.
+    fn is_stranger(&self, address: &str, report: &Report, now: Instant) -> bool {
+        let configured = self
+            .configured
+            .iter()
+            .filter_map(|own| self.reports.get(own));
+        let own: Vec<_> = configured
+            .filter(|own| own.is_recent(now))
+            .map(|own| &own.report)
+            .collect();
+        if own.is_empty()
+            || self.configured.contains(address)
+            || own.iter().any(|own| own.master == report.master)
+        {
+            return false;
+        }
+
+        let named = own.iter().flat_map(|own| &own.other_informants);
+        let mut known: BTreeSet<_> = named.chain(&self.configured).map(String::as_str).collect();
+        // Sentinels go on naming an address that a stranger has got, so being named is not enough.
+        let is_named = known.remove(address);
+        let names_a_known_one = report
+            .other_informants
+            .iter()
+            .any(|other| known.contains(other.as_str()));
+        !(is_named && names_a_known_one)
     }
 
     fn learn(&mut self, now: Instant) {
@@ -244,6 +276,31 @@ mod tests {
         bench.says("b", "old", 0);
         assert_eq!(bench.informants.addresses(), ["a", "b", "c"]);
         assert_eq!(bench.says("b", "new", 1), "new");
+    }
+
+    #[test]
+    fn informants_of_another_deployment_are_left_once_a_configured_one_answers() {
+        let mut bench = Bench::of(&["a"]);
+        // A stranger has got the address of `c`.
+        let strangers_speak = |bench: &mut Bench| {
+            for (informant, other) in [("c", "x"), ("x", "c")] {
+                let report = Report {
+                    master: "foreign".to_owned(),
+                    epoch: 9,
+                    other_informants: vec![other.to_owned()],
+                };
+                bench.informants.record(informant, Ok(report), bench.now);
+            }
+        };
+        bench.says("a", "own", 1);
+        bench.now += REPORT_TTL;
+        strangers_speak(&mut bench);
+        assert_eq!(bench.says("a", "own", 1), "foreign");
+
+        strangers_speak(&mut bench);
+
+        assert_eq!(bench.says("b", "own", 1), "own");
+        assert_eq!(bench.informants.addresses(), ["a", "b", "c"]);
     }
 
     #[test]

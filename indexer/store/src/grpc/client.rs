@@ -14,6 +14,7 @@ mod watch;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use common_server::channel::{ChannelPool, KeptChannel};
 use common_server::metrics::Registry;
 use parking_lot::Mutex;
 use proto_model::Batch;
@@ -22,6 +23,7 @@ use self::diagnosis::Warnings;
 pub use self::diagnosis::call_failure;
 use self::nodes::Nodes;
 pub use self::settings::RemoteSettings;
+use super::ExpectedStore;
 use super::metrics::ClientMetrics;
 use crate::batch::batch_weight;
 use crate::seam::{AppendError, Appended, IndexWatch, IndexWriter, Position, WatchStream};
@@ -52,6 +54,7 @@ pub struct RemoteStore {
 struct ClientState {
     settings: RemoteSettings,
     nodes: Nodes,
+    append_channels: ChannelPool<KeptChannel>,
     metrics: ClientMetrics,
     warnings: Warnings,
     acknowledged: Mutex<append::Acknowledged>,
@@ -64,6 +67,7 @@ impl RemoteStore {
         settings.validate()?;
         let shared = ClientState {
             nodes: Nodes::new(settings.addresses.clone()),
+            append_channels: ChannelPool::default(),
             settings,
             metrics: ClientMetrics::default(),
             warnings: Warnings::default(),
@@ -74,9 +78,12 @@ impl RemoteStore {
         })
     }
 
-    /// Names the store's members. They are tried after the configured addresses, until the next call.
-    pub fn learn_members(&self, addresses: Vec<String>) {
-        self.shared.nodes.learn(addresses);
+    /// Names the store and its members, until the next call. Members are tried after the configured
+    /// addresses. Appends and watches leave all other addresses, and other stores refuse them.
+    pub fn learn_members(&self, cluster: Option<&str>, addresses: Vec<String>) {
+        self.shared
+            .nodes
+            .learn(ExpectedStore::new(cluster), addresses);
     }
 
     /// Adds this client's metrics, named `kvatlas_store_client_*`.

@@ -18,3 +18,4 @@ mod proxy;
 mod reader;
 mod slow;
 mod writers;
+mod wrong_nodes;

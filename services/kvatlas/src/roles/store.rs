@@ -146,7 +146,7 @@ async fn serve(
         .layer(access)
         .add_routes(
             node.services()
-                .add_service(TraceRequests.named_layer(service)),
+                .add_service(TraceRequests.named_layer(node.guarded(service))),
         )
         .serve_with_incoming_shutdown(listener.grpc(CLOSE_AFTER), stop.cancelled_owned())
         .await?;

@@ -110,8 +110,8 @@ fn has_vanished(process: &ClusterProcess) -> Diagnosis {
                connection"
             .to_owned(),
         expected: "a process that reports to the scorers until it is told to stop".to_owned(),
-        advice: "see its log and its machine, and start it again; this finding ends when another \
-                 process of its role starts, or after 15 minutes"
+        advice: "see its log and its machine; this finding ends when it reports again, when \
+                 another process of its role starts, or after 15 minutes"
             .to_owned(),
     }
 }

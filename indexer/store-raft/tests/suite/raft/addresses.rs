@@ -1,5 +1,10 @@
-//! Nodes that come back with their data under other addresses.
+//! Nodes that come back with their data under other addresses, and addresses of other stores.
 
+use std::time::Duration;
+
+use futures::StreamExt;
+use indexer_store::grpc::{RemoteSettings, RemoteStore};
+use indexer_store::{IndexWatch, IndexWriter};
 use indexer_store_raft::{AdminError, RefusalReason};
 
 use crate::raft::batches::one;
@@ -60,4 +65,23 @@ async fn nodes_that_all_moved_need_one_address_each() {
     recorded(&cluster).await;
     let appended = cluster.append(&one(1, 1)).await;
     assert_eq!(appended.outcomes[0].applied, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn store_guard_refuses_the_appends_and_watches_of_another_stores_client() {
+    let cluster = Cluster::of(1, |_| {}).await;
+    let node = cluster.node(1);
+    let mut settings = RemoteSettings::new(vec![node.address.clone()]);
+    settings.append_deadline = Duration::from_millis(500);
+    settings.watch_patience = Duration::from_millis(1);
+    let client = RemoteStore::connect(settings).expect("valid");
+
+    client.learn_members(Some("00000000000000ab"), Vec::new());
+    client.append(&one(1, 0)).await.expect_err("refused");
+    let first = client.watch(None).next().await.expect("an item");
+    let refusal = first.expect_err("refused").to_string();
+    assert!(refusal.contains("00000000000000ab"), "{refusal}");
+
+    client.learn_members(node.store.status().cluster.as_deref(), Vec::new());
+    wait_for(|| async { client.append(&one(1, 0)).await.ok() }).await;
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use indexer_store::grpc::{StoreService, StoreServiceSettings};
 use indexer_store::{AppendError, Appended, IndexWatch, IndexWriter, WatchItem, WatchStream};
 use indexer_store_raft::{AdminClient, NodeId, RaftSettings, RaftStore, server};
 use proto_api::v1::store_raft_client::StoreRaftClient;
@@ -73,7 +74,10 @@ impl TestNode {
             };
             // As the program does. Otherwise replies wait for delayed acknowledgements.
             let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-            let routes = store.services();
+            let limits = StoreServiceSettings::default();
+            let clients =
+                StoreService::new(Arc::clone(&store) as _, Arc::clone(&store) as _, limits);
+            let routes = store.services().add_service(store.guarded(clients));
             tokio::spawn(server().add_routes(routes).serve_with_incoming(incoming));
             store
         }));
@@ -304,7 +308,7 @@ pub(crate) async fn read_to(stream: &mut WatchStream, revision: Revision) -> boo
                 continue;
             }
             WatchItem::Snapshot(_) => continue,
-            WatchItem::SnapshotEnd(at, _)
+            WatchItem::SnapshotEnd { revision: at, .. }
             | WatchItem::Deltas { revision: at, .. }
             | WatchItem::Heartbeat { revision: at, .. } => at,
         };

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use common_server::channel::KeptChannel;
 use common_server::telemetry::inject_current;
 use proto_api::StoreFailure;
 use proto_api::v1::store_client::StoreClient;
@@ -108,11 +109,15 @@ enum Next {
 impl Attempts<'_> {
     async fn run(mut self) -> Result<Appended, AppendError> {
         let nodes = &self.client.nodes;
+        let presumed_leader = self.target.clone();
         let mut pauses = 0;
         loop {
             let failure = match self.attempt().await {
                 Ok(appended) => {
-                    nodes.set_leader(&self.target);
+                    // Confirming the presumed leader could undo what was learnt in the meantime.
+                    if self.target != presumed_leader {
+                        nodes.set_leader(&self.target);
+                    }
                     return Ok(appended);
                 }
                 Err(StoreFailure::Refused { message }) => {
@@ -159,10 +164,12 @@ impl Attempts<'_> {
 
     async fn attempt(&self) -> Result<Appended, StoreFailure> {
         let settings = &self.client.settings;
-        let nodes = &self.client.nodes;
+        let channels = &self.client.append_channels;
         self.client.metrics.attempts.inc();
-        let channel = nodes
-            .connection(&self.target, settings)
+        let channel = channels
+            .get_or_open(&self.target, || {
+                settings.dialer(&self.target).map(KeptChannel::new)
+            })
             .map_err(unavailable)?;
 
         let limit = settings
@@ -174,9 +181,10 @@ impl Attempts<'_> {
         inject_current(head.metadata_mut().as_mut());
         let (metadata, ..) = head.into_parts();
 
-        let mut store = StoreClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
+        let mut store = StoreClient::with_interceptor(channel, self.client.nodes.expected_store())
+            .max_decoding_message_size(REPLY_BYTES_MAX);
         let Ok(answer) = timeout(limit, self.request.send(&mut store, metadata)).await else {
-            nodes.disconnect(&self.target);
+            channels.disconnect(&self.target);
             return Err(unavailable(format!("no response within {limit:?}")));
         };
         let mut answer =

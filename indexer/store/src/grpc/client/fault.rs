@@ -14,6 +14,8 @@ pub(super) enum NodeFault {
     Silent(Duration),
     #[error("the watch ended unexpectedly")]
     Finished,
+    #[error("the node is not a member of the store")]
+    NoMember,
     #[error("{0} came where none can be")]
     Unexpected(&'static str),
     #[error("the node stands at {found}, behind or beside the reader at {at}")]

@@ -1,19 +1,15 @@
-//! The store's nodes: the order to try them in, the presumed leader, and connections.
+//! The store's nodes: the order to try them in, and the presumed leader.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 
-use super::RemoteSettings;
+use crate::grpc::ExpectedStore;
 
 /// A node that failed is tried after all others for this long.
 const AVOIDED_FOR: Duration = Duration::from_secs(5);
-
-/// Connections kept at a time. Leader hints may name any number of addresses.
-const CONNECTIONS_MAX: usize = 64;
 
 /// The configured nodes, followed by the learnt ones. Every client begins at a random configured
 /// one, so that clients spread over all of them.
@@ -24,8 +20,7 @@ pub(super) struct Nodes {
     health: Mutex<Health>,
     /// Where appends go first.
     leader: Mutex<String>,
-    /// Connections for appends, by address.
-    connections: Mutex<HashMap<String, Channel>>,
+    store: Mutex<ExpectedStore>,
 }
 
 #[derive(Debug, Default)]
@@ -47,14 +42,33 @@ impl Nodes {
             configured: addresses,
             learnt: Mutex::default(),
             health: Mutex::default(),
-            connections: Mutex::default(),
+            store: Mutex::default(),
         }
     }
 
-    /// Replaces the learnt addresses.
-    pub(super) fn learn(&self, mut members: Vec<String>) {
+    /// Replaces the store and its learnt addresses.
+    pub(super) fn learn(&self, store: ExpectedStore, mut members: Vec<String>) {
         members.retain(|address| !self.configured.contains(address));
         *self.learnt.lock() = members;
+        *self.store.lock() = store;
+
+        // A node of another store may have named its own leader.
+        let leader = self.leader();
+        if !self.contains(&leader) {
+            self.replace_leader(&leader, &self.configured[0]);
+        }
+    }
+
+    pub(super) fn expected_store(&self) -> ExpectedStore {
+        self.store.lock().clone()
+    }
+
+    pub(super) fn contains(&self, address: &str) -> bool {
+        let learnt = self.learnt.lock();
+        self.configured
+            .iter()
+            .chain(&*learnt)
+            .any(|known| known == address)
     }
 
     fn addresses(&self) -> Vec<String> {
@@ -118,31 +132,6 @@ impl Nodes {
             next.clone_into(&mut leader);
         }
     }
-
-    /// A connection for appends. It connects on first use.
-    pub(super) fn connection(
-        &self,
-        address: &str,
-        settings: &RemoteSettings,
-    ) -> Result<Channel, String> {
-        let mut connections = self.connections.lock();
-        if let Some(channel) = connections.get(address) {
-            return Ok(channel.clone());
-        }
-
-        let channel = settings.channel(address)?;
-        if connections.len() >= CONNECTIONS_MAX {
-            connections.clear();
-        }
-        connections.insert(address.to_owned(), channel.clone());
-        Ok(channel)
-    }
-
-    /// Drops a connection that may be dead.
-    pub(super) fn disconnect(&self, address: &str) {
-        let dropped = self.connections.lock().remove(address);
-        drop(dropped);
-    }
 }
 
 impl Health {
@@ -184,9 +173,12 @@ mod tests {
     #[test]
     fn learnt_members_follow_the_configured_ones_until_they_leave() {
         let nodes = Nodes::new(vec!["a:1".to_owned()]);
-        nodes.learn(["b:1", "a:1"].map(str::to_owned).to_vec());
+        nodes.learn(
+            ExpectedStore::default(),
+            ["b:1", "a:1"].map(str::to_owned).to_vec(),
+        );
         assert_eq!(nodes.in_order(), ["a:1", "b:1"]);
-        nodes.learn(vec!["c:1".to_owned()]);
+        nodes.learn(ExpectedStore::default(), vec!["c:1".to_owned()]);
         assert_eq!(nodes.in_order(), ["a:1", "c:1"]);
         assert_eq!(nodes.after("a:1"), "c:1");
     }

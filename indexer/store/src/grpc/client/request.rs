@@ -1,14 +1,15 @@
 //! A batch as one of the two calls that append.
 
+use common_server::channel::KeptChannel;
 use proto_api::v1::store_client::StoreClient;
 use proto_api::{AppendRequest, StoreFailure, v1};
 use proto_model::{Batch, Command};
 use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::transport::Channel;
+use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Extensions, Request, Status};
 
 use super::diagnosis::failure;
-use crate::grpc::RENEWS_LEASES;
+use crate::grpc::{ExpectedStore, RENEWS_LEASES};
 use crate::seam::AppendError;
 
 /// A change of drains has a call of its own, because it needs more than the right to write.
@@ -34,7 +35,7 @@ impl BatchRequest {
 
     pub(super) async fn send(
         &self,
-        store: &mut StoreClient<Channel>,
+        store: &mut StoreClient<InterceptedService<KeptChannel, ExpectedStore>>,
         mut metadata: MetadataMap,
     ) -> Result<v1::AppendResponse, Status> {
         let extensions = Extensions::new();

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use common_server::backoff::Backoff;
+use common_server::channel::Dialer;
 use common_server::tls::TlsClient;
-use tonic::transport::Channel;
 
-use crate::grpc::{connect_lazy, endpoint};
+use crate::grpc::endpoint;
 use crate::settings::InvalidSettings;
 
 /// Settings of a [`RemoteStore`](super::RemoteStore).
@@ -102,12 +102,12 @@ impl RemoteSettings {
         Err(InvalidSettings { mistakes })
     }
 
-    pub(super) fn channel(&self, address: &str) -> Result<Channel, String> {
+    pub(super) fn dialer(&self, address: &str) -> Result<Dialer, String> {
         let node = endpoint(address)?
             .connect_timeout(self.connect_timeout)
             .http2_keep_alive_interval(self.keepalive)
             .keep_alive_timeout(self.keepalive)
             .keep_alive_while_idle(true);
-        Ok(connect_lazy(&node, self.tls.as_ref()))
+        Ok(Dialer::new(node, self.tls.clone()))
     }
 }

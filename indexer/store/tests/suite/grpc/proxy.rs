@@ -23,6 +23,7 @@ pub(crate) enum Mode {
 pub(crate) struct Proxy {
     pub(crate) address: String,
     mode: watch::Sender<Mode>,
+    target: watch::Sender<SocketAddr>,
     connections: Arc<AtomicUsize>,
     running: JoinHandle<()>,
 }
@@ -39,18 +40,20 @@ impl Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         let (mode, modes) = watch::channel(mode);
+        let (target, targets) = watch::channel(target);
         let connections = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&connections);
         let running = tokio::spawn(async move {
             loop {
                 let (client, _) = listener.accept().await.expect("accepts");
                 counted.fetch_add(1, Ordering::Relaxed);
-                tokio::spawn(carry(client, target, modes.clone()));
+                tokio::spawn(carry(client, *targets.borrow(), modes.clone()));
             }
         });
         Self {
             address,
             mode,
+            target,
             connections,
             running,
         }
@@ -58,6 +61,11 @@ impl Proxy {
 
     pub(crate) fn set(&self, mode: Mode) {
         self.mode.send_replace(mode);
+    }
+
+    /// Open connections stay where they are, as after a change in DNS.
+    pub(crate) fn lead_to(&self, target: SocketAddr) {
+        self.target.send_replace(target);
     }
 
     /// Connections taken so far.
