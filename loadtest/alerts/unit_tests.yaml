@@ -108,3 +108,15 @@ tests:
   alert_rule_test:
   - {eval_time: 7m, alertname: KVAtlasEnginesNotIndexed}
   - {eval_time: 8m, alertname: KVAtlasEnginesNotIndexed, exp_alerts: [{}]}
+
+- name: calls that keep failing before the scorer or at the store are alerts, and one refusal is none
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="a",rpc="score",result="too_large"}', values: 0+10x20}
+  - {series: 'kvatlas_scorer_routes_total{job="kvatlas",pod="a",kind="speculative",result="resource_exhausted"}', values: 0+10x20}
+  - {series: 'kvatlas_access_denied_total{job="kvatlas",pod="a",result="unauthenticated"}', values: 0+10x20}
+  - {series: 'kvatlas_access_denied_total{job="kvatlas",pod="a",result="permission_denied"}', values: 0x14 1x5}
+  alert_rule_test:
+  - {eval_time: 20m, alertname: KVAtlasScoreRejected, exp_alerts: [{}]}
+  - {eval_time: 20m, alertname: KVAtlasRouteErrors, exp_alerts: [{}]}
+  - {eval_time: 20m, alertname: KVAtlasAccessDenied, exp_alerts: [{exp_labels: {result: unauthenticated}}]}

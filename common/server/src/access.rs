@@ -11,6 +11,7 @@
 mod boundary;
 mod caller;
 mod clients;
+mod jwt;
 mod layer;
 mod operators;
 mod reviews;
@@ -20,9 +21,9 @@ mod token;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 
-use axum::http::{Method, Request};
+use axum::http::{Method, Request, StatusCode};
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 
@@ -32,14 +33,16 @@ pub use self::caller::Caller;
 pub(crate) use self::clients::Client;
 use self::clients::Clients;
 pub use self::clients::check_clients;
+pub use self::jwt::service_account_of;
 pub use self::layer::GuardedService;
 pub use self::operators::{OperatorCalls, check_operator};
-pub use self::reviews::AccountOfToken;
-use self::reviews::Reviews;
+pub use self::reviews::{AccountOfToken, TokenReviews};
 pub use self::revocable::GuardedBody;
 pub use self::token::{TokenFile, bearer_header, bearer_token, digest, read_keys};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
+use crate::http::error_code;
 use crate::listener::ClientInfo;
+use crate::metrics::{Counters, Registry};
 use crate::reload::{RELOAD_INTERVAL, ReloadTimer, ReloadTrigger};
 
 /// What a client may do. A greater right includes the smaller ones.
@@ -103,6 +106,10 @@ pub enum Denied {
     #[error("Kubernetes cannot review the token at the moment: try again")]
     Unreviewed,
     #[error(
+        "the token has expired: read its file again before each call, because Kubernetes replaces it"
+    )]
+    Expired,
+    #[error(
         "{name} has the `{}` permission, but this call needs `{}`: see access.clients",
         .has.as_str(), .needed.as_str()
     )]
@@ -125,6 +132,32 @@ pub enum Denied {
     NotOperator { from: String },
 }
 
+static DENIED_CALLS: LazyLock<Counters<1>> = LazyLock::new(Counters::default);
+
+pub(crate) fn register(registry: &mut Registry) {
+    registry.declare_as(
+        "kvatlas_access_denied",
+        "Calls and streams that access control has refused, by result",
+        DENIED_CALLS.clone(),
+    );
+}
+
+impl Denied {
+    fn status(&self) -> StatusCode {
+        match self {
+            Self::Unknown | Self::Expired => StatusCode::UNAUTHORIZED,
+            Self::Unreviewed => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::FORBIDDEN,
+        }
+    }
+
+    fn counted(self) -> Self {
+        let result = error_code(self.status().as_u16());
+        DENIED_CALLS.get_or_create(&[("result", result)]).inc();
+        self
+    }
+}
+
 /// The clients that may use this process's ports. The default allows every request. Clones share
 /// one list.
 #[derive(Clone, Default)]
@@ -138,7 +171,7 @@ struct AccessState {
     file: PathBuf,
     clients: RwLock<Arc<Clients>>,
     needed: NeededRight,
-    reviews: Reviews,
+    reviews: Arc<TokenReviews>,
 }
 
 impl AllowedClients {
@@ -146,7 +179,7 @@ impl AllowedClients {
     pub fn load(
         file: &Path,
         needed: NeededRight,
-        account_of_token: AccountOfToken,
+        reviews: Arc<TokenReviews>,
     ) -> BoxFuture<'_, Result<Self, ClientFileError>> {
         Box::pin(async move {
             let clients = Clients::read(file).await?;
@@ -154,7 +187,7 @@ impl AllowedClients {
                 file: file.to_owned(),
                 clients: RwLock::new(Arc::new(clients)),
                 needed,
-                reviews: Reviews::new(account_of_token),
+                reviews,
             });
             tokio::spawn(reload_clients(Arc::downgrade(&state)));
 
@@ -234,28 +267,21 @@ impl Claim {
             return Ok(client.clone());
         }
 
-        let mut reviewed = Ok(None);
+        let names = self.connection.as_ref().map(ClientInfo::certificate_names);
+        let by_certificate = clients.with_certificate(names.unwrap_or_default());
+
+        let mut by_account = Err(Denied::Unknown);
         if clients.have_accounts()
             && let Some(Ok(token)) = token.map(str::from_utf8)
         {
-            reviewed = Box::pin(self.state.reviews.account(token.to_owned())).await;
+            // A client whose certificate suffices does not wait for Kubernetes.
+            let may_wait = by_certificate.is_none_or(|client| client.right < self.needed);
+            by_account = Box::pin(self.state.reviews.client(token, &clients, may_wait)).await;
         }
-        if let Ok(Some(account)) = &reviewed
-            && let Some(client) = clients.with_account(account)
-        {
-            return Ok(client.clone());
-        }
-
-        // A failed review matters only if no other credential identifies the client.
-        let names = self.connection.as_ref().map(ClientInfo::certificate_names);
-        match clients.with_certificate(names.unwrap_or_default()) {
-            Some(client) => Ok(client.clone()),
-            None => Err(reviewed.err().unwrap_or(Denied::Unknown)),
-        }
+        by_account.or_else(|denied| by_certificate.cloned().ok_or(denied))
     }
 
-    /// Completes within seconds after the client has lost the right. An outage of Kubernetes
-    /// revokes nothing.
+    /// Completes within seconds after a new call of the client would be refused.
     async fn revoked(self: Arc<Self>) -> Denied {
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
@@ -264,10 +290,8 @@ impl Claim {
             // cannot keep a review's permit meanwhile.
             let claim = Arc::clone(&self);
             let checked = tokio::spawn(async move { claim.check().await }).await;
-            if let Ok(Err(denied)) = checked
-                && !matches!(denied, Denied::Unreviewed)
-            {
-                return denied;
+            if let Ok(Err(denied)) = checked {
+                return denied.counted();
             }
         }
     }
@@ -335,7 +359,11 @@ mod tests {
         let file = folder.path().join("clients");
         std::fs::write(&file, "ask token reader r3ader\n").unwrap();
         let account_of_token: AccountOfToken = Arc::new(|_| async { Ok(None) }.boxed());
-        let clients = AllowedClients::load(&file, |_, _| Some(Right::Ask), account_of_token);
+        let clients = AllowedClients::load(
+            &file,
+            |_, _| Some(Right::Ask),
+            TokenReviews::new(account_of_token),
+        );
         let clients = clients.await.unwrap();
         let found = || {
             let mut found = diagnosis::current().into_iter();

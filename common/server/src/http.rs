@@ -24,7 +24,7 @@ use tower::ServiceExt;
 use crate::listener::{Connection, ConnectionPermit, Listener};
 pub use body::RequestBody;
 use body::{Exchange, ResponseBody};
-pub use errors::{error_response, with_json_errors};
+pub use errors::{error_code, error_response, with_json_errors};
 
 pub type BoxError = Box<dyn Error + Send + Sync>;
 

@@ -10,12 +10,15 @@ mod connection;
 mod permits;
 
 use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::Stream;
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use crate::tls::Certificates;
@@ -23,6 +26,10 @@ use connection::OpeningRules;
 pub use connection::{ClientInfo, Connection};
 pub(crate) use permits::ConnectionPermit;
 use permits::ConnectionPermits;
+
+/// The connections that may wait to be accepted. A further client repeats its SYN after a second.
+/// The system lowers the number to its own limit, which is `net.core.somaxconn` on Linux.
+const BACKLOG: i32 = 65_535;
 
 /// The pause after a failed accept, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -54,9 +61,33 @@ impl Default for ListenerSettings {
     }
 }
 
+/// Opens a listening socket. Without a host it listens on every interface, with IPv6 too if the
+/// machine has it.
+pub async fn bind(host: Option<&str>, port: u16) -> io::Result<TcpListener> {
+    let listener = match host {
+        Some(host) => TcpListener::bind((host, port)).await?,
+        None => bind_every_interface(port).await?,
+    };
+
+    // Tokio asks for a backlog of 128. Listening again changes only that number.
+    SockRef::from(&listener).listen(BACKLOG)?;
+    Ok(listener)
+}
+
+async fn bind_every_interface(port: u16) -> io::Result<TcpListener> {
+    match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await
+        }
+        bound => bound,
+    }
+}
+
 pub struct Listener {
     tcp: TcpListener,
-    certificates: Option<Certificates>,
+    acceptor: Option<TlsAcceptor>,
+    /// The acceptor after each reload of the certificate. Connections do not wait for a reload.
+    reloads: BoxStream<'static, TlsAcceptor>,
     permits: Arc<ConnectionPermits>,
     settings: ListenerSettings,
     stop: CancellationToken,
@@ -68,7 +99,8 @@ impl Listener {
     pub fn new(tcp: TcpListener, settings: ListenerSettings, stop: CancellationToken) -> Self {
         Self {
             tcp,
-            certificates: None,
+            acceptor: None,
+            reloads: stream::pending().boxed(),
             permits: ConnectionPermits::new(settings.connections_max),
             settings,
             stop,
@@ -78,8 +110,18 @@ impl Listener {
     /// With certificates, connections use TLS.
     #[must_use]
     pub fn with_certificates(self, certificates: Option<Certificates>) -> Self {
+        let Some(certificates) = certificates else {
+            return self;
+        };
+
+        let reload = |mut certificates: Certificates| async move {
+            certificates.reload_due().await;
+            certificates.reload().await;
+            Some((certificates.acceptor(), certificates))
+        };
         Self {
-            certificates,
+            acceptor: Some(certificates.acceptor()),
+            reloads: stream::unfold(certificates, reload).boxed(),
             ..self
         }
     }
@@ -104,7 +146,7 @@ impl Listener {
             close_after,
         };
 
-        futures::stream::unfold((self, rules), |(mut listener, rules)| async move {
+        stream::unfold((self, rules), |(mut listener, rules)| async move {
             loop {
                 let tcp = listener.accept().await?;
                 if let Some(permit) = listener.permits.take_free_or_idle().await {
@@ -139,8 +181,7 @@ impl Listener {
     }
 
     fn open(&self, tcp: TcpStream, permit: ConnectionPermit, rules: OpeningRules) -> Connection {
-        let acceptor = self.certificates.as_ref().map(Certificates::acceptor);
-        Connection::new(tcp, acceptor, permit, rules)
+        Connection::new(tcp, self.acceptor.clone(), permit, rules)
     }
 
     async fn accept(&mut self) -> Option<TcpStream> {
@@ -149,10 +190,8 @@ impl Listener {
                 biased;
                 () = self.stop.cancelled() => return None,
                 accepted = self.tcp.accept() => accepted,
-                () = reload_due(&mut self.certificates) => {
-                    if let Some(certificates) = &mut self.certificates {
-                        certificates.reload().await;
-                    }
+                Some(acceptor) = self.reloads.next() => {
+                    self.acceptor = Some(acceptor);
                     continue;
                 }
             };
@@ -182,11 +221,4 @@ pub fn prepare(tcp: &TcpStream) -> io::Result<()> {
         .with_time(KEEPALIVE)
         .with_interval(KEEPALIVE / 3);
     SockRef::from(tcp).set_tcp_keepalive(&keepalive)
-}
-
-async fn reload_due(certificates: &mut Option<Certificates>) {
-    match certificates {
-        Some(certificates) => certificates.reload_due().await,
-        None => std::future::pending().await,
-    }
 }

@@ -58,6 +58,7 @@ impl Default for Metrics {
             Arc::new(version),
         );
         process::register(&mut registry);
+        crate::access::register(&mut registry);
         crate::tls::register(&mut registry);
         crate::diagnosis::register(&mut registry);
         crate::telemetry::register(&mut registry);

@@ -83,6 +83,26 @@ groups:
     for: 5m
     annotations:
       summary: More than 5 % of the Score calls at a scorer fail. kvatlas_scorer_requests_total says why. Add scorers if they are busy or late.
+  # Pickers ask about unknown models and missing tokenizers in normal operation.
+  - alert: KVAtlasScoreRejected
+    expr: >-
+      max(sum without (rpc, result) (rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"invalid_argument|too_large|method_not_allowed|cancelled"}[5m]))
+      / sum without (rpc, result) (rate(kvatlas_scorer_requests_total{job="kvatlas"}[5m])) > 0.05)
+    for: 15m
+    annotations:
+      summary: More than 5 % of the Score calls at a scorer are invalid, too large, or cancelled by their callers. See the callers' logs.
+  - alert: KVAtlasRouteErrors
+    expr: >-
+      max(sum without (kind, result) (rate(kvatlas_scorer_routes_total{job="kvatlas",result!="ok"}[5m]))
+      / sum without (kind, result) (rate(kvatlas_scorer_routes_total{job="kvatlas"}[5m])) > 0.05)
+    for: 10m
+    annotations:
+      summary: More than 5 % of the routes at a scorer are not recorded. kvatlas_scorer_routes_total says why, and `kvatlas doctor` checks the store.
+  - alert: KVAtlasAccessDenied
+    expr: sum by (result) (rate(kvatlas_access_denied_total{job="kvatlas"}[2m])) > 0
+    for: 5m
+    annotations:
+      summary: Access control keeps refusing calls. Check the callers' tokens and access.clients, or the Kubernetes API server if the result is unavailable.
   - alert: KVAtlasScoreSlow
     expr: max(histogram_quantile(0.99, sum without (rpc) (rate(kvatlas_scorer_request_seconds_bucket{job="kvatlas"}[5m]))) > 0.5)
     for: 10m
@@ -92,7 +112,7 @@ groups:
     expr: min(kvatlas_scorer_live{job="kvatlas"}) == 0
     for: 2m
     annotations:
-      summary: A scorer has lost contact with its store, and is using a stale index.
+      summary: A scorer is behind its store or cut off from it, and is using a stale index. `kvatlas doctor` says which.
   - alert: KVAtlasIndexFull
     expr: max(increase(kvatlas_scorer_index_overflowed_total{job="kvatlas"}[10m])) > 0
     annotations:

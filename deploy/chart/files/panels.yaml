@@ -83,6 +83,14 @@
   unit: reqps
   expr: sum by (result) (rate(kvatlas_scorer_requests_total{job="kvatlas"}[$__rate_interval]))
   legend: "{{result}}"
+- title: Recorded routes, by result
+  unit: reqps
+  expr: sum by (result) (rate(kvatlas_scorer_routes_total{job="kvatlas"}[$__rate_interval]))
+  legend: "{{result}}"
+- title: Calls refused by access control
+  unit: reqps
+  expr: sum by (result) (rate(kvatlas_access_denied_total{job="kvatlas"}[$__rate_interval]))
+  legend: "{{result}}"
 - title: Score latency, P50
   unit: s
   expr: histogram_quantile(0.5, sum by (le, pod) (rate(kvatlas_scorer_request_seconds_bucket{job="kvatlas"}[$__rate_interval])))
@@ -123,7 +131,7 @@
   unit: bytes
   expr: sum by (pod) (kvatlas_scorer_index_bytes{job="kvatlas"})
   legend: "{{pod}}"
-- title: Time since a scorer's last contact with its store
+- title: Age of a scorer's index
   unit: s
   expr: max by (pod) (kvatlas_scorer_age_seconds{job="kvatlas"})
   legend: "{{pod}}"

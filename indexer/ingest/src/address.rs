@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::str::FromStr;
 
 use tokio::net::{TcpListener, lookup_host};
@@ -77,17 +77,9 @@ impl TcpAddress {
         Ok(found.collect())
     }
 
-    /// `*` is every interface, IPv4 and IPv6. A machine without IPv6 gets an IPv4 listener.
     pub(crate) async fn bind(&self) -> io::Result<TcpListener> {
-        if self.host != "*" {
-            return TcpListener::bind((self.host.as_str(), self.port)).await;
-        }
-        match TcpListener::bind((Ipv6Addr::UNSPECIFIED, self.port)).await {
-            Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-                TcpListener::bind((Ipv4Addr::UNSPECIFIED, self.port)).await
-            }
-            bound => bound,
-        }
+        let host = Some(self.host()).filter(|host| *host != "*");
+        common_server::listener::bind(host, self.port).await
     }
 }
 

@@ -6,6 +6,7 @@
 //!  engines that publish events ─────▶┘
 //! ```
 
+mod candidate_hosts;
 mod candidates;
 mod configured;
 mod drain_target;
@@ -24,6 +25,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use self::candidate_hosts::CandidateHosts;
 pub use self::candidates::UnknownCandidates;
 pub use self::drain_target::DrainTarget;
 use self::drains::Drains;
@@ -104,6 +106,7 @@ pub enum PoolControlError {
 
 struct SharedControl {
     resolver: Arc<dyn Resolver>,
+    candidate_hosts: CandidateHosts,
     state: Mutex<EndpointSources>,
     views: watch::Sender<Arc<PoolView>>,
     source_status: watch::Receiver<Arc<SourceStatus>>,
@@ -142,6 +145,7 @@ impl PoolControl {
                 (url, OperatorEntry::new(endpoint, Vec::new()))
             });
             let shared = Arc::new(SharedControl {
+                candidate_hosts: CandidateHosts::new(Arc::clone(&resolver)),
                 resolver,
                 source_status: pool.status(),
                 status: watch::Sender::default(),

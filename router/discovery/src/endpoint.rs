@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -11,6 +11,7 @@ use common_server::config::host_port;
 use common_server::dns::LOOKUP_TIMEOUT;
 use futures::future::{BoxFuture, join_all};
 use http::Uri;
+use tokio::sync::Semaphore;
 
 use crate::PeerSettings;
 
@@ -364,6 +365,10 @@ pub trait Resolver: Send + Sync + 'static {
     fn look_up(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
 }
 
+/// A lookup cannot be cancelled, and keeps its thread for as long as DNS is silent. Long prompts need
+/// the same 512 blocking threads.
+static LOOKUP_THREADS: Semaphore = Semaphore::const_new(128);
+
 /// The machine's own resolver: its hosts file, then DNS.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemResolver;
@@ -371,7 +376,13 @@ pub struct SystemResolver;
 impl Resolver for SystemResolver {
     fn look_up(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
         Box::pin(async move {
-            match tokio::net::lookup_host((host, port)).await {
+            let permit = LOOKUP_THREADS.acquire().await;
+            let lookup = tokio::task::spawn_blocking(move || {
+                let _permit = permit;
+                (host, port).to_socket_addrs()
+            });
+
+            match lookup.await? {
                 Ok(found) => Ok(found.collect()),
                 Err(error) if is_no_such_name(&error) => Ok(Vec::new()),
                 Err(error) => Err(error),

@@ -10,6 +10,7 @@
 mod batch;
 mod candidates;
 mod clusters;
+mod failures;
 mod place;
 mod prompt;
 mod report;

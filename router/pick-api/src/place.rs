@@ -1,5 +1,6 @@
 //! Gets the decision for one request, and turns it into an answer and a ticket.
 
+use common_server::failed_calls::{CallKind, note_counted};
 use proto_api::{Failure, v1};
 use router_decision::{
     Decide, P2pSource, Prefill, RANK_HEADER, RequestEvent, Routed, Subset, SubsetEntry, Transfers,
@@ -84,15 +85,17 @@ impl Picks {
         let roster = self.decider.engines().current();
         let timeout = self.decider.settings().serve.decision_timeout;
         let route = prompt.route(request_id.to_owned(), subset, &roster, timeout);
-        let mut routed = if may_be_held {
-            self.decider.decide(route).await?
+        let decided = if may_be_held {
+            self.decider.decide(route).await
         } else {
-            self.decider.decide_unheld(route).await?
+            self.decider.decide_unheld(route).await
         };
+        let mut routed = decided.inspect_err(|_| note_counted(CallKind::Pick))?;
 
         if let Err(failure) = self.check_model_is_here(&routed) {
             let refusal = RequestEvent::Failed(RefusedKind::UnknownModel);
             routed.observer.on(refusal);
+            note_counted(CallKind::Pick);
             return Err(failure);
         }
 

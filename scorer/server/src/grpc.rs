@@ -1,5 +1,6 @@
 //! The gRPC front end: all services on one listener. The services only convert messages.
 
+mod counting;
 mod drains;
 mod failures;
 mod headers;
@@ -38,7 +39,7 @@ use tower::ServiceBuilder;
 use tower::limit::GlobalConcurrencyLimitLayer;
 
 use crate::panics::panicked;
-use crate::routes::Routes;
+use crate::routes::{LONG_WAITS_MAX, Routes};
 use crate::scorer::Scorer;
 use failures::timed_out;
 use health::{Condition, PortHealth};
@@ -58,6 +59,9 @@ const SERVICES: [&str; 5] = [
     "indexer.v1.IndexerService",
     "kvatlas.v1.Drains",
 ];
+
+/// The calls of `Routes` and `Drains` that are read or answered at a time. Further ones wait unread.
+const STORE_CALLS_MAX: usize = 4 * LONG_WAITS_MAX;
 
 /// Serves scorer, index, routes, live view, llm-d, health and reflection until `stop`, then returns once the
 /// in-flight calls are answered. Stalled clients delay the return by at most the scorer's deadline
@@ -103,6 +107,7 @@ pub fn serve(
             services: add_services(more.routes, service, settings.arrival),
             names,
             health,
+            failed_calls: more.failed_calls,
             on_panic: Arc::new(move || panicked(&metrics)),
             connections_max: usize::MAX,
             close_after: deadline.saturating_add(settings.last_answers),
@@ -154,6 +159,10 @@ fn add_services(
     let concurrency = GlobalConcurrencyLimitLayer::new(settings.in_flight.saturating_mul(2));
     let limited = ServiceBuilder::new().layer(timeout).layer(concurrency);
 
+    // Calls that wait for a store must hold no permit that `Score` needs.
+    let store_calls = GlobalConcurrencyLimitLayer::new(STORE_CALLS_MAX);
+    let writing = ServiceBuilder::new().layer(timeout).layer(store_calls);
+
     let service = Arc::new(service);
     let scores = ScorerServer::from_arc(Arc::clone(&service)).max_decoding_message_size(max_bytes);
     let index = IndexServer::from_arc(Arc::clone(&service)).max_decoding_message_size(max_bytes);
@@ -168,8 +177,8 @@ fn add_services(
     others
         .add_service(limited.named_layer(scores.accept_compressed(Gzip)))
         .add_service(limited.named_layer(index.accept_compressed(Gzip)))
-        .add_service(limited.named_layer(routes.accept_compressed(Gzip)))
-        .add_service(limited.named_layer(drains.accept_compressed(Gzip)))
+        .add_service(writing.named_layer(routes.accept_compressed(Gzip)))
+        .add_service(writing.named_layer(drains.accept_compressed(Gzip)))
         .add_service(limited.named_layer(pods.accept_compressed(Gzip)))
         .add_service(timeout.named_layer(live_view))
 }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use common_server::failed_calls::{CallKind, FailedCalls, note_counted};
+use common_server::http::error_code;
 use common_server::metrics::{Counter, Counters, Family, Gauge, Histogram, Labels, Registry};
 use parking_lot::Mutex;
-use proto_api::FailureKind;
 use scorer_analytics::Tally;
 
 use crate::query_totals::QueryTotals;
@@ -41,6 +42,25 @@ pub enum Rpc {
     HttpQuery,
     HttpQueryByHash,
 }
+
+const QUERY_PATHS: [(&str, Rpc); 6] = [
+    ("/kvatlas.v1.Scorer/Score", Rpc::Score),
+    ("/kvatlas.v1.Scorer/ScoreStream", Rpc::ScoreStream),
+    ("/indexer.v1.IndexerService/GetPodScores", Rpc::GetPodScores),
+    ("/v1/score", Rpc::HttpScore),
+    ("/query", Rpc::HttpQuery),
+    ("/query_by_hash", Rpc::HttpQueryByHash),
+];
+
+/// The label `kind` of a removal, and of a route that could not be read.
+pub(crate) const REMOVAL: &str = "removal";
+pub(crate) const UNKNOWN_ROUTE: &str = "unknown";
+
+const ROUTE_PATHS: [(&str, &str); 3] = [
+    ("/kvatlas.v1.Routes/Record", UNKNOWN_ROUTE),
+    ("/kvatlas.v1.Routes/RemoveEndpoint", REMOVAL),
+    ("/v1/routes", UNKNOWN_ROUTE),
+];
 
 impl Rpc {
     pub fn as_str(self) -> &'static str {
@@ -116,6 +136,21 @@ impl Default for ScorerMetrics {
 }
 
 impl ScorerMetrics {
+    /// Also counts the queries and routes that fail outside the scorer, in any layer of a port.
+    pub fn count_failures_of(&self, calls: &FailedCalls) {
+        for (path, rpc) in QUERY_PATHS {
+            let metrics = self.clone();
+            let count = move |status, elapsed| metrics.failed(rpc, status, elapsed);
+            calls.register(path, CallKind::Score, count);
+        }
+
+        for (path, kind) in ROUTE_PATHS {
+            let metrics = self.routes.clone();
+            let count = move |status, _| metrics.answered(kind, error_code(status));
+            calls.register(path, CallKind::Route, count);
+        }
+    }
+
     pub(crate) fn began(&self) -> GaugeGuard {
         GaugeGuard::new(&self.in_flight)
     }
@@ -140,12 +175,14 @@ impl ScorerMetrics {
         }
     }
 
-    pub(crate) fn failed(&self, rpc: Rpc, kind: FailureKind, elapsed: Duration) {
-        self.count(rpc, kind.as_str(), elapsed);
-        self.totals.lock().count_failure(kind);
+    pub(crate) fn failed(&self, rpc: Rpc, http_status: u16, elapsed: Duration) {
+        self.count(rpc, error_code(http_status), elapsed);
+        self.totals.lock().count_failure(http_status);
     }
 
     fn count(&self, rpc: Rpc, result: &'static str, elapsed: Duration) {
+        note_counted(CallKind::Score);
+
         let rpc = ("rpc", rpc.as_str());
         let answered = [rpc, ("result", result)];
         self.requests.get_or_create(&answered).inc();
@@ -187,6 +224,8 @@ impl RouteMetrics {
     }
 
     pub(crate) fn answered(&self, kind: &'static str, result: &'static str) {
+        note_counted(CallKind::Route);
+
         let labels = [("kind", kind), ("result", result)];
         self.calls.get_or_create(&labels).inc();
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use proto_api::FailureKind;
+use common_server::failed_calls::CANCELLED;
 use serde::{Deserialize, Serialize};
 
 /// Bucket `n` of the latencies begins at 2^(n/4) times this.
@@ -17,7 +17,7 @@ pub struct QueryTotals {
     pub calls: u64,
     /// Calls that the scorer could not answer, because it was busy, late, not ready or broken.
     pub failed: u64,
-    /// Calls that would fail at any scorer, such as those for an unknown model.
+    /// Calls that would fail at any scorer, such as those for an unknown model or from an unknown client.
     pub rejected: u64,
     pub prompt_tokens: u64,
     /// The part of `prompt_tokens` that each prompt's best endpoint can reuse.
@@ -40,18 +40,12 @@ impl QueryTotals {
         self.latencies[bucket] += 1;
     }
 
-    pub fn count_failure(&mut self, kind: FailureKind) {
+    pub fn count_failure(&mut self, http_status: u16) {
         self.calls += 1;
-        match kind {
-            FailureKind::Busy
-            | FailureKind::Unavailable
-            | FailureKind::DeadlineExceeded
-            | FailureKind::Internal => self.failed += 1,
-            FailureKind::InvalidArgument
-            | FailureKind::NotFound
-            | FailureKind::FailedPrecondition
-            | FailureKind::TooLarge => self.rejected += 1,
-            FailureKind::Cancelled => {}
+        match http_status {
+            CANCELLED => {}
+            429 | 500.. => self.failed += 1,
+            _ => self.rejected += 1,
         }
     }
 

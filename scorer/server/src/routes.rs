@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::drains::Drains;
-use crate::metrics::RouteMetrics;
+use crate::metrics::{REMOVAL, RouteMetrics, UNKNOWN_ROUTE};
 use crate::scorer::Scorer;
 use error::RouteError;
 use names::NamedEndpoint;
@@ -70,7 +70,9 @@ pub struct RouteWriting {
 /// capacity, so one that asks for fewer keys must not evict the others' keys.
 const CAPACITY_MIN: u32 = 1024;
 
-const REMOVAL: &str = "removal";
+/// The calls that may wait long for stores. Each store has an equal share, so that one store's outage
+/// stops no routes to the others. Far fewer than a front end or one gRPC connection takes.
+pub(crate) const LONG_WAITS_MAX: usize = 256;
 
 impl Routes {
     /// `writers` belong to the stores that the scorer's replicas follow, in the same order.
@@ -84,7 +86,7 @@ impl Routes {
         let replicas = scorer.scoring().replicas().clone();
         let (queues, work): (Vec<_>, Vec<_>) = writers
             .iter()
-            .map(|_| queue::queue(metrics.clone()))
+            .map(|_| queue::queue(LONG_WAITS_MAX / writers.len(), metrics.clone()))
             .unzip();
 
         let routes = Self {
@@ -128,7 +130,7 @@ impl Routes {
     ) -> Result<Revision, Failure> {
         let kind = route
             .as_ref()
-            .map_or("unknown", |route| route.claim.as_str());
+            .map_or(UNKNOWN_ROUTE, |route| route.claim.as_str());
         let recorded = match route {
             Ok(route) => self.try_record(route, timeout).await,
             Err(error) => Err(error.into()),
@@ -229,7 +231,9 @@ impl Routes {
             keys: route.keys,
         });
 
-        queue.append(command, self.deadline_for(timeout)).await
+        queue
+            .append_for_caller(command, self.deadline_for(timeout))
+            .await
     }
 
     async fn try_remove(
@@ -247,9 +251,9 @@ impl Routes {
 
         let until = self.deadline_for(timeout);
         let rank = removed.rank;
-        let appends = endpoints
-            .into_iter()
-            .map(|endpoint| queue.append(Command::EndpointRemoved { endpoint, rank }, until));
+        let appends = endpoints.into_iter().map(|endpoint| {
+            queue.append_for_caller(Command::EndpointRemoved { endpoint, rank }, until)
+        });
 
         let mut last = Revision(0);
         for appended in join_all(appends).await {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use common_engine::Descriptions;
 use common_live::Hub;
+use common_server::long_waits::LongWaits;
 use common_server::metrics::Registry;
 use common_server::telemetry::SPANS;
 use futures::future::{BoxFuture, join_all};
@@ -68,6 +69,22 @@ pub struct Scorer {
     hub: Arc<Hub>,
     readings: ReadingRelay,
     metrics: ScorerMetrics,
+}
+
+/// What limits a query's wait for an engine or a model.
+#[derive(Clone, Copy)]
+struct WaitLimits<'a> {
+    timeout: Duration,
+    stream_waits: Option<&'a LongWaits>,
+}
+
+impl WaitLimits<'_> {
+    async fn wait_for<T>(self, work: impl Future<Output = T>) -> Option<T> {
+        match self.stream_waits {
+            Some(waits) => waits.run(work).await,
+            None => Some(work.await),
+        }
+    }
 }
 
 /// A hub that passes the pickers' decisions to its scorer.
@@ -282,6 +299,18 @@ impl Scorer {
         query: Result<ScoreQuery, ScoreError>,
         timeout: Option<Duration>,
     ) -> BoxFuture<'_, Result<Outcome, Failure>> {
+        self.score_within(rpc, query, timeout, None)
+    }
+
+    /// As [`score`](Self::score). `stream_waits` limits the queries of one stream that wait for an
+    /// engine or a model.
+    pub(crate) fn score_within<'a>(
+        &'a self,
+        rpc: Rpc,
+        query: Result<ScoreQuery, ScoreError>,
+        timeout: Option<Duration>,
+        stream_waits: Option<&'a LongWaits>,
+    ) -> BoxFuture<'a, Result<Outcome, Failure>> {
         Box::pin(async move {
             let start = Instant::now();
             let max_timeout = self.settings.deadline;
@@ -295,7 +324,11 @@ impl Scorer {
                 Ok(query) => {
                     // Sizes and names only: the prompt is the user's.
                     let span = info_span!(target: SPANS, "score", rpc = rpc.as_str(), model = %query.model, input = query.input.kind());
-                    let work = self.admit_and_score(query, timeout).instrument(span);
+                    let limits = WaitLimits {
+                        timeout,
+                        stream_waits,
+                    };
+                    let work = self.admit_and_score(query, limits).instrument(span);
                     let in_time = tokio::time::timeout(timeout, work).await;
                     in_time.unwrap_or(Err(timeout_error))
                 }
@@ -309,7 +342,10 @@ impl Scorer {
                     self.metrics
                         .answered(rpc, tokens, best.unwrap_or(0), start.elapsed());
                 }
-                Err(failure) => self.metrics.failed(rpc, failure.kind, start.elapsed()),
+                Err(failure) => {
+                    self.metrics
+                        .failed(rpc, failure.kind.http_status(), start.elapsed())
+                }
             }
             result
         })
@@ -327,7 +363,7 @@ impl Scorer {
     async fn admit_and_score(
         &self,
         mut query: ScoreQuery,
-        timeout: Duration,
+        limits: WaitLimits<'_>,
     ) -> Result<Outcome, ScoreError> {
         self.check_size(&query.input)?;
         let busy = |_| ScoreError::Busy {
@@ -355,7 +391,7 @@ impl Scorer {
                 &query,
                 rendering,
                 input,
-                timeout,
+                limits,
                 is_compared,
                 wants_token_ids,
             )
@@ -401,7 +437,7 @@ impl Scorer {
         query: &Arc<ScoreQuery>,
         rendering: Option<&Rendering>,
         input: Input,
-        timeout: Duration,
+        limits: WaitLimits<'_>,
         is_compared: bool,
         wants_token_ids: bool,
     ) -> Result<Outcome, ScoreError> {
@@ -415,7 +451,7 @@ impl Scorer {
 
         let began = Instant::now();
         let mut result = self.compute(query, rendering, input.clone()).await;
-        if timeout >= MODEL_WAIT_MIN_TIMEOUT && self.wait_for_model(&result).await {
+        if limits.timeout >= MODEL_WAIT_MIN_TIMEOUT && self.wait_for_model(&result, limits).await {
             result = self.compute(query, rendering, input.clone()).await;
         }
 
@@ -447,9 +483,9 @@ impl Scorer {
         };
 
         // Pickers send a hedged request to another scorer after half of their timeout.
-        let max_wait = (timeout * 2 / 5).saturating_sub(began.elapsed());
+        let max_wait = (limits.timeout * 2 / 5).saturating_sub(began.elapsed());
         let by_engine = self.score_by_engine(query, rendering, input, engine_query, max_wait);
-        let Some(mut outcome) = Box::pin(by_engine).await else {
+        let Some(mut outcome) = limits.wait_for(Box::pin(by_engine)).await.flatten() else {
             return result.map_err(|own| ScoreError::NoEngineTokens(own.into()));
         };
         if !wants_token_ids {
@@ -485,18 +521,30 @@ impl Scorer {
     }
 
     /// Waits for the model if `result` failed for lack of its tokenizer. Returns `false` if the
-    /// model was not loading.
-    async fn wait_for_model(&self, result: &Result<Outcome, ScoreError>) -> bool {
+    /// model was not loading, or too many queries wait.
+    async fn wait_for_model(
+        &self,
+        result: &Result<Outcome, ScoreError>,
+        limits: WaitLimits<'_>,
+    ) -> bool {
         let Err(ScoreError::Prompt(PromptsError::NoTokenizer { model, error })) = result else {
             return false;
         };
 
         let library = self.models().library();
-        let was_loading = matches!(error, LibraryError::Loading) || library.is_loading(model);
-        while library.is_loading(model) {
-            tokio::time::sleep(LOADING_TICK).await;
+        if !library.is_loading(model) {
+            return matches!(error, LibraryError::Loading);
         }
-        was_loading
+        let Some(_waiting) = self.engine_budget.admit_waiting(model) else {
+            return false;
+        };
+
+        let loaded = async {
+            while library.is_loading(model) {
+                tokio::time::sleep(LOADING_TICK).await;
+            }
+        };
+        limits.wait_for(loaded).await.is_some()
     }
 
     async fn compute(

@@ -248,8 +248,8 @@ mod tests {
         note(&mut history, before, &[]);
 
         let mut restarted = answers(8, 200);
-        restarted.count_failure(FailureKind::Busy);
-        restarted.count_failure(FailureKind::NotFound);
+        restarted.count_failure(FailureKind::Busy.http_status());
+        restarted.count_failure(FailureKind::NotFound.http_status());
         let after = vec![
             scorer("a", LONG_AGO, answers(590, 1)),
             scorer("b", JUST_NOW, restarted),

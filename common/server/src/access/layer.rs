@@ -57,11 +57,11 @@ where
             let claim = match claim {
                 Ok(Some(claim)) => claim,
                 Ok(None) => return inner.call(request).await,
-                Err(denied) => return Ok(B::refusal(denied)),
+                Err(denied) => return Ok(B::refusal(denied.counted())),
             };
             let client = match claim.check().await {
                 Ok(client) => client,
-                Err(denied) => return Ok(B::refusal(denied)),
+                Err(denied) => return Ok(B::refusal(denied.counted())),
             };
             request.extensions_mut().insert(client);
 
@@ -79,11 +79,7 @@ impl GuardedBody for axum::body::Body {
     }
 
     fn refusal(denied: Denied) -> Response<Self> {
-        let status = match denied {
-            Denied::Unknown => StatusCode::UNAUTHORIZED,
-            Denied::Unreviewed => StatusCode::SERVICE_UNAVAILABLE,
-            _ => StatusCode::FORBIDDEN,
-        };
+        let status = denied.status();
         let headers = [(WWW_AUTHENTICATE, "Bearer")];
         (headers, error_response(status, &denied.to_string(), None)).into_response()
     }
@@ -108,9 +104,9 @@ impl GuardedBody for tonic::body::Body {
 
     fn error(denied: Denied) -> Status {
         let message = denied.to_string();
-        match denied {
-            Denied::Unknown => Status::unauthenticated(message),
-            Denied::Unreviewed => Status::unavailable(message),
+        match denied.status() {
+            StatusCode::UNAUTHORIZED => Status::unauthenticated(message),
+            StatusCode::SERVICE_UNAVAILABLE => Status::unavailable(message),
             _ => Status::permission_denied(message),
         }
     }

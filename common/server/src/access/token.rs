@@ -2,7 +2,9 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, HeaderValue};
@@ -15,6 +17,9 @@ use crate::reload::RELOAD_INTERVAL;
 
 /// The longest file of keys. It is enough for a million keys.
 const FILE_BYTES_MAX: u64 = 64 << 20;
+
+/// How long one request waits for a token file, which may be on a network volume that hangs.
+const READ_WAIT: Duration = Duration::from_millis(100);
 
 /// The token of `Authorization: Bearer TOKEN`.
 #[must_use]
@@ -67,6 +72,8 @@ pub struct TokenFile {
 struct LastToken {
     read_at: Option<Instant>,
     header: Option<HeaderValue>,
+    /// A read that has taken longer than [`READ_WAIT`].
+    slow_read: Option<Receiver<io::Result<HeaderValue>>>,
 }
 
 impl TokenFile {
@@ -84,29 +91,46 @@ impl TokenFile {
     /// `None` if no token was ever read.
     pub fn header(&self) -> Option<HeaderValue> {
         let mut last = self.last.lock();
-        let is_due = last
-            .read_at
-            .is_none_or(|read_at| read_at.elapsed() > RELOAD_INTERVAL);
+        let read = match last.read_at {
+            None => self.read(),
+            Some(read_at) if read_at.elapsed() > RELOAD_INTERVAL => self.read_on_thread(&mut last),
+            Some(_) => return last.header.clone(),
+        };
 
-        if is_due {
-            last.read_at = Some(Instant::now());
-            match self.read() {
-                Ok(header) => {
-                    last.header = Some(header);
-                    self.unreadable.clear();
-                }
-                Err(error) => self.unreadable.set(vec![self.diagnosis(&error)]),
+        last.read_at = Some(Instant::now());
+        match read {
+            Ok(header) => {
+                last.header = Some(header);
+                self.unreadable.clear();
             }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => self.unreadable.set(vec![self.diagnosis(&error)]),
         }
-
         last.header.clone()
     }
 
     /// Reads the file at once. An error says why the file cannot be used.
     pub fn read(&self) -> io::Result<HeaderValue> {
-        let keys = read_keys(&self.path)?;
-        let (_line, first_key) = &keys[0];
-        bearer_header(first_key)
+        read_header(&self.path)
+    }
+
+    /// Fails with `WouldBlock` if the read is slow. The next call then takes its result.
+    fn read_on_thread(&self, last: &mut LastToken) -> io::Result<HeaderValue> {
+        if let Some(slow_read) = &last.slow_read {
+            let hangs = |_| io::Error::other("reading the file does not end");
+            let read = slow_read.try_recv().map_err(hangs)?;
+            last.slow_read = None;
+            return read;
+        }
+
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let path = self.path.clone();
+        thread::Builder::new().spawn(move || sender.send(read_header(&path)))?;
+
+        receiver.recv_timeout(READ_WAIT).unwrap_or_else(|_| {
+            last.slow_read = Some(receiver);
+            Err(io::ErrorKind::WouldBlock.into())
+        })
     }
 
     fn diagnosis(&self, error: &io::Error) -> Diagnosis {
@@ -120,6 +144,12 @@ impl TokenFile {
                 .to_owned(),
         }
     }
+}
+
+fn read_header(path: &Path) -> io::Result<HeaderValue> {
+    let keys = read_keys(path)?;
+    let (_line, first_key) = &keys[0];
+    bearer_header(first_key)
 }
 
 #[cfg(test)]
@@ -146,6 +176,29 @@ mod tests {
             assert_eq!(header.as_ref().map(|header| header.to_str().unwrap()), sent);
             let mut found = diagnosis::current().into_iter();
             assert_eq!(found.any(|found| found.subject == subject), is_broken);
+        }
+    }
+
+    #[test]
+    fn token_file_that_hangs_leaves_the_last_token_in_use() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("token");
+        std::fs::write(&path, "one").unwrap();
+        let token = TokenFile::new("access.token_file", path.clone());
+        token.header();
+        let reloaded = || {
+            token.last.lock().read_at = Instant::now().checked_sub(2 * RELOAD_INTERVAL);
+            token.header().unwrap()
+        };
+
+        std::fs::remove_file(&path).unwrap();
+        let made = std::process::Command::new("mkfifo").arg(&path).status();
+        assert!(made.unwrap().success());
+        assert_eq!([reloaded(), reloaded()], ["Bearer one"; 2]);
+
+        std::fs::write(&path, "two").unwrap();
+        while reloaded() != "Bearer two" {
+            thread::yield_now();
         }
     }
 }

@@ -60,13 +60,9 @@ impl ListenAddress {
         &self.host
     }
 
-    /// Opens the listener. On every interface, a machine without IPv6 gets an IPv4 listener.
     pub async fn bind(&self) -> Result<TcpListener, BindError> {
-        let bound = if self.host.is_empty() {
-            bind_every_interface(self.port).await
-        } else {
-            TcpListener::bind((self.host.as_str(), self.port)).await
-        };
+        let host = Some(self.host()).filter(|host| !host.is_empty());
+        let bound = crate::listener::bind(host, self.port).await;
         bound.map_err(|source| BindError {
             address: self.clone(),
             source,
@@ -95,15 +91,6 @@ impl ListenAddress {
             host: host.to_owned(),
             port: port.parse().ok()?,
         })
-    }
-}
-
-async fn bind_every_interface(port: u16) -> io::Result<TcpListener> {
-    match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
-        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-            TcpListener::bind(("0.0.0.0", port)).await
-        }
-        bound => bound,
     }
 }
 

@@ -21,7 +21,14 @@ struct ErrorBody<'a> {
 
 /// `field` is the part of the request that is at fault.
 pub fn error_response(status: StatusCode, error: &str, field: Option<&str>) -> Response {
-    let code = match status.as_u16() {
+    let code = error_code(status.as_u16());
+    (status, Json(ErrorBody { error, code, field })).into_response()
+}
+
+/// The name of an HTTP error status in bodies and metrics.
+#[must_use]
+pub fn error_code(status: u16) -> &'static str {
+    match status {
         401 => "unauthenticated",
         403 => "permission_denied",
         404 => "not_found",
@@ -34,8 +41,7 @@ pub fn error_response(status: StatusCode, error: &str, field: Option<&str>) -> R
         504 => "deadline_exceeded",
         500.. => "internal",
         _ => "invalid_argument",
-    };
-    (status, Json(ErrorBody { error, code, field })).into_response()
+    }
 }
 
 /// Converts an error in plain text, such as axum's own, into the form of [`error_response`].

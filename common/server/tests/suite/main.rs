@@ -3,5 +3,8 @@
 mod admin;
 mod config;
 mod drain;
+mod failed_calls;
+mod listener;
 mod revocation;
 mod slow_clients;
+mod token_reviews;

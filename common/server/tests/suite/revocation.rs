@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::body::{Body as HttpBody, Bytes};
 use axum::http::{Request, Response};
-use common_server::access::{AccountOfToken, AllowedClients, GuardedBody, Right};
+use common_server::access::{AccountOfToken, AllowedClients, GuardedBody, Right, TokenReviews};
 use futures::FutureExt;
 use hyper::body::Frame;
 use tempfile::NamedTempFile;
@@ -33,7 +33,11 @@ async fn open<B: GuardedBody>(list: &str, silent: fn() -> B) -> OpenCall<B> {
     std::fs::write(&clients, list).unwrap();
     let account: AccountOfToken =
         Arc::new(|_| async { Ok(Some("jobs/scheduler".to_owned())) }.boxed());
-    let allowed = AllowedClients::load(clients.path(), |_, _| Some(Right::Write), account);
+    let allowed = AllowedClients::load(
+        clients.path(),
+        |_, _| Some(Right::Write),
+        TokenReviews::new(account),
+    );
     let allowed = allowed.await.unwrap();
 
     let (sender, mut requests) = mpsc::channel(1);

@@ -9,6 +9,7 @@ use futures::StreamExt;
 use hashbrown::{HashMap, HashSet};
 use tokio::time::{Instant, timeout_at};
 
+use super::candidate_hosts::LOOKUPS_TIMEOUT;
 use super::{
     CONCURRENT_LOOKUPS, ENDPOINTS_MAX, EndpointSources, ListedEndpoint, OperatorEntry, PoolControl,
 };
@@ -16,9 +17,6 @@ use crate::endpoint::{NamedEndpoint, PoolEndpoint};
 
 /// How long an added candidate stays in the pool after it was last named.
 const LEASE: Duration = Duration::from_secs(10 * 60);
-
-/// The time for all host names of one call together. It is short, because a request waits.
-const LOOKUPS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What is done about a candidate that is no name, address or URL of the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,7 +97,7 @@ impl PoolControl {
     async fn look_up(&self, missing: Vec<Missing>) -> Vec<(Missing, Vec<Arc<PoolEndpoint>>)> {
         let deadline = Instant::now() + LOOKUPS_TIMEOUT;
         let look_up = |candidate: Missing| async move {
-            let lookup = candidate.endpoint.look_up(&*self.shared.resolver);
+            let lookup = candidate.endpoint.look_up(&self.shared.candidate_hosts);
             let endpoints = timeout_at(deadline, lookup).await.ok()?.ok()?;
             Some((candidate, endpoints))
         };

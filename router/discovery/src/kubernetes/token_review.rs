@@ -1,5 +1,6 @@
 //! Identifies a client's token through the Kubernetes TokenReview API.
 
+use common_server::access::service_account_of;
 use common_server::diagnosis::with_causes;
 use futures::future::BoxFuture;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus};
@@ -8,8 +9,6 @@ use kube::api::PostParams;
 
 use super::{AccessError, client};
 
-/// The prefix of a service account's user name. `NAMESPACE:NAME` follows.
-const SERVICE_ACCOUNT: &str = "system:serviceaccount:";
 /// The audience of tokens that are good for KVAtlas and for nothing else.
 const AUDIENCE: &str = "kvatlas";
 
@@ -63,9 +62,4 @@ impl TokenReviewer {
             Err(error) => Err(with_causes(&error)),
         }
     }
-}
-
-fn service_account_of(user_name: &str) -> Option<String> {
-    let account = user_name.strip_prefix(SERVICE_ACCOUNT)?;
-    Some(account.replacen(':', "/", 1))
 }

@@ -239,19 +239,28 @@ impl Keys {
         let mut timer = ReloadTimer::new(RELOAD_INTERVAL);
         let mut loaded_text = None;
         while stop.run_until_cancelled(timer.due()).await.is_some() {
-            let Some(path) = &self.clients_file else {
-                continue;
-            };
-
-            // To compare a large file is far cheaper than to hash each of its keys.
-            let text = std::fs::read(path).ok();
-            if text.is_none() || text != loaded_text {
-                let table = self.load(path);
-                let is_unchanged = std::fs::read(path).ok() == text;
-                loaded_text = text.filter(|_| table.is_ok() && is_unchanged);
-                self.refresh(path, table);
-            }
+            // On a blocking thread, so that a file that hangs holds up no request.
+            let keys = Arc::clone(&self);
+            let reloading = tokio::task::spawn_blocking(move || keys.reload(loaded_text));
+            let reloaded = stop.run_until_cancelled(reloading).await;
+            loaded_text = reloaded.and_then(Result::ok).flatten();
         }
+    }
+
+    /// Takes and returns the text of the keys in use, if it is known.
+    fn reload(&self, loaded_text: Option<Vec<u8>>) -> Option<Vec<u8>> {
+        let path = self.clients_file.as_ref()?;
+
+        // To compare a large file is far cheaper than to hash each of its keys.
+        let text = std::fs::read(path).ok();
+        if text.is_some() && text == loaded_text {
+            return text;
+        }
+
+        let table = self.load(path);
+        let is_loaded = table.is_ok() && std::fs::read(path).ok() == text;
+        self.refresh(path, table);
+        text.filter(|_| is_loaded)
     }
 
     /// A gateway that would admit nobody does not start, so that a rollout stops at it.

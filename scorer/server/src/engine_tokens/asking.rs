@@ -214,7 +214,7 @@ impl EngineQuery {
         let tokenizer = &self.tokenizer;
         tokenizer.learn_version(&self.model);
 
-        let Some(_waiting) = budget.queries.try_acquire(&self.model) else {
+        let Some(_waiting) = budget.admit_waiting(&self.model) else {
             self.note_busy();
             return None;
         };

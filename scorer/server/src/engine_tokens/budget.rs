@@ -15,7 +15,7 @@ const IN_FLIGHT_PER_MODEL: usize = 32;
 #[derive(Debug)]
 pub(crate) struct EngineBudget {
     pub(super) prompts: SharedLimit,
-    pub(super) queries: SharedLimit,
+    queries: SharedLimit,
 }
 
 #[derive(Debug)]
@@ -32,6 +32,11 @@ impl EngineBudget {
             prompts: SharedLimit::new(IN_FLIGHT, IN_FLIGHT_PER_MODEL),
             queries: SharedLimit::new(queries_max.div_ceil(2), queries_max.div_ceil(4)),
         }
+    }
+
+    /// The permits of a query that waits for an engine, or for its model's files from the hub.
+    pub(crate) fn admit_waiting(&self, model: &str) -> Option<[OwnedSemaphorePermit; 2]> {
+        self.queries.try_acquire(model)
     }
 }
 
@@ -50,7 +55,7 @@ impl SharedLimit {
         Some([of_model, of_all])
     }
 
-    pub(super) fn try_acquire(&self, model: &str) -> Option<[OwnedSemaphorePermit; 2]> {
+    fn try_acquire(&self, model: &str) -> Option<[OwnedSemaphorePermit; 2]> {
         let of_model = self.of_model(model).try_acquire_owned().ok()?;
         let of_all = Arc::clone(&self.all).try_acquire_owned().ok()?;
         Some([of_model, of_all])

@@ -15,8 +15,12 @@ pub enum GrpcError {
     Stores { stores: usize, replicas: usize },
 }
 
+/// The response keeps the kind, because "too large" and "busy" have one gRPC status.
 pub(crate) fn failed(failure: Failure) -> Response<Body> {
-    Status::from(failure).into_http()
+    let kind = failure.kind;
+    let mut response = Status::from(failure).into_http();
+    response.extensions_mut().insert(kind);
+    response
 }
 
 /// Without this timeout, a client that sends only part of a message would hold its permit for as

@@ -8,14 +8,18 @@ use std::time::Duration;
 
 use proto_api::{Failure, FailureKind};
 use tonic::body::Body;
-use tonic::codegen::http::Response;
+use tonic::codegen::http::{HeaderMap, Response};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 /// The caller's `grpc-timeout`. `None` if the header is missing or not in the form of the gRPC
 /// specification (1 to 8 digits and a unit).
 pub(super) fn timeout(metadata: &MetadataMap) -> Option<Duration> {
-    let text = metadata.get("grpc-timeout")?.to_str().ok()?;
+    timeout_in(metadata.as_ref())
+}
+
+pub(super) fn timeout_in(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
@@ -36,12 +40,7 @@ pub(super) fn timeout(metadata: &MetadataMap) -> Option<Duration> {
 /// How the messages of the protobuf decoder and of gzip begin.
 const MALFORMED: [&str; 2] = ["failed to decode Protobuf message", "Error decompressing"];
 
-/// Maps the status of a stream's message that could not be decoded.
-pub(super) fn map_stream_status(status: Status) -> Status {
-    unreadable_message(&status).map_or(status, Status::from)
-}
-
-/// Maps the same statuses for a unary call, which fails before any service sees it.
+/// Maps the status of a unary call that could not be decoded, which no service sees.
 pub(super) fn map_unary_status(response: Response<Body>) -> Response<Body> {
     let status = Status::from_header_map(response.headers());
     status
@@ -50,8 +49,8 @@ pub(super) fn map_unary_status(response: Response<Body>) -> Response<Body> {
         .map_or(response, super::failures::failed)
 }
 
-/// No service here returns "out of range" itself.
-fn unreadable_message(status: &Status) -> Option<Failure> {
+/// The failure of a message that could not be decoded. No service here returns "out of range" itself.
+pub(super) fn unreadable_message(status: &Status) -> Option<Failure> {
     let message = status.message();
     let is_from_decoder = MALFORMED.iter().any(|start| message.starts_with(start));
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use common_server::admin::Readiness;
+use common_server::failed_calls::FailedCalls;
 use common_server::listener::ListenerSettings;
 use common_server::port::BoundPort;
 use futures::future::BoxFuture;
@@ -22,6 +23,8 @@ pub struct MoreServices {
     pub names: Vec<&'static str>,
     /// That of the whole process. The port's health follows it.
     pub readiness: Readiness,
+    /// Those of the whole process.
+    pub failed_calls: FailedCalls,
 }
 
 impl MoreServices {
@@ -49,6 +52,7 @@ impl MoreServices {
             services: self.routes,
             health: PortHealth::new(self.names.clone(), condition, stop.clone()),
             names: self.names,
+            failed_calls: self.failed_calls,
             on_panic: Arc::new(on_panic),
             connections_max: ListenerSettings::default().connections_max,
             close_after: settings.last_answers,

@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use common_server::access::AllowedClients;
+use common_server::failed_calls::FailedCalls;
 use common_server::guard::{RequestTimeout, catch_panics};
 use common_server::listener::{Connection, ListenerSettings};
 use common_server::port::BoundPort;
@@ -33,6 +34,7 @@ use tonic_health::pb::health_server::HealthServer;
 use tonic_reflection::server::Builder;
 use tower::ServiceBuilder;
 
+use super::counting::CountFailures;
 use super::failures::{GrpcError, failed, timed_out};
 use super::headers;
 use super::health::PortHealth;
@@ -55,6 +57,7 @@ pub(super) struct GrpcPort {
     /// The services' full names.
     pub(super) names: Vec<&'static str>,
     pub(super) health: Arc<PortHealth>,
+    pub(super) failed_calls: FailedCalls,
     /// Answers a call whose handler has panicked.
     pub(super) on_panic: Arc<dyn Fn() -> Failure + Send + Sync>,
     pub(super) connections_max: usize,
@@ -156,6 +159,7 @@ impl GrpcPort {
         let on_panic = Arc::clone(&self.on_panic);
         let served = Server::builder()
             .layer(ServiceBuilder::new().map_request(note_client))
+            .layer(CountFailures(self.failed_calls.clone()))
             .layer(TraceRequests)
             .layer(access)
             .layer(ServiceBuilder::new().map_response(headers::map_unary_status))

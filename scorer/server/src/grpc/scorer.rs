@@ -2,7 +2,9 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
+use common_server::long_waits::LongWaits;
 use futures::{Stream, StreamExt};
 use proto_api::v1::scorer_server::Scorer as ScorerRpc;
 use proto_api::v1::{ScoreRequest, ScoreResponse};
@@ -41,11 +43,16 @@ impl ScorerRpc for GrpcService {
         let scorer = Arc::clone(&self.scorer);
         let span = Span::current();
 
+        // Half of the stream's concurrent queries stay free for those that wait for no engine or model.
+        let waits = Arc::new(LongWaits::new(self.scorer.settings().per_stream / 2));
+
         let answers = requests
             .into_inner()
             // On shutdown no more requests are read, but those already read are answered.
             .take_until(self.stop.clone().cancelled_owned())
-            .map(move |request| answer(Arc::clone(&scorer), request).instrument(span.clone()))
+            .map(move |request| {
+                answer(Arc::clone(&scorer), Arc::clone(&waits), request).instrument(span.clone())
+            })
             .buffer_unordered(self.scorer.settings().per_stream)
             .map(move |answer| {
                 // The closure owns the permit, so dropping the stream releases it.
@@ -60,9 +67,10 @@ impl ScorerRpc for GrpcService {
 /// be read ends the stream.
 async fn answer(
     scorer: Arc<Scorer>,
+    waits: Arc<LongWaits>,
     request: Result<ScoreRequest, Status>,
 ) -> Result<ScoreResponse, Status> {
-    let request = request.map_err(headers::map_stream_status)?;
+    let request = request.map_err(|status| end_of_stream(&scorer, status))?;
     let request_id = truncated_id(&request.request_id);
     let query = if request.request_id.is_empty() {
         Err(InvalidQuery::RequestIdMissing.into())
@@ -70,13 +78,29 @@ async fn answer(
         ScoreQuery::try_from(request).map_err(Into::into)
     };
 
-    let work = scorer.score(Rpc::ScoreStream, query, None);
+    let work = scorer.score_within(Rpc::ScoreStream, query, None, Some(&waits));
     // A panic must not end the stream and its other requests.
-    let outcome = isolate_panic(scorer.metrics(), work).await.flatten();
+    let outcome = isolate_panic(scorer.metrics(), work)
+        .await
+        .inspect_err(|panic| count_failure(&scorer, panic))
+        .flatten();
     Ok(match outcome {
         Ok(outcome) => outcome.into_response(request_id),
         Err(failure) => failure.on_stream(request_id),
     })
+}
+
+fn end_of_stream(scorer: &Scorer, status: Status) -> Status {
+    headers::unreadable_message(&status)
+        .inspect(|failure| count_failure(scorer, failure))
+        .map_or(status, Status::from)
+}
+
+fn count_failure(scorer: &Scorer, failure: &Failure) {
+    let status = failure.kind.http_status();
+    scorer
+        .metrics()
+        .failed(Rpc::ScoreStream, status, Duration::ZERO);
 }
 
 /// The request id to echo. An overlong id is truncated, so that its refusal stays short.

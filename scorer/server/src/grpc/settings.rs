@@ -4,7 +4,8 @@ use std::time::Duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GrpcSettings {
-    /// Concurrent streams and calls on one connection.
+    /// Concurrent streams and calls on one connection. More than the picks and routes that may wait,
+    /// so that their caller's other calls pass.
     pub per_connection: u32,
     /// Idle time after which a connection is pinged.
     pub keepalive: Duration,
@@ -23,7 +24,7 @@ pub struct GrpcSettings {
 impl Default for GrpcSettings {
     fn default() -> Self {
         Self {
-            per_connection: 1024,
+            per_connection: 2048,
             keepalive: Duration::from_secs(30),
             connection_age: Duration::from_secs(60),
             preface: Duration::from_secs(10),

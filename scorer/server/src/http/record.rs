@@ -12,10 +12,10 @@ use serde::Deserialize;
 use tower::limit::GlobalConcurrencyLimitLayer;
 
 use super::json::{self, HashNumber, HttpFailure, ReceivedBody};
-use crate::routes::Routes;
+use crate::routes::{LONG_WAITS_MAX, Routes};
 
 /// Calls that are read or answered at a time. Further ones wait unread.
-const CALLS_MAX: usize = 256;
+const CALLS_MAX: usize = 2 * LONG_WAITS_MAX;
 
 pub fn record_route(routes: Arc<Routes>) -> Router {
     Router::new()

@@ -21,6 +21,8 @@ pub(super) enum RouteError {
     UnknownCluster { given: String, known: String },
     #[error("{what} of routes wait to be appended, which is the limit; try again a little later")]
     Full { what: &'static str },
+    #[error("the store is slow or away, and too many calls wait for it; see kvatlas doctor")]
+    Stalled,
     #[error("the store has not taken it: {0}; try again, or ask another scorer")]
     StoreFailed(String),
     #[error("{0}")]
@@ -62,7 +64,9 @@ impl From<RouteError> for Failure {
             RouteError::UnknownCluster { .. } => {
                 Self::of_field(Kind::InvalidArgument, "cluster", text)
             }
-            RouteError::Full { .. } => Self::new(Kind::Busy, text).with_retry_after(RETRY_AFTER),
+            RouteError::Full { .. } | RouteError::Stalled => {
+                Self::new(Kind::Busy, text).with_retry_after(RETRY_AFTER)
+            }
             RouteError::StoreFailed(_) | RouteError::Stopping => Self::new(Kind::Unavailable, text),
             RouteError::Timeout => Self::new(Kind::DeadlineExceeded, text),
         }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::long_waits::LongWaits;
 use indexer_store::{Appended, Backoff, IndexWriter};
 use proto_model::{Batch, Command, Revision};
 use tokio::sync::mpsc::error::TrySendError;
@@ -39,6 +40,7 @@ const COMMAND_BYTES: usize = 256;
 pub(super) struct Queue {
     jobs: mpsc::Sender<Job>,
     bytes: Arc<Semaphore>,
+    callers: LongWaits,
     metrics: RouteMetrics,
 }
 
@@ -61,11 +63,12 @@ struct WaitingCall {
     _reservation: (OwnedSemaphorePermit, GaugeGuard),
 }
 
-pub(super) fn queue(metrics: RouteMetrics) -> (Queue, QueueWorker) {
+pub(super) fn queue(long_waits_max: usize, metrics: RouteMetrics) -> (Queue, QueueWorker) {
     let (sender, receiver) = mpsc::channel(QUEUED_MAX);
     let queue = Queue {
         jobs: sender,
         bytes: Arc::new(Semaphore::new(BYTES_MAX)),
+        callers: LongWaits::new(long_waits_max),
         metrics: metrics.clone(),
     };
     let work = QueueWorker {
@@ -76,6 +79,16 @@ pub(super) fn queue(metrics: RouteMetrics) -> (Queue, QueueWorker) {
 }
 
 impl Queue {
+    /// As [`append`](Self::append), for a call that holds a connection or a stream while it waits.
+    pub(super) async fn append_for_caller(
+        &self,
+        command: Command,
+        until: Instant,
+    ) -> Result<Revision, RouteError> {
+        let appended = self.callers.run(self.append(command, until)).await;
+        appended.unwrap_or(Err(RouteError::Stalled))
+    }
+
     /// Appends a command as part of a batch. Returns once the store has it.
     pub(super) async fn append(
         &self,

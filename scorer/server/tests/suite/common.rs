@@ -145,12 +145,23 @@ impl World {
         index: IndexLimits,
         engines: EngineSettings,
     ) -> Self {
-        let store = Arc::new(EmbeddedStore::in_memory(EmbeddedSettings::default()));
-        let replica = Replica::new(index, FollowSettings::default());
         let library = LibrarySettings {
             unlisted: Unlisted::Refuse,
             ..LibrarySettings::default()
         };
+        Self::with_library(config, limits, index, engines, library)
+    }
+
+    /// A world without a follower.
+    pub(crate) fn with_library(
+        config: ModelsSettings,
+        limits: ScorerSettings,
+        index: IndexLimits,
+        engines: EngineSettings,
+        library: LibrarySettings,
+    ) -> Self {
+        let store = Arc::new(EmbeddedStore::in_memory(EmbeddedSettings::default()));
+        let replica = Replica::new(index, FollowSettings::default());
         let library = Arc::new(ModelLibrary::new(config.with_sources(library)));
         let catalog = Arc::new(ModelCatalog::new(config));
         let prompts = Prompts::new(library, RequestLimits::default());

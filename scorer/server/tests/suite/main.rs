@@ -24,6 +24,7 @@ mod routes_names;
 mod routes_queue;
 mod routes_scored;
 mod scoring;
+mod silent_hub;
 mod stores;
 mod stores_listed;
 mod sweeping;

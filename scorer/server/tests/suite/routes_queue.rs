@@ -8,13 +8,18 @@ use async_trait::async_trait;
 use futures::future::join_all;
 use indexer_store::{AppendError, Appended, EmbeddedSettings, EmbeddedStore, IndexWriter};
 use parking_lot::Mutex;
-use proto_api::v1::{RecordRouteRequest, RouteKind};
+use proto_api::v1::routes_client::RoutesClient;
+use proto_api::v1::scorer_client::ScorerClient;
+use proto_api::v1::{RecordRouteRequest, RouteKind, ScoreRequest};
 use proto_api::{FailureKind, InvalidRoute, RecordRoute};
 use proto_model::Batch;
-use scorer_server::Routes;
+use scorer_server::{Routes, ScorerSettings};
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tonic::Code;
 
 use crate::common::World;
+use crate::common::grpc::serve_with;
 
 /// A store that can be held up, or made to fail.
 struct Moody {
@@ -66,13 +71,17 @@ fn away() -> AppendError {
 }
 
 fn route(number: usize, keys: usize) -> Result<RecordRoute, InvalidRoute> {
-    RecordRoute::try_from(RecordRouteRequest {
+    RecordRoute::try_from(request(number, keys))
+}
+
+fn request(number: usize, keys: usize) -> RecordRouteRequest {
+    RecordRouteRequest {
         address: format!("10.0.{}.{}:8000", number / 250, number % 250),
         kind: RouteKind::Speculative.into(),
         keys: (0..keys as u64).collect(),
         lifetime_ms: 1000,
         ..Default::default()
-    })
+    }
 }
 
 async fn routes(store: &Arc<Moody>) -> (World, Arc<Routes>) {
@@ -87,6 +96,8 @@ async fn routes(store: &Arc<Moody>) -> (World, Arc<Routes>) {
 async fn concurrent_calls_share_batches_and_two_are_under_way() {
     let store = Moody::new(0);
     let (_world, routes) = routes(&store).await;
+    // On a busy machine the waits would become long, and be limited.
+    tokio::time::pause();
     let calls: Vec<_> = (0..1000)
         .map(|number| {
             let routes = Arc::clone(&routes);
@@ -95,7 +106,7 @@ async fn concurrent_calls_share_batches_and_two_are_under_way() {
         .collect();
     // Let them all come before the store answers anybody.
     while store.under_way.load(Ordering::SeqCst) < 2 {
-        tokio::task::yield_now().await;
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
     store.open.add_permits(1000);
     for call in join_all(calls).await {
@@ -194,4 +205,37 @@ async fn what_was_taken_is_appended_before_the_end() {
     assert!(call.await.expect("no panic").is_ok());
     let failure = routes.record(route(2, 3), None).await.expect_err("over");
     assert_eq!(failure.kind, FailureKind::Unavailable);
+}
+
+#[tokio::test]
+async fn routes_that_wait_for_a_store_leave_score_its_permits_and_streams() {
+    let settings = ScorerSettings {
+        in_flight: 4,
+        deadline: Duration::from_secs(60),
+        ..Default::default()
+    };
+    let world = World::with(Default::default(), settings).await;
+    let writers = vec![Moody::new(0) as _];
+    let (routes, writing) = Routes::new(&world.scorer, "default".to_owned(), writers);
+    tokio::spawn(writing.run(world.stop.clone()));
+    let channel = serve_with(&world, routes).await;
+
+    let mut calls = JoinSet::new();
+    for number in 0..300 {
+        let mut client = RoutesClient::new(channel.clone());
+        calls.spawn(async move { client.record(request(number, 1)).await });
+    }
+    while calls.len() > 256 {
+        let refused = calls.join_next().await.expect("a call").expect("no panic");
+        assert_eq!(
+            refused.expect_err("no store").code(),
+            Code::ResourceExhausted
+        );
+    }
+
+    let answer = ScorerClient::new(channel)
+        .score(ScoreRequest::default())
+        .await;
+    assert_eq!(answer.expect_err("no prompt").code(), Code::InvalidArgument);
+    assert!(calls.try_join_next().is_none(), "the routes still wait");
 }

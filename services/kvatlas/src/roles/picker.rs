@@ -87,6 +87,7 @@ impl Picker {
             operators: section.operator_networks.clone(),
         });
 
+        picks.count_failures_of(&process.failed_calls);
         let metrics = &process.metrics;
         metrics.attach(picks.registry());
         metrics.attach(Arc::clone(&decider.stats().registry));
@@ -160,6 +161,7 @@ impl Picker {
         let url = bound_url(&port)?;
         let services = MoreServices {
             readiness: process.readiness.clone(),
+            failed_calls: process.failed_calls.clone(),
             ..self.grpc_services()
         };
         let server = services.serve(port, GrpcSettings::default(), process.roles.stop());

@@ -14,6 +14,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use common_server::admin::{self, Readiness, ReadyGate};
 use common_server::drain::{Roles, ServeError, cancel_on_signal};
+use common_server::failed_calls::FailedCalls;
 use common_server::metrics::Metrics;
 use common_server::port::BoundPort;
 use common_server::reload::reload_on_hangup;
@@ -134,6 +135,7 @@ pub(crate) struct Process {
     /// Cancelled by a signal. The process is not ready from then on.
     pub(crate) draining: CancellationToken,
     pub(crate) metrics: Metrics,
+    pub(crate) failed_calls: FailedCalls,
     pub(crate) readiness: Readiness,
     /// Counts the decisions of the picker or the scorer for the dashboard.
     pub(crate) counter: Arc<HistoryCounter>,
@@ -164,6 +166,7 @@ impl Process {
         let readiness = Readiness::until(&draining);
         Self {
             metrics: Metrics::default(),
+            failed_calls: FailedCalls::default(),
             counter: HistoryCounter::start(),
             readiness,
             roles: Roles::new(CancellationToken::new()),
@@ -192,7 +195,12 @@ impl Process {
             .routes()
             .route("/v1/ports", get(move || async move { ports }));
 
-        let served = answer_http(port, routes.merge(more), self.roles.stop());
+        let served = answer_http(
+            port,
+            routes.merge(more),
+            self.failed_calls.clone(),
+            self.roles.stop(),
+        );
         self.roles.spawn("HTTP", served);
     }
 
@@ -208,7 +216,12 @@ impl Process {
         let (for_probes, http) = http.split().context("HTTP")?;
         let stop = CancellationToken::new();
         let _stop_on_return = stop.clone().drop_guard();
-        tokio::spawn(answer_http(for_probes, self.routes(), stop));
+        tokio::spawn(answer_http(
+            for_probes,
+            self.routes(),
+            self.failed_calls.clone(),
+            stop,
+        ));
 
         let mut tick = tokio::time::interval(PROGRESS_TICK);
         let mut opening = pin!(opening);

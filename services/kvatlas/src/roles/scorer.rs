@@ -134,6 +134,7 @@ impl ScorerRole {
         process
             .metrics
             .register(|registry| scorer.register(registry));
+        scorer.metrics().count_failures_of(&process.failed_calls);
 
         scorer
             .counter
@@ -262,6 +263,7 @@ impl ScorerRole {
             .merge(more_routes);
         add_relay_service(&mut more_services, router.clone(), self.admission);
         more_services.readiness = process.readiness.clone();
+        more_services.failed_calls = process.failed_calls.clone();
 
         let grpc = scorer_server::serve_grpc(
             self.grpc,
@@ -278,7 +280,7 @@ impl ScorerRole {
             .roles
             .spawn("gRPC", async move { grpc_runtime.run(grpc).await });
 
-        let http = answer_http(self.http, router, stop);
+        let http = answer_http(self.http, router, process.failed_calls.clone(), stop);
         process
             .roles
             .spawn("HTTP", async move { http_runtime.run(http).await });

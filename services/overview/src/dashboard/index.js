@@ -45,7 +45,7 @@ function callsPanel({ total }) {
 
 /** @param {IndexSeries} series @returns {IndexPanel} */
 function errorsPanel({ now, total }) {
-  const invalid = total.rejected ? `, and ${short(total.rejected)} invalid` : '';
+  const invalid = total.rejected ? `, and ${short(total.rejected)} invalid or denied` : '';
   const isFailing = (ratio(now.failed, now.calls) ?? 0) >= FAILING;
 
   return {
@@ -53,7 +53,7 @@ function errorsPanel({ now, total }) {
     lines: [(span) => ratio(span.failed, span.calls), (span) => (total.rejected ? ratio(span.rejected, span.calls) : undefined)],
     unit: percent, least: 0.02,
     note: `${short(total.failed)} ${within(total)}${invalid}`,
-    hint: 'A scorer was busy, late or not ready. Invalid calls (dashed), such as for an unknown model, would fail at any scorer.',
+    hint: 'A scorer was busy, late or not ready, or could not verify a token. Invalid and denied calls (dashed), such as for an unknown model or with an expired token, would fail at any scorer.',
     tone: `errors ${isFailing ? 'bad' : total.failed ? 'past' : 'idle'}`,
   };
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use scorer_server::{GrpcSettings, Routes, serve_grpc};
+use scorer_server::{GrpcSettings, MoreServices, Routes, serve_grpc};
 use tokio::net::TcpListener;
 use tonic::transport::{Channel, Endpoint};
 
@@ -24,12 +24,14 @@ pub(crate) async fn serve_with(world: &World, routes: Arc<Routes>) -> Channel {
         vec![Arc::clone(&world.store) as _],
     );
     let settings = GrpcSettings::default();
+    let more = MoreServices::default();
+    scorer.metrics().count_failures_of(&more.failed_calls);
     tokio::spawn(serve_grpc(
         listener.into(),
         scorer,
         stores,
         routes,
-        Default::default(),
+        more,
         settings,
         world.stop.clone(),
     ));

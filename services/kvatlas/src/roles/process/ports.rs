@@ -1,16 +1,20 @@
 //! The ports of roles, protected as section `access` says.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use anyhow::{Context, Result};
 use axum::Router;
 use axum::http::Method;
-use axum::middleware::map_response;
-use common_server::access::{AccountOfToken, AllowedClients, Boundary, OperatorCalls, Right};
+use axum::middleware::{from_fn_with_state, map_response};
+use common_server::access::{
+    AccountOfToken, AllowedClients, Boundary, OperatorCalls, Right, TokenReviews,
+};
 use common_server::config::ListenAddress;
 use common_server::diagnosis::with_causes;
+use common_server::failed_calls::{FailedCalls, count_failed_http};
 use common_server::http::with_json_errors;
+use common_server::listener::ListenerSettings;
 use common_server::port::{BoundPort, PortError};
 use futures::FutureExt;
 use router_discovery::TokenReviewer;
@@ -24,6 +28,13 @@ const DRAIN_CALLS: [&str; 2] = [
     "/kvatlas.v1.Drains/Change",
     "/kvatlas.v1.Store/ChangeDrains",
 ];
+
+/// More than all the calls that an HTTP port lets wait: picks in flow control, reports, routes and
+/// new tokens. So `Score` and probes always get a connection.
+const HTTP_CONNECTIONS_MAX: usize = 4096;
+
+static TOKEN_REVIEWS: LazyLock<Arc<TokenReviews>> =
+    LazyLock::new(|| TokenReviews::new(account_of_token()));
 
 pub(crate) async fn bind_http(config: &Config, address: &ListenAddress) -> Result<BoundPort> {
     bind(config, address, "http/1.1").await
@@ -57,7 +68,7 @@ async fn bind(config: &Config, address: &ListenAddress, protocol: &str) -> Resul
 pub(crate) async fn allowed_clients(config: &Config) -> Result<AllowedClients> {
     let clients = match &config.access.clients {
         None => AllowedClients::default(),
-        Some(file) => AllowedClients::load(file, needed_right, account_of_token())
+        Some(file) => AllowedClients::load(file, needed_right, Arc::clone(&TOKEN_REVIEWS))
             .await
             .context("access.clients")?,
     };
@@ -97,11 +108,21 @@ pub(crate) fn bound_url(port: &BoundPort) -> Result<String> {
 pub(crate) fn answer_http(
     port: BoundPort,
     router: Router,
+    failed_calls: FailedCalls,
     stop: CancellationToken,
 ) -> impl Future<Output = Result<(), Infallible>> + Send {
-    let layers = (map_response(with_json_errors), port.access().clone());
+    let layers = (
+        from_fn_with_state(failed_calls, count_failed_http),
+        map_response(with_json_errors),
+        port.access().clone(),
+    );
     let router = router.layer(layers);
-    let listener = port.listen(Default::default(), stop);
+
+    let connections = ListenerSettings {
+        connections_max: HTTP_CONNECTIONS_MAX,
+        ..ListenerSettings::default()
+    };
+    let listener = port.listen(connections, stop);
     common_server::http::serve(listener, router, Default::default())
 }
 

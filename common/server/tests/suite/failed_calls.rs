@@ -1,0 +1,55 @@
+//! Each failed call is counted once.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use common_server::failed_calls::{CallKind, FailedCalls, note_counted};
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+fn counting_picks() -> (FailedCalls, Arc<Mutex<Vec<u16>>>) {
+    let calls = FailedCalls::default();
+    let statuses = Arc::<Mutex<Vec<u16>>>::default();
+    let counted = Arc::clone(&statuses);
+    calls.register("/pick", CallKind::Pick, move |status, _| {
+        counted.lock().push(status)
+    });
+    (calls, statuses)
+}
+
+#[tokio::test]
+async fn failed_call_is_counted_unless_its_own_handler_has_counted_it() {
+    let (calls, statuses) = counting_picks();
+
+    for (path, counted, status) in [
+        ("/pick", None, 200),
+        ("/pick", None, 401),
+        ("/pick", Some(CallKind::Pick), 429),
+        ("/pick", Some(CallKind::Score), 500),
+        ("/other", None, 503),
+    ] {
+        let call = async {
+            counted.into_iter().for_each(note_counted);
+            status
+        };
+        calls.watch(path, None).run(call, |status| *status).await;
+    }
+
+    assert_eq!(*statuses.lock(), [401, 500]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropped_call_counts_as_late_unless_its_deadline_is_far() {
+    let (calls, statuses) = counting_picks();
+    let second = Duration::from_secs(1);
+
+    for deadline in [None, Some(second), Some(2 * second)] {
+        let call = calls
+            .watch("/pick", deadline)
+            .run(pending(), |status| *status);
+        timeout(second, call).await.unwrap_err();
+    }
+
+    assert_eq!(*statuses.lock(), [504, 504, 499]);
+}

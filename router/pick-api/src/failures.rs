@@ -1,0 +1,43 @@
+//! Reports the picks that fail before their decision as refusals, like those that the decider refuses.
+
+use std::sync::Arc;
+
+use common_server::failed_calls::{CANCELLED, CallKind, FailedCalls};
+use router_decision::Decide;
+use router_openai::RefusedKind;
+
+use crate::Picks;
+
+const PATHS: [&str; 4] = [
+    "/kvatlas.v1.Picker/Pick",
+    "/kvatlas.v1.Picker/PickBatch",
+    "/v1/pick",
+    "/v1/pick/batch",
+];
+
+impl Picks {
+    pub fn count_failures_of(&self, calls: &FailedCalls) {
+        for path in PATHS {
+            let decider = Arc::clone(&self.decider);
+            calls.register(path, CallKind::Pick, move |status, _| {
+                if let Some(kind) = refusal_of(status) {
+                    decider.refused("", None, kind);
+                }
+            });
+        }
+    }
+}
+
+fn refusal_of(status: u16) -> Option<RefusedKind> {
+    Some(match status {
+        // Access control counts strangers, whose calls must not displace the recent decisions.
+        401 | 403 | CANCELLED => return None,
+        409 => RefusedKind::NoEndpoint,
+        413 => RefusedKind::TooLarge,
+        429 => RefusedKind::Crowded,
+        503 => RefusedKind::Unavailable,
+        504 => RefusedKind::Deadline,
+        500.. => RefusedKind::Internal,
+        _ => RefusedKind::BadRequest,
+    })
+}
