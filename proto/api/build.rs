@@ -100,6 +100,7 @@ const ANSWER_FIELDS: [(&str, &[&str]); 12] = [
             "EndpointScore.candidate",
             "EndpointScore.unheard_ms",
             "EndpointInfo.unheard_ms",
+            "EndpointInfo.behind",
             "EndpointScore.learning",
             "EndpointInfo.learning",
             "EndpointScore.trust_reason",

@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
+use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::types::ClusterId;
+use crate::types::{ClusterId, TypeConfig};
 
 /// Shared by all parts of a node. The lock is never held across an await.
 #[derive(Debug)]
@@ -89,7 +90,7 @@ impl NodeHealth {
         if let Some((needed, confirmed_at)) = state.catching_up
             && needed <= index
         {
-            state.caught_up_at = Some(confirmed_at);
+            state.caught_up_at = state.caught_up_at.max(Some(confirmed_at));
             state.catching_up = None;
         }
     }
@@ -161,6 +162,24 @@ impl NodeHealth {
     pub(crate) fn quorum_age_ms(&self) -> Option<u64> {
         let confirmed_at = self.state.lock().quorum_at?;
         Some(millis(confirmed_at.elapsed()))
+    }
+
+    /// What a leader's message proves: a log index, and a time until which nothing beyond it was
+    /// committed. Call it before [`hear_leader`](Self::hear_leader).
+    pub(crate) fn commit_proven_by(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig>,
+        quorum_age: Option<Duration>,
+    ) -> Option<(u64, Instant)> {
+        // A new leader knows what is committed only when it has committed an entry of its own.
+        let commit = request.leader_commit?;
+        if commit.leader_id.term != request.vote.leader_id.term {
+            return None;
+        }
+
+        // The message may have waited since the one before it, as it does while this node is frozen.
+        let sent_after = self.leader_heard_at()?;
+        Some((commit.index, ago(quorum_age?).min(sent_after)))
     }
 
     /// Records that a leader, which a quorum confirmed `age` ago, had committed everything up to
@@ -299,9 +318,8 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 /// The error text for a lost majority, with advice.
 pub(crate) fn majority_lost(silent: Duration) -> String {
     format!(
-        "no majority of the store's nodes has answered for {} s, so nothing is appended; start the \
-         others; if they run under new addresses, name these with `kvatlas store update`; if they are \
-         lost for good, go on from one node with `kvatlas store recover`",
+        "no majority of the store's nodes has answered for {} s, so nothing is appended; \
+         `kvatlas doctor` says whether the others are down, slow or at other addresses",
         silent.as_secs()
     )
 }
@@ -309,6 +327,7 @@ pub(crate) fn majority_lost(silent: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+    use openraft::{CommittedLeaderId, LogId, Vote};
 
     use super::*;
 
@@ -340,6 +359,40 @@ mod tests {
         health.confirm_committed(Some(10), Duration::ZERO);
         health.confirm_committed(Some(10), hour);
         assert_eq!(health.unready(MAX), None, "an older message made it older");
+    }
+
+    /// A heartbeat of the leader of term 3, whose newest committed entry is of `term`.
+    fn heartbeat_with_commit_of(term: u64) -> AppendEntriesRequest<TypeConfig> {
+        AppendEntriesRequest {
+            vote: Vote::new_committed(3, 1),
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: Some(LogId::new(CommittedLeaderId::new(term, 1), 10)),
+        }
+    }
+
+    #[test]
+    fn freshness_needs_a_commit_in_the_leaders_own_term() {
+        let health = caught_up_to_ten();
+        health.hear_leader(None);
+
+        let proven =
+            |term| health.commit_proven_by(&heartbeat_with_commit_of(term), Some(Duration::ZERO));
+
+        assert!(proven(2).is_none());
+        assert!(proven(3).is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn freshness_after_a_silence_dates_from_before_it() {
+        let health = caught_up_to_ten();
+        let before = Instant::now();
+        health.hear_leader(None);
+        tokio::time::advance(Duration::from_secs(4)).await;
+
+        let proven = health.commit_proven_by(&heartbeat_with_commit_of(3), Some(Duration::ZERO));
+
+        assert_eq!(proven, Some((10, before)));
     }
 
     #[test]

@@ -91,7 +91,7 @@ impl Node {
 
     fn advice_for_new_node(&self) -> String {
         let advice = if self.cluster.settings.bootstrap {
-            "start all nodes of store.peers, and they create the store or admit this node"
+            "start all nodes of store.peers that are down, and they create the store or admit this node"
         } else {
             "run `kvatlas store init --at NODE`, or join an existing store"
         };
@@ -119,6 +119,8 @@ impl Node {
         };
 
         let offer = self.cluster.settings.state.offer();
+        // Before the position, because the history may begin in between.
+        let has_begun = health.cluster().is_some();
         let position = self.machine.watched.position();
         let configuration = self.machine.watched.configuration();
         let fingerprint = if health.diverged() {
@@ -136,7 +138,7 @@ impl Node {
             last_log: metrics.last_log_index,
             committed: health.committed(),
             applied: health.applied(),
-            revision: health.cluster().map(|_| position.revision.0),
+            revision: has_begun.then_some(position.revision.0),
             fingerprint: fingerprint.map(Into::into),
             rules_known: Rules::NEWEST.0,
             rules_offered: offer.rules.0,

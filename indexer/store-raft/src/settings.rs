@@ -161,6 +161,10 @@ impl RaftTuning {
 }
 
 impl RaftSettings {
+    /// How long a node keeps changes for readers that are not connected to it: an outage of 30 s,
+    /// and the reader's way to another node.
+    pub const HISTORY_TIME: Duration = Duration::from_secs(40);
+
     #[must_use]
     pub fn new(node_id: NodeId, advertise: impl Into<String>, data: impl Into<PathBuf>) -> Self {
         Self {

@@ -11,6 +11,7 @@ mod position;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use indexer_state::State;
@@ -105,6 +106,19 @@ impl MachineShared {
         self.position.lock().removed.contains(&id)
     }
 
+    /// Records that nothing beyond the log index `committed` was committed until `age` ago.
+    pub(crate) fn confirm_committed(&self, committed: Option<u64>, age: Duration) {
+        self.health.confirm_committed(committed, age);
+        self.confirm_state();
+    }
+
+    /// Dates the following items of watches by when this node was last caught up.
+    fn confirm_state(&self) {
+        if let Some(age) = self.health.caught_up_age() {
+            self.watched.confirm(self.watched.revision(), age);
+        }
+    }
+
     pub(crate) fn is_replacing(&self) -> bool {
         self.replacement.lock().is_some()
     }
@@ -165,6 +179,7 @@ impl MachineShared {
             }
             self.position.lock().applied = Some(log_id);
             self.health.applied_to(log_id.index);
+            self.confirm_state();
             self.bytes_since_snapshot
                 .fetch_add(bytes, Ordering::Relaxed);
             results.push(applied);
@@ -259,6 +274,7 @@ impl MachineShared {
         }
         if let Some(applied) = applied {
             self.health.applied_to(applied.index);
+            self.confirm_state();
         }
         Ok(())
     }

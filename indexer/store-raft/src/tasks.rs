@@ -178,7 +178,6 @@ fn note_metrics(node: &Node, metrics: &RaftMetrics<NodeId, RaftNode>) {
 
     if let Some(age) = quorum_age {
         // A leader has committed its whole log once it has applied it.
-        let health = &node.cluster.health;
-        health.confirm_committed(metrics.last_log_index, age);
+        node.machine.confirm_committed(metrics.last_log_index, age);
     }
 }

@@ -7,8 +7,8 @@
 //!                              │ no answer ─▶ Unavailable: try another node
 //! ```
 //!
-//! Heartbeats tell readers how fresh their replicas are, so they are sent only while this node
-//! knows that it is caught up.
+//! A node that has not been caught up for `contact_max` ends its watches, so that their readers
+//! turn to another node.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -19,7 +19,6 @@ use indexer_store::{IndexWatch, Position, WatchError, WatchItem, WatchStream, Wa
 use proto_model::Revision;
 
 use crate::cluster::Cluster;
-use crate::health::millis;
 use crate::rpc::client::COMMITTED_TIMEOUT;
 
 /// How long a reader that is ahead of this node waits for the node to catch up.
@@ -38,7 +37,7 @@ impl Watches {
                 .admit(after.map(|position| position.revision))
                 .await?;
             let items = watches.watched.watch_from(after);
-            Ok(items.try_filter_map(move |item| ready(watches.backdate(item))))
+            Ok(items.and_then(move |item| ready(watches.check_item(item))))
         };
 
         // The stream ends after its first error.
@@ -90,26 +89,12 @@ impl Watches {
         }
     }
 
-    /// Backdates a heartbeat to when the state was last caught up, or drops it if that was too long
-    /// ago. Other items pass unchanged.
-    fn backdate(&self, mut item: WatchItem) -> Result<Option<WatchItem>, WatchError> {
-        let WatchItem::Heartbeat { at_ms, .. } = &mut item else {
-            return Ok(Some(item));
-        };
-        self.check_ready()?;
-
-        let settings = &self.cluster.settings;
-        let fresh = settings
-            .state
-            .heartbeat
-            .max(settings.tuning.election_timeout_min);
-        let age = self.cluster.health.caught_up_age();
-        let Some(age) = age.filter(|age| *age <= fresh) else {
-            return Ok(None);
-        };
-
-        *at_ms = at_ms.saturating_sub(millis(age));
-        Ok(Some(item))
+    /// A snapshot goes on at a node that has fallen behind, because another would begin it anew.
+    fn check_item(&self, item: WatchItem) -> Result<WatchItem, WatchError> {
+        if let WatchItem::Deltas { .. } | WatchItem::Heartbeat { .. } = item {
+            self.check_ready()?;
+        }
+        Ok(item)
     }
 
     /// The revision that the leader has committed; `None` before the history has begun.

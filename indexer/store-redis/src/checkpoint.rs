@@ -277,7 +277,7 @@ impl CheckpointWriter {
     ) -> Result<CheckpointOutcome, LinkError> {
         let mut invocation = ACTIVATE.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.stream());
-        invocation.key(self.keys.lease()).key(self.keys.loading());
+        invocation.key(self.keys.lease());
         for index in 0..new.count {
             invocation.key(self.keys.piece(new.number, index));
         }

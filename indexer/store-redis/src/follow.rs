@@ -14,8 +14,8 @@
 //! Revisions are consecutive, and each entry's byte total is the previous total plus its own size.
 //! Anything else means that the stream was trimmed or replaced, and the follower reloads. Data
 //! restored into a running server goes unnoticed if the totals are equal, or if the follower is at
-//! exactly the restored revision and nothing follows. Heartbeats and deltas carry the time just
-//! before the last request that showed the follower to be up to date.
+//! exactly the restored revision and nothing follows. A revision is dated just before the last request
+//! that showed Redis to have nothing beyond it, because the reply may be delayed.
 
 mod position;
 mod read;
@@ -25,7 +25,7 @@ mod watcher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use indexer_store::{WatchedState, steady_ms};
+use indexer_store::WatchedState;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -60,36 +60,11 @@ pub(crate) struct FollowerStatus {
     /// When Redis last replied.
     pub(crate) replied_at: Option<Instant>,
     /// When the watched state was last known to be up to date.
-    pub(crate) confirmed: Option<Confirmed>,
+    pub(crate) confirmed: Option<Instant>,
     /// The last error, until Redis replies again.
     pub(crate) last_error: Option<Arc<str>>,
-    /// Set while the server can be read, but events do not reach it.
-    pub(crate) unwritable: Option<Unwritable>,
-}
-
-#[derive(Debug, Clone)]
-pub(crate) struct Unwritable {
-    pub(crate) reason: String,
-    /// By [`steady_ms`].
-    pub(crate) since_ms: u64,
-}
-
-/// A time at which the watched state had everything that Redis had. It is taken before the request that
-/// confirms this, because the reply may be delayed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Confirmed {
-    pub(crate) at: Instant,
-    /// By [`steady_ms`].
-    pub(crate) at_ms: u64,
-}
-
-impl Confirmed {
-    fn now() -> Self {
-        Self {
-            at: Instant::now(),
-            at_ms: steady_ms(),
-        }
-    }
+    /// Why events do not reach the server, although it can be read.
+    pub(crate) unwritable: Option<String>,
 }
 
 impl StreamFollower {

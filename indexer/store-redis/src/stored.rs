@@ -48,11 +48,6 @@ impl Keys {
         format!("{}lease", self.base)
     }
 
-    /// Exists while a process that has loaded a checkpoint catches up with the stream.
-    pub(crate) fn loading(&self) -> String {
-        format!("{}loading", self.base)
-    }
-
     /// What each process can read, and its limit.
     pub(crate) fn readers(&self) -> String {
         format!("{}readers", self.base)

@@ -146,6 +146,9 @@ impl From<Revision> for Position {
 pub type WatchStream = BoxStream<'static, Result<WatchItem, WatchError>>;
 
 /// One item of a watch.
+///
+/// An item's revision includes everything that the store had committed at the item's time. That
+/// time is by the reader's [`steady_ms`](crate::steady_ms), and 0 if it is not known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchItem {
     /// A snapshot follows: the reader discards its replica.
@@ -153,13 +156,14 @@ pub enum WatchItem {
     /// A bounded piece of the snapshot.
     Snapshot(Arc<[Delta]>),
     /// The snapshot is complete and holds the state at this revision.
-    SnapshotEnd(Revision, Option<Fingerprint>),
+    SnapshotEnd {
+        revision: Revision,
+        at_ms: u64,
+        fingerprint: Option<Fingerprint>,
+    },
     /// Changes that lead to `revision`.
     Deltas {
         revision: Revision,
-        /// When the store applied the deltas, or an earlier time at which it was known to be up to
-        /// date. By the reader's [`steady_ms`](crate::steady_ms) (a remote client
-        /// translates the time); 0 if unknown.
         applied_at_ms: u64,
         deltas: Arc<[Delta]>,
         fingerprint: Option<Fingerprint>,
@@ -167,8 +171,6 @@ pub enum WatchItem {
     /// Nothing new: the store is alive and at `revision`.
     Heartbeat {
         revision: Revision,
-        /// When the store was at `revision`. By the reader's [`steady_ms`](crate::steady_ms);
-        /// 0 if unknown.
         at_ms: u64,
         fingerprint: Option<Fingerprint>,
     },
@@ -180,7 +182,11 @@ impl WatchItem {
     pub fn position(&self) -> Option<Position> {
         match *self {
             Self::SnapshotBegin | Self::Snapshot(_) => None,
-            Self::SnapshotEnd(revision, fingerprint)
+            Self::SnapshotEnd {
+                revision,
+                fingerprint,
+                ..
+            }
             | Self::Deltas {
                 revision,
                 fingerprint,

@@ -18,9 +18,11 @@ pub struct StateSettings {
     /// Keeps the store at the format that it has, so that the release that wrote it can be started
     /// again. A new store gets the oldest format that is written.
     pub keep_format: bool,
-    /// Memory for recent deltas, in bytes. A watcher that resumes from before the oldest delta gets
-    /// a snapshot.
+    /// Bytes of recent deltas that are always kept. A watcher that resumes from before the oldest
+    /// delta gets a snapshot.
     pub ring_bytes: usize,
+    /// Beyond `ring_bytes`, deltas are kept for this long, unless a snapshot would be smaller.
+    pub ring_time: Duration,
     /// Drops deltas as soon as the first watcher has applied them, until a second watch begins. This
     /// suits a store in its scorer's process, which mostly has no other reader.
     pub expects_one_watch: bool,
@@ -36,6 +38,7 @@ impl Default for StateSettings {
             limits: StateLimits::default(),
             keep_format: false,
             ring_bytes: 64 << 20,
+            ring_time: Duration::ZERO,
             expects_one_watch: false,
             heartbeat: Duration::from_secs(1),
             watchers_max: 1024,

@@ -12,12 +12,12 @@
 //!
 //! Watchers pull. There is no queue per watcher that could fill, and writers never
 //! wait for watchers. A watcher whose position is older than the ring has lagged and
-//! starts again from a snapshot. From its snapshot until it has caught up, a watcher makes the ring
-//! grow, by at most a multiple of the snapshot's size.
+//! starts again from a snapshot. [`ring`] says how far back that is.
 //!
 //! The ring keeps a fingerprint for each revision, and every item of a watch carries one. A watcher
 //! computes none, and resumes with the last one. A revision that has left the ring is not compared.
 
+mod confirmations;
 mod core;
 mod metrics;
 mod ring;
@@ -25,6 +25,7 @@ mod snapshot;
 mod watcher;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use indexer_state::{State, StateStats};
 use parking_lot::Mutex;
@@ -33,12 +34,13 @@ use proto_model::{
 };
 use tokio::sync::watch;
 
+use self::confirmations::Confirmations;
 pub use self::core::STORE_FULL;
 use self::core::{Core, SharedState};
 pub use self::metrics::register_state_metrics;
 use self::ring::After;
 use crate::agreement::{configuring, negotiate};
-use crate::clocks::system_clock;
+use crate::clocks::{steady_ms, system_clock};
 use crate::seam::{AppendError, Appended, IndexWatch, Position, WatchStream};
 use crate::settings::StateSettings;
 
@@ -73,7 +75,7 @@ impl WatchedState {
         Self::new(state, Self::fresh_revision(), settings)
     }
 
-    /// Continues from `state` at `revision`.
+    /// Continues from `state` at `revision`. A batch counts as committed when it is applied.
     #[must_use]
     pub fn new(state: State, revision: Revision, settings: StateSettings) -> Self {
         Self {
@@ -83,6 +85,27 @@ impl WatchedState {
                 changed: watch::Sender::new(()),
                 settings,
             }),
+        }
+    }
+
+    /// As [`new`](Self::new), for a copy of a store that commits elsewhere. Its items are only as
+    /// fresh as [`confirm`](Self::confirm) says.
+    #[must_use]
+    pub fn replica(state: State, revision: Revision, settings: StateSettings) -> Self {
+        let replica = Self::new(state, revision, settings);
+        replica.shared.core.lock().confirmations = Some(Confirmations::default());
+        replica
+    }
+
+    /// Tells a replica that the store had committed nothing beyond `revision` until `age` ago. The
+    /// revision need not be applied yet.
+    pub fn confirm(&self, revision: Revision, age: Duration) {
+        let at_ms = steady_ms().saturating_sub(age.as_millis() as u64);
+
+        let mut core = self.shared.core.lock();
+        let head = core.ring.head();
+        if let Some(confirmations) = &mut core.confirmations {
+            confirmations.add(revision, at_ms, head);
         }
     }
 

@@ -100,7 +100,7 @@ class Scores:
     endpoints: list[EndpointScore]  # Best first. Empty if nobody holds anything.
     revision: int
     age_ms: int
-    state: str  # "live", or "stale": the scorer is cut off from its store.
+    state: str  # "live", or "stale": the scorer is behind its store, or cut off from it.
     lora: str | None = None
     prompt_tokens: int | None = None  # None if only keys were given.
     prompt_tokens_estimated: bool = False
@@ -132,6 +132,7 @@ class Endpoint:
     unheard_ms: int = 0  # Since an ingestor last heard it; 0 while one does.
     learning: dict[str, Any] | None = None  # How far the index has recovered from missed events.
     trust_reason: str | None = None  # As in `EndpointScore`.
+    behind: bool = False  # With `unheard_ms`: its events still reach the index, but late.
 
 
 def known(kind: type[T], values: Mapping[str, Any]) -> T:

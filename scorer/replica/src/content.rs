@@ -228,14 +228,19 @@ impl Content {
     /// Applies a publisher's status or phase, and notes how full its caches are.
     fn apply_progress(&self, delta: &Delta, publisher: &Publisher) {
         let evicted = std::mem::take(&mut *self.evicted.lock());
+        let time = *self.delta_time.lock();
+
         let mut directory = self.directory.write();
         directory.apply(delta);
         let slot = directory.slot_of(publisher);
         let holder = slot.and_then(|slot| directory.in_slot(slot)?.holder);
+        if let Some(slot) = slot {
+            directory.note_advance(slot, time);
+        }
         drop(directory);
 
         // A snapshot has a publisher's blocks after its status.
-        let is_live = matches!(*self.delta_time.lock(), DeltaTime::Live { .. });
+        let is_live = matches!(time, DeltaTime::Live { .. });
         if is_live && let Some((slot, holder)) = slot.zip(holder) {
             // Queries must not wait for the directory while this waits for the index.
             let listed = self.index.held_by(holder);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use proto_model::{
     CacheFill, CacheLayout, Delta, Endpoint, FillSample, Holder, IngestorId, KeySpace, Learning,
-    LeaseTerm, LeasedPublisher, Medium, Publisher, PublisherStatus, Source, SpaceAnnounced,
+    Lease, LeaseTerm, LeasedPublisher, Medium, Publisher, PublisherStatus, Source, SpaceAnnounced,
 };
 use slab::Slab;
 use tokio::time::Instant;
@@ -39,6 +39,10 @@ pub struct KnownPublisher {
     pub fill: CacheFill,
     /// How many statuses in a row have had parked blocks.
     pub statuses_while_parked: u32,
+    /// When the store last took a message of it, if this replica has followed that.
+    advanced_at: Option<Instant>,
+    /// The sequence number that was expected next then.
+    advanced_to: u64,
     /// Its place in the directory.
     pub slot: usize,
     leases: NamingLeases,
@@ -55,6 +59,14 @@ impl KnownPublisher {
     #[inline]
     pub fn serves(&self, model: &str) -> bool {
         self.model() == model || self.spaces.iter().any(|space| space.model == model)
+    }
+
+    /// Whether its events still reach the store, although it has not been heard for `unheard_ms`.
+    /// The last events of an engine or an ingestor that has died are as old as the last contact.
+    pub fn is_behind(&self, unheard_ms: u64) -> bool {
+        let quiet_max = Duration::from_millis(unheard_ms).saturating_sub(Lease::DURATION / 2);
+        self.advanced_at
+            .is_some_and(|advanced_at| advanced_at.elapsed() < quiet_max.min(2 * Lease::DURATION))
     }
 
     /// Without the store's label.
@@ -311,6 +323,16 @@ impl Directory {
         })
     }
 
+    /// Notes the time of a status, if the publisher's cursor has moved with it.
+    pub(crate) fn note_advance(&mut self, slot: usize, time: DeltaTime) {
+        let known = &mut self.publishers[slot];
+        let next = known.status.as_ref().map_or(0, |status| status.cursor.next);
+        let has_advanced = std::mem::replace(&mut known.advanced_to, next) < next;
+        if has_advanced && let DeltaTime::Live { arrived, delay } = time {
+            known.advanced_at = arrived.checked_sub(delay);
+        }
+    }
+
     pub(crate) fn renew_lease(
         &mut self,
         term: LeaseTerm,
@@ -424,6 +446,8 @@ impl Directory {
             learning: None,
             fill: CacheFill::default(),
             statuses_while_parked: 0,
+            advanced_at: None,
+            advanced_to: 0,
             slot,
             leases: NamingLeases::default(),
         })

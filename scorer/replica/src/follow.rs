@@ -16,9 +16,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::content::{Content, RevisionWentBack};
+use crate::lag_log::LagLog;
 use crate::overflow::OverflowWatch;
 use crate::replica::{Replica, WENT_BACK_THRESHOLD};
-use crate::unheard_log::UnheardLog;
 
 /// Steps of clearing the blocks of ended holders and of compacting the index, per watch item.
 const PURGE_STEPS: usize = 8192;
@@ -154,7 +154,7 @@ async fn follow_watch(
     let mut staged = None;
     let mut deadline = Instant::now() + timeout;
     let mut purge_at = Instant::now();
-    let mut unheard_log = UnheardLog::default();
+    let mut lag_log = LagLog::default();
     loop {
         let item = match next_item(&mut items, deadline).await {
             Err(_) => return WatchEnd::Silent(timeout),
@@ -187,23 +187,24 @@ async fn follow_watch(
             Ok(ItemEffect::Progress) => {
                 *progressed = true;
                 *resume = position;
-                deadline = Instant::now() + timeout;
             }
-            Ok(ItemEffect::Staged) => deadline = Instant::now() + timeout,
+            Ok(ItemEffect::Staged) => replica.freshness.received(),
             Ok(ItemEffect::Behind(seen)) if Instant::now() >= deadline => {
                 let own = replica.content().revision();
                 return WatchEnd::Behind { seen, own, timeout };
             }
-            Ok(ItemEffect::Behind(_)) => {}
+            Ok(ItemEffect::Behind(_)) => continue,
             Err(end) => return end,
         }
 
         let now = Instant::now();
+        deadline = now + timeout;
+
         if staged.is_none() && now >= purge_at && !replica.content().index().purge(PURGE_STEPS) {
             purge_at = now + PURGE_PAUSE;
         }
         if staged.is_none() {
-            unheard_log.update(replica, now);
+            lag_log.update(replica, now);
             if has_room_again(&replica.content(), overflow, now) {
                 *resume = None;
                 return WatchEnd::HasRoom;
@@ -233,38 +234,14 @@ async fn next_item(
     Ok(waiting)
 }
 
-struct StagedSnapshot {
-    content: Content,
-    /// When the snapshot began to arrive. Its content is from about that time.
-    since: Instant,
-}
-
-/// The age of an item: this process's clock minus the store's timestamp. Zero if the item has no
-/// timestamp.
-fn delay(item: &WatchItem) -> Duration {
-    let at_ms = match item {
-        WatchItem::Deltas { applied_at_ms, .. } => *applied_at_ms,
-        WatchItem::Heartbeat { at_ms, .. } => *at_ms,
-        _ => 0,
-    };
-    if at_ms == 0 {
-        return Duration::ZERO;
-    }
-
-    Duration::from_millis(steady_ms().saturating_sub(at_ms))
-}
-
 /// Applies one item. `staged` is the snapshot that is being received.
 fn apply_item(
     replica: &Replica,
-    staged: &mut Option<StagedSnapshot>,
+    staged: &mut Option<Content>,
     item: WatchItem,
 ) -> Result<ItemEffect, WatchEnd> {
     if item == WatchItem::SnapshotBegin {
-        *staged = Some(StagedSnapshot {
-            content: replica.empty_content(),
-            since: Instant::now(),
-        });
+        *staged = Some(replica.empty_content());
         return Ok(ItemEffect::Staged);
     }
     let Some(snapshot) = staged.take() else {
@@ -273,15 +250,16 @@ fn apply_item(
 
     match item {
         WatchItem::Snapshot(deltas) => {
-            let change = || snapshot.content.apply(&deltas);
-            replica.memory.within(snapshot.content.index(), change);
+            let change = || snapshot.apply(&deltas);
+            replica.memory.within(snapshot.index(), change);
         }
-        WatchItem::SnapshotEnd(revision, fingerprint) => {
-            snapshot.content.set_history(fingerprint);
-            install_snapshot(replica, snapshot.content, revision)?;
-            replica
-                .freshness
-                .snapshot_received(snapshot.since.elapsed());
+        WatchItem::SnapshotEnd {
+            revision,
+            at_ms,
+            fingerprint,
+        } => {
+            snapshot.set_history(fingerprint);
+            install_snapshot(replica, snapshot, revision, at_ms)?;
             return Ok(ItemEffect::Progress);
         }
         WatchItem::Deltas { .. } => return Err(WatchEnd::Unexpected("a change inside a snapshot")),
@@ -293,15 +271,14 @@ fn apply_item(
 
 /// Applies an item that arrives outside a snapshot.
 fn apply_change(replica: &Replica, item: WatchItem) -> Result<ItemEffect, WatchEnd> {
-    let delay = delay(&item);
-    let effect = match item {
+    Ok(match item {
         WatchItem::Deltas {
             revision,
             deltas,
             applied_at_ms,
             fingerprint,
-        } => advance(replica, revision, |content| {
-            content.set_delay(delay);
+        } => advance(replica, revision, applied_at_ms, |content| {
+            content.set_delay(replica.freshness.age(applied_at_ms, steady_ms()));
             content.set_history(fingerprint);
 
             // The count of stored blocks applies each delta after it has looked at it.
@@ -310,30 +287,28 @@ fn apply_change(replica: &Replica, item: WatchItem) -> Result<ItemEffect, WatchE
                 .observe(content, &deltas, applied_at_ms);
             content.notify_observer(&deltas);
         }),
-        WatchItem::Heartbeat { revision, .. } => advance(replica, revision, |_| ()),
+        WatchItem::Heartbeat {
+            revision, at_ms, ..
+        } => advance(replica, revision, at_ms, |_| ()),
         WatchItem::SnapshotBegin | WatchItem::Snapshot(_) => {
             return Err(WatchEnd::Unexpected("a piece outside a snapshot"));
         }
-        WatchItem::SnapshotEnd(..) => {
+        WatchItem::SnapshotEnd { .. } => {
             return Err(WatchEnd::Unexpected("an end outside a snapshot"));
         }
-    };
-
-    if effect == ItemEffect::Progress {
-        replica.freshness.up_to_date(delay);
-    }
-    Ok(effect)
+    })
 }
 
 fn install_snapshot(
     replica: &Replica,
     content: Content,
     revision: Revision,
+    at_ms: u64,
 ) -> Result<(), RevisionWentBack> {
     content.reached(revision);
     let memberships = content.index().stats().memberships;
     let refusals = replica.freshness.refusals_in_a_row.load(Ordering::Relaxed);
-    let old = replica.install(content)?;
+    let old = replica.install(content, at_ms)?;
     replica.stored_blocks.start_over();
 
     // Leases advance a store every second, so it may pass this replica before the threshold is met.
@@ -357,21 +332,30 @@ fn install_snapshot(
 }
 
 /// Applies the changes up to `revision` and then publishes it. Skips revisions already applied.
-fn advance(replica: &Replica, revision: Revision, apply: impl FnOnce(&Content)) -> ItemEffect {
+fn advance(
+    replica: &Replica,
+    revision: Revision,
+    at_ms: u64,
+    apply: impl FnOnce(&Content),
+) -> ItemEffect {
     let content = replica.content();
     let current = content.revision();
-    if revision > current {
-        replica.memory.within(content.index(), || apply(&content));
-        content.reached(revision);
-        replica.freshness.reached(revision);
-        if content.questions().take_news() {
-            replica.asked.notify_one();
-        }
+    if revision < current {
+        return ItemEffect::Behind(revision);
+    }
+    if revision == current {
+        replica.freshness.up_to_date(at_ms);
+        return ItemEffect::Progress;
     }
 
-    if revision < current {
-        ItemEffect::Behind(revision)
-    } else {
-        ItemEffect::Progress
+    replica.memory.within(content.index(), || apply(&content));
+    content.reached(revision);
+
+    replica.freshness.received();
+    replica.freshness.up_to_date(at_ms);
+    replica.freshness.reached(revision);
+    if content.questions().take_news() {
+        replica.asked.notify_one();
     }
+    ItemEffect::Progress
 }

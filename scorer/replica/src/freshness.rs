@@ -1,22 +1,26 @@
 //! The replica's age, and whether it is connected to its store.
 
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
+use indexer_store::steady_ms;
 use parking_lot::Mutex;
 use proto_model::Revision;
 use tokio::sync::watch;
 
-/// Written by the follower and read by queries, which never wait for it.
+/// A store sends something every second. After this silence it counts as lost, however far behind
+/// the replica is.
+const SILENT_MS: u64 = 5_000;
+
+/// Written by the follower and read by queries, which never wait for it. Times are by [`steady_ms`].
 #[derive(Debug)]
 pub(crate) struct Freshness {
-    start: Instant,
-    /// When the replica was last up to date, in milliseconds after `start`; [`NEVER`] before the
-    /// store's first message.
-    as_of_ms: AtomicI64,
-    /// Whether `as_of_ms` is guessed from a snapshot, which carries no timestamp.
-    guessed: AtomicBool,
-    /// Why the last watch ended.
+    started_ms: u64,
+    /// When the replica was last up to date; 0 until an item has said so.
+    as_of_ms: AtomicU64,
+    /// When the last item with news arrived.
+    received_ms: AtomicU64,
+    /// Why the last watch ended, until the next one delivers.
     last_error: Mutex<Option<String>>,
     connected: AtomicBool,
     pub(crate) resets: AtomicU64,
@@ -26,14 +30,12 @@ pub(crate) struct Freshness {
     reached: watch::Sender<Option<Revision>>,
 }
 
-const NEVER: i64 = i64::MIN;
-
 impl Freshness {
     pub(crate) fn new() -> Self {
         Self {
-            start: Instant::now(),
-            as_of_ms: AtomicI64::new(NEVER),
-            guessed: AtomicBool::new(false),
+            started_ms: steady_ms(),
+            as_of_ms: AtomicU64::new(0),
+            received_ms: AtomicU64::new(0),
             last_error: Mutex::new(None),
             connected: AtomicBool::new(false),
             resets: AtomicU64::new(0),
@@ -44,20 +46,18 @@ impl Freshness {
         }
     }
 
-    /// The replica was up to date `delay` ago.
-    pub(crate) fn up_to_date(&self, delay: Duration) {
-        self.up_to_date_at(self.now_ms(), delay);
-        self.mark_connected();
+    /// An item with news has arrived. A node that is cut off only repeats its last heartbeat.
+    pub(crate) fn received(&self) {
+        self.received_ms.store(steady_ms(), Ordering::Relaxed);
+        *self.last_error.lock() = None;
     }
 
-    /// A snapshot that began to arrive `since` ago was installed. The next item corrects the age.
-    pub(crate) fn snapshot_received(&self, since: Duration) {
-        self.up_to_date_at(self.now_ms(), since);
-        self.guessed.store(true, Ordering::Relaxed);
-        self.mark_connected();
-    }
-
-    fn mark_connected(&self) {
+    /// The replica has applied an item of the time `at_ms`.
+    pub(crate) fn up_to_date(&self, at_ms: u64) {
+        let at_ms = at_ms.min(steady_ms());
+        if self.as_of_ms.fetch_max(at_ms, Ordering::Release) < at_ms {
+            self.received();
+        }
         self.connected.store(true, Ordering::Relaxed);
         self.refusals_in_a_row.store(0, Ordering::Relaxed);
     }
@@ -97,45 +97,31 @@ impl Freshness {
         self.connected.load(Ordering::Relaxed)
     }
 
-    /// Why the last watch ended; `None` while connected.
-    pub(crate) fn last_error(&self) -> Option<String> {
-        if self.connected() {
-            return None;
+    /// Why the store counts as lost; `None` while its items arrive, even if they are late.
+    pub(crate) fn trouble(&self, now_ms: u64) -> Option<String> {
+        if let Some(error) = self.last_error.lock().clone() {
+            return Some(error);
         }
-        self.last_error.lock().clone()
-    }
 
-    /// Milliseconds since the replica was last up to date, or else since the start.
-    pub(crate) fn age_ms(&self) -> u64 {
-        self.age_at(self.now_ms())
-    }
-
-    /// A delayed item does not move `as_of_ms` back, unless that was a guess.
-    fn up_to_date_at(&self, now_ms: i64, delay: Duration) {
-        let as_of = now_ms.saturating_sub(milliseconds(delay));
-        // Only the follower writes, so these two steps do not race.
-        if self.guessed.swap(false, Ordering::Relaxed) {
-            self.as_of_ms.store(as_of, Ordering::Relaxed);
-        } else {
-            self.as_of_ms.fetch_max(as_of, Ordering::Relaxed);
-        }
-    }
-
-    fn age_at(&self, now_ms: i64) -> u64 {
-        let as_of = match self.as_of_ms.load(Ordering::Relaxed) {
-            NEVER => 0,
-            as_of => as_of,
+        let silent_ms = match self.received_ms.load(Ordering::Relaxed) {
+            0 => return Some("the store has not answered yet".to_owned()),
+            received_ms => now_ms.saturating_sub(received_ms),
         };
-        u64::try_from(now_ms.saturating_sub(as_of)).unwrap_or(0)
+        // A shorter silence counts if it explains most of the age.
+        let age_ms = self.age(0, now_ms).as_millis() as u64;
+        let is_silent = silent_ms > (age_ms / 2).clamp(SILENT_MS / 2, SILENT_MS);
+        is_silent.then(|| format!("the store has sent nothing new for {} s", silent_ms / 1000))
     }
 
-    fn now_ms(&self) -> i64 {
-        milliseconds(self.start.elapsed())
+    /// The replica's age once it has applied an item of the time `at_ms`, which is 0 if unknown.
+    /// An item is never older than the replica that it advances.
+    pub(crate) fn age(&self, at_ms: u64, now_ms: u64) -> Duration {
+        let as_of_ms = match self.as_of_ms.load(Ordering::Acquire).max(at_ms) {
+            0 => self.started_ms,
+            known => known,
+        };
+        Duration::from_millis(now_ms.saturating_sub(as_of_ms))
     }
-}
-
-fn milliseconds(time: Duration) -> i64 {
-    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]
@@ -143,25 +129,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn age_is_the_time_since_receipt_and_the_delay_before_it() {
+    fn age_is_that_of_the_newest_known_time() {
         let freshness = Freshness::new();
-        assert_eq!(freshness.age_at(700), 700, "since the start");
-        freshness.up_to_date_at(1000, Duration::from_secs(3));
-        assert_eq!(freshness.age_at(1000), 3000, "older than this process");
-        assert_eq!(freshness.age_at(1500), 3500);
-        freshness.up_to_date_at(2000, Duration::from_millis(20));
-        assert_eq!(freshness.age_at(2001), 21);
-        freshness.up_to_date_at(2500, Duration::from_secs(9));
-        assert_eq!(freshness.age_at(2501), 521, "a later moment is known");
+        let now_ms = freshness.started_ms;
+        let age_after = |at_ms| {
+            freshness.up_to_date(at_ms);
+            freshness.age(0, now_ms + 700).as_millis()
+        };
+
+        assert_eq!(age_after(0), 700, "since the start");
+        assert_eq!(age_after(now_ms - 3000), 3700, "older than this process");
+        assert_eq!(age_after(0), 3700, "an unknown time proves nothing");
+        assert_eq!(age_after(now_ms - 20), 720);
+        assert_eq!(age_after(now_ms - 9000), 720, "a later time is known");
     }
 
     #[test]
-    fn what_follows_a_snapshot_says_how_old_it_is() {
-        let freshness = Freshness::new();
-        freshness.snapshot_received(Duration::from_secs(2));
-        let now = freshness.now_ms();
-        assert!(freshness.age_at(now) >= 2000);
-        freshness.up_to_date_at(now, Duration::from_secs(9));
-        assert_eq!(freshness.age_at(now), 9000);
+    fn store_is_lost_when_it_is_silent_and_not_when_its_items_are_late() {
+        let is_lost = |late_ms: u64, silent_ms: u64| {
+            let freshness = Freshness::new();
+            freshness.disconnected("an earlier failure".to_owned());
+            freshness.up_to_date(steady_ms() - late_ms);
+
+            let received_ms = freshness.received_ms.load(Ordering::Relaxed);
+            freshness.trouble(received_ms + silent_ms).is_some()
+        };
+
+        assert!(!is_lost(0, 1_000));
+        assert!(is_lost(1_000, 4_000));
+        assert!(!is_lost(30_000, 4_000));
+        assert!(is_lost(30_000, 6_000));
     }
 }

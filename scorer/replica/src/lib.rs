@@ -18,6 +18,7 @@ mod follow;
 mod freshness;
 mod groups;
 mod hosts;
+mod lag_log;
 mod layouts;
 mod leases;
 mod memory;
@@ -27,7 +28,6 @@ mod questions;
 mod replica;
 mod replicas;
 mod settings;
-mod unheard_log;
 
 pub use content::{Content, DeltaObserver, RevisionWentBack, Routed};
 pub use directory::{Directory, KnownPublisher};

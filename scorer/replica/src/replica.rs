@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use indexer_store::steady_ms;
 use parking_lot::RwLock;
 use proto_api::ReplicaState;
 use proto_model::Revision;
@@ -93,10 +94,9 @@ impl Replica {
         Arc::clone(&self.content.read())
     }
 
-    /// Milliseconds since the replica was last known to be up to date: the time since the store's
-    /// last message, plus that message's delay.
+    /// Milliseconds since the replica was last known to be up to date, or else since its start.
     pub fn age_ms(&self) -> u64 {
-        self.freshness.age_ms()
+        self.freshness.age(0, steady_ms()).as_millis() as u64
     }
 
     pub fn state(&self) -> ReplicaState {
@@ -117,9 +117,9 @@ impl Replica {
         self.freshness.wait_for(revision).await;
     }
 
-    /// Why the last watch ended; `None` while the replica is connected.
-    pub fn last_error(&self) -> Option<String> {
-        self.freshness.last_error()
+    /// Why the store counts as lost. A stale replica without a trouble is behind a store that works.
+    pub fn trouble(&self) -> Option<String> {
+        self.freshness.trouble(steady_ms())
     }
 
     pub fn resets(&self) -> u64 {
@@ -152,7 +152,11 @@ impl Replica {
     }
 
     /// Swaps in a complete snapshot. Returns the old content, because dropping it is slow.
-    pub(crate) fn install(&self, content: Content) -> Result<Arc<Content>, RevisionWentBack> {
+    pub(crate) fn install(
+        &self,
+        content: Content,
+        at_ms: u64,
+    ) -> Result<Arc<Content>, RevisionWentBack> {
         let content = Arc::new(content);
         let mut current = self.content.write();
         let from = current.revision();
@@ -165,6 +169,7 @@ impl Replica {
         drop(current);
 
         old.replaced().cancel();
+        self.freshness.up_to_date(at_ms);
         self.freshness.installed();
         self.freshness.reached(to);
         self.asked.notify_one();

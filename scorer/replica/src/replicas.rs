@@ -11,6 +11,7 @@ use proto_model::{Endpoint, EndpointError, Revision};
 use scorer_analytics::{SeenBlocks, StoredBlocks};
 use scorer_index::IndexLimits;
 
+use crate::content::Content;
 use crate::memory::MemoryShare;
 use crate::replica::Replica;
 use crate::settings::FollowSettings;
@@ -150,33 +151,41 @@ impl Replicas {
         }
     }
 
-    /// The combined freshness, given each replica's revision. Call it before the lookup.
-    pub fn freshness(&self, revisions: impl IntoIterator<Item = Revision>) -> StoreFreshness {
-        let mut revisions = revisions.into_iter();
+    /// The contents in the order of the stores, and their combined freshness. Each age is read before
+    /// its content, because a newer snapshot may replace that in between.
+    pub fn read(&self) -> (Vec<Arc<Content>>, StoreFreshness) {
         if !self.are_several() {
-            return StoreFreshness {
-                revision: revisions.next().unwrap_or(Revision(0)),
-                age_ms: self.first().age_ms(),
-                state: self.first().state(),
+            let age_ms = self.first().age_ms();
+            let state = self.first().state();
+            let content = self.first().content();
+            let freshness = StoreFreshness {
+                revision: content.revision(),
+                age_ms,
+                state,
                 stores: Vec::new(),
             };
+            return (vec![content], freshness);
         }
 
-        let stores: Vec<_> = self
-            .iter()
-            .zip(revisions)
-            .map(|(replica, revision)| StoreStanding {
+        let mut contents = Vec::new();
+        let mut stores = Vec::new();
+        for replica in self.iter() {
+            let age_ms = replica.age_ms();
+            let state = replica.state().into();
+            let content = replica.content();
+            stores.push(StoreStanding {
                 cluster: replica.name().to_owned(),
-                revision: revision.0,
-                age_ms: replica.age_ms(),
-                state: replica.state().into(),
-            })
-            .collect();
+                revision: content.revision().0,
+                age_ms,
+                state,
+            });
+            contents.push(content);
+        }
 
         let are_live = stores
             .iter()
             .all(|store| store.state() == ReplicaState::Live);
-        StoreFreshness {
+        let freshness = StoreFreshness {
             revision: Revision(0),
             age_ms: stores.iter().map(|store| store.age_ms).max().unwrap_or(0),
             state: if are_live {
@@ -185,7 +194,8 @@ impl Replicas {
                 ReplicaState::Stale
             },
             stores,
-        }
+        };
+        (contents, freshness)
     }
 }
 
@@ -226,7 +236,10 @@ mod tests {
     #[test]
     fn the_worst_of_several_is_told_and_each_of_them() {
         let replicas = new(&[Some("east"), None]).expect("valid");
-        let freshness = replicas.freshness([Revision(7), Revision(9)]);
+        for (replica, revision) in replicas.iter().zip([7, 9]) {
+            replica.content().reached(Revision(revision));
+        }
+        let (_, freshness) = replicas.read();
         assert_eq!(
             (freshness.revision, freshness.state),
             (Revision(0), ReplicaState::Stale)
@@ -243,9 +256,9 @@ mod tests {
                 .iter()
                 .all(|store| store.state() == ReplicaState::Starting)
         );
-        let one = new(&[Some("east")])
-            .expect("valid")
-            .freshness([Revision(7)]);
+        let one = new(&[Some("east")]).expect("valid");
+        one.first().content().reached(Revision(7));
+        let (_, one) = one.read();
         assert_eq!(
             (one.revision, one.state, one.stores),
             (Revision(7), ReplicaState::Starting, vec![])

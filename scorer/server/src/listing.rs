@@ -205,6 +205,7 @@ fn endpoint_info(content: &Content, known: &KnownPublisher, trust: EngineTrust) 
         parked: status.map_or(0, |status| status.parked),
         lost: status.map_or(0, |status| status.lost),
         unheard_ms: trust.unheard_ms,
+        behind: known.is_behind(trust.unheard_ms),
         learning: learning_info(content, known),
         spaces: known.spaces.iter().map(|space| (&**space).into()).collect(),
     }
@@ -249,7 +250,7 @@ pub fn stats(engines: &Engines) -> StatsResponse {
             blocks: index.blocks as u64,
             bytes: index.bytes as u64,
             resets: replica.resets(),
-            trouble: replica.last_error().unwrap_or_default(),
+            trouble: replica.trouble().unwrap_or_default(),
         });
 
     StatsResponse {
@@ -258,7 +259,7 @@ pub fn stats(engines: &Engines) -> StatsResponse {
         state: freshness.state.into(),
         stores: stores.collect(),
         left_out: sizes.iter().map(|(_, index)| index.overflowed).sum(),
-        trouble: replicas.first().last_error().unwrap_or_default(),
+        trouble: replicas.first().trouble().unwrap_or_default(),
         publishers: sizes.iter().map(|(publishers, _)| publishers).sum(),
         memberships: sizes.iter().map(|(_, index)| index.memberships).sum(),
         blocks: sizes.iter().map(|(_, index)| index.blocks as u64).sum(),

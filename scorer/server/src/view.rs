@@ -32,9 +32,7 @@ impl std::ops::Index<usize> for Directories<'_> {
 
 impl View {
     pub(crate) fn of(replicas: &Replicas) -> Self {
-        let contents: Vec<_> = replicas.iter().map(|replica| replica.content()).collect();
-        let revisions = contents.iter().map(|content| content.revision());
-        let freshness = replicas.freshness(revisions);
+        let (contents, freshness) = replicas.read();
         Self {
             contents,
             freshness,
@@ -64,7 +62,7 @@ impl View {
         let stale = named(ReplicaState::Stale);
         if !stale.is_empty() {
             warnings.push(format!(
-                "cut off from the store of {}: right as of its revision in stores",
+                "behind or cut off from the store of {}: right as of its revision in stores",
                 stale.join(", ")
             ));
         }

@@ -36,7 +36,8 @@ pub struct StoreSection {
     /// that this process replaces. If `store.data` is empty and that process responds, its index is
     /// copied at startup.
     pub copy_from: Option<String>,
-    /// The memory for recent changes, from which a scorer catches up if it lags or reconnects.
+    /// The memory that recent changes may always use. A scorer that lags or reconnects catches up
+    /// from them. A Raft node keeps the last 40 s beyond this size, unless a snapshot would be smaller.
     pub history: ByteSize,
     /// The maximum number of blocks in the index, summed over all engines. The
     /// [highest value applies](../guides/operate/store.md#limits) if store nodes, or processes that share a Redis store,

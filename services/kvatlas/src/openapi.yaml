@@ -146,7 +146,7 @@ paths:
                     type: array
                     items:
                       type: object
-                      properties: {cluster: *text, address: *text, rank: *count, model: *text, incarnation: *count, next_sequence: *count, last_event_us: *count, parked: *count, lost: *count, unheard_ms: *count,
+                      properties: {cluster: *text, address: *text, rank: *count, model: *text, incarnation: *count, next_sequence: *count, last_event_us: *count, parked: *count, lost: *count, unheard_ms: *count, behind: {type: boolean},
                         trust: &trust {enum: [exact, partial, suspect, estimated, unknown]},
                         trust_reason: &trustReason {description: Why the trust is suspect or partial,
                           enum: [shared_name, stale, unheard, lost_events, too_many_blocks, index_full, other_tokens, unknown_group, missing_group, missed_events, upper_bound, learning, whole_blocks, learned, unknown]},

@@ -158,7 +158,7 @@ impl Scorer {
                 let pieces = self.snapshot.as_mut().expect("a snapshot has begun");
                 pieces.push(piece);
             }
-            WatchItem::SnapshotEnd(revision, _) => {
+            WatchItem::SnapshotEnd { revision, .. } => {
                 let pieces = self.snapshot.take().expect("a snapshot has begun");
                 self.load(&pieces);
                 self.advance(revision);

@@ -176,7 +176,7 @@ impl Rig {
                 .expect("a watch does not end")
                 .expect("the store answers")
             {
-                WatchItem::SnapshotEnd(_, _) => break,
+                WatchItem::SnapshotEnd { .. } => break,
                 WatchItem::Snapshot(deltas) => {
                     for delta in deltas.iter() {
                         match delta {

@@ -209,12 +209,12 @@ impl StoreRaft for RaftService {
         self.record_cluster(header).await?;
 
         let vote = request.vote;
-        let committed = request.leader_commit.map(|commit| commit.index);
+        let health = &self.node.cluster.health;
+        let quorum_age = message.quorum_age_ms.map(Duration::from_millis);
+        let confirmed = health.commit_proven_by(&request, quorum_age);
         let response = self.node.cluster.raft.append_entries(request).await;
         let response = response.map_err(stopped)?;
 
-        let health = &self.node.cluster.health;
-        let quorum_age = message.quorum_age_ms.map(Duration::from_millis);
         if let AppendEntriesResponse::HigherVote(higher) = &response {
             check_not_replaced(&vote, higher)?;
         } else {
@@ -222,10 +222,11 @@ impl StoreRaft for RaftService {
             // Leaders send to members only.
             health.set_removed(false);
         }
-        if let Some(age) = quorum_age
+        if let Some((index, confirmed_at)) = confirmed
             && response.is_success()
         {
-            health.confirm_committed(committed, age);
+            let age = confirmed_at.elapsed();
+            self.node.machine.confirm_committed(Some(index), age);
         }
 
         Ok(self.reply(&response))

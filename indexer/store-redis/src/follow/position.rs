@@ -114,7 +114,7 @@ impl StreamPosition {
                 watched.replace(state, self.revision);
                 watched
             }
-            None => WatchedState::new(state, self.revision, settings.clone()),
+            None => WatchedState::replica(state, self.revision, settings.clone()),
         };
 
         self.epoch = Some(epoch.to_owned());

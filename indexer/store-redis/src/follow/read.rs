@@ -1,11 +1,9 @@
-//! Reads the stream and the active checkpoint.
+//! Reads the active checkpoint.
 
 use std::fmt::Display;
-use std::time::Duration;
 
 use indexer_state::{Restorer, State};
 use proto_model::Revision;
-use tokio::time::Instant;
 
 use crate::epoch::Opened;
 use crate::error::LinkError;
@@ -15,36 +13,6 @@ use crate::stored::{Keys, decode_piece};
 
 /// Pieces per `MGET`.
 const PIECES_AT_ONCE: u64 = 16;
-
-/// The TTL of the key that says that a process is catching up, in seconds.
-const LOADING_SECONDS: u64 = 30;
-
-/// While this process catches up, a key tells the writers of checkpoints not to trim the entries
-/// after the previous checkpoint. Otherwise this process would have to be twice as fast as the
-/// changes, or it would start again for ever.
-#[derive(Default)]
-pub(super) struct CatchingUp {
-    renewed_at: Option<Instant>,
-}
-
-impl CatchingUp {
-    pub(super) async fn renew(&mut self, link: &Link, keys: &Keys) -> Result<(), LinkError> {
-        let interval = Duration::from_secs(LOADING_SECONDS / 6);
-        if self
-            .renewed_at
-            .is_some_and(|renewed_at| renewed_at.elapsed() < interval)
-        {
-            return Ok(());
-        }
-        self.renewed_at = Some(Instant::now());
-
-        let mut set = redis::cmd("SET");
-        set.arg(keys.loading()).arg(1);
-        set.arg("EX").arg(LOADING_SECONDS);
-        // A server that refuses writes takes no checkpoint either.
-        link.command_or_refusal(&set).await
-    }
-}
 
 /// A state and its position.
 pub(super) struct LoadedState {
@@ -60,7 +28,6 @@ pub(super) async fn load(
     keys: &Keys,
     opened: &Opened,
     settings: &RedisSettings,
-    catching_up: &mut Option<CatchingUp>,
 ) -> Result<LoadedState, LinkError> {
     let checkpoint = &opened.checkpoint;
     let limits = settings.state.limits.clone();
@@ -74,11 +41,8 @@ pub(super) async fn load(
 
     let damaged = |error: &dyn Display| LinkError::Damaged(error.to_string());
     let mut restorer = Restorer::new(limits);
-    let catching_up = catching_up.get_or_insert_default();
     let mut next = 0;
     while next < checkpoint.pieces {
-        catching_up.renew(link, keys).await?;
-
         let end = checkpoint.pieces.min(next + PIECES_AT_ONCE);
         let mut command = redis::cmd("MGET");
         for index in next..end {

@@ -9,8 +9,8 @@ use redis::Script;
 use tokio::time::Instant;
 
 use super::position::{EntryOutcome, StreamPosition};
-use super::read::{CatchingUp, load};
-use super::{Confirmed, FollowerState, StreamFollower, Unwritable};
+use super::read::load;
+use super::{FollowerState, StreamFollower};
 use crate::checkpoint::Checkpointer;
 use crate::epoch::{Opened, open};
 use crate::error::LinkError;
@@ -45,8 +45,6 @@ pub(super) struct FollowerTask {
     link: Link,
     checkpointer: Checkpointer,
     position: Option<StreamPosition>,
-    /// Set from loading a checkpoint until a read reaches the end of the stream.
-    catching_up: Option<CatchingUp>,
     /// Entries that the next read asks for.
     entries_per_read: usize,
     polled_at: Instant,
@@ -116,7 +114,6 @@ impl FollowerTask {
                 shared.metrics.clone(),
             ),
             position: None,
-            catching_up: None,
             entries_per_read: 1,
             polled_at: Instant::now(),
             polled_revision: Revision(0),
@@ -190,15 +187,9 @@ impl FollowerTask {
         }
     }
 
-    async fn load_checkpoint(&mut self, opened: &Opened) -> Result<StreamPosition, LinkError> {
+    async fn load_checkpoint(&self, opened: &Opened) -> Result<StreamPosition, LinkError> {
         let settings = &self.shared.settings;
-        let loading = load(
-            &self.link,
-            &self.keys,
-            opened,
-            settings,
-            &mut self.catching_up,
-        );
+        let loading = load(&self.link, &self.keys, opened, settings);
         let loaded = Box::pin(loading).await?;
         self.shared.metrics.loads.inc();
 
@@ -215,16 +206,13 @@ impl FollowerTask {
         let Some(position) = &self.position else {
             return Ok(Some(ReadEnd::Gap));
         };
-        if let Some(catching_up) = &mut self.catching_up {
-            catching_up.renew(&self.link, &self.keys).await?;
-        }
 
         let mut command = redis::cmd("XREAD");
         command.arg("COUNT").arg(self.entries_per_read);
         command.arg("BLOCK").arg(millis(self.shared.settings.poll));
         command.arg("STREAMS").arg(self.keys.stream());
         command.arg(format!("{}-0", position.revision.0));
-        let sent = Confirmed::now();
+        let sent = Instant::now();
         let entries = stream::entries(self.link.command(&command).await?)?;
 
         let found_nothing = entries.is_empty();
@@ -233,35 +221,38 @@ impl FollowerTask {
             return Ok(Some(ReadEnd::Gap));
         }
         let reached_end = entries.len() < self.entries_per_read;
-        if reached_end {
-            self.catching_up = None;
+        if reached_end && let Some(last) = entries.last() {
+            self.confirm(last.revision, sent);
         }
 
         if let Some(ended) = self.apply(entries).await {
             return Ok(Some(ended));
         }
-        self.serve_if_ready(opened);
+        let has_begun_serving = self.serve_if_ready(opened);
 
-        if found_nothing || self.polled_at.elapsed() > POLL_EVERY {
+        if found_nothing || has_begun_serving || self.polled_at.elapsed() > POLL_EVERY {
             return self.poll_revision().await;
         }
         self.record_reply(sent, reached_end);
         Ok(None)
     }
 
-    /// Starts serving a loaded state once it has reached the revision at opening.
-    fn serve_if_ready(&mut self, opened: &Opened) {
+    /// Starts serving a loaded state once it has reached the revision at opening. Returns whether it
+    /// has done so now.
+    fn serve_if_ready(&mut self, opened: &Opened) -> bool {
         let Some(position) = &mut self.position else {
-            return;
+            return false;
         };
         position.must_reach(opened.revision);
 
         let status = &self.shared.status;
         let settings = &self.shared.settings.state;
         let known = status.borrow().watched.clone();
-        if let Some(watched) = position.serve_if_ready(known, &opened.epoch, settings) {
-            status.send_modify(|status| status.watched = Some(watched));
-        }
+        let Some(watched) = position.serve_if_ready(known, &opened.epoch, settings) else {
+            return false;
+        };
+        status.send_modify(|status| status.watched = Some(watched));
+        true
     }
 
     /// Applies the entries of one read.
@@ -302,7 +293,7 @@ impl FollowerTask {
         self.polled_at = Instant::now();
         let mut invocation = POLL.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.probe());
-        let sent = Confirmed::now();
+        let sent = Instant::now();
         let Some(reply) = PollReply::read(self.link.script(&mut invocation).await?)? else {
             return Ok(Some(ReadEnd::OpenAgain));
         };
@@ -313,7 +304,9 @@ impl FollowerTask {
             .stream(reply.total, reply.checkpoint_total);
         let server = self.link.server().await?;
         let reason = self.why_unwritable(&reply.refusal, &server);
-        self.set_unwritable(reason, sent);
+        self.shared
+            .status
+            .send_modify(|status| status.unwritable = reason);
 
         let Some(position) = &self.position else {
             return Ok(Some(ReadEnd::Gap));
@@ -340,20 +333,19 @@ impl FollowerTask {
         }
 
         let up_to_date = reply.revision == position.revision && position.served().is_some();
+        self.confirm(reply.revision, sent);
         self.record_reply(sent, up_to_date);
         Ok(None)
     }
 
-    /// Publishes why the server takes no events. A lasting problem keeps the time at which it was
-    /// first seen.
-    fn set_unwritable(&self, reason: Option<String>, sent: Confirmed) {
-        self.shared.status.send_modify(|status| {
-            let since_ms = match &status.unwritable {
-                Some(earlier) => earlier.since_ms,
-                None => sent.at_ms,
-            };
-            status.unwritable = reason.map(|reason| Unwritable { reason, since_ms });
-        });
+    /// Redis had nothing beyond `revision` at `sent`. A server that takes no events proves nothing,
+    /// because they may go to another.
+    fn confirm(&self, revision: Revision, sent: Instant) {
+        let is_writable = self.shared.status.borrow().unwritable.is_none();
+        let served = self.position.as_ref().and_then(StreamPosition::served);
+        if is_writable && let Some(watched) = served {
+            watched.confirm(revision, sent.elapsed());
+        }
     }
 
     /// Why events do not reach this server, or may go to another. `refusal` is its answer to a write.
@@ -387,7 +379,7 @@ impl FollowerTask {
 
     /// Records a reply to a request made at `sent`. `up_to_date` says that the reply showed nothing
     /// missing.
-    fn record_reply(&self, sent: Confirmed, up_to_date: bool) {
+    fn record_reply(&self, sent: Instant, up_to_date: bool) {
         let served = self
             .position
             .as_ref()
@@ -403,7 +395,7 @@ impl FollowerTask {
         if up_to_date && served {
             // Alerts compare this gauge with the system clock.
             let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-            let seconds = now.saturating_sub(sent.at.elapsed()).as_secs_f64();
+            let seconds = now.saturating_sub(sent.elapsed()).as_secs_f64();
             self.shared.metrics.confirmed_seconds.set(seconds);
         }
     }

@@ -6,7 +6,7 @@ use proto_model::Revision;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{Confirmed, FollowerStatus, StreamFollower};
+use super::{FollowerStatus, StreamFollower};
 
 pub(crate) fn start_watch(follower: StreamFollower, after: Option<Position>) -> WatchStream {
     let watcher = RedisWatcher {
@@ -27,7 +27,7 @@ struct RedisWatcher {
     status: watch::Receiver<FollowerStatus>,
     phase: RedisWatchPhase,
     /// The confirmation that the last heartbeat was based on.
-    last_confirmed: Option<Confirmed>,
+    last_confirmed: Option<Instant>,
 }
 
 enum RedisWatchPhase {
@@ -48,7 +48,7 @@ impl RedisWatcher {
                 }
                 RedisWatchPhase::Live(items) => {
                     let item = items.next().await.unwrap_or_else(|| Err(closed()))?;
-                    if let Some(item) = self.confirm(item)? {
+                    if let Some(item) = self.check_item(item)? {
                         return Ok(item);
                     }
                 }
@@ -70,7 +70,7 @@ impl RedisWatcher {
             // If Redis confirms a history without `after` during this wait, then `after` is from
             // another history, and waiting longer would not help.
             let has_reached = after.is_none_or(|after| watched.revision() >= after);
-            confirmed.at.elapsed() < silence_max && (has_reached || confirmed.at > started_at)
+            confirmed.elapsed() < silence_max && (has_reached || confirmed > started_at)
         };
 
         let follower = self.follower.clone();
@@ -91,12 +91,12 @@ impl RedisWatcher {
         })
     }
 
-    /// Backdates an item to the last confirmation. Drops a heartbeat without a new confirmation,
-    /// and fails if Redis has been silent for too long or takes no events.
-    fn confirm(&mut self, mut item: WatchItem) -> Result<Option<WatchItem>, WatchError> {
-        let WatchItem::Heartbeat { at_ms, .. } = &mut item else {
-            return Ok(Some(self.backdate_deltas(item)));
-        };
+    /// Drops a heartbeat without a new confirmation, and fails if Redis has been silent for too long
+    /// or takes no events.
+    fn check_item(&mut self, item: WatchItem) -> Result<Option<WatchItem>, WatchError> {
+        if !matches!(item, WatchItem::Heartbeat { .. }) {
+            return Ok(Some(item));
+        }
 
         let status = self.status.borrow();
         let silent = status
@@ -108,37 +108,12 @@ impl RedisWatcher {
                 reason: format!("Redis has not answered for {silent:?}{why}"),
             });
         }
-        if let Some(unwritable) = &status.unwritable {
-            let reason = unwritable.reason.clone();
+        if let Some(reason) = status.unwritable.clone() {
             return Err(WatchError::Unavailable { reason });
         }
 
-        let Some(confirmed) = status.confirmed else {
-            return Ok(None);
-        };
-        drop(status);
-        if self.last_confirmed == Some(confirmed) {
-            return Ok(None);
-        }
-
-        self.last_confirmed = Some(confirmed);
-        *at_ms = confirmed.at_ms.min(*at_ms);
-        Ok(Some(item))
-    }
-
-    /// Backdates deltas to the last confirmation. The watched state stamps them when it applies them,
-    /// which may be long after Redis had them.
-    fn backdate_deltas(&self, mut item: WatchItem) -> WatchItem {
-        if let WatchItem::Deltas { applied_at_ms, .. } = &mut item {
-            let status = self.status.borrow();
-            if let Some(confirmed) = status.confirmed {
-                *applied_at_ms = confirmed.at_ms.min(*applied_at_ms);
-            }
-            if let Some(unwritable) = &status.unwritable {
-                *applied_at_ms = unwritable.since_ms.min(*applied_at_ms);
-            }
-        }
-        item
+        let before = std::mem::replace(&mut self.last_confirmed, status.confirmed);
+        Ok((status.confirmed != before).then_some(item))
     }
 }
 

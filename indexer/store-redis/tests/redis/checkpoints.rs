@@ -94,9 +94,9 @@ async fn checkpoints_under_load_lose_nothing_and_leave_nothing() {
     assert_eq!(lasting, expected, "only the checkpoint in force lasts");
 }
 
-/// A process that has loaded a checkpoint may need the stream after it beyond the next checkpoint.
+/// A process that is cut off, or has just loaded a checkpoint, needs the stream beyond the next one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_stream_is_spared_for_a_process_that_catches_up() {
+async fn checkpoint_spares_the_stream_before_it_unless_it_is_much_smaller() {
     let server = Server::start().await;
     let (store, engine) = (connect(small(&server)).await, publisher(1, 0));
     let mut sequence = 0;
@@ -105,21 +105,26 @@ async fn the_stream_is_spared_for_a_process_that_catches_up() {
         .await
         .expect("the follower begins");
     // Returns the number of entries that the next checkpoint leaves.
-    let mut checkpoint = async |blocks| {
+    let mut checkpoint = async |blocks, is_cleared| {
         let before = meta(&server, "cp").await;
-        let large = batch(vec![events(&engine, vec![message(sequence, blocks)])]);
+        let mut message = message(sequence, blocks);
+        if is_cleared {
+            message.changes.push(Change::Cleared { medium: None });
+        }
+        let large = batch(vec![events(&engine, vec![message])]);
         sequence += 1;
         append(&store, &large).await;
         until(&server, "cp", |number| number > before).await;
         server.ask::<u64>(&["XLEN", "{test}:stream"]).await
     };
-    assert_eq!(checkpoint(2_000).await, 0);
-    let late = server.store().await;
-    Reader::new(&late).step().await.expect("it loads");
-    let expires: u64 = server.ask(&["PERSIST", "{test}:loading"]).await;
-    assert_eq!(expires, 1);
-    assert_eq!(checkpoint(20_000).await, 1);
-    assert_eq!(checkpoint(200_000).await, 1, "only one checkpoint back");
+
+    assert!(checkpoint(2_000, false).await > 0);
+    assert_eq!(
+        checkpoint(20_000, false).await,
+        1,
+        "only one checkpoint back"
+    );
+    assert_eq!(checkpoint(200_000, true).await, 0);
 }
 
 /// No later entry shows the gap to a process that was cut off meanwhile.
@@ -139,7 +144,7 @@ async fn a_follower_catches_up_with_an_idle_store_whose_stream_a_checkpoint_empt
     let large = batch(vec![events(&engine, vec![message(1, 2_000)])]);
     let last = append(&store, &large).await.revision;
     until(&server, "cp", |number| number > 0).await;
-    // As the checkpoint does itself, unless a process has just loaded.
+    // As a small checkpoint does itself.
     let trim = ["XTRIM", "{test}:stream", "MAXLEN", "0"];
     server.ask::<u64>(&trim).await;
     proxy.pass_answers();

@@ -155,7 +155,7 @@ impl Reader {
                 self.within_snapshot = true;
             }
             WatchItem::Snapshot(deltas) => deltas.iter().for_each(|delta| self.index.apply(delta)),
-            WatchItem::SnapshotEnd(revision, _) => {
+            WatchItem::SnapshotEnd { revision, .. } => {
                 self.within_snapshot = false;
                 self.snapshots += 1;
                 self.advance(*revision);

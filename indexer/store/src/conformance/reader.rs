@@ -106,7 +106,7 @@ impl Reader {
                 assert!(self.within_snapshot, "a piece came outside a snapshot");
                 deltas.iter().for_each(|delta| self.replica.apply(delta));
             }
-            WatchItem::SnapshotEnd(revision, _) => {
+            WatchItem::SnapshotEnd { revision, .. } => {
                 assert!(
                     std::mem::take(&mut self.within_snapshot),
                     "a snapshot ended twice"

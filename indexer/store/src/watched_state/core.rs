@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use proto_model::{Configuration, Delta, Revision};
 use tokio::sync::watch;
 
+use super::confirmations::Confirmations;
 use super::ring::Ring;
 use super::snapshot::PinnedSnapshot;
 use crate::agreement::INCIDENT_SHOWN;
@@ -19,15 +20,6 @@ pub const STORE_FULL: &str = "blocks of the store";
 
 /// How long that finding stays after blocks have given way, which frees much capacity at once.
 const GAVE_WAY_MS: u64 = INCIDENT_SHOWN.as_secs() * 1000;
-
-/// Bytes of deltas that are held for readers of a snapshot, per key of that snapshot. While a
-/// reader that is faster than the changes reads a snapshot, the changes are smaller than it: 8
-/// bytes a key. Twice that is allowed, because small deltas take more memory than bytes on the wire.
-/// It is also what a reader that hangs can cost, besides the blocks that its snapshot keeps.
-const HELD_BYTES_PER_KEY: u64 = 16;
-
-/// The same for each publisher's names, spaces and status.
-const HELD_BYTES_PER_PUBLISHER: u64 = 1024;
 
 /// Shared by a watched state, its writers and its watchers. No lock is held across an await.
 #[derive(Debug)]
@@ -44,6 +36,8 @@ pub(crate) struct SharedState {
 #[derive(Debug)]
 pub(crate) struct Core {
     pub(crate) ring: Ring,
+    /// `None` if batches are committed by being applied here.
+    pub(crate) confirmations: Option<Confirmations>,
     /// The state's, for those who must not wait for a batch.
     pub(crate) configuration: Option<Configuration>,
     /// The snapshot that watchers are reading, if any.
@@ -70,7 +64,8 @@ pub(crate) struct Core {
 impl Core {
     pub(crate) fn at(state: &State, revision: Revision, settings: &StateSettings) -> Self {
         Self {
-            ring: Ring::new(revision, state.fingerprint(), settings.ring_bytes),
+            ring: Ring::new(revision, state.fingerprint(), settings),
+            confirmations: None,
             configuration: state.configuration(),
             pinned: None,
             pinned_readers: 0,
@@ -95,8 +90,10 @@ impl Core {
 
     /// Records the deltas of the batch that has led to `state`.
     pub(crate) fn applied(&mut self, state: &State, deltas: Vec<Delta>) -> Revision {
-        let applied_at_ms = steady_ms();
-        let revision = self.ring.push(applied_at_ms, deltas, state.fingerprint());
+        let revision = Revision(self.ring.head().0 + 1);
+        let at_ms = self.time_of(revision);
+        self.ring.fit_to(state);
+        self.ring.push(at_ms, deltas, state.fingerprint());
         self.configuration = state.configuration();
         self.batches += 1;
 
@@ -109,10 +106,19 @@ impl Core {
             self.pinned = None;
         }
 
-        self.report_full(state, applied_at_ms);
-        self.report_spaces_full(state, applied_at_ms);
+        let now_ms = steady_ms();
+        self.report_full(state, now_ms);
+        self.report_spaces_full(state, now_ms);
         self.counters = *state.counters();
         revision
+    }
+
+    /// The time that a [`WatchItem`](crate::WatchItem) of the newest revision gets now.
+    pub(crate) fn time_of(&mut self, head: Revision) -> u64 {
+        match &mut self.confirmations {
+            Some(confirmations) => confirmations.reach(head),
+            None => steady_ms(),
+        }
     }
 
     /// The finding stays until a tenth is free: a full store dips below its limit with each removal.
@@ -173,14 +179,11 @@ impl Core {
             return Arc::clone(pinned);
         }
 
-        let stats = state.stats();
-        let bytes = (stats.memberships + stats.route_keys) * HELD_BYTES_PER_KEY
-            + stats.publishers * HELD_BYTES_PER_PUBLISHER;
-        self.ring.held_bytes_max = usize::try_from(bytes).unwrap_or(usize::MAX);
-
+        let revision = self.ring.head();
         let pinned = Arc::new(PinnedSnapshot {
             state: state.clone(),
-            revision: self.ring.head(),
+            revision,
+            at_ms: self.time_of(revision),
         });
         self.pinned = Some(Arc::clone(&pinned));
         pinned

@@ -37,6 +37,13 @@ pub fn register_state_metrics(
             counters.blocks_refused,
         );
 
+        let history_bytes = watched.shared.core.lock().ring.bytes();
+        scrape.gauge(
+            "kvatlas_store_history_bytes",
+            "Memory of the recent changes that scorers catch up from",
+            history_bytes as u64,
+        );
+
         let rules = u64::from(Rules::of(watched.configuration()).0);
         scrape.gauge(
             "kvatlas_store_rules_version",

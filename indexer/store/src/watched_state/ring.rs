@@ -1,12 +1,31 @@
-//! Recent deltas by revision, bounded in bytes.
+//! Recent deltas by revision.
+//!
+//! The ring always keeps `ring_bytes`. Beyond that it keeps the deltas that an open watch has yet to
+//! read, and those of the last `ring_time` for readers that come back. It does so only while they
+//! cost a reader less than a snapshot, which also bounds what a reader that hangs can cost.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
+use indexer_state::State;
 use proto_model::{Delta, Fingerprint, Revision};
+use tokio::time::Instant;
 
 use crate::batch::delta_weight;
 use crate::seam::Position;
+use crate::settings::StateSettings;
+
+/// A snapshot has 8 bytes a key. Deltas may have twice that, because small ones take more memory
+/// than bytes on the wire.
+const EXTRA_BYTES_PER_KEY: u64 = 16;
+
+/// The same for each publisher's names, spaces and status.
+const EXTRA_BYTES_PER_PUBLISHER: u64 = 1024;
+
+/// Measuring the state visits every publisher. So it is repeated only when the new deltas amount to
+/// one part in this many of the last result.
+const MEASURE_DIVISOR: usize = 32;
 
 /// What one batch changed.
 #[derive(Debug, Clone)]
@@ -16,6 +35,7 @@ pub(crate) struct Applied {
     pub(crate) deltas: Arc<[Delta]>,
     pub(crate) fingerprint: Option<Fingerprint>,
     bytes: usize,
+    kept_until: Instant,
 }
 
 /// Items with consecutive revisions: `floor + 1 ..= head`.
@@ -25,11 +45,14 @@ pub(crate) struct Ring {
     floor: Revision,
     floor_fingerprint: Option<Fingerprint>,
     bytes: usize,
-    bytes_max: usize,
-    /// How many readers hold the deltas after each revision.
+    bytes_min: usize,
+    time: Duration,
+    /// How many open watches hold the deltas after each revision.
     holds: BTreeMap<Revision, usize>,
-    /// How far held deltas may exceed `bytes_max`.
-    pub(crate) held_bytes_max: usize,
+    /// How far held and young deltas may exceed `bytes_min`.
+    extra_bytes_max: usize,
+    /// Bytes to push until `extra_bytes_max` is measured again.
+    bytes_until_measure: usize,
 }
 
 /// What comes after a position in the ring.
@@ -45,15 +68,21 @@ pub(crate) enum After {
 }
 
 impl Ring {
-    pub(crate) fn new(at: Revision, fingerprint: Option<Fingerprint>, bytes_max: usize) -> Self {
+    pub(crate) fn new(
+        at: Revision,
+        fingerprint: Option<Fingerprint>,
+        settings: &StateSettings,
+    ) -> Self {
         Self {
             items: VecDeque::new(),
             floor: at,
             floor_fingerprint: fingerprint,
             bytes: 0,
-            bytes_max,
+            bytes_min: settings.ring_bytes,
+            time: settings.ring_time,
             holds: BTreeMap::new(),
-            held_bytes_max: 0,
+            extra_bytes_max: 0,
+            bytes_until_measure: 0,
         }
     }
 
@@ -82,6 +111,19 @@ impl Ring {
         self.bytes
     }
 
+    /// Keeps the ring's upper bound in step with the size of a snapshot of `state`.
+    pub(crate) fn fit_to(&mut self, state: &State) {
+        if self.bytes_until_measure > 0 {
+            return;
+        }
+
+        let stats = state.stats();
+        let bytes = (stats.memberships + stats.route_keys) * EXTRA_BYTES_PER_KEY
+            + stats.publishers * EXTRA_BYTES_PER_PUBLISHER;
+        self.extra_bytes_max = usize::try_from(bytes).unwrap_or(usize::MAX);
+        self.bytes_until_measure = self.extra_bytes_max / MEASURE_DIVISOR;
+    }
+
     /// Adds the next revision, and evicts the oldest ones to stay within the limits. A revision
     /// that alone exceeds them is evicted at once.
     pub(crate) fn push(
@@ -100,13 +142,15 @@ impl Ring {
             deltas: deltas.into(),
             fingerprint,
             bytes,
+            kept_until: Instant::now() + self.time,
         });
         self.bytes += bytes;
+        self.bytes_until_measure = self.bytes_until_measure.saturating_sub(bytes);
         self.evict();
         revision
     }
 
-    /// Keeps the deltas after `revision` until [`Self::release`], as far as `held_bytes_max` allows.
+    /// Keeps the deltas after `revision` until [`Self::release`], as far as the bound allows.
     pub(crate) fn hold(&mut self, revision: Revision) {
         *self.holds.entry(revision).or_default() += 1;
     }
@@ -121,13 +165,18 @@ impl Ring {
 
     /// A hold below the floor has lapsed: its reader has lagged.
     fn evict(&mut self) {
-        while self.bytes > self.bytes_max {
-            let may_hold = self.bytes - self.bytes_max <= self.held_bytes_max;
-            if may_hold && self.holds.contains_key(&self.floor) {
+        while self.bytes > self.bytes_min {
+            let has_room = self.bytes - self.bytes_min <= self.extra_bytes_max;
+            if has_room && self.is_oldest_wanted() {
                 break;
             }
             self.drop_oldest();
         }
+    }
+
+    fn is_oldest_wanted(&self) -> bool {
+        let is_young = |oldest: &Applied| Instant::now() < oldest.kept_until;
+        self.holds.contains_key(&self.floor) || self.items.front().is_some_and(is_young)
     }
 
     /// Drops the deltas up to and including `revision`.
@@ -149,6 +198,7 @@ impl Ring {
     pub(crate) fn restart(&mut self, revision: Revision, fingerprint: Option<Fingerprint>) {
         self.items.clear();
         self.bytes = 0;
+        self.bytes_until_measure = 0;
         self.floor = revision;
         self.floor_fingerprint = fingerprint;
     }
@@ -172,10 +222,17 @@ impl Ring {
 mod tests {
     use super::*;
 
+    fn of_size(ring_bytes: usize) -> StateSettings {
+        StateSettings {
+            ring_bytes,
+            ..StateSettings::default()
+        }
+    }
+
     #[test]
     fn forgets_the_oldest_and_knows_it() {
         let item = size_of::<Applied>();
-        let mut ring = Ring::new(Revision(10), None, 2 * item);
+        let mut ring = Ring::new(Revision(10), None, &of_size(2 * item));
         assert!(matches!(ring.after(Revision(10).into()), After::AtHead));
         for revision in 11..=13 {
             assert_eq!(ring.push(revision, Vec::new(), None), Revision(revision));
@@ -192,7 +249,7 @@ mod tests {
 
     #[test]
     fn an_item_beyond_the_bound_leaves_nothing_to_resume_from() {
-        let mut ring = Ring::new(Revision(0), None, 1);
+        let mut ring = Ring::new(Revision(0), None, &of_size(1));
         ring.push(1, Vec::new(), None);
         assert_eq!(
             (ring.floor(), ring.head(), ring.bytes()),

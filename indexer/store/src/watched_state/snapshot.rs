@@ -18,6 +18,7 @@ const PIECE_DELTAS: usize = 512;
 pub(crate) struct PinnedSnapshot {
     pub(crate) state: State,
     pub(crate) revision: Revision,
+    pub(crate) at_ms: u64,
 }
 
 /// Some pieces of a snapshot, and where the next ones begin.

@@ -7,10 +7,9 @@ use futures::stream;
 use proto_model::{Delta, Publisher, Revision};
 use tokio::sync::watch;
 
-use super::core::SharedState;
+use super::core::{Core, SharedState};
 use super::ring::After;
 use super::snapshot::PinnedSnapshot;
-use crate::clocks::steady_ms;
 use crate::seam::{Position, WatchError, WatchItem, WatchStream};
 
 pub(super) fn watch(shared: Arc<SharedState>, after: Option<Position>) -> WatchStream {
@@ -20,7 +19,6 @@ pub(super) fn watch(shared: Arc<SharedState>, after: Option<Position>) -> WatchS
         changed,
         phase: WatchPhase::Start(after),
         guard: None,
-        hold: None,
     };
     // The stream ends after an error, and drops the watcher before yielding that error.
     Box::pin(stream::try_unfold(watcher, |mut watcher| async move {
@@ -34,8 +32,6 @@ struct StateWatcher {
     changed: watch::Receiver<()>,
     phase: WatchPhase,
     guard: Option<WatchGuard>,
-    /// Set from the beginning of a snapshot until the watcher has caught up.
-    hold: Option<RingHold>,
 }
 
 enum WatchPhase {
@@ -56,38 +52,43 @@ enum WatchPhase {
 struct Snapshot {
     pinned: Weak<PinnedSnapshot>,
     at: Position,
+    at_ms: u64,
     last: Option<Publisher>,
     pieces: VecDeque<Arc<[Delta]>>,
     complete: bool,
     _guard: SnapshotGuard,
 }
 
-/// Counts an open watch.
-struct WatchGuard(Arc<SharedState>);
+/// Counts an open watch, and keeps the deltas that it has yet to read in the ring.
+struct WatchGuard {
+    shared: Arc<SharedState>,
+    held_after: Revision,
+}
+
+impl WatchGuard {
+    fn new(shared: &Arc<SharedState>, core: &mut Core) -> Self {
+        let held_after = core.ring.head();
+        core.ring.hold(held_after);
+        core.watchers += 1;
+        core.watches_begun += 1;
+        Self {
+            shared: Arc::clone(shared),
+            held_after,
+        }
+    }
+
+    fn hold_after(&mut self, revision: Revision, core: &mut Core) {
+        core.ring.hold(revision);
+        core.ring
+            .release(std::mem::replace(&mut self.held_after, revision));
+    }
+}
 
 impl Drop for WatchGuard {
     fn drop(&mut self) {
-        self.0.core.lock().watchers -= 1;
-    }
-}
-
-/// Keeps the deltas after `at` in the ring.
-struct RingHold {
-    shared: Arc<SharedState>,
-    at: Revision,
-}
-
-impl RingHold {
-    fn advance(&mut self, to: Revision) {
-        let ring = &mut self.shared.core.lock().ring;
-        ring.hold(to);
-        ring.release(std::mem::replace(&mut self.at, to));
-    }
-}
-
-impl Drop for RingHold {
-    fn drop(&mut self) {
-        self.shared.core.lock().ring.release(self.at);
+        let mut core = self.shared.core.lock();
+        core.watchers -= 1;
+        core.ring.release(self.held_after);
     }
 }
 
@@ -139,13 +140,12 @@ impl StateWatcher {
             let reason = format!("{limit} watches are open already (watchers_max)");
             return Err(WatchError::Unavailable { reason });
         }
-        core.watchers += 1;
-        core.watches_begun += 1;
-        self.guard = Some(WatchGuard(Arc::clone(&self.shared)));
+        let guard = self.guard.insert(WatchGuard::new(&self.shared, &mut core));
 
         if let Some(position) = after
             && !matches!(core.ring.after(position), After::Unknown)
         {
+            guard.hold_after(position.revision, &mut core);
             self.phase = WatchPhase::Live {
                 at: position,
                 heartbeat_due: true,
@@ -163,12 +163,9 @@ impl StateWatcher {
         let state = self.shared.state.lock();
         let mut core = self.shared.core.lock();
         let pinned = core.pin(&state);
-
-        core.ring.hold(pinned.revision);
-        self.hold = Some(RingHold {
-            shared: Arc::clone(&self.shared),
-            at: pinned.revision,
-        });
+        if let Some(guard) = &mut self.guard {
+            guard.hold_after(pinned.revision, &mut core);
+        }
 
         core.pinned_readers += 1;
         core.snapshots += 1;
@@ -178,6 +175,7 @@ impl StateWatcher {
                 revision: pinned.revision,
                 fingerprint: pinned.state.fingerprint(),
             },
+            at_ms: pinned.at_ms,
             last: None,
             pieces: VecDeque::new(),
             complete: false,
@@ -195,11 +193,16 @@ impl StateWatcher {
 
         let at = snapshot.at;
         if snapshot.complete {
+            let end = WatchItem::SnapshotEnd {
+                revision: at.revision,
+                at_ms: snapshot.at_ms,
+                fingerprint: at.fingerprint,
+            };
             self.phase = WatchPhase::Live {
                 at,
                 heartbeat_due: false,
             };
-            return Ok(Some(WatchItem::SnapshotEnd(at.revision, at.fingerprint)));
+            return Ok(Some(end));
         }
 
         let Some(pinned) = snapshot.pinned.upgrade() else {
@@ -228,8 +231,8 @@ impl StateWatcher {
         match read_ring(&self.shared, *at) {
             RingRead::Applied(item, position) => {
                 *at = position;
-                if let Some(hold) = &mut self.hold {
-                    hold.advance(position.revision);
+                if let Some(guard) = &mut self.guard {
+                    guard.hold_after(position.revision, &mut self.shared.core.lock());
                 }
                 return Ok(Some(item));
             }
@@ -241,7 +244,7 @@ impl StateWatcher {
             RingRead::Closed(reason) => return Err(WatchError::Closed { reason }),
             // A resumed or idle watch tells its reader that it is up to date.
             RingRead::UpToDate(heartbeat) if was_due => return Ok(Some(heartbeat)),
-            RingRead::UpToDate(_) => self.hold = None,
+            RingRead::UpToDate(_) => {}
         }
 
         let waited = tokio::time::timeout(self.shared.settings.heartbeat, self.changed.changed());
@@ -292,7 +295,7 @@ fn read_ring(shared: &SharedState, at: Position) -> RingRead {
             Some(reason) => RingRead::Closed(reason.clone()),
             None => RingRead::UpToDate(WatchItem::Heartbeat {
                 revision: at.revision,
-                at_ms: steady_ms(),
+                at_ms: core.time_of(at.revision),
                 fingerprint: core.ring.position().fingerprint,
             }),
         },

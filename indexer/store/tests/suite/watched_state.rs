@@ -56,7 +56,7 @@ async fn read(watched: &WatchedState, after: Option<Revision>) -> (Vec<Publisher
         let deltas = match next(&mut stream).await.expect("an item") {
             WatchItem::SnapshotBegin => continue,
             WatchItem::Snapshot(deltas) => deltas,
-            WatchItem::SnapshotEnd(at, _) => return (names, at),
+            WatchItem::SnapshotEnd { revision: at, .. } => return (names, at),
             WatchItem::Deltas {
                 revision, deltas, ..
             } => {
@@ -156,7 +156,7 @@ async fn a_snapshot_that_is_read_while_the_state_is_replaced_does_not_mix() {
     // The watcher is cut off either during the old snapshot or after its end.
     let error = loop {
         match next(&mut reading).await {
-            Ok(WatchItem::SnapshotEnd(at, _)) => assert_eq!(at, Revision(101)),
+            Ok(WatchItem::SnapshotEnd { revision: at, .. }) => assert_eq!(at, Revision(101)),
             Ok(WatchItem::Snapshot(deltas)) => {
                 let old = |delta: &Delta| match delta {
                     Delta::Status(status) => status.publisher == publisher(1),

@@ -54,7 +54,11 @@ pub(crate) fn snapshot(revision: u64, keys: &[u64]) -> Vec<Result<WatchItem, Wat
     vec![
         Ok(WatchItem::SnapshotBegin),
         Ok(WatchItem::Snapshot(vec![began, stores(keys)].into())),
-        Ok(WatchItem::SnapshotEnd(Revision(revision), None)),
+        Ok(WatchItem::SnapshotEnd {
+            revision: Revision(revision),
+            at_ms: 0,
+            fingerprint: None,
+        }),
     ]
 }
 
@@ -77,7 +81,7 @@ pub(crate) fn deltas(revision: u64, keys: &[u64]) -> Result<WatchItem, WatchErro
 }
 
 /// Says what was so `seconds` ago.
-fn late(revision: u64, seconds: u64) -> Result<WatchItem, WatchError> {
+pub(crate) fn late(revision: u64, seconds: u64) -> Result<WatchItem, WatchError> {
     let now = indexer_store::steady_ms();
     Ok(WatchItem::Heartbeat {
         revision: Revision(revision),
@@ -88,17 +92,33 @@ fn late(revision: u64, seconds: u64) -> Result<WatchItem, WatchError> {
 
 /// Bytes that were held up on the way are not fresh because they arrive.
 #[tokio::test(start_paused = true)]
-async fn what_comes_late_is_as_old_as_it_is() {
-    let mut first = snapshot(5, &[1]);
-    first.extend([late(5, 100), deltas(6, &[2])]);
-    // Without a time only the receipt counts; what is known of later stays.
-    let mut second = snapshot(5, &[1]);
-    second.extend([late(6, 100)]);
-    let (fresh, _) = play(vec![first], 6).await;
-    let (stale, _) = play(vec![second], 6).await;
-    assert!(fresh.age_ms() < 100_000, "{}", fresh.age_ms());
-    assert!(stale.age_ms() >= 100_000, "{}", stale.age_ms());
-    assert_eq!(stale.state(), ReplicaState::Stale);
+async fn age_is_that_of_the_newest_item_with_a_time() {
+    let after = async |last| {
+        let mut items = snapshot(5, &[1]);
+        items.extend([late(5, 1000), last]);
+        play(vec![items], 6).await.0
+    };
+
+    assert!(after(late(6, 0)).await.age_ms() < 1_000_000);
+    for last in [late(6, 1000), deltas(6, &[2])] {
+        let stale = after(last).await;
+        assert!(stale.age_ms() >= 1_000_000, "{}", stale.age_ms());
+        assert_eq!(stale.state(), ReplicaState::Stale);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn age_after_a_snapshot_is_that_of_the_snapshot() {
+    let mut items = snapshot(5, &[1]);
+    items[2] = Ok(WatchItem::SnapshotEnd {
+        revision: Revision(5),
+        at_ms: indexer_store::steady_ms() - 1_000_000,
+        fingerprint: None,
+    });
+
+    let (replica, _) = play(vec![items], 5).await;
+
+    assert!(replica.age_ms() >= 1_000_000, "{}", replica.age_ms());
 }
 
 pub(crate) fn held(replica: &Replica, keys: &[u64]) -> usize {

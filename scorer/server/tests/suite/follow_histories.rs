@@ -13,7 +13,11 @@ async fn a_replica_whose_fingerprint_differs_is_loaded_again_with_a_finding() {
     let (history, at) = (proto_model::HistoryId(1), Revision(5));
     let own = Some(proto_model::Fingerprint { history, hash: 2 });
     let mut first = snapshot(5, &[1]);
-    first[2] = Ok(WatchItem::SnapshotEnd(at, own));
+    first[2] = Ok(WatchItem::SnapshotEnd {
+        revision: at,
+        at_ms: 0,
+        fingerprint: own,
+    });
     let diverged = vec![Err(WatchError::Diverged { at })];
     let (replica, script) = play(vec![first, diverged, snapshot(6, &[9])], 6).await;
     assert_eq!(*script.began.lock(), [None, Some(at), None]);

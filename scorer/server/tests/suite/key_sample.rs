@@ -57,7 +57,11 @@ impl Cluster {
         for item in [
             WatchItem::SnapshotBegin,
             WatchItem::Snapshot(deltas.into()),
-            WatchItem::SnapshotEnd(Revision(self.revision), None),
+            WatchItem::SnapshotEnd {
+                revision: Revision(self.revision),
+                at_ms: indexer_store::steady_ms(),
+                fingerprint: None,
+            },
         ] {
             self.items.try_send(Ok(item)).unwrap();
         }
@@ -68,7 +72,7 @@ impl Cluster {
         self.revision += 1;
         let item = WatchItem::Deltas {
             revision: Revision(self.revision),
-            applied_at_ms: 0,
+            applied_at_ms: indexer_store::steady_ms(),
             deltas: deltas.into(),
             fingerprint: None,
         };

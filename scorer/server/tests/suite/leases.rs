@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use indexer_store::{IndexWriter, clock};
+use indexer_store::{IndexWriter, WatchItem, clock};
 use proto_api::v1::Trust;
 use proto_model::{
-    Batch, Command, IngestorId, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, Medium, Revision,
-    RouteRecorded, Timestamp,
+    Batch, Command, Delta, IngestorId, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, Medium,
+    Revision, RouteRecorded, Timestamp,
 };
 use scorer_server::{ModelsSettings, ScorerSettings, index_listing};
 
 use crate::common::trust::{agreed_trust, reason_of_miss};
 use crate::common::{World, publisher, space, stored, tokens};
+use crate::follow::{late, play, snapshot};
 
 const ENGINES: [&str; 3] = ["c/a:1", "c/b:1", "c/c:1"];
 
@@ -126,4 +127,54 @@ async fn a_prefix_is_lost_with_its_engine_if_only_that_engine_is_unheard() {
         world.append(Command::RenewLease(heard)).await;
         assert_eq!(reason_of_miss(&world, tokens(2, 9), "b:1").await, expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unheard_engine_is_listed_as_behind_only_while_its_events_arrive() {
+    let world = World::new().await;
+    let behind = || {
+        let (rows, _) = index_listing(world.scorer.engines()).expect("listed");
+        rows.iter().map(|row| row.behind).collect::<Vec<_>>()
+    };
+    let heard = renewal(1, 1, &[(0, true), (1, true)]);
+    world.append(Command::RenewLease(heard)).await;
+    fill(&world).await;
+
+    tokio::time::advance(Lease::DURATION + Duration::from_secs(2)).await;
+    assert_eq!(behind(), [false; 3], "the ingestor may have died");
+
+    fill(&world).await;
+    assert_eq!(behind(), [true, true, false]);
+
+    tokio::time::advance(3 * Lease::DURATION).await;
+    assert_eq!(behind(), [false; 3]);
+}
+
+/// Nodes that have all restarted commit a renewal that was logged before the outage.
+#[tokio::test(start_paused = true)]
+async fn lease_from_before_an_outage_is_not_new_when_it_arrives() {
+    let mut term = renewal(1, 1, &[]).term;
+    term.renewed_at = clock();
+    term.heard_at = term.renewed_at;
+    let heard = LeasedPublisher {
+        publisher: publisher("a", 0),
+        unheard_since: None,
+    };
+    let undated = WatchItem::Deltas {
+        revision: Revision(6),
+        applied_at_ms: 0,
+        deltas: [Delta::LeaseRenewed {
+            term,
+            publishers: Some([heard].into()),
+        }]
+        .into(),
+        fingerprint: None,
+    };
+    let mut items = snapshot(5, &[1]);
+    items.extend([late(5, 25), Ok(undated)]);
+
+    let (replica, _) = play(vec![items], 6).await;
+
+    let now = tokio::time::Instant::now();
+    assert!(replica.content().directory().unheard_ms(0, now) >= 25_000);
 }

@@ -45,6 +45,7 @@ pub fn raft_settings(config: &Config) -> Result<RaftSettings> {
     settings.member_pattern = section.member_pattern.clone();
     settings.state = state_settings(&section.source());
     settings.state.ring_bytes = section.history.as_usize();
+    settings.state.ring_time = RaftSettings::HISTORY_TIME;
     settings.tls = store_client_tls(&section.tls)?;
     settings.tuning = section.raft.clone();
     Ok(settings)

@@ -26,7 +26,8 @@ pub(super) fn endpoints(
     }
 
     let mut found = trust::diagnose(&heard, context);
-    for endpoint in &heard {
+    found.extend(slow_ingestion(&heard, now_s, context));
+    for endpoint in heard.iter().filter(|endpoint| !endpoint.behind) {
         found.extend(lack_of_contact(endpoint, now_s, silent_after_s, context));
     }
     found.extend(without_events(&heard, &unheard, context));
@@ -105,6 +106,43 @@ fn without_events(
             }),
     );
     found
+}
+
+/// One finding for all engines whose events arrive late, because they have one cause.
+fn slow_ingestion(
+    endpoints: &[&EndpointInfo],
+    now_s: u64,
+    context: &PublisherContext<'_>,
+) -> Option<Diagnosis> {
+    if context.is_scorer_stale {
+        return None;
+    }
+
+    // The time without contact bounds the error of an engine's clock.
+    let lag_s = |endpoint: &EndpointInfo| {
+        let by_events = now_s.saturating_sub(endpoint.last_event_us / 1_000_000);
+        by_events.min(endpoint.unheard_ms / 1000)
+    };
+    let behind: Vec<_> = endpoints
+        .iter()
+        .filter(|endpoint| endpoint.behind)
+        .collect();
+    let furthest = behind.iter().max_by_key(|endpoint| lag_s(endpoint))?;
+
+    let seen = format!(
+        "trust suspect: the KV events of {} of {} engines arrive late; {} is {} s behind",
+        behind.len(),
+        endpoints.len(),
+        publisher_name(furthest),
+        lag_s(furthest)
+    );
+    Some(warning(
+        "ingestors",
+        &seen,
+        "events that are indexed within a second",
+        "wait, if an outage has just ended. Otherwise the ingestors cannot keep up: give them more CPU, \
+         or add one. If kvatlas_ingest_append_seconds is high, the store needs more CPU or a faster disk",
+    ))
 }
 
 fn lack_of_contact(
@@ -204,6 +242,26 @@ mod tests {
     #[test]
     fn a_healthy_fleet_has_no_findings() {
         assert_eq!(at(&[endpoint(Trust::Exact)], 1_010), []);
+    }
+
+    #[test]
+    fn slow_ingestor_has_one_finding_and_hides_no_lost_engine() {
+        let unheard = |host: u8, behind| EndpointInfo {
+            address: format!("10.0.0.{host}:8000"),
+            unheard_ms: 90_000,
+            behind,
+            ..endpoint(Trust::Suspect)
+        };
+
+        let found = at(
+            &[unheard(1, true), unheard(2, true), unheard(3, false)],
+            1_040,
+        );
+
+        assert_eq!(found.len(), 2, "{found:?}");
+        assert!(found[0].seen.contains("2 of 3 engines arrive late"));
+        assert!(found[0].seen.contains("40 s behind"));
+        assert_eq!(found[1].subject, "c/10.0.0.3:8000#0");
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::v1::{ModelInfo, ReplicaState, StatsResponse};
 
-/// A replica that has had no message from its store for longer than this is reported.
+/// A replica that is older than this is reported, even if it counts as live.
 const AGE_LIMIT_MS: u64 = 10_000;
 
 /// Checks that the scorer follows its stores, and that the index is not full.
@@ -58,19 +58,41 @@ fn not_followed(subject: String, state: i32, age_ms: u64, trouble: &str) -> Opti
         return None;
     }
 
-    let trouble = match trouble {
-        "" => "no reason is known",
-        trouble => trouble,
-    };
+    if trouble.is_empty() {
+        return Some(behind(subject, state, age_ms));
+    }
+
     Some(Diagnosis {
         level: Level::Error,
         subject,
-        seen: format!("the store last answered {} s ago: {trouble}", age_ms / 1000),
+        seen: format!("not up to date for {} s: {trouble}", age_ms / 1000),
         expected: "changes, or a heartbeat each second".to_owned(),
         advice: "bring the store back (kvatlas store status --at NODE shows its nodes); until \
                  then the scorer uses the index that it has"
             .to_owned(),
     })
+}
+
+/// The finding for a replica whose store is sending.
+fn behind(subject: String, state: ReplicaState, age_ms: u64) -> Diagnosis {
+    let seconds = age_ms / 1000;
+    let seen = match state {
+        ReplicaState::Starting => {
+            format!("the scorer is loading the index, {seconds} s after its start")
+        }
+        _ => format!("the scorer is {seconds} s behind its store, whose changes still arrive"),
+    };
+
+    Diagnosis {
+        level: Level::Error,
+        subject,
+        seen,
+        expected: "an index that is less than a few seconds old".to_owned(),
+        advice:
+            "wait, if the scorer has just started or reconnected. Otherwise it cannot keep up: \
+                 give it more CPU, or more bandwidth to the store"
+                .to_owned(),
+    }
 }
 
 pub(super) fn models(stats: &StatsResponse) -> Vec<Diagnosis> {
@@ -292,6 +314,20 @@ mod tests {
         assert_eq!(found.len(), 1);
         assert_eq!(found[0].subject, "replica of west");
         assert!(found[0].seen.contains("no majority"));
+    }
+
+    #[test]
+    fn slow_scorer_is_reported_as_behind_and_not_as_an_outage() {
+        let stats = StatsResponse {
+            state: ReplicaState::Stale.into(),
+            age_ms: 13_400,
+            ..Default::default()
+        };
+
+        let found = index(&stats);
+
+        assert!(found[0].seen.contains("13 s behind"), "{found:?}");
+        assert!(found[0].advice.contains("more CPU"), "{found:?}");
     }
 
     #[test]

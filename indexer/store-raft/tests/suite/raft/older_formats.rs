@@ -44,7 +44,7 @@ async fn is_sweeping(node: &TestNode) -> bool {
     loop {
         match watch.next().await.expect("an item").expect("no error") {
             WatchItem::Snapshot(piece) if piece.iter().any(shows_sweep) => return true,
-            WatchItem::SnapshotEnd(..) => return false,
+            WatchItem::SnapshotEnd { .. } => return false,
             _ => {}
         }
     }

@@ -12,7 +12,7 @@ fn others(id: u64) -> Vec<u64> {
     (1..=3).filter(|other| *other != id).collect()
 }
 
-/// A partitioned node ends its watches; it must not send heartbeats.
+/// A partitioned node ends its watches. Until then its heartbeats have the time of its last contact.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readers_of_a_cut_off_node_are_sent_away() {
     let cluster = Cluster::with_net(3, |_| {}).await;
@@ -35,6 +35,10 @@ async fn readers_of_a_cut_off_node_are_sent_away() {
     assert!(matches!(ended, WatchError::Unavailable { .. }), "{ended}");
     let before = node.store.status().age_ms.expect("it once was at the head");
     assert!(newest > 0, "it was never fresh");
+    assert!(
+        newest + before <= indexer_store::steady_ms() + 1_000,
+        "a heartbeat was fresher than its node"
+    );
     assert!(
         before >= 3_000,
         "sent away after {before} ms, while it could be fresh"

@@ -1,158 +1,150 @@
 //! Translates timestamps from a node's clock to this process's clock.
 
-use std::time::Duration;
+use proto_api::v1;
+use proto_api::v1::watch_response::Item;
 
-use tokio::time::Instant;
-
-use crate::clocks::steady_ms;
 use crate::seam::WatchItem;
 
 /// The smallest offset is taken over the current window and the previous one. Older offsets are
-/// dropped, because clocks drift, and because those of 110cea05 and before can step.
-const WINDOW: Duration = Duration::from_secs(5 * 60);
+/// dropped, because clocks drift.
+const WINDOW_MS: u64 = 5 * 60_000;
 
-/// Estimates one node's clock from the items of one watch.
+/// An item that is older than this when it is sent belongs to a backlog.
+const BACKLOG_MS: u64 = 2_000;
+
+/// Estimates one node's clock from the messages of one watch.
 ///
-/// An item's offset is the local time of its arrival minus its timestamp: the clock skew plus the
-/// transit time. The item with the smallest offset is assumed to have no delay, so any larger
-/// offset is delay. A delay common to all items is indistinguishable from skew.
+/// A message's offset is the local time of its arrival minus the time at which the node sent it: the
+/// clock skew plus the transit time. The message with the smallest offset is assumed to have taken no
+/// time, so ages leave out the link's latency.
 #[derive(Debug)]
 pub(super) struct NodeClock {
-    begin: Instant,
-    /// The smallest offset of the previous window.
-    previous: Option<i64>,
-    current: Option<MinOffset>,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct MinOffset {
+    window_began_ms: u64,
     offset: i64,
-    since: Instant,
+    previous_offset: i64,
 }
 
 impl NodeClock {
-    pub(super) fn new() -> Self {
-        Self {
-            begin: Instant::now(),
-            previous: None,
-            current: None,
-        }
+    pub(super) fn new(first: &v1::WatchResponse, now_ms: u64) -> Self {
+        let mut clock = Self {
+            window_began_ms: now_ms,
+            offset: i64::MAX,
+            previous_offset: i64::MAX,
+        };
+        clock.observe(first, now_ms);
+        clock
     }
 
-    /// Rewrites the item's timestamp to the best estimate on this process's clock.
-    pub(super) fn translate(&mut self, mut item: WatchItem) -> WatchItem {
+    /// Learns from a message that has arrived at `now_ms`.
+    pub(super) fn observe(&mut self, message: &v1::WatchResponse, now_ms: u64) {
+        let item_ms = match &message.item {
+            Some(Item::Changes(changes)) => changes.applied_at_ms,
+            Some(Item::Heartbeat(heartbeat)) => heartbeat.at_ms,
+            _ => 0,
+        };
+        // Nodes up to 0.2.0 give only the item's time.
+        let sent_at_ms = message.sent_at_ms.max(item_ms);
+        if sent_at_ms == 0 {
+            return;
+        }
+
+        // A backlog fills the connection's buffers. Its messages wait there, which must not be
+        // taken for drift, however long it lasts.
+        if sent_at_ms - item_ms > BACKLOG_MS {
+            self.window_began_ms = now_ms;
+        } else if now_ms >= self.window_began_ms + WINDOW_MS {
+            self.previous_offset = std::mem::replace(&mut self.offset, i64::MAX);
+            self.window_began_ms = now_ms;
+        }
+
+        let offset = now_ms.wrapping_sub(sent_at_ms).cast_signed();
+        self.offset = self.offset.min(offset);
+    }
+
+    /// Rewrites the time of an item whose messages were observed.
+    pub(super) fn translate(&self, mut item: WatchItem) -> WatchItem {
         if let WatchItem::Deltas {
             applied_at_ms: at_ms,
             ..
         }
-        | WatchItem::Heartbeat { at_ms, .. } = &mut item
+        | WatchItem::Heartbeat { at_ms, .. }
+        | WatchItem::SnapshotEnd { at_ms, .. } = &mut item
         {
             *at_ms = self.local_ms(*at_ms);
         }
         item
     }
 
-    fn local_ms(&mut self, at_ms: u64) -> u64 {
+    fn local_ms(&self, at_ms: u64) -> u64 {
         // Zero means unknown.
         if at_ms == 0 {
             return 0;
         }
-        let delay = self.delay(Instant::now(), at_ms);
-        steady_ms().saturating_sub(delay).max(1)
+        at_ms.saturating_add_signed(self.offset.min(self.previous_offset))
     }
-
-    /// The delay in milliseconds, relative to the fastest item, of an item that arrived at `now`
-    /// with the node's timestamp `at_ms`.
-    fn delay(&mut self, now: Instant, at_ms: u64) -> u64 {
-        let local = milliseconds(now.saturating_duration_since(self.begin));
-        let offset = local.saturating_sub(i64::try_from(at_ms).unwrap_or(i64::MAX));
-
-        let fresh = MinOffset { offset, since: now };
-        let current = match self.current {
-            None => fresh,
-            Some(smallest) => match now.saturating_duration_since(smallest.since) {
-                age if age < WINDOW => MinOffset {
-                    offset: smallest.offset.min(offset),
-                    since: smallest.since,
-                },
-                age => {
-                    self.previous = (age < 2 * WINDOW).then_some(smallest.offset);
-                    fresh
-                }
-            },
-        };
-        self.current = Some(current);
-
-        let smallest = self
-            .previous
-            .map_or(current.offset, |previous| previous.min(current.offset));
-        offset.saturating_sub(smallest).unsigned_abs()
-    }
-}
-
-fn milliseconds(time: Duration) -> i64 {
-    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Items as (seconds here since the watch began, the node's milliseconds).
-    fn delays<const N: usize>(items: [(f64, u64); N]) -> [u64; N] {
-        let mut clock = NodeClock::new();
-        let begin = clock.begin;
-        items.map(|(seconds, at)| clock.delay(begin + Duration::from_secs_f64(seconds), at))
+    /// The node's clock is an hour ahead.
+    const LOCAL_MS: u64 = 1_700_000_000_000;
+    const NODE_MS: u64 = LOCAL_MS + 3_600_000;
+
+    /// The ages of items, from the seconds at which each was current, was sent, and arrived.
+    fn ages<const N: usize>(items: [(u64, Option<u64>, u64); N]) -> [u64; N] {
+        let mut clock = NodeClock::new(&v1::WatchResponse::default(), LOCAL_MS);
+        items.map(|(current, sent, arrived)| {
+            let at_ms = NODE_MS + current * 1000;
+            let message = v1::WatchResponse {
+                item: Some(Item::Heartbeat(v1::Heartbeat {
+                    at_ms,
+                    ..Default::default()
+                })),
+                sent_at_ms: sent.map_or(0, |sent| NODE_MS + sent * 1000),
+            };
+
+            let now_ms = LOCAL_MS + arrived * 1000;
+            clock.observe(&message, now_ms);
+            (now_ms - clock.local_ms(at_ms)) / 1000
+        })
     }
 
     #[test]
-    fn an_item_is_as_late_as_it_is_beyond_the_fastest() {
-        let noon = 1_700_000_000_000;
-        let items = [
-            (0.005, noon),
-            (1.002, noon + 1000),
-            (5.0, noon + 2000),
-            (5.0, noon + 4900),
-            (6.002, noon + 6000),
-        ];
-        assert_eq!(delays(items), [0, 0, 2998, 98, 0]);
+    fn age_includes_a_backlog_from_the_first_message_on() {
+        assert_eq!(ages([(5, Some(30), 30), (7, Some(31), 31)]), [25, 24]);
     }
 
     #[test]
-    fn a_delay_that_was_there_from_the_beginning_cannot_be_seen() {
-        assert_eq!(delays([(3.0, 10_000), (4.0, 11_000)]), [0, 0]);
-        // Once that delay has ended, a new one is visible.
-        let items = [(3.0, 10_000), (4.0, 14_000), (8.0, 15_000)];
-        assert_eq!(delays(items), [0, 0, 3000]);
+    fn age_includes_the_time_in_buffers_however_long_a_backlog_lasts() {
+        let late = |second| (second - 20, Some(second - 8), second);
+
+        let ages = ages([(0, Some(0), 0), late(400), late(800), late(1200)]);
+
+        assert_eq!(ages, [0, 20, 20, 20]);
     }
 
     #[test]
-    fn a_clock_that_was_set_back_is_forgiven_after_some_minutes() {
-        let hour = 3_600_000;
-        let at = |second: u64| second * 1000 + 2 * hour;
-        let items = [
-            (1.0, at(1)),
-            (2.0, at(2) - hour),
-            (299.0, at(299) - hour),
-            (302.0, at(302) - hour),
-            (603.0, at(603) - hour),
-            (904.0, at(904) - hour),
-        ];
-        assert_eq!(delays(items), [0, hour, hour, hour, 0, 0]);
-        // A clock that is set forward is followed at once.
-        let items = [(1.0, at(1)), (2.0, at(2) + hour), (3.0, at(3) + hour)];
-        assert_eq!(delays(items), [0, 0, 0]);
+    fn age_at_an_older_node_is_the_delay_beyond_its_fastest_item() {
+        assert_eq!(ages([(0, None, 0), (2, None, 5), (6, None, 6)]), [0, 3, 0]);
     }
 
     #[test]
-    fn what_carries_no_time_gets_none() {
-        let beat = |at_ms| WatchItem::Heartbeat {
-            revision: proto_model::Revision(1),
-            at_ms,
-            fingerprint: None,
+    fn clock_drift_is_forgotten_after_two_windows() {
+        let drifted = |second| (second - 2, Some(second - 2), second);
+
+        let ages = ages([(0, Some(0), 0), drifted(299), drifted(302), drifted(603)]);
+
+        assert_eq!(ages, [0, 2, 2, 0]);
+    }
+
+    #[test]
+    fn unknown_time_stays_unknown() {
+        let first = v1::WatchResponse {
+            item: None,
+            sent_at_ms: 5,
         };
-        let mut clock = NodeClock::new();
-        assert_eq!(clock.translate(beat(0)), beat(0));
-        assert_ne!(clock.translate(beat(5)), beat(5));
+        assert_eq!(NodeClock::new(&first, LOCAL_MS).local_ms(0), 0);
     }
 }

@@ -8,7 +8,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Streaming};
 
 use super::ClientState;
+use super::clock::NodeClock;
 use super::diagnosis::{SLOW, failure, unavailable};
+use crate::clocks::steady_ms;
 use crate::seam::{Position, WatchError};
 
 /// The server splits messages far below this size.
@@ -17,6 +19,7 @@ const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// A watch at one node that has sent its first item.
 pub(super) struct NodeWatch {
     pub(super) address: String,
+    pub(super) clock: NodeClock,
     pub(super) first: Option<v1::WatchResponse>,
     pub(super) stream: Streaming<v1::WatchResponse>,
 }
@@ -95,8 +98,12 @@ async fn open_at(
 ) -> Result<NodeWatch, StoreFailure> {
     let settings = &client.settings;
     let tls = settings.tls.is_some();
-    let channel = settings.channel(address).map_err(unavailable)?;
-    let mut store = StoreClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let channel = settings
+        .dialer(address)
+        .map_err(unavailable)?
+        .connect_lazy();
+    let mut store = StoreClient::with_interceptor(channel, client.nodes.expected_store())
+        .max_decoding_message_size(MESSAGE_BYTES_MAX);
     let request = Request::new(v1::WatchRequest {
         after: after.map(|position| position.revision.0),
         fingerprint: after
@@ -117,12 +124,11 @@ async fn open_at(
         .map_err(|_| unavailable(format!("said nothing within {limit:?}")))?
         .map_err(|status| failure(&status, tls))?;
 
-    if first.is_none() {
-        return Err(unavailable("ended the watch unexpectedly"));
-    }
+    let first = first.ok_or_else(|| unavailable("ended the watch unexpectedly"))?;
     Ok(NodeWatch {
         address: address.to_owned(),
-        first,
+        clock: NodeClock::new(&first, steady_ms()),
+        first: Some(first),
         stream,
     })
 }

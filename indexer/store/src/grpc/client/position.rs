@@ -113,10 +113,11 @@ impl ResumePosition {
 
         self.at = Some(revision);
         self.within_snapshot = false;
-        Ok(MessageAction::Deliver(WatchItem::SnapshotEnd(
+        Ok(MessageAction::Deliver(WatchItem::SnapshotEnd {
             revision,
+            at_ms: end.at_ms,
             fingerprint,
-        )))
+        }))
     }
 
     /// The revision that changes and heartbeats continue from. `what` names the item for the fault.

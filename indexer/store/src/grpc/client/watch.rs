@@ -7,10 +7,10 @@ use proto_api::{InvalidResponse, StoreFailure};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::ClientState;
-use super::clock::NodeClock;
 use super::connect::{NodeWatch, open};
 use super::fault::NodeFault;
 use super::position::{MessageAction, ResumePosition};
+use crate::clocks::steady_ms;
 use crate::seam::{Position, WatchError, WatchItem, WatchStream};
 
 pub(super) fn watch(client: Arc<ClientState>, after: Option<Position>) -> WatchStream {
@@ -18,7 +18,6 @@ pub(super) fn watch(client: Arc<ClientState>, after: Option<Position>) -> WatchS
         position: ResumePosition::new(after, client.settings.revision_bytes_max),
         client,
         node: None,
-        clock: NodeClock::new(),
         failing: None,
     };
     // The stream ends after an error, and drops the watcher before yielding that error.
@@ -32,8 +31,6 @@ struct RemoteWatcher {
     client: Arc<ClientState>,
     position: ResumePosition,
     node: Option<NodeWatch>,
-    /// The clock of `node`.
-    clock: NodeClock,
     /// Set while nodes accept the watch and fail before they deliver anything.
     failing: Option<Failing>,
 }
@@ -48,19 +45,16 @@ impl RemoteWatcher {
         loop {
             let mut node = match self.node.take() {
                 Some(node) => node,
-                None => {
-                    // Boxed, because connecting takes a large future and is rare.
-                    let node = Box::pin(open(&self.client, self.position.at())).await?;
-                    self.clock = NodeClock::new();
-                    node
-                }
+                // Boxed, because connecting takes a large future and is rare.
+                None => Box::pin(open(&self.client, self.position.at())).await?,
             };
 
             match self.read(&mut node).await {
                 Ok(MessageAction::Deliver(item)) => {
+                    let item = node.clock.translate(item);
                     self.node = Some(node);
                     self.failing = None;
-                    return Ok(self.clock.translate(item));
+                    return Ok(item);
                 }
                 Ok(MessageAction::Incomplete) => self.node = Some(node),
                 Ok(MessageAction::NeedsSnapshot(at)) => return Err(WatchError::Lagged { at }),
@@ -74,6 +68,10 @@ impl RemoteWatcher {
     }
 
     async fn read(&mut self, node: &mut NodeWatch) -> Result<MessageAction, NodeFault> {
+        if !self.client.nodes.contains(&node.address) {
+            return Err(NodeFault::NoMember);
+        }
+
         let silent = self.client.settings.watch_silent;
         let message = match node.first.take() {
             Some(first) => first,
@@ -83,6 +81,7 @@ impl RemoteWatcher {
                 .map_err(|status| StoreFailure::from(&status))?
                 .ok_or(NodeFault::Finished)?,
         };
+        node.clock.observe(&message, steady_ms());
 
         let bytes = message.wire_len();
         self.client.metrics.watch_bytes.inc_by(bytes as u64);

@@ -7,6 +7,7 @@ use proto_api::v1::watch_response::Item;
 use proto_model::{Delta, Revision};
 
 use crate::batch::delta_weight;
+use crate::clocks::steady_ms;
 use crate::seam::{Position, WatchItem};
 
 /// Most revisions in one message, so that building a message never takes long.
@@ -20,7 +21,7 @@ pub(super) type SizedMessage = (v1::WatchResponse, usize);
 /// A message has several whole revisions, or a part of one (`more` is set). After a
 /// message without `more`, a reader has the whole revision that it names.
 pub(super) struct MessageBuilder {
-    bytes_max: usize,
+    pub(super) bytes_max: usize,
     /// Whole revisions collected for the next message.
     gathered: Option<v1::Changes>,
     gathered_bytes: usize,
@@ -143,7 +144,10 @@ impl SplitRevision {
 }
 
 fn message(item: Item) -> v1::WatchResponse {
-    v1::WatchResponse { item: Some(item) }
+    v1::WatchResponse {
+        item: Some(item),
+        sent_at_ms: steady_ms(),
+    }
 }
 
 impl From<WatchItem> for v1::WatchResponse {
@@ -158,7 +162,8 @@ impl From<WatchItem> for v1::WatchResponse {
             WatchItem::Snapshot(deltas) => Item::Snapshot(v1::SnapshotPiece {
                 deltas: wire(&deltas),
             }),
-            WatchItem::SnapshotEnd(..) => Item::SnapshotEnd(v1::SnapshotEnd {
+            WatchItem::SnapshotEnd { at_ms, .. } => Item::SnapshotEnd(v1::SnapshotEnd {
+                at_ms,
                 revision,
                 fingerprint,
             }),

@@ -26,6 +26,10 @@ use crate::seam::WatchStream;
 /// Approximate size of one message.
 const MESSAGE_BYTES: usize = 256 << 10;
 
+/// The reader sets its clock by the fastest message. In a backlog that is the first one, so it is
+/// small enough to pass a narrow link quickly.
+const FIRST_MESSAGE_BYTES: usize = 4 << 10;
+
 pub(super) struct WatchMessages {
     source: Arc<Mutex<WatchSource>>,
     messages: MessageBuilder,
@@ -66,7 +70,7 @@ impl WatchMessages {
         metrics.watches.inc();
         Self {
             source,
-            messages: MessageBuilder::new(MESSAGE_BYTES),
+            messages: MessageBuilder::new(FIRST_MESSAGE_BYTES),
             end: None,
             ended: false,
             drained: Box::pin(drain.cancelled_owned()),
@@ -118,6 +122,7 @@ impl Stream for WatchMessages {
 
         self.gather(cx);
         if let Some((message, bytes)) = self.messages.pop() {
+            self.messages.bytes_max = MESSAGE_BYTES;
             self.metrics.watch_messages.inc();
             self.metrics.watch_bytes.inc_by(bytes as u64);
             self.source.lock().idle_since = Some(Instant::now());

@@ -114,7 +114,7 @@ pub(crate) async fn content(store: &EmbeddedStore) -> Vec<String> {
     loop {
         match watch.next().await.expect("an item").expect("no error") {
             WatchItem::Snapshot(piece) => deltas.extend_from_slice(&piece),
-            WatchItem::SnapshotEnd(_, _) => break,
+            WatchItem::SnapshotEnd { .. } => break,
             _ => {}
         }
     }

@@ -1,7 +1,10 @@
-//! Readers whose snapshot takes longer than the ring lasts, and writers of large batches.
+//! Readers that need more than the ring always keeps, and writers of large batches.
 
-use futures::FutureExt;
-use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWriter, WatchError};
+use std::time::Duration;
+
+use futures::{FutureExt, StreamExt};
+use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter, WatchError};
+use proto_model::Batch;
 
 use super::batch::stored;
 use super::reader::Reader;
@@ -11,9 +14,10 @@ const RING_BYTES: usize = 16 << 10;
 /// Blocks of one publisher, which fill one piece of a snapshot: twice the ring.
 const BLOCKS: u64 = 4_000;
 
-async fn filled() -> EmbeddedStore {
+async fn filled(ring_time: Duration) -> EmbeddedStore {
     let mut settings = EmbeddedSettings::default();
     settings.state.ring_bytes = RING_BYTES;
+    settings.state.ring_time = ring_time;
     let store = EmbeddedStore::in_memory(settings);
     for number in 1..=20 {
         let batch = stored(number, 0, BLOCKS);
@@ -24,7 +28,7 @@ async fn filled() -> EmbeddedStore {
 
 #[tokio::test]
 async fn a_reader_that_is_a_little_faster_than_the_changes_catches_up() {
-    let store = filled().await;
+    let store = filled(Duration::ZERO).await;
     let (mut reader, mut sequence) = (Reader::new(&store), 0);
     let mut peak = 0;
     while reader.at != Some(store.revision()) {
@@ -44,24 +48,72 @@ async fn a_reader_that_is_a_little_faster_than_the_changes_catches_up() {
 
 #[tokio::test]
 async fn a_reader_that_hangs_holds_a_bounded_ring_and_cuts_off_no_later_one() {
-    let store = filled().await;
+    let store = filled(Duration::ZERO).await;
     let mut hung = Reader::new(&store);
     hung.step().await.expect("the snapshot begins");
-    let (first, mut sequence) = (store.revision(), 0);
+    let first = store.revision();
     while store.stats().resumable <= first {
-        let change = stored(21, sequence, 1_000);
-        store.append(&change).await.expect("taken");
-        sequence += 1;
+        store.append(&Batch::default()).await.expect("taken");
         assert!(store.stats().ring_bytes < 20 * BLOCKS * 33 + RING_BYTES as u64);
     }
     assert!(store.stats().ring_bytes <= RING_BYTES as u64, "it is freed");
     let mut later = Reader::new(&store);
     later.step().await.expect("the snapshot begins");
-    let change = stored(21, sequence, BLOCKS);
+    let change = stored(21, 0, BLOCKS);
     let last = store.append(&change).await.expect("taken").revision;
     let error = hung.step().await.expect_err("cut off");
     assert!(matches!(error, WatchError::Lagged { .. }), "{error}");
     assert_eq!(later.follow(&store, last).await, 0);
+}
+
+/// Appends changes of ten times the ring, which are a quarter of a snapshot.
+async fn outrun_the_ring(store: &EmbeddedStore) {
+    for sequence in 0..20 {
+        let change = stored(21, sequence, 1_000);
+        store.append(&change).await.expect("taken");
+    }
+}
+
+#[tokio::test]
+async fn history_waits_for_a_connected_reader_that_falls_behind() {
+    let store = filled(Duration::ZERO).await;
+    let before = store.revision();
+    let mut items = store.watch(Some(before));
+    items.next().await.expect("open").expect("a heartbeat");
+
+    outrun_the_ring(&store).await;
+    assert_eq!(store.stats().resumable, before);
+
+    drop(items);
+    assert!(store.stats().ring_bytes <= RING_BYTES as u64, "it is freed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_lasts_its_time_without_any_reader() {
+    let store = filled(Duration::from_secs(40)).await;
+    let before = store.revision();
+    outrun_the_ring(&store).await;
+    let stats_after = async |seconds| {
+        tokio::time::advance(Duration::from_secs(seconds)).await;
+        store.append(&Batch::default()).await.expect("taken");
+        store.stats()
+    };
+
+    assert!(stats_after(39).await.resumable <= before);
+    assert!(stats_after(2).await.ring_bytes <= RING_BYTES as u64);
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_ends_early_where_a_snapshot_is_smaller() {
+    let store = filled(Duration::from_secs(40)).await;
+    let before = store.revision();
+
+    for _ in 0..30_000 {
+        store.append(&Batch::default()).await.expect("taken");
+    }
+
+    assert!(store.stats().resumable > before);
+    assert!(store.stats().ring_bytes < 20 * BLOCKS * 17);
 }
 
 /// The only blocking thread is taken, so whatever is applied meanwhile is applied on the runtime's.

@@ -1,72 +1,88 @@
-//! An item's timestamp shows its delay in transit, whatever the node's clock skew.
+//! An item's time shows its true age at a remote reader.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, StreamExt};
+use futures::StreamExt;
+use indexer_state::{State, StateLimits};
 use indexer_store::grpc::{RemoteSettings, RemoteStore, StoreServiceSettings};
-use indexer_store::{IndexWatch, WatchItem, WatchStream, steady_ms};
-use proto_model::Revision;
+use indexer_store::{IndexWatch, WatchItem, WatchStream, WatchedState, steady_ms};
+use proto_model::{Batch, Revision};
 use tokio::time::timeout;
 
-use super::node::{Node, PATIENCE, embedded};
+use super::node::{Node, PATIENCE, embedded, quick};
 
-/// A node whose clock is an hour ahead, and whose items take as many seconds as
-/// given until they are sent.
-struct Late {
-    seconds: Vec<u64>,
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn replica_at_ten() -> Arc<WatchedState> {
+    let state = State::new(StateLimits::default());
+    Arc::new(WatchedState::replica(state, Revision(10), quick()))
 }
 
-/// How far ahead the node's clock is.
-const AHEAD_MS: u64 = 3_600_000;
+async fn serve(replica: &Arc<WatchedState>) -> (Node, RemoteStore) {
+    let node = Node::start(&embedded(), replica, StoreServiceSettings::default()).await;
+    let client = RemoteStore::connect(RemoteSettings::new(vec![node.address()])).expect("valid");
+    (node, client)
+}
 
-impl IndexWatch for Late {
-    fn watch_from(&self, _: Option<indexer_store::Position>) -> WatchStream {
-        let begun = steady_ms();
-        let begin = [
-            WatchItem::SnapshotBegin,
-            WatchItem::SnapshotEnd(Revision(1), None),
-        ];
-        let beats = self
-            .seconds
-            .clone()
-            .into_iter()
-            .map(move |seconds| WatchItem::Heartbeat {
-                revision: Revision(1),
-                at_ms: begun + AHEAD_MS - seconds * 1000,
-                fingerprint: None,
-            });
-        stream::iter(begin.into_iter().chain(beats).map(Ok))
-            .chain(stream::pending())
-            .boxed()
+/// The age of the next item that has a revision, rounded to hours; `None` if it is unknown.
+async fn next_age(items: &mut WatchStream) -> Option<u64> {
+    loop {
+        let item = timeout(PATIENCE, items.next()).await.expect("in time");
+        if let WatchItem::Deltas {
+            applied_at_ms: at_ms,
+            ..
+        }
+        | WatchItem::Heartbeat { at_ms, .. }
+        | WatchItem::SnapshotEnd { at_ms, .. } = item.expect("open").expect("an item")
+        {
+            let age = Duration::from_millis(steady_ms() - at_ms);
+            return (at_ms > 0).then(|| age.div_duration_f64(HOUR).round() as u64);
+        }
     }
 }
 
 #[tokio::test]
-async fn a_delay_is_told_apart_from_the_nodes_clock() {
-    let node = Node::start(
-        &embedded(),
-        &Arc::new(Late {
-            seconds: vec![0, 30, 0],
-        }),
-        StoreServiceSettings::default(),
-    )
-    .await;
-    let client = RemoteStore::connect(RemoteSettings::new(vec![node.address()])).expect("valid");
-    let begun = steady_ms();
-    let mut items = client.watch(None);
-    let mut dated = Vec::new();
-    while dated.len() < 3 {
-        let item = timeout(PATIENCE, items.next()).await.expect("in time");
-        if let WatchItem::Heartbeat { at_ms, .. } = item.expect("open").expect("an item") {
-            dated.push((at_ms, steady_ms()));
-        }
+async fn resumed_watch_shows_the_age_of_its_backlog() {
+    let replica = replica_at_ten();
+    replica.confirm(Revision(11), 3 * HOUR);
+    replica.apply(&Batch::default()).expect("open");
+    replica.confirm(Revision(11), Duration::ZERO);
+    let (_node, client) = serve(&replica).await;
+
+    let mut items = client.watch(Some(Revision(10)));
+
+    assert_eq!(next_age(&mut items).await, Some(3));
+    assert_eq!(next_age(&mut items).await, Some(0), "the heartbeat");
+}
+
+#[tokio::test]
+async fn shared_snapshot_is_as_old_as_at_its_first_reader() {
+    let replica = replica_at_ten();
+    replica.confirm(Revision(10), 2 * HOUR);
+    let mut first = replica.watch(None);
+    first.next().await.expect("open").expect("it begins");
+    replica.apply(&Batch::default()).expect("open");
+    replica.confirm(Revision(11), Duration::ZERO);
+    let (_node, client) = serve(&replica).await;
+
+    let mut second = client.watch(None);
+
+    assert_eq!(next_age(&mut second).await, Some(2));
+}
+
+#[tokio::test]
+async fn replica_dates_each_revision_by_the_last_confirmation_that_it_covers() {
+    let replica = replica_at_ten();
+    replica.confirm(Revision(12), 5 * HOUR);
+    replica.confirm(Revision(14), HOUR);
+    for _ in 11..=14 {
+        replica.apply(&Batch::default()).expect("open");
     }
-    let slack = Duration::from_secs(1).as_millis() as u64;
-    for place in [0, 2] {
-        let (at, now) = dated[place];
-        assert!(at <= now && at + slack >= begun, "{place}: {dated:?}");
+
+    let mut items = replica.watch(Some(Revision(10)));
+
+    for expected in [None, Some(5), Some(5), Some(1)] {
+        assert_eq!(next_age(&mut items).await, expected);
     }
-    let (at, now) = dated[1];
-    assert!(at + 30_000 <= now + slack, "{dated:?}");
 }

@@ -91,7 +91,11 @@ impl IndexWatch for Flood {
             Some(_) => vec![],
             None => vec![
                 WatchItem::SnapshotBegin,
-                WatchItem::SnapshotEnd(Revision(0), None),
+                WatchItem::SnapshotEnd {
+                    revision: Revision(0),
+                    at_ms: 0,
+                    fingerprint: None,
+                },
             ],
         };
         let first = after.map_or(1, |after| after.0 + 1);

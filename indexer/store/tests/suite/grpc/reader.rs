@@ -69,7 +69,7 @@ impl Reader {
                 let aside = self.aside.as_mut().expect("a piece within a snapshot");
                 deltas.iter().for_each(|delta| apply(aside, delta));
             }
-            WatchItem::SnapshotEnd(revision, _) => {
+            WatchItem::SnapshotEnd { revision, .. } => {
                 self.held = self.aside.take().expect("an end within a snapshot");
                 assert!(
                     self.furthest <= Some(*revision),

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use crate::publishers::now_micros;
 use anyhow::{Context as _, Result};
 use loadtest_testbed::{LIMIT, loopback};
 use proto_api::v1::store_server::{Store, StoreServer};
@@ -56,6 +57,7 @@ impl ScriptedStore {
         let changes = v1::Changes {
             revision: self.revision,
             deltas: deltas.iter().map(Into::into).collect(),
+            applied_at_ms: now_ms(),
             ..v1::Changes::default()
         };
         let sent = self.changes.send_timeout(changes, LIMIT).await;
@@ -90,12 +92,16 @@ impl Store for SingleWatch {
                 }
                 Err(_) => Item::Heartbeat(v1::Heartbeat {
                     revision,
+                    at_ms: now_ms(),
                     ..v1::Heartbeat::default()
                 }),
             });
 
         let items = snapshot.chain(live);
-        let responses = items.map(|item| v1::WatchResponse { item: Some(item) });
+        let responses = items.map(|item| v1::WatchResponse {
+            item: Some(item),
+            sent_at_ms: now_ms(),
+        });
         Ok(Response::new(Box::pin(responses.map(Ok))))
     }
 
@@ -112,4 +118,8 @@ impl Store for SingleWatch {
     ) -> Result<Response<v1::AppendResponse>, Status> {
         Err(Status::unimplemented("only Watch is served"))
     }
+}
+
+fn now_ms() -> u64 {
+    now_micros() / 1000
 }
