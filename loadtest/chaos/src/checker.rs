@@ -8,6 +8,7 @@ use std::time::Duration;
 use loadtest_engines::Engine;
 use rand::Rng;
 use rand::rngs::SmallRng;
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::chains::{self, AppendedChains};
@@ -15,6 +16,7 @@ use crate::client::{Client, is_transport_error, matched};
 use crate::findings::Findings;
 use crate::fleet::{self, POPULATION, UNIQUE_PROMPTS, unique};
 use crate::incarnations::{Incarnations, ProcessIncarnations};
+use crate::uptime::Uptime;
 
 /// Between two queries.
 const PAUSE: Duration = Duration::from_millis(4);
@@ -27,6 +29,7 @@ pub(crate) struct Checker {
     pub(crate) client: Client,
     /// How often the scorer has been started.
     pub(crate) starts: Arc<AtomicU64>,
+    pub(crate) uptime: Uptime,
     pub(crate) engine_incarnations: Arc<[AtomicU32]>,
     pub(crate) incarnations: Incarnations,
     pub(crate) chains: Vec<AppendedChains>,
@@ -52,6 +55,7 @@ impl Checker {
             if self.starts.load(Ordering::SeqCst) != seen.starts {
                 seen = self.new_process();
             }
+            let sent = Instant::now();
             let checked = match self.random.random_range(0..10) {
                 0..3 => self.check_prompt(&mut seen).await,
                 3..6 => self.check_incarnation(&mut seen).await,
@@ -63,6 +67,9 @@ impl Checker {
                 Err(status) if is_wrong_answer(&status) => {
                     let what = format!("{}: {status}", self.name);
                     self.findings.violation("answer", what);
+                }
+                Err(status) if is_refusal(&status) && self.uptime.owes_answer(sent) => {
+                    self.violation("I26 availability", &format!("refuses a query: {status}"));
                 }
                 Err(_) => self.findings.count("checks_unanswered", 1),
             }
@@ -194,6 +201,11 @@ impl Checker {
         }
         Ok(())
     }
+}
+
+/// The scheduler judges all failures, but it calls too seldom to meet every short one.
+fn is_refusal(status: &Status) -> bool {
+    status.code() == Code::Unavailable && !is_transport_error(status)
 }
 
 /// A scorer may be down, starting or frozen. It must not reject a valid query or fail internally.

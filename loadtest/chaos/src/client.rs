@@ -1,4 +1,4 @@
-//! A gRPC client of one scorer.
+//! A gRPC client of one scorer, with the token of the scheduler's service account.
 
 use std::time::Duration;
 
@@ -6,15 +6,18 @@ use anyhow::Result;
 use loadtest_engines::{BLOCK_SIZE, Prompt};
 use proto_api::v1::block_keys::Form;
 use proto_api::v1::index_client::IndexClient;
+use proto_api::v1::routes_client::RoutesClient;
 use proto_api::v1::score_request::Input;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{
-    BlockKeys, EndpointInfo, ListEndpointsRequest, ScoreRequest, ScoreResponse, StatsRequest,
-    StatsResponse, TokenIds,
+    BlockKeys, EndpointInfo, ListEndpointsRequest, RecordRouteRequest, ScoreRequest, ScoreResponse,
+    StatsRequest, StatsResponse, TokenIds,
 };
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
+use crate::api_server::TOKEN;
 use crate::fleet::{MODEL, anchor};
 
 /// Generous, for a busy machine.
@@ -24,6 +27,8 @@ const CALL_LIMIT: Duration = Duration::from_secs(10);
 pub(crate) struct Client {
     scorer: ScorerClient<Channel>,
     index: IndexClient<Channel>,
+    routes: RoutesClient<Channel>,
+    authorization: AsciiMetadataValue,
 }
 
 impl Client {
@@ -34,7 +39,9 @@ impl Client {
             .connect_lazy();
         Ok(Self {
             scorer: ScorerClient::new(channel.clone()),
-            index: IndexClient::new(channel),
+            index: IndexClient::new(channel.clone()),
+            routes: RoutesClient::new(channel),
+            authorization: format!("Bearer {}", *TOKEN).parse()?,
         })
     }
 
@@ -68,8 +75,29 @@ impl Client {
             input: Some(input),
             ..Default::default()
         };
-        let answer = self.scorer.score(with_timeout(request)).await?;
+        let answer = self.scorer.score(self.request(request)).await?;
         Ok(answer.into_inner())
+    }
+
+    /// The answer has the keys for [`Self::record`].
+    pub(crate) async fn score_for_route(
+        &mut self,
+        model: &str,
+        ids: Vec<u32>,
+    ) -> Result<ScoreResponse, Status> {
+        let request = self.request(ScoreRequest {
+            model: model.to_owned(),
+            input: Some(Input::Tokens(TokenIds { ids })),
+            include_route_keys: true,
+            ..Default::default()
+        });
+        Ok(self.scorer.score(request).await?.into_inner())
+    }
+
+    /// Returns the revision that has the route.
+    pub(crate) async fn record(&mut self, route: RecordRouteRequest) -> Result<u64, Status> {
+        let answer = self.routes.record(self.request(route)).await?;
+        Ok(answer.into_inner().revision)
     }
 
     /// Every endpoint, and the oldest revision that a page was read at.
@@ -82,7 +110,7 @@ impl Client {
                 page_token,
                 ..Default::default()
             };
-            let page = self.index.list_endpoints(with_timeout(request)).await?;
+            let page = self.index.list_endpoints(self.request(request)).await?;
             let page = page.into_inner();
             endpoints.extend(page.endpoints);
             revision = revision.min(page.revision);
@@ -94,7 +122,7 @@ impl Client {
     }
 
     pub(crate) async fn stats(&mut self) -> Result<StatsResponse, Status> {
-        let answer = self.index.stats(with_timeout(StatsRequest {})).await?;
+        let answer = self.index.stats(self.request(StatsRequest {})).await?;
         Ok(answer.into_inner())
     }
 
@@ -102,6 +130,15 @@ impl Client {
     pub(crate) async fn anchor_blocks(&mut self) -> Result<u32, Status> {
         let answer = self.score_hashes(MODEL, &anchor()).await?;
         Ok(longest_match(&answer))
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.set_timeout(CALL_LIMIT);
+        request
+            .metadata_mut()
+            .insert("authorization", self.authorization.clone());
+        request
     }
 }
 
@@ -117,13 +154,7 @@ pub(crate) fn matched(answer: &ScoreResponse, address: &str) -> u32 {
     found.map_or(0, |row| row.matched_blocks)
 }
 
-pub(crate) fn longest_match(answer: &ScoreResponse) -> u32 {
+fn longest_match(answer: &ScoreResponse) -> u32 {
     let matched = answer.endpoints.iter().map(|row| row.matched_blocks);
     matched.max().unwrap_or(0)
-}
-
-fn with_timeout<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.set_timeout(CALL_LIMIT);
-    request
 }

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use self::nodes::DISK_MIB;
 pub(crate) use self::nodes::{StoreNode, Tmpfs};
 use self::replicated_redis::RedisProcess;
+use crate::api_server::ApiServer;
 use crate::fleet::{Fleet, MODEL};
 use crate::links::{Links, Who};
 use crate::member::{CLOCK_VARIABLE, Member};
@@ -44,6 +45,7 @@ pub(crate) struct Cluster {
     pub(crate) scorers: Vec<Scorer>,
     /// Set if the store's port is under TLS.
     pub(crate) certificates: Option<Certificates>,
+    api_server: ApiServer,
     engine_proxies: Vec<Proxy>,
     /// The file system that a standalone's data is on, if it has its own.
     _disk: Option<Tmpfs>,
@@ -57,10 +59,12 @@ impl Cluster {
         fleet: &Fleet,
         warm: Ports,
     ) -> Result<Self> {
+        let links = Links::default();
         let mut cluster = Self {
             settings: settings.clone(),
             bed: testbed(settings, dir),
-            links: Links::default(),
+            api_server: ApiServer::start(dir, &links).await?,
+            links,
             nodes: Vec::new(),
             redis: Vec::new(),
             ingestors: Vec::new(),
@@ -96,17 +100,12 @@ impl Cluster {
 
     pub(crate) async fn start(&mut self) -> Result<()> {
         self.start_replicated_redis().await?;
-        for node in &mut self.nodes {
-            node.member.spawn()?;
-        }
-        for node in &mut self.nodes {
-            node.member.server.ready().await?;
-        }
+        self.start_nodes().await?;
         for member in self.roles() {
             member.spawn()?;
         }
         for member in self.roles() {
-            member.server.ready().await?;
+            member.ready().await?;
         }
         Ok(())
     }
@@ -198,6 +197,7 @@ impl Cluster {
 
     fn add_scorer(&mut self, mut server: Server) {
         server.set(json!({"scorer": {"index_memory": "256MiB"}}));
+        self.api_server.protect(&mut server);
 
         let grpc = server.address(Port::Grpc).port();
         let member = Member::new(Who::Scorer(self.scorers.len()), server, &self.links);

@@ -40,7 +40,10 @@ pub(crate) async fn compare(world: &World, name: &str, mut client: Client) {
         compare_totals(&truths, exact, &mut client).await?;
         let differs = |wrong| differences.push(wrong);
         if let Err(status) = compare_prompts(world, &mut client, differs).await {
-            findings.violation("availability", format!("{name} fails at rest: {status}"));
+            findings.violation(
+                "I26 availability",
+                format!("{name} fails at rest: {status}"),
+            );
         }
         ensure!(differences.is_empty(), "prompts differ");
         Ok(())

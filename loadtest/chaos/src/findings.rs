@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Further violations of a run are only counted.
-const VIOLATIONS_SHOWN: usize = 6;
+/// Further violations of a rule are only counted, so that they do not hide those of other rules.
+const VIOLATIONS_SHOWN: usize = 4;
 
 /// Clones write into the same run.
 #[derive(Clone)]
@@ -21,6 +21,7 @@ pub(crate) struct Run {
     step: String,
     history_lost: bool,
     tail_lost: bool,
+    violations_by_rule: BTreeMap<String, usize>,
     /// The first violations, each with its time, step and rule.
     pub(crate) violations: Vec<String>,
     pub(crate) more_violations: usize,
@@ -35,6 +36,7 @@ impl Run {
             step: "start".to_owned(),
             history_lost: false,
             tail_lost: false,
+            violations_by_rule: BTreeMap::new(),
             violations: Vec::new(),
             more_violations: 0,
             counts: BTreeMap::new(),
@@ -68,11 +70,14 @@ impl Findings {
         self.run.lock().step.clone()
     }
 
-    /// `rule` is an invariant's name, or a word such as `hang`, `exit`, `availability`.
+    /// `rule` is an invariant's name, or a word such as `hang` or `exit`.
     pub(crate) fn violation(&self, rule: &str, what: String) {
         self.log(&format!("VIOLATION of {rule}: {what}"));
         let mut run = self.run.lock();
-        if run.violations.len() < VIOLATIONS_SHOWN {
+        let of_rule = run.violations_by_rule.entry(rule.to_owned()).or_default();
+        *of_rule += 1;
+
+        if *of_rule <= VIOLATIONS_SHOWN {
             let at = run.began.elapsed().as_secs_f64();
             let line = format!("{at:.3} s, step `{}`: {rule}: {what}", run.step);
             run.violations.push(line);

@@ -1,4 +1,7 @@
 //! The simulated network: the quality of every link, by source and target process.
+//!
+//! A proxy's address stands for its process's DNS name. A stale DNS record is simulated by leading
+//! new connections elsewhere, where they stay until they close. That needs no privileges.
 
 use std::cell::LazyCell;
 use std::collections::HashMap;
@@ -10,6 +13,7 @@ use loadtest_engines::{Proxy, Quality};
 use loadtest_testbed::{free_port, loopback};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::task::block_in_place;
 
 /// A process of the system under test, or the suite itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -21,6 +25,7 @@ pub(crate) enum Who {
     Ingestor(usize),
     Scorer(usize),
     Engine(usize),
+    ApiServer,
     /// Also any process that cannot be identified.
     Suite,
 }
@@ -33,6 +38,7 @@ impl std::fmt::Display for Who {
             Self::Ingestor(index) => write!(f, "ingestor {index}"),
             Self::Scorer(index) => write!(f, "scorer {index}"),
             Self::Engine(index) => write!(f, "engine {index}"),
+            Self::ApiServer => f.write_str("the API server"),
             Self::Suite => f.write_str("the suite"),
         }
     }
@@ -50,6 +56,8 @@ struct Inner {
     running: HashMap<u32, Who>,
     /// By target, and then by source. Every other link is open.
     qualities: HashMap<Who, HashMap<Who, Quality>>,
+    /// The port that new connections reach instead, by source and target.
+    stale_dns: HashMap<(Who, Who), u16>,
     connections: Vec<Connection>,
 }
 
@@ -86,6 +94,18 @@ impl Links {
         self.set(other, one, quality);
     }
 
+    /// Leads the connections that `from` makes to `to` from now on to `port`.
+    pub(crate) fn set_stale_dns(&self, from: Who, to: Who, port: u16) {
+        self.inner.lock().stale_dns.insert((from, to), port);
+    }
+
+    pub(crate) fn refresh_dns(&self, of: Who) {
+        self.inner
+            .lock()
+            .stale_dns
+            .retain(|(from, _), _| *from != of);
+    }
+
     pub(crate) fn heal(&self) {
         let mut inner = self.inner.lock();
         inner.qualities.clear();
@@ -98,21 +118,45 @@ impl Links {
     pub(crate) async fn proxy(&self, target: u16, to: Who) -> Result<Proxy> {
         let port = free_port().await?;
         let links = self.clone();
-        let target = loopback(target);
-        Proxy::start(port, target, move |client_port| {
+        Proxy::start_routing(port, move |client_port| {
             let (quality, receiver) = watch::channel(Quality::Open);
+            let from = links.source_during_fault(client_port, port, to);
+
             let mut inner = links.inner.lock();
+            let stale = from.and_then(|from| inner.stale_dns.get(&(from, to)));
+            let reached = stale.copied().unwrap_or(target);
             inner.connections.push(Connection {
                 client_port,
                 proxy_port: port,
-                from: None,
+                from,
                 to,
                 quality,
             });
             inner.update_connections();
-            receiver
+            (loopback(reached), receiver)
         })
         .await
+    }
+
+    /// Who has made a new connection. `None` while no link to `to` has a fault.
+    fn source_during_fault(&self, client_port: u16, proxy_port: u16, to: Who) -> Option<Who> {
+        let inner = self.inner.lock();
+        let is_stale = inner.stale_dns.keys().any(|(_, target)| *target == to);
+        if !is_stale && !inner.qualities.contains_key(&to) {
+            return None;
+        }
+
+        // Processes reconnect often during a fault. The slow search must not stall the other links.
+        let running = inner.running.clone();
+        drop(inner);
+        block_in_place(|| {
+            Some(who_is_behind(
+                &read_sockets(),
+                client_port,
+                proxy_port,
+                &running,
+            ))
+        })
     }
 }
 
@@ -134,15 +178,14 @@ impl Inner {
 impl Connection {
     fn source(&mut self, sockets: &SocketTable, running: &HashMap<u32, Who>) -> Who {
         *self.from.get_or_insert_with(|| {
-            let process = process_behind(
-                sockets,
-                self.client_port,
-                self.proxy_port,
-                running.keys().copied(),
-            );
-            process.map_or(Who::Suite, |process| running[&process])
+            who_is_behind(sockets, self.client_port, self.proxy_port, running)
         })
     }
+}
+
+fn who_is_behind(table: &str, peer: u16, local: u16, running: &HashMap<u32, Who>) -> Who {
+    let process = process_behind(table, peer, local, running.keys().copied());
+    process.map_or(Who::Suite, |process| running[&process])
 }
 
 fn read_sockets() -> String {

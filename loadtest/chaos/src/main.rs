@@ -11,12 +11,14 @@
 //! | I4 | in every answer, an acknowledged append is visible from its revision on, and revisions do not go back, since no fault puts the whole store on older disks |
 //! | I8, I9 | in every answer, by prompts that only one incarnation of an engine runs |
 //! | I21 | at the end, scorers converge on the cache of a warm engine whose replay is too short for an outage |
-//! | availability | in `rolling-restart`, `lost-disks` and `upgrade`, no call fails if callers try the next scorer |
-//! | recovery | every process becomes ready, and every other endpoint `exact` except after `store-lost` |
+//! | I4 age | in every answer to the scheduler, the age covers the time since the store passed its revision |
+//! | I26 availability | no `Score` of the scheduler fails at a scorer that has its index and runs |
+//! | I27 recovery | every process becomes ready and writes again; at the end every other endpoint is `exact`, except after `store-lost` |
 //!
 //! With Raft, four writers also append through the Store API. Every connection to a node goes through
-//! a proxy that can hold, cut or delay it.
+//! a proxy that can hold, cut, delay or misdirect it.
 
+mod api_server;
 mod chains;
 mod checker;
 mod churn;
@@ -27,10 +29,13 @@ mod findings;
 mod fleet;
 mod incarnations;
 mod links;
-mod load;
 mod member;
+mod recovery;
+mod revisions;
 mod scenario;
+mod scheduler;
 mod series;
+mod uptime;
 mod warm;
 mod world;
 mod writer;
@@ -99,6 +104,14 @@ pub(crate) struct Settings {
     /// How long the system may take to come to rest after the last fault.
     #[arg(long = "settle-seconds", default_value = "60", value_parser = seconds)]
     pub(crate) settle_limit: Duration,
+    /// The deadline of the scheduler's Score calls, and by how much an answer's age may
+    /// be too low.
+    #[arg(long = "deadline-seconds", default_value = "2", value_parser = seconds)]
+    pub(crate) deadline: Duration,
+    /// Ends the long faults after this time; default: each outlasts the caches and
+    /// timers that it concerns.
+    #[arg(long = "fault-seconds", value_parser = seconds)]
+    pub(crate) fault_limit: Option<Duration>,
     /// Before the comparison, one engine loses its blocks without a word: every run
     /// must be violated. Shows that the suite notices.
     #[arg(long)]

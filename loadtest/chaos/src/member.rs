@@ -5,8 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::Result;
 use loadtest_testbed::{Server, Signal};
+use tokio::time::Instant;
 
 use crate::links::{Links, Who};
+use crate::uptime::Uptime;
 
 /// Names the file from which libfaketime reads a process's clock offset.
 pub(crate) const CLOCK_VARIABLE: &str = "FAKETIME_TIMESTAMP_FILE";
@@ -16,6 +18,7 @@ pub(crate) struct Member {
     pub(crate) server: Server,
     /// Counts the starts, so that checkers can tell one process from the next.
     pub(crate) starts: Arc<AtomicU64>,
+    pub(crate) uptime: Uptime,
     links: Links,
 }
 
@@ -25,6 +28,7 @@ impl Member {
             who,
             server,
             starts: Arc::default(),
+            uptime: Uptime::default(),
             links: links.clone(),
         }
     }
@@ -39,7 +43,14 @@ impl Member {
     /// Starts the process unless it runs, and waits until it is ready.
     pub(crate) async fn start(&mut self) -> Result<()> {
         self.spawn()?;
-        self.server.ready().await
+        self.ready().await
+    }
+
+    pub(crate) async fn ready(&mut self) -> Result<()> {
+        let asked = Instant::now();
+        self.server.ready().await?;
+        self.uptime.answered(asked, Instant::now());
+        Ok(())
     }
 
     /// Starts the process unless it runs, without waiting.
@@ -49,27 +60,40 @@ impl Member {
         }
 
         self.server.spawn()?;
+        self.uptime.run(Instant::now());
         self.links.started(self.server.id()?, self.who);
         self.starts.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
 
     pub(crate) async fn kill(&mut self) -> Result<()> {
+        self.uptime.end();
         self.server.kill().await
     }
 
     /// Does nothing if the process is down, as it may be after another fault.
     pub(crate) async fn terminate(&mut self) -> Result<()> {
         if self.server.is_running() {
+            self.uptime.end();
             self.server.terminate().await?;
         }
         Ok(())
     }
 
-    /// Does nothing if the process is down.
-    pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
+    /// Sends SIGSTOP, unless the process is down.
+    pub(crate) fn freeze(&self) -> Result<()> {
         if self.server.is_running() {
-            self.server.signal(signal)?;
+            self.uptime.freeze();
+            self.server.signal(Signal::STOP)?;
+        }
+        Ok(())
+    }
+
+    /// Sends SIGCONT, unless the process is down.
+    pub(crate) fn thaw(&self) -> Result<()> {
+        if self.server.is_running() {
+            self.server.thaw()?;
+            self.uptime.run(Instant::now());
         }
         Ok(())
     }

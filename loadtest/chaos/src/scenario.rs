@@ -1,9 +1,12 @@
 //! The scenarios, and the course of one run.
 
+mod addresses;
 mod disks;
 mod failover;
+mod mixed;
 mod nodes;
 mod operations;
+mod outages;
 mod processes;
 
 use std::ops::Range;
@@ -61,7 +64,19 @@ pub(crate) enum Scenario {
     SilentEngines,
     /// From `--other-release` to this one: half-way and back, then all the way.
     Upgrade,
-    /// Everything, as the seed has it.
+    /// Any process gets a tenth of its time.
+    SlowProcess,
+    /// Store nodes restart at each other's addresses, and DNS follows late.
+    ReusedAddresses,
+    /// The store restarts at new addresses, and DNS follows late.
+    LateDns,
+    /// The whole store is down or frozen while many routes are recorded.
+    StoreOutage,
+    /// A scorer loses the store, and catches up over a narrow link.
+    LaggingScorer,
+    /// The Kubernetes API server is away or slow for over a minute.
+    ApiServer,
+    /// Three faults of the other scenarios, as the seed has it.
     Mixed,
     /// Nothing fails: millions of events, exact answers, flat memory.
     Churn,
@@ -76,6 +91,7 @@ impl Scenario {
             Self::Partition
             | Self::DamagedDisk
             | Self::LostDisks
+            | Self::ReusedAddresses
             | Self::NewAddresses
             | Self::OneSurvivor
             | Self::NewCertificates => backend == Backend::Raft,
@@ -84,11 +100,16 @@ impl Scenario {
             Self::Churn => backend == Backend::Standalone,
             Self::LeaderKill
             | Self::PowerLoss
+            | Self::LateDns
+            | Self::StoreOutage
+            | Self::LaggingScorer
             | Self::ActiveActive
             | Self::RollingRestart
             | Self::Upgrade => backend != Backend::Standalone,
             Self::ClockJump
             | Self::Freeze
+            | Self::SlowProcess
+            | Self::ApiServer
             | Self::SilentEngines
             | Self::ColdStart
             | Self::EngineRestart
@@ -129,6 +150,19 @@ impl Scenario {
         world.step("work");
         world.resume();
         dice.wait(150..400).await;
+        self.inject(world, dice).await?;
+
+        world.recover().await?;
+        dice.wait(100..300).await;
+        // An index learns of an engine's restart from its next message.
+        tokio::time::sleep(2 * fleet::PAUSE * world.cluster.settings.pause_factor).await;
+
+        world.compare().await?;
+        world.heal().await;
+        Ok(())
+    }
+
+    async fn inject(self, world: &mut World, dice: &mut Dice) -> Result<()> {
         match self {
             Self::LeaderKill => nodes::leader_kill(world, dice).await?,
             Self::PowerLoss => nodes::power_loss(world, dice).await?,
@@ -150,16 +184,15 @@ impl Scenario {
             Self::NewCertificates => operations::new_certificates(world, dice).await?,
             Self::SilentEngines => processes::silent_engines(world, dice).await?,
             Self::Upgrade => operations::upgrade(world, dice).await?,
-            Self::Mixed => processes::mixed(world, dice).await?,
+            Self::SlowProcess => processes::slow_process(world, dice).await?,
+            Self::ReusedAddresses => addresses::reused_addresses(world, dice).await?,
+            Self::LateDns => addresses::late_dns(world, dice).await?,
+            Self::StoreOutage => outages::store_outage(world, dice).await?,
+            Self::LaggingScorer => outages::lagging_scorer(world, dice).await?,
+            Self::ApiServer => outages::api_server(world, dice).await?,
+            Self::Mixed => mixed::run(world, dice).await?,
             Self::Churn => bail!("churn has a system of its own"),
         }
-        world.recover().await?;
-        dice.wait(100..300).await;
-        // An index learns of an engine's restart from its next message.
-        tokio::time::sleep(2 * fleet::PAUSE * world.cluster.settings.pause_factor).await;
-
-        world.compare().await?;
-        world.heal().await;
         Ok(())
     }
 }

@@ -1,15 +1,16 @@
-//! The system under test with its load: processes, engines, writers, checkers.
+//! The system under test with its load: processes, engines, writers, checkers, schedulers.
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Result, bail};
-use loadtest_testbed::{LIMIT, Signal, retry};
+use anyhow::{Context, Result, bail};
+use loadtest_testbed::{LIMIT, retry};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::sync::{Mutex, RwLock, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::chains::AppendedChains;
 use crate::checker::Checker;
@@ -19,23 +20,29 @@ use crate::compare::compare;
 use crate::findings::Findings;
 use crate::fleet::{ANCHOR_BLOCKS, Fleet};
 use crate::incarnations::Incarnations;
+use crate::revisions::Revisions;
+use crate::scheduler::{self, Scheduler};
 use crate::warm::WarmEngine;
 use crate::writer::{LastAck, Writer};
-use crate::{Backend, Settings};
+use crate::{Backend, Settings, recovery};
 
 /// Concurrent writers, each with a publisher of its own.
 const WRITERS: u32 = 4;
 
 pub(crate) struct World {
+    /// Comes first, so that the callers are dropped before the processes.
+    tasks: JoinSet<()>,
     pub(crate) cluster: Cluster,
     pub(crate) fleet: Fleet,
     pub(crate) findings: Findings,
     pub(crate) last_ack: LastAck,
     pub(crate) chains: Vec<AppendedChains>,
+    /// Whether the schedulers have their peak of requests.
+    pub(crate) at_peak: watch::Sender<bool>,
+    revisions: Revisions,
     warm: Arc<Mutex<WarmEngine>>,
     writing: watch::Sender<bool>,
     in_flight: Arc<RwLock<()>>,
-    tasks: JoinSet<()>,
 }
 
 impl World {
@@ -60,6 +67,8 @@ impl World {
             findings: findings.clone(),
             last_ack: LastAck::default(),
             chains: Vec::new(),
+            at_peak: watch::Sender::new(false),
+            revisions: Revisions::default(),
             warm: Arc::new(Mutex::new(warm)),
             writing: watch::channel(false).0,
             in_flight: Arc::default(),
@@ -70,6 +79,7 @@ impl World {
         }
         world.wait_for_anchor().await?;
         world.start_checkers(seed)?;
+        world.start_schedulers()?;
 
         let warm = Arc::clone(&world.warm);
         let driver = WarmEngine::drive(warm, world.writing.subscribe(), findings.clone());
@@ -101,6 +111,7 @@ impl World {
                 working: self.writing.subscribe(),
                 in_flight: Arc::clone(&self.in_flight),
                 last: self.last_ack.clone(),
+                revisions: self.revisions.clone(),
                 pause_factor: self.cluster.settings.pause_factor,
                 findings: self.findings.clone(),
             };
@@ -115,6 +126,7 @@ impl World {
                 name: format!("scorer {index}"),
                 client: Client::new(scorer.grpc)?,
                 starts: Arc::clone(&scorer.member.starts),
+                uptime: scorer.member.uptime.clone(),
                 engine_incarnations: Arc::clone(&self.fleet.incarnations),
                 incarnations: incarnations.clone(),
                 chains: self.chains.clone(),
@@ -126,17 +138,41 @@ impl World {
         Ok(())
     }
 
+    fn start_schedulers(&mut self) -> Result<()> {
+        for scorer in &self.cluster.scorers {
+            let scheduler = Scheduler {
+                name: scorer.member.who.to_string(),
+                client: Client::new(scorer.grpc)?,
+                uptime: scorer.member.uptime.clone(),
+                revisions: self.revisions.clone(),
+                deadline: self.cluster.settings.deadline,
+                has_durable_store: self.backend() != Backend::Standalone,
+                pause: scheduler::PAUSE * self.cluster.settings.pause_factor,
+                at_peak: self.at_peak.subscribe(),
+                working: self.writing.subscribe(),
+                findings: self.findings.clone(),
+            };
+            self.tasks.spawn(Arc::new(scheduler).run());
+        }
+        Ok(())
+    }
+
     /// Starts or resumes the engines and writers.
     pub(crate) fn resume(&self) {
         self.fleet.resume();
         self.writing.send_replace(true);
     }
 
-    /// Pauses the engines and writers, and waits for appends in flight. One that is never
+    /// Pauses the engines, writers and routes. Returns whether they were working.
+    pub(crate) async fn pause_load(&self) -> bool {
+        self.fleet.pause().await;
+        self.writing.send_replace(false)
+    }
+
+    /// Pauses the load, and waits for appends in flight. One that is never
     /// acknowledged is a violation.
     pub(crate) async fn pause(&self) {
-        self.fleet.pause().await;
-        self.writing.send_replace(false);
+        self.pause_load().await;
         let limit = self.cluster.settings.settle_limit;
         if timeout(limit, self.in_flight.write()).await.is_err() {
             let what = format!("an append has not been acknowledged for {limit:?}");
@@ -144,17 +180,27 @@ impl World {
         }
     }
 
-    /// Ends all faults: heals the links, and waits until every process runs and is ready.
+    /// How long a long fault lasts, given `--fault-seconds`.
+    pub(crate) fn fault_time(&self, wanted: Duration) -> Duration {
+        wanted.min(self.cluster.settings.fault_limit.unwrap_or(wanted))
+    }
+
+    pub(crate) async fn hold_fault(&self, wanted: Duration) {
+        sleep(self.fault_time(wanted)).await;
+    }
+
+    /// Ends all faults: heals the links, and waits until every process works again.
     pub(crate) async fn recover(&mut self) -> Result<()> {
         self.step("recover");
         self.cluster.links.heal();
         for member in self.cluster.members() {
-            member.signal(Signal::CONT)?;
+            member.thaw()?;
             member.spawn()?;
         }
-        for member in self.cluster.members() {
-            member.server.ready().await?;
-        }
+
+        let began = Instant::now();
+        recovery::wait(self).await.context("I27 recovery")?;
+        self.findings.measure("recovered after", began.elapsed());
         Ok(())
     }
 

@@ -20,6 +20,7 @@ use tonic::{Code, Request, Status};
 
 use crate::chains::AppendedChains;
 use crate::findings::Findings;
+use crate::revisions::Revisions;
 
 /// One attempt at one node.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(1);
@@ -96,6 +97,7 @@ pub(crate) struct Writer {
     /// Held for reading while an append is in flight.
     pub(crate) in_flight: Arc<RwLock<()>>,
     pub(crate) last: LastAck,
+    pub(crate) revisions: Revisions,
     pub(crate) findings: Findings,
     pub(crate) pause_factor: u32,
 }
@@ -134,6 +136,7 @@ impl Writer {
                 Ok(response) => {
                     let next = self.check(number, &response);
                     self.last.record(sent);
+                    self.revisions.seen(response.revision, Instant::now());
                     return next;
                 }
                 Err(status) => status,

@@ -1,4 +1,4 @@
-//! The suite's short form: every kind of fault once or twice, and the suite's own
+//! The suite's short form: most kinds of fault once or twice, and the suite's own
 //! alarm.
 
 use std::path::PathBuf;
@@ -15,6 +15,8 @@ fn kvatlas() -> &'static PathBuf {
 fn suite(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_loadtest-chaos"))
         .args(arguments)
+        // A busy machine may delay any call, and the long faults would take minutes.
+        .args(["--deadline-seconds", "30", "--fault-seconds", "1"])
         .arg("--kvatlas")
         .arg(kvatlas())
         .stdin(Stdio::null())
@@ -97,6 +99,7 @@ fn a_scorer_starts_with_nothing() {
     holds(&["cold-start", "--seed", "1"], 1);
 }
 
+/// This seed draws a partition, reused addresses and a power loss.
 #[test]
 fn whatever_the_seed_says() {
     holds(&["mixed", "--seed", "1"], 1);

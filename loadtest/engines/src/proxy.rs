@@ -81,6 +81,14 @@ impl Proxy {
         target: SocketAddr,
         link: impl Fn(u16) -> watch::Receiver<Quality> + Send + Sync + 'static,
     ) -> Result<Self> {
+        Self::start_routing(port, move |client_port| (target, link(client_port))).await
+    }
+
+    /// As [`Self::start`], but `route` also chooses the target of each connection.
+    pub async fn start_routing(
+        port: u16,
+        route: impl Fn(u16) -> (SocketAddr, watch::Receiver<Quality>) + Send + Sync + 'static,
+    ) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
         let listener = listener.with_context(|| format!("proxy port {port}"))?;
         let address = listener.local_addr()?;
@@ -88,12 +96,8 @@ impl Proxy {
         let shared = Arc::clone(&lanes);
         let accepting = async move {
             while let Ok((client, peer)) = listener.accept().await {
-                tokio::spawn(serve(
-                    client,
-                    target,
-                    link(peer.port()),
-                    Arc::clone(&shared),
-                ));
+                let (target, quality) = route(peer.port());
+                tokio::spawn(serve(client, target, quality, Arc::clone(&shared)));
             }
         };
         Ok(Self {

@@ -35,7 +35,7 @@ pub(crate) struct StoreNode {
 
 impl StoreNode {
     /// The port behind the proxy.
-    pub(super) fn port(&self) -> u16 {
+    pub(crate) fn port(&self) -> u16 {
         self.member.server.address(Port::Listen).port()
     }
 }
@@ -50,6 +50,17 @@ impl Cluster {
         let settings = bootstrap(self.nodes.iter().map(|node| &node.member.server));
         for node in &mut self.nodes {
             node.member.server.set(settings.clone());
+        }
+        Ok(())
+    }
+
+    /// Starts the nodes that are down, and waits until all are ready.
+    pub(crate) async fn start_nodes(&mut self) -> Result<()> {
+        for node in &mut self.nodes {
+            node.member.spawn()?;
+        }
+        for node in &mut self.nodes {
+            node.member.ready().await?;
         }
         Ok(())
     }

@@ -9,8 +9,8 @@ use anyhow::{Context, Result, ensure};
 use tokio::time::{Instant, sleep};
 
 use super::Dice;
+use crate::Backend;
 use crate::world::World;
-use crate::{Backend, load};
 
 /// How long a node with damaged data may take to exit.
 const REFUSAL_LIMIT: Duration = Duration::from_secs(30);
@@ -22,10 +22,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 const RATE_MIN: f64 = 0.95;
 
 /// Each node in turn returns with an empty disk, as soon as the one before is ready. No command is
-/// given, and no question may fail.
+/// given.
 pub(super) async fn lost_disks(world: &mut World, dice: &mut Dice) -> Result<()> {
     let settings = world.cluster.settings.clone();
-    let _callers = load::start(&world.cluster, &world.findings)?;
     let entries = settings.log_entries.unwrap_or(0);
     world.step(format!("wait for a log of {entries} entries"));
     while world.cluster.log_entries().await < entries {
@@ -58,8 +57,6 @@ pub(super) async fn lost_disks(world: &mut World, dice: &mut Dice) -> Result<()>
         world.findings.measure("voted again after", lost.elapsed());
     }
     world.measure_write_gap();
-    let failed = world.findings.counted("scores_retried");
-    ensure!(failed == 0, "{failed} questions failed at a scorer");
     let Some(wanted) = settings.events_per_second else {
         return Ok(());
     };

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use loadtest_engines::Engine;
-use loadtest_testbed::{Signal, retry_promptly};
+use loadtest_testbed::retry_promptly;
 use tokio::time::Instant;
 
 use super::Dice;
@@ -15,7 +15,7 @@ pub(super) async fn silent_master(world: &mut World, dice: &mut Dice) -> Result<
     world.findings.set_tail_lost();
     world.step("silence the master's machine");
     for process in world.cluster.redis.iter().filter(|it| it.machine == 1) {
-        process.member.signal(Signal::STOP)?;
+        process.member.freeze()?;
     }
     events_resume(world).await?;
     dice.wait(200..1000).await;

@@ -39,12 +39,7 @@ pub(super) async fn power_loss(world: &mut World, dice: &mut Dice) -> Result<()>
     }
     dice.wait(0..500).await;
     world.step("start all nodes");
-    for node in &mut world.cluster.nodes {
-        node.member.spawn()?;
-    }
-    for node in &mut world.cluster.nodes {
-        node.member.server.ready().await?;
-    }
+    world.cluster.start_nodes().await?;
     if world.backend() == Backend::Raft {
         world.writes_resume(killed).await;
     }

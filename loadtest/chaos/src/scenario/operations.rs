@@ -10,7 +10,6 @@ use loadtest_testbed::Certificates;
 use super::Dice;
 use super::processes::{CATCH_UP_LIMIT, restart_all, restart_each, restart_order};
 use crate::links::Who;
-use crate::load;
 use crate::world::World;
 
 /// Longer than a Raft leader takes to notice that all nodes are upgraded.
@@ -102,14 +101,12 @@ pub(super) async fn upgrade(world: &mut World, dice: &mut Dice) -> Result<()> {
     order.remove(order.iter().position(holds_state).context("no state")?);
     restart_each(world, dice, &order, Some(&settings.kvatlas)).await?;
     world.step("one process of the older release is left");
-    let load = load::start(&world.cluster, &world.findings)?;
     tokio::time::sleep(if settings.backend.is_redis() {
         CHALLENGE
     } else {
         NEGOTIATION
     })
     .await;
-    drop(load);
     ensure!(
         world.cluster.rules_version().await == older_rules,
         "the new format is on too early"
@@ -120,7 +117,6 @@ pub(super) async fn upgrade(world: &mut World, dice: &mut Dice) -> Result<()> {
     world.resume();
     restart_all(world, dice, Some(&settings.kvatlas)).await?;
     world.step("wait for the new format");
-    let _load = load::start(&world.cluster, &world.findings)?;
     let upgraded = Instant::now();
     while world.cluster.rules_version().await <= older_rules {
         ensure!(

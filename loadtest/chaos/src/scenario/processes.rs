@@ -1,4 +1,4 @@
-//! Faults of processes: killed, frozen, restarted, with a false time or without their data.
+//! Faults of processes: killed, frozen, slow, restarted, with a false time or without their data.
 
 use std::fs;
 use std::path::Path;
@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use loadtest_engines::Quality;
-use loadtest_testbed::Signal;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use super::{Dice, nodes};
+use super::Dice;
+use super::outages::BEYOND_LEASE;
+use crate::Backend;
 use crate::client::Client;
 use crate::fleet::{ANCHOR_BLOCKS, ENGINES};
 use crate::links::Who;
 use crate::world::World;
-use crate::{Backend, load};
 
 pub(super) const CATCH_UP_LIMIT: Duration = Duration::from_secs(60);
 
@@ -29,7 +29,7 @@ pub(super) async fn freeze(world: &mut World, dice: &mut Dice) -> Result<()> {
         let leader = world.cluster.leader().await?;
         world.step(format!("freeze the leader, node {leader}"));
         let began = Instant::now();
-        world.cluster.node(leader)?.member.signal(Signal::STOP)?;
+        world.cluster.node(leader)?.member.freeze()?;
         if !world.writes_resume(began).await {
             break;
         }
@@ -43,14 +43,32 @@ pub(super) async fn freeze(world: &mut World, dice: &mut Dice) -> Result<()> {
 async fn freeze_any(world: &mut World, dice: &mut Dice) -> Result<()> {
     let chosen = any_member(world, dice)?;
     world.step(format!("freeze {chosen}"));
-    world.cluster.member(chosen)?.signal(Signal::STOP)?;
+    world.cluster.member(chosen)?.freeze()?;
     dice.wait(500..3000).await;
     thaw(world).await?;
     dice.wait(100..500).await;
     Ok(())
 }
 
-fn any_member(world: &mut World, dice: &mut Dice) -> Result<Who> {
+/// A process runs for a tenth of the time, as under a low CPU limit. Each stop is shorter than an
+/// election timeout.
+pub(super) async fn slow_process(world: &mut World, dice: &mut Dice) -> Result<()> {
+    let chosen = any_member(world, dice)?;
+    let stop = dice.milliseconds(100..700);
+    world.step(format!("throttle {chosen}, with stops of {stop:?}"));
+
+    let end = Instant::now() + world.fault_time(BEYOND_LEASE);
+    let member = world.cluster.member(chosen)?;
+    while Instant::now() < end {
+        member.freeze()?;
+        sleep(stop).await;
+        member.thaw()?;
+        sleep(stop / 9).await;
+    }
+    Ok(())
+}
+
+pub(super) fn any_member(world: &mut World, dice: &mut Dice) -> Result<Who> {
     let members: Vec<_> = world.cluster.members().map(|member| member.who).collect();
     let chosen = members.get(dice.below(members.len()));
     chosen.copied().context("there are no processes")
@@ -65,7 +83,7 @@ async fn restart_engine(world: &World, number: usize, downtime: Duration) -> Res
 async fn thaw(world: &mut World) -> Result<()> {
     world.step("thaw");
     for member in world.cluster.members() {
-        member.signal(Signal::CONT)?;
+        member.thaw()?;
     }
     Ok(())
 }
@@ -101,8 +119,7 @@ pub(super) async fn rolling_restart(world: &mut World, dice: &mut Dice) -> Resul
     Ok(())
 }
 
-/// Restarts every process in random order, with `binary` if given. No call may fail or be answered
-/// without an index.
+/// Restarts every process in random order, with `binary` if given.
 pub(super) async fn restart_all(
     world: &mut World,
     dice: &mut Dice,
@@ -129,8 +146,6 @@ pub(super) async fn restart_each(
     order: &[Who],
     binary: Option<&Path>,
 ) -> Result<()> {
-    let load = load::start(&world.cluster, &world.findings)?;
-    dice.wait(200..400).await;
     for &who in order {
         world.check_exits();
         world.step(format!("stop {who}"));
@@ -146,7 +161,6 @@ pub(super) async fn restart_each(
         }
         dice.wait(100..300).await;
     }
-    drop(load);
     Ok(())
 }
 
@@ -184,7 +198,7 @@ pub(super) async fn cold_start(world: &mut World, dice: &mut Dice) -> Result<()>
         if !matches!(held, Ok(ANCHOR_BLOCKS)) {
             let what =
                 format!("scorer {chosen} is ready, but says {held:?} of the anchor's prompt");
-            world.findings.violation("availability", what);
+            world.findings.violation("decision without an index", what);
         }
     }
     Ok(())
@@ -247,38 +261,6 @@ pub(super) async fn silent_engines(world: &mut World, dice: &mut Dice) -> Result
         world.step("heal");
         links.heal();
         dice.wait(100..500).await;
-    }
-    Ok(())
-}
-
-/// Three random faults. One may still last when the next begins.
-pub(super) async fn mixed(world: &mut World, dice: &mut Dice) -> Result<()> {
-    let backend = world.backend();
-    for _ in 0..3 {
-        match dice.below(8) {
-            0 if backend != Backend::Standalone => nodes::leader_kill(world, dice).await?,
-            1 if backend != Backend::Standalone => nodes::power_loss(world, dice).await?,
-            2 if backend == Backend::Raft => nodes::partition(world, dice).await?,
-            3 if backend != Backend::Standalone => active_active(world, dice).await?,
-            4 => cold_start(world, dice).await?,
-            5 => freeze(world, dice).await?,
-            6 => kill_any(world, dice).await?,
-            _ => engine_restarts(world, dice).await?,
-        }
-        dice.wait(0..300).await;
-    }
-    Ok(())
-}
-
-/// Kills a random process. It stays down until the run's recovery.
-async fn kill_any(world: &mut World, dice: &mut Dice) -> Result<()> {
-    let members = world.cluster.members();
-    let up = members.filter(|member| member.server.is_running());
-    let up: Vec<_> = up.map(|member| member.who).collect();
-    if let Some(chosen) = up.get(dice.below(up.len().max(1))) {
-        world.step(format!("kill {chosen}, for now"));
-        world.cluster.member(*chosen)?.kill().await?;
-        dice.wait(200..600).await;
     }
     Ok(())
 }

@@ -1,0 +1,76 @@
+//! The store's pods restart at other addresses, and DNS follows late.
+
+use anyhow::Result;
+use loadtest_testbed::{free_port, loopback};
+use tokio::net::TcpListener;
+
+use super::Dice;
+use crate::links::Who;
+use crate::world::World;
+
+/// Two or three nodes take each other's addresses. One of the old addresses may stay unused.
+pub(super) async fn reused_addresses(world: &mut World, dice: &mut Dice) -> Result<()> {
+    let mut moved = world.cluster.node_ids();
+    dice.shuffle(&mut moved);
+    moved.truncate(2 + dice.below(2));
+
+    let mut ports = Vec::new();
+    for id in &moved {
+        ports.push(world.cluster.node(*id)?.port());
+    }
+    if dice.coin() {
+        ports[0] = free_port().await?;
+    }
+    ports.rotate_left(1);
+
+    world.step(format!("nodes {moved:?} restart at each other's addresses"));
+    let records: Vec<_> = moved.into_iter().zip(ports).collect();
+    restart_with_stale_dns(world, dice, &records).await
+}
+
+/// All nodes, or the Redis, get addresses that nobody had. The old ones are silent for good.
+pub(super) async fn late_dns(world: &mut World, dice: &mut Dice) -> Result<()> {
+    let silent = TcpListener::bind(loopback(0)).await?;
+    let port = silent.local_addr()?.port();
+
+    world.step("all nodes restart at new addresses");
+    let ids = world.cluster.node_ids();
+    let records: Vec<_> = ids.into_iter().map(|id| (id, port)).collect();
+    restart_with_stale_dns(world, dice, &records).await
+}
+
+/// A record has a node, and the port to which its old address leads. Each process has a DNS cache
+/// of its own, and these expire one by one.
+async fn restart_with_stale_dns(
+    world: &mut World,
+    dice: &mut Dice,
+    records: &[(u64, u16)],
+) -> Result<()> {
+    let links = world.cluster.links.clone();
+    let mut late: Vec<_> = world.cluster.members().map(|member| member.who).collect();
+    if dice.coin() {
+        // The store is then healthy, and only its clients are misled.
+        late.retain(|who| !matches!(who, Who::Node(_)));
+    }
+    dice.shuffle(&mut late);
+
+    for &(id, port) in records {
+        world.cluster.node(id)?.member.kill().await?;
+        for &who in &late {
+            links.set_stale_dns(who, Who::Node(id), port);
+        }
+    }
+    for node in &mut world.cluster.nodes {
+        node.member.spawn()?;
+    }
+    world.hold_fault(dice.milliseconds(4000..8000)).await;
+
+    for who in late {
+        world.step(format!("DNS is right for {who}"));
+        links.refresh_dns(who);
+        dice.wait(0..300).await;
+    }
+
+    // A later fault could restart a stuck process, and so hide it.
+    world.recover().await
+}

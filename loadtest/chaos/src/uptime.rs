@@ -1,0 +1,77 @@
+//! When a scorer owes its callers an answer (I26).
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// Follows one member through its starts, stops and freezes. Clones share the state.
+#[derive(Clone, Default)]
+pub(crate) struct Uptime(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    /// `None` while the process is down, draining or frozen.
+    runs_since: Option<Instant>,
+    /// When the process was first seen ready or answering.
+    loaded_since: Option<Instant>,
+}
+
+impl Uptime {
+    /// The process has been started or thawed.
+    pub(crate) fn run(&self, now: Instant) {
+        self.0.lock().runs_since.get_or_insert(now);
+    }
+
+    pub(crate) fn freeze(&self) {
+        self.0.lock().runs_since = None;
+    }
+
+    pub(crate) fn end(&self) {
+        *self.0.lock() = State::default();
+    }
+
+    /// A call or a readiness probe has succeeded. A late answer of an earlier process is ignored.
+    pub(crate) fn answered(&self, sent: Instant, now: Instant) {
+        let mut state = self.0.lock();
+        if state.runs_since.is_some_and(|since| since <= sent) {
+            state.loaded_since.get_or_insert(now);
+        }
+    }
+
+    /// Whether the process has been loaded and running for all the time since `sent`.
+    pub(crate) fn owes_answer(&self, sent: Instant) -> bool {
+        let state = self.0.lock();
+        let is_earlier = |since: Instant| since <= sent;
+        state.runs_since.is_some_and(is_earlier) && state.loaded_since.is_some_and(is_earlier)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn availability_is_owed_only_while_a_loaded_process_runs() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let uptime = Uptime::default();
+
+        uptime.run(at(0));
+        uptime.answered(at(1), at(3));
+        assert!(!uptime.owes_answer(at(2)), "sent while loading");
+        assert!(uptime.owes_answer(at(4)));
+
+        uptime.freeze();
+        uptime.run(at(6));
+        assert!(!uptime.owes_answer(at(4)), "sent before the freeze");
+        assert!(uptime.owes_answer(at(7)));
+
+        uptime.end();
+        uptime.run(at(8));
+        uptime.answered(at(7), at(9));
+        assert!(!uptime.owes_answer(at(10)), "the earlier process answered");
+    }
+}
