@@ -190,7 +190,7 @@ pub fn not_ready(waiting: NotReady) -> Diagnosis {
         subject: waiting.name,
         seen: format!("not ready: {}", waiting.reason),
         expected: "every part of the process ready".to_owned(),
-        advice: "see the process's log; a part that is gone needs a restart".to_owned(),
+        advice: "see the other findings, and the process's log".to_owned(),
     }
 }
 
