@@ -1,14 +1,14 @@
 //! Has the stores sweep the caches that list more than fits. [`CacheFill`](proto_model::CacheFill) has the
 //! rule. Every scorer does this, and a store begins each sweep once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::{CacheSize, tokens_in_blocks};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::future::{BoxFuture, select_all};
-use proto_model::{Excess, LearningPhase, Medium, Sweep};
+use proto_model::{Excess, LearningPhase, Medium, Publisher, Sweep};
 use scorer_replica::{Content, KnownPublisher, Replicas};
 use tokio::time::{Instant, sleep};
 
@@ -33,6 +33,7 @@ pub fn sweep_ghosts(scorer: &Scorer, routes: Arc<Routes>) -> BoxFuture<'static, 
     let mut sweeper = Sweeper {
         routes,
         failures: vec![None; stores],
+        logged: vec![BTreeSet::new(); stores],
         without_loss: BTreeMap::new(),
     };
 
@@ -54,6 +55,8 @@ struct Sweeper {
     routes: Arc<Routes>,
     /// For each store, when and why its last append has failed.
     failures: Vec<Option<(Instant, String)>>,
+    /// For each store, the sweeps that are logged and have not shown up in the index yet.
+    logged: Vec<BTreeSet<(Publisher, Medium)>>,
     /// By the engine's address.
     without_loss: BTreeMap<String, (Instant, Excess)>,
 }
@@ -61,6 +64,7 @@ struct Sweeper {
 struct Overfull {
     sweep: Sweep,
     excess: Excess,
+    reported_size: Option<u64>,
     /// Under older rules, the check after a loss is a sweep already.
     is_checking: bool,
 }
@@ -78,6 +82,9 @@ impl Sweeper {
             }
 
             self.append(store, &overfull).await;
+            if self.failures[store].is_none() {
+                self.log_new_sweeps(store, &overfull);
+            }
             if let Some((_, failure)) = &self.failures[store]
                 && let Some(unchecked) = overfull.iter().find(|one| !one.is_checking)
             {
@@ -104,6 +111,25 @@ impl Sweeper {
         let sweeps = overfull.iter().map(|one| one.sweep.clone()).collect();
         let appended = self.routes.sweep(store, sweeps).await;
         *failure = appended.err().map(|reason| (Instant::now(), reason));
+    }
+
+    /// A scorer that lags asks for one sweep many times.
+    fn log_new_sweeps(&mut self, store: usize, overfull: &[Overfull]) {
+        let name = |one: &Overfull| (one.sweep.publisher.clone(), one.sweep.medium);
+        let logged =
+            std::mem::replace(&mut self.logged[store], overfull.iter().map(name).collect());
+
+        for one in overfull.iter().filter(|one| !logged.contains(&name(one))) {
+            tracing::info!(
+                publisher = %one.sweep.publisher,
+                medium = %one.sweep.medium,
+                listed = one.excess.listed,
+                fits = one.excess.fits,
+                reported_size = one.reported_size,
+                lost_messages = one.excess.lost_messages,
+                "sweeping a cache, because the index lists more blocks than fit"
+            );
+        }
     }
 
     fn ghosts_without_loss(&self) -> Option<Diagnosis> {
@@ -171,10 +197,8 @@ fn find_overfull(engines: &Engines, content: &Content) -> Vec<Overfull> {
         let phase = known.learning.map(|learning| learning.phase);
 
         for medium in Medium::ALL {
-            let Some(excess) = known
-                .fill
-                .excess(medium, blocks_that_fit(size, medium, known))
-            else {
+            let reported_size = blocks_that_fit(size, medium, known);
+            let Some(excess) = known.fill.excess(medium, reported_size) else {
                 continue;
             };
 
@@ -185,6 +209,7 @@ fn find_overfull(engines: &Engines, content: &Content) -> Vec<Overfull> {
                     above: excess.limit(),
                 },
                 excess,
+                reported_size,
                 is_checking: matches!(phase, Some(LearningPhase::Checking { .. })),
             });
         }

@@ -5,7 +5,8 @@
 //! needs no other stored format.
 //!
 //! What fits is the size that the engine reports. Without one, it is the most that was listed before
-//! the first loss since the last sweep. Growth that the loss cannot explain raises that mark.
+//! the first loss since the last sweep. But a cache that still fills grows by itself, and what a hybrid
+//! cache lists varies with its traffic. There a loss counts only if it is about a twentieth of the cache.
 
 use crate::{Incarnation, Learning, LearningPhase, Medium, MediumSet, PublisherStatus};
 
@@ -21,8 +22,8 @@ pub struct CacheFill {
     media: [MediumFill; Medium::ALL.len()],
     /// `None` before the first sample.
     incarnation: Option<Incarnation>,
-    /// The messages before the first sample.
-    baseline: MessageCounts,
+    /// The received messages at the first sample.
+    first_received: u64,
     /// The lost messages at the last sample.
     lost: u64,
 }
@@ -43,6 +44,8 @@ pub struct FillSample<'a> {
 pub struct Excess {
     pub listed: u64,
     pub fits: u64,
+    /// Since the last sweep began. A loss of unknown size counts as one message.
+    pub lost_messages: u64,
     /// The reader has seen it grow beyond its size, and no event was lost meanwhile.
     pub is_without_loss: bool,
 }
@@ -56,19 +59,11 @@ struct MediumFill {
     /// What the last sweep has left, if few messages were lost during it.
     swept_to: u64,
     has_markers: bool,
-    /// The most that one command has removed, outside a sweep.
-    largest_eviction: u64,
-    /// Since the last sweep began.
+    /// Since the first sample.
+    evicted: u64,
+    /// See [`Excess::lost_messages`].
     lost_messages: u64,
-    /// Removals may have been lost since the last sweep began.
-    may_have_ghosts: bool,
-    sweep_began: Option<MessageCounts>,
-}
-
-#[derive(Debug, Clone, Copy, Default)]
-struct MessageCounts {
-    all: u64,
-    lost: u64,
+    is_sweeping: bool,
 }
 
 impl CacheFill {
@@ -78,28 +73,30 @@ impl CacheFill {
             *self = Self::before(&sample);
         }
 
+        let received = sample.received().saturating_sub(self.first_received);
+        let newly_lost = sample.status.lost.saturating_sub(self.lost);
+        self.lost = sample.status.lost;
+
         // An unreadable message or a restored store loses no message, but begins a check.
-        let messages = sample.messages();
-        let newly_lost = messages.lost.saturating_sub(self.lost);
-        let shows_loss = newly_lost > 0 || (sample.is_checking() && sample.sweeping().is_empty());
-        self.lost = messages.lost;
+        let lost_min = u64::from(sample.is_checking() && sample.sweeping().is_empty());
 
         let mut has_outgrown = false;
         for (medium, fill) in Medium::ALL.into_iter().zip(&mut self.media) {
-            let had_excess = fill.excess(medium, None).is_some();
+            let had_excess = fill.excess(None).is_some();
             fill.listed = sample.listed[medium as usize];
+            fill.evicted = fill.evicted.saturating_add(sample.evicted[medium as usize]);
             fill.has_markers = sample.status.markers[medium as usize] > 0;
 
-            if fill.sweep_began.is_none() {
-                fill.largest_eviction = fill.largest_eviction.max(sample.evicted[medium as usize]);
-                let ghosts_max = fill.ghosts_max(messages.has_lost_little_since(self.baseline));
-                fill.most_listed = fill.most_listed.max(fill.listed.saturating_sub(ghosts_max));
+            if !fill.is_sweeping && !fill.may_grow_by_ghosts(received) {
+                fill.most_listed = fill.most_listed.max(fill.listed);
             }
+            fill.follow_sweep(sample.sweeping().contains(medium), received);
 
-            fill.follow_sweep(sample.sweeping().contains(medium), messages);
-            fill.may_have_ghosts |= shows_loss && fill.listed > 0;
-            fill.lost_messages = fill.lost_messages.saturating_add(newly_lost);
-            has_outgrown |= !had_excess && fill.excess(medium, None).is_some();
+            // An orphan whose removal was lost becomes a ghost when it is linked.
+            if fill.listed > 0 || sample.status.parked > 0 {
+                fill.lost_messages = fill.lost_messages.saturating_add(newly_lost).max(lost_min);
+            }
+            has_outgrown |= !had_excess && fill.excess(None).is_some();
         }
         has_outgrown
     }
@@ -107,35 +104,33 @@ impl CacheFill {
     /// `reported` is the medium's size in blocks, if the engine tells it.
     #[must_use]
     pub fn excess(&self, medium: Medium, reported: Option<u64>) -> Option<Excess> {
-        self.media[medium as usize].excess(medium, reported)
+        self.media[medium as usize].excess(reported)
     }
 
     /// During a check, any of the earlier losses may be recent.
     fn before(first: &FillSample<'_>) -> Self {
-        let mut baseline = first.messages();
-        if first.is_checking() {
-            baseline.lost = 0;
-        }
+        let lost = if first.is_checking() {
+            0
+        } else {
+            first.status.lost
+        };
 
         Self {
             media: Medium::ALL.map(|medium| MediumFill {
                 first_listed: first.listed[medium as usize],
-                sweep_began: first.sweeping().contains(medium).then_some(baseline),
+                is_sweeping: first.sweeping().contains(medium),
                 ..MediumFill::default()
             }),
             incarnation: Some(first.status.cursor.incarnation),
-            baseline,
-            lost: baseline.lost,
+            first_received: first.received(),
+            lost,
         }
     }
 }
 
 impl FillSample<'_> {
-    fn messages(&self) -> MessageCounts {
-        MessageCounts {
-            all: self.status.cursor.next,
-            lost: self.status.lost,
-        }
+    fn received(&self) -> u64 {
+        self.status.cursor.next.saturating_sub(self.status.lost)
     }
 
     fn is_checking(&self) -> bool {
@@ -158,7 +153,7 @@ impl Excess {
 }
 
 impl MediumFill {
-    fn excess(&self, medium: Medium, reported: Option<u64>) -> Option<Excess> {
+    fn excess(&self, reported: Option<u64>) -> Option<Excess> {
         let fits = match reported {
             // The metrics are wrong for this rank, which would be swept again and again.
             Some(size) if self.swept_to > with_slack(size) => self.swept_to,
@@ -167,59 +162,51 @@ impl MediumFill {
                 self.most_listed.clamp(size, keys_max)
             }
             Some(size) => size,
-            // Only evictions end a sweep, and a tier can take days to fill.
-            None if medium != Medium::Gpu && self.largest_eviction == 0 => return None,
+            // Only evictions end a sweep, and a cache can take days to fill.
+            None if self.evicted == 0 => return None,
             None => self.most_listed,
         };
 
         let limit = with_slack(fits);
-        (self.listed > limit && self.sweep_began.is_none()).then_some(Excess {
+        (self.listed > limit && !self.is_sweeping).then_some(Excess {
             listed: self.listed,
             fits,
-            is_without_loss: !self.may_have_ghosts && self.first_listed <= limit,
+            lost_messages: self.lost_messages,
+            is_without_loss: self.lost_messages == 0 && self.first_listed <= limit,
         })
     }
 
-    fn ghosts_max(&self, has_lost_little: bool) -> u64 {
-        // A cache has no ghosts until it is full. After a long outage it evicts only unknown blocks.
-        let is_filling = self.largest_eviction == 0 && has_lost_little;
-        if is_filling || !self.may_have_ghosts {
-            return 0;
-        }
-
-        // What a full hybrid cache lists varies with its traffic.
-        if self.has_markers && has_lost_little && self.lost_messages > 0 {
-            return self.lost_messages.saturating_mul(self.largest_eviction);
-        }
-        self.listed
-    }
-
-    fn follow_sweep(&mut self, is_sweeping: bool, now: MessageCounts) {
-        match self.sweep_began {
-            None if is_sweeping => {
-                self.sweep_began = Some(now);
-                self.may_have_ghosts = false;
-                self.lost_messages = 0;
-            }
-            Some(began) if !is_sweeping => {
-                self.sweep_began = None;
-
-                // Otherwise a steady trickle of losses would keep a size that is too small for ever.
-                if now.has_lost_little_since(began) {
-                    self.swept_to = self.listed;
-                    self.most_listed = self.most_listed.max(self.listed);
-                }
-            }
-            _ => {}
+    fn may_grow_by_ghosts(&self, received: u64) -> bool {
+        let grows_by_itself = self.evicted == 0 || self.has_markers;
+        if grows_by_itself {
+            self.has_lost_much(received)
+        } else {
+            self.lost_messages > 0
         }
     }
-}
 
-impl MessageCounts {
-    fn has_lost_little_since(self, earlier: Self) -> bool {
-        let lost = self.lost.saturating_sub(earlier.lost);
-        let all = self.all.saturating_sub(earlier.all);
-        lost.saturating_mul(100) <= all.saturating_mul(SLACK_PERCENT)
+    /// Whether the lost messages have left more ghosts than the slack, if they were like the `received`
+    /// ones. It goes by stores, because a cache evicts only unknown blocks after a long outage.
+    fn has_lost_much(&self, received: u64) -> bool {
+        let stored = self
+            .listed
+            .saturating_add(self.evicted)
+            .saturating_sub(self.first_listed);
+        let ghosts = self.lost_messages.saturating_mul(stored) / received.max(1);
+        self.listed > with_slack(self.listed.saturating_sub(ghosts))
+    }
+
+    fn follow_sweep(&mut self, is_sweeping: bool, received: u64) {
+        let was_sweeping = std::mem::replace(&mut self.is_sweeping, is_sweeping);
+        if is_sweeping && !was_sweeping {
+            self.lost_messages = 0;
+        }
+
+        // Otherwise a steady trickle of losses would keep a size that is too small for ever.
+        if was_sweeping && !is_sweeping && !self.has_lost_much(received) {
+            self.swept_to = self.listed;
+            self.most_listed = self.most_listed.max(self.listed);
+        }
     }
 }
 
@@ -237,6 +224,7 @@ mod tests {
         medium: Medium,
         fill: CacheFill,
         status: PublisherStatus,
+        phase: LearningPhase,
         sweeping: MediumSet,
         listed: u64,
     }
@@ -263,9 +251,25 @@ mod tests {
                 medium,
                 fill: CacheFill::default(),
                 status,
+                phase: LearningPhase::Linking,
                 sweeping: MediumSet::EMPTY,
                 listed: 0,
             }
+        }
+
+        /// It lists 1,000 blocks. A message stores five on average, and one has evicted 150.
+        fn full_hybrid() -> Self {
+            let mut gpu = Self::new(Medium::Gpu);
+            gpu.status.markers[Medium::Gpu as usize] = 1;
+            gpu.grows_to(1000).lists(850).grows_to(1000);
+            gpu
+        }
+
+        fn grows_to(&mut self, blocks: u64) -> &mut Self {
+            while self.listed < blocks {
+                self.lists(self.listed + 50);
+            }
+            self
         }
 
         fn lists(&mut self, blocks: u64) -> &mut Self {
@@ -277,7 +281,7 @@ mod tests {
             self.fill.note(FillSample {
                 status: &self.status,
                 learning: Some(Learning {
-                    phase: LearningPhase::Linking,
+                    phase: self.phase,
                     has_proven_hashes: true,
                     sweeping: self.sweeping,
                 }),
@@ -334,7 +338,8 @@ mod tests {
     fn a_sweep_corrects_the_size_unless_much_was_lost_meanwhile() {
         for (lost_meanwhile, expected) in [(0, None), (1, None), (20, Some(100))] {
             let mut gpu = Watched::new(Medium::Gpu);
-            assert_eq!(gpu.lists(100).loses(50).lists(900).fits(None), Some(100));
+            gpu.lists(100).loses(50).lists(901);
+            assert_eq!(gpu.lists(900).fits(None), Some(100));
             assert_eq!(gpu.is_swept_to(1000, lost_meanwhile).fits(None), expected);
         }
     }
@@ -374,13 +379,51 @@ mod tests {
 
     #[test]
     fn a_hybrid_cache_is_swept_only_if_the_loss_explains_its_growth() {
-        for (after_eviction, expected) in [(990, None), (900, Some(1000))] {
-            let mut gpu = Watched::new(Medium::Gpu);
-            gpu.status.markers[Medium::Gpu as usize] = 1;
+        for (lost, expected) in [(1, None), (8, None), (20, Some(1000))] {
+            let mut gpu = Watched::full_hybrid();
 
-            gpu.lists(1000).lists(after_eviction).loses(1);
-            assert_eq!(gpu.lists(1100).fits(None), expected);
+            gpu.loses(lost).grows_to(1300);
+
+            assert_eq!(gpu.fits(None), expected, "{lost} lost");
+            assert_eq!(gpu.fits(Some(900)), expected, "{lost} lost");
         }
+    }
+
+    #[test]
+    fn sweep_of_a_hybrid_cache_begins_once_small_losses_add_up() {
+        let mut gpu = Watched::full_hybrid();
+        for _ in 0..30 {
+            let listed = gpu.listed;
+            gpu.loses(1).lists(listed - 145).lists(listed + 5);
+        }
+
+        assert!(gpu.fits(None).is_some());
+    }
+
+    #[test]
+    fn sweep_of_a_hybrid_cache_needs_more_than_an_unreadable_message() {
+        let mut gpu = Watched::full_hybrid();
+        gpu.phase = LearningPhase::Checking { percent: 0 };
+
+        assert_eq!(gpu.grows_to(1300).fits(None), None);
+    }
+
+    #[test]
+    fn sweep_follows_a_loss_while_all_blocks_were_orphans() {
+        let mut gpu = Watched::new(Medium::Gpu);
+        gpu.status.parked = 1000;
+        gpu.lists(0).loses(50);
+
+        assert!(gpu.lists(1500).lists(1490).fits(None).is_some());
+    }
+
+    #[test]
+    fn sweep_does_not_follow_a_loss_among_the_first_messages() {
+        let mut gpu = Watched::new(Medium::Gpu);
+        gpu.lists(50).loses(5);
+
+        assert_eq!(gpu.lists(100).fits(None), None);
+        assert_eq!(gpu.grows_to(1000).lists(990).fits(None), None);
     }
 
     #[test]
@@ -389,7 +432,10 @@ mod tests {
         gpu.lists(100).loses(50);
 
         gpu.status.cursor.incarnation = Incarnation(2);
-        assert_eq!(gpu.lists(0).loses(50).lists(1000).fits(None), None);
+        assert_eq!(
+            gpu.lists(0).loses(50).lists(1000).lists(999).fits(None),
+            None
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! When a scorer has its store sweep an engine's entries.
 
-use std::sync::Arc;
+use std::fmt::Debug;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use common_engine::{CacheSize, EngineDescription, EngineKind};
@@ -9,6 +10,8 @@ use proto_model::{Change, Command, Incarnation, Medium};
 use scorer_server::{Routes, index_listing, sweep_ghosts};
 use serde_json::json;
 use tokio::time::sleep;
+use tracing::field::Field;
+use tracing::{Event, Metadata, Subscriber, span};
 
 use crate::common::{World, publisher, space, stored, tokens};
 use crate::engines::described::described;
@@ -69,6 +72,44 @@ fn findings() -> Vec<String> {
         .collect()
 }
 
+/// Evicts the last block of a stored prompt.
+fn eviction(stored: Change) -> Change {
+    let Change::Stored { blocks, medium, .. } = stored else {
+        panic!("no store");
+    };
+    Change::Removed {
+        medium,
+        group: 0,
+        hashes: vec![blocks.last().unwrap().hash],
+    }
+}
+
+/// Sends each of the sweeper's log lines.
+struct SweepLog(mpsc::Sender<String>);
+
+impl Subscriber for SweepLog {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        metadata.target().ends_with("sweeping")
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let mut fields = Vec::new();
+        event.record(&mut |field: &Field, value: &dyn Debug| {
+            fields.push(format!("{field}={value:?}"))
+        });
+        self.0.send(fields.join(" ")).unwrap();
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+    fn enter(&self, _: &span::Id) {}
+    fn exit(&self, _: &span::Id) {}
+}
+
 fn hundred_blocks() -> CacheSize {
     CacheSize {
         gpu_tokens: 400,
@@ -87,6 +128,27 @@ async fn more_blocks_than_fit_end_the_trust_and_name_the_setting() {
             .iter()
             .any(|found| found.contains("reports_reuse"))
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn sweep_is_logged_once_with_its_reason() {
+    let (sender, log) = mpsc::channel();
+    let _logging = tracing::subscriber::set_default(SweepLog(sender));
+    let world = sweeping(hundred_blocks(), true).await;
+    store(&world, 0, 100).await;
+
+    lose_messages_before(&world, 4).await;
+    store(&world, 4, 20).await;
+    store(&world, 5, 20).await;
+
+    let lines = Vec::from_iter(log.try_iter());
+    assert_eq!(lines.len(), 1, "{lines:?}");
+    for part in [
+        ENGINE,
+        "listed=120 fits=100 reported_size=100 lost_messages=3",
+    ] {
+        assert!(lines[0].contains(part), "{lines:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,13 +175,20 @@ async fn a_scorer_that_cannot_sweep_says_so() {
 #[tokio::test(start_paused = true)]
 async fn without_a_size_only_growth_after_a_loss_is_swept() {
     let world = sweeping(CacheSize::default(), true).await;
-    store(&world, 0, 100).await;
-    assert_eq!(store(&world, 1, 100).await, TrustReason::Unspecified);
+    let space = space("m", None, 4);
+    let first = stored(&space, &tokens(0, 4 * 101), Medium::Gpu);
+    world
+        .publish_at(&publisher(ENGINE, 0), &space, 0, vec![first.clone()])
+        .await;
+    world
+        .publish_at(&publisher(ENGINE, 0), &space, 1, vec![eviction(first)])
+        .await;
+    assert_eq!(store(&world, 2, 100).await, TrustReason::Unspecified);
 
-    lose_messages_before(&world, 3).await;
-    assert_eq!(store(&world, 3, 10).await, TrustReason::LostEvents);
+    lose_messages_before(&world, 4).await;
+    assert_eq!(store(&world, 4, 10).await, TrustReason::LostEvents);
     assert!(!is_swept(&world, Medium::Gpu));
-    assert_eq!(store(&world, 4, 1).await, TrustReason::LostEvents);
+    assert_eq!(store(&world, 5, 1).await, TrustReason::LostEvents);
     assert!(is_swept(&world, Medium::Gpu));
 }
 
@@ -140,14 +209,6 @@ async fn a_tier_without_a_size_is_swept_once_it_evicts() {
     publish(9, offloaded(1)).await;
     assert!(!is_swept(&world, Medium::Cpu));
 
-    let Change::Stored { blocks, .. } = offloaded(1) else {
-        panic!("no store");
-    };
-    let eviction = Change::Removed {
-        medium: Medium::Cpu,
-        group: 0,
-        hashes: vec![blocks[99].hash],
-    };
-    publish(10, eviction).await;
+    publish(10, eviction(offloaded(1))).await;
     assert!(is_swept(&world, Medium::Cpu));
 }
