@@ -28,7 +28,7 @@
 
 pub mod engine;
 mod kv_events;
-mod link;
+pub mod link;
 pub mod process;
 pub mod publisher;
 mod server;

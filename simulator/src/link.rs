@@ -72,6 +72,15 @@ async fn serve(
     }
 }
 
+/// Connects as a PUB socket and waits for a subscription. The caller writes with [`put_message`].
+pub async fn subscribed(subscriber: &str) -> Result<TcpStream> {
+    let mut connection = connect(subscriber).await?;
+    read_frame(&mut connection)
+        .await
+        .context("wait for the subscription")?;
+    Ok(connection)
+}
+
 async fn connect(subscriber: &str) -> Result<TcpStream> {
     let address = subscriber
         .strip_prefix("tcp://")
@@ -126,10 +135,14 @@ fn encode(message: &Frames) -> Bytes {
     let length: usize = message.iter().map(|frame| frame.len() + 9).sum();
     let mut out = BytesMut::with_capacity(length);
     let [topic, sequence, payload] = message;
-    put_frame(&mut out, MORE, topic);
-    put_frame(&mut out, MORE, sequence);
-    put_frame(&mut out, 0, payload);
+    put_message(&mut out, topic, sequence, payload);
     out.freeze()
+}
+
+pub fn put_message(out: &mut BytesMut, topic: &[u8], sequence: &[u8], payload: &[u8]) {
+    put_frame(out, MORE, topic);
+    put_frame(out, MORE, sequence);
+    put_frame(out, 0, payload);
 }
 
 fn put_frame(out: &mut BytesMut, flags: u8, body: &[u8]) {

@@ -230,7 +230,7 @@ async fn reply(
 }
 
 /// One message of KV events, as vLLM frames it.
-pub fn frames(topic: &Bytes, sequence: u64, payload: Bytes) -> ZmqMessage {
+fn frames(topic: &Bytes, sequence: u64, payload: Bytes) -> ZmqMessage {
     let mut message = ZmqMessage::from(topic.clone());
     message.push_back(Bytes::copy_from_slice(&sequence.to_be_bytes()));
     message.push_back(payload);

@@ -11,6 +11,7 @@ pub mod gateway;
 mod healing;
 mod measure;
 mod page;
+mod prompt_templates;
 mod publishers;
 mod quantiles;
 mod report;

@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use loadtest_engines::{Feed, Prompt, payload, stamp};
+use loadtest_engines::{Engine, Feed, FeedConnection, Prompt, payload, stamp};
 use simulator::engine::CacheEvent;
 use simulator::unix_time;
+
+use crate::prompt_templates::PromptTemplates;
 
 pub(crate) const MODEL: &str = "bench";
 
@@ -54,15 +56,26 @@ pub(crate) struct Fleet {
     prompts_held: usize,
     /// Applies once a cache is full. Whole prompts fill it sooner.
     mix: MessageMix,
-    /// By group, then by prompt. Empty if no prompt ever repeats.
-    messages: Arc<[Vec<PromptMessages>]>,
+    prompts: Prompts,
     engines: Vec<Connected>,
+    /// Consecutive engines share one.
+    connections: Vec<FeedConnection>,
     /// The engine that sends next.
     next: usize,
 }
 
+enum Prompts {
+    /// By group, then by prompt.
+    Repeated(Arc<[Vec<PromptMessages>]>),
+    New(PromptTemplates),
+}
+
 struct Connected {
-    feed: Feed,
+    address: String,
+    topic: String,
+    /// The sequence of the next message.
+    sequence: u64,
+    connection: usize,
     /// The timestamp of the last message, in microseconds.
     timestamp_us: u64,
     prompts_begun: usize,
@@ -72,8 +85,8 @@ struct Connected {
 
 /// A message without a time.
 #[derive(Clone)]
-struct Unsent {
-    payload: Vec<u8>,
+pub(crate) struct Unsent {
+    pub(crate) payload: Vec<u8>,
     block_events: u64,
 }
 
@@ -108,12 +121,8 @@ impl PreparedFleet {
 
     pub(crate) async fn connect(&self, subscriber: &str) -> Result<Fleet> {
         let engines = self.engines.clone();
-        let fleet = Fleet::with_new_prompts(subscriber, engines, self.prompts_held, self.mix);
-
-        Ok(Fleet {
-            messages: Arc::clone(&self.messages),
-            ..fleet.await?
-        })
+        let prompts = Prompts::Repeated(Arc::clone(&self.messages));
+        Fleet::new(subscriber, engines, 1, self.prompts_held, self.mix, prompts).await
     }
 }
 
@@ -134,13 +143,42 @@ impl Fleet {
     pub(crate) async fn with_new_prompts(
         subscriber: &str,
         engines: Range<usize>,
+        engines_per_connection: usize,
         prompts_held: usize,
         mix: MessageMix,
     ) -> Result<Self> {
+        let prompts = Prompts::New(PromptTemplates::new(mix)?);
+        Self::new(
+            subscriber,
+            engines,
+            engines_per_connection,
+            prompts_held,
+            mix,
+            prompts,
+        )
+        .await
+    }
+
+    async fn new(
+        subscriber: &str,
+        engines: Range<usize>,
+        engines_per_connection: usize,
+        prompts_held: usize,
+        mix: MessageMix,
+        prompts: Prompts,
+    ) -> Result<Self> {
+        let mut connections = Vec::new();
+        for _ in 0..engines.len().div_ceil(engines_per_connection) {
+            connections.push(FeedConnection::open(subscriber).await?);
+        }
+
         let mut connected = Vec::new();
-        for number in engines {
+        for (index, address) in engines.map(Engine::address_of).enumerate() {
             connected.push(Connected {
-                feed: Feed::connect(subscriber, number, MODEL).await?,
+                topic: Feed::topic(&address, MODEL),
+                address,
+                sequence: 0,
+                connection: index / engines_per_connection,
                 timestamp_us: 0,
                 prompts_begun: 0,
                 unsent: VecDeque::new(),
@@ -149,8 +187,9 @@ impl Fleet {
         Ok(Self {
             prompts_held,
             mix,
-            messages: Arc::default(),
+            prompts,
             engines: connected,
+            connections,
             next: 0,
         })
     }
@@ -160,17 +199,25 @@ impl Fleet {
         (self.engines.len() * self.prompts_held * PROMPT_BLOCKS) as u64
     }
 
-    /// Fills the empty caches. Then it brings the engines to different points of a prompt, or their
+    /// Fills the caches. Then it brings the engines to different points of a prompt, or their
     /// decode messages would all come at once.
     pub(crate) async fn fill(&mut self) -> Result<()> {
-        let held = self.memberships();
-        self.send_while(|sent| sent < held).await?;
+        self.fill_to(self.prompts_held).await?;
 
         let messages_of_prompt = self.mix.parts().count();
         for engine in 0..self.engines.len() {
             for _ in 0..engine % messages_of_prompt {
-                self.send(engine, |_, _| {}).await?;
+                self.queue(engine, |_, _| {})?;
             }
+            self.flush(engine).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends until every engine has stored so many prompts, which must fit into its cache.
+    pub(crate) async fn fill_to(&mut self, prompts: usize) -> Result<()> {
+        while self.engines[self.next].prompts_begun < prompts {
+            self.send_next(|_, _| {}).await?;
         }
         Ok(())
     }
@@ -181,10 +228,8 @@ impl Fleet {
         let mut sent = 0;
         while more(sent) {
             sent += self.send_next(|_, _| {}).await?;
-
-            // Sending never waits once the subscriber has gone, and the task could not be aborted.
-            tokio::task::coop::consume_budget().await;
         }
+        self.flush(self.next).await?;
         Ok(sent)
     }
 
@@ -206,34 +251,61 @@ impl Fleet {
             while (sent as f64) < due && started.elapsed() < time {
                 sent += self.send_next(&mut on_send).await?;
             }
+            self.flush(self.next).await?;
         }
         Ok(sent)
     }
 
     /// Sends a payload of the caller's as the engine's next message.
     pub(crate) async fn publish(&mut self, engine: usize, payload: Bytes) -> Result<()> {
-        self.engines[engine].feed.publish(payload).await
+        self.queue_payload(engine, &payload);
+        self.flush(engine).await
     }
 
     /// Each engine's address, next sequence and last timestamp.
     pub(crate) fn positions(&self) -> impl Iterator<Item = (&str, u64, u64)> {
         let engines = self.engines.iter();
         engines.map(|engine| {
-            let feed = &engine.feed;
-            (feed.address.as_str(), feed.sequence, engine.timestamp_us)
+            (
+                engine.address.as_str(),
+                engine.sequence,
+                engine.timestamp_us,
+            )
         })
     }
 
+    pub(crate) fn messages_sent(&self) -> u64 {
+        self.engines.iter().map(|engine| engine.sequence).sum()
+    }
+
+    /// The message stays queued if the following engine has the same connection.
     async fn send_next(&mut self, on_send: impl FnOnce(usize, u64)) -> Result<u64> {
         let number = self.next;
         self.next = (number + 1) % self.engines.len();
-        self.send(number, on_send).await
+        let block_events = self.queue(number, on_send)?;
+
+        if self.next == 0 || self.engines[self.next].connection != self.engines[number].connection {
+            self.flush(number).await?;
+        }
+        Ok(block_events)
     }
 
-    /// Sends the engine's next message, and returns its block events.
-    async fn send(&mut self, number: usize, on_send: impl FnOnce(usize, u64)) -> Result<u64> {
+    async fn flush(&mut self, engine: usize) -> Result<()> {
+        self.connections[self.engines[engine].connection]
+            .flush()
+            .await
+    }
+
+    fn queue_payload(&mut self, number: usize, payload: &[u8]) {
+        let engine = &mut self.engines[number];
+        self.connections[engine.connection].queue(&engine.topic, engine.sequence, payload);
+        engine.sequence += 1;
+    }
+
+    /// Queues the engine's next message, and returns its block events.
+    fn queue(&mut self, number: usize, on_send: impl FnOnce(usize, u64)) -> Result<u64> {
         if self.engines[number].unsent.is_empty() {
-            let messages = self.next_prompt(number)?;
+            let messages = self.next_prompt(number);
             self.engines[number].unsent = messages.into();
             self.engines[number].prompts_begun += 1;
         }
@@ -245,23 +317,25 @@ impl Fleet {
         stamp(&mut message.payload, engine.timestamp_us as f64 / 1e6);
         on_send(number, engine.timestamp_us);
 
-        engine.feed.publish(message.payload.into()).await?;
+        self.queue_payload(number, &message.payload);
         Ok(message.block_events)
     }
 
-    fn next_prompt(&self, engine: usize) -> Result<Vec<Unsent>> {
+    fn next_prompt(&self, engine: usize) -> Vec<Unsent> {
         let step = self.engines[engine].prompts_begun;
         let oldest = step.checked_sub(self.prompts_held);
-        if self.messages.is_empty() {
-            let number = |step| step * self.engines.len() + engine;
-            return messages_of_prompt(number(step), oldest.map(number), self.mix);
-        }
+        let group = match &self.prompts {
+            Prompts::Repeated(groups) => &groups[engine % groups.len()],
+            Prompts::New(templates) => {
+                let number = |step| step * self.engines.len() + engine;
+                return templates.messages(number(step), oldest.map(number));
+            }
+        };
 
-        let group = &self.messages[engine % self.messages.len()];
         // Engines of a group run the same prompts at different times.
         let offset = engine / GROUPS * group.len() / self.engines.len().div_ceil(GROUPS);
         let made = &group[(step + offset) % group.len()];
-        Ok(oldest.map_or(&made.filling, |_| &made.full).clone())
+        oldest.map_or(&made.filling, |_| &made.full).clone()
     }
 }
 
@@ -285,13 +359,16 @@ fn messages_of_group(
 }
 
 /// The messages that store the prompt numbered `new`, and remove the one numbered `oldest`.
-fn messages_of_prompt(new: usize, oldest: Option<usize>, mix: MessageMix) -> Result<Vec<Unsent>> {
-    let prompt = |number| Prompt::unique(number as u32, PROMPT_BLOCKS as u32);
-    let new = prompt(new);
+pub(crate) fn messages_of_prompt(
+    new: usize,
+    oldest: Option<usize>,
+    mix: MessageMix,
+) -> Result<Vec<Unsent>> {
+    let new = numbered_prompt(new);
     let hashes = new.hashes();
 
     // Engines free a prompt's last block first.
-    let evicted = oldest.map(|oldest| prompt(oldest).hashes());
+    let evicted = oldest.map(|oldest| numbered_prompt(oldest).hashes());
     let mut evicted = evicted.into_iter().flatten().rev();
 
     let mix = oldest.map_or(MessageMix::PREFILL_ONLY, |_| mix);
@@ -309,6 +386,10 @@ fn messages_of_prompt(new: usize, oldest: Option<usize>, mix: MessageMix) -> Res
         })
     });
     messages.collect()
+}
+
+pub(crate) fn numbered_prompt(number: usize) -> Prompt {
+    Prompt::unique(number as u32, PROMPT_BLOCKS as u32)
 }
 
 /// This machine's clock, in microseconds since the Unix epoch.

@@ -1,8 +1,10 @@
 //! Steady churn of a large index: memory and disk of every process over time, a scorer that starts
-//! meanwhile, the age of answers during snapshots, and `Score` calls of chats beside it all.
+//! or is cut off meanwhile, the age of answers, and `Score` calls of chats beside it all.
 
 mod ages;
 mod chats;
+mod cut_off;
+mod load;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,13 +14,15 @@ use anyhow::{Context as _, Result, ensure};
 use loadtest_testbed::{Port, Testbed};
 use serde_json::json;
 
-use self::ages::{Disturbances, sample_ages};
+use self::ages::{Disturbances, caught_up_after, sample_ages};
 use self::chats::{ChatArgs, ChatCallers};
+use self::cut_off::{CutOff, history_bytes};
+use self::load::Load;
 use crate::Report;
 use crate::publishers::{Fleet, MODEL, MessageMix, PROMPT_BLOCKS};
 use crate::report::name_of;
 use crate::store::{Deployment, ScorerView, Store};
-use crate::usage::{Usage, machine};
+use crate::usage::{Usage, machine, processor_seconds};
 
 const SAMPLE_PAUSE: Duration = Duration::from_millis(500);
 
@@ -27,6 +31,10 @@ const LINES: u32 = 60;
 
 /// The part of the run after which the late scorer starts.
 const LATE: f64 = 0.3;
+
+/// While the caches fill, the scorer catches up after so many blocks. If it fell far behind, it would
+/// load a snapshot, and its peak memory would be that of two indexes.
+const FILL_STEP_BLOCKS: usize = 2_000_000;
 
 const START_LIMIT: Duration = Duration::from_secs(60);
 
@@ -46,13 +54,21 @@ pub(crate) struct Args {
     memberships: usize,
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..))]
     engines: u16,
-    /// Block events a second: half are stored, half removed.
+    /// Engines that share a connection, as behind a relay. Their messages then share system calls, which
+    /// saves CPU time in this program and in the ingestor.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    engines_per_connection: u16,
+    /// Block events a second: half are stored, half removed. Those of chats come on top.
     #[arg(long, default_value_t = 150_000.0)]
     rate: f64,
     #[command(flatten)]
     mix: MessageMix,
     #[command(flatten)]
     chats: ChatArgs,
+    /// Seconds for which the scorer is cut off from the store, in the middle of the run. No second scorer
+    /// starts then. It needs `--store raft-single`.
+    #[arg(long)]
+    cut_off: Option<u64>,
     /// Percent by which the peak of the last quarter may exceed that of the two before.
     #[arg(long, default_value_t = 10.0)]
     growth: f64,
@@ -102,6 +118,12 @@ const PEAKS: &[&str] = &[
 
 pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     let time = Duration::try_from_secs_f64(args.minutes * 60.0).context("--minutes")?;
+    let cut_length = args.cut_off.map(Duration::from_secs);
+    ensure!(
+        cut_length.is_none_or(|length| args.store == Store::RaftSingle && length < time),
+        "--cut-off needs --store raft-single, and must be shorter than --minutes"
+    );
+
     let mut bed = Testbed::new(kvatlas)?;
     bed.redis_server.clone_from(&args.redis_server);
     if let Some(tokenizer) = args.chats.tokenizer()? {
@@ -109,29 +131,81 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     }
 
     let mut deployment = Deployment::start(args.store, bed).await?;
-    let engines = usize::from(args.engines);
-    let prompts = args.memberships.div_ceil(engines * PROMPT_BLOCKS).max(1);
-    let fleet = Fleet::with_new_prompts(&deployment.events, 0..engines, prompts, args.mix);
-    let mut fleet = fleet.await?;
     let mut scorer = deployment.view().await?;
-    fleet.fill().await?;
-    scorer.caught_up(&fleet).await.context("fill the caches")?;
+    let mut fleet = full_fleet(args, &deployment, &mut scorer)
+        .await
+        .context("fill the caches")?;
+    let addresses = Vec::from_iter(fleet.positions().map(|(address, ..)| address.to_owned()));
 
-    let callers = ChatCallers::start(&args.chats, &deployment, engines, time).await?;
+    let callers = ChatCallers::start(&args.chats, &deployment, addresses.len(), time).await?;
+    let cut_off = match cut_length {
+        Some(length) => Some(CutOff::schedule(&deployment, length, time).await?),
+        None => None,
+    };
+    let messages_before = fleet.messages_sent();
+    let seconds_before = processor_seconds(std::process::id())?;
 
     // In a task of its own, so that sending does not delay it.
-    let sampling = tokio::spawn(sample_ages(scorer, time));
+    let sampling = tokio::spawn(sample_ages(scorer, addresses, time));
     let sending = fleet.send_paced(args.rate, time, |_, _| {});
-    let (sent, seen) = tokio::try_join!(sending, watch(&mut deployment, time))?;
-    let ages = seen.disturbances.report(&sampling.await??);
+    let (sent, mut seen) =
+        tokio::try_join!(sending, watch(&mut deployment, time, cut_off.is_none()))?;
+    let generator_seconds = processor_seconds(std::process::id())? - seconds_before;
+    let history_bytes = history_bytes(&deployment).await;
 
-    let calls = callers.finish().await?;
-    let chats = calls.report(time, seen.cores_for_queries());
+    let (ages, failures) = sampling.await?;
+    let mut load = Load {
+        block_events: sent,
+        messages: fleet.messages_sent() - messages_before,
+        chats: 0,
+        failures,
+    };
+    let calls = callers.finish(&mut load).await?;
 
-    let held = fleet.memberships();
-    let rate = sent as f64 / time.as_secs_f64();
+    let mut reports = vec![
+        peaks_report(args, &seen, fleet.memberships(), time),
+        scorers_report(&deployment, seen.late.take(), &fleet).await,
+        seen.total_report(),
+        seen.disturbances
+            .report(&ages, cut_off.as_ref().map(|cut_off| &cut_off.time)),
+    ];
+    reports.extend(calls.report(time, seen.cores_for_queries()));
+    reports.push(load.report(time, generator_seconds));
+    if let Some(cut_off) = cut_off {
+        let caught_up = caught_up_after(&ages, cut_off.time.end);
+        reports.push(
+            cut_off
+                .report(&deployment, caught_up, history_bytes)
+                .await?,
+        );
+    }
+    Ok(reports)
+}
+
+async fn full_fleet(
+    args: &Args,
+    deployment: &Deployment,
+    scorer: &mut ScorerView,
+) -> Result<Fleet> {
+    let engines = usize::from(args.engines);
+    let prompts_for = |blocks: usize| blocks.div_ceil(engines * PROMPT_BLOCKS).max(1);
+    let prompts = prompts_for(args.memberships);
+    let sharing = args.engines_per_connection.into();
+    let mut fleet =
+        Fleet::with_new_prompts(&deployment.events, 0..engines, sharing, prompts, args.mix).await?;
+
+    for part in (0..prompts).step_by(prompts_for(FILL_STEP_BLOCKS)) {
+        fleet.fill_to(part).await?;
+        scorer.caught_up(&fleet).await?;
+    }
+    fleet.fill().await?;
+    scorer.caught_up(&fleet).await?;
+    Ok(fleet)
+}
+
+fn peaks_report(args: &Args, seen: &Observations, held: u64, time: Duration) -> Report {
     let title = format!(
-        "{} minutes of {rate:.0} block events a second over {held} memberships, {} ({})",
+        "{} minutes of churn over {held} memberships, {} ({})",
         args.minutes,
         name_of(&args.store),
         machine()
@@ -151,14 +225,21 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
             });
         }
     }
+    peaks
+}
 
-    let total = seen.total_report();
+/// Compares the scorers with the engines.
+async fn scorers_report(
+    deployment: &Deployment,
+    late: Option<LateScorer>,
+    fleet: &Fleet,
+) -> Report {
     let mut scorers = Report::new("Scorers", &["scorer", "ready after s"]);
-    if let Err(error) = compare(&deployment, deployment.grpc, &fleet).await {
+    if let Err(error) = compare(deployment, deployment.grpc, fleet).await {
         scorers.finding(format!("scorer: {error:#}"));
     }
-    if let Some(mut late) = seen.late {
-        if let Err(error) = late.compare(&deployment, &fleet).await {
+    if let Some(mut late) = late {
+        if let Err(error) = late.compare(deployment, fleet).await {
             scorers.finding(format!("late-scorer: {error:#}"));
         }
         let seconds = late
@@ -166,15 +247,16 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
             .map(|time| format!("{:.1}", time.as_secs_f64()));
         scorers.row(["late-scorer".to_owned(), seconds.unwrap_or_default()]);
     }
-    Ok([peaks, scorers, total, ages]
-        .into_iter()
-        .chain(chats)
-        .collect())
+    scorers
 }
 
-/// Samples all processes for `time`, and starts the late scorer.
+/// Samples all processes for `time`.
 #[expect(clippy::print_stderr, reason = "progress of a long run")]
-async fn watch(deployment: &mut Deployment, time: Duration) -> Result<Observations> {
+async fn watch(
+    deployment: &mut Deployment,
+    time: Duration,
+    starts_scorer: bool,
+) -> Result<Observations> {
     let started = Instant::now();
     let mut next_line = Duration::ZERO;
     let mut seen = Observations::default();
@@ -184,7 +266,9 @@ async fn watch(deployment: &mut Deployment, time: Duration) -> Result<Observatio
         let part = elapsed.div_duration_f64(time);
         match &mut seen.late {
             Some(late) => late.probe(deployment).await,
-            None if part >= LATE => seen.late = LateScorer::start(deployment).await?,
+            None if starts_scorer && part >= LATE => {
+                seen.late = LateScorer::start(deployment).await?
+            }
             None => {}
         }
 

@@ -1,9 +1,8 @@
-//! How old a scorer's answers are, and how much older a snapshot makes them.
+//! How old a scorer's answers are, and how much older a snapshot or a cut link makes them.
 
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-
-use anyhow::Result;
 
 use crate::Report;
 use crate::publishers::now_micros;
@@ -16,26 +15,52 @@ const POLL_PAUSE: Duration = Duration::from_millis(100);
 /// two samples, and a node purges its log after the snapshot.
 const MARGIN: Duration = Duration::from_millis(1500);
 
+/// A scorer has caught up once its answers are younger than this.
+const CAUGHT_UP_SECONDS: f64 = 1.0;
+
 /// The age of the newest event in one answer.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Age {
     answered: Instant,
     seconds: f64,
+    /// The same for the engine that is furthest behind, including the pause between its messages.
+    slowest_seconds: f64,
 }
 
-pub(super) async fn sample_ages(mut scorer: ScorerView, time: Duration) -> Result<Vec<Age>> {
+/// Also returns the errors of the calls that failed.
+pub(super) async fn sample_ages(
+    mut scorer: ScorerView,
+    engines: Vec<String>,
+    time: Duration,
+) -> (Vec<Age>, Vec<anyhow::Error>) {
     let started = Instant::now();
     let mut ages = Vec::new();
+    let mut failures = Vec::new();
 
     while started.elapsed() < time {
         tokio::time::sleep(POLL_PAUSE).await;
-        let newest = scorer.newest().await?.into_values().max().unwrap_or(0);
-        ages.push(Age {
-            answered: Instant::now(),
-            seconds: now_micros().saturating_sub(newest) as f64 / 1e6,
-        });
+        match scorer.newest().await {
+            Ok(newest) => {
+                let times = engines
+                    .iter()
+                    .map(|address| newest.get(address).copied().unwrap_or(0));
+                let age =
+                    |time: Option<u64>| now_micros().saturating_sub(time.unwrap_or(0)) as f64 / 1e6;
+                ages.push(Age {
+                    answered: Instant::now(),
+                    seconds: age(times.clone().max()),
+                    slowest_seconds: age(times.min()),
+                });
+            }
+            Err(error) => failures.push(error),
+        }
     }
-    Ok(ages)
+    (ages, failures)
+}
+
+pub(super) fn caught_up_after(ages: &[Age], time: Instant) -> Option<Instant> {
+    let is_current = |age: &&Age| age.answered >= time && age.seconds < CAUGHT_UP_SECONDS;
+    Some(ages.iter().find(is_current)?.answered)
 }
 
 /// When snapshots were seen, in ascending order. Only snapshots in files can be seen, which leaves
@@ -65,29 +90,42 @@ impl Disturbances {
     }
 
     /// A row for each situation that has occurred.
-    pub(super) fn report(&self, ages: &[Age]) -> Report {
+    pub(super) fn report(&self, ages: &[Age], cut_off: Option<&Range<Instant>>) -> Report {
+        let count_before = |time| ages.partition_point(|age| age.answered < time);
+        let [cut, restored, caught_up] = [
+            cut_off.map(|time| time.start),
+            cut_off.map(|time| time.end),
+            cut_off.and_then(|time| caught_up_after(ages, time.end)),
+        ]
+        .map(|time| time.map_or(ages.len(), count_before));
+        let connected = [&ages[..cut], &ages[caught_up..]].concat();
+
         let mut undisturbed = Vec::new();
         let mut in_snapshot = Vec::new();
         let mut in_start = Vec::new();
-        for age in ages {
+        for age in &connected {
             let is_in_snapshot = is_near(&self.store_snapshot, age.answered);
             let is_in_start = is_near(&self.scorer_start, age.answered);
             if is_in_snapshot {
-                in_snapshot.push(age.seconds);
+                in_snapshot.push(*age);
             }
             if is_in_start {
-                in_start.push(age.seconds);
+                in_start.push(*age);
             }
             if !is_in_snapshot && !is_in_start {
-                undisturbed.push(age.seconds);
+                undisturbed.push(*age);
             }
         }
 
-        let usual = (!undisturbed.is_empty()).then(|| Quantiles::of(undisturbed.clone()).at(0.5));
-        let situations = [
-            ("no snapshot", undisturbed),
-            ("a store's snapshot", in_snapshot),
-            ("a scorer's start", in_start),
+        let quantiles = |ages: &[Age]| Quantiles::of(ages.iter().map(|age| age.seconds).collect());
+        let usual = (!undisturbed.is_empty()).then(|| quantiles(&undisturbed).at(0.5));
+        let situations: [(_, &[Age]); _] = [
+            ("no snapshot", &undisturbed),
+            ("a store's snapshot", &in_snapshot),
+            ("a scorer's start", &in_start),
+            ("all of the above", &connected),
+            ("the cut", &ages[cut..restored]),
+            ("catching up", &ages[restored..caught_up]),
         ];
 
         let columns = [
@@ -97,14 +135,18 @@ impl Disturbances {
             "p99 s",
             "most s",
             "most above the usual s",
+            "slowest engine's p99 s",
         ];
         let mut report = Report::new("Age of the newest event in an answer", &columns);
         for (name, ages) in situations.into_iter().filter(|(_, ages)| !ages.is_empty()) {
             let count = ages.len().to_string();
-            let ages = Quantiles::of(ages);
+            let slowest = Quantiles::of(ages.iter().map(|age| age.slowest_seconds).collect());
+            let ages = quantiles(ages);
             let above_usual = usual.map(|usual| ages.at(1.0) - usual);
             let figures = [0.5, 0.99, 1.0].map(|share| Some(ages.at(share)));
-            let figures = figures.into_iter().chain([above_usual]);
+            let figures = figures
+                .into_iter()
+                .chain([above_usual, Some(slowest.at(0.99))]);
             let figures = figures
                 .map(|seconds| seconds.map_or_else(String::new, |seconds| format!("{seconds:.3}")));
             report.row([name.to_owned(), count].into_iter().chain(figures));
@@ -125,6 +167,37 @@ fn is_near(moments: &[Instant], time: Instant) -> bool {
 mod tests {
     use super::*;
 
+    fn ages(start: Instant, samples: &[(u64, f64)]) -> Vec<Age> {
+        let ages = samples.iter().map(|&(second, seconds)| Age {
+            answered: start + Duration::from_secs(second),
+            seconds,
+            slowest_seconds: seconds,
+        });
+        ages.collect()
+    }
+
+    #[test]
+    fn soak_blames_lag_on_a_cut_only_until_the_scorer_has_caught_up() {
+        let start = Instant::now();
+        let cut = start + Duration::from_secs(10)..start + Duration::from_secs(30);
+        let ages = ages(
+            start,
+            &[(9, 0.1), (29, 19.5), (31, 12.5), (33, 0.5), (40, 2.5)],
+        );
+
+        let report = Disturbances::default().report(&ages, Some(&cut)).json();
+
+        let expected = [
+            (1, "all of the above", 2.5),
+            (2, "the cut", 19.5),
+            (3, "catching up", 12.5),
+        ];
+        for (row, during, most) in expected {
+            assert_eq!(report["rows"][row]["during"], during);
+            assert_eq!(report["rows"][row]["most s"], most);
+        }
+    }
+
     #[test]
     fn answers_near_a_snapshot_are_compared_with_the_median_of_the_others() {
         let start = Instant::now();
@@ -133,12 +206,8 @@ mod tests {
             ..Disturbances::default()
         };
         let samples = [(1, 0.1), (8, 0.1), (9, 0.4), (11, 0.6), (12, 0.2)];
-        let ages = samples.map(|(second, seconds)| Age {
-            answered: start + Duration::from_secs(second),
-            seconds,
-        });
 
-        let rows = &disturbances.report(&ages).json()["rows"];
+        let rows = &disturbances.report(&ages(start, &samples), None).json()["rows"];
         assert_eq!(rows[0]["answers"], 3);
         assert_eq!(rows[1]["during"], "a store's snapshot");
         assert_eq!(rows[1]["most above the usual s"], 0.5);

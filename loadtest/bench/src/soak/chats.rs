@@ -22,6 +22,7 @@ use serde_json::json;
 use simulator::engine::{CacheEvent, Link, Stored};
 use tokio::task::JoinSet;
 
+use super::load::Load;
 use crate::Report;
 use crate::gateway::TOKENIZER;
 use crate::publishers::{MODEL, now_micros};
@@ -88,31 +89,38 @@ impl ChatCallers {
         let texts = Arc::new(ChatTexts::read(args.chat_bytes)?);
         let count = (f64::from(args.chats) / CALLER_RATE).ceil();
         let pause = Duration::from_secs_f64(count / f64::from(args.chats));
+        let mut callers = Vec::new();
         for number in first_engine..first_engine + count as usize {
-            let caller = ChatCaller {
+            callers.push(ChatCaller {
                 scorer: Caller::connect(deployment.grpc, deployment.credentials.as_ref()).await?,
                 engine: ChatEngine {
                     feed: Feed::connect(&deployment.events, number, MODEL).await?,
                     users: HashMap::new(),
                     timestamp_us: 0,
+                    block_events: 0,
                 },
                 texts: Arc::clone(&texts),
                 random: SmallRng::seed_from_u64(number as u64),
                 calls: Vec::new(),
-            };
+                load: Load::default(),
+            });
+        }
+
+        for caller in callers {
             tasks.spawn(caller.run(pause, time));
         }
         Ok(Self { tasks, scorer })
     }
 
-    /// On return, the index has no block of any chat.
-    pub(super) async fn finish(self) -> Result<ChatCalls> {
+    /// On return, the index has no block of any chat. Adds the callers' part to `load`.
+    pub(super) async fn finish(self, load: &mut Load) -> Result<ChatCalls> {
         let scorer = self.scorer;
         let mut calls = Vec::new();
 
         for caller in self.tasks.join_all().await {
-            let mut caller = caller.context("a Score call with a chat")?;
+            let mut caller = caller.context("the events of a chat")?;
             calls.append(&mut caller.calls);
+            load.add(caller.load);
 
             let engine = &caller.engine;
             eventually("the eviction of all chats", async || {
@@ -146,6 +154,7 @@ impl ChatCalls {
             "mean tokens",
             "p50 ms",
             "p99 ms",
+            "most ms",
             "held tokens found %",
             "scorer's CPU ms per call",
         ];
@@ -174,15 +183,18 @@ impl ChatCalls {
                 (sum(|call| call.prompt_tokens) / calls.len().max(1)).to_string(),
                 format!("{:.2}", latencies.at(0.5) * 1e3),
                 format!("{:.2}", latencies.at(0.99) * 1e3),
+                format!("{:.2}", latencies.at(1.0) * 1e3),
                 format!("{:.1}", found * 100.0),
                 cores.map_or_else(String::new, |cores| format!("{:.2}", cores / rate * 1e3)),
             ]);
         }
 
-        report.note(
+        if cores.is_some() {
+            report.note(
             "the CPU time is the difference between the two scorers in the last quarter, and includes \
              the queries for the age of answers",
         );
+        }
         Some(report)
     }
 }
@@ -193,6 +205,7 @@ struct ChatCaller {
     texts: Arc<ChatTexts>,
     random: SmallRng,
     calls: Vec<ChatCall>,
+    load: Load,
 }
 
 #[derive(Default)]
@@ -215,6 +228,13 @@ impl ChatCaller {
             tokio::time::sleep_until(due.into()).await;
             self.take_turn(&mut chats[number % OPEN_CHATS], behind)
                 .await?;
+
+            // An overloaded scorer answers the remaining calls after the run.
+            if started.elapsed() <= time {
+                self.load.chats = self.calls.len() as u64;
+                self.load.block_events = self.engine.block_events;
+                self.load.messages = self.engine.feed.sequence;
+            }
         }
 
         for chat in chats {
@@ -239,7 +259,13 @@ impl ChatCaller {
             ..ScoreRequest::default()
         };
         let sent_at = Instant::now();
-        let answer = self.scorer.score(request.encode_to_vec().into()).await?;
+        let answer = match self.scorer.score(request.encode_to_vec().into()).await {
+            Ok(answer) => answer,
+            Err(error) => {
+                self.load.failures.push(error);
+                return Ok(());
+            }
+        };
         let latency = behind + sent_at.elapsed();
 
         let hashes = block_hashes(&answer.token_ids);
@@ -270,6 +296,7 @@ struct ChatEngine {
     /// For each cached block, the number of open chats that have it.
     users: HashMap<u64, u32>,
     timestamp_us: u64,
+    block_events: u64,
 }
 
 impl ChatEngine {
@@ -282,6 +309,7 @@ impl ChatEngine {
         let mut events = Vec::new();
         let held = self.held_blocks(new);
         if held < new.len() {
+            self.block_events += (new.len() - held) as u64;
             events.push(CacheEvent::Stored(Stored {
                 links: new[held..].iter().copied().map(Link::from).collect(),
                 parent: new[..held].last().copied().map(Link::from),
@@ -303,6 +331,7 @@ impl ChatEngine {
             *users -= 1;
             if *users == 0 {
                 self.users.remove(hash);
+                self.block_events += 1;
                 events.push(CacheEvent::Removed((*hash).into()));
             }
         }

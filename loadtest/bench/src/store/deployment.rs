@@ -7,10 +7,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
+use loadtest_engines::{Proxy, Quality};
 use loadtest_testbed::{
-    Credentials, Port, Role, Server, Testbed, raft_store, redis_store, retry_promptly, start_all,
+    Credentials, Port, Role, Server, Testbed, bootstrap, raft_store, redis_store, retry_promptly,
+    start_all,
 };
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use super::scorer::ScorerView;
 use crate::usage::Usage;
@@ -32,6 +35,8 @@ pub(crate) enum Store {
     Raft,
     /// The same, with TLS and known clients only.
     RaftTls,
+    /// One node of `kvatlas store`, an ingestor, and a scorer that reaches the node through a proxy.
+    RaftSingle,
     /// A Redis server that syncs its log every second, an ingestor, a scorer.
     Redis,
 }
@@ -49,7 +54,35 @@ pub(crate) struct Deployment {
     servers: Vec<Server>,
     /// The settings that name the store to an ingestor or a scorer. `None` with a standalone.
     source: Option<Value>,
+    /// Only with [`Store::RaftSingle`].
+    pub(crate) scorer_link: Option<ScorerLink>,
     bed: Testbed,
+}
+
+/// The first scorer's only way to the store.
+pub(crate) struct ScorerLink {
+    pub(crate) quality: watch::Sender<Quality>,
+    proxy: Proxy,
+    /// Clients also try the address that a node advertises, so that address closes every connection.
+    _advertised: Proxy,
+}
+
+impl ScorerLink {
+    /// Call it before the node starts.
+    async fn to(node: &mut Server) -> Result<Self> {
+        let target = node.address(Port::Listen);
+        let advertised = Proxy::start(0, target, |_| watch::channel(Quality::Cut).1).await?;
+        node.set(json!({ "store": { "advertise": advertised.address() } }));
+        let peers = bootstrap([&*node]);
+        node.set(peers);
+
+        let (quality, current) = watch::channel(Quality::Open);
+        Ok(Self {
+            quality,
+            proxy: Proxy::start(0, target, move |_| current.clone()).await?,
+            _advertised: advertised,
+        })
+    }
 }
 
 impl Deployment {
@@ -64,13 +97,22 @@ impl Deployment {
                 .protect(&mut bed.settings);
         }
 
-        let (mut servers, source) = start_store(store, &bed).await?;
+        let (mut servers, source) = prepare_store(store, &bed).await?;
+        let mut scorer_link = None;
+        if store == Store::RaftSingle {
+            scorer_link = Some(ScorerLink::to(&mut servers[0]).await?);
+        }
+        start_all(&mut servers).await?;
+
         let mut ingestor = 0;
         if let Some(source) = &source {
             ingestor = servers.len();
             for (name, role) in [("ingestor", Role::Ingestor), ("scorer", Role::Scorer)] {
                 let mut server = bed.server(name, role).await?;
                 server.set(source.clone());
+                if let (Role::Scorer, Some(link)) = (role, &scorer_link) {
+                    server.set(json!({ "store": { "addresses": [link.proxy.address()] } }));
+                }
                 servers.push(server);
             }
             start_all(&mut servers).await?;
@@ -83,6 +125,7 @@ impl Deployment {
             store,
             servers,
             source,
+            scorer_link,
             bed,
         })
     }
@@ -95,6 +138,11 @@ impl Deployment {
     /// The scorer that was started last.
     pub(crate) fn scorer(&self) -> &Server {
         &self.servers[self.servers.len() - 1]
+    }
+
+    /// The store's first process.
+    pub(crate) fn store(&self) -> &Server {
+        &self.servers[0]
     }
 
     /// Connects to the first scorer.
@@ -159,8 +207,8 @@ impl Deployment {
 }
 
 /// Returns the store's processes, and [`Deployment::source`].
-async fn start_store(store: Store, bed: &Testbed) -> Result<(Vec<Server>, Option<Value>)> {
-    let (mut servers, source) = match store {
+async fn prepare_store(store: Store, bed: &Testbed) -> Result<(Vec<Server>, Option<Value>)> {
+    Ok(match store {
         Store::Embedded | Store::EmbeddedDisk => {
             let mut standalone = bed.server("standalone", Role::Standalone).await?;
             if store == Store::EmbeddedDisk {
@@ -168,8 +216,9 @@ async fn start_store(store: Store, bed: &Testbed) -> Result<(Vec<Server>, Option
             }
             (vec![standalone], None)
         }
-        Store::Raft | Store::RaftTls => {
-            let nodes = bed.raft_nodes(NODES).await?;
+        Store::Raft | Store::RaftTls | Store::RaftSingle => {
+            let count = if store == Store::RaftSingle { 1 } else { NODES };
+            let nodes = bed.raft_nodes(count).await?;
             let source = raft_store(&nodes);
             (nodes, Some(source))
         }
@@ -179,10 +228,7 @@ async fn start_store(store: Store, bed: &Testbed) -> Result<(Vec<Server>, Option
             let source = redis_store(redis.address(Port::Listen));
             (vec![redis], Some(source))
         }
-    };
-
-    start_all(&mut servers).await?;
-    Ok((servers, source))
+    })
 }
 
 /// Empty if the folder does not exist.

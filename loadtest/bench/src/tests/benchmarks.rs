@@ -71,6 +71,18 @@ fn a_scorer_that_starts_during_churn_ends_with_what_the_engines_hold() {
 }
 
 #[test]
+fn soak_with_a_cut_off_scorer_ends_with_what_the_engines_hold() {
+    let arguments = "soak --store raft-single --cut-off 1 --minutes 0.04 --memberships 20000 \
+                     --engines 5 --engines-per-connection 2 --rate 5000 --growth 1000";
+
+    let tables = tables(arguments);
+
+    assert_eq!(tables[0]["rows"].as_array().map(Vec::len), Some(3));
+    assert_eq!(tables[4]["rows"][0]["failed calls"], 0);
+    assert_eq!(tables[5]["rows"][0]["snapshots loaded"], 0);
+}
+
+#[test]
 fn scores_are_compared_before_they_are_timed() {
     let arguments =
         "score --engines 9 --memberships 20000 --tokens 960 --seconds 0.1 --turns 1 --callers 2";

@@ -86,6 +86,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     let fleet = Fleet::with_new_prompts(
         &events,
         0..args.endpoints,
+        1,
         PROMPTS_HELD,
         MessageMix::PREFILL_ONLY,
     );
