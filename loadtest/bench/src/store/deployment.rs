@@ -68,13 +68,16 @@ pub(crate) struct ScorerLink {
 }
 
 impl ScorerLink {
-    /// Call it before the node starts.
-    async fn to(node: &mut Server) -> Result<Self> {
+    async fn start_with(node: &mut Server) -> Result<Self> {
         let target = node.address(Port::Listen);
-        let advertised = Proxy::start(0, target, |_| watch::channel(Quality::Cut).1).await?;
+        let (advertised_quality, current) = watch::channel(Quality::Open);
+        let advertised = Proxy::start(0, target, move |_| current.clone()).await?;
         node.set(json!({ "store": { "advertise": advertised.address() } }));
         let peers = bootstrap([&*node]);
-        node.set(peers);
+
+        // The node asks all its peers, itself included, before it makes a new store.
+        node.set(peers).start().await?;
+        advertised_quality.send_replace(Quality::Cut);
 
         let (quality, current) = watch::channel(Quality::Open);
         Ok(Self {
@@ -100,7 +103,7 @@ impl Deployment {
         let (mut servers, source) = prepare_store(store, &bed).await?;
         let mut scorer_link = None;
         if store == Store::RaftSingle {
-            scorer_link = Some(ScorerLink::to(&mut servers[0]).await?);
+            scorer_link = Some(ScorerLink::start_with(&mut servers[0]).await?);
         }
         start_all(&mut servers).await?;
 
