@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use indexer_store::Confirmations;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -26,10 +27,8 @@ struct HealthState {
     applied: Option<u64>,
     /// The last index that is known to be committed.
     committed: Option<u64>,
-    /// When the state last had everything that a confirmed leader had committed.
-    caught_up_at: Option<Instant>,
-    /// A log index, and the value for `caught_up_at` once that index is applied.
-    catching_up: Option<(u64, Instant)>,
+    /// The log indexes that confirmed leaders had committed, and when.
+    confirmations: Confirmations<Option<u64>, Instant>,
     /// When a leader was last heard, or confirmed by its quorum if it is this node.
     leader_heard_at: Option<Instant>,
     /// When a quorum last confirmed a leader, as far as this node has heard.
@@ -87,12 +86,7 @@ impl NodeHealth {
     pub(crate) fn applied_to(&self, index: u64) {
         let mut state = self.state.lock();
         state.applied = Some(index);
-        if let Some((needed, confirmed_at)) = state.catching_up
-            && needed <= index
-        {
-            state.caught_up_at = state.caught_up_at.max(Some(confirmed_at));
-            state.catching_up = None;
-        }
+        state.confirmations.applied_to(Some(index));
     }
 
     pub(crate) fn applied(&self) -> Option<u64> {
@@ -187,19 +181,14 @@ impl NodeHealth {
     pub(crate) fn confirm_committed(&self, committed: Option<u64>, age: Duration) {
         let mut state = self.state.lock();
         state.committed = state.committed.max(committed);
-        if committed <= state.applied {
-            state.caught_up_at = state.caught_up_at.max(Some(ago(age)));
-        } else if state.catching_up.is_none() {
-            // Keep the oldest target until it is reached. Under load, a target that is always
-            // replaced would never be reached.
-            state.catching_up = committed.map(|index| (index, ago(age)));
-        }
+        let applied = state.applied;
+        state.confirmations.add(committed, ago(age), applied);
     }
 
     /// The time since the state was last known to be complete; `None` if it has not been since the
     /// start.
     pub(crate) fn caught_up_age(&self) -> Option<Duration> {
-        let last = self.state.lock().caught_up_at?;
+        let last = self.state.lock().confirmations.caught_up_at()?;
         Some(last.elapsed())
     }
 
@@ -298,7 +287,7 @@ impl NodeHealth {
             return Some("this node belongs to no store yet".into());
         }
 
-        let Some(last) = state.caught_up_at else {
+        let Some(last) = state.confirmations.caught_up_at() else {
             return Some("this node has not caught up since it started".into());
         };
         let age = last.elapsed();
@@ -359,6 +348,20 @@ mod tests {
         health.confirm_committed(Some(10), Duration::ZERO);
         health.confirm_committed(Some(10), hour);
         assert_eq!(health.unready(MAX), None, "an older message made it older");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn age_of_a_node_with_a_steady_lag_is_that_lag() {
+        let health = caught_up_to_ten();
+
+        for committed in 11..30 {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            health.confirm_committed(Some(committed), Duration::ZERO);
+            if committed >= 14 {
+                health.applied_to(committed - 3);
+                assert_eq!(health.caught_up_age(), Some(Duration::from_secs(3)));
+            }
+        }
     }
 
     /// A heartbeat of the leader of term 3, whose newest committed entry is of `term`.

@@ -89,10 +89,13 @@ impl Watches {
         }
     }
 
-    /// A snapshot goes on at a node that has fallen behind, because another would begin it anew.
+    /// At a node that has fallen behind, a snapshot goes on, because another node would begin it
+    /// anew. So do a leader's changes, because no node has newer ones.
     fn check_item(&self, item: WatchItem) -> Result<WatchItem, WatchError> {
-        if let WatchItem::Deltas { .. } | WatchItem::Heartbeat { .. } = item {
-            self.check_ready()?;
+        match item {
+            WatchItem::Heartbeat { .. } => self.check_ready()?,
+            WatchItem::Deltas { .. } if !self.cluster.leads() => self.check_ready()?,
+            _ => {}
         }
         Ok(item)
     }

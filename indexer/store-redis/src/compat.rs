@@ -1,11 +1,25 @@
-//! What is needed only while processes of releases b1fa6af and 3e1403b share the prefix. Those
-//! releases register no offer and cannot read a configuration.
+//! What is needed only while processes of older releases share the prefix.
 
 use std::time::Duration;
 
-use crate::link::millis;
+use crate::error::LinkError;
+use crate::link::{Link, millis};
+use crate::stored::Keys;
 
-/// The timing of the test for older processes, which precedes the first configuration.
+/// Longer than a process takes to load a checkpoint and to catch up.
+const LOADING_SECONDS: u64 = 600;
+
+/// Without this key, a checkpoint of 0.2.0 or before trims the stream that a loading process needs.
+pub(crate) async fn announce_loading(link: &Link, keys: &Keys) -> Result<(), LinkError> {
+    let mut set = redis::cmd("SET");
+    set.arg(keys.loading()).arg(1);
+    set.arg("EX").arg(LOADING_SECONDS);
+    // A server that refuses writes takes no checkpoint either.
+    link.command_or_refusal(&set).await
+}
+
+/// The timing of the test for processes of b1fa6af and 3e1403b, which precedes the first
+/// configuration. Those releases register no offer and cannot read a configuration.
 ///
 /// `configure.lua` appends a suffix to the server's identity in `meta`. This release ignores the
 /// suffix. An older process takes it for a failover and begins an epoch, which removes the suffix.

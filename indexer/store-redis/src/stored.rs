@@ -48,6 +48,11 @@ impl Keys {
         format!("{}lease", self.base)
     }
 
+    /// See [`announce_loading`](crate::compat::announce_loading).
+    pub(crate) fn loading(&self) -> String {
+        format!("{}loading", self.base)
+    }
+
     /// What each process can read, and its limit.
     pub(crate) fn readers(&self) -> String {
         format!("{}readers", self.base)

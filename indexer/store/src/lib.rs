@@ -42,4 +42,6 @@ pub use settings::{
     EmbeddedSettings, InvalidSettings, JournalSettings, LoadProgress, StateSettings, host_and_port,
 };
 pub use source::{Backend, RedisMode, RedisSource, RedisUrl, StoreSource, StoreTls};
-pub use watched_state::{STORE_FULL, WatchedState, WatchedStateStats, register_state_metrics};
+pub use watched_state::{
+    Confirmations, STORE_FULL, WatchedState, WatchedStateStats, register_state_metrics,
+};

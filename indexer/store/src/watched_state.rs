@@ -34,7 +34,7 @@ use proto_model::{
 };
 use tokio::sync::watch;
 
-use self::confirmations::Confirmations;
+pub use self::confirmations::Confirmations;
 pub use self::core::STORE_FULL;
 use self::core::{Core, SharedState};
 pub use self::metrics::register_state_metrics;

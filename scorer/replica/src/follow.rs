@@ -278,7 +278,7 @@ fn apply_change(replica: &Replica, item: WatchItem) -> Result<ItemEffect, WatchE
             applied_at_ms,
             fingerprint,
         } => advance(replica, revision, applied_at_ms, |content| {
-            content.set_delay(replica.freshness.age(applied_at_ms, steady_ms()));
+            content.set_delay(replica.freshness.age_after(applied_at_ms, steady_ms()));
             content.set_history(fingerprint);
 
             // The count of stored blocks applies each delta after it has looked at it.

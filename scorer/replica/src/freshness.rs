@@ -58,7 +58,8 @@ impl Freshness {
         if self.as_of_ms.fetch_max(at_ms, Ordering::Release) < at_ms {
             self.received();
         }
-        self.connected.store(true, Ordering::Relaxed);
+        // Without a time, nothing shows that the replica is live.
+        self.connected.fetch_or(at_ms > 0, Ordering::Relaxed);
         self.refusals_in_a_row.store(0, Ordering::Relaxed);
     }
 
@@ -108,14 +109,19 @@ impl Freshness {
             received_ms => now_ms.saturating_sub(received_ms),
         };
         // A shorter silence counts if it explains most of the age.
-        let age_ms = self.age(0, now_ms).as_millis() as u64;
+        let age_ms = self.age(now_ms).as_millis() as u64;
         let is_silent = silent_ms > (age_ms / 2).clamp(SILENT_MS / 2, SILENT_MS);
         is_silent.then(|| format!("the store has sent nothing new for {} s", silent_ms / 1000))
     }
 
+    /// The time since the replica was last up to date, or else since its start.
+    pub(crate) fn age(&self, now_ms: u64) -> Duration {
+        self.age_after(0, now_ms)
+    }
+
     /// The replica's age once it has applied an item of the time `at_ms`, which is 0 if unknown.
     /// An item is never older than the replica that it advances.
-    pub(crate) fn age(&self, at_ms: u64, now_ms: u64) -> Duration {
+    pub(crate) fn age_after(&self, at_ms: u64, now_ms: u64) -> Duration {
         let as_of_ms = match self.as_of_ms.load(Ordering::Acquire).max(at_ms) {
             0 => self.started_ms,
             known => known,
@@ -134,10 +140,11 @@ mod tests {
         let now_ms = freshness.started_ms;
         let age_after = |at_ms| {
             freshness.up_to_date(at_ms);
-            freshness.age(0, now_ms + 700).as_millis()
+            freshness.age(now_ms + 700).as_millis()
         };
 
         assert_eq!(age_after(0), 700, "since the start");
+        assert!(!freshness.connected());
         assert_eq!(age_after(now_ms - 3000), 3700, "older than this process");
         assert_eq!(age_after(0), 3700, "an unknown time proves nothing");
         assert_eq!(age_after(now_ms - 20), 720);

@@ -96,7 +96,7 @@ impl Replica {
 
     /// Milliseconds since the replica was last known to be up to date, or else since its start.
     pub fn age_ms(&self) -> u64 {
-        self.freshness.age(0, steady_ms()).as_millis() as u64
+        self.freshness.age(steady_ms()).as_millis() as u64
     }
 
     pub fn state(&self) -> ReplicaState {

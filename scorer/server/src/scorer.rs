@@ -535,7 +535,7 @@ impl Scorer {
         if !library.is_loading(model) {
             return matches!(error, LibraryError::Loading);
         }
-        let Some(_waiting) = self.engine_budget.admit_waiting(model) else {
+        let Some(_waiting) = self.engine_budget.admit_loading(model) else {
             return false;
         };
 

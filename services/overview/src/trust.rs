@@ -42,7 +42,7 @@ pub(crate) fn meaning_of(reason: TrustReason) -> &'static str {
         TrustReason::Unspecified => "the scorer gives no reason",
         TrustReason::SharedName => "several stores or clusters list an engine of this name",
         TrustReason::Stale => "the scorer is behind its store, or cut off from it",
-        TrustReason::Unheard => "no ingestor receives the engine's KV events",
+        TrustReason::Unheard => "no ingestor receives the engine's KV events in time",
         TrustReason::LostEvents => "KV events may be missing, so listed blocks may be gone",
         TrustReason::TooManyBlocks => "more blocks are listed than fit into the engine's cache",
         TrustReason::IndexFull => "the scorer's index has reached its memory limit",

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use indexer_state::{Restorer, State};
 use proto_model::Revision;
 
+use crate::compat::announce_loading;
 use crate::epoch::Opened;
 use crate::error::LinkError;
 use crate::link::Link;
@@ -38,6 +39,8 @@ pub(super) async fn load(
             total: 0,
         });
     }
+
+    announce_loading(link, keys).await?;
 
     let damaged = |error: &dyn Display| LinkError::Damaged(error.to_string());
     let mut restorer = Restorer::new(limits);

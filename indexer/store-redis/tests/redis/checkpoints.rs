@@ -125,6 +125,11 @@ async fn checkpoint_spares_the_stream_before_it_unless_it_is_much_smaller() {
         "only one checkpoint back"
     );
     assert_eq!(checkpoint(200_000, true).await, 0);
+
+    // The checkpoints of 0.2.0 need this key for it.
+    let late = server.store().await;
+    Reader::new(&late).step().await.expect("it loads");
+    assert!(server.ask::<i64>(&["TTL", "{test}:loading"]).await > 0);
 }
 
 /// No later entry shows the gap to a process that was cut off meanwhile.

@@ -5,37 +5,60 @@
 
 use std::collections::VecDeque;
 
-use proto_model::Revision;
-
 /// Further confirmations are dropped, which only overstates ages.
-const PENDING_MAX: usize = 1024;
+const PENDING_MAX: usize = 4096;
 
-#[derive(Debug, Default)]
-pub(crate) struct Confirmations {
-    /// The time of the newest confirmation whose revision is applied; 0 before the first.
-    at_ms: u64,
-    /// Those whose revisions are not applied yet, oldest first.
-    pending: VecDeque<(Revision, u64)>,
+/// Confirmations of positions `P`, such as revisions or log indexes, at times `T`.
+#[derive(Debug)]
+pub struct Confirmations<P, T> {
+    newest_reached: Option<T>,
+    /// Those whose positions are not applied yet, oldest first.
+    pending: VecDeque<(P, T)>,
 }
 
-impl Confirmations {
-    /// The store had committed nothing beyond `revision` at `at_ms`. The copy stands at `head`.
-    pub(crate) fn add(&mut self, revision: Revision, at_ms: u64, head: Revision) {
-        if revision <= head {
-            self.at_ms = self.at_ms.max(at_ms);
-        } else if self.pending.len() < PENDING_MAX {
-            self.pending.push_back((revision, at_ms));
+impl<P, T> Default for Confirmations<P, T> {
+    fn default() -> Self {
+        Self {
+            newest_reached: None,
+            pending: VecDeque::new(),
+        }
+    }
+}
+
+impl<P: Copy + Ord, T: Copy + Ord> Confirmations<P, T> {
+    /// The store had committed nothing beyond `position` at `time`. The copy stands at `applied`.
+    pub fn add(&mut self, position: P, time: T, applied: P) {
+        if position <= applied {
+            self.newest_reached = self.newest_reached.max(Some(time));
+            return;
+        }
+
+        // A later confirmation of the same position says more. So does that of a lower one, which
+        // follows a truncated log.
+        while self
+            .pending
+            .back()
+            .is_some_and(|(last, _)| *last >= position)
+        {
+            self.pending.pop_back();
+        }
+        if self.pending.len() < PENDING_MAX {
+            self.pending.push_back((position, time));
         }
     }
 
-    /// The time for the items at `head`.
-    pub(crate) fn reach(&mut self, head: Revision) -> u64 {
-        while let Some(&(revision, at_ms)) = self.pending.front()
-            && revision <= head
+    pub fn applied_to(&mut self, applied: P) {
+        while let Some(&(position, time)) = self.pending.front()
+            && position <= applied
         {
-            self.at_ms = self.at_ms.max(at_ms);
+            self.newest_reached = self.newest_reached.max(Some(time));
             self.pending.pop_front();
         }
-        self.at_ms
+    }
+
+    /// The copy has everything that was committed until this time.
+    #[must_use]
+    pub fn caught_up_at(&self) -> Option<T> {
+        self.newest_reached
     }
 }

@@ -37,7 +37,7 @@ pub(crate) struct SharedState {
 pub(crate) struct Core {
     pub(crate) ring: Ring,
     /// `None` if batches are committed by being applied here.
-    pub(crate) confirmations: Option<Confirmations>,
+    pub(crate) confirmations: Option<Confirmations<Revision, u64>>,
     /// The state's, for those who must not wait for a batch.
     pub(crate) configuration: Option<Configuration>,
     /// The snapshot that watchers are reading, if any.
@@ -115,10 +115,11 @@ impl Core {
 
     /// The time that a [`WatchItem`](crate::WatchItem) of the newest revision gets now.
     pub(crate) fn time_of(&mut self, head: Revision) -> u64 {
-        match &mut self.confirmations {
-            Some(confirmations) => confirmations.reach(head),
-            None => steady_ms(),
-        }
+        let Some(confirmations) = &mut self.confirmations else {
+            return steady_ms();
+        };
+        confirmations.applied_to(head);
+        confirmations.caught_up_at().unwrap_or(0)
     }
 
     /// The finding stays until a tenth is free: a full store dips below its limit with each removal.

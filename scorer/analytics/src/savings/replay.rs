@@ -9,6 +9,9 @@ use proto_model::Cursor;
 const CAUGHT_UP_MS: u64 = 1_000;
 const BEHIND_MS: u64 = 10_000;
 
+/// A replicated store dates a batch by its last confirmation, which may be this long before the events.
+const BACKDATED_MS: i64 = 5_000;
+
 /// A delay that stays the same for this long comes from the engine's clock, not from a replay.
 const STEADY: Duration = Duration::from_secs(30);
 
@@ -48,7 +51,9 @@ impl ReplayDetector {
 
         let was_behind = self.is_behind;
         let limit_ms = if was_behind { CAUGHT_UP_MS } else { BEHIND_MS };
-        let ends_at_present = delay_ms.unsigned_abs() < limit_ms || now - steady_since >= STEADY;
+        let is_recent =
+            delay_ms.unsigned_abs() < limit_ms || (-BACKDATED_MS..0).contains(&delay_ms);
+        let ends_at_present = is_recent || now - steady_since >= STEADY;
         let is_short = cursor.next.saturating_sub(self.next) <= LIVE_MESSAGES;
 
         self.is_behind = !ends_at_present;

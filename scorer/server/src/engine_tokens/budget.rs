@@ -16,6 +16,8 @@ const IN_FLIGHT_PER_MODEL: usize = 32;
 pub(crate) struct EngineBudget {
     pub(super) prompts: SharedLimit,
     queries: SharedLimit,
+    /// Apart from `queries`, so that a silent hub takes nothing from working engines.
+    loading: SharedLimit,
 }
 
 #[derive(Debug)]
@@ -26,15 +28,21 @@ pub(super) struct SharedLimit {
 }
 
 impl EngineBudget {
-    /// Half of the scorer's `queries_max` stay free for queries that need no engine.
+    /// A quarter of the scorer's `queries_max` stay free for queries that wait for nothing.
     pub(crate) fn new(queries_max: usize) -> Self {
         Self {
             prompts: SharedLimit::new(IN_FLIGHT, IN_FLIGHT_PER_MODEL),
             queries: SharedLimit::new(queries_max.div_ceil(2), queries_max.div_ceil(4)),
+            loading: SharedLimit::new(queries_max.div_ceil(4), queries_max.div_ceil(4)),
         }
     }
 
-    /// The permits of a query that waits for an engine, or for its model's files from the hub.
+    /// The permits of a query that waits for its model's files from the hub.
+    pub(crate) fn admit_loading(&self, model: &str) -> Option<[OwnedSemaphorePermit; 2]> {
+        self.loading.try_acquire(model)
+    }
+
+    /// The permits of a query that waits for an engine.
     pub(crate) fn admit_waiting(&self, model: &str) -> Option<[OwnedSemaphorePermit; 2]> {
         self.queries.try_acquire(model)
     }
@@ -64,5 +72,20 @@ impl SharedLimit {
     fn of_model(&self, model: &str) -> Arc<Semaphore> {
         let new = || Arc::new(Semaphore::new(self.per_model));
         Arc::clone(model_entry(&mut self.by_model.lock(), model, new))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silent_hub_leaves_engines_their_permits() {
+        let budget = EngineBudget::new(4);
+
+        let loading = ["a", "b", "c"].map(|model| budget.admit_loading(model));
+
+        assert_eq!(loading.iter().flatten().count(), 1);
+        assert!(budget.admit_waiting("d").is_some());
     }
 }

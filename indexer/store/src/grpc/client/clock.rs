@@ -5,12 +5,13 @@ use proto_api::v1::watch_response::Item;
 
 use crate::seam::WatchItem;
 
-/// The smallest offset is taken over the current window and the previous one. Older offsets are
-/// dropped, because clocks drift.
-const WINDOW_MS: u64 = 5 * 60_000;
+/// Two clocks may drift apart by one millisecond in this many. That is NTP's limit.
+const DRIFT_PERIOD_MS: u64 = 2_000;
 
-/// An item that is older than this when it is sent belongs to a backlog.
-const BACKLOG_MS: u64 = 2_000;
+/// The estimate is in doubt when all messages have taken longer than the first of these, for as long
+/// as the second.
+const SLOW_MS: i64 = 2_000;
+const DOUBT_AFTER_MS: u64 = 5 * 60_000;
 
 /// Estimates one node's clock from the messages of one watch.
 ///
@@ -19,17 +20,19 @@ const BACKLOG_MS: u64 = 2_000;
 /// time, so ages leave out the link's latency.
 #[derive(Debug)]
 pub(super) struct NodeClock {
-    window_began_ms: u64,
     offset: i64,
-    previous_offset: i64,
+    /// Up to when `offset` allows for drift.
+    drifted_ms: u64,
+    /// When the last message arrived that was not slow.
+    fast_ms: u64,
 }
 
 impl NodeClock {
     pub(super) fn new(first: &v1::WatchResponse, now_ms: u64) -> Self {
         let mut clock = Self {
-            window_began_ms: now_ms,
             offset: i64::MAX,
-            previous_offset: i64::MAX,
+            drifted_ms: now_ms,
+            fast_ms: now_ms,
         };
         clock.observe(first, now_ms);
         clock
@@ -48,17 +51,20 @@ impl NodeClock {
             return;
         }
 
-        // A backlog fills the connection's buffers. Its messages wait there, which must not be
-        // taken for drift, however long it lasts.
-        if sent_at_ms - item_ms > BACKLOG_MS {
-            self.window_began_ms = now_ms;
-        } else if now_ms >= self.window_began_ms + WINDOW_MS {
-            self.previous_offset = std::mem::replace(&mut self.offset, i64::MAX);
-            self.window_began_ms = now_ms;
-        }
+        let drift = (now_ms - self.drifted_ms) / DRIFT_PERIOD_MS;
+        self.drifted_ms += drift * DRIFT_PERIOD_MS;
 
         let offset = now_ms.wrapping_sub(sent_at_ms).cast_signed();
-        self.offset = self.offset.min(offset);
+        self.offset = self.offset.saturating_add_unsigned(drift).min(offset);
+        if offset.saturating_sub(self.offset) < SLOW_MS {
+            self.fast_ms = now_ms;
+        }
+    }
+
+    /// Either the connection's buffers are full, or a clock was corrected faster than by drift. Only a
+    /// new connection tells which.
+    pub(super) fn is_in_doubt(&self, now_ms: u64) -> bool {
+        now_ms - self.fast_ms > DOUBT_AFTER_MS
     }
 
     /// Rewrites the time of an item whose messages were observed.
@@ -80,7 +86,7 @@ impl NodeClock {
         if at_ms == 0 {
             return 0;
         }
-        at_ms.saturating_add_signed(self.offset.min(self.previous_offset))
+        at_ms.saturating_add_signed(self.offset)
     }
 }
 
@@ -107,7 +113,7 @@ mod tests {
 
             let now_ms = LOCAL_MS + arrived * 1000;
             clock.observe(&message, now_ms);
-            (now_ms - clock.local_ms(at_ms)) / 1000
+            (now_ms - clock.local_ms(at_ms)).div_ceil(1000)
         })
     }
 
@@ -117,8 +123,8 @@ mod tests {
     }
 
     #[test]
-    fn age_includes_the_time_in_buffers_however_long_a_backlog_lasts() {
-        let late = |second| (second - 20, Some(second - 8), second);
+    fn age_includes_the_time_in_buffers_after_twenty_minutes_of_it() {
+        let late = |second| (second - 20, Some(second - 20), second);
 
         let ages = ages([(0, Some(0), 0), late(400), late(800), late(1200)]);
 
@@ -131,12 +137,25 @@ mod tests {
     }
 
     #[test]
-    fn clock_drift_is_forgotten_after_two_windows() {
-        let drifted = |second| (second - 2, Some(second - 2), second);
+    fn age_leaves_out_the_drift_of_a_clock() {
+        assert_eq!(ages([(0, Some(0), 0), (4_998, Some(4_998), 5_000)]), [0, 0]);
+    }
 
-        let ages = ages([(0, Some(0), 0), drifted(299), drifted(302), drifted(603)]);
+    #[test]
+    fn clock_is_in_doubt_after_minutes_of_slow_messages() {
+        let sent_at = |sent_at_ms| v1::WatchResponse {
+            item: None,
+            sent_at_ms,
+        };
 
-        assert_eq!(ages, [0, 2, 2, 0]);
+        for (transit_ms, is_in_doubt) in [(500, false), (9_000, true)] {
+            let mut clock = NodeClock::new(&sent_at(NODE_MS), LOCAL_MS);
+            let now_ms = LOCAL_MS + 400_000 + transit_ms;
+
+            clock.observe(&sent_at(NODE_MS + 400_000), now_ms);
+
+            assert_eq!(clock.is_in_doubt(now_ms), is_in_doubt);
+        }
     }
 
     #[test]

@@ -52,7 +52,10 @@ impl RemoteWatcher {
             match self.read(&mut node).await {
                 Ok(MessageAction::Deliver(item)) => {
                     let item = node.clock.translate(item);
-                    self.node = Some(node);
+                    let can_resume =
+                        matches!(item, WatchItem::Deltas { .. } | WatchItem::Heartbeat { .. });
+                    let reconnects = can_resume && node.clock.is_in_doubt(steady_ms());
+                    self.node = (!reconnects).then_some(node);
                     self.failing = None;
                     return Ok(item);
                 }
