@@ -185,6 +185,11 @@ async fn slow_review_is_a_finding_and_admits_a_later_call() {
     assert!(has_finding());
 
     assert_eq!(port.status("valid.new").await, 200);
+    // Under `cargo test`, other tests of this process have the same finding until they end.
+    let began = std::time::Instant::now();
+    while has_finding() && began.elapsed() < MINUTE {
+        std::thread::sleep(Duration::from_millis(10));
+    }
     assert!(!has_finding());
 }
 
