@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use loadtest_engines::Quality;
+use loadtest_engines::{Prompt, Quality};
+use tokio::time::{Instant, sleep_until};
 
 use super::Dice;
 use crate::links::Who;
@@ -20,6 +21,13 @@ const NARROW: Quality = Quality::Narrow {
     delay: Duration::from_millis(20),
     megabits: 1,
 };
+
+/// These prompts and their evictions make a backlog of about a megabyte, whatever the other load is.
+const BACKLOG_PROMPTS: u32 = 180;
+const BACKLOG_PROMPT_BLOCKS: u32 = 180;
+
+/// No other unique prompts have numbers near this one.
+const FIRST_BACKLOG_PROMPT: u32 = 3_000_000_000;
 
 /// The API server closes connections, is silent, or answers after the scheduler's deadline.
 pub(super) async fn api_server(world: &mut World, dice: &mut Dice) -> Result<()> {
@@ -66,12 +74,32 @@ pub(super) async fn lagging_scorer(world: &mut World, dice: &mut Dice) -> Result
         Quality::Held
     };
 
-    for (step, quality) in [("loses the store", outage), ("catches up slowly", NARROW)] {
-        world.step(format!("{scorer} {step}"));
-        for id in world.cluster.node_ids() {
-            world.cluster.links.set(scorer, Who::Node(id), quality);
-        }
-        world.hold_fault(BEYOND_LEASE).await;
-    }
+    world.step(format!("{scorer} loses the store ({outage:?})"));
+    set_links_to_store(world, scorer, outage);
+    publish_backlog(world).await?;
+
+    world.step(format!("{scorer} catches up slowly"));
+    set_links_to_store(world, scorer, NARROW);
+    world.hold_fault(BEYOND_LEASE).await;
     world.recover().await
+}
+
+fn set_links_to_store(world: &World, from: Who, quality: Quality) {
+    for id in world.cluster.node_ids() {
+        world.cluster.links.set(from, Who::Node(id), quality);
+    }
+}
+
+/// Spreads the prompts over the time of the outage.
+async fn publish_backlog(world: &World) -> Result<()> {
+    let began = Instant::now();
+    let pause = world.fault_time(BEYOND_LEASE) / BACKLOG_PROMPTS;
+
+    for number in 0..BACKLOG_PROMPTS {
+        let prompt = Prompt::unique(FIRST_BACKLOG_PROMPT + number, BACKLOG_PROMPT_BLOCKS);
+        let events = world.fleet.engine(0).await.run(&prompt).await?;
+        world.findings.count("block_events", events);
+        sleep_until(began + pause * (number + 1)).await;
+    }
+    Ok(())
 }
