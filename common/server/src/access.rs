@@ -287,7 +287,7 @@ impl Claim {
             tokio::time::sleep(RELOAD_INTERVAL).await;
 
             // A body is not polled while its client does not read. In a task of its own, the check
-            // cannot keep a review's permit meanwhile.
+            // cannot keep the permit of a waiting call meanwhile.
             let claim = Arc::clone(&self);
             let checked = tokio::spawn(async move { claim.check().await }).await;
             if let Ok(Err(denied)) = checked {

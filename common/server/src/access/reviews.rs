@@ -53,7 +53,7 @@ type TokenDigest = [u8; 32];
 pub struct TokenReviews {
     account_of_token: AccountOfToken,
     by_token: Mutex<HashMap<TokenDigest, TokenEntry>>,
-    /// New tokens that claim a listed account. A rotated token does not queue behind strangers.
+    /// New tokens that claim a listed account, so that a rotated one does not queue behind all others.
     listed: ReviewQueue,
     unlisted: ReviewQueue,
     renewals: Semaphore,
