@@ -29,7 +29,8 @@ gives frontend=gateway,httpRoute.inferenceGatewayName=mine Error frontEnd infere
 gives image.repository=registry:5000/kvatlas 'image: registry:5000/kvatlas:'
 gives image.repository=registry/kvatlas:1 'set image.tag'
 gives frontEnd=gateway,httpRoute.create=true 'needs frontEnd=picker'
-gives monitoring.enabled=true 'service=~\"q-(' 'release: "q"' '!job='
+gives monitoring.enabled=true 'service=~\"q-(' 'release: "q"' '!job=' '!not_found|'
+VALUES=../chart/examples/index-service.yaml gives access.enabled=true,monitoring.enabled=true 'invalid_argument|not_found|'
 gives monitoring.enabled=true,size=replicated 'absent(up{namespace=\"' 'service=\"q-store\"} == 1)'
 gives frontEnd=gateway 'epp.pool.selector={"app":"engine"}' 'resources: [pods]' tcp://q-events.
 gives frontEnd=gateway,discovery=dns q-engines:8000 'automountServiceAccountToken: false'

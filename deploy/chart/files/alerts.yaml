@@ -90,7 +90,7 @@ groups:
       / sum without (rpc, result) (rate(kvatlas_scorer_requests_total{job="kvatlas"}[5m])) > 0.05)
     for: 15m
     annotations:
-      summary: More than 5 % of the Score calls at a scorer are invalid, too large, or cancelled by their callers. See the callers' logs.
+      summary: More than 5 % of the Score calls at a scorer are rejected, or cancelled by their callers. See kvatlas_scorer_requests_total and the callers' logs.
   - alert: KVAtlasRouteErrors
     expr: >-
       max(sum without (kind, result) (rate(kvatlas_scorer_routes_total{job="kvatlas",result!="ok"}[5m]))

@@ -42,7 +42,12 @@ spec:
       labels: {severity: critical, namespace: {{ quote $.Release.Namespace }}, release: {{ quote $.Release.Name }}, service: {{ $service }}}
       annotations: {summary: Prometheus cannot scrape any pod of {{ $service }}.}
     {{- end }}
-    {{- $group := first (.Files.Get "files/alerts.yaml" | fromYaml).groups }}
+    {{- $alerts := .Files.Get "files/alerts.yaml" }}
+    {{- if eq .Values.frontEnd "none" }}
+    {{- /* Without pickers, an unknown model or a missing tokenizer is a scheduler's failed call. */}}
+    {{- $alerts = replace "invalid_argument|" "invalid_argument|not_found|failed_precondition|" $alerts }}
+    {{- end }}
+    {{- $group := first (fromYaml $alerts).groups }}
     {{- range include "kvatlas.queries" (list . $group.rules) | fromJsonArray }}
     - alert: {{ .alert }}
       expr: {{ .expr | replace `job="kvatlas"` $ours | toJson }}
