@@ -31,9 +31,31 @@ pub(crate) struct ReplicatedLeases {
 #[derive(Debug)]
 struct RenewedLease {
     lease: Lease,
-    /// The renewal was `age` old at `known_at`.
+    /// The store had committed the renewal `age` before `known_at`.
     known_at: Instant,
     age: Duration,
+    /// How much older the renewal is than its commit.
+    commit_delay: Duration,
+}
+
+impl RenewedLease {
+    fn since_commit(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.known_at)
+            .saturating_add(self.age)
+    }
+
+    /// A store without a majority commits a renewal long after it has dated it. That shows as more
+    /// time between two commits than between their dates.
+    fn delay_of(&self, next: &Self) -> Duration {
+        let between_commits = self.since_commit(next.known_at).saturating_sub(next.age);
+        let between_dates = next
+            .lease
+            .term
+            .renewed_at
+            .0
+            .saturating_sub(self.lease.term.renewed_at.0);
+        between_commits.saturating_sub(Duration::from_micros(between_dates))
+    }
 }
 
 impl ReplicatedLeases {
@@ -44,13 +66,16 @@ impl ReplicatedLeases {
         publishers: Option<&Arc<[LeasedPublisher]>>,
         time: DeltaTime,
     ) -> Arc<[LeasedPublisher]> {
-        let before = self.end(term.ingestor);
+        let previous = self.by_ingestor.remove(&term.ingestor);
+        let before = previous.as_ref().map_or_else(Arc::default, |previous| {
+            Arc::clone(&previous.lease.publishers)
+        });
         let publishers = Arc::clone(publishers.unwrap_or(&before));
 
         let (known_at, age) = match time {
             DeltaTime::Live { arrived, delay } => (arrived, delay),
             // Only the wall clock can tell this age. If the store's is ahead, a lease lasts at most
-            // once more. If it is behind, the next renewal corrects the age.
+            // once more. If it is behind, the next renewals correct the age.
             DeltaTime::Snapshot(began) => {
                 let now = UNIX_EPOCH.elapsed().unwrap_or_default();
                 let age = now.saturating_sub(Duration::from_micros(term.renewed_at.0));
@@ -58,11 +83,15 @@ impl ReplicatedLeases {
             }
         };
 
-        let renewed = RenewedLease {
+        let mut renewed = RenewedLease {
             lease: Lease { term, publishers },
             known_at,
             age,
+            commit_delay: Duration::ZERO,
         };
+        if let Some(previous) = previous {
+            renewed.commit_delay = previous.delay_of(&renewed);
+        }
         self.by_ingestor.insert(term.ingestor, renewed);
         before
     }
@@ -87,8 +116,9 @@ impl ReplicatedLeases {
         let mut hearing = Hearing::default();
         for (ingestor, unheard_since) in &naming.0 {
             if let Some(renewed) = self.by_ingestor.get(ingestor) {
-                let elapsed = now.saturating_duration_since(renewed.known_at);
-                let elapsed = elapsed.saturating_add(renewed.age);
+                let elapsed = renewed
+                    .since_commit(now)
+                    .saturating_add(renewed.commit_delay);
                 hearing.add(&renewed.lease.term, *unheard_since, elapsed);
             }
         }

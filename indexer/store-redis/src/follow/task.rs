@@ -24,6 +24,9 @@ static POLL: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../sc
 /// Bytes that one read of the stream aims at.
 const READ_BYTES: usize = 4 << 20;
 
+/// After a read that took longer, the next one is smaller, so that a narrow link causes no timeout.
+const READ_TIME: Duration = Duration::from_secs(1);
+
 /// A larger read is applied on a blocking thread, where it delays no query.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
@@ -145,6 +148,7 @@ impl FollowerTask {
                 Ok(ReadEnd::Gap) => self.position = None,
                 Err(error) => {
                     self.link.disconnect();
+                    self.entries_per_read = 1;
                     self.shared.metrics.follow_errors.inc();
                     tracing::warn!(%error, "following Redis was interrupted");
                     let last_error = Some(error.to_string().into());
@@ -225,6 +229,15 @@ impl FollowerTask {
             self.confirm(last.revision, sent);
         }
 
+        if let Some(mean_bytes) = entries
+            .iter()
+            .map(batch_bytes)
+            .sum::<usize>()
+            .checked_div(entries.len())
+        {
+            self.entries_per_read =
+                next_read_size(self.entries_per_read, mean_bytes, sent.elapsed());
+        }
         if let Some(ended) = self.apply(entries).await {
             return Ok(Some(ended));
         }
@@ -280,8 +293,7 @@ impl FollowerTask {
             return ended;
         }
 
-        if let Some(mean_bytes) = bytes.checked_div(count) {
-            self.entries_per_read = (READ_BYTES / mean_bytes.max(1)).clamp(1, READ_ENTRIES_MAX);
+        if count > 0 {
             self.shared.metrics.followed_batches.inc_by(count as u64);
             set(&self.shared.metrics.revision, position.revision.0);
         }
@@ -412,6 +424,18 @@ fn differs(watched: &WatchedState, revision: Revision, hash: u64) -> bool {
     watched.agrees_with(reference) == Some(false)
 }
 
+/// How many entries to ask for, after a read that asked for `entries` has taken `time`.
+fn next_read_size(entries: usize, mean_bytes: usize, time: Duration) -> usize {
+    let by_time = if time > READ_TIME {
+        entries / 2
+    } else {
+        entries * 2
+    };
+    by_time
+        .min(READ_BYTES / mean_bytes.max(1))
+        .clamp(1, READ_ENTRIES_MAX)
+}
+
 fn batch_bytes(entry: &StreamEntry) -> usize {
     match entry.payload {
         EntryPayload::Batch { bytes, .. } => bytes,
@@ -436,4 +460,28 @@ fn apply_entries(position: &mut StreamPosition, entries: &[StreamEntry]) -> Opti
         }
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_grow_only_as_far_as_their_link_allows() {
+        let entry_bytes = 32 << 10;
+        let largest_read = |bytes_per_second: usize| {
+            let sizes = std::iter::successors(Some(1), |&entries| {
+                let seconds = (entries * entry_bytes) as f64 / bytes_per_second as f64;
+                Some(next_read_size(
+                    entries,
+                    entry_bytes,
+                    Duration::from_secs_f64(seconds),
+                ))
+            });
+            sizes.take(20).max().unwrap() * entry_bytes
+        };
+
+        assert_eq!(largest_read(100 << 20), READ_BYTES);
+        assert_eq!(largest_read(200 << 10), 256 << 10);
+    }
 }

@@ -56,7 +56,7 @@ impl RedisWatcher {
         }
     }
 
-    /// The watched state, once it has everything that Redis has and has reached `after`.
+    /// The watched state, once it has reached `after`. For a snapshot it needs all that Redis has.
     async fn watched(&mut self, after: Option<Revision>) -> Result<WatchedState, WatchError> {
         self.follower.start();
         let started_at = Instant::now();
@@ -67,10 +67,17 @@ impl RedisWatcher {
             let (Some(watched), Some(confirmed)) = (&status.watched, status.confirmed) else {
                 return false;
             };
-            // If Redis confirms a history without `after` during this wait, then `after` is from
-            // another history, and waiting longer would not help.
-            let has_reached = after.is_none_or(|after| watched.revision() >= after);
-            confirmed.elapsed() < silence_max && (has_reached || confirmed > started_at)
+            let is_recent = |time: Instant| time.elapsed() < silence_max;
+            match after {
+                None => is_recent(confirmed),
+                // The reader catches up together with the follower.
+                Some(after) if watched.revision() >= after => {
+                    status.replied_at.is_some_and(is_recent)
+                }
+                // If Redis confirms a history without `after` during this wait, then `after` is from
+                // another history, and waiting longer would not help.
+                Some(_) => is_recent(confirmed) && confirmed > started_at,
+            }
         };
 
         let follower = self.follower.clone();

@@ -77,9 +77,13 @@ async fn a_publisher_that_a_lease_names_is_exact_only_while_some_lease_hears_it(
     tokio::time::advance(Lease::DURATION + Duration::from_secs(1)).await;
     assert_eq!(exact(&world).await, [false, false, true]);
 
+    // The store's clock has stood still, as for a renewal that has waited for a majority.
+    renew(renewal(2, 2, &[(1, true)])).await;
+    assert_eq!(exact(&world).await, [false, false, true]);
+
     let taking_over = LeaseRenewal {
         ended: vec![(IngestorId(1), 1)],
-        ..renewal(2, 2, &[(0, true), (1, false)])
+        ..renewal(2, 3, &[(0, true), (1, false)])
     };
     renew(taking_over).await;
     assert_eq!(exact(&world).await, [true, false, true]);

@@ -67,9 +67,10 @@ fn not_followed(subject: String, state: i32, age_ms: u64, trouble: &str) -> Opti
         subject,
         seen: format!("not up to date for {} s: {trouble}", age_ms / 1000),
         expected: "changes, or a heartbeat each second".to_owned(),
-        advice: "bring the store back (kvatlas store status --at NODE shows its nodes); until \
+        advice:
+            "bring the store back (on Raft, kvatlas store status --at NODE shows its nodes); until \
                  then the scorer uses the index that it has"
-            .to_owned(),
+                .to_owned(),
     })
 }
 
