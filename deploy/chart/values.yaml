@@ -124,7 +124,7 @@ ingestor:
   resources:
     requests: {cpu: "1", memory: 2Gi}
     limits: {memory: 2Gi}
-# The resource requests of scorers and store nodes fit 1,000 engines. The limits leave room for a
+# The memory limits of scorers and store nodes fit 1,000 engines (docs/reference/sizing.md), with a
 # second copy of the index, which a process holds while it loads a snapshot.
 scorer:
   replicas: 2
