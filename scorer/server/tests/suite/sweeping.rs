@@ -85,7 +85,7 @@ fn eviction(stored: Change) -> Change {
 }
 
 /// Sends each of the sweeper's log lines.
-struct SweepLog(mpsc::Sender<String>);
+struct SweepLog(mpsc::SyncSender<String>);
 
 impl Subscriber for SweepLog {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
@@ -132,7 +132,7 @@ async fn more_blocks_than_fit_end_the_trust_and_name_the_setting() {
 
 #[tokio::test(start_paused = true)]
 async fn sweep_is_logged_once_with_its_reason() {
-    let (sender, log) = mpsc::channel();
+    let (sender, log) = mpsc::sync_channel(1024);
     let _logging = tracing::subscriber::set_default(SweepLog(sender));
     let world = sweeping(hundred_blocks(), true).await;
     store(&world, 0, 100).await;
