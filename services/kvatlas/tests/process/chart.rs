@@ -8,7 +8,7 @@ use loadtest_testbed::Role;
 use loadtest_testbed::blocking::{free_port, wait_for};
 
 use crate::gateway::engine;
-use crate::programs::{run, start, text};
+use crate::programs::{curl, run, start, text};
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
 
@@ -76,9 +76,11 @@ fn panels_alerts_and_autoscalers_ask_for_metrics_that_exist() {
     let store = start(Role::StoreNode, &["--node-id", "1", "--data", data]);
     gateway.ready();
 
-    // The series of queries begin with the first one.
+    // The series of queries, routes and refusals begin with the first one.
     let query = r#"{"model": "q", "tokens": [1]}"#;
     gateway.post("/v1/score", query);
+    let from_another_site = ["-H", "origin: https://a.example", "-d", "{}"];
+    curl(&format!("{}/v1/routes", gateway.http()), &from_another_site);
 
     // Until the engine has been asked for its load.
     wait_for("a load", || {
