@@ -202,7 +202,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "replica",
             "replicas",
             "overflow",
-            "unheard_log",
+            "lag_log",
             "follow",
         ],
     },
