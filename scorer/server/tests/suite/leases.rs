@@ -157,11 +157,20 @@ async fn unheard_engine_is_listed_as_behind_only_while_its_events_arrive() {
 /// Nodes that have all restarted commit a renewal that was logged before the outage.
 #[tokio::test(start_paused = true)]
 async fn lease_from_before_an_outage_is_not_new_when_it_arrives() {
+    let world = World::new().await;
+    fill(&world).await;
+    let content = world.scorer.scoring().replicas().first().content();
+    let status = content
+        .directory()
+        .publishers()
+        .find_map(|known| known.status.clone())
+        .expect("filled");
+
     let mut term = renewal(1, 1, &[]).term;
     term.renewed_at = clock();
     term.heard_at = term.renewed_at;
     let heard = LeasedPublisher {
-        publisher: publisher("a", 0),
+        publisher: status.publisher.clone(),
         unheard_since: None,
     };
     let undated = WatchItem::Deltas {
@@ -175,6 +184,7 @@ async fn lease_from_before_an_outage_is_not_new_when_it_arrives() {
         fingerprint: None,
     };
     let mut items = snapshot(5, &[1]);
+    items[1] = Ok(WatchItem::Snapshot([Delta::Status(status)].into()));
     items.extend([late(5, 25), Ok(undated)]);
 
     let (replica, _) = play(vec![items], 6).await;
