@@ -118,3 +118,14 @@ pub struct StateStats {
     pub route_keys: u64,
     pub counters: Counters,
 }
+
+/// Upper bounds of the publishers' weights, which spare a full state a search for every message.
+///
+/// They rise with every change and become exact with every search. So they differ between copies, and
+/// may only rule out a search that would find nobody.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct WeightBounds {
+    pub(crate) of_all: usize,
+    /// Of the publishers whose blocks off the GPU can give way.
+    pub(crate) with_off_gpu: usize,
+}

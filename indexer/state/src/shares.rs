@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use proto_model::{Change, Delta, EventsCommand, Medium, Outcome, Publisher, Rules, Trust};
 
-use crate::limits::StateLimits;
+use crate::limits::{StateLimits, WeightBounds};
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::state::State;
 
@@ -31,17 +31,6 @@ const OVERSIZED: usize = 4;
 struct Demand {
     stored: usize,
     removed: usize,
-}
-
-/// Upper bounds of the publishers' weights, which spare a full state a search for every message.
-///
-/// They rise with every change and become exact with every search. So they differ between copies, and
-/// may only rule out a search that would find nobody.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct WeightBounds {
-    of_all: usize,
-    /// Of the publishers whose blocks off the GPU can give way.
-    with_off_gpu: usize,
 }
 
 impl WeightBounds {

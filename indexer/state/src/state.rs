@@ -13,12 +13,11 @@ use crate::changes::Changes;
 use crate::deltas::{DeltaWriter, HolderNumbers};
 use crate::drains::StoredDrains;
 use crate::leases::StoredLeases;
-use crate::limits::{Counters, StateLimits, StateStats};
+use crate::limits::{Counters, StateLimits, StateStats, WeightBounds};
 use crate::messages::{apply_messages, outcome_if_unknown, spaces_fit};
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::routes::RecordedRoutes;
 use crate::shared_publisher::SharedPublisher;
-use crate::shares::WeightBounds;
 
 /// Everything that the index knows of all publishers.
 ///
