@@ -25,7 +25,7 @@ const JSON: &str = "#[derive(serde::Serialize, serde::Deserialize)]";
 const READ_JSON: &str = "#[derive(serde::Deserialize)] #[serde(deny_unknown_fields)]";
 
 /// Answers that HTTP and the commands write in JSON, with every field under its own name.
-const ANSWERS: [&str; 22] = [
+const ANSWERS: [&str; 24] = [
     "PickResponse",
     "PickedEndpoint",
     "PickError",
@@ -38,6 +38,8 @@ const ANSWERS: [&str; 22] = [
     "MediumTokens",
     "RouteKeys",
     "StoreStanding",
+    "PeerStanding",
+    "PeerStats",
     "ListEndpointsResponse",
     "EndpointInfo",
     "LearningInfo",
@@ -51,7 +53,7 @@ const ANSWERS: [&str; 22] = [
 ];
 
 /// The exceptions, by their serde attribute. The functions are in `src/json.rs`.
-const ANSWER_FIELDS: [(&str, &[&str]); 12] = [
+const ANSWER_FIELDS: [(&str, &[&str]); 13] = [
     (
         "skip",
         &[
@@ -90,6 +92,8 @@ const ANSWER_FIELDS: [(&str, &[&str]); 12] = [
             "ModelInfo.tokens_from_engines",
             "ModelInfo.engine_error",
             "ScoreResponse.peers",
+            "ScoreResponse.peer_states",
+            "StatsResponse.peers",
             "ScoreResponse.renderings",
             "PromptRendering.prompt_tokens_estimated",
             "PromptRendering.token_ids",
@@ -131,6 +135,10 @@ const ANSWER_FIELDS: [(&str, &[&str]); 12] = [
     (
         r#"serialize_with = "crate::json::phase""#,
         &["EndpointScore.learning", "LearningInfo.phase"],
+    ),
+    (
+        r#"serialize_with = "crate::json::peer_state""#,
+        &["PeerStanding.state", "PeerStats.state"],
     ),
     (
         r#"serialize_with = "crate::json::extent""#,

@@ -29,6 +29,9 @@ const LOOKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// TCP and TLS take two round trips, perhaps across an ocean and with a lost packet.
+const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The interval and timeout of HTTP/2 pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
@@ -42,7 +45,18 @@ pub struct ScorerAddresses {
     by_name: Mutex<Vec<(String, Vec<SocketAddr>)>>,
     tls: ClientTls,
     token: Option<Arc<TokenFile>>,
+    cluster: WhichCluster,
     is_scorer_missing: Notify,
+}
+
+/// Where scorers run.
+#[derive(Debug)]
+pub enum WhichCluster {
+    Own,
+    /// `server_name` replaces the hosts in the check of certificates.
+    Peer {
+        server_name: Option<String>,
+    },
 }
 
 /// The way to one scorer. It connects when it is first used.
@@ -51,6 +65,7 @@ pub struct ScorerChannel {
     pub address: SocketAddr,
     pub is_encrypted: bool,
     pub channel: Channel,
+    dialer: Dialer,
     token: Option<Arc<TokenFile>>,
 }
 
@@ -71,11 +86,24 @@ impl ScorerAddresses {
         token_file: Option<PathBuf>,
         stop: CancellationToken,
     ) -> Arc<Self> {
+        let token = token_file.map(|path| TokenFile::new("access.token_file", path));
+        Self::follow_in(WhichCluster::Own, names, tls, token, stop)
+    }
+
+    /// As [`follow`](Self::follow), for any cluster.
+    pub fn follow_in(
+        cluster: WhichCluster,
+        names: &[String],
+        tls: ClientTls,
+        token: Option<TokenFile>,
+        stop: CancellationToken,
+    ) -> Arc<Self> {
         let addresses = Arc::new(Self {
             channels: watch::Sender::default(),
             by_name: Mutex::default(),
             tls,
-            token: token_file.map(|path| Arc::new(TokenFile::new("access.token_file", path))),
+            token: token.map(Arc::new),
+            cluster,
             is_scorer_missing: Notify::new(),
         });
 
@@ -152,7 +180,7 @@ impl ScorerAddresses {
     }
 
     fn connect(&self, address: SocketAddr, tls_host: Option<&str>) -> Option<Arc<ScorerChannel>> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        let mut endpoint = Endpoint::from_shared(format!("http://{address}"))
             .inspect_err(|error| tracing::error!(scorer = %address, %error, "unusable address"))
             .ok()?
             .connect_timeout(CONNECT_TIMEOUT)
@@ -162,9 +190,20 @@ impl ScorerAddresses {
             .keep_alive_timeout(KEEP_ALIVE)
             .keep_alive_while_idle(true);
 
+        let mut certificate_name = tls_host;
+        if let WhichCluster::Peer { server_name } = &self.cluster {
+            certificate_name = tls_host.map(|host| server_name.as_deref().unwrap_or(host));
+            endpoint = endpoint.connect_timeout(PEER_CONNECT_TIMEOUT);
+
+            // An ingress before the scorers routes by the host's name.
+            if let Some(Ok(origin)) = tls_host.map(|host| format!("https://{host}").parse()) {
+                endpoint = endpoint.origin(origin);
+            }
+        }
+
         // No `KeptChannel`: the channel ends when no name has its address, and a refused call must
         // not cost the next `Score` a handshake.
-        let dialer = match tls_host {
+        let dialer = match certificate_name {
             None => Dialer::new(endpoint, None),
             Some(host) => {
                 let tls = TlsClient::new(self.tls.clone());
@@ -175,12 +214,19 @@ impl ScorerAddresses {
             address,
             is_encrypted: tls_host.is_some(),
             channel: dialer.connect_lazy(),
+            dialer,
             token: self.token.clone(),
         }))
     }
 }
 
 impl ScorerChannel {
+    /// A channel with a connection of its own, which a load balancer may give to another scorer.
+    #[must_use]
+    pub fn new_connection(&self) -> Channel {
+        self.dialer.connect_lazy()
+    }
+
     /// A request with this process's token and the current trace.
     pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);

@@ -29,7 +29,7 @@ use futures::stream::BoxStream;
 use proto_api::v1;
 use tonic::Status;
 
-pub use addresses::{ScorerAddresses, ScorerChannel};
+pub use addresses::{ScorerAddresses, ScorerChannel, WhichCluster};
 pub use hub::{DEPARTED_TTL, Departure, DrainStore, Hub, HubTraffic, KnownProcess};
 pub use member::{DrainNewsByScorer, Exchange, LinkState, Member, News, Received};
 

@@ -48,6 +48,8 @@ use crate::reload::{RELOAD_INTERVAL, ReloadTimer, ReloadTrigger};
 /// What a client may do. A greater right includes the smaller ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Right {
+    /// Only the sample of block keys, which other clusters read.
+    Sample,
     Ask,
     Write,
     Administer,
@@ -57,6 +59,7 @@ impl Right {
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
+            Self::Sample => "sample",
             Self::Ask => "ask",
             Self::Write => "write",
             Self::Administer => "administer",
@@ -68,7 +71,7 @@ impl FromStr for Right {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        [Self::Ask, Self::Write, Self::Administer]
+        [Self::Sample, Self::Ask, Self::Write, Self::Administer]
             .into_iter()
             .find(|right| right.as_str() == text)
             .ok_or(())
@@ -89,8 +92,8 @@ pub enum ClientFileError {
     /// The message omits the line's text, which may contain a token.
     #[error(
         "{path:?}, line {line}: expected `PERMISSION token NAME TOKEN`, `PERMISSION certificate \
-         NAME` or `PERMISSION service-account NAMESPACE/NAME`, where PERMISSION is ask, write or \
-         administer"
+         NAME` or `PERMISSION service-account NAMESPACE/NAME`, where PERMISSION is sample, ask, \
+         write or administer"
     )]
     Line { path: PathBuf, line: usize },
 }

@@ -254,6 +254,7 @@ pub fn stats(engines: &Engines) -> StatsResponse {
         });
 
     StatsResponse {
+        peers: Vec::new(),
         revision: freshness.revision.0,
         age_ms: freshness.age_ms,
         state: freshness.state.into(),
