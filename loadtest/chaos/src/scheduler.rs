@@ -149,8 +149,12 @@ impl Scheduler {
             return;
         }
         let violation = |rule, what: String| {
-            let (name, state) = (&self.name, answer.state());
-            let claim = format!("{name} is {state:?} with an age of {} ms", answer.age_ms);
+            let claim = format!(
+                "{} is {:?} with an age of {} ms",
+                self.name,
+                answer.state(),
+                answer.age_ms
+            );
             self.findings
                 .violation(rule, format!("{claim}, but {what}"));
         };

@@ -71,22 +71,6 @@ impl FailureKind {
         }
     }
 
-    /// The name in JSON answers and metrics: gRPC's in lower case, except for `too_large`.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::InvalidArgument => "invalid_argument",
-            Self::NotFound => "not_found",
-            Self::FailedPrecondition => "failed_precondition",
-            Self::TooLarge => "too_large",
-            Self::Busy => "resource_exhausted",
-            Self::Unavailable => "unavailable",
-            Self::DeadlineExceeded => "deadline_exceeded",
-            Self::Cancelled => "cancelled",
-            Self::Internal => "internal",
-        }
-    }
-
     /// Whether the same request may succeed later or elsewhere.
     #[must_use]
     pub fn retryable(self) -> bool {

@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::http::error_code;
 use futures::future::BoxFuture;
 use hashbrown::HashMap;
 use proto_api::{Failure, FailureKind, limits, v1};
@@ -192,7 +193,7 @@ fn in_request(index: usize, failure: Failure) -> Failure {
 fn failed_pick(failure: Failure) -> v1::PickResponse {
     v1::PickResponse {
         error: Some(v1::PickError {
-            code: failure.kind.as_str().to_owned(),
+            code: error_code(failure.kind.http_status()).to_owned(),
             field: failure.field.map(Into::into),
             error: failure.message,
         }),

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_live::DrainStore;
+use common_server::http::error_code;
 use futures::future::{BoxFuture, join_all};
 use indexer_store::IndexWriter;
 use proto_api::{
@@ -194,7 +195,7 @@ impl Routes {
         let result = result.map_err(Failure::from);
         let label = result
             .as_ref()
-            .map_or_else(|failure| failure.kind.as_str(), |_| "ok");
+            .map_or_else(|failure| error_code(failure.kind.http_status()), |_| "ok");
         self.metrics.answered(kind, label);
         result
     }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use loadtest_testbed::Certificates;
+use proto_model::Rules;
 
 use super::Dice;
 use super::processes::{CATCH_UP_LIMIT, restart_all, restart_each, restart_order};
@@ -85,7 +86,8 @@ pub(super) async fn new_certificates(world: &mut World, dice: &mut Dice) -> Resu
 }
 
 /// The system begins with the older release. All processes but one that holds the state are
-/// upgraded, in random order, and rolled back. Then all are upgraded, and the new format comes on.
+/// upgraded, in random order, and rolled back. Then all are upgraded, and the new format comes on,
+/// if there is one.
 pub(super) async fn upgrade(world: &mut World, dice: &mut Dice) -> Result<()> {
     let settings = world.cluster.settings.clone();
     let older = settings.other_release.context("no other release")?;
@@ -118,7 +120,7 @@ pub(super) async fn upgrade(world: &mut World, dice: &mut Dice) -> Result<()> {
     restart_all(world, dice, Some(&settings.kvatlas)).await?;
     world.step("wait for the new format");
     let upgraded = Instant::now();
-    while world.cluster.rules_version().await <= older_rules {
+    while world.cluster.rules_version().await < Some(Rules::NEWEST.0) {
         ensure!(
             upgraded.elapsed() < 4 * CHALLENGE,
             "the new format stays off"

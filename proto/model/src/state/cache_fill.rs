@@ -61,8 +61,10 @@ struct MediumFill {
     has_markers: bool,
     /// Since the first sample.
     evicted: u64,
-    /// See [`Excess::lost_messages`].
-    lost_messages: u64,
+    /// The messages that are known to be lost since the last sweep began.
+    counted_losses: u64,
+    /// An unreadable message or a restored store loses no message, but begins a check.
+    was_checked: bool,
     is_sweeping: bool,
 }
 
@@ -76,9 +78,6 @@ impl CacheFill {
         let received = sample.received().saturating_sub(self.first_received);
         let newly_lost = sample.status.lost.saturating_sub(self.lost);
         self.lost = sample.status.lost;
-
-        // An unreadable message or a restored store loses no message, but begins a check.
-        let lost_min = u64::from(sample.is_checking() && sample.sweeping().is_empty());
 
         let mut has_outgrown = false;
         for (medium, fill) in Medium::ALL.into_iter().zip(&mut self.media) {
@@ -94,7 +93,8 @@ impl CacheFill {
 
             // An orphan whose removal was lost becomes a ghost when it is linked.
             if fill.listed > 0 || sample.status.parked > 0 {
-                fill.lost_messages = fill.lost_messages.saturating_add(newly_lost).max(lost_min);
+                fill.counted_losses = fill.counted_losses.saturating_add(newly_lost);
+                fill.was_checked |= sample.is_checking() && sample.sweeping().is_empty();
             }
             has_outgrown |= !had_excess && fill.excess(None).is_some();
         }
@@ -171,9 +171,14 @@ impl MediumFill {
         (self.listed > limit && !self.is_sweeping).then_some(Excess {
             listed: self.listed,
             fits,
-            lost_messages: self.lost_messages,
-            is_without_loss: self.lost_messages == 0 && self.first_listed <= limit,
+            lost_messages: self.lost_messages(),
+            is_without_loss: self.lost_messages() == 0 && self.first_listed <= limit,
         })
+    }
+
+    /// See [`Excess::lost_messages`].
+    fn lost_messages(&self) -> u64 {
+        self.counted_losses.max(self.was_checked.into())
     }
 
     fn may_grow_by_ghosts(&self, received: u64) -> bool {
@@ -181,7 +186,7 @@ impl MediumFill {
         if grows_by_itself {
             self.has_lost_much(received)
         } else {
-            self.lost_messages > 0
+            self.lost_messages() > 0
         }
     }
 
@@ -192,14 +197,15 @@ impl MediumFill {
             .listed
             .saturating_add(self.evicted)
             .saturating_sub(self.first_listed);
-        let ghosts = self.lost_messages.saturating_mul(stored) / received.max(1);
+        let ghosts = self.lost_messages().saturating_mul(stored) / received.max(1);
         self.listed > with_slack(self.listed.saturating_sub(ghosts))
     }
 
     fn follow_sweep(&mut self, is_sweeping: bool, received: u64) {
         let was_sweeping = std::mem::replace(&mut self.is_sweeping, is_sweeping);
         if is_sweeping && !was_sweeping {
-            self.lost_messages = 0;
+            self.counted_losses = 0;
+            self.was_checked = false;
         }
 
         // Otherwise a steady trickle of losses would keep a size that is too small for ever.

@@ -145,7 +145,7 @@ async fn sweep_is_logged_once_with_its_reason() {
     assert_eq!(lines.len(), 1, "{lines:?}");
     for part in [
         ENGINE,
-        "listed=120 fits=100 reported_size=100 lost_messages=",
+        "listed=120 fits=100 reported_size=100 lost_messages=3",
     ] {
         assert!(lines[0].contains(part), "{lines:?}");
     }

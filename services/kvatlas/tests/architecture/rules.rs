@@ -630,7 +630,13 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         // It knows the program only from outside, so that it also starts other releases.
         TESTBED => (&["simulator"], &[]),
         "loadtest-chaos" => (
-            &["proto-api", "loadtest-engines", "simulator", TESTBED],
+            &[
+                "proto-api",
+                "proto-model",
+                "loadtest-engines",
+                "simulator",
+                TESTBED,
+            ],
             &[],
         ),
         // Steps of the product are measured one by one, and run in virtual time.
