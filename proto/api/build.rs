@@ -183,6 +183,19 @@ fn main() -> Result<(), Box<dyn Error>> {
     builder = with_own_decoders(builder);
     builder = without_secrets_in_debug(builder);
     builder.compile_fds(descriptors)?;
+
+    compile_encoded_scorer(&include, out.join("encoded"))
+}
+
+/// Only the server of `Scorer`, with another type for its answers.
+fn compile_encoded_scorer(include: &[PathBuf], out: PathBuf) -> Result<(), Box<dyn Error>> {
+    std::fs::create_dir_all(&out)?;
+    tonic_prost_build::configure()
+        .build_client(false)
+        .out_dir(out)
+        .extern_path(".kvatlas.v1", "crate::v1")
+        .extern_path(".kvatlas.v1.ScoreResponse", "crate::EncodedAnswer")
+        .compile_fds(protox::compile(["kvatlas/v1/scorer.proto"], include)?)?;
     Ok(())
 }
 

@@ -29,6 +29,7 @@ pub use routes::{
     DEFAULT_ROUTE_CAPACITY, InvalidRoute, RecordRoute, RemoveEndpoint, RouteClaim, RouteEndpoint,
 };
 pub use score::candidate::{Candidate, CandidateError, host_and_port};
+pub use score::encoded_answer::{EncodedAnswer, RowIdentity};
 pub use score::encoding::json_in_utf8;
 pub use score::query::{Document, Estimation, Input, KeyForm, KeyList, ScoreQuery};
 pub use store::batch::{AppendRequest, InvalidBatch};
@@ -47,6 +48,17 @@ pub mod v1 {
     pub use crate::store::changes::Changes;
 
     tonic::include_proto!("kvatlas.v1");
+}
+
+/// A server of `kvatlas.v1.Scorer` that answers with an [`EncodedAnswer`].
+#[allow(
+    clippy::all,
+    clippy::clone_on_ref_ptr,
+    unused_qualifications,
+    reason = "generated"
+)]
+pub mod encoded {
+    tonic::include_proto!("encoded/kvatlas.v1");
 }
 
 /// llm-d's `indexer.v1`, as generated.

@@ -1,6 +1,7 @@
-//! A score request, from the bytes on the wire to a checked query.
+//! A score request, from the bytes on the wire to a checked query, and its answer back to bytes.
 
 pub(crate) mod candidate;
+pub(crate) mod encoded_answer;
 pub(crate) mod encoding;
 pub(crate) mod query;
 mod request;

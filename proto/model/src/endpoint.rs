@@ -53,12 +53,14 @@ impl Endpoint {
 
     /// The cluster that the engine runs in; `default` if none is named.
     #[must_use]
+    #[inline]
     pub fn cluster(&self) -> &str {
         &self.cluster
     }
 
     /// `ip` or `ip:port`, as the publisher's topic or the configuration says.
     #[must_use]
+    #[inline]
     pub fn address(&self) -> &str {
         &self.address
     }
@@ -66,6 +68,7 @@ impl Endpoint {
     /// Whether this is llm-d's storage backend, whose topics have a medium in place of an address.
     /// It serves no requests.
     #[must_use]
+    #[inline]
     pub fn is_storage(&self) -> bool {
         let is_named = |name: &str| self.address().eq_ignore_ascii_case(name);
         is_named("SHARED_STORAGE") || is_named("OBJECT_STORE")

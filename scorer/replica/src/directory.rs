@@ -1,7 +1,7 @@
 //! Publishers, their holders and leases, and the key spaces of every model.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hashbrown::HashMap;
@@ -61,6 +61,12 @@ impl KnownPublisher {
         self.model() == model || self.spaces.iter().any(|space| space.model == model)
     }
 
+    /// Whether the same ingestors say the same of both, so that both are heard or unheard alike.
+    #[inline]
+    pub fn has_leases_of(&self, other: &Self) -> bool {
+        self.leases == other.leases
+    }
+
     /// Whether its events still reach the store, although it has not been heard for `unheard_ms`.
     /// The last events of an engine or an ingestor that has died are as old as the last contact.
     pub fn is_behind(&self, unheard_ms: u64) -> bool {
@@ -112,6 +118,8 @@ pub struct Directory {
     publishers: Slab<KnownPublisher>,
     /// Slots in `publishers`, as are the numbers in `holders`.
     by_name: BTreeMap<Key, usize>,
+    /// See [`Self::name_order`]. The first query after a new publisher computes it.
+    name_order: OnceLock<Vec<u32>>,
     /// By the publishers' names in the store. Every message of an engine needs its slot.
     slots: HashMap<Publisher, usize>,
     hosts: Hosts,
@@ -150,6 +158,17 @@ impl Directory {
     #[inline]
     pub fn in_slot(&self, slot: usize) -> Option<&KnownPublisher> {
         self.publishers.get(slot)
+    }
+
+    /// For each slot, a number that sorts as its publisher's name does, and much faster.
+    pub fn name_order(&self) -> &[u32] {
+        self.name_order.get_or_init(|| {
+            let mut order = vec![0; self.publishers.capacity()];
+            for (position, slot) in (0..).zip(self.by_name.values()) {
+                order[*slot] = position;
+            }
+            order
+        })
     }
 
     /// By the publisher's name in the store.
@@ -427,6 +446,7 @@ impl Directory {
         let slot = self.publishers.vacant_key();
         self.slots.insert(publisher.clone(), slot);
         self.by_name.insert(key.clone(), slot);
+        self.name_order.take();
 
         let (name, own_cluster) = key;
         self.hosts.add(name.endpoint.address(), slot);

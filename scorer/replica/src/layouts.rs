@@ -28,6 +28,28 @@ impl KnownPublisher {
         (own_model == model).then_some(layout)
     }
 
+    /// `expected` are the model's [`Directory::expected_groups`].
+    #[inline]
+    pub fn layout_gap(&self, model: &str, expected: &[u16]) -> Option<LayoutGap> {
+        let own = self.layout(model);
+        if own.is_some_and(|layout| layout.has(GroupNeeds::Unknown)) {
+            return Some(LayoutGap::UnknownGroup);
+        }
+
+        let has_group = |number| {
+            own.is_some_and(|layout| layout.groups.iter().any(|group| group.number == number))
+        };
+        if !expected.iter().copied().all(has_group) {
+            return Some(LayoutGap::MissingGroup);
+        }
+
+        if own.is_some_and(|layout| self.has_unlisted_tails(layout)) {
+            return Some(LayoutGap::WholeBlocksOnly);
+        }
+        let (_, asked_at) = self.groups.questions.front()?;
+        (asked_at.elapsed() >= PLACED_WITHIN).then_some(LayoutGap::WholeBlocksOnly)
+    }
+
     /// Whether hits end at tails inside its blocks, which a store of an older format does not keep.
     fn has_unlisted_tails(&self, layout: &CacheLayout) -> bool {
         let is_block_size = |size: u32| self.spaces.iter().any(|space| space.block_size == size);
@@ -52,25 +74,12 @@ impl Directory {
         self.layouts(model).any(|layout| layout.anchor == Some(0))
     }
 
-    #[inline]
-    pub fn layout_gap(&self, known: &KnownPublisher, model: &str) -> Option<LayoutGap> {
-        let own = known.layout(model);
-        if own.is_some_and(|layout| layout.has(GroupNeeds::Unknown)) {
-            return Some(LayoutGap::UnknownGroup);
-        }
-
-        let has_group = |number| {
-            own.is_some_and(|layout| layout.groups.iter().any(|group| group.number == number))
-        };
-        let mut groups = self.layouts(model).flat_map(|layout| &layout.groups);
-        if groups.any(|group| group.needs != GroupNeeds::Tail && !has_group(group.number)) {
-            return Some(LayoutGap::MissingGroup);
-        }
-
-        if own.is_some_and(|layout| known.has_unlisted_tails(layout)) {
-            return Some(LayoutGap::WholeBlocksOnly);
-        }
-        let (_, asked_at) = known.groups.questions.front()?;
-        (asked_at.elapsed() >= PLACED_WITHIN).then_some(LayoutGap::WholeBlocksOnly)
+    /// The numbers of the groups that every publisher of the model should have announced.
+    pub fn expected_groups(&self, model: &str) -> Vec<u16> {
+        let groups = self.layouts(model).flat_map(|layout| &layout.groups);
+        groups
+            .filter(|group| group.needs != GroupNeeds::Tail)
+            .map(|group| group.number)
+            .collect()
     }
 }

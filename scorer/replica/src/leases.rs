@@ -20,7 +20,7 @@ pub(crate) enum DeltaTime {
 }
 
 /// The leases that name one publisher, each with its `unheard_since`.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct NamingLeases(Vec<(IngestorId, Option<Timestamp>)>);
 
 #[derive(Debug, Default)]

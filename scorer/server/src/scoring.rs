@@ -418,14 +418,14 @@ struct StoreRows<'a> {
 }
 
 impl StoreRows<'_> {
-    fn add(&self, store: &IndexQuery<'_>, matches: &[HolderMatch], listing: &mut Listing<'_>) {
+    fn add(&self, store: &IndexQuery<'_>, matches: &[HolderMatch<'_>], listing: &mut Listing<'_>) {
         let directory = store.content.directory();
         let basis = ScoreBasis {
             weights: &self.scoring.weights.overridden(&self.query.weights),
             prompt_tokens: self.source.prepared.prompt_tokens(),
             keys: self.source.prepared.keys(),
         };
-        let mut rows = matched_rows(&directory, matches, &basis, self.plans.len() <= 1);
+        let mut rows = matched_rows(&directory, matches, &basis);
 
         let shared_tiers = &self.scoring.shared_tiers;
         if self.query.include_servable || !shared_tiers.is_empty() {

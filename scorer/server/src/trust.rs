@@ -1,6 +1,6 @@
 //! How far an engine's index entries predict its cache hits, and why no further.
 //!
-//! [`TrustBasis::trust_of`] decides that for `Score`, for the listing and for the metrics. The commands
+//! [`StoreTrust::of`] decides that for `Score`, for the listing and for the metrics. The commands
 //! and the dashboard only show the result.
 
 use proto_api::ReplicaState;
@@ -13,7 +13,7 @@ use crate::engines::{APIS, Engines};
 use crate::upper_bound::UpperBounds;
 use crate::view::{Directories, View};
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EngineTrust {
     pub(crate) level: Trust,
     pub(crate) reason: TrustReason,
@@ -30,6 +30,17 @@ pub(crate) struct TrustBasis<'a> {
     now: Instant,
 }
 
+/// Judges the publishers of one store, and looks up only once what they have in common.
+pub(crate) struct StoreTrust<'a> {
+    basis: &'a TrustBasis<'a>,
+    content: &'a Content,
+    directory: &'a Directory,
+    has_overflowed: bool,
+    expected_groups: Vec<u16>,
+    /// The last publisher whose leases were read, with its `unheard_ms`.
+    last_heard: Option<(&'a KnownPublisher, u64)>,
+}
+
 impl<'a> TrustBasis<'a> {
     /// `has_other_tokens`: the engines disagree with the scorer about the prompts that are scored.
     pub(crate) fn new(engines: &'a Engines, model: &'a str, has_other_tokens: bool) -> Self {
@@ -42,19 +53,31 @@ impl<'a> TrustBasis<'a> {
         }
     }
 
-    pub(crate) fn trust_of(
-        &self,
-        content: &Content,
-        directory: &Directory,
-        known: &KnownPublisher,
-    ) -> EngineTrust {
+    pub(crate) fn in_store(
+        &'a self,
+        content: &'a Content,
+        directory: &'a Directory,
+    ) -> StoreTrust<'a> {
+        StoreTrust {
+            basis: self,
+            content,
+            directory,
+            has_overflowed: content.has_overflowed(),
+            expected_groups: directory.expected_groups(self.model),
+            last_heard: None,
+        }
+    }
+}
+
+impl<'a> StoreTrust<'a> {
+    pub(crate) fn of(&mut self, known: &'a KnownPublisher) -> EngineTrust {
         let Some(status) = &known.status else {
             return EngineTrust::NO_EVENTS;
         };
         let of_events = Trust::from(status.cursor.trust);
         let phase = known.learning.map(|learning| learning.phase);
-        let unheard_ms = directory.unheard_ms(known.slot, self.now);
-        let layout_gap = directory.layout_gap(known, self.model);
+        let unheard_ms = self.unheard_ms(known);
+        let layout_gap = known.layout_gap(self.basis.model, &self.expected_groups);
 
         let is_unheard = unheard_ms > 0;
         let is_partial = of_events == Trust::Partial;
@@ -62,6 +85,7 @@ impl<'a> TrustBasis<'a> {
             .learning
             .is_some_and(|learning| !learning.sweeping.is_empty());
         let is_upper_bound = self
+            .basis
             .upper_bounds
             .as_ref()
             .is_some_and(|bounds| bounds.applies_to(known.name.endpoint.address()));
@@ -70,12 +94,12 @@ impl<'a> TrustBasis<'a> {
         // mean that none of the reasons above them applies.
         #[rustfmt::skip]
         let limits = [
-            (Trust::Suspect, TrustReason::Stale,        is_unheard && self.is_stale(content)),
+            (Trust::Suspect, TrustReason::Stale,        is_unheard && self.is_stale()),
             (Trust::Suspect, TrustReason::Unheard,      is_unheard),
             (Trust::Suspect, TrustReason::TooManyBlocks, is_swept && status.lost == 0),
             (Trust::Suspect, TrustReason::LostEvents,   of_events == Trust::Suspect),
-            (Trust::Suspect, TrustReason::IndexFull,    content.has_overflowed()),
-            (Trust::Suspect, TrustReason::OtherTokens,  self.has_other_tokens),
+            (Trust::Suspect, TrustReason::IndexFull,    self.has_overflowed),
+            (Trust::Suspect, TrustReason::OtherTokens,  self.basis.has_other_tokens),
             (Trust::Suspect, TrustReason::UnknownGroup, layout_gap == Some(LayoutGap::UnknownGroup)),
             (Trust::Suspect, TrustReason::MissingGroup, layout_gap == Some(LayoutGap::MissingGroup)),
             (Trust::Partial, TrustReason::MissedEvents, is_partial && phase.is_none()),
@@ -98,10 +122,23 @@ impl<'a> TrustBasis<'a> {
         trust
     }
 
+    fn unheard_ms(&mut self, known: &'a KnownPublisher) -> u64 {
+        if let Some((last, unheard_ms)) = self.last_heard
+            && known.has_leases_of(last)
+        {
+            return unheard_ms;
+        }
+
+        let unheard_ms = self.directory.unheard_ms(known.slot, self.basis.now);
+        self.last_heard = Some((known, unheard_ms));
+        unheard_ms
+    }
+
     /// A scorer that is cut off from a store sees none of its leases renewed.
-    fn is_stale(&self, content: &Content) -> bool {
-        self.engines.replicas.iter().any(|replica| {
-            replica.state() == ReplicaState::Stale && std::ptr::eq(&*replica.content(), content)
+    fn is_stale(&self) -> bool {
+        self.basis.engines.replicas.iter().any(|replica| {
+            replica.state() == ReplicaState::Stale
+                && std::ptr::eq(&*replica.content(), self.content)
         })
     }
 }
@@ -129,7 +166,9 @@ impl EngineTrust {
             .any(|api| agreement.is_doubted(model, rendering, api));
 
         let basis = TrustBasis::new(engines, model, has_other_tokens);
-        let mut trust = basis.trust_of(&view.contents()[store], &directories[store], known);
+        let mut trust = basis
+            .in_store(&view.contents()[store], &directories[store])
+            .of(known);
         if engines.replicas.may_share_names() && directories.count_named(&known.name).by_events > 1
         {
             trust.note_shared_name();

@@ -34,12 +34,14 @@ impl Match {
     }
 
     /// Of [`Match::blocks`], those that have `medium` as their fastest.
+    #[inline]
     pub fn fastest_on(&self, medium: Medium) -> u32 {
         self.fastest[medium as usize]
     }
 
     /// The longest prefix of which every block lies on `medium` or a faster one:
     /// `Gpu` gives the prefix that is on the GPU alone, the slowest medium all blocks.
+    #[inline]
     pub fn prefix_within(&self, medium: Medium) -> u32 {
         self.within
             .get(medium as usize)
@@ -54,6 +56,7 @@ impl Match {
         matched
     }
 
+    #[inline]
     pub(crate) fn with_holder(self, holder: Holder) -> Self {
         Self { holder, ..self }
     }

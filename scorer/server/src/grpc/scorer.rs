@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use common_server::long_waits::LongWaits;
 use futures::{Stream, StreamExt};
-use proto_api::v1::scorer_server::Scorer as ScorerRpc;
-use proto_api::v1::{ScoreRequest, ScoreResponse};
-use proto_api::{Failure, InvalidQuery, ScoreQuery};
+use proto_api::encoded::scorer_server::Scorer as ScorerRpc;
+use proto_api::v1::ScoreRequest;
+use proto_api::{EncodedAnswer, Failure, InvalidQuery, ScoreQuery};
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{Instrument, Span};
 
@@ -23,17 +23,17 @@ impl ScorerRpc for GrpcService {
     async fn score(
         &self,
         request: Request<ScoreRequest>,
-    ) -> Result<Response<ScoreResponse>, Status> {
+    ) -> Result<Response<EncodedAnswer>, Status> {
         let timeout = headers::timeout(request.metadata());
         let mut request = request.into_inner();
         let request_id = std::mem::take(&mut request.request_id);
         let query = ScoreQuery::try_from(request).map_err(Into::into);
 
         let outcome = self.scorer.score(Rpc::Score, query, timeout).await?;
-        Ok(Response::new(outcome.into_response(request_id)))
+        Ok(Response::new(outcome.into_encoded(request_id)))
     }
 
-    type ScoreStreamStream = Pin<Box<dyn Stream<Item = Result<ScoreResponse, Status>> + Send>>;
+    type ScoreStreamStream = Pin<Box<dyn Stream<Item = Result<EncodedAnswer, Status>> + Send>>;
 
     async fn score_stream(
         &self,
@@ -69,7 +69,7 @@ async fn answer(
     scorer: Arc<Scorer>,
     waits: Arc<LongWaits>,
     request: Result<ScoreRequest, Status>,
-) -> Result<ScoreResponse, Status> {
+) -> Result<EncodedAnswer, Status> {
     let request = request.map_err(|status| end_of_stream(&scorer, status))?;
     let request_id = truncated_id(&request.request_id);
     let query = if request.request_id.is_empty() {
@@ -85,8 +85,8 @@ async fn answer(
         .inspect_err(|panic| count_failure(&scorer, panic))
         .flatten();
     Ok(match outcome {
-        Ok(outcome) => outcome.into_response(request_id),
-        Err(failure) => failure.on_stream(request_id),
+        Ok(outcome) => outcome.into_encoded(request_id),
+        Err(failure) => failure.on_stream(request_id).into(),
     })
 }
 

@@ -175,8 +175,11 @@ impl IntoResponse for HttpFailure {
 /// every number of a list.
 pub fn ok_response(value: &impl Serialize) -> Result<Response, HttpFailure> {
     let mut body = Vec::with_capacity(INITIAL_CAPACITY);
-    let failed = |error: serde_json::Error| Failure::new(FailureKind::Internal, error.to_string());
-    serde_json::to_writer(&mut body, value).map_err(failed)?;
+    written_response(serde_json::to_writer(&mut body, value).map(|()| body))
+}
+
+pub(super) fn written_response(body: serde_json::Result<Vec<u8>>) -> Result<Response, HttpFailure> {
+    let body = body.map_err(|error| Failure::new(FailureKind::Internal, error.to_string()))?;
     Ok(([(CONTENT_TYPE, APPLICATION_JSON)], body).into_response())
 }
 

@@ -10,6 +10,7 @@ use proto_api::{Failure, ScoreQuery};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use super::answer;
 use super::json::{self, Base64, HashNumber, HttpFailure, ReceivedBody};
 use super::state::Http;
 use crate::metrics::Rpc;
@@ -25,15 +26,14 @@ pub(super) async fn score(
 
     let query = ScoreQuery::try_from(request).map_err(Into::into);
     let outcome = http.scorer.score(Rpc::HttpScore, query, None).await?;
-    let answer = outcome.into_response(request_id);
 
     // A count of 0 is written as unknown. Only the request shows that it is a real one.
-    let zero = match (answer.prompt_tokens, answer.prompt_blocks) {
+    let zero = match (outcome.answer.prompt_tokens, outcome.answer.prompt_blocks) {
         (0, _) if is_counted => "prompt_tokens",
         (_, 0) if is_estimated => "prompt_blocks",
-        _ => return json::ok_response(&answer),
+        _ => return json::written_response(answer::to_json(outcome, request_id)),
     };
-    let mut answer = serde_json::json!(answer);
+    let mut answer = serde_json::json!(outcome.into_response(request_id));
     answer[zero] = 0.into();
     json::ok_response(&answer)
 }

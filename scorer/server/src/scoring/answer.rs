@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use hashbrown::HashSet;
 use proto_api::v1::{EndpointScore, ScoreResponse};
-use proto_api::{Candidate, PromptExtent, ScoreQuery, limits};
+use proto_api::{Candidate, EncodedAnswer, PromptExtent, ScoreQuery, limits};
 use proto_model::{Medium, Publisher};
 use scorer_replica::{Content, Directory, KnownPublisher, Replicas};
 
@@ -38,30 +38,52 @@ pub struct Outcome {
 
 impl Outcome {
     /// `request_id` is the request's.
-    pub fn into_response(self, request_id: String) -> ScoreResponse {
+    pub fn into_response(mut self, request_id: String) -> ScoreResponse {
+        let mut answer = self.take_answer(request_id);
+        answer.endpoints.reserve(self.rows.len());
+        for (shared, run) in self.runs() {
+            let rows = run.iter().map(|row| row.identity().with(shared.clone()));
+            answer.endpoints.extend(rows);
+        }
+        answer
+    }
+
+    pub(crate) fn into_encoded(mut self, request_id: String) -> EncodedAnswer {
+        let mut answer =
+            EncodedAnswer::with_capacity(self.take_answer(request_id), self.rows.len());
+        for (shared, run) in self.runs() {
+            answer.add_run(&shared, run.iter().map(Row::identity));
+        }
+        answer
+    }
+
+    /// The answer without its `endpoints`.
+    pub(crate) fn take_answer(&mut self, request_id: String) -> ScoreResponse {
         let first_size = self.rows.first().map_or(0, Row::block_size);
         let is_common = self.rows.iter().all(|row| row.block_size() == first_size);
         ScoreResponse {
             request_id,
             block_size: if is_common { first_size } else { 0 },
-            endpoints: self.endpoints(),
-            ..self.answer
+            ..std::mem::take(&mut self.answer)
         }
     }
 
-    fn endpoints(&self) -> Vec<EndpointScore> {
-        let mut endpoints: Vec<_> = self.rows.iter().map(Row::to_score).collect();
-        if self.aliases.is_empty() {
-            return endpoints;
-        }
+    /// The rows in runs that differ only in their identity, each with the fields that its rows share.
+    pub(crate) fn runs(&self) -> impl Iterator<Item = (EndpointScore, &[Row])> {
+        let aliases = (!self.aliases.is_empty()).then(|| CandidateSet::new(&self.aliases));
+        let runs = self
+            .rows
+            .chunk_by(|a, b| self.aliases.is_empty() && a.is_like(b));
 
-        let aliases = CandidateSet::new(&self.aliases);
-        for (endpoint, row) in endpoints.iter_mut().zip(&self.rows) {
-            if let Some(first) = aliases.matching(&row.publisher).min() {
-                endpoint.candidate = self.aliases[first].to_string();
+        runs.map(move |run| {
+            let mut shared = run[0].without_identity();
+            if let Some(aliases) = &aliases
+                && let Some(first) = aliases.matching(&run[0].publisher).min()
+            {
+                shared.candidate = self.aliases[first].to_string();
             }
-        }
-        endpoints
+            (shared, run)
+        })
     }
 }
 
@@ -91,17 +113,16 @@ impl ScoreBasis<'_> {
     }
 }
 
-/// One row per publisher that matched. `one_plan` says that no holder can occur twice in `found`.
+/// One row per publisher that matched, in the order of their names.
 ///
 /// Estimated holders are left out. So are holders that the directory does not know, which have
 /// ended since the lookup.
 pub(crate) fn matched_rows(
     directory: &Directory,
-    found: &[HolderMatch],
+    found: &[HolderMatch<'_>],
     basis: &ScoreBasis<'_>,
-    one_plan: bool,
 ) -> Vec<Row> {
-    let row = |best: EndpointMatch<'_>| {
+    let row = |best: &EndpointMatch<'_>| {
         let format = BlockFormat::from(best.space);
         Row {
             held: best.held,
@@ -109,8 +130,7 @@ pub(crate) fn matched_rows(
             ..Row::unmatched(best.known, Some(format))
         }
     };
-    let best = matched::best_of_each(directory, found, one_plan);
-    best.into_iter().map(row).collect()
+    matched::best_of_each(directory, found, row)
 }
 
 /// The endpoints of all stores that an answer lists.
@@ -163,13 +183,19 @@ impl<'a> Listing<'a> {
         }
 
         if let Some(basis) = self.trust {
+            let mut trust = basis.in_store(content, directory);
             for row in &mut rows {
                 if let Some(known) = row.slot.and_then(|slot| directory.in_slot(slot)) {
-                    row.trust = basis.trust_of(content, directory, known);
+                    row.trust = trust.of(known);
                 }
             }
         }
-        self.rows.append(&mut rows);
+
+        if self.rows.is_empty() {
+            self.rows = rows;
+        } else {
+            self.rows.append(&mut rows);
+        }
     }
 
     fn add_unmatched(
@@ -248,12 +274,12 @@ pub(super) fn sort_and_limit(rows: &mut Vec<Row>, query: &ScoreQuery) {
 
 /// Best first. Ties are ordered by name, so that answers are deterministic.
 pub(crate) fn sort(rows: &mut [Row]) {
+    // Names are costly to compare, but each store's rows come in their order, which this sort exploits.
+    rows.sort_by(|a, b| a.publisher.cmp(&b.publisher));
+
     let tokens = |row: &Row| u64::from(row.held.matched) * u64::from(row.block_size());
-    // Unmatched rows are already in order, which the stable sort exploits.
     rows.sort_by(|a, b| {
         let score = b.score.partial_cmp(&a.score).unwrap_or(Ordering::Equal);
-        score
-            .then_with(|| tokens(b).cmp(&tokens(a)))
-            .then_with(|| a.publisher.cmp(&b.publisher))
+        score.then_with(|| tokens(b).cmp(&tokens(a)))
     });
 }

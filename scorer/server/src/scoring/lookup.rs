@@ -30,16 +30,16 @@ thread_local! {
 /// The matches of the prompt under every plan, as one list per query. A holder occurs once for each
 /// plan under which it matches. Each plan's keys are computed once, and also given to `route_keys`
 /// and `tracer`.
-pub(crate) fn lookup(
+pub(crate) fn lookup<'plan>(
     queries: &[IndexQuery<'_>],
-    plans: &[KeyPlan],
+    plans: &'plan [KeyPlan],
     source: &KeySource<'_>,
     mut route_keys: Option<&mut RouteKeyLists>,
     mut tracer: Option<&mut Tracer<'_>>,
     warnings: &mut Warnings,
-) -> Vec<Vec<HolderMatch>> {
+) -> Vec<Vec<HolderMatch<'plan>>> {
     WORKSPACE.with_borrow_mut(|workspace| {
-        let mut found: Vec<Vec<HolderMatch>> = queries.iter().map(|_| Vec::new()).collect();
+        let mut found: Vec<Vec<HolderMatch<'plan>>> = queries.iter().map(|_| Vec::new()).collect();
         for plan in plans {
             source.fill(plan, warnings, &mut workspace.keys);
             if let Some(lists) = &mut route_keys {

@@ -4,8 +4,6 @@
 //! confirmed and speculative blocks are combined. Among spaces, the one that saves the most tokens
 //! counts. An offload tier's larger chunks continue the match of smaller blocks.
 
-use std::sync::Arc;
-
 use proto_model::{KeySpace, Medium, Source};
 use scorer_index::Match;
 use scorer_replica::{Directory, KnownPublisher};
@@ -15,7 +13,7 @@ use crate::scoring::lookup::HolderMatch;
 const MEDIA: usize = Medium::ALL.len();
 
 /// What an endpoint holds of a prompt, in blocks from the first one on.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct MatchedBlocks {
     /// Matched blocks, including the prompt's last one.
     pub(crate) matched: u32,
@@ -36,16 +34,6 @@ pub(crate) struct MatchedBlocks {
 }
 
 impl MatchedBlocks {
-    /// Combines a confirmed and a speculative match; the longer one counts. Blocks that only the
-    /// route adds count as on the GPU, where the engine will compute them.
-    pub(crate) fn of(confirmed: Option<&HolderMatch>, speculative: Option<&HolderMatch>) -> Self {
-        let mut held = confirmed.map(Self::confirmed).unwrap_or_default();
-        if let Some(routed) = speculative {
-            held.add_speculative(routed.full.blocks, routed.reusable_blocks());
-        }
-        held
-    }
-
     /// A match of text blocks, whose media are unknown.
     pub(crate) fn of_text(blocks: u32) -> Self {
         Self {
@@ -54,7 +42,7 @@ impl MatchedBlocks {
         }
     }
 
-    fn confirmed(found: &HolderMatch) -> Self {
+    fn confirmed(found: &HolderMatch<'_>) -> Self {
         let by_medium = |prefix: &Match| Medium::ALL.map(|medium| prefix.fastest_on(medium));
         Self {
             matched: found.full.blocks,
@@ -67,6 +55,7 @@ impl MatchedBlocks {
         }
     }
 
+    /// Blocks that only a route adds count as on the GPU, where the engine will compute them.
     fn add_speculative(&mut self, matched: u32, reusable: u32) {
         self.speculative = reusable.saturating_sub(self.reusable);
         self.extend(Medium::Gpu, matched, reusable);
@@ -125,7 +114,29 @@ pub(crate) struct EndpointMatch<'a> {
     pub(crate) held: MatchedBlocks,
 }
 
-impl EndpointMatch<'_> {
+impl<'a> EndpointMatch<'a> {
+    /// Combines the matches of one endpoint in one space; the longest counts.
+    fn in_space(same: &[KnownMatch<'a>]) -> Self {
+        let longest = |source: Source| {
+            let matches = same.iter().filter(|one| one.source == source);
+            matches
+                .map(|one| one.found)
+                .max_by(|a, b| a.tokens().cmp(&b.tokens()))
+        };
+
+        let mut held = longest(Source::Confirmed)
+            .map(MatchedBlocks::confirmed)
+            .unwrap_or_default();
+        if let Some(routed) = longest(Source::Speculative) {
+            held.add_speculative(routed.full.blocks, routed.reusable_blocks());
+        }
+        Self {
+            known: same[0].known,
+            space: same[0].found.space,
+            held,
+        }
+    }
+
     /// Combines the matches of one endpoint in two key spaces.
     fn merged(self, other: Self) -> Self {
         let (fine, coarse) = if self.space.block_size < other.space.block_size {
@@ -159,60 +170,65 @@ impl EndpointMatch<'_> {
 }
 
 /// A match with its publisher and the source of its holder.
-type KnownMatch<'a> = (&'a HolderMatch, &'a KnownPublisher, Source);
+#[derive(Clone, Copy)]
+struct KnownMatch<'a> {
+    found: &'a HolderMatch<'a>,
+    known: &'a KnownPublisher,
+    source: Source,
+    name_order: u32,
+}
 
-/// The best match of each endpoint, in no particular order. `one_plan` says that no holder can
-/// occur twice in `found`.
-pub(crate) fn best_of_each<'a>(
+/// Makes something of the best match of each endpoint, in the order of their names.
+pub(crate) fn best_of_each<'a, T>(
     directory: &'a Directory,
-    found: &'a [HolderMatch],
-    one_plan: bool,
-) -> Vec<EndpointMatch<'a>> {
-    let mut known: Vec<KnownMatch<'a>> = found
-        .iter()
-        .filter_map(|found| {
-            let (known, source) = directory.holder(found.holder)?;
-            let counts = match source {
-                Source::Confirmed => !known.name.endpoint.is_storage(),
-                Source::Speculative => may_store_in(known, &found.space),
-                Source::Estimated => false,
-            };
-            counts.then_some((found, known, source))
-        })
-        .collect();
+    found: &'a [HolderMatch<'a>],
+    make: impl Fn(&EndpointMatch<'a>) -> T,
+) -> Vec<T> {
+    let mut matches = known_matches(directory, found);
+    matches.sort_by_key(|one| one.name_order);
 
-    // A group has the matches of one endpoint in one space.
-    let group =
-        |(found, known, _): &KnownMatch<'a>| (Arc::as_ptr(&known.name), Arc::as_ptr(&found.space));
-    // Usually there is one space and only confirmed matches, so each endpoint occurs once.
-    let is_confirmed = |(_, _, source): &KnownMatch<'a>| *source == Source::Confirmed;
-    if !one_plan || !known.iter().all(is_confirmed) {
-        known.sort_by_key(group);
-    }
+    let mut made = Vec::with_capacity(matches.len());
+    for of_endpoint in matches.chunk_by_mut(|a, b| a.name_order == b.name_order) {
+        let space = |one: &KnownMatch<'a>| std::ptr::from_ref(one.found.space);
+        of_endpoint.sort_by_key(space);
 
-    let mut best: Vec<EndpointMatch<'a>> = Vec::with_capacity(known.len());
-    for same in known.chunk_by(|a, b| group(a) == group(b)) {
-        let longest = |wanted: Source| {
-            same.iter()
-                .filter(|(_, _, source)| *source == wanted)
-                .map(|(found, ..)| *found)
-                .max_by_key(|found| found.tokens())
-        };
-        let (found, known, _) = same[0];
-        let next = EndpointMatch {
-            known,
-            space: &found.space,
-            held: MatchedBlocks::of(longest(Source::Confirmed), longest(Source::Speculative)),
-        };
-
-        // The groups of one endpoint follow each other, and the best one stays.
-        let last = best.last_mut();
-        match last.filter(|last| Arc::ptr_eq(&last.known.name, &known.name)) {
-            Some(last) => *last = last.merged(next),
-            None => best.push(next),
+        let by_space = of_endpoint.chunk_by(|a, b| space(a) == space(b));
+        if let Some(best) = &by_space
+            .map(EndpointMatch::in_space)
+            .reduce(EndpointMatch::merged)
+        {
+            made.push(make(best));
         }
     }
-    best
+    made
+}
+
+fn known_matches<'a>(
+    directory: &'a Directory,
+    found: &'a [HolderMatch<'a>],
+) -> Vec<KnownMatch<'a>> {
+    let name_order = directory.name_order();
+    let mut matches = Vec::with_capacity(found.len());
+    for found in found {
+        let Some((known, source)) = directory.holder(found.holder) else {
+            continue;
+        };
+
+        let counts = match source {
+            Source::Confirmed => !known.name.endpoint.is_storage(),
+            Source::Speculative => may_store_in(known, found.space),
+            Source::Estimated => false,
+        };
+        if counts {
+            matches.push(KnownMatch {
+                found,
+                known,
+                source,
+                name_order: name_order[known.slot],
+            });
+        }
+    }
+    matches
 }
 
 /// A route that is recorded before an engine's first event has the block size of other engines.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use proto_api::RowIdentity;
 use proto_api::v1::{self, EndpointScore, MediumTokens, Profile};
 use proto_model::{Cursor, KeySpace, LearningPhase, Publisher};
 use scorer_replica::KnownPublisher;
@@ -87,7 +88,40 @@ impl Row {
         }
     }
 
-    pub(super) fn to_score(&self) -> EndpointScore {
+    #[inline]
+    pub(crate) fn identity(&self) -> RowIdentity<'_> {
+        RowIdentity {
+            cluster: self.publisher.endpoint.cluster(),
+            address: self.publisher.endpoint.address(),
+            rank: self.publisher.rank.0,
+            incarnation: self.cursor.map_or(0, |cursor| cursor.incarnation.0),
+            last_event_us: self.cursor.map_or(0, |cursor| cursor.timestamp.0),
+        }
+    }
+
+    /// Whether both are the same [without their identities](Self::without_identity).
+    #[inline]
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        // All fields are named, so that a new one cannot be forgotten.
+        let Self {
+            publisher: _,
+            cursor: _,
+            slot: _,
+            held,
+            learning,
+            trust,
+            format,
+            score,
+        } = self;
+
+        *held == other.held
+            && *learning == other.learning
+            && *trust == other.trust
+            && *format == other.format
+            && score.to_bits() == other.score.to_bits()
+    }
+
+    pub(super) fn without_identity(&self) -> EndpointScore {
         let block_size = self.block_size();
         let profile = self
             .format
@@ -99,9 +133,6 @@ impl Row {
         let [gpu, cpu, disk, remote] = self.held.reusable_on.map(tokens);
 
         EndpointScore {
-            cluster: self.publisher.endpoint.cluster().to_owned(),
-            address: self.publisher.endpoint.address().to_owned(),
-            rank: self.publisher.rank.0,
             matched_blocks: self.held.matched,
             matched_tokens: tokens(self.held.matched).saturating_add(self.held.tail_tokens),
             reusable_tokens: self.reusable_tokens(),
@@ -112,10 +143,8 @@ impl Row {
                 remote,
             }),
             score: self.score,
-            incarnation: self.cursor.map_or(0, |cursor| cursor.incarnation.0),
             block_size,
             profile: profile.into(),
-            last_event_us: self.cursor.map_or(0, |cursor| cursor.timestamp.0),
             speculative_tokens: tokens(self.held.speculative),
             servable_tokens: tokens(self.held.servable),
             ..self.trust_only()
@@ -127,6 +156,7 @@ impl Row {
         self.score = 0.0;
     }
 
+    #[inline]
     pub(crate) fn unmatched(known: &KnownPublisher, format: Option<BlockFormat>) -> Self {
         Self {
             publisher: Arc::clone(&known.name),

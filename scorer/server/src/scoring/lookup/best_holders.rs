@@ -112,7 +112,7 @@ impl<'a> BestHolders<'a> {
     }
 
     /// As [`Self::add`], from the matches of all holders.
-    pub(super) fn add_matches(&mut self, named: &IndexQuery<'_>, matches: &[HolderMatch]) {
+    pub(super) fn add_matches(&mut self, named: &IndexQuery<'_>, matches: &[HolderMatch<'_>]) {
         let mut runs = Vec::new();
         for found in matches {
             let is_named = named

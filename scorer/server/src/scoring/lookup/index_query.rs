@@ -47,10 +47,10 @@ impl<'a> IndexQuery<'a> {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct HolderMatch {
+pub(crate) struct HolderMatch<'a> {
     pub(crate) holder: Holder,
     /// The space in which it matched.
-    pub(crate) space: Arc<KeySpace>,
+    pub(crate) space: &'a KeySpace,
     /// All matched blocks, including the prompt's last one.
     pub(crate) full: Match,
     /// The matched blocks that the engine will reuse; `None` if there are none.
@@ -59,7 +59,7 @@ pub(crate) struct HolderMatch {
     pub(crate) tail_tokens: u32,
 }
 
-impl HolderMatch {
+impl HolderMatch<'_> {
     /// Blocks that the engine will not compute again.
     pub(crate) fn reusable_blocks(&self) -> u32 {
         self.reusable.map_or(0, |reusable| reusable.blocks)

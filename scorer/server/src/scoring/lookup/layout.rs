@@ -26,20 +26,20 @@ type ByLength = BTreeMap<usize, Vec<Holder>>;
 type ByLayout = BTreeMap<(Arc<CacheLayout>, bool), Vec<(Holder, usize)>>;
 
 /// One prompt under one plan, in one store.
-pub(super) struct LayoutLookup<'a> {
+pub(super) struct LayoutLookup<'a, 'plan> {
     pub(super) query: &'a IndexQuery<'a>,
-    pub(super) plan: &'a KeyPlan,
+    pub(super) plan: &'plan KeyPlan,
     pub(super) source: &'a KeySource<'a>,
     pub(super) keys: &'a [BlockKey],
     pub(super) reuse: ReuseLimits,
 }
 
-impl LayoutLookup<'_> {
+impl<'plan> LayoutLookup<'_, 'plan> {
     /// The hit of every holder that has a layout. `ends` has the blocks of those that reuse fewer than
     /// they match.
     pub(super) fn hits(
         &self,
-        found: &[HolderMatch],
+        found: &[HolderMatch<'_>],
         ends: &HashMap<Holder, usize>,
         scratch: &mut Scratch,
     ) -> HashMap<Holder, usize> {
@@ -74,9 +74,9 @@ impl LayoutLookup<'_> {
     /// Appends the matches to `found`. Only blocks that an engine can continue from count as matched.
     pub(super) fn cut_to_hits(
         &self,
-        matches: Vec<HolderMatch>,
+        matches: Vec<HolderMatch<'plan>>,
         hits: HashMap<Holder, usize>,
-        found: &mut Vec<HolderMatch>,
+        found: &mut Vec<HolderMatch<'plan>>,
     ) {
         let mut prefixes = HashMap::new();
         for one in matches {
@@ -93,7 +93,7 @@ impl LayoutLookup<'_> {
             let full = prefixes.remove(&holder).unwrap_or_else(without_blocks);
             found.push(HolderMatch {
                 holder,
-                space: Arc::clone(&self.plan.space),
+                space: &self.plan.space,
                 full,
                 reusable: Some(full),
                 tail_tokens: (tokens % block_size) as u32,
@@ -105,7 +105,7 @@ impl LayoutLookup<'_> {
     /// within that window.
     fn replayed_hits(
         &self,
-        found: &[HolderMatch],
+        found: &[HolderMatch<'_>],
         ends: &HashMap<Holder, usize>,
     ) -> HashMap<Holder, usize> {
         let space = &self.plan.space;
@@ -113,7 +113,7 @@ impl LayoutLookup<'_> {
             return HashMap::new();
         };
 
-        let is_within = |found: &&HolderMatch| {
+        let is_within = |found: &&HolderMatch<'_>| {
             reused_blocks(&found.full, ends) * space.block_size as usize <= window as usize
         };
         found
@@ -126,7 +126,7 @@ impl LayoutLookup<'_> {
     /// A route says nothing about what groups will hold, so routed holders get 0 tokens in `hits`.
     fn by_layout(
         &self,
-        found: &[HolderMatch],
+        found: &[HolderMatch<'_>],
         ends: &HashMap<Holder, usize>,
         hits: &mut HashMap<Holder, usize>,
     ) -> ByLayout {
@@ -160,7 +160,7 @@ impl LayoutLookup<'_> {
     }
 
     /// Empty matches for the holders without the first block, if the model has hits without it.
-    fn unmatched(&self, directory: &Directory, found: &[HolderMatch]) -> Vec<Match> {
+    fn unmatched(&self, directory: &Directory, found: &[HolderMatch<'_>]) -> Vec<Match> {
         let needs_no_block =
             |layout: &Arc<CacheLayout>| layout.anchor == Some(0) || layout.has(GroupNeeds::Tail);
         if !directory

@@ -1,7 +1,5 @@
 //! The matches of one plan's keys in one store.
 
-use std::sync::Arc;
-
 use hashbrown::HashMap;
 use proto_model::{BlockKey, Holder};
 use scorer_index::{Match, Scratch};
@@ -30,27 +28,26 @@ impl Workspace {
 }
 
 /// Appends one plan's matches to `found`, each with the part that the engine can reuse.
-pub(super) fn add_matches(
+pub(super) fn add_matches<'plan>(
     query: &IndexQuery<'_>,
-    plan: &KeyPlan,
+    plan: &'plan KeyPlan,
     source: &KeySource<'_>,
     workspace: &mut Workspace,
-    found: &mut Vec<HolderMatch>,
+    found: &mut Vec<HolderMatch<'plan>>,
 ) {
     let index = query.content.index();
     let filter = query.filter.as_ref();
     let Workspace { keys, scratch } = workspace;
 
     let first = found.len();
-    for full in index.lookup(keys, scratch, filter).iter() {
-        found.push(HolderMatch {
-            holder: full.holder,
-            space: Arc::clone(&plan.space),
-            full,
-            reusable: Some(full),
-            tail_tokens: 0,
-        });
-    }
+    let matches = index.lookup(keys, scratch, filter).iter();
+    found.extend(matches.map(|full| HolderMatch {
+        holder: full.holder,
+        space: &plan.space,
+        full,
+        reusable: Some(full),
+        tail_tokens: 0,
+    }));
 
     // Where the reuse of each holder ends, if that may be before the end of its match.
     let reuse = ReuseLimits::of(source, plan, keys);

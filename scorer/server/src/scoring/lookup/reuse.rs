@@ -84,7 +84,7 @@ impl ReuseLimits {
         &self,
         index: &PrefixIndex,
         keys: &[BlockKey],
-        found: &[HolderMatch],
+        found: &[HolderMatch<'_>],
     ) -> HashMap<Holder, usize> {
         let mut ends = HashMap::new();
         let covers_prompt = keys.len() > self.max_blocks;

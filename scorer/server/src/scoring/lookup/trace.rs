@@ -49,7 +49,7 @@ pub(super) struct Traced<'a> {
     pub(super) plan: &'a KeyPlan,
     pub(super) source: &'a KeySource<'a>,
     pub(super) reuse: &'a ReuseLimits,
-    pub(super) matches: &'a [HolderMatch],
+    pub(super) matches: &'a [HolderMatch<'a>],
 }
 
 impl<'a> Tracer<'a> {
@@ -179,7 +179,7 @@ fn obstacle_of(prepared: &Prepared) -> Obstacle {
 }
 
 /// The most matched and the most reusable blocks that engines have confirmed.
-fn longest_confirmed(content: &Content, matches: &[HolderMatch]) -> (usize, usize) {
+fn longest_confirmed(content: &Content, matches: &[HolderMatch<'_>]) -> (usize, usize) {
     let directory = content.directory();
     let mut matched = 0;
     let mut reusable = 0;
