@@ -286,6 +286,18 @@ pub(crate) fn read_live_view(scrape: &mut Scrape, hub: &Hub) {
 
 pub(crate) fn read_peers(scrape: &mut Scrape, peers: &PeerSamples) {
     let peers = peers.all();
+    if peers.is_empty() {
+        return;
+    }
+
+    let lost = scrape.gauges(
+        "kvatlas_scorer_peer_lost",
+        "1 if the sample of a peer cluster is overdue, otherwise 0",
+    );
+    for peer in peers.iter() {
+        lost.add(&[("peer", &peer.name)], f64::from(peer.is_lost()));
+    }
+
     let sampled: Vec<_> = peers
         .iter()
         .filter_map(|peer| Some((&peer.name, peer.size_and_age()?)))

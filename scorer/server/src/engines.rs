@@ -58,6 +58,7 @@ use scorer_replica::Replicas;
 
 use crate::compat::OlderPickers;
 use crate::models::Models;
+use crate::peer_samples::PeerSamples;
 use crate::settings::EngineSettings;
 use crate::view::View;
 use adapters::KnownAdapters;
@@ -73,6 +74,8 @@ pub struct Engines {
     pub(crate) models: Arc<Models>,
     /// They have the engines that only events name.
     pub(crate) replicas: Replicas,
+    /// All that is known of the engines of other clusters.
+    pub(crate) peers: Arc<PeerSamples>,
     pub(crate) settings: EngineSettings,
     pub(crate) key: EngineKey,
     described: Mutex<DescribedEngines>,
@@ -90,6 +93,7 @@ impl Engines {
             described: Mutex::default(),
             served: RwLock::default(),
             adapters: RwLock::default(),
+            peers: Arc::default(),
             older_pickers: OlderPickers::default(),
             agreement: Agreement::default(),
             comparisons: Comparisons::new(settings.compared),

@@ -75,6 +75,8 @@ struct Sample {
     /// Starts at random, so that the positions of other samples are not among those of `changes`.
     position: u64,
     spaces_changed_at: u64,
+    /// The stores whose earlier keys have all been copied.
+    copied_stores: BTreeSet<usize>,
 }
 
 impl KeySampler {
@@ -89,7 +91,12 @@ impl KeySampler {
     /// What has changed after a position, or the whole sample.
     pub fn read(&self, after: u64) -> v1::KeySample {
         self.asked.notify_one();
-        self.sample.lock().since(after)
+
+        let sample = self.sample.lock();
+        v1::KeySample {
+            incomplete: sample.copied_stores.len() < self.replicas.iter().count(),
+            ..sample.since(after)
+        }
     }
 
     /// Collects the sample whenever it is asked for. Never returns.
@@ -134,14 +141,10 @@ impl KeySampler {
         }
     }
 
-    /// No delta says that a key space has lost its last publisher. So a full list is replaced by the
-    /// spaces in use, or peers would never learn of a new model.
+    /// No delta says that a key space has lost its last publisher. So the list is replaced by the
+    /// spaces in use, or peers would believe in a model that has gone.
     fn drop_unused_spaces(&self) {
         let mut sample = self.sample.lock();
-        if sample.spaces.len() < SPACES_MAX {
-            return;
-        }
-
         let mut in_use = BTreeSet::new();
         for replica in self.replicas.iter() {
             in_use.extend(replica.content().directory().all_spaces().cloned());
@@ -170,6 +173,7 @@ impl StoreSample {
             // The shard is lost only if the runtime shuts down.
             let _ = spawn_blocking(move || part.copy_shard(&content, shard)).await;
         }
+        self.sample.lock().copied_stores.insert(self.store);
     }
 
     fn copy_shard(&self, content: &Content, shard: usize) {
@@ -204,6 +208,7 @@ impl Default for Sample {
             changes: VecDeque::new(),
             position,
             spaces_changed_at: position,
+            copied_stores: BTreeSet::new(),
         }
     }
 }
@@ -337,6 +342,8 @@ impl Sample {
     }
 
     fn forget(&mut self, store: usize) {
+        self.copied_stores.remove(&store);
+
         let holders = self.holders.keys().filter(|(own, _)| *own == store);
         for holder in holders.copied().collect::<Vec<_>>() {
             self.end(holder);

@@ -80,7 +80,9 @@ pub use listing::{index_listing, stats as index_stats};
 pub use metrics::{Rpc, ScorerMetrics};
 pub use models::Models;
 pub use peer_samples::{PeerSample, PeerSamples};
-pub use peer_sync::{PeerGateways, follow_peer};
+pub use peer_sync::{
+    GatewaySource, PeerGateways, SampleFailure, SampleSource, ScorerSource, follow_peer,
+};
 pub use query_totals::QueryTotals;
 pub use routes::{RouteWriting, Routes};
 pub use runtime::ScoringRuntime;
@@ -90,6 +92,8 @@ pub use scorer_replica::{
     RevisionWentBack,
 };
 pub use scoring::{KeyCache, KeyCacheStats, Outcome, Row, Scoring};
-pub use settings::{EngineSettings, ScorerSettings, SharedTierSettings, Weights};
+pub use settings::{
+    EngineSettings, PeerScorerSettings, ScorerSettings, SharedTierSettings, Weights,
+};
 pub use sweeping::sweep_ghosts;
 pub use tokenize::{Prompts, PromptsError};

@@ -254,7 +254,7 @@ pub fn stats(engines: &Engines) -> StatsResponse {
         });
 
     StatsResponse {
-        peers: Vec::new(),
+        peers: engines.peers.stats(),
         revision: freshness.revision.0,
         age_ms: freshness.age_ms,
         state: freshness.state.into(),

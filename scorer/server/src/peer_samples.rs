@@ -1,19 +1,28 @@
 //! This scorer's copies of the samples of keys that other clusters hold.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use hashbrown::HashSet;
 use parking_lot::RwLock;
 use proto_api::v1;
 use proto_model::KeySpace;
+use tokio::time::Instant;
 
 use crate::key_sample::{KEYS_MAX, SPACES_MAX};
 
 /// A sample that has not been confirmed for this long is not used.
 const SAMPLE_TTL: Duration = Duration::from_secs(60);
+
+/// A peer is lost when its sample is this much overdue. That outlasts a change to its next scorer.
+const OVERDUE_MAX: Duration = Duration::from_secs(10);
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A whole sample is followed by a pause, so that whole samples take at most this much of the link.
+const WHOLE_BYTES_PER_SECOND: f64 = 500e3;
 
 /// The samples of all peers.
 #[derive(Debug, Default)]
@@ -24,6 +33,7 @@ pub struct PeerSamples(ArcSwap<Vec<Arc<PeerSample>>>);
 pub struct PeerSample {
     pub name: String,
     pub(crate) url: String,
+    listed_at: Instant,
     copy: RwLock<SampleCopy>,
 }
 
@@ -33,6 +43,8 @@ struct SampleCopy {
     /// By base model.
     spaces: BTreeMap<String, Vec<Arc<KeySpace>>>,
     read_at: Option<Instant>,
+    /// From `read_at` until the next read is due.
+    pause: Duration,
 }
 
 /// A prompt's keys under one plan, as far as they can be in a sample.
@@ -49,6 +61,16 @@ pub(crate) struct MatchBounds {
     pub(crate) least: u32,
     /// Up to the first sampled key that the peer lacks; `None` if it lacks none.
     pub(crate) most: Option<u32>,
+}
+
+/// How long a reader waits after this answer.
+pub(crate) fn pause_after(sample: &v1::KeySample) -> Duration {
+    let whole_bytes = if sample.whole {
+        size_of_val(&sample.stored[..])
+    } else {
+        0
+    };
+    POLL_INTERVAL + Duration::from_secs_f64(whole_bytes as f64 / WHOLE_BYTES_PER_SECOND)
 }
 
 impl PeerSample {
@@ -79,12 +101,61 @@ impl PeerSample {
             }
         }
         copy.read_at = Some(Instant::now());
+        copy.pause = pause_after(sample);
     }
 
     /// The number of keys, and how long ago they were confirmed; `None` before the first sample.
     pub fn size_and_age(&self) -> Option<(usize, Duration)> {
         let copy = self.copy.read();
         Some((copy.keys.len(), copy.read_at?.elapsed()))
+    }
+
+    /// When the peer is lost, unless a sample arrives before.
+    pub(crate) fn lost_at(&self) -> Instant {
+        let copy = self.copy.read();
+        copy.read_at.unwrap_or(self.listed_at) + copy.pause + OVERDUE_MAX
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        Instant::now() >= self.lost_at()
+    }
+
+    /// `names` are those of one base model.
+    pub(crate) fn standing(&self, names: &[&str]) -> v1::PeerStanding {
+        let is_lost = self.is_lost();
+        let copy = self.copy.read();
+        let state = match copy.read_at {
+            _ if is_lost => v1::PeerState::Lost,
+            Some(_) => v1::PeerState::Live,
+            None => v1::PeerState::Starting,
+        };
+
+        v1::PeerStanding {
+            cluster: self.name.clone(),
+            state: state.into(),
+            age_ms: copy.read_at.unwrap_or(self.listed_at).elapsed().as_millis() as u64,
+            has_model: names.iter().any(|name| copy.spaces.contains_key(*name)),
+        }
+    }
+
+    fn stats(&self) -> v1::PeerStats {
+        let standing = self.standing(&[]);
+        let copy = self.copy.read();
+        v1::PeerStats {
+            cluster: standing.cluster,
+            state: standing.state,
+            age_ms: standing.age_ms,
+            url: self.url.clone(),
+            keys: copy.keys.len() as u64,
+            models: copy.spaces.keys().cloned().collect(),
+        }
+    }
+
+    /// The key spaces of a base model with these names.
+    pub(crate) fn spaces(&self, names: &[&str]) -> Vec<Arc<KeySpace>> {
+        let copy = self.copy.read();
+        let by_name = names.iter().filter_map(|name| copy.spaces.get(*name));
+        by_name.flatten().cloned().collect()
     }
 
     pub(crate) fn bounds(&self, prompt: &SampledPrompt) -> MatchBounds {
@@ -120,8 +191,12 @@ impl PeerSamples {
                 .iter()
                 .find(|peer| peer.name == name && peer.url == url);
             kept.cloned().unwrap_or_else(|| {
-                let copy = RwLock::default();
-                Arc::new(PeerSample { name, url, copy })
+                Arc::new(PeerSample {
+                    name,
+                    url,
+                    listed_at: Instant::now(),
+                    copy: RwLock::default(),
+                })
             })
         };
         self.0
@@ -144,18 +219,7 @@ impl PeerSamples {
             .any(|peer| peer.copy.read().spaces.contains_key(model))
     }
 
-    /// The wanted key spaces of a base model, each once.
-    pub(crate) fn spaces(
-        &self,
-        model: &str,
-        is_wanted: impl Fn(&KeySpace) -> bool,
-    ) -> BTreeSet<Arc<KeySpace>> {
-        let mut spaces = BTreeSet::new();
-        for peer in self.0.load().iter() {
-            let copy = peer.copy.read();
-            let of_model = copy.spaces.get(model).into_iter().flatten();
-            spaces.extend(of_model.filter(|space| is_wanted(space)).cloned());
-        }
-        spaces
+    pub(crate) fn stats(&self) -> Vec<v1::PeerStats> {
+        self.0.load().iter().map(|peer| peer.stats()).collect()
     }
 }

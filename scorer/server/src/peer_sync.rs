@@ -1,137 +1,86 @@
 //! Keeps this scorer's copy of each peer's sample of keys current.
 //!
-//! The samples are read through the peers' gateways, so clusters need only one address of each
-//! other.
+//! The same sample is read in one of two ways: through the peer's `gateways`, or from its `scorers`.
 
-use std::io;
+mod gateways;
+mod scorers;
+mod source;
+
+pub use gateways::{GatewaySource, PeerGateways};
+pub use scorers::ScorerSource;
+pub use source::{SampleFailure, SampleSource};
+
+use std::pin::pin;
 use std::time::Duration;
 
-use common_engine::{CallError, EngineClient};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
-use proto_api::v1::KeySample;
-use tokio::time::sleep;
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use tokio::time::{sleep, timeout_at};
 
-use crate::peer_samples::PeerSample;
+use crate::peer_samples::{PeerSample, pause_after};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The largest sample takes 13 s at 10 Mbit/s.
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A whole sample is followed by a pause, so that whole samples take at most this much of the link.
-const WHOLE_BYTES_PER_SECOND: f64 = 500e3;
-
-/// Gateways restart, so only this many failures in a row are a finding.
-const FAILURES_FOR_FINDING: usize = 5;
-
-/// The gateways of one peer.
-pub trait PeerGateways {
-    /// The path at which a gateway serves its cluster's sample.
-    const KEYS_PATH: &str;
-
-    /// The configured URL, for findings.
-    fn url(&self) -> &str;
-
-    /// A client for each address that the URL has now. The list is never empty.
-    fn clients(&self) -> impl Future<Output = io::Result<Vec<EngineClient>>> + Send;
-}
-
-/// Applies the changes of the peer's sample to `sample`. Never returns.
-pub async fn follow_peer<G: PeerGateways>(gateways: G, sample: &PeerSample) {
+/// Applies the changes of the peer's sample to `sample`. There is a finding while the peer is lost.
+/// Never returns.
+pub async fn follow_peer(mut source: impl SampleSource, sample: &PeerSample) {
     let diagnoses = Diagnoses::default();
-    let mut follower = Follower {
-        gateways,
-        client: None,
-        position: 0,
-        failures: 0,
-    };
+    let location = source.location();
+    let mut position = 0;
+    let mut pause = Duration::ZERO;
+    let mut last_failure: Option<SampleFailure> = None;
 
     loop {
-        let mut pause = POLL_INTERVAL;
-        match follower.read_changes().await {
-            Ok(changes) => {
-                sample.apply(&changes);
-                follower.position = changes.position;
-                follower.failures = 0;
-                diagnoses.clear();
+        let source = &mut source;
+        let mut read = pin!(async move {
+            sleep(pause).await;
+            source.read_after(position).await
+        });
 
-                if changes.whole {
-                    let bytes = size_of_val(&changes.stored[..]);
-                    pause += Duration::from_secs_f64(bytes as f64 / WHOLE_BYTES_PER_SECOND);
-                }
-            }
-            Err(error) => {
-                follower.failures += 1;
-                if follower.failures >= FAILURES_FOR_FINDING {
-                    diagnoses.set(vec![follower.finding(&sample.name, &error)]);
-                }
-            }
-        }
-        sleep(pause).await;
-    }
-}
-
-struct Follower<G> {
-    gateways: G,
-    /// The gateway that answered last. It is kept, because each scorer has its own positions.
-    client: Option<EngineClient>,
-    position: u64,
-    /// Failed reads in a row. Each failure moves on to the next gateway.
-    failures: usize,
-}
-
-#[derive(Debug, thiserror::Error)]
-enum ReadError {
-    #[error(transparent)]
-    Lookup(#[from] io::Error),
-    #[error(transparent)]
-    Call(#[from] CallError),
-    #[error("status {status}: {message:.200}")]
-    Refused { status: u16, message: String },
-    #[error("a response that is not a sample of block keys")]
-    NoSample,
-}
-
-impl<G: PeerGateways> Follower<G> {
-    async fn read_changes(&mut self) -> Result<KeySample, ReadError> {
-        let client = match self.client.take() {
-            Some(client) => client,
-            None => {
-                let mut clients = self.gateways.clients().await?;
-                clients
-                    .swap_remove(self.failures % clients.len())
-                    .with_long_answers()
+        // On a link that drops packets, the peer is lost before the read fails.
+        let answer = match timeout_at(sample.lost_at(), &mut read).await {
+            Ok(answer) => answer,
+            Err(_) => {
+                let failure = last_failure.clone().unwrap_or_else(SampleFailure::silence);
+                diagnoses.set(vec![finding(&sample.name, &location, failure)]);
+                read.await
             }
         };
 
-        let path = format!("{}?after={}", G::KEYS_PATH, self.position);
-        let answer = client.get(&path, READ_TIMEOUT).await?;
-        if answer.status != 200 {
-            let refusal: serde_json::Value =
-                serde_json::from_slice(&answer.body).unwrap_or_default();
-            return Err(ReadError::Refused {
-                status: answer.status.as_u16(),
-                message: refusal["error"]["message"]
-                    .as_str()
-                    .unwrap_or_default()
-                    .to_owned(),
-            });
+        match answer {
+            // A restarted scorer must not replace a good copy by its first few keys.
+            Ok(changes) if changes.incomplete => {
+                pause = pause_after(&changes);
+                last_failure = Some(SampleFailure::new(
+                    "its scorer is still collecting the sample",
+                    "if that lasts, run kvatlas doctor in that cluster",
+                ));
+            }
+            Ok(changes) => {
+                sample.apply(&changes);
+                position = changes.position;
+                pause = pause_after(&changes);
+                last_failure = None;
+                diagnoses.clear();
+            }
+            Err(failure) => {
+                // After the first failure, the next address is tried at once.
+                pause = if last_failure.is_some() {
+                    RETRY_INTERVAL
+                } else {
+                    Duration::ZERO
+                };
+                last_failure = Some(failure);
+            }
         }
-
-        let changes = KeySample::decoded(answer.body).ok_or(ReadError::NoSample)?;
-        self.client = Some(client);
-        Ok(changes)
     }
+}
 
-    fn finding(&self, peer: &str, error: &ReadError) -> Diagnosis {
-        Diagnosis {
-            level: Level::Warning,
-            subject: format!("keys of peer {peer}"),
-            seen: with_causes(error),
-            expected: format!("a sample at {}{}", self.gateways.url(), G::KEYS_PATH),
-            advice: "check its gateway, its scorers and the peer's key_file; until then its \
-                     prefixes are known only from the requests that were sent there"
-                .to_owned(),
-        }
+fn finding(peer: &str, location: &str, failure: SampleFailure) -> Diagnosis {
+    Diagnosis {
+        level: Level::Warning,
+        subject: format!("keys of peer {peer}"),
+        seen: format!("the peer is lost: {:.400}", failure.seen),
+        expected: format!("a sample at {location}"),
+        advice: failure.advice,
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct Resolver {
     pub(crate) models: Arc<Models>,
     pub(crate) replicas: Replicas,
     pub(crate) engines: Arc<Engines>,
-    pub(crate) peers: PeerSamples,
+    pub(crate) peers: Arc<PeerSamples>,
 }
 
 impl Resolver {
@@ -33,8 +33,8 @@ impl Resolver {
         Self {
             models,
             replicas,
+            peers: Arc::clone(&engines.peers),
             engines: Arc::new(engines),
-            peers: PeerSamples::default(),
         }
     }
 }

@@ -145,7 +145,7 @@ impl Scorer {
     /// The sample of keys for peers, or its changes after a position.
     ///
     /// # Errors
-    /// If no store is live. The gateway then asks its next scorer, and without one the peer has a
+    /// If no store is live. The caller then asks the next scorer, and without one the peer has a
     /// finding instead of a sample that only seems current.
     pub fn sample_keys(&self, after: u64) -> Result<KeySample, Failure> {
         let mut replicas = self.scoring.replicas().iter();
@@ -155,7 +155,10 @@ impl Scorer {
             return Err(Failure::new(FailureKind::Unavailable, text));
         }
 
-        Ok(self.key_sampler.read(after))
+        Ok(KeySample {
+            cluster: self.engines().settings.cluster.clone(),
+            ..self.key_sampler.read(after)
+        })
     }
 
     /// What caches have saved in the last `period`.

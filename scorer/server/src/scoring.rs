@@ -257,14 +257,14 @@ impl Scoring {
         let candidates = CandidateSet::new(named);
         let queries = IndexQuery::of_all(&view, &candidates, holders);
 
-        let mut plans = key_plans(&view, target, prepared, &mut warnings)?;
+        let peers = PeerLookup::new(self.peers(), target, prepared, &mut warnings);
+        let mut plans = key_plans(&view, target, prepared, &peers, &mut warnings)?;
         // The best holders are not known yet, and may have any block size.
         if best.is_none()
             && let Some(rendering) = rendering
         {
             mixed_pool::keep_own_block_sizes(&mut plans, rendering, &view, &candidates, target);
         }
-        let peers = PeerLookup::new(self.peers(), target, prepared);
         let mut tracer =
             (query.include_trace && view.is_live()).then(|| Tracer::new(self.replicas()));
         self.tokenize_held_prefix(target, &queries, &plans, &peers, tracer.as_ref(), prepared)?;
@@ -315,6 +315,7 @@ impl Scoring {
         let mut outcome = listing.into_outcome(self.replicas(), query, view);
         let answer = &mut outcome.answer;
         answer.peers = peers.scores(&source, &outcome.rows);
+        answer.peer_states = peers.into_standings();
         answer.unlisted_blocks = best.as_ref().map(|best| best.unlisted_blocks);
         answer.route_keys = route_keys.into_lists();
         answer.trace = tracer.map(|tracer| tracer.into_trace(prepared));
@@ -338,7 +339,7 @@ impl Scoring {
         target: &Target,
         queries: &[IndexQuery<'_>],
         plans: &[KeyPlan],
-        peers: &PeerLookup<'_>,
+        peers: &PeerLookup,
         tracer: Option<&Tracer<'_>>,
         prepared: &mut Prepared,
     ) -> Result<(), ScoreError> {
@@ -396,16 +397,27 @@ fn key_plans(
     view: &View,
     target: &Target,
     prepared: &Prepared,
+    peers: &PeerLookup,
     warnings: &mut Warnings,
 ) -> Result<Vec<KeyPlan>, ScoreError> {
     let mut spaces = target.spaces(&view.directories());
-    target.warn(&spaces, warnings);
+    let is_only_at_peers = spaces.is_empty() && peers.can_match();
+    if !is_only_at_peers {
+        target.warn(&spaces, warnings);
+    }
 
     // Routes can be recorded before the first event.
     if spaces.is_empty() && matches!(prepared, Prepared::Tokens(_)) {
         spaces.extend(target.configured_space());
     }
-    keys::plans(target, &spaces, prepared)
+
+    match keys::plans(target, &spaces, prepared) {
+        Err(error @ ScoreError::UnknownBlockSize { .. }) if peers.can_match() => {
+            warnings.push(format!("only peers are scored: {error}"));
+            Ok(Vec::new())
+        }
+        plans => plans,
+    }
 }
 
 /// Turns the matches in one store into rows of the answer.

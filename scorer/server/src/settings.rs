@@ -4,12 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use common_server::config::{ByteSize, ListenAddress, Mistakes, human_duration};
+use common_server::config::{ByteSize, ListenAddress, Mistakes, host_port, human_duration};
 use indexer_store::StoreSource;
 use proto_api::{Candidate, MediumWeights};
 use proto_model::{Endpoint, Medium};
 use scorer_prompt::{RenderLimits, RequestLimits};
 use serde::{Deserialize, Serialize};
+
+/// Every prompt is compared with every peer.
+const PEERS_MAX: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -63,6 +66,7 @@ pub struct ScorerSettings {
     #[serde(with = "human_duration")]
     pub drain_delay: Duration,
     pub stores: Vec<StoreSource>,
+    pub peers: Vec<PeerScorerSettings>,
     pub engines: EngineSettings,
     /// Concurrent queries per stream.
     #[serde(skip)]
@@ -93,6 +97,7 @@ impl Default for ScorerSettings {
             instances: BTreeMap::new(),
             drain_delay: Duration::from_secs(5),
             stores: Vec::new(),
+            peers: Vec::new(),
             engines: EngineSettings::default(),
             per_stream: 32,
             cores: std::thread::available_parallelism().map_or(4, usize::from),
@@ -151,10 +156,35 @@ impl ScorerSettings {
             });
         }
         self.check_stores(mistakes);
+        self.check_peers(mistakes);
 
         let same_port = self.grpc.port() == self.http.port() && self.grpc.port() != 0;
         if same_port && self.grpc.host() == self.http.host() {
             mistakes.push("http", &self.http, "another port than scorer.grpc");
+        }
+    }
+
+    fn check_peers(&self, mistakes: &mut Mistakes) {
+        if self.peers.len() > PEERS_MAX {
+            mistakes.push(
+                "peers",
+                self.peers.len(),
+                format!("at most {PEERS_MAX} peers"),
+            );
+        }
+
+        let mut names = BTreeSet::new();
+        for (index, peer) in self.peers.iter().enumerate() {
+            mistakes.below(format_args!("peers.{index}"), |mistakes| {
+                peer.validate(mistakes);
+                if !names.insert(&peer.name) {
+                    mistakes.push(
+                        "name",
+                        format!("{:?} twice", peer.name),
+                        "one entry for each cluster, with all its scorers in urls",
+                    );
+                }
+            });
         }
     }
 
@@ -178,6 +208,61 @@ impl ScorerSettings {
                     _ => {}
                 }
             });
+        }
+    }
+}
+
+/// An entry of `scorer.peers`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PeerScorerSettings {
+    /// The `cluster` of a [peer whose matches `Score`
+    /// estimates](../guides/integrations/global-scheduler.md). This cluster's own entry is skipped,
+    /// so all clusters can share one list. Required.
+    pub name: String,
+    /// The gRPC addresses of the peer's scorers or of their load balancer, such as
+    /// `https://ohio.example.com:50051`. The next one is used when one fails. Required.
+    #[serde(deserialize_with = "host_port::list")]
+    pub urls: Vec<String>,
+    /// The certificate authority of the peer's scorers. Reloaded on change. Default: system CAs.
+    #[serde(default)]
+    pub ca: Option<PathBuf>,
+    /// The name that the peer's certificate must have. Default: the URL's host.
+    #[serde(default)]
+    pub server_name: Option<String>,
+    /// A file with a token that has the permission `sample` at the peer. Reloaded on change.
+    #[serde(default)]
+    pub token_file: Option<PathBuf>,
+}
+
+impl PeerScorerSettings {
+    fn validate(&self, mistakes: &mut Mistakes) {
+        if Endpoint::new(&self.name, "a").is_err() {
+            mistakes.push(
+                "name",
+                format!("{:?}", self.name),
+                "a name such as `eu-west-1`",
+            );
+        }
+        if self.urls.is_empty() {
+            mistakes.push(
+                "urls",
+                "no address",
+                "such as [https://ohio.example.com:50051]",
+            );
+        }
+
+        let expects_tls = self.ca.is_some() || self.server_name.is_some();
+        for (index, url) in self.urls.iter().enumerate() {
+            let key = format!("urls.{index}");
+            host_port::check_url(&key, url, mistakes);
+            if expects_tls && !url.starts_with("https://") {
+                mistakes.push(
+                    key,
+                    format!("{url:?}, with ca or server_name"),
+                    "https:// before the address",
+                );
+            }
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Error, Result, bail};
 use common_server::access::{check_clients, read_keys};
 use common_server::config::{Mistakes, to_yaml};
-use common_server::tls::{Certificates, TlsSource};
+use common_server::tls::{Certificates, ClientTls, TlsClient, TlsSource};
 use router_decision::PickerSettings;
 use router_discovery::{ENDPOINTS_MAX, EndpointLists, follow_files};
 use router_gateway::Keys;
@@ -159,6 +159,7 @@ async fn check_files(config: &Config, role: Option<Role>, notes: &mut Vec<String
         results.push((setting, loaded.map(drop).map_err(Error::from)));
     }
     notes.extend(unreadable_key_files(config));
+    notes.extend(unreadable_peer_authorities(config).await);
 
     let mut mistakes = Mistakes::new();
     for (setting, result) in results {
@@ -195,6 +196,24 @@ fn check_api_keys(
     Ok(())
 }
 
+/// These are no mistakes, because a scorer starts without its peers.
+async fn unreadable_peer_authorities(config: &Config) -> Vec<String> {
+    let mut notes = Vec::new();
+    for peer in config.peer_scorers() {
+        let tls = ClientTls {
+            authority: peer.ca.clone(),
+            identity: None,
+        };
+        if let Err(error) = TlsClient::new(tls).check().await {
+            notes.push(format!(
+                "scorer.peers[].ca: {} is not followed: {error}",
+                peer.name
+            ));
+        }
+    }
+    notes
+}
+
 /// A note for each unreadable file with a key that this process would send.
 fn unreadable_key_files(config: &Config) -> Vec<String> {
     let mut files = vec![
@@ -207,6 +226,11 @@ fn unreadable_key_files(config: &Config) -> Vec<String> {
         config
             .peers()
             .map(|peer| ("epp.peers[].key_file", &peer.key_file)),
+    );
+    files.extend(
+        config
+            .peer_scorers()
+            .map(|peer| ("scorer.peers[].token_file", &peer.token_file)),
     );
 
     let mut notes = Vec::new();

@@ -178,6 +178,14 @@ fn as_text(answer: &FindingsAnswer) -> String {
     }
 
     if let Some(index) = &answer.index {
+        for peer in &index.peers {
+            let mut line = format!("peer {}: {}", peer.cluster, peer.state);
+            if !peer.models.is_empty() {
+                line += &format!(", with blocks of {:.200}", peer.models.join(", "));
+            }
+            text += &format!("{}\n", escaped(&line));
+        }
+
         text.extend(index.trust.iter().map(format_trust));
         for model in index.models.iter().filter(|model| !model.commit.is_empty()) {
             let name = escaped(&model.name);

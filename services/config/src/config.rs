@@ -11,11 +11,11 @@ use clap::Args;
 use common_server::config::{HumanDuration, ListenAddress, Mistakes, Sources};
 use common_server::telemetry::TelemetrySettings;
 use indexer_ingest::IngestSettings;
-use indexer_store::StoreTls;
+use indexer_store::{Backend, StoreTls};
 use router_decision::PickerSettings;
 use router_discovery::PeerSettings;
 use router_gateway::GatewaySettings;
-use scorer_server::ScorerSettings;
+use scorer_server::{PeerScorerSettings, ScorerSettings};
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessSection;
@@ -132,6 +132,23 @@ impl Config {
             .filter(|peer| peer.name != self.cluster)
     }
 
+    /// `scorer.peers` without this cluster.
+    pub fn peer_scorers(&self) -> impl Iterator<Item = &PeerScorerSettings> {
+        self.scorer
+            .peers
+            .iter()
+            .filter(|peer| peer.name != self.cluster)
+    }
+
+    /// Whether `kvatlas scorer` has peers and no store, and so answers only for other clusters.
+    pub fn is_global_scorer(&self) -> bool {
+        let names_store = self.store.backend != Backend::Embedded
+            || !self.store.addresses.is_empty()
+            || !self.store.redis.urls.is_empty()
+            || !self.scorer.stores.is_empty();
+        !names_store && self.peer_scorers().next().is_some()
+    }
+
     /// Records the mistakes that apply to every role, and those for `role`.
     fn check(&self, role: Option<Role>, mistakes: &mut Mistakes) {
         if let Some(name) = &self.epp.cluster {
@@ -150,7 +167,8 @@ impl Config {
         let ingests = role.is_none_or(Role::ingests);
         mistakes.below("ingest", |mistakes| self.ingest.validate(ingests, mistakes));
 
-        let has_own_stores = role == Some(Role::Scorer) && !self.scorer.stores.is_empty();
+        let has_own_stores = role == Some(Role::Scorer)
+            && (!self.scorer.stores.is_empty() || self.is_global_scorer());
         mistakes.below("store", |mistakes| {
             self.store.check(role, has_own_stores, mistakes)
         });

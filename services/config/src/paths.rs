@@ -21,6 +21,8 @@ pub(crate) const PATH_SETTINGS: &[&str] = &[
     "models.chat_template",
     "models.source",
     "scorer.engines.key_file",
+    "scorer.peers.ca",
+    "scorer.peers.token_file",
     "scorer.stores.redis.ca",
     "scorer.stores.redis.certificate",
     "scorer.stores.redis.key",

@@ -110,8 +110,8 @@ impl StoreSection {
         }
     }
 
-    /// `has_own_stores` is set for a scorer with `scorer.stores`, which then does not use this
-    /// section.
+    /// `has_own_stores` is set for a scorer with `scorer.stores` or with only peers, which then does
+    /// not use this section.
     pub(crate) fn check(&self, role: Option<Role>, has_own_stores: bool, mistakes: &mut Mistakes) {
         if self.history.bytes() < 1 << 20 {
             mistakes.push("history", self.history, "at least 1MiB");

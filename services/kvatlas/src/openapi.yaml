@@ -183,6 +183,7 @@ paths:
                   models: {type: array, items: {type: object, properties: {name: *text, publishers: *count, spaces: *spaces, tokenizer: *flag, tokenizer_error: *text, commit: *text, token_difference: *text, tokenizer_unneeded: *flag, tokens_from_engines: *flag, engine_error: *text,
                     renderings: {type: array, items: {type: object, properties: {engine: *text, block_sizes: {type: array, items: *count}}}}}}},
                   stores: {type: array, items: {type: object, properties: {cluster: *text, revision: *count, age_ms: *count, state: *state, publishers: *count, memberships: *count, blocks: *count, bytes: *count, resets: *count}}}}
+                  peers: {type: array, items: {type: object, properties: {cluster: *text, state: &peerState {enum: [starting, live, lost, unknown]}, age_ms: *count, url: *text, keys: *count, models: {type: array, items: *text}}}}
         default: *error
   /v1/sharing:
     get:
@@ -314,6 +315,7 @@ paths:
                       properties: {name: *text, role: *text, version: *text, state: {enum: [starting, ready, not ready, stopping, reconnecting, left, vanished, replaced]},
                         started_at_ms: *count, gone_seconds: *countOrNull, ingests: *flag, pools: *texts, findings: *diagnoses}
                   index: {type: [object, "null"], properties: {endpoints: *count, models: {type: array, items: {type: object, properties: {name: *text, commit: *text}}},
+                    peers: {type: array, items: {type: object, properties: {cluster: *text, state: *peerState, models: *texts}}},
                     trust: {type: array, items: {type: object, properties: {trust: *trust, trust_reason: *trustReason, meaning: *text, endpoints: *count}}}}}
                   learning: &fleetLearning {type: [object, "null"], description: "The publishers whose caches KVAtlas is learning, the least advanced first",
                     properties: {summary: *text, publishers: {type: array, items: {type: object, properties: {name: *text, progress: *text}}}}}
@@ -338,7 +340,7 @@ paths:
                 type: object
                 properties:
                   findings: *diagnoses
-                  engines: &members {type: array, items: {type: object, properties: {name: *text, address: *text, state: *text, models: *texts, disagreement: *text}}}
+                  engines: &members {type: array, items: {type: object, properties: {name: *text, address: *text, state: *text, models: *texts, disagreement: *text, cluster: *text}}}
                   has_pool: {type: boolean, description: A picker is known. Otherwise the engines are those of the index and of the ingestors' pools}
                   missing_engines: {type: integer, description: "The engines whose KV events should reach the index, and do not"}
                   peers: *members
@@ -655,6 +657,7 @@ components:
             properties: {cluster: *text, address: *text, candidate: *text, rank: *count, matched_blocks: *count, matched_tokens: *count, reusable_tokens: *count, speculative_tokens: *count, servable_tokens: *count, unheard_ms: *count,
               by_medium: *media, score: *number, trust: *trust, trust_reason: *trustReason, learning: *learningPhase, incarnation: *count, block_size: *count, profile: *profile, last_event_us: *count}
         peers: *scores
+        peer_states: {type: array, items: {type: object, properties: {cluster: *text, state: *peerState, age_ms: *count, has_model: *flag}}}
         unlisted_blocks: *count
         revision: *count
         age_ms: *count

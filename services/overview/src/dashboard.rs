@@ -16,7 +16,9 @@ use ipnet::IpNet;
 use router_admin::drain_routes;
 use tokio_util::sync::CancellationToken;
 
-pub use self::answers::{FindingsAnswer, IndexSummary, ListedProcess, ModelSummary, Scope};
+pub use self::answers::{
+    FindingsAnswer, IndexSummary, ListedProcess, ModelSummary, PeerSummary, Scope,
+};
 use crate::overview::Overview;
 
 const HTML: &str = "text/html; charset=utf-8";

@@ -23,7 +23,7 @@ use common_server::admin::NotReady;
 use common_server::diagnosis::{Diagnosis, Level};
 use indexer_ingest::IngestReport;
 use indexer_store::STORE_FULL;
-use proto_api::v1::{EndpointInfo, ReplicaState, StatsResponse};
+use proto_api::v1::{EndpointInfo, PeerStats, ReplicaState, StatsResponse};
 use router_admin::PoolListing;
 use scorer_server::SharedTierSettings;
 
@@ -39,6 +39,9 @@ pub const SILENT_AFTER_S: u64 = 300;
 
 const AWAITS_CANDIDATES: &str = "Engines are added when a Pick call names them as candidates. Score \
     adds none, so for Score alone name each engine with --endpoint.";
+
+const ONLY_PEERS: &str = "No engine is known here, so Score answers only for the peer clusters. If this \
+    cluster has engines, check their addresses or their pods' labels, and their KV events.";
 
 const AWAITS_PROMPTS: &str = "Blocks are waiting because KVAtlas missed the KV events of their prefix, \
     usually a system prompt. KVAtlas learns a prefix from the prompts that it routes or scores. If it \
@@ -81,9 +84,21 @@ impl Evidence {
         if self.awaits_candidates && !has_events {
             hints.push(AWAITS_CANDIDATES.to_owned());
         }
+        if self.scores_only_peers() && !has_events {
+            hints.push(ONLY_PEERS.to_owned());
+        }
         hints.extend(self.coverage.hint());
         hints.extend(unused::hints(self));
         (!hints.is_empty()).then(|| hints.join(" "))
+    }
+
+    pub(crate) fn peers(&self) -> &[PeerStats] {
+        self.index.as_ref().map_or(&[], |(_, stats)| &stats.peers)
+    }
+
+    /// Whether the scorer has peers, and no pool expects an engine in its index.
+    fn scores_only_peers(&self) -> bool {
+        !self.peers().is_empty() && self.pool.is_none() && self.coverage.unindexed.is_empty()
     }
 
     /// The publishers that were connected to an ingestor, and are to none.
@@ -147,8 +162,9 @@ fn examine_publishers(
 ) -> Vec<Diagnosis> {
     // A gateway that only forwards to other clusters needs no events, nor does a picker before its first call.
     let has_heard_events = endpoints.iter().any(|endpoint| endpoint.incarnation > 0);
-    let needs_no_events =
-        evidence.awaits_candidates || evidence.pool.as_ref().is_some_and(has_only_peers);
+    let needs_no_events = evidence.awaits_candidates
+        || evidence.scores_only_peers()
+        || evidence.pool.as_ref().is_some_and(has_only_peers);
     if !has_heard_events && needs_no_events {
         return Vec::new();
     }

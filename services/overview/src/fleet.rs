@@ -23,6 +23,9 @@ pub(crate) struct Component {
     /// The states that different pickers see.
     #[serde(skip_serializing_if = "Option::is_none")]
     disagreement: Option<String>,
+    /// Of a store's node: the store's name in `scorer.stores`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster: Option<String>,
 }
 
 impl Component {
@@ -33,6 +36,7 @@ impl Component {
             state: state.to_owned(),
             models: Vec::new(),
             disagreement: None,
+            cluster: None,
         }
     }
 
@@ -75,9 +79,15 @@ impl<'a> Fleet<'a> {
         engines.extend(indexed_engines(evidence, &pooled));
         add_unindexed_engines(evidence, &mut engines);
 
+        let sampled = sampled_peers(evidence, &peers);
+
         Self {
             engines,
-            peers: peers.into_iter().map(Component::of).collect(),
+            peers: peers
+                .into_iter()
+                .map(Component::of)
+                .chain(sampled)
+                .collect(),
             evidence,
             pooled,
         }
@@ -145,6 +155,20 @@ impl<'a> Fleet<'a> {
         }
         counts
     }
+}
+
+/// The peers that only scorers know. They get no requests, and so have no address.
+fn sampled_peers(evidence: &Evidence, pooled: &[&EndpointListing]) -> Vec<Component> {
+    evidence
+        .peers()
+        .iter()
+        .filter(|peer| pooled.iter().all(|known| known.name != peer.cluster))
+        .map(|peer| Component {
+            name: peer.cluster.clone(),
+            models: peer.models.clone(),
+            ..Component::new("", peer.state().as_str())
+        })
+        .collect()
 }
 
 fn requests_in(engine: &EndpointListing) -> Option<RequestFigures> {

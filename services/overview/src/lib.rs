@@ -27,8 +27,8 @@ pub use cluster::{Backlog, Identity, PoolParts, follow_remote_engines};
 pub use comparison::{Comparison, Measurement, Pair};
 pub use coverage::Coverage;
 pub use dashboard::{
-    DashboardSettings, FindingsAnswer, IndexSummary, ListedProcess, ModelSummary, Scope,
-    dashboard_routes, is_dashboard_file,
+    DashboardSettings, FindingsAnswer, IndexSummary, ListedProcess, ModelSummary, PeerSummary,
+    Scope, dashboard_routes, is_dashboard_file,
 };
 pub use findings::{
     Evidence, SILENT_AFTER_S, SharedStoreCheck, examine, examine_pool_troubles, examine_scorer,

@@ -24,7 +24,12 @@ pub struct StoreNodes {
 
 impl StoreNodes {
     /// Starts a task that checks the store at `addresses` for as long as the process runs.
-    pub fn watch(self: Arc<Self>, addresses: Vec<String>, client: StatusClient) {
+    pub fn watch(
+        self: Arc<Self>,
+        cluster: Option<String>,
+        addresses: Vec<String>,
+        client: StatusClient,
+    ) {
         tokio::spawn(async move {
             let mut findings = MemberFindings::default();
             loop {
@@ -36,7 +41,7 @@ impl StoreNodes {
 
                 // Without an answer the findings stay. The replica reports an unreachable store.
                 let status = client.best_status().await;
-                self.note(&addresses, status.as_ref());
+                self.note(cluster.as_deref(), &addresses, status.as_ref());
                 if let Some(status) = &status {
                     findings.update(status, client.diagnose_addresses(status).await);
                 }
@@ -49,8 +54,8 @@ impl StoreNodes {
     }
 
     /// Notes the nodes of the Raft store at `addresses`. Without a status, none of them has answered.
-    fn note(&self, addresses: &[String], status: Option<&ClusterStatus>) {
-        let nodes = match status {
+    fn note(&self, cluster: Option<&str>, addresses: &[String], status: Option<&ClusterStatus>) {
+        let mut nodes: Vec<_> = match status {
             Some(status) => status
                 .nodes
                 .iter()
@@ -61,6 +66,9 @@ impl StoreNodes {
                 .map(|address| Component::new(address, "silent"))
                 .collect(),
         };
+        for node in &mut nodes {
+            node.cluster = cluster.map(str::to_owned);
+        }
         self.by_store.lock().insert(addresses.to_vec(), nodes);
     }
 }

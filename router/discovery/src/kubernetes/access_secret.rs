@@ -16,10 +16,13 @@ use super::client;
 const CLIENTS: &str = "clients";
 /// The chart writes this line before each client that comes from its values.
 const CHART_COMMENT: &str = "# From access.serviceAccounts:";
+/// The entries that a release gains when it joins a fleet of clusters.
+const FLEET_TOKENS: [&str; 2] = ["peer-token", "scheduler-token"];
 
 type Entries = BTreeMap<String, ByteString>;
 
-/// Copies the seed into an empty Secret. A filled Secret takes only the seed's service accounts.
+/// Copies the seed into an empty Secret. A filled Secret takes only the seed's service accounts, and
+/// the fleet's tokens if it lacks them.
 ///
 /// # Errors
 /// Why a Secret cannot be read or written. A concurrent change fails the write, and is not lost.
@@ -57,7 +60,18 @@ fn filled(mut installed: Entries, seed: Entries) -> Entries {
     }
 
     let mut clients = ClientLines::of(&installed).others;
-    clients.push_str(&ClientLines::of(&seed).from_values);
+    let seed_clients = ClientLines::of(&seed);
+    for entry in FLEET_TOKENS {
+        if let Some(token) = seed.get(entry)
+            && !installed.contains_key(entry)
+        {
+            let mut lines = seed_clients.others.split_inclusive('\n');
+            clients.extend(lines.find(|line| line.trim_end().as_bytes().ends_with(&token.0)));
+            installed.insert(entry.to_owned(), token.clone());
+        }
+    }
+
+    clients.push_str(&seed_clients.from_values);
     installed.insert(CLIENTS.to_owned(), ByteString(clients.into_bytes()));
     installed
 }
@@ -102,6 +116,25 @@ mod tests {
             ("token".to_owned(), ByteString(token.as_bytes().to_vec())),
             (CLIENTS.to_owned(), ByteString(clients.into_bytes())),
         ])
+    }
+
+    #[test]
+    fn filled_secret_gains_the_peer_token_once() {
+        let with_peer_token = |token: &str| {
+            let mut all = entries(
+                "old",
+                &["ask token a b", &format!("sample token peers {token}")],
+            );
+            all.insert("peer-token".to_owned(), ByteString(token.into()));
+            all
+        };
+
+        let joined = filled(entries("old", &["ask token a b"]), with_peer_token("first"));
+
+        assert_eq!(
+            filled(joined, with_peer_token("second")),
+            with_peer_token("first")
+        );
     }
 
     #[test]

@@ -1,45 +1,83 @@
 //! How much of a prompt other clusters hold, estimated from their samples of keys.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use proto_api::v1;
 use proto_model::KeySpace;
 
 use super::answer::Row;
 use super::keys::{KeyPlan, KeySource, plans};
+use crate::error::ScoreError;
 use crate::key_sample::sampled;
 use crate::peer_samples::{MatchBounds, PeerSample, PeerSamples, SampledPrompt};
 use crate::resolve::Target;
 use crate::tokenize::Prepared;
 use crate::view::Warnings;
 
-/// The most key spaces in which a prompt is hashed for peers.
-const PLANS_MAX: usize = 4;
+/// The most ways in which a prompt is hashed for peers.
+const PLANS_MAX: usize = 16;
 
-pub(super) struct PeerLookup<'a> {
-    samples: &'a PeerSamples,
+pub(super) struct PeerLookup {
+    peers: Arc<Vec<Arc<PeerSample>>>,
+    /// In the order of `peers`.
+    standings: Vec<v1::PeerStanding>,
     /// The ways in which peers may have keyed the prompt.
     plans: Vec<KeyPlan>,
 }
 
-impl<'a> PeerLookup<'a> {
-    pub(super) fn new(samples: &'a PeerSamples, target: &Target, prepared: &Prepared) -> Self {
-        let spaces = samples.spaces(&target.model, |space| target.fits(space));
-        let plans = if spaces.is_empty() || prepared.bypasses_cache() {
-            Vec::new()
-        } else {
-            let spaces = Vec::from_iter(spaces.into_iter().take(PLANS_MAX));
-            plans(target, &spaces, prepared).unwrap_or_default()
+impl PeerLookup {
+    /// Warns of the peers that the answer cannot speak for.
+    pub(super) fn new(
+        samples: &PeerSamples,
+        target: &Target,
+        prepared: &Prepared,
+        warnings: &mut Warnings,
+    ) -> Self {
+        let mut lookup = Self {
+            peers: samples.all(),
+            standings: Vec::new(),
+            plans: Vec::new(),
         };
-        Self { samples, plans }
+        if lookup.peers.is_empty() {
+            return lookup;
+        }
+
+        // Another cluster may index the model under a name that is an alias here.
+        let aliases = target.configured.iter().flat_map(|model| &model.aliases);
+        let names: Vec<_> = aliases.chain([&target.model]).map(String::as_str).collect();
+
+        lookup.standings = lookup
+            .peers
+            .iter()
+            .map(|peer| peer.standing(&names))
+            .collect();
+        warn_of_lost(&lookup.standings, warnings);
+
+        if !prepared.bypasses_cache() {
+            let spaces = lookup.peers.iter().flat_map(|peer| peer.spaces(&names));
+            let spaces = spaces.filter(|space| target.fits(space)).collect();
+            lookup.plans = peer_plans(target, spaces, prepared, warnings);
+        }
+        lookup
+    }
+
+    /// Whether the prompt can be compared with the blocks of any peer.
+    pub(super) fn can_match(&self) -> bool {
+        !self.plans.is_empty()
+    }
+
+    pub(super) fn into_standings(self) -> Vec<v1::PeerStanding> {
+        self.standings
     }
 
     /// Whether any peer has all the sampled keys of the part that has been tokenised.
     pub(super) fn may_hold_more(&self, source: &KeySource<'_>) -> bool {
         self.plans.iter().any(|plan| {
             let prompt = sampled_prompt(plan, source);
-            let peers = self.samples.all();
-            peers.iter().any(|peer| peer.bounds(&prompt).most.is_none())
+            self.peers
+                .iter()
+                .any(|peer| peer.bounds(&prompt).most.is_none())
         })
     }
 
@@ -53,23 +91,71 @@ impl<'a> PeerLookup<'a> {
         let mut rows = Vec::new();
         for plan in &self.plans {
             let prompt = sampled_prompt(plan, source);
-            for peer in self.samples.all().iter() {
-                rows.extend(score_of(
-                    peer,
-                    &prompt,
-                    &plan.space,
-                    source.prepared,
-                    own_tokens,
-                ));
+            for (peer, standing) in self.peers.iter().zip(&self.standings) {
+                let Some(mut row) =
+                    score_of(peer, &prompt, &plan.space, source.prepared, own_tokens)
+                else {
+                    continue;
+                };
+                if standing.state() == v1::PeerState::Lost {
+                    row.unheard_ms = standing.age_ms;
+                }
+                rows.push(row);
             }
         }
 
-        // A peer that matches under several self.plans is listed with its longest match.
+        // A peer that matches under several plans is listed with its longest match.
         rows.sort_by_key(|row| std::cmp::Reverse(row.matched_tokens));
         let mut listed = BTreeSet::new();
         rows.retain(|row| listed.insert(row.cluster.clone()));
         rows
     }
+}
+
+fn warn_of_lost(standings: &[v1::PeerStanding], warnings: &mut Warnings) {
+    let lost: Vec<_> = standings
+        .iter()
+        .filter(|peer| peer.state() == v1::PeerState::Lost)
+        .map(|peer| peer.cluster.as_str())
+        .collect();
+    if !lost.is_empty() {
+        warnings.push(format!(
+            "lost peers, whose matches are old or missing: {}; see kvatlas doctor",
+            lost.join(", ")
+        ));
+    }
+}
+
+/// Plans each block size alone, so that a peer whose blocks do not fit the query hides no other peer.
+fn peer_plans(
+    target: &Target,
+    spaces: BTreeSet<Arc<KeySpace>>,
+    prepared: &Prepared,
+    warnings: &mut Warnings,
+) -> Vec<KeyPlan> {
+    let mut by_size: BTreeMap<u32, Vec<_>> = BTreeMap::new();
+    for space in spaces {
+        by_size.entry(space.block_size).or_default().push(space);
+    }
+
+    let mut all = Vec::new();
+    for (size, spaces) in by_size {
+        let reason = match plans(target, &spaces, prepared) {
+            Ok(more) if all.len() + more.len() <= PLANS_MAX => {
+                all.extend(more);
+                continue;
+            }
+            Ok(_) => format!("a prompt is hashed in at most {PLANS_MAX} ways"),
+            Err(ScoreError::UnknownBlockSize { given, .. }) => {
+                format!("the keys are of {given} tokens")
+            }
+            Err(error) => error.to_string(),
+        };
+        warnings.push(format!(
+            "the peers' blocks of {size} tokens are left out: {reason}"
+        ));
+    }
+    all
 }
 
 /// The peer's estimated match; `None` without one. `own_tokens` is this cluster's longest match.

@@ -234,3 +234,30 @@ async fn the_spaces_of_models_that_have_gone_give_way() {
         .sample_until(|sample| sample.key_spaces().eq([space("new", None, 16)]))
         .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn key_sample_is_incomplete_until_it_has_all_keys_and_drops_a_model_that_has_gone() {
+    let mut cluster = Cluster::new();
+    let first = vec![
+        began(1, Source::Confirmed),
+        announced(1, "old"),
+        announced(2, "new"),
+        stored(1, Medium::Gpu, 1..501),
+    ];
+    cluster.snapshot(first).await;
+
+    cluster
+        .sample_until(|sample| {
+            assert!(sample.incomplete || sample.stored.len() == 500);
+            !sample.incomplete
+        })
+        .await;
+
+    let gone = Delta::PublisherRemoved {
+        publisher: publisher("10.0.0.1", 0),
+    };
+    cluster.apply(vec![gone]).await;
+    cluster
+        .sample_until(|sample| sample.key_spaces().eq([space("new", None, 16)]))
+        .await;
+}

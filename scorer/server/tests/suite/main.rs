@@ -17,6 +17,7 @@ mod key_sample;
 mod keying;
 mod leases;
 mod linking;
+mod peers;
 mod reports;
 mod reuse;
 mod routes_grpc;

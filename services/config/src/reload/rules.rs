@@ -112,6 +112,9 @@ pub(super) fn take_reloadable(
     };
 
     // Under its old name, a cluster would take its own entry in a shared list for a peer.
+    if started.cluster == edited.cluster {
+        running.scorer.peers.clone_from(&edited.scorer.peers);
+    }
     let is_picker = readers.contains(&Reader::Picker);
     let fits_picker = started.epp.is_used() && started.epp.region == edited.epp.region;
     if started.cluster == edited.cluster && (fits_picker || !is_picker) {

@@ -196,6 +196,7 @@ fn the_chart_has_the_same_rules() {
         "epp.ttft_objective=1s",
         "gateway={requests: 1, body_bytes: 1MiB, buffered_bytes: 1MiB}",
         "models=[{name: m}]",
+        "scorer.peers=[{name: us, urls: ['us:1']}]",
         "store.peers={1: 's:1'}",
     ]);
     let mut running = started.clone();

@@ -39,6 +39,12 @@ impl OpenStore {
         }
     }
 
+    /// The store of a scorer without engines.
+    pub(crate) fn empty(config: &Config) -> Self {
+        let store = EmbeddedStore::in_memory(services_config::embedded_settings(config));
+        Self::new(None, Arc::new(store))
+    }
+
     /// Opens the embedded store, in memory or on disk. `progress` counts the bytes loaded.
     pub(crate) async fn embedded(
         config: &Config,
@@ -184,7 +190,7 @@ pub(super) fn watch_members(source: &StoreSource, nodes: &Arc<StoreNodes>) -> Re
 
     let tls = services_config::store_client_tls(&source.tls)?;
     let client = StatusClient::new(&source.addresses, tls.as_ref());
-    Arc::clone(nodes).watch(source.addresses.clone(), client);
+    Arc::clone(nodes).watch(source.cluster.clone(), source.addresses.clone(), client);
     Ok(())
 }
 

@@ -19,7 +19,6 @@ use indexer_store::{IndexWatch, StoreSource};
 use ipnet::IpNet;
 use proto_model::Revision;
 use router_decision::ScorerApi;
-use router_discovery::PeerSettings;
 use scorer_index::IndexLimits;
 use scorer_prompt::{LOAD_MAX, ModelLibrary};
 use scorer_server::{
@@ -30,6 +29,7 @@ use services_config::{Config, Role};
 use services_overview::{RelayAdmission, add_relay_service, follow_remote_engines};
 
 use self::in_process::InProcess;
+use self::peers::FollowedPeer;
 use super::Process;
 use super::open_store::{OpenStore, watch_members};
 use super::overview::{self, RoleParts};
@@ -43,9 +43,14 @@ const LOADING_TICK: Duration = Duration::from_millis(10);
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let store_nodes = Arc::default();
     let mut stores = Vec::new();
-    for source in sources(config) {
-        watch_members(&source, &store_nodes)?;
-        stores.push(OpenStore::remote(&source, &process.metrics).await?);
+    if config.is_global_scorer() {
+        tracing::info!("no store is configured, so this scorer answers only for its peers");
+        stores.push(OpenStore::empty(config));
+    } else {
+        for source in sources(config) {
+            watch_members(&source, &store_nodes)?;
+            stores.push(OpenStore::remote(&source, &process.metrics).await?);
+        }
     }
 
     let http = bind_admin(config, Role::Scorer).await?;
@@ -97,7 +102,7 @@ pub(crate) struct ScorerRole {
     /// The engines of this process's pool, if it has one.
     descriptions: Option<Descriptions>,
     instances: InstanceNames,
-    peers: Vec<PeerSettings>,
+    peers: Vec<FollowedPeer>,
     /// Runs the gRPC and HTTP servers.
     runtime: ScoringRuntime,
     routes: Arc<Routes>,
@@ -168,7 +173,7 @@ impl ScorerRole {
             models_gate: process.readiness.gate("models"),
             descriptions: None,
             instances: InstanceNames::configured(&config.scorer),
-            peers: config.peers().cloned().collect(),
+            peers: FollowedPeer::all_of(config),
             runtime: ScoringRuntime::new().context("start threads that answer")?,
             grpc: bind_grpc(config, &config.scorer.grpc).await?,
             http,

@@ -270,6 +270,10 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
         ],
     },
     ModuleOrder {
+        folder: "scorer/server/src/peer_sync",
+        modules: &["source", "gateways", "scorers"],
+    },
+    ModuleOrder {
         folder: "scorer/server/src/engine_watch",
         modules: &["probe_series", "probing"],
     },

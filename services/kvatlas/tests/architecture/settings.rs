@@ -21,9 +21,10 @@ const IGNORED_ROW_END: &str = "| Has no effect |\n";
 const IGNORED_LEAD_IN: &str = "but are ignored: ";
 
 /// The least that gives every list an element and every optional section a value.
-const COMPLETE: [&str; 5] = [
+const COMPLETE: [&str; 6] = [
     "epp.peers=[{name: a, url: 'http://a'}]",
     "ingest.connect=[{address: 'tcp://a:1'}]",
+    "scorer.peers=[{name: a, urls: ['a:1']}]",
     "scorer.shared_tiers=[{medium: disk}]",
     "scorer.stores=[{backend: raft, addresses: ['a:1']}]",
     "models=[{name: m, engine: {algorithm: sha256_cbor}, adapters: [{name: a}]}]",

@@ -1,13 +1,14 @@
 //! Clusters that know each other by TLS and keys.
 
 use std::fs;
+use std::path::Path;
 
-use loadtest_testbed::blocking::{Running, post, wait_for};
+use loadtest_testbed::blocking::{Running, free_address, post, wait_for};
 use loadtest_testbed::{Certificates, Port, Role};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::gateway::engine;
-use crate::programs::prepare;
+use crate::programs::{curl, prepare, run, text};
 
 #[test]
 fn a_peer_over_tls_gets_requests_and_gives_keys_only_if_its_authority_is_trusted() {
@@ -53,4 +54,117 @@ fn a_peer_over_tls_gets_requests_and_gives_keys_only_if_its_authority_is_trusted
     });
     assert_eq!(status(&wary), 503);
     assert!(!has(&wary, "/metrics", sample));
+}
+
+/// The index service of the cluster `far`, with an authority of its own. `folder` gets a peer's `token`.
+fn far_index(folder: &Path) -> (Running, Certificates) {
+    let certificates = Certificates::make(folder).expect("certificates");
+    fs::write(folder.join("clients"), "sample token peers s4mple").expect("written");
+    fs::write(folder.join("token"), "s4mple").expect("written");
+
+    let mut far = prepare(Role::Standalone, &["--set", "cluster=far"]);
+    far.settings["access"] = certificates.section(Certificates::NODE);
+    far.settings["access"]["clients"] = json!(folder.join("clients"));
+    (Running::start(far), certificates)
+}
+
+#[test]
+fn peer_token_opens_nothing_but_the_sample() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (far, certificates) = far_index(folder.path());
+    let ca = certificates.ca().display().to_string();
+    let token = folder.path().join("token").display().to_string();
+
+    for (method, path) in [
+        ("POST", "/v1/score"),
+        ("GET", "/v1/store/backup"),
+        ("POST", "/v1/routes"),
+        ("DELETE", "/v1/endpoints"),
+    ] {
+        let options = ["--cacert", &ca, "--oauth2-bearer", "s4mple", "-X", method];
+        assert_eq!(curl(&(far.http() + path), &options).0, 403, "{path}");
+    }
+
+    let listing = run(&[
+        "endpoints",
+        "--server",
+        &far.grpc(),
+        "--ca",
+        &ca,
+        "--token-file",
+        &token,
+    ]);
+    assert!(text(&listing.stderr).contains("has the `sample` permission"));
+}
+
+#[test]
+fn global_scorer_names_each_mistake_about_a_peer_and_recovers_without_a_restart() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = |name: &str| folder.path().join(name);
+    let (far, certificates) = far_index(folder.path());
+    let other_authority = Certificates::make(&file("other")).expect("certificates");
+    fs::write(file("old-token"), "expired").expect("written");
+
+    let peer = |name: &str, setting: &str, value: Value| {
+        let mut peer = json!({"name": name, "urls": [far.grpc()], "ca": certificates.ca()});
+        peer["token_file"] = json!(file("token"));
+        peer[setting] = value;
+        peer
+    };
+    let mut outdated = peer("far", "ca", json!(other_authority.ca()));
+    outdated["token_file"] = json!(file("old-token"));
+    let mistakes = [
+        (outdated, "set scorer.peers[].ca"),
+        (peer("a", "token_file", Value::Null), "permission `sample`"),
+        (peer("b", "server_name", json!("b.example")), "server_name"),
+        (
+            peer("c", "server_name", json!("localhost")),
+            "cluster far, not of c",
+        ),
+        (peer("d", "urls", json!([far.http()])), "gRPC port"),
+        (
+            peer("e", "ca", json!(file("missing"))),
+            "file of scorer.peers[].ca",
+        ),
+    ];
+    let list_peers = |peers: Vec<&Value>| {
+        let settings = json!({"cluster": "near", "scorer": {"peers": peers}});
+        fs::write(file("near.yaml"), settings.to_string()).expect("written");
+    };
+    list_peers(mistakes.iter().map(|(peer, _)| peer).collect());
+
+    let config = file("near.yaml").display().to_string();
+    let near = Running::start(prepare(Role::Scorer, &["--config", &config]));
+    let doctor_with = |wanted: &str| {
+        wait_for(wanted, || {
+            let printed = text(&run(&["doctor", "--http", &near.http()]).stdout);
+            printed.contains(wanted).then_some(printed)
+        })
+    };
+
+    for (peer, advice) in &mistakes {
+        let subject = format!("keys of peer {}\n", peer["name"].as_str().expect("a name"));
+        let printed = doctor_with(&subject);
+        let mut findings = printed.split("\n\n");
+        assert!(
+            findings.any(|found| found.contains(&subject) && found.contains(advice)),
+            "{advice}: {printed}"
+        );
+    }
+    assert_eq!(
+        near.metric("kvatlas_scorer_peer_lost{peer=\"far\"}"),
+        Some(1.0)
+    );
+    assert!(near.get("/v1/overview").1.contains(r#""state":"lost""#));
+
+    fs::copy(certificates.ca(), other_authority.ca()).expect("copied");
+    fs::copy(file("token"), file("old-token")).expect("copied");
+    doctor_with("peer far: live");
+
+    let dead = format!("https://{}", free_address());
+    let with_dead_scorer = peer("far", "urls", json!([dead, far.grpc()]));
+    let itself = json!({"name": "near", "urls": [free_address()]});
+    list_peers(vec![&itself, &with_dead_scorer]);
+    doctor_with(" 0 findings");
+    assert!(!doctor_with("peer far: live").contains("peer near"));
 }

@@ -103,6 +103,15 @@ pub struct IndexSummary {
     pub models: Vec<ModelSummary>,
     #[serde(default)]
     pub trust: Vec<TrustSummary>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub peers: Vec<PeerSummary>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PeerSummary {
+    pub cluster: String,
+    pub state: String,
+    pub models: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -118,7 +127,14 @@ impl IndexSummary {
             name: model.name.clone(),
             commit: model.commit.clone(),
         });
+        let peers = stats.peers.iter().map(|peer| PeerSummary {
+            cluster: peer.cluster.clone(),
+            state: peer.state().as_str().to_owned(),
+            models: peer.models.clone(),
+        });
+
         Self {
+            peers: peers.collect(),
             endpoints: endpoints.len(),
             models: models.collect(),
             trust: TrustSummary::of_all(endpoints),

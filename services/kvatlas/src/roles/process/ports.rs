@@ -159,6 +159,8 @@ fn needed_right(method: &Method, path: &str) -> Option<Right> {
     let is_one_of = |paths: &[&str]| paths.iter().any(|known| path.starts_with(known));
     if is_one_of(&["/healthz", "/readyz", "/grpc.health.v1.Health/"]) || is_dashboard_file(path) {
         None
+    } else if path == "/kvatlas.v1.Index/SampleKeys" {
+        Some(Right::Sample)
     } else if is_http_read || is_one_of(&READS) {
         Some(Right::Ask)
     } else if is_one_of(&WRITES) {
