@@ -44,6 +44,7 @@ modelServers:
 discovery: ""
 
 # NodePort or LoadBalancer add the Service RELEASE-clients, which has only the clients' ports.
+# With `frontEnd: none` these are the scorers' ports 50051 and 8090, which need `access.enabled`.
 service:
   type: ClusterIP
   annotations: {}
@@ -63,8 +64,12 @@ fleet:
   region: ""                  # default: the region of this cluster's entry in `peers`
   # All clusters can have the same list:
   # [{name: ohio, url: "https://ohio.example.com", region: us, keySecret: {name: peers, key: ohio}}]
+  # Index services name each other's scorers (docs/guides/integrations/global-scheduler.md):
+  # [{name: ohio, scorers: ["https://ohio.example.com:50051"]}]
+  # The Secret RELEASE-peers then has ohio.crt and ohio.token. `serverName` is the name in the
+  # peer's certificate, by default RELEASE.kvatlas.
   peers: []
-  caSecret: {name: "", key: ca.crt}       # the peer clusters' CA, in addition to public CAs
+  caSecret: {name: "", key: ca.crt}       # the CA of the peers' gateways, in addition to public CAs
 
 # Tokenizers, as `models` in docs/reference/configuration.md:
 # [{name: Qwen/Qwen3-32B, source: Qwen/Qwen3-32B}]

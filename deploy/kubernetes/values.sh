@@ -67,7 +67,7 @@ done
 VALUES=../chart/examples/model-group.yaml gives 'store.redis.mode=cluster,store.redis.urls={redis://r},store.redis.prefix=a' \
   'backend: redis' 'prefix: a'
 gives 'size=replicated,store.redis.urls={redis://r}' 'backend: redis' '!prefix:'
-gives access.enabled=true metrics-token: '!kind: Job'
+gives access.enabled=true metrics-token: '!kind: Job' '!peer-token'
 gives access.enabled=true 'helm.sh/resource-policy: keep'
 gives access.enabled=true,access.job=true 'args: [fill-secret, q-access, --seed, q-access-seed]'
 gives access.enabled=true,access.job=true,access.secret=own '!q-access'
@@ -85,7 +85,13 @@ fleet fleet.cluster=ohio,access.enabled=true --set=access.private=false
 fleet size=small 'set fleet.cluster'
 fleet fleet.cluster=ohio,frontEnd=picker 'need frontEnd=gateway'
 gives 'fleet.cluster=a,fleet.peers[0].name=b,fleet.peers[0].address=b' Error address url
+index_fleet() { VALUES=../chart/examples/index-fleet.yaml gives "fleet.cluster=ohio,access.enabled=true,$1" "${@:2}"; }
+index_fleet monitoring.enabled=true 'name: q-clients' 'sample token peers' 'ask token schedulers' '{port: 8090}]' \
+  'token_file: /etc/kvatlas-peers/paris.token' 'server_name: q.kvatlas' 'q-peers, optional' KVAtlasPeerLost '!ohio.token'
+index_fleet access.enabled=false 'set access.enabled=true'
+index_fleet size=small,modelServers.matchLabels=null 'only for its peers' 'name: q-clients' '!q-engines' '!kind: Role' '!ext-proc'
 peer='fleet.cluster=a,fleet.peers[0].name=b,fleet.peers[0].url=https://b'
+gives "$peer,frontEnd=none" 'give it scorers'
 gives "$peer,provider=istio" WARNING 'cannot send requests to peer clusters'
 gives "$peer,provider=istio,frontEnd=gateway" 'Clients use' '!WARNING'
 gives 'config.epp.peers[0].name=b,provider=agentgateway' WARNING 'Set frontEnd=gateway'

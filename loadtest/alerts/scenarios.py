@@ -74,7 +74,7 @@ def dead_peer(fleet: Fleet) -> None:
     fleet.expect_panel("Available ranks in peer clusters", 2)
 
     peer.process.kill()
-    fleet.expect_alerts("KVAtlasPeerDown")
+    fleet.expect_alerts("KVAtlasPeerDown", "KVAtlasPeerLost")
     fleet.expect('count(ALERTS{alertname="KVAtlasPeerDown",peer="ohio"})', 1)
 
 

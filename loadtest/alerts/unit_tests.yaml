@@ -73,6 +73,15 @@ tests:
   - {eval_time: 20m, alertname: KVAtlasRoutedByLoad, exp_alerts: [{}]}
   - {eval_time: 20m, alertname: KVAtlasPeerDown, exp_alerts: [{exp_labels: {peer: ohio}}]}
 
+- name: a peer is lost if one scorer has lost it for five minutes
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_peer_lost{job="kvatlas",pod="a",peer="ohio"}', values: 0x20}
+  - {series: 'kvatlas_scorer_peer_lost{job="kvatlas",pod="b",peer="ohio"}', values: 1x20}
+  - {series: 'kvatlas_scorer_peer_lost{job="kvatlas",pod="b",peer="paris"}', values: 0x17 1x2}
+  alert_rule_test:
+  - {eval_time: 20m, alertname: KVAtlasPeerLost, exp_alerts: [{exp_labels: {peer: ohio}}]}
+
 - name: a healthy scorer does not hide one that fails or is slow
   interval: 1m
   input_series:

@@ -76,6 +76,11 @@ groups:
     for: 5m
     annotations:
       summary: The KV events of some engines do not reach the index. `kvatlas doctor` names each engine with its cause.
+  - alert: KVAtlasPeerLost
+    expr: max by (peer) (kvatlas_scorer_peer_lost{job="kvatlas"}) == 1
+    for: 5m
+    annotations:
+      summary: A scorer cannot read what a peer cluster has cached, so Score leaves its matches out. `kvatlas doctor` says why.
   - alert: KVAtlasScoreErrors
     expr: >-
       max(sum without (rpc, result) (rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"resource_exhausted|unavailable|deadline_exceeded|internal"}[5m]))

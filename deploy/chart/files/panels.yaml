@@ -71,6 +71,10 @@
   unit: reqps
   expr: sum by (peer) (rate(kvatlas_epp_peer_requests_total{job="kvatlas"}[$__rate_interval]))
   legend: "{{peer}}"
+- title: Scorers that have lost a peer cluster
+  unit: short
+  expr: sum by (peer) (kvatlas_scorer_peer_lost{job="kvatlas"})
+  legend: "{{peer}}"
 - title: Requests in flight
   unit: short
   expr: sum by (pod) (kvatlas_epp_requests_in_flight{job="kvatlas"})

@@ -11,18 +11,24 @@ What the values `fleet` and `gateway` stand for, as JSON:
 {{- $folder := "/etc/kvatlas-secrets" }}
 {{- $region := $fleet.region }}
 {{- $peers := list }}
+{{- $scorers := list }}
 {{- $sources := list }}
 {{- range $peer := $fleet.peers }}
 {{- if eq .name $fleet.cluster }}
 {{- $region = $region | default .region }}
 {{- else }}
+{{- with .scorers }}
+{{- $files := printf "/etc/kvatlas-peers/%s" $peer.name }}
+{{- $scorers = append $scorers (dict "name" $peer.name "urls" . "ca" (printf "%s.crt" $files) "token_file" (printf "%s.token" $files)
+  "server_name" ($peer.serverName | default (printf "%s.kvatlas" $.Release.Name))) }}
+{{- end }}
 {{- $entry := pick . "name" "url" "region" }}
 {{- with (.keySecret).name }}
 {{- $file := printf "peer-%s" $peer.name }}
 {{- $_ := set $entry "key_file" (printf "%s/%s" $folder $file) }}
 {{- $sources = append $sources (include "kvatlas.secretFile" (list $peer.keySecret "key" $file) | fromYaml) }}
 {{- end }}
-{{- $peers = append $peers $entry }}
+{{- if .url }}{{ $peers = append $peers $entry }}{{ end }}
 {{- end }}
 {{- end }}
 {{- if ($fleet.caSecret).name }}
@@ -32,6 +38,7 @@ What the values `fleet` and `gateway` stand for, as JSON:
 {{- with $fleet.cluster }}{{ $_ := set $config "cluster" . }}{{ end }}
 {{- with $region }}{{ $_ := set $config.epp "region" . }}{{ end }}
 {{- with $peers }}{{ $_ := set $config.epp "peers" . }}{{ end }}
+{{- with $scorers }}{{ $_ := set $config "scorer" (dict "peers" .) }}{{ end }}
 {{- $own := list }}
 {{- with $gateway.tlsSecret }}
 {{- $_ := set $config.gateway "certificates" $folder }}
@@ -44,6 +51,39 @@ What the values `fleet` and `gateway` stand for, as JSON:
 {{- $own = append $own (include "kvatlas.secretFile" (list $gateway.keysSecret "keys" "keys") | fromYaml) }}
 {{- end }}
 {{- dict "config" $config "router" (concat $sources $own) "scorer" $sources "hasCa" (($fleet.caSecret).name | empty | not) | toJson }}
+{{- end }}
+
+{{/* Not empty if the release has the Service RELEASE-clients. */}}
+{{- define "kvatlas.isExposed" -}}
+{{- if ne ((.Values.service).type | default "ClusterIP") "ClusterIP" }}true{{ end }}
+{{- end }}
+
+{{/* Not empty if the release offers its scorers to other clusters, or names theirs. */}}
+{{- define "kvatlas.sharesIndex" -}}
+{{- if eq .Values.frontEnd "none" }}{{ include "kvatlas.isExposed" . }}{{ end }}
+{{- range (.Values.fleet).peers }}{{ if .scorers }}true{{ end }}{{ end }}
+{{- end }}
+
+{{/* Not empty for a global scorer: an index service with peers and without engines. */}}
+{{- define "kvatlas.isGlobal" -}}
+{{- if and (eq .Values.frontEnd "none") (.Values.fleet).peers (not .Values.modelServers.matchLabels) (not .Values.discovery) }}true{{ end }}
+{{- end }}
+
+{{/* The Service RELEASE-clients: (list $ ROLE PORTS). */}}
+{{- define "kvatlas.clientsService" -}}
+{{- $root := index . 0 -}}
+# Only the clients' ports leave the cluster.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $root.Release.Name }}-clients
+  annotations: {{ include "kvatlas.texts" $root.Values.service.annotations }}
+spec:
+  type: {{ $root.Values.service.type }}
+  selector:
+    {{- include "kvatlas.selector" . | nindent 4 }}
+  ports:
+  {{- index . 2 | nindent 2 }}
 {{- end }}
 
 {{/* A source of a projected volume: (list SECRET DEFAULT-KEY FILE). */}}

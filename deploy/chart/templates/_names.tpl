@@ -44,10 +44,10 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{- if or (eq .Values.size "small") (ne .Values.frontEnd "none") }}true{{ end }}
 {{- end }}
 
-{{/* A gateway whose endpoints are listed under `config` needs no rights. */}}
+{{/* A gateway whose endpoints are listed under `config` needs no rights, nor does a global scorer. */}}
 {{- define "kvatlas.discovery" -}}
 {{- $epp := dig "epp" dict (.Values.config | default dict) | default dict }}
-{{- $ofGateway := or $epp.endpoints $epp.manifests | empty | ternary "pods" "dns" }}
+{{- $ofGateway := or $epp.endpoints $epp.manifests (include "kvatlas.isGlobal" .) | empty | ternary "pods" "dns" }}
 {{- .Values.discovery | default (eq .Values.frontEnd "picker" | ternary "kubernetes" $ofGateway) }}
 {{- end }}
 

@@ -15,6 +15,7 @@ The pod of a role. Takes a dict:
 {{- $access := include "kvatlas.access" .root -}}
 {{- $fleet := include "kvatlas.fleet" .root | fromJson }}
 {{- $secrets := get $fleet (eq .role "check" | ternary "router" .role) }}
+{{- $followsPeers := and (hasKey .ports "grpc-scorer") (include "kvatlas.sharesIndex" .root) }}
 {{- $checksum := dict "checksum/config" (include "kvatlas.startupSettings" . | sha256sum) -}}
 metadata:
   labels:
@@ -131,6 +132,9 @@ spec:
     {{- if $secrets }}
     - {name: kvatlas-secrets, mountPath: /etc/kvatlas-secrets, readOnly: true}
     {{- end }}
+    {{- if $followsPeers }}
+    - {name: kvatlas-peers, mountPath: /etc/kvatlas-peers, readOnly: true}
+    {{- end }}
     - {name: cache, mountPath: /var/cache/kvatlas}
     - {name: data, mountPath: /var/lib/kvatlas}
     {{- with $values.volumeMounts }}
@@ -146,6 +150,11 @@ spec:
   {{- with $secrets }}
   - name: kvatlas-secrets
     projected: {sources: {{ toJson . }}}
+  {{- end }}
+  {{- if $followsPeers }}
+  {{- /* Whole and optional, so that a new peer restarts no scorer, and a missing one stops none. */}}
+  - name: kvatlas-peers
+    secret: {secretName: {{ .root.Release.Name }}-peers, optional: true}
   {{- end }}
   - {name: cache, emptyDir: {}}
   {{- if .claim }}

@@ -13,6 +13,13 @@ metadata:
     helm.sh/resource-policy: keep
 {{- if $kept }}
 {{- $others := regexReplaceAll "# From access.serviceAccounts:\n.*\n?" (b64dec $kept.clients) "" | trimSuffix "\n" }}
+{{- range $entry, $client := include "kvatlas.fleetClients" . | fromYaml }}
+{{- if not (hasKey $kept $entry) }}
+{{- $token := randAlphaNum 40 }}
+{{- $_ := set $kept $entry (b64enc $token) }}
+{{- $others = printf "%s\n%s %s" $others $client $token }}
+{{- end }}
+{{- end }}
 data: {{ printf "%s\n%s" $others $accounts | b64enc | set $kept "clients" | toJson }}
 {{- else if or (not .Values.access.job) (include "kvatlas.seesCluster" .) }}
 {{- include "kvatlas.newCredentials" . }}
@@ -29,6 +36,14 @@ data: {{ printf "%s\n%s" $others $accounts | b64enc | set $kept "clients" | toJs
 {{- define "kvatlas.accountClients" }}
 {{- range $account, $right := .Values.access.serviceAccounts }}
 {{- printf "# From access.serviceAccounts:\n%s service-account %s\n" $right $account }}
+{{- end }}
+{{- end }}
+
+{{- /* The tokens for other clusters, by their entries. `kvatlas fill-secret` knows these entries too. */}}
+{{- define "kvatlas.fleetClients" }}
+{{- if include "kvatlas.sharesIndex" . }}
+peer-token: sample token peers
+scheduler-token: ask token schedulers
 {{- end }}
 {{- end }}
 
@@ -52,9 +67,16 @@ stringData:
   tls.key: {{ toJson $own.Key }}
   token: {{ quote $token }}
   metrics-token: {{ quote $metrics }}
+  {{- $ofFleet := list }}
+  {{- range $entry, $client := include "kvatlas.fleetClients" . | fromYaml }}
+  {{- $token := randAlphaNum 40 }}
+  {{- $ofFleet = append $ofFleet (printf "%s %s" $client $token) }}
+  {{ $entry }}: {{ quote $token }}
+  {{- end }}
   clients: |
     administer certificate {{ $name }}.kvatlas
     administer token operators {{ $token }}
     ask token metrics {{ $metrics }}
+    {{- range $ofFleet }}{{ nindent 4 . }}{{ end }}
     {{- with include "kvatlas.accountClients" . }}{{ trim . | nindent 4 }}{{ end }}
 {{- end }}

@@ -10,7 +10,7 @@
 {{- fail (printf "the release's name has %d characters, too many for the labels of store pods; accepted: 46" (len $name)) }}
 {{- end }}
 {{- $selects := or (ne $discovery "kubernetes") .Values.pool.create .Values.modelServers.eventPort }}
-{{- if and $selects (not .Values.modelServers.matchLabels) }}
+{{- if and $selects (not .Values.modelServers.matchLabels) (not (include "kvatlas.isGlobal" .)) }}
 {{- fail "set modelServers.matchLabels to the labels of the engines' pods, such as --set modelServers.matchLabels.app=vllm-qwen3-32b" }}
 {{- end }}
 {{- if and .Values.modelServers.deletionCost (eq $discovery "dns") }}
@@ -20,9 +20,16 @@
 {{- fail (printf "image.repository is %q; write it without a tag, and set image.tag or image.digest" .Values.image.repository) }}
 {{- end }}
 {{- if eq .Values.frontEnd "none" }}
-{{- $isExposed := ne ((.Values.service).type | default "ClusterIP") "ClusterIP" }}
-{{- $ofRouters := dict "httpRoute.create" .Values.httpRoute.create "pools" .Values.pools "fleet.peers" (.Values.fleet).peers
-  "modelServers.deletionCost" .Values.modelServers.deletionCost "events.atEpp" .Values.events.atEpp "service.type" $isExposed }}
+{{- if and (include "kvatlas.isExposed" .) (not .Values.access.enabled) }}
+{{- fail (printf "service.type=%s would let anybody read and change the index; set access.enabled=true, for TLS and tokens" .Values.service.type) }}
+{{- end }}
+{{- range (.Values.fleet).peers }}
+{{- if not .scorers }}
+{{- fail (printf "the peer %s has only a gateway's url; with frontEnd=none give it scorers, such as [https://%s.example.com:50051] (docs/guides/integrations/global-scheduler.md)" .name .name) }}
+{{- end }}
+{{- end }}
+{{- $ofRouters := dict "httpRoute.create" .Values.httpRoute.create "pools" .Values.pools
+  "modelServers.deletionCost" .Values.modelServers.deletionCost "events.atEpp" .Values.events.atEpp }}
 {{- range $value, $isSet := $ofRouters }}
 {{- if $isSet }}
 {{- fail (printf "%s needs a picker or a gateway; with frontEnd=none leave it out, and call Score at the Service %s-scorer" $value $name) }}

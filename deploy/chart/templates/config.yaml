@@ -55,7 +55,7 @@ epp:
   {{- /* Every role reports to the scorers, and passes its operators' questions on to them. */}}
   scorers: ["{{ if $access }}https://{{ end }}{{ $name }}-scorer:50051"]
   {{- end }}
-  {{- if eq (include "kvatlas.discovery" .) "dns" }}
+  {{- if and (eq (include "kvatlas.discovery" .) "dns") (not (include "kvatlas.isGlobal" .)) }}
   endpoints:
   {{- range .Values.modelServers.targetPorts }}
   - {{ $name }}-engines:{{ . }}

@@ -2,7 +2,7 @@
 {{- if ne (include "kvatlas.discovery" .) "kubernetes" }}
 {{- $ports = concat .Values.modelServers.targetPorts $ports }}
 {{- end }}
-{{- if $ports }}
+{{- if and $ports (not (include "kvatlas.isGlobal" .)) }}
 # Its name leads to every engine that is ready.
 apiVersion: v1
 kind: Service

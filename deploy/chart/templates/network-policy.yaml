@@ -13,15 +13,18 @@ spec:
     - podSelector:
         matchLabels: {{ include "kvatlas.release" . }}
   {{- $forClients := dict "gateway" "{port: api}" "picker" "{port: grpc-ext-proc}, {port: grpc-health}" "none" "{port: grpc-scorer}" }}
+  {{- $isExposed := include "kvatlas.isExposed" . }}
+  {{- /* By its number, because ingestors and store nodes also have a port named http. */}}
+  {{- if $isExposed }}{{ $_ := set $forClients "none" "{port: grpc-scorer}, {port: 8090}" }}{{ end }}
   - ports: [{{ get $forClients .Values.frontEnd }}{{ range .Values.pools }}, {port: grpc-pool-{{ .port }}}{{ end }}]
     {{- /* Load balancers are no pods. */}}
-    {{- $isExposed := ne ((.Values.service | default dict).type | default "ClusterIP") "ClusterIP" }}
     {{- $isDefault := toJson .Values.networkPolicy.clients | eq `[{"namespaceSelector":{}}]` }}
     {{- if and (or (ne .Values.frontEnd "picker") (ne .Values.provider "gke")) (not (and $isExposed $isDefault)) }}
     {{- with .Values.networkPolicy.clients }}
     from: {{ toJson . }}
     {{- end }}
     {{- end }}
+  {{- if not (include "kvatlas.isGlobal" .) }}
   - ports: [{port: events}]
     from:
     {{- range include "kvatlas.pools" . | fromJsonArray }}
@@ -31,6 +34,7 @@ spec:
     {{- with .Values.networkPolicy.engines }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
+  {{- end }}
   {{- with .Values.networkPolicy.operators }}
   - ports: [{port: http}, {port: http-router}, {port: grpc-scorer}, {port: grpc-pick}]
     from: {{ toJson . }}

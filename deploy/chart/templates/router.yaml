@@ -54,7 +54,7 @@ release, and each of its ports leads to those that have a port of that name.
 {{- $role := dict "root" $ "name" "epp" "role" "router" "settings" $settings
   "args" $args "ports" $ports "httpName" $http "grace" ($gateway | ternary 650 130) "account" (ne $discovery "dns") "claim" $claim }}
 {{- $service := .Values.service | default dict }}
-{{- $isExposed := ne ($service.type | default "ClusterIP") "ClusterIP" }}
+{{- $isExposed := include "kvatlas.isExposed" . }}
 {{- $forClients := $gateway | ternary (printf "- {name: api, port: %d, targetPort: api}" ((.Values.gateway).tlsSecret | empty | ternary 80 443))
   "- {name: grpc-ext-proc, port: 9002, targetPort: grpc-ext-proc, appProtocol: http2}\n- {name: grpc-health, port: 9003, targetPort: grpc-health}" }}
 {{- range .Values.pools }}
@@ -89,20 +89,9 @@ spec:
   {{- else }}
   - {name: grpc-pick, port: 50051, targetPort: grpc-pick}
   {{- end }}
-{{- if $isExposed }}
+{{- if and $isExposed (or $gateway $picker) }}
 ---
-# Only the clients' ports leave the cluster.
-apiVersion: v1
-kind: Service
-metadata:
-  name: {{ $name }}-clients
-  annotations: {{ include "kvatlas.texts" $service.annotations }}
-spec:
-  type: {{ $service.type }}
-  selector:
-    {{- include "kvatlas.selector" (list $ "router") | nindent 4 }}
-  ports:
-  {{- $forClients | nindent 2 }}
+{{ include "kvatlas.clientsService" (list $ "router" $forClients) }}
 {{- end }}
 {{- if not $small }}
 ---

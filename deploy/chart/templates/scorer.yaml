@@ -7,6 +7,8 @@
 {{ include "kvatlas.budget" $role }}
 {{- end }}
 {{- if or (not $small) (eq .Values.frontEnd "none") }}
+{{- $pods := $small | ternary "router" "scorer" }}
+{{- $ports := "- {name: grpc-scorer, port: 50051, targetPort: grpc-scorer}\n- {name: http, port: 8090, targetPort: http}" }}
 ---
 # This name stands for every ready scorer. Pickers and gRPC clients choose among them.
 apiVersion: v1
@@ -21,8 +23,11 @@ metadata:
 spec:
   clusterIP: None
   selector:
-    {{- include "kvatlas.selector" (list $ ($small | ternary "router" "scorer")) | nindent 4 }}
+    {{- include "kvatlas.selector" (list $ $pods) | nindent 4 }}
   ports:
-  - {name: grpc-scorer, port: 50051, targetPort: grpc-scorer}
-  - {name: http, port: 8090, targetPort: http}
+  {{- $ports | nindent 2 }}
+{{- if and (eq .Values.frontEnd "none") (include "kvatlas.isExposed" .) }}
+---
+{{ include "kvatlas.clientsService" (list $ $pods $ports) }}
+{{- end }}
 {{- end }}
