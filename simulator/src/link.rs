@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
@@ -74,7 +74,18 @@ async fn serve(
 
 /// Connects as a PUB socket and waits for a subscription. The caller writes with [`put_message`].
 pub async fn subscribed(subscriber: &str) -> Result<TcpStream> {
-    let mut connection = connect(subscriber).await?;
+    await_subscription(connect(subscriber).await?).await
+}
+
+/// The same for the next subscriber that connects to `listener`.
+pub async fn accept_subscribed(listener: &TcpListener) -> Result<TcpStream> {
+    let (mut connection, _) = tokio::time::timeout(GREETING_LIMIT, listener.accept()).await??;
+    connection.set_nodelay(true)?;
+    greet(&mut connection).await?;
+    await_subscription(connection).await
+}
+
+async fn await_subscription(mut connection: TcpStream) -> Result<TcpStream> {
     read_frame(&mut connection)
         .await
         .context("wait for the subscription")?;

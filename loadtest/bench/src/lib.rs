@@ -5,6 +5,7 @@
 //! simulated engines hold, and gives its figures as a [`Report`].
 
 mod baseline;
+mod chat_texts;
 mod compare;
 mod fleet;
 pub mod gateway;
@@ -65,6 +66,8 @@ enum Benchmark {
     Soak(soak::Args),
     /// Score over the wire, alone, while events are applied, and with TLS.
     Score(score::Args),
+    /// Score calls per CPU second where a whole fleet holds a system prompt, beside Dynamo's indexer.
+    ScoreRate(score::rate::Args),
     /// The endpoint picker behind a real Envoy: what it costs, and what must hold.
     Gateway(gateway::command::Args),
     /// The page for operators in Chromium: how soon it is shown, and what it costs.
@@ -118,6 +121,7 @@ async fn run_on_all_cores(benchmark: &Benchmark, kvatlas: Option<&Path>) -> Resu
         Benchmark::Store(args) => store::run(args, &binary(kvatlas)?).await,
         Benchmark::Soak(args) => Box::pin(soak::run(args, &binary(kvatlas)?)).await,
         Benchmark::Score(args) => Box::pin(score::run(args, &binary(kvatlas)?)).await,
+        Benchmark::ScoreRate(args) => Box::pin(score::rate::run(args, &binary(kvatlas)?)).await,
         Benchmark::Savings(args) => Box::pin(savings::run(args, &binary(kvatlas)?)).await,
         Benchmark::Healing(args) => Box::pin(healing::run(args, &binary(kvatlas)?)).await,
         Benchmark::Page(args) => page::run(args, &binary(kvatlas)?).await,

@@ -9,7 +9,9 @@
 
 mod calls;
 mod client;
+mod holders;
 mod prompts;
+pub(crate) mod rate;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -20,7 +22,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow};
 use loadtest_testbed::{Port, Server, Testbed};
 
-use self::calls::Calls;
+use self::calls::{Api, Calls};
 use self::client::{dense, queries, verify};
 use crate::Report;
 use crate::baseline::Baseline;
@@ -202,19 +204,29 @@ async fn forms(args: &Args, world: &World) -> Result<Report> {
     let mut report = Report::new(title, COST_COLUMNS);
     let scorer = world.kvatlas.scorer();
 
-    for (form, port, requests) in [
-        ("`tokens`", Port::Grpc, tokens(&world.prompts)),
-        ("`token_ids_le`", Port::Grpc, dense(&world.prompts)),
+    for (form, api, requests) in [
+        ("`tokens`", Api::Score(Port::Grpc), tokens(&world.prompts)),
+        (
+            "`token_ids_le`",
+            Api::Score(Port::Grpc),
+            dense(&world.prompts),
+        ),
         (
             "`/query` in Dynamo's form",
-            Port::Http,
+            Api::Http(Port::Http, "/query"),
             queries(&world.prompts),
         ),
     ] {
-        let calls = Calls::connect(scorer, port, None, &requests, args.callers);
+        let calls = Calls::connect(scorer, api, None, &requests, args.callers);
         let mut sides = vec![Side::start(&format!("scorer, {form}"), calls).await?];
-        if port == Port::Grpc {
-            let calls = Calls::connect(&world.echo, Port::Listen, None, &requests, args.callers);
+        if matches!(api, Api::Score(_)) {
+            let calls = Calls::connect(
+                &world.echo,
+                Api::Score(Port::Listen),
+                None,
+                &requests,
+                args.callers,
+            );
             sides.push(Side::start(&format!("echo, {form}"), calls).await?);
         }
         add_costs(&mut report, args, &mut sides).await?;
@@ -231,7 +243,7 @@ async fn replicated(args: &Args, program: &Path, placement: &Placement) -> Resul
         let credentials = kvatlas.credentials.as_ref();
         let calls = Calls::connect(
             kvatlas.scorer(),
-            Port::Grpc,
+            Api::Score(Port::Grpc),
             credentials,
             &requests,
             callers,

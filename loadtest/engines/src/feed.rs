@@ -4,9 +4,9 @@ use std::io::ErrorKind;
 
 use anyhow::{Context, Result};
 use bytes::{Bytes, BytesMut};
-use simulator::link::{put_message, subscribed};
+use simulator::link::{accept_subscribed, put_message, subscribed};
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::engine::Engine;
 
@@ -56,6 +56,15 @@ impl FeedConnection {
         let stream = subscribed(subscriber).await;
         Ok(Self {
             stream: stream.with_context(|| format!("connect to {subscriber}"))?,
+            queued: BytesMut::new(),
+        })
+    }
+
+    /// Waits for a subscriber that connects, and for its subscription.
+    pub async fn accept(listener: &TcpListener) -> Result<Self> {
+        let stream = accept_subscribed(listener).await;
+        Ok(Self {
+            stream: stream.context("wait for a subscriber")?,
             queued: BytesMut::new(),
         })
     }

@@ -18,5 +18,5 @@ pub use cache::Cache;
 pub use engine::{Engine, Ports};
 pub use feed::{Feed, FeedConnection};
 pub use payload::{payload, stamp};
-pub use prompts::{BLOCK_SIZE, Population, Prompt};
+pub use prompts::{BLOCK_SIZE, Population, Prompt, local_hashes};
 pub use proxy::{Proxy, Quality};

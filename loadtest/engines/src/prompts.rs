@@ -116,10 +116,7 @@ impl Prompt {
 
     /// The hash of every block's own tokens.
     pub fn local_hashes(&self) -> Vec<u64> {
-        let blocks = (0..self.blocks()).map(|block| self.block(block).map(u32::to_le_bytes));
-        blocks
-            .map(|tokens| xxh3_64_with_seed(tokens.as_flattened(), SEED))
-            .collect()
+        local_hashes(&self.tokens())
     }
 
     /// The chain over the local hashes. The first block keeps its local hash.
@@ -143,6 +140,15 @@ impl Prompt {
             extras: Arc::default(),
         })
     }
+}
+
+/// The hash of every whole block's own tokens.
+pub fn local_hashes(tokens: &[u32]) -> Vec<u64> {
+    let (blocks, _) = tokens.as_chunks::<BLOCK_SIZE>();
+    let hash = |block: &[u32; BLOCK_SIZE]| {
+        xxh3_64_with_seed(block.map(u32::to_le_bytes).as_flattened(), SEED)
+    };
+    blocks.iter().map(hash).collect()
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
 
 use measure::measure;
-use structures::{Chain, ConcurrentRadix, Ours};
+use structures::{Chain, ConcurrentRadix, Ours, SmgRadix};
 use workload::{Scenario, generate};
 
 /// Compares prefix indexes: lookup times, apply rates, memory, exactness.
@@ -23,7 +23,7 @@ use workload::{Scenario, generate};
 struct Args {
     /// Measured in this order; one that is named twice is measured twice.
     #[arg(long, value_enum, value_delimiter = ',',
-          default_values_t = [Structure::Kvatlas, Structure::KvIndex, Structure::Dynamo])]
+          default_values_t = [Structure::Kvatlas, Structure::KvIndex, Structure::Dynamo, Structure::SmgRadix])]
     structures: Vec<Structure>,
     #[command(flatten)]
     scenario: Scenario,
@@ -40,6 +40,8 @@ enum Structure {
     KvIndex,
     /// `dynamo-kv-router`: `ConcurrentRadixTreeCompressed` in its `ThreadPoolIndexer`.
     Dynamo,
+    /// `smg-radix-tree`: `RadixTree`.
+    SmgRadix,
 }
 
 fn main() -> Result<ExitCode> {
@@ -76,6 +78,7 @@ fn child(structure: Structure, scenario: &Scenario) -> Result<ExitCode> {
         Structure::Kvatlas => measure::<Ours>(&trace),
         Structure::KvIndex => measure::<Chain>(&trace),
         Structure::Dynamo => measure::<ConcurrentRadix>(&trace),
+        Structure::SmgRadix => measure::<SmgRadix>(&trace),
     };
     println!("| {structure:?} | {figures} |");
     Ok(if structure == Structure::Kvatlas && !figures.is_exact() {

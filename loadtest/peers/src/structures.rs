@@ -1,7 +1,7 @@
 //! The structures under measurement, each used as its authors use it.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
+use std::sync::{Mutex, RwLock};
 
 use dynamo_kv_router::ConcurrentRadixTreeCompressed;
 use dynamo_kv_router::indexer::{SyncIndexer, ThreadPoolIndexer};
@@ -12,6 +12,7 @@ use dynamo_kv_router::protocols::{
 use futures_executor::block_on;
 use kv_index::{ChainBlockMap, ContentHash, SequenceHash, ShardedChainIndex, StoredBlock};
 use proto_model::{BlockKey, Delta, Endpoint, Holder, Medium, Publisher, Rank, Source};
+use radix_tree::{Config, HolderId, Overlap, OverlapScratch, RadixTree};
 use scorer_index::{IndexLimits, PrefixIndex, Scratch};
 
 use crate::trace::{Act, Block, Event, Trace};
@@ -297,6 +298,85 @@ impl Subject for ConcurrentRadix {
         let scores = found.scores.iter();
         scores
             .map(|(endpoint, blocks)| (endpoint.worker_id as u32, *blocks))
+            .collect()
+    }
+}
+
+/// `smg-radix-tree`, which leaves locking to its user. The writer takes the lock for each event.
+pub(crate) struct SmgRadix {
+    tree: RwLock<RadixTree>,
+    holders: Vec<HolderId>,
+}
+
+pub(crate) enum SmgAct {
+    Stored(Vec<(u64, u64)>, Option<u64>),
+    Removed(Vec<u64>),
+    Cleared,
+}
+
+impl Subject for SmgRadix {
+    type Event = (HolderId, SmgAct);
+    type Reader = (Vec<u64>, OverlapScratch, Vec<Overlap>);
+
+    fn new(trace: &Trace) -> Self {
+        let mut tree = RadixTree::new(Config::default());
+        let holders =
+            (0..trace.endpoints).map(|endpoint| tree.create_holder(&endpoint.to_string()));
+        Self {
+            holders: holders.collect(),
+            tree: RwLock::new(tree),
+        }
+    }
+
+    fn convert(&mut self, trace: &Trace, event: &Event, out: &mut Vec<Self::Event>) {
+        let act = match event.act {
+            Act::Stored { part, from, to } => {
+                let blocks = trace.blocks(part, from, to).iter();
+                let blocks = blocks.map(|block| (block.chained, block.local));
+                SmgAct::Stored(blocks.collect(), trace.before(part, from))
+            }
+            Act::Removed { part, from, to } => {
+                let blocks = trace.blocks(part, from, to).iter().rev();
+                SmgAct::Removed(blocks.map(|block| block.chained).collect())
+            }
+            Act::Restarted => SmgAct::Cleared,
+        };
+        out.push((self.holders[event.endpoint as usize], act));
+    }
+
+    fn apply(&self, events: Vec<Self::Event>) {
+        for (holder, act) in events {
+            let mut tree = self.tree.write().expect("no writer panicked");
+            match act {
+                SmgAct::Stored(blocks, parent) => {
+                    tree.store(holder, parent, &blocks)
+                        .expect("an engine stores after what it holds");
+                }
+                SmgAct::Removed(keys) => {
+                    tree.remove(holder, &keys);
+                }
+                SmgAct::Cleared => tree.clear(holder),
+            }
+        }
+    }
+
+    fn ask<'a>((hashes, ..): &mut Self::Reader, prompt: impl Iterator<Item = &'a Block>) {
+        hashes.clear();
+        hashes.extend(prompt.map(|block| block.local));
+    }
+
+    fn look(&self, (hashes, scratch, found): &mut Self::Reader) -> usize {
+        let tree = self.tree.read().expect("no writer panicked");
+        tree.overlap(hashes, scratch, found);
+        found.len()
+    }
+
+    /// The tree numbers its holders in the order of their creation.
+    fn answer(&self, reader: &mut Self::Reader) -> Vec<(u32, u32)> {
+        self.look(reader);
+        let found = reader.2.iter();
+        found
+            .map(|found| (found.holder.parts().0, found.depth))
             .collect()
     }
 }

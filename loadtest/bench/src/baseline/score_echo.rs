@@ -45,7 +45,7 @@ impl Scorer for Echo {
         let tokens = match &request.input {
             Some(Input::Tokens(tokens)) => tokens.ids.len(),
             Some(Input::TokenIdsLe(bytes)) => bytes.len() / 4,
-            _ => return Err(Status::invalid_argument("expected token ids")),
+            _ => 0,
         };
         let tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
         let endpoint = |number: usize| EndpointScore {

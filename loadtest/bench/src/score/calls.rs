@@ -23,26 +23,36 @@ pub(super) struct Calls {
     latencies: Vec<Duration>,
 }
 
+/// What is called, and at which port.
+#[derive(Clone, Copy)]
+pub(super) enum Api {
+    Score(Port),
+    Http(Port, &'static str),
+}
+
 enum Connection {
     Score(Caller),
-    Query(Client),
+    Http(Client, &'static str),
 }
 
 impl Calls {
-    /// Each caller has its own connection. On the HTTP port they call `/query`, and otherwise `Score`.
+    /// Each caller has its own connection.
     pub(super) async fn connect(
         server: &Server,
-        port: Port,
+        api: Api,
         credentials: Option<&Credentials>,
         requests: &Requests,
         callers: usize,
     ) -> Result<Self> {
-        let address = server.address(port);
         let mut connections = Vec::new();
         for _ in 0..callers {
-            connections.push(match port {
-                Port::Http => Connection::Query(Client::connect(address).await?),
-                _ => Connection::Score(Caller::connect(address, credentials).await?),
+            connections.push(match api {
+                Api::Score(port) => {
+                    Connection::Score(Caller::connect(server.address(port), credentials).await?)
+                }
+                Api::Http(port, path) => {
+                    Connection::Http(Client::connect(server.address(port)).await?, path)
+                }
             });
         }
 
@@ -84,7 +94,7 @@ impl Connection {
             let started = Instant::now();
             match self {
                 Self::Score(caller) => drop(caller.score(request.clone()).await?),
-                Self::Query(client) => drop(query(client, request).await?),
+                Self::Http(client, path) => drop(query(client, path, request).await?),
             }
             latencies.push(started.elapsed());
         }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use bytes::{BufMut as _, Bytes};
+use loadtest_engines::local_hashes;
 use loadtest_testbed::grpc::{self, GrpcChannel};
 use loadtest_testbed::{Credentials, Port};
 use prost::Message as _;
@@ -53,11 +54,21 @@ fn scores(prompts: &[TestPrompt], input: impl Fn(&[u32]) -> Input) -> Requests {
 
 /// Bodies for `/query`, in Dynamo's form.
 pub(super) fn queries(prompts: &[TestPrompt]) -> Requests {
-    let query = |prompt: &TestPrompt| json!({ "token_ids": prompt.tokens, "model_name": MODEL });
     let encoded = prompts
         .iter()
-        .map(|prompt| query(prompt).to_string().into());
+        .map(|prompt| by_tokens(&prompt.tokens).to_string().into());
     Arc::new(encoded.collect())
+}
+
+/// The body of `/query`.
+pub(super) fn by_tokens(tokens: &[u32]) -> Value {
+    json!({ "token_ids": tokens, "model_name": MODEL })
+}
+
+/// The body of `/query_by_hash`.
+pub(super) fn by_hashes(tokens: &[u32]) -> Value {
+    let hashes = local_hashes(tokens).into_iter().map(u64::cast_signed);
+    json!({ "block_hashes": Vec::from_iter(hashes), "model_name": MODEL })
 }
 
 /// One connection to a Score service.
@@ -108,8 +119,8 @@ impl Encoder for Encoded {
     }
 }
 
-pub(super) async fn query(client: &mut Client, encoded: &Bytes) -> Result<Answer> {
-    let request = post_bytes("localhost", "/query", encoded.clone());
+pub(super) async fn query(client: &mut Client, path: &str, encoded: &Bytes) -> Result<Answer> {
+    let request = post_bytes("localhost", path, encoded.clone());
     let answer = client.ask(request).await?;
     ensure!(answer.status == 200, "{}: {}", answer.status, answer.text());
     Ok(answer)
@@ -153,7 +164,7 @@ pub(super) async fn verify(kvatlas: &Deployment, prompts: &[TestPrompt]) -> Resu
     }
     let mut client = Client::connect(scorer.address(Port::Http)).await?;
     for (prompt, encoded) in prompts.iter().zip(queries(prompts).iter()) {
-        let answer = query(&mut client, encoded).await?.json()?;
+        let answer = query(&mut client, "/query", encoded).await?.json()?;
         let held = prompt.held.iter();
         let scores: Value = held
             .map(|(address, tokens)| (address.clone(), json!({ "0": tokens })))

@@ -4,13 +4,12 @@
 //! and evicts them when the chat ends. Its events need the token ids, so every call asks for them.
 
 use std::collections::HashMap;
-use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use loadtest_engines::{BLOCK_SIZE, Feed, payload};
 use loadtest_testbed::eventually;
 use prost::Message as _;
@@ -18,19 +17,17 @@ use proto_api::v1::ScoreRequest;
 use proto_api::v1::score_request::Input;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use serde_json::json;
 use simulator::engine::{CacheEvent, Link, Stored};
 use tokio::task::JoinSet;
 
 use super::load::Load;
 use crate::Report;
+use crate::chat_texts::ChatTexts;
 use crate::gateway::TOKENIZER;
 use crate::publishers::{MODEL, now_micros};
 use crate::quantiles::Quantiles;
 use crate::score::Caller;
 use crate::store::{Deployment, ScorerView};
-
-const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs");
 
 /// Calls a second of one caller, at most. It then rarely waits for its own last call.
 const CALLER_RATE: f64 = 4.0;
@@ -352,61 +349,4 @@ fn block_hashes(tokens: &[u32]) -> Vec<u64> {
         hasher.finish()
     });
     chained.collect()
-}
-
-struct ChatTexts {
-    paragraphs: Vec<String>,
-    first_turn_bytes: usize,
-}
-
-impl ChatTexts {
-    fn read(first_turn_bytes: usize) -> Result<Self> {
-        let mut paragraphs = Vec::new();
-        add_paragraphs(Path::new(MANUAL), &mut paragraphs)
-            .with_context(|| format!("read {MANUAL}"))?;
-        ensure!(!paragraphs.is_empty(), "{MANUAL} has no pages");
-
-        paragraphs.sort();
-        Ok(Self {
-            paragraphs,
-            first_turn_bytes,
-        })
-    }
-
-    fn add_turn(&self, messages: &mut Vec<String>, random: &mut SmallRng) {
-        let bytes = self.first_turn_bytes;
-        if messages.is_empty() {
-            messages.push(self.message("system", bytes / 4, &mut SmallRng::seed_from_u64(0)));
-            messages.push(self.message("user", bytes * 3 / 4, random));
-        } else {
-            messages.push(self.message("assistant", bytes / 20, random));
-            messages.push(self.message("user", bytes / 20, random));
-        }
-    }
-
-    /// It begins as no other does.
-    fn message(&self, role: &str, bytes: usize, random: &mut SmallRng) -> String {
-        let mut text = format!("{:x}", random.random::<u64>());
-        while text.len() < bytes {
-            text.push_str("\n\n");
-            text.push_str(&self.paragraphs[random.random_range(0..self.paragraphs.len())]);
-        }
-
-        while text.len() > bytes {
-            text.pop();
-        }
-        json!({"role": role, "content": text}).to_string()
-    }
-}
-
-fn add_paragraphs(folder: &Path, paragraphs: &mut Vec<String>) -> Result<()> {
-    for entry in fs::read_dir(folder)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            add_paragraphs(&path, paragraphs)?;
-        } else if path.extension() == Some("md".as_ref()) {
-            paragraphs.extend(fs::read_to_string(path)?.split("\n\n").map(str::to_owned));
-        }
-    }
-    Ok(())
 }

@@ -98,6 +98,17 @@ fn scores_are_compared_before_they_are_timed() {
 }
 
 #[test]
+fn score_rate_is_measured_for_every_form_of_a_request() {
+    let tables = tables("score-rate --holders 20 --chat-bytes 1000 --seconds 0 --callers 1");
+
+    let rows = tables[0]["rows"].as_array().expect("rows");
+    assert_eq!(rows.len(), 6);
+    for row in rows {
+        assert!(row["default"].as_f64() > Some(0.0), "{row}");
+    }
+}
+
+#[test]
 fn two_binaries_do_the_work_of_every_workload() {
     let arguments =
         "compare KVATLAS KVATLAS --rounds=1 --seconds=0 --memberships=4000 --endpoints=20";

@@ -17,6 +17,7 @@ mod key_sample;
 mod keying;
 mod leases;
 mod linking;
+mod many_rows;
 mod peers;
 mod reports;
 mod reuse;

@@ -1,0 +1,334 @@
+//! Calls per CPU second by the number of holders, beside Dynamo's indexer and a server that does no work.
+//!
+//! All indexes get the same events. Their answers are compared with what the engines hold before
+//! anything is timed.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use loadtest_engines::{BLOCK_SIZE, Engine, local_hashes};
+use loadtest_testbed::{Port, Server, Testbed, eventually, free_port, loopback};
+use prost::Message as _;
+use proto_api::v1::score_request::Input;
+use proto_api::v1::{BlockKeys, ScoreRequest, TokenIds, block_keys};
+use rand::SeedableRng as _;
+use rand::rngs::SmallRng;
+use serde_json::{Value, json};
+
+use super::calls::{Api, Calls};
+use super::client::{Caller, Requests, by_hashes, by_tokens};
+use super::holders::Holders;
+use crate::Report;
+use crate::baseline::Baseline;
+use crate::chat_texts::ChatTexts;
+use crate::gateway::TOKENIZER;
+use crate::measure::{Side, measure, parse_seconds};
+use crate::publishers::MODEL;
+use crate::store::{Deployment, Store};
+use crate::usage::machine;
+
+const CHATS: usize = 8;
+const BEST_HOLDERS: u32 = 16;
+
+const DEFAULT: &str = "default";
+const BEST: &str = "best_holders";
+const OTHER_RELEASE: &str = "other release";
+const DYNAMO: &str = "Dynamo";
+const NO_WORK: &str = "no work";
+const SIDES: [&str; 5] = [DEFAULT, BEST, OTHER_RELEASE, DYNAMO, NO_WORK];
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Engines or ranks that hold the system prompt; each number is measured.
+    #[arg(long, value_delimiter = ',', default_values_t = [100, 1_000, 10_000])]
+    holders: Vec<usize>,
+    /// A Python with the package ai-dynamo-runtime.
+    #[arg(long, value_name = "PYTHON")]
+    dynamo: Option<PathBuf>,
+    /// Another kvatlas binary, which gets the default calls too.
+    #[arg(long)]
+    other_release: Option<PathBuf>,
+    /// A folder with a model's tokenizer and chat template.
+    #[arg(long, default_value = TOKENIZER, hide_default_value = true)]
+    tokenizer: PathBuf,
+    /// The bytes of a chat. A quarter is the system prompt.
+    #[arg(long, default_value_t = 28_000)]
+    chat_bytes: usize,
+    /// Callers at a time.
+    #[arg(long, default_value_t = 2)]
+    callers: usize,
+    /// Seconds of every row.
+    #[arg(long, default_value = "3", value_parser = parse_seconds)]
+    seconds: Duration,
+}
+
+#[derive(Clone, Copy)]
+enum Form {
+    Keys,
+    Tokens,
+    Chat,
+    Json,
+    QueryByHash,
+    Query,
+}
+
+const FORMS: [(&str, Form); 6] = [
+    ("gRPC keys", Form::Keys),
+    ("gRPC tokens", Form::Tokens),
+    ("gRPC chat", Form::Chat),
+    ("/v1/score tokens", Form::Json),
+    ("/query_by_hash", Form::QueryByHash),
+    ("/query", Form::Query),
+];
+
+struct Chats {
+    bodies: Vec<Bytes>,
+    tokens: Vec<Vec<u32>>,
+}
+
+/// Each side has a process of its own.
+struct Servers {
+    kvatlas: Vec<(&'static str, Deployment)>,
+    dynamo: Option<Server>,
+    echo: Server,
+}
+
+pub(crate) async fn run(args: &Args, program: &Path) -> Result<Vec<Report>> {
+    let chats = Chats::new(args, program).await?;
+    let title = format!(
+        "Calls per CPU second, prompts of {} tokens ({})",
+        chats.tokens[0].len(),
+        machine()
+    );
+    let mut report = Report::new(title, &[&["holders", "request"][..], &SIDES].concat());
+
+    for &count in &args.holders {
+        let holders = Holders::new(count, &chats.tokens)?;
+        let servers = Servers::start(args, program).await?;
+
+        let mut connections = Vec::new();
+        for (name, kvatlas) in &servers.kvatlas {
+            let http = kvatlas.scorer().address(Port::Http);
+            connections.push(
+                holders
+                    .publish_to_kvatlas(&kvatlas.events, http)
+                    .await
+                    .context(*name)?,
+            );
+            chats.verify(kvatlas, &holders).await.context(*name)?;
+        }
+        if let Some(dynamo) = &servers.dynamo {
+            connections.push(
+                holders
+                    .publish_to_dynamo(dynamo.address(Port::Listen))
+                    .await
+                    .context(DYNAMO)?,
+            );
+        }
+
+        for (name, form) in FORMS {
+            let rates = servers.rates(args, &chats, form).await.context(name)?;
+            report.row(
+                [count.to_string(), name.to_owned()]
+                    .into_iter()
+                    .chain(rates),
+            );
+        }
+        drop(connections);
+    }
+    Ok(vec![report])
+}
+
+impl Servers {
+    async fn start(args: &Args, program: &Path) -> Result<Self> {
+        let mut kvatlas = Vec::new();
+        let other = args
+            .other_release
+            .as_deref()
+            .map(|other| (OTHER_RELEASE, other));
+        for (name, program) in [(DEFAULT, program), (BEST, program)]
+            .into_iter()
+            .chain(other)
+        {
+            kvatlas.push((name, start_kvatlas(args, program).await?));
+        }
+
+        let bed = Testbed::new(program)?;
+        let mut dynamo = None;
+        if let Some(python) = &args.dynamo {
+            let port = free_port().await?;
+            let server =
+                dynamo.insert(bed.program("dynamo", &std::path::absolute(python)?, loopback(port)));
+            server.args(["-m", "dynamo.indexer", "--port", &port.to_string()]);
+            server.start().await?;
+        }
+
+        let echo = Baseline::ScoreEcho(0).start(&bed).await?;
+        Ok(Self {
+            kvatlas,
+            dynamo,
+            echo,
+        })
+    }
+
+    /// A cell for each of [`SIDES`], which is empty if the side lacks this form.
+    async fn rates(&self, args: &Args, chats: &Chats, form: Form) -> Result<[String; SIDES.len()]> {
+        let api = form.api();
+        let mut called = Vec::new();
+        for (name, kvatlas) in &self.kvatlas {
+            if *name != BEST || !form.is_dynamos() {
+                called.push((*name, kvatlas.scorer(), api));
+            }
+        }
+        match (api, &self.dynamo) {
+            (Api::Score(_), _) => called.push((NO_WORK, &self.echo, Api::Score(Port::Listen))),
+            (Api::Http(_, path), Some(dynamo)) if form.is_dynamos() => {
+                called.push((DYNAMO, dynamo, Api::Http(Port::Listen, path)))
+            }
+            _ => {}
+        }
+
+        // Short answers are measured apart, or their sides' idle work during the long ones would count.
+        let mut rates = BTreeMap::new();
+        let (short, long): (Vec<_>, Vec<_>) = called
+            .into_iter()
+            .partition(|(name, ..)| [BEST, NO_WORK].contains(name));
+        for group in [short, long].into_iter().filter(|group| !group.is_empty()) {
+            let mut sides = Vec::new();
+            for (name, server, api) in group {
+                let requests = chats.requests(form, if name == BEST { BEST_HOLDERS } else { 0 });
+                sides.push(
+                    Side::start(
+                        name,
+                        Calls::connect(server, api, None, &requests, args.callers),
+                    )
+                    .await?,
+                );
+            }
+
+            let costs = measure(&mut sides, args.seconds / 2).await?;
+            for (side, cost) in sides.into_iter().zip(costs) {
+                rates.insert(
+                    side.name,
+                    format!("{:.0}", 1.0 / cost.cpu_seconds_per_operation()),
+                );
+            }
+        }
+        Ok(SIDES.map(|name| rates.remove(name).unwrap_or_default()))
+    }
+}
+
+async fn start_kvatlas(args: &Args, program: &Path) -> Result<Deployment> {
+    let tokenizer = args.tokenizer.canonicalize().context("--tokenizer")?;
+    let mut bed = Testbed::new(program)?;
+    bed.settings["models"] = json!([{ "name": MODEL, "source": tokenizer }]);
+    Deployment::start(Store::Embedded, bed).await
+}
+
+impl Form {
+    fn api(self) -> Api {
+        match self {
+            Self::Keys | Self::Tokens | Self::Chat => Api::Score(Port::Grpc),
+            Self::Json => Api::Http(Port::Http, "/v1/score"),
+            Self::QueryByHash => Api::Http(Port::Http, "/query_by_hash"),
+            Self::Query => Api::Http(Port::Http, "/query"),
+        }
+    }
+
+    fn is_dynamos(self) -> bool {
+        matches!(self, Self::QueryByHash | Self::Query)
+    }
+}
+
+impl Chats {
+    /// A scorer makes the tokens.
+    async fn new(args: &Args, program: &Path) -> Result<Self> {
+        let texts = ChatTexts::read(args.chat_bytes)?;
+        let kvatlas = start_kvatlas(args, program).await?;
+        let mut random = SmallRng::seed_from_u64(1);
+        let mut chats = Self {
+            bodies: Vec::new(),
+            tokens: Vec::new(),
+        };
+
+        for _ in 0..CHATS {
+            let mut messages = Vec::new();
+            texts.add_turn(&mut messages, &mut random);
+            let body = Bytes::from(format!(r#"{{"messages":[{}]}}"#, messages.join(",")));
+            let request = ScoreRequest {
+                include_token_ids: true,
+                ..request_of(Input::Chat(body.clone()), 0)
+            };
+
+            let answer = eventually("the tokens of a chat", async || {
+                let mut caller = Caller::connect(kvatlas.grpc, None).await?;
+                Ok(caller.score(request.encode_to_vec().into()).await.ok())
+            });
+            chats.tokens.push(answer.await?.token_ids);
+            chats.bodies.push(body);
+        }
+        Ok(chats)
+    }
+
+    fn requests(&self, form: Form, best_holders: u32) -> Requests {
+        let grpc = |input| Bytes::from(request_of(input, best_holders).encode_to_vec());
+        let http = |body: Value| Bytes::from(body.to_string());
+
+        let request = |(body, tokens): (&Bytes, &Vec<u32>)| match form {
+            Form::Keys => grpc(Input::Keys(BlockKeys {
+                values: local_hashes(tokens),
+                block_size: BLOCK_SIZE as u32,
+                form: block_keys::Form::Local.into(),
+                prompt_tokens: tokens.len() as u32,
+            })),
+            Form::Tokens => grpc(Input::Tokens(TokenIds {
+                ids: tokens.clone(),
+            })),
+            Form::Chat => grpc(Input::Chat(body.clone())),
+            Form::Json => {
+                http(json!({ "model": MODEL, "tokens": tokens, "best_holders": best_holders }))
+            }
+            Form::QueryByHash => http(by_hashes(tokens)),
+            Form::Query => http(by_tokens(tokens)),
+        };
+        Arc::new(self.bodies.iter().zip(&self.tokens).map(request).collect())
+    }
+
+    /// Checks the default answers over gRPC.
+    async fn verify(&self, kvatlas: &Deployment, holders: &Holders<'_>) -> Result<()> {
+        let mut caller = Caller::connect(kvatlas.grpc, None).await?;
+        for (name, form) in FORMS
+            .into_iter()
+            .filter(|(_, form)| matches!(form.api(), Api::Score(_)))
+        {
+            for (request, tokens) in self.requests(form, 0).iter().zip(&self.tokens) {
+                let mut listed = BTreeMap::<_, BTreeMap<_, _>>::new();
+                for row in caller.score(request.clone()).await?.endpoints {
+                    listed
+                        .entry(row.address)
+                        .or_default()
+                        .insert(row.rank, row.matched_tokens as usize);
+                }
+
+                ensure!(
+                    listed == holders.matches(tokens, Engine::address_of),
+                    "the answer to {name} is not what the engines hold"
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+fn request_of(input: Input, best_holders: u32) -> ScoreRequest {
+    ScoreRequest {
+        model: MODEL.to_owned(),
+        input: Some(input),
+        best_holders,
+        ..ScoreRequest::default()
+    }
+}
