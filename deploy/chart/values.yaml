@@ -150,6 +150,11 @@ store:
   # no nodes are started then. Give each release its own prefix.
   redis: {}
 
+# Divides the engines among several stores, each with the nodes and ingestors above
+# (docs/guides/deploy/several-stores.md). The labels add to modelServers.matchLabels:
+# [{name: a, matchLabels: {kvatlas-store: a}}, {name: b, matchLabels: {kvatlas-store: b}}]
+stores: []
+
 # TLS and authentication between all processes, and for metrics and commands.
 access:
   # With false, a drain reaches all pickers only if config.epp.operator_networks has the pods' network.

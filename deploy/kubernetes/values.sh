@@ -66,6 +66,12 @@ for group in a b; do
 done
 VALUES=../chart/examples/model-group.yaml gives 'store.redis.mode=cluster,store.redis.urls={redis://r},store.redis.prefix=a' \
   'backend: redis' 'prefix: a'
+divided() { VALUES=../chart/examples/several-stores.yaml gives "$@"; }
+divided access.enabled=true,monitoring.enabled=true q-b-store-3.q-store.default.svc:7400 /etc/kvatlas/store-b.yaml \
+  '{"app":"engine","kvatlas-store":"b"}' 'name: q-b-events' 'max by (store)' '!q-store-1' '!name: q-events'
+divided 'store.redis.urls={redis://r}' 'prefix: q-a' 'prefix: q-b' '!StatefulSet'
+divided size=small 'stores needs size=replicated'
+divided 'stores[1].matchLabels.kvatlas-store=a' 'could have the same engines'
 gives 'size=replicated,store.redis.urls={redis://r}' 'backend: redis' '!prefix:'
 gives access.enabled=true metrics-token: '!kind: Job' '!peer-token'
 gives access.enabled=true 'helm.sh/resource-policy: keep'

@@ -98,12 +98,13 @@ class Release:
             "containers": [container],
         }
 
-    def start_engines(self, flags: list[str], count: int = 3) -> None:
-        labels = dict([ENGINES.split("=")])
+    def start_engines(self, flags: list[str], count: int = 3, store: str | None = None) -> None:
+        name = f"engine-{store}" if store else "engine"
+        labels = dict([ENGINES.split("=")]) | ({"kvatlas-store": store} if store else {})
         template = {"metadata": {"labels": labels}, "spec": self.engine_pod(flags)}
         spec = {"replicas": count, "selector": {"matchLabels": labels}, "template": template}
-        self.space.apply({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "engine"}, "spec": spec})
-        self.space.kubectl("rollout", "status", "deployment/engine", f"--timeout={PATIENCE}s")
+        self.space.apply({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec})
+        self.space.kubectl("rollout", "status", f"deployment/{name}", f"--timeout={PATIENCE}s")
 
     def pods(self, role: str) -> list[str]:
         return sorted(self.space.pods(f"app.kubernetes.io/component={role}"))

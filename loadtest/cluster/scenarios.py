@@ -122,6 +122,35 @@ def replicated(release: Release) -> None:
         release.wait_until_exact()
 
 
+def several_stores(release: Release) -> None:
+    space = release.space
+    for store in "a", "b":
+        release.start_engines(LISTENING, 2, store)
+    chart = release.current.chart
+    example = f"--values={chart}/examples/several-stores.yaml"
+    space.helm("install", "q", str(chart), example, "--values=-", text=release.values(release.current))
+    space.settle()
+
+    def stores_of_engines() -> list[str]:
+        return sorted(row["cluster"] for row in release.kvatlas("endpoints") if row["incarnation"])
+
+    with load(space):
+        release.wait_until_exact()
+        require(stores_of_engines() == ["a", "a", "b", "b"], f"the engines' stores are {stores_of_engines()}")
+        wait_for("no findings", lambda: release.kvatlas("doctor") == [])
+
+    step("a drain in the second store reaches all gateways")
+    drained = f"{min(space.pods('kvatlas-store=b').values())}:8000"
+    release.kvatlas("pool", "drain", drained, "--wait")
+    for pod in release.pods("router"):
+        endpoints = json.loads(release.ask(pod, 8090, "/v1/pool")[1])["endpoints"]
+        require([it["address"] for it in endpoints if it["drained"]] == [drained], f"{pod} has {endpoints}")
+
+    step("departed engines leave the second store")
+    release.start_engines(LISTENING, 0, "b")
+    wait_for("only the first store's engines", lambda: stores_of_engines() == ["a", "a"])
+
+
 def upgrade(settings: str, engines: list[str], *flags: str) -> Callable[[Release], None]:
     def play(release: Release) -> None:
         old = previous(release)
@@ -199,6 +228,7 @@ def volume(release: Release) -> None:
 SCENARIOS: dict[str, Callable[[Release], None]] = {
     "small": small,
     "replicated": replicated,
+    "several-stores": several_stores,
     "upgrade-small": upgrade("size=small", publishing_to("q-epp"), "--reuse-values"),
     "upgrade-replicated": upgrade(f"{REPLICATED},{REPLAY}", publishing_to("q-ingestor")),
     "upgrade-volume": upgrade_with_volume,

@@ -109,7 +109,7 @@ httpGet: {path: {{ index . 1 }}, port: {{ index . 2 }}, scheme: {{ include "kvat
 
 {{/* The host that engines publish their events to. */}}
 {{- define "kvatlas.events" -}}
-{{ .Release.Name }}-events.{{ .Release.Namespace }}.svc
+{{ .Release.Name }}{{ if .Values.stores }}-STORE{{ end }}-events.{{ .Release.Namespace }}.svc
 {{- end }}
 
 {{/* A share of a memory limit: (list .Values.scorer 0.25). */}}

@@ -8,6 +8,7 @@ The pod of a role. Takes a dict:
   httpName   another name for that port, or nothing
   grace      seconds from SIGTERM to SIGKILL
   account    whether it asks the API server
+  store      for nodes and ingestors, their entry of "kvatlas.stores"
   claim      a PersistentVolumeClaim for the index, or nothing
 */}}
 {{- define "kvatlas.pod" -}}
@@ -19,7 +20,7 @@ The pod of a role. Takes a dict:
 {{- $checksum := dict "checksum/config" (include "kvatlas.startupSettings" . | sha256sum) -}}
 metadata:
   labels:
-    {{- $own := include "kvatlas.selector" (list .root .role) | fromYaml }}
+    {{- $own := include "kvatlas.workloadLabels" . | fromYaml }}
     {{- include "kvatlas.texts" $values.podLabels | fromJson | merge $own | toYaml | nindent 4 }}
   annotations:
     {{- include "kvatlas.texts" $values.podAnnotations | fromJson | merge $checksum | toYaml | nindent 4 }}
@@ -56,7 +57,7 @@ spec:
     whenUnsatisfiable: ScheduleAnyway
     labelSelector:
       matchLabels:
-        {{- include "kvatlas.selector" (list .root .role) | nindent 8 }}
+        {{- include "kvatlas.workloadLabels" . | nindent 8 }}
   containers:
   - name: kvatlas
     image: {{ include "kvatlas.image" .root }}
@@ -66,7 +67,7 @@ spec:
     {{- list . | toYaml | nindent 4 }}
     {{- end }}
     env:
-    - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
+    - {name: KVATLAS_CONFIG, value: /etc/kvatlas/{{ with (.store).name }}store-{{ . }}{{ else }}config{{ end }}.yaml}
     - name: NAMESPACE
       valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
     {{- $name := .root.Release.Name }}
@@ -74,7 +75,7 @@ spec:
     - name: KVATLAS__STORE__NODE_ID
       valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
     {{- /* Not in the shared file, which pods of an older release may still read during an upgrade. */}}
-    - {name: KVATLAS__STORE__MEMBER_PATTERN, value: "{{ $name }}-store-{id}.{{ $name }}-store:7400"}
+    - {name: KVATLAS__STORE__MEMBER_PATTERN, value: {{ quote .store.node }}}
     {{- end }}
     # For commands in this container.
     {{- if $access }}
@@ -168,14 +169,22 @@ spec:
   {{- end }}
 {{- end }}
 
+{{/* The labels that select such pods. */}}
+{{- define "kvatlas.workloadLabels" -}}
+{{ include "kvatlas.selector" (list .root .role) }}
+{{- with (.store).name }}
+app.kubernetes.io/part-of: store-{{ . }}
+{{- end }}
+{{- end }}
+
 {{/* A Deployment of such pods, named after `name`. */}}
 {{- define "kvatlas.deployment" -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ .root.Release.Name }}-{{ .name }}
+  name: {{ (.store).prefix | default .root.Release.Name }}-{{ .name }}
   labels:
-    {{- include "kvatlas.selector" (list .root .role) | nindent 4 }}
+    {{- include "kvatlas.workloadLabels" . | nindent 4 }}
 spec:
   {{- /* Without a number the field is left out, so that an autoscaler can own it. */}}
   {{- if not (kindIs "invalid" .settings.replicas) }}
@@ -193,7 +202,7 @@ spec:
   {{- end }}
   selector:
     matchLabels:
-      {{- include "kvatlas.selector" (list .root .role) | nindent 6 }}
+      {{- include "kvatlas.workloadLabels" . | nindent 6 }}
   template:
     {{- include "kvatlas.pod" . | nindent 4 }}
 {{- end }}
@@ -203,10 +212,10 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .root.Release.Name }}-{{ .name }}
+  name: {{ (.store).prefix | default .root.Release.Name }}-{{ .name }}
 spec:
   maxUnavailable: 1
   selector:
     matchLabels:
-      {{- include "kvatlas.selector" (list .root .role) | nindent 6 }}
+      {{- include "kvatlas.workloadLabels" . | nindent 6 }}
 {{- end }}

@@ -50,7 +50,7 @@ scheduler-token: ask token schedulers
 {{- define "kvatlas.newCredentials" }}
 {{- $name := .Release.Name }}
 {{- $authority := genCA (printf "%s-kvatlas" $name) 3650 }}
-{{- $hosts := list (printf "%s.kvatlas" $name) "localhost" }}
+{{- $hosts := list (printf "%s.kvatlas" $name) "localhost" (printf "*.%s" (include "kvatlas.storeDomain" .)) }}
 {{- range untilStep 1 10 1 }}
 {{- $hosts = append $hosts (printf "%s-store-%d.%s-store" $name . $name) }}
 {{- end }}

@@ -67,6 +67,26 @@
 {{- if and .Values.access.serviceAccounts (not .Values.access.enabled) }}
 {{- fail "access.serviceAccounts needs access.enabled; without it every caller has all permissions" }}
 {{- end }}
+{{- $stores := include "kvatlas.stores" . | fromJsonArray }}
+{{- if .Values.stores }}
+{{- if or (ne .Values.size "replicated") (eq $discovery "dns") .Values.pools .Values.modelServers.eventPort .Values.events.aliases .Values.events.atEpp }}
+{{- fail "stores needs size=replicated and the pods' labels; leave out discovery=dns, pools, modelServers.eventPort, events.aliases and events.atEpp" }}
+{{- end }}
+{{- range $index, $store := $stores }}
+{{- if and $nodes (gt (len .prefix) 46) }}
+{{- fail (printf "%s has %d characters, too many for the labels of store pods; accepted: 46" .prefix (len .prefix)) }}
+{{- end }}
+{{- range $earlier := slice $stores 0 $index }}
+{{- $differs := false }}
+{{- range $label, $value := $store.matchLabels }}
+{{- $differs = or $differs (and (hasKey $earlier.matchLabels $label) (ne (toString $value) (toString (get $earlier.matchLabels $label)))) }}
+{{- end }}
+{{- if or (eq $earlier.name $store.name) (not $differs) }}
+{{- fail (printf "the stores %s and %s could have the same engines; give them different names, and different values of one label" $earlier.name $store.name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
 
 {{- /* The rest needs a cluster, which tools that only render the chart do not show. */}}
 {{- $pool := and .Values.pool.create (or (eq .Values.frontEnd "picker") (eq $discovery "kubernetes")) }}
@@ -79,7 +99,16 @@
 {{- fail "Helm cannot change the strategy that Kubernetes has filled in for this release. Upgrade once without small.persistence.enabled, and then with it" }}
 {{- end }}
 {{- end }}
-{{- with and $nodes (lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-store" $name)) }}
+{{- with and .Values.stores $nodes .Values.access.enabled (dig "data" "tls.crt" "" (lookup "v1" "Secret" .Release.Namespace (include "kvatlas.access" .))) }}
+{{- $domain := include "kvatlas.storeDomain" $ }}
+{{- $certificate := index (b64dec . | splitList "-----") 2 | nospace | b64dec }}
+{{- if not (contains $domain $certificate) }}
+{{- fail (printf "stores needs the name *.%s in the certificate of the Secret %s; renew it with that name (docs/guides/deploy/security.md#renew-the-generated-certificate)" $domain (include "kvatlas.access" $)) }}
+{{- end }}
+{{- end }}
+{{- range $stores }}
+{{- $name := .prefix }}
+{{- with and $nodes (lookup "apps/v1" "StatefulSet" $.Release.Namespace (printf "%s-store" $name)) }}
 {{- $running := int .spec.replicas }}
 {{- $wanted := int $.Values.store.replicas }}
 {{- if and (lt $wanted $running) (ne (toString $.Values.store.shrinkTo) (toString $wanted)) }}
@@ -92,5 +121,6 @@
 {{- $size := toString $.Values.store.persistence.size }}
 {{- if and (regexMatch "^[0-9]+Gi$" $has) (regexMatch "^[0-9]+[GT]i$" $size) (ne $has $size) }}
 {{- fail (printf "store.persistence.size is %s, and Kubernetes cannot change the %s of a StatefulSet. Grow the claims data-%s-store-N, run `kubectl delete statefulset %s-store --cascade=orphan`, and upgrade again (docs/guides/operate/store.md#change-nodes-on-kubernetes)" $size $has $name $name) }}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -7,11 +7,24 @@ data:
   # docs/reference/configuration.md. One file for all roles.
   config.yaml: |
     {{- include "kvatlas.configFile" . | nindent 4 }}
+  {{- range include "kvatlas.stores" . | fromJsonArray }}
+  {{- if .name }}
+  {{- $config := include "kvatlas.configFile" $ | fromYaml }}
+  {{- $_ := set $config "cluster" .name }}
+  {{- $_ := set $config "store" (include "kvatlas.storeSection" (list $ $config.store .) | fromJson) }}
+  {{- $_ := unset $config.scorer "stores" }}
+  # For the nodes and the ingestors of one store.
+  store-{{ .name }}.yaml: |
+    {{- toYaml $config | nindent 4 }}
+  {{- end }}
+  {{- end }}
 
 {{- define "kvatlas.configFile" }}
 {{- $base := include "kvatlas.config" . | fromYaml }}
 {{- with $base.Error }}{{ fail . }}{{ end }}
-{{- mergeOverwrite $base (include "kvatlas.fleet" . | fromJson).config .Values.config | toYaml }}
+{{- $config := mergeOverwrite $base (include "kvatlas.fleet" . | fromJson).config .Values.config }}
+{{- if .Values.stores }}{{ include "kvatlas.followStores" (list . $config) }}{{ end }}
+{{- toYaml $config }}
 {{- end }}
 
 {{- define "kvatlas.config" }}

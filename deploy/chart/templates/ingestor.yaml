@@ -1,17 +1,19 @@
 {{- $name := .Release.Name }}
 {{- $small := eq .Values.size "small" }}
 {{- $selector := include "kvatlas.selector" (list $ ($small | ternary "router" "ingestor")) }}
+{{- range include "kvatlas.stores" . | fromJsonArray }}
 # Where engines publish that do not listen, in every size.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name }}-events
+  name: {{ .prefix }}-events
 spec:
   selector:
-    {{- $selector | nindent 4 }}
+    {{- include "kvatlas.workloadLabels" (dict "root" $ "role" ($small | ternary "router" "ingestor") "store" .) | nindent 4 }}
   ports:
   - {name: events, port: 5557, targetPort: events}
 ---
+{{- end }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -24,7 +26,9 @@ spec:
   selector:
     {{- $selector | nindent 4 }}
   ports:
+  {{- if not .Values.stores }}
   - {name: events, port: 5557, targetPort: events}
+  {{- end }}
 {{- if not $small }}
   - {name: http, port: 7501, targetPort: http}
 ---
@@ -40,11 +44,19 @@ spec:
     {{- $selector | nindent 4 }}
   ports:
   - {name: http, port: 7501, targetPort: http}
+{{- range include "kvatlas.stores" . | fromJsonArray }}
 ---
-{{- $args := prepend (include "kvatlas.poolArgs" . | fromJsonArray) "ingestor" }}
-{{- $role := dict "root" $ "name" "ingestor" "role" "ingestor" "settings" .Values.ingestor "grace" 40
-  "args" $args "ports" (dict "events" 5557 "http" 7501) "account" (ne (include "kvatlas.discovery" .) "dns") }}
+{{- /* The ingestors of one of several stores have only its pods as their pool. */}}
+{{- $values := deepCopy $.Values }}
+{{- if .name }}
+{{- $_ := set $values "discovery" "pods" }}
+{{- $_ := set $values.modelServers "matchLabels" .matchLabels }}
+{{- end }}
+{{- $args := prepend (include "kvatlas.poolArgs" (dict "Values" $values "Release" $.Release) | fromJsonArray) "ingestor" }}
+{{- $role := dict "root" $ "name" "ingestor" "role" "ingestor" "store" . "settings" $.Values.ingestor "grace" 40
+  "args" $args "ports" (dict "events" 5557 "http" 7501) "account" (ne (include "kvatlas.discovery" $) "dns") }}
 {{ include "kvatlas.deployment" $role }}
 ---
 {{ include "kvatlas.budget" $role }}
+{{- end }}
 {{- end }}

@@ -47,6 +47,11 @@ spec:
     {{- /* Without pickers, an unknown model or a missing tokenizer is a scheduler's failed call. */}}
     {{- $alerts = replace "invalid_argument|" "invalid_argument|not_found|failed_precondition|" $alerts }}
     {{- end }}
+    {{- if .Values.stores }}
+    {{- /* Each store has a quorum of its own. */}}
+    {{- $quorum := `kvatlas_store_raft_quorum{job="kvatlas"}` }}
+    {{- $alerts = replace (printf "max(%s)" $quorum) (printf `max by (store) (label_replace(%s, "store", "$1", "pod", "(.*)-[0-9]+"))` $quorum) $alerts }}
+    {{- end }}
     {{- $group := first (fromYaml $alerts).groups }}
     {{- range include "kvatlas.queries" (list . $group.rules) | fromJsonArray }}
     - alert: {{ .alert }}

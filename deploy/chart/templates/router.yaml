@@ -47,7 +47,7 @@ release, and each of its ports leads to those that have a port of that name.
 {{- $passesEvents = or $passesEvents (eq .name "events") }}
 {{- end }}
 {{- end }}
-{{- $passesEvents = and (not $small) (not (empty $passesEvents)) }}
+{{- $passesEvents = and (not $small) (not .Values.stores) (not (empty $passesEvents)) }}
 {{- $http := $passesEvents | ternary "http-router" "http" }}
 {{- /* Pickers let streams end for 120 s, gateways answers for 10 minutes. */}}
 {{- $settings := $small | ternary (merge (dict "replicas" 1) .Values.small) .Values.router }}
