@@ -11,29 +11,9 @@
 #
 # FIRST_PORT moves all ports, which lie within 300 of it.
 set -euo pipefail
-kvatlas="${KVATLAS:-target/release/kvatlas}"
-engines="${KVATLAS_ENGINE_SIM:-$(dirname "$kvatlas")/loadtest-engine-sim}"
-model="$(dirname "$0")/../../testdata/vllm/model"
-dir="${1:-./kvatlas-local}"
-first="${FIRST_PORT:-8000}"
+# shellcheck source=deploy/local/simulated.sh
+source "$(dirname "$0")/simulated.sh"
 
-for program in "$kvatlas" "$engines"; do
-  command -v "$program" >/dev/null || {
-    echo "no $program; build it with: cargo build --release --bin kvatlas --bin loadtest-engine-sim" >&2
-    exit 1
-  }
-done
-mkdir -p "$dir"
-
-run() {
-  local name="$1"
-  shift
-  "$@" >"$dir/$name.log" 2>&1 &
-  echo "$name: pid $!, log $dir/$name.log"
-}
-trap 'trap - EXIT; kill -INT $(jobs -p) 2>/dev/null; kill $(jobs -p) 2>/dev/null; wait' EXIT INT TERM
-
-names=(paris frankfurt ohio)
 regions=(eu eu us)
 peers=()
 for at in 0 1 2; do
@@ -50,15 +30,11 @@ for at in 0 1 2; do
     --block-size 16 --tokenizer "$model/tokenizer.json" --events "connect=$events"
 done
 
+has_both_peers() {
+  [ "$(curl --silent "http://127.0.0.1:$1/metrics" | grep -c '^kvatlas_epp_peer_ranks.* 2')" = 2 ]
+}
 for at in 0 1 2; do
-  until [ "$(curl --silent "http://127.0.0.1:$((first + 100 * at + 90))/metrics" |
-    grep -c '^kvatlas_epp_peer_ranks.* 2')" = 2 ]; do
-    [ "$(jobs -rp | wc -l)" = 6 ] || {
-      echo "a process has ended: see the logs in $dir" >&2
-      exit 1
-    }
-    sleep 0.2
-  done
+  wait_until has_both_peers $((first + 100 * at + 90))
 done
 "$kvatlas" pool --http "http://127.0.0.1:$((first + 90))"
 echo "all are ready"

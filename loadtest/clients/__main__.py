@@ -1,7 +1,8 @@
-"""Tests stock gRPC clients with the manual's settings, while scorers come, roles restart, and a scorer is lost."""
+"""Tests the manual's clients, while scorers come, roles restart, and a scorer or a cluster is lost."""
 
 import argparse
 import importlib.util
+import os
 import re
 import shutil
 import subprocess
@@ -134,12 +135,19 @@ def lose_scorer(kvatlas: Path, simulator: Path, folder: Path) -> None:
         raise Failure("the part lost-scorer has not passed")
 
 
+def lose_cluster(kvatlas: Path, simulator: Path, folder: Path) -> None:
+    variables = {"KVATLAS": str(kvatlas), "KVATLAS_ENGINE_SIM": str(simulator), "PYTHONPATH": f"{ROOT}/proto/python"}
+    command = [sys.executable, str(Path(__file__).with_name("fleet.py")), str(folder)]
+    if subprocess.run(command, env={**os.environ, **variables}).returncode:
+        raise Failure("the part fleet has not passed")
+
+
 def main() -> int:
     built = ROOT / "target/debug"
     parser = argparse.ArgumentParser(prog="python loadtest/clients", description=__doc__)
     parser.add_argument("--kvatlas", type=Path, default=built / "kvatlas", help="default: %(default)s")
     parser.add_argument("--simulator", type=Path, default=built / "loadtest-engine-sim", help="default: %(default)s")
-    parser.add_argument("--only", choices=["restarts", "lost-scorer"], help="default: both parts")
+    parser.add_argument("--only", choices=["restarts", "lost-scorer", "fleet"], help="default: all parts")
     arguments = parser.parse_args()
 
     for program in (arguments.kvatlas, arguments.simulator):
@@ -157,6 +165,8 @@ def main() -> int:
                 restart_roles(kvatlas, simulator, folder, cleanup)
         if arguments.only in (None, "lost-scorer"):
             lose_scorer(kvatlas, simulator, folder)
+        if arguments.only in (None, "fleet"):
+            lose_cluster(kvatlas, simulator, folder)
     except Failure as failure:
         print(f"FAILED: {failure}. The logs are in {folder}")
         return 1

@@ -53,5 +53,9 @@ def build_go(folder: Path) -> None:
 
 def program(language: str, credentials: Path) -> str:
     """Only the model and the folder of the credentials differ from the guide."""
-    (code,) = re.findall(f"^```{language}\n(.*?)^```", GUIDE.read_text(), re.MULTILINE | re.DOTALL)
-    return str(code).replace("/etc/kvatlas", str(credentials)).replace("Qwen/Qwen3-32B", MODEL)
+    return code_of(GUIDE, language).replace("/etc/kvatlas", str(credentials)).replace("Qwen/Qwen3-32B", MODEL)
+
+
+def code_of(guide: Path, language: str) -> str:
+    (code,) = re.findall(f"^```{language}\n(.*?)^```", guide.read_text(), re.MULTILINE | re.DOTALL)
+    return str(code)

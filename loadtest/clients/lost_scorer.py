@@ -63,6 +63,10 @@ def start_scorers(kvatlas: str, folder: Path, cleanup: ExitStack) -> dict[str, P
         scorers[host] = Process(command, folder / f"standalone-{host}.log", cleanup)
 
     wait_until("the engine's events", lambda: all(lists_engine(host, folder) for host in SCORERS))
+
+    # The guide's programs list only the engines that hold their chat.
+    chat = {"model": MODEL, "messages": [{"role": "user", "content": PROMPT}], "max_tokens": 1}
+    ask(f"{ENGINE}:{INFERENCE_PORT}/v1/chat/completions", chat)
     return scorers
 
 

@@ -37,9 +37,10 @@ class AsyncClient:
         token: str | None = None,
         token_file: str | os.PathLike[str] | None = None,
         ca: str | None = None,
+        server_name: str | None = None,
         connections: int = 32,
     ) -> None:
-        self._client = Client(url, timeout=timeout, token=token, token_file=token_file, ca=ca)
+        self._client = Client(url, timeout=timeout, token=token, token_file=token_file, ca=ca, server_name=server_name)
         if not isinstance(connections, int) or connections < 1:
             raise invalid("connections", f"found {connections!r}; expected 1 or more")
         self._threads = ThreadPoolExecutor(connections, "kvatlas")

@@ -19,7 +19,7 @@ from ._names import NamedServers
 from ._picks import Pick, Picks, Reporter
 from ._servers import REQUEST_BYTES, Server, refusal, with_failover
 from ._token import Token
-from ._types import Endpoint, EndpointScore, PickRequest, Request, Route, Scores, known
+from ._types import Endpoint, EndpointScore, PeerStanding, PickRequest, Request, Route, Scores, known
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -41,6 +41,7 @@ class Client:
         token: str | None = None,
         token_file: str | os.PathLike[str] | None = None,
         ca: str | None = None,
+        server_name: str | None = None,
     ) -> None:
         """`url` is one address, or several in a list or with commas. The next one is asked when one fails.
         `score` spreads conversations over all addresses, and picks prefer the first.
@@ -50,10 +51,11 @@ class Client:
         `token` is needed where KVAtlas lists its clients, `ca` where no authority of the system
         has signed its certificate: the file (PEM) of the one that has.
         `token_file` replaces `token`, and is read again when the token is renewed.
+        `server_name` is the name in the certificate, if that is not the address's host.
         """
         urls = url.split(",") if isinstance(url, str) else url if isinstance(url, Iterable) else []
         bearer = Token(token, token_file)
-        self._names = [NamedServers(Server(str(each).strip(), bearer, ca)) for each in urls]
+        self._names = [NamedServers(Server(str(each).strip(), bearer, ca, server_name)) for each in urls]
         if not self._names:
             raise invalid("url", f"{url!r} has no address; expected http://HOST:8090")
 
@@ -203,7 +205,8 @@ class Client:
 
 def _scores(answer: Any) -> Scores:
     rows = {name: [known(EndpointScore, each) for each in answer.get(name, ())] for name in ("endpoints", "peers")}
-    return known(Scores, {**answer, **rows})
+    peer_states = [known(PeerStanding, each) for each in answer.get("peer_states", ())]
+    return known(Scores, {**answer, **rows, "peer_states": peer_states})
 
 
 def _batches(

@@ -31,13 +31,14 @@ _OTHER_HEADERS = rb"(?:(?!connection:|transfer-encoding:|content-length:)[^\r\n]
 _USUAL_HEAD = re.compile(
     rb"HTTP/1\.1 200 OK\r\n%bcontent-length: (\d{1,9})\r\n%b\r\n" % (_OTHER_HEADERS, _OTHER_HEADERS), re.IGNORECASE
 )
+_HOST_NAME = re.compile(r"[\w:-]{1,63}(\.[\w-]{1,63})*", re.ASCII)
 _EXPECTED = "expected a scorer's HTTP port, 8090 by default, not its gRPC port"
 
 
 class Server:
     """One process. Connections stay open, one for each request in flight."""
 
-    def __init__(self, url: str, token: Token, ca: str | None) -> None:
+    def __init__(self, url: str, token: Token, ca: str | None, server_name: str | None) -> None:
         try:
             parts = urlsplit(url if "://" in url else f"http://{url}")
             secure = parts.scheme == "https"
@@ -48,6 +49,10 @@ class Server:
                 raise ValueError(url)
         except (TypeError, ValueError):
             raise invalid("url", f"{url!r} is no address of KVAtlas; expected http://HOST:8090") from None
+
+        if server_name is not None and not (isinstance(server_name, str) and _HOST_NAME.fullmatch(server_name)):
+            raise invalid("server_name", f"found {server_name!r}; expected a name in the server's certificate")
+        self._server_name = server_name or self.host
 
         self._tls: ssl.SSLContext | None = None
         if secure:
@@ -95,6 +100,8 @@ class Server:
         except http.client.HTTPException as error:
             text = f"{self.name} gave no HTTP answer ({type(error).__name__}); {_EXPECTED}"
             raise Error("unavailable", text) from error
+        except ssl.SSLCertVerificationError as error:
+            raise Error("unavailable", f"{self.name} is not trusted: {error}; check `ca` and `server_name`") from error
         except OSError as error:
             raise Error("unavailable", f"{self.name} cannot be reached: {error}; {_EXPECTED}") from error
         try:
@@ -158,7 +165,7 @@ class Server:
     def _connect_to(self, address: str, timeout: float) -> socket.socket:
         stream = socket.create_connection((address, self._port), timeout)
         stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        return self._tls.wrap_socket(stream, server_hostname=self.host) if self._tls else stream
+        return self._tls.wrap_socket(stream, server_hostname=self._server_name) if self._tls else stream
 
     def _send(self, stream: socket.socket, request: bytes, deadline: float) -> tuple[int, bytes]:
         """Closes the stream if it can take no further request."""

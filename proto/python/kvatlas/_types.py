@@ -95,6 +95,14 @@ class EndpointScore:
 
 
 @dataclass(frozen=True)
+class PeerStanding:
+    cluster: str
+    state: str  # "starting", "live" or "lost".
+    age_ms: int  # Since its sample of block keys was last read.
+    has_model: bool  # Its engines have stored blocks of the model.
+
+
+@dataclass(frozen=True)
 class Scores:
     model: str
     endpoints: list[EndpointScore]  # Best first. Empty if nobody holds anything.
@@ -114,6 +122,7 @@ class Scores:
     stores: list[dict[str, Any]] = field(default_factory=list)
     peers: list[EndpointScore] = field(default_factory=list)  # Other clusters, estimated.
     renderings: list[dict[str, Any]] = field(default_factory=list)  # With several kinds of engines.
+    peer_states: list[PeerStanding] = field(default_factory=list)  # Every other cluster, also without a match.
 
 
 @dataclass(frozen=True)

@@ -349,3 +349,17 @@ fn alike_findings_are_joined_and_errors_come_first() {
     browser.shows("#more article", "e1, e2 (2 lost)");
     browser.shows("#findings article:first-child", "publisher");
 }
+
+#[test]
+fn dashboard_of_an_index_service_names_lost_clusters_and_hides_requests() {
+    let away = free_address();
+    let peers = format!("scorer.peers=[{{name: ohio, urls: ['{away}']}}]");
+    let stores = format!("scorer.stores=[{{cluster: east, backend: raft, addresses: ['{away}']}}]");
+    let scorer = start(Role::Scorer, &["--set", &peers, "--set", &stores]);
+
+    let browser = Browser::open(&scorer.http());
+
+    browser.shows("#verdict", "The store east cannot be reached");
+    browser.shows("#verdict", "ohio is lost");
+    browser.shows("nav a[hidden]", "Requests");
+}

@@ -75,7 +75,7 @@ export const link = (href, text) => make('a', { href }, plain(text));
 
 /** An item of a list of members. @param {import('./overview.js').Member} member @param {boolean} hasView Whether it links to an engine's view. */
 export function memberItem({ name, address: engine, state, disagreement }, hasView) {
-  const label = hasView ? link(engineView(engine), name) : box('span', '', plain(name));
+  const label = hasView && engine ? link(engineView(engine), name) : box('span', '', plain(name));
   const text = plain(disagreement ? `${state}, disputed` : state);
   return box('li', '', label, make('span', { className: `state ${toneOf(state)}`, title: plain(disagreement, 300) }, text));
 }

@@ -4,7 +4,7 @@
 import { box, counted, hostOf, joined, percent, place, redraw, showFacts, toneOf } from './draw.js';
 import { enginePanels, showPanels, sourceNote } from './panels.js';
 import { ago, count, find, MEDIA, plain, some } from './table.js';
-import { alike, article } from './trouble.js';
+import { alike, article, knowsRequests } from './trouble.js';
 
 /**
  * @import { Fact } from './draw.js'
@@ -51,7 +51,8 @@ export function showEngine(overview) {
 
   redraw(find('#engine .source'), sourceNote(overview));
   showPanels(find('#engine .panels'), overview, enginePanels(overview));
-  find('#engine-requests').hidden = !overview.index;
+  find('#engine .panels').hidden = !knowsRequests(overview);
+  find('#engine-requests').hidden = !overview.index || !knowsRequests(overview);
 }
 
 /** A subject is such as `endpoint NAME` or `CLUSTER/ADDRESS#RANK (KIND)`. @param {Finding} finding @param {string[]} names */

@@ -104,7 +104,7 @@ function agePanel({ stores }, { now }) {
   return {
     name: 'Age of the index',
     lines: [(span) => (span.age_ms === null ? undefined : span.age_ms / 1e3)], unit: duration, least: 1,
-    note: `peak of 30 s${nodes.length ? `; ${working.length} of ${counted(nodes.length, 'store node')} up` : ''}`,
+    note: `highest in the last 30 s${nodes.length ? `; ${working.length} of ${counted(nodes.length, 'store node')} up` : ''}`,
     hint: 'The longest time that a scorer had not heard from its store, sampled every 5 s.',
     tone: (now.age_ms ?? 0) >= STALE_MS ? 'bad' : working.length < nodes.length && 'warn',
   };

@@ -2,7 +2,7 @@ import { address, changed, engineView, hostOf, place, rankOf, toneOf } from './d
 import { enterEngineView, showEngine, showEngineFacts, trustOf } from './engine.js';
 import { showOverview } from './overview.js';
 import { ago, bar, count, find, make, MEDIA, plain, some, Table } from './table.js';
-import { showTrouble, showVerdict } from './trouble.js';
+import { knowsRequests, showTrouble, showVerdict } from './trouble.js';
 
 // The overview of a large fleet costs the server more, so it is refreshed half as often.
 const REFRESH_MS = 1_000;
@@ -76,7 +76,7 @@ const fleet = new Table(find('#endpoints .rows'), [
   { name: 'trust', of: trustOf, paint: (cell, row) => (cell.className = row.trust ?? ''), look: 'trust', hint: 'exact; partial: it may hold more; suspect: it may reuse less; estimated: known from requests only' },
   { name: 'learning', of: learningOf, look: 'long', hint: 'KVAtlas has missed KV events. checking: listed blocks may be gone; linking: blocks may be missing; done: the index has recovered' },
   { name: 'last event', of: secondsSince, text: (row) => (row.last_event_us ? ago(secondsSince(row)) : '') },
-  { name: 'only here', of: (row) => onlyHere.get(nameOf(row)), hint: 'blocks that would be lost with the engine' },
+  { name: 'only here', of: (row) => onlyHere.get(nameOf(row)), hint: 'blocks that no other engine of the same store holds' },
   { name: 'requests/s', of: (row) => rates.get(row.address), hint: 'from all pickers, over the last 10 s' },
   { name: 'in flight', of: (row) => row.pooled?.requests, hint: 'requests that pickers have sent and that are not finished' },
   load('waiting', 'waiting', 'requests, as the engine says'),
@@ -186,6 +186,7 @@ const wholeBlocks = (row) => (row.block_size ? Math.floor(row.prompt_tokens / ro
 
 // Where the match ends, and why.
 function ending(row) {
+  if (row.isPeer) return `estimated from one in 64 of its blocks${row.unheard_ms ? ', before it was lost' : ''}`;
   const notes = {
     partial: row.trust_reason === 'learned' ? '' : `. Its trust is ${trustOf(row)}: it may reuse more`,
     suspect: `. Its trust is ${trustOf(row)}: it may reuse less`,
@@ -202,7 +203,7 @@ function ending(row) {
 }
 
 const holders = new Table(find('#ask .rows'), [
-  { name: 'engine', of: nameOf },
+  { name: 'engine', of: (row) => (row.isPeer ? `peer ${row.cluster}` : nameOf(row)) },
   { name: 'reusable tokens', of: (row) => row.reusable_tokens },
   {
     name: 'blocks', of: (row) => row.matched_blocks, text: (row) => `${count(row.matched_blocks)} of ${count(wholeBlocks(row))}`,
@@ -245,9 +246,11 @@ async function ask(event) {
     const scores = await answer.json();
     if (!answer.ok) throw new Error(scores.error);
     warnings.push(...scores.warnings);
-    rows = scores.endpoints.map((row) => ({ ...row, prompt_tokens: scores.prompt_tokens ?? 0 }));
-    const holding = rows.filter((row) => row.matched_blocks > 0).length;
-    said.textContent = `${count(holding)} of ${count(rows.length)} engines of ${plain(scores.model)} hold a part of these ${count(scores.prompt_tokens ?? 0)} tokens`;
+    const peers = (scores.peers ?? []).map((row) => ({ ...row, isPeer: true }));
+    rows = [...scores.endpoints, ...peers].map((row) => ({ ...row, prompt_tokens: scores.prompt_tokens ?? 0 }));
+    const holding = scores.endpoints.filter((row) => row.matched_blocks > 0).length;
+    const ofPeers = scores.peer_states ? ` and ${peers.length} of ${scores.peer_states.length} peer clusters` : '';
+    said.textContent = `${count(holding)} of ${count(scores.endpoints.length)} engines of ${plain(scores.model)}${ofPeers} hold a part of these ${count(scores.prompt_tokens ?? 0)} tokens`;
   } catch (error) {
     said.textContent = plain(error.message, 500);
   }
@@ -261,7 +264,8 @@ find('#ask textarea').addEventListener('keydown', (event) => {
 });
 
 async function showModels() {
-  const names = ((await get('v1/stats'))?.models ?? []).map((model) => model.name);
+  const { models = [], peers = [] } = await get('v1/stats') ?? {};
+  const names = [...new Set([...models.map((model) => model.name), ...peers.flatMap((peer) => peer.models)])];
   find('#models').replaceChildren(...names.map((name) => make('option', { value: name })));
   if (names.length === 1) find('#ask input').value ||= names[0];
 }
@@ -302,6 +306,7 @@ async function followOverview() {
   if (!overview) throw new Error('v1/overview answers 404');
   isLarge = overview.engines.length > LARGE_FLEET;
   for (const link of document.querySelectorAll('nav a:nth-child(n+3)')) link.hidden = !overview.index;
+  find('nav a[href="#requests"]').hidden ||= !knowsRequests(overview);
   // Only a scorer's own port takes prompts.
   find('nav a[href="#ask"]').hidden ||= overview.is_relayed;
   document.body.classList.remove('stale');

@@ -54,6 +54,20 @@ function clusterChecks({ engines, peers, processes }) {
   ];
 }
 
+/** Whether anything tells of requests. An index service knows only of Score calls. @param {Overview} overview */
+export const knowsRequests = ({ has_pool: hasPool, source, total }) => hasPool || source === 'decisions' || total.requests > 0;
+
+/** A store none of whose nodes answers may be healthy behind a broken link. @param {Overview} overview @returns {Check[]} */
+function storeChecks({ stores }) {
+  return stores.map((nodes) => {
+    const voters = nodes.filter((node) => !node.state.endsWith('learner'));
+    const up = voters.filter((node) => !/^(silent|foreign)$/.test(node.state)).length;
+    const store = nodes[0]?.cluster ? `The store ${plain(nodes[0].cluster)}` : 'The store';
+    const trouble = up ? `has no majority: ${up} of ${counted(voters.length, 'node')} up` : 'cannot be reached';
+    return [voters.length > 0 && 2 * up <= voters.length, 'bad', `${store} ${trouble}`];
+  });
+}
+
 /** Pickers route without a failed call's answer, so such calls matter only to other callers. @param {Overview} overview @returns {Check} */
 function scoreCheck({ index, source }) {
   const { failed = 0, calls = 0 } = index?.history?.now ?? {};
@@ -84,13 +98,11 @@ export function showTrouble(overview) {
   showScope(overview);
   showLearning(overview);
   showHint(overview);
-  const { findings, now, peers, stores } = overview;
+  const { findings, now, peers } = overview;
   const { up, all } = enginesOf(overview);
   const drained = overview.engines.length - all;
-  const peersUp = peers.filter((peer) => peer.state === 'up').length;
-  const quorums = stores.map((nodes) => nodes.filter((node) => !node.state.endsWith('learner')))
-    .map((voters) => ({ all: voters.length, up: voters.filter((node) => !/^(silent|foreign)$/.test(node.state)).length }));
-  const lost = quorums.find((it) => it.all > 0 && 2 * it.up <= it.all);
+  const peersAway = peers.filter((peer) => toneOf(peer.state) !== 'good').map((peer) => `${peer.name} is ${peer.state}`);
+  const peersUp = peers.length - peersAway.length;
   const indexed = overview.engines.some((it) => it.state === 'idle') ? 'in the index or idle' : 'in the index';
   const verb = overview.has_pool ? 'up' : indexed;
   const missing = overview.missing_engines ?? 0;
@@ -105,8 +117,8 @@ export function showTrouble(overview) {
     [overview.has_pool && missing, 'warn', `The index lacks ${count(missing)} of ${counted(all, 'engine')}`],
     [up && unserved.length, 'bad', `No engine of ${some(unserved)} is ${verb}`],
     [failing >= FAILING, 'bad', `${percent(failing)} of requests fail`],
-    [peersUp < peers.length, all || peersUp ? 'warn' : 'bad', `${peersUp} of ${counted(peers.length, 'peer')} up`],
-    [lost, 'bad', `${stores.length > 1 ? 'A' : 'The'} store has no majority: ${lost?.up} of ${counted(lost?.all ?? 0, 'node')} up`],
+    [peersAway.length, all || peersUp ? 'warn' : 'bad', `${peersUp} of ${counted(peers.length, 'peer')} up: ${some(peersAway)}`],
+    ...storeChecks(overview),
     scoreCheck(overview),
     ...overloadChecks(overview),
     ...clusterChecks(overview),
