@@ -64,12 +64,14 @@ tests:
   input_series:
   - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="a",status="2xx"}', values: 0+1000x20}
   - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="b",status="5xx"}', values: 0+10x20}
+  - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="b",status="4xx"}', values: 0+10x20}
   - {series: 'kvatlas_epp_decisions_total{job="kvatlas",pod="a",mode="tracking"}', values: 0+1000x20}
   - {series: 'kvatlas_epp_decisions_total{job="kvatlas",pod="b",mode="fallback"}', values: 0+10x20}
   - {series: 'kvatlas_epp_peer_ranks{job="kvatlas",pod="a",peer="ohio"}', values: 8x20}
   - {series: 'kvatlas_epp_peer_ranks{job="kvatlas",pod="b",peer="ohio"}', values: 0x20}
   alert_rule_test:
   - {eval_time: 20m, alertname: KVAtlasServerErrors, exp_alerts: [{}]}
+  - {eval_time: 20m, alertname: KVAtlasClientErrors, exp_alerts: [{}]}
   - {eval_time: 20m, alertname: KVAtlasRoutedByLoad, exp_alerts: [{}]}
   - {eval_time: 20m, alertname: KVAtlasPeerDown, exp_alerts: [{exp_labels: {peer: ohio}}]}
 

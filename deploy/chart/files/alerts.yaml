@@ -36,6 +36,13 @@ groups:
     for: 5m
     annotations:
       summary: More than 5 % of a picker's requests end with status 5xx. `kvatlas why` lists them.
+  - alert: KVAtlasClientErrors
+    expr: >-
+      max(sum without (status) (rate(kvatlas_epp_responses_total{job="kvatlas",status="4xx"}[5m]))
+      / sum without (status) (rate(kvatlas_epp_responses_total{job="kvatlas"}[5m])) > 0.25)
+    for: 15m
+    annotations:
+      summary: More than 25 % of a picker's requests end with status 4xx. `kvatlas why` lists them.
   - alert: KVAtlasPeerDown
     expr: min by (peer) (kvatlas_epp_peer_ranks{job="kvatlas"}) == 0
     for: 5m
@@ -88,10 +95,10 @@ groups:
     for: 5m
     annotations:
       summary: More than 5 % of the Score calls at a scorer fail. kvatlas_scorer_requests_total says why. Add scorers if they are busy or late.
-  # Pickers ask about unknown models and missing tokenizers in normal operation.
+  # In normal operation, pickers ask about unknown models and missing tokenizers, and cancel hedged calls.
   - alert: KVAtlasScoreRejected
     expr: >-
-      max(sum without (rpc, result) (rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"invalid_argument|too_large|method_not_allowed|cancelled"}[5m]))
+      max(sum without (rpc, result) (rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"invalid_argument|too_large|method_not_allowed"}[5m]))
       / sum without (rpc, result) (rate(kvatlas_scorer_requests_total{job="kvatlas"}[5m])) > 0.05)
     for: 15m
     annotations:

@@ -44,8 +44,8 @@ spec:
     {{- end }}
     {{- $alerts := .Files.Get "files/alerts.yaml" }}
     {{- if eq .Values.frontEnd "none" }}
-    {{- /* Without pickers, an unknown model or a missing tokenizer is a scheduler's failed call. */}}
-    {{- $alerts = replace "invalid_argument|" "invalid_argument|not_found|failed_precondition|" $alerts }}
+    {{- /* Without pickers, an unknown model, a missing tokenizer or a cancellation is a scheduler's failed call. */}}
+    {{- $alerts = replace "invalid_argument|" "invalid_argument|not_found|failed_precondition|cancelled|" $alerts }}
     {{- end }}
     {{- if .Values.stores }}
     {{- /* Each store has a quorum of its own. */}}

@@ -61,14 +61,15 @@ impl Picks {
                 self.decider.engines().poll_sleeping().await;
             }
 
-            // The items that are not reached before the deadline keep this error.
-            let mut results: Vec<_> = items.iter().map(|_| Err(late())).collect();
+            // The items that are not reached before the deadline have no result.
+            let mut results: Vec<_> = items.iter().map(|_| None).collect();
             timeout_at(deadline, self.place_all(&items, &mut results))
                 .await
                 .ok();
 
             let picks = results
                 .into_iter()
+                .map(|result| result.unwrap_or_else(|| Err(self.counted(late()))))
                 .map(|result| result.map_or_else(failed_pick, |placed| self.issue(placed)))
                 .collect();
             Ok(v1::PickBatchResponse { picks })
@@ -118,7 +119,11 @@ impl Picks {
             .any(|candidates| !allowed(&sleeping, &candidates.subset).is_empty())
     }
 
-    async fn place_all(&self, items: &[BatchItem], results: &mut [Result<Placed, Failure>]) {
+    async fn place_all(
+        &self,
+        items: &[BatchItem],
+        results: &mut [Option<Result<Placed, Failure>>],
+    ) {
         for run in self.runs(items) {
             let mut leader = None;
             for index in run {
@@ -126,10 +131,10 @@ impl Picks {
                 // A request that waited for room would keep the rest of the batch waiting.
                 let may_be_held = false;
                 let placing = self.place(prompt, candidates, leader.as_deref(), may_be_held);
-                results[index] = placing.await;
+                results[index] = Some(placing.await);
 
                 if leader.is_none()
-                    && let Ok(placed) = &results[index]
+                    && let Some(Ok(placed)) = &results[index]
                 {
                     leader = Some(placed.ticket.endpoints.clone());
                 }

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use common_server::failed_calls::{CANCELLED, CallKind, FailedCalls};
+use common_server::failed_calls::{CANCELLED, CallKind, FailedCalls, note_counted};
+use proto_api::Failure;
 use router_decision::Decide;
 use router_openai::RefusedKind;
 
@@ -25,6 +26,15 @@ impl Picks {
                 }
             });
         }
+    }
+
+    /// Counts a failure that no decision has seen. In a batch, the call's status does not show it.
+    pub(crate) fn counted(&self, failure: Failure) -> Failure {
+        if let Some(kind) = refusal_of(failure.kind.http_status()) {
+            self.decider.refused("", None, kind);
+            note_counted(CallKind::Pick);
+        }
+        failure
     }
 }
 

@@ -42,8 +42,9 @@ impl Picks {
         leader: Option<&[TicketEndpoint]>,
         may_be_held: bool,
     ) -> Result<Placed, Failure> {
-        self.check_regions(&prompt.clusters)?;
-        let permit = self.tickets.permit(prompt.is_trusted)?;
+        let counted = |failure| self.counted(failure);
+        self.check_regions(&prompt.clusters).map_err(counted)?;
+        let permit = self.tickets.permit(prompt.is_trusted).map_err(counted)?;
         let request_id = prompt.request_id();
 
         if let Some([first, fallbacks @ ..]) = leader

@@ -34,8 +34,8 @@ pub struct PickService {
 }
 
 impl PickService {
-    /// The picks that a protocol answers at a time. Over HTTP further picks wait unread, and reports
-    /// have a limit of the same size. Over gRPC further picks are refused as busy.
+    /// The picks that a protocol answers at a time. Over HTTP as many again wait unread, and reports
+    /// have a limit of the same size. Further picks are refused as busy.
     pub const CALLS_MAX: usize = 1024;
 
     #[must_use]

@@ -29,6 +29,9 @@ static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
+/// How long the exit waits for blocking work, which a file that hangs would never end.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+
 fn main() -> ExitCode {
     exit_on_broken_pipe();
     demo::end_with_demo();
@@ -39,6 +42,7 @@ fn main() -> ExitCode {
         Err(error) => return failed(&error.into()),
     };
     let result = runtime.block_on(run(cli));
+    runtime.shutdown_timeout(EXIT_TIMEOUT);
     result.unwrap_or_else(|error| failed(&error))
 }
 

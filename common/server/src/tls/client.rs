@@ -2,11 +2,13 @@
 
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Semaphore;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tower::BoxError;
@@ -14,6 +16,9 @@ use tower::BoxError;
 use super::{TlsError, certificates, private_key, read};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use crate::reload::CERTIFICATE_INTERVAL;
+
+/// How long a new connection waits for the files, if it could use their last contents.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The system's authorities, read once.
 static SYSTEM: LazyLock<Vec<CertificateDer<'static>>> =
@@ -49,6 +54,7 @@ impl TlsClient {
         let files = Arc::new(ClientFiles {
             tls,
             last: Mutex::default(),
+            reading: Arc::new(Semaphore::new(1)),
             unusable: Diagnoses::default(),
         });
         tokio::spawn(check_files(Arc::downgrade(&files)));
@@ -66,7 +72,7 @@ impl TlsClient {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let host = ServerName::try_from(host.to_owned())?;
-        let connector = TlsConnector::from(self.files.read().await?);
+        let connector = TlsConnector::from(self.files.current().await?);
         Ok(connector.connect(host, stream).await?)
     }
 }
@@ -106,10 +112,32 @@ impl ClientTls {
 struct ClientFiles {
     tls: ClientTls,
     last: Mutex<Option<Arc<ClientConfig>>>,
+    /// One read at a time, because each that hangs keeps a thread.
+    reading: Arc<Semaphore>,
     unusable: Diagnoses,
 }
 
 impl ClientFiles {
+    /// As [`Self::read`], but also falls back while the files hang.
+    async fn current(self: &Arc<Self>) -> Result<Arc<ClientConfig>, TlsError> {
+        let Some(last) = self.last.lock().clone() else {
+            return self.read().await;
+        };
+        let Ok(permit) = Arc::clone(&self.reading).try_acquire_owned() else {
+            return Ok(last);
+        };
+
+        let files = Arc::clone(self);
+        let reading = tokio::spawn(async move {
+            let _permit = permit;
+            files.read().await
+        });
+        match tokio::time::timeout(READ_TIMEOUT, reading).await {
+            Ok(Ok(read)) => read,
+            _ => Ok(last),
+        }
+    }
+
     /// Builds the configuration from the files. Falls back to the last good one while they are
     /// unusable.
     async fn read(&self) -> Result<Arc<ClientConfig>, TlsError> {
@@ -144,5 +172,32 @@ async fn check_files(files: Weak<ClientFiles>) {
         tokio::time::sleep(CERTIFICATE_INTERVAL).await;
         let Some(files) = files.upgrade() else { return };
         let _ = files.read().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tls_file_that_hangs_leaves_its_last_contents_in_use() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("ca.crt");
+        let made = std::process::Command::new("mkfifo").arg(&path).status();
+        assert!(made.unwrap().success());
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let last = Arc::new(runtime.block_on(ClientTls::default().config()).unwrap());
+
+        let current = runtime.block_on(async {
+            let client = TlsClient::new(ClientTls {
+                authority: Some(path),
+                identity: None,
+            });
+            *client.files.last.lock() = Some(Arc::clone(&last));
+            tokio::time::timeout(30 * READ_TIMEOUT, client.files.current()).await
+        });
+        runtime.shutdown_background();
+
+        assert!(Arc::ptr_eq(&current.unwrap().unwrap(), &last));
     }
 }

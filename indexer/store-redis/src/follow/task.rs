@@ -24,7 +24,7 @@ static POLL: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../sc
 /// Bytes that one read of the stream aims at.
 const READ_BYTES: usize = 4 << 20;
 
-/// After a read that took longer, the next one is smaller, so that a narrow link causes no timeout.
+/// After a read that took longer, the next one is smaller, so that a narrow link is not overrun again.
 const READ_TIME: Duration = Duration::from_secs(1);
 
 /// A larger read is applied on a blocking thread, where it delays no query.

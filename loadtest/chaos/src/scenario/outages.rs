@@ -10,7 +10,7 @@ use super::Dice;
 use crate::links::Who;
 use crate::world::World;
 
-/// Longer than the minute for which a scorer keeps a token's review, and a call's deadline.
+/// Longer than a token's review takes to be renewed and to time out, and a call's deadline.
 const BEYOND_REVIEW: Duration = Duration::from_secs(66);
 
 /// Longer than a lease, and than a route waits for the store.

@@ -120,3 +120,19 @@ pub fn store_server_tls(section: &StoreTls) -> Result<TlsSource> {
         )),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn history_of_a_raft_node_outlasts_a_failover() {
+        let mut config = Config::default();
+        config.store.node_id = Some(1);
+        config.store.advertise = Some("node:7400".to_owned());
+
+        let settings = raft_settings(&config).unwrap();
+
+        assert!(settings.state.ring_time.as_secs() >= 30);
+    }
+}

@@ -150,6 +150,10 @@ fn only_callers_that_may_write_bring_engines() {
     assert_eq!(code("/v1/routes", "r"), "403 permission_denied");
     assert_eq!(code("/v1/pool/administer", "w"), "403 permission_denied");
 
+    let elsewhere = json!({"requests": [{"text": "a", "regions": ["mars"]}], "candidates": request["candidates"]});
+    let (_, batch) = post(&(process.http() + "/v1/pick/batch"), "w", &elsewhere);
+    assert_eq!(batch["picks"][0]["error"]["code"], "failed_precondition");
+
     // Each refusal is counted, although no decider or scorer has seen it.
     assert_eq!(code("/v1/score", "other"), "401 unauthenticated");
     let (_, metrics) = curl(
@@ -158,7 +162,7 @@ fn only_callers_that_may_write_bring_engines() {
     );
     for counted in [
         r#"kvatlas_access_denied_total{result="permission_denied"} 3"#,
-        r#"kvatlas_epp_responses_total{status="5xx"} 1"#,
+        r#"kvatlas_epp_responses_total{status="5xx"} 2"#,
         r#"kvatlas_scorer_requests_total{rpc="http_score",result="unauthenticated"} 1"#,
         r#"kvatlas_scorer_routes_total{kind="unknown",result="permission_denied"} 1"#,
     ] {

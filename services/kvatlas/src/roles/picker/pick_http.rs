@@ -3,10 +3,13 @@
 //! These routes read bodies and report errors with the scorer's JSON reader, so that callers meet
 //! one set of limits and messages. They are here because the router does not import the scorer.
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::body::Bytes;
-use axum::extract::{DefaultBodyLimit, State};
+use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderMap, HeaderValue};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use common_server::access::Caller;
@@ -20,10 +23,15 @@ use router_pick_api::PickService;
 use scorer_server::json::{self, Base64, HttpFailure, ReceivedBody};
 use serde::Deserialize;
 use serde_json::value::RawValue;
+use tokio::sync::Semaphore;
 use tower::ServiceBuilder;
 use tower::limit::GlobalConcurrencyLimitLayer;
 
+/// Picks that are answered or wait unread. Each holds one of the connections that `Score` needs too.
+const OPEN_PICKS_MAX: usize = 2 * PickService::CALLS_MAX;
+
 pub(super) fn routes(service: PickService) -> Router {
+    let open_picks = Arc::new(Semaphore::new(OPEN_PICKS_MAX));
     let picks_limit = GlobalConcurrencyLimitLayer::new(PickService::CALLS_MAX);
     // Reports free capacity for the picks that wait in flow control, so they have their own limit.
     let reports_limit = GlobalConcurrencyLimitLayer::new(PickService::CALLS_MAX);
@@ -39,6 +47,7 @@ pub(super) fn routes(service: PickService) -> Router {
     Router::new()
         .route("/v1/pick", post(pick).layer(picks_limit.clone()))
         .route("/v1/pick/batch", post(pick_batch).layer(picks_limit))
+        .route_layer(from_fn_with_state(open_picks, refuse_excess))
         .route("/v1/pick/report", post(report).layer(reports_limit))
         .route_layer(layers)
         .with_state(service)
@@ -56,6 +65,18 @@ pub(crate) fn routes_without_picker() -> Router {
         .route("/v1/pick", refuse.clone())
         .route("/v1/pick/batch", refuse.clone())
         .route("/v1/pick/report", refuse)
+}
+
+async fn refuse_excess(
+    State(open_picks): State<Arc<Semaphore>>,
+    request: Request,
+    next: Next,
+) -> Result<Response, HttpFailure> {
+    let _permit = open_picks.try_acquire().map_err(|_| {
+        let message = format!("{OPEN_PICKS_MAX} picks wait for their responses: try again");
+        Failure::new(FailureKind::Busy, message)
+    })?;
+    Ok(next.run(request).await)
 }
 
 async fn pick(
