@@ -1,7 +1,13 @@
-# A scorer over two clusters, each with a store of its own. Their endpoints are
+# A scorer over two stores in one network (docs/guides/deploy/several-stores.md). Their endpoints are
 # listed under the names given here.
 #
 #   kvatlas scorer --config two-clusters.yaml
+#
+# Each store's ingestors must have its name, and must report to this scorer:
+#
+#   cluster: east
+#   epp: {scorers: [scorer:50051], endpoints: [east-engines:8000]}
+#   store: {backend: raft, addresses: [east-1:7400, east-2:7400, east-3:7400]}
 scorer:
   stores:
     - cluster: east
