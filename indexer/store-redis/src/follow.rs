@@ -110,6 +110,14 @@ impl StreamFollower {
         }
     }
 
+    /// Whether the follower runs without an error, and has never been up to date.
+    pub(crate) fn is_loading(&self) -> bool {
+        let status = self.shared.status.borrow();
+        self.shared.started.load(Ordering::Acquire)
+            && status.confirmed.is_none()
+            && status.last_error.is_none()
+    }
+
     pub(crate) fn status(&self) -> watch::Receiver<FollowerStatus> {
         self.shared.status.subscribe()
     }

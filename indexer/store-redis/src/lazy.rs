@@ -99,4 +99,8 @@ impl IndexWatch for LazyRedis {
             }
         }
     }
+
+    fn is_loading(&self) -> bool {
+        self.store.get().is_some_and(|store| store.is_loading())
+    }
 }

@@ -177,4 +177,8 @@ impl IndexWatch for RedisStore {
     fn watch_from(&self, after: Option<Position>) -> WatchStream {
         start_watch(self.follower.clone(), after)
     }
+
+    fn is_loading(&self) -> bool {
+        self.follower.is_loading()
+    }
 }

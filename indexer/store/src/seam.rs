@@ -123,6 +123,12 @@ pub trait IndexWatch: Send + Sync + 'static {
     fn watch(&self, after: Option<Revision>) -> WatchStream {
         self.watch_from(after.map(Position::from))
     }
+
+    /// Whether watches are silent only because this process is still loading its own copy of the
+    /// state from a store that answers.
+    fn is_loading(&self) -> bool {
+        false
+    }
 }
 
 /// Where a copy of the state stands.

@@ -27,19 +27,20 @@ pub enum Backend {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StoreSource {
-    /// The cluster name under which this store's endpoints are listed. It is required if the scorer
-    /// [follows several stores](../guides/deploy/multi-cluster.md). `scorer.stores` replaces the `store` section.
+    /// The name under which this store's endpoints are listed, which should be the `cluster` of its ingestors.
+    /// It is required with [several stores](../guides/deploy/several-stores.md). An entry of `scorer.stores`
+    /// inherits nothing from the `store` section.
     pub cluster: Option<String>,
     /// This store's backend, `raft` or `redis`. Required.
     pub backend: Backend,
     /// Like `store.addresses`, for this store. Default: `[]`.
     #[serde(deserialize_with = "host_port::list")]
     pub addresses: Vec<String>,
-    /// The same keys as `store.redis`. Default: as `store.redis`.
+    /// The same keys as `store.redis`. Default: their defaults.
     pub redis: RedisSource,
-    /// The same keys as `store.tls`. Default: as `store.tls`.
+    /// The same keys as `store.tls`. Default: no TLS.
     pub tls: StoreTls,
-    /// For a Redis store, the `store.blocks` of that store's ingestors. Default: as `store.blocks`.
+    /// For a Redis store, the `store.blocks` of that store's ingestors. Default: that setting's default.
     pub blocks: Option<NonZeroUsize>,
     /// Like `store.keep_format`, for a Redis store.
     pub keep_format: bool,

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::select_all;
+use indexer_store::IndexWatch;
 use proto_api::v1::StoreStanding;
 use proto_api::{ReplicaState, limits};
 use proto_model::{Endpoint, EndpointError, Revision};
 use scorer_analytics::{SeenBlocks, StoredBlocks};
 use scorer_index::IndexLimits;
+use tokio::time::{Instant, timeout};
 
 use crate::content::Content;
 use crate::memory::MemoryShare;
@@ -18,6 +20,11 @@ use crate::settings::FollowSettings;
 
 /// How long a new scorer waits for stores that cannot be reached.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long it waits for a store whose snapshot keeps arriving, and never ends.
+const LOADING_TIMEOUT: Duration = Duration::from_secs(600);
+
+const LOADING_TICK: Duration = Duration::from_millis(250);
 
 /// One replica per store, in the configured order. Clones share the replicas.
 #[derive(Debug, Clone)]
@@ -141,14 +148,31 @@ impl Replicas {
         }
     }
 
-    /// Waits for the first snapshot of every store, or after 10 s of any store. One cluster's lost
-    /// store must not keep new scorers from serving the other clusters.
-    pub async fn ready(&self) {
-        let complete = tokio::time::timeout(STORE_TIMEOUT, self.complete());
-        if complete.await.is_err() {
-            let each = self.iter().map(|replica| replica.reached(Revision(0)));
-            select_all(each.map(Box::pin)).await;
+    /// Waits for the first snapshot of every store. Any store suffices once the missing ones have sent
+    /// nothing for 10 s, because a lost store must not keep new scorers from serving the others.
+    ///
+    /// `watches` are those that the replicas follow.
+    pub async fn ready(&self, watches: &[Arc<dyn IndexWatch>]) {
+        let began_at = Instant::now();
+        let mut loading_at = began_at;
+
+        while loading_at.elapsed() < STORE_TIMEOUT && began_at.elapsed() < LOADING_TIMEOUT {
+            if timeout(LOADING_TICK, self.complete()).await.is_ok() {
+                return;
+            }
+            if self.is_any_loading(watches) {
+                loading_at = Instant::now();
+            }
         }
+
+        let each = self.iter().map(|replica| replica.reached(Revision(0)));
+        select_all(each.map(Box::pin)).await;
+    }
+
+    fn is_any_loading(&self, watches: &[Arc<dyn IndexWatch>]) -> bool {
+        self.iter().zip(watches).any(|(replica, watch)| {
+            !replica.is_complete() && (replica.trouble().is_none() || watch.is_loading())
+        })
     }
 
     /// The contents in the order of the stores, and their combined freshness. Each age is read before

@@ -31,6 +31,8 @@ pub struct ModelSettings {
     pub eagle: bool,
     /// LoRA adapters. Events name adapters too; these entries add ids and paths.
     pub adapters: Vec<Lora>,
+    /// Whether ingestors index its events otherwise than those of a model without settings.
+    pub has_event_settings: bool,
 }
 
 impl ModelSettings {
@@ -87,6 +89,13 @@ impl ModelCatalog {
         };
         let model = self.models.get(*model)?;
         Some((model, model.adapter(name)))
+    }
+
+    /// The model's name for an alias. Any other name stays.
+    pub(crate) fn own_name<'a>(&'a self, name: &'a str) -> &'a str {
+        self.names
+            .get(name)
+            .map_or(name, |model| &self.models[*model].name)
     }
 
     pub fn models(&self) -> impl Iterator<Item = &ModelSettings> {

@@ -46,7 +46,12 @@ impl Drains {
         };
 
         let Some((store, replica)) = self.store_of(&request.cluster) else {
-            let text = "this scorer follows no store of the picker's cluster: see epp.cluster";
+            let names: Vec<_> = self.replicas.iter().map(|replica| replica.name()).collect();
+            let text = format!(
+                "this scorer follows no store of the picker's epp.cluster: set that to one of {}, or \
+                 leave it out if the picker's engines are in several stores",
+                names.join(", ")
+            );
             return Err(Failure::new(FailureKind::FailedPrecondition, text));
         };
         let Some(writer) = self.writers.get(store) else {
@@ -67,8 +72,10 @@ impl Drains {
     }
 
     /// The position and the replica of the store that has the drains of a cluster's pools: the store
-    /// with that label, or else the first without one, or else the only one.
+    /// with that label, or else the first without one, or else the only one. Pools without a cluster
+    /// have the scorer's, or else the first store.
     fn store_of(&self, cluster: &str) -> Option<(usize, &Arc<Replica>)> {
+        let takes_first = cluster.is_empty() || !self.replicas.are_several();
         let cluster = if cluster.is_empty() {
             &self.cluster
         } else {
@@ -79,7 +86,7 @@ impl Drains {
         let with_label = |label| stores().find(|(_, replica)| replica.label() == label);
         with_label(Some(cluster))
             .or_else(|| with_label(None))
-            .or_else(|| stores().find(|_| !self.replicas.are_several()))
+            .or_else(|| stores().next().filter(|_| takes_first))
     }
 }
 

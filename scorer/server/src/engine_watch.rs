@@ -5,12 +5,16 @@ mod probing;
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use common_engine::Descriptions;
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio::time::sleep;
 
 use crate::engines::Engines;
 use probing::{TICK, probe_engines};
+
+const SETTINGS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until it is dropped, or until `own_pool` is.
 pub(crate) async fn follow(engines: &Arc<Engines>, own_pool: Option<Descriptions>) {
@@ -18,6 +22,7 @@ pub(crate) async fn follow(engines: &Arc<Engines>, own_pool: Option<Descriptions
         () = follow_own_pool(engines, own_pool) => {}
         () = probe_engines(engines) => {}
         () = log_missing_tokenizers(engines) => {}
+        () = report_unused_settings(engines) => {}
     }
 }
 
@@ -51,5 +56,29 @@ async fn log_missing_tokenizers(engines: &Engines) {
             );
         }
         logged = missing;
+    }
+}
+
+/// An ingestor applies a model's settings by the name in the events. It may get these before it knows an
+/// engine's other names, and a later change of the settings would empty the engine's entries.
+async fn report_unused_settings(engines: &Engines) {
+    let findings = Diagnoses::default();
+    loop {
+        sleep(SETTINGS_INTERVAL).await;
+
+        let catalog = engines.models.catalog();
+        let unused = engines.other_names().into_iter().filter_map(|names| {
+            let stored = names.model;
+            let settings = engines.settings_of(&catalog, &stored)?;
+            let name = &settings.name;
+            (settings.has_event_settings && *name != stored).then(|| Diagnosis {
+                level: Level::Warning,
+                subject: format!("model {stored}"),
+                seen: format!("its KV events are indexed without the profile, gpu_only and reports_reuse of {name}"),
+                expected: "these settings under the name that the events have".to_owned(),
+                advice: format!("in models, give {stored} an entry with the same settings"),
+            })
+        });
+        findings.set(unused.collect());
     }
 }

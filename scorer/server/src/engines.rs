@@ -3,6 +3,7 @@
 //! | subject | modules |
 //! |---|---|
 //! | which engines serve a model, and which of them render alike | `described`, `served`, `model_engine`, `adapters`, `renderings` |
+//! | which engines a model's name covers | `names` |
 //! | which engine a caller's name stands for | `aliases` |
 //! | what an engine says of its caches | `cache_sizes`, `hybrid_caches` |
 //! | which template an engine has | `probes`, `probe_record`, `template` |
@@ -21,6 +22,7 @@ mod described;
 mod hybrid_caches;
 mod latency;
 mod model_engine;
+mod names;
 mod probe_record;
 mod probes;
 mod render;
@@ -40,27 +42,30 @@ pub(crate) use comparisons::{Difference, IdentifiedEngine, template_of};
 pub(crate) use hybrid_caches::HybridCaches;
 pub(crate) use latency::PromptClass;
 pub(crate) use model_engine::ModelEngine;
+pub(crate) use names::ModelPart;
 pub(crate) use probe_record::{ProbeRecord, ProbeResult};
 pub(crate) use render::{EngineTokens, RenderRequest, RequestHash};
 pub(crate) use renderings::{Rendering, RenderingId, Renderings};
 pub(crate) use served::BaseModel;
 pub(crate) use template::{APIS, ProbedTemplate};
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use common_engine::{EngineDescription, EngineKey};
 use parking_lot::{Mutex, RwLock};
+use proto_api::v1::ModelNames;
 use proto_api::{Candidate, Input, InvalidQuery};
 use proto_model::Lora;
-use scorer_prompt::Engine;
-use scorer_replica::Replicas;
+use scorer_prompt::{Engine, LibraryError};
+use scorer_replica::{KnownPublisher, Replicas};
 
+use crate::catalog::{ModelCatalog, ModelSettings};
 use crate::compat::OlderPickers;
 use crate::models::Models;
 use crate::peer_samples::PeerSamples;
 use crate::settings::EngineSettings;
-use crate::view::View;
+use crate::view::{Directories, View};
 use adapters::KnownAdapters;
 use agreement::Agreement;
 use comparisons::Comparisons;
@@ -172,6 +177,84 @@ impl Engines {
     }
 }
 
+/// From the names in the index to those of queries and settings.
+impl Engines {
+    /// Tells the publishers that a query for `name` covers.
+    pub(crate) fn covered_by(
+        &self,
+        name: &str,
+        directories: &Directories<'_>,
+    ) -> impl Fn(&KnownPublisher) -> bool + use<> {
+        let catalog = self.models.catalog();
+        let name = catalog.own_name(name);
+        let mut parts = self.served().names.indexed_parts(name, directories);
+        if parts.is_empty() {
+            parts.push(Arc::new(ModelPart::unlisted(name)));
+        }
+
+        move |known| {
+            let address = known.name.endpoint.address();
+            parts
+                .iter()
+                .any(|part| known.serves(&part.stored) && part.covers(address))
+        }
+    }
+
+    /// The settings of a stored name, or else of its base name.
+    pub(crate) fn settings_of<'a>(
+        &self,
+        catalog: &'a ModelCatalog,
+        stored: &str,
+    ) -> Option<&'a ModelSettings> {
+        let of_base = || catalog.find(self.served().names.base(stored));
+        catalog
+            .find(stored)
+            .or_else(of_base)
+            .map(|(model, _)| &**model)
+    }
+
+    /// `base`, unless only the stored name leads to a tokenizer, as a name on the hub can.
+    pub(crate) fn tokenizer_name<'a>(&self, base: &'a str, stored: &'a str) -> &'a str {
+        if base == stored || self.models.catalog().find(base).is_some() {
+            return base;
+        }
+
+        let library = self.models.library();
+        let has_tokenizer =
+            |name| matches!(library.try_get(name), Ok(_) | Err(LibraryError::Loading));
+        if !has_tokenizer(base) && has_tokenizer(stored) {
+            stored
+        } else {
+            base
+        }
+    }
+
+    /// The stored names that queries also reach under other names, in order.
+    pub(crate) fn other_names(&self) -> Vec<ModelNames> {
+        let served = self.served();
+        let view = View::of(&self.replicas);
+        let directories = view.directories();
+
+        let mut by_stored = BTreeMap::<String, BTreeSet<String>>::new();
+        for name in served.names.names() {
+            for part in served.names.indexed_parts(name, &directories) {
+                if part.stored != name {
+                    by_stored
+                        .entry(part.stored.clone())
+                        .or_default()
+                        .insert(name.to_owned());
+                }
+            }
+        }
+
+        let listed = by_stored.into_iter().map(|(model, names)| ModelNames {
+            model,
+            other_names: names.into_iter().collect(),
+        });
+        listed.collect()
+    }
+}
+
 /// What pools tell the scorer.
 impl Engines {
     /// Takes the names and rules of this process's pool, and starts to load the tokenizers of new
@@ -240,7 +323,14 @@ impl Engines {
         for (name, base) in served.bases() {
             let rules = base.renderings.most_common().map(|id| id.rules);
             // Events may have any of the names.
-            for name in base.names.iter().map(String::as_str).chain([name]) {
+            let is_own = |other: &&str| served.find(other).is_none_or(|(own, ..)| own == name);
+            for name in base
+                .names
+                .iter()
+                .map(String::as_str)
+                .filter(is_own)
+                .chain([name])
+            {
                 library.describe(name, base.root.as_deref(), rules);
             }
 

@@ -91,14 +91,14 @@ pub fn serve(
             stop.clone(),
         );
         let loading = stop.run_until_cancelled(async {
-            scorer.scoring().replicas().ready().await;
+            scorer.scoring().replicas().ready(&stores).await;
             is_loaded.store(true, Ordering::Relaxed);
         });
 
         let service = GrpcService {
             scorer: Arc::clone(&scorer),
             routes,
-            stores,
+            stores: stores.clone(),
             stop: stop.clone(),
         };
         let metrics = scorer.metrics().clone();

@@ -38,8 +38,7 @@ pub(crate) enum SeenPrompt {
 
 /// A prompt of a known model. Its text may be tokenised only in part.
 pub(crate) struct ReadPrompt {
-    pub(crate) model: String,
-    pub(crate) lora: Option<Lora>,
+    pub(crate) target: Target,
     pub(crate) prepared: Prepared,
 }
 
@@ -74,18 +73,10 @@ impl SeenPrompt {
 
     fn bytes(&self) -> usize {
         match self {
-            Self::Read(read) => prepared_bytes(&read.prepared) + lora_bytes(read.lora.as_ref()),
+            Self::Read(read) => {
+                prepared_bytes(&read.prepared) + lora_bytes(read.target.lora.as_ref())
+            }
             Self::Unread(unread) => unread.bytes(),
-        }
-    }
-}
-
-impl ReadPrompt {
-    pub(crate) fn new(target: Target, prepared: Prepared) -> Self {
-        Self {
-            model: target.model,
-            lora: target.lora,
-            prepared,
         }
     }
 }

@@ -57,7 +57,7 @@ pub(crate) fn endpoints(
 
     let view = View::of(&engines.replicas);
     let directories = view.directories();
-    let mut listed = listed_after(&directories, filter, after.as_ref());
+    let mut listed = listed_after(engines, &directories, filter, after.as_ref());
     let has_more = listed.len() > size;
     listed.truncate(size);
 
@@ -100,14 +100,17 @@ pub fn index_listing(engines: &Engines) -> Result<(Vec<EndpointInfo>, StatsRespo
 
 /// The publishers that pass the filter, each with its store's index, in the order of the list.
 fn listed_after<'a>(
+    engines: &Engines,
     directories: &'a Directories<'_>,
     filter: &EndpointFilter,
     after: Option<&ListCursor>,
 ) -> Vec<(usize, &'a KnownPublisher)> {
+    let is_covered = engines.covered_by(&filter.model, directories);
+
     let mut listed = Vec::new();
     for (store, directory) in directories.iter().enumerate() {
         for known in directory.publishers_from(after.map(|after| &after.name)) {
-            let is_wanted = (filter.model.is_empty() || known.serves(&filter.model))
+            let is_wanted = (filter.model.is_empty() || is_covered(known))
                 && (filter.cluster.is_empty() || known.name.endpoint.cluster() == filter.cluster)
                 && after.is_none_or(|after| after.is_before(store, known));
             if is_wanted {
@@ -293,6 +296,14 @@ fn models(engines: &Engines, directories: &Directories<'_>) -> Vec<ModelInfo> {
     names.extend(served.bases().map(|(name, _)| name).filter(has_finding));
     names.extend(catalog.models().map(|model| model.name.as_str()));
 
+    // A model with events is listed only under its stored names.
+    for stored in directories.models() {
+        let base = served.names.base(stored);
+        if !directories.know_model(base) {
+            names.remove(base);
+        }
+    }
+
     let info = |name| {
         let publishers = publishers.get(name).copied().unwrap_or(0);
         model_info(engines, directories, name, publishers)
@@ -303,9 +314,13 @@ fn models(engines: &Engines, directories: &Directories<'_>) -> Vec<ModelInfo> {
 fn model_info(
     engines: &Engines,
     directories: &Directories<'_>,
-    name: &str,
+    stored: &str,
     publishers: u64,
 ) -> ModelInfo {
+    let served = engines.served();
+    let base = served.find(stored).map_or(stored, |(base, ..)| base);
+    let name = engines.tokenizer_name(base, stored);
+
     let loaded = engines.models.library().known(name);
     let catalog = engines.models.catalog();
     let configured = catalog.find(name);
@@ -341,9 +356,9 @@ fn model_info(
         Some(Ok(loaded)) => loaded.commit.as_ref(),
         _ => None,
     };
-    let spaces = directories.spaces(name).into_iter();
+    let spaces = directories.spaces(stored).into_iter();
     ModelInfo {
-        name: name.to_owned(),
+        name: stored.to_owned(),
         publishers,
         spaces: spaces.map(|space| (&**space).into()).collect(),
         tokenizer,
@@ -356,7 +371,7 @@ fn model_info(
         tokens_from_engines,
         engine_error: engine_error.unwrap_or_default(),
         commit: commit.map_or_else(String::new, |commit| commit.as_ref().to_owned()),
-        renderings: renderings(engines, directories, name),
+        renderings: renderings(engines, directories, name, stored),
     }
 }
 
@@ -380,10 +395,17 @@ fn chat_problem(engines: &Engines, name: &str, model: &Arc<Model>) -> Option<Str
     renderings.map(|id| id.rules).find_map(problem)
 }
 
-fn renderings(engines: &Engines, directories: &Directories<'_>, name: &str) -> Vec<ModelRendering> {
+fn renderings(
+    engines: &Engines,
+    directories: &Directories<'_>,
+    name: &str,
+    stored: &str,
+) -> Vec<ModelRendering> {
     let all = CandidateSet::new(&[]);
     let describe = |rendering: Rendering| {
-        let sizes = block_sizes(directories, &all, name, |address| rendering.covers(address));
+        let sizes = block_sizes(directories, &all, stored, |address| {
+            rendering.covers(address)
+        });
         ModelRendering {
             engine: rendering.rules.to_string(),
             block_sizes: sizes.into_iter().collect(),

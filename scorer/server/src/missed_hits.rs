@@ -49,7 +49,8 @@ pub(crate) fn note_missed_hit(resolver: &Resolver, decision: &mut Decision) {
     );
     let bounds = target
         .ok()
-        .and_then(|target| UpperBounds::of(&resolver.engines, &target.model));
+        .map(|target| target.model_at(&resolver.engines, computing))
+        .and_then(|model| UpperBounds::of(&resolver.engines, &model));
     decision.upper_bound = bounds.is_some_and(|bounds| bounds.applies_to(computing));
 }
 

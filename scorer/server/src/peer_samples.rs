@@ -42,9 +42,49 @@ struct SampleCopy {
     keys: HashSet<u32>,
     /// By base model.
     spaces: BTreeMap<String, Vec<Arc<KeySpace>>>,
+    /// The further names under which the peer serves these models.
+    other_names: BTreeMap<String, Vec<String>>,
     read_at: Option<Instant>,
     /// From `read_at` until the next read is due.
     pause: Duration,
+}
+
+/// The model of a query, as peers are searched for it.
+#[derive(Default)]
+pub(crate) struct WantedModel<'a> {
+    /// The queried name, and its aliases.
+    pub(crate) names: Vec<&'a str>,
+    /// It counts at the peers that tell no other names for it, as those of version 0.2.0.
+    pub(crate) stored_here: Option<&'a str>,
+}
+
+impl SampleCopy {
+    /// A space may come twice.
+    fn spaces_of<'a>(
+        &'a self,
+        wanted: &'a WantedModel<'a>,
+    ) -> impl Iterator<Item = &'a Arc<KeySpace>> {
+        let by_other_name = self
+            .other_names
+            .iter()
+            .filter(|(_, others)| {
+                others
+                    .iter()
+                    .any(|other| wanted.names.contains(&other.as_str()))
+            })
+            .map(|(stored, _)| stored.as_str());
+        let guessed = wanted
+            .stored_here
+            .filter(|stored| !self.other_names.contains_key(*stored));
+
+        let stored = wanted
+            .names
+            .iter()
+            .copied()
+            .chain(by_other_name)
+            .chain(guessed);
+        stored.filter_map(|name| self.spaces.get(name)).flatten()
+    }
 }
 
 /// A prompt's keys under one plan, as far as they can be in a sample.
@@ -100,6 +140,10 @@ impl PeerSample {
                 of_model.push(Arc::new(space));
             }
         }
+        let models = sample.models.iter().take(SPACES_MAX);
+        copy.other_names = models
+            .map(|names| (names.model.clone(), names.other_names.clone()))
+            .collect();
         copy.read_at = Some(Instant::now());
         copy.pause = pause_after(sample);
     }
@@ -120,8 +164,7 @@ impl PeerSample {
         Instant::now() >= self.lost_at()
     }
 
-    /// `names` are those of one base model.
-    pub(crate) fn standing(&self, names: &[&str]) -> v1::PeerStanding {
+    pub(crate) fn standing(&self, names: &WantedModel<'_>) -> v1::PeerStanding {
         let is_lost = self.is_lost();
         let copy = self.copy.read();
         let state = match copy.read_at {
@@ -134,12 +177,12 @@ impl PeerSample {
             cluster: self.name.clone(),
             state: state.into(),
             age_ms: copy.read_at.unwrap_or(self.listed_at).elapsed().as_millis() as u64,
-            has_model: names.iter().any(|name| copy.spaces.contains_key(*name)),
+            has_model: copy.spaces_of(names).next().is_some(),
         }
     }
 
     fn stats(&self) -> v1::PeerStats {
-        let standing = self.standing(&[]);
+        let standing = self.standing(&WantedModel::default());
         let copy = self.copy.read();
         v1::PeerStats {
             cluster: standing.cluster,
@@ -151,11 +194,8 @@ impl PeerSample {
         }
     }
 
-    /// The key spaces of a base model with these names.
-    pub(crate) fn spaces(&self, names: &[&str]) -> Vec<Arc<KeySpace>> {
-        let copy = self.copy.read();
-        let by_name = names.iter().filter_map(|name| copy.spaces.get(*name));
-        by_name.flatten().cloned().collect()
+    pub(crate) fn spaces(&self, names: &WantedModel<'_>) -> Vec<Arc<KeySpace>> {
+        self.copy.read().spaces_of(names).cloned().collect()
     }
 
     pub(crate) fn bounds(&self, prompt: &SampledPrompt) -> MatchBounds {
@@ -213,10 +253,12 @@ impl PeerSamples {
     }
 
     pub(crate) fn know_model(&self, model: &str) -> bool {
+        let wanted = WantedModel {
+            names: vec![model],
+            stored_here: None,
+        };
         let peers = self.0.load();
-        peers
-            .iter()
-            .any(|peer| peer.copy.read().spaces.contains_key(model))
+        peers.iter().any(|peer| peer.standing(&wanted).has_model)
     }
 
     pub(crate) fn stats(&self) -> Vec<v1::PeerStats> {

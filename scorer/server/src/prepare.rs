@@ -80,7 +80,7 @@ pub(crate) fn read_again(
         rendering.as_ref(),
         &mut None,
     )?;
-    Ok(ReadPrompt::new(target, prepared))
+    Ok(ReadPrompt { target, prepared })
 }
 
 /// Fails before the body is parsed, so that the fallback by text is the only one to parse it.
@@ -97,6 +97,7 @@ fn fail_early_without_tokenizer(
     let view = View::of(&resolver.replicas);
     let rules = rendering.map(|rendering| rendering.rules);
     let target = Target::of_body(resolver, &view.directories(), model, None, false, rules)?;
+    let target = target.within(resolver, rendering);
     // A completion may bring its token ids.
     if !matches!(input, Input::Completion(_)) {
         let rules = resolver.engines.rules_for(&target.model, rendering);

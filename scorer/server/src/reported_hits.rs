@@ -130,22 +130,21 @@ impl Hit {
         let api = APIS.iter().position(|api| *api == prediction.api)?;
         let view = View::of(&resolver.replicas);
         let target = Target::resolve(resolver, &view.directories(), &decision.model, None).ok()?;
-        let rendering = resolver
-            .engines
-            .rendering_at(&target.model, &chosen.address);
+        let model = target.model_at(&resolver.engines, &chosen.address);
+        let rendering = resolver.engines.rendering_at(&model, &chosen.address);
 
         let others = [Some(chosen.requests), chosen.running, chosen.waiting];
         let is_idle = others.into_iter().flatten().all(|count| count == 0);
         let is_undisturbed = is_idle && !prediction.several_ranks;
         // While the scorer itself lowers trust, that says nothing about the engine's events.
         let agreement = &resolver.engines.agreement;
-        let is_doubted = agreement.is_doubted(&target.model, rendering, APIS[api]);
+        let is_doubted = agreement.is_doubted(&model, rendering, APIS[api]);
         let has_events = !decision.learning && (prediction.exact || is_doubted);
 
         let is_conclusive = match verdict {
             Verdict::Same => true,
             Verdict::Shorter => {
-                let bounds = UpperBounds::of(&resolver.engines, &target.model);
+                let bounds = UpperBounds::of(&resolver.engines, &model);
                 is_undisturbed && !bounds.is_some_and(|bounds| bounds.applies_to(&chosen.address))
             }
             Verdict::Longer(_) => {
@@ -156,7 +155,7 @@ impl Hit {
         };
 
         Some(Self {
-            model: target.model,
+            model,
             rendering,
             api,
             counts: HitDifference {

@@ -10,7 +10,7 @@ use scorer_replica::Replicas;
 use serde::Deserialize;
 
 use crate::catalog::{ModelCatalog, ModelSettings};
-use crate::engines::{Engines, Rendering};
+use crate::engines::{Engines, ModelPart, Rendering};
 use crate::error::ScoreError;
 use crate::models::Models;
 use crate::peer_samples::PeerSamples;
@@ -39,15 +39,67 @@ impl Resolver {
     }
 }
 
-#[derive(Debug)]
+/// `engines::names` explains the three names.
+#[derive(Debug, Clone)]
 pub(crate) struct Target {
+    /// For an adapter, a name of its base model.
+    pub(crate) queried: String,
+    /// The base name.
     pub(crate) model: String,
+    pub(crate) stored: String,
     /// The adapter, with its configured id and path.
     pub(crate) lora: Option<Lora>,
     pub(crate) configured: Option<Arc<ModelSettings>>,
 }
 
 impl Target {
+    pub(crate) fn new(
+        resolver: &Resolver,
+        queried: String,
+        part: &ModelPart,
+        lora: Option<Lora>,
+    ) -> Self {
+        // Ingestors go by the stored name's settings.
+        let catalog = resolver.models.catalog();
+        let found = catalog
+            .find(&part.stored)
+            .or_else(|| catalog.find(&part.base));
+        let configured = found.map(|(found, _)| Arc::clone(found));
+
+        // The configuration adds an adapter's id and path.
+        let lora = lora.map(|lora| {
+            let adapter = configured
+                .as_ref()
+                .and_then(|found| found.adapter(&lora.name));
+            adapter.cloned().unwrap_or(lora)
+        });
+        Self {
+            queried,
+            model: resolver
+                .engines
+                .tokenizer_name(&part.base, &part.stored)
+                .to_owned(),
+            stored: part.stored.clone(),
+            lora,
+            configured,
+        }
+    }
+
+    /// The same name for the engines of `rendering`. A resolved target is that of the largest part.
+    pub(crate) fn within(self, resolver: &Resolver, rendering: Option<&Rendering>) -> Self {
+        match rendering.and_then(|rendering| rendering.part.as_ref()) {
+            Some(part) => Self::new(resolver, self.queried, part, self.lora),
+            None => self,
+        }
+    }
+
+    /// The base name of one engine.
+    pub(crate) fn model_at(&self, engines: &Engines, address: &str) -> String {
+        let served = engines.served();
+        let base = served.names.base_at(&self.queried, address);
+        engines.tokenizer_name(base, &self.stored).to_owned()
+    }
+
     /// The model and the adapter that the query names, or else its body.
     pub(crate) fn of_query(
         resolver: &Resolver,
@@ -65,7 +117,7 @@ impl Target {
 
         let view = View::of(&resolver.replicas);
         let directories = view.directories();
-        if is_body && lora.is_none() {
+        let target = if is_body && lora.is_none() {
             let lora_path = parsed.lora_path();
             let rules = rendering.map(|rendering| rendering.rules);
             Self::of_body(
@@ -78,7 +130,8 @@ impl Target {
             )
         } else {
             Self::resolve(resolver, &directories, model, lora)
-        }
+        };
+        Ok(target?.within(resolver, rendering))
     }
 
     /// Resolves aliases and adapters: by the configuration, then by what endpoints have announced,
@@ -91,14 +144,18 @@ impl Target {
         lora: Option<&str>,
     ) -> Result<Self, ScoreError> {
         let catalog = resolver.models.catalog();
+        let served = resolver.engines.served();
         let model = match model {
-            "" => only(known(&catalog, directories)).ok_or(ScoreError::ModelMissing)?,
+            "" => {
+                let common = served.names.common_name(&known(&catalog, directories));
+                common.ok_or(ScoreError::ModelMissing)?
+            }
             model => model,
         };
 
-        let (model, named_adapter) = if let Some((found, adapter)) = catalog.find(model) {
+        let (queried, named_adapter) = if let Some((found, adapter)) = catalog.find(model) {
             (found.name.clone(), adapter.cloned())
-        } else if let Some(found) = announced(directories, model)? {
+        } else if let Some(found) = announced(resolver, directories, model)? {
             found
         } else if let Some(found) = listed(resolver, directories, model) {
             found
@@ -107,18 +164,14 @@ impl Target {
         } else {
             return Err(unknown(&catalog, directories, model));
         };
+        let lora = lora.map(Lora::named).or(named_adapter);
 
-        // The configuration adds an adapter's id and path.
-        let configured = catalog.find(&model).map(|(found, _)| found);
-        let lora = lora.map(Lora::named).or(named_adapter).map(|lora| {
-            let adapter = configured.and_then(|found| found.adapter(&lora.name));
-            adapter.cloned().unwrap_or(lora)
-        });
-        Ok(Self {
-            model,
-            lora,
-            configured: configured.cloned(),
-        })
+        let parts = served.names.indexed_parts(&queried, directories);
+        let part = parts
+            .first()
+            .or_else(|| served.names.expected_part(&queried));
+        let part = part.map_or_else(|| Arc::new(ModelPart::unlisted(&queried)), Arc::clone);
+        Ok(Self::new(resolver, queried, &part, lora))
     }
 
     /// Reads the names as SGLang does, if it serves the model: only `base:adapter` or `lora_path`
@@ -152,16 +205,16 @@ impl Target {
         };
 
         if !selects_adapter {
-            return resolve(&target.model, None);
+            return resolve(&target.queried, None);
         }
         let adapter = adapter.map(str::trim).filter(|name| !name.is_empty());
-        resolve(&target.model, adapter.or(lora_path))
+        resolve(&target.queried, adapter.or(lora_path))
     }
 
     /// The spaces in which the query's blocks can have keys.
     pub(crate) fn spaces(&self, directories: &Directories<'_>) -> Vec<Arc<KeySpace>> {
         directories
-            .spaces(&self.model)
+            .spaces(&self.stored)
             .into_iter()
             .filter(|space| self.fits(space))
             .cloned()
@@ -174,7 +227,7 @@ impl Target {
         let config = self.configured.as_ref()?;
         Some(Arc::new(KeySpace {
             profile: config.profile,
-            model: self.model.clone(),
+            model: self.stored.clone(),
             lora: self.lora.as_ref().map(|lora| lora.name.clone()),
             block_size: config.block_size?,
             extras: Extras::Published,
@@ -221,18 +274,27 @@ impl Target {
 
 /// Resolves a name that is not configured to an announced base model or adapter.
 fn announced(
+    resolver: &Resolver,
     directories: &Directories<'_>,
     name: &str,
 ) -> Result<Option<(String, Option<Lora>)>, ScoreError> {
-    if directories.know_model(name) {
+    let served = resolver.engines.served();
+    let names = &served.names;
+    if directories.know_model(name) || !names.indexed_parts(name, directories).is_empty() {
         return Ok(Some((name.to_owned(), None)));
     }
 
-    let mut models = directories.models_with_adapter(name).into_iter();
-    match (models.next(), models.next()) {
-        (Some(_), Some(_)) => Err(ambiguous(directories, name)),
-        (base, _) => Ok(base.map(|base| (base.to_owned(), Some(Lora::named(name))))),
+    let with_events = directories.models_with_adapter(name);
+    if with_events.is_empty() {
+        return Ok(None);
     }
+
+    // During a rollout, an adapter has several base models with a name in common.
+    let model = names
+        .common_name(&(&with_events | &names.parents(name)))
+        .or_else(|| names.common_name(&with_events))
+        .ok_or_else(|| ambiguous(directories, name))?;
+    Ok(Some((model.to_owned(), Some(Lora::named(name)))))
 }
 
 /// Resolves a name that engines list. A model without events or a tokenizer stays unknown.
@@ -242,19 +304,18 @@ fn listed(
     name: &str,
 ) -> Option<(String, Option<Lora>)> {
     let served = resolver.engines.served();
-    let (first, base, is_adapter) = served.find(name)?;
-    let mut names = base.names.iter();
-
-    let model = if resolver.models.catalog().find(first).is_some() {
-        first
-    } else if let Some(with_events) = names.find(|name| directories.know_model(name)) {
-        with_events
-    } else if resolver.models.library().loaded(first).is_some() {
-        first
+    let names = &served.names;
+    let (base, _, is_adapter) = served.find(name)?;
+    let model = if is_adapter {
+        names.common_name(&names.parents(name))?
     } else {
-        return None;
+        name
     };
-    Some((model.to_owned(), is_adapter.then(|| Lora::named(name))))
+
+    let is_known = resolver.models.catalog().find(base).is_some()
+        || !names.indexed_parts(model, directories).is_empty()
+        || resolver.models.library().loaded(base).is_some();
+    is_known.then(|| (model.to_owned(), is_adapter.then(|| Lora::named(name))))
 }
 
 fn ambiguous(directories: &Directories<'_>, lora: &str) -> ScoreError {

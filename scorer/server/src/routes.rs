@@ -20,9 +20,7 @@ use common_live::DrainStore;
 use common_server::http::error_code;
 use futures::future::{BoxFuture, join_all};
 use indexer_store::IndexWriter;
-use proto_api::{
-    Failure, InvalidRoute, RecordRoute, RemoveEndpoint, RouteClaim, RouteEndpoint, limits,
-};
+use proto_api::{Failure, InvalidRoute, RecordRoute, RemoveEndpoint, RouteClaim, limits};
 use proto_model::{Ancestry, Batch, Command, Revision, RouteKind, RouteRecorded, Sweep, Timestamp};
 use scorer_replica::{Replica, Replicas};
 use tokio::time::{Instant, sleep, timeout};
@@ -205,7 +203,8 @@ impl Routes {
         route: RecordRoute,
         timeout: Option<Duration>,
     ) -> Result<Revision, RouteError> {
-        let (replica, queue) = self.store(&route.endpoint)?;
+        let store = names::store_of_route(self.writable()?, &self.cluster, &route.endpoint)?;
+        let (replica, queue) = self.store(store)?;
         let publisher = {
             let content = replica.content();
             let directory = content.directory();
@@ -242,19 +241,24 @@ impl Routes {
         removed: RemoveEndpoint,
         timeout: Option<Duration>,
     ) -> Result<Revision, RouteError> {
-        let (replica, queue) = self.store(&removed.endpoint)?;
-        let endpoints = {
+        let mut endpoints = Vec::new();
+        for store in names::stores_of_removal(self.writable()?, &self.cluster, &removed.endpoint)? {
+            let (replica, queue) = self.store(store)?;
             let content = replica.content();
             let directory = content.directory();
-            NamedEndpoint::new(&directory, replica, &self.cluster, &removed.endpoint)?
-                .endpoints(removed.rank)
-        };
+            let named = NamedEndpoint::new(&directory, replica, &self.cluster, &removed.endpoint)?;
+            for endpoint in named.endpoints(removed.rank) {
+                endpoints.push((queue, endpoint));
+            }
+        }
 
         let until = self.deadline_for(timeout);
         let rank = removed.rank;
-        let appends = endpoints.into_iter().map(|endpoint| {
-            queue.append_for_caller(Command::EndpointRemoved { endpoint, rank }, until)
-        });
+        let mut appends = Vec::new();
+        for (queue, endpoint) in endpoints {
+            appends
+                .push(queue.append_for_caller(Command::EndpointRemoved { endpoint, rank }, until));
+        }
 
         let mut last = Revision(0);
         for appended in join_all(appends).await {
@@ -263,13 +267,15 @@ impl Routes {
         Ok(last)
     }
 
-    /// The replica and the queue of the store that the endpoint belongs to.
-    fn store(&self, endpoint: &RouteEndpoint) -> Result<(&Replica, &Queue), RouteError> {
+    fn writable(&self) -> Result<&Replicas, RouteError> {
         if self.queues.is_empty() {
             return Err(RouteError::Refusing);
         }
+        Ok(&self.replicas)
+    }
 
-        let store = names::store_of(&self.replicas, &self.cluster, endpoint)?;
+    /// The replica and the queue of the store at this position.
+    fn store(&self, store: usize) -> Result<(&Replica, &Queue), RouteError> {
         let mut stores = self.replicas.iter().zip(&self.queues);
         let (replica, queue) = stores.nth(store).ok_or(RouteError::Refusing)?;
         Ok((replica, queue))

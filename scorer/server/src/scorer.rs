@@ -157,6 +157,7 @@ impl Scorer {
 
         Ok(KeySample {
             cluster: self.engines().settings.cluster.clone(),
+            models: self.engines().other_names(),
             ..self.key_sampler.read(after)
         })
     }
@@ -167,7 +168,7 @@ impl Scorer {
         let view = View::of(replicas);
         let base_model = |name: &str| {
             let target = Target::resolve(&self.scoring.resolver, &view.directories(), name, None);
-            Some(target.ok()?.model)
+            Some(target.ok()?.stored)
         };
 
         // The index must not wait for the sums, so the names are copied.
@@ -266,7 +267,7 @@ impl Scorer {
                 false,
                 None,
             );
-            Some((name.clone(), target.ok()?.model))
+            Some((name.clone(), target.ok()?.stored))
         };
         names.into_iter().filter_map(with_base).collect()
     }

@@ -5,7 +5,7 @@
 //!                                     └─ key space 2: keys ─ lookup ─┴─ answer
 //! ```
 //! Each lookup runs in the index of every followed store. Where the engines of a model render
-//! prompts differently, all this runs once for each rendering (`mixed_pool`).
+//! prompts differently or differ in their names, all this runs once for each group (`mixed_pool`).
 
 mod answer;
 mod estimate;
@@ -32,7 +32,7 @@ use scorer_replica::{KnownPublisher, Replicas};
 
 use crate::candidates::CandidateSet;
 use crate::catalog::{ModelCatalog, ModelsSettings};
-use crate::engines::{Engines, Rendering, RenderingId};
+use crate::engines::{Engines, ModelPart, Rendering, RenderingId};
 use crate::error::ScoreError;
 use crate::inbox::{Inbox, ReadPrompt, SeenPrompt};
 use crate::models::Models;
@@ -145,9 +145,19 @@ impl Scoring {
     }
 
     /// Scores `input`, which replaces the query's own input. Does no I/O, but may compute for long.
-    /// All endpoints get the rendering of most of the model's engines.
     pub fn score(&self, query: &ScoreQuery, input: Input) -> Result<Outcome, ScoreError> {
-        self.score_within(query, None, input)
+        let renderings = renderings_for(&self.resolver, query, &input);
+        if renderings.is_empty() {
+            return self.score_within(query, None, input);
+        }
+
+        let results = renderings.iter().map(|rendering| {
+            (
+                rendering,
+                self.score_within(query, Some(rendering), input.clone()),
+            )
+        });
+        merge_renderings(query, results)
     }
 
     /// With a `rendering`, scores only its engines, by its rules.
@@ -198,19 +208,15 @@ impl Scoring {
         api: &str,
         prompt: ReadPrompt,
     ) -> Result<Outcome, ScoreError> {
-        let id = self.engines().rendering_for(&prompt.model, rendering);
-        let is_doubted = self.engines().agreement.is_doubted(&prompt.model, id, api);
+        let id = self
+            .engines()
+            .rendering_for(&prompt.target.model, rendering);
+        let is_doubted = self
+            .engines()
+            .agreement
+            .is_doubted(&prompt.target.model, id, api);
 
-        let target = Target {
-            configured: self
-                .models()
-                .catalog()
-                .find(&prompt.model)
-                .map(|(model, _)| Arc::clone(model)),
-            model: prompt.model,
-            lora: prompt.lora,
-        };
-        self.score_prepared(query, rendering, target, prompt.prepared, is_doubted)
+        self.score_prepared(query, rendering, prompt.target, prompt.prepared, is_doubted)
     }
 
     /// Looks the prompt up, and keeps it for linking.
@@ -230,7 +236,7 @@ impl Scoring {
         }
 
         self.inbox
-            .push(SeenPrompt::Read(ReadPrompt::new(target, prepared)));
+            .push(SeenPrompt::Read(ReadPrompt { target, prepared }));
         Ok(outcome)
     }
 
@@ -253,7 +259,7 @@ impl Scoring {
         } else {
             &query.candidates
         };
-        let holders = |known: &KnownPublisher| holders_of_model(known, &target.model);
+        let holders = |known: &KnownPublisher| holders_of_model(known, &target.stored);
         let candidates = CandidateSet::new(named);
         let queries = IndexQuery::of_all(&view, &candidates, holders);
 
@@ -295,10 +301,16 @@ impl Scoring {
             &mut warnings,
         );
 
-        let trust = TrustBasis::new(self.engines(), &target.model, has_other_tokens);
+        let trust = TrustBasis::new(
+            self.engines(),
+            &target.model,
+            &target.stored,
+            has_other_tokens,
+        );
         let mut listing = Listing::new(&candidates, Some(&trust), query, warnings);
         let rows = StoreRows {
             scoring: self,
+            part: rendering.and_then(|rendering| rendering.part.as_deref()),
             query,
             candidates: &candidates,
             plans: &plans,
@@ -423,6 +435,7 @@ fn key_plans(
 /// Turns the matches in one store into rows of the answer.
 struct StoreRows<'a> {
     scoring: &'a Scoring,
+    part: Option<&'a ModelPart>,
     query: &'a ScoreQuery,
     candidates: &'a CandidateSet<'a>,
     plans: &'a [KeyPlan],
@@ -465,11 +478,15 @@ impl StoreRows<'_> {
         let gpu_size = keys::gpu_block_size(spaces.clone());
         let on_gpu = spaces.filter(|space| gpu_size.is_none_or(|size| size == space.block_size));
         let common_format = BlockFormat::of_all(on_gpu.map(|space| &**space));
-        let model = &self.source.target.model;
+        let model = &self.source.target.stored;
         listing.add(store.content, &directory, rows, |known| {
             let space = known.spaces.iter().find(|space| space.model == *model);
             let format = space.map(|space| (&**space).into()).or(common_format);
-            known.serves(model).then(|| Row::unmatched(known, format))
+            let is_covered = known.serves(model)
+                && self
+                    .part
+                    .is_none_or(|part| part.covers(known.name.endpoint.address()));
+            is_covered.then(|| Row::unmatched(known, format))
         });
     }
 }

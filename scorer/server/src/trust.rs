@@ -24,6 +24,7 @@ pub(crate) struct EngineTrust {
 /// The facts about a model's engines that the index does not have.
 pub(crate) struct TrustBasis<'a> {
     engines: &'a Engines,
+    /// The stored name.
     model: &'a str,
     has_other_tokens: bool,
     upper_bounds: Option<UpperBounds>,
@@ -43,12 +44,17 @@ pub(crate) struct StoreTrust<'a> {
 
 impl<'a> TrustBasis<'a> {
     /// `has_other_tokens`: the engines disagree with the scorer about the prompts that are scored.
-    pub(crate) fn new(engines: &'a Engines, model: &'a str, has_other_tokens: bool) -> Self {
+    pub(crate) fn new(
+        engines: &'a Engines,
+        base: &str,
+        model: &'a str,
+        has_other_tokens: bool,
+    ) -> Self {
         Self {
             engines,
             model,
             has_other_tokens,
-            upper_bounds: UpperBounds::of(engines, model),
+            upper_bounds: UpperBounds::of(engines, base),
             now: Instant::now(),
         }
     }
@@ -159,13 +165,17 @@ impl EngineTrust {
         known: &KnownPublisher,
     ) -> Self {
         let model = known.model();
-        let rendering = engines.rendering_at(model, known.name.endpoint.address());
+        let address = known.name.endpoint.address();
+        let served = engines.served();
+        let base = engines.tokenizer_name(served.names.base_at(model, address), model);
+
+        let rendering = engines.rendering_at(base, address);
         let agreement = &engines.agreement;
         let has_other_tokens = APIS
             .iter()
-            .any(|api| agreement.is_doubted(model, rendering, api));
+            .any(|api| agreement.is_doubted(base, rendering, api));
 
-        let basis = TrustBasis::new(engines, model, has_other_tokens);
+        let basis = TrustBasis::new(engines, base, model, has_other_tokens);
         let mut trust = basis
             .in_store(&view.contents()[store], &directories[store])
             .of(known);

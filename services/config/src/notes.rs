@@ -3,6 +3,7 @@
 
 use common_server::access::check_clients;
 use futures::future::BoxFuture;
+use indexer_store::{Backend, RedisSource};
 
 use crate::config::Config;
 
@@ -18,6 +19,7 @@ impl Config {
             notes.extend(self.ingest.note().map(str::to_owned));
             notes.extend(unread_variables(&of_commands));
             notes.extend(empty_variables());
+            notes.extend(uninherited_store_settings(self));
 
             if let Some(file) = &self.access.clients {
                 notes.extend(check_clients(file).await.unwrap_or_default());
@@ -30,6 +32,29 @@ impl Config {
             notes
         })
     }
+}
+
+/// Notes on what section `store` sets, and an entry of `scorer.stores` lacks.
+fn uninherited_store_settings(config: &Config) -> Vec<String> {
+    let store = &config.store;
+    let has_credentials = |redis: &RedisSource| redis.password_file.is_some() || redis.ca.is_some();
+    let has_prefix = |redis: &RedisSource| redis.prefix != RedisSource::default().prefix;
+
+    let mut notes = Vec::new();
+    for (index, entry) in config.scorer.stores.iter().enumerate() {
+        let lacks = |has: fn(&RedisSource) -> bool| has(&store.redis) && !has(&entry.redis);
+        let key = match entry.backend {
+            Backend::Raft if store.tls.ca.is_some() && entry.tls.ca.is_none() => "tls",
+            Backend::Redis if lacks(has_credentials) || lacks(has_prefix) => "redis",
+            Backend::Redis if store.blocks.is_some() && entry.blocks.is_none() => "blocks",
+            _ => continue,
+        };
+        notes.push(format!(
+            "store.{key} does not apply to scorer.stores.{index}; if that store needs it, repeat it \
+             in scorer.stores.{index}.{key}"
+        ));
+    }
+    notes
 }
 
 /// Notes on variables that look like ours, but that no command and no setting reads.
@@ -97,5 +122,32 @@ fn collect_variables(name: &str, value: &serde_json::Value, found: &mut Vec<Stri
             }
         }
         _ => found.push(name.to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn store_settings_that_an_entry_lacks_are_noted_with_their_place() {
+        let config = json!({
+            "store": {"tls": {"ca": "ca.crt"}, "redis": {"password_file": "secret"}},
+            "scorer": {"stores": [
+                {"backend": "raft", "tls": {"ca": "other.crt"}},
+                {"backend": "raft"},
+                {"backend": "redis"},
+            ]},
+        });
+
+        let notes = uninherited_store_settings(&serde_json::from_value(config).unwrap());
+
+        let places: Vec<_> = notes
+            .iter()
+            .filter_map(|note| note.rsplit(' ').next())
+            .collect();
+        assert_eq!(places, ["scorer.stores.1.tls", "scorer.stores.2.redis"]);
     }
 }

@@ -74,6 +74,9 @@ pub fn models_settings(config: &Config) -> Result<ModelsSettings> {
             hasher: hasher(model)?,
             block_size: model.block_size,
             eagle: model.eagle,
+            has_event_settings: model.gpu_only
+                || model.reports_reuse
+                || model.profile == proto_model::Profile::Engine,
             adapters: model.adapters.clone(),
         });
     }

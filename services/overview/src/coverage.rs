@@ -77,10 +77,15 @@ impl Coverage {
 
         let engines = pooled_engines(reports, pool);
         let heard = HeardEngines::of(index, reports);
+        let clusters: BTreeSet<_> = engines.iter().filter_map(|engine| engine.cluster).collect();
         let unindexed = engines.iter().filter_map(|engine| {
             Some(UnindexedEngine {
                 absence: heard.absence_of(engine)?,
-                name: engine.name(),
+                name: if clusters.len() > 1 {
+                    engine.qualified_name()
+                } else {
+                    engine.name()
+                },
                 address: engine.address,
                 model: engine.model().map(str::to_owned),
                 has_picker: engine.at_picker.is_some(),
@@ -95,6 +100,16 @@ impl Coverage {
             unindexed,
             has_events: !heard.models.is_empty(),
         }
+    }
+
+    /// A store that is not loaded has one finding, and nothing is known of its engines.
+    pub(crate) fn excuse_stores(&mut self, clusters: &BTreeSet<&str>) {
+        self.unindexed.retain(|engine| {
+            !engine
+                .cluster
+                .as_deref()
+                .is_some_and(|own| clusters.contains(own))
+        });
     }
 
     /// Must be called regularly.

@@ -13,6 +13,7 @@ mod publishers;
 mod scorer;
 mod shared_store;
 mod trust;
+mod unreported_stores;
 mod unused;
 
 use std::collections::BTreeSet;
@@ -30,6 +31,7 @@ use scorer_server::SharedTierSettings;
 pub use self::pool::{examine_pool_troubles, refuses_all_requests};
 pub(crate) use self::processes::{of_processes, reaches_no_scorer, unreached_scorers};
 pub use self::shared_store::SharedStoreCheck;
+pub(crate) use self::unreported_stores::{NamedStore, unreported_stores};
 use crate::cluster::{Backlog, PickerPools};
 use crate::coverage::Coverage;
 use crate::learning::{FleetLearning, waits_for_prompts};
@@ -169,6 +171,13 @@ fn examine_publishers(
         return Vec::new();
     }
 
+    // The engines may be in a store that is not loaded.
+    let is_loaded = stats.state() != ReplicaState::Starting
+        && stores_in_state(stats, ReplicaState::Starting).is_empty();
+    if !has_heard_events && !is_loaded {
+        return Vec::new();
+    }
+
     // Without any endpoint, an ingestor's findings are more specific than "no publisher".
     let reports = &evidence.ingestors;
     if endpoints.is_empty() && reports.iter().any(|report| !report.findings.is_empty()) {
@@ -181,6 +190,7 @@ fn examine_publishers(
         .any(|finding| finding.subject.starts_with(STORE_FULL));
     let mut context = ingestors::publisher_context(reports, stats.left_out > 0 || is_store_full);
     context.is_scorer_stale = stats.state() == ReplicaState::Stale;
+    context.live_stores = stores_in_state(stats, ReplicaState::Live);
     let pooled = evidence.pool.iter().flat_map(|pool| &pool.endpoints);
     let peers = pooled.filter(|endpoint| endpoint.peer.is_some());
     context.peers = peers.map(|peer| peer.address.to_string()).collect();
@@ -189,6 +199,18 @@ fn examine_publishers(
 
     let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     publishers::endpoints(endpoints, now_s, evidence.silent_after_s, &context)
+}
+
+/// Their names. Empty for a scorer with one store.
+pub(crate) fn stores_in_state(stats: &StatsResponse, state: ReplicaState) -> BTreeSet<&str> {
+    let stores = stats
+        .stores
+        .iter()
+        .filter_map(|store| store.standing.as_ref());
+    stores
+        .filter(|store| store.state() == state)
+        .map(|store| store.cluster.as_str())
+        .collect()
 }
 
 fn has_only_peers(pool: &PoolListing) -> bool {

@@ -25,7 +25,9 @@ use crate::cluster::{
 };
 use crate::comparison::Comparison;
 use crate::coverage::{AbsenceKey, Coverage, MissingEnginesGauge};
-use crate::findings::{self, Evidence, SILENT_AFTER_S, SharedStoreCheck, examine, not_ready};
+use crate::findings::{
+    self, Evidence, NamedStore, SILENT_AFTER_S, SharedStoreCheck, examine, not_ready,
+};
 use crate::fleet::Fleet;
 use crate::history::HistoryCounter;
 use crate::index_history::IndexHistory;
@@ -69,6 +71,7 @@ pub struct Overview {
     others: OtherProcesses,
     disagreements: Disagreements,
     unreached_scorers: Onsets<String>,
+    unreported_stores: Onsets<NamedStore>,
     unindexed_engines: Onsets<AbsenceKey>,
     /// Set in a process with a scorer.
     missing_engines: Option<MissingEnginesGauge>,
@@ -86,6 +89,7 @@ impl Overview {
             others: OtherProcesses::default(),
             disagreements: Disagreements::default(),
             unreached_scorers: Onsets::default(),
+            unreported_stores: Onsets::default(),
             unindexed_engines: Onsets::default(),
             missing_engines,
         })
@@ -238,6 +242,14 @@ impl Overview {
         {
             of_processes.extend(check.diagnose(processes, endpoints, Instant::now()));
         }
+        if let Some(scorer) = &self.parts.scorer {
+            let stores = NamedStore::all(scorer.scoring().replicas());
+            of_processes.extend(findings::unreported_stores(
+                stores,
+                &ingestors,
+                &self.unreported_stores,
+            ));
+        }
 
         let pool = self.pools(processes, asking);
         let endpoints = pool.as_ref().map_or(&[][..], |pool| &pool.endpoints);
@@ -253,6 +265,9 @@ impl Overview {
             Some((indexed, _)) => Coverage::of(indexed, &ingestors, pool.as_ref()),
             None => Coverage::default(),
         };
+        if let Some((_, stats)) = &index {
+            coverage.excuse_stores(&findings::stores_in_state(stats, ReplicaState::Starting));
+        }
         if asking.is_none() {
             coverage.note(&self.unindexed_engines);
         }

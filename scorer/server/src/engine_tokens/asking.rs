@@ -134,9 +134,7 @@ pub(crate) struct EngineQuery {
     rendering: Option<Rendering>,
     rendering_id: RenderingId,
     need: TokenNeed,
-    /// The base model.
-    model: String,
-    lora: Option<Lora>,
+    target: Target,
     /// Never empty.
     clients: Vec<Arc<TokenClient>>,
 }
@@ -166,14 +164,15 @@ impl EngineQuery {
         need: TokenNeed,
     ) -> Option<Arc<Self>> {
         let engines = tokenizer.engines();
-        let (model, lora) = base_model(&tokenizer.resolver, query, rendering, input)?;
-        let rendering_id = engines.rendering_for(&model, rendering);
+        let target = target_of(&tokenizer.resolver, query, rendering, input)?;
+        let model = &target.model;
+        let rendering_id = engines.rendering_for(model, rendering);
 
         let selection = EngineSelection {
             engines,
             publishers: &tokenizer.publishers,
             rotation: tokenizer.rotation.fetch_add(1, Ordering::Relaxed),
-            model: &model,
+            target: &target,
             query,
             rendering,
             includes_publishers: need != TokenNeed::Prompt
@@ -183,8 +182,8 @@ impl EngineQuery {
             let failure = NoAnswer::of_query(&error);
             engines
                 .agreement
-                .answers(&model, rendering_id)
-                .note(&model, Err(failure));
+                .answers(model, rendering_id)
+                .note(model, Err(failure));
             Vec::new()
         });
         if clients.is_empty() {
@@ -197,8 +196,7 @@ impl EngineQuery {
             rendering: rendering.cloned(),
             rendering_id,
             need,
-            model,
-            lora,
+            target,
             clients,
         }))
     }
@@ -212,13 +210,14 @@ impl EngineQuery {
     ) -> Option<ReadPrompt> {
         let deadline = Instant::now() + max_wait;
         let tokenizer = &self.tokenizer;
-        tokenizer.learn_version(&self.model);
+        tokenizer.learn_version(&self.target.model);
 
-        let Some(_waiting) = budget.admit_waiting(&self.model) else {
+        let Some(_waiting) = budget.admit_waiting(&self.target.model) else {
             self.note_busy();
             return None;
         };
-        let Ok(permits) = timeout_at(deadline, budget.prompts.acquire(&self.model)).await else {
+        let Ok(permits) = timeout_at(deadline, budget.prompts.acquire(&self.target.model)).await
+        else {
             self.note_busy();
             return None;
         };
@@ -251,7 +250,7 @@ impl EngineQuery {
         self.tokenizer.count("busy");
 
         let failure = NoAnswer::of_query(&TokenizeError::Busy);
-        self.answers().note(&self.model, Err(failure));
+        self.answers().note(&self.target.model, Err(failure));
     }
 
     /// Concurrent calls for the same prompt share one request to an engine.
@@ -280,8 +279,10 @@ impl EngineQuery {
         let prepared =
             Prepared::of_engine(tokens.ids.clone(), extras, prompt.request.bypasses_cache);
         Ok(ReadPrompt {
-            model: self.model.clone(),
-            lora: prompt.lora,
+            target: Target {
+                lora: prompt.lora,
+                ..self.target.clone()
+            },
             prepared: prepared.map_err(|_| NoTokens::Failed)?,
         })
     }
@@ -312,7 +313,7 @@ impl EngineQuery {
                 known
                     .learning
                     .is_some_and(|learning| learning.phase != LearningPhase::Done)
-                    && known.serves(&self.model)
+                    && known.serves(&self.target.stored)
                     && content.questions().count_of(known.slot) > 0
             })
         })
@@ -321,16 +322,16 @@ impl EngineQuery {
     fn note(&self, answer: Result<(), NoAnswer>) {
         // Only answers in the scorer's place show that a model is left to its engines.
         if self.need == TokenNeed::Prompt {
-            self.answers().note(&self.model, answer);
+            self.answers().note(&self.target.model, answer);
         } else if let Err(failure) = answer {
-            self.answers().log(&self.model, &failure);
+            self.answers().log(&self.target.model, &failure);
         }
     }
 
     /// Holds the lock of all models.
     fn answers(&self) -> MappedRwLockWriteGuard<'_, EngineAnswers> {
         let agreement = &self.tokenizer.engines().agreement;
-        agreement.answers(&self.model, self.rendering_id)
+        agreement.answers(&self.target.model, self.rendering_id)
     }
 
     /// `None` for a prompt that engines are not asked about.
@@ -357,7 +358,7 @@ impl EngineQuery {
             &parsed,
             selects_adapter,
         );
-        let lora = target.map_or_else(|_| self.lora.clone(), |target| target.lora);
+        let lora = target.map_or_else(|_| self.target.lora.clone(), |target| target.lora);
         let salt = self
             .query
             .extras
@@ -367,12 +368,14 @@ impl EngineQuery {
             .cloned();
 
         let served = engines.served();
-        let listed_name = served
-            .find(&self.model)
-            .and_then(|(_, base, _)| base.names.first());
+        let listed_name = served.find(&self.target.model).and_then(|(_, base, _)| {
+            // The engines may differ in their other names.
+            let queried = base.names.iter().find(|name| **name == self.target.queried);
+            queried.or_else(|| base.names.first())
+        });
         let name = match (listed_name, self.query.model.as_str()) {
             (Some(listed), _) => listed.clone(),
-            (None, "") => parsed.model().unwrap_or(&self.model).to_owned(),
+            (None, "") => parsed.model().unwrap_or(&self.target.model).to_owned(),
             (None, named) => named.to_owned(),
         };
 
@@ -388,7 +391,7 @@ impl EngineQuery {
 
         // Without a pool, the rules change when the same engines tell their version.
         let scope = (
-            &self.model,
+            &self.target.model,
             listed_name.map(|_| self.rendering_id),
             salt.as_ref().map(CacheSalt::expose),
         );
@@ -445,12 +448,12 @@ impl EngineQuery {
 }
 
 /// The base model and adapter of the query's model name, also if only the engines' lists have it.
-fn base_model(
+fn target_of(
     resolver: &Resolver,
     query: &ScoreQuery,
     rendering: Option<&Rendering>,
     input: &Input,
-) -> Option<(String, Option<Lora>)> {
+) -> Option<Target> {
     let name = match query.model.as_str() {
         "" => model_in_body(input).unwrap_or_default(),
         name => name.to_owned(),
@@ -459,10 +462,12 @@ fn base_model(
     let view = View::of(&resolver.replicas);
     let rules = rendering.map(|rendering| rendering.rules);
     if let Ok(target) = Target::of_body(resolver, &view.directories(), &name, None, false, rules) {
-        return Some((target.model, target.lora));
+        return Some(target.within(resolver, rendering));
     }
 
     let served = resolver.engines.served();
     let (base, _, is_adapter) = served.find(&name)?;
-    Some((base.to_owned(), is_adapter.then(|| Lora::named(&name))))
+    let part = served.names.expected_part(base)?;
+    let lora = is_adapter.then(|| Lora::named(&name));
+    Some(Target::new(resolver, base.to_owned(), part, lora))
 }

@@ -2,7 +2,8 @@
 //!
 //! A query's candidates are the engines that may serve its request. Asking only candidates therefore
 //! keeps a prompt in its pool and in its regions. A scorer that knows several clusters asks only
-//! candidates in its own.
+//! candidates in its own. With several stores, it also asks the engines that have answered its probes,
+//! unless two clusters have their address.
 //!
 //! | the engine is known from | as a candidate | in a query without candidates |
 //! |---|---|---|
@@ -10,12 +11,14 @@
 //! | the pool of any other process | asked; the API key only by a setting | not asked |
 //! | its events alone | only by a setting | only by a setting |
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use proto_api::{Candidate, ScoreQuery};
 
 use super::publishers::{self, PublisherClients};
 use crate::engines::{BaseModel, Engines, ModelEngine, Rendering, TokenClient, TokenizeError};
+use crate::resolve::Target;
 use crate::view::View;
 
 /// The most engines among which one prompt's engine is chosen.
@@ -26,8 +29,7 @@ pub(super) struct EngineSelection<'a> {
     pub(super) publishers: &'a PublisherClients,
     /// The position of the round-robin.
     pub(super) rotation: usize,
-    /// The base model.
-    pub(super) model: &'a str,
+    pub(super) target: &'a Target,
     pub(super) query: &'a ScoreQuery,
     pub(super) rendering: Option<&'a Rendering>,
     /// Whether a setting allows the addresses that events name.
@@ -38,7 +40,7 @@ impl EngineSelection<'_> {
     /// The next engines of a round-robin that are not paused. An error says why none may be asked.
     pub(super) fn clients(&self) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
         let served = self.engines.served();
-        let base = served.find(self.model).map(|(_, base, _)| base);
+        let base = served.find(&self.target.model).map(|(_, base, _)| base);
 
         let of_pools = match base {
             Some(base) if !base.engines.is_empty() => self.of_pools(base),
@@ -59,11 +61,7 @@ impl EngineSelection<'_> {
         let candidates = rotated(&self.query.candidates, self.rotation);
         let engines_of = |candidate: &Candidate| base.engines_at(candidate.address());
         if !self.knows_one_cluster() {
-            let mut own = candidates
-                .filter(|candidate| self.is_in_own_cluster(candidate))
-                .peekable();
-            own.peek().ok_or(TokenizeError::SeveralClusters)?;
-            return Ok(self.first_usable(own.flat_map(engines_of)));
+            return self.among_clusters(base);
         }
         if !self.query.candidates.is_empty() {
             return Ok(self.first_usable(candidates.flat_map(engines_of)));
@@ -74,6 +72,46 @@ impl EngineSelection<'_> {
         }
         Ok(self
             .first_usable(rotated(&base.engines, self.rotation).filter(|engine| engine.is_trusted)))
+    }
+
+    fn among_clusters(&self, base: &BaseModel) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
+        let candidates = &self.query.candidates;
+        let named = rotated(candidates, self.rotation).flat_map(|candidate| {
+            let is_own = self.is_in_own_cluster(candidate);
+            let engines = base.engines_at(candidate.address()).iter();
+            engines.filter(move |engine| is_own || self.is_in_own_network(engine, Some(candidate)))
+        });
+
+        let unnamed = if candidates.is_empty() {
+            &base.engines[..]
+        } else {
+            &[]
+        };
+        let unnamed = rotated(unnamed, self.rotation)
+            .filter(|engine| engine.is_trusted && self.is_in_own_network(engine, None));
+
+        let mut allowed = named.chain(unnamed).peekable();
+        allowed.peek().ok_or(TokenizeError::SeveralClusters)?;
+        Ok(self.first_usable(allowed))
+    }
+
+    /// Whether the engine of one of several stores is known to be reached at its address.
+    fn is_in_own_network(&self, engine: &ModelEngine, candidate: Option<&Candidate>) -> bool {
+        let replicas = &self.engines.replicas;
+        if !replicas.are_several() || engine.template().is_none() {
+            return false;
+        }
+
+        let view = View::of(replicas);
+        let directories = view.directories();
+        let mut clusters: BTreeSet<_> = directories
+            .iter()
+            .flat_map(|directory| directory.at_address(&engine.address))
+            .filter(|known| !known.is_routed_only())
+            .map(|known| known.name.endpoint.cluster())
+            .collect();
+        clusters.extend(candidate.and_then(Candidate::cluster));
+        clusters.len() <= 1
     }
 
     fn first_usable<'e>(
@@ -131,8 +169,12 @@ impl EngineSelection<'_> {
         base: Option<&BaseModel>,
     ) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
         let candidates = &self.query.candidates;
-        let addresses =
-            publishers::addresses(self.engines, self.model, candidates, self.rendering)?;
+        let addresses = publishers::addresses(
+            self.engines,
+            &self.target.stored,
+            candidates,
+            self.rendering,
+        )?;
 
         let clients = rotated(&addresses, self.rotation).map(|address| {
             match base.and_then(|base| base.engines_at(&address.to_string()).first()) {

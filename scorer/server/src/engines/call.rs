@@ -54,7 +54,8 @@ pub enum TokenizeError {
     Busy,
     #[error(
         "the scorer knows several clusters, so it asks only a query's candidates in its own (the \
-         setting cluster); if it reaches all engines, set scorer.engines.prompts to true"
+         setting cluster), and engines of scorer.stores that have answered its probes; if it \
+         reaches all engines, set scorer.engines.prompts to true"
     )]
     SeveralClusters,
     #[error(

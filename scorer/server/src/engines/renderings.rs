@@ -13,6 +13,7 @@ use common_engine::{EngineKind, names_in_events};
 use hashbrown::HashMap;
 use scorer_prompt::Engine;
 
+use super::names::ModelPart;
 use super::template::ProbedTemplate;
 
 /// Bounds the work for one prompt. Engines of rarer versions get the most common rules of their kind.
@@ -34,12 +35,13 @@ pub(crate) struct Renderings {
     by_address: HashMap<String, RenderingId>,
 }
 
-/// One of a model's several renderings.
+/// One of a model's several renderings, or one rendering of a part of its engines.
 #[derive(Debug, Clone)]
 pub(crate) struct Rendering {
     pub(crate) rules: Engine,
     pub(crate) template: ProbedTemplate,
     all: Arc<Renderings>,
+    pub(crate) part: Option<Arc<ModelPart>>,
 }
 
 impl From<Engine> for RenderingId {
@@ -113,17 +115,32 @@ impl Renderings {
             rules: id.rules,
             template: id.template,
             all: Arc::clone(self),
+            part: None,
         };
         self.ids.iter().map(rendering).collect()
     }
 }
 
 impl Rendering {
+    /// For engines that need not be told apart. `all` has no other rendering than `id`.
+    pub(crate) fn only(id: RenderingId, all: Arc<Renderings>) -> Self {
+        Self {
+            rules: id.rules,
+            template: id.template,
+            all,
+            part: None,
+        }
+    }
+
+    pub(crate) fn is_one_of_several(&self) -> bool {
+        self.all.are_several()
+    }
+
     /// Whether the engine at `ip` or `ip:port` has this rendering.
     pub(crate) fn covers(&self, address: &str) -> bool {
-        self.all
-            .id_at(address)
-            .is_some_and(|id| id.rules == self.rules && id.template == self.template)
+        let is_own = |id: RenderingId| id.rules == self.rules && id.template == self.template;
+        let renders_so = !self.is_one_of_several() || self.all.id_at(address).is_some_and(is_own);
+        renders_so && self.part.as_ref().is_none_or(|part| part.covers(address))
     }
 
     /// The same, but false for an address that no pool describes.

@@ -1,6 +1,6 @@
 //! The models that a pool's engines list, and the names under which requests reach them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -11,15 +11,16 @@ use super::cache_sizes::ReportedSizes;
 use super::described::DescribedEngines;
 use super::hybrid_caches::HybridCaches;
 use super::model_engine::{KeyPolicy, ModelEngine, differences_of, renderings_of};
+use super::names::{ListedNames, NameTable, NameTableBuilder};
 use super::renderings::Renderings;
+use crate::catalog::ModelCatalog;
 use crate::models::Models;
 
 #[derive(Debug, Default)]
 pub(crate) struct ServedModels {
-    /// By the configured name, or else by the first name that engines list.
+    /// By their base names.
     bases: BTreeMap<String, BaseModel>,
-    /// `None` for a name that engines use for different models.
-    names: HashMap<String, Option<Meaning>>,
+    pub(crate) names: Arc<NameTable>,
     pub(super) aliases: EngineAliases,
     pub(crate) cache_sizes: ReportedSizes,
     /// Whether any model has several renderings.
@@ -30,7 +31,7 @@ pub(crate) struct ServedModels {
 
 #[derive(Debug, Default)]
 pub(crate) struct BaseModel {
-    /// All its names, which share one cache.
+    /// The names that any of its engines lists.
     pub(crate) names: Vec<String>,
     /// Where its first engine has the weights from.
     pub(super) root: Option<String>,
@@ -40,12 +41,6 @@ pub(crate) struct BaseModel {
     pub(super) differences: Vec<String>,
     pub(crate) renderings: Arc<Renderings>,
     pub(crate) hybrid_caches: Arc<HybridCaches>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Meaning {
-    base: String,
-    is_adapter: bool,
 }
 
 impl BaseModel {
@@ -94,11 +89,32 @@ impl ServedModels {
             cache_sizes: ReportedSizes::new(engines.trusted()),
             ..Self::default()
         };
+
+        let catalog = models.catalog();
+        let mut names = NameTableBuilder::default();
         for (engine, is_trusted) in engines.all() {
-            if let Some(list) = &engine.models {
-                served.add(engine, is_trusted, list, before, models, key_policy);
+            let Some(list) = &engine.models else {
+                continue;
+            };
+
+            for group in by_weights(list) {
+                let listed = listed_names(&group, &catalog);
+                served.add(engine, is_trusted, &listed.base, &group, before, key_policy);
+                names.add_engine(listed, engine);
+            }
+            for model in list.iter() {
+                if let Some(parent) = &model.parent {
+                    names.add_adapter(&model.id, catalog.own_name(parent).to_owned());
+                }
             }
         }
+
+        // Queries keep their names while all pickers and ingestors are away.
+        served.names = if served.bases.is_empty() {
+            Arc::clone(&before.names)
+        } else {
+            Arc::new(names.build())
+        };
 
         let library = models.library();
         for (name, base) in &mut served.bases {
@@ -120,62 +136,28 @@ impl ServedModels {
         &mut self,
         engine: &Arc<EngineDescription>,
         is_trusted: bool,
-        list: &ModelList,
+        name: &str,
+        group: &[&ServedModel],
         before: &Self,
-        models: &Models,
         key_policy: KeyPolicy<'_>,
     ) {
-        let catalog = models.catalog();
-
-        // Names with the same root are one model. A name without a root is a model of its own.
-        let mut groups: BTreeMap<(Option<&str>, &str), Vec<&ServedModel>> = BTreeMap::new();
-        for model in list.base_models() {
-            let root = model.root.as_deref().filter(|root| !root.is_empty());
-            let own_name = if root.is_some() { "" } else { &model.id };
-            groups.entry((root, own_name)).or_default().push(model);
+        let base = self.bases.entry(name.to_owned()).or_default();
+        if base.root.is_none() {
+            base.root = root_of(group[0]).map(str::to_owned);
         }
 
-        let mut bases = HashMap::new();
-        for ((root, _), group) in groups {
-            let configured = group.iter().find_map(|model| catalog.find(&model.id));
-            let name = configured.map_or(&group[0].id, |(model, _)| &model.name);
-            let base = self.bases.entry(name.clone()).or_default();
-            if base.root.is_none() {
-                base.root = root.map(str::to_owned);
+        let known = before
+            .bases
+            .get(name)
+            .and_then(|known| known.engine(engine));
+        let record =
+            ModelEngine::keep_or_new(known, engine, is_trusted, name, &group[0].id, key_policy);
+        base.engines.extend(record);
+
+        for model in group {
+            if !base.names.contains(&model.id) {
+                base.names.push(model.id.clone());
             }
-
-            let known = before
-                .bases
-                .get(name)
-                .and_then(|known| known.engine(engine));
-            let record =
-                ModelEngine::keep_or_new(known, engine, is_trusted, name, &group[0].id, key_policy);
-            base.engines.extend(record);
-
-            for model in group {
-                if !base.names.contains(&model.id) {
-                    base.names.push(model.id.clone());
-                }
-                bases.insert(&model.id, name);
-            }
-        }
-
-        for model in list.iter() {
-            if let Some(base) = bases.get(model.parent.as_ref().unwrap_or(&model.id)) {
-                let meaning = Meaning {
-                    base: (*base).clone(),
-                    is_adapter: model.parent.is_some(),
-                };
-                self.add_name(&model.id, meaning);
-            }
-        }
-    }
-
-    fn add_name(&mut self, name: &str, meaning: Meaning) {
-        match self.names.get_mut(name) {
-            None => _ = self.names.insert(name.to_owned(), Some(meaning)),
-            Some(Some(known)) if *known == meaning => {}
-            Some(ambiguous) => *ambiguous = None,
         }
     }
 
@@ -188,8 +170,44 @@ impl ServedModels {
         if let Some((name, base)) = self.bases.get_key_value(name) {
             return Some((name, base, false));
         }
-        let meaning = self.names.get(name)?.as_ref()?;
-        let base = self.bases.get(&meaning.base)?;
-        Some((&meaning.base, base, meaning.is_adapter))
+        if let Some((name, base)) = self.bases.get_key_value(self.names.base(name)) {
+            return Some((name, base, false));
+        }
+
+        let parent = self.names.common_name(&self.names.parents(name))?;
+        let (name, base) = self.bases.get_key_value(self.names.base(parent))?;
+        Some((name, base, true))
+    }
+}
+
+/// Names with the same root are one model. A name without a root is a model of its own.
+fn by_weights(list: &ModelList) -> impl Iterator<Item = Vec<&ServedModel>> {
+    let mut groups: BTreeMap<(Option<&str>, &str), Vec<&ServedModel>> = BTreeMap::new();
+    for model in list.base_models() {
+        let root = root_of(model);
+        let own_name = if root.is_some() { "" } else { &model.id };
+        groups.entry((root, own_name)).or_default().push(model);
+    }
+    groups.into_values()
+}
+
+fn root_of(model: &ServedModel) -> Option<&str> {
+    model.root.as_deref().filter(|root| !root.is_empty())
+}
+
+fn listed_names(group: &[&ServedModel], catalog: &ModelCatalog) -> ListedNames {
+    // Among several configured names, one with a tokenizer counts.
+    let configured = group
+        .iter()
+        .filter_map(|model| catalog.find(&model.id))
+        .min_by_key(|(model, _)| model.source.is_none());
+
+    let own_name = |name: &str| catalog.own_name(name).to_owned();
+    ListedNames {
+        base: configured
+            .map_or(&group[0].id, |(model, _)| &model.name)
+            .clone(),
+        names: group.iter().map(|model| own_name(&model.id)).collect(),
+        root: root_of(group[0]).map(own_name),
     }
 }

@@ -103,6 +103,7 @@ fn list_workers(http: &Http, parameters: &WorkerParameters) -> Vec<Value> {
     let all = || directories.iter().flat_map(Directory::publishers);
     let shared = SharedAddresses::among(&directories, all().map(|known| &known.name.endpoint));
     let model = parameters.model_name.as_deref();
+    let is_covered = model.map(|name| http.scorer.engines().covered_by(name, &directories));
     let group = parameters
         .routing_group
         .as_deref()
@@ -111,7 +112,9 @@ fn list_workers(http: &Http, parameters: &WorkerParameters) -> Vec<Value> {
     let mut workers: BTreeMap<_, Value> = BTreeMap::new();
     for known in all() {
         let endpoint = &known.name.endpoint;
-        if model.is_some_and(|model| model != known.model())
+        if is_covered
+            .as_ref()
+            .is_some_and(|is_covered| !is_covered(known))
             || group.is_some_and(|group| group != endpoint.cluster())
         {
             continue;

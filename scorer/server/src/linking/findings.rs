@@ -119,8 +119,8 @@ fn cause_of(
 
 fn cause_of_other_hashes(engines: &Engines, space: &KeySpace) -> UnlinkedCause {
     let catalog = engines.models.catalog();
-    let settings = catalog.find(&space.model);
-    let hasher = settings.and_then(|(model, _)| model.hasher.as_ref());
+    let settings = engines.settings_of(&catalog, &space.model);
+    let hasher = settings.and_then(|model| model.hasher.as_ref());
 
     if space.lora.is_some() {
         UnlinkedCause::AdapterHashes
@@ -133,8 +133,8 @@ fn cause_of_other_hashes(engines: &Engines, space: &KeySpace) -> UnlinkedCause {
 
 fn has_path(engines: &Engines, model: &str, adapter: &str) -> bool {
     let catalog = engines.models.catalog();
-    let settings = catalog.find(model);
-    let configured = settings.and_then(|(model, _)| model.adapter(adapter));
+    let settings = engines.settings_of(&catalog, model);
+    let configured = settings.and_then(|model| model.adapter(adapter));
     let lora = configured.cloned().unwrap_or_else(|| Lora::named(adapter));
 
     let possible = engines.with_paths(&lora);

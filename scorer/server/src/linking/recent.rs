@@ -35,6 +35,7 @@ pub(super) struct RecentPrompts {
 
 /// The prompts of one model and adapter.
 pub(super) struct PromptGroup {
+    /// The stored name.
     pub(super) model: String,
     pub(super) lora: Option<Lora>,
     /// Oldest first.
@@ -116,11 +117,9 @@ impl RecentPrompts {
     }
 
     fn add(&mut self, replicas: &Replicas, seen_at: Instant, prompt: ReadPrompt) {
-        let ReadPrompt {
-            model,
-            lora,
-            prepared,
-        } = prompt;
+        let ReadPrompt { target, prepared } = prompt;
+        let model = target.stored;
+        let lora = target.lora;
         if matches!(prepared, Prepared::Keys(_)) {
             note_without_tokens(replicas, &model);
         }

@@ -217,8 +217,8 @@ impl<'a> SpaceSearch<'a> {
         found_schemes: &'a [HashScheme],
         until: Instant,
     ) -> Vec<Self> {
-        let settings = catalog.find(&group.model);
-        let configured = settings.and_then(|(model, _)| model.hasher.as_ref());
+        let settings = engines.settings_of(catalog, &group.model);
+        let configured = settings.and_then(|model| model.hasher.as_ref());
 
         // Events name an adapter, or give its number. Those of SGLang before 0.5.22 omit it.
         let mut names = vec![None];

@@ -11,11 +11,99 @@ use std::collections::BTreeSet;
 use proto_api::RouteEndpoint;
 use proto_model::{Endpoint, EndpointError, Publisher, Rank};
 use scorer_replica::{Directory, KnownPublisher, Replica, Replicas};
+use tokio::time::Instant;
 
 use super::error::RouteError;
 
-/// The index, among the replicas, of the store that the endpoint belongs to.
-pub(super) fn store_of(
+/// How a store lists an address. A later one is the better sign that the engine is in that store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Presence {
+    Absent,
+    RoutesOnly,
+    Unheard,
+    Heard,
+}
+
+/// The position of the store that takes a route. Without a cluster, that is the store with the best
+/// [`Presence`]. Among equals it is the scorer's own, or else the first.
+pub(super) fn store_of_route(
+    replicas: &Replicas,
+    own: &str,
+    endpoint: &RouteEndpoint,
+) -> Result<usize, RouteError> {
+    let by_cluster = store_of_cluster(replicas, own, endpoint);
+    if endpoint.cluster().is_some() || !replicas.are_several() {
+        return by_cluster;
+    }
+
+    let presences = presences(replicas, endpoint);
+    let best = presences.iter().copied().max().unwrap_or(Presence::Absent);
+    match by_cluster {
+        Ok(own) if presences[own] >= best.min(Presence::Unheard) => Ok(own),
+        Err(error) if is_ambiguous(&presences) => Err(error),
+        _ => Ok(presences.iter().position(|one| *one == best).unwrap_or(0)),
+    }
+}
+
+/// The positions of the stores that an endpoint is removed from. Without a cluster, these are all that
+/// list it, because its first routes may have gone to another store than its events.
+pub(super) fn stores_of_removal(
+    replicas: &Replicas,
+    own: &str,
+    endpoint: &RouteEndpoint,
+) -> Result<Vec<usize>, RouteError> {
+    let by_cluster = store_of_cluster(replicas, own, endpoint);
+    if endpoint.cluster().is_some() || !replicas.are_several() {
+        return Ok(vec![by_cluster?]);
+    }
+
+    let presences = presences(replicas, endpoint);
+    let own = match by_cluster {
+        Err(error) if is_ambiguous(&presences) => return Err(error),
+        found => found.ok(),
+    };
+
+    // Where the scorer has a cluster of its own, another one's living engine may just share the address.
+    let is_removed = |store: &usize| match presences[*store] {
+        _ if own == Some(*store) => true,
+        Presence::Absent => false,
+        Presence::RoutesOnly | Presence::Unheard => true,
+        Presence::Heard => own.is_none(),
+    };
+    Ok((0..presences.len()).filter(is_removed).collect())
+}
+
+/// In the order of the stores.
+fn presences(replicas: &Replicas, endpoint: &RouteEndpoint) -> Vec<Presence> {
+    let now = Instant::now();
+    let each = replicas.iter().map(|replica| {
+        let content = replica.content();
+        let directory = content.directory();
+        let of_publisher = |known: &KnownPublisher| match directory.unheard_for(known.slot, now) {
+            _ if known.is_routed_only() => Presence::RoutesOnly,
+            Some(_) => Presence::Unheard,
+            None => Presence::Heard,
+        };
+
+        let best = directory
+            .at_address(endpoint.address())
+            .map(of_publisher)
+            .max();
+        best.unwrap_or(Presence::Absent)
+    });
+    each.collect()
+}
+
+fn is_ambiguous(presences: &[Presence]) -> bool {
+    presences
+        .iter()
+        .filter(|one| **one == Presence::Heard)
+        .count()
+        > 1
+}
+
+/// The position of the store of the endpoint's cluster, which is by default the scorer's `own`.
+fn store_of_cluster(
     replicas: &Replicas,
     own: &str,
     endpoint: &RouteEndpoint,

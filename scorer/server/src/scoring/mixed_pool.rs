@@ -1,4 +1,4 @@
-//! Queries about a model whose engines render prompts differently.
+//! Queries about a model whose engines render prompts differently, or differ in their names.
 //!
 //! ```text
 //!  query ─┬─ as vLLM 0.32 renders it ── rows of those engines ─┬─ one answer
@@ -13,6 +13,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::mem::take;
+use std::sync::Arc;
 
 use hashbrown::HashSet;
 use proto_api::v1::{PrefixTrace, PromptRendering, RouteKeys, ScoreResponse};
@@ -23,7 +24,7 @@ use super::answer::{Outcome, Row, sort_and_limit};
 use super::keys::KeyPlan;
 use super::lookup::tie_seed;
 use crate::candidates::{CandidateSet, block_sizes};
-use crate::engines::Rendering;
+use crate::engines::{Engines, ModelPart, Rendering};
 use crate::error::ScoreError;
 use crate::resolve::{Resolver, Target, model_in_body};
 use crate::tokenize::Prepared;
@@ -32,15 +33,30 @@ use crate::view::{View, Warnings};
 /// See [`tokenize_short_rest`].
 const SHORT_REST_TOKENS: usize = 4096;
 
-/// The renderings of the engines that a query is about. Empty if its model has only one, or
-/// the input needs none.
+/// Bounds the work for one prompt. The smallest parts of a name are left out, with a warning.
+const PASSES_MAX: usize = 32;
+
+/// The renderings of the engines that a query is about. Empty if one pass without a filter answers it.
 pub(crate) fn renderings_for(
     resolver: &Resolver,
     query: &ScoreQuery,
     input: &Input,
 ) -> Vec<Rendering> {
-    let is_rendered = query.estimation.is_none() && input.text_bytes().is_some();
-    if !is_rendered || !resolver.engines.are_mixed() {
+    let engines = &resolver.engines;
+    let served = engines.served();
+    let names = &served.names;
+    if query.estimation.is_some() || names.names().next().is_none() {
+        return Vec::new();
+    }
+
+    let view = View::of(&resolver.replicas);
+    let parts_of = |name: &str| names.indexed_parts(name, &view.directories());
+    let is_rendered = input.text_bytes().is_some();
+    let is_mixed = is_rendered && engines.are_mixed();
+
+    // To find the name in a body costs more than to check all names.
+    let needs_filter = |name| ModelPart::need_filter(&parts_of(name));
+    if query.model.is_empty() && !is_mixed && !names.names().any(needs_filter) {
         return Vec::new();
     }
 
@@ -50,15 +66,25 @@ pub(crate) fn renderings_for(
     };
     // SGLang takes every name that vLLM takes.
     let rules = Some(Engine::Sglang(None));
-    let view = View::of(&resolver.replicas);
     let Ok(target) = Target::of_body(resolver, &view.directories(), &name, None, false, rules)
     else {
         return Vec::new();
     };
 
-    let mut renderings = resolver.engines.renderings(&target.model).several();
+    let parts = parts_of(&target.queried);
+    let mut renderings = if ModelPart::need_filter(&parts) {
+        let each = parts
+            .iter()
+            .flat_map(|part| renderings_of_part(engines, part, is_rendered));
+        each.take(PASSES_MAX).collect()
+    } else if is_mixed {
+        engines.renderings(&target.model).several()
+    } else {
+        Vec::new()
+    };
+
     let is_about_all = query.best_holders > 0 || query.include_trace || query.candidates.is_empty();
-    if !is_about_all {
+    if !is_about_all && renderings.len() > 1 {
         // A candidate without a port stands for all engines of its host.
         let directories = view.directories();
         let candidates = CandidateSet::new(&query.candidates);
@@ -68,7 +94,36 @@ pub(crate) fn renderings_for(
         let mut addresses: Vec<_> = known.map(|known| known.name.endpoint.address()).collect();
         addresses.extend(query.candidates.iter().map(Candidate::address));
 
-        renderings.retain(|rendering| addresses.iter().any(|address| rendering.covers(address)));
+        // If no candidate lists the name, a filter is still needed to leave them out.
+        let has_candidate =
+            |rendering: &Rendering| addresses.iter().any(|address| rendering.covers(address));
+        if renderings.iter().any(has_candidate) {
+            renderings.retain(has_candidate);
+        }
+    }
+    renderings
+}
+
+fn renderings_of_part(
+    engines: &Engines,
+    part: &Arc<ModelPart>,
+    is_rendered: bool,
+) -> Vec<Rendering> {
+    let all = if is_rendered {
+        engines.renderings(&part.base)
+    } else {
+        Arc::default()
+    };
+
+    let mut renderings = all.several();
+    if renderings.is_empty() {
+        renderings.push(Rendering::only(
+            engines.rendering_for(&part.base, None),
+            all,
+        ));
+    }
+    for rendering in &mut renderings {
+        rendering.part = Some(Arc::clone(part));
     }
     renderings
 }
@@ -93,12 +148,16 @@ pub(super) fn keep_own_block_sizes(
     candidates: &CandidateSet<'_>,
     target: &Target,
 ) {
+    if !rendering.is_one_of_several() {
+        return;
+    }
+
     let is_own_kind = |address: &str| rendering.is_kind_at(address);
-    let mut sizes = block_sizes(&view.directories(), candidates, &target.model, is_own_kind);
+    let mut sizes = block_sizes(&view.directories(), candidates, &target.stored, is_own_kind);
     if sizes.is_empty() {
         // A trace also asks about the engines that are no candidates.
         let all = CandidateSet::new(&[]);
-        sizes = block_sizes(&view.directories(), &all, &target.model, is_own_kind);
+        sizes = block_sizes(&view.directories(), &all, &target.stored, is_own_kind);
     }
     let configured = target.configured.as_ref();
     sizes.extend(configured.and_then(|model| model.block_size));
@@ -141,11 +200,19 @@ pub(crate) fn merge_renderings<'a>(
         }
     }
 
+    if outcomes.len() == PASSES_MAX {
+        warnings.push(format!(
+            "the model's engines differ in their first names or renderings; only {PASSES_MAX} groups of them are scored"
+        ));
+    }
+
+    let has_parts = outcomes.len() > 1 && outcomes[0].0.part.is_some();
+    let named = assign_candidates(query, &outcomes);
     let mut renderings = Vec::new();
     let mut route_keys = Vec::new();
-    for (rendering, outcome) in &mut outcomes {
+    for ((rendering, outcome), named) in outcomes.iter_mut().zip(named) {
         let own_keys = share_route_keys(take(&mut outcome.answer.route_keys), &mut route_keys);
-        renderings.push(describe(rendering, outcome, query, own_keys));
+        renderings.push(describe(rendering, outcome, named, own_keys));
         for text in take(&mut outcome.answer.warnings) {
             warnings.push(text);
         }
@@ -158,6 +225,9 @@ pub(crate) fn merge_renderings<'a>(
     else {
         return Err(first_error.unwrap_or(ScoreError::ModelMissing));
     };
+    if has_parts {
+        keep_best_row_of_each(&mut merged.rows);
+    }
     sort_and_limit(&mut merged.rows, query);
     if query.best_holders > 0 {
         keep_best_holders(&mut merged, query);
@@ -167,6 +237,46 @@ pub(crate) fn merge_renderings<'a>(
     merged.answer.route_keys = route_keys;
     merged.answer.warnings = warnings.into_texts();
     Ok(merged)
+}
+
+/// The candidates' addresses for each outcome. Where the stored names differ, several renderings may
+/// cover a candidate, and the one whose outcome knows it counts.
+fn assign_candidates<'q>(
+    query: &'q ScoreQuery,
+    outcomes: &[(&Rendering, Outcome)],
+) -> Vec<BTreeSet<&'q str>> {
+    let unknown: Vec<HashSet<&str>> = outcomes
+        .iter()
+        .map(|(_, outcome)| {
+            outcome
+                .answer
+                .unknown_candidates
+                .iter()
+                .map(String::as_str)
+                .collect()
+        })
+        .collect();
+
+    let mut named = vec![BTreeSet::new(); outcomes.len()];
+    for candidate in &query.candidates {
+        let is_unknown = |index: &usize| {
+            !unknown[*index].is_empty() && unknown[*index].contains(candidate.to_string().as_str())
+        };
+        let covering =
+            (0..outcomes.len()).filter(|index| outcomes[*index].0.covers(candidate.address()));
+        if let Some(index) = covering.min_by_key(is_unknown) {
+            named[index].insert(candidate.address());
+        }
+    }
+    named
+}
+
+/// Finished keys and routes can match in the pass for another stored name too.
+fn keep_best_row_of_each(rows: &mut Vec<Row>) {
+    rows.sort_by(|one, other| other.score.total_cmp(&one.score));
+
+    let mut listed = HashSet::with_capacity(rows.len());
+    rows.retain(|row| listed.insert(Arc::clone(&row.publisher)));
 }
 
 /// Moves the first list of each format to `shared`, where callers that know no renderings find it.
@@ -188,18 +298,14 @@ fn share_route_keys(lists: Vec<RouteKeys>, shared: &mut Vec<RouteKeys>) -> Vec<R
 fn describe(
     rendering: &Rendering,
     outcome: &Outcome,
-    query: &ScoreQuery,
+    named: BTreeSet<&str>,
     route_keys: Vec<RouteKeys>,
 ) -> PromptRendering {
     let listed = outcome
         .rows
         .iter()
         .map(|row| row.publisher.endpoint.address());
-    let named = query.candidates.iter().map(Candidate::address);
-    let addresses: BTreeSet<_> = named
-        .filter(|address| rendering.covers(address))
-        .chain(listed)
-        .collect();
+    let addresses: BTreeSet<_> = named.into_iter().chain(listed).collect();
 
     PromptRendering {
         engine: rendering.rules.to_string(),
@@ -233,6 +339,10 @@ fn combine(
     answer
         .unknown_candidates
         .retain(|name| also_unknown.contains(name));
+
+    for (peer, other) in answer.peer_states.iter_mut().zip(&other.peer_states) {
+        peer.has_model |= other.has_model;
+    }
 
     // The kind of a peer's engines is not known, so its longest match counts.
     let mut listed = HashSet::new();

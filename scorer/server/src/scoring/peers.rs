@@ -10,7 +10,7 @@ use super::answer::Row;
 use super::keys::{KeyPlan, KeySource, plans};
 use crate::error::ScoreError;
 use crate::key_sample::sampled;
-use crate::peer_samples::{MatchBounds, PeerSample, PeerSamples, SampledPrompt};
+use crate::peer_samples::{MatchBounds, PeerSample, PeerSamples, SampledPrompt, WantedModel};
 use crate::resolve::Target;
 use crate::tokenize::Prepared;
 use crate::view::Warnings;
@@ -45,7 +45,13 @@ impl PeerLookup {
 
         // Another cluster may index the model under a name that is an alias here.
         let aliases = target.configured.iter().flat_map(|model| &model.aliases);
-        let names: Vec<_> = aliases.chain([&target.model]).map(String::as_str).collect();
+        let names = WantedModel {
+            names: aliases
+                .chain([&target.queried])
+                .map(String::as_str)
+                .collect(),
+            stored_here: Some(&target.stored),
+        };
 
         lookup.standings = lookup
             .peers
@@ -91,7 +97,8 @@ impl PeerLookup {
         let mut rows = Vec::new();
         for plan in &self.plans {
             let prompt = sampled_prompt(plan, source);
-            for (peer, standing) in self.peers.iter().zip(&self.standings) {
+            let peers = self.peers.iter().zip(&self.standings);
+            for (peer, standing) in peers.filter(|(_, standing)| standing.has_model) {
                 let Some(mut row) =
                     score_of(peer, &prompt, &plan.space, source.prepared, own_tokens)
                 else {

@@ -4,6 +4,7 @@ mod aliases;
 pub(crate) mod described;
 mod findings;
 mod hits;
+mod names;
 mod pools;
 mod renderings;
 mod tokenize;

@@ -111,6 +111,12 @@ async fn a_labelled_store_is_written_by_its_engines_own_names() {
 async fn a_cluster_that_is_not_followed_is_refused_with_those_that_are() {
     let several = Several::new([Some("east"), Some("west")]).await;
     let routes = routes(&several, "home");
+    for store in [0, 1] {
+        several
+            .publish(store, &publisher("10.0.0.1", 0), &tokens(1, 4))
+            .await;
+    }
+
     for cluster in ["north", ""] {
         let failure = record(&routes, cluster, "10.0.0.1", &[1])
             .await
@@ -185,4 +191,65 @@ async fn removal_means_the_engine_however_it_is_called() {
         .await
         .expect("removed");
     assert_eq!(left().await, ["10.0.0.2:8000"]);
+}
+
+#[tokio::test]
+async fn route_without_a_cluster_goes_to_the_store_that_lists_its_engine() {
+    for own in ["a", "default"] {
+        let several = Several::new([Some("a"), Some("b")]).await;
+        let prompt = tokens(1, 13);
+        several
+            .publish(1, &publisher("b/10.0.0.1", 0), &prompt[..4])
+            .await;
+        let routes = routes(&several, own);
+        let keys = keys(&several, &prompt).await;
+
+        for (address, store) in [("10.0.0.1:8000", 1), ("10.0.0.2:8000", 0)] {
+            record(&routes, "", address, &keys).await.expect("recorded");
+            reached(&several, store).await;
+        }
+
+        let expected = ["a/10.0.0.2:8000#0", "b/10.0.0.1#0"].map(|name| (name.to_owned(), 12));
+        assert_eq!(named(&several.score(&prompt, &[]).await), expected, "{own}");
+    }
+}
+
+#[tokio::test]
+async fn removal_without_a_cluster_reaches_all_stores_but_no_living_engine_of_a_foreign_cluster() {
+    for (own, expected) in [("default", [0, 0]), ("a", [0, 1])] {
+        let several = Several::new([Some("a"), Some("b")]).await;
+        let routes = routes(&several, own);
+        record(&routes, "", "10.0.0.1:8000", &[1])
+            .await
+            .expect("recorded");
+        reached(&several, 0).await;
+        several
+            .publish(1, &publisher("b/10.0.0.1:8000", 0), &tokens(1, 4))
+            .await;
+
+        remove(&routes, "", "10.0.0.1:8000").await.expect("removed");
+
+        for (store, replica) in several.replicas.iter().enumerate() {
+            reached(&several, store).await;
+            assert_eq!(
+                replica.content().directory().len(),
+                expected[store],
+                "{own}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn drains_of_pools_without_a_cluster_are_in_the_first_store() {
+    let several = Several::new([Some("a"), Some("b")]).await;
+    several
+        .publish(0, &publisher("10.0.0.1", 0), &tokens(1, 4))
+        .await;
+
+    let drains = routes(&several, "default").drains();
+
+    assert_eq!(drains.read(""), drains.read("a"));
+    assert_ne!(drains.read(""), drains.read("b"));
+    assert_eq!(drains.read("north"), None);
 }

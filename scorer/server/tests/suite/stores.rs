@@ -1,11 +1,14 @@
 //! One scorer on several stores: who holds what, under which name, and how far
 //! each store is known.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::several::{Several, named};
 use crate::common::trust::agreed_trust;
 use crate::common::{publisher, tokens};
+use futures::StreamExt;
+use indexer_store::{IndexWatch, Position, WatchItem, WatchStream};
 use proto_api::v1::Trust;
 use proto_api::{FailureKind, Input, ReplicaState, ScoreQuery};
 use proto_model::Revision;
@@ -198,7 +201,8 @@ async fn a_lost_store_keeps_a_new_scorer_from_the_others_for_10_seconds() {
     let west = several.replicas.iter().nth(1).expect("one of two");
     west.reached(Revision(0)).await;
     let began = tokio::time::Instant::now();
-    let ready = tokio::time::timeout(Duration::from_secs(60), several.replicas.ready());
+    let stores = several.stores();
+    let ready = tokio::time::timeout(Duration::from_secs(60), several.replicas.ready(&stores));
     ready.await.expect("ready without the east");
     assert!(began.elapsed() >= Duration::from_secs(10));
 }
@@ -239,4 +243,58 @@ async fn there_are_answers_as_soon_as_one_store_is_loaded() {
         (answer.state(), answer.warnings),
         (ReplicaState::Live, Vec::new())
     );
+}
+
+/// A store whose snapshot ends at a time. Until then it sends pieces, as Raft does, or loads, as Redis does.
+#[derive(Clone, Copy)]
+struct LargeStore {
+    ends_at: tokio::time::Instant,
+    sends_pieces: bool,
+}
+
+impl IndexWatch for LargeStore {
+    fn watch_from(&self, _: Option<Position>) -> WatchStream {
+        let store = *self;
+        let begin = futures::stream::once(async move {
+            if !store.sends_pieces {
+                tokio::time::sleep_until(store.ends_at).await;
+            }
+            WatchItem::SnapshotBegin
+        });
+        let rest = futures::stream::repeat(()).then(move |()| async move {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            if tokio::time::Instant::now() < store.ends_at {
+                return WatchItem::Snapshot(Vec::new().into());
+            }
+            WatchItem::SnapshotEnd {
+                revision: Revision(1),
+                at_ms: indexer_store::steady_ms(),
+                fingerprint: None,
+            }
+        });
+        begin.chain(rest).map(Ok).boxed()
+    }
+
+    fn is_loading(&self) -> bool {
+        !self.sends_pieces
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn readiness_waits_for_a_store_that_is_still_loading() {
+    for sends_pieces in [true, false] {
+        let several = Several::unfollowed([Some("large"), Some("small")]).await;
+        let mut stores = several.stores();
+        stores[0] = Arc::new(LargeStore {
+            ends_at: tokio::time::Instant::now() + Duration::from_secs(40),
+            sends_pieces,
+        });
+        let large = several.replicas.first();
+        tokio::spawn(Arc::clone(large).follow(Arc::clone(&stores[0]), several.stop.clone()));
+        several.follow(1);
+
+        several.replicas.ready(&stores).await;
+
+        assert!(large.is_complete(), "pieces: {sends_pieces}");
+    }
 }

@@ -318,7 +318,12 @@ fn spawn_replicas(
             .roles
             .spawn(format!("replica of {}", replica.name()), following);
 
-        let readiness = report_readiness(gate, replicas.clone(), Arc::clone(replica));
+        let readiness = report_readiness(
+            gate,
+            replicas.clone(),
+            watches.to_vec(),
+            Arc::clone(replica),
+        );
         process.spawn_until_stop(format!("readiness of {}", replica.name()), readiness);
     }
 }
@@ -388,11 +393,16 @@ impl Tokenizers {
 
 /// Reports a replica's readiness. Losing the store later does not affect it: answers are then stale
 /// and say so, but are not wrong. Never returns.
-async fn report_readiness(gate: ReadyGate, replicas: Replicas, replica: Arc<Replica>) {
+async fn report_readiness(
+    gate: ReadyGate,
+    replicas: Replicas,
+    watches: Vec<Arc<dyn IndexWatch>>,
+    replica: Arc<Replica>,
+) {
     gate.not_ready("its first snapshot is not complete");
     tokio::select! {
         () = replica.reached(Revision(0)) => {}
-        () = replicas.ready() => {}
+        () = replicas.ready(&watches) => {}
     }
 
     let mut tick = tokio::time::interval(READINESS_TICK);

@@ -253,6 +253,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "call",
             "probes",
             "template",
+            "names",
             "renderings",
             "clients",
             "latency",

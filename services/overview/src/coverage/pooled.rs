@@ -28,6 +28,14 @@ impl PooledEngine<'_> {
             .unwrap_or_else(|| self.address.to_string())
     }
 
+    /// With its cluster, unless a picker's findings name the engine too.
+    pub(super) fn qualified_name(&self) -> String {
+        match (self.cluster, self.at_picker) {
+            (Some(cluster), None) => format!("{cluster}/{}", self.name()),
+            _ => self.name(),
+        }
+    }
+
     pub(super) fn model(&self) -> Option<&str> {
         let at_ingestor = self.at_ingestor.and_then(|engine| engine.model.as_deref());
         at_ingestor.or_else(|| Some(self.at_picker?.base_models.first()?))

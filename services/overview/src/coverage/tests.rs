@@ -209,3 +209,14 @@ async fn an_engine_gets_time_whenever_it_goes_missing() {
         assert_eq!(look(&[indexed("c", OTHER)]).missing().count(), 0);
     }
 }
+
+#[test]
+fn dead_engine_is_named_with_its_cluster_unless_its_store_is_not_loaded() {
+    let reports = ["east", "west"].map(|cluster| ingestor(&down(), &json!({"cluster": cluster})));
+
+    let mut coverage = Coverage::of(&[], &reports, None);
+    coverage.excuse_stores(&["east"].into());
+
+    let subjects: Vec<_> = coverage.findings().map(|found| found.subject).collect();
+    assert_eq!(subjects, [format!("west/{OTHER}")]);
+}

@@ -23,8 +23,10 @@ pub(super) struct PublisherContext<'a> {
     pub(super) with_losses: BTreeSet<&'a str>,
     /// The index is full, which makes every publisher suspect.
     pub(super) is_index_full: bool,
-    /// The scorer has lost its store, so it sees no lease renewed.
+    /// The scorer has lost a store, so it sees none of its leases renewed.
     pub(super) is_scorer_stale: bool,
+    /// Among several stores, those that the scorer follows nevertheless.
+    pub(super) live_stores: BTreeSet<&'a str>,
     /// The engines of the pool, and whether their kind can publish events.
     pub(super) engines: BTreeMap<SocketAddr, bool>,
     /// The hosts from which a connection has published nothing yet.
@@ -36,6 +38,11 @@ pub(super) struct PublisherContext<'a> {
 }
 
 impl PublisherContext<'_> {
+    /// Whether the scorer has lost the store of this cluster.
+    pub(super) fn is_stale(&self, cluster: &str) -> bool {
+        self.is_scorer_stale && !self.live_stores.contains(cluster)
+    }
+
     /// Whether a silent connection comes from the host of this publisher or address. An engine
     /// that has just started publishes nothing before its first request.
     pub(super) fn may_be_idle(&self, name: &str) -> bool {

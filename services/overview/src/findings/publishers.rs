@@ -114,10 +114,6 @@ fn slow_ingestion(
     now_s: u64,
     context: &PublisherContext<'_>,
 ) -> Option<Diagnosis> {
-    if context.is_scorer_stale {
-        return None;
-    }
-
     // The time without contact bounds the error of an engine's clock.
     let lag_s = |endpoint: &EndpointInfo| {
         let by_events = now_s.saturating_sub(endpoint.last_event_us / 1_000_000);
@@ -125,7 +121,7 @@ fn slow_ingestion(
     };
     let behind: Vec<_> = endpoints
         .iter()
-        .filter(|endpoint| endpoint.behind)
+        .filter(|endpoint| endpoint.behind && !context.is_stale(&endpoint.cluster))
         .collect();
     let furthest = behind.iter().max_by_key(|endpoint| lag_s(endpoint))?;
 
@@ -186,7 +182,7 @@ fn unheard(
     } else {
         context.disconnected.contains(subject)
     };
-    if is_explained || context.is_scorer_stale {
+    if is_explained || context.is_stale(&endpoint.cluster) {
         return None;
     }
 
@@ -242,6 +238,25 @@ mod tests {
     #[test]
     fn a_healthy_fleet_has_no_findings() {
         assert_eq!(at(&[endpoint(Trust::Exact)], 1_010), []);
+    }
+
+    #[test]
+    fn lost_store_hides_no_unheard_engine_of_another_store() {
+        let unheard = ["lost", "live"].map(|cluster| EndpointInfo {
+            cluster: cluster.to_owned(),
+            unheard_ms: 90_000,
+            ..endpoint(Trust::Suspect)
+        });
+        let context = PublisherContext {
+            is_scorer_stale: true,
+            live_stores: ["live"].into(),
+            ..PublisherContext::default()
+        };
+
+        let found = endpoints(&unheard, 1_040, 300, &context);
+
+        let subjects: Vec<_> = found.iter().map(|found| &found.subject).collect();
+        assert_eq!(subjects, ["live/10.0.0.1:8000#0"]);
     }
 
     #[test]

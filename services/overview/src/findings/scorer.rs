@@ -62,15 +62,21 @@ fn not_followed(subject: String, state: i32, age_ms: u64, trouble: &str) -> Opti
         return Some(behind(subject, state, age_ms));
     }
 
+    let mut advice =
+        "bring the store back (on Raft, kvatlas store status --at NODE shows its nodes); \
+                      until then the scorer uses the index that it has"
+            .to_owned();
+    if state == ReplicaState::Starting {
+        advice += ". If the store is an entry of scorer.stores, set its tls or redis there, not in the \
+                   section store";
+    }
+
     Some(Diagnosis {
         level: Level::Error,
         subject,
         seen: format!("not up to date for {} s: {trouble}", age_ms / 1000),
         expected: "changes, or a heartbeat each second".to_owned(),
-        advice:
-            "bring the store back (on Raft, kvatlas store status --at NODE shows its nodes); until \
-                 then the scorer uses the index that it has"
-                .to_owned(),
+        advice,
     })
 }
 

@@ -109,7 +109,11 @@ impl<'plan> LayoutLookup<'_, 'plan> {
         ends: &HashMap<Holder, usize>,
     ) -> HashMap<Holder, usize> {
         let space = &self.plan.space;
-        let Some(window) = self.source.library.replayed_window(&space.model) else {
+        let Some(window) = self
+            .source
+            .library
+            .replayed_window(&self.source.target.model)
+        else {
             return HashMap::new();
         };
 
@@ -202,7 +206,7 @@ impl<'plan> LayoutLookup<'_, 'plan> {
             && let Some(configured) = self
                 .source
                 .library
-                .attention_chunk_size(&self.plan.space.model)
+                .attention_chunk_size(&self.source.target.model)
         {
             *tokens = configured;
         }

@@ -14,6 +14,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::common::fleet::{RenderingEngine, descriptions, start_fleet, world_with_tokenizer};
+use crate::common::several::Several;
 use crate::common::{World, publisher, space, stored, tokens};
 
 /// Only clients' prompts have this text.
@@ -481,4 +482,26 @@ async fn prompts_whose_tokens_come_late_are_sent_only_now_and_then() {
     sleep(Duration::from_secs(10)).await;
     assert_eq!(score_long_chats(&world, 40..45, 200).await, 5);
     assert_eq!(model_info(&world).engine_error, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn engines_of_several_stores_tokenize_unless_two_stores_have_their_address() {
+    let engines = start_fleet::<2>().await;
+    let [unique, shared] = &engines;
+    let several = Several::new([Some("a"), Some("b")]).await;
+    for (store, engine) in [(1, unique), (0, shared), (1, shared)] {
+        let name = publisher(&engine.address.to_string(), 0);
+        several.publish(store, &name, &tokens(1, 4)).await;
+    }
+
+    let scorer = Arc::clone(&several.scorer);
+    scorer.engines().describe(&descriptions(&engines));
+    tokio::spawn(async move { scorer.follow_engines(None).await });
+    sleep(Duration::from_secs(1)).await;
+
+    for query in [chat(0), chat(1), at(unique, chat(2))] {
+        several.ask(query).await.unwrap();
+    }
+    several.ask(at(shared, chat(3))).await.unwrap_err();
+    assert_eq!(shared.requests_with(SECRET), 0);
 }

@@ -1,0 +1,302 @@
+//! A query for a name covers exactly the engines that list it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use common_engine::EngineKind;
+use common_server::diagnosis;
+use proto_api::v1::ScoreResponse;
+use proto_api::{Input, ScoreQuery};
+use proto_model::Medium;
+use rand::rngs::SmallRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{Rng, SeedableRng};
+use scorer_server::{EngineSettings, InstanceNames, ModelSettings, http_routes, index_listing};
+use serde_json::{Value, json};
+
+use super::described::described;
+use crate::common::http::get;
+use crate::common::routes::Route;
+use crate::common::{World, publisher, recorded_model, space, stored, tokens};
+
+const ROOT: &str = "/mnt/models";
+const ROLLOUT: [&str; 2] = ["v1 chat", "v2 chat"];
+
+fn address(engine: usize) -> String {
+    format!("127.0.0.{}:1", engine + 1)
+}
+
+fn configured(name: &str) -> ModelSettings {
+    ModelSettings {
+        name: name.to_owned(),
+        ..ModelSettings::default()
+    }
+}
+
+/// Each engine has its `--served-model-name`.
+async fn pool(engines: &[impl AsRef<str>], models: Vec<ModelSettings>) -> World {
+    let settings = EngineSettings {
+        prompts: Some(false),
+        ..EngineSettings::default()
+    };
+    let world = World::with_engines(models, settings).await;
+    world.scorer.scoring().replicas().complete().await;
+
+    let mut descriptions = Vec::new();
+    for (engine, names) in engines.iter().enumerate() {
+        let names = names.as_ref().split(' ');
+        let list: Value = names
+            .map(|name| json!({"id": name, "root": ROOT}))
+            .collect();
+        let address = address(engine).parse().unwrap();
+        descriptions.extend_from_slice(&described(address, EngineKind::Vllm, None, &list));
+    }
+    world
+        .scorer
+        .engines()
+        .describe_remote(descriptions, Vec::new());
+    world
+}
+
+async fn hold(world: &World, engine: usize, model: &str, lora: Option<&str>, prompt: &[u32]) {
+    let space = space(model, lora, 4);
+    let blocks = stored(&space, prompt, Medium::Gpu);
+    world
+        .publish(&publisher(&address(engine), 0), &space, vec![blocks])
+        .await;
+}
+
+fn query(name: &str) -> ScoreQuery {
+    ScoreQuery::new(name, Input::Tokens(tokens(1, 41)))
+}
+
+fn among(engines: usize, query: ScoreQuery) -> ScoreQuery {
+    ScoreQuery {
+        candidates: (0..engines)
+            .map(|engine| address(engine).parse().unwrap())
+            .collect(),
+        ..query
+    }
+}
+
+fn rows(answer: &ScoreResponse) -> Vec<(String, u32)> {
+    let rows = answer.endpoints.iter();
+    rows.map(|row| (row.address.clone(), row.reusable_tokens))
+        .collect()
+}
+
+#[tokio::test]
+async fn model_name_covers_exactly_its_engines_whatever_is_first_configured_or_stored() {
+    const ENGINES: usize = 5;
+    const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+    let held = |engine: usize| 40 - 4 * engine as u32;
+
+    for seed in 0..60 {
+        let mut dice = SmallRng::seed_from_u64(seed);
+        let mut some_names = |least: usize| {
+            let mut names = NAMES;
+            names.shuffle(&mut dice);
+            names[..dice.random_range(least..=3)].to_vec()
+        };
+        let lists = [1; ENGINES].map(&mut some_names);
+        let models = some_names(0).into_iter().map(configured).collect();
+        let world = pool(&lists.each_ref().map(|names| names.join(" ")), models).await;
+        for (engine, names) in lists.iter().enumerate() {
+            let topic = names.choose(&mut dice).unwrap();
+            hold(&world, engine, topic, None, &tokens(1, held(engine))).await;
+        }
+
+        for name in NAMES
+            .into_iter()
+            .filter(|name| lists.concat().contains(name))
+        {
+            let listing = (0..ENGINES).filter(|engine| lists[*engine].contains(&name));
+            let expected: Vec<_> = listing
+                .map(|engine| (address(engine), held(engine)))
+                .collect();
+
+            let all = expected.len();
+            for (query, listed, unknown) in [
+                (query(name), all, 0),
+                (among(ENGINES, query(name)), all, ENGINES - all),
+                (
+                    ScoreQuery {
+                        include_unmatched: true,
+                        ..query(name)
+                    },
+                    all,
+                    0,
+                ),
+                (
+                    ScoreQuery {
+                        limit: Some(1),
+                        ..query(name)
+                    },
+                    1,
+                    0,
+                ),
+                (
+                    ScoreQuery {
+                        best_holders: 2,
+                        ..query(name)
+                    },
+                    all.min(2),
+                    0,
+                ),
+            ] {
+                let answer = world.score(query).await.unwrap();
+                assert_eq!(
+                    rows(&answer),
+                    expected[..listed],
+                    "seed {seed}: {name} in {lists:?}"
+                );
+                assert_eq!(answer.unknown_candidates.len(), unknown, "seed {seed}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn second_name_needs_one_pass_and_outlasts_the_pools_descriptions() {
+    let model = ModelSettings {
+        source: Some(recorded_model()),
+        ..configured("chat")
+    };
+    let world = pool(&["v1 chat"], vec![model]).await;
+    hold(&world, 0, "v1", None, &tokens(1, 8)).await;
+
+    let (_, stats) = index_listing(world.scorer.engines()).unwrap();
+    let models: Vec<_> = stats
+        .models
+        .iter()
+        .map(|model| (&*model.name, model.tokenizer))
+        .collect();
+    assert_eq!(models, [("v1", true)]);
+
+    let routes = http_routes(Arc::clone(&world.scorer), InstanceNames::default());
+    let (_, listing) = get(&routes, "/v1/endpoints?model=chat").await;
+    assert_eq!(listing["endpoints"][0]["address"], address(0));
+
+    world
+        .scorer
+        .engines()
+        .describe_remote(Vec::new(), Vec::new());
+    for name in ["chat", "v1", ""] {
+        let answer = world.score(query(name)).await.unwrap();
+        assert_eq!(rows(&answer), [(address(0), 8)], "{name}");
+        assert_eq!(answer.renderings, []);
+    }
+}
+
+#[tokio::test]
+async fn topic_may_name_the_root_of_a_model() {
+    let world = pool(&["chat", "code"], Vec::new()).await;
+    for engine in 0..2 {
+        hold(&world, engine, ROOT, None, &tokens(1, 8)).await;
+    }
+
+    let answer = world.score(query("code")).await.unwrap();
+
+    assert_eq!(rows(&answer), [(address(1), 8)]);
+}
+
+#[tokio::test]
+async fn rollout_renders_a_chat_with_the_template_of_each_version() {
+    let versions = ["v1", "v2"];
+    let models = versions.map(|name| {
+        let mut source = recorded_model();
+        source.options.chat_template = Some(format!("{name} ").repeat(20));
+        ModelSettings {
+            source: Some(source),
+            ..configured(name)
+        }
+    });
+    let world = pool(&ROLLOUT, models.into()).await;
+    let chat = |name: &str| {
+        let body = json!({"model": name, "messages": [{"role": "user", "content": "hi"}]});
+        ScoreQuery {
+            include_token_ids: true,
+            ..ScoreQuery::new("", Input::Chat(body.to_string().into()))
+        }
+    };
+    for (engine, name) in versions.into_iter().enumerate() {
+        world.scorer.models().library().get(name).unwrap();
+        let ids = world.score(chat(name)).await.unwrap().token_ids;
+        hold(&world, engine, name, None, &ids[..16]).await;
+    }
+
+    let answer = world.score(chat("chat")).await.unwrap();
+
+    assert_eq!(rows(&answer), [(address(0), 16), (address(1), 16)]);
+    assert_ne!(
+        answer.renderings[0].token_ids,
+        answer.renderings[1].token_ids
+    );
+}
+
+#[tokio::test]
+async fn rollout_gives_an_adapter_both_versions_and_each_engine_its_own_route_keys() {
+    let world = pool(&ROLLOUT, Vec::new()).await;
+    for (engine, name) in ["v1", "v2"].into_iter().enumerate() {
+        hold(&world, engine, name, Some("sql"), &tokens(1, 8)).await;
+    }
+    let query = ScoreQuery {
+        include_route_keys: true,
+        ..among(2, query("sql"))
+    };
+
+    let before = world.score(query.clone()).await.unwrap();
+    let of_new = &before.renderings[1];
+    let route = Route::speculative(of_new.route_keys[0].keys.clone());
+    world.record(&publisher(&address(1), 0), route).await;
+    let after = world.score(query).await.unwrap();
+
+    assert_eq!(of_new.addresses, [address(1)]);
+    assert_eq!(rows(&after), [(address(1), 40), (address(0), 8)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn event_settings_under_a_second_name_are_a_finding() {
+    let model = ModelSettings {
+        has_event_settings: true,
+        ..configured("chat")
+    };
+    let world = pool(&["dated chat"], vec![model]).await;
+    hold(&world, 0, "dated", None, &tokens(1, 8)).await;
+
+    let scorer = Arc::clone(&world.scorer);
+    tokio::spawn(async move { scorer.follow_engines(None).await });
+    tokio::time::sleep(Duration::from_secs(6)).await;
+
+    let findings = diagnosis::current();
+    assert!(
+        findings.iter().any(|found| found.subject == "model dated"),
+        "{findings:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn peer_is_found_under_each_name_that_its_engines_list() {
+    let prompt = tokens(1, 4096);
+    let global = pool(&[""; 0], Vec::new()).await;
+    let peers = global.scorer.scoring().peers();
+    peers.set(["east", "north", "west"].map(|name| (name.to_owned(), String::new())));
+    for (peer, names) in peers.all().iter().zip(["v1 chat", "chat v2", "chat v3"]) {
+        let world = pool(&[names], Vec::new()).await;
+        hold(&world, 0, names.split(' ').next().unwrap(), None, &prompt).await;
+
+        let scorer = Arc::clone(&world.scorer);
+        tokio::spawn(async move { scorer.key_sampler.run().await });
+        let sample = || world.scorer.sample_keys(0).unwrap();
+        super::described::until(|| !sample().stored.is_empty()).await;
+        peer.apply(&sample());
+    }
+
+    for (name, expected) in [("chat", "east north west"), ("v1", "east"), ("v3", "west")] {
+        let answer = global.score_tokens(name, prompt.clone()).await;
+
+        let mut clusters: Vec<_> = answer.peers.iter().map(|peer| &*peer.cluster).collect();
+        clusters.sort_unstable();
+        assert_eq!(clusters.join(" "), expected);
+    }
+}
