@@ -133,6 +133,13 @@ scorer:
       ca: null
     blocks: null
     keep_format: false
+  peers:
+  - name: a
+    urls:
+    - a:1
+    ca: null
+    server_name: null
+    token_file: null
   engines:
     prompts: null
     media: false

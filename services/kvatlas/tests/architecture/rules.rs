@@ -345,6 +345,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "json",
             "instances",
             "state",
+            "answer",
             "score",
             "record",
             "listing",
