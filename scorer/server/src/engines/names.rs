@@ -143,8 +143,11 @@ type Listings<'a> = HashMap<&'a str, Vec<(&'a ListedNames, &'a Arc<NamedEngines>
 /// One part for each stored name that the engines of a base name may have. The largest come first.
 fn possible_parts(name: &str, listings: &Listings<'_>) -> Vec<Arc<ModelPart>> {
     let mut by_stored = BTreeMap::<&str, BTreeMap<&str, ModelPart>>::new();
+    let mut groups_with_both = HashMap::<&str, usize>::new();
     for (listed, engines) in &listings[name] {
         for (stored, position) in listed.possible_stored_names(name) {
+            *groups_with_both.entry(stored).or_default() += usize::from(position.is_some());
+
             let new_part = || ModelPart {
                 base: listed.base.clone(),
                 stored: stored.to_owned(),
@@ -161,8 +164,9 @@ fn possible_parts(name: &str, listings: &Listings<'_>) -> Vec<Arc<ModelPart>> {
     let mut parts = Vec::new();
     for (stored, by_base) in by_stored {
         let mut of_stored: Vec<_> = by_base.into_values().collect();
-        let groups: usize = of_stored.iter().map(|part| part.engines.len()).sum();
-        let implies_name = listings.get(stored).is_some_and(|all| all.len() == groups);
+        let implies_name = listings
+            .get(stored)
+            .is_some_and(|all| all.len() == groups_with_both[stored]);
 
         if let [first, others @ ..] = &mut of_stored[..]
             && implies_name

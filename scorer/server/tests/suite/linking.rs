@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use common_engine::EngineKind;
 use indexer_store::{AppendError, Appended, IndexWriter};
 use proto_api::v1::{LearningInfo, LearningPhase};
 use proto_api::{Estimation, Input, KeyForm, KeyList, ScoreQuery};
@@ -25,6 +26,7 @@ use crate::common::fleet::{descriptions, start_fleet};
 use crate::common::routes::Route;
 use crate::common::several::{Several, named};
 use crate::common::{World, publisher, recorded_model, reusable, space, tokens};
+use crate::engines::described::described;
 
 /// Shorter than the linker's tick, so that it must have been woken.
 const SOON: Duration = Duration::from_millis(20);
@@ -504,4 +506,24 @@ async fn engines_whose_tokens_always_come_late_are_asked_while_a_question_is_ope
         sleep(Duration::from_millis(500)).await;
     }
     assert_eq!(pool[0].requests_with("prompt number"), 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn linking_takes_a_prompt_under_the_models_second_name() {
+    let models = vec![ModelSettings {
+        name: "chat".to_owned(),
+        ..ModelSettings::default()
+    }];
+    let world = linking(World::with(ModelsSettings { models }, ScorerSettings::default()).await);
+    let names = serde_json::json!([{"id": "m", "root": "/m"}, {"id": "chat", "root": "/m"}]);
+    let address = "127.0.0.1:1";
+    let pool = described(address.parse().unwrap(), EngineKind::Vllm, None, &names);
+    world.scorer.engines().describe(&pool);
+    let mut engine = WarmEngine::join(&world, address, HashScheme::VLLM_DEFAULT).await;
+    engine.compute(&chat(1), 5).await;
+
+    world.score_tokens("chat", chat(1)).await;
+    sleep(SOON).await;
+
+    assert_eq!(engine.predicted(&chat(1)).await, 28);
 }

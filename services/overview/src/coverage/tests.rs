@@ -218,5 +218,5 @@ fn dead_engine_is_named_with_its_cluster_unless_its_store_is_not_loaded() {
     coverage.excuse_stores(&["east"].into());
 
     let subjects: Vec<_> = coverage.findings().map(|found| found.subject).collect();
-    assert_eq!(subjects, [format!("west/{OTHER}")]);
+    assert_eq!(subjects, [format!("endpoint west/{OTHER}")]);
 }
