@@ -182,8 +182,8 @@ paths:
                 properties: {revision: *count, age_ms: *count, state: *state, publishers: *count, memberships: *count, blocks: *count, bytes: *count, resets: *count, version: *text,
                   models: {type: array, items: {type: object, properties: {name: *text, publishers: *count, spaces: *spaces, tokenizer: *flag, tokenizer_error: *text, commit: *text, token_difference: *text, tokenizer_unneeded: *flag, tokens_from_engines: *flag, engine_error: *text,
                     renderings: {type: array, items: {type: object, properties: {engine: *text, block_sizes: {type: array, items: *count}}}}}}},
-                  stores: {type: array, items: {type: object, properties: {cluster: *text, revision: *count, age_ms: *count, state: *state, publishers: *count, memberships: *count, blocks: *count, bytes: *count, resets: *count}}}}
-                  peers: {type: array, items: {type: object, properties: {cluster: *text, state: &peerState {enum: [starting, live, lost, unknown]}, age_ms: *count, url: *text, keys: *count, models: {type: array, items: *text}}}}
+                  stores: {type: array, items: {type: object, properties: {cluster: *text, revision: *count, age_ms: *count, state: *state, publishers: *count, memberships: *count, blocks: *count, bytes: *count, resets: *count}}},
+                  peers: {type: array, items: {type: object, properties: {cluster: *text, state: &peerState {enum: [starting, live, lost, unknown]}, age_ms: *count, url: *text, keys: *count, models: *texts}}}}
         default: *error
   /v1/sharing:
     get:
