@@ -154,7 +154,12 @@ async fn fetch_index(ask: &AskArgs) -> Result<(Vec<EndpointInfo>, StatsResponse)
 
 /// What the findings do not cover.
 fn note(args: &DoctorArgs, answer: &FindingsAnswer) -> Option<String> {
+    let has_only_peers = answer
+        .index
+        .as_ref()
+        .is_some_and(|index| index.endpoints == 0 && !index.peers.is_empty());
     let lacks_ingestor = args.ingestor.is_empty()
+        && !has_only_peers
         && !answer.processes.is_empty()
         && !answer.processes.iter().any(|process| process.ingests);
     let advice = "no ingestor reports to the scorer: start one; if some run, give them --scorer, or \

@@ -167,4 +167,6 @@ fn global_scorer_names_each_mistake_about_a_peer_and_recovers_without_a_restart(
     list_peers(vec![&itself, &with_dead_scorer]);
     doctor_with(" 0 findings");
     assert!(!doctor_with("peer far: live").contains("peer near"));
+    let notes = text(&run(&["doctor", "--http", &near.http()]).stderr);
+    assert!(!notes.contains("ingestor"), "{notes}");
 }
