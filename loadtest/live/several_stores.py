@@ -5,6 +5,7 @@ Each engine has a connection of its own to its store's ingestor. Needs only Pyth
 
 import argparse
 import json
+import random
 import resource
 import shutil
 import signal
@@ -16,6 +17,7 @@ import time
 from collections import Counter
 from ipaddress import IPv4Address
 from pathlib import Path
+from urllib.parse import quote
 
 from deployment import Deployment
 from install import REPOSITORY
@@ -28,6 +30,8 @@ FIRST_ENGINE = IPv4Address("127.18.0.1")
 SYSTEM_PROMPT = list(range(CACHE_BLOCKS // 2 * BLOCK_TOKENS))
 # A step that is not right after this time has failed.
 STEP_SECONDS = 300
+# Each step looks up the last prompts of so many engines.
+PROMPTS = 200
 
 
 def arguments() -> argparse.Namespace:
@@ -97,6 +101,10 @@ class ConnectingEngine(LightEngine):
         self.prompt = [*SYSTEM_PROMPT, self._number, self._sequence, *SYSTEM_PROMPT[1:]]
         self.complete(MODEL, self.prompt)
 
+    def state(self) -> tuple[str, int, int]:
+        """The address, the next sequence number and the cached blocks."""
+        return self.address, self._sequence, len(self._cache)
+
     def _publish(self, events: object) -> None:
         topic = f"kv@{self.address}@{MODEL}".encode()
         payload = message_pack([time.time(), events, 0])
@@ -161,15 +169,18 @@ class Fleet:
             wait(f"the system prompt's holders are {trust}, expected {expected}")
         print(f"{step}: after {time.monotonic() - began:.0f} s, {json.dumps(sorted(trust.items()))}", flush=True)
 
-        for engine in followed:
-            while not self._finds(engine):
-                wait(f"the last prompt of {engine.address} is not found")
+        while behind := {engine.state() for engine in followed} - self._listed_states():
+            wait(f"{len(behind)} engines are not listed as they are, such as {min(behind)}")
+
+        sample = random.Random(step).sample(followed, min(PROMPTS, len(followed)))
+        for engine in sample:
+            self._look_up(engine)
 
         entries = ask(self._scorer.address, "/v1/stats")["memberships"]
         if entries != expected.total() * CACHE_BLOCKS:
             raise Failure(f"{step}: {entries} index entries for {expected.total()} engines")
         subjects = [finding["subject"] for finding in ask(self._scorer.address, "/v1/findings")["findings"]]
-        print(f"  {entries} entries; {len(followed)} prompts lead to their engines; findings: {subjects[:10]}")
+        print(f"  {entries} entries; {len(sample)} prompts lead to their engines; findings: {subjects[:10]}")
 
     def _trust(self) -> Counter[tuple[str, str]]:
         if not ask(self._scorer.address, "/v1/stats")["publishers"]:
@@ -177,12 +188,21 @@ class Fleet:
         rows = ask(self._scorer.address, "/v1/score", {"model": MODEL, "tokens": SYSTEM_PROMPT})["endpoints"]
         return Counter((row["cluster"], row["trust"]) for row in rows)
 
-    def _finds(self, engine: ConnectingEngine) -> bool:
+    def _listed_states(self) -> set[tuple[str, int, int]]:
+        states: set[tuple[str, int, int]] = set()
+        token = ""
+        while True:
+            page = ask(self._scorer.address, f"/v1/endpoints?page_token={quote(token)}")
+            states.update((row["address"], row["next_sequence"], row["blocks"]["gpu"]) for row in page["endpoints"])
+            if not (token := page.get("next_page_token", "")):
+                return states
+
+    def _look_up(self, engine: ConnectingEngine) -> None:
         query = {"model": MODEL, "tokens": engine.prompt, "best_holders": 1}
         [row] = ask(self._scorer.address, "/v1/score", query)["endpoints"]
-        if row["address"] == engine.address and row["trust"] != "exact":
-            raise Failure(f"an engine of a working store is not exact: {row}")
-        return bool(row["address"] == engine.address and row["reusable_tokens"] == CACHE_BLOCKS * BLOCK_TOKENS)
+        expected = (engine.address, CACHE_BLOCKS * BLOCK_TOKENS, "exact")
+        if (row["address"], row["reusable_tokens"], row["trust"]) != expected:
+            raise Failure(f"a prompt's best holder is {row}, expected {expected}")
 
 
 def main() -> None:
