@@ -56,7 +56,8 @@ class ScorerOrder:
         return order
 
     def answered(self, server: Server, scores: Scores) -> None:
-        for each in scores.route_keys:
+        of_renderings = [each for rendering in scores.renderings for each in rendering.get("route_keys", ())]
+        for each in [*scores.route_keys, *of_renderings]:
             self._by_last_key[_last_key(each.get("keys"))] = server
             if len(self._by_last_key) > _ANSWERS:
                 self._by_last_key.popitem(last=False)

@@ -130,7 +130,10 @@ class Client:
     def record_route(
         self, address: str, keys: Sequence[int | str], *, timeout: float | None = None, **route: Unpack[Route]
     ) -> None:
-        """For callers of `score`: a prompt was sent to this endpoint. `keys` are those of `Scores.route_keys`."""
+        """For callers of `score`: a prompt was sent to this endpoint.
+
+        `keys` are from the `route_keys` of its entry in `Scores.renderings`, or else from `Scores.route_keys`.
+        """
         usual = {} if route.get("kind") == "estimated" else {"kind": "speculative", "lifetime": 5}
         body = encode({"address": address, "keys": keys, **usual, **route})
 

@@ -229,8 +229,10 @@ impl Engines {
         }
     }
 
-    /// The stored names that queries also reach under other names, in order.
+    /// The stored names of the pools' engines, in order, each with the other names that reach it. An
+    /// entry without other names keeps a peer from guessing some.
     pub(crate) fn other_names(&self) -> Vec<ModelNames> {
+        let catalog = self.models.catalog();
         let served = self.served();
         let view = View::of(&self.replicas);
         let directories = view.directories();
@@ -238,11 +240,12 @@ impl Engines {
         let mut by_stored = BTreeMap::<String, BTreeSet<String>>::new();
         for name in served.names.names() {
             for part in served.names.indexed_parts(name, &directories) {
+                let others = by_stored.entry(part.stored.clone()).or_default();
                 if part.stored != name {
-                    by_stored
-                        .entry(part.stored.clone())
-                        .or_default()
-                        .insert(name.to_owned());
+                    others.insert(name.to_owned());
+                }
+                if let Some((model, None)) = catalog.find(name) {
+                    others.extend(model.aliases.iter().cloned());
                 }
             }
         }
@@ -322,15 +325,11 @@ impl Engines {
         let library = self.models.library();
         for (name, base) in served.bases() {
             let rules = base.renderings.most_common().map(|id| id.rules);
-            // Events may have any of the names.
+
+            // Events may have any of the names. A name that several bases share keeps one description.
             let is_own = |other: &&str| served.find(other).is_none_or(|(own, ..)| own == name);
-            for name in base
-                .names
-                .iter()
-                .map(String::as_str)
-                .filter(is_own)
-                .chain([name])
-            {
+            let own_names = base.names.iter().map(String::as_str).filter(is_own);
+            for name in own_names.chain([name]) {
                 library.describe(name, base.root.as_deref(), rules);
             }
 

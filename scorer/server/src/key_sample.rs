@@ -93,10 +93,15 @@ impl KeySampler {
         self.asked.notify_one();
 
         let sample = self.sample.lock();
-        v1::KeySample {
-            incomplete: sample.copied_stores.len() < self.replicas.iter().count(),
-            ..sample.since(after)
+        if sample.copied_stores.len() < self.replicas.iter().count() {
+            // No changes, so that a reader of 0.2.0 keeps its copy too.
+            return v1::KeySample {
+                position: after,
+                incomplete: true,
+                ..v1::KeySample::default()
+            };
         }
+        sample.since(after)
     }
 
     /// Collects the sample whenever it is asked for. Never returns.
@@ -220,8 +225,11 @@ impl Sample {
             ..Default::default()
         };
 
+        // Among changes, an empty list of spaces would mean that they are as before.
+        let has_lost_all_spaces = after < self.spaces_changed_at && self.spaces.is_empty();
+
         match self.position.checked_sub(after) {
-            Some(behind) if behind <= self.changes.len() as u64 => {
+            Some(behind) if behind <= self.changes.len() as u64 && !has_lost_all_spaces => {
                 let latest = self.changes.iter().rev().take(behind as usize);
                 for key in BTreeSet::from_iter(latest) {
                     if self.keys.contains_key(key) {

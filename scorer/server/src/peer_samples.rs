@@ -42,8 +42,10 @@ struct SampleCopy {
     keys: HashSet<u32>,
     /// By base model.
     spaces: BTreeMap<String, Vec<Arc<KeySpace>>>,
-    /// The further names under which the peer serves these models.
-    other_names: BTreeMap<String, Vec<String>>,
+    /// The keys of `spaces` that each further name stands for.
+    stored_names: BTreeMap<String, Vec<String>>,
+    /// The keys of `spaces` whose names the peer tells.
+    named_models: HashSet<String>,
     read_at: Option<Instant>,
     /// From `read_at` until the next read is due.
     pause: Duration,
@@ -54,28 +56,38 @@ struct SampleCopy {
 pub(crate) struct WantedModel<'a> {
     /// The queried name, and its aliases.
     pub(crate) names: Vec<&'a str>,
-    /// It counts at the peers that tell no other names for it, as those of version 0.2.0.
+    /// The stored name here. It counts at peers that do not tell its names, such as those of 0.2.0.
     pub(crate) stored_here: Option<&'a str>,
 }
 
 impl SampleCopy {
+    fn set_names(&mut self, models: &[v1::ModelNames]) {
+        self.stored_names.clear();
+        self.named_models.clear();
+
+        for names in models.iter().take(SPACES_MAX) {
+            self.named_models.insert(names.model.clone());
+            for other in &names.other_names {
+                let stored = self.stored_names.entry(other.clone()).or_default();
+                stored.push(names.model.clone());
+            }
+        }
+    }
+
     /// A space may come twice.
     fn spaces_of<'a>(
         &'a self,
         wanted: &'a WantedModel<'a>,
     ) -> impl Iterator<Item = &'a Arc<KeySpace>> {
-        let by_other_name = self
-            .other_names
+        let by_other_name = wanted
+            .names
             .iter()
-            .filter(|(_, others)| {
-                others
-                    .iter()
-                    .any(|other| wanted.names.contains(&other.as_str()))
-            })
-            .map(|(stored, _)| stored.as_str());
+            .filter_map(|name| self.stored_names.get(*name))
+            .flatten()
+            .map(String::as_str);
         let guessed = wanted
             .stored_here
-            .filter(|stored| !self.other_names.contains_key(*stored));
+            .filter(|stored| !self.named_models.contains(*stored));
 
         let stored = wanted
             .names
@@ -140,10 +152,7 @@ impl PeerSample {
                 of_model.push(Arc::new(space));
             }
         }
-        let models = sample.models.iter().take(SPACES_MAX);
-        copy.other_names = models
-            .map(|names| (names.model.clone(), names.other_names.clone()))
-            .collect();
+        copy.set_names(&sample.models);
         copy.read_at = Some(Instant::now());
         copy.pause = pause_after(sample);
     }
@@ -194,8 +203,17 @@ impl PeerSample {
         }
     }
 
-    pub(crate) fn spaces(&self, names: &WantedModel<'_>) -> Vec<Arc<KeySpace>> {
-        self.copy.read().spaces_of(names).cloned().collect()
+    pub(crate) fn spaces(
+        &self,
+        names: &WantedModel<'_>,
+        fits: impl Fn(&KeySpace) -> bool,
+    ) -> Vec<Arc<KeySpace>> {
+        self.copy
+            .read()
+            .spaces_of(names)
+            .filter(|space| fits(space))
+            .cloned()
+            .collect()
     }
 
     pub(crate) fn bounds(&self, prompt: &SampledPrompt) -> MatchBounds {

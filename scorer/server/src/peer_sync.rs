@@ -47,9 +47,8 @@ pub async fn follow_peer(mut source: impl SampleSource, sample: &PeerSample) {
         };
 
         match answer {
-            // A restarted scorer must not replace a good copy by its first few keys.
             Ok(changes) if changes.incomplete => {
-                pause = pause_after(&changes);
+                pause = RETRY_INTERVAL;
                 last_failure = Some(SampleFailure::new(
                     "its scorer is still collecting the sample",
                     "if that lasts, run kvatlas doctor in that cluster",

@@ -289,10 +289,18 @@ fn announced(
         return Ok(None);
     }
 
+    // After a rollout, the old version stays in the index for minutes, although no engine lists it.
+    let of_listed = || {
+        let mut listed = with_events.clone();
+        listed.retain(|model| names.expected_part(model).is_some());
+        names.common_name(&listed)
+    };
+
     // During a rollout, an adapter has several base models with a name in common.
     let model = names
         .common_name(&(&with_events | &names.parents(name)))
         .or_else(|| names.common_name(&with_events))
+        .or_else(of_listed)
         .ok_or_else(|| ambiguous(directories, name))?;
     Ok(Some((model.to_owned(), Some(Lora::named(name)))))
 }

@@ -208,15 +208,11 @@ impl Scoring {
         api: &str,
         prompt: ReadPrompt,
     ) -> Result<Outcome, ScoreError> {
-        let id = self
-            .engines()
-            .rendering_for(&prompt.target.model, rendering);
-        let is_doubted = self
-            .engines()
-            .agreement
-            .is_doubted(&prompt.target.model, id, api);
+        let ReadPrompt { target, prepared } = prompt;
+        let id = self.engines().rendering_for(&target.model, rendering);
+        let is_doubted = self.engines().agreement.is_doubted(&target.model, id, api);
 
-        self.score_prepared(query, rendering, prompt.target, prompt.prepared, is_doubted)
+        self.score_prepared(query, rendering, target, prepared, is_doubted)
     }
 
     /// Looks the prompt up, and keeps it for linking.

@@ -164,6 +164,8 @@ fn possible_parts(name: &str, listings: &Listings<'_>) -> Vec<Arc<ModelPart>> {
     let mut parts = Vec::new();
     for (stored, by_base) in by_stored {
         let mut of_stored: Vec<_> = by_base.into_values().collect();
+
+        // If every engine that lists `stored` also lists `name`, publishers outside the pools count too.
         let implies_name = listings
             .get(stored)
             .is_some_and(|all| all.len() == groups_with_both[stored]);
@@ -215,7 +217,7 @@ pub(crate) struct NameTable {
 
 impl NameTable {
     /// Without adapters, in no order.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn names(&self) -> impl ExactSizeIterator<Item = &str> {
         self.parts.keys().map(String::as_str)
     }
 

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use proto_api::RouteEndpoint;
+use proto_api::{ReplicaState, RouteEndpoint};
 use proto_model::{Endpoint, EndpointError, Publisher, Rank};
 use scorer_replica::{Directory, KnownPublisher, Replica, Replicas};
 use tokio::time::Instant;
@@ -45,8 +45,8 @@ pub(super) fn store_of_route(
     }
 }
 
-/// The positions of the stores that an endpoint is removed from. Without a cluster, these are all that
-/// list it, because its first routes may have gone to another store than its events.
+/// The positions of the stores that an endpoint is removed from. These can be several, because an
+/// engine's first routes may have gone to another store than its events.
 pub(super) fn stores_of_removal(
     replicas: &Replicas,
     own: &str,
@@ -63,14 +63,22 @@ pub(super) fn stores_of_removal(
         found => found.ok(),
     };
 
-    // Where the scorer has a cluster of its own, another one's living engine may just share the address.
-    let is_removed = |store: &usize| match presences[*store] {
-        _ if own == Some(*store) => true,
-        Presence::Absent => false,
-        Presence::RoutesOnly | Presence::Unheard => true,
-        Presence::Heard => own.is_none(),
-    };
-    Ok((0..presences.len()).filter(is_removed).collect())
+    let mut stores = Vec::new();
+    for (store, replica) in replicas.iter().enumerate() {
+        // A stale replica hears no engine, alive or not.
+        let has_departed =
+            presences[store] == Presence::Unheard && replica.state() == ReplicaState::Live;
+
+        let is_removed = match own {
+            None => presences[store] != Presence::Absent,
+            // Another cluster's living engine may just share the address.
+            Some(own) => store == own || (has_departed && presences[own] < Presence::Unheard),
+        };
+        if is_removed {
+            stores.push(store);
+        }
+    }
+    Ok(stores)
 }
 
 /// In the order of the stores.

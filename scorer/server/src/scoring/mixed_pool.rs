@@ -36,6 +36,9 @@ const SHORT_REST_TOKENS: usize = 4096;
 /// Bounds the work for one prompt. The smallest parts of a name are left out, with a warning.
 const PASSES_MAX: usize = 32;
 
+/// Checking so many names for a filter costs less than finding the queried name in a body.
+const CHECKED_NAMES_MAX: usize = 16;
+
 /// The renderings of the engines that a query is about. Empty if one pass without a filter answers it.
 pub(crate) fn renderings_for(
     resolver: &Resolver,
@@ -54,9 +57,9 @@ pub(crate) fn renderings_for(
     let is_rendered = input.text_bytes().is_some();
     let is_mixed = is_rendered && engines.are_mixed();
 
-    // To find the name in a body costs more than to check all names.
+    let checks_all_names = query.model.is_empty() && names.names().len() <= CHECKED_NAMES_MAX;
     let needs_filter = |name| ModelPart::need_filter(&parts_of(name));
-    if query.model.is_empty() && !is_mixed && !names.names().any(needs_filter) {
+    if checks_all_names && !is_mixed && !names.names().any(needs_filter) {
         return Vec::new();
     }
 

@@ -44,7 +44,11 @@ impl PeerLookup {
         }
 
         // Another cluster may index the model under a name that is an alias here.
-        let aliases = target.configured.iter().flat_map(|model| &model.aliases);
+        let aliases = target
+            .configured
+            .iter()
+            .filter(|model| model.name == target.queried)
+            .flat_map(|model| &model.aliases);
         let names = WantedModel {
             names: aliases
                 .chain([&target.queried])
@@ -61,8 +65,11 @@ impl PeerLookup {
         warn_of_lost(&lookup.standings, warnings);
 
         if !prepared.bypasses_cache() {
-            let spaces = lookup.peers.iter().flat_map(|peer| peer.spaces(&names));
-            let spaces = spaces.filter(|space| target.fits(space)).collect();
+            let spaces = lookup
+                .peers
+                .iter()
+                .flat_map(|peer| peer.spaces(&names, |space| target.fits(space)))
+                .collect();
             lookup.plans = peer_plans(target, spaces, prepared, warnings);
         }
         lookup

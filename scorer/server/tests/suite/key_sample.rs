@@ -261,3 +261,34 @@ async fn key_sample_is_incomplete_until_it_has_all_keys_and_drops_a_model_that_h
         .sample_until(|sample| sample.key_spaces().eq([space("new", None, 16)]))
         .await;
 }
+
+#[tokio::test]
+async fn incomplete_key_sample_changes_nothing_at_a_reader_of_0_2_0() {
+    let world = World::new().await;
+
+    let sample = world.scorer.sample_keys(7).unwrap();
+
+    assert!(sample.incomplete);
+    assert!(!sample.whole);
+    assert_eq!(sample.position, 7);
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_sample_tells_a_reader_that_the_last_model_has_gone() {
+    let mut cluster = Cluster::new();
+    cluster.snapshot(vec![announced(1, "m")]).await;
+    cluster
+        .sample_until(|sample| sample.spaces.len() == 1)
+        .await;
+    let position = cluster.world.scorer.key_sampler.read(0).position;
+
+    let gone = Delta::PublisherRemoved {
+        publisher: publisher("10.0.0.1", 0),
+    };
+    cluster.apply(vec![gone]).await;
+    cluster
+        .sample_until(|sample| sample.spaces.is_empty())
+        .await;
+
+    assert!(cluster.world.scorer.key_sampler.read(position).whole);
+}

@@ -253,3 +253,20 @@ async fn drains_of_pools_without_a_cluster_are_in_the_first_store() {
     assert_ne!(drains.read(""), drains.read("b"));
     assert_eq!(drains.read("north"), None);
 }
+
+#[tokio::test]
+async fn removal_without_a_cluster_keeps_the_routes_of_a_foreign_cluster() {
+    let several = Several::new([Some("a"), Some("b")]).await;
+    let routes = routes(&several, "a");
+    record(&routes, "b", "10.0.0.1:8000", &[1])
+        .await
+        .expect("recorded");
+    reached(&several, 1).await;
+
+    remove(&routes, "", "10.0.0.1:8000").await.expect("removed");
+    reached(&several, 1).await;
+
+    let foreign = several.replicas.iter().nth(1).expect("one of two");
+    let publishers = foreign.content().directory().len();
+    assert_eq!(publishers, 1);
+}

@@ -125,13 +125,18 @@ fn slow_ingestion(
         .collect();
     let furthest = behind.iter().max_by_key(|endpoint| lag_s(endpoint))?;
 
-    let seen = format!(
-        "trust suspect: the KV events of {} of {} engines arrive late; {} is {} s behind",
+    let mut seen = format!(
+        "trust suspect: the KV events of {} of {} engines arrive late",
         behind.len(),
-        endpoints.len(),
-        publisher_name(furthest),
-        lag_s(furthest)
+        endpoints.len()
     );
+    if lag_s(furthest) > 0 {
+        seen += &format!(
+            "; {} is {} s behind",
+            publisher_name(furthest),
+            lag_s(furthest)
+        );
+    }
     Some(warning(
         "ingestors",
         &seen,
@@ -191,8 +196,8 @@ fn unheard(
          frozen or cut off, or the store too slow. An idle engine without a replay is confirmed only \
          by its next event"
     } else {
-        "start an ingestor that reaches the engine and the store. If the engine is gone: kvatlas \
-         forget CLUSTER/ADDRESS, or wait for ingest.forget_after"
+        "check that an ingestor runs, has CPU time, and reaches the engine and the store. If the engine \
+         is gone: kvatlas forget CLUSTER/ADDRESS, or wait for ingest.forget_after"
     };
     let seen = format!(
         "trust suspect: no ingestor has had contact with it for {} s",

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use common_engine::EngineKind;
 use common_server::diagnosis;
-use proto_api::v1::ScoreResponse;
+use proto_api::v1::{KeySample, ScoreResponse};
 use proto_api::{Input, ScoreQuery};
 use proto_model::Medium;
 use rand::rngs::SmallRng;
@@ -64,6 +64,15 @@ async fn hold(world: &World, engine: usize, model: &str, lora: Option<&str>, pro
     world
         .publish(&publisher(&address(engine), 0), &space, vec![blocks])
         .await;
+}
+
+async fn sample_of(world: &World) -> KeySample {
+    let scorer = Arc::clone(&world.scorer);
+    tokio::spawn(async move { scorer.key_sampler.run().await });
+
+    let sample = || world.scorer.sample_keys(0).unwrap();
+    super::described::until(|| !sample().incomplete).await;
+    sample()
 }
 
 fn query(name: &str) -> ScoreQuery {
@@ -284,12 +293,7 @@ async fn peer_is_found_under_each_name_that_its_engines_list() {
     for (peer, names) in peers.all().iter().zip(["v1 chat", "chat v2", "chat v3"]) {
         let world = pool(&[names], Vec::new()).await;
         hold(&world, 0, names.split(' ').next().unwrap(), None, &prompt).await;
-
-        let scorer = Arc::clone(&world.scorer);
-        tokio::spawn(async move { scorer.key_sampler.run().await });
-        let sample = || world.scorer.sample_keys(0).unwrap();
-        super::described::until(|| !sample().stored.is_empty()).await;
-        peer.apply(&sample());
+        peer.apply(&sample_of(&world).await);
     }
 
     for (name, expected) in [("chat", "east north west"), ("v1", "east"), ("v3", "west")] {
@@ -299,4 +303,43 @@ async fn peer_is_found_under_each_name_that_its_engines_list() {
         clusters.sort_unstable();
         assert_eq!(clusters.join(" "), expected);
     }
+}
+
+#[tokio::test]
+async fn adapter_is_found_while_the_index_still_has_a_departed_version() {
+    let world = pool(&["v2 chat"], Vec::new()).await;
+    for (engine, name) in ["v2", "v1"].into_iter().enumerate() {
+        hold(&world, engine, name, Some("sql"), &tokens(1, 8)).await;
+    }
+
+    let answer = world.score(query("sql")).await.unwrap();
+
+    assert_eq!(rows(&answer), [(address(0), 8)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn peer_is_found_under_its_alias_but_not_under_a_name_that_only_own_engines_list() {
+    let prompt = tokens(1, 4096);
+    let home = pool(&["chat v2"], Vec::new()).await;
+    hold(&home, 0, "chat", None, &prompt[..8]).await;
+
+    let with_alias = ModelSettings {
+        aliases: vec!["v2".to_owned()],
+        ..configured("dated")
+    };
+    let clusters = [
+        ("chat", pool(&["chat"], Vec::new()).await),
+        ("dated", pool(&["dated v2"], vec![with_alias]).await),
+    ];
+    let peers = home.scorer.scoring().peers();
+    peers.set(["old", "new"].map(|name| (name.to_owned(), String::new())));
+    for (peer, (stored_name, world)) in peers.all().iter().zip(&clusters) {
+        hold(world, 0, stored_name, None, &prompt).await;
+        peer.apply(&sample_of(world).await);
+    }
+
+    let answer = home.score_tokens("v2", prompt).await;
+
+    let holders: Vec<_> = answer.peers.iter().map(|peer| &*peer.cluster).collect();
+    assert_eq!(holders, ["new"]);
 }
