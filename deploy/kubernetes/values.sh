@@ -95,6 +95,7 @@ index_fleet() { VALUES=../chart/examples/index-fleet.yaml gives "fleet.cluster=o
 index_fleet monitoring.enabled=true 'name: q-clients' 'sample token peers' 'ask token schedulers' '{port: 8090}]' \
   'token_file: /etc/kvatlas-peers/paris.token' 'server_name: q.kvatlas' 'q-peers, optional' KVAtlasPeerLost '!ohio.token'
 index_fleet access.enabled=false 'set access.enabled=true'
+index_fleet config.access.clients= 'clear neither config.access.clients'
 index_fleet size=small,modelServers.matchLabels=null 'only for its peers' 'name: q-clients' '!q-engines' '!kind: Role' '!ext-proc'
 peer='fleet.cluster=a,fleet.peers[0].name=b,fleet.peers[0].url=https://b'
 gives "$peer,frontEnd=none" 'give it scorers'

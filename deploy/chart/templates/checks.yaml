@@ -20,8 +20,9 @@
 {{- fail (printf "image.repository is %q; write it without a tag, and set image.tag or image.digest" .Values.image.repository) }}
 {{- end }}
 {{- if eq .Values.frontEnd "none" }}
-{{- if and (include "kvatlas.isExposed" .) (not .Values.access.enabled) }}
-{{- fail (printf "service.type=%s would let anybody read and change the index; set access.enabled=true, for TLS and tokens" .Values.service.type) }}
+{{- $access := (include "kvatlas.configFile" . | fromYaml).access | default dict }}
+{{- if and (include "kvatlas.isExposed" .) (not (and .Values.access.enabled $access.clients $access.certificate)) }}
+{{- fail (printf "service.type=%s would let anybody read and change the index; set access.enabled=true, for TLS and tokens, and clear neither config.access.clients nor config.access.certificate" .Values.service.type) }}
 {{- end }}
 {{- range (.Values.fleet).peers }}
 {{- if not .scorers }}
