@@ -20,12 +20,21 @@ pub(crate) enum DeltaTime {
 }
 
 /// The leases that name one publisher, each with its `unheard_since`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct NamingLeases(Vec<(IngestorId, Option<Timestamp>)>);
+#[derive(Debug, Clone, Default)]
+pub(crate) struct NamingLeases(Arc<[(IngestorId, Option<Timestamp>)]>);
+
+impl PartialEq for NamingLeases {
+    #[inline]
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
+    }
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct ReplicatedLeases {
     by_ingestor: BTreeMap<IngestorId, RenewedLease>,
+    /// Most publishers have the same leases. One copy of them saves a query a cache miss for each row.
+    last_naming: NamingLeases,
 }
 
 #[derive(Debug)]
@@ -102,19 +111,28 @@ impl ReplicatedLeases {
         ended.map_or_else(Arc::default, |ended| ended.lease.publishers)
     }
 
-    pub(crate) fn naming(&self, publisher: &Publisher) -> NamingLeases {
+    pub(crate) fn naming(&mut self, publisher: &Publisher) -> NamingLeases {
         let entries = self.by_ingestor.iter().filter_map(|(ingestor, renewed)| {
             let entry = renewed.lease.entry_of(publisher)?;
             Some((*ingestor, entry.unheard_since))
         });
-        NamingLeases(entries.collect())
+        let naming = NamingLeases(entries.collect());
+
+        // A new publisher has no lease yet, and must not end the sharing.
+        if naming.0.is_empty() {
+            return NamingLeases::default();
+        }
+        if naming != self.last_naming {
+            self.last_naming = naming;
+        }
+        self.last_naming.clone()
     }
 
     /// As [`Hearing::unheard_for`].
     #[inline]
     pub(crate) fn unheard_for(&self, naming: &NamingLeases, now: Instant) -> Option<Duration> {
         let mut hearing = Hearing::default();
-        for (ingestor, unheard_since) in &naming.0 {
+        for (ingestor, unheard_since) in &*naming.0 {
             if let Some(renewed) = self.by_ingestor.get(ingestor) {
                 let elapsed = renewed
                     .since_commit(now)

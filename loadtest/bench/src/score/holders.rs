@@ -20,6 +20,9 @@ use crate::publishers::MODEL;
 /// each engine.
 const ENGINES_MAX: usize = 1_000;
 
+/// The upkeep of a connection is work of an ingestor, which the measured process should hardly have.
+const HOLDERS_PER_CONNECTION: usize = 500;
+
 pub(super) struct Holders<'a> {
     engines: usize,
     ranks: u16,
@@ -55,10 +58,12 @@ impl<'a> Holders<'a> {
         http: SocketAddr,
     ) -> Result<Vec<FeedConnection>> {
         let mut connections = Vec::new();
-        for engine in 0..self.engines {
-            let topic = Feed::topic(&Engine::address_of(engine), MODEL);
+        let holders =
+            (0..self.engines).flat_map(|engine| (0..self.ranks).map(move |rank| (engine, rank)));
+        for of_connection in Vec::from_iter(holders).chunks(HOLDERS_PER_CONNECTION) {
             let mut connection = FeedConnection::open(events).await?;
-            for rank in 0..self.ranks {
+            for &(engine, rank) in of_connection {
+                let topic = Feed::topic(&Engine::address_of(engine), MODEL);
                 connection.queue(&topic, 0, &self.message(engine, rank)?);
             }
             connection.flush().await?;

@@ -130,6 +130,8 @@ pub(crate) async fn run(args: &Args, program: &Path) -> Result<Vec<Report>> {
             );
         }
 
+        // The statistics of stored blocks follow the events with a delay.
+        tokio::time::sleep(args.seconds).await;
         for (name, form) in FORMS {
             let rates = servers.rates(args, &chats, form).await.context(name)?;
             report.row(
