@@ -352,6 +352,10 @@ fn model_info(
         problem = None;
     }
 
+    // After a rollout at the same addresses, the old name's key spaces stay for a while.
+    let is_retired = publishers == 0 && configured.is_none() && served.find(stored).is_none();
+    let needs_tokenizer = tokenizer || has_source || is_broken || engines.models.needs_tokenizers();
+
     let commit = match &loaded {
         Some(Ok(loaded)) => loaded.commit.as_ref(),
         _ => None,
@@ -362,10 +366,7 @@ fn model_info(
         publishers,
         spaces: spaces.map(|space| (&**space).into()).collect(),
         tokenizer,
-        tokenizer_unneeded: !(tokenizer
-            || has_source
-            || is_broken
-            || engines.models.needs_tokenizers()),
+        tokenizer_unneeded: is_retired || !needs_tokenizer,
         tokenizer_error: problem.unwrap_or_default(),
         token_difference: token_difference.unwrap_or_default(),
         tokens_from_engines,

@@ -74,17 +74,17 @@ impl SampleCopy {
         }
     }
 
+    /// The keys of `spaces` that a name may stand for.
+    fn stored_names_of<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        let others = self.stored_names.get(name).into_iter().flatten();
+        others.map(String::as_str).chain([name])
+    }
+
     /// A space may come twice.
     fn spaces_of<'a>(
         &'a self,
         wanted: &'a WantedModel<'a>,
     ) -> impl Iterator<Item = &'a Arc<KeySpace>> {
-        let by_other_name = wanted
-            .names
-            .iter()
-            .filter_map(|name| self.stored_names.get(*name))
-            .flatten()
-            .map(String::as_str);
         let guessed = wanted
             .stored_here
             .filter(|stored| !self.named_models.contains(*stored));
@@ -92,8 +92,7 @@ impl SampleCopy {
         let stored = wanted
             .names
             .iter()
-            .copied()
-            .chain(by_other_name)
+            .flat_map(|name| self.stored_names_of(name))
             .chain(guessed);
         stored.filter_map(|name| self.spaces.get(name)).flatten()
     }
@@ -277,6 +276,15 @@ impl PeerSamples {
         };
         let peers = self.0.load();
         peers.iter().any(|peer| peer.standing(&wanted).has_model)
+    }
+
+    /// Whether both names reach the same blocks at any peer.
+    pub(crate) fn are_one_model(&self, one: &str, other: &str) -> bool {
+        self.0.load().iter().any(|peer| {
+            let copy = peer.copy.read();
+            let is_of_other = |stored: &str| copy.stored_names_of(other).any(|name| name == stored);
+            copy.stored_names_of(one).any(is_of_other)
+        })
     }
 
     pub(crate) fn stats(&self) -> Vec<v1::PeerStats> {

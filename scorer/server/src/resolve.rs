@@ -18,6 +18,9 @@ use crate::settings::EngineSettings;
 use crate::tokenize::Parsed;
 use crate::view::{Directories, View, Warnings};
 
+/// The beginning of a warning.
+pub(crate) const NO_BLOCKS: &str = "no endpoint has stored blocks of model";
+
 /// The four sources of models' names.
 #[derive(Debug)]
 pub(crate) struct Resolver {
@@ -170,7 +173,10 @@ impl Target {
         let part = parts
             .first()
             .or_else(|| served.names.expected_part(&queried));
-        let part = part.map_or_else(|| Arc::new(ModelPart::unlisted(&queried)), Arc::clone);
+        let part = part.map_or_else(
+            || Arc::new(unlisted_part(resolver, &catalog, &queried)),
+            Arc::clone,
+        );
         Ok(Self::new(resolver, queried, &part, lora))
     }
 
@@ -238,11 +244,8 @@ impl Target {
     pub(crate) fn warn(&self, spaces: &[Arc<KeySpace>], warnings: &mut Warnings) {
         if spaces.is_empty() {
             warnings.push(match &self.lora {
-                Some(lora) => format!(
-                    "no endpoint has stored blocks of model {} with adapter {}",
-                    self.model, lora.name
-                ),
-                None => format!("no endpoint has stored blocks of model {}", self.model),
+                Some(lora) => format!("{NO_BLOCKS} {} with adapter {}", self.model, lora.name),
+                None => format!("{NO_BLOCKS} {}", self.model),
             });
         }
 
@@ -270,6 +273,21 @@ impl Target {
             _ => false,
         }
     }
+}
+
+/// The part of a name that no engine here lists. Unless the name is configured, it takes the tokenizer of
+/// another name that a peer's engines list beside it.
+fn unlisted_part(resolver: &Resolver, catalog: &ModelCatalog, name: &str) -> ModelPart {
+    let mut part = ModelPart::unlisted(name);
+    if catalog.find(name).is_none() {
+        let mut with_tokenizer = catalog.models().filter(|model| model.source.is_some());
+        if let Some(model) =
+            with_tokenizer.find(|model| resolver.peers.are_one_model(name, &model.name))
+        {
+            part.base.clone_from(&model.name);
+        }
+    }
+    part
 }
 
 /// Resolves a name that is not configured to an announced base model or adapter.

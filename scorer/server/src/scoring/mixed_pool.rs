@@ -26,7 +26,7 @@ use super::lookup::tie_seed;
 use crate::candidates::{CandidateSet, block_sizes};
 use crate::engines::{Engines, ModelPart, Rendering};
 use crate::error::ScoreError;
-use crate::resolve::{Resolver, Target, model_in_body};
+use crate::resolve::{NO_BLOCKS, Resolver, Target, model_in_body};
 use crate::tokenize::Prepared;
 use crate::view::{View, Warnings};
 
@@ -210,6 +210,11 @@ pub(crate) fn merge_renderings<'a>(
     }
 
     let has_parts = outcomes.len() > 1 && outcomes[0].0.part.is_some();
+    let says_no_blocks = |text: &String| text.starts_with(NO_BLOCKS);
+    let has_blocks = outcomes
+        .iter()
+        .any(|(_, outcome)| !outcome.answer.warnings.iter().any(says_no_blocks));
+
     let named = assign_candidates(query, &outcomes);
     let mut renderings = Vec::new();
     let mut route_keys = Vec::new();
@@ -217,7 +222,9 @@ pub(crate) fn merge_renderings<'a>(
         let own_keys = share_route_keys(take(&mut outcome.answer.route_keys), &mut route_keys);
         renderings.push(describe(rendering, outcome, named, own_keys));
         for text in take(&mut outcome.answer.warnings) {
-            warnings.push(text);
+            if !(has_blocks && says_no_blocks(&text)) {
+                warnings.push(text);
+            }
         }
     }
 

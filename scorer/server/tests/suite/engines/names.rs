@@ -343,3 +343,43 @@ async fn peer_is_found_under_its_alias_but_not_under_a_name_that_only_own_engine
     let holders: Vec<_> = answer.peers.iter().map(|peer| &*peer.cluster).collect();
     assert_eq!(holders, ["new"]);
 }
+
+#[tokio::test]
+async fn rollout_warns_of_an_adapter_without_blocks_only_if_no_version_has_any() {
+    let world = pool(&ROLLOUT, Vec::new()).await;
+    hold(&world, 0, "v1", Some("sql"), &tokens(1, 8)).await;
+    hold(&world, 1, "v2", None, &tokens(1, 8)).await;
+
+    for (adapter, has_warning) in [("sql", false), ("unused", true)] {
+        let query = ScoreQuery {
+            lora: Some(adapter.to_owned()),
+            ..query("chat")
+        };
+        let warnings = world.score(query).await.unwrap().warnings.concat();
+
+        assert_eq!(warnings.contains("no endpoint"), has_warning, "{warnings}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn name_that_only_a_peer_lists_takes_the_tokenizer_of_its_other_name() {
+    let peer = pool(&["v2 chat"], Vec::new()).await;
+    hold(&peer, 0, "v2", None, &tokens(1, 8)).await;
+    let sample = sample_of(&peer).await;
+
+    for (with_tokenizer, queried) in [("chat", "v2"), ("v2", "chat")] {
+        let model = ModelSettings {
+            source: Some(recorded_model()),
+            ..configured(with_tokenizer)
+        };
+        let global = pool(&[""; 0], vec![model]).await;
+        let peers = global.scorer.scoring().peers();
+        peers.set([("east".to_owned(), String::new())]);
+        peers.all()[0].apply(&sample);
+
+        let answer = global.score(query(queried)).await.unwrap();
+
+        assert_eq!(answer.model, with_tokenizer);
+        assert!(answer.peer_states[0].has_model);
+    }
+}
