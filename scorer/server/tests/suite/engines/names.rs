@@ -7,7 +7,7 @@ use common_engine::EngineKind;
 use common_server::diagnosis;
 use proto_api::v1::{KeySample, ScoreResponse};
 use proto_api::{Input, ScoreQuery};
-use proto_model::Medium;
+use proto_model::{Lora, Medium};
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -351,10 +351,8 @@ async fn rollout_warns_of_an_adapter_without_blocks_only_if_no_version_has_any()
     hold(&world, 1, "v2", None, &tokens(1, 8)).await;
 
     for (adapter, has_warning) in [("sql", false), ("unused", true)] {
-        let query = ScoreQuery {
-            lora: Some(adapter.to_owned()),
-            ..query("chat")
-        };
+        let mut query = query("chat");
+        query.extras.lora = Some(Lora::named(adapter));
         let warnings = world.score(query).await.unwrap().warnings.concat();
 
         assert_eq!(warnings.contains("no endpoint"), has_warning, "{warnings}");
