@@ -36,7 +36,7 @@ FORMS: dict[str, Callable[[list[Any]], dict[str, Any]]] = {
 
 def scorer_of(request: dict[str, Any], client: kvatlas.Client | None = None) -> str:
     def call(server: Server, *_: object) -> Any:
-        return SimpleNamespace(model=server.name, route_keys=[{"keys": ["1", "2"]}])
+        return SimpleNamespace(model=server.name, route_keys=[{"keys": ["1", "2"]}], renderings=[])
 
     with mock.patch.object(Server, "call", call):
         return str((client or kvatlas.Client(URLS)).score("m", **request).model)
