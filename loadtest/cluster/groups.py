@@ -41,8 +41,8 @@ def multi_node(release: Release, settings: str) -> None:
 def multi_node_examples(release: Release) -> None:
     if not has_crd(SETS):
         raise Skipped(f"needs the CRD {SETS}")
-    for engine in "vllm", "sglang":
-        file = REPOSITORY / f"deploy/chart/examples/multi-node/{engine}.yaml"
+    for name in "weights", "vllm", "sglang":
+        file = REPOSITORY / f"deploy/chart/examples/multi-node/{name}.yaml"
         release.space.kubectl("create", "--dry-run=server", "--validate=strict", f"--filename={file}")
 
 

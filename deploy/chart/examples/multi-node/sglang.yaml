@@ -1,5 +1,6 @@
 # Two SGLang engines, each with 16 data-parallel ranks on two nodes (docs/guides/engines/multi-node.md).
-# Add what your network between the GPUs needs, such as RDMA devices.
+# Add what your network between the GPUs needs, such as RDMA devices. Apply weights.yaml too.
+# The `sleep` action needs Kubernetes 1.30.
 apiVersion: leaderworkerset.x-k8s.io/v1
 kind: LeaderWorkerSet
 metadata:
@@ -12,6 +13,7 @@ spec:
     # Without a leaderTemplate, the leader has this template too.
     workerTemplate:
       spec:
+        terminationGracePeriodSeconds: 330
         enableServiceLinks: false
         containers:
         - name: sglang
@@ -32,14 +34,20 @@ spec:
           # Each rank adds its number to both ports, and listens in its own pod.
           - '--kv-events-config={"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700"}'
           env:
+          - {name: HF_HOME, value: /weights}
           - name: SGLANG_HOST_IP
             valueFrom: {fieldRef: {fieldPath: status.podIP}}
           readinessProbe:
             httpGet: {path: /health, port: 8000}
             timeoutSeconds: 25    # SGLang's own check takes up to 20 s
+          # A response needs all pods of its group, so this pause must cover your longest response.
+          lifecycle:
+            preStop: {sleep: {seconds: 300}}
           resources:
             limits: {nvidia.com/gpu: 8}
           volumeMounts:
           - {name: shm, mountPath: /dev/shm}
+          - {name: weights, mountPath: /weights}
         volumes:
         - {name: shm, emptyDir: {medium: Memory, sizeLimit: 32Gi}}
+        - {name: weights, persistentVolumeClaim: {claimName: deepseek-weights}}

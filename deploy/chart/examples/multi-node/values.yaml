@@ -1,6 +1,6 @@
 # A gateway before engines that span several nodes (docs/guides/engines/multi-node.md):
 #
-#   kubectl apply -f vllm.yaml    # or sglang.yaml
+#   kubectl apply -f weights.yaml -f vllm.yaml    # or sglang.yaml
 #   helm install deepseek deploy/chart -f values.yaml --set image.repository=REGISTRY/kvatlas
 
 frontEnd: gateway
