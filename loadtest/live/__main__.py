@@ -39,7 +39,7 @@ def main() -> None:
     if args.install:
         return
     # The SDKs are among vLLM's packages.
-    if Path(sys.prefix) != installation.python.parents[1]:
+    if not installation.is_active:
         os.execv(installation.python, [str(installation.python), *sys.argv])
     os.environ["no_proxy"] = "127.0.0.1,127.0.0.2,127.0.0.3,localhost"
     signal.signal(signal.SIGTERM, signal.default_int_handler)

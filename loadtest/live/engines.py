@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from install import Installation
+from manual import documented_command
 from model import ADAPTER, ALIAS, MODEL, VISION_MODEL, hub_home, random_adapter, template_with_tools, vision_model
 from processes import Server
 
@@ -27,11 +28,14 @@ BLOCK_BYTES = 1_474_560
 WARM_ENGINES = ("vllm-wrapped", "vllm-no-replay", "sglang-wrapped", "sglang-no-replay")
 # The messages in a replay that has wrapped around.
 WRAPPED_STEPS = 4
+# By default, vLLM takes nearly all memory, binds itself to the cores, and sends usage statistics to its makers.
+VLLM_VARIABLES = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind", "VLLM_NO_USAGE_STATS": "1"}
+SGLANG_ON_CPU = "--device cpu --attention-backend torch_native"
 
 
 def all_engines(installation: Installation) -> dict[str, Server]:
     adapters = f"--enable-lora --max-lora-rank 8 --lora-modules {ADAPTER}={random_adapter(installation)}"
-    ranks = "--data-parallel-size 2 --api-server-count 1 --enable-scale-out"
+    ranks = "--data-parallel-size 2 --enable-scale-out"
     engines = [
         vllm(installation, "vllm-a", 8000, FREE_PORTS, adapters),
         vllm(installation, "vllm-b", 8001, fixed_ports(5567), adapters),
@@ -41,6 +45,7 @@ def all_engines(installation: Installation) -> dict[str, Server]:
         sglang(installation, "sglang-b", 8004, fixed_ports(5587)),
         vllm(installation, "readme-vllm", 8000, FREE_PORTS, ""),
         sglang(installation, "readme-sglang", 8001, {"endpoint": "tcp://*:5600", "replay_endpoint": "tcp://*:5700"}),
+        *from_quickstart(installation),
         with_published_tokenizer(installation),
         *with_vision(installation),
         *warm(installation),
@@ -49,6 +54,28 @@ def all_engines(installation: Installation) -> dict[str, Server]:
         *with_tiers(installation, "fs", 8011, [fs_tier(installation)]),
     ]
     return {engine.name: engine for engine in engines}
+
+
+def from_quickstart(installation: Installation) -> list[Server]:
+    """Adds only what engines need to share a machine without a GPU. The model is narrow, because bfloat16 is slow."""
+    home = hub_home(installation, "quickstart", template_with_tools(), is_narrow=True)
+
+    def server(name: str, program: str, flags: str, variables: dict[str, str]) -> Server:
+        documented = documented_command("docs/get-started/quickstart.md", program, MODEL)
+        executable, *words = program.split()
+        command = [str(installation.python.with_name(executable)), *words, *documented.arguments, *flags.split()]
+        command += ["--load-format", "dummy"]
+
+        environment = {"HF_HOME": str(home), "HF_HUB_OFFLINE": "1", **variables, **documented.environment}
+        address = f"127.0.0.1:{documented.value('--port')}"
+        return Server(name, installation.root / "run", address, "/health", command, environment)
+
+    # Without a limit, SGLang's cache takes nearly all memory.
+    sglang_flags = f"{SGLANG_ON_CPU} --max-total-tokens 65536"
+    return [
+        server("quickstart-vllm", "vllm serve", "", VLLM_VARIABLES),
+        server("quickstart-sglang", "python3 -m sglang.launch_server", sglang_flags, sglang_variables(installation)),
+    ]
 
 
 def with_published_tokenizer(installation: Installation) -> Server:
@@ -61,7 +88,7 @@ def with_published_tokenizer(installation: Installation) -> Server:
 def with_vision(installation: Installation) -> list[Server]:
     folder = vision_model(installation)
     engines = [
-        vllm(installation, "vllm-vision", 8000, FREE_PORTS, f"--model {folder} --limit-mm-per-prompt.video 0"),
+        vllm(installation, "vllm-vision", 8000, FREE_PORTS, "--limit-mm-per-prompt.video 0", model=folder),
         sglang(installation, "sglang-vision", 8003, fixed_ports(5577)),
     ]
     engines[1].command += ["--model-path", str(folder), "--page-size", "16"]
@@ -149,24 +176,26 @@ def vllm(
     flags: str,
     *,
     host: str = "127.0.0.1",
+    model: str | Path = MODEL,
     transfer: Mapping[str, object] | None = None,
 ) -> Server:
     """`transfer` is the value of `--kv-transfer-config`."""
-    # `vllm serve` looks for a package of another name than vllm-cpu. Blocks are multiples of 32 tokens on processors.
-    command = f"""-m vllm.entrypoints.openai.api_server --model {MODEL} --served-model-name {MODEL} {ALIAS}
+    # Blocks are multiples of 32 tokens on processors.
+    flags = f"""--served-model-name {MODEL} {ALIAS}
         --enforce-eager --distributed-executor-backend uni --block-size 32 --max-num-seqs {SEQUENCES}
         --num-gpu-blocks-override {CACHE_TOKENS // 32} --max-model-len {CONTEXT_TOKENS}
         --enable-prompt-tokens-details --enable-auto-tool-choice --tool-call-parser hermes {flags}"""
+    command = [str(installation.vllm), "serve", str(model), *flags.split()]
     environment = {
-        "VLLM_CPU_KVCACHE_SPACE": "1",
-        "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+        **VLLM_VARIABLES,
         "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
         "VLLM_HOST_IP": host,
-        "VLLM_NO_USAGE_STATS": "1",
-        # For /pause, and for adapters that are loaded later.
+        # For /pause and /reset_prefix_cache.
         "VLLM_SERVER_DEV_MODE": "1",
-        "VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1",
     }
+    # An engine with several API servers would not start with this variable.
+    if "--enable-lora" in command:
+        environment["VLLM_ALLOW_RUNTIME_LORA_UPDATING"] = "1"
     if transfer:
         environment |= {
             "PYTHONPATH": str(installation.plugins),
@@ -182,25 +211,30 @@ def vllm(
 def sglang(
     installation: Installation, name: str, port: int, events: Mapping[str, object], *, host: str = "127.0.0.1"
 ) -> Server:
-    command = f"""-m sglang.launch_server --model-path {MODEL} --device cpu --attention-backend torch_native
+    flags = f"""--model-path {MODEL} {SGLANG_ON_CPU}
         --disable-overlap-schedule --skip-server-warmup --sleep-on-idle --max-total-tokens {CACHE_TOKENS}
         --context-length {CONTEXT_TOKENS} --enable-metrics --enable-cache-report --tool-call-parser qwen
         --admin-api-key {ADMIN_KEY}"""
-    environment = {"PYTHONPATH": str(installation.sglang), "SGLANG_USE_CPU_ENGINE": "1"}
+    command = [str(installation.python), "-m", "sglang.launch_server", *flags.split()]
+    environment = sglang_variables(installation)
     return engine(installation, name, (host, port), command, {"publisher": "zmq", **events}, environment)
+
+
+def sglang_variables(installation: Installation) -> dict[str, str]:
+    return {"PYTHONPATH": str(installation.sglang), "SGLANG_USE_CPU_ENGINE": "1"}
 
 
 def engine(
     installation: Installation,
     name: str,
     at: tuple[str, int],
-    command: str,
+    command: list[str],
     events: object,
     environment: dict[str, str],
 ) -> Server:
     host, port = at
     # A processor without instructions for bfloat16 computes it many times slower than float32.
-    arguments = [*command.split(), "--dtype", "float32", "--host", host, "--port", str(port)]
+    arguments = ["--dtype", "float32", "--host", host, "--port", str(port)]
     arguments += ["--kv-events-config", json.dumps(events)]
     common = {
         "HF_HOME": str(hub_home(installation, "engines", template_with_tools())),
@@ -210,4 +244,4 @@ def engine(
         "TORCHDYNAMO_DISABLE": "1",
     }
     address, folder = f"{host}:{port}", installation.root / "run"
-    return Server(name, folder, address, "/v1/models", [str(installation.python), *arguments], common | environment)
+    return Server(name, folder, address, "/v1/models", [*command, *arguments], common | environment)

@@ -16,6 +16,15 @@ VISION_MODEL = "vision"
 COMMIT = "0" * 40
 # With this class engines follow tokenizer.json, as they do for Qwen3 and Llama 3. With the published one they do not.
 PLAIN_TOKENIZER = {"tokenizer_class": "PreTrainedTokenizerFast"}
+# The fields of config.json that give the model two narrow layers.
+NARROW = {
+    "num_hidden_layers": 2,
+    "hidden_size": 32,
+    "intermediate_size": 64,
+    "num_attention_heads": 1,
+    "num_key_value_heads": 1,
+    "tie_word_embeddings": False,
+}
 
 VISION_TEMPLATE = """
 {%- for message in messages %}<|im_start|>{{ message.role }}{{ '\\n' }}
@@ -42,7 +51,9 @@ def template_with_tools() -> str:
     return str(config["chat_template"])
 
 
-def hub_home(installation: Installation, name: str, template: str, *, published_class: bool = False) -> Path:
+def hub_home(
+    installation: Installation, name: str, template: str, *, published_class: bool = False, is_narrow: bool = False
+) -> Path:
     """Returns a value for HF_HOME under which MODEL has this chat template."""
     home = installation.root / "homes" / name
     repository = home / "hub" / f"models--{MODEL.replace('/', '--')}"
@@ -56,6 +67,8 @@ def hub_home(installation: Installation, name: str, template: str, *, published_
             if not published_class:
                 config |= PLAIN_TOKENIZER
             (snapshot / file).write_text(json.dumps(config | {"chat_template": template}))
+        elif file == "config.json" and is_narrow:
+            (snapshot / file).write_text(json.dumps(json.loads((installation.weights / file).read_text()) | NARROW))
         elif not (snapshot / file).exists():
             (snapshot / file).hardlink_to(installation.weights / file)
     return home
@@ -72,15 +85,7 @@ def narrow_model(installation: Installation, name: str, config: Mapping[str, obj
         shutil.copyfile(installation.weights / file, folder / file)
 
     changes: dict[str, dict[str, object]] = {
-        "config.json": {
-            "num_hidden_layers": 2,
-            "hidden_size": 32,
-            "intermediate_size": 64,
-            "num_attention_heads": 1,
-            "num_key_value_heads": 1,
-            "tie_word_embeddings": False,
-            **config,
-        },
+        "config.json": {**NARROW, **config},
         "generation_config.json": {"temperature": 0},
         "tokenizer_config.json": {**PLAIN_TOKENIZER, "chat_template": template_with_tools()},
     }

@@ -11,6 +11,7 @@ import causes
 import full_batch
 import litellm_proxy
 import pictures
+import quickstart
 import real_text
 import rolling_update
 import scenarios
@@ -36,6 +37,7 @@ SCENARIOS = {
     **scenarios.OTHER_SCENARIOS,
     **full_batch.SCENARIOS,
     **streams.SCENARIOS,
+    **quickstart.SCENARIOS,
     **two_kinds.SCENARIOS,
     **pictures.SCENARIOS,
     **real_text.SCENARIOS,

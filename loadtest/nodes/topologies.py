@@ -57,7 +57,7 @@ class Topology:
 
 def vllm_one_port(installation: Installation, ranks_per_node: int) -> Topology:
     servers = [
-        vllm_node(installation, LEADER, ranks_per_node, "--api-server-count 1"),
+        vllm_node(installation, LEADER, ranks_per_node, ""),
         vllm_node(installation, WORKER, ranks_per_node, f"--headless --data-parallel-start-rank {ranks_per_node}"),
     ]
     return behind_leader(installation, ranks_per_node, servers)
@@ -70,7 +70,7 @@ def vllm_port_per_node(installation: Installation, ranks_per_node: int) -> Topol
     servers = []
     for node in NODES:
         first_rank = node.number * ranks_per_node
-        flags = f"--data-parallel-hybrid-lb --api-server-count 1 --data-parallel-start-rank {first_rank}"
+        flags = f"--data-parallel-hybrid-lb --data-parallel-start-rank {first_rank}"
         servers.append(vllm_node(installation, node, ranks_per_node, flags))
 
     ports = [server.address for server in servers]
@@ -112,14 +112,11 @@ def model_folder(installation: Installation) -> Path:
 
 def vllm_node(installation: Installation, node: Node, ranks_per_node: int, flags: str) -> Server:
     flags += f""" --data-parallel-size {len(NODES) * ranks_per_node} --data-parallel-size-local {ranks_per_node}
-        --data-parallel-address {LEADER.ip} --num-gpu-blocks-override {CACHE_TOKENS // 32}
-        --disable-uvicorn-access-log"""
-    server = vllm(installation, f"vllm-{node.name}", PORT, EVENTS, flags, host=node.ip)
-    server.command += ["--model", str(model_folder(installation))]
-
-    if "--headless" in flags:
-        server.command[1:3] = [str(Path(__file__).with_name("vllm_headless.py"))]
-    return on_node(server, node, {})
+        --data-parallel-address {LEADER.ip} --num-gpu-blocks-override {CACHE_TOKENS // 32}"""
+    server = vllm(
+        installation, f"vllm-{node.name}", PORT, EVENTS, flags, host=node.ip, model=model_folder(installation)
+    )
+    return on_node(server, node, {"VLLM_SERVER_DEV_MODE": "0"})
 
 
 def sglang_node(installation: Installation, node: Node, ranks_per_node: int, environment: dict[str, str]) -> Server:

@@ -96,8 +96,5 @@ def local_engines(installation: Installation, count: int, usage_details: bool) -
         flags += " --no-enable-prompt-tokens-details"
 
     events = {**FREE_PORTS, "buffer_steps": REPLAY_MESSAGES}
-    engines = [vllm(installation, f"routers-{n}", FIRST_PORT + n, events, flags) for n in range(count)]
     model = narrow_model(installation, NARROW_MODEL)
-    for engine in engines:
-        engine.command += ["--model", str(model)]
-    return engines
+    return [vllm(installation, f"routers-{n}", FIRST_PORT + n, events, flags, model=model) for n in range(count)]

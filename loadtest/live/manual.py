@@ -1,0 +1,29 @@
+"""Reads the engines' commands from the manual, so that a scenario runs what a reader would."""
+
+import shlex
+from dataclasses import dataclass
+
+from install import REPOSITORY
+from processes import Failure
+
+
+@dataclass(frozen=True)
+class Command:
+    environment: dict[str, str]
+    # The words after the program.
+    arguments: list[str]
+
+    def value(self, flag: str) -> str:
+        return self.arguments[self.arguments.index(flag) + 1]
+
+
+def documented_command(page: str, program: str, model: str) -> Command:
+    """The page's first command that runs `program`, with `model` in place of the manual's."""
+    blocks = (REPOSITORY / page).read_text().split("```")[1::2]
+    lines = "".join(blocks).replace("\\\n", "").replace("Qwen/Qwen3-32B", model).splitlines()
+
+    for line in lines:
+        variables, found, arguments = line.partition(program)
+        if found:
+            return Command(dict(word.split("=", 1) for word in shlex.split(variables)), shlex.split(arguments))
+    raise Failure(f"{page} has no command with `{program}`")
