@@ -1,4 +1,4 @@
-"""Records the prompts and cache layouts of an engine's release, without weights, and prints where KVAtlas differs."""
+"""Records the prompts, cache layouts, metrics and defaults of an engine's release, and prints what differs."""
 
 import argparse
 import os
@@ -20,7 +20,7 @@ def arguments() -> argparse.Namespace:
     target = Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target"))
     parser = argparse.ArgumentParser(prog="python3 loadtest/record", description=__doc__)
     parser.add_argument("engine", choices=["vllm", "sglang", "pairs"], help="pairs runs 'pairs/*' for both engines")
-    parser.add_argument("version", nargs="?", help="as on PyPI, such as 0.36.0")
+    parser.add_argument("version", nargs="?", help="as on PyPI, such as 0.36.0, or newest")
     parser.add_argument("checks", nargs="*", default=["*"], help="patterns, as in 'layouts/gemma*'; default: all")
     parser.add_argument("--kvatlas", type=Path, default=target / "release/kvatlas", help="default: %(default)s")
     parser.add_argument("--folder", type=Path, default=target / "live", help="needs 7 GB; default: %(default)s")
@@ -45,15 +45,15 @@ def main() -> None:
     if args.engine == "pairs":
         named, patterns = PAIRED_RELEASES, ["pairs/*"]
 
-    releases = [Release(engine, version, installation) for engine, version in named]
-    for release in releases:
+    releases = []
+    for engine, version in named:
         try:
-            release.install(args.python)
+            releases.append(Release.installed(engine, version, installation, args.python))
         except CalledProcessError:
-            sys.exit(f"{release.engine} {release.version} could not be installed. The installer's reason is above.")
+            sys.exit(f"{engine} {version} could not be installed. The installer's reason is above.")
 
     # ZeroMQ and the tokenizer are among vLLM's packages.
-    if Path(sys.prefix) != installation.python.parents[1]:
+    if not installation.is_active:
         os.execv(installation.python, [str(installation.python), *sys.argv])
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     from checks import Checks

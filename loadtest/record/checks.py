@@ -8,6 +8,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 import encoders
+import interface
 from layouts import all_layouts
 from pairs import all_setups
 from play_layout import play_layout
@@ -30,6 +31,7 @@ class Checks:
     def run(self, patterns: list[str]) -> bool:
         """Whether KVAtlas agrees with the engine in all checks whose names match a pattern."""
         kinds = {
+            "interface": (interface.NAMES, self._interface),
             "prompts": (all_models(), self._prompts),
             "pairs": (list(all_setups(self.release.engine)), self._pairs),
         }
@@ -49,6 +51,9 @@ class Checks:
             if chosen := [name for name in names if any(fnmatch(f"{kind}/{name}", pattern) for pattern in patterns)]:
                 is_equal &= compare(chosen)
         return is_equal
+
+    def _interface(self, names: list[str]) -> bool:
+        return self._report("interface", names, lambda name: interface.compare(self.release, name))
 
     def _prompts(self, names: list[str]) -> bool:
         release = self.release
@@ -86,13 +91,17 @@ class Checks:
         script = f"{self.release.engine}_{'prompts' if kind == 'prompts' else 'caches'}.py"
         log = self.release.run(script, *due) if due else None
 
+        missing = Outcome("not recorded", [f"the engine's error is in {log}"])
+        return self._report(kind, list(files), lambda name: play(files[name]) if files[name].exists() else missing)
+
+    def _report(self, kind: str, names: list[str], check: Callable[[str], Outcome]) -> bool:
         equal = 0
-        for name, file in files.items():
-            outcome = play(file) if file.exists() else Outcome("not recorded", [f"the engine's error is in {log}"])
+        for name in names:
+            outcome = check(name)
             print(f"{'FAILED' if outcome.differences else 'ok':6} {kind}/{name}: {outcome.summary}", flush=True)
             for difference in outcome.differences[: self.differences_shown]:
                 print(f"         {difference}")
             equal += not outcome.differences
 
-        print(f"{kind}: {equal} of {len(files)} without a difference", flush=True)
-        return equal == len(files)
+        print(f"{kind}: {equal} of {len(names)} without a difference", flush=True)
+        return equal == len(names)

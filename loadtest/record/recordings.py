@@ -16,7 +16,7 @@ TEST_MODEL = TESTDATA / "vllm/model"
 
 @dataclass(frozen=True)
 class Outcome:
-    """Of playing one recording to KVAtlas."""
+    """Of one check."""
 
     summary: str
     differences: list[str]

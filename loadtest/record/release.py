@@ -27,12 +27,19 @@ class Release:
     def packages(self) -> Path:
         return self.folder / "packages"
 
-    def install(self, python: str | None) -> None:
-        libraries = VLLM_LIBRARIES if self.engine == "vllm" else SGLANG_LIBRARIES
-        self.installation.install_environment(python)
-        self.installation.install_apart(self.packages, [f"{self.engine}=={self.version}", TRL, *libraries])
-        if self.engine == "sglang":
-            install_sglang_stubs(self.packages)
+    @staticmethod
+    def installed(engine: str, version: str, installation: Installation, python: str | None) -> "Release":
+        """`version` may be `newest`."""
+        installation.install_environment(python)
+        if version == "newest":
+            version = installation.newest_version(engine)
+
+        release = Release(engine, version, installation)
+        libraries = VLLM_LIBRARIES if engine == "vllm" else SGLANG_LIBRARIES
+        installation.install_apart(release.packages, [f"{engine}=={version}", TRL, *libraries])
+        if engine == "sglang":
+            install_sglang_stubs(release.packages)
+        return release
 
     def environment(self) -> dict[str, str]:
         """For a process that imports this release."""

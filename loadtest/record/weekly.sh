@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# Checks what can change without a commit: the newest vLLM and SGLang on PyPI, and the advisories for our crates.
+#
+#   loadtest/record/weekly.sh [ARGUMENT...]
+#
+# Run it in the repository's root. The arguments go to `python3 loadtest/record`, for both engines.
+# Needs cargo-deny on the path. A part that fails does not stop the others.
+set -euo pipefail
+
+failed=()
+cargo deny --locked check advisories || failed+=(advisories)
+for engine in vllm sglang; do
+  python3 loadtest/record "$engine" newest "$@" || failed+=("$engine")
+done
+
+if [ "${#failed[@]}" -gt 0 ]; then
+  echo "failed: ${failed[*]}. See \"Engine releases\" in docs/contributing/testing.md." >&2
+  exit 1
+fi
+echo "All passed"
