@@ -18,8 +18,8 @@ use super::resolver::PublisherResolver;
 use super::{HANDSHAKE_TIMEOUT, ReceiveContext};
 use crate::address::TcpAddress;
 use crate::findings::{Description, FindingKind};
-use crate::network::{self, Socket};
-use crate::zmtp::{Dialler, ZmtpError};
+use crate::network;
+use crate::zmtp::{Dialler, ZmtpConnection, ZmtpError};
 
 /// How often names are looked up again.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
@@ -161,14 +161,19 @@ impl Redialler {
         let mut failures = 0_u32;
 
         while !stop.is_cancelled() && !next.is_empty() {
-            let opening = async {
-                let (stream, remote) = connect(&next).await?;
-                self.remote.send_replace(Some(remote));
-                Ok::<_, ZmtpError>((context.open(stream, resolver).await?, remote))
-            };
-            match stop.run_until_cancelled(opening).await {
+            let opening = context.open_any(&next, resolver);
+            let opened = stop.run_until_cancelled(opening).await;
+            match opened {
                 None => break,
                 Some(Ok((connection, remote))) => {
+                    // The node may have left the engine during the handshake.
+                    self.remote.send_replace(Some(remote));
+                    let listed = addresses();
+                    if listed != next && !listed.contains(&remote) {
+                        next = listed;
+                        continue;
+                    }
+
                     failures = 1;
                     context.findings.clear(FindingKind::NotConnected, &subject);
                     context
@@ -193,19 +198,25 @@ impl Redialler {
     }
 }
 
-/// Tries all addresses at once, so that one that drops packets does not hide the others. Panics
-/// without an address.
-async fn connect(addresses: &[SocketAddr]) -> io::Result<(Socket, SocketAddr)> {
-    let attempts = addresses
-        .chunks(1)
-        .map(|one| Box::pin(network::connect(one)));
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, select_ok(attempts)).await {
-        Ok(first) => Ok(first?.0),
-        Err(_) => Err(io::ErrorKind::TimedOut.into()),
-    }
-}
-
 impl ReceiveContext {
+    /// The first connection whose handshake succeeds. Tries all addresses at once, so that one that drops
+    /// packets or is a replay socket does not hide the others. Panics without an address.
+    async fn open_any(
+        &self,
+        addresses: &[SocketAddr],
+        resolver: &PublisherResolver,
+    ) -> Result<(ZmtpConnection, SocketAddr), ZmtpError> {
+        let open = |address: SocketAddr| async move {
+            let connected =
+                tokio::time::timeout(HANDSHAKE_TIMEOUT, network::connect(&[address])).await;
+            let (stream, remote) = connected.map_err(io::Error::from)??;
+            Ok::<_, ZmtpError>((self.open(stream, resolver).await?, remote))
+        };
+
+        let attempts: Vec<_> = addresses.iter().copied().map(open).map(Box::pin).collect();
+        Ok(select_ok(attempts).await?.0)
+    }
+
     fn report_not_connected(&self, subject: &str, resolver: &PublisherResolver, error: &dyn Error) {
         let advice = if resolver.is_pooled() {
             "check that the engine runs, and that this port is open to KVAtlas without a port mapping"

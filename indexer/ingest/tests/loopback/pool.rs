@@ -120,6 +120,23 @@ async fn a_rank_is_found_on_the_engines_other_nodes_also_after_it_has_moved() {
 }
 
 #[tokio::test]
+async fn rank_on_a_worker_is_found_although_the_leader_has_a_replay_socket_at_its_port() {
+    let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
+    let leader = listen(&mut peers, &Engine::new("127.0.0.1:8001", 200)).await;
+    let port = leader.sockets[0].replay_port.expect("bound").to_string();
+    let mut engine = Engine::new("127.0.0.1:8000", 100);
+    let sockets = listen_on("127.0.0.2", &port, &mut peers, &engine).await;
+    let mut listed = described(&engine, vec![sockets]);
+    listed.nodes = vec![[127, 0, 0, 2].into()];
+
+    follow(&rig, &[&listed]);
+    subscribed(&mut peers, &engine).await;
+    engine.store(&mut peers, true).await;
+
+    rig.expect(&engine, Trust::Exact).await;
+}
+
+#[tokio::test]
 async fn ranks_on_a_node_that_is_not_listed_are_one_finding_with_the_remedy() {
     let (rig, mut peers) = (Rig::start(bound()).await, Peers::start().await);
     let mut listed = listen(&mut peers, &Engine::new("127.0.0.1:8000", 100)).await;
