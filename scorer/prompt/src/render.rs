@@ -71,7 +71,7 @@ impl Template {
 
         // Engines test for late system messages in a Jinja that lacks this tag, so their test fails.
         if source.contains("endgeneration") {
-            template.takes_late_system = false.into();
+            template.refuse_late_system();
         }
         Ok(template)
     }
@@ -263,7 +263,7 @@ impl Template {
 
     /// Whether the template accepts system messages after other messages. Like the engines, this
     /// renders a test conversation with almost no other variables. SGLang also looks for the text.
-    fn takes_late_system(&self, engine: Engine) -> bool {
+    pub(crate) fn takes_late_system(&self, engine: Engine) -> bool {
         const LATE: &str = "a late system message";
         *self.takes_late_system.get_or_init(|| {
             let turn = |(role, text)| Value::from_pairs([("role", role), ("content", text)]);
@@ -282,6 +282,10 @@ impl Template {
             let text = template.and_then(|template| template.render(given));
             text.is_ok_and(|text| matches!(engine, Engine::Vllm(_)) || text.contains(LATE))
         })
+    }
+
+    pub(crate) fn refuse_late_system(&mut self) {
+        self.takes_late_system = false.into();
     }
 
     /// Like [`render`](Self::render), on a stack large enough for any value that an untrusted

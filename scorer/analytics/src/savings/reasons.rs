@@ -235,9 +235,11 @@ impl Reason {
                 cause: CauseKind::Rewritten,
                 name: "template",
                 detail: None,
-                remedy: "The same messages became other tokens, most often because the template \
-                         drops earlier reasoning. These tokens cannot be cache hits. Use a \
-                         template or an option that keeps the reasoning, and send the same \
+                remedy: "The same messages became other tokens, which cannot be cache hits. If an \
+                         agent adds system messages between turns, the engine may move them to \
+                         the front: turn them off (CLAUDE_CODE_TOTAL_TOKENS_REMINDER=off), or pass \
+                         a --chat-template that accepts them. If the template drops earlier \
+                         reasoning, use a template or an option that keeps it. Send the same \
                          chat_template_kwargs in every turn.",
             },
 
@@ -306,7 +308,7 @@ impl Reason {
                 name: "missed_hit",
                 detail: Some("although the engine's events listed them"),
                 remedy: "`kvatlas doctor` says whether the engines render prompts differently, or \
-                    events are lost.",
+                    events are lost. A full cache may also evict a prefix while its request waits.",
             },
             Self::NoEvidence => &ReasonText {
                 cause: CauseKind::Unexplained,

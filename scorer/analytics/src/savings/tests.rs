@@ -228,6 +228,23 @@ fn learning_is_the_cause_only_where_the_index_lacked_a_prompt_of_another_engine(
 }
 
 #[test]
+fn remedy_for_rewritten_prompts_names_system_messages_and_reasoning() {
+    let turns = vec![
+        decision("s1 u1 a1 u2", 0, [0, 0]),
+        decision("s1 u1 a1 u2 a2", 10_000, [1, 1]),
+    ];
+
+    let causes = savings_of(turns).causes;
+
+    for words in ["system messages", "reasoning"] {
+        assert!(
+            causes.iter().any(|cause| cause.remedy.contains(words)),
+            "{words}"
+        );
+    }
+}
+
+#[test]
 fn dropped_reasoning_is_neither_rewritten_nor_new() {
     let mut next_turn = decision("s1 u1 a1 u2 a2", 10_000, [1, 1]);
     result_of(&mut next_turn).prompt_tokens = Some(1280 - 400);

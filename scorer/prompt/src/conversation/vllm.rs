@@ -87,7 +87,10 @@ fn variables(parts: &mut ChatParts, options: &ServingSettings) -> Map<String, Js
 fn turns(mut messages: Vec<Message>, interface: ChatInterface, rules: ChatRules<'_>) -> Vec<Turn> {
     let engine = rules.options.engine;
     if interface == ChatInterface::Messages {
-        let into_one = !rules.late_system || !engine.since(0, 24, 0);
+        // Up to 0.30, vLLM tests only the template of `--chat-template`, and not the model's own.
+        let is_configured = rules.options.chat_template.is_some();
+        let tests_template = engine.since(0, 31, 0) || (is_configured && engine.since(0, 24, 0));
+        let into_one = !tests_template || !rules.late_system;
         messages = with_joined_system(messages, into_one);
     }
 

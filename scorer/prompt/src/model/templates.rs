@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::tokenizer_config::templates;
 use super::{LoadError, ModelFiles, TokenizerConfig};
+use crate::engine::Engine;
 use crate::harmony;
 use crate::render::Template;
 use crate::serving::ServingSettings;
@@ -45,7 +46,29 @@ impl Templates {
             };
             *target = Some(compile(file, &name, &source, options)?);
         }
+
+        let has_several = loaded.processor.is_some() || loaded.tool_use.is_some();
+        if has_several && matches!(options.engine, Engine::Vllm(_)) {
+            loaded.agree_on_late_system(options.engine);
+        }
         Ok(loaded)
+    }
+
+    /// vLLM leaves late system messages in place only if the templates with and without tools both take them.
+    fn agree_on_late_system(&mut self, engine: Engine) {
+        let used = [self.pick(false), self.pick(true)];
+        if used
+            .into_iter()
+            .flatten()
+            .all(|template| template.takes_late_system(engine))
+        {
+            return;
+        }
+
+        let all = [&mut self.processor, &mut self.default, &mut self.tool_use];
+        for template in all.into_iter().flatten() {
+            template.refuse_late_system();
+        }
     }
 
     pub(super) fn pick(&self, has_tools: bool) -> Option<&Template> {

@@ -162,6 +162,41 @@ fn vllm_takes_forwarded_token_ids_in_place_of_the_messages() {
 }
 
 #[test]
+fn late_system_messages_stay_in_place_only_where_vllm_has_tested_the_template() {
+    const TAKES: &str = "{% for message in messages %}{{ message.content }}{% endfor %}";
+    const REFUSES: &str = "{{ raise_exception('a late system message') }}";
+    let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../testdata/vllm/model");
+    let folder = tempfile::tempdir().unwrap();
+    let file = |name: &str| folder.path().join(name);
+    std::fs::copy(recorded.join("tokenizer.json"), file("tokenizer.json")).unwrap();
+    let turns = json!([{"role": "user", "content": "b"}, {"role": "system", "content": "c"}]);
+    let body = json!({"system": "a", "messages": turns});
+
+    for (engine, configured, for_tools, expected) in [
+        ("vllm 0.23.0", Some(TAKES), TAKES, "acb"),
+        ("vllm 0.24.0", Some(TAKES), TAKES, "abc"),
+        ("vllm 0.30.0", None, TAKES, "acb"),
+        ("vllm 0.31.0", None, TAKES, "abc"),
+        ("vllm 0.31.0", None, REFUSES, "acb"),
+    ] {
+        let config = json!({"chat_template": [
+            {"name": "default", "template": TAKES}, {"name": "tool_use", "template": for_tools},
+        ]});
+        std::fs::write(file("tokenizer_config.json"), config.to_string()).unwrap();
+        let options = ServingSettings {
+            engine: engine.parse().unwrap(),
+            chat_template: configured.map(str::to_owned),
+            ..ServingSettings::default()
+        };
+        let model = Model::from_directory("m", folder.path(), options).unwrap();
+
+        let text = model.render(read(&model, ChatInterface::Messages, &body));
+
+        assert_eq!(text.unwrap(), expected, "{engine} {for_tools}");
+    }
+}
+
+#[test]
 fn vllm_0_35_keeps_its_rules_for_custom_tools() {
     let tool = json!({"type": "custom", "name": "patch", "defer_loading": true});
     let body = json!({

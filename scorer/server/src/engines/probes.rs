@@ -143,6 +143,8 @@ impl Probe {
             "system": [{"type": "text", "text": "Be brief."}, {"type": "text", "text": "Be kind."}],
             "messages": [
                 {"role": "user", "content": [{"type": "text", "text": "Hi."}]},
+                // A coding agent's reminder, which some engines move to the front.
+                {"role": "system", "content": "Few tokens are left."},
                 {"role": "assistant", "content": "Hello."},
                 user_turn,
             ],
