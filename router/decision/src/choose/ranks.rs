@@ -100,7 +100,7 @@ pub(super) fn targets<'a>(
 }
 
 /// The ranks that an engine has now. Where its sample has none, those that it names share its load
-/// evenly, or else those of its events.
+/// evenly, or else those of an outdated sample, or else those of its events.
 fn loads_by_rank(
     engine: &Engine,
     sample: Option<&EngineLoad>,
@@ -118,7 +118,10 @@ fn loads_by_rank(
 
     let ranks = match engine.reported_ranks() {
         Some(reported) if !reported.is_empty() => reported.collect(),
-        _ => holdings.ranks(engine.id),
+        _ => match engine.last_load() {
+            Some(outdated) if !outdated.ranks.is_empty() => outdated.rank_numbers().collect(),
+            _ => holdings.ranks(engine.id),
+        },
     };
     let share = sample.map(|sample| sample.load.per_rank(ranks.len() as u32));
     ranks.into_iter().map(|id| (id, share)).collect()

@@ -1,6 +1,7 @@
 //! A pool, a decider, and requests to it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use common_engine::ModelList;
@@ -60,7 +61,7 @@ impl Picker {
     pub(crate) fn asking(view: PoolView, scorers: Scorers, options: PickerSettings) -> Self {
         let (sender, views) = watch::channel(Arc::new(view));
         let settings = MonitorSettings {
-            stale_after: Duration::MAX,
+            stale_after: STALE_AFTER,
             ..MonitorSettings::default()
         };
         let engines = Arc::new(Engines::new(settings, views).expect("valid settings"));
@@ -122,6 +123,9 @@ pub(crate) fn patient() -> PickerSettings {
     }
 }
 
+/// Longer than any test.
+pub(crate) const STALE_AFTER: Duration = Duration::from_secs(365 * 24 * 3600);
+
 /// A request with a body.
 pub(crate) fn post(path: &str, body: &str) -> RouteRequest {
     RouteRequest {
@@ -140,6 +144,16 @@ pub(crate) fn post(path: &str, body: &str) -> RouteRequest {
 /// A chat request.
 pub(crate) fn chat() -> RouteRequest {
     post("/v1/chat/completions", r#"{"model":"m","messages":[]}"#)
+}
+
+/// A chat that no picker remembers. Its eight text keys cover an eighth of it each.
+pub(crate) fn new_chat() -> RouteRequest {
+    static CHATS: AtomicU32 = AtomicU32::new(0);
+    let text = format!("{:<2044}", CHATS.fetch_add(1, Relaxed));
+    post(
+        "/v1/chat/completions",
+        &format!(r#"{{"model":"m","messages":["{text}"]}}"#),
+    )
 }
 
 /// A row of an answer, with blocks of 16 tokens.

@@ -6,7 +6,7 @@ use router_decision::{End, RequestEvent, Routed};
 use router_discovery::{Strategy, TrackingRouting};
 use router_monitor::EngineLoad;
 
-use crate::pool::{Picker, chat, patient, pool, post, row, rows};
+use crate::pool::{Picker, STALE_AFTER, chat, patient, pool, post, row, rows};
 use crate::scorer_double::ScorerDouble;
 use crate::tracking::answering;
 
@@ -80,6 +80,20 @@ async fn a_rank_without_metrics_or_events_gets_requests() {
 
     assert_eq!(by_rank, [4; 4]);
     drop(in_flight);
+}
+
+#[tokio::test]
+async fn ranks_of_an_outdated_sample_are_still_named() {
+    let scorer = answering(rows(vec![row(A, 2, 40)])).await;
+    let picker = picker(&scorer, &[]);
+    let mut sample = EngineLoad::of(Load::default());
+    sample.ranks = (0..4).map(|rank| (rank, Load::default())).collect();
+    sample.sampled_at -= 2 * STALE_AFTER;
+
+    picker.sampled(&sample);
+
+    assert!(picker.engine(A).load().is_none());
+    assert_eq!(named(&picker).await.0, Some(2));
 }
 
 #[tokio::test]

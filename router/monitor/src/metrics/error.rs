@@ -45,8 +45,9 @@ impl ScrapeTrouble {
         match self {
             Self::TimedOut => (
                 "the metrics take longer than epp.scrape.timeout",
-                "raise epp.scrape.timeout and epp.scrape.stale_after, or give the engine's server more \
-                 CPU or fewer labels",
+                "start a vLLM that has many data-parallel ranks with --api-server-count=4, because each API \
+                 server slows its metrics. Otherwise raise epp.scrape.timeout and epp.scrape.stale_after, \
+                 or give the engine's server more CPU or fewer labels",
             ),
             Self::Redirected => (
                 "the response is a redirect, which is not followed",

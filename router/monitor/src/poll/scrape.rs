@@ -81,13 +81,28 @@ impl<'e> Scraper<'e> {
     fn next_pause(&self) -> Duration {
         let settings = &self.engine.shared.settings;
         let usual = pause(settings.interval, self.engine.scrape_failures.load(Relaxed));
-        if self.timeouts_in_row >= SLOW_AFTER_TIMEOUTS && self.engine.answers() {
+        if self.has_slow_metrics() && self.engine.last_load().is_some() {
             return usual.max(settings.timeout.saturating_mul(PAUSE_PER_TIMEOUT));
         }
 
         // A single slow scrape may have waited behind a long prompt.
         let [last, before_last] = self.scrape_times;
         usual.max(pause_for_slow_metrics(last.min(before_last), settings))
+    }
+
+    fn has_slow_metrics(&self) -> bool {
+        self.timeouts_in_row >= SLOW_AFTER_TIMEOUTS && self.engine.answers()
+    }
+
+    /// Only its metrics tell a vLLM's ranks. So until slow metrics have given one sample, the time of
+    /// their pause goes to the scrape.
+    fn next_timeout(&self) -> Duration {
+        let usual = self.engine.shared.settings.timeout;
+        if self.has_slow_metrics() && self.engine.last_load().is_none() {
+            usual.saturating_mul(PAUSE_PER_TIMEOUT)
+        } else {
+            usual
+        }
     }
 
     pub(super) async fn scrape(&mut self) {
@@ -179,7 +194,7 @@ impl<'e> Scraper<'e> {
         let path = names.map_or("/metrics", |names| names.path);
 
         let sent_at = Instant::now();
-        let timeout = engine.shared.settings.timeout;
+        let timeout = self.next_timeout();
         let answer = engine.query(&self.client, path, timeout).await?;
         if answer.status != StatusCode::OK {
             let status = answer.status.as_u16();
@@ -292,6 +307,23 @@ mod tests {
 
         known.lock().requests = 1;
         assert!(engine.scrape_delay(scraper.steady_samples).is_zero());
+    }
+
+    #[test]
+    fn slow_metrics_are_awaited_until_one_sample_has_told_the_ranks() {
+        let engine = Engine::at(([10, 0, 0, 1], 80).into());
+        engine.observe(|health, now| health.contact.heard(now));
+        let mut scraper = Scraper::new(&engine);
+        let seconds = |scraper: &Scraper<'_>| {
+            [scraper.next_pause(), scraper.next_timeout()].map(|time| time.as_secs())
+        };
+        assert_eq!(seconds(&scraper), [0, 1]);
+
+        scraper.timeouts_in_row = SLOW_AFTER_TIMEOUTS;
+        assert_eq!(seconds(&scraper), [0, 10]);
+
+        engine.sampled(EngineLoad::of(Load::default()));
+        assert_eq!(seconds(&scraper), [10, 1]);
     }
 
     #[test]
