@@ -50,8 +50,6 @@ pub(super) fn load(
 /// Reports files that had manifests and have none now. Such a file was emptied by mistake or is
 /// being written.
 fn emptied(present: &[FileContent], applied: &[FileContent]) -> Vec<ManifestMistake> {
-    let is_blank =
-        |file: &FileContent| decode_text(&file.bytes).is_ok_and(|text| documents(&text).is_empty());
     let reason = "held manifests and holds none any more; delete the file, or write \
                   \"endpoints: []\" in a KVAtlasEndpoints to have no endpoints";
 
@@ -68,6 +66,10 @@ fn emptied(present: &[FileContent], applied: &[FileContent]) -> Vec<ManifestMist
     mistakes
 }
 
+fn is_blank(file: &FileContent) -> bool {
+    decode_text(&file.bytes).is_ok_and(|text| documents(&text).is_empty())
+}
+
 fn load_all(
     settings: &FileSettings,
     files: Vec<FileContent>,
@@ -77,6 +79,12 @@ fn load_all(
         .pool_namespace
         .as_deref()
         .unwrap_or(DEFAULT_NAMESPACE);
+
+    if mistakes.is_empty() && files.iter().all(is_blank) {
+        let reason = "the file is empty, or has only comments; write one engine's host:port on each \
+                      line, or manifests with an InferencePool";
+        mistakes.extend(files.iter().map(|file| file.mistake(0, reason.to_owned())));
+    }
 
     let mut resources = Vec::new();
     let mut skipped = BTreeMap::new();

@@ -115,3 +115,19 @@ fn engines_loads_are_read_over_tls() {
         (picker.metric("kvatlas_epp_loads_fresh") == Some(1.0)).then_some(())
     });
 }
+
+#[test]
+fn empty_list_of_engines_is_refused_as_empty() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let setting = format!("epp.manifests=[{}]", file.path().display());
+
+    for content in ["", "\n# none yet\n"] {
+        std::fs::write(&file, content).expect("written");
+        let said = text(&run(&["config", "check", "--role", "gateway", "--set", &setting]).stderr);
+
+        assert!(
+            said.contains("the file is empty") && !said.contains("any name"),
+            "{said}"
+        );
+    }
+}
