@@ -25,6 +25,12 @@ provider: none
 modelServers:
   matchLabels: {}             # required, such as {app: vllm-qwen3-32b}
   targetPorts: [8000]
+  # For engines that serve HTTPS (docs/guides/deploy/security.md#connect-to-engines-over-tls).
+  tls:
+    enabled: false
+    # A name in every engine's certificate. Default: the pod's IP address, or RELEASE-engines with `discovery: dns`.
+    serverName: ""
+    caSecret: {name: "", key: ca.crt}     # the engines' CA, in addition to public CAs
   # Annotate the pods, so that a scale-down removes the one with the least valuable cache. This lets
   # KVAtlas patch the namespace's pods (docs/guides/deploy/autoscaling.md#pod-deletion-cost).
   deletionCost: false

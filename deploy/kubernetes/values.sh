@@ -39,6 +39,13 @@ gives frontEnd=gateway $'resources: [pods]\n  verbs: [get, list, watch]\n'
 gives modelServers.deletionCost=true $'resources: [pods]\n  verbs: [get, list, watch, patch]' \
   --set=epp.pool.deletion_cost=true
 gives modelServers.deletionCost=true,discovery=dns 'deletionCost needs discovery=pods'
+tls=modelServers.tls.enabled=true,modelServers.tls.serverName=engines.example,modelServers.tls.caSecret.name=engines
+gives "$tls,provider=gke" 'scheme: https' 'server_name: engines.example' /etc/ssl/certs:/etc/kvatlas-engines \
+  '{name: "engines", items: [{key: "ca.crt"' httpsHealthCheck
+gives "$tls,frontEnd=gateway,discovery=dns" https://q-engines:8000
+gives modelServers.tls.serverName=engines.example 'set modelServers.tls.enabled=true'
+gives modelServers.tls=null,provider=gke httpHealthCheck '!kvatlas-engines'
+gives size=replicated,router.resources.limits.memory=4Gi 'requests: 16384' 'streams: 32768'
 gives size=replicated,router.replicas=0 'replicas: 0'
 gives size=replicated,router.replicas=null $'spec:\n  strategy:'
 gives size=replicated,events.atEpp=true 'targetPort: http-router'

@@ -18,6 +18,8 @@ mod model_list;
 mod rank_header;
 mod revision;
 mod tcp;
+mod tls;
+mod tls_failure;
 
 pub use action::Action;
 pub use cache_size::{CacheSize, tokens_in_blocks};
@@ -32,7 +34,9 @@ pub use idle::{IdleConnections, send_or_reconnect};
 #[cfg(feature = "in-memory")]
 pub use in_memory::connect_in_memory;
 pub use kind::{EngineKind, KindTraits, MetricNames, PrioritySense};
-pub use location::{BaseUrl, EngineLocation, EngineStream};
+pub use location::{BaseUrl, EngineLocation, EngineScheme, EngineStream};
 pub use model_list::{ModelList, ServedModel};
 pub use rank_header::{RankHeaderSince, RankRoute, Release};
 pub use revision::{EngineRevision, WeightsMatch, WeightsRevision};
+pub use tls::is_server_name;
+pub use tls_failure::{TlsFailure, TlsFault};

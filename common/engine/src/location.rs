@@ -3,11 +3,10 @@
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
 
 use hyper::http::uri::{Authority, Scheme, Uri};
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore};
+use serde::{Deserialize, Serialize};
 #[cfg(not(feature = "in-memory"))]
 use tokio::net::TcpStream as Transport;
 use tokio_rustls::TlsConnector;
@@ -15,12 +14,12 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
 use common_server::config::host_port;
-use common_server::tls::{crypto_provider, system_authorities};
 
 #[cfg(feature = "in-memory")]
 use crate::in_memory::{Transport, connect_transport};
 #[cfg(not(feature = "in-memory"))]
 use crate::tcp::connect_tcp as connect_transport;
+use crate::{TlsFailure, tls};
 
 /// Identifies an engine. Engines behind one ingress share the address, and those behind one host
 /// name share the URL.
@@ -28,6 +27,8 @@ use crate::tcp::connect_tcp as connect_transport;
 pub struct EngineLocation {
     pub address: SocketAddr,
     pub url: BaseUrl,
+    /// The name that the engine's certificate must have. `None`: the URL's host.
+    pub server_name: Option<String>,
 }
 
 impl EngineLocation {
@@ -35,38 +36,67 @@ impl EngineLocation {
     #[must_use]
     pub fn of(address: SocketAddr) -> Self {
         let url = BaseUrl::of(address);
-        Self { address, url }
+        Self {
+            address,
+            url,
+            server_name: None,
+        }
     }
 
-    /// Opens a connection for HTTP/1.1, with TLS where the URL asks for it. The certificate's
-    /// authority must be trusted by this machine, or be in the file that `SSL_CERT_FILE` names.
+    /// Opens a connection for HTTP/1.1, with TLS where the URL asks for it.
     pub async fn connect(&self) -> io::Result<EngineStream> {
-        let stream = connect_transport(self.address).await?;
         if !self.url.is_https() {
-            return Ok(Either::Left(stream));
+            return connect_transport(self.address).await.map(Either::Left);
         }
 
-        let name = ServerName::try_from(self.url.host().to_owned()).map_err(io::Error::other)?;
-        let stream = TLS.connect(name, stream).await?;
+        let connector = tls::trusting_connector().await;
+        let stream = Box::pin(self.handshake(&connector)).await?;
         Ok(Either::Right(Box::new(stream)))
+    }
+
+    /// Tries a handshake, whatever the URL's scheme, and sends no request. `None` if TLS is not what keeps
+    /// requests from the engine. The caller limits the time.
+    pub async fn tls_failure(&self) -> Option<TlsFailure> {
+        if self.url.is_https() {
+            return TlsFailure::of_https(&self.connect().await.err()?);
+        }
+
+        let connector = tls::connector(Vec::new());
+        TlsFailure::of_http(&Box::pin(self.handshake(&connector)).await.err()?)
+    }
+
+    async fn handshake(&self, connector: &TlsConnector) -> io::Result<TlsStream<Transport>> {
+        let name = self
+            .server_name
+            .as_deref()
+            .unwrap_or_else(|| self.url.host());
+        let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+
+        let stream = connect_transport(self.address).await?;
+        connector.connect(name, stream).await
     }
 }
 
 /// A connection to an engine.
 pub type EngineStream = Either<Transport, Box<TlsStream<Transport>>>;
 
-static TLS: LazyLock<TlsConnector> = LazyLock::new(|| {
-    let mut trusted = RootCertStore::empty();
-    trusted.add_parsable_certificates(system_authorities().iter().cloned());
+/// How to reach engines of which only the address is known.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EngineScheme {
+    #[default]
+    Http,
+    Https,
+}
 
-    let mut config = ClientConfig::builder_with_provider(crypto_provider().into())
-        .with_safe_default_protocol_versions()
-        .expect("ring has the default versions")
-        .with_root_certificates(trusted)
-        .with_no_client_auth();
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    TlsConnector::from(Arc::new(config))
-});
+impl From<EngineScheme> for Scheme {
+    fn from(scheme: EngineScheme) -> Self {
+        match scheme {
+            EngineScheme::Http => Self::HTTP,
+            EngineScheme::Https => Self::HTTPS,
+        }
+    }
+}
 
 /// The prefix of the URL of every request to an engine.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -103,7 +133,7 @@ impl BaseUrl {
         })
     }
 
-    /// The name or IP address that the engine's certificate must be for.
+    /// A name, or an IP address without brackets.
     #[must_use]
     pub fn host(&self) -> &str {
         let host = self.authority.host();

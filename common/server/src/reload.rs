@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How often certificate files are read again.
-pub(crate) const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(10);
+pub const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(10);
 
 static HANGUPS: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
 

@@ -18,7 +18,7 @@ use rustls::{RootCertStore, ServerConfig};
 use tokio_rustls::TlsAcceptor;
 
 pub use self::advice::TlsSettingNames;
-pub use self::client::{ClientTls, TlsClient, system_authorities};
+pub use self::client::{ClientTls, TlsClient, read_system_authorities, system_authorities};
 use self::expiry::Expiry;
 pub(crate) use self::expiry::register;
 pub use self::expiry::watch_certificate;

@@ -16,6 +16,7 @@ The pod of a role. Takes a dict:
 {{- $access := include "kvatlas.access" .root -}}
 {{- $fleet := include "kvatlas.fleet" .root | fromJson }}
 {{- $secrets := get $fleet (eq .role "check" | ternary "router" .role) }}
+{{- $engineCa := and (ne .role "store") (($values.modelServers.tls).caSecret).name }}
 {{- $followsPeers := and (hasKey .ports "grpc-scorer") (include "kvatlas.sharesIndex" .root) }}
 {{- $checksum := dict "checksum/config" (include "kvatlas.startupSettings" . | sha256sum) -}}
 metadata:
@@ -93,6 +94,10 @@ spec:
     {{- end }}
     {{- if and $secrets $fleet.hasCa }}
     - {name: SSL_CERT_FILE, value: /etc/kvatlas-secrets/ca.crt}
+    {{- end }}
+    {{- if $engineCa }}
+    - {name: SSL_CERT_DIR, value: "/etc/ssl/certs:/etc/kvatlas-engines"}
+    {{- else if and $secrets $fleet.hasCa }}
     - {name: SSL_CERT_DIR, value: /etc/ssl/certs}
     {{- end }}
     {{- with $values.env }}
@@ -136,6 +141,9 @@ spec:
     {{- if $followsPeers }}
     - {name: kvatlas-peers, mountPath: /etc/kvatlas-peers, readOnly: true}
     {{- end }}
+    {{- if $engineCa }}
+    - {name: kvatlas-engines, mountPath: /etc/kvatlas-engines, readOnly: true}
+    {{- end }}
     - {name: cache, mountPath: /var/cache/kvatlas}
     - {name: data, mountPath: /var/lib/kvatlas}
     {{- with $values.volumeMounts }}
@@ -156,6 +164,12 @@ spec:
   {{- /* Whole and optional, so that a new peer restarts no scorer, and a missing one stops none. */}}
   - name: kvatlas-peers
     secret: {secretName: {{ .root.Release.Name }}-peers, optional: true}
+  {{- end }}
+  {{- if $engineCa }}
+  - name: kvatlas-engines
+    projected:
+      sources:
+      - {{ include "kvatlas.secretFile" (list $values.modelServers.tls.caSecret "ca.crt" "ca.crt") }}
   {{- end }}
   - {name: cache, emptyDir: {}}
   {{- if .claim }}

@@ -16,6 +16,11 @@
 {{- if and .Values.modelServers.deletionCost (eq $discovery "dns") }}
 {{- fail "modelServers.deletionCost needs discovery=pods or discovery=kubernetes; DNS and lists of endpoints name no pods" }}
 {{- end }}
+{{- with .Values.modelServers.tls }}
+{{- if and (not .enabled) (or .serverName (.caSecret).name) }}
+{{- fail "modelServers.tls has a serverName or a caSecret, but the engines would get plain HTTP; set modelServers.tls.enabled=true, or clear both" }}
+{{- end }}
+{{- end }}
 {{- if regexMatch ":[^/]*$" .Values.image.repository }}
 {{- fail (printf "image.repository is %q; write it without a tag, and set image.tag or image.digest" .Values.image.repository) }}
 {{- end }}

@@ -56,8 +56,11 @@ ingest:
 scorer:
   index_memory: {{ include "kvatlas.share" (list ($small | ternary .Values.small .Values.scorer) ($small | ternary 0.25 0.35)) }}
 {{- $buffered := include "kvatlas.share" (list ($small | ternary .Values.small .Values.router) ($small | ternary 0.06 0.25)) }}
+{{- /* An open request counts as 96 KiB in a gateway, and as 48 KiB in a picker. */}}
+{{- $streamsKiB := include "kvatlas.share" (list ($small | ternary .Values.small .Values.router) ($small | ternary 0.125 0.375)) | trimSuffix "MiB" | mul 1024 }}
 gateway:
   buffered_bytes: {{ $buffered }}
+  requests: {{ div $streamsKiB 96 }}
   {{- if and $small .Values.small.persistence.enabled }}
   {{- /* The next pod waits for the volume, and nobody is served meanwhile. */}}
   drain_delay: 1s
@@ -68,13 +71,21 @@ epp:
   {{- /* Every role reports to the scorers, and passes its operators' questions on to them. */}}
   scorers: ["{{ if $access }}https://{{ end }}{{ $name }}-scorer:50051"]
   {{- end }}
+  {{- $tls := .Values.modelServers.tls | default dict }}
+  {{- if $tls.enabled }}
+  pool:
+    scheme: https
+    {{- with $tls.serverName }}
+    server_name: {{ quote . }}
+    {{- end }}
+  {{- end }}
   {{- if and (eq (include "kvatlas.discovery" .) "dns") (not (include "kvatlas.isGlobal" .)) }}
   endpoints:
   {{- range .Values.modelServers.targetPorts }}
-  - {{ $name }}-engines:{{ . }}
+  - {{ if $tls.enabled }}https://{{ end }}{{ $name }}-engines:{{ . }}
   {{- end }}
   {{- end }}
-  serve: {health_checking: true, buffered_bytes: {{ $buffered }}}
+  serve: {health_checking: true, buffered_bytes: {{ $buffered }}, streams: {{ div $streamsKiB 48 }}}
 {{- /* A folder of its own: a volume may have a lost+found that only root can read. */}}
 store:
   {{- if $small }}

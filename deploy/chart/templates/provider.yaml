@@ -24,8 +24,9 @@ spec:
   targetRef: {group: inference.networking.k8s.io, kind: InferencePool, name: {{ $pool }}}
   default:
     config:
-      type: HTTP
-      httpHealthCheck: {requestPath: /health, portSpecification: USE_FIXED_PORT, port: {{ first .targetPorts }}}
+      {{- $scheme := ($.Values.modelServers.tls).enabled | default false | ternary "https" "http" }}
+      type: {{ upper $scheme }}
+      {{ $scheme }}HealthCheck: {requestPath: /health, portSpecification: USE_FIXED_PORT, port: {{ first .targetPorts }}}
 ---
 # It would end answers after 30 s.
 apiVersion: networking.gke.io/v1

@@ -164,7 +164,7 @@ fn listed_cause(engine: &Engine) -> Option<ListedCause> {
     let explanation = engine.cause()?.explain();
     Some(ListedCause {
         level: explanation.level,
-        seen: explanation.seen.to_owned(),
+        seen: engine.seen(&explanation),
         advice: explanation.advice.to_owned(),
     })
 }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use common_engine::{EngineKey, EngineKind};
+use common_engine::{EngineKey, EngineKind, EngineScheme, is_server_name};
 use common_server::config::{HumanDuration, ListenAddress, Mistakes, host_port, human_duration};
 use common_server::tls::ClientTls;
 use ipnet::IpNet;
@@ -194,6 +194,11 @@ pub struct PoolSettings {
     pub selector: BTreeMap<String, String>,
     /// The ports on which the pods that `selector` matches serve requests. Default: `[8000]`.
     pub ports: Vec<u16>,
+    /// `https` turns on [TLS to the engines](../guides/deploy/security.md#connect-to-engines-over-tls) that
+    /// Kubernetes, manifests or KV events name. An engine that you list yourself has the scheme of its URL.
+    pub scheme: EngineScheme,
+    /// The name that every engine's certificate must have. Default: the pod's IP address, or the URL's host.
+    pub server_name: Option<String>,
     /// Set a [deletion cost](../guides/deploy/autoscaling.md#pod-deletion-cost) on the engines' pods, so that a
     /// scale-down removes the pod with the least valuable cache. It needs the RBAC verb `patch` on
     /// pods.
@@ -323,6 +328,7 @@ impl PickerSettings {
             );
         }
         self.check_pool(mistakes);
+        self.check_server_name(mistakes);
         self.rewrites.validate(mistakes);
         self.check_disaggregated_prefill(mistakes);
         PeerSettings::validate(&self.peers, self.region.as_deref(), mistakes);
@@ -407,6 +413,21 @@ impl PickerSettings {
         }
     }
 
+    fn check_server_name(&self, mistakes: &mut Mistakes) {
+        let Some(name) = &self.pool.server_name else {
+            return;
+        };
+
+        if !is_server_name(name) {
+            let want = "a DNS name or an IP address, without a scheme, a port or a wildcard";
+            mistakes.push("pool.server_name", format!("{name:?}"), want);
+        }
+        if self.pool.scheme == EngineScheme::Http && self.is_in_kubernetes() {
+            let want = "https, because plain HTTP has no certificate to check";
+            mistakes.push("pool.scheme", "http, beside epp.pool.server_name", want);
+        }
+    }
+
     fn check_times(&self, mistakes: &mut Mistakes) {
         if self.speculation.as_millis() == 0 || self.speculation > SPECULATION_MAX {
             mistakes.push("speculation", HumanDuration(self.speculation), "1ms to 1m");
@@ -446,6 +467,7 @@ impl PickerSettings {
                 .unwrap_or_default(),
             metrics_key: scrape_key.or(gateway_key).unwrap_or_default(),
             kind: self.engine_kind,
+            server_name: self.pool.server_name.clone(),
             region: self.region.clone(),
             response_patience: self.response_patience,
             ..self.scrape.clone()

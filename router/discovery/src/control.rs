@@ -19,6 +19,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use common_engine::EngineScheme;
 use common_server::dns::LOOKUP_INTERVAL;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -125,6 +126,8 @@ struct EndpointSources {
     configured: BTreeMap<String, NamedEndpoint>,
     in_lists: BTreeSet<String>,
     announced: BTreeMap<SocketAddr, Arc<PoolEndpoint>>,
+    /// Of `pool` and `announced`, whose sources know only addresses.
+    scheme: EngineScheme,
     drains: Drains,
     rewrites: Rewrites,
 }
@@ -247,6 +250,12 @@ impl PoolControl {
             .change(|state| state.rewrites = rewrites.clone());
     }
 
+    /// Sets the scheme of discovered and announced engines, once, before the pool is used. An operator's
+    /// endpoint keeps its own.
+    pub fn set_scheme(&self, scheme: EngineScheme) {
+        self.shared.change(|state| state.scheme = scheme);
+    }
+
     /// Replaces the set of engines that publish events.
     pub fn announce(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
         let engines = addresses.into_iter().take(ENDPOINTS_MAX).map(|address| {
@@ -294,6 +303,7 @@ impl SharedControl {
     fn change<T>(&self, change: impl FnOnce(&mut EndpointSources) -> T) -> T {
         let mut state = self.state();
         let answer = change(&mut state);
+        state.apply_scheme();
 
         let view = state.view();
         let before = Arc::clone(&self.views.borrow());
@@ -390,6 +400,27 @@ impl EndpointSources {
             at_address.push(listed);
         }
         by_address.into_values().flatten().collect()
+    }
+
+    fn apply_scheme(&mut self) {
+        if self.scheme == EngineScheme::Http {
+            return;
+        }
+
+        let pool = Arc::make_mut(&mut self.pool);
+        let lists = [
+            &mut pool.endpoints,
+            &mut pool.prefill_endpoints,
+            &mut pool.drained,
+            &mut pool.unready,
+        ];
+        let discovered = lists
+            .into_iter()
+            .flatten()
+            .chain(self.announced.values_mut());
+        for endpoint in discovered.filter(|endpoint| !endpoint.url.is_https()) {
+            Arc::make_mut(endpoint).url.scheme = self.scheme.into();
+        }
     }
 
     /// Also forgets the drains of endpoints that have left the pool.

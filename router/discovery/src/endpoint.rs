@@ -68,6 +68,7 @@ impl PoolEndpoint {
         EngineLocation {
             address: self.address,
             url: self.url.clone(),
+            server_name: None,
         }
     }
 
@@ -130,6 +131,11 @@ pub enum EndpointError {
          nodes follow without a port, as in host:port+host+host)"
     )]
     Malformed(String),
+    #[error(
+        "endpoint {0:?} with a worker after its name or its path (write workers right after the \
+         port, as in host:port+worker=name)"
+    )]
+    MisplacedWorker(String),
 }
 
 impl FromStr for NamedEndpoint {
@@ -145,6 +151,8 @@ impl FromStr for NamedEndpoint {
             let quoted = user.chars().chain(rest.chars().take(QUOTED_CHARS));
             if lacks_port(given) {
                 EndpointError::NoPort(quoted.collect())
+            } else if has_misplaced_worker(given) {
+                EndpointError::MisplacedWorker(quoted.collect())
             } else {
                 EndpointError::Malformed(quoted.collect())
             }
@@ -161,12 +169,32 @@ fn lacks_port(given: &str) -> bool {
     is_name || host.parse::<IpAddr>().is_ok()
 }
 
+/// Whether a `+host` would become a part of the name or of the path.
+fn has_misplaced_worker(given: &str) -> bool {
+    let (location, name) = given.split_once('=').unwrap_or((given, ""));
+    if name
+        .split('+')
+        .skip(1)
+        .any(|text| node_host(text).is_some())
+    {
+        return true;
+    }
+
+    // A prefix such as `/a+b` is a real path. A pasted `/v1` is none.
+    let Some((url, rest)) = location.split_once('+').filter(|(url, _)| has_path(url)) else {
+        return false;
+    };
+    let has_prefix = has_path(&host_port::tidy(url));
+    let mut hosts = rest.split('+').filter_map(node_host);
+    hosts.any(|host| !has_prefix || host.parse::<IpAddr>().is_ok())
+}
+
 fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
     let (location, name) = match given.split_once('=') {
         Some((location, name)) => (location, Some(name)),
         None => (given, None),
     };
-    if name == Some("") || given.len() > ENDPOINT_BYTES_MAX {
+    if name == Some("") || given.len() > ENDPOINT_BYTES_MAX || has_misplaced_worker(given) {
         return None;
     }
 
@@ -189,11 +217,6 @@ fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
 
 /// Splits `host:port+host+host`. In a URL's path, `+` is an ordinary character.
 fn split_nodes(location: &str) -> Option<(&str, Vec<String>)> {
-    let has_path = |url: &str| {
-        url.rsplit("://")
-            .next()
-            .is_some_and(|rest| rest.contains('/'))
-    };
     let Some((first, others)) = location
         .split_once('+')
         .filter(|(first, _)| !has_path(first))
@@ -201,12 +224,19 @@ fn split_nodes(location: &str) -> Option<(&str, Vec<String>)> {
         return Some((location.trim(), Vec::new()));
     };
 
-    let node = |text: &str| {
-        let host = text.trim().trim_matches(['[', ']']);
-        (host.parse::<IpAddr>().is_ok() || is_host_name(host)).then(|| host.to_owned())
-    };
-    let nodes = others.split('+').map(node).collect::<Option<_>>()?;
+    let nodes = others.split('+').map(node_host).collect::<Option<_>>()?;
     Some((first.trim(), nodes))
+}
+
+fn has_path(url: &str) -> bool {
+    url.rsplit("://")
+        .next()
+        .is_some_and(|rest| rest.contains('/'))
+}
+
+fn node_host(text: &str) -> Option<String> {
+    let host = text.trim().trim_matches(['[', ']']);
+    (host.parse::<IpAddr>().is_ok() || is_host_name(host)).then(|| host.to_owned())
 }
 
 fn endpoint_at(address: SocketAddr) -> NamedEndpoint {
@@ -431,6 +461,22 @@ mod tests {
         for given in ["a:99999", "ftp://a", "./engines.txt", "a:1="] {
             assert!(error(given).contains("is not accepted"), "{given}");
         }
+    }
+
+    #[test]
+    fn worker_after_a_name_or_a_path_is_refused() {
+        for given in [
+            "host:8000=big+worker",
+            "host:8000+one=big+[fd00::2]",
+            "http://host:8000/v1+worker",
+            "http://host:8000/+worker=big",
+            "https://host/prefix+10.0.0.2",
+        ] {
+            let expected = EndpointError::MisplacedWorker(given.to_owned());
+            assert_eq!(given.parse::<NamedEndpoint>(), Err(expected));
+        }
+
+        assert_eq!(read("host:8000=command-r+").name, "command-r+");
     }
 
     #[test]

@@ -31,7 +31,7 @@ use self::ranks::RankNumbering;
 pub use self::responses::PollingGuard;
 use self::weights::ReportedWeights;
 use crate::engines::Shared;
-use crate::health::{Activity, Health};
+use crate::health::{Activity, CauseExplanation, Health};
 use crate::poll::{EarlyPoll, P2pPorts, Sharing};
 use crate::{AdapterRecord, Cause, EngineLoad, EngineState, HealthTier, Peer, ScrapeTrouble};
 
@@ -129,7 +129,13 @@ impl Engine {
         let peer = endpoint.peer.as_ref().map(Peer::new);
         let client = match &peer {
             Some(peer) => peer_client(endpoint.location(), peer.key.clone()),
-            None => EngineClient::new(endpoint.location(), shared.settings.key.clone()),
+            None => {
+                let mut location = endpoint.location();
+                location
+                    .server_name
+                    .clone_from(&shared.settings.server_name);
+                EngineClient::new(location, shared.settings.key.clone())
+            }
         };
 
         Self {
@@ -189,6 +195,15 @@ impl Engine {
     /// `None` if the engine is up.
     pub fn cause(&self) -> Option<Cause> {
         self.health.lock().1
+    }
+
+    /// What is seen of the engine's cause, with the details of a failed TLS handshake.
+    pub fn seen(&self, explanation: &CauseExplanation) -> String {
+        let failure = self.health.lock().0.tls_failure.clone();
+        match failure.and_then(|failure| failure.detail) {
+            Some(detail) => format!("{} ({detail})", explanation.seen),
+            None => explanation.seen.to_owned(),
+        }
     }
 
     pub fn state(&self) -> EngineState {
@@ -326,7 +341,7 @@ impl Engine {
 
         Some(EngineDescription {
             name: self.endpoint.name.clone(),
-            location: self.endpoint.location(),
+            location: self.client.location().clone(),
             revision,
             models,
             ranks,
@@ -390,7 +405,7 @@ impl Engine {
         let mut process = self.process.lock();
         let before = (process.has_hybrid_cache, process.cache_size);
         process.has_hybrid_cache |= sample.shows_hybrid_cache;
-        process.cache_size = sample.cache_size(process.cache_size);
+        process.cache_size = sample.cache_size();
 
         if before != (process.has_hybrid_cache, process.cache_size) {
             self.shared.description_changed();
@@ -487,7 +502,7 @@ impl Engine {
             }
             Some(explanation) => {
                 let state = explanation.state.as_str();
-                let cause = explanation.seen;
+                let cause = self.seen(&explanation);
                 let advice = explanation.advice;
                 tracing::warn!(endpoint, %address, cause, advice, "the engine is {state}");
             }

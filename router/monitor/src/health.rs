@@ -4,6 +4,7 @@
 //!
 //! | the engine | verdict | rules |
 //! |---|---|---|
+//! | fails the TLS handshake, or has the other scheme | down until a handshake shows otherwise | `poll/tls.rs` |
 //! | does not answer | down until it answers | `contact.rs` |
 //! | says that it cannot serve | down until it says otherwise | this file |
 //! | shows no work while requests wait | stalled until it shows work | `stall.rs` |
@@ -28,6 +29,7 @@ mod state;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use common_engine::TlsFailure;
 use common_server::backoff::Backoff;
 use tokio::time::Instant;
 
@@ -54,6 +56,7 @@ pub(crate) struct Health {
     pub(crate) is_worker: bool,
     /// Its health route or its list of models answers 5xx.
     pub(crate) is_unhealthy: bool,
+    pub(crate) tls_failure: Option<TlsFailure>,
 
     pub(crate) contact: Contact,
     pub(crate) failures: Failures,
@@ -137,6 +140,8 @@ impl Health {
 
         if self.is_worker {
             Some(Cause::Worker)
+        } else if let Some(failure) = &self.tls_failure {
+            Some(Cause::Tls(failure.fault))
         } else if self.contact.is_unreachable() && !self.has_been_up {
             Some(Cause::NotListening)
         } else if self.contact.is_unreachable() {

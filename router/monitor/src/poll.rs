@@ -22,6 +22,7 @@ mod reach;
 mod relist;
 mod scrape;
 mod sharing;
+mod tls;
 mod waking;
 
 use std::io::ErrorKind;
@@ -177,6 +178,7 @@ impl Engine {
                 process.was_refused |= is_refused;
                 process.identified_at = None;
                 drop(process);
+                self.note_tls_error(error);
 
                 // A gateway or a peer that has closed its port still finishes its requests.
                 if is_refused && self.is_gateway.load(Relaxed) {

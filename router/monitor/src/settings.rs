@@ -37,6 +37,9 @@ pub struct MonitorSettings {
     /// The kind of all engines. `None`: each one's is learnt.
     #[serde(skip)]
     pub kind: Option<EngineKind>,
+    /// `epp.pool.server_name`.
+    #[serde(skip)]
+    pub server_name: Option<String>,
     /// `epp.region`.
     #[serde(skip)]
     pub region: Option<String>,
@@ -56,6 +59,7 @@ impl Default for MonitorSettings {
             metrics_key: EngineKey::None,
             admin_key: EngineKey::None,
             kind: None,
+            server_name: None,
             region: None,
             response_patience: Duration::from_secs(60),
         }

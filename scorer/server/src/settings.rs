@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use common_engine::EngineScheme;
 use common_server::config::{ByteSize, ListenAddress, Mistakes, host_port, human_duration};
 use indexer_store::StoreSource;
 use proto_api::{Candidate, MediumWeights};
@@ -290,6 +291,12 @@ pub struct EngineSettings {
     /// The cluster in whose network the scorer runs.
     #[serde(skip)]
     pub cluster: String,
+    /// `epp.pool.scheme`, for the engines that only KV events name.
+    #[serde(skip)]
+    pub scheme: EngineScheme,
+    /// `epp.pool.server_name`, for the same engines.
+    #[serde(skip)]
+    pub server_name: Option<String>,
 }
 
 impl Default for EngineSettings {
@@ -301,6 +308,8 @@ impl Default for EngineSettings {
             port: 8000,
             key_file: None,
             cluster: "default".to_owned(),
+            scheme: EngineScheme::Http,
+            server_name: None,
         }
     }
 }

@@ -41,7 +41,11 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
     };
 
     if let Some(url) = &args.engine {
-        let engine = engine::Engine::new(url, args.engine_key_file.clone())?;
+        let engine = engine::Engine::new(
+            url,
+            args.engine_server_name.clone(),
+            args.engine_key_file.clone(),
+        )?;
         let scorer_url = args.ask.grpc_url().await?;
         let connection = args.ask.connect(&scorer_url).await?;
 

@@ -21,13 +21,18 @@ use crate::reload::CERTIFICATE_INTERVAL;
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The system's authorities, read once.
-static SYSTEM: LazyLock<Vec<CertificateDer<'static>>> =
-    LazyLock::new(|| rustls_native_certs::load_native_certs().certs);
+static SYSTEM: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(read_system_authorities);
 
 /// The certificate authorities that this machine trusts.
 #[must_use]
 pub fn system_authorities() -> &'static [CertificateDer<'static>] {
     &SYSTEM
+}
+
+/// The present ones, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`. Blocks while it reads the files.
+#[must_use]
+pub fn read_system_authorities() -> Vec<CertificateDer<'static>> {
+    rustls_native_certs::load_native_certs().certs
 }
 
 /// Files in PEM form. Changed ones are used from the next connection on.

@@ -241,3 +241,27 @@ async fn changed_settings_keep_what_operators_have_done() {
     );
     assert!(control.matching("10.0.0.2:80")[0].drained);
 }
+
+#[tokio::test(start_paused = true)]
+async fn pool_scheme_applies_to_discovered_and_announced_engines_only() {
+    let (_discovery, control) = pool(&Hosts::default(), &["http://10.0.0.2:80"]).await;
+
+    control.set_scheme(common_engine::EngineScheme::Https);
+    control.announce(["10.0.0.3:80".parse().expect("fine")]);
+
+    let view = control.view();
+    let urls = Vec::from_iter(
+        view.endpoints
+            .iter()
+            .map(|endpoint| endpoint.url.to_string()),
+    );
+    assert_eq!(
+        urls,
+        [
+            "https://10.0.0.1:80",
+            "http://10.0.0.2:80",
+            "https://10.0.0.3:80"
+        ]
+    );
+    assert!(control.drain("https://10.0.0.1:80").expect("listed")[0].drained);
+}

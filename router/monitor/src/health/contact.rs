@@ -15,6 +15,8 @@ pub(crate) struct Contact {
     is_unreachable: bool,
     /// When the first query failed to connect that no answer has followed.
     port_closed_at: Option<Instant>,
+    /// When a TLS handshake was last tried as a check. `None` if a connection has failed since.
+    pub(crate) tls_checked_at: Option<Instant>,
 }
 
 /// Observations.
@@ -41,6 +43,7 @@ impl Contact {
 
     pub(crate) fn unreachable(&mut self) {
         self.is_unreachable = true;
+        self.tls_checked_at = None;
     }
 
     /// After SIGTERM, vLLM 0.32 closes its port and leaves its requests without an answer.

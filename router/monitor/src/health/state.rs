@@ -1,5 +1,6 @@
 //! An engine's state, its cause, and what to do about it.
 
+use common_engine::TlsFault;
 use common_server::diagnosis::Level;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,6 +78,7 @@ pub enum Cause {
     NoProgress,
     Unreachable,
     NoAnswer,
+    Tls(TlsFault),
     Worker,
 }
 
@@ -148,6 +150,10 @@ impl Cause {
                 "it has answered nothing for 3 s",
                 "check the engine's process, its machine and the network",
             ),
+            Self::Tls(fault) => {
+                let (seen, advice) = explain_tls(fault);
+                (Silent, "tls", seen, advice)
+            }
             Self::Worker => (
                 Worker,
                 "worker",
@@ -170,5 +176,39 @@ impl Cause {
             seen,
             advice,
         }
+    }
+}
+
+/// What is seen, and what to do.
+fn explain_tls(fault: TlsFault) -> (&'static str, &'static str) {
+    match fault {
+        TlsFault::Required => (
+            "its port speaks TLS, but it is called with plain HTTP",
+            "for discovered engines, set epp.pool.scheme to https (in the chart, \
+             modelServers.tls.enabled); list any other engine as https://HOST:PORT",
+        ),
+        TlsFault::Absent => (
+            "it is called with HTTPS, but its port does not speak TLS",
+            "start the engine with a certificate, or change epp.pool.scheme or the engine's URL to http",
+        ),
+        TlsFault::UnknownAuthority => (
+            "its TLS certificate is not from a trusted authority",
+            "put the authority's certificate into the file that SSL_CERT_FILE names (in the chart, \
+             modelServers.tls.caSecret), or replace the engine's certificate",
+        ),
+        TlsFault::WrongName => (
+            "its TLS certificate is for another name",
+            "set epp.pool.server_name to a name that all engines' certificates have (in the chart, \
+             modelServers.tls.serverName), or replace the engine's certificate",
+        ),
+        TlsFault::Expired => (
+            "its TLS certificate has expired, or is not valid yet",
+            "renew the engine's certificate, or check the clocks",
+        ),
+        TlsFault::Handshake => (
+            "the TLS handshake fails",
+            "let the engine serve TLS 1.2 or 1.3 without client certificates. Its own certificate needs \
+             CA:FALSE and a subjectAltName, even if it is self-signed",
+        ),
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use common_engine::{EngineClient, EngineKind, Identity, ModelList};
+use common_engine::{EngineClient, EngineKind, Identity, ModelList, TlsFault};
 use http::StatusCode;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -71,7 +71,12 @@ impl Engine {
             earlier.missing_weights_routes.clear();
         }
 
+        let began = Instant::now();
         let statuses = self.query_models_and_health().await;
+        // An engine that hangs would not answer a handshake either.
+        if statuses.models.is_some() || began.elapsed() < CHECK_TIMEOUT {
+            self.check_tls(statuses.models).await;
+        }
         self.detect_worker(statuses.models, earlier).await;
 
         // The list of models stands in for a health route that the engine lacks.
@@ -133,7 +138,11 @@ impl Engine {
             // A pod that is silent may have an API behind a firewall.
             None => {
                 let has_closed_port = self.process.lock().was_refused;
-                has_closed_port && self.endpoint.is_worker_pod() && self.models().is_none()
+                // A worker's server for health checks need not have the API's certificate.
+                let lacks_tls = self.tls_fault() == Some(TlsFault::Absent);
+                (has_closed_port || lacks_tls)
+                    && self.endpoint.is_worker_pod()
+                    && self.models().is_none()
             }
         };
         self.set_worker(is_worker);

@@ -50,7 +50,11 @@ impl PublisherClients {
         // The remaining entries are bounded by the number of engines.
         clients.retain(|_, (_, made_at)| made_at.elapsed() < RECHECK_INTERVAL);
 
-        let location = EngineLocation::of(address);
+        let settings = &self.engines.settings;
+        let mut location = EngineLocation::of(address);
+        location.url.scheme = settings.scheme.into();
+        location.server_name.clone_from(&settings.server_name);
+
         let client = Arc::new(TokenClient::new(location, self.engines.key.clone(), None));
         clients.insert(address, (Arc::clone(&client), Instant::now()));
         client

@@ -178,6 +178,9 @@ pub struct DoctorArgs {
     /// A file with the API key for --engine. Default: the environment variable KVATLAS_ENGINE_KEY.
     #[arg(long, value_name = "FILE", requires = "engine")]
     pub(crate) engine_key_file: Option<PathBuf>,
+    /// The name that the certificate of --engine must have. Default: the URL's host.
+    #[arg(long, value_name = "NAME", requires = "engine")]
+    pub(crate) engine_server_name: Option<String>,
     /// The model to check with --engine.
     #[arg(long, requires = "engine")]
     pub(crate) model: Option<String>,

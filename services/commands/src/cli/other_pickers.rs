@@ -12,9 +12,11 @@ use router_discovery::PickerConfig;
 const CONFIG_FILE: &str = "config-file";
 const CONFIG_TEXT: &str = "config-text";
 const LOG_FORMAT: &str = "zap-encoder";
+/// An engine serves its metrics and its API at one port.
+const SCHEME: &str = "model-server-metrics-scheme";
 
 /// Flags without effect, each with the equivalent setting or the reason.
-const IGNORED: [(&str, &str); 19] = [
+const IGNORED: [(&str, &str); 20] = [
     (
         "ha-enable-leader-election enable-leader-election",
         "any number of pickers work at the same time",
@@ -54,8 +56,11 @@ const IGNORED: [(&str, &str); 19] = [
         "there are no plugins to allow",
     ),
     (
-        "model-server-metrics-port model-server-metrics-path model-server-metrics-scheme \
-         model-server-metrics-https-insecure-skip-verify",
+        "model-server-metrics-https-insecure-skip-verify",
+        "certificates are always verified: see SSL_CERT_FILE and epp.pool.server_name",
+    ),
+    (
+        "model-server-metrics-port model-server-metrics-path",
         "load is read from /metrics of the endpoint itself",
     ),
     (
@@ -135,6 +140,9 @@ impl RoleFlags {
         let refused = REFUSED.iter().find(|(flag, ..)| *flag == name);
         match (name, value) {
             (CONFIG_FILE | CONFIG_TEXT, "") => {}
+            // Charts pass the default too, which must not turn off the TLS of the settings.
+            (SCHEME, "" | "http") => {}
+            (SCHEME, scheme) => self.set("epp.pool.scheme", scheme),
             (CONFIG_FILE, path) => {
                 let text = read_text(path.as_ref(), MAX_FILE_BYTES)
                     .map_err(|error| format!("--{name} {path}: {error}"))?;
@@ -208,7 +216,7 @@ pub(super) fn with_command(args: impl IntoIterator<Item = OsString>) -> Vec<OsSt
 fn names() -> impl Iterator<Item = &'static str> {
     let ignored = IGNORED.iter().flat_map(|(flags, _)| flags.split(' '));
     let refused = REFUSED.iter().map(|(flag, ..)| *flag);
-    let read = [CONFIG_FILE, CONFIG_TEXT, LOG_FORMAT];
+    let read = [CONFIG_FILE, CONFIG_TEXT, LOG_FORMAT, SCHEME];
     read.into_iter().chain(refused).chain(ignored)
 }
 
@@ -275,6 +283,18 @@ mod tests {
             assert!(ignored.contains(name), "{ignored}");
         }
         assert_eq!(flags.ignored.len(), 4, "{ignored}");
+    }
+
+    #[test]
+    fn metrics_scheme_flag_turns_tls_on_and_never_off() {
+        let https = read(&["--model-server-metrics-scheme=https"]).unwrap();
+        let http = read(&["--model-server-metrics-scheme=http"]).unwrap();
+
+        assert_eq!(
+            https.settings,
+            [("epp.pool.scheme".to_owned(), "https".to_owned())]
+        );
+        assert!(http.settings.is_empty());
     }
 
     #[test]

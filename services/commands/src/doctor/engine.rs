@@ -6,20 +6,23 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use axum::http::{HeaderValue, StatusCode, Uri};
-use common_engine::{BaseUrl, CallError, EngineClient, EngineKey, EngineLocation};
+use common_engine::{BaseUrl, CallError, EngineClient, EngineKey, EngineLocation, TlsFault};
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::v1::ScoreRequest;
 use proto_api::v1::score_request::Input;
+use router_monitor::Cause;
 use scorer_server::{Probe, TokenizeError};
 
 use crate::cli::KEY_VARIABLE;
 use crate::client::{AuthorizedChannel, scorer_client, status_error};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A running engine.
 pub(super) struct Engine {
     url: String,
+    server_name: Option<String>,
     key: EngineKey,
 }
 
@@ -32,7 +35,11 @@ struct ProbeAnswer {
 impl Engine {
     /// Reads the key from a file or the environment, never from an argument: every user of a
     /// machine can list arguments.
-    pub(super) fn new(url: &str, key_file: Option<PathBuf>) -> Result<Self> {
+    pub(super) fn new(
+        url: &str,
+        server_name: Option<String>,
+        key_file: Option<PathBuf>,
+    ) -> Result<Self> {
         let mut key = EngineKey::from_file("--engine-key-file", key_file.clone());
         let variable = std::env::var(KEY_VARIABLE).unwrap_or_default();
 
@@ -52,6 +59,7 @@ impl Engine {
 
         Ok(Self {
             url: url.to_owned(),
+            server_name,
             key,
         })
     }
@@ -66,11 +74,24 @@ impl Engine {
         let addresses = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await??;
 
         let client = |address| {
-            let url = url.clone();
-            let location = EngineLocation { address, url };
+            let location = EngineLocation {
+                address,
+                url: url.clone(),
+                server_name: self.server_name.clone(),
+            };
             (address, EngineClient::new(location, self.key.clone()))
         };
         Ok(addresses.map(client).collect())
+    }
+
+    async fn tls_fault(&self) -> Option<TlsFault> {
+        for (_, client) in self.clients().await.ok()? {
+            let handshake = client.location().tls_failure();
+            if let Ok(Some(failure)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
+                return Some(failure.fault);
+            }
+        }
+        None
     }
 
     /// The engine's tokens of each probe that it accepts. An address without a connection is skipped.
@@ -125,7 +146,8 @@ pub(super) async fn compare(
         Ok(answers) => answers,
         Err(error) => {
             let error = error.context(format!("POST {}/tokenize", engine.url));
-            return Ok(vec![not_compared(&engine.url, &error)]);
+            let tls_fault = engine.tls_fault().await;
+            return Ok(vec![not_compared(&engine.url, &error, tls_fault)]);
         }
     };
 
@@ -164,14 +186,20 @@ pub(super) async fn compare(
     Ok(found)
 }
 
-fn not_compared(url: &str, error: &anyhow::Error) -> Diagnosis {
+fn not_compared(url: &str, error: &anyhow::Error, tls_fault: Option<TlsFault>) -> Diagnosis {
+    let advice = match tls_fault {
+        None => "is it vLLM's or SGLang's own address, without a proxy that closes this route?",
+        Some(TlsFault::Required) => "the port speaks TLS: write --engine https://HOST:PORT",
+        Some(TlsFault::WrongName) => "give a name of the certificate with --engine-server-name",
+        Some(fault) => Cause::Tls(fault).explain().advice,
+    };
+
     Diagnosis {
         level: Level::Warning,
         subject: format!("engine {url}"),
         seen: format!("{error:#}"),
         expected: "the tokens of a prompt from its /tokenize".to_owned(),
-        advice: "is it vLLM's or SGLang's own address, without a proxy that closes this route?"
-            .to_owned(),
+        advice: advice.to_owned(),
     }
 }
 

@@ -72,6 +72,8 @@ impl Reader {
             ],
             Self::Scorer => &[
                 "cluster",
+                "epp.pool.scheme",
+                "epp.pool.server_name",
                 "epp.scrape.key_file",
                 "gateway.engine_key",
                 "hub",
@@ -130,7 +132,7 @@ pub(super) fn take_reloadable(
 }
 
 /// The lists of endpoints also decide which tasks a process starts. Endpoints that move to another source must
-/// stay until a restart opens that source. New engines may need the new key or kind.
+/// stay until a restart opens that source. New engines may need the new key, kind or TLS.
 fn is_same_kind_of_pool(started: &Config, edited: &Config, readers: &[Reader]) -> bool {
     let old = &started.epp;
     let new = &edited.epp;
@@ -144,6 +146,8 @@ fn is_same_kind_of_pool(started: &Config, edited: &Config, readers: &[Reader]) -
         || started.gateway.hand_over
         || old.prefill_endpoints.is_empty() == new.prefill_endpoints.is_empty();
     let has_same_access = old.engine_kind == new.engine_kind
+        && old.pool.scheme == new.pool.scheme
+        && old.pool.server_name == new.pool.server_name
         && old.scrape.key_file == new.scrape.key_file
         && started.gateway.engine_key == edited.gateway.engine_key;
 

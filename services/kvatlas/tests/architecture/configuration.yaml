@@ -166,6 +166,8 @@ epp:
     group: null
     selector: {}
     ports: []
+    scheme: http
+    server_name: null
     deletion_cost: false
   pools: {}
   rewrites: {}

@@ -8,6 +8,7 @@ mod clients;
 mod commands;
 mod dashboard;
 mod demo;
+mod engine_tls;
 mod epp;
 mod gateway;
 mod guard;

@@ -82,6 +82,8 @@ struct ListedLocation {
     /// `None` for plain HTTP at the address.
     #[serde(skip_serializing_if = "Option::is_none")]
     url: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    server_name: Option<String>,
     /// `None` until the process has seen the engine restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     run: Option<u64>,
@@ -259,17 +261,23 @@ impl EngineGroup {
 
 impl ListedLocation {
     fn of(engine: &EngineDescription) -> Self {
-        let EngineLocation { address, url } = &engine.location;
+        let EngineLocation {
+            address,
+            url,
+            server_name,
+        } = &engine.location;
         Self {
             address: *address,
             name: (engine.name != address.to_string()).then(|| engine.name.clone()),
             url: (*url != BaseUrl::of(*address)).then(|| url.to_string()),
+            server_name: server_name.clone(),
             run: (engine.run > 0).then_some(engine.run),
         }
     }
 
     fn into_location(self) -> Option<EngineLocation> {
         let mut location = EngineLocation::of(self.address);
+        location.server_name = self.server_name;
         if let Some(url) = self.url {
             location.url = BaseUrl::of_uri(&url.parse::<Uri>().ok()?)?;
         }
@@ -299,7 +307,8 @@ mod tests {
             {"kind": "sglang", "version": "1.0.1", "models": [{"id": "q", "root": "/q"}], "only_decodes": true,
                 "weights_label": "b", "has_hybrid_cache": true,
                 "cache_size": {"gpu_tokens": 64, "gpu_blocks": 4, "cpu_tokens": 0},
-                "engines": [{"address": "10.0.0.1:443", "url": "https://engine.example/one", "run": 2}]},
+                "engines": [{"address": "10.0.0.1:443", "url": "https://engine.example/one",
+                    "server_name": "engines.example", "run": 2}]},
             {"kind": "vllm", "version": null, "models": [{"id": "q", "root": null}], "only_decodes": false,
                 "engines": [{"address": "10.0.0.2:80", "name": "ns/pod"}, {"address": "[fd00::3]:80"}]},
         ]);

@@ -148,7 +148,7 @@ fn outage(engine: &Engine) -> Option<EngineOutage> {
     let cause = engine.cause().filter(|_| !engine.answers())?.explain();
     Some(EngineOutage {
         level: cause.level,
-        seen: cause.seen.to_owned(),
+        seen: engine.seen(&cause),
         advice: cause.advice.to_owned(),
     })
 }

@@ -58,6 +58,7 @@ impl Pool {
             follow_source(section, manifests, deletion_costs.as_ref()).await?;
         let resolver = Arc::new(SystemResolver);
         let (mut discovery, control) = PoolControl::start(discovery, named, resolver).await;
+        control.set_scheme(section.pool.scheme);
         control.configure(configured).await;
         control.set_rewrites(&section.rewrites);
         lists.follow(control.clone(), &mut discovery);
