@@ -41,8 +41,10 @@ data:
       serve:
         buffered_bytes: 245MiB
         health_checking: true
+        streams: 10922
     gateway:
       buffered_bytes: 245MiB
+      requests: 5461
     ingest:
       queue_bytes: 122MiB
       replay_port: null
@@ -164,7 +166,7 @@ spec:
         app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 2cf53c0f52d8635d840ecf78a02a7adc48a5f66e11064871203f17160b88e905
+        checksum/config: 30cb94960eee7b8e915e9646b81277a9e7c8098d7df4b9449649cf3c17d46960
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       serviceAccount: vllm-qwen3-32b-epp

@@ -96,8 +96,10 @@ data:
       serve:
         buffered_bytes: 512MiB
         health_checking: true
+        streams: 16384
     gateway:
       buffered_bytes: 512MiB
+      requests: 8192
     ingest:
       queue_bytes: 245MiB
       replay_port: null
@@ -393,7 +395,7 @@ spec:
         app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 87a88165c90eca95afda732f17dbaa4b543a8afd21918196b78f49a5f45ff2c7
+        checksum/config: eff5dd84724e21b76f0fe390e13f6b2a424499fc5e30f4bb1c295493a107d043
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       serviceAccount: vllm-qwen3-32b-epp

@@ -41,8 +41,10 @@ data:
       serve:
         buffered_bytes: 245MiB
         health_checking: true
+        streams: 10922
     gateway:
       buffered_bytes: 245MiB
+      requests: 5461
     ingest:
       queue_bytes: 122MiB
       replay_port: null
@@ -165,7 +167,7 @@ spec:
         app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 5976be1d8fc2da071ed1b765259a196b103aa615fa6b6d2042a0deb0936d9d01
+        checksum/config: a8df7fc514728377a45efe0afa085c8c96973a1b0771ce2406a66b8d9d4d3d06
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       serviceAccount: vllm-qwen3-32b-epp

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use common_server::metrics::{Counter, Gauge, Registry};
@@ -22,6 +23,7 @@ pub struct GatewayStats {
     broken_off: Counter,
     pub sent_elsewhere: Counter,
     pub(crate) not_transferred: Counter,
+    has_drain_timed_out: AtomicBool,
     pub registry: Arc<Registry>,
 }
 
@@ -52,8 +54,16 @@ impl Default for GatewayStats {
                 "Requests that went without the prefill engine or the P2P source that was picked \
                  for them",
             ),
+            has_drain_timed_out: AtomicBool::new(false),
             registry: all.into(),
         }
+    }
+}
+
+impl GatewayStats {
+    /// The requests that are still open end with the process, and not because their clients have left.
+    pub(crate) fn note_drain_timeout(&self) {
+        self.has_drain_timed_out.store(true, Relaxed);
     }
 }
 
@@ -195,6 +205,9 @@ impl Drop for AccessLine {
             return;
         }
 
+        if self.end == End::Cancelled && self.stats.has_drain_timed_out.load(Relaxed) {
+            self.end = End::refused(RefusedKind::Unavailable);
+        }
         self.note_early_head();
         self.count();
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use common_server::access::is_from_other_site;
 use common_server::telemetry::{inject_current, request_span};
-use http::header::AUTHORIZATION;
+use http::header::{AUTHORIZATION, EXPECT};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
@@ -22,8 +22,8 @@ use tracing::Instrument;
 
 use crate::access_log::{AccessLine, GatewayStats};
 use crate::admit::api_keys::{Keys, UsedKey};
-use crate::admit::body::BodyMemory;
-use crate::admit::circles::CircleGuard;
+use crate::admit::body::{BodyMemory, discard};
+use crate::admit::circles::{CircleGuard, VIA_HEADER};
 use crate::admit::key_line::{AllowedModels, KeyAttributes};
 use crate::admit::path::{Route, path_for_engine};
 use crate::admit::permits::PermitLimit;
@@ -31,12 +31,13 @@ use crate::early_head::EarlyHead;
 use crate::own_answers::administration::ENGINES_HEADER;
 use crate::own_answers::cluster::SamplePermits;
 use crate::own_answers::{self, refusal};
+use crate::reach::{REACHED_HEADER, Reach, forbid_retry};
 use crate::request::{EngineRequest, REQUEST_ID};
 use crate::respond::body::{PassingBody, ResponseBody};
 use crate::respond::browsers::{Origins, relocate};
 use crate::respond::early::{error_event, respond_early};
 use crate::respond::upgrade::{Upgrade, set_upgrade_headers, warn_of_unchecked_models};
-use crate::send::peers::{CLUSTER_HEADER, REACHED_HEADER, allowed_clusters, take_passed_models};
+use crate::send::peers::{CLUSTER_HEADER, allowed_clusters, take_passed_models};
 use crate::send::upstream::{EngineAnswer, Upstreams};
 use crate::settings::GatewaySettings;
 use crate::subset::search::{Location, SearchQueue};
@@ -130,12 +131,13 @@ impl Gateway {
         request: Request<Incoming>,
     ) -> impl Future<Output = Response<ResponseBody>> {
         let comment_interval = self.settings.keep_alive_interval;
+        let is_for_gateway = request.headers().contains_key(REACHED_HEADER);
         let early_head = EarlyHead::default();
 
         // hyper reserves a future's size for as long as the connection lasts. The memory of a boxed
         // future is free while the answer streams.
         let answering = Box::pin(self.answer(client, request, early_head.clone()));
-        respond_early(early_head, answering, comment_interval)
+        respond_early(early_head, answering, comment_interval, is_for_gateway)
     }
 
     async fn answer(
@@ -145,28 +147,33 @@ impl Gateway {
         early_head: EarlyHead,
     ) -> Response<ResponseBody> {
         let is_from_peer = request.headers().contains_key(HOP_HEADER);
-        let mut reached = 0;
+        let is_from_gateway = is_from_peer || request.headers().contains_key(VIA_HEADER);
+        let mut reach = Reach::default();
         let mut response = self
-            .answer_anyone(client, request, early_head, &mut reached)
+            .answer_anyone(client, request, early_head, &mut reach)
             .await;
 
         if is_from_peer && let Ok(name) = HeaderValue::from_bytes(self.settings.cluster.as_bytes())
         {
             response.headers_mut().insert(CLUSTER_HEADER, name);
+        }
+        if is_from_gateway {
             response
                 .headers_mut()
-                .insert(REACHED_HEADER, reached.into());
+                .insert(REACHED_HEADER, reach.engines.into());
+        }
+        if reach.may_have_harmed && reach.is_at_limit && !response.status().is_success() {
+            forbid_retry(response.headers_mut());
         }
         response
     }
 
-    /// `reached` is set to the number of engines that have received the request.
     async fn answer_anyone(
         &self,
         client: SocketAddr,
         mut request: Request<Incoming>,
         early_head: EarlyHead,
-        reached: &mut usize,
+        reach: &mut Reach,
     ) -> Response<ResponseBody> {
         let upgrade = Upgrade::asked_for(&mut request);
         let (mut head, body) = request.into_parts();
@@ -199,7 +206,7 @@ impl Gateway {
                     early_head: line.early_head.clone(),
                 };
                 let span = line.span.clone();
-                self.serve(request, client, &mut line, reached)
+                self.serve(request, client, &mut line, reach)
                     .instrument(span)
                     .await
             }
@@ -274,7 +281,7 @@ impl Gateway {
         mut request: ClientRequest<'_>,
         client: SocketAddr,
         line: &mut AccessLine,
-        reached: &mut usize,
+        reach: &mut Reach,
     ) -> Result<Responder, Refused> {
         if *request.route == Route::Health {
             return Ok(Responder::Own(self.health()));
@@ -293,7 +300,7 @@ impl Gateway {
         let attributes = line.owner.as_ref().map(|owner| &owner.attributes);
         self.check_open(&request, client, attributes)?;
 
-        let serving = pin!(self.serve_admitted(request, attributes, reached));
+        let serving = pin!(self.serve_admitted(request, attributes, reach));
         UsedKey::while_valid(line.key.as_ref(), serving).await?
     }
 
@@ -301,7 +308,7 @@ impl Gateway {
         &self,
         request: ClientRequest<'_>,
         key: Option<&KeyAttributes>,
-        reached: &mut usize,
+        reach: &mut Reach,
     ) -> Result<Responder, Refused> {
         let ClientRequest {
             mut head,
@@ -336,7 +343,16 @@ impl Gateway {
         }
 
         let via = self.circles.admit(&head.headers, &self.engines)?;
-        let permit = self.request_permit()?;
+        let permit = match self.request_permit() {
+            Ok(permit) => permit,
+            Err(refused) => {
+                // A client that expects status 100 has not begun to send.
+                if !head.headers.contains_key(EXPECT) {
+                    discard(body).await;
+                }
+                return Err(refused);
+            }
+        };
         let has_listed = self.list_models_with_clients_key(&head.headers).await;
         let body = self.bodies.read(body).await?;
 
@@ -364,7 +380,7 @@ impl Gateway {
             subset = self.without_shared_engines(&subset, allowed)?;
         }
 
-        let (answer, mut routed) = self.send(&request, &subset, reached).await?;
+        let (answer, mut routed) = self.send(&request, &subset, reach).await?;
         self.circles.note_answer(&via, answer.response.status());
         location.check_answer(answer.response.status(), &mut routed)?;
         if let Some(allowed) = allowed {

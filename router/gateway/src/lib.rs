@@ -15,12 +15,15 @@ mod early_head;
 mod gateway;
 mod key_metrics;
 mod own_answers;
+mod reach;
 mod request;
 mod respond;
 mod send;
 mod server;
 mod settings;
+mod socket;
 mod subset;
+mod wakes;
 
 pub use access_log::GatewayStats;
 pub use admit::api_keys::{KeyStats, Keys, KeysError};

@@ -2,6 +2,7 @@
 //!
 //! [`tries`] has the rules. This file drives them: it performs each step, and reports what happened.
 
+mod aborted;
 mod candidates;
 pub(crate) mod connection;
 pub(crate) mod peers;
@@ -23,6 +24,7 @@ use router_openai::{Refused, RefusedKind, ResponseFault};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
+use crate::reach::{Reach, forbids_retry};
 use crate::request::{Changes, EngineRequest};
 use crate::subset::{allows, unread_model};
 use connection::EngineError;
@@ -77,16 +79,18 @@ struct Sender<'a> {
     /// When the request was sent with a rank that the engine then refused.
     rank_refused_at: Option<Instant>,
     may_list_models: bool,
+    decided_at: Instant,
+    /// A later gateway has answered that the client must not repeat the request.
+    is_retry_forbidden: bool,
 }
 
 impl Gateway {
-    /// `subset` has the engines that may serve the request, or is empty if all may. `reached` is set to
-    /// the number of engines that have received it.
+    /// `subset` has the engines that may serve the request, or is empty if all may.
     pub(crate) async fn send(
         &self,
         request: &EngineRequest,
         subset: &[EngineId],
-        reached: &mut usize,
+        reach: &mut Reach,
     ) -> Result<(EngineAnswer, Routed), Refused> {
         let route = request.for_decision(self.subset_of(subset), self.settings.decision_timeout);
         let arrived = route.arrived;
@@ -96,8 +100,8 @@ impl Gateway {
             .take()
             .filter(|_| !routed.is_single_use);
 
-        let result = self.send_routed(request, subset, routed, reached).await;
-        let has_tries = request.reached_elsewhere().saturating_add(*reached) < REACHED_MAX;
+        let result = self.send_routed(request, subset, routed, reach).await;
+        let has_tries = request.reached_elsewhere() + reach.engines < REACHED_MAX;
         let Some(model) = fallback_model.filter(|_| has_tries && has_lost_model(&result)) else {
             return behind_early_head(result?, request);
         };
@@ -114,17 +118,17 @@ impl Gateway {
         route.arrived = arrived;
         route.headers.set(REWRITE_HEADER, model);
         let routed = self.decide.decide(route).await?;
-        let sent = Box::pin(self.send_routed(request, subset, routed, reached)).await?;
+        let sent = Box::pin(self.send_routed(request, subset, routed, reach)).await?;
         behind_early_head(sent, request)
     }
 
-    /// Tries the engines of one decision, and adds those that have received the request to `reached`.
+    /// Tries the engines of one decision, and adds the tries to `reach`.
     async fn send_routed(
         &self,
         request: &EngineRequest,
         subset: &[EngineId],
         mut routed: Routed,
-        reached: &mut usize,
+        reach: &mut Reach,
     ) -> Result<(EngineAnswer, Routed), Refused> {
         if request.early_head.is_sent() {
             routed.observer.on(RequestEvent::StreamOpened);
@@ -140,9 +144,12 @@ impl Gateway {
         // The decision knows the subset only by addresses, which engines may share.
         routed.endpoints.retain(|engine| allows(subset, engine));
 
-        let mut sender = Sender::new(self, request, subset, routed, *reached);
+        let mut sender = Sender::new(self, request, subset, routed, reach.engines);
         let result = sender.run().await;
-        *reached += sender.tries.reached_from_here();
+        reach.engines += sender.tries.reached_from_here();
+        reach.may_have_harmed |= sender.is_retry_forbidden || sender.tries.may_have_harmed();
+        reach.is_at_limit |=
+            sender.is_retry_forbidden || request.reached_elsewhere() + reach.engines >= REACHED_MAX;
 
         let mut routed = sender.routed;
         let answer = result.map_err(|refused| reported(refused, &mut routed))?;
@@ -214,6 +221,8 @@ impl<'a> Sender<'a> {
             id_free_at: Vec::new(),
             rank_refused_at: None,
             may_list_models: request.may_list_models,
+            decided_at: Instant::now(),
+            is_retry_forbidden: false,
         }
     }
 
@@ -271,7 +280,10 @@ impl<'a> Sender<'a> {
             next_path = match next {
                 Next::RepeatWithoutRank => Some(path),
                 Next::RepeatWithoutHelper => Some(TryPath::plain(path.engine)),
-                Next::OtherPath => self.take_next_path(),
+                Next::OtherPath => {
+                    self.rank_fallbacks_if_outdated();
+                    self.take_next_path()
+                }
                 Next::BetterEngine(status) => {
                     self.find_better_than(path.engine, status).await;
                     self.take_next_path()
@@ -308,6 +320,9 @@ impl<'a> Sender<'a> {
         };
 
         self.learn_about(engine, &answered);
+        if let Ok(answer) = &answered {
+            self.is_retry_forbidden |= forbids_retry(answer.response.headers());
+        }
 
         let step = self.tries.on(path, report);
         let is_success = answered.as_ref().is_ok_and(EngineAnswer::is_success);
@@ -379,7 +394,7 @@ impl<'a> Sender<'a> {
                     Some(peer) => self.gateway.has_other_key(peer),
                     None => self.gateway.settings.engine_key.is_some(),
                 },
-                origin: origin_of(engine, answer.response.headers()),
+                origin: origin_of(engine, answer),
             }),
             Err(EngineError::Connect(_)) => Err(Failure::Unreachable),
             Err(EngineError::TimedOut) => Err(Failure::TimedOut),

@@ -1,7 +1,5 @@
 //! Speaks HTTP/1.1 and HTTP/2 with clients, and stops without cutting an answer.
 
-mod self_wakes;
-
 use std::convert::Infallible;
 use std::error::Error;
 use std::future::ready;
@@ -24,11 +22,18 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::gateway::Gateway;
 use crate::send::upstream::IDLE_TIMEOUT;
-use self_wakes::without_self_wakes;
+use crate::socket::Socket;
+use crate::wakes::when_woken;
 
 /// How long a connection may be unused, and the head of a request may take. Longer than
 /// clients keep connections, so that none is closed while a request is on its way.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The longest head of a request. It has room for a header of 64 KiB beside the usual ones.
+const HEAD_BYTES_MAX: u32 = 80 << 10;
+
+/// How much of a response may wait for a slow client of HTTP/2. For HTTP/1.1, hyper takes the limit of heads.
+const UNSENT_BYTES_MAX: usize = 32 << 10;
 
 /// Protocols that are offered under TLS, the preferred one first.
 pub const PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
@@ -104,6 +109,7 @@ pub async fn serve_connections<Accepted, Connection>(
     if timeout(drain_timeout, finished).await.is_err() {
         let open = connections.len() + upgraded.len();
         tracing::warn!(open, after = ?drain_timeout, "responses are cut off");
+        server.gateway.stats.note_drain_timeout();
     }
 }
 
@@ -111,10 +117,13 @@ fn http_builder(requests_max: usize) -> auto::Builder<TokioExecutor> {
     let mut http = auto::Builder::new(TokioExecutor::new());
     http.http1()
         .timer(TokioTimer::new())
+        .max_buf_size(HEAD_BYTES_MAX as usize)
         .header_read_timeout(HEAD_TIMEOUT);
     http.http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(u32::try_from(requests_max).unwrap_or(u32::MAX))
+        .max_header_list_size(HEAD_BYTES_MAX)
+        .max_send_buf_size(UNSENT_BYTES_MAX)
         .keep_alive_interval(PING_INTERVAL);
     http
 }
@@ -136,17 +145,16 @@ impl Server {
             let response = Arc::clone(&self.gateway).respond(client, request);
             response.map(Ok::<_, Infallible>)
         });
-        let stream = TokioIo::new(connection);
+        let stream = TokioIo::new(Socket::of_client(connection));
         let http = http_builder(self.gateway.requests.get());
         let connection = http.serve_connection_with_upgrades(stream, service);
         let mut connection = pin!(connection);
 
-        // Without a child token, every chunk of a response would take a lock that all connections
-        // share.
-        let stop = self.stop.child_token();
+        let stop = pin!(self.stop.cancelled());
         let ended: Result<(), Box<dyn Error + Send + Sync>> = tokio::select! {
-            ended = without_self_wakes(connection.as_mut()) => ended,
-            () = stop.cancelled() => {
+            biased;
+            ended = when_woken(connection.as_mut()) => ended,
+            () = when_woken(stop) => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }

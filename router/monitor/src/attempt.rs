@@ -143,8 +143,9 @@ impl Attempt {
             return false;
         };
         let pool = self.engine.shared.evidence();
+        let patience = self.engine.response_patience();
         self.engine
-            .observe(|health, now| health.has_timed_out(waiting, &pool, now))
+            .observe(|health, now| health.has_timed_out(waiting, patience, &pool, now))
     }
 
     /// For an attempt that is dropped only when its client leaves.

@@ -31,7 +31,7 @@ pub use request::multimodal::{MEDIA_BYTES, NamedMedia, text_bytes, with_hashed_m
 pub use request::path::{ApiPath, names_model, plain_path};
 pub use request::steering::{CLAIM_HEADERS, Steering, control_headers, is_steering, steering_in};
 pub use response::end::{End, ResponseFault};
-pub use response::first_events::Progress;
+pub use response::first_events::{Progress, is_abort_without_output};
 pub use response::halves::{AnswerJoiner, PREFILL_BYTES_MAX, PrefillHalf, TooLongToJoin};
 pub use response::model_name::ModelNameRestorer;
 pub use response::sse::has_only_comments;

@@ -27,6 +27,9 @@ pub trait ResponseObserver: Send + Sync {
         false
     }
 
+    /// For a late retry: orders engines of this cluster by what the request would cost there now.
+    fn rank_again(&self, _engines: &mut [Arc<Engine>]) {}
+
     /// Whether the prefix is still pending, and no front end has ever shown this picker a response.
     fn has_never_seen_response(&self) -> bool {
         false

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use parking_lot::{Mutex, MutexGuard};
 use router_cost::{
-    AdapterId, Candidate, InFlight, Ledger, Load, Policy, Precedence, PrefillEnd, SentRequest,
+    AdapterId, Candidate, InFlight, Ledger, Load, Policy, Precedence, PrefillEnd, SelectionRequest,
+    SentRequest, select, share_of_others,
 };
 use router_monitor::{Engine, EngineId, KnownRequests, PollingGuard};
 use tokio::sync::Notify;
@@ -20,6 +21,7 @@ use crate::news::NewsBell;
 
 pub(crate) struct InFlightTracker {
     ledger: Mutex<Ledger<EngineId>>,
+    policy: Policy,
     bell: Arc<NewsBell>,
     /// Wakes the queue when a request or its prefill has ended.
     pub(crate) changes: Arc<Notify>,
@@ -58,6 +60,7 @@ impl InFlightTracker {
     pub(crate) fn new(policy: Policy, bell: Arc<NewsBell>) -> Arc<Self> {
         Arc::new(Self {
             ledger: Mutex::new(Ledger::new(policy)),
+            policy,
             bell,
             changes: Arc::default(),
             has_seen_token: AtomicBool::new(false),
@@ -235,6 +238,45 @@ impl LockedRecords<'_> {
 }
 
 impl InFlightGuard {
+    /// Orders the engines to which the request could move, the cheapest first.
+    pub(crate) fn sort_by_cost(
+        &self,
+        engines: &mut [Arc<Engine>],
+        reusable_at: impl Fn(&Arc<Engine>) -> u32,
+    ) {
+        let prompt_tokens = self.request.prompt_tokens;
+        let mut records = self.tracker.lock();
+        let candidates = Vec::from_iter(engines.iter().map(|engine| {
+            let load = engine.load().map(|sample| (sample.load, sample.sampled_at));
+            let placement = Placement::whole(engine.candidate_id());
+            let reusable_tokens = reusable_at(engine);
+            Candidate {
+                reusable_tokens,
+                prefix: f64::from(reusable_tokens) / f64::from(prompt_tokens.max(1)),
+                ..records.candidate(engine, placement, load, &self.request)
+            }
+        }));
+        drop(records);
+
+        let request = SelectionRequest {
+            prompt_tokens,
+            // A request that was admitted is not shed.
+            priority: 0,
+            seed: self.number,
+            choices: engines.len(),
+            others: share_of_others(&candidates),
+        };
+        if let Ok(selection) = select(&self.tracker.policy, &request, &candidates) {
+            let ranked = Vec::from_iter(
+                selection
+                    .ranked
+                    .iter()
+                    .map(|&position| engines[position].id),
+            );
+            engines.sort_by_key(|engine| ranked.iter().take_while(|id| **id != engine.id).count());
+        }
+    }
+
     /// Moves the request to an engine that holds `cached_tokens` of it, without naming a rank.
     pub(crate) fn move_to(&mut self, engine: &Engine, cached_tokens: u32) {
         self.request.cached_tokens = cached_tokens;

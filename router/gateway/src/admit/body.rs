@@ -15,6 +15,9 @@ use super::permits::PermitLimit;
 /// How long the next piece of a body may take.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How long a refusal waits for the rest of its request's body.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// One semaphore permit stands for this many bytes.
 const UNIT_BYTES: usize = 4 << 10;
 
@@ -47,13 +50,24 @@ impl BodyMemory {
     }
 
     pub(crate) async fn read(&self, mut body: Incoming) -> Result<BufferedBody, Refused> {
+        let result = self.buffer(&mut body).await;
+        if result
+            .as_ref()
+            .is_err_and(|refused| refused.kind == RefusedKind::Crowded)
+        {
+            discard(body).await;
+        }
+        result
+    }
+
+    async fn buffer(&self, body: &mut Incoming) -> Result<BufferedBody, Refused> {
         let announced = body
             .size_hint()
             .exact()
             .map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         self.check_length(announced.unwrap_or(0))?;
 
-        let Some(first) = next_piece(&mut body).await? else {
+        let Some(first) = next_piece(body).await? else {
             return Ok(BufferedBody {
                 bytes: Bytes::new(),
                 _memory: None,
@@ -73,7 +87,7 @@ impl BodyMemory {
         let expected = announced.unwrap_or(2 * first.len());
         let mut bytes = BytesMut::with_capacity(expected.min(RESERVED_BYTES_MAX));
         bytes.extend_from_slice(&first);
-        while let Some(piece) = next_piece(&mut body).await? {
+        while let Some(piece) = next_piece(body).await? {
             let length = bytes.len() + piece.len();
             self.check_length(length)?;
             self.grow(&mut memory, length)?;
@@ -121,6 +135,13 @@ impl BodyMemory {
             Refused::new(RefusedKind::Crowded, message)
         })
     }
+}
+
+/// Reads the body of a refused request, and keeps nothing. A client that is still sending would otherwise get a
+/// reset instead of the refusal.
+pub(crate) async fn discard(mut body: Incoming) {
+    let to_end = async { while let Some(Ok(_)) = body.frame().await {} };
+    timeout(DISCARD_TIMEOUT, to_end).await.ok();
 }
 
 async fn next_piece(body: &mut Incoming) -> Result<Option<Bytes>, Refused> {

@@ -12,6 +12,7 @@ use super::json;
 use crate::admit::key_line::AllowedModels;
 use crate::admit::path::Route;
 use crate::gateway::Gateway;
+use crate::reach::forbid_retry;
 
 pub(crate) const ENGINES_HEADER: HeaderName = HeaderName::from_static("x-kvatlas-engines");
 
@@ -69,8 +70,7 @@ impl Gateway {
         if !outcomes.is_ok() {
             *response.status_mut() = StatusCode::BAD_GATEWAY;
             // OpenAI's and Anthropic's clients would repeat the request at every engine.
-            let no = HeaderValue::from_static("false");
-            response.headers_mut().insert("x-should-retry", no);
+            forbid_retry(response.headers_mut());
         }
         Ok(response)
     }

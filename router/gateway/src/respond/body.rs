@@ -25,6 +25,7 @@ use crate::send::connection::{EngineConnection, EngineError};
 use crate::send::upstream::{EngineAnswer, Upstream};
 use crate::settings::GatewaySettings;
 use crate::subset::stored::IdTap;
+use crate::wakes::WakeFilter;
 
 /// A cut discards what has not been written yet, so it follows the last data after this time.
 pub(super) const CUT_DELAY: Duration = Duration::from_millis(100);
@@ -33,7 +34,7 @@ pub(super) type PolledFrame = Poll<Option<Result<Frame<Bytes>, EngineError>>>;
 
 pub(crate) enum ResponseBody {
     Own(Full<Bytes>),
-    Engine(Box<PassingBody>),
+    Engine(Box<PassingBody>, WakeFilter),
     Early(Box<EarlyBody>),
 }
 
@@ -109,7 +110,10 @@ impl PassingBody {
             line,
             _permit: permit,
         };
-        Response::from_parts(head, ResponseBody::Engine(Box::new(body)))
+        Response::from_parts(
+            head,
+            ResponseBody::Engine(Box::new(body), WakeFilter::default()),
+        )
     }
 
     fn poll_answer(&mut self, cx: &mut Context<'_>) -> PolledFrame {
@@ -286,11 +290,18 @@ impl Body for ResponseBody {
     type Error = EngineError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
-        match self.get_mut() {
+        let this = self.get_mut();
+        if let Self::Early(early) = this
+            && let Some(rest) = early.take_rest()
+        {
+            *this = rest;
+        }
+
+        match this {
             Self::Own(body) => Pin::new(body)
                 .poll_frame(cx)
                 .map_err(|never| match never {}),
-            Self::Engine(body) => body.poll_answer(cx),
+            Self::Engine(body, filter) => filter.poll(cx, |cx| body.poll_answer(cx)),
             Self::Early(body) => body.poll_frame(cx),
         }
     }
@@ -298,8 +309,8 @@ impl Body for ResponseBody {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Own(body) => body.is_end_stream(),
-            Self::Engine(body) if body.joiner.is_some() || body.cut.is_some() => false,
-            Self::Engine(body) => {
+            Self::Engine(body, _) if body.joiner.is_some() || body.cut.is_some() => false,
+            Self::Engine(body, _) => {
                 let restorer = body.model_name.as_ref();
                 let is_holding = restorer.is_some_and(ModelNameRestorer::is_holding);
                 body.incoming.is_end_stream() && body.opening.is_empty() && !is_holding
@@ -311,14 +322,14 @@ impl Body for ResponseBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Own(body) => body.size_hint(),
-            Self::Engine(body)
+            Self::Engine(body, _)
                 if body.model_name.is_some()
                     || body.joiner.is_some()
                     || !body.opening.is_empty() =>
             {
                 SizeHint::default()
             }
-            Self::Engine(body) => body.incoming.size_hint(),
+            Self::Engine(body, _) => body.incoming.size_hint(),
             Self::Early(_) => SizeHint::default(),
         }
     }

@@ -5,7 +5,7 @@
 //! with the stream of the engine that has the first event.
 
 use std::future::poll_fn;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::Response;
+use http_body_util::Full;
 use hyper::body::{Body, Frame};
 use router_openai::{ApiPath, Refused, ResponseTap};
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -20,6 +21,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::body::{CUT_DELAY, PolledFrame, ResponseBody};
 use super::silence::{AFTER_COMMENT, COMMENT};
 use crate::early_head::EarlyHead;
+use crate::reach::comment_for;
 use crate::send::connection::EngineError;
 
 /// Handles a request until its tries are over.
@@ -34,6 +36,8 @@ pub(crate) struct EarlyBody {
     /// For the next comment, and later for the cut.
     timer: Pin<Box<Sleep>>,
     ends_with_comment: bool,
+    /// The client is a chained gateway, which counts the tries.
+    is_for_gateway: bool,
 }
 
 enum Stage {
@@ -48,6 +52,7 @@ pub(crate) async fn respond_early(
     head: EarlyHead,
     mut answering: Answering,
     comment_interval: Duration,
+    is_for_gateway: bool,
 ) -> Response<ResponseBody> {
     let began = Instant::now();
     let finished = poll_fn(|cx| match answering.as_mut().poll(cx) {
@@ -66,6 +71,7 @@ pub(crate) async fn respond_early(
         comment_interval,
         timer: Box::pin(sleep_until(began + comment_interval)),
         ends_with_comment: false,
+        is_for_gateway,
     })));
     *response.headers_mut() = headers;
     response
@@ -80,8 +86,12 @@ impl EarlyBody {
                     return Poll::Ready(Some(Ok(Frame::data(comment))));
                 };
 
+                let comment = comment_for(response.headers()).filter(|_| self.is_for_gateway);
                 self.continue_with(response);
-                self.poll_frame(cx)
+                match comment {
+                    Some(comment) => Poll::Ready(Some(Ok(Frame::data(comment)))),
+                    None => self.poll_frame(cx),
+                }
             }
             Stage::Passing(body) => {
                 let frame = ready!(Pin::new(body).poll_frame(cx));
@@ -95,6 +105,16 @@ impl EarlyBody {
                 ready!(self.timer.as_mut().poll(cx));
                 Poll::Ready(Some(Err(EngineError::Unfinished)))
             }
+        }
+    }
+
+    /// The engine's body, once nothing is left to add to it. It then replaces this body.
+    pub(super) fn take_rest(&mut self) -> Option<ResponseBody> {
+        match &mut self.stage {
+            Stage::Passing(body) if !self.ends_with_comment => {
+                Some(replace(body, ResponseBody::Own(Full::default())))
+            }
+            _ => None,
         }
     }
 

@@ -3,10 +3,11 @@
 use std::cmp::Reverse;
 use std::iter::once_with;
 use std::sync::Arc;
+use std::time::Duration;
 
 use common_engine::{EngineKind, WeightsMatch};
 use http::header::AUTHORIZATION;
-use router_decision::{Transfers, can_transfer, needs_prefill};
+use router_decision::{Routed, Transfers, can_transfer, needs_prefill};
 use router_monitor::{Engine, HealthTier, Path};
 
 use super::tries::{Destination, Help, Standing};
@@ -15,6 +16,9 @@ use crate::subset::allows;
 
 /// The most engines that one search for candidates returns.
 const CANDIDATES_MAX: usize = 16;
+
+/// The age up to which a decision's order of its fallbacks stands for the present loads.
+const RANKING_TTL: Duration = Duration::from_millis(500);
 
 type Candidates = Vec<Arc<Engine>>;
 
@@ -43,11 +47,43 @@ impl Sender<'_> {
         Some(path)
     }
 
+    /// Orders this cluster's fallbacks and some spare engines by their present cost. The first choice and the
+    /// peers keep their positions.
+    pub(super) fn rank_fallbacks_if_outdated(&mut self) {
+        // After a refusal, the engines are in the order of their chance to serve the request at all.
+        if self.decided_at.elapsed() < RANKING_TTL || !self.refusers.is_empty() {
+            return;
+        }
+
+        let Routed {
+            endpoints, model, ..
+        } = &self.routed;
+        let context = endpoints.first().and_then(|first| first.context(model));
+        let spares = self.untried(HealthTier::Healthy, |engine| {
+            engine.peer().is_none()
+                && self.lists_model(engine) == Some(true)
+                && engine.context(model) >= context
+                && endpoints.iter().all(|listed| listed.id != engine.id)
+        });
+        self.routed.endpoints.extend(spares);
+
+        let fallbacks = self.routed.endpoints.iter_mut().skip(1);
+        let positions = Vec::from_iter(fallbacks.filter(|engine| engine.peer().is_none()));
+        let mut ranked = Vec::from_iter(positions.iter().map(|engine| Arc::clone(engine)));
+        self.routed.observer.rank_again(&mut ranked);
+        for (position, engine) in positions.into_iter().zip(ranked) {
+            *position = engine;
+        }
+    }
+
     /// Whether a request that has timed out at `engine` has somewhere to go, here or in the cluster
     /// where it entered.
     pub(super) fn can_leave(&self, engine: &Arc<Engine>) -> bool {
-        self.request.has_fallback_elsewhere()
-            || self.has_next_try(|path| path.parts().all(|part| part != engine))
+        self.request.has_fallback_elsewhere() || self.has_other_path_than(engine)
+    }
+
+    pub(super) fn has_other_path_than(&self, engine: &Arc<Engine>) -> bool {
+        self.has_next_try(|path| path.parts().all(|part| part != engine))
     }
 
     /// Whether the request could go on outside of this peer.

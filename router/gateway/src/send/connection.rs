@@ -20,6 +20,8 @@ use router_monitor::Engine;
 use router_openai::TooLongToJoin;
 use tokio::time::{Instant, Sleep, sleep_until};
 
+use crate::socket::Socket;
+
 /// Why a response is missing or incomplete.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EngineError {
@@ -49,7 +51,7 @@ pub(crate) enum EngineError {
 
 pub(crate) struct EngineConnection {
     sender: SendRequest<Full<Bytes>>,
-    dispatcher: http1::Connection<TokioIo<EngineStream>, Full<Bytes>>,
+    dispatcher: http1::Connection<TokioIo<Socket<EngineStream>>, Full<Bytes>>,
     /// The dispatcher has finished and must not be polled again.
     ended: bool,
     silence: Silence,
@@ -57,7 +59,8 @@ pub(crate) struct EngineConnection {
 
 impl EngineConnection {
     pub(crate) async fn over(stream: EngineStream) -> hyper::Result<Self> {
-        let (sender, dispatcher) = http1::handshake(TokioIo::new(stream)).await?;
+        let (sender, dispatcher) =
+            http1::handshake(TokioIo::new(Socket::of_engine(stream))).await?;
         Ok(Self {
             sender,
             dispatcher,
@@ -108,19 +111,19 @@ impl EngineConnection {
         body: &mut Incoming,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, EngineError>>> {
-        // Only the dispatcher, polled below, can resolve the body.
+        // Only the dispatcher can resolve the body.
+        self.dispatch(cx);
         let mut no_waker = Context::from_waker(Waker::noop());
-        let mut frame = Pin::new(&mut *body).poll_frame(&mut no_waker);
-        if frame.is_pending() && !self.ended {
-            self.dispatch(cx);
-            frame = Pin::new(body).poll_frame(&mut no_waker);
-        }
-
-        let Some(frame) = ready!(frame) else {
+        let Some(frame) = ready!(Pin::new(body).poll_frame(&mut no_waker)) else {
             return Poll::Ready(None);
         };
         self.silence.restart();
-        Poll::Ready(Some(frame.map_err(EngineError::BrokenOff)))
+
+        // While a piece of hyper's buffer waits to be sent, hyper would allocate a new buffer for each read.
+        let frame = frame.map_err(EngineError::BrokenOff)?;
+        Poll::Ready(Some(Ok(
+            frame.map_data(|piece| Bytes::copy_from_slice(&piece))
+        )))
     }
 
     /// When the last frame came, or else when the request was sent.
@@ -136,7 +139,7 @@ impl EngineConnection {
     /// After a 101: the stream, and the bytes that were read behind the answer's head.
     pub(crate) fn into_stream(self) -> (EngineStream, Bytes) {
         let parts = self.dispatcher.into_parts();
-        (parts.io.into_inner(), parts.read_buf)
+        (parts.io.into_inner().into_inner(), parts.read_buf)
     }
 
     /// Whether another request can be sent: both sides have finished the last one,

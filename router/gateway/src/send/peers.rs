@@ -7,21 +7,19 @@ use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, Engine, Peer};
 use router_openai::CLIENT_HEADER;
 
-use super::tries::Origin;
+use super::tries::{Origin, REACHED_MAX};
+use super::upstream::EngineAnswer;
 use crate::admit::api_keys::API_KEY;
 use crate::admit::key_line::{AllowedModels, KeyAttributes};
 use crate::gateway::Gateway;
+use crate::reach::{REACHED_HEADER, number_in};
 use crate::request::EngineRequest;
 
 /// Names the cluster in its answers to a peer. An error without this header comes from a proxy on the
 /// way.
 pub(crate) const CLUSTER_HEADER: &str = "x-kvatlas-cluster";
 
-/// In answers to a peer: the number of this cluster's engines that have received the request. A refusal
-/// with 0 is the gateway's own.
-pub(crate) const REACHED_HEADER: &str = "x-kvatlas-reached";
-
-/// `true` if the cluster where a request entered has another path for it, and so prefers a failure to
+/// `true` if an earlier gateway has another path for the request, and so prefers a failure to
 /// a wait at a stalled engine.
 pub(super) const FALLBACK_HEADER: &str = "x-kvatlas-fallback";
 
@@ -51,20 +49,15 @@ pub(crate) fn allowed_clusters(
     clusters
 }
 
-/// Who has given the answer with these headers.
-pub(super) fn origin_of(engine: &Engine, headers: &HeaderMap) -> Origin {
+pub(super) fn origin_of(engine: &Engine, answer: &EngineAnswer) -> Origin {
+    let reached = answer.reached;
     if engine.peer().is_none() {
-        Origin::Engine
-    } else if headers.contains_key(CLUSTER_HEADER) {
-        let reached = number_in(headers, REACHED_HEADER);
+        reached.map_or(Origin::Engine, |reached| Origin::ChainedGateway { reached })
+    } else if answer.response.headers().contains_key(CLUSTER_HEADER) {
         Origin::Peer { reached }
     } else {
         Origin::Proxy
     }
-}
-
-fn number_in(headers: &HeaderMap, name: &str) -> Option<usize> {
-    headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
 impl EngineRequest {
@@ -101,15 +94,18 @@ impl EngineRequest {
             .behind_peer(value, limited.is_some_and(|value| value == "true"))
     }
 
-    /// The number of engines that the request has reached, or may still reach, in the cluster where it
-    /// entered.
+    /// The number of engines that the request has reached, or may still reach, through earlier gateways.
     pub(super) fn reached_elsewhere(&self) -> usize {
-        number_in(&self.headers, HOP_HEADER).unwrap_or(0)
+        let by_peer = number_in(&self.headers, HOP_HEADER);
+        let by_chain = number_in(&self.headers, REACHED_HEADER);
+        by_peer.max(by_chain).unwrap_or(0).min(REACHED_MAX)
     }
 
     pub(super) fn has_fallback_elsewhere(&self) -> bool {
         let fallback = self.headers.get(FALLBACK_HEADER);
-        self.clusters.has_crossed && fallback.is_some_and(|value| value == "true")
+        let is_from_gateway =
+            self.clusters.has_crossed || self.headers.contains_key(REACHED_HEADER);
+        is_from_gateway && fallback.is_some_and(|value| value == "true")
     }
 }
 

@@ -8,18 +8,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use common_engine::EngineKind;
-use http::Request;
 use http::header::CONTENT_LENGTH;
+use http::{HeaderValue, Request};
 use http_body_util::Full;
 use router_decision::{RequestEvent, needs_prefill};
 use router_monitor::Engine;
 use router_openai::{Progress, has_only_comments};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::aborted::mark_abort_as_unavailable;
 use super::connection::EngineError;
 use super::peers::{FALLBACK_HEADER, MODELS_HEADER};
 use super::upstream::{EngineAnswer, STATUS_WITHOUT_TOKEN};
 use super::{Answered, EngineTry, Sender};
+use crate::reach::REACHED_HEADER;
 use crate::request::{REQUEST_ID, remove_hop_by_hop_headers};
 
 /// How long the head of a stream waits for the first event of an engine that works.
@@ -48,14 +50,16 @@ impl Sender<'_> {
             self.tries.count_lost_copy();
         }
 
-        let answer = answered?;
-        if !self.can_wait_behind_head(&answer) {
-            return Ok(answer);
+        let mut answer = answered?;
+        if self.can_wait_behind_head(&answer) {
+            self.offer_head(engine, &answer);
+            answer = self
+                .unless_given_up(engine, pin!(self.until_first_event(engine, answer)))
+                .await?;
         }
 
-        self.offer_head(engine, &answer);
-        self.unless_given_up(engine, pin!(self.until_first_event(engine, answer)))
-            .await
+        mark_abort_as_unavailable(self.request.path.path(), &mut answer).await?;
+        Ok(answer)
     }
 
     pub(super) fn report_sending(&mut self, current: &EngineTry) {
@@ -227,6 +231,18 @@ impl Sender<'_> {
                 added.push((MODELS_HEADER, self.with_target(models)));
             }
             self.gateway.address_to(peer, added, request.headers_mut());
+        } else if engine.is_gateway() {
+            let kept_tries = usize::from(self.has_other_path_than(engine));
+            let used_tries = self.tries.reached() + lost_copies + kept_tries;
+            let has_fallback = if self.can_leave(engine) {
+                "true"
+            } else {
+                "false"
+            };
+
+            let headers = request.headers_mut();
+            headers.insert(REACHED_HEADER, used_tries.into());
+            headers.insert(FALLBACK_HEADER, HeaderValue::from_static(has_fallback));
         }
         request
     }

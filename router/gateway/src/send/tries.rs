@@ -25,8 +25,8 @@ use router_monitor::{HealthTier, Outcome, PathFault};
 use report::Meaning;
 pub(super) use report::{Failure, Origin, Reply, Report, Side};
 
-/// A request that crashes engines must not reach all of them. A peer gets one attempt fewer if the
-/// request could go elsewhere after it.
+/// A request that crashes engines must not reach all of them. Another gateway gets one attempt fewer if
+/// the request could go elsewhere after it.
 pub(super) const REACHED_MAX: usize = 3;
 
 /// The suspicion of an engine that has reported its pair's failure, and of a part that was only on the
@@ -137,6 +137,7 @@ pub(super) struct Tries<E> {
     /// The engine of the current try is in `reached` already, because it has had the request.
     is_engine_counted: bool,
     has_tried_own_cluster: bool,
+    may_have_harmed: bool,
 
     ruled_out: Vec<E>,
     /// An address of each peer whose gateway has answered.
@@ -169,6 +170,7 @@ impl<E: Destination> Tries<E> {
             reached_at_start: reached,
             is_engine_counted: false,
             has_tried_own_cluster: false,
+            may_have_harmed: false,
             ruled_out: Vec::new(),
             answered_peers: Vec::new(),
             failed_pairs: Vec::new(),
@@ -185,6 +187,11 @@ impl<E: Destination> Tries<E> {
     /// Without the engines of the cluster where the request entered.
     pub(super) fn reached_from_here(&self) -> usize {
         self.reached.min(REACHED_MAX) - self.reached_at_start
+    }
+
+    /// Whether an engine has failed with the request, and was not only full or unreachable.
+    pub(super) fn may_have_harmed(&self) -> bool {
+        self.may_have_harmed
     }
 
     /// Whether the engine that is tried now is the last that the request may reach.
@@ -298,6 +305,7 @@ impl<E: Destination> Tries<E> {
             self.reached += engines;
             self.is_engine_counted = true;
         }
+        self.may_have_harmed |= meaning.may_have_harmed();
         self.has_tried_own_cluster |= path.engine.cluster().is_none();
     }
 

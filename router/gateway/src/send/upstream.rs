@@ -17,6 +17,7 @@ use router_openai::{PrefillHalf, Progress};
 use tokio::time::{Instant, timeout};
 
 use super::connection::{EngineConnection, EngineError};
+use crate::reach::{REACHED_HEADER, number_in, take_comment};
 use crate::settings::GatewaySettings;
 
 /// The longest that one step may keep a KV transfer waiting. Three steps fit into its lease.
@@ -48,6 +49,8 @@ pub(crate) struct EngineAnswer {
     pub(crate) response: Response<Incoming>,
     /// The status by which the try is judged: the response's, or that of an error in its first event.
     pub(super) status: u16,
+    /// The engines that have received the request, if the answer is from a gateway.
+    pub(super) reached: Option<usize>,
     /// The beginning of the body, if it was read already.
     pub(crate) opening: Bytes,
     /// When the request was sent. Comments in the opening do not end its wait for output.
@@ -85,6 +88,7 @@ impl EngineAnswer {
 
         let mut opening = BytesMut::from(std::mem::take(&mut self.opening));
         opening.extend_from_slice(&frame?.into_data().unwrap_or_default());
+        self.reached = take_comment(&mut opening).or(self.reached);
         self.opening = opening.freeze();
         Ok(true)
     }
@@ -199,6 +203,7 @@ impl Upstream {
         let response = connection.send(request, settings.silence_timeout).await?;
         Ok(EngineAnswer {
             status: response.status().as_u16(),
+            reached: number_in(response.headers(), REACHED_HEADER),
             response,
             opening: Bytes::new(),
             sent_at: connection.silent_since(),

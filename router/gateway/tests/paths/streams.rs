@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_live::Hub;
+use futures::future::join_all;
 use loadtest_scripted_engine::ProcessState::{Frozen, Killed, PortClosed, Running, Terminated};
 use loadtest_scripted_engine::wire::{self, STREAM_END};
 use loadtest_scripted_engine::{Asked, TestEngine};
@@ -328,13 +329,92 @@ async fn the_prompt_of_another_gateway_excuses_an_engine_that_stands_still() {
     assert!(read_to_end(client, 5).await.contains("engine_silent"));
 }
 
+#[tokio::test(start_paused = true)]
+async fn response_patience_keeps_a_queued_stream_at_a_frozen_engine() {
+    for (frozen_seconds, retries) in [(80, 0), (120, 1)] {
+        let mut options = Options::default();
+        options.picker.response_patience = 600 * SECOND;
+        let site = Site::before(engines(), options).await;
+        let _client = site.send(CHAT, "queued").await;
+        site.list_all(&site.engines);
+
+        site.engines[0].set_state(Frozen);
+        sleep(frozen_seconds * SECOND).await;
+
+        assert_eq!(site.engines[1].count(), retries, "{frozen_seconds} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_retries_go_by_the_present_loads() {
+    let engines = [1, 2, 3, 4].map(|port| engine_at(([127, 0, 0, 1], port)));
+    let mut options = Options::default();
+    options.picker.choices = 2;
+    let site = Site::before(engines, options).await;
+    site.list_all(&site.engines);
+    let set_queues = async |lengths: [u32; 4]| {
+        for (engine, waiting) in site.engines.iter().zip(lengths) {
+            let readings = Readings {
+                waiting,
+                ..Readings::default()
+            };
+            engine.route("/metrics", 200, &metrics_page(Setup::Vllm, readings));
+        }
+        sleep(2 * SCRAPE_INTERVAL).await;
+    };
+
+    set_queues([0, 200, 400, 400]).await;
+    let _clients = join_all((0..8).map(|_| site.send(CHAT, "queued"))).await;
+    set_queues([8, 400, 0, 0]).await;
+    site.engines[0].kill();
+    sleep(SECOND).await;
+
+    let requests = Vec::from_iter(site.engines.iter().map(TestEngine::count));
+    assert_eq!(requests[..2], [8, 0]);
+    assert_eq!(requests[2] + requests[3], 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn abort_is_retried_only_at_arrival_and_without_output() {
+    for (millis, text, retries) in [(1_500, "", 1), (1_500, "a", 0), (5_000, "", 0)] {
+        for script in ["streamed", "unstreamed"] {
+            let aborts = move |mut asked: Asked| async move {
+                let body =
+                    json!({"choices": [{"text": text, "finish_reason": "abort"}]}).to_string();
+                if script == "streamed" {
+                    asked.stream().await;
+                }
+                sleep(Duration::from_millis(millis)).await;
+
+                if script == "streamed" {
+                    asked.event(&body).await;
+                } else {
+                    asked.answer_json(&body).await;
+                }
+            };
+            let draining = TestEngine::in_memory(ADDRESSES[0].into(), "q", aborts);
+            draining.route("", 404, "");
+            let site = Site::before([draining, engine_at(ADDRESSES[1])], Options::default()).await;
+
+            let client = site.send("completions", script).await;
+            site.list_all(&site.engines);
+            let answer = read_to_end(client, 30).await;
+
+            assert_eq!(site.engines[1].count(), retries, "{answer}");
+            assert_eq!(answer.contains("abort"), retries == 0, "{answer}");
+        }
+    }
+}
+
 fn engines() -> [TestEngine; 2] {
-    ADDRESSES.map(|address| {
-        let engine = TestEngine::in_memory(address.into(), "q", play);
-        engine.route("", 404, "");
-        engine.route("/is_paused", 200, r#"{"is_paused": false}"#);
-        engine
-    })
+    ADDRESSES.map(engine_at)
+}
+
+fn engine_at(address: ([u8; 4], u16)) -> TestEngine {
+    let engine = TestEngine::in_memory(address.into(), "q", play);
+    engine.route("", 404, "");
+    engine.route("/is_paused", 200, r#"{"is_paused": false}"#);
+    engine
 }
 
 async fn play(mut asked: Asked) {
@@ -384,9 +464,9 @@ async fn play(mut asked: Asked) {
     asked.end_stream().await;
 }
 
-/// A gateway and two engines, of which the first is in the pool.
+/// A gateway and its engines, of which the first is in the pool.
 struct Site {
-    engines: [TestEngine; 2],
+    engines: Vec<TestEngine>,
     pool: watch::Sender<Arc<PoolView>>,
     port: Port,
     decider: Arc<Decider>,
@@ -414,7 +494,8 @@ impl Site {
         .await
     }
 
-    async fn before(engines: [TestEngine; 2], options: Options) -> Self {
+    async fn before(engines: impl Into<Vec<TestEngine>>, options: Options) -> Self {
+        let engines: Vec<_> = engines.into();
         let by_port = engines.clone();
         common_engine::connect_in_memory(move |address| {
             Box::pin(ready(by_port[usize::from(address.port()) - 1].connect()))
@@ -459,10 +540,19 @@ impl Site {
 
     /// Makes this engine the pool's only one.
     fn list(&self, engine: usize) {
-        let address = self.engines[engine].address;
+        self.list_all(&self.engines[engine..=engine]);
+    }
+
+    fn list_all(&self, engines: &[TestEngine]) {
+        let endpoint = |engine: &TestEngine| {
+            Arc::new(PoolEndpoint::new(
+                engine.address.to_string(),
+                engine.address,
+            ))
+        };
         self.pool.send_replace(Arc::new(PoolView {
             synced: true,
-            endpoints: vec![Arc::new(PoolEndpoint::new(address.to_string(), address))],
+            endpoints: engines.iter().map(endpoint).collect(),
             ..PoolView::default()
         }));
     }

@@ -50,7 +50,7 @@ impl Engine {
         }
 
         // A gateway ends the streams of its own lost engines.
-        if self.peer().is_some() || self.is_gateway.load(Relaxed) {
+        if self.peer().is_some() || self.is_gateway() {
             return is_long && self.unanswered_for() >= GIVEN_UP_AFTER;
         }
 
@@ -64,6 +64,11 @@ impl Engine {
             None => !has_just_recovered && health.has_hung_for(patience, &pool, now),
         };
         (is_long && health.is_lost(&pool, now)) || (silence >= patience && is_stalled)
+    }
+
+    /// Whether the endpoint answers health checks as another gateway does.
+    pub fn is_gateway(&self) -> bool {
+        self.is_gateway.load(Relaxed)
     }
 
     /// `epp.response_patience`.

@@ -9,12 +9,16 @@ use super::{Health, MEDIA_TIME, PoolEvidence, Waiting};
 /// A request leaves an engine that has been silent for this long, or unhealthy without a sign of work.
 pub(crate) const GIVEN_UP_AFTER: Duration = Duration::from_secs(10);
 
+/// A longer `epp.response_patience` than the default prolongs that time to this fraction of it.
+const WAITING_PATIENCE_DIVISOR: u32 = 6;
+
 /// Before the first token.
 impl Health {
     /// Whether a request should stop waiting and go to another engine.
     pub(crate) fn has_timed_out(
-        &self,
+        &mut self,
         request: &Waiting,
+        patience: Duration,
         pool: &PoolEvidence,
         now: Instant,
     ) -> bool {
@@ -22,7 +26,9 @@ impl Health {
         if waited < self.shortest_wait(request, pool) {
             return false;
         }
-        if self.contact.unanswered_for(now) >= GIVEN_UP_AFTER {
+
+        let given_up_after = GIVEN_UP_AFTER.max(patience / WAITING_PATIENCE_DIVISOR);
+        if self.contact.unanswered_for(now) >= given_up_after {
             return true;
         }
 
@@ -31,14 +37,17 @@ impl Health {
             return false;
         }
 
-        let is_long_ago = |since| now.duration_since(since) >= GIVEN_UP_AFTER;
+        let is_long_ago = |since| now.duration_since(since) >= given_up_after;
         if self.is_unhealthy && self.progress.worked_at.is_none_or(is_long_ago) {
             return true;
         }
 
         let may_prepare_media =
             request.has_media && !self.progress.reports_requests() && waited < MEDIA_TIME;
-        self.is_stalled && !may_prepare_media
+        let added_patience = given_up_after.saturating_sub(GIVEN_UP_AFTER);
+        self.is_stalled
+            && !may_prepare_media
+            && self.progress.time_without_work(now) >= added_patience
     }
 
     fn shortest_wait(&self, request: &Waiting, pool: &PoolEvidence) -> Duration {

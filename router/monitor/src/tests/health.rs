@@ -194,11 +194,19 @@ fn a_single_request_leaves_a_stalled_engine() {
     let mut engine = Watched::up(Some(0));
     let request = engine.health.progress.wait(prompt(20, true), engine.now);
 
-    for (seconds, expected) in [(9, false), (3, true)] {
+    for (seconds, patience, expected) in [
+        (9, 60, false),
+        (3, 60, true),
+        (60, 600, false),
+        (30, 600, true),
+    ] {
         engine.after(seconds);
-        let has_timed_out = engine
-            .health
-            .has_timed_out(&request, &engine.evidence, engine.now);
+        let has_timed_out = engine.health.has_timed_out(
+            &request,
+            Duration::from_secs(patience),
+            &engine.evidence,
+            engine.now,
+        );
         assert_eq!(has_timed_out, expected);
     }
 }

@@ -98,6 +98,30 @@ pub(super) fn progress_of(name: &str, data: &[u8]) -> Progress {
     }
 }
 
+/// Whether a completion was aborted before its first token. `opening` is its body, or the start of its stream.
+#[must_use]
+pub fn is_abort_without_output(opening: &[u8]) -> bool {
+    let mut lines = opening.split(|byte| *byte == b'\n');
+    let first_event = lines.find_map(|line| line.strip_prefix(b"data:"));
+    let json = first_event.unwrap_or(opening).trim_ascii();
+    let completion: Value = serde_json::from_slice(json).unwrap_or_default();
+
+    // vLLM's stream has no chunk for the abort. It has only its end, and the usage if that was asked for.
+    let Some(choices) = completion["choices"].as_array() else {
+        return json == b"[DONE]";
+    };
+    if choices.is_empty() {
+        return completion["usage"]["completion_tokens"] == 0;
+    }
+
+    let is_empty_abort = |choice: &Value| {
+        choice["finish_reason"] == "abort"
+            && choice["text"].as_str().is_none_or(str::is_empty)
+            && choice["token_ids"].as_array().is_none_or(Vec::is_empty)
+    };
+    choices.iter().all(is_empty_abort)
+}
+
 impl ChunkChoice {
     fn has_only_role(&self) -> bool {
         let Some(delta) = &self.delta else {
@@ -232,6 +256,23 @@ mod tests {
         ] {
             let stream = format!("event: ping\ndata: {{}}\n\ndata: {data}\n\n");
             assert_eq!(verdict(&stream), Progress::Token, "{data}");
+        }
+    }
+
+    #[test]
+    fn abort_shows_as_a_stream_without_any_choice() {
+        for (data, is_abort) in [
+            ("[DONE]", true),
+            (r#"{"choices":[],"usage":{"completion_tokens":0}}"#, true),
+            (r#"{"choices":[{"text":"","finish_reason":"stop"}]}"#, false),
+            (r#"{"choices":[]}"#, false),
+        ] {
+            let stream = format!("data: {data}\n\ndata: [DONE]\n\n");
+            assert_eq!(
+                is_abort_without_output(stream.as_bytes()),
+                is_abort,
+                "{data}"
+            );
         }
     }
 

@@ -74,10 +74,12 @@ impl Opening {
         self.0.extend_from_slice(piece);
         let progress = Progress::of_opening(&self.0);
 
-        // Only the unfinished event is kept for the next piece.
+        // Only the unfinished event is kept, and not the capacity that earlier events took.
         let ends = ["\n\n", "\n\r\n"].map(|end| memmem::rfind(&self.0, end.as_bytes()));
         let last_end = ends.into_iter().flatten().max().unwrap_or(0);
-        self.0.drain(..last_end);
+        if last_end > 0 {
+            self.0 = self.0[last_end..].to_vec();
+        }
         progress
     }
 }
@@ -122,7 +124,7 @@ impl Lines {
         if !std::mem::take(&mut self.skipping) {
             on_line(&self.unfinished);
         }
-        self.unfinished.clear();
+        self.unfinished = Vec::new();
     }
 
     fn keep(&mut self, bytes: &[u8]) {
@@ -185,6 +187,21 @@ mod tests {
         }
         assert!(opening.0.len() < 4);
         assert_eq!(opening.feed(b"event: delta\ndata: {}\n\n"), Progress::Token);
+    }
+
+    #[test]
+    fn long_events_leave_no_memory_behind() {
+        let event = format!("event: response.created\ndata: {}\n\n", "x".repeat(200_000));
+        let mut opening = Opening::default();
+        let mut lines = Lines::default();
+
+        for piece in event.as_bytes().chunks(16_000) {
+            assert_eq!(opening.feed(piece), Progress::None);
+            lines.feed(piece, |_| {});
+        }
+
+        assert!(opening.0.capacity() < 100);
+        assert!(lines.unfinished.capacity() < 100);
     }
 
     fn lines(pieces: &[&[u8]]) -> Vec<Vec<u8>> {

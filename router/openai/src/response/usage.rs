@@ -83,11 +83,9 @@ fn first_value(text: &[u8]) -> Option<TokenCounts> {
 /// Updates `known` from one line. Anthropic's last event may count only the output tokens. The
 /// prompt's tokens are in its first event.
 pub(super) fn in_line(line: &[u8], known: Option<Usage>) -> Option<Usage> {
-    static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(NEEDLE));
-
     let counts = line
         .strip_prefix(b"data:")
-        .filter(|data| FINDER.find(data).is_some())
+        .filter(|data| may_have_usage(data))
         .and_then(in_json);
     let Some(counts) = counts else {
         return known;
@@ -101,6 +99,19 @@ pub(super) fn in_line(line: &[u8], known: Option<Usage>) -> Option<Usage> {
     let mut usage = known?;
     usage.completion_tokens = generated.unwrap_or(usage.completion_tokens);
     Some(usage)
+}
+
+/// Many streams have `"usage":null` in every event, which is not worth parsing.
+fn may_have_usage(mut data: &[u8]) -> bool {
+    static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(NEEDLE));
+
+    while let Some(start) = FINDER.find(data) {
+        data = &data[start + NEEDLE.len()..];
+        if !data.starts_with(b":null") {
+            return true;
+        }
+    }
+    false
 }
 
 /// From a chat completion, a completion, an embedding, a response of the Responses

@@ -13,6 +13,7 @@ use router_openai::{End, ResponseTap, TransferBodies, TransferId};
 use tokio::time::{Instant, timeout};
 
 use super::{TRANSFER_STEP_MAX, until_first_token, watched, with_prefill_half};
+use crate::send::aborted::mark_abort_as_unavailable;
 use crate::send::connection::EngineError;
 use crate::send::tries::{Help, Side};
 use crate::send::{Answered, EngineTry, Sender, Tried};
@@ -196,7 +197,9 @@ impl Sender<'_> {
                     "the engine has not taken it in",
                 ));
             };
-            until_first_token(head?, settings).await
+            let mut answer = until_first_token(head?, settings).await?;
+            mark_abort_as_unavailable(self.request.path.path(), &mut answer).await?;
+            Ok(answer)
         };
 
         // A prefill engine that leaves the pool still serves its transfers, or refuses at once.

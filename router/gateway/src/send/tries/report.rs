@@ -37,6 +37,10 @@ pub(crate) struct Reply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     Engine,
+    /// An endpoint that is another gateway. Release 0.2.0 answers as an engine does.
+    ChainedGateway {
+        reached: usize,
+    },
     /// A proxy on the way to a peer.
     Proxy,
     /// A peer's gateway. Releases up to 4c3813dc do not say how many engines the request has reached.
@@ -100,6 +104,7 @@ impl Report {
                     reached: Some(reached),
                 }),
             ) => reached,
+            (_, Some(Origin::ChainedGateway { reached })) => reached.max(1),
             // An older peer has used all its tries, and at most one was kept from it.
             (Meaning::Failed(status), Some(Origin::Peer { .. })) if status != 503 => 2,
             (Meaning::NoAnswer(Failure::Unreachable | Failure::TransferWithdrawn), _)
@@ -156,7 +161,7 @@ impl Reply {
     fn is_declined(self, names_model: bool) -> bool {
         let is_about_settings = matches!(self.status, 401 | 403 | 413 | 414 | 431);
         match self.origin {
-            Origin::Engine => false,
+            Origin::Engine | Origin::ChainedGateway { .. } => false,
             Origin::Proxy => is_about_settings || (names_model && matches!(self.status, 300..500)),
             Origin::Peer { reached } => {
                 is_about_settings || (reached == Some(0) && self.status >= 400)
@@ -166,6 +171,15 @@ impl Reply {
 }
 
 impl Meaning {
+    /// Whether the request may have crashed or blocked the engine. With 503, an engine has not taken it.
+    pub(super) fn may_have_harmed(self) -> bool {
+        match self {
+            Self::Failed(status) => status != 503,
+            Self::NoAnswer(Failure::Cut | Failure::TimedOut | Failure::Silent(_)) => true,
+            _ => false,
+        }
+    }
+
     pub(super) fn verdict_on_engine(self) -> Verdict {
         match self {
             Self::Busy => Verdict::Ended(Outcome::Busy),

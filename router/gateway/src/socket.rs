@@ -1,0 +1,130 @@
+//! The reads and writes that hyper makes at a client's or an engine's connection.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+
+use crate::wakes::WakeFilter;
+
+/// hyper doubles its buffer whenever a read fills it, and keeps it for as long as the connection lasts. With
+/// this limit the buffer stays at 16 KiB, however long a prompt or an event is.
+const READ_BYTES_MAX: u64 = (16 << 10) - 1;
+
+/// Up to this length, copying a chunk and its framing together costs less than a vectored write.
+const JOINED_BYTES_MAX: usize = 512;
+
+pub(crate) struct Socket<S> {
+    stream: S,
+    /// `None` where nearly every poll finds data.
+    reads: Option<WakeFilter>,
+    /// Until then a flush may drive the TLS handshake, and take the socket's wakes away from the filter.
+    has_read: bool,
+}
+
+impl<S> Socket<S> {
+    /// With each chunk of a response, hyper looks whether the client has left.
+    pub(crate) fn of_client(stream: S) -> Self {
+        let reads = Some(WakeFilter::default());
+        Self {
+            stream,
+            reads,
+            has_read: false,
+        }
+    }
+
+    pub(crate) fn of_engine(stream: S) -> Self {
+        Self {
+            stream,
+            reads: None,
+            has_read: false,
+        }
+    }
+
+    pub(crate) fn into_inner(self) -> S {
+        self.stream
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self {
+            stream,
+            reads,
+            has_read,
+        } = self.get_mut();
+        let mut limited = stream.take(READ_BYTES_MAX);
+        let mut read = |cx: &mut Context<'_>| Pin::new(&mut limited).poll_read(cx, buffer);
+
+        let polled = match reads {
+            Some(filter) if *has_read => filter.poll(cx, read),
+            _ => read(cx),
+        };
+        *has_read |= polled.is_ready();
+        polled
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut joined = [0; JOINED_BYTES_MAX];
+        let mut length = 0;
+        for part in parts {
+            let Some(room) = joined.get_mut(length..length + part.len()) else {
+                return Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
+            };
+            room.copy_from_slice(part);
+            length += part.len();
+        }
+        self.poll_write(cx, &joined[..length])
+    }
+
+    /// Otherwise hyper copies every body into a buffer that it keeps.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn socket_reads_never_fill_a_buffer_of_16_kib() {
+        let prompt = vec![b'x'; 100_000];
+        let mut buffer = vec![0; 16 << 10];
+
+        for mut socket in [
+            Socket::of_client(&prompt[..]),
+            Socket::of_engine(&prompt[..]),
+        ] {
+            let length = socket.read(&mut buffer).await.unwrap();
+            assert!((1..buffer.len()).contains(&length), "{length}");
+        }
+    }
+}
