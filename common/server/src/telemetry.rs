@@ -58,7 +58,7 @@ const QUIET_TARGETS: [&str; 13] = [
 /// Raft member or the API server is down, and request spans ([`SPANS`]).
 const NAMED_ONLY: &str = "openraft=off,kube_client=off,kvatlas_spans=off";
 
-/// The running telemetry. Call [`Telemetry::shutdown`] last. Dropping it flushes only the log.
+/// The running telemetry. End it with [`Telemetry::shutdown`], and then call [`flush_log`].
 #[must_use = "spans that are still here when the process ends are lost"]
 #[derive(Debug)]
 pub struct Telemetry {
@@ -169,9 +169,9 @@ where
 }
 
 impl Telemetry {
-    /// Flushes the remaining spans, for at most [`MAX_FLUSH_TIME`], and then the log.
-    pub async fn shutdown(mut self) {
-        let Some(provider) = self.traces.take() else {
+    /// Flushes the remaining spans, for at most [`MAX_FLUSH_TIME`].
+    pub async fn shutdown(self) {
+        let Some(provider) = self.traces else {
             return;
         };
 
@@ -186,10 +186,10 @@ impl Telemetry {
     }
 }
 
-impl Drop for Telemetry {
-    fn drop(&mut self) {
-        LOG.flush(MAX_LOG_FLUSH_TIME);
-    }
+/// Waits for the queued lines to be written. Call it after the runtime has ended, because tasks log when
+/// they are dropped.
+pub fn flush_log() {
+    LOG.flush(MAX_LOG_FLUSH_TIME);
 }
 
 /// Sends panics to the log instead of to standard error.

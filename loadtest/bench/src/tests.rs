@@ -5,6 +5,7 @@
 
 mod benchmarks;
 mod gateway;
+mod shutdown;
 
 use std::path::PathBuf;
 use std::sync::LazyLock;

@@ -43,6 +43,7 @@ fn main() -> ExitCode {
     };
     let result = runtime.block_on(run(cli));
     runtime.shutdown_timeout(EXIT_TIMEOUT);
+    common_server::telemetry::flush_log();
     result.unwrap_or_else(|error| failed(&error))
 }
 
