@@ -9,6 +9,7 @@ mod chats;
 mod chunks;
 mod events;
 mod ratio;
+pub(crate) mod replies;
 mod round;
 mod routers;
 mod scorer_events;

@@ -22,10 +22,12 @@ mod steady;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub(crate) use client::full;
 pub use client::{Answer, Body, Client, Failure, Feeder, get, post, post_bytes, with_header};
 pub use clusters::{Cluster, Clusters};
 pub(crate) use deployment::start_gateway;
 pub use deployment::{Gateway, GatewaySetup};
+pub(crate) use echo::serve;
 pub use echo::{EchoEngine, Seen};
 pub use envoy::{Envoy, Pool};
 pub use index::{Fleet, start_index};

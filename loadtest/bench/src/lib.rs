@@ -60,6 +60,8 @@ enum Benchmark {
     Compare(compare::Args),
     /// Requests per CPU second of the gateway, with and without KV events, and of smg.
     CompareSmg(compare::smg::Args),
+    /// CPU time of whole streamed replies in the gateway, smg, vllm-router and HAProxy.
+    CompareReplies(compare::replies::Args),
     /// Engines' events through each store into a scorer: rate, delay, cold start.
     Store(store::Args),
     /// Steady churn of a large index: memory and disk over time, and a scorer that starts late.
@@ -109,6 +111,7 @@ fn reports(args: &Args) -> Result<Vec<Report>> {
         Benchmark::Fleet(args) => fleet::run(args),
         Benchmark::Compare(args) => compare::run(args),
         Benchmark::CompareSmg(args) => compare::smg::run(args, &binary(kvatlas)?),
+        Benchmark::CompareReplies(args) => compare::replies::run(args, &binary(kvatlas)?),
         others => {
             let work = Box::pin(run_on_all_cores(others, kvatlas));
             Runtime::new()?.block_on(until_interrupted(work))
@@ -127,7 +130,10 @@ async fn run_on_all_cores(benchmark: &Benchmark, kvatlas: Option<&Path>) -> Resu
         Benchmark::Page(args) => page::run(args, &binary(kvatlas)?).await,
         Benchmark::Gateway(args) => gateway::command::run(args, kvatlas).await,
         Benchmark::Baseline => baseline::serve().await.map(|()| Vec::new()),
-        Benchmark::Fleet(_) | Benchmark::Compare(_) | Benchmark::CompareSmg(_) => Ok(Vec::new()),
+        Benchmark::Fleet(_)
+        | Benchmark::Compare(_)
+        | Benchmark::CompareSmg(_)
+        | Benchmark::CompareReplies(_) => Ok(Vec::new()),
     }
 }
 

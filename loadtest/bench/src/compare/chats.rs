@@ -72,7 +72,7 @@ impl Chats {
 
         let pool: Vec<_> = engines.iter().map(EngineSim::address).collect();
         let server = match router {
-            Router::Smg => start_smg(binary, &pool).await?,
+            Router::Smg => start_smg(binary, "cache_aware", &pool).await?,
             _ => start_measured_gateway(binary, &pool).await?,
         };
 

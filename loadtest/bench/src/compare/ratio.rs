@@ -1,5 +1,7 @@
 //! The ratio of paired measurements, its confidence interval, and the verdict on it.
 
+use std::fmt;
+
 /// Student's t for a two-sided interval of 99%, by degrees of freedom from 1. More degrees use the
 /// last value, which widens an interval by less than a fourteenth.
 const STUDENT_T: [f64; 30] = [
@@ -40,6 +42,14 @@ impl Ratio {
         }
     }
 
+    /// Takes the figures of two subjects in the same rounds.
+    pub(super) fn between(dividends: &[f64], divisors: &[f64]) -> Self {
+        let rounds = dividends.iter().zip(divisors);
+        Self::of(&Vec::from_iter(
+            rounds.map(|(dividend, divisor)| dividend / divisor),
+        ))
+    }
+
     /// `threshold` is a share. Requiring the whole interval to be beyond it keeps false alarms rare
     /// in a report with many rows.
     pub(super) fn verdict(self, threshold: f64) -> RatioVerdict {
@@ -55,6 +65,12 @@ impl Ratio {
         } else {
             RatioVerdict::Unclear
         }
+    }
+}
+
+impl fmt::Display for Ratio {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:.2} ({:.2} to {:.2})", self.mean, self.low, self.high)
     }
 }
 

@@ -46,3 +46,18 @@ impl<'a> Round<'a> {
         Ok(Costs { old, new })
     }
 }
+
+/// Measures the sides so that another one begins in each round. The costs are in the order of `sides`.
+pub(super) async fn measure_in_turn<S: Subject>(
+    sides: &mut [Side<S>],
+    round: u16,
+    duration: Duration,
+) -> Result<Vec<Cost>> {
+    let first = usize::from(round) % sides.len();
+    sides.rotate_left(first);
+    let mut costs = measure(sides, duration).await?;
+
+    sides.rotate_right(first);
+    costs.rotate_right(first);
+    Ok(costs)
+}

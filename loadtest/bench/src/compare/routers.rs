@@ -42,29 +42,86 @@ pub(super) async fn start_measured_gateway(
     Ok(gateway)
 }
 
-/// Starts smg 1.13 with its default policy. Returns when it finds all engines healthy.
-pub(super) async fn start_smg(program: &Path, engines: &[SocketAddr]) -> Result<Server> {
+/// Starts smg 1.13.
+pub(super) async fn start_smg(
+    program: &Path,
+    policy: &str,
+    engines: &[SocketAddr],
+) -> Result<Server> {
+    // Before HTTP engines, smg matches text and needs no tokenizer.
+    let args = [
+        "launch",
+        "--policy",
+        policy,
+        "--backend=vllm",
+        "--disable-tokenizer-autoload",
+    ];
+    start_with_workers("smg", program, &args, engines).await
+}
+
+/// Starts vllm-router 0.1.17 with round robin.
+pub(super) async fn start_vllm_router(program: &Path, engines: &[SocketAddr]) -> Result<Server> {
+    start_with_workers("vllm-router", program, &["--policy=round_robin"], engines).await
+}
+
+/// Returns when the router finds all engines healthy.
+async fn start_with_workers(
+    name: &str,
+    program: &Path,
+    args: &[&str],
+    engines: &[SocketAddr],
+) -> Result<Server> {
     let [port, metrics] = free_ports().await?;
-    let mut smg = Testbed::new(program)?.program("smg", program, loopback(port));
-    smg.args(["launch", "--policy=cache_aware", "--backend=vllm"])
+    let mut router = Testbed::new(program)?.program(name, program, loopback(port));
+    router
+        .args(args)
         .args(["--host=127.0.0.1", "--prometheus-host=127.0.0.1"])
         .args([
             format!("--port={port}"),
             format!("--prometheus-port={metrics}"),
         ])
-        // Before HTTP engines, smg matches text and needs no tokenizer.
-        .args(["--disable-tokenizer-autoload"])
         .args(["--worker-startup-check-interval=1", "--worker-urls"])
         .args(engines.iter().map(|engine| format!("http://{engine}")))
         .set_address(Port::Http, loopback(port));
-    smg.start().await?;
+    router.start().await?;
 
-    eventually("healthy workers of smg", async || {
-        let answer = smg.get_json("/workers").await?;
+    eventually("healthy workers", async || {
+        let answer = router.get_json("/workers").await?;
         let workers = answer["workers"].as_array().into_iter().flatten();
         let healthy = workers.filter(|worker| worker["is_healthy"] == true);
         Ok((healthy.count() == engines.len()).then_some(()))
     })
     .await?;
-    Ok(smg)
+    Ok(router)
+}
+
+/// Starts HAProxy with round robin.
+pub(super) async fn start_haproxy(program: &Path, engines: &[SocketAddr]) -> Result<Server> {
+    const SETTINGS: &str = "listen engines
+        mode http
+        balance roundrobin
+        option http-no-delay
+        http-reuse always
+        timeout connect 5s
+        timeout client 1h
+        timeout server 1h";
+
+    let [port] = free_ports().await?;
+    let address = loopback(port);
+    let servers = Vec::from_iter(
+        engines
+            .iter()
+            .map(|engine| format!("server {engine} {engine}")),
+    );
+    let testbed = Testbed::new(program)?;
+    let file = testbed.folder().join("haproxy.cfg");
+    std::fs::write(
+        &file,
+        format!("{SETTINGS}\nbind {address}\n{}\n", servers.join("\n")),
+    )?;
+
+    let mut haproxy = testbed.program("haproxy", program, address);
+    haproxy.args(["-db", "-f"]).args([file.display()]);
+    haproxy.start().await?;
+    Ok(haproxy)
 }

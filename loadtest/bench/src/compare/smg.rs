@@ -9,9 +9,10 @@ use futures::future::try_join_all;
 use super::affinity;
 use super::chats::{Chats, Router};
 use super::ratio::{Ratio, geometric_mean};
+use super::round::measure_in_turn;
 use super::traffic::{Prompts, Traffic};
 use crate::Report;
-use crate::measure::{Side, measure, parse_seconds};
+use crate::measure::{Side, parse_seconds};
 use crate::usage::machine;
 
 #[derive(Debug, clap::Args)]
@@ -107,12 +108,7 @@ impl Row {
         });
         let mut sides = try_join_all(starts).await?;
 
-        // Another router begins in each round.
-        let first = usize::from(number) % sides.len();
-        sides.rotate_left(first);
-        let mut costs = measure(&mut sides, args.seconds).await?;
-        costs.rotate_right(first);
-
+        let costs = measure_in_turn(&mut sides, number, args.seconds).await?;
         for (rates, cost) in self.rates.iter_mut().zip(costs) {
             rates.push(1.0 / cost.cpu_seconds_per_operation());
         }
@@ -128,9 +124,7 @@ impl Row {
 
         let [gateways @ .., smg] = &self.rates;
         for gateway in gateways {
-            let ratios = gateway.iter().zip(smg).map(|(gateway, smg)| gateway / smg);
-            let Ratio { mean, low, high } = Ratio::of(&Vec::from_iter(ratios));
-            cells.push(format!("{mean:.2} ({low:.2} to {high:.2})"));
+            cells.push(Ratio::between(gateway, smg).to_string());
         }
         cells
     }

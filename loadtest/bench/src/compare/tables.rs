@@ -48,8 +48,7 @@ impl Quantity {
         let rounds = &measured.rounds;
         let old = Vec::from_iter(rounds.iter().map(|costs| (self.value)(&costs.old)));
         let new = Vec::from_iter(rounds.iter().map(|costs| (self.value)(&costs.new)));
-        let ratios = Vec::from_iter(old.iter().zip(&new).map(|(old, new)| new / old));
-        let ratio = Ratio::of(&ratios);
+        let ratio = Ratio::between(&new, &old);
 
         let name = name_of(&measured.workload);
         let verdict = match ratio.verdict(threshold) {

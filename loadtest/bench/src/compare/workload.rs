@@ -63,7 +63,8 @@ impl Workload {
             }
             Self::Chunk => PreparedWorkload::Chunks,
             Self::LargePool => {
-                raise_file_limit(endpoints)?;
+                // Each engine has a listener, and up to three connections from each gateway.
+                raise_file_limit(8 * endpoints)?;
                 PreparedWorkload::LargePool(echoes(endpoints).await?)
             }
         })
@@ -94,12 +95,10 @@ impl PreparedWorkload {
     }
 }
 
-/// Each engine of the large pool has a listener, and up to three connections from each gateway.
-fn raise_file_limit(endpoints: usize) -> Result<()> {
-    let needed = 8 * endpoints as u64;
+pub(super) fn raise_file_limit(needed: usize) -> Result<()> {
     let mut files = getrlimit(Resource::Nofile);
-    files.current = files.current.map(|current| current.max(needed));
+    files.current = files.current.map(|current| current.max(needed as u64));
 
     setrlimit(Resource::Nofile, files)
-        .with_context(|| format!("large-pool needs {needed} open files: raise `ulimit -Hn`"))
+        .with_context(|| format!("the run needs {needed} open files: raise `ulimit -Hn`"))
 }

@@ -204,7 +204,7 @@ fn origin_form(mut request: Request<Body>) -> Request<Body> {
     request
 }
 
-pub(super) fn full(bytes: impl Into<Bytes>) -> Body {
+pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(Failure::from).boxed()
 }
 

@@ -172,7 +172,7 @@ impl Seen {
 }
 
 /// Serves HTTP/1.1. Connections end with the task that accepts them.
-async fn serve<A>(
+pub(crate) async fn serve<A>(
     listener: TcpListener,
     answer: impl Fn(Request<Incoming>) -> A + Clone + Send + 'static,
 ) where

@@ -152,6 +152,15 @@ fn pickers_with_and_without_tls_are_measured_beside_their_floor() {
 }
 
 #[test]
+fn reply_comparison_passes_whole_replies_through_the_gateway() {
+    let command =
+        "compare-replies --streams 4 --reply-tokens 4 --rounds 1 --seconds 0.1 --all-cores";
+    let row = &tables(command)[0]["rows"][0];
+
+    assert!(row["µs per chunk"].as_f64() > Some(0.0), "{row}");
+}
+
+#[test]
 fn a_gateway_holds_many_streams_in_little_memory() {
     let rows = &tables("gateway memory --streams 500 --requests 0")[0]["rows"];
     assert_eq!(rows[2]["after"], "500 streams open", "{rows}");

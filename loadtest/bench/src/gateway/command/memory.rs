@@ -24,6 +24,9 @@ pub(crate) struct Args {
     /// Answers that stream at the same time. Each takes two files here and two of the gateway.
     #[arg(long, default_value_t = 9_000)]
     streams: usize,
+    /// Tokens of each of their prompts, about.
+    #[arg(long, default_value_t = 1_000)]
+    prompt_tokens: usize,
     /// Requests after that.
     #[arg(long, default_value_t = 1_000_000)]
     requests: usize,
@@ -34,9 +37,6 @@ pub(crate) struct Args {
 
 /// The most that an open stream may take, in bytes.
 const STREAM_BYTES: u64 = 64 << 10;
-
-/// Tokens of a stream's prompt.
-const PROMPT_TOKENS: usize = 1_000;
 
 /// The requests are reported in this many rows. Caches may still fill during the first half.
 const PARTS: usize = 10;
@@ -57,7 +57,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     let gateway = start_gateway(&programs.kvatlas, &addresses, &[], &[]).await?;
     let mut report = Report::new("Memory of `kvatlas gateway`", COLUMNS);
     measure(&mut report, &gateway, "start", None)?;
-    streams(args.streams, &engines, &gateway, &mut report).await?;
+    streams(args, &engines, &gateway, &mut report).await?;
     requests(args, &gateway, &mut report).await?;
     Ok(vec![report])
 }
@@ -81,15 +81,18 @@ fn measure(
 
 /// Opens all streams, passes one event through each, and then ends them.
 async fn streams(
-    count: usize,
+    args: &Args,
     engines: &[EchoEngine],
     gateway: &Server,
     report: &mut Report,
 ) -> Result<()> {
+    let count = args.streams;
+    let prompt = |number: usize| post(HOST, CHAT, &said(&text(args.prompt_tokens, number as u64)));
     if count == 0 {
         return Ok(());
     }
-    // Server the prompts first, so that their memory is not counted for the streams.
+
+    // Serve the prompts first, so that their memory is not counted for the streams.
     let mut client = Client::connect(gateway.address(Port::Listen)).await?;
     for number in 0..count {
         let answer = client.ask(prompt(number)).await?;
@@ -100,7 +103,7 @@ async fn streams(
     for number in 0..count {
         // An engine that held back all first events would count as stalled, and lose its streams.
         allow(engines, number, 1);
-        let mut stream = Stream::open(gateway, number).await?;
+        let mut stream = Stream::open(gateway, number, prompt(number)).await?;
         let event = stream.next().await?;
         ensure!(event.is_some(), "a stream ended before its first event");
         open.push(stream);
@@ -133,19 +136,15 @@ fn allow(engines: &[EchoEngine], stream: usize, parts: usize) {
     }
 }
 
-fn prompt(number: usize) -> Request<Body> {
-    post(HOST, CHAT, &said(&text(PROMPT_TOKENS, number as u64)))
-}
-
 struct Stream {
     _client: Client,
     answer: Response<Incoming>,
 }
 
 impl Stream {
-    async fn open(gateway: &Server, number: usize) -> Result<Self> {
+    async fn open(gateway: &Server, number: usize, request: Request<Body>) -> Result<Self> {
         let mut client = Client::connect(gateway.address(Port::Listen)).await?;
-        let request = with_header(prompt(number), "x-test", &number.to_string());
+        let request = with_header(request, "x-test", &number.to_string());
         let request = with_header(request, "x-echo", "sse=1");
         let answer = client.send(request).await;
         Ok(Self {
