@@ -6,6 +6,7 @@ import re
 import signal
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from subprocess import CalledProcessError
 
@@ -14,11 +15,12 @@ sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "live"))
 from figures import table
 from fleet import Fleet, local_engines
 from install import REPOSITORY, Installation
+from own_vllm import installation_with_own_vllm
 from processes import Failure, start_all
 from tools import Tools
 
-ROUTERS = ["round-robin", "smg:0.7", "vllm-router", "kvatlas", "kvatlas-no-events"]
-WORKLOADS = ["multi-turn", "prefix-repetition"]
+ROUTERS = ["round-robin", "fixed", "smg:0.7", "vllm-router", "kvatlas", "kvatlas-no-events"]
+WORKLOADS = ["multi-turn", "prefix-repetition", "agents"]
 
 
 def arguments() -> argparse.Namespace:
@@ -28,7 +30,7 @@ def arguments() -> argparse.Namespace:
     runs = parser.add_argument_group("what to run").add_argument
     routers_help = f"default: {' '.join(ROUTERS)}. The number after smg is its --cache-threshold"
     runs("--routers", nargs="+", type=router_name, default=ROUTERS, metavar="NAME", help=routers_help)
-    runs("--workloads", nargs="+", choices=WORKLOADS, default=WORKLOADS, help="default: both")
+    runs("--workloads", nargs="+", choices=WORKLOADS, default=WORKLOADS, help="default: all")
     runs("--seeds", nargs="+", type=int, default=[1, 2, 3, 4, 5], metavar="SEED", help="default: 1 to 5")
     shares_help = "the share of the requests that a second scheduler sends, with one table for each; default: 0 0.25"
     runs("--second-shares", nargs="+", type=share, default=[0, 0.25], metavar="SHARE", help=shares_help)
@@ -48,8 +50,8 @@ def arguments() -> argparse.Namespace:
     local("--stop", action="store_true", help="only stop the engines that --keep has left")
 
     install = parser.add_argument_group("installation").add_argument
-    install("--folder", type=Path, default=target / "live", help="needs 7 GB; default: %(default)s")
-    install("--python", help="a Python 3.12, if python3.12 is not on the path")
+    install("--folder", type=Path, default=target / "live", help="its engines need 7 GB; default: %(default)s")
+    install("--python", help="a Python 3.12 for the engines that the command starts, if python3.12 is not on the path")
     return parser.parse_args()
 
 
@@ -91,16 +93,19 @@ def main() -> None:
     if needs_kvatlas and not args.kvatlas.is_file():
         sys.exit(f"no kvatlas at {args.kvatlas}. Run `cargo build --release --bin kvatlas`, or give --kvatlas.")
 
-    tools = Tools(installation)
     try:
-        tools.install(args.python)
-        if not args.endpoints:
+        if args.endpoints:
+            installation = installation_with_own_vllm(installation.root)
+        else:
+            installation.install_environment(args.python)
             installation.install_weights()
+        tools = Tools(installation)
+        tools.install()
     except CalledProcessError:
         sys.exit("The installation has failed. The installer's reason is above.")
 
     # The benchmarks need vLLM's packages. Without byte code, importing those takes minutes.
-    if Path(sys.prefix) != installation.python.parents[1]:
+    if not installation.is_active:
         environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": ""}
         os.execve(installation.python, [str(installation.python), *sys.argv], environment)
     sys.path.append(str(tools.packages))
@@ -128,9 +133,16 @@ def compare(args: argparse.Namespace, tools: Tools, fleet: Fleet) -> None:
         for second_share in args.second_shares:
             kvatlas = args.kvatlas.resolve()
             setup = Setup(tools, kvatlas, fleet, workload, args.gateways, args.second_router, second_share)
-            # The routers take turns, so that a change in the machine's speed affects all of them.
-            results = [result_of(setup, kind, seed, folder) for seed in args.seeds for kind in args.routers]
+            results = [result_of(setup, kind, seed, folder) for kind, seed in run_order(args.routers, args.seeds)]
             print(f"\n## {setup.title}\n\n{table(results)}\n", flush=True)
+
+
+def run_order(routers: list[str], seeds: list[int]) -> Iterator[tuple[str, int]]:
+    """The routers take turns, and each seed begins with the next one, because a run's position affects its hits."""
+    for number, seed in enumerate(seeds):
+        first = number % len(routers)
+        for kind in routers[first:] + routers[:first]:
+            yield kind, seed
 
 
 if __name__ == "__main__":

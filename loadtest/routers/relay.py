@@ -23,6 +23,8 @@ from aiohttp import ClientError, ClientSession, ClientTimeout, TCPConnector, web
 INFERENCE_PATHS = ("/v1/chat/completions", "/v1/completions")
 # These describe one connection, and are not passed on.
 CONNECTION_HEADERS = ("connection", "content-length", "host", "keep-alive", "transfer-encoding")
+# In place of a router's address: the relay gives each new conversation the next engine, and keeps it there.
+FIXED_ENGINES = "fixed"
 
 
 @dataclass(frozen=True)
@@ -41,11 +43,12 @@ class Relay:
         self._plan = plan
         self._session = session
         self._log = log
+        self._conversations: dict[str, int] = {}
 
     async def enter(self, request: web.Request) -> web.StreamResponse:
         routers, shares = list(self._plan.shares), list(self._plan.shares.values())
         if request.path not in INFERENCE_PATHS:
-            return await self._forward(request, routers[0], {})
+            return await self._forward(request, self._address(routers[0], ""), {})
 
         # The draw does not depend on timing, so the same turns take the same way in every row of a seed.
         conversation, turn = identify(await request.json())
@@ -53,7 +56,7 @@ class Relay:
         [router] = random.Random(f"{self._plan.seed} {request_id}").choices(routers, shares)
 
         self._write(conversation=conversation, turn=turn, router=routers.index(router))
-        return await self._forward(request, router, {"x-request-id": request_id})
+        return await self._forward(request, self._address(router, conversation), {"x-request-id": request_id})
 
     async def tap(self, engine: int, request: web.Request) -> web.StreamResponse:
         if request.path == "/kv_event_sources":
@@ -63,6 +66,12 @@ class Relay:
             conversation, turn = identify(await request.json())
             self._write(conversation=conversation, turn=turn, engine=engine)
         return await self._forward(request, self._plan.engines[engine], {})
+
+    def _address(self, router: str, conversation: str) -> str:
+        if router != FIXED_ENGINES:
+            return router
+        number = self._conversations.setdefault(conversation, len(self._conversations))
+        return self._plan.taps[number % len(self._plan.taps)]
 
     def _write(self, **fields: object) -> None:
         print(json.dumps({"time": time.time(), **fields}), file=self._log, flush=True)
@@ -87,6 +96,7 @@ class Relay:
 def identify(body: Any) -> tuple[str, int]:
     """A request's conversation, and its turn from 1. A prompt without messages is a conversation of its own."""
     messages = body.get("messages") or [{"content": body.get("prompt")}]
+    messages = [message for message in messages if message.get("role") != "system"]
     beginning = json.dumps(messages[0]["content"]).encode()
     return hashlib.sha256(beginning).hexdigest()[:12], len(messages) // 2 + 1
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from fleet import Fleet
 from processes import Failure, Server, ask, call, wait_for
+from relay import FIXED_ENGINES
 from tools import Tools
 
 QUIET = {"HF_HUB_DISABLE_TELEMETRY": "1", "DO_NOT_TRACK": "1", "OTEL_SDK_DISABLED": "true"}
@@ -48,8 +49,12 @@ class Site:
 class Router:
     def __init__(self, site: Site) -> None:
         self.site = site
-        # Each server takes an equal share of the router's requests.
         self.servers: list[Server] = []
+
+    @property
+    def addresses(self) -> list[str]:
+        """Each takes an equal share of the router's requests."""
+        return [server.address for server in self.servers]
 
     def is_ready(self) -> bool:
         """Whether the router uses all engines, and has seen the reset of their caches if it follows events."""
@@ -58,6 +63,17 @@ class Router:
     def finish(self) -> float | None:
         """Checks and saves what the router says of the run. Returns the hit rate that it reports."""
         return None
+
+
+class FixedEngines(Router):
+    """Perfect session affinity, by the relay itself."""
+
+    @property
+    def addresses(self) -> list[str]:
+        return [FIXED_ENGINES]
+
+    def is_ready(self) -> bool:
+        return True
 
 
 class Rival(Router):
@@ -174,6 +190,8 @@ def router(kind: str, site: Site, name: str, gateways: int = 1) -> Router:
     match kind.partition(":"):
         case "round-robin", _, _:
             return smg(site, name, "--policy", "round_robin")
+        case "fixed", _, _:
+            return FixedEngines(site)
         case "smg", _, threshold:
             return smg(site, name, "--policy", "cache_aware", "--cache-threshold", threshold)
         case "vllm-router", _, _:

@@ -84,7 +84,7 @@ def run(setup: Setup, kind: str, seed: int, folder: Path) -> Result:
 
 
 def shares_by_address(shares: dict[Router, float]) -> dict[str, float]:
-    return {server.address: share / len(each.servers) for each, share in shares.items() for server in each.servers}
+    return {address: share / len(each.addresses) for each, share in shares.items() for address in each.addresses}
 
 
 def relay_server(tools: Tools, plan: Plan, folder: Path) -> Server:

@@ -1,4 +1,4 @@
-"""Installs the other routers and vLLM's multi-turn benchmark beside the live suite's environment."""
+"""Installs the other routers and vLLM's multi-turn benchmark beside an environment that has vLLM."""
 
 import os
 import re
@@ -12,12 +12,12 @@ from install import Installation
 
 ROUTERS = ["smg==1.13.0", "vllm-router==0.1.17"]
 # What the routers and the benchmarks import beyond vLLM's requirements.
-LIBRARIES = ["orjson", "grpcio", "grpcio-health-checking", "pandas", "python-dateutil"]
+LIBRARIES = ["orjson", "grpcio", "grpcio-health-checking", "pandas", "python-dateutil", "pytz"]
 # The multi-turn benchmark is in vLLM's source distribution, and not in its wheels.
 SOURCE_VERSION = "0.32.0"
 SOURCE_SHA256 = "d2c957d5eee3d0985012151315ddc62cbe0cd368fc96a5fc3510438d9dddf2ad"
 # pip runs the distribution's setup.py to read its name, which needs these packages.
-SETUP_LIBRARIES = ["setuptools-scm", "vcs-versioning", "setuptools-rust", "semantic-version", "wheel"]
+SETUP_LIBRARIES = ["setuptools<81", "setuptools-scm", "vcs-versioning", "setuptools-rust", "semantic-version", "wheel"]
 # The conversations are cut from these pages of vLLM's manual, which have more than 100,000 tokens.
 TEXT_PAGES = r"[^/]+/docs/design/[^/]+\.md"
 MULTI_TURN_SCRIPTS = r"[^/]+/benchmarks/multi_turn/[^/]+\.py"
@@ -43,8 +43,7 @@ class Tools:
     def text(self) -> Path:
         return self.folder / "text.txt"
 
-    def install(self, python: str | None) -> None:
-        self.installation.install_environment(python)
+    def install(self) -> None:
         self.installation.install_apart(self.packages, [*ROUTERS, *LIBRARIES])
         self.installation.install_apart(self.folder / "setup", SETUP_LIBRARIES)
         self.installation.step("routers/multi_turn", [SOURCE_SHA256, TEXT_PAGES], self._install_multi_turn)
