@@ -15,6 +15,9 @@ const TOLERANCE_PARTS: u64 = 50;
 /// The counters must have at least one in so many of the estimated prompt tokens to correct them.
 const COVERED_PARTS: u64 = 10;
 
+/// Requests at the edges of a span of time can explain missing hits of one in so many prompt tokens.
+const EDGE_PARTS: u64 = 200;
+
 /// What the counters of one engine have gained between two readings.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct CounterGain {
@@ -128,6 +131,19 @@ impl CounterSums {
             && exceeds(self.counted.prompt, routed)
         {
             self.counted.prompt - routed
+        } else {
+            0
+        }
+    }
+
+    /// The known hits that the engines cannot have had, even if the prompts that they have yet to count are all
+    /// hits. An engine may evict a prefix while the request for it waits.
+    pub(crate) fn missed_hits(&self) -> u64 {
+        let routed = self.known.prompt + self.estimated.prompt;
+        let possible = self.counted.cached + routed.saturating_sub(self.counted.prompt);
+        let missed = self.known.cached.saturating_sub(possible);
+        if missed > routed / EDGE_PARTS {
+            missed
         } else {
             0
         }

@@ -79,11 +79,20 @@ impl Sums {
         }
     }
 
-    /// The sums with the counters' hits in place of estimated ones. The reasons still add up to the
-    /// computed tokens.
+    /// The sums with the counters' hits in place of estimated ones, and without predicted hits that the
+    /// counters lack. The reasons still add up to the computed tokens.
     pub(super) fn corrected(&self) -> Self {
         let mut sums = Self::default();
         sums.merge(self);
+
+        let missed = self
+            .counters()
+            .missed_hits()
+            .min(sums[Sum::PredictedCached]);
+        sums[Sum::PredictedCached] -= missed;
+        sums[Sum::Cached] -= missed;
+        sums[Reason::MissedHit] += missed;
+
         let Some(correction) = self.counters().correction() else {
             return sums;
         };
@@ -104,5 +113,37 @@ impl Sums {
             unexpected -= taken;
         }
         sums
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::savings::hits::Basis;
+
+    #[test]
+    fn predicted_hits_that_the_counters_rule_out_are_not_reported() {
+        for (case, prompt, cached, expected) in [
+            ("evicted while waiting", 1_000, 530, 530),
+            ("as predicted", 1_000, 600, 600),
+            ("late counters", 500, 200, 600),
+            ("other clients", 2_000, 700, 600),
+        ] {
+            let mut sums = Sums::default();
+            Basis::Predicted.count(&mut sums, 1_000, 600);
+            sums.add_counters(CounterSums {
+                counted: Tokens { prompt, cached },
+                known: Tokens {
+                    prompt: 1_000,
+                    cached: 600,
+                },
+                ..CounterSums::default()
+            });
+
+            let corrected = sums.corrected();
+
+            assert_eq!(corrected[Sum::Cached], expected, "{case}");
+            assert_eq!(corrected[Reason::MissedHit], 600 - expected, "{case}");
+        }
     }
 }
