@@ -20,7 +20,7 @@ mod traffic;
 
 use anyhow::Result;
 
-use self::studies::{clusters, families, own_trace, published, scaling, steady, traces};
+use self::studies::{clusters, drawn, families, own_trace, published, scaling, steady, traces};
 use crate::Report;
 
 pub(crate) use traffic::formats::BLOCK_TOKENS;
@@ -48,6 +48,8 @@ enum Command {
     Traces(Box<traces::Args>),
     /// Generated traffic of many shapes, with ours and with published policies: all rows and a summary.
     Families(families::Args),
+    /// Whole fleets drawn by chance, in which KVAtlas must not be slower than routing by load.
+    Drawn(drawn::Args),
     /// A load that rises fourfold and falls again, with autoscalers that start and stop engines.
     Scaling(scaling::Args),
     /// A steady load with an autoscaler, which must settle whatever limits the engines.
@@ -60,6 +62,7 @@ pub(crate) fn run(args: &Args) -> Result<Vec<Report>> {
     Ok(match (&args.command, &args.trace) {
         (Some(Command::Traces(args)), _) => traces::run(args)?,
         (Some(Command::Families(args)), _) => families::run(args)?,
+        (Some(Command::Drawn(args)), _) => vec![drawn::run(args)?],
         (Some(Command::Scaling(args)), _) => vec![scaling::run(args)?],
         (Some(Command::Steady(args)), _) => vec![steady::run(args)?],
         (Some(Command::Clusters(args)), _) => vec![clusters::run(args)?],

@@ -20,6 +20,7 @@ pub struct Candidate {
     pub prefix: f64,
     /// The endpoint has computed most of that prefix already, and has done so for another conversation.
     pub has_shared_prefix: bool,
+    pub sharing: Sharing,
     /// Tokens after `reusable_tokens` that it would fetch from another engine: see
     /// [`offer_source`](Self::offer_source).
     pub fetched_tokens: u32,
@@ -28,6 +29,18 @@ pub struct Candidate {
     pub adapter: AdapterState,
     /// The time that the way to a peer takes. Zero marks an engine of this picker's cluster.
     pub delay: Duration,
+}
+
+/// How many of an endpoint's conversations begin as the prompt does, such as with its system prompt.
+/// A conversation counts from its first answer on, by its chance to go on.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Sharing {
+    /// The length of the shared prefix; 0 if it has no users there.
+    pub tokens: u32,
+    /// The conversations with that prefix.
+    pub users: f64,
+    /// The conversations with any prefix.
+    pub conversations: f64,
 }
 
 impl Candidate {

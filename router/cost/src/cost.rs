@@ -30,10 +30,12 @@
 mod fetch;
 pub(crate) mod peer;
 mod pool_means;
+mod popular;
 
 use std::fmt;
 
 use self::pool_means::PoolMeans;
+use self::popular::PopularPrefix;
 use crate::adapters::AdapterState;
 use crate::candidate::Candidate;
 use crate::capacity::cache_seconds;
@@ -51,9 +53,6 @@ const DELAY_CONTEXT_TOKENS: f64 = 7_000.0;
 
 /// What a sequence adds to a step beside its context, in tokens of context.
 const SEQUENCE_TOKENS: f64 = 500.0;
-
-/// The weight of the KV capacity that any prompt takes from other requests, relative to that of a copy.
-const PROMPT_CAPACITY_WEIGHT: f64 = 0.125;
 
 /// The most requests that count as waiting for the capacity of a copy. More would keep a crowded
 /// endpoint from ever giving a prefix away.
@@ -255,18 +254,18 @@ impl Terms<'_> {
         let odds = (self.pool.crowding(self.candidate) / CROWDED).powi(3);
         let chance = share(odds / (1.0 + odds));
         let seconds = self.model.seconds(self.missing_tokens) - self.fetch_saving.harmless_seconds;
+        let own_seconds = (seconds - self.model.paid_by_others(self.missing_tokens)).max(0.0);
 
-        EVICTION_WEIGHT * self.pool.reuses * chance * seconds
+        EVICTION_WEIGHT * self.pool.reuses * chance * own_seconds
     }
 
-    /// Where the pool's caches are full of running requests, the capacity that a prompt takes makes
-    /// others wait. Requests share the blocks of a common prefix, so a copy takes more.
+    /// Requests share the blocks of a common prefix, so a copy takes KV capacity. Where the pool's caches
+    /// are full of running requests, that makes others wait.
     fn crowding_seconds(&self) -> f64 {
         let waiting = self.pool.requests.min(WAITING_FOR_CAPACITY_MAX);
         let copied = (self.missing_tokens - self.model.new_tokens) * waiting;
-        let own = PROMPT_CAPACITY_WEIGHT * self.model.prompt_tokens * self.requests;
 
-        let cache_share = (copied + own) / self.pool.kv_tokens(self.candidate);
+        let cache_share = copied / self.pool.kv_tokens(self.candidate);
         cache_share * self.pool.kv_usage.powi(4) * self.pool.reply_seconds
     }
 }
@@ -294,6 +293,7 @@ pub(crate) struct CostModel<'a> {
     new_tokens: f64,
     /// What a copy costs, as a multiple of the time to compute it.
     copy_weight: f64,
+    popular: Option<PopularPrefix>,
     pool: PoolMeans,
 }
 
@@ -344,6 +344,7 @@ impl<'a> CostModel<'a> {
             candidates,
             prompt_tokens,
             new_tokens,
+            popular: PopularPrefix::find(candidates),
             missing,
             has_p2p_source,
             copy_weight,
@@ -415,10 +416,34 @@ impl<'a> CostModel<'a> {
         for (copies, pair) in (1u32..).zip(order.windows(2)) {
             let better = pair[0];
             let worse = pair[1];
-            let more = self.seconds(missing[worse]) - self.seconds(missing[better]);
-            seconds[worse] = seconds[better] + more.max(0.0) / f64::from(copies);
+            let more = (self.seconds(missing[worse]) - self.seconds(missing[better])).max(0.0);
+            let popular = (self.popular_seconds(missing[worse])
+                - self.popular_seconds(missing[better]))
+            .clamp(0.0, more);
+
+            let copies = f64::from(copies);
+            let payers = self
+                .popular
+                .map_or(copies, |prefix| prefix.payers.max(copies));
+            seconds[worse] = seconds[better] + (more - popular) / copies + popular / payers;
         }
         seconds
+    }
+
+    /// The time for the part of the popular prefix that is among the last `missing` tokens of the prompt.
+    fn popular_seconds(&self, missing: f64) -> f64 {
+        let Some(prefix) = self.popular else {
+            return 0.0;
+        };
+        let behind = (self.prompt_tokens - prefix.tokens).max(self.new_tokens);
+        (self.seconds(missing) - self.seconds(behind)).max(0.0)
+    }
+
+    /// The part of that time that falls to the prefix's other conversations.
+    fn paid_by_others(&self, missing: f64) -> f64 {
+        self.popular.map_or(0.0, |prefix| {
+            self.popular_seconds(missing) * (1.0 - 1.0 / prefix.payers)
+        })
     }
 
     /// A fetched copy is not computed. In a full CPU tier it displaces as much as a computed one.

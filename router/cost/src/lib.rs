@@ -39,7 +39,7 @@ mod speed;
 
 pub use adapters::{AdapterId, AdapterState, Adapters};
 pub use admission::{ADMISSION_INTERVAL, Newcomer, OtherNewcomers, WAIT_MAX};
-pub use candidate::{Candidate, share_of_others};
+pub use candidate::{Candidate, Sharing, share_of_others};
 pub use capacity::{CapacityLearner, Counters, Precedence};
 pub use cost::Cost;
 pub use demand::{Backlog, Demand, Member};

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crate::adapters::{AdapterId, AdapterState, Adapters, SentAdapters};
-use crate::candidate::Candidate;
+use crate::candidate::{Candidate, Sharing};
 use crate::capacity::Precedence;
 use crate::load::{InFlight, Load};
 use crate::policy::Policy;
@@ -47,6 +47,10 @@ pub struct SentRequest {
     pub is_streamed: bool,
     /// `None` if its picker does not tell. It then counts against every priority.
     pub priority: Option<i32>,
+    /// The last text keys of the prompt, by which other pickers know its next turn.
+    pub last_keys: Option<[u64; 3]>,
+    /// The engine chooses the rank itself, so the prompt may be cached at another.
+    pub is_rank_guessed: bool,
 }
 
 /// The same for all turns of a conversation, on every picker.
@@ -251,6 +255,23 @@ impl SentRequests {
     pub fn conversations(&mut self, now: Instant) -> (u32, f64) {
         self.conversations.weigh(now);
         (self.conversations.likely(), self.conversations.live_tokens)
+    }
+
+    /// Among the `hashes` of a prompt's prefixes, that of the [`SharedPrefix`] which saves the most tokens here.
+    pub fn most_shared(&self, hashes: impl Iterator<Item = u64>) -> Option<u64> {
+        let saved_tokens = |hash| {
+            let sharing = self.sharing(hash);
+            (sharing.users > 0.0).then(|| (hash, f64::from(sharing.tokens) * (sharing.users - 1.0)))
+        };
+        let (hash, _) = hashes
+            .filter_map(saved_tokens)
+            .max_by(|one, other| one.1.total_cmp(&other.1))?;
+        Some(hash)
+    }
+
+    /// The use of the [`SharedPrefix`] with this hash, as of the last [`in_flight`](Self::in_flight).
+    pub fn sharing(&self, hash: u64) -> Sharing {
+        self.conversations.sharing(hash)
     }
 
     /// The context that a prompt most likely continues. Its request may still count as running,

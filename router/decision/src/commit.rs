@@ -84,7 +84,8 @@ impl Committer {
         mut choice: Choice,
     ) -> Routed {
         let report = self.explain(&request, requester, &matched, &choice);
-        self.routes.record(&matched.prompt, &mut choice);
+        self.routes
+            .record(&matched.prompt, &request.hashes, &mut choice);
 
         let Matched { prompt, eligible } = matched;
         let changes = self.engine_request.apply(&request, &eligible, &choice);

@@ -165,6 +165,7 @@ impl Decider {
         let parts = LiveParts {
             engines: &engines,
             in_flight: &memory.in_flight,
+            prefixes: &memory.prefixes,
             media: &memory.media,
             queues: admitter.topics(),
             backlogs: &backlogs,

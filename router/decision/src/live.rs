@@ -4,7 +4,7 @@
 //!
 //! | topic | where | tells the other pickers |
 //! |---|---|---|
-//! | requests | `live/requests.rs` | what was sent, has had its first token, and has ended |
+//! | requests | `live/requests.rs` | what was sent, has had its first token, and has ended. `live/prompts.rs` remembers the prompts |
 //! | samples | `live/samples.rs` | the metrics of the engines that this picker reads |
 //! | queue | `admit/topic.rs` | what waits here, and how many requests each tenant has |
 //! | backlogs | `live/backlogs.rs` | how many requests wait here, by model |
@@ -20,6 +20,7 @@ mod adapters;
 mod backlogs;
 mod inquiries;
 mod media;
+mod prompts;
 mod requests;
 mod samples;
 mod trials;
@@ -43,6 +44,7 @@ use self::samples::SamplesTopic;
 use self::trials::TrialsTopic;
 use crate::memory::in_flight::InFlightTracker;
 use crate::memory::media::MediaMemory;
+use crate::memory::prefixes::PrefixMemory;
 use crate::news::{NewsBell, Origin, Topic};
 use crate::{PickerSettings, Scorers, stable_hash};
 
@@ -56,6 +58,7 @@ const INTERVAL_ALONE: Duration = Duration::from_millis(100);
 pub(crate) struct LiveParts<'a> {
     pub(crate) engines: &'a Arc<Engines>,
     pub(crate) in_flight: &'a Arc<InFlightTracker>,
+    pub(crate) prefixes: &'a Arc<PrefixMemory>,
     pub(crate) media: &'a Arc<MediaMemory>,
     /// Those of flow control and of admission by cache.
     pub(crate) queues: Vec<Box<dyn Topic>>,
@@ -84,6 +87,7 @@ pub(crate) fn start(
     topics.push(Box::new(BacklogTopic::new(parts.backlogs.clone())));
     topics.push(Box::new(RequestsTopic::new(
         Arc::clone(parts.in_flight),
+        Arc::clone(parts.prefixes),
         keys(),
         scorers.stats().other_pickers_requests.clone(),
     )));

@@ -2,7 +2,7 @@
 //! burst would be decided on the state before its first request.
 //!
 //! The steps learn of earlier requests only through [`PickerMemory`]. The requests in flight are those of all
-//! pickers. Where other pickers have sent a prefix is in the index, as routes.
+//! pickers. Of the other pickers' prompts it has only the last keys, and the index has the rest as routes.
 
 pub(crate) mod in_flight;
 pub(crate) mod media;

@@ -11,7 +11,6 @@
 
 mod compat;
 mod holdings;
-mod incomplete;
 mod names;
 mod query;
 mod scored;
@@ -27,7 +26,6 @@ use router_monitor::Engines;
 use router_openai::Refused;
 
 use self::compat::OlderScorers;
-use self::incomplete::IncompleteIndexes;
 use self::names::EngineNames;
 use self::query::Query;
 use crate::admit::Admitted;
@@ -40,7 +38,8 @@ pub(crate) use holdings::Holdings;
 pub(crate) use scored::ScoredPrompt;
 
 /// Engines announce their first blocks after their first requests. If this many have brought no
-/// event, the engines send none.
+/// event, the engines send none. Skipping the scorer then only saves work, because its estimated routes
+/// have the same keys as the memory.
 const REQUESTS_WITHOUT_EVENTS: u64 = 100;
 
 /// Limits the distinct pairs of block sizes that get a warning.
@@ -53,7 +52,6 @@ pub(crate) struct PrefixMatcher {
     stats: Arc<DecisionStats>,
     names: EngineNames,
     older_scorers: OlderScorers,
-    incomplete: IncompleteIndexes,
 
     /// `epp.cluster`: the rows of other clusters are not this pool's.
     cluster: Option<String>,
@@ -89,7 +87,6 @@ impl PrefixMatcher {
             stats: Arc::clone(stats),
             names: EngineNames::new(settings.cluster.as_deref(), Arc::clone(engines)),
             older_scorers: OlderScorers::default(),
-            incomplete: IncompleteIndexes::default(),
             cluster: settings.cluster.clone(),
             timeout: settings.scorer_timeout,
             timeout_per_mib: settings.scorer_timeout_per_mib,
@@ -142,19 +139,16 @@ impl PrefixMatcher {
         }
     }
 
-    /// Whether the prompts that this picker has sent say all that a scorer could.
+    /// Whether the memory says all that a scorer could: no engine sends events, and no other picker would
+    /// read this picker's estimated routes.
     fn is_scorer_needless(&self, model: &str) -> bool {
-        // Where models differ, the prompt's exact length decides whose context is long enough.
-        self.is_memory_enough(model) && self.engines.same_models().is_some()
-    }
-
-    /// Whether no engine sends events, and no other picker would read this picker's estimated routes.
-    fn is_memory_enough(&self, model: &str) -> bool {
         let Some(scorer) = self.scorers.own() else {
             return false;
         };
 
+        // Where models differ, the prompt's exact length decides whose context is long enough.
         self.memory.picks() >= REQUESTS_WITHOUT_EVENTS
+            && self.engines.same_models().is_some()
             && scorer.knows_only_own_routes(model)
             && scorer.hub().is_none_or(|hub| hub.traffic().pickers <= 1)
     }

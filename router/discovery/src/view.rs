@@ -183,11 +183,7 @@ pub struct TrackingRouting {
 pub struct EstimatedRouting {
     /// Prefix routing needs a matching ratio above this, 0 to 1.
     pub threshold: f64,
-    /// Bytes of text per block.
-    pub block_bytes: u32,
-    /// Blocks of a prompt that are looked at.
-    pub max_blocks: u32,
-    /// Blocks remembered per endpoint.
+    /// Text keys remembered per endpoint.
     pub capacity: u32,
 }
 
@@ -195,8 +191,6 @@ impl Default for EstimatedRouting {
     fn default() -> Self {
         Self {
             threshold: 0.5,
-            block_bytes: 64,
-            max_blocks: 4096,
             capacity: 31_250,
         }
     }

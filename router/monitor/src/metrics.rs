@@ -33,8 +33,7 @@ pub struct EngineLoad {
     pub load: Load,
     /// The data-parallel ranks behind the engine's address, in order, each with its own load.
     pub ranks: Vec<(u32, Load)>,
-    /// vLLM's blocks, of all ranks together. 0 also in a sample that another picker has read.
-    #[serde(skip)]
+    /// vLLM's blocks, of all ranks together.
     pub(crate) gpu_blocks: u32,
     pub adapters: Adapters,
     /// When the engine's process started, in Unix milliseconds, if reported.
@@ -135,12 +134,11 @@ impl EngineLoad {
         self.ranks.len().max(1) as u32
     }
 
-    /// `known` is what an earlier sample of the same process has shown.
-    pub(crate) fn cache_size(&self, known: CacheSize) -> CacheSize {
+    pub(crate) fn cache_size(&self) -> CacheSize {
         let ranks = self.rank_count();
         CacheSize {
             gpu_tokens: self.load.kv_tokens / ranks,
-            gpu_blocks: known.gpu_blocks.max(self.gpu_blocks / ranks),
+            gpu_blocks: self.gpu_blocks / ranks,
             cpu_tokens: self.load.tier_tokens / ranks,
         }
     }
@@ -163,7 +161,7 @@ impl EngineLoad {
             let ranks = self.ranks.iter().map(|(_, load)| load).chain(whole);
 
             let of_reader = std::mem::replace(&mut self.learner, before.learner);
-            self.learner.note(ranks, &gained, elapsed);
+            self.learner.note(ranks, self.gpu_blocks, &gained, elapsed);
             self.learner.adopt(&of_reader);
         }
 

@@ -21,7 +21,8 @@ pub(crate) fn prepare(
     unread: &mut Option<Input>,
 ) -> Result<(Target, Engine, Prepared), ScoreError> {
     *unread = input.is_body().then(|| input.clone());
-    if query.fallback.is_some() && input.is_body() {
+    let has_fallback = query.fallback.is_some() || query.text_keys.is_some();
+    if has_fallback && input.is_body() {
         fail_early_without_tokenizer(resolver, &input, &query.model, rendering)?;
     }
 

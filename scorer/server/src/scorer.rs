@@ -378,12 +378,19 @@ impl Scorer {
         let _counted = self.metrics.began();
         self.engines().resolve_aliases(&mut query.candidates)?;
 
-        let input = std::mem::replace(&mut query.input, Input::Tokens(Vec::new()));
-        if is_short(&input) {
-            return self.scoring.score(&query, input);
+        if let Some(keys) = &query.text_keys
+            && query.estimation.is_some()
+        {
+            return self.scoring.score_text_keys(&query, keys);
         }
 
-        let fallback = query.fallback.map(|estimation| (estimation, input.clone()));
+        let input = std::mem::replace(&mut query.input, Input::Tokens(Vec::new()));
+        if is_short(&input) {
+            return self.with_text_keys(&query, self.scoring.score(&query, input));
+        }
+
+        let fallback = query.fallback.filter(|_| query.text_keys.is_none());
+        let fallback = fallback.map(|estimation| (estimation, input.clone()));
         let is_compared = query.estimation.is_none() && self.engines().samples(&input);
         let wants_token_ids = query.include_token_ids;
         query.include_token_ids |= is_compared;
@@ -417,7 +424,35 @@ impl Scorer {
                 let by_text = self.compute(&Arc::new(query), None, input).await;
                 with_fallback(by_tokens, by_text)
             }
-            _ => by_tokens,
+            _ => self.with_text_keys(&query, by_tokens),
+        }
+    }
+
+    /// Adds the estimate by the caller's own keys, wherever it may say more than the events do.
+    fn with_text_keys(
+        &self,
+        query: &ScoreQuery,
+        by_tokens: Result<Outcome, ScoreError>,
+    ) -> Result<Outcome, ScoreError> {
+        let Some(keys) = &query.text_keys else {
+            return by_tokens;
+        };
+
+        // An answer with best holders does not show whether the other endpoints have events.
+        let has_route = || {
+            keys.first()
+                .is_some_and(|key| self.scoring.has_route_from(*key))
+        };
+        let may_lack_events = |outcome: &Outcome| {
+            !outcome.answer.unknown_candidates.is_empty()
+                || outcome.rows.iter().any(Row::is_routed_only)
+                || (query.best_holders > 0 && has_route())
+        };
+
+        if needs_estimate(&by_tokens) || by_tokens.as_ref().is_ok_and(may_lack_events) {
+            with_fallback(by_tokens, self.scoring.score_text_keys(query, keys))
+        } else {
+            by_tokens
         }
     }
 

@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use proto_api::v1::ScoreResponse;
 use proto_api::{Input, ScoreQuery};
-use proto_model::Holder;
+use proto_model::{BlockKey, Holder};
 use scorer_prompt::LibraryError;
 use scorer_replica::{KnownPublisher, Replicas};
 
@@ -171,12 +171,7 @@ impl Scoring {
             return Err(ScoreError::NotReady);
         }
         if let Some(estimation) = query.estimation {
-            let estimator = Estimator {
-                models: self.models(),
-                replicas: self.replicas(),
-                weights: &self.weights,
-            };
-            return estimator.estimate(input, query, estimation);
+            return self.estimator().estimate(input, query, estimation);
         }
 
         let api = input.kind();
@@ -198,6 +193,33 @@ impl Scoring {
                 .doubts_own_tokens(&target.model, id, api)
         };
         self.score_prepared(query, rendering, target, prepared, is_doubted)
+    }
+
+    /// Looks the caller's own keys up among the estimated routes. The prompt is not read.
+    pub(crate) fn score_text_keys(
+        &self,
+        query: &ScoreQuery,
+        keys: &[BlockKey],
+    ) -> Result<Outcome, ScoreError> {
+        if !self.replicas().any_complete() {
+            return Err(ScoreError::NotReady);
+        }
+        Ok(self.estimator().estimate_keys(query, 0, keys))
+    }
+
+    /// Whether any route begins with this key.
+    pub(crate) fn has_route_from(&self, key: BlockKey) -> bool {
+        self.replicas()
+            .iter()
+            .any(|replica| !replica.content().index().holders(key).is_empty())
+    }
+
+    fn estimator(&self) -> Estimator<'_> {
+        Estimator {
+            models: self.models(),
+            replicas: self.replicas(),
+            weights: &self.weights,
+        }
     }
 
     /// Scores the tokens that an engine has made of an input of this `api`.

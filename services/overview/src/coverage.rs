@@ -157,7 +157,8 @@ impl Coverage {
             };
             sentences.push(format!(
                 "{lack}, so Score finds no cached tokens, and routing can only estimate them. To \
-                 index the caches, {START_WITH_EVENTS}."
+                 index the caches, {START_WITH_EVENTS}. Without events, several gateways must share a \
+                 scorer (--scorer), or their conversations change engines."
             ));
         }
         if !idle.is_empty() {

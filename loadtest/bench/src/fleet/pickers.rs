@@ -247,6 +247,13 @@ impl Pickers {
         needs.iter().map(ModelNeed::engines_needed).sum()
     }
 
+    /// The first picker's predictions of cached tokens, and those of them that were exact.
+    #[cfg(test)]
+    pub(super) fn predictions(&self) -> (u64, u64) {
+        let predictions = &self.deciders[0].stats().predictions;
+        (predictions.compared.get(), predictions.compared_exact.get())
+    }
+
     fn deciders_of(&self, cluster: usize) -> &[Arc<Decider>] {
         let pickers = self.topology.pickers;
         &self.deciders[cluster * pickers..][..pickers]

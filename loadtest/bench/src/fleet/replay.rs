@@ -1,6 +1,6 @@
 //! One replay of a trace: clients, a router and engines in virtual time.
 
-mod clients;
+pub(crate) mod clients;
 pub(crate) mod conditions;
 pub(crate) mod setup;
 
@@ -15,7 +15,8 @@ use crate::fleet::traffic::trace::{Request, Trace};
 
 pub(crate) const SCRAPE_SECONDS: f64 = 0.2;
 
-/// A request that leaves the router's queue or a prefill engine is passed on within this time.
+/// A request that leaves the router's queue or a prefill engine is passed on within this time. So is the
+/// next turn of a client that does not pause.
 const RELEASE_SECONDS: f64 = 0.01;
 
 /// From a prefill engine to a decode engine: 256 KiB, at four fifths of 400 Gbit/s.
@@ -120,7 +121,10 @@ impl<'a> Replay<'a> {
             let mut now = scrape_at
                 .min(self.clients.next_at())
                 .min(self.transfers.next_at());
-            if router.has_waiting() || self.setup.conditions.prefill_engines > 0 {
+            if router.has_waiting()
+                || self.setup.conditions.prefill_engines > 0
+                || self.setup.pause_max == 0.0
+            {
                 now = now.min(self.now + RELEASE_SECONDS);
             }
             self.now = now;

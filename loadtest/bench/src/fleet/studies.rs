@@ -2,6 +2,7 @@
 
 mod autoscaler;
 pub(crate) mod clusters;
+pub(crate) mod drawn;
 pub(crate) mod families;
 mod fetching;
 pub(crate) mod own_trace;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use proto_model::{Medium, PromptExtras, TokenId};
+use proto_model::{BlockKey, Medium, PromptExtras, TokenId};
 use serde_json::{Map, Value};
 
 use crate::Candidate;
@@ -44,6 +44,8 @@ pub struct ScoreQuery {
     pub estimation: Option<Estimation>,
     /// The estimation to use where the prompt's tokens cannot be known.
     pub fallback: Option<Estimation>,
+    /// The caller's own keys for estimated routes. Without `estimation` they act as a fallback.
+    pub text_keys: Option<Vec<BlockKey>>,
     /// Whether tokenising may stop at the first block that no endpoint holds. The prompt's length
     /// is then estimated.
     pub held_prefix_only: bool,
@@ -73,6 +75,7 @@ impl ScoreQuery {
             include_route_keys: false,
             estimation: None,
             fallback: None,
+            text_keys: None,
             held_prefix_only: false,
             include_servable: false,
             include_trace: false,

@@ -1,7 +1,7 @@
 //! `ScoreRequest` to [`ScoreQuery`].
 
 use bytes::Bytes;
-use proto_model::{CacheSalt, Lora, MediaItem, Medium, PromptExtras, TokenId};
+use proto_model::{BlockKey, CacheSalt, Lora, MediaItem, Medium, PromptExtras, TokenId};
 
 use crate::v1::block_keys::Form;
 use crate::v1::score_request::Input as WireInput;
@@ -26,6 +26,7 @@ impl TryFrom<ScoreRequest> for ScoreQuery {
         let checked = |wire: Option<_>| wire.map(|wire| estimation(&wire, &input)).transpose();
         let estimation = checked(request.estimation)?;
         let mut fallback = checked(request.fallback)?;
+        let text_keys = request.text_keys.map(text_keys).transpose()?;
         if estimation.is_some() {
             if request.include_token_ids {
                 return Err(InvalidQuery::TokensWithEstimation);
@@ -53,6 +54,7 @@ impl TryFrom<ScoreRequest> for ScoreQuery {
             include_route_keys: request.include_route_keys,
             estimation,
             fallback,
+            text_keys,
             held_prefix_only: request.held_prefix_only,
             include_servable: request.include_servable,
             include_trace: request.include_trace,
@@ -284,6 +286,19 @@ fn limit(limit: u32) -> Result<Option<usize>, InvalidQuery> {
         limit if limit as usize > limits::ENDPOINTS => Err(InvalidQuery::LimitTooLarge(limit)),
         limit => Ok(Some(limit as usize)),
     }
+}
+
+fn text_keys(wire: v1::TextKeys) -> Result<Vec<BlockKey>, InvalidQuery> {
+    // A short prompt has no keys.
+    if !wire.keys.is_empty() {
+        check_size(
+            "text_keys",
+            wire.keys.len(),
+            "keys",
+            limits::TEXT_BLOCKS as usize,
+        )?;
+    }
+    Ok(wire.keys.into_iter().map(BlockKey).collect())
 }
 
 fn estimation(wire: &v1::Estimation, input: &Input) -> Result<Estimation, InvalidQuery> {

@@ -16,8 +16,14 @@ pub(super) struct CacheWrites {
 }
 
 impl CacheWrites {
-    /// `cache_tokens` is 0 if the engine does not report its size.
-    pub(super) fn note(&mut self, gained: &Counters, cache_tokens: f64, elapsed: Duration) {
+    /// `cache_tokens` and `cache_blocks` are 0 if the engine does not report them.
+    pub(super) fn note(
+        &mut self,
+        gained: &Counters,
+        cache_tokens: f64,
+        cache_blocks: u32,
+        elapsed: Duration,
+    ) {
         if cache_tokens == 0.0 {
             return;
         }
@@ -25,8 +31,14 @@ impl CacheWrites {
             *seconds += elapsed.as_secs_f32();
         }
 
+        // A request's last block is not full. The engine uses it again first, so it evicts nothing.
+        let unfilled = match cache_blocks {
+            0 => 0.0,
+            blocks => gained.prefills * cache_tokens / f64::from(blocks),
+        };
+
         let part = cache_tokens / PARTS as f64;
-        self.tokens += gained.computed_tokens + gained.output_tokens;
+        self.tokens += (gained.computed_tokens + gained.output_tokens - unfilled).max(0.0);
         let new_marks = ((self.tokens / part) as usize).min(self.marks.len());
         self.tokens %= part;
 
@@ -53,7 +65,7 @@ mod tests {
                 output_tokens: 0.25 * tokens,
                 ..Counters::default()
             };
-            writes.note(&gained, 800.0, Duration::from_secs(1));
+            writes.note(&gained, 800.0, 0, Duration::from_secs(1));
         }
         writes.turnover().map(|turnover| turnover.as_secs())
     }

@@ -35,9 +35,11 @@ impl CapacityLearner {
     const MEAN_RUNNING_WINDOW_SECONDS: f64 = 180.0;
 
     /// Adds a sample with the load of each rank. The counters have `gained` so much in the time `elapsed`.
+    /// All ranks together have `cache_blocks`; 0: unknown.
     pub fn note<'a>(
         &mut self,
         ranks: impl Iterator<Item = &'a Load> + Clone,
+        cache_blocks: u32,
         gained: &Counters,
         elapsed: Duration,
     ) {
@@ -63,7 +65,8 @@ impl CapacityLearner {
         self.batch.note(fullest, steps, seconds);
         self.stays.note(running, seconds, gained.begun_requests);
         self.prefill.note(gained, seconds * rank_count);
-        self.writes.note(gained, cache_tokens, elapsed);
+        self.writes
+            .note(gained, cache_tokens, cache_blocks, elapsed);
 
         let mean = self.mean_running.get_or_insert(running / rank_count);
         let newer_share = (seconds / Self::MEAN_RUNNING_WINDOW_SECONDS).min(1.0);

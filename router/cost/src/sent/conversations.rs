@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use hashbrown::HashMap;
 
 use super::{ConversationHash, FoundContext, PreviousTurn, Resumed, SentRequest, SharedPrefix};
+use crate::candidate::Sharing;
 
 /// After this many usual pauses, a conversation counts half.
 const PAUSES_ALIVE: f64 = 3.5;
@@ -50,6 +51,16 @@ struct Context {
     /// When its request began or ended.
     seen_at: Instant,
     is_paused: bool,
+    is_later_turn: bool,
+}
+
+/// What the contexts with one [`SharedPrefix`] add up to.
+#[derive(Debug, Clone, Copy, Default)]
+struct PrefixUse {
+    live_tokens: f64,
+    /// The least that any of them shares.
+    tokens: u32,
+    users: f64,
 }
 
 impl Context {
@@ -61,6 +72,15 @@ impl Context {
     /// Its part of the live tokens, without the shared prefix.
     fn own_tokens(&self) -> f64 {
         self.chance * f64::from(self.tokens - self.shared.tokens)
+    }
+
+    /// Its part of [`Sharing`]. A burst of first requests does not show that a prefix will be used again.
+    fn weight_as_user(&self) -> f64 {
+        if self.is_paused || self.is_later_turn {
+            self.chance
+        } else {
+            0.0
+        }
     }
 
     fn running_tokens(&self) -> u64 {
@@ -87,9 +107,10 @@ pub(crate) struct Conversations {
     contexts: BTreeMap<ContextId, Context>,
     /// The next contexts to forget, the oldest last. One that has been seen since is passed over.
     oldest: Vec<(Instant, ContextId)>,
-    /// By hash: the live tokens of each shared prefix. One that is no longer used counts until the next
-    /// weighing.
-    prefixes: HashMap<u64, f64>,
+    /// By hash. A prefix that is no longer used counts until the next weighing.
+    prefixes: HashMap<u64, PrefixUse>,
+    /// [`Sharing::conversations`] at the last weighing.
+    all_users: f64,
     /// The sum over `contexts` and `prefixes`.
     pub(crate) live_tokens: f64,
     /// The contexts whose requests are in flight, without their shared prefixes.
@@ -109,6 +130,7 @@ impl Default for Conversations {
             contexts: BTreeMap::new(),
             oldest: Vec::new(),
             prefixes: HashMap::new(),
+            all_users: 0.0,
             live_tokens: 0.0,
             running_tokens: 0,
             weighed_at: None,
@@ -249,10 +271,11 @@ impl Conversations {
             begun_at: now,
             seen_at: now,
             is_paused: false,
+            is_later_turn: request.continued_tokens > 0,
         };
         self.contexts.insert(id, context);
         self.running_tokens += context.running_tokens();
-        self.live_tokens += context.own_tokens() + add_prefix(&mut self.prefixes, &context);
+        self.live_tokens += context.own_tokens() + add_prefix(&mut self.prefixes, &context, 0.0);
         id
     }
 
@@ -297,7 +320,16 @@ impl Conversations {
         self.contexts.values().filter(is_likely).count() as u32
     }
 
-    /// Brings `live_tokens` up to date.
+    pub(crate) fn sharing(&self, hash: u64) -> Sharing {
+        let prefix = self.prefixes.get(&hash).copied().unwrap_or_default();
+        Sharing {
+            tokens: prefix.tokens,
+            users: prefix.users,
+            conversations: self.all_users,
+        }
+    }
+
+    /// Brings `live_tokens` and the users of prefixes up to date.
     pub(crate) fn weigh(&mut self, now: Instant) {
         let is_recent = |weighed_at: Instant| now.duration_since(weighed_at) < WEIGHING_INTERVAL;
         if self.weighed_at.is_some_and(is_recent) {
@@ -307,6 +339,7 @@ impl Conversations {
 
         let alive_seconds = PAUSES_ALIVE * self.pause_seconds.max(PAUSE_SECONDS_MIN);
         self.live_tokens = 0.0;
+        self.all_users = 0.0;
         self.prefixes.clear();
         self.contexts.retain(|_, context| {
             let age = if context.is_paused {
@@ -319,20 +352,30 @@ impl Conversations {
             }
 
             context.chance = 1.0 / (1.0 + age.powi(4));
-            self.live_tokens += context.own_tokens() + add_prefix(&mut self.prefixes, context);
+            let users = context.weight_as_user();
+            self.all_users += users;
+            self.live_tokens +=
+                context.own_tokens() + add_prefix(&mut self.prefixes, context, users);
             true
         });
     }
 }
 
 /// Counts a context's shared prefix, and returns the live tokens that no other context had brought.
-fn add_prefix(prefixes: &mut HashMap<u64, f64>, context: &Context) -> f64 {
+fn add_prefix(prefixes: &mut HashMap<u64, PrefixUse>, context: &Context, users: f64) -> f64 {
     if context.shared.tokens == 0 {
         return 0.0;
     }
 
-    let counted = prefixes.entry(context.shared.hash).or_default();
-    let added = (context.chance * f64::from(context.shared.tokens) - *counted).max(0.0);
-    *counted += added;
+    let SharedPrefix { hash, tokens } = context.shared;
+    let prefix = prefixes.entry(hash).or_insert_with(|| PrefixUse {
+        tokens,
+        ..PrefixUse::default()
+    });
+    prefix.tokens = prefix.tokens.min(tokens);
+    prefix.users += users;
+
+    let added = (context.chance * f64::from(tokens) - prefix.live_tokens).max(0.0);
+    prefix.live_tokens += added;
     added
 }

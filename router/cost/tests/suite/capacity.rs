@@ -54,7 +54,7 @@ impl Engine {
     fn sample(&mut self, load: Load, gained: &Counters) {
         self.now += INTERVAL;
         self.load = load;
-        self.learner.note([&load].into_iter(), gained, INTERVAL);
+        self.learner.note([&load].into_iter(), 0, gained, INTERVAL);
         self.learner.describe(&mut self.load, 1);
         self.sent.note_sample(&self.load, self.now);
     }
@@ -200,7 +200,7 @@ fn a_steady_load_that_batches_limit_needs_a_steady_number_of_engines() {
                 let minutes = Duration::from_secs(300);
                 engine
                     .learner
-                    .note([&steady].into_iter(), &Counters::default(), minutes);
+                    .note([&steady].into_iter(), 0, &Counters::default(), minutes);
                 engine.decode(steady, 100);
             }
 

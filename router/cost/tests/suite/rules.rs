@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use router_cost::{
-    AdapterState, Candidate, DecodeSpeed, InFlight, Load, Policy, Reason, SelectionRequest, select,
-    share_of_others,
+    AdapterState, Candidate, DecodeSpeed, InFlight, Load, Policy, Reason, SelectionRequest,
+    Sharing, select, share_of_others,
 };
 
 fn loaded(waiting: u32, running: u32) -> Candidate {
@@ -144,6 +144,25 @@ fn a_prefix_that_conversations_share_is_copied_sooner_than_the_context_of_one() 
     holder.has_shared_prefix = true;
     let spill = Reason::Spill { from: 0 };
     assert_eq!(usual(&[holder, loaded(0, 0)]), (1, spill));
+}
+
+#[test]
+fn long_prefix_is_copied_only_if_its_conversations_need_another_engine() {
+    let choice = |users, others| {
+        let mut holder = with_prefix(&loaded(0, 12), 7_000, 0.97);
+        holder.sharing = Sharing {
+            tokens: 7_000,
+            users,
+            conversations: users + others,
+        };
+        let mut idle = loaded(0, 0);
+        idle.sharing.conversations = others;
+        usual(&[holder, idle]).0
+    };
+
+    assert_eq!(choice(24.0, 0.0), 1);
+    assert_eq!(choice(24.0, 100.0), 0);
+    assert_eq!(choice(1.0, 0.0), 0);
 }
 
 #[test]

@@ -19,12 +19,15 @@ use tokio::time::Instant;
 
 use super::ranks::Target;
 use crate::memory::Placement;
-use crate::memory::prefixes::{PrefixMemory, PromptKeys, Recall, Recalled, SentKeys, retention};
+use crate::memory::prefixes::{PrefixMemory, PromptKeys, Recall, Recalled, SentKeys};
 use crate::prefix::ScoredPrompt;
 use crate::request::prompt_hashes::{PromptHashes, STEP_PARTS};
 
 /// A prompt counts as under way if the memory has this much more of it than the index.
 const UNINDEXED_SHARE_MIN: f64 = 0.5;
+
+/// The events of a computed prompt usually reach the index within this time.
+const EVENT_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) struct CachedPrefixes<'a> {
     prompt: &'a ScoredPrompt,
@@ -84,17 +87,18 @@ impl<'a> CachedPrefixes<'a> {
         let recalls = targets.iter().zip(&evidence).map(|(target, known)| Recall {
             engine: target.engine,
             placement: target.remembered_at(),
-            age_max: if known.is_complete {
-                self.memory.speculation()
-            } else {
-                retention(target.engine)
-            },
+            computed_within: known.is_complete.then(|| self.memory.speculation()),
         });
         let recalled = self.memory.recall(self.hashes, recalls, Instant::now());
 
         for (position, known) in evidence.iter_mut().enumerate() {
             known.recalled = recalled[position];
             known.pending_tokens = candidates[position].in_flight.prefill_tokens;
+            if self.has_evicted(&targets[position], known) {
+                known.indexed = known.announced();
+                known.speculative_tokens = 0;
+                known.recalled.share = 0.0;
+            }
             if known.is_complete && known.recalled.share > known.without_refused_speculation().share
             {
                 known.sent_by_keys = self.sent_by_keys(&targets[position]);
@@ -122,20 +126,17 @@ impl<'a> CachedPrefixes<'a> {
     pub(super) fn predicted_tokens(&self, target: &Target<'_>, candidate: &Candidate) -> u32 {
         let evidence = self.scorer_evidence(target.placement());
         let indexed = evidence.indexed.tokens;
-        if !evidence.is_complete || candidate.reusable_tokens <= indexed {
+        if !evidence.is_complete {
             return indexed;
+        }
+        if candidate.reusable_tokens <= indexed {
+            return candidate.reusable_tokens;
         }
 
         // A computed prompt that the index lacks may have been evicted. Pending ones have no age.
-        let pending = Recall {
-            engine: target.engine,
-            placement: target.remembered_at(),
-            age_max: Duration::ZERO,
-        };
-        let recalled = self
-            .memory
-            .recall(self.hashes, iter::once(pending), Instant::now());
-        if recalled[0].share <= evidence.indexed.share {
+        if self.sent_within(target.engine, target.remembered_at(), Duration::ZERO)
+            <= evidence.indexed.share
+        {
             return indexed;
         }
 
@@ -179,21 +180,39 @@ impl<'a> CachedPrefixes<'a> {
 
         // A prompt that is on its way to a rank of the engine's choice is in no index yet.
         let whole = Placement::whole(engine.id);
-        let recall = Recall {
-            engine,
-            placement: whole,
-            age_max: self.memory.speculation(),
-        };
-        let sent_share = self
-            .memory
-            .recall(self.hashes, iter::once(recall), Instant::now())[0]
-            .share;
+        let sent_share = self.sent_within(engine, whole, self.memory.speculation());
         let indexed_share = self.scorer_evidence(whole).indexed.share;
         let is_under_way = sent_share > indexed_share + UNINDEXED_SHARE_MIN;
 
         !is_under_way
             && self.prompt.fallback.is_none()
             && ranks.all(|rank| self.scorer_evidence(rank).is_complete)
+    }
+
+    /// The share of the prompt that is pending at an endpoint, or was confirmed there within `age_max`.
+    fn sent_within(&self, engine: &Engine, placement: Placement, age_max: Duration) -> f64 {
+        let recall = Recall {
+            engine,
+            placement,
+            computed_within: Some(age_max),
+        };
+        self.memory
+            .recall(self.hashes, iter::once(recall), Instant::now())[0]
+            .share
+    }
+
+    /// Whether events have overtaken what a speculative route or the memory says of a target: they have
+    /// announced the prompt's next blocks and then their removal, and no request is bringing the blocks back.
+    fn has_evicted(&self, target: &Target<'_>, known: &Evidence) -> bool {
+        let trace = &self.prompt.trace;
+        let has_guess = known.speculative_tokens > 0 || known.recalled.share > known.indexed.share;
+        if !known.is_complete || !has_guess || trace.past_tokens <= trace.held_tokens {
+            return false;
+        }
+
+        let sent_share = self.sent_within(target.engine, target.remembered_at(), EVENT_DELAY);
+        sent_share * f64::from(self.prompt.prompt_tokens)
+            < f64::from(trace.held_tokens.midpoint(trace.past_tokens))
     }
 
     /// The prefix that recent prompts bring to an endpoint before its events announce it. `None` if the
@@ -246,7 +265,7 @@ impl<'a> CachedPrefixes<'a> {
         let mut evidence = Evidence::default();
 
         if let Some(text_match) = &prompt.text_match {
-            evidence.estimated = text_match.share(placement);
+            evidence.estimated = text_match.share(placement, self.hashes);
         }
 
         if let Some(row) = prompt.holdings.of(placement) {
@@ -272,7 +291,9 @@ impl<'a> CachedPrefixes<'a> {
             .prompt
             .counted_tokens_at(placement.engine)
             .saturating_sub(row.reusable_tokens);
-        row.is_complete() && (self.prompt.fallback.is_none() || lacking > row.block_size)
+        row.is_complete()
+            && self.prompt.is_current(row)
+            && (self.prompt.fallback.is_none() || lacking > row.block_size)
     }
 }
 
@@ -374,9 +395,9 @@ impl Evidence {
         whole_blocks * block_size.get()
     }
 
-    /// Events overrule estimated routes.
+    /// Events overrule estimated routes, and so does the memory's rule for forgetting.
     fn estimated_share(&self) -> f64 {
-        if self.is_complete {
+        if self.is_complete || self.recalled.is_expired {
             0.0
         } else {
             self.estimated
@@ -385,8 +406,17 @@ impl Evidence {
 
     /// A speculative route stays in the index even if the engine has refused its request.
     fn without_refused_speculation(&self) -> Held {
+        if self.recalled.has_refused {
+            self.announced()
+        } else {
+            self.indexed
+        }
+    }
+
+    /// The indexed prefix by events alone.
+    fn announced(&self) -> Held {
         let indexed = self.indexed;
-        if !self.recalled.has_refused || self.speculative_tokens == 0 {
+        if self.speculative_tokens == 0 {
             return indexed;
         }
 

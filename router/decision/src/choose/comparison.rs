@@ -7,7 +7,8 @@
 use std::sync::Arc;
 
 use router_cost::{
-    Candidate, Selection, SelectionError, SelectionRequest, SentRequest, WaitLimit, share_of_others,
+    Candidate, Selection, SelectionError, SelectionRequest, SentRequest, SharedPrefix, WaitLimit,
+    share_of_others,
 };
 use router_monitor::{Attempt, Engine};
 use router_openai::{Refused, RefusedKind};
@@ -71,6 +72,7 @@ impl<'a> Comparison<'a> {
             adapter: matched.eligible.adapter,
             is_streamed: request.parsed.is_streamed(),
             priority: Some(request.parsed.model.priority),
+            last_keys: request.hashes.last_keys(),
             ..SentRequest::default()
         };
 
@@ -122,6 +124,7 @@ impl<'a> Comparison<'a> {
             predicted[0].1 = Some(candidate.cached_tokens());
         }
 
+        let shared_tokens_max = self.shared_tokens_max(&records);
         let hashes = self.request.hashes.to_remember();
         let keys = self.cached.keys_to_remember(target.placement());
         let mut pending_prefix =
@@ -136,9 +139,16 @@ impl<'a> Comparison<'a> {
         };
         let sent = SentRequest {
             prompt_tokens,
+            is_rank_guessed: target.rank.is_some() && rank.is_none(),
             ..self.sent
         };
-        let sent = sent.to(best, &table.candidates, hash_of);
+        let mut sent = sent.to(best, &table.candidates, hash_of);
+        if let Some(tokens) = shared_tokens_max.filter(|most| *most < sent.shared.tokens) {
+            sent.shared = SharedPrefix {
+                hash: hash_of(tokens),
+                tokens,
+            };
+        }
         let in_flight = records.send(target.engine, target.placement().rank, sent);
 
         let engine = target.engine;
@@ -269,10 +279,49 @@ impl<'a> Comparison<'a> {
                 candidate.has_shared_prefix = announced_tokens > candidate.reusable_tokens / 2;
             }
         }
+        self.set_sharing(targets, &mut candidates, records);
         peers::apply(self.prompt, self.request.model(), targets, &mut candidates);
         self.sources
             .apply(&self.chooser.policy, targets, &mut candidates, records);
         candidates
+    }
+
+    /// Set for a chat that the ledger has forgotten, as after a long pause. Its own history is cached, and must
+    /// not be taken for a prefix that it shares with others.
+    fn shared_tokens_max(&self, records: &LockedRecords<'_>) -> Option<u32> {
+        let hashes = &self.request.hashes;
+        let share = hashes.system_share()?;
+        let is_in_ledger = records.is_conversation_running || !records.paused_at.is_empty();
+        let has_returned =
+            !is_in_ledger && self.chooser.memory.prefixes.knows(hashes.conversation?.0);
+        has_returned.then(|| (share * f64::from(self.prompt.prompt_tokens)) as u32)
+    }
+
+    /// Tells each candidate how many of its conversations share the prompt's beginning. The engine with the
+    /// longest match says which beginning that is.
+    fn set_sharing(
+        &self,
+        targets: &[Target<'_>],
+        candidates: &mut [Candidate],
+        records: &mut LockedRecords<'_>,
+    ) {
+        let holders = targets
+            .iter()
+            .zip(&*candidates)
+            .filter(|(_, candidate)| candidate.reusable_tokens > 0);
+        let longest = holders
+            .max_by_key(|(_, candidate)| (candidate.reusable_tokens, candidate.in_flight.requests));
+        let record = longest.and_then(|(target, _)| records.ledger.record(target.placement()));
+
+        let steps = self.request.hashes.steps.iter().map(|step| step.hash);
+        let Some(hash) = record.and_then(|record| record.most_shared(steps)) else {
+            return;
+        };
+        for (target, candidate) in targets.iter().zip(candidates) {
+            if let Some(record) = records.ledger.record(target.placement()) {
+                candidate.sharing = record.sharing(hash);
+            }
+        }
     }
 
     /// Estimates count in the choice, but must not blur the figures that are reported of it.

@@ -10,6 +10,7 @@ use proto_api::v1;
 use crate::choose::{Assignment, Choice};
 use crate::memory::Placement;
 use crate::prefix::{Holdings, ScoredPrompt};
+use crate::request::prompt_hashes::PromptHashes;
 use crate::{DecisionStats, Mode, PickerSettings, Scorers};
 
 /// A route is truncated to this many keys.
@@ -26,9 +27,6 @@ pub(super) struct RouteRecorder {
     speculation_ms: u32,
 }
 
-/// A route cannot be recorded, because the endpoint's rank, name or list of keys is unknown.
-struct UnknownRoute;
-
 impl RouteRecorder {
     pub(super) fn new(
         settings: &PickerSettings,
@@ -44,19 +42,20 @@ impl RouteRecorder {
     }
 
     /// Records the routes to the chosen engines.
-    pub(super) fn record(&self, prompt: &ScoredPrompt, choice: &mut Choice) {
+    pub(super) fn record(&self, prompt: &ScoredPrompt, hashes: &PromptHashes, choice: &mut Choice) {
         if let Some(prefill) = &mut choice.prefill {
-            self.record_to(prefill, prompt);
+            self.record_to(prefill, prompt, hashes);
         }
-        self.record_to(&mut choice.decode, prompt);
+        self.record_to(&mut choice.decode, prompt, hashes);
     }
 
-    fn record_to(&self, assignment: &mut Assignment, prompt: &ScoredPrompt) {
+    fn record_to(&self, assignment: &mut Assignment, prompt: &ScoredPrompt, hashes: &PromptHashes) {
         let placement = assignment.placement();
 
         if prompt.mode == Mode::Tracking {
             let kind = v1::RouteKind::Speculative;
-            if let Some(mut route) = self.route(kind, placement, &prompt.holdings) {
+            let keys = token_keys(placement, &prompt.holdings);
+            if let Some(mut route) = self.route(kind, placement, &prompt.holdings, keys) {
                 route.lifetime_ms = self.speculation_ms;
                 self.scorers.record(route);
             }
@@ -69,7 +68,9 @@ impl RouteRecorder {
             let needless_at = (prompt.is_exact() && will_be_indexed).then_some(placement.engine);
 
             let kind = v1::RouteKind::Estimated;
-            if let Some(mut route) = self.route(kind, placement, &text_match.holdings) {
+            let keys: Vec<_> = hashes.keys().collect();
+            if let Some(mut route) = self.route(kind, placement, &text_match.holdings, Some(&keys))
+            {
                 // The only rank of an engine need not be 0, and the route must end with that rank's cache.
                 route.rank = indexed
                     .map(|row| row.rank)
@@ -89,9 +90,11 @@ impl RouteRecorder {
         kind: v1::RouteKind,
         placement: Placement,
         holdings: &Holdings,
+        keys: Option<&[u64]>,
     ) -> Option<v1::RecordRouteRequest> {
         let row = holdings.of(placement);
-        let Ok(keys) = keys_for(kind, placement, holdings) else {
+        let shares_address = placement.engine.url != 0;
+        let Some(keys) = keys.filter(|_| !shares_address) else {
             self.stats.not_recorded.inc();
             return None;
         };
@@ -127,20 +130,14 @@ impl RouteRecorder {
     }
 }
 
-/// The prompt's keys for the endpoint's rendering, block size and profile.
-fn keys_for(
-    kind: v1::RouteKind,
-    placement: Placement,
-    holdings: &Holdings,
-) -> Result<&[u64], UnknownRoute> {
-    let needs_rank = kind == v1::RouteKind::Speculative && holdings.is_rank_unknown(placement);
-    let shares_address = placement.engine.url != 0;
-    if needs_rank || shares_address {
-        return Err(UnknownRoute);
+/// The prompt's keys for the endpoint's rendering, block size and profile. `None` if the endpoint's rank or
+/// its list of keys is unknown.
+fn token_keys(placement: Placement, holdings: &Holdings) -> Option<&[u64]> {
+    if holdings.is_rank_unknown(placement) {
+        return None;
     }
-
     if !holdings.has_keys() {
-        return Ok(&[]);
+        return Some(&[]);
     }
-    Ok(&holdings.keys(placement).ok_or(UnknownRoute)?.keys)
+    Some(&holdings.keys(placement)?.keys)
 }

@@ -142,6 +142,14 @@ impl ResponseObserver for Driver {
         attempt.is_some_and(Attempt::has_timed_out)
     }
 
+    fn rank_again(&self, engines: &mut [Arc<Engine>]) {
+        let prediction = &self.request.prediction;
+        let reusable_tokens = |engine: &Arc<Engine>| prediction.reusable_at(engine).unwrap_or(0);
+        self.request
+            .in_flight
+            .sort_by_cost(engines, reusable_tokens);
+    }
+
     fn has_never_seen_response(&self) -> bool {
         let pending = self.request.pending_prefix.as_ref();
         pending.is_some_and(PendingPrefix::has_never_seen_response)
@@ -369,7 +377,7 @@ impl Request {
 
     fn confirm_prefix(&mut self) {
         if let Some(pending) = self.pending_prefix.take() {
-            self.prefix_in_use = pending.confirm(&self.scorers);
+            self.prefix_in_use = Some(pending.confirm(&self.scorers));
         }
         if let Some(mut prefill) = self.prefill.take() {
             prefill.computed(false);

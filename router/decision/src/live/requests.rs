@@ -12,8 +12,10 @@ use router_cost::{
 };
 use router_monitor::{EngineId, EngineKeys};
 
+use super::prompts::HeardPrompts;
 use crate::memory::Placement;
 use crate::memory::in_flight::InFlightTracker;
+use crate::memory::prefixes::PrefixMemory;
 use crate::news::{ChangesLost, Origin, Topic};
 
 /// What news is taken to spend on the network, which no age shows.
@@ -23,6 +25,7 @@ const UNPLACED_MAX: usize = 4_096;
 
 pub(super) struct RequestsTopic {
     tracker: Arc<InFlightTracker>,
+    prompts: HeardPrompts,
     keys: EngineKeys,
     others_in_flight: Gauge,
     /// By picker and number: requests in flight at engines that this picker has not discovered yet, each
@@ -33,11 +36,13 @@ pub(super) struct RequestsTopic {
 impl RequestsTopic {
     pub(super) fn new(
         tracker: Arc<InFlightTracker>,
+        prefixes: Arc<PrefixMemory>,
         keys: EngineKeys,
         others_in_flight: Gauge,
     ) -> Self {
         Self {
             tracker,
+            prompts: HeardPrompts::new(prefixes),
             keys,
             others_in_flight,
             unplaced: BTreeMap::new(),
@@ -52,7 +57,7 @@ impl RequestsTopic {
 
         for ((picker, _), (request, sent_at)) in std::mem::take(&mut self.unplaced) {
             let state = self.decode(&request, sent_at);
-            self.note_if_unplaced(picker, &request, &state, sent_at);
+            self.note(picker, &request, &state, sent_at);
             self.tracker
                 .lock()
                 .ledger
@@ -60,13 +65,17 @@ impl RequestsTopic {
         }
     }
 
-    fn note_if_unplaced(
+    /// Remembers the prompt, and keeps a request whose engine is unknown.
+    fn note(
         &mut self,
         picker: u64,
         request: &v1::RequestNews,
         state: &RequestState<EngineId>,
         sent_at: Instant,
     ) {
+        let engine = request.at.and_then(|at| self.keys.engine(at.engine));
+        self.prompts.note(picker, state, engine);
+
         let key = (picker, request.number);
         self.unplaced.remove(&key);
 
@@ -76,7 +85,8 @@ impl RequestsTopic {
         }
     }
 
-    fn forget_unplaced(&mut self, picker: u64) {
+    fn forget_requests_of(&mut self, picker: u64) {
+        self.prompts.end_requests_of(picker);
         self.unplaced.retain(|(sender, _), _| *sender != picker);
     }
 
@@ -117,6 +127,8 @@ impl RequestsTopic {
             adapter: request.adapter.map(u64::from),
             streamed: request.is_streamed,
             priority: request.priority,
+            last_keys: request.last_keys.map(Vec::from).unwrap_or_default(),
+            rank_is_guessed: request.is_rank_guessed,
             left: state.left.iter().filter_map(engine_rank).collect(),
             sent_age_us: age_us(state.sent_at),
             prefill: prefill.into(),
@@ -162,6 +174,8 @@ impl RequestsTopic {
                 adapter: news.adapter.map(AdapterId::from),
                 is_streamed: news.streamed,
                 priority: news.priority,
+                last_keys: news.last_keys.last_chunk().copied(),
+                is_rank_guessed: news.rank_is_guessed,
             },
             left: news.left.iter().filter_map(placement).collect(),
             sent_at: time(news.sent_age_us),
@@ -193,14 +207,14 @@ impl Topic for RequestsTopic {
         }
 
         if origin.is_whole {
-            self.forget_unplaced(origin.picker);
+            self.forget_requests_of(origin.picker);
         }
         self.refresh();
 
         let mut states = Vec::with_capacity(news.requests.len());
         for request in &news.requests {
             let state = self.decode(request, origin.sent_at);
-            self.note_if_unplaced(origin.picker, request, &state, origin.sent_at);
+            self.note(origin.picker, request, &state, origin.sent_at);
             states.push(state);
         }
 
@@ -220,7 +234,7 @@ impl Topic for RequestsTopic {
     }
 
     fn end_part(&mut self, picker: u64) {
-        self.forget_unplaced(picker);
+        self.forget_requests_of(picker);
 
         let mut records = self.tracker.lock();
         records.ledger.end_part(picker, records.now);

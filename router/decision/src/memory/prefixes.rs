@@ -4,29 +4,28 @@
 //! | a prefix is | from | at | until |
 //! |---|---|---|---|
 //! | *pending* | the decision | the engine that has the request | its first token |
-//! | *confirmed* | the first token | the engine that answered | its [`retention`] has passed |
+//! | *confirmed* | the first token | the engine that answered | its last request has been over for the engine's [`retention`] |
 //!
 //! Other pickers learn of a pending prefix by a speculative route, and of a confirmed one by an
-//! estimated route. The next process reads confirmed prefixes from a [file](super::saved_prompts).
+//! estimated route. The live view brings them a few of its keys sooner, and without a store.
+//! The next process reads confirmed prefixes from a [file](super::saved_prompts).
 
+mod known;
 mod recipients;
 mod sent_keys;
 
-use std::collections::VecDeque;
-use std::hash::BuildHasher;
 use std::mem::take;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use hashbrown::HashMap;
-use hashbrown::hash_map::Entry;
 use parking_lot::{Mutex, MutexGuard};
 use proto_api::v1;
 use router_monitor::{Engine, EngineId};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use self::known::Known;
 use self::recipients::{Recipient, Recipients};
 use self::sent_keys::RecentPrompts;
 use super::Placement;
@@ -39,21 +38,9 @@ pub(crate) use sent_keys::{PromptKeys, SentKeys};
 /// How long a computed prompt counts at most, where the index cannot say what an engine holds.
 pub(crate) const CONFIRMED_TTL: Duration = Duration::from_secs(60 * 60);
 
-/// The hashes of all confirmed prefixes together: some 20,000 prompts of 10 KB, in about 60 MB at most.
-const HASHES_MAX: usize = 1 << 19;
-
-/// A confirmed prefix with fewer hashes counts as this many, for its own size.
-const CONFIRMED_HASHES_MIN: usize = 8;
-
-/// The most confirmed prefixes that one request evicts, which bounds its latency.
-const EVICTIONS_MAX: usize = 16;
-
-/// A request that outlasts this share of its engine's retention is confirmed again at its end. It then
-/// counts twice towards [`HASHES_MAX`].
-const LONG_REQUEST_SHARE: f64 = 0.25;
-
-/// How long an engine is assumed to keep a prompt that it has computed.
-pub(crate) fn retention(engine: &Engine) -> Duration {
+/// How long an engine is assumed to keep a prompt that no request uses. This is the only rule for forgetting:
+/// an estimated route gives way to it, see [`Recalled::is_expired`].
+fn retention(engine: &Engine) -> Duration {
     let turnover = engine.last_load().and_then(|sample| sample.turnover());
     turnover.map_or(CONFIRMED_TTL, |turnover| turnover.min(CONFIRMED_TTL))
 }
@@ -80,8 +67,9 @@ pub(super) struct ConfirmedPrefix {
 pub(crate) struct Recall<'a> {
     pub(crate) engine: &'a Engine,
     pub(crate) placement: Placement,
-    /// Prefixes that were confirmed earlier do not count.
-    pub(crate) age_max: Duration,
+    /// Only prefixes count that are pending, or had a first token within this time. With `None`, all count
+    /// that the engine should still hold.
+    pub(crate) computed_within: Option<Duration>,
 }
 
 /// What the memory says of one prompt at one endpoint.
@@ -89,6 +77,9 @@ pub(crate) struct Recall<'a> {
 pub(crate) struct Recalled {
     /// The share of the prompt that was sent there.
     pub(crate) share: f64,
+    /// The longest prefix that was sent there does not count any more. An estimated route has no age, so it
+    /// would still claim that prefix.
+    pub(crate) is_expired: bool,
     /// How long ago the conversation's id was there.
     pub(crate) id_age: Option<Duration>,
     /// The engine has turned a request away while that request's speculative route still counts.
@@ -123,14 +114,12 @@ impl PrefixMemory {
             engine: engine.candidate_id(),
             rank,
         };
-        self.known().add_pending(placement, &hashes, Instant::now());
 
         PendingPrefix {
             memory: Arc::clone(self),
             engine: Arc::clone(engine),
-            placement,
             recent_number: self.add_recent(placement, &hashes, keys),
-            hashes,
+            prefix: self.begin_use(placement, hashes),
             media: None,
             route: None,
             route_needless_at: None,
@@ -164,10 +153,26 @@ impl PrefixMemory {
     }
 
     /// Adds a prefix that was confirmed before, by this process or by an earlier one.
-    pub(super) fn restore(&self, prefix: ConfirmedPrefix) {
+    pub(super) fn restore(&self, prefix: &ConfirmedPrefix) {
         let mut known = self.known();
         known.add_pending(prefix.endpoint, &prefix.hashes, prefix.confirmed_at);
         known.confirm(prefix);
+        known.release(prefix.endpoint, &prefix.hashes, prefix.confirmed_at);
+    }
+
+    /// Notes that a prompt with these `hashes` is on its way, from any picker.
+    pub(crate) fn begin_use(
+        self: &Arc<Self>,
+        placement: Placement,
+        hashes: Vec<u64>,
+    ) -> PrefixInUse {
+        self.known().add_pending(placement, &hashes, Instant::now());
+        PrefixInUse {
+            memory: Arc::clone(self),
+            placement,
+            hashes,
+            is_confirmed: false,
+        }
     }
 
     /// One answer for each of `endpoints`, in their order.
@@ -178,29 +183,36 @@ impl PrefixMemory {
         now: Instant,
     ) -> Vec<Recalled> {
         let known = self.known();
-        let of_prefixes: Vec<_> = known.of_prefixes(prompt).collect();
+        let of_prefixes = known.of_prefixes(prompt);
         let of_id = known.of_id(prompt);
 
         let recall_at = |endpoint: Recall<'_>| {
             let key = known.key(endpoint.placement);
-            let age_in = |recipients: &Recipients| {
-                let age = recipients.get(key)?.age(endpoint.engine, now)?;
-                (age <= endpoint.age_max).then_some(age)
+            let age_max = endpoint
+                .computed_within
+                .unwrap_or_else(|| retention(endpoint.engine));
+            let age = |recipient: &Recipient| {
+                let process = process_start_ms(endpoint.engine);
+                let age = match endpoint.computed_within {
+                    Some(_) => recipient.since_computed(process, now),
+                    None => recipient.since_used(process, now),
+                };
+                age.filter(|age| *age <= age_max)
             };
 
-            // An engine that has a prefix has the shorter ones too. Most engines have all of a shared
-            // prompt or none of it, which takes no search.
-            let is_in = |recipients: &&Recipients| age_in(recipients).is_some();
-            let prefixes = match &of_prefixes[..] {
-                [.., longest] if is_in(longest) => of_prefixes.len(),
-                [shortest, ..] if is_in(shortest) => of_prefixes.partition_point(is_in),
-                _ => 0,
-            };
+            // The prompts of other pickers leave only some of their keys, so a binary search would miss them.
+            let mut longest_first = of_prefixes
+                .iter()
+                .filter_map(|(count, recipients)| Some((*count, age(recipients.get(key)?))))
+                .peekable();
+            let is_expired = longest_first.peek().is_some_and(|(_, age)| age.is_none());
+            let held = longest_first.find_map(|(count, age)| age.map(|_| count));
 
             let refused_until = known.refusals.get(&endpoint.placement.engine);
             Recalled {
-                share: prompt.share_of(prefixes),
-                id_age: of_id.and_then(age_in),
+                share: prompt.share_of(held.unwrap_or(0)),
+                is_expired,
+                id_age: of_id.and_then(|recipients| age(recipients.get(key)?)),
                 has_refused: refused_until.is_some_and(|until| *until > now),
             }
         };
@@ -211,7 +223,7 @@ impl PrefixMemory {
     /// The time does not depend on the size of the pool.
     pub(crate) fn sent_to(&self, prompt: &PromptHashes, most: usize) -> Vec<EngineId> {
         let known = self.known();
-        let of_prefixes: Vec<_> = known.of_prefixes(prompt).collect();
+        let of_prefixes = known.of_prefixes(prompt);
 
         // A client may use one id for everything, so the id fills only half of the places.
         let by_id = known
@@ -221,8 +233,7 @@ impl PrefixMemory {
             .take(most / 2);
         let by_prefix = of_prefixes
             .into_iter()
-            .rev()
-            .flat_map(|all| all.iter().take(most));
+            .flat_map(|(_, all)| all.iter().take(most));
 
         let mut engines = Vec::new();
         for recipient in by_id.chain(by_prefix) {
@@ -248,12 +259,68 @@ impl PrefixMemory {
     }
 }
 
+/// The keys of a request in flight. An engine cannot evict its prompt, so the keys age only once this is
+/// dropped. They are forgotten if it is dropped unconfirmed.
+pub(crate) struct PrefixInUse {
+    memory: Arc<PrefixMemory>,
+    placement: Placement,
+    hashes: Vec<u64>,
+    is_confirmed: bool,
+}
+
+impl PrefixInUse {
+    pub(crate) fn placement(&self) -> Placement {
+        self.placement
+    }
+
+    /// Only the first call counts.
+    pub(crate) fn confirm(&mut self, engine: &Engine, confirmed_at: Instant) {
+        if self.is_confirmed || self.hashes.is_empty() {
+            return;
+        }
+
+        let prefix = self.confirmed(engine, confirmed_at);
+        self.memory.known().confirm(&prefix);
+        self.is_confirmed = true;
+    }
+
+    /// For an end that is learnt late.
+    pub(crate) fn end(&mut self, ended_at: Instant) {
+        let hashes = take(&mut self.hashes);
+        if hashes.is_empty() {
+            return;
+        }
+
+        if self.is_confirmed {
+            self.memory
+                .known()
+                .release(self.placement, &hashes, ended_at);
+        } else {
+            self.memory.known().remove_pending(self.placement, &hashes);
+        }
+    }
+
+    fn confirmed(&self, engine: &Engine, confirmed_at: Instant) -> ConfirmedPrefix {
+        ConfirmedPrefix {
+            confirmed_at,
+            endpoint: self.placement,
+            process_start_ms: process_start_ms(engine),
+            hashes: self.hashes.clone(),
+        }
+    }
+}
+
+impl Drop for PrefixInUse {
+    fn drop(&mut self) {
+        self.end(Instant::now());
+    }
+}
+
 /// A prompt on its way to an engine. It is forgotten if it is dropped unconfirmed.
 pub(crate) struct PendingPrefix {
     memory: Arc<PrefixMemory>,
     engine: Arc<Engine>,
-    placement: Placement,
-    hashes: Vec<u64>,
+    prefix: PrefixInUse,
     /// Its number among the [`RecentPrompts`], until it is confirmed.
     recent_number: Option<u64>,
     pub(crate) media: Option<Box<PendingMedia>>,
@@ -284,21 +351,17 @@ impl PendingPrefix {
 
     /// The request goes to another engine, or to this one without its rank.
     pub(crate) fn move_to(&mut self, engine: &Arc<Engine>) {
-        if engine.candidate_id() != self.placement.engine {
+        if engine.candidate_id() != self.prefix.placement.engine {
             self.refused();
             self.redirect_route(engine.candidate_id());
         }
 
         let placement = Placement::whole(engine.candidate_id());
         let keys = self.remove_recent();
-        self.recent_number = self.memory.add_recent(placement, &self.hashes, keys);
-
-        let mut known = self.memory.known();
-        known.remove_pending(self.placement, &self.hashes);
+        self.recent_number = self.memory.add_recent(placement, &self.prefix.hashes, keys);
 
         self.engine = Arc::clone(engine);
-        self.placement = placement;
-        known.add_pending(self.placement, &self.hashes, Instant::now());
+        self.prefix = self.memory.begin_use(placement, self.prefix.hashes.clone());
     }
 
     /// The engine has turned the request away. A speculative route cannot be taken back, so those of
@@ -310,57 +373,53 @@ impl PendingPrefix {
         let until = now + self.memory.speculation;
         let is_new = known
             .refusals
-            .insert(self.placement.engine, until)
+            .insert(self.prefix.placement.engine, until)
             .is_none();
         if is_new {
             known.refusals.retain(|_, until| *until > now);
         }
     }
 
-    /// The engine has computed the prompt. Keep the result until the request ends.
-    pub(crate) fn confirm(mut self, scorers: &Scorers) -> Option<PrefixInUse> {
+    /// The engine has computed the prompt.
+    pub(crate) fn confirm(mut self, scorers: &Scorers) -> PrefixInUse {
         if let Some(media) = &self.media {
-            media.received_by(self.placement.engine);
+            media.received_by(self.prefix.placement.engine);
         }
         if let Some(route) = self.route.take()
-            && self.route_needless_at != Some(self.placement.engine)
+            && self.route_needless_at != Some(self.prefix.placement.engine)
         {
             scorers.record(route);
         }
         if let Some(number) = self.recent_number.take() {
             let expires_at = Instant::now() + self.memory.speculation;
             let mut recent = self.memory.recent.lock();
-            recent.confirm(self.placement, number, expires_at);
-        }
-        if self.hashes.is_empty() {
-            return None;
+            recent.confirm(self.prefix.placement, number, expires_at);
         }
 
-        let prefix = ConfirmedPrefix {
-            confirmed_at: Instant::now(),
-            endpoint: self.placement,
-            process_start_ms: process_start_ms(&self.engine),
-            hashes: take(&mut self.hashes),
-        };
+        let now = Instant::now();
+        self.prefix.confirm(&self.engine, now);
 
         // The file is only a hint, so a full queue loses the line.
-        if let Some(unsaved) = self.memory.unsaved.get()
+        if self.prefix.is_confirmed
+            && let Some(unsaved) = self.memory.unsaved.get()
             && let Ok(permit) = unsaved.try_reserve()
         {
-            permit.send(prefix.clone());
+            permit.send(self.prefix.confirmed(&self.engine, now));
         }
-        self.memory.known().confirm(prefix.clone());
 
-        Some(PrefixInUse {
+        PrefixInUse {
             memory: Arc::clone(&self.memory),
-            engine: Arc::clone(&self.engine),
-            prefix,
-        })
+            hashes: take(&mut self.prefix.hashes),
+            ..self.prefix
+        }
     }
 
     fn remove_recent(&mut self) -> Option<SentKeys> {
         let number = self.recent_number.take()?;
-        self.memory.recent.lock().remove(self.placement, number)
+        self.memory
+            .recent
+            .lock()
+            .remove(self.prefix.placement, number)
     }
 
     fn redirect_route(&mut self, engine: EngineId) {
@@ -379,172 +438,6 @@ impl PendingPrefix {
 impl Drop for PendingPrefix {
     fn drop(&mut self) {
         self.remove_recent();
-        if !self.hashes.is_empty() {
-            self.memory
-                .known()
-                .remove_pending(self.placement, &self.hashes);
-        }
-    }
-}
-
-/// The prompt of a request that is being answered. The engine cannot evict it meanwhile, so after a long
-/// answer its age must count from the answer's end.
-pub(crate) struct PrefixInUse {
-    memory: Arc<PrefixMemory>,
-    engine: Arc<Engine>,
-    prefix: ConfirmedPrefix,
-}
-
-impl Drop for PrefixInUse {
-    fn drop(&mut self) {
-        let now = Instant::now();
-        let duration = now - self.prefix.confirmed_at;
-        let was_long = duration > retention(&self.engine).mul_f64(LONG_REQUEST_SHARE);
-
-        // After a restart, this would overwrite what the new process has confirmed.
-        if was_long && process_start_ms(&self.engine) == self.prefix.process_start_ms {
-            self.memory.restore(ConfirmedPrefix {
-                confirmed_at: now,
-                hashes: take(&mut self.prefix.hashes),
-                ..self.prefix
-            });
-        }
-    }
-}
-
-#[derive(Default)]
-struct Known {
-    /// By the hash of a prefix or of a conversation.
-    recipients: HashMap<u64, Recipients>,
-    /// By [`Known::key`]: the engine, and the time of its last request.
-    placements: HashMap<u64, (EngineId, Instant)>,
-    /// Until when an engine's speculative routes are distrusted.
-    refusals: HashMap<EngineId, Instant>,
-    /// Oldest first.
-    confirmed: VecDeque<ConfirmedPrefix>,
-    confirmed_hashes: usize,
-}
-
-impl Known {
-    /// A short name for a placement.
-    fn key(&self, placement: Placement) -> u64 {
-        self.placements.hasher().hash_one(placement)
-    }
-
-    /// The recipients of each prefix, up to the first that has none.
-    fn of_prefixes(&self, prompt: &PromptHashes) -> impl Iterator<Item = &Recipients> {
-        prompt
-            .prefixes
-            .iter()
-            .map_while(|prefix| self.recipients.get(&prefix.hash))
-    }
-
-    fn of_id(&self, prompt: &PromptHashes) -> Option<&Recipients> {
-        self.recipients.get(&prompt.id?)
-    }
-
-    fn add_pending(&mut self, placement: Placement, hashes: &[u64], now: Instant) {
-        let key = self.key(placement);
-
-        // Engines that have gone are forgotten just before the table would grow.
-        let is_new = self
-            .placements
-            .insert(key, (placement.engine, now))
-            .is_none();
-        if is_new && self.placements.len() == self.placements.capacity() {
-            self.placements
-                .retain(|_, (_, last)| now - *last <= 2 * CONFIRMED_TTL);
-        }
-
-        self.prefetch(hashes);
-        for hash in hashes {
-            self.recipients.entry(*hash).or_default().add_pending(key);
-        }
-    }
-
-    fn remove_pending(&mut self, placement: Placement, hashes: &[u64]) {
-        self.update(placement, hashes, |recipient| recipient.pending -= 1);
-    }
-
-    /// Turns a pending prefix into a confirmed one.
-    fn confirm(&mut self, prefix: ConfirmedPrefix) {
-        let now = prefix.confirmed_at;
-        self.update(prefix.endpoint, &prefix.hashes, |recipient| {
-            recipient.pending -= 1;
-            recipient.confirmed_at = Some(now);
-            recipient.process = prefix.process_start_ms.unwrap_or(0) as u32;
-        });
-
-        self.confirmed_hashes += prefix.size();
-        self.confirmed.push_back(prefix);
-        self.evict(now);
-    }
-
-    /// Forgets a few confirmed prefixes that have expired or exceed the limit.
-    fn evict(&mut self, now: Instant) {
-        for _ in 0..EVICTIONS_MAX {
-            let is_due = |oldest: &ConfirmedPrefix| {
-                self.confirmed_hashes > HASHES_MAX || now - oldest.confirmed_at > CONFIRMED_TTL
-            };
-            if !self.confirmed.front().is_some_and(is_due) {
-                return;
-            }
-            let Some(oldest) = self.confirmed.pop_front() else {
-                return;
-            };
-
-            // A later prompt may have confirmed the same prefixes again.
-            self.confirmed_hashes -= oldest.size();
-            self.update(oldest.endpoint, &oldest.hashes, |recipient| {
-                recipient
-                    .confirmed_at
-                    .take_if(|time| *time == oldest.confirmed_at);
-            });
-        }
-    }
-
-    fn update(&mut self, placement: Placement, hashes: &[u64], change: impl Fn(&mut Recipient)) {
-        let key = self.key(placement);
-        self.prefetch(hashes);
-
-        for hash in hashes {
-            if let Entry::Occupied(mut entry) = self.recipients.entry(*hash)
-                && !entry.get_mut().update(key, &change)
-            {
-                entry.remove();
-            }
-        }
-    }
-
-    /// The cache misses of so short a loop overlap. That saves a quarter of the time that hashing and
-    /// remembering a prompt take.
-    fn prefetch(&self, hashes: &[u64]) {
-        let known = hashes
-            .iter()
-            .filter(|hash| self.recipients.contains_key(*hash));
-        std::hint::black_box(known.count());
-    }
-}
-
-impl ConfirmedPrefix {
-    /// In hashes.
-    fn size(&self) -> usize {
-        self.hashes.len().max(CONFIRMED_HASHES_MIN)
-    }
-}
-
-impl Recipient {
-    /// Zero for a pending prefix. `None` if the engine has restarted since, which emptied its cache.
-    fn age(&self, engine: &Engine, now: Instant) -> Option<Duration> {
-        if self.pending > 0 {
-            return Some(Duration::ZERO);
-        }
-
-        let is_other_process = |start_ms: u64| start_ms as u32 != self.process;
-        if self.process != 0 && process_start_ms(engine).is_some_and(is_other_process) {
-            return None;
-        }
-        Some(now - self.confirmed_at?)
     }
 }
 

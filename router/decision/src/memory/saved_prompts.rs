@@ -30,6 +30,11 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 /// Prompts that wait to be saved. Further ones are not saved.
 const UNSAVED_MAX: usize = 8192;
 
+/// Each turn of a conversation repeats the hashes of the turns before. A line therefore has only a sample of
+/// so many, and then the last ones, which the next turn is found by.
+const SAMPLED_HASHES: usize = 64;
+const LAST_HASHES: usize = 4;
+
 /// A longer file is rotated. This size holds as many hashes as the picker keeps in memory.
 const FILE_BYTES: u64 = 8 << 20;
 
@@ -52,7 +57,7 @@ pub(crate) fn restore_and_save(
     let prompts = restored.len();
     tracing::info!(file = %file.display(), prompts, "conversations of the last hour are kept");
     for prompt in restored {
-        memory.restore(prompt);
+        memory.restore(&prompt);
     }
 
     let (unsaved, queue) = mpsc::channel(UNSAVED_MAX);
@@ -123,7 +128,12 @@ fn write_line(lines: &mut String, prompt: &ConfirmedPrefix, clock: Clock) -> fmt
     }
 
     write!(lines, " {}", prompt.process_start_ms.unwrap_or(0))?;
-    for hash in &prompt.hashes {
+
+    let (earlier, last) = prompt
+        .hashes
+        .split_at(prompt.hashes.len().saturating_sub(LAST_HASHES));
+    let stride = earlier.len().div_ceil(SAMPLED_HASHES).max(1);
+    for hash in earlier.iter().step_by(stride).chain(last) {
         write!(lines, " {hash:x}")?;
     }
     Ok(())
@@ -256,13 +266,28 @@ mod tests {
     fn the_files_are_bounded_and_keep_the_newest_prompts() {
         let folder = tempfile::tempdir().unwrap();
         let (file, now) = (folder.path().join("prompts"), clock(1_000));
-        // Two of them fill a file.
-        let hashes = FILE_BYTES as usize / 17 / 2 + 1;
+        // Two batches fill a file.
+        let lines = FILE_BYTES as usize / (17 * SAMPLED_HASHES) / 2 + 1;
         for number in 0..5 {
-            append(&file, &[prompt(now, vec![u64::MAX - number; hashes])], now).unwrap();
+            let batch = vec![prompt(now, vec![u64::MAX - number; SAMPLED_HASHES]); lines];
+            append(&file, &batch, now).unwrap();
         }
+
         let kept = read(&file, now).0.into_iter();
-        let kept: Vec<_> = kept.map(|prompt| u64::MAX - prompt.hashes[0]).collect();
+        let mut kept: Vec<_> = kept.map(|prompt| u64::MAX - prompt.hashes[0]).collect();
+        kept.dedup();
         assert_eq!(kept, [2, 3, 4]);
+    }
+
+    #[test]
+    fn saved_line_of_a_long_prompt_is_short_and_has_its_last_hashes() {
+        let now = clock(1_000);
+        let mut line = String::new();
+
+        write_line(&mut line, &prompt(now, (0..1_000).collect()), now).unwrap();
+
+        let hashes = parse(line.trim(), now).unwrap().unwrap().hashes;
+        assert!(hashes.len() <= SAMPLED_HASHES + LAST_HASHES);
+        assert!(hashes.starts_with(&[0]) && hashes.ends_with(&[996, 997, 998, 999]));
     }
 }

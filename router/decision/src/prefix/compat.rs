@@ -1,15 +1,9 @@
-//! What scorers of the releases b1fa6af and 3e1403b need. They do not search a large pool for the best
-//! holders, and they do not fall back from tokens to text within one query.
+//! What older scorers need. Those of the releases b1fa6af and 3e1403b do not search a large pool for the best
+//! holders.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use proto_api::v1;
-use proto_api::v1::score_request::Input;
-use router_discovery::EstimatedRouting;
-
-use super::query::Query;
-use super::scored::TextMatch;
-use crate::ScoreError;
 
 /// After the answer of an older scorer, this many queries name all engines. The next one finds out
 /// whether the scorers have been upgraded.
@@ -39,11 +33,15 @@ impl OlderScorers {
     }
 }
 
-/// The second query, for the match by text that a newer scorer would have put into its first answer.
-pub(super) async fn ask_again_by_text(
-    query: &mut Query<'_, '_>,
-    input: Input,
-    rules: &EstimatedRouting,
-) -> Result<TextMatch, ScoreError> {
-    query.by_text(input, rules).await
+/// Scorers up to 0.2.0 ignore `text_keys`, and match blocks of the text that they cut themselves. Such rows
+/// say nothing about the picker's keys.
+pub(super) fn is_by_text_keys(row: &v1::EndpointScore) -> bool {
+    row.block_size == 0
+}
+
+/// Without this, scorers up to 0.2.0 fail on a prompt that they cannot tokenise. They refuse it with token ids.
+pub(super) fn ask_for_fallback(request: &mut v1::ScoreRequest) {
+    if !matches!(request.input, Some(v1::score_request::Input::TokenIdsLe(_))) {
+        request.fallback = Some(v1::Estimation::default());
+    }
 }

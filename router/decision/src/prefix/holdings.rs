@@ -143,6 +143,13 @@ impl Holdings {
         placement.rank.is_none() && self.ranks(placement.engine).len() > 1
     }
 
+    /// Whether any row rests on KV events.
+    pub(super) fn has_events(&self) -> bool {
+        self.rows
+            .iter()
+            .any(|row| row.trust() != v1::Trust::Estimated)
+    }
+
     /// The block sizes that engines announce.
     pub(super) fn block_sizes(&self) -> impl Iterator<Item = u32> {
         self.rows

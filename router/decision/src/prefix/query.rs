@@ -5,16 +5,15 @@ use proto_api::{Failure, limits, v1};
 use router_cost::LONGEST_PREFIXES;
 use router_discovery::{EstimatedRouting, Strategy};
 use router_openai::{ApiPath, truncated_to, with_hashed_media};
-use serde_json::json;
 use tokio::time::Instant;
 
 use super::scored::{ScoredPrompt, TextMatch};
-use super::{PrefixMatcher, compat, incomplete};
+use super::{PrefixMatcher, compat};
 use crate::admit::Admitted;
 use crate::filter::Shortlist;
 use crate::memory::Placement;
 use crate::scorer_client::reason_of;
-use crate::{FallbackReason, ScoreError, ScorerRequest, SubsetEntry, TokenPrompt};
+use crate::{FallbackReason, ScoreError, ScorerRequest, SubsetEntry};
 
 const MIB: f64 = (1 << 20) as f64;
 
@@ -23,17 +22,6 @@ pub(super) struct Query<'a, 's> {
     request: &'a Admitted<'a>,
     /// Gets the best holders that a scorer finds in a large pool.
     shortlist: &'a mut Shortlist<'s>,
-    /// Estimated routes would only repeat this picker's memory of its prompts.
-    is_memory_enough: bool,
-}
-
-/// What a scorer compares.
-#[derive(Clone, Copy)]
-enum Basis<'a> {
-    Tokens,
-    /// Text too where the scorer cannot tokenise all of the prompt, or an index is incomplete.
-    TokensOrText(&'a EstimatedRouting),
-    Text(&'a EstimatedRouting),
 }
 
 impl<'a, 's> Query<'a, 's> {
@@ -46,7 +34,6 @@ impl<'a, 's> Query<'a, 's> {
             matcher,
             request,
             shortlist,
-            is_memory_enough: matcher.is_memory_enough(request.model()),
         }
     }
 
@@ -59,7 +46,7 @@ impl<'a, 's> Query<'a, 's> {
         };
 
         let began = Instant::now();
-        match self.by_strategy(input).await {
+        match self.ask(input).await {
             Ok(prompt) => ScoredPrompt {
                 scoring: Some(began.elapsed()),
                 ..prompt
@@ -71,152 +58,78 @@ impl<'a, 's> Query<'a, 's> {
         }
     }
 
-    async fn by_strategy(&mut self, input: Input) -> Result<ScoredPrompt, ScoreError> {
-        // Scorers take no fallback with a scheduler's token ids.
-        if self.request.route.tokens.is_some() {
-            let response = self.score(input.clone(), Basis::Tokens).await?;
-            return Ok(self.with_estimates(response, input).await);
-        }
+    async fn ask(&mut self, input: Input) -> Result<ScoredPrompt, ScoreError> {
+        let mut query = self.scorer_request(input);
+        let response = self.score(&mut query).await?;
+        let unknown_engines = response.unknown_candidates.len();
+        let mut prompt = self.interpret(response);
 
-        if let Strategy::Estimated(rules) = self.request.strategy() {
-            let text_match = self.by_text(input, rules).await?;
-            return Ok(ScoredPrompt::estimated(
-                text_match,
-                self.request.parsed.bytes,
-            ));
-        }
-
-        self.by_tokens(input).await
-    }
-
-    /// Falls back to text if scorers work but cannot tokenise all of the prompt.
-    async fn by_tokens(&mut self, input: Input) -> Result<ScoredPrompt, ScoreError> {
-        let rules = fallback_rules();
-        let basis = if self.is_memory_enough && !self.request.parsed.has_media() {
-            Basis::Tokens
-        } else {
-            Basis::TokensOrText(&rules)
-        };
-
-        let mut response = match self.score(input.clone(), basis).await {
-            Ok(response) => response,
-            Err(error) if error.retryable() => return Err(error),
-            Err(error) => {
-                tracing::debug!(%error, "asking by text");
-                let text_match = self.by_text(input, &rules).await?;
-                return Ok(self.untokenised(text_match, error.reason()));
-            }
-        };
-
-        if let Some(error) = response.no_tokens.take().map(Failure::from) {
-            tracing::debug!(%error, "answered by text");
-            let text_match = self.text_match(response, &rules);
-            return Ok(self.untokenised(text_match, reason_of(&error)));
-        }
-
-        if response.prompt_extent() != v1::PromptExtent::UntilMedia {
-            return Ok(self.with_estimates(response, input).await);
-        }
-
-        // The tokens end at the first picture, and the text covers what follows.
-        let text_match = match response.by_text.take() {
-            Some(by_text) => Some(self.text_match(*by_text, &rules)),
-            None => compat::ask_again_by_text(self, input, &rules).await.ok(),
-        };
-        Ok(ScoredPrompt {
-            fallback: Some(FallbackReason::Media),
-            text_match,
-            ..self.tracked(response)
-        })
-    }
-
-    /// Adds the match by text to an answer by tokens, unless the index of every engine is complete.
-    async fn with_estimates(
-        &mut self,
-        mut response: v1::ScoreResponse,
-        input: Input,
-    ) -> ScoredPrompt {
-        let has_missed_events = self.matcher.incomplete.exist(&response, self.shortlist);
-        let may_lack_events =
-            !self.is_memory_enough && incomplete::has_candidate_without_events(&response);
-        let by_text = response.by_text.take();
-        let prompt = self.tracked(response);
-
-        let needs_estimates = has_missed_events
-            || (may_lack_events
-                && incomplete::has_engine_without_events(&prompt.holdings, self.shortlist));
-        if !needs_estimates {
-            return prompt;
-        }
-
-        // The box keeps this rare future from enlarging that of every request.
-        let may_lack_rows = has_missed_events && self.shortlist.is_partial();
-        Box::pin(self.add_text_match(prompt, by_text, input, may_lack_rows)).await
-    }
-
-    /// Asks by text, unless the scorer has answered `by_text` already. A failure costs only the estimates.
-    async fn add_text_match(
-        &mut self,
-        mut prompt: ScoredPrompt,
-        by_text: Option<Box<v1::ScoreResponse>>,
-        input: Input,
-        may_lack_rows: bool,
-    ) -> ScoredPrompt {
-        let rules = fallback_rules();
-        let text_match = match (by_text, &self.request.route.tokens) {
-            (Some(by_text), _) => Ok(self.text_match(*by_text, &rules)),
-            (None, Some(tokens)) => self.by_text(as_completion(tokens, &rules), &rules).await,
-            (None, None) => self.by_text(input.clone(), &rules).await,
-        };
-        let Ok(text_match) = text_match else {
-            return prompt;
-        };
-
-        // The text may have brought engines onto the shortlist, whose events overrule it or predict the hit.
-        if may_lack_rows
-            && self.has_match_without_row(&prompt, &text_match)
-            && let Ok(response) = self.score(input, Basis::Tokens).await
+        // A second query is only about the shortlist. The box keeps its future from enlarging every request's.
+        query.request.best_holders = 0;
+        query.request.seed = 0;
+        if self.lacks_rows(&prompt, unknown_engines)
+            && let Some(deadline) = self.deadline()
+            && let Ok(response) = Box::pin(self.send(&mut query, deadline)).await
         {
-            prompt = self.tracked(response);
+            prompt = self.interpret(response);
+        }
+        Ok(prompt)
+    }
+
+    fn interpret(&self, mut response: v1::ScoreResponse) -> ScoredPrompt {
+        let parsed = &self.request.parsed;
+        let no_tokens = response.no_tokens.take().map(Failure::from);
+        if let Some(error) = &no_tokens {
+            tracing::debug!(%error, "answered by text");
         }
 
-        prompt.text_match = Some(text_match.of_whole_prompt(self.request.parsed.bytes));
-        prompt
+        if no_tokens.is_some() || self.estimated_routing().is_some() {
+            return ScoredPrompt {
+                fallback: no_tokens.as_ref().map(reason_of),
+                ..ScoredPrompt::estimated(self.text_match(response), parsed.bytes)
+            };
+        }
+
+        // The tokens may end at the first picture. The text then covers what follows.
+        let ends_at_media = response.prompt_extent() == v1::PromptExtent::UntilMedia;
+        let by_text = response.by_text.take();
+        ScoredPrompt {
+            fallback: ends_at_media.then_some(FallbackReason::Media),
+            text_match: by_text.map(|by_text| self.text_match(*by_text)),
+            ..ScoredPrompt::tracked(response, parsed)
+        }
     }
 
-    fn has_match_without_row(&self, prompt: &ScoredPrompt, text_match: &TextMatch) -> bool {
-        self.shortlist.scored_engines().into_iter().any(|engine| {
-            let placement = Placement::whole(engine.id);
-            text_match.share(placement) > 0.0 && prompt.holdings.of(placement).is_none()
-        })
-    }
+    /// Whether the text has brought engines onto the shortlist whose events may overrule it or predict the
+    /// hit. The scorer was asked about `unknown_engines` that it has no row for.
+    fn lacks_rows(&self, prompt: &ScoredPrompt, unknown_engines: usize) -> bool {
+        let Some(text_match) = &prompt.text_match else {
+            return false;
+        };
+        if !prompt.is_exact() || !self.shortlist.is_partial() || !prompt.holdings.has_events() {
+            return false;
+        }
 
-    pub(super) async fn by_text(
-        &mut self,
-        input: Input,
-        rules: &EstimatedRouting,
-    ) -> Result<TextMatch, ScoreError> {
-        let response = self.score(input, Basis::Text(rules)).await?;
-        Ok(self.text_match(response, rules))
+        let engines = self.shortlist.scored_engines().into_iter();
+        let placements = engines.map(|engine| Placement::whole(engine.id));
+        let mut without_row =
+            placements.filter(|placement| prompt.holdings.of(*placement).is_none());
+        without_row.clone().count() > unknown_engines
+            && without_row.any(|placement| text_match.share(placement, &self.request.hashes) > 0.0)
     }
 
     /// Asks about the shortlist. A partial one is first completed by the scorer's best holders, and
     /// only if that is not enough does a second query name all eligible engines.
-    async fn score(
-        &mut self,
-        input: Input,
-        basis: Basis<'_>,
-    ) -> Result<v1::ScoreResponse, ScoreError> {
+    async fn score(&mut self, query: &mut ScorerRequest) -> Result<v1::ScoreResponse, ScoreError> {
         let deadline = self.deadline().ok_or(ScoreError::NoTime)?;
         let older_scorers = &self.matcher.older_scorers;
-        let mut query = self.scorer_request(input, basis);
 
         let mut partial_response = None;
         if self.shortlist.is_partial() && !older_scorers.need_all_engines() {
             query.request.best_holders = LONGEST_PREFIXES as u32;
             query.request.seed = rand::random();
 
-            let mut response = self.send(&mut query, deadline).await?;
+            let mut response = self.send(query, deadline).await?;
             if !older_scorers.have_answered(&response) && self.add_best_holders(&mut response) {
                 return Ok(response);
             }
@@ -227,7 +140,7 @@ impl<'a, 's> Query<'a, 's> {
         }
 
         self.shortlist.add_all();
-        let response = self.send(&mut query, deadline).await;
+        let response = self.send(query, deadline).await;
         response.or_else(|error| partial_response.ok_or(error))
     }
 
@@ -269,8 +182,14 @@ impl<'a, 's> Query<'a, 's> {
     }
 
     /// The query without its candidates.
-    fn scorer_request(&self, input: Input, basis: Basis<'_>) -> ScorerRequest {
+    fn scorer_request(&self, input: Input) -> ScorerRequest {
         let route = &self.request.route;
+        let keys = self
+            .request
+            .hashes
+            .keys()
+            .take(limits::TEXT_BLOCKS as usize)
+            .collect();
         let mut request = v1::ScoreRequest {
             request_id: truncated_to(&route.request_id, limits::REQUEST_ID_BYTES).to_owned(),
             model: self.request.model().to_owned(),
@@ -279,6 +198,8 @@ impl<'a, 's> Query<'a, 's> {
                 .tokens
                 .as_ref()
                 .and_then(|tokens| tokens.cache_salt.clone()),
+            text_keys: Some(v1::TextKeys { keys }),
+            estimation: self.estimated_routing().map(|_| v1::Estimation::default()),
             include_route_keys: true,
             held_prefix_only: true,
             include_trace: true,
@@ -286,15 +207,7 @@ impl<'a, 's> Query<'a, 's> {
             ..Default::default()
         };
 
-        let estimation = |rules: &EstimatedRouting| v1::Estimation {
-            block_bytes: rules.block_bytes,
-            max_blocks: rules.max_blocks,
-        };
-        match basis {
-            Basis::Tokens => {}
-            Basis::TokensOrText(rules) => request.fallback = Some(estimation(rules)),
-            Basis::Text(rules) => request.estimation = Some(estimation(rules)),
-        }
+        compat::ask_for_fallback(&mut request);
 
         // The body that comes with a scheduler's token ids has no prompt.
         let body = self
@@ -351,37 +264,24 @@ impl<'a, 's> Query<'a, 's> {
         (latest > now).then(|| latest.min(now + timeout))
     }
 
-    fn tracked(&self, response: v1::ScoreResponse) -> ScoredPrompt {
-        ScoredPrompt::tracked(response, &self.request.parsed)
-    }
-
-    fn untokenised(&self, text_match: TextMatch, reason: FallbackReason) -> ScoredPrompt {
-        ScoredPrompt {
-            fallback: Some(reason),
-            ..ScoredPrompt::estimated(text_match, self.request.parsed.bytes)
+    /// Set if only the text is compared. A scheduler's token ids are compared with events in any mode.
+    fn estimated_routing(&self) -> Option<&EstimatedRouting> {
+        match self.request.strategy() {
+            Strategy::Estimated(rules) if self.request.route.tokens.is_none() => Some(rules),
+            _ => None,
         }
     }
 
-    fn text_match(&self, response: v1::ScoreResponse, rules: &EstimatedRouting) -> TextMatch {
-        TextMatch::new(response, rules, &self.shortlist.compared_engines())
+    fn text_match(&self, response: v1::ScoreResponse) -> TextMatch {
+        // As a fallback, any match by text is better than none.
+        let rules = self
+            .estimated_routing()
+            .cloned()
+            .unwrap_or_else(|| EstimatedRouting {
+                threshold: 0.0,
+                ..Default::default()
+            });
+        let engines = self.shortlist.compared_engines();
+        TextMatch::new(response.endpoints, &self.request.hashes, rules, &engines)
     }
-}
-
-/// Any match by text is better than none.
-fn fallback_rules() -> EstimatedRouting {
-    EstimatedRouting {
-        threshold: 0.0,
-        ..Default::default()
-    }
-}
-
-/// Scorers compare token ids with estimated routes only inside a body.
-fn as_completion(tokens: &TokenPrompt, rules: &EstimatedRouting) -> Input {
-    let compared_bytes = rules.block_bytes as usize * rules.max_blocks as usize;
-    let (ids, _) = tokens.ids_le.as_chunks::<4>();
-    let compared = ids.iter().take(compared_bytes / size_of::<u32>());
-    let ids: Vec<_> = compared.copied().map(u32::from_le_bytes).collect();
-
-    let body = json!({"prompt": ids});
-    Input::Completion(body.to_string().into())
 }

@@ -8,8 +8,9 @@ use router_discovery::EstimatedRouting;
 use router_monitor::{Engine, EngineId};
 use router_openai::MEDIA_BYTES;
 
-use super::Holdings;
+use super::{Holdings, compat};
 use crate::memory::Placement;
+use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{BYTES_PER_TOKEN, ParsedRequest};
 use crate::{FallbackReason, Mode};
 
@@ -19,6 +20,9 @@ const TOKENS_OVERHEAD: usize = 65_536;
 
 /// Tokens that one byte of a body may stand for: a template may repeat it.
 const TOKENS_PER_BYTE: usize = 4;
+
+/// An older index has missed several of its store's heartbeats, and may lack a conversation's last turn.
+const CURRENT_AGE_MS_MAX: u64 = 3_000;
 
 pub(crate) struct ScoredPrompt {
     pub(crate) mode: Mode,
@@ -31,6 +35,8 @@ pub(crate) struct ScoredPrompt {
     pub(crate) holdings: Holdings,
     /// `holdings` cover this many leading tokens of the prompt.
     pub(crate) counted_tokens: u32,
+    /// Set while the scorer is behind a store: the clusters whose stores are all current.
+    pub(super) current_clusters: Option<Vec<String>>,
     /// The matches at peers, from their samples of keys. A row's cluster is the peer's name.
     pub(crate) peers: Vec<v1::EndpointScore>,
     /// Set where tokens are unknown, or the index of some engine is incomplete.
@@ -50,6 +56,7 @@ impl ScoredPrompt {
             prompt_tokens: guessed_tokens(bytes),
             holdings: Holdings::default(),
             counted_tokens: 0,
+            current_clusters: None,
             peers: Vec::new(),
             text_match: None,
             trace: v1::PrefixTrace::default(),
@@ -88,6 +95,7 @@ impl ScoredPrompt {
         };
 
         Self {
+            current_clusters: current_clusters(&response),
             prompt_tokens,
             counted_tokens,
             holdings: Holdings::new(response.endpoints, response.route_keys)
@@ -118,6 +126,13 @@ impl ScoredPrompt {
         }
     }
 
+    /// Whether the scorer had the newest events of a row's store.
+    pub(crate) fn is_current(&self, row: &v1::EndpointScore) -> bool {
+        self.current_clusters
+            .as_ref()
+            .is_none_or(|current| current.contains(&row.cluster))
+    }
+
     /// Whether the whole prompt was compared by its tokens.
     pub(crate) fn is_exact(&self) -> bool {
         self.mode == Mode::Tracking && self.fallback.is_none()
@@ -136,51 +151,56 @@ impl ScoredPrompt {
     }
 }
 
+fn current_clusters(response: &v1::ScoreResponse) -> Option<Vec<String>> {
+    let behind = || {
+        response
+            .stores
+            .iter()
+            .filter(|store| store.age_ms > CURRENT_AGE_MS_MAX)
+    };
+    if response.age_ms <= CURRENT_AGE_MS_MAX && behind().next().is_none() {
+        return None;
+    }
+
+    let clusters = response.stores.iter().map(|store| &store.cluster);
+    let current = clusters.filter(|cluster| behind().all(|store| store.cluster != **cluster));
+    Some(current.cloned().collect())
+}
+
 /// The endpoints that were sent the same text before, by estimated routes.
 pub(crate) struct TextMatch {
     pub(crate) rules: EstimatedRouting,
     pub(crate) holdings: Holdings,
-    /// Whole blocks of the text.
-    blocks: u32,
-    /// The largest share of them that an eligible endpoint has seen.
+    /// The largest share of the text that an eligible endpoint has seen.
     best_share: f64,
 }
 
 impl TextMatch {
     pub(super) fn new(
-        response: v1::ScoreResponse,
-        rules: &EstimatedRouting,
+        mut rows: Vec<v1::EndpointScore>,
+        hashes: &PromptHashes,
+        rules: EstimatedRouting,
         eligible: &[&Arc<Engine>],
     ) -> Self {
+        rows.retain(compat::is_by_text_keys);
         let mut text_match = Self {
-            rules: rules.clone(),
-            holdings: Holdings::new(response.endpoints, response.route_keys),
-            blocks: response.prompt_blocks,
+            rules,
+            holdings: Holdings::new(rows, Vec::new()),
             best_share: 0.0,
         };
 
         for engine in eligible {
-            let share = text_match.share(Placement::whole(engine.candidate_id()));
+            let share = text_match.share(Placement::whole(engine.candidate_id()), hashes);
             text_match.best_share = text_match.best_share.max(share);
         }
         text_match
     }
 
-    /// Makes shares comparable with those by tokens, where only the beginning of a prompt of `bytes`
-    /// was looked up.
-    pub(super) fn of_whole_prompt(mut self, bytes: usize) -> Self {
-        if self.blocks >= self.rules.max_blocks {
-            let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-            self.blocks = self.blocks.max(bytes / self.rules.block_bytes.max(1));
-        }
-        self
-    }
-
     /// The share of the text that an endpoint has seen.
-    pub(crate) fn share(&self, placement: Placement) -> f64 {
+    pub(crate) fn share(&self, placement: Placement, hashes: &PromptHashes) -> f64 {
         let row = self.holdings.of(placement);
-        let matched = row.map_or(0, |row| row.matched_blocks);
-        (f64::from(matched) / f64::from(self.blocks.max(1))).min(1.0)
+        let keys = row.map_or(0, |row| row.matched_blocks as usize);
+        hashes.share_of(keys.min(hashes.prefixes.len()))
     }
 }
 

@@ -39,6 +39,8 @@ pub(super) struct Part {
     number: u16,
     /// Its end gets a checkpoint, however many there are.
     is_required: bool,
+    /// A client without a list of turns appends to this part: a plain text, or a chat's first turn.
+    pub(super) may_grow: bool,
 }
 
 impl Part {
@@ -48,6 +50,7 @@ impl Part {
         kind: PromptPart::Text,
         number: 0,
         is_required: true,
+        may_grow: true,
     };
 
     /// The parts of the body's member that lies at `member`.
@@ -60,6 +63,7 @@ impl Part {
             return vec![Self {
                 end: member.end,
                 kind: if is_messages { PromptPart::Text } else { kind },
+                may_grow: is_messages,
                 ..Self::WHOLE
             }];
         }
@@ -89,6 +93,7 @@ impl Part {
                 number as u16
             },
             is_required: number == system_messages || number + last_required > ends.len(),
+            may_grow: is_messages && number == system_messages + 1,
         };
         ends.iter().zip(1..).map(part).collect()
     }

@@ -2,6 +2,17 @@
 //!
 //! The JSON is hashed as the client wrote it, in the order tools, system text, messages. Model,
 //! adapter and salt come first, because engines keep their caches apart.
+//!
+//! The hashes of the prefixes are the prompt's *text keys*. The picker's memory, estimated routes and the
+//! live view all use them. A prefix ends at each of these cuts:
+//!
+//! | cut | finds |
+//! |---|---|
+//! | steps, each an eighth longer than the one before | a shared prefix that ends anywhere |
+//! | the end of each tool and message | the system prompt, and a chat's previous turn |
+//! | fine steps, within a plain text or a chat's first turn | the previous turn of a text that grows |
+//!
+//! A cut depends only on the text before it, so prompts that begin alike begin with the same keys.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -21,8 +32,16 @@ use router_openai::{Member, Turn};
 /// Shorter prefixes are not hashed.
 const PREFIX_BYTES_MIN: usize = 256;
 
-/// Each hashed prefix is longer than the one before by 1 / `STEP_PARTS`.
+/// Each step is longer than the one before by 1 / `STEP_PARTS`.
 pub(crate) const STEP_PARTS: usize = 8;
+
+/// A step has up to so many fine steps, each of at least so many bytes.
+const FINE_STEPS_MAX: usize = 32;
+const FINE_STEP_BYTES_MIN: usize = 512;
+
+/// The end of a message gets no key within one part in so many after the last key. That keeps a
+/// prompt of tiny messages below the number of keys that a scorer takes.
+const MESSAGE_PARTS: usize = 1024;
 
 /// A long prefix doubles in this many steps.
 const STEPS_PER_DOUBLING: usize = 6;
@@ -50,8 +69,12 @@ pub fn names_conversation(header: &str) -> bool {
 
 #[derive(Debug, Default)]
 pub(crate) struct PromptHashes {
-    /// Shortest first, and the whole prompt last: about 80 for 4 MiB.
+    /// Shortest first, and the whole prompt last.
     pub(crate) prefixes: Vec<PrefixHash>,
+    /// Those of them that end at a step: about 80 for 4 MiB.
+    pub(crate) steps: Vec<PrefixHash>,
+    pub(crate) keys_before_first_turn: usize,
+    pub(crate) keys_before_last_part: usize,
     /// The client's name for the conversation, within its model, salt and tenant.
     pub(crate) id: Option<u64>,
     /// The same for all turns of a conversation, on every picker: `id`, else the hash of the
@@ -95,20 +118,44 @@ impl PromptHashes {
             .text()
             .is_some_and(|(_, fields)| fields.turns.iter().any(|turn| turn.is_from_user));
 
-        let (prefixes, checkpoints) = hasher.finish();
+        hasher.end_prefix_after(0);
         Self {
-            prefixes,
+            prefixes: hasher.prefixes,
+            steps: hasher.steps,
+            keys_before_first_turn: hasher.keys_before_first_turn,
+            keys_before_last_part: hasher.keys_before_last_part,
             id,
             conversation: id.or(opening).map(ConversationHash),
             chat_opening: opening.filter(|_| is_chat),
-            checkpoints,
+            checkpoints: hasher.checkpoints.finish(),
         }
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = u64> {
+        self.prefixes.iter().map(|prefix| prefix.hash)
+    }
+
+    /// The longest keys that a next turn has if it replaces the last message, extends it, or adds another. The
+    /// whole prompt's key is not among them, because it covers the JSON's closing bracket.
+    pub(crate) fn last_keys(&self) -> Option<[u64; 3]> {
+        let last = self.prefixes.len().checked_sub(2)?;
+        let positions = [
+            self.keys_before_last_part.saturating_sub(1),
+            last.saturating_sub(1),
+            last,
+        ];
+        Some(positions.map(|position| self.prefixes[position].hash))
+    }
+
+    /// The share of a chat that comes before its first turn: the tools and the system prompt.
+    pub(crate) fn system_share(&self) -> Option<f64> {
+        self.chat_opening
+            .map(|_| self.share_of(self.keys_before_first_turn))
     }
 
     /// Lengths are not remembered: they come from the prompt that is compared with these hashes.
     pub(crate) fn to_remember(&self) -> Vec<u64> {
-        let prefixes = self.prefixes.iter().map(|prefix| prefix.hash);
-        prefixes
+        self.keys()
             .chain(self.conversation.map(|hash| hash.0))
             .collect()
     }
@@ -120,9 +167,9 @@ impl PromptHashes {
         }
 
         // A plain text does not show where its shared part ends. This prefix covers at least about half
-        // of it, so a growing text moves only when it has doubled. The last prefix changes with each turn.
-        let step = self.prefixes.len().checked_sub(2)?;
-        Some(self.prefixes[step - step % STEPS_PER_DOUBLING].hash)
+        // of it, so a growing text moves only when it has doubled.
+        let step = self.steps.len().checked_sub(1)?;
+        Some(self.steps[step - step % STEPS_PER_DOUBLING].hash)
     }
 
     /// The same for all tries of one request, on every picker.
@@ -131,10 +178,10 @@ impl PromptHashes {
         RequestHash(stable_hash(&(self.conversation, whole)))
     }
 
-    /// The hash of the longest prefix that covers at most this share of the prompt; 0 if there is none.
+    /// The hash of the longest step that covers at most this share of the prompt; 0 if there is none.
     pub(crate) fn hash_within(&self, share: f64) -> u64 {
         let bytes = self.prefixes.last().map_or(0, |whole| whole.bytes) as f64 * share;
-        let mut longest_first = self.prefixes.iter().rev();
+        let mut longest_first = self.steps.iter().rev();
         let within = longest_first.find(|prefix| prefix.bytes as f64 <= bytes);
         within.map_or(0, |prefix| prefix.hash)
     }
@@ -206,6 +253,9 @@ struct PrefixHasher {
     /// The length of the prompt so far.
     bytes: usize,
     prefixes: Vec<PrefixHash>,
+    steps: Vec<PrefixHash>,
+    keys_before_first_turn: usize,
+    keys_before_last_part: usize,
     checkpoints: Checkpoints,
 }
 
@@ -272,60 +322,70 @@ impl PrefixHasher {
             }
         }
 
-        self.add_text(&without(body, from..range.end, ignored));
+        self.add_text(&without(body, from..range.end, ignored), false);
     }
 
     fn add_part(&mut self, text: &[u8], part: Part) {
+        self.keys_before_last_part = self.prefixes.len();
+        if part.may_grow {
+            self.keys_before_first_turn = self.prefixes.len();
+        }
+
         let mut from = 0;
         for cut in Part::cuts(text, self.bytes).chain([text.len()]) {
-            self.add_text(&text[from..cut]);
+            self.add_text(&text[from..cut], part.may_grow);
 
             // A part with checkpoints inside always gets one at its end.
             let ends_part = cut == text.len();
             if !ends_part || from > 0 || self.checkpoints.wants_end(part, self.bytes) {
-                let prefix = PrefixHash {
-                    bytes: self.bytes,
-                    hash: self.state.digest(),
-                };
+                let prefix = self.prefix();
                 self.checkpoints.add(part, &text[..cut], ends_part, prefix);
             }
             from = cut;
         }
+        self.end_prefix_after(self.bytes / MESSAGE_PARTS);
     }
 
-    fn add_text(&mut self, mut text: &[u8]) {
+    fn add_text(&mut self, mut text: &[u8], has_fine_steps: bool) {
         while !text.is_empty() {
-            let last_end = self.prefixes.last().map_or(0, |prefix| prefix.bytes);
-            let next_end = last_end + PREFIX_BYTES_MIN.max(last_end / STEP_PARTS);
+            let step_start = self.steps.last().map_or(0, |step| step.bytes);
+            let step_bytes = PREFIX_BYTES_MIN.max(step_start / STEP_PARTS);
+            let step_end = step_start + step_bytes;
 
-            let (piece, rest) = text.split_at(text.len().min(next_end - self.bytes));
+            let mut cut = step_end;
+            if has_fine_steps {
+                let fine_steps = (step_bytes / FINE_STEP_BYTES_MIN).clamp(1, FINE_STEPS_MAX);
+                let within =
+                    (self.bytes + 1 - step_start).next_multiple_of(step_bytes.div_ceil(fine_steps));
+                cut = cut.min(step_start + within);
+            }
+
+            let (piece, rest) = text.split_at(text.len().min(cut - self.bytes));
             self.state.update(piece);
             self.bytes += piece.len();
             text = rest;
 
-            if self.bytes == next_end {
-                self.end_prefix();
+            if self.bytes == cut {
+                let prefix = self.prefix();
+                self.prefixes.push(prefix);
+                self.steps.extend((cut == step_end).then_some(prefix));
             }
         }
     }
 
-    fn end_prefix(&mut self) {
-        self.prefixes.push(PrefixHash {
-            bytes: self.bytes,
-            hash: self.state.digest(),
-        });
+    /// Makes a key here, if there is one before and more than `distance` bytes lie between them.
+    fn end_prefix_after(&mut self, distance: usize) {
+        let is_far = |last: &PrefixHash| self.bytes - last.bytes > distance;
+        if self.prefixes.last().is_some_and(is_far) {
+            self.prefixes.push(self.prefix());
+        }
     }
 
-    /// The prefixes, and the packed checkpoints.
-    fn finish(mut self) -> (Vec<PrefixHash>, Bytes) {
-        if self
-            .prefixes
-            .last()
-            .is_some_and(|last| last.bytes < self.bytes)
-        {
-            self.end_prefix();
+    fn prefix(&self) -> PrefixHash {
+        PrefixHash {
+            bytes: self.bytes,
+            hash: self.state.digest(),
         }
-        (self.prefixes, self.checkpoints.finish())
     }
 }
 

@@ -5,7 +5,7 @@ use router_decision::RequestEvent;
 use router_discovery::{EstimatedRouting, Strategy};
 
 use crate::eventually;
-use crate::pool::{Picker, chat, patient, pool, post};
+use crate::pool::{Picker, new_chat, patient, pool, post};
 use crate::scorer_double::{Does, ScorerDouble};
 
 const A: &str = "10.0.0.1:8000";
@@ -15,7 +15,6 @@ fn matched(address: &str, blocks: u32) -> v1::EndpointScore {
     v1::EndpointScore {
         address: address.to_owned(),
         matched_blocks: blocks,
-        block_size: 64,
         profile: v1::Profile::Text.into(),
         trust: v1::Trust::Estimated.into(),
         ..Default::default()
@@ -25,12 +24,6 @@ fn matched(address: &str, blocks: u32) -> v1::EndpointScore {
 fn answer(endpoints: Vec<v1::EndpointScore>) -> Does {
     Does::Answer(Box::new(v1::ScoreResponse {
         endpoints,
-        prompt_blocks: 100,
-        route_keys: vec![v1::RouteKeys {
-            profile: v1::Profile::Text.into(),
-            block_size: 64,
-            keys: (0..100).collect(),
-        }],
         ..Default::default()
     }))
 }
@@ -42,31 +35,35 @@ async fn picker(scorer: &ScorerDouble) -> Picker {
 
 #[tokio::test]
 async fn above_the_threshold_the_longest_match_is_picked_and_recorded() {
-    let scorer = ScorerDouble::start(answer(vec![matched(B, 54), matched(A, 20)])).await;
+    let scorer = ScorerDouble::start(answer(vec![matched(B, 5), matched(A, 2)])).await;
     let picker = picker(&scorer).await;
     for _ in 0..20 {
-        assert_eq!(picker.first(chat()).await, B);
+        assert_eq!(picker.first(new_chat()).await, B);
     }
     assert_eq!(picker.decider.stats().prefix_routed.get(), 20);
-    let estimation = scorer.asked()[0].estimation.unwrap();
-    assert_eq!((estimation.block_bytes, estimation.max_blocks), (64, 4096));
+    assert!(scorer.asked()[0].estimation.is_some());
     eventually("records", || scorer.recorded().len() == 20).await;
     let record = &scorer.recorded()[0];
     assert_eq!(record.address, B);
+    let mut asked_keys = scorer
+        .asked()
+        .into_iter()
+        .filter_map(|query| query.text_keys);
+    assert!(asked_keys.any(|asked| asked.keys == record.keys));
     assert_eq!(record.kind, i32::from(v1::RouteKind::Estimated));
     assert_eq!(
         (record.keys.len(), record.lifetime_ms, record.capacity),
-        (100, 0, 31_250)
+        (8, 0, 31_250)
     );
 }
 
 #[tokio::test]
 async fn at_the_threshold_load_decides_and_the_route_is_recorded_all_the_same() {
-    let scorer = ScorerDouble::start(answer(vec![matched(B, 50)])).await;
+    let scorer = ScorerDouble::start(answer(vec![matched(B, 4)])).await;
     let picker = picker(&scorer).await;
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..64 {
-        seen.insert(picker.first(chat()).await);
+        seen.insert(picker.first(new_chat()).await);
     }
     assert_eq!(seen.len(), 2, "both are as good");
     assert_eq!(picker.decider.stats().prefix_routed.get(), 0);
@@ -95,10 +92,10 @@ async fn a_prompt_shorter_than_a_block_goes_by_load() {
 
 #[tokio::test]
 async fn a_route_is_recorded_once_and_for_the_engine_that_answers() {
-    let scorer = ScorerDouble::start(answer(vec![matched(B, 90)])).await;
+    let scorer = ScorerDouble::start(answer(vec![matched(B, 7)])).await;
     let picker = picker(&scorer).await;
     let sent = async || {
-        let mut observer = picker.route(chat()).await.ok().unwrap().observer;
+        let mut observer = picker.route(new_chat()).await.ok().unwrap().observer;
         observer.on(RequestEvent::Sending {
             engine: &picker.engine(B),
             names_rank: false,
@@ -108,7 +105,7 @@ async fn a_route_is_recorded_once_and_for_the_engine_that_answers() {
     // A client leaves the gateway, the engine refuses, and a client leaves Envoy.
     drop(sent().await);
     sent().await.on(RequestEvent::Responded(429));
-    picker.first(chat()).await;
+    picker.first(new_chat()).await;
     let mut retried = sent().await;
     retried.on(RequestEvent::Sending {
         engine: &picker.engine(A),
@@ -120,5 +117,18 @@ async fn a_route_is_recorded_once_and_for_the_engine_that_answers() {
     eventually("a record", || !scorer.recorded().is_empty()).await;
     let recorded = scorer.recorded().into_iter();
     let recorded: Vec<_> = recorded.map(|it| (it.address, it.keys.len())).collect();
-    assert_eq!(recorded, [(A.to_owned(), 100)]);
+    assert_eq!(recorded, [(A.to_owned(), 8)]);
+}
+
+#[tokio::test]
+async fn blocks_that_an_older_scorer_has_cut_are_not_taken_for_text_keys() {
+    let own_blocks = v1::EndpointScore {
+        block_size: 64,
+        ..matched(B, 8)
+    };
+    let scorer = ScorerDouble::start(answer(vec![own_blocks])).await;
+
+    let routed = picker(&scorer).await.route(new_chat()).await.unwrap();
+
+    assert_eq!(routed.observer.explanation().reusable_tokens, [0]);
 }

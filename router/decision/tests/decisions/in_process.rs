@@ -229,7 +229,7 @@ async fn its_failures_are_those_of_any_scorer() {
     let own = OwnScorer::new(Does::Silent);
     let scorers = Scorers::in_process(Arc::clone(&own) as _, &PickerSettings::default());
     assert_eq!(reason(&scorers, Duration::from_millis(20)).await, "late");
-    *own.does.lock().unwrap() = Does::OrByText(Box::new(Does::Silent), Box::default());
+    *own.does.lock().unwrap() = Does::Wait(Arc::default(), Box::default());
     assert_eq!(reason(&scorers, LIMIT).await, "internal", "a panic");
     *own.does.lock().unwrap() = Does::Fail(tonic::Code::Unavailable);
     assert_eq!(reason(&scorers, LIMIT).await, "unavailable");
@@ -246,31 +246,4 @@ async fn it_takes_records() {
     scorers.record(v1::RecordRouteRequest::default());
     eventually("a record", || scorers.stats().recorded.get() == 1).await;
     assert_eq!(own.recorded.lock().unwrap().len(), 1);
-}
-
-#[tokio::test]
-async fn a_lone_picker_without_events_asks_only_for_tokens_where_models_differ() {
-    let (own, picker) = picker();
-    *own.does.lock().unwrap() = Does::Answer(Box::new(v1::ScoreResponse {
-        prompt_tokens: 1000,
-        unknown_candidates: ENGINES.map(str::to_owned).into(),
-        ..Default::default()
-    }));
-    for _ in 0..100 {
-        picker.first(completion("hi")).await;
-    }
-    own.asked.lock().unwrap().clear();
-
-    for number in 0..10 {
-        let prompt = format!("{number} ").repeat(1000);
-        let mut routed = picker.route(completion(&prompt)).await.ok().unwrap();
-        routed.observer.on(RequestEvent::Progressed);
-        let engine = routed.endpoints[0].to_string();
-        drop(routed);
-        assert_eq!(picker.first(completion(&(prompt + "more"))).await, engine);
-    }
-
-    let asked = own.asked.lock().unwrap();
-    assert_eq!(asked.len(), 20);
-    assert!(asked.iter().all(|(query, _)| query.fallback.is_none()));
 }

@@ -6,7 +6,7 @@ use router_decision::{RequestEvent, TokenPrompt};
 use router_monitor::EngineLoad;
 
 use crate::eventually;
-use crate::pool::{chat, post, row, rows};
+use crate::pool::{new_chat, post, row, rows};
 use crate::scorer_double::{Does, ScorerDouble};
 use crate::tracking::{answering, precise, seen_by_b};
 
@@ -32,12 +32,13 @@ fn linking(blocks: u32) -> v1::EndpointScore {
     of_b(Trust::Partial, LearningPhase::Linking, blocks)
 }
 
-/// Another picker has sent nine tenths of the text to B, which only a query by text finds.
+/// Another picker has sent seven eighths of the text to B.
 fn sent_to_b(mut by_tokens: v1::ScoreResponse) -> Does {
-    let mut by_text = seen_by_b(90);
+    let mut by_text = seen_by_b(7);
     by_text.unlisted_blocks = Some(0);
     by_tokens.unlisted_blocks = Some(0);
-    Does::OrByText(Box::new(Does::Answer(Box::new(by_tokens))), by_text)
+    by_tokens.by_text = Some(by_text);
+    Does::Answer(Box::new(by_tokens))
 }
 
 async fn estimated_route(scorer: &ScorerDouble) -> v1::RecordRouteRequest {
@@ -50,7 +51,7 @@ async fn estimated_route(scorer: &ScorerDouble) -> v1::RecordRouteRequest {
 }
 
 #[tokio::test]
-async fn estimates_are_asked_for_and_count_unless_the_index_is_complete() {
+async fn estimates_count_unless_the_index_is_complete() {
     for (trust, phase, is_complete) in [
         (Trust::Exact, LearningPhase::Unspecified, true),
         (Trust::Partial, LearningPhase::Done, true),
@@ -63,9 +64,9 @@ async fn estimates_are_asked_for_and_count_unless_the_index_is_complete() {
     ] {
         let answer = rows(vec![exact(A, 10), of_b(trust, phase, 0)]);
         let scorer = ScorerDouble::start(sent_to_b(answer)).await;
-        let chosen = precise(&scorer, &[A, B]).first(chat()).await;
+        let chosen = precise(&scorer, &[A, B]).first(new_chat()).await;
 
-        let expected = if is_complete { (A, 1) } else { (B, 2) };
+        let expected = if is_complete { (A, 1) } else { (B, 1) };
         assert_eq!(
             (&*chosen, scorer.asked().len()),
             expected,
@@ -86,7 +87,7 @@ async fn an_engine_that_has_published_nothing_gets_estimated_routes() {
     sample.ranks = vec![(3, Load::default())];
     picker.engine(B).sampled(sample);
 
-    assert_eq!(picker.first(chat()).await, B);
+    assert_eq!(picker.first(new_chat()).await, B);
     let route = estimated_route(&scorer).await;
     assert_eq!((&*route.address, route.rank), (B, 3));
 }
@@ -118,11 +119,11 @@ async fn a_request_that_sglang_may_cache_apart_tests_no_tokenizer() {
 #[tokio::test]
 async fn estimates_do_not_blur_the_prediction_behind_a_linked_prefix() {
     let mut answer = rows(vec![exact(A, 30), linking(20)]);
-    answer.by_text = Some(seen_by_b(90));
+    answer.by_text = Some(seen_by_b(7));
     let scorer = answering(answer).await;
     let picker = precise(&scorer, &[A, B]);
 
-    let routed = picker.route(chat()).await.ok().unwrap();
+    let routed = picker.route(new_chat()).await.ok().unwrap();
     assert_eq!(routed.endpoints, [picker.engine(B)]);
     assert_eq!(routed.observer.explanation().reusable_tokens, [320]);
     assert_eq!(scorer.asked().len(), 1);
@@ -140,7 +141,7 @@ async fn a_complete_engine_gets_no_estimated_route_but_its_fallback_does() {
     let picker = precise(&scorer, &[A, B]);
 
     for tried in [&[A][..], &[A, B][..]] {
-        let mut observer = picker.route(chat()).await.ok().unwrap().observer;
+        let mut observer = picker.route(new_chat()).await.ok().unwrap().observer;
         for address in tried {
             observer.on(RequestEvent::Sending {
                 engine: &picker.engine(address),
@@ -159,33 +160,33 @@ async fn the_rank_that_was_sent_the_text_is_named() {
         rank: 1,
         ..linking(0)
     };
-    let mut by_text = seen_by_b(90);
+    let mut by_text = seen_by_b(7);
     by_text.endpoints[0].rank = 1;
     let mut answer = rows(vec![linking(0), second_rank]);
     answer.by_text = Some(by_text);
     let scorer = answering(answer).await;
     let picker = precise(&scorer, &[A, B]);
 
-    assert_eq!(picker.first(chat()).await, B);
+    assert_eq!(picker.first(new_chat()).await, B);
     assert_eq!(estimated_route(&scorer).await.rank, 1);
 }
 
 #[tokio::test]
-async fn token_ids_are_compared_as_a_completion_with_their_salt() {
+async fn token_ids_are_compared_with_events_and_estimates_in_one_query() {
     let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 10), linking(0)]))).await;
-    let mut request = chat();
+    let mut request = post("/v1/completions", r#"{"model":"m"}"#);
     request.tokens = Some(TokenPrompt {
-        ids_le: vec![7, 0, 0, 0, 0, 1, 0, 0].into(),
+        ids_le: [7, 0, 0, 0].repeat(512).into(),
         cache_salt: Some("s".to_owned()),
     });
     assert_eq!(precise(&scorer, &[A, B]).first(request).await, B);
 
-    assert_eq!(scorer.asked()[1].cache_salt(), "s");
-    let Some(v1::score_request::Input::Completion(body)) = scorer.asked().remove(1).input else {
-        panic!("no completion");
+    let [query] = &scorer.asked()[..] else {
+        panic!("not one query");
     };
-    let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
-    assert_eq!(body, serde_json::json!({"prompt": [7, 256]}));
+    assert_eq!(query.cache_salt(), "s");
+    assert_eq!(query.text_keys.as_ref().unwrap().keys.len(), 8);
+    assert!(query.fallback.is_none(), "scorers refuse it with token ids");
 }
 
 #[tokio::test]
@@ -194,10 +195,10 @@ async fn a_large_pool_finds_an_incomplete_engine_that_is_not_drawn() {
     let addresses = Vec::from_iter(addresses.iter().map(String::as_str));
     let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 62), linking(0)]))).await;
     let picker = precise(&scorer, &addresses);
-    picker.first(chat()).await;
+    picker.first(new_chat()).await;
 
     scorer.does(sent_to_b(rows(vec![exact(A, 10)])));
-    assert_eq!(picker.first(chat()).await, B);
+    assert_eq!(picker.first(new_chat()).await, B);
 
     let last = scorer.asked().pop().unwrap();
     assert!(last.estimation.is_none() && last.candidates.contains(&B.to_owned()));
@@ -210,24 +211,22 @@ async fn a_sure_match_of_three_quarters_beats_a_doubtful_whole() {
         let mut answer = rows(vec![ghost.clone(), exact(A, 46)]);
         answer.by_text = Some(seen_by_b(sent_blocks));
         let scorer = answering(answer).await;
-        assert_eq!(precise(&scorer, &[A, B]).first(chat()).await, expected);
+        assert_eq!(precise(&scorer, &[A, B]).first(new_chat()).await, expected);
     }
 }
 
 #[tokio::test]
 async fn a_bound_counts_in_full_and_is_reported_as_an_estimate() {
-    for (trust, reason, queries) in [
-        (Trust::Suspect, v1::TrustReason::UpperBound, 1),
-        // A lower bound needs the estimates too.
-        (Trust::Partial, v1::TrustReason::WholeBlocks, 2),
+    for (trust, reason) in [
+        (Trust::Suspect, v1::TrustReason::UpperBound),
+        (Trust::Partial, v1::TrustReason::WholeBlocks),
     ] {
         let mut bound = of_b(trust, LearningPhase::Unspecified, 60);
         bound.set_trust_reason(reason);
         let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 40), bound.clone()]))).await;
         let picker = precise(&scorer, &[A, B]);
 
-        assert_eq!(picker.first(chat()).await, B);
-        assert_eq!(scorer.asked().len(), queries);
+        assert_eq!(picker.first(new_chat()).await, B);
 
         eventually("a report", || scorer.last_decision().is_some()).await;
         let decision = scorer.last_decision().unwrap();

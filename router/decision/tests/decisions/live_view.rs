@@ -73,7 +73,7 @@ fn picker(hub: &Arc<Hub>) -> Picker {
     )
 }
 
-fn in_flight(picker: &Picker) -> u32 {
+pub(crate) fn in_flight(picker: &Picker) -> u32 {
     let requests_at = picker.decider.in_flight();
     let roster = picker.engines.current();
     roster.all().map(|engine| requests_at(engine)).sum()

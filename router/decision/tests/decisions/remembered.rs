@@ -63,8 +63,12 @@ async fn conversations_stay_while_scorers_are_away() {
 
 #[tokio::test]
 async fn only_an_index_that_has_everything_sends_a_conversation_elsewhere() {
-    let cases = [(v1::Trust::Exact, false), (v1::Trust::Partial, true)];
-    for (trust, stays) in cases {
+    let cases = [
+        (v1::Trust::Exact, 0, false),
+        (v1::Trust::Exact, 5_000, true),
+        (v1::Trust::Partial, 0, true),
+    ];
+    for (trust, age_ms, stays) in cases {
         let scorer = ScorerDouble::start(Does::Answer(Box::new(rows(Vec::new())))).await;
         let settings = PickerSettings {
             speculation: Duration::from_millis(1),
@@ -79,8 +83,7 @@ async fn only_an_index_that_has_everything_sends_a_conversation_elsewhere() {
             ..row(address, 0, blocks)
         };
         let held = rows(vec![with_trust(other, 10), with_trust(&first, 0)]);
-        let by_tokens = Box::new(Does::Answer(Box::new(held)));
-        scorer.does(Does::OrByText(by_tokens, Box::default()));
+        scorer.does(Does::Answer(Box::new(v1::ScoreResponse { age_ms, ..held })));
         tokio::time::sleep(Duration::from_millis(5)).await;
         assert_eq!(turn(&picker, 0, 1).await == first, stays, "{trust:?}");
     }

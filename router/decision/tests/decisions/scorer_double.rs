@@ -20,8 +20,6 @@ pub(crate) enum Does {
     Answer(Box<v1::ScoreResponse>),
     /// Refuses.
     Fail(Code),
-    /// Does the first, but answers the second to questions by text.
-    OrByText(Box<Does>, Box<v1::ScoreResponse>),
     /// Never answers.
     Silent,
     /// Answers this when told to.
@@ -146,7 +144,6 @@ async fn act(does: Does) -> Result<v1::ScoreResponse, Status> {
             told.notified().await;
             Ok(*answer)
         }
-        Does::OrByText(does, _) => Box::pin(act(*does)).await,
     }
 }
 
@@ -158,13 +155,8 @@ impl Scorer for Service {
     ) -> Result<Response<v1::ScoreResponse>, Status> {
         let does = {
             let mut state = self.0.lock().unwrap();
-            let request = request.into_inner();
-            let by_text = request.estimation.is_some();
-            state.asked.push(request);
-            match state.does.clone() {
-                Does::OrByText(_, answer) if by_text => Does::Answer(answer),
-                does => does,
-            }
+            state.asked.push(request.into_inner());
+            state.does.clone()
         };
         act(does).await.map(Response::new)
     }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use crate::eventually;
-use crate::pool::{Picker, chat, fallbacks, patient, pool, post, row, rows};
+use crate::pool::{Picker, chat, fallbacks, new_chat, patient, pool, post, row, rows};
 use crate::scorer_double::{Does, ScorerDouble};
 
 const A: &str = "10.0.0.1:8000";
@@ -141,13 +141,13 @@ async fn a_subset_holds_whoever_has_the_prefix() {
 #[tokio::test]
 async fn without_an_answer_load_decides_and_the_reason_is_counted() {
     let cases = [
-        (Does::Fail(Code::NotFound), "unknown_model", 2),
-        (Does::Fail(Code::InvalidArgument), "refused", 2),
-        (Does::Fail(Code::FailedPrecondition), "not_configured", 2),
-        (Does::Fail(Code::Unavailable), "unavailable", 1),
-        (Does::Silent, "late", 1),
+        (Does::Fail(Code::NotFound), "unknown_model"),
+        (Does::Fail(Code::InvalidArgument), "refused"),
+        (Does::Fail(Code::FailedPrecondition), "not_configured"),
+        (Does::Fail(Code::Unavailable), "unavailable"),
+        (Does::Silent, "late"),
     ];
-    for (does, reason, questions) in cases {
+    for (does, reason) in cases {
         let options = match does {
             Does::Silent => PickerSettings::default(),
             _ => patient(),
@@ -159,40 +159,35 @@ async fn without_an_answer_load_decides_and_the_reason_is_counted() {
         assert_eq!(fallbacks(&picker, reason), 1, "{reason}");
         let stats = picker.decider.stats();
         assert_eq!(stats.modes[Mode::Fallback as usize].get(), 1);
-        // A scorer that cannot tokenise a prompt may still match its text.
-        assert_eq!(scorer.asked().len(), questions, "{reason}");
+        assert_eq!(scorer.asked().len(), 1, "{reason}");
     }
 }
 
-/// An answer by text, with B's matches out of 100 blocks.
-pub(crate) fn seen_by_b(blocks: u32) -> Box<v1::ScoreResponse> {
+/// An answer by text, in which B has up to so many of the prompt's keys.
+pub(crate) fn seen_by_b(keys: u32) -> Box<v1::ScoreResponse> {
     let known = v1::EndpointScore {
         address: B.to_owned(),
-        matched_blocks: blocks,
-        block_size: 64,
+        matched_blocks: keys,
         profile: v1::Profile::Text.into(),
         ..Default::default()
     };
     Box::new(v1::ScoreResponse {
         endpoints: vec![known],
-        prompt_blocks: 100,
-        route_keys: vec![v1::RouteKeys {
-            profile: v1::Profile::Text.into(),
-            block_size: 64,
-            keys: (0..100).collect(),
-        }],
         ..Default::default()
     })
 }
 
 #[tokio::test]
 async fn a_prompt_without_tokens_goes_where_its_text_went() {
-    let refuses = Box::new(Does::Fail(Code::InvalidArgument));
-    let does = Does::OrByText(refuses, seen_by_b(1));
-    let scorer = ScorerDouble::start(does).await;
+    let mut answer = *seen_by_b(1);
+    answer.no_tokens = Some(v1::ScoreError {
+        code: Code::InvalidArgument.into(),
+        ..Default::default()
+    });
+    let scorer = answering(answer).await;
     let picker = precise(&scorer, &[A, B]);
     for _ in 0..20 {
-        assert_eq!(picker.first(chat()).await, B, "any match counts");
+        assert_eq!(picker.first(new_chat()).await, B, "any match counts");
     }
     let stats = picker.decider.stats();
     assert_eq!(stats.modes[Mode::Estimated as usize].get(), 20);
@@ -200,7 +195,7 @@ async fn a_prompt_without_tokens_goes_where_its_text_went() {
     eventually("records", || scorer.recorded().len() == 20).await;
     let record = &scorer.recorded()[0];
     assert_eq!(record.kind, i32::from(v1::RouteKind::Estimated));
-    assert_eq!((record.keys.len(), record.capacity), (100, 31_250));
+    assert_eq!((record.keys.len(), record.capacity), (8, 31_250));
 }
 
 #[tokio::test]
@@ -226,20 +221,20 @@ async fn a_scorer_that_falls_back_by_itself_is_asked_once() {
             assert_eq!(picker.first(long_chat()).await, B);
         }
         assert_eq!((fallbacks(&picker, reason), scorer.asked().len()), (10, 10));
-        assert_eq!(scorer.asked()[0].fallback.unwrap().block_bytes, 64);
+        assert!(scorer.asked()[0].fallback.is_some());
     }
 }
 
 /// Two hundred tokens are before a picture, of which the endpoints hold as much as their rows
-/// say. B has seen nine tenths of the text.
+/// say. B has seen the whole text.
 async fn picked_with_picture(rows_before: Vec<v1::EndpointScore>) -> (ScorerDouble, Picker) {
     let until_media = v1::ScoreResponse {
         prompt_tokens: 200,
         prompt_extent: v1::PromptExtent::UntilMedia.into(),
+        by_text: Some(seen_by_b(90)),
         ..rows(rows_before)
     };
-    let answers = Box::new(Does::Answer(Box::new(until_media)));
-    let scorer = ScorerDouble::start(Does::OrByText(answers, seen_by_b(90))).await;
+    let scorer = answering(until_media).await;
     let picker = precise(&scorer, &[A, B]);
     (scorer, picker)
 }
@@ -273,7 +268,7 @@ async fn text_behind_a_picture_counts_only_where_all_before_it_is_held() {
     assert_eq!(picker.first(long_chat()).await, A);
 }
 
-/// Both engines have the 4,000 tokens before a picture. B has seen nine tenths of the text.
+/// Both engines have the 4,000 tokens before a picture. B has seen the whole text.
 async fn scorer_with_text_before_picture() -> ScorerDouble {
     let holder = |address| v1::EndpointScore {
         score: 1.0,
@@ -412,4 +407,21 @@ async fn what_no_prompt_can_have_is_not_believed() {
     observer.finished(End::Complete, Some(usage));
     let predicted = picker.decider.stats().predictions.predicted_tokens.get();
     assert_eq!(predicted, 65_536 + 4 * bytes);
+}
+
+#[tokio::test]
+async fn speculative_route_gives_way_once_events_have_removed_its_blocks() {
+    for (past_tokens, expected) in [(0, A), (960, B)] {
+        let mut answer = rows(vec![row(A, 0, 60), row(B, 0, 10)]);
+        answer.endpoints[0].speculative_tokens = 960;
+        answer.endpoints[0].set_trust(v1::Trust::Exact);
+        answer.trace = Some(v1::PrefixTrace {
+            held_tokens: 160,
+            past_tokens,
+            ..Default::default()
+        });
+        let scorer = answering(answer).await;
+
+        assert_eq!(precise(&scorer, &[A, B]).first(new_chat()).await, expected);
+    }
 }

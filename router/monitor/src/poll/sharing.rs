@@ -75,7 +75,7 @@ impl Sharing {
 
 impl SampleExchange {
     /// The version of the encoding. Only pickers with the same one may exchange batches.
-    pub const FORMAT: u32 = 3;
+    pub const FORMAT: u32 = 4;
 
     /// `picker` differs between all pickers.
     #[must_use]
@@ -249,7 +249,9 @@ impl Engine {
             && is_identified
             && own_check.elapsed() < OWN_CHECK_INTERVAL
             && self.observe(|health, now| {
-                health.contact.is_heard() && health.progress.longest_wait(now) < LONG_WAIT
+                health.contact.is_heard()
+                    && health.tls_failure.is_none()
+                    && health.progress.longest_wait(now) < LONG_WAIT
             })
     }
 }

@@ -199,5 +199,5 @@ fn another_encoding_needs_another_format() {
     let mut sample = EngineLoad::of(Load::default());
     sample.ranks.push((1, sample.load));
     let bytes = postcard::to_stdvec(&sample).unwrap().len();
-    assert_eq!((SampleExchange::FORMAT, bytes), (3, 143));
+    assert_eq!((SampleExchange::FORMAT, bytes), (4, 144));
 }

@@ -134,6 +134,7 @@ impl ScoreJson<'_> {
             include_servable: self.include_servable,
             include_trace: false,
             fallback: None,
+            text_keys: None,
         })
     }
 }

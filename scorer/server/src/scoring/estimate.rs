@@ -74,7 +74,13 @@ impl Estimator<'_> {
         Ok(outcome)
     }
 
-    fn estimate_keys(&self, query: &ScoreQuery, block_bytes: u32, keys: &[BlockKey]) -> Outcome {
+    /// `block_bytes` is 0 for keys that the caller has made.
+    pub(super) fn estimate_keys(
+        &self,
+        query: &ScoreQuery,
+        block_bytes: u32,
+        keys: &[BlockKey],
+    ) -> Outcome {
         let view = View::of(self.replicas);
         let mut warnings = Warnings::default();
         view.warn(&mut warnings);
@@ -112,7 +118,7 @@ impl Estimator<'_> {
             // The prompt is shorter than a block, so nothing can match.
             outcome.rows.clear();
         }
-        if query.include_route_keys {
+        if query.include_route_keys && query.text_keys.is_none() {
             let mut lists = RouteKeyLists::default();
             lists.add(Profile::Text, block_bytes, keys);
             outcome.answer.route_keys = lists.into_lists();

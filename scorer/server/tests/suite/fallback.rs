@@ -2,10 +2,11 @@
 
 use proto_api::v1::{Profile, ScoreResponse};
 use proto_api::{Document, Estimation, Failure, FailureKind, Input, PromptExtent, ScoreQuery};
-use proto_model::Medium;
+use proto_model::{BlockKey, Medium};
 use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings};
 use serde_json::{Value, json};
 
+use crate::common::routes::Route;
 use crate::common::{World, publisher, recorded_model, space, stored, tokens};
 
 async fn world() -> World {
@@ -118,4 +119,78 @@ async fn candidates_without_events_get_their_estimate_in_the_same_call() {
         .publish(&publisher("10.0.0.1", 0), &space, blocks)
         .await;
     assert!(answer(&world, query).await.by_text.is_none());
+}
+
+#[tokio::test]
+async fn text_keys_find_their_routes_in_one_call_with_any_input() {
+    let world = world().await;
+    world
+        .record(&publisher("10.0.0.1", 0), Route::estimated(vec![1, 2, 3]))
+        .await;
+    let body = chat(&json!("hi"));
+    let estimation = ScoreQuery {
+        estimation: Some(Estimation::default()),
+        ..query("m", &body)
+    };
+
+    for (case, mut query, has_tokens) in [
+        ("a chat", query("m", &body), true),
+        (
+            "token ids",
+            ScoreQuery::new("m", Input::Tokens(tokens(1, 8))),
+            true,
+        ),
+        ("no tokenizer", query("bare", &body), false),
+        ("estimation", estimation, false),
+    ] {
+        query.candidates = vec!["10.0.0.1".parse().unwrap()];
+        query.text_keys = Some([1, 2, 9].map(BlockKey).into());
+
+        let mut by_text = answer(&world, query).await;
+        if has_tokens {
+            by_text = *by_text.by_text.expect(case);
+        }
+
+        let row = &by_text.endpoints[0];
+        assert_eq!((row.matched_blocks, row.block_size), (2, 0), "{case}");
+    }
+}
+
+#[tokio::test]
+async fn text_keys_are_looked_up_only_if_an_endpoint_may_lack_events() {
+    let world = world().await;
+    let space = space("m", None, 4);
+    let blocks = vec![stored(&space, &tokens(1, 4), Medium::Gpu)];
+    world
+        .publish(&publisher("10.0.0.1", 0), &space, blocks)
+        .await;
+    world
+        .record(&publisher("10.0.0.2", 0), Route::estimated(vec![1]))
+        .await;
+
+    for (candidates, best_holders, key, is_looked_up) in [
+        ("10.0.0.1", 0, 1, false),
+        ("10.0.0.1 10.0.0.2", 0, 1, true),
+        ("10.0.0.1 10.0.0.3", 0, 1, true),
+        ("10.0.0.1", 4, 1, true),
+        ("10.0.0.1", 4, 2, false),
+    ] {
+        let query = ScoreQuery {
+            candidates: candidates
+                .split(' ')
+                .map(|name| name.parse().unwrap())
+                .collect(),
+            best_holders,
+            text_keys: Some(vec![BlockKey(key)]),
+            ..query("m", &chat(&json!("hi")))
+        };
+
+        let by_text = answer(&world, query).await.by_text;
+
+        assert_eq!(
+            by_text.is_some(),
+            is_looked_up,
+            "{candidates}, {best_holders}, {key}"
+        );
+    }
 }

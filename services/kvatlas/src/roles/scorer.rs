@@ -210,11 +210,11 @@ impl ScorerRole {
         }
     }
 
-    /// The scorer's interface for a picker in this process. Without `has_own_store`, other pickers
-    /// may record routes in the same store.
-    pub(crate) fn in_process(&self, has_own_store: bool) -> Arc<dyn ScorerApi> {
+    /// The scorer's interface for a picker in this process. Unless the index is only in memory, it may
+    /// have the routes of other pickers and of earlier processes.
+    pub(crate) fn in_process(&self, is_index_in_memory: bool) -> Arc<dyn ScorerApi> {
         Arc::new(InProcess {
-            has_own_store,
+            is_index_in_memory,
             scorer: Arc::clone(&self.scorer),
             routes: Arc::clone(&self.routes),
         })
@@ -338,6 +338,8 @@ fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
 
     let mut engines = section.engines.clone();
     engines.cluster.clone_from(&config.cluster);
+    engines.scheme = config.epp.pool.scheme;
+    engines.server_name.clone_from(&config.epp.pool.server_name);
     engines.key_file = engines
         .key_file
         .or_else(|| config.gateway.engine_key.clone())

@@ -348,8 +348,7 @@ impl PickerRole {
     ) -> Result<Self> {
         let settings = picker_settings(config);
         let scorers = if settings.scorers.is_empty() {
-            let has_own_store = config.store.backend == Backend::Embedded;
-            Scorers::in_process(scorer.in_process(has_own_store), &settings)
+            Scorers::in_process(scorer.in_process(is_index_in_memory(config)), &settings)
         } else {
             Scorers::start(settings)
         };

@@ -82,6 +82,7 @@ fn a_gateway_needs_events_only_beside_engines_that_have_them() {
     let alone = Coverage::of(&[], &without_events(), Some(&pool));
     assert_eq!(seen(&alone), "");
     assert!(alone.hint().unwrap().starts_with("No engine has sent"));
+    assert!(alone.hint().unwrap().contains("--scorer"));
 
     let mixed = Coverage::of(&[indexed("c", HEARD)], &without_events(), Some(&pool));
     assert_eq!(mixed.missing().count(), 1);

@@ -18,7 +18,7 @@ pub(crate) const BYTES_PER_TOKEN: usize = 4;
 /// The time for a decision, without its wait in the queue.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// A request for a completion.
+/// A request for a completion, or for a chat completion.
 pub(crate) struct Prompt {
     /// Unique among the requests that the pickers have.
     pub(crate) number: usize,
@@ -27,8 +27,9 @@ pub(crate) struct Prompt {
     pub(crate) tokens: u32,
     /// Made by [`text_of`].
     pub(crate) text: Vec<u8>,
-    /// Sent as the session's id.
-    pub(crate) conversation: u64,
+    /// Where the messages before the last one end in `text`, in order. Empty for a plain completion.
+    pub(crate) message_ends: Vec<usize>,
+    pub(crate) session_id: Option<u64>,
     pub(crate) is_streamed: bool,
 }
 
@@ -104,11 +105,11 @@ pub(super) async fn decide(
 ) -> Answer {
     let number = prompt.number;
     let mut in_flight = InFlight::new(&prompt);
-    let mut headers = vec![("x-session-id", prompt.conversation.to_string())];
-    let body = body_of(prompt);
+    let mut headers = Vec::from_iter(prompt.session_id.map(|id| ("x-session-id", id.to_string())));
+    let (path, body) = path_and_body(prompt);
 
     loop {
-        let request = route_request(number, &headers, body.clone());
+        let request = route_request(number, path, &headers, body.clone());
         let routed = match deciders[picker].decide(request).await {
             Ok(routed) => routed,
             Err(refused) => return refusal(number, &refused, in_flight),
@@ -135,23 +136,45 @@ pub(super) async fn decide(
     }
 }
 
-fn body_of(prompt: Prompt) -> Bytes {
+fn path_and_body(prompt: Prompt) -> (&'static str, Bytes) {
     let Prompt {
         model,
         text,
+        message_ends,
         is_streamed,
         ..
     } = prompt;
-    let head = format!(r#"{{"model":"{model}","stream":{is_streamed},"prompt":""#);
-    [head.as_bytes(), &text, br#""}"#].concat().into()
+    let head = format!(r#"{{"model":"{model}","stream":{is_streamed},"#);
+    if message_ends.is_empty() {
+        let pieces = [head.as_bytes(), br#""prompt":""#, &text, br#""}"#];
+        return ("/v1/completions", pieces.concat().into());
+    }
+
+    // The picker tells only the first answer from the user's opening.
+    let mut pieces = vec![
+        head.as_bytes(),
+        br#""messages":[{"role":"user","content":""#,
+    ];
+    let mut start = 0;
+    for end in message_ends {
+        pieces.extend([&text[start..end], br#""},{"role":"assistant","content":""#]);
+        start = end;
+    }
+    pieces.extend([&text[start..], br#""}]}"#]);
+    ("/v1/chat/completions", pieces.concat().into())
 }
 
-fn route_request(number: usize, headers: &[(&str, String)], body: Bytes) -> RouteRequest {
+fn route_request(
+    number: usize,
+    path: &str,
+    headers: &[(&str, String)],
+    body: Bytes,
+) -> RouteRequest {
     let headers = headers.iter().cloned();
     let now = Instant::now();
     RouteRequest {
         request_id: number.to_string(),
-        path: "/v1/completions".to_owned(),
+        path: path.to_owned(),
         headers: Headers::new(headers.map(|(name, value)| (name.to_owned(), value))),
         body: Some(body),
         tokens: None,

@@ -19,7 +19,7 @@ const CPU_WEIGHT: f64 = 0.8;
 pub(crate) trait Index {
     fn lookup(&mut self, now: Duration, query: &Query) -> Lookup;
 
-    /// Takes a picker's route to an engine. Its keys are those of a [`Lookup`].
+    /// Takes a picker's route to an engine.
     fn record(&mut self, now: Duration, engine: usize, route: v1::RecordRouteRequest);
 }
 
@@ -27,12 +27,13 @@ pub(crate) struct Query {
     /// The number of the request.
     pub(crate) request: usize,
     pub(crate) cluster: usize,
-    /// Asks for the match of the prompt's text with estimated routes.
-    pub(crate) by_text: Option<v1::Estimation>,
+    /// Asks for the match of these keys with estimated routes.
+    pub(crate) text_keys: Option<Vec<u64>>,
 }
 
 pub(crate) struct Lookup {
     pub(crate) prompt_tokens: u32,
+    /// 0 for text keys.
     pub(crate) block_tokens: u32,
     /// The whole blocks that were looked up.
     pub(crate) blocks: u32,
@@ -92,7 +93,8 @@ impl ScorerApi for SimulatedScorer {
         let query = Query {
             request: request.request_id.parse().expect("ids are numbers"),
             cluster: self.cluster,
-            by_text: request.fallback.filter(|_| !self.has_events),
+            text_keys: (!self.has_events)
+                .then(|| request.text_keys.clone().unwrap_or_default().keys),
         };
 
         let named = asked.candidates.iter();
@@ -120,7 +122,7 @@ impl ScorerApi for SimulatedScorer {
             prompt_tokens: answer.prompt_tokens,
             unknown_candidates: asked.candidates.iter().map(ToString::to_string).collect(),
             unlisted_blocks: is_partial.then_some(0),
-            by_text: request.fallback.map(|_| Box::new(answer)),
+            by_text: request.text_keys.as_ref().map(|_| Box::new(answer)),
             ..Default::default()
         })
     }
@@ -212,7 +214,8 @@ impl BestHolders {
 impl Lookup {
     /// The tokens that cached blocks save. An engine computes at least the last token.
     pub(crate) fn tokens(&self, blocks: u32) -> u32 {
-        blocks.min(self.prompt_tokens.saturating_sub(1) / self.block_tokens) * self.block_tokens
+        blocks.min(self.prompt_tokens.saturating_sub(1) / self.block_tokens.max(1))
+            * self.block_tokens
     }
 
     fn into_response(self, pool: &Pool, best_holders: Option<BestHolders>) -> v1::ScoreResponse {

@@ -9,8 +9,8 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::SCRAPE_SECONDS;
 use super::setup::Setup;
+use super::{RELEASE_SECONDS, SCRAPE_SECONDS};
 use crate::fleet::traffic::trace::{Timing, Trace};
 
 /// Users begin within this many seconds.
@@ -20,7 +20,7 @@ const RAMP_SECONDS: f64 = 120.0;
 const PAUSE_JITTER_SECONDS: f64 = 0.5;
 
 /// The load at a wave's crest, as a multiple of that at its ends.
-const WAVE_HEIGHT: f64 = 4.0;
+pub(crate) const WAVE_HEIGHT: f64 = 4.0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Due {
@@ -106,7 +106,7 @@ impl<'a> Clients<'a> {
         self.later.add(time, Due::Try(request));
     }
 
-    /// A user goes on with the session, or begins another. That takes at least until the next scrape,
+    /// A user goes on with the session, or begins another. A pause lasts at least until the next scrape,
     /// so that engines can run from one scrape to the next undisturbed.
     pub(crate) fn answered(&mut self, request: usize, now: f64) {
         let leaves_at = self.leaves_at.remove(&request);
@@ -120,7 +120,12 @@ impl<'a> Clients<'a> {
         if let Some(next) = next.or_else(|| self.sessions.pop()) {
             let pause = requests[next].seconds.min(self.setup.pause_max);
             let jitter = PAUSE_JITTER_SECONDS * self.random.random::<f64>();
-            self.new.add(now + pause.max(SCRAPE_SECONDS) + jitter, next);
+            let delay = if self.setup.pause_max > 0.0 {
+                pause.max(SCRAPE_SECONDS) + jitter
+            } else {
+                RELEASE_SECONDS
+            };
+            self.new.add(now + delay, next);
             self.leaves_at.insert(next, leaves_at);
         }
     }

@@ -23,7 +23,7 @@ pub(crate) struct Setup {
     pub(crate) engines: usize,
     /// Users if the trace consists of sessions, and otherwise requests per second.
     pub(crate) load: f64,
-    /// Longer pauses in a session are cut to this many seconds.
+    /// Longer pauses in a session are cut to this many seconds. With 0, a turn follows its answer at once.
     pub(crate) pause_max: f64,
     /// Only so many requests are sent.
     pub(crate) requests_max: Option<usize>,
@@ -50,6 +50,20 @@ pub(crate) struct ClientOptions {
     /// not see their first tokens. Rivals still do.
     #[arg(long, default_value_t = 0.0)]
     pub(crate) unstreamed: f64,
+    #[arg(skip)]
+    pub(crate) form: RequestForm,
+}
+
+/// What tells a router that two requests belong to one conversation.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum RequestForm {
+    /// A plain completion with a header that names its conversation.
+    #[default]
+    SessionHeader,
+    /// A list of messages. Only for generated traffic, whose texts never shrink.
+    Chat,
+    /// A plain completion.
+    Text,
 }
 
 /// How KVAtlas is deployed. A rival is always a single router without a queue.

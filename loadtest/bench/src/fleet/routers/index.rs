@@ -6,14 +6,16 @@ use std::time::Duration;
 
 use proto_api::v1;
 
-use crate::fleet::engines::cache::Cache;
 use crate::fleet::engines::engine::Engine;
-use crate::fleet::pickers::{BYTES_PER_TOKEN, Held, Index, Lookup, Query};
+use crate::fleet::pickers::{Held, Index, Lookup, Query};
 use crate::fleet::replay::setup::Setup;
 use crate::fleet::traffic::trace::{Trace, uniform};
 
 /// The mean distance between two keys of a peer's sample: 64 blocks of 16 tokens.
 const SAMPLE_TOKENS: f64 = 1_024.0;
+
+/// The default of `scorer.estimated_lifetime`.
+const ESTIMATED_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
 /// What the index keeps between two calls.
 pub(crate) struct TraceIndex<'a> {
@@ -25,10 +27,32 @@ pub(crate) struct TraceIndex<'a> {
     routes: VecDeque<Route>,
     /// From an engine's step to the index.
     event_seconds: f64,
-    /// By engine: the blocks of the texts that were sent there most recently.
-    texts: HashMap<usize, Cache<'a>>,
-    /// How the last text was looked up.
-    estimation: v1::Estimation,
+    /// By engine.
+    texts: HashMap<usize, EstimatedRoutes>,
+}
+
+/// Close to an LRU table: a key lasts until a whole capacity of keys has been added since its last use.
+#[derive(Default)]
+struct EstimatedRoutes {
+    /// By key: the time and the value of `added` at which it ends.
+    ends: HashMap<u64, (Duration, u64)>,
+    added: u64,
+}
+
+impl EstimatedRoutes {
+    fn matched(&self, keys: &[u64], now: Duration) -> usize {
+        let lasts = |(time, added): &(Duration, u64)| now < *time && self.added < *added;
+        keys.partition_point(|key| self.ends.get(key).is_some_and(lasts))
+    }
+
+    fn record(&mut self, route: &v1::RecordRouteRequest, now: Duration) {
+        self.added += (route.keys.len() - self.matched(&route.keys, now)) as u64;
+        let end = (
+            now + ESTIMATED_LIFETIME,
+            self.added + u64::from(route.capacity),
+        );
+        self.ends.extend(route.keys.iter().map(|key| (*key, end)));
+    }
 }
 
 struct Route {
@@ -51,7 +75,6 @@ impl<'a> TraceIndex<'a> {
             routes: VecDeque::new(),
             event_seconds: setup.conditions.event_seconds,
             texts: HashMap::new(),
-            estimation: v1::Estimation::default(),
         }
     }
 
@@ -68,48 +91,20 @@ impl<'a> TraceIndex<'a> {
         }
     }
 
-    /// The answer counts blocks of `block_bytes`. Its only key is the request's number, by which
-    /// [`Self::record_text`] finds the text again.
-    fn lookup_text(&mut self, number: usize, estimation: v1::Estimation, engines: usize) -> Lookup {
-        self.estimation = estimation;
-        let request = &self.trace.requests[number];
-        let (text_tokens, _) = request.as_sent();
-        let block_tokens = estimation.block_bytes / BYTES_PER_TOKEN as u32;
-
+    fn lookup_text(&self, now: Duration, number: usize, keys: &[u64], engines: usize) -> Lookup {
         let mut held = vec![Held::default(); engines];
-        for (engine, texts) in &self.texts {
-            let found = texts.find(self.compared_text(number)) as u32;
-            held[*engine].routed = found * self.trace.block_tokens / block_tokens;
+        for (engine, routes) in &self.texts {
+            held[*engine].routed = routes.matched(keys, now) as u32;
         }
 
         Lookup {
-            prompt_tokens: request.prompt_tokens,
-            block_tokens,
-            blocks: (text_tokens / block_tokens).min(estimation.max_blocks),
-            keys: vec![number as u64],
+            prompt_tokens: self.trace.requests[number].prompt_tokens,
+            block_tokens: 0,
+            blocks: keys.len() as u32,
+            keys: Vec::new(),
             held,
             at_peers: Vec::new(),
         }
-    }
-
-    fn record_text(&mut self, engine: usize, route: &v1::RecordRouteRequest) {
-        let text = self.compared_text(route.keys[0] as usize);
-        let capacity = self.in_trace_blocks(route.capacity);
-        let texts = self.texts.entry(engine);
-        let texts = texts.or_insert_with(|| Cache::new(capacity, self.trace.blocks));
-        texts.store(text);
-    }
-
-    /// The beginning of a request's text that scorers look at.
-    fn compared_text(&self, number: usize) -> &'a [u32] {
-        let (_, blocks) = self.trace.requests[number].as_sent();
-        let most = self.in_trace_blocks(self.estimation.max_blocks);
-        &blocks[..blocks.len().min(most as usize)]
-    }
-
-    fn in_trace_blocks(&self, text_blocks: u32) -> u32 {
-        let bytes = text_blocks * self.estimation.block_bytes;
-        bytes / BYTES_PER_TOKEN as u32 / self.trace.block_tokens
     }
 
     /// What a scorer estimates from each cluster's sample, whose keys lie at random and have no delay.
@@ -139,9 +134,9 @@ impl<'a> TraceIndex<'a> {
 
 impl Index for IndexOfEngines<'_, '_> {
     fn lookup(&mut self, now: Duration, query: &Query) -> Lookup {
-        if let Some(estimation) = query.by_text {
+        if let Some(keys) = &query.text_keys {
             let engines = self.engines.len();
-            return self.index.lookup_text(query.request, estimation, engines);
+            return self.index.lookup_text(now, query.request, keys, engines);
         }
 
         let trace = self.index.trace;
@@ -186,7 +181,12 @@ impl Index for IndexOfEngines<'_, '_> {
 
     fn record(&mut self, now: Duration, engine: usize, route: v1::RecordRouteRequest) {
         if route.kind() == v1::RouteKind::Estimated {
-            return self.index.record_text(engine, &route);
+            return self
+                .index
+                .texts
+                .entry(engine)
+                .or_default()
+                .record(&route, now);
         }
 
         self.index.routes.push_back(Route {

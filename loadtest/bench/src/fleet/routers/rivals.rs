@@ -12,7 +12,7 @@ use super::router::{Arrival, EngineView, Router};
 use crate::fleet::engines::engine::{Engine, Output, OutputKind, prefill_seconds};
 use crate::fleet::pickers::{Decision, Destination};
 use crate::fleet::replay::setup::Setup;
-use crate::fleet::traffic::trace::{Request, Trace};
+use crate::fleet::traffic::trace::{Request, Trace, uniform};
 
 /// A policy with its settings. *Backlog* is the uncached part of the prompts without a first token.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -58,6 +58,8 @@ pub(crate) enum Rival {
     },
     RoundRobin,
     Random,
+    /// Rendezvous hashing of the conversation.
+    Hashing,
 }
 
 impl Rival {
@@ -116,6 +118,7 @@ impl Rival {
             Self::Sglang { .. } => "SGLang",
             Self::RoundRobin => "round robin",
             Self::Random => "random",
+            Self::Hashing => "hashing",
         }
     }
 }
@@ -235,6 +238,7 @@ impl<'a> RivalRouter<'a> {
                 (0..all.len()).map(|at| only(at == turn, 0.0)).collect()
             }
             Rival::Random => each(&|_| 0.0),
+            Rival::Hashing => each(&|at| uniform((request.conversation, at.engine))),
         }
     }
 

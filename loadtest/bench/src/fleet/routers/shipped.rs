@@ -9,7 +9,7 @@ use super::router::{Arrival, Router};
 use crate::fleet::engines::engine::{Engine, Output, OutputKind};
 use crate::fleet::engines::metrics::{Metrics, MetricsReader};
 use crate::fleet::pickers::{BYTES_PER_TOKEN, Decision, MODEL, Pickers, Prompt, Topology, text_of};
-use crate::fleet::replay::setup::{ClientOptions, Setup};
+use crate::fleet::replay::setup::{ClientOptions, RequestForm, Setup};
 use crate::fleet::traffic::trace::{Trace, hash_of};
 
 pub(crate) struct ShippedRouter<'a> {
@@ -72,11 +72,29 @@ impl<'a> ShippedRouter<'a> {
                 .map_or_else(|| MODEL.to_owned(), adapter_name),
             tokens: request.prompt_tokens,
             text: self.text(arrival),
-            conversation: hash_of((self.seed, request.conversation)),
+            message_ends: self.message_ends(arrival),
+            session_id: (self.clients.form == RequestForm::SessionHeader)
+                .then(|| hash_of((self.seed, request.conversation))),
             is_streamed: self.clients.is_streamed(request),
         };
         self.pickers
             .submit(picker, prompt, &mut self.index.of(engines));
+    }
+
+    /// A chat has a message for the whole blocks that each of its turns has added.
+    fn message_ends(&self, arrival: &Arrival<'_>) -> Vec<usize> {
+        if self.clients.form != RequestForm::Chat {
+            return Vec::new();
+        }
+
+        let block_bytes = self.trace.block_tokens as usize * BYTES_PER_TOKEN;
+        let earlier = self.trace.requests[..=arrival.number].iter().rev();
+        let turns = earlier.take_while(|turn| turn.conversation == arrival.request.conversation);
+        let mut ends: Vec<_> = turns
+            .map(|turn| turn.as_sent().1.len() * block_bytes)
+            .collect();
+        ends.reverse();
+        ends
     }
 
     /// Each block repeats its number. The incomplete block at the end is like no other.

@@ -11,11 +11,11 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
+use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
 
-use super::published;
+use super::{drawn, published};
 use crate::Report;
 use crate::fleet::engines::models::EngineModel;
 use crate::fleet::replay::setup::Setup;
@@ -118,7 +118,7 @@ impl Family {
         let model = *self.models.choose(&mut random).expect("it has models");
         let engines = *self.engines.choose(&mut random).expect("there are sizes");
 
-        let mut draw = |(least, most): Range| least * (most / least).powf(random.random());
+        let mut draw = |(least, most): Range| drawn::between(least, most, &mut random);
         let shape = Shape {
             prefixes: draw(self.prefixes),
             prefix_tokens: draw(self.prefix_tokens),

@@ -7,7 +7,7 @@ use super::{agents, at_times, setup};
 use crate::fleet::engines::models::EngineModel;
 use crate::fleet::replay::conditions::Bypass;
 use crate::fleet::replay::replay;
-use crate::fleet::replay::setup::Setup;
+use crate::fleet::replay::setup::{RequestForm, Setup};
 use crate::fleet::results::compare::{Variant, ours, theirs};
 use crate::fleet::results::figures::Figures;
 use crate::fleet::routers::rivals::Rival;
@@ -250,4 +250,54 @@ fn a_proxys_limit_refuses_the_surplus() {
     let limited = theirs(Rival::RoundRobin, &trace, &setup, &[1]);
     assert!((0.3..0.8).contains(&limited.unanswered), "{limited:?}");
     assert!(limited.ttft_mean < unlimited.ttft_mean / 2.0, "{limited:?}");
+}
+
+#[test]
+fn predictions_are_exact_under_eviction_if_requests_come_one_by_one() {
+    let mut trace = agents(16, 12, 64, Timing::Timestamps { tick_seconds: 0.0 });
+    for (number, request) in trace.requests.iter_mut().enumerate() {
+        request.seconds = number as f64;
+        request.reply_tokens = 1;
+    }
+    let mut setup = setup(EngineModel::Base, 16_000, 0.1);
+    setup.conditions.scrape_seconds = 5.0;
+    let mut router = ShippedRouter::new(&trace, &setup);
+
+    let hit_rate = replay(&trace, &setup, &mut router).hit_rate;
+
+    assert_eq!(router.pickers.predictions(), (192, 192));
+    assert!((0.05..0.9).contains(&hit_rate), "{hit_rate}");
+}
+
+#[test]
+fn agents_behind_a_long_prompt_use_engines_that_join_and_are_no_slower_than_by_load() {
+    let shape = Shape {
+        prefixes: 1.0,
+        prefix_tokens: 20_000.0,
+        opening_tokens: 400.0,
+        spread: 0.1,
+        turns: 8.0,
+        added_tokens: 100.0,
+        reply_tokens: 100.0,
+        pause_seconds: 1.0,
+        details: Details::USUAL,
+    };
+    let trace = shape.generate(800, 100_000, &mut SmallRng::seed_from_u64(1));
+    let mut setup = setup(EngineModel::Base, 307_328, 24.0);
+    setup.requests_max = Some(400);
+    setup.clients.form = RequestForm::Chat;
+    setup.conditions.take_out(0..3, 0.0..0.1);
+    let by_load = with(Variant::ByLoad, &trace, &setup).answer_mean;
+
+    for (pickers, no_events) in [(1, false), (2, true)] {
+        setup.pickers.count = pickers;
+        setup.pickers.no_events = no_events;
+
+        let seconds = ours(&trace, &setup, &[1]).answer_mean;
+
+        assert!(
+            seconds < 1.1 * by_load,
+            "{pickers} pickers: {seconds} s, and {by_load} s by load"
+        );
+    }
 }

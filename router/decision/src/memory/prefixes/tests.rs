@@ -1,5 +1,6 @@
 use router_monitor::EngineLoad;
 
+use super::known::HASHES_MAX;
 use super::*;
 use crate::request::prompt_hashes::PrefixHash;
 
@@ -27,11 +28,10 @@ fn fact(engine: &Engine, hashes: &[u64], at: Instant) -> ConfirmedPrefix {
 }
 
 fn recalled(memory: &PrefixMemory, engine: &Engine, hashes: &[u64], now: Instant) -> Recalled {
-    let (placement, age_max) = (Placement::whole(engine.id), 5 * SECOND);
     let recall = Recall {
         engine,
-        placement,
-        age_max,
+        placement: Placement::whole(engine.id),
+        computed_within: Some(5 * SECOND),
     };
     memory.recall(&prompt(hashes), [recall].into_iter(), now)[0]
 }
@@ -59,7 +59,7 @@ fn an_intent_follows_its_request_and_leaves_nothing() {
 #[test]
 fn a_fact_counts_for_a_bounded_time_and_for_one_process() {
     let (memory, engine, now) = (PrefixMemory::new(SECOND), engine(1), Instant::now());
-    memory.restore(fact(&engine, &[1, 2], now));
+    memory.restore(&fact(&engine, &[1, 2], now));
     let share = |after: u32| recalled(&memory, &engine, &[1, 2], now + after * SECOND).share;
     assert_eq!([share(5), share(6)], [1.0, 0.0]);
     for (start_ms, expected) in [(None, 1.0), (Some(7), 1.0), (Some(8), 0.0)] {
@@ -68,39 +68,78 @@ fn a_fact_counts_for_a_bounded_time_and_for_one_process() {
         engine.sampled(sample);
         assert_eq!(share(0), expected, "{start_ms:?}");
     }
-    memory.restore(fact(&engine, &[3], now + CONFIRMED_TTL + SECOND));
+    memory.restore(&fact(&engine, &[3], now + CONFIRMED_TTL + SECOND));
     assert_eq!(Vec::from_iter(memory.known().recipients.keys()), [&3]);
 }
 
-#[test]
-fn a_prompt_ages_from_the_end_of_a_long_answer() {
-    let (memory, engine) = (PrefixMemory::new(SECOND), engine(1));
-    let begun = Instant::now();
-    for (seconds, tokens) in [(0, 0), (20, 2_000)] {
+/// A vLLM with 1,000 tokens in blocks of 50, which has computed 2,000 for so many prompts in the last 20 s.
+fn busy_engine(prompts: u32) -> Arc<Engine> {
+    let engine = engine(1);
+    let began = Instant::now();
+    for (seconds, tokens, prompts) in [(0, 0, 0), (20, 2_000, prompts)] {
         let text = format!(
             "vllm:num_requests_waiting 0\nvllm:num_requests_running 0\nvllm:kv_cache_usage_perc 0\n\
-             vllm:cache_config_info{{kv_cache_size_tokens=\"1000\"}} 1\n\
+             vllm:cache_config_info{{block_size=\"50\",num_gpu_blocks=\"20\"}} 1\n\
+             vllm:request_prefill_time_seconds_count {prompts}\n\
              vllm:request_prefill_kv_computed_tokens_sum {tokens}\n"
         );
         let mut sample = EngineLoad::parse(&text).unwrap();
-        sample.sampled_at = begun + seconds * SECOND;
-        sample.process_start_ms = Some(7);
+        sample.sampled_at = began + seconds * SECOND;
         engine.sampled(sample);
     }
-    assert_eq!(retention(&engine), 20 * SECOND);
+    engine
+}
 
-    let prefix = fact(&engine, &[1], begun - 10 * SECOND);
-    memory.restore(prefix.clone());
-    let in_use = PrefixInUse {
-        memory: Arc::clone(&memory),
-        engine: Arc::clone(&engine),
-        prefix,
+#[test]
+fn retention_ignores_requests_that_fill_no_block() {
+    assert_eq!(retention(&busy_engine(2)), 20 * SECOND);
+    assert_eq!(retention(&busy_engine(50)), CONFIRMED_TTL);
+}
+
+#[test]
+fn prompt_ages_only_from_the_end_of_its_request() {
+    let (memory, engine, began) = (PrefixMemory::new(SECOND), busy_engine(2), Instant::now());
+    let placement = Placement::whole(engine.id);
+    let after = |seconds: u32| {
+        let recall = Recall {
+            engine: &engine,
+            placement,
+            computed_within: None,
+        };
+        let recalled = memory.recall(
+            &prompt(&[1]),
+            [recall].into_iter(),
+            began + seconds * SECOND,
+        )[0];
+        (recalled.share, recalled.is_expired)
     };
-    let share = || recalled(&memory, &engine, &[1], begun).share;
 
-    assert_eq!(share(), 0.0);
-    drop(in_use);
-    assert_eq!(share(), 1.0);
+    let mut prefix = memory.begin_use(placement, vec![1]);
+    prefix.confirm(&engine, began);
+    assert_eq!(after(100), (1.0, false));
+
+    prefix.end(began + 100 * SECOND);
+    assert_eq!([119, 121].map(after), [(1.0, false), (0.0, true)]);
+}
+
+#[test]
+fn turns_of_a_conversation_count_each_key_once() {
+    let (memory, engine, now) = (PrefixMemory::new(SECOND), engine(1), Instant::now());
+
+    for turn in 1..=50 {
+        memory.restore(&fact(&engine, &Vec::from_iter(0..10 * turn), now));
+    }
+
+    assert_eq!(memory.known().confirmed_hashes, 500);
+}
+
+#[test]
+fn saved_prompt_with_only_some_of_its_keys_is_found() {
+    let (memory, engine, now) = (PrefixMemory::new(SECOND), engine(1), Instant::now());
+
+    memory.restore(&fact(&engine, &[1, 3], now));
+
+    assert_eq!(recalled(&memory, &engine, &[1, 2, 3, 4], now).share, 0.75);
 }
 
 #[test]
@@ -108,10 +147,11 @@ fn the_oldest_facts_go_first_and_leave_what_later_ones_share() {
     let (memory, engine, now) = (PrefixMemory::new(SECOND), engine(1), Instant::now());
     for number in 1..=5 {
         let mut fact = fact(&engine, &[0], now + number * SECOND);
-        fact.hashes.resize(HASHES_MAX / 4, number.into());
-        memory.restore(fact);
+        let own = (u64::from(number)..).step_by(10);
+        fact.hashes.extend(own.take(HASHES_MAX / 5 + 1));
+        memory.restore(&fact);
     }
-    assert_eq!(memory.known().confirmed_hashes, HASHES_MAX);
+    assert!(memory.known().confirmed_hashes <= HASHES_MAX);
     let share = |number| recalled(&memory, &engine, &[0, number], now + 5 * SECOND).share;
     assert_eq!([1, 2, 5].map(share), [0.5, 1.0, 1.0]);
 }
@@ -120,7 +160,7 @@ fn the_oldest_facts_go_first_and_leave_what_later_ones_share() {
 fn the_engines_of_a_prompt_are_found_among_many() {
     let (memory, now) = (PrefixMemory::new(SECOND), Instant::now());
     for port in 0..1000 {
-        memory.restore(fact(&engine(port), &[1, 1000 + u64::from(port)], now));
+        memory.restore(&fact(&engine(port), &[1, 1000 + u64::from(port)], now));
     }
     let mut prompt = prompt(&[1, 1007, 5]);
     prompt.id = Some(1009);

@@ -74,7 +74,7 @@ async fn the_prompt_of_every_path_is_hashed_with_what_goes_before_it() {
         assert_eq!(shared(&one, &other), 4151, "{path} {long}");
     }
     let long = hashed(CHAT, json!({"messages": rules().repeat(250)})).await;
-    assert!(long.prefixes.len() < 80, "{}", long.prefixes.len());
+    assert!(long.steps.len() < 80, "{}", long.steps.len());
     let short = hashed("/v1/completions", json!({"prompt": "x".repeat(253)})).await;
     assert!(short.prefixes.is_empty() && short.conversation.is_none());
 }
@@ -287,4 +287,40 @@ async fn a_growing_text_changes_its_scorer_once_for_each_doubling() {
 
     affinities.dedup();
     assert!((2..=3).contains(&affinities.len()), "{affinities:?}");
+}
+
+#[tokio::test]
+async fn text_keys_of_a_next_turn_cover_the_whole_previous_turn() {
+    let chat = async |texts: &[&str]| {
+        hashed(
+            "/v1/messages",
+            json!({"system": rules().repeat(100), "messages": turns(texts)}),
+        )
+        .await
+    };
+    let task = "Mend the test. ".repeat(40);
+
+    let first = chat(&[&task]).await;
+    let next = chat(&[&task, "Done.", "Thanks."]).await;
+
+    assert_eq!(
+        shared(&first, &next),
+        first.prefixes.last().unwrap().bytes - "]".len()
+    );
+    let [system_end, _, turn_end] = first.last_keys().unwrap();
+    assert!(next.keys().any(|key| key == turn_end));
+    assert!(
+        chat(&["Another task."])
+            .await
+            .keys()
+            .any(|key| key == system_end)
+    );
+    assert!((0.99..1.0).contains(&next.system_share().unwrap()));
+}
+
+#[tokio::test]
+async fn text_keys_of_tiny_messages_are_few() {
+    let hashes = hashed(CHAT, json!({"messages": turns(&["a"; 16_000])})).await;
+
+    assert!(hashes.prefixes.len() < 4_000, "{}", hashes.prefixes.len());
 }

@@ -10,7 +10,7 @@ use router_decision::{ScorerApi, ScorerRequest};
 use scorer_server::{Routes, Rpc, Scorer};
 
 pub(super) struct InProcess {
-    pub(super) has_own_store: bool,
+    pub(super) is_index_in_memory: bool,
     pub(super) scorer: Arc<Scorer>,
     pub(super) routes: Arc<Routes>,
 }
@@ -36,7 +36,7 @@ impl ScorerApi for InProcess {
     }
 
     fn knows_only_own_routes(&self, model: &str) -> bool {
-        self.has_own_store && self.scorer.scoring().has_only_routes(model)
+        self.is_index_in_memory && self.scorer.scoring().has_only_routes(model)
     }
 
     async fn record(

@@ -1,5 +1,5 @@
-//! What fleets go through. Each situation changes one thing about the same chats, and KVAtlas must not be
-//! behind routing by load or round robin in any.
+//! What fleets go through, beyond the ranges of the drawn fleets. Each situation changes one thing about the
+//! same chats, and KVAtlas must not be behind routing by load or round robin in any.
 
 use super::Family;
 use super::usual::SINGLE;
@@ -67,10 +67,6 @@ pub(super) const FAMILIES: &[Family] = &[
         ..CHATS
     },
     Family {
-        name: "all share a context",
-        ..ONE_CONTEXT
-    },
-    Family {
         name: "all prompts new",
         prefix_tokens: (1.0, 1.0),
         opening_tokens: (3_000.0, 5_000.0),
@@ -92,35 +88,8 @@ pub(super) const FAMILIES: &[Family] = &[
         ..CHATS
     },
     Family {
-        name: "short replies",
-        reply_tokens: (15.0, 25.0),
-        ..CHATS
-    },
-    Family {
-        name: "long replies",
-        reply_tokens: (800.0, 1_200.0),
-        ..CHATS
-    },
-    Family {
         name: "mixed replies",
         details: Details::USUAL,
-        ..CHATS
-    },
-    Family {
-        name: "conversations",
-        opening_tokens: (300.0, 500.0),
-        turns: (6.0, 6.0),
-        added_tokens: (300.0, 500.0),
-        ..CHATS
-    },
-    Family {
-        name: "agents with long contexts",
-        prefixes: (6.0, 6.0),
-        prefix_tokens: (20_000.0, 20_000.0),
-        opening_tokens: (4_000.0, 4_000.0),
-        turns: (19.0, 19.0),
-        added_tokens: (3_000.0, 5_000.0),
-        requests: (1_000, 1_000),
         ..CHATS
     },
     Family {
@@ -143,11 +112,6 @@ pub(super) const FAMILIES: &[Family] = &[
     Family {
         name: "two kinds of engines",
         conditions: |setup| setup.conditions.slow_engines = 4,
-        ..LIGHT_CHATS
-    },
-    Family {
-        name: "two engines added",
-        conditions: |setup| setup.conditions.take_out(0..2, 0.0..0.4),
         ..LIGHT_CHATS
     },
     Family {
@@ -190,16 +154,6 @@ pub(super) const FAMILIES: &[Family] = &[
         ..LIGHT_CHATS
     },
     Family {
-        name: "3 pickers",
-        conditions: |setup| setup.pickers.count = 3,
-        ..CHATS
-    },
-    Family {
-        name: "3 pickers, all share a context",
-        conditions: |setup| setup.pickers.count = 3,
-        ..ONE_CONTEXT
-    },
-    Family {
         name: "8 pickers",
         conditions: |setup| setup.pickers.count = 8,
         ..CHATS
@@ -208,13 +162,6 @@ pub(super) const FAMILIES: &[Family] = &[
         name: "8 pickers, all share a context",
         conditions: |setup| setup.pickers.count = 8,
         ..ONE_CONTEXT
-    },
-    Family {
-        name: "64 engines",
-        engines: &[64],
-        prefixes: (1_200.0, 1_200.0),
-        requests: (6_000, 6_000),
-        ..LARGE_POOL
     },
     Family {
         name: "1,000 engines",
