@@ -41,10 +41,10 @@ data:
       serve:
         buffered_bytes: 245MiB
         health_checking: true
-        streams: 10922
+        streams: 8192
     gateway:
       buffered_bytes: 245MiB
-      requests: 5461
+      requests: 4096
     ingest:
       queue_bytes: 122MiB
       replay_port: null
@@ -166,7 +166,7 @@ spec:
         app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 30cb94960eee7b8e915e9646b81277a9e7c8098d7df4b9449649cf3c17d46960
+        checksum/config: af46dba8be6173c1e45d773443d163e5ff0c93489699ca977b12e23b816540a5
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       serviceAccount: vllm-qwen3-32b-epp

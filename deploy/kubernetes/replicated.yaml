@@ -96,10 +96,10 @@ data:
       serve:
         buffered_bytes: 512MiB
         health_checking: true
-        streams: 16384
+        streams: 12288
     gateway:
       buffered_bytes: 512MiB
-      requests: 8192
+      requests: 6144
     ingest:
       queue_bytes: 245MiB
       replay_port: null
@@ -395,7 +395,7 @@ spec:
         app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: eff5dd84724e21b76f0fe390e13f6b2a424499fc5e30f4bb1c295493a107d043
+        checksum/config: 4bb512416e5f392f8b202f05946a44747f84445fca4b47b2e32002e555d5a2a9
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       serviceAccount: vllm-qwen3-32b-epp

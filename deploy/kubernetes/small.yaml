@@ -41,10 +41,10 @@ data:
       serve:
         buffered_bytes: 245MiB
         health_checking: true
-        streams: 10922
+        streams: 8192
     gateway:
       buffered_bytes: 245MiB
-      requests: 5461
+      requests: 4096
     ingest:
       queue_bytes: 122MiB
       replay_port: null
@@ -167,7 +167,7 @@ spec:
         app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: a8df7fc514728377a45efe0afa085c8c96973a1b0771ce2406a66b8d9d4d3d06
+        checksum/config: f52bb1d290f2c439d68bbd253b4d694f48d1ef40a3ebbcb9d5145024cdc7deda
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       serviceAccount: vllm-qwen3-32b-epp

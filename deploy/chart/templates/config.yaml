@@ -56,11 +56,11 @@ ingest:
 scorer:
   index_memory: {{ include "kvatlas.share" (list ($small | ternary .Values.small .Values.scorer) ($small | ternary 0.25 0.35)) }}
 {{- $buffered := include "kvatlas.share" (list ($small | ternary .Values.small .Values.router) ($small | ternary 0.06 0.25)) }}
-{{- /* An open request counts as 96 KiB in a gateway, and as 48 KiB in a picker. */}}
+{{- /* An open request counts as 128 KiB in a gateway, and as 64 KiB in a picker. */}}
 {{- $streamsKiB := include "kvatlas.share" (list ($small | ternary .Values.small .Values.router) ($small | ternary 0.125 0.375)) | trimSuffix "MiB" | mul 1024 }}
 gateway:
   buffered_bytes: {{ $buffered }}
-  requests: {{ div $streamsKiB 96 }}
+  requests: {{ div $streamsKiB 128 }}
   {{- if and $small .Values.small.persistence.enabled }}
   {{- /* The next pod waits for the volume, and nobody is served meanwhile. */}}
   drain_delay: 1s
@@ -85,7 +85,7 @@ epp:
   - {{ if $tls.enabled }}https://{{ end }}{{ $name }}-engines:{{ . }}
   {{- end }}
   {{- end }}
-  serve: {health_checking: true, buffered_bytes: {{ $buffered }}, streams: {{ div $streamsKiB 48 }}}
+  serve: {health_checking: true, buffered_bytes: {{ $buffered }}, streams: {{ div $streamsKiB 64 }}}
 {{- /* A folder of its own: a volume may have a lost+found that only root can read. */}}
 store:
   {{- if $small }}
