@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn slices_go_forwards_and_backwards_and_the_warm_up_does_not_count() {
+    async fn measurement_alternates_the_order_of_sides_and_skips_the_warm_up() {
         let order = RefCell::default();
         let mut sides = ["A", "B", "C"].map(|name| Side {
             name: name.to_owned(),

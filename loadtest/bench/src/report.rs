@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_finding_spoils_the_report() {
+    fn report_with_a_failed_check_is_not_clean() {
         let mut report = Report::new("t", &["name", "n"]);
         report.row(["a".to_owned(), "2.5".to_owned()]);
         report.check(true, || "not said".to_owned());

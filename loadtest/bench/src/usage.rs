@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_uses_the_processor_and_has_files_open() {
+    fn process_usage_reports_cpu_time_and_open_files() {
         let process = std::process::id();
         let before = processor_seconds(process).unwrap();
         let mut sum = 0_u64;

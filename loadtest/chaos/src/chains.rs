@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_acknowledged_must_be_seen_from_its_revision_on() {
+    fn acknowledged_chain_must_be_visible_from_its_revision_on() {
         let chains = AppendedChains::new(0);
         chains.begin(0);
         assert!(chains.get(0).unwrap().allows(100, false));
@@ -205,16 +205,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_removed_must_not_be_seen_from_that_revision_on() {
+    fn removed_chain_must_be_invisible_from_its_revision_on() {
         let chains = AppendedChains::new(0);
         for number in 0..WINDOW {
             chains.begin(number);
             chains.acknowledged(number, 100 + number);
         }
+
         chains.begin(WINDOW);
         let removing = chains.get(0).unwrap();
         assert!(removing.allows(200, true));
         assert!(removing.allows(200, false));
+
         chains.acknowledged(WINDOW, 300);
         let gone = chains.get(0).unwrap();
         assert!(!gone.allows(300, true));

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn scorers_are_compared_by_revision() {
+    fn incarnations_are_compared_across_scorers_by_revision() {
         let incarnations = Incarnations::new(1);
         let (mut ahead, mut behind) = (incarnations.process(), incarnations.process());
         assert_eq!(ahead.scored(0, 2, 10), None);

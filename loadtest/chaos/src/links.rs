@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_of_ours_is_found_to_be_ours() {
+    fn socket_table_maps_a_connection_to_its_process() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let local = listener.local_addr().unwrap().port();
         let client = TcpStream::connect(("127.0.0.1", local)).unwrap();

@@ -40,90 +40,90 @@ fn holds_at_full_load(arguments: &[&str], runs: usize) {
 }
 
 #[test]
-fn the_leader_dies() {
+fn invariants_hold_when_the_leader_is_killed() {
     holds(&["leader-kill", "--seed", "1"], 1);
 }
 
 #[test]
-fn all_nodes_lose_power() {
+fn invariants_hold_when_all_nodes_lose_power() {
     holds_at_full_load(&["power-loss", "--seed", "1"], 1);
 }
 
 #[test]
-fn everything_is_restarted_under_load() {
+fn invariants_hold_during_a_rolling_restart() {
     holds(&["rolling-restart", "--seed", "1"], 1);
 }
 
 #[test]
-fn nodes_are_cut_off() {
+fn invariants_hold_during_network_partitions() {
     holds(&["partition", "--seed", "1", "--runs", "2"], 2);
 }
 
 #[test]
-fn processes_freeze() {
+fn invariants_hold_when_processes_freeze() {
     holds_at_full_load(&["freeze", "--seed", "1"], 1);
 }
 
 #[test]
-fn files_are_damaged() {
+fn invariants_hold_when_files_are_damaged() {
     holds_at_full_load(&["damaged-disk", "--seed", "1"], 1);
 }
 
 #[test]
-fn every_node_loses_its_disk() {
+fn invariants_hold_when_every_node_loses_its_disk() {
     holds(&["lost-disks", "--log-entries", "300"], 1);
 }
 
 #[test]
-fn nodes_return_under_other_addresses() {
+fn invariants_hold_when_nodes_change_addresses() {
     holds(&["new-addresses", "--seed", "1"], 1);
 }
 
 #[test]
-fn one_node_survives() {
+fn invariants_hold_when_only_one_node_survives() {
     holds(&["one-survivor", "--seed", "1"], 1);
 }
 
 #[test]
-fn engines_fall_silent() {
+fn invariants_hold_when_engines_fall_silent() {
     holds(&["silent-engines", "--seed", "1"], 1);
 }
 
 #[test]
-fn one_of_two_ingestors_dies() {
+fn invariants_hold_when_one_of_two_ingestors_dies() {
     holds(&["active-active", "--seed", "1"], 1);
 }
 
 #[test]
-fn a_scorer_starts_with_nothing() {
+fn invariants_hold_during_a_scorer_cold_start() {
     holds(&["cold-start", "--seed", "1"], 1);
 }
 
 /// This seed draws a partition, reused addresses and a power loss.
 #[test]
-fn whatever_the_seed_says() {
+fn invariants_hold_under_mixed_random_faults() {
     holds(&["mixed", "--seed", "1"], 1);
 }
 
 #[test]
-fn redis_is_killed() {
+fn invariants_hold_when_redis_is_killed() {
     holds(&["power-loss", "--backend", "redis", "--seed", "1"], 1);
 }
 
 #[test]
-fn the_machine_of_the_redis_master_goes_silent() {
+fn invariants_hold_when_the_redis_master_goes_silent() {
     holds(&["silent-master", "--backend", "redis-sentinel"], 1);
     holds(&["silent-master", "--backend", "redis-cluster"], 1);
 }
 
 #[test]
-fn engines_restart_beside_a_standalone() {
+fn invariants_hold_in_standalone_mode_when_engines_restart() {
     let arguments = ["engine-restart", "--backend", "standalone", "--runs", "2"];
     holds(&arguments, 2);
 }
 
 #[test]
-fn an_index_that_is_not_right_is_found() {
+fn chaos_run_fails_on_a_wrong_index() {
     let arguments = [
         "engine-restart",
         "--backend",
@@ -134,7 +134,9 @@ fn an_index_that_is_not_right_is_found() {
         "5",
         "--forget-unheard",
     ];
+
     let output = suite(&arguments);
+
     let printed = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(1), "{printed}");
     assert!(printed.contains("seed 7"), "{printed}");
@@ -142,7 +144,7 @@ fn an_index_that_is_not_right_is_found() {
 }
 
 #[test]
-fn a_process_that_does_not_start_is_found() {
+fn chaos_run_fails_if_a_process_does_not_start() {
     let output = Command::new(env!("CARGO_BIN_EXE_loadtest-chaos"))
         .args([
             "cold-start",

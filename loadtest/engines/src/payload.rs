@@ -24,7 +24,7 @@ mod tests {
     use crate::prompts::Prompt;
 
     #[test]
-    fn a_stamped_payload_is_one_made_at_that_time() {
+    fn restamped_payload_equals_one_encoded_at_that_time() {
         let prompt = Prompt::unique(1, 2);
         let events = [CacheEvent::Removed(9.into()), prompt.stored(&[7, 8], 0..2)];
         let mut early = payload(1.5, &events).unwrap();

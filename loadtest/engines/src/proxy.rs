@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_said_on_a_held_link_arrives_when_it_is_healed() {
+    async fn held_link_delivers_its_data_after_healing() {
         let (_proxy, mut stream, link) = through().await;
         link.send_replace(Quality::Held);
         say(&mut stream).await;
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_link_delays_what_is_said_and_what_is_answered() {
+    async fn slow_link_delays_both_directions() {
         let (_proxy, mut stream, link) = through().await;
         link.send_replace(Quality::Delayed(Duration::from_millis(60)));
         let began = Instant::now();

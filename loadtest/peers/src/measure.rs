@@ -180,7 +180,7 @@ mod tests {
     use crate::workload::{Scenario, generate};
 
     #[test]
-    fn every_structure_is_exact() {
+    fn every_compared_index_answers_exactly() {
         let trace = generate(&Scenario {
             endpoints: 12,
             block_size: 64,

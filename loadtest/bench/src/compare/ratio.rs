@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn the_interval_is_students_on_logarithms() {
+    fn confidence_interval_is_students_t_on_logarithms() {
         let ratio = Ratio::of(&[0.09, 0.1, 0.11].map(f64::exp));
 
         let logarithms = [ratio.low, ratio.mean, ratio.high].map(f64::ln);
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn one_interval_in_a_hundred_misses_the_truth() {
+    fn confidence_interval_misses_the_true_ratio_once_in_a_hundred() {
         for rounds in [2, 5, 12, 40] {
             let mut missed = simulate(1.1, rounds);
             missed.retain(|ratio| !(ratio.low..ratio.high).contains(&1.1));
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn noise_is_no_difference_and_fifteen_percent_is_one() {
+    fn verdict_ignores_noise_and_detects_fifteen_percent() {
         for (truth, expected) in [(1.0, Same), (1.15, Worse), (0.85, Better)] {
             let mut wrong = simulate(truth, 12);
             wrong.retain(|ratio| ratio.verdict(0.02) != expected);
@@ -140,14 +140,14 @@ mod tests {
     }
 
     #[test]
-    fn a_certain_difference_counts_only_beyond_the_threshold() {
+    fn verdict_counts_a_difference_only_beyond_the_threshold() {
         let ratio = Ratio::of(&[1.15; 4]);
         assert_eq!(ratio.verdict(0.1), Worse);
         assert_eq!(ratio.verdict(0.2), Same);
     }
 
     #[test]
-    fn too_few_or_scattered_rounds_are_unclear() {
+    fn verdict_is_unclear_with_too_few_or_scattered_rounds() {
         assert_eq!(Ratio::of(&[2.0]).verdict(0.02), Unclear);
         assert_eq!(Ratio::of(&[0.8, 1.0, 1.25]).verdict(0.02), Unclear);
     }

@@ -90,7 +90,7 @@ mod tests {
     use crate::compare::round::Costs;
 
     #[test]
-    fn only_a_worse_row_is_a_finding() {
+    fn comparison_reports_only_regressions_as_findings() {
         let cost = |cpu_seconds, resident_bytes| Cost {
             cpu_seconds_by_process: vec![cpu_seconds],
             resident_bytes,

@@ -71,7 +71,7 @@ fn timestamps_in_seconds_are_refused_with_the_load_to_give() {
 }
 
 #[test]
-fn only_a_coarse_clock_spreads_requests() {
+fn trace_replay_spreads_arrivals_only_for_coarse_timestamps() {
     let setup = setup(EngineModel::Base, 160_000, 2.0);
     let wait = |trace: Trace| ours(&trace, &setup, &[1]).ttft_mean;
     let even = wait(at_times((0..128).map(|at| at * 100)));
@@ -85,7 +85,7 @@ fn only_a_coarse_clock_spreads_requests() {
 }
 
 #[test]
-fn waiting_in_the_picker_and_failed_tries_count_towards_the_first_token() {
+fn ttft_includes_picker_queue_time_and_failed_tries() {
     // Ten times what the engines can compute.
     let trace = at_times(0..200);
     let mut setup = setup(EngineModel::Slow, 160_000, 15.0);
@@ -108,7 +108,7 @@ fn waiting_in_the_picker_and_failed_tries_count_towards_the_first_token() {
 }
 
 #[test]
-fn an_objective_refuses_the_surplus_of_an_overload_and_serves_the_rest_in_time() {
+fn ttft_objective_sheds_overload_and_serves_the_rest_in_time() {
     // Half as much again as the engines can compute.
     let trace = at_times(0..300);
     let mut setup = setup(EngineModel::Slow, 160_000, 4.5);
@@ -124,7 +124,7 @@ fn an_objective_refuses_the_surplus_of_an_overload_and_serves_the_rest_in_time()
 }
 
 #[test]
-fn pickers_route_better_the_more_they_hear_of_each_other() {
+fn ttft_rises_if_updates_between_pickers_are_late_or_lost() {
     let trace = at_times(0..200);
     let mut setup = setup(EngineModel::Base, 160_000, 20.0);
     setup.pickers.count = 3;
@@ -140,7 +140,7 @@ fn pickers_route_better_the_more_they_hear_of_each_other() {
 }
 
 #[test]
-fn admission_by_cache_keeps_the_turns_of_a_fleet_with_too_many_agents() {
+fn admission_by_cache_preserves_throughput_with_too_many_agents() {
     let trace = agents(24, 40, 384, Timing::Sessions);
     let figures = |users, pickers, admit_by_cache| {
         let mut setup = setup(EngineModel::Base, 96_000, users);
@@ -166,7 +166,7 @@ fn admission_by_cache_keeps_the_turns_of_a_fleet_with_too_many_agents() {
 }
 
 #[test]
-fn turns_a_second_are_the_load_of_a_fleet_that_keeps_up() {
+fn throughput_equals_the_offered_load_below_saturation() {
     let mut setup = setup(EngineModel::Base, 160_000, 5.0);
     setup.clients.unstreamed = 0.5;
     let figures = ours(&at_times(0..200), &setup, &[1]);
@@ -201,7 +201,7 @@ fn short_prompts_in_large_batches_wait_no_longer_than_with_round_robin() {
 }
 
 #[test]
-fn the_engine_answers_as_the_one_that_works_on_tokens() {
+fn block_level_engine_matches_the_token_level_simulator() {
     const BLOCK: u32 = 16;
     let trace = agents(7, 8, BLOCK, Timing::Poisson);
     let config = EngineConfig {
@@ -211,10 +211,12 @@ fn the_engine_answers_as_the_one_that_works_on_tokens() {
         max_num_batched_tokens: 512,
         ..EngineModel::Sim.config()
     };
+
     let (mut fast, mut exact) = (
         Engine::new(&config, &trace),
         sim::Engine::new(&config).unwrap(),
     );
+
     for (number, request) in trace.requests.iter().enumerate() {
         let sent = 0.17 * number as f64;
         fast.run_until(sent);
@@ -231,6 +233,7 @@ fn the_engine_answers_as_the_one_that_works_on_tokens() {
         let sent = Duration::from_secs_f64(sent);
         exact.submit(sent, submission).unwrap();
     }
+
     let (mut now, mut expected) = (Duration::ZERO, BTreeMap::new());
     loop {
         match (exact.step(now), exact.next_arrival()) {
@@ -246,11 +249,13 @@ fn the_engine_answers_as_the_one_that_works_on_tokens() {
             (None, None) => break,
         }
     }
+
     let totals = exact.totals();
     assert!(
         totals.preemptions > 0 && totals.prefix_hits > 1_000,
         "{totals:?}"
     );
+
     fast.run_until(1e6);
     while let Some(output) = fast.next_output(1e6) {
         let cached = match output.kind {
@@ -265,7 +270,7 @@ fn the_engine_answers_as_the_one_that_works_on_tokens() {
 }
 
 #[test]
-fn what_cannot_be_replayed_is_refused_with_the_reason() {
+fn invalid_trace_or_setup_is_refused_with_the_reason() {
     let refusal = |lines: &[_]| format!("{:#}", read(lines).unwrap_err());
     assert!(refusal(&[]).ends_with("has no requests"));
     assert!(refusal(&[json!({"input_length": 5})]).contains("missing field `output_length`"));
@@ -337,7 +342,7 @@ impl Router<'_> for FanOut {
 }
 
 #[test]
-fn fetches_from_one_source_take_the_time_of_its_network_one_after_the_other() {
+fn kv_fetches_from_one_source_queue_on_its_network() {
     let mut builder = TraceBuilder::new(500);
     for seconds in [0.0, 30.0, 30.0] {
         let request = Request {
@@ -348,9 +353,11 @@ fn fetches_from_one_source_take_the_time_of_its_network_one_after_the_other() {
         builder.add(request, 0..);
     }
     let trace = builder.finish(Timing::Timestamps { tick_seconds: 0.0 });
+
     let setup = setup(EngineModel::Base, 160_000, 0.001);
     let mut replay = Replay::new(&trace, &setup, Transfers::new(HARDWARE, setup.engines));
     replay.run_until(f64::INFINITY, &mut FanOut(None));
+
     let sent = replay.records();
     let waits = sent
         .iter()

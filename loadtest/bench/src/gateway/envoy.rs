@@ -169,7 +169,7 @@ mod tests {
     use crate::gateway::{Manifests, Mode};
 
     #[test]
-    fn every_place_of_the_template_is_filled() {
+    fn envoy_template_has_every_placeholder_filled() {
         let engines = ["127.0.0.1:1", "[::1]:2"].map(|address| address.parse().unwrap());
         let ports = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         for pool in [Pool::OriginalDst, Pool::OverrideHost] {
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_plain_picker_is_asked_without_tls() {
+    fn envoy_uses_tls_unless_the_picker_is_plaintext() {
         let ports = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let mut setup = GatewaySetup::new(Pool::OriginalDst, Manifests::new(&[], Mode::Load));
         for (settings, tls) in [(vec![], 1), (vec![PLAIN_PICKER.to_owned()], 0)] {
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_without_a_value_is_an_error() {
+    fn template_placeholder_and_value_must_match() {
         let values = [("A", "1".to_owned())];
         assert_eq!(filled("x @A@", &values).unwrap(), "x 1");
         assert!(filled("x @A@ @B@", &values).is_err());

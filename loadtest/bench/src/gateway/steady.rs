@@ -162,7 +162,7 @@ mod tests {
     use crate::gateway::{EchoEngine, post_bytes};
 
     #[tokio::test]
-    async fn every_connection_goes_on_until_the_end() {
+    async fn steady_load_collects_an_answer_for_every_served_request() {
         let engine = EchoEngine::forgetful("e", "127.0.0.1:0".parse().unwrap());
         let engine = engine.await.unwrap();
         let make: MakeRequest = Arc::new(|number: usize| {

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_shows_by_an_unfinished_file_or_by_another_name() {
+    fn store_snapshot_is_detected_by_a_temporary_or_new_file() {
         let mut disturbances = Disturbances::default();
         let samples: [(&[&str], usize); 4] = [
             (&["1.kva"], 0),

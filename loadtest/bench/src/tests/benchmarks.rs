@@ -26,7 +26,7 @@ fn tables(arguments: &str) -> Vec<Value> {
 }
 
 #[test]
-fn a_store_has_what_the_engines_hold_and_is_started_over() {
+fn store_benchmark_reports_event_rate_delay_and_scorer_start() {
     let arguments = "store --stores embedded-disk --engines 9 --events 20000 --seconds 1 --cores 1";
     let row = &tables(arguments)[0]["rows"][0];
     assert_eq!(row["engines"], 9, "{row}");
@@ -83,7 +83,7 @@ fn soak_with_a_cut_off_scorer_ends_with_what_the_engines_hold() {
 }
 
 #[test]
-fn scores_are_compared_before_they_are_timed() {
+fn score_benchmark_reports_server_time_for_every_setup() {
     let arguments =
         "score --engines 9 --memberships 20000 --tokens 960 --seconds 0.1 --turns 1 --callers 2";
     let tables = tables(arguments);
@@ -109,7 +109,7 @@ fn score_rate_is_measured_for_every_form_of_a_request() {
 }
 
 #[test]
-fn two_binaries_do_the_work_of_every_workload() {
+fn compare_benchmark_runs_every_workload_on_both_binaries() {
     let arguments =
         "compare KVATLAS KVATLAS --rounds=1 --seconds=0 --memberships=4000 --endpoints=20";
     let tables = tables(arguments);
@@ -140,7 +140,7 @@ fn only_kvatlas_binaries_are_compared() {
 }
 
 #[test]
-fn pickers_with_and_without_tls_are_measured_beside_their_floor() {
+fn cost_benchmark_compares_plaintext_and_tls_pickers_with_the_baseline() {
     let ways = ["floor", "load", "tracking-plain", "tracking-tls"];
     let arguments = "gateway cost --prompt-tokens 960 --connections 1 --seconds 0.2";
     let rows = &tables(&format!("{arguments} --ways {}", ways.join(",")))[0]["rows"];

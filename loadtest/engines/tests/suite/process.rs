@@ -11,7 +11,7 @@ use tokio::process::Command;
 const LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
-async fn it_says_where_its_engines_listen_and_ends_when_asked_to() {
+async fn engine_sim_prints_its_addresses_and_exits_on_sigterm() {
     let mut process = Command::new(env!("CARGO_BIN_EXE_loadtest-engine-sim"))
         .args(["--engines", "2", "--listen", "127.0.0.1:0", "--speed", "0"])
         .args(["--events", "bind=127.0.0.1:0", "--replay", "127.0.0.1:0"])
@@ -19,6 +19,7 @@ async fn it_says_where_its_engines_listen_and_ends_when_asked_to() {
         .kill_on_drop(true)
         .spawn()
         .unwrap();
+
     let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
     for number in 0..2 {
         let line = tokio::time::timeout(LIMIT, lines.next_line()).await;
@@ -30,6 +31,7 @@ async fn it_says_where_its_engines_listen_and_ends_when_asked_to() {
         assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
         assert!(answer.contains(&format!("engine-{number}")), "{answer}");
     }
+
     let id = process.id().unwrap().to_string();
     Command::new("kill").arg(id).status().await.unwrap();
     let ended = tokio::time::timeout(LIMIT, process.wait()).await;
@@ -37,7 +39,7 @@ async fn it_says_where_its_engines_listen_and_ends_when_asked_to() {
 }
 
 #[tokio::test]
-async fn arguments_that_make_no_engine_are_refused() {
+async fn engine_sim_refuses_invalid_arguments() {
     for (arguments, message) in [
         (["--events", "tcp://127.0.0.1:1"], "connect=tcp://host:port"),
         (["--lora", "name"], "name=path"),
@@ -50,6 +52,7 @@ async fn arguments_that_make_no_engine_are_refused() {
             .kill_on_drop(true)
             .output();
         let output = tokio::time::timeout(LIMIT, output).await.unwrap().unwrap();
+
         assert!(!output.status.success());
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(said.contains(message), "{message} in {said}");

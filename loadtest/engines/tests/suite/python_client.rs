@@ -8,23 +8,23 @@ const ENGINE_SIM: &str = env!("CARGO_BIN_EXE_loadtest-engine-sim");
 const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../proto/python");
 
 #[test]
-fn the_python_client_passes_its_tests_of_picks() {
+fn python_client_passes_its_pick_tests() {
     passes("test_pick.py");
 }
 
 #[test]
-fn prefixes_move_between_engines() {
+fn python_client_passes_its_kv_transfer_tests() {
     passes("test_transfers.py");
 }
 
 #[test]
-fn conversations_keep_their_scorers() {
+fn python_client_passes_its_scorer_affinity_tests() {
     passes("test_affinity.py");
 }
 
 #[cfg(target_os = "linux")]
 #[test]
-fn tokens_and_addresses_are_renewed() {
+fn python_client_passes_its_token_and_address_renewal_tests() {
     passes("test_renewal.py");
 }
 

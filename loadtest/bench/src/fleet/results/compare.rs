@@ -281,7 +281,7 @@ mod tests {
     use crate::fleet::results::summary::tests::row;
 
     #[test]
-    fn events_that_are_behind_estimates_beyond_the_spread_are_a_finding() {
+    fn comparison_fails_if_kv_events_lose_to_estimates_beyond_the_spread() {
         let of_seeds = |seconds: [f64; 2]| {
             Figures::mean(&seconds.map(|ttft_mean| Figures {
                 ttft_mean,

@@ -230,7 +230,7 @@ mod tests {
     use crate::fleet::traffic::trace::{Request, Timing, TraceBuilder};
 
     #[test]
-    fn peers_relieve_a_cluster_at_its_busy_hour_and_keep_requests_near_otherwise() {
+    fn peer_clusters_cut_ttft_at_peak_load_and_get_few_requests_otherwise() {
         let mut builder = TraceBuilder::new(512);
         for number in 0..400 {
             let request = Request {
@@ -243,14 +243,17 @@ mod tests {
         }
         let trace = builder.finish(Timing::Poisson);
         let setup = Setup::new(EngineModel::Base.config(), CLUSTERS, 8.0).with_seed(1);
+
         let [mean, p90, _, crossed] = measure(Choice::Peers, &trace, &setup);
         let local = measure(Choice::AlwaysLocal, &trace, &setup);
+
         assert!(mean < local[0] && p90 < local[1], "{mean} {p90} {local:?}");
         // A request crosses if it finds its cluster's one engine computing another prompt.
         assert!(
             local[3] == 0.0 && (1.0..60.0).contains(&crossed),
             "{crossed}"
         );
+
         let quiet = Setup {
             load: 1.0,
             requests_max: Some(60),

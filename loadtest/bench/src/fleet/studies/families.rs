@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_follows_from_its_number_and_fits_its_engines() {
+    fn generated_workload_is_deterministic_and_fits_its_engines() {
         let tenants = &usual::TUNING[1];
         let [first, again, other] = [0, 0, 1].map(|number| tenants.row(number, 1.0));
 
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn every_situation_and_blind_fleet_can_be_simulated() {
+    fn situation_and_blind_workloads_have_valid_setups() {
         for family in [Set::Situations, Set::Blind]
             .into_iter()
             .flat_map(Set::families)

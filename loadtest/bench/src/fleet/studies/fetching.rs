@@ -208,7 +208,7 @@ mod tests {
     use crate::fleet::traffic::trace::Timing;
 
     #[test]
-    fn agents_wait_less_if_engines_fetch_and_least_if_that_is_free() {
+    fn kv_fetching_cuts_ttft_and_free_transfers_cut_it_most() {
         let trace = agents(20, 8, 512, Timing::Sessions);
         let setup = setup(EngineModel::Base, 80_000, 20.0);
         let outcomes = variants(HARDWARE).map(|variant| measure(&trace, &setup, &variant, &[1]));
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn one_user_more_than_the_most_breaks_the_limits() {
+    fn capacity_search_finds_the_most_users_within_the_latency_limits() {
         let trace = agents(14, 6, 512, Timing::Sessions);
         let mut setup = setup(EngineModel::Base, 60_000, 4.0);
         setup.engines = 1;

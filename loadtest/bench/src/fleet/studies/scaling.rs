@@ -157,7 +157,7 @@ mod tests {
     use crate::fleet::tests::{agents, setup};
 
     #[test]
-    fn engines_that_are_started_cost_hours_and_shorten_the_wait() {
+    fn autoscaling_costs_engine_hours_and_cuts_ttft() {
         let trace = agents(60, 10, 512, Timing::Sessions);
         let mut setup = setup(EngineModel::Base, 160_000, 3.0);
         setup.wave_seconds = Some(600.0);

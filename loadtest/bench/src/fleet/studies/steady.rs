@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn engines_must_settle_at_a_sensible_number() {
+    fn steady_report_requires_the_engine_count_to_settle_in_range() {
         let is_clean = |course: [usize; 4]| {
             let period = |engines| Period {
                 end: 0.0,
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_load_that_the_batch_limits_settles() {
+    fn autoscaling_settles_under_a_batch_limited_load() {
         let args = Args {
             load: 1.5,
             engines: 1,

@@ -48,7 +48,7 @@ fn questions(count: u64, documents: u64) -> Trace {
 }
 
 #[test]
-fn estimates_find_as_much_as_events_if_one_router_has_all_requests() {
+fn estimates_match_the_hit_rate_of_kv_events_if_no_request_bypasses_routing() {
     let (trace, mut setup) = roomy();
     let events = ours(&trace, &setup, &[1]).hit_rate;
     let by_load = with(Variant::ByLoad, &trace, &setup).hit_rate;
@@ -160,7 +160,7 @@ fn dropped_reasoning_changes_the_prompt_and_not_the_text() {
 }
 
 #[test]
-fn an_engine_returns_with_an_empty_cache() {
+fn restarted_engine_has_an_empty_cache() {
     let trace = questions(100, 4);
     let mut setup = setup(EngineModel::Base, 160_000, 1.0);
     let undisturbed = ours(&trace, &setup, &[1]).hit_rate;
@@ -173,7 +173,7 @@ fn an_engine_returns_with_an_empty_cache() {
 }
 
 #[test]
-fn speculative_routes_close_the_gap_that_late_events_leave() {
+fn speculative_routes_raise_the_hit_rate_when_kv_events_are_late() {
     let trace = questions(120, 40);
     let mut setup = setup(EngineModel::Base, 160_000, 15.0);
     setup.conditions.event_seconds = 5.0;
@@ -217,7 +217,7 @@ fn requests_wait_for_the_slot_of_their_adapter() {
 }
 
 #[test]
-fn prefill_engines_keep_long_prompts_out_of_replies() {
+fn disaggregated_prefill_trades_ttft_for_inter_token_latency() {
     let mut trace = at_times(0..150);
     for request in &mut trace.requests {
         request.reply_tokens = 200;
@@ -239,7 +239,7 @@ fn prefill_engines_keep_long_prompts_out_of_replies() {
 }
 
 #[test]
-fn a_proxys_limit_refuses_the_surplus() {
+fn proxy_concurrency_limit_refuses_excess_requests() {
     let trace = at_times(0..200);
     let mut setup = setup(EngineModel::Base, 160_000, 60.0);
     setup.clients.retries = Some(0);

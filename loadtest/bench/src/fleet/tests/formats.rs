@@ -56,7 +56,7 @@ fn a_trace_is_read_alike_however_it_was_exported() {
 }
 
 #[test]
-fn ids_that_do_not_fit_are_named() {
+fn trace_errors_name_the_bad_field_or_block_size() {
     let clean = text_of(&clean_lines());
     let refusal =
         |text: &str, size| format!("{:#}", read_bytes(text.as_bytes(), size).unwrap_err());
@@ -75,7 +75,9 @@ fn mooncakes_format_is_read_and_conversations_are_told_apart() {
         line(3_000, 420, &[0, 1, 3, 4]),
         line(1_500, 200, &[0, 9]),
     ];
+
     let trace = read(&lines).unwrap();
+
     let seen = |it: &Request| {
         (
             it.seconds,

@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn every_rule_can_be_broken() {
+    fn failure_check_flags_wrong_engines_bad_statuses_and_slow_answers() {
         assert!(!findings(200, "engine-0", None, 1));
         assert!(!findings(200, "engine-1", Some("engine-1"), 1));
         assert!(!findings(503, "", Some("engine-1"), 1));

@@ -106,9 +106,10 @@ async fn an_agent_stays_with_its_engine_over_every_interface() {
 }
 
 #[tokio::test]
-async fn questions_about_the_same_new_text_go_to_one_engine() {
+async fn concurrent_requests_with_the_same_new_prefix_go_to_one_engine() {
     let index = index().await;
     let (gateway, _fleet) = gateway(&index, 10.0).await;
+
     // To compute it again costs more than to wait for it and to decode beside the others.
     let text: String = (0..8_000).map(|line| format!("{line} ")).collect();
     let ask = async |question: &str| {
@@ -119,6 +120,7 @@ async fn questions_about_the_same_new_text_go_to_one_engine() {
         assert_eq!(answer.status, 200, "{}", answer.text());
         answer.header("x-engine").to_owned()
     };
+
     let (one, two, three) = tokio::join!(ask("Who?"), ask("When?"), ask("Where?"));
     assert_eq!(BTreeSet::from([one, two, three]).len(), 1);
 }

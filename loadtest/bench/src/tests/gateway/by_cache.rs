@@ -72,7 +72,7 @@ async fn gateway(engine: &EchoEngine, scorer: &Server) -> Server {
 }
 
 #[tokio::test]
-async fn behind_envoy() {
+async fn admission_by_cache_queues_requests_behind_envoy() {
     let engines = echoes(&["127.0.0.1:0"]).await;
     let scorer = scorer().await;
     let bench = Bench::before(engines, Pool::OriginalDst, |setup| {
@@ -96,7 +96,7 @@ async fn behind_envoy() {
 }
 
 #[tokio::test]
-async fn in_the_gateway() {
+async fn admission_by_cache_queues_requests_in_the_gateway() {
     let engines = echoes(&["127.0.0.1:0"]).await;
     let scorer = scorer().await;
     let gateway = gateway(&engines[0], &scorer).await;
@@ -112,7 +112,7 @@ async fn in_the_gateway() {
 }
 
 #[tokio::test]
-async fn for_pick() {
+async fn admission_by_cache_queues_requests_of_the_pick_api() {
     let engines = echoes(&["127.0.0.1:0"]).await;
     let scorer = scorer().await;
     let gateway = gateway(&engines[0], &scorer).await;

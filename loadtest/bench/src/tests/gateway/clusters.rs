@@ -14,11 +14,12 @@ use crate::gateway::{
 use crate::tests::gateway::bench::{CHAT, HOST, echoes, programs, said, testbed, with_header};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_finds_its_prefix_in_another_cluster_unless_it_is_confined_or_that_is_lost() {
+async fn request_follows_its_prefix_to_a_peer_cluster_if_allowed_and_reachable() {
     let clusters = Clusters::start(programs(), Quality::Open, 0.0)
         .await
         .unwrap();
     let (paris, ohio) = (&clusters.each[0], &clusters.each[2]);
+
     let ask = async |key, seed| {
         let question = Clusters::question(key, 16_000, seed, 1);
         let question = with_header(question, "x-request-id", &format!("{key}-{seed}"));
@@ -28,6 +29,7 @@ async fn a_request_finds_its_prefix_in_another_cluster_unless_it_is_confined_or_
         let answer = Client::once(paris.gateway.address(Port::Http), get(HOST, path)).await;
         answer.unwrap().json().unwrap()
     };
+
     let tokens: Vec<_> = (0..8_000).map(|at| 100 + at % 97).collect();
     for seed in 1..=3 {
         ohio.warm(16_000, seed).await.unwrap();
@@ -36,6 +38,7 @@ async fn a_request_finds_its_prefix_in_another_cluster_unless_it_is_confined_or_
     let engine = ohio.engines[0].address();
     let warmed = Client::once(engine, post(HOST, "/v1/completions", &last)).await;
     assert_eq!(warmed.unwrap().status, 200);
+
     let row = eventually("a row for ohio", async || {
         let question = json!({"model": "Qwen3-32B", "tokens": tokens});
         let answer = Client::once(
@@ -59,12 +62,14 @@ async fn a_request_finds_its_prefix_in_another_cluster_unless_it_is_confined_or_
     paris.reaches(2).await.unwrap();
     assert_eq!(ask("anywhere", 1).await, 2);
     assert_ne!(ask("in-eu", 2).await, 2);
+
     let decision = eventually("the decision", async || {
         let found = read("/v1/decisions?request_id=anywhere-1").await;
         Ok(found["decisions"].get(0).cloned())
     });
     let choice = &decision.await.unwrap()["endpoints"][0];
     assert_eq!(choice["peer"]["name"], "ohio", "{choice}");
+
     let pool = read("/v1/pool").await;
     let listed = pool["endpoints"].as_array().unwrap();
     let listed = listed.iter().find(|it| it["name"] == "ohio").unwrap();
@@ -149,7 +154,7 @@ impl BehindEnvoy {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn behind_envoy_a_peers_gateway_is_the_destination() {
+async fn envoy_routes_to_a_peer_gateway_only_within_allowed_regions() {
     let envoy = BehindEnvoy::start(Pool::OriginalDst, 1).await;
     assert_eq!(envoy.ask(HOST, "near", Some("eu")).await.status, 200);
     assert!(envoy.engine.seen("near").is_some());
@@ -159,7 +164,7 @@ async fn behind_envoy_a_peers_gateway_is_the_destination() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn behind_envoy_a_lost_peer_costs_no_request_and_a_lost_picker_no_region() {
+async fn envoy_retries_after_peer_loss_and_enforces_regions_after_picker_loss() {
     let mut envoy = BehindEnvoy::start(Pool::OverrideHost, 2).await;
     let link = &envoy.link;
     // The picker must still name the peer, and may notice the loss first.

@@ -191,7 +191,7 @@ impl Installation {
 }
 
 #[tokio::test]
-async fn they_stay_when_an_installation_without_a_disk_is_restarted() {
+async fn affinity_survives_a_restart_without_a_data_directory() {
     let mut installation = Installation::start(json!([model()])).await;
     let mut conversations = installation.conversations().await;
     let file = installation.temporary_file().await;
@@ -201,8 +201,10 @@ async fn they_stay_when_an_installation_without_a_disk_is_restarted() {
     })
     .await
     .unwrap();
+
     installation.restart().await;
     installation.has_endpoints(3).await;
+
     assert_eq!(
         conversations.turn(&installation.gateway).await,
         CONVERSATIONS
@@ -210,18 +212,20 @@ async fn they_stay_when_an_installation_without_a_disk_is_restarted() {
 }
 
 #[tokio::test]
-async fn they_stay_on_idle_engines_when_an_installation_is_restarted_without_any_file() {
+async fn affinity_on_idle_engines_survives_a_restart_without_any_file() {
     let mut installation = Installation::start(json!([model()])).await;
     let mut conversations = Conversations::begin(&installation.gateway).await;
     assert_eq!(
         conversations.turn(&installation.gateway).await,
         CONVERSATIONS
     );
+
     let file = installation.temporary_file().await;
     installation.gateway.kill().await.unwrap();
     std::fs::remove_file(file).unwrap();
     installation.gateway.start().await.unwrap();
     installation.has_endpoints(3).await;
+
     assert_eq!(
         conversations.turn(&installation.gateway).await,
         CONVERSATIONS
@@ -229,7 +233,7 @@ async fn they_stay_on_idle_engines_when_an_installation_is_restarted_without_any
 }
 
 #[tokio::test]
-async fn they_stay_when_an_installation_with_a_disk_is_restarted() {
+async fn affinity_survives_a_restart_with_a_data_directory() {
     let data = tempfile::tempdir().unwrap();
     let mut installation = Installation::with_data(json!([model()]), Some(data.path())).await;
     let mut conversations = installation.conversations().await;
@@ -240,7 +244,7 @@ async fn they_stay_when_an_installation_with_a_disk_is_restarted() {
 }
 
 #[tokio::test]
-async fn they_stay_when_an_endpoint_was_not_ready_for_a_while() {
+async fn affinity_survives_a_temporarily_unready_endpoint() {
     let installation = Installation::start(json!([model()])).await;
     let mut conversations = installation.conversations().await;
     list(&installation.manifests(), &installation.engines[1..]);
@@ -254,10 +258,11 @@ async fn they_stay_when_an_endpoint_was_not_ready_for_a_while() {
 }
 
 #[tokio::test]
-async fn they_stay_while_the_tokenizer_of_another_model_cannot_be_fetched() {
+async fn affinity_survives_a_failed_tokenizer_download_of_another_model() {
     let other = json!({"name": "other", "source": "organisation/name"});
     let installation = Installation::start(json!([model(), other])).await;
     let mut conversations = installation.conversations().await;
+
     for _ in 0..5 {
         let messages = json!([{"role": "user", "content": "Who is there? ".repeat(60)}]);
         let body = json!({"model": "other", "max_tokens": 1, "messages": messages});
@@ -268,12 +273,13 @@ async fn they_stay_while_the_tokenizer_of_another_model_cannot_be_fetched() {
         .await;
         assert_eq!(answer.unwrap().status, 200);
     }
+
     let staying = conversations.turn(&installation.gateway).await;
     assert_eq!(staying, CONVERSATIONS);
 }
 
 #[tokio::test]
-async fn they_stay_when_another_gateway_takes_over() {
+async fn affinity_survives_failover_to_another_gateway() {
     let installation = Installation::start(json!([model()])).await;
     let mut conversations = installation.conversations().await;
 
@@ -287,7 +293,7 @@ async fn they_stay_when_another_gateway_takes_over() {
 }
 
 #[tokio::test]
-async fn they_stay_while_the_store_of_another_cluster_is_away() {
+async fn affinity_survives_a_store_outage_in_another_cluster() {
     let (mut stores, mut nodes) = (Vec::new(), Vec::new());
     for cluster in ["east", "west"] {
         let node = testbed().raft_nodes(1).await.unwrap().remove(0);

@@ -17,7 +17,7 @@ async fn one_refuses() -> (Bench, &'static str) {
 }
 
 #[tokio::test]
-async fn when_the_first_choice_refuses_the_second_serves_and_is_booked() {
+async fn fallback_endpoint_serves_and_is_logged_when_the_first_refuses() {
     let (bench, serving) = one_refuses().await;
     bench.engines[0].refuse(true);
     let retried = async |test: &'static str| {
@@ -26,12 +26,14 @@ async fn when_the_first_choice_refuses_the_second_serves_and_is_booked() {
         assert_eq!(answer.header("x-engine"), serving);
         bench.gateway.accessed(test).await.unwrap()
     };
+
     let mut tried_both = false;
     for test in ["1", "2", "3", "4", "5", "6", "7", "8", "9", "10"] {
         let line = retried(test).await;
         if line["attempts"] != 2 {
             continue;
         }
+
         tried_both = true;
         let id = bench.engines[1].seen(test).unwrap();
         let id = id.header("x-request-id").to_owned();
@@ -39,11 +41,12 @@ async fn when_the_first_choice_refuses_the_second_serves_and_is_booked() {
         let served = bench.engines[1].address().to_string();
         assert_eq!(finished["served"], served, "{finished}");
     }
+
     assert!(tried_both, "the refusing engine was never the first choice");
 }
 
 #[tokio::test]
-async fn large_bodies_are_sent_again_where_the_gateway_keeps_them() {
+async fn large_bodies_are_retried_on_routes_that_buffer_them() {
     let (bench, serving) = one_refuses().await;
     bench.engines[0].refuse(true);
     let body = large(2);
@@ -58,7 +61,7 @@ async fn large_bodies_are_sent_again_where_the_gateway_keeps_them() {
 }
 
 #[tokio::test]
-async fn a_dead_endpoint_in_the_list_is_passed_over() {
+async fn dead_endpoint_in_the_fallback_list_is_skipped() {
     let mut engines = echoes(&["127.0.0.1:0", "127.0.0.1:0"]).await;
     let dead = engines[0].address().to_string();
     let bench = Bench::with(Pool::OverrideHost, 1, |setup| {
@@ -66,6 +69,7 @@ async fn a_dead_endpoint_in_the_list_is_passed_over() {
         setup.manifests.endpoints = engines.iter().map(EchoEngine::address).collect();
     });
     let bench = bench.await;
+
     drop(engines.remove(0));
     let hint = format!("{dead}, {}", engines[0].address());
     for _ in 0..10 {
@@ -73,6 +77,7 @@ async fn a_dead_endpoint_in_the_list_is_passed_over() {
         let answer = bench.ask(request).await;
         assert_eq!(answer.status, 200, "{}", answer.text());
     }
+
     assert_eq!(engines[0].served(), 10);
 }
 

@@ -39,7 +39,7 @@ async fn waits(engine: &EchoEngine, http: SocketAddr, asked: impl Future<Output 
 }
 
 #[tokio::test]
-async fn behind_envoy() {
+async fn flow_control_queues_requests_behind_envoy() {
     let bench = Bench::before(saturated().await, Pool::OriginalDst, |setup| {
         let queue = "epp.flow_control.enabled=true";
         setup.settings.push(queue.to_owned());
@@ -50,7 +50,7 @@ async fn behind_envoy() {
 }
 
 #[tokio::test]
-async fn in_the_gateway() {
+async fn flow_control_queues_requests_in_the_gateway() {
     let engines = saturated().await;
     let settings =
         json!({"epp": {"endpoints": [engines[0].address()], "flow_control": {"enabled": true}}});

@@ -20,7 +20,7 @@ async fn alone() -> (Vec<EchoEngine>, Envoy) {
 }
 
 #[tokio::test]
-async fn the_plain_listener_takes_the_engines_in_turn() {
+async fn plain_listener_routes_round_robin() {
     let (_engines, envoy) = alone().await;
     let mut names = BTreeSet::new();
     for _ in 0..4 {
@@ -32,7 +32,7 @@ async fn the_plain_listener_takes_the_engines_in_turn() {
 }
 
 #[tokio::test]
-async fn without_a_picker_nothing_passes_fail_closed() {
+async fn fail_closed_route_answers_500_without_a_picker() {
     let (engines, envoy) = alone().await;
     let request = crate::gateway::post(HOST, CHAT, &said("x"));
     let answer = Client::once(envoy.inference, request).await.unwrap();

@@ -33,7 +33,7 @@ async fn health_of(picker: &Server, service: &str) -> anyhow::Result<String> {
 }
 
 #[tokio::test]
-async fn health_is_answered_by_the_names_that_gateways_ask_for() {
+async fn health_check_serves_the_service_names_that_gateways_use() {
     let bench = Bench::start(Pool::OriginalDst).await;
     let picker = &bench.gateway.picker;
     for name in READINESS.into_iter().chain(["liveness"]) {
@@ -62,7 +62,7 @@ fn certificate(folder: &Path) {
 
 /// Envoy trusts this certificate only; the test before it trusts any.
 #[tokio::test]
-async fn the_picker_shows_the_certificate_that_it_was_given() {
+async fn picker_serves_the_configured_certificate() {
     let folder = tempfile::tempdir().unwrap();
     certificate(folder.path());
     let bench = Bench::with(Pool::OriginalDst, 1, |setup| {
@@ -74,7 +74,7 @@ async fn the_picker_shows_the_certificate_that_it_was_given() {
 }
 
 #[tokio::test]
-async fn a_picker_that_is_told_to_end_lets_streams_finish_first() {
+async fn picker_finishes_open_streams_after_sigterm() {
     let mut bench = Bench::with(Pool::OriginalDst, 1, |_| {}).await;
     let body = json!({"model": "m", "stream": true, "messages": []});
     let request = marked(post(HOST, CHAT, &body), "drain");
@@ -105,7 +105,7 @@ async fn a_picker_that_is_told_to_end_lets_streams_finish_first() {
 }
 
 #[tokio::test]
-async fn a_scorer_that_is_frozen_does_not_hold_requests_and_is_used_again() {
+async fn frozen_scorer_blocks_no_request_and_is_used_again_after_thawing() {
     let index = start_index(programs(), "m").await.unwrap();
     let engines = echoes(&["127.0.0.1:0", "127.0.0.1:0"]).await;
     let bench = Bench::before(engines, Pool::OriginalDst, |setup| {

@@ -23,7 +23,7 @@ fn assert_refused(answer: &Answer, status: u16) {
 }
 
 #[tokio::test]
-async fn bodies_that_are_no_request_are_400() {
+async fn malformed_bodies_get_400_and_are_not_logged() {
     let bench = Bench::start(Pool::OriginalDst).await;
     let deep = "[".repeat(100_000);
     let bodies = [
@@ -98,6 +98,7 @@ async fn when_all_are_saturated_sheddable_requests_are_429_and_critical_ones_pas
         marked(post(HOST, CHAT, &body), "sheddable")
     };
     assert_eq!(bench.ask(sheddable()).await.status, 200);
+
     for engine in &bench.engines {
         engine.set_load(200, 99);
     }
@@ -106,12 +107,14 @@ async fn when_all_are_saturated_sheddable_requests_are_429_and_critical_ones_pas
         Ok((answer.status != 200).then_some(answer))
     };
     let shed = eventually("a shed request", shed).await.unwrap();
+
     assert_refused(&shed, 429);
     let reason = shed.header("x-llm-d-request-dropped-reason");
     assert_eq!(reason, "rejected-saturated");
     let pause: u64 = shed.header("retry-after").parse().unwrap();
     assert!(pause >= 1);
     assert_eq!(bench.ask(chat("critical")).await.status, 200);
+
     for engine in &bench.engines {
         engine.set_load(0, 0);
     }
@@ -120,7 +123,7 @@ async fn when_all_are_saturated_sheddable_requests_are_429_and_critical_ones_pas
 }
 
 #[tokio::test]
-async fn the_access_log_says_why() {
+async fn access_log_has_the_reason_of_a_refusal() {
     let bench = Bench::start(Pool::OriginalDst).await;
     let request = chat("why").map(|_| whole("no json"));
     assert_eq!(bench.ask(request).await.status, 400);

@@ -111,23 +111,24 @@ pub(crate) fn whole(bytes: impl Into<Bytes>) -> Body {
 }
 
 #[tokio::test]
-async fn two_megabytes_arrive_whole() {
+async fn body_of_two_megabytes_arrives_whole() {
     a_large_body_arrives_whole(2).await;
 }
 
 #[tokio::test]
-async fn eight_megabytes_arrive_whole() {
+async fn body_of_eight_megabytes_arrives_whole() {
     a_large_body_arrives_whole(8).await;
 }
 
 #[tokio::test]
-async fn clients_with_http2_send_large_bodies_side_by_side() {
+async fn concurrent_large_bodies_arrive_whole_over_http2() {
     let bench = Bench::start(Pool::OriginalDst).await;
     let body = large(1) + &" ".repeat(500_000);
     let stream = TcpStream::connect(bench.gateway.envoy.inference).await;
     let io = TokioIo::new(stream.unwrap());
     let (client, connection) = http2::handshake(TokioExecutor::new(), io).await.unwrap();
     tokio::spawn(connection);
+
     let mut asking = tokio::task::JoinSet::new();
     for _ in 0..16 {
         let mut client = client.clone();
@@ -138,6 +139,7 @@ async fn clients_with_http2_send_large_bodies_side_by_side() {
         });
     }
     let answers = asking.join_all().await;
+
     assert_eq!(answers.len(), 16);
     for answer in &answers {
         let seen = bench.assert_served(answer, "http2");
@@ -177,7 +179,7 @@ async fn a_request_without_an_id_gets_one_and_the_clients_own_is_kept() {
 }
 
 #[tokio::test]
-async fn the_id_that_envoy_makes_is_the_one_in_the_log() {
+async fn picker_logs_the_request_id_that_envoy_generates() {
     let bench = Bench::start(Pool::OriginalDst).await;
     let answer = bench.ask(chat("id")).await;
     let seen = bench.assert_served(&answer, "id");

@@ -68,7 +68,7 @@ async fn events_pass_unbuffered_and_a_split_usage_is_read() {
 }
 
 #[tokio::test]
-async fn events_pass_unbuffered_from_known_endpoints() {
+async fn events_pass_unbuffered_with_override_host() {
     every_part_passes_at_once(Pool::OverrideHost, "sse").await;
 }
 
@@ -86,7 +86,7 @@ async fn the_response_keeps_its_headers_and_trailers() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_is_noticed_by_engine_and_picker() {
+async fn client_disconnect_is_noticed_by_engine_and_picker() {
     let bench = Bench::start(Pool::OriginalDst).await;
     let mut client = Client::connect(bench.gateway.envoy.inference)
         .await
@@ -95,8 +95,10 @@ async fn a_client_that_leaves_is_noticed_by_engine_and_picker() {
     let engine = bench.engine_of(&engine_name(&response));
     engine.allow("leaves", 1);
     next(&mut response).await;
+
     drop(response);
     drop(client);
+
     let left = async || Ok((engine.left() == 1).then_some(()));
     eventually("the engine's notice", left).await.unwrap();
     let id = engine.seen("leaves").unwrap();
@@ -106,7 +108,7 @@ async fn a_client_that_leaves_is_noticed_by_engine_and_picker() {
 }
 
 #[tokio::test]
-async fn an_engine_that_dies_in_mid_answer_cuts_it_and_nothing_else() {
+async fn engine_failure_in_mid_response_aborts_only_that_stream() {
     let bench = Bench::with(Pool::OriginalDst, 1, |_| {}).await;
     let engine = &bench.engines[0];
     let envoy = bench.gateway.envoy.inference;
@@ -134,7 +136,7 @@ async fn an_engine_that_dies_in_mid_answer_cuts_it_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn the_picker_learns_who_served() {
+async fn picker_logs_the_serving_endpoint_status_and_cached_tokens() {
     for pool in [Pool::OriginalDst, Pool::OverrideHost] {
         let bench = Bench::start(pool).await;
         let answer = bench.ask(chat("served")).await;
@@ -150,7 +152,7 @@ async fn the_picker_learns_who_served() {
 
 /// Gateways may keep the response, or its body, to themselves.
 #[tokio::test]
-async fn responses_that_the_picker_is_not_shown_pass() {
+async fn responses_pass_when_envoy_does_not_send_them_to_the_picker() {
     let bench = Bench::start(Pool::OriginalDst).await;
     for (host, test) in [("headers.test", "headers"), ("requests.test", "requests")] {
         let body = json!({"model": "m", "messages": []});

@@ -61,25 +61,26 @@ async fn rewritten(pool: Pool, host: &'static str) {
 }
 
 #[tokio::test]
-async fn names_become_longer_and_shorter() {
+async fn model_rewrite_handles_longer_and_shorter_names() {
     rewritten(Pool::OriginalDst, HOST).await;
 }
 
 #[tokio::test]
-async fn names_become_longer_and_shorter_before_known_endpoints() {
+async fn model_rewrite_handles_longer_and_shorter_names_with_override_host() {
     rewritten(Pool::OverrideHost, HOST).await;
 }
 
 #[tokio::test]
-async fn a_gateway_that_keeps_the_content_length_is_given_the_new_one() {
+async fn model_rewrite_updates_a_content_length_that_envoy_keeps() {
     rewritten(Pool::OriginalDst, "length.test").await;
 }
 
 #[tokio::test]
-async fn with_the_content_length_kept_the_next_request_is_not_out_of_step() {
+async fn model_rewrite_keeps_content_lengths_right_on_a_reused_connection() {
     let bench = Bench::with(Pool::OriginalDst, 1, with_models).await;
     let address = bench.gateway.envoy.inference;
     let mut client = crate::gateway::Client::connect(address).await.unwrap();
+
     for model in [
         "short",
         "a-name-that-is-to-be-shortened",
@@ -89,6 +90,7 @@ async fn with_the_content_length_kept_the_next_request_is_not_out_of_step() {
         let json = json!({"model": model, "messages": []});
         let request = marked(post("length.test", CHAT, &json), "step");
         let answer = client.ask(request).await.unwrap();
+
         let seen = bench.assert_served(&answer, "step");
         let length = seen.header("content-length");
         assert_eq!(length, seen.body.len().to_string(), "{model}");

@@ -52,6 +52,7 @@ async fn only_a_running_prefill_endpoint_of_the_model_is_named() {
         (other_model.address(), "prefill"),
         (loopback(dead), "prefill"),
     ];
+
     let gateway = start(&roles).await;
     let noticed = eventually("a failed scrape", async || {
         let metrics = gateway.metrics().await?;
@@ -59,6 +60,7 @@ async fn only_a_running_prefill_endpoint_of_the_model_is_named() {
         Ok((failed > 0.0).then_some(()))
     });
     noticed.await.unwrap();
+
     for number in 0..20 {
         let named = prefill_of(&gateway, &engines[0], number).await;
         assert_eq!(named, engines[1].address().to_string());

@@ -34,12 +34,14 @@ async fn in_estimation_mode_the_second_round_goes_where_the_first_went() {
         setup.scorers = vec![index.address(Port::Grpc)];
     });
     let bench = bench.await;
+
     // By chance alone, ten of three would meet once in 59,049 runs.
     for user in 0..10 {
         let id = format!("one-{user}");
         let (first, handled) = round(&bench, &round_one(MODEL, user), &id).await;
         assert_eq!(handled["model"], MODEL);
         recorded(&bench, 2 * user + 1).await;
+
         let id = format!("two-{user}");
         let (second, handled) = round(&bench, &round_two(MODEL, user), &id).await;
         assert_eq!(first, second, "{handled}");
@@ -48,6 +50,7 @@ async fn in_estimation_mode_the_second_round_goes_where_the_first_went() {
             handled["endpoint"].to_string().contains(&address),
             "{handled}"
         );
+
         let line = bench.gateway.line("Do prefix-aware routing!", &id).await;
         let ratio = line.unwrap()["matching ratio"].as_str().unwrap().to_owned();
         let (matched, threshold) = ratio.trim().split_once(" > ").unwrap();
@@ -64,12 +67,14 @@ async fn in_tracking_mode_the_second_round_goes_where_the_first_is_cached() {
     let mut setup = GatewaySetup::new(Pool::OverrideHost, manifests).patient();
     setup.scorers = vec![index.address(Port::Grpc)];
     let gateway = Gateway::start(programs(), &setup).await.unwrap();
+
     for user in 0..10 {
         let first = tracked(&gateway, &round_one(MODEL, user), &format!("one-{user}")).await;
         let second = tracked(&gateway, &round_two(MODEL, user), &format!("two-{user}")).await;
         assert_eq!(first.engine, second.engine, "{}", second.handled);
         assert_eq!(second.handled["mode"], "tracking", "{}", second.handled);
         assert!(second.cached > 0, "{}", second.handled);
+
         // Predictions are exact as soon as the engine's events are known.
         let attempt = Cell::new(0);
         let predicted = async || {

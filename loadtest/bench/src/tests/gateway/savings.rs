@@ -7,7 +7,7 @@ use crate::gateway::{Client, FrontEnd, Stack, post};
 use crate::tests::gateway::bench::{CHAT, HOST, programs};
 
 #[tokio::test]
-async fn a_date_in_the_system_text_is_a_change_only_within_one_salt() {
+async fn savings_report_blames_a_changed_system_prompt_only_within_one_cache_salt() {
     let stack = Stack::start(programs(), FrontEnd::Gateway, 1, |_| ())
         .await
         .unwrap();
@@ -15,6 +15,7 @@ async fn a_date_in_the_system_text_is_a_change_only_within_one_salt() {
         .map(|at| format!("Rule {at} is to be kept.\n"))
         .collect();
     let read = async |path| stack.kvatlas.get_json(path).await;
+
     let (mut places, mut sums) = (Vec::new(), json!(null));
     // The stack has sent the first request.
     for (requests, date, salt) in [(2, 9, "a"), (3, 10, "a"), (4, 11, "a"), (5, 12, "b")] {
@@ -24,6 +25,7 @@ async fn a_date_in_the_system_text_is_a_change_only_within_one_salt() {
         Client::once(stack.address, post(HOST, CHAT, &body))
             .await
             .unwrap();
+
         let counted = async || {
             let fleet = read("/v1/savings").await?["fleet"].take();
             Ok((fleet["requests"] == requests).then_some(fleet))
@@ -32,10 +34,12 @@ async fn a_date_in_the_system_text_is_a_change_only_within_one_salt() {
         let mut latest = read("/v1/decisions?limit=1").await.unwrap();
         places.push(latest["decisions"][0]["causes"]["changed_at"].take());
     }
+
     assert_eq!(
         json!(places),
         json!([null, "the system text", "the system text", null])
     );
+
     let causes = sums["causes"].as_array().unwrap();
     let changed = causes.iter().find(|it| it["cause"] == "changed").unwrap();
     assert_eq!(changed["detail"], "most in the system prompt");

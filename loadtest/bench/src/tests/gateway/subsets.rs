@@ -22,7 +22,7 @@ async fn hinted(bench: &Bench, hint: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test]
-async fn a_subset_as_text_binds() {
+async fn subset_hint_as_text_restricts_routing() {
     let bench = Bench::with(Pool::OriginalDst, 3, |_| {}).await;
     let [_, second, third] = bench.addresses()[..] else {
         unreachable!("three engines")
@@ -43,7 +43,7 @@ async fn a_subset_without_a_port_means_every_port() {
 }
 
 #[tokio::test]
-async fn a_subset_as_a_list_binds() {
+async fn subset_hint_as_a_list_restricts_routing() {
     let bench = Bench::with(Pool::OverrideHost, 3, |setup| {
         setup.subset = setup.manifests.endpoints[1..2].to_vec();
     });
@@ -57,7 +57,7 @@ async fn a_subset_as_a_list_binds() {
 }
 
 #[tokio::test]
-async fn a_subset_binds_requests_without_a_body_too() {
+async fn subset_hint_restricts_requests_without_a_body() {
     let bench = Bench::with(Pool::OriginalDst, 3, |_| {}).await;
     let third = bench.addresses()[2].to_string();
     for _ in 0..TRIES {
@@ -71,7 +71,7 @@ async fn a_subset_binds_requests_without_a_body_too() {
 }
 
 #[tokio::test]
-async fn a_subset_of_nobody_is_503_and_never_the_whole_pool() {
+async fn subset_hint_without_a_known_endpoint_gets_503() {
     let bench = Bench::with(Pool::OverrideHost, 2, |_| {}).await;
     let nobody = [
         post("nobody.test", CHAT, &said("list")),
@@ -79,6 +79,7 @@ async fn a_subset_of_nobody_is_503_and_never_the_whole_pool() {
         with_header(chat("strangers"), "x-test-subset", "10.9.8.7:1"),
         with_header(chat("rubbish"), "x-test-subset", "no address"),
     ];
+
     for request in nobody {
         let what = format!("{} {}", request.method(), request.uri());
         let answer = bench.ask(request).await;
@@ -86,6 +87,7 @@ async fn a_subset_of_nobody_is_503_and_never_the_whole_pool() {
         let reason = answer.header("x-llm-d-request-dropped-reason");
         assert_eq!(reason, "rejected-no-endpoints", "{what}");
     }
+
     let served: u64 = bench.engines.iter().map(|engine| engine.served()).sum();
     assert_eq!(served, 0);
 }
