@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pod_costs_what_its_working_engines_hold() {
+    async fn deletion_cost_is_the_cached_tokens_of_a_pods_undrained_engines() {
         let endpoint =
             |pod: &str, port: u16| Arc::new(PoolEndpoint::new(pod, ([127, 0, 0, 1], port).into()));
         let view = PoolView {

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_that_takes_the_address_meanwhile_does_not_keep_the_drain() {
+    fn drain_ends_even_if_a_new_engine_reuses_the_address() {
         let steps = [
             (0, Present, Holds),
             (1, LeftOut, Holds),
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn one_pickers_empty_view_ends_nothing_even_while_the_other_restarts() {
+    fn drain_outlasts_one_pickers_empty_pool_while_the_other_restarts() {
         let steps = [
             (0, Present, Holds),
             (1, EmptyPool, Holds),
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_picker_that_stopped_before_the_engine_left_delays_nothing() {
+    fn drain_end_does_not_wait_for_a_picker_that_stopped_earlier() {
         let steps = [
             (0, Present, Holds),
             (1, Present, Stopped),
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_that_was_due_does_not_come_back_onto_a_successor() {
+    fn ended_drain_does_not_apply_to_a_successor_engine() {
         let start = Instant::now();
         let mut ending = DrainEnding::default();
         ending.observe(Present, &OtherPickers::default(), start);
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_ends_while_the_other_pickers_are_not_heard() {
+    fn drain_does_not_end_without_updates_from_the_other_pickers() {
         let steps = [
             (0, Present, Lacks),
             (1, LeftOut, Unheard),
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_picker_that_never_listed_the_engine_trusts_only_a_source_that_could_list_it() {
+    fn drain_of_a_never_listed_engine_ends_only_if_discovery_could_list_it() {
         for (sighting, expected) in [
             (LeftOut, Some(3)),
             (Unlisted, Some(3_600)),

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lagging_scorer_a_stale_one_and_none_at_all_undo_nothing() {
+    fn known_drains_are_not_undone_by_lagging_stale_or_missing_scorers() {
         let counts = counts([
             (0, &[set(5, true, 0), set(9, true, 1)]),
             (1, &[set(5, true, 0)]),
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn another_history_is_a_restore_and_an_older_scorer_is_none() {
+    fn store_restore_is_detected_by_a_changed_history_not_a_missing_one() {
         let mut known = KnownSet::default();
         let steps = [
             (1, Some(0)),
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_drain_counts_at_once_after_a_store_went_back_with_equal_drains() {
+    fn new_drain_applies_at_once_after_a_store_rollback_with_equal_drains() {
         let counts = counts([
             (0, &[set(900, true, 1)]),
             (1, &[set(2, true, 1)]),
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_went_back_is_followed_even_beside_a_scorer_that_is_stuck() {
+    fn known_drains_follow_a_store_rollback_despite_a_stuck_scorer() {
         let scorers = [set(9, false, 1), set(2, true, 0)];
         let counts = counts([
             (0, &[set(9, true, 1)]),

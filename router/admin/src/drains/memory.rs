@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_that_the_store_does_not_begin_again_has_ended() {
+    fn drain_counts_as_ended_if_the_store_lacks_it_after_a_correction() {
         let now = Instant::now();
         let mut memory = restored(now);
 
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_picker_that_cannot_write_follows_the_store_in_the_end() {
+    fn unwritten_drain_correction_expires_after_its_ttl() {
         let now = Instant::now();
         let mut memory = restored(now);
         assert_eq!(obeyed(&mut memory, &[1], 1, now + CORRECTION_TTL), [1]);
