@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_settings_are_accepted_and_said_to_do_nothing() {
+    fn deprecated_settings_are_accepted_and_reported_as_having_no_effect() {
         assert_eq!(Policy::default().without_effect(), None);
         let old = Policy {
             prefix_weight: Some(3.0),

@@ -494,7 +494,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cost_says_what_it_is_made_of() {
+    fn cost_displays_its_total_and_components() {
         let cost = Cost {
             wait: 0.5,
             compute: 0.25,

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_brought_into_their_ranges() {
+    fn policy_values_are_clamped_to_their_ranges() {
         assert_eq!(Policy::default().in_range(), Policy::default());
         let mut policy = Policy {
             near_tie: f64::NAN,

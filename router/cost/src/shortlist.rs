@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_endpoint_is_drawn_about_equally_often_and_no_other_is_visited() {
+    fn shortlist_samples_uniformly_without_scanning_the_pool() {
         let mut counts = [0; 100];
         for seed in 0..2_000 {
             let visited = Cell::new(0);
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_endpoint_with_room_is_found() {
+    fn shortlist_includes_the_only_endpoint_with_capacity() {
         for seed in 0..50 {
             assert!(draw(1_000, seed, |index| index == 77).contains(&77));
             assert_eq!(draw(1_000, seed, |_| false).len(), 16);

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_turnover_reaches_back_over_a_whole_cache_of_tokens() {
+    fn cache_turnover_is_the_time_to_write_one_cache_of_tokens() {
         assert_eq!(turnover_after([100.0; 8]), None);
         assert_eq!(turnover_after([100.0; 50]), Some(9));
         assert_eq!(turnover_after([1e9]), Some(1));

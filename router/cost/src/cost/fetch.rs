@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_makes_a_spill_cheap_and_not_free() {
+    fn kv_fetch_makes_a_spill_cheaper_but_not_free() {
         assert_eq!(reason(&pool(20_000, 1.0, 0)), Reason::Prefix);
         assert_eq!(reason(&pool(20_000, 1.0, HELD)), Reason::Spill { from: 0 });
         assert_eq!(reason(&pool(2_000, 1.0, HELD)), Reason::Prefix);
@@ -111,6 +111,7 @@ mod tests {
             tier_tokens,
             ..Policy::default()
         };
+
         assert_eq!(
             reason_with(&with_tier(1_200_000), &pool),
             Reason::Spill { from: 0 }
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_that_computes_a_long_prompt_is_asked_only_for_a_long_prefix() {
+    fn busy_kv_source_is_used_only_for_a_long_prefix() {
         let fetched = |source_tokens, source_work| {
             let mut candidate = Candidate::default();
             candidate.offer_source(&Policy::default(), source_tokens, source_work);
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_lacking_is_fetched_and_only_if_that_is_faster() {
+    fn kv_fetch_takes_only_missing_tokens_and_only_if_faster_than_prefill() {
         let fetched = |fetch_rate, reusable_tokens, source_tokens| {
             let mut candidate = Candidate {
                 reusable_tokens,
@@ -146,9 +147,11 @@ mod tests {
                 fetch_rate,
                 ..Policy::default()
             };
+
             candidate.offer_source(&policy, source_tokens, 0);
             candidate.fetched_tokens
         };
+
         assert_eq!(fetched(47_000, 1_000, 5_000), 4_000);
         assert_eq!(fetched(47_000, 5_000, 1_000), 0);
         assert_eq!(fetched(47_000, 1_000, 1_032), 0);

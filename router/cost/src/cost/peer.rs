@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_leaves_only_for_more_than_the_way_costs() {
+    fn peer_is_chosen_only_if_the_gain_exceeds_the_network_cost() {
         assert!(!leaves(0, 1_000, 0.0) && !leaves(0, 1_000, 0.05));
         assert!(leaves(0, 1_000, 0.5) && leaves(4, 1_000, 0.0));
         assert!(!leaves(4, 2, 0.5));
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn new_prompts_stay_near_until_they_would_wait_or_the_engines_are_saturated() {
+    fn new_prompts_stay_local_until_engines_queue_or_saturate() {
         assert_eq!([crossings(0, 0, 0.0), crossings(0, 30, 0.5)], [0, 0]);
         assert_eq!([crossings(3, 30, 0.5), crossings(0, 30, 0.82)], [100, 100]);
     }

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_and_many_choices_give_the_same_order() {
+    fn ranking_order_is_independent_of_the_limit() {
         let entries: Vec<RankedCandidate> = (0..500usize)
             .map(|index| RankedCandidate {
                 index,
@@ -100,7 +100,9 @@ mod tests {
                 .map(|entry| entry.index)
                 .collect::<Vec<_>>()
         };
+
         let all = ranked(500);
+
         assert_eq!(all.len(), 500);
         for limit in [1, 2, 31, 32, 33, 499] {
             assert_eq!(ranked(limit), all[..limit], "limit {limit}");

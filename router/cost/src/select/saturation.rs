@@ -55,14 +55,14 @@ mod tests {
     }
 
     #[test]
-    fn the_limits_are_those_of_the_inference_extension() {
+    fn saturation_thresholds_match_the_inference_extension() {
         assert!(of(&[busy(5, 0.8)]) < 1.0);
         assert_eq!(of(&[busy(6, 0.0)]), 1.0);
         assert_eq!(of(&[busy(0, 0.81)]), 1.0);
     }
 
     #[test]
-    fn one_endpoint_with_room_is_room() {
+    fn pool_is_not_saturated_while_one_endpoint_has_capacity() {
         let mut pool = vec![busy(1_000, 1.0); 7];
         pool.push(busy(0, 0.0));
         assert_eq!(of(&pool), 7.0 / 8.0);
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_of_unknown_load_do_not_count() {
+    fn saturation_ignores_endpoints_of_unknown_load() {
         assert_eq!(of(&[Candidate::default()]), 0.0);
         assert_eq!(of(&[Candidate::default(), busy(9, 0.0)]), 1.0);
         assert_eq!(of(&[]), 0.0);

@@ -128,7 +128,7 @@ fn a_burst_waits_for_its_prefix_until_a_copy_costs_less() {
 }
 
 #[test]
-fn a_hundred_at_once_spread_over_all_and_evenly() {
+fn burst_with_a_shared_prefix_spreads_evenly_over_all_endpoints() {
     for seed in 0..20 {
         let mut fleet = Fleet::new(8);
         (0..100).for_each(|nth| _ = fleet.route(seed * 100 + nth));
@@ -163,23 +163,26 @@ fn an_unstreamed_prompt_is_pending_as_long_as_the_engines_speed_suggests() {
         for seconds in std::iter::repeat_n(seconds_per_prompt, 30).flatten() {
             fleet.answer(0, &streamed(3_000), seconds);
         }
+
         let unstreamed = SentRequest {
             is_streamed: false,
             ..streamed(3_000)
         };
         fleet.send(0, &unstreamed);
+
         let is_pending = |_: &u32| {
             fleet.wait(0.1);
             fleet.in_flight(0).prefills == 1
         };
         (0..).take_while(is_pending).count()
     };
+
     assert_eq!(pending_tenths(None), 3);
     assert!((250..300).contains(&pending_tenths(Some(30.0))));
 }
 
 #[test]
-fn streams_that_begin_at_once_do_not_make_prompts_free() {
+fn prefill_cost_has_a_floor_despite_instant_first_tokens() {
     let mut fleet = Fleet::new(1);
     (0..50).for_each(|_| fleet.answer(0, &streamed(3_000), 1e-4));
     let compute = fleet.pick(3_000, 1).costs[0].1.compute;
@@ -187,7 +190,7 @@ fn streams_that_begin_at_once_do_not_make_prompts_free() {
 }
 
 #[test]
-fn what_was_there_at_a_sample_is_known() {
+fn in_flight_requests_are_split_into_before_and_after_a_scrape() {
     let mut fleet = Fleet::new(1);
     let (mut samples, mut ids) = (Vec::new(), Vec::new());
     for _ in 0..2 {
@@ -196,10 +199,12 @@ fn what_was_there_at_a_sample_is_known() {
         ids.push(fleet.send(0, &streamed(9)));
     }
     samples.push(fleet.now);
+
     fleet.wait(0.1);
     let sent = &mut fleet.endpoints[0].0;
     sent.end(ids[1], fleet.now);
     samples.push(fleet.now);
+
     let seen = samples
         .iter()
         .map(|at| sent.in_flight(Some(*at), fleet.now));
@@ -249,11 +254,13 @@ fn adapters_that_were_just_sent_are_ready_and_take_their_slots() {
     });
     let (silent, mut two_slots) = (Adapters::default(), Adapters::default());
     two_slots.note(2, std::iter::empty(), 1.0);
+
     let sent = &mut fleet.endpoints[0].0;
     assert_eq!(
         adapters.map(|it| sent.adapter(it, &two_slots)),
         [Ready, Ready, NoSlot]
     );
+
     sent.end(ids[0], fleet.now);
     assert_eq!(sent.adapter(adapters[2], &two_slots), Absent);
     assert_eq!(
@@ -263,7 +270,7 @@ fn adapters_that_were_just_sent_are_ready_and_take_their_slots() {
 }
 
 #[test]
-fn many_users_of_one_id_do_not_make_other_conversations_seem_over() {
+fn shared_conversation_id_does_not_expire_other_conversations() {
     let mut fleet = Fleet::new(1);
     fleet.answer(0, &turn(1, 100_000), 0.0);
     (0..500).for_each(|_| fleet.answer(0, &turn(2, 100), 0.01));

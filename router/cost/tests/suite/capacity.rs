@@ -167,11 +167,12 @@ fn busy_engines_without_a_kv_cache_are_needed_whether_or_not_they_count_tokens()
 }
 
 #[test]
-fn other_reasons_to_wait_show_no_batch_limit() {
+fn batch_limit_is_not_inferred_from_queues_with_other_causes() {
     let for_slots = Load {
         deferred: 5,
         ..load(8, 5, 0.1)
     };
+
     for (reason, load, steps) in [
         ("the cache", load(8, 5, 0.8), 1_000),
         ("adapters", for_slots, 1_000),
@@ -181,12 +182,13 @@ fn other_reasons_to_wait_show_no_batch_limit() {
         let mut engine = Engine::new();
         engine.decode(self::load(8, 0, 0.1), 10);
         engine.decode(load, steps);
+
         assert_eq!(engine.load.capacity.batch_limit(), None, "{reason}");
     }
 }
 
 #[test]
-fn a_steady_load_that_batches_limit_needs_a_steady_number_of_engines() {
+fn engines_needed_settles_under_a_batch_limited_load() {
     for (clients, places, first_size) in [(28, 8, 4), (7, 2, 12), (1_000, 64, 1), (900, 256, 30)] {
         let mut engines = Vec::new();
         let mut sizes: Vec<u32> = vec![first_size];
@@ -313,7 +315,7 @@ fn a_small_batch_takes_one_request_of_all_lower_priorities_together() {
 }
 
 #[test]
-fn lower_priorities_leave_places_while_higher_ones_come() {
+fn lower_priorities_leave_batch_slots_free_while_higher_ones_arrive() {
     let mut engine = Engine::limited_to(20);
     engine.run(stream(0), 16);
     engine.run(stream(1), 1);
@@ -325,7 +327,7 @@ fn lower_priorities_leave_places_while_higher_ones_come() {
 }
 
 #[test]
-fn requests_that_wait_for_a_slot_hold_back_only_those_that_need_one() {
+fn lora_slot_queue_blocks_only_requests_that_need_a_slot() {
     let [running, waiting, new] = [b"a", b"b", b"c"].map(|name| Some(AdapterId::of(name)));
     let with = |adapter| SentRequest {
         adapter,
@@ -369,7 +371,7 @@ fn within(seconds: f64) -> WaitLimit<'static> {
 }
 
 #[test]
-fn a_full_batch_is_a_wait_unless_the_request_overtakes_the_queue() {
+fn full_batch_predicts_a_wait_that_overtaking_the_queue_shortens() {
     let mut engine = Engine::limited_to(4);
     engine.run(stream(0), 4);
     engine.send(stream(0), 2);
@@ -402,7 +404,7 @@ fn a_queue_at_prefill_engines_sends_long_prompts_to_a_peer() {
 }
 
 #[test]
-fn a_limit_that_no_queue_confirms_is_probed_with_one_request() {
+fn unconfirmed_batch_limit_is_probed_with_one_request() {
     let mut engine = Engine::limited_to(4);
     engine.run(stream(0), 3);
     engine.run(stream(1), 1);
@@ -428,7 +430,7 @@ fn requests_of_unknown_priority_reserve_nothing() {
 }
 
 #[test]
-fn a_batch_that_is_full_up_to_its_reserve_moves_as_its_requests_end() {
+fn batch_full_up_to_its_reserve_admits_at_its_completion_rate() {
     let mut engine = Engine::limited_to(20);
     engine.decode(load(18, 0, 0.1), 10);
     let sent = engine.candidate().in_flight;
@@ -437,7 +439,7 @@ fn a_batch_that_is_full_up_to_its_reserve_moves_as_its_requests_end() {
 }
 
 #[test]
-fn a_swing_within_the_headroom_leaves_the_need_as_it_is() {
+fn engines_needed_ignores_load_swings_within_the_headroom() {
     let mut engine = Engine::limited_to(20);
     engine.decode(load(12, 0, 0.1), 50_000);
 

@@ -127,7 +127,7 @@ impl Fleet {
 }
 
 #[test]
-fn a_newcomer_waits_by_the_cost_of_its_prompt_and_by_its_priority() {
+fn new_conversation_wait_depends_on_prompt_cost_and_priority() {
     let mut fleet = Fleet::crowded(2);
     let mut wait = |prompt_tokens, priority| {
         fleet.wait_of(Newcomer {
@@ -146,12 +146,12 @@ fn a_newcomer_waits_by_the_cost_of_its_prompt_and_by_its_priority() {
 }
 
 #[test]
-fn nobody_waits_for_engines_that_would_keep_up_without_their_caches() {
+fn new_conversation_does_not_wait_if_engines_keep_up_without_caches() {
     assert_eq!(Fleet::crowded(60).wait_of(NEWCOMER), 0);
 }
 
 #[test]
-fn holding_goes_on_while_a_fleet_recovers_and_ends_if_it_saves_little() {
+fn admission_hold_lasts_through_recovery_and_ends_if_it_saves_little() {
     let demand = Fleet::crowded(60).demand();
     let passes_after = |seconds| {
         let others = OtherNewcomers {
@@ -170,7 +170,7 @@ fn engines_without_metrics_are_not_taken_for_idle() {
 }
 
 #[test]
-fn a_lone_newcomer_does_not_wait_for_room() {
+fn single_new_conversation_does_not_wait_for_cache_space() {
     let mut fleet = Fleet::new();
     fleet.run(4, 2, CONTEXT);
     assert_eq!(fleet.wait_of(NEWCOMER), 0);
@@ -183,7 +183,7 @@ fn a_lone_newcomer_does_not_wait_for_room() {
 }
 
 #[test]
-fn tiers_and_caches_of_unknown_size_have_room() {
+fn new_conversation_does_not_wait_with_a_large_tier_or_unknown_cache_size() {
     let mut fleet = Fleet::crowded(2);
     fleet.policy.tier_tokens = 6 * CONTEXT;
     assert_eq!(fleet.wait_of(NEWCOMER), 0);
@@ -194,7 +194,7 @@ fn tiers_and_caches_of_unknown_size_have_room() {
 }
 
 #[test]
-fn a_reported_tier_counts_unless_its_size_is_set() {
+fn configured_tier_size_overrides_the_reported_one() {
     let mut fleet = Fleet::crowded(2);
     fleet.load.tier_tokens = 6 * CONTEXT;
     assert_eq!(fleet.wait_of(NEWCOMER), 0);
@@ -206,7 +206,7 @@ fn a_reported_tier_counts_unless_its_size_is_set() {
 }
 
 #[test]
-fn idle_conversations_fade() {
+fn idle_conversations_stop_counting_as_demand() {
     let mut fleet = Fleet::crowded(2);
     assert_eq!(fleet.demand().live_share(), 2.0);
 
@@ -265,7 +265,7 @@ fn a_turn_continues_its_conversation_only_while_the_context_is_cached() {
 }
 
 #[test]
-fn a_cached_context_is_as_good_as_lost_behind_requests_that_overfill_its_cache() {
+fn cached_context_counts_as_evicted_behind_requests_that_overfill_the_cache() {
     // Without pauses, each context is still cached when its next turn comes.
     let mut fleet = Fleet::new();
     fleet.run(8, 40, CONTEXT);
@@ -288,7 +288,7 @@ fn a_cached_context_is_as_good_as_lost_behind_requests_that_overfill_its_cache()
 }
 
 #[test]
-fn conversations_that_evict_each_other_are_noticed() {
+fn cache_thrashing_is_detected() {
     assert!(!Fleet::crowded(2).demand().is_thrashing());
 
     let mut fleet = Fleet::new();
@@ -320,7 +320,7 @@ fn engines_are_needed_for_paused_contexts_unless_computing_them_is_cheaper() {
 }
 
 #[test]
-fn a_queue_asks_for_engines_only_where_they_are_the_cause() {
+fn queue_raises_engines_needed_only_if_engines_are_the_bottleneck() {
     let queued = Backlog {
         queued: 40,
         ..Backlog::default()

@@ -141,7 +141,7 @@ impl Comparison {
 
 proptest! {
     #[test]
-    fn without_delay_every_picker_has_the_records_of_a_single_one(
+    fn ledgers_with_instant_updates_match_a_single_ledger(
         actions in prop::collection::vec(action(), 0..80),
     ) {
         let mut comparison = Comparison {
@@ -167,7 +167,7 @@ proptest! {
     }
 
     #[test]
-    fn late_news_leaves_the_same_requests_in_flight(
+    fn ledgers_with_delayed_updates_converge_on_in_flight_requests(
         actions in prop::collection::vec((action(), any::<bool>()), 0..80),
     ) {
         let mut comparison = Comparison {
@@ -197,7 +197,7 @@ proptest! {
 }
 
 #[test]
-fn a_turn_that_begins_before_the_news_of_the_last_one_replaces_it() {
+fn next_turn_replaces_the_previous_one_whose_end_arrives_late() {
     let mut first = ledger();
     let mut next = ledger();
     let number = send(&mut first, 0, turn(7, 1_000), second(1));
@@ -228,7 +228,7 @@ fn requests_end_with_their_picker_and_computed_contexts_stay() {
 }
 
 #[test]
-fn a_whole_part_after_a_break_counts_nothing_twice() {
+fn ledger_snapshot_after_a_disconnect_counts_nothing_twice() {
     let mut sender = ledger();
     let mut receiver = ledger();
     let paused = send(&mut sender, 0, turn(1, 1_000), second(1));
@@ -251,7 +251,7 @@ fn a_whole_part_after_a_break_counts_nothing_twice() {
 }
 
 #[test]
-fn whole_parts_leave_a_conversations_last_turn_in_any_order() {
+fn ledger_snapshots_keep_a_conversations_last_turn_in_any_order() {
     let mut senders = [ledger(), ledger()];
     for turns in 0..6 {
         let sender = &mut senders[turns % 2];
@@ -275,7 +275,7 @@ fn whole_parts_leave_a_conversations_last_turn_in_any_order() {
 }
 
 #[test]
-fn the_unheard_requests_are_the_rate_times_the_delay() {
+fn unreported_requests_are_estimated_as_rate_times_delay() {
     let mut sender = ledger();
     let mut receiver = ledger();
     for tenths in 0..1_000 {
@@ -292,7 +292,7 @@ fn the_unheard_requests_are_the_rate_times_the_delay() {
 }
 
 #[test]
-fn a_whole_part_ends_what_it_lacks() {
+fn ledger_snapshot_ends_the_requests_that_it_omits() {
     let mut sender = ledger();
     let mut receiver = ledger();
     let forgotten = send(&mut sender, 0, turn(1, 1_000), second(1));

@@ -179,6 +179,7 @@ proptest! {
         others in any_number(),
     ) {
         let request = SelectionRequest { prompt_tokens, priority, seed, choices, others };
+
         match select(&policy, &request, &candidates) {
             Ok(picked) => {
                 well_formed(&picked, candidates.len(), choices);
@@ -192,7 +193,7 @@ proptest! {
     }
 
     #[test]
-    fn fewer_choices_are_the_head_of_more(
+    fn shorter_ranking_is_a_prefix_of_a_longer_one(
         candidates in proptest::collection::vec(candidate(), 1..80),
         seed: u64,
         choices in 1usize..80,
@@ -206,7 +207,7 @@ proptest! {
 
     /// Not "more tokens never lower a rank": what two endpoints hold is worth copying sooner.
     #[test]
-    fn who_holds_more_and_is_less_busy_costs_less(
+    fn endpoint_with_more_cache_and_less_load_never_costs_more(
         others in proptest::collection::vec(candidate(), 0..6),
         busy in candidate(),
         tenths in 0u32..=10,
@@ -223,8 +224,10 @@ proptest! {
             load.running /= 2;
             load.kv_usage /= 2.0;
         }
+
         let pool = [vec![busy, better], others].concat();
         let picked = select(&Policy::default(), &ask(seed, 8), &pool).unwrap();
+
         let cost = |of| picked.costs.iter().find(|(at, _)| *at == of).unwrap().1.total();
         prop_assert!(cost(1) <= cost(0) + 1e-9);
     }
@@ -241,6 +244,7 @@ proptest! {
         candidates.iter_mut().flat_map(|it| &mut it.load).for_each(|it| it.kv_usage = 0.0);
         let at = at.index(candidates.len());
         let before = rank_of(&candidates, at, seed);
+
         let mut after = candidates;
         if let Some(load) = &mut after[at].load {
             load.waiting += u32::from(more.0);
@@ -250,12 +254,13 @@ proptest! {
         own.requests += u32::from(more.2);
         own.context_tokens += u64::from(more.2) * 7_200;
         own.prefill_work += u64::from(more.3);
+
         prop_assert!(rank_of(&after, at, seed) >= before);
     }
 }
 
 #[test]
-fn nothing_to_pick_from_is_refused() {
+fn selection_without_candidates_is_an_error() {
     assert_eq!(
         select(&Policy::default(), &ask(0, 1), &[]),
         Err(SelectionError::NoCandidates)
@@ -263,7 +268,7 @@ fn nothing_to_pick_from_is_refused() {
 }
 
 #[test]
-fn only_requests_below_0_are_shed_and_only_if_all_are_saturated() {
+fn only_negative_priorities_are_shed_and_only_if_all_endpoints_are_saturated() {
     let busy = Candidate {
         load: Some(Load {
             waiting: 6,
@@ -277,6 +282,7 @@ fn only_requests_below_0_are_shed_and_only_if_all_are_saturated() {
         load: Some(Load::default()),
         ..Candidate::default()
     };
+
     let with_priority = |priority, pool: &[Candidate]| {
         let request = SelectionRequest {
             priority,
@@ -284,6 +290,7 @@ fn only_requests_below_0_are_shed_and_only_if_all_are_saturated() {
         };
         select(&Policy::default(), &request, pool).map(|picked| picked.saturation)
     };
+
     assert_eq!(
         with_priority(-1, &[busy, busy]),
         Err(SelectionError::Saturated)
@@ -304,6 +311,7 @@ fn equal_endpoints_get_equal_shares() {
         .unwrap();
         counts[picked.ranked[0]] += 1;
     }
+
     // 10,000 each; a binomial of this size strays less than 500 (five sigma).
     assert!(
         counts.iter().all(|n| n.abs_diff(10_000) < 500),
@@ -322,10 +330,12 @@ fn near_ties_are_shared_in_favour_of_the_better() {
         ..Candidate::default()
     };
     let pool = [Candidate::default(), better];
+
     let worse_won = (0..80_000)
         .filter(|seed| select(&policy, &ask(*seed, 1), &pool).unwrap().ranked == [0])
         .count();
     assert!(worse_won.abs_diff(10_000) < 500, "{worse_won}");
+
     // Beyond `near_tie` the better one always wins.
     let clear = Candidate {
         prefix: better.prefix * 2.1,
@@ -340,7 +350,7 @@ fn near_ties_are_shared_in_favour_of_the_better() {
 }
 
 #[test]
-fn reasons_say_why() {
+fn selection_reason_names_the_deciding_factor() {
     let idle = Candidate {
         load: Some(Load::default()),
         ..Candidate::default()
@@ -353,10 +363,12 @@ fn reasons_say_why() {
     let reason =
         |policy: &Policy, pool: &[Candidate]| select(policy, &ask(3, 1), pool).unwrap().reason;
     let policy = Policy::default();
+
     assert_eq!(reason(&policy, &[holder]), Reason::Only);
     assert_eq!(reason(&policy, &[idle, holder]), Reason::Prefix);
     assert_eq!(reason(&policy, &[holder, holder]), Reason::Load);
     assert_eq!(reason(&policy, &[idle, idle]), Reason::Load);
+
     let blind = Policy {
         prefix_weight: Some(0.0),
         ..policy

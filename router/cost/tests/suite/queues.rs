@@ -115,7 +115,7 @@ fn mean_wait(rule: Rule, pickers: usize, tokens: u32, requests_per_second: f64) 
 }
 
 #[test]
-fn new_prompts_wait_no_longer_than_with_endpoints_in_turn() {
+fn new_prompts_wait_no_longer_than_with_round_robin() {
     // 85 % of what the endpoints can compute.
     let wait = |rule| mean_wait(rule, 1, 4_000, 0.85 * 8.0 * 3.5);
     let [ours, in_turn, chance] = [Rule::Cost, Rule::RoundRobin, Rule::Chance].map(wait);
@@ -124,7 +124,7 @@ fn new_prompts_wait_no_longer_than_with_endpoints_in_turn() {
 }
 
 #[test]
-fn pickers_that_see_the_same_old_figures_do_no_worse_than_chance() {
+fn pickers_with_the_same_stale_metrics_do_no_worse_than_random() {
     let wait = |rule| mean_wait(rule, 8, 1_200, 25.0);
     let [ours, alone, chance] = [Rule::Cost, Rule::CostAlone, Rule::Chance].map(wait);
     assert!(ours < 1.1 * chance, "{ours} {chance}");

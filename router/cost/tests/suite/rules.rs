@@ -53,7 +53,7 @@ fn usual(candidates: &[Candidate]) -> (usize, Reason) {
 }
 
 #[test]
-fn what_was_sent_after_the_sample_comes_on_top() {
+fn requests_sent_after_a_scrape_add_to_the_scraped_load() {
     let mut sent = loaded(0, 9);
     sent.in_flight = InFlight {
         requests: 3,
@@ -65,7 +65,7 @@ fn what_was_sent_after_the_sample_comes_on_top() {
 }
 
 #[test]
-fn what_was_sent_and_is_unfinished_counts_as_running() {
+fn in_flight_requests_count_as_running() {
     let mut sent = loaded(0, 0);
     sent.in_flight.requests = 30;
     assert_eq!(usual(&[sent, loaded(0, 0)]), (1, Reason::Load));
@@ -84,7 +84,7 @@ fn unfinished_requests_cost_even_where_the_engine_shows_none() {
 }
 
 #[test]
-fn what_this_picker_sent_is_not_counted_again_where_it_waits() {
+fn own_requests_in_an_engines_queue_are_not_counted_twice() {
     let mut holder = with_prefix(&loaded(7, 0), 6_000, 0.83);
     holder.in_flight = InFlight {
         requests: 7,
@@ -100,7 +100,7 @@ fn what_this_picker_sent_is_not_counted_again_where_it_waits() {
 }
 
 #[test]
-fn the_endpoint_that_began_first_is_done_first() {
+fn prefill_wait_shrinks_with_elapsed_time_but_lasts_until_the_first_token() {
     let computing = |millis| {
         let mut candidate = loaded(0, 0);
         candidate.in_flight = InFlight {
@@ -112,15 +112,17 @@ fn the_endpoint_that_began_first_is_done_first() {
         };
         candidate
     };
+
     let pool = [computing(50), computing(150), computing(0)];
     assert_eq!(usual(&pool), (1, Reason::Load));
+
     // Without a first token it is not done, however late it is.
     let pool = [computing(60_000), loaded(0, 1)];
     assert_eq!(usual(&pool), (1, Reason::Load));
 }
 
 #[test]
-fn a_few_requests_more_in_a_large_batch_outweigh_no_queued_prompt() {
+fn queued_prompt_costs_more_than_a_slightly_larger_batch() {
     let mut computing = loaded(0, 150);
     computing.in_flight.prefill_work = 1_000;
     let pool = [computing, loaded(0, 160)];
@@ -128,7 +130,7 @@ fn a_few_requests_more_in_a_large_batch_outweigh_no_queued_prompt() {
 }
 
 #[test]
-fn what_many_endpoints_hold_is_copied_sooner() {
+fn widely_cached_prefix_spills_sooner() {
     let holder = with_prefix(&loaded(0, 18), 6_000, 0.83);
     let idle = loaded(0, 0);
     assert_eq!(usual(&[holder, idle]), (0, Reason::Prefix));
@@ -172,7 +174,7 @@ fn an_endpoint_without_metrics_counts_as_busy_as_the_others() {
 }
 
 #[test]
-fn no_more_is_reused_than_the_prompt_has() {
+fn reusable_tokens_are_capped_at_the_prompt_length() {
     let mut holder = with_prefix(&loaded(0, 0), 6_000, 0.9);
     holder.in_flight.prefill_work = 5_000;
     let pool = [holder, loaded(0, 0)];
@@ -190,13 +192,16 @@ fn a_slower_engine_costs_more() {
         candidate.load.as_mut().unwrap().decoding = speed;
         candidate
     };
+
     let pool = [decoding(0.06), decoding(0.03)];
     assert_eq!(usual(&pool), (1, Reason::Load));
+
     // A few tokens of an engine that has just begun say little.
     let mut new = loaded(0, 9);
     let first_tokens = DecodeSpeed::default().after(5.0, 1.0, 1);
     new.load.as_mut().unwrap().decoding = first_tokens;
     assert_eq!(usual(&[decoding(0.03), new]), (1, Reason::Load));
+
     // Neither a small difference nor a prefill that stalled the replies outweighs one request.
     let mut stalled = loaded(0, 9);
     let speed = DecodeSpeed::default().after(100.0, 3.3, 10);
@@ -205,7 +210,7 @@ fn a_slower_engine_costs_more() {
 }
 
 #[test]
-fn the_longer_replies_are_the_sooner_a_prefix_is_left() {
+fn longer_replies_spill_from_a_cached_prefix_sooner() {
     let pool = |reply_tokens| {
         let candidates = [with_prefix(&loaded(0, 25), 6_000, 0.83), loaded(0, 0)];
         candidates.map(|mut candidate| {
@@ -218,7 +223,7 @@ fn the_longer_replies_are_the_sooner_a_prefix_is_left() {
 }
 
 #[test]
-fn prefixes_can_be_left_out() {
+fn zero_prefix_weight_ignores_cached_prefixes() {
     let policy = Policy {
         prefix_weight: Some(0.0),
         ..Policy::default()
@@ -228,7 +233,7 @@ fn prefixes_can_be_left_out() {
 }
 
 #[test]
-fn what_all_hold_is_no_reason_for_any_of_them() {
+fn prefix_cached_everywhere_does_not_mask_a_longer_match() {
     // A long system text everywhere, and a conversation behind it at the first, which runs
     // as many requests as the other.
     let pool = [
@@ -239,7 +244,7 @@ fn what_all_hold_is_no_reason_for_any_of_them() {
 }
 
 #[test]
-fn fallbacks_follow_by_cost() {
+fn fallbacks_are_ordered_by_cost() {
     let request = SelectionRequest {
         prompt_tokens: 7_200,
         priority: 0,
@@ -249,7 +254,9 @@ fn fallbacks_follow_by_cost() {
     };
     let buried = with_prefix(&loaded(100, 0), 6_000, 0.8);
     let pool = [buried, loaded(0, 0), loaded(1, 0)];
+
     let picked = select(&Policy::default(), &request, &pool).unwrap();
+
     assert_eq!(picked.ranked, [1, 2, 0]);
     assert_eq!(picked.reason, Reason::Spill { from: 0 });
     let [(_, chosen), (next, second), (from, _)] = picked.costs[..] else {
@@ -260,7 +267,7 @@ fn fallbacks_follow_by_cost() {
 }
 
 #[test]
-fn pickers_that_see_the_same_do_not_all_choose_the_same() {
+fn pickers_with_the_same_metrics_avoid_herding() {
     // One request less is no reason for all of them to go there.
     let pool = [loaded(0, 3), loaded(0, 4)];
     let busier = |others| {
@@ -276,12 +283,13 @@ fn pickers_that_see_the_same_do_not_all_choose_the_same() {
         };
         (0..1_000).filter(|seed| with(*seed) == 1).count()
     };
+
     assert_eq!(busier(0.0), 0);
     assert!((350..550).contains(&busier(0.9)), "{}", busier(0.9));
 }
 
 #[test]
-fn what_this_picker_has_not_sent_is_from_others() {
+fn share_of_others_is_the_load_that_this_picker_did_not_send() {
     let mut pool = [loaded(2, 6), Candidate::default(), loaded(0, 0)];
     assert_eq!(share_of_others(&pool), 1.0);
     pool[0].in_flight.at_scrape = 6;
@@ -331,7 +339,7 @@ fn a_copy_costs_more_where_caches_are_full() {
 }
 
 #[test]
-fn a_trifle_of_a_match_outweighs_no_load_in_full_caches() {
+fn tiny_prefix_match_does_not_outweigh_load_in_full_caches() {
     let mut holder = with_prefix(&filled(0.97), 128, 128.0 / 7_200.0);
     holder.in_flight.prefill_work = 2_000;
     assert_eq!(usual(&[holder, filled(0.97)]).0, 1);
@@ -351,6 +359,7 @@ fn a_delay_and_an_adapter_that_is_not_there_count_as_waits() {
         delay: Duration::from_millis(millis),
         ..loaded(0, 0)
     };
+
     let pool = |millis| {
         [
             idle(AdapterState::Absent, 0),
@@ -358,6 +367,7 @@ fn a_delay_and_an_adapter_that_is_not_there_count_as_waits() {
         ]
     };
     assert_eq!([190, 210].map(|millis| usual(&pool(millis)).0), [1, 0]);
+
     let pool = [
         idle(AdapterState::NoSlot, 0),
         idle(AdapterState::Absent, 2_000),
@@ -366,7 +376,7 @@ fn a_delay_and_an_adapter_that_is_not_there_count_as_waits() {
 }
 
 #[test]
-fn a_cache_that_long_replies_have_filled_is_full() {
+fn kv_cache_filled_by_long_replies_is_avoided() {
     for kv_tokens in [0, 300_000] {
         let reasoning = |running, kv_usage| Candidate {
             load: Some(Load {
@@ -383,7 +393,7 @@ fn a_cache_that_long_replies_have_filled_is_full() {
 }
 
 #[test]
-fn a_speed_follows_a_lasting_change_and_not_one_token() {
+fn decode_speed_follows_a_lasting_change_but_not_one_token() {
     let with = |running, speed| {
         let mut candidate = loaded(0, running);
         candidate.load.as_mut().unwrap().decoding = speed;
@@ -397,7 +407,7 @@ fn a_speed_follows_a_lasting_change_and_not_one_token() {
 }
 
 #[test]
-fn unheard_requests_spread_a_choice_only_among_nearly_equal_engines() {
+fn unreported_requests_randomize_the_choice_only_among_near_ties() {
     let chosen = |unheard: f64| {
         let with_work = |prefill_work| Candidate {
             in_flight: InFlight {
