@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn ever_new_tenants_use_up_the_lead_of_another() {
+    fn fair_share_lead_decays_while_new_tenants_are_served() {
         let mut shares = FairShares::new();
         shares.charge(flow(0), ENGINES, 1_000, 2);
         assert!(shares.lead(flow(0), ENGINES) > 0);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_traffic_of_other_engines_changes_no_lead() {
+    fn fair_share_lead_ignores_traffic_to_other_engines() {
         let mut shares = FairShares::new();
         shares.charge(flow(0), ENGINES, 1_000, 2);
         let lead = shares.lead(flow(0), ENGINES);

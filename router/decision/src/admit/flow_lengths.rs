@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_summary_counts_all_tenants() {
+    fn truncated_queue_summary_still_counts_all_tenants() {
         let users = (0..2_000).map(|request| (flow(0, request / 2), ENGINES));
         let flood = repeat_n((flow(0, 5_000), ENGINES), 100);
         let summary = summarize(count(users.chain(flood)));

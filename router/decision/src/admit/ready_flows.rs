@@ -115,7 +115,7 @@ mod tests {
     use crate::memory::tenants::Account;
 
     #[test]
-    fn one_flow_of_each_group_gives_the_order_of_a_search_through_all() {
+    fn ready_flows_yield_the_same_order_as_a_full_search() {
         let others = OthersPass::default();
         let mut shares = FairShares::new();
         let mut ready = ReadyFlows::default();

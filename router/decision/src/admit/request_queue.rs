@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_flow_of_the_lowest_priority_gives_way() {
+    fn full_queue_evicts_from_the_longest_flow_of_the_lowest_priority() {
         let full = [(0, 1, 9), (0, 1, 9), (0, 1, 9), (0, 2, 9), (1, 3, 9)];
         let after = |more: &[_]| staying(5, 1_000, &[&full[..], more].concat());
 
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn where_bytes_are_short_the_flow_with_most_bytes_gives_way() {
+    fn queue_at_its_byte_limit_evicts_from_the_flow_with_most_bytes() {
         let full = [(0, 1, 90), (0, 2, 1), (0, 2, 1), (0, 2, 1), (-1, 3, 1)];
         let after = |more| staying(100, 100, &[&full[..], &[more]].concat());
 

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn every_request_is_counted_under_a_bounded_number_of_names() {
+    async fn waiting_requests_are_counted_under_a_bounded_number_of_models() {
         let mut counts = WaitingCounts::default();
         let mut add = |number: u32, held_tokens| {
             let mut requirements = Requirements::default();

@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn every_rule_of_the_merge() {
+    fn prefix_evidence_is_merged_by_length_and_trust() {
         #[rustfmt::skip]
         let table = [
             // The longest prefix counts, whoever knows it.
@@ -524,6 +524,7 @@ mod tests {
             (0.0, ["sent=250", "id_age=2"], [(250, 250), (0, 0)]),
             (0.0, ["id_age=9", "id_age=2 complete=1"], [(0, 0), (0, 0)]),
         ];
+
         for (threshold, known, expected) in table {
             let held = merge(1000, threshold, &known.map(evidence)).into_iter();
             let held = held.map(|at| (at.tokens, (at.share * 1000.0).round() as u32));

@@ -118,22 +118,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_reads_as_in_other_pickers() {
+    fn endpoint_log_format_matches_other_pickers() {
         let endpoint = PoolEndpoint {
             labels: [("app", "qwen"), ("zone", "b")]
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .into(),
             ..PoolEndpoint::new("default/qwen-0", "10.0.0.1:8000".parse().unwrap())
         };
+
         assert_eq!(
             LoggedEndpoint(&endpoint).to_string(),
             "{NamespacedName:default/qwen-0 Address:10.0.0.1:8000 Labels:map[app:qwen zone:b]}"
         );
+
         let flag = PoolEndpoint {
             name: "10.0.0.1:8000".to_owned(),
             labels: Default::default(),
             ..endpoint
         };
+
         assert_eq!(
             LoggedEndpoint(&flag).to_string(),
             "{NamespacedName:default/10.0.0.1:8000 Address:10.0.0.1:8000 Labels:map[]}"
@@ -141,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn ratios_read_as_users_know_them() {
+    fn match_ratio_is_logged_with_its_threshold_to_two_decimals() {
         assert_eq!(ratio_text(0.54, 0.5), " 0.54 > 0.50");
         assert_eq!(ratio_text(1.0, 0.0), " 1.00 > 0.00");
     }

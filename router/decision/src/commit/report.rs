@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn speculation_is_no_part_of_a_prediction() {
+    fn prediction_excludes_speculative_tokens() {
         let row = v1::EndpointScore {
             reusable_tokens: 48,
             speculative_tokens: 32,
@@ -278,7 +278,9 @@ mod tests {
             keys: vec![7, 8, 9],
             ..Default::default()
         };
+
         let found = prediction(ApiPath::Messages, &row, Some(&keys), false).unwrap();
+
         assert_eq!((found.confirmed_tokens, found.next_key), (16, Some(8)));
         assert!(found.exact && found.api == "messages");
     }

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_in_a_body_is_read_as_its_client_wrote_it() {
+    fn id_from_a_body_is_json_unescaped() {
         assert_eq!(unescaped(r#"jos\u00e9 \"x\""#), "josé \"x\"");
         assert_eq!(unescaped("plain"), "plain");
         assert_eq!(unescaped(r"broken\"), r"broken\");

@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn prompts_are_read_for_an_hour_also_behind_a_damaged_line() {
+    fn saved_prompts_last_an_hour_and_survive_a_damaged_line() {
         let folder = tempfile::tempdir().unwrap();
         let (file, now) = (folder.path().join("prompts"), clock(1_000));
         fs::write(&file, b"\n1000000 10.0.\xff").unwrap();
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_files_are_bounded_and_keep_the_newest_prompts() {
+    fn saved_prompt_files_are_bounded_and_keep_the_newest() {
         let folder = tempfile::tempdir().unwrap();
         let (file, now) = (folder.path().join("prompts"), clock(1_000));
         // Two batches fill a file.

@@ -197,7 +197,9 @@ mod tests {
             row("[fd00::1]:80", 0, 6),
             row("pod-1:80", 0, 9),
         ];
+
         let holdings = Holdings::new(rows, Vec::new());
+
         assert_eq!(best(&holdings, "10.0.0.1:80"), Some((5, 1, Some(0))));
         assert_eq!(best(&holdings, "10.0.0.1:81"), None);
         assert_eq!(best(&holdings, "10.0.0.2:80"), Some((3, 0, None)));

@@ -212,12 +212,14 @@ mod tests {
     }
 
     #[test]
-    fn a_request_without_a_model_means_the_pools() {
+    fn request_without_a_model_uses_the_pools_model_rules() {
         let mut view = view(&[("a", 1)]);
         let resolved = |view: &PoolView| resolve(view, &headers(&[]), None, || 1);
+
         let only = resolved(&view);
         assert_eq!((only.target.as_str(), only.renamed), ("a", true));
         assert_eq!(only.criticality, Criticality::Sheddable);
+
         let critical = ModelRule {
             criticality: Criticality::Critical,
             targets: Vec::new(),
@@ -229,11 +231,12 @@ mod tests {
             ("", false)
         );
         assert_eq!(one_of_two.criticality, Criticality::Sheddable);
+
         assert_eq!(resolved(&PoolView::default()).priority, 0);
     }
 
     #[test]
-    fn a_header_is_no_way_past_the_inference_models() {
+    fn rewrite_header_cannot_bypass_inference_model_rules() {
         let view = view(&[("a", 1)]);
         let stranger = headers(&[("x-gateway-model-name-rewrite", "z")]);
         assert_eq!(resolve(&view, &stranger, Some("m"), || 1).target, "a");
@@ -248,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_for_every_name_leaves_a_target_that_another_cluster_has_chosen() {
+    fn catch_all_rewrite_keeps_a_target_chosen_by_another_cluster() {
         let view = PoolView {
             default_targets: view(&[("default", 1)]).targets_of("m").to_vec(),
             ..view(&[("a", 1)])
@@ -264,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn models_matter_where_they_change_something() {
+    fn model_rules_matter_only_if_they_rename_or_change_criticality() {
         assert!(!model_rules_matter(&PoolView::default()));
         assert!(model_rules_matter(&view(&[])), "sheddable");
         let standard = |target: &str| {

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subset_is_never_left() {
+    fn subset_allows_only_matching_addresses_and_ports() {
         let engines = ["10.0.0.1:80", "10.0.0.1:81", "10.0.0.2:80", "[fd00::1]:80"];
         let engines = engines.map(|at| Engine::at(at.parse().unwrap()));
         let picked = |subset: &Subset| -> Vec<String> {
@@ -123,13 +123,17 @@ mod tests {
                 .map(|e| e.to_string())
                 .collect()
         };
+
         assert_eq!(picked(&Subset::Whole).len(), 4);
         assert_eq!(picked(&only(&[])), Vec::<String>::new());
         assert_eq!(picked(&only(&[("10.0.0.9", None)])), Vec::<String>::new());
+
         let whole_address = only(&[("10.0.0.1", None)]);
         assert_eq!(picked(&whole_address), ["10.0.0.1:80", "10.0.0.1:81"]);
+
         let one_port = only(&[("10.0.0.1", Some(81)), ("10.0.0.2", Some(81))]);
         assert_eq!(picked(&one_port), ["10.0.0.1:81"]);
+
         assert_eq!(picked(&only(&[("fd00::1", Some(80))])), ["[fd00::1]:80"]);
         assert_eq!(picked(&only(&[("::ffff:10.0.0.2", None)])), ["10.0.0.2:80"]);
     }

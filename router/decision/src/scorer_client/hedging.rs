@@ -143,14 +143,14 @@ mod tests {
     }
 
     #[test]
-    fn extra_requests_keep_to_their_share() {
+    fn hedged_requests_stay_within_their_budget() {
         let share = taken(&Hedging::new(0.1), 1000, true);
         assert!((90..=101).contains(&share), "{share}");
         assert_eq!(taken(&Hedging::new(0.0), 1000, true), 0);
     }
 
     #[test]
-    fn where_they_never_win_hardly_any_are_sent() {
+    fn hedging_backs_off_if_hedges_never_win() {
         let hedging = Hedging::new(0.1);
         taken(&hedging, 2000, false);
         let share = taken(&hedging, 2000, false);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slow_tail_of_a_class_is_told_and_classes_are_apart() {
+    fn p95_latency_is_tracked_per_request_size_class() {
         let latency = Latency::default();
         for millis in 1..=20 {
             latency.note(100, Duration::from_millis(millis));

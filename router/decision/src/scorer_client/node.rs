@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_clears_the_record() {
+    fn breaker_failure_count_resets_on_an_answer() {
         let now = Instant::now();
         let mut breaker = Breaker::default();
         for _ in 0..100 {
@@ -313,10 +313,11 @@ mod tests {
     }
 
     #[test]
-    fn pauses_grow_to_a_bound_and_end_with_one_probe_each() {
+    fn breaker_backoff_doubles_to_a_maximum_with_one_probe_each() {
         let mut now = Instant::now();
         let mut breaker = Breaker::default();
         breaker.failed(ScorerFailure::Away, now, 1.0);
+
         let mut pause = Backoff::default().min;
         for _ in 0..20 {
             assert!(!breaker.wants_probe(now + pause - Duration::from_millis(1)));
@@ -327,13 +328,14 @@ mod tests {
             assert!(!breaker.is_closed());
             pause = (pause * 2).min(Backoff::default().max);
         }
+
         assert!(breaker.wants_probe(now + Backoff::default().max));
         breaker.probed(true, now, 1.0);
         assert!(breaker.is_closed());
     }
 
     #[test]
-    fn pauses_grow_while_only_probes_succeed() {
+    fn breaker_backoff_grows_while_only_probes_succeed() {
         let now = Instant::now();
         let mut breaker = Breaker::default();
         breaker.failed(ScorerFailure::Away, now, 1.0);

@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_popular_conversation_spreads_and_comes_back() {
+    fn hot_conversation_spreads_over_scorers_and_returns_to_its_own() {
         let pool = pool("abcd");
         let home = first(&pool, 1);
 

@@ -73,7 +73,9 @@ mod tests {
             decode_endpoints: vec!["d:1,b:1".to_owned()],
             ..PickerSettings::default()
         };
+
         let read = settings(&["http://a:1", "9001", "b:1 none", "c:1 9002", "8000 8001"]);
+
         let expected = [
             ("d:1", "decode", None),
             ("http://a:1", "prefill", Some(9001)),
@@ -89,6 +91,7 @@ mod tests {
                 .with_role(role, port)
         });
         assert_eq!(read.disaggregated_endpoints().unwrap(), expected);
+
         assert!(settings(&["a:1 99999"]).disaggregated_endpoints().is_err());
     }
 }

@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_cannot_make_up_names_without_end() {
+    fn model_label_cardinality_is_bounded() {
         let stats = StatsByModel::new(&mut Registry::default());
         for number in 0..2 * MODELS_MAX {
             stats.of(&format!("{number:04}")).prompt_tokens.inc();
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_series_stands_in_until_the_first_request() {
+    fn model_metrics_have_a_placeholder_series_until_the_first_request() {
         let metrics = common_server::metrics::Metrics::default();
         let stats = metrics.register(StatsByModel::new);
         assert!(metrics.encode().unwrap().contains("model=\"\""));
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clients_model_name_cannot_break_a_line() {
+    fn model_label_is_sanitized() {
         let metrics = common_server::metrics::Metrics::default();
         metrics.register(StatsByModel::new).of("a\"\n\\");
 
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn names_that_are_neither_listed_nor_used_give_way() {
+    async fn unlisted_and_unused_model_series_are_pruned() {
         let metrics = common_server::metrics::Metrics::default();
         let stats = metrics.register(StatsByModel::new);
         let has_series = |name: &str| {

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn predictions_are_compared_without_sign() {
+    fn prediction_error_sums_absolute_differences() {
         let stats = PredictionStats::new(&mut Registry::default());
         for (predicted, cached) in [(10, 10), (0, 16), (48, 32)] {
             stats.compare(predicted, cached);

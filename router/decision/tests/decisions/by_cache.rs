@@ -185,7 +185,7 @@ async fn a_refused_conversation_keeps_its_age_at_every_picker() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn room_for_one_admits_one_and_a_full_queue_refuses() {
+async fn cache_space_for_one_conversation_admits_one_and_a_full_queue_refuses() {
     let flow_control = FlowControlSettings {
         requests: 2,
         ..by_cache()
@@ -277,7 +277,7 @@ async fn a_burst_does_not_overfill_the_caches_of_a_large_pool() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn room_is_noticed_while_waiting_clients_keep_leaving() {
+async fn free_cache_space_is_noticed_while_queued_clients_keep_cancelling() {
     let pickers = crowded(1, by_cache()).await;
     let impatient = |number: u32| {
         let serving = serve(&pickers[0], "impatient");
@@ -320,7 +320,7 @@ async fn a_turn_passes_while_the_one_before_it_is_still_in_flight() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_picker_needs_engines_for_what_waits_at_any() {
+async fn engines_needed_includes_requests_queued_at_other_pickers() {
     let pickers = crowded(2, by_cache()).await;
     let needed = |at: usize| need(&pickers[at], "").unwrap().engines_needed();
     let before = needed(1);

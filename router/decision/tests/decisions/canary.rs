@@ -34,7 +34,7 @@ async fn target(picker: &Picker, request: RouteRequest) -> String {
 }
 
 #[tokio::test]
-async fn all_turns_get_one_target_at_every_picker() {
+async fn canary_target_is_the_same_for_all_turns_at_every_picker() {
     let pickers =
         [(); 2].map(|()| splitting(&json!({"v1": 1, "v2": 1}), PickerSettings::default()));
 
@@ -81,7 +81,7 @@ async fn a_target_gets_its_share_once_an_engine_lists_it() {
 }
 
 #[tokio::test]
-async fn the_setting_leaves_requests_for_other_models_alone() {
+async fn canary_split_leaves_requests_for_other_models_alone() {
     let picker = splitting(&json!({"v1": 1}), PickerSettings::default());
     assert_eq!(
         target(&picker, post("/generate", r#"{"text": "a"}"#)).await,
@@ -108,7 +108,7 @@ async fn weight_0_gets_only_requests_that_are_tied_to_its_engine() {
 }
 
 #[tokio::test]
-async fn a_request_waits_for_its_busy_target_until_that_leaves() {
+async fn queued_request_changes_its_canary_target_when_the_engine_leaves() {
     let weights = json!({"v1": 1, "v2": 1_000_000});
     let mut settings = PickerSettings::default();
     settings.flow_control.enabled = true;

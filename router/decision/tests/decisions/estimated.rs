@@ -37,9 +37,11 @@ async fn picker(scorer: &ScorerDouble) -> Picker {
 async fn above_the_threshold_the_longest_match_is_picked_and_recorded() {
     let scorer = ScorerDouble::start(answer(vec![matched(B, 5), matched(A, 2)])).await;
     let picker = picker(&scorer).await;
+
     for _ in 0..20 {
         assert_eq!(picker.first(new_chat()).await, B);
     }
+
     assert_eq!(picker.decider.stats().prefix_routed.get(), 20);
     assert!(scorer.asked()[0].estimation.is_some());
     eventually("records", || scorer.recorded().len() == 20).await;
@@ -75,9 +77,11 @@ async fn a_prompt_shorter_than_a_block_goes_by_load() {
     let short = Does::Answer(Box::default());
     let scorer = ScorerDouble::start(short).await;
     let picker = picker(&scorer).await;
+
     picker
         .first(post("/v1/completions", r#"{"model":"m","prompt":"x"}"#))
         .await;
+
     assert!(matches!(
         scorer.asked()[0].input,
         Some(v1::score_request::Input::Completion(_))
@@ -102,6 +106,7 @@ async fn a_route_is_recorded_once_and_for_the_engine_that_answers() {
         });
         observer
     };
+
     // A client leaves the gateway, the engine refuses, and a client leaves Envoy.
     drop(sent().await);
     sent().await.on(RequestEvent::Responded(429));
@@ -114,6 +119,7 @@ async fn a_route_is_recorded_once_and_for_the_engine_that_answers() {
     retried.on(RequestEvent::Responded(200));
     retried.on(RequestEvent::Progressed);
     retried.on(RequestEvent::Progressed);
+
     eventually("a record", || !scorer.recorded().is_empty()).await;
     let recorded = scorer.recorded().into_iter();
     let recorded: Vec<_> = recorded.map(|it| (it.address, it.keys.len())).collect();

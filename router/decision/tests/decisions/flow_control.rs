@@ -145,7 +145,7 @@ async fn serve(
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_three_times_what_fits_nothing_is_refused() {
+async fn flow_control_serves_a_burst_of_three_times_the_capacity() {
     for (flow_control, all_are_served) in [(enabled(), true), (Default::default(), false)] {
         let fleet = Fleet::new(&[A, B], 10);
         let picker = picker(&fleet, flow_control);
@@ -264,7 +264,7 @@ async fn busy(flow_control: FlowControlSettings) -> (Arc<Fleet>, Arc<Picker>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_that_can_never_wait_displaces_no_other() {
+async fn body_too_large_for_the_queue_evicts_no_request() {
     let bytes = 3 * r#"{"model":"m","messages":[]}"#.len();
     let (_fleet, picker) = busy(FlowControlSettings { bytes, ..enabled() }).await;
     let long = format!(r#"{{"model":"m","messages":["{}"]}}"#, "x".repeat(bytes));
@@ -281,11 +281,12 @@ async fn a_body_that_can_never_wait_displaces_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_is_bounded_in_number_bytes_and_time() {
+async fn queue_is_bounded_in_requests_bytes_and_time() {
     let bounds = [
         (2, 1 << 20, 3),
         (9, 2 * r#"{"model":"m","messages":[]}"#.len(), 3),
     ];
+
     for (requests, bytes, sent) in bounds {
         let settings = FlowControlSettings {
             requests,
@@ -293,6 +294,7 @@ async fn waiting_is_bounded_in_number_bytes_and_time() {
             ..enabled()
         };
         let (_fleet, picker) = busy(settings).await;
+
         let began = tokio::time::Instant::now();
         let waiting = (0..sent).map(|_| async {
             let refused = picker.decider.decide(chat()).await.err().expect("refused");
@@ -300,6 +302,7 @@ async fn waiting_is_bounded_in_number_bytes_and_time() {
             (began.elapsed().as_secs(), refused.message)
         });
         let refused = join_all(waiting).await;
+
         let times: Vec<_> = refused.iter().map(|(after, _)| *after).collect();
         assert_eq!(times, [60, 60, 0]);
         assert!(refused[0].1.contains("for 60s"), "{}", refused[0].1);
@@ -316,7 +319,7 @@ async fn waiting_is_bounded_in_number_bytes_and_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_more_important_takes_the_room_of_others() {
+async fn higher_priority_evicts_lower_from_a_full_queue() {
     let settings = FlowControlSettings {
         requests: 1,
         ..enabled()
@@ -332,7 +335,7 @@ async fn who_is_more_important_takes_the_room_of_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_whose_client_leaves_waits_no_longer() {
+async fn cancelled_request_leaves_the_queue() {
     let (_fleet, picker) = busy(enabled()).await;
     let stats = picker.decider.stats();
     let second = Duration::from_secs(1);
@@ -343,7 +346,7 @@ async fn a_request_whose_client_leaves_waits_no_longer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_empty_pool_is_waited_for() {
+async fn request_queues_until_an_empty_pool_gets_an_engine() {
     let fleet = Fleet::new(&[A], 1);
     let picker = picker(&fleet, enabled());
     picker.view.send_replace(Arc::new(PoolView::default()));
@@ -360,11 +363,12 @@ async fn an_empty_pool_is_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_saturated_model_holds_no_other_up() {
+async fn saturated_model_does_not_block_other_models() {
     let fleet = Fleet::new(&[A, B], 1);
     let picker = picker(&fleet, enabled());
     picker.lists(A, r#"{"id": "m"}"#);
     picker.lists(B, r#"{"id": "n"}"#);
+
     let hour = Duration::from_secs(3600);
     let of_m = (0..20).map(|_| serve(&picker, &fleet, chat(), hour));
     let of_n = async {
@@ -376,6 +380,7 @@ async fn a_saturated_model_holds_no_other_up() {
         assert_eq!(routed.expect("routed").endpoints[0].to_string(), B);
         assert!(began.elapsed() < Duration::from_secs(1));
     };
+
     tokio::select! {
         _ = join_all(of_m) => panic!("an hour has passed"),
         () = of_n => {}
@@ -383,7 +388,7 @@ async fn a_saturated_model_holds_no_other_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn prompts_that_fresh_metrics_do_not_show_take_room() {
+async fn in_flight_prompts_missing_from_metrics_use_capacity() {
     let picker = picker(&Fleet::new(&[A], 100), enabled());
     let body = format!(r#"{{"model":"m","prompt":"{}"}}"#, "word ".repeat(100_000));
     let burst = (0..10).map(|_| picker.decider.decide(post("/v1/completions", &body)));

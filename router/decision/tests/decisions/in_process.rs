@@ -115,7 +115,7 @@ fn completion(prompt: &str) -> RouteRequest {
 }
 
 #[tokio::test]
-async fn a_body_is_neither_copied_nor_left_to_be_parsed_again() {
+async fn in_process_scorer_gets_the_body_uncopied_and_parsed() {
     let (own, picker) = picker();
     let request = completion("hi");
     let body = request.body.clone().unwrap();
@@ -137,10 +137,12 @@ async fn without_events_conversations_stay_by_the_pickers_own_memory() {
         picker.lists(engine, r#"{"id": "m"}"#);
     }
     picker.engines.publish();
+
     for _ in 0..100 {
         picker.first(completion("hi")).await;
     }
     assert_eq!(asked(), 100);
+
     for number in 0..10 {
         let prompt = format!("{number} ").repeat(1000);
         let mut routed = picker.route(completion(&prompt)).await.ok().unwrap();
@@ -149,11 +151,13 @@ async fn without_events_conversations_stay_by_the_pickers_own_memory() {
         drop(routed);
         assert_eq!(picker.first(completion(&(prompt + "more"))).await, engine);
     }
+
     let stats = picker.decider.stats();
     assert_eq!(
         (asked(), stats.modes[Mode::Estimated as usize].get()),
         (100, 20)
     );
+
     own.has_events.store(true, Relaxed);
     picker.first(completion("hi")).await;
     assert_eq!(asked(), 101, "the first event ends that");
@@ -225,7 +229,7 @@ async fn without_events_a_picker_keeps_asking_for_the_routes_of_another() {
 }
 
 #[tokio::test]
-async fn its_failures_are_those_of_any_scorer() {
+async fn in_process_scorer_failures_are_handled_like_remote_ones() {
     let own = OwnScorer::new(Does::Silent);
     let scorers = Scorers::in_process(Arc::clone(&own) as _, &PickerSettings::default());
     assert_eq!(reason(&scorers, Duration::from_millis(20)).await, "late");
@@ -240,7 +244,7 @@ async fn its_failures_are_those_of_any_scorer() {
 }
 
 #[tokio::test]
-async fn it_takes_records() {
+async fn in_process_scorer_receives_route_records() {
     let own = OwnScorer::new(Does::Silent);
     let scorers = Scorers::in_process(Arc::clone(&own) as _, &PickerSettings::default());
     scorers.record(v1::RecordRouteRequest::default());

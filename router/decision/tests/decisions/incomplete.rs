@@ -93,7 +93,7 @@ async fn an_engine_that_has_published_nothing_gets_estimated_routes() {
 }
 
 #[tokio::test]
-async fn a_request_that_sglang_may_cache_apart_tests_no_tokenizer() {
+async fn prediction_is_omitted_for_requests_with_an_extra_key_or_image() {
     let picture = r#"[{"type":"image_url","image_url":{"url":"data:image/png;base64,AA"}}]"#;
     for (content, more, is_compared) in [
         (r#""hi""#, "", true),
@@ -117,7 +117,7 @@ async fn a_request_that_sglang_may_cache_apart_tests_no_tokenizer() {
 }
 
 #[tokio::test]
-async fn estimates_do_not_blur_the_prediction_behind_a_linked_prefix() {
+async fn estimates_do_not_inflate_the_prediction_of_a_linked_prefix() {
     let mut answer = rows(vec![exact(A, 30), linking(20)]);
     answer.by_text = Some(seen_by_b(7));
     let scorer = answering(answer).await;
@@ -155,7 +155,7 @@ async fn a_complete_engine_gets_no_estimated_route_but_its_fallback_does() {
 }
 
 #[tokio::test]
-async fn the_rank_that_was_sent_the_text_is_named() {
+async fn estimated_route_names_the_rank_that_matched_by_text() {
     let second_rank = v1::EndpointScore {
         rank: 1,
         ..linking(0)
@@ -190,7 +190,7 @@ async fn token_ids_are_compared_with_events_and_estimates_in_one_query() {
 }
 
 #[tokio::test]
-async fn a_large_pool_finds_an_incomplete_engine_that_is_not_drawn() {
+async fn large_pool_finds_an_incompletely_indexed_engine_outside_the_shortlist() {
     let addresses = Vec::from_iter((1..=200).map(|host| format!("10.0.0.{host}:8000")));
     let addresses = Vec::from_iter(addresses.iter().map(String::as_str));
     let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 62), linking(0)]))).await;
@@ -205,7 +205,7 @@ async fn a_large_pool_finds_an_incomplete_engine_that_is_not_drawn() {
 }
 
 #[tokio::test]
-async fn a_sure_match_of_three_quarters_beats_a_doubtful_whole() {
+async fn exact_partial_match_beats_an_unconfirmed_suspect_full_match() {
     let ghost = of_b(Trust::Suspect, LearningPhase::Checking, 62);
     for (sent_blocks, expected) in [(0, A), (99, B)] {
         let mut answer = rows(vec![ghost.clone(), exact(A, 46)]);

@@ -54,7 +54,7 @@ fn waiting(waiting: u32) -> EngineLoad {
 }
 
 #[tokio::test]
-async fn a_few_are_named_and_the_scorers_best_holder_is_chosen() {
+async fn large_pool_queries_a_shortlist_and_picks_the_scorers_best_match() {
     let (scorer, picker) = picker(300, answer(vec![row("10.0.2.7", 0, 60)], Some(0))).await;
     assert_eq!(picker.first(chat()).await, address(207));
     assert_eq!(questions(&scorer), [(16, 16)]);
@@ -67,7 +67,7 @@ async fn a_few_are_named_and_the_scorers_best_holder_is_chosen() {
 }
 
 #[tokio::test]
-async fn a_request_for_another_region_names_no_engine_that_a_scorer_could_send_it_to() {
+async fn request_for_another_region_has_only_the_peer_as_candidate() {
     let peer_address = "127.0.0.1:1";
     let peer = PeerSettings {
         name: "ohio".to_owned(),
@@ -92,7 +92,7 @@ async fn a_request_for_another_region_names_no_engine_that_a_scorer_could_send_i
 }
 
 #[tokio::test]
-async fn an_older_scorer_is_asked_about_all() {
+async fn older_scorer_is_queried_with_all_candidates() {
     let (scorer, picker) = picker(100, answer(vec![row(&address(9), 0, 60)], None)).await;
     for _ in 0..2 {
         assert_eq!(picker.first(chat()).await, address(9));
@@ -101,7 +101,7 @@ async fn an_older_scorer_is_asked_about_all() {
 }
 
 #[tokio::test]
-async fn holders_of_other_pools_do_not_hide_those_of_this_one() {
+async fn cache_hits_in_other_pools_do_not_hide_those_in_this_pool() {
     let strangers = || (900..916).map(|number| row(&address(number), 0, 60));
     let (scorer, picker) = picker(100, answer(strangers().collect(), Some(50))).await;
     picker.first(chat()).await;
@@ -118,6 +118,7 @@ async fn without_scorers_conversations_stay_and_new_ones_spread() {
         let body = format!(r#"{{"model":"m","prompt":"{prompt}"}}"#);
         post("/v1/completions", &body)
     };
+
     let mut engines = BTreeSet::new();
     for number in 0..40 {
         let prompt = format!("{number} ").repeat(1000);
@@ -128,6 +129,7 @@ async fn without_scorers_conversations_stay_and_new_ones_spread() {
         assert_eq!(picker.first(completion(&(prompt + "more"))).await, engine);
         engines.insert(engine);
     }
+
     assert!(engines.len() > 20, "{engines:?}");
 }
 
@@ -172,27 +174,30 @@ async fn each_subset_keeps_its_own_engines() {
 }
 
 #[tokio::test]
-async fn changes_of_models_contexts_and_states_count_at_once() {
+async fn eligibility_follows_model_context_and_health_changes_at_once() {
     let picker = Picker::new(view(0..100), &[]);
     for number in 0..100 {
         picker.lists(&address(number), r#"{"id": "m", "max_model_len": 1000}"#);
     }
     picker.first(chat()).await;
+
     picker.lists(&address(42), r#"{"id": "m", "max_model_len": 9000}"#);
     let long = format!(r#"{{"model":"m","prompt":"{}"}}"#, "a".repeat(8000));
     let long = post("/v1/completions", &long);
     assert_eq!(picker.first(long).await, address(42));
+
     for number in 2..100 {
         let mut attempt = picker.engine(&address(number)).attempt(None);
         attempt.end(Outcome::Unreachable);
     }
     assert!([address(0), address(1)].contains(&picker.first(chat()).await));
+
     picker.lists(&address(0), r#"{"id": "other"}"#);
     assert_eq!(picker.first(chat()).await, address(1));
 }
 
 #[tokio::test]
-async fn by_load_too_a_long_prompt_finds_the_long_context() {
+async fn load_routing_sends_a_long_prompt_to_the_engine_whose_context_fits() {
     let by_load = PoolView {
         strategy: Strategy::LoadOnly,
         ..view(0..300)
@@ -202,6 +207,7 @@ async fn by_load_too_a_long_prompt_finds_the_long_context() {
         picker.lists(&address(number), r#"{"id": "m", "max_model_len": 1000}"#);
     }
     picker.lists(&address(42), r#"{"id": "m", "max_model_len": 9000}"#);
+
     let long = format!(r#"{{"model":"m","prompt":"{}"}}"#, "a".repeat(8000));
     for _ in 0..5 {
         let long = post("/v1/completions", &long);
@@ -210,7 +216,7 @@ async fn by_load_too_a_long_prompt_finds_the_long_context() {
 }
 
 #[tokio::test]
-async fn the_engine_that_last_ran_an_adapter_is_listed() {
+async fn shortlist_includes_the_engine_that_last_ran_the_adapter() {
     let (scorer, picker) = picker(70, answer(Vec::new(), Some(0))).await;
     for number in 0..70 {
         picker.lists(
@@ -219,6 +225,7 @@ async fn the_engine_that_last_ran_an_adapter_is_listed() {
         );
     }
     let mut last = picker.first(chat()).await;
+
     // Each new conversation replaces the drawn engines, among which that one often is.
     for number in 0..50 {
         let body =
@@ -230,7 +237,7 @@ async fn the_engine_that_last_ran_an_adapter_is_listed() {
 }
 
 #[tokio::test]
-async fn holders_of_the_other_role_cause_no_second_question() {
+async fn cache_hits_at_prefill_engines_cause_no_second_query() {
     let holders = (200..216).map(|number| row(&address(number), 0, 60));
     let scorer = ScorerDouble::start(answer(holders.collect(), Some(60))).await;
     let both = PoolView {
@@ -252,16 +259,19 @@ async fn the_last_engine_with_room_is_found_before_a_request_is_shed_or_held() {
         }),
         ..chat()
     };
+
     for has_flow_control in [false, true] {
         let mut settings = PickerSettings::default();
         settings.flow_control.enabled = has_flow_control;
         settings.flow_control.timeout = std::time::Duration::from_millis(1);
         let picker = Picker::with(view(0..300), &[], settings);
+
         picker.sampled(&waiting(50));
         picker.engine(&address(277)).sampled(waiting(0));
         for _ in 0..10 {
             picker.first(sheddable()).await;
         }
+
         picker.sampled(&waiting(50));
         let refused = picker.route(sheddable()).await.err().unwrap();
         assert_eq!(refused.kind, RefusedKind::Saturated);

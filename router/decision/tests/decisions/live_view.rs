@@ -105,7 +105,7 @@ async fn a_picker_avoids_the_engines_that_others_have_just_used() {
 }
 
 #[tokio::test]
-async fn a_later_picker_learns_what_is_in_flight_until_its_picker_has_gone() {
+async fn new_picker_counts_anothers_in_flight_requests_until_that_one_stops() {
     let hub = Hub::new(drop);
     let first = picker(&hub);
     let request = first.route(chat()).await.unwrap();

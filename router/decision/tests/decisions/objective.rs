@@ -52,7 +52,7 @@ async fn refusal(picker: &Picker, request: RouteRequest) -> Option<RefusedKind> 
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_objective_comes_from_the_key_the_header_or_the_setting() {
+async fn ttft_objective_comes_from_the_key_the_header_or_the_setting() {
     let off = PickerSettings::default;
     let by_header = PickerSettings {
         read_ttft_header: true,
@@ -89,7 +89,7 @@ async fn the_objective_comes_from_the_key_the_header_or_the_setting() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_predicted_wait_passes_whether_or_not_earlier_requests_stream() {
+async fn predicted_wait_shrinks_over_time_with_or_without_streaming() {
     for is_streamed in [true, false] {
         let picker = picker(with_objective(5));
         let _earlier = picker.route(prompt(40_000, is_streamed)).await.unwrap();

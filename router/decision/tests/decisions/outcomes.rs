@@ -36,10 +36,11 @@ async fn picker() -> (Picker, ScorerDouble) {
 }
 
 #[tokio::test]
-async fn predictions_are_compared_with_what_the_engine_that_served_says() {
+async fn predictions_are_compared_with_the_serving_engines_usage() {
     let (picker, _scorer) = picker().await;
     let stats = picker.decider.stats();
     let b: SocketAddr = B.parse().unwrap();
+
     // Exact, from the first choice; 16 off, from the fallback.
     for (served, cached) in [(None, 800), (Some(b), 176)] {
         let mut observer = picker.route(chat()).await.ok().unwrap().observer;
@@ -50,6 +51,7 @@ async fn predictions_are_compared_with_what_the_engine_that_served_says() {
         observer.on(RequestEvent::Progressed);
         observer.finished(End::Complete, usage(cached));
     }
+
     assert_eq!(
         (
             stats.predictions.compared.get(),
@@ -65,6 +67,7 @@ async fn predictions_are_compared_with_what_the_engine_that_served_says() {
         (960, 976)
     );
     assert_eq!(stats.predictions.error_tokens.get(), 16);
+
     let tokens = stats.by_model.of("m");
     let tokens = [
         &tokens.prompt_tokens,
@@ -75,10 +78,11 @@ async fn predictions_are_compared_with_what_the_engine_that_served_says() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_compared_is_not() {
+async fn predictions_are_not_compared_after_errors_or_without_usage_or_known_engine() {
     let (picker, _scorer) = picker().await;
     let stats = picker.decider.stats();
     let elsewhere: SocketAddr = "10.9.9.9:1".parse().unwrap();
+
     for (status, served, usage) in [
         (500, None, usage(0)),
         (200, None, None),
@@ -91,11 +95,13 @@ async fn what_cannot_be_compared_is_not() {
         observer.on(RequestEvent::Responded(status));
         observer.finished(End::Complete, usage);
     }
+
     // The outcome of this request is unknown.
     let in_flight = picker.decider.in_flight();
     let last = picker.route(chat()).await.ok().unwrap();
     assert_eq!(in_flight(&picker.engine(A)), 1);
     assert_eq!(stats.in_flight.get(), 1);
+
     drop(last);
     assert_eq!(in_flight(&picker.engine(A)), 0);
     assert_eq!(stats.predictions.compared.get(), 0);
@@ -112,6 +118,7 @@ async fn every_scorer_can_explain_a_decision_before_and_after_its_end() {
     ];
     let view = pool(Strategy::Tracking(TrackingRouting::default()), &[A, B]);
     let picker = Picker::with(view, &scorers.each_ref(), patient());
+
     let mut observer = picker.route(chat()).await.ok().unwrap().observer;
     let told = |ended: bool| {
         let told = |scorer: &ScorerDouble| {
@@ -121,9 +128,11 @@ async fn every_scorer_can_explain_a_decision_before_and_after_its_end() {
         scorers.iter().all(told)
     };
     eventually("a decision", || told(false)).await;
+
     observer.on(RequestEvent::Responded(200));
     observer.finished(End::Complete, usage(784));
     eventually("its end", || told(true)).await;
+
     let decision = scorers[1].last_decision().unwrap();
     assert_eq!(
         (&*decision.request_id, &*decision.model, &*decision.reason),
@@ -148,6 +157,7 @@ async fn a_request_that_its_front_end_gives_up_is_reported_again_with_the_reason
     let mut routed = picker.route(chat()).await.ok().unwrap();
     eventually("a decision", || scorer.last_decision().is_some()).await;
     assert!(!scorer.last_decision().unwrap().reported_before);
+
     routed.observer.on(RequestEvent::Sending {
         engine: &routed.endpoints[0],
         names_rank: false,
@@ -156,6 +166,7 @@ async fn a_request_that_its_front_end_gives_up_is_reported_again_with_the_reason
         .observer
         .on(RequestEvent::Failed(RefusedKind::EngineSilent));
     drop(routed);
+
     let result = || scorer.last_decision()?.result;
     eventually("its result", || result().is_some()).await;
     assert!(scorer.last_decision().unwrap().reported_before);
@@ -178,9 +189,11 @@ async fn the_answer_of_a_peer_is_compared_with_no_prediction() {
         ..PoolEndpoint::new("far", A.parse().unwrap())
     }));
     let picker = Picker::with(view, &[&scorer], patient());
+
     let mut observer = picker.route(chat()).await.ok().unwrap().observer;
     observer.on(RequestEvent::Responded(200));
     observer.finished(End::Complete, usage(800));
+
     let stats = picker.decider.stats();
     assert_eq!(stats.by_model.of("m").cached_tokens.get(), 800);
     assert_eq!(stats.predictions.compared.get(), 0);

@@ -9,7 +9,7 @@ use crate::scorer_double::{Does, ScorerDouble};
 const ENGINES: [&str; 3] = ["10.0.0.1:8000", "10.0.0.2:8000", "10.0.0.3:8000"];
 
 #[tokio::test]
-async fn a_prompt_of_any_api_reaches_its_cache() {
+async fn request_without_a_path_is_routed_by_prefix_for_every_api() {
     let answer = rows(vec![row(ENGINES[1], 0, 60)]);
     let scorer = ScorerDouble::start(Does::Answer(Box::new(answer))).await;
     let view = pool(Strategy::Tracking(TrackingRouting::default()), &ENGINES);
@@ -27,7 +27,7 @@ async fn a_prompt_of_any_api_reaches_its_cache() {
 }
 
 #[tokio::test]
-async fn any_body_passes_unchanged() {
+async fn request_without_a_path_keeps_its_body_unchanged() {
     let picker = Picker::new(pool(Strategy::LoadOnly, &ENGINES), &[]);
     for (body, model) in [
         ("--boundary", ""),

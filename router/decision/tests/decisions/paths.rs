@@ -13,11 +13,12 @@ const A: &str = "10.0.0.1:8000";
 const B: &str = "10.0.0.2:8000";
 
 #[tokio::test]
-async fn scorers_get_the_prompt_in_a_form_that_they_know() {
+async fn native_api_prompts_reach_scorers_as_completions_or_chats() {
     let scorer = answering(rows(vec![row(B, 0, 40)])).await;
     let picker = precise(&scorer, &[A, B]);
     let completion = |body: &'static str| Input::Completion(body.into());
     let chat = r#"{"model":"m","messages":[{"role":"user","content":"Hi"}]}"#;
+
     for (path, body, expected) in [
         (
             "/generate",
@@ -42,6 +43,7 @@ async fn scorers_get_the_prompt_in_a_form_that_they_know() {
         ("/api/chat", chat, Input::Chat(chat.into())),
     ] {
         let routed = picker.route(post(path, body)).await.ok().unwrap();
+
         assert_eq!(
             (routed.endpoints, routed.body),
             (vec![picker.engine(B)], None)
@@ -51,7 +53,7 @@ async fn scorers_get_the_prompt_in_a_form_that_they_know() {
 }
 
 #[tokio::test]
-async fn another_servers_body_passes_on_such_a_path() {
+async fn unknown_body_passes_on_generate_but_not_on_completions() {
     let scorer = answering(rows(Vec::new())).await;
     let picker = precise(&scorer, &[A]);
     for body in ["--form", r#"{"inputs":"Hi"}"#] {
@@ -78,6 +80,7 @@ async fn generate_gets_its_rank_in_sglangs_header_too() {
 async fn priority_replaces_the_clients_own_if_the_setting_says_so() {
     use EngineKind::{Ollama, Sglang, Vllm};
     let for_vllm = Some(r#"{"priority":-5}"#);
+
     for (pass_priority, kind, path, has_headers, body) in [
         (true, Vllm, "/v1/messages", true, None),
         (true, Vllm, "/v1/embeddings", true, for_vllm),
@@ -97,12 +100,14 @@ async fn priority_replaces_the_clients_own_if_the_setting_says_so() {
         let picker = Picker::with(pool(Strategy::LoadOnly, &[A]), &[], settings);
         let owner = kind.traits().owner.unwrap();
         picker.lists(A, &format!(r#"{{"id": "m", "owned_by": "{owner}"}}"#));
+
         let mut request = post(path, r#"{"priority":99}"#);
         request.client = Some(KnownClient {
             priority: Some(5),
             ..KnownClient::default()
         });
         let routed = picker.route(request).await.ok().unwrap();
+
         assert_eq!(routed.body, body.map(Into::into), "{kind} {path}");
         let headers = [("x-vllm-priority", "-5"), ("x-override-priority", "5")];
         let headers = headers.map(|(name, value)| (name, value.to_owned()));

@@ -27,12 +27,15 @@ async fn each_pool_has_its_own_engines_and_rules() {
     let first = async |pool: &Arc<dyn Decide>| {
         pool.decide(chat()).await.ok().unwrap().endpoints[0].to_string()
     };
+
     for _ in 0..20 {
         assert_ne!(first(&tracked).await, engines[2]);
         assert_eq!(first(&by_load).await, engines[2]);
     }
+
     let named: Vec<_> = scorer.asked().into_iter().map(|it| it.candidates).collect();
     assert_eq!(named, [&engines[..2]; 20]);
+
     let refused = empty.decide(chat()).await.err().unwrap();
     assert_eq!(refused.kind, RefusedKind::NoEndpoint);
 }

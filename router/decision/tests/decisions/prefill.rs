@@ -61,7 +61,7 @@ fn prefill(routed: &Routed) -> Option<&str> {
 }
 
 #[tokio::test]
-async fn a_long_rest_is_computed_by_the_prefill_endpoint_that_holds_most() {
+async fn long_uncached_suffix_goes_to_the_prefill_endpoint_with_most_cached() {
     let held = [(DECODE[1], 10), (PREFILL[1], 30)];
     let (picker, scorer) = picker(&held, 500).await;
     let routed = routed(&picker).await;
@@ -84,7 +84,7 @@ async fn a_long_rest_is_computed_by_the_prefill_endpoint_that_holds_most() {
 }
 
 #[tokio::test]
-async fn a_prefill_endpoint_that_is_named_and_stays_idle_is_bypassed() {
+async fn prefill_endpoint_that_is_named_but_stays_idle_is_flagged_as_bypassed() {
     for transfers_kv in [false, true] {
         let settings = PickerSettings {
             transfers_kv,
@@ -122,7 +122,7 @@ async fn a_prefill_endpoint_that_is_named_and_stays_idle_is_bypassed() {
 }
 
 #[tokio::test]
-async fn a_short_rest_is_computed_where_it_is_answered() {
+async fn short_uncached_suffix_skips_disaggregated_prefill() {
     for (held, threshold) in [(50, 500), (0, 0), (0, 1001)] {
         let (picker, _scorer) = picker(&[(DECODE[0], held)], threshold).await;
         assert_eq!(prefill(&routed(&picker).await), None, "{held} {threshold}");
@@ -130,19 +130,22 @@ async fn a_short_rest_is_computed_where_it_is_answered() {
 }
 
 #[tokio::test]
-async fn prefill_endpoints_never_answer_whatever_they_hold() {
+async fn prefill_endpoints_are_never_chosen_for_decode() {
     let held = [(PREFILL[0], 62), (PREFILL[1], 62)];
     let (picker, _scorer) = picker(&held, 500).await;
+
     for _ in 0..20 {
         let routed = routed(&picker).await;
         assert!(DECODE.contains(&routed.endpoints[0].to_string().as_str()));
     }
+
     let view = pool(Strategy::LoadOnly, &[]);
     let alone = PoolView {
         prefill_endpoints: pool(Strategy::LoadOnly, &PREFILL).endpoints,
         ..view
     };
     picker.view.send_replace(Arc::new(alone));
+
     let refused = picker.route(chat()).await.err().expect("refused");
     assert!(refused.message.starts_with("only prefill"), "{refused}");
 }
@@ -154,7 +157,7 @@ async fn preferring(picker: &Picker, preference: &'static str) -> Option<Immedia
 }
 
 #[tokio::test]
-async fn a_request_for_a_cached_prompt_only_is_refused_however_often_it_comes() {
+async fn prefer_if_available_gets_412_while_the_prompt_is_uncached() {
     let (lacking, _scorer) = picker(&[(DECODE[0], 10)], 500).await;
     for preference in ["if-available", "wait=1, If-Available ;a=b", "if-available"] {
         let answer = preferring(&lacking, preference).await;
@@ -212,18 +215,20 @@ async fn a_sidecar_gets_no_rank_because_it_would_send_it_to_both_engines() {
 }
 
 #[tokio::test]
-async fn in_a_hand_over_each_side_has_its_own_rank_and_its_own_prediction() {
+async fn kv_transfer_has_a_rank_and_a_prediction_for_each_side() {
     for (is_handed_over, predicted) in [(true, 30 * 16), (false, 10 * 16)] {
         let settings = PickerSettings {
             transfers_kv: true,
             ..patient()
         };
         let (picker, scorer) = with_ranks(&RANKS, settings).await;
+
         let mut routed = routed(&picker).await;
         let mut prefill = routed.transfers.take().and_then(|it| it.prefill).unwrap();
         assert_eq!((rank(&routed), prefill.rank), (Some("0"), Some(1)));
         let at_prefill = || picker.decider.in_flight()(&picker.engine(PREFILL[1]));
         assert_eq!(at_prefill(), 1);
+
         let mut observer = routed.observer;
         let predicted_at_prefill = prefill.computed(true);
         observer.on(RequestEvent::Prefilled {
@@ -233,11 +238,13 @@ async fn in_a_hand_over_each_side_has_its_own_rank_and_its_own_prediction() {
         });
         drop(prefill);
         assert_eq!(at_prefill(), 0);
+
         if !is_handed_over {
             observer.on(RequestEvent::TransferDropped);
         }
         observer.on(RequestEvent::Responded(200));
         observer.finished(End::Complete, None);
+
         let result = || scorer.last_decision()?.result;
         eventually("a result", || result().is_some()).await;
         let found = result().map(|it| (it.predicted_tokens, it.cached_tokens));

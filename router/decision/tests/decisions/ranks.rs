@@ -131,7 +131,7 @@ async fn no_rank_is_named_on_a_route_on_which_the_version_ignores_it() {
 }
 
 #[tokio::test]
-async fn an_engine_with_a_role_that_the_pool_lacks_comes_last() {
+async fn decode_only_engine_is_the_last_choice_in_a_pool_without_roles() {
     const B: &str = "10.0.0.2:8000";
     let scorer = answering(rows(vec![row(A, 0, 40), row(B, 0, 0)])).await;
     let view = pool(Strategy::Tracking(TrackingRouting::default()), &[A, B]);
@@ -155,7 +155,7 @@ async fn a_full_rank_does_not_draw_requests_with_a_short_prefix() {
 }
 
 #[tokio::test]
-async fn an_engine_that_refuses_a_number_gets_the_global_one_and_then_none() {
+async fn refused_local_rank_falls_back_to_the_global_rank_and_then_none() {
     let scorer = answering(rows(vec![row(A, 4, 0), row(A, 5, 40)])).await;
     for (status, expected) in [(400, [Some(1), Some(5), None]), (200, [Some(1); 3])] {
         let picker = picker(&scorer, &[(4, 0), (5, 0)]);

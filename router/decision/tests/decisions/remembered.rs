@@ -51,7 +51,7 @@ async fn staying(picker: &Picker, change: impl FnOnce()) -> usize {
 }
 
 #[tokio::test]
-async fn conversations_stay_while_scorers_are_away() {
+async fn affinity_survives_a_scorer_outage() {
     for strategy in [tracking(), Strategy::Estimated(EstimatedRouting::default())] {
         let scorer = ScorerDouble::start(Does::Answer(Box::new(rows(Vec::new())))).await;
         let view = pool(strategy, &[A, B]);
@@ -77,6 +77,7 @@ async fn only_an_index_that_has_everything_sends_a_conversation_elsewhere() {
         let view = pool(tracking(), &[A, B]);
         let picker = Picker::with(view, &[&scorer], settings);
         let first = turn(&picker, 0, 0).await;
+
         let other = if first == A { B } else { A };
         let with_trust = |address: &str, blocks| v1::EndpointScore {
             trust: trust.into(),
@@ -85,12 +86,13 @@ async fn only_an_index_that_has_everything_sends_a_conversation_elsewhere() {
         let held = rows(vec![with_trust(other, 10), with_trust(&first, 0)]);
         scorer.does(Does::Answer(Box::new(v1::ScoreResponse { age_ms, ..held })));
         tokio::time::sleep(Duration::from_millis(5)).await;
+
         assert_eq!(turn(&picker, 0, 1).await == first, stays, "{trust:?}");
     }
 }
 
 #[tokio::test]
-async fn endpoints_that_come_back_keep_their_conversations_and_new_processes_do_not() {
+async fn affinity_survives_relisting_but_not_an_engine_restart() {
     for restarted in [false, true] {
         let picker = Picker::with(pool(tracking(), &[A, B]), &[], patient());
         let started = |at| {
@@ -99,6 +101,7 @@ async fn endpoints_that_come_back_keep_their_conversations_and_new_processes_do_
             picker.sampled(&sample);
         };
         started(1);
+
         let change = || {
             picker.view.send_replace(Arc::new(pool(tracking(), &[])));
             picker.engines.current();
@@ -107,6 +110,7 @@ async fn endpoints_that_come_back_keep_their_conversations_and_new_processes_do_
                 .send_replace(Arc::new(pool(tracking(), &[A, B])));
             started(1 + u64::from(restarted));
         };
+
         let all_stay = staying(&picker, change).await == CONVERSATIONS;
         assert_eq!(all_stay, !restarted);
     }
@@ -122,12 +126,14 @@ async fn a_picker_without_memory_sends_a_conversation_where_another_one_did() {
     let next = r#",{"role":"assistant","content":"Yes."},{"role":"user","content":"Why?"}"#;
     let picker = || Picker::new(pool(tracking(), &[A, B]), &[]);
     let (old, new) = (picker(), picker());
+
     let mut used = std::collections::BTreeSet::new();
     for conversation in 0..CONVERSATIONS {
         let first = old.first(chat(conversation, "")).await;
         assert_eq!(new.first(chat(conversation, next)).await, first);
         used.insert(first);
     }
+
     assert_eq!(used.len(), 2);
 }
 
@@ -145,6 +151,7 @@ async fn a_long_new_prompt_that_comes_twice_at_once_is_computed_once() {
         let body = format!(r#"{{"model":"m","messages":["{text}","{question}"]}}"#);
         post("/v1/chat/completions", &body)
     };
+
     let first = picker.route(long("one text", "Who?")).await.ok().unwrap();
     let again = picker.route(long("one text", "When?")).await.ok().unwrap();
     let other = picker
@@ -152,8 +159,10 @@ async fn a_long_new_prompt_that_comes_twice_at_once_is_computed_once() {
         .await
         .ok()
         .unwrap();
+
     assert_eq!(first.endpoints, again.endpoints);
     assert_ne!(first.endpoints, other.endpoints);
+
     // For finished requests, only the engine's events count.
     drop((first, again));
     let next = picker.route(long("one text", "Where?")).await.ok().unwrap();
@@ -161,13 +170,14 @@ async fn a_long_new_prompt_that_comes_twice_at_once_is_computed_once() {
 }
 
 #[tokio::test]
-async fn the_next_turn_stays_before_the_engines_events_are_known() {
+async fn affinity_holds_before_kv_events_arrive() {
     let scorer = answering(rows(Vec::new())).await;
     let picker = precise(&scorer, &[A, B]);
     let turn = |messages: &str| {
         let body = format!(r#"{{"n":{},"messages":[{messages}]}}"#, messages.len());
         post("/v1/chat/completions", &body)
     };
+
     // By chance alone they would all meet once in a million runs.
     for conversation in 0..20 {
         let first = format!(r#""{conversation}{}""#, " and so on".repeat(50));
@@ -175,6 +185,7 @@ async fn the_next_turn_stays_before_the_engines_events_are_known() {
         routed.observer.on(RequestEvent::Responded(200));
         routed.observer.on(RequestEvent::Progressed);
         routed.observer.finished(End::Complete, None);
+
         let next = turn(&format!(r#"{first},"an answer","a question""#));
         assert_eq!(picker.first(next).await, routed.endpoints[0].to_string());
     }
@@ -212,7 +223,7 @@ async fn a_burst_is_shared_with_an_endpoint_that_still_computes_its_copy() {
 }
 
 #[tokio::test]
-async fn an_id_holds_a_conversation_whose_prompts_differ() {
+async fn session_id_keeps_affinity_across_different_prompts() {
     let picker = Picker::new(pool(tracking(), &[A]), &[]);
     let turn = |conversation: usize, turn: usize| {
         let text = format!("{turn} {conversation} ").repeat(2_000);
@@ -220,15 +231,18 @@ async fn an_id_holds_a_conversation_whose_prompts_differ() {
         request.headers = Headers::new([("x-session-id".to_owned(), conversation.to_string())]);
         request
     };
+
     for conversation in 0..CONVERSATIONS {
         picker.first(turn(conversation, 0)).await;
     }
+
     picker
         .view
         .send_replace(Arc::new(pool(tracking(), &[A, B])));
     for conversation in 0..CONVERSATIONS {
         assert_eq!(picker.first(turn(conversation, 1)).await, A);
     }
+
     // Many prompts at once with one id are no conversation.
     let mut open = Vec::new();
     for number in 2..12 {
@@ -247,12 +261,14 @@ async fn after_a_retry_the_engine_that_answered_holds_the_prompt() {
         r#"{{"model":"m","prompt":"0{}"}}"#,
         " and so on".repeat(100)
     );
+
     let mut routed = picker
         .route(post("/v1/completions", &body))
         .await
         .ok()
         .unwrap();
     assert_eq!(routed.endpoints[0].to_string(), A);
+
     routed.observer.on(RequestEvent::Sending {
         engine: &picker.engine(A),
         names_rank: false,
@@ -263,5 +279,6 @@ async fn after_a_retry_the_engine_that_answered_holds_the_prompt() {
     });
     routed.observer.on(RequestEvent::Responded(200));
     routed.observer.finished(End::Complete, None);
+
     assert_eq!(turn(&picker, 0, 1).await, B);
 }

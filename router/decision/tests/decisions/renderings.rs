@@ -32,7 +32,7 @@ pub(crate) fn rendering(
 }
 
 #[tokio::test]
-async fn the_length_and_the_keys_are_those_of_the_chosen_engine() {
+async fn prompt_length_and_route_keys_follow_the_chosen_engines_rendering() {
     for (chosen, length, shared_blocks) in [(A, 1000, 62), (B, 900, 5), (B, 1100, 5)] {
         let own = rendering(chosen, length, shared_blocks);
         let other = rendering(if chosen == A { B } else { A }, 1050, 9);
@@ -65,7 +65,7 @@ async fn the_length_and_the_keys_are_those_of_the_chosen_engine() {
 }
 
 #[tokio::test]
-async fn keys_outweigh_a_text_that_was_just_sent() {
+async fn block_keys_override_the_text_match_of_a_recent_request() {
     use v1::Trust::{Exact, Suspect};
     let body = format!(r#"{{"model":"m","prompt":"{}"}}"#, " and so on".repeat(400));
 

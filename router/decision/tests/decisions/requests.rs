@@ -35,18 +35,20 @@ async fn hostile_bodies_are_refused_with_a_reason() {
         (r#"{"model":"m","n":1e999}"#, "number"),
         (deep.as_str(), "within each other"),
     ];
+
     for (body, part) in cases {
         let (kind, message) = refused(&picker, post("/v1/chat/completions", body)).await;
         assert_eq!(kind, RefusedKind::BadRequest);
         assert!(message.contains(part), "{message}");
     }
+
     let mut invalid = chat();
     invalid.body = Some(vec![b'{', 0xff, b'}'].into());
     assert_eq!(refused(&picker, invalid).await.0, RefusedKind::BadRequest);
 }
 
 #[tokio::test]
-async fn what_is_not_read_goes_by_load() {
+async fn unparsed_bodies_are_routed_by_load() {
     let picker = by_load(&[A]);
     let mut empty = chat();
     empty.body = Some(Default::default());
@@ -62,7 +64,7 @@ async fn what_is_not_read_goes_by_load() {
 }
 
 #[tokio::test]
-async fn nobody_ready_and_nobody_allowed_are_told_apart() {
+async fn refusal_distinguishes_an_empty_pool_from_an_unmatched_subset() {
     let (kind, message) = refused(&by_load(&[]), chat()).await;
     assert_eq!(kind, RefusedKind::NoEndpoint);
     assert!(message.contains("ready"), "{message}");
@@ -142,7 +144,7 @@ async fn compressed_bodies_are_read_and_sent_on_as_they_came() {
 }
 
 #[tokio::test]
-async fn a_request_without_a_model_is_the_engines_to_judge() {
+async fn request_without_a_model_is_forwarded_unchanged() {
     for body in [r#"{"messages":[]}"#, r#"{"model":null}"#, r#"{"model":""}"#] {
         for view in [
             pool(Strategy::LoadOnly, &[A]),
@@ -156,7 +158,7 @@ async fn a_request_without_a_model_is_the_engines_to_judge() {
 }
 
 #[tokio::test]
-async fn no_header_and_no_spelling_is_a_way_past_an_inference_model() {
+async fn encoding_header_and_path_spelling_cannot_bypass_an_inference_model() {
     for view in [
         with_model(Criticality::Standard, "m-v2"),
         with_model(Criticality::Sheddable, "m"),
@@ -166,6 +168,7 @@ async fn no_header_and_no_spelling_is_a_way_past_an_inference_model() {
         assert_eq!(kind, RefusedKind::BadRequest);
         assert!(message.contains("send it uncompressed"), "{message}");
     }
+
     let picker = Picker::new(with_model(Criticality::Standard, "m-v2"), &[]);
     for path in [
         "/v1/chat/%63ompletions",
@@ -179,7 +182,7 @@ async fn no_header_and_no_spelling_is_a_way_past_an_inference_model() {
 }
 
 #[tokio::test]
-async fn where_no_model_matters_a_plain_body_is_read_whatever_its_header_says() {
+async fn plain_body_labelled_gzip_is_parsed_if_no_model_rule_applies() {
     let view = with_model(Criticality::Standard, "m");
     let mut asked = gzip(chat());
     let rewrite = ("x-gateway-model-name-rewrite".to_owned(), b"z".to_vec());
@@ -205,6 +208,7 @@ async fn only_sheddable_requests_are_shed_when_all_are_saturated() {
             kv_usage: 1.0,
             ..Load::default()
         }));
+
         match picker.route(chat()).await {
             Ok(_) => assert!(!shed, "{criticality:?}"),
             Err(refused) => assert!(shed && refused.kind == RefusedKind::Saturated),
@@ -213,7 +217,7 @@ async fn only_sheddable_requests_are_shed_when_all_are_saturated() {
 }
 
 #[tokio::test]
-async fn requests_that_are_not_over_make_the_others_go_elsewhere() {
+async fn in_flight_requests_steer_new_ones_to_other_engines() {
     let addresses = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1", "10.0.0.4:1"];
     let picker = by_load(&addresses);
     let mut open = Vec::new();
@@ -228,7 +232,7 @@ async fn requests_that_are_not_over_make_the_others_go_elsewhere() {
 }
 
 #[tokio::test]
-async fn lists_of_models_say_where_to_try_first() {
+async fn routing_prefers_engines_that_list_the_model_with_enough_context() {
     let (short, long, other) = ("10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1");
     let picker = by_load(&[short, long, other]);
     picker.lists(
@@ -240,6 +244,7 @@ async fn lists_of_models_say_where_to_try_first() {
         other,
         r#"{"id": "z:latest"}, {"id": "y"}, {"id": "m", "max_model_len": 9}"#,
     );
+
     let ask = |model: &str, bytes: usize| {
         let prompt = "x".repeat(bytes);
         post(
@@ -247,6 +252,7 @@ async fn lists_of_models_say_where_to_try_first() {
             &format!(r#"{{"model":"{model}","prompt":"{prompt}"}}"#),
         )
     };
+
     for _ in 0..8 {
         for (model, bytes, expected) in [
             ("m:sql", 9, short),
@@ -257,6 +263,7 @@ async fn lists_of_models_say_where_to_try_first() {
             assert_eq!(picker.first(ask(model, bytes)).await, expected, "{model}");
         }
     }
+
     let view = pool(Strategy::LoadOnly, &[short, long]);
     picker.view.send_replace(std::sync::Arc::new(view));
     assert!(picker.route(ask("never-listed", 9)).await.is_ok());
@@ -287,14 +294,17 @@ async fn clients_steer_engines_only_as_far_as_the_settings_allow() {
             .expect("routed")
             .remove_headers
     };
+
     assert_eq!(removed(picker(false, false)).await, [header]);
     assert!(removed(picker(true, false)).await.is_empty());
+
     let strict = picker(false, true);
     for asked in [steering(), packed("zstd", steering())] {
         let refused = strict.route(asked).await.err().expect("refused");
         assert!(refused.message.contains("`bootstrap_host`"), "{refused}");
     }
     assert!(strict.route(chat()).await.is_ok());
+
     let refused = strict.route(post("/v1/chat/completions%0A", "{}")).await;
     assert_eq!(
         refused.err().map(|it| it.kind),
@@ -309,6 +319,7 @@ async fn an_adapter_stays_where_it_was_loaded_and_its_base_model_is_spread() {
     for address in addresses {
         picker.lists(address, r#"{"id": "m"}, {"id": "sql", "parent": "m"}"#);
     }
+
     for (model, engines) in [("sql", 1), ("m", 3)] {
         let mut used = BTreeSet::new();
         for task in 0..60 {
@@ -316,6 +327,7 @@ async fn an_adapter_stays_where_it_was_loaded_and_its_base_model_is_spread() {
             let body = format!(r#"{{"model":"{model}","messages":{messages}}}"#);
             used.insert(picker.first(post("/v1/chat/completions", &body)).await);
         }
+
         assert_eq!(used.len(), engines, "{model}");
     }
 }

@@ -93,7 +93,7 @@ async fn assert_pairs_match(picker: &Picker) {
 }
 
 #[tokio::test]
-async fn a_pair_has_one_revision() {
+async fn prefill_and_decode_engines_are_paired_by_revision() {
     for kind in [EngineKind::Vllm, EngineKind::Sglang] {
         for transfers_kv in [false, true] {
             for [old, new] in [[OLD, NEW], [HERE, THERE], [("", "/m"), NEW]] {
@@ -117,7 +117,7 @@ async fn the_only_engine_of_a_revision_is_found_in_a_large_pool() {
 }
 
 #[tokio::test]
-async fn without_a_matching_partner_only_the_path_may_differ() {
+async fn prefill_pairing_falls_back_across_model_paths_but_not_revisions() {
     for transfers_kv in [false, true] {
         for (prefill, decode, is_paired) in
             [(HERE, THERE, true), (HERE, NEW, true), (OLD, NEW, false)]
@@ -142,7 +142,7 @@ async fn a_decode_engine_that_joins_waits_for_its_first_check() {
 }
 
 #[tokio::test]
-async fn a_changed_label_counts() {
+async fn changed_revision_label_ends_the_prefill_pairing() {
     let picker = fleet(EngineKind::Vllm, false, &[OLD], &[OLD]);
     picker
         .view

@@ -52,12 +52,13 @@ async fn a_dead_scorer_is_passed_over_and_comes_back() {
 }
 
 #[tokio::test]
-async fn a_silent_scorer_costs_half_of_the_time_three_times() {
+async fn silent_scorer_causes_failover_and_is_excluded_after_a_few_timeouts() {
     let (one, two) = (
         ScorerDouble::start(Does::Silent).await,
         ScorerDouble::start(answer(2)).await,
     );
     let scorers = client(&[&one, &two]);
+
     within("scorer left out", async {
         while scorers.known_and_asked().1 == 2 {
             // Late is possible on a slow machine; a wrong answer is not.
@@ -67,6 +68,7 @@ async fn a_silent_scorer_costs_half_of_the_time_three_times() {
         }
     })
     .await;
+
     assert!(
         (1..=4).contains(&one.asked().len()),
         "{}",
@@ -76,14 +78,16 @@ async fn a_silent_scorer_costs_half_of_the_time_three_times() {
 }
 
 #[tokio::test]
-async fn with_all_left_out_nobody_waits() {
+async fn score_fails_at_once_if_every_scorer_is_excluded() {
     let one = ScorerDouble::start(answer(1)).await;
     let scorers = client(&[&one]);
+
     one.does(Does::Fail(Code::Unavailable));
     assert!(matches!(
         ask(&scorers, LIMIT).await,
         Err(ScoreError::Failed { .. })
     ));
+
     // The scorer passes its health check, gets requests again, and fails again.
     within("left out", async {
         loop {
@@ -95,12 +99,13 @@ async fn with_all_left_out_nobody_waits() {
         }
     })
     .await;
+
     let nobody = client(&[]);
     assert_eq!(ask(&nobody, LIMIT).await, Err(ScoreError::NoScorer));
 }
 
 #[tokio::test]
-async fn a_single_silent_scorer_ends_in_late() {
+async fn single_silent_scorer_gives_a_retryable_timeout() {
     let one = ScorerDouble::start(Does::Silent).await;
     let scorers = client(&[&one]);
     let late = ask(&scorers, Duration::from_millis(50)).await.unwrap_err();
@@ -109,7 +114,7 @@ async fn a_single_silent_scorer_ends_in_late() {
 }
 
 #[tokio::test]
-async fn what_one_refuses_is_not_asked_of_others() {
+async fn invalid_score_request_is_not_retried_at_another_scorer() {
     let refuses = || ScorerDouble::start(Does::Fail(Code::InvalidArgument));
     let (one, two) = (refuses().await, refuses().await);
     let scorers = client(&[&one, &two]);
@@ -134,7 +139,7 @@ async fn a_busy_scorer_is_not_left_out_but_another_is_asked() {
 }
 
 #[tokio::test]
-async fn a_store_that_is_away_leaves_the_answers_of_others() {
+async fn stale_store_drops_only_its_own_rows_from_a_score() {
     let store = |cluster: &str, age_ms| v1::StoreStanding {
         cluster: cluster.to_owned(),
         age_ms,
@@ -152,14 +157,16 @@ async fn a_store_that_is_away_leaves_the_answers_of_others() {
     })))
     .await;
     let scorers = client(&[&scorer]);
+
     let question = ScorerRequest::default();
     let scored = scorers.score(&question, 10, Instant::now() + LIMIT);
     let scored = within("an answer", scored).await.unwrap();
+
     assert_eq!(scored.endpoints, [row("east")]);
 }
 
 #[tokio::test]
-async fn an_answer_that_is_too_old_is_none() {
+async fn stale_score_is_rejected_and_another_scorer_is_preferred() {
     let old = Does::Answer(Box::new(v1::ScoreResponse {
         prompt_tokens: 1,
         age_ms: 30_001,
@@ -168,19 +175,22 @@ async fn an_answer_that_is_too_old_is_none() {
     }));
     let one = ScorerDouble::start(old).await;
     let alone = client(&[&one]);
+
     let error = ask(&alone, LIMIT).await.unwrap_err();
     assert_eq!(error.reason().as_str(), "stale");
+
     let two = ScorerDouble::start(answer(2)).await;
     let both = client(&[&one, &two]);
     for _ in 0..10 {
         assert_eq!(ask(&both, LIMIT).await, Ok(2));
     }
+
     // Once known to be cut off, it is not asked first any more.
     assert!(one.asked().len() <= 3, "{}", one.asked().len());
 }
 
 #[tokio::test]
-async fn a_slow_scorer_gets_company_long_before_half_of_the_time() {
+async fn slow_scorer_is_hedged_long_before_the_failover_timeout() {
     let (one, two) = (
         ScorerDouble::start(answer(1)).await,
         ScorerDouble::start(answer(2)).await,
@@ -189,16 +199,18 @@ async fn a_slow_scorer_gets_company_long_before_half_of_the_time() {
     for _ in 0..40 {
         ask(&scorers, LIMIT).await.unwrap();
     }
+
     one.does(Does::Silent);
     // Half of the time would be beyond the test's own limit.
     for _ in 0..4 {
         assert_eq!(ask(&scorers, LIMIT * 4).await, Ok(2));
     }
+
     assert!(scorers.stats().hedges_won.get() >= 1);
 }
 
 #[tokio::test]
-async fn questions_under_way_are_bounded() {
+async fn in_flight_score_requests_are_bounded() {
     let one = ScorerDouble::start(Does::Silent).await;
     let scorers = std::sync::Arc::new(Scorers::start(PickerSettings {
         scorers: vec![one.address.to_string()],
@@ -208,15 +220,17 @@ async fn questions_under_way_are_bounded() {
         },
         ..Default::default()
     }));
+
     let waiting = std::sync::Arc::clone(&scorers);
     let first = tokio::spawn(async move { ask(&waiting, LIMIT).await });
     eventually("a question", || one.asked().len() == 1).await;
+
     assert_eq!(ask(&scorers, LIMIT).await, Err(ScoreError::Busy(1)));
     first.abort();
 }
 
 #[tokio::test]
-async fn a_name_stands_for_its_addresses() {
+async fn scorer_host_name_is_resolved() {
     let one = ScorerDouble::start(answer(1)).await;
     let scorers = Scorers::start(PickerSettings {
         scorers: vec![format!("localhost:{}", one.address.port())],
@@ -240,7 +254,7 @@ fn route(lifetime_ms: u32) -> v1::RecordRouteRequest {
 }
 
 #[tokio::test]
-async fn a_record_is_tried_until_somebody_takes_it() {
+async fn route_record_is_retried_until_a_scorer_accepts_it() {
     let one = ScorerDouble::start(answer(1)).await;
     one.does_with_records(Does::Fail(Code::Unavailable));
     let scorers = client(&[&one]);
@@ -266,7 +280,7 @@ async fn no_record_is_lost_to_a_frozen_scorer_while_another_is_there() {
 }
 
 #[tokio::test]
-async fn a_frozen_scorer_is_late_and_at_no_other_fault() {
+async fn frozen_or_cancelling_scorer_is_reported_as_late() {
     let frozen = ScorerDouble::start(Does::Silent).await;
     for _ in 0..3 {
         let error = ask(&client(&[&frozen]), Duration::from_millis(50))
@@ -282,13 +296,15 @@ async fn a_frozen_scorer_is_late_and_at_no_other_fault() {
 }
 
 #[tokio::test]
-async fn a_record_that_is_refused_or_too_late_is_counted() {
+async fn refused_or_expired_route_record_is_counted_as_lost() {
     let one = ScorerDouble::start(answer(1)).await;
     one.does_with_records(Does::Fail(Code::FailedPrecondition));
     let scorers = client(&[&one]);
+
     scorers.record(route(60_000));
     eventually("a refusal", || scorers.stats().records_lost.get() == 1).await;
     assert_eq!(one.record_calls(), 1);
+
     one.does_with_records(Does::Fail(Code::Unavailable));
     scorers.record(route(50));
     eventually("the end of its lifetime", || {
@@ -300,7 +316,7 @@ async fn a_record_that_is_refused_or_too_late_is_counted() {
 }
 
 #[tokio::test]
-async fn an_endpoint_is_removed_by_whoever_is_there() {
+async fn endpoint_removal_fails_over_to_a_live_scorer() {
     let (one, two) = (
         ScorerDouble::start(answer(1)).await,
         ScorerDouble::start(answer(2)).await,

@@ -83,9 +83,11 @@ async fn a_spill_names_its_source_and_is_compared_with_the_engines_report() {
     queue(&picker, HOLDER, 9);
     let mut asked = chat();
     asked.headers = Headers::new([(SOURCE_HEADER.to_owned(), "192.0.2.1:1")]);
+
     let mut routed = picker.route(asked).await.expect("an endpoint");
     assert_eq!(header(&routed), Some(HOLDER));
     assert_eq!(routed.endpoints.len(), 2);
+
     routed.fix_source().await;
     // Envoy would send the same body to a fallback.
     assert_eq!(routed.endpoints, [picker.engine(IDLE)]);
@@ -93,12 +95,14 @@ async fn a_spill_names_its_source_and_is_compared_with_the_engines_report() {
     let named = &body["kv_transfer_params"]["remote_kv_source"];
     assert_eq!(named["remote_host"], "10.0.0.1");
     assert_eq!(named["remote_port"], 5713);
+
     routed.observer.on(RequestEvent::Responded(200));
     let usage = Usage {
         cached_tokens: Some(784),
         ..Usage::default()
     };
     routed.observer.finished(End::Complete, Some(usage));
+
     let stats = picker.decider.stats();
     let counts = [
         &stats.fetches,
@@ -106,6 +110,7 @@ async fn a_spill_names_its_source_and_is_compared_with_the_engines_report() {
         &stats.fetched_tokens,
     ];
     assert_eq!(counts.map(|it| it.get()), [1, 720, 704]);
+
     let ended = || scorer.last_decision().filter(|it| it.result.is_some());
     eventually("a report", || ended().is_some()).await;
     let decision = ended().expect("a decision");
@@ -122,7 +127,7 @@ async fn a_spill_names_its_source_and_is_compared_with_the_engines_report() {
 }
 
 #[tokio::test]
-async fn an_engine_fetches_only_from_the_closest_weights() {
+async fn kv_fetch_uses_only_sources_with_the_best_matching_model_weights() {
     // The holder comes first.
     for (weights, is_named) in [
         (&[OLD, OLD][..], true),
@@ -159,7 +164,7 @@ async fn an_engine_fetches_only_a_prefix_that_it_renders_alike() {
 }
 
 #[tokio::test]
-async fn no_source_is_named_where_it_could_not_serve() {
+async fn kv_source_is_omitted_where_a_fetch_cannot_work() {
     let sized = |block_size| v1::EndpointScore {
         block_size,
         ..row(IDLE, 0, 0)
@@ -169,6 +174,7 @@ async fn no_source_is_named_where_it_could_not_serve() {
     let batch = r#"{"model":"m","prompt":["a","b"]}"#;
     let echo = r#"{"model":"m","prompt":"a","echo":true}"#;
     let plain = r#"{"model":"m","prompt":"a","n":1}"#;
+
     for (enabled, held, body, is_named) in [
         (true, [holding(HOLDER, 0), sized(16)], plain, true),
         (false, [holding(HOLDER, 0), sized(16)], plain, false),
@@ -183,6 +189,7 @@ async fn no_source_is_named_where_it_could_not_serve() {
         let change = |it: &mut PickerSettings| it.fetch.enabled = enabled;
         let (picker, _scorer) = fetching(view(&[HOLDER, IDLE], &[]), held.to_vec(), change).await;
         queue(&picker, HOLDER, 50);
+
         let (engine, source) = way(&picker, post("/v1/completions", body)).await;
         assert_eq!(
             (&*engine, source.is_some()),
@@ -208,7 +215,7 @@ async fn a_source_has_an_address_that_the_fetching_engine_can_use() {
 }
 
 #[tokio::test]
-async fn a_drained_engine_does_not_serve_what_another_has_too() {
+async fn kv_fetch_prefers_an_active_source_to_a_drained_one() {
     const OTHER: &str = "10.0.0.3:8000";
     let held = vec![holding(HOLDER, 0), holding(OTHER, 0)];
     let (picker, _scorer) = fetching(view(&[OTHER, IDLE], &[HOLDER]), held, |_| ()).await;
@@ -217,7 +224,7 @@ async fn a_drained_engine_does_not_serve_what_another_has_too() {
 }
 
 #[tokio::test]
-async fn a_pick_has_only_a_source_that_is_for_its_endpoint() {
+async fn pick_api_omits_a_kv_source_meant_for_the_prefill_engine() {
     for (prefill, source) in [(&[][..], Some("10.0.0.1")), (&[IDLE], None)] {
         let view = PoolView {
             prefill_endpoints: pool(Strategy::LoadOnly, prefill).endpoints,
@@ -228,6 +235,7 @@ async fn a_pick_has_only_a_source_that_is_for_its_endpoint() {
         })
         .await;
         queue(&picker, HOLDER, 50);
+
         let resolver = Arc::new(SystemResolver);
         let (_pool, control) = PoolControl::start(Discovery::fixed(view), vec![], resolver).await;
         let request = v1::PickRequest {
@@ -237,6 +245,7 @@ async fn a_pick_has_only_a_source_that_is_for_its_endpoint() {
         };
         let (writes, adds) = (false, false);
         let picks = Picks::new(Arc::new(picker.decider), control);
+
         let pick = picks.pick(request, PickRights { writes, adds }).await;
         let named = pick.unwrap().source.map(|it| it.remote_host);
         assert_eq!(named.as_deref(), source);
@@ -244,13 +253,14 @@ async fn a_pick_has_only_a_source_that_is_for_its_endpoint() {
 }
 
 #[tokio::test]
-async fn a_source_is_up() {
+async fn kv_source_is_named_only_once_it_is_up() {
     let (picker, _scorer) = fetching(view(&[IDLE], &[]), vec![holding(HOLDER, 0)], |_| ()).await;
     let view = PoolView {
         prefill_endpoints: pool(Strategy::LoadOnly, &[HOLDER]).endpoints,
         ..view(&[IDLE], &[])
     };
     picker.view.send_replace(Arc::new(view));
+
     // Each prompt is another, so that the picker remembers none of it.
     let prompt = |text| {
         post(
@@ -258,13 +268,15 @@ async fn a_source_is_up() {
             &format!(r#"{{"model":"m","prompt":"{text}"}}"#),
         )
     };
+
     assert_eq!(way(&picker, prompt("a")).await.1, None);
+
     queue(&picker, HOLDER, 0);
     assert!(way(&picker, prompt("b")).await.1.is_some());
 }
 
 #[tokio::test]
-async fn an_engine_is_never_sent_to_its_own_port() {
+async fn kv_source_is_never_the_fetching_engines_own_port() {
     let near = "10.0.0.1:8001";
     for (ports, expected) in [(vec![], None), (vec![(8000, 5720)], Some("10.0.0.1:5720"))] {
         let held = vec![holding(HOLDER, 0)];
@@ -276,6 +288,7 @@ async fn an_engine_is_never_sent_to_its_own_port() {
         let (engine, source) = way(&picker, chat()).await;
         assert_eq!((&*engine, source.as_deref()), (near, expected));
     }
+
     let held = vec![holding(HOLDER, 0), row(HOLDER, 1, 0)];
     let (picker, _scorer) = fetching(view(&[HOLDER], &[]), held, |_| ()).await;
     let mut sample = EngineLoad::of(Load::default());
@@ -285,6 +298,7 @@ async fn an_engine_is_never_sent_to_its_own_port() {
     };
     sample.ranks = vec![(0, busy), (1, Load::default())];
     picker.sampled(&sample);
+
     assert_eq!(way(&picker, chat()).await.1, None);
 }
 
@@ -306,19 +320,21 @@ async fn the_prefill_engine_fetches_what_the_decode_engine_holds() {
 }
 
 #[tokio::test]
-async fn a_drained_engine_serves_its_conversation_in_a_pool_of_any_size() {
+async fn drained_engine_is_a_kv_source_for_its_conversations_in_any_pool_size() {
     let turn = || {
         post(
             "/v1/chat/completions",
             r#"{"model":"m","prompt_cache_key":"c","messages":[]}"#,
         )
     };
+
     for (size, seconds, is_source) in [(1, 3_600, true), (200, 3_600, true), (1, 0, false)] {
         let others = Vec::from_iter((0..size).map(|at| format!("10.0.1.{at}:8000")));
         let others = Vec::from_iter(others.iter().map(String::as_str));
         let change = |it: &mut PickerSettings| it.fetch.drain_time = Duration::from_secs(seconds);
         let all = view(&[&others[..], &[HOLDER]].concat(), &[]);
         let (picker, scorer) = fetching(all, vec![holding(HOLDER, 0)], change).await;
+
         let mut routed = picker.route(turn()).await.expect("an endpoint");
         assert_eq!(
             (routed.endpoints[0].to_string().as_str(), header(&routed)),
@@ -326,9 +342,11 @@ async fn a_drained_engine_serves_its_conversation_in_a_pool_of_any_size() {
         );
         routed.observer.on(RequestEvent::Responded(200));
         routed.observer.finished(End::Complete, None);
+
         picker.view.send_replace(Arc::new(view(&others, &[HOLDER])));
         let used = picker.decider.use_of(&picker.engine(HOLDER));
         assert_eq!((used.conversations, used.is_source), (1, is_source));
+
         assert_eq!(way(&picker, turn()).await.1.is_some(), is_source, "{size}");
         let named = scorer.asked().pop().expect("a question").candidates;
         assert_eq!(named.iter().any(|it| it == HOLDER), is_source, "{size}");

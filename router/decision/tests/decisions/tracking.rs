@@ -35,9 +35,11 @@ pub(crate) async fn answering(answer: v1::ScoreResponse) -> ScorerDouble {
 async fn the_endpoint_with_the_prefix_is_picked_and_recorded_under_its_own_name() {
     let scorer = answering(rows(vec![row("10.0.0.2", 0, 40), row("10.0.0.1", 0, 0)])).await;
     let picker = precise(&scorer, &[A, B]);
+
     let routed = picker.route(chat()).await.ok().unwrap();
     assert_eq!(routed.endpoints, [picker.engine(B)]);
     assert!(routed.body.is_none() && routed.set_headers.is_empty());
+
     let asked = &scorer.asked()[0];
     assert_eq!(asked.candidates, [A, B]);
     assert_eq!(asked.model, "m");
@@ -46,6 +48,7 @@ async fn the_endpoint_with_the_prefix_is_picked_and_recorded_under_its_own_name(
         panic!("no chat");
     };
     assert_eq!(&body[..], br#"{"model":"m","messages":[]}"#);
+
     eventually("a record", || scorer.recorded().len() == 1).await;
     let record = &scorer.recorded()[0];
     assert_eq!(
@@ -71,7 +74,7 @@ async fn an_endpoint_that_the_index_does_not_know_is_recorded_by_its_address() {
 }
 
 #[tokio::test]
-async fn what_the_engine_has_confirmed_is_not_recorded_again() {
+async fn prefix_confirmed_by_kv_events_gets_no_speculative_route() {
     // The second one of 62 blocks but for a few, as in the next turn of a conversation.
     let scorer = answering(rows(vec![row(A, 0, 62)])).await;
     let picker = precise(&scorer, &[A]);
@@ -87,7 +90,7 @@ async fn what_the_engine_has_confirmed_is_not_recorded_again() {
 }
 
 #[tokio::test]
-async fn the_best_rank_of_an_address_is_asked_for() {
+async fn rank_header_names_the_rank_with_the_longest_match() {
     let scorer = answering(rows(vec![row(A, 0, 2), row(A, 3, 40), row(B, 0, 1)])).await;
     let picker = precise(&scorer, &[A, B]);
     let routed = picker.route(chat()).await.ok().unwrap();
@@ -125,7 +128,7 @@ async fn fallbacks_follow_in_order() {
 }
 
 #[tokio::test]
-async fn a_subset_holds_whoever_has_the_prefix() {
+async fn subset_hint_overrides_a_prefix_match_outside_it() {
     let scorer = answering(rows(vec![row(B, 0, 60)])).await;
     let picker = precise(&scorer, &[A, B]);
     let mut asked = chat();
@@ -139,7 +142,7 @@ async fn a_subset_holds_whoever_has_the_prefix() {
 }
 
 #[tokio::test]
-async fn without_an_answer_load_decides_and_the_reason_is_counted() {
+async fn scorer_failure_falls_back_to_load_and_counts_the_reason() {
     let cases = [
         (Does::Fail(Code::NotFound), "unknown_model"),
         (Does::Fail(Code::InvalidArgument), "refused"),
@@ -155,6 +158,7 @@ async fn without_an_answer_load_decides_and_the_reason_is_counted() {
         let scorer = ScorerDouble::start(does).await;
         let view = pool(tracking(), &[A]);
         let picker = Picker::with(view, &[&scorer], options);
+
         assert_eq!(picker.first(chat()).await, A);
         assert_eq!(fallbacks(&picker, reason), 1, "{reason}");
         let stats = picker.decider.stats();
@@ -186,12 +190,15 @@ async fn a_prompt_without_tokens_goes_where_its_text_went() {
     });
     let scorer = answering(answer).await;
     let picker = precise(&scorer, &[A, B]);
+
     for _ in 0..20 {
         assert_eq!(picker.first(new_chat()).await, B, "any match counts");
     }
+
     let stats = picker.decider.stats();
     assert_eq!(stats.modes[Mode::Estimated as usize].get(), 20);
     assert_eq!(fallbacks(&picker, "refused"), 20);
+
     eventually("records", || scorer.recorded().len() == 20).await;
     let record = &scorer.recorded()[0];
     assert_eq!(record.kind, i32::from(v1::RouteKind::Estimated));
@@ -214,12 +221,14 @@ async fn a_scorer_that_falls_back_by_itself_is_asked_once() {
         by_text: Some(seen_by_b(90)),
         ..rows(vec![row(A, 0, 12), row(B, 0, 12)])
     };
+
     for (answer, reason) in [(by_text, "not_configured"), (until_media, "media")] {
         let scorer = ScorerDouble::start(Does::Answer(Box::new(answer))).await;
         let picker = precise(&scorer, &[A, B]);
         for _ in 0..10 {
             assert_eq!(picker.first(long_chat()).await, B);
         }
+
         assert_eq!((fallbacks(&picker, reason), scorer.asked().len()), (10, 10));
         assert!(scorer.asked()[0].fallback.is_some());
     }
@@ -245,7 +254,7 @@ fn long_chat() -> RouteRequest {
 }
 
 #[tokio::test]
-async fn what_follows_a_picture_is_known_by_its_text() {
+async fn prompt_after_an_image_is_matched_by_text() {
     let (scorer, picker) = picked_with_picture(vec![row(A, 0, 12), row(B, 0, 12)]).await;
     for _ in 0..10 {
         assert_eq!(picker.first(long_chat()).await, B);
@@ -258,7 +267,7 @@ async fn what_follows_a_picture_is_known_by_its_text() {
 }
 
 #[tokio::test]
-async fn text_behind_a_picture_counts_only_where_all_before_it_is_held() {
+async fn text_match_after_an_image_counts_only_if_the_prefix_before_it_is_cached() {
     let exact = |address, blocks| {
         let mut row = row(address, 0, blocks);
         row.set_trust(v1::Trust::Exact);
@@ -292,7 +301,7 @@ fn chat_of_short_tokens(conversation: usize, before: &Value, after: &[Value]) ->
 }
 
 #[tokio::test]
-async fn a_picture_counts_behind_a_text_of_short_tokens() {
+async fn media_match_counts_after_text_with_few_bytes_per_token() {
     let scorer = scorer_with_text_before_picture().await;
     let greeting = json!({"type": "text", "text": "Hi"});
     let data = format!("data:image/png;base64,{}", "A".repeat(30_000));
@@ -330,7 +339,7 @@ async fn only_the_text_behind_a_picture_is_added_to_the_counted_tokens() {
 }
 
 #[tokio::test]
-async fn no_time_left_and_too_long_a_body_are_not_asked_about() {
+async fn scorer_is_skipped_near_the_deadline_or_for_an_oversized_body() {
     let scorer = answering(rows(Vec::new())).await;
     let picker = precise(&scorer, &[A]);
     let mut late = chat();
@@ -346,7 +355,7 @@ async fn no_time_left_and_too_long_a_body_are_not_asked_about() {
 }
 
 #[tokio::test]
-async fn of_a_long_body_the_pictures_are_left_out() {
+async fn images_in_a_long_body_are_truncated_for_the_scorer() {
     let scorer = answering(rows(Vec::new())).await;
     let picker = precise(&scorer, &[A]);
     let picture = "iVBORw0K".repeat(1 << 20);
@@ -360,7 +369,7 @@ async fn of_a_long_body_the_pictures_are_left_out() {
 }
 
 #[tokio::test]
-async fn who_left_the_pool_while_scorers_were_asked_is_not_picked() {
+async fn endpoint_that_leaves_during_scoring_is_not_picked() {
     let told = Arc::new(tokio::sync::Notify::new());
     let answer = Box::new(rows(vec![row(A, 0, 60)]));
     let scorer = ScorerDouble::start(Does::Wait(Arc::clone(&told), answer)).await;
@@ -374,7 +383,7 @@ async fn who_left_the_pool_while_scorers_were_asked_is_not_picked() {
 }
 
 #[tokio::test]
-async fn another_block_size_than_the_policys_is_loud() {
+async fn block_size_mismatch_with_the_policy_is_counted() {
     let scorer = answering(rows(vec![row(A, 0, 1)])).await;
     let mut view = pool(tracking(), &[A]);
     view.strategy = Strategy::Tracking(TrackingRouting {
@@ -387,7 +396,7 @@ async fn another_block_size_than_the_policys_is_loud() {
 }
 
 #[tokio::test]
-async fn what_no_prompt_can_have_is_not_believed() {
+async fn implausible_token_counts_from_a_scorer_are_capped() {
     let mut answer = rows(vec![v1::EndpointScore {
         reusable_tokens: u32::MAX,
         score: f64::NAN,
@@ -398,6 +407,7 @@ async fn what_no_prompt_can_have_is_not_believed() {
     let picker = precise(&scorer, &[A]);
     let asked = chat();
     let bytes = asked.body.as_ref().unwrap().len() as u64;
+
     let mut observer = picker.route(asked).await.ok().unwrap().observer;
     observer.on(RequestEvent::Responded(200));
     let usage = router_openai::Usage {
@@ -405,6 +415,7 @@ async fn what_no_prompt_can_have_is_not_believed() {
         ..Default::default()
     };
     observer.finished(End::Complete, Some(usage));
+
     let predicted = picker.decider.stats().predictions.predicted_tokens.get();
     assert_eq!(predicted, 65_536 + 4 * bytes);
 }

@@ -26,16 +26,19 @@ fn address(port: u16) -> Placement {
 }
 
 #[test]
-fn requests_come_and_go() {
+fn in_flight_counts_follow_send_prefill_end_and_drop() {
     let tracker = tracker();
     let at = |port| tracker.lock().in_flight(address(port), None);
     assert_eq!(at(1), InFlight::default());
+
     let mut first = tracker.lock().send(&engine(1), None, prompt(10_000_000));
     let second = tracker.lock().send(&engine(1), None, prompt(50_000_000));
     assert_eq!((at(1).requests, at(1).prefill_tokens), (2, 60_000_000));
+
     first.end_prefill();
     first.end_prefill();
     assert_eq!((at(1).requests, at(1).prefill_tokens), (2, 50_000_000));
+
     drop(second);
     drop(first);
     assert_eq!(
@@ -46,7 +49,7 @@ fn requests_come_and_go() {
 }
 
 #[test]
-fn a_request_that_moves_takes_its_conversation_along_from_its_rank_too() {
+fn moved_request_takes_its_load_off_the_old_engine_and_rank() {
     let tracker = tracker();
     let mut guard = tracker.lock().send(&engine(1), Some(3), prompt(900));
     let rank = Placement {
@@ -60,10 +63,12 @@ fn a_request_that_moves_takes_its_conversation_along_from_its_rank_too() {
             .map(|it| (it.requests, it.live_tokens as u32))
     };
     assert_eq!(seen(), [(1, 900), (1, 900), (0, 0)]);
+
     guard.move_to(&engine(2), 100);
     let pending = tracker.lock().in_flight(address(2), None).prefill_tokens;
     assert_eq!(pending, 800);
     assert_eq!(seen(), [(0, 0), (0, 0), (1, 900)]);
+
     guard.first_token();
     drop(guard);
     assert_eq!(seen(), [(0, 0), (0, 0), (0, 900)]);
@@ -80,10 +85,13 @@ fn streams_whose_tokens_are_never_shown_are_pending_for_a_bounded_time() {
         drop(records);
         (prefills == 1, guard)
     };
+
     let (is_pending, guard) = is_pending_after_an_hour(1);
     assert!(is_pending);
+
     guard.note_stream(false);
     assert!(!is_pending_after_an_hour(2).0);
+
     guard.note_stream(true);
     guard.note_stream(false);
     assert!(is_pending_after_an_hour(3).0);

@@ -37,7 +37,7 @@ fn recalled(memory: &PrefixMemory, engine: &Engine, hashes: &[u64], now: Instant
 }
 
 #[test]
-fn an_intent_follows_its_request_and_leaves_nothing() {
+fn pending_prefix_moves_with_its_request_and_is_removed_on_drop() {
     let (memory, engines, now) = (
         PrefixMemory::new(CONFIRMED_TTL),
         [1, 2].map(engine),
@@ -47,17 +47,20 @@ fn an_intent_follows_its_request_and_leaves_nothing() {
         let known = engines.iter().map(|at| recalled(&memory, at, &[1, 9], now));
         Vec::from_iter(known.map(|it| (it.share, it.has_refused)))
     };
+
     let mut intent = memory.add_pending(&engines[0], None, vec![1, 2], None);
     assert_eq!(known(now), [(0.5, false), (0.0, false)]);
+
     intent.move_to(&engines[1]);
     assert_eq!(known(now), [(0.0, true), (0.5, false)]);
+
     drop(intent);
     assert_eq!(known(now + 2 * CONFIRMED_TTL), [(0.0, false); 2]);
     assert!(memory.known().recipients.is_empty());
 }
 
 #[test]
-fn a_fact_counts_for_a_bounded_time_and_for_one_process() {
+fn confirmed_prefix_expires_with_its_ttl_or_an_engine_restart() {
     let (memory, engine, now) = (PrefixMemory::new(SECOND), engine(1), Instant::now());
     memory.restore(&fact(&engine, &[1, 2], now));
     let share = |after: u32| recalled(&memory, &engine, &[1, 2], now + after * SECOND).share;
@@ -143,7 +146,7 @@ fn saved_prompt_with_only_some_of_its_keys_is_found() {
 }
 
 #[test]
-fn the_oldest_facts_go_first_and_leave_what_later_ones_share() {
+fn prefix_memory_evicts_oldest_first_and_keeps_shared_hashes() {
     let (memory, engine, now) = (PrefixMemory::new(SECOND), engine(1), Instant::now());
     for number in 1..=5 {
         let mut fact = fact(&engine, &[0], now + number * SECOND);

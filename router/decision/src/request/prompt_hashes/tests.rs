@@ -54,7 +54,7 @@ fn rules() -> String {
 }
 
 #[tokio::test]
-async fn the_prompt_of_every_path_is_hashed_with_what_goes_before_it() {
+async fn prompt_hashes_cover_tools_and_system_text_on_every_api() {
     for (path, long, short) in [
         (CHAT, "messages", "n"),
         (CHAT, "tools", "messages"),
@@ -73,6 +73,7 @@ async fn the_prompt_of_every_path_is_hashed_with_what_goes_before_it() {
         let other = hashed(path, json!({short: "b", long: rules() + "More."})).await;
         assert_eq!(shared(&one, &other), 4151, "{path} {long}");
     }
+
     let long = hashed(CHAT, json!({"messages": rules().repeat(250)})).await;
     assert!(long.steps.len() < 80, "{}", long.steps.len());
     let short = hashed("/v1/completions", json!({"prompt": "x".repeat(253)})).await;
@@ -80,7 +81,7 @@ async fn the_prompt_of_every_path_is_hashed_with_what_goes_before_it() {
 }
 
 #[tokio::test]
-async fn prompts_that_engines_keep_apart_share_nothing() {
+async fn prompt_hashes_differ_by_model_adapter_salt_and_extra_key() {
     let mut all: Vec<PromptHashes> = Vec::new();
     for name in ["n", "model", "lora_path", "cache_salt", "extra_key"] {
         let body = json!({name: "a", "messages": turns(&[&rules()]), "prompt_cache_key": "k"});
@@ -97,7 +98,7 @@ async fn prompts_that_engines_keep_apart_share_nothing() {
 }
 
 #[tokio::test]
-async fn what_changes_no_token_is_not_hashed() {
+async fn prompt_hashes_ignore_billing_headers_and_cache_control() {
     let body = |line: &str, marked: usize| {
         let line = format!("x-anthropic-billing-header: cch={line};");
         let mut system = json!([{"text": line}, {"text": line + "\nBe brief."}, {"text": rules()}]);
@@ -107,7 +108,9 @@ async fn what_changes_no_token_is_not_hashed() {
             json!({"system": system, "messages": turns(&["Hi"])}),
         )
     };
+
     let (one, other) = (body("1", 1).await, body("234", 2).await);
+
     assert_eq!(
         (&one.prefixes, one.conversation),
         (&other.prefixes, other.conversation)
@@ -116,7 +119,7 @@ async fn what_changes_no_token_is_not_hashed() {
 }
 
 #[tokio::test]
-async fn of_a_picture_only_the_end_is_read() {
+async fn prompt_hashes_read_only_the_end_of_an_image() {
     let whole = async |picture: String| {
         let hashes = hashed(CHAT, json!({"messages": [picture]})).await;
         *hashes.prefixes.last().unwrap()
@@ -129,12 +132,13 @@ async fn of_a_picture_only_the_end_is_read() {
 }
 
 #[tokio::test]
-async fn an_opening_names_its_conversation() {
+async fn conversation_is_identified_by_its_opening_messages() {
     let of = async |path, body| hashed(path, body).await.conversation.unwrap();
     let chat = async |messages: &[Value]| of(CHAT, json!({"messages": messages})).await;
     let (long, mut seen) = (rules(), Vec::new());
     let [before, behind] = [format!("Task. {long}"), format!("{long} Task.")];
     let welcome = json!({"role": "assistant", "content": "Welcome."});
+
     for opening in [
         turns(&["Hi"]),
         turns(&[&long]),
@@ -152,6 +156,7 @@ async fn an_opening_names_its_conversation() {
         assert!(!seen.contains(&first), "{}", seen.len());
         seen.push(first);
     }
+
     let user_message = turns(&["Hi"]).remove(0);
     let first = of("/v1/responses", json!({"input": [user_message]})).await;
     let later = json!({"input": [user_message, {"type": "function_call"}, user_message]});
@@ -159,7 +164,7 @@ async fn an_opening_names_its_conversation() {
 }
 
 #[tokio::test]
-async fn an_id_names_a_conversation_within_its_tenant() {
+async fn session_id_identifies_a_conversation_within_its_tenant() {
     let of = async |headers: &[_], path, user_message| {
         let body = json!({"messages": turns(&[user_message])});
         hashed_with(headers, path, body).await.conversation
@@ -168,6 +173,7 @@ async fn an_id_names_a_conversation_within_its_tenant() {
         .await
         .conversation;
     assert!(keyed.is_some());
+
     for body in [
         json!({"session_id": "a"}),
         json!({"session_id": "a", "prompt_cache_key": "b"}),
@@ -175,6 +181,7 @@ async fn an_id_names_a_conversation_within_its_tenant() {
     ] {
         assert_eq!(hashed(CHAT, body).await.conversation, keyed);
     }
+
     for name in ID_HEADERS {
         assert_eq!(of(&[(name, "a")], CHAT, name).await, keyed, "{name}");
         assert_ne!(of(&[(name, "b")], CHAT, name).await, keyed, "{name}");
@@ -183,10 +190,12 @@ async fn an_id_names_a_conversation_within_its_tenant() {
             of(&[], CHAT, name).await
         );
     }
+
     let id = ("session-id", "a");
     for other in [AGENT_HEADER, "thread-id", "x-llm-d-inference-fairness-id"] {
         assert_ne!(of(&[id, (other, "b")], CHAT, "Hi").await, keyed, "{other}");
     }
+
     assert_eq!(of(&[id], "/invocations", "Hi").await, keyed);
     assert_eq!(of(&[id], "/v1/messages/count_tokens", "Hi").await, None);
 }
@@ -209,16 +218,18 @@ fn same_marks(one: &PromptHashes, other: &PromptHashes) -> [usize; 2] {
 }
 
 #[tokio::test]
-async fn marks_name_their_tools_and_messages() {
+async fn checkpoints_name_their_tool_or_message() {
     let tools = json!([{"name": "a"}, {"name": "b", "text": "x".repeat(150)}, {"name": "c"}]);
     let messages = [
         vec![json!({"role": "system", "content": "s"})],
         turns(&["q", "a"]),
     ]
     .concat();
+
     let marks = hashed(CHAT, json!({"messages": messages, "tools": tools}))
         .await
         .checkpoints;
+
     let named = PromptCheckpoint::unpack(&marks)
         .into_iter()
         .map(|it| format!("{:?} {}", it.part, it.number));
@@ -229,14 +240,16 @@ async fn marks_name_their_tools_and_messages() {
 }
 
 #[tokio::test]
-async fn marks_find_text_again_after_a_change_but_never_under_another_salt() {
+async fn checkpoints_match_text_after_an_edit_but_not_across_cache_salts() {
     let chat = |date: &str, salt: &str| {
         let system = format!("It is {date}.\n{}", lines(200));
         let body = json!({"system": system, "messages": turns(&["q"]), "cache_salt": salt});
         hashed("/v1/messages", body)
     };
+
     let one = chat("9 May", "a").await;
     let [prefixes, texts] = same_marks(&one, &chat("10 September", "a").await);
+
     assert!(
         prefixes == 0
             && texts >= 12
@@ -247,7 +260,7 @@ async fn marks_find_text_again_after_a_change_but_never_under_another_salt() {
 }
 
 #[tokio::test]
-async fn a_long_conversation_has_few_marks_and_one_where_its_last_turn_ended() {
+async fn long_conversation_has_few_checkpoints_including_the_last_turns_end() {
     let texts = Vec::from_iter((0..600).map(|at| format!("{at} {}", lines(at % 20))));
     let texts = Vec::from_iter(texts.iter().map(String::as_str));
     let mut earlier = turns(&texts[..591]);

@@ -17,16 +17,19 @@ async fn a_full_queue_refuses_no_request_for_an_idle_engine() {
     );
     picker.lists(A, r#"{"id": "m"}"#);
     picker.lists(B, r#"{"id": "small"}"#);
+
     fleet.0[&A.parse().expect("an address")]
         .waiting
         .store(50, Ordering::Relaxed);
     fleet.0[&A.parse().expect("an address")].report(&picker.engine(A));
+
     let small = post("/v1/chat/completions", r#"{"model":"small"}"#);
     let began = tokio::time::Instant::now();
     let ends = [chat(), chat(), chat(), small].map(|request| async {
         let is_routed = picker.decider.decide(request).await.is_ok();
         (is_routed, began.elapsed().as_secs())
     });
+
     assert_eq!(
         join_all(ends).await,
         [(false, 60), (false, 60), (false, 0), (true, 0)]
@@ -141,7 +144,7 @@ async fn a_keys_limit_replaces_that_for_tenants_and_needs_no_flow_control() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_at_its_limit_queues_no_other_and_goes_on_when_its_predecessor_ends() {
+async fn request_at_its_tenant_limit_blocks_no_other_and_follows_its_predecessor() {
     let picker = picker(&Fleet::new(&[A], 100), one_per_tenant());
     let running = picker.decider.decide(of("a")).await.expect("room");
     let began = tokio::time::Instant::now();
@@ -158,7 +161,7 @@ async fn a_request_at_its_limit_queues_no_other_and_goes_on_when_its_predecessor
 }
 
 #[tokio::test(start_paused = true)]
-async fn claiming_to_be_forwarded_does_not_lift_a_limit() {
+async fn hop_header_does_not_lift_the_tenant_limit() {
     let picker = picker(&Fleet::new(&[A], 100), one_per_tenant());
     let _running = picker.decider.decide(chat()).await.expect("room");
     let forwarded = with_header(HOP_HEADER, "0");
@@ -173,7 +176,7 @@ async fn claiming_to_be_forwarded_does_not_lift_a_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn beside_a_peer_a_clients_key_gains_nothing_by_claiming_to_be_forwarded() {
+async fn hop_header_lifts_the_tenant_limit_for_peers_but_not_for_client_keys() {
     let peer = PeerSettings {
         name: "far".to_owned(),
         url: B.to_owned(),

@@ -157,7 +157,7 @@ async fn a_higher_priority_at_another_picker_goes_first() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_picker_that_does_not_take_its_turn_is_passed_over() {
+async fn stalled_picker_does_not_block_admission_at_another() {
     let cluster = Cluster::new(&[1, 6], &enabled()).await;
     cluster.sampled(5);
 
