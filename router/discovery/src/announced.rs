@@ -190,6 +190,7 @@ mod tests {
     fn an_engine_announces_only_itself() {
         let allowed =
             |address, by: &[Option<&str>]| verified_address(&publisher(address, by), &[]).is_ok();
+
         assert!(allowed("10.0.0.1:8000", &[Some("10.0.0.1")]));
         assert!(allowed("[::ffff:10.0.0.1]:8000", &[Some("10.0.0.1")]));
         // Somebody else names it too, which changes nothing.
@@ -199,16 +200,18 @@ mod tests {
         ));
         // The settings name it.
         assert!(allowed("10.0.0.1:8000", &[None]));
+
         assert!(!allowed("10.0.0.1:8000", &[Some("10.0.0.9")]));
         assert!(!allowed("127.0.0.1:8000", &[Some("10.0.0.9")]));
         assert!(!allowed("10.0.0.1", &[Some("10.0.0.1")]));
+
         let refused = verified_address(&publisher("10.0.0.1:8000", &[Some("10.0.0.9")]), &[]);
         let advice = refused.expect_err("another address").advice;
         assert!(advice.contains("epp.announced_networks"), "{advice}");
     }
 
     #[test]
-    fn both_addresses_must_be_trusted() {
+    fn announcing_another_address_requires_both_in_trusted_networks() {
         let trusted = ["10.0.0.0/24", "10.244.0.0/16"].map(|network| network.parse().unwrap());
         let allowed =
             |address, by| verified_address(&publisher(address, &[Some(by)]), &trusted).is_ok();

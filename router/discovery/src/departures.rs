@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_still_somewhere_is_asked_for_less_and_less_often() {
+    fn postponed_departure_is_rechecked_with_backoff() {
         let start = Instant::now();
         let mut tracker = DepartureTracker::new(GRACE);
         tracker.observe(start, [(at(1), "a")]);
@@ -203,17 +203,19 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_loses_nothing() {
+    fn departures_are_retried_after_a_full_queue() {
         let start = Instant::now();
         let mut tracker = DepartureTracker::new(Duration::ZERO);
         tracker.observe(start, (1..=2_000).map(|port| (at(port), "e")));
         tracker.observe(start, []);
         let (queue, mut reader) = mpsc::channel(QUEUE_CAPACITY);
+
         let mut told = 0;
         for gone in tracker.due(start, 5_000) {
             told += usize::from(tracker.send(&queue, gone));
         }
         assert_eq!((told, due(&tracker, start).len()), (QUEUE_CAPACITY, 100));
+
         while reader.try_recv().is_ok() {}
         for gone in tracker.due(start, 5_000) {
             assert!(tracker.send(&queue, gone));

@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_port_is_called_that() {
+    fn endpoint_error_names_a_missing_port() {
         let error = |given: &str| given.parse::<NamedEndpoint>().unwrap_err().to_string();
 
         for given in ["127.0.0.1", "[::1]", "engine", "engine=a", "a+b", "a/v1"] {
@@ -514,8 +514,10 @@ mod tests {
             let seen = (found.name.as_str(), found.url.to_string(), found.port);
             assert_eq!(seen, (name, url.to_owned(), port), "{given}");
         }
+
         assert_eq!(read("https://[fd00::1]:1").url.host(), "fd00::1");
         assert_eq!(read("8000"), read("127.0.0.1:8000"));
+
         let endpoint = PoolEndpoint::new("e", ([10, 0, 0, 1], 80).into());
         for id in [
             "e",
@@ -527,6 +529,7 @@ mod tests {
         }
         assert!(!endpoint.matches_id("http://10.0.0.1:80/other"));
         assert_eq!(read("[::ffff:127.0.0.1]:8000"), read("127.0.0.1:8000"));
+
         for wrong in [
             "",
             "10.0.0.1",
@@ -559,7 +562,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_engines_other_nodes_follow_its_port() {
+    async fn multi_node_endpoint_lists_its_worker_nodes_after_the_port() {
         let resolver = Always(vec!["10.0.0.9:8000".parse().unwrap()]);
         for (given, name, nodes) in [
             ("10.0.0.1:8000+10.0.0.2", "10.0.0.1:8000", &["10.0.0.2"][..]),
@@ -588,7 +591,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_with_addresses_of_both_kinds_stands_for_those_of_ipv4() {
+    async fn dual_stack_host_name_resolves_to_ipv4_only() {
         let both = ["[::1]:1", "127.0.0.1:1"].map(|address| address.parse().expect("fine"));
         let found = read("localhost:1").look_up(&Always(both.into())).await;
         let found = found.expect("two addresses");

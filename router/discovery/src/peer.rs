@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wrong_peers_are_named() {
+    fn peer_validation_names_each_invalid_field() {
         let peer = |name: &str, url: &str, region: Option<&str>| PeerSettings {
             name: name.to_owned(),
             url: url.to_owned(),
@@ -136,8 +136,10 @@ mod tests {
             peer("again", "https://eu.example/", None),
             peer("a b", "ftp://a", Some("eu,us")),
         ];
+
         let mut mistakes = Mistakes::new();
         PeerSettings::validate(&peers, Some(""), &mut mistakes);
+
         let paths: Vec<_> = mistakes
             .list()
             .iter()

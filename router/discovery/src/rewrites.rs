@@ -104,7 +104,7 @@ mod tests {
     use crate::{Criticality, Discovery, ModelRule, PoolControl, SystemResolver};
 
     #[test]
-    fn missing_weights_and_patterns_are_mistakes() {
+    fn rewrites_without_weights_or_with_patterns_are_invalid() {
         for (text, is_valid) in [
             ("{'*': {a: 1, b: 0}}", true),
             ("{q: {a:80, b: 20}}", false),
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn the_error_for_bare_names_shows_the_form() {
+    fn rewrite_without_weights_gets_an_error_with_an_example() {
         for text in ["{q: q2}", "{q: [q2, q3]}"] {
             let error = serde_yaml_ng::from_str::<Rewrites>(text).unwrap_err();
             assert!(error.to_string().contains("as in {v2: 1}"), "{error}");
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_setting_overrides_the_manifests_of_each_pool_until_it_is_removed() {
+    async fn rewrites_setting_overrides_each_pools_manifests_until_it_is_removed() {
         let rule = ModelRule {
             criticality: Criticality::Critical,
             targets: Vec::new(),

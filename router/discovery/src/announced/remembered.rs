@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_engine_returns_with_a_connection_from_its_host() {
+    async fn remembered_engine_is_restored_when_its_host_connects() {
         let folder = tempfile::tempdir().unwrap();
         let file = Some(folder.path().join("saved"));
         let trusted = ["10.0.0.0/8".parse().unwrap()];

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn pickers_may_spell_an_operators_endpoint_differently() {
+    fn drain_target_matches_other_spellings_of_an_operators_endpoint() {
         let drained = target("operator http://127.0.0.1:80 first");
         for (other, expected) in [
             ("operator http://127.0.0.1:80 127.0.0.1:80", true),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_hosts_name_or_url_means_all_its_addresses() {
+    fn drain_by_host_name_covers_all_addresses_and_drain_by_ip_only_one() {
         let listed = target("operator http://engines:80 engines:80");
         let elsewhere = DrainTarget {
             address: "10.0.0.2:80".parse().ok(),

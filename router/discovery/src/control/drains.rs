@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_drain_replaces_this_pickers_and_stays_while_its_pod_is_away() {
+    fn shared_drain_replaces_the_local_one_and_outlasts_the_pods_absence() {
         let pod = [("default/pod", ADDRESS)];
         let mut sources = pod_drained_by(ADDRESS);
         let target = DrainTarget::of(&sources.list()[0]);
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn any_number_of_spellings_are_one_drain_that_any_spelling_ends() {
+    fn drain_is_deduplicated_and_ended_under_any_spelling() {
         for spelling in SPELLINGS {
             let mut sources = pod_drained_by(ADDRESS);
             for cluster in 0..100 {

@@ -196,6 +196,7 @@ mod tests {
                 "{error}"
             );
         }
+
         for text in ["kind: Pod\n", "---\n", "# none\n", "{\"kind\":\"Pod\"}"] {
             assert_eq!(among(text).unwrap().1.len(), 1, "{text}");
         }

@@ -96,15 +96,18 @@ mod tests {
         let start = Instant::now();
         let mut missing = MissingTracker::new(GRACE);
         let applied = [file("a"), file("b")];
+
         assert_eq!(
             missing.update(start, &applied, &applied),
             MissingFiles::default()
         );
         assert!(!missing.is_due(start + GRACE));
+
         let present = [file("b")];
         assert_eq!(missing.update(start, &applied, &present).kept, [file("a")]);
         assert!(!missing.is_due(start + GRACE / 2));
         assert!(missing.is_due(start + GRACE));
+
         let gone = missing.update(start + GRACE, &applied, &present);
         assert!(gone.kept.is_empty());
         assert_eq!(gone.expired, [PathBuf::from("a")]);

@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_text_written_again_has_another_stamp() {
+    fn file_stamp_changes_when_the_same_text_is_rewritten() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("e.yaml");
         let paths = [folder.path().to_owned()];

@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_real_change_is_patched() {
+    fn deletion_cost_is_patched_only_on_a_significant_change() {
         for (annotated, cost, patched) in [
             (0, Tokens(0), None),
             (0, Tokens(1_999), None),
@@ -224,12 +224,13 @@ mod tests {
             (i32::MAX, Tokens(u64::MAX), None),
         ] {
             let found = cost.error_of(annotated).map(|_| cost.annotation());
+
             assert_eq!(found, patched, "{annotated} {cost:?}");
         }
     }
 
     #[test]
-    fn a_round_takes_the_worst_annotations_and_a_failed_pod_last() {
+    fn deletion_cost_patches_go_by_largest_error_and_defer_a_failed_pod() {
         let pod = |number: usize| ResourceName {
             namespace: "llm".to_owned(),
             name: number.to_string(),

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_count_each_time() {
+    fn yaml_alias_expansion_counts_towards_the_size_limit() {
         let mut text = String::from("a: &a [");
         text.push_str(&"x,".repeat(5_000));
         text.push_str("]\nb: [");
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn deep_nesting_tags_and_broken_text_are_told() {
+    fn deep_nesting_tags_and_invalid_yaml_are_errors() {
         assert!(only_error(&"[".repeat(4 << 20)).contains("brackets"));
         assert!(!only_error(&"[".repeat(900)).is_empty());
         assert!(!only_error(&"- ".repeat(100_000)).is_empty());

@@ -149,6 +149,7 @@ proptest! {
             text[place] = new;
         }
         let text: String = text.into_iter().collect();
+
         for document in documents(&text) {
             if let Ok(value) = document.content {
                 let (understood, mistakes) = read(&value);
@@ -158,7 +159,7 @@ proptest! {
     }
 
     #[test]
-    fn our_kinds_with_anything_in_them_are_read_or_refused(
+    fn known_kinds_with_arbitrary_fields_are_read_or_refused(
         kind in prop::sample::select(&KINDS[..]),
         metadata in value(),
         spec in value(),
@@ -173,13 +174,15 @@ proptest! {
         if let Some(other) = other {
             fields.insert("status".to_owned(), other);
         }
+
         let (understood, mistakes) = read(&Value::Object(fields));
+
         prop_assert!(understood || !mistakes.is_empty());
     }
 }
 
 #[test]
-fn the_test_data_itself_makes_sense() {
+fn sample_manifests_are_valid() {
     for text in MANIFESTS {
         for document in documents(text) {
             let value = document.content.expect("YAML");

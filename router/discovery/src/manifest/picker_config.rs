@@ -245,14 +245,14 @@ schedulingProfiles:
     }
 
     #[test]
-    fn the_charts_default_is_what_this_picker_does_but_for_weights() {
+    fn default_picker_config_is_supported_except_for_weights() {
         let read = PickerConfig::read(DEFAULT).unwrap();
         assert!(!read.by_load);
         assert_eq!(ignored(&read), ["weight"]);
     }
 
     #[test]
-    fn scorers_of_load_alone_ask_for_load_alone() {
+    fn picker_config_with_only_load_scorers_routes_by_load() {
         let by_load = DEFAULT.replace("  - {pluginRef: prefix-cache-scorer, weight: 3}\n", "");
         assert!(PickerConfig::read(&by_load).unwrap().by_load);
         let no_scorer = "kind: EndpointPickerConfig\nplugins: [{type: max-score-picker}]";
@@ -274,6 +274,7 @@ schedulingProfiles:
         ] {
             let text = format!("kind: EndpointPickerConfig\n{section}\n");
             let read = PickerConfig::read(&text).unwrap();
+
             let found = (read.saturated_waiting, read.saturated_kv_usage);
             assert_eq!(found, (Some(8), Some(0.9)), "{text}");
             assert_eq!(ignored(&read), ignores);
@@ -291,7 +292,7 @@ schedulingProfiles:
     }
 
     #[test]
-    fn disaggregation_is_read() {
+    fn disaggregated_prefill_plugins_are_read() {
         // As llm-d's own configuration for prefill and decode has it.
         let text = "kind: EndpointPickerConfig
 plugins:
@@ -302,16 +303,19 @@ plugins:
 - type: disagg-profile-handler
   parameters: {deciders: {prefill: prefix-based-pd-decider}}
 ";
+
         let read = PickerConfig::read(text).unwrap();
         assert_eq!((read.prefill_threshold, ignored(&read)), (Some(16), vec![]));
+
         let huge = PickerConfig::read(&text.replace("16", "4294967312")).unwrap();
         assert_eq!(huge.prefill_threshold, Some(u32::MAX));
+
         let always = PickerConfig::read(&text.replace(PREFILL_DECIDER, ALWAYS_DECIDER)).unwrap();
         assert!(always.always_prefill && always.ignored.is_empty() && !read.always_prefill);
     }
 
     #[test]
-    fn what_chooses_other_endpoints_is_refused_unless_it_chooses_helpers() {
+    fn label_filter_outside_prefill_and_discovery_plugins_are_refused() {
         let text = |profile: &str| {
             format!(
                 "kind: EndpointPickerConfig\n\
@@ -328,7 +332,7 @@ plugins:
     }
 
     #[test]
-    fn of_the_rollout_screener_only_the_gating_is_ignored() {
+    fn rollout_screener_is_accepted_with_its_revision_gating_ignored() {
         let text = "kind: EndpointPickerConfig
 plugins:
 - type: disaggregatedset-rollout-screener
@@ -339,7 +343,7 @@ plugins:
     }
 
     #[test]
-    fn other_texts_are_refused() {
+    fn text_that_is_no_endpoint_picker_config_is_refused() {
         for (text, expected) in [
             ("", "empty"),
             ("a: [", "cannot be read"),

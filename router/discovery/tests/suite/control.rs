@@ -96,6 +96,7 @@ async fn a_host_name_is_followed_to_its_new_addresses() {
 #[tokio::test]
 async fn a_drained_endpoint_gets_nothing_new_until_it_is_added_again() {
     let (discovery, control) = pool(&Hosts::default(), &["10.0.0.2:80=b"]).await;
+
     for (id, left) in [
         ("default/pod", "10.0.0.2:80"),
         ("10.0.0.2:80", "10.0.0.1:80"),
@@ -104,10 +105,12 @@ async fn a_drained_endpoint_gets_nothing_new_until_it_is_added_again() {
         assert!(drained[0].drained && drained.len() == 1);
         assert_eq!(addresses(&discovery), [left]);
         assert_eq!(control.list().len(), 2);
+
         let back = control.add(id).await.expect("it is there");
         assert!(!back[0].drained);
         assert_eq!(addresses(&discovery).len(), 2);
     }
+
     let unknown = control.drain("nobody").expect_err("unknown").to_string();
     assert!(unknown.contains("default/pod, b"), "{unknown}");
 }
@@ -168,7 +171,7 @@ async fn a_peer_stays_drained_when_its_gateways_move() {
 }
 
 #[tokio::test]
-async fn endpoints_are_added_and_removed_by_those_who_list_them() {
+async fn operator_can_add_and_remove_endpoints_but_not_remove_discovered_pods() {
     let hosts = Hosts::default();
     hosts.write(&[("engine", "10.0.0.3")]);
     let (discovery, control) = pool(&hosts, &[]).await;
@@ -191,7 +194,7 @@ async fn endpoints_are_added_and_removed_by_those_who_list_them() {
 }
 
 #[tokio::test]
-async fn a_pod_for_prefill_answers_no_requests_whoever_else_lists_it() {
+async fn prefill_pod_keeps_its_role_when_also_listed_or_announced() {
     let address = "10.0.0.1:80";
     let mut pod = PoolEndpoint::new("default/prefill", address.parse().expect("fine"));
     pod.labels = [("llm-d.ai/role".to_owned(), "prefill".to_owned())].into();
@@ -201,10 +204,13 @@ async fn a_pod_for_prefill_answers_no_requests_whoever_else_lists_it() {
     };
     let named = vec![address.parse().expect("an endpoint")];
     let hosts = Arc::new(Hosts::default());
+
     let (discovery, control) = PoolControl::start(Discovery::fixed(view), named, hosts).await;
     control.announce([address.parse().expect("fine")]);
+
     let prefill = || discovery.views().borrow().prefill_endpoints.len();
     assert_eq!((addresses(&discovery), prefill()), (Vec::new(), 1));
+
     control.drain("default/prefill").expect("it is there");
     assert_eq!(prefill(), 0);
 }
@@ -222,7 +228,7 @@ async fn announced_engines_come_and_go() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changed_settings_keep_what_operators_have_done() {
+async fn settings_reload_keeps_runtime_adds_removals_and_drains() {
     let (discovery, control) = pool(&Hosts::default(), &[]).await;
     let configure = |hosts: &[u8]| {
         let endpoint = |host| format!("10.0.0.{host}:80").parse().expect("an endpoint");

@@ -35,16 +35,18 @@ fn only<'d>(documents: &'d BTreeMap<String, Vec<Value>>, kind: &str) -> &'d Valu
 }
 
 #[tokio::test]
-async fn both_pools_are_read_without_a_mistake() {
+async fn deploy_manifests_define_two_valid_pools() {
     for (pool, tracking) in [("vllm-qwen3-32b", true), ("vllm-llama", false)] {
         let settings = FileSettings {
             paths: vec![folder()],
             pool_name: Some(pool.to_owned()),
             ..FileSettings::default()
         };
+
         let (discovery, _departures) = follow_files(settings).await.expect("no mistakes");
         let views = discovery.views();
         let view = views.borrow();
+
         assert_eq!(matches!(view.strategy, Strategy::Tracking(_)), tracking);
         assert_eq!(matches!(view.strategy, Strategy::Estimated(_)), !tracking);
         assert_eq!(view.objectives.contains_key("batch"), tracking);
@@ -105,17 +107,20 @@ fn the_pool_leads_to_the_service_and_the_service_to_the_pods() {
     let service = service.expect("the picker's Service");
     let deployment = only(&documents, "Deployment");
     let template = &deployment["spec"]["template"];
+
     assert_eq!(service["spec"]["selector"], template["metadata"]["labels"]);
     assert_eq!(
         deployment["spec"]["selector"]["matchLabels"],
         template["metadata"]["labels"]
     );
+
     let container = &template["spec"]["containers"][0];
     let exposed = |name: &Value| {
         let ports = container["ports"].as_array().expect("ports");
         let port = ports.iter().find(|port| port["name"] == *name);
         port.map(|port| port["containerPort"].clone())
     };
+
     let pools = &documents["InferencePool"];
     let pool = pools
         .iter()
@@ -126,10 +131,12 @@ fn the_pool_leads_to_the_service_and_the_service_to_the_pods() {
     let port = &service["spec"]["ports"][0];
     assert_eq!(reference["port"]["number"], port["port"]);
     assert_eq!(exposed(&port["targetPort"]), Some(port["port"].clone()));
+
     let name = pool["metadata"]["name"].as_str().expect("a name");
     let args = container["args"].as_array().expect("arguments");
     let named = Value::from(format!("--set=epp.pool.name={name:?}"));
     assert!(args.contains(&named), "{args:?}");
+
     let route = only(&documents, "HTTPRoute");
     assert_eq!(
         route["spec"]["rules"][0]["backendRefs"][0]["name"],

@@ -30,11 +30,13 @@ fn shown(endpoints: &[Arc<PoolEndpoint>]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn precise_mode_as_its_users_have_it() {
+async fn tracking_mode_manifests_are_read() {
     let folder = Folder::new();
     folder.write("tracking.yaml", &manifest("tracking.yaml"));
     folder.write("endpoints.yaml", &manifest("endpoints.yaml"));
+
     let view = view_of(folder.settings()).await;
+
     let tracking = TrackingRouting {
         block_size: Some(64),
         hash_seed: Some(42),
@@ -55,10 +57,12 @@ async fn precise_mode_as_its_users_have_it() {
 }
 
 #[tokio::test]
-async fn estimated_mode_as_its_users_have_it() {
+async fn estimation_mode_manifests_are_read() {
     let folder = Folder::new();
     folder.write("estimation.yaml", &manifest("estimation.yaml"));
+
     let view = view_of(folder.settings()).await;
+
     assert_eq!(
         view.strategy,
         Strategy::Estimated(EstimatedRouting::default())
@@ -75,10 +79,12 @@ async fn estimated_mode_as_its_users_have_it() {
 }
 
 #[tokio::test]
-async fn the_stable_group_with_pods_and_objectives() {
+async fn stable_api_group_is_read_with_pods_and_objectives() {
     let folder = Folder::new();
     folder.write("stable.yaml", &manifest("stable.yaml"));
+
     let view = view_of(folder.settings()).await;
+
     assert_eq!(view.strategy, Strategy::LoadOnly);
     assert_eq!(view.pool, "llm/vllm-qwen3-32b");
     let objectives: Vec<(&str, i32)> = view
@@ -99,7 +105,7 @@ async fn the_stable_group_with_pods_and_objectives() {
 }
 
 #[tokio::test]
-async fn the_first_rewrite_without_matches_is_for_every_name_without_a_rule() {
+async fn first_rewrite_rule_without_matches_is_the_default() {
     let rewrite = "apiVersion: llm-d.ai/v1alpha2
 kind: InferenceModelRewrite
 metadata: {name: r}
@@ -124,10 +130,12 @@ spec: {targetPortNumber: 8000, selector: {app: a}}
 }
 
 #[tokio::test]
-async fn objectives_rewrites_roles_and_active_ports_of_llm_d() {
+async fn llm_d_objectives_rewrites_roles_and_active_ports_are_read() {
     let folder = Folder::new();
     folder.write("llm-d.yaml", &manifest("llm-d.yaml"));
+
     let view = view_of(folder.settings()).await;
+
     assert_eq!(view.objectives["batch"], -10, "of the newer group");
     let targets = |model: &str| -> Vec<(&str, u32)> {
         let targets = view.models[model].targets.iter();
@@ -138,6 +146,7 @@ async fn objectives_rewrites_roles_and_active_ports_of_llm_d() {
     let oldest = [("adapter-v1", 90), ("adapter-v2", 10)];
     assert_eq!(targets("review"), oldest);
     assert_eq!(targets("summary"), [("adapter-v3", 1)]);
+
     assert_eq!(
         endpoints(&view),
         [
@@ -165,12 +174,15 @@ async fn the_configured_strategy_holds_where_no_manifest_says_otherwise() {
         strategy: tracking.clone(),
         ..folder.settings()
     };
+
     folder.write("pool.yaml", &stable);
     assert_eq!(view_of(settings()).await.strategy, tracking);
+
     let annotations = "annotations: {inference.networking.x-k8s.io/routing-strategy: DEFAULT}";
     let by_load = stable.replacen("generation: 1", annotations, 1);
     folder.write("pool.yaml", &by_load);
     assert_eq!(view_of(settings()).await.strategy, Strategy::LoadOnly);
+
     folder.write("pool.yaml", &manifest("estimation.yaml"));
     let estimated = view_of(settings()).await.strategy;
     assert!(matches!(estimated, Strategy::Estimated(_)));
@@ -189,7 +201,7 @@ async fn kinds_of_routing_groups_that_are_not_known_are_skipped() {
 }
 
 #[tokio::test]
-async fn all_of_them_in_one_folder_and_the_pool_chosen_by_name() {
+async fn folder_with_several_pools_requires_a_pool_name() {
     let folder = Folder::new();
     for name in [
         "tracking.yaml",
@@ -239,7 +251,7 @@ async fn mapped_addresses_are_ipv4_addresses() {
 }
 
 #[tokio::test]
-async fn json_is_read_too() {
+async fn json_manifests_are_read() {
     let folder = Folder::new();
     folder.write(
         "pool.json",
@@ -252,7 +264,7 @@ async fn json_is_read_too() {
 }
 
 #[tokio::test]
-async fn a_policy_goes_before_the_annotation() {
+async fn traffic_policy_overrides_the_routing_annotation() {
     let folder = Folder::new();
     let pool = manifest("estimation.yaml");
     let policy = manifest("tracking.yaml")

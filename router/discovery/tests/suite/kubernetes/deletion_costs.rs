@@ -96,7 +96,7 @@ async fn only_pods_whose_cost_has_changed_are_patched_and_the_pool_stays_as_it_i
 }
 
 #[tokio::test]
-async fn a_refused_patch_is_one_trouble_with_its_remedy_until_a_round_succeeds() {
+async fn forbidden_patch_is_reported_once_with_its_fix_until_a_round_succeeds() {
     let pods = [("a", "10.0.0.1"), ("b", "10.0.0.2")];
     let mut annotating =
         Annotating::start(pods.map(|(name, ip)| pod(name, ip, true, "qwen"))).await;

@@ -58,7 +58,7 @@ async fn a_pod_with_a_new_address_departs_from_the_old_one() {
 }
 
 #[tokio::test]
-async fn a_pool_that_vanishes_takes_no_pod_with_it() {
+async fn deleting_the_pool_causes_no_pod_departure() {
     let mut world = World::with_pods(&[("a", "10.0.0.1"), ("b", "10.0.0.2")]).await;
     world.view(|view| view.endpoints.len() == 2).await;
     world.server.delete(STABLE_POOLS, NAMESPACE, "qwen");
@@ -72,7 +72,7 @@ async fn a_pool_that_vanishes_takes_no_pod_with_it() {
 }
 
 #[tokio::test]
-async fn nobody_departs_while_the_api_server_cannot_be_asked() {
+async fn api_server_outage_causes_no_departure() {
     let mut world = World::with_pods(&[("a", "10.0.0.1")]).await;
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
     world.server.kill();

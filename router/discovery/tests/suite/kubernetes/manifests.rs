@@ -23,7 +23,7 @@ fn model(name: &str, model_name: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_policy_is_added_changed_broken_mended_and_deleted() {
+async fn policy_changes_apply_and_an_invalid_one_keeps_the_last_good_policy() {
     let mut world = World::with_pods(&[("a", "10.0.0.1")]).await;
     assert_eq!(world.view(|_| true).await.strategy, Strategy::LoadOnly);
     world.server.apply(policy("precise", "qwen", 64));
@@ -73,7 +73,7 @@ async fn a_second_policy_for_the_pool_is_refused_and_the_first_stays() {
 }
 
 #[tokio::test]
-async fn other_pools_policies_are_none_of_this_pickers_business() {
+async fn policies_of_other_pools_are_ignored() {
     let mut world = World::with_pods(&[]).await;
     world.server.apply(policy("broken", "llama", 0));
     world.server.apply(policy("precise", "qwen", 64));
@@ -90,10 +90,12 @@ async fn models_and_objectives_of_the_pool_are_read() {
         "kind": "InferenceObjective", "metadata": {"name": "batch", "namespace": NAMESPACE},
         "spec": {"priority": -5, "poolRef": {"name": "qwen"}}}),
     );
+
     let wanted = |view: &PoolView| !view.models.is_empty() && !view.objectives.is_empty();
     let view = world.view(wanted).await;
     assert_eq!(view.models["qwen3"].criticality, Criticality::Sheddable);
     assert_eq!(view.objectives["batch"], -5);
+
     // One more of the same modelName: both stay as they were.
     world.server.apply(model("n", "qwen3"));
     let status = world.status(|status| status.last_error.is_some()).await;
@@ -109,9 +111,11 @@ async fn models_and_objectives_of_the_pool_are_read() {
 async fn a_broken_pool_keeps_its_last_good_form() {
     let mut world = World::with_pods(&[("a", "10.0.0.1")]).await;
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
+
     let mut broken = pool("qwen", &[8000]);
     broken["spec"]["targetPorts"] = json!([{"number": 0}]);
     world.server.apply(broken);
+
     let status = world.status(|status| status.last_error.is_some()).await;
     let told = status.last_error.expect("it is there").to_string();
     assert!(
@@ -119,6 +123,7 @@ async fn a_broken_pool_keeps_its_last_good_form() {
         "{told}"
     );
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
+
     world.server.apply(pool("qwen", &[8100]));
     world.endpoints(&["llm/a 10.0.0.1:8100"]).await;
     world.status(|status| status.last_error.is_none()).await;
@@ -197,6 +202,7 @@ async fn objectives_name_several_pools_or_select_them_by_label() {
     let mut labelled = pool("qwen", &[8000]);
     labelled["metadata"]["labels"] = json!({"tier": "gold"});
     server.apply(labelled);
+
     let selector = |operator: &str, key: &str, values: &[&str]| json!({"poolSelector": {"matchExpressions": [{"key": key, "operator": operator, "values": values}]}});
     for (name, spec) in [
         (
@@ -224,8 +230,10 @@ async fn objectives_name_several_pools_or_select_them_by_label() {
             "metadata": {"name": name, "namespace": NAMESPACE}, "spec": spec}),
         );
     }
+
     let mut world = World::follow(server, None).await;
     let view = world.view(|view| view.synced).await;
+
     let names: Vec<_> = view.objectives.keys().collect();
     assert_eq!(names, ["exists", "in", "label", "named", "not-in-absent"]);
     assert_eq!(world.status(|status| status.synced).await.last_error, None);

@@ -13,12 +13,15 @@ async fn while_the_api_server_is_away_the_last_view_stays_and_is_called_stale() 
     let mut world = World::with_pods(&[("a", "10.0.0.1"), ("b", "10.0.0.2")]).await;
     let both = ["llm/a 10.0.0.1:8000", "llm/b 10.0.0.2:8000"];
     world.endpoints(&both).await;
+
     world.server.kill();
     let status = world.status(|status| status.stale.is_some()).await;
     assert!(status.synced);
+
     world.server.delete("pods", NAMESPACE, "a");
     world.server.apply(pod("c", "10.0.0.3", true, "qwen"));
     world.endpoints(&both).await;
+
     world.server.revive();
     world
         .endpoints(&["llm/b 10.0.0.2:8000", "llm/c 10.0.0.3:8000"])
@@ -46,6 +49,7 @@ async fn an_api_server_that_comes_later_is_found() {
 #[tokio::test]
 async fn a_watch_that_ends_goes_on_from_the_last_bookmark_without_a_list() {
     let mut world = World::with_pods(&[("a", "10.0.0.1")]).await;
+
     // Changes that the watch of pods does not see move its bookmarks on.
     for number in 0..50 {
         world
@@ -57,12 +61,14 @@ async fn a_watch_that_ends_goes_on_from_the_last_bookmark_without_a_list() {
         store.bookmarks.get("pods") >= Some(&reached)
     })
     .await;
+
     world.server.change(|store| store.oldest = reached);
     world.server.end_watches();
     world.server.apply(pod("b", "10.0.0.2", true, "qwen"));
     world
         .endpoints(&["llm/a 10.0.0.1:8000", "llm/b 10.0.0.2:8000"])
         .await;
+
     let last = world.server.read(|store| {
         let pods = store
             .watched
@@ -77,15 +83,18 @@ async fn a_watch_that_ends_goes_on_from_the_last_bookmark_without_a_list() {
 #[tokio::test]
 async fn a_watch_that_has_expired_is_listed_anew() {
     let mut world = World::with_pods(&[("a", "10.0.0.1"), ("b", "10.0.0.2")]).await;
+
     world.server.kill();
     world.server.delete("pods", NAMESPACE, "a");
     world.server.apply(pod("c", "10.0.0.3", true, "qwen"));
     world.server.compact();
     world.server.revive();
+
     world
         .endpoints(&["llm/b 10.0.0.2:8000", "llm/c 10.0.0.3:8000"])
         .await;
     assert!(world.server.lists_of("pods") > 1);
+
     // A watch that runs is told by an event.
     world.server.compact();
     world.server.end_watches();
@@ -108,7 +117,7 @@ async fn a_slow_api_server_is_waited_for() {
 }
 
 #[tokio::test]
-async fn a_frozen_api_server_is_noticed_and_left_for_a_living_one() {
+async fn frozen_api_server_marks_the_view_stale_until_it_recovers() {
     let mut world = World::with_pods(&[("a", "10.0.0.1")]).await;
     world.server.freeze(true);
     let status = world.status(|status| status.stale.is_some()).await;
@@ -124,11 +133,12 @@ async fn a_frozen_api_server_is_noticed_and_left_for_a_living_one() {
 }
 
 #[tokio::test]
-async fn a_kind_that_is_not_installed_is_absent_and_found_when_it_is() {
+async fn optional_crd_is_followed_only_while_it_is_installed() {
     let server = ApiServer::start();
     server.install(POLICIES, false);
     server.install(EXPERIMENTAL_POOLS, false);
     server.apply(pool("qwen", &[8000]));
+
     let mut world = World::follow(server, None).await;
     world.view(|view| view.synced).await;
     let status = world.status(|status| status.synced).await;
@@ -136,29 +146,33 @@ async fn a_kind_that_is_not_installed_is_absent_and_found_when_it_is() {
         status.stale.is_none() && status.troubles.is_empty(),
         "{status:?}"
     );
+
     world.server.apply(policy("precise", "qwen", 64));
     world.server.install(POLICIES, true);
     let tracking = |view: &router_discovery::PoolView| {
         matches!(view.strategy, router_discovery::Strategy::Tracking(_))
     };
     world.view(tracking).await;
+
     // Removed for good: its objects go with it.
     world.server.install(POLICIES, false);
     world.view(|view| !tracking(view)).await;
 }
 
 #[tokio::test]
-async fn without_any_kind_of_pool_nothing_is_synced_and_the_reason_is_told() {
+async fn missing_pool_crds_prevent_sync_and_are_reported() {
     let server = ApiServer::start();
     server.install(STABLE_POOLS, false);
     server.install(EXPERIMENTAL_POOLS, false);
     server.apply(pool("qwen", &[8000]));
     server.apply(pod("a", "10.0.0.1", true, "qwen"));
+
     let mut world = World::follow(server, None).await;
     let status = world.status(|status| status.stale.is_some()).await;
     assert!(!status.synced);
     let reason = status.stale.expect("it is there").reason;
     assert!(reason.contains("does not know InferencePools"), "{reason}");
+
     world.server.install(STABLE_POOLS, true);
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
     world
@@ -167,10 +181,11 @@ async fn without_any_kind_of_pool_nothing_is_synced_and_the_reason_is_told() {
 }
 
 #[tokio::test]
-async fn a_pool_that_is_not_there_is_waited_for_and_others_are_named() {
+async fn missing_pool_is_awaited_and_the_error_lists_existing_pools() {
     let server = ApiServer::start();
     server.apply(pool("qwen3", &[8000]));
     server.apply(pod("a", "10.0.0.1", true, "qwen"));
+
     let mut world = World::follow(server, None).await;
     let status = world.status(|status| !status.troubles.is_empty()).await;
     assert!(!status.synced);
@@ -179,6 +194,7 @@ async fn a_pool_that_is_not_there_is_waited_for_and_others_are_named() {
         reason.contains("no InferencePool llm/qwen; its namespace has qwen3"),
         "{reason}"
     );
+
     world.server.apply(pool("qwen", &[8000]));
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
     world
@@ -197,8 +213,10 @@ async fn kinds_of_older_releases_need_no_grant() {
     }
     server.apply(pool("qwen", &[8000]));
     server.apply(pod("a", "10.0.0.1", true, "qwen"));
+
     let mut world = World::follow(server, None).await;
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
+
     let status = world.status(|status| status.synced).await;
     assert!(
         status.stale.is_none() && status.troubles.is_empty(),
@@ -217,12 +235,13 @@ async fn a_kind_that_is_not_installed_needs_no_grant() {
 }
 
 #[tokio::test]
-async fn what_is_not_allowed_is_told_with_the_grant_it_needs() {
+async fn rbac_denial_is_reported_with_the_needed_grant() {
     let server = ApiServer::start();
     server.forbid("pods", true);
     server.forbid(POLICIES, true);
     server.apply(pool("qwen", &[8000]));
     server.apply(pod("a", "10.0.0.1", true, "qwen"));
+
     let mut world = World::follow(server, None).await;
     let status = world
         .status(|status| status.stale.is_some() && !status.troubles.is_empty())
@@ -234,6 +253,7 @@ async fn what_is_not_allowed_is_told_with_the_grant_it_needs() {
         "{reason}"
     );
     assert_eq!(status.troubles[0].what, POLICIES);
+
     world.server.forbid("pods", false);
     // Policies cannot be read; endpoints can.
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;

@@ -6,19 +6,22 @@ use crate::kubernetes::api_server::ApiServer;
 use crate::kubernetes::world::{NAMESPACE, STABLE_POOLS, World, pod, pool};
 
 #[tokio::test]
-async fn pods_become_ready_unready_and_are_deleted() {
+async fn endpoints_follow_pod_readiness_and_deletion() {
     let mut world = World::with_pods(&[("a", "10.0.0.1")]).await;
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
+
     world.server.apply(pod("b", "10.0.0.2", false, "qwen"));
     world.server.apply(pod("c", "10.0.0.3", true, "qwen"));
     world
         .endpoints(&["llm/a 10.0.0.1:8000", "llm/c 10.0.0.3:8000"])
         .await;
+
     world.server.apply(pod("b", "10.0.0.2", true, "qwen"));
     world.server.apply(pod("a", "10.0.0.1", false, "qwen"));
     world
         .endpoints(&["llm/b 10.0.0.2:8000", "llm/c 10.0.0.3:8000"])
         .await;
+
     world.server.delete("pods", NAMESPACE, "c");
     let view = world.endpoints(&["llm/b 10.0.0.2:8000"]).await;
     assert_eq!(view.endpoints[0].labels["app"], "qwen");
@@ -50,7 +53,7 @@ async fn a_terminating_pod_is_drained_for_as_long_as_it_is_ready() {
 }
 
 #[tokio::test]
-async fn every_ready_address_at_every_port_also_ipv6() {
+async fn ready_pods_give_one_endpoint_per_port_including_ipv6() {
     let server = ApiServer::start();
     server.apply(pool("qwen", &[8001, 8000]));
     server.apply(pod("a", "fd00::1", true, "qwen"));
@@ -82,7 +85,7 @@ async fn pods_without_an_address_and_pods_of_others_are_left_out() {
 }
 
 #[tokio::test]
-async fn the_pools_selector_and_ports_change() {
+async fn endpoints_follow_changes_of_the_pools_selector_and_ports() {
     let mut world = World::with_pods(&[("a", "10.0.0.1")]).await;
     world.server.apply(pod("b", "10.0.0.2", true, "llama"));
     let mut changed = pool("qwen", &[9000]);
@@ -98,7 +101,7 @@ async fn the_pools_selector_and_ports_change() {
 }
 
 #[tokio::test]
-async fn long_lists_come_in_pages() {
+async fn paginated_pod_list_is_read_completely() {
     let server = ApiServer::start();
     server.change(|store| store.page = 7);
     server.apply(pool("qwen", &[8000]));
@@ -110,8 +113,10 @@ async fn long_lists_come_in_pages() {
             "qwen",
         ));
     }
+
     let mut world = World::follow(server, None).await;
     let view = world.view(|view| view.synced).await;
+
     assert_eq!(view.endpoints.len(), 100);
 }
 
@@ -131,7 +136,7 @@ async fn pods_are_followed_by_their_labels_without_any_pool() {
 }
 
 #[tokio::test]
-async fn a_leader_has_the_workers_of_its_group_wherever_they_move() {
+async fn leader_worker_set_leader_tracks_its_workers_addresses() {
     let member = |group: u32, index: u32, ip: &str| {
         let app = if index == 0 { "qwen" } else { "worker" };
         let mut pod = pod(&format!("set-{group}-{index}"), ip, index == 0, app);

@@ -57,7 +57,7 @@ async fn told(text: &str) -> String {
 }
 
 #[tokio::test]
-async fn without_a_mistake_all_of_it_is_read() {
+async fn valid_manifests_give_no_error() {
     assert_eq!(told(&all()).await, "no mistake");
     assert_eq!(told(STABLE).await, "no mistake");
 }
@@ -75,8 +75,9 @@ async fn each(text: &str, changes: &[(&str, &str, &str)]) {
 }
 
 #[tokio::test]
-async fn mistakes_of_pools() {
+async fn invalid_pool_errors_name_the_field() {
     let text = all();
+
     each(
         &text,
         &[
@@ -95,6 +96,7 @@ async fn mistakes_of_pools() {
         ],
     )
     .await;
+
     each(
         STABLE,
         &[
@@ -144,7 +146,7 @@ async fn mistakes_of_pools() {
 }
 
 #[tokio::test]
-async fn mistakes_of_policies() {
+async fn invalid_policy_errors_name_the_field() {
     each(
         &all(),
         &[
@@ -165,6 +167,7 @@ async fn mistakes_of_policies() {
         ],
     )
     .await;
+
     let second = POLICY.replace("name: t}", "name: t2}");
     let told_of_two = told(&format!("{}---\n{second}", all())).await;
     assert!(
@@ -182,7 +185,7 @@ async fn a_hash_seed_is_a_number_or_that_number_as_text() {
 }
 
 #[tokio::test]
-async fn mistakes_of_models_and_objectives() {
+async fn invalid_model_and_objective_errors_name_the_field() {
     each(
         &all(),
         &[
@@ -198,12 +201,14 @@ async fn mistakes_of_models_and_objectives() {
         ],
     )
     .await;
+
     let second = MODEL.replace("{name: m}", "{name: m2}");
     let told_of_two = told(&format!("{}---\n{second}", all())).await;
     assert!(
         told_of_two.contains("\"m\" is also the modelName of InferenceModel default/m"),
         "{told_of_two}"
     );
+
     let told_of_names = told(&format!("{}---\n{OBJECTIVE}", all())).await;
     assert!(
         told_of_names.contains("InferenceObjective default/o is there already"),
@@ -212,14 +217,16 @@ async fn mistakes_of_models_and_objectives() {
 }
 
 #[tokio::test]
-async fn mistakes_of_rewrites() {
+async fn invalid_rewrite_errors_name_the_field() {
     let rewrite = "apiVersion: llm-d.ai/v1alpha2
 kind: InferenceModelRewrite
 metadata: {name: r}
 spec: {poolRef: {name: p}, rules: [{matches: [{model: {value: m}}], targets: [{modelRewrite: n}]}]}
 ";
+
     let text = format!("{}---\n{rewrite}", all());
     assert_eq!(told(&text).await, "no mistake");
+
     each(
         &text,
         &[
@@ -244,7 +251,7 @@ spec: {poolRef: {name: p}, rules: [{matches: [{model: {value: m}}], targets: [{m
 }
 
 #[tokio::test]
-async fn mistakes_of_endpoints() {
+async fn invalid_endpoint_errors_name_the_field() {
     each(
         &all(),
         &[
@@ -260,6 +267,7 @@ async fn mistakes_of_endpoints() {
         ],
     )
     .await;
+
     let other = POOL.replace("name: p}", "name: other}");
     let folder = Folder::new();
     folder.write("m.yaml", &format!("{}---\n{other}", all()));
@@ -267,6 +275,7 @@ async fn mistakes_of_endpoints() {
         pool_name: Some("p".to_owned()),
         ..folder.settings()
     };
+
     let error = follow_files(settings).await.expect_err("which pool?");
     assert!(
         error
@@ -277,7 +286,7 @@ async fn mistakes_of_endpoints() {
 }
 
 #[tokio::test]
-async fn mistakes_of_files() {
+async fn missing_or_malformed_manifest_files_are_reported() {
     let folder = Folder::new();
     let empty = follow_files(folder.settings())
         .await
@@ -288,6 +297,7 @@ async fn mistakes_of_files() {
             .contains("no *.yaml, *.yml or *.json file"),
         "{empty}"
     );
+
     let missing = FileSettings {
         paths: vec![folder.path("nothing.yaml")],
         ..folder.settings()
@@ -297,21 +307,25 @@ async fn mistakes_of_files() {
         missing.to_string().contains("nothing.yaml: cannot be read"),
         "{missing}"
     );
+
     std::fs::write(folder.path("a.yaml"), [0xff, 0xfd]).expect("writable");
     let not_text = follow_files(folder.settings()).await.expect_err("not text");
     assert!(
         not_text.to_string().contains("a.yaml: not UTF-8"),
         "{not_text}"
     );
+
     folder.write("a.yaml", "a: [\n");
     let broken = follow_files(folder.settings()).await.expect_err("not YAML");
     assert!(
         broken.to_string().contains("a.yaml, document 1"),
         "{broken}"
     );
+
     folder.write("a.yaml", "a: 1\n");
     let nameless = follow_files(folder.settings()).await.expect_err("no kind");
     assert!(nameless.to_string().contains("kind: missing"), "{nameless}");
+
     folder.write("a.yaml", &" ".repeat(5 << 20));
     let long = follow_files(folder.settings()).await.expect_err("too long");
     assert!(
@@ -321,7 +335,7 @@ async fn mistakes_of_files() {
 }
 
 #[tokio::test]
-async fn mistakes_of_all_files_are_told_at_once() {
+async fn errors_of_all_manifest_files_are_reported_together() {
     let folder = Folder::new();
     folder.write("a.yaml", &POOL.replace("8000", "0"));
     folder.write(
@@ -329,7 +343,9 @@ async fn mistakes_of_all_files_are_told_at_once() {
         &format!("{POLICY}---\n{}", MODEL.replace("Critical", "No")),
     );
     folder.write("c.yaml", "not: [yaml");
+
     let error = follow_files(folder.settings()).await.expect_err("three");
+
     let told: Vec<String> = error.listed().iter().map(ToString::to_string).collect();
     assert_eq!(error.count(), 3, "{told:?}");
     let origins: Vec<(String, usize)> = error
@@ -351,7 +367,7 @@ async fn mistakes_of_all_files_are_told_at_once() {
 }
 
 #[tokio::test]
-async fn of_very_many_mistakes_the_rest_is_counted() {
+async fn long_error_list_is_truncated_with_a_count() {
     let many: String = (0..500)
         .map(|number| {
             format!(
@@ -362,7 +378,9 @@ async fn of_very_many_mistakes_the_rest_is_counted() {
             )
         })
         .collect();
+
     let told = told(&format!("{POOL}{many}")).await;
+
     assert!(
         told.ends_with("and 400 more"),
         "{}",

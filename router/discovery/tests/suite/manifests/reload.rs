@@ -92,7 +92,7 @@ async fn a_good_change_is_taken_and_a_broken_one_leaves_the_last_good_one() {
 }
 
 #[tokio::test]
-async fn a_file_that_disappears_is_a_mistake_and_one_that_appears_is_read() {
+async fn reload_reads_a_new_file_and_reports_a_deleted_pool_file() {
     let folder = Folder::new();
     folder.write("m.yaml", &manifest("tracking.yaml"));
     let (discovery, _departures) = follow_files(settings(&folder)).await.expect("good");
@@ -105,7 +105,7 @@ async fn a_file_that_disappears_is_a_mistake_and_one_that_appears_is_read() {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_is_removed_departs_and_one_that_comes_back_does_not() {
+async fn removed_endpoint_departs_but_not_while_manifests_are_invalid() {
     let folder = Folder::new();
     folder.write("m.yaml", &manifest("tracking.yaml"));
     folder.write(
@@ -113,11 +113,13 @@ async fn an_endpoint_that_is_removed_departs_and_one_that_comes_back_does_not() 
         &endpoints(&["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"]),
     );
     let (discovery, mut departures) = follow_files(settings(&folder)).await.expect("good");
+
     folder.write("e.yaml", &endpoints(&["10.0.0.1:1", "10.0.0.3:1"]));
     view(&discovery, |view| view.endpoints.len() == 2).await;
     let gone = tokio::time::timeout(PATIENCE, departures.recv()).await;
     let gone = gone.expect("it departs").expect("the source runs");
     assert_eq!(gone.address.to_string(), "10.0.0.2:1");
+
     // Nothing departs while the manifests are invalid. The next departure is the endpoint that is
     // removed after they are fixed.
     folder.write("e.yaml", "endpoints: gone");
@@ -132,7 +134,7 @@ async fn an_endpoint_that_is_removed_departs_and_one_that_comes_back_does_not() 
 }
 
 #[tokio::test]
-async fn a_list_emptied_by_mistake_wipes_nothing_at_once() {
+async fn briefly_emptied_endpoint_list_causes_no_departure() {
     let folder = Folder::new();
     folder.write("m.yaml", &manifest("tracking.yaml"));
     folder.write("e.yaml", &endpoints(&["10.0.0.1:1", "10.0.0.2:1"]));
@@ -141,10 +143,12 @@ async fn a_list_emptied_by_mistake_wipes_nothing_at_once() {
         ..folder.settings()
     };
     let (discovery, mut departures) = follow_files(settings).await.expect("good");
+
     folder.write("e.yaml", &endpoints(&[]));
     view(&discovery, |view| view.endpoints.is_empty()).await;
     folder.write("e.yaml", &endpoints(&["10.0.0.1:1", "10.0.0.2:1"]));
     view(&discovery, |view| view.endpoints.len() == 2).await;
+
     drop(discovery);
     assert_eq!(departures.recv().await, None);
 }

@@ -65,7 +65,7 @@ async fn two_endpoints(folder: &Folder, settings: FileSettings) -> Discovery {
 }
 
 #[tokio::test]
-async fn a_file_that_is_written_again_and_again_is_told_and_never_taken_half_written() {
+async fn constantly_rewritten_file_is_reported_and_never_applied_half_written() {
     let folder = Folder::new();
     let settings = FileSettings {
         // Longer than a busy machine keeps the scribe from writing.
@@ -78,9 +78,11 @@ async fn a_file_that_is_written_again_and_again_is_told_and_never_taken_half_wri
         endpoints(&["10.0.0.1:1"]),
         endpoints(&["10.0.0.1:1", "10.0.0.2:1"]),
     );
+
     let scribe = Scribe::start(&folder, "e.yaml", half, whole);
     let told = refused(&discovery, 1).await;
     assert!(told.contains("again and again"), "{told}");
+
     drop(scribe);
     status(&discovery, |status| status.last_error.is_none()).await;
     assert_eq!(view(&discovery, |_| true).await.endpoints.len(), 2);
@@ -89,7 +91,7 @@ async fn a_file_that_is_written_again_and_again_is_told_and_never_taken_half_wri
 }
 
 #[tokio::test]
-async fn an_emptied_file_is_a_mistake_and_an_empty_list_is_not() {
+async fn emptied_file_is_an_error_but_an_empty_list_is_valid() {
     let folder = Folder::new();
     let discovery = two_endpoints(&folder, settings(&folder)).await;
     for (times, text) in [(1, ""), (2, "# nothing\n---\n \n")] {
@@ -105,7 +107,7 @@ async fn an_emptied_file_is_a_mistake_and_an_empty_list_is_not() {
 }
 
 #[tokio::test]
-async fn what_a_deleted_file_held_stays_for_the_grace_period() {
+async fn deleted_files_endpoints_stay_for_the_grace_period() {
     let folder = Folder::new();
     let discovery = two_endpoints(
         &folder,
@@ -115,17 +117,19 @@ async fn what_a_deleted_file_held_stays_for_the_grace_period() {
         },
     )
     .await;
+
     fs::remove_file(folder.path("e.yaml")).expect("there");
     let missing = |status: &SourceStatus| status.troubles.iter().any(|t| t.what == "files");
     status(&discovery, missing).await;
     assert_eq!(view(&discovery, |_| true).await.endpoints.len(), 2);
+
     folder.write("e.yaml", &endpoints(&["10.0.0.1:1", "10.0.0.2:1"]));
     status(&discovery, |status| !missing(status)).await;
     assert_eq!(discovery.status().borrow().applied, 1);
 }
 
 #[tokio::test]
-async fn what_a_deleted_file_held_goes_after_the_grace_period() {
+async fn deleted_files_endpoints_leave_after_the_grace_period() {
     let folder = Folder::new();
     let discovery = two_endpoints(&folder, settings(&folder)).await;
     fs::remove_file(folder.path("e.yaml")).expect("there");
@@ -134,7 +138,7 @@ async fn what_a_deleted_file_held_goes_after_the_grace_period() {
 }
 
 #[tokio::test]
-async fn what_moves_to_another_file_moves_at_once() {
+async fn manifest_moved_to_another_file_applies_at_once() {
     let folder = Folder::new();
     let discovery = two_endpoints(
         &folder,
@@ -144,8 +148,10 @@ async fn what_moves_to_another_file_moves_at_once() {
         },
     )
     .await;
+
     fs::remove_file(folder.path("e.yaml")).expect("there");
     folder.write("f.yaml", &endpoints(&["10.0.0.1:1", "10.0.0.3:1"]));
+
     let moved = view(&discovery, |view| {
         addresses(view) == ["10.0.0.1:1", "10.0.0.3:1"]
     });
@@ -153,10 +159,11 @@ async fn what_moves_to_another_file_moves_at_once() {
 }
 
 #[tokio::test]
-async fn an_emptied_folder_and_a_name_that_leads_nowhere_are_mistakes() {
+async fn emptied_folder_and_dangling_symlink_are_errors() {
     let folder = Folder::new();
     let discovery = two_endpoints(&folder, settings(&folder)).await;
     let pool = manifest("tracking.yaml");
+
     for name in ["m.yaml", "e.yaml"] {
         fs::remove_file(folder.path(name)).expect("there");
     }
@@ -168,6 +175,7 @@ async fn an_emptied_folder_and_a_name_that_leads_nowhere_are_mistakes() {
     };
     status(&discovery, told("no *.yaml")).await;
     assert_eq!(view(&discovery, |_| true).await.endpoints.len(), 2);
+
     std::os::unix::fs::symlink(folder.path("nowhere"), folder.path("e.yaml")).expect("new");
     folder.write("m.yaml", &pool);
     status(&discovery, told("e.yaml: cannot be read")).await;
