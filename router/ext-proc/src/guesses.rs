@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_envoy_shows_becomes_ordinary_events() {
+    fn envoy_response_messages_map_to_request_events() {
         let fallback = "10.0.0.2:1".parse().ok();
         // Whether Envoy has shown any response so far, this response, its end, and the events.
         #[rustfmt::skip]

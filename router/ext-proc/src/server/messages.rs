@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_are_read_however_they_are_cut_and_nothing_stays() {
+    async fn grpc_messages_are_read_across_any_chunking_and_free_their_buffer() {
         let context = context(1 << 20);
         let sent = [3, 0, 300_000, 7];
         let bytes = sent.map(body_message).concat();
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_that_never_ends_is_counted_and_given_back() {
+    async fn truncated_message_counts_as_buffered_until_dropped() {
         let context = context(1 << 20);
         let bytes = framed(400_000, &[b'x'; 100_000]);
         let mut cut = messages(&bytes, 16_384, &context);
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn when_all_is_full_only_short_messages_have_room() {
+    async fn exhausted_buffer_budget_admits_only_short_messages() {
         let context = context(10_000);
         let long = framed(100_000, &[b'x'; 90_000]);
         let mut long = messages(&long, 16_384, &context);
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_announced_too_long_is_not_waited_for() {
+    async fn oversized_length_prefix_is_refused_before_the_payload() {
         let context = context(1 << 30);
         for length in [2 * HEADERS_BYTES_MAX, 60 * HEADERS_BYTES_MAX] {
             let mut head = messages(&framed(length, b""), 5, &context);
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_grpc_is_an_end() {
+    async fn malformed_grpc_frame_ends_the_stream() {
         let context = context(1 << 20);
         for bytes in [
             vec![0],

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kinds_are_counted_apart() {
+    fn refusals_are_counted_by_kind() {
         let stats = StreamStats::default();
         for (position, kind) in RefusedKind::ALL.into_iter().enumerate() {
             stats.refused(kind).inc_by(position as u64 + 1);

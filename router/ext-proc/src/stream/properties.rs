@@ -129,9 +129,10 @@ proptest! {
 
     /// Messages in any order, as from a faulty gateway.
     #[test]
-    fn any_order_is_survived(steps in proptest::collection::vec(step(), 0..40)) {
+    fn stream_ends_exactly_once_for_any_event_order(steps in proptest::collection::vec(step(), 0..40)) {
         let mut stream = Stream::new(RULES, 0);
         let mut seen = Seen::default();
+
         for step in &steps {
             // A decision comes only where one was asked for.
             let decision = matches!(step, Step::Decided | Step::Refused);
@@ -142,8 +143,10 @@ proptest! {
                 seen.note(&action)?;
             }
         }
+
         prop_assert!(seen.decisions <= 1);
         prop_assert!(seen.observers_told <= 1);
+
         if seen.ends == 0 {
             for action in stream.on(Event::Reset) {
                 seen.note(&action)?;
@@ -155,13 +158,14 @@ proptest! {
 
     /// A request comes out as it came in, however it was cut.
     #[test]
-    fn bytes_out_are_bytes_in(
+    fn request_body_is_returned_unchanged_for_any_chunking(
         // Four at most, and together within the limit.
         cuts in proptest::collection::vec(prop_oneof![0usize..9, 30_000usize..37_000], 1..5),
         trailers in any::<bool>(),
     ) {
         let body: Vec<u8> = (0..cuts.iter().sum()).map(|index: usize| (index % 251) as u8).collect();
         let mut stream = Stream::new(RULES, 0);
+
         let mut actions = stream.on(head(false));
         let mut rest = body.as_slice();
         for (position, cut) in cuts.iter().enumerate() {
@@ -174,6 +178,7 @@ proptest! {
             actions.extend(stream.on(Event::RequestTrailers));
         }
         actions.extend(stream.on(decided(None)));
+
         let mut out = Vec::new();
         let mut ends = Vec::new();
         for action in &actions {
@@ -182,6 +187,7 @@ proptest! {
                 ends.push(*end_of_stream);
             }
         }
+
         prop_assert_eq!(out, body);
         let last = ends.pop();
         prop_assert_eq!(last, Some(!trailers));
@@ -200,9 +206,11 @@ proptest! {
             stream.on(decided(None));
         }
         stream.on(response_head(false));
+
         for (position, bytes) in parts.iter().enumerate() {
             let last = position + 1 == parts.len();
             let actions = stream.on(response_body(&vec![b's'; *bytes], last));
+
             let sent: Vec<_> = actions.iter().filter(|action| matches!(action, Action::Send(_))).collect();
             prop_assert_eq!(sent.len(), 1);
             let same = matches!(

@@ -272,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_made_up_id_is_a_uuid_of_version_4() {
+    fn generated_request_id_is_a_version_4_uuid() {
         let zeros = uuid_text(0);
         let ones = uuid_text(u128::MAX);
         assert_eq!(zeros, "00000000-0000-4000-8000-000000000000");

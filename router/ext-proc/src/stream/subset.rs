@@ -66,12 +66,12 @@ mod tests {
     }
 
     #[test]
-    fn no_hint_is_the_whole_pool() {
+    fn absent_subset_hint_allows_the_whole_pool() {
         assert_eq!(parse(None), (Subset::Whole, 0));
     }
 
     #[test]
-    fn lists_and_strings_read_the_same() {
+    fn subset_hint_parses_alike_as_list_and_as_string() {
         let expected = Subset::Only(vec![
             entry("10.0.0.1", None),
             entry("10.0.0.2", Some(8000)),
@@ -86,12 +86,13 @@ mod tests {
             "2001:db8::2",
             "[2001:db8::3]",
         ];
+
         assert_eq!(parsed(&list), (expected.clone(), 0));
         assert_eq!(parsed(&[&list.join(" , ")]), (expected, 0));
     }
 
     #[test]
-    fn what_cannot_be_read_is_counted_and_never_widens() {
+    fn invalid_subset_entries_are_counted_and_allow_nothing() {
         let (subset, ignored) = parsed(&["nonsense", "10.0.0.1:99999", "[::1", "1.2.3"]);
         assert_eq!((subset, ignored), (Subset::Only(Vec::new()), 4));
     }

@@ -26,7 +26,9 @@ async fn open_streams_are_served_to_their_end() {
     call.send(request_headers(&[], false)).await;
     call.send(request_body(b"abc", false)).await;
     until(|| picker.stats.bytes_buffered.get() > 3).await;
+
     picker.shutdown.cancel();
+
     call.send(request_body(b"", true)).await;
     destination(&call.answer().await);
     request_part(&call.answer().await);
@@ -36,13 +38,14 @@ async fn open_streams_are_served_to_their_end() {
     call.send(response_body(b"x", true)).await;
     call.answer().await;
     call.ended().await;
+
     let last = Note::Finished(End::Complete, None);
     assert_eq!(picker.books.notes().last(), Some(&last));
     ended(&mut picker).await;
 }
 
 #[tokio::test]
-async fn new_streams_are_taken_until_gateways_have_noticed() {
+async fn new_streams_are_accepted_during_the_drain_delay() {
     let picker = Picker::with(Settings {
         drain_delay: PATIENCE,
         drain_timeout: PATIENCE,
@@ -70,6 +73,7 @@ async fn after_the_drain_timeout_requests_get_503_and_responses_are_cut() {
         },
     )
     .await;
+
     let channel = picker.channel().await;
     let mut waiting = Call::on(channel.clone()).await;
     waiting
@@ -79,7 +83,9 @@ async fn after_the_drain_timeout_requests_get_503_and_responses_are_cut() {
     passing.routed().await;
     passing.send(sse_headers()).await;
     passing.answer().await;
+
     picker.shutdown.cancel();
+
     let answer = waiting.answer().await;
     assert_eq!(status(&answer), 503);
     assert_eq!(immediate(&answer).details, "kvatlas_unavailable");

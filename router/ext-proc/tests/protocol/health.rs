@@ -43,15 +43,17 @@ async fn becomes(client: &mut HealthClient<Channel>, service: &str, expected: Se
 }
 
 #[tokio::test]
-async fn readiness_is_said_under_every_name_and_liveness_always() {
+async fn health_reports_readiness_under_every_name_and_liveness_always() {
     let picker = Picker::start().await;
     let mut client = client(&picker).await;
+
     for (ready, expected) in [
         (true, ServingStatus::Serving),
         (false, ServingStatus::NotServing),
         (true, ServingStatus::Serving),
     ] {
         picker.ready.send(ready).unwrap();
+
         for service in READINESS {
             becomes(&mut client, service, expected).await;
         }
@@ -63,27 +65,30 @@ async fn readiness_is_said_under_every_name_and_liveness_always() {
 }
 
 #[tokio::test]
-async fn another_name_is_not_found() {
+async fn health_check_of_an_unknown_service_is_not_found() {
     let picker = Picker::start().await;
     let mut client = client(&picker).await;
     assert_eq!(check(&mut client, "something").await, Err(Code::NotFound));
 }
 
 #[tokio::test]
-async fn watchers_see_changes_and_the_drain() {
+async fn health_watch_reports_readiness_changes_and_shutdown() {
     let picker = Picker::start().await;
     let mut client = client(&picker).await;
     let request = HealthCheckRequest {
         service: "readiness".to_owned(),
     };
     becomes(&mut client, "readiness", ServingStatus::Serving).await;
+
     let mut statuses = client.watch(request).await.unwrap().into_inner();
     let mut next = async || statuses.message().await.unwrap().unwrap().status();
     assert_eq!(next().await, ServingStatus::Serving);
+
     picker.ready.send(false).unwrap();
     assert_eq!(next().await, ServingStatus::NotServing);
     picker.ready.send(true).unwrap();
     assert_eq!(next().await, ServingStatus::Serving);
+
     let _open = picker.call().await;
     picker.shutdown.cancel();
     assert_eq!(next().await, ServingStatus::NotServing);
@@ -98,7 +103,9 @@ async fn the_ext_proc_port_answers_checks_only_where_switched_on() {
         })
         .await;
         let mut client = HealthClient::new(picker.channel().await);
+
         let liveness = check(&mut client, "liveness").await;
+
         let expected = if on {
             Ok(ServingStatus::Serving)
         } else {

@@ -41,7 +41,7 @@ async fn a_wrong_body_mode_is_failed_precondition_and_names_the_fix() {
 }
 
 #[tokio::test]
-async fn no_protocol_config_is_accepted() {
+async fn missing_protocol_config_is_accepted() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
     let head = ProcessingRequest {
@@ -106,6 +106,7 @@ async fn headers_that_are_long_or_not_text_are_no_reason_to_fail() {
         header("x-huge", vec![b'x'; 512 << 10]),
         header("", Vec::new()),
     ];
+
     let mut call = picker.call().await;
     call.send(ProcessingRequest {
         request: Some(Request::RequestHeaders(HttpHeaders {
@@ -116,6 +117,7 @@ async fn headers_that_are_long_or_not_text_are_no_reason_to_fail() {
         ..ProcessingRequest::default()
     })
     .await;
+
     assert_eq!(destination(&call.answer().await), FIRST);
     let asked = picker.books.asked.lock().unwrap();
     assert_eq!(asked[0].path, "");
@@ -123,7 +125,7 @@ async fn headers_that_are_long_or_not_text_are_no_reason_to_fail() {
 }
 
 #[tokio::test]
-async fn a_body_without_end_is_413_and_no_more_is_kept() {
+async fn endless_body_gets_413_and_frees_its_buffer() {
     let picker = Picker::with(Settings {
         body_bytes_max: 1 << 20,
         ..settings()
@@ -131,12 +133,14 @@ async fn a_body_without_end_is_413_and_no_more_is_kept() {
     .await;
     let mut call = picker.call().await;
     call.send(request_headers(&[], false)).await;
+
     let part = request_body(&[b'x'; 64 << 10], false);
     while picker.stats.streams_open.get() == 1 || picker.stats.streams.get() == 0 {
         if !call.try_send(part.clone()).await {
             break;
         }
     }
+
     assert_eq!(status(&call.answer().await), 413);
     assert_eq!(picker.stats.bytes_buffered.get(), 0);
 }
@@ -151,11 +155,13 @@ async fn a_message_over_the_limit_ends_its_own_stream() {
     let channel = picker.channel().await;
     let mut good = Call::on(channel.clone()).await;
     good.routed().await;
+
     let mut bad = Call::on(channel).await;
     bad.send(request_headers(&[], false)).await;
     bad.send(request_body(&[b'x'; 200_000], true)).await;
     assert_eq!(status(&bad.answer().await), 413);
     bad.ended().await;
+
     good.send(sse_headers()).await;
     good.answer().await;
     until(|| picker.stats.streams_open.get() == 1).await;

@@ -59,7 +59,7 @@ async fn a_late_decision_is_503_and_given_up() {
 }
 
 #[tokio::test]
-async fn a_decision_nobody_waits_for_is_given_up() {
+async fn decision_is_cancelled_when_the_client_leaves() {
     let (picker, dropped) = undecided(settings()).await;
     let call = picker.call().await;
     call.send(request_headers(&[], true)).await;
@@ -110,9 +110,11 @@ async fn a_body_over_the_limit_is_413() {
     })
     .await;
     let mut call = picker.call().await;
+
     call.send(request_headers(&[], false)).await;
     call.send(request_body(&[b'x'; 1_000], false)).await;
     call.send(request_body(b"x", false)).await;
+
     let answer = call.answer().await;
     assert_eq!(status(&answer), 413);
     assert_eq!(immediate(&answer).details, "kvatlas_too_large");
@@ -130,10 +132,12 @@ async fn a_stream_over_the_limit_is_503_and_not_a_grpc_error() {
     let channel = picker.channel().await;
     let mut first = Call::on(channel.clone()).await;
     first.routed().await;
+
     let mut second = Call::on(channel.clone()).await;
     // The answer may be there before the first message.
     second.try_send(request_headers(&[], true)).await;
     let answer = second.answer().await;
+
     assert_eq!(status(&answer), 503);
     let headers = immediate(&answer).headers.as_ref().unwrap();
     let reason = set_header(headers, "x-llm-d-request-dropped-reason");
@@ -144,6 +148,7 @@ async fn a_stream_over_the_limit_is_503_and_not_a_grpc_error() {
         *picker.books.refused.lock().unwrap(),
         [RefusedKind::Crowded]
     );
+
     drop(first);
     until(|| picker.stats.streams_open.get() == 0).await;
     Call::on(channel).await.routed().await;
@@ -182,7 +187,7 @@ async fn bytes_of_all_streams_are_bounded_and_given_back() {
 }
 
 #[tokio::test]
-async fn bytes_are_given_back_once_the_request_went_on() {
+async fn buffered_bytes_are_released_after_routing() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
     call.send(request_headers(&[], false)).await;
@@ -205,11 +210,13 @@ async fn abandoned_and_half_closed_streams_free_everything() {
         calls.push(call);
     }
     until(|| picker.stats.bytes_buffered.get() >= 30 * (1_000 + HEADERS)).await;
+
     for call in calls.iter_mut().take(15) {
         call.half_close();
         call.ended().await;
     }
     until(|| picker.stats.streams_open.get() == 15).await;
+
     drop(calls);
     until(|| picker.stats.streams_open.get() == 0).await;
     assert_eq!(picker.stats.bytes_buffered.get(), 0);
@@ -232,6 +239,7 @@ async fn a_stream_that_is_not_read_stalls_no_other() {
     for _ in 0..200 {
         stuck.send(response_body(&[b'x'; 64_000], false)).await;
     }
+
     for _ in 0..20 {
         let mut other = Call::on(channel.clone()).await;
         other.send(request_headers(&[], false)).await;
@@ -243,6 +251,7 @@ async fn a_stream_that_is_not_read_stalls_no_other() {
             (&[b'x'; 38_000][..], true)
         );
     }
+
     stuck.answer().await;
     for _ in 0..200 {
         assert_eq!(response_part(&stuck.answer().await).0.len(), 64_000);
@@ -260,14 +269,17 @@ async fn a_decision_that_hangs_stalls_no_other() {
         })
     })
     .await;
+
     let channel = picker.channel().await;
     let stuck = Call::on(channel.clone()).await;
     stuck
         .send(bare_headers(&[("x-request-id", "stuck")], true))
         .await;
+
     for _ in 0..20 {
         Call::on(channel.clone()).await.routed().await;
     }
+
     until(|| picker.stats.streams_open.get() == 1).await;
     assert_eq!(picker.stats.routed.get(), 20);
 }

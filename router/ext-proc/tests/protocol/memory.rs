@@ -43,7 +43,7 @@ async fn headers_over_the_limit_are_431() {
 }
 
 #[tokio::test]
-async fn many_empty_headers_count_for_what_they_take() {
+async fn empty_headers_count_towards_the_header_limit() {
     let picker = Picker::start().await;
     let empty = vec![("", ""); 20_000];
     headers_too_large(&picker, request_headers(&empty, true)).await;
@@ -59,7 +59,7 @@ async fn a_hint_over_the_limit_is_refused_and_never_the_whole_pool() {
 }
 
 #[tokio::test]
-async fn metadata_that_nobody_asked_for_is_bounded_too() {
+async fn unrelated_metadata_counts_towards_the_header_limit() {
     let picker = Picker::start().await;
     let junk = text(&"x".repeat(300_000));
     let head = with_metadata(request_headers(&[], true), "junk", "a", junk);
@@ -70,7 +70,7 @@ async fn metadata_that_nobody_asked_for_is_bounded_too() {
 }
 
 #[tokio::test]
-async fn headers_and_hint_count_while_the_body_comes() {
+async fn headers_and_subset_hint_count_as_buffered_while_the_body_arrives() {
     let picker = Picker::start().await;
     let call = picker.call().await;
     let long = "x".repeat(500_000);
@@ -83,21 +83,24 @@ async fn headers_and_hint_count_while_the_body_comes() {
 }
 
 #[tokio::test]
-async fn headers_beyond_the_bytes_of_all_streams_are_503() {
+async fn headers_over_the_shared_buffer_limit_get_503() {
     let picker = Picker::with(Settings {
         body_bytes_max: 1_000,
         buffered_bytes_max: 600_000,
         ..settings()
     })
     .await;
+
     let long = "x".repeat(500_000);
     let head = request_headers(&[("x-long", &long)], false);
     let first = picker.call().await;
     first.send(head.clone()).await;
     until(|| picker.holds(500_000)).await;
+
     let mut second = picker.call().await;
     second.send(head).await;
     let answer = second.answer().await;
+
     assert_eq!(status(&answer), 503);
     assert_eq!(immediate(&answer).details, "kvatlas_crowded");
 }
@@ -117,7 +120,7 @@ async fn response_headers_over_the_limit_end_their_stream() {
 }
 
 #[tokio::test]
-async fn a_response_that_is_not_taken_back_counts_and_is_cut_when_all_is_full() {
+async fn unread_response_is_aborted_at_the_shared_buffer_limit() {
     let picker = Picker::with(Settings {
         body_bytes_max: 1 << 20,
         buffered_bytes_max: 3 << 20,
@@ -128,9 +131,11 @@ async fn a_response_that_is_not_taken_back_counts_and_is_cut_when_all_is_full() 
     call.routed().await;
     call.send(sse_headers()).await;
     call.answer().await;
+
     for _ in 0..8 {
         call.try_send(response_body(&[b'x'; 1 << 20], false)).await;
     }
+
     until(|| picker.stats.streams_open.get() == 0).await;
     let end = Note::Finished(End::Cancelled, None);
     assert_eq!(picker.books.notes().last(), Some(&end));
@@ -139,7 +144,7 @@ async fn a_response_that_is_not_taken_back_counts_and_is_cut_when_all_is_full() 
 }
 
 #[tokio::test]
-async fn a_response_in_small_parts_passes_when_all_is_full() {
+async fn small_response_chunks_pass_at_the_shared_buffer_limit() {
     let picker = Picker::with(Settings {
         body_bytes_max: 1_000,
         buffered_bytes_max: 1_000,
@@ -148,10 +153,12 @@ async fn a_response_in_small_parts_passes_when_all_is_full() {
     .await;
     let mut call = picker.call().await;
     call.routed().await;
+
     let other = picker.call().await;
     other.send(request_headers(&[], false)).await;
     other.send(request_body(&[b'x'; 600], false)).await;
     until(|| picker.holds(800)).await;
+
     call.send(sse_headers()).await;
     call.answer().await;
     for _ in 0..20 {

@@ -29,12 +29,14 @@ async fn every_refusal_has_its_status_and_ends_the_stream_with_ok() {
 }
 
 #[tokio::test]
-async fn a_429_is_json_and_says_when_to_come_back() {
+async fn saturation_refusal_has_a_json_body_and_retry_after() {
     let saturated = Refused::new(RefusedKind::Saturated, "every endpoint is busy");
     let picker = refusing(saturated).await;
     let mut call = picker.call().await;
+
     call.send(request_headers(&[], true)).await;
     let answer = call.answer().await;
+
     let sent = immediate(&answer);
     let headers = sent.headers.as_ref().unwrap();
     assert_eq!(
@@ -45,6 +47,7 @@ async fn a_429_is_json_and_says_when_to_come_back() {
     let reason = set_header(headers, "x-llm-d-request-dropped-reason");
     assert_eq!(reason, Some("rejected-saturated"));
     assert_eq!(sent.details, "kvatlas_saturated");
+
     let body: serde_json::Value = serde_json::from_slice(&sent.body).unwrap();
     assert_eq!(body["error"]["message"], "every endpoint is busy");
     assert_eq!(body["error"]["type"], "rate_limit_error");
@@ -76,9 +79,11 @@ async fn a_decision_that_panics_costs_its_own_request_only() {
         })
     })
     .await;
+
     let channel = picker.channel().await;
     let mut good = Call::on(channel.clone()).await;
     good.routed().await;
+
     for pairs in [
         &[(":path", "/"), ("x-request-id", "one")][..],
         &[(":path", "/v1/models"), ("x-request-id", "two")],
@@ -88,6 +93,7 @@ async fn a_decision_that_panics_costs_its_own_request_only() {
         assert_eq!(status(&bad.answer().await), 500);
         bad.ended().await;
     }
+
     assert_eq!(picker.stats.panics.get(), 2);
     good.send(sse_headers()).await;
     good.answer().await;

@@ -37,7 +37,7 @@ async fn headers_overwrite_what_the_client_sent() {
 }
 
 #[tokio::test]
-async fn fallbacks_are_named_only_as_far_as_is_set() {
+async fn fallback_list_is_limited_to_destinations_max() {
     for (most, expected) in [(1, "[2001:db8::1]:80"), (2, "[2001:db8::1]:80,10.0.0.2:81")] {
         let settings = Settings {
             destinations_max: most,
@@ -53,9 +53,11 @@ async fn fallbacks_are_named_only_as_far_as_is_set() {
             })
         })
         .await;
+
         let mut call = picker.call().await;
         call.send(request_headers(&[], true)).await;
         let answer = call.answer().await;
+
         assert_eq!(destination(&answer), expected);
         assert_eq!(metadata_destination(&answer), expected);
     }
@@ -94,8 +96,10 @@ async fn control_headers_are_kept_from_the_engine() {
         ("x-gateway-inference-fairness-id", "me"),
         ("x-keep", "this"),
     ];
+
     call.send(request_headers(&control, true)).await;
     let answer = call.answer().await;
+
     let mut removed = common(&answer)
         .header_mutation
         .as_ref()
@@ -108,6 +112,7 @@ async fn control_headers_are_kept_from_the_engine() {
         "x-gateway-inference-objective",
     ];
     assert_eq!(removed, expected);
+
     let asked = picker.books.asked.lock().unwrap();
     assert_eq!(
         asked[0].headers.get("x-gateway-inference-objective"),
@@ -127,9 +132,11 @@ async fn a_request_without_body_is_routed_at_its_headers() {
 async fn an_empty_last_part_ends_the_body() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
+
     call.send(request_headers(&[], false)).await;
     call.send(request_body(b"{\"a\":1}", false)).await;
     call.send(request_body(b"", true)).await;
+
     destination(&call.answer().await);
     assert_eq!(
         request_part(&call.answer().await),
@@ -173,11 +180,13 @@ async fn a_body_of_8_mb_comes_back_whole_in_parts_of_at_most_62000_bytes() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
     let body: Vec<u8> = (0..8_000_000_u32).map(|at| (at % 251) as u8).collect();
+
     call.send(request_headers(&[], false)).await;
     for part in body.chunks(1 << 20) {
         call.send(request_body(part, false)).await;
     }
     call.send(request_body(b"", true)).await;
+
     destination(&call.answer().await);
     let mut back = Vec::new();
     loop {
@@ -190,6 +199,7 @@ async fn a_body_of_8_mb_comes_back_whole_in_parts_of_at_most_62000_bytes() {
             break;
         }
     }
+
     assert!(back == body);
 }
 
@@ -204,10 +214,12 @@ async fn a_changed_body_is_sent_with_its_length() {
         })
     })
     .await;
+
     let mut call = picker.call().await;
     call.send(request_headers(&[("content-length", "3")], false))
         .await;
     call.send(request_body(b"one", true)).await;
+
     let answer = call.answer().await;
     let mutation = common(&answer).header_mutation.as_ref().unwrap();
     assert_eq!(set_header(mutation, "content-length"), Some("7"));
@@ -219,14 +231,17 @@ async fn a_changed_body_is_sent_with_its_length() {
 async fn a_second_end_of_stream_is_ignored() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
+
     call.send(request_headers(&[], false)).await;
     call.send(request_body(b"abc", true)).await;
     call.send(request_body(b"", true)).await;
     destination(&call.answer().await);
     assert_eq!(request_part(&call.answer().await), (&b"abc"[..], true));
+
     call.send(request_body(b"", true)).await;
     call.send(response_headers(&[(":status", "200")], true))
         .await;
+
     let next = call.answer().await.response;
     assert!(
         matches!(next, Some(Response::ResponseHeaders(_))),

@@ -20,24 +20,27 @@ async fn every_message_is_answered_at_once_with_the_same_bytes() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
     call.routed().await;
+
     call.send(sse_headers()).await;
     let head = call.answer().await.response;
     assert!(
         matches!(head, Some(Response::ResponseHeaders(_))),
         "{head:?}"
     );
+
     for part in [&b"data: a"[..], b"", b"\n\n", &[0xff; 300_000]] {
         call.send(response_body(part, false)).await;
         // Nothing else is sent until this has come.
         assert_eq!(response_part(&call.answer().await), (part, false));
     }
+
     call.send(response_body(b"", true)).await;
     assert_eq!(response_part(&call.answer().await), (&b""[..], true));
     call.ended().await;
 }
 
 #[tokio::test]
-async fn set_cookie_is_never_touched() {
+async fn set_cookie_headers_are_not_modified() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
     call.routed().await;
@@ -91,7 +94,7 @@ async fn the_served_endpoint_is_read_from_metadata_or_attributes() {
 }
 
 #[tokio::test]
-async fn conformance_tests_are_told_who_served() {
+async fn conformance_header_names_the_serving_endpoint() {
     let picker = Picker::with(Settings {
         test_endpoint_selection: true,
         ..settings()
@@ -99,9 +102,11 @@ async fn conformance_tests_are_told_who_served() {
     .await;
     let mut call = picker.call().await;
     call.routed().await;
+
     let head = response_headers(&[(":status", "200")], true);
     call.send(with_attribute(head, "upstream.address", SERVED))
         .await;
+
     let Some(Response::ResponseHeaders(headers)) = call.answer().await.response else {
         panic!("not the headers")
     };
@@ -117,6 +122,7 @@ async fn usage_split_across_messages_is_read() {
     call.routed().await;
     call.send(sse_headers()).await;
     call.answer().await;
+
     let parts = [
         "data: {\"choices\":[]}\n\ndata: {\"usage\":{\"prompt_tok",
         "ens\":90,\"completion_tokens\":5,\"prompt_tokens_details\":{\"cached_tokens\":64}}}\n",
@@ -126,12 +132,14 @@ async fn usage_split_across_messages_is_read() {
         call.send(response_body(part.as_bytes(), false)).await;
         call.answer().await;
     }
+
     call.send(response_trailers()).await;
     let last = call.answer().await.response;
     assert!(
         matches!(last, Some(Response::ResponseTrailers(_))),
         "{last:?}"
     );
+
     let usage = Usage {
         prompt_tokens: 90,
         cached_tokens: Some(64),
@@ -146,7 +154,7 @@ async fn usage_split_across_messages_is_read() {
 }
 
 #[tokio::test]
-async fn the_books_are_closed_when_the_last_answer_arrives() {
+async fn observer_finishes_before_the_last_reply_reaches_envoy() {
     let picker = Picker::start().await;
     // The observer is notified before each answer is sent, so no wait is needed.
     for _ in 0..50 {
@@ -184,7 +192,7 @@ async fn a_reset_after_the_last_message_is_complete_and_before_it_cancelled() {
 }
 
 #[tokio::test]
-async fn where_bodies_are_not_shown_the_end_of_the_stream_is_complete() {
+async fn stream_end_counts_as_complete_if_envoy_sends_no_response_bodies() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
     let head = ProcessingRequest {
@@ -232,9 +240,11 @@ async fn a_local_reply_ends_a_request_that_is_still_coming() {
     let mut call = picker.call().await;
     call.send(request_headers(&[], false)).await;
     call.send(request_body(&[b'x'; 1_000], false)).await;
+
     call.send(response_headers(&[(":status", "408")], true))
         .await;
     let answer = call.answer().await.response;
+
     assert!(
         matches!(answer, Some(Response::ResponseHeaders(_))),
         "{answer:?}"

@@ -79,7 +79,7 @@ async fn subset_present_and_empty_is_503() {
 }
 
 #[tokio::test]
-async fn subset_that_nobody_can_read_is_503_and_counted() {
+async fn invalid_subset_is_503_and_counted() {
     let picker = Picker::start().await;
     let number = Value {
         kind: Some(Kind::NumberValue(10.1)),

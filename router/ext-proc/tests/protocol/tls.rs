@@ -128,7 +128,7 @@ async fn trusting(picker: &Picker, certificate: &str) -> Channel {
 }
 
 #[tokio::test]
-async fn the_default_is_a_new_certificate_of_kvatlas_that_speaks_h2() {
+async fn tls_defaults_to_a_generated_certificate_with_h2() {
     assert!(Settings::default().tls);
     let mut certificates = Vec::new();
     for _ in 0..2 {
@@ -152,7 +152,7 @@ async fn a_certificate_of_the_operator_is_served_and_streams_work() {
 }
 
 #[tokio::test]
-async fn changed_files_are_taken_up_and_broken_ones_are_not() {
+async fn certificate_reload_applies_valid_files_and_ignores_broken_ones() {
     let folder = tempfile::tempdir().unwrap();
     write(folder.path(), &pair("Before"));
     let picker = with_tls(Some(folder.path())).await;
@@ -190,7 +190,7 @@ async fn a_folder_without_certificate_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn a_silent_connection_holds_nobody_up() {
+async fn idle_connections_do_not_block_tls_handshakes() {
     let picker = with_tls(None).await;
     let connect = |_| TcpStream::connect(picker.address);
     let silent = futures::future::try_join_all((0..20).map(connect))

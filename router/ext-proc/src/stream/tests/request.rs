@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_request_without_body_is_asked_at_its_headers() {
+fn request_without_a_body_is_decided_at_its_headers() {
     let asked = to_decide(stream().on(head(true)));
     assert_eq!(asked.body, None);
     assert_eq!(asked.path, "/v1/completions");
@@ -29,8 +29,10 @@ fn trailers_end_the_body_and_come_last() {
     let mut stream = stream();
     stream.on(head(false));
     stream.on(request_body(b"abc", false));
+
     let asked = to_decide(stream.on(Event::RequestTrailers));
     assert_eq!(asked.body.as_deref(), Some(&b"abc"[..]));
+
     let sent = stream.on(decided(None));
     assert!(matches!(
         &sent[1..],
@@ -91,7 +93,7 @@ fn an_announced_body_over_the_limit_is_413_before_it_comes() {
 }
 
 #[test]
-fn only_what_changes_is_set() {
+fn header_mutation_contains_only_changed_headers() {
     let known = head_with(
         &[("x-request-id", "mine"), ("x-slo-ttft-ms", "5")],
         None,
@@ -139,7 +141,7 @@ fn a_header_that_would_break_the_request_is_not_set() {
 }
 
 #[test]
-fn a_hint_that_says_nothing_allows_nothing() {
+fn empty_or_invalid_subset_hint_allows_nothing() {
     for hint in [&[][..], &["nonsense"], &["", " "]] {
         let asked = to_decide(stream().on(head_with(&[], Some(hint), true)));
         assert_eq!(asked.subset, Subset::Only(Vec::new()));
@@ -159,7 +161,7 @@ fn the_conformance_header_counts_only_where_it_is_switched_on() {
 }
 
 #[test]
-fn a_gateway_that_is_set_up_wrong_is_told() {
+fn wrong_body_mode_or_message_order_fails_the_stream() {
     let protocol = |request_body, response_body| {
         let mut stream = stream();
         stream.on(Event::Protocol(Protocol {
@@ -167,12 +169,15 @@ fn a_gateway_that_is_set_up_wrong_is_told() {
             response_body,
         }))
     };
+
     assert!(protocol(4, 4).is_empty());
     assert!(protocol(4, 0).is_empty());
+
     let request = protocol(2, 4);
     assert!(shape(&request).contains("Fail(RequestBodyMode(2))"));
     let response = protocol(4, 1);
     assert!(shape(&response).contains("Fail(ResponseBodyMode(1))"));
+
     let early = stream().on(request_body(b"x", true));
     assert!(shape(&early).contains("Fail(NoHeaders)"));
     let twice = deciding(b"x").on(head(true));

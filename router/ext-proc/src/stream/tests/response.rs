@@ -3,9 +3,10 @@
 use super::*;
 
 #[test]
-fn the_observer_is_told_before_the_last_answer() {
+fn observer_is_notified_before_the_last_message_is_sent() {
     let usage = br#"data: {"usage":{"prompt_tokens":3,"completion_tokens":2}}"#;
     let mut stream = routed(b"abc");
+
     assert!(matches!(
         stream.on(response_head(false))[..],
         [
@@ -16,6 +17,7 @@ fn the_observer_is_told_before_the_last_answer() {
             })
         ]
     ));
+
     assert!(matches!(
         stream.on(response_body(usage, false))[..],
         [
@@ -23,6 +25,7 @@ fn the_observer_is_told_before_the_last_answer() {
             Action::Send(PickerMessage::ResponseBody { .. })
         ]
     ));
+
     assert!(matches!(
         stream.on(response_body(b"", true))[..],
         [
@@ -31,6 +34,7 @@ fn the_observer_is_told_before_the_last_answer() {
             Action::Close
         ]
     ));
+
     assert!(stream.on(Event::Reset).is_empty());
 }
 
@@ -46,9 +50,11 @@ fn a_response_ends_at_its_headers_or_trailers_too() {
             Action::Close
         ]
     ));
+
     let mut stream = routed(b"");
     stream.on(response_head(false));
     let at_trailers = stream.on(Event::ResponseTrailers);
+
     assert!(matches!(
         at_trailers[..],
         [
@@ -72,7 +78,7 @@ fn a_reset_before_the_last_message_is_a_cancel() {
 }
 
 #[test]
-fn where_bodies_are_not_shown_the_headers_are_the_last_message() {
+fn response_completes_at_its_headers_if_envoy_sends_no_bodies() {
     for leave in [Event::Reset, Event::HalfClosed] {
         let mut stream = stream();
         stream.on(Event::Protocol(Protocol {
@@ -88,7 +94,7 @@ fn where_bodies_are_not_shown_the_headers_are_the_last_message() {
 }
 
 #[test]
-fn where_nothing_is_shown_a_reset_says_nothing() {
+fn early_reset_has_no_outcome_if_envoy_sends_no_response_bodies() {
     let mut stream = stream();
     stream.on(Event::Protocol(Protocol {
         request_body: 4,
@@ -124,6 +130,7 @@ fn a_response_of_the_gateway_itself_passes_without_a_request() {
             Action::Close
         ]
     ));
+
     let mut early = deciding(b"abc");
     assert!(matches!(
         early.on(response_head(false))[..],
@@ -134,7 +141,7 @@ fn a_response_of_the_gateway_itself_passes_without_a_request() {
 }
 
 #[test]
-fn a_refusal_after_the_request_went_on_changes_nothing() {
+fn refusal_after_routing_is_ignored() {
     let mut stream = routed(b"");
     let late = Event::Refused(Refused::new(RefusedKind::Deadline, ""));
     assert!(stream.on(late).is_empty());
@@ -142,7 +149,7 @@ fn a_refusal_after_the_request_went_on_changes_nothing() {
 }
 
 #[test]
-fn a_stop_answers_requests_and_cuts_responses() {
+fn shutdown_refuses_pending_requests_and_aborts_responses() {
     let waiting = deciding(b"").on(Event::Stopped);
     assert!(shape(&waiting).contains("kind: Unavailable"));
     let mut stream = routed(b"");
@@ -165,6 +172,7 @@ fn the_answer_names_the_model_as_the_client_did() {
     };
     route.model_name = Some(ModelNameRestorer::new("q-next", "q"));
     stream.on(Event::Decided(Ok(route)));
+
     let headers = stream.on(response_head(false));
     assert!(matches!(
         headers[..],
@@ -176,6 +184,7 @@ fn the_answer_names_the_model_as_the_client_did() {
             })
         ]
     ));
+
     let mut body = Vec::new();
     for (part, last) in [(&br#"data: {"mod"#[..], false), (br#"el":"q-next"}"#, true)] {
         for action in stream.on(response_body(part, last)) {
