@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_that_is_set_may_have_any_letters() {
+    fn added_header_value_may_be_non_ascii() {
         let changes = Changes {
             body: None,
             set_headers: vec![("x-model", "模型-größe".to_owned())],
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_keeps_the_priority_and_loses_what_was_chosen_for_the_first_engine() {
+    fn retry_keeps_the_priority_and_drops_rank_and_prefill_headers() {
         let names = [
             RANK_HEADERS[0],
             RANK_HEADERS[1],
@@ -222,6 +222,7 @@ mod tests {
         let (head, ()) = Request::new(()).into_parts();
         let path = PathAndQuery::from_static("/");
         let request = EngineRequest::new(head, &path, Bytes::new(), EarlyHead::default());
+
         for (is_first, names_rank, from) in [(true, true, 0), (true, false, 2), (false, false, 3)] {
             let built = request.build(&changes, is_first, names_rank);
             assert_eq!(Vec::from_iter(built.headers().keys()), names[from..]);
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_one_connection_end_and_others_pass() {
+    fn hop_by_hop_headers_are_removed() {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             ("connection", "keep-alive, X-Hop"),
@@ -243,7 +244,9 @@ mod tests {
         ] {
             headers.append(name, HeaderValue::from_static(value));
         }
+
         clean_request_headers(&mut headers);
+
         let left: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
         assert_eq!(left, ["traceparent"]);
     }

@@ -387,15 +387,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_changed_file_revokes_keys_and_keeps_counts_and_its_faults_are_findings() {
+    fn key_file_reload_revokes_keys_keeps_counters_and_reports_errors() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("keys");
+
         std::fs::write(&path, "# ours\na name=ann\nb priority=x\n").unwrap();
         let wrong = Keys::check_files(Some(path.clone()), None).unwrap_err();
         assert_eq!(
             wrong.source.to_string(),
             "line 3: `priority` is not a whole number"
         );
+
         for line in ["a model=q", "a,name=ann", "\"a\"", "- a", "a ann"] {
             std::fs::write(&path, line).unwrap();
             let note = Keys::check_files(Some(path.clone()), None).unwrap();
@@ -404,6 +406,7 @@ mod tests {
                 "{line}"
             );
         }
+
         std::fs::write(&path, "a name=ann\nb\n").unwrap();
         let keys = Arc::new(Keys::read(Some(path.clone()), None).unwrap());
         let check = |key| {
@@ -421,6 +424,7 @@ mod tests {
             .unwrap()
             .requests
             .inc();
+
         for (text, valid, level) in [
             (" \n", [true, true, false], Some(Level::Error)),
             (
@@ -442,6 +446,7 @@ mod tests {
         ] {
             std::fs::write(&path, text).unwrap();
             keys.refresh(&path, keys.load(&path));
+
             assert_eq!(
                 ["a", "b", "c"].map(|key| check(key).is_ok()),
                 valid,

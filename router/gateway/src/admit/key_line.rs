@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_probably_meant_otherwise_gets_a_warning() {
+    fn suspicious_key_line_gets_a_warning() {
         for (line, gets_a_warning) in [
             ("OPENAI_API_KEY=sk-1", true),
             ("sk-1 models=*-8B", true),
@@ -257,6 +257,7 @@ mod tests {
             ("sk-1 models=Qwen*,*", false),
         ] {
             let (key, attributes) = parse(line).unwrap();
+
             assert_eq!(
                 warning(key, attributes.as_ref()).is_some(),
                 gets_a_warning,
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_says_who_it_is() {
+    fn key_line_sets_name_priority_models_and_tenant() {
         let ann = owner("k==\tname=ann  priority=-2 models=\"q, Qwen/*,smol:latest\" tenant=lab");
         assert_eq!((ann.name(), ann.client.priority), (Some("ann"), Some(-2)));
         let models = ann.models.unwrap();
@@ -296,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_line_is_refused_without_its_key() {
+    fn key_line_errors_do_not_leak_the_key() {
         for line in [
             "name=secret",
             "name=ann secret",

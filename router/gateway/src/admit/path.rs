@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn administration_is_closed_in_every_spelling() {
+    fn admin_paths_are_recognized_in_every_spelling() {
         for line in [
             "/sleep",
             "/%73leep",
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn what_users_ask_for_is_open() {
+    fn inference_paths_are_open_to_clients() {
         for line in [
             "GET /",
             "GET /props",
@@ -313,13 +313,14 @@ mod tests {
         ] {
             assert_eq!(route(line), Route::Engine, "{line}");
         }
+
         assert_eq!(route("GET /v1/models/"), Route::Models);
         let model = Route::Model("Qwen/Qwen3 32B".to_owned());
         assert_eq!(route("GET /v1/models/Qwen%2FQwen3%2032B"), model);
     }
 
     #[test]
-    fn the_path_that_is_checked_is_sent() {
+    fn path_is_normalized_before_forwarding_or_refused() {
         for (path, expected) in [
             ("/v1/models?a=b%2Fc//d&e", "/v1/models?a=b%2Fc//d&e"),
             ("/v1//chat///completions?a", "/v1/chat/completions?a"),
@@ -332,6 +333,7 @@ mod tests {
         ] {
             assert_eq!(sent(path, "/llm").as_deref(), Some(expected));
         }
+
         let long = "x".repeat(PATH_BYTES_MAX);
         for end in [
             "%0A", "%00", "%7f", "%C2%85", "%ff", "\\", "%5c", "%2541", &long,

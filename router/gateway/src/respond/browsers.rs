@@ -189,12 +189,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_engines_own_locations_are_moved() {
+    fn location_header_is_rewritten_only_if_it_points_at_the_engine() {
         let engine = BaseUrl {
             scheme: http::uri::Scheme::HTTPS,
             authority: "gpu.example:443".parse().unwrap(),
             path_prefix: "/a".to_owned(),
         };
+
         for (location, prefix, expected) in [
             ("http://GPU.example/a/v1/x?y=//z#f", "", "/v1/x?y=//z#f"),
             ("https://gpu.example:443/a/v1/x", "/llm", "/llm/v1/x"),
@@ -215,6 +216,7 @@ mod tests {
             ),
         ] {
             let mut answer = HeaderMap::from_iter([(LOCATION, HeaderValue::from_static(location))]);
+
             relocate(&mut answer, &engine, prefix);
             assert_eq!(Vec::from_iter(answer.values()), [expected]);
         }

@@ -116,13 +116,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_querys_model_is_decoded() {
+    fn model_in_a_query_string_is_percent_decoded() {
         let models: Vec<_> = in_query(b"intent=x&model=meta%2Fllama%3A8b").collect();
         assert_eq!(models, ["meta/llama:8b"]);
     }
 
     #[test]
-    fn a_forms_model_may_stand_behind_the_file() {
+    fn model_in_a_multipart_form_is_found_after_the_file() {
         let part = "--x\r\nContent-Disposition: form-data; ";
         let body = format!(
             "{part}name=\"file\"; filename=\"model\"\r\n\r\n\0\r\n\

@@ -361,17 +361,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_found_wherever_the_answer_is_cut() {
+    fn stored_object_id_is_found_across_any_chunking() {
         let engine = Engine::at("10.0.0.1:8000".parse().unwrap()).id;
         let answer = br#"event: response.created
 data: {"response":{"previous_response_id":"resp_0","id" : "resp_12ab","object":"response"}}"#;
+
         for piece in [1, 7, 1_000] {
             let objects = Arc::new(StoredObjects::default());
             let tap_of = |path| objects.tap(&Method::POST, path, &HeaderMap::new());
             let mut tap = tap_of("/v1/responses").unwrap();
+
             let pieces = answer
                 .chunks(piece)
                 .take_while(|piece| tap.feed(piece, engine));
+
             assert!(pieces.count() < answer.len());
             assert_eq!(objects.engines.get("resp_12ab"), Some(engine));
             assert!(tap_of("/v1/chat/completions").is_none());
@@ -379,7 +382,7 @@ data: {"response":{"previous_response_id":"resp_0","id" : "resp_12ab","object":"
     }
 
     #[test]
-    fn a_path_names_an_object_or_a_route() {
+    fn object_id_is_extracted_only_from_object_paths() {
         assert_eq!(id_in("/v1/videos/7f-a/content"), Some(("7f-a", 15)));
         assert_eq!(id_in("/v1/messages/batches/b_1"), Some(("b_1", 24)));
         for path in [
@@ -393,7 +396,7 @@ data: {"response":{"previous_response_id":"resp_0","id" : "resp_12ab","object":"
     }
 
     #[test]
-    fn only_a_plain_id_in_its_field_is_a_reference() {
+    fn previous_response_id_counts_only_if_it_is_a_plain_id() {
         let of = |id: &str| {
             let body =
                 format!(r#"{{"input":"\"previous_response_id\"","previous_response_id":{id}}}"#);

@@ -12,7 +12,7 @@ use crate::scenario::Scenario;
 const MODEL: &str = MODELS[1];
 
 #[test]
-fn a_busy_engine_here_serves_when_the_second_model_of_a_peer_fails() {
+fn busy_local_engine_serves_when_a_peers_second_model_fails() {
     check(
         busy_engine_and_peer(1),
         FaultKind::Answers500,

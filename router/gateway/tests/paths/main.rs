@@ -40,7 +40,7 @@ use report::Report;
 use scenario::Scenario;
 
 #[test]
-fn the_first_seeds_keep_the_invariants() {
+fn fault_simulation_keeps_the_invariants_on_the_first_seeds() {
     for seed in 0..16 {
         let report = Report::of_run(Scenario::of_seed(seed));
         assert!(report.violations.is_empty(), "seed {seed}\n{report}");

@@ -39,7 +39,7 @@ pub(crate) fn check(seed: u64) -> (Vec<String>, String) {
 /// other (6, 10), scorers are lost (5), low priorities fill the KV cache (46), and three priorities share a small
 /// batch (758).
 #[test]
-fn some_seeds_keep_the_invariants() {
+fn overload_simulation_keeps_the_invariants_on_fixed_seeds() {
     for seed in [2, 5, 6, 8, 10, 46, 758] {
         let (violations, report) = check(seed);
         assert!(violations.is_empty(), "seed {seed}\n{report}");

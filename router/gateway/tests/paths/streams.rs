@@ -70,7 +70,7 @@ async fn a_stream_from_a_lost_engine_ends_with_the_error_event_of_its_api() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_comments_of_an_engine_without_a_core_keep_no_stream_alive() {
+async fn sse_comments_from_an_unhealthy_engine_do_not_keep_a_stream_alive() {
     for closes_port in [true, false] {
         let site = Site::start(GatewaySettings::default()).await;
         let client = site.send(CHAT, "comments").await;
@@ -156,7 +156,7 @@ async fn a_hung_core_ends_its_streams_and_a_pause_does_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_counters_read_one_verdict() {
+async fn outcome_counters_agree_on_how_each_stream_ended() {
     let site = Site::start(GatewaySettings::default()).await;
 
     drop(site.send(CHAT, "done").await);
@@ -177,7 +177,7 @@ async fn all_counters_read_one_verdict() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blank_line_follows_comments_within_a_chunk_and_comments_can_be_turned_off() {
+async fn keep_alive_comments_end_with_a_blank_line_and_can_be_disabled() {
     for (seconds, comments) in [(15, 2), (0, 0)] {
         let settings = GatewaySettings {
             keep_alive_interval: seconds * SECOND,
@@ -192,7 +192,7 @@ async fn a_blank_line_follows_comments_within_a_chunk_and_comments_can_be_turned
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_queued_stream_has_its_head_at_once_and_outlives_its_engine() {
+async fn queued_stream_gets_headers_at_once_and_is_retried_if_its_engine_dies() {
     for state in [Killed, Frozen, Terminated] {
         let site = Site::start(GatewaySettings::default()).await;
         let mut client = site.send(CHAT, "queued").await;
@@ -285,7 +285,7 @@ async fn an_endpoint_that_is_a_gateway_keeps_its_requests_while_it_drains() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_longer_patience_outlasts_a_longer_freeze() {
+async fn higher_response_patience_survives_a_longer_freeze() {
     let mut options = Options::default();
     options.picker.response_patience = 600 * SECOND;
     let site = Site::before(engines(), options).await;
@@ -305,7 +305,7 @@ async fn a_longer_patience_outlasts_a_longer_freeze() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_prompt_of_another_gateway_excuses_an_engine_that_stands_still() {
+async fn long_prompt_from_another_gateway_defers_hang_detection() {
     let hub = Hub::new(drop);
     let joined = || Options {
         hub: Some(Arc::clone(&hub)),

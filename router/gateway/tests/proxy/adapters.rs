@@ -74,7 +74,7 @@ fn loading_on_demand(gateway: &TestGateway) -> usize {
 }
 
 #[tokio::test]
-async fn an_adapter_that_was_loaded_on_demand_leaves_its_first_engine() {
+async fn on_demand_adapter_can_be_routed_to_other_engines() {
     let (engines, gateway) = pool().await;
     let addresses = engines.iter().map(|engine| engine.address);
     RESOLVING.lock().unwrap().extend(addresses);
@@ -107,7 +107,7 @@ async fn an_adapter_that_an_operator_has_just_loaded_reaches_no_other_engine() {
 }
 
 #[tokio::test]
-async fn a_client_that_polls_for_an_adapter_proves_nothing() {
+async fn polling_for_an_adapter_is_not_mistaken_for_on_demand_loading() {
     let (engines, gateway) = pool().await;
     let refused = gateway.ask(CHAT, "", ADAPTER).await;
     assert!(refused.starts_with("HTTP/1.1 404"), "{refused}");

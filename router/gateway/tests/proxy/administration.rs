@@ -25,7 +25,7 @@ async fn to(gateway: &TestGateway, line: &str, engines: &str, more: &str) -> (u1
 }
 
 #[tokio::test]
-async fn the_header_selects_all_a_model_or_one() {
+async fn engines_header_selects_all_engines_a_model_or_one_address() {
     let mut engines = Vec::new();
     for model in ["q", "q", "other"] {
         engines.push(TestEngine::start(model, good).await);
@@ -34,6 +34,7 @@ async fn the_header_selects_all_a_model_or_one() {
     let gateway = TestGateway::with(&addresses, Keys::default(), open()).await;
     let counts = || engines.iter().map(TestEngine::count).collect::<Vec<_>>();
     let second = addresses[1].to_string();
+
     for (wanted, expected) in [
         ("all", [1, 1, 1]),
         ("model=q", [2, 2, 1]),
@@ -48,9 +49,11 @@ async fn the_header_selects_all_a_model_or_one() {
         );
         assert_eq!(counts(), expected, "{wanted}");
     }
+
     let (head, body) = engines[2].asked.lock().unwrap()[0].clone();
     assert!(head.starts_with("POST /pause?mode=keep ") && !head.contains("192.0.2.1"));
     assert_eq!(body, r#"{"lora_name":"a"}"#);
+
     for (line, wanted) in [
         (LOAD, "model=x"),
         (LOAD, ""),
@@ -62,12 +65,13 @@ async fn the_header_selects_all_a_model_or_one() {
             "{line} {wanted}"
         );
     }
+
     gateway.ask(LOAD, "", "{}").await;
     assert_eq!(counts().iter().sum::<usize>(), 7);
 }
 
 #[tokio::test]
-async fn the_answer_says_which_engines_have_failed() {
+async fn admin_broadcast_reports_each_engines_outcome() {
     let busy =
         |mut asked: Asked| async move { asked.answer(200, "", r#"{"success":false}"#).await };
     let refusing = |mut asked: Asked| async move { asked.answer(400, "", "no such path").await };
@@ -80,8 +84,10 @@ async fn the_answer_says_which_engines_have_failed() {
         nobody(),
     ];
     let gateway = TestGateway::with(&addresses, Keys::default(), open()).await;
+
     for (round, wanted) in [(1, "all"), (2, "model=q")] {
         let (status, answer) = to(&gateway, LOAD, wanted, "").await;
+
         let outcomes = addresses.map(|address| {
             let mut all = answer["engines"].as_array().unwrap().iter();
             let it = all.find(|it| it["address"] == address.to_string()).unwrap();
@@ -102,22 +108,25 @@ async fn the_answer_says_which_engines_have_failed() {
 }
 
 #[tokio::test]
-async fn the_header_opens_nothing_that_is_closed() {
+async fn engines_header_does_not_bypass_access_control() {
     let (own, other) = (
         TestEngine::start("q", good).await,
         TestEngine::start("other", good).await,
     );
     let addresses = [own.address, other.address];
+
     let closed = TestGateway::before(&addresses).await;
     for line in [LOAD, "GET /version"] {
         assert_eq!(to(&closed, line, "all", "").await.0, 403);
     }
+
     let gateway = TestGateway::with(&addresses, keys("k models=q"), open()).await;
     assert_eq!(to(&gateway, LOAD, "all", "").await.0, 401);
     let like_preflight = gateway
         .ask("OPTIONS /sleep", "x-kvatlas-engines: all\r\n", "")
         .await;
     assert_eq!(&like_preflight[9..12], "401");
+
     assert_eq!(to(&gateway, LOAD, "all", "x-api-key: k\r\n").await.0, 200);
     assert_eq!((own.count(), other.count()), (1, 0));
 }

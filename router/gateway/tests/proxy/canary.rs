@@ -62,7 +62,7 @@ async fn a_key_for_a_rewrite_reaches_its_target_at_a_peer() {
 }
 
 #[tokio::test]
-async fn a_configured_model_without_engines_is_listed_and_worth_a_retry() {
+async fn configured_model_without_engines_is_listed_and_gets_503() {
     let names = [("zero", "zero"), ("org/v1", "org/v1"), ("v1", "org/v1")];
     let site = Site::with(PickerSettings {
         model_names: names

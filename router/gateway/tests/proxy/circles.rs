@@ -24,7 +24,7 @@ fn assert_loop(answer: &str, reason: &str) {
 }
 
 #[tokio::test]
-async fn a_request_that_comes_back_is_refused_with_a_finding() {
+async fn routing_loop_is_refused_with_a_finding() {
     for count in 1..=3 {
         let sites = sites(count).await;
         for (position, site) in sites.iter().enumerate() {
@@ -49,7 +49,7 @@ async fn a_request_that_comes_back_is_refused_with_a_finding() {
 }
 
 #[tokio::test]
-async fn a_circle_through_a_peer_ends_too() {
+async fn routing_loop_through_a_peer_is_refused() {
     let sites = sites(2).await;
     sites[1].list(&[sites[0].address()], &[]).await;
     sites[0].list(&[], &[("other", sites[1].address())]).await;
@@ -59,7 +59,7 @@ async fn a_circle_through_a_peer_ends_too() {
 }
 
 #[tokio::test]
-async fn a_request_does_not_enter_a_dead_end_again_through_another_replica() {
+async fn looped_request_is_not_forwarded_again_via_another_replica() {
     async fn circle(mut asked: Asked) {
         asked.answer(508, "connection: close\r\n", "").await;
     }
@@ -75,7 +75,7 @@ async fn a_request_does_not_enter_a_dead_end_again_through_another_replica() {
 }
 
 #[tokio::test]
-async fn eight_tiers_serve_and_nine_do_not() {
+async fn gateway_chain_is_limited_to_eight() {
     let engine = TestEngine::start("q", good).await;
     let sites = sites(9).await;
     let mut next = engine.address;
@@ -90,7 +90,7 @@ async fn eight_tiers_serve_and_nine_do_not() {
 }
 
 #[tokio::test]
-async fn a_circle_is_healthy_only_while_it_has_an_engine() {
+async fn gateway_loop_is_healthy_only_while_it_has_an_engine() {
     let engine = TestEngine::start("q", good).await;
     for is_peer in [false, true] {
         let sites = sites(2).await;

@@ -182,7 +182,7 @@ async fn answers(mut asked: Asked, client: &mut TcpStream) {
 }
 
 #[tokio::test]
-async fn vllm_gets_the_prompt_at_one_engine_and_then_the_hand_over_at_the_other() {
+async fn vllm_decode_request_carries_the_kv_transfer_params_of_the_prefill() {
     let keys = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&keys, "ann models=q").unwrap();
     let keys = Keys::read(Some(keys.path().to_owned()), None).unwrap();
@@ -192,14 +192,17 @@ async fn vllm_gets_the_prompt_at_one_engine_and_then_the_hand_over_at_the_other(
         ..PickerSettings::default()
     };
     let mut apart = Apart::with(Vllm, [1, 1], settings, keys).await;
+
     let headers = "x-api-key: ann\r\nx-request-id: r1\r\nx-data-parallel-rank: 3\r\n\
                    accept-encoding: gzip\r\n";
     let client = apart.gateway.send("POST /v1/completions", headers, BODY);
     let mut client = client.await;
+
     let mut first = apart.prefill.next().await;
     assert_eq!(params(&first)["do_remote_decode"], true);
     assert!(!first.head.contains("gzip") && !first.head.contains("-rank"));
     first.answer(200, CLOSE, HANDED).await;
+
     let second = apart.decode.next().await;
     let expected = json!({"prompt": "Hello", "model": "q", "stream": true,
         "kv_transfer_params": {"remote_block_ids": [[7]], "transfer_id": transfer_id(&first)}});
@@ -211,7 +214,7 @@ async fn vllm_gets_the_prompt_at_one_engine_and_then_the_hand_over_at_the_other(
 }
 
 #[tokio::test]
-async fn whatever_fails_at_the_prefill_engine_the_decode_engine_gets_the_plain_body() {
+async fn prefill_failure_sends_the_plain_body_to_the_decode_engine() {
     for answer in [None, Some((500, "")), Some((400, "")), Some((200, "{}"))] {
         let mut apart = Apart::start(Vllm, 1, 1).await;
         let client = apart.send().await;
@@ -225,7 +228,7 @@ async fn whatever_fails_at_the_prefill_engine_the_decode_engine_gets_the_plain_b
 }
 
 #[tokio::test]
-async fn a_request_that_ends_prefill_engines_reaches_two_of_them() {
+async fn request_that_crashes_prefill_engines_reaches_only_two() {
     let mut apart = Apart::start(Vllm, 4, 1).await;
     let (mut client, connectors_trial) = apart.handed_over().await;
     answers(connectors_trial, &mut client).await;
@@ -238,10 +241,11 @@ async fn a_request_that_ends_prefill_engines_reaches_two_of_them() {
 }
 
 #[tokio::test]
-async fn a_hand_over_is_never_sent_twice() {
+async fn kv_transfer_is_never_sent_twice() {
     for status in [0, 200, 400, 429, 500, 503] {
         let mut apart = Apart::start(Vllm, 1, 2).await;
         let (client, mut asked) = apart.handed_over().await;
+
         match status {
             0 => {}
             200 => {
@@ -251,12 +255,13 @@ async fn a_hand_over_is_never_sent_twice() {
             _ => asked.answer(status, CLOSE, "").await,
         }
         drop(asked);
+
         apart.ends_plain(client).await;
     }
 }
 
 #[tokio::test]
-async fn a_clients_own_hand_over_is_neither_replaced_nor_repeated() {
+async fn clients_own_kv_transfer_is_neither_replaced_nor_retried() {
     let own = r#"{"prompt": "Hello", "kv_transfer_params": {"do_remote_prefill": true}}"#;
     let own = own.replacen('{', r#"{"model": "q", "#, 1);
     let mut apart = Apart::start(Vllm, 1, 2).await;
@@ -269,14 +274,16 @@ async fn a_clients_own_hand_over_is_neither_replaced_nor_repeated() {
 }
 
 #[tokio::test]
-async fn a_hand_over_is_withdrawn_when_either_engine_goes_down() {
+async fn kv_transfer_is_cancelled_when_either_engine_goes_down() {
     for is_prefill in [true, false] {
         let mut apart = Apart::start(Vllm, 1, 1).await;
         let (client, mut asked) = apart.handed_over().await;
+
         let side = [&apart.decode, &apart.prefill][usize::from(is_prefill)];
         side.set_health(503);
         apart.check_engines();
         asked.stream().await;
+
         // Work on other requests, so that standing still is not the cause.
         let engine = Arc::clone(&apart.gateway.engines.current().engines[0]);
         let mut sample = EngineLoad::of(Default::default());
@@ -285,18 +292,20 @@ async fn a_hand_over_is_withdrawn_when_either_engine_goes_down() {
             sample.load.kv_usage = 0.5 - sample.load.kv_usage;
             engine.sampled(sample.clone());
         }
+
         apart.ends_plain(client).await;
     }
 }
 
 #[tokio::test]
-async fn an_unstreamed_request_depends_on_its_helper_until_the_engines_queue_was_empty() {
+async fn prefill_engine_loss_retries_an_unstreamed_request_only_if_it_may_still_be_queued() {
     let dies_late = async |waiting: u32| {
         let mut apart = Apart::start(Vllm, 1, 1).await;
         let body = BODY.replace("true", "false");
         let _client = apart.gateway.send("POST /v1/completions", "", &body).await;
         apart.prefill.next().await.answer(200, CLOSE, HANDED).await;
         let (_first, began) = (apart.decode.next().await, Instant::now());
+
         let roster = apart.gateway.engines.current();
         let mut sample = EngineLoad::of(Default::default());
         let mut after_death = 0;
@@ -313,14 +322,16 @@ async fn an_unstreamed_request_depends_on_its_helper_until_the_engines_queue_was
             after_death += u32::from(roster.prefill[0].is_down());
             sleep(Duration::from_millis(100)).await;
         }
+
         let again = timeout(PATIENCE * waiting, apart.decode.requests.recv()).await;
         again.is_ok_and(|asked| asked.unwrap().body == body)
     };
+
     assert_eq!(tokio::join!(dies_late(0), dies_late(1)), (false, true));
 }
 
 #[tokio::test]
-async fn a_hand_over_is_withdrawn_from_a_decode_engine_that_stands_still() {
+async fn kv_transfer_is_cancelled_at_a_stalled_decode_engine() {
     let stands_still = async |has_begun: bool| {
         let mut apart = Apart::start(Vllm, 1, 1).await;
         let (client, mut asked) = apart.handed_over().await;
@@ -334,7 +345,7 @@ async fn a_hand_over_is_withdrawn_from_a_decode_engine_that_stands_still() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_ends_every_request_of_its_own() {
+async fn client_disconnect_cancels_prefill_and_decode_requests() {
     let mut apart = Apart::start(Vllm, 1, 1).await;
     let (client, mut prefill) = (apart.send().await, apart.prefill.next().await);
     drop(client);
@@ -355,6 +366,7 @@ async fn a_client_that_leaves_ends_every_request_of_its_own() {
 async fn sglang_gets_both_requests_at_once_and_a_new_room_after_a_failure() {
     let mut apart = Apart::start(Sglang, 2, 2).await;
     let (mut client, mut rooms) = (apart.send().await, Vec::new());
+
     for fails in ["prefill", "decode", "none"] {
         let (mut prefill, mut decode) = (apart.prefill.next().await, apart.decode.next().await);
         let mut expected = json!({"prompt": "Hello", "model": "q", "stream": true,
@@ -363,9 +375,11 @@ async fn sglang_gets_both_requests_at_once_and_a_new_room_after_a_failure() {
         assert_eq!(body(&decode), expected);
         expected["stream"] = false.into();
         assert_eq!(body(&prefill), expected);
+
         let room = expected["bootstrap_room"].as_u64().unwrap();
         assert!(!rooms.contains(&room));
         rooms.push(room);
+
         match fails {
             "prefill" => {
                 prefill.answer(500, CLOSE, "").await;
@@ -396,13 +410,15 @@ async fn without_a_prefill_engine_sglang_cannot_answer() {
 }
 
 #[tokio::test]
-async fn labels_alone_leave_the_hand_over_to_the_sidecar() {
+async fn role_labels_alone_leave_the_kv_transfer_to_the_sidecar() {
     let settings = PickerSettings {
         always_prefill: true,
         ..PickerSettings::default()
     };
     let mut apart = Apart::with(Sglang, [1, 2], settings, Keys::default()).await;
+
     let _client = apart.send().await;
+
     let named = format!(
         "x-prefiller-host-port: {}",
         apart.prefill.endpoints[0].address
@@ -412,6 +428,7 @@ async fn labels_alone_leave_the_hand_over_to_the_sidecar() {
         assert!(asked.head.contains(&named) && asked.body == BODY);
         asked.answer(503, CLOSE, "").await;
     }
+
     assert!(apart.prefill.requests.is_empty());
 }
 

@@ -23,26 +23,31 @@ async fn an_engine_that_has_worked_on_a_request_does_not_get_it_again() {
         COMPUTED.fetch_add(1, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_millis(1_100)).await;
     }
+
     let engine = TestEngine::start("", cut_late).await;
     let gateway = TestGateway::before(&[engine.address]).await;
+
     assert!(gateway.chat().await.starts_with("HTTP/1.1 502"));
     assert_eq!(COMPUTED.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
-async fn the_first_clients_key_tells_which_engine_has_a_model() {
+async fn model_lists_are_fetched_with_the_first_clients_key() {
     async fn keyed(mut asked: Asked) {
         let has_key = asked.head.contains("Bearer secret");
         let status = if has_key { 200 } else { 401 };
         let models = r#"{"data":[{"id":"z"}]}"#;
         asked.answer(status, "connection: close\r\n", models).await;
     }
+
     let z = TestEngine::start("", keyed).await;
     let q = TestEngine::start("q", good).await;
     let gateway = TestGateway::before(&[z.address, q.address]).await;
     let key = "authorization: Bearer secret\r\n";
+
     let answer = gateway.ask("GET /v1/audio/voices?model=q", key, "").await;
     assert!(answer.ends_with("good"), "{answer}");
+
     let models = gateway.ask("GET /v1/models", key, "").await;
     assert!(models.contains(r#""id":"z""#), "{models}");
 }
@@ -101,30 +106,35 @@ async fn requests_that_fail_everywhere_take_no_engine_out() {
             false => good(asked).await,
         }
     }
+
     let mut engines = Vec::new();
     for _ in 0..5 {
         engines.push(TestEngine::start("q", picky).await.address);
     }
     let gateway = TestGateway::without_scorer(&engines).await;
+
     for _ in 0..20 {
         for _ in 0..3 {
             let body = r#"{"model":"q","prompt":"bad"}"#;
             let answer = gateway.ask("POST /v1/completions", "", body).await;
             assert!(answer.ends_with("dead"), "{answer}");
         }
+
         assert!(gateway.chat().await.ends_with("good"));
         assert_eq!(states(&gateway), [EngineState::Up; 5]);
     }
 }
 
 #[tokio::test]
-async fn a_name_that_nobody_lists_goes_to_an_engine_of_each_base_model() {
+async fn unlisted_model_is_tried_at_an_engine_of_each_base_model() {
     async fn unknown(mut asked: Asked) {
         asked.answer(404, "connection: close\r\n", "its own").await;
     }
+
     let q = TestEngine::start("q", unknown).await;
     let loads_it = TestEngine::start("z", good).await;
     let body = r#"{"model":"on-demand"}"#;
+
     for (engines, end) in [
         (&[q.address, loads_it.address][..], "good"),
         (&[q.address], "its own"),

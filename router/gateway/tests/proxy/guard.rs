@@ -28,16 +28,19 @@ async fn engines_get_no_header_that_steers_them() {
     let steering = "x-prefiller-host-port: 192.0.2.1:1\r\nx-override-bootstrap-host: 192.0.2.1\r\n\
                     x-llm-d-inference-objective: 192.0.2.1\r\nx-vllm-priority: -5\r\n\
                     x-llm-d-model-name-rewrite: other\r\n";
+
     for (key, is_believed) in [("plain", true), ("named", false)] {
         let headers = format!("x-api-key: {key}\r\n{steering}");
         gateway
             .ask("POST /v1/completions", &headers, r#"{"model":"q"}"#)
             .await;
+
         let (head, body) = engine.asked.lock().unwrap().pop().unwrap();
         assert!(!head.contains("192.0.2.1"), "{head}");
         assert_eq!(head.contains("x-vllm-priority"), is_believed);
         assert_eq!(body.contains("other"), is_believed);
     }
+
     for protocol in ["h2c", "websocket, H2C", "HTTP/2.0"] {
         let headers = format!("x-api-key: plain\r\nconnection: upgrade\r\nupgrade: {protocol}\r\n");
         gateway.ask("GET /v1/realtime", &headers, "").await;
@@ -48,6 +51,7 @@ async fn engines_get_no_header_that_steers_them() {
 #[tokio::test]
 async fn only_administration_may_unload_ollamas_model() {
     let engine = TestEngine::start("q", good).await;
+
     for (administration, keep_alive, expected) in [
         (false, "0", "403"),
         (false, "\"5m\"", "200"),
@@ -59,6 +63,7 @@ async fn only_administration_may_unload_ollamas_model() {
         };
         let gateway = TestGateway::with(&[engine.address], Keys::default(), settings).await;
         let body = format!(r#"{{"model":"q","keep_alive":{keep_alive}}}"#);
+
         for line in ["POST /api/generate", "POST /api/embed/"] {
             assert_eq!(
                 &gateway.ask(line, "", &body).await[9..12],
@@ -82,6 +87,7 @@ async fn a_key_reaches_only_its_models() {
     let field =
         |model| format!("--x\r\ncontent-disposition: form-data; name=\"model\"\r\n\r\n{model}\r\n");
     let form = "content-type: Multipart/Form-Data; boundary=x\r\n";
+
     for (line, headers, body, expected) in [
         ("POST /v1/completions", "", r#"{"model":"q"}"#, "200"),
         ("POST /generate", "", r#"{"text":"no model"}"#, "200"),
@@ -116,10 +122,12 @@ async fn a_key_reaches_only_its_models() {
             .await;
         assert_eq!(status(&answer), expected, "{line} {body}: {answer}");
     }
+
     let models = gateway
         .ask("GET /v1/models", "x-api-key: ann\r\n", "")
         .await;
     assert!(models.contains(r#""id":"q""#) && !models.contains(r#""id":"s""#));
+
     let unnamed = gateway
         .ask("POST /generate", "x-api-key: bob\r\n", "{}")
         .await;
@@ -138,11 +146,13 @@ async fn objects_are_found_at_their_engine_and_preflights_are_not_searched() {
             .answer(if lacks { 404 } else { 200 }, "", r#"{"id": "job-1"}"#)
             .await;
     }
+
     let (a, b) = (
         TestEngine::start("q", has_none).await,
         TestEngine::start("v", has_all).await,
     );
     let gateway = TestGateway::before(&[a.address, b.address]).await;
+
     gateway.ask("POST /v1/videos", "", r#"{"model":"v"}"#).await;
     for line in [
         "GET /v1/videos/job-1/content",
@@ -152,6 +162,7 @@ async fn objects_are_found_at_their_engine_and_preflights_are_not_searched() {
         assert_eq!(status(&gateway.ask(line, "", "").await), "200", "{line}");
     }
     assert_eq!(a.count(), 0, "the id was in the answer");
+
     for (line, body) in [
         ("GET /v1/meshes/m-1", ""),
         ("GET /v1/images/i-1/content", ""),
@@ -160,6 +171,7 @@ async fn objects_are_found_at_their_engine_and_preflights_are_not_searched() {
     ] {
         assert_eq!(status(&gateway.ask(line, "", body).await), "200", "{line}");
     }
+
     let before = a.count() + b.count();
     gateway.ask("OPTIONS /v1/responses/resp_9", "", "").await;
     gateway
@@ -169,7 +181,7 @@ async fn objects_are_found_at_their_engine_and_preflights_are_not_searched() {
 }
 
 #[tokio::test]
-async fn own_answers_allow_the_origins_that_engines_allow() {
+async fn gateway_responses_allow_the_cors_origins_that_engines_allow() {
     /// Wants a key that the gateway lacks, as vLLM does with `--api-key`.
     async fn allows_one(mut asked: Asked) {
         let allows = asked.head.contains("origin: https://chat.example");
@@ -182,8 +194,10 @@ async fn own_answers_allow_the_origins_that_engines_allow() {
             .answer(status, &format!("connection: close\r\n{header}"), "")
             .await;
     }
+
     let engine = TestEngine::start("", allows_one).await;
     let gateway = TestGateway::with(&[engine.address], keys("key"), Default::default()).await;
+
     for (line, key) in [
         ("GET /v1/models", "key"),
         ("POST /sleep", "key"),
@@ -202,6 +216,7 @@ async fn own_answers_allow_the_origins_that_engines_allow() {
                     break;
                 }
             }
+
             assert_eq!(
                 answer.contains("access-control-allow-origin"),
                 is_allowed,
@@ -213,7 +228,7 @@ async fn own_answers_allow_the_origins_that_engines_allow() {
 }
 
 #[tokio::test]
-async fn a_redirect_stays_on_the_gateway_and_other_sites_do_not_administer() {
+async fn redirect_stays_on_the_gateway_and_cross_origin_administration_is_refused() {
     async fn redirects(mut asked: Asked) {
         let own = asked.address;
         asked
@@ -224,6 +239,7 @@ async fn a_redirect_stays_on_the_gateway_and_other_sites_do_not_administer() {
             )
             .await;
     }
+
     let engine = TestEngine::start("q", redirects).await;
     let settings = GatewaySettings {
         path_prefix: "/llm".to_owned(),
@@ -231,11 +247,13 @@ async fn a_redirect_stays_on_the_gateway_and_other_sites_do_not_administer() {
         ..Default::default()
     };
     let gateway = TestGateway::with(&[engine.address], Keys::default(), settings).await;
+
     let answer = gateway.ask("POST /llm/v1/completions/?a", "", "{}").await;
     assert!(
         answer.contains("location: /llm/v1/completions?a\r\n"),
         "{answer}"
     );
+
     assert_eq!(status(&gateway.ask("POST /sleep", "", "").await), "307");
     let foreign = gateway
         .ask("POST /sleep", "origin: https://a.example\r\n", "")

@@ -59,7 +59,7 @@ async fn administer(site: &Site, path: &str, selector: &str) -> bool {
 }
 
 #[tokio::test]
-async fn another_picker_gives_a_new_engine_of_the_base_model_only_what_an_engine_lists() {
+async fn kept_adapter_is_loaded_on_new_engines_of_its_base_model_only_if_listed() {
     let first = vllm("q").await;
     let operated = Site::start().await;
     operated.list(&[first.address], &[]).await;

@@ -40,7 +40,7 @@ async fn busy(mut asked: Asked) {
 }
 
 #[tokio::test]
-async fn a_request_moves_on_until_an_engine_answers() {
+async fn request_is_retried_until_an_engine_answers() {
     let (dies, works) = (
         TestEngine::start("q", cut).await,
         TestEngine::start("q", good).await,
@@ -53,7 +53,7 @@ async fn a_request_moves_on_until_an_engine_answers() {
 }
 
 #[tokio::test]
-async fn a_busy_engine_gives_way_and_the_last_busy_answer_passes() {
+async fn busy_engine_is_retried_elsewhere_and_the_last_429_is_forwarded() {
     let (first, works) = (
         TestEngine::start("q", busy).await,
         TestEngine::start("q", good).await,
@@ -75,6 +75,7 @@ async fn conversations_stay_on_their_engines_while_the_scorer_is_away() {
         TestEngine::start("q", good).await,
     );
     let gateway = TestGateway::without_scorer(&[a.address, b.address]).await;
+
     // By chance alone they would all stay once in a million runs.
     for conversation in 0..10 {
         let before = (a.count(), b.count());
@@ -84,6 +85,7 @@ async fn conversations_stay_on_their_engines_while_the_scorer_is_away() {
             let answer = gateway.ask("POST /v1/completions", "", &body).await;
             assert!(answer.ends_with("good"), "{answer}");
         }
+
         let more = (a.count() - before.0, b.count() - before.1);
         assert!(more == (3, 0) || more == (0, 3), "{more:?}");
     }
@@ -114,8 +116,10 @@ async fn an_engine_stops_when_its_client_leaves() {
             .await
             .unwrap();
     }
+
     let engine = TestEngine::start("q", wait).await;
     let gateway = TestGateway::before(&[engine.address]).await;
+
     for kind in ["prefill", "stream"] {
         let told = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let body = format!(r#"{{"{kind}":"{}"}}"#, told.local_addr().unwrap());
@@ -127,6 +131,7 @@ async fn an_engine_stops_when_its_client_leaves() {
             tokio::task::yield_now().await;
         }
         engine.asked.lock().unwrap().clear();
+
         drop(client);
         let told = tokio::time::timeout(PATIENCE, told.accept()).await;
         told.expect("the engine computes on").unwrap();
@@ -134,15 +139,18 @@ async fn an_engine_stops_when_its_client_leaves() {
 }
 
 #[tokio::test]
-async fn a_stream_that_breaks_off_is_not_ended() {
+async fn broken_stream_is_neither_terminated_cleanly_nor_retried() {
     async fn one_event(mut asked: Asked) {
         asked.stream().await;
         asked.event("one").await;
     }
+
     let engine = TestEngine::start("q", one_event).await;
     let other = TestEngine::start("q", good).await;
     let gateway = TestGateway::before(&[engine.address, other.address]).await;
+
     let answer = gateway.chat().await;
+
     assert!(
         answer.contains("data: one\n\n") && !answer.ends_with("0\r\n\r\n"),
         "{answer}"
@@ -153,7 +161,7 @@ async fn a_stream_that_breaks_off_is_not_ended() {
 }
 
 #[tokio::test]
-async fn silence_gets_comments_in_a_stream_and_an_end_at_the_limit() {
+async fn silent_engine_causes_keep_alive_comments_and_then_a_timeout() {
     async fn silent(mut asked: Asked) {
         if asked.body.contains("stream") {
             asked.stream().await;
@@ -161,6 +169,7 @@ async fn silence_gets_comments_in_a_stream_and_an_end_at_the_limit() {
         }
         asked.closed().await;
     }
+
     let engine = TestEngine::start("q", silent).await;
     let other = TestEngine::start("q", good).await;
     let settings = GatewaySettings {
@@ -170,6 +179,7 @@ async fn silence_gets_comments_in_a_stream_and_an_end_at_the_limit() {
     };
     let engines = [engine.address, other.address];
     let gateway = TestGateway::with(&engines, Keys::default(), settings).await;
+
     let stream = gateway
         .ask("POST /v1/chat/completions", "", r#"{"stream":true}"#)
         .await;
@@ -178,6 +188,7 @@ async fn silence_gets_comments_in_a_stream_and_an_end_at_the_limit() {
         silence.matches("\n: ").count() > 1 && !silence.ends_with("0\r\n\r\n"),
         "{stream}"
     );
+
     assert!(gateway.chat().await.starts_with("HTTP/1.1 504"));
     assert_eq!(other.count(), 0);
 }
@@ -193,14 +204,17 @@ async fn a_stored_response_is_found_on_the_engine_that_made_it() {
     async fn has_none(mut asked: Asked) {
         asked.answer(404, "", "{}").await;
     }
+
     let (a, b) = (
         TestEngine::start("q", has_none).await,
         TestEngine::start("q", respond).await,
     );
     let gateway = TestGateway::before(&[a.address, b.address]).await;
+
     // This gateway has not seen the response, so all engines are asked.
     let answer = gateway.ask("GET /v1/responses/resp_of_b", "", "").await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+
     let before = a.count();
     let next = r#"{"previous_response_id":"resp_of_b"}"#;
     let answer = gateway.ask("POST /v1/responses", "", next).await;
@@ -209,17 +223,19 @@ async fn a_stored_response_is_found_on_the_engine_that_made_it() {
 }
 
 #[tokio::test]
-async fn models_are_the_union_and_a_form_finds_its_model() {
+async fn model_list_is_merged_and_a_multipart_form_is_routed_by_model() {
     let (q, w) = (
         TestEngine::start("q", cut).await,
         TestEngine::start("whisper", good).await,
     );
     let gateway = TestGateway::before(&[q.address, w.address]).await;
+
     let models = gateway.ask("GET /v1/models", "", "").await;
     assert!(
         models.contains(r#""id":"q""#) && models.contains(r#""id":"whisper""#),
         "{models}"
     );
+
     let form = "--x\r\ncontent-disposition: form-data; name=\"model\"\r\n\r\nwhisper\r\n--x--\r\n";
     let kind = "content-type: multipart/form-data; boundary=x\r\n";
     let answer = gateway
@@ -239,12 +255,14 @@ async fn clients_need_a_key_and_engines_get_their_own() {
     let keys = Keys::read(Some(clients), Some(engines)).unwrap();
     let engine = TestEngine::start("q", good).await;
     let gateway = TestGateway::with(&[engine.address], keys, Default::default()).await;
+
     let refused = gateway
         .ask("POST /v1/messages", "x-api-key: key-b\r\n", "{}")
         .await;
     assert!(refused.starts_with("HTTP/1.1 401") && refused.contains(r#""type":"error""#));
     let with_body = gateway.ask("OPTIONS /v1/messages", "", "{}").await;
     assert!(with_body.starts_with("HTTP/1.1 401"), "{with_body}");
+
     for header in ["authorization: Bearer key-a\r\n", "x-api-key: key-a\r\n"] {
         assert!(
             gateway
@@ -259,7 +277,7 @@ async fn clients_need_a_key_and_engines_get_their_own() {
 }
 
 #[tokio::test]
-async fn other_protocols_pass_and_administration_does_not() {
+async fn websocket_is_tunnelled_and_administration_is_refused() {
     async fn echo(mut asked: Asked) {
         assert!(asked.head.contains("upgrade: websocket"), "{}", asked.head);
         let head = "HTTP/1.1 101 x\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\nwelcome";
@@ -267,9 +285,11 @@ async fn other_protocols_pass_and_administration_does_not() {
         let (mut read, mut write) = tokio::io::split(asked.stream);
         tokio::io::copy(&mut read, &mut write).await.unwrap();
     }
+
     let engine = TestEngine::start("q", echo).await;
     let dies = TestEngine::start("q", cut).await;
     let gateway = TestGateway::before(&[dies.address, engine.address]).await;
+
     let headers = "connection: Upgrade\r\nupgrade: websocket\r\n";
     let mut client = gateway.send("GET /v1/realtime?model=q", headers, "").await;
     assert!(
@@ -281,6 +301,7 @@ async fn other_protocols_pass_and_administration_does_not() {
     until(&mut client, "hello").await;
     client.shutdown().await.unwrap();
     until_end(&mut client).await;
+
     for line in ["POST /sleep", "POST /v1/load_lora_adapter", "CONNECT x:80"] {
         let refused = gateway.ask(line, "", "{}").await;
         assert!(refused.starts_with("HTTP/1.1 403"), "{line}: {refused}");
@@ -297,6 +318,7 @@ async fn bodies_beyond_the_limits_are_refused() {
         ..Default::default()
     };
     let gateway = TestGateway::with(&[engine.address], Keys::default(), settings).await;
+
     // A body that is only announced takes no memory from others.
     let mut stalled = tokio::net::TcpStream::connect(gateway.address)
         .await
@@ -304,6 +326,7 @@ async fn bodies_beyond_the_limits_are_refused() {
     let head = "POST /v1/x HTTP/1.1\r\ncontent-length: 8000\r\nexpect: 100-continue\r\n\r\n";
     stalled.write_all(head.as_bytes()).await.unwrap();
     until(&mut stalled, "100 Continue").await;
+
     for (bytes, status) in [(10_001, "413"), (9_000, "503"), (8_000, "200")] {
         let answer = gateway
             .ask("POST /v1/audio/speech", "", &"x".repeat(bytes))
@@ -322,12 +345,15 @@ async fn a_shutdown_lets_answers_finish() {
         asked.event("two").await;
         asked.end_stream().await;
     }
+
     let engine = TestEngine::start("q", slow).await;
     let gateway = TestGateway::before(&[engine.address]).await;
     let mut client = gateway.send("POST /v1/chat/completions", "", "{}").await;
     until(&mut client, "data: one").await;
+
     gateway.shutdown.cancel();
     let rest = until_end(&mut client).await;
+
     assert!(
         rest.contains("data: two") && rest.ends_with("0\r\n\r\n"),
         "{rest}"

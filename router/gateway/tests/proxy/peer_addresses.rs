@@ -42,7 +42,7 @@ async fn decide(site: &Site, prompt: &str) -> Result<Routed, Refused> {
 }
 
 #[tokio::test]
-async fn a_decision_names_one_address_and_uses_all_that_answer() {
+async fn peer_addresses_are_used_one_per_request_and_dead_ones_skipped() {
     let site = Site::with(PickerSettings {
         choices: 3,
         ..PickerSettings::default()
@@ -69,7 +69,7 @@ async fn a_decision_names_one_address_and_uses_all_that_answer() {
 }
 
 #[tokio::test]
-async fn addresses_do_not_multiply_the_capacity() {
+async fn peer_capacity_is_not_multiplied_by_its_addresses() {
     let mut picker = PickerSettings::default();
     picker.flow_control.enabled = true;
     picker.flow_control.timeout = Duration::from_millis(1);
@@ -85,7 +85,7 @@ async fn addresses_do_not_multiply_the_capacity() {
 }
 
 #[tokio::test]
-async fn requests_and_prefixes_outlast_the_address_that_got_them() {
+async fn peer_keeps_its_requests_and_prefixes_when_its_addresses_change() {
     let site = Site::start().await;
     let ohio = addresses("ohio", 3).await;
     site.list(&[], &ohio[..1]).await;

@@ -77,10 +77,12 @@ async fn a_gateway_that_is_listed_as_an_endpoint_obeys_regions_and_the_hop() {
     let peers = vec![peer("us", us.address, None, None)];
     let inner = cluster(Some("eu"), &[near.address], peers, Keys::default()).await;
     let front = cluster(Some("eu"), &[inner.address], Vec::new(), Keys::default()).await;
+
     for header in ["x-kvatlas-regions: eu\r\n", "x-kvatlas-hop: 0\r\n"] {
         front.ask(CHAT, header, FAR).await;
     }
     assert_eq!([near.count(), far.count()], [2, 0]);
+
     front.ask(CHAT, "", FAR).await;
     assert_eq!(far.count(), 1);
 }
@@ -101,7 +103,7 @@ async fn a_peer_without_engines_leaves_a_gateway_unhealthy() {
 }
 
 #[tokio::test]
-async fn a_request_to_wake_up_does_not_cross_behind_any_front_end() {
+async fn wake_up_request_is_never_routed_to_a_peer() {
     let other = TestEngine::start("", |asked| mock_peer(asked, 0)).await;
     let (_views, pool) = pool(view_of(&[], vec![peer("other", other.address, None, None)]));
     hears_its_peer(&gateway(Arc::clone(&pool), PickerSettings::default()).await).await;
@@ -116,8 +118,9 @@ async fn a_request_to_wake_up_does_not_cross_behind_any_front_end() {
 }
 
 #[tokio::test]
-async fn behind_envoy_a_confined_request_crosses_only_if_no_fallback_can_serve_it_elsewhere() {
+async fn region_limited_request_behind_envoy_reaches_a_peer_only_if_no_fallback_is_outside() {
     let engine = TestEngine::start("far", good).await;
+
     for (reported, is_drained, crosses) in [
         (Some("us"), false, true),
         (Some("us"), true, false),
@@ -135,6 +138,7 @@ async fn behind_envoy_a_confined_request_crosses_only_if_no_fallback_can_serve_i
             ..PickerSettings::default()
         };
         let decider = decider(pool, picker);
+
         for (regions, crosses) in [(None, true), (Some("us"), crosses)] {
             let decided = decider.decide(request("/tokenize", regions)).await;
             assert_eq!(
@@ -147,12 +151,13 @@ async fn behind_envoy_a_confined_request_crosses_only_if_no_fallback_can_serve_i
 }
 
 #[tokio::test]
-async fn a_peer_that_appears_before_a_retry_gets_the_hop() {
+async fn peer_added_before_a_retry_gets_the_hop_header() {
     static MAY_FAIL: Notify = Notify::const_new();
     async fn fails_later(mut asked: Asked) {
         MAY_FAIL.notified().await;
         asked.answer(503, "connection: close\r\n", "").await;
     }
+
     let (own, other) = (
         TestEngine::start("far", fails_later).await,
         TestEngine::start("", |asked| mock_peer(asked, 0)).await,
@@ -161,10 +166,12 @@ async fn a_peer_that_appears_before_a_retry_gets_the_hop() {
     let gateway = gateway(pool, PickerSettings::default()).await;
     let mut answer = gateway.send(CHAT, "connection: close\r\n", FAR).await;
     eventually(async || own.count() == 1).await;
+
     let peers = vec![peer("other", other.address, None, None)];
     views.send_replace(Arc::new(view_of(&[own.address], peers)));
     hears_its_peer(&gateway).await;
     MAY_FAIL.notify_one();
+
     let answer = until_end(&mut answer).await;
     assert!(answer.contains("x-kvatlas-hop: 1"), "{answer}");
 }
@@ -181,8 +188,10 @@ async fn with_only_peers_flow_control_refuses_for_the_true_reason() {
     picker.flow_control.timeout = Duration::from_millis(50);
     let front = gateway(pool, picker).await;
     hears_its_peer(&front).await;
+
     let answer = front.ask(CHAT, "x-kvatlas-regions: asia\r\n", FAR).await;
     assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
+
     // With a late load the request does not wait.
     eventually(async || {
         let answer = front.ask(CHAT, "", FAR).await;
@@ -193,7 +202,7 @@ async fn with_only_peers_flow_control_refuses_for_the_true_reason() {
 }
 
 #[tokio::test]
-async fn large_samples_that_are_not_read_count_until_their_readers_leave() {
+async fn unread_large_key_samples_count_against_the_limit_until_readers_leave() {
     struct LargeSample(Bytes);
 
     #[async_trait]
@@ -234,9 +243,11 @@ async fn a_peer_that_is_the_gateway_itself_is_a_finding() {
     let other = cluster(None, &[], Vec::new(), Keys::default()).await;
     let (views, pool) = pool(view_of(&[], Vec::new()));
     let gateway = gateway(pool, PickerSettings::default()).await;
+
     let peers = [("oneself", gateway.address), ("another", other.address)];
     let peers = peers.map(|(name, at)| peer(name, at, None, None));
     views.send_replace(Arc::new(view_of(&[], peers.into())));
+
     let is_found = |name: &str| {
         let mut found = common_server::diagnosis::current().into_iter();
         found.any(|it| it.subject.ends_with(name) && it.seen.contains("own load"))

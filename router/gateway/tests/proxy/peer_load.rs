@@ -85,7 +85,7 @@ async fn a_cluster_is_full_by_its_own_limits() {
 }
 
 #[tokio::test]
-async fn a_tenant_at_its_limit_makes_a_cluster_dear_but_not_full() {
+async fn tenant_at_its_limit_raises_a_clusters_cost_without_saturating_it() {
     let engine = TestEngine::start("", |asked| loaded(asked, 0, 1)).await;
     let mut picker = PickerSettings::default();
     picker.flow_control.enabled = true;
@@ -103,7 +103,7 @@ async fn a_tenant_at_its_limit_makes_a_cluster_dear_but_not_full() {
 }
 
 #[tokio::test]
-async fn held_newcomers_make_only_their_model_full_and_leave_capacity_for_later_turns() {
+async fn held_new_conversations_saturate_only_their_model_and_spare_later_turns() {
     let first = TestEngine::start("q", endless).await;
     let second = TestEngine::start("other", endless).await;
     let site = Site::start().await;
@@ -142,7 +142,7 @@ async fn a_busy_cluster_without_metrics_is_not_taken_for_idle() {
 }
 
 #[tokio::test]
-async fn a_request_leaves_for_its_objective_and_is_refused_if_the_peer_is_late_too() {
+async fn ttft_objective_sends_a_request_to_a_peer_and_refuses_it_if_both_are_late() {
     let near = TestEngine::start("", |asked| loaded(asked, 9_000, 1)).await;
     let far = TestEngine::start("", |asked| loaded(asked, 0, 1)).await;
 

@@ -76,7 +76,7 @@ pub(crate) async fn mock_peer(mut asked: Asked, waiting: u32) {
 }
 
 #[tokio::test]
-async fn a_request_crosses_for_a_model_and_crosses_once_at_most() {
+async fn request_goes_to_the_peer_with_its_model_over_at_most_one_hop() {
     let (near, middle, far) = (
         TestEngine::start("near", good).await,
         TestEngine::start("middle", good).await,
@@ -87,11 +87,13 @@ async fn a_request_crosses_for_a_model_and_crosses_once_at_most() {
     let second = cluster(Some("eu"), &[middle.address], peers, Keys::default()).await;
     let peers = vec![peer("second", second.address, None, None)];
     let first = cluster(None, &[near.address], peers, Keys::default()).await;
+
     let models = first.ask("GET /v1/models", "", "").await;
     assert!(
         models.contains("middle") && !models.contains("far"),
         "{models}"
     );
+
     let answer = first.ask(CHAT, "", r#"{"model":"middle"}"#).await;
     assert!(answer.contains("x-kvatlas-cluster: eu") && answer.ends_with("good"));
     assert!(
@@ -99,10 +101,12 @@ async fn a_request_crosses_for_a_model_and_crosses_once_at_most() {
             .0
             .contains("x-kvatlas-client")
     );
+
     second
         .ask(CHAT, "x-kvatlas-hop: 0\r\n", r#"{"model":"far"}"#)
         .await;
     assert_eq!([near.count(), middle.count(), far.count()], [0, 2, 0]);
+
     second.ask(CHAT, "", r#"{"model":"far"}"#).await;
     assert_eq!(far.count(), 1);
 }
@@ -121,6 +125,7 @@ async fn regions_hold_for_retries_whatever_a_client_sends() {
         let headers = format!("x-api-key: {key}\r\n{more}");
         eu.ask(CHAT, &headers, r#"{"model":"q"}"#).await[9..12].to_owned()
     };
+
     for (key, more, status) in [
         ("held", "", "500"),
         ("held", "x-kvatlas-regions: eu, us\r\n", "500"),
@@ -136,13 +141,16 @@ async fn regions_hold_for_retries_whatever_a_client_sends() {
     ] {
         assert_eq!(ask(key, more).await, status, "{key} {more}");
     }
+
     let malformed = "x-api-key: held\r\nx-kvatlas-regions: eu us\r\n";
     let said = eu.ask(CHAT, malformed, r#"{"model":"q"}"#).await;
     assert_eq!(&said[9..12], "403");
     assert!(said.contains("eu us") && said.contains("commas"), "{said}");
+
     eu.ask("GET /v1/responses/resp_1", "x-api-key: held\r\n", "")
         .await;
     assert_eq!(works.count(), 0);
+
     assert_eq!(ask("free", "").await, "200");
     let before = fails.count();
     assert_eq!(ask("free", "x-kvatlas-regions: us\r\n").await, "200");
@@ -157,16 +165,19 @@ async fn administration_for_all_engines_leaves_peers_out() {
     );
     let peers = vec![peer("other", other.address, None, None)];
     let gateway = cluster(None, &[own.address], peers, Keys::default()).await;
+
     assert!(gateway.engines.select("all", |_| true).is_ok());
     for wanted in ["other", "model=far"] {
         assert!(gateway.engines.select(wanted, |_| true).is_err());
     }
+
     let peers = vec![peer("other", other.address, None, None)];
     let front = cluster(None, &[], peers, Keys::default()).await;
     let answer = front.ask("POST /sleep", "", "").await;
     assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
     let answer = front.ask("GET /kvatlas/keys", "", "").await;
     assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
+
     let alone = cluster(None, &[own.address], Vec::new(), Keys::default()).await;
     let answer = alone.ask("GET /kvatlas/keys", "", "").await;
     assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
@@ -185,6 +196,7 @@ async fn a_request_leaves_a_peer_that_goes_silent_before_its_first_token() {
             false => mock_peer(asked, 0).await,
         }
     }
+
     let (lost, busier) = (
         TestEngine::start("", cut_by_a_request).await,
         TestEngine::start("", |asked| mock_peer(asked, 6)).await,
@@ -192,18 +204,21 @@ async fn a_request_leaves_a_peer_that_goes_silent_before_its_first_token() {
     let peers = [("lost", lost.address), ("busier", busier.address)];
     let peers = peers.map(|(name, at)| peer(name, at, None, None));
     let front = cluster(None, &[], peers.into(), Keys::default()).await;
+
     let answer = front
         .ask(CHAT, "", r#"{"model":"far","stream":true}"#)
         .await;
+
     assert!(answer.contains("waiting 6"), "{answer}");
     assert!(IS_CUT.load(Ordering::Relaxed));
 }
 
 #[tokio::test]
-async fn the_models_of_a_key_hold_at_a_peer() {
+async fn key_model_restrictions_apply_at_a_peer() {
     async fn has_nothing(mut asked: Asked) {
         asked.answer(404, "connection: close\r\n", "").await;
     }
+
     let (allowed, other) = (
         TestEngine::start("q", has_nothing).await,
         TestEngine::start("other", good).await,
@@ -220,6 +235,7 @@ async fn the_models_of_a_key_hold_at_a_peer() {
         file("a models=q\nb\n"),
     );
     let front = cluster(None, &[], peers, keys(&clients)).await;
+
     for (key, is_shown) in [("a", false), ("b", true)] {
         let key = format!("x-api-key: {key}\r\n");
         let answer = front.ask("GET /v1/responses/resp_1", &key, "").await;
@@ -228,7 +244,7 @@ async fn the_models_of_a_key_hold_at_a_peer() {
 }
 
 #[tokio::test]
-async fn a_peer_that_reports_another_region_is_in_neither() {
+async fn peer_with_a_mismatched_region_gets_no_region_limited_requests() {
     let engine = TestEngine::start("q", good).await;
     let us = cluster(Some("us"), &[engine.address], Vec::new(), Keys::default()).await;
     let peers = vec![peer("mislabelled", us.address, Some("eu"), None)];
@@ -253,9 +269,11 @@ async fn a_full_peer_gets_nothing_and_the_other_gets_its_own_key_only() {
         peer("idle", idle.address, None, Some(key.path())),
     ];
     let front = cluster(None, &[], peers, keys(&clients)).await;
+
     for _ in 0..8 {
         let headers = "x-api-key: client\r\nx-kvatlas-client: 1 99\r\n";
         let answer = front.ask(CHAT, headers, r#"{"model":"far"}"#).await;
+
         for part in [
             "waiting 5",
             "Bearer for-the-peer",
@@ -294,6 +312,7 @@ async fn an_object_that_a_peer_stores_is_found_through_any_gateway() {
     async fn has(mut asked: Asked) {
         asked.answer(200, "connection: close\r\n", "stored").await;
     }
+
     let (near, far) = (
         TestEngine::start("q", lacks).await,
         TestEngine::start("q", has).await,
@@ -301,6 +320,7 @@ async fn an_object_that_a_peer_stores_is_found_through_any_gateway() {
     let there = cluster(None, &[far.address], Vec::new(), Keys::default()).await;
     let peers = vec![peer("there", there.address, None, None)];
     let here = cluster(None, &[near.address], peers, Keys::default()).await;
+
     let body = r#"{"model":"q","previous_response_id":"resp_1"}"#;
     assert!(
         here.ask("POST /v1/responses", "", body)
@@ -310,7 +330,7 @@ async fn an_object_that_a_peer_stores_is_found_through_any_gateway() {
 }
 
 #[tokio::test]
-async fn routers_read_the_mean_load_and_only_peers_the_keys() {
+async fn clients_can_read_the_mean_load_and_only_peers_the_cache_keys() {
     async fn loaded(mut asked: Asked, load: &str) {
         let body = match asked.head.starts_with("GET /metrics") {
             true => load,
@@ -320,6 +340,7 @@ async fn routers_read_the_mean_load_and_only_peers_the_keys() {
     }
     const BUSY: &str = "vllm:num_requests_waiting 8\nvllm:num_requests_running 1\n";
     const IDLE: &str = "vllm:num_requests_waiting 0\nvllm:num_requests_running 0\n";
+
     let engines = [
         TestEngine::start("", |asked| loaded(asked, BUSY))
             .await
@@ -334,6 +355,7 @@ async fn routers_read_the_mean_load_and_only_peers_the_keys() {
         let (line, key) = (format!("GET {path}"), format!("x-api-key: {key}\r\n"));
         gateway.ask(&line, &key, "").await
     };
+
     for path in ["/metrics", "/metrics?model=q"] {
         let metrics = get(path, "client").await;
         assert!(
@@ -347,6 +369,7 @@ async fn routers_read_the_mean_load_and_only_peers_the_keys() {
             .contains("vllm:")
     );
     assert!(get("/metrics", "none").await.starts_with("HTTP/1.1 401"));
+
     assert!(
         get("/kvatlas/keys", "client")
             .await

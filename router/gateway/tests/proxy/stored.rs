@@ -49,7 +49,7 @@ async fn turn(gateway: &TestGateway, headers: &str, previous: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_conversations_engine_is_asked_first() {
+async fn stored_response_lookup_asks_the_conversations_engine_first() {
     let (engines, gateway) = pool(6).await;
     let session = "session-id: one\r\n";
     assert!(
@@ -68,7 +68,7 @@ async fn a_conversations_engine_is_asked_first() {
 }
 
 #[tokio::test]
-async fn a_response_is_found_where_its_conversation_was_not_before() {
+async fn stored_response_is_found_beyond_the_conversations_engine() {
     async fn creates(mut asked: Asked) {
         if asked.body.contains("first turn") {
             asked.answer(200, "", r#"{"id":"resp_0"}"#).await;
@@ -92,7 +92,7 @@ async fn a_response_is_found_where_its_conversation_was_not_before() {
 }
 
 #[tokio::test]
-async fn a_miss_is_remembered_but_not_for_another_key() {
+async fn lookup_miss_is_cached_per_api_key() {
     let (engines, gateway) = pool(4).await;
 
     for (headers, expected) in [("", 1), ("", 1), ("authorization: Bearer other\r\n", 2)] {
@@ -105,7 +105,7 @@ async fn a_miss_is_remembered_but_not_for_another_key() {
 }
 
 #[tokio::test]
-async fn an_engines_error_is_no_miss() {
+async fn lookup_error_is_not_cached_as_a_miss() {
     let engine = TestEngine::start("q", |mut asked: Asked| async move {
         asked.answer(503, "connection: close\r\n", "{}").await;
     })
@@ -161,7 +161,7 @@ async fn an_object_is_not_called_missing_while_a_peer_in_its_regions_is_lost() {
 }
 
 #[tokio::test]
-async fn clients_that_leave_do_not_defeat_the_budget_and_others_are_still_served() {
+async fn lookup_budget_holds_despite_cancelling_clients_and_serves_others() {
     let (engines, gateway) = pool(2).await;
     let began = Instant::now();
 

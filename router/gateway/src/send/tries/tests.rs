@@ -121,7 +121,7 @@ fn check(request: RequestFacts, table: &[(&str, &str, &str)]) {
 
 #[test]
 #[rustfmt::skip]
-fn an_engine_that_fails_is_ruled_out() {
+fn retry_excludes_engines_that_have_failed() {
     check(CHAT, &[
         ("a b", "200", "a -> 200"),
         ("a b", "403", "a -> 403"),
@@ -139,21 +139,24 @@ fn an_engine_that_fails_is_ruled_out() {
 
 #[test]
 #[rustfmt::skip]
-fn the_request_limits_its_tries() {
+fn retry_rules_depend_on_the_kind_of_request_and_earlier_tries() {
     check(RequestFacts::default(), &[
         ("a b", "404", "a -> 404"),
         ("a b", "500", "a -> 500"),
         ("a b", "503 200", "a Suspect b -> 200"),
     ]);
+
     check(RequestFacts { names_rank: true, ..CHAT }, &[
         ("a b", "422 200", "a+rank a -> 200"),
         ("a b c", "400 500 500 200", "a+rank a Suspect b Suspect c -> 200"),
         ("a b", "429 422", "a+rank Busy b -> 422"),
     ]);
+
     check(RequestFacts { names_rank: true, is_single_use: true, ..CHAT }, &[
         ("a b", "503", "a Suspect -> 503"),
         ("a b", "unreachable 200", "a Unreachable b -> 200"),
     ]);
+
     check(RequestFacts { reached_elsewhere: 9, ..CHAT }, &[
         ("a b", "cut", "a Suspect -> NoAnswer"),
         ("a<p a<q a b", "helper:500 500", "ap Suspect a Suspect -> 500"),
@@ -162,7 +165,7 @@ fn the_request_limits_its_tries() {
 
 #[test]
 #[rustfmt::skip]
-fn a_cluster_is_tried_once_and_leaves_the_rest_of_the_tries() {
+fn peer_cluster_is_tried_once_and_shares_the_retry_budget() {
     check(CHAT, &[
         ("X Y a", "429/1 200", "X a -> 200"),
         ("X Y", "429/1", "X -> 429/1"),
@@ -178,7 +181,7 @@ fn a_cluster_is_tried_once_and_leaves_the_rest_of_the_tries() {
 
 #[test]
 #[rustfmt::skip]
-fn a_peers_settings_are_no_verdict_on_the_request() {
+fn refusal_by_a_peers_own_limits_is_retried_elsewhere() {
     check(CHAT, &[
         ("X a b c", "413/0 500 500 200", "X a Suspect b Suspect c -> 200"),
         ("X a", "403 200", "X a -> 200"),
@@ -193,8 +196,9 @@ fn a_peers_settings_are_no_verdict_on_the_request() {
 
 #[test]
 #[rustfmt::skip]
-fn the_next_try_changes_the_suspect_parts_of_sglangs_pair() {
+fn sglang_retry_replaces_the_suspect_engines_of_the_pair() {
     const ALL: &str = "a=p a=q b=p b=q";
+
     check(CHAT, &[
         (ALL, "500 200", "ap PathSuspect bq -> 200"),
         (ALL, "both:timeout 200", "ap PathSuspect bq -> 200"),

@@ -5,7 +5,7 @@ use common_engine::Identity;
 use super::*;
 
 #[tokio::test]
-async fn a_pair_whose_transfers_fail_gets_no_more() {
+async fn pair_with_failing_kv_transfers_is_avoided() {
     let mut apart = Apart::start(Vllm, 1, 1).await;
     for _ in 0..2 {
         let (client, mut asked) = apart.handed_over().await;

@@ -107,6 +107,7 @@ async fn cached_tokens_are_those_of_the_engine_that_has_computed_the_prompt() {
 #[tokio::test]
 async fn no_engine_gets_a_request_that_sglang_cannot_split() {
     let apart = Apart::start(Sglang, 1, 1).await;
+
     for (path, request, cause) in [
         (
             "/v1/completions",
@@ -125,6 +126,7 @@ async fn no_engine_gets_a_request_that_sglang_cannot_split() {
             "{answer}"
         );
     }
+
     assert!(apart.prefill.requests.is_empty() && apart.decode.requests.is_empty());
 }
 
