@@ -261,7 +261,7 @@ mod tests {
         "models":{"a":{"ranks":1,"waiting":3.0},"b":{"ranks":1,"waiting":9.0}}}"#;
 
     #[test]
-    fn notes_travel_in_both_forms_and_outside_the_released_arrays() {
+    fn load_notes_round_trip_in_both_forms_and_stay_backward_compatible() {
         let mut long: ClusterLoad = serde_json::from_str(RELEASED).unwrap();
         long.saturated_waiting = Some(1);
         long.models.get_mut("b").unwrap().notes = LoadNotes {
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_gateway_is_judged_by_the_readers_limits() {
+    fn older_gateways_load_is_judged_by_the_readers_limits() {
         let short = r#"{"region":null,"models_hash":1,"all":{"ranks":2,"waiting":6.0},"models":{},
             "short":[[1,3.0,0.0,0.0,0,0],[1,9.0,0.0,0.0,0,0]]}"#;
         let long = serde_json::from_str(RELEASED).unwrap();
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn the_short_form_has_the_same_loads_in_a_quarter_of_the_bytes() {
+    fn short_load_form_round_trips_in_about_a_quarter_of_the_bytes() {
         let model = |ranks| {
             let load = MeanLoad {
                 ranks,
@@ -319,11 +319,14 @@ mod tests {
             models: (0..50).map(model).collect(),
             ..ClusterLoad::default()
         };
+
         let mut short = long.clone();
         short.shorten();
+
         assert_ne!(short.names_hash(), long.names_hash());
         let [whole, sent] = [&long, &short].map(|load| serde_json::to_vec(load).unwrap());
         assert!(sent.len() * 7 < whole.len() * 2, "{}", sent.len());
+
         let mut read: ClusterLoad = serde_json::from_slice(&sent).unwrap();
         read.take_names_of(&long);
         assert_eq!(read, long);

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn engines_that_take_turns_differ_from_one_that_restarts() {
+    fn several_engines_behind_one_address_are_distinguished_from_restarts() {
         for (scrapes, expected) in [
             ([(2, 0), (1, 0)].repeat(3), true),
             ([(0, 90), (0, 7)].repeat(3), true),
@@ -96,6 +96,7 @@ mod tests {
         ] {
             let alternation = after(&scrapes);
             let now = Instant::now();
+
             assert_eq!(
                 alternation.has_several_engines(now),
                 expected,

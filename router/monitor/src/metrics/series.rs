@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn values_may_hold_anything_quoted() {
+    fn label_values_may_contain_braces_commas_and_escaped_quotes() {
         let text = r#"{model_name="a}\",engine=\"7",engine="1", block_size = "16" } 3"#;
         let expected = [
             r#"model_name: a}\",engine=\"7"#,
@@ -70,12 +70,12 @@ mod tests {
     }
 
     #[test]
-    fn without_labels_everything_follows() {
+    fn series_without_labels_yields_only_its_value() {
         assert_eq!(shown(" 3"), (Vec::new(), Some(&b" 3"[..])));
     }
 
     #[test]
-    fn labels_that_never_end_are_no_labels() {
+    fn unterminated_or_unquoted_labels_are_rejected() {
         for text in ["{", "{a=\"}", "{a=\"\\\"}", "{a=b,c=\"1\"}"] {
             assert_eq!(shown(text).1, None, "{text}");
         }

@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn three_steady_samples_begin_a_rest_and_a_request_to_an_idle_engine_ends_it() {
+    async fn scraping_slows_after_three_steady_samples_until_a_request_arrives() {
         let engine = Engine::at(([10, 0, 0, 1], 80).into());
         let known = Arc::new(Mutex::new(InFlight::default()));
         let pace = ScrapePace::new(Arc::clone(&known) as _, &Policy::default());

@@ -116,7 +116,7 @@ async fn only_sglang_gets_the_admin_key_and_after_a_401_the_api_key() {
 }
 
 #[tokio::test]
-async fn a_redirect_of_the_metrics_is_known_as_such() {
+async fn metrics_redirect_is_reported_as_the_scrape_error() {
     let redirect = b"HTTP/1.1 307 x\r\nlocation: /metrics/\r\ncontent-length: 0\r\n\r\n";
     let server = TestEngine::with_metrics(Answer::Raw(redirect.to_vec())).await;
     let (engine, _task) = checked(&server, &[]).await;
@@ -136,7 +136,7 @@ async fn an_unknown_version_equals_every_other() {
 }
 
 #[tokio::test]
-async fn the_configuration_tells_a_connector_that_has_no_metrics() {
+async fn kv_connector_without_metrics_is_read_from_server_info() {
     let path = "/server_info?config_format=json";
     let info = r#"{"vllm_config": {"kv_transfer_config": {"kv_connector": "MoRIIOConnector"}}}"#;
     let server = TestEngine::with_metrics(Answer::Text(vllm(0, 0, 0.0))).await;

@@ -48,7 +48,7 @@ fn sglang(role: TransferRole) -> Identity {
 }
 
 #[test]
-fn every_role_that_differs_is_a_finding() {
+fn role_label_that_differs_from_the_reported_role_is_a_finding() {
     use TransferRole::{Decode, Prefill, Whole};
 
     for (label, listed) in [
@@ -134,7 +134,7 @@ fn an_ignored_rank_is_a_finding_from_the_first_such_request_until_the_upgrade() 
 }
 
 #[test]
-fn engines_that_take_turns_are_a_finding_and_no_endless_restarts() {
+fn several_engines_behind_one_address_are_a_finding_not_endless_restarts() {
     let engines = pool(1, &[], &Identity::default());
     let engine = Arc::clone(&engines.current().engines[0]);
     for start_ms in [2, 1].repeat(20) {

@@ -56,7 +56,7 @@ fn prompt(tokens: u32, is_streamed: bool) -> PromptSize {
 }
 
 #[test]
-fn failures_count_only_beside_an_engine_that_works() {
+fn failures_mark_an_engine_as_failing_only_if_another_serves() {
     let mut engine = Watched::up(Some(0));
     engine.fail(50);
     assert_eq!(engine.after(0), (None, HealthTier::Doubted));
@@ -73,7 +73,7 @@ fn failures_count_only_beside_an_engine_that_works() {
 }
 
 #[test]
-fn old_failures_are_no_verdict_when_the_bad_requests_have_ended() {
+fn failures_during_bad_requests_do_not_count_afterwards() {
     let mut engine = Watched::up(Some(0));
     engine.evidence.has_bad_requests = true;
     engine.fail(5);
@@ -84,7 +84,7 @@ fn old_failures_are_no_verdict_when_the_bad_requests_have_ended() {
 }
 
 #[test]
-fn among_bad_requests_it_takes_more_failures() {
+fn failure_threshold_is_higher_during_bad_requests() {
     let mut engine = Watched::up(Some(0));
     engine.evidence.has_bad_requests = true;
     for failures in 1..=9 {
@@ -95,7 +95,7 @@ fn among_bad_requests_it_takes_more_failures() {
 }
 
 #[test]
-fn a_long_prompt_is_given_its_time_and_a_short_one_is_not() {
+fn stall_detection_depends_on_prompt_length_and_waiting_requests() {
     for (tokens, running, requests, stalls) in [
         (20, Some(0), 1, true),
         (20, Some(4), 3, true),
@@ -111,6 +111,7 @@ fn a_long_prompt_is_given_its_time_and_a_short_one_is_not() {
                 .progress
                 .wait(prompt(tokens, false), engine.now);
         }
+
         assert_eq!(engine.after(9).0, None);
         let expected = stalls.then_some(Cause::NoProgress);
         assert_eq!(
@@ -118,13 +119,14 @@ fn a_long_prompt_is_given_its_time_and_a_short_one_is_not() {
             expected,
             "{tokens} {running:?} {requests}"
         );
+
         engine.health.worked(engine.now);
         assert_eq!(engine.after(0), (None, HealthTier::Healthy));
     }
 }
 
 #[test]
-fn clients_that_give_up_add_up_and_those_that_leave_at_once_do_not() {
+fn waits_of_cancelled_requests_add_up_to_a_stall() {
     for (patience, expected) in [(4, Some(Cause::NoProgress)), (0, None)] {
         let mut engine = Watched::up(Some(0));
         for _ in 0..3 {
@@ -138,7 +140,7 @@ fn clients_that_give_up_add_up_and_those_that_leave_at_once_do_not() {
 }
 
 #[test]
-fn streams_behind_a_reply_that_nothing_shows_are_no_stall() {
+fn streams_behind_an_unstreamed_reply_are_no_stall_without_metrics() {
     let mut engine = Watched::up(None);
     for is_streamed in [false, true, true, true] {
         engine
@@ -150,7 +152,7 @@ fn streams_behind_a_reply_that_nothing_shows_are_no_stall() {
 }
 
 #[test]
-fn an_engine_is_silent_unless_its_tokens_flow() {
+fn unanswered_probe_marks_an_engine_silent_unless_tokens_flow() {
     for (flows, expected) in [(false, Some(Cause::NoAnswer)), (true, None)] {
         let mut engine = Watched::up(None);
         let asked_at = engine.now + Duration::from_secs(1);
@@ -164,7 +166,7 @@ fn an_engine_is_silent_unless_its_tokens_flow() {
 }
 
 #[test]
-fn a_query_that_was_put_off_does_not_put_off_the_verdict() {
+fn delayed_probe_does_not_delay_silence_detection() {
     // Silence never begins before the last answer.
     for (delay, silent_after) in [(0, 3), (1, 2), (9, 1)] {
         let mut engine = Watched::up(Some(0));
@@ -190,7 +192,7 @@ fn a_paused_engine_is_not_tried_and_not_stalled_when_it_resumes() {
 }
 
 #[test]
-fn a_single_request_leaves_a_stalled_engine() {
+fn single_request_times_out_at_a_stalled_engine() {
     let mut engine = Watched::up(Some(0));
     let request = engine.health.progress.wait(prompt(20, true), engine.now);
 
@@ -212,7 +214,7 @@ fn a_single_request_leaves_a_stalled_engine() {
 }
 
 #[test]
-fn media_are_given_time_unless_the_scheduler_has_requests() {
+fn media_requests_get_a_longer_stall_timeout_while_nothing_runs() {
     let video = PromptSize {
         has_media: true,
         ..prompt(20, true)
@@ -228,7 +230,7 @@ fn media_are_given_time_unless_the_scheduler_has_requests() {
 }
 
 #[test]
-fn only_an_engine_that_works_can_be_full() {
+fn engine_counts_as_working_only_shortly_after_progress() {
     for (running, seconds, expected) in [(0, 1, true), (0, 5, false), (8, 5, true), (8, 11, false)]
     {
         let mut engine = Watched::up(Some(running));

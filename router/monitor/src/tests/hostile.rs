@@ -36,18 +36,18 @@ fn raw(text: &str) -> Answer {
 }
 
 #[tokio::test]
-async fn an_endless_body() {
+async fn scrape_rejects_an_endless_body() {
     refuses(Answer::Endless(vec![b'x'; 65_536]), "too_long", quick()).await;
 }
 
 #[tokio::test]
-async fn an_endless_body_of_short_lines() {
+async fn scrape_rejects_an_endless_body_of_short_lines() {
     let line = b"vllm:num_requests_waiting 1\n".repeat(1_000);
     refuses(Answer::Endless(line), "too_long", quick()).await;
 }
 
 #[tokio::test]
-async fn silence() {
+async fn scrape_times_out_on_a_silent_engine() {
     let settings = MonitorSettings {
         timeout: Duration::from_millis(200),
         ..quick()
@@ -57,24 +57,24 @@ async fn silence() {
 }
 
 #[tokio::test]
-async fn an_endless_head() {
+async fn scrape_rejects_endless_headers() {
     let mut head = String::from("HTTP/1.1 200 OK\r\n");
     head.push_str(&"x-filler: 0123456789\r\n".repeat(100_000));
     refuses(raw(&head), "head", quick()).await;
 }
 
 #[tokio::test]
-async fn no_http_at_all() {
+async fn scrape_rejects_a_non_http_response() {
     refuses(raw("\u{0}\u{1}SSH-2.0-OpenSSH\r\n\r\n"), "head", quick()).await;
 }
 
 #[tokio::test]
-async fn a_connection_that_closes_at_once() {
+async fn scrape_fails_on_a_connection_that_closes_at_once() {
     refuses(raw(""), "head", quick()).await;
 }
 
 #[tokio::test]
-async fn a_body_that_breaks_off() {
+async fn scrape_rejects_a_truncated_body() {
     let text = format!(
         "HTTP/1.1 200 OK\r\ncontent-length: 9000\r\n\r\n{}",
         vllm(1, 1, 0.1)
@@ -83,13 +83,13 @@ async fn a_body_that_breaks_off() {
 }
 
 #[tokio::test]
-async fn another_page() {
+async fn scrape_rejects_a_page_without_metrics() {
     let page = "HTTP/1.1 200 OK\r\ncontent-type: text/html\r\n\r\n<html>hello</html>";
     refuses(raw(page), "missing", quick()).await;
 }
 
 #[tokio::test]
-async fn numbers_beyond_reason() {
+async fn scrape_rejects_out_of_range_numbers() {
     let text = vllm(1, 1, 0.1).replace(" 1.0", " 1e400");
     refuses(
         raw(&format!("HTTP/1.1 200 OK\r\n\r\n{text}")),
@@ -100,7 +100,7 @@ async fn numbers_beyond_reason() {
 }
 
 #[tokio::test]
-async fn a_redirect_is_not_followed() {
+async fn scrape_does_not_follow_a_redirect() {
     let elsewhere = TestEngine::with_metrics(Answer::Text(vllm(9, 9, 0.9))).await;
     let redirect = format!(
         "HTTP/1.1 307 Temporary Redirect\r\nlocation: http://{}/metrics\r\ncontent-length: 0\r\n\r\n",
@@ -111,7 +111,7 @@ async fn a_redirect_is_not_followed() {
 }
 
 #[tokio::test]
-async fn nobody_listens() {
+async fn scrape_of_a_closed_port_counts_as_a_connect_failure() {
     let sound = TestEngine::with_metrics(Answer::Text(vllm(1, 2, 0.5))).await;
     // Bound and never listening: nothing else can take the port meanwhile.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -128,7 +128,7 @@ async fn nobody_listens() {
 }
 
 #[tokio::test]
-async fn an_address_with_a_zone_is_refused_in_words() {
+async fn scrape_of_an_ipv6_zone_address_counts_as_an_address_failure() {
     let zoned = std::net::SocketAddrV6::new("fe80::1".parse().unwrap(), 8000, 0, 2).into();
     let pool = Pool::of(&[zoned], quick());
     until("refused", || pool.failures(&zoned) > 0).await;
@@ -137,7 +137,7 @@ async fn an_address_with_a_zone_is_refused_in_words() {
 }
 
 #[tokio::test]
-async fn old_lists_of_adapters_hide_nothing_before_or_after_them() {
+async fn many_stale_lora_series_hide_no_other_metric() {
     let series = |name: &str, time: u32| {
         format!(
             "vllm:lora_requests_info{{max_lora=\"1\",running_lora_adapters=\"{name}\"}} {time}\n"

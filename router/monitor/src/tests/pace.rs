@@ -58,13 +58,13 @@ fn delays_ms(change: impl FnOnce(&mut Situation)) -> [u128; 2] {
 }
 
 #[test]
-fn a_steady_engine_waits_only_in_a_large_pool() {
+fn scrapes_of_a_steady_engine_slow_down_only_in_a_large_pool() {
     assert_eq!(delays_ms(|_| ()), [990, 990]);
     assert_eq!(delays_ms(|it| it.engines = 64), [0, 0]);
 }
 
 #[test]
-fn an_engine_near_saturation_keeps_the_interval() {
+fn scrapes_do_not_slow_down_near_saturation() {
     let full = Load {
         kv_usage: 0.75,
         ..Load::default()
@@ -76,7 +76,7 @@ fn an_engine_near_saturation_keeps_the_interval() {
 }
 
 #[test]
-fn requests_end_the_wait_of_the_reader_alone() {
+fn load_change_ends_the_scrape_delay_only_at_the_scraping_picker() {
     assert_eq!(delays_ms(|it| it.sample.load.running = 13), [0, 990]);
     assert_eq!(delays_ms(|it| it.sample.load.running = 0), [0, 990]);
     assert_eq!(delays_ms(|it| it.known.since_scrape = 3), [0, 990]);

@@ -84,7 +84,7 @@ async fn a_finding_names_the_pair_and_then_the_engine_that_fails_with_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_engine_is_stalled_whose_partner_serves_later_requests() {
+async fn stall_of_a_pair_is_blamed_on_the_engine_whose_partner_still_serves() {
     for is_prefill_stuck in [true, false] {
         let (_engines, [p, q, a, b]) = pool(EngineKind::Sglang);
         let mut wait = wait_at(&p, &a);
@@ -124,7 +124,7 @@ async fn a_pair_is_stuck_only_while_no_queue_explains_the_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_for_other_pickers_does_not_explain_a_wait_for_ever() {
+async fn pair_wait_is_eventually_stuck_despite_progress_for_other_pickers() {
     let (_engines, [p, _, a, _]) = pool(EngineKind::Sglang);
     let wait = wait_at(&p, &a);
 
@@ -218,7 +218,7 @@ async fn a_transfer_is_judged_by_the_answer_or_else_by_the_metrics() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_connector_that_ends_its_engine_is_not_tried_again_by_any_picker() {
+async fn unknown_connector_that_crashes_its_engine_is_not_retried_by_any_picker() {
     let (engines, [p, q, ..]) = pool(EngineKind::Vllm);
     let mut both = vec![Arc::clone(&q), Arc::clone(&p)];
     Engine::keep_one_for_each_trial(&mut both);
@@ -247,7 +247,7 @@ async fn an_unknown_connector_that_ends_its_engine_is_not_tried_again_by_any_pic
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_engine_that_has_answered_or_was_never_reached_has_not_ended_by_its_connector() {
+async fn connector_is_not_blamed_for_a_restart_after_an_answer_or_a_missed_request() {
     for outcome in [Engine::answered_prefill, Engine::missed_prefill] {
         let (engines, [p, q, ..]) = pool(EngineKind::Vllm);
         p.asked_for_prefill();

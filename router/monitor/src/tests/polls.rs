@@ -74,7 +74,7 @@ pub(super) fn quick() -> MonitorSettings {
 }
 
 #[tokio::test]
-async fn loads_are_followed_over_kept_connections() {
+async fn scrapes_follow_the_load_over_reused_connections() {
     let engine = TestEngine::with_metrics(Answer::Text(vllm(3, 17, 0.25))).await;
     let pool = Pool::of(&[engine.address], quick());
     until("a load", || pool.load(&engine.address).is_some()).await;
@@ -92,7 +92,7 @@ async fn loads_are_followed_over_kept_connections() {
 }
 
 #[tokio::test]
-async fn engines_get_the_key_of_a_file_that_changes() {
+async fn scrapes_use_the_current_key_of_a_rotated_file() {
     let engine = TestEngine::with_metrics(Answer::Text(vllm(0, 0, 0.0))).await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "first\n").unwrap();
@@ -108,7 +108,9 @@ async fn engines_get_the_key_of_a_file_that_changes() {
         let header = format!("authorization: Bearer {key}");
         engine.last_scrape().lines().any(|line| line == header)
     };
+
     until("the key", || has("first")).await;
+
     std::fs::write(file.path(), "second\n").unwrap();
     until("the new key", || has("second")).await;
 }
@@ -146,7 +148,7 @@ async fn an_endpoint_that_stays_keeps_its_sample_when_the_pool_changes() {
 }
 
 #[tokio::test]
-async fn an_engine_that_is_away_is_counted_and_comes_back() {
+async fn scrape_failures_keep_the_last_sample_and_reset_on_recovery() {
     let engine = TestEngine::with_metrics(Answer::Text(vllm(7, 0, 0.0))).await;
     let pool = Pool::of(&[engine.address], quick());
     let address = engine.address;
@@ -166,7 +168,7 @@ async fn an_engine_that_is_away_is_counted_and_comes_back() {
 }
 
 #[tokio::test]
-async fn a_sample_that_is_too_old_is_none() {
+async fn stale_sample_gives_no_load() {
     let engine = TestEngine::with_metrics(Answer::Text(vllm(7, 0, 0.0))).await;
     let settings = MonitorSettings {
         timeout: Duration::from_millis(50),
@@ -198,7 +200,7 @@ async fn engines_that_hang_do_not_hold_up_the_others() {
 }
 
 #[tokio::test]
-async fn the_end_ends_every_poll() {
+async fn dropping_the_monitor_closes_its_scrapes() {
     let engine = TestEngine::with_metrics(Answer::Silence).await;
     let pool = Pool::of(&[engine.address], quick());
     until("asked", || engine.scrapes() == 1).await;
@@ -208,7 +210,7 @@ async fn the_end_ends_every_poll() {
 }
 
 #[tokio::test]
-async fn polling_goes_on_when_nobody_keeps_the_pool() {
+async fn polling_continues_after_the_pool_sender_is_dropped() {
     let engine = TestEngine::with_metrics(Answer::Text(vllm(0, 0, 0.0))).await;
     let Pool { view, running, .. } = Pool::of(&[engine.address], quick());
     drop(view);
@@ -222,6 +224,7 @@ async fn settings_that_cannot_work_are_refused() {
     let refused = |settings| Engines::new(settings, pool.clone()).err().unwrap();
     let usual = MonitorSettings::default();
     assert_eq!(usual.validate(), Ok(()));
+
     let interval = Duration::ZERO;
     assert_eq!(
         refused(MonitorSettings {
@@ -230,6 +233,7 @@ async fn settings_that_cannot_work_are_refused() {
         }),
         ScrapeMistake::Interval(interval)
     );
+
     let stale_after = Duration::from_millis(1_200);
     let mistake = refused(MonitorSettings {
         stale_after,
@@ -243,7 +247,7 @@ async fn settings_that_cannot_work_are_refused() {
 }
 
 #[tokio::test]
-async fn an_engine_says_what_it_is_and_when_it_takes_no_work() {
+async fn engine_description_and_state_follow_pause_failure_restart_and_removal() {
     let started = |at: u32| {
         Answer::Text(format!(
             "process_start_time_seconds {at}\n{}",
@@ -259,21 +263,25 @@ async fn an_engine_says_what_it_is_and_when_it_takes_no_work() {
         r#"{"0": {"endpoint": "tcp://*:5557"}}"#,
     );
     engine.route("/is_paused", 200, r#"{"is_paused": true}"#);
+
     let pool = Pool::of(&[engine.address], quick());
     pool.engines.asked().await;
     let (record, described) = (
         pool.engine(&engine.address).unwrap(),
         pool.engines.descriptions(),
     );
+
     let first = Arc::clone(&described.borrow()[0]);
     assert_eq!(
         (first.revision.kind, first.revision.version.as_deref()),
         (EngineKind::Vllm, Some("0.32.0"))
     );
     assert_eq!(first.event_sources.as_ref().unwrap()[0].port, 5557);
+
     until("paused", || record.cause() == Some(Cause::Paused)).await;
     engine.route("/is_paused", 200, r#"{"is_paused": false}"#);
     until("up", || record.cause().is_none()).await;
+
     engine.route("/health", 503, "");
     until("unhealthy", || record.cause() == Some(Cause::Unhealthy)).await;
 
@@ -289,6 +297,7 @@ async fn an_engine_says_what_it_is_and_when_it_takes_no_work() {
         (now.run, now.event_sources.as_ref().unwrap()[0].port) == (first.run + 1, 6000)
     })
     .await;
+
     assert_eq!(pool.engines.away("q"), None);
     pool.becomes(&[]);
     pool.engines.current();
@@ -319,7 +328,7 @@ pub(super) fn unasked(addresses: &[SocketAddr]) -> (watch::Sender<Arc<PoolView>>
 }
 
 #[tokio::test]
-async fn an_idle_engine_of_a_large_pool_rests_until_it_works_or_ends() {
+async fn idle_engine_of_a_large_pool_is_scraped_less_until_it_works_or_dies() {
     let server = TestEngine::with_metrics(Answer::Text(String::new())).await;
     let others = (0..64).map(|n| SocketAddr::from(([10, 0, 0, n], 80)));
     let addresses = Vec::from_iter([server.address].into_iter().chain(others));

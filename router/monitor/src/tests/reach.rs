@@ -25,7 +25,7 @@ fn picker(addresses: &[std::net::SocketAddr]) -> Engines {
 }
 
 #[tokio::test]
-async fn a_picker_without_a_recent_answer_asks_one_engine_after_the_other() {
+async fn reachability_check_probes_one_engine_at_a_time() {
     let began = Instant::now();
     let servers = join_all((0..3).map(|_| TestEngine::with_metrics(Answer::Silence))).await;
     let addresses: Vec<_> = servers.iter().map(|server| server.address).collect();
@@ -46,7 +46,7 @@ async fn a_picker_without_a_recent_answer_asks_one_engine_after_the_other() {
 }
 
 #[tokio::test]
-async fn one_failure_makes_a_picker_ask_all_engines() {
+async fn reachability_check_probes_all_engines_after_one_failure() {
     let mut listeners = Vec::new();
     for _ in 0..3 {
         listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());

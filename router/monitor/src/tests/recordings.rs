@@ -23,7 +23,7 @@ fn generating_sglang() -> [String; 2] {
 }
 
 #[test]
-fn an_sglang_that_decodes_shows_work_behind_a_larger_series() {
+fn sglang_decode_progress_is_detected_beside_a_larger_series() {
     let [before, after] = generating_sglang().map(|page| read(&page));
     assert_eq!(after.work - before.work, 3.0);
     assert!(after.shows_work_since(&before) && !after.shows_work_since(&after));
@@ -56,7 +56,7 @@ fn nixl_shows_before_its_first_transfer_and_in_a_shared_sample() {
 }
 
 #[test]
-fn both_kinds_report_their_prefill_times() {
+fn prefill_times_are_read_from_vllm_and_sglang() {
     let [sglang, _] = generating_sglang();
     let vllm = recorded("vllm/metrics/v0.32.0-offloading.txt");
 

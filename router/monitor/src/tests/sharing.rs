@@ -79,7 +79,7 @@ fn addresses(count: u8) -> Vec<SocketAddr> {
 }
 
 #[tokio::test]
-async fn after_one_exchange_each_engine_has_one_reader_and_all_know_its_load() {
+async fn sample_exchange_assigns_one_scraper_per_engine_and_shares_its_load() {
     let addresses = addresses(100);
     let mut pickers: Vec<_> = (0..5).map(|n| Picker::new(n, "", &addresses)).collect();
     assert!(pickers.iter().all(|picker| picker.read(1) == 100));
@@ -95,7 +95,7 @@ async fn after_one_exchange_each_engine_has_one_reader_and_all_know_its_load() {
 }
 
 #[tokio::test]
-async fn a_reading_does_not_make_an_engine_reachable() {
+async fn shared_sample_does_not_make_an_engine_reachable() {
     let mut pickers = [0, 1].map(|n| Picker::new(n, "", &addresses(1)));
     pickers[1]
         .first()
@@ -107,7 +107,7 @@ async fn a_reading_does_not_make_an_engine_reachable() {
 }
 
 #[tokio::test]
-async fn a_reading_that_lacks_ranks_is_not_taken() {
+async fn shared_sample_that_lacks_ranks_is_ignored() {
     for (ranks, is_taken) in [(0..2, false), (0..4, true)] {
         let mut pickers = [0, 1].map(|n| Picker::new(n, "", &addresses(1)));
         pickers[1].first().identified(Identity {
@@ -125,7 +125,7 @@ async fn a_reading_that_lacks_ranks_is_not_taken() {
 }
 
 #[tokio::test]
-async fn a_reading_of_sleep_only_makes_a_picker_look_itself() {
+async fn shared_sample_of_a_sleeping_engine_triggers_a_local_scrape() {
     let mut pickers = [0, 1].map(|n| Picker::new(n, "", &addresses(1)));
     assert!(pickers.iter().all(|picker| picker.read(1) == 1));
     exchange(&mut pickers);
@@ -149,7 +149,7 @@ async fn loopback_addresses_of_other_hosts_are_other_engines() {
 }
 
 #[tokio::test]
-async fn checks_are_left_to_the_reader_while_it_finds_the_same() {
+async fn health_checks_are_left_to_the_scraping_picker_while_results_agree() {
     let mut pickers = [0, 1].map(|n| Picker::new(n, "", &addresses(1)));
     let round = |pickers: &mut [Picker; 2]| {
         for picker in pickers.iter() {
@@ -162,15 +162,17 @@ async fn checks_are_left_to_the_reader_while_it_finds_the_same() {
             picker.first().is_checked_elsewhere(Instant::now())
         })
     };
+
     let is_spared = round(&mut pickers);
     assert_ne!(is_spared[0], is_spared[1]);
+
     let reader = pickers[usize::from(is_spared[0])].first();
     reader.observe(|health, _| health.is_paused = true);
     assert_eq!(round(&mut pickers), [false; 2]);
 }
 
 #[tokio::test]
-async fn a_picker_reads_by_itself_when_readings_end() {
+async fn picker_resumes_scraping_when_shared_samples_stop() {
     let engine = TestEngine::with_metrics(Answer::Text(vllm(1, 0, 0.0))).await;
     let pools = [(); 2].map(|()| Pool::of(&[engine.address], quick()));
     let keys = |n: u64| EngineKeys::new(Arc::clone(&pools[n as usize].engines), String::new());
@@ -180,12 +182,14 @@ async fn a_picker_reads_by_itself_when_readings_end() {
         let roster = pool.engines.current();
         roster.engines[0].uncovered().now_or_never().is_none()
     };
+
     until("one reader", || {
         other.incoming(0, &one.outgoing(), Instant::now());
         one.incoming(1, &other.outgoing(), Instant::now());
         pools.iter().any(is_covered)
     })
     .await;
+
     engine.set_metrics(Answer::Text(vllm(7, 0, 0.0)));
     let knows = |pool: &Pool| {
         pool.load(&engine.address)
@@ -195,7 +199,7 @@ async fn a_picker_reads_by_itself_when_readings_end() {
 }
 
 #[test]
-fn another_encoding_needs_another_format() {
+fn shared_sample_size_is_pinned_to_its_format_version() {
     let mut sample = EngineLoad::of(Load::default());
     sample.ranks.push((1, sample.load));
     let bytes = postcard::to_stdvec(&sample).unwrap().len();

@@ -38,7 +38,7 @@ fn with(metric: &str, line: &[u8]) -> Result<EngineLoad, ScrapeError> {
 }
 
 #[test]
-fn vllm_as_it_is_today() {
+fn vllm_load_metrics_are_read() {
     let engine = read(vllm(3, 17, 0.25)).unwrap();
     assert_eq!(figures(&engine), (3, 17, 0.25, Some(0)));
     assert_eq!(
@@ -79,7 +79,7 @@ fn the_start_of_the_process_is_read() {
 }
 
 #[test]
-fn the_time_between_tokens_is_read_where_it_is_said() {
+fn inter_token_latency_and_reply_length_are_read() {
     let histogram = "vllm:inter_token_latency_seconds_bucket{engine=\"0\",le=\"0.01\"} 7.0\n\
                      vllm:inter_token_latency_seconds_count{engine=\"0\"} 40.0\n\
                      vllm:inter_token_latency_seconds_sum{engine=\"0\"} 0.5\n";
@@ -87,11 +87,13 @@ fn the_time_between_tokens_is_read_where_it_is_said() {
         let replies = format!("vllm:e2e_request_latency_seconds_count {replies}.0\n");
         read(format!("{}{histogram}{replies}", vllm(0, 4, 0.0))).unwrap()
     };
+
     let few = reading(15);
     assert_eq!(
         (few.counters.output_tokens, few.counters.output_seconds),
         (40.0, 0.5)
     );
+
     let reply_tokens = [few, reading(16)].map(|engine| engine.load.reply_tokens);
     assert_eq!(reply_tokens, [0.0, 3.0]);
 }
@@ -106,7 +108,7 @@ fn the_older_name_of_kv_usage_counts_where_the_newer_is_missing() {
 }
 
 #[test]
-fn sglang_by_its_own_names_and_priorities_not_twice() {
+fn sglang_load_metrics_are_read_without_counting_priorities_twice() {
     let text = "sglang:num_running_reqs{tp_rank=\"0\"} 9.0\r\n\
                 sglang:num_queue_reqs{tp_rank=\"0\",priority=\"\"} 5.0\r\n\
                 sglang:num_queue_reqs{tp_rank=\"0\",priority=\"1\"} 2.0\r\n\
@@ -117,7 +119,7 @@ fn sglang_by_its_own_names_and_priorities_not_twice() {
 }
 
 #[test]
-fn requests_that_wait_for_a_transfer_wait_at_their_rank() {
+fn sglang_transfer_queues_count_as_waiting_at_their_rank() {
     let mut text = String::new();
     for (name, rank, value) in [
         ("running", 0, 0),
@@ -129,7 +131,9 @@ fn requests_that_wait_for_a_transfer_wait_at_their_rank() {
     ] {
         text += &format!("sglang:num_{name}_reqs{{tp_rank=\"0\",dp_rank=\"{rank}\"}} {value}\n");
     }
+
     let engine = read(text).unwrap();
+
     let by_rank = Vec::from_iter(engine.ranks.iter().map(|(_, load)| load.waiting));
     assert_eq!((engine.load.waiting, by_rank), (15, vec![8, 7]));
 }
@@ -152,7 +156,7 @@ fn ranks_are_added_up_and_their_caches_averaged() {
 }
 
 #[test]
-fn the_cards_of_one_rank_count_once() {
+fn tensor_parallel_gpus_of_one_rank_count_once() {
     let mut text = String::new();
     for (dp, tp) in [(0, 0), (0, 1), (1, 2), (1, 3)] {
         for name in ["num_running_reqs", "num_queue_reqs"] {
@@ -166,7 +170,7 @@ fn the_cards_of_one_rank_count_once() {
 }
 
 #[test]
-fn other_engines_by_their_own_names() {
+fn llama_cpp_and_tensorrt_llm_load_metrics_are_read() {
     for text in [
         "llamacpp:requests_processing 4\nllamacpp:requests_deferred 30\n",
         "trtllm_num_requests_running 4\ntrtllm_num_requests_waiting 30\n",
@@ -176,7 +180,7 @@ fn other_engines_by_their_own_names() {
 }
 
 #[test]
-fn an_engine_sleeps_if_it_is_not_awake() {
+fn sleep_state_is_read_from_the_awake_gauge() {
     for (awake, sleeps) in [(1, false), (0, true)] {
         let state =
             |name, value| format!("vllm:engine_sleep_state{{sleep_state=\"{name}\"}} {value}\n");
@@ -186,7 +190,7 @@ fn an_engine_sleeps_if_it_is_not_awake() {
 }
 
 #[test]
-fn queues_count_where_the_cache_has_no_figure() {
+fn queue_metrics_are_read_without_kv_usage() {
     let reading = with("vllm:kv_cache_usage_perc", b"").unwrap();
     assert_eq!(figures(&reading), (3, 4, 0.0, None));
 }
@@ -205,13 +209,14 @@ fn an_sglang_without_queues_is_idle_until_it_has_served() {
 }
 
 #[test]
-fn what_is_missing_is_named() {
+fn scrape_error_names_the_missing_metric() {
     for metric in ["vllm:num_requests_waiting", "vllm:num_requests_running"] {
         let Err(ScrapeError::Missing { metric: named }) = with(metric, b"") else {
             panic!("{metric} is not missed");
         };
         assert_eq!(named, metric);
     }
+
     for text in [
         "",
         "<html>Grafana</html>",
@@ -246,11 +251,13 @@ fn values_that_are_no_numbers_in_range_are_refused() {
             "{value}: {outcome:?}"
         );
     }
+
     let invalid = [metric.as_bytes(), b" \xff\xfe3"].concat();
     assert!(matches!(
         with(metric, &invalid),
         Err(ScrapeError::Value { .. })
     ));
+
     let usage = "vllm:kv_cache_usage_perc";
     let outcome = with(usage, format!("{usage} 57.0").as_bytes());
     assert!(
@@ -260,7 +267,7 @@ fn values_that_are_no_numbers_in_range_are_refused() {
 }
 
 #[test]
-fn values_at_the_edge_are_taken_for_the_edge() {
+fn huge_counts_and_kv_usage_just_over_one_are_clamped() {
     let metric = "vllm:num_requests_waiting";
     let many = with(metric, format!("{metric} 1e300").as_bytes()).unwrap();
     assert_eq!(many.load.waiting, u32::MAX);
@@ -285,10 +292,12 @@ fn the_size_of_the_cache_is_read_for_the_engine_and_for_each_rank() {
         let size = format!("cache_config_info{{block_size=\"16\",{labels}}} 1.0");
         sizes("vllm:", queues, "engine", &size)
     };
+
     assert_eq!(vllm(r#"num_gpu_blocks="128""#), (2_048, 1_024));
     assert_eq!(vllm(r#"num_gpu_blocks="None""#), (0, 0));
     let hybrid = r#"kv_cache_size_tokens="700",num_gpu_blocks="128""#;
     assert_eq!(vllm(hybrid), (1_400, 700));
+
     let queues = ["num_queue_reqs", "num_running_reqs"];
     let sglang = sizes(
         "sglang:",
@@ -314,6 +323,7 @@ fn the_adapters_that_ran_last_are_on_the_gpu() {
         let sent = SentRequests::default();
         [b"a", b"b", b"c"].map(|name| sent.adapter(AdapterId::of(name), &adapters))
     };
+
     assert_eq!(states(&[]), [Absent; 3]);
     let idle = [("c", 30), ("", 40), ("a,c", 10), ("b", 20)];
     assert_eq!(states(&idle), [Absent, Ready, Ready]);
@@ -321,7 +331,7 @@ fn the_adapters_that_ran_last_are_on_the_gpu() {
 }
 
 #[test]
-fn what_was_served_is_summed_over_ranks() {
+fn served_token_counters_are_summed_over_ranks() {
     let served = |lines: &str| with("", lines.as_bytes()).unwrap().served.unwrap();
     let before = served("vllm:prefix_cache_hits_total 16\nvllm:prompt_tokens_total NaN");
     let after = served(

@@ -141,7 +141,7 @@ async fn spare_engines_that_sleep_delay_no_request_and_are_not_polled_for_it() {
 }
 
 #[tokio::test]
-async fn requests_and_batches_cause_at_most_five_rounds_a_second() {
+async fn wake_up_polling_is_limited_to_five_rounds_a_second() {
     let (engines, pool) = sleeping_pool(Signal::VllmGauge, 2).await;
     let began = Instant::now();
     let before = engines[0].scrapes();

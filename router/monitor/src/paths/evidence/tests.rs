@@ -63,6 +63,7 @@ fn blame_goes_to_the_pair_until_an_engine_fails_with_other_partners() {
         ("pa! qb! pb! pa! qb! pb!", ""),
     ] {
         let evidence = play(outcomes, Instant::now());
+
         assert_eq!(avoided(&evidence), expected, "{outcomes}");
     }
 }
@@ -118,7 +119,7 @@ fn kinds_of_transfer_and_models_of_a_peer_are_judged_apart() {
 }
 
 #[test]
-fn a_verdict_ends_with_an_engine_and_with_time() {
+fn path_verdict_ends_when_its_engine_leaves_or_it_expires() {
     let now = Instant::now();
     let mut evidence = play("pa- pb- qc- qc-", now);
     assert_eq!(avoided(&evidence), "p qc");
