@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn both_kinds_come_out_as_they_went_in_and_within_the_bound() {
+    fn gzip_and_zstd_round_trip_within_the_size_limit() {
         let text = "Never delete a file. ".repeat(10_000).into_bytes();
         for body in [gzip(&text), zstd::encode_all(&text[..], 3).unwrap()] {
             for piece in [1, 7, usize::MAX] {
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_beyond_the_standards_is_refused() {
+    fn zstd_window_over_the_limit_is_refused() {
         let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
         encoder.window_log(27).unwrap();
         encoder.write_all(&[b'x'; 1 << 20]).unwrap();

@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_has_the_status_of_the_table() {
+    fn refusal_kinds_map_to_their_http_statuses() {
         let statuses = RefusedKind::ALL.map(RefusedKind::status);
         let expected = [
             400, 413, 429, 503, 503, 503, 500, 431, 503, 401, 403, 404, 502, 504, 412, 204, 508,
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn the_body_is_an_openai_error() {
+    fn refusal_body_is_an_openai_error() {
         let sent = immediate(RefusedKind::NoEndpoint);
         let body: Value = serde_json::from_slice(&sent.body).unwrap();
         assert_eq!(body["error"]["message"], "say \"why\"");
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn anthropics_clients_find_the_message_too() {
+    fn refusal_on_the_messages_api_is_an_anthropic_error() {
         let refused = Refused::new(RefusedKind::UnknownModel, "no engine has it");
         let sent = Immediate::new(&refused, "/v1/messages/count_tokens");
         let body: Value = serde_json::from_slice(&sent.body).unwrap();
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_come_back_in_a_second_where_that_may_help() {
+    fn retryable_refusals_have_retry_after() {
         let header = ("retry-after", "1".to_owned());
         let mut kinds = RefusedKind::ALL.to_vec();
         kinds.retain(|kind| immediate(*kind).headers.contains(&header));

@@ -354,6 +354,7 @@ mod tests {
     #[test]
     fn the_prefill_engine_generates_one_token_on_every_route() {
         let asks = json!({"do_remote_decode": true, "do_remote_prefill": false});
+
         for (path, body, mut expected) in [
             (
                 "/v1/chat/completions",
@@ -377,6 +378,7 @@ mod tests {
             ),
         ] {
             (expected[PARAMS], expected["stream"]) = (asks.clone(), false.into());
+
             let sent: Value =
                 serde_json::from_slice(&bodies(path, body).prefill(None, None)).unwrap();
             assert_eq!(sent, expected, "{path}");
@@ -396,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn sglang_is_refused_what_its_two_engines_cannot_answer() {
+    fn disaggregated_sglang_refuses_unsupported_parameters() {
         for (path, body, is_refused) in [
             ("/v1/completions", r#"{"n":1,"prompt":["a","b"]}"#, false),
             ("/v1/chat/completions", r#"{"n":"2"}"#, true),

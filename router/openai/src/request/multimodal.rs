@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pictures_are_told_from_text() {
+    fn media_data_is_distinguished_from_text() {
         let base64 = "iVBORw0K".repeat(MEDIA_BYTES / 8);
         let prose = "Never delete a file. ".repeat(MEDIA_BYTES / 8);
         for (text, expected) in [
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_stands_in_for_each_medium() {
+    fn media_data_is_replaced_by_its_hash() {
         let picture = "A".repeat(10_000);
         let body = format!(r#"{{"a":"{picture}","b":"{picture}"}}"#);
         let second = 6 + 10_000 + 7;

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_suffix_decides() {
+    fn api_is_detected_by_the_normalized_path_suffix() {
         for (path, expected) in [
             ("/v1/chat/completions", ApiPath::Chat),
             ("/team-a/v1/chat/completions", ApiPath::Chat),

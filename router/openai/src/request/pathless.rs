@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn the_members_tell_the_api() {
+    fn api_is_detected_from_body_fields_without_a_path() {
         for (body, expected) in [
             (r#"{"messages":[{}],"max_tokens":1}"#, ApiPath::Chat),
             (
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn anthropics_header_tells_its_messages_from_a_chat() {
+    fn anthropic_version_header_selects_the_messages_api() {
         let headers = Headers::new([("Anthropic-Version".to_owned(), "2023-06-01")]);
         let body = r#"{"messages":[{}],"max_tokens":1}"#;
         assert_eq!(api_of(body, &headers), ApiPath::Messages);

@@ -197,6 +197,7 @@ mod tests {
     #[test]
     fn a_connecting_field_is_found_in_every_spelling_and_place() {
         let found = |body: &str| Steering::of(body.as_bytes()).unwrap().connecting;
+
         for body in [
             r#"{"kv_transfer_params":{"remote_host":"a"}}"#,
             r#" {"x":NaN, "y":"\ud800", "kv\u005ftransfer_params" : {}}"#,
@@ -205,6 +206,7 @@ mod tests {
         ] {
             assert_eq!(found(body), Some("kv_transfer_params"), "{body}");
         }
+
         for body in [
             r#"{"bootstrap_host":null}"#,
             r#"{"prompt":"say \"bootstrap_host\": 1","stop":["bootstrap_host"]}"#,

@@ -198,6 +198,7 @@ mod tests {
     #[test]
     fn sglangs_failures_have_the_status_of_their_cause() {
         let too_long = "This model's maximum context length is 9 tokens on this server.";
+
         for (api, cause, full, invalid) in [
             ("chat", ": 500", ": 503", ": 400"),
             ("generate", ":500", ":503", ":400"),
@@ -215,6 +216,7 @@ mod tests {
             ),
         ] {
             let stream = recorded("sglang", &format!("v1.0.1-no-bootstrap-{api}.sse"));
+
             for (other, status) in [(cause, 500), (full, 503), (invalid, 400)] {
                 assert_eq!(
                     verdict(&stream.replace(cause, other)),

@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_or_a_response_needs_its_last_event() {
+    fn messages_or_responses_stream_without_its_last_event_is_broken_off() {
         for name in ["message_start", "response.created"] {
             let mut tap = tap_after(&format!("event: {name}\n{TOKEN}"), 9);
             assert_eq!(tap.finish(End::Complete).0, BROKEN_OFF);
@@ -242,6 +242,7 @@ mod tests {
     #[test]
     fn a_chat_needs_a_regular_finish_reason() {
         let failed = |status| End::Failed(ResponseFault::Error(status));
+
         for (reason, rest, expected) in [
             ("\"stop\"", "", End::Complete),
             ("\"stop\"", "data: {\"usa", BROKEN_OFF),
@@ -253,6 +254,7 @@ mod tests {
             let stream =
                 format!("data: {{\"choices\":[{{\"finish_reason\": {reason}}}]}}\n\n{rest}");
             let (end, _) = tap_after(&stream, 7).finish(End::Complete);
+
             assert_eq!(end, expected, "{stream}");
         }
     }

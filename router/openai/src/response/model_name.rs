@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_get_their_own_name_however_the_answer_is_cut() {
+    fn model_name_is_restored_across_any_chunking() {
         let answer = concat!(
             r#"data: {"id":"1","model":"q-next","choices":[{"text":"\"model\":\"q-next\""}]}"#,
             "\n\n",
@@ -114,16 +114,18 @@ mod tests {
             "\n\n",
             r#"data: {"model": "q", "x": "q-next"}"#,
         );
+
         for at in 0..=answer.len() {
             let (first, second) = answer.as_bytes().split_at(at);
             assert_eq!(restored(&[first, second]), expected, "cut at {at}");
         }
+
         let bytes: Vec<&[u8]> = answer.as_bytes().chunks(1).collect();
         assert_eq!(restored(&bytes), expected);
     }
 
     #[test]
-    fn what_ends_early_is_complete() {
+    fn partial_or_longer_model_name_passes_unchanged() {
         assert_eq!(restored(&[br#"{"model":"q-"#]), r#"{"model":"q-"#);
         assert_eq!(
             restored(&[br#"{"model":"q-next2"}"#]),

@@ -142,6 +142,7 @@ mod tests {
     #[test]
     fn only_a_token_is_progress() {
         use super::Progress;
+
         for (piece, expected) in [
             (": ping\n\n", Progress::None),
             (
@@ -215,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_of_many_pieces_is_one_line() {
+    fn sse_line_is_reassembled_from_chunks() {
         let seen = lines(&[b"da", b"ta: 1", b"\r\n\r", b"\nda", b"ta: 2"]);
         assert_eq!(seen, [b"data: 1".to_vec(), b"data: 2".to_vec()]);
     }
@@ -234,7 +235,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn cuts_make_no_difference(
+        fn sse_lines_are_independent_of_chunking(
             words in proptest::collection::vec("[a-c\n\r]{0,6}", 0..20),
             long in prop_oneof![Just(0usize), Just(LINE_BYTES_MAX - 1), Just(LINE_BYTES_MAX + 1)],
         ) {

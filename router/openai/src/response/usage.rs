@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_split_anywhere_is_read() {
+    fn usage_is_read_from_an_event_split_anywhere() {
         let body = format!(
             "data: {{\"choices\":[],\"usage\":null}}\n\ndata: {{\"usage\":{COUNTS}}}\n\ndata: [DONE]\n\n"
         );
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn the_responses_api_is_read() {
+    fn usage_is_read_from_the_responses_api() {
         let body = "event: response.completed\ndata: {\"type\":\"response.completed\",\"response\":{\"usage\":\
             {\"input_tokens\":100,\"output_tokens\":7,\"input_tokens_details\":{\"cached_tokens\":64}}}}\n\n";
         assert_eq!(sse(body), Some(EXPECTED));
@@ -220,7 +220,7 @@ mod tests {
 
     /// As vLLM streams it, and as Anthropic does.
     #[test]
-    fn anthropics_messages_are_read() {
+    fn usage_is_read_from_anthropic_messages() {
         let start = r#"{"input_tokens":30,"cache_read_input_tokens":64,"cache_creation_input_tokens":6,"output_tokens":0}"#;
         let whole = start.replace("\"output_tokens\":0", "\"output_tokens\":7");
         for end in [whole.as_str(), r#"{"output_tokens":7}"#] {
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_usage_is_no_usage() {
+    fn malformed_usage_is_ignored() {
         for value in [
             "1e400",
             "-1",
@@ -249,18 +249,19 @@ mod tests {
         ] {
             assert_eq!(sse(&format!("data: {{\"usage\":{value}}}\n\n")), None);
         }
+
         let deep = format!("data: {{\"usage\":1,\"a\":{}\n\n", "[".repeat(100_000));
         assert_eq!(usage_of("text/event-stream", &deep, 1_000), None);
     }
 
     #[test]
-    fn a_short_json_body_is_read_as_a_whole() {
+    fn usage_is_read_from_the_top_level_of_a_short_json_body() {
         let body = format!(r#"{{"usage":{COUNTS},"kv":{{"usage":{{"prompt_tokens":1}}}}}}"#);
         assert_eq!(usage_of("application/json", &body, 10), Some(EXPECTED));
     }
 
     #[test]
-    fn of_a_long_json_body_the_end_is_read_in_bounded_memory() {
+    fn usage_is_read_from_the_tail_of_a_long_json_body_in_bounded_memory() {
         let generated = r#" \"usage\":{\"prompt_tokens\":5} "#.repeat(20_000);
         let body = format!(r#"{{"text":"{generated}","usage" : {COUNTS},"more":["usage"]}}"#);
         for piece in [100, 70_000, usize::MAX] {
@@ -275,11 +276,12 @@ mod tests {
     }
 
     #[test]
-    fn compressed_answers_are_read() {
+    fn usage_is_read_from_compressed_responses() {
         let body = format!("data: {{\"usage\":{COUNTS}}}\n\n");
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), Default::default());
         std::io::Write::write_all(&mut gzip, body.as_bytes()).unwrap();
         let zstd = zstd::encode_all(body.as_bytes(), 3).unwrap();
+
         for (coding, bytes, expected) in [
             ("gzip", gzip.finish().unwrap(), Some(EXPECTED)),
             ("zstd", zstd.clone(), Some(EXPECTED)),
@@ -290,6 +292,7 @@ mod tests {
                 "content-type" => Some("text/event-stream"),
                 _ => Some(coding),
             });
+
             bytes.chunks(7).for_each(|piece| _ = tap.feed(piece));
             assert_eq!(tap.finish(End::Complete).1, expected, "{coding}");
         }

@@ -7,7 +7,7 @@ fn model(text: &str) -> Result<String, BodyError> {
 }
 
 #[test]
-fn the_model_is_found_wherever_it_stands() {
+fn top_level_model_is_found_at_any_position() {
     for text in [
         r#"{"model":"m"}"#,
         r#" { "messages" : [ {"content":"\"model\":\"x\""} , {} , [] ], "model" : "m" } "#,
@@ -19,7 +19,7 @@ fn the_model_is_found_wherever_it_stands() {
 }
 
 #[test]
-fn a_body_that_fits_no_document_is_read_without_one() {
+fn body_with_a_lone_surrogate_yields_fields_but_no_document() {
     let body = br#"{ "prompt" : { "a" : "\ud800" } , "stream" : true } "#;
     let fields = BodyFields::read(body, true).unwrap();
     assert_eq!(
@@ -31,7 +31,7 @@ fn a_body_that_fits_no_document_is_read_without_one() {
 }
 
 #[test]
-fn a_new_name_changes_no_other_byte() {
+fn model_rewrite_changes_no_other_byte() {
     let body = br#"{ "messages":["\u00e9"],  "model" : "old" ,"x":1.50 }"#;
     let named = BodyFields::read(body, false).unwrap();
     let changed = named.with(body, vec![("model", json!("new \"one\""))]);
@@ -74,7 +74,7 @@ fn several_members_are_set_at_once() {
 }
 
 #[test]
-fn media_are_found_wherever_they_stand() {
+fn media_are_found_in_nested_values_but_not_in_keys() {
     let picture = "iVBORw0K".repeat(1_000);
     let body = format!(r#"{{"a":[{{"{picture}":"{picture}"}},"{picture}"],"model":"m"}}"#);
     let media = BodyFields::read(body.as_bytes(), false).unwrap().media;
@@ -83,7 +83,7 @@ fn media_are_found_wherever_they_stand() {
 }
 
 #[test]
-fn a_cache_marker_is_ignored_with_one_comma() {
+fn cache_control_is_excluded_together_with_one_comma() {
     for (marked, plain) in [
         (r#"{"a": 1, MARK}"#, r#"{"a": 1}"#),
         (r#"{"a":1,MARK,"b":2}"#, r#"{"a":1,"b":2}"#),
@@ -99,7 +99,7 @@ fn a_cache_marker_is_ignored_with_one_comma() {
 }
 
 #[test]
-fn what_is_wrong_with_a_model_is_said() {
+fn invalid_model_field_gives_a_specific_error() {
     for text in [
         r#"{"model":1}"#,
         r#"{"model":["m"]}"#,
@@ -116,7 +116,7 @@ fn what_is_wrong_with_a_model_is_said() {
 }
 
 #[test]
-fn depth_is_bounded_and_costs_no_stack() {
+fn json_depth_is_bounded_without_stack_overflow() {
     let nested = |depth: usize| {
         let (open, close) = ("[".repeat(depth), "]".repeat(depth));
         format!(r#"{{"a":{open}{close},"model":"m"}}"#)
@@ -130,7 +130,7 @@ fn depth_is_bounded_and_costs_no_stack() {
 }
 
 #[test]
-fn numbers_are_bounded() {
+fn json_numbers_beyond_f64_are_refused() {
     let with = |number: &str| model(&format!(r#"{{"n":{number},"model":"m"}}"#));
     assert!(with("1.7976931348623157e308").is_ok());
     assert!(with(&"9".repeat(300)).is_ok());
@@ -143,7 +143,7 @@ fn numbers_are_bounded() {
 }
 
 #[test]
-fn what_is_no_json_says_where() {
+fn invalid_json_error_gives_the_position() {
     for text in [
         "",
         "{",
@@ -165,6 +165,7 @@ fn what_is_no_json_says_where() {
         assert!(matches!(seen, BodyError::NotJson(_)), "{text}: {seen:?}");
         assert!(seen.to_string().contains(" at line "), "{text}: {seen}");
     }
+
     assert_eq!(
         BodyFields::read(b"{\"model\":\"\xff\"}", true).err(),
         Some(BodyError::NotUtf8(10))
@@ -187,6 +188,7 @@ fn random_documents_are_read_as_serde_json_reads_them() {
         "stream": null,
     });
     let base = base.to_string().into_bytes();
+
     let mut agreed = 0;
     for round in 0..50_000 {
         let mut text = base.clone();
@@ -198,8 +200,10 @@ fn random_documents_are_read_as_serde_json_reads_them() {
                 _ => text.insert(at, b"{}[]\",:\\u0e-. \ntfn1"[random(19) as usize]),
             }
         }
+
         let theirs: Option<Value> = serde_json::from_slice(&text).ok();
         let read = BodyFields::read(&text, round % 2 == 0);
+
         let form = matches!(
             read,
             Err(BodyError::NotJson(_) | BodyError::NotUtf8(_) | BodyError::NumberTooLarge(_))
@@ -211,6 +215,7 @@ fn random_documents_are_read_as_serde_json_reads_them() {
         } else if !shown.contains("\\u") {
             assert!(read.is_err(), "{shown}");
         }
+
         if let (Some(theirs), Ok(named)) = (theirs, read) {
             let model = theirs.get("model").and_then(Value::as_str);
             let model = model.filter(|model| !model.is_empty());
@@ -223,5 +228,6 @@ fn random_documents_are_read_as_serde_json_reads_them() {
             agreed += 1;
         }
     }
+
     assert!(agreed > 1000, "{agreed}");
 }
