@@ -163,15 +163,19 @@ async fn a_ticket_that_is_not_reported_expires() {
     let world = World::new(&ENGINES, |settings| settings.serve.streams_max = 2).await;
     let silent = world.pick(tokens(0..2000)).await;
     let kept = world.pick(tokens(5000..7000)).await;
+
     let refused = world.picks.pick(tokens(0..9), WRITER).await.unwrap_err();
     assert_eq!(refused.kind, FailureKind::Busy);
+
     sleep(Duration::from_secs(50)).await;
     assert!(world.send(report(&kept, Event::FirstToken), WRITER));
     sleep(Duration::from_secs(50)).await;
     assert_eq!(world.load(), [(first(&kept), 1)].into());
+
     sleep(Duration::from_secs(11)).await;
     assert_eq!(world.load(), [].into());
     assert!(!world.send(report(&silent, Event::Done), WRITER));
+
     let next = world.pick(tokens(0..2100)).await;
     assert_eq!((first(&next), &*next.reason), (first(&silent), "prefix"));
 }
@@ -185,6 +189,7 @@ async fn a_prompt_follows_the_fallback_that_served_it() {
         ..report(&pick, Event::Done)
     };
     assert!(world.send(done, WRITER));
+
     let bytes: Vec<_> = (0..2100_u32).flat_map(u32::to_le_bytes).collect();
     let longer = v1::PickRequest {
         input: Some(Input::TokenIdsLe(bytes.into())),
@@ -194,14 +199,16 @@ async fn a_prompt_follows_the_fallback_that_served_it() {
         cache_salt: Some("s".to_owned()),
         ..longer.clone()
     };
+
     let next = world.pick(longer).await;
     assert_eq!(first(&next), pick.endpoints[2].address);
     assert!(next.endpoints[0].reusable_tokens > 1500);
+
     assert_eq!(world.pick(salted).await.endpoints[0].reusable_tokens, 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_prompt_that_was_not_sent_is_held_nowhere() {
+async fn cancelled_pick_leaves_no_cached_prefix() {
     let world = World::new(&ENGINES, |_| {}).await;
     let pick = world.pick(tokens(0..2000)).await;
     assert!(world.send(report(&pick, Event::Cancelled), WRITER));
@@ -210,7 +217,7 @@ async fn a_prompt_that_was_not_sent_is_held_nowhere() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_conversation_stays_by_its_id() {
+async fn conversation_id_gives_session_affinity() {
     let world = World::new(&ENGINES, |_| {}).await;
     let mut engines = Vec::new();
     for turn in 0..8 {
@@ -230,6 +237,7 @@ async fn a_conversation_stays_by_its_id() {
 async fn only_a_writers_reports_count_for_an_engines_health() {
     let world = World::new(&ENGINES[..1], |_| {}).await;
     let engine = Arc::clone(&world.engines.current().engines[0]);
+
     for (rights, status, counts) in [
         (READER, 500, false),
         (WRITER, 400, false),
@@ -243,6 +251,7 @@ async fn only_a_writers_reports_count_for_an_engines_health() {
         assert!(world.send(failed, rights));
         assert_eq!(engine.has_trouble(), counts, "{status}");
     }
+
     for rights in [READER, WRITER] {
         let pick = world.pick(tokens(0..9)).await;
         assert!(world.send(report(&pick, Event::Done), rights));
@@ -277,7 +286,7 @@ async fn candidates_come_back_as_they_were_spelled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_names_of_the_index_are_candidates_too() {
+async fn candidates_may_be_named_with_cluster_and_rank() {
     let world = World::new(&ENGINES, |it| it.cluster = Some("east".to_owned())).await;
     for name in ["east/127.0.0.1:2", "east/127.0.0.1:2#1", "127.0.0.1:2#0"] {
         let pick = world.pick(among(&[name, "west/127.0.0.1:3"])).await;
@@ -288,17 +297,20 @@ async fn the_names_of_the_index_are_candidates_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_writers_bring_engines_and_unnamed_ones_leave() {
+async fn only_writers_add_candidate_engines_and_unnamed_ones_expire() {
     let world = World::new(&[], |it| it.endpoints = vec!["candidates".to_owned()]).await;
     let pooled = || world.engines.current().engines.len();
+
     let refused = world.picks.pick(among(&ENGINES), READER).await.unwrap_err();
     assert_eq!(
         (refused.kind, pooled()),
         (FailureKind::FailedPrecondition, 0)
     );
     assert!(refused.message.contains("`write` permission"), "{refused}");
+
     assert_eq!(world.pick(among(&ENGINES)).await.endpoints.len(), 3);
     assert_eq!(pooled(), 4);
+
     for _ in 0..2 {
         sleep(Duration::from_secs(6 * 60)).await;
         let read = world.picks.pick(among(&ENGINES), READER).await;
@@ -309,15 +321,17 @@ async fn only_writers_bring_engines_and_unnamed_ones_leave() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn samples_meet_and_engines_fill_evenly() {
+async fn batch_keeps_samples_of_a_prompt_together_and_balances_engines() {
     // The lengths of a prefix that all prompts share, and of the rest.
     for (shared, own) in [(0, 20), (0, 1000), (2000, 200), (8000, 50)] {
         let world = World::new(&ENGINES, |_| {}).await;
         let prompt = |number: u32| tokens((0..shared).chain((0..own).map(|at| at * 99 + number)));
+
         // The samples of a prompt are not neighbours.
         let picks = world
             .batch((0..256).map(|at| prompt(at % 32)).collect())
             .await;
+
         for (at, pick) in picks.iter().enumerate() {
             assert_eq!(first(pick), first(&picks[at % 32]));
             assert_eq!(
@@ -325,6 +339,7 @@ async fn samples_meet_and_engines_fill_evenly() {
                 (3, at >= 32)
             );
         }
+
         let load: Vec<_> = world.load().into_values().collect();
         assert_eq!(load, [64; 4], "{shared} and {own} tokens");
     }
@@ -366,6 +381,7 @@ async fn an_invalid_request_names_its_field_and_places_nothing() {
         (|it| it.conversation = "c".repeat(513), "conversation"),
         (|it| it.candidates = vec!["c".repeat(513)], "candidates"),
     ];
+
     for (change, field) in changes {
         let mut request = tokens(0..9);
         change(&mut request);
@@ -373,18 +389,21 @@ async fn an_invalid_request_names_its_field_and_places_nothing() {
             requests: vec![tokens(0..9), request],
             candidates: Vec::new(),
         };
+
         let refused = world.picks.pick_batch(batch, WRITER).await.unwrap_err();
         assert_eq!(refused.field.unwrap(), format!("requests[1].{field}"));
     }
+
     assert_eq!(world.load(), [].into());
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_model_is_the_fields_then_the_bodys_then_the_engines() {
+async fn model_comes_from_the_field_then_the_body_then_the_engine() {
     let world = World::new(&ENGINES[..1], |_| {}).await;
     let listed = common_engine::ModelList::read(br#"{"data": [{"id": "listed"}]}"#);
     world.engines.current().engines[0].listed(listed.unwrap());
     let chat = || Input::Chat(r#"{"model": "body", "messages": []}"#.into());
+
     for (model, input, expected) in [
         ("field", chat(), "field"),
         ("", chat(), "body"),
@@ -396,6 +415,7 @@ async fn the_model_is_the_fields_then_the_bodys_then_the_engines() {
             input: Some(input),
             ..Default::default()
         };
+
         assert_eq!(world.pick(request).await.model, expected);
     }
 }
