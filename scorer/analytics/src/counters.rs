@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn the_estimated_requests_get_what_the_known_ones_leave_of_the_counters() {
+    fn estimated_hits_are_corrected_by_engine_counters_minus_known_hits() {
         #[rustfmt::skip]
         let table = [
             ("evictions", (10, 300), (0, 0), (10, 800), Some((300, 500, true))),
@@ -232,6 +232,7 @@ mod tests {
             ("no counters yet", (0, 0), (0, 0), (10, 800), None),
             ("all hits are known", (30, 0), (10, 700), (0, 0), None),
         ];
+
         for (name, counted, known, estimated, expected) in table {
             let found = corrected(sums(counted, known, estimated));
             assert_eq!(found, expected, "{name}");
@@ -239,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn prompts_of_another_length_than_estimated_are_the_same_requests() {
+    fn counter_correction_tolerates_misestimated_prompt_lengths() {
         for counted_prompt in [500, 2000] {
             let mut sums = sums((10, counted_prompt / 4), (0, 0), (10, 800));
             sums.counted.prompt = counted_prompt;

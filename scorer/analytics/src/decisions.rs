@@ -171,27 +171,30 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_are_kept_as_last_reported() {
+    fn latest_decisions_are_kept_as_last_reported() {
         let decisions = Decisions::default();
         decisions.keep(
             (0..CAPACITY as u64 + 2).map(decision).collect(),
             &BTreeMap::new(),
         );
+
         let ended = Decision {
             result: Some(DecisionResult::default()),
             ..decision(3)
         };
         decisions.keep(vec![ended.clone()], &BTreeMap::new());
+
         let all = decisions.latest(&DecisionFilter::default(), usize::MAX);
         assert_eq!(all.len(), CAPACITY);
         assert_eq!(all[0].number, CAPACITY as u64 + 1);
         assert_eq!(all[CAPACITY - 2], ended);
+
         let of_one = decisions.latest(&DecisionFilter::of_request("r1"), 2);
         assert!(of_one.len() == 2 && of_one.iter().all(|found| found.request_id == "r1"));
     }
 
     #[test]
-    fn an_older_decision_is_found_by_its_request_as_last_reported() {
+    fn older_decision_is_found_by_request_id_as_last_reported() {
         let decisions = Decisions::default();
         let long = |result| Decision {
             request_id: "long".to_owned(),
@@ -199,6 +202,7 @@ mod tests {
             ..decision(0)
         };
         let many = CAPACITY as u64;
+
         for (round, result) in [(1, None), (2, Some(DecisionResult::default()))] {
             let reported = long(result);
             decisions.keep(vec![reported.clone()], &BTreeMap::new());
@@ -206,6 +210,7 @@ mod tests {
                 decisions.latest(&DecisionFilter::of_request("long"), 9),
                 std::slice::from_ref(&reported)
             );
+
             decisions.keep(
                 (round * many..(round + 1) * many).map(decision).collect(),
                 &BTreeMap::new(),
@@ -218,14 +223,16 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_counted_over_the_time_that_is_known() {
+    fn request_rate_covers_only_the_time_of_kept_decisions() {
         let decisions = Decisions::default();
         let rate = |now| decisions.requests_per_second(now).into_values().next();
         assert_eq!(rate(0), None);
+
         decisions.keep((0..100).map(decision).collect(), &BTreeMap::new());
         let few = rate(RATE_WINDOW_MS).unwrap();
         assert!((few - 10.0).abs() < 0.001, "{few}");
         assert_eq!(rate(RATE_WINDOW_MS + 100), None);
+
         // One in each millisecond.
         decisions.keep(
             (0..CAPACITY as u64).map(decision).collect(),

@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_is_known_after_the_block_was_computed_again() {
+    fn block_removal_is_remembered_after_recomputation() {
         let seen_blocks = SeenBlocks::default();
         let now = Instant::now();
         let prompt = keys(1, 10);
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_leaves_removals_exact_and_stored_prefixes_nearly_so() {
+    fn write_flood_keeps_removals_exact_and_stored_prefixes_nearly_exact() {
         let seen_blocks = SeenBlocks::default();
         let now = Instant::now();
         seen_blocks.note_removed(&keys(0, RECENT_SLOTS_MAX / 4), now);
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_prefix_is_found_nearly_whole_and_an_unknown_one_never() {
+    fn seen_blocks_find_most_of_an_old_prefix_and_no_unknown_block() {
         // Only the fast writes make the tables grow.
         for (window, slots) in [
             (2 * WINDOW_WANTED, SLOTS_MIN),

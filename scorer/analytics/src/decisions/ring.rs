@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_finds_whole_and_shortened_decisions_that_match_all_its_names() {
+    fn filter_finds_whole_and_shortened_decisions_matching_all_fields() {
         let mut ring = DecisionRing::new(4);
         for number in 0..12 {
             let report = Decision {
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_finds_the_requests_that_were_sent_to_it_and_not_those_that_it_lost() {
+    fn engine_filter_finds_only_requests_sent_to_that_engine() {
         let mut retried = decision(0);
         retried.endpoints[0].address = "first".to_owned();
         retried.endpoints[1].address = "rival".to_owned();
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_stay_whole_and_a_late_end_is_whole_again() {
+    fn only_the_most_recently_reported_decisions_are_unshortened() {
         let mut ring = DecisionRing::new(2);
         let now = Instant::now();
         let running = Decision {
@@ -401,12 +401,13 @@ mod tests {
     }
 
     #[test]
-    fn a_long_request_takes_one_entry() {
+    fn request_outlasting_the_ttl_takes_one_ring_entry() {
         let (mut ring, began) = (DecisionRing::new(0), Instant::now());
         let running = |number| Decision {
             result: None,
             ..decision(number)
         };
+
         ring.insert(running(0), began);
         let later = began + 2 * TTL;
         for report in [
@@ -418,6 +419,7 @@ mod tests {
         ] {
             ring.insert(report, later);
         }
+
         assert_eq!((ring.entries.len(), ring.running.len()), (3, 0));
         assert_eq!(
             ring.shortened_bytes,
@@ -433,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_minutes_at_500_requests_a_second_are_kept() {
+    fn ring_keeps_ten_minutes_at_500_requests_per_second() {
         let (mut ring, began) = (DecisionRing::new(0), Instant::now());
         let mut keep = |number| {
             ring.insert(decision(number), began + Duration::from_millis(2 * number));

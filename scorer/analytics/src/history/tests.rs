@@ -44,7 +44,7 @@ fn served_by(address: &str) -> Decision {
 }
 
 #[test]
-fn a_request_counts_at_the_engines_that_served_it_and_as_a_retry_at_the_first_choice() {
+fn retried_request_counts_at_serving_engines_and_as_retry_at_first_choice() {
     let mut retried = served_by("second");
     retried.endpoints[0].address = "first".to_owned();
     retried.prefill = Some("prefill".to_owned());
@@ -69,7 +69,7 @@ fn a_request_counts_at_the_engines_that_served_it_and_as_a_retry_at_the_first_ch
 }
 
 #[test]
-fn engines_that_have_left_make_room_for_others() {
+fn engine_history_is_bounded_and_forgets_idle_engines() {
     let mut history = History::default();
     for number in 0..=ENGINES_MAX {
         history.count(1, &served_by(&number.to_string()), true);
@@ -82,7 +82,7 @@ fn engines_that_have_left_make_room_for_others() {
 }
 
 #[test]
-fn adapters_and_engines_that_come_and_go_leave_room_for_those_that_stay() {
+fn adapter_and_engine_churn_does_not_displace_long_lived_histories() {
     let mut history = History::default();
     let engines = EngineCount { up: 1, all: 1 };
 
@@ -110,7 +110,7 @@ fn adapters_and_engines_that_come_and_go_leave_room_for_those_that_stay() {
 }
 
 #[test]
-fn requests_are_counted_once_by_how_they_end() {
+fn requests_are_counted_once_by_outcome() {
     let mut history = History::default();
     let mut silent = ended("a", 200, 100);
     silent.result.as_mut().unwrap().cached_tokens = None;
@@ -118,16 +118,19 @@ fn requests_are_counted_once_by_how_they_end() {
         result: None,
         ..silent.clone()
     };
+
     history.count(1, &ended("a", 200, 100), true);
     history.count(2, &begun, true);
     history.count(40, &silent, false);
     for (model, status) in [("a", 503), ("a", 429), ("made up", 404)] {
         history.count(41, &ended(model, status, 0), true);
     }
+
     let counts = |it: Traffic| (it.requests, it.failed, it.rejected);
     assert_eq!(counts(hour(&history, Fleet, 50)), (5, 2, 1));
     assert_eq!(counts(hour(&history, Model("a"), 50)), (4, 2, 0));
     assert!(history.models().eq(["a"]));
+
     let all = hour(&history, Fleet, 50);
     let tokens = (all.prompt_tokens, all.cached_tokens, all.unreported_tokens);
     assert_eq!((tokens, all.saved_seconds), ((2000, 900, 1000), 450.0));
@@ -142,7 +145,7 @@ fn requests_are_counted_once_by_how_they_end() {
 }
 
 #[test]
-fn a_request_without_a_prediction_or_a_report_is_no_miss() {
+fn request_without_predicted_or_reported_hits_is_not_a_cache_miss() {
     let (mut history, mut embedding) = (History::default(), ended("a", 200, 100));
     embedding.mode = "load".to_owned();
     embedding.result.as_mut().unwrap().cached_tokens = None;
@@ -155,7 +158,7 @@ fn a_request_without_a_prediction_or_a_report_is_no_miss() {
 }
 
 #[test]
-fn quantiles_are_within_a_few_percent() {
+fn ttft_quantiles_are_within_four_percent() {
     let mut history = History::default();
     (1..=1000).for_each(|ms| history.count(ms / 10, &ended("a", 200, ms), true));
     let latency = hour(&history, Fleet, 200).first_token;
@@ -181,7 +184,7 @@ fn gain(requests: u64, cached: u64) -> CounterGain {
 }
 
 #[test]
-fn engines_counters_correct_estimated_hits_also_in_the_step_after_their_own() {
+fn engine_counters_correct_estimated_hits_of_the_next_step_too() {
     let mut estimated = served_by("e");
     estimated.result.as_mut().unwrap().cached_tokens = None;
 
@@ -204,7 +207,7 @@ fn engines_counters_correct_estimated_hits_also_in_the_step_after_their_own() {
 }
 
 #[test]
-fn engines_counters_stand_in_until_a_request_is_routed_and_their_history_stays() {
+fn history_uses_engine_counters_until_a_request_is_routed() {
     let mut history = History::default();
     let served = [gain(4, 50)];
     history.add_gains(1, &served, 100.0);

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_described_engine_stays_until_it_leaves_the_pool() {
+    fn described_decode_engine_stays_until_it_leaves_the_pool() {
         let mut engines = DecodeEngines::default();
         let later = Instant::now() + 2 * REPORTED_TTL;
         engines.describe(&[("10.0.0.1:80".to_owned(), true)]);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reported_engine_stays_until_its_reports_stop() {
+    fn reported_decode_engine_expires_when_its_reports_stop() {
         let mut engines = DecodeEngines::default();
         let began = Instant::now();
         engines.report("10.0.0.1:80", began);

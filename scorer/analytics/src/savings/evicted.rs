@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sample_follows_the_engines_that_are_left() {
+    fn eviction_sample_gets_denser_when_capacity_shrinks() {
         let mut evicted = EvictedBlocks::default();
         evicted.resize(0, 10_000 * 1_000);
         assert_eq!(evicted.weight(), 8192);

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invented_names_take_bounded_memory_and_do_not_hide_a_large_tenant() {
+    fn tenant_name_flood_is_bounded_and_does_not_hide_a_large_tenant() {
         let mut requesters = Requesters::default();
         let causes = Causes {
             new: 10,

@@ -109,7 +109,7 @@ fn explained(reports: Vec<Decision>) -> String {
 }
 
 #[test]
-fn every_computed_token_has_its_cause() {
+fn computed_tokens_are_attributed_to_miss_causes() {
     #[rustfmt::skip]
     let table = [
         ("s1 u1", "s1 u1 a1 u2", [2, 0], "512 new"),
@@ -123,6 +123,7 @@ fn every_computed_token_has_its_cause() {
         ("u1 u2 u3", "u4 u5 u3", [0, 0], "768 new"),
         ("u1 a1 u2", "u1 a1 u2 a1 u2", [3, 0], "512 new"),
     ];
+
     for (first, second, held, expected) in table {
         let reports = vec![decision(first, 0, [0, 0]), decision(second, 10_000, held)];
         assert_eq!(explained(reports), expected, "{first}, then {second}");
@@ -130,7 +131,7 @@ fn every_computed_token_has_its_cause() {
 }
 
 #[test]
-fn a_prefix_at_a_rank_that_the_engine_did_not_choose_is_held_elsewhere() {
+fn prefix_on_another_data_parallel_rank_counts_as_held_elsewhere() {
     let mut second = decision("s1 u1 a1", 10_000, [2, 0]);
     second.result.as_mut().unwrap().cached_tokens = Some(0);
     let prediction = second.prediction.as_mut().unwrap();
@@ -145,20 +146,23 @@ fn a_prefix_at_a_rank_that_the_engine_did_not_choose_is_held_elsewhere() {
 }
 
 #[test]
-fn failures_and_races_are_no_evictions() {
+fn failed_and_concurrent_requests_do_not_count_as_evictions() {
     let request = |at_ms| decision("s1 u1", at_ms, [0, 0]);
     let mut failed = request(0);
     failed.result.as_mut().unwrap().status = Some(503);
     assert_eq!(explained(vec![failed.clone()]), "");
     assert_eq!(explained(vec![failed, request(9_000)]), "512 new");
+
     let mut unfetched = request(9_000);
     unfetched.fetched_tokens = 512;
     assert_eq!(
         explained(vec![request(0), unfetched]),
         "512 held by another engine, after a fetch that did not bring them"
     );
+
     // Pickers report in any order, and may send one prompt to two engines at once.
     assert_eq!(explained(vec![request(100), request(0)]), "512 new");
+
     let mut elsewhere = request(0);
     result_of(&mut elsewhere).served_by = "b".to_owned();
     let both = explained(vec![elsewhere, request(100)]);
@@ -166,12 +170,13 @@ fn failures_and_races_are_no_evictions() {
         both.starts_with("496 held by another engine, estimated"),
         "{both}"
     );
+
     let together = explained(vec![request(0), request(100)]);
     assert!(together.starts_with("496 unexplained"), "{together}");
 }
 
 #[test]
-fn text_that_was_sent_before_gets_the_cause_that_the_index_shows() {
+fn miss_cause_of_resent_text_follows_the_index_trace() {
     type Change = fn(&mut PrefixTrace);
     #[rustfmt::skip]
     let table: [(Change, &str); 12] = [
@@ -198,7 +203,7 @@ fn text_that_was_sent_before_gets_the_cause_that_the_index_shows() {
 }
 
 #[test]
-fn learning_is_the_cause_only_where_the_index_lacked_a_prompt_of_another_engine() {
+fn miss_is_blamed_on_learning_only_for_another_engines_unindexed_prompt() {
     #[rustfmt::skip]
     let table = [
         ("b", true, 0, "768 not in the index yet, sent before to another engine"),
@@ -253,7 +258,7 @@ fn dropped_reasoning_is_neither_rewritten_nor_new() {
 }
 
 #[test]
-fn a_predicted_hit_that_fails_is_an_eviction_only_after_a_removal() {
+fn failed_hit_prediction_counts_as_eviction_only_after_a_removal() {
     for (is_removed, expected) in [(true, "512 evicted"), (false, "512 unexplained, although")] {
         let mut waiting = decision("s1 u1 a1", 10_000, [2, 0]);
         waiting.held_prefix_removed = is_removed;
@@ -265,7 +270,7 @@ fn a_predicted_hit_that_fails_is_an_eviction_only_after_a_removal() {
 }
 
 #[test]
-fn a_copy_on_another_prefill_engine_is_held_elsewhere() {
+fn prefix_on_another_prefill_engine_counts_as_held_elsewhere() {
     let mut request = traced(decision("s1 u1 a1", 0, [0, 0]), |trace| {
         trace.held_tokens = 512
     });
@@ -291,7 +296,7 @@ fn savings_of(reports: Vec<Decision>) -> ModelSavings {
 }
 
 #[test]
-fn the_example_has_its_change_where_most_are() {
+fn changed_prompt_example_comes_from_the_costliest_position() {
     let savings = savings_of(vec![
         decision("s1 u1 a1 u2", 0, [0, 0]),
         decision("s2 u1 a1 u2", 10_000, [0, 0]),
@@ -303,7 +308,7 @@ fn the_example_has_its_change_where_most_are() {
 }
 
 #[test]
-fn hits_are_reported_predicted_or_estimated() {
+fn hits_are_split_into_reported_predicted_and_estimated() {
     let unreported = |at_ms, estimated: bool| {
         let mut request = decision("s1 u1", at_ms, [1, 0]);
         request.exact = !estimated;
@@ -400,7 +405,7 @@ fn notes_of(savings: &ModelSavings) -> String {
 }
 
 #[test]
-fn estimated_hits_that_the_engines_counters_lack_were_sent_before_and_not_reused() {
+fn estimated_hits_missing_from_engine_counters_count_as_not_reused() {
     let savings = savings_without_events("a", gain(40, 40 * 128));
 
     assert_eq!(savings.hit_rate, Some(0.125));
@@ -416,7 +421,7 @@ fn estimated_hits_that_the_engines_counters_lack_were_sent_before_and_not_reused
 }
 
 #[test]
-fn engines_that_reuse_all_that_was_estimated_need_neither_cache_nor_events() {
+fn savings_promise_little_gain_when_engines_reach_the_estimated_hits() {
     for (cached, hit_rate) in [(480, 0.468_75), (512, 0.5), (768, 0.75)] {
         let savings = savings_without_events("a", gain(40, 40 * cached));
         assert_eq!(savings.hit_rate, Some(hit_rate));
@@ -428,7 +433,7 @@ fn engines_that_reuse_all_that_was_estimated_need_neither_cache_nor_events() {
 }
 
 #[test]
-fn misses_that_may_be_other_clients_are_not_blamed_on_the_caches() {
+fn misses_possibly_from_other_clients_are_not_blamed_on_the_caches() {
     let savings = savings_without_events("a", gain(80, 40 * 512));
 
     assert_eq!(savings.hit_rate, Some(0.25));
@@ -441,7 +446,7 @@ fn misses_that_may_be_other_clients_are_not_blamed_on_the_caches() {
 }
 
 #[test]
-fn the_counters_of_one_engine_say_nothing_of_the_requests_at_another() {
+fn engine_counters_do_not_correct_another_engines_hits() {
     let savings = savings_without_events("without counters", gain(40, 0));
 
     assert_eq!(savings.hit_rate, Some(0.5));
@@ -450,7 +455,7 @@ fn the_counters_of_one_engine_say_nothing_of_the_requests_at_another() {
 }
 
 #[test]
-fn an_observer_has_the_counters_hit_rate_and_misses_events_only_where_there_are_none() {
+fn savings_without_routed_requests_use_counters_and_note_missing_events() {
     let decisions = Decisions::default();
     decisions.add_gains(&[gain(4, 1024)]);
 
@@ -473,7 +478,7 @@ fn an_observer_has_the_counters_hit_rate_and_misses_events_only_where_there_are_
 }
 
 #[test]
-fn the_remedy_for_evictions_agrees_with_the_outlook_for_more_cache() {
+fn eviction_remedy_agrees_with_the_outlook_for_more_cache() {
     // Blocks: in the sample, outside of it, computed again within it, and called evicted.
     let table = [
         ([50, 0, 0, 0], Outlook::NoGain, None),
@@ -495,6 +500,7 @@ fn the_remedy_for_evictions_agrees_with_the_outlook_for_more_cache() {
             Some(Reason::Removed.text().remedy),
         ),
     ];
+
     for ([sampled, unsampled, recomputed, evicted], outlook, remedy) in table {
         let mut sums = Sums::default();
         sums[Sum::Stored] = 16 * (sampled + unsampled);
@@ -512,7 +518,7 @@ fn the_remedy_for_evictions_agrees_with_the_outlook_for_more_cache() {
 }
 
 #[test]
-fn a_reply_was_sent_before_only_if_the_client_sends_it_back() {
+fn reply_counts_as_resent_only_if_the_next_turn_contains_it() {
     for (reply_tokens, expected) in [(256, "1024 unexplained"), (4_000, "768 unexplained")] {
         let mut first = decision("s1 u1 u2", 0, [0, 0]);
         result_of(&mut first).completion_tokens = Some(reply_tokens);
@@ -525,15 +531,17 @@ fn a_reply_was_sent_before_only_if_the_client_sends_it_back() {
 }
 
 #[test]
-fn any_report_is_counted_once_and_its_tokens_add_up() {
+fn random_decisions_count_once_and_miss_causes_sum_to_computed_tokens() {
     let (mut random, tally) = (SmallRng::seed_from_u64(1), Arc::<Tally>::default());
     let decisions = Decisions::new(Arc::clone(&tally));
+
     for number in 0..2_000 {
         let words = (0..random.random_range(1..6))
             .map(|_| ["t1", "s1", "s2", "u1", "u2"][random.random_range(0..5)]);
         let words = words.collect::<Vec<_>>().join(" ");
         let held = [(); 2].map(|()| random.random_range(0..4));
         let mut report = decision(&words, number * 7_919 % 2_003 * 100, held);
+
         let mut any = || [None, Some(0), Some(700), Some(u64::MAX)][random.random_range(0..4)];
         let result = report.result.as_mut().unwrap();
         (
@@ -547,20 +555,24 @@ fn any_report_is_counted_once_and_its_tokens_add_up() {
             report.learning = true;
             result_of(&mut report).served_by = "b".to_owned();
         }
+
         let [past, obstacle] = [(); 2].map(|()| random.random_range(0..4));
         let report = traced(report, |trace| {
             trace.past_tokens = [0, 0, 600, u32::MAX][past];
             trace.obstacle = obstacle as i32;
         });
+
         let begun = Decision {
             result: None,
             ..report.clone()
         };
         decisions.keep(vec![begun, report.clone(), report], &BTreeMap::new());
     }
+
     let (models, mut sums) = (tally.last(HOUR, Instant::now()), Sums::default());
     assert_eq!(models.len(), tally::MODELS_MAX + 1);
     models.iter().for_each(|(_, model)| sums.merge(model));
+
     let fleet = ModelSavings::new(None, &sums, HOUR, false);
     let tokens = Vec::from_iter(fleet.causes.iter().map(|cause| cause.tokens));
     assert_eq!(
@@ -575,7 +587,7 @@ fn any_report_is_counted_once_and_its_tokens_add_up() {
 }
 
 #[test]
-fn causes_are_divided_among_the_keys_tenants_and_conversations_of_their_period() {
+fn miss_causes_are_split_by_key_tenant_and_conversation_per_period() {
     let mut seen_blocks = SentPrompts::default();
     let tally = Tally::default();
     let began = Instant::now();
@@ -638,12 +650,13 @@ fn a_request_without_checkpoints_counts_once_and_is_unexplained() {
 }
 
 #[test]
-fn a_report_covers_only_its_period() {
+fn savings_tally_covers_only_the_requested_period() {
     let (tally, began) = (Tally::default(), Instant::now());
     let minute = |number: u32| began + HOUR / 60 * number;
     for number in 0..500 {
         tally.add("m", minute(number), |sums| sums[Sum::Requests] += 1);
     }
+
     let requests = |period, now| {
         tally
             .last(period, minute(now))
@@ -656,7 +669,7 @@ fn a_report_covers_only_its_period() {
 }
 
 #[test]
-fn an_idle_model_gives_way_and_stays_in_the_totals() {
+fn idle_model_frees_its_tally_slot_and_stays_in_the_totals() {
     let tally = Tally::default();
     let began = Instant::now();
     let count = |model: &str, now| tally.add(model, now, |sums| sums[Sum::Requests] += 1);
@@ -683,18 +696,20 @@ fn an_idle_model_gives_way_and_stays_in_the_totals() {
 }
 
 #[test]
-fn a_sample_predicts_the_hits_of_larger_caches() {
+fn eviction_sample_predicts_the_hits_of_larger_caches() {
     // Of prompts of 100 blocks, the caches hold 400: too many for the densest sample.
     const PROMPTS: usize = 400;
     let (mut random, now) = (SmallRng::seed_from_u64(1), Instant::now());
     let mut evicted = EvictedBlocks::default();
     evicted.resize(0, 100 * PROMPTS as u64);
     assert_eq!(evicted.weight(), 32);
+
     let mut sampled = || {
         let keys = (0..100).map(|_| BlockKey(random.random()));
         Vec::from_iter(keys.filter(|key| evicted.samples(*key)))
     };
     let prompts = Vec::from_iter((0..12 * PROMPTS).map(|_| sampled()));
+
     let (mut by_use, mut truth, mut predicted) = (Vec::new(), [0.0; 3], [0.0; 3]);
     for _ in 0..10_000 {
         let prompt = random.random_range(0..prompts.len());
@@ -704,10 +719,12 @@ fn a_sample_predicts_the_hits_of_larger_caches() {
         if distance.is_some_and(|at| at < PROMPTS) {
             continue;
         }
+
         for (at, (times, _)) in TIMES.iter().enumerate() {
             let is_within = distance.is_some_and(|it| it < *times as usize * PROMPTS);
             truth[at] += f64::from(u8::from(is_within)) * 100.0;
         }
+
         for (band, _) in prompts[prompt].iter().filter_map(|key| evicted.store(*key)) {
             predicted[band..]
                 .iter_mut()
@@ -721,6 +738,7 @@ fn a_sample_predicts_the_hits_of_larger_caches() {
             evicted.evict(*key, true, now);
         }
     }
+
     for (truth, predicted) in truth.into_iter().zip(predicted) {
         let error: f64 = predicted / truth - 1.0;
         assert!(error.abs() < 0.07, "{predicted} for {truth}");
@@ -876,17 +894,19 @@ impl Engines {
 }
 
 #[test]
-fn only_blocks_that_an_engine_computes_count() {
+fn savings_count_only_blocks_that_an_engine_computes() {
     use Medium::{Cpu, Gpu};
     let engines = Engines::new();
     let live = |engine, deltas: &[Delta]| engines.publish(engine, 1, 0, deltas);
     assert_eq!(engines.observe(&[stored(9, Gpu, 0..500)]), [0, 0, 0]);
+
     // An offloaded copy is no second block.
     assert_eq!(
         live(1, &[stored(1, Gpu, 0..37), stored(1, Cpu, 0..37)]),
         [37, 0, 0]
     );
     assert_eq!(live(2, &[stored(2, Gpu, 0..100)]), [137, 37, 0]);
+
     // Loaded from its own tier, and fetched in the two orders that the state gives.
     assert_eq!(
         live(1, &[removed(1, Gpu, 0..37), stored(1, Gpu, 0..37)]),
@@ -900,13 +920,16 @@ fn only_blocks_that_an_engine_computes_count() {
         live(3, &[stored(3, Gpu, 9..10), stored(3, Cpu, 9..10)]),
         [137, 37, 0]
     );
+
     engines.1.report_decode_engine("10.0.0.3:80");
     assert_eq!(live(3, &[stored(3, Gpu, 10..20)]), [137, 37, 0]);
+
     // Only blocks whose last copy was evicted need more cache.
     assert_eq!(
         live(2, &[removed(2, Gpu, 0..100), stored(2, Gpu, 0..100)]),
         [237, 74, 63]
     );
+
     // More cache does not outlast a restart.
     live(2, &[Delta::HolderEnded { holder: Holder(2) }]);
     assert_eq!(live(1, &[stored(1, Gpu, 37..100)]), [300, 74, 63]);
@@ -940,7 +963,7 @@ fn linked_blocks_are_not_counted_as_computed() {
 }
 
 #[test]
-fn swept_blocks_are_neither_fresh_evictions_nor_capacity() {
+fn swept_blocks_count_as_neither_evictions_nor_capacity() {
     use Medium::Gpu;
     let engines = Engines::new();
     let within_twice = |deltas: &[Delta]| engines.publish(1, 1, 0, deltas)[2];
@@ -979,7 +1002,7 @@ fn models_beyond_the_limit_count_for_the_fleet() {
 }
 
 #[test]
-fn a_replay_does_not_count() {
+fn replayed_events_do_not_count_as_computed_blocks() {
     let engines = Engines::new();
     let mut key = 0;
     let mut counted = |engine, next, age_ms| {
@@ -991,6 +1014,7 @@ fn a_replay_does_not_count() {
             &[stored(engine, Medium::Gpu, key..key + 1)],
         )[0]
     };
+
     // At a first connection, in batches of which the last ends at the present.
     assert_eq!(
         [
@@ -1001,6 +1025,7 @@ fn a_replay_does_not_count() {
         [0; 3]
     );
     assert_eq!([counted(1, 1_501, 0), counted(1, 1_600, 5_000)], [1, 2]);
+
     // After a lost connection.
     assert_eq!(
         [
@@ -1010,6 +1035,7 @@ fn a_replay_does_not_count() {
         ],
         [2, 2, 3]
     );
+
     // In one batch.
     assert_eq!([counted(2, 500, 0), counted(2, 600, 0)], [3, 4]);
 }
