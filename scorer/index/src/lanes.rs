@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_and_places_are_inverse() {
+    fn holder_slots_round_trip_through_lane_bits() {
         for wanted in [0, 1, 47, 48, 49, 98_255] {
             let (span, bit) = locate(wanted);
             assert_eq!(slots(span, bit).collect::<Vec<_>>(), [wanted]);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_of_one_is_known_as_such() {
+    fn singleton_holder_set_round_trips_through_lanes() {
         for slot in [0, 47, 48, 98_255] {
             let lanes: Vec<u64> = singleton(slot, gpu_and_disk()).collect();
             assert_eq!((lanes.len(), lanes.is_sorted()), (2, true));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn sets_of_two_are_not_sets_of_one() {
+    fn empty_and_two_holder_sets_are_not_singletons() {
         let (gpu, cpu) = (Medium::Gpu, Medium::Cpu);
         for two in [
             vec![lane(0, gpu, 3)],

@@ -315,13 +315,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(if cfg!(miri) { 2 } else { 200 }))]
 
     #[test]
-    fn without_memory_answers_are_short_and_never_wrong(
+    fn lookup_at_the_memory_limit_never_overstates_a_match(
         events in proptest::collection::vec(event(), 1..if cfg!(miri) { 20 } else { 120 }),
         spare in 0_usize..120_000,
     ) {
         let empty = PrefixIndex::new(IndexLimits::default()).stats().bytes;
         let limits = IndexLimits { max_bytes: empty + spare };
         let (index, mut model) = (PrefixIndex::new(limits), Model::default());
+
         for event in &events {
             match event {
                 Event::Purge(budget) => {
@@ -334,6 +335,7 @@ proptest! {
                 },
             }
         }
+
         for chain in 0..6 {
             let prompt = keys((chain, 0, 120));
             let (found, truth) = (answer(&index, &prompt, None), model.lookup(&prompt, None));
@@ -342,6 +344,7 @@ proptest! {
             }
             prop_assert!(index.overflowed() > 0 || found == truth);
         }
+
         let stats = index.stats();
         prop_assert!(stats.bytes <= limits.max_bytes + SMALL_BOOKS, "{}", stats.bytes);
         index.inspect(|core| {
@@ -351,10 +354,11 @@ proptest! {
     }
 
     #[test]
-    fn every_sequence_gives_the_models_answers(
+    fn index_matches_reference_model_for_any_event_sequence(
         events in proptest::collection::vec(event(), 1..if cfg!(miri) { 20 } else { 120 }),
     ) {
         let (mut index, mut model) = (PrefixIndex::new(IndexLimits::default()), Model::default());
+
         for (n, event) in events.iter().enumerate() {
             match event {
                 Event::Purge(budget) => {
@@ -371,6 +375,7 @@ proptest! {
             }
         }
         check(&index, &model);
+
         while index.purge(1 << 20) {}
         check(&index, &model);
         prop_assert_eq!(index.stats().pending_purge, 0);

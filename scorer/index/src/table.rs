@@ -335,7 +335,7 @@ mod tests {
 
     /// All tags have one home, so that most entries lie in other buckets.
     #[test]
-    fn entries_that_went_on_are_found_and_leave_no_trace() {
+    fn overflowed_bucket_entries_are_found_and_removed_cleanly() {
         let table = SubTable::new(10 * BUCKET);
         for tag in 1..=20 {
             table.insert(tag, tag + 100);
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vacant_place_is_found_behind_marks_of_one() {
+    fn insert_finds_a_vacant_entry_after_tags_with_low_byte_one() {
         let table = SubTable::new(BUCKET);
         for (at, tag) in [1_u32, 0x101, 0x201, 0x301].into_iter().enumerate() {
             table.insert(tag, 9);
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_with_one_tag_are_told_apart_beyond_the_largest_overflow_count() {
+    fn entries_with_equal_tags_stay_removable_past_overflow_count_saturation() {
         let table = SubTable::new(400);
         for slot in 0..300 {
             table.insert(7, slot);

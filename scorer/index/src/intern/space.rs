@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn classes_hold_what_they_are_for() {
+    fn size_classes_fit_their_records_with_at_most_a_quarter_wasted() {
         let mut before = 0;
         for words in 2..=RECORD_MAX {
             let (class, size) = class_of(words);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_page_becomes_free_records() {
+    fn remainder_of_a_full_page_becomes_free_records() {
         let mut space = Space::default();
         let mut budget = 2 * PAGE_BYTES;
         let first = space.take(5000, &mut budget, |_| true);

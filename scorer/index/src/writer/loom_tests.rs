@@ -25,7 +25,7 @@ const C: Holder = Holder(3);
 type Answer = [u32; 3];
 
 #[test]
-fn the_first_blocks_appear_in_order() {
+fn racing_lookup_sees_first_blocks_in_order() {
     assert_race(
         |_| {},
         |writer| store(writer, A, [1, 2]),
@@ -35,7 +35,7 @@ fn the_first_blocks_appear_in_order() {
 }
 
 #[test]
-fn a_new_block_never_has_the_previous_key_of_its_slot() {
+fn reused_block_slot_never_matches_its_previous_key() {
     assert_race(
         |writer| {
             store(writer, A, [1, 2]);
@@ -51,7 +51,7 @@ fn a_new_block_never_has_the_previous_key_of_its_slot() {
 }
 
 #[test]
-fn a_new_holder_set_is_complete() {
+fn racing_lookup_never_sees_a_partial_holder_set() {
     // The writer changes the first group block by block, and the second as a whole.
     for key in [0, 8] {
         assert_race(
@@ -68,7 +68,7 @@ fn a_new_holder_set_is_complete() {
 }
 
 #[test]
-fn a_refilled_group_never_has_its_previous_sum() {
+fn refilled_group_never_matches_its_previous_key_sum() {
     // A lookup finds the first group through the table, and skips over the second.
     for last in [7, 15] {
         assert_race(
@@ -87,7 +87,7 @@ fn a_refilled_group_never_has_its_previous_sum() {
 }
 
 #[test]
-fn a_group_stored_as_a_whole_never_has_its_previous_sum() {
+fn group_stored_at_once_never_matches_its_previous_key_sum() {
     assert_race(
         |writer| {
             store(writer, A, 0..16);
@@ -104,7 +104,7 @@ fn a_group_stored_as_a_whole_never_has_its_previous_sum() {
 }
 
 #[test]
-fn a_common_set_does_not_bring_back_a_removed_block() {
+fn group_holder_set_does_not_resurrect_a_removed_block() {
     // The writer removes one block of the second group, or the group as a whole.
     for end in [9, 16] {
         assert_race(
@@ -120,7 +120,7 @@ fn a_common_set_does_not_bring_back_a_removed_block() {
 }
 
 #[test]
-fn a_reused_block_slot_never_has_its_previous_set() {
+fn reused_block_slot_never_shows_its_previous_holders() {
     assert_race(
         |writer| store(writer, A, [1, 2]),
         |writer| {
@@ -134,7 +134,7 @@ fn a_reused_block_slot_never_has_its_previous_set() {
 }
 
 #[test]
-fn a_reused_record_gives_its_previous_block_no_holder() {
+fn reused_holder_set_record_adds_no_holder_to_its_previous_block() {
     assert_race(
         |writer| {
             store(writer, A, [1, 2]);
@@ -174,7 +174,7 @@ fn a_candidate_in_a_reused_holder_slot_inherits_no_block() {
 }
 
 #[test]
-fn moving_blocks_are_always_found() {
+fn racing_lookup_finds_blocks_during_a_page_move() {
     // The first group moves block by block, and the second as a whole.
     for (first, blocks) in [(0, 2), (8, 1), (8, 8)] {
         assert_race(
@@ -187,7 +187,7 @@ fn moving_blocks_are_always_found() {
 }
 
 #[test]
-fn a_block_that_moves_between_entry_and_slot_is_followed() {
+fn racing_holders_query_follows_a_moved_block() {
     assert_race(
         |writer| store(writer, A, [1]),
         move_first_page,
@@ -197,7 +197,7 @@ fn a_block_that_moves_between_entry_and_slot_is_followed() {
 }
 
 #[test]
-fn a_block_that_moves_in_a_new_core_is_always_found() {
+fn racing_lookup_finds_a_block_moved_after_table_growth() {
     assert_race(
         |writer| store(writer, A, [1]),
         |writer| {

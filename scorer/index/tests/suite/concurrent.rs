@@ -111,10 +111,11 @@ fn check(index: &PrefixIndex, scratch: &mut Scratch, number: u64, ended: &Atomic
 }
 
 #[test]
-fn every_answer_during_writes_is_explained() {
+fn lookups_stay_consistent_during_concurrent_writes() {
     let index = PrefixIndex::new(IndexLimits::default());
     index.apply_all(&beginning());
     let (done, ended) = (AtomicBool::new(false), AtomicU32::new(0));
+
     std::thread::scope(|scope| {
         for reader in 0..if cfg!(miri) { 1 } else { 3 } {
             let (index, done, ended) = (&index, &done, &ended);
@@ -127,6 +128,7 @@ fn every_answer_during_writes_is_explained() {
                 }
             });
         }
+
         for round in 0..ROUNDS {
             write(&index, round, &ended);
         }
@@ -181,11 +183,12 @@ fn turn(index: &PrefixIndex, generation: u64, newest: &AtomicU64) {
 }
 
 #[test]
-fn a_block_that_moves_is_always_found() {
+fn concurrent_lookups_always_find_a_block_during_compaction() {
     let index = PrefixIndex::new(IndexLimits::default());
     index.apply_all(&[began(STEADY), began(owner(0))]);
     let (done, newest) = (AtomicBool::new(GENERATIONS == 0), AtomicU64::new(0));
     let hits = AtomicU64::new(0);
+
     std::thread::scope(|scope| {
         let readers = [(); 2].map(|()| {
             let (index, done, newest, hits) = (&index, &done, &newest, &hits);
@@ -209,6 +212,7 @@ fn a_block_that_moves_is_always_found() {
                 }
             })
         });
+
         for generation in 0..GENERATIONS {
             let before = hits.load(Ordering::Relaxed);
             turn(&index, generation, &newest);
@@ -222,5 +226,6 @@ fn a_block_that_moves_is_always_found() {
         }
         done.store(true, Ordering::Release);
     });
+
     assert!(hits.into_inner() >= GENERATIONS.saturating_sub(1));
 }

@@ -44,9 +44,10 @@ fn blocks_of(index: &PrefixIndex, holder: u32, keys: impl Iterator<Item = u64>) 
 }
 
 #[test]
-fn ended_holders_give_their_memory_back() {
+fn ended_holders_release_their_memory() {
     let index = PrefixIndex::new(IndexLimits::default());
     let empty = index.stats().bytes;
+
     for round in 0..3_u32 {
         let holders = (0..40).map(|n| round * 40 + n);
         for holder in holders.clone() {
@@ -57,6 +58,7 @@ fn ended_holders_give_their_memory_back() {
         let full = index.stats();
         assert_eq!(full.memberships, 40 * 5_500);
         assert!(full.bytes > empty + 200_000 * 12);
+
         for holder in holders {
             index.apply(&Delta::HolderEnded {
                 holder: Holder(holder),
@@ -64,6 +66,7 @@ fn ended_holders_give_their_memory_back() {
         }
         assert_eq!(index.stats().memberships, 0);
         assert!(index.stats().pending_purge > 0);
+
         while index.purge(10_000) {}
         let after = index.stats();
         assert_eq!(
@@ -81,9 +84,10 @@ fn ended_holders_give_their_memory_back() {
 
 /// Without calls of `purge`, ended holders' blocks must be freed as fast as new ones are stored.
 #[test]
-fn restarts_without_idle_time_do_not_let_memory_grow() {
+fn holder_restarts_without_idle_time_keep_memory_bounded() {
     let index = PrefixIndex::new(IndexLimits::default());
     let (mut most, mut next) = (0, 0_u64);
+
     for round in 0..40_u32 {
         for holder in round * 8..(round + 1) * 8 {
             if let Some(before) = holder.checked_sub(8) {
@@ -97,15 +101,17 @@ fn restarts_without_idle_time_do_not_let_memory_grow() {
                 next += 1_000;
             }
         }
+
         let stats = index.stats();
         assert_eq!(stats.memberships, 8 * 20_000);
         most = most.max(stats.blocks);
     }
+
     assert!(most < 2 * 8 * 20_000, "{most} blocks at most, 160,000 held");
 }
 
 #[test]
-fn evictions_here_and_there_give_memory_back() {
+fn scattered_evictions_release_memory() {
     let index = PrefixIndex::new(IndexLimits::default());
     index.apply(&began(1));
     index.apply(&stored(1, 0..400_000));
@@ -131,6 +137,7 @@ fn blocks_that_move_during_a_purge_are_purged() {
     let some = || (0..100_000).filter(|key| key % 10 == 0);
     index.apply(&stored(2, some()));
     index.apply(&stored(3, some()));
+
     for (part, holder) in [(0_u64, 2), (1, 4), (2, 5), (3, 6)] {
         index.apply(&removed(1, part * 25_000..(part + 1) * 25_000));
         index.apply(&Delta::HolderEnded {
@@ -141,8 +148,10 @@ fn blocks_that_move_during_a_purge_are_purged() {
         index.apply(&stored(next, some()));
         index.purge(20_000);
     }
+
     index.apply(&Delta::HolderEnded { holder: Holder(7) });
     while index.purge(500) {}
+
     for newcomer in 8..12 {
         index.apply(&began(newcomer));
         for key in some() {
@@ -153,7 +162,7 @@ fn blocks_that_move_during_a_purge_are_purged() {
 }
 
 #[test]
-fn many_different_sets_give_memory_back() {
+fn purge_releases_the_memory_of_many_distinct_holder_sets() {
     let index = PrefixIndex::new(IndexLimits::default());
     (0..1000).for_each(|holder| index.apply(&began(holder)));
     // Every block gets a set of its own.
@@ -163,6 +172,7 @@ fn many_different_sets_give_memory_back() {
     }
     let full = index.stats();
     assert!(full.holder_sets > 3_000, "{}", full.holder_sets);
+
     for holder in 0..990 {
         index.apply(&Delta::HolderEnded {
             holder: Holder(holder),
@@ -172,6 +182,7 @@ fn many_different_sets_give_memory_back() {
     // The sets of the last ten are in pages that the first round left sparse.
     index.apply(&stored(999, 0..1));
     while index.purge(10_000) {}
+
     let stats = index.stats();
     assert!(
         stats.bytes < full.bytes / 3,
@@ -182,7 +193,7 @@ fn many_different_sets_give_memory_back() {
 }
 
 #[test]
-fn beyond_the_limit_blocks_are_refused_and_counted() {
+fn blocks_beyond_the_memory_limit_are_refused_and_counted() {
     let limits = IndexLimits { max_bytes: 1 << 20 };
     let index = PrefixIndex::new(limits);
     index.apply(&began(1));
@@ -207,7 +218,7 @@ fn beyond_the_limit_blocks_are_refused_and_counted() {
 }
 
 #[test]
-fn idle_upkeep_goes_on_until_all_of_the_table_fits() {
+fn idle_purge_continues_until_the_table_is_fully_shrunk() {
     let index = PrefixIndex::new(IndexLimits::default());
     index.apply(&began(1));
     index.apply(&stored(1, 0..60_000));
@@ -245,10 +256,11 @@ fn sparse_sets(holders: u32, blocks: u64) -> (PrefixIndex, u64) {
 }
 
 #[test]
-fn what_is_told_again_counts_once_while_sets_are_moved() {
+fn repeated_deltas_are_idempotent_during_holder_set_compaction() {
     let (holders, blocks) = (300, 12_000);
     let (index, kept) = sparse_sets(holders, blocks);
     assert_eq!(index.stats().memberships, kept);
+
     let again: Vec<u64> = (0..blocks).step_by(4).collect();
     for _ in 0..200 {
         index.purge(64);
@@ -258,6 +270,7 @@ fn what_is_told_again_counts_once_while_sets_are_moved() {
         index.apply(&removed(7, has_not.copied()));
         assert_eq!(index.stats().memberships, kept);
     }
+
     for holder in 0..holders {
         let holder = Holder(holder);
         index.apply(&Delta::HolderEnded { holder });
@@ -266,7 +279,7 @@ fn what_is_told_again_counts_once_while_sets_are_moved() {
 }
 
 #[test]
-fn purges_of_any_size_end_and_leave_nothing_to_do() {
+fn purge_runs_to_completion_with_any_budget() {
     for budget in [1, 4096] {
         let (index, kept) = sparse_sets(300, 12_000);
         let mut calls = 0;
@@ -319,7 +332,7 @@ fn a_conversation_is_matched_exactly_after_its_turns_have_moved_or_left() {
 }
 
 #[test]
-fn compaction_ends_with_runs_of_any_length() {
+fn compaction_terminates_with_block_runs_of_any_length() {
     for length in [9, 65, 129, 137] {
         let index = PrefixIndex::new(IndexLimits::default());
         index.apply_all(&[began(0), began(1), began(2)]);

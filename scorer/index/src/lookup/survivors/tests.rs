@@ -82,13 +82,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(if cfg!(miri) { 2 } else { 200 }))]
 
     #[test]
-    fn media_of_many_holders_are_exact(
+    fn lookup_reports_exact_media_for_many_holders(
         holders in 1_u32..if cfg!(miri) { 60 } else { 150 },
         spreads in proptest::collection::vec(spread(), 1..12),
         ended in 5_u32..40,
     ) {
         let index = PrefixIndex::new(IndexLimits::default());
         let mut truth = Answer::new();
+
         for holder in 0..holders {
             index.apply(&began(Holder(holder)));
             let blocks = spreads.iter().enumerate();
@@ -104,10 +105,13 @@ proptest! {
                 truth.insert(Holder(holder), numbers);
             }
         }
+
         let keys: Vec<BlockKey> = (0..spreads.len() as u64).map(BlockKey).collect();
         prop_assert_eq!(&answer(&index, &keys, None), &truth);
+
         while index.purge(1 << 20) {}
         prop_assert_eq!(&answer(&index, &keys, None), &truth);
+
         let some: HolderFilter = (0..holders).step_by(3).map(Holder).collect();
         truth.retain(|holder, _| some.contains(holder));
         prop_assert_eq!(answer(&index, &keys, Some(&some)), truth);
