@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn engines_are_read_as_they_are_written() {
+    fn engine_name_and_version_round_trip_through_text() {
         for text in ["vllm", "vllm 0.23.0", "sglang 0.5.23"] {
             assert_eq!(text.parse::<Engine>().unwrap().to_string(), text);
         }

@@ -210,10 +210,11 @@ mod tests {
     use super::HubModel;
 
     #[test]
-    fn names_cannot_lead_elsewhere() {
+    fn hub_model_names_and_revisions_reject_path_traversal() {
         for name in ["gpt2", "Qwen/Qwen3-32B", "a_b/c.d-1"] {
             assert!(HubModel::named(name).is_ok(), "{name}");
         }
+
         for name in [
             "",
             "/",
@@ -231,6 +232,7 @@ mod tests {
         ] {
             assert!(HubModel::named(name).is_err(), "{name}");
         }
+
         assert!(HubModel::at_revision("a/b", "refs/pr/1").is_ok());
         assert!(HubModel::at_revision("a/b", "../../main").is_err());
     }

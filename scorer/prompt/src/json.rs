@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integers_beyond_64_bits_are_refused_where_they_stand() {
+    fn integers_beyond_64_bits_are_refused_with_their_offset() {
         assert_eq!(
             parse(br#"{"a": 18446744073709551616}"#),
             Err(JsonError::Integer { at: 6 })
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn files_may_have_pythons_infinite_numbers() {
+    fn json_files_may_contain_infinity_and_nan() {
         let parsed = parse_file(br#"["a \" NaN", Infinity, -Infinity, NaN]"#);
         assert_eq!(parsed, parse(br#"["a \" NaN", 0, -0, 0]"#));
         assert!(parsed.is_ok());
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_texts_are_syntax_errors() {
+    fn malformed_or_too_deep_json_is_a_syntax_error() {
         let deep = "[".repeat(100_000);
         for text in [
             deep.as_bytes(),

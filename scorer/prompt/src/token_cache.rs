@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cache_full_of_ended_conversations_takes_new_ones_and_keeps_its_limit() {
+    fn full_token_cache_admits_new_conversations_within_its_limit() {
         let cache = TokenCache::new(1 << 20);
         let misses_of_turn = |keys: Range<u128>| {
             let before = cache.stats().misses;

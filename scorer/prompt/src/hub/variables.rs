@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_read_as_the_hubs_library_reads_them() {
+    fn hub_environment_variables_are_read_like_huggingface_hub() {
         for (variable, cache) in [
             (("HOME", "/h"), "/h/.cache/huggingface/hub"),
             (("XDG_CACHE_HOME", "/x"), "/x/huggingface/hub"),
@@ -137,6 +137,7 @@ mod tests {
         ] {
             assert_eq!(from(&[("HOME", "/h"), variable]).cache, Path::new(cache));
         }
+
         let all = from(&[
             ("HF_ENDPOINT", "http://m"),
             ("HF_HUB_OFFLINE", "1"),
@@ -145,6 +146,7 @@ mod tests {
             ("all_proxy", "http://user:pass@rest"),
             ("NO_PROXY", "localhost, .svc"),
         ]);
+
         assert_eq!((&*all.endpoint, all.offline), ("http://m", true));
         let Proxies {
             http,
@@ -154,6 +156,7 @@ mod tests {
         assert_eq!(https.as_deref(), Some("http://outside:3128"));
         assert_eq!(http.as_deref(), Some("http://user:pass@rest"));
         assert_eq!(none_for, &["localhost", ".svc"]);
+
         let shown = format!("{all:?}");
         assert!(!shown.contains("secret") && !shown.contains("pass"));
     }

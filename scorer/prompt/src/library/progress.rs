@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_load_is_waited_for_and_a_silent_hub_is_not() {
+    fn model_load_counts_as_stalled_on_hub_silence_or_after_a_minute() {
         let began = Instant::now();
         let at = |seconds| began + Duration::from_secs(seconds);
 

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_changed_source_that_loads_replaces_a_model() {
+    fn reload_replaces_a_model_only_if_its_source_changed_and_loads() {
         let library = Arc::new(ModelLibrary::new(LibrarySettings {
             models: sources(MODEL, "a"),
             ..LibrarySettings::default()

@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_models_that_sglang_gives_several_pools_are_hybrid() {
+    fn hybrid_layers_are_detected_from_model_config_like_sglang() {
         let mixed = ["sliding_attention", "full_attention"];
 
         #[rustfmt::skip]

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_are_recognised_as_models_spell_them() {
+    fn known_pre_tokenizer_patterns_have_short_lookahead() {
         let qwen = CL100K.replace("{1,3}", "");
         for pattern in [GPT2, CL100K, &qwen, QWEN35, O200K, TEKKEN, KIMI_K2] {
             assert!(is_short(&[pattern]), "{pattern}");
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn other_patterns_may_look_far_ahead() {
+    fn unknown_pre_tokenizer_patterns_may_have_long_lookahead() {
         let thousands = r"\d{1,3}(?=(?:\d{3})*\b)";
         assert!(!is_short(&[thousands]));
         assert!(!is_short(&[thousands, O200K]));

@@ -279,7 +279,7 @@ mod tests {
 
     /// What vLLM 0.21, 0.22, 0.32 and 0.35 find.
     #[test]
-    fn formats_are_found_as_vllm_finds_them() {
+    fn content_format_detection_matches_each_vllm_version() {
         let in_loop = |inner: &str| format!("{{% for m in messages %}}{inner}{{% endfor %}}");
         let over = |what: &str| in_loop(&format!("{{% for c in {what} %}}{{% endfor %}}"));
         let macro_over = |name: &str| {
@@ -292,6 +292,7 @@ mod tests {
                 "{set}{{% for m in ns.all %}}{{% for c in m.content %}}{{% endfor %}}{{% endfor %}}"
             )
         };
+
         for (source, formats) in [
             (in_loop("{{ m.content }}"), [String; 4]),
             (over("m.content"), [Parts; 4]),
@@ -326,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn sglang_looks_for_names() {
+    fn content_format_detection_for_sglang_goes_by_names_in_the_template() {
         for (source, format) in [
             ("{% for m in messages %}{{ m.content }}{% endfor %}", String),
             ("{% for part in message.content %}{% endfor %}", Parts),

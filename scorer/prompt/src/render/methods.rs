@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partitions_are_tuples() {
+    fn partition_and_rpartition_return_python_tuples() {
         for (text, method, printed) in [
             ("a-b-c", "partition", "('a', '-', 'b-c')"),
             ("a-b-c", "rpartition", "('a-b', '-', 'c')"),

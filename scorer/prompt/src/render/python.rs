@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn splits_as_python_does() {
+    fn string_splitting_matches_python() {
         assert_eq!(split_space("  a  b c ", Some(1)), ["a", "b c "]);
         assert_eq!(split_space(" a ", Some(1)), ["a"]);
         assert_eq!(split_space("\u{1c}a\u{a0}b", None), ["a", "b"]);

@@ -122,8 +122,9 @@ mod tests {
     use super::check;
 
     #[test]
-    fn deep_sources_are_refused_before_they_are_compiled() {
+    fn deeply_nested_templates_are_refused_before_compilation() {
         let many = 100_000;
+
         for (source, named) in [
             (format!("{{{{ {}1 }}}}", "-".repeat(many)), "operators"),
             (format!("{{{{ {}1 }}}}", "not ".repeat(many)), "operators"),
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn long_sources_that_are_not_deep_pass() {
+    fn long_but_shallow_templates_are_accepted() {
         let list = format!("{{{{ [{}] }}}}", "a ~ b,".repeat(10_000));
         let blocks = "{{ a ~ (b + c)[0].d | trim }}text{% set e = f %}".repeat(10_000);
         for source in [list, blocks, "{% if".to_owned(), "{{ 'a".to_owned()] {

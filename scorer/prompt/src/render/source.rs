@@ -172,7 +172,7 @@ mod tests {
     use super::{prepare, split_sums};
 
     #[test]
-    fn texts_of_a_sum_are_printed_one_after_the_other() {
+    fn template_string_concatenations_are_split_into_separate_outputs() {
         for (source, split) in [
             (
                 "{{- '<' + message['role'] + '>\\n' + text | trim -}}\n",
@@ -185,6 +185,7 @@ mod tests {
         ] {
             assert_eq!(split_sums(source), split);
         }
+
         for whole in [
             "{{ a + b }}",
             "{{ 'a' }}",
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn generation_tags_lose_their_meaning_and_keep_their_marks() {
+    fn generation_tags_become_with_blocks_and_keep_whitespace_control() {
         assert_eq!(
             prepare("a{%- generation %}x{% endgeneration -%}b{% if generation %}"),
             "a{%- with %}x{% endwith -%}b{% if generation %}"

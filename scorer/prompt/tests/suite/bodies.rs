@@ -20,8 +20,9 @@ fn with_message(message: Value) -> Value {
 }
 
 #[test]
-fn a_completion_may_hold_four_kinds_of_prompt() {
+fn completion_prompt_may_be_text_token_ids_or_a_list_of_either() {
     let text = |text: &str| CompletionPrompt::Text(text.to_owned());
+
     for (prompt, expected) in [
         (json!("a"), vec![text("a")]),
         (json!(["a", "b"]), vec![text("a"), text("b")]),
@@ -36,6 +37,7 @@ fn a_completion_may_hold_four_kinds_of_prompt() {
     ] {
         let body = json!({"model": "m", "prompt": prompt, "echo": true, "suffix": "ignored", "cache_salt": "s"});
         let request = completion(&body).unwrap();
+
         assert_eq!(request.prompts(), expected);
         assert_eq!(request.model(), Some("m"));
         assert_eq!(request.cache_salt().map(|salt| salt.expose()), Some("s"));
@@ -44,7 +46,7 @@ fn a_completion_may_hold_four_kinds_of_prompt() {
 }
 
 #[test]
-fn wrong_completions_are_refused_where_they_are_wrong() {
+fn invalid_completion_error_names_the_field() {
     for (body, message) in [
         (
             json!({}),
@@ -105,12 +107,13 @@ fn wrong_completions_are_refused_where_they_are_wrong() {
 }
 
 #[test]
-fn wrong_chats_are_refused_where_they_are_wrong() {
+fn invalid_chat_error_names_the_field() {
     let call = |function: Value| {
         with_message(
             json!({"role": "assistant", "tool_calls": [{"id": "1", "type": "function", "function": function}]}),
         )
     };
+
     for (body, message) in [
         (json!({}), "messages: missing; give an array of messages"),
         (
@@ -200,9 +203,10 @@ fn wrong_chats_are_refused_where_they_are_wrong() {
 }
 
 #[test]
-fn hostile_bytes_are_refused() {
+fn malformed_json_bodies_are_refused() {
     let limits = RequestLimits::default();
     let deep = format!("{{\"messages\": {}", "[".repeat(1 << 20));
+
     for body in [
         b"".as_slice(),
         b"{",
@@ -219,6 +223,7 @@ fn hostile_bytes_are_refused() {
             "{error:?}"
         );
     }
+
     let number =
         br#"{"messages": [], "chat_template_kwargs": {"n": 123456789012345678901234567890}}"#;
     let error = ChatRequest::parse(number, &limits).unwrap_err();
@@ -226,7 +231,7 @@ fn hostile_bytes_are_refused() {
 }
 
 #[test]
-fn limits_hold() {
+fn request_size_and_count_limits_are_enforced() {
     let limits = RequestLimits {
         body_bytes: 512,
         messages: 2,
@@ -235,6 +240,7 @@ fn limits_hold() {
         token_ids: 3,
         ..RequestLimits::default()
     };
+
     let long = json!({"prompt": "x".repeat(600)}).to_string();
     assert!(matches!(
         CompletionRequest::parse(long.as_bytes(), &limits),
@@ -243,6 +249,7 @@ fn limits_hold() {
             limit: 512
         })
     ));
+
     for (body, place) in [
         (json!({"prompt": ["a", "b", "c"]}), "prompt"),
         (json!({"prompt": [1, 2, 3, 4]}), "prompt"),
@@ -254,6 +261,7 @@ fn limits_hold() {
             "{error}"
         );
     }
+
     let message = json!({"role": "user", "content": ["a", "b", "c"]});
     for (body, place) in [
         (json!({"messages": [{}, {}, {}]}), "messages"),
@@ -269,15 +277,17 @@ fn limits_hold() {
 }
 
 #[test]
-fn truncation_is_read() {
+fn truncation_options_are_parsed() {
     let options = |body: Value| completion(&body).unwrap().tokenize_options();
     assert_eq!(options(json!({"prompt": "a"})).truncate, None);
+
     let to =
         options(json!({"prompt": "a", "truncate_prompt_tokens": 7, "truncation_side": "right"}));
     assert_eq!(
         (to.truncate, to.truncate_right),
         (Some(Truncate::To(7)), true)
     );
+
     let context = options(
         json!({"prompt": "a", "truncate_prompt_tokens": -1, "max_tokens": 3, "max_completion_tokens": 5}),
     );
@@ -290,7 +300,7 @@ fn truncation_is_read() {
 }
 
 #[test]
-fn no_error_shows_the_salt() {
+fn cache_salt_never_appears_in_errors_or_debug_output() {
     let body = json!({"messages": [], "cache_salt": "very-secret"});
     assert!(!format!("{:?}", chat(&body).unwrap()).contains("very-secret"));
     for body in [
@@ -327,7 +337,7 @@ fn any_json() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn no_value_in_any_place_panics(value in any_json()) {
+    fn body_parsing_never_panics_on_arbitrary_field_values(value in any_json()) {
         let fields = ["messages", "tools", "documents", "chat_template_kwargs", "prompt", "model", "cache_salt", "truncate_prompt_tokens", "reasoning_effort"];
         for field in fields {
             let mut body = json!({"messages": [{"role": "assistant", "content": "x"}], "prompt": "x"});
@@ -341,18 +351,19 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..256)) {
+    fn body_parsing_never_panics_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..256)) {
         let _ = ChatRequest::parse(&bytes, &RequestLimits::default());
         let _ = CompletionRequest::parse(&bytes, &RequestLimits::default());
     }
 }
 
 #[test]
-fn errors_name_places_of_the_body_that_the_client_sent() {
+fn responses_and_messages_errors_name_fields_of_the_original_body() {
     use ChatInterface::{Messages, Responses};
     let call = json!({"type": "function_call", "call_id": "c", "arguments": "{}"});
     let user = json!({"role": "user", "content": "hi"});
     let new = json!({"role": "user", "content": [{"type": "new"}]});
+
     for (interface, body, message) in [
         (
             Responses,

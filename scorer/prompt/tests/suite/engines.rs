@@ -32,9 +32,10 @@ fn completion(mut body: Value) -> CompletionRequest {
 }
 
 #[test]
-fn log_probabilities_of_the_prompt_bypass_the_cache() {
+fn prompt_logprobs_bypass_the_prefix_cache() {
     let engines = [Engine::Vllm(None), Engine::Sglang(None)];
     let (neither, vllm, both) = ([false, false], [true, false], [true, true]);
+
     for (body, in_chat, in_completion) in [
         (json!({}), neither, neither),
         (json!({"logprobs": 1}), neither, neither),
@@ -53,6 +54,7 @@ fn log_probabilities_of_the_prompt_bypass_the_cache() {
             chat(body.clone(), "a".into()).prompt_logprobs(),
             completion(body.clone()).prompt_logprobs(),
         ];
+
         let found = asked.map(|asked| engines.map(|engine| asked.bypass_cache_of(engine)));
         assert_eq!(found, [in_chat, in_completion], "{body}");
     }
@@ -72,6 +74,7 @@ fn lora_path_names_the_adapter_of_chats_and_completions() {
             let limits = RequestLimits::default();
             ChatBody::read(interface, body.to_string().as_bytes(), &limits).unwrap()
         };
+
         assert_eq!(completion(body.clone()).lora_path(), name, "{body}");
         assert_eq!(read(ChatInterface::Completions).lora_path(), name, "{body}");
         assert_eq!(read(ChatInterface::Messages).lora_path(), None, "{body}");
@@ -80,9 +83,10 @@ fn lora_path_names_the_adapter_of_chats_and_completions() {
 }
 
 #[test]
-fn sglang_1_shares_nothing_of_a_session_with_media() {
+fn sglang_1_session_with_media_has_no_shareable_prefix() {
     let picture = json!([{"type": "image_url", "image_url": {"url": "x"}}]);
     let session = json!({"session_id": "s"});
+
     for (engine, body, content, is_shared) in [
         ("sglang 1.0.1", &session, &picture, false),
         ("sglang 1.0.1", &session, &json!("a"), true),
@@ -95,6 +99,7 @@ fn sglang_1_shares_nothing_of_a_session_with_media() {
             "<|im_start|>Name the tree. {{ messages[0].content }}",
         );
         let prompt = model.chat(chat(body.clone(), content.clone())).unwrap();
+
         assert_eq!(prompt.until_media, content.is_array());
         assert_eq!(
             !prompt.token_ids.is_empty(),
@@ -120,6 +125,7 @@ fn vllm_takes_forwarded_token_ids_in_place_of_the_messages() {
     let picture = json!([{"role": "user", "content": [{"type": "image_url"}]}]);
     let malformed = json!({"prompt_token_ids": [5, 6, -7]});
     let model = Arc::new(model("vllm", "{{ messages[0].content }}"));
+
     for (engine, interface, field, value, takes_ids) in [
         (
             "vllm",
@@ -216,7 +222,7 @@ fn vllm_0_35_keeps_its_rules_for_custom_tools() {
 }
 
 #[test]
-fn sglang_passes_on_reasoning_parts_and_an_empty_list_of_calls() {
+fn sglang_passes_reasoning_parts_and_empty_tool_calls_to_the_template() {
     let parts = json!([{"type": "reasoning", "text": "a"}, {"type": "thinking", "text": "b"}]);
     let body = json!({"messages": [{"role": "assistant", "content": parts, "tool_calls": []}]});
 
@@ -244,8 +250,10 @@ fn templates_print_the_local_time() {
         assert!(printed.contains("ok. 1 passed"), "{printed}");
         return;
     }
+
     let model = model("vllm", "{{ strftime_now('%H') }}");
     let hour = || format!("{:02}", (chrono::Utc::now().timestamp() / 3600 + 14) % 24);
+
     let before = hour();
     let text = model.render(chat(json!({}), "a".into())).unwrap();
     assert!(text == before || text == hour(), "{text}, {before}");

@@ -41,9 +41,10 @@ fn render(model: &Model, interface: ChatInterface, body: &Value) -> String {
 }
 
 #[test]
-fn a_template_is_not_used_if_the_engine_has_an_encoder() {
+fn chat_template_is_not_used_if_the_engine_has_its_own_renderer() {
     let qwen4 = json!({"architectures": ["Qwen4MoeForConditionalGeneration"]});
     let ergo = json!({"architectures": ["ErgoForCausalLM"]});
+
     for (engine, config, has_encoder) in [
         ("vllm 0.36.0", &qwen4, true),
         ("vllm 0.35.0", &qwen4, false),
@@ -59,7 +60,7 @@ fn a_template_is_not_used_if_the_engine_has_an_encoder() {
 }
 
 #[test]
-fn sglang_adapts_the_effort_to_the_model() {
+fn sglang_adapts_reasoning_effort_to_the_model() {
     let mistral = at_sglang("", "{# [THINK] #}{{ reasoning_effort }}");
     let hunyuan = at_sglang(
         "",
@@ -139,7 +140,7 @@ fn sglang_encloses_earlier_thinking_in_the_models_tags() {
 }
 
 #[test]
-fn layers_are_known_without_a_tokenizer() {
+fn layer_types_stay_known_when_the_tokenizer_fails_to_load() {
     let directory = TempDir::new().unwrap();
     let layers =
         json!({"attention_chunk_size": 8192, "sliding_window": 128, "layer_types": ["mamba"]});

@@ -49,9 +49,10 @@ fn request(body: &Value, template: &str) -> ChatRequest {
 }
 
 #[test]
-fn expressions_print_as_in_python() {
+fn template_expressions_render_as_in_python() {
     let golden = read("expressions.json");
     let model = model();
+
     let mut wrong = Vec::new();
     for case in golden["cases"].as_array().unwrap() {
         let template = case["template"].as_str().unwrap();
@@ -63,6 +64,7 @@ fn expressions_print_as_in_python() {
             ));
         }
     }
+
     assert!(
         wrong.is_empty(),
         "{} differ:\n{}",
@@ -75,6 +77,7 @@ fn expressions_print_as_in_python() {
 fn conversations_render_and_tokenize_as_in_python() {
     let model = model();
     let mut wrong = Vec::new();
+
     for case in read("conversations.json").as_array().unwrap() {
         let template = case["template"].as_str().unwrap();
         let source = fs::read_to_string(golden(&format!("templates/{template}.jinja"))).unwrap();
@@ -86,6 +89,7 @@ fn conversations_render_and_tokenize_as_in_python() {
             ));
             continue;
         }
+
         let ids = model
             .chat(request(&case["body"], &source))
             .ok()
@@ -97,6 +101,7 @@ fn conversations_render_and_tokenize_as_in_python() {
             case["name"]
         );
     }
+
     assert!(
         wrong.is_empty(),
         "{} differ:\n{}",
@@ -106,7 +111,7 @@ fn conversations_render_and_tokenize_as_in_python() {
 }
 
 #[test]
-fn content_formats_are_detected() {
+fn content_formats_match_golden_file() {
     for case in read("conversations.json").as_array().unwrap() {
         let source = fs::read_to_string(golden(&format!(
             "templates/{}.jinja",
@@ -114,6 +119,7 @@ fn content_formats_are_detected() {
         )));
         let options = ServingSettings::default();
         let template = Template::compile(&source.unwrap(), options.render, &options).unwrap();
+
         let expected = if case["parts"] == true {
             ContentFormat::Parts
         } else {
@@ -124,14 +130,16 @@ fn content_formats_are_detected() {
 }
 
 #[test]
-fn a_template_refuses_in_its_own_words() {
+fn template_raise_exception_message_reaches_the_error() {
     let body = read("expressions.json")["body"].clone();
+
     let refused = model()
         .render(request(
             &body,
             "{{ raise_exception('roles must alternate') }}",
         ))
         .unwrap_err();
+
     let PromptError::Render(error) = refused else {
         panic!("{refused}")
     };
@@ -143,9 +151,10 @@ fn a_template_refuses_in_its_own_words() {
 
 /// What is not reproduced fails; it never prints something else.
 #[test]
-fn unsupported_filters_fail() {
+fn unsupported_template_filters_fail_to_render() {
     let body = read("expressions.json")["body"].clone();
     let model = model();
+
     for template in [
         "{{ data | pprint }}",
         "{{ [1] | random }}",

@@ -13,7 +13,7 @@ fn compile(source: &str) -> Result<Template, String> {
 }
 
 #[test]
-fn deep_sources_do_not_overflow_the_stack() {
+fn deeply_nested_templates_do_not_overflow_the_stack() {
     let many = 100_000;
     for source in [
         format!("{{{{ {}1 }}}}", "-".repeat(many)),
@@ -29,7 +29,7 @@ fn deep_sources_do_not_overflow_the_stack() {
 
 /// The deepest allowed template fits the compiler's stack, in debug builds too.
 #[test]
-fn sources_at_the_bounds_compile() {
+fn templates_near_the_nesting_limits_compile() {
     let (ifs, ends) = ("{% if a %}".repeat(20), "{% endif %}".repeat(20));
     let branches = "{% elif a %}".repeat(500);
     for deep in [
@@ -73,8 +73,9 @@ fn failure(template: &str) -> String {
 }
 
 #[test]
-fn filters_do_not_make_more_than_a_prompt_may_have() {
+fn template_filters_refuse_to_build_oversized_values() {
     let long = "{% set s = 'x' * 10000000 %}";
+
     for (expression, named) in [
         ("[1] | batch(1000000000, 0)", "batch"),
         ("[1] | slice(1000000000)", "slice"),
@@ -100,7 +101,7 @@ fn filters_do_not_make_more_than_a_prompt_may_have() {
 }
 
 #[test]
-fn deep_values_are_not_printed() {
+fn template_refuses_to_print_deeply_nested_values() {
     let deep = "{% set ns = namespace(l=[]) %}{% for i in range(500) %}{% set ns.l = [ns.l] %}{% endfor %}";
     let own = "{% set ns = namespace() %}{% set ns.l = ns %}";
     for build in [deep, own] {
@@ -114,7 +115,7 @@ fn deep_values_are_not_printed() {
 /// A request's template has no fuel for values that overflow its stack when
 /// they are compared and freed.
 #[test]
-fn the_deepest_values_of_a_request_are_freed() {
+fn request_template_survives_deep_values_and_obeys_fuel_and_size_limits() {
     let model = model(None);
     let nested = format!("{}ns.l{}", "[".repeat(60), "]".repeat(60));
     let build = |turns: usize| {
@@ -123,11 +124,14 @@ fn the_deepest_values_of_a_request_are_freed() {
             nested.replace("ns.l", "ns.m")
         )
     };
+
     let compared = format!("{}{{{{ ns.l == ns.m }}}}", build(750));
     assert_eq!(render(&model, Some(&compared)), Ok("True".to_owned()));
+
     let error = render(&model, Some(&build(99_999))).unwrap_err();
     let expected = "Render(OutOfFuel { limit: 100000 })";
     assert_eq!(format!("{error:?}"), expected);
+
     let long = "a".repeat(RenderLimits::REQUEST_TEMPLATE_BYTES + 1);
     let error = render(&model, Some(&long)).unwrap_err();
     assert!(matches!(error, PromptError::Template(_)), "{error}");

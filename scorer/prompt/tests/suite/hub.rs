@@ -115,7 +115,7 @@ fn named(name: &str) -> HubModel {
 }
 
 #[test]
-fn a_download_fills_the_cache_in_the_hubs_own_layout() {
+fn hub_download_fills_the_cache_in_hugging_face_layout() {
     let elsewhere = Hub::start(routes(""));
     let hub = Hub::start(routes(&elsewhere.address));
     let cache = TempDir::new().unwrap();
@@ -147,7 +147,7 @@ fn a_download_fills_the_cache_in_the_hubs_own_layout() {
 }
 
 #[test]
-fn a_new_commit_is_taken_and_the_last_one_where_the_hub_is_away() {
+fn hub_fetch_follows_new_commits_and_uses_the_cache_during_an_outage() {
     let cache = TempDir::new().unwrap();
     let newer = "f".repeat(40);
     let fetch = |hub: &Hub| config(hub, &cache).fetch(&named("org/model")).unwrap();
@@ -162,12 +162,13 @@ fn a_new_commit_is_taken_and_the_last_one_where_the_hub_is_away() {
 }
 
 #[test]
-fn what_a_partly_filled_cache_lacks_is_fetched_once() {
+fn files_missing_from_a_partial_hub_cache_are_fetched_once() {
     let mut routes = routes("");
     let template = (200, Vec::new(), b"{{ messages }}".to_vec());
     let path = format!("/org/model/resolve/{COMMIT}/chat_template.jinja");
     routes.insert(path, template);
     let hub = Hub::start(routes);
+
     let cache = TempDir::new().unwrap();
     let model = cache.path().join("models--org--model");
     let snapshot = model.join("snapshots").join(COMMIT);
@@ -177,6 +178,7 @@ fn what_a_partly_filled_cache_lacks_is_fetched_once() {
     for name in ["tokenizer.json", "tokenizer_config.json"] {
         fs::write(snapshot.join(name), model_file(name)).unwrap();
     }
+
     let fetch = || config(&hub, &cache).fetch(&named("org/model")).unwrap();
     assert_eq!(fetch(), snapshot);
     assert!(snapshot.join("chat_template.jinja").exists());
@@ -184,12 +186,13 @@ fn what_a_partly_filled_cache_lacks_is_fetched_once() {
     assert!(absent.join("added_tokens.json").exists());
     let asked = hub.asked();
     assert!(!asked.iter().any(|path| path.contains("/tokenizer_config")));
+
     fetch();
     assert_eq!(hub.asked().len(), asked.len() + 1, "the commit only");
 }
 
 #[test]
-fn many_may_fill_one_cache_at_a_time() {
+fn concurrent_hub_fetches_share_one_cache_safely() {
     let hub = Hub::start(routes(""));
     let cache = TempDir::new().unwrap();
     let config = config(&hub, &cache);
@@ -203,7 +206,7 @@ fn many_may_fill_one_cache_at_a_time() {
 }
 
 #[test]
-fn a_mirror_may_have_a_path_and_name_no_commit() {
+fn hub_mirror_may_have_a_path_prefix_and_no_commit_header() {
     let files = ["tokenizer.json", "tokenizer_config.json"].map(|name| {
         let path = format!("/mirror/hf/model/resolve/v1/{name}");
         (path, (200, Vec::new(), model_file(name)))
@@ -214,14 +217,16 @@ fn a_mirror_may_have_a_path_and_name_no_commit() {
         endpoint: format!("{}/mirror/hf/", hub.address),
         ..config(&hub, &cache)
     };
+
     let model = HubModel::at_revision("model", "v1").unwrap();
     let directory = config.fetch(&model).unwrap();
+
     assert_eq!(config.cached(&model).unwrap(), directory);
     assert!(directory.join("tokenizer_config.json").exists());
 }
 
 #[test]
-fn a_model_may_have_another_vocabulary_file() {
+fn hub_fetch_falls_back_to_tiktoken_or_tekken_vocabulary() {
     let named_commit = vec![("x-repo-commit", COMMIT.to_owned())];
     for file in ["tiktoken.model", "tekken.json"] {
         // The hub names the commit even of a missing file. Mirrors do so less often, or never.
@@ -281,25 +286,30 @@ fn tokenizer_answers(status: u16, headers: Vec<(&'static str, String)>, body: &[
 }
 
 #[test]
-fn failures_are_told_apart() {
+fn hub_failures_map_to_distinct_errors() {
     let header = |name, value: &str| vec![(name, value.to_owned())];
+
     let unknown = failure(HashMap::new()).0;
     let path = "/org/model/resolve/main/tokenizer.json";
     assert!(matches!(&unknown, HubError::NotFound { url } if url.ends_with(path)));
+
     let denied = tokenizer_answers(401, Vec::new(), b"");
     assert!(matches!(denied, HubError::Refused { status: 401, .. }));
     // The hub answers 401 to misspelt names too, and says so in a header.
     let coded = |code| tokenizer_answers(401, header("x-error-code", code), b"").to_string();
     assert!(coded("RepoNotFound").ends_with("check its spelling"));
     assert!(coded("GatedRepo").contains("accept its conditions"));
+
     let unavailable = tokenizer_answers(503, Vec::new(), b"");
     assert!(matches!(unavailable, HubError::Refused { status: 503, .. }));
+
     let oversize = tokenizer_answers(200, header("content-length", "99999999999"), b"{}");
     assert!(matches!(oversize, HubError::TooLarge { .. }));
     let truncated = tokenizer_answers(200, header("content-length", "100"), b"{}");
     assert!(matches!(truncated, HubError::Transfer { .. }));
     let wrong_digest = tokenizer_answers(200, header("x-linked-etag", &"0".repeat(64)), b"{}");
     assert!(matches!(wrong_digest, HubError::Damaged { .. }));
+
     for (location, expected) in [
         (path, "too many redirects"),
         ("ftp://127.0.0.1/x", "neither http nor https"),
@@ -311,7 +321,7 @@ fn failures_are_told_apart() {
 }
 
 #[test]
-fn a_failure_half_way_leaves_no_usable_model() {
+fn interrupted_hub_download_leaves_no_cached_model() {
     let mut routes = routes("");
     let length = vec![("content-length", "100".to_owned())];
     let path = format!("/org/model/resolve/{COMMIT}/tokenizer_config.json");
@@ -327,7 +337,7 @@ fn a_failure_half_way_leaves_no_usable_model() {
 }
 
 #[test]
-fn offline_asks_nobody() {
+fn offline_mode_sends_no_hub_request() {
     let hub = Hub::start(routes(""));
     let config = HubSettings {
         offline: true,
@@ -339,7 +349,7 @@ fn offline_asks_nobody() {
 }
 
 #[test]
-fn bad_endpoints_are_named_without_their_credentials() {
+fn invalid_hub_endpoint_error_hides_credentials() {
     for endpoint in ["", "ftp://user:pass@host", "not an address", "/path"] {
         let config = HubSettings {
             cache: TempDir::new().unwrap().path().to_owned(),
@@ -353,11 +363,12 @@ fn bad_endpoints_are_named_without_their_credentials() {
 }
 
 #[test]
-fn tokens_are_taken_from_wherever_the_hubs_tools_leave_them() {
+fn hub_token_is_read_from_variables_or_token_file() {
     let hub = Hub::start(routes(""));
     let home = TempDir::new().unwrap();
     fs::write(home.path().join("token"), "secret\n").unwrap();
     let home = home.path().to_str().unwrap();
+
     for variables in [
         [("HF_TOKEN", "secret\n"), ("HF_HOME", "/nowhere")],
         [("HUGGING_FACE_HUB_TOKEN", "secret"), ("HF_TOKEN", "")],
@@ -373,6 +384,7 @@ fn tokens_are_taken_from_wherever_the_hubs_tools_leave_them() {
             token_file: from.token_file,
             ..config(&hub, &cache)
         };
+
         config.fetch(&named("org/model")).unwrap();
         let asked = hub.asked().pop().unwrap();
         assert!(asked.ends_with(" with token"), "{variables:?}: {asked}");
@@ -380,7 +392,7 @@ fn tokens_are_taken_from_wherever_the_hubs_tools_leave_them() {
 }
 
 #[test]
-fn a_proxy_is_asked_but_for_the_hosts_that_are_named() {
+fn hub_proxy_is_used_except_for_no_proxy_hosts() {
     let hub = Hub::start(routes(""));
     let proxy = Hub::start(HashMap::new());
     let cache = TempDir::new().unwrap();
@@ -392,6 +404,7 @@ fn a_proxy_is_asked_but_for_the_hosts_that_are_named() {
         },
         ..config(&hub, &cache)
     };
+
     assert!(through(&["other.host"]).fetch(&named("org/model")).is_err());
     let per_fetch = proxy.asked().len();
     assert!(
@@ -400,6 +413,7 @@ fn a_proxy_is_asked_but_for_the_hosts_that_are_named() {
         proxy.asked()
     );
     assert!(hub.asked().is_empty());
+
     let with_port = hub.address.trim_start_matches("http://");
     assert!(
         through(&["127.0.0.1:1"])
@@ -407,6 +421,7 @@ fn a_proxy_is_asked_but_for_the_hosts_that_are_named() {
             .is_err()
     );
     assert_eq!(proxy.asked().len(), 2 * per_fetch);
+
     for host in ["127.0.0.1", with_port, "*"] {
         through(&[host]).fetch(&named("org/model")).unwrap();
     }
@@ -414,7 +429,7 @@ fn a_proxy_is_asked_but_for_the_hosts_that_are_named() {
 }
 
 #[test]
-fn a_library_downloads_configured_models_and_others_only_if_told_to() {
+fn library_downloads_unlisted_models_only_if_enabled() {
     let hub = Hub::start(routes(""));
     let library = |cache: &TempDir, unlisted| {
         let source = ModelSource {
@@ -428,6 +443,7 @@ fn a_library_downloads_configured_models_and_others_only_if_told_to() {
             ..LibrarySettings::default()
         })
     };
+
     let cache = TempDir::new().unwrap();
     let cautious = library(&cache, Unlisted::FromCache);
     let uncached = cautious.get("org/model");
@@ -436,8 +452,10 @@ fn a_library_downloads_configured_models_and_others_only_if_told_to() {
     assert!(matches!(path, Err(LibraryError::Unknown { .. })));
     assert!(hub.asked().is_empty());
     assert_eq!(cautious.get("served").unwrap().name(), "served");
+
     let refused = library(&cache, Unlisted::Refuse).get("org/model");
     assert!(matches!(refused, Err(LibraryError::Unknown { .. })));
+
     let empty = TempDir::new().unwrap();
     let downloaded = library(&empty, Unlisted::Download).get("org/model");
     assert!(downloaded.is_ok());

@@ -35,10 +35,11 @@ fn library(models: &[(&str, &Path)], config: LibrarySettings) -> ModelLibrary {
 }
 
 #[test]
-fn requests_for_a_cold_model_load_it_once() {
+fn concurrent_requests_for_a_cold_model_load_it_once() {
     let directory = recorded_model();
     let library = library(&[("m", &directory)], LibrarySettings::default());
     assert!(library.loaded("m").is_none());
+
     let barrier = Barrier::new(8);
     let models = thread::scope(|scope| {
         let load = || {
@@ -51,12 +52,13 @@ fn requests_for_a_cold_model_load_it_once() {
             .map(|thread| thread.join().unwrap())
             .collect::<Vec<_>>()
     });
+
     assert!(models.iter().all(|model| Arc::ptr_eq(model, &models[0])));
     assert!(Arc::ptr_eq(&library.loaded("m").unwrap(), &models[0]));
 }
 
 #[test]
-fn the_least_recently_used_model_goes_first() {
+fn library_evicts_the_least_recently_used_model() {
     let directory = recorded_model();
     let models = [
         ("a", directory.as_path()),
@@ -70,15 +72,17 @@ fn the_least_recently_used_model_goes_first() {
             ..LibrarySettings::default()
         },
     );
+
     for name in ["a", "b", "a", "c"] {
         library.get(name).unwrap();
     }
+
     let loaded = ["a", "b", "c"].map(|name| library.loaded(name).is_some());
     assert_eq!(loaded, [true, false, true]);
 }
 
 #[test]
-fn failures_are_remembered_for_a_while_and_take_no_ones_place() {
+fn load_failures_are_cached_for_their_ttl_and_evict_no_model() {
     static SECONDS: AtomicU64 = AtomicU64::new(0);
     static START: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
     fn now() -> Instant {
@@ -116,7 +120,7 @@ fn failures_are_remembered_for_a_while_and_take_no_ones_place() {
 }
 
 #[test]
-fn unknown_names_hold_no_place() {
+fn unconfigured_model_error_says_what_to_configure() {
     let library = library(&[], LibrarySettings::default());
     let error = library.get("/etc/passwd").unwrap_err();
     assert!(matches!(&error, LibraryError::Unknown { .. }));

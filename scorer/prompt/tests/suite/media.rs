@@ -39,8 +39,9 @@ fn with_content(content: Value) -> Value {
 }
 
 #[test]
-fn ids_end_where_the_first_medium_begins() {
+fn token_ids_end_at_the_first_media_part() {
     let text = |text: &str| json!({"type": "text", "text": text});
+
     for part in [
         json!({"type": "image_url", "image_url": {"url": "https://example.org/elm.png"}}),
         json!({"image_url": "https://example.org/elm.png"}),
@@ -51,6 +52,7 @@ fn ids_end_where_the_first_medium_begins() {
         let content = json!([text("Which tree is this? "), part, text("Be brief.")]);
         let seen = chat(PARTS, &with_content(content.clone())).unwrap();
         assert!(seen.until_media, "{part}");
+
         let before = "Which tree is this? ";
         let whole = chat(
             PARTS,
@@ -58,6 +60,7 @@ fn ids_end_where_the_first_medium_begins() {
         );
         let whole = whole.unwrap();
         assert!(!whole.until_media);
+
         // The blank at the end may belong to the next word, so it is left out.
         assert!(whole.token_ids.starts_with(&seen.token_ids));
         let medium = whole.token_ids.iter().position(|id| *id == 4093).unwrap();
@@ -76,7 +79,7 @@ fn ids_end_where_the_first_medium_begins() {
 }
 
 #[test]
-fn a_template_that_looks_ahead_for_media_is_cut_where_they_first_show() {
+fn token_ids_end_where_media_first_change_the_rendered_text() {
     let ahead = "{%- set ns = namespace(seen=false) %}{%- for m in messages %}\
         {%- if m.content is not string %}{%- for part in m.content %}\
         {%- if part.type == 'image' %}{%- set ns.seen = true %}{% endif %}{%- endfor %}{% endif %}\

@@ -68,7 +68,7 @@ fn render(model: &Model, mut body: Value) -> Result<String, PromptError> {
 }
 
 #[test]
-fn flags_decide_what_is_put_around_a_text() {
+fn bos_and_eos_tokens_follow_config_flags_and_engine_version() {
     let tokens = json!({"bos_token": "<|endoftext|>", "eos_token": {"content": "<|im_end|>"}});
     let ids = |flags: Value| {
         let mut config = tokens.clone();
@@ -82,6 +82,7 @@ fn flags_decide_what_is_put_around_a_text() {
     };
     let plain = ids(json!({}));
     let with = |before: &[u32], after: &[u32]| [before, &plain, after].concat();
+
     assert_eq!(ids(json!({"add_bos_token": true})), with(&[BOS], &[]));
     assert_eq!(
         ids(json!({"add_bos_token": true, "add_eos_token": true})),
@@ -100,6 +101,7 @@ fn flags_decide_what_is_put_around_a_text() {
     let model = at_older_engine(json!({"bos_token": "<|endoftext|>", "add_bos_token": true}));
     let body = json!({"prompt": "to be", "add_special_tokens": false});
     assert_eq!(complete(&model, body).unwrap(), [&plain[..]]);
+
     let newer = with_config(json!({"bos_token": "<|endoftext|>", "add_bos_token": true}));
     assert_eq!(
         complete(&newer, json!({"prompt": "to be"})).unwrap(),
@@ -119,6 +121,7 @@ fn truncation_keeps_special_tokens_and_the_asked_side() {
             .extend(fields.as_object().unwrap().clone());
         complete(&model, body).unwrap().remove(0)
     };
+
     assert_eq!(
         cut(json!({"truncate_prompt_tokens": 3})),
         [&[BOS], &all[all.len() - 2..]].concat()
@@ -132,6 +135,7 @@ fn truncation_keeps_special_tokens_and_the_asked_side() {
         cut(json!({"truncate_prompt_tokens": -1, "max_tokens": 60})).len(),
         4
     );
+
     let tokens = json!({"prompt": [1, 2, 3], "truncate_prompt_tokens": 2});
     assert_eq!(complete(&model, tokens).unwrap(), [[2, 3]]);
 
@@ -141,10 +145,12 @@ fn truncation_keeps_special_tokens_and_the_asked_side() {
         ..ServingSettings::default()
     };
     let sglang = Model::from_files("m", recorded_files(), options).unwrap();
+
     assert_eq!(complete(&sglang, to_context.clone()).unwrap()[0].len(), 99);
     assert_eq!(complete(&model, to_context.clone()).unwrap()[0].len(), 48);
     let newer = complete(&with_config(json!({})), to_context).unwrap();
     assert_eq!(newer[0].len(), 63);
+
     let too_many = complete(
         &model,
         json!({"prompt": text, "truncate_prompt_tokens": -1, "max_tokens": 65}),
@@ -156,6 +162,7 @@ fn truncation_keeps_special_tokens_and_the_asked_side() {
             output: 65
         })
     ));
+
     let unknown = Model::from_files("m", recorded_files(), ServingSettings::default()).unwrap();
     let unknown = complete(
         &unknown,
@@ -165,7 +172,7 @@ fn truncation_keeps_special_tokens_and_the_asked_side() {
 }
 
 #[test]
-fn a_file_that_asks_for_truncation_and_padding_is_not_obeyed() {
+fn truncation_and_padding_in_tokenizer_json_are_ignored() {
     let mut files = recorded_files();
     let mut tokenizer: Value = serde_json::from_slice(&files.tokenizer).unwrap();
     tokenizer["truncation"] =
@@ -180,7 +187,7 @@ fn a_file_that_asks_for_truncation_and_padding_is_not_obeyed() {
 }
 
 #[test]
-fn tokens_that_only_the_configuration_has_are_added() {
+fn added_tokens_are_read_from_config_and_added_tokens_file() {
     let token = json!({"content": "<tool>", "special": true});
     let model = with_config(
         json!({"added_tokens_decoder": {"4096": token}, "additional_special_tokens": ["<more>"]}),
@@ -199,7 +206,7 @@ fn tokens_that_only_the_configuration_has_are_added() {
 }
 
 #[test]
-fn bytes_that_the_vocabulary_lacks_are_passed_over() {
+fn bytes_missing_from_the_vocabulary_are_skipped() {
     let token = json!({"content": "<tool>", "special": true});
     let mut files = files(json!({"added_tokens_decoder": {"4096": token}}));
     let mut tokenizer: Value = serde_json::from_slice(&files.tokenizer).unwrap();
@@ -219,7 +226,7 @@ fn bytes_that_the_vocabulary_lacks_are_passed_over() {
 }
 
 #[test]
-fn fields_of_other_tools_change_no_id() {
+fn extra_tokenizer_json_fields_do_not_change_token_ids() {
     let ids = |files| complete(&load(files).unwrap(), json!({"prompt": "Hi there"})).unwrap();
     let fields = [
         ("written_by", json!("a converter")),
@@ -248,6 +255,7 @@ fn special_tokens_are_template_variables() {
         render(&with_config(config.clone()), json!({})).unwrap(),
         "<s>|</s>|<img>|False|['<x>']"
     );
+
     let map = |files: ModelFiles| ModelFiles {
         special_tokens_map: Some(br#"{"eos_token": "<end>"}"#.to_vec()),
         ..files
@@ -256,6 +264,7 @@ fn special_tokens_are_template_variables() {
         render(&load(map(files(config.clone()))).unwrap(), json!({})).unwrap(),
         "<s>|<end>|<img>|False|['<x>']"
     );
+
     let mut newer = config;
     newer["added_tokens_decoder"] = json!({});
     assert_eq!(
@@ -265,7 +274,7 @@ fn special_tokens_are_template_variables() {
 }
 
 #[test]
-fn templates_are_chosen_as_the_engine_chooses() {
+fn chat_template_precedence_matches_the_engine() {
     let tools = json!({"tools": [{"function": {"name": "f"}}]});
     let both = |model: &Model| {
         [
@@ -312,7 +321,7 @@ fn templates_are_chosen_as_the_engine_chooses() {
 }
 
 #[test]
-fn a_request_may_bring_a_template_where_that_is_allowed() {
+fn request_chat_template_is_used_only_if_allowed_and_within_limits() {
     let limits = RequestLimits {
         template_bytes: 128,
         ..RequestLimits::default()
@@ -323,13 +332,18 @@ fn a_request_may_bring_a_template_where_that_is_allowed() {
         model.render(ChatRequest::parse(body.as_bytes(), &limits).unwrap())
     };
     let render = |template: &str| with(template, limits);
+
     assert_eq!(render("own {{ messages | length }}").unwrap(), "own 0");
+
     let long = render(&"x".repeat(129)).unwrap_err();
     assert!(matches!(long, PromptError::Body(BodyError::TooMany { .. })));
+
     let refused = with("x", RequestLimits::default()).unwrap_err();
     assert_eq!(refused, PromptError::Body(BodyError::TemplateNotAllowed));
+
     let broken = render("{% for").unwrap_err();
     assert!(matches!(broken, PromptError::Template(_)), "{broken}");
+
     let endless =
         render("{% for a in range(9999) %}{% for b in range(9999) %}{% endfor %}{% endfor %}")
             .unwrap_err();
@@ -337,7 +351,7 @@ fn a_request_may_bring_a_template_where_that_is_allowed() {
 }
 
 #[test]
-fn rendering_is_bounded() {
+fn rendering_is_bounded_in_fuel_output_and_recursion() {
     let limited = |template: &str, fuel, output_bytes| {
         let render_limits = scorer_prompt::RenderLimits { fuel, output_bytes };
         let options = ServingSettings {
@@ -352,6 +366,7 @@ fn rendering_is_bounded() {
     };
     let endless = "{% for a in range(9999) %}x{% endfor %}";
     let error = |result: Result<String, PromptError>| format!("{:?}", result.unwrap_err());
+
     assert_eq!(
         error(limited(endless, 1_000, 1 << 20)),
         "Render(OutOfFuel { limit: 1000 })"
@@ -360,13 +375,14 @@ fn rendering_is_bounded() {
         error(limited(endless, 1 << 40, 100)),
         "Render(TooLong { limit: 100 })"
     );
+
     let recursion = "{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}";
     assert!(error(limited(recursion, 1 << 40, 100)).contains("recursion"));
     assert_eq!(limited(endless, 1 << 20, 1 << 20).unwrap().len(), 9_999);
 }
 
 #[test]
-fn broken_files_are_named() {
+fn model_load_error_names_the_broken_file() {
     let error = |files: ModelFiles| load(files).unwrap_err().to_string();
     let mut broken = [(); 3].map(|()| recorded_files());
     broken[0].tokenizer = b"{}".to_vec();
@@ -380,6 +396,7 @@ fn broken_files_are_named() {
     for (files, named) in broken.into_iter().zip(named) {
         assert!(error(files).starts_with(named), "{named}");
     }
+
     for (config, found) in [
         (json!([]), "the file: found an array, allowed is an object"),
         (
@@ -404,6 +421,7 @@ fn broken_files_are_named() {
         .unwrap_err()
         .to_string();
     assert!(missing.ends_with("has no tokenizer.json, tiktoken.model or tekken.json"));
+
     let large = fs::File::create(empty.path().join("tokenizer.json")).unwrap();
     large.set_len((256 << 20) + 1).unwrap();
     assert!(matches!(

@@ -25,7 +25,7 @@ fn messages(messages: &[Value]) -> Value {
 }
 
 #[test]
-fn a_conversation_is_written_as_documented() {
+fn plain_prompt_encodes_a_conversation_as_documented() {
     let body = json!({
         "model": "m", "cache_salt": "s",
         "tools": [{"type": "function", "function": {"name": "f"}}],
@@ -40,9 +40,11 @@ fn a_conversation_is_written_as_documented() {
             ]},
         ],
     });
+
     let plain = chat(&body).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(plain.model(), Some("m"));
     assert_eq!(plain.cache_salt().map(|salt| salt.expose()), Some("s"));
+
     // A medium counts as 4,096 bytes of text.
     let medium = |name: &[u8]| -> Vec<u8> { name.iter().copied().cycle().take(4096).collect() };
     let (picture, sound) = (medium(b"http://x/y"), medium(b"u7"));
@@ -61,14 +63,14 @@ fn a_conversation_is_written_as_documented() {
 }
 
 #[test]
-fn a_text_and_a_list_of_one_text_are_the_same() {
+fn plain_prompt_is_equal_for_a_string_and_a_single_text_part() {
     let plain = messages(&[json!({"role": "user", "content": "Hi"})]);
     let parts = json!({"role": "user", "content": [{"type": "text", "text": "Hi"}]});
     assert_eq!(bytes(&plain), bytes(&messages(&[parts])));
 }
 
 #[test]
-fn a_picture_weighs_the_same_whatever_its_bytes() {
+fn plain_prompt_gives_images_a_fixed_length_and_distinct_bytes() {
     let picture = |seed: &str| {
         let url = format!("data:image/png;base64,{}{seed}", "A".repeat(1 << 20));
         let part = json!({"type": "image_url", "image_url": {"url": url}});
@@ -82,7 +84,7 @@ fn a_picture_weighs_the_same_whatever_its_bytes() {
 }
 
 #[test]
-fn completions_are_their_prompt() {
+fn plain_prompt_of_a_completion_is_its_first_prompts_bytes() {
     let of = |body: Value, max| {
         let request =
             CompletionRequest::parse(body.to_string().as_bytes(), &RequestLimits::default());
@@ -91,6 +93,7 @@ fn completions_are_their_prompt() {
     };
     let all = usize::MAX;
     let named = Some("m".to_owned());
+
     assert_eq!(
         of(json!({"model": "m", "prompt": "Hello"}), all),
         (b"Hello".to_vec(), named)
@@ -104,12 +107,13 @@ fn completions_are_their_prompt() {
         of(json!({"prompt": ["a", "b"]}), all),
         (b"a".to_vec(), None)
     );
+
     let text = PlainPrompt::of_text("Hällo".to_owned(), 2);
     assert_eq!(text.bytes(), b"H\xc3", "cut between bytes, not characters");
 }
 
 #[test]
-fn no_more_is_kept_than_asked() {
+fn plain_prompt_is_cut_at_the_byte_limit() {
     let body = messages(&[json!({"role": "user", "content": "x".repeat(1000)})]);
     let bytes = body.to_string();
     let plain = read(bytes.as_bytes(), &RequestLimits::default(), 64);
@@ -117,7 +121,7 @@ fn no_more_is_kept_than_asked() {
 }
 
 #[test]
-fn hostile_bodies_are_refused_where_they_are_wrong() {
+fn plain_prompt_errors_name_the_invalid_field() {
     let of = |body: &[u8]| {
         let limits = RequestLimits {
             body_bytes: 1 << 20,
@@ -128,8 +132,10 @@ fn hostile_bodies_are_refused_where_they_are_wrong() {
         let error = read(body, &limits, usize::MAX).err();
         error.map_or_else(|| "accepted".to_owned(), |error| format!("{error}"))
     };
+
     let deep = format!("{{\"messages\":{}", "[".repeat(100_000));
     let many = |what: &str| [what; 5].join(",");
+
     for (body, refused) in [
         (b"".to_vec(), "not usable JSON"),
         (deep.into_bytes(), "not usable JSON"),
@@ -224,7 +230,7 @@ proptest! {
     /// A turn's text begins with that of every turn before it, and so do its keys;
     /// conversations that differ in a message differ in text.
     #[test]
-    fn earlier_turns_are_the_first_bytes_of_later_ones(
+    fn plain_prompt_of_earlier_turns_is_a_prefix_of_later_turns(
         turns in prop::collection::vec(message(), 2..8),
         cut in any::<prop::sample::Index>(),
     ) {

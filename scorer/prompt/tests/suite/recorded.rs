@@ -81,27 +81,30 @@ fn every_recorded_prompt_has_the_engines_token_ids() {
                 }
                 None => continue,
             };
+
             for told in ["prompt_token_ids", "tokenize_ids"] {
                 if let Ok(ids) = serde_json::from_value::<Vec<u32>>(request[told].clone()) {
                     assert_eq!(prompt.token_ids, ids, "{name}, {told}: {body}");
                     checked += 1;
                 }
             }
+
             assert_eq!(Some(prompt.model.as_str()), body["model"].as_str());
             let salt = prompt.salt.as_ref().map(|salt| salt.expose());
             assert_eq!(salt, body["cache_salt"].as_str());
         }
     }
+
     assert!(checked > 1_000, "{checked} prompts found");
 }
 
 #[test]
-fn published_models_prompts_have_the_engines_text() {
+fn rendered_prompts_match_vllm_recordings() {
     compare_texts("vllm", "prompts");
 }
 
 #[test]
-fn prompts_have_the_text_of_sglang() {
+fn rendered_prompts_match_sglang_recordings() {
     compare_texts("sglang", SGLANG_PROMPTS);
 }
 
@@ -137,7 +140,7 @@ fn compare_texts(engine: &str, folder: &str) {
 }
 
 #[test]
-fn an_agents_earlier_turn_is_where_its_next_one_begins() {
+fn recorded_agent_turn_is_a_prefix_of_the_next_turn() {
     let recorded = records("prompts", "0.35.0-qwen3.jsonl").remove(0).1;
     let plain = |case: String| {
         let mut requests = recorded.iter();
@@ -152,7 +155,7 @@ fn an_agents_earlier_turn_is_where_its_next_one_begins() {
 }
 
 #[test]
-fn deepseek_v4_is_told_what_follows_the_answer() {
+fn deepseek_v4_completion_suffix_uses_fill_in_the_middle_tokens() {
     let config = br#"{"architectures": ["DeepseekV4ForCausalLM"]}"#.to_vec();
     let files = ModelFiles {
         config: Some(config),

@@ -76,7 +76,7 @@ fn ids(model: &Model, text: &str) -> Vec<u32> {
 }
 
 #[test]
-fn texts_get_the_ids_of_pythons_libraries() {
+fn kimi_and_tekken_token_ids_match_python_libraries() {
     for (name, model) in [("kimi", kimi("")), ("tekken", tekken())] {
         for case in cases() {
             let text = case["text"].as_str().unwrap();
@@ -86,7 +86,7 @@ fn texts_get_the_ids_of_pythons_libraries() {
 }
 
 #[test]
-fn reading_in_steps_and_from_the_cache_changes_no_id() {
+fn kimi_and_tekken_token_ids_survive_incremental_and_cached_tokenization() {
     let texts: Vec<_> = cases()
         .map(|case| case["text"].as_str().unwrap().repeat(40))
         .collect();
@@ -116,7 +116,7 @@ fn reading_in_steps_and_from_the_cache_changes_no_id() {
 }
 
 #[test]
-fn kimi_cuts_long_texts_and_long_runs() {
+fn kimi_tokenizer_splits_long_texts_where_each_engine_does() {
     let vllm = kimi("");
     let sglang = Arc::clone(&vllm)
         .rendered_by("sglang".parse().unwrap())
@@ -134,7 +134,7 @@ fn kimi_cuts_long_texts_and_long_runs() {
 }
 
 #[test]
-fn kimis_tools_are_sorted_or_left_to_the_engine() {
+fn kimi_tools_render_with_sorted_keys_or_need_the_engines_renderer() {
     let render = |model: &Model, tools: &Value| {
         let body = json!({"messages": [], "tools": tools}).to_string();
         model.render(ChatRequest::parse(body.as_bytes(), &RequestLimits::default()).unwrap())
@@ -195,7 +195,7 @@ fn tekken_is_used_where_the_engine_uses_it() {
 }
 
 #[test]
-fn faults_of_a_vocabulary_are_named() {
+fn invalid_vocabulary_error_names_the_fault() {
     for (content, reason) in [
         ("AA== 0\nAQ==", "line 2 is not a token and its rank"),
         ("AA== 0\nAQ== 2", "found rank 2, expected 1"),

@@ -92,16 +92,18 @@ proptest! {
     /// Whatever is asked for, and whatever was read before, the ids are those of the
     /// whole text.
     #[test]
-    fn pieces_and_memory_change_no_id(
+    fn incremental_and_cached_tokenization_match_whole_text_tokenization(
         (text, more) in (texts(), texts()),
         steps in prop::collection::vec(1_usize..900, 0..6),
         salt in prop::option::of(0..2_u8),
     ) {
         let salt = salt.map(|salt: u8| CacheSalt::new(salt.to_string()));
+
         for model in &*MODELS {
             for text in [text.clone(), text.clone() + &more, text.clone()] {
                 let whole = model.tokenizer.encode(&text).unwrap();
                 let mut prompt = model.begin(text, OPTIONS, salt.as_ref()).unwrap();
+
                 for step in &steps {
                     let tokens = prompt.ids().len() + step;
                     model.read(&mut prompt, tokens).unwrap();
@@ -109,6 +111,7 @@ proptest! {
                     prop_assert!(whole.starts_with(prompt.ids()));
                     prop_assert!(prompt.tokens() >= prompt.ids().len());
                 }
+
                 model.read(&mut prompt, usize::MAX).unwrap();
                 prop_assert_eq!(prompt.into_ids(), whole);
             }
@@ -117,7 +120,7 @@ proptest! {
 }
 
 #[test]
-fn a_cut_splits_no_blank_line_and_no_contraction() {
+fn partial_tokenization_never_splits_a_blank_line_or_contraction() {
     for (model, whole) in [(0, "\n    \n"), (1, "\n \n"), (1, " we'll"), (2, "\n\t\n")] {
         let tokenizer = &MODELS[model].tokenizer;
         let text = format!("So{whole}");
@@ -129,21 +132,24 @@ fn a_cut_splits_no_blank_line_and_no_contraction() {
 }
 
 #[test]
-fn a_long_text_is_read_as_far_as_asked() {
+fn long_text_is_tokenized_only_as_far_as_requested() {
     // Tokens of few bytes, and of many.
     let texts = [
         "The cache holds what was read. ",
         "information community government ",
     ];
+
     for (model, text) in MODELS[..4]
         .iter()
         .flat_map(|model| texts.map(|text| (model, text)))
     {
         let text = text.repeat(4000);
         let mut prompt = model.begin(text.clone(), OPTIONS, None).unwrap();
+
         model.read(&mut prompt, 1000).unwrap();
         let (read, guess) = (prompt.ids().len(), prompt.tokens());
         assert!((1000..4000).contains(&read), "{read}");
+
         model.read(&mut prompt, usize::MAX).unwrap();
         let all = prompt.ids().len();
         assert!(guess.abs_diff(all) * 20 < all, "{guess} for {all}");
@@ -151,7 +157,7 @@ fn a_long_text_is_read_as_far_as_asked() {
 }
 
 #[test]
-fn a_text_is_remembered_under_its_salt() {
+fn token_cache_is_separated_by_cache_salt() {
     let model = model(|_| {});
     let text = "The cache holds what was read.<|im_end|>".repeat(100);
     let salts = [None, Some(CacheSalt::new("a".to_owned()))];
