@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn age_is_that_of_the_newest_known_time() {
+    fn replica_age_counts_from_the_newest_known_timestamp() {
         let freshness = Freshness::new();
         let now_ms = freshness.started_ms;
         let age_after = |at_ms| {
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn store_is_lost_when_it_is_silent_and_not_when_its_items_are_late() {
+    fn store_counts_as_lost_when_silent_but_not_when_lagging() {
         let is_lost = |late_ms: u64, silent_ms: u64| {
             let freshness = Freshness::new();
             freshness.disconnected("an earlier failure".to_owned());

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_those_at_the_address_are_looked_at() {
+    fn host_lookup_returns_only_slots_matching_the_address() {
         let mut hosts = Hosts::default();
         let few = ["10.0.0.1", "10.0.0.1:80", "10.0.0.1:80", "[::1]:80", "::1"];
         for (slot, address) in few.into_iter().enumerate() {
@@ -82,12 +82,14 @@ mod tests {
                 port + 1000,
             );
         }
+
         let slots = |address| Vec::from_iter(hosts.at(address));
         assert_eq!(slots("10.0.0.1:80"), [0, 1, 2]);
         assert_eq!(slots("10.0.0.1:2007"), [0, 2007]);
         assert_eq!(slots("10.0.0.1").len(), 1003);
         assert_eq!(slots("[::1]:80"), [4, 3]);
         assert!(slots("10.0.0.2:80").is_empty());
+
         hosts.remove(few[0], 0);
         hosts.remove(few[1], 1);
         assert_eq!(Vec::from_iter(hosts.at("10.0.0.1:80")), [2]);

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn one_index_has_everything() {
+    fn single_index_gets_the_whole_memory_limit() {
         let shares: Vec<_> = MemoryShare::of(IndexLimits { max_bytes: 100 }, 1).collect();
         assert_eq!(allowed(&shares[0]), 100);
         shares[0].used[0].store(90, Ordering::Relaxed);
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_index_leaves_the_others_what_is_set_aside() {
+    fn large_index_leaves_other_indexes_their_reserved_memory() {
         let shares: Vec<_> = MemoryShare::of(IndexLimits { max_bytes: 400 }, 2).collect();
         assert_eq!((allowed(&shares[0]), allowed(&shares[1])), (300, 300));
         shares[0].used[0].store(250, Ordering::Relaxed);

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_index_that_is_quiet_and_has_shrunk_is_loaded_again() {
+    fn overflowed_index_reloads_only_when_quiet_and_shrunk() {
         let mut watch = OverflowWatch::default();
         let start = Instant::now();
         assert!(!watch.has_room(5, 1000, start));

@@ -590,7 +590,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_publisher_gets_its_deepest_answer_once_and_leaves_nothing_behind() {
+    async fn link_questions_get_the_deepest_answer_per_publisher_with_backoff() {
         let mut questions = Questions::default();
         for slot in 0..1000 {
             for parent in [1, 2, 100 + slot as u64] {

@@ -236,20 +236,23 @@ mod tests {
     }
 
     #[test]
-    fn every_store_has_a_name_of_its_own() {
+    fn store_names_must_be_unique_valid_and_limited_in_number() {
         let replicas = new(&[Some("east"), None, Some("west")]).expect("valid");
         let names: Vec<_> = replicas.iter().map(|replica| replica.name()).collect();
         assert_eq!(names, ["east", "store-2", "west"]);
+
         let same = |name: &str| ReplicasError::SameName {
             name: name.to_owned(),
         };
         assert_eq!(new(&[Some("a"), Some("a")]).err(), Some(same("a")));
         assert_eq!(new(&[Some("store-2"), None]).err(), Some(same("store-2")));
+
         assert_eq!(new(&[]).err(), Some(ReplicasError::None));
         assert!(matches!(
             new(&[None, Some("a/b")]),
             Err(ReplicasError::Label { number: 2, .. })
         ));
+
         let count = limits::STORES + 1;
         assert_eq!(
             new(&vec![None; count]).err(),
@@ -258,16 +261,18 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_of_several_is_told_and_each_of_them() {
+    fn freshness_of_several_stores_is_summarized_and_listed_per_store() {
         let replicas = new(&[Some("east"), None]).expect("valid");
         for (replica, revision) in replicas.iter().zip([7, 9]) {
             replica.content().reached(Revision(revision));
         }
+
         let (_, freshness) = replicas.read();
         assert_eq!(
             (freshness.revision, freshness.state),
             (Revision(0), ReplicaState::Stale)
         );
+
         let told: Vec<_> = freshness
             .stores
             .iter()
@@ -280,6 +285,7 @@ mod tests {
                 .iter()
                 .all(|store| store.state() == ReplicaState::Starting)
         );
+
         let one = new(&[Some("east")]).expect("valid");
         one.first().content().reached(Revision(7));
         let (_, one) = one.read();
