@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn models_are_found_by_every_name() {
+    fn catalog_finds_models_by_name_alias_and_adapter() {
         let base = ModelSettings {
             aliases: vec!["alias".to_owned()],
             ..model("base")
@@ -132,6 +132,7 @@ mod tests {
         };
         let models = vec![other, base];
         let catalog = ModelCatalog::new(ModelsSettings { models });
+
         for (name, lora) in [("base", None), ("alias", None), ("lora", Some("lora"))] {
             let (found, adapter) = catalog.find(name).expect(name);
             assert_eq!(found.name, "base");
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn an_adapter_of_two_models_is_not_guessed() {
+    fn adapter_name_shared_by_two_models_resolves_to_neither() {
         let models = vec![model("a"), model("b")];
         let catalog = ModelCatalog::new(ModelsSettings { models });
         assert!(catalog.find("lora").is_none());

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kept_body_does_not_hold_its_message() {
+    fn inbox_body_does_not_pin_its_message_buffer() {
         let message = Bytes::from(vec![b' '; 1 << 20]);
         let query = ScoreQuery::new("m", Input::Tokens(Vec::new()));
 
@@ -250,7 +250,7 @@ mod tests {
 
     /// A field that comes twice in a protobuf message keeps the memory of its longer value.
     #[test]
-    fn a_kept_text_counts_with_its_spare_capacity() {
+    fn inbox_text_size_includes_spare_capacity() {
         let mut text = " ".repeat(1 << 20);
         text.truncate(10);
         let query = ScoreQuery::new("m", Input::Tokens(Vec::new()));
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn prompts_are_limited_in_number_size_and_age() {
+    async fn inbox_limits_prompts_by_count_size_and_age() {
         let inbox = Inbox::default();
         for (demand, count, bytes, kept) in [
             (Demand::Never, 1, 4, 0),

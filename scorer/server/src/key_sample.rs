@@ -408,12 +408,13 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_of_changes_has_the_sampled_keys_of_engines() {
+    fn key_sample_changes_reproduce_the_sampled_confirmed_keys() {
         let mut random = SmallRng::seed_from_u64(1);
         let mut sample = Sample::default();
         let (mut held, mut read, mut after) = (BTreeSet::new(), BTreeSet::new(), 0);
         // Holder 0 has routes. The others are the last three that began.
         sample.apply(0, &[began(Holder(0), Source::Speculative)]);
+
         for step in 0..4_000 {
             let newest = 3 + step / 100;
             if step % 100 == 0 {
@@ -423,6 +424,7 @@ mod tests {
                 sample.apply(0, &Vec::from_iter((step > 0).then_some(ended)));
                 held.retain(|(holder, _, _)| *holder != oldest);
             }
+
             let holder = Holder([0, newest, newest - 1][random.random_range(0..3)]);
             let medium = [Medium::Gpu, Medium::Cpu][random.random_range(0..2)];
             let key = BlockKey(
@@ -443,9 +445,11 @@ mod tests {
                     keys,
                 },
             };
+
             sample.apply(0, &[delta]);
             held.remove(&member);
             held.extend((is_stored && holder.0 >= 3 && key.0 & 96 == 0).then_some(member));
+
             if step % 7 == 0 {
                 let changes = sample.since(after);
                 assert_eq!(changes.whole, step == 0);
@@ -456,6 +460,7 @@ mod tests {
                 assert_eq!(read, expected.collect(), "step {step}");
             }
         }
+
         assert!(!read.is_empty() && Sample::default().since(after).whole);
         sample.forget(0);
         assert!(sample.keys.is_empty());
@@ -463,7 +468,7 @@ mod tests {
 
     /// 1,000 endpoints store and evict 175,000 blocks a second.
     #[test]
-    fn a_second_of_a_large_cluster_takes_a_fifth_of_a_megabit() {
+    fn key_sample_of_a_large_cluster_needs_under_200_kbit_per_second() {
         let mut random = SmallRng::seed_from_u64(1);
         let mut keys = || Vec::from_iter((0..175_000).map(|_| BlockKey(random.random())));
         let (old, new, holder, medium) = (keys(), keys(), Holder(1), Medium::Gpu);
@@ -472,8 +477,10 @@ mod tests {
             medium,
             keys,
         };
+
         let mut sample = Sample::default();
         sample.apply(0, &[began(holder, Source::Confirmed), stored(old.clone())]);
+
         let (after, keys) = (sample.position, old);
         let removed = Delta::Removed {
             holder,
@@ -481,6 +488,7 @@ mod tests {
             keys,
         };
         sample.apply(0, &[removed, stored(new)]);
+
         let bits = 8 * sample.since(after).encoded().len();
         assert!((160_000..190_000).contains(&bits), "{bits}");
     }

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn answers_come_while_the_callers_own_threads_are_busy() {
+    async fn scoring_runtime_runs_while_the_callers_runtime_is_blocked() {
         let runtime = ScoringRuntime::new().unwrap();
         let (asked, query) = tokio::sync::oneshot::channel::<u32>();
         let (answer, answered) = std::sync::mpsc::sync_channel(1);
@@ -64,6 +64,7 @@ mod tests {
             let number = query.await.unwrap();
             answer.send(number + 1).unwrap();
         };
+
         let running = runtime.run(work);
         let busy = async {
             // Let the work begin.
@@ -72,12 +73,13 @@ mod tests {
             // This runtime's only thread waits here and polls nothing.
             answered.recv_timeout(Duration::from_secs(60))
         };
+
         let ((), answer) = tokio::join!(running, busy);
         assert_eq!(answer, Ok(42));
     }
 
     #[tokio::test]
-    async fn work_that_nobody_waits_for_ends() {
+    async fn scoring_runtime_cancels_work_when_the_caller_drops_it() {
         let runtime = ScoringRuntime::new().unwrap();
         let (held, gone) = tokio::sync::oneshot::channel::<()>();
         let work = async move {

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_picker_gets_each_batch_of_its_group_once_and_never_its_own() {
+    fn reading_relay_delivers_other_pickers_batches_once_per_group() {
         let (relay, now) = (ReadingRelay::default(), Instant::now());
         for (group, picker) in [(1, 1), (1, 2), (2, 3), (1, 4)] {
             relay.exchange(request(group, picker, 0, 8), now);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_and_answers_are_bounded() {
+    fn reading_relay_bounds_its_memory_and_responses() {
         let (relay, now) = (ReadingRelay::default(), Instant::now());
         for picker in 0..40 {
             relay.exchange(request(1, picker, 0, 1 << 20), now);

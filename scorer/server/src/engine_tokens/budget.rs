@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silent_hub_leaves_engines_their_permits() {
+    fn loading_models_do_not_exhaust_engine_permits() {
         let budget = EngineBudget::new(4);
 
         let loading = ["a", "b", "c"].map(|model| budget.admit_loading(model));

@@ -234,7 +234,7 @@ mod tests {
     use crate::engines::Probe;
 
     #[test]
-    fn hits_that_agree_do_not_clear_a_probe_that_differs() {
+    fn matching_hits_do_not_clear_a_probe_mismatch() {
         let mut id = RenderingId::default();
         id.template.add(&Probe::all("m")[0], Some(&[1]), &[2]);
 
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn the_models_that_are_remembered_are_bounded() {
+    fn token_agreement_tracks_a_bounded_number_of_models() {
         let agreement = Agreement::default();
         for model in 0..2 * MODELS_MAX {
             agreement.count(&model.to_string(), RenderingId::default(), 0, None);

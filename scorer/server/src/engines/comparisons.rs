@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_drawn_evenly() {
+    fn comparison_sampling_matches_the_configured_share() {
         for (share, drawn) in [(0.0, 0), (0.01, 10), (0.5, 500), (1.0, 1000)] {
             let comparisons = Comparisons::new(share);
             assert_eq!(
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_difference_that_does_not_recur_expires() {
+    async fn token_difference_expires_unless_it_recurs() {
         let identified = IdentifiedEngine::new("127.0.0.1:1".parse().unwrap(), Engine::default());
         let comparisons = Comparisons::new(1.0);
         for _ in 0..2 {

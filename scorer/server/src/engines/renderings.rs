@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn among_several_kinds_a_setting_applies_to_its_own() {
+    fn engine_setting_applies_only_to_its_kind_in_a_mixed_pool() {
         let pool = ["vllm 0.32.0", "vllm 0.35.0", "sglang 1.0.1"];
         assert_eq!(assigned(&pool, "vllm"), pool);
         assert_eq!(assigned(&pool, "sglang"), pool);
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_beyond_the_limit_get_the_most_common_rules() {
+    fn engine_versions_beyond_the_limit_use_the_most_common_rendering() {
         let versions: Vec<_> = (20..30)
             .chain([25])
             .map(|minor| format!("vllm 0.{minor}.0"))

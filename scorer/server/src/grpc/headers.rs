@@ -68,18 +68,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_unit_is_read_and_nonsense_is_not() {
+    fn grpc_timeout_header_parses_every_unit_and_rejects_invalid_values() {
         let read = |text: &'static str| {
             let mut metadata = MetadataMap::new();
             metadata.insert("grpc-timeout", text.parse().expect("ascii"));
             timeout(&metadata)
         };
+
         assert_eq!(read("2H"), Some(Duration::from_secs(7200)));
         assert_eq!(read("3M"), Some(Duration::from_secs(180)));
         assert_eq!(read("4S"), Some(Duration::from_secs(4)));
         assert_eq!(read("500m"), Some(Duration::from_millis(500)));
         assert_eq!(read("99999999u"), Some(Duration::from_micros(99_999_999)));
         assert_eq!(read("1n"), Some(Duration::from_nanos(1)));
+
         for text in ["", "S", "1", "1x", "-1S", "999999999S", "1.5S"] {
             assert_eq!(read(text), None, "{text}");
         }

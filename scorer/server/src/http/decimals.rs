@@ -174,7 +174,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_read_is_there_and_whole(
+        fn fast_decimal_parser_reads_only_complete_valid_numbers(
             numbers in prop::collection::vec(number_text(), 0..300),
             gap in prop_oneof![Just(","), Just(", "), Just(" ,")],
             damage in prop::option::weighted(0.5, (any::<prop::sample::Index>(), any::<u8>())),
@@ -188,8 +188,10 @@ mod tests {
             {
                 body[list.start + position.index(list.len())] = byte;
             }
+
             let mut ids = vec![7];
             let end = read(&body, lead.len(), &mut ids);
+
             let text = std::str::from_utf8(&body[lead.len()..end]).unwrap();
             prop_assert_eq!(&ids[1..], one_by_one(text));
             prop_assert!(text.is_empty() || text.trim_end().ends_with(','), "{}", text);
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn most_of_a_plain_list_is_read() {
+    fn fast_decimal_parser_covers_most_of_a_plain_list() {
         for gap in [",", ", "] {
             let numbers: Vec<String> = (0..2000_u32).map(|n| (n * 77).to_string()).collect();
             let body = format!("12345678{}]", numbers.join(gap));

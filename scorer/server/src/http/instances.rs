@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_beyond_the_limit_is_refused() {
+    fn instance_registration_beyond_the_limits_is_refused() {
         let names = InstanceNames::default();
         let register = |id: usize| {
             let url = format!("tcp://10.0.{}.{}:5557", id / 256, id % 256);

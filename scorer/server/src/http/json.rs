@@ -304,7 +304,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_body_means_anything_else(body in bodies()) {
+        fn fast_json_path_agrees_with_the_full_parser(body in bodies()) {
             let text = String::from_utf8_lossy(&body).into_owned();
             let (short, whole) = both_ways(body);
             prop_assert_eq!(short, whole, "{}", text);
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn no_error_quotes_what_was_sent() {
+    fn json_errors_never_quote_request_values() {
         let bodies = [
             r#"{"token_ids": "my secret, expected \"secret\""}"#,
             r#"{"salt": 5317, "token_ids": [1]}"#,
@@ -320,12 +320,14 @@ mod tests {
             r#"{"token_ids": [1, 5317.5]}"#,
             r#""my secret""#,
         ];
+
         for body in bodies {
             let error = both_ways(body.into()).0.unwrap_err();
             let text = error.message;
             assert!(text.contains(", expected "), "{text}");
             assert!(!text.contains("secret") && !text.contains("5317"), "{text}");
         }
+
         assert_eq!(
             without_values("invalid type: string \"a\", expected a sequence at line 1 column 4"),
             "invalid type: string, expected a sequence at line 1 column 4"
@@ -337,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_its_field() {
+    fn json_error_names_its_field() {
         for (body, field) in [
             (r#"{"token_ids": [1, -2]}"#, "token_ids[1]"),
             (r#"{"model": 1}"#, "model"),
@@ -351,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn all_forms_of_one_hash_are_equal() {
+    fn hash_parses_equally_from_unsigned_signed_and_hex_forms() {
         for text in [
             "18446744073709551614",
             "-2",
@@ -361,6 +363,7 @@ mod tests {
             let hash: HashNumber = serde_json::from_str(text).expect(text);
             assert_eq!(hash, HashNumber(u64::MAX - 1), "{text}");
         }
+
         for text in [
             "1.5",
             "18446744073709551616",

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_every_length_are_read() {
+    fn token_list_parses_ids_of_up_to_seven_digits() {
         let edges = (0..7).flat_map(|power| {
             let ten = 10_u32.pow(power);
             [ten - 1, ten, ten + 1, ten * 42 / 10, ten * 10 - 1]
@@ -147,14 +147,14 @@ mod tests {
     }
 
     #[test]
-    fn the_place_is_that_of_the_list() {
+    fn token_list_range_spans_exactly_the_array() {
         let body = "{\"a\":-1.5e3, \"b\":null,\n\"token_ids\": [1, 2 ] , \"c\":[3]}";
         let found = find(body.as_bytes(), "token_ids").unwrap();
         assert_eq!(&body[found.range], "[1, 2 ]");
     }
 
     #[test]
-    fn what_is_unusual_is_left_alone() {
+    fn token_list_fast_path_declines_unusual_json() {
         for value in [
             "[]",
             "[1",
@@ -176,6 +176,7 @@ mod tests {
         ] {
             assert_eq!(list(&format!("{{\"token_ids\":{value}}}")), None, "{value}");
         }
+
         for body in [
             "",
             "[]",

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn endless_work_gets_its_burst_and_then_its_share() {
+    async fn cpu_budget_allows_a_burst_and_then_its_share() {
         let step = Duration::from_millis(100);
         let mut budget = CpuBudget::percent_of_a_core(2);
         let mut worked = Duration::ZERO;

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn the_model_that_takes_most_of_what_is_short_gives_way() {
+    fn recent_prompts_evict_from_the_model_using_most_of_the_exceeded_limit() {
         for (short_prompts, expected) in [(100, [100, 3]), (600, [PROMPTS_MAX - 3, 3])] {
             let mut recent = RecentPrompts {
                 groups: vec![

@@ -74,13 +74,14 @@ async fn ask(channel: &Channel, model: &str) -> Result<(), Status> {
 }
 
 #[tokio::test]
-async fn over_grpc_one_caller_hears_internal_and_the_others_their_answers() {
+async fn grpc_panic_returns_internal_and_spares_other_calls() {
     let metrics = ScorerMetrics::default();
     let (asked, go_on) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
     let faulty = Faulty {
         asked: Arc::clone(&asked),
         go_on: Arc::clone(&go_on),
     };
+
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let uri = format!("http://{}", listener.local_addr().unwrap());
     let served = Server::builder()
@@ -93,12 +94,14 @@ async fn over_grpc_one_caller_hears_internal_and_the_others_their_answers() {
     let runtime = ScoringRuntime::new().unwrap();
     let server = tokio::spawn(async move { runtime.run(served).await });
     let channel = Endpoint::from_shared(uri).unwrap().connect().await.unwrap();
+
     // Meanwhile another request is in flight on the same connection.
     let waiting = tokio::spawn({
         let channel = channel.clone();
         async move { ask(&channel, "wait").await }
     });
     asked.notified().await;
+
     // More panics than the runtime has threads.
     for panics in 1..=64 {
         let status = ask(&channel, "panic").await.unwrap_err();
@@ -107,6 +110,7 @@ async fn over_grpc_one_caller_hears_internal_and_the_others_their_answers() {
         assert!(!status.message().contains(SECRET), "{status}");
         assert_eq!(panic_count(&metrics), panics.to_string());
     }
+
     assert!(ask(&channel, "any").await.is_ok());
     go_on.notify_one();
     assert!(waiting.await.unwrap().is_ok());
@@ -115,7 +119,7 @@ async fn over_grpc_one_caller_hears_internal_and_the_others_their_answers() {
 }
 
 #[tokio::test]
-async fn over_http_it_is_a_failure_like_others() {
+async fn http_panic_returns_500_without_the_panic_message() {
     let metrics = ScorerMetrics::default();
     let router: Router = Router::new()
         .route("/panic", get(async || -> () { panic!("{SECRET}") }))
@@ -124,6 +128,7 @@ async fn over_http_it_is_a_failure_like_others() {
             let metrics = metrics.clone();
             catch_panics(move || crate::http::failed(panicked(&metrics)))
         });
+
     for (path, status) in [
         ("/panic", StatusCode::INTERNAL_SERVER_ERROR),
         ("/any", StatusCode::OK),
@@ -131,6 +136,7 @@ async fn over_http_it_is_a_failure_like_others() {
         let request = Request::get(path).body(Body::empty()).unwrap();
         let response = router.clone().oneshot(request).await.unwrap();
         assert_eq!(response.status(), status);
+
         let body = to_bytes(response.into_body(), 1 << 10).await.unwrap();
         let body = String::from_utf8(body.to_vec()).unwrap();
         assert!(!body.contains(SECRET), "{body}");
@@ -138,11 +144,12 @@ async fn over_http_it_is_a_failure_like_others() {
             assert!(body.contains("\"code\":\"internal\""), "{body}");
         }
     }
+
     assert_eq!(panic_count(&metrics), "1");
 }
 
 #[tokio::test]
-async fn of_a_stream_one_query_fails() {
+async fn stream_query_panic_fails_only_that_query() {
     let metrics = ScorerMetrics::default();
     let query = |number: u32| {
         let metrics = metrics.clone();
@@ -159,6 +166,7 @@ async fn of_a_stream_one_query_fails() {
                 .map_err(|failure| failure.kind)
         }
     };
+
     let answers = futures::future::join_all((0..3).map(query)).await;
     assert_eq!(answers, [Ok(0), Err(FailureKind::Internal), Ok(2)]);
     assert_eq!(panic_count(&metrics), "1");

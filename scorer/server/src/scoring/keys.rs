@@ -254,9 +254,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_is_listed_once_and_no_more_than_four() {
+    fn route_key_lists_are_unique_per_kind_and_at_most_four() {
         let mut lists = RouteKeyLists::default();
         let key = [BlockKey(1)];
+
         lists.add(v1::Profile::Content, 16, &key);
         lists.add(v1::Profile::Content, 16, &[BlockKey(2)]);
         lists.add(v1::Profile::Content, 32, &[]);
@@ -265,6 +266,7 @@ mod tests {
         lists.add(v1::Profile::Text, 64, &many);
         lists.add(v1::Profile::Content, 64, &key);
         lists.add(v1::Profile::Content, 128, &key);
+
         let lists = lists.into_lists();
         let kinds: Vec<_> = lists
             .iter()

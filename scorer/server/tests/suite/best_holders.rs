@@ -28,7 +28,7 @@ async fn best(world: &World, count: usize, seed: u64, candidates: &[String]) -> 
 }
 
 #[tokio::test]
-async fn the_best_holders_come_with_all_their_ranks_beside_the_candidates() {
+async fn best_holders_are_listed_with_all_ranks_beside_the_candidates() {
     let world = World::new().await;
     holds(&world, "a", 0, 9, Medium::Gpu).await;
     holds(&world, "a", 1, 1, Medium::Gpu).await;
@@ -59,7 +59,7 @@ async fn the_best_holders_come_with_all_their_ranks_beside_the_candidates() {
 }
 
 #[tokio::test]
-async fn the_seed_spreads_ties_and_the_answer_stays_small() {
+async fn best_holders_break_ties_by_seed_and_keep_the_response_small() {
     let world = World::new().await;
     let address = |number: u32| format!("10.200.200.{number}:8000");
     for number in 0..200 {

@@ -18,11 +18,13 @@ fn dynamo_reply() -> Value {
 #[tokio::test]
 async fn dynamo_queries_by_tokens_and_by_local_hashes() {
     let (_world, routes) = two_instances().await;
+
     let body = json!({"token_ids": tokens(1, 48), "model_name": "llama-3-8b", "tenant_id": "x"});
     assert_eq!(
         post(&routes, "/query", body).await,
         (StatusCode::OK, dynamo_reply())
     );
+
     let signed: Vec<i64> = local_hashes(&tokens(1, 48))
         .into_iter()
         .map(u64::cast_signed)
@@ -41,12 +43,14 @@ async fn mooncake_queries_by_tokens_and_by_rolling_hashes() {
         "1": {"longest_matched": 48, "GPU": 32, "DP": {"0": 32}, "CPU": 48, "DISK": 48},
         "2": {"longest_matched": 0, "GPU": 0, "DP": {"1": 0}, "CPU": 0, "DISK": 0}
     }});
+
     let body =
         json!({"model": "llama-3-8b", "token_ids": tokens(1, 50), "block_size": 16, "lora_id": -1});
     assert_eq!(
         post(&routes, "/query", body).await,
         (StatusCode::OK, expected.clone())
     );
+
     let mut chain = ContentChain::root();
     let rolling: Vec<u64> = local_hashes(&tokens(1, 48))
         .into_iter()
@@ -59,6 +63,7 @@ async fn mooncake_queries_by_tokens_and_by_rolling_hashes() {
             (StatusCode::OK, expected.clone())
         );
     }
+
     let one = json!({"model": "llama-3-8b", "seq_hashes": rolling, "block_size": 16,
         "instance_id": "1", "tenant_id": "east"});
     let (status, reply) = post(&routes, "/query_by_hash", one).await;
@@ -67,10 +72,11 @@ async fn mooncake_queries_by_tokens_and_by_rolling_hashes() {
 }
 
 #[tokio::test]
-async fn groups_are_clusters_and_nobody_is_told_in_each_dialect() {
+async fn unknown_group_or_model_is_404_for_dynamo_and_empty_for_mooncake() {
     let (_world, routes) = two_instances().await;
     let query =
         |group: &str| json!({"token_ids": [1], "model_name": "llama-3-8b", "routing_group": group});
+
     let (status, reply) = post(&routes, "/query", query("west")).await;
     assert_eq!(
         (status, reply["scores"].clone()),
@@ -80,11 +86,13 @@ async fn groups_are_clusters_and_nobody_is_told_in_each_dialect() {
         post(&routes, "/query", query("north")).await.0,
         StatusCode::NOT_FOUND
     );
+
     let unknown = json!({"token_ids": [1], "model_name": "nobody"});
     assert_eq!(
         post(&routes, "/query", unknown).await.0,
         StatusCode::NOT_FOUND
     );
+
     for (model, size) in [("nobody", 16), ("llama-3-8b", 64)] {
         let by_tokens = json!({"model": model, "token_ids": [1], "block_size": size});
         let by_hash = json!({"model": model, "seq_hashes": [1], "block_size": size});
@@ -98,13 +106,14 @@ async fn groups_are_clusters_and_nobody_is_told_in_each_dialect() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_exact_is_refused_with_the_reason() {
+async fn invalid_dynamo_and_mooncake_queries_are_refused_with_the_field() {
     let (world, routes) = two_instances().await;
     let tuned = space("llama-3-8b", Some("tuned"), 16);
     let changes = vec![stored(&tuned, &tokens(3, 16), Medium::Gpu)];
     world
         .publish(&publisher("10.0.0.3", 0), &tuned, changes)
         .await;
+
     let cases = [
         (
             "/query_by_hash",
@@ -158,6 +167,7 @@ async fn what_cannot_be_exact_is_refused_with_the_reason() {
             "lora_id",
         ),
     ];
+
     for (path, body, field) in cases {
         let (status, reply) = post(&routes, path, body.clone()).await;
         assert_eq!(status, StatusCode::BAD_REQUEST, "{body}");
@@ -168,6 +178,7 @@ async fn what_cannot_be_exact_is_refused_with_the_reason() {
             "{reply}"
         );
     }
+
     let lora =
         json!({"token_ids": tokens(3, 16), "model_name": "llama-3-8b", "lora_name": "tuned"});
     let (status, reply) = post(&routes, "/query", lora).await;
@@ -193,7 +204,7 @@ async fn workers_are_listed_in_dynamos_shape() {
 
 /// Dynamo's clients register their workers first, and then expect their own numbers.
 #[tokio::test]
-async fn a_registered_worker_has_the_clients_number() {
+async fn registered_worker_is_scored_under_its_instance_id() {
     let (world, routes) = two_instances().await;
     let space = space("llama-3-8b", None, 16);
     let stored = stored(&space, &tokens(3, 16), Medium::Gpu);

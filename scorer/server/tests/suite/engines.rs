@@ -158,7 +158,7 @@ fn model() -> ModelSettings {
 }
 
 #[tokio::test]
-async fn an_engine_tells_what_no_tokenizer_here_can() {
+async fn engine_tokenizes_a_prompt_once_when_no_tokenizer_is_configured() {
     let prompt = tokens(1, 33);
     let engine = Engine::start("vllm 0.35.0", true, &prompt, Value::Null).await;
     let key_file = tempfile::NamedTempFile::new().unwrap();
@@ -169,11 +169,13 @@ async fn an_engine_tells_what_no_tokenizer_here_can() {
     };
     let world = World::with_engines(Vec::new(), settings).await;
     engine.holds(&world, &prompt).await;
+
     for _ in 0..2 {
         let answer = world.score(chat("hi")).await.unwrap();
         assert_eq!(reusable(&answer), [(format!("{}#0", engine.address), 32)]);
         assert_eq!(answer.prompt_tokens, 33);
     }
+
     let asked = engine.asked.lock().clone();
     let [(path, body, key)] = &asked[..] else {
         panic!("asked once: {asked:?}");
@@ -185,7 +187,7 @@ async fn an_engine_tells_what_no_tokenizer_here_can() {
 }
 
 #[tokio::test]
-async fn every_interface_is_asked_for_where_engines_say_it() {
+async fn engine_tokenization_uses_the_right_route_for_each_api() {
     let prompt = tokens(1, 20);
     let chat =
         json!({"model": "m", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 9});
@@ -197,6 +199,7 @@ async fn every_interface_is_asked_for_where_engines_say_it() {
         Input::Completion(json!({"prompt": ["hi"]}).to_string().into()),
         Input::Text("hi there".to_owned()),
     ];
+
     let rendered = [
         RENDER,
         "/v1/messages/render",
@@ -206,6 +209,7 @@ async fn every_interface_is_asked_for_where_engines_say_it() {
     ];
     // Without the option, one render endpoint says so for all.
     let tokenized = [[RENDER].as_slice(), &["/tokenize"; 5]].concat();
+
     for (version, scale_out, paths) in [
         ("vllm 0.35.0", true, &rendered[..]),
         ("vllm 0.35.0", false, &tokenized),
@@ -214,10 +218,12 @@ async fn every_interface_is_asked_for_where_engines_say_it() {
         let engine = Engine::start(version, scale_out, &prompt, Value::Null).await;
         let world = World::with_engines(Vec::new(), settings()).await;
         engine.holds(&world, &prompt).await;
+
         for body in bodies.clone() {
             let answer = world.score(ScoreQuery::new("m", body)).await.unwrap();
             assert_eq!(answer.prompt_tokens, 20, "{version}");
         }
+
         assert_eq!(engine.asked(), paths, "{version}");
         let bodies = engine.asked.lock().clone();
         let plain = bodies.iter().filter(|(path, ..)| path == "/tokenize");
@@ -231,7 +237,7 @@ async fn every_interface_is_asked_for_where_engines_say_it() {
 }
 
 #[tokio::test]
-async fn what_an_older_tokenize_leaves_out_is_not_asked_there() {
+async fn older_vllm_tokenize_is_not_used_for_fields_that_it_ignores() {
     let engine = Engine::start("vllm 0.34.0", false, &[1], Value::Null).await;
     let world = World::with_engines(Vec::new(), settings()).await;
     engine.holds(&world, &tokens(1, 16)).await;
@@ -247,6 +253,7 @@ async fn what_an_older_tokenize_leaves_out_is_not_asked_there() {
 async fn models_with_a_renderer_of_their_own_are_rendered_by_their_engine() {
     let prompt = tokens(1, 33);
     let engine = Engine::start("vllm 0.35.0", false, &prompt, Value::Null).await;
+
     let mut model = model();
     let source = model.source.as_mut().unwrap();
     let ModelLocation::Directory(recorded) = &source.location else {
@@ -261,14 +268,16 @@ async fn models_with_a_renderer_of_their_own_are_rendered_by_their_engine() {
     let config = json!({"architectures": ["DeepseekV32ForCausalLM"]});
     std::fs::write(directory.path().join("config.json"), config.to_string()).unwrap();
     source.location = ModelLocation::Directory(directory.path().to_owned());
+
     let world = World::with_engines(vec![model], settings()).await;
     engine.holds(&world, &prompt).await;
+
     let answer = world.score(chat("hi")).await.unwrap();
     assert_eq!(reusable(&answer), [(format!("{}#0", engine.address), 32)]);
 }
 
 #[tokio::test]
-async fn pictures_are_looked_up_by_their_names() {
+async fn images_are_matched_by_the_engines_multimodal_hashes() {
     let prompt = tokens(1, 48);
     let features = json!({
         "mm_hashes": {"image": ["abc"]},
@@ -279,12 +288,14 @@ async fn pictures_are_looked_up_by_their_names() {
     let engine = Engine::start("vllm 0.35.0", true, &prompt, features.clone()).await;
     let other = Engine::start("vllm 0.35.0", true, &prompt, features).await;
     let image = json!([{"type": "image_url", "image_url": {"url": "data:image/png;base64,AAAA"}}]);
+
     for (media, matched) in [(true, 32), (false, 0)] {
         let settings = EngineSettings {
             media,
             ..settings()
         };
         let world = World::with_engines(vec![model()], settings).await;
+
         let space = space("m", None, 16);
         for (engine, name) in [(&engine, "abc"), (&other, "another")] {
             let item = ExtraKey::Item {
@@ -302,11 +313,13 @@ async fn pictures_are_looked_up_by_their_names() {
             let at = publisher(&engine.address.to_string(), 0);
             world.publish(&at, &space, vec![blocks]).await;
         }
+
         let query = ScoreQuery {
             candidates: vec![engine.address.to_string().parse().unwrap()],
             ..chat(image.clone())
         };
         let answer = world.score(query).await.unwrap();
+
         assert_eq!(
             reusable(&answer),
             [(format!("{}#0", engine.address), matched)]
@@ -314,31 +327,35 @@ async fn pictures_are_looked_up_by_their_names() {
         let whole = answer.prompt_extent() == PromptExtent::Whole;
         assert_eq!(whole, media);
     }
+
     assert_eq!(engine.asked(), [RENDER]);
     assert_eq!(other.asked(), [""; 0]);
 }
 
 #[tokio::test]
-async fn nobody_is_asked_unless_it_is_allowed_and_a_candidate() {
+async fn engine_tokenization_needs_permission_and_a_known_candidate() {
     let engine = Engine::start("vllm 0.35.0", true, &[1], Value::Null).await;
     let other = Engine::start("vllm 0.35.0", true, &[1], Value::Null).await;
+
     for (settings, candidate) in [
         (EngineSettings::default(), engine.address),
         (settings(), other.address),
     ] {
         let world = World::with_engines(Vec::new(), settings).await;
         engine.holds(&world, &tokens(1, 16)).await;
+
         let query = ScoreQuery {
             candidates: vec![candidate.to_string().parse().unwrap()],
             ..chat("hi")
         };
         assert!(world.score(query).await.is_err());
     }
+
     assert_eq!((engine.asked(), other.asked()), (Vec::new(), Vec::new()));
 }
 
 #[tokio::test]
-async fn an_engine_that_does_not_answer_costs_no_answer() {
+async fn unresponsive_engine_yields_no_tokenizer_error_before_the_deadline() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let world = World::with_engines(Vec::new(), settings()).await;
@@ -354,7 +371,7 @@ async fn an_engine_that_does_not_answer_costs_no_answer() {
 }
 
 #[tokio::test]
-async fn an_engine_that_makes_other_tokens_is_told_of() {
+async fn token_mismatch_with_the_engine_is_reported_and_lowers_trust() {
     let engine = Engine::start("vllm 0.35.0", true, &[1, 2, 3], Value::Null).await;
     let settings = EngineSettings {
         compared: 1.0,
@@ -385,7 +402,7 @@ async fn an_engine_that_makes_other_tokens_is_told_of() {
 }
 
 #[tokio::test]
-async fn prompts_are_made_as_the_engines_version_makes_them() {
+async fn prompt_rendering_follows_the_detected_engine_version() {
     // Up to vLLM 0.22 the role is the template's to know.
     let body = json!({"messages": [{"role": "developer", "content": "Be brief."}]});
     let query = ScoreQuery {

@@ -24,14 +24,14 @@ async fn fails(world: &World, query: ScoreQuery, kind: FailureKind, says: &str) 
 }
 
 #[tokio::test]
-async fn before_the_first_snapshot_nothing_is_answered() {
+async fn scoring_is_unavailable_before_the_first_snapshot() {
     let world = World::unfollowed(ModelsSettings::default(), ScorerSettings::default());
     let query = ScoreQuery::new("m", Input::Tokens(vec![1]));
     fails(&world, query, FailureKind::Unavailable, "not loaded yet").await;
 }
 
 #[tokio::test]
-async fn unknown_models_are_told_with_the_known_ones() {
+async fn unknown_model_error_lists_the_known_models() {
     let world = World::new().await;
     let query = ScoreQuery::new("x", Input::Tokens(vec![1]));
     fails(
@@ -41,12 +41,14 @@ async fn unknown_models_are_told_with_the_known_ones() {
         "known are: none yet",
     )
     .await;
+
     for model in ["m1", "m2"] {
         let space = space(model, None, 4);
         let changes = vec![stored(&space, &tokens(1, 4), Medium::Gpu)];
         world.publish(&publisher(model, 0), &space, changes).await;
     }
     fails(&world, query, FailureKind::NotFound, "known are: m1, m2").await;
+
     let chat = Input::Chat(r#"{"messages":[{"role":"user","content":"hi"}]}"#.into());
     fails(
         &world,
@@ -58,8 +60,9 @@ async fn unknown_models_are_told_with_the_known_ones() {
 }
 
 #[tokio::test]
-async fn keys_must_fit_the_models_blocks() {
+async fn key_queries_must_match_the_models_block_size_and_profile() {
     use FailureKind::{FailedPrecondition, InvalidArgument};
+
     let world = World::new().await;
     let mixed = [space("m", None, 4), space("m", None, 16)];
     for space in &mixed {
@@ -68,12 +71,14 @@ async fn keys_must_fit_the_models_blocks() {
             .publish(&publisher("a", space.block_size), space, changes)
             .await;
     }
+
     let engine = KeySpace {
         profile: Profile::Engine,
         ..space("e", None, 4)
     };
     let changes = vec![stored(&engine, &tokens(1, 4), Medium::Gpu)];
     world.publish(&publisher("e", 0), &engine, changes).await;
+
     let query = |model: &str, input| ScoreQuery::new(model, input);
     let rolling = |size| keys(KeyForm::Rolling, size);
     fails(
@@ -104,6 +109,7 @@ async fn keys_must_fit_the_models_blocks() {
         "profile engine",
     )
     .await;
+
     assert!(world.score(query("m", rolling(Some(16)))).await.is_ok());
     assert!(
         world
@@ -119,6 +125,7 @@ async fn text_without_a_tokenizer_says_what_to_configure() {
     let space = space("m", None, 4);
     let changes = vec![stored(&space, &tokens(1, 4), Medium::Gpu)];
     world.publish(&publisher("a", 0), &space, changes).await;
+
     let query = ScoreQuery::new("m", Input::Text("hello".to_owned()));
     fails(
         &world,
@@ -127,6 +134,7 @@ async fn text_without_a_tokenizer_says_what_to_configure() {
         "models[].source",
     )
     .await;
+
     let tokens = Input::Completion(r#"{"model":"m","prompt":[1,2,3]}"#.into());
     assert!(
         world.score(ScoreQuery::new("", tokens)).await.is_ok(),
@@ -146,7 +154,7 @@ fn with_tokenizer() -> ModelsSettings {
 }
 
 #[tokio::test]
-async fn bodies_that_the_engine_would_refuse_are_refused() {
+async fn invalid_chat_bodies_fail_with_invalid_argument() {
     let world = World::with(with_tokenizer(), ScorerSettings::default()).await;
     let cases = [
         (
@@ -160,6 +168,7 @@ async fn bodies_that_the_engine_would_refuse_are_refused() {
             "messages",
         ),
     ];
+
     for (input, kind, says) in cases {
         fails(&world, ScoreQuery::new("m", input), kind, says).await;
     }
@@ -169,6 +178,7 @@ async fn bodies_that_the_engine_would_refuse_are_refused() {
 async fn text_and_bodies_are_tokenised_as_the_engine_does() {
     let world = World::with(with_tokenizer(), ScorerSettings::default()).await;
     let chat = r#"{"model":"m","messages":[{"role":"user","content":"hello there"}]}"#;
+
     for (input, tokens) in [
         (Input::Text("hello there".to_owned()), 4),
         (Input::Completion(r#"{"prompt":"hello there"}"#.into()), 4),
@@ -181,6 +191,7 @@ async fn text_and_bodies_are_tokenised_as_the_engine_does() {
         assert_eq!(answer.prompt_tokens, tokens);
         assert!(answer.warnings[0].contains("no endpoint has stored blocks"));
     }
+
     let named = ScoreQuery::new("", Input::Chat(chat.into()));
     assert_eq!(
         world.score(named).await.expect("the body names it").model,
@@ -189,18 +200,20 @@ async fn text_and_bodies_are_tokenised_as_the_engine_does() {
 }
 
 #[tokio::test]
-async fn beyond_the_limit_queries_are_refused_at_once() {
+async fn queries_beyond_the_in_flight_limit_are_refused_at_once() {
     let limits = ScorerSettings {
         in_flight: 1,
         cores: 0,
         ..ScorerSettings::default()
     };
     let world = World::with(with_tokenizer(), limits).await;
+
     // No turn to tokenise will ever come, so that the first query keeps its place.
     let scorer = Arc::clone(&world.scorer);
     let text = || Ok(ScoreQuery::new("m", Input::Text("hello".to_owned())));
     let mut first = Box::pin(scorer.score(Rpc::Score, text(), None));
     assert!(futures::poll!(first.as_mut()).is_pending());
+
     let tokens = || ScoreQuery::new("m", Input::Tokens(vec![1]));
     fails(
         &world,
@@ -209,6 +222,7 @@ async fn beyond_the_limit_queries_are_refused_at_once() {
         "1 queries are in flight",
     )
     .await;
+
     drop(first);
     assert!(
         world.score(tokens()).await.is_ok(),
@@ -217,18 +231,20 @@ async fn beyond_the_limit_queries_are_refused_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_answers_are_deadlines_exceeded() {
+async fn slow_query_fails_with_deadline_exceeded_naming_the_limit() {
     let limits = ScorerSettings {
         cores: 0,
         ..ScorerSettings::default()
     };
     let world = World::with(with_tokenizer(), limits).await;
     let query = || Ok(ScoreQuery::new("m", Input::Text("hello".to_owned())));
+
     let cases = [
         (Some(Duration::from_millis(20)), "the caller's deadline"),
         (Some(Duration::from_secs(60)), "within 10000 ms"),
         (None, "the scorer's own limit"),
     ];
+
     for (timeout, says) in cases {
         let failure = world
             .scorer

@@ -37,9 +37,10 @@ async fn answer(world: &World, query: ScoreQuery) -> ScoreResponse {
 }
 
 #[tokio::test]
-async fn the_fallback_has_the_keys_of_an_estimation_and_names_the_cause() {
+async fn text_fallback_returns_estimation_keys_and_names_the_cause() {
     let world = world().await;
     let picture = json!([{"type": "image_url", "image_url": {"url": "http://a/b"}}]);
+
     for (model, content, cause) in [
         ("nobody", json!("hi"), Some(FailureKind::NotFound)),
         ("bare", json!("hi"), Some(FailureKind::FailedPrecondition)),
@@ -54,6 +55,7 @@ async fn the_fallback_has_the_keys_of_an_estimation_and_names_the_cause() {
         let mut both = answer(&world, query.clone()).await;
         query.estimation = query.fallback.take();
         let expected = answer(&world, query).await.route_keys;
+
         assert_eq!(expected[0].profile(), Profile::Text);
         let seen = both.no_tokens.take().map(Failure::from);
         assert_eq!(seen.map(|failure| failure.kind), cause, "{content}");
@@ -63,8 +65,10 @@ async fn the_fallback_has_the_keys_of_an_estimation_and_names_the_cause() {
         }
         assert_eq!(both.route_keys, expected, "{content}");
     }
+
     let whole = answer(&world, query("m", &chat(&json!("hi")))).await;
     assert!(whole.prompt_tokens > 0 && whole.no_tokens.is_none() && whole.by_text.is_none());
+
     let refused = world.score(query("m", &json!({}))).await;
     assert_eq!(
         refused.expect_err("no messages").kind,
@@ -73,7 +77,7 @@ async fn the_fallback_has_the_keys_of_an_estimation_and_names_the_cause() {
 }
 
 #[tokio::test]
-async fn a_document_stands_for_its_body_with_and_without_a_tokenizer() {
+async fn preparsed_body_scores_like_its_bytes_with_and_without_a_tokenizer() {
     let (world, body) = (world().await, chat(&json!("hi")));
     for model in ["m", "bare", "nobody"] {
         let expected = answer(&world, query(model, &body)).await;
@@ -83,6 +87,7 @@ async fn a_document_stands_for_its_body_with_and_without_a_tokenizer() {
             input: Input::Chat("{".into()),
             ..query(model, &body)
         };
+
         let seen = answer(&world, parsed).await;
         assert_eq!(
             (seen.prompt_tokens, seen.route_keys),
@@ -92,7 +97,7 @@ async fn a_document_stands_for_its_body_with_and_without_a_tokenizer() {
 }
 
 #[tokio::test]
-async fn tokens_are_needless_only_until_any_engine_sends_an_event() {
+async fn model_is_routes_only_until_any_engine_sends_an_event() {
     let world = world().await;
     answer(&world, query("m", &chat(&json!("hi")))).await;
     let scoring = world.scorer.scoring();

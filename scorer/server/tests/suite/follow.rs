@@ -92,7 +92,7 @@ pub(crate) fn late(revision: u64, seconds: u64) -> Result<WatchItem, WatchError>
 
 /// Bytes that were held up on the way are not fresh because they arrive.
 #[tokio::test(start_paused = true)]
-async fn age_is_that_of_the_newest_item_with_a_time() {
+async fn replica_age_follows_the_newest_timestamped_item() {
     let after = async |last| {
         let mut items = snapshot(5, &[1]);
         items.extend([late(5, 1000), last]);
@@ -108,7 +108,7 @@ async fn age_is_that_of_the_newest_item_with_a_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn age_after_a_snapshot_is_that_of_the_snapshot() {
+async fn replica_age_after_a_snapshot_is_the_snapshots_age() {
     let mut items = snapshot(5, &[1]);
     items[2] = Ok(WatchItem::SnapshotEnd {
         revision: Revision(5),
@@ -148,7 +148,7 @@ pub(crate) async fn play(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_is_resumed_where_it_ended() {
+async fn watch_resumes_from_the_last_revision() {
     let mut first = snapshot(5, &[1]);
     first.extend([deltas(6, &[2]), lost()]);
     let (replica, script) = play(vec![first, vec![deltas(7, &[3])]], 7).await;
@@ -158,7 +158,7 @@ async fn a_watch_is_resumed_where_it_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changes_seen_before_are_left_out() {
+async fn replica_skips_revisions_already_applied() {
     let mut first = snapshot(5, &[1]);
     first.extend([deltas(5, &[2]), deltas(4, &[2]), deltas(6, &[3])]);
     let (replica, _) = play(vec![first], 6).await;
@@ -168,7 +168,7 @@ async fn changes_seen_before_are_left_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn half_a_snapshot_changes_nothing() {
+async fn partial_snapshot_leaves_the_replica_unchanged() {
     let mut torn = snapshot(9, &[7]);
     torn.truncate(2);
     torn.push(lost());
@@ -179,7 +179,7 @@ async fn half_a_snapshot_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_older_snapshot_is_refused() {
+async fn replica_refuses_a_single_older_snapshot() {
     let (replica, _) = play(
         vec![snapshot(5, &[1]), snapshot(3, &[9]), snapshot(6, &[1, 2])],
         6,
@@ -192,7 +192,7 @@ async fn one_older_snapshot_is_refused() {
 
 /// One node's older history is nothing; the same again and again is the store's.
 #[tokio::test(start_paused = true)]
-async fn a_store_that_went_back_for_good_is_said_until_it_leads_on() {
+async fn store_rollback_is_reported_until_the_store_catches_up() {
     let refusals = 5;
     let mut plays = vec![snapshot(5, &[1])];
     plays[0].push(lost());
@@ -204,6 +204,7 @@ async fn a_store_that_went_back_for_good_is_said_until_it_leads_on() {
         ..Script::default()
     });
     tokio::spawn(Arc::clone(&replica).follow(script, CancellationToken::new()));
+
     let mut seen = Vec::new();
     while replica.content().revision() < Revision(6) {
         if seen.last() != Some(&(replica.refusals(), replica.store_went_back())) {
@@ -218,6 +219,7 @@ async fn a_store_that_went_back_for_good_is_said_until_it_leads_on() {
         }
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
+
     assert!(seen.contains(&(refusals, true)), "{seen:?}");
     assert!(seen.contains(&(refusals - 1, false)), "{seen:?}");
     assert!(!replica.store_went_back(), "it leads on");
@@ -226,7 +228,7 @@ async fn a_store_that_went_back_for_good_is_said_until_it_leads_on() {
 
 /// A node cut off from the others may go on to say that it lives.
 #[tokio::test(start_paused = true)]
-async fn a_store_that_stands_behind_is_no_news_and_is_left() {
+async fn replica_turns_stale_and_reconnects_when_its_store_is_behind() {
     let replica = Replica::new(IndexLimits::default(), FollowSettings::default());
     let behind = Arc::new(Behind::default());
     let watch = Arc::clone(&behind);
@@ -277,7 +279,7 @@ impl IndexWatch for Behind {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_store_is_asked_again() {
+async fn replica_reconnects_to_a_silent_store() {
     let replica = Replica::new(IndexLimits::default(), FollowSettings::default());
     let silent: Vec<_> = snapshot(5, &[1]);
     let script = Arc::new(Silent {
@@ -322,10 +324,12 @@ async fn a_closed_store_leaves_a_stale_replica_that_still_answers() {
         )
         .await;
     let replica = Arc::clone(world.scorer.scoring().replicas().first());
+
     world.store.close().await;
     while replica.state() != ReplicaState::Stale {
         tokio::task::yield_now().await;
     }
+
     let answer = world.score_tokens("m", prompt).await;
     assert_eq!(reusable(&answer), [("a#0".into(), 8)]);
     assert_eq!(answer.state(), ReplicaState::Stale);
@@ -334,7 +338,7 @@ async fn a_closed_store_leaves_a_stale_replica_that_still_answers() {
 /// I4 under fire: while snapshots replace the content and changes arrive, no
 /// answer lacks what the revision that it reports must contain.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_during_swaps_are_never_older_than_they_say() {
+async fn scores_during_snapshot_swaps_are_as_fresh_as_their_revision() {
     let world = Arc::new(World::unfollowed(
         ModelsSettings::default(),
         ScorerSettings::default(),

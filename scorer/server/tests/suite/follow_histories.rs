@@ -9,7 +9,7 @@ use proto_model::Revision;
 use crate::follow::{deltas, held, play, snapshot};
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_whose_fingerprint_differs_is_loaded_again_with_a_finding() {
+async fn fingerprint_mismatch_reloads_the_replica_and_raises_a_finding() {
     let (history, at) = (proto_model::HistoryId(1), Revision(5));
     let own = Some(proto_model::Fingerprint { history, hash: 2 });
     let mut first = snapshot(5, &[1]);
@@ -19,7 +19,9 @@ async fn a_replica_whose_fingerprint_differs_is_loaded_again_with_a_finding() {
         fingerprint: own,
     });
     let diverged = vec![Err(WatchError::Diverged { at })];
+
     let (replica, script) = play(vec![first, diverged, snapshot(6, &[9])], 6).await;
+
     assert_eq!(*script.began.lock(), [None, Some(at), None]);
     assert_eq!(*script.fingerprints.lock(), [None, own, None]);
     assert_eq!((held(&replica, &[1]), held(&replica, &[9])), (0, 1));
@@ -29,7 +31,7 @@ async fn a_replica_whose_fingerprint_differs_is_loaded_again_with_a_finding() {
 
 /// The revisions of a store that went back meet the replica's again, but mean other changes.
 #[tokio::test(start_paused = true)]
-async fn changes_of_a_store_that_went_back_are_not_joined_to_the_old_ones() {
+async fn replica_needs_a_new_snapshot_after_store_rollback_or_lag() {
     let (offered, at) = (Revision(3), Revision(5));
     let went_back = WatchError::WentBack { offered, at };
     for (end, refusals) in [(went_back, 1), (WatchError::Lagged { at }, 0)] {
@@ -43,7 +45,7 @@ async fn changes_of_a_store_that_went_back_are_not_joined_to_the_old_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_stays_behind_is_followed_without_a_restart() {
+async fn replica_follows_a_rolled_back_store_without_a_restart() {
     let mut restored = snapshot(3, &[9]);
     restored.push(deltas(4, &[10]));
     let mut plays = vec![snapshot(100, &[1])];

@@ -98,7 +98,7 @@ async fn of_two_stores() -> String {
 }
 
 #[tokio::test]
-async fn json_answers_are_as_released() {
+async fn json_responses_match_golden_file() {
     let answers = of_one_store().await + &of_two_stores().await;
     let seen = concat!(env!("CARGO_TARGET_TMPDIR"), "/answers.jsonl");
     std::fs::write(seen, &answers).expect("written");

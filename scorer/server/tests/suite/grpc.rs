@@ -39,14 +39,16 @@ async fn world_with_one() -> World {
 }
 
 #[tokio::test]
-async fn score_answers_with_everything_documented() {
+async fn grpc_score_returns_the_documented_fields() {
     let world = world_with_one().await;
     let mut client = ScorerClient::new(serve(&world).await);
+
     let answer = client
         .score(request("7", "m", tokens(1, 13)))
         .await
         .expect("ok")
         .into_inner();
+
     assert_eq!(
         (answer.request_id.as_str(), answer.model.as_str()),
         ("7", "m")
@@ -54,6 +56,7 @@ async fn score_answers_with_everything_documented() {
     assert_eq!((answer.prompt_tokens, answer.block_size), (13, 4));
     assert_eq!(answer.state(), ReplicaState::Live);
     assert_eq!(answer.revision, world.store.revision().0);
+
     let [endpoint] = &answer.endpoints[..] else {
         panic!("one endpoint")
     };
@@ -74,7 +77,7 @@ async fn score_answers_with_everything_documented() {
 }
 
 #[tokio::test]
-async fn both_forms_of_token_ids_get_the_same_answer() {
+async fn dense_and_list_token_ids_score_the_same() {
     let world = world_with_one().await;
     let mut client = ScorerClient::new(serve(&world).await);
     let list = request("7", "m", tokens(1, 13));
@@ -82,8 +85,10 @@ async fn both_forms_of_token_ids_get_the_same_answer() {
         input: Some(Input::dense(&tokens(1, 13))),
         ..list.clone()
     };
+
     let list = client.score(list).await.expect("ok").into_inner();
     let dense = client.score(dense).await.expect("ok").into_inner();
+
     assert_eq!(dense.endpoints[0].matched_tokens, 12);
     // The store may have been heard in between.
     let list = ScoreResponse {
@@ -94,9 +99,10 @@ async fn both_forms_of_token_ids_get_the_same_answer() {
 }
 
 #[tokio::test]
-async fn failures_are_statuses_with_the_field() {
+async fn grpc_failures_carry_status_code_and_field() {
     let world = world_with_one().await;
     let mut client = ScorerClient::new(serve(&world).await);
+
     let cases = [
         (
             request("", "nobody", vec![1]),
@@ -114,6 +120,7 @@ async fn failures_are_statuses_with_the_field() {
             "tokens",
         ),
     ];
+
     for (request, kind, field) in cases {
         let status = client.score(request).await.expect_err("fails");
         let failure = Failure::from(&status);
@@ -122,6 +129,7 @@ async fn failures_are_statuses_with_the_field() {
             (kind, Some(field))
         );
     }
+
     let huge = request("", "m", vec![u32::MAX; 2 << 20]);
     let status = client.score(huge).await.expect_err("10 MiB");
     assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
@@ -135,16 +143,18 @@ struct NoText {
 }
 
 #[tokio::test]
-async fn a_message_that_is_no_protobuf_is_the_callers_mistake() {
+async fn malformed_protobuf_is_invalid_argument() {
     let world = World::new().await;
     let mut client = tonic::client::Grpc::new(serve(&world).await);
     let broken = || NoText { model: vec![0xff] };
+
     client.ready().await.expect("connected");
     let codec = tonic_prost::ProstCodec::<NoText, ScoreResponse>::default();
     let path = "/kvatlas.v1.Scorer/Score".parse().expect("a path");
     let unary = client.unary(Request::new(broken()), path, codec).await;
     let status = unary.expect_err("unreadable");
     assert_eq!(status.code(), Code::InvalidArgument, "{status}");
+
     client.ready().await.expect("connected");
     let codec = tonic_prost::ProstCodec::<NoText, ScoreResponse>::default();
     let path = "/kvatlas.v1.Scorer/ScoreStream".parse().expect("a path");
@@ -156,7 +166,7 @@ async fn a_message_that_is_no_protobuf_is_the_callers_mistake() {
 }
 
 #[tokio::test]
-async fn a_callers_deadline_is_kept() {
+async fn grpc_score_honours_the_callers_deadline() {
     let limits = ScorerSettings {
         cores: 0,
         ..ScorerSettings::default()
@@ -174,6 +184,7 @@ async fn a_callers_deadline_is_kept() {
     )
     .await;
     let mut client = ScorerClient::new(serve(&world).await);
+
     let input = Some(Input::Text("hello".to_owned()));
     let mut request = Request::new(ScoreRequest {
         model: "m".to_owned(),
@@ -181,6 +192,7 @@ async fn a_callers_deadline_is_kept() {
         ..Default::default()
     });
     request.set_timeout(Duration::from_millis(30));
+
     let status = client.score(request).await.expect_err("never tokenised");
     assert!(
         matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled),
@@ -189,7 +201,7 @@ async fn a_callers_deadline_is_kept() {
 }
 
 #[tokio::test]
-async fn a_stream_answers_each_request_and_survives_bad_ones() {
+async fn score_stream_answers_each_request_and_survives_invalid_ones() {
     let world = world_with_one().await;
     let mut client = ScorerClient::new(serve(&world).await);
     let requests = vec![
@@ -199,6 +211,7 @@ async fn a_stream_answers_each_request_and_survives_bad_ones() {
         request("empty", "m", vec![]),
         request("good too", "m", tokens(1, 5)),
     ];
+
     let answers = client
         .score_stream(futures::stream::iter(requests))
         .await
@@ -208,6 +221,7 @@ async fn a_stream_answers_each_request_and_survives_bad_ones() {
         .map(|a| a.expect("no broken stream"))
         .collect()
         .await;
+
     answers.sort_by(|a, b| a.request_id.cmp(&b.request_id));
     let seen: Vec<_> = answers
         .iter()
@@ -217,6 +231,7 @@ async fn a_stream_answers_each_request_and_survives_bad_ones() {
             (a.request_id.as_str(), code, reusable)
         })
         .collect();
+
     let invalid = Code::InvalidArgument as i32;
     let expected = [
         ("", invalid, 0),
@@ -229,18 +244,20 @@ async fn a_stream_answers_each_request_and_survives_bad_ones() {
 }
 
 #[tokio::test]
-async fn streams_are_bounded() {
+async fn streams_beyond_the_limit_are_refused() {
     let limits = ScorerSettings {
         streams: 1,
         ..ScorerSettings::default()
     };
     let world = World::with(ModelsSettings::default(), limits).await;
     let channel = serve(&world).await;
+
     let mut client = IndexClient::new(channel.clone());
     let first = client
         .watch(WatchRequest::default())
         .await
         .expect("one stream");
+
     let pending = futures::stream::pending::<ScoreRequest>();
     let status = ScorerClient::new(channel)
         .score_stream(pending)
@@ -264,6 +281,7 @@ async fn llm_d_pods_are_scored_by_weighted_blocks() {
         ScorerSettings::default(),
     )
     .await;
+
     let prompt = "one two three four five six seven eight nine ten eleven twelve";
     let loaded = scorer_prompt::Model::from_directory(
         "m",
@@ -284,6 +302,7 @@ async fn llm_d_pods_are_scored_by_weighted_blocks() {
         u32::try_from(ids.len() / 4).expect("few"),
     );
     assert!(blocks > 2);
+
     let on = |medium| stored(&space, &ids, medium);
     for rank in [0, 1] {
         world
@@ -300,6 +319,7 @@ async fn llm_d_pods_are_scored_by_weighted_blocks() {
             vec![stored(&space, &[9; 8], Medium::Gpu)],
         )
         .await;
+
     let mut client = IndexerServiceClient::new(serve(&world).await);
     let mut ask = async |pods: &[&str]| {
         let request = GetPodScoresRequest {
@@ -318,6 +338,7 @@ async fn llm_d_pods_are_scored_by_weighted_blocks() {
             .map(|score| (score.pod, score.score))
             .collect::<Vec<_>>()
     };
+
     let (gpu, cpu) = (f64::from(blocks), 0.8 * f64::from(blocks));
     assert_eq!(
         ask(&[]).await,
@@ -330,7 +351,7 @@ async fn llm_d_pods_are_scored_by_weighted_blocks() {
 }
 
 #[tokio::test]
-async fn a_request_may_be_compressed_but_not_beyond_the_limit() {
+async fn grpc_accepts_gzip_and_limits_the_decompressed_size() {
     let world = world_with_one().await;
     let plain = ScorerClient::new(serve(&world).await);
     let mut gzip = plain.clone().send_compressed(CompressionEncoding::Gzip);
@@ -350,7 +371,7 @@ async fn a_request_may_be_compressed_but_not_beyond_the_limit() {
 }
 
 #[tokio::test]
-async fn a_scorer_says_where_pick_is() {
+async fn pick_on_a_scorer_is_unimplemented_and_names_the_setting() {
     let world = World::new().await;
     let mut client = PickerClient::new(serve(&world).await);
     let status = client

@@ -107,7 +107,7 @@ const PATIENT: GrpcSettings = GrpcSettings {
 };
 
 #[tokio::test]
-async fn a_connection_without_a_preface_does_not_delay_the_end() {
+async fn connection_without_a_preface_does_not_delay_shutdown() {
     let served = serve(NEVER, PATIENT).await;
     let silent = [served.connect().await, served.connect().await];
     // The listener accepts in order: those before have been accepted too.
@@ -135,7 +135,7 @@ async fn a_connection_without_a_preface_is_closed() {
 }
 
 #[tokio::test]
-async fn a_client_that_never_answers_is_closed_after_the_last_answers() {
+async fn unresponsive_client_delays_shutdown_only_for_the_grace_period() {
     let settings = GrpcSettings {
         last_answers: SHORT,
         ..PATIENT
@@ -172,19 +172,21 @@ async fn unfinished(channel: Channel) -> Result<(), Status> {
 }
 
 #[tokio::test]
-async fn messages_that_never_arrive_give_their_places_back() {
+async fn unfinished_requests_time_out_and_release_their_permits() {
     let settings = GrpcSettings {
         arrival: SHORT,
         ..PATIENT
     };
     let served = serve(SHORT, settings).await;
     let channel = served.channel().await;
+
     let calls = (0..3 * PLACES).map(|_| unfinished(channel.clone()));
     for ended in ends(join_all(calls)).await {
         let status = ended.expect_err("nothing was asked");
         assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
         assert!(status.message().contains("40 ms"), "{status:?}");
     }
+
     let mut client = ScorerClient::new(channel);
     let asked = ends(client.score(ScoreRequest::default())).await;
     let status = asked.expect_err("an empty query");
@@ -192,12 +194,13 @@ async fn messages_that_never_arrive_give_their_places_back() {
 }
 
 #[tokio::test]
-async fn health_does_not_wait_behind_messages_that_never_arrive() {
+async fn health_check_does_not_queue_behind_unfinished_requests() {
     let served = serve(NEVER, PATIENT).await;
     let channel = served.channel().await;
     let calls: Vec<_> = (0..PLACES)
         .map(|_| tokio::spawn(unfinished(channel.clone())))
         .collect();
+
     // Once both places are taken queries are not answered.
     let mut client = ScorerClient::new(channel.clone());
     let mut query = async || {
@@ -205,6 +208,7 @@ async fn health_does_not_wait_behind_messages_that_never_arrive() {
         tokio::time::timeout(Duration::from_millis(200), asked).await
     };
     while query().await.is_ok() {}
+
     let mut client = HealthClient::new(channel);
     let asked = ends(client.check(HealthCheckRequest::default())).await;
     asked.expect("answered");
@@ -212,7 +216,7 @@ async fn health_does_not_wait_behind_messages_that_never_arrive() {
 }
 
 #[tokio::test]
-async fn who_asks_for_health_may_not_send_much() {
+async fn oversized_health_check_is_refused() {
     let served = serve(NEVER, PATIENT).await;
     let mut client = HealthClient::new(served.channel().await);
     let service = "x".repeat(5 << 10);
@@ -222,7 +226,7 @@ async fn who_asks_for_health_may_not_send_much() {
 }
 
 #[tokio::test]
-async fn an_old_connection_is_sent_away_unless_its_client_would_lose_a_call() {
+async fn connection_at_max_age_gets_goaway_unless_a_call_would_be_lost() {
     let settings = GrpcSettings {
         connection_age: Duration::from_secs(600),
         ..PATIENT
@@ -259,7 +263,7 @@ async fn an_old_connection_is_sent_away_unless_its_client_would_lose_a_call() {
 }
 
 #[tokio::test]
-async fn health_follows_the_whole_process_and_one_name_needs_a_live_index() {
+async fn health_follows_readiness_and_kvatlas_live_needs_a_live_index() {
     let served = serve(NEVER, PATIENT).await;
     let gate = served.readiness.gate("models");
     let mut client = HealthClient::new(served.channel().await);

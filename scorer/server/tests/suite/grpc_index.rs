@@ -18,7 +18,7 @@ use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
 #[tokio::test]
-async fn the_index_lists_counts_and_streams_itself() {
+async fn index_service_serves_endpoint_pages_stats_and_watch() {
     let (world, space) = (World::new().await, space("m", None, 4));
     for n in 0..5 {
         let changes = vec![stored(&space, &tokens(n, 8), Medium::Cpu)];
@@ -27,6 +27,7 @@ async fn the_index_lists_counts_and_streams_itself() {
             .await;
     }
     let mut client = IndexClient::new(serve(&world).await);
+
     let mut listed = Vec::new();
     let mut page_token = String::new();
     loop {
@@ -51,8 +52,10 @@ async fn the_index_lists_counts_and_streams_itself() {
             break;
         }
     }
+
     let expected: Vec<_> = (0..5).map(|n| (format!("10.0.0.{n}"), 2)).collect();
     assert_eq!(listed, expected);
+
     let bad = ListEndpointsRequest {
         page_token: "x".to_owned(),
         ..Default::default()
@@ -99,6 +102,7 @@ async fn the_index_lists_counts_and_streams_itself() {
         }
     };
     assert_eq!((stored_keys, revision), (10, world.store.revision()));
+
     world
         .publish(
             &publisher("10.0.0.9", 0),
@@ -143,6 +147,7 @@ async fn health_follows_the_replica_and_the_shutdown() {
     let mut states = client.watch(watched).await.expect("known").into_inner();
     let mut next = async || states.next().await.expect("goes on").expect("ok").status();
     while next().await != ServingStatus::NotServing {}
+
     world.follow();
     while next().await != ServingStatus::Serving {}
     let whole = HealthCheckRequest {
@@ -157,6 +162,7 @@ async fn health_follows_the_replica_and_the_shutdown() {
             .status(),
         ServingStatus::Serving
     );
+
     world.stop.cancel();
     while next().await != ServingStatus::NotServing {}
 }
@@ -178,6 +184,7 @@ async fn reflection_lists_every_service_and_its_files() {
             "indexer.v1.IndexerService".to_owned(),
         )),
     ];
+
     let mut client = ServerReflectionClient::new(channel.clone());
     let answers = client
         .server_reflection_info(futures::stream::iter(requests))
@@ -188,6 +195,7 @@ async fn reflection_lists_every_service_and_its_files() {
         .map(|a| a.expect("ok").message_response)
         .collect()
         .await;
+
     let Some(MessageResponse::ListServicesResponse(list)) = &answers[0] else {
         panic!("a list")
     };
@@ -206,12 +214,14 @@ async fn reflection_lists_every_service_and_its_files() {
     }
     let is_elsewhere = |name: &&str| name.contains("Store") || name.contains("Picker");
     assert!(!names.iter().any(is_elsewhere), "{names:?}");
+
     for answer in &answers[1..] {
         assert!(
             matches!(answer, Some(MessageResponse::FileDescriptorResponse(_))),
             "{answer:?}"
         );
     }
+
     use tonic_reflection::pb::v1alpha as old;
     let request = old::ServerReflectionRequest {
         host: String::new(),

@@ -12,12 +12,13 @@ use scorer_server::{InstanceNames, ModelSettings, ModelsSettings, ScorerSettings
 use serde_json::json;
 
 #[tokio::test]
-async fn score_is_the_grpc_call_in_json() {
+async fn http_score_mirrors_the_grpc_call_in_json() {
     let (_world, routes) = two_instances().await;
     let body = json!({
         "request_id": "7", "model": "llama-3-8b", "tokens": tokens(1, 49),
         "candidates": ["10.0.0.1", "10.0.0.9"], "weights": {"cpu": 0.5}
     });
+
     let (status, reply) = post(&routes, "/v1/score", body).await;
     assert_eq!(status, StatusCode::OK, "{reply}");
     let endpoint = &reply["endpoints"][0];
@@ -35,6 +36,7 @@ async fn score_is_the_grpc_call_in_json() {
         (&json!("7"), &json!("live"))
     );
     assert_eq!(reply["unknown_candidates"], json!(["10.0.0.9"]));
+
     let hash = format!("{:#x}", local_hashes(&tokens(1, 16))[0]);
     let keys = json!({"values": [hash], "form": "local"});
     let (status, reply) = post(
@@ -50,7 +52,7 @@ async fn score_is_the_grpc_call_in_json() {
 }
 
 #[tokio::test]
-async fn bodies_are_taken_as_they_are() {
+async fn http_score_tokenizes_chat_responses_and_messages_bodies_alike() {
     let model = ModelSettings {
         name: "m".to_owned(),
         source: Some(recorded_model()),
@@ -64,6 +66,7 @@ async fn bodies_are_taken_as_they_are() {
     )
     .await;
     let routes = http_routes(Arc::clone(&world.scorer), InstanceNames::default());
+
     let turns = json!([{"role": "user", "content": "hi"}]);
     let mut prompts = Vec::new();
     for (input, body) in [
@@ -82,12 +85,13 @@ async fn bodies_are_taken_as_they_are() {
         assert_eq!(status, StatusCode::OK, "{reply}");
         prompts.push(reply["token_ids"].clone());
     }
+
     assert!(prompts[0].as_array().is_some_and(|ids| ids.len() > 3));
     assert!(prompts.iter().all(|prompt| *prompt == prompts[0]));
 }
 
 #[tokio::test]
-async fn every_status_is_as_documented() {
+async fn http_errors_have_the_documented_status_and_code() {
     let (_world, routes) = two_instances().await;
     let cases = [
         (json!({"model": "nobody", "tokens": [1]}), 404, "not_found"),
@@ -120,6 +124,7 @@ async fn every_status_is_as_documented() {
             "{body}: {reply}"
         );
     }
+
     let text = "x".repeat((1 << 20) + 1);
     let mut settings = ScorerSettings::default();
     settings.request_bytes.0 = 1 << 20;
@@ -131,6 +136,7 @@ async fn every_status_is_as_documented() {
     )
     .await;
     assert_eq!((status.as_u16(), &reply["field"]), (413, &json!("text")));
+
     for path in ["/v1/score", "/query", "/query_by_hash"] {
         let huge = Body::from(vec![b' '; proto_api::limits::MESSAGE_BYTES + 1]);
         let (status, reply) = send(&routes, Request::post(path).body(huge).expect("valid")).await;
@@ -140,6 +146,7 @@ async fn every_status_is_as_documented() {
             "{path}"
         );
     }
+
     let starting = World::unfollowed(ModelsSettings::default(), ScorerSettings::default());
     let not_ready = http_routes(Arc::clone(&starting.scorer), InstanceNames::default());
     let (status, reply) = post(
@@ -152,6 +159,7 @@ async fn every_status_is_as_documented() {
         (status.as_u16(), &reply["code"]),
         (503, &json!("unavailable"))
     );
+
     let (status, reply) = post(&routes, "/v2/score", json!({})).await;
     assert_eq!(status, StatusCode::NOT_FOUND);
     assert!(
@@ -160,6 +168,7 @@ async fn every_status_is_as_documented() {
             .is_some_and(|text| text.contains("/v1/score")),
         "{reply}"
     );
+
     let (status, reply) = get(&routes, "/query").await;
     assert_eq!(status, StatusCode::METHOD_NOT_ALLOWED);
     let told = json!({"error": "/query takes POST, not GET", "code": "method_not_allowed"});
@@ -172,6 +181,7 @@ async fn every_status_is_as_documented() {
 #[tokio::test]
 async fn endpoints_and_stats_are_listed() {
     let (world, routes) = two_instances().await;
+
     let (status, page) = get(&routes, "/v1/endpoints?page_size=1").await;
     assert_eq!(
         (status, page["endpoints"].as_array().map(Vec::len)),
@@ -181,6 +191,7 @@ async fn endpoints_and_stats_are_listed() {
         page["endpoints"][0]["blocks"],
         json!({"gpu": 2, "cpu": 3, "disk": 0, "remote": 0})
     );
+
     let token = page["next_page_token"]
         .as_str()
         .expect("a second page")
@@ -188,10 +199,12 @@ async fn endpoints_and_stats_are_listed() {
     let (_, page) = get(&routes, &format!("/v1/endpoints?page_token={token}")).await;
     assert_eq!(page["endpoints"][0]["address"], "10.0.0.2:8000");
     assert_eq!(page["next_page_token"], "");
+
     assert_eq!(
         get(&routes, "/v1/endpoints?page=1").await.0,
         StatusCode::BAD_REQUEST
     );
+
     let (_, stats) = get(&routes, "/v1/stats").await;
     assert_eq!(
         (&stats["publishers"], &stats["memberships"]),
@@ -202,13 +215,14 @@ async fn endpoints_and_stats_are_listed() {
 }
 
 #[tokio::test]
-async fn what_only_one_endpoint_has_is_told_from_what_several_have() {
+async fn sharing_report_separates_unique_from_shared_blocks() {
     let (world, routes) = two_instances().await;
     let space = space("llama-3-8b", None, 16);
     // The first of the other endpoint's three blocks.
     let stored = stored(&space, &tokens(1, 16), Medium::Gpu);
     let two = publisher("west/10.0.0.2:8000", 1);
     world.publish(&two, &space, vec![stored]).await;
+
     // A request that went there is no copy.
     let query = proto_api::ScoreQuery {
         include_route_keys: true,
@@ -216,6 +230,7 @@ async fn what_only_one_endpoint_has_is_told_from_what_several_have() {
     };
     let keys = world.score(query).await.unwrap().route_keys.remove(0).keys;
     world.record(&two, Route::speculative(keys)).await;
+
     let (status, sharing) = get(&routes, "/v1/sharing").await;
     assert_eq!(status, StatusCode::OK, "{sharing}");
     let endpoints = sharing["endpoints"].as_array().expect("a list").iter();
@@ -230,7 +245,7 @@ async fn what_only_one_endpoint_has_is_told_from_what_several_have() {
 }
 
 #[tokio::test]
-async fn a_block_that_vllm_fetches_is_not_computed_while_another_holds_it() {
+async fn savings_do_not_count_fetched_blocks_as_computed() {
     use common_server::metrics::Registry;
     let (world, space) = (World::new().await, space("m", None, 16));
     let on_gpu = stored(&space, &tokens(1, 48), Medium::Gpu);
@@ -243,6 +258,7 @@ async fn a_block_that_vllm_fetches_is_not_computed_while_another_holds_it() {
         space: 0,
         hashes: blocks.iter().map(|block| block.hash).collect(),
     };
+
     // The third engine fetches the blocks.
     for (engine, changes) in [
         ("10.0.0.1", [&on_gpu, &on_cpu]),
@@ -254,6 +270,7 @@ async fn a_block_that_vllm_fetches_is_not_computed_while_another_holds_it() {
         let changes = changes.map(Change::clone).into();
         world.publish(&publisher(engine, 0), &space, changes).await;
     }
+
     let routes = http_routes(Arc::clone(&world.scorer), InstanceNames::default());
     let (_, savings) = get(&routes, "/v1/savings?minutes=60").await;
     let events = &savings["models"][0]["events"];
@@ -262,8 +279,10 @@ async fn a_block_that_vllm_fetches_is_not_computed_while_another_holds_it() {
         [96, 48]
     );
     assert!(events["remedy"].is_string(), "{savings}");
+
     let (status, _) = get(&routes, "/v1/savings?minutes=0").await;
     assert_eq!(status, StatusCode::BAD_REQUEST);
+
     let mut registry = Registry::default();
     world.scorer.register(&mut registry);
     let text = registry.encode().expect("encodes");
@@ -272,7 +291,7 @@ async fn a_block_that_vllm_fetches_is_not_computed_while_another_holds_it() {
 }
 
 #[tokio::test]
-async fn metrics_count_every_way_and_result() {
+async fn metrics_count_requests_by_rpc_and_result() {
     use common_server::metrics::Registry;
     let (world, routes) = two_instances().await;
     let mut registry = Registry::default();
@@ -296,6 +315,7 @@ async fn metrics_count_every_way_and_result() {
         json!({"model_name": "llama-3-8b", "token_ids": [1]}),
     )
     .await;
+
     let text = registry.encode().expect("encodes");
     let revision = format!("kvatlas_scorer_revision {}", world.store.revision().0);
     for line in [

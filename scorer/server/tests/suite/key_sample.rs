@@ -99,7 +99,7 @@ impl Cluster {
 }
 
 #[tokio::test]
-async fn a_scorer_gives_its_sample_only_while_it_hears_a_store() {
+async fn key_sample_is_unavailable_without_a_live_store() {
     let starting = World::unfollowed(ModelsSettings::default(), ScorerSettings::default());
     assert!(starting.scorer.sample_keys(0).is_err());
 
@@ -152,7 +152,7 @@ fn removed(holder: u32, medium: Medium, names: impl Iterator<Item = u32>) -> Del
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_sample_has_earlier_keys_later_changes_and_new_snapshots() {
+async fn key_sample_follows_existing_keys_changes_and_new_snapshots() {
     let mut cluster = Cluster::new();
     let first = vec![
         began(1, Source::Confirmed),
@@ -184,7 +184,7 @@ async fn the_sample_has_earlier_keys_later_changes_and_new_snapshots() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changes_during_the_first_copy_are_not_lost() {
+async fn key_sample_keeps_changes_made_during_its_initial_copy() {
     let mut cluster = Cluster::new();
     let first = vec![
         began(1, Source::Confirmed),
@@ -203,7 +203,7 @@ async fn changes_during_the_first_copy_are_not_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sample_that_nobody_asks_for_is_dropped_and_collected_again() {
+async fn idle_key_sample_is_dropped_and_rebuilt_on_demand() {
     let mut cluster = Cluster::new();
     let first = vec![began(1, Source::Confirmed), stored(1, Medium::Gpu, 1..9)];
     cluster.snapshot(first).await;
@@ -218,7 +218,7 @@ async fn a_sample_that_nobody_asks_for_is_dropped_and_collected_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_spaces_of_models_that_have_gone_give_way() {
+async fn full_key_sample_replaces_the_key_spaces_of_removed_models() {
     let mut cluster = Cluster::new();
     let many = (0..4_096).map(|model| announced(1, &model.to_string()));
     cluster.snapshot(many.collect()).await;

@@ -17,13 +17,14 @@ fn close(a: f64, b: f64) -> bool {
 }
 
 #[tokio::test]
-async fn tokens_and_all_forms_of_keys_agree() {
+async fn token_ids_and_all_key_forms_score_the_same() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let prompt = tokens(1, 14);
     let a = publisher("10.0.0.1", 0);
     world
         .publish(&a, &space, vec![stored(&space, &prompt[..8], Medium::Gpu)])
         .await;
+
     let local: Vec<u64> = prompt
         .chunks_exact(4)
         .map(|c| LocalHash::of(c, &[]).0)
@@ -34,6 +35,7 @@ async fn tokens_and_all_forms_of_keys_agree() {
         .iter()
         .map(|chain| space.scope().key(*chain).0)
         .collect();
+
     let expected = world.score_tokens("m", prompt).await.endpoints;
     for (form, values, size) in [
         (KeyForm::Local, &local, None),
@@ -52,6 +54,7 @@ async fn tokens_and_all_forms_of_keys_agree() {
             .expect("an answer");
         assert_eq!(answer.endpoints, expected, "{form:?}");
     }
+
     let list = KeyList {
         values: rolling[..2].to_vec(),
         form: KeyForm::Rolling,
@@ -71,7 +74,7 @@ async fn tokens_and_all_forms_of_keys_agree() {
 }
 
 #[tokio::test]
-async fn salts_and_items_tell_equal_tokens_apart() {
+async fn cache_salts_and_media_items_separate_equal_tokens() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let prompt = tokens(1, 13);
     let salted = |index| {
@@ -99,6 +102,7 @@ async fn salts_and_items_tell_equal_tokens_apart() {
             vec![]
         }
     };
+
     let plain = stored(&space, &prompt, Medium::Gpu);
     world
         .publish(&publisher("plain", 0), &space, vec![plain])
@@ -114,10 +118,12 @@ async fn salts_and_items_tell_equal_tokens_apart() {
             .publish(&publisher(name, 0), &space, vec![change])
             .await;
     }
+
     let mut query = ScoreQuery::new("m", Input::Tokens(prompt.clone()));
     query.extras.salt = Some(CacheSalt::new("s".to_owned()));
     let answer = world.score(query).await.expect("an answer");
     assert_eq!(reusable(&answer), [("salted#0".into(), 12)]);
+
     let mut query = ScoreQuery::new("m", Input::Tokens(prompt));
     query.extras.items = vec![MediaItem {
         identifier: "img".to_owned(),
@@ -165,6 +171,7 @@ async fn profile_engine_reproduces_the_engines_hashes() {
         parent: None,
         blocks: blocks.clone().collect(),
     };
+
     let config = ModelSettings {
         name: "m".to_owned(),
         profile: Profile::Engine,
@@ -181,6 +188,7 @@ async fn profile_engine_reproduces_the_engines_hashes() {
     world
         .publish(&publisher("a", 0), &space, vec![change()])
         .await;
+
     let answer = world.score_tokens("m", prompt.clone()).await;
     assert_eq!(reusable(&answer), [("a#0".into(), 12)]);
     assert_eq!(

@@ -62,7 +62,7 @@ async fn exact(world: &World) -> Vec<bool> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_publisher_that_a_lease_names_is_exact_only_while_some_lease_hears_it() {
+async fn leased_publisher_is_exact_only_while_a_live_lease_hears_it() {
     let world = World::new().await;
     let renew = |renewal| world.append(Command::RenewLease(renewal));
 
@@ -113,7 +113,7 @@ async fn a_lease_that_lapsed_before_the_scorer_started_counts_as_lapsed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_prefix_is_lost_with_its_engine_if_only_that_engine_is_unheard() {
+async fn miss_is_blamed_on_an_ended_engine_only_if_others_are_still_heard() {
     for (is_holder_heard, is_other_heard, expected) in [
         (true, true, "ineligible_holder"),
         (false, true, "engine_ended"),
@@ -156,7 +156,7 @@ async fn unheard_engine_is_listed_as_behind_only_while_its_events_arrive() {
 
 /// Nodes that have all restarted commit a renewal that was logged before the outage.
 #[tokio::test(start_paused = true)]
-async fn lease_from_before_an_outage_is_not_new_when_it_arrives() {
+async fn lease_delayed_by_an_outage_keeps_its_age() {
     let world = World::new().await;
     fill(&world).await;
     let content = world.scorer.scoring().replicas().first().content();

@@ -176,7 +176,7 @@ impl<'a> WarmEngine<'a> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_prompt_from_before_the_first_event_links_every_kind_of_engine() {
+async fn linking_uses_an_earlier_prompt_for_every_known_hash_scheme() {
     let world = linking(World::new().await);
     let unknown = world
         .score(ScoreQuery::new("m", Input::Tokens(chat(1))))
@@ -204,7 +204,7 @@ async fn a_prompt_from_before_the_first_event_links_every_kind_of_engine() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_later_prompt_answers_in_the_right_store_under_the_engines_own_name() {
+async fn linking_writes_to_the_engines_store_under_its_own_name() {
     let several = Several::new([Some("east"), Some("west")]).await;
     let writers = several
         .worlds
@@ -226,7 +226,7 @@ async fn a_later_prompt_answers_in_the_right_store_under_the_engines_own_name() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pickers_prompt_is_tokenized_to_its_end_and_also_estimated() {
+async fn linking_tokenizes_a_pickers_whole_prompt_and_keeps_the_text_estimate() {
     let models = vec![ModelSettings {
         name: "m".to_owned(),
         source: Some(recorded_model()),
@@ -268,7 +268,7 @@ async fn a_pickers_prompt_is_tokenized_to_its_end_and_also_estimated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hashes_are_tried_before_a_listed_parent_is_confirmed_by_its_key() {
+async fn linking_tries_engine_hashes_before_confirming_a_parent_by_key() {
     for (seed, has_tokens, is_proven) in [
         ("42", true, true),
         ("random", true, false),
@@ -294,7 +294,7 @@ async fn hashes_are_tried_before_a_listed_parent_is_confirmed_by_its_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_that_a_caller_has_chained_confirm_nothing() {
+async fn linking_ignores_keys_chained_by_the_caller() {
     let world = linking(World::new().await);
     let mut engine = WarmEngine::join(&world, "10.0.0.1", seeded("random")).await;
     engine.compute(&chat(1), 0).await;
@@ -355,7 +355,7 @@ impl IndexWriter for RefusesOnce {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_answer_is_sent_again_without_another_prompt() {
+async fn linking_retries_a_failed_write_without_another_prompt() {
     let world = World::new().await;
     let writer = RefusesOnce {
         store: Arc::clone(&world.store) as _,
@@ -373,7 +373,7 @@ async fn a_lost_answer_is_sent_again_without_another_prompt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_key_spaces_of_unused_adapters_end() {
+async fn key_spaces_of_unused_adapters_are_dropped() {
     let world = World::new().await;
     let mut engine = WarmEngine::join(&world, "10.0.0.1", HashScheme::Sglang).await;
     for number in 0..1100 {
@@ -395,7 +395,7 @@ async fn the_key_spaces_of_unused_adapters_end() {
 
 /// The findings belong to the process, so one test has them all.
 #[tokio::test(start_paused = true)]
-async fn findings_name_the_cause() {
+async fn linking_findings_name_why_blocks_stay_unlinked() {
     let later = || sleep(Duration::from_secs(12));
 
     let world = linking(World::new().await);
@@ -462,7 +462,7 @@ async fn findings_name_the_cause() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tokens_from_an_engine_link_blocks_even_if_they_come_too_late_for_their_query() {
+async fn linking_uses_engine_tokens_that_arrive_after_the_query_timed_out() {
     for (delay, is_in_time) in [(Duration::ZERO, true), (Duration::from_millis(4500), false)] {
         let pool = start_fleet::<1>().await;
         pool[0].state().delay = delay;
@@ -483,7 +483,7 @@ async fn tokens_from_an_engine_link_blocks_even_if_they_come_too_late_for_their_
 }
 
 #[tokio::test(start_paused = true)]
-async fn engines_whose_tokens_always_come_late_are_asked_while_a_question_is_open() {
+async fn slow_engines_keep_tokenizing_while_blocks_await_linking() {
     let pool = start_fleet::<1>().await;
     pool[0].state().delay = Duration::from_millis(400);
     let world = linking(World::new().await);

@@ -20,7 +20,7 @@ async fn holds(world: &World, name: &str, rank: u32, blocks: u32) {
 }
 
 #[tokio::test]
-async fn rows_are_the_same_in_protobuf_in_json_and_within_the_process() {
+async fn score_rows_are_equal_over_grpc_http_and_in_process() {
     let world = World::new().await;
     let long_name = format!("east/{}", "x".repeat(200));
     for name in ["west/[fd00::1]:80", "east/b", &long_name, "east/a"] {

@@ -96,7 +96,7 @@ fn follow(world: &World, name: &str, source: ScriptedSource) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn peer_on_a_silent_link_is_lost_in_answer_and_finding_until_it_answers() {
+async fn silent_peer_is_reported_as_lost_until_it_responds() {
     let world = cluster_with_prompt("m", 16).await;
     let sample = sample_of("m", 16).await;
     let answers = [(2, Ok(sample.clone())), (80, Ok(sample))];

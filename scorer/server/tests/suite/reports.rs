@@ -39,7 +39,7 @@ impl DecisionCounter for Counted {
 }
 
 #[tokio::test]
-async fn a_request_counts_once_also_from_an_older_picker_or_with_its_end_sent_twice() {
+async fn duplicate_decision_reports_count_as_one_request() {
     let (world, counted) = (World::new().await, Arc::<Counted>::default());
     world.scorer.counter.set(Arc::clone(&counted) as _).unwrap();
     let begun = Decision {
@@ -53,7 +53,7 @@ async fn a_request_counts_once_also_from_an_older_picker_or_with_its_end_sent_tw
 }
 
 #[tokio::test]
-async fn requests_for_any_number_of_adapters_are_those_of_their_base_model() {
+async fn savings_count_adapter_requests_under_their_base_model() {
     let world = World::new().await;
     for number in 0..70 {
         let (adapter, engine) = (format!("a{number}"), format!("10.0.0.{number}"));
@@ -62,6 +62,7 @@ async fn requests_for_any_number_of_adapters_are_those_of_their_base_model() {
         world.publish(&publisher(&engine, 0), &space, changes).await;
         world.scorer.report(vec![ended(number, &adapter)]);
     }
+
     let routes = http_routes(Arc::clone(&world.scorer), InstanceNames::default());
     let (_, savings) = get(&routes, "/v1/savings").await;
     let models = savings["models"].as_array().unwrap();

@@ -88,7 +88,7 @@ async fn reused(world: &World, prompt: &[u32]) -> Vec<u32> {
 }
 
 #[tokio::test]
-async fn a_state_is_needed_at_the_end_of_what_is_reused() {
+async fn hybrid_reuse_ends_at_the_last_cached_state() {
     let (world, prompt) = (World::new().await, tokens(1, 24));
     let state = group(1, GroupNeeds::State);
     let engine = publisher("10.0.0.1:8000", 0);
@@ -97,7 +97,7 @@ async fn a_state_is_needed_at_the_end_of_what_is_reused() {
 }
 
 #[tokio::test]
-async fn a_sliding_window_is_needed_before_the_end_of_what_is_reused() {
+async fn sliding_window_reuse_needs_the_whole_window_cached() {
     let (world, prompt) = (World::new().await, tokens(1, 32));
     // Six tokens: of the next token's window five are before it, in two blocks.
     let window = group(0, GroupNeeds::Window(6));
@@ -107,7 +107,7 @@ async fn a_sliding_window_is_needed_before_the_end_of_what_is_reused() {
 }
 
 #[tokio::test]
-async fn all_groups_must_agree() {
+async fn hybrid_reuse_needs_a_hit_in_every_cache_group() {
     let (world, prompt) = (World::new().await, tokens(1, 24));
     let (state, window) = (GroupNeeds::State, GroupNeeds::Window(5));
     let groups: [(KeySpace, &[usize]); 3] = [
@@ -120,7 +120,7 @@ async fn all_groups_must_agree() {
 }
 
 #[tokio::test]
-async fn each_endpoint_is_cut_by_its_own_groups() {
+async fn reuse_is_limited_by_each_endpoints_own_cache_groups() {
     let (world, prompt) = (World::new().await, tokens(1, 17));
     let (a, b) = (publisher("10.0.0.1", 0), publisher("10.0.0.2", 0));
     let state = group(1, GroupNeeds::State);
@@ -135,7 +135,7 @@ async fn each_endpoint_is_cut_by_its_own_groups() {
 }
 
 #[tokio::test]
-async fn a_group_whose_needs_are_not_known_makes_answers_doubtful() {
+async fn unknown_cache_group_kind_makes_trust_suspect() {
     let (world, prompt) = (World::new().await, tokens(1, 17));
     let engine = publisher("10.0.0.1", 0);
     let unknown = group(1, GroupNeeds::Unknown);
@@ -146,7 +146,7 @@ async fn a_group_whose_needs_are_not_known_makes_answers_doubtful() {
 }
 
 #[tokio::test]
-async fn tails_that_an_older_format_does_not_keep_make_answers_partial() {
+async fn tail_blocks_missing_from_an_older_format_make_trust_partial() {
     let (world, prompt) = (World::new().await, tokens(1, 17));
     let state = group(1, GroupNeeds::State);
     let tails = KeySpace {
@@ -167,11 +167,12 @@ async fn tails_that_an_older_format_does_not_keep_make_answers_partial() {
 }
 
 #[tokio::test]
-async fn a_recorded_route_does_not_say_what_groups_will_hold() {
+async fn speculative_routes_add_no_reuse_for_hybrid_models() {
     let (world, prompt) = (World::new().await, tokens(1, 17));
     let (engine, unheard) = (publisher("10.0.0.1", 0), publisher("10.0.0.2", 0));
     let state = group(1, GroupNeeds::State);
     publish(&world, &engine, &prompt[..8], &[(state, &[2])]).await;
+
     let query = ScoreQuery {
         include_route_keys: true,
         ..ScoreQuery::new("m", Input::Tokens(prompt.clone()))
@@ -181,12 +182,13 @@ async fn a_recorded_route_does_not_say_what_groups_will_hold() {
         let route = Route::speculative(answer.route_keys[0].keys.clone());
         world.record(endpoint, route).await;
     }
+
     let answer = world.score_tokens("m", prompt).await;
     assert_eq!(reusable(&answer), [("10.0.0.1#0".into(), 8)]);
 }
 
 #[tokio::test]
-async fn lists_count_blocks_and_not_what_groups_have_of_them() {
+async fn endpoint_listing_does_not_count_cache_group_entries_as_blocks() {
     let (world, prompt) = (World::new().await, tokens(1, 16));
     let state = group(1, GroupNeeds::State);
     publish(&world, &publisher("10.0.0.1", 0), &prompt, &[(state, &[2])]).await;
@@ -197,7 +199,7 @@ async fn lists_count_blocks_and_not_what_groups_have_of_them() {
 }
 
 #[tokio::test]
-async fn engines_that_draft_with_eagle_compute_the_last_matched_block_again() {
+async fn eagle_engines_recompute_the_last_matched_block() {
     let model = ModelSettings {
         name: "m".to_owned(),
         eagle: true,
@@ -209,6 +211,7 @@ async fn engines_that_draft_with_eagle_compute_the_last_matched_block_again() {
     let world = World::with(config, ScorerSettings::default()).await;
     let prompt = tokens(1, 16);
     publish(&world, &publisher("10.0.0.1", 0), &prompt, &[]).await;
+
     for (length, reused) in [(5, 0), (9, 4), (15, 8), (16, 8)] {
         let answer = world.score_tokens("m", prompt[..length].to_vec()).await;
         assert_eq!(
@@ -220,12 +223,13 @@ async fn engines_that_draft_with_eagle_compute_the_last_matched_block_again() {
 }
 
 #[tokio::test]
-async fn a_last_block_that_an_offload_tier_has_is_loaded() {
+async fn last_prompt_block_is_reusable_from_an_offload_tier() {
     let (world, full) = (World::new().await, space("m", None, 4));
     let (engine, prompt) = (publisher("10.0.0.1", 0), tokens(1, 16));
     let offloaded = stored(&full, &prompt[..12], Medium::Cpu);
     let changes = vec![stored(&full, &prompt, Medium::Gpu), offloaded];
     world.publish(&engine, &full, changes).await;
+
     for (length, reused) in [(16, 12), (12, 12), (8, 8)] {
         let query = ScoreQuery::new("m", Input::Tokens(prompt[..length].to_vec()));
         let answer = world.score(query).await.expect("an answer");
@@ -238,9 +242,10 @@ async fn a_last_block_that_an_offload_tier_has_is_loaded() {
 }
 
 #[tokio::test]
-async fn nothing_is_reused_for_the_log_probabilities_of_a_prompt() {
+async fn prompt_logprobs_request_reuses_no_tokens() {
     let (world, prompt) = (World::new().await, tokens(1, 17));
     publish(&world, &publisher("10.0.0.1", 0), &prompt, &[]).await;
+
     for (mut body, reused) in [
         (json!({"logprobs": 1}), 16),
         (json!({"echo": true}), 16),

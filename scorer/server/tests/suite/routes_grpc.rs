@@ -84,7 +84,7 @@ fn told(answer: &ScoreResponse) -> Vec<(String, u32, u32)> {
 }
 
 #[tokio::test]
-async fn what_one_scorer_records_another_one_knows() {
+async fn recorded_route_reaches_other_replicas_and_is_idempotent() {
     let (world, prompt) = world_with_one().await;
     let channel = serve(&world).await;
     let keys = keys(&channel, &prompt).await;
@@ -117,10 +117,11 @@ async fn what_one_scorer_records_another_one_knows() {
 }
 
 #[tokio::test]
-async fn a_speculative_route_is_over_when_its_time_is() {
+async fn speculative_route_expires_after_its_lifetime() {
     let (world, prompt) = world_with_one().await;
     let channel = serve(&world).await;
     let keys = keys(&channel, &prompt).await;
+
     let mut short = route("10.0.0.1:8000", keys);
     short.lifetime_ms = 1;
     let mut routes = RoutesClient::new(channel.clone());
@@ -132,6 +133,7 @@ async fn a_speculative_route_is_over_when_its_time_is() {
         .revision;
     let replica = world.scorer.scoring().replicas().first();
     replica.reached(Revision(revision)).await;
+
     let start = Instant::now();
     loop {
         let answer = score(&channel, asking(&prompt)).await;
@@ -144,11 +146,12 @@ async fn a_speculative_route_is_over_when_its_time_is() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_appended_when_nothing_can_expire() {
+async fn route_expiry_appends_nothing_when_no_route_is_left() {
     let (world, _) = world_with_one().await;
     let writers = vec![Arc::clone(&world.store) as _];
     let (routes, writing) = Routes::new(&world.scorer, "default".to_owned(), writers);
     tokio::spawn(writing.run(world.stop.clone()));
+
     let estimated = RecordRouteRequest {
         kind: RouteKind::Estimated.into(),
         lifetime_ms: 0,
@@ -156,6 +159,7 @@ async fn nothing_is_appended_when_nothing_can_expire() {
     };
     let recorded = routes.record(estimated.try_into(), None).await;
     assert_eq!(recorded, Ok(world.store.revision()));
+
     let removed = RemoveEndpointRequest {
         address: "10.0.0.9:8000".to_owned(),
         ..Default::default()
@@ -164,13 +168,14 @@ async fn nothing_is_appended_when_nothing_can_expire() {
     assert_eq!(removed, Ok(world.store.revision()));
     let replica = world.scorer.scoring().replicas().first();
     replica.reached(world.store.revision()).await;
+
     let before = world.store.revision();
     tokio::time::sleep(Duration::from_secs(600)).await;
     assert_eq!(world.store.revision(), before);
 }
 
 #[tokio::test(start_paused = true)]
-async fn estimates_expire_too() {
+async fn estimated_route_expires_after_its_lifetime() {
     let limits = ScorerSettings {
         estimated_lifetime: Duration::from_millis(1),
         ..ScorerSettings::default()
@@ -179,6 +184,7 @@ async fn estimates_expire_too() {
     let writers = vec![Arc::clone(&world.store) as _];
     let (routes, writing) = Routes::new(&world.scorer, "default".to_owned(), writers);
     tokio::spawn(writing.run(world.stop.clone()));
+
     let estimated = RecordRouteRequest {
         kind: RouteKind::Estimated.into(),
         lifetime_ms: 0,
@@ -189,6 +195,7 @@ async fn estimates_expire_too() {
     replica.reached(recorded.expect("recorded")).await;
     let memberships = || replica.content().index().stats().memberships;
     assert_eq!(memberships(), 2);
+
     let start = Instant::now();
     while memberships() > 0 {
         assert!(start.elapsed() < PATIENCE, "never expires");
@@ -197,10 +204,11 @@ async fn estimates_expire_too() {
 }
 
 #[tokio::test]
-async fn no_single_record_takes_an_endpoints_estimates_away() {
+async fn route_with_a_tiny_capacity_does_not_evict_earlier_estimates() {
     let (world, _) = world_with_one().await;
     let channel = serve(&world).await;
     let mut routes = RoutesClient::new(channel);
+
     let mut last = 0;
     for (keys, capacity) in [((1..=1024).collect(), 0), (vec![1], 1)] {
         let estimated = RecordRouteRequest {
@@ -212,6 +220,7 @@ async fn no_single_record_takes_an_endpoints_estimates_away() {
         let recorded = routes.record(estimated).await.expect("recorded");
         last = recorded.into_inner().revision;
     }
+
     let replica = world.scorer.scoring().replicas().first();
     replica.reached(Revision(last)).await;
     let held = replica.content().index().stats().memberships;
@@ -219,7 +228,7 @@ async fn no_single_record_takes_an_endpoints_estimates_away() {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_is_removed_holds_nothing_any_more() {
+async fn endpoint_removal_drops_its_blocks_and_routes() {
     let (world, prompt) = world_with_one().await;
     let channel = serve(&world).await;
     let keys = keys(&channel, &prompt).await;
@@ -228,6 +237,7 @@ async fn an_endpoint_that_is_removed_holds_nothing_any_more() {
         let recorded = routes.record(route(address, keys.clone())).await;
         recorded.expect("recorded");
     }
+
     let mut last = Revision(0);
     for address in ["10.0.0.1:8000", "10.0.0.2:8000"] {
         let request = RemoveEndpointRequest {
@@ -237,6 +247,7 @@ async fn an_endpoint_that_is_removed_holds_nothing_any_more() {
         let removed = routes.remove_endpoint(request).await.expect("removed");
         last = Revision(removed.into_inner().revision);
     }
+
     let replica = world.scorer.scoring().replicas().first();
     replica.reached(last).await;
     assert!(replica.content().directory().is_empty());
@@ -244,7 +255,7 @@ async fn an_endpoint_that_is_removed_holds_nothing_any_more() {
 }
 
 #[tokio::test]
-async fn the_second_round_goes_where_the_first_went() {
+async fn grpc_estimation_matches_a_second_turn_to_the_recorded_endpoint() {
     let world = World::new().await;
     let channel = serve(&world).await;
     let estimating = |body: String| ScoreRequest {
@@ -254,8 +265,10 @@ async fn the_second_round_goes_where_the_first_went() {
         candidates: vec!["10.0.0.1:8000".to_owned(), "10.0.0.2:8000".to_owned()],
         ..Default::default()
     };
+
     let first = score(&channel, estimating(chat(ROUND_1))).await;
     assert_eq!(told(&first), []);
+
     let recorded = RecordRouteRequest {
         kind: RouteKind::Estimated.into(),
         lifetime_ms: 0,
@@ -270,6 +283,7 @@ async fn the_second_round_goes_where_the_first_went() {
         .revision;
     let replica = world.scorer.scoring().replicas().first();
     replica.reached(Revision(revision)).await;
+
     let second = score(&channel, estimating(chat(ROUND_2))).await;
     let best = &second.endpoints[0];
     assert_eq!(
@@ -281,10 +295,11 @@ async fn the_second_round_goes_where_the_first_went() {
 }
 
 #[tokio::test]
-async fn wrong_requests_name_their_field() {
+async fn invalid_route_requests_name_their_field_and_write_nothing() {
     let world = World::new().await;
     let before = world.store.revision();
     let mut routes = RoutesClient::new(serve(&world).await);
+
     let cases = [
         ("address", route("", vec![1])),
         ("keys", route("10.0.0.1", vec![])),
@@ -309,20 +324,23 @@ async fn wrong_requests_name_their_field() {
         assert_eq!(failure.kind, FailureKind::InvalidArgument, "{failure}");
         assert_eq!(failure.field.as_deref(), Some(field));
     }
+
     let nowhere = RemoveEndpointRequest::default();
     let status = routes
         .remove_endpoint(nowhere)
         .await
         .expect_err("no address");
     assert_eq!(status.code(), Code::InvalidArgument);
+
     let huge = route("10.0.0.1", vec![7; 1 << 18]);
     let status = routes.record(huge).await.expect_err("2 MiB");
     assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+
     assert_eq!(world.store.revision(), before);
 }
 
 #[tokio::test]
-async fn a_scorer_that_takes_no_routes_says_so() {
+async fn scorer_without_accept_routes_refuses_routes_and_names_the_setting() {
     let world = World::new().await;
     let refusing = Routes::refusing(&world.scorer, String::new());
     let mut routes = RoutesClient::new(serve_with(&world, refusing).await);
@@ -335,9 +353,10 @@ async fn a_scorer_that_takes_no_routes_says_so() {
 }
 
 #[tokio::test]
-async fn health_answers_for_the_service() {
+async fn routes_service_reports_serving_to_health_checks() {
     let world = World::new().await;
     let mut health = HealthClient::new(serve(&world).await);
+
     let start = Instant::now();
     loop {
         let service = "kvatlas.v1.Routes".to_owned();
@@ -356,7 +375,7 @@ async fn health_answers_for_the_service() {
 /// Engines announce themselves by pod IP, gateways route to `ip:port`: a route is
 /// recorded under the name that events have, whichever the caller knows.
 #[tokio::test]
-async fn routes_are_recorded_under_the_name_that_events_have() {
+async fn routes_are_recorded_under_the_engines_publisher_name() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let prompt = tokens(1, 17);
     let by_host = publisher("10.0.0.1", 1);
@@ -365,9 +384,11 @@ async fn routes_are_recorded_under_the_name_that_events_have() {
         let changes = vec![stored(&space, &prompt[..4], Medium::Gpu)];
         world.publish(engine, &space, changes).await;
     }
+
     let channel = serve(&world).await;
     let keys = keys(&channel, &prompt).await;
     let mut routes = RoutesClient::new(channel.clone());
+
     let mut last = 0;
     for (address, rank) in [("10.0.0.1:8000", 1), ("10.0.0.2", 0), ("10.0.0.1:8000", 0)] {
         let request = RecordRouteRequest {
@@ -383,6 +404,7 @@ async fn routes_are_recorded_under_the_name_that_events_have() {
     }
     let replica = world.scorer.scoring().replicas().first();
     replica.reached(Revision(last)).await;
+
     let query = ScoreQuery::try_from(asking(&prompt)).unwrap_or_else(|error| panic!("{error}"));
     let answer = world.score(query).await.expect("an answer");
     let expected = [

@@ -64,7 +64,7 @@ async fn reached(several: &Several, store: usize) {
 
 /// Engines call their cluster `default`, whatever their store is listed as.
 #[tokio::test]
-async fn a_labelled_store_is_written_by_its_engines_own_names() {
+async fn routes_to_a_labelled_store_use_its_engines_own_names() {
     let several = Several::new([Some("east"), Some("west")]).await;
     let prompt = tokens(1, 13);
     for store in [0, 1] {
@@ -73,6 +73,7 @@ async fn a_labelled_store_is_written_by_its_engines_own_names() {
     }
     let routes = routes(&several, "east");
     let keys = keys(&several, &prompt).await;
+
     record(&routes, "west", "10.0.0.1:8000", &keys)
         .await
         .expect("recorded");
@@ -86,6 +87,7 @@ async fn a_labelled_store_is_written_by_its_engines_own_names() {
     for store in [0, 1] {
         reached(&several, store).await;
     }
+
     let mut listed = named(&several.score(&prompt, &[]).await);
     listed.sort();
     let expected = [
@@ -98,6 +100,7 @@ async fn a_labelled_store_is_written_by_its_engines_own_names() {
         listed,
         expected.map(|(name, tokens)| (name.to_owned(), tokens))
     );
+
     // Under the engines' own cluster: events that come later are the same engine's.
     let engine = publisher("default/10.0.0.2:8000", 0);
     several.publish(1, &engine, &prompt).await;
@@ -108,7 +111,7 @@ async fn a_labelled_store_is_written_by_its_engines_own_names() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_is_not_followed_is_refused_with_those_that_are() {
+async fn route_to_an_unknown_cluster_is_refused_with_the_known_clusters() {
     let several = Several::new([Some("east"), Some("west")]).await;
     let routes = routes(&several, "home");
     for store in [0, 1] {
@@ -130,7 +133,7 @@ async fn a_cluster_that_is_not_followed_is_refused_with_those_that_are() {
 /// Before an engine has told anything, its own cluster is not known, and a route
 /// may be listed beside it under the same name. It is one engine all the same.
 #[tokio::test]
-async fn a_route_from_before_the_first_event_is_the_same_engines() {
+async fn route_recorded_before_the_first_event_merges_with_its_engine() {
     let several = Several::new([Some("east"), Some("west")]).await;
     let prompt = tokens(1, 13);
     several
@@ -138,16 +141,19 @@ async fn a_route_from_before_the_first_event_is_the_same_engines() {
         .await;
     let keys = keys(&several, &prompt).await;
     let routes = routes(&several, "east");
+
     record(&routes, "east", "10.0.0.1", &keys)
         .await
         .expect("recorded");
     several
         .publish(0, &publisher("default/10.0.0.1", 0), &prompt[..8])
         .await;
+
     let answer = several.score(&prompt, &["east/10.0.0.1"]).await;
     assert_eq!(named(&answer), [("east/10.0.0.1#0".to_owned(), 12)]);
     assert_eq!(answer.endpoints[0].trust(), proto_api::v1::Trust::Exact);
     assert_eq!(answer.warnings, Vec::<String>::new());
+
     remove(&routes, "east", "10.0.0.1").await.expect("removed");
     reached(&several, 0).await;
     let replica = several.replicas.first();
@@ -155,7 +161,7 @@ async fn a_route_from_before_the_first_event_is_the_same_engines() {
 }
 
 #[tokio::test]
-async fn removal_means_the_engine_however_it_is_called() {
+async fn endpoint_removal_accepts_any_unambiguous_address_form() {
     let several = Several::new([None, Some("west")]).await;
     let prompt = tokens(1, 13);
     for address in [
@@ -167,6 +173,7 @@ async fn removal_means_the_engine_however_it_is_called() {
         let engine = publisher(&format!("default/{address}"), 0);
         several.publish(0, &engine, &prompt).await;
     }
+
     let keys = keys(&several, &prompt).await;
     let routes = routes(&several, "default");
     let left = async || {
@@ -178,9 +185,11 @@ async fn removal_means_the_engine_however_it_is_called() {
             .map(|known| known.name.endpoint.address().to_owned());
         names.collect::<Vec<_>>()
     };
+
     // Which of two engines at one address is meant cannot be told: neither goes.
     remove(&routes, "", "10.0.0.2").await.expect("harmless");
     assert_eq!(left().await.len(), 4);
+
     // A port that nobody announced, and the engine's own routes.
     record(&routes, "default", "10.0.0.1:8000", &keys)
         .await

@@ -93,11 +93,12 @@ async fn routes(store: &Arc<Moody>) -> (World, Arc<Routes>) {
 }
 
 #[tokio::test]
-async fn concurrent_calls_share_batches_and_two_are_under_way() {
+async fn concurrent_routes_are_batched_with_two_appends_in_flight() {
     let store = Moody::new(0);
     let (_world, routes) = routes(&store).await;
     // On a busy machine the waits would become long, and be limited.
     tokio::time::pause();
+
     let calls: Vec<_> = (0..1000)
         .map(|number| {
             let routes = Arc::clone(&routes);
@@ -112,6 +113,7 @@ async fn concurrent_calls_share_batches_and_two_are_under_way() {
     for call in join_all(calls).await {
         assert!(call.expect("no panic").is_ok());
     }
+
     assert_eq!(store.most_under_way.load(Ordering::SeqCst), 2);
     let sizes = store.sizes.lock().clone();
     assert_eq!(sizes.iter().sum::<usize>(), 1000);
@@ -120,7 +122,7 @@ async fn concurrent_calls_share_batches_and_two_are_under_way() {
 }
 
 #[tokio::test]
-async fn a_store_that_comes_back_has_the_route() {
+async fn route_append_is_retried_until_the_store_recovers() {
     let store = Moody::new(1000);
     store
         .failures
@@ -136,7 +138,7 @@ async fn a_store_that_comes_back_has_the_route() {
 }
 
 #[tokio::test]
-async fn a_store_that_stays_away_is_told_before_the_caller_gives_up() {
+async fn route_reports_an_unavailable_store_before_the_callers_deadline() {
     let store = Moody::new(1000);
     store.failures.lock().extend(vec![away(); 1000]);
     let (_world, routes) = routes(&store).await;
@@ -158,7 +160,7 @@ async fn a_store_that_stays_away_is_told_before_the_caller_gives_up() {
 }
 
 #[tokio::test]
-async fn a_store_that_does_not_answer_costs_no_more_than_the_callers_time() {
+async fn route_to_a_hung_store_fails_at_the_callers_deadline() {
     let store = Moody::new(0);
     let (_world, routes) = routes(&store).await;
     let timeout = Some(Duration::from_millis(20));
@@ -168,10 +170,11 @@ async fn a_store_that_does_not_answer_costs_no_more_than_the_callers_time() {
 
 /// Of the largest routes a few fill the bytes, of small ones thousands the places.
 #[tokio::test]
-async fn a_full_queue_refuses_at_once_and_says_when_to_try_again() {
+async fn full_route_queue_refuses_at_once_with_retry_after() {
     for (keys, room) in [(proto_api::limits::ROUTE_KEYS, 15), (1, 4096)] {
         let store = Moody::new(0);
         let (_world, routes) = routes(&store).await;
+
         let mut calls = Vec::new();
         let refused = loop {
             let mut call = Box::pin(routes.record(route(calls.len(), keys), None));
@@ -181,6 +184,7 @@ async fn a_full_queue_refuses_at_once_and_says_when_to_try_again() {
             }
             assert!(calls.len() <= room, "the queue has a bound");
         };
+
         assert_eq!(refused.kind, FailureKind::Busy, "{refused}");
         assert!(refused.retry_after.is_some());
         assert_eq!(calls.len(), room);
@@ -188,7 +192,7 @@ async fn a_full_queue_refuses_at_once_and_says_when_to_try_again() {
 }
 
 #[tokio::test]
-async fn what_was_taken_is_appended_before_the_end() {
+async fn queued_routes_are_appended_before_shutdown() {
     let store = Moody::new(1000);
     let world = World::new().await;
     let writers = vec![Arc::clone(&store) as _];
@@ -199,16 +203,19 @@ async fn what_was_taken_is_appended_before_the_end() {
     };
     // Queued before anybody works on it.
     tokio::task::yield_now().await;
+
     world.stop.cancel();
     writing.run(world.stop.clone()).await;
+
     assert_eq!(*store.sizes.lock(), [1]);
     assert!(call.await.expect("no panic").is_ok());
+
     let failure = routes.record(route(2, 3), None).await.expect_err("over");
     assert_eq!(failure.kind, FailureKind::Unavailable);
 }
 
 #[tokio::test]
-async fn routes_that_wait_for_a_store_leave_score_its_permits_and_streams() {
+async fn routes_waiting_for_a_store_do_not_block_scoring() {
     let settings = ScorerSettings {
         in_flight: 4,
         deadline: Duration::from_secs(60),

@@ -35,7 +35,7 @@ fn row(answer: &ScoreResponse, publisher: &Publisher) -> proto_api::v1::Endpoint
 }
 
 #[tokio::test]
-async fn what_is_expected_adds_to_what_is_confirmed() {
+async fn speculative_blocks_extend_the_confirmed_match() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let (prompt, engine) = (tokens(1, 17), publisher("10.0.0.1:8000", 0));
     let half = vec![stored(&space, &prompt[..8], Medium::Cpu)];
@@ -63,7 +63,7 @@ async fn what_is_expected_adds_to_what_is_confirmed() {
 }
 
 #[tokio::test]
-async fn the_prompts_last_token_is_never_expected_to_be_reused() {
+async fn speculative_match_never_reuses_the_last_prompt_token() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let (prompt, engine) = (tokens(1, 16), publisher("10.0.0.1:8000", 0));
     let other = vec![stored(&space, &tokens(2, 4), Medium::Gpu)];
@@ -76,7 +76,7 @@ async fn the_prompts_last_token_is_never_expected_to_be_reused() {
 }
 
 #[tokio::test]
-async fn an_endpoint_known_only_by_routes_is_a_guess_and_no_unknown_candidate() {
+async fn endpoint_known_only_by_routes_is_scored_with_estimated_trust() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let known = publisher("10.0.0.1:8000", 0);
     let first = vec![stored(&space, &tokens(9, 4), Medium::Gpu)];
@@ -106,7 +106,7 @@ async fn an_endpoint_known_only_by_routes_is_a_guess_and_no_unknown_candidate() 
 }
 
 #[tokio::test]
-async fn estimates_never_count_where_tokens_are_asked_about() {
+async fn estimated_routes_do_not_count_in_token_queries() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let (prompt, engine) = (tokens(1, 13), publisher("10.0.0.1:8000", 0));
     let first = vec![stored(&space, &prompt[..4], Medium::Gpu)];
@@ -121,7 +121,7 @@ async fn estimates_never_count_where_tokens_are_asked_about() {
 }
 
 #[tokio::test]
-async fn what_expires_counts_no_more() {
+async fn expired_speculative_route_is_not_scored() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let (prompt, engine) = (tokens(1, 13), publisher("10.0.0.1:8000", 0));
     let first = vec![stored(&space, &prompt[..4], Medium::Gpu)];
@@ -132,14 +132,16 @@ async fn what_expires_counts_no_more() {
         world.score_tokens("m", prompt.clone()).await.endpoints[0].reusable_tokens,
         12
     );
+
     let until = Timestamp(Route::EXPIRES_US);
     world.append(proto_model::Command::Expire { until }).await;
+
     let answer = world.score_tokens("m", prompt).await;
     assert_eq!(reusable(&answer), [("10.0.0.1:8000#0".to_owned(), 4)]);
 }
 
 #[tokio::test]
-async fn a_cold_fleet_has_keys_where_the_block_size_is_configured() {
+async fn configured_block_size_gives_route_keys_before_any_event() {
     let model = ModelSettings {
         name: "m".to_owned(),
         aliases: vec!["alias".to_owned()],
@@ -186,7 +188,7 @@ async fn a_cold_fleet_has_keys_where_the_block_size_is_configured() {
 
 /// Whoever records where a prompt goes needs to know which list is the endpoint's.
 #[tokio::test]
-async fn an_endpoint_that_has_stored_nothing_is_taken_to_cut_as_the_others_do() {
+async fn endpoint_without_blocks_assumes_the_fleets_block_size() {
     let (world, space) = (World::new().await, space("m", None, 4));
     world
         .publish(&publisher("10.0.0.1", 0), &space, Vec::new())
@@ -195,11 +197,13 @@ async fn an_endpoint_that_has_stored_nothing_is_taken_to_cut_as_the_others_do() 
         include_unmatched: true,
         ..with_keys("m", tokens(1, 17))
     };
+
     let answer = world.score(asked()).await.expect("an answer");
     assert_eq!(
         (answer.endpoints[0].block_size, answer.route_keys.len()),
         (0, 0)
     );
+
     let changes = vec![stored(&space, &tokens(2, 8), Medium::Gpu)];
     world
         .publish(&publisher("10.0.0.2", 0), &space, changes)
@@ -210,7 +214,7 @@ async fn an_endpoint_that_has_stored_nothing_is_taken_to_cut_as_the_others_do() 
 }
 
 #[tokio::test]
-async fn keys_come_once_for_each_way_of_cutting_and_only_if_asked_for() {
+async fn route_keys_are_listed_once_per_block_size_and_only_on_request() {
     let world = World::new().await;
     for (number, size) in [(1, 4), (2, 8), (3, 4)] {
         let space = space("m", None, size);
@@ -218,6 +222,7 @@ async fn keys_come_once_for_each_way_of_cutting_and_only_if_asked_for() {
         let engine = publisher(&format!("10.0.0.{number}"), 0);
         world.publish(&engine, &space, changes).await;
     }
+
     let answer = world
         .score(with_keys("m", tokens(1, 17)))
         .await
@@ -234,7 +239,9 @@ async fn keys_come_once_for_each_way_of_cutting_and_only_if_asked_for() {
             (proto_api::v1::Profile::Content, 8, 2)
         ]
     );
+
     assert_eq!(world.score_tokens("m", tokens(1, 17)).await.route_keys, []);
+
     // An expectation recorded under one of them is found.
     let engine = publisher("10.0.0.2", 0);
     let keys = answer.route_keys[1].keys.clone();
@@ -257,7 +264,7 @@ fn estimating(body: &str) -> ScoreQuery {
 
 /// The documented check: the second request's messages begin with the first's.
 #[tokio::test]
-async fn the_second_round_matches_the_endpoint_of_the_first_above_the_threshold() {
+async fn estimation_scores_a_second_turn_above_the_threshold_on_the_same_endpoint() {
     let world = World::new().await;
     let first = world
         .score(estimating(&chat(ROUND_1)))
@@ -321,6 +328,7 @@ async fn estimation_separates_models_adapters_and_tenants_and_follows_aliases() 
         },
         ..ScoreQuery::new(model, Input::Text(text.clone()))
     };
+
     let keys = route_keys(&world, ask("alias", None, None)).await;
     let space = TextSpace {
         model: "m",
@@ -331,6 +339,7 @@ async fn estimation_separates_models_adapters_and_tenants_and_follows_aliases() 
     let mut expected = Vec::new();
     space.keys(text.as_bytes(), 4096, &mut expected);
     assert!(expected.iter().map(|key| &key.0).eq(&keys));
+
     let engine = publisher("10.0.0.1:8000", 0);
     world.record(&engine, Route::estimated(keys)).await;
     for (model, lora, salt, found) in [
@@ -349,7 +358,7 @@ async fn estimation_separates_models_adapters_and_tenants_and_follows_aliases() 
 }
 
 #[tokio::test]
-async fn a_prompt_shorter_than_a_block_matches_nobody_and_is_no_error() {
+async fn estimation_of_a_prompt_shorter_than_a_block_matches_nothing() {
     let world = World::new().await;
     let engine = publisher("10.0.0.1:8000", 0);
     world.record(&engine, Route::estimated(vec![1])).await;
@@ -365,9 +374,10 @@ async fn a_prompt_shorter_than_a_block_matches_nobody_and_is_no_error() {
 }
 
 #[tokio::test]
-async fn estimation_refuses_what_is_no_prompt() {
+async fn estimation_refuses_invalid_bodies() {
     let world = World::new().await;
     let deep = format!("{{\"messages\":{}", "[".repeat(100_000));
+
     for (body, field) in [
         ("", "chat"),
         ("{", "chat"),
@@ -380,6 +390,7 @@ async fn estimation_refuses_what_is_no_prompt() {
         assert_eq!(failure.kind, FailureKind::InvalidArgument, "{failure}");
         assert_eq!(failure.field.as_deref(), Some(field), "{failure}");
     }
+
     let long = format!("{{\"model\":\"{}\",\"messages\":[]}}", "m".repeat(600));
     let failure = world
         .score(estimating(&long))

@@ -74,6 +74,7 @@ async fn the_last_token_is_never_reused() {
     world
         .publish(&a, &space, vec![stored(&space, &prompt, Medium::Gpu)])
         .await;
+
     for (length, matched, reused) in [
         (1, 0, 0),
         (4, 1, 0),
@@ -88,6 +89,7 @@ async fn the_last_token_is_never_reused() {
             .first()
             .map_or((0, 0), |e| (e.matched_blocks, e.reusable_tokens));
         assert_eq!(seen, (matched, reused), "{length} tokens");
+
         let sum: u32 = answer
             .endpoints
             .iter()
@@ -98,7 +100,7 @@ async fn the_last_token_is_never_reused() {
 }
 
 #[tokio::test]
-async fn removed_blocks_and_removed_endpoints_count_no_more() {
+async fn removed_blocks_and_endpoints_are_not_scored() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let (a, prompt) = (publisher("10.0.0.1", 0), tokens(1, 13));
     let Change::Stored { blocks, .. } = stored(&space, &prompt, Medium::Gpu) else {
@@ -130,7 +132,7 @@ async fn removed_blocks_and_removed_endpoints_count_no_more() {
 }
 
 #[tokio::test]
-async fn candidates_restrict_and_are_all_answered_for() {
+async fn candidates_filter_the_rows_and_unknown_ones_are_reported() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let prompt = tokens(1, 13);
     for (address, rank) in [
@@ -154,6 +156,7 @@ async fn candidates_restrict_and_are_all_answered_for() {
             vec![stored(&space, &tokens(9, 4), Medium::Gpu)],
         )
         .await;
+
     let cases: [CandidateCase; 5] = [
         (
             &["10.0.0.1:80"],
@@ -173,6 +176,7 @@ async fn candidates_restrict_and_are_all_answered_for() {
         ),
         (&["10.0.0.1:81"], &[("10.0.0.1#0", 12)], &[]),
     ];
+
     for (names, expected, unknown) in cases {
         let mut query = ScoreQuery::new("m", Input::Tokens(prompt.clone()));
         query.candidates = names
@@ -187,6 +191,7 @@ async fn candidates_restrict_and_are_all_answered_for() {
         assert_eq!(reusable(&answer), expected, "{names:?}");
         assert_eq!(answer.unknown_candidates, unknown, "{names:?}");
     }
+
     let mut query = ScoreQuery::new("m", Input::Tokens(prompt));
     query.include_unmatched = true;
     query.limit = Some(2);
@@ -207,7 +212,7 @@ async fn candidates_restrict_and_are_all_answered_for() {
 }
 
 #[tokio::test]
-async fn adapters_are_apart_from_their_base_and_found_by_name() {
+async fn adapters_are_scored_apart_from_their_base_model_and_found_by_name() {
     let (base, tuned) = (space("m", None, 4), space("m", Some("tuned"), 4));
     let by_id = space("m", Some("#7"), 4);
     let config = ModelSettings {
@@ -227,11 +232,13 @@ async fn adapters_are_apart_from_their_base_and_found_by_name() {
         ScorerSettings::default(),
     )
     .await;
+
     let prompt = tokens(1, 13);
     for (address, space) in [("base", &base), ("tuned", &tuned), ("seven", &by_id)] {
         let changes = vec![stored(space, &prompt, Medium::Gpu)];
         world.publish(&publisher(address, 0), space, changes).await;
     }
+
     let cases = [
         ("m", None, "base#0"),
         ("alias", None, "base#0"),
@@ -251,6 +258,7 @@ async fn adapters_are_apart_from_their_base_and_found_by_name() {
         );
         assert_eq!(answer.model, "m");
     }
+
     let mut query = ScoreQuery::new("m", Input::Tokens(prompt));
     query.extras.lora = Some(Lora::named("other"));
     let answer = world.score(query).await.expect("an answer");
@@ -263,7 +271,7 @@ async fn adapters_are_apart_from_their_base_and_found_by_name() {
 }
 
 #[tokio::test]
-async fn an_adapter_of_two_models_must_be_told_apart() {
+async fn adapter_name_shared_by_two_models_needs_the_base_model() {
     let world = World::new().await;
     let prompt = tokens(1, 9);
     for model in ["m1", "m2"] {
@@ -276,9 +284,11 @@ async fn an_adapter_of_two_models_must_be_told_apart() {
             )
             .await;
     }
+
     let query = ScoreQuery::new("tuned", Input::Tokens(prompt.clone()));
     let failure = world.score(query).await.expect_err("ambiguous");
     assert_eq!(failure.field.as_deref(), Some("lora"));
+
     let mut query = ScoreQuery::new("m2", Input::Tokens(prompt));
     query.extras.lora = Some(Lora::named("tuned"));
     let answer = world.score(query).await.expect("an answer");
@@ -297,7 +307,9 @@ async fn every_endpoint_is_scored_in_its_own_block_size() {
     world.publish(&publisher("small", 0), &small, changes).await;
     let changes = vec![stored(&large, &prompt, Medium::Gpu)];
     world.publish(&publisher("large", 0), &large, changes).await;
+
     let answer = world.score_tokens("m", prompt).await;
+
     assert_eq!(
         reusable(&answer),
         [("small#0".into(), 28), ("large#0".into(), 16)]
@@ -307,7 +319,7 @@ async fn every_endpoint_is_scored_in_its_own_block_size() {
 }
 
 #[tokio::test]
-async fn trust_is_told() {
+async fn trust_is_partial_after_a_late_start_and_suspect_after_lost_events() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let prompt = tokens(1, 9);
     let stored = || vec![stored(&space, &prompt, Medium::Gpu)];
@@ -321,11 +333,13 @@ async fn trust_is_told() {
         incarnation,
         next,
     };
+
     world.publish_at(&exact, &space, 0, stored()).await;
     world.append(gap(&partial, None, 5)).await;
     world.publish_at(&partial, &space, 5, stored()).await;
     world.publish_at(&suspect, &space, 0, stored()).await;
     world.append(gap(&suspect, Some(Incarnation(1)), 5)).await;
+
     let answer = world.score_tokens("m", prompt.clone()).await;
     let trust: Vec<_> = answer.endpoints.iter().map(|e| e.trust()).collect();
     assert_eq!(trust, [Trust::Exact, Trust::Partial, Trust::Suspect]);
@@ -336,7 +350,7 @@ async fn trust_is_told() {
 }
 
 #[tokio::test]
-async fn a_restarted_engine_is_never_scored_by_its_old_life() {
+async fn restarted_engine_is_not_scored_by_its_old_blocks() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let (a, old, new) = (publisher("a", 0), tokens(1, 9), tokens(2, 9));
     world
@@ -353,7 +367,7 @@ async fn a_restarted_engine_is_never_scored_by_its_old_life() {
 }
 
 #[tokio::test]
-async fn with_a_full_index_nobody_is_exact() {
+async fn full_index_makes_trust_suspect() {
     let none = IndexLimits { max_bytes: 0 };
     let world = World::sized(ModelsSettings::default(), ScorerSettings::default(), none);
     world.follow();
@@ -362,6 +376,7 @@ async fn with_a_full_index_nobody_is_exact() {
     let (space, prompt) = (space("m", None, 4), tokens(1, 8));
     let changes = vec![stored(&space, &prompt, Medium::Gpu)];
     world.publish(&publisher("a", 0), &space, changes).await;
+
     let query = ScoreQuery {
         include_unmatched: true,
         ..ScoreQuery::new("m", Input::Tokens(prompt))
@@ -370,6 +385,7 @@ async fn with_a_full_index_nobody_is_exact() {
     assert_eq!(answer.endpoints[0].trust(), Trust::Suspect);
     assert_eq!(agreed_trust(&world.scorer, &answer), ["suspect index_full"]);
     assert!(answer.warnings[0].contains("memory limit"));
+
     let routes = http_routes(Arc::clone(&world.scorer), InstanceNames::default());
     let (_, page) = get(&routes, "/v1/endpoints").await;
     assert_eq!(page["endpoints"][0]["trust"], "suspect", "{page}");

@@ -71,7 +71,7 @@ fn token_ids() -> ScoreRequest {
 }
 
 #[tokio::test]
-async fn silent_hub_leaves_other_queries_their_permits() {
+async fn unresponsive_hub_does_not_exhaust_query_permits() {
     let (world, _hub, _cache) = world().await;
     let score = |request| {
         let query = ScoreQuery::try_from(request).map_err(Into::into);

@@ -32,7 +32,7 @@ async fn labelled() -> (Several, Vec<u32>) {
 }
 
 #[tokio::test]
-async fn answers_merge_what_all_stores_hold_under_their_labels() {
+async fn score_merges_all_stores_under_their_labels() {
     let (several, prompt) = labelled().await;
     let answer = several.score(&prompt, &[]).await;
     assert_eq!(
@@ -48,8 +48,9 @@ async fn answers_merge_what_all_stores_hold_under_their_labels() {
 }
 
 #[tokio::test]
-async fn every_store_stands_in_the_answer_by_itself() {
+async fn score_reports_revision_and_state_per_store() {
     let (several, prompt) = labelled().await;
+
     let answer = several.score(&prompt, &[]).await;
     assert_eq!(answer.revision, 0, "revisions of two stores");
     assert_eq!(answer.state(), ReplicaState::Live);
@@ -67,15 +68,18 @@ async fn every_store_stands_in_the_answer_by_itself() {
     );
     let oldest = answer.stores.iter().map(|store| store.age_ms).max();
     assert_eq!(Some(answer.age_ms), oldest);
+
     let single = several.worlds[0].score_tokens("m", prompt).await;
     assert_eq!((single.revision, single.stores), (at(0), Vec::new()));
 }
 
 #[tokio::test]
-async fn candidates_are_told_apart_by_label() {
+async fn candidates_are_distinguished_by_store_label() {
     let (several, prompt) = labelled().await;
+
     let answer = several.score(&prompt, &["west/10.0.0.1:8000"]).await;
     assert_eq!(named(&answer), all(&[("west/10.0.0.1:8000#0", 8)]));
+
     let answer = several
         .score(&prompt, &["10.0.0.1:8000", "default/10.0.0.2"])
         .await;
@@ -91,7 +95,7 @@ async fn candidates_are_told_apart_by_label() {
 }
 
 #[tokio::test]
-async fn without_labels_names_are_as_they_are() {
+async fn unlabelled_stores_keep_their_endpoints_cluster_names() {
     let several = Several::new([None, None]).await;
     let prompt = tokens(1, 9);
     several
@@ -100,7 +104,9 @@ async fn without_labels_names_are_as_they_are() {
     several
         .publish(1, &publisher("b/10.0.0.1", 0), &prompt[..4])
         .await;
+
     let answer = several.score(&prompt, &[]).await;
+
     assert_eq!(
         named(&answer),
         all(&[("a/10.0.0.1#0", 8), ("b/10.0.0.1#0", 4)])
@@ -115,7 +121,7 @@ async fn without_labels_names_are_as_they_are() {
 }
 
 #[tokio::test]
-async fn of_a_name_that_two_stores_list_the_least_is_told() {
+async fn endpoint_name_in_two_stores_gets_the_shorter_match_and_suspect_trust() {
     let several = Several::new([None, None]).await;
     let prompt = tokens(1, 17);
     let same = publisher("10.0.0.1:8000", 0);
@@ -149,7 +155,7 @@ async fn of_a_name_that_two_stores_list_the_least_is_told() {
 }
 
 #[tokio::test]
-async fn clusters_under_one_label_are_not_mixed_up_either() {
+async fn name_collision_under_one_store_label_gets_the_shorter_match() {
     let several = Several::new([Some("east"), Some("west")]).await;
     let prompt = tokens(1, 17);
     several
@@ -164,8 +170,9 @@ async fn clusters_under_one_label_are_not_mixed_up_either() {
 }
 
 #[tokio::test]
-async fn one_store_gone_leaves_the_others_answers_right() {
+async fn closed_store_turns_stale_while_other_stores_stay_live() {
     let (several, prompt) = labelled().await;
+
     several.worlds[0].store.close().await;
     let east = several.replicas.first();
     while east.state() != ReplicaState::Stale {
@@ -174,6 +181,7 @@ async fn one_store_gone_leaves_the_others_answers_right() {
     several
         .publish(1, &publisher("10.0.0.3:8000", 0), &prompt)
         .await;
+
     let answer = several.score(&prompt, &[]).await;
     let expected = [
         ("east/10.0.0.1:8000#0", 16),
@@ -182,6 +190,7 @@ async fn one_store_gone_leaves_the_others_answers_right() {
         ("west/10.0.0.1:8000#0", 8),
     ];
     assert_eq!(named(&answer), all(&expected));
+
     assert_eq!(answer.state(), ReplicaState::Stale);
     let states: Vec<_> = answer.stores.iter().map(|store| store.state()).collect();
     assert_eq!(states, [ReplicaState::Stale, ReplicaState::Live]);
@@ -195,7 +204,7 @@ async fn one_store_gone_leaves_the_others_answers_right() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_store_keeps_a_new_scorer_from_the_others_for_10_seconds() {
+async fn readiness_waits_10_seconds_for_an_unreachable_store() {
     let several = Several::unfollowed([Some("east"), Some("west")]).await;
     several.follow(1);
     let west = several.replicas.iter().nth(1).expect("one of two");
@@ -208,7 +217,7 @@ async fn a_lost_store_keeps_a_new_scorer_from_the_others_for_10_seconds() {
 }
 
 #[tokio::test]
-async fn there_are_answers_as_soon_as_one_store_is_loaded() {
+async fn scoring_starts_as_soon_as_one_store_is_loaded() {
     let several = Several::unfollowed([Some("east"), Some("west")]).await;
     let prompt = tokens(1, 9);
     let space = crate::common::space("m", None, 4);

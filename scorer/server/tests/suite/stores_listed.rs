@@ -89,7 +89,7 @@ async fn pages(several: &Several, parameters: &str, size: usize) -> Vec<String> 
 }
 
 #[tokio::test]
-async fn pages_go_on_across_stores() {
+async fn endpoint_pagination_spans_all_stores() {
     let several = ten().await;
     let of = |cluster: &str, store: u32| {
         let name = |n: u32| format!("{cluster}/10.0.{}.{n}", if n == 0 { 0 } else { store });
@@ -103,7 +103,7 @@ async fn pages_go_on_across_stores() {
 }
 
 #[tokio::test]
-async fn a_name_that_two_stores_list_is_on_a_page_twice_and_never_lost() {
+async fn endpoint_pagination_keeps_names_duplicated_across_stores() {
     let several = Several::new([None, None]).await;
     for store in 0..2 {
         for n in 0..3 {
@@ -120,8 +120,9 @@ async fn a_name_that_two_stores_list_is_on_a_page_twice_and_never_lost() {
 }
 
 #[tokio::test]
-async fn sizes_are_told_in_all_and_by_store() {
+async fn stats_report_totals_and_sizes_per_store() {
     let several = ten().await;
+
     let (_, stats) = get(&routes(&several), "/v1/stats").await;
     assert_eq!(
         (&stats["publishers"], &stats["memberships"]),
@@ -136,12 +137,14 @@ async fn sizes_are_told_in_all_and_by_store() {
         Some(1),
         "one space"
     );
+
     let stores = stats["stores"].as_array().expect("a list");
     for (number, (store, cluster)) in stores.iter().zip(["east", "west"]).enumerate() {
         assert_eq!(store["cluster"], cluster);
         assert_eq!(store["revision"], several.worlds[number].store.revision().0);
         assert_eq!(store["memberships"], 5 * (number + 1));
     }
+
     let (_, answer) = post(
         &routes(&several),
         "/v1/score",
@@ -156,7 +159,9 @@ async fn metrics_have_a_line_per_store() {
     let several = ten().await;
     let mut registry = Registry::default();
     several.scorer.register(&mut registry);
+
     let text = registry.encode().expect("encodes");
+
     let revision = several.worlds[1].store.revision().0;
     for line in [
         r#"kvatlas_scorer_memberships{cluster="east"} 5"#,
@@ -175,7 +180,7 @@ async fn metrics_have_a_line_per_store() {
 }
 
 #[tokio::test]
-async fn health_waits_for_every_store_and_outlives_them() {
+async fn health_waits_for_every_store_and_survives_a_store_loss() {
     let several = Several::unfollowed([Some("east"), Some("west")]).await;
     let mut client = HealthClient::new(serve(&several).await);
     let watched = HealthCheckRequest::default();
@@ -186,6 +191,7 @@ async fn health_waits_for_every_store_and_outlives_them() {
         .into_inner();
     let mut next = async || states.next().await.expect("goes on").expect("ok").status();
     while next().await != ServingStatus::NotServing {}
+
     several.follow(0);
     several
         .replicas
@@ -199,8 +205,10 @@ async fn health_waits_for_every_store_and_outlives_them() {
         .into_inner()
         .status();
     assert_eq!(status, ServingStatus::NotServing, "one of two is loaded");
+
     several.follow(1);
     while next().await != ServingStatus::Serving {}
+
     several.worlds[0].store.close().await;
     while several.replicas.first().state() != proto_api::ReplicaState::Stale {
         tokio::task::yield_now().await;
@@ -212,26 +220,30 @@ async fn health_waits_for_every_store_and_outlives_them() {
         .into_inner()
         .status();
     assert_eq!(status, ServingStatus::Serving, "answers stay right");
+
     several.scorer.start_draining();
     while next().await != ServingStatus::NotServing {}
 }
 
 #[tokio::test]
-async fn a_watch_says_which_store_it_means() {
+async fn watch_must_name_its_cluster_when_there_are_several_stores() {
     let several = ten().await;
     let mut client = IndexClient::new(serve(&several).await);
+
     let refused = client
         .watch(WatchRequest::default())
         .await
         .expect_err("which?");
     assert_eq!(refused.code(), Code::InvalidArgument);
     assert!(refused.message().contains("east, west"), "{refused}");
+
     let of = |cluster: &str| WatchRequest {
         cluster: Some(cluster.to_owned()),
         ..WatchRequest::default()
     };
     let refused = client.watch(of("north")).await.expect_err("nobody");
     assert_eq!(refused.code(), Code::NotFound);
+
     let mut items = client.watch(of("west")).await.expect("open").into_inner();
     let revision = loop {
         let item = items.next().await.expect("goes on").expect("ok").item;
@@ -243,13 +255,14 @@ async fn a_watch_says_which_store_it_means() {
 }
 
 #[tokio::test]
-async fn every_replica_needs_its_store() {
+async fn grpc_server_refuses_fewer_stores_than_replicas() {
     let several = Several::new([Some("east"), Some("west")]).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let (scorer, mut stores) = (Arc::clone(&several.scorer), several.stores());
     stores.pop();
     let (settings, stop) = (GrpcSettings::default(), several.stop.clone());
     let routes = Routes::refusing(&scorer, String::new());
+
     let served = serve_grpc(
         listener.into(),
         scorer,
@@ -260,6 +273,7 @@ async fn every_replica_needs_its_store() {
         stop,
     )
     .await;
+
     assert!(
         matches!(
             served,
@@ -273,16 +287,18 @@ async fn every_replica_needs_its_store() {
 }
 
 #[tokio::test]
-async fn dialects_have_an_instance_per_engine_and_groups_by_label() {
+async fn dynamo_and_mooncake_queries_group_instances_by_store_label() {
     let several = ten().await;
     let routes = routes(&several);
     let body = json!({"model": "m", "token_ids": tokens(1, 9), "block_size": 4});
+
     let (_, all) = post(&routes, "/query", body.clone()).await;
     let all = &all["default"];
     assert_eq!(all.as_object().map(|of| of.len()), Some(10));
     assert_eq!(all["east/10.0.0.0"]["GPU"], 4, "an address of two clusters");
     assert_eq!(all["west/10.0.0.0"]["GPU"], 8);
     assert_eq!(all["10.0.1.3"]["GPU"], 8, "an address of one");
+
     let with = |field: &str, value: &str| {
         let mut body = body.clone();
         body[field] = json!(value);
@@ -290,6 +306,7 @@ async fn dialects_have_an_instance_per_engine_and_groups_by_label() {
     };
     let (_, west) = post(&routes, "/query", with("tenant_id", "west")).await;
     assert_eq!(west["west"].as_object().map(|of| of.len()), Some(5));
+
     for (id, instances) in [
         ("10.0.0.0", 2),
         ("west/10.0.0.0", 1),
@@ -303,10 +320,12 @@ async fn dialects_have_an_instance_per_engine_and_groups_by_label() {
             "{id}"
         );
     }
+
     let dynamo = json!({"model_name": "m", "token_ids": tokens(1, 9), "routing_group": "east"});
     let (_, east) = post(&routes, "/query", dynamo).await;
     assert_eq!(east["scores"].as_object().map(|of| of.len()), Some(5));
     assert_eq!(east["instances"]["east/10.0.0.0"]["gpu"], 4);
+
     let (_, workers) = get(&routes, "/workers?routing_group=west").await;
     let ids: Vec<_> = workers
         .as_array()
@@ -333,7 +352,7 @@ async fn dialects_have_an_instance_per_engine_and_groups_by_label() {
 }
 
 #[tokio::test]
-async fn llm_d_asks_all_stores() {
+async fn llm_d_query_over_several_stores_separates_no_tokenizer_from_unknown_model() {
     let several = ten().await;
     let mut client = IndexerServiceClient::new(serve(&several).await);
     let request = GetPodScoresRequest {
@@ -341,12 +360,14 @@ async fn llm_d_asks_all_stores() {
         model_name: "m".to_owned(),
         pod_identifiers: Vec::new(),
     };
+
     // Known to both stores, but without a tokenizer here.
     let refused = client
         .get_pod_scores(request.clone())
         .await
         .expect_err("no tokenizer");
     assert_eq!(refused.code(), Code::FailedPrecondition);
+
     let unknown = GetPodScoresRequest {
         model_name: "x".to_owned(),
         ..request

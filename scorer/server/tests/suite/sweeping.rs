@@ -118,7 +118,7 @@ fn hundred_blocks() -> CacheSize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn more_blocks_than_fit_end_the_trust_and_name_the_setting() {
+async fn blocks_beyond_cache_capacity_lower_trust_and_name_the_setting() {
     let world = sweeping(hundred_blocks(), true).await;
     assert_eq!(store(&world, 0, 105).await, TrustReason::Unspecified);
 
@@ -152,7 +152,7 @@ async fn sweep_is_logged_once_with_its_reason() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pool_of_more_blocks_than_its_tokens_suggest_is_not_swept() {
+async fn sweep_prefers_the_reported_block_count_over_token_capacity() {
     let size = CacheSize {
         gpu_blocks: 200,
         ..hundred_blocks()
@@ -162,7 +162,7 @@ async fn a_pool_of_more_blocks_than_its_tokens_suggest_is_not_swept() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_scorer_that_cannot_sweep_says_so() {
+async fn scorer_that_cannot_sweep_raises_a_finding() {
     let world = sweeping(hundred_blocks(), false).await;
     assert_eq!(store(&world, 0, 200).await, TrustReason::Unspecified);
     assert!(
@@ -173,7 +173,7 @@ async fn a_scorer_that_cannot_sweep_says_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_size_only_growth_after_a_loss_is_swept() {
+async fn cache_of_unknown_size_is_swept_only_on_growth_after_event_loss() {
     let world = sweeping(CacheSize::default(), true).await;
     let space = space("m", None, 4);
     let first = stored(&space, &tokens(0, 4 * 101), Medium::Gpu);

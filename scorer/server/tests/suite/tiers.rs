@@ -50,7 +50,7 @@ async fn predicted(world: &World, query: ScoreQuery) -> String {
 }
 
 #[tokio::test]
-async fn only_an_unbroken_prefix_in_host_memory_can_be_served() {
+async fn servable_tokens_are_the_unbroken_prefix_in_host_memory() {
     let world = World::new().await;
     for address in ["both", "gap", "gpu"] {
         holds(&world, address, 0..9, Medium::Gpu).await;
@@ -59,6 +59,7 @@ async fn only_an_unbroken_prefix_in_host_memory_can_be_served() {
     holds(&world, "gap", 0..2, Medium::Cpu).await;
     holds(&world, "gap", 3..9, Medium::Cpu).await;
     holds(&world, "host", 0..10, Medium::Cpu).await;
+
     for (include_servable, expected) in [(true, [28, 8, 0, 40]), (false, [0; 4])] {
         let query = ScoreQuery {
             include_servable,
@@ -73,7 +74,7 @@ async fn only_an_unbroken_prefix_in_host_memory_can_be_served() {
 
 /// vLLM announces a Mooncake store as the medium `cpu`.
 #[tokio::test]
-async fn a_store_in_host_memory_can_be_shared() {
+async fn shared_tier_may_be_cpu_but_not_gpu() {
     let world = sharing_on("cpu", &[]).await;
     holds(&world, "writer", 0..4, Medium::Cpu).await;
     holds(&world, "reader", 0..1, Medium::Gpu).await;
@@ -98,7 +99,7 @@ async fn a_store_in_host_memory_can_be_shared() {
 }
 
 #[tokio::test]
-async fn what_several_engines_wrote_counts_for_every_reader() {
+async fn shared_tier_blocks_of_several_writers_count_for_every_reader() {
     let world = sharing(&[]).await;
     holds(&world, "a", 0..4, Medium::Gpu).await;
     holds(&world, "a", 0..4, Medium::Disk).await;
@@ -106,25 +107,29 @@ async fn what_several_engines_wrote_counts_for_every_reader() {
     holds(&world, "b", 0..10, Medium::Gpu).await;
     holds(&world, "b", 4..8, Medium::Disk).await;
     holds(&world, "idle", 0..0, Medium::Gpu).await;
+
     let all = predicted(&world, query(41, &[])).await;
     assert_eq!(all, "a=32 b=40 idle=32");
     let answer = world.score(query(41, &["a"])).await.expect("an answer");
     assert_eq!(by_medium(&answer.endpoints[0]), [16, 0, 16, 0]);
     assert_eq!(answer.endpoints[0].score, 24.0 / 41.0);
+
     let unheard = predicted(&world, query(30, &["a", "new:8000", "new:8000"])).await;
     assert_eq!(unheard, "a=28 new:8000=28");
+
     let best = ScoreQuery {
         best_holders: 1,
         ..query(41, &["idle"])
     };
     assert_eq!(predicted(&world, best).await, "b=40 idle=32");
+
     let mut salted = query(41, &["idle"]);
     salted.extras.salt = Some(CacheSalt::new("another tenant".to_owned()));
     assert_eq!(predicted(&world, salted).await, "idle=0");
 }
 
 #[tokio::test]
-async fn a_tier_counts_only_among_its_engines_and_only_up_to_a_gap() {
+async fn shared_tier_counts_only_among_its_engines_and_up_to_a_gap() {
     let world = sharing(&["a", "b", "c"]).await;
     holds(&world, "a", 0..10, Medium::Gpu).await;
     holds(&world, "a", 0..2, Medium::Disk).await;

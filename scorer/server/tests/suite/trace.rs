@@ -64,7 +64,7 @@ async fn trace_of(world: &World, input: Input) -> PrefixTrace {
 }
 
 #[tokio::test]
-async fn a_prefix_is_unseen_then_held_elsewhere_then_evicted() {
+async fn trace_shows_a_prefix_as_unseen_then_held_elsewhere_then_evicted() {
     let world = World::new().await;
     let prompt = tokens(1, 41);
     let held_past_unseen = async || {
@@ -82,7 +82,7 @@ async fn a_prefix_is_unseen_then_held_elsewhere_then_evicted() {
 }
 
 #[tokio::test]
-async fn a_cleared_cache_is_told_from_an_eviction() {
+async fn trace_distinguishes_a_cleared_cache_from_an_eviction() {
     let world = World::new().await;
     let prompt = tokens(1, 41);
     publish(&world, CANDIDATE, computed(&prompt[..32])).await;
@@ -122,7 +122,7 @@ async fn tokenising_follows_an_evicted_prefix_to_its_end() {
 }
 
 #[tokio::test]
-async fn what_keeps_a_request_from_the_cache_is_named() {
+async fn trace_names_why_a_request_is_not_cacheable() {
     let world = world_with_tokenizer().await;
     #[rustfmt::skip]
     let table = [

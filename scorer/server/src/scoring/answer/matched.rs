@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_longer_expectation_adds_what_it_has_more() {
+    fn longer_speculative_match_adds_only_its_extra_blocks() {
         let mut held = confirmed();
         held.add_speculative(5, 4);
         assert_eq!((held.matched, held.reusable, held.speculative), (5, 4, 1));
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shorter_expectation_changes_nothing() {
+    fn shorter_speculative_match_changes_nothing() {
         let mut held = confirmed();
         held.add_speculative(2, 2);
         assert_eq!((held.matched, held.reusable, held.speculative), (3, 3, 0));
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expectation_alone_is_on_the_gpu() {
+    fn purely_speculative_match_counts_as_gpu() {
         let mut held = MatchedBlocks::default();
         held.add_speculative(4, 3);
         assert_eq!((held.matched, held.reusable, held.speculative), (4, 3, 3));

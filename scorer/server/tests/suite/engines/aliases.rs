@@ -46,8 +46,9 @@ async fn score(world: &World, candidate: &str) -> ScoreResponse {
 }
 
 #[tokio::test]
-async fn an_engine_is_found_by_each_of_its_names_which_the_answer_repeats() {
+async fn candidate_aliases_resolve_to_engines_and_are_echoed() {
     let world = world().await;
+
     for (name, addresses) in [
         ("http://127.0.0.1:1/v1", "127.0.0.1:1"),
         ("127.0.0.1:1/v1", "127.0.0.1:1"),
@@ -59,6 +60,7 @@ async fn an_engine_is_found_by_each_of_its_names_which_the_answer_repeats() {
         ("set.test:1", "127.0.0.2:1 127.0.0.3:1"),
     ] {
         let answer = score(&world, name).await;
+
         let rows = || answer.endpoints.iter();
         let found: Vec<_> = rows().map(|row| row.address.as_str()).collect();
         assert_eq!(found.join(" "), addresses, "{name}");
@@ -68,7 +70,7 @@ async fn an_engine_is_found_by_each_of_its_names_which_the_answer_repeats() {
 }
 
 #[tokio::test]
-async fn other_names_are_unknown_and_those_of_the_index_come_first() {
+async fn unmatched_aliases_are_unknown_and_index_names_take_precedence() {
     let world = world().await;
     for name in [
         "stranger",

@@ -98,7 +98,7 @@ fn nowhere() -> SocketAddr {
 }
 
 #[tokio::test]
-async fn names_and_the_tokenizer_come_from_the_list_before_any_event() {
+async fn model_names_and_tokenizer_come_from_the_engines_model_list() {
     let ModelLocation::Directory(root) = recorded_model().location else {
         panic!("a directory");
     };
@@ -106,18 +106,20 @@ async fn names_and_the_tokenizer_come_from_the_list_before_any_event() {
         {"id": "sql", "root": "/adapters/sql", "parent": "q"}, {"id": "r", "root": "/absent"}]);
     let engines = described(nowhere(), EngineKind::Vllm, None, &models);
     let (world, _pool) = following(Vec::new(), engines).await;
+
     for (name, adapter) in [("q", None), ("sonnet", None), ("sql", Some("sql"))] {
         let expected = ("q".to_owned(), adapter.map(str::to_owned));
         let found = target(&world, json!({ "model": name })).await;
         assert_eq!(found, Some(expected), "{name}");
     }
+
     for name in ["r", "q:sql", "default"] {
         assert_eq!(target(&world, json!({ "model": name })).await, None);
     }
 }
 
 #[tokio::test]
-async fn sglang_selects_adapters_in_its_own_way() {
+async fn sglang_adapter_is_selected_by_model_suffix_or_lora_path() {
     let models = json!([{"id": "m", "root": "m"}, {"id": "sql", "parent": "m"}]);
     let engines = described(nowhere(), EngineKind::Sglang, None, &models);
     let (world, _pool) = following(vec![model()], engines).await;
@@ -134,10 +136,11 @@ async fn sglang_selects_adapters_in_its_own_way() {
 }
 
 #[tokio::test]
-async fn rules_follow_the_engine_unless_they_are_configured() {
+async fn rendering_rules_follow_the_engine_unless_configured() {
     let engine = Engine::start("vllm 0.22.0", false, &[1], Value::Null).await;
     let models = json!([{"id": "m"}]);
     let at = |kind, version| described(engine.address, kind, Some(version), &models);
+
     for (configured, first, then) in [
         ("vllm", "vllm 0.22.0", "sglang 1.0.1"),
         ("sglang", "sglang", "sglang 1.0.1"),
@@ -149,18 +152,20 @@ async fn rules_follow_the_engine_unless_they_are_configured() {
         let library = world.scorer.models().library();
         let rules = || library.engine("m").to_string();
         assert_eq!(rules(), first);
+
         pool.send_replace(at(EngineKind::Sglang, "1.0.1"));
         until(|| rules() == then).await;
     }
 }
 
 #[tokio::test]
-async fn a_probe_that_differs_lowers_trust_while_that_version_runs() {
+async fn probe_mismatch_lowers_trust_while_that_engine_version_runs() {
     let engine = Engine::start("vllm 0.32.0", false, &[1, 2, 3], Value::Null).await;
     let models = json!([{"id": "m"}, {"id": "no tokenizer"}]);
     let engines = described(engine.address, EngineKind::Vllm, Some("0.32.0"), &models);
     let (world, pool) = following(vec![model()], engines).await;
     engine.holds(&world, &tokens(1, 16)).await;
+
     until(|| !difference(&world).is_empty()).await;
     let found = difference(&world);
     for part in ["token 0 ", "vllm 0.32.0", "chat, one message"] {
@@ -168,12 +173,14 @@ async fn a_probe_that_differs_lowers_trust_while_that_version_runs() {
     }
     let probes = vec!["/tokenize"; Probe::all("m").len()];
     assert_eq!(engine.asked(), [vec![super::RENDER], probes].concat());
+
     let query = ScoreQuery {
         include_unmatched: true,
         ..super::chat("hi")
     };
     let trust = async || world.score(query.clone()).await.unwrap().endpoints[0].trust();
     assert_eq!(trust().await, Trust::Suspect);
+
     pool.send_replace(Arc::default());
     until(|| difference(&world).is_empty()).await;
     assert_eq!(trust().await, Trust::Exact);

@@ -33,7 +33,7 @@ fn failing_with(status: &str) -> ScoreQuery {
 }
 
 #[tokio::test]
-async fn a_refused_request_does_not_pause_the_engine() {
+async fn refused_tokenization_request_does_not_pause_the_engine() {
     let engine = Engine::start("vllm 0.35.0", true, &[1], Value::Null).await;
     let world = without_tokenizer().await;
     engine.holds(&world, &tokens(1, 16)).await;
@@ -44,7 +44,7 @@ async fn a_refused_request_does_not_pause_the_engine() {
 }
 
 #[tokio::test]
-async fn an_engine_that_gives_no_tokens_is_reported_with_the_reason() {
+async fn engine_tokenization_failure_is_reported_with_the_reason() {
     for (version, query, reason) in [
         ("vllm 0.31.0", chat("hi"), "--enable-scale-out"),
         ("vllm 0.35.0", failing_with("400"), "answered 400"),
@@ -60,7 +60,7 @@ async fn an_engine_that_gives_no_tokens_is_reported_with_the_reason() {
 }
 
 #[tokio::test]
-async fn an_engine_with_a_host_name_is_reported() {
+async fn engine_tokenization_reports_an_engine_without_an_ip_address() {
     let world = without_tokenizer().await;
     let space = space("m", None, 16);
     let blocks = stored(&space, &tokens(1, 16), Medium::Gpu);
@@ -72,7 +72,7 @@ async fn an_engine_with_a_host_name_is_reported() {
 }
 
 #[tokio::test]
-async fn a_difference_names_the_configured_template() {
+async fn token_difference_names_the_configured_chat_template() {
     let engine = Engine::start("vllm 0.35.0", true, &[1, 2, 3], Value::Null).await;
     let mut model = model();
     model.source.as_mut().unwrap().options.chat_template = Some("Hello".to_owned());
@@ -82,6 +82,7 @@ async fn a_difference_names_the_configured_template() {
     };
     let world = World::with_engines(vec![model], settings).await;
     engine.holds(&world, &tokens(1, 16)).await;
+
     let found = loop {
         world.score(chat("hi")).await.unwrap();
         if let Some(found) = model_stats(&world, "token_difference").await {
@@ -89,11 +90,12 @@ async fn a_difference_names_the_configured_template() {
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     };
+
     assert!(found.contains("models[].chat_template"), "{found}");
 }
 
 #[tokio::test]
-async fn an_empty_list_of_ids_is_no_answer() {
+async fn empty_token_list_from_the_engine_is_a_failure() {
     let engine = Engine::start("vllm 0.35.0", true, &[], Value::Null).await;
     let world = without_tokenizer().await;
     engine.holds(&world, &tokens(1, 16)).await;

@@ -63,9 +63,10 @@ async fn trust(world: &World, query: ScoreQuery) -> Trust {
 }
 
 #[tokio::test]
-async fn hits_that_differ_lower_trust_for_their_api_until_they_agree() {
+async fn hit_mismatches_lower_trust_for_their_api_until_hits_agree() {
     let (world, _) = world().await;
     let completion = ScoreQuery::new("m", Input::Completion(r#"{"prompt": "hi"}"#.into()));
+
     for (predicted, reported) in [(0, 816), (816, 0)] {
         world
             .scorer
@@ -78,9 +79,11 @@ async fn hits_that_differ_lower_trust_for_their_api_until_they_agree() {
         );
         assert_eq!(trust(&world, chat("hi")).await, Trust::Suspect);
         assert_eq!(trust(&world, completion.clone()).await, Trust::Exact);
+
         // Requests without a hit prove nothing.
         world.scorer.report(vec![decision(0, 0, 7); 16]);
         assert_eq!(trust(&world, chat("hi")).await, Trust::Suspect);
+
         world.scorer.report(vec![decision(816, 816, 7); 16]);
         assert_eq!(difference(&world), "");
         assert_eq!(trust(&world, chat("hi")).await, Trust::Exact);
@@ -88,8 +91,9 @@ async fn hits_that_differ_lower_trust_for_their_api_until_they_agree() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn races_evictions_and_missed_events_are_no_difference() {
+async fn races_evictions_and_missed_events_are_not_token_differences() {
     let (world, confirmed) = world().await;
+
     let raced = decision(0, 816, confirmed);
     let mut evicted = decision(816, 0, 7);
     evicted.endpoints[0].running = Some(3);
@@ -98,6 +102,7 @@ async fn races_evictions_and_missed_events_are_no_difference() {
     let mut elsewhere = decision(0, 816, 7);
     elsewhere.result.as_mut().unwrap().served_by = "10.0.0.2:8000".to_owned();
     let control = decision(0, 816, 7);
+
     let harmless = [raced, evicted, unheard, elsewhere].map(|decision| (decision, false));
     for (decision, differs) in harmless.into_iter().chain([(control, true)]) {
         world.scorer.report(vec![decision.clone(); 20]);
@@ -107,7 +112,7 @@ async fn races_evictions_and_missed_events_are_no_difference() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_prompt_that_no_block_could_link_is_no_difference() {
+async fn hit_on_an_unlinkable_prompt_is_not_a_token_difference() {
     let (world, _) = world().await;
     let late_start = Command::Gap {
         publisher: publisher(ENGINE, 1),
@@ -127,7 +132,7 @@ async fn a_prompt_that_no_block_could_link_is_no_difference() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_lags_is_no_difference() {
+async fn store_lag_is_not_a_token_difference() {
     let (world, _) = world().await;
     let (at, space) = (publisher(ENGINE, 0), space("m", None, 16));
     // The index's newest event is older than these requests.
@@ -135,11 +140,13 @@ async fn a_store_that_lags_is_no_difference() {
         decided_at_ms: 1,
         ..decision(predicted, reported, 7)
     };
+
     for lagging in [later(0, 816), later(816, 0)] {
         world.scorer.report(vec![lagging; 20]);
         tokio::time::sleep(Duration::from_secs(20)).await;
         assert_eq!(difference(&world), "");
     }
+
     // The events come late, and lack the block too.
     world.scorer.report(vec![later(0, 816); 20]);
     tokio::time::sleep(Duration::from_millis(2500)).await;

@@ -95,7 +95,7 @@ fn rows(answer: &ScoreResponse) -> Vec<(String, u32)> {
 }
 
 #[tokio::test]
-async fn model_name_covers_exactly_its_engines_whatever_is_first_configured_or_stored() {
+async fn model_name_matches_exactly_the_engines_that_list_it() {
     const ENGINES: usize = 5;
     const NAMES: [&str; 4] = ["a", "b", "c", "d"];
     let held = |engine: usize| 40 - 4 * engine as u32;
@@ -166,7 +166,7 @@ async fn model_name_covers_exactly_its_engines_whatever_is_first_configured_or_s
 }
 
 #[tokio::test]
-async fn second_name_needs_one_pass_and_outlasts_the_pools_descriptions() {
+async fn second_model_name_needs_one_lookup_and_outlasts_engine_descriptions() {
     let model = ModelSettings {
         source: Some(recorded_model()),
         ..configured("chat")
@@ -198,7 +198,7 @@ async fn second_name_needs_one_pass_and_outlasts_the_pools_descriptions() {
 }
 
 #[tokio::test]
-async fn topic_may_name_the_root_of_a_model() {
+async fn event_topic_may_name_the_model_root() {
     let world = pool(&["chat", "code"], Vec::new()).await;
     for engine in 0..2 {
         hold(&world, engine, ROOT, None, &tokens(1, 8)).await;
@@ -265,7 +265,7 @@ async fn rollout_gives_an_adapter_both_versions_and_each_engine_its_own_route_ke
 }
 
 #[tokio::test(start_paused = true)]
-async fn event_settings_under_a_second_name_are_a_finding() {
+async fn event_settings_under_a_second_model_name_raise_a_finding() {
     let model = ModelSettings {
         has_event_settings: true,
         ..configured("chat")
@@ -360,7 +360,7 @@ async fn rollout_warns_of_an_adapter_without_blocks_only_if_no_version_has_any()
 }
 
 #[tokio::test(start_paused = true)]
-async fn name_that_only_a_peer_lists_takes_the_tokenizer_of_its_other_name() {
+async fn peer_only_model_name_uses_the_tokenizer_of_its_other_name() {
     let peer = pool(&["v2 chat"], Vec::new()).await;
     hold(&peer, 0, "v2", None, &tokens(1, 8)).await;
     let sample = sample_of(&peer).await;

@@ -79,7 +79,7 @@ fn model_info(world: &World) -> ModelInfo {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listed_model_has_tokens_before_any_event_unless_that_is_turned_off() {
+async fn pool_engines_tokenize_before_any_event_unless_disabled() {
     for (prompts, is_asked) in [(None, true), (Some(true), true), (Some(false), false)] {
         let engines = start_fleet::<1>().await;
         let world = world(
@@ -107,7 +107,7 @@ async fn a_listed_model_has_tokens_before_any_event_unless_that_is_turned_off() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_prompt_goes_only_to_candidates_that_a_pool_has() {
+async fn prompts_are_sent_for_tokenization_only_to_candidates_in_a_pool() {
     let engines = start_fleet::<3>().await;
     let [own, of_other_pool, only_in_events] = &engines;
     let world = world(false, EngineSettings::default()).await;
@@ -143,7 +143,7 @@ async fn a_prompt_goes_only_to_candidates_that_a_pool_has() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_engine_that_anybody_may_have_listed_gets_no_key_and_only_its_own_requests() {
+async fn untrusted_engine_gets_no_api_key_and_only_its_own_prompts() {
     let key_file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(key_file.path(), "key").unwrap();
     let key_file = Some(key_file.path().to_owned());
@@ -215,7 +215,7 @@ async fn each_template_of_a_rollout_is_matched_with_its_own_tokens() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restart_that_changes_one_api_leaves_only_that_api_to_the_engine() {
+async fn engine_tokenizes_only_the_api_whose_tokens_changed_after_a_restart() {
     let engines = start_fleet::<1>().await;
     let [engine] = &engines;
     let world = world(true, EngineSettings::default()).await;
@@ -270,7 +270,7 @@ async fn each_engine_is_probed_once_within_the_budget_and_the_newest_first() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn frozen_routes_cost_no_answer_and_get_a_bounded_number_of_prompts() {
+async fn hung_engine_tokenization_fails_no_query_and_gets_bounded_prompts() {
     for has_tokenizer in [true, false] {
         let engines = start_fleet::<1>().await;
         let [engine] = &engines;
@@ -310,7 +310,7 @@ async fn frozen_routes_cost_no_answer_and_get_a_bounded_number_of_prompts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_frozen_engine_gets_one_prompt() {
+async fn hung_engine_is_avoided_after_one_prompt() {
     let engines = start_fleet::<2>().await;
     let world = world(false, EngineSettings::default()).await;
     publish(&world, engines[0].address, &tokens(1, 16)).await;
@@ -335,7 +335,7 @@ async fn left_to(engines: &[Arc<RenderingEngine>]) -> World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn queries_that_wait_for_frozen_engines_leave_room_for_others() {
+async fn queries_waiting_for_hung_engines_do_not_block_other_queries() {
     let engines = start_fleet::<1>().await;
     let world = left_to(&engines).await;
     engines[0].state().delay = FROZEN;
@@ -353,7 +353,7 @@ async fn queries_that_wait_for_frozen_engines_leave_room_for_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_small_pool_with_its_own_template_has_tokens() {
+async fn minority_engine_with_its_own_template_tokenizes_its_prompts() {
     let engines = start_fleet::<3>().await;
     engines[2].state().extra_token = Some(("messages", 7));
     let world = left_to(&engines).await;
@@ -366,7 +366,7 @@ async fn a_small_pool_with_its_own_template_has_tokens() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refused_requests_are_no_finding_and_late_tokens_are_one_for_a_minute() {
+async fn engine_error_ignores_refusals_and_reports_late_tokens_for_a_minute() {
     let engines = start_fleet::<1>().await;
     let world = left_to(&engines).await;
 
@@ -385,7 +385,7 @@ async fn refused_requests_are_no_finding_and_late_tokens_are_one_for_a_minute() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_missing_route_of_one_api_leaves_the_others_open() {
+async fn missing_tokenization_route_does_not_disable_other_apis() {
     let engines = start_fleet::<1>().await;
     engines[0].state().refusal = Some(("/v1/responses", StatusCode::METHOD_NOT_ALLOWED));
     let world = left_to(&engines).await;
@@ -408,7 +408,7 @@ async fn a_chat_with_an_unknown_part_counts_as_one_with_media() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_without_a_restart_has_all_engines_of_the_template_probed() {
+async fn template_change_without_a_restart_reprobes_all_its_engines() {
     let engines = start_fleet::<6>().await;
     let world = left_to(&engines).await;
     for engine in &engines {
@@ -458,7 +458,7 @@ async fn score_long_chats(world: &World, numbers: Range<usize>, timeout_ms: u64)
 }
 
 #[tokio::test(start_paused = true)]
-async fn prompts_whose_tokens_come_late_are_sent_only_now_and_then() {
+async fn slow_engine_tokenization_is_retried_only_periodically() {
     let engines = start_fleet::<1>().await;
     let [engine] = &engines;
     let world = left_to(&engines).await;

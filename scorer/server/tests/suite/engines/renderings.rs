@@ -84,7 +84,7 @@ fn row<'a>(answer: &'a ScoreResponse, engine: &Engine) -> &'a EndpointScore {
 }
 
 #[tokio::test]
-async fn each_engine_is_matched_by_its_own_rules_and_block_size() {
+async fn each_engine_is_matched_by_its_own_rendering_and_block_size() {
     let vllm = engine("vllm 0.32.0").await;
     for (version, block_size) in [("sglang 1.0.1", 1), ("vllm 0.22.0", 16)] {
         let other = engine(version).await;
@@ -163,7 +163,7 @@ async fn only_a_long_new_prompt_has_an_estimated_length() {
 }
 
 #[tokio::test]
-async fn hits_that_differ_lower_the_trust_of_their_rendering_only() {
+async fn hit_mismatches_lower_trust_only_for_their_rendering() {
     let (vllm, sglang) = (engine("vllm 0.32.0").await, engine("sglang 1.0.1").await);
     let world = holding([&vllm, &sglang], [16, 16]).await;
 
@@ -179,7 +179,7 @@ async fn hits_that_differ_lower_the_trust_of_their_rendering_only() {
 }
 
 #[tokio::test]
-async fn a_probe_that_differs_lowers_the_trust_of_its_rendering_only() {
+async fn probe_mismatch_lowers_trust_only_for_its_rendering() {
     let wrong = Engine::start("sglang 1.0.1", false, &[1], Value::Null).await;
     let unprobed = Engine::start("vllm 0.32.0", false, &[1], Value::Null).await;
     let without_version = described(
@@ -206,7 +206,7 @@ async fn a_probe_that_differs_lowers_the_trust_of_its_rendering_only() {
 }
 
 #[tokio::test]
-async fn without_a_tokenizer_one_engine_of_each_rendering_is_asked() {
+async fn engine_tokenization_asks_one_engine_per_rendering() {
     let vllm = Engine::start("vllm 0.35.0", true, &tokens(1, 33), Value::Null).await;
     let sglang = Engine::start("sglang 1.0.1", false, &tokens(2, 49), Value::Null).await;
     let too_old = Engine::start("vllm 0.17.0", false, &tokens(1, 33), Value::Null).await;

@@ -76,14 +76,14 @@ async fn compare(version: &'static str, recording: &str, ignored: &str) -> Vec<S
 }
 
 #[tokio::test]
-async fn responses_and_messages_are_sent_as_chats_with_the_recorded_prompt() {
+async fn vllm_tokenize_gets_responses_and_messages_as_equivalent_chats() {
     let recording = "prompts/v0.35.0-qwen3.jsonl";
     let not_asked = compare("vllm 0.35.0", recording, "reasoning_content").await;
     assert_eq!(not_asked, ["m-thinking-disabled", "m-system-in-messages"]);
 }
 
 #[tokio::test]
-async fn sglang_gets_the_chats_that_it_makes_of_responses_and_messages() {
+async fn sglang_tokenize_gets_responses_and_messages_as_equivalent_chats() {
     let recording = "../sglang/prompts/v1.0.1-qwen3.jsonl";
     let not_asked = compare("sglang 1.0.1", recording, "reasoning").await;
     let expected = [

@@ -62,7 +62,7 @@ async fn trust(world: &World) -> String {
 }
 
 #[tokio::test]
-async fn a_hybrid_cache_is_known_from_the_model_or_from_the_engine() {
+async fn hybrid_cache_is_detected_from_model_config_or_engine_report() {
     for (config, by_config, without_windows) in [
         ("{}", EXACT, EXACT),
         (
@@ -96,7 +96,7 @@ async fn a_hybrid_cache_is_known_from_the_model_or_from_the_engine() {
 }
 
 #[tokio::test]
-async fn a_shorter_hit_has_its_own_cause_and_only_a_longer_one_blames_the_tokens() {
+async fn hybrid_cache_explains_shorter_hits_but_longer_hits_lower_trust() {
     let world = world(r#"{"layer_types": ["mamba"]}"#).await;
     assert_eq!(
         reason_of_miss(&world, tokens(1, 33), ENGINE).await,

@@ -69,7 +69,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn remembered_keys_are_the_computed_ones(
+    fn cached_keys_equal_computed_keys(
         cases in cases(),
         capacity in prop::sample::select(vec![0_usize, 30_000, 200_000, 64 << 20]),
     ) {
@@ -82,7 +82,7 @@ proptest! {
     }
 
     #[test]
-    fn threads_may_share_a_tiny_cache(cases in cases()) {
+    fn tiny_key_cache_stays_correct_across_threads(cases in cases()) {
         let cache = Arc::new(KeyCache::new(100_000));
         std::thread::scope(|scope| {
             for first in 0..4 {
@@ -98,7 +98,7 @@ proptest! {
 }
 
 #[test]
-fn the_next_turn_computes_its_new_chunks_only() {
+fn key_cache_computes_only_the_new_chunks_of_a_longer_prompt() {
     let (cache, hasher) = (
         KeyCache::new(1 << 20),
         hasher(HashAlgorithm::Sha256Cbor64, "42"),
@@ -115,7 +115,7 @@ fn the_next_turn_computes_its_new_chunks_only() {
 }
 
 #[test]
-fn what_is_used_stays() {
+fn key_cache_keeps_frequently_used_chunks_under_eviction() {
     let hasher = hasher(HashAlgorithm::Sha256Cbor64, "42");
     let (space, mut keys) = (space("m", 16), Vec::new());
     // Room for some of the chunks.
