@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_leads_to_the_hosts_of_its_scorers_or_else_to_this_machine() {
+    fn configured_urls_use_the_scorer_hosts_or_else_localhost() {
         let mut config = Config::default();
         config.epp.scorers = vec!["a:50051".to_owned(), "https://b:50051".to_owned()];
         config.scorer.http = ListenAddress::any(1);
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scorer_on_loopback_is_on_the_host_of_the_process_that_names_it() {
+    fn loopback_scorer_address_resolves_to_the_reporting_host() {
         assert_eq!(scorer_url("a:1", "http://b:2"), "http://a:1");
         assert_eq!(scorer_url("127.0.0.1:1", "http://b:2"), "http://b:1");
         assert_eq!(scorer_url("https://[::1]:1", "http://b:2"), "https://b:1");

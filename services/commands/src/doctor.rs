@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_fleet_that_is_being_learned_takes_a_few_lines() {
+    fn doctor_summarizes_a_large_learning_fleet_in_a_few_lines() {
         let publishers = vec![json!({"name": "e", "progress": "linking"}); 1000];
         let learning = json!({"summary": "learning", "publishers": publishers});
         let answer = json!({"findings": [], "processes": [], "learning": learning});
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn each_reason_for_a_lower_trust_takes_one_line() {
+    fn doctor_prints_one_line_per_trust_reason() {
         let mut endpoints = vec![EndpointInfo::default(); 3];
         for endpoint in &mut endpoints[1..] {
             endpoint.set_trust(Trust::Suspect);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_scorer_says_nothing_of_learning() {
+    fn doctor_accepts_a_response_without_learning_status() {
         let answer = serde_json::from_value(json!({"findings": [], "processes": []}));
         assert_eq!(as_text(&answer.unwrap()), "0 findings\n");
         assert_eq!(counted(1, "finding"), "1 finding");

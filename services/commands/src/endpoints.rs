@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reason_for_a_trust_shifts_no_column_that_scripts_read() {
+    fn endpoints_table_appends_the_trust_reason_as_last_column() {
         let mut endpoint = EndpointInfo::default();
         endpoint.set_trust_reason(TrustReason::UpperBound);
 
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn learning_is_the_last_column_and_only_where_there_is_any() {
+    fn endpoints_table_appends_a_learning_column_only_when_needed() {
         let sizes = CacheSizes::default();
         let mut endpoints = [EndpointInfo::default()];
         assert!(as_table(&endpoints, &sizes).contains("last event\n"));

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_goes_by_its_name_unless_that_would_be_ambiguous() {
+    fn engine_name_replaces_its_address_unless_ambiguous() {
         let engines = [
             ("10.0.0.1:80", "engine-1"),
             ("10.0.0.2:80", "in-eu"),

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_command_leaves_the_usual_port_only_for_a_process_that_serves_it() {
+    async fn command_switches_from_the_default_port_only_to_a_suitable_process() {
         let listing = r#"{"endpoints": [], "troubles": []}"#;
         let picker = url_that_answers(StatusCode::OK, listing).await;
         let scorer = url_that_answers(StatusCode::CONFLICT, "no pool").await;

@@ -243,7 +243,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_last_engine_of_a_model_is_not_named_as_losing_least() {
+    fn scale_down_advice_spares_the_last_engine_of_a_model() {
         let endpoints = [("a", "m", 9), ("b", "m", 7), ("c", "other", 0)].map(|(name, model, tokens)| {
             json!({"name": name, "address": "127.0.0.1:1", "url": "", "listed_by": "pool",
                 "drained": false, "requests": 0, "state": "up", "models": [model], "live_tokens": tokens})
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn roles_are_shown_and_the_last_decode_engine_is_not_named_as_losing_least() {
+    fn pool_table_shows_roles_and_scale_down_advice_spares_the_last_decode_engine() {
         let endpoints = [("a", "prefill", 9), ("b", "prefill", 7), ("c", "decode", 0)].map(|(name, role, tokens)| {
             json!({"name": name, "address": "127.0.0.1:1", "url": "", "listed_by": "pool", "role": role,
                 "drained": false, "requests": 0, "state": "up", "models": ["m"], "live_tokens": tokens})

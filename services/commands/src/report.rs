@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_has_every_figure_and_no_name_reaches_the_terminal_as_it_is() {
+    fn report_prints_every_figure_and_escapes_control_characters() {
         let sums = json!({
             "model": "a\nb", "requests": 2, "prompt_tokens": 1000, "cached_tokens": 400, "hit_rate": 0.4,
             "hits": [{"basis": "reported", "label": "reported", "prompt_tokens": 800, "cached_tokens": 200},
@@ -294,7 +294,7 @@ cache    tokens saved  hit rate
     }
 
     #[test]
-    fn beside_another_router_the_report_has_the_hit_rate_of_the_engines_metrics() {
+    fn report_without_routed_requests_shows_the_engines_hit_rate() {
         let sums = json!({
             "model": "q", "requests": 0, "prompt_tokens": 0, "cached_tokens": 0, "hit_rate": 0.25,
             "causes": [], "more_cache": [], "more_cache_note": "Unknown.", "events_note": "Try events.",

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_stand_right_and_words_left() {
+    fn table_aligns_numbers_right_and_text_left() {
         let mut table = Table::new(["name", "tokens"]);
         table.row(["a".to_owned(), "7".to_owned()]);
         table.row(["longer".to_owned(), "1234".to_owned()]);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn long_words_are_cut_and_numbers_are_not() {
+    fn table_truncates_long_text_but_not_numbers() {
         let mut table = Table::new(["name", "tokens"]);
         table.row(["m".repeat(4096), "1234567".to_owned()]);
         for (room, kept) in [(80, 57), (0, 19)] {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_without_room_follow_below() {
+    fn table_wraps_columns_that_exceed_the_width() {
         let mut table = Table::new(["endpoint", "trust", "gpu"]);
         table.row(["10.0.0.1:8000", "exact", "7"].map(str::to_owned));
         assert_eq!(table.render_within(25).lines().count(), 2);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_obeys_no_name() {
+    fn terminal_control_characters_are_escaped() {
         assert_eq!(
             escaped("<b>é\u{1b}[2J\u{202e}'\n"),
             r"<b>é\u{1b}[2J\u{202e}'\n"

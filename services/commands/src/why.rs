@@ -442,7 +442,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_decision_without_its_result_is_waited_for() {
+    fn decision_has_ended_only_once_it_has_a_result() {
         let mut found = Decisions {
             decisions: vec![Decision::default()],
         };
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn the_queue_and_the_prefill_endpoint_are_named_if_there_were_any() {
+    fn why_shows_queue_time_and_prefill_endpoint_only_if_present() {
         let lines = "it waited 7.310 s in the queue\nits prefill was assigned to 10.0.0.3:8000\n";
         let text = explained(&Decision {
             queue_us: Some(7_309_782),
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_are_named_with_the_largest_first_and_so_is_a_refusal() {
+    fn why_lists_miss_causes_largest_first_and_names_a_refusal() {
         let causes = Causes {
             new: 7,
             evicted: 900,
@@ -473,6 +473,7 @@ mod tests {
             changed_at: Some("tool 3".to_owned()),
             ..Default::default()
         };
+
         let text = explained(&Decision {
             causes: Some(causes),
             ..Default::default()
@@ -480,6 +481,7 @@ mod tests {
         let lines = "900 tokens computed: evicted, last used 5 min before\n\
             80 tokens computed: changed by the client, at tool 3\n7 tokens computed: new\n";
         assert!(text.ends_with(lines), "{text}");
+
         let result = DecisionResult {
             status: Some(503),
             refusal: Some("no_endpoint".to_owned()),
@@ -496,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_of_sent_prompts_is_the_estimate_unless_events_are_exact() {
+    fn why_predicts_from_sent_prompts_unless_events_are_exact() {
         let mut decision = Decision {
             prompt_tokens: 900,
             endpoints: vec![Default::default()],
@@ -516,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_names_its_prompt_length_if_the_engine_counted_another() {
+    fn why_notes_the_assumed_prompt_length_if_the_engine_counted_another() {
         let line = "the table is for the 2000 prompt tokens that the picker assumed\n";
 
         for (counted, has_line) in [(500, true), (2_000, false)] {
@@ -539,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn an_estimate_is_not_called_a_prediction() {
+    fn why_distinguishes_estimated_from_predicted_tokens() {
         for (exact, in_words, in_table) in [
             (true, "64 predicted", " 64"),
             (false, "64 estimated", "~64"),
@@ -552,13 +554,14 @@ mod tests {
                 }),
                 ..Default::default()
             };
+
             assert!(explained(&decision).contains(in_words));
             assert!(as_table(&[decision]).contains(in_table));
         }
     }
 
     #[test]
-    fn a_broken_answer_is_no_refusal_and_a_refusal_is_no_answer() {
+    fn why_distinguishes_a_broken_response_from_a_rejection() {
         let said = |status| {
             let text = explained(&Decision {
                 endpoints: vec![ConsideredEndpoint::default()],
@@ -575,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_tells_a_stream_that_broke_from_one_that_was_served() {
+    fn why_table_marks_cancelled_and_failed_streams() {
         for (refusal, complete, shown) in [
             (None, true, "200  "),
             (None, false, "200 cancelled"),
@@ -587,16 +590,18 @@ mod tests {
                 complete,
                 ..Default::default()
             };
+
             let table = as_table(&[Decision {
                 result: Some(result),
                 ..Default::default()
             }]);
+
             assert!(table.contains(shown), "{table}");
         }
     }
 
     #[test]
-    fn what_clients_send_reaches_no_terminal_as_it_is() {
+    fn why_escapes_client_supplied_text() {
         let decision = Decision {
             request_id: "\u{1b}[2J".to_owned(),
             model: "a\nb".to_owned(),
@@ -611,12 +616,14 @@ mod tests {
             }],
             ..Default::default()
         };
+
         let text = explained(&decision) + &as_table(&[decision]);
         assert!(!text.contains('\u{1b}') && !text.contains("a\nb"), "{text}");
         assert!(
             text.contains("10.0.0.1:8000      64  0.875  0.500"),
             "{text}"
         );
+
         assert_eq!(
             "a b/é".bytes().map(percent_encoded).collect::<String>(),
             "a%20b%2F%C3%A9"
@@ -624,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn the_beginning_of_an_id_must_name_one_request() {
+    fn request_id_prefix_must_be_unambiguous() {
         let found = |beginning: &str| {
             let decisions = ["3f9a01", "3f9a01", "3f7c02"].map(|id| Decision {
                 request_id: id.to_owned(),
@@ -636,6 +643,7 @@ mod tests {
             found.keep_request(beginning).ok()?;
             Some(found.decisions.len())
         };
+
         assert_eq!(
             ["3f9", "3f7…", "9a", "3f"].map(found),
             [Some(2), Some(1), Some(0), None]

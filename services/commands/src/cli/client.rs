@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_needs_no_scheme() {
+    fn address_flags_need_no_url_scheme() {
         assert_eq!(url("10.0.0.1:8090"), Ok("http://10.0.0.1:8090".to_owned()));
         assert_eq!(url("8090"), Ok("http://127.0.0.1:8090".to_owned()));
         assert_eq!(endpoint("https://a:1/v1"), Ok("a:1".to_owned()));

@@ -613,17 +613,19 @@ mod tests {
             ("epp.serve.tls", "false"),
         ]);
         assert_eq!(settings_of(line), expected);
+
         let expected = owned([
             ("store.addresses", r#"["a:1"]"#),
             ("store.backend", r#""raft""#),
         ]);
         assert_eq!(settings_of("kvatlas scorer --store a:1"), expected);
+
         let expected = owned([("gateway.admin_http", r#"":1""#)]);
         assert_eq!(settings_of("kvatlas gateway --http :1"), expected);
     }
 
     #[test]
-    fn a_target_is_read_or_its_wrong_part_is_named() {
+    fn connect_flag_parses_or_names_its_invalid_part() {
         let read = super::connect("tcp://a:1,model=org/M,ranks=2");
         let expected = serde_json::json!({"address": "tcp://a:1", "model": "org/M", "ranks": 2});
         assert_eq!(read, Ok(expected));
@@ -638,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_may_be_written_with_spaces() {
+    fn peer_flag_tolerates_spaces() {
         let expected = serde_json::json!({"name": "ohio", "url": "a:1", "region": "us"});
         assert_eq!(super::peer("ohio = a:1, region=us "), Ok(expected));
     }

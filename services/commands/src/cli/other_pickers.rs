@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chart_of_llm_d_passes_its_flags() {
+    fn llm_d_chart_flags_are_translated_or_listed_as_ignored() {
         let flags = read(&[
             "--pool-name",
             "qwen",
@@ -276,6 +276,7 @@ mod tests {
             "--disable-endpoint-subset-filter=false",
         ]);
         let flags = flags.unwrap();
+
         let json = ("telemetry.log_format".to_owned(), "json".to_owned());
         assert_eq!(flags.settings, [json]);
         let ignored = flags.ignored.join("; ");
@@ -308,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn values_may_be_separate_words_and_the_last_one_counts() {
+    fn picker_flags_accept_separate_values_and_the_last_one_wins() {
         let flags = read(&[
             "-v",
             "2",
@@ -323,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_send_requests_elsewhere_is_refused() {
+    fn unsupported_picker_flags_that_affect_routing_are_refused() {
         let refused = read(&["--endpoint-selector", "app=qwen"]).unwrap_err();
         assert!(refused.contains("--pool-name"), "{refused}");
         let refused = read(&["--disable-endpoint-subset-filter"]).unwrap_err();
@@ -332,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_of_plugins_becomes_settings() {
+    fn endpoint_picker_config_is_translated_to_settings() {
         let config = "{kind: EndpointPickerConfig, plugins: [{type: queue-scorer}], \
                       saturationDetector: {queueDepthThreshold: 9}, flowControl: {}}";
         let flags = read(&["--config-text", config]).unwrap();

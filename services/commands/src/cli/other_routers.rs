@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_line_of_another_router_starts_the_gateway() {
+    fn other_routers_flags_become_gateway_settings() {
         let line = "kvatlas --worker-urls http://a:1 http://b:2 --policy round_robin --host :: \
                     --port 30000 --log-level warning --max-concurrent-requests -1 --disable-retries -v";
         let flags = read(line).unwrap().flags;
@@ -207,10 +207,12 @@ mod tests {
     }
 
     #[test]
-    fn so_does_one_with_prefill_and_decode() {
+    fn other_routers_prefill_and_decode_flags_become_gateway_settings() {
         let line = "kvatlas --pd-disaggregation --prefill http://a:1 9001 --prefill http://b:1 \
                     --decode http://c:1 --decode-policy random";
+
         let flags = read(line).unwrap().flags;
+
         let expected = [
             ("gateway.hand_over", "true"),
             ("epp.decode_endpoints", r#"["http://c:1"]"#),
@@ -225,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_answered_with_ours_and_not_repeated() {
+    fn api_key_flag_is_refused_with_advice_and_without_echoing_the_key() {
         let said = read("kvatlas gateway --api-key s3cret").unwrap_err();
         assert!(
             said.contains("gateway.engine_key") && !said.contains("s3cret"),

@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_its_number_and_its_address() {
+    fn store_node_argument_parses_as_id_and_address() {
         let known = node("2=store-2:7400").unwrap();
         assert_eq!(known, (2, "store-2:7400".to_owned()));
         for text in [
