@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn store_settings_that_an_entry_lacks_are_noted_with_their_place() {
+    fn uninherited_store_settings_are_noted_with_their_path() {
         let config = json!({
             "store": {"tls": {"ca": "ca.crt"}, "redis": {"password_file": "secret"}},
             "scorer": {"stores": [

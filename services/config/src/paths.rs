@@ -49,7 +49,7 @@ mod tests {
     use crate::{ConfigArgs, load};
 
     #[test]
-    fn a_relative_path_is_looked_for_in_the_working_directory_and_then_beside_the_file() {
+    fn relative_paths_resolve_in_the_working_directory_then_beside_the_config() {
         let folder = tempfile::tempdir().unwrap();
         let beside = |name: &str| folder.path().join(name);
         // Tests run in their crate's folder, which has a `src` too.

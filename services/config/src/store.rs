@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_needs_a_number_and_an_address() {
+    fn store_node_needs_an_id_and_an_advertised_address() {
         let said = mistakes_of(&StoreSection::default());
         assert!(said.contains("store.node_id"), "{said}");
         assert!(said.contains("store.advertise"), "{said}");
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_pattern_is_an_address_with_the_number() {
+    fn member_pattern_needs_an_id_placeholder_and_a_port() {
         for (pattern, is_valid) in [
             ("store-{id}.store:7400", true),
             ("127.0.0.1:740{id}", true),
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_is_taken_from_the_peers() {
+    fn advertised_address_defaults_to_the_nodes_peer_entry() {
         let peers = [("1", "a:1"), ("2", "b:2")].map(|(id, to)| (id.to_owned(), to.to_owned()));
         let section = StoreSection {
             node_id: Some(2),
@@ -315,16 +315,19 @@ mod tests {
         };
         assert_eq!(section.advertised().as_deref(), Some("b:2"));
         assert_eq!(mistakes_of(&section), "");
+
         let other = StoreSection {
             advertise: Some("c:3".to_owned()),
             ..section.clone()
         };
         assert!(mistakes_of(&other).contains("store.peers.2"));
+
         let moved = StoreSection {
             data: Some(env!("CARGO_MANIFEST_DIR").into()),
             ..other
         };
         assert_eq!(mistakes_of(&moved), "");
+
         let stranger = StoreSection {
             node_id: Some(3),
             ..section

@@ -46,8 +46,9 @@ impl Followed {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_bad_file_changes_nothing_and_is_a_finding_until_it_is_repaired() {
+async fn reload_rejects_an_invalid_file_with_a_finding_until_repaired() {
     let gateway = Followed::start(Vec::new());
+
     for (text, reason) in [
         ("", "has no setting"),
         ("# ours\n---\n", "has no setting"),
@@ -65,11 +66,12 @@ async fn a_bad_file_changes_nothing_and_is_a_finding_until_it_is_repaired() {
         assert!(findings.concat().contains(reason), "{text}: {findings:?}");
         assert!(!gateway.running.has_changed().unwrap(), "{text}");
     }
+
     assert!(gateway.write(FIRST).await.is_empty());
 }
 
 #[test]
-fn sighup_says_that_a_file_without_its_last_line_break_is_complete() {
+fn sighup_reload_accepts_a_file_without_a_final_newline() {
     let file = NamedTempFile::new().unwrap();
     fs::write(&file, FIRST).unwrap();
     let args = ConfigArgs {
@@ -85,7 +87,7 @@ fn sighup_says_that_a_file_without_its_last_line_break_is_complete() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_file_that_is_still_growing_is_not_used() {
+async fn reload_waits_until_the_file_stops_growing() {
     let gateway = Followed::start(Vec::new());
     let mut text = FIRST.to_owned();
     for port in 1..20 {
@@ -104,7 +106,7 @@ async fn a_file_that_is_still_growing_is_not_used() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn flags_stay_and_a_setting_that_needs_a_restart_holds_no_other_back() {
+async fn reload_keeps_flags_and_restart_only_settings_but_applies_the_rest() {
     let gateway = Followed::start(vec!["gateway.requests=7".to_owned()]);
     let text = "epp: {endpoints: [c:1]}\ngateway: {requests: 9, path_prefix: /llm}\n";
     let findings = gateway.write(text).await;
@@ -134,6 +136,7 @@ fn config_with(settings: &[&str]) -> Config {
 #[test]
 fn only_the_roles_that_read_a_setting_need_a_restart() {
     let started = config_with(&[]);
+
     for (setting, expected) in [
         ("epp.flow_control.tenant_requests=3", ""),
         ("epp.flow_control.by_cache=true", "epp gateway"),
@@ -160,12 +163,13 @@ fn only_the_roles_that_read_a_setting_need_a_restart() {
                 restarting.push(role.name());
             }
         }
+
         assert_eq!(restarting.join(" "), expected, "{setting}");
     }
 }
 
 #[test]
-fn the_chart_has_the_same_rules() {
+fn helm_chart_restart_rules_match_the_reload_rules() {
     let chart = include_str!("../../../../deploy/chart/files/restarts.json");
     let chart: Value = serde_json::from_str(chart).unwrap();
     let started = config_with(&[]);

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_says_all_that_a_model_needs() {
+    fn pool_policy_yields_complete_model_settings() {
         let model = added(Vec::new(), &view(Some(42)));
         assert_eq!(model.name, "Qwen3-32B");
         assert_eq!(model.aliases, ["Qwen/Qwen3-32B", "served"]);
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_seed_the_tokens_in_events_are_used() {
+    fn policy_without_a_hash_seed_selects_the_content_profile() {
         let model = added(Vec::new(), &view(None));
         assert_eq!((model.profile, model.engine), (Profile::Content, None));
     }
@@ -283,10 +283,12 @@ mod tests {
                 ..ModelSection::named(name)
             };
             let mut models = vec![ModelSection::named("another"), flag];
+
             let model = add_policy_model(&mut models, &view(Some(42)))
                 .unwrap()
                 .unwrap()
                 .clone();
+
             assert_eq!(models.len(), 2);
             assert_eq!(model.name, name);
             assert_eq!(model.source.as_deref(), Some("/models/qwen"));
@@ -303,10 +305,11 @@ mod tests {
     }
 
     #[test]
-    fn what_both_say_must_be_the_same() {
+    fn policy_conflicting_with_model_settings_is_refused() {
         let whole = added(Vec::new(), &view(Some(42)));
         let again = added(vec![whole.clone()], &view(Some(42)));
         assert_eq!(again, whole);
+
         let smaller = ModelSection {
             block_size: Some(16),
             ..whole.clone()
@@ -317,18 +320,20 @@ mod tests {
             said.contains("block_size is 16") && said.contains("blockSize 64"),
             "{said}"
         );
+
         let conflict = add_policy_model(&mut vec![whole], &view(Some(7))).unwrap_err();
         assert!(conflict.to_string().contains("hashSeed 7"), "{conflict}");
     }
 
     #[test]
-    fn what_a_policy_does_not_say_is_left_alone() {
+    fn policy_leaves_sglang_profile_and_other_models_unchanged() {
         let sglang = ModelSection {
             server: Engine::Sglang(None),
             ..ModelSection::named("Qwen3-32B")
         };
         let model = added(vec![sglang], &view(Some(42)));
         assert_eq!((model.profile, model.engine), (Profile::Content, None));
+
         let mut taken = vec![
             ModelSection::named("Qwen3-32B"),
             ModelSection::named("served"),
@@ -336,6 +341,7 @@ mod tests {
         add_policy_model(&mut taken, &view(None)).unwrap();
         assert_eq!(taken[0].aliases, ["Qwen/Qwen3-32B"]);
         assert_eq!(taken[1], ModelSection::named("served"));
+
         let mut none = Vec::new();
         assert_eq!(add_policy_model(&mut none, &PoolView::default()), Ok(None));
         assert!(none.is_empty());
