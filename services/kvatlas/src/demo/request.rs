@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_are_separate_images() {
+    fn each_run_of_image_tokens_is_a_separate_media_span() {
         let spans = media_spans(&[1, 4098, 4098, 4097, 4096, 4098, 2]);
         assert_eq!(spans, [(1, 2), (5, 1)]);
     }

@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn probes_are_answered_while_a_store_is_read() {
+    async fn readiness_probe_reports_progress_while_the_store_loads() {
         let http = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = http.local_addr().unwrap();
         let process = Process::new();
@@ -284,6 +284,7 @@ mod tests {
         let progress = LoadProgress::default();
         progress.plan(80_000_000);
         progress.add(20_000_000);
+
         // The store is read when somebody has been told how far it is.
         let opening = async {
             loop {
@@ -297,6 +298,7 @@ mod tests {
                 }
             }
         };
+
         let loaded = process
             .answer_probes_while(http.into(), &gate, &progress, opening)
             .await;
@@ -304,7 +306,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_parts_end_only_after_what_lies_between() {
+    async fn roles_stop_only_after_the_drain_completes() {
         let process = Process::new();
         let (done, wait) = tokio::sync::oneshot::channel::<()>();
         process.stop_after_drain(async {
@@ -318,7 +320,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_part_that_ends_ends_all() {
+    async fn stopping_the_roles_also_starts_the_drain() {
         let process = Process::new();
         process.stop_after_drain(pending());
         process.roles.stop().cancel();

@@ -60,7 +60,7 @@ fn assert_shared<'a>(packages: impl IntoIterator<Item = &'a str>, all: &str, edg
 }
 
 #[test]
-fn the_tests_of_one_crate_have_the_features_of_all_tests() {
+fn single_crate_tests_build_with_the_workspaces_cargo_features() {
     let workspace = Workspace::read();
     let names = workspace
         .packages
@@ -70,7 +70,7 @@ fn the_tests_of_one_crate_have_the_features_of_all_tests() {
 }
 
 #[test]
-fn all_programs_have_the_same_features() {
+fn all_programs_build_with_the_same_cargo_features() {
     let programs = ["kvatlas", "loadtest-chaos", "loadtest-engines"];
     assert_shared(programs, DEFAULT_MEMBERS, FOR_PROGRAMS);
 

@@ -70,15 +70,16 @@ fn assert_golden(path: &str, seen: &str) {
 }
 
 #[test]
-fn the_dependency_graph_is_the_agreed_one() {
+fn dependency_graph_matches_golden_file() {
     let path = "services/kvatlas/tests/architecture/dependencies.txt";
     assert_golden(path, &drawn(&Workspace::read()));
 }
 
 #[test]
-fn imports_point_only_downwards() {
+fn crate_dependencies_follow_the_layering_rules() {
     let workspace = Workspace::read();
     let mut faults = Vec::new();
+
     for package in &workspace.packages {
         let Some(allowed) = rules::imports_of(&package.name) else {
             faults.push(format!("{} has no rule: add it to rules.rs", package.name));
@@ -96,11 +97,12 @@ fn imports_point_only_downwards() {
             }
         }
     }
+
     assert_none("imports against the direction", &faults);
 }
 
 #[test]
-fn what_users_run_needs_no_load_test() {
+fn product_crates_do_not_depend_on_loadtest_crates() {
     let workspace = Workspace::read();
     let mut faults = Vec::new();
     for package in workspace.packages.iter().filter(|p| p.is_product()) {
@@ -114,9 +116,10 @@ fn what_users_run_needs_no_load_test() {
 }
 
 #[test]
-fn every_library_has_its_owners() {
+fn restricted_libraries_are_used_only_by_their_owner_crates() {
     let workspace = Workspace::read();
     let mut faults = Vec::new();
+
     for package in workspace.packages.iter().filter(|p| p.is_product()) {
         for kind in [Kind::Normal, Kind::Build] {
             for library in package.imports(&workspace, kind, false) {
@@ -129,6 +132,7 @@ fn every_library_has_its_owners() {
             }
         }
     }
+
     assert_none("libraries outside the crates that own them", &faults);
 }
 
@@ -136,6 +140,7 @@ fn every_library_has_its_owners() {
 fn sync_cores_have_no_runtime_and_no_sockets() {
     let workspace = Workspace::read();
     let mut faults = Vec::new();
+
     for name in rules::SYNC_CORES {
         let Some(package) = workspace.packages.iter().find(|p| p.name == name) else {
             faults.push(format!("{name} is not in the workspace"));
@@ -147,12 +152,14 @@ fn sync_cores_have_no_runtime_and_no_sockets() {
             }
         }
     }
+
     assert_none("sync cores that are none", &faults);
 }
 
 #[test]
 fn only_programs_use_anyhow() {
     let workspace = Workspace::read();
+
     let faults: Vec<String> = workspace
         .packages
         .iter()
@@ -165,13 +172,15 @@ fn only_programs_use_anyhow() {
         })
         .map(|package| format!("{}: give it an error type", package.name))
         .collect();
+
     assert_none("anyhow in libraries", &faults);
 }
 
 #[test]
-fn manifests_are_regular() {
+fn cargo_manifests_follow_workspace_conventions() {
     let workspace = Workspace::read();
     let mut faults = Vec::new();
+
     for package in &workspace.packages {
         // Users install the program by its own name.
         let expected = match package.folder.as_str() {
@@ -181,6 +190,7 @@ fn manifests_are_regular() {
         if package.name != expected {
             faults.push(format!("{}: its name should be {expected}", package.folder));
         }
+
         let manifest = package.manifest();
         if !manifest.contains("[lints]\nworkspace = true\n") {
             faults.push(format!("{}: no [lints] workspace = true", package.folder));
@@ -194,6 +204,7 @@ fn manifests_are_regular() {
         }
         faults.extend(own_versions(package, &manifest));
     }
+
     assert_none("irregular manifests", &faults);
 }
 
@@ -213,7 +224,7 @@ fn own_versions(package: &Package, manifest: &str) -> Vec<String> {
 }
 
 #[test]
-fn there_is_one_tls_and_it_is_rustls_with_ring() {
+fn rustls_with_ring_is_the_only_tls_library() {
     let lock = fs::read_to_string(root().join("Cargo.lock")).unwrap();
     let faults: Vec<String> = rules::FOREIGN_TLS
         .iter()
@@ -224,7 +235,7 @@ fn there_is_one_tls_and_it_is_rustls_with_ring() {
 }
 
 #[test]
-fn files_are_named_like_their_module() {
+fn no_source_file_is_named_mod_rs() {
     let mut faults = Vec::new();
     for source in sources::rust_files(&root()) {
         if source.path.ends_with("/mod.rs") {
@@ -278,6 +289,7 @@ fn the_architecture_page_names_files_that_exist() {
         "services/",
         "loadtest/",
     ];
+
     let quoted = page
         .lines()
         .flat_map(|line| line.split('`').skip(1).step_by(2));
@@ -285,6 +297,7 @@ fn the_architecture_page_names_files_that_exist() {
         .filter(|text| folders.iter().any(|folder| text.starts_with(folder)))
         .collect();
     assert!(paths.len() > 20, "the page names {} paths", paths.len());
+
     let missing = paths.iter().filter(|path| !root().join(path).exists());
     let missing: Vec<String> = missing.map(ToString::to_string).collect();
     assert_none(
@@ -294,7 +307,7 @@ fn the_architecture_page_names_files_that_exist() {
 }
 
 #[test]
-fn bans_of_the_root_hold_everywhere() {
+fn root_clippy_bans_are_repeated_in_every_clippy_file() {
     let read = |path: &str| fs::read_to_string(root().join(path)).unwrap_or_default();
     let banned = |text: &str| -> Vec<String> {
         text.lines()
@@ -302,8 +315,10 @@ fn bans_of_the_root_hold_everywhere() {
             .map(str::to_owned)
             .collect()
     };
+
     let root_bans = banned(&read("clippy.toml"));
     assert!(!root_bans.is_empty());
+
     let mut faults = Vec::new();
     for path in rules::CLIPPY_FILES {
         let own = banned(&read(path.file));
@@ -319,5 +334,6 @@ fn bans_of_the_root_hold_everywhere() {
             }
         }
     }
+
     assert_none("bans that do not hold everywhere", &faults);
 }

@@ -116,7 +116,7 @@ fn resolve(from: &str, link: &str) -> Option<PathBuf> {
 }
 
 #[test]
-fn links_between_pages_lead_somewhere() {
+fn markdown_links_resolve() {
     let mut faults = Vec::new();
     for Source { path, text } in files(&root(), &[".md"]) {
         let broken = links(&text).filter(|link| resolve(&path, link).is_none());
@@ -145,7 +145,7 @@ fn pages_that_messages_and_comments_name_exist() {
 }
 
 #[test]
-fn the_index_lists_every_page() {
+fn docs_index_lists_every_page() {
     let index = "docs/README.md";
     let text = read(index);
     let listed: Vec<_> = links(&text).map(|link| resolve(index, link)).collect();
@@ -160,7 +160,7 @@ fn the_index_lists_every_page() {
 }
 
 #[test]
-fn the_usual_terms_find_their_pages() {
+fn search_terms_appear_in_their_pages_headings_or_first_paragraph() {
     let mut faults = Vec::new();
     for (term, path) in TERMS {
         let page = read(&format!("docs/{path}")).to_lowercase();
@@ -178,7 +178,7 @@ fn the_usual_terms_find_their_pages() {
 }
 
 #[test]
-fn guides_show_the_example_files_as_they_are() {
+fn guides_quote_the_example_files_verbatim() {
     for (file, page) in SHOWN_FILES {
         let example = read(&format!("deploy/{file}"));
         let lines = example.split_inclusive('\n');

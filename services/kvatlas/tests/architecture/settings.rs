@@ -169,7 +169,7 @@ fn with_ignored(page: &str, rows: &[&str]) -> String {
 }
 
 #[test]
-fn the_reference_is_what_the_types_say() {
+fn settings_reference_matches_the_config_types() {
     let mut sources = rust_files(&root());
     sources.retain(|Source { path, text }| {
         !path.starts_with("loadtest/") && path.contains("/src/") && text.contains("unknown_fields")
@@ -189,7 +189,7 @@ fn the_reference_is_what_the_types_say() {
 
 /// Keys, their order and their defaults are released.
 #[test]
-fn the_printed_configuration_is_the_agreed_one() {
+fn default_configuration_matches_golden_file() {
     let path = "services/kvatlas/tests/architecture/configuration.yaml";
     assert_golden(path, &printed(&[]));
 }

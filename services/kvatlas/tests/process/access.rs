@@ -37,7 +37,7 @@ fn api_server(valid: &'static str) -> String {
 }
 
 #[test]
-fn clients_do_what_they_have_the_right_to() {
+fn access_control_enforces_client_rights_and_reports_tls_and_file_errors() {
     let folder = tempfile::tempdir().expect("a folder");
     let certificates = Certificates::make(folder.path()).expect("certificates");
     let file = |name: &str, content: &str| {
@@ -80,6 +80,7 @@ fn clients_do_what_they_have_the_right_to() {
     assert_eq!(command(&list, &file("gr4fana", "gr4fana")).0, Some(0));
     let (code, said) = command(&list, &file("unknown", "unknown"));
     assert!(code == Some(2) && said.contains("access.clients"), "{said}");
+
     let forget = [
         "forget",
         "default/10.9.9.9:8000",
@@ -111,6 +112,7 @@ fn clients_do_what_they_have_the_right_to() {
         let (status, answer) = post(&(gateway.listen() + "/chat/completions"), body);
         assert_eq!(status, 200, "{answer}");
     };
+
     let asking = gateway(&standalone.grpc());
     wait_for("a question of the gateway", || {
         chat(&asking);
@@ -140,6 +142,7 @@ fn clients_do_what_they_have_the_right_to() {
         let said = text(&run(&args).stderr);
         assert!(said.contains(advice), "{args:?}: {said}");
     }
+
     let misled = gateway(&plain(&standalone.grpc()));
     wait_for("advice to the gateway", || {
         chat(&misled);
@@ -159,6 +162,7 @@ fn clients_do_what_they_have_the_right_to() {
         let output = run(&[&doctor[..], &["--ca", &ca, "--token-file", &reader]].concat());
         text(&output.stdout)
     };
+
     let whole = fs::read(&key).expect("a key");
     fs::write(&key, "").expect("written");
     fs::write(&clients, "ask token\n").expect("written");
@@ -168,6 +172,7 @@ fn clients_do_what_they_have_the_right_to() {
         broken.iter().all(|text| found.contains(text)).then_some(())
     });
     standalone.logged("clients, line 1");
+
     fs::write(&key, whole).expect("written");
     fs::write(&clients, CLIENTS).expect("written");
     wait_for("no finding", || {

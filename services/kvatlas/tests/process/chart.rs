@@ -21,9 +21,10 @@ const MANIFESTS: [(&str, &[&str]); 4] = [
 ];
 
 #[test]
-fn every_role_takes_the_configuration_of_the_manifests() {
+fn kubernetes_manifest_configs_are_valid_for_every_role() {
     let folder = tempfile::tempdir().expect("a folder");
     let config = folder.path().join("config.yaml");
+
     for (name, roles) in MANIFESTS {
         let path = format!("{DEPLOY}/kubernetes/{name}");
         let manifests = fs::read_to_string(path).expect("readable");
@@ -31,6 +32,7 @@ fn every_role_takes_the_configuration_of_the_manifests() {
         let lines = block.lines().map_while(|line| line.strip_prefix("    "));
         let lines: Vec<_> = lines.collect();
         fs::write(&config, lines.join("\n")).expect("written");
+
         for role in roles {
             // What the pods' arguments and variables add; models are not fetched.
             let own = ["store.node_id=1", "epp.pool.name=q", "models=[]"];
@@ -56,7 +58,7 @@ fn every_role_takes_the_configuration_of_the_manifests() {
 }
 
 #[test]
-fn the_chart_takes_its_values_and_gives_the_manifests() {
+fn helm_chart_passes_its_check_script() {
     let checked = Command::new(format!("{DEPLOY}/kubernetes/check.sh"))
         // Each of its many Helm runs is too short to need garbage collection.
         .env("GOGC", "off")
@@ -100,6 +102,7 @@ fn panels_alerts_and_autoscalers_ask_for_metrics_that_exist() {
             rest.is_some_and(|rest| rest.starts_with(['{', ' ']))
         })
     };
+
     for (file, names_min) in [
         ("files/panels.yaml", 6),
         ("files/alerts.yaml", 6),

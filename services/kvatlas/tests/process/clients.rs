@@ -57,6 +57,7 @@ fn python_grpc_uses_reflection_and_generated_stubs() {
     let (standalone, _engine, last) = fleet();
     let ids = tempfile::NamedTempFile::new().expect("a file");
     fs::write(ids.path(), last["prompt_token_ids"].to_string()).expect("ids");
+
     succeeds(&mut python(
         "../../scorer/server/tests/peers/grpc_client.py",
         &[
@@ -87,6 +88,7 @@ fn the_python_client_passes_its_tests() {
         "reusable": reusable(&last),
     });
     fs::write(file.path(), described.to_string()).expect("a description");
+
     let client = concat!(env!("CARGO_MANIFEST_DIR"), "/../../proto/python");
     succeeds(
         python("../../proto/python/tests/test_client.py", &[])
@@ -96,7 +98,7 @@ fn the_python_client_passes_its_tests() {
 }
 
 #[test]
-fn curl_gets_scores_in_every_dialect() {
+fn curl_gets_scores_from_dynamo_mooncake_and_native_apis() {
     let (standalone, _engine, last) = fleet();
     let ids = &last["prompt_token_ids"];
     let whole = last["prompt_tokens"].as_u64().expect("tokens") / 32 * 32;
@@ -105,8 +107,10 @@ fn curl_gets_scores_in_every_dialect() {
         assert_eq!(status, 200, "{path}: {answer}");
         serde_json::from_str::<Value>(&answer).expect("JSON")
     };
+
     let dynamo = ask("/query", json!({ "model_name": MODEL, "token_ids": ids }));
     assert_eq!(dynamo["scores"][ENDPOINT]["0"], whole, "{dynamo}");
+
     let mooncake = ask(
         "/query",
         json!({ "model": MODEL, "token_ids": ids, "block_size": 32 }),
@@ -115,6 +119,7 @@ fn curl_gets_scores_in_every_dialect() {
         mooncake["default"][ENDPOINT]["longest_matched"], whole,
         "{mooncake}"
     );
+
     let own = ask("/v1/score", json!({ "model": MODEL, "chat": last["body"] }));
     assert_eq!(own["endpoints"][0]["address"], ENDPOINT, "{own}");
 }
@@ -126,6 +131,7 @@ fn curl_gets_health_metrics_and_clear_errors() {
     wait_for("readiness", || {
         (standalone.get("/readyz").0 == 200).then_some(())
     });
+
     let (status, metrics) = standalone.get("/metrics");
     assert_eq!(status, 200);
     for name in [
@@ -135,6 +141,7 @@ fn curl_gets_health_metrics_and_clear_errors() {
     ] {
         assert!(metrics.contains(name), "no {name}");
     }
+
     let (status, said) = standalone.post("/query", "{\"model_name\":\"none\",\"token_ids\":[1]}");
     assert_eq!(status, 404, "{said}");
     let (status, said) = standalone.post("/query", "{\"token_ids\":[1]}");

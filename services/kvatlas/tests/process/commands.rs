@@ -41,6 +41,7 @@ fn endpoints_and_score_show_what_a_libzmq_engine_published() {
     let ids = ids.join(",");
     let body = body.path().to_str().expect("UTF-8");
     let server = standalone.grpc();
+
     for input in [["--chat", body], ["--tokens", &ids]] {
         let asked = [
             &["score", "--server", &server, "--json", "--model", MODEL][..],
@@ -57,6 +58,7 @@ fn endpoints_and_score_show_what_a_libzmq_engine_published() {
         );
         assert_eq!(answer["endpoints"][0]["address"], "10.1.2.3:8000");
     }
+
     let chat = json!({"model": MODEL, "messages": [{"role": "user", "content": "hi"}]});
     fs::write(body, chat.to_string()).expect("a body");
     let asked = ["score", "--server", &standalone.grpc(), "--chat", body];
@@ -83,7 +85,7 @@ fn an_adapter_is_learned_from_events() {
 }
 
 #[test]
-fn doctor_says_what_is_wrong_and_how_to_mend_it() {
+fn doctor_reports_missing_events_wrong_block_size_and_missing_tokenizer() {
     let standalone = start(
         Role::Standalone,
         &["--set", "models=[{name: Qwen3-32B, block_size: 16}]"],
@@ -141,6 +143,7 @@ fn doctor_compares_tokens_with_a_running_engine() {
         &["--model", &format!("{MODEL}={}", folder.display())],
     );
     let _engine = Engine::play(&standalone, TAG, TOPIC);
+
     let score_url = standalone.http() + "/v1/score";
     let ours = move |body: &Value| {
         let input = if body.get("prompt").is_some() {
@@ -153,6 +156,7 @@ fn doctor_compares_tokens_with_a_running_engine() {
         assert_eq!(status, 200, "{answer}");
         serde_json::from_str::<Value>(&answer).expect("JSON")["token_ids"].clone()
     };
+
     let key = tempfile::NamedTempFile::new().expect("a file");
     fs::write(key.path(), "s3cret\n").expect("a key");
     let key = ["--engine-key-file", key.path().to_str().expect("UTF-8")];
@@ -191,7 +195,7 @@ fn doctor_compares_tokens_with_a_running_engine() {
 }
 
 #[test]
-fn an_endpoint_that_is_gone_is_forgotten_when_told_or_in_time() {
+fn endpoint_is_forgotten_by_command_or_after_its_timeout() {
     let standalone = start(Role::Standalone, &["--set", "ingest.forget_after=1s"]);
     let endpoints = || {
         parsed(&run(&[
@@ -206,6 +210,7 @@ fn an_endpoint_that_is_gone_is_forgotten_when_told_or_in_time() {
             (endpoints().as_array()?.is_empty()).then_some(())
         });
     };
+
     let engine = Engine::play(&standalone, TAG, TOPIC);
     settled(&standalone, &engine);
     let forgotten = run(&[
@@ -230,7 +235,7 @@ fn an_endpoint_that_is_gone_is_forgotten_when_told_or_in_time() {
 }
 
 #[test]
-fn doctor_says_that_nothing_answers() {
+fn doctor_names_the_server_flag_when_no_server_responds() {
     let output = run(&["doctor", "--server", "http://127.0.0.1:1"]);
     assert_eq!(output.status.code(), Some(2));
     assert!(
@@ -266,10 +271,12 @@ fn the_index_survives_a_restart_on_disk() {
     let standalone = start(Role::Standalone, &["--data", data]);
     let engine = Engine::play(&standalone, TAG, TOPIC);
     let before = settled(&standalone, &engine);
+
     // Killed without a graceful shutdown, and before the loss of the engine can lower its trust.
     drop(standalone);
     drop(engine);
     let standalone = start(Role::Standalone, &["--data", data]);
+
     let after = wait_for("the stored index", || {
         parsed(&run(&[
             "endpoints",
@@ -286,17 +293,19 @@ fn the_index_survives_a_restart_on_disk() {
 }
 
 #[test]
-fn every_mistake_of_a_configuration_is_reported_at_once() {
+fn config_check_reports_all_errors_at_once() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let yaml =
         "scorer:\n  in_flite: 3\n  grpc: nowhere\nmodels:\n  - name: m\n    profile: engine\n";
     fs::write(file.path(), yaml).expect("a file");
+
     let output = run(&[
         "config",
         "check",
         "--config",
         file.path().to_str().expect("UTF-8"),
     ]);
+
     let said = text(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{said}");
     for mistake in [
@@ -310,7 +319,7 @@ fn every_mistake_of_a_configuration_is_reported_at_once() {
 }
 
 #[test]
-fn a_printed_configuration_is_read_back() {
+fn printed_configuration_round_trips() {
     let printed = run(&["config", "print", "--set", "cluster=eu-west-1"]);
     assert!(printed.status.success(), "{}", text(&printed.stderr));
     let file = tempfile::NamedTempFile::new().expect("a file");

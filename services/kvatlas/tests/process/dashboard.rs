@@ -14,7 +14,7 @@ use crate::publisher::{Engine, recordings, settled};
 const TAG: &str = "v0.32.0-sha256_cbor";
 
 #[test]
-fn the_page_is_there_unless_it_is_turned_off() {
+fn dashboard_is_served_unless_disabled() {
     let standalone = start(Role::Standalone, &[]);
     let (status, page) = standalone.get("/");
     assert!(status == 200 && page.contains("<title>KVAtlas</title>"));
@@ -23,30 +23,34 @@ fn the_page_is_there_unless_it_is_turned_off() {
 }
 
 #[test]
-fn endpoints_shared_blocks_and_findings_are_shown_and_names_stay_text() {
+fn dashboard_shows_endpoints_sharing_and_findings_with_escaped_names() {
     let standalone = start(Role::Standalone, &[]);
     let browser = Browser::open(&standalone.http());
     browser.shows("#findings", "engine has sent KV events");
+
     // The page follows without being loaded again.
     let model = format!("<b>m</b>\u{202e}{}", "m".repeat(400));
     let engine = Engine::play(&standalone, TAG, &format!("kv@10.9.8.7:8000@{model}"));
     settled(&standalone, &engine);
     browser.shows("#trouble", "model <b>m</b>\\u{202e}mmm");
     browser.shows("#model", "<b>m</b>\\u{202e}mmm");
+
     browser.click("a[href='#endpoints']");
     browser.shows("#endpoints tbody", "<b>m</b>\\u{202e}mmm");
     browser.click("#endpoints th:nth-child(2) button");
     browser.shows("#endpoints tbody tr:first-child", "10.9.8.7:8000\tindexed");
+
     // The key leads to the filter.
     browser.write("body", "/nobody");
     browser.shows("#endpoints .faint", "0 of 1");
+
     let _same = Engine::play(&standalone, TAG, &format!("kv@10.9.8.6:8000@{model}"));
     browser.click("a[href='#sharing']");
     browser.shows("#sharing tbody", "default/10.9.8.6:8000");
 }
 
 #[test]
-fn the_page_and_the_commands_describe_a_late_start_in_the_same_words() {
+fn dashboard_and_commands_show_the_same_learning_progress() {
     let events = recordings().join(format!("traces/{TAG}.events.jsonl"));
     let events = fs::read_to_string(events).expect("events");
     let mut messages = events.lines().filter(|line| line.contains("payload_b64"));
@@ -86,13 +90,14 @@ fn the_page_and_the_commands_describe_a_late_start_in_the_same_words() {
 }
 
 #[test]
-fn the_question_box_says_who_holds_a_prompt_and_where_it_ends() {
+fn dashboard_prompt_lookup_shows_holders_and_detects_the_input_kind() {
     let standalone = start(Role::Standalone, &[]);
     let engine = Engine::play(&standalone, TAG, "kv@10.9.8.7:8000@Qwen3-32B");
     settled(&standalone, &engine);
     let requests = recordings().join(format!("traces/{TAG}.requests.jsonl"));
     let requests = fs::read_to_string(requests).expect("requests");
     let last: Value = serde_json::from_str(requests.lines().last().expect("a line")).expect("JSON");
+
     let browser = Browser::open(&standalone.http());
     browser.click("a[href='#ask']");
     // The only model is filled in.
@@ -100,14 +105,17 @@ fn the_question_box_says_who_holds_a_prompt_and_where_it_ends() {
         (browser.run("return document.querySelector('#ask input').value") == "Qwen3-32B")
             .then_some(())
     });
+
     browser.write("#ask textarea", &last["prompt_token_ids"].to_string());
     browser.click("#ask button");
     browser.shows("#ask .said", "1 of 1 engines of Qwen3-32B hold a part");
     browser.shows("#ask tbody", "it holds every whole block");
+
     browser.write("#ask textarea", "]");
     browser.click("#ask button");
     browser.shows("#ask .said", "tokenizer");
     browser.shows("#ask ul", "it is not JSON");
+
     let body = r#"{"messages":[],"tools":[{"input_schema":{"maximum":1.0}}]}"#;
     let input = |text: &str| {
         browser.run(&format!(
@@ -137,26 +145,30 @@ fn send(gateway: &Running, id: &str, body: &str) -> u16 {
 const CHAT: &str = r#"{"model": "q", "messages": [{"role": "user", "content": "hi"}]}"#;
 
 #[test]
-fn requests_are_counted_and_each_has_a_row_and_a_link() {
+fn dashboard_counts_lists_and_explains_requests() {
     let engine = engine();
     let gateway = gateway(&[&engine]);
     for id in ["one", "t<b>&o"] {
         assert_eq!(send(&gateway, id, CHAT), 200);
     }
+
     let page = gateway.http();
     let browser = Browser::open(&format!("{page}/#overview?model=q"));
     browser.shows("#panels .panel:nth-child(1)", "1 of 1");
     browser.shows("#panels .panel:nth-child(2)", "2 in ");
     browser.run("document.querySelector('#members').scrollIntoView()");
     browser.shows("#members", &format!("{engine}\nup"));
+
     browser.click("a[href='#requests']");
     browser.shows("#requests tbody", "t<b>&o\t200");
     browser.write("#requests input", "<B>");
     browser.shows("#requests .faint", "1 of the latest 2");
+
     browser.click("#requests td a");
     browser.shows("#why h2", "Request t<b>&o");
     browser.shows("#why", "there is no other");
     browser.shows("#why tbody", &engine);
+
     browser.run("location.hash = '#requests?id=one'");
     browser.shows("#why h2", "Request one");
     browser.shows("#why dl", "ended after");
@@ -165,7 +177,7 @@ fn requests_are_counted_and_each_has_a_row_and_a_link() {
 }
 
 #[test]
-fn an_engine_has_a_view_with_its_own_state_figures_and_requests() {
+fn dashboard_engine_view_shows_its_state_figures_and_requests() {
     let working = engine();
     let dead = free_address();
     let gateway = gateway(&[&format!("{working}=first"), &format!("{dead}=my engine")]);
@@ -192,7 +204,7 @@ fn an_engine_has_a_view_with_its_own_state_figures_and_requests() {
 }
 
 #[test]
-fn a_row_opens_its_own_request_although_another_has_the_same_id() {
+fn dashboard_row_opens_its_own_request_despite_a_duplicate_id() {
     let gateway = gateway(&[&engine()]);
     assert_eq!(send(&gateway, "twice", CHAT), 200);
     assert_eq!(send(&gateway, "twice", "{"), 400);
@@ -203,7 +215,7 @@ fn a_row_opens_its_own_request_although_another_has_the_same_id() {
 }
 
 #[test]
-fn the_prediction_is_a_part_of_the_prompt_as_the_engine_counted_it() {
+fn dashboard_scales_the_prediction_to_the_engines_prompt_length() {
     let gateway = gateway(&[&engine()]);
     assert_eq!(send(&gateway, "one", CHAT), 200);
     let mut decision = wait_for("the decision", || {
@@ -238,12 +250,13 @@ fn the_prediction_is_a_part_of_the_prompt_as_the_engine_counted_it() {
 }
 
 #[test]
-fn a_gateway_whose_scorer_is_away_counts_its_own_requests() {
+fn dashboard_of_a_gateway_without_a_scorer_shows_its_own_requests() {
     let (engine, scorer) = (engine(), free_address());
     let args = ["--endpoint", &engine, "--scorer", &scorer];
     let gateway = start(Role::GatewayWithoutIndex, &args);
     gateway.ready();
     assert_eq!(send(&gateway, "one", CHAT), 200);
+
     let browser = Browser::open(&gateway.http());
     browser.shows("#panels .panel:nth-child(2)", "1 in ");
     browser.shows("#source", "Only this picker");
@@ -256,12 +269,13 @@ fn a_gateway_whose_scorer_is_away_counts_its_own_requests() {
 }
 
 #[test]
-fn dead_engines_and_failed_requests_come_first_with_doctors_findings() {
+fn dashboard_highlights_dead_engines_and_failed_requests_like_doctor() {
     let engines = [free_address(), free_address()];
     let gateway = gateway(&[&engines[0], &engines[1]]);
     let page = gateway.http();
     let browser = Browser::open(&page);
     browser.narrow();
+
     browser.shows("#trouble.bad", "0 of 2 engines up");
     for engine in &engines {
         browser.shows("#findings", engine);
@@ -269,6 +283,7 @@ fn dead_engines_and_failed_requests_come_first_with_doctors_findings() {
     let is_narrow = "const view = document.querySelector('#overview');
         return view.scrollWidth <= view.clientWidth";
     assert_eq!(browser.run(is_narrow), true);
+
     wait_for("the same findings", || {
         let served: Value = gateway.get("/v1/findings").1.parse().ok()?;
         let printed = parsed(&run(&["doctor", "--json", "--http", &page]));
@@ -280,6 +295,7 @@ fn dead_engines_and_failed_requests_come_first_with_doctors_findings() {
         let both = [subjects(&served["findings"])?, subjects(&printed)?];
         (both[0].len() == 2 && both[0] == both[1]).then_some(())
     });
+
     assert_eq!(send(&gateway, "lost", CHAT), 503);
     assert_eq!(send(&gateway, "broken", "{"), 400);
     browser.shows("#panels .errors", "1 in ");
@@ -290,20 +306,23 @@ fn dead_engines_and_failed_requests_come_first_with_doctors_findings() {
 }
 
 #[test]
-fn a_browser_logs_in_where_clients_are_listed() {
+fn dashboard_requires_login_when_clients_are_listed() {
     let clients = tempfile::NamedTempFile::new().expect("a file");
     fs::write(clients.path(), "ask token reader r3ader\n").expect("written");
     let access = format!("access.clients={}", clients.path().display());
     let standalone = start(Role::Standalone, &["--set", &access]);
     assert_eq!(standalone.get("/v1/stats").0, 401);
+
     let browser = Browser::open(&standalone.http());
     browser.write("#login input", "wrong");
     browser.click("#login button");
     browser.shows("#login", "not known");
+
     // No header can carry this token.
     let quoted = "const { elements: [token] } = document.querySelector('#login form');
         token.value = '“r”'; return token.checkValidity()";
     assert_eq!(browser.run(quoted), false);
+
     browser.run("document.querySelector('#login form').reset()");
     browser.write("#login input", "r3ader");
     browser.click("#login button");
@@ -311,14 +330,16 @@ fn a_browser_logs_in_where_clients_are_listed() {
 }
 
 #[test]
-fn the_page_says_that_it_is_cut_off_and_recovers() {
+fn dashboard_reports_a_lost_backend_and_recovers() {
     let standalone = start(Role::Standalone, &[]);
     let browser = Browser::open(&standalone.http());
     browser.shows("#status", "No engine");
+
     // A proxy without a backend.
     browser.run("window.real = fetch; fetch = async () => new Response('', { status: 404 })");
     browser.click("a[href='#sharing']");
     browser.shows("#status", "answers 404");
+
     // A process that hangs.
     browser.run(
         "const timeout = AbortSignal.timeout.bind(AbortSignal);
@@ -328,13 +349,14 @@ fn the_page_says_that_it_is_cut_off_and_recovers() {
     browser.click("nav a[href='#overview']");
     browser.shows("#status", "does not answer");
     browser.shows("#trouble.bad", "does not answer");
+
     browser.run("fetch = real");
     browser.click("a[href='#endpoints']");
     browser.shows("#status", "No engine");
 }
 
 #[test]
-fn alike_findings_are_joined_and_errors_come_first() {
+fn dashboard_groups_similar_findings_and_lists_errors_first() {
     let standalone = start(Role::Standalone, &[]);
     let browser = Browser::open(&standalone.http());
     browser.run(

@@ -45,7 +45,7 @@ fn every_prediction_equals_vllm(command: &[&str], equal: u32, left_out: u32) {
 
 /// A recording that claims another hit than the engine had.
 #[test]
-fn a_wrong_figure_is_found_and_fails() {
+fn demo_fails_when_a_recorded_hit_differs_from_the_prediction() {
     let folder = tempfile::tempdir().expect("a folder");
     let traces = folder.path().join("traces");
     fs::create_dir(&traces).expect("a folder");
@@ -56,6 +56,7 @@ fn a_wrong_figure_is_found_and_fails() {
         let name = format!("traces/{tag}.{ending}");
         fs::copy(recordings().join(&name), folder.path().join(&name)).expect("a copy");
     }
+
     let name = format!("traces/{tag}.requests.jsonl");
     let truth = fs::read_to_string(recordings().join(&name)).expect("requests");
     let lie = truth.replacen(
@@ -65,11 +66,13 @@ fn a_wrong_figure_is_found_and_fails() {
     );
     assert_ne!(truth, lie);
     fs::write(folder.path().join(&name), lie).expect("a file");
+
     let output = run(&[
         "demo",
         "--recordings",
         folder.path().to_str().expect("UTF-8"),
     ]);
+
     let printed = text(&output.stdout);
     assert_eq!(output.status.code(), Some(2), "{printed}");
     assert_eq!(printed.matches("DIFFERENT").count(), 1, "{printed}");
@@ -80,7 +83,7 @@ fn json_at(url: &str) -> Option<Value> {
 }
 
 #[test]
-fn the_served_demo_routes_beside_round_robin_through_a_crash_and_a_drain() {
+fn served_demo_beats_round_robin_and_shows_a_crash_and_a_drain() {
     let port = free_port().to_string();
     let dashboard = format!("http://127.0.0.1:{port}");
     let elsewhere = tempfile::tempdir().expect("a folder");
@@ -164,7 +167,7 @@ fn the_replicated_demo_names_the_flag_for_a_port_that_is_in_use() {
 }
 
 #[test]
-fn the_replicated_demo_answers_the_readme_and_leaves_nothing_behind_when_killed() {
+fn replicated_demo_answers_the_readme_query_and_cleans_up_when_killed() {
     let port = free_port().to_string();
     let dashboard = format!("http://127.0.0.1:{port}");
     let temporary = tempfile::tempdir().expect("a folder");

@@ -58,7 +58,7 @@ fn tracking() -> String {
 }
 
 #[test]
-fn a_picker_starts_with_the_flags_of_other_pickers_and_drains() {
+fn picker_starts_with_other_pickers_flags_and_exits_cleanly() {
     let engines = Engines::new();
     let one = format!("{}=one", engines.addresses()[0]);
     let own = [
@@ -76,10 +76,12 @@ fn a_picker_starts_with_the_flags_of_other_pickers_and_drains() {
         "--tracing=false",
         "--metrics-endpoint-auth=false",
     ];
+
     let mut picker = start_as_typed(&[&own[..], &FREE].concat());
     let bound: Result<SocketAddr, _> = picker.announced("ext_proc").parse();
     assert!(bound.expect("an address").ip().is_unspecified());
     picker.ready();
+
     let (status, metrics) = picker.get("/metrics");
     assert_eq!(status, 200);
     assert_eq!(
@@ -91,11 +93,12 @@ fn a_picker_starts_with_the_flags_of_other_pickers_and_drains() {
         Some(0.0)
     );
     assert!(metrics.contains("kvatlas_epp_decision_seconds_bucket{le=\"+Inf\"} 0"));
+
     assert_eq!(picker.terminate(), Some(0));
 }
 
 #[test]
-fn manifests_are_followed_and_broken_ones_are_said() {
+fn picker_follows_manifest_changes_and_reports_broken_manifests() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = |name: &str| folder.path().join(name);
     let engines = Engines::new();
@@ -130,7 +133,7 @@ fn manifests_are_followed_and_broken_ones_are_said() {
 }
 
 #[test]
-fn a_standalone_takes_manifests_as_they_are() {
+fn standalone_takes_its_pool_and_model_from_manifests() {
     let folder = tempfile::tempdir().expect("a folder");
     let endpoints = folder.path().join("endpoints.yaml");
     let engines = Engines::new();
@@ -153,8 +156,10 @@ fn a_standalone_takes_manifests_as_they_are() {
         .into_iter()
         .filter(|flag| !["--drain-timeout", "5s"].contains(flag))
         .collect();
+
     let mut standalone = start_as_typed(&[&own[..], &free].concat());
     standalone.ready();
+
     let (_, metrics) = standalone.get("/metrics");
     assert_eq!(
         Metrics::parse(&metrics).value("kvatlas_epp_endpoints"),
@@ -164,6 +169,7 @@ fn a_standalone_takes_manifests_as_they_are() {
         Metrics::parse(&metrics).value("kvatlas_epp_scorers"),
         Some(1.0)
     );
+
     // The policy's model is known before any engine has spoken, by both names.
     for model in ["Qwen3-32B", "Qwen/Qwen3-32B"] {
         let server = standalone.grpc();
@@ -171,11 +177,12 @@ fn a_standalone_takes_manifests_as_they_are() {
         let answer = parsed(&run(&[&asked[..], &["--tokens", "1,2,3"]].concat()));
         assert_eq!(answer["model"], Value::from("Qwen3-32B"), "{answer}");
     }
+
     assert_eq!(standalone.terminate(), Some(0));
 }
 
 #[test]
-fn a_tokenizer_by_flag_keeps_the_policys_settings_and_contradictions_end_the_start() {
+fn model_flag_keeps_policy_settings_and_a_conflict_fails_startup() {
     let pool = tracking();
     let folder = tempfile::tempdir().expect("a folder");
     let endpoints = folder.path().join("endpoints.yaml");
@@ -198,9 +205,11 @@ fn a_tokenizer_by_flag_keeps_the_policys_settings_and_contradictions_end_the_sta
         "--health",
         "127.0.0.1:0",
     ];
+
     let model = format!("Qwen/Qwen3-32B={}", folder.path().display());
     let standalone = start_as_typed(&[&own[..], &["--model", &model]].concat());
     standalone.ready();
+
     // The policy's other name for it is known too.
     let server = standalone.grpc();
     let asked = [
@@ -226,7 +235,7 @@ fn a_tokenizer_by_flag_keeps_the_policys_settings_and_contradictions_end_the_sta
 }
 
 #[test]
-fn a_pool_without_endpoints_is_warned_of_whenever_it_turns_empty() {
+fn picker_warns_whenever_its_pool_becomes_empty() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = |name: &str| folder.path().join(name);
     let engines = Engines::new();
@@ -236,6 +245,7 @@ fn a_pool_without_endpoints_is_warned_of_whenever_it_turns_empty() {
     let manifests = folder.path().to_str().expect("UTF-8");
     let mut picker = prepare(Role::Picker, &["--manifests", manifests]);
     block_on(async { picker.spawn() });
+
     let warned = |times: usize| {
         wait_for("a warning that names the fix", || {
             let said = picker.log().text().expect("a log");
@@ -246,18 +256,20 @@ fn a_pool_without_endpoints_is_warned_of_whenever_it_turns_empty() {
             (lines.count() == times).then_some(())
         });
     };
+
     warned(1);
     fs::write(path("endpoints.yaml"), engines.manifest(2)).expect("written");
     wait_for("two endpoints", || {
         let said = picker.log().text().expect("a log");
         said.contains("endpoints=2").then_some(())
     });
+
     fs::write(path("endpoints.yaml"), &none).expect("written");
     warned(2);
 }
 
 #[test]
-fn routing_by_load_alone_is_warned_of() {
+fn picker_warns_when_it_routes_by_load_alone() {
     let engines = Engines::new();
     let [engine, _] = engines.addresses();
     let args = ["--endpoint", &engine, "--set", "epp.strategy=load"];
@@ -286,6 +298,7 @@ fn an_engine_outside_the_pool_keeps_its_blocks_while_it_is_connected() {
     let manifests = folder.path().to_str().expect("UTF-8");
     let args = ["--manifests", manifests, "--set", "epp.departure_grace=1s"];
     let standalone = start(Role::StandaloneWithPicker, &args);
+
     let publish = |address: &str| {
         let mut engine = Engine::stepwise(&standalone, "exp-dp", &format!("kv@{address}@m"));
         engine.publish(1);
@@ -302,6 +315,7 @@ fn an_engine_outside_the_pool_keeps_its_blocks_while_it_is_connected() {
         list.map(|endpoint| endpoint["address"].as_str().expect("text").to_owned())
             .collect()
     };
+
     let _engine = publish(&connected);
     let other = publish(&gone);
     wait_for("both", || (listed().len() == 2).then_some(()));
@@ -310,13 +324,14 @@ fn an_engine_outside_the_pool_keeps_its_blocks_while_it_is_connected() {
         let (_, report) = standalone.get("/v1/ingest");
         report.contains("\"connections\":0").then_some(())
     });
+
     fs::write(path("endpoints.yaml"), engines.manifest(0)).expect("written");
     wait_for("the removal", || (!listed().contains(&gone)).then_some(()));
     assert_eq!(listed(), [connected]);
 }
 
 #[test]
-fn flags_that_would_send_requests_elsewhere_are_explained() {
+fn unsupported_picker_flags_fail_with_an_explanation() {
     let output = run(&["epp", "--endpoint-selector=app=qwen"]);
     assert_eq!(output.status.code(), Some(2));
     let said = text(&output.stderr);
@@ -329,7 +344,7 @@ fn flags_that_would_send_requests_elsewhere_are_explained() {
 }
 
 #[test]
-fn all_mistakes_of_a_picker_are_said_at_once() {
+fn picker_reports_all_config_errors_at_once() {
     let output = run(&[
         "epp",
         "--scorer",
@@ -341,6 +356,7 @@ fn all_mistakes_of_a_picker_are_said_at_once() {
         "--set",
         "epp.serve.buffered_bytes=1KiB",
     ]);
+
     assert_eq!(output.status.code(), Some(2));
     let said = text(&output.stderr);
     for key in [
@@ -355,7 +371,7 @@ fn all_mistakes_of_a_picker_are_said_at_once() {
 }
 
 #[test]
-fn a_named_pool_is_looked_for_in_kubernetes() {
+fn pool_name_flag_requires_kubernetes_access() {
     let output = kvatlas(&["epp", "--pool-name", "qwen"])
         .env("HOME", "/nonexistent")
         .env_remove("KUBECONFIG")

@@ -25,7 +25,7 @@ pub(crate) fn engine() -> String {
 }
 
 #[test]
-fn a_gateway_has_everything_inside_or_asks_a_scorer() {
+fn gateway_serves_and_reports_decisions_with_embedded_or_remote_scorer() {
     let engine = engine();
     let own = ["--endpoint", &engine, "--set", "gateway.drain_delay=1h"];
     let whole = start(Role::Gateway, &own);
@@ -33,6 +33,7 @@ fn a_gateway_has_everything_inside_or_asks_a_scorer() {
     let with_scorer = [&own[..], &["--scorer", &scorer]].concat();
     let thin = || start(Role::GatewayWithoutIndex, &with_scorer);
     let mut gateways = [thin(), thin(), whole];
+
     for (gateway, id) in gateways.iter().zip(["first", "second", "third"]) {
         gateway.ready();
         let url = gateway.listen();
@@ -48,6 +49,7 @@ fn a_gateway_has_everything_inside_or_asks_a_scorer() {
         let (_, metrics) = gateway.get("/metrics");
         assert!(metrics.contains("kvatlas_gateway_answers_total{status=\"2xx\"} 2"));
     }
+
     // The scorer explains the requests of every gateway.
     let operators = gateways[2].http();
     let why = |id: &str| run(&["why", id, "--http", &operators]);
@@ -58,6 +60,7 @@ fn a_gateway_has_everything_inside_or_asks_a_scorer() {
     let latest = parsed(&run(&["why", "--json", "--http", &operators]));
     assert_eq!(latest["decisions"].as_array().map(Vec::len), Some(3));
     assert_eq!(why("nobody").status.code(), Some(1));
+
     // Also the last request of a gateway that ends, and one with a long id.
     let id = "x".repeat(4096);
     let url = format!("{}/chat/completions", gateways[0].listen());
@@ -68,6 +71,7 @@ fn a_gateway_has_everything_inside_or_asks_a_scorer() {
     );
     assert_eq!(gateways[0].interrupt(), Some(0));
     assert_eq!(why(&id).status.code(), Some(0));
+
     for gateway in &mut gateways[1..] {
         // Only SIGTERM is followed by the delay.
         assert_eq!(gateway.interrupt(), Some(0));
@@ -75,7 +79,7 @@ fn a_gateway_has_everything_inside_or_asks_a_scorer() {
 }
 
 #[test]
-fn the_log_names_the_flag_for_the_tokenizer_of_an_engine_that_comes_later() {
+fn log_suggests_the_model_flag_for_an_added_engine_without_a_tokenizer() {
     let away = free_address();
     let gateway = start(Role::Gateway, &["--endpoint", &away]);
     gateway.ready();
@@ -88,7 +92,7 @@ fn the_log_names_the_flag_for_the_tokenizer_of_an_engine_that_comes_later() {
 /// A pod of wide expert parallelism has ranks 8 to 15, say, and counts those from 0 that it is
 /// asked for.
 #[test]
-fn a_request_goes_to_the_rank_that_holds_it_as_its_pod_counts_them() {
+fn gateway_routes_to_the_pod_local_rank_that_holds_the_prefix() {
     let address = engine();
     let gateway = start(Role::Gateway, &["--endpoint", &address]);
     gateway.ready();

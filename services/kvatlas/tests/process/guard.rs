@@ -146,7 +146,7 @@ fn no_spelling_of_a_path_reaches_a_fastapi_servers_administration() {
 }
 
 #[test]
-fn a_gateway_that_looks_closed_says_that_it_is_not_and_one_flag_closes_it() {
+fn doctor_warns_of_an_open_admin_port_and_private_flag_closes_it() {
     let engine = engine();
     let is_warned = |gateway: &Running| {
         let local = gateway
@@ -166,6 +166,7 @@ fn a_gateway_that_looks_closed_says_that_it_is_not_and_one_flag_closes_it() {
         let host = ["--header", "host: other.example"];
         curl(&format!("{url}{path}"), &[&host, more].concat()).0
     };
+
     let open = gateway(&engine, &["--http", ":0"]);
     let (warned, url) = is_warned(&open);
     assert!(warned);
@@ -193,11 +194,12 @@ fn a_gateway_that_looks_closed_says_that_it_is_not_and_one_flag_closes_it() {
 }
 
 #[test]
-fn the_log_and_the_metrics_have_a_keys_name() {
+fn api_key_name_appears_in_log_and_metrics() {
     let keys = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(keys.path(), "sk-1 name=ann # left in May\nsk-2\n").expect("written");
     let file = keys.path().to_str().expect("UTF-8");
     let gateway = gateway(&engine(), &["--http", "127.0.0.1:0", "--keys", file]);
+
     for (key, path) in [
         ("sk-2", "completions"),
         ("sk-1", "completions"),
@@ -206,6 +208,7 @@ fn the_log_and_the_metrics_have_a_keys_name() {
         let url = format!("{}/{path}", gateway.listen());
         curl(&url, &["--request", "POST", "--oauth2-bearer", key]);
     }
+
     assert_eq!(gateway.logged("/v1/set_lora")["key"], "ann");
     let counts = [
         ("requests", 2),

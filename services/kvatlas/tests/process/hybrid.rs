@@ -33,7 +33,7 @@ fn reusable(standalone: &Running) -> u64 {
 /// The engine's own `cached_tokens` for the prompt, and after how many of its
 /// messages it was asked.
 #[test]
-fn the_full_attention_group_decides_as_the_engine_reported() {
+fn hybrid_model_reuse_matches_the_recorded_engine() {
     let standalone = start(Role::Standalone, &[]);
     let mut engine = Engine::stepwise(&standalone, "exp-hybrid", "kv@10.1.1.1:8000@Qwen3-32B");
     for (messages, cached) in [(1, 288), (1, 288), (9, 0)] {

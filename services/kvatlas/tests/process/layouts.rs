@@ -26,32 +26,32 @@ const MODEL: &str = "recorded";
 const ALL_FEATURES: &str = "ranks+draft+adapters+salts+pictures+cold";
 
 #[test]
-fn windows_in_blocks_of_other_sizes() {
+fn predictions_match_vllm_for_sliding_windows_with_other_block_sizes() {
     play("vllm/layouts/small-windows", Placement::ByEvents);
 }
 
 #[test]
-fn chunked_attention() {
+fn predictions_match_vllm_for_chunked_attention() {
     play("vllm/layouts/small-chunked", Placement::ByEvents);
 }
 
 #[test]
-fn mamba_states() {
+fn predictions_match_vllm_for_mamba_states() {
     play("vllm/layouts/small-mamba", Placement::ByEvents);
 }
 
 #[test]
-fn windows_without_full_attention() {
+fn predictions_match_vllm_for_sliding_windows_without_full_attention() {
     play("vllm/layouts/small-windows-only", Placement::ByLinking);
 }
 
 #[test]
-fn tails_of_a_match_unit() {
+fn predictions_match_vllm_for_partial_blocks_of_a_match_unit() {
     play("vllm/layouts/small-match-unit", Placement::ByLinking);
 }
 
 #[test]
-fn pictures_in_vllms_cpu_tier() {
+fn predictions_match_vllm_for_images_in_the_cpu_tier() {
     play(
         &format!("vllm/pairs/full+cpu+{ALL_FEATURES}"),
         Placement::ByEvents,
@@ -59,13 +59,13 @@ fn pictures_in_vllms_cpu_tier() {
 }
 
 #[test]
-fn pictures_in_sglangs_host_tier_with_write_through() {
+fn predictions_match_sglang_for_images_in_a_write_through_host_tier() {
     let recording = format!("sglang/pairs/pages-of-16+write-through+{ALL_FEATURES}");
     play(&recording, Placement::ByEvents);
 }
 
 #[test]
-fn pictures_in_sglangs_host_tier_with_write_back() {
+fn predictions_match_sglang_for_images_in_a_write_back_host_tier() {
     let recording = format!("sglang/pairs/pages-of-16+write-back+{ALL_FEATURES}");
     play(&recording, Placement::ByEvents);
 }

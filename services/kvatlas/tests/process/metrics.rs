@@ -29,7 +29,7 @@ fn series(role: &Running) -> Vec<String> {
 }
 
 #[test]
-fn an_engine_that_is_not_up_is_a_member_and_no_ready_pod() {
+fn dead_engine_counts_as_an_endpoint_but_not_as_a_ready_pod() {
     let engine = engine();
     let dead = free_address();
     let picker = start(Role::Picker, &["--endpoint", &engine, "--endpoint", &dead]);
@@ -42,7 +42,7 @@ fn an_engine_that_is_not_up_is_a_member_and_no_ready_pod() {
 }
 
 #[test]
-fn metrics_are_named_as_released_and_need_no_request() {
+fn metric_names_match_golden_file_before_any_request() {
     let engine = engine();
     let picker = start(Role::Picker, &["--endpoint", &engine]);
     let gateway = start(Role::Gateway, &["--endpoint", &engine]);

@@ -81,7 +81,7 @@ fn example_path(path: &str, operation: &Value) -> String {
 }
 
 #[test]
-fn every_operation_answers_and_fails_as_described() {
+fn http_api_conforms_to_the_openapi_spec() {
     let address = engine();
     let process = start(Role::StandaloneWithPicker, &["--endpoint", &address]);
     let publisher = Engine::play(
@@ -90,8 +90,10 @@ fn every_operation_answers_and_fails_as_described() {
         &format!("kv@{address}@qwen"),
     );
     settled(&process, &publisher);
+
     let (_, spec) = send(&process, "get", "/openapi.json", None);
     assert_eq!(spec["info"]["version"], env!("CARGO_PKG_VERSION"));
+
     let (_, pick) = send(&process, "post", "/v1/pick", Some(r#"{"text": "a"}"#));
     let done = json!({"reports": [{"ticket": pick["ticket"], "event": "done"}]});
     send(&process, "post", "/v1/pick/report", Some(&done.to_string()));
@@ -99,6 +101,7 @@ fn every_operation_answers_and_fails_as_described() {
         let (_, listed) = send(&process, "get", "/v1/decisions", None);
         listed["decisions"][0]["result"].is_object().then_some(())
     });
+
     let mut operations = Vec::new();
     for (path, methods) in spec["paths"].as_object().expect("paths") {
         let methods = methods.as_object().expect("methods");
@@ -106,6 +109,7 @@ fn every_operation_answers_and_fails_as_described() {
     }
     // The others need the endpoint.
     operations.sort_by_key(|(method, ..)| *method == "delete");
+
     let (error, mut found) = (&spec["components"]["schemas"]["Error"], Vec::new());
     for (method, path, operation) in operations {
         let at = format!("{method} {path}");
@@ -119,6 +123,7 @@ fn every_operation_answers_and_fails_as_described() {
             &request["example"],
             &at,
         ));
+
         let (status, answer) = send(&process, method, &path, example.as_deref());
         match operation["responses"].get(status.to_string()) {
             Some(it) => {
@@ -128,12 +133,14 @@ fn every_operation_answers_and_fails_as_described() {
             None if operation["tags"][0] == "store node" => assert_eq!(status, 404),
             None => found.push(format!("{at} answers {status}: {answer}")),
         }
+
         let wrong_body = example.map(|_| (method.as_str(), Some("{")));
         for (method, body) in [("patch", None)].into_iter().chain(wrong_body) {
             let (status, answer) = send(&process, method, &path, body);
             assert!((400..500).contains(&status), "{at}: {status}");
             found.extend(mistakes(&spec, error, &answer, &at));
         }
+
         // The error for an unknown field lists the known ones.
         let schema = &request["schema"];
         let schema = schema["$ref"]
@@ -149,6 +156,7 @@ fn every_operation_answers_and_fails_as_described() {
         }
     }
     assert!(found.is_empty(), "mend src/openapi.yaml: {found:#?}");
+
     let mut served = BTreeSet::new();
     for folder in [
         "src",

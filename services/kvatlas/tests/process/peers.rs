@@ -98,7 +98,7 @@ fn peer_token_opens_nothing_but_the_sample() {
 }
 
 #[test]
-fn global_scorer_names_each_mistake_about_a_peer_and_recovers_without_a_restart() {
+fn global_scorer_names_each_peer_misconfiguration_and_recovers_without_a_restart() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = |name: &str| folder.path().join(name);
     let (far, certificates) = far_index(folder.path());
@@ -127,6 +127,7 @@ fn global_scorer_names_each_mistake_about_a_peer_and_recovers_without_a_restart(
             "file of scorer.peers[].ca",
         ),
     ];
+
     let list_peers = |peers: Vec<&Value>| {
         let settings = json!({"cluster": "near", "scorer": {"peers": peers}});
         fs::write(file("near.yaml"), settings.to_string()).expect("written");

@@ -83,7 +83,7 @@ async fn over_grpc(url: String, address: &str) {
 }
 
 #[test]
-fn every_picker_picks_over_http_and_grpc() {
+fn pick_works_over_http_and_grpc_in_every_picker_role() {
     let address = engine();
     let pool = ["--endpoint", "candidates"];
     let whole = start(Role::Gateway, &pool);
@@ -91,10 +91,12 @@ fn every_picker_picks_over_http_and_grpc() {
     let own_port = ["--set", "epp.pick_grpc=127.0.0.1:0"];
     let args = [pool, ["--scorer", &scorer], own_port].concat();
     let others = [Role::GatewayWithoutIndex, Role::Picker].map(|role| start(role, &args));
+
     for (number, role) in others.iter().chain([&whole]).enumerate() {
         let (url, id) = (role.http(), format!("request-{number}"));
         role.ready();
         over_grpc(role.grpc(), &address);
+
         let request = json!({"request_id": id, "tokens": [1, 2, 3], "ttl_ms": 1});
         let (_, pick) = post(&format!("{url}/v1/pick"), "", &request);
         assert_eq!(pick["endpoints"][0]["address"], address, "{pick}");
@@ -102,6 +104,7 @@ fn every_picker_picks_over_http_and_grpc() {
             (&pick["model"], &pick["prompt_tokens"]),
             (&json!("q"), &json!(3))
         );
+
         let confined = json!({"text": "a", "regions": ["eu"]});
         assert_eq!(post(&format!("{url}/v1/pick"), "", &confined).0, 409);
         for (path, body) in [
@@ -111,6 +114,7 @@ fn every_picker_picks_over_http_and_grpc() {
             let confined = ["--header", "x-kvatlas-regions: eu", "--data-binary", body];
             assert_eq!(curl(&format!("{url}/v1/{path}"), &confined).0, 409);
         }
+
         wait_for("the ticket's expiry", || {
             let pool = parsed(&run(&["pool", "--http", &url, "--json"]));
             assert_eq!(pool["endpoints"][0]["listed_by"], "caller");
@@ -124,7 +128,7 @@ fn every_picker_picks_over_http_and_grpc() {
 }
 
 #[test]
-fn only_callers_that_may_write_bring_engines() {
+fn pick_adds_candidate_engines_only_for_callers_with_write_access() {
     let clients = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&clients, "ask token reader r\nwrite token trainer w\n").expect("written");
     let clients = format!("access.clients={}", clients.path().display());
@@ -171,7 +175,7 @@ fn only_callers_that_may_write_bring_engines() {
 }
 
 #[test]
-fn a_process_without_a_picker_says_how_to_get_one() {
+fn pick_without_a_picker_names_the_flag_to_enable_it() {
     let (status, answer) = start(Role::Standalone, &[]).post("/v1/pick", "{}");
     assert!(
         status == 409 && answer.contains("--endpoint candidates"),
@@ -180,7 +184,7 @@ fn a_process_without_a_picker_says_how_to_get_one() {
 }
 
 #[test]
-fn a_command_administers_engines_and_names_the_one_that_is_away() {
+fn pool_admin_commands_report_the_outcome_per_engine() {
     let (up, away) = (engine(), free_address());
     let args = [
         "--endpoint",
@@ -198,6 +202,7 @@ fn a_command_administers_engines_and_names_the_one_that_is_away() {
             text(&output.stdout) + &text(&output.stderr),
         )
     };
+
     let (code, said) = pool(&["load-adapter", "sql", "/adapters/sql"]);
     let outcome = |address: &str| {
         let mut rows = said
@@ -209,6 +214,7 @@ fn a_command_administers_engines_and_names_the_one_that_is_away() {
         (code, outcome(&up), outcome(&away)),
         (Some(1), "ok", "failed")
     );
+
     assert_eq!(pool(&["pause", "--engine", &up]).0, Some(0));
     for (args, text) in [
         (&["reset", "--engine", "x"][..], "no engine"),
@@ -221,7 +227,7 @@ fn a_command_administers_engines_and_names_the_one_that_is_away() {
 
 /// By the events of a real vLLM that has computed the tokens 100 to 199 in blocks of 32.
 #[test]
-fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
+fn grpc_pick_names_a_fetch_source_until_its_p2p_port_refuses() {
     let (holder, idle) = (engine(), engine());
     let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
     not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -242,6 +248,7 @@ fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
         Role::StandaloneWithPicker,
         &[&pool[..], &settings, &patient].concat(),
     );
+
     let recorded = std::fs::read_to_string(recordings().join("experiments/tiers.jsonl")).unwrap();
     let step: Value = recorded.lines().next().unwrap().parse().unwrap();
     let mut events = tempfile::NamedTempFile::new().expect("a file");
@@ -264,6 +271,7 @@ fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
             .all(|at| pool["endpoints"][at]["state"] == "up")
             .then_some(())
     });
+
     let findings = || text(&run(&["doctor", "--http", &process.http()]).stdout);
     let found = findings();
     assert!(found.contains("1 endpoint in the index, "), "{found}");
@@ -271,6 +279,7 @@ fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
         !found.contains("tokenizer") && !found.contains("p2p"),
         "{found}"
     );
+
     assert!(
         run(&["pool", "drain", &holder, "--http", &process.http()])
             .status
@@ -288,6 +297,7 @@ fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
             Ok(picker.pick(request).await?.into_inner())
         })
     };
+
     let pick = pick_up_to(140);
     let (first, source) = (&pick.endpoints[0], pick.source.as_ref().expect("a source"));
     assert_eq!((&first.address, first.reusable_tokens), (&idle, 32));
@@ -297,6 +307,7 @@ fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
         ("127.0.0.1", p2p_port.into())
     );
     assert!(!source.kv_request_id.is_empty());
+
     process.logged("p2p port refuses connections");
     let pick = pick_up_to(200);
     assert_eq!(pick.source, None);
@@ -305,6 +316,7 @@ fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
         found.contains("p2p port refuses") && !found.contains("tokenizer"),
         "{found}"
     );
+
     run(&[
         "score",
         "--server",
@@ -319,7 +331,7 @@ fn a_pick_over_grpc_names_the_source_until_its_port_has_refused() {
 }
 
 #[test]
-fn engines_with_one_p2p_port_are_a_finding_and_the_log_says_how_to_end_a_drain() {
+fn shared_p2p_port_raises_a_finding_and_a_drained_pool_logs_advice() {
     let (first, second) = (engine(), engine());
     let pool = ["--endpoint", &first, "--endpoint", &second, "--fetch"];
     let process = start(Role::StandaloneWithPicker, &pool);

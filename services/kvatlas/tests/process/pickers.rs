@@ -21,7 +21,7 @@ fn picker(args: &[&str]) -> Running {
 }
 
 #[test]
-fn pickers_share_readings_and_read_by_themselves_without_the_scorer() {
+fn pickers_share_load_scrapes_and_scrape_alone_without_the_scorer() {
     let engine = engine();
     let whole = start(Role::StandaloneWithPicker, &["--endpoint", &engine]);
     let scorer = whole.grpc().replace("http://", "");
@@ -29,10 +29,12 @@ fn pickers_share_readings_and_read_by_themselves_without_the_scorer() {
     let mut pickers = vec![thin(), thin(), whole];
     let own = |picker: &Running| metric(picker, "kvatlas_epp_scrapes_total");
     let shared = |picker: &Running| metric(picker, "kvatlas_epp_scrapes_shared_total");
+
     wait_for("two pickers that take more loads than they read", || {
         let followers = pickers.iter().filter(|it| shared(it) > own(it));
         (followers.count() >= 2).then_some(())
     });
+
     pickers.pop();
     for picker in &pickers {
         let before = own(picker);
@@ -58,6 +60,7 @@ fn one_picker_has_a_port_and_metrics_for_each_pool() {
             endpoints.join(", ")
         )
     };
+
     let folder = tempfile::tempdir().expect("a folder");
     let pools = pool("a", &[engine()]) + &pool("b", &[engine(), engine()]);
     std::fs::write(folder.path().join("pools.yaml"), pools).expect("written");
@@ -65,6 +68,7 @@ fn one_picker_has_a_port_and_metrics_for_each_pool() {
     let further = format!("epp.pools.b={address}");
     let manifests = folder.path().to_str().expect("UTF-8");
     let args = ["--manifests", manifests, "--set", &further];
+
     let refused = text(&run(&[&["epp"], &args[..]].concat()).stderr);
     assert!(
         refused.contains("epp.pools") && refused.contains("epp.pool.name"),
@@ -114,7 +118,7 @@ fn post(url: &str, body: &Value) -> Value {
 }
 
 #[test]
-fn a_ticket_counts_at_every_picker_and_ends_at_any() {
+fn pick_ticket_counts_at_every_picker_and_can_be_ended_at_any() {
     const OTHERS: &str = "kvatlas_epp_other_pickers_requests";
     let (mut scorer, [mut owner, other]) = scorer_and_pickers(Role::Picker, &[engine()]);
 

@@ -42,20 +42,24 @@ fn endpoints_are_added_drained_and_removed_while_a_picker_serves() {
         (output.status.code(), said)
     };
     assert_eq!(listed(&url), [format!("{first} false operator")]);
+
     let (code, said) = change("add", &format!("http://{second}=two"));
     assert!(
         code == Some(0) && said.contains("two") && !said.contains("drain"),
         "{said}"
     );
     assert!(said.contains("list it in epp.endpoints"), "{said}");
+
     let (code, said) = change("drain", &first);
     assert!(
         code == Some(0) && said.contains("drained") && said.contains("requests"),
         "{said}"
     );
     assert_eq!(picker.metric("kvatlas_epp_endpoints"), Some(1.0));
+
     assert_eq!(change("remove", "two").0, Some(0));
     assert_eq!(listed(&url), [format!("{first} true operator")]);
+
     let (code, said) = change("remove", "three");
     assert!(
         code == Some(2) && said.contains(&format!("there are: {first}")),
@@ -65,7 +69,7 @@ fn endpoints_are_added_drained_and_removed_while_a_picker_serves() {
 }
 
 #[test]
-fn engines_announce_themselves_and_nobody_else() {
+fn engine_joins_the_pool_only_by_announcing_its_own_address() {
     let engines = Engines::new();
     let [address, _] = engines.addresses();
     let standalone = start(Role::StandaloneWithPicker, &["--endpoint", "announced"]);
@@ -75,6 +79,7 @@ fn engines_announce_themselves_and_nobody_else() {
         engine.publish(1);
         engine
     };
+
     let _other = connect("kv@127.0.0.9:1@m");
     let engine = connect(&format!("kv@{address}@m"));
     let expected = [format!("{address} false engine")];
@@ -83,6 +88,7 @@ fn engines_announce_themselves_and_nobody_else() {
     });
     let (_, findings) = standalone.get("/v1/ingest");
     assert!(findings.contains("epp.announced_networks"), "{findings}");
+
     drop(engine);
     wait_for("its end", || {
         listed(&standalone.http()).is_empty().then_some(())

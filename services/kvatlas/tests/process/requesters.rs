@@ -100,7 +100,7 @@ fn why_and_report_name_key_tenant_and_conversation_but_no_secret() {
 }
 
 #[test]
-fn page_report_and_metrics_count_the_same_tokens() {
+fn dashboard_report_and_metrics_count_the_same_tokens() {
     let (gateway, _keys) = gateway_after_requests();
     let report = &read(&gateway, "/v1/savings")["fleet"];
     let page = &read(&gateway, "/v1/overview")["total"];
@@ -122,7 +122,7 @@ fn page_report_and_metrics_count_the_same_tokens() {
 }
 
 #[test]
-fn the_page_leads_from_a_cause_to_the_requests_of_one_key() {
+fn dashboard_links_a_miss_cause_to_the_requests_of_one_api_key() {
     let (gateway, _keys) = gateway_after_requests();
     let browser = Browser::open(&gateway.http());
 

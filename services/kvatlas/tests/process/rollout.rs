@@ -9,7 +9,7 @@ use crate::programs::{prepare, run, start};
 use crate::publisher::{Engine, recordings, settled};
 
 #[test]
-fn a_successor_begins_with_the_index_of_its_predecessor() {
+fn copy_from_starts_with_the_predecessors_index() {
     let folders = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
     let start_from = |folder: usize, from: &str| {
         let data = folders[folder].path().to_str().expect("UTF-8");
@@ -18,16 +18,18 @@ fn a_successor_begins_with_the_index_of_its_predecessor() {
             &["--data", data, "--set", &format!("store.copy_from={from}")],
         )
     };
+
     let first = start_from(0, &free_address());
     let mut engine = Engine::stepwise(&first, "exp-dp", "kv@10.0.0.1:8000@m");
     engine.publish(1);
     let known = settled(&first, &engine);
+
     let second = start_from(1, &first.http());
     assert_eq!(settled(&second, &engine)["blocks"], known["blocks"]);
 }
 
 #[test]
-fn a_predecessor_that_refuses_is_a_warning() {
+fn copy_from_warns_when_the_predecessor_denies_access() {
     let folders = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
     let clients = folders[0].path().join("clients");
     fs::write(&clients, "ask token anna t0ken-0123456789abcdef\n").expect("written");
@@ -54,7 +56,7 @@ fn a_gateway_without_engines_is_ready_and_counts_no_pods() {
 }
 
 #[test]
-fn a_policy_that_comes_after_the_start_gives_its_tokenizer() {
+fn policy_added_after_startup_provides_its_tokenizer() {
     let folder = tempfile::tempdir().expect("a folder");
     let (model, commit) = (
         folder.path().join("models--Qwen--Qwen3-32B"),
@@ -70,12 +72,14 @@ fn a_policy_that_comes_after_the_start_gives_its_tokenizer() {
     {
         fs::copy(file.path(), snapshot.join(file.file_name())).expect("copied");
     }
+
     let both = fs::read_to_string(recordings().join("../manifests/tracking.yaml"));
     let both = both.expect("readable");
     let mut documents = both.split("\n---\n");
     let pool = documents.find(|text| text.contains("\nkind: InferencePool"));
     let file = folder.path().join("pool.yaml");
     fs::write(&file, pool.expect("a pool")).expect("written");
+
     let path = folder.path().to_str().expect("UTF-8");
     let mut server = prepare(Role::StandaloneWithPicker, &["--manifests", path]);
     server.variable("HF_HUB_CACHE", path);
@@ -83,6 +87,7 @@ fn a_policy_that_comes_after_the_start_gives_its_tokenizer() {
     let mut engine = Engine::stepwise(&standalone, "exp-dp", "kv@10.0.0.1:8000@Qwen3-32B");
     engine.publish(1);
     settled(&standalone, &engine);
+
     let score = [
         "score",
         "--model",
@@ -97,6 +102,7 @@ fn a_policy_that_comes_after_the_start_gives_its_tokenizer() {
             .success()
     };
     assert!(!is_scored());
+
     fs::write(&file, both).expect("written");
     wait_for("a score", || is_scored().then_some(()));
 }

@@ -78,7 +78,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn a_question_continues_its_callers_trace_and_events_have_spans() {
+fn score_continues_the_callers_trace_and_ingestion_has_spans() {
     let runtime = Runtime::new().expect("threads");
     let collector = Collector::default();
     let endpoint = format!("telemetry.otlp.endpoint={}", collector.start(&runtime));

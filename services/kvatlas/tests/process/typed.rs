@@ -8,7 +8,7 @@ use loadtest_testbed::blocking::wait_for;
 use crate::programs::{kvatlas, parsed, run, start, text};
 
 #[test]
-fn the_check_reads_the_files_of_the_role() {
+fn config_check_validates_the_files_that_the_role_reads() {
     let folder = tempfile::tempdir().unwrap();
     let mut args = vec!["config".to_owned(), "check".to_owned()];
     let files = [
@@ -25,6 +25,7 @@ fn the_check_reads_the_files_of_the_role() {
     }
     let args: Vec<_> = args.iter().map(String::as_str).collect();
     let said = |more: &[&str]| text(&run(&[&args, more].concat()).stderr);
+
     let of_gateway = said(&["--role", "gateway"]);
     for (key, _) in files {
         assert!(of_gateway.contains(&format!("{key}: saw")), "{of_gateway}");
@@ -34,7 +35,7 @@ fn the_check_reads_the_files_of_the_role() {
 }
 
 #[test]
-fn variables_that_are_not_read_are_named() {
+fn config_check_notes_ignored_environment_variables() {
     let mut check = kvatlas(&["config", "check", "--json"]);
     check.env_clear().envs([
         ("KVATLAS_GATEWAY__KEYS", "keys"),
@@ -51,7 +52,7 @@ fn variables_that_are_not_read_are_named() {
 }
 
 #[test]
-fn an_empty_variable_is_named() {
+fn config_check_notes_an_empty_environment_variable() {
     let mut check = kvatlas(&["config", "check"]);
     check.env_clear().env("KVATLAS__GATEWAY__KEYS", "");
     let said = text(&check.output().unwrap().stdout);
@@ -59,7 +60,7 @@ fn an_empty_variable_is_named() {
 }
 
 #[test]
-fn an_endpoint_stays_while_a_line_or_a_flag_names_it() {
+fn endpoint_stays_while_the_list_file_or_a_flag_names_it() {
     let folder = tempfile::tempdir().unwrap();
     let sockets = [(); 3].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     let [flagged, twice, new] = (sockets.each_ref()).map(|it| it.local_addr().unwrap().to_string());
@@ -72,15 +73,17 @@ fn an_endpoint_stays_while_a_line_or_a_flag_names_it() {
         &flagged,
     ];
     let standalone = start(Role::StandaloneWithPicker, &pool);
+
     fs::write(&list, format!("{twice}\n{new}\n")).unwrap();
     let pool = wait_for("the new endpoint", || {
         Some(standalone.get("/v1/pool").1).filter(|pool| pool.contains(&new))
     });
+
     assert!(pool.contains(&flagged) && pool.contains(&twice), "{pool}");
 }
 
 #[test]
-fn a_process_that_refuses_is_not_replaced_by_the_one_on_this_machine() {
+fn command_does_not_fall_back_to_localhost_when_access_is_denied() {
     let folder = tempfile::tempdir().unwrap();
     let clients = folder.path().join("clients");
     fs::write(&clients, "ask token anna t0ken-0123456789abcdef\n").unwrap();
@@ -93,7 +96,7 @@ fn a_process_that_refuses_is_not_replaced_by_the_one_on_this_machine() {
 }
 
 #[test]
-fn a_plain_list_of_endpoints_is_followed_and_one_address_serves_all_commands() {
+fn endpoint_list_file_is_followed_and_one_address_serves_all_commands() {
     let folder = tempfile::tempdir().unwrap();
     let sockets = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     let [first, second] = sockets
@@ -107,6 +110,7 @@ fn a_plain_list_of_endpoints_is_followed_and_one_address_serves_all_commands() {
     .unwrap();
     let manifests = ["--manifests", list.to_str().unwrap()];
     let standalone = start(Role::StandaloneWithPicker, &manifests);
+
     let ask = |args: &[&str]| run(&[args, &["--json", "--http", &standalone.http()]].concat());
     let only = |address: std::net::SocketAddr| {
         let pool = parsed(&ask(&["pool"]));
@@ -114,6 +118,7 @@ fn a_plain_list_of_endpoints_is_followed_and_one_address_serves_all_commands() {
         (listed.len() == 1 && listed[0]["address"] == address.to_string()).then_some(())
     };
     assert_eq!(only(first), Some(()));
+
     fs::write(&list, "no address").unwrap();
     wait_for("a finding", || {
         standalone
@@ -123,8 +128,10 @@ fn a_plain_list_of_endpoints_is_followed_and_one_address_serves_all_commands() {
             .then_some(())
     });
     assert_eq!(only(first), Some(()));
+
     fs::write(&list, format!("{}\n", second.port())).unwrap();
     wait_for("the other endpoint", || only(second));
+
     assert!(
         ask(&["pool", "drain", &format!("http://{second}/v1/")])
             .status
@@ -134,7 +141,7 @@ fn a_plain_list_of_endpoints_is_followed_and_one_address_serves_all_commands() {
 }
 
 #[test]
-fn shells_complete_our_own_flags() {
+fn shell_completion_omits_compatibility_flags() {
     let script = text(&run(&["completion", "bash"]).stdout);
     assert!(script.contains("--manifests") && !script.contains("--zap-encoder"));
 }

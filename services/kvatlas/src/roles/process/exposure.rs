@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gateway_warns_until_the_advice_is_followed() {
+    fn gateway_warns_of_each_exposure_until_it_is_closed() {
         let mut config = Config::default();
         assert!(warnings(&config, Role::Gateway).is_empty());
 

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_process_that_looks_closed_names_its_open_ports() {
+    fn open_ports_finding_appears_only_for_a_partly_secured_process() {
         for (role, settings, expected) in [
             (Role::Gateway, "", ""),
             (Role::Gateway, "gateway.keys=k", "HTTP gRPC events"),
@@ -181,6 +181,7 @@ mod tests {
             let seen = finding(&config(settings), role)
                 .map(|finding| finding.seen)
                 .unwrap_or_default();
+
             let mut named = vec!["HTTP", "gRPC", "events"];
             named.retain(|name| seen.contains(name));
             assert_eq!(named.join(" "), expected, "{settings}");
@@ -214,6 +215,7 @@ mod tests {
             (Role::Standalone, "access.private=false", ""),
         ] {
             let text = warning(&config(settings), role).unwrap_or_default();
+
             let mut named = vec!["HTTP", "gRPC", "events", "--private", "--bind"];
             named.retain(|name| text.contains(name));
             assert_eq!(named.join(" "), expected, "{role:?} {settings}");
@@ -221,14 +223,14 @@ mod tests {
     }
 
     #[test]
-    fn in_kubernetes_a_list_of_clients_is_enough() {
+    fn client_list_silences_the_open_port_warning_in_kubernetes() {
         let warns = |settings| warning(&config(settings), Role::Ingestor).is_some();
         assert!(warns("epp.pool.name=p"));
         assert!(!warns("epp.pool.name=p access.clients=c"));
     }
 
     #[test]
-    fn a_private_process_takes_events_from_others_only_where_it_is_told_to() {
+    fn private_process_binds_events_to_loopback_unless_configured() {
         let bound = |settings| config(settings).ingest.bind.remove(0).address;
         assert_eq!(bound(""), "tcp://*:5557");
         assert_eq!(bound("access.private=true"), "tcp://127.0.0.1:5557");

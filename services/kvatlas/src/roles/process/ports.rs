@@ -191,8 +191,9 @@ mod tests {
     }
 
     #[test]
-    fn changes_need_more_than_queries() {
+    fn access_rights_rise_from_probes_to_queries_writes_and_administration() {
         let of = |method, path| needed_right(&method, path);
+
         assert_eq!(of(Method::GET, "/readyz"), None);
         assert_eq!(of(Method::GET, "/"), None);
         assert_eq!(of(Method::GET, "/metrics"), Some(Right::Ask));
@@ -200,6 +201,7 @@ mod tests {
         assert_eq!(of(Method::POST, score), Some(Right::Ask));
         let record = "/kvatlas.v1.Routes/Record";
         assert_eq!(of(Method::POST, record), Some(Right::Write));
+
         for (method, path) in [
             (Method::DELETE, "/v1/endpoints"),
             (Method::POST, "/v1/pool/add"),

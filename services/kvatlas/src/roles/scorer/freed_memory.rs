@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_allocator_has_the_option_under_this_number() {
+    fn mimalloc_purge_delay_option_has_the_expected_number() {
         assert_eq!(mi_option_get(PURGE_DELAY), DEFAULT_DELAY_MS);
     }
 }

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_private_folder_is_used_and_old_files_are_deleted() {
+    fn prompts_folder_must_be_private_and_old_files_are_deleted() {
         let temp = tempfile::tempdir().unwrap();
         let (folder, link) = (temp.path().join("folder"), temp.path().join("link"));
         let user = rustix::process::geteuid().as_raw();

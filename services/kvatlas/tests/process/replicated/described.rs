@@ -46,7 +46,7 @@ fn ready_standalone(engine: &str) -> Running {
 }
 
 #[test]
-fn every_process_renders_for_each_engine_as_a_standalone_does_from_its_first_answer() {
+fn scorers_and_gateways_render_per_engine_like_a_standalone() {
     let root = recordings().join("model");
     let engines = [
         engine("vllm", "0.32.0", &root),
@@ -83,7 +83,7 @@ fn every_process_renders_for_each_engine_as_a_standalone_does_from_its_first_ans
 }
 
 #[test]
-fn scorers_without_pickers_ask_the_engines_of_the_ingestors_pool_with_their_key() {
+fn scorers_tokenize_through_the_ingestors_engines_with_the_api_key() {
     let key = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(key.path(), KEY).expect("written");
     let key = format!("epp.scrape.key_file={}", key.path().display());

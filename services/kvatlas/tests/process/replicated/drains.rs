@@ -21,7 +21,7 @@ fn standalone(more: &[&str]) -> Running {
 }
 
 #[test]
-fn one_command_drains_at_all_gateways_and_outlives_every_process() {
+fn drain_applies_at_all_gateways_and_survives_restarting_every_process() {
     let mut cluster = Cluster::three();
     let _ingestors = [cluster.ingestor(&[]), cluster.ingestor(&[])];
     let mut scorers = [cluster.scorer(&[]), cluster.scorer(&[])];
@@ -84,7 +84,7 @@ fn one_command_drains_at_all_gateways_and_outlives_every_process() {
 }
 
 #[test]
-fn a_scorer_an_ingestor_and_a_store_node_drain_too() {
+fn drain_command_works_through_scorer_ingestor_and_store_node() {
     let scorer_address = free_address();
     let scorers = format!("epp.scorers=[{scorer_address}]");
     let cluster = Cluster::start(3, &["--set", &scorers]);
@@ -123,7 +123,7 @@ fn a_scorer_an_ingestor_and_a_store_node_drain_too() {
 }
 
 #[test]
-fn a_drain_that_is_not_shared_holds_at_its_picker_and_waits_only_for_that() {
+fn unshared_drain_applies_and_waits_only_at_its_own_picker() {
     let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
     let endpoints = ["--endpoint", &drained.address, &other.address];
     let newest = standalone(&[]);
@@ -181,7 +181,7 @@ fn a_running_picker_writes_its_drains_to_a_store_that_has_lost_them() {
 }
 
 #[test]
-fn a_frozen_picker_is_awaited_and_a_dead_one_is_only_named() {
+fn drain_waits_for_a_frozen_picker_but_only_reports_a_dead_one() {
     let scorer = standalone(&[]);
     let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
     let endpoints = ["--endpoint", &drained.address, &other.address];
@@ -313,7 +313,7 @@ fn a_drain_ends_when_its_pod_has_left_all_pickers_and_no_new_pod_inherits_it() {
 }
 
 #[test]
-fn a_pod_that_has_left_is_awaited_for_its_requests_and_is_not_added_back() {
+fn drain_of_a_departed_pod_awaits_its_requests_and_add_does_not_restore_it() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("pool.yaml");
     let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
@@ -345,7 +345,7 @@ fn a_pod_that_has_left_is_awaited_for_its_requests_and_is_not_added_back() {
 }
 
 #[test]
-fn adding_at_a_picker_that_hears_no_scorer_says_so() {
+fn pool_add_without_a_scorer_says_that_it_applies_only_locally() {
     let engine = HoldingEngine::start();
     let no_scorer = free_address();
     let asked = gateway(&no_scorer, &["--endpoint", &engine.address]);
@@ -356,7 +356,7 @@ fn adding_at_a_picker_that_hears_no_scorer_says_so() {
 }
 
 #[test]
-fn the_right_to_write_drains_neither_at_a_scorer_nor_at_the_store() {
+fn shared_drain_needs_the_administer_right_at_scorer_and_store() {
     let folder = tempfile::tempdir().expect("a folder");
     let certificates = Certificates::make(folder.path()).expect("certificates");
     let path = |name: &str| folder.path().join(name).display().to_string();

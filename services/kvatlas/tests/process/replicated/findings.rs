@@ -11,7 +11,7 @@ use crate::programs::{run, start, start_as_typed, text};
 use crate::publisher::settled;
 
 #[test]
-fn nodes_that_are_away_are_named_with_the_reason_until_they_are_back() {
+fn unreachable_store_nodes_are_reported_until_they_return() {
     let mut cluster = Cluster::three();
     let scorer = cluster.scorer(&[]);
     scorer.ready();
@@ -69,7 +69,7 @@ fn nodes_that_are_away_are_named_with_the_reason_until_they_are_back() {
 }
 
 #[test]
-fn an_index_service_names_the_engines_and_scorers_that_it_lacks() {
+fn index_service_reports_missing_engines_and_scorers() {
     let [heard, mute] = [(); 2].map(|()| gateway::engine());
     let [dead, absent_scorer] = [(); 2].map(|()| free_address());
 
@@ -111,7 +111,7 @@ fn an_index_service_names_the_engines_and_scorers_that_it_lacks() {
 }
 
 #[test]
-fn an_ingestor_names_a_pool_that_it_cannot_read_until_it_can() {
+fn ingestor_reports_an_unreadable_pool_file_until_it_is_readable() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("engines.txt");
     let cluster = Cluster::start(1, &[]);
@@ -127,7 +127,7 @@ fn an_ingestor_names_a_pool_that_it_cannot_read_until_it_can() {
 }
 
 #[test]
-fn configured_store_nodes_that_are_no_members_are_named() {
+fn configured_store_nodes_outside_the_membership_are_reported() {
     let absent = free_address();
     let mut cluster = Cluster::start(1, &[]);
     let scorer = cluster.scorer(&["--store", &absent]);
@@ -172,7 +172,7 @@ fn the_log_names_the_address_that_is_bound() {
 }
 
 #[test]
-fn a_full_store_is_named_until_it_has_room() {
+fn full_store_is_reported_until_it_has_room() {
     let cluster = Cluster::start(1, &["--set", "store.blocks=1"]);
     let (ingestor, scorer) = (cluster.ingestor(&[]), cluster.scorer(&[]));
     ingestor.ready();

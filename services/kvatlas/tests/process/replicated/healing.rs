@@ -31,7 +31,7 @@ fn restart_empty(cluster: &mut Cluster, at: usize) {
 }
 
 #[test]
-fn an_emptied_node_returns_by_itself_and_a_removed_one_by_command_only() {
+fn wiped_store_node_rejoins_automatically_but_a_removed_one_only_by_command() {
     let mut cluster = Cluster::three();
     let first = cluster.nodes[0].address.clone();
     let third = format!("3={}", cluster.nodes[2].address);
@@ -70,7 +70,7 @@ fn an_emptied_node_returns_by_itself_and_a_removed_one_by_command_only() {
 }
 
 #[test]
-fn a_new_node_joins_when_the_file_of_the_running_leader_names_it() {
+fn store_node_joins_when_the_leaders_reloaded_config_lists_it() {
     let mut cluster = Cluster::start(1, &[]);
     let mut added = cluster.prepare_node(2);
     let peers = json!({"1": cluster.nodes[0].address, "2": added.address(Port::Listen)});
@@ -92,7 +92,7 @@ fn a_new_node_joins_when_the_file_of_the_running_leader_names_it() {
 }
 
 #[test]
-fn nodes_that_are_emptied_one_after_another_make_a_new_store() {
+fn store_is_recreated_after_all_nodes_are_wiped_in_turn() {
     let mut cluster = Cluster::three();
     // Without a leader, node 1 is not admitted, and finds the data of node 2.
     cluster.nodes[2].process.kill();
@@ -112,7 +112,7 @@ fn nodes_that_are_emptied_one_after_another_make_a_new_store() {
 }
 
 #[test]
-fn a_removal_that_leaves_no_majority_is_refused() {
+fn store_node_removal_that_leaves_no_majority_is_refused() {
     let mut cluster = Cluster::three();
     cluster.nodes[2].process.kill();
     cluster.leader(Some(2));
@@ -126,7 +126,7 @@ fn a_removal_that_leaves_no_majority_is_refused() {
 }
 
 #[test]
-fn clients_outlive_the_only_node_that_they_were_given() {
+fn store_clients_fail_over_from_their_only_configured_node() {
     let mut cluster = Cluster::three();
     await_voters(&cluster, 3);
     let others = cluster.nodes.split_off(1);
@@ -194,7 +194,7 @@ fn a_deleted_snapshot_is_written_again_and_recover_names_a_missing_one() {
 }
 
 #[test]
-fn verify_and_recover_only_read() {
+fn store_recover_leaves_its_source_unchanged_and_verify_detects_damage() {
     let mut cluster = Cluster::start(1, &[]);
     let [node, backup, empty] = [1, 8, 9].map(|id| cluster.data(id));
     for folder in [&backup, &empty] {

@@ -10,11 +10,12 @@ use crate::programs::{run, start, text};
 use crate::publisher::{Engine, recordings, settled};
 
 #[test]
-fn a_store_is_made_grown_and_shrunk_by_commands() {
+fn store_membership_is_initialized_grown_and_shrunk_by_commands() {
     let mut cluster = Cluster::start(0, &[]);
     for id in 1..=3 {
         cluster.add(cluster.prepare_node(id));
     }
+
     let at = |cluster: &Cluster, id: usize| cluster.nodes[id - 1].address.clone();
     let first = at(&cluster, 1);
     let done = |cluster: &Cluster, at: &str, action: &[&str]| {
@@ -32,6 +33,7 @@ fn a_store_is_made_grown_and_shrunk_by_commands() {
         assert_eq!(output.status.code(), Some(2), "{action:?}: {said}");
         assert!(said.contains(why), "{action:?}: {said}");
     };
+
     // Nothing has begun: alive, not ready, and it says what to do.
     let url = cluster.nodes[0].process.http();
     let (status, said) = get(&format!("{url}/readyz"));
@@ -84,7 +86,7 @@ fn a_store_is_made_grown_and_shrunk_by_commands() {
 }
 
 #[test]
-fn one_survivor_goes_on_by_command() {
+fn store_recover_restores_service_from_one_surviving_node() {
     let mut cluster = Cluster::three();
     let ingestor = cluster.ingestor(&[]);
     let scorer = cluster.scorer(&[]);
@@ -133,7 +135,7 @@ fn one_survivor_goes_on_by_command() {
 
 /// A standalone becomes a node and a node's backup a standalone, while engines publish.
 #[test]
-fn a_backup_is_taken_while_serving_and_moves_between_stores() {
+fn online_backup_restores_between_standalone_and_replicated_stores() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = |name: &str| {
         let path = folder.path().join(name);
@@ -154,6 +156,7 @@ fn a_backup_is_taken_while_serving_and_moves_between_stores() {
         assert!(taken.expect("curl is installed").success());
         path(name)
     };
+
     let alone = start(Role::Standalone, &[]);
     let mut publisher = Engine::connect(
         &[alone.events()],
@@ -190,13 +193,14 @@ fn a_backup_is_taken_while_serving_and_moves_between_stores() {
         assert_eq!(before[field], after[field], "{field}");
     }
     assert_eq!(after["trust"], "suspect", "no engine has confirmed it");
+
     drop((cluster, again));
     publisher.publish(10);
     settled(&alone, &publisher);
 }
 
 #[test]
-fn a_command_says_that_no_node_answers() {
+fn store_status_names_the_at_flag_when_no_node_responds() {
     let output = run(&["store", "status", "--at", "127.0.0.1:1"]);
     let said = text(&output.stderr);
     assert_eq!(output.status.code(), Some(2));

@@ -24,7 +24,7 @@ fn says(said: &str, parts: &[&str]) {
 }
 
 #[test]
-fn each_role_says_what_it_lacks_and_how_to_mend_it() {
+fn config_check_names_the_missing_store_settings_of_each_role() {
     for role in ["ingestor", "scorer"] {
         says(
             &check(role, &[]),
@@ -52,6 +52,7 @@ fn each_role_says_what_it_lacks_and_how_to_mend_it() {
             ""
         );
     }
+
     says(
         &check("store", &[]),
         &["2 mistakes", "store.node_id", "store.advertise"],
@@ -60,7 +61,7 @@ fn each_role_says_what_it_lacks_and_how_to_mend_it() {
 }
 
 #[test]
-fn all_mistakes_of_a_node_are_said_at_once() {
+fn store_node_reports_all_config_errors_at_once() {
     let said = check(
         "store",
         &[
@@ -72,6 +73,7 @@ fn all_mistakes_of_a_node_are_said_at_once() {
             "store.raft.heartbeat_interval=1s",
         ],
     );
+
     says(
         &said,
         &[
@@ -88,13 +90,14 @@ fn all_mistakes_of_a_node_are_said_at_once() {
 }
 
 #[test]
-fn a_scorers_stores_each_need_a_name_and_a_place() {
+fn scorer_stores_each_need_a_unique_cluster_and_a_backend_address() {
     let said = check(
         "scorer",
         &[
             "scorer.stores=[{backend: raft, addresses: [a:1]}, {cluster: b}, {cluster: b, backend: redis}]",
         ],
     );
+
     says(
         &said,
         &[
@@ -105,12 +108,13 @@ fn a_scorers_stores_each_need_a_name_and_a_place() {
             "scorer.stores.2.redis.urls",
         ],
     );
+
     let right = "scorer.stores=[{cluster: a, backend: raft, addresses: [a:1]}, {cluster: b, backend: redis, redis: {urls: [\"redis://r:1\"]}}]";
     assert_eq!(check("scorer", &[right]), "");
 }
 
 #[test]
-fn a_role_that_cannot_start_ends_at_once() {
+fn misconfigured_role_exits_at_once_and_names_the_setting() {
     let output = run(&["ingestor"]);
     assert_eq!(output.status.code(), Some(2));
     says(&text(&output.stderr), &["store.backend"]);

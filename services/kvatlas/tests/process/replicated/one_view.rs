@@ -253,7 +253,7 @@ fn every_scorer_has_the_hit_rate_of_the_engines_counters_and_counts_them_once() 
 }
 
 #[test]
-fn a_vanished_process_is_a_finding_until_it_is_replaced_and_one_that_has_left_is_none() {
+fn killed_process_is_reported_until_replaced_but_a_graceful_exit_is_not() {
     let engine = LoadedEngine::start();
     let mut deployment = Deployment::start(&engine, &[]);
     let node = deployment.store.nodes[0].process.http();
@@ -304,7 +304,7 @@ fn a_vanished_process_is_a_finding_until_it_is_replaced_and_one_that_has_left_is
 }
 
 #[test]
-fn a_scorer_that_is_not_ready_asks_another_or_says_that_it_has_only_its_own_part() {
+fn unready_scorer_relays_the_overview_or_marks_it_as_partial() {
     // Nobody listens at the store's address, so neither scorer becomes ready.
     let store = free_address();
     let [mut first, mut second] = [(); 2].map(|()| prepare(Role::Scorer, &["--store", &store]));
@@ -324,7 +324,7 @@ fn a_scorer_that_is_not_ready_asks_another_or_says_that_it_has_only_its_own_part
 }
 
 #[test]
-fn the_requests_that_wait_at_all_gateways_are_a_figure_and_a_verdict() {
+fn queued_requests_of_all_gateways_show_in_dashboard_and_doctor() {
     let engine = LoadedEngine::start();
     engine.waiting.store(9, Ordering::Relaxed);
     let flow_control = ["--set", "epp.flow_control={enabled: true, timeout: 5m}"];

@@ -40,7 +40,7 @@ impl Redis {
 }
 
 #[test]
-fn roles_wait_for_redis_and_outlive_it() {
+fn roles_wait_for_redis_and_survive_its_restart() {
     let mut redis = Redis::absent();
     // Nobody is there yet: alive, and not ready.
     let (one, two) = (redis.ingestor(), redis.ingestor());
@@ -74,9 +74,10 @@ fn roles_wait_for_redis_and_outlive_it() {
 }
 
 #[test]
-fn groups_of_models_with_other_prefixes_have_other_stores() {
+fn redis_key_prefixes_isolate_stores() {
     let mut redis = Redis::absent();
     block_on(redis.server.start());
+
     let groups = [("a", "10.1.0.1:8000", 10), ("b", "10.2.0.1:8000", 20)];
     let groups = groups.map(|(prefix, address, messages)| {
         redis.prefix = prefix;
@@ -86,6 +87,7 @@ fn groups_of_models_with_other_prefixes_have_other_stores() {
         publisher.publish(messages);
         (address, ingestor, scorer, publisher)
     });
+
     for (address, _, scorer, publisher) in &groups {
         assert_eq!(settled(scorer, publisher)["address"], *address);
     }

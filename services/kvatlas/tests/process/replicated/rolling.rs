@@ -107,7 +107,7 @@ async fn one(
 }
 
 #[test]
-fn a_rolling_restart_fails_nobody() {
+fn rolling_restart_fails_no_query_and_loses_no_event() {
     let replay = free_port();
     let (port, address) = (replay.to_string(), format!("tcp://127.0.0.1:{replay}"));
     let mut cluster = Cluster::three();
@@ -116,12 +116,14 @@ fn a_rolling_restart_fails_nobody() {
     let mut scorers = [0, 1].map(|_| cluster.scorer(&brief));
     let [one, two] = &ingestors;
     let mut publisher = engine(&[one, two], "127.0.0.1:8000", &["--replay", &address]);
+
     publisher.publish(20);
     for scorer in &scorers {
         settled(scorer, &publisher);
         scorer.ready();
     }
     let client = Client::start(&scorers.each_ref());
+
     for at in 0..cluster.nodes.len() {
         cluster.nodes[at].process.restart();
         publisher.publish(5);
@@ -137,6 +139,7 @@ fn a_rolling_restart_fails_nobody() {
         publisher.publish(5);
         scorer.ready();
     }
+
     publisher.publish(recorded() - publisher.published);
     for scorer in &scorers {
         let endpoint = settled(scorer, &publisher);
@@ -144,6 +147,7 @@ fn a_rolling_restart_fails_nobody() {
         assert_eq!(endpoint["lost"], 0);
         assert_eq!(reusable(scorer), last_prompt().1);
     }
+
     let (asked, wrong) = client.stop();
     assert!(
         wrong.is_empty(),

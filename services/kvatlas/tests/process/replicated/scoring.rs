@@ -9,7 +9,7 @@ use crate::publisher::settled;
 const ENGINE: &str = "10.1.2.3:8000";
 
 #[test]
-fn a_killed_leader_costs_nothing_and_a_cold_scorer_knows_all() {
+fn leader_failover_loses_no_event_and_a_new_scorer_loads_the_whole_index() {
     let mut cluster = Cluster::three();
     let ingestor = cluster.ingestor(&[]);
     let scorer = cluster.scorer(&[]);
@@ -42,13 +42,14 @@ fn a_killed_leader_costs_nothing_and_a_cold_scorer_knows_all() {
 }
 
 #[test]
-fn all_nodes_killed_at_once_come_back_with_everything() {
+fn index_survives_killing_all_store_nodes_at_once() {
     let mut cluster = Cluster::three();
     let ingestor = cluster.ingestor(&[]);
     let mut scorer = cluster.scorer(&[]);
     let mut publisher = engine(&[&ingestor], ENGINE, &[]);
     publisher.publish(30);
     let before = settled(&scorer, &publisher);
+
     for node in &mut cluster.nodes {
         node.process.kill();
     }
@@ -58,17 +59,19 @@ fn all_nodes_killed_at_once_come_back_with_everything() {
     }
     scorer.start_again();
     scorer.ready();
+
     let after = settled(&scorer, &publisher);
     for field in ["incarnation", "next_sequence", "blocks", "trust"] {
         assert_eq!(before[field], after[field], "{field}");
     }
+
     // The same ingestor goes on.
     publisher.publish(30);
     assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
 }
 
 #[test]
-fn the_scorer_logs_that_the_last_ingestor_hears_nothing() {
+fn scorer_warns_when_an_engine_loses_its_last_ingestor() {
     let cluster = Cluster::start(1, &[]);
     let mut ingestor = cluster.ingestor(&[]);
     let scorer = cluster.scorer(&[]);
@@ -118,7 +121,7 @@ fn two_ingestors_of_one_engine_count_once() {
 }
 
 #[test]
-fn operators_commands_reach_separate_roles() {
+fn doctor_and_forget_work_with_separate_ingestors_and_scorers() {
     let cluster = Cluster::three();
     let soon = ["--set", "ingest.forget_after=2s"];
     let (one, two) = (cluster.ingestor(&soon), cluster.ingestor(&soon));
@@ -130,9 +133,11 @@ fn operators_commands_reach_separate_roles() {
             list().as_array()?.is_empty().then_some(())
         });
     };
+
     let mut told = engine(&[&one, &two], ENGINE, &[]);
     told.publish(5);
     settled(&scorer, &told);
+
     let doctor = [
         "doctor",
         "--json",
@@ -147,6 +152,7 @@ fn operators_commands_reach_separate_roles() {
     ];
     let found = text(&run(&doctor).stdout);
     assert!(!found.contains("no report"), "{found}");
+
     let refused = |endpoint: &str, at: &str, code| {
         let output = run(&["forget", endpoint, "--http", at]);
         assert_eq!(output.status.code(), Some(code), "{}", text(&output.stdout));
@@ -156,6 +162,7 @@ fn operators_commands_reach_separate_roles() {
     assert!(unknown.contains("default/10.1.2.3:8000"), "{unknown}");
     let scorers = refused("default/10.1.2.3:8000", &scorer.http(), 2);
     assert!(scorers.contains("http://INGESTOR:7501"), "{scorers}");
+
     let forget = ["forget", "default/10.1.2.3:8000", "--http", &one.http()];
     let forgotten = run(&forget);
     assert!(forgotten.status.success(), "{}", text(&forgotten.stderr));
@@ -175,6 +182,7 @@ fn an_ingestor_without_its_store_is_alive_and_not_ready() {
     let mut cluster = Cluster::three();
     let ingestor = cluster.ingestor(&[]);
     ingestor.ready();
+
     for node in &mut cluster.nodes {
         node.process.kill();
     }
@@ -184,6 +192,7 @@ fn an_ingestor_without_its_store_is_alive_and_not_ready() {
     });
     assert!(said.contains("store"), "{said}");
     assert_eq!(ingestor.get("/healthz").0, 200);
+
     for node in &mut cluster.nodes {
         node.process.start_again();
     }

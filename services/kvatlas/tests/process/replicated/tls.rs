@@ -13,7 +13,7 @@ fn tls_flag(certificates: &Certificates, common_name: &str) -> String {
 }
 
 #[test]
-fn a_certificate_gives_the_right_that_is_listed() {
+fn client_certificate_grants_only_its_listed_right() {
     let folder = tempfile::tempdir().expect("a folder");
     let certificates = Certificates::make(folder.path()).expect("certificates");
     certificates.issue("reader").expect("a certificate");
@@ -38,7 +38,7 @@ fn a_certificate_gives_the_right_that_is_listed() {
 }
 
 #[test]
-fn only_who_has_a_certificate_of_the_authority_takes_part() {
+fn store_mutual_tls_admits_only_certificates_of_its_authority() {
     let folder = tempfile::tempdir().expect("a folder");
     let [own, stranger] = ["ours", "theirs"].map(|name| {
         let certificates = Certificates::make(&folder.path().join(name)).expect("certificates");
