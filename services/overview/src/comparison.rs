@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn figures_begin_with_the_first_second_and_expire() {
+    async fn router_comparison_figures_appear_at_once_and_expire() {
         let comparison = Comparison::new(String::new());
         comparison.add_incident('A', "engine-1 crashed".to_owned());
         for (cached_tokens, ttft_s) in [(0, 9), (90, 1), (60, 2)] {

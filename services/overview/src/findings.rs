@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pool_in_which_no_engine_answers_is_a_finding() {
+    fn pool_without_a_usable_decode_engine_raises_a_finding() {
         let seen = |engines: &[(&str, bool)]| {
             let endpoints = Vec::from_iter(engines.iter().map(|(role, drained)| {
                 json!({"name": role, "address": "10.0.0.1:8000", "url": "", "listed_by": "pool",
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn an_observer_is_told_to_score_prompts_while_most_blocks_wait() {
+    fn hint_suggests_scoring_prompts_while_most_blocks_await_linking() {
         let hint = |phase: LearningPhase, listed: u64| {
             let endpoint = EndpointInfo {
                 incarnation: 1,
@@ -315,6 +315,7 @@ mod tests {
                 ..Evidence::default()
             })
         };
+
         assert_eq!(found(json!([peer])), []);
         assert_eq!(found(json!([]))[0].seen, "no engine has sent KV events");
     }

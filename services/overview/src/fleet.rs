@@ -284,6 +284,7 @@ mod tests {
             address: address.to_owned(),
             ..EndpointInfo::default()
         };
+
         let pool =
             json!({"endpoints": [pooled("a", "draining"), pooled("b", "up")], "troubles": []});
         let stats = StatsResponse {

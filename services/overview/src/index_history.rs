@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn the_calls_of_all_scorers_add_up_through_a_restart() {
+    fn score_calls_of_all_scorers_add_up_across_a_restart() {
         let mut history = IndexHistory::default();
         let before = vec![
             scorer("a", LONG_AGO, answers(500, 1)),
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_a_late_start_nor_a_restart_of_an_engine_is_a_burst_of_messages() {
+    fn message_rate_has_no_spike_after_a_late_start_or_engine_restart() {
         let mut history = IndexHistory::default();
         for (incarnation, next_sequence) in [(1, 0), (1, 9_000), (1, 9_007), (2, 3), (2, 5)] {
             let publisher = EndpointInfo {
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_hour_is_kept() {
+    fn index_history_keeps_only_one_hour() {
         let mut history = IndexHistory::default();
         for _ in 0..900 {
             note(&mut history, Vec::new(), &[]);

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_compared_with_the_cache_of_one_rank_where_that_is_known() {
+    fn learning_progress_uses_the_per_rank_cache_size_if_known() {
         let engine = |address: &str, kv_tokens: u32| {
             json!({"name": "e", "address": address, "url": "", "listed_by": "pool", "drained": false,
                 "requests": 0, "ranks": [0, 1], "kv_tokens": kv_tokens})

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_paths_of_all_pickers_are_merged() {
+    fn adapter_paths_of_all_pickers_are_merged() {
         let lists = [r#"{"a":["/1"]}"#, "[]", r#"{"a":["/2"],"b":["/3"]}"#].map(Bytes::from);
         assert_eq!(encode(decode(&lists)), r#"{"a":["/1","/2"],"b":["/3"]}"#);
     }

@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_counts_once_whichever_pickers_read_it() {
+    fn engine_counters_count_once_across_pickers() {
         let steps: [&[_]; 6] = [
             &[(1, 9_000), (2, 8_990)],
             &[(2, 9_005), (1, 9_010)],
@@ -300,19 +300,19 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_that_has_restarted_counts_from_zero() {
+    fn restarted_engines_counters_count_from_zero() {
         let steps: [&[_]; 3] = [&[(1, 9_000)], &[(1, 7), (2, 9_000)], &[(1, 12)]];
         assert_eq!(gained(1, &steps), [0, 7, 5]);
     }
 
     #[test]
-    fn an_engine_that_has_restarted_together_with_its_reader_gets_a_new_baseline() {
+    fn engine_counters_get_a_new_baseline_when_engine_and_picker_restart() {
         let steps: [&[_]; 4] = [&[(1, 9_000)], &[(2, 7)], &[(2, 12)], &[(2, 20)]];
         assert_eq!(gained(READING_TTL_S / 2, &steps), [0, 0, 0, 8]);
     }
 
     #[test]
-    fn a_leap_of_the_counters_is_no_traffic() {
+    fn implausible_counter_jump_is_not_counted_as_traffic() {
         let steps: [&[_]; 3] = [&[(1, 5)], &[(1, u64::MAX - 3)], &[(1, u64::MAX)]];
         assert_eq!(gained(1, &steps), [0, 0, 3]);
     }

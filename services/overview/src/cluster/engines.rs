@@ -290,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_nothing_identifies_is_not_trusted() {
+    fn unidentified_process_is_not_trusted() {
         let process = KnownProcess {
             id: 1,
             host: "localhost".to_owned(),
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_read_as_it_is_written() {
+    fn engine_descriptions_round_trip_through_json() {
         let list = json!([
             {"kind": "sglang", "version": "1.0.1", "models": [{"id": "q", "root": "/q"}], "only_decodes": true,
                 "weights_label": "b", "has_hybrid_cache": true,

@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn trouble_that_one_picker_sees_is_shown_and_requests_are_not_added_up() {
+    fn merged_pool_shows_one_pickers_bad_state_and_does_not_sum_requests() {
         let endpoints = merged(vec![
             picker("a", "n/p", &[(1, "up"), (2, "draining"), (3, "up")]),
             picker("b", "n/p", &[(1, "stalled"), (2, "up"), (3, "up")]),
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_is_missed_only_at_ready_pickers_of_its_pool() {
+    fn unlisted_engine_is_a_disagreement_only_among_ready_pickers_of_its_pool() {
         let beside =
             |pool, other| disagreements(vec![picker("a", pool, &[(1, "up"), (2, "up")]), other]);
         let missed = ["not listed at b; up at a"];
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_disagreement_is_reported_once_it_has_lasted() {
+    async fn picker_disagreement_is_reported_only_if_it_persists() {
         let noted = Disagreements::default();
         let is_reported = |state| {
             let mut endpoints = merged(vec![

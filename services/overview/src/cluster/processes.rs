@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_has_gone_is_listed_for_a_while() {
+    fn departed_process_stays_listed_for_a_limited_time() {
         let recent = vec![gone("a", 1, false), gone("b", 9, false), gone("c", 9, true)];
         assert_eq!(states(recent), [Reconnecting, Vanished, Left]);
 
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_process_replaces_only_one_and_its_namesake_first() {
+    fn new_process_replaces_one_vanished_process_preferring_the_same_name() {
         let processes = vec![
             gone("a", 90, false),
             gone("b", 60, false),

@@ -267,7 +267,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_status_of_a_later_release_is_read_as_far_as_it_is_known() {
+    fn status_of_a_newer_release_decodes_its_known_parts() {
         let process = r#"{"identity": {"name": "a:1", "role": "gateway", "version": "9",
             "started_at_ms": 1, "zone": "x"}, "phase": "paused", "findings": []}"#;
         let sections = StatusSections::from([
@@ -284,7 +284,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_changed_sections_are_parsed_again() {
+    fn only_changed_status_sections_are_parsed_again() {
         let mut status = status("gateway", "a:1", 0);
         let sections = status.encode();
         let earlier = (sections.clone(), Status::decode(&sections, None).unwrap());

@@ -55,7 +55,7 @@ fn seen(coverage: &Coverage) -> String {
 }
 
 #[test]
-fn an_index_service_names_each_cause_even_if_no_engine_is_heard() {
+fn coverage_names_each_cause_of_missing_events_even_with_an_empty_index() {
     let socket = |kind: &str| json!({"condition": {"event_socket": kind}});
 
     for (engine, cause) in [
@@ -76,7 +76,7 @@ fn an_index_service_names_each_cause_even_if_no_engine_is_heard() {
 }
 
 #[test]
-fn a_gateway_needs_events_only_beside_engines_that_have_them() {
+fn gateway_reports_missing_events_only_if_other_engines_send_some() {
     let pool = picker(&json!({}));
 
     let alone = Coverage::of(&[], &without_events(), Some(&pool));
@@ -89,7 +89,7 @@ fn a_gateway_needs_events_only_beside_engines_that_have_them() {
 }
 
 #[test]
-fn endpoints_that_need_no_events_are_not_missed() {
+fn coverage_skips_endpoints_that_need_no_events() {
     let missing = |changes: &Value| {
         let pool = picker(changes);
         seen(&Coverage::of(
@@ -128,7 +128,7 @@ fn an_engine_that_may_be_idle_is_named_in_a_hint() {
 }
 
 #[test]
-fn events_that_went_to_another_store_are_missed() {
+fn coverage_reports_events_written_to_another_store() {
     let mut report = with_connections(1);
     report["publishers"][0]["is_stored"] = true.into();
     let reports = [ingestor(&json!({}), &report)];
@@ -139,7 +139,7 @@ fn events_that_went_to_another_store_are_missed() {
 }
 
 #[test]
-fn one_silent_connection_does_not_excuse_two_engines() {
+fn one_silent_connection_does_not_cover_two_missing_engines() {
     for host in ["10.0.0.2", "10.9.9.9"] {
         let reports = [
             ingestor(&json!({}), &json!({"silent_peers": [host]})),
@@ -150,7 +150,7 @@ fn one_silent_connection_does_not_excuse_two_engines() {
 }
 
 #[test]
-fn an_engine_that_loads_its_model_is_left_to_the_pickers_finding() {
+fn coverage_skips_an_engine_that_is_loading_its_model() {
     let loading = json!({"level": "warning", "seen": "loading", "advice": ""});
     let reports = [ingestor(
         &json!({"condition": {"outage": loading}}),
@@ -165,7 +165,7 @@ fn an_engine_that_loads_its_model_is_left_to_the_pickers_finding() {
 }
 
 #[test]
-fn an_entry_of_the_index_counts_for_its_own_engine_until_the_connection_is_lost() {
+fn index_entry_covers_only_its_own_engine_while_connected() {
     let is_missing = |cluster: &str, address: &str, report: Value| {
         let reports = [ingestor(&json!({}), &report)];
         !seen(&Coverage::of(&[indexed(cluster, address)], &reports, None)).is_empty()
@@ -179,7 +179,7 @@ fn an_entry_of_the_index_counts_for_its_own_engine_until_the_connection_is_lost(
 }
 
 #[test]
-fn the_ingestor_that_reaches_an_engine_knows_the_cause() {
+fn coverage_takes_the_cause_from_the_ingestor_that_reaches_the_engine() {
     let reports = [down(), json!({}), down()].map(|engine| ingestor(&engine, &json!({})));
     let coverage = Coverage::of(&[], &reports, None);
 
@@ -188,7 +188,7 @@ fn the_ingestor_that_reaches_an_engine_knows_the_cause() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_engine_gets_time_whenever_it_goes_missing() {
+async fn coverage_grace_period_restarts_whenever_an_engine_goes_missing() {
     let onsets = Onsets::default();
     let look = |index: &[EndpointInfo]| {
         let mut coverage = Coverage::of(index, &without_events(), None);

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn full_caches_are_named_with_admission_by_cache_and_without() {
+    fn backlog_findings_name_full_caches_with_and_without_cache_admission() {
         let mut backlog = Backlog::default();
         let thrashing = ThrashingModel {
             model: "m".to_owned(),

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_several_ingestors_found_is_listed_once() {
+    fn duplicate_ingestor_findings_are_listed_once() {
         let lost = || ReportedFinding {
             kind: "lost".to_owned(),
             subject: "a".to_owned(),
@@ -192,6 +192,7 @@ mod tests {
             ..IngestReport::default()
         });
         let reports = reports.map(Arc::new);
+
         assert_eq!(diagnose(&reports, None, false).len(), 1);
         assert_eq!(diagnose(&reports, None, true), []);
         assert_eq!(
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_publisher_is_gone_only_if_no_ingestor_hears_it() {
+    fn publisher_is_reported_disconnected_only_if_no_ingestor_has_a_connection() {
         let reports = [report(&[("a", 0), ("b", 0)]), report(&[("a", 1)])];
         let found = diagnose(&reports.map(Arc::new), None, false);
         let subjects: Vec<_> = found.iter().map(|found| &found.subject[..]).collect();

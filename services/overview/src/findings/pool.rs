@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_that_are_switched_on_get_the_advice_for_their_failure() {
+    fn failed_load_scrape_finding_keeps_its_cause_and_advice() {
         let endpoint = json!({
             "name": "a", "address": "127.0.0.1:1", "url": "", "listed_by": "pool", "drained": false,
             "requests": 0, "state": "up", "kind": "sglang", "models": ["q"],

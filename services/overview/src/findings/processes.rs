@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ingestor_is_missed_if_the_index_is_empty_or_one_has_gone() {
+    fn missing_ingestor_is_reported_if_the_index_is_empty_or_one_has_left() {
         let of_role = |role: &str| {
             let mut status = Status::of(ProcessStatus {
                 identity: Identity {
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_name_that_leads_to_no_scorer_is_a_finding_after_a_while() {
+    async fn unreachable_scorer_name_is_reported_after_a_grace_period() {
         let [up, down]: [SocketAddr; 2] =
             ["10.0.0.1:1", "10.0.0.2:1"].map(|text| text.parse().unwrap());
         let links = [
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_several_processes_find_is_listed_once() {
+    fn duplicate_process_findings_are_listed_once() {
         let processes = vec![
             process("a", Phase::Ready, &["heard 9 s ago"]),
             process("b", Phase::NotReady, &["heard 10 s ago", "full"]),

@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_gets_requests_and_needs_no_events() {
+    fn routed_peer_without_events_raises_no_finding() {
         let context = PublisherContext {
             peers: ["10.9.0.1:8080".to_owned()].into(),
             ..PublisherContext::default()
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn engines_that_are_idle_or_have_no_events_are_in_order() {
+    fn idle_or_non_publishing_engines_raise_no_finding() {
         let pool = |can_publish| PublisherContext {
             engines: [("10.0.0.2:8000".parse().unwrap(), can_publish)].into(),
             ..PublisherContext::default()
@@ -309,16 +309,18 @@ mod tests {
             ..PublisherContext::default()
         };
         let mixed = [endpoint(Trust::Exact), routed("10.0.0.2:8000")];
+
         for context in [pool(false), idle, connected] {
             assert_eq!(endpoints(&[], 1_010, 300, &context), []);
             assert_eq!(endpoints(&mixed, 1_010, 300, &context), []);
         }
+
         assert_eq!(endpoints(&mixed[1..], 1_010, 300, &pool(true)), []);
         assert_eq!(endpoints(&mixed, 1_010, 300, &pool(true)).len(), 1);
     }
 
     #[test]
-    fn a_full_index_is_no_fault_of_a_publisher() {
+    fn full_index_is_not_blamed_on_publishers() {
         let context = PublisherContext {
             is_index_full: true,
             ..PublisherContext::default()
@@ -329,11 +331,12 @@ mod tests {
     }
 
     #[test]
-    fn engines_that_send_no_events_are_named_where_others_do() {
+    fn engine_without_events_is_reported_when_others_send_them() {
         let heard = endpoint(Trust::Exact);
         let found = at(&[heard.clone(), routed("10.0.0.2:8000")], 1_010);
         assert_eq!(found.len(), 1, "{found:?}");
         assert_eq!(found[0].subject, "10.0.0.2:8000");
+
         let portless = EndpointInfo {
             address: "10.0.0.2".to_owned(),
             ..heard
@@ -346,6 +349,7 @@ mod tests {
             found[0].seen.contains("10.0.0.2:8000 and 10.0.0.2:8001"),
             "{found:?}"
         );
+
         assert!(
             at(&[routed("10.0.0.2:8000")], 0)[0]
                 .seen
@@ -354,22 +358,25 @@ mod tests {
     }
 
     #[test]
-    fn each_trouble_is_said() {
+    fn publisher_findings_name_lost_messages_parked_blocks_and_silence() {
         let lossy = EndpointInfo {
             lost: 7,
             parked: 3,
             ..endpoint(Trust::Suspect)
         };
+
         let found = at(&[lossy], 2_000).into_iter();
         let text: Vec<String> = found.map(|found| found.seen).collect();
         assert_eq!(text.len(), 3);
         assert!(text[0].contains("7 messages lost"));
+
         let suspect = [endpoint(Trust::Suspect)];
         let renewed = at(&suspect, 1_010);
         assert!(renewed[0].seen.contains("connection was renewed"));
         assert!(text[1].contains("3 blocks wait"));
         assert!(text[2].contains("silent for 1000 s"));
         assert!(renewed[0].advice.contains("--replay-port"));
+
         let name = BTreeSet::from(["c/10.0.0.1:8000#0"]);
         let context = PublisherContext {
             explained: name.clone(),
@@ -377,6 +384,7 @@ mod tests {
             ..PublisherContext::default()
         };
         assert_eq!(endpoints(&suspect, 2_000, 300, &context), []);
+
         assert!(at(&[], 0)[0].advice.contains("enable_kv_cache_events"));
     }
 }

@@ -317,7 +317,9 @@ mod tests {
             ],
             ..Default::default()
         };
+
         let found = index(&stats);
+
         assert_eq!(found.len(), 1);
         assert_eq!(found[0].subject, "replica of west");
         assert!(found[0].seen.contains("no majority"));
@@ -361,12 +363,13 @@ mod tests {
             let found = mixed_block_sizes(&model).into_iter();
             found.map(|found| found.seen).collect::<String>()
         };
+
         assert_eq!(seen(&[16]), "");
         assert_eq!(seen(&[16, 32]), "block sizes {16, 32} at vllm");
     }
 
     #[test]
-    fn a_tiers_chunks_are_no_second_block_size() {
+    fn offload_chunk_size_does_not_count_as_a_mixed_block_size() {
         let findings = |spaces: [(u32, bool); 2]| {
             let spaces = spaces.map(|(block_size, extras_hidden)| proto_api::v1::Space {
                 block_size,
@@ -379,13 +382,14 @@ mod tests {
             })
             .len()
         };
+
         assert_eq!(findings([(16, false), (256, true)]), 0);
         assert_eq!(findings([(16, false), (32, false)]), 1);
         assert_eq!(findings([(16, true), (32, true)]), 1);
     }
 
     #[test]
-    fn a_path_and_a_name_for_one_model_lead_to_an_alias() {
+    fn model_announced_by_path_or_short_name_gets_alias_advice() {
         let model = |name: &str, publishers| ModelInfo {
             name: name.to_owned(),
             publishers,
@@ -400,6 +404,7 @@ mod tests {
             let found = models(&stats).into_iter().map(|found| found.advice);
             found.collect::<String>()
         };
+
         let advice = found("/mnt/models/org/q", "org/q");
         assert!(advice.contains("add /mnt/models/org/q to the aliases of org/q"));
         assert!(found("q", "org/q").contains("aliases"));

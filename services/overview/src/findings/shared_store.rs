@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_is_shared_only_with_unknown_ingestors_and_unknown_engines() {
+    fn shared_store_is_suspected_only_with_unknown_ingestors_and_engines() {
         let is_shared = |processes: Processes, endpoint: EndpointInfo| {
             let index = [endpoint];
             !check().foreign_engines(&processes, &index).is_empty()
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn the_signs_must_outlast_a_rolling_update() {
+    fn shared_store_is_reported_only_if_its_signs_outlast_a_rolling_update() {
         let check = check();
         let index = [heard("east", OWN), heard("east", FOREIGN)];
         let start = Instant::now();

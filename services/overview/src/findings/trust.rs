@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_is_one_finding_that_asks_only_for_a_missing_replay() {
+    fn event_loss_is_one_finding_and_advises_replay_only_if_absent() {
         let engine = lossy(Trust::Suspect, Some(LearningPhase::Checking));
         for has_replay in [false, true] {
             let found = of_fleet(&engine, has_replay);
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_format_is_named_as_the_reason_why_nothing_is_learned() {
+    fn old_store_format_is_named_as_the_obstacle_to_learning() {
         for trust in [Trust::Partial, Trust::Suspect] {
             let found = of_fleet(&lossy(trust, None), true);
             assert_eq!(found.len(), 2);
@@ -348,6 +348,7 @@ mod tests {
             parked: 0,
             ..lossy(Trust::Suspect, phase)
         };
+
         assert_eq!(of_fleet(&restored(0, None), true), []);
         assert_eq!(
             of_fleet(&restored(9, Some(LearningPhase::Checking)), true),

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_models_tiers_and_engines_without_any_sign_are_named() {
+    fn only_unused_models_tiers_and_tier_endpoints_are_reported() {
         let index = vec![EndpointInfo {
             cluster: "c".to_owned(),
             address: "10.0.0.1:8000".to_owned(),
@@ -140,6 +140,7 @@ mod tests {
             models: models.into(),
             ..StatsResponse::default()
         };
+
         let report = json!({"findings": [], "publishers": [],
             "engines": [{"address": "10.0.0.2:8000", "can_publish": true}]});
         let tiers = json!([{"medium": "cpu"},

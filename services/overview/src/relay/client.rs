@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_is_forbidden_with_its_reason_and_a_failure_is_unavailable() {
+    fn relay_maps_scorer_refusal_to_403_and_failure_to_503() {
         let scorer = SocketAddr::from(([127, 0, 0, 1], 1));
         let answer = |code| NoScorer::of(scorer, &Status::new(code, "why")).refusal();
 
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_overview_needs_the_status_only_while_no_scorer_has_it() {
+    fn relay_attaches_process_status_to_the_overview_only_until_joined() {
         let needs = |path, state| needs_status(path, &[(String::new(), state)]);
 
         assert!(!needs("/v1/overview", LinkState::Joined));

@@ -138,9 +138,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_routes_for_operators_are_answered() {
+    async fn relay_serves_only_operator_routes() {
         let open = RelayAdmission::default();
         assert_eq!(relay("/v1/decisions?limit=1", "", open).await, Ok(200));
+
         for target in [
             "/v1/store/backup",
             "/v1/stats/../store/backup",
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_scorer_demands_the_same_through_another_process_as_at_its_own_port() {
+    async fn relay_enforces_the_same_access_rules_as_the_scorers_port() {
         let callers = ["", "local", "identified", "identified local"];
 
         for (has_clients, is_private, admitted) in [
