@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_connector_that_cannot_work_is_incompatible() {
+    fn kv_connector_is_classified_from_its_config() {
         let plain = |name| config(name, &json!({}));
         let several = |names: [&'static str; 2]| {
             config("MultiConnector", &json!({"connectors": names.map(plain)}))
@@ -199,9 +199,10 @@ mod tests {
     }
 
     #[test]
-    fn metrics_name_nixl_and_mooncake() {
+    fn kv_connector_is_detected_from_metric_names() {
         let mooncake = "vllm:mooncake_num_failed_transfers_total";
         let store = "vllm:mooncake_store_operation_total";
+
         for (names, expected) in [
             (&[mooncake][..], KvConnector::MOONCAKE),
             (&[store], KvConnector::Unknown),
@@ -215,12 +216,13 @@ mod tests {
             for name in names {
                 metrics.add(name.as_bytes());
             }
+
             assert_eq!(metrics.connector(), expected, "{names:?}");
         }
     }
 
     #[test]
-    fn every_connector_survives_its_encoding() {
+    fn kv_connector_round_trips_through_json() {
         let encoded = serde_json::to_string(&KvConnector::ALL).unwrap();
         let decoded: Vec<KvConnector> = serde_json::from_str(&encoded).unwrap();
         assert_eq!(decoded, KvConnector::ALL);

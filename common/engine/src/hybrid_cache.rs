@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_engine_says_which_pools_it_has() {
+    fn hybrid_cache_is_detected_from_server_info() {
         let plain = include_str!("../../../testdata/sglang/answers/v1.0.1-decode-server-info.json");
 
         #[rustfmt::skip]

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn vllms_sources_are_its_tcp_sockets_with_the_hosts_that_it_names() {
+    fn vllm_event_sources_are_parsed_from_enabled_tcp_endpoints() {
         let listed = json!({
             "0": {"endpoint": "tcp://*:5557", "replay_endpoint": "tcp://*:5567"},
             "1": {"endpoint": "tcp://10.0.0.1:38211", "replay_endpoint": null},
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn sglangs_ranks_have_neighbouring_ports() {
+    fn sglang_ranks_have_consecutive_event_ports() {
         let mut info = json!({"kv_events":
             {"endpoint_port_base": 65534, "replay_endpoint_port_base": 7, "dp_size": 3}});
         let expected = [(0, 65534, Some(7)), (1, 65535, Some(8))];
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn sglang_names_its_ranks_with_and_without_events() {
+    fn sglang_ranks_are_detected_with_and_without_kv_events() {
         for (info, expected) in [
             (json!({"dp_size": 1, "attn_dp_size": 1}), 0..0),
             (json!({"dp_size": 2, "attn_dp_size": 4}), 0..8),

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_usable_connection_is_taken_and_the_list_is_bounded() {
+    fn idle_pool_is_bounded_and_returns_newest_usable_connection() {
         let idle = IdleConnections::new(Duration::from_secs(60), 3);
         for connection in 1..=4 {
             idle.keep(connection);

@@ -116,10 +116,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_model_is_found_under_each_name_that_engines_accept() {
+    fn model_list_resolves_adapter_and_tag_spellings() {
         let list = br#"{"data": [{"id": "q", "owned_by": "sglang", "max_model_len": 4096},
             {"id": "sql", "parent": "q"}, {"id": "smol:latest"}, {"no": "id"}]}"#;
         let list = ModelList::read(list).unwrap();
+
         let found = |name| list.find(name).map(|model| model.id.as_str());
         let names = ["q", "q:sql", "smol", "q:other", "z:sql", "z"];
         let expected = [
@@ -130,6 +131,7 @@ mod tests {
             None,
             None,
         ];
+
         assert_eq!(names.map(found), expected);
         assert_eq!(list.context("q:sql"), Some(4096));
         assert_eq!(list.kind(), Some(EngineKind::Sglang));

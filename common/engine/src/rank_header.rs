@@ -51,7 +51,7 @@ mod tests {
     use crate::EngineKind::{Ollama, Sglang, Vllm};
 
     #[test]
-    fn only_a_release_that_is_known_to_be_older_needs_an_upgrade() {
+    fn rank_header_needs_upgrade_only_for_known_older_releases() {
         for (kind, version, route, expected) in [
             (Vllm, "0.32.0", Responses, Some("0.33.0")),
             (Vllm, "v0.32.1.dev5+g1a2b", Responses, Some("0.33.0")),
@@ -66,6 +66,7 @@ mod tests {
         ] {
             let upgrade = kind.upgrade_for_ranks(version, route);
             let upgrade = upgrade.map(|release| release.to_string());
+
             assert_eq!(upgrade.as_deref(), expected, "{kind} {version} {route:?}");
         }
     }

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn only_names_prove_that_weights_differ() {
+    fn weights_differ_only_if_names_differ_not_paths() {
         for (one, other, expected) in [
             (["", "", ""], ["", "", ""], WeightsMatch::Same),
             (["/a", "x", "1"], ["/a", "x", "1"], WeightsMatch::Same),

@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn the_earliest_departed_processes_make_room_for_a_status_and_living_ones_do_not() {
+    fn full_hub_evicts_oldest_departed_process_but_no_live_one() {
         let mut state = nearly_full(true);
         state.make_room(3, 1).unwrap();
         assert_eq!(state.processes.len(), 3);

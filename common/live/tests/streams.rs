@@ -149,7 +149,7 @@ impl Counter {
 }
 
 #[tokio::test]
-async fn pickers_hear_each_other_while_one_scorer_is_left() {
+async fn picker_relay_works_until_last_scorer_stops() {
     let scorers = [scorer(), scorer(), scorer()];
     let all: Vec<_> = scorers.iter().collect();
     let first = Counter::start(member("first", &all), GROUP);
@@ -168,7 +168,7 @@ async fn pickers_hear_each_other_while_one_scorer_is_left() {
 }
 
 #[tokio::test]
-async fn one_scorer_in_common_is_enough_and_another_group_is_not_heard() {
+async fn picker_relay_needs_one_shared_scorer_and_isolates_groups() {
     let [left, shared, right] = [scorer(), scorer(), scorer()];
     let first = Counter::start(member("first", &[&left, &shared]), GROUP);
     let second = Counter::start(member("second", &[&shared, &right]), GROUP);
@@ -219,7 +219,7 @@ async fn two_addresses_of_one_scorer_get_one_stream_and_one_report() {
 }
 
 #[tokio::test]
-async fn a_scorer_keeps_the_last_status_and_knows_who_has_left_in_order() {
+async fn hub_keeps_latest_status_and_records_orderly_departure() {
     let scorer = scorer();
     let member = member("ingestor-0", &[&scorer]);
     let process = || scorer.hub.processes().pop();
@@ -247,7 +247,7 @@ async fn a_scorer_keeps_the_last_status_and_knows_who_has_left_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_process_has_vanished_and_an_idle_one_has_not() {
+async fn hub_times_out_silent_process_but_not_idle_one() {
     let hub = Hub::new(drop);
     let idle = Member::start("idle".to_owned(), Some(Arc::clone(&hub)), None);
 
@@ -336,7 +336,7 @@ async fn the_pickers_of_one_group_relay_through_all_scorers() {
 }
 
 #[tokio::test]
-async fn a_waiting_envelope_does_not_hold_its_message() {
+async fn queued_envelope_does_not_retain_receive_buffer() {
     let buffer = Bytes::from(vec![0; 1 << 20]);
     let envelope = v1::Envelope {
         to: vec![0],

@@ -357,7 +357,7 @@ mod tests {
     use crate::diagnosis;
 
     #[tokio::test(start_paused = true)]
-    async fn a_broken_file_is_a_finding_until_it_is_repaired_and_the_old_clients_count() {
+    async fn broken_clients_file_is_reported_and_previous_clients_stay_valid() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("clients");
         std::fs::write(&file, "ask token reader r3ader\n").unwrap();
@@ -368,6 +368,7 @@ mod tests {
             TokenReviews::new(account_of_token),
         );
         let clients = clients.await.unwrap();
+
         let found = || {
             let mut found = diagnosis::current().into_iter();
             let found = found.find(|found| found.subject.contains(file.to_str().unwrap()));
@@ -378,6 +379,7 @@ mod tests {
             let claim = clients.claim(&request.body(()).unwrap()).unwrap().unwrap();
             claim.check().now_or_never().unwrap().is_ok()
         };
+
         for (text, line) in [("ask token\n", 1), ("\nask token\n", 2)] {
             std::fs::write(&file, text).unwrap();
             tokio::time::sleep(RELOAD_INTERVAL * 2).await;
@@ -385,6 +387,7 @@ mod tests {
             assert!(subject.ends_with(&format!("line {line}")), "{subject}");
             assert!(knows("r3ader"));
         }
+
         std::fs::write(&file, "ask token other 0ther\n").unwrap();
         tokio::time::sleep(RELOAD_INTERVAL * 2).await;
         assert_eq!(found(), None);

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn every_gate_must_be_open() {
+    fn readiness_requires_all_gates_ready() {
         let readiness = Readiness::default();
         assert!(readiness.report().ready);
         let watch = readiness.gate("watch");
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_gate_stays_closed_and_drain_is_final() {
+    fn readiness_reports_draining_and_dropped_gates() {
         let stop = CancellationToken::new();
         let readiness = Readiness::until(&stop);
         let gate = readiness.gate("watch");

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grows_within_its_bounds() {
+    fn backoff_doubles_up_to_its_maximum_with_jitter() {
         let (min, max) = (Duration::from_millis(20), Duration::from_millis(500));
         let backoff = Backoff { min, max };
         let growing = (1..).zip([20, 40, 80, 160, 320, 500, 500]);

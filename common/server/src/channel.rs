@@ -296,7 +296,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     #[cfg_attr(not(target_os = "linux"), ignore = "needs a second loopback address")]
-    async fn connection_ends_only_if_its_host_name_leads_elsewhere() {
+    async fn connection_ends_only_if_its_host_resolves_to_another_address() {
         for (peer, ends) in [("127.0.0.1:0", false), ("127.0.0.2:0", true)] {
             let listener = TcpListener::bind(peer).await.unwrap();
             let tcp = TcpStream::connect(listener.local_addr().unwrap()).await;

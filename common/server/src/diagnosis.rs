@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_two_parts_find_is_new_once_and_mended_once() {
+    fn diagnosis_from_two_sources_is_raised_once_and_resolved_once() {
         let [one, other] = [Diagnoses::default(), Diagnoses::default()];
         let smoke = wrong("kitchen", Level::Warning);
         let nothing = (vec![], vec![]);
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn what_becomes_worse_is_new_and_what_is_seen_anew_is_not() {
+    fn diagnosis_is_raised_again_on_higher_level_but_not_on_new_text() {
         let cellar = Diagnoses::default();
         cellar.set(vec![wrong("cellar", Level::Warning)]);
         let more = Diagnosis {
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_are_said_once() {
+    fn error_chain_omits_repeated_causes() {
         #[derive(Debug, thiserror::Error)]
         #[error("no connection")]
         struct Outer(#[source] io::Error);

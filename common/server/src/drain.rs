@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cancelled_roles_end_well() {
+    async fn cancelled_roles_shut_down_without_error() {
         let mut roles = roles();
         roles.spawn("a", obedient(roles.stop()));
         roles.spawn("b", obedient(roles.stop()));
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_first_failure_is_named_and_drains_the_others() {
+    async fn failed_role_is_reported_and_stops_other_roles() {
         let mut roles = roles();
         let stop = roles.stop();
         roles.spawn("scorer", obedient(stop.clone()));
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_role_that_obeys_at_once_has_not_ended_unasked() {
+    async fn role_that_exits_right_after_cancellation_is_no_failure() {
         let mut roles = roles();
         let stop = roles.stop();
         roles.spawn("quick", async move {
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_does_not_end_in_time_is_named_and_cut_off() {
+    async fn role_that_exceeds_grace_period_is_named_in_the_error() {
         let mut roles = roles();
         roles.spawn("quick", obedient(roles.stop()));
         roles.spawn("stuck", pending::<io::Result<()>>());

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_wait_for_the_service_is_part_of_the_time() {
+    async fn request_timeout_includes_queueing_time() {
         let limit = Duration::from_secs(20);
         let never = service_fn(|(): ()| pending::<Result<&str, Infallible>>());
         let one_at_a_time = GlobalConcurrencyLimitLayer::new(1).layer(never);

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_above_the_process_counts() {
+    fn memory_limit_is_read_from_parent_cgroups() {
         let root = tempfile::tempdir().unwrap();
         let limit = |group: &str, file: &str, limit: &str| {
             let group = root.path().join(group);
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn the_machine_has_some_memory() {
+    fn total_memory_is_read_from_meminfo() {
         assert_eq!(
             total("MemFree: 1 kB\nMemTotal:       2048 kB\n"),
             Some(2 << 20)

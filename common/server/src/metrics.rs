@@ -109,14 +109,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_has_the_build_and_ends_as_the_format_says() {
+    fn metrics_text_has_build_info_and_eof_marker() {
         let text = Metrics::default().encode().unwrap();
         assert!(text.contains("kvatlas_build_info{version=\""), "{text}");
         assert!(text.ends_with("# EOF\n"), "{text}");
     }
 
     #[test]
-    fn what_one_clone_registers_another_shows() {
+    fn metrics_clones_share_one_registry() {
         let metrics = Metrics::default();
         let clone = metrics.clone();
         let counter: Counter =
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attached_registry_is_shown_before_the_end() {
+    fn attached_registry_is_encoded_with_one_eof_marker() {
         let metrics = Metrics::default();
         let mut registry = Registry::default();
         registry.declare::<Counter>("demo_more", "More things");
@@ -140,7 +140,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn the_process_is_described() {
+    fn process_metrics_have_plausible_values() {
         let text = Metrics::default().encode().unwrap();
         let value = |name: &str| -> f64 {
             let line = text
@@ -149,6 +149,7 @@ mod tests {
                 .unwrap_or_else(|| panic!("no {name} in {text}"));
             line.rsplit(' ').next().unwrap().parse().unwrap()
         };
+
         assert!(value("process_resident_memory_bytes") > 100_000.0);
         assert!(value("process_open_fds") >= 3.0);
         assert!(value("process_max_fds") > value("process_open_fds"));

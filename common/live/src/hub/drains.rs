@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_picker_that_stops_has_left() {
+    async fn stopped_picker_is_reported_as_left() {
         let hub = Hub::new(drop);
         let member = Member::start("host".to_owned(), Some(Arc::clone(&hub)), None);
         member.set_drain_report(v1::DrainReport::default());

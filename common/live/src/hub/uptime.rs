@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_freeze_counts_as_a_new_start() {
+    async fn uptime_restarts_after_process_freeze() {
         let mut uptime = Uptime {
             unbroken_since_ms: 1,
             ran_at: Some(Instant::now()),

@@ -158,10 +158,12 @@ mod tests {
             "[::1]:1",
             "[::]:1",
         ];
+
         for peer in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
             for host in own.into_iter().chain([HOST_NAME.as_str()]) {
                 assert_eq!(refusal(true, peer, "GET /", host, ""), "", "{host}");
             }
+
             for host in [
                 "a.example",
                 "localhost.example",
@@ -179,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_ports_own_pages_make_changes() {
+    fn cross_origin_post_is_refused_and_get_is_allowed() {
         for (peer, host, origin, expected) in [
             ("127.0.0.1", "localhost:8090", "", ""),
             ("127.0.0.1", "localhost:8090", "http://localhost:8090", ""),

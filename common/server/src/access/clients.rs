@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_have_the_right_of_their_line() {
+    fn clients_file_grants_rights_by_token_or_certificate() {
         let text = "# who\n\nadminister token ops s3cret\n  write certificate picker.svc\n";
         let clients = Clients::parse(text).ok().unwrap();
         let ops = clients.with_token(b"s3cret").unwrap();
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_comes_twice_is_noted_and_comments_are_left_out() {
+    fn clients_file_reports_duplicate_token_and_ignores_comments() {
         let text = "ask token grafana #1 # until May\nadminister token ops #1\n";
         let clients = Clients::parse(text).ok().unwrap();
         assert_eq!(&*clients.with_token(b"#1").unwrap().name, "ops");
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_line_is_named() {
+    fn clients_file_error_names_the_line() {
         for line in [
             "own token a b",
             "ask token a",

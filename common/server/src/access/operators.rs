@@ -47,7 +47,7 @@ mod tests {
     use crate::listener::ClientInfo;
 
     #[test]
-    fn only_operators_change_the_pool() {
+    fn operator_calls_require_operator_network_or_loopback() {
         let calls = OperatorCalls {
             paths: &["/change"],
             networks: Arc::new(["10.0.0.0/8".parse().unwrap()]),

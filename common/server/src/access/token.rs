@@ -163,6 +163,7 @@ mod tests {
         let path = folder.path().join("token");
         let token = TokenFile::new("access.token_file", path.clone());
         let subject = format!("access.token_file {}", path.display());
+
         for (text, sent, is_broken) in [
             ("", None, true),
             ("one\n", Some("Bearer one"), false),
@@ -173,6 +174,7 @@ mod tests {
             std::fs::write(&path, text).unwrap();
             token.last.lock().read_at = None;
             let header = token.header();
+
             assert_eq!(header.as_ref().map(|header| header.to_str().unwrap()), sent);
             let mut found = diagnosis::current().into_iter();
             assert_eq!(found.any(|found| found.subject == subject), is_broken);

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_as_written() {
+    fn listen_addresses_parse_and_print() {
         for (text, host, port, printed) in [
             ("0.0.0.0:8090", "0.0.0.0", 8090, "0.0.0.0:8090"),
             (":8090", "", 8090, ":8090"),
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_taken_port_is_named() {
+    async fn bind_error_names_the_address_in_use() {
         let held = ListenAddress::loopback(0).bind().await.unwrap();
         let port = held.local_addr().unwrap().port();
         let error = ListenAddress::loopback(port).bind().await.unwrap_err();

@@ -126,8 +126,10 @@ mod tests {
         ] {
             assert_eq!(plain(text), "127.0.0.1:8000", "{text}");
         }
+
         assert_eq!(plain("https://a/llm/v1"), "https://a/llm");
         assert_eq!(tidy("http://v1"), "http://v1");
+
         assert_eq!(split("a:1=x, b:2 c:3,"), ["a:1=x", "b:2", "c:3"]);
         assert_eq!(split("a:1=rack 3, left"), ["a:1=rack 3, left"]);
         assert_eq!(split("a:1=zone=a,rack=3"), ["a:1=zone=a,rack=3"]);
@@ -135,10 +137,11 @@ mod tests {
     }
 
     #[test]
-    fn names_and_addresses_with_a_port_are_right() {
+    fn host_port_requires_valid_host_and_port() {
         for text in ["store-1:7400", "10.0.0.1:1", "[::1]:7400", "a.b.svc:65535"] {
             assert!(is_host_port(text), "{text}");
         }
+
         for text in [
             "",
             "store-1",

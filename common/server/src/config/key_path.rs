@@ -92,14 +92,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotes_protect_dots_and_survive_a_round_trip() {
+    fn key_path_with_quoted_dots_round_trips() {
         let path: KeyPath = "models.\"org/m-2.5\".block_size".parse().unwrap();
         assert_eq!(path.keys(), ["models", "org/m-2.5", "block_size"]);
         assert_eq!(path.to_string(), "models.\"org/m-2.5\".block_size");
     }
 
     #[test]
-    fn broken_paths_are_named() {
+    fn key_path_errors_name_the_cause() {
         assert_eq!("a..b".parse::<KeyPath>(), Err("an empty key"));
         assert_eq!("".parse::<KeyPath>(), Err("an empty key"));
         assert_eq!("a.\"b".parse::<KeyPath>(), Err("a quote without its end"));

@@ -131,7 +131,7 @@ z.y: {q: 1}
     }
 
     #[test]
-    fn keys_are_found_in_every_style() {
+    fn key_line_is_found_in_every_yaml_style() {
         assert_eq!(line("a"), Some(2));
         assert_eq!(line("b"), Some(3));
         assert_eq!(line("b.c.d"), Some(4));
@@ -142,7 +142,7 @@ z.y: {q: 1}
     }
 
     #[test]
-    fn what_is_absent_has_no_line_but_its_section_has() {
+    fn absent_key_falls_back_to_line_of_its_section() {
         assert_eq!(line("b.c.x"), None);
         assert_eq!(line("b.f.7"), None);
         assert_eq!(line("a.b"), None);

@@ -90,12 +90,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_way_to_save_gives_the_same_entries() {
+    fn text_entries_are_independent_of_encoding_and_line_endings() {
         let clean = "# Müller\nsk-a#1\t# old\n\n  sk-b name=ann \n";
         let utf16 = |bytes: fn(u16) -> [u8; 2]| {
             let text = format!("\u{feff}{}", clean.replace('\n', "\r\n"));
             text.encode_utf16().flat_map(bytes).collect()
         };
+
         for saved in [
             clean.into(),
             clean.replace('\n', "\r").into_bytes(),
@@ -107,6 +108,7 @@ mod tests {
             let found: Vec<_> = entries(&text).collect();
             assert_eq!(found, [(2, "sk-a#1"), (4, "sk-b name=ann")]);
         }
+
         for other in [&b"M\xfcller"[..], b"s\0k\0", b"\xff\xfes\0k"] {
             assert!(
                 decode_text(other)

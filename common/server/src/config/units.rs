@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_as_written() {
+    fn durations_parse_and_print() {
         for (text, millis, printed) in [
             ("500ms", 500, "500ms"),
             ("5s", 5_000, "5s"),
@@ -266,13 +266,14 @@ mod tests {
             ("0", 0, "0s"),
         ] {
             let parsed = HumanDuration::parse(text).unwrap();
+
             assert_eq!(parsed, HumanDuration::from_millis(millis), "{text}");
             assert_eq!(parsed.to_string(), printed);
         }
     }
 
     #[test]
-    fn sizes_as_written() {
+    fn byte_sizes_parse_and_print() {
         for (text, bytes, printed) in [
             ("64MiB", 67_108_864, "64MiB"),
             ("64 MiB", 67_108_864, "64MiB"),
@@ -285,13 +286,14 @@ mod tests {
             ("0", 0, "0B"),
         ] {
             let parsed = ByteSize::parse(text).unwrap();
+
             assert_eq!(parsed, ByteSize(bytes), "{text}");
             assert_eq!(parsed.to_string(), printed);
         }
     }
 
     #[test]
-    fn wrong_texts_are_refused() {
+    fn invalid_durations_and_sizes_are_refused() {
         let durations = [
             "",
             "5",
@@ -307,6 +309,7 @@ mod tests {
         for text in durations {
             assert_eq!(HumanDuration::parse(text), None, "{text}");
         }
+
         for text in ["", "1,5MiB", "1.024", "64m", ".", "-1", "20000000TiB"] {
             assert_eq!(ByteSize::parse(text), None, "{text}");
         }
@@ -314,7 +317,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn printed_values_read_back(micros in any::<u64>(), bytes in any::<u64>()) {
+        fn durations_and_sizes_round_trip_through_text(micros in any::<u64>(), bytes in any::<u64>()) {
             let duration = HumanDuration(Duration::from_micros(micros));
             prop_assert_eq!(HumanDuration::parse(&duration.to_string()), Some(duration));
             let size = ByteSize(bytes);
@@ -322,7 +325,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_panics(text in "\\PC{0,24}") {
+        fn duration_and_size_parsers_never_panic(text in "\\PC{0,24}") {
             let _ = HumanDuration::parse(&text);
             let _ = ByteSize::parse(&text);
         }

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn families_have_the_names_of_their_samples() {
+    fn plain_text_metric_families_are_named_like_their_samples() {
         let openmetrics = "\
 # HELP a_build The build.
 # TYPE a_build info
@@ -70,6 +70,7 @@ a_age_ms 5
 a_age_seconds 0.005
 # EOF
 ";
+
         let plain = "\
 # HELP a_build_info The build.
 # TYPE a_build_info gauge
@@ -81,6 +82,7 @@ a_seen_total{kind=\"x\"} 3
 # TYPE a_age_seconds gauge
 a_age_seconds 0.005
 ";
+
         assert_eq!(from_openmetrics(openmetrics), plain);
     }
 }

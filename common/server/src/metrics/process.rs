@@ -80,14 +80,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_time_is_found_behind_a_hostile_name() {
+    fn cpu_time_parses_despite_parentheses_in_process_name() {
         let stat = "7 (a) b (c) S 1 7 7 0 -1 4194304 100 0 0 0 250 50 0 0 20 0 1 0 999 1 1";
         assert_eq!(cpu_secs(stat), Some(3.0));
         assert_eq!(cpu_secs("7 (x) S 1"), None);
     }
 
     #[test]
-    fn labelled_numbers() {
+    fn proc_file_value_is_first_number_after_its_label() {
         let limits = "Max processes 5 5 x\nMax open files            1024    4096    files\n";
         assert_eq!(first_number(limits, "Max open files"), Some(1024.0));
         assert_eq!(first_number("VmRSS:\t  12 kB\n", "VmRSS:"), Some(12.0));

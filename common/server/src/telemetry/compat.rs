@@ -55,7 +55,7 @@ mod tests {
     use crate::telemetry::TelemetrySettings;
 
     #[test]
-    fn a_filter_follows_the_code_that_it_names() {
+    fn log_filter_maps_old_module_names_to_new_ones() {
         for (log_level, added) in [
             ("info,services_edge=debug", ",common_server=debug"),
             ("warn,services_edge::tls=off", ",common_server::tls=off"),
@@ -73,6 +73,7 @@ mod tests {
                 log_level: log_level.to_owned(),
                 ..Default::default()
             };
+
             assert_eq!(settings.filter(), format!("{log_level}{added}"));
         }
     }

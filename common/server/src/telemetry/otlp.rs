@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_collector_is_a_finding_while_it_fails() {
+    async fn otlp_collector_is_a_finding_while_exports_fail() {
         let is_found = || {
             diagnosis::current()
                 .iter()
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn the_standard_variables_name_a_collector() {
+    fn otlp_endpoint_follows_standard_otel_variables() {
         let endpoint = |set: &[(&str, &str)]| {
             standard_endpoint(&|name| {
                 let (_, value) = set.iter().find(|(known, _)| *known == name)?;
@@ -234,9 +234,11 @@ mod tests {
         };
         let general = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://a:4317");
         let own = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "b:4317");
+
         assert_eq!(endpoint(&[]), None);
         assert_eq!(endpoint(&[general]).as_deref(), Some("http://a:4317"));
         assert_eq!(endpoint(&[general, own]).as_deref(), Some("http://b:4317"));
+
         for off in [
             ("OTEL_SDK_DISABLED", "true"),
             ("OTEL_TRACES_EXPORTER", "none"),
@@ -246,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_sees_prompts_is_in_no_trace() {
+    fn traces_exclude_libraries_that_see_prompts() {
         let targets = targets();
         for target in ["tokenizers::tokenizer", "minijinja", "tonic::transport"] {
             assert!(!targets.would_enable(target, &Level::ERROR), "{target}");

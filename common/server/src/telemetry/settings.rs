@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_word_turns_the_log_off() {
+    fn log_level_aliases_and_typos_keep_logging_on() {
         for (typed, filter, is_noted) in [
             ("WARNING", "warn", false),
             ("critical, openraft=warning", "error,openraft=warn", false),
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_settings_are_all_named() {
+    fn telemetry_validation_names_every_invalid_setting() {
         let settings = TelemetrySettings {
             log_level: "loud=very".to_owned(),
             otlp: OtlpSettings {
@@ -168,10 +168,12 @@ mod tests {
             },
             ..TelemetrySettings::default()
         };
+
         let mut mistakes = Mistakes::new();
         settings.validate(&mut mistakes);
         let paths: Vec<_> = mistakes.list().iter().map(|m| m.path.as_str()).collect();
         assert_eq!(paths, ["log_level", "otlp.endpoint", "otlp.sample_ratio"]);
+
         let mut mistakes = Mistakes::new();
         TelemetrySettings::default().validate(&mut mistakes);
         assert!(mistakes.is_empty());

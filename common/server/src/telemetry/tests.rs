@@ -51,7 +51,7 @@ fn json_lines_are_objects_with_fields_and_span() {
 }
 
 #[test]
-fn a_name_in_the_text_log_neither_turns_nor_ends_its_line() {
+fn text_log_escapes_bidi_controls_and_newlines() {
     let name = "é\u{202e}\n";
     let log = logged(LogFormat::Text, "info", || {
         let _entered = tracing::info_span!("score", model = %name).entered();
@@ -61,7 +61,7 @@ fn a_name_in_the_text_log_neither_turns_nor_ends_its_line() {
 }
 
 #[test]
-fn the_filter_knows_targets() {
+fn log_filter_applies_per_target_levels() {
     let log = logged(LogFormat::Text, "warn,chatty=debug", || {
         tracing::info!("hidden");
         tracing::debug!(target: "chatty", "shown");
@@ -81,6 +81,7 @@ fn no_level_lets_a_library_log_the_prompts_that_it_sees() {
             tracing::warn!(target: "tokenizers", "a warning");
             tracing::info!("our own");
         });
+
         assert!(!log.contains("secret"), "{level}: {log}");
         assert!(log.contains("a warning"), "{level}: {log}");
         assert!(log.contains("our own"), "{level}: {log}");
@@ -88,7 +89,7 @@ fn no_level_lets_a_library_log_the_prompts_that_it_sees() {
 }
 
 #[test]
-fn a_library_that_repeats_itself_is_heard_only_if_it_is_named() {
+fn openraft_logs_only_if_the_filter_names_it() {
     let speak = || tracing::error!(target: "openraft::replication", "away");
     let log = logged(LogFormat::Text, "trace", speak);
     assert_eq!(log, "");
@@ -97,7 +98,7 @@ fn a_library_that_repeats_itself_is_heard_only_if_it_is_named() {
 }
 
 #[test]
-fn a_wrong_filter_is_named() {
+fn invalid_log_filter_is_quoted_in_the_error() {
     let settings = TelemetrySettings {
         log_level: "x=y=z".to_owned(),
         ..TelemetrySettings::default()
@@ -120,7 +121,7 @@ fn panic_line(body: impl FnOnce() + panic::UnwindSafe) -> serde_json::Value {
 }
 
 #[test]
-fn a_panic_is_one_line_of_the_log_without_what_a_user_sent() {
+fn panic_is_logged_as_one_line_without_user_data() {
     let line = panic_line(|| panic!("on purpose"));
     assert_eq!(line["message"], "panic: on purpose");
     assert!(line["location"].as_str().unwrap().contains("tests.rs"));
@@ -204,7 +205,7 @@ fn a_full_queue_drops_audit_lines_last_and_marks_the_gap_where_it_is() {
 }
 
 #[test]
-fn an_output_that_fails_within_a_line_gets_the_rest_later() {
+fn log_writer_resumes_partial_line_after_write_error() {
     let (queue, _guard) = queued_log();
     (0..200).for_each(|number| tracing::info!(number));
 
@@ -223,7 +224,7 @@ fn an_output_that_fails_within_a_line_gets_the_rest_later() {
 }
 
 #[test]
-fn a_flush_waits_for_the_writer_but_not_for_ever() {
+fn log_flush_waits_for_writer_until_timeout() {
     let (queue, _guard) = queued_log();
     let log = Lines::default();
     tracing::info!("the last line");

@@ -110,6 +110,7 @@ mod tests {
             time: at(2),
             not_after: at(1),
         };
+
         for (text, advice) in [
             (
                 Error::InvalidMessage(InvalidMessage::InvalidContentType).to_string(),
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_hangs_up_may_expect_tls_and_others_do_not() {
+    fn tls_is_suggested_for_protocol_errors_but_not_for_refusals_or_timeouts() {
         let said = NAMES.explain("h2 protocol error: http2 error", false);
         assert!(said.contains("then use x.tls"), "{said}");
         for text in [

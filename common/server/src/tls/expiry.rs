@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_a_finding_from_two_weeks_before_its_end() {
+    fn certificate_expiry_is_reported_two_weeks_ahead() {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
         params.not_after = date_time_ymd(2001, 9, 9);
         let key = KeyPair::generate().unwrap();

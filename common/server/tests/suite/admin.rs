@@ -104,7 +104,7 @@ async fn probes_and_metrics_are_answered() {
 }
 
 #[tokio::test]
-async fn a_request_under_way_is_finished_and_idle_connections_are_closed() {
+async fn shutdown_finishes_in_flight_request_and_closes_idle_connections() {
     let entered = Arc::new(Semaphore::new(0));
     let go_on = Arc::new(Semaphore::new(0));
     let (enter, wait) = (Arc::clone(&entered), Arc::clone(&go_on));
@@ -114,14 +114,18 @@ async fn a_request_under_way_is_finished_and_idle_connections_are_closed() {
         "finished"
     });
     let server = start(Router::new().route("/slow", slow), HttpSettings::default()).await;
+
     let idle = server.connect().await;
     let mut busy = server.connect().await;
     ask(&mut busy, "/slow").await;
     entered.acquire().await.unwrap().forget();
+
     server.stop.cancel();
     assert_eq!(rest(idle).await, "");
+
     go_on.add_permits(1);
     assert!(rest(busy).await.ends_with("finished"));
+
     server.task.await.unwrap().unwrap();
     assert!(
         TcpStream::connect(("127.0.0.1", server.port))
@@ -131,7 +135,7 @@ async fn a_request_under_way_is_finished_and_idle_connections_are_closed() {
 }
 
 #[tokio::test]
-async fn an_unfinished_head_is_given_up() {
+async fn incomplete_request_head_times_out() {
     let settings = HttpSettings {
         head_timeout: Duration::from_millis(20),
         ..HttpSettings::default()
@@ -145,7 +149,7 @@ async fn an_unfinished_head_is_given_up() {
 }
 
 #[tokio::test]
-async fn an_endless_head_is_refused() {
+async fn oversized_request_head_gets_431() {
     let limits = HttpSettings {
         max_head_bytes: 0,
         ..HttpSettings::default()

@@ -113,7 +113,7 @@ fn message(yaml: &str, variables: &[&str], overrides: &[&str]) -> String {
 }
 
 #[test]
-fn nothing_given_is_the_default() {
+fn empty_config_gives_defaults() {
     assert_eq!(load_file(None, &[], &[]).unwrap(), Demo::default());
     assert_eq!(load("", &[], &[]).unwrap(), Demo::default());
     assert_eq!(
@@ -130,7 +130,7 @@ fn a_section_with_all_keys_commented_out_is_the_default() {
 }
 
 #[test]
-fn later_sources_win() {
+fn config_precedence_is_override_then_environment_then_file() {
     let yaml = "scorer: {deadline: 1s, max_prompts: 1, cache_size: 1MiB}\n";
     let variables = [
         "KVATLAS__SCORER__DEADLINE=2s",
@@ -160,7 +160,7 @@ fn quoted_numbers_and_switches_are_read_as_such() {
 }
 
 #[test]
-fn lists_maps_and_texts_from_variables() {
+fn variables_and_overrides_set_lists_maps_and_strings() {
     let variables = [
         "KVATLAS__CONNECT=tcp://*:5557, tcp://b:1",
         "KVATLAS__SIZES=[16, 32]",
@@ -173,10 +173,13 @@ fn lists_maps_and_texts_from_variables() {
         "models.\"org/m-2.5\".alias=*x",
         "connect.1=tcp://c:1",
     ];
+
     let demo = load("", &[], &["models={7: {block_size: 16}}"]).unwrap();
     assert_eq!(demo.models["7"].block_size, 16);
+
     let demo = load("connect: [x]\n", &variables[1..], &["connect.1=y"]).unwrap();
     assert_eq!(demo.connect, ["x", "y"]);
+
     let demo = load("", &variables, &overrides[..2]).unwrap();
     assert_eq!(demo.connect, ["tcp://*:5557", "tcp://b:1"]);
     assert_eq!(demo.sizes, [16, 32]);
@@ -187,7 +190,7 @@ fn lists_maps_and_texts_from_variables() {
 }
 
 #[test]
-fn values_are_taken_as_they_are_meant() {
+fn config_accepts_lenient_spellings_of_values() {
     let yaml = "\u{feff}store: Disk\rconnect: a, ~/b,\rscorer: {http_listen: 9, cache_size: 6.7108864e+07}";
     let demo = load(yaml, &[], &[]).unwrap();
     let home = std::env::home_dir().unwrap().join("b");
@@ -200,7 +203,7 @@ fn values_are_taken_as_they_are_meant() {
 }
 
 #[test]
-fn what_is_printed_reads_back() {
+fn config_round_trips_through_yaml() {
     let yaml = "store: disk\nmodels: {\"a.b\": {block_size: 16}}\nnote: ~\n";
     let demo = load(yaml, &[], &[]).unwrap();
     assert_eq!(demo.store, Store::Disk);
@@ -209,7 +212,7 @@ fn what_is_printed_reads_back() {
 }
 
 #[test]
-fn all_mistakes_are_reported_at_once() {
+fn config_errors_are_all_reported_at_once() {
     let yaml = "\
 # a file with everything wrong
 scorer:
@@ -235,7 +238,9 @@ max_prompts: 2
 ";
     let variables = ["KVATLAS__SCORER__FASTT=true", "KVATLAS__SIZES__X=1"];
     let overrides = ["scorer..x=1", "scorer.fast.deep=1", "nonsense=1"];
+
     let seen = message(yaml, &variables, &overrides);
+
     assert_eq!(
         seen.trim_end(),
         include_str!("../golden/mistakes.txt").trim_end()
@@ -243,7 +248,7 @@ max_prompts: 2
 }
 
 #[test]
-fn a_wrong_relation_is_reported_with_its_line_next_to_the_rest() {
+fn config_validation_error_names_its_source_beside_type_errors() {
     let seen = message("note: []\nscorer:\n  max_prompts: 0\n", &[], &[]);
     assert_eq!(
         seen,
@@ -259,11 +264,13 @@ fn a_wrong_relation_is_reported_with_its_line_next_to_the_rest() {
 }
 
 #[test]
-fn broken_files_are_named() {
+fn unreadable_config_file_error_names_the_cause() {
     let seen = message("a: [1\nb: 2\n", &[], &[]);
     assert!(seen.contains("want valid YAML (demo.yaml line "), "{seen}");
+
     let seen = message("a: 1\na: 2\n", &[], &[]);
     assert!(seen.contains("duplicate entry"), "{seen}");
+
     for (text, cause) in [
         (
             "scorer:\n\tmax_prompts: 1\n",
@@ -278,23 +285,29 @@ fn broken_files_are_named() {
         let seen = message(text, &[], &[]);
         assert!(seen.contains(cause), "{seen}");
     }
+
     let seen = message("- a\n", &[], &[]);
     assert!(seen.contains("want lines of the form key: value"), "{seen}");
+
     let seen = message(
         &format!("a: {}1{}", "[".repeat(40), "]".repeat(40)),
         &[],
         &[],
     );
     assert!(seen.contains("want at most 16 sections"), "{seen}");
+
     // The parser would need an hour for this.
     let seen = message(&"[".repeat(1_000_000), &[], &[]);
     assert!(seen.contains("want at most 16 sections"), "{seen}");
+
     let long = "#".repeat(usize::try_from(MAX_FILE_BYTES).unwrap() + 1);
     let seen = message(&long, &[], &[]);
     assert!(seen.contains("want a file of at most 1 MiB"), "{seen}");
+
     let absent = load_file(Some(Path::new("/no/such/file.yaml")), &[], &[]);
     let seen = absent.unwrap_err().to_string();
     assert!(seen.contains("/no/such/file.yaml"), "{seen}");
+
     let absent = load_file(
         Some(Path::new("/no/such/file.yaml")),
         &[],

@@ -19,6 +19,7 @@ async fn child() {
     let Ok(mode) = std::env::var(MODE) else {
         return;
     };
+
     let stop = CancellationToken::new();
     cancel_on_signal(stop.clone()).unwrap();
     let mut roles = Roles::new(stop.clone());
@@ -31,6 +32,7 @@ async fn child() {
         }
         io::Result::Ok(())
     });
+
     let served = roles.serve(Duration::from_secs(600)).await;
     std::process::exit(served.map_or(1, |()| 0));
 }
@@ -64,7 +66,7 @@ fn signal(child: &Child, name: &str) {
 }
 
 #[test]
-fn one_signal_drains() {
+fn first_signal_drains_and_exits_cleanly() {
     for name in ["TERM", "INT"] {
         let (mut child, mut output) = start("obedient");
         wait_for(&mut output, "started");
@@ -75,7 +77,7 @@ fn one_signal_drains() {
 }
 
 #[test]
-fn a_second_signal_ends_at_once() {
+fn second_signal_forces_exit() {
     let (mut child, mut output) = start("stubborn");
     wait_for(&mut output, "started");
     signal(&child, "TERM");

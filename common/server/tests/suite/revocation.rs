@@ -72,7 +72,7 @@ async fn next_frame<B: GuardedBody>(body: &mut B) -> Option<Result<Frame<Bytes>,
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grpc_stream_ends_in_both_directions_and_says_why() {
+async fn revocation_ends_grpc_stream_in_both_directions_with_status() {
     for (before, after, code) in [
         (BY_TOKEN, "# nobody\n", Code::Unauthenticated),
         (
@@ -104,7 +104,7 @@ async fn a_grpc_stream_ends_in_both_directions_and_says_why() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_http_download_breaks_off() {
+async fn revocation_aborts_http_download() {
     let mut call = open(BY_TOKEN, silent_http).await;
     std::fs::write(&call.clients, "# nobody\n").unwrap();
     assert!(next_frame(&mut call.response).await.unwrap().is_err());
@@ -125,7 +125,7 @@ async fn other_changes_and_a_broken_file_leave_a_stream_open() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blank_file_counts_only_when_it_stays_blank() {
+async fn blank_clients_file_revokes_only_if_it_stays_blank() {
     let mut call = open(BY_TOKEN, silent_grpc).await;
     std::fs::write(&call.clients, "").unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;

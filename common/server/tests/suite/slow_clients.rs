@@ -97,7 +97,7 @@ async fn unfinished_bodies_do_not_keep_probes_out() {
 }
 
 #[tokio::test]
-async fn a_request_that_is_worked_on_never_gives_way() {
+async fn connection_limit_never_evicts_request_in_progress() {
     let entered = Arc::new(Semaphore::new(0));
     let go_on = Arc::new(Semaphore::new(0));
     let (enter, wait) = (Arc::clone(&entered), Arc::clone(&go_on));
@@ -107,14 +107,17 @@ async fn a_request_that_is_worked_on_never_gives_way() {
         "finished"
     });
     let server = start(routes().route("/slow", slow), PATIENT).await;
+
     let request = "GET /slow HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
     let busy = [server.send(request).await, server.send(request).await];
     entered.acquire_many(2).await.unwrap().forget();
+
     let (health, answers) = tokio::join!(server.get("/healthz"), async {
         go_on.add_permits(2);
         let [one, two] = busy;
         (rest(one).await, rest(two).await)
     });
+
     assert!(health.ends_with("alive"), "{health}");
     assert!(answers.0.ends_with("finished"), "{answers:?}");
     assert!(answers.1.ends_with("finished"), "{answers:?}");
@@ -130,6 +133,7 @@ async fn a_body_that_stops_or_never_ends_is_refused() {
         body_timeout: Duration::from_millis(20),
         ..PATIENT
     };
+
     for limits in [stops, never_ends] {
         let server = start(routes(), limits).await;
         let answer = rest(server.send_half().await).await;
@@ -139,7 +143,7 @@ async fn a_body_that_stops_or_never_ends_is_refused() {
 }
 
 #[tokio::test]
-async fn half_a_request_does_not_hold_up_the_end() {
+async fn partial_request_does_not_block_shutdown() {
     let limits = HttpSettings {
         stop_timeout: Duration::from_millis(20),
         ..PATIENT
