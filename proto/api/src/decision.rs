@@ -82,24 +82,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decisions_arrive_whole_or_are_refused() {
+    fn decision_report_round_trips_and_refuses_oversized_or_invalid_input() {
         let report = |decision: &v1::Decision| {
             let decisions = vec![decision.encoded()];
             v1::ReportDecisionsRequest { decisions }.decoded()
         };
+
         let mut decision = v1::Decision {
             number: 7,
             endpoints: vec![v1::ConsideredEndpoint::default(); limits::DECISION_ENDPOINTS],
             ..Default::default()
         };
         assert_eq!(report(&decision), Ok(vec![decision.clone()]));
+
         decision.endpoints.push(Default::default());
         assert_eq!(report(&decision).unwrap_err().kind, FailureKind::TooLarge);
+
         let long = v1::Decision {
             model: "m".repeat(limits::DECISION_BYTES),
             ..Default::default()
         };
         assert_eq!(report(&long).unwrap_err().kind, FailureKind::TooLarge);
+
         let decisions = vec![Bytes::from_static(b"no decision")];
         let refused = v1::ReportDecisionsRequest { decisions }.decoded();
         assert_eq!(refused.unwrap_err().kind, FailureKind::InvalidArgument);

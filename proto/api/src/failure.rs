@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loading_tokenizer_survives_the_wire() {
+    fn tokenizer_loading_failure_round_trips() {
         let loading = Failure::loading("what");
         assert!(Failure::from(v1::ScoreError::from(&loading)).is_loading());
         assert!(Failure::from(&Status::from(loading)).is_loading());
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn when_to_try_again_survives_the_wire() {
+    fn retry_after_round_trips_as_grpc_pushback() {
         let busy = Failure::new(FailureKind::Busy, "what");
         let busy = busy.with_retry_after(Duration::from_millis(250));
         let status = Status::from(busy.clone());

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways_find_exactly_the_equal_words() {
+    fn simd_and_portable_word_search_find_exact_matches() {
         for bits in (0..=u16::MAX).step_by(7) {
             let tags = [0x8000_0200, 0x8000_0100];
             let word = |index: usize| tags[usize::from(bits >> index & 1)] | index as u32;
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ways_find_exactly_the_equal_bytes() {
+    fn simd_and_portable_byte_search_find_exact_matches() {
         for (wanted, other) in [(0, 1), (0, 0x80), (0x80, 0), (0xff, 0x7f), (7, 6)] {
             for bits in (0..=u16::MAX).step_by(7) {
                 let bytes = std::array::from_fn(|at| [other, wanted][usize::from(bits >> at & 1)]);

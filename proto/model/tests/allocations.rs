@@ -48,6 +48,7 @@ fn content_keys_allocate_nothing_per_block() {
             assert_eq!(keys.len(), tokens / block_size as usize);
             info.count_total
         };
+
         let few = counted(TOKENS);
         assert!(
             few <= 1,
@@ -55,6 +56,7 @@ fn content_keys_allocate_nothing_per_block() {
         );
         assert_eq!(counted(4 * TOKENS), few, "blocks of {block_size}");
     }
+
     let ids = prompt(64);
     let info = measure(|| {
         std::hint::black_box(LocalHash::of(&ids, &[]));
@@ -78,6 +80,7 @@ fn engine_keys_allocate_nothing_per_block() {
                 assert_eq!(keys.len(), tokens / block_size as usize);
                 info.count_total
             };
+
             let few = counted(TOKENS);
             assert!(few <= PER_PROMPT, "{algorithm}: {few}");
             assert_eq!(

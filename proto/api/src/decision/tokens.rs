@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn each_figure_is_the_engines_or_else_the_pickers() {
+    fn token_counts_prefer_engine_usage_over_picker_estimates() {
         let most = TOKENS_MAX as u32;
         #[rustfmt::skip]
         let table = [
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn without_exact_events_the_prompts_sent_before_count() {
+    fn cached_tokens_fall_back_to_routing_history_without_exact_events() {
         for (has_exact_events, cached) in [(true, 0), (false, 300)] {
             let mut decision = answered("tracking", Some(900), None);
             decision.has_exact_events = has_exact_events;
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hit_on_the_requests_own_first_sample_is_no_hit() {
+    fn cached_tokens_exclude_hits_between_samples_of_one_request() {
         for (reported, expected) in [(896, (900, Some(300), false)), (0, (900, Some(0), true))] {
             let mut decision = answered("tracking", Some(900), Some(reported));
             decision.several_samples = true;
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_endpoint_that_answered_counts_and_a_failure_has_no_tokens() {
+    fn token_counts_follow_the_serving_endpoint_and_skip_failures() {
         let mut decision = answered("estimated", Some(3000), None);
         decision.result.as_mut().unwrap().served_by = "b".to_owned();
         assert_eq!(counted(&decision), Some((3000, Some(300), false)));

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_matches_anything() {
+    fn candidate_treats_omitted_parts_as_wildcards() {
         let cases = [
             ("10.0.0.1:80", true),
             ("10.0.0.1:80#2", true),
@@ -259,6 +259,7 @@ mod tests {
             ("http://[::ffff:10.0.0.1]", true),
             ("10.0.0.1:80/v1/models", true),
         ];
+
         for (text, expected) in cases {
             let candidate: Candidate = text.parse().expect(text);
             assert_eq!(
@@ -271,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_count_only_if_both_sides_have_one() {
+    fn candidate_ports_are_compared_only_if_both_sides_have_one() {
         let cases = [
             ("10.0.0.1:80", "10.0.0.1", true),
             ("[fd00::1]:80", "fd00::1", true),
@@ -280,6 +281,7 @@ mod tests {
             ("[FD00:0::1]:80", "fd00::1", true),
             ("[::ffff:10.0.0.1]:80", "10.0.0.1:80", true),
         ];
+
         for (text, address, expected) in cases {
             let candidate: Candidate = text.parse().expect(text);
             assert_eq!(
@@ -292,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_names_say_what_is_wrong() {
+    fn malformed_candidates_are_refused() {
         for text in [
             "",
             "#1",

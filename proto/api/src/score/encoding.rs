@@ -31,10 +31,11 @@ mod tests {
     use crate::{Input, ScoreQuery, v1};
 
     #[test]
-    fn every_form_that_python_reads_is_the_same_text() {
+    fn chat_body_decodes_from_utf8_and_utf16_with_or_without_bom() {
         let json = "{\"a\": \"\u{e9}\u{1f600}\"}";
         let units = |to: fn(u16) -> [u8; 2]| json.encode_utf16().flat_map(to).collect::<Vec<_>>();
         let (little, big) = (units(u16::to_le_bytes), units(u16::to_be_bytes));
+
         for body in [
             json.as_bytes().to_vec(),
             [&[0xef, 0xbb, 0xbf], json.as_bytes()].concat(),
@@ -47,11 +48,13 @@ mod tests {
                 input: Some(v1::score_request::Input::Chat(body.into())),
                 ..Default::default()
             };
+
             let Input::Chat(read) = ScoreQuery::try_from(request).unwrap().input else {
                 panic!("no chat")
             };
             assert_eq!(read, json);
         }
+
         for odd in [&b""[..], b"\0", b"\xff\xfe{", b"\0\0"] {
             let _ = json_in_utf8(Bytes::from_static(odd));
         }

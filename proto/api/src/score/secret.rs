@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_message_prints_a_prompt_or_a_salt() {
+    fn debug_output_hides_prompts_and_salts() {
         let wire = ScoreRequest {
             input: Some(WireInput::Text("hush".to_owned())),
             cache_salt: Some("hush".to_owned()),
@@ -69,6 +69,7 @@ mod tests {
             ..Default::default()
         };
         let query = ScoreQuery::new("m", Input::Text("hush".to_owned()));
+
         for text in [
             format!("{wire:?}"),
             format!("{pods:?}"),

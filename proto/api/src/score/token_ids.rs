@@ -122,7 +122,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_read_is_what_the_generated_code_reads(
+        fn token_id_decoder_matches_generated_code(
             bytes in wire(),
             cut in any::<prop::sample::Index>(),
         ) {
@@ -137,7 +137,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_written_is_read(ids in prop::collection::vec(id(), 0..40)) {
+        fn token_ids_round_trip(ids in prop::collection::vec(id(), 0..40)) {
             let tokens = TokenIds { ids };
             let mut bytes = BytesMut::new();
             tokens.encode(&mut bytes).unwrap();
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_beyond_32_bits_is_read_as_protobuf_reads_it() {
+    fn token_id_beyond_32_bits_is_truncated_as_in_protobuf() {
         // 2^32 + 5, in five bytes.
         let bytes = [0x0a, 5, 0x85, 0x80, 0x80, 0x80, 0x10];
         assert_eq!(TokenIds::decode(&bytes[..]).unwrap().ids, [5]);

@@ -140,7 +140,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_run_is_what_its_numbers_are_one_by_one(
+        fn bulk_varint_decoder_matches_scalar_decoder(
             numbers in prop::collection::vec(number(), 0..300),
             damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
         ) {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_each_length_are_read_at_every_place_of_a_block() {
+    fn varints_of_every_length_decode_at_every_offset() {
         for bits in 0..64 {
             for lead in 0..BLOCK {
                 let mut numbers = vec![3; lead];
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_without_an_end_is_refused() {
+    fn unterminated_varint_is_refused() {
         for length in 1..300 {
             assert_eq!(
                 append(&vec![0x80; length], &mut Vec::new()),

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn split_cut_and_damaged_bytes_are_read_as_by_the_generated_code() {
+    fn changes_decoder_matches_generated_code_on_split_and_damaged_input() {
         let whole = example();
         for position in 0..whole.len() {
             let (front, back) = whole.split_at(position);

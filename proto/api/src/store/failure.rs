@@ -234,6 +234,7 @@ mod tests {
             let status = Status::from(failure.clone());
             assert_eq!(StoreFailure::from(&status), failure);
         }
+
         let invalid = StoreFailure::Invalid {
             field: Some("commands[0]".to_owned()),
             message: text(),
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_no_hint() {
+    fn invalid_leader_hint_is_dropped() {
         for text in [
             "",
             "host",
@@ -262,13 +263,14 @@ mod tests {
             let status = Status::from(StoreFailure::NotLeader {
                 leader: Some(text.to_owned()),
             });
+
             let read = StoreFailure::from(&status);
             assert_eq!(read, StoreFailure::NotLeader { leader: None }, "{text}");
         }
     }
 
     #[test]
-    fn foreign_statuses_are_unavailable() {
+    fn other_grpc_statuses_map_to_unavailable() {
         for code in [
             Code::Internal,
             Code::Unknown,

@@ -117,12 +117,13 @@ fn every_change_survives_the_wire() {
 }
 
 #[test]
-fn malformed_changes_are_told() {
+fn malformed_deltas_give_specific_errors() {
     use v1::delta::Change;
     assert_eq!(
         Delta::try_from(v1::Delta { change: None }),
         Err(InvalidResponse::Missing("change"))
     );
+
     let began = v1::HolderBegan {
         holder: 1,
         publisher: None,
@@ -133,6 +134,7 @@ fn malformed_changes_are_told() {
         Delta::try_from(v1::Delta { change }),
         Err(InvalidResponse::Missing("publisher"))
     );
+
     let stored = v1::BlocksChanged {
         holder: 1,
         medium: 9,
@@ -146,6 +148,7 @@ fn malformed_changes_are_told() {
             value: 9
         })
     );
+
     let Some(Change::Space(mut space)) = v1::Delta::from(&deltas()[5]).change else {
         panic!("the sixth delta announces a space");
     };

@@ -223,7 +223,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn batch_decoder_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
         let _ = AppendRequest::from_bytes(bytes.into()).batch(1 << 16);
     }
 
@@ -253,8 +253,10 @@ proptest! {
                 trust: trusts[trust],
             }),
         };
+
         let bytes = v1::AppendResponse::of(Revision(7), None, &[outcome]).encode_to_vec();
         let response = v1::AppendResponse::decode(bytes.as_slice()).expect("own encoding");
+
         prop_assert_eq!(response.read(1), Ok((Revision(7), vec![outcome])));
     }
 }
@@ -292,14 +294,14 @@ fn one_run(hashes: usize) -> AppendRequest {
 }
 
 #[test]
-fn a_block_takes_sixteen_bytes() {
+fn stored_block_takes_sixteen_bytes_on_the_wire() {
     // Lengths of these sizes all take three bytes.
     let (few, many) = (one_run(3_000).len(), one_run(4_000).len());
     assert_eq!(many - few, 16_000);
 }
 
 #[test]
-fn memory_is_bounded_before_it_is_taken() {
+fn batch_memory_limit_is_checked_before_allocating() {
     let request = one_run(1_000);
     assert_eq!(
         request.batch(16_000),
@@ -313,7 +315,7 @@ fn memory_is_bounded_before_it_is_taken() {
 }
 
 #[test]
-fn lists_may_come_in_pieces_and_unknown_fields_are_passed_over() {
+fn batch_decoder_joins_split_lists_and_skips_unknown_fields() {
     // Stored{medium: GPU, hashes: [1, 2], locals: [3], hashes: 5 unpacked, ...}.
     let fixed = |value: u64| value.to_le_bytes();
     let mut stored = vec![0x10, 1, 0x2a, 16];
@@ -324,6 +326,7 @@ fn lists_may_come_in_pieces_and_unknown_fields_are_passed_over() {
     stored.extend([0x32, 8].into_iter().chain(fixed(7)));
     // Field 99, a varint, from a newer writer.
     stored.extend([0x98, 0x06, 0x01]);
+
     let nested = |tag: u8, body: &[u8]| {
         let mut bytes = vec![tag << 3 | 2, u8::try_from(body.len()).expect("short")];
         bytes.extend_from_slice(body);
@@ -332,7 +335,9 @@ fn lists_may_come_in_pieces_and_unknown_fields_are_passed_over() {
     let publisher = nested(1, &[nested(1, b"c"), nested(2, b"a")].concat());
     let message = nested(4, &nested(4, &nested(1, &stored)));
     let bytes = nested(1, &nested(1, &[publisher, message].concat()));
+
     let batch = AppendRequest::from_bytes(Bytes::from(bytes)).batch(ROOM);
+
     let Command::Events(events) = &batch.expect("valid").commands[0] else {
         panic!("events were sent");
     };
@@ -344,7 +349,7 @@ fn lists_may_come_in_pieces_and_unknown_fields_are_passed_over() {
 }
 
 #[test]
-fn the_fault_is_told_with_its_place() {
+fn truncated_batch_error_names_the_field() {
     let request = one_run(3);
     let mut bytes = request.encode_to_vec();
     let end = bytes.len();
@@ -379,7 +384,7 @@ fn read_route(route: RouteRecorded) -> Result<RouteRecorded, InvalidBatch> {
 }
 
 #[test]
-fn a_route_has_a_bound() {
+fn route_with_too_many_keys_is_refused() {
     let max = limits::ROUTE_KEYS;
     assert_eq!(read_route(route(max)), Ok(route(max)));
     let field = "commands[0].route_recorded.keys".to_owned();
@@ -392,7 +397,7 @@ fn a_route_has_a_bound() {
 }
 
 #[test]
-fn a_route_that_expired_at_the_beginning_of_time_does_not_become_one_for_ever() {
+fn route_expiring_at_time_zero_does_not_become_permanent() {
     let expired = RouteRecorded {
         expires_at: Some(Timestamp(0)),
         ..route(1)
@@ -402,7 +407,7 @@ fn a_route_that_expired_at_the_beginning_of_time_does_not_become_one_for_ever() 
 }
 
 #[test]
-fn a_route_says_of_what_kind_it_is() {
+fn route_without_a_kind_is_refused() {
     let wire = v1::RouteRecorded {
         publisher: Some(v1::PublisherName {
             cluster: "a".to_owned(),
@@ -416,6 +421,7 @@ fn a_route_says_of_what_kind_it_is() {
     };
     let mut bytes = Vec::new();
     prost::encoding::message::encode(1, &command, &mut bytes);
+
     assert_eq!(
         AppendRequest::from_bytes(bytes.into()).batch(ROOM),
         Err(InvalidBatch::Field {
@@ -426,7 +432,7 @@ fn a_route_says_of_what_kind_it_is() {
 }
 
 #[test]
-fn an_answer_that_is_too_long_or_lacks_some_hashes_is_refused() {
+fn ancestry_that_is_too_long_or_lacks_hashes_is_refused() {
     for (keys, hashes, field) in [(Ancestry::BLOCKS_MAX + 1, 0, "keys"), (2, 1, "hashes")] {
         let commands = vec![Command::Answer(Ancestry {
             publisher: Publisher {

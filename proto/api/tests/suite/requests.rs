@@ -33,7 +33,7 @@ fn item(identifier: &str, offset: u32, length: u32) -> MediaItem {
 }
 
 #[test]
-fn every_wrong_field_is_named() {
+fn score_request_error_names_the_invalid_field() {
     let long = |bytes: usize| "x".repeat(bytes + 1);
     let weight = |gpu| {
         Some(MediumWeights {
@@ -43,6 +43,7 @@ fn every_wrong_field_is_named() {
     };
     let text = |text: String| Some(WireInput::Text(text));
     let salt = Some("s".to_owned());
+
     let cases: Vec<(&str, FailureKind, ScoreRequest)> = {
         use FailureKind::{InvalidArgument as Invalid, TooLarge};
         vec![
@@ -312,6 +313,7 @@ fn every_wrong_field_is_named() {
             ),
         ]
     };
+
     for (field, kind, request) in cases {
         let error = ScoreQuery::try_from(request).expect_err(field);
         assert_eq!(
@@ -319,6 +321,7 @@ fn every_wrong_field_is_named() {
             error.field().split('.').next(),
             "{error}"
         );
+
         let named = error.to_string();
         let failure = Failure::from(error);
         assert_eq!(failure.kind, kind, "{named}");
@@ -327,7 +330,7 @@ fn every_wrong_field_is_named() {
 }
 
 #[test]
-fn a_body_may_name_the_model() {
+fn model_field_is_optional_with_a_chat_body() {
     let input = Some(WireInput::Chat("{}".into()));
     let request = ScoreRequest {
         model: String::new(),
@@ -341,7 +344,7 @@ fn a_body_may_name_the_model() {
 }
 
 #[test]
-fn a_not_with_keys_error_names_the_other_field() {
+fn cache_salt_with_keys_is_refused_by_name() {
     let request = ScoreRequest {
         cache_salt: Some("s".to_owned()),
         input: keys(|_| {}),
@@ -354,12 +357,14 @@ fn a_not_with_keys_error_names_the_other_field() {
 }
 
 #[test]
-fn items_are_sorted_by_place() {
+fn media_items_are_sorted_by_offset() {
     let request = ScoreRequest {
         items: vec![item("b", 9, 2), item("a", 1, 2)],
         ..good()
     };
+
     let query = ScoreQuery::try_from(request).expect("valid");
+
     assert_eq!(
         query
             .extras

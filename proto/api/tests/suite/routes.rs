@@ -29,7 +29,7 @@ fn record(change: impl FnOnce(&mut RecordRouteRequest)) -> Result<RecordRoute, I
 }
 
 #[test]
-fn a_route_is_read() {
+fn record_route_request_parses() {
     let route = record(|_| ()).expect("valid");
     assert_eq!(route.endpoint.cluster(), Some("east"));
     assert_eq!(route.endpoint.address(), "10.0.0.1:8000");
@@ -88,11 +88,13 @@ fn every_wrong_field_of_a_route_is_named() {
             request.capacity = 1 << 21;
         }),
     ];
+
     for (field, expected, change) in cases {
         let error = record(change).expect_err(field);
         assert_eq!((error.field(), &error), (field, &expected));
         assert_eq!(Failure::from(error).kind, FailureKind::InvalidArgument);
     }
+
     let many = record(|request| request.keys = vec![0; limits::ROUTE_KEYS + 1]);
     let failure = Failure::from(many.expect_err("too many"));
     assert_eq!(failure.kind, FailureKind::TooLarge);
@@ -100,7 +102,7 @@ fn every_wrong_field_of_a_route_is_named() {
 }
 
 #[test]
-fn a_removal_is_read() {
+fn remove_endpoint_request_parses() {
     for rank in [None, Some(2)] {
         let request = RemoveEndpointRequest {
             cluster: String::new(),
@@ -134,7 +136,7 @@ fn estimating(
 }
 
 #[test]
-fn estimation_is_checked() {
+fn estimation_options_are_validated() {
     let text = || WireInput::Text("Hello".to_owned());
     let query = estimating(text(), 0, 0).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(query.estimation, Some(Estimation::default()));

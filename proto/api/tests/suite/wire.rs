@@ -7,7 +7,7 @@ use proto_api::v1::score_request::Input as WireInput;
 use proto_api::v1::{BlockKeys, MediumWeights, ScoreRequest, TokenIds};
 
 #[test]
-fn llm_d_messages_have_llm_d_bytes() {
+fn llm_d_messages_match_its_wire_format() {
     let request = proto_api::llmd::GetPodScoresRequest {
         prompt: "p".to_owned(),
         model_name: "m".to_owned(),
@@ -44,7 +44,7 @@ fn any_input() -> impl Strategy<Value = WireInput> {
 
 proptest! {
     #[test]
-    fn what_is_right_is_read(
+    fn valid_score_requests_are_accepted(
         input in any_input(),
         request_id in "[a-z]{0,9}",
         limit in 0..1000_u32,
@@ -56,7 +56,9 @@ proptest! {
             request_id, input: Some(input), limit, candidates, weights, model: "m".to_owned(),
             ..Default::default()
         };
+
         let read = ScoreQuery::try_from(request.clone()).expect("all fields are right");
+
         prop_assert_eq!((read.request_id, read.model), (request.request_id, request.model));
         prop_assert_eq!(read.candidates.len(), request.candidates.len());
     }
@@ -78,7 +80,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn score_request_decoder_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         if let Ok(request) = ScoreRequest::decode(bytes.as_slice()) {
             let _ = ScoreQuery::try_from(request);
         }

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_go_both_ways() {
+    fn hash_algorithm_names_round_trip() {
         for algorithm in HashAlgorithm::ALL {
             let json = serde_json::to_string(&algorithm).unwrap();
             assert_eq!(json, format!("{:?}", algorithm.as_str()));

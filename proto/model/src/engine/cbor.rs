@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_ints_of_every_length() {
+    fn cbor_bulk_token_encoding_matches_single_integers() {
         let edges = [
             0,
             23,
@@ -215,6 +215,7 @@ mod tests {
             .iter()
             .flat_map(|edge: &u32| [edge.saturating_sub(1), *edge, edge.saturating_add(1)]);
         let tokens: Vec<u32> = near.collect();
+
         let (mut together, mut singly) = (vec![7], vec![7]);
         Cbor {
             buffer: &mut together,
@@ -226,12 +227,13 @@ mod tests {
             }
             .int(i64::from(*token));
         }
+
         assert_eq!(hex::encode(together), hex::encode(singly));
     }
 
     proptest! {
         #[test]
-        fn as_an_independent_encoder_writes_it(value in values()) {
+        fn cbor_encoding_matches_ciborium(value in values()) {
             let (mut ours, mut theirs) = (Vec::new(), Vec::new());
             write(&mut Cbor { buffer: &mut ours }, &value);
             ciborium::into_writer(&model(&value), &mut theirs).unwrap();

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_the_general_hasher_at_every_length() {
+    fn sha256_matches_reference_at_every_length() {
         let bytes: Vec<u8> = (0..=255).cycle().take(400).collect();
         for length in 0..bytes.len() {
             let expected: [u8; 32] = Sha256::digest(&bytes[..length]).into();

@@ -230,13 +230,14 @@ mod tests {
 
     /// Written down from CPython 3.12.1, `pickle.dumps(value, 5).hex()`.
     #[test]
-    fn as_cpython_pickles() {
+    fn pickle_encoding_matches_cpython() {
         use Py::{Bytes, Int, Natural, None, Text, Tuple};
         let text = |text: &str| Text(text.to_owned());
         let ints = |ints: &[i64]| Tuple(ints.iter().map(|int| Int(*int)).collect());
         let mut big = vec![0x80];
         big.extend([0; 30]);
         big.push(7);
+
         let cases = [
             (
                 Tuple(vec![
@@ -287,6 +288,7 @@ mod tests {
             ),
             (Tuple(vec![]), "8005292e"),
         ];
+
         for (value, expected) in cases {
             // Python frames only payloads of four bytes or more; every block is longer.
             let found = pickled(&value).replace("95020000000000000029", "29");
@@ -295,9 +297,10 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_ints_of_every_length() {
+    fn pickle_bulk_token_encoding_matches_single_integers() {
         let small: Vec<u32> = vec![0, 255, 256, 65_535, 65_536, (1 << 31) - 1];
         let large = [small.as_slice(), &[1 << 31, u32::MAX]].concat();
+
         for tokens in [small, large, Vec::new()] {
             let write = |each: bool| {
                 let (mut buffer, mut texts) = (Vec::new(), Vec::new());
@@ -309,6 +312,7 @@ mod tests {
                 pickle.finish();
                 hex::encode(buffer)
             };
+
             assert_eq!(write(false), write(true), "{tokens:?}");
         }
     }

@@ -266,13 +266,14 @@ mod tests {
 
     /// Written down from CPython 3.12.1 with PYTHONHASHSEED=42.
     #[test]
-    fn as_cpython_hashes() {
+    fn builtin_hash_matches_cpython() {
         use Py::{Bytes, Int, Natural, None, Text, Tuple};
         let text = |text: &str| Text(text.to_owned());
         let mut big = vec![0x80];
         big.extend([0; 30]);
         big.push(7);
         let nested = Tuple(vec![Int(2), text("x"), None]);
+
         let cases = [
             (text("abc"), 3_869_580_338_025_362_921),
             (text("é"), 5_653_850_369_683_463_245),
@@ -297,6 +298,7 @@ mod tests {
             (Bytes(b"abc".to_vec()), 3_869_580_338_025_362_921),
             (Bytes(vec![]), 0),
         ];
+
         for (value, expected) in cases {
             assert_eq!(hash(42, &value), expected, "{value:?}");
         }

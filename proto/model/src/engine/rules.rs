@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_random_root_is_an_error() {
+    fn hash_seed_is_required_where_the_engines_default_is_random() {
         for (algorithm, version, known) in [
             ("sha256", "0.28.0", false),
             ("sha256_cbor", "0.28.0", false),
@@ -168,6 +168,7 @@ mod tests {
                 (known, !known),
                 "{algorithm} {version}"
             );
+
             assert_eq!(
                 refused(algorithm, Some("0"), version),
                 None,
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn an_algorithm_that_the_version_has_not_is_an_error() {
+    fn hash_algorithm_unsupported_by_the_version_is_refused() {
         for (algorithm, version) in [
             ("builtin", "0.10.2"),
             ("sha256_cbor_64bit", "0.9.2"),
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_version_is_one_that_has_the_algorithm() {
+    fn every_hash_algorithm_is_accepted_without_a_version() {
         for algorithm in HashAlgorithm::ALL {
             let rules = HashRules::new(algorithm, Some("42".to_owned()), None);
             assert!(EngineHasher::new(rules).is_ok(), "{algorithm}");
@@ -203,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn builtin_needs_a_number() {
+    fn builtin_hash_needs_a_numeric_seed() {
         let error = refused("builtin", Some("random"), "0.10.1");
         assert!(
             matches!(error, Some(HashRulesError::UnusableSeed { .. })),
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_name_the_fix() {
+    fn unsupported_algorithm_error_names_the_fix() {
         let error = refused("builtin", Some("42"), "0.32.0").unwrap();
         assert_eq!(
             error.to_string(),

@@ -96,7 +96,7 @@ mod tests {
 
     /// The case `adapter` of `testdata/sglang/events.jsonl`.
     #[test]
-    fn an_adapters_hashes_are_those_that_sglang_has_published() {
+    fn adapter_hashes_match_sglang() {
         let pages = [0x41, 0x42].map(EngineHash);
         let published = [0x0d3c_f33b_b7ac_84d7, 0x806a_ed94_fa4d_086d].map(EngineHash);
         assert_eq!(in_namespace(&pages, Some(&"a".repeat(32)), None), published);

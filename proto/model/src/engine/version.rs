@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_as_engines_and_people_write_them() {
+    fn engine_versions_parse_and_order_numerically() {
         let cases = [
             ("0.10.1.1.post2", (0, 10, 1)),
             ("v0.32.0", (0, 32, 0)),
@@ -97,6 +97,7 @@ mod tests {
             ("0.11.1rc2.dev5+gabcdef", (0, 11, 1)),
             ("1.0.0", (1, 0, 0)),
         ];
+
         for (text, (major, minor, patch)) in cases {
             assert_eq!(
                 text.parse(),
@@ -104,9 +105,11 @@ mod tests {
                 "{text}"
             );
         }
+
         for text in ["", "v", "latest", "0", "0.x", ".1", "99999.1"] {
             assert!(text.parse::<EngineVersion>().is_err(), "{text}");
         }
+
         assert!(EngineVersion::new(0, 9, 2) < EngineVersion::new(0, 10, 0));
     }
 }

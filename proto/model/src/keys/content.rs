@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_of_every_length_hash_as_their_bytes_do() {
+    fn local_hash_is_xxh3_of_token_bytes_at_every_length() {
         let tokens: Vec<u32> = (0..600).map(|n| n * 251_001).collect();
         let bytes: Vec<u8> = tokens.iter().flat_map(|t| t.to_le_bytes()).collect();
         for length in 0..=tokens.len() {
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn extras_are_told_apart_by_kind_order_and_length() {
+    fn local_hash_depends_on_kind_order_and_length_of_extra_keys() {
         let text = |t: &str| ExtraKey::Text(t.to_owned());
         let item = |t: &str, offset| ExtraKey::Item {
             identifier: t.to_owned(),
@@ -190,9 +190,11 @@ mod tests {
             vec![item("a", -1)],
             vec![ExtraKey::Bytes(b"a".to_vec())],
         ];
+
         let mut seen: Vec<_> = cases.iter().map(|c| LocalHash::of(&[1, 2], c)).collect();
         seen.sort();
         seen.dedup();
+
         assert_eq!(seen.len(), cases.len());
     }
 }

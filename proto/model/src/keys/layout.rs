@@ -123,7 +123,7 @@ mod tests {
     use GroupNeeds::{Prefix, State, Tail, Unknown, Window};
 
     #[test]
-    fn hits_end_where_all_blocks_end_unless_states_have_tails() {
+    fn hit_alignment_is_lcm_of_block_sizes_unless_states_have_tails() {
         for (anchor, groups, expected) in [
             (64, vec![(0, Window(1024), 16)], 64),
             (32, vec![(0, Window(128), 48)], 96),
@@ -142,6 +142,7 @@ mod tests {
             for (number, needs, size) in groups {
                 layout.add(CacheGroup { number, needs }, size);
             }
+
             assert_eq!(layout.alignment(anchor), expected, "{layout:?}");
         }
     }

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn only_whole_blocks_have_keys_and_no_more_than_asked() {
+    fn text_keys_cover_whole_blocks_up_to_the_limit() {
         let text = b"0123456789abcdef-rest";
         let all = keys(&space("m"), text);
         assert_eq!(all.len(), 2);
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_in_the_scope_tells_keys_apart() {
+    fn text_scope_depends_on_model_adapter_salt_and_block_size() {
         let (salt, other) = (
             CacheSalt::new("s".to_owned()),
             CacheSalt::new("t".to_owned()),
@@ -139,6 +139,7 @@ mod tests {
                 ..space("m")
             },
         ];
+
         let mut scopes: Vec<_> = all.iter().map(|space| space.scope().0).collect();
         let of_tokens = |profile| KeySpace {
             profile,
@@ -148,10 +149,12 @@ mod tests {
             extras: Extras::Published,
         };
         scopes.extend([Profile::Content, Profile::Engine].map(|of| of_tokens(of).scope().0));
+
         let count = scopes.len();
         scopes.sort_unstable();
         scopes.dedup();
         assert_eq!(scopes.len(), count);
+
         let unsalted = TextSpace {
             salt: Some(&empty),
             ..space("m")

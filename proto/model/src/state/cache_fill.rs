@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_reported_size_what_was_listed_before_the_loss_fits() {
+    fn cache_capacity_defaults_to_peak_size_before_event_loss() {
         let mut gpu = Watched::new(Medium::Gpu);
         assert_eq!(gpu.lists(500).lists(1000).lists(990).fits(None), None);
         assert_eq!(gpu.loses(1).lists(1050).fits(None), None);
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reported_size_shows_ghosts_without_a_loss() {
+    fn reported_capacity_reveals_stale_blocks_without_event_loss() {
         let is_without_loss = |gpu: &mut Watched| {
             let excess = gpu.lists(1051).fill.excess(Medium::Gpu, Some(1000));
             excess.unwrap().is_without_loss
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sweep_corrects_the_size_unless_much_was_lost_meanwhile() {
+    fn sweep_corrects_capacity_unless_many_events_were_lost_meanwhile() {
         for (lost_meanwhile, expected) in [(0, None), (1, None), (20, Some(100))] {
             let mut gpu = Watched::new(Medium::Gpu);
             gpu.lists(100).loses(50).lists(901);
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_joins_during_a_sweep_takes_the_size_from_its_end() {
+    fn reader_joining_during_a_sweep_takes_capacity_from_its_result() {
         let mut gpu = Watched::new(Medium::Gpu);
         gpu.listed = 2000;
         gpu.is_swept_to(1000, 0);
@@ -360,14 +360,14 @@ mod tests {
     }
 
     #[test]
-    fn a_long_outage_does_not_pass_for_filling() {
+    fn growth_after_long_outage_is_not_mistaken_for_cache_warm_up() {
         let mut cpu = Watched::new(Medium::Cpu);
         assert_eq!(cpu.lists(100).loses(50).lists(200).fits(None), None);
         assert_eq!(cpu.lists(199).fits(None), Some(100));
     }
 
     #[test]
-    fn a_reported_size_gives_way_to_what_a_sweep_has_left() {
+    fn sweep_result_overrides_reported_capacity() {
         let mut gpu = Watched::new(Medium::Gpu);
         assert_eq!(gpu.lists(600).fits(Some(500)), Some(500));
         assert_eq!(gpu.is_swept_to(1000, 0).fits(Some(500)), None);
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_messages_after_a_restart_have_no_removals() {
+    fn sweep_does_not_follow_a_loss_right_after_engine_restart() {
         let mut gpu = Watched::new(Medium::Gpu);
         gpu.lists(100).loses(50);
 

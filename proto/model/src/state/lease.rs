@@ -179,13 +179,13 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_lasts_from_when_its_publishers_were_heard() {
+    fn lease_expiry_counts_from_last_contact_with_publishers() {
         assert_eq!(unheard_seconds(&[(1, None, 8)]), None);
         assert_eq!(unheard_seconds(&[(1, None, 9)]), Some(11));
     }
 
     #[test]
-    fn one_ingestor_that_hears_is_enough() {
+    fn publisher_is_live_if_any_ingestor_hears_it() {
         assert_eq!(unheard_seconds(&[(1, Some(99), 0)]), Some(1));
         assert_eq!(unheard_seconds(&[(1, Some(99), 0), (2, None, 0)]), None);
         assert_eq!(
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn older_ingestors_vouch_and_are_never_missed() {
+    fn lease_of_older_ingestors_proves_liveness_but_never_silence() {
         assert_eq!(unheard_seconds(&[]), None);
         assert_eq!(unheard_seconds(&[(0, None, 60)]), None);
         assert_eq!(unheard_seconds(&[(0, None, 0), (1, None, 60)]), None);

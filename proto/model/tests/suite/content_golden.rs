@@ -263,7 +263,7 @@ fn golden_path() -> String {
 }
 
 #[test]
-fn published_vectors_still_hold() {
+fn content_keys_match_golden_file() {
     let vectors = vectors();
     if std::env::var_os("KVATLAS_WRITE_GOLDEN").is_some() {
         let lines: Vec<_> = vectors
@@ -272,6 +272,7 @@ fn published_vectors_still_hold() {
             .collect();
         std::fs::write(golden_path(), format!("[\n{}\n]\n", lines.join(",\n"))).unwrap();
     }
+
     let text = std::fs::read_to_string(golden_path()).expect("proto/golden/content-v1.json");
     let golden: Vec<Vector> = serde_json::from_str(&text).expect("golden vectors");
     assert_eq!(golden.len(), vectors.len());
@@ -283,7 +284,7 @@ fn published_vectors_still_hold() {
 /// Computed with python-xxhash 4.1.0 from the description in
 /// `docs/reference/api/block-keys.md` alone.
 #[test]
-fn a_vector_from_elsewhere() {
+fn content_keys_match_independent_test_vector() {
     let space = KeySpace {
         profile: Profile::Content,
         model: "m".to_owned(),
@@ -302,6 +303,7 @@ fn a_vector_from_elsewhere() {
         salt: Some(&salt),
         ..PromptContext::default()
     };
+
     let mut keys = Vec::new();
     let tokens = [1, 2, 151_644, 300, 5, 6, 7, 8, 9];
     let coverage = content_keys(
@@ -312,6 +314,7 @@ fn a_vector_from_elsewhere() {
         &context,
         &mut keys,
     );
+
     assert_eq!(coverage, Coverage::Complete);
     assert_eq!(space.scope().0, 0x63b2_2910_7204_5a12);
     assert_eq!(

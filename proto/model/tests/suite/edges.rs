@@ -6,7 +6,7 @@ use proto_model::*;
 use crate::properties::*;
 
 #[test]
-fn hidden_extras_without_a_hasher_end_the_keys() {
+fn content_keys_stop_at_hidden_extras_without_a_hasher() {
     let items = [MediaItem {
         identifier: "i".to_owned(),
         offset: 9,
@@ -26,6 +26,7 @@ fn hidden_extras_without_a_hasher_end_the_keys() {
     };
     let space = prompt.space(Profile::Content, Extras::Hidden);
     let form = ItemForm::Identifier;
+
     let mut keys = Vec::new();
     let coverage = content_keys(&space, form, None, &prompt.tokens, &context, &mut keys);
     let reason = UnknowableReason::HiddenExtras;
@@ -37,6 +38,7 @@ fn hidden_extras_without_a_hasher_end_the_keys() {
         }
     );
     assert_eq!(keys, prompt.keys(8, content));
+
     // Blocks before the item are known, and without extras all are.
     let coverage = content_keys(
         &space,
@@ -47,6 +49,7 @@ fn hidden_extras_without_a_hasher_end_the_keys() {
         &mut keys,
     );
     assert_eq!(coverage, Coverage::Complete);
+
     let plain = PromptContext::default();
     let coverage = content_keys(&space, form, None, &prompt.tokens, &plain, &mut keys);
     assert_eq!(
@@ -56,7 +59,7 @@ fn hidden_extras_without_a_hasher_end_the_keys() {
 }
 
 #[test]
-fn an_adapter_without_what_the_engine_hashes_has_no_engine_keys() {
+fn engine_keys_need_the_adapter_id_or_path_that_the_engine_hashes() {
     let lora = Lora {
         name: "a".to_owned(),
         id: None,
@@ -75,6 +78,7 @@ fn an_adapter_without_what_the_engine_hashes_has_no_engine_keys() {
         embeds: vec![],
     };
     let space = prompt.space(Profile::Engine, Extras::Published);
+
     for (version, missing) in [
         ("0.11.0", Some(LoraKeyError::MissingId)),
         ("0.30.0", None),
@@ -83,8 +87,10 @@ fn an_adapter_without_what_the_engine_hashes_has_no_engine_keys() {
         let version = Some(version.parse().unwrap());
         let rules = HashRules::new(HashAlgorithm::Sha256Cbor, Some("0".to_owned()), version);
         let hasher = EngineHasher::new(rules).unwrap();
+
         let mut keys = Vec::new();
         let coverage = engine_keys(&space, &hasher, &prompt.tokens, &context, &mut keys);
+
         let expected = missing.map_or(Coverage::Complete, |error| Coverage::Unknowable {
             from_block: 0,
             reason: UnknowableReason::Lora(error),
@@ -95,7 +101,7 @@ fn an_adapter_without_what_the_engine_hashes_has_no_engine_keys() {
 }
 
 #[test]
-fn looking_ahead_hashes_the_next_tokens_and_waits_for_them() {
+fn lookahead_tokens_are_hashed_and_required_for_a_key() {
     let rules = HashRules {
         lookahead_tokens: 3,
         ..HashRules::new(HashAlgorithm::Sha256Cbor, Some("42".to_owned()), None)
@@ -119,6 +125,7 @@ fn looking_ahead_hashes_the_next_tokens_and_waits_for_them() {
         items: &prompt.items,
         ..PromptContext::default()
     };
+
     let keys_of = |tokens: usize| {
         let mut keys = Vec::new();
         let tokens = &prompt.tokens[..tokens];
@@ -128,6 +135,7 @@ fn looking_ahead_hashes_the_next_tokens_and_waits_for_them() {
         );
         keys
     };
+
     let mut chain = hasher.root();
     let mut hash = |block: usize, offset| {
         let key = ExtraKey::Item {
@@ -144,6 +152,7 @@ fn looking_ahead_hashes_the_next_tokens_and_waits_for_them() {
             .scope()
             .engine_key(chain.push(&prompt.tokens[start..end], &extras))
     };
+
     // The item begins after block 0, within its lookahead.
     let expected = [hash(0, 5), hash(1, 1)];
     assert_eq!(keys_of(11), expected);
@@ -152,7 +161,7 @@ fn looking_ahead_hashes_the_next_tokens_and_waits_for_them() {
 }
 
 #[test]
-fn the_adapter_is_taken_off_published_extras_and_nothing_else() {
+fn event_extras_strip_only_the_adapter_name() {
     let text = |text: &str| ExtraKey::Text(text.to_owned());
     let list = [text("my-adapter"), text("salt")];
     assert_eq!(event_extras(&list, Some("my-adapter")), [text("salt")]);
@@ -174,6 +183,7 @@ fn salts_are_never_printed() {
         keys: &refs,
         ..EngineExtras::default()
     };
+
     for text in [
         format!("{context:?}"),
         format!("{keys:?}"),

@@ -97,7 +97,7 @@ fn cases() -> Vec<Case> {
 }
 
 #[test]
-fn the_golden_file_is_whole() {
+fn engine_golden_file_has_all_cases() {
     let cases = cases();
     assert_eq!(cases.len(), 270);
     assert_eq!(
@@ -110,7 +110,7 @@ fn the_golden_file_is_whole() {
 }
 
 #[test]
-fn roots_and_whole_digests() {
+fn engine_roots_and_digests_match_golden_file() {
     for case in cases() {
         let prompt = Prompt::of(&case);
         let name = &prompt.name;
@@ -134,6 +134,7 @@ fn roots_and_whole_digests() {
             case.block_hashes.len(),
             "{name}"
         );
+
         for (index, block) in case.token_ids.chunks_exact(size).enumerate() {
             let extras = block_extras(
                 &prompt.context(),
@@ -147,6 +148,7 @@ fn roots_and_whole_digests() {
                 keys: &keys,
                 lookahead: &[],
             };
+
             let hash = chain.push(block, &extras);
             let digest = chain.digest();
             assert_eq!(
@@ -154,6 +156,7 @@ fn roots_and_whole_digests() {
                 expected(&case.block_hashes[index]),
                 "{name}: block {index}"
             );
+
             let whole = match case.external_rule.as_str() {
                 "int as is" => decimal(digest.as_bytes()),
                 "int64 of low 8 bytes big-endian" => hash.0.to_string(),
@@ -165,7 +168,7 @@ fn roots_and_whole_digests() {
 }
 
 #[test]
-fn engine_keys_are_the_hashes_in_their_space() {
+fn engine_keys_match_golden_hashes() {
     let mut keys = Vec::new();
     for case in cases() {
         let prompt = Prompt::of(&case);
@@ -176,6 +179,7 @@ fn engine_keys_are_the_hashes_in_their_space() {
             block_size: case.block_size,
             extras: Extras::Published,
         };
+
         let coverage = engine_keys(
             &space,
             &prompt.hasher,
@@ -183,6 +187,7 @@ fn engine_keys_are_the_hashes_in_their_space() {
             &prompt.context(),
             &mut keys,
         );
+
         assert_eq!(coverage, Coverage::Complete);
         let hashes: Vec<_> = keys.iter().map(|key| key.0 ^ space.scope().0).collect();
         let low = |digits: &String| {
@@ -195,12 +200,13 @@ fn engine_keys_are_the_hashes_in_their_space() {
 }
 
 #[test]
-fn extra_keys_as_hashed_and_as_published() {
+fn extra_keys_match_golden_file() {
     for case in cases() {
         let prompt = Prompt::of(&case);
         let form = prompt.hasher.item_form();
         let ours = |index| block_extras(&prompt.context(), form, case.block_size, index);
         let name = prompt.lora.as_ref().map(|lora| lora.name.as_str());
+
         for (index, hashed) in case.extra_keys.iter().enumerate() {
             let hashed: Vec<_> = hashed.iter().flatten().filter_map(untagged).collect();
             assert_eq!(
@@ -210,6 +216,7 @@ fn extra_keys_as_hashed_and_as_published() {
                 prompt.name
             );
         }
+
         for (index, published) in case.event_extra_keys.iter().flatten().enumerate() {
             let published: Vec<_> = published.iter().flatten().filter_map(untagged).collect();
             assert_eq!(

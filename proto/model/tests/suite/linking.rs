@@ -55,7 +55,7 @@ fn assert_linked(prompt: LinkPrompt<'_>, parent: u64) {
 }
 
 #[test]
-fn both_engines_are_recognized_without_settings() {
+fn linking_recognizes_vllm_and_sglang_hashes_without_settings() {
     let space = space();
     let vllm_with_half_blocks = 0x5143_0197_001e_f320;
     let sglang = 0x4ebf_a8a1_f3c3_4151;
@@ -116,7 +116,7 @@ fn salts_and_adapters_are_recognized_in_every_form() {
 }
 
 #[test]
-fn another_seed_only_confirms_until_it_is_configured() {
+fn unknown_seed_confirms_keys_but_links_only_once_configured() {
     let space = space();
     let prompt = plain(&space);
     assert_eq!(ask(prompt, VLLM_WITH_SEED_1234, None), None);

@@ -156,7 +156,7 @@ proptest! {
     }
 
     #[test]
-    fn both_paths_give_the_same_content_keys(prompt in prompts()) {
+    fn content_keys_from_prompts_and_events_are_equal(prompt in prompts()) {
         let scope = prompt.space(Profile::Content, Extras::Hidden).scope();
         let mut chain = ContentChain::root();
         let blocks = prompt.tokens.chunks_exact(prompt.block_size as usize).enumerate();
@@ -168,7 +168,7 @@ proptest! {
     }
 
     #[test]
-    fn extras_are_those_of_the_naive_rule(prompt in prompts(), block in 0_usize..12) {
+    fn block_extras_match_naive_model(prompt in prompts(), block in 0_usize..12) {
         let salt = prompt.salt.clone().map(CacheSalt::new);
         let context = PromptContext {
             items: &prompt.items,
@@ -177,8 +177,10 @@ proptest! {
             lora: None,
         };
         let found = |form| block_extras(&context, form, prompt.block_size, block);
+
         let expected = expected_extras(&prompt, block);
         prop_assert_eq!(&found(ItemForm::IdentifierOffset), &expected);
+
         let bare = expected.into_iter().map(|key| match key {
             ExtraKey::Item { identifier, .. } => ExtraKey::Text(identifier),
             other => other,
@@ -204,22 +206,25 @@ proptest! {
     }
 
     #[test]
-    fn chains_go_on_from_where_they_were_left(blocks in prop::collection::vec(any::<[u32; 4]>(), 2..6)) {
+    fn hash_chain_resumes_from_a_saved_digest(blocks in prop::collection::vec(any::<[u32; 4]>(), 2..6)) {
         for algorithm in HashAlgorithm::ALL {
             let hasher = hasher(algorithm);
             let (mut whole, plain) = (hasher.root(), EngineExtras::default());
             let mut digest = whole.digest();
+
             for block in &blocks {
                 let peeked = whole.peek(block, &plain);
                 let hash = whole.push(block, &plain);
                 prop_assert_eq!(peeked, hash);
                 prop_assert_eq!(hasher.after_digest(digest).unwrap().push(block, &plain), hash);
+
                 let published = hasher.after_published(digest.hash());
                 let chains_events = published.map(|mut chain| chain.push(block, &plain) == hash);
                 let expected = digest.as_bytes().len() == 8;
                 prop_assert_eq!(chains_events, expected.then_some(true), "{}", algorithm);
                 digest = whole.digest();
             }
+
             let wrong = EngineDigest::new(&digest.as_bytes()[1..]).unwrap();
             prop_assert!(hasher.after_digest(wrong).is_none());
         }

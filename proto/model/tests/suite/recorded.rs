@@ -263,13 +263,14 @@ fn every_published_hash_is_recomputed() {
 }
 
 #[test]
-fn prompts_have_the_keys_of_what_was_stored() {
+fn prompt_keys_match_recorded_events() {
     for (tag, _, expected) in RECORDINGS {
         let recording = Recording::open(tag);
         let (content, engine) = (recording.content_keys(), recording.engine_keys());
         let hasher = &recording.hasher;
         let mut out = Vec::new();
         let mut blocks = 0;
+
         recording.prompts(|tokens, context| {
             let lora = context.lora.map(|lora| lora.name.as_str());
             let space = recording.space(Profile::Content, lora);
@@ -281,11 +282,13 @@ fn prompts_have_the_keys_of_what_was_stored() {
                 "{tag}: content"
             );
             blocks += out.len();
+
             let space = recording.space(Profile::Engine, None);
             let coverage = engine_keys(&space, hasher, tokens, context, &mut out);
             assert_eq!(coverage, Coverage::Complete);
             assert!(out.iter().all(|key| engine.contains(key)), "{tag}: engine");
         });
+
         assert_eq!(blocks, expected, "{tag}: full blocks in prompts");
     }
 }

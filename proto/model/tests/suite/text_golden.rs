@@ -89,7 +89,7 @@ fn vectors() -> Vec<Vector> {
 }
 
 #[test]
-fn text_keys_are_as_they_were_published() {
+fn text_keys_match_golden_file() {
     let computed: Vec<_> = vectors().into_iter().map(Vector::computed).collect();
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../golden/text-v1.json");
     if std::env::var_os("KVATLAS_WRITE_GOLDEN").is_some() {
