@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_zeromq_users_write() {
+    fn tcp_address_parses_zeromq_spellings() {
         assert_eq!("1".parse::<TcpAddress>(), TcpAddress::new("*", 1));
         assert_eq!("h:1/".parse::<TcpAddress>(), TcpAddress::new("h", 1));
         for text in [
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_interface_takes_both_families() {
+    async fn wildcard_bind_accepts_ipv4_and_ipv6() {
         let address: TcpAddress = "tcp://*:0".parse().unwrap();
         let listener = address.bind().await.unwrap();
         let bound = listener.local_addr().unwrap();
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn says_what_is_wrong() {
+    fn tcp_address_error_names_the_invalid_part() {
         let error = |text: &str| text.parse::<TcpAddress>().unwrap_err();
         assert!(matches!(error("ipc:///x"), AddressError::NotTcp { .. }));
         assert!(matches!(error("tcp://host"), AddressError::Port { .. }));
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn ranks_count_ports_up() {
+    fn rank_port_is_base_port_plus_rank() {
         let address: TcpAddress = "tcp://h:65534".parse().unwrap();
         assert_eq!(address.for_rank(1).unwrap().port(), 65535);
         assert!(matches!(

@@ -194,17 +194,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_another_ingestor_hears_is_kept() {
+    async fn expiry_keeps_publisher_that_another_ingestor_advances() {
         let store = EmbeddedStore::in_memory(EmbeddedSettings::default());
         let engine = named("10.0.0.1:8000");
         let heard_here = publish(&store, &engine, 0).await;
         let mut expiry = Expiry::new(Duration::ZERO, None);
         let absent = BTreeMap::from([(engine.clone(), heard_here)]);
         assert_eq!(expiry.due(absent, Instant::now()).len(), 1);
+
         // Another ingestor goes on.
         publish(&store, &engine, 1).await;
         assert!(!expiry.forget(&engine, &store).await.unwrap());
         assert!(store.cursor(&engine).is_some());
+
         // Nobody goes on.
         assert!(expiry.forget(&engine, &store).await.unwrap());
         assert_eq!(store.cursor(&engine), None);
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_stays_away_long_enough_is_due() {
+    fn expiry_is_due_only_after_uninterrupted_absence() {
         let mut expiry = Expiry::new(Duration::from_secs(10), None);
         let (a, b) = (named("a"), named("b"));
         let start = Instant::now();
@@ -232,12 +234,15 @@ mod tests {
             let absent = absent.iter().map(|absent| (Publisher::clone(absent), None));
             expiry.due(absent.collect(), start + Duration::from_secs(seconds))
         };
+
         assert_eq!(due(&[&a], 0), []);
         assert_eq!(due(&[&a], 9), []);
+
         // Back in time: the count begins anew.
         assert_eq!(due(&[], 9), []);
         assert_eq!(due(&[&a, &b], 12), []);
         assert_eq!(due(&[&a, &b], 22), [a.clone(), b.clone()]);
+
         assert_eq!(due(&[&a], 31), [], "tried again later");
         assert_eq!(due(&[&a], 32), [a]);
     }

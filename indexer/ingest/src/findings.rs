@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_finding_is_new_once_and_counted_after() {
+    fn repeated_finding_is_listed_once_with_a_count() {
         let metric = ByKind::default();
         let findings = Findings::new(2, metric.clone());
         findings.add(FindingKind::BlockSize, "a", || text("first"));
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn findings_beyond_the_room_are_counted_and_leave_room_for_other_kinds() {
+    fn findings_are_limited_per_kind_and_overflow_is_counted() {
         let metric = ByKind::default();
         let findings = Findings::new(2, metric.clone());
         for subject in 0..100 {
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn findings_about_senders_that_are_gone_give_way() {
+    async fn stale_findings_make_room_for_new_ones() {
         let findings = Findings::new(2, ByKind::default());
         let add = |subject| findings.add(FindingKind::TooLarge, subject, || text("large"));
         for subject in ["gone", "staying", "beyond"] {
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_has_a_rate_and_says_what_it_left_out() {
+    fn findings_log_is_rate_limited_and_counts_suppressed_lines() {
         let (mut log, start) = (LogRate::default(), Instant::now());
         let logged = (0..1000).filter(|_| log.admit(start).is_some()).count();
         assert_eq!(logged, LOG_LINES as usize);

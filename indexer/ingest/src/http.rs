@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_known_is_named() {
+    fn unknown_endpoint_error_lists_known_endpoints() {
         let endpoint = |address: &str| Endpoint::new("default", address).unwrap();
         let seen = |address: &str, rank| Publisher {
             endpoint: endpoint(address),

@@ -306,7 +306,7 @@ mod tests {
     use crate::BindSettings;
 
     #[tokio::test]
-    async fn a_dead_driver_is_seen_and_has_drained_nothing() {
+    async fn ingestor_with_dead_driver_is_broken_and_fails_shutdown() {
         let config = IngestSettings {
             bind: vec![BindSettings::new("tcp://127.0.0.1:0")],
             ..IngestSettings::default()
@@ -315,10 +315,12 @@ mod tests {
         let started = Ingestor::start(config, store, &mut Registry::default()).await;
         let ingestor = started.expect("starts");
         assert!(ingestor.ready() && !ingestor.broken());
+
         ingestor.driver.abort();
         while !ingestor.driver.is_finished() {
             tokio::task::yield_now().await;
         }
+
         assert!(ingestor.broken() && !ingestor.ready());
         assert!(ingestor.publishers().await.is_empty());
         assert!(!ingestor.shutdown(Duration::from_secs(60)).await);

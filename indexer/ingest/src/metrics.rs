@@ -155,11 +155,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_stable() {
+    fn ingest_metric_names_are_stable() {
         let mut registry = Registry::default();
         let metrics = IngestMetrics::register(&mut registry);
+
         metrics.messages.add("applied", 2);
         assert_eq!(metrics.messages.get("applied"), 2);
+
         let text = registry.encode().unwrap();
         for line in [
             "kvatlas_ingest_received_total 0",

@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ipv6_address_with_a_port_is_known_by_where_it_comes_from() {
+    fn unbracketed_ipv6_topic_is_disambiguated_by_peer_address() {
         let address = "fd00::2:8000";
         let remote = |text: &str| text.parse().unwrap();
         assert_eq!(with_brackets(address, remote("fd00::2")), "[fd00::2]:8000");

@@ -419,12 +419,14 @@ mod tests {
         ) {
             let (ids, bytes): (Vec<_>, Vec<_>) = ids.into_iter().unzip();
             let bytes = bytes.concat();
+
             let read = |bytes: &[u8]| {
                 let (mut spare, mut tokens) = (Spare::default(), Vec::new());
                 let mut reader = Reader::new(bytes, &Limits::DEFAULT, &mut spare);
                 read_tokens(&mut reader, "token_ids", ids.len(), &mut tokens).ok()?;
                 Some((tokens, reader.position()))
             };
+
             let followed = [bytes.clone(), following].concat();
             prop_assert_eq!(read(&followed), Some((ids.clone(), bytes.len())));
             prop_assert_eq!(read(&bytes[..bytes.len() - 1]), None);

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_answer_does_not_blur_the_clock_and_another_clock_replaces_it() {
+    fn store_clock_keeps_tightest_bounds_and_resets_on_a_jump() {
         let start = Instant::now();
         let at = |micros| start + Duration::from_micros(micros);
         let bounds = |clock: StoreClock| (clock.at_least(at(900)).0, clock.at_most(at(900)).0);

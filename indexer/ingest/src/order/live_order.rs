@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_time_is_left_to_the_state() {
+    fn lower_sequence_with_newer_timestamp_is_a_new_incarnation() {
         let mut order = LiveOrder::default();
         classify(&mut order, 9, 100, true);
         assert_eq!(
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_time_under_a_known_number_is_a_restart() {
+    fn known_sequence_with_older_timestamp_is_a_restart() {
         let mut order = LiveOrder::default();
         classify(&mut order, 0, 100, true);
         classify(&mut order, 1, 101, true);
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_number_is_a_restart_only_on_the_only_connection() {
+    fn unseen_old_sequence_is_a_restart_only_with_a_single_connection() {
         let mut order = LiveOrder::default();
         classify(&mut order, 1000, 100, true);
         assert_eq!(classify(&mut order, 3, 50, false), LiveVerdict::Duplicate);

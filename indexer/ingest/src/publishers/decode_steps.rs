@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_small_step_of_a_known_reply_may_wait() {
+    fn only_small_decode_steps_of_a_known_response_may_be_delayed() {
         // The pause before each message, its block size, and the first sequence that may wait after it.
         let messages = [
             ("a prompt", 0, 16, stored(0..10), None),

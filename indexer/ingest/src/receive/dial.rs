@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_many_addresses_is_many_engines() {
+    fn dns_name_gives_one_engine_per_address_of_one_family() {
         let engines = |addresses: &[&str], is_one_engine| {
             let found = addresses.iter().map(|address| address.parse().unwrap());
             engines_at(found.collect(), is_one_engine).len()

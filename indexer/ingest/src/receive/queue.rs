@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_full_queue_makes_the_sender_wait_and_says_so() {
+    async fn full_queue_blocks_sender_and_counts_the_wait() {
         let metrics = IngestMetrics::register(&mut Registry::default());
         let queue_bytes = Some(common_server::config::ByteSize(4096));
         let settings = IngestSettings {
@@ -253,12 +253,15 @@ mod tests {
         };
         let (queue, _receiver) = QueueSender::new(&settings, &metrics);
         let shares = [queue.share(), queue.share()];
+
         let first = queue.admit(&shares[0], 1, 4096).await.unwrap();
         assert_eq!(metrics.queue_bytes.get(), 4096);
+
         let second = queue.admit(&shares[1], 1, 1);
         tokio::pin!(second);
         assert!(futures::poll!(second.as_mut()).is_pending());
         assert_eq!(metrics.queue_waits.get(), 1);
+
         drop(first);
         assert!(second.await.is_some());
         assert_eq!(metrics.queue_messages.get(), 0);

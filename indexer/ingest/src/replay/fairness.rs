@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drip_loses_its_slot_and_a_slow_engine_does_not() {
+    fn replay_deadline_ends_a_trickle_but_not_a_slow_engine() {
         let ms = Duration::from_millis;
         assert_eq!(messages(ms(1000), 100, 1000), 5);
         assert_eq!(messages(ms(5001), 100, 1000), 0);
@@ -117,13 +117,13 @@ mod tests {
     }
 
     #[test]
-    fn whatever_it_brings_it_ends() {
+    fn replay_duration_is_bounded_at_any_throughput() {
         let every = Duration::from_millis(500);
         assert_eq!(messages(every, 1 << 24, 1_000_000), 100);
     }
 
     #[tokio::test]
-    async fn a_host_has_the_same_permits_under_all_its_names() {
+    async fn per_host_limit_is_shared_with_ipv4_mapped_address() {
         let limit = PerHostLimit::new(1);
         let host: IpAddr = "10.0.0.1".parse().unwrap();
         let mapped: IpAddr = "::ffff:10.0.0.1".parse().unwrap();

@@ -57,9 +57,10 @@ async fn listen() -> (TcpListener, TcpAddress, u16) {
 }
 
 #[tokio::test]
-async fn hosts_that_do_not_shake_hands_keep_nobody_waiting() {
+async fn stalled_handshakes_do_not_block_other_replays() {
     let (replayer, mut replayed) = replayer(1 << 20, Duration::from_secs(3600));
     let (good, address, port) = listen().await;
+
     let mut silent = Vec::new();
     for number in 2..6 {
         let host = format!("127.0.0.{number}");
@@ -69,6 +70,7 @@ async fn hosts_that_do_not_shake_hands_keep_nobody_waiting() {
         let task = tokio::spawn(run);
         silent.push((listener.accept().await.unwrap(), task));
     }
+
     let serve = async {
         let (mut stream, _) = good.accept().await.unwrap();
         stream.write_all(&opening("ROUTER")).await.unwrap();
@@ -78,8 +80,10 @@ async fn hosts_that_do_not_shake_hands_keep_nobody_waiting() {
         stream.write_all(&END).await.unwrap();
         stream
     };
+
     let run = replayer.clone().run(publisher(), address, REQUEST);
     let ((), _stream) = tokio::join!(run, serve);
+
     let first = replayed.recv().await.unwrap();
     assert!(matches!(first.news, ReplayNews::Message(..)));
     let last = replayed.recv().await.unwrap();
@@ -117,7 +121,7 @@ async fn read(replayer: &Replayer, stream: tokio::io::DuplexStream) -> Result<()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drip_does_not_keep_its_slot() {
+async fn trickling_replay_times_out() {
     let (replayer, mut replayed) = replayer(1 << 20, Duration::from_secs(5));
     let stream = slow(Duration::from_secs(1)).await;
     let error = read(&replayer, stream).await.unwrap_err();
@@ -130,7 +134,7 @@ async fn a_drip_does_not_keep_its_slot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_replays_bring_is_bounded_in_bytes() {
+async fn replay_queue_is_bounded_in_bytes() {
     // Four messages of a KiB at most each.
     let (replayer, mut replayed) = replayer(4096, Duration::from_secs(5));
     let stream = slow(Duration::ZERO).await;

@@ -235,8 +235,9 @@ mod tests {
     }
 
     #[test]
-    fn all_mistakes_come_at_once() {
+    fn socket_validation_reports_all_errors_at_once() {
         assert!(wrong_keys(&IngestSettings::default(), true).is_empty());
+
         let settings = IngestSettings {
             bind: vec![
                 two_ranks("tcp://*:65535"),
@@ -251,6 +252,7 @@ mod tests {
             queue_bytes: Some(ByteSize::mib(2)),
             ..IngestSettings::default()
         };
+
         let expected = [
             "bind.0.address",
             "connect.0.endpoint",

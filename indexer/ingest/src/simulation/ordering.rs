@@ -169,7 +169,7 @@ impl World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whatever_fails_scorers_are_right_once_it_has_healed() {
+async fn scorers_agree_and_are_exact_after_random_faults_heal() {
     let mut trusts = BTreeMap::<Trust, usize>::new();
     for seed in 0..SEEDS {
         let run = async {
@@ -180,16 +180,19 @@ async fn whatever_fails_scorers_are_right_once_it_has_healed() {
             for _ in 0..STEPS {
                 world.step().await;
             }
+
             world.heal().await;
             equal_scorers::check(&world).await;
             exact_scores::check(&world)
         };
+
         let seen = AssertUnwindSafe(run).catch_unwind().await;
         let seen = seen.unwrap_or_else(|_| panic!("an invariant does not hold with seed {seed}"));
         for trust in seen {
             *trusts.entry(trust).or_default() += 1;
         }
     }
+
     let exact = trusts.get(&Trust::Exact).copied().unwrap_or(0);
     assert!(exact > SEEDS as usize, "{trusts:?}: too little is checked");
 }

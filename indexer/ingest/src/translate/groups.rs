@@ -175,12 +175,13 @@ mod tests {
     }
 
     #[test]
-    fn the_kind_decides_where_it_is_known() {
+    fn cache_group_use_follows_its_attention_kind() {
         let mut groups = Groups {
             since_start: true,
             ..Groups::default()
         };
         let mut stored = |number, kind| groups.stored(&group(number, kind), true);
+
         assert_eq!(stored(0, Some(SpecKind::FullAttention)), GroupUse::Index);
         let window = GroupUse::Mark(GroupNeeds::Window(64));
         assert_eq!(stored(1, Some(SpecKind::SlidingWindow)), window);
@@ -192,12 +193,13 @@ mod tests {
         let other = SpecKind::CrossAttention;
         assert_eq!(stored(3, Some(other)), GroupUse::Mark(GroupNeeds::Unknown));
         assert_eq!(groups.stored(&group(0, None), false), GroupUse::Index);
+
         let removed: Vec<_> = (0..5).map(|number| groups.has_kept(number)).collect();
         assert_eq!(removed, [true, true, true, false, true]);
     }
 
     #[test]
-    fn a_group_of_unknown_kind_is_excluded_once_and_for_all() {
+    fn cache_group_of_unknown_kind_stays_excluded() {
         let (mut groups, unknown) = (Groups::default(), GroupNeeds::Unknown);
         assert_eq!(groups.stored(&group(2, None), true), GroupUse::Index);
         assert_eq!(

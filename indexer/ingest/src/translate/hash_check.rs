@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_used_stays_and_the_number_is_bounded() {
+    fn digest_cache_is_bounded_and_keeps_recently_used_entries() {
         let digest = EngineDigest::new(&[7; 32]).unwrap();
         let mut cache = DigestCache::new(8);
         cache.insert(EngineHash(0), digest);

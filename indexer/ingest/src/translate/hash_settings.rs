@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_another_publishers_other_hash_counts() {
+    fn first_block_hashes_are_compared_only_across_publishers() {
         let publisher = |address: &str| {
             let endpoint = Endpoint::new("c", address).unwrap();
             Arc::new(Publisher {
@@ -157,9 +157,11 @@ mod tests {
         let (a, b) = (publisher("a"), publisher("b"));
         let mut blocks = FirstBlocks::default();
         let mut note = |hash, publisher| blocks.note(1, LocalHash(7), EngineHash(hash), publisher);
+
         assert_eq!(note(10, &a), None);
         assert_eq!(note(10, &b), Some(OtherHash::Same));
         assert_eq!(note(11, &b), None, "a restart may change the seed");
+
         let (publisher, hash) = (Arc::clone(&b), EngineHash(11));
         let different = OtherHash::Different { publisher, hash };
         assert_eq!(note(10, &a), Some(different));

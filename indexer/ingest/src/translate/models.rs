@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn aliases_lead_to_the_base_model() {
+    fn model_aliases_and_adapters_resolve_to_configured_names() {
         let mut config = ModelSettings::new("Qwen/Qwen3-32B");
         config.aliases = vec!["qwen".to_owned()];
         config.adapters = vec![Lora {
@@ -130,8 +130,10 @@ mod tests {
             path: Some("/a".into()),
         }];
         let models = Models::new(&[config]);
+
         assert_eq!(&*models.resolve("qwen").name, "Qwen/Qwen3-32B");
         assert_eq!(&*models.resolve("other").name, "other");
+
         let rules = models.resolve("qwen");
         assert_eq!(
             rules.adapter(Some("a"), None).and_then(|lora| lora.path),

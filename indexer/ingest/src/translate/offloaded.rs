@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_is_never_taken_back_ends_unless_it_is_in_use() {
+    fn offloaded_block_expires_unless_it_is_reused() {
         let (mut blocks, limits) = (OffloadedBlocks::default(), limits(1 << 20));
         let at = |hour| Timestamp(hour * HOUR);
         blocks.follow(&stored(Medium::Cpu, &[1, 2, 3, 3]), at(0), &limits);
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn where_an_engine_says_what_it_drops_nothing_ends_by_age() {
+    fn tier_that_reports_evictions_has_no_expiry_by_age() {
         let (mut blocks, limits) = (OffloadedBlocks::default(), limits(2 << 20));
         let both = [stored(Medium::Cpu, &[1]), stored(Medium::Disk, &[2])].concat();
         blocks.follow(&both, Timestamp(0), &limits);

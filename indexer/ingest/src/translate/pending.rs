@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_share_spaces_and_keep_their_meaning() {
+    fn merged_messages_share_key_spaces_and_keep_block_sizes() {
         let mut messages = [
             pending(0, "m", &[16, 32]),
             pending(1, "m", &[32, 64]),
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_is_sent_again_without_the_others_keeps_its_meaning() {
+    fn resent_message_keeps_its_key_spaces() {
         let mut messages = [pending(0, "m", &[16]), pending(1, "m", &[64, 32])];
         let (command, _) = events_command(publisher(), &mut messages);
         take_changes_back(&mut messages, command);

@@ -105,7 +105,9 @@ fn blocks_get_the_hash_of_their_own_tokens_and_extras() {
     event.lora_name = Some("adapter".into());
     let lora = || ExtraKey::Text("adapter".into());
     event.extra_keys = ExtraKeys::Published(vec![vec![lora(), salt()], vec![lora()]]);
+
     let entry = one(&mut translator, &context, event);
+
     let expected = [
         LocalHash::of(&[0, 1, 2, 3], &[salt()]),
         LocalHash::of(&[4, 5, 6, 7], &[]),
@@ -124,7 +126,7 @@ fn blocks_get_the_hash_of_their_own_tokens_and_extras() {
 }
 
 #[test]
-fn blocks_cover_the_tokens_that_the_engine_hashes_with_them() {
+fn block_hash_includes_lookahead_tokens() {
     let (mut translator, context) = (translator("e", ModelSettings::new("m")), context());
     let event = BlockStored {
         lookahead_tokens: 1,
@@ -158,7 +160,7 @@ fn older_readers_get_no_key_space_that_they_cannot_read() {
 }
 
 #[test]
-fn copies_that_hide_what_they_depend_on_are_known_by_hash() {
+fn offloaded_copy_without_extra_keys_is_stored_by_hash() {
     let (mut translator, context) = (translator("e", ModelSettings::new("m")), context());
     let copy = |block_size, tokens| BlockStored {
         medium: Medium::Cpu,
@@ -167,6 +169,7 @@ fn copies_that_hide_what_they_depend_on_are_known_by_hash() {
         ..stored(&[1], tokens)
     };
     one(&mut translator, &context, stored(&[1], 4));
+
     let entry = one(&mut translator, &context, copy(4, 4));
     let expected = Change::StoredByHash {
         medium: Medium::Cpu,
@@ -176,21 +179,24 @@ fn copies_that_hide_what_they_depend_on_are_known_by_hash() {
     };
     assert_eq!(entry.message.changes, [expected]);
     assert_eq!(entry.spaces[0].extras, Extras::Published);
+
     // Chunks of another size have hashes of their own.
     let entry = one(&mut translator, &context, copy(8, 8));
     assert_eq!(
         locals(&entry),
         [LocalHash::of(&[0, 1, 2, 3, 4, 5, 6, 7], &[])]
     );
+
     let entry = one(&mut translator, &context, copy(4, 4));
     assert_eq!(entry.spaces[0].block_size, 4, "the GPU's size still holds");
 }
 
 #[test]
-fn a_block_announced_again_is_the_same_copy_where_reuse_is_reported() {
+fn reports_reuse_replaces_a_block_instead_of_adding_a_copy() {
     let mut config = ModelSettings::new("m");
     config.reports_reuse = true;
     let (mut translator, context) = (translator("e", config), context());
+
     let entry = one(&mut translator, &context, stored(&[1, 2], 8));
     let [removed, Change::Stored { .. }] = &entry.message.changes[..] else {
         panic!("{entry:?}");
@@ -201,6 +207,7 @@ fn a_block_announced_again_is_the_same_copy_where_reuse_is_reported() {
         hashes: [1, 2].map(EngineHash).to_vec(),
     };
     assert_eq!(*removed, expected);
+
     let state = BlockStored {
         group_idx: Some(1),
         spec_kind: Some(SpecKind::Mamba),
@@ -222,7 +229,7 @@ fn a_block_announced_again_is_the_same_copy_where_reuse_is_reported() {
 }
 
 #[test]
-fn copies_off_the_gpu_can_be_left_out() {
+fn gpu_only_ignores_offloaded_blocks() {
     let mut config = ModelSettings::new("m");
     config.gpu_only = true;
     let (mut translator, context) = (translator("e", config), context());
@@ -236,7 +243,7 @@ fn copies_off_the_gpu_can_be_left_out() {
 }
 
 #[test]
-fn an_adapters_number_with_another_name_is_another_engines() {
+fn adapter_id_with_new_name_signals_another_engine() {
     let (mut translator, context) = (translator("e", ModelSettings::new("m")), context());
     let mut named = |sequence, name: &str| {
         let event = BlockStored {
@@ -252,6 +259,7 @@ fn an_adapters_number_with_another_name_is_another_engines() {
         )
         .other_engine
     };
+
     assert!(!named(1, "a") && !named(2, "a"));
     assert!(named(3, "b"));
     assert!(!named(4, "b"));
@@ -270,7 +278,7 @@ fn an_adapter_without_a_name_is_called_by_its_number() {
 }
 
 #[test]
-fn an_alias_is_the_base_model() {
+fn model_alias_is_indexed_under_the_base_model() {
     let mut config = ModelSettings::new("base");
     config.aliases = vec!["alias".into()];
     config.profile = Profile::Engine;
@@ -281,7 +289,9 @@ fn an_alias_is_the_base_model() {
         rank: Rank(0),
     });
     let mut translator = Translator::new(publisher, model);
+
     let entry = one(&mut translator, &context(), stored(&[1], 4));
+
     assert_eq!(
         (entry.spaces[0].model.as_str(), entry.spaces[0].profile),
         ("base", Profile::Engine)
@@ -297,8 +307,10 @@ fn placeholders_are_stored_by_hash_once_a_block_size_is_known() {
         medium: Medium::Cpu,
         ..stored(&[1], 0)
     };
+
     let entry = one(&mut translator, &context, placeholder());
     assert_eq!(entry.message.changes, []);
+
     one(&mut translator, &context, stored(&[1], 4));
     let entry = one(&mut translator, &context, placeholder());
     let hashes = vec![EngineHash(1)];
@@ -313,7 +325,7 @@ fn placeholders_are_stored_by_hash_once_a_block_size_is_known() {
 }
 
 #[test]
-fn of_other_groups_only_what_they_hold_goes_on() {
+fn other_cache_groups_are_stored_by_hash_in_their_own_space() {
     let (mut translator, context) = (translator("e", ModelSettings::new("m")), context());
     let marked = |group, hashes: &[u64]| Change::StoredByHash {
         medium: Medium::Gpu,
@@ -331,16 +343,19 @@ fn of_other_groups_only_what_they_hold_goes_on() {
         sliding_window: Some(64),
         ..stored(&[1], 8)
     };
+
     one(&mut translator, &context, stored(&[1, 2], 8));
     // Other ingestors may have taken blocks of it before.
     let entry = one(&mut translator, &context, windowed.clone());
     let excluded = Change::GroupExcluded { group: 1 };
     assert_eq!(entry.message.changes, [excluded, marked(1, &[1])]);
+
     let mut translator = translator_from_start(&context);
     one(&mut translator, &context, stored(&[1, 2], 8));
     let entry = one(&mut translator, &context, windowed);
     assert_eq!(entry.message.changes, [marked(1, &[1])]);
     assert_eq!(needs(&entry), (1, GroupNeeds::Window(64)));
+
     let unclear = BlockStored {
         group_idx: Some(2),
         ..stored(&[1], 8)
@@ -348,6 +363,7 @@ fn of_other_groups_only_what_they_hold_goes_on() {
     let entry = one(&mut translator, &context, unclear);
     assert_eq!(entry.message.changes, [marked(2, &[])]);
     assert_eq!(needs(&entry), (2, GroupNeeds::Unknown));
+
     let mut removed = |group| {
         let event = BlockRemoved {
             block_hashes: vec![EngineHash(1)],
@@ -359,6 +375,7 @@ fn of_other_groups_only_what_they_hold_goes_on() {
         entry.message.changes.len()
     };
     assert_eq!((removed(1), removed(2)), (1, 0));
+
     let empty = BlockStored {
         block_hashes: vec![],
         ..stored(&[], 4)
@@ -367,8 +384,9 @@ fn of_other_groups_only_what_they_hold_goes_on() {
 }
 
 #[test]
-fn a_full_clear_means_what_the_engine_means_by_it() {
+fn full_clear_covers_gpu_for_vllm_and_all_tiers_for_sglang() {
     let clear = [Visit::Cleared { medium: None }];
+
     let mut vllm = translator("e", ModelSettings::new("m"));
     let entry = run(&mut vllm, &context(), 3, &clear);
     assert_eq!(
@@ -377,10 +395,12 @@ fn a_full_clear_means_what_the_engine_means_by_it() {
             medium: Some(Medium::Gpu)
         }]
     );
+
     let mut config = ModelSettings::new("m");
     config.engine = EngineKind::Sglang;
     let entry = run(&mut translator("e", config), &context(), 3, &clear);
     assert_eq!(entry.message.changes, [Change::Cleared { medium: None }]);
+
     let by_sglang = BlockStored {
         medium: Medium::Cpu,
         by_sglang: true,

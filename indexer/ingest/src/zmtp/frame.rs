@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_counts_all_frames_of_a_message() {
+    fn message_size_limit_covers_all_frames() {
         let mut bytes = BytesMut::new();
         encode_message(&[&[0; 600], &[0; 600]], &mut bytes);
         assert!(matches!(decode(&bytes, 7), Err(ZmtpError::TooLarge { .. })));
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn endless_frames_are_refused() {
+    fn message_with_too_many_frames_is_refused() {
         let bytes = [MORE, 0].repeat(6);
         assert!(matches!(
             decode(&bytes, 2),
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_may_be_8_kib_whatever_messages_may_be() {
+    fn command_limit_is_8_kib_regardless_of_message_limit() {
         let limits = MessageLimits {
             message_bytes: 1 << 30,
             frames: 4,
@@ -301,6 +301,7 @@ mod tests {
             encode_command(&vec![0; length], &mut bytes);
             decode_with(Decoder::new(limits), &bytes, 4096).map(|items| items.len())
         };
+
         assert_eq!(decode(COMMAND_BYTES).unwrap(), 1);
         assert!(matches!(
             decode(COMMAND_BYTES + 1),
@@ -319,7 +320,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_decoded_however_it_is_cut(
+        fn messages_round_trip_in_any_chunking(
             messages in prop::collection::vec(
                 prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 1..4), 0..6),
             step in 1_usize..400,
@@ -329,15 +330,17 @@ mod tests {
                 let frames: Vec<&[u8]> = message.iter().map(Vec::as_slice).collect();
                 encode_message(&frames, &mut bytes);
             }
+
             let expected: Vec<Item> = messages
                 .into_iter()
                 .map(|m| Item::Message(m.into_iter().map(Bytes::from).collect()))
                 .collect();
+
             prop_assert_eq!(decode(&bytes, step).unwrap(), expected);
         }
 
         #[test]
-        fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), step in 1_usize..50) {
+        fn frame_decoder_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200), step in 1_usize..50) {
             let _ = decode(&bytes, step);
         }
     }

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn our_opening_is_a_valid_greeting_and_ready() {
+    fn handshake_sends_valid_greeting_and_ready() {
         let opening = opening("SUB");
         let greeting: [u8; 64] = opening[..64].try_into().unwrap();
         assert!(check_greeting(&greeting).is_ok());
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn only_publishers_fit_a_sub() {
+    fn handshake_accepts_only_compatible_socket_types() {
         assert!(check_ready(SocketType::Sub, &ready("PUB")).is_ok());
         assert!(check_ready(SocketType::Sub, &ready("XPUB")).is_ok());
         assert!(matches!(
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_of_a_ready_is_an_error_not_a_panic() {
+    fn truncated_ready_command_is_an_error() {
         let whole = ready("PUB");
         for cut in 0..whole.len() {
             assert!(
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn http_is_recognised_as_no_greeting_at_its_first_byte() {
+    fn greeting_check_rejects_http_at_first_byte() {
         assert!(matches!(
             check_greeting_start(b"G"),
             Err(ZmtpError::Greeting)

@@ -69,9 +69,10 @@ fn encoded() -> Vec<Bytes> {
 }
 
 #[test]
-fn mixed_messages_mean_the_same_to_a_slow_decoder() {
+fn decoder_matches_reference_on_mixed_messages() {
     let payloads = encoded();
     let (mut tally, mut spare) = (Tally::default(), Spare::default());
+
     for seed in 0..8_000 {
         let mut noise = Noise::new(seed);
         let [payload, other] = [0; 2].map(|_| &payloads[noise.below(payloads.len())]);
@@ -82,6 +83,7 @@ fn mixed_messages_mean_the_same_to_a_slow_decoder() {
         };
         tally.compare(&noise.mix(payload, other), &limits, &mut spare);
     }
+
     // Or the messages tell nothing.
     assert!(tally.whole > 800, "{tally:?}");
     assert!(tally.with_errors > 1_600, "{tally:?}");
@@ -90,18 +92,20 @@ fn mixed_messages_mean_the_same_to_a_slow_decoder() {
 }
 
 #[test]
-fn damaged_recordings_mean_the_same_to_a_slow_decoder() {
+fn decoder_matches_reference_on_damaged_recordings() {
     let encoded = vllm::payloads().chain(sglang::payloads()).map(Bytes::from);
     let payloads: Vec<_> = recordings::live_payloads()
         .into_iter()
         .chain(encoded)
         .collect();
     let (mut tally, mut spare) = (Tally::default(), Spare::default());
+
     for (seed, payload) in (0..).zip(&payloads) {
         tally.compare(payload, &Limits::DEFAULT, &mut spare);
         if payload.len() > 4096 {
             continue;
         }
+
         let mut noise = Noise::new(seed);
         for _ in 0..4 {
             let other = &payloads[noise.below(payloads.len())];
@@ -109,6 +113,7 @@ fn damaged_recordings_mean_the_same_to_a_slow_decoder() {
             tally.compare(&damaged, &Limits::DEFAULT, &mut spare);
         }
     }
+
     assert!(tally.whole > 1_500, "{tally:?}");
     assert!(tally.with_errors > 100, "{tally:?}");
     assert!(tally.refused > 10, "{tally:?}");
@@ -116,7 +121,7 @@ fn damaged_recordings_mean_the_same_to_a_slow_decoder() {
 }
 
 #[test]
-fn the_fuzzers_corpus_means_the_same_to_a_slow_decoder() {
+fn decoder_matches_reference_on_fuzz_corpus() {
     let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/fuzz/corpus/batch");
     let (mut tally, mut spare) = (Tally::default(), Spare::default());
     for file in std::fs::read_dir(corpus).unwrap() {
@@ -128,7 +133,7 @@ fn the_fuzzers_corpus_means_the_same_to_a_slow_decoder() {
 }
 
 #[test]
-fn deep_values_are_passed_over_by_both() {
+fn decoder_and_reference_skip_deeply_nested_values() {
     let (mut tally, mut spare) = (Tally::default(), Spare::default());
     for depth in [1_usize, 30, 400, 5_000] {
         for head in [
@@ -149,8 +154,10 @@ fn deep_values_are_passed_over_by_both() {
             }
         }
     }
+
     // The tree ends at 512 levels; the decoder has no such end.
     assert_eq!((tally.unreadable, tally.too_deep), (0, 12), "{tally:?}");
+
     let payload = Bytes::from([&b"\x94\x01\x90\xc0"[..], &[0x91; 5_000], b"\xc0"].concat());
     assert_eq!(
         decode_batch(&payload, &Limits::DEFAULT)

@@ -10,9 +10,10 @@ fn batch_error(payload: &[u8]) -> BatchError {
 }
 
 #[test]
-fn payloads_that_are_no_batch() {
+fn malformed_batches_give_specific_errors() {
     let events = || Value::Array(vec![]);
     let trailing = [payload(vec![]), vec![0xc0, 0xc0]].concat();
+
     for (bytes, expected) in [
         (vec![], BatchError::Empty),
         (
@@ -104,14 +105,15 @@ fn payloads_that_are_no_batch() {
 }
 
 #[test]
-fn timestamp_that_is_not_a_number() {
+fn nan_timestamp_is_refused() {
     let bytes = Value::Array(vec![Value::Float(f64::NAN), Value::Array(vec![])]).encode();
     assert!(matches!(batch_error(&bytes), BatchError::Timestamp { found } if found.is_nan()));
 }
 
 #[test]
-fn what_cannot_be_read_keeps_its_time() {
+fn timestamp_is_recovered_from_undecodable_payload() {
     let seconds = |payload: &[u8]| payload_time(payload).map(|time| time.0 / 1_000_000);
+
     for (payload, expected) in [
         (&b"\x93\xcb\x3f\xf8\0\0\0\0\0\0\xc1\xc1"[..], Some(1)),
         (b"\x92\xce\x65\x53\xf1\x00\xc1", Some(1_700_000_000)),
@@ -172,7 +174,7 @@ fn problem(wrong: Value) -> EventProblem {
 }
 
 #[test]
-fn events_that_are_none() {
+fn malformed_events_give_specific_errors() {
     for (event, expected) in [
         (Value::Nil, EventProblem::NotAnEvent { found: "nil" }),
         (
@@ -211,8 +213,9 @@ fn events_that_are_none() {
 }
 
 #[test]
-fn fields_of_the_wrong_type() {
+fn field_of_wrong_type_is_named_in_the_error() {
     let hash = "integer or byte string";
+
     for (field, value, expected, found) in [
         ("block_hashes", Value::Nil, "array", "nil"),
         (
@@ -272,8 +275,9 @@ fn fields_of_the_wrong_type() {
 }
 
 #[test]
-fn numbers_out_of_range() {
+fn number_out_of_range_is_reported_with_its_limit() {
     let token = u64::from(u32::MAX);
+
     for (field, value, found, limit) in [
         (
             "token_ids",
@@ -301,6 +305,7 @@ fn numbers_out_of_range() {
             found,
             limit,
         };
+
         assert_eq!(
             problem(stored_with(field, value)),
             EventProblem::Field(wrong)
@@ -309,7 +314,7 @@ fn numbers_out_of_range() {
 }
 
 #[test]
-fn missing_fields() {
+fn missing_field_is_named_in_the_error() {
     let hashes = FieldError::Missing {
         field: "block_hashes",
     };
@@ -322,7 +327,7 @@ fn missing_fields() {
 }
 
 #[test]
-fn unknown_medium() {
+fn unknown_medium_is_named_in_the_error() {
     let EventProblem::Field(FieldError::Medium(unknown)) =
         problem(stored_with("medium", Value::text("TAPE")))
     else {
@@ -332,8 +337,9 @@ fn unknown_medium() {
 }
 
 #[test]
-fn extra_keys_of_no_known_form() {
+fn extra_keys_of_unknown_form_are_refused() {
     let list = |values| Value::Array(vec![Value::Array(vec![values])]);
+
     for (key, found) in [
         (Value::Unsigned(5), "integer"),
         (Value::Nil, "nil"),
@@ -357,7 +363,7 @@ fn extra_keys_of_no_known_form() {
 }
 
 #[test]
-fn text_that_is_not_utf8() {
+fn invalid_utf8_field_is_refused() {
     let mut bytes = payload(vec![stored_with("lora_name", Value::text("@@@@"))]);
     let at = bytes
         .windows(4)

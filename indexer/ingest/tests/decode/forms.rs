@@ -20,7 +20,7 @@ fn stored(event: Value) -> BlockStored {
 }
 
 #[test]
-fn fields_of_a_later_version_are_passed_over_and_counted() {
+fn unknown_fields_are_skipped_and_counted() {
     let mut values = stored_array(12);
     values.extend([Value::text("new"), Value::Map(vec![])]);
     assert_eq!(decode(Value::Array(values)).unknown_fields, 2);
@@ -29,7 +29,7 @@ fn fields_of_a_later_version_are_passed_over_and_counted() {
 }
 
 #[test]
-fn map_without_extra_keys_has_none() {
+fn map_event_without_optional_fields_gets_defaults() {
     let pairs = vec![
         ("block_hashes", Value::numbers(&[7])),
         ("token_ids", Value::numbers(&[1, 2])),
@@ -37,7 +37,9 @@ fn map_without_extra_keys_has_none() {
         // Last, though engines send it first.
         ("type", Value::text("BlockStored")),
     ];
+
     let stored = stored(Value::map(pairs));
+
     assert_eq!(stored.extra_keys, ExtraKeys::Published(vec![]));
     assert_eq!(stored.medium, Medium::Gpu);
     assert_eq!(
@@ -47,7 +49,7 @@ fn map_without_extra_keys_has_none() {
 }
 
 #[test]
-fn what_nothing_uses_is_passed_over_whatever_it_is() {
+fn unused_fields_are_skipped_whatever_their_value() {
     let plain = stored(stored_with("locality", Value::Nil));
     let long = Value::text(&"s".repeat(100_000));
     for field in ["session_id", "locality", "ownership", "object_key"] {
@@ -58,7 +60,7 @@ fn what_nothing_uses_is_passed_over_whatever_it_is() {
 }
 
 #[test]
-fn what_clients_choose_may_be_of_any_length() {
+fn extra_keys_are_exempt_from_text_length_limit() {
     let long = "s".repeat(100_000);
     let text = || Value::text(&long);
     let item = Value::Array(vec![text(), Value::Unsigned(1)]);
@@ -74,11 +76,12 @@ fn what_clients_choose_may_be_of_any_length() {
 }
 
 #[test]
-fn group_kinds() {
+fn only_full_attention_kinds_are_prefix_complete() {
     let kind = |text| stored(stored_with("kv_cache_spec_kind", Value::text(text))).spec_kind;
     for text in ["full_attention", "mla_attention", "sink_full_attention"] {
         assert!(kind(text).unwrap().is_prefix_complete(), "{text}");
     }
+
     for text in [
         "sliding_window",
         "sliding_window_mla",
@@ -93,6 +96,7 @@ fn group_kinds() {
             "{text}"
         );
     }
+
     assert_eq!(kind("unknown"), None);
     let other = kind("ring_attention").unwrap();
     assert_eq!(other, SpecKind::Other("ring_attention".into()));
@@ -104,7 +108,7 @@ fn extras(lists: Value) -> ExtraKeys {
 }
 
 #[test]
-fn tagged_extra_keys_mean_the_untagged_ones() {
+fn tagged_extra_keys_decode_like_untagged_ones() {
     let text = Value::text;
     let lists = Value::Array(vec![Value::Array(vec![
         Value::Array(vec![text("lora"), text("adapter"), text("/path")]),
@@ -114,6 +118,7 @@ fn tagged_extra_keys_mean_the_untagged_ones() {
         Value::Array(vec![text("cache_salt"), text("salt")]),
         Value::Array(vec![text("prompt_embeds"), Value::Bytes(vec![1, 2])]),
     ])]);
+
     let keys = vec![
         ExtraKey::Text("adapter".into()),
         ExtraKey::Item {
@@ -131,7 +136,7 @@ fn tagged_extra_keys_mean_the_untagged_ones() {
 }
 
 #[test]
-fn blocks_without_extra_keys_cost_nothing() {
+fn all_nil_extra_keys_decode_to_an_empty_list() {
     let lists = Value::Array(vec![Value::Nil; 5]);
     assert_eq!(extras(lists), ExtraKeys::Published(vec![]));
 }
@@ -153,7 +158,7 @@ fn media_items_before_the_group_are_passed_over() {
 }
 
 #[test]
-fn nil_group_keeps_its_place() {
+fn nil_group_does_not_shift_later_array_fields() {
     let mut values = stored_array(9);
     values.extend([Value::Nil, Value::Nil, Value::Unsigned(64)]);
     let stored = stored(Value::Array(values));
@@ -161,7 +166,7 @@ fn nil_group_keeps_its_place() {
 }
 
 #[test]
-fn clear_of_one_medium() {
+fn clear_event_carries_its_medium() {
     let cleared = EngineEvent::AllBlocksCleared {
         medium: Some(Medium::Cpu),
     };
@@ -173,7 +178,7 @@ fn clear_of_one_medium() {
 }
 
 #[test]
-fn no_chunks_unless_the_counts_agree() {
+fn chunks_require_matching_hash_token_and_extra_key_counts() {
     let one_hash_too_many = stored(stored_with("block_hashes", Value::numbers(&[7, 8])));
     assert!(one_hash_too_many.chunks().is_none());
     let no_hash = stored(stored_with("block_hashes", Value::Array(vec![])));
@@ -183,7 +188,7 @@ fn no_chunks_unless_the_counts_agree() {
 }
 
 #[test]
-fn mooncake_store_event() {
+fn mooncake_store_event_decodes() {
     let event = Value::map(vec![
         ("event_id", Value::Unsigned(1)),
         ("timestamp", Value::Unsigned(1_763_600_000_000)),
@@ -207,7 +212,9 @@ fn mooncake_store_event() {
     ]);
     let millis = Value::Unsigned(1_763_600_000_250);
     let payload = Value::Array(vec![millis, Value::Array(vec![event]), Value::Nil]).encode();
+
     let decoded = decode_batch(&payload, &Limits::default()).unwrap();
+
     assert_eq!((decoded.errors.len(), decoded.unknown_fields), (0, 0));
     assert_eq!(decoded.batch.timestamp, Timestamp(1_763_600_000_250_000));
     assert_eq!(decoded.batch.data_parallel_rank, None);
@@ -221,9 +228,10 @@ fn mooncake_store_event() {
 }
 
 #[test]
-fn batches_without_rank_as_a_map_and_with_later_fields() {
+fn batch_decodes_as_array_or_map_with_optional_fields() {
     let event = || Value::Array(vec![Value::Array(vec![Value::text("AllBlocksCleared")])]);
     let time = || Value::Float(2.5);
+
     for (batch, rank, unknown) in [
         (Value::Array(vec![time(), event()]), None, 0),
         (Value::Array(vec![time(), event(), Value::Nil]), None, 0),
@@ -254,6 +262,7 @@ fn batches_without_rank_as_a_map_and_with_later_fields() {
         ),
     ] {
         let decoded = decode_batch(&batch.encode(), &Limits::default()).unwrap();
+
         assert_eq!(decoded.batch.timestamp, Timestamp(2_500_000));
         assert_eq!(decoded.batch.data_parallel_rank, rank);
         assert_eq!(

@@ -24,7 +24,7 @@ fn message(sequence: u64, stream: Option<StreamId>) -> ReplayFrame {
 }
 
 #[test]
-fn live_message_with_topic_and_without() {
+fn live_message_parses_with_and_without_topic() {
     for topic in ["kv@10.0.0.5@m", ""] {
         let frames = frames(&[topic.as_bytes(), &258_u64.to_be_bytes(), b"p"]);
         let payload = Bytes::from_static(b"p");
@@ -57,9 +57,10 @@ fn live_payload_is_shared_not_copied() {
 }
 
 #[test]
-fn live_messages_that_are_none() {
+fn malformed_live_messages_are_refused() {
     let sequence = &[0_u8; 8][..];
     let long = [b'a'; 1025];
+
     for (parts, expected) in [
         (
             &[][..],
@@ -112,8 +113,9 @@ fn live_messages_that_are_none() {
 const LIVE: &str = "3: topic, sequence, payload";
 
 #[test]
-fn replay_messages_of_every_version() {
+fn replay_messages_of_every_version_parse() {
     let sequence = &7_u64.to_be_bytes()[..];
+
     for parts in [
         // A REQ socket takes the delimiter away.
         &[sequence, b"p"][..],
@@ -141,8 +143,9 @@ fn replay_sequence_of_24_bytes_carries_the_stream_id() {
 }
 
 #[test]
-fn replay_end_markers_of_every_version() {
+fn replay_end_markers_of_every_version_parse() {
     let with_stream = [0xff; 24];
+
     for parts in [
         &[END, b""][..],
         &[b"", END, b""],
@@ -161,13 +164,14 @@ fn replay_end_markers_of_every_version() {
 }
 
 #[test]
-fn replay_messages_that_are_none() {
+fn malformed_replay_messages_are_refused() {
     let sequence = &[0_u8; 8][..];
     let count = |found| FrameError::FrameCount {
         message: "replay",
         expected: "2 to 5: [identity], [delimiter], [topic], sequence, payload",
         found,
     };
+
     for (parts, expected) in [
         (&[][..], count(0)),
         (&[sequence], count(1)),

@@ -9,13 +9,15 @@ use crate::collect::{EngineEvent, decode_batch};
 use crate::fabric::{Value, payload, stored_with};
 
 #[test]
-fn payload_limit() {
+fn payload_size_limit_is_enforced() {
     let bytes = payload(vec![]);
     let limits = |payload_bytes| Limits {
         payload_bytes,
         ..Limits::default()
     };
+
     assert!(decode_batch(&bytes, &limits(bytes.len())).is_ok());
+
     let error = decode_batch(&bytes, &limits(bytes.len() - 1)).unwrap_err();
     assert_eq!(
         error,
@@ -27,7 +29,7 @@ fn payload_limit() {
 }
 
 #[test]
-fn event_limit() {
+fn event_count_limit_is_enforced() {
     let limits = Limits {
         events: 1,
         ..Limits::default()
@@ -39,7 +41,7 @@ fn event_limit() {
 }
 
 #[test]
-fn field_limits() {
+fn field_limits_are_enforced() {
     let limits = Limits {
         hashes: 2,
         tokens: 3,
@@ -49,6 +51,7 @@ fn field_limits() {
     };
     let salts = Value::Array(vec![Value::Array(vec![Value::text("a"), Value::text("b")])]);
     let long = Value::text(&"x".repeat(21));
+
     for (field, value, expected) in [
         (
             "block_hashes",
@@ -126,10 +129,12 @@ fn memory_limit_covers_the_errors() {
         decoded_bytes: for_events + for_errors * size_of::<EventError>(),
         ..Limits::default()
     };
+
     assert_eq!(
         decode_batch(&bytes, &limits(100)).map(|decoded| decoded.errors.len()),
         Ok(100)
     );
+
     let limit = limits(99).decoded_bytes;
     assert_eq!(
         decode_batch(&bytes, &limits(99)),
@@ -138,7 +143,7 @@ fn memory_limit_covers_the_errors() {
 }
 
 #[test]
-fn depth_costs_no_stack() {
+fn deep_nesting_does_not_overflow_the_stack() {
     let depth = 1 << 20;
     let mut deep = vec![0x91; depth];
     deep.push(0xc0);

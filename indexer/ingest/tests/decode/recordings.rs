@@ -166,13 +166,14 @@ fn decode_live(line: &Value) -> Decoded {
 }
 
 #[test]
-fn replayed_streams_are_the_live_ones() {
+fn recorded_replays_have_the_totals_of_the_live_streams() {
     for (name, expected) in TRACES {
         let file = format!("traces/{name}.replay.jsonl");
         let Ok(text) = std::fs::read_to_string(format!("{DATA}/{file}")) else {
             assert!(name.ends_with("-dup"), "{file} is missing");
             continue;
         };
+
         let mut totals = Totals::default();
         let mut ended = false;
         for (index, line) in text.lines().enumerate() {
@@ -184,6 +185,7 @@ fn replayed_streams_are_the_live_ones() {
                 .iter()
                 .map(base64)
                 .collect();
+
             match parse_replay(&frames).unwrap() {
                 ReplayFrame::Message {
                     sequence,
@@ -196,6 +198,7 @@ fn replayed_streams_are_the_live_ones() {
                 ReplayFrame::End => ended = true,
             }
         }
+
         assert!(ended, "{file}: no end marker");
         assert_eq!(totals, expected.into(), "{file}");
     }

@@ -31,7 +31,7 @@ fn number() -> impl Strategy<Value = (u32, Value)> {
 
 proptest! {
     #[test]
-    fn token_ids_of_all_widths_stay_what_they_are(numbers in vec(number(), 0..200)) {
+    fn token_ids_of_all_widths_round_trip(numbers in vec(number(), 0..200)) {
         let (expected, values): (Vec<u32>, Vec<Value>) = numbers.into_iter().unzip();
         let bytes = payload(vec![stored_with("token_ids", Value::Array(values))]);
         let decoded = decode_batch(&bytes, &Limits::default()).unwrap();
@@ -42,7 +42,7 @@ proptest! {
     }
 
     #[test]
-    fn one_message_leaves_nothing_in_the_next(
+    fn reused_buffers_leak_nothing_into_the_next_message(
         tokens in vec(vec(any::<u32>(), 0..40), 1..6),
         cut in any::<prop::sample::Index>(),
         byte in any::<u8>(),
@@ -53,9 +53,11 @@ proptest! {
             let event = || stored_with("token_ids", Value::numbers(&ids));
             let mut bytes = payload(vec![event(), event()]);
             compare(&bytes, &Limits::DEFAULT, &mut spare);
+
             let at = cut.index(bytes.len());
             bytes[at] = byte;
             compare(&bytes, &Limits::DEFAULT, &mut spare);
+
             bytes.truncate(at);
             compare(&bytes, &Limits::DEFAULT, &mut spare);
         }
@@ -63,7 +65,7 @@ proptest! {
 }
 
 #[test]
-fn of_two_lists_of_events_the_later_counts() {
+fn duplicate_events_key_uses_the_last_list() {
     let cleared = || Value::Array(vec![Value::Array(vec![Value::text("AllBlocksCleared")])]);
     let batch = Value::Map(vec![
         (Value::text("ts"), Value::Unsigned(1)),

@@ -53,7 +53,7 @@ fn blocks(events: &[EngineEvent]) -> Vec<(u64, Vec<u32>, Vec<u32>)> {
 }
 
 #[test]
-fn pairs_are_tokens_and_the_next_one() {
+fn token_pairs_decode_to_tokens_and_lookahead() {
     for events in recorded("pairs") {
         let expected = [
             (0x21, vec![1, 2, 3, 4], vec![5]),
@@ -98,7 +98,7 @@ fn a_salt_belongs_to_the_first_block() {
 }
 
 #[test]
-fn adapters_have_names() {
+fn adapter_name_is_decoded() {
     for events in recorded("adapter") {
         let names: Vec<_> = stores(&events)
             .map(|stored| stored.lora_name.as_deref())
@@ -108,7 +108,7 @@ fn adapters_have_names() {
 }
 
 #[test]
-fn host_copies_removals_and_flushes() {
+fn host_copies_removals_and_flushes_decode() {
     for events in recorded("host copy, removal, flush") {
         assert!(stores(&events).all(|stored| stored.medium == Medium::Cpu && stored.by_sglang));
         let [.., EngineEvent::BlockRemoved(removed), cleared] = &events[..] else {

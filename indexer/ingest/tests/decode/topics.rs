@@ -4,7 +4,7 @@ use indexer_ingest::decode::{Topic, TopicError};
 use proto_model::EndpointError;
 
 #[test]
-fn endpoints() {
+fn topic_parses_into_address_and_model() {
     for (topic, address, model) in [
         ("kv@10.0.0.5@Qwen3-32B", "10.0.0.5", "Qwen3-32B"),
         (
@@ -25,18 +25,19 @@ fn endpoints() {
 }
 
 #[test]
-fn empty_topic_names_nobody() {
+fn empty_topic_parses_as_unnamed() {
     assert_eq!(Topic::parse(""), Ok(Topic::Unnamed));
 }
 
 #[test]
-fn each_wrong_part_is_named() {
+fn topic_error_names_the_invalid_part() {
     let empty = EndpointError::Empty { part: "address" };
     let space = EndpointError::Character {
         part: "address",
         found: ' ',
     };
     let long_model = format!("kv@h@{}", "m".repeat(513));
+
     for (topic, expected) in [
         (
             "kv-events",
@@ -97,7 +98,7 @@ fn each_wrong_part_is_named() {
 }
 
 #[test]
-fn errors_say_how_to_mend_the_topic() {
+fn topic_error_shows_the_expected_format() {
     let message = Topic::parse("vllm").unwrap_err().to_string();
     assert!(message.contains("kv@<ip[:port]>@<model>"), "{message}");
 }

@@ -129,7 +129,7 @@ fn meant(event: &Value) -> EngineEvent {
 }
 
 #[test]
-fn events_are_what_the_engine_meant() {
+fn vllm_events_decode_to_their_recorded_values() {
     for line in lines() {
         let decoded = decode_batch(&payload(&line), &Limits::DEFAULT).unwrap();
         assert_eq!((decoded.errors, decoded.unknown_fields), (vec![], 0));
@@ -139,7 +139,7 @@ fn events_are_what_the_engine_meant() {
 
 /// Until 0.23 events were arrays, to which versions only ever appended.
 #[test]
-fn older_versions_end_earlier() {
+fn shorter_event_arrays_of_older_vllm_decode() {
     const SINCE: [(usize, &str); 6] = [
         (7, "medium"),
         (8, "lora_name"),
@@ -148,6 +148,7 @@ fn older_versions_end_earlier() {
         (11, "kv_cache_spec_kind"),
         (12, "kv_cache_spec_sliding_window"),
     ];
+
     for line in lines().filter(|line| line["version"] == "0.23.0") {
         for length in 6..=12 {
             let mut batch = rmpv::decode::read_value(&mut &payload(&line)[..]).unwrap();
@@ -157,6 +158,7 @@ fn older_versions_end_earlier() {
             let Packed::Array(events) = &mut fields[1] else {
                 panic!("{batch}");
             };
+
             let mut said = line["events"].clone();
             for (event, said) in events.iter_mut().zip(said.as_array_mut().unwrap()) {
                 if let (Packed::Array(values), "BlockStored") =
@@ -170,12 +172,14 @@ fn older_versions_end_earlier() {
             }
             let mut shorter = Vec::new();
             rmpv::encode::write_value(&mut shorter, &batch).unwrap();
+
             let mut expected = list(&said, meant);
             for event in &mut expected {
                 if let (EngineEvent::BlockStored(stored), 0..9) = (event, length) {
                     stored.extra_keys = ExtraKeys::NotPublished;
                 }
             }
+
             let decoded = decode_batch(&shorter, &Limits::DEFAULT).unwrap();
             assert_eq!(decoded.batch.events, expected, "{length}");
         }

@@ -33,7 +33,7 @@ async fn open(peers: &mut Peers, engine: &Engine, rig: &Rig) {
 }
 
 #[tokio::test]
-async fn strangers_end_only_their_own_connections() {
+async fn protocol_violation_closes_only_its_own_connection() {
     let rig = Rig::start(bound()).await;
     let address = rig.ingestor.bound_addresses()[0];
     let mut peers = Peers::start().await;
@@ -64,6 +64,7 @@ async fn strangers_end_only_their_own_connections() {
         ("too_large", endless),
         ("protocol", [handshake(), vec![0xf8, 0xff]].concat()),
     ];
+
     for (label, bytes) in attacks {
         let name = format!("kvatlas_ingest_connection_errors_total{{kind=\"{label}\"}}");
         let before = rig.metric(&name);
@@ -74,9 +75,11 @@ async fn strangers_end_only_their_own_connections() {
         let counted = || async { rig.metric(&name) > before };
         eventually(counted, || format!("{label} is counted")).await;
     }
+
     let findings = rig.ingestor.findings().list();
     let advice: Vec<_> = findings.iter().map(|it| it.advice.as_str()).collect();
     assert!(advice.contains(&"raise ingest.message_bytes"), "{advice:?}");
+
     engine.store(&mut peers, true).await;
     rig.expect(&engine, Trust::Exact).await;
     assert!(rig.ingestor.ready());
@@ -90,6 +93,7 @@ async fn heartbeats_are_answered() {
         .set_read_timeout(Some(std::time::Duration::from_secs(20)))
         .expect("set");
     let ping = [handshake(), b"\x04\x0a\x04PING\x00\x64abc".to_vec()].concat();
+
     let seen = tokio::task::spawn_blocking(move || {
         stream.write_all(&ping).expect("written");
         let mut seen = Vec::new();
@@ -101,16 +105,18 @@ async fn heartbeats_are_answered() {
         }
         seen
     });
+
     assert!(seen.await.is_ok());
 }
 
 #[tokio::test]
-async fn frames_that_name_no_message_are_refused_and_counted() {
+async fn malformed_frames_are_refused_and_counted() {
     let rig = Rig::start(bound()).await;
     let mut peers = Peers::start().await;
     let mut engine = Engine::new("frames", 1);
     open(&mut peers, &engine, &rig).await;
     engine.store(&mut peers, true).await;
+
     let topic = hex(engine.topic().as_bytes());
     let sequence = hex(&7_u64.to_be_bytes());
     let cases = [
@@ -140,6 +146,7 @@ async fn frames_that_name_no_message_are_refused_and_counted() {
         ),
         ("topic", vec![hex(b"kv@address"), sequence, "90".into()]),
     ];
+
     for (label, frames) in cases {
         let name = format!("kvatlas_ingest_decode_errors_total{{kind=\"{label}\"}}");
         let before = rig.metric(&name);
@@ -149,6 +156,7 @@ async fn frames_that_name_no_message_are_refused_and_counted() {
         let counted = || async { rig.metric(&name) == before + 1 };
         eventually(counted, || format!("{label} for {frames:?}")).await;
     }
+
     engine.store(&mut peers, true).await;
     rig.expect(&engine, Trust::Exact).await;
     assert_eq!(
@@ -174,10 +182,12 @@ async fn payloads_that_cannot_be_read_make_the_publisher_suspect() {
         let mut engine = Engine::new("payload", 1);
         open(&mut peers, &engine, &rig).await;
         engine.store(&mut peers, true).await;
+
         let bad = json!({ "op": "payload", "name": engine.name, "hex": payload });
         peers.call(&bad).await;
         engine.published += 1;
         engine.store(&mut peers, true).await;
+
         rig.expect(&engine, Trust::Suspect).await;
         let found = rig.ingestor.findings().list();
         assert!(
@@ -214,9 +224,10 @@ fn batch(seconds: f64) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn sequences_at_the_end_of_their_range_stop_nothing() {
+async fn sequences_near_u64_max_do_not_stop_ingestion() {
     let rig = Rig::start(bound()).await;
     let mut stream = TcpStream::connect(rig.ingestor.bound_addresses()[0]).expect("listening");
+
     let mut bytes = handshake();
     let topic = "kv@127.0.0.9:8000@m";
     let sent = [
@@ -229,6 +240,7 @@ async fn sequences_at_the_end_of_their_range_stop_nothing() {
         bytes.extend(live(topic, sequence, &batch(seconds)));
     }
     stream.write_all(&bytes).expect("taken");
+
     let views = || async { rig.ingestor.publishers().await };
     let there = || async {
         let cursors: Vec<_> = views()
@@ -253,8 +265,10 @@ async fn an_address_without_an_engine_is_a_finding_until_one_answers() {
         let mut subjects = findings.iter().map(|finding| &finding.subject);
         subjects.any(|subject| *subject == address)
     };
+
     drop(listener.accept().await.expect("dialled"));
     eventually(found, || format!("{address} is a finding")).await;
+
     let (mut engine, _) = listener.accept().await.expect("dialled again");
     engine.write_all(&handshake()).await.expect("taken");
     let mended = || async { !found().await };
@@ -262,17 +276,19 @@ async fn an_address_without_an_engine_is_a_finding_until_one_answers() {
 }
 
 #[tokio::test]
-async fn a_publisher_that_there_is_no_room_for_is_a_finding() {
+async fn publisher_beyond_the_limit_is_refused_with_a_finding() {
     let mut config = bound();
     config.publishers = 1;
     let rig = Rig::start(config).await;
     let mut stream = TcpStream::connect(rig.ingestor.bound_addresses()[0]).expect("listening");
+
     let mut bytes = handshake();
     for number in 1..5 {
         let topic = format!("kv@127.0.0.{number}:8000@m");
         bytes.extend(live(&topic, 0, &batch(1e9)));
     }
     stream.write_all(&bytes).expect("taken");
+
     let refused = || async { rig.metric("kvatlas_ingest_messages_total{kind=\"refused\"}") == 3 };
     eventually(refused, || "three are refused".to_owned()).await;
     let found = rig.ingestor.findings().list();

@@ -41,6 +41,7 @@ async fn many_publishers_share_a_socket() {
             .call(&json!({ "op": "await_subscriber", "name": engine.name }))
             .await;
     }
+
     for round in 0..5 {
         for engine in &mut engines {
             engine.store(&mut peers, true).await;
@@ -49,12 +50,14 @@ async fn many_publishers_share_a_socket() {
             }
         }
     }
+
     for engine in &engines {
         rig.expect_cursor(engine, Trust::Exact).await;
     }
     for engine in engines.iter().step_by(37) {
         rig.expect(engine, Trust::Exact).await;
     }
+
     let views = rig.ingestor.publishers().await;
     assert_eq!(views.len(), engines.len());
     assert!(
@@ -85,6 +88,7 @@ async fn a_flood_waits_in_its_own_socket_while_others_get_through() {
     let mut peers = Peers::start().await;
     let mut flood = subscribed("flood", &rig, &mut peers).await;
     let mut quiet = subscribed("quiet", &rig, &mut peers).await;
+
     burst(&mut flood, &mut peers).await;
     // One batch is in flight, and a share of 1,024 messages waits behind it. The share takes only whole
     // bursts, which have up to 64.
@@ -94,12 +98,14 @@ async fn a_flood_waits_in_its_own_socket_while_others_get_through() {
     };
     let is_stopped = || async { heard().await >= 1024 - 64 };
     eventually(is_stopped, || "the flood fills its share".to_owned()).await;
+
     for _ in 0..10 {
         quiet.store(&mut peers, true).await;
         rig.expect(&quiet, Trust::Exact).await;
     }
     let stored = rig.cursor(&flood).map_or(0, |cursor| cursor.next);
     assert!(heard().await < stored + 2 * 1024);
+
     gate.add_permits(1);
     rig.expect(&flood, Trust::Exact).await;
 }
@@ -143,12 +149,13 @@ async fn burst(engine: &mut Engine, peers: &mut Peers) {
 }
 
 #[tokio::test]
-async fn the_zeromq_crate_is_understood_both_ways() {
+async fn ingestor_receives_from_a_zeromq_crate_publisher() {
     let rig = Rig::start(bound()).await;
     let mut publisher = zeromq::PubSocket::new();
     publisher.connect(&rig.address()).await.expect("connects");
     let heard = || async { rig.metric("kvatlas_ingest_connections") == 1 };
     eventually(heard, || "a connection".to_owned()).await;
+
     let engine = Engine::new("rust", 1);
     // A PUB drops what it sends before the subscription has reached it.
     for sequence in 0..3000_u64 {

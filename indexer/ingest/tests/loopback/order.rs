@@ -31,7 +31,7 @@ async fn await_subscriber(peers: &mut Peers, engine: &Engine) {
 }
 
 #[tokio::test]
-async fn a_late_joiner_without_replay_is_partial_and_true() {
+async fn late_join_without_replay_indexes_only_new_blocks() {
     let mut peers = Peers::start().await;
     let mut engine = Engine::new("late", 1);
     let (address, _) = open(&mut peers, &engine, None).await;
@@ -45,7 +45,7 @@ async fn a_late_joiner_without_replay_is_partial_and_true() {
 }
 
 #[tokio::test]
-async fn a_late_joiner_with_replay_knows_everything_though_the_engine_is_idle() {
+async fn late_join_with_replay_is_exact_for_an_idle_engine() {
     for form in ["old", "new"] {
         let mut peers = Peers::start().await;
         let mut engine = Engine::new("late", 1);
@@ -54,8 +54,10 @@ async fn a_late_joiner_with_replay_knows_everything_though_the_engine_is_idle() 
             engine.store(&mut peers, true).await;
         }
         engine.evict(&mut peers, true).await;
+
         let rig = Rig::start(connected(&engine, &address, replay.as_deref())).await;
         rig.expect(&engine, Trust::Exact).await;
+
         await_subscriber(&mut peers, &engine).await;
         engine.store(&mut peers, true).await;
         rig.expect(&engine, Trust::Exact).await;
@@ -89,6 +91,7 @@ async fn dropped_messages_come_back_by_replay() {
     let (address, replay) = open(&mut peers, &engine, Some("new")).await;
     let rig = Rig::start(connected(&engine, &address, replay.as_deref())).await;
     await_subscriber(&mut peers, &engine).await;
+
     for round in 0..30 {
         engine.store(&mut peers, round % 3 != 1).await;
         if round % 5 == 0 {
@@ -96,6 +99,7 @@ async fn dropped_messages_come_back_by_replay() {
         }
     }
     engine.store(&mut peers, true).await;
+
     rig.expect(&engine, Trust::Exact).await;
     // How many replays it takes depends on how fast the engine publishes.
     assert!(rig.metric("kvatlas_ingest_replay_messages_total") > 0);
@@ -111,10 +115,13 @@ async fn dropped_messages_without_replay_make_the_publisher_suspect() {
     });
     peers.call(&open).await;
     await_subscriber(&mut peers, &engine).await;
+
     engine.store(&mut peers, true).await;
     rig.expect(&engine, Trust::Exact).await;
+
     engine.store(&mut peers, false).await;
     engine.store(&mut peers, true).await;
+
     rig.expect_cursor(&engine, Trust::Suspect).await;
     let lost = rig.ingestor.findings().list();
     assert!(
@@ -152,7 +159,7 @@ async fn a_killed_engine_that_comes_back_empty_is_not_mistaken_for_the_old_one()
 }
 
 #[tokio::test]
-async fn a_restart_whose_first_messages_nobody_heard_is_found_by_replay() {
+async fn engine_restart_with_missed_first_messages_is_detected_by_replay() {
     let mut peers = Peers::start().await;
     let mut engine = Engine::new("quiet", 1);
     let (address, replay) = open(&mut peers, &engine, Some("new")).await;
@@ -224,7 +231,7 @@ async fn a_reconnect_fetches_what_was_published_meanwhile() {
 }
 
 #[tokio::test]
-async fn two_ingestors_on_one_store_equal_one() {
+async fn two_ingestors_on_one_store_deduplicate_messages() {
     let mut peers = Peers::start().await;
     let mut engine = Engine::new("both", 1);
     let (address, replay) = open(&mut peers, &engine, Some("new")).await;
@@ -233,6 +240,7 @@ async fn two_ingestors_on_one_store_equal_one() {
     let first = Rig::on(std::sync::Arc::clone(&store), config()).await;
     let second = Rig::on(store, config()).await;
     await_subscriber(&mut peers, &engine).await;
+
     for round in 0..50 {
         engine.store(&mut peers, round % 7 != 3).await;
         if round % 4 == 0 {
@@ -240,6 +248,7 @@ async fn two_ingestors_on_one_store_equal_one() {
         }
     }
     engine.store(&mut peers, true).await;
+
     first.expect(&engine, Trust::Exact).await;
     let duplicates = || async {
         let seen = |rig: &Rig| rig.metric("kvatlas_ingest_messages_total{kind=\"duplicate\"}");
@@ -259,11 +268,13 @@ async fn a_repeated_live_message_counts_once() {
     });
     peers.call(&open).await;
     await_subscriber(&mut peers, &engine).await;
+
     engine.store(&mut peers, true).await;
     peers
         .call(&json!({ "op": "resend", "name": engine.name }))
         .await;
     engine.evict(&mut peers, true).await;
+
     rig.expect(&engine, Trust::Exact).await;
 }
 
@@ -275,11 +286,13 @@ async fn a_replay_out_of_order_never_gives_a_wrong_index() {
     for _ in 0..4 {
         engine.store(&mut peers, true).await;
     }
+
     let rig = Rig::start(connected(&engine, &address, replay.as_deref())).await;
     await_subscriber(&mut peers, &engine).await;
     engine.store(&mut peers, true).await;
     let known = || async { rig.cursor(&engine).is_some_and(|cursor| cursor.next == 5) };
     eventually(known, || format!("{:?}", rig.cursor(&engine))).await;
+
     let held: std::collections::BTreeSet<u64> = engine.held.values().copied().collect();
     let listed = rig.listed(&engine).await;
     match rig.cursor(&engine).map(|cursor| cursor.trust) {

@@ -215,7 +215,7 @@ async fn engines_on_one_host_are_exact_without_a_live_message_and_across_a_resta
 }
 
 #[tokio::test]
-async fn an_engine_that_was_not_heard_for_a_while_is_exact_again() {
+async fn engine_that_rejoins_the_pool_is_exact_again() {
     let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
     let mut engine = Engine::new("127.0.0.1:8000", 100);
     let listed = listen(&mut peers, &engine).await;
@@ -231,7 +231,7 @@ async fn an_engine_that_was_not_heard_for_a_while_is_exact_again() {
 
 /// libzmq answers heartbeats, though the ingestor names ZMTP 3.0.
 #[tokio::test]
-async fn an_idle_engine_is_heard_again_and_again() {
+async fn idle_engine_liveness_is_refreshed() {
     let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
     let mut engine = Engine::new("127.0.0.1:8000", 100);
     let listed = listen(&mut peers, &engine).await;
@@ -277,27 +277,30 @@ async fn one_of_two_ingestors_keeps_an_engine_and_hands_it_over_when_it_stops() 
 }
 
 #[tokio::test]
-async fn a_port_that_two_engines_name_counts_for_neither() {
+async fn event_port_claimed_by_two_engines_counts_for_neither() {
     let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
     let mut owner = Engine::new("127.0.0.1:8000", 100);
     let other = Engine::new("127.0.0.1:8001", 200);
     let true_claim = listen(&mut peers, &owner).await;
     let false_claim = described(&other, true_claim.sockets.clone());
     owner.store(&mut peers, true).await;
+
     follow(&rig, &[&false_claim]);
     let is_credited = || async { !rig.listed(&other).await.is_empty() };
     eventually(is_credited, || "the only claim is believed".to_owned()).await;
+
     follow(&rig, &[&false_claim, &true_claim]);
     expect_finding(&rig, FindingKind::SharedSocket).await;
     rig.expect(&other, Trust::Exact).await;
     assert_eq!(rig.cursor(&owner), None);
+
     follow(&rig, &[&true_claim]);
     rig.expect(&owner, Trust::Exact).await;
     assert_eq!(rig.ingestor.findings().list(), []);
 }
 
 #[tokio::test]
-async fn sockets_that_are_heard_in_another_way_are_left_alone() {
+async fn pool_does_not_dial_configured_or_own_bound_sockets() {
     let mut peers = Peers::start().await;
     let mut named = Engine::new("engine-0", 100);
     let any = "tcp://127.0.0.1:*";
@@ -310,6 +313,7 @@ async fn sockets_that_are_heard_in_another_way_are_left_alone() {
     })
     .await;
     subscribed(&mut peers, &named).await;
+
     let naming = |name, port| {
         let sockets = RankSockets {
             host: None,
@@ -322,18 +326,20 @@ async fn sockets_that_are_heard_in_another_way_are_left_alone() {
     };
     let twice = naming("127.0.0.1:8000", port(&opened["address"]).unwrap());
     let connecting = naming("127.0.0.1:8001", tcp(&rig.address()).port());
+
     follow(&rig, &[&twice, &connecting]);
     let monitor = rig.ingestor.monitor();
     let is_followed = || async { monitor.pool().engines.len() == 2 };
     eventually(is_followed, || "the pool is followed".to_owned()).await;
     assert_eq!(monitor.pool().replayed, []);
+
     named.store(&mut peers, true).await;
     rig.expect(&named, Trust::Exact).await;
     assert_eq!(monitor.publishers().await.len(), 1);
 }
 
 #[tokio::test]
-async fn a_restart_ends_the_blocks_of_an_engine_that_connects_but_not_its_new_ones() {
+async fn restart_of_connecting_engine_drops_only_its_old_blocks() {
     let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
     let mut engine = Engine::new("127.0.0.1:8000", 100);
     let mut listed = described(&engine, Vec::new());
@@ -376,12 +382,14 @@ async fn the_replay_of_another_engine_is_refused_with_and_without_topics() {
         let mut settings = alone();
         settings.replay_port = port(&peers.call(&open).await["replay"]);
         let rig = Rig::start(settings).await;
+
         peers
             .call(&json!({"op": "connect", "name": owner.name, "address": rig.address()}))
             .await;
         subscribed(&mut peers, &owner).await;
         owner.store(&mut peers, true).await;
         rig.expect(&owner, Trust::Exact).await;
+
         connect(&mut peers, &other, &rig).await;
         other.store(&mut peers, true).await;
         rig.expect(&other, Trust::Exact).await;
@@ -390,7 +398,7 @@ async fn the_replay_of_another_engine_is_refused_with_and_without_topics() {
 }
 
 #[tokio::test]
-async fn two_publishers_under_one_name_are_named_as_the_cause() {
+async fn two_publishers_with_one_name_are_a_finding() {
     let rig = Rig::start(alone()).await;
     let mut processes = Vec::new();
     for _ in 0..2 {

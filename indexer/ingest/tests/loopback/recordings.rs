@@ -91,7 +91,9 @@ async fn recorded_hashes_match_their_settings() {
     ] {
         let mut rules = rules(algorithm, "42", version);
         rules.lookahead_tokens = lookahead;
+
         let (rig, _) = play(tag, rules).await;
+
         assert_eq!(rig.ingestor.findings().list(), [], "{tag}");
         let [matches, mismatches, not_known] =
             ["match", "mismatch", "unknown"].map(|kind| checks(&rig, kind));
@@ -101,9 +103,11 @@ async fn recorded_hashes_match_their_settings() {
 }
 
 #[tokio::test]
-async fn a_wrong_seed_is_said_aloud_with_the_right_one() {
+async fn wrong_seed_finding_names_the_right_seed() {
     let wrong = rules(HashAlgorithm::Sha256Cbor, "7", (0, 32, 0));
+
     let (rig, engine) = play("v0.32.0-sha256_cbor", wrong).await;
+
     assert_eq!(checks(&rig, "match"), 0);
     let found = rig.ingestor.findings().list();
     let finding = found
@@ -129,7 +133,7 @@ async fn a_wrong_seed_is_found_where_events_do_not_show_salts() {
 }
 
 #[tokio::test]
-async fn what_was_published_before_anyone_listened_is_replayed() {
+async fn events_published_before_subscription_are_replayed() {
     let mut peers = Peers::start().await;
     let mut engine = Engine::new("history", 1);
     let open = json!({
@@ -140,9 +144,11 @@ async fn what_was_published_before_anyone_listened_is_replayed() {
     for _ in 0..3000 {
         engine.store(&mut peers, true).await;
     }
+
     let address = answer["address"].as_str().expect("bound");
     let config = crate::support::connected(&engine, address, answer["replay"].as_str());
     let rig = Rig::start(config).await;
+
     rig.expect(&engine, Trust::Exact).await;
     let idle = || async {
         rig.ingestor

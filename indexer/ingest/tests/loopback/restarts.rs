@@ -49,7 +49,7 @@ fn is_heard(rig: &Rig, engine: &Engine) -> bool {
 }
 
 #[tokio::test]
-async fn a_busy_engine_without_a_replay_stays_exact() {
+async fn ingestor_restart_keeps_busy_engine_without_replay_exact() {
     let mut peers = Peers::start().await;
     let mut engine = Engine::new("127.0.0.1:8000", 1);
     let (rig, settings) = start(&mut peers, &mut engine, false).await;
@@ -67,7 +67,7 @@ async fn a_busy_engine_without_a_replay_stays_exact() {
 }
 
 #[tokio::test]
-async fn an_idle_engine_is_heard_until_it_ends() {
+async fn ingestor_restart_keeps_idle_engine_live_until_it_exits() {
     let run = |has_replay| async move {
         let mut peers = Peers::start().await;
         let mut engine = Engine::new("127.0.0.1:8000", 1);
@@ -92,7 +92,7 @@ async fn an_idle_engine_is_heard_until_it_ends() {
 }
 
 #[tokio::test]
-async fn an_idle_engine_whose_replay_is_ahead_is_not_claimed() {
+async fn ingestor_restart_leaves_idle_engine_unconfirmed_if_replay_is_ahead() {
     let mut peers = Peers::start().await;
     let mut engine = Engine::new("127.0.0.1:8000", 1);
     let (rig, settings) = start(&mut peers, &mut engine, true).await;
@@ -103,7 +103,7 @@ async fn an_idle_engine_whose_replay_is_ahead_is_not_claimed() {
 }
 
 #[tokio::test]
-async fn a_stop_that_was_only_announced_vouches_for_no_idle_engine() {
+async fn interrupted_ingestor_shutdown_leaves_idle_engine_unconfirmed() {
     let mut peers = Peers::start().await;
     let mut engine = Engine::new("127.0.0.1:8000", 1);
     let (rig, settings) = start(&mut peers, &mut engine, false).await;

@@ -105,17 +105,20 @@ impl Bench {
 }
 
 #[test]
-fn a_payload_without_a_time_is_suspect_and_comes_to_rest() {
+fn payload_without_timestamp_makes_publisher_suspect_without_replay_loop() {
     for replayable in [false, true] {
         let mut bench = Bench::new(replayable);
         bench.live(100 * SECOND);
+
         let broken = bench.publish(0, vec![Change::Unreadable]);
         bench.deliver(broken);
         assert_eq!(bench.cursor().trust, Trust::Suspect);
+
         bench.live(102 * SECOND);
         bench.sequencer.connected();
         bench.settle();
         bench.live(103 * SECOND);
+
         let cursor = bench.cursor();
         assert_eq!((cursor.next, cursor.trust), (4, Trust::Suspect));
         assert_eq!(cursor.incarnation.0, 1, "no restart");
@@ -140,7 +143,7 @@ fn a_gap_shown_by_a_payload_without_a_time_is_replayed_once() {
 }
 
 #[test]
-fn a_clock_set_right_after_the_first_message_is_followed_without_a_replay() {
+fn clock_set_back_without_replay_is_followed_as_suspect() {
     let mut bench = Bench::new(false);
     bench.live(160 * SECOND);
     for n in 0..4 {
@@ -153,7 +156,7 @@ fn a_clock_set_right_after_the_first_message_is_followed_without_a_replay() {
 }
 
 #[test]
-fn a_clock_set_right_after_the_first_message_is_exact_with_a_replay() {
+fn clock_set_back_with_replay_stays_exact() {
     let mut bench = Bench::new(true);
     bench.live(160 * SECOND);
     for n in 0..4 {
@@ -167,7 +170,7 @@ fn a_clock_set_right_after_the_first_message_is_exact_with_a_replay() {
 }
 
 #[test]
-fn a_clock_that_is_set_back_again_and_again_comes_to_rest() {
+fn clock_set_back_repeatedly_does_not_stall_the_cursor() {
     for replayable in [false, true] {
         let mut bench = Bench::new(replayable);
         for n in 0..20 {
@@ -191,9 +194,10 @@ fn a_clock_set_back_is_followed_by_a_writer_that_is_new() {
 }
 
 #[test]
-fn the_tail_of_a_life_that_another_writer_saw_end_resets_nothing() {
+fn late_messages_of_ended_incarnation_cause_no_reset() {
     let mut bench = Bench::new(false);
     bench.live(100 * SECOND);
+
     let new_life = Message {
         sequence: 0,
         timestamp: Timestamp(200 * SECOND),
@@ -205,15 +209,17 @@ fn the_tail_of_a_life_that_another_writer_saw_end_resets_nothing() {
     let (command, _) = events_command(Bench::publisher(), &mut [first]);
     let command = Command::Events(command);
     bench.state.apply(&command, &mut Vec::new());
+
     bench.live(101 * SECOND);
     bench.live(102 * SECOND);
+
     let cursor = bench.cursor();
     assert_eq!((cursor.incarnation.0, cursor.next), (2, 1));
     assert_eq!(cursor.trust, Trust::Exact);
 }
 
 #[test]
-fn a_stale_message_by_one_of_two_connections_makes_suspect_only() {
+fn stale_message_on_one_of_two_connections_lowers_trust_without_reset() {
     let mut bench = Bench::new(false);
     bench.live(160 * SECOND);
     let old = bench.publish(100 * SECOND, vec![]);
@@ -224,11 +230,12 @@ fn a_stale_message_by_one_of_two_connections_makes_suspect_only() {
 }
 
 #[test]
-fn a_reconnect_whose_first_message_only_fits_is_suspect_without_a_replay() {
+fn reconnect_without_replay_is_suspect_despite_consecutive_sequence() {
     let mut bench = Bench::new(false);
     bench.live(100 * SECOND);
     bench.live(101 * SECOND);
     assert_eq!(bench.cursor().trust, Trust::Exact, "from the beginning");
+
     bench.sequencer.connected();
     bench.live(102 * SECOND);
     let cursor = bench.cursor();
@@ -238,6 +245,7 @@ fn a_reconnect_whose_first_message_only_fits_is_suspect_without_a_replay() {
         .view()
         .any(|delta| matches!(delta, proto_model::Delta::Status(status) if status.lost > 0));
     assert!(!lost);
+
     bench.published.clear();
     bench.sequencer.connected();
     bench.live(200 * SECOND);
@@ -255,7 +263,7 @@ fn a_reconnect_that_a_replay_verifies_stays_exact() {
 }
 
 #[test]
-fn the_number_that_ends_replays_is_no_message() {
+fn live_message_with_replay_end_marker_is_ignored() {
     let mut bench = Bench::new(false);
     bench.live(100 * SECOND);
     let mut mark = bench.published[0].clone();
@@ -270,7 +278,7 @@ fn the_number_that_ends_replays_is_no_message() {
 }
 
 #[test]
-fn repeated_resets_wait_longer_and_longer() {
+fn repeated_resets_are_counted_until_the_sequence_advances() {
     let mut detector = StaleSequenceDetector::default();
     detector.reset_for(5);
     assert_eq!(detector.repeated(), 0);
@@ -286,7 +294,7 @@ fn repeated_resets_wait_longer_and_longer() {
 /// Nothing of the new life's beginning was heard, its clock is behind, and what
 /// the old life said last has not been appended yet.
 #[test]
-fn a_new_connection_with_an_older_clock_does_not_go_on_with_the_old_life() {
+fn reconnect_with_older_clock_does_not_continue_old_incarnation() {
     let mut bench = Bench::new(false);
     let old = bench.publish(500 * SECOND, vec![]);
     bench.sequencer.live(old, true, true);
@@ -302,7 +310,7 @@ fn a_new_connection_with_an_older_clock_does_not_go_on_with_the_old_life() {
 }
 
 #[test]
-fn a_restart_before_it_in_the_command_vouches_for_no_first_message() {
+fn reconnect_is_suspect_despite_earlier_restart_in_same_command() {
     let mut bench = Bench::new(false);
     bench.live(100 * SECOND);
     bench.published.clear();
@@ -314,7 +322,7 @@ fn a_restart_before_it_in_the_command_vouches_for_no_first_message() {
 }
 
 #[test]
-fn a_first_message_is_not_mistaken_for_another_of_its_number() {
+fn reconnect_is_suspect_despite_earlier_message_with_same_sequence() {
     let mut bench = Bench::new(false);
     let mut late = bench.publish(100 * SECOND, vec![]);
     late.message.sequence = 1;

@@ -34,14 +34,14 @@ fn a_store_that_has_everything_costs_no_replay() {
 }
 
 #[test]
-fn without_a_replay_what_is_missing_makes_the_publisher_suspect() {
+fn store_data_loss_without_replay_makes_publisher_suspect() {
     let mut sequencer = verified(false, cursor(1, 3, 102));
     assert_eq!(take(&mut sequencer), Some(suspect_at(3)));
     assert!(!verified(false, None).has_work());
 }
 
 #[test]
-fn what_is_missing_is_replayed() {
+fn messages_lost_by_the_store_are_replayed() {
     let mut sequencer = verified(true, cursor(1, 3, 102));
     let order = replay(&mut sequencer, cursor(1, 3, 102));
     assert_eq!(order.from, 2);

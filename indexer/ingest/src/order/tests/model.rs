@@ -285,7 +285,7 @@ proptest! {
     #![proptest_config(ProptestConfig { max_global_rejects: 1 << 20, ..ProptestConfig::with_cases(512) })]
 
     #[test]
-    fn what_the_state_says_it_knows_is_true(
+    fn state_matches_engine_model_under_random_faults(
         replayable in any::<bool>(),
         buffer in prop_oneof![Just(1000_usize), Just(3)],
         ops in prop::collection::vec(op(), 0..120),

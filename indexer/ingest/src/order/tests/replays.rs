@@ -4,10 +4,11 @@ use super::super::*;
 use super::steps::{append, at, cursor, entry, gap, replay, rules, take};
 
 #[test]
-fn replays_are_tried_again_from_where_they_got_to_and_given_up_at_last() {
+fn failed_replay_resumes_then_gives_up_the_gap() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.live(entry(9, 19), true, true);
     append(&mut sequencer, &[9], &gap(cursor(1, 5, 14), 5, 9));
+
     let order = replay(&mut sequencer, cursor(1, 5, 14));
     sequencer.replayed(order.run, entry(4, 14));
     sequencer.replayed(order.run, entry(5, 15));
@@ -21,15 +22,18 @@ fn replays_are_tried_again_from_where_they_got_to_and_given_up_at_last() {
             ..order
         }
     );
+
     sequencer.replay_ended(order.run, ReplayEnd::Failed);
     assert_eq!(sequencer.take_replay(), None);
     append(&mut sequencer, &[4, 5, 9], &gap(cursor(1, 6, 15), 6, 9));
+
     let order = replay(&mut sequencer, cursor(1, 6, 15));
     assert_eq!(order.from, 5, "another gap");
     for _ in 0..2 {
         let run = sequencer.runs;
         sequencer.replay_ended(run, ReplayEnd::Failed);
     }
+
     append(&mut sequencer, &[9], &gap(cursor(1, 6, 15), 6, 9));
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
@@ -42,7 +46,7 @@ fn replays_are_tried_again_from_where_they_got_to_and_given_up_at_last() {
 }
 
 #[test]
-fn a_connection_asks_then_replays_even_if_the_engine_is_idle() {
+fn new_connection_reads_cursor_then_replays_even_if_engine_is_idle() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.connected();
     let order = replay(&mut sequencer, cursor(1, 5, 14));
@@ -54,11 +58,13 @@ fn a_connection_asks_then_replays_even_if_the_engine_is_idle() {
 }
 
 #[test]
-fn an_idle_engine_with_fewer_messages_than_the_state_has_restarted() {
+fn empty_replay_below_the_cursor_resets_the_publisher() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.connected();
+
     let order = replay(&mut sequencer, cursor(3, 5, 14));
     sequencer.replay_ended(order.run, ReplayEnd::Complete);
+
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
@@ -66,6 +72,7 @@ fn an_idle_engine_with_fewer_messages_than_the_state_has_restarted() {
             incarnation: Incarnation(3)
         }
     );
+
     sequencer.done(work, &at(cursor(4, 0, 0)));
     let order = replay(&mut sequencer, cursor(4, 0, 0));
     assert_eq!(order.from, 0);
@@ -74,7 +81,7 @@ fn an_idle_engine_with_fewer_messages_than_the_state_has_restarted() {
 }
 
 #[test]
-fn an_empty_replay_proves_nothing_when_live_messages_say_otherwise() {
+fn empty_replay_causes_no_reset_if_live_messages_continue() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.connected();
     sequencer.live(entry(5, 15), true, true);
@@ -84,7 +91,7 @@ fn an_empty_replay_proves_nothing_when_live_messages_say_otherwise() {
 }
 
 #[test]
-fn an_overlap_with_an_older_time_is_a_restart_with_a_clock_that_went_back() {
+fn replay_overlap_with_older_timestamp_resets_the_publisher() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.connected();
     let order = replay(&mut sequencer, cursor(1, 5, 1000));
@@ -99,12 +106,14 @@ fn an_overlap_with_an_older_time_is_a_restart_with_a_clock_that_went_back() {
 }
 
 #[test]
-fn a_live_clock_that_went_back_ends_the_incarnation_once_it_is_known() {
+fn clock_set_back_resets_incarnation_after_cursor_is_read() {
     let mut sequencer = Sequencer::new(rules(false));
     (0..3).for_each(|number| sequencer.live(entry(number, 100 + number), true, true));
+
     sequencer.live(entry(0, 50), true, true);
     let work = take(&mut sequencer).unwrap();
     assert_eq!(work, Work::AskCursor, "the state has not been heard yet");
+
     sequencer.done(work, &at(cursor(7, 3, 102)));
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
@@ -113,13 +122,14 @@ fn a_live_clock_that_went_back_ends_the_incarnation_once_it_is_known() {
             incarnation: Incarnation(7)
         }
     );
+
     sequencer.live(entry(1, 51), true, true);
     sequencer.done(work, &at(cursor(8, 0, 0)));
     append(&mut sequencer, &[0, 1], &at(cursor(8, 2, 51)));
 }
 
 #[test]
-fn what_does_not_fit_while_held_is_fetched_later() {
+fn live_messages_dropped_during_replay_are_replayed_later() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.connected();
     (0..6).for_each(|number| sequencer.live(entry(number, number), true, true));
@@ -136,7 +146,7 @@ fn what_does_not_fit_while_held_is_fetched_later() {
 }
 
 #[test]
-fn a_reconnect_during_a_replay_begins_anew() {
+fn reconnect_during_replay_starts_a_new_replay() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.connected();
     let order = replay(&mut sequencer, None);
@@ -148,7 +158,7 @@ fn a_reconnect_during_a_replay_begins_anew() {
 }
 
 #[test]
-fn what_another_ingestor_brings_is_not_asked_for() {
+fn replay_skips_messages_appended_by_another_ingestor() {
     let mut sequencer = Sequencer::new(rules(true));
     let ask = |sequencer: &mut Sequencer, next| {
         let work = take(sequencer).unwrap();
@@ -157,6 +167,7 @@ fn what_another_ingestor_brings_is_not_asked_for() {
         assert_eq!(sequencer.take_replay(), None);
         sequencer.take_pause()
     };
+
     // Both have just connected, and the other one was first.
     sequencer.connected();
     let mut pause = ask(&mut sequencer, 100);
@@ -168,6 +179,7 @@ fn what_another_ingestor_brings_is_not_asked_for() {
     sequencer.paused(pause.unwrap());
     assert_eq!(ask(&mut sequencer, 901), None, "all is there");
     append(&mut sequencer, &[900], &at(cursor(1, 901, 910)));
+
     // The other one is a little ahead.
     sequencer.connected();
     let order = replay(&mut sequencer, cursor(1, 901, 910));
@@ -178,6 +190,7 @@ fn what_another_ingestor_brings_is_not_asked_for() {
     sequencer.replayed(order.run, entry(901, 911));
     append(&mut sequencer, &[901], &at(cursor(1, 902, 911)));
     sequencer.replay_ended(order.run, ReplayEnd::Complete);
+
     // Both miss the same message, and nobody else fetches it.
     sequencer.live(entry(903, 913), true, true);
     append(&mut sequencer, &[903], &gap(cursor(1, 902, 911), 902, 903));
@@ -196,11 +209,12 @@ fn a_restart_is_not_hidden_by_the_last_messages_that_another_ingestor_brings() {
 }
 
 #[test]
-fn a_refused_publisher_keeps_nothing() {
+fn refused_publisher_drops_its_pending_messages() {
     let mut sequencer = Sequencer::new(rules(false));
     sequencer.live(entry(0, 1), true, true);
     let work = take(&mut sequencer).unwrap();
     sequencer.live(entry(1, 2), true, true);
+
     let refused = Some(proto_model::Refusal::TooManyPublishers);
     sequencer.done(
         work,
@@ -209,6 +223,7 @@ fn a_refused_publisher_keeps_nothing() {
             ..Outcome::default()
         },
     );
+
     assert!(sequencer.idle());
     assert_eq!(sequencer.take_notes(), [Note::Refused]);
 }
@@ -218,14 +233,17 @@ fn live_messages_go_on_while_the_replay_socket_does_not_answer() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.connected();
     sequencer.live(entry(5, 15), true, true);
+
     let order = replay(&mut sequencer, cursor(3, 5, 14));
     sequencer.replay_ended(order.run, ReplayEnd::Unanswered);
     assert!(sequencer.replay_unanswered());
+
     let applied = |next, time| Outcome {
         applied: 1,
         ..at(cursor(3, next, time))
     };
     append(&mut sequencer, &[5], &applied(6, 15));
+
     // Only its number shows that the message follows on what the state has.
     let work = take(&mut sequencer).unwrap();
     let incarnation = Some(Incarnation(3));
@@ -237,6 +255,7 @@ fn live_messages_go_on_while_the_replay_socket_does_not_answer() {
         }
     );
     sequencer.done(work, &at(cursor(3, 6, 15)));
+
     sequencer.connected();
     sequencer.live(entry(6, 16), true, true);
     append(&mut sequencer, &[6], &applied(7, 16));

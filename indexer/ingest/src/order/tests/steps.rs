@@ -92,7 +92,7 @@ pub(super) fn append(sequencer: &mut Sequencer, expected: &[u64], outcome: &Outc
 }
 
 #[test]
-fn one_command_at_a_time_and_the_next_gathers_meanwhile() {
+fn sequencer_batches_messages_while_one_command_is_in_flight() {
     let mut sequencer = Sequencer::new(rules(false));
     sequencer.live(entry(0, 10), true, true);
     let work = take(&mut sequencer).unwrap();
@@ -105,7 +105,7 @@ fn one_command_at_a_time_and_the_next_gathers_meanwhile() {
 }
 
 #[test]
-fn work_is_bounded_and_what_was_not_appended_comes_again() {
+fn sequencer_bounds_commands_and_retries_unappended_messages() {
     let mut sequencer = Sequencer::new(rules(false));
     (0..5).for_each(|number| sequencer.live(entry(number, 10 + number), true, true));
     let work = sequencer.take(2, 1 << 20).unwrap();
@@ -119,10 +119,11 @@ fn work_is_bounded_and_what_was_not_appended_comes_again() {
 }
 
 #[test]
-fn without_replay_a_gap_is_declared_and_the_messages_come_again() {
+fn gap_without_replay_is_declared_and_append_is_retried() {
     let mut sequencer = Sequencer::new(rules(false));
     sequencer.live(entry(7, 10), true, true);
     append(&mut sequencer, &[7], &gap(None, 0, 7));
+
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
@@ -131,13 +132,14 @@ fn without_replay_a_gap_is_declared_and_the_messages_come_again() {
             next: 7
         }
     );
+
     sequencer.done(work, &at(cursor(1, 7, 0)));
     append(&mut sequencer, &[7], &at(cursor(1, 8, 10)));
     assert_eq!(sequencer.take_notes(), [Note::JoinedLate(7)]);
 }
 
 #[test]
-fn another_engine_ends_the_incarnation_though_its_number_fits() {
+fn engine_change_resets_incarnation_despite_consecutive_sequence() {
     let mut sequencer = Sequencer::new(rules(false));
     sequencer.live(entry(0, 10), true, true);
     append(&mut sequencer, &[0], &at(cursor(1, 1, 10)));
@@ -154,14 +156,17 @@ fn another_engine_ends_the_incarnation_though_its_number_fits() {
 }
 
 #[test]
-fn a_gap_is_replayed_from_one_before_it() {
+fn gap_replay_starts_one_message_before_the_gap() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.live(entry(9, 19), true, true);
     append(&mut sequencer, &[9], &gap(cursor(1, 5, 14), 5, 9));
+
     let order = replay(&mut sequencer, cursor(1, 5, 14));
     assert_eq!((order.from, order.failures), (4, 0));
+
     sequencer.live(entry(10, 20), true, true);
     assert_eq!(take(&mut sequencer), None, "live messages wait");
+
     (4..=9).for_each(|number| sequencer.replayed(order.run, entry(number, 10 + number)));
     let applied = Outcome {
         applied: 5,
@@ -169,20 +174,23 @@ fn a_gap_is_replayed_from_one_before_it() {
         ..at(cursor(1, 10, 19))
     };
     append(&mut sequencer, &[4, 5, 6, 7, 8, 9], &applied);
+
     sequencer.replay_ended(order.run, ReplayEnd::Complete);
     append(&mut sequencer, &[10], &at(cursor(1, 11, 20)));
     assert_eq!(sequencer.take_notes(), [Note::GapFound(4)]);
 }
 
 #[test]
-fn what_the_replay_no_longer_has_is_declared_lost() {
+fn messages_older_than_replay_buffer_are_declared_lost() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.live(entry(40, 50), true, true);
     append(&mut sequencer, &[40], &gap(None, 0, 40));
+
     let order = replay(&mut sequencer, None);
     assert_eq!(order.from, 0);
     sequencer.replayed(order.run, entry(30, 40));
     append(&mut sequencer, &[30], &gap(None, 0, 30));
+
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
@@ -191,6 +199,7 @@ fn what_the_replay_no_longer_has_is_declared_lost() {
             next: 30
         }
     );
+
     sequencer.done(work, &at(cursor(1, 30, 0)));
     append(&mut sequencer, &[30], &at(cursor(1, 31, 40)));
 }
@@ -200,6 +209,7 @@ fn a_restart_behind_a_gap_is_replayed_from_its_beginning() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.live(entry(9, 190), true, true);
     append(&mut sequencer, &[9], &gap(cursor(1, 5, 14), 5, 9));
+
     let first = replay(&mut sequencer, cursor(1, 5, 14));
     sequencer.replayed(first.run, entry(4, 140));
     let restarted = Outcome {
@@ -207,8 +217,10 @@ fn a_restart_behind_a_gap_is_replayed_from_its_beginning() {
         ..gap(cursor(2, 0, 14), 0, 4)
     };
     append(&mut sequencer, &[4], &restarted);
+
     let second = replay(&mut sequencer, cursor(2, 0, 14));
     assert_eq!(second.from, 0);
+
     sequencer.replayed(first.run, entry(5, 150));
     sequencer.replay_ended(first.run, ReplayEnd::Complete);
     assert_eq!(
@@ -216,6 +228,7 @@ fn a_restart_behind_a_gap_is_replayed_from_its_beginning() {
         None,
         "the first replay does not count any more"
     );
+
     (0..=9).for_each(|number| sequencer.replayed(second.run, entry(number, 100 + 10 * number)));
     sequencer.replay_ended(second.run, ReplayEnd::Complete);
     append(

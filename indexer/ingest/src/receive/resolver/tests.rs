@@ -20,16 +20,19 @@ fn a_topic_names_endpoint_model_and_replay() {
         ..settings()
     };
     let resolver = PublisherResolver::bound(&bind(), &config, 1).unwrap();
+
     let stream = resolver
         .resolve("kv@10.0.0.1:8000@a/b@c", None, REMOTE)
         .unwrap();
     assert_eq!(stream.publisher.to_string(), "c/10.0.0.1:8000#1");
     assert_eq!(stream.model, "a/b@c");
     assert_eq!(stream.replay.unwrap().to_string(), "tcp://10.0.0.1:5601");
+
     let stream = resolver
         .resolve("kv@[fd00::1]:8000@m", Some(0), REMOTE)
         .unwrap();
     assert_eq!(stream.replay.unwrap().to_string(), "tcp://[fd00::1]:5600");
+
     assert!(resolver.configured(REMOTE).is_none());
 }
 
@@ -40,6 +43,7 @@ fn an_empty_topic_needs_an_identity() {
         resolver.resolve("", None, REMOTE),
         Err(ResolveError::Unnamed)
     );
+
     let config = BindSettings {
         endpoint: Some("e".into()),
         model: Some("m".into()),
@@ -54,6 +58,7 @@ fn an_empty_topic_needs_an_identity() {
             .to_string(),
         "c/e#2"
     );
+
     let other = resolver.resolve("kv@f@m", None, REMOTE).unwrap();
     assert_eq!(
         other.publisher.to_string(),
@@ -63,7 +68,7 @@ fn an_empty_topic_needs_an_identity() {
 }
 
 #[test]
-fn a_connected_identity_holds_against_any_topic() {
+fn configured_identity_of_connected_socket_overrides_the_topic() {
     let mut config = ConnectSettings::new("tcp://h:1");
     (config.endpoint, config.model) = (Some("e".into()), Some("m".into()));
     let resolver = PublisherResolver::connected(&config, &settings(), 3, None).unwrap();
@@ -80,7 +85,7 @@ fn a_connected_identity_holds_against_any_topic() {
 }
 
 #[test]
-fn the_replay_of_a_name_with_many_engines_is_asked_where_the_message_comes_from() {
+fn replay_address_of_shared_dns_name_is_the_senders_ip() {
     let config = ConnectSettings::new("tcp://engines:5557");
     let replay = "tcp://engines:5558".parse().ok();
     let resolver = PublisherResolver::connected(&config, &settings(), 0, replay).unwrap();
@@ -91,7 +96,7 @@ fn the_replay_of_a_name_with_many_engines_is_asked_where_the_message_comes_from(
 }
 
 #[test]
-fn a_foreign_address_can_be_refused() {
+fn require_source_address_refuses_topic_of_another_host() {
     let config = IngestSettings {
         require_source_address: true,
         ..settings()
@@ -103,7 +108,7 @@ fn a_foreign_address_can_be_refused() {
 }
 
 #[test]
-fn the_cache_follows_topic_and_rank() {
+fn stream_cache_is_keyed_by_topic_and_rank() {
     let resolver = PublisherResolver::bound(&bind(), &settings(), 0).unwrap();
     let mut cache = StreamCache::default();
     let mut name = |topic: &str, rank| {

@@ -168,7 +168,7 @@ fn many_seeds() {
 
 /// A store of an older format shows that the check can fail.
 #[tokio::test(start_paused = true)]
-async fn without_leases_a_dead_ingestor_leaves_untrue_scores() {
+async fn dead_ingestor_leaves_stale_scores_without_leases() {
     let mut cluster = Cluster::settled(1, Rules::SECOND, 1).await;
     assert!(cluster.is_right(WHOLE_REPLAY));
 
@@ -194,7 +194,7 @@ fn ends_of_hearing(engine: usize, ingestor: usize) -> [Step; 8] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_engine_is_exact_until_its_hearing_ends_and_again_when_that_resumes() {
+async fn idle_engine_is_exact_only_while_an_ingestor_follows_it() {
     for fault in ends_of_hearing(WHOLE_REPLAY, 0) {
         let mut cluster = Cluster::settled(2, Rules::NEWEST, 1).await;
         cluster.wait(60).await;
@@ -212,7 +212,7 @@ async fn an_idle_engine_is_exact_until_its_hearing_ends_and_again_when_that_resu
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_ingestor_takes_over_whatever_ends_the_hearing() {
+async fn ingestor_failover_works_for_every_kind_of_fault() {
     for kind in 0..ends_of_hearing(0, 0).len() {
         let mut cluster = Cluster::settled(3, Rules::NEWEST, 2).await;
         let [owner] = cluster.ingestors_of(WHOLE_REPLAY)[..] else {
@@ -232,7 +232,7 @@ async fn another_ingestor_takes_over_whatever_ends_the_hearing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_ingestor_that_returns_leaves_a_right_index_alone() {
+async fn ingestor_back_from_partition_keeps_index_correct() {
     let mut cluster = Cluster::settled(4, Rules::NEWEST, 2).await;
     let owner = Machine::Ingestor(cluster.ingestors_of(SHORT_REPLAY)[0]);
     cluster.take(Step::Separate(owner, Machine::Store)).await;
@@ -299,7 +299,7 @@ async fn ingestors_that_restart_in_turn_keep_an_engine_without_a_replay_exact() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_engine_with_a_replay_is_connected_anew() {
+async fn silent_engine_with_replay_is_reconnected() {
     let mut cluster = Cluster::settled(9, Rules::NEWEST, 1).await;
     let before = cluster.engines[WHOLE_REPLAY].subscriptions();
     let silence = Step::Separate(Machine::Ingestor(0), Machine::Engine(WHOLE_REPLAY));
@@ -313,7 +313,7 @@ async fn a_silent_engine_with_a_replay_is_connected_anew() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_short_silence_costs_an_engine_whose_replay_is_blocked_nothing() {
+async fn short_partition_loses_no_events_if_replay_is_blocked() {
     let mut cluster = Cluster::new(10, Rules::NEWEST).await;
     cluster.engines[WHOLE_REPLAY].block_replay();
     cluster.take(Step::StartIngestor(0)).await;
@@ -333,7 +333,7 @@ async fn a_short_silence_costs_an_engine_whose_replay_is_blocked_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_short_silence_costs_an_engine_without_a_replay_nothing() {
+async fn short_partition_loses_no_events_without_replay() {
     let mut cluster = Cluster::settled(6, Rules::NEWEST, 1).await;
     let silence = Step::Separate(Machine::Ingestor(0), Machine::Engine(NO_REPLAY));
     cluster.take(silence).await;

@@ -54,7 +54,7 @@ fn run_seeds(seeds: Range<u64>) -> Totals {
 }
 
 #[test]
-fn a_few_seeds_of_each_design_heal() {
+fn healing_converges_for_each_engine_design() {
     let totals = run_seeds(0..3 * Design::ALL.len() as u64);
 
     assert!(totals.failures.is_empty(), "{}", totals.failures.join("\n"));
@@ -115,7 +115,7 @@ fn cold_engine(design: Design) -> EngineSetup {
 }
 
 #[test]
-fn an_index_that_misses_nothing_is_exact_and_asks_nothing() {
+fn index_without_event_loss_is_exact_without_healing_queries() {
     for design in Design::ALL {
         let found = run(&Scenario::calm(Rules::NEWEST, cold_engine(design))).remove(0);
 
@@ -194,7 +194,7 @@ fn cost_of_reacting(rules: Rules, design: Design, traffic: Traffic, every: usize
 
 /// I24.
 #[test]
-fn a_loss_costs_little_more_than_its_events() {
+fn healing_after_event_loss_costs_at_most_two_points() {
     for (design, traffic) in [
         (Design::Vllm, Traffic::Chats),
         (Design::SparseWindow, Traffic::Agents),
@@ -209,7 +209,7 @@ fn a_loss_costs_little_more_than_its_events() {
 }
 
 #[test]
-fn a_sweep_at_every_gap_drops_what_is_used_most() {
+fn sweeping_at_every_gap_costs_more_than_two_points() {
     for (design, traffic) in [
         (Design::CpuTier, Traffic::ManyCustomers),
         (Design::Mamba, Traffic::LargeBlocks),

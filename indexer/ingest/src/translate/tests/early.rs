@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn a_new_engine_keeps_the_copies_that_it_fetches_first() {
+fn offloaded_copies_before_the_first_gpu_block_are_kept() {
     let fetched = BlockStored {
         medium: Medium::Cpu,
         block_size: 0,
@@ -15,6 +15,7 @@ fn a_new_engine_keeps_the_copies_that_it_fetches_first() {
         let events = [Visit::Stored(&computed)];
         run(&mut translator, &context, sequence + 1, &events)
     };
+
     let entry = after(1, &[]);
     let copy = Change::StoredByHash {
         medium: Medium::Cpu,
@@ -24,6 +25,7 @@ fn a_new_engine_keeps_the_copies_that_it_fetches_first() {
     };
     assert_eq!(entry.message.changes[0], copy);
     assert_eq!((entry.message.changes.len(), entry.spaces.len()), (2, 1));
+
     // After a gap or a clearing, the copy may be gone.
     assert_eq!(locals(&after(2, &[])).len(), 1);
     let medium = Some(Medium::Cpu);

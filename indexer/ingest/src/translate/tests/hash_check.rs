@@ -71,7 +71,7 @@ fn a_block_with_media_is_no_mismatch() {
 }
 
 #[test]
-fn chains_go_on_across_events_for_every_algorithm() {
+fn hash_check_follows_chains_across_events_for_every_algorithm() {
     for algorithm in [
         HashAlgorithm::Sha256Cbor,
         HashAlgorithm::Sha256Cbor64,
@@ -83,6 +83,7 @@ fn chains_go_on_across_events_for_every_algorithm() {
         let first = event(&mut chain, None, (0..8).collect(), Some("salt"));
         let parent = first.block_hashes.last().copied();
         let second = event(&mut chain, parent, (8..16).collect(), None);
+
         let mut check = HashCheck::new(Arc::clone(&hasher), 100);
         assert_eq!(
             check.check(&first, None),
@@ -107,18 +108,20 @@ fn an_unknown_parent_is_no_mismatch() {
 }
 
 #[test]
-fn a_wrong_seed_is_found_and_named() {
+fn hash_check_detects_wrong_seed_and_names_the_right_one() {
     let engine = hasher(HashAlgorithm::Sha256Cbor, "0");
     let configured = HashRules::new(HashAlgorithm::Sha256Cbor, Some("7".to_owned()), None);
     let ours = Arc::new(EngineHasher::new(configured.clone()).unwrap());
     let mut chain = engine.root();
     let event = event(&mut chain, None, (0..8).collect(), None);
+
     let mut check = HashCheck::new(ours, 100);
     let verdicts = check.check(&event, None);
     assert!(matches!(
         verdicts[..],
         [HashVerdict::Mismatch(_), HashVerdict::Unknown]
     ));
+
     let probe = SettingsProbe::new(vec![configured]);
     let words = probe
         .explain(&event.token_ids[..4], &[], event.block_hashes[0])
@@ -160,7 +163,7 @@ fn findings_with_seed(seed: &str) -> Vec<(FindingKind, String)> {
 }
 
 #[test]
-fn one_chain_of_several_blocks_shows_another_seed() {
+fn seed_mismatch_is_reported_after_one_chain_of_blocks() {
     assert!(findings_with_seed("43").is_empty());
     let found = findings_with_seed("42");
     assert_eq!(found.len(), 1, "{found:?}");

@@ -7,7 +7,7 @@ use super::*;
 use crate::findings::FindingKind;
 
 #[test]
-fn blocks_named_by_their_own_tokens_alone_are_a_finding() {
+fn unchained_block_hashes_are_reported_as_engine_too_old() {
     let (mut translator, context) = (translator("e", ModelSettings::new("m")), context());
     let old = BlockStored {
         extra_keys: ExtraKeys::NotPublished,
@@ -27,6 +27,7 @@ fn hidden_extra_keys_make_a_block_opaque_without_a_finding() {
     let mut config = ModelSettings::new("m");
     config.hash = Some(rules);
     let (mut translator, context) = (translator("e", config), context());
+
     let plain = hasher.root().push(&[0, 1, 2, 3], &EngineExtras::default());
     let hidden = || ExtraKeys::NotPublished;
     let event = BlockStored {
@@ -36,6 +37,7 @@ fn hidden_extra_keys_make_a_block_opaque_without_a_finding() {
     let entry = one(&mut translator, &context, event);
     assert_eq!(locals(&entry), [LocalHash::of(&[0, 1, 2, 3], &[])]);
     assert_eq!(entry.spaces[0].extras, Extras::Hidden);
+
     let event = BlockStored {
         extra_keys: hidden(),
         ..stored(&[99], 4)
@@ -46,7 +48,7 @@ fn hidden_extra_keys_make_a_block_opaque_without_a_finding() {
 }
 
 #[test]
-fn hidden_extra_keys_do_not_excuse_a_wrong_seed_for_ever() {
+fn persistent_hash_mismatch_is_reported_despite_hidden_extra_keys() {
     let mut config = ModelSettings::new("m");
     config.hash = Some(HashRules::new(
         HashAlgorithm::Sha256Cbor64,
@@ -54,6 +56,7 @@ fn hidden_extra_keys_do_not_excuse_a_wrong_seed_for_ever() {
         None,
     ));
     let (mut translator, context) = (translator("e", config), context());
+
     for hash in 0..30 {
         let event = BlockStored {
             extra_keys: ExtraKeys::NotPublished,
@@ -61,6 +64,7 @@ fn hidden_extra_keys_do_not_excuse_a_wrong_seed_for_ever() {
         };
         one(&mut translator, &context, event);
     }
+
     assert_eq!(context.findings.list()[0].kind, FindingKind::HashMismatch);
 }
 
@@ -76,7 +80,7 @@ fn another_block_size_than_configured_is_a_finding() {
 }
 
 #[test]
-fn one_first_block_under_two_names_is_a_finding_without_configuration() {
+fn differing_hash_seeds_are_reported_without_configuration() {
     let hash = |seed: &str| {
         let rules = HashRules::new(HashAlgorithm::Sha256Cbor, Some(seed.into()), None);
         let hasher = EngineHasher::new(rules).unwrap();
@@ -90,8 +94,10 @@ fn one_first_block_under_two_names_is_a_finding_without_configuration() {
         translator("a", ModelSettings::new("m")),
         translator("b", ModelSettings::new("m")),
     );
+
     one(&mut a, &context, stored(&[hash("0")], 4));
     assert_eq!(context.findings.list(), []);
+
     one(&mut b, &context, stored(&[hash("42")], 4));
     let found = context.findings.list();
     assert_eq!(
@@ -100,6 +106,7 @@ fn one_first_block_under_two_names_is_a_finding_without_configuration() {
     );
     assert!(found[0].advice.contains("PYTHONHASHSEED=42"), "{found:?}");
     assert!(found[0].advice.contains("PYTHONHASHSEED=0"), "{found:?}");
+
     one(&mut b, &context, stored(&[hash("0")], 4));
     one(&mut a, &context, stored(&[hash("0")], 4));
     one(&mut b, &context, stored(&[hash("0")], 4));

@@ -23,7 +23,7 @@ async fn open(budget: &Budget) -> (ZmtpConnection<DuplexStream>, DuplexStream) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_ready_is_refused_when_announced() {
+async fn oversized_ready_command_is_refused_from_its_header() {
     let (ours, mut theirs) = tokio::io::duplex(MIB);
     theirs
         .write_all(&opening("PUB")[..GREETING_BYTES])
@@ -72,7 +72,7 @@ async fn large_messages_share_one_budget() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unfinished_message_ends_and_gives_its_room_back() {
+async fn unfinished_message_times_out_and_releases_its_budget() {
     let budget = Budget::new(MIB);
     let (mut connection, mut peer) = open(&budget).await;
     peer.write_all(&header(2, MIB)).await.unwrap();
@@ -81,18 +81,20 @@ async fn an_unfinished_message_ends_and_gives_its_room_back() {
             tokio::time::sleep(MESSAGE_TIME / 10).await;
         }
     });
+
     let error = connection.receive().await.unwrap_err();
     assert!(matches!(
         error,
         ZmtpError::MessageTimeout { bytes: MIB, .. }
     ));
+
     drop(connection);
     assert_eq!(budget.free(), MIB);
     drip.await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn heartbeats_do_not_prolong_a_message() {
+async fn heartbeats_do_not_extend_the_message_timeout() {
     let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
     // A first frame of two, then nothing but heartbeats.
     peer.write_all(&[1, 1, 0]).await.unwrap();
@@ -108,7 +110,7 @@ async fn heartbeats_do_not_prolong_a_message() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silence_between_messages_may_last() {
+async fn message_timeout_does_not_apply_between_messages() {
     let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
     peer.write_all(&[0, 1, 9, 0]).await.unwrap();
     assert_eq!(connection.receive().await.unwrap().frames[0][..], [9]);
@@ -121,7 +123,7 @@ async fn silence_between_messages_may_last() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_message_takes_the_memory_that_was_counted() {
+async fn large_message_buffer_stays_within_its_budget() {
     let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
     let frame = [header(2, MIB), vec![7; MIB - 10]].concat();
     let both = async { tokio::join!(connection.receive(), peer.write_all(&frame)) };
@@ -147,7 +149,7 @@ async fn commands(peer: &mut DuplexStream) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_an_engine_that_connects_gets_a_ttl() {
+async fn heartbeat_has_a_ttl_only_if_the_engine_dialled() {
     for (dialler, can_replay, tenths) in [
         (Dialler::Ingestor, true, 0_u16),
         (Dialler::Engine, true, 150),
@@ -164,7 +166,7 @@ async fn only_an_engine_that_connects_gets_a_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_ttl_is_renewed_whatever_the_connection_waits_for() {
+async fn heartbeats_continue_while_waiting_for_data_or_memory() {
     // A message, the rest of one, and memory for a large one.
     for sent in [vec![], vec![1, 1, 0], header(2, MIB)] {
         let budget = Budget::new(MIB);
@@ -181,7 +183,7 @@ async fn the_ttl_is_renewed_whatever_the_connection_waits_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_back_pressure_an_answer_confirms_the_time_of_its_own_heartbeat() {
+async fn late_pong_proves_liveness_only_at_the_time_of_its_ping() {
     let start = Instant::now();
     let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
     connection.heartbeat.is_enabled = true;

@@ -66,7 +66,7 @@ fn lmcache_chunks_are_chained_across_stores_and_ingestors() {
 }
 
 #[test]
-fn a_parent_that_the_hash_does_not_reveal_is_a_finding() {
+fn lmcache_chunk_with_unrecoverable_parent_is_a_finding() {
     let mut pipeline = with_gpu_block(4);
     set_lifetime(&mut pipeline, Duration::ZERO);
     for payload in recorded("sha256_cbor") {
@@ -99,7 +99,7 @@ fn a_chunk_expires_unless_chunks_are_stored_below_it() {
 }
 
 #[test]
-fn one_hash_names_a_block_and_a_chunk_in_either_order() {
+fn block_and_chunk_with_same_hash_are_independent_in_either_order() {
     let tokens = &prompt()[..16];
     let blocks = store("GPU", &[1, 2, 3, 4], 4, tokens);
     let hidden = store("CPU", &[2, 4], 8, tokens);
@@ -156,7 +156,7 @@ fn shared_storage_is_indexed_where_its_hashes_have_keys() {
 }
 
 #[test]
-fn a_finding_names_what_is_odd() {
+fn malformed_tier_event_is_a_finding_and_keeps_trust() {
     let copy = || store("CPU", &[1], 0, &[]);
     let cases = [
         (
@@ -183,7 +183,7 @@ fn a_finding_names_what_is_odd() {
 }
 
 #[test]
-fn an_invalid_event_that_may_be_the_gpus_lowers_the_trust() {
+fn invalid_event_that_may_concern_the_gpu_lowers_trust() {
     for invalid in [event("BlockRemoved", "GPU"), Value::Nil] {
         let mut pipeline = with_gpu_block(4);
         pipeline.send(&[invalid]);
@@ -192,7 +192,7 @@ fn an_invalid_event_that_may_be_the_gpus_lowers_the_trust() {
 }
 
 #[test]
-fn a_tier_with_sglangs_name_does_not_change_what_vllm_clears() {
+fn vllm_clear_keeps_cpu_blocks_despite_sglang_medium_name() {
     let mut pipeline = Pipeline::plain();
     let block = with(
         store("GPU", &[1], 1, &[0]),
@@ -238,7 +238,7 @@ fn short_first_prompts_do_not_decide_the_chunk_size() {
 }
 
 #[test]
-fn a_copy_of_a_window_may_precede_the_gpus_block() {
+fn offloaded_sliding_window_block_may_precede_its_gpu_block() {
     let window = |hashes: &[u64], token| {
         let event = with(
             store("GPU", hashes, 4, &[token; 8]),

@@ -32,7 +32,7 @@ fn no_event_of_a_tier_changes_another_medium() {
 }
 
 #[test]
-fn a_tiers_adapters_leave_key_spaces_to_other_media() {
+fn storage_tier_adapters_do_not_exhaust_key_spaces() {
     let of_adapter = |medium, number: u64| {
         with(
             store(medium, &[number], 4, &[0; 4]),
