@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn full_state_searches_its_publishers_only_while_one_can_give_way() {
+    fn full_state_searches_for_eviction_only_while_a_candidate_exists() {
         let mut state = State::new(StateLimits {
             rules: Rules::SECOND,
             blocks: 100,

@@ -289,7 +289,7 @@ mod tests {
     proptest! {
         /// With few values, most slots share a home bucket and overflow.
         #[test]
-        fn it_has_the_slots_of_a_set(
+        fn dense_index_behaves_like_a_set(
             values in 1_u64..200,
             toggled in prop::collection::vec(0_u32..150, 0..600),
         ) {

@@ -48,7 +48,7 @@ fn a_long_chain_has_one_head_for_each_run() {
 }
 
 #[test]
-fn replies_that_grow_in_turns_keep_their_order() {
+fn interleaved_chains_are_stored_in_contiguous_runs() {
     let mut table = Table::default();
     for step in 0..50 {
         for reply in 0..20 {

@@ -22,8 +22,10 @@ fn parked_copies_beyond_the_limit_push_out_the_oldest() {
         ..StateLimits::default()
     };
     let mut state = State::new(limits);
+
     let orphans = (1..4).map(|n| stored(Some(100 * n), &[(n, n)])).collect();
     apply(&mut state, &events(0, vec![message(0, 1, orphans)]));
+
     let stats = state.stats();
     assert_eq!((stats.parked, stats.counters.parked_dropped), (2, 1));
     assert_eq!(
@@ -31,6 +33,7 @@ fn parked_copies_beyond_the_limit_push_out_the_oldest() {
         Trust::Partial,
         "a block is missing from what is listed"
     );
+
     let parents = (1..4)
         .map(|n| stored(None, &[(100 * n, 100 * n)]))
         .collect();
@@ -44,10 +47,12 @@ fn one_publisher_cannot_push_out_the_parked_copies_of_another() {
         parked: 2,
         ..StateLimits::default()
     });
+
     for number in [0, 1] {
         let orphans = (1..3).map(|n| stored(Some(100 * n), &[(n, n)])).collect();
         apply(&mut state, &events(number, vec![message(0, 1, orphans)]));
     }
+
     let parked = |state: &State, number| {
         let replica = Replica::of(&state.view().collect::<Vec<_>>());
         replica.status[&publisher(number)].parked
@@ -57,23 +62,26 @@ fn one_publisher_cannot_push_out_the_parked_copies_of_another() {
 }
 
 #[test]
-fn blocks_beyond_the_limit_are_refused_and_the_publisher_says_so() {
+fn blocks_beyond_the_limit_are_refused_and_lower_trust() {
     let limits = StateLimits {
         blocks_per_publisher: 3,
         ..StateLimits::default()
     };
     let mut state = State::new(limits);
     let run: Vec<(u64, u64)> = (0..5).map(|n| (n, n)).collect();
+
     apply(
         &mut state,
         &events(0, vec![message(0, 1, vec![stored(None, &run)])]),
     );
+
     let stats = state.stats();
     assert_eq!(
         (stats.blocks, stats.parked, stats.counters.blocks_refused),
         (3, 0, 2)
     );
     assert_eq!(trust(&state), Trust::Suspect);
+
     apply(
         &mut state,
         &events(0, vec![message(1, 2, vec![stored(None, &[(0, 0)])])]),
@@ -86,7 +94,7 @@ fn blocks_beyond_the_limit_are_refused_and_the_publisher_says_so() {
 }
 
 #[test]
-fn deltas_and_pieces_are_bounded() {
+fn deltas_and_image_pieces_are_bounded() {
     let mut state = State::new(StateLimits::default());
     let run: Vec<(u64, u64)> = (0..10_000).map(|n| (n, n)).collect();
     let store = stored(None, &run);
@@ -96,6 +104,7 @@ fn deltas_and_pieces_are_bounded() {
         group: 0,
         hashes: vec![EngineHash(5)],
     };
+
     let mut deltas = apply(
         &mut state,
         &events(0, vec![message(0, 1, vec![store, by_hash])]),
@@ -109,6 +118,7 @@ fn deltas_and_pieces_are_bounded() {
     };
     deltas.extend(removed);
     deltas.extend(state.view());
+
     for delta in &deltas {
         if let Delta::Stored { keys, .. } | Delta::Removed { keys, .. } = delta {
             assert!((1..=KEYS_PER_DELTA).contains(&keys.len()));
@@ -122,7 +132,7 @@ fn deltas_and_pieces_are_bounded() {
 }
 
 #[test]
-fn a_count_of_copies_ends_without_overflow() {
+fn copy_count_saturates_and_lowers_trust() {
     let mut state = State::new(StateLimits::default());
     let stores = |count: u64| (0..count).map(|_| stored(None, &[(1, 1)])).collect();
     apply(&mut state, &events(0, vec![message(0, 1, stores(2047))]));
@@ -136,9 +146,10 @@ fn a_count_of_copies_ends_without_overflow() {
 }
 
 #[test]
-fn a_ninth_group_does_not_count() {
+fn ninth_cache_group_is_ignored_and_lowers_trust() {
     let mut state = State::new(StateLimits::default());
     let mut replica = Replica::default();
+
     for sequence in 0..9 {
         let group = u16::try_from(sequence).expect("small");
         let mut change = stored(None, &[(1, 1)]);
@@ -150,17 +161,19 @@ fn a_ninth_group_does_not_count() {
             .iter()
             .for_each(|delta| replica.apply(delta));
     }
+
     assert_eq!((trust(&state), replica.keys.len()), (Trust::Suspect, 1));
 }
 
 /// When all holder numbers are used up, keys are taken back one by one instead.
 #[test]
-fn the_state_survives_the_last_holder_number() {
+fn exhausted_holder_ids_allow_restarts_but_no_new_publisher() {
     let mut state = State::new(StateLimits::default());
     apply(
         &mut state,
         &events(0, vec![message(0, 1, vec![stored(None, &[(1, 1)])])]),
     );
+
     let mut restorer = Restorer::new(StateLimits::default());
     for piece in state.image() {
         let piece = match piece {
@@ -174,6 +187,7 @@ fn the_state_survives_the_last_holder_number() {
     }
     let mut state = restorer.finish().expect("complete");
     let mut replica = Replica::of(&state.view().collect::<Vec<_>>());
+
     for n in 1..4 {
         let restart = events(0, vec![message(0, 10 * n, vec![stored(None, &[(n, n)])])]);
         apply(&mut state, &restart)
@@ -185,6 +199,7 @@ fn the_state_survives_the_last_holder_number() {
         replica.now(),
         Replica::of(&state.view().collect::<Vec<_>>()).now()
     );
+
     let mut deltas = Vec::new();
     let outcome = state.apply(&events(1, vec![message(0, 1, vec![])]), &mut deltas);
     assert_eq!(outcome.refused, Some(Refusal::TooManyPublishers));
@@ -205,15 +220,19 @@ fn damaged_images_are_refused() {
             .try_for_each(|piece| restorer.push(piece))?;
         restorer.finish()
     };
+
     assert!(restore(pieces.clone()).is_ok());
+
     for missing in 0..pieces.len() {
         let mut damaged = pieces.clone();
         damaged.remove(missing);
         assert!(restore(damaged).is_err(), "without piece {missing}");
+
         let mut damaged = pieces.clone();
         damaged.insert(missing, pieces[missing].clone());
         assert!(restore(damaged).is_err(), "piece {missing} twice");
     }
+
     let mut damaged = pieces;
     for piece in &mut damaged {
         if let ImagePiece::Blocks(blocks) = piece {

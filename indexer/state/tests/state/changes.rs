@@ -98,7 +98,7 @@ fn holders_ended(deltas: &[Delta]) -> usize {
 }
 
 #[test]
-fn a_block_is_there_until_its_last_copy_is_gone() {
+fn block_stays_indexed_until_its_last_copy_is_removed() {
     let mut bench = Bench::new();
     bench.send(vec![stored(None, &[(1, 11)])]);
     let second = bench.send(vec![stored(None, &[(1, 11)])]);
@@ -107,10 +107,13 @@ fn a_block_is_there_until_its_last_copy_is_gone() {
             .iter()
             .any(|delta| matches!(delta, Delta::Stored { .. }))
     );
+
     bench.send(vec![removed(&[1])]);
     assert_eq!(bench.gpu(), [key(&[11])]);
+
     bench.send(vec![removed(&[1])]);
     assert_eq!(bench.gpu(), []);
+
     bench.send(vec![removed(&[1])]);
     assert_eq!(bench.state.stats().counters.removals_unknown, 1);
 }
@@ -124,12 +127,15 @@ fn two_hashes_of_one_key_are_one_membership() {
         stored(None, &[(3, 11)]),
     ]);
     assert_eq!(bench.gpu(), [key(&[11])]);
+
     for hash in [1, 3] {
         bench.send(vec![removed(&[hash])]);
         assert_eq!(bench.gpu(), [key(&[11])], "another hash still has it");
     }
+
     bench.send(vec![removed(&[2])]);
     assert_eq!(bench.gpu(), []);
+
     bench.send(vec![stored(None, &[(2, 11)])]);
     assert_eq!(bench.gpu(), [key(&[11])]);
 }
@@ -157,7 +163,7 @@ fn an_orphan_that_is_removed_never_appears() {
 
 /// A parent that belongs to another adapter gives no chain to go on from.
 #[test]
-fn a_parent_in_another_space_is_no_parent() {
+fn parent_in_another_key_space_does_not_link() {
     let mut bench = Bench::new();
     bench.send(vec![
         stored(None, &[(1, 11)]),
@@ -167,8 +173,9 @@ fn a_parent_in_another_space_is_no_parent() {
 }
 
 #[test]
-fn profile_engine_takes_the_hash_and_never_waits() {
+fn engine_profile_keys_by_hash_without_needing_the_parent() {
     let mut bench = Bench::new();
+
     bench.send(vec![stored_in(
         2,
         Medium::Gpu,
@@ -176,6 +183,7 @@ fn profile_engine_takes_the_hash_and_never_waits() {
         Some(99),
         &[(1, 0), (2, 0)],
     )]);
+
     let scope = space(2).scope();
     let mut expected = vec![
         scope.engine_key(EngineHash(1)),
@@ -186,7 +194,7 @@ fn profile_engine_takes_the_hash_and_never_waits() {
 }
 
 #[test]
-fn a_block_stored_by_hash_means_what_the_hash_meant() {
+fn block_stored_by_hash_gets_the_key_of_that_hash() {
     let mut bench = Bench::new();
     bench.send(vec![
         stored(None, &[(1, 11)]),
@@ -203,21 +211,25 @@ fn a_block_stored_by_hash_means_what_the_hash_meant() {
 }
 
 #[test]
-fn every_known_group_must_have_a_copy() {
+fn block_is_listed_only_if_every_known_group_has_a_copy() {
     let mut bench = Bench::new();
     bench.send(vec![stored(None, &[(1, 11), (2, 12)])]);
     bench.send(vec![stored_in(0, Medium::Gpu, 4, None, &[(1, 11)])]);
     assert_eq!(bench.gpu(), [key(&[11])], "block 2 has no copy in group 4");
+
     bench.send(vec![stored_in(0, Medium::Cpu, 0, None, &[(2, 11)])]);
     assert_eq!(
         bench.on(Medium::Cpu).len(),
         1,
         "group 4 is not known on that medium"
     );
+
     bench.send(vec![removed_in(Medium::Gpu, 4, &[1])]);
     assert_eq!(bench.gpu(), []);
+
     bench.send(vec![Change::GroupExcluded { group: 4 }]);
     assert_eq!(bench.gpu().len(), 2);
+
     bench.send(vec![stored_in(0, Medium::Gpu, 4, None, &[(1, 11)])]);
     assert_eq!(bench.gpu().len(), 2, "an excluded group stays excluded");
 }
@@ -233,7 +245,7 @@ fn marked(hashes: &[u64]) -> Change {
 }
 
 #[test]
-fn what_a_group_holds_is_listed_beside_the_blocks() {
+fn cache_group_markers_are_listed_beside_blocks() {
     let mut bench = Bench::new();
     bench.send(vec![stored(None, &[(1, 11)])]);
     bench.send(vec![marked(&[1, 2])]);
@@ -247,7 +259,7 @@ fn what_a_group_holds_is_listed_beside_the_blocks() {
 }
 
 #[test]
-fn a_group_that_earlier_writers_left_out_makes_the_rest_partial() {
+fn previously_excluded_group_makes_trust_partial() {
     let mut bench = Bench::new();
     bench.send(vec![stored(None, &[(1, 11)])]);
     bench.send(vec![Change::GroupExcluded { group: 5 }, marked(&[1])]);
@@ -267,14 +279,16 @@ fn excluding_the_first_group_leaves_the_others() {
 }
 
 #[test]
-fn a_full_clear_is_one_new_holder_in_the_same_incarnation() {
+fn full_clear_replaces_holder_and_keeps_incarnation() {
     let mut bench = Bench::new();
     bench.send(vec![
         stored(None, &[(1, 11)]),
         by_hash(Medium::Cpu, &[1]),
         stored(Some(7), &[(8, 18)]),
     ]);
+
     let deltas = bench.send(vec![Change::Cleared { medium: None }]);
+
     assert_eq!(holders_ended(&deltas), 1);
     assert!(
         !deltas
@@ -284,6 +298,7 @@ fn a_full_clear_is_one_new_holder_in_the_same_incarnation() {
     assert_eq!((bench.replica.keys.len(), bench.parked()), (0, 0));
     let cursor = bench.state.cursor(&publisher(0)).expect("known");
     assert_eq!(cursor.incarnation, Incarnation(1));
+
     let nothing = bench.send(vec![Change::Cleared { medium: None }]);
     assert_eq!(holders_ended(&nothing), 0, "there was nothing to end");
 }
@@ -299,6 +314,7 @@ fn a_clear_of_one_medium_leaves_the_others() {
         stored(Some(9), &[(8, 18)]),
         by_hash(Medium::Cpu, &[7]),
     ]);
+
     let deltas = bench.send(vec![Change::Cleared {
         medium: Some(Medium::Gpu),
     }]);
@@ -311,6 +327,7 @@ fn a_clear_of_one_medium_leaves_the_others() {
         ),
         (0, 1, 1)
     );
+
     let deltas = bench.send(vec![Change::Cleared {
         medium: Some(Medium::Cpu),
     }]);
@@ -321,7 +338,7 @@ fn a_clear_of_one_medium_leaves_the_others() {
 /// The engine's hash is the identity within an engine: what a held hash means
 /// does not change, and the contradiction is not passed over.
 #[test]
-fn a_held_hash_keeps_its_meaning() {
+fn conflicting_hash_keeps_its_key_and_lowers_trust() {
     let mut bench = Bench::new();
     bench.send(vec![
         stored(None, &[(1, 11)]),
@@ -338,9 +355,10 @@ fn a_held_hash_keeps_its_meaning() {
 
 /// Engines announce copies off the GPU without the salts that the blocks depend on.
 #[test]
-fn copies_that_say_less_are_copies_of_what_is_held() {
+fn copies_with_hidden_extra_keys_reuse_existing_keys() {
     let mut bench = Bench::new();
     bench.send(vec![stored(None, &[(1, 11), (2, 12)])]);
+
     let plain = [(1, 91), (2, 92)].map(|(hash, local)| block(hash, local));
     let copies = Change::Stored {
         space: 0,
@@ -353,15 +371,17 @@ fn copies_that_say_less_are_copies_of_what_is_held() {
         unreachable!("it makes events");
     };
     command.spaces[0].extras = Extras::Hidden;
+
     let mut deltas = Vec::new();
     bench.state.apply(&Command::Events(command), &mut deltas);
     deltas.iter().for_each(|delta| bench.replica.apply(delta));
+
     assert_eq!(bench.on(Medium::Cpu), bench.gpu());
     assert_eq!((bench.parked(), bench.trust()), (0, Trust::Exact));
 }
 
 #[test]
-fn the_order_inside_a_message_counts() {
+fn changes_within_a_message_apply_in_order() {
     let mut bench = Bench::new();
     let clear = Change::Cleared { medium: None };
     bench.send(vec![

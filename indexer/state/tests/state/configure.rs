@@ -45,7 +45,7 @@ fn stores(number: u32, sequence: u64, hashes: std::ops::Range<u64>) -> Command {
 }
 
 #[test]
-fn the_limit_in_the_log_decides_whatever_the_process_is_set_to() {
+fn replicated_block_limit_overrides_local_setting() {
     let log = [
         configure(4, false),
         stores(0, 0, 0..6),
@@ -90,7 +90,7 @@ fn an_image_of_later_rules_is_refused() {
 }
 
 #[test]
-fn any_other_delta_gives_another_hash() {
+fn fingerprint_differs_for_different_deltas() {
     let mut last_differs = stores(0, 0, 0..100);
     if let Command::Events(events) = &mut last_differs
         && let Change::Stored { blocks, .. } = &mut events.messages[0].changes[0]
@@ -104,13 +104,14 @@ fn any_other_delta_gives_another_hash() {
         stores(0, 0, 0..99),
         last_differs,
     ];
+
     let hash = |command| applied(1, &[configure(500, false), command]).fingerprint();
     let hashes = commands.map(|command| hash(command).expect("configured").hash);
     assert_eq!(std::collections::BTreeSet::from(hashes).len(), hashes.len());
 }
 
 #[test]
-fn copies_that_diverged_before_the_first_configuration_differ() {
+fn fingerprint_detects_divergence_before_first_configuration() {
     let log = [stores(0, 0, 0..6), configure(50, false)];
     let fingerprint = |blocks| applied(blocks, &log).fingerprint();
     assert_ne!(fingerprint(4), fingerprint(40));
@@ -131,10 +132,12 @@ fn restored_publishers_are_suspect_until_their_engine_confirms_the_position() {
         .collect();
     log.push(configure(50, true));
     let mut state = restored(&applied(50, &log)).expect("restored");
+
     let mut trust = |command| {
         let cursor = state.apply(&command, &mut Vec::new()).cursor;
         cursor.expect("known").trust
     };
+
     assert_eq!(trust(events(0, Vec::new())), Trust::Suspect);
     assert_eq!(
         trust(stores(0, 0, 0..2)),

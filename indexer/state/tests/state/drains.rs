@@ -68,7 +68,7 @@ fn older_rules_have_no_drains() {
 }
 
 #[test]
-fn an_end_that_overtakes_its_beginning_wins_also_after_a_restart() {
+fn drain_end_before_its_begin_wins_even_after_restore() {
     let mut state = configured(Rules::THIRD);
     assert_eq!(end(&mut state, 1), 0);
 
@@ -97,7 +97,7 @@ fn a_full_pool_keeps_its_drains_and_leaves_room_for_other_pools() {
 }
 
 #[test]
-fn a_record_with_too_much_text_is_left_out() {
+fn oversized_drain_record_is_ignored() {
     let mut state = configured(Rules::THIRD);
     let pool = "a".repeat(DrainRecord::TEXT_BYTES_MAX + 1);
     assert_eq!(begin(&mut state, [record(&pool, 1)]), 0);

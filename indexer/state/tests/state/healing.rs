@@ -179,7 +179,7 @@ fn adapter(number: u64) -> KeySpace {
 }
 
 #[test]
-fn an_engine_that_is_heard_from_its_start_is_asked_nothing() {
+fn engine_followed_from_its_start_needs_no_healing() {
     let mut bench = Bench::cold();
     bench.send([chain(None, &[1, 2]), chain(Some(2), &[3]), removed(&[3])]);
     bench.send([chain(Some(2), &[4])]);
@@ -189,7 +189,7 @@ fn an_engine_that_is_heard_from_its_start_is_asked_nothing() {
 }
 
 #[test]
-fn an_answer_adds_the_ancestors_and_what_waits_for_them() {
+fn ancestry_answer_links_ancestors_and_their_orphans() {
     let mut bench = Bench::warm();
     bench.send([
         chain(Some(2), &[3]),
@@ -231,7 +231,7 @@ fn a_second_copy_of_a_missed_block_leaves_no_hole() {
 }
 
 #[test]
-fn a_hole_that_a_second_copy_fills_is_found_again() {
+fn hole_masked_by_a_second_copy_is_healed_again() {
     let mut bench = Bench::warm();
     bench.send([chain(Some(3), &[4])]);
     bench.answer(&[1, 2, 3]);
@@ -249,14 +249,14 @@ fn a_hole_that_a_second_copy_fills_is_found_again() {
 }
 
 #[test]
-fn two_ingestors_that_join_at_different_messages_raise_no_doubt() {
+fn ingestors_joining_at_different_sequences_keep_trust_partial() {
     let mut bench = Bench::warm();
     bench.lose_message();
     assert_eq!(bench.trust(), Trust::Partial);
 }
 
 #[test]
-fn an_answer_needs_a_witness_that_is_known_to_be_held() {
+fn ancestry_answer_is_ignored_once_its_orphan_may_be_evicted() {
     let endings: [fn(&mut Bench); 3] = [
         |bench| bench.send([removed(&[3])]),
         |bench| {
@@ -266,16 +266,18 @@ fn an_answer_needs_a_witness_that_is_known_to_be_held() {
         },
         |bench| drop(bench.lose_message()),
     ];
+
     for end in endings {
         let mut bench = Bench::warm();
         bench.send([chain(Some(2), &[3])]);
+
         end(&mut bench);
         assert_eq!(bench.answer(&[1, 2]), []);
     }
 }
 
 #[test]
-fn an_answer_that_contradicts_an_event_is_ignored() {
+fn ancestry_answer_that_contradicts_an_event_is_ignored() {
     let mut bench = Bench::warm();
     bench.send([stored(None, &[(1, 77)]), chain(Some(2), &[3])]);
     assert_eq!(bench.answer(&[1, 2]), []);
@@ -289,7 +291,7 @@ fn tails() -> KeySpace {
 }
 
 #[test]
-fn the_tail_of_a_prompt_is_no_orphan() {
+fn partial_tail_block_starts_no_healing() {
     let mut bench = Bench::cold();
     bench.send_in(vec![tails()], vec![chain(Some(6), &[7])]);
     bench.send([chain(None, &[1, 2])]);
@@ -298,7 +300,7 @@ fn the_tail_of_a_prompt_is_no_orphan() {
 }
 
 #[test]
-fn a_tail_that_is_heard_first_neither_prevents_links_nor_ends_the_round() {
+fn early_tail_block_neither_prevents_linking_nor_ends_healing() {
     let mut bench = Bench::warm();
     bench.send_in(vec![tails()], vec![chain(Some(8), &[9])]);
     let scope = tails().scope();
@@ -314,7 +316,7 @@ fn a_tail_that_is_heard_first_neither_prevents_links_nor_ends_the_round() {
 }
 
 #[test]
-fn a_prefix_in_use_is_not_swept_while_nobody_answers() {
+fn sweep_spares_prefix_in_use_until_its_ancestry_arrives() {
     let mut bench = Bench::cold();
     bench.send([chain(None, &[1, 2])]);
     bench.lose_message();
@@ -327,7 +329,7 @@ fn a_prefix_in_use_is_not_swept_while_nobody_answers() {
 }
 
 #[test]
-fn a_block_that_is_confirmed_by_key_and_then_evicted_leaves_no_ghost() {
+fn block_confirmed_by_key_leaves_no_stale_entry_after_eviction() {
     let mut bench = Bench::cold();
     bench.send([chain(None, &[1, 5, 6]), chain(None, &[1])]);
     bench.lose_message();
@@ -343,7 +345,7 @@ fn a_block_that_is_confirmed_by_key_and_then_evicted_leaves_no_ghost() {
 }
 
 #[test]
-fn a_sweep_drops_ghosts_keeps_what_is_in_use_and_raises_the_trust() {
+fn sweep_drops_stale_blocks_keeps_used_ones_and_raises_trust() {
     for (has_hashes, evictions) in [(true, 2), (false, 4)] {
         let mut bench = Bench::cold();
         bench.send([chain(None, &[1, 2, 3, 4]), chain(None, &[1])]);
@@ -371,7 +373,7 @@ fn a_sweep_drops_ghosts_keeps_what_is_in_use_and_raises_the_trust() {
 }
 
 #[test]
-fn a_gap_within_a_round_needs_another_round() {
+fn gap_during_a_healing_round_needs_another_round() {
     let mut bench = Bench::cold();
     bench.send([chain(None, &[1])]);
     bench.lose_message();
@@ -385,7 +387,7 @@ fn a_gap_within_a_round_needs_another_round() {
 }
 
 #[test]
-fn a_ghost_that_is_stored_again_has_one_copy() {
+fn stale_block_stored_again_has_one_copy() {
     for parent in [None, Some(1)] {
         let mut bench = Bench::warm();
         bench.send([chain(parent, &[2]), chain(parent, &[3])]);
@@ -439,7 +441,7 @@ fn announcing_a_block_again_is_no_eviction() {
 }
 
 #[test]
-fn an_answer_adds_the_state_of_a_hit_unless_that_was_evicted() {
+fn ancestry_answer_adds_mamba_state_of_a_hit_unless_evicted() {
     for is_evicted in [false, true] {
         let mut bench = Bench::warm();
         bench.send([chain(Some(2), &[3]), copied(Medium::Gpu, STATES, 3)]);
@@ -465,7 +467,7 @@ fn an_answer_adds_the_state_of_a_hit_unless_that_was_evicted() {
 }
 
 #[test]
-fn trust_waits_for_every_medium() {
+fn healing_finishes_only_when_every_medium_is_checked() {
     let mut bench = Bench::cold();
     bench.send([chain(None, &[1]), copied(Medium::Cpu, 0, 1)]);
     bench.lose_message();
@@ -484,7 +486,7 @@ fn trust_waits_for_every_medium() {
 }
 
 #[test]
-fn a_state_that_is_full_of_ghosts_recovers() {
+fn state_full_of_stale_blocks_recovers() {
     let mut bench = Bench::with(StateLimits {
         blocks: 3,
         ..healing_limits()
@@ -518,7 +520,7 @@ fn a_chain_that_is_too_long_to_park_is_linked_whole() {
 }
 
 #[test]
-fn no_publisher_takes_the_parking_space_of_another() {
+fn parked_block_limit_is_shared_fairly_among_publishers() {
     let mut bench = Bench::with(StateLimits {
         parked: 4,
         ..healing_limits()
@@ -534,7 +536,7 @@ fn no_publisher_takes_the_parking_space_of_another() {
 }
 
 #[test]
-fn the_question_with_the_oldest_witness_gives_way() {
+fn ancestry_question_limit_evicts_the_one_with_the_oldest_orphan() {
     let limit = Question::PER_PUBLISHER_MAX as u64;
     let orphans = (1..=limit).map(|parent| chain(Some(parent), &[parent + 1000]));
     let mut bench = Bench::warm();
@@ -550,7 +552,7 @@ fn the_question_with_the_oldest_witness_gives_way() {
 }
 
 #[test]
-fn healing_begins_with_the_switch_of_rules() {
+fn healing_begins_after_upgrade_to_fourth_rules() {
     let mut bench = Bench::with(StateLimits {
         rules: Rules::THIRD,
         ..healing_limits()
@@ -575,7 +577,7 @@ fn healing_begins_with_the_switch_of_rules() {
 }
 
 #[test]
-fn key_spaces_end_with_their_blocks() {
+fn empty_key_spaces_are_freed() {
     let mut bench = Bench::with(StateLimits {
         spaces_per_publisher: 4,
         ..healing_limits()
@@ -594,7 +596,7 @@ fn key_spaces_end_with_their_blocks() {
 }
 
 #[test]
-fn an_adapter_too_many_costs_only_its_own_blocks() {
+fn adapter_beyond_key_space_limit_loses_only_its_own_blocks() {
     let mut bench = Bench::with(StateLimits {
         spaces_per_publisher: 64,
         ..healing_limits()

@@ -36,7 +36,7 @@ fn with_chain(rules: Rules, length: u64) -> State {
 
 /// The seeds cover every number of media and groups, and every length of stretches.
 #[test]
-fn a_copy_from_runs_has_the_order_and_gives_the_deltas_of_the_original() {
+fn state_restored_from_runs_keeps_order_and_deltas() {
     for seed in 0..12 {
         let mut engine = ChainEngine::new(seed, 30);
         let mut state = configured(Rules::THIRD);

@@ -50,7 +50,7 @@ fn gap(incarnation: Option<u64>, next: u64) -> Command {
 }
 
 #[test]
-fn a_run_becomes_a_chain_of_keys() {
+fn stored_blocks_get_chained_keys_and_advance_the_cursor() {
     let mut bench = Bench::new();
     let outcome = bench.send(0, 10, vec![stored(None, &[(1, 11), (2, 12)])]);
     assert_eq!(outcome.applied, 1);
@@ -77,9 +77,10 @@ fn duplicates_change_nothing() {
 }
 
 #[test]
-fn a_gap_stops_the_command_and_names_the_hole() {
+fn sequence_gap_stops_the_command_and_is_reported() {
     let mut bench = Bench::new();
     bench.send(0, 10, vec![]);
+
     let outcome = bench.apply(&events(
         0,
         vec![message(2, 12, vec![]), message(3, 13, vec![])],
@@ -92,6 +93,7 @@ fn a_gap_stops_the_command_and_names_the_hole() {
         })
     );
     assert_eq!(outcome.applied, 0);
+
     let refill = (1..4).map(|n| message(n, 10 + n, vec![])).collect();
     assert_eq!(bench.apply(&events(0, refill)).applied, 3);
     assert_eq!(bench.trust(), Trust::Exact);
@@ -110,6 +112,7 @@ fn an_unknown_publisher_stays_unknown_until_something_applies() {
     );
     assert_eq!(outcome.cursor, None);
     assert_eq!(bench.replica, Replica::default());
+
     bench.apply(&gap(None, 7));
     assert_eq!(bench.trust(), Trust::Partial);
     assert_eq!(bench.send(7, 10, vec![]).applied, 1);
@@ -137,6 +140,7 @@ fn an_older_sequence_with_a_newer_time_is_a_restart() {
     let mut bench = Bench::new();
     bench.send(0, 10, vec![stored(None, &[(1, 11)])]);
     bench.send(1, 20, vec![]);
+
     let outcome = bench.send(0, 30, vec![stored(None, &[(9, 19)])]);
     assert!(outcome.restarted);
     assert_eq!(
@@ -144,6 +148,7 @@ fn an_older_sequence_with_a_newer_time_is_a_restart() {
         Some((Incarnation(2), 1))
     );
     assert_eq!(bench.keys(), [key(&[19])]);
+
     assert_eq!(bench.send(1, 20, vec![stored(None, &[(1, 11)])]).stale, 1);
     assert_eq!(
         bench.send(2, 25, vec![]).stale,
@@ -154,11 +159,12 @@ fn an_older_sequence_with_a_newer_time_is_a_restart() {
 }
 
 #[test]
-fn a_restart_seen_in_the_middle_ends_the_old_life_at_once() {
+fn restart_seen_mid_stream_drops_old_incarnation_at_once() {
     let mut bench = Bench::new();
     for n in 0..9 {
         bench.send(n, 10 + n, vec![stored(None, &[(n, n)])]);
     }
+
     let outcome = bench.send(3, 50, vec![]);
     assert!(outcome.restarted);
     assert_eq!(
@@ -169,12 +175,14 @@ fn a_restart_seen_in_the_middle_ends_the_old_life_at_once() {
         })
     );
     assert_eq!(bench.keys(), []);
+
     let stale = bench.send(9, 19, vec![stored(None, &[(1, 1)])]);
     assert_eq!(
         (stale.stale, stale.gap),
         (1, None),
         "the old life's tail is no gap"
     );
+
     let replay = (0..4).map(|n| message(n, 47 + n, vec![])).collect();
     assert_eq!(bench.apply(&events(0, replay)).applied, 4);
     assert_eq!(bench.trust(), Trust::Exact);
@@ -183,7 +191,7 @@ fn a_restart_seen_in_the_middle_ends_the_old_life_at_once() {
 /// The state never saw old sequence 2, and the new life is just about to have a
 /// sequence 2 of its own: only the time tells them apart.
 #[test]
-fn a_late_tail_never_fills_the_next_place_of_a_new_life() {
+fn late_message_of_old_incarnation_is_stale_despite_matching_sequence() {
     let second = 1_000_000;
     let mut bench = Bench::new();
     bench.send(0, 10 * second, vec![]);
@@ -191,8 +199,10 @@ fn a_late_tail_never_fills_the_next_place_of_a_new_life() {
     for n in 0..2 {
         bench.send(n, (20 + n) * second, vec![]);
     }
+
     let late = bench.send(2, 12 * second, vec![stored(None, &[(1, 11)])]);
     assert_eq!(late.stale, 1);
+
     assert_eq!(
         bench.send(2, 21 * second - 5, vec![]).applied,
         1,
@@ -201,7 +211,7 @@ fn a_late_tail_never_fills_the_next_place_of_a_new_life() {
 }
 
 #[test]
-fn stream_ids_decide_before_sequences() {
+fn stream_id_takes_precedence_in_restart_detection() {
     let mut bench = Bench::new();
     let with = |id: u8, sequence, timestamp| {
         let stream = Some(StreamId([id; 16]));
@@ -216,10 +226,12 @@ fn stream_ids_decide_before_sequences() {
     for n in 0..3 {
         bench.apply(&with(1, n, 100 + n));
     }
+
     let clock_back = bench.apply(&with(1, 3, 50));
     assert_eq!(clock_back.applied, 1, "same stream: time is not looked at");
     assert_eq!(bench.apply(&with(1, 2, 999)).duplicates, 1);
     assert_eq!(bench.apply(&with(2, 0, 101)).stale, 1);
+
     let restart = bench.apply(&with(2, 4, 200));
     assert_eq!((restart.restarted, restart.applied), (true, 0));
     assert_eq!(
@@ -246,10 +258,11 @@ fn a_reset_accepts_an_older_clock_and_happens_once() {
 }
 
 #[test]
-fn unreadable_messages_move_on_and_a_full_clear_heals() {
+fn unreadable_message_lowers_trust_until_a_full_clear() {
     let mut bench = Bench::new();
     bench.send(0, 10, vec![Change::Unreadable]);
     assert_eq!(bench.trust(), Trust::Suspect);
+
     bench.send(
         1,
         11,
@@ -262,12 +275,13 @@ fn unreadable_messages_move_on_and_a_full_clear_heals() {
         Trust::Suspect,
         "other media may hold what was lost"
     );
+
     bench.send(2, 12, vec![Change::Cleared { medium: None }]);
     assert_eq!(bench.trust(), Trust::Exact);
 }
 
 #[test]
-fn the_end_mark_numbers_no_message() {
+fn replay_end_marker_is_never_applied_as_a_message() {
     let mut bench = Bench::new();
     assert_eq!(bench.send(u64::MAX, 10, vec![]).stale, 1);
     bench.apply(&gap(None, u64::MAX));
@@ -283,12 +297,14 @@ fn removing_an_endpoint_forgets_its_ranks() {
             vec![message(0, 1, vec![stored(None, &[(1, 1)])])],
         ));
     }
+
     let endpoint = publisher(0).endpoint;
     bench.apply(&Command::EndpointRemoved {
         endpoint: endpoint.clone(),
         rank: Some(Rank(1)),
     });
     assert_eq!(bench.state.publishers().count(), 2);
+
     bench.apply(&Command::EndpointRemoved {
         endpoint,
         rank: None,
@@ -301,7 +317,7 @@ fn removing_an_endpoint_forgets_its_ranks() {
 }
 
 #[test]
-fn limits_refuse_and_change_nothing() {
+fn excess_publisher_and_invalid_key_space_are_refused() {
     let limits = StateLimits {
         publishers: 1,
         spaces_per_publisher: 4,
@@ -312,11 +328,13 @@ fn limits_refuse_and_change_nothing() {
         replica: Replica::default(),
     };
     bench.send(0, 1, vec![]);
+
     let second = bench.apply(&events(1, vec![message(0, 1, vec![])]));
     assert_eq!(
         (second.refused, second.applied),
         (Some(Refusal::TooManyPublishers), 0)
     );
+
     let mut bad = stored(None, &[(1, 1)]);
     if let Change::Stored { space, .. } = &mut bad {
         *space = 4;
@@ -345,7 +363,7 @@ fn a_message_without_a_time_is_judged_by_its_sequence_alone() {
 }
 
 #[test]
-fn a_first_message_without_a_time_leaves_the_floor_to_the_next() {
+fn staleness_threshold_comes_from_first_message_with_a_timestamp() {
     let second = 1_000_000;
     let mut bench = Bench::new();
     assert_eq!(bench.send(0, 0, vec![]).applied, 1);
@@ -356,7 +374,7 @@ fn a_first_message_without_a_time_leaves_the_floor_to_the_next() {
 }
 
 #[test]
-fn after_a_reset_a_first_message_from_the_future_bars_no_other() {
+fn future_timestamp_after_reset_does_not_make_later_messages_stale() {
     let second = 1_000_000;
     let mut bench = Bench::new();
     bench.send(0, 100 * second, vec![]);
@@ -370,7 +388,7 @@ fn after_a_reset_a_first_message_from_the_future_bars_no_other() {
 }
 
 #[test]
-fn a_gap_of_nothing_makes_suspect_and_moves_nothing() {
+fn empty_gap_lowers_trust_and_keeps_the_cursor() {
     let mut bench = Bench::new();
     bench.send(0, 10, vec![stored(None, &[(1, 11)])]);
     for _ in 0..2 {

@@ -243,28 +243,33 @@ proptest! {
     /// I3 (view at r, then deltas, equals the whole history) is checked by a
     /// second replica that begins with the view in the middle.
     #[test]
-    fn the_state_is_the_naive_model(steps in vec(step(), 1..60), late in 0_usize..60) {
+    fn state_matches_naive_model(steps in vec(step(), 1..60), late in 0_usize..60) {
         let mut state = State::new(StateLimits::default());
         let mut model = Naive::default();
         let mut clock = 1_000_000;
         let (mut whole, mut joined) = (Replica::default(), None);
+
         for (index, step) in steps.iter().enumerate() {
             if index == late {
                 joined = Some(Replica::of(&state.view().collect::<Vec<_>>()));
             }
+
             let Some(command) = command(step, &model, &mut clock) else {
                 let restored = reload(&state, StateLimits::default());
                 prop_assert!(restored.image().eq(state.image()));
                 state = restored;
                 continue;
             };
+
             let mut deltas = Vec::new();
             let outcome = state.apply(&command, &mut deltas);
             prop_assert_eq!(outcome, model.apply(&command), "{:?}", command);
+
             deltas.iter().for_each(|delta| whole.apply(delta));
             joined.iter_mut().for_each(|joined| deltas.iter().for_each(|d| joined.apply(d)));
             compare(&state, &whole, &model);
         }
+
         prop_assert_eq!(Replica::of(&state.view().collect::<Vec<_>>()).now(), whole.now());
         if let Some(joined) = joined {
             prop_assert_eq!(joined.now(), whole.now());
@@ -286,8 +291,10 @@ proptest! {
             });
             events(0, messages.collect())
         }).collect();
+
         let mut once = State::new(StateLimits::default());
         commands.iter().for_each(|command| { once.apply(command, &mut Vec::new()); });
+
         let mut often = State::new(StateLimits::default());
         for (index, command) in commands.iter().enumerate() {
             often.apply(command, &mut Vec::new());
@@ -298,6 +305,7 @@ proptest! {
                 prop_assert!(deltas.is_empty());
             }
         }
+
         prop_assert!(once.image().eq(often.image()));
     }
 }
@@ -307,7 +315,7 @@ proptest! {
 
     /// A copy that is restored before every command has other tables inside, and must not differ.
     #[test]
-    fn copies_of_a_full_state_give_way_alike(steps in vec(step(), 1..40), blocks in 2_usize..12) {
+    fn replicas_of_a_full_state_evict_identically(steps in vec(step(), 1..40), blocks in 2_usize..12) {
         let limits = StateLimits {
             rules: Rules::SECOND,
             blocks,
@@ -317,14 +325,17 @@ proptest! {
         let mut state = State::new(limits.clone());
         let (mut model, mut clock) = (Naive::default(), 1_000_000);
         let mut replica = Replica::default();
+
         for step in &steps {
             let Some(command) = command(step, &model, &mut clock) else { continue };
             model.apply(&command);
             let mut copy = reload(&state, limits.clone());
+
             let (mut deltas, mut of_copy) = (Vec::new(), Vec::new());
             let outcome = state.apply(&command, &mut deltas);
             prop_assert_eq!(outcome, copy.apply(&command, &mut of_copy));
             prop_assert_eq!(&deltas, &of_copy);
+
             deltas.iter().for_each(|delta| replica.apply(delta));
             prop_assert!(state.stats().blocks <= blocks as u64);
             prop_assert_eq!(Replica::of(&state.view().collect::<Vec<_>>()).now(), replica.now());
@@ -348,7 +359,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn copies_of_a_state_heal_alike(
+    fn replicas_heal_identically(
         steps in vec((step(), proptest::option::of((vec(hash(), 0..3), any::<bool>()))), 1..60),
         blocks in 4_usize..40,
         rules in proptest::sample::select(vec![Rules::FOURTH, Rules::FIFTH]),

@@ -59,7 +59,7 @@ fn by_hash(medium: Medium, hashes: Range<u64>) -> Change {
 }
 
 #[test]
-fn the_largest_holder_off_the_gpu_gives_way_and_keeps_its_gpu() {
+fn full_state_evicts_largest_offloaded_holder_but_keeps_its_gpu_blocks() {
     let mut small = Small::new(Rules::SECOND);
     small.store(0, Gpu, 0..10);
     small.store(0, Gpu, 0..1);
@@ -75,7 +75,7 @@ fn the_largest_holder_off_the_gpu_gives_way_and_keeps_its_gpu() {
 }
 
 #[test]
-fn the_first_rules_refuse_whoever_comes_last() {
+fn full_state_refuses_new_blocks_under_first_rules() {
     let mut small = Small::new(Rules::FIRST);
     small.store(0, Cpu, 0..100);
     small.store(1, Gpu, 0..5);
@@ -98,7 +98,7 @@ fn a_flood_off_the_gpu_displaces_only_itself_and_only_once() {
 }
 
 #[test]
-fn a_flood_on_the_gpu_takes_nothing_from_others_and_gives_way_to_them() {
+fn gpu_flood_evicts_no_other_publisher_and_is_evicted_for_them() {
     let mut small = Small::new(Rules::SECOND);
     small.store(1, Cpu, 0..10);
     for step in 0..20 {
@@ -135,7 +135,7 @@ fn at_its_own_limit_a_publisher_prefers_the_gpu() {
 }
 
 #[test]
-fn full_state_chooses_who_gives_way_alike_after_a_restore() {
+fn full_state_evicts_identically_after_restore() {
     for medium in [Gpu, Cpu] {
         let limits = StateLimits {
             rules: Rules::SECOND,

@@ -346,7 +346,7 @@ impl World {
 }
 
 #[test]
-fn whatever_writers_lose_the_state_says_what_it_cannot_know() {
+fn trust_level_is_truthful_under_random_message_loss() {
     let mut trusts = BTreeMap::<Trust, usize>::new();
     for seed in 0..120 {
         let mut world = World::new(seed, 4, 1 + seed as usize % 3);
@@ -361,11 +361,12 @@ fn whatever_writers_lose_the_state_says_what_it_cannot_know() {
 }
 
 #[test]
-fn two_writers_that_deliver_everything_are_one() {
+fn two_lossless_writers_give_the_same_state_as_one() {
     for seed in 0..60 {
         let mut world = World::new(seed, 3, 2);
         let mut one = World::new(seed, 3, 1);
         let mut sent = Vec::new();
+
         for _ in 0..300 {
             let at = world.random.below(3);
             let restarts = world.random.percent(2);
@@ -374,21 +375,25 @@ fn two_writers_that_deliver_everything_are_one() {
                 true => engine.restart(random),
                 false => engine.step(random),
             };
+
             if message.1.sequence == 0 && !world.engines[at].with_stream {
                 world.deliver(at, message.0, vec![message.1.clone()]);
             }
             world.send(at, message.clone(), 0);
             sent.push((at, message));
+
             let (writer, from) = (world.random.below(2), world.random.below(3));
             world.receive(writer, from);
         }
         world.settle();
+
         for (engine, original) in one.engines.iter_mut().zip(&world.engines) {
             engine.ever.clone_from(&original.ever);
         }
         for (at, (life, message)) in sent {
             one.deliver(at, life, vec![message]);
         }
+
         for engine in &world.engines {
             let publisher = publisher(engine.number);
             let (two, one) = (world.replica.held(&publisher), one.replica.held(&publisher));

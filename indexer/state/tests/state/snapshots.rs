@@ -10,7 +10,7 @@ use crate::support::*;
 
 /// The seeds cover every number of media and groups, and every length of stretches.
 #[test]
-fn long_chains_give_what_the_naive_model_gives() {
+fn long_chains_match_naive_model() {
     for seed in 0..12 {
         let mut engine = ChainEngine::new(seed, 8);
         let mut state = State::new(StateLimits::default());

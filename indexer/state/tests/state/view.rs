@@ -29,13 +29,13 @@ fn chain(locals: &[u64]) -> Vec<BlockKey> {
 }
 
 #[test]
-fn keys_follow_their_parents() {
+fn view_lists_keys_in_chain_order() {
     let numbers: Vec<u64> = (0..200).collect();
     assert_eq!(keys_after(vec![prompt(&numbers)]), chain(&numbers));
 }
 
 #[test]
-fn most_keys_follow_their_parents_after_an_eviction() {
+fn view_stays_mostly_in_chain_order_after_eviction() {
     let evicted: Vec<u64> = (0..200).collect();
     let last_first: Vec<u64> = evicted.iter().copied().rev().collect();
     let kept: Vec<u64> = (1000..1200).collect();

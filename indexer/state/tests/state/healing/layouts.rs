@@ -138,7 +138,7 @@ fn a_window_is_chained_from_the_last_whole_block_and_useless_tails_are_ignored()
 }
 
 #[test]
-fn a_tail_is_placed_by_an_answer_and_begins_no_round() {
+fn tail_block_is_placed_by_ancestry_without_a_healing_round() {
     let mut bench = Bench::cold();
     bench.publish([whole_blocks(&[1, 2]), tail(Some(31), 32)].concat());
     assert_eq!(bench.asked().len(), 1);
@@ -154,7 +154,7 @@ fn a_tail_is_placed_by_an_answer_and_begins_no_round() {
 }
 
 #[test]
-fn an_answer_does_not_bring_an_evicted_tail_back() {
+fn ancestry_answer_does_not_restore_evicted_tail_block() {
     let mut bench = Bench::cold();
     bench.publish([whole_blocks(&[1, 2]), tail(Some(31), 32)].concat());
     bench.publish([evicted(0, &[32]), evicted(STATES, &[32])]);
@@ -257,7 +257,7 @@ fn a_warm_engine_without_full_attention_is_learned() {
 }
 
 #[test]
-fn a_question_lasts_while_any_copy_waits_for_it() {
+fn ancestry_question_stays_open_while_any_copy_needs_it() {
     let mut bench = Bench::cold();
     let on_cpu = Change::StoredByHash {
         medium: Medium::Cpu,
@@ -288,16 +288,18 @@ fn a_lone_tail_or_one_odd_store_does_not_settle_the_block_size() {
 }
 
 #[test]
-fn the_inner_spaces_of_past_adapters_end() {
+fn inner_key_spaces_of_evicted_adapters_are_freed() {
     let mut bench = Bench::with(StateLimits {
         spaces_per_publisher: 8,
         ..healing_limits()
     });
+
     for number in 0..10 {
         let mut spaces = all_spaces();
         for index in [0, usize::from(SMALL)] {
             spaces[index].lora = Some(number.to_string());
         }
+
         bench.send_in(
             spaces,
             vec![
@@ -307,6 +309,7 @@ fn the_inner_spaces_of_past_adapters_end() {
         );
         bench.publish([evicted(0, &[1]), evicted(WINDOW.number, &[13, 1])]);
     }
+
     bench.assert_nothing_was_missed();
 }
 

@@ -46,7 +46,7 @@ fn a_gap_drops_no_block_and_resets_no_count() {
 }
 
 #[test]
-fn a_second_gap_needs_a_whole_round_and_ends_the_questions() {
+fn second_gap_needs_a_full_healing_round_and_drops_open_questions() {
     let mut bench = with_rules(Rules::FIFTH);
     bench.send([chain(None, &[1])]);
     bench.lose_message();
@@ -85,7 +85,7 @@ fn older_rules_ignore_a_sweep() {
 }
 
 #[test]
-fn a_tiers_sweep_spares_what_has_passed_the_gpu() {
+fn cpu_sweep_spares_blocks_recently_on_the_gpu() {
     let offloaded = |hash| [chain(None, &[hash]), copied(Medium::Cpu, 0, hash)];
     let mut bench = with_rules(Rules::FIFTH);
     for hash in 1..=4 {
@@ -107,7 +107,7 @@ fn a_tiers_sweep_spares_what_has_passed_the_gpu() {
 }
 
 #[test]
-fn only_full_attention_without_a_tier_is_done_also_after_the_switch_of_rules() {
+fn rules_upgrade_resumes_linking_for_tiered_and_hybrid_engines() {
     for (more, expected) in [
         (chain(Some(1), &[2]), LearningPhase::Done),
         (copied(Medium::Cpu, 0, 1), LearningPhase::Linking),
@@ -125,7 +125,7 @@ fn only_full_attention_without_a_tier_is_done_also_after_the_switch_of_rules() {
 }
 
 #[test]
-fn a_check_of_the_older_rules_goes_on_after_the_switch() {
+fn running_sweep_continues_after_rules_upgrade() {
     let mut bench = with_rules(Rules::FOURTH);
     bench.send([chain(None, &[1, 2])]);
     bench.lose_message();

@@ -6,7 +6,7 @@ use proto_model::*;
 use super::*;
 
 #[test]
-fn routes_cannot_take_more_than_the_limits() {
+fn route_keys_are_limited_per_publisher_and_in_total() {
     let limits = StateLimits {
         route_keys_per_publisher: 3,
         route_keys: 4,
@@ -16,19 +16,23 @@ fn routes_cannot_take_more_than_the_limits() {
     for number in 0..2 {
         bench.apply(&events(number, vec![message(0, 1, vec![])]));
     }
+
     bench.apply(&estimated(9, &[1, 2, 3, 4]));
     assert_eq!(bench.estimated(), [1, 2, 3]);
     bench.apply(&to(1, estimated(9, &[1, 2, 3])));
     assert_eq!(bench.held(1, Source::Estimated), [1]);
+
     for crowded in [speculative(1, &[1]), to(2, estimated(9, &[1]))] {
         let (outcome, deltas) = bench.apply(&crowded);
         let refused = Some(Refusal::TooManyRoutes);
         assert_eq!((outcome.refused, deltas), (refused, vec![]));
     }
+
     bench.apply(&estimated(1, &[1]));
     bench.apply(&to(1, estimated(9, &[1, 2, 3])));
     assert_eq!(bench.held(1, Source::Estimated), [1, 2, 3], "room was made");
     assert_eq!(bench.state.stats().route_keys, 4);
+
     bench.apply(&Command::EndpointRemoved {
         endpoint: publisher(0).endpoint,
         rank: None,
@@ -48,24 +52,27 @@ fn routed(bench: &Bench, among: u32) -> Vec<u32> {
 }
 
 #[test]
-fn of_those_that_only_routes_tell_of_the_longest_unused_makes_room() {
+fn route_only_publishers_are_evicted_in_lru_order() {
     let limits = StateLimits {
         publishers: 2,
         routed_publishers: 3,
         ..StateLimits::default()
     };
     let mut bench = Bench::new(limits.clone());
+
     for (number, time) in [(0, 1), (1, 2), (2, 3), (0, 4), (3, 5)] {
         let (outcome, _) = bench.apply(&at(number, time));
         assert_eq!(outcome.refused, None);
     }
     assert_eq!(routed(&bench, 9), [0, 2, 3], "1 was the longest unused");
+
     // An image has the same order, and who is known by events counts no more.
     let image: Vec<ImagePiece> = bench.state.image().collect();
     let mut restorer = Restorer::new(limits);
     let pushed = image.into_iter().try_for_each(|piece| restorer.push(piece));
     pushed.expect("a whole image");
     let mut restored = restorer.finish().expect("a whole image");
+
     for command in [
         events(2, vec![message(0, 1, vec![])]),
         at(4, 6),
@@ -79,6 +86,7 @@ fn of_those_that_only_routes_tell_of_the_longest_unused_makes_room() {
     assert_eq!(routed(&bench, 9), [2, 4, 5, 6]);
     let image: Vec<ImagePiece> = bench.state.image().collect();
     assert_eq!(restored.image().collect::<Vec<_>>(), image);
+
     let (_, deltas) = bench.apply(&at(7, 9));
     let gone = Delta::PublisherRemoved {
         publisher: publisher(4),
@@ -87,7 +95,7 @@ fn of_those_that_only_routes_tell_of_the_longest_unused_makes_room() {
 }
 
 #[test]
-fn keys_of_made_up_publishers_make_room_for_others() {
+fn route_key_limit_evicts_oldest_route_only_publisher() {
     let limits = StateLimits {
         route_keys: 4,
         ..StateLimits::default()
@@ -102,7 +110,7 @@ fn keys_of_made_up_publishers_make_room_for_others() {
 }
 
 #[test]
-fn expired_publishers_take_no_place() {
+fn expired_route_publishers_do_not_count_against_the_limit() {
     let limits = StateLimits {
         routed_publishers: 2,
         ..StateLimits::default()
@@ -124,12 +132,15 @@ fn deltas_and_pieces_of_long_prompts_are_bounded() {
     let keys: Vec<u64> = (0..10_000).collect();
     let long = route(RouteKind::Speculative, 1, Some(2), &keys);
     let capacity = 20_000;
+
     let (_, mut deltas) = bench.apply(&Command::RouteRecorded(RouteRecorded { capacity, ..long }));
     deltas.extend(bench.state.view());
     let pieces: Vec<ImagePiece> = bench.state.image().collect();
     deltas.extend(bench.apply(&expire(2)).1);
+
     assert_eq!(deltas.iter().map(keys_of).sum::<usize>(), 30_000);
     assert!(deltas.iter().all(|delta| keys_of(delta) <= KEYS_PER_DELTA));
+
     let of_piece = |piece: &ImagePiece| match piece {
         ImagePiece::RouteKeys(keys) => keys.len(),
         _ => 0,
@@ -155,13 +166,16 @@ fn damaged_images_with_routes_are_refused() {
     bench.apply(&to(2, speculative(1, &[1])));
     let pieces: Vec<ImagePiece> = bench.state.image().collect();
     assert!(restore(pieces.clone()).is_ok());
+
     for at in 0..pieces.len() {
         let mut damaged = pieces.clone();
         damaged.remove(at);
         assert!(restore(damaged).is_err(), "without piece {at}");
+
         let mut damaged = pieces.clone();
         damaged.insert(at, pieces[at].clone());
         assert!(restore(damaged).is_err(), "piece {at} twice");
+
         if at + 1 < pieces.len() && pieces[at] != pieces[at + 1] {
             let mut damaged = pieces.clone();
             damaged.swap(at, at + 1);
@@ -171,12 +185,14 @@ fn damaged_images_with_routes_are_refused() {
             );
         }
     }
+
     let mut damaged = pieces.clone();
     damaged.drain(pieces.len() - 3..pieces.len() - 1);
     assert!(
         matches!(restore(damaged), Err(RestoreError::Count { .. })),
         "a whole table is missing"
     );
+
     let mut damaged = pieces;
     for piece in &mut damaged {
         if let ImagePiece::RouteTable(table) = piece {
@@ -187,7 +203,7 @@ fn damaged_images_with_routes_are_refused() {
 }
 
 #[test]
-fn without_holder_numbers_there_are_no_new_tables() {
+fn exhausted_holder_ids_refuse_new_route_tables() {
     let pieces = vec![
         ImagePiece::Begin {
             next_holder: u32::MAX,

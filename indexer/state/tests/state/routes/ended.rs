@@ -7,11 +7,12 @@ use proto_model::*;
 use super::*;
 
 #[test]
-fn a_block_that_the_engine_gives_up_is_not_claimed_by_a_guess() {
+fn block_removal_drops_speculative_but_not_estimated_key() {
     let (one, two) = (key(&[1]).0, key(&[2]).0);
     let mut bench = bench();
     bench.apply(&speculative(1, &[one, two]));
     bench.apply(&estimated(9, &[one, two]));
+
     bench.apply(&stores(0, &[1]));
     let both = || BTreeSet::from([one, two]).into_iter().collect::<Vec<_>>();
     assert_eq!(
@@ -19,13 +20,14 @@ fn a_block_that_the_engine_gives_up_is_not_claimed_by_a_guess() {
         both(),
         "confirmed ones stay in the chain"
     );
+
     bench.apply(&says(1, removed(&[1])));
     assert_eq!(bench.speculative(), [two]);
     assert_eq!(bench.estimated(), both());
 }
 
 #[test]
-fn a_block_that_moves_off_the_gpu_is_not_claimed_there() {
+fn speculative_key_is_dropped_by_gpu_removal_not_cpu_removal() {
     let one = key(&[1]).0;
     let mut bench = bench();
     bench.apply(&speculative(1, &[one]));
@@ -43,9 +45,11 @@ fn a_block_that_moves_off_the_gpu_is_not_claimed_there() {
             hashes: vec![EngineHash(1)],
         },
     };
+
     bench.apply(&says(1, on_cpu(0)));
     bench.apply(&says(2, on_cpu(1)));
     assert_eq!(bench.speculative(), [one], "the CPU's copy says nothing");
+
     bench.apply(&says(3, on_cpu(0)));
     bench.apply(&says(4, removed(&[1])));
     assert_eq!(bench.speculative(), [0; 0]);
@@ -53,7 +57,7 @@ fn a_block_that_moves_off_the_gpu_is_not_claimed_there() {
 
 /// I8: a dead incarnation's routes do not count either.
 #[test]
-fn what_ends_the_cache_ends_its_routes() {
+fn gpu_clear_restart_and_removal_drop_the_publishers_routes() {
     let clear = |medium| says(2, Change::Cleared { medium });
     let restart = events(0, vec![message(0, 5_000_000, vec![])]);
     let late_restart = events(0, vec![message(7, 5_000_000, vec![])]);
@@ -69,6 +73,7 @@ fn what_ends_the_cache_ends_its_routes() {
         endpoint: publisher(0).endpoint,
         rank,
     };
+
     let cases = [
         (clear(None), true),
         (clear(Some(Medium::Gpu)), true),
@@ -81,6 +86,7 @@ fn what_ends_the_cache_ends_its_routes() {
         (gone(Some(Rank(0))), true),
         (gone(Some(Rank(1))), false),
     ];
+
     for (command, ends) in cases {
         let mut bench = bench();
         bench.apply(&stores(0, &[1]));
@@ -88,7 +94,9 @@ fn what_ends_the_cache_ends_its_routes() {
         bench.apply(&speculative(1, &[7]));
         bench.apply(&estimated(9, &[7]));
         bench.apply(&to(2, estimated(9, &[7])));
+
         bench.apply(&command);
+
         let left = if ends { vec![] } else { vec![7] };
         let held = (bench.speculative(), bench.estimated());
         assert_eq!(held, (left.clone(), left), "{command:?}");
@@ -104,11 +112,13 @@ fn an_endpoint_known_only_by_routes_can_be_removed() {
     bench.apply(&to(2, speculative(1, &[1])));
     assert_eq!(bench.state.cursor(&publisher(0)), None);
     assert_eq!(bench.state.publishers().count(), 0);
+
     let gone = Command::EndpointRemoved {
         endpoint: publisher(0).endpoint,
         rank: None,
     };
     let (_, deltas) = bench.apply(&gone);
+
     let removed = |delta: &Delta| match delta {
         Delta::PublisherRemoved { publisher } => Some(publisher.clone()),
         _ => None,
@@ -119,17 +129,20 @@ fn an_endpoint_known_only_by_routes_can_be_removed() {
 }
 
 #[test]
-fn an_empty_table_keeps_its_holder_for_a_while_and_then_is_forgotten() {
+fn empty_route_table_is_removed_after_a_grace_period() {
     let mut bench = bench();
     bench.apply(&speculative(1, &[1]));
     bench.apply(&expire(MINUTES_10));
     assert_eq!(bench.speculative(), [0; 0]);
     assert_eq!(bench.replica.holders.len(), 1);
+
     bench.apply(&speculative(MINUTES_10, &[2]));
     let first = Holder(1);
     assert!(bench.replica.holders.contains_key(&first), "used again");
+
     bench.apply(&expire(2 * MINUTES_10 - 1));
     assert!(bench.replica.holders.contains_key(&first));
+
     let (_, deltas) = bench.apply(&expire(2 * MINUTES_10));
     let ended = Delta::HolderEnded { holder: first };
     let publisher = publisher(0);
@@ -138,13 +151,15 @@ fn an_empty_table_keeps_its_holder_for_a_while_and_then_is_forgotten() {
 }
 
 #[test]
-fn events_of_a_publisher_known_by_routes_are_those_of_a_stranger() {
+fn route_only_publisher_handles_events_like_an_unknown_one() {
     let mut bench = bench();
     bench.apply(&speculative(1, &[7]));
+
     let (outcome, _) = bench.apply(&stores(3, &[1]));
     let (expected, found) = (0, 3);
     let gap = Some(SequenceGap { expected, found });
     assert_eq!((outcome.gap, outcome.cursor), (gap, None));
+
     bench.apply(&Command::Gap {
         publisher: publisher(0),
         incarnation: None,
@@ -157,6 +172,7 @@ fn events_of_a_publisher_known_by_routes_are_those_of_a_stranger() {
         Some(Trust::Partial)
     );
     assert_eq!(bench.speculative(), [7]);
+
     bench.apply(&expire(MINUTES_10 + 1));
     assert!(
         bench.replica.status.contains_key(&publisher(0)),

@@ -6,10 +6,11 @@ use proto_model::*;
 use super::*;
 
 #[test]
-fn a_route_has_a_holder_of_its_own_and_its_keys_come_in_order() {
+fn route_gets_its_own_holder_and_stores_keys_in_order() {
     let mut bench = bench();
     let (outcome, deltas) = bench.apply(&speculative(1, &[9, 3, 5]));
     assert_eq!(outcome, Outcome::default());
+
     let holder = Holder(1);
     let expected = [
         Delta::HolderBegan {
@@ -24,8 +25,10 @@ fn a_route_has_a_holder_of_its_own_and_its_keys_come_in_order() {
         },
     ];
     assert_eq!(deltas, expected);
+
     let (_, again) = bench.apply(&speculative(1, &[9, 3, 5]));
     assert_eq!(again, []);
+
     let (_, more) = bench.apply(&speculative(2, &[9, 3, 5, 6]));
     let keys = vec![BlockKey(6)];
     let medium = Medium::Gpu;
@@ -40,7 +43,7 @@ fn a_route_has_a_holder_of_its_own_and_its_keys_come_in_order() {
 }
 
 #[test]
-fn tails_of_prompts_go_before_heads_and_old_prompts_before_new_ones() {
+fn route_eviction_takes_old_prompts_and_tails_first() {
     let mut bench = bench();
     bench.apply(&estimated(5, &[1, 2, 3]));
     bench.apply(&estimated(5, &[11, 12, 13]));
@@ -57,7 +60,7 @@ fn tails_of_prompts_go_before_heads_and_old_prompts_before_new_ones() {
 }
 
 #[test]
-fn of_a_prompt_longer_than_the_table_the_head_is_kept_and_the_rest_never_told() {
+fn route_longer_than_capacity_keeps_only_its_prefix() {
     let mut bench = bench();
     bench.apply(&estimated(3, &[7]));
     let (_, deltas) = bench.apply(&estimated(3, &[1, 2, 3, 4, 5, 4]));
@@ -86,16 +89,18 @@ fn a_key_expires_with_the_last_route_that_names_it() {
 
 /// How a table came to hold its keys must not show, or a restored one would differ.
 #[test]
-fn keys_that_expire_together_are_told_as_they_were_used_the_last_prompt_first() {
+fn expired_route_keys_are_removed_newest_prompt_first() {
     let mut bench = bench();
     for keys in [&[9, 4, 6][..], &[8], &[9, 3, 5, 7]] {
         bench.apply(&speculative(1, keys));
     }
+
     let mut restorer = Restorer::new(StateLimits::default());
     let mut pieces = bench.state.image().collect::<Vec<_>>().into_iter();
     let pushed = pieces.try_for_each(|piece| restorer.push(piece));
     pushed.expect("a whole image");
     let mut restored = restorer.finish().expect("a whole image");
+
     let (_, deltas) = bench.apply(&expire(101));
     let (holder, medium) = (Holder(1), Medium::Gpu);
     let keys = [9, 3, 5, 7, 8, 4, 6].map(BlockKey).to_vec();
@@ -107,13 +112,14 @@ fn keys_that_expire_together_are_told_as_they_were_used_the_last_prompt_first() 
             keys
         }]
     );
+
     let mut again = Vec::new();
     restored.apply(&expire(101), &mut again);
     assert_eq!(again, deltas);
 }
 
 #[test]
-fn what_never_expires_is_not_made_to() {
+fn route_key_without_ttl_never_gains_one() {
     let mut bench = bench();
     bench.apply(&estimated(9, &[1]));
     bench.apply(&Command::RouteRecorded(route(
@@ -127,7 +133,7 @@ fn what_never_expires_is_not_made_to() {
 }
 
 #[test]
-fn a_route_that_says_nothing_changes_nothing() {
+fn empty_or_expired_route_changes_nothing() {
     let mut bench = bench();
     let over = route(RouteKind::Speculative, 5, Some(5), &[1]);
     let empty = route(RouteKind::Estimated, 5, None, &[]);
