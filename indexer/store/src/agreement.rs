@@ -176,6 +176,7 @@ mod tests {
     #[test]
     fn an_older_format_is_a_finding_that_names_its_cause() {
         let finding = |rules, in_force| Offer { rules, blocks: 1 }.format_finding(in_force);
+
         for (offered, in_force, missing, cause) in [
             (
                 Rules::FIRST,
@@ -195,11 +196,12 @@ mod tests {
             let seen = finding(offered, in_force).expect("a finding").seen;
             assert!(seen.contains(missing) && seen.contains(cause), "{seen}");
         }
+
         assert_eq!(finding(Rules::FIRST, Rules::NEWEST), None);
     }
 
     #[test]
-    fn rules_wait_for_all_and_the_highest_limit_applies() {
+    fn negotiation_picks_common_rules_and_highest_block_limit() {
         let offer = |rules, blocks| {
             let rules = Rules(rules);
             Some(Offer { rules, blocks })
@@ -209,6 +211,7 @@ mod tests {
             rules: Rules(rules),
             blocks,
         };
+
         for (current, offers, expected) in [
             (None, [offer(2, 5), offer(2, 9)], Some((2, 9))),
             (None, [offer(2, 5), offer(1, 5)], None),

@@ -301,7 +301,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_batch_encodes_to_more_than_its_weight(
+        fn batch_weight_bounds_encoded_size(
             commands in proptest::collection::vec(command(), 0..5)
         ) {
             let batch = Batch { commands };

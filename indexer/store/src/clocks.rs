@@ -85,7 +85,7 @@ mod tests {
     const NOON: u64 = 1_700_000_000 * SECOND;
 
     #[test]
-    fn a_step_of_a_minute_is_spread_over_twenty_minutes() {
+    fn clock_step_of_a_minute_is_slewed_over_twenty_minutes() {
         for stepped in [NOON - 60 * SECOND, NOON, NOON + 60 * SECOND] {
             let mut clock = SlewedClock::at(NOON);
             let mut before = NOON;

@@ -35,41 +35,46 @@ use crate::seam::{Appended, IndexWriter};
 
 pub use appends::{
     a_batch_appended_again_changes_nothing, a_gap_is_reported_and_filled,
-    a_restart_ends_what_was_held, a_too_large_batch_changes_nothing, outcomes_follow_commands,
-    removed_endpoints_are_forgotten, revisions_grow_with_every_append,
+    a_too_large_batch_changes_nothing, append_returns_one_outcome_per_command,
+    engine_restart_drops_its_blocks, removed_endpoints_are_forgotten,
+    revisions_grow_with_every_append,
 };
 pub use concurrent::{
-    a_reader_that_sleeps_delays_nobody, readers_under_load_see_every_revision_as_it_was,
-    several_writers_of_one_stream_are_one,
+    concurrent_writers_of_one_stream_equal_a_single_writer,
+    readers_under_load_see_every_revision_as_it_was,
+    stalled_reader_blocks_no_writer_and_catches_up,
 };
 pub use drains::{a_drain_appended_again_changes_nothing, drains_are_seen_by_watchers};
 pub use edges::{
-    a_batch_near_the_limit_arrives_whole, a_gap_given_up_is_reported, a_reset_happens_once,
-    parked_blocks_come_with_their_parent,
+    a_batch_near_the_limit_arrives_whole, concurrent_resets_start_one_incarnation,
+    parked_blocks_are_listed_once_their_parent_arrives,
+    unfilled_gap_lowers_trust_and_counts_lost_messages,
 };
 pub use healing::{
-    Outage, adapters_that_come_and_go_reach_no_limit, missed_events_are_healed,
-    the_longest_answer_is_taken,
+    Outage, adapters_that_come_and_go_reach_no_limit,
+    ancestry_answer_of_maximum_length_is_accepted, missed_events_are_healed,
 };
 pub use ingestors::{
     endpoints_removed_under_load_leave_the_others, gaps_given_up_by_several_ingestors_count_once,
-    overlapping_ingestors_are_one, revisions_of_concurrent_writers_are_unique,
+    overlapping_ingestors_equal_a_single_ingestor, revisions_of_concurrent_writers_are_unique,
 };
 pub use leases::{
     an_outdated_renewal_changes_nothing, late_messages_stay_out_after_a_restart,
     leases_are_seen_by_writers_and_watchers,
 };
 pub use make::{drains, lease};
-pub use readers::{snapshots_under_load_are_of_one_moment, watches_resumed_from_everywhere_meet};
+pub use readers::{
+    snapshots_under_load_are_consistent, watches_resumed_from_any_revision_converge,
+};
 pub use routes::{
-    a_route_recorded_again_changes_nothing, routes_are_seen_by_watchers,
-    routes_expire_by_the_stores_clock, routes_expire_when_they_are_told_to,
-    the_least_recently_used_routes_go_first, what_events_end_no_route_claims,
+    a_route_recorded_again_changes_nothing, evictions_restarts_and_removals_drop_route_keys,
+    expire_command_removes_routes_up_to_its_time, routes_are_evicted_in_lru_order,
+    routes_are_seen_by_watchers, routes_expire_by_the_stores_clock,
 };
 pub use watches::{
-    a_copy_with_another_fingerprint_is_not_continued, a_resumed_watch_gets_only_what_is_new,
-    a_watch_from_beyond_the_end_starts_anew, a_watch_from_nothing_gets_a_snapshot,
-    an_idle_watch_says_that_it_is_alive, too_old_a_revision_gets_a_snapshot,
+    a_resumed_watch_gets_only_what_is_new, idle_watch_sends_heartbeats,
+    too_old_a_revision_gets_a_snapshot, watch_from_a_future_revision_gets_a_snapshot_or_an_error,
+    watch_with_another_fingerprint_fails_as_diverged, watch_without_a_revision_gets_a_snapshot,
 };
 
 /// What a case needs of its store.
@@ -89,48 +94,48 @@ macro_rules! conformance_suite {
         $crate::conformance_suite!(
             @cases $make,
             Plain: [
-                outcomes_follow_commands,
+                append_returns_one_outcome_per_command,
                 revisions_grow_with_every_append,
                 a_batch_appended_again_changes_nothing,
                 a_gap_is_reported_and_filled,
-                a_restart_ends_what_was_held,
+                engine_restart_drops_its_blocks,
                 a_too_large_batch_changes_nothing,
                 removed_endpoints_are_forgotten,
-                a_watch_from_nothing_gets_a_snapshot,
+                watch_without_a_revision_gets_a_snapshot,
                 a_resumed_watch_gets_only_what_is_new,
-                a_watch_from_beyond_the_end_starts_anew,
-                a_copy_with_another_fingerprint_is_not_continued,
-                an_idle_watch_says_that_it_is_alive,
-                several_writers_of_one_stream_are_one,
+                watch_from_a_future_revision_gets_a_snapshot_or_an_error,
+                watch_with_another_fingerprint_fails_as_diverged,
+                idle_watch_sends_heartbeats,
+                concurrent_writers_of_one_stream_equal_a_single_writer,
                 readers_under_load_see_every_revision_as_it_was,
                 a_batch_near_the_limit_arrives_whole,
-                a_reset_happens_once,
-                a_gap_given_up_is_reported,
-                parked_blocks_come_with_their_parent,
-                overlapping_ingestors_are_one,
+                concurrent_resets_start_one_incarnation,
+                unfilled_gap_lowers_trust_and_counts_lost_messages,
+                parked_blocks_are_listed_once_their_parent_arrives,
+                overlapping_ingestors_equal_a_single_ingestor,
                 gaps_given_up_by_several_ingestors_count_once,
                 revisions_of_concurrent_writers_are_unique,
                 endpoints_removed_under_load_leave_the_others,
-                snapshots_under_load_are_of_one_moment,
-                watches_resumed_from_everywhere_meet,
+                snapshots_under_load_are_consistent,
+                watches_resumed_from_any_revision_converge,
                 routes_are_seen_by_watchers,
                 a_route_recorded_again_changes_nothing,
-                the_least_recently_used_routes_go_first,
+                routes_are_evicted_in_lru_order,
                 routes_expire_by_the_stores_clock,
-                routes_expire_when_they_are_told_to,
-                what_events_end_no_route_claims,
+                expire_command_removes_routes_up_to_its_time,
+                evictions_restarts_and_removals_drop_route_keys,
                 drains_are_seen_by_watchers,
                 a_drain_appended_again_changes_nothing,
                 leases_are_seen_by_writers_and_watchers,
                 an_outdated_renewal_changes_nothing,
                 late_messages_stay_out_after_a_restart,
                 missed_events_are_healed,
-                the_longest_answer_is_taken,
+                ancestry_answer_of_maximum_length_is_accepted,
                 adapters_that_come_and_go_reach_no_limit,
             ],
             ShortRing: [
                 too_old_a_revision_gets_a_snapshot,
-                a_reader_that_sleeps_delays_nobody,
+                stalled_reader_blocks_no_writer_and_catches_up,
             ]
         );
     };

@@ -163,14 +163,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_store_is_asked_when_it_is_quiet_or_away() {
+    async fn store_is_probed_only_when_idle_or_unavailable() {
         let store = Arc::new(Switched::default());
         let writer = MonitoredWriter::new(Arc::clone(&store) as _, false);
         assert!(writer.unavailable_reason().is_some());
+
         writer.probe(Duration::MAX).await;
         assert_eq!(writer.unavailable_reason(), None);
         writer.probe(Duration::MAX).await;
         assert_eq!(store.asked.load(Ordering::Relaxed), 1);
+
         store.away.store(true, Ordering::Relaxed);
         writer.probe(Duration::ZERO).await;
         assert!(
@@ -178,6 +180,7 @@ mod tests {
                 .unavailable_reason()
                 .is_some_and(|why| why.contains("fishing"))
         );
+
         // Away: asked however short ago it was.
         store.away.store(false, Ordering::Relaxed);
         writer.probe(Duration::MAX).await;

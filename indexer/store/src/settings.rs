@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_is_told_in_percent() {
+    fn load_progress_is_shown_in_percent() {
         let progress = LoadProgress::default();
         assert_eq!(progress.to_string(), "opening the store");
         progress.plan(80_000_000);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_split() {
+    fn address_splits_into_valid_host_and_port() {
         assert_eq!(host_and_port("[::1]:6379"), Some(("[::1]", 6379)));
         assert_eq!(host_and_port("redis:6379"), Some(("redis", 6379)));
         for bad in [

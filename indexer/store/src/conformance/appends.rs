@@ -8,7 +8,7 @@ use crate::seam::{AppendError, IndexWatch, IndexWriter};
 
 /// A batch has one outcome per command, in its order, each as if the commands
 /// before it had been applied, and the revision is one that watchers reach.
-pub async fn outcomes_follow_commands(store: impl IndexWriter + IndexWatch) {
+pub async fn append_returns_one_outcome_per_command(store: impl IndexWriter + IndexWatch) {
     let (first, second) = (publisher(1), publisher(2));
     let commands = vec![
         events(
@@ -26,7 +26,9 @@ pub async fn outcomes_follow_commands(store: impl IndexWriter + IndexWatch) {
         events(&second, vec![message(5, 9, vec![stored(None, &[7])])]),
         events(&first, vec![message(1, 2, vec![]), message(3, 4, vec![])]),
     ];
+
     let appended = store.append(&batch(commands)).await.expect("appended");
+
     let [one, gap, two, three] = appended.outcomes[..] else {
         panic!("four outcomes")
     };
@@ -47,6 +49,7 @@ pub async fn outcomes_follow_commands(store: impl IndexWriter + IndexWatch) {
             found: 3
         })
     );
+
     let mut reader = Reader::new(&store);
     reader.follow(&store, appended.revision).await;
     assert_eq!(
@@ -75,6 +78,7 @@ pub async fn revisions_grow_with_every_append(store: impl IndexWriter + IndexWat
         );
         last = Some(appended.revision);
     }
+
     let empty = store.append(&batch(vec![])).await.expect("appended");
     assert!(last < Some(empty.revision));
 }
@@ -89,7 +93,9 @@ pub async fn a_batch_appended_again_changes_nothing(store: impl IndexWriter + In
     let mut reader = Reader::new(&store);
     reader.follow(&store, first.revision).await;
     let before = reader.replica.clone();
+
     let second = store.append(&batch).await.expect("appended");
+
     assert_eq!(
         (second.outcomes[0].applied, second.outcomes[0].duplicates),
         (0, 20)
@@ -102,6 +108,7 @@ pub async fn a_batch_appended_again_changes_nothing(store: impl IndexWriter + In
 /// Messages beyond a gap are applied only after the gap is filled.
 pub async fn a_gap_is_reported_and_filled(store: impl IndexWriter + IndexWatch) {
     store.append(&one(1, 0, 1, 1)).await.expect("appended");
+
     let beyond = store
         .append(&one(1, 2, 3, 3))
         .await
@@ -117,12 +124,14 @@ pub async fn a_gap_is_reported_and_filled(store: impl IndexWriter + IndexWatch) 
             })
         )
     );
+
     store.append(&one(1, 1, 2, 2)).await.expect("appended");
     let again = store.append(&one(1, 2, 3, 3)).await.expect("appended");
     assert_eq!(
         (again.outcomes[0].applied, again.outcomes[0].gap),
         (1, None)
     );
+
     let mut reader = Reader::new(&store);
     reader.follow(&store, again.revision).await;
     assert_eq!(reader.replica.held(&publisher(1)), 3);
@@ -135,17 +144,20 @@ pub async fn a_gap_is_reported_and_filled(store: impl IndexWriter + IndexWatch) 
 
 /// A new incarnation ends the old one's memberships in the same revision, and
 /// nothing of the old one comes back.
-pub async fn a_restart_ends_what_was_held(store: impl IndexWriter + IndexWatch) {
+pub async fn engine_restart_drops_its_blocks(store: impl IndexWriter + IndexWatch) {
     for n in 0..3 {
         store
             .append(&one(1, n, 100 + n, n))
             .await
             .expect("appended");
     }
+
     let restart = store.append(&one(1, 0, 200, 50)).await.expect("appended");
     assert!(restart.outcomes[0].restarted);
+
     let late = store.append(&one(1, 3, 103, 3)).await.expect("appended");
     assert_eq!(late.outcomes[0].stale, 1);
+
     let mut reader = Reader::new(&store);
     reader.follow(&store, late.revision).await;
     assert_eq!(reader.replica.held(&publisher(1)), 1);
@@ -167,6 +179,7 @@ pub async fn a_too_large_batch_changes_nothing(store: impl IndexWriter + IndexWa
         &publisher(1),
         vec![message(1, 2, vec![too_many_blocks()])],
     )]);
+
     let error = store
         .append(&large)
         .await
@@ -176,6 +189,7 @@ pub async fn a_too_large_batch_changes_nothing(store: impl IndexWriter + IndexWa
         "{error}"
     );
     assert!(!error.retryable());
+
     let mut reader = Reader::new(&store);
     reader.follow(&store, before).await;
     assert_eq!(reader.replica.held(&publisher(1)), 1);
@@ -187,15 +201,18 @@ pub async fn removed_endpoints_are_forgotten(store: impl IndexWriter + IndexWatc
     for number in [1, 2] {
         store.append(&one(number, 0, 1, 1)).await.expect("appended");
     }
+
     let endpoint = publisher(1).endpoint;
     let remove = batch(vec![Command::EndpointRemoved {
         endpoint,
         rank: None,
     }]);
     let removed = store.append(&remove).await.expect("appended");
+
     reader.follow(&store, removed.revision).await;
     assert_eq!(reader.replica.status(&publisher(1)), None);
     assert_eq!(reader.replica.held(&publisher(2)), 1);
+
     let back = store.append(&one(1, 1, 2, 2)).await.expect("appended");
     assert_eq!(
         back.outcomes[0].gap,

@@ -14,10 +14,13 @@ use crate::seam::{IndexWatch, IndexWriter};
 
 /// Several writers that deliver the same streams, each at its own pace and in its own batches,
 /// produce the same state as one writer.
-pub async fn several_writers_of_one_stream_are_one(store: impl IndexWriter + IndexWatch) {
+pub async fn concurrent_writers_of_one_stream_equal_a_single_writer(
+    store: impl IndexWriter + IndexWatch,
+) {
     let store = Arc::new(store);
     let mut workload = Workload::new(11, 4);
     let batches: Arc<Vec<Batch>> = Arc::new((0..200).map(|_| workload.next_batch()).collect());
+
     let mut writers = Vec::new();
     for size in [1, 3, 7] {
         let (store, batches) = (Arc::clone(&store), Arc::clone(&batches));
@@ -42,10 +45,12 @@ pub async fn several_writers_of_one_stream_are_one(store: impl IndexWriter + Ind
             last
         }));
     }
+
     let mut revision = Revision(0);
     for writer in writers {
         revision = revision.max(writer.await.expect("a writer finishes"));
     }
+
     let mut oracle = empty_state();
     for command in batches.iter().flat_map(|batch| &batch.commands) {
         oracle.apply(command, &mut Vec::new());
@@ -66,6 +71,7 @@ pub async fn readers_under_load_see_every_revision_as_it_was(store: impl IndexWr
     let mut replica = Replica::default();
     let end = Arc::new(OnceLock::new());
     let mut readers = Vec::new();
+
     for count in 0..BATCHES {
         let batch = workload.next_batch();
         let mut deltas = Vec::new();
@@ -73,14 +79,17 @@ pub async fn readers_under_load_see_every_revision_as_it_was(store: impl IndexWr
             oracle.apply(command, &mut deltas);
         }
         deltas.iter().for_each(|delta| replica.apply(delta));
+
         let revision = store.append(&batch).await.expect("appended").revision;
         by_revision.lock().insert(revision, replica.clone());
         if count % 60 == 0 {
             readers.push(tokio::spawn(read_all(Arc::clone(&store), Arc::clone(&end))));
         }
     }
+
     let last = *by_revision.lock().last_key_value().expect("batches").0;
     end.set(last).expect("set once");
+
     for reader in readers {
         let seen = reader.await.expect("a reader finishes");
         assert_eq!(
@@ -127,13 +136,14 @@ async fn read_all<S: IndexWatch>(
 
 /// A stalled reader delays no writer. When it reads again, it either continues or gets `Lagged` and
 /// catches up through a new watch.
-pub async fn a_reader_that_sleeps_delays_nobody(store: impl IndexWriter + IndexWatch) {
+pub async fn stalled_reader_blocks_no_writer_and_catches_up(store: impl IndexWriter + IndexWatch) {
     let mut workload = Workload::new(17, 5).with_routes();
     let first = store
         .append(&workload.next_batch())
         .await
         .expect("appended")
         .revision;
+
     let mut live = Reader::new(&store);
     live.follow(&store, first).await;
     let mut within_snapshot = Reader::new(&store);
@@ -141,6 +151,7 @@ pub async fn a_reader_that_sleeps_delays_nobody(store: impl IndexWriter + IndexW
         .step()
         .await
         .expect("the beginning of a snapshot");
+
     let mut revision = first;
     for _ in 0..400 {
         revision = store
@@ -149,6 +160,7 @@ pub async fn a_reader_that_sleeps_delays_nobody(store: impl IndexWriter + IndexW
             .expect("appended")
             .revision;
     }
+
     let mut fresh = Reader::new(&store);
     fresh.follow(&store, revision).await;
     for mut sleeper in [live, within_snapshot] {

@@ -129,7 +129,7 @@ pub async fn missed_events_are_healed(store: impl IndexWriter + IndexWatch) {
 }
 
 /// The answer passes every limit on its way to the state. Only its first blocks were asked about.
-pub async fn the_longest_answer_is_taken(store: impl IndexWriter + IndexWatch) {
+pub async fn ancestry_answer_of_maximum_length_is_accepted(store: impl IndexWriter + IndexWatch) {
     let outage = Outage::default();
     let mut live = live_reader(&store).await;
     append(&store, &outage.gap).await;

@@ -17,7 +17,7 @@ use crate::seam::{IndexWatch, IndexWriter};
 /// Ingestors that receive the same streams, repeat messages and skip ahead produce the same state
 /// as one orderly writer, across engine restarts. At every cursor, readers see exactly what the
 /// publisher held there.
-pub async fn overlapping_ingestors_are_one(store: impl IndexWriter + IndexWatch) {
+pub async fn overlapping_ingestors_equal_a_single_ingestor(store: impl IndexWriter + IndexWatch) {
     let totals = deliver(store, Fleet::new(19, 5, 160)).await;
     assert!(totals.gaps > 0, "no ingestor ran ahead");
     assert!(totals.duplicates > 0, "no ingestor repeated another");
@@ -120,7 +120,9 @@ pub async fn revisions_of_concurrent_writers_are_unique(store: impl IndexWriter 
             revisions
         })
     };
+
     let writers: Vec<_> = (0..8).map(writing).collect();
+
     let mut all = BTreeSet::new();
     for writer in writers {
         let revisions = writer.await.expect("a writer finishes");
@@ -129,6 +131,7 @@ pub async fn revisions_of_concurrent_writers_are_unique(store: impl IndexWriter 
             assert!(all.insert(revision), "{revision:?} was given twice");
         }
     }
+
     let last = append(&*store, &batch(vec![])).await.revision;
     assert!(all.last() < Some(&last), "{last:?} is not the last");
 }
@@ -144,6 +147,7 @@ pub async fn endpoints_removed_under_load_leave_the_others(store: impl IndexWrit
     for command in stay.iter().chain(&go).flat_map(|batch| &batch.commands) {
         oracle.apply(command, &mut Vec::new());
     }
+
     let writing = |batches: Vec<Batch>| {
         let store = Arc::clone(&store);
         tokio::spawn(async move {
@@ -152,12 +156,14 @@ pub async fn endpoints_removed_under_load_leave_the_others(store: impl IndexWrit
             }
         })
     };
+
     let mut early = Reader::new(&*store);
     let writers = [stay, go].map(writing);
     for writer in writers {
         writer.await.expect("a writer finishes");
     }
     let last = append(&*store, &batch(vec![])).await.revision;
+
     let mut late = Reader::new(&*store);
     for reader in [&mut early, &mut late] {
         reader.follow(&*store, last).await;

@@ -19,24 +19,27 @@ type Past = Arc<Mutex<BTreeMap<Revision, Replica>>>;
 
 /// Several readers repeatedly take multi-piece snapshots during writes. Each snapshot, and each
 /// revision after it, equals the state at that revision.
-pub async fn snapshots_under_load_are_of_one_moment(store: impl IndexWriter + IndexWatch) {
+pub async fn snapshots_under_load_are_consistent(store: impl IndexWriter + IndexWatch) {
     let (store, past) = (Arc::new(store), Past::default());
     let end = Arc::new(OnceLock::new());
     let mut state = (empty_state(), Replica::default());
     for number in 50..53 {
         record(&*store, &past, &mut state, &many_blocks(number)).await;
     }
+
     let reading = |_| {
         let (store, end) = (Arc::clone(&store), Arc::clone(&end));
         tokio::spawn(take_snapshots(store, end))
     };
     let readers: Vec<_> = (0..3).map(reading).collect();
+
     let mut workload = Workload::new(61, 6).with_routes();
     for _ in 0..60 {
         record(&*store, &past, &mut state, &workload.next_batch()).await;
     }
     let last = *past.lock().last_key_value().expect("appended").0;
     end.set(last).expect("set once");
+
     for reader in readers {
         let seen = reader.await.expect("a reader finishes");
         let (revision, replica) = seen.last().expect("a snapshot at least");
@@ -61,12 +64,13 @@ pub async fn snapshots_under_load_are_of_one_moment(store: impl IndexWriter + In
 
 /// Readers resume concurrently from many revisions, and reach the same replica as a reader that
 /// never disconnected. None needs a snapshot.
-pub async fn watches_resumed_from_everywhere_meet(store: impl IndexWriter + IndexWatch) {
+pub async fn watches_resumed_from_any_revision_converge(store: impl IndexWriter + IndexWatch) {
     let store = Arc::new(store);
     let mut workload = Workload::new(67, 5).with_routes();
     let mut reader = Reader::new(&*store);
     let mut positions = Vec::new();
     let mut last = Revision(0);
+
     for count in 0..160 {
         last = append(&*store, &workload.next_batch()).await.revision;
         if count % 4 == 0 {
@@ -74,6 +78,7 @@ pub async fn watches_resumed_from_everywhere_meet(store: impl IndexWriter + Inde
             positions.push((last, reader.replica.clone()));
         }
     }
+
     let resumed = positions.into_iter().map(|(at, replica)| {
         let store = Arc::clone(&store);
         tokio::spawn(async move {
@@ -82,11 +87,13 @@ pub async fn watches_resumed_from_everywhere_meet(store: impl IndexWriter + Inde
             reader
         })
     });
+
     // More is written while they read.
     let resumed: Vec<_> = resumed.collect();
     let later = append(&*store, &workload.next_batch()).await.revision;
     assert!(later > last);
     reader.follow(&*store, later).await;
+
     for task in resumed {
         let mut resumed = task.await.expect("a reader finishes");
         // Some readers have already reached `later`.

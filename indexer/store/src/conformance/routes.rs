@@ -26,6 +26,7 @@ pub async fn routes_are_seen_by_watchers(store: impl IndexWriter + IndexWatch) {
     let mut live = Reader::new(&store);
     let first = append(&store, &one(1, 0, 1, 1)).await;
     live.follow(&store, first.revision).await;
+
     let prompt = keys(&[1, 2, 3]);
     let commands = vec![
         one_route(1, RouteKind::Speculative, &prompt),
@@ -33,6 +34,7 @@ pub async fn routes_are_seen_by_watchers(store: impl IndexWriter + IndexWatch) {
         one_route(2, RouteKind::Speculative, &prompt[..2]),
     ];
     let routed = append(&store, &batch(commands)).await;
+
     assert!(
         routed
             .outcomes
@@ -40,6 +42,7 @@ pub async fn routes_are_seen_by_watchers(store: impl IndexWriter + IndexWatch) {
             .all(|outcome| outcome.refused.is_none())
     );
     assert!(routed.revision > first.revision);
+
     let mut late = Reader::new(&store);
     for reader in [&mut live, &mut late] {
         reader.follow(&store, routed.revision).await;
@@ -60,18 +63,21 @@ pub async fn a_route_recorded_again_changes_nothing(store: impl IndexWriter + In
         },
     ];
     let routed = batch(commands);
+
     let first = append(&store, &routed).await.revision;
     reader.follow(&store, first).await;
     let before = reader.replica.clone();
+
     let again = append(&store, &routed).await.revision;
     reader.follow(&store, again).await;
+
     assert_eq!(reader.replica, before);
     assert_eq!(held(&reader, 1), [0, 3, 3]);
 }
 
 /// A route table has the capacity of its latest route. It evicts the least recently used keys
 /// first, and a prompt's tail before its head.
-pub async fn the_least_recently_used_routes_go_first(store: impl IndexWriter + IndexWatch) {
+pub async fn routes_are_evicted_in_lru_order(store: impl IndexWriter + IndexWatch) {
     let (old, new) = (keys(&[1, 2, 3]), keys(&[4, 5, 6]));
     let estimated = |keys: &[BlockKey]| {
         let route = route(&publisher(1), RouteKind::Estimated, keys);
@@ -80,6 +86,7 @@ pub async fn the_least_recently_used_routes_go_first(store: impl IndexWriter + I
             ..route
         })
     };
+
     let mut reader = Reader::new(&store);
     let mut last = None;
     for prompt in [&old, &new] {
@@ -87,6 +94,7 @@ pub async fn the_least_recently_used_routes_go_first(store: impl IndexWriter + I
         reader.follow(&store, appended.revision).await;
         last = Some(appended.revision);
     }
+
     let held = |reader: &Reader| {
         let held = reader.replica.held_from(&publisher(1), Source::Estimated);
         held.iter().map(|(_, key)| *key).collect::<Vec<_>>()
@@ -94,6 +102,7 @@ pub async fn the_least_recently_used_routes_go_first(store: impl IndexWriter + I
     let mut expected = [&old[..1], &new[..]].concat();
     expected.sort_unstable();
     assert_eq!(held(&reader), expected);
+
     let mut late = Reader::new(&store);
     late.follow(&store, last.expect("appended")).await;
     assert_eq!(held(&late), expected);
@@ -101,12 +110,13 @@ pub async fn the_least_recently_used_routes_go_first(store: impl IndexWriter + I
 
 /// Routes expire at their time, by the clock of the writers that record them. Estimated routes
 /// without an expiry stay while there is room.
-pub async fn routes_expire_when_they_are_told_to(store: impl IndexWriter + IndexWatch) {
+pub async fn expire_command_removes_routes_up_to_its_time(store: impl IndexWriter + IndexWatch) {
     let expire = |until| {
         batch(vec![Command::Expire {
             until: Timestamp(until),
         }])
     };
+
     let prompt = keys(&[1, 2, 3]);
     let later = RouteRecorded {
         expires_at: Some(Timestamp(3_000)),
@@ -118,6 +128,7 @@ pub async fn routes_expire_when_they_are_told_to(store: impl IndexWriter + Index
         Command::RouteRecorded(later),
     ];
     append(&store, &batch(commands)).await;
+
     let mut reader = Reader::new(&store);
     for (until, left) in [(1_999, 3), (2_000, 1), (2_000, 1), (3_000, 0)] {
         let revision = append(&store, &expire(until)).await.revision;
@@ -125,6 +136,7 @@ pub async fn routes_expire_when_they_are_told_to(store: impl IndexWriter + Index
         let found = (held(&reader, 1), held(&reader, 2));
         assert_eq!(found, ([0, left, 0], [0, 0, 3]), "until {until}");
     }
+
     let mut fresh = Reader::new(&store);
     fresh.follow(&store, reader.at.expect("a place")).await;
     assert_eq!(fresh.replica, reader.replica);
@@ -142,6 +154,7 @@ pub async fn routes_expire_by_the_stores_clock(store: impl IndexWriter + IndexWa
     };
     let expire = |until| batch(vec![Command::Expire { until }]);
     append(&store, &batch(vec![lasting(1, 60 * MINUTE), lasting(2, 1)])).await;
+
     let mut reader = Reader::new(&store);
     let begun = Instant::now();
     loop {
@@ -152,6 +165,7 @@ pub async fn routes_expire_by_the_stores_clock(store: impl IndexWriter + IndexWa
         }
         assert!(begun.elapsed() < Duration::from_secs(60), "never expires");
     }
+
     // The clock is that of this machine, since the store runs here.
     for (minutes, left) in [(30, 2), (90, 0)] {
         let until = Timestamp(clock().0 + minutes * MINUTE);
@@ -163,7 +177,7 @@ pub async fn routes_expire_by_the_stores_clock(store: impl IndexWriter + IndexWa
 
 /// An eviction also removes the block from earlier speculative routes. A new incarnation or the
 /// endpoint's removal ends all routes.
-pub async fn what_events_end_no_route_claims(store: impl IndexWriter + IndexWatch) {
+pub async fn evictions_restarts_and_removals_drop_route_keys(store: impl IndexWriter + IndexWatch) {
     let prompt = keys(&[1, 2, 3]);
     let hold = message(0, 1, vec![stored(None, &[1, 2, 3])]);
     let give_up = message(1, 2, vec![removed(&[3])]);
@@ -174,6 +188,7 @@ pub async fn what_events_end_no_route_claims(store: impl IndexWriter + IndexWatc
     };
     let [first, silent] = [1, 2].map(publisher);
     let mut reader = Reader::new(&store);
+
     let steps = [
         (vec![events(&first, vec![hold])], [3, 0, 0], [0, 0, 0]),
         (routes(1), [3, 3, 3], [0, 0, 0]),
@@ -198,6 +213,7 @@ pub async fn what_events_end_no_route_claims(store: impl IndexWriter + IndexWatc
             [0, 0, 0],
         ),
     ];
+
     for (at, (commands, one, two)) in steps.into_iter().enumerate() {
         let revision = append(&store, &batch(commands)).await.revision;
         reader.follow(&store, revision).await;
@@ -206,6 +222,7 @@ pub async fn what_events_end_no_route_claims(store: impl IndexWriter + IndexWatc
             (one, two),
             "step {at}"
         );
+
         let mut fresh = Reader::new(&store);
         fresh.follow(&store, revision).await;
         assert_eq!(fresh.replica, reader.replica, "step {at}");

@@ -11,10 +11,11 @@ use crate::seam::{IndexWatch, IndexWriter, Position, WatchError};
 
 /// A watch without a position begins with a snapshot, even of an empty store, and continues with
 /// live changes.
-pub async fn a_watch_from_nothing_gets_a_snapshot(store: impl IndexWriter + IndexWatch) {
+pub async fn watch_without_a_revision_gets_a_snapshot(store: impl IndexWriter + IndexWatch) {
     let mut early = Reader::new(&store);
     early.step().await.expect("an item");
     assert_eq!(early.snapshots, 1);
+
     let mut workload = Workload::new(7, 5).with_routes();
     let mut revision = Revision(0);
     for _ in 0..50 {
@@ -24,6 +25,7 @@ pub async fn a_watch_from_nothing_gets_a_snapshot(store: impl IndexWriter + Inde
             .expect("appended")
             .revision;
     }
+
     let mut late = Reader::new(&store);
     late.follow(&store, revision).await;
     early.follow(&store, revision).await;
@@ -45,12 +47,14 @@ pub async fn a_resumed_watch_gets_only_what_is_new(store: impl IndexWriter + Ind
             reader.resume(&store);
         }
     }
+
     let last = store
         .append(&one(1, 10, 10, 10))
         .await
         .expect("appended")
         .revision;
     reader.follow(&store, last).await;
+
     let mut fresh = Reader::new(&store);
     fresh.follow(&store, last).await;
     assert_eq!(reader.snapshots, 1);
@@ -60,14 +64,18 @@ pub async fn a_resumed_watch_gets_only_what_is_new(store: impl IndexWriter + Ind
 /// A reader that is ahead of the history gets a snapshot. A replicated store may answer
 /// `Unavailable` instead, because the node may be lagging, or end an older snapshot with `WentBack`.
 /// The reader never gets deltas or a heartbeat first.
-pub async fn a_watch_from_beyond_the_end_starts_anew(store: impl IndexWriter + IndexWatch) {
+pub async fn watch_from_a_future_revision_gets_a_snapshot_or_an_error(
+    store: impl IndexWriter + IndexWatch,
+) {
     let revision = store
         .append(&one(1, 0, 0, 0))
         .await
         .expect("appended")
         .revision;
+
     let mut reader = Reader::new(&store);
     reader.resume_at(&store, Some(Revision(revision.0 + 1_000)));
+
     // A follower's snapshot may be older than the append.
     while reader.at < Some(revision) {
         match reader.step().await {
@@ -80,7 +88,7 @@ pub async fn a_watch_from_beyond_the_end_starts_anew(store: impl IndexWriter + I
 }
 
 /// An idle watch sends heartbeats with the store's revision.
-pub async fn an_idle_watch_says_that_it_is_alive(store: impl IndexWriter + IndexWatch) {
+pub async fn idle_watch_sends_heartbeats(store: impl IndexWriter + IndexWatch) {
     let revision = store
         .append(&one(1, 0, 0, 0))
         .await
@@ -104,6 +112,7 @@ pub async fn too_old_a_revision_gets_a_snapshot(store: impl IndexWriter + IndexW
         .expect("appended")
         .revision;
     reader.follow(&store, old).await;
+
     let mut revision = old;
     for _ in 0..400 {
         revision = store
@@ -112,19 +121,21 @@ pub async fn too_old_a_revision_gets_a_snapshot(store: impl IndexWriter + IndexW
             .expect("appended")
             .revision;
     }
+
     reader.resume(&store);
     reader.follow(&store, revision).await;
     assert!(
         reader.snapshots >= 2,
         "the ring is longer than the case needs"
     );
+
     let mut fresh = Reader::new(&store);
     fresh.follow(&store, revision).await;
     assert_eq!(reader.replica, fresh.replica);
 }
 
 /// A reader resumes with the fingerprint that came with its revision. With any other it gets no change.
-pub async fn a_copy_with_another_fingerprint_is_not_continued(
+pub async fn watch_with_another_fingerprint_fails_as_diverged(
     store: impl IndexWriter + IndexWatch,
 ) {
     let mut reader = Reader::new(&store);
@@ -132,6 +143,7 @@ pub async fn a_copy_with_another_fingerprint_is_not_continued(
     while reader.fingerprint.is_none() {
         reader.step_or_resume(&store).await;
     }
+
     let appended = append(&store, &one(1, 0, 0, 0)).await;
     reader.follow(&store, appended.revision).await;
     let (revision, own) = (
@@ -139,6 +151,7 @@ pub async fn a_copy_with_another_fingerprint_is_not_continued(
         reader.fingerprint.expect("known"),
     );
     assert_eq!(appended.history, Some(own.history));
+
     let last = append(&store, &one(1, 1, 1, 1)).await.revision;
     let (hash, history) = (!own.hash, HistoryId(!own.history.0));
     for other in [Fingerprint { hash, ..own }, Fingerprint { history, ..own }] {
@@ -155,6 +168,7 @@ pub async fn a_copy_with_another_fingerprint_is_not_continued(
             "{first:?}"
         );
     }
+
     reader.resume(&store);
     reader.follow(&store, last).await;
     assert_ne!(reader.fingerprint, Some(own));

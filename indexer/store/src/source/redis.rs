@@ -238,20 +238,23 @@ mod tests {
     }
 
     #[test]
-    fn one_server_or_a_mode_that_explains_several() {
+    fn redis_urls_are_validated_against_the_mode() {
         assert_eq!(mistakes_of(&with(&["redis://a:6379/2"])), "");
         assert!(mistakes_of(&with(&[])).contains("no URL"));
         assert!(mistakes_of(&with(&["redis://a:1", "redis://b:1"])).contains("2 URLs"));
+
         let cluster = RedisSource {
             mode: RedisMode::Cluster,
             ..with(&["redis://a:1", "redis://b:1"])
         };
         assert_eq!(mistakes_of(&cluster), "");
+
         let database = RedisSource {
             mode: RedisMode::Cluster,
             ..with(&["redis://a:1/2"])
         };
         assert!(mistakes_of(&database).contains("database 2"));
+
         let sentinel = RedisSource {
             mode: RedisMode::Sentinel,
             ..with(&["redis://a:26379"])
@@ -260,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_is_said() {
+    fn redis_validation_reports_every_error() {
         let section = RedisSource {
             ca: Some("/nowhere/ca.pem".into()),
             key: Some("/nowhere/key.pem".into()),
@@ -268,7 +271,9 @@ mod tests {
             master: Some("m".to_owned()),
             ..with(&["redis://a:1", "http://b:1"])
         };
+
         let said = mistakes_of(&section);
+
         for part in [
             "urls.1",
             "store.redis.master",
@@ -282,13 +287,14 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_read() {
+    fn redis_urls_parse_with_default_ports() {
         let read = |text, mode| {
             let url = RedisUrl::parse(text, mode)?;
             Ok((url.address, url.tls, url.database))
         };
         let is =
             |address: &str, tls, database| Ok::<_, String>((address.to_owned(), tls, database));
+
         assert_eq!(
             read("redis://a", RedisMode::Standalone),
             is("a:6379", false, 0)
@@ -313,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_not_repeated() {
+    fn invalid_redis_urls_are_refused_without_echoing_the_password() {
         let said = RedisUrl::parse("redis://me:secret@a:1", RedisMode::Standalone).unwrap_err();
         assert!(
             !said.contains("secret") && said.contains("password_file"),

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_wrong_file_is_named_with_its_reason() {
+    fn invalid_tls_files_are_named_with_the_cause() {
         let folder = tempfile::tempdir().unwrap();
         let empty = folder.path().join("empty.pem");
         std::fs::write(&empty, "nothing").unwrap();
@@ -78,9 +78,11 @@ mod tests {
             key: Some(folder.path().join("absent.pem")),
             ca: None,
         };
+
         let mut mistakes = Mistakes::new();
         mistakes.below("store.tls", |mistakes| section.validate(mistakes));
         let said = mistakes.into_result().unwrap_err().to_string();
+
         for part in [
             "store.tls.certificate",
             "empty.pem: no CERTIFICATE block",
@@ -93,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn none_of_them_is_no_tls() {
+    fn empty_tls_section_is_valid() {
         let mut mistakes = Mistakes::new();
         StoreTls::default().validate(&mut mistakes);
         assert!(mistakes.is_empty());

@@ -230,13 +230,15 @@ mod tests {
     }
 
     #[test]
-    fn forgets_the_oldest_and_knows_it() {
+    fn ring_evicts_oldest_revision_and_raises_its_floor() {
         let item = size_of::<Applied>();
         let mut ring = Ring::new(Revision(10), None, &of_size(2 * item));
         assert!(matches!(ring.after(Revision(10).into()), After::AtHead));
+
         for revision in 11..=13 {
             assert_eq!(ring.push(revision, Vec::new(), None), Revision(revision));
         }
+
         assert_eq!((ring.floor(), ring.head()), (Revision(11), Revision(13)));
         assert!(matches!(ring.after(Revision(10).into()), After::Unknown));
         let After::Next(next) = ring.after(Revision(11).into()) else {
@@ -248,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn an_item_beyond_the_bound_leaves_nothing_to_resume_from() {
+    fn oversized_item_empties_the_ring() {
         let mut ring = Ring::new(Revision(0), None, &of_size(1));
         ring.push(1, Vec::new(), None);
         assert_eq!(

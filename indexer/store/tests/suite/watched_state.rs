@@ -89,7 +89,7 @@ async fn equal_batches_give_equal_states_at_equal_revisions() {
 }
 
 #[tokio::test]
-async fn a_replaced_state_makes_watchers_start_anew() {
+async fn replaced_state_forces_watchers_to_resync() {
     let (node, leader) = (watched(100), watched(100));
     node.apply(&batch(1)).expect("open");
     let mut behind = node.watch(Some(Revision(101)));
@@ -101,6 +101,7 @@ async fn a_replaced_state_makes_watchers_start_anew() {
             ..
         }
     ));
+
     for number in 1..=4 {
         leader.apply(&batch(number)).expect("open");
     }
@@ -110,6 +111,7 @@ async fn a_replaced_state_makes_watchers_start_anew() {
         (node.revision(), node.stats().resumable),
         (revision, revision)
     );
+
     // What was between is not known here, so there is nothing to go on with.
     let lagged = loop {
         match next(&mut behind).await {
@@ -125,12 +127,14 @@ async fn a_replaced_state_makes_watchers_start_anew() {
         "{error}"
     );
     assert!(error.retryable());
+
     let all = (1..=4).map(publisher).collect::<Vec<_>>();
     assert_eq!(
         read(&node, Some(Revision(101))).await,
         (all.clone(), revision)
     );
     assert_eq!(read(&node, None).await, (all, revision));
+
     // A watcher at the new revision continues, and both states stay equal.
     let appended = node.apply(&batch(5)).expect("open");
     assert_eq!(appended, leader.apply(&batch(5)).expect("open"));
@@ -141,7 +145,7 @@ async fn a_replaced_state_makes_watchers_start_anew() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_read_while_the_state_is_replaced_does_not_mix() {
+async fn snapshot_stays_consistent_while_the_state_is_replaced() {
     let node = watched(100);
     node.apply(&batch(1)).expect("open");
     let mut reading = node.watch(None);
@@ -149,10 +153,12 @@ async fn a_snapshot_that_is_read_while_the_state_is_replaced_does_not_mix() {
         next(&mut reading).await.expect("an item"),
         WatchItem::SnapshotBegin
     );
+
     let other = watched(200);
     other.apply(&batch(2)).expect("open");
     let (revision, state) = other.state();
     node.replace(state, revision);
+
     // The watcher is cut off either during the old snapshot or after its end.
     let error = loop {
         match next(&mut reading).await {
@@ -176,6 +182,7 @@ async fn reached_waits_for_a_revision() {
     let watched = watched(10);
     watched.reached(Revision(10)).await;
     watched.reached(Revision(3)).await;
+
     let waiting = tokio::spawn({
         let watched = watched.clone();
         async move {
@@ -184,9 +191,11 @@ async fn reached_waits_for_a_revision() {
         }
     });
     tokio::task::yield_now().await;
+
     watched.apply(&batch(1)).expect("open");
     tokio::task::yield_now().await;
     assert!(!waiting.is_finished(), "11 is not 12");
+
     watched.apply(&batch(2)).expect("open");
     let reached = tokio::time::timeout(PATIENCE, waiting).await;
     let at = reached.expect("woken").expect("no panic");
@@ -194,7 +203,7 @@ async fn reached_waits_for_a_revision() {
 }
 
 #[tokio::test]
-async fn reached_is_woken_by_another_state_and_by_the_end() {
+async fn revision_wait_ends_on_state_replacement_and_on_close() {
     let watched = watched(10);
     let wait = |revision| {
         let watched = watched.clone();
@@ -202,12 +211,14 @@ async fn reached_is_woken_by_another_state_and_by_the_end() {
     };
     let (by_state, by_end) = (wait(50), wait(60));
     tokio::task::yield_now().await;
+
     watched.replace(State::new(StateLimits::default()), Revision(50));
     tokio::time::timeout(PATIENCE, by_state)
         .await
         .expect("woken")
         .expect("no panic");
     assert!(!by_end.is_finished(), "50 is not 60");
+
     watched.close("the test ends");
     tokio::time::timeout(PATIENCE, by_end)
         .await
@@ -218,11 +229,12 @@ async fn reached_is_woken_by_another_state_and_by_the_end() {
 }
 
 #[tokio::test]
-async fn a_copy_of_the_state_stays_as_it_was() {
+async fn state_copy_is_unaffected_by_later_batches() {
     let watched = watched(0);
     watched.apply(&batch(1)).expect("open");
     let (revision, state) = watched.state();
     let before = state.image().collect::<Vec<_>>();
+
     watched.apply(&batch(2)).expect("open");
     let reset = Command::Reset {
         publisher: publisher(1),
@@ -233,6 +245,7 @@ async fn a_copy_of_the_state_stays_as_it_was() {
             commands: vec![reset],
         })
         .expect("open");
+
     assert_eq!(state.image().collect::<Vec<_>>(), before);
     assert_eq!((revision, watched.revision()), (Revision(1), Revision(3)));
 }

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn age_includes_the_time_in_buffers_after_twenty_minutes_of_it() {
+    fn age_includes_buffering_delay_that_lasts_twenty_minutes() {
         let late = |second| (second - 20, Some(second - 20), second);
 
         let ages = ages([(0, Some(0), 0), late(400), late(800), late(1200)]);
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn age_at_an_older_node_is_the_delay_beyond_its_fastest_item() {
+    fn age_without_send_time_is_relative_to_fastest_item() {
         assert_eq!(ages([(0, None, 0), (2, None, 5), (6, None, 6)]), [0, 3, 0]);
     }
 

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn warnings_come_at_bounded_intervals() {
+    async fn client_warnings_are_rate_limited() {
         let warnings = Warnings::default();
         let last = || *warnings.last.lock();
         warnings.warn("a:1", &"gone");

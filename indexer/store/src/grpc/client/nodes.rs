@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_good_one_comes_first_and_failed_ones_last() {
+    fn node_order_puts_last_good_first_and_failed_last() {
         let all = ["a:1", "b:1", "c:1"].map(str::to_owned).to_vec();
         let nodes = Nodes::new(all);
         nodes.served("b:1");
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_walk_meets_every_node_also_from_a_stranger() {
+    fn node_rotation_visits_all_nodes_from_an_unknown_address() {
         let nodes = Nodes::new(["a:1", "b:1", "c:1"].map(str::to_owned).to_vec());
         let mut at = nodes.after("hinted:1");
         let mut met = Vec::new();

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_become_one_revision() {
+    fn revision_parts_are_reassembled() {
         let mut parts = PartialRevision::default();
         for more in [true, true] {
             let item = parts.add(part(7, more), 10, 100).expect("in order");
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn another_revision_between_parts_and_too_much_are_refused() {
+    fn interleaved_or_oversized_revision_parts_are_refused() {
         let mut parts = PartialRevision::default();
         parts.add(part(7, true), 10, 100).expect("in order");
         let error = parts.add(part(8, false), 10, 100).expect_err("between");

@@ -236,12 +236,13 @@ mod tests {
     }
 
     #[test]
-    fn small_revisions_go_together_and_a_heartbeat_comes_after_them() {
+    fn small_revisions_are_batched_ahead_of_a_heartbeat() {
         let mut messages = MessageBuilder::new(1 << 16);
         for revision in 1..=3 {
             assert!(messages.has_capacity());
             messages.push(changes(revision, vec![stored(0..2)]));
         }
+
         messages.push(WatchItem::Heartbeat {
             revision: Revision(3),
             at_ms: 9,
@@ -251,6 +252,7 @@ mod tests {
             !messages.has_capacity(),
             "nothing may overtake the heartbeat"
         );
+
         assert_eq!(pop(&mut messages), Some((3, 3, false)));
         let (last, _) = messages.pop().expect("the heartbeat");
         assert!(matches!(last.item, Some(Item::Heartbeat(_))));
@@ -258,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_revision_comes_in_parts_after_what_was_before_it() {
+    fn large_revision_is_split_and_keeps_its_order() {
         let mut messages = MessageBuilder::new(1000);
         messages.push(changes(1, vec![stored(0..2)]));
         messages.push(changes(2, (0..5).map(|_| stored(0..50)).collect()));
@@ -272,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delta_beyond_the_bound_goes_alone_and_nothing_is_lost() {
+    fn oversized_delta_is_sent_in_its_own_message() {
         let mut messages = MessageBuilder::new(10);
         messages.push(changes(1, vec![stored(0..500), stored(0..1)]));
         assert_eq!(pop(&mut messages), Some((1, 1, true)));
@@ -282,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn many_empty_revisions_do_not_gather_for_ever() {
+    fn empty_revisions_per_message_are_bounded() {
         let mut messages = MessageBuilder::new(1 << 20);
         let mut revision = 0;
         while messages.has_capacity() {

@@ -39,7 +39,7 @@ async fn a_raised_limit_applies_to_later_batches_only() {
 }
 
 #[tokio::test]
-async fn a_kept_format_stays_until_the_setting_goes_and_never_comes_back() {
+async fn keep_format_delays_the_upgrade_but_never_downgrades() {
     let directory = tempfile::tempdir().expect("a directory");
     copy(&golden(2), directory.path());
     for (keep_format, expected) in [(true, &[2, 2][..]), (false, &[2, 2, 6]), (true, &[2, 2, 6])] {
@@ -52,7 +52,7 @@ async fn a_kept_format_stays_until_the_setting_goes_and_never_comes_back() {
 }
 
 #[tokio::test]
-async fn the_format_of_each_release_is_kept_and_takes_no_drains() {
+async fn kept_formats_2_and_3_stay_unchanged_and_refuse_drains() {
     for format in [2, 3] {
         let directory = tempfile::tempdir().expect("a directory");
         copy(&golden(format), directory.path());
@@ -70,7 +70,7 @@ async fn the_format_of_each_release_is_kept_and_takes_no_drains() {
 }
 
 #[tokio::test]
-async fn a_kept_format_4_has_drains_and_leases_and_takes_no_answer() {
+async fn kept_format_4_accepts_drains_and_leases_but_no_ancestry() {
     let directory = tempfile::tempdir().expect("a directory");
     copy(&golden(4), directory.path());
     let mut outage = Outage::default();
@@ -94,7 +94,7 @@ async fn a_kept_format_4_has_drains_and_leases_and_takes_no_answer() {
 }
 
 #[tokio::test]
-async fn a_kept_format_5_takes_answers_and_no_sweep() {
+async fn kept_format_5_accepts_ancestry_but_no_sweep() {
     let directory = tempfile::tempdir().expect("a directory");
     copy(&golden(5), directory.path());
     let outage = Outage::default();
@@ -109,7 +109,7 @@ async fn a_kept_format_5_takes_answers_and_no_sweep() {
 }
 
 #[tokio::test]
-async fn a_round_goes_on_after_a_restart_and_is_counted() {
+async fn healing_round_survives_restart_and_is_counted() {
     let directory = tempfile::tempdir().expect("a directory");
     let outage = Outage::default();
     let store = open_with(directory.path(), 1).expect("opens");
@@ -161,7 +161,7 @@ async fn drains_outlive_a_restart_and_are_in_a_backup() {
 }
 
 #[tokio::test]
-async fn a_backup_of_any_format_becomes_another_history_that_engines_must_confirm() {
+async fn restored_backup_starts_new_history_with_suspect_publishers() {
     for keep_format in [true, false] {
         let [live, copy] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
         let store = open_set(live.path(), |it| it.keep_format = keep_format);
@@ -169,10 +169,12 @@ async fn a_backup_of_any_format_becomes_another_history_that_engines_must_confir
         let (original, backup) = (append(&store, 2, 0).await, store.backup());
         let bytes: Vec<_> = backup.bytes().flat_map(|it| it.expect("encoded")).collect();
         fs::write(copy.path().join(backup.file_name()), bytes).expect("written");
+
         let restored = open(copy.path()).expect("opens");
         let history = append(&restored, 1, 1).await;
         assert!(history.is_some() && history != original);
         restored.close().await;
+
         let restored = open(copy.path()).expect("opens again");
         let trust = |number| restored.cursor(&publisher(number)).expect("known").trust;
         assert_eq!([trust(1), trust(2)], [Trust::Exact, Trust::Suspect]);

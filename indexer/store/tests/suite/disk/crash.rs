@@ -39,6 +39,7 @@ async fn killed_processes_keep_what_they_acknowledged() {
             .stderr(Stdio::null())
             .spawn()
             .expect("started");
+
         let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
         let numbers = lines.map_while(Result::ok).filter_map(|line| {
             line.rsplit_once("acknowledged ")
@@ -48,6 +49,7 @@ async fn killed_processes_keep_what_they_acknowledged() {
         acknowledged = numbers.take(more).last().expect("it wrote something");
         child.kill().expect("killed");
         child.wait().expect("gone");
+
         let store = open(&directory.path().join("store")).expect("opens");
         let next = store.cursor(&publisher(0)).expect("known").next;
         assert!(
@@ -56,5 +58,6 @@ async fn killed_processes_keep_what_they_acknowledged() {
         );
         store.close().await;
     }
+
     assert!(acknowledged > 100);
 }

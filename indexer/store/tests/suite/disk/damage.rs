@@ -30,12 +30,13 @@ async fn written(directory: &Path) -> Vec<u64> {
 /// A crash can cut the last group anywhere. What was acknowledged before it is
 /// there, the rest of it is not, and the store goes on.
 #[tokio::test]
-async fn the_last_group_may_be_torn_at_any_byte() {
+async fn journal_torn_at_any_byte_loses_only_its_last_write() {
     let directory = tempfile::tempdir().expect("a directory");
     let lengths = written(directory.path()).await;
     let [.., before, end] = lengths[..] else {
         panic!("groups")
     };
+
     for length in before..end {
         let copied = tempfile::tempdir().expect("a directory");
         copy(directory.path(), copied.path());
@@ -45,6 +46,7 @@ async fn the_last_group_may_be_torn_at_any_byte() {
             .open(&journal)
             .expect("opened");
         file.set_len(length).expect("cut");
+
         let store = open(copied.path()).unwrap_or_else(|error| panic!("cut at {length}: {error}"));
         let next = store.cursor(&publisher(0)).map(|cursor| cursor.next);
         assert_eq!(next, Some(BATCHES - 1), "cut at {length}");
@@ -53,6 +55,7 @@ async fn the_last_group_may_be_torn_at_any_byte() {
             before,
             "the rest is cut off"
         );
+
         let again = store
             .append(&batch(0, BATCHES - 1))
             .await
@@ -65,7 +68,7 @@ async fn the_last_group_may_be_torn_at_any_byte() {
 
 /// Some file systems lengthen a file before they write to it.
 #[tokio::test]
-async fn an_end_of_zeros_is_a_torn_end() {
+async fn journal_with_trailing_zeros_opens_complete() {
     let directory = tempfile::tempdir().expect("a directory");
     written(directory.path()).await;
     let journal = only(directory.path(), "journal-");
@@ -80,9 +83,10 @@ async fn an_end_of_zeros_is_a_torn_end() {
 }
 
 #[tokio::test]
-async fn no_changed_byte_goes_unnoticed() {
+async fn corruption_of_any_journal_or_snapshot_byte_is_detected() {
     let directory = tempfile::tempdir().expect("a directory");
     let lengths = written(directory.path()).await;
+
     for prefix in ["journal-", "snapshot-"] {
         let path = only(directory.path(), prefix);
         let sound = fs::read(&path).expect("read");
@@ -90,6 +94,7 @@ async fn no_changed_byte_goes_unnoticed() {
             let mut bytes = sound.clone();
             bytes[at] ^= 0x10;
             fs::write(&path, &bytes).expect("written");
+
             let Err(error) = open(directory.path()) else {
                 panic!("{prefix} with byte {at} changed was opened")
             };
@@ -98,6 +103,7 @@ async fn no_changed_byte_goes_unnoticed() {
         }
         fs::write(&path, &sound).expect("written");
     }
+
     assert!(open(directory.path()).is_ok());
 }
 
@@ -116,11 +122,12 @@ fn check_report(error: &OpenError, prefix: &str, at: u64, lengths: &[u64]) {
 }
 
 #[tokio::test]
-async fn a_snapshot_must_be_whole() {
+async fn truncated_or_missing_snapshot_is_refused() {
     let directory = tempfile::tempdir().expect("a directory");
     written(directory.path()).await;
     let path = only(directory.path(), "snapshot-");
     let sound = fs::read(&path).expect("read");
+
     for length in 0..sound.len() {
         fs::write(&path, &sound[..length]).expect("written");
         let error = open(directory.path()).expect_err("cut off");
@@ -129,6 +136,7 @@ async fn a_snapshot_must_be_whole() {
             "{length}: {error}"
         );
     }
+
     fs::remove_file(&path).expect("removed");
     let error = open(directory.path()).expect_err("a journal alone");
     assert!(matches!(error, OpenError::NoSnapshot { .. }), "{error}");
@@ -145,17 +153,19 @@ fn empty_journal(revision: u64) -> Vec<u8> {
 
 /// A crash can tear only the last journal.
 #[tokio::test]
-async fn a_journal_with_a_successor_must_be_whole() {
+async fn truncated_or_missing_earlier_journal_is_refused() {
     let directory = tempfile::tempdir().expect("a directory");
     written(directory.path()).await;
     let first = only(directory.path(), "journal-");
     let store = open(directory.path()).expect("opens");
     let next = store.revision().0;
     store.close().await;
+
     let second = directory.path().join(format!("journal-{next:020}.kva"));
     fs::write(&second, empty_journal(next)).expect("written");
     let store = open(directory.path()).expect("an empty successor is fine");
     store.close().await;
+
     let sound = fs::read(&first).expect("read");
     fs::write(&first, &sound[..sound.len() - 1]).expect("written");
     let error = open(directory.path()).expect_err("cut off in the middle of the history");
@@ -163,6 +173,7 @@ async fn a_journal_with_a_successor_must_be_whole() {
         matches!(&error, OpenError::Damaged { path, .. } if *path == first),
         "{error}"
     );
+
     fs::remove_file(&first).expect("removed");
     let error = open(directory.path()).expect_err("a journal is missing");
     assert!(

@@ -13,7 +13,7 @@ const LIMITED: &str = "trap '' XFSZ; ulimit -S -f 200; exec \"$@\"";
 
 /// Not a test of its own: meets the limit, and lifts it.
 #[tokio::test]
-#[ignore = "started by a_full_disk_is_waited_for"]
+#[ignore = "started by appends_resume_when_a_full_disk_has_space_again"]
 async fn filling_process() {
     let store = open(Path::new("store")).expect("opens");
     let mut sequence = 0;
@@ -23,11 +23,13 @@ async fn filling_process() {
             Err(error) => break error,
         }
     };
+
     assert!(
         matches!(refused, AppendError::Unavailable { .. }),
         "{refused}"
     );
     assert_eq!(store.closed(), None);
+
     let process = std::process::id().to_string();
     let lifted = Command::new("prlimit")
         .args(["--pid", &process, "--fsize=unlimited"])
@@ -35,6 +37,7 @@ async fn filling_process() {
     assert!(lifted.expect("prlimit is installed").success());
     let appended = store.append(&batch(0, sequence)).await;
     appended.expect("there is room again");
+
     store.close().await;
     let store = open(Path::new("store")).expect("opens again");
     let next = store.cursor(&publisher(0)).expect("known").next;
@@ -42,7 +45,7 @@ async fn filling_process() {
 }
 
 #[test]
-fn a_full_disk_is_waited_for() {
+fn appends_resume_when_a_full_disk_has_space_again() {
     let directory = tempfile::tempdir().expect("a directory");
     let output = Command::new("sh")
         .args(["-c", LIMITED, "sh"])

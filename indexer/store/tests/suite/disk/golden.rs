@@ -37,7 +37,7 @@ async fn format_4_with_drains_is_read() {
 }
 
 #[tokio::test]
-async fn format_5_with_a_round_is_read() {
+async fn format_5_with_a_healing_round_is_read() {
     is_read(5).await;
 }
 
@@ -48,7 +48,7 @@ async fn format_6_with_a_sweep_is_read() {
 
 /// The hash is stored and compared between releases, so the same log must always give the same one.
 #[test]
-fn a_journal_gives_the_hash_that_it_gave() {
+fn journal_fingerprint_matches_golden_file() {
     for format in 3..=FORMAT {
         let expected = fs::read_to_string(golden(format).join("fingerprint.txt")).expect("read");
         assert_eq!(fingerprint(format), expected.trim(), "format {format}");
@@ -86,14 +86,17 @@ async fn routes_are_not_added_to_a_journal_of_format_1() {
     copy(&golden(1), directory.path());
     let old = only(directory.path(), "journal-");
     let before = fs::read(&old).expect("read");
+
     let store = open(directory.path()).expect("opens");
     let commands = routes(1);
     store.append(&Batch { commands }).await.expect("appended");
     let expected = content(&store).await;
     store.close().await;
     drop(store);
+
     assert_eq!(fs::read(&old).expect("read"), before);
     assert_eq!(all(directory.path(), "journal-").len(), 2);
+
     for _ in 0..2 {
         let store = open(directory.path()).expect("opens again");
         assert_eq!(content(&store).await, expected);
@@ -107,12 +110,14 @@ async fn routes_are_not_added_to_a_journal_of_format_1() {
 async fn write_newest_format() {
     let directory = tempfile::tempdir().expect("a directory");
     let store = open_with(directory.path(), 900).expect("opens");
+
     for change in [drains(&[], &[1, 2, 3]), drains(&[1], &[])] {
         store.append(&change).await.expect("appended");
     }
     for renewal in [lease(1, 1, Some(2), &[]), lease(2, 1, Some(1), &[])] {
         store.append(&renewal).await.expect("appended");
     }
+
     let Outage {
         gap,
         answers: [first_answer, second_answer],
@@ -122,6 +127,7 @@ async fn write_newest_format() {
     for batch in [gap, first_answer] {
         store.append(&batch).await.expect("appended");
     }
+
     for sequence in 0..12 {
         let mut batch = batch(sequence as u32 % 2, sequence / 2);
         batch.commands.extend(routes(sequence));

@@ -8,7 +8,7 @@ use indexer_store::{
 use crate::disk::support::*;
 
 #[tokio::test]
-async fn a_reopened_store_is_the_one_that_was_closed() {
+async fn reopened_store_keeps_content_and_revision() {
     let directory = tempfile::tempdir().expect("a directory");
     let store = open(directory.path()).expect("opens");
     for sequence in 0..30 {
@@ -32,7 +32,7 @@ async fn a_reopened_store_is_the_one_that_was_closed() {
 
 /// A reader that was up to date needs no snapshot after the restart.
 #[tokio::test]
-async fn a_reader_at_the_head_goes_on_after_a_restart() {
+async fn watch_at_latest_revision_resumes_after_restart() {
     let directory = tempfile::tempdir().expect("a directory");
     let store = open(directory.path()).expect("opens");
     let revision = store.append(&batch(0, 0)).await.expect("appended").revision;
@@ -47,17 +47,20 @@ async fn a_reader_at_the_head_goes_on_after_a_restart() {
 async fn long_journals_become_snapshots() {
     let directory = tempfile::tempdir().expect("a directory");
     let store = open_with(directory.path(), 2_000).expect("opens");
+
     for sequence in 0..300 {
         store.append(&batch(0, sequence)).await.expect("appended");
     }
     let (before, revision) = (content(&store).await, store.revision());
     store.close().await;
+
     assert!(store.stats().compactions > 2);
     assert_eq!(
         all(directory.path(), "snapshot-").len(),
         1,
         "older ones are removed"
     );
+
     let store = open_with(directory.path(), 2_000).expect("opens");
     assert_eq!(
         (store.revision(), content(&store).await),
@@ -107,7 +110,7 @@ async fn a_journal_may_grow_to_the_size_of_its_snapshot() {
 /// A crash may come after a snapshot is durable and before what it replaces is
 /// removed.
 #[tokio::test]
-async fn what_a_snapshot_replaced_is_not_read_again() {
+async fn leftover_compacted_journal_is_not_replayed() {
     let directory = tempfile::tempdir().expect("a directory");
     let store = open(directory.path()).expect("opens");
     for sequence in 0..5 {
@@ -116,13 +119,16 @@ async fn what_a_snapshot_replaced_is_not_read_again() {
     store.close().await;
     let older = tempfile::tempdir().expect("a directory");
     copy(directory.path(), older.path());
+
     let store = open_with(directory.path(), 1).expect("opens");
     store.append(&batch(0, 5)).await.expect("appended");
     let (before, revision) = (content(&store).await, store.revision());
     store.close().await;
     assert_eq!(store.stats().compactions, 1);
+
     copy(older.path(), directory.path());
     assert_eq!(all(directory.path(), "journal-").len(), 2);
+
     let store = open(directory.path()).expect("opens");
     assert_eq!(
         (store.revision(), content(&store).await),

@@ -14,7 +14,7 @@ use super::proxy::{Mode, Proxy};
 use super::writers::{Closed, Follower, Forgetful};
 
 #[tokio::test]
-async fn a_hint_is_followed_to_a_stranger_and_remembered() {
+async fn leader_redirect_to_unlisted_node_is_followed_and_cached() {
     let store = embedded();
     let leader = Node::of(&store).await;
     let (follower, asked) = Follower::of(Some(leader.address()));
@@ -22,11 +22,13 @@ async fn a_hint_is_followed_to_a_stranger_and_remembered() {
     let client = remote(&[follower.address()]);
     let mut registry = Registry::default();
     client.register(&mut registry);
+
     for sequence in 0..5 {
         let appended = client.append(&stored(1, sequence, 3)).await.expect("taken");
         assert_eq!(appended.revision, store.revision());
         assert_eq!(appended.outcomes[0].applied, 1);
     }
+
     assert_eq!(asked.load(Ordering::Relaxed), 1, "asked once, then known");
     assert_eq!(
         metric(&registry, "kvatlas_store_client_append_redirects_total"),
@@ -39,7 +41,7 @@ async fn a_hint_is_followed_to_a_stranger_and_remembered() {
 }
 
 #[tokio::test]
-async fn nodes_that_name_each_other_end_as_unavailable() {
+async fn redirect_to_unreachable_leader_backs_off_and_ends_unavailable() {
     let store = embedded();
     let first = Proxy::to(([127, 0, 0, 1], 1).into(), Mode::Cut).await;
     let (second, asked) = Follower::of(Some(first.address.clone()));
@@ -47,10 +49,12 @@ async fn nodes_that_name_each_other_end_as_unavailable() {
     let mut options = RemoteSettings::new(vec![second.address()]);
     options.append_deadline = Duration::from_millis(300);
     let client = RemoteStore::connect(options).expect("valid");
+
     let error = client
         .append(&stored(1, 0, 1))
         .await
         .expect_err("no leader");
+
     assert!(matches!(error, AppendError::Unavailable { .. }), "{error}");
     assert!(error.retryable());
     let (asked, connections) = (asked.load(Ordering::Relaxed), first.connections());
@@ -63,12 +67,13 @@ async fn nodes_that_name_each_other_end_as_unavailable() {
 }
 
 #[tokio::test]
-async fn dead_and_silent_addresses_are_passed_over() {
+async fn append_skips_dead_and_silent_nodes() {
     let store = embedded();
     let node = Node::of(&store).await;
     let silent = Proxy::to(node.address, Mode::Silent).await;
     let (_held, nobody) = dead();
     let addresses = vec![nobody, silent.address.clone(), node.address()];
+
     // Clients begin at different nodes; some of these begin at each.
     for sequence in 0..12 {
         let mut options = RemoteSettings::new(addresses.clone());
@@ -78,11 +83,12 @@ async fn dead_and_silent_addresses_are_passed_over() {
         let appended = client.append(&stored(1, sequence, 1)).await.expect("taken");
         assert_eq!(appended.outcomes.len(), 1);
     }
+
     assert_eq!(store.stats().batches, 12);
 }
 
 #[tokio::test]
-async fn a_batch_whose_outcome_is_unknown_is_sent_again_as_it_is() {
+async fn append_with_unknown_outcome_is_retried_as_a_duplicate() {
     let store = embedded();
     let writer = Arc::new(Forgetful {
         store: Arc::clone(&store),
@@ -90,7 +96,9 @@ async fn a_batch_whose_outcome_is_unknown_is_sent_again_as_it_is() {
     });
     let node = Node::start(&writer, &store, StoreServiceSettings::default()).await;
     let client = remote(&[node.address()]);
+
     let appended = client.append(&stored(1, 0, 4)).await.expect("taken");
+
     let outcome = appended.outcomes[0];
     assert_eq!(
         (outcome.applied, outcome.duplicates),
@@ -101,14 +109,16 @@ async fn a_batch_whose_outcome_is_unknown_is_sent_again_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_closed_node_is_not_the_end_of_the_store() {
+async fn append_fails_over_from_a_closed_node() {
     let store = embedded();
     let closed = Node::start(&Arc::new(Closed), &store, StoreServiceSettings::default()).await;
     let node = Node::of(&store).await;
+
     for sequence in 0..6 {
         let client = remote(&[closed.address(), node.address()]);
         client.append(&stored(1, sequence, 1)).await.expect("taken");
     }
+
     let mut options = RemoteSettings::new(vec![closed.address()]);
     options.append_deadline = Duration::from_millis(100);
     let client = RemoteStore::connect(options).expect("valid");
@@ -120,7 +130,7 @@ async fn a_closed_node_is_not_the_end_of_the_store() {
 }
 
 #[tokio::test]
-async fn too_large_is_final_wherever_it_is_noticed() {
+async fn oversized_batch_fails_as_too_large_at_client_server_and_store() {
     let store = embedded();
     let limits = StoreServiceSettings {
         batch_bytes_max: 10_000,
@@ -131,6 +141,7 @@ async fn too_large_is_final_wherever_it_is_noticed() {
         AppendError::TooLarge { bytes, limit } => assert!(bytes > limit, "{bytes} > {limit}"),
         error => panic!("expected too large: {error}"),
     };
+
     // By the server, which reads no more than it may; by the client; by the store.
     let client = remote(&[node.address()]);
     too_large(
@@ -139,10 +150,12 @@ async fn too_large_is_final_wherever_it_is_noticed() {
             .await
             .expect_err("large"),
     );
+
     let mut options = RemoteSettings::new(vec![node.address()]);
     options.batch_bytes_max = 5_000;
     let client = RemoteStore::connect(options).expect("valid");
     too_large(client.append(&stored(1, 0, 500)).await.expect_err("large"));
+
     let roomy = Node::start(
         &store,
         &store,
@@ -161,20 +174,23 @@ async fn too_large_is_final_wherever_it_is_noticed() {
             .await
             .expect_err("large"),
     );
+
     assert_eq!(store.stats().batches, 0);
 }
 
 #[test]
-fn options_that_cannot_work_are_told_by_name() {
+fn invalid_client_settings_are_named_in_the_error() {
     let with = |change: fn(&mut RemoteSettings)| {
         let mut options = RemoteSettings::new(vec!["node-1.store.svc:7400".to_owned()]);
         change(&mut options);
         let result = RemoteStore::connect(options);
         result.map_or_else(|error| error.to_string(), |_| String::new())
     };
+
     assert_eq!(with(|_| ()), "");
     let error = with(|options| options.addresses.clear());
     assert!(error.starts_with("addresses is empty"), "{error}");
+
     for address in [
         "",
         "node",
@@ -189,6 +205,7 @@ fn options_that_cannot_work_are_told_by_name() {
         let expected = format!("addresses: {address:?}: ");
         assert!(error.to_string().starts_with(&expected), "{error}");
     }
+
     let error = with(|options| options.append_attempt = Duration::ZERO);
     assert!(error.starts_with("append_attempt is 0"), "{error}");
     let error = with(|options| options.backoff.max = Duration::from_millis(1));

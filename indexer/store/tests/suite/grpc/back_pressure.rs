@@ -79,18 +79,20 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn appends_beyond_the_places_wait_and_beyond_the_line_are_refused() {
+async fn appends_queue_at_concurrency_limit_and_are_refused_when_queue_is_full() {
     let limits = StoreServiceSettings {
         appends_max: 2,
         appends_waiting_max: 1,
         ..StoreServiceSettings::default()
     };
     let gate = gate(limits).await;
+
     let under_way = [append(&gate.client, 0), append(&gate.client, 1)];
     until("two are under way", || {
         gate.entered.load(Ordering::Relaxed) == 2
     })
     .await;
+
     // One of these waits, the others are refused, whichever comes first.
     let rest: Vec<_> = (2..5)
         .map(|sequence| append(&gate.client, sequence))
@@ -98,6 +100,7 @@ async fn appends_beyond_the_places_wait_and_beyond_the_line_are_refused() {
     let busy = "kvatlas_store_server_appends_total{result=\"busy\"}";
     until("two are refused", || gate.node.metric(busy) == 2.0).await;
     assert_eq!(gate.entered.load(Ordering::Relaxed), 2);
+
     gate.gate.add_permits(3);
     for task in under_way {
         task.await.expect("runs").expect("taken");
@@ -117,13 +120,14 @@ async fn appends_beyond_the_places_wait_and_beyond_the_line_are_refused() {
 }
 
 #[tokio::test]
-async fn a_deadline_ends_the_answer_and_not_the_append() {
+async fn client_deadline_fails_the_call_but_the_append_completes() {
     let limits = StoreServiceSettings {
         appends_max: 1,
         appends_waiting_max: 0,
         ..StoreServiceSettings::default()
     };
     let mut gate = gate(limits).await;
+
     let mut request = request(0);
     request.set_timeout(Duration::from_millis(100));
     let status = gate.client.append(request).await.expect_err("in time");
@@ -134,6 +138,7 @@ async fn a_deadline_ends_the_answer_and_not_the_append() {
         ),
         "{status}"
     );
+
     until("the append began", || {
         gate.entered.load(Ordering::Relaxed) == 1
     })
@@ -144,6 +149,7 @@ async fn a_deadline_ends_the_answer_and_not_the_append() {
         .expect("runs")
         .expect_err("no place");
     assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+
     gate.gate.add_permits(2);
     until("it is done", || gate.store.stats().batches == 1).await;
     let taken = async { while append(&gate.client, 1).await.expect("runs").is_err() {} };
@@ -154,7 +160,7 @@ async fn a_deadline_ends_the_answer_and_not_the_append() {
 }
 
 #[tokio::test]
-async fn the_servers_own_deadline_counts_too() {
+async fn server_append_deadline_returns_unavailable() {
     let limits = StoreServiceSettings {
         append_deadline: Duration::from_millis(50),
         ..StoreServiceSettings::default()
@@ -169,13 +175,14 @@ async fn the_servers_own_deadline_counts_too() {
 }
 
 #[tokio::test]
-async fn a_draining_server_answers_what_it_has_taken_and_takes_no_more() {
+async fn draining_server_finishes_in_flight_appends_and_refuses_new_ones() {
     let gate = gate(StoreServiceSettings::default()).await;
     let under_way = append(&gate.client, 0);
     until("it is under way", || {
         gate.entered.load(Ordering::Relaxed) == 1
     })
     .await;
+
     gate.node.service.drain();
     let status = append(&gate.client, 1)
         .await
@@ -188,6 +195,7 @@ async fn a_draining_server_answers_what_it_has_taken_and_takes_no_more() {
         ),
         "{status}"
     );
+
     gate.gate.add_permits(1);
     let revision = under_way.await.expect("runs").expect("taken");
     assert_eq!(revision, gate.store.revision().0);

@@ -31,6 +31,7 @@ async fn a_reader_that_is_a_little_faster_than_the_changes_catches_up() {
     let store = filled(Duration::ZERO).await;
     let (mut reader, mut sequence) = (Reader::new(&store), 0);
     let mut peak = 0;
+
     while reader.at != Some(store.revision()) {
         reader.step().await.expect("never cut off");
         // Nine changes for every ten items read.
@@ -41,26 +42,30 @@ async fn a_reader_that_is_a_little_faster_than_the_changes_catches_up() {
         }
         peak = peak.max(store.stats().ring_bytes);
     }
+
     assert_eq!(reader.snapshots, 1);
     assert!(peak > 4 * RING_BYTES as u64, "{peak} bytes were held");
     assert!(store.stats().ring_bytes <= RING_BYTES as u64);
 }
 
 #[tokio::test]
-async fn a_reader_that_hangs_holds_a_bounded_ring_and_cuts_off_no_later_one() {
+async fn hung_reader_pins_bounded_history_and_does_not_affect_later_readers() {
     let store = filled(Duration::ZERO).await;
     let mut hung = Reader::new(&store);
     hung.step().await.expect("the snapshot begins");
     let first = store.revision();
+
     while store.stats().resumable <= first {
         store.append(&Batch::default()).await.expect("taken");
         assert!(store.stats().ring_bytes < 20 * BLOCKS * 33 + RING_BYTES as u64);
     }
     assert!(store.stats().ring_bytes <= RING_BYTES as u64, "it is freed");
+
     let mut later = Reader::new(&store);
     later.step().await.expect("the snapshot begins");
     let change = stored(21, 0, BLOCKS);
     let last = store.append(&change).await.expect("taken").revision;
+
     let error = hung.step().await.expect_err("cut off");
     assert!(matches!(error, WatchError::Lagged { .. }), "{error}");
     assert_eq!(later.follow(&store, last).await, 0);
@@ -75,7 +80,7 @@ async fn outrun_the_ring(store: &EmbeddedStore) {
 }
 
 #[tokio::test]
-async fn history_waits_for_a_connected_reader_that_falls_behind() {
+async fn history_is_retained_for_a_lagging_connected_reader() {
     let store = filled(Duration::ZERO).await;
     let before = store.revision();
     let mut items = store.watch(Some(before));
@@ -89,7 +94,7 @@ async fn history_waits_for_a_connected_reader_that_falls_behind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn history_lasts_its_time_without_any_reader() {
+async fn history_is_kept_for_its_retention_time_without_readers() {
     let store = filled(Duration::from_secs(40)).await;
     let before = store.revision();
     outrun_the_ring(&store).await;
@@ -125,11 +130,13 @@ fn a_large_batch_is_not_applied_on_a_thread_of_the_runtime() {
         let store = EmbeddedStore::in_memory(EmbeddedSettings::default());
         let (free, taken) = tokio::sync::oneshot::channel::<()>();
         tokio::task::spawn_blocking(move || taken.blocking_recv());
+
         let (before, large, small) = (store.revision(), stored(1, 0, 50_000), stored(1, 1, 1));
         let (mut large, mut small) = (store.append(&large), store.append(&small));
         assert!((&mut large).now_or_never().is_none());
         assert!((&mut small).now_or_never().is_none(), "it waits its turn");
         assert_eq!(store.revision(), before);
+
         drop(free);
         large.await.expect("taken");
         assert_eq!(small.await.expect("taken").outcomes[0].applied, 1);

@@ -35,6 +35,7 @@ async fn a_reader_over_failing_nodes_sees_every_change_once() {
     client.register(&mut registry);
     let mut reader = Reader::new(&client);
     let mut sequence = 0;
+
     for round in 0..12 {
         let mut revision = Revision(0);
         for _ in 0..20 {
@@ -43,6 +44,7 @@ async fn a_reader_over_failing_nodes_sees_every_change_once() {
         }
         // The watch does not end: nodes that break off are left unnoticed.
         assert_eq!(reader.follow(&client, revision).await, 0);
+
         let (now, then) = if round % 2 == 0 { (0, 1) } else { (1, 0) };
         let broken = if round % 3 == 0 {
             Mode::Silent
@@ -52,6 +54,7 @@ async fn a_reader_over_failing_nodes_sees_every_change_once() {
         proxies[then].set(Mode::Pass);
         proxies[now].set(broken);
     }
+
     assert_eq!(reader.snapshots, 1);
     let mut fresh = Reader::new(store.as_ref());
     fresh.follow(store.as_ref(), store.revision()).await;
@@ -61,7 +64,7 @@ async fn a_reader_over_failing_nodes_sees_every_change_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dead_and_silent_nodes_are_passed_over() {
+async fn watch_skips_dead_and_silent_nodes() {
     let store = embedded();
     let node = Node::of(&store).await;
     let revision = store
@@ -71,6 +74,7 @@ async fn dead_and_silent_nodes_are_passed_over() {
         .revision;
     let silent = Proxy::to(node.address, Mode::Silent).await;
     let (_held, nobody) = dead();
+
     for _ in 0..6 {
         let client = client(vec![nobody.clone(), silent.address.clone(), node.address()]);
         let mut reader = Reader::new(&client);
@@ -87,10 +91,12 @@ async fn different_clients_begin_at_different_nodes() {
         proxies.push(Proxy::to(node.address, Mode::Pass).await);
     }
     let addresses: Vec<_> = proxies.iter().map(|proxy| proxy.address.clone()).collect();
+
     for _ in 0..60 {
         let client = client(addresses.clone());
         Reader::new(&client).step().await.expect("a first item");
     }
+
     for proxy in &proxies {
         // By chance, one in 10^10 runs.
         assert!(proxy.connections() > 0);
@@ -98,7 +104,7 @@ async fn different_clients_begin_at_different_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_draining_node_is_left_for_another() {
+async fn watch_fails_over_from_a_draining_node() {
     let store = embedded();
     let nodes = [Node::of(&store).await, Node::of(&store).await];
     let client = client(nodes.iter().map(Node::address).collect());
@@ -109,6 +115,7 @@ async fn a_draining_node_is_left_for_another() {
         .expect("taken")
         .revision;
     reader.follow(&client, first).await;
+
     let watches = "kvatlas_store_server_watches";
     let serving = usize::from(nodes[0].metric(watches) == 0.0);
     nodes[serving].service.drain();
@@ -117,19 +124,21 @@ async fn a_draining_node_is_left_for_another() {
         .await
         .expect("taken")
         .revision;
+
     assert_eq!(reader.follow(&client, second).await, 0);
     assert_eq!(reader.snapshots, 1);
     assert_eq!(nodes[1 - serving].metric(watches), 1.0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_any_node_the_watch_ends_and_may_be_taken_up_again() {
+async fn watch_ends_without_reachable_nodes_and_can_resume() {
     let store = embedded();
     let node = Node::of(&store).await;
     let proxy = Proxy::to(node.address, Mode::Pass).await;
     let mut options = RemoteSettings::new(vec![proxy.address.clone()]);
     options.watch_patience = Duration::from_millis(200);
     let client = RemoteStore::connect(options).expect("valid");
+
     let mut reader = Reader::new(&client);
     let first = store
         .append(&stored(1, 0, 3))
@@ -137,6 +146,7 @@ async fn without_any_node_the_watch_ends_and_may_be_taken_up_again() {
         .expect("taken")
         .revision;
     reader.follow(&client, first).await;
+
     proxy.set(Mode::Cut);
     let error = loop {
         if let Err(error) = reader.step().await {
@@ -144,6 +154,7 @@ async fn without_any_node_the_watch_ends_and_may_be_taken_up_again() {
         }
     };
     assert!(matches!(error, WatchError::Unavailable { .. }), "{error}");
+
     proxy.set(Mode::Pass);
     let second = store
         .append(&stored(1, 1, 3))
@@ -156,7 +167,7 @@ async fn without_any_node_the_watch_ends_and_may_be_taken_up_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_breaks_off_is_told() {
+async fn interrupted_snapshot_ends_the_watch_as_unavailable() {
     let (writer, _) = Follower::of(None);
     let endless = Flood::with_endless_snapshot();
     let node = Node::start(&writer, &endless, Default::default()).await;
@@ -166,8 +177,10 @@ async fn a_snapshot_that_breaks_off_is_told() {
     for _ in 0..2 {
         reader.step().await.expect("the beginning, and a piece");
     }
+
     proxy.set(Mode::Cut);
     let error = reader.step().await.expect_err("the rest cannot come");
+
     let broke_off =
         matches!(&error, WatchError::Unavailable { reason } if reason.contains("broke off"));
     assert!(broke_off, "{error}");

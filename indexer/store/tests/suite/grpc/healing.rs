@@ -10,14 +10,14 @@ use proto_model::{Delta, Rules};
 use super::drains::{raw, remote, serve_store};
 
 #[tokio::test]
-async fn an_older_format_refuses_an_answer_for_good() {
+async fn older_format_permanently_refuses_ancestry_answers() {
     let store = remote(&serve_store(true));
     let refused = store.append(&Outage::default().answers[0]).await;
     assert!(matches!(refused, Err(AppendError::Refused { .. })));
 }
 
 #[tokio::test]
-async fn an_older_reader_gets_the_linked_blocks_and_no_question() {
+async fn older_reader_gets_linked_blocks_but_no_healing_deltas() {
     for rules in [Rules::THIRD, Rules::FOURTH] {
         let outage = Outage::default();
         let address = serve_store(false);

@@ -30,12 +30,13 @@ fn with_change(change: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn what_is_no_batch_is_told_by_field_and_harms_nobody() {
+async fn malformed_batch_is_refused_with_its_field_path() {
     let store = embedded();
     let node = Node::of(&store).await;
     let mut client = StoreClient::connect(format!("http://{}", node.address))
         .await
         .expect("connects");
+
     let change = "commands[0].events.messages[0].changes[0]";
     let in_change = |rest: &str| format!("{change}.{rest}");
     let cases: Vec<(Vec<u8>, String)> = vec![
@@ -81,6 +82,7 @@ async fn what_is_no_batch_is_told_by_field_and_harms_nobody() {
             in_change("cleared.medium"),
         ),
     ];
+
     for (bytes, field) in cases {
         let request = AppendRequest::from_bytes(Bytes::from(bytes.clone()));
         let status = client.append(request).await.expect_err(&field);
@@ -95,6 +97,7 @@ async fn what_is_no_batch_is_told_by_field_and_harms_nobody() {
         assert_eq!(told.as_deref(), Some(field.as_str()), "{status}");
         assert!(status.message().starts_with("invalid request"), "{status}");
     }
+
     assert_eq!(store.stats().batches, 0);
     let remote = remote(&[node.address()]);
     remote
@@ -104,12 +107,13 @@ async fn what_is_no_batch_is_told_by_field_and_harms_nobody() {
 }
 
 #[tokio::test]
-async fn what_swells_in_memory_is_refused_as_too_large() {
+async fn batch_too_large_on_the_wire_or_in_memory_is_refused() {
     let store = embedded();
     let node = Node::of(&store).await;
     let mut client = StoreClient::connect(format!("http://{}", node.address))
         .await
         .expect("connects");
+
     // Four million empty messages: 8 MB on the wire, hundreds in memory.
     let publisher = nested(1, &[nested(1, b"c"), nested(2, b"a")].concat());
     let messages = [0x22, 0x00].repeat(4 << 20 | 1 << 10);
@@ -120,6 +124,7 @@ async fn what_swells_in_memory_is_refused_as_too_large() {
         .await
         .expect_err("beyond the server's limit");
     assert_eq!(status.code(), Code::OutOfRange, "{status}");
+
     let publisher = nested(1, &[nested(1, b"c"), nested(2, b"a")].concat());
     let messages = [0x22, 0x00].repeat(3 << 20);
     let swollen = nested(1, &nested(1, &[publisher, messages].concat()));
@@ -129,5 +134,6 @@ async fn what_swells_in_memory_is_refused_as_too_large() {
         .expect_err("too much in memory");
     let failure = StoreFailure::from(&status);
     assert!(matches!(failure, StoreFailure::TooLarge { .. }), "{status}");
+
     assert_eq!(store.stats().batches, 0);
 }

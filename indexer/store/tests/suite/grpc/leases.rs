@@ -36,14 +36,14 @@ async fn an_older_format_refuses_a_lease_for_good() {
 }
 
 #[tokio::test]
-async fn a_list_beyond_the_limit_is_refused() {
+async fn lease_with_too_many_publishers_is_refused() {
     let request = AppendRequest::of(&lease(1, 1, Some(40_000), &[]));
     let refused = raw(&serve_store(false)).await.append(request).await;
     assert_eq!(refused.expect_err("refused").code(), Code::InvalidArgument);
 }
 
 #[tokio::test]
-async fn a_node_holds_a_lease_for_what_older_ingestors_write_or_may_have_written() {
+async fn node_holds_a_lease_on_behalf_of_older_ingestors() {
     let address = serve_store(false);
     let newer = remote(&address);
     let mut older = raw(&address).await;

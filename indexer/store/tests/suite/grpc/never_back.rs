@@ -72,10 +72,12 @@ async fn a_node_that_is_behind_is_not_read_until_it_has_caught_up() {
     let client = client(&[&to_ahead, &to_behind]);
     apply(&[&ahead, &behind], 0..5);
     let at = apply(&[&ahead], 5..10);
+
     // Also a client that begins at the node that is behind gets to the other.
     to_behind.set(Mode::Cut);
     let mut reader = Reader::new(&client);
     reader.follow(&client, at).await;
+
     to_ahead.set(Mode::Cut);
     to_behind.set(Mode::Pass);
     for _ in 0..3 {
@@ -89,6 +91,7 @@ async fn a_node_that_is_behind_is_not_read_until_it_has_caught_up() {
         assert_eq!(reader.at, Some(at), "it stands where it stood");
         reader.resume(&client);
     }
+
     apply(&[&behind], 5..10);
     let beyond = apply(&[&behind], 10..12);
     reader.resume(&client);
@@ -106,12 +109,14 @@ async fn an_older_snapshot_ends_the_watch_with_both_revisions() {
     let (client, ahead) = (client(&[&proxy]), Revision(older.0 + 5));
     let mut reader = Reader::new(&client);
     reader.at = Some(ahead);
+
     reader.resume(&client);
     let error = loop {
         if let Err(error) = reader.step().await {
             break error;
         }
     };
+
     assert!(
         matches!(error, WatchError::WentBack { offered, at } if (offered, at) == (older, ahead)),
         "{error}"
@@ -119,7 +124,7 @@ async fn an_older_snapshot_ends_the_watch_with_both_revisions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_can_go_on_is_preferred_to_a_snapshot() {
+async fn watch_prefers_a_node_that_can_resume_over_a_snapshot() {
     let begin = WatchedState::fresh_revision();
     let short = StateSettings {
         ring_bytes: 1,
@@ -129,6 +134,7 @@ async fn a_node_that_can_go_on_is_preferred_to_a_snapshot() {
     let ((_a, to_short), (_b, to_long)) = (node(&short).await, node(&long).await);
     let at = apply(&[&short, &long], 0..3);
     let later = apply(&[&short, &long], 3..6);
+
     // Whichever node a client begins at.
     for _ in 0..8 {
         let client = client(&[&to_short, &to_long]);
@@ -143,7 +149,7 @@ async fn a_node_that_can_go_on_is_preferred_to_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_history_is_passed_on_as_the_snapshot_it_is() {
+async fn watch_of_a_new_history_restarts_with_a_snapshot() {
     let begin = WatchedState::fresh_revision();
     let old = Copy::at(begin, quick());
     let (_a, to_old) = node(&old).await;
@@ -151,10 +157,12 @@ async fn a_new_history_is_passed_on_as_the_snapshot_it_is() {
     let (_b, to_new) = node(&new).await;
     let at = apply(&[&old], 0..4);
     apply(&[&new], 0..1);
+
     let client = client(&[&to_old, &to_new]);
     to_new.set(Mode::Cut);
     let mut reader = Reader::new(&client);
     reader.follow(&client, at).await;
+
     // The old history is gone with its node; all that is in reach is the new one.
     to_old.set(Mode::Cut);
     to_new.set(Mode::Pass);
@@ -167,6 +175,7 @@ async fn a_new_history_is_passed_on_as_the_snapshot_it_is() {
         matches!(error, WatchError::Lagged { at: told } if told == at),
         "{error}"
     );
+
     reader.resume(&client);
     reader.follow(&client, new.0.revision()).await;
     assert_eq!(reader.snapshots, 2);

@@ -60,6 +60,7 @@ async fn a_slow_watcher_is_cut_off_and_others_go_on() {
     let client = remote(&[node.address()]);
     let mut other = Reader::new(&client);
     assert_eq!(other.follow(&client, flood.last()).await, 0);
+
     let waiting = async {
         while flood.open() > 1 {
             // It goes on while the slow one is waited for, and after.
@@ -71,6 +72,7 @@ async fn a_slow_watcher_is_cut_off_and_others_go_on() {
         .expect("its place is given up");
     other.step().await.expect("a heartbeat");
     until_cut_off(&node).await;
+
     // When the slow watcher reads, it gets the messages in flight and then the error.
     let ended = async {
         loop {
@@ -81,6 +83,7 @@ async fn a_slow_watcher_is_cut_off_and_others_go_on() {
             }
         }
     };
+
     let status = timeout(PATIENCE, ended).await.expect("an end");
     let StoreFailure::Lagged { at } = StoreFailure::from(&status) else {
         panic!("{status} is another end");
@@ -106,7 +109,7 @@ async fn a_watcher_with_nothing_to_read_is_not_slow() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_reader_behind_the_client_goes_on_where_it_stood() {
+async fn slow_reader_resumes_without_a_snapshot_after_being_cut_off() {
     // More than all windows and buffers of a connection hold.
     let flood = Flood::of(600);
     let node = node(&flood, Duration::from_secs(1)).await;
@@ -127,6 +130,7 @@ async fn watches_have_a_limit() {
     };
     let node = Node::start(&store, &store, limits).await;
     let first = narrow(&node).await;
+
     let mut options = RemoteSettings::new(vec![node.address()]);
     options.watch_patience = Duration::from_millis(100);
     let client = RemoteStore::connect(options).expect("valid");
@@ -135,6 +139,7 @@ async fn watches_have_a_limit() {
         error.retryable() && error.to_string().contains("open already"),
         "{error}"
     );
+
     drop(first);
     let reading = async { while Reader::new(&client).step().await.is_err() {} };
     timeout(PATIENCE, reading)
@@ -143,7 +148,7 @@ async fn watches_have_a_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_revision_arrives_in_parts_and_is_one() {
+async fn large_revision_is_reassembled_up_to_the_client_limit() {
     let store = embedded();
     let node = Node::of(&store).await;
     let client = remote(&[node.address()]);
@@ -154,12 +159,14 @@ async fn a_large_revision_arrives_in_parts_and_is_one() {
         .expect("taken")
         .revision;
     reader.follow(&client, before).await;
+
     let sent = node.metric("kvatlas_store_server_watch_messages_total");
     let large = store
         .append(&stored(1, 1, 300_000))
         .await
         .expect("taken")
         .revision;
+
     assert_eq!(reader.follow(&client, large).await, 0);
     assert_eq!(
         reader
@@ -171,6 +178,7 @@ async fn a_large_revision_arrives_in_parts_and_is_one() {
     );
     let sent = node.metric("kvatlas_store_server_watch_messages_total") - sent;
     assert!(sent >= 8.0, "{sent} messages");
+
     let mut options = RemoteSettings::new(vec![node.address()]);
     options.revision_bytes_max = 1 << 20;
     options.watch_patience = Duration::from_millis(200);
@@ -178,6 +186,7 @@ async fn a_large_revision_arrives_in_parts_and_is_one() {
     let mut bounded = Reader::new(&small);
     (bounded.at, bounded.furthest) = (Some(before), Some(before));
     bounded.resume(&small);
+
     let error = loop {
         if let Err(error) = bounded.step().await {
             break error;

@@ -31,7 +31,7 @@ fn another_role() -> SocketAddr {
 }
 
 #[tokio::test]
-async fn append_leaves_a_wrong_process_at_the_leaders_address() {
+async fn append_reconnects_if_wrong_process_is_at_the_leaders_address() {
     let leader = Node::of(&embedded()).await;
     let name = Proxy::to(leader.address, Mode::Pass).await;
     let follower = follower_of(&name.address).await;
