@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn followed_store_gives_way_to_a_stranger_only_when_dns_cannot_be_late() {
+    async fn client_switches_to_foreign_store_only_after_dns_delay() {
         let mut followed = following(own());
 
         assert_eq!(followed.update(vec![own(), stranger()], None), Some(own()));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn followed_store_gives_way_at_once_to_a_store_at_the_configured_addresses() {
+    fn client_switches_at_once_to_store_at_configured_addresses() {
         let restored = store("restored", &["a:1"]);
 
         let after_restore = following(own()).update(vec![restored.clone()], None);

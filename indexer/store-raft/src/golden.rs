@@ -92,7 +92,7 @@ fn assert_bytes<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, 
 }
 
 #[test]
-fn append_request() {
+fn append_request_matches_golden_bytes() {
     let request = AppendEntriesRequest {
         vote: Vote::new_committed(3, 2),
         prev_log_id: Some(log_id(4)),
@@ -108,10 +108,12 @@ fn append_request() {
         &[3, 2, 8, 3, 2],
     ]
     .concat();
+
     let header = RaftHeader::default();
     let (message, _) = wire::append_request(header, request.clone(), wire::APPEND_BYTES, None);
     assert_eq!(message.payload, expected);
     assert_eq!(message.batches, ["abc", ""]);
+
     let read = wire::append_entries(&expected, message.batches).expect("read");
     assert_eq!(read.vote, request.vote);
     assert_eq!(read.prev_log_id, request.prev_log_id);
@@ -120,7 +122,7 @@ fn append_request() {
 }
 
 #[test]
-fn append_responses() {
+fn append_responses_match_golden_bytes() {
     type Response = AppendEntriesResponse<NodeId>;
     assert_bytes(&Response::Success, &[0]);
     assert_bytes(&Response::PartialSuccess(Some(log_id(8))), &[1, 1, 3, 2, 8]);
@@ -129,7 +131,7 @@ fn append_responses() {
 }
 
 #[test]
-fn vote_request_and_responses() {
+fn vote_messages_match_golden_bytes() {
     let vote = Vote::new(4, 2);
     let last = Some(log_id(8));
     assert_bytes(&VoteRequest::new(vote, last), &[4, 2, 0, 1, 3, 2, 8]);
@@ -140,7 +142,7 @@ fn vote_request_and_responses() {
 
 /// `Canvass` and `StandForElection` both carry the end of the sender's log.
 #[test]
-fn pre_vote_and_leadership_transfer() {
+fn pre_vote_and_leadership_transfer_match_golden_bytes() {
     assert_bytes(&Some(log_id(300)), &[1, 3, 2, 0xac, 2]);
     assert_bytes(&None::<LogId<NodeId>>, &[0]);
     assert_bytes(&PreVote::Granted, &[0]);
@@ -150,7 +152,7 @@ fn pre_vote_and_leadership_transfer() {
 }
 
 #[test]
-fn snapshot_head_and_response() {
+fn snapshot_head_and_response_match_golden_bytes() {
     let (meta, meta_bytes) = snapshot_meta();
     let head = SnapshotHead {
         vote: Vote::new_committed(3, 2),
@@ -165,7 +167,7 @@ fn snapshot_head_and_response() {
 
 /// What format 4 adds to entries and snapshots.
 #[test]
-fn configuration_in_a_batch_and_in_an_image() {
+fn configuration_matches_golden_bytes() {
     let configuration = Configuration {
         history: HistoryId(9),
         rules: Rules::SECOND,
@@ -183,7 +185,7 @@ fn configuration_in_a_batch_and_in_an_image() {
 
 /// What format 5 adds to snapshots.
 #[test]
-fn runs_in_an_image() {
+fn image_runs_match_golden_bytes() {
     let blocks = b"hash one key onehash two key two";
     let run = RunImage {
         space: 7,
@@ -197,13 +199,14 @@ fn runs_in_an_image() {
             blocks: 3,
         }],
     };
+
     let expected = [&[11, 1, 7, 32], &blocks[..], &[1, 2, 1, 4, 0, 5, 3]];
     assert_bytes(&ImagePiece::Runs(vec![run]), &expected.concat());
 }
 
 /// What format 5 adds to entries and snapshots.
 #[test]
-fn drains_in_a_batch_and_in_an_image() {
+fn drains_match_golden_bytes() {
     let record = DrainRecord {
         id: DrainId(9),
         began_at: Timestamp(5),
@@ -229,7 +232,7 @@ fn drains_in_a_batch_and_in_an_image() {
 }
 
 #[test]
-fn a_restart_in_a_batch() {
+fn restart_command_matches_golden_bytes() {
     let command = Command::Restart {
         publisher: Publisher {
             endpoint: Endpoint::new("c", "a").expect("a valid address"),
@@ -242,7 +245,7 @@ fn a_restart_in_a_batch() {
 
 /// Leases came with format 5 too.
 #[test]
-fn a_lease_in_a_batch_and_in_an_image() {
+fn lease_matches_golden_bytes() {
     let term = LeaseTerm {
         ingestor: IngestorId(9),
         number: 2,
@@ -278,7 +281,7 @@ fn a_lease_in_a_batch_and_in_an_image() {
 
 /// What format 6 adds to entries. Its snapshots are files like those in `testdata/store/format-5`.
 #[test]
-fn an_answer_in_a_batch() {
+fn ancestry_answer_matches_golden_bytes() {
     let command = Command::Answer(Ancestry {
         publisher: Publisher {
             endpoint: Endpoint::new("c", "a").expect("a valid address"),
@@ -293,7 +296,7 @@ fn an_answer_in_a_batch() {
 
 /// What format 7 adds to entries. Its snapshots are those of format 6.
 #[test]
-fn a_sweep_in_a_batch() {
+fn sweep_command_matches_golden_bytes() {
     let command = Command::Sweep(proto_model::Sweep {
         publisher: Publisher {
             endpoint: Endpoint::new("c", "a").expect("a valid address"),
@@ -306,7 +309,7 @@ fn a_sweep_in_a_batch() {
 }
 
 #[test]
-fn a_store_in_a_group() {
+fn stored_in_group_change_matches_golden_bytes() {
     let change = Change::StoredInGroup(Box::new(GroupStore {
         space: 1,
         group: CacheGroup {
@@ -321,6 +324,7 @@ fn a_store_in_a_group() {
         }],
         placement: Placement::Inferred { span: 9 },
     }));
+
     assert_bytes(
         &change,
         b"\x06\x01\x02\x03\x04\x01\x05\x01\x06\x01\x07\x08\x01\x09",

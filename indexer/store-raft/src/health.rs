@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_fresh_when_it_has_what_a_leader_committed() {
+    fn node_is_ready_once_it_applies_the_leaders_commit_index() {
         let health = caught_up_to_ten();
         assert!(health.unready(MAX).is_some(), "nothing was confirmed yet");
         health.confirm_committed(Some(12), Duration::ZERO);
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn freshness_after_a_silence_dates_from_before_it() {
+    async fn freshness_after_leader_silence_dates_from_previous_contact() {
         let health = caught_up_to_ten();
         let before = Instant::now();
         health.hear_leader(None);
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_reason_to_end_stands() {
+    fn health_keeps_the_first_shutdown_reason() {
         let health = caught_up_to_ten();
         health.end("shut down", false);
         health.end("the disk failed", true);

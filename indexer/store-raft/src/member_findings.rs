@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_stays_away_is_named_until_it_is_back() {
+    fn unreachable_member_is_a_finding_until_it_returns() {
         let (whole, one_away) = (["", "", ""], ["", "", "refused"]);
         let mut found = MemberFindings::default();
         for (reasons, is_found) in [
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_is_current_only_if_its_leader_answers_as_one() {
+    fn cluster_status_is_current_only_with_a_ready_leader() {
         assert!(!is_current(&status(Some(1), ["refused", "", ""])));
         let mut status = status(Some(1), ["", "", ""]);
         for (role, ready, expected) in [
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_majority_has_the_reasons_and_the_command_that_goes_on() {
+    fn lost_quorum_finding_has_causes_and_recovery_command() {
         let found = diagnose(&status(None, ["refused", "", "timed out"]), &[1, 3]);
         assert_eq!(found.len(), 3, "{found:?}");
         for reason in ["answer: refused", "answer: timed out"] {
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn another_node_in_the_place_of_a_member_is_told_apart() {
+    fn wrong_node_at_a_members_address_is_reported() {
         let mut other = status(Some(1), ["", "", ""]);
         for (member, cluster) in other.nodes.iter_mut().zip([7, 8]) {
             let node = member.node.as_mut().unwrap();
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_is_not_made_yet_is_no_finding() {
+    fn uninitialised_store_is_no_finding() {
         let status = ClusterStatus {
             cluster: None,
             leader_id: None,

@@ -107,6 +107,7 @@ fn run_all(seeds: impl Iterator<Item = u64>, traced: bool) -> Counts {
 #[test]
 fn two_dozen_seeds_keep_the_invariants() {
     let counts = run_all(0..24, false);
+
     for kind in [
         "crash at a write",
         "crash at a sync",
@@ -127,7 +128,7 @@ fn two_dozen_seeds_keep_the_invariants() {
 }
 
 #[test]
-fn a_seed_repeats_its_run() {
+fn simulation_is_deterministic_per_seed() {
     assert_eq!(run(1).trace, run(1).trace);
 }
 

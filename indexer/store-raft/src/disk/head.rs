@@ -99,7 +99,7 @@ mod tests {
     use crate::golden;
 
     #[test]
-    fn a_head_is_written_as_format_3_has_it() {
+    fn head_encoding_matches_format_3() {
         let head = Head {
             identity: DirectoryId(5),
             cluster: Some(ClusterId(7)),
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_with_a_snapshot_is_written_as_format_3_has_it() {
+    fn head_encoding_with_snapshot_matches_format_3() {
         let (meta, meta_bytes) = golden::snapshot_meta();
         let head = Head {
             identity: DirectoryId(5),
@@ -132,7 +132,9 @@ mod tests {
             }),
             ..Head::of(3)
         };
+
         let bytes = head.encode().expect("plain data");
+
         let expected = [
             &[3, 5, 0, 0, 0, 1, 3, 2, 4, 0, 0, 1, 3, 2, 8, 1],
             &meta_bytes[..],

@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marker_without_routes_is_read_and_becomes_one_with() {
+    fn marker_of_format_without_routes_is_upgraded_on_read() {
         let (directory, mut marker) = with_format(FORMAT_WITHOUT_ROUTES);
         assert_eq!(marker.read().expect("read"), Some(5));
         let mut again = Marker::open(directory.path(), 7).expect("opened");
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn markers_of_other_formats_are_refused_and_stay() {
+    fn marker_of_unsupported_format_is_refused_and_left_unchanged() {
         for seen in [1, FORMAT + 1] {
             let (directory, mut marker) = with_format(seen);
             let error = marker.read().expect_err("another format");

@@ -130,7 +130,7 @@ mod tests {
     use crate::golden;
 
     #[test]
-    fn entries_are_written_as_format_3_has_them() {
+    fn entry_encoding_matches_format_3() {
         let expected: [&[u8]; 4] = [
             &[3, 2, 5, 0],
             &[&[3, 2, 6, 2], golden::MEMBERSHIP].concat(),
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_shows() {
+    fn log_record_detects_every_bit_flip_and_truncation() {
         let entry: Vec<u8> = (0..=255).collect();
         let piece = pieces(7, 9, &entry).next().expect("one piece");
         let read = Piece::read(&piece).expect("it is whole");
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn no_piece_is_longer_than_the_limit() {
+    fn large_entry_is_split_into_bounded_records() {
         for length in [
             1,
             RECORD - PIECE_HEADER,
@@ -170,6 +170,7 @@ mod tests {
         ] {
             let entry = vec![3; length];
             let pieces: Vec<_> = pieces(1, 1, &entry).collect();
+
             assert!(pieces.iter().all(|piece| piece.len() <= RECORD));
             let joined: Vec<u8> = pieces
                 .iter()

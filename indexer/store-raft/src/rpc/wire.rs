@@ -226,21 +226,21 @@ mod tests {
     }
 
     #[test]
-    fn a_request_comes_back_as_it_was() {
+    fn append_request_round_trips() {
         let (entries, cut) = there_and_back(1 << 20);
         assert_eq!(cut, None);
         assert_eq!(entries, request().entries);
     }
 
     #[test]
-    fn what_does_not_fit_is_left_for_the_next_message() {
+    fn append_request_is_cut_at_the_size_limit() {
         let (entries, cut) = there_and_back(2_000);
         assert_eq!(cut, Some(log_id(8)));
         assert_eq!(entries, request().entries[..4]);
     }
 
     #[test]
-    fn one_entry_goes_whatever_its_size() {
+    fn append_request_carries_at_least_one_entry() {
         let (entries, cut) = there_and_back(1);
         assert_eq!(cut, Some(log_id(5)));
         assert_eq!(entries.len(), 1);

@@ -162,7 +162,7 @@ fn the_next_disk_may_be_lost_as_soon_as_a_node_is_ready() {
 }
 
 #[test]
-fn the_commands_for_a_lost_disk_succeed_on_a_node_that_has_healed() {
+fn manual_remove_and_rejoin_succeed_after_automatic_disk_recovery() {
     play(3, true, async |fleet| {
         let admin = first_leads(fleet).await;
         lose_disk(fleet, 3).await?;
@@ -174,15 +174,17 @@ fn the_commands_for_a_lost_disk_succeed_on_a_node_that_has_healed() {
 }
 
 #[test]
-fn a_removed_node_stays_out_when_its_removal_has_left_the_log() {
+fn removed_node_stays_out_after_log_compaction() {
     play(3, true, async |fleet| {
         let admin = first_leads(fleet).await;
         admin.remove(3).await.expect("removed");
         append(fleet, 12).await?;
+
         for id in [1, 2] {
             restart(fleet, id).await?;
         }
         lose_disk(fleet, 3).await?;
+
         expect(fleet, "node 3 is refused", |fleet| {
             let reason = node(fleet, 3).and_then(RaftStore::unready);
             reason.is_some_and(|reason| reason.contains("node 3 was removed"))
@@ -192,18 +194,21 @@ fn a_removed_node_stays_out_when_its_removal_has_left_the_log() {
 }
 
 #[test]
-fn status_shows_an_interrupted_change_until_the_leader_completes_it() {
+fn status_shows_joint_consensus_until_the_leader_completes_it() {
     play(3, false, async |fleet| {
         let admin = first_leads(fleet).await;
+
         // The command's first step is in the leader's log when its caller and its majority go.
         let raft = node(fleet, 1).expect("it runs").node.cluster.raft.clone();
         world().network.lock().cuts = [(machine(1), machine(3))].into();
         let change = raft.change_membership([1, 3], false);
         let change = tokio::time::timeout(Duration::from_millis(300), Box::pin(change));
         assert!(change.await.is_err(), "committed without node 3");
+
         let joint = admin.status().await.expect("an answer").joint;
         let voters = joint.map(|joint| (joint.old_voters, joint.new_voters));
         assert_eq!(voters, Some((vec![1, 2, 3], vec![1, 3])));
+
         world().network.lock().cuts.clear();
         expect(fleet, "the change is completed", |fleet| {
             let voters = fleet.checks.committed.membership().get_joint_config();
@@ -240,19 +245,22 @@ fn all_are_exact(fleet: &Fleet) -> bool {
 }
 
 #[test]
-fn a_node_whose_state_differs_takes_that_of_the_majority_and_keeps_it() {
+fn diverged_node_durably_adopts_the_majoritys_state() {
     for (wrong, is_busy) in [(1, true), (2, true), (2, false)] {
         play(3, true, async |fleet| {
             first_leads(fleet).await;
             fleet.pass(Duration::from_secs(3)).await?;
+
             falsify(fleet, wrong);
             assert!(!all_are_exact(fleet));
+
             if is_busy {
                 fleet.writer.lock().pause_ms = 200;
                 fleet.writer.lock().limit = 150;
             }
             expect(fleet, "all states are right", all_are_exact).await?;
             fleet.checks.corrupted = None;
+
             append(fleet, 3).await?;
             fleet.pass(Duration::from_secs(1)).await?;
             restart(fleet, wrong).await?;
@@ -267,16 +275,20 @@ fn the_format_is_raised_when_the_last_member_offers_it() {
         let is_raised = |fleet: &Fleet| fleet.running().any(|(_, store)| store.status().rules > 1);
         fleet.settings.state.keep_format = true;
         form(fleet, 3).await?;
+
         fleet.settings.state.keep_format = false;
         for id in [1, 2] {
             restart(fleet, id).await?;
             ready(fleet, id).await?;
         }
         assert!(!fleet.wait(LIMIT / 4, is_raised).await?, "node 3 keeps it");
+
         fleet.kill(machine(3), None);
         assert!(!fleet.wait(LIMIT / 4, is_raised).await?, "node 3 is silent");
+
         restart(fleet, 3).await?;
         expect(fleet, "the format is raised", is_raised).await
     });
+
     assert_eq!(run.result, Ok(()));
 }

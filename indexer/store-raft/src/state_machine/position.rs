@@ -94,8 +94,10 @@ mod tests {
                 removed: removed.into_iter().collect(),
                 ..LogPosition::default()
             };
+
             let snapshot_id = at.snapshot_id(1, Revision(9), origin.map(str::to_owned));
             assert_eq!(snapshot_id, id);
+
             let meta = SnapshotMeta {
                 snapshot_id,
                 ..SnapshotMeta::default()

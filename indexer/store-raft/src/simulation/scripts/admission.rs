@@ -37,7 +37,7 @@ async fn expect_vote(fleet: &mut Fleet, index: usize) -> Outcome {
 }
 
 #[test]
-fn a_new_node_joins_when_the_members_name_it() {
+fn new_node_joins_only_once_listed_in_members_peers() {
     play(3, true, async |fleet| {
         let index = start_stray(fleet, 4).await?;
         expect_refusal(fleet, index, "does not name node 4").await?;
@@ -79,7 +79,7 @@ fn a_member_that_stays_silent_is_replaced_at_any_address() {
 }
 
 #[test]
-fn the_pattern_lets_a_store_grow_shrink_and_grow_again() {
+fn member_pattern_lets_a_store_grow_shrink_and_grow_again() {
     play(3, true, async |fleet| {
         fleet.settings.member_pattern = Some(MemberPattern("host-{id}:7400".to_owned()));
         for id in 1..=3 {

@@ -32,7 +32,7 @@ fn a_leader_that_reaches_one_of_four_lets_the_majority_elect() {
 }
 
 #[test]
-fn a_leader_that_is_heard_and_hears_nobody_lets_the_majority_elect() {
+fn leader_that_can_send_but_not_receive_is_replaced() {
     play(3, true, async |fleet| {
         first_leads(fleet).await;
         cut(&[(2, 1), (3, 1)]);

@@ -57,7 +57,7 @@ fn assert_ready(fleet: &Fleet, ids: &[NodeId]) {
 }
 
 #[test]
-fn a_store_in_the_place_of_a_member_yields_with_all_its_nodes_until_the_older_one_is_gone() {
+fn younger_store_at_a_members_address_is_unready_until_older_store_is_gone() {
     play(3, true, async |fleet| {
         for id in 1..=3 {
             fleet.kill(machine(id), None);

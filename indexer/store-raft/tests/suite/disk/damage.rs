@@ -103,7 +103,7 @@ fn name(directory: &Path, path: &Path) -> PathBuf {
 }
 
 #[tokio::test]
-async fn changed_bytes_are_refused_or_do_not_matter() {
+async fn corrupted_bytes_are_detected_or_harmless() {
     for rules in BOTH_FORMS {
         change_bytes(rules).await;
     }
@@ -139,7 +139,7 @@ async fn change_bytes(rules: Rules) {
 }
 
 #[tokio::test]
-async fn shortened_and_missing_files_are_refused_or_do_not_matter() {
+async fn truncated_or_missing_files_are_detected_or_harmless() {
     for rules in BOTH_FORMS {
         shorten_and_remove_files(rules).await;
     }
@@ -178,10 +178,11 @@ async fn shorten_and_remove_files(rules: Rules) {
 
 /// A truncation that sled accepts silently: the database ends before the last acknowledged write.
 #[tokio::test]
-async fn a_database_that_ends_too_early_is_refused() {
+async fn database_behind_its_marker_is_refused() {
     let directory = tempfile::tempdir().expect("a directory");
     written(directory.path(), Rules::NEWEST).await;
     let before = copy(directory.path());
+
     let disk = open(directory.path());
     disk.clone()
         .save_vote(&Vote::new(3, 1))
@@ -193,6 +194,7 @@ async fn a_database_that_ends_too_early_is_refused() {
         before.path().join("marker"),
     )
     .expect("copied");
+
     let error = try_open(before.path()).expect_err("the last vote is missing");
     assert!(matches!(error, OpenError::Behind { .. }), "{error}");
     assert!(error.to_string().contains("remove node 3"), "{error}");
@@ -200,7 +202,7 @@ async fn a_database_that_ends_too_early_is_refused() {
 
 /// A start that was cut short before the directory was ever used.
 #[tokio::test]
-async fn a_directory_that_was_never_finished_is_made_anew() {
+async fn half_initialised_directory_is_recreated() {
     let directory = tempfile::tempdir().expect("a directory");
     drop(open(directory.path()));
     let marker = directory.path().join("marker");

@@ -70,6 +70,7 @@ async fn a_snapshot_that_does_not_fit_leaves_the_old_one() {
 async fn a_full_disk_stops_the_store_and_loses_nothing() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut process = Process::start("disk::full::filling_process", directory.path(), &LIMITED);
+
     let (mut acknowledged, mut failed) = (0, None);
     for line in process.lines() {
         if let Some((_, number)) = line.rsplit_once("acknowledged ") {
@@ -80,9 +81,11 @@ async fn a_full_disk_stops_the_store_and_loses_nothing() {
         }
     }
     drop(process);
+
     assert!(acknowledged > 50, "{acknowledged} before it was full");
     let reason = failed.expect("it heard of the failure");
     assert!(!reason.is_empty());
+
     let disk = open(&directory.path().join("store"));
     let found = disk.clone().try_get_log_entries(..).await.expect("read");
     assert!(found.len() as u64 >= acknowledged, "{}", found.len());

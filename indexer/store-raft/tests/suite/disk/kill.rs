@@ -33,6 +33,7 @@ struct Standing {
 async fn killed_process() {
     let disk = open(Path::new("store"));
     let mut standing = standing(&disk).await;
+
     for step in 0_u64.. {
         match step % 10 {
             3 => {
@@ -70,6 +71,7 @@ async fn killed_process() {
                 standing.last += count;
             }
         }
+
         say("acknowledged", standing);
     }
 }
@@ -141,6 +143,7 @@ async fn killed_processes_keep_what_they_acknowledged() {
     let disk = open(&path);
     append(&disk, 0, 1..2).await.expect("appended");
     drop(disk);
+
     let mut before = Standing::default();
     for life in 0..LIVES {
         let mut process = Process::start("disk::kill::killed_process", directory.path(), &[]);
@@ -149,6 +152,7 @@ async fn killed_processes_keep_what_they_acknowledged() {
         let said: Vec<Standing> = lines.filter_map(|line| heard(&line)).take(more).collect();
         process.kill();
         let acknowledged = *said.last().expect("it said something");
+
         let found = standing(&open(&path)).await;
         // The child may have removed three entries after its last output.
         let gone_on = found.term > acknowledged.term || found.last + 3 >= acknowledged.last;
@@ -166,6 +170,7 @@ async fn killed_processes_keep_what_they_acknowledged() {
         );
         before = found;
     }
+
     assert!(
         before.last > 500 && before.purged > UPGRADE_INDEX,
         "{before:?}"

@@ -43,7 +43,7 @@ async fn last(disk: &Disk) -> u64 {
 
 /// Not a test of its own: appends one large group after another.
 #[tokio::test]
-#[ignore = "started by a_group_that_was_cut_short_does_not_count"]
+#[ignore = "started by kill_during_append_keeps_acknowledged_entries_intact"]
 async fn appending_process() {
     let disk = open(Path::new("store"));
     let mut next = last(&disk).await + 1;
@@ -61,13 +61,15 @@ async fn appending_process() {
 }
 
 #[tokio::test]
-async fn a_group_that_was_cut_short_does_not_count() {
+async fn kill_during_append_keeps_acknowledged_entries_intact() {
     for life in 0..LIVES {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("store");
         append(&open(&path), 1, 0..1).await.expect("appended");
+
         let test = "disk::kill_midway::appending_process";
         let acknowledged = kill_soon(Process::start(test, directory.path(), &[]), life);
+
         let disk = open(&path);
         let last = last(&disk).await;
         assert!(last >= acknowledged, "{acknowledged} acknowledged, {last}");
@@ -77,6 +79,7 @@ async fn a_group_that_was_cut_short_does_not_count() {
             .zip(&found)
             .all(|(at, found)| *found == entry(1, at, LENGTH));
         assert!(sound, "every entry is as it was written");
+
         // sled never makes those durable.
         let blobs = std::fs::read_dir(path.join("sled/blobs")).expect("listed");
         assert_eq!(blobs.count(), 0, "no page is too large for the log");
@@ -84,13 +87,13 @@ async fn a_group_that_was_cut_short_does_not_count() {
 }
 
 #[tokio::test]
-#[ignore = "started by a_snapshot_that_was_cut_short_does_not_count"]
+#[ignore = "started by kill_during_snapshot_leaves_a_complete_snapshot"]
 async fn process_that_saves_chunks() {
     save_for_ever(Rules::SECOND).await;
 }
 
 #[tokio::test]
-#[ignore = "started by a_snapshot_that_was_cut_short_does_not_count"]
+#[ignore = "started by kill_during_snapshot_leaves_a_complete_snapshot"]
 async fn process_that_saves_files() {
     save_for_ever(Rules::THIRD).await;
 }
@@ -110,10 +113,11 @@ async fn save_for_ever(rules: Rules) {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_was_cut_short_does_not_count() {
+async fn kill_during_snapshot_leaves_a_complete_snapshot() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("store");
     drop(open(&path));
+
     for life in 0..LIVES {
         let (test, files) = if life < LIVES / 3 {
             ("disk::kill_midway::process_that_saves_chunks", 0)
@@ -121,6 +125,7 @@ async fn a_snapshot_that_was_cut_short_does_not_count() {
             ("disk::kill_midway::process_that_saves_files", 1)
         };
         let acknowledged = kill_soon(Process::start(test, directory.path(), &[]), life * 3);
+
         let (blocks, meta) = loaded(&open(&path)).expect("it is there");
         let upto = meta.last_log_id.expect("it has one").index;
         assert!(upto >= acknowledged, "{acknowledged} acknowledged, {upto}");

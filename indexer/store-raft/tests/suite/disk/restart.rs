@@ -19,7 +19,7 @@ async fn log_of(disk: &Disk) -> Vec<openraft::Entry<indexer_store_raft::types::T
 }
 
 #[tokio::test]
-async fn log_vote_and_ends_are_back() {
+async fn log_vote_and_commit_index_survive_restart() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = open(directory.path());
     append(&disk, 1, 0..50).await.expect("appended");
@@ -67,9 +67,10 @@ async fn a_read_for_replication_begins_at_its_start_or_is_empty() {
 }
 
 #[tokio::test]
-async fn purged_entries_stay_away() {
+async fn purged_entries_stay_purged_after_restart() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = open(directory.path());
+
     for round in 0..20 {
         append(&disk, 1, round * 50..(round + 1) * 50)
             .await
@@ -78,8 +79,10 @@ async fn purged_entries_stay_away() {
         save(&disk, upto, state(20)).await.expect("saved");
         disk.clone().purge(upto).await.expect("purged");
     }
+
     let stats = disk.stats();
     assert_eq!(stats.log_entries, 10);
+
     drop(disk);
     let disk = open(directory.path());
     let expected: Vec<_> = (990..1000)
@@ -87,6 +90,7 @@ async fn purged_entries_stay_away() {
         .collect();
     assert_eq!(log_of(&disk).await, expected);
     assert_eq!(disk.stats().log_bytes, stats.log_bytes);
+
     append(&disk, 1, 1000..1010).await.expect("appended");
     assert_eq!(log_of(&disk).await.len(), 20);
 }
@@ -109,12 +113,13 @@ async fn a_directory_belongs_to_one_cluster() {
 }
 
 #[test]
-fn another_nodes_foreign_or_open_directories_are_refused() {
+fn open_refuses_locked_foreign_or_other_nodes_directory() {
     let directory = tempfile::tempdir().expect("a directory");
     let options = DiskSettings {
         lock_wait: Duration::from_millis(50),
         ..DiskSettings::default()
     };
+
     let disk = open(directory.path());
     let refused = Disk::open(directory.path(), options.clone(), NODE);
     assert!(
@@ -122,12 +127,14 @@ fn another_nodes_foreign_or_open_directories_are_refused() {
         "{refused:?}"
     );
     drop(disk);
+
     let refused = Disk::open(directory.path(), DiskSettings::default(), NODE + 1);
     let expected = "belongs to node 3, this is node 4";
     assert!(
         refused.is_err_and(|error| error.to_string().contains(expected)),
         "it says whose it is"
     );
+
     let foreign = tempfile::tempdir().expect("a directory");
     std::fs::write(foreign.path().join("letters.txt"), "dear").expect("written");
     let refused = Disk::open(foreign.path(), options.clone(), NODE);
@@ -139,6 +146,7 @@ fn another_nodes_foreign_or_open_directories_are_refused() {
         std::fs::read_dir(foreign.path()).expect("listed").count(),
         1
     );
+
     std::fs::write(foreign.path().join("marker"), "made by something else").expect("written");
     let refused = Disk::open(foreign.path(), options, NODE);
     assert!(
@@ -149,7 +157,7 @@ fn another_nodes_foreign_or_open_directories_are_refused() {
 
 /// Entries leave memory while a reader goes from disk to memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_miss_nothing_while_entries_leave_memory() {
+async fn log_reads_are_complete_during_cache_eviction() {
     let directory = tempfile::tempdir().expect("a directory");
     let options = DiskSettings {
         tail_bytes: 40_000,
@@ -157,6 +165,7 @@ async fn readers_miss_nothing_while_entries_leave_memory() {
     };
     let disk = Disk::open(directory.path(), options, NODE).expect("opens");
     append(&disk, 1, 0..20).await.expect("appended");
+
     let writing = tokio::spawn({
         let disk = disk.clone();
         async move {
@@ -165,6 +174,7 @@ async fn readers_miss_nothing_while_entries_leave_memory() {
             }
         }
     });
+
     let mut reader = disk.clone();
     let mut reads = 0;
     while !writing.is_finished() {
@@ -174,17 +184,19 @@ async fn readers_miss_nothing_while_entries_leave_memory() {
         let found = reader.try_get_log_entries(from..end).await.expect("read");
         let found: Vec<u64> = found.iter().map(|entry| entry.log_id.index).collect();
         assert_eq!(found, (from..end).collect::<Vec<_>>());
+
         let found = reader.limited_get_log_entries(from, end).await;
         assert!(!found.expect("read").is_empty());
         reads += 1;
     }
+
     writing.await.expect("no panic");
     assert!(reads > 10, "{reads} reads");
 }
 
 /// A follower whose log ran on in an earlier term gets a snapshot of a later one.
 #[tokio::test]
-async fn entries_of_an_earlier_term_go_when_a_snapshot_of_a_later_one_comes() {
+async fn snapshot_of_later_term_discards_entries_of_earlier_term() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = open(directory.path());
     append(&disk, 1, 5..60).await.expect("appended");

@@ -113,7 +113,7 @@ pub(crate) fn snapshot_files(directory: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn what_is_saved_is_loaded_larger_and_smaller_ones_in_turn() {
+async fn snapshots_of_varying_size_round_trip() {
     for rules in BOTH_FORMS {
         save_and_load_in_turn(rules).await;
     }
@@ -141,7 +141,7 @@ async fn save_and_load_in_turn(rules: Rules) {
 }
 
 #[tokio::test]
-async fn files_begin_with_the_third_rules_and_only_the_newest_is_kept() {
+async fn snapshot_files_start_with_third_rules_and_only_newest_is_kept() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = open(directory.path());
 
@@ -196,7 +196,7 @@ async fn an_older_file_under_the_name_of_the_newest_is_refused() {
 }
 
 #[tokio::test]
-async fn an_older_one_does_not_replace_a_newer() {
+async fn older_snapshot_does_not_replace_newer() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = open(directory.path());
     append(&disk, 1, 0..10).await.expect("appended");
@@ -208,7 +208,7 @@ async fn an_older_one_does_not_replace_a_newer() {
 }
 
 #[tokio::test]
-async fn another_clusters_is_refused() {
+async fn snapshot_of_another_cluster_is_refused() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = open(directory.path());
     disk.set_cluster(ClusterId(8)).expect("it is the first");
@@ -222,7 +222,7 @@ async fn another_clusters_is_refused() {
 
 /// Appends are acknowledged while a snapshot is being written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn appends_go_on_meanwhile() {
+async fn appends_continue_while_snapshot_is_saved() {
     let directory = tempfile::tempdir().expect("a directory");
     let options = indexer_store_raft::disk::DiskSettings {
         snapshot_bytes_per_second: 1 << 20,
@@ -230,6 +230,7 @@ async fn appends_go_on_meanwhile() {
     };
     let disk = Disk::open(directory.path(), options, crate::disk::make::NODE).expect("opens");
     append(&disk, 1, 0..10).await.expect("appended");
+
     let saving = tokio::spawn({
         let disk = disk.clone();
         async move { save(&disk, id(1, 5), state(60_000)).await }
@@ -240,6 +241,7 @@ async fn appends_go_on_meanwhile() {
         next += 1;
     }
     saving.await.expect("no panic").expect("saved");
+
     assert!(next > 20, "only {next} entries during a second");
     assert_eq!(loaded(&disk).map(|(blocks, _)| blocks), Some(60_000));
 }

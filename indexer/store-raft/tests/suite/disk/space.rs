@@ -36,7 +36,7 @@ async fn grow_and_purge(disk: &Disk, mebibytes: u64) {
 
 /// Not a test of its own: prints the bytes that it has passed to the kernel for 128 MiB of log.
 #[tokio::test]
-#[ignore = "started by the_log_is_written_about_once"]
+#[ignore = "started by log_write_amplification_is_near_one"]
 async fn logging_process() {
     let disk = open(Path::new("store"));
     for _ in 0..4 {
@@ -49,7 +49,7 @@ async fn logging_process() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn the_log_is_written_about_once() {
+fn log_write_amplification_is_near_one() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut process = Process::start("disk::space::logging_process", directory.path(), &[]);
 

@@ -26,7 +26,7 @@ impl StoreBuilder<TypeConfig, Disk, CountingMachine, TempDir> for Builder {
 }
 
 #[test]
-fn openraft_finds_nothing_wrong() {
+fn openraft_storage_suite_passes() {
     let options = DiskSettings::default();
     if let Err(error) = Suite::test_all(Builder { options }) {
         panic!("{error}");
@@ -35,7 +35,7 @@ fn openraft_finds_nothing_wrong() {
 
 /// As above, with every read from disk.
 #[test]
-fn openraft_finds_nothing_wrong_without_memory() {
+fn openraft_storage_suite_passes_without_log_cache() {
     let options = DiskSettings {
         tail_bytes: 0,
         ..DiskSettings::default()

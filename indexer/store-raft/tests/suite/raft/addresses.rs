@@ -46,10 +46,11 @@ async fn a_majority_that_moves_is_found_by_the_node_that_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_all_moved_need_one_address_each() {
+async fn cluster_recovers_by_address_updates_after_all_nodes_move() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     cluster.append(&one(1, 0)).await;
     relocate(&mut cluster, &[1, 2, 3]).await;
+
     let admin = cluster.node(1).admin();
     let wrong = admin.update(2, &cluster.node(3).address).await;
     let refused = |error: &AdminError| {
@@ -57,10 +58,12 @@ async fn nodes_that_all_moved_need_one_address_each() {
         matches!(error, AdminError::Refused { reason, .. } if *reason == bad_node)
     };
     assert!(wrong.as_ref().is_err_and(refused), "{wrong:?}");
+
     for id in [2, 3] {
         let address = cluster.node(id).address.clone();
         admin.update(id, &address).await.expect("it is there");
     }
+
     cluster.ready().await;
     recorded(&cluster).await;
     let appended = cluster.append(&one(1, 1)).await;

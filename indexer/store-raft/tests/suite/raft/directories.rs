@@ -78,22 +78,25 @@ async fn a_node_with_a_new_disk_joins_again_under_its_number() {
     for sequence in 0..300 {
         cluster.append(&one(1, sequence)).await;
     }
+
     // The leader stays, and has heard how much the node had.
     let emptied = cluster.follower().await.id;
     let address = cluster.kill(emptied);
     std::fs::remove_dir_all(cluster.data(emptied)).expect("emptied");
+
     let admin = cluster.leader().await.admin();
     admin.remove(emptied).await.expect("removed");
     cluster.restart(emptied, &address).await;
     admin.join(emptied, &address).await.expect("joined");
     wait_for(|| async { admin.promote(emptied).await.ok() }).await;
+
     cluster.ready().await;
     let cursor = cluster.node(emptied).store.cursor(&publisher(1));
     assert_eq!(cursor.expect("it is known").next, 300);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_copy_of_a_directory_ends_its_node_and_not_the_leader() {
+async fn stale_data_directory_stops_its_node_and_not_the_leader() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     cluster.append(&one(1, 0)).await;
     let behind = cluster.follower().await.id;
@@ -124,14 +127,16 @@ async fn an_older_copy_of_a_directory_ends_its_node_and_not_the_leader() {
 
 /// The others have heard the node as their leader only; none of them has led since.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_copy_does_not_vote() {
+async fn former_leader_with_stale_data_directory_stops() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     cluster.append(&one(1, 0)).await;
+
     let copied = cluster.leader().await.id;
     let address = cluster.kill(copied);
     let older = tempfile::tempdir().expect("a directory");
     copy(&cluster.data(copied), older.path());
     cluster.restart(copied, &address).await;
+
     loop {
         cluster.ready().await;
         let leader = cluster.leader().await.id;
@@ -144,6 +149,7 @@ async fn an_older_copy_does_not_vote() {
     for sequence in 1..20 {
         cluster.append(&one(1, sequence)).await;
     }
+
     let away = cluster.follower().await.id;
     cluster.kill(away);
     cluster.kill(copied);
@@ -151,6 +157,7 @@ async fn an_older_copy_does_not_vote() {
     std::fs::remove_dir_all(&data).expect("removed");
     copy(older.path(), &data);
     cluster.restart(copied, &address).await;
+
     let reason = failure(&cluster, copied).await;
     assert!(reason.contains("an older copy"), "{reason}");
 }

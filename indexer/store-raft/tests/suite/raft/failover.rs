@@ -70,6 +70,7 @@ async fn writers_go_on_when_leaders_are_killed() {
     let writers: Vec<_> = (0..WRITERS)
         .map(|number| tokio::spawn(write(Arc::clone(&cluster), number, MESSAGES)))
         .collect();
+
     for _ in 0..2 {
         let id = cluster.read().await.leader().await.id;
         let address = cluster.write().await.kill(id);
@@ -79,6 +80,7 @@ async fn writers_go_on_when_leaders_are_killed() {
     for writer in writers {
         writer.await.expect("all was appended");
     }
+
     let cluster = cluster.read().await;
     for number in 0..WRITERS {
         next_of(&cluster, number, MESSAGES).await;
@@ -95,7 +97,7 @@ async fn writers_go_on_when_leaders_are_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_lost_its_power_has_everything() {
+async fn full_cluster_crash_loses_no_appends() {
     const MESSAGES: u64 = 50;
     let cluster = Arc::new(RwLock::new(Cluster::of(3, |_| {}).await));
     let last = write(Arc::clone(&cluster), 1, MESSAGES).await;

@@ -48,41 +48,47 @@ fn code<T: std::fmt::Debug>(answer: Result<T, Status>) -> Code {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn outsiders_change_nothing() {
+async fn raft_calls_without_the_directory_id_are_refused() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.append(&one(1, 0)).await;
     let number = cluster.node(1).store.status().cluster.expect("begun");
     let number = u64::from_str_radix(&number, 16).ok();
     let before = cluster.leader().await.store.status();
     let mut client = client(cluster.node(1)).await;
+
     let told = client.inspect(call(None, 0, Vec::new())).await;
     let told = told.expect("an answer").into_inner();
     assert_eq!(told.directory, None, "outsiders learn the directory");
+
     for directory in [0, 7] {
         let forged = client.vote(call(number, directory, vote(u64::MAX, 99)));
         assert_eq!(code(forged.await), Code::FailedPrecondition);
         let forged = client.tell_removed(call(number, directory, Vec::new()));
         assert_eq!(code(forged.await), Code::FailedPrecondition);
     }
+
     let after = cluster.leader().await.store.status();
     assert_eq!((after.node_id, after.term), (before.node_id, before.term));
     cluster.append(&one(1, 1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_knows_the_directory_cannot_poison_the_vote() {
+async fn forged_raft_calls_with_directory_id_do_not_unseat_leader() {
     let (cluster, directory) = Cluster::of_one_seen_fresh().await;
     let number = cluster.node(1).store.status().cluster.expect("begun");
     let number = u64::from_str_radix(&number, 16).ok();
     let term = cluster.node(1).store.status().term;
     let mut client = client(cluster.node(1)).await;
+
     for (term, node) in [(u64::MAX, 99), (term + 10_000_000, 99), (term + 1, 1)] {
         let forged = client.vote(call(number, directory, vote(term, node)));
         assert_eq!(code(forged.await), Code::InvalidArgument, "{term} {node}");
     }
+
     // The node asks the members whether it is true.
     let forged = client.tell_removed(call(number, directory, Vec::new()));
     forged.await.expect("taken");
+
     cluster.append(&one(1, 0)).await;
     let status = cluster.node(1).store.status();
     assert_eq!((status.role, status.term), (Role::Leader, term));

@@ -9,7 +9,7 @@ use crate::raft::batches::one;
 use crate::raft::support::{Cluster, PATIENCE};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_draining_leader_hands_over_and_says_to_whom() {
+async fn draining_leader_transfers_leadership_and_redirects() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.append(&one(1, 0)).await;
     let old = cluster.leader().await;
@@ -26,7 +26,7 @@ async fn a_draining_leader_hands_over_and_says_to_whom() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_nodes_hand_over_too() {
+async fn leadership_transfer_works_with_five_nodes() {
     let cluster = Cluster::of(5, |_| {}).await;
     let old = cluster.leader().await;
     old.store.drain(PATIENCE).await;
@@ -35,7 +35,7 @@ async fn five_nodes_hand_over_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_single_node_has_nobody_to_hand_over_to() {
+async fn single_node_drains_without_waiting_for_a_successor() {
     let cluster = Cluster::of(1, |_| {}).await;
     let node = cluster.leader().await;
     // The leader does not wait for a successor that is unavailable.

@@ -86,16 +86,18 @@ async fn a_cluster_grows_and_loses_its_first_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_node_that_was_away_finds_out() {
+async fn node_removed_while_down_learns_of_it_without_an_election() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     cluster.append(&one(1, 0)).await;
     let away = cluster.follower().await.id;
     // The other two are a majority, so the node may not have heard of the store yet.
     wait_for(|| async { cluster.node(away).store.status().revision }).await;
+
     let address = cluster.kill(away);
     let admin = cluster.leader().await.admin();
     admin.remove(away).await.expect("removed");
     let term = cluster.leader().await.store.status().term;
+
     cluster.restart(away, &address).await;
     wait_for(|| async { (cluster.node(away).store.status().role == Role::Removed).then_some(()) })
         .await;
@@ -107,7 +109,7 @@ async fn a_removed_node_that_was_away_finds_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_is_refused() {
+async fn invalid_membership_changes_are_refused() {
     let mut cluster = Cluster::of(1, |_| {}).await;
     let admin = cluster.node(1).admin();
     let known = cluster.node(1).address.clone();
@@ -150,7 +152,7 @@ async fn what_cannot_be_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_clusters_do_not_mix() {
+async fn join_refuses_a_node_of_another_cluster() {
     let one_cluster = Cluster::of(1, |_| {}).await;
     let mut other = Cluster::of(1, |_| {}).await;
     other.append(&one(7, 0)).await;

@@ -14,7 +14,7 @@ fn others(id: u64) -> Vec<u64> {
 
 /// A partitioned node ends its watches. Until then its heartbeats have the time of its last contact.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_of_a_cut_off_node_are_sent_away() {
+async fn watches_of_a_partitioned_node_end_as_unavailable() {
     let cluster = Cluster::with_net(3, |_| {}).await;
     let net = cluster.net.clone().expect("a net");
     let first = cluster.append(&one(1, 0)).await.revision;
@@ -79,7 +79,7 @@ async fn a_reader_ahead_of_a_node_waits_for_it() {
 
 /// Another history's revision, however high, is no reason to wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_of_a_lost_history_begins_anew() {
+async fn watch_from_unknown_revision_gets_a_snapshot() {
     let cluster = Cluster::of(3, |_| {}).await;
     let revision = cluster.append(&one(1, 0)).await.revision;
     for node in &cluster.nodes {
@@ -128,7 +128,7 @@ async fn a_cut_off_leader_acknowledges_nothing() {
 
 /// A follower that was cut off does not unseat the leader when it is back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_comes_back_disturbs_nobody() {
+async fn follower_back_from_partition_causes_no_election() {
     let cluster = Cluster::with_net(3, |_| {}).await;
     let net = cluster.net.clone().expect("a net");
     let (leader, node) = (cluster.leader().await, cluster.follower().await);

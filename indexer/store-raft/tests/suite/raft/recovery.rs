@@ -15,7 +15,7 @@ use crate::raft::support::{Cluster, TestNode, wait_for};
 const LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_survivor_goes_on_with_everything_and_without_the_others() {
+async fn recovery_from_one_survivor_keeps_the_index_and_fences_old_nodes() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     let mut before = cluster.append(&one(1, 0)).await.revision;
     for sequence in 1..20 {

@@ -55,6 +55,7 @@ async fn a_node_that_was_away_too_long_gets_a_snapshot() {
 async fn a_new_node_gets_a_snapshot_and_starts_from_it() {
     let mut cluster = Cluster::of(1, short_log).await;
     let messages = append_past(&cluster, 1).await;
+
     cluster.add(2).await;
     let second = cluster.node(2).address.clone();
     cluster
@@ -64,6 +65,7 @@ async fn a_new_node_gets_a_snapshot_and_starts_from_it() {
         .await
         .expect("joined");
     has_all(&cluster, 2, messages).await;
+
     cluster.kill(2);
     cluster.restart(2, &second).await;
     has_all(&cluster, 2, messages).await;
