@@ -333,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_is_due_before_it_is_overdue_before_appends_are_refused() {
+    fn checkpoint_becomes_due_then_overdue_as_the_stream_grows() {
         let settings = CheckpointSettings {
             stream_bytes_min: 100,
             stream_bytes_max: 300,
@@ -345,9 +345,11 @@ mod tests {
                 is_overdue(&settings, total, 0, 0),
             )
         };
+
         assert_eq!(seen(100), (false, false));
         assert_eq!(seen(101), (true, false));
         assert_eq!(seen(201), (true, true));
+
         assert!(!is_due(&settings, 500, 0, 500), "the last one is as large");
         assert!(!is_overdue(&settings, 750, 0, 500));
         assert!(is_overdue(&settings, 751, 0, 500));

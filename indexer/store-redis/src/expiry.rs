@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_expiry_after_a_step_back_covers_the_routes_of_the_old_clock() {
+    fn route_expiry_after_clock_step_back_covers_old_clock_once() {
         let clock = ExpiryClock::default();
         let until = |second: u64| clock.until(Timestamp(second * 1_000_000)).0 / 1_000_000;
         assert_eq!(

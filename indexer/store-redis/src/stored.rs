@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_piece_is_read_only_where_it_belongs() {
+    fn checkpoint_piece_decodes_only_under_its_own_number_and_index() {
         let mut piece = PieceWriter::new(3, 7, Rules::NEWEST).expect("begins");
         piece.push(&ImagePiece::End).expect("takes one");
         piece.push(&ImagePiece::End).expect("takes another");
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn other_formats_and_leftovers_are_refused() {
+    fn stored_batch_with_unknown_format_or_trailing_bytes_is_refused() {
         let mut bytes = encode_batch(&Batch::default()).expect("encodes");
         assert_eq!(decode_batch(&bytes).expect("reads"), Batch::default());
         bytes.push(0);

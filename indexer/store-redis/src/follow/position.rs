@@ -166,15 +166,17 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_shown_only_once_it_has_come_far_enough() {
+    fn follower_serves_only_after_reaching_its_target_revision() {
         let settings = StateSettings::default();
         let mut position = position(10, 12);
         assert!(position.serve_if_ready(None, "e", &settings).is_none());
+
         assert_eq!(
             position.take(&batch(11)).expect("open"),
             EntryOutcome::Taken
         );
         assert!(position.serve_if_ready(None, "e", &settings).is_none());
+
         assert_eq!(
             position.take(&batch(12)).expect("open"),
             EntryOutcome::Taken
@@ -186,22 +188,25 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_goes_on_only_from_where_the_one_before_ended() {
+    fn new_epoch_must_continue_from_the_previous_revision() {
         let settings = StateSettings::default();
         let mut position = position(10, 10);
         let watched = position
             .serve_if_ready(None, "e", &settings)
             .expect("is shown");
+
         assert_eq!(
             position.take(&epoch(99, 9)).expect("open"),
             EntryOutcome::Gap
         );
+
         assert_eq!(
             position.take(&epoch(99, 10)).expect("open"),
             EntryOutcome::Taken
         );
         assert_eq!(watched.revision(), Revision(99));
         assert_eq!(position.epoch.as_deref(), Some("99"));
+
         assert_eq!(position.take(&batch(101)).expect("open"), EntryOutcome::Gap);
         let mut next = batch(100);
         assert_eq!(
@@ -209,6 +214,7 @@ mod tests {
             EntryOutcome::Gap,
             "another sum"
         );
+
         if let EntryPayload::Batch { total, .. } = &mut next.payload {
             *total = 110;
         }
@@ -216,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_was_put_back_and_went_on_otherwise_is_no_continuation() {
+    fn rolled_back_and_rewritten_stream_is_a_gap() {
         let settings = StateSettings::default();
         let mut position = position(10, 11);
         assert_eq!(
@@ -226,6 +232,7 @@ mod tests {
         position
             .serve_if_ready(None, "e", &settings)
             .expect("is shown");
+
         // Revision 11 had ten bytes here. The total of 12 reveals a stream where it had twelve.
         let mut other = batch(12);
         if let EntryPayload::Batch { total, .. } = &mut other.payload {
@@ -233,6 +240,7 @@ mod tests {
         }
         assert_eq!(position.take(&other).expect("open"), EntryOutcome::Gap);
         assert_eq!(position.revision, Revision(11));
+
         assert_eq!(
             position.take(&batch(12)).expect("open"),
             EntryOutcome::Taken

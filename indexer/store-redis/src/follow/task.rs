@@ -467,7 +467,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_grow_only_as_far_as_their_link_allows() {
+    fn stream_read_size_is_limited_by_bandwidth() {
         let entry_bytes = 32 << 10;
         let largest_read = |bytes_per_second: usize| {
             let sizes = std::iter::successors(Some(1), |&entries| {

@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_epoch_wins_and_only_a_majority_leads_back() {
+    fn master_discovery_prefers_newest_epoch_unless_a_majority_disagrees() {
         let mut bench = Bench::of(&["a", "b", "c"]);
         assert_eq!(bench.says("a", "old", 0), "", "the others may know better");
         bench.says("b", "old", 0);
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn without_epochs_most_informants_decide_and_silent_ones_do_not_count() {
+    fn master_discovery_without_epochs_follows_most_responding_nodes() {
         let mut bench = Bench::of(&["a"]);
         assert_eq!(bench.says("a", "old", 0), "old");
         assert_eq!(bench.informants.addresses(), ["a", "b", "c"]);
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learnt_informant_is_kept_when_those_that_named_it_go_silent() {
+    fn master_discovery_keeps_learnt_nodes_when_their_source_goes_silent() {
         let mut bench = Bench::of(&["a"]);
         bench.says("a", "old", 0);
         bench.now += REPORT_TTL;
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn informants_of_another_deployment_are_left_once_a_configured_one_answers() {
+    fn master_discovery_drops_foreign_nodes_once_a_configured_one_responds() {
         let mut bench = Bench::of(&["a"]);
         // A stranger has got the address of `c`.
         let strangers_speak = |bench: &mut Bench| {
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn the_search_fails_when_every_address_has_failed_or_stayed_silent() {
+    fn master_discovery_fails_when_every_address_fails_or_times_out() {
         let Bench {
             mut informants,
             now,

@@ -35,11 +35,12 @@ async fn until(server: &Server, field: &str, holds: impl Fn(u64) -> bool) {
 /// While batches come, checkpoints are written, the stream is trimmed and old pieces are removed. A
 /// late reader loads a checkpoint and the rest, and knows the same as an early one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn checkpoints_under_load_lose_nothing_and_leave_nothing() {
+async fn checkpoints_under_load_lose_no_blocks_and_leak_no_keys() {
     let server = Server::start().await;
     let store = connect(small(&server)).await;
     let mut early = Reader::new(&store);
     early.step().await.expect("the follower begins");
+
     let begun = tokio::time::Instant::now();
     let mut sequence = 0;
     let last = loop {
@@ -50,12 +51,14 @@ async fn checkpoints_under_load_lose_nothing_and_leave_nothing() {
         }
         let commands = (0..4).map(|n| events(&publisher(n, 0), vec![message.clone()]));
         let revision = append(&store, &batch(commands.collect())).await.revision;
+
         if sequence % 200 == 50 {
             let late = connect(small(&server)).await;
             let mut reader = Reader::new(&late);
             reader.follow(&late, revision).await;
             assert_eq!(reader.snapshots, 1, "one is enough");
         }
+
         // Ends where each publisher has ten messages since its cache was cleared.
         if sequence % 20 == 9 && meta(&server, "cp").await >= 3 {
             break revision;
@@ -63,14 +66,17 @@ async fn checkpoints_under_load_lose_nothing_and_leave_nothing() {
         assert!(begun.elapsed() < PATIENCE, "no three checkpoints");
         sequence += 1;
     };
+
     early.follow(&store, last).await;
     let late = connect(small(&server)).await;
     let mut reader = Reader::new(&late);
     reader.follow(&late, last).await;
     assert_eq!(reader.index, early.index);
     assert_eq!(reader.index.held(&publisher(3, 0)), 40);
+
     let entries: u64 = server.ask(&["XLEN", "{test}:stream"]).await;
     assert!(entries < sequence, "{entries} of {sequence} are left");
+
     drop((store, late));
     // A last checkpoint may still be activated.
     let (number, pieces, mut lasting) = loop {
@@ -86,6 +92,7 @@ async fn checkpoints_under_load_lose_nothing_and_leave_nothing() {
             break (number, pieces, lasting);
         }
     };
+
     let mut expected: Vec<String> = (0..pieces)
         .map(|index| format!("{{test}}:checkpoint:{number}:{index}"))
         .collect();
@@ -96,7 +103,7 @@ async fn checkpoints_under_load_lose_nothing_and_leave_nothing() {
 
 /// A process that is cut off, or has just loaded a checkpoint, needs the stream beyond the next one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn checkpoint_spares_the_stream_before_it_unless_it_is_much_smaller() {
+async fn checkpoint_keeps_preceding_stream_unless_checkpoint_is_much_smaller() {
     let server = Server::start().await;
     let (store, engine) = (connect(small(&server)).await, publisher(1, 0));
     let mut sequence = 0;
@@ -164,16 +171,18 @@ async fn a_follower_catches_up_with_an_idle_store_whose_stream_a_checkpoint_empt
 /// Without checkpoints the stream's growth is bounded. Nothing is trimmed; appends are refused,
 /// with the reason, until a checkpoint is written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_stream_refuses_rather_than_forgets() {
+async fn full_stream_refuses_appends_until_a_checkpoint() {
     let server = Server::start().await;
     let mut options = small(&server);
     options.batch_bytes_max = 50_000;
     options.checkpoint.stream_bytes_max = 70_000;
     let store = connect(options).await;
+
     // Another process has the lease and hangs.
     let mut hold = vec!["SET", "{test}:lease", "another"];
     hold.extend(["PX", "600000"]);
     server.ask::<()>(&hold).await;
+
     let engine = publisher(1, 0);
     let mut sequence = 0;
     let refused = loop {
@@ -184,10 +193,12 @@ async fn a_full_stream_refuses_rather_than_forgets() {
         }
         assert!(sequence < 10_000, "it has no end");
     };
+
     assert!(refused.retryable());
     let said = refused.to_string();
     assert!(said.contains("stream_bytes_max"), "{said}");
     assert_eq!(meta(&server, "cp").await, 0);
+
     server.ask::<()>(&["DEL", "{test}:lease"]).await;
     // There is no watch: the writer itself has started the follower.
     let next = append(
@@ -196,6 +207,7 @@ async fn a_full_stream_refuses_rather_than_forgets() {
     )
     .await;
     assert_eq!(next.outcomes[0].applied, 1);
+
     let mut reader = Reader::new(&store);
     reader.follow(&store, next.revision).await;
     let blocks = usize::try_from(100 * (sequence + 1)).expect("few");
@@ -205,12 +217,13 @@ async fn a_full_stream_refuses_rather_than_forgets() {
 /// A checkpoint of an ended epoch, or of a process that lost the lease, is not activated. The
 /// checkpoint that is active afterwards shows this.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_an_older_redis_came_back_checkpoints_are_of_what_it_has() {
+async fn checkpoints_after_redis_rollback_match_the_restored_data() {
     let mut server = Server::start().await;
     let store = connect(small(&server)).await;
     let (engine, mut reader) = (publisher(1, 0), Reader::new(&store));
     let first = append(&store, &one(&engine, 0)).await;
     reader.follow(&store, first.revision).await;
+
     server.ask::<()>(&["SAVE"]).await;
     let ended = server.store().await;
     for sequence in 1..100 {
@@ -219,15 +232,18 @@ async fn after_an_older_redis_came_back_checkpoints_are_of_what_it_has() {
     }
     drop(ended);
     until(&server, "cp", |number| number > 0).await;
+
     server.start_again().await;
     let gap = append(&store, &one(&engine, 100)).await;
     assert_eq!(gap.outcomes[0].gap.map(|gap| gap.expected), Some(1));
+
     let mut last = gap.revision;
     for sequence in 1..100 {
         let again = batch(vec![events(&engine, vec![message(sequence, 50)])]);
         last = append(&store, &again).await.revision;
     }
     until(&server, "cp", |number| number > 0).await;
+
     reader.follow(&store, last).await;
     let late = connect(small(&server)).await;
     let mut fresh = Reader::new(&late);
@@ -238,7 +254,7 @@ async fn after_an_older_redis_came_back_checkpoints_are_of_what_it_has() {
 
 /// A checkpoint with a missing piece is not loaded, and the error says why.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missing_piece_is_said_not_skipped() {
+async fn missing_checkpoint_piece_fails_the_load() {
     let server = Server::start().await;
     let store = connect(small(&server)).await;
     let engine = publisher(1, 0);
@@ -250,10 +266,12 @@ async fn a_missing_piece_is_said_not_skipped() {
     }
     until(&server, "cp", |number| number > 0).await;
     drop((reader, store));
+
     let number = meta(&server, "cp").await;
     let piece = format!("{{test}}:checkpoint:{number}:1");
     let deleted: u64 = server.ask(&["DEL", &piece]).await;
     assert_eq!(deleted, 1);
+
     let mut options = small(&server);
     options.load_timeout = Duration::from_secs(2);
     let late = connect(options).await;

@@ -65,9 +65,10 @@ indexer_store::conformance_suite!(make);
 
 /// Each prefix lives on one node, whichever is asked first, and nowhere else.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_prefix_is_on_the_node_of_its_slot() {
+async fn cluster_keeps_all_keys_of_a_prefix_on_one_node() {
     let nodes = cluster().await;
     let engine = publisher(1, 0);
+
     for prefix in ["a", "b", "c", "d"] {
         for seed in &nodes {
             let mut options = options(topology(std::slice::from_ref(seed)));
@@ -79,6 +80,7 @@ async fn each_prefix_is_on_the_node_of_its_slot() {
             assert_eq!(reader.index.held(&engine), 1);
         }
     }
+
     let mut keys = 0;
     for node in &nodes {
         let here: u64 = node.ask(&["DBSIZE"]).await;
@@ -94,10 +96,11 @@ async fn each_prefix_is_on_the_node_of_its_slot() {
 
 /// The only configured node owns the prefix and goes silent. The others were learnt from it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failover_is_followed_while_the_given_node_is_silent() {
+async fn cluster_failover_is_followed_while_the_seed_node_hangs() {
     let nodes = cluster().await;
     let slot: u32 = nodes[0].ask(&["CLUSTER", "KEYSLOT", "{test}"]).await;
     let owner = &nodes[(slot / SHARE).min(2) as usize];
+
     let (replica, bus) = node().await;
     let id: String = owner.ask(&["CLUSTER", "MYID"]).await;
     let port = replica.port().to_string();
@@ -105,12 +108,14 @@ async fn a_failover_is_followed_while_the_given_node_is_silent() {
         node.ask::<()>(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus])
             .await;
     }
+
     // It takes over only the slots that it knows its master to have.
     replica
         .until(&["CLUSTER", "INFO"], "cluster_state:ok")
         .await;
     replica.ask::<()>(&["CLUSTER", "REPLICATE", &id]).await;
     replica.until(&["INFO"], "master_link_status:up").await;
+
     let options = options(topology(std::slice::from_ref(owner)));
     expect_failover(options, &replica, async || {
         owner.signal("STOP");

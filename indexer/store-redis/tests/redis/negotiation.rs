@@ -56,7 +56,7 @@ pub(crate) async fn found(store: &RedisStore, at: Revision) -> (usize, Option<Fi
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_processes_apply_the_highest_limit() {
+async fn all_processes_apply_the_highest_block_limit() {
     let server = Server::start().await;
     let lasting = |blocks| RedisSettings {
         registration: PATIENCE,
@@ -86,7 +86,7 @@ async fn the_limit_falls_when_the_process_that_asked_for_more_has_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_format_waits_until_no_older_process_answers_a_challenge() {
+async fn format_upgrade_waits_until_no_older_process_responds() {
     let server = Server::start().await;
     let info: String = server.ask(&["INFO", "server"]).await;
     let identity = info.lines().find_map(|line| line.strip_prefix("run_id:"));
@@ -97,6 +97,7 @@ async fn the_format_waits_until_no_older_process_answers_a_challenge() {
         ask::<redis::Value>(port, &words).await.expect("opened");
     };
     open().await;
+
     let mut patient = settings(&server, 100, false);
     patient.registration = Duration::from_secs(6);
     let store = connect(patient).await;
@@ -105,12 +106,14 @@ async fn the_format_waits_until_no_older_process_answers_a_challenge() {
         it.is_some_and(|it| it.ends_with('?'))
     })
     .await;
+
     let epoch = meta(&server, "epoch").await;
     open().await;
     assert_ne!(meta(&server, "epoch").await, epoch);
     let challenged = meta(&server, "challenged").await;
     until(&server, "challenged", |it| it != challenged.as_deref()).await;
     assert_eq!(meta(&server, "configuration").await, None);
+
     // Nobody answers the second challenge.
     until(&server, "configuration", |it| it.is_some()).await;
     let last = append(&store, &one(&publisher(1, 0), 1)).await.revision;
@@ -128,9 +131,11 @@ async fn copies_that_diverged_under_the_older_format_become_equal() {
         ..settings(&server, blocks, false)
     };
     let stores = [connect(lasting(4)).await, connect(lasting(10)).await];
+
     let last = store_blocks(&keeping, 1, 20).await;
     assert_eq!(found(&stores[0], last).await, (4, None));
     assert_eq!(found(&stores[1], last).await, (10, None));
+
     drop(keeping);
     until(&server, "cp_hash", |it| it.is_some()).await;
     let begun = Instant::now();

@@ -15,7 +15,7 @@ const ALWAYS: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
 /// A Redis that lost everything is an empty index. Readers get it at a revision above all earlier
 /// ones, and writers find their publishers unknown.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_redis_is_an_empty_index() {
+async fn redis_restart_without_persistence_empties_the_index() {
     let mut server = Server::start().await;
     let (store, engine) = (server.store().await, publisher(1, 0));
     let mut reader = Reader::new(&store);
@@ -25,8 +25,10 @@ async fn an_empty_redis_is_an_empty_index() {
     }
     reader.follow(&store, last).await;
     assert_eq!(reader.index.held(&engine), 10);
+
     server.start_again().await;
     let lost = append(&store, &one(&engine, 10)).await;
+
     assert_eq!(
         lost.outcomes[0].gap,
         Some(SequenceGap {
@@ -35,6 +37,7 @@ async fn an_empty_redis_is_an_empty_index() {
         })
     );
     assert!(lost.revision > last);
+
     reader.follow(&store, lost.revision).await;
     assert_eq!(reader.index.held(&engine), 0);
     assert_eq!(reader.index.cursor(&engine), None);
@@ -43,7 +46,7 @@ async fn an_empty_redis_is_an_empty_index() {
 
 /// The same without a restart: somebody deletes all keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deleted_keys_are_an_empty_index() {
+async fn flushall_empties_the_index() {
     let server = Server::start().await;
     let (store, engine) = (server.store().await, publisher(1, 0));
     let mut reader = Reader::new(&store);
@@ -59,13 +62,14 @@ async fn deleted_keys_are_an_empty_index() {
 /// A Redis that lost its latest data has lost cursors and blocks together. A writer that does not
 /// have the lost batches sees the gap and sends the messages again, and readers never continue from lost data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_redis_asks_again_for_what_it_lost() {
+async fn redis_rollback_reports_a_gap_that_a_replay_fills() {
     let mut server = Server::start().await;
     let (store, engine) = (server.store().await, publisher(1, 0));
     let mut reader = Reader::new(&store);
     for sequence in 0..5 {
         append(&store, &one(&engine, sequence)).await;
     }
+
     server.ask::<()>(&["SAVE"]).await;
     let mut last = None;
     let ended = server.store().await;
@@ -75,6 +79,7 @@ async fn an_older_redis_asks_again_for_what_it_lost() {
     drop(ended);
     let last = last.expect("appended");
     reader.follow(&store, last).await;
+
     server.start_again().await;
     let gap = append(&store, &one(&engine, 10)).await;
     assert_eq!(
@@ -87,6 +92,7 @@ async fn an_older_redis_asks_again_for_what_it_lost() {
     assert!(gap.revision > last);
     reader.follow(&store, gap.revision).await;
     assert_eq!(reader.index.held(&engine), 5);
+
     for sequence in 5..11 {
         let again = append(&store, &one(&engine, sequence)).await;
         assert_eq!(again.outcomes[0].applied, 1);
@@ -99,7 +105,7 @@ async fn an_older_redis_asks_again_for_what_it_lost() {
 
 /// Two writers take turns, and Redis loses the end of both. Each brings back its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writers_append_again_what_an_older_redis_lost_and_nothing_else() {
+async fn writers_resend_exactly_the_batches_lost_in_a_redis_rollback() {
     let mut server = Server::start().await;
     let writers = [server.store().await, server.store().await];
     for sequence in 0..100 {
@@ -110,11 +116,13 @@ async fn writers_append_again_what_an_older_redis_lost_and_nothing_else() {
             append(writer, &one(&publisher(number, 0), sequence)).await;
         }
     }
+
     server.start_again().await;
     for (number, writer) in (1..).zip(&writers) {
         let next = append(writer, &one(&publisher(number, 0), 100)).await;
         assert_eq!((next.outcomes[0].applied, next.outcomes[0].gap), (1, None));
     }
+
     let entries: u64 = server.ask(&["XLEN", "{test}:stream"]).await;
     assert_eq!(
         entries,
@@ -126,7 +134,7 @@ async fn writers_append_again_what_an_older_redis_lost_and_nothing_else() {
 /// The writer appends the gap and the events again. The answer is left to the scorers, which see its
 /// question open again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_round_that_redis_lost_begins_again_and_heals() {
+async fn healing_round_lost_by_redis_is_repeated() {
     let mut server = Server::start().await;
     let store = server.store().await;
     let mut reader = Reader::new(&store);
@@ -154,18 +162,20 @@ async fn a_round_that_redis_lost_begins_again_and_heals() {
 
 /// What was on the disk is there after a crash, in a new epoch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_durable_redis_goes_on() {
+async fn redis_restart_with_aof_keeps_the_index() {
     let mut server = Server::with(&ALWAYS).await;
     let (store, engine) = (server.store().await, publisher(1, 0));
     let mut reader = Reader::new(&store);
     for sequence in 0..10 {
         append(&store, &one(&engine, sequence)).await;
     }
+
     server.start_again().await;
     let next = append(&store, &one(&engine, 10)).await;
     assert_eq!((next.outcomes[0].applied, next.outcomes[0].gap), (1, None));
     reader.follow(&store, next.revision).await;
     assert_eq!(reader.index.held(&engine), 11);
+
     // And so for a process that comes only now.
     let late = server.store().await;
     let mut fresh = Reader::new(&late);
@@ -176,7 +186,7 @@ async fn a_durable_redis_goes_on() {
 
 /// While Redis is down, watches fail instead of sending heartbeats. Afterwards they work again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_redis_nobody_is_told_that_all_is_well() {
+async fn redis_outage_fails_appends_and_watches_until_it_ends() {
     let mut server = Server::with(&ALWAYS).await;
     let mut options = server.options();
     options.append_timeout = Duration::from_secs(1);
@@ -185,9 +195,11 @@ async fn without_redis_nobody_is_told_that_all_is_well() {
     let mut reader = Reader::new(&store);
     let first = append(&store, &one(&engine, 0)).await;
     reader.follow(&store, first.revision).await;
+
     server.kill();
     let error = store.append(&one(&engine, 1)).await.expect_err("no Redis");
     assert!(matches!(error, AppendError::Unavailable { .. }), "{error}");
+
     let ended = loop {
         match reader.step().await {
             Ok(WatchItem::Heartbeat { .. }) => {}
@@ -196,6 +208,7 @@ async fn without_redis_nobody_is_told_that_all_is_well() {
         }
     };
     assert!(matches!(ended, WatchError::Unavailable { .. }), "{ended}");
+
     server.start_again().await;
     let second = append(&store, &one(&engine, 1)).await;
     reader.resume(&store);

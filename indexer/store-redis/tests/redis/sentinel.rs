@@ -106,24 +106,27 @@ async fn replica_of(master: &Server) -> Server {
 /// A replica that has everything takes over: nothing is lost, nothing is doubled,
 /// and readers load again under a later revision.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_has_all_goes_on() {
+async fn failover_to_up_to_date_replica_loses_nothing() {
     let mut master = Server::start().await;
     let _replica = replica_of(&master).await;
     let sentinel = Sentinel::of(&master).await;
     let mut options = sentinel.options();
     options.replicas_min = 1;
     let (store, engine) = (connect(options).await, publisher(1, 0));
+
     let mut reader = Reader::new(&store);
     let mut last = append(&store, &one(&engine, 0)).await.revision;
     for sequence in 1..10 {
         last = append(&store, &one(&engine, sequence)).await.revision;
     }
     reader.follow(&store, last).await;
+
     master.kill();
     // No replica is left to acknowledge commits.
     let mut options = sentinel.options();
     options.replicas_min = 0;
     let after = until_connected(options).await;
+
     let next = append(&after, &one(&engine, 10)).await;
     assert_eq!((next.outcomes[0].applied, next.outcomes[0].gap), (1, None));
     assert!(next.revision.0 > last.0 + 1, "a new epoch began");
@@ -133,7 +136,7 @@ async fn a_replica_that_has_all_goes_on() {
 
 /// A replica that lacks the tail takes over: the tail is asked for again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_lacks_the_tail_asks_again() {
+async fn failover_to_lagging_replica_is_repaired_by_replay() {
     let mut master = Server::start().await;
     let replica = replica_of(&master).await;
     let sentinel = Sentinel::of(&master).await;
@@ -142,6 +145,7 @@ async fn a_replica_that_lacks_the_tail_asks_again() {
     for sequence in 0..5 {
         append(&store, &one(&engine, sequence)).await;
     }
+
     // What the master has up to here reaches the replica.
     let have: u64 = master.ask(&["WAIT", "1", "0"]).await;
     assert_eq!(have, 1);
@@ -150,6 +154,7 @@ async fn a_replica_that_lacks_the_tail_asks_again() {
         assert!(begun.elapsed() < PATIENCE, "the replica does not get it");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+
     // Later writes do not, because the replica's process is stopped.
     replica.signal("STOP");
     let mut last = None;
@@ -159,18 +164,21 @@ async fn a_replica_that_lacks_the_tail_asks_again() {
     let last = last.expect("appended");
     reader.follow(&store, last).await;
     assert_eq!(reader.index.held(&engine), 10);
+
     master.kill();
     replica.signal("CONT");
     // Another writer does not have the lost batches.
     store.close();
     let store = until_connected(sentinel.options()).await;
     reader.resume(&store);
+
     let gap = append(&store, &one(&engine, 10)).await;
     let expected = gap.outcomes[0].gap.map(|gap| gap.expected);
     // Bytes in flight still arrive, so the replica may have more than five.
     let expected = expected.unwrap_or(10);
     assert!((5..=10).contains(&expected), "{expected}");
     assert!(gap.revision > last);
+
     let mut end = gap.revision;
     for sequence in expected..11 {
         end = append(&store, &one(&engine, sequence)).await.revision;
@@ -200,7 +208,7 @@ const PATIENT: &str = "sentinel down-after-milliseconds main 600000";
 
 /// The only configured Sentinel goes silent together with the master. Its peer was learnt from it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failover_is_followed_while_the_master_and_the_given_sentinel_are_silent() {
+async fn failover_is_followed_while_master_and_configured_sentinel_hang() {
     let master = Server::start().await;
     let replica = replica_of(&master).await;
     let given = Sentinel::with(&master, PATIENT).await;
@@ -217,19 +225,21 @@ async fn a_failover_is_followed_while_the_master_and_the_given_sentinel_are_sile
 /// The old master takes writes that the replica never gets, and gives no error afterwards. The
 /// Sentinel's user may ask for nothing but the address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_writer_brings_the_lost_tail_to_the_new_master() {
+async fn idle_writer_resends_unreplicated_batches_after_failover() {
     let master = Server::start().await;
     let replica = replica_of(&master).await;
     let user = "user narrow on >secret +sentinel|get-master-addr-by-name";
     let sentinel = Sentinel::with(&master, &format!("{PATIENT}\n{user}")).await;
     let password = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&password, "secret").expect("written");
+
     let mut options = sentinel.options();
     options.sentinel_login.username = Some("narrow".to_owned());
     options.sentinel_login.password_file = Some(password.path().to_owned());
     let (store, engine) = (connect(options).await, publisher(1, 0));
     append(&store, &one(&engine, 0)).await;
     replica.until(&["INFO"], "keys=4").await;
+
     master
         .ask::<()>(&[
             "ACL",
@@ -248,9 +258,11 @@ async fn an_idle_writer_brings_the_lost_tail_to_the_new_master() {
         append(&store, &one(&engine, sequence)).await;
     }
     assert_eq!(replica.ask::<u64>(&["XLEN", "{test}:stream"]).await, 2);
+
     sentinel.fail_over_to(&replica).await;
     let direct = replica.store().await;
     Reader::new(&direct).until_held(&direct, &engine, 10).await;
+
     let next = append(&store, &one(&engine, 10)).await;
     let mut reader = Reader::new(&store);
     reader.follow(&store, next.revision).await;
@@ -263,7 +275,7 @@ async fn an_idle_writer_brings_the_lost_tail_to_the_new_master() {
 
 /// A reader on the old master's side of a partition sees just this.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_without_sentinels_is_believed_until_it_loses_a_replica() {
+async fn master_is_trusted_without_sentinels_until_it_loses_a_replica() {
     let master = Server::start().await;
     let replica = replica_of(&master).await;
     let sentinel = Sentinel::with(&master, PATIENT).await;
@@ -274,6 +286,7 @@ async fn a_master_without_sentinels_is_believed_until_it_loses_a_replica() {
     };
     let (store, engine) = (connect(options).await, publisher(1, 0));
     let mut reader = Reader::new(&store);
+
     sentinel.process.signal("STOP");
     append(&store, &one(&engine, 0)).await;
     reader.until_held(&store, &engine, 1).await;
@@ -281,6 +294,7 @@ async fn a_master_without_sentinels_is_believed_until_it_loses_a_replica() {
     for _ in 0..60 {
         reader.step().await.expect("a heartbeat");
     }
+
     replica.ask::<()>(&["REPLICAOF", "NO", "ONE"]).await;
     let reason = reader.until_ended().await;
     assert!(reason.contains("no majority of the Sentinels"), "{reason}");

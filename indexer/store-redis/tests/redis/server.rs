@@ -12,7 +12,7 @@ use crate::reader::Reader;
 use crate::support::{PATIENCE, Server, connect};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_may_throw_keys_away_is_refused() {
+async fn redis_with_an_eviction_policy_is_refused() {
     let policy = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"];
     let server = Server::with(&policy).await;
     let error = RedisStore::connect(server.options()).await;
@@ -26,10 +26,11 @@ async fn a_server_that_may_throw_keys_away_is_refused() {
 
 /// A server without memory left refuses the batch whole, and takes it later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_without_memory_takes_nothing_in_part() {
+async fn append_during_redis_oom_fails_atomically() {
     let server = Server::start().await;
     let store = server.store().await;
     append(&store, &one(&publisher(1, 0), 0)).await;
+
     server.ask::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await;
     let error = store.append(&one(&publisher(1, 0), 1)).await;
     let error = error.expect_err("there is no memory");
@@ -37,6 +38,7 @@ async fn a_server_without_memory_takes_nothing_in_part() {
         error.retryable() && error.to_string().contains("OOM"),
         "{error}"
     );
+
     server.ask::<()>(&["CONFIG", "SET", "maxmemory", "0"]).await;
     let next = append(&store, &one(&publisher(1, 0), 1)).await;
     assert_eq!(
@@ -51,6 +53,7 @@ async fn watches_end_with_the_reason_while_events_cannot_be_written() {
     let server = Server::start().await;
     let (store, engine) = (server.store().await, publisher(1, 0));
     append(&store, &one(&engine, 0)).await;
+
     for (setting, refusal) in [
         ("maxmemory", "OOM"),
         ("min-replicas-to-write", "NOREPLICAS"),
@@ -60,6 +63,7 @@ async fn watches_end_with_the_reason_while_events_cannot_be_written() {
         let reason = reader.until_ended().await;
         assert!(reason.contains(refusal), "{reason}");
         assert_eq!(reader.index.held(&engine), 1);
+
         server.ask::<()>(&["CONFIG", "SET", setting, "0"]).await;
         reader.resume(&store);
         while reader.step().await.is_err() {
@@ -67,6 +71,7 @@ async fn watches_end_with_the_reason_while_events_cannot_be_written() {
             reader.resume(&store);
         }
     }
+
     let mut options = server.options();
     options.replicas_min = 1;
     let store = connect(options).await;
@@ -97,7 +102,7 @@ async fn documented_user(server: &Server, file: &Path, password: &str) -> RedisS
 /// Events, routes, watches and checkpoints need no other rights than the page gives, and no
 /// `INFO` within scripts, which managed services lack.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_documented_rights_are_enough() {
+async fn documented_acl_is_sufficient() {
     let server = Server::start().await;
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("password");
@@ -106,6 +111,7 @@ async fn the_documented_rights_are_enough() {
     options.checkpoint.piece_bytes = 100;
     let store = connect(options).await;
     let (engine, mut reader) = (publisher(1, 0), Reader::new(&store));
+
     let route = Command::RouteRecorded(RouteRecorded {
         publisher: engine.clone(),
         kind: RouteKind::Speculative,
@@ -115,6 +121,7 @@ async fn the_documented_rights_are_enough() {
         keys: vec![BlockKey(1)],
     });
     append(&store, &batch(vec![route])).await;
+
     let written = async |number: u64| {
         let begun = tokio::time::Instant::now();
         while server.ask::<u64>(&["HGET", "{test}:meta", "cp"]).await < number {
@@ -122,6 +129,7 @@ async fn the_documented_rights_are_enough() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
+
     // The second checkpoint removes the first.
     for sequence in 0..200 {
         let next = batch(vec![events(&engine, vec![message(sequence, 4)])]);
@@ -132,11 +140,13 @@ async fn the_documented_rights_are_enough() {
         }
     }
     written(2).await;
+
     assert_eq!(
         reader.index.held(&engine),
         801,
         "blocks and the route's key"
     );
+
     let calls: String = server.ask(&["INFO", "commandstats"]).await;
     let calls = |command: &str| -> u64 {
         let line = calls.lines().find_map(|line| {
@@ -156,7 +166,7 @@ async fn the_documented_rights_are_enough() {
 
 /// What is missing is named at the start, where trying again does not help.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_commands_are_named_at_the_start() {
+async fn commands_denied_by_acl_are_named_at_startup() {
     let server = Server::start().await;
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("password");
@@ -181,16 +191,19 @@ async fn a_renewed_password_is_used() {
     let options = documented_user(&server, &file, "opensesame").await;
     let store = connect(options.clone()).await;
     append(&store, &one(&publisher(1, 0), 0)).await;
+
     server
         .ask::<()>(&["ACL", "SETUSER", "kvatlas", "resetpass", ">openrye"])
         .await;
     server
         .ask::<()>(&["CLIENT", "KILL", "USER", "kvatlas"])
         .await;
+
     let error = RedisStore::connect(options).await;
     let error = error.expect_err("the password is another one");
     assert!(error.retryable(), "a new one may come: {error}");
     assert!(!error.to_string().contains("opensesame"), "{error}");
+
     std::fs::write(&file, "openrye").expect("written");
     append(&store, &one(&publisher(1, 0), 1)).await;
 }
