@@ -193,7 +193,7 @@ mod tests {
 
     /// Computed by CPython's `pickle` and `hashlib`, from vLLM's tuple.
     #[test]
-    fn a_block_with_the_default_algorithm_and_seed() {
+    fn default_block_hash_matches_test_vector() {
         let extras = Extras {
             lora: Some(Lora {
                 id: 1,
@@ -208,9 +208,10 @@ mod tests {
 
     /// Computed by vLLM's own functions, seed 42.
     #[test]
-    fn a_block_as_vllm_hashes_it() {
+    fn cbor_block_hash_matches_vllm() {
         let tokens = [1, 2, 151_644, 300];
         let none = Extras::default();
+
         let wide = Hasher::new(&EngineConfig {
             generation: Generation::V0_32,
             hash_seed: Some("42".to_owned()),
@@ -221,6 +222,7 @@ mod tests {
             wide.link(None, &tokens, &none).published(),
             0xd26c_f27b_247d_7dad
         );
+
         let narrow = Hasher::of(Generation::V0_10);
         assert_eq!(narrow.root.published(), 12_056_132_650_316_601_216);
         assert_eq!(

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_follow_each_other_although_timers_are_late() {
+    fn simulated_clock_absorbs_small_timer_delays() {
         let mut clock = Clock::new(100.0);
         let end = Duration::from_secs(1);
         let due = clock.reach(end).unwrap();
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn without_speed_only_steps_pass_time() {
+    fn clock_at_speed_zero_advances_only_by_steps() {
         let mut clock = Clock::new(0.0);
         assert_eq!(clock.reach(Duration::from_secs(5)), None);
         assert_eq!(clock.next_step(Instant::now()), Duration::from_secs(5));

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn claude_codes_body_is_the_chat_that_vllm_makes_of_it() {
+    fn claude_code_request_converts_to_chat_as_in_vllm() {
         let system = json!([
             {"type": "text", "text": "x-anthropic-billing-header: cch=3f9c1;"},
             {"type": "text", "text": "You are ", "cache_control": {"type": "ephemeral"}},

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codexs_body_is_the_chat_that_vllm_makes_of_it() {
+    fn codex_request_converts_to_chat_as_in_vllm() {
         let said = |role: &str, text: &str| json!({"type": "message", "role": role, "content": [{"type": "input_text", "text": text}]});
         let input = json!([
             said("developer", "sandbox"),
@@ -137,12 +137,14 @@ mod tests {
             said("assistant", "There is one."),
             said("assistant", "It is short."),
         ]);
+
         let messages = |body| chat(serde_json::from_value(body).unwrap()).messages;
         let seen = messages(json!({"instructions": "Be brief.", "input": input}));
         let seen: Vec<_> = seen
             .iter()
             .map(|message| (&message.role[..], message.content.as_deref().unwrap_or("")))
             .collect();
+
         let expected = [
             ("system", "Be brief."),
             ("developer", "sandbox"),
@@ -153,6 +155,7 @@ mod tests {
             ("assistant", "It is short."),
         ];
         assert_eq!(seen, expected);
+
         assert_eq!(messages(json!({"input": "hi"})).len(), 1);
     }
 }

@@ -50,7 +50,7 @@ async fn the_decode_engine_computes_nothing_and_reports_the_prefill_engines_hit(
 }
 
 #[tokio::test]
-async fn a_hand_over_that_is_late_or_used_twice_gives_a_wrong_answer_that_stays() {
+async fn expired_or_reused_kv_transfer_corrupts_output_and_cache() {
     let lease = Duration::ZERO;
     for apart in [Apart::Nixl { lease }, LONG] {
         let (prefill, decode) = (start(apart).await, start(apart).await);
@@ -64,7 +64,7 @@ async fn a_hand_over_that_is_late_or_used_twice_gives_a_wrong_answer_that_stays(
 }
 
 #[tokio::test]
-async fn without_its_prefill_engine_a_hand_over_fails_and_the_plain_body_works() {
+async fn kv_transfer_from_dead_prefill_engine_fails_but_plain_request_works() {
     let (prefill, decode) = (start(LONG).await, start(LONG).await);
     let (body, right) = (prefilled(&prefill).await, reply(&prefill, &plain()).await);
     prefill.stop().await;
@@ -73,7 +73,7 @@ async fn without_its_prefill_engine_a_hand_over_fails_and_the_plain_body_works()
 }
 
 #[tokio::test]
-async fn sglang_needs_a_room_in_which_both_requests_meet() {
+async fn sglang_disaggregation_needs_a_shared_bootstrap_room() {
     let prefill = start(Apart::SglangPrefill { bootstrap_port: 0 }).await;
     let (decode, alone) = (start(Apart::SglangDecode).await, start(LONG).await);
     assert_eq!(post(decode.address(), PATH, &plain()).await.0, 400);

@@ -69,10 +69,11 @@ pub(crate) async fn replay(address: SocketAddr, start: u64) -> Vec<(u64, Bytes)>
 }
 
 #[tokio::test]
-async fn what_is_published_can_be_replayed() {
+async fn published_events_can_be_replayed() {
     let (mut subscriber, address) = subscriber("tcp://127.0.0.1:0").await;
     let engine = engine(EventsEndpoint::Connect(address)).await;
     engine.subscribed().await;
+
     let mut seen = Vec::new();
     for text in [LONG.to_owned(), format!("other {LONG}")] {
         post(engine.address(), PATH, &chat(&text, 1)).await;
@@ -86,6 +87,7 @@ async fn what_is_published_can_be_replayed() {
             .collect::<Vec<_>>(),
         [0, 1]
     );
+
     let from = engine.replay_address().unwrap();
     assert_eq!(replay(from, 0).await, seen);
     assert_eq!(replay(from, 1).await, seen[1..]);
@@ -106,7 +108,7 @@ async fn a_silent_engine_leaves_a_gap_that_a_replay_fills() {
 }
 
 #[tokio::test]
-async fn a_new_life_counts_from_zero_on_the_same_ports() {
+async fn restart_resets_sequence_and_keeps_ports() {
     let bind = EventsEndpoint::Bind(SocketAddr::from(([127, 0, 0, 1], 0)));
     let mut newest = config();
     newest.engine.generation = Generation::V0_32;
@@ -117,6 +119,7 @@ async fn a_new_life_counts_from_zero_on_the_same_ports() {
     };
     let engine = EngineSim::start(config).await.unwrap();
     assert_ne!(engine.events_address().unwrap().port(), 0);
+
     for incarnation in 1..=2 {
         post(engine.address(), PATH, &chat(LONG, 1)).await;
         post(engine.address(), PATH, &chat(&format!("other {LONG}"), 1)).await;
@@ -125,11 +128,12 @@ async fn a_new_life_counts_from_zero_on_the_same_ports() {
         assert_eq!(numbers, [0, 1], "incarnation {incarnation}");
         send(engine.address(), "POST", "/debug/restart", "").await;
     }
+
     assert_eq!(engine.stats().sequence, 0);
 }
 
 #[tokio::test]
-async fn a_subscriber_that_comes_back_is_found_again() {
+async fn publisher_reconnects_to_a_restarted_subscriber() {
     let (first, address) = subscriber("tcp://127.0.0.1:0").await;
     let engine = engine(EventsEndpoint::Connect(address.clone())).await;
     engine.subscribed().await;
@@ -143,7 +147,7 @@ async fn a_subscriber_that_comes_back_is_found_again() {
 }
 
 #[tokio::test]
-async fn a_cleared_cache_is_told_with_the_next_step() {
+async fn cache_reset_is_published_with_the_next_step() {
     let (mut subscriber, address) = subscriber("tcp://127.0.0.1:0").await;
     let engine = engine(EventsEndpoint::Connect(address)).await;
     engine.subscribed().await;

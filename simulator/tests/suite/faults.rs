@@ -11,7 +11,7 @@ use crate::client::{cached, chat, get, post, put_faults, send, start};
 const PATH: &str = "/v1/chat/completions";
 
 #[tokio::test]
-async fn a_response_dies_after_some_tokens() {
+async fn die_after_tokens_fault_cuts_the_connection() {
     let engine = start().await;
     let at = engine.address();
     put_faults(at, json!({"die_after_tokens": 2})).await;
@@ -43,7 +43,7 @@ async fn a_frozen_engine_answers_nothing_until_it_thaws() {
 }
 
 #[tokio::test]
-async fn a_refusing_engine_says_so_to_clients_and_probes_but_not_to_operators() {
+async fn refuse_status_fault_hits_requests_and_probes_but_not_debug_routes() {
     let engine = start().await;
     let at = engine.address();
     put_faults(at, json!({"refuse_status": 503})).await;
@@ -70,16 +70,19 @@ async fn a_restart_cuts_connections_and_empties_the_cache() {
     let long = "hi ".repeat(60);
     post(at, PATH, &chat(&long, 1)).await;
     assert!(cached(&post(at, PATH, &chat(&long, 1)).await.1) > 0);
+
     put_faults(at, json!({"hold_after_tokens": 1})).await;
     let mut held = chat("hold", 9);
     held["stream"] = json!(true);
     let held = send(at, "POST", PATH, held.to_string()).await;
+
     let restarted = send(at, "POST", "/debug/restart", "").await;
     assert_eq!(restarted.status(), StatusCode::NO_CONTENT);
     assert!(
         held.into_body().collect().await.is_err(),
         "cut by the restart"
     );
+
     put_faults(at, json!({})).await;
     assert_eq!(engine.stats().incarnation, 2);
     assert_eq!(cached(&post(at, PATH, &chat(&long, 1)).await.1), 0);

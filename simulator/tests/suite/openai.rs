@@ -13,10 +13,12 @@ const LONG: &str = "hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi 
 async fn a_conversation_reuses_its_prompt_and_its_reply() {
     let engine = start().await;
     let at = engine.address();
+
     let (status, first) = post(at, "/v1/chat/completions", &chat(LONG, 40)).await;
     assert_eq!(status, StatusCode::OK);
     assert_eq!(cached(&first), 0);
     assert_eq!(first["choices"][0]["finish_reason"], "length");
+
     let said = first["choices"][0]["message"]["content"].as_str().unwrap();
     let mut next = chat(LONG, 8);
     next["messages"] = json!([
@@ -25,10 +27,12 @@ async fn a_conversation_reuses_its_prompt_and_its_reply() {
         {"role": "user", "content": "go on"},
     ]);
     let (_, second) = post(at, "/v1/chat/completions", &next).await;
+
     // All but the last generated token are computed, and whole blocks of them kept.
     let usage = &first["usage"];
     let known = usage["total_tokens"].as_u64().unwrap() - 1;
     assert_eq!(cached(&second), known / 16 * 16);
+
     let truth = engine.truth("r-1");
     let seen: Vec<_> = truth.iter().map(|one| one.cached_tokens as u64).collect();
     assert_eq!(seen, [0, cached(&second)]);
@@ -40,7 +44,7 @@ async fn a_conversation_reuses_its_prompt_and_its_reply() {
 }
 
 #[tokio::test]
-async fn who_answered_is_in_header_and_body() {
+async fn engine_name_is_in_response_header_and_body() {
     let engine = start().await;
     let body = chat("hi", 1).to_string();
     let response = send(engine.address(), "POST", "/v1/chat/completions", body).await;
@@ -53,7 +57,7 @@ async fn who_answered_is_in_header_and_body() {
 }
 
 #[tokio::test]
-async fn token_ids_are_taken_as_they_are() {
+async fn token_id_prompts_are_counted_and_cached_unchanged() {
     let engine = start().await;
     let ids: Vec<u32> = (0..64).collect();
     let body = json!({"model": "Qwen3-32B", "prompt": ids, "max_tokens": 1});
@@ -67,7 +71,7 @@ async fn token_ids_are_taken_as_they_are() {
 }
 
 #[tokio::test]
-async fn salts_and_adapters_keep_prompts_apart() {
+async fn salts_and_adapters_isolate_the_prefix_cache() {
     let lora = Lora {
         id: 1,
         name: "my-adapter".to_owned(),
@@ -76,10 +80,12 @@ async fn salts_and_adapters_keep_prompts_apart() {
     let loras = vec![lora];
     let engine = EngineSim::start(simulator::SimConfig { loras, ..config() }).await;
     let engine = engine.unwrap();
+
     let mut salted = chat(LONG, 1);
     salted["cache_salt"] = json!("a");
     let mut adapted = chat(LONG, 1);
     adapted["model"] = json!("my-adapter");
+
     let mut hits = Vec::new();
     for body in [
         chat(LONG, 1),
@@ -92,6 +98,7 @@ async fn salts_and_adapters_keep_prompts_apart() {
         assert_eq!(status, StatusCode::OK);
         hits.push(cached(&answer) > 0);
     }
+
     assert_eq!(hits, [false, false, false, true, true]);
 }
 
@@ -102,6 +109,7 @@ async fn bad_requests_are_refused_as_vllm_does() {
     let path = "/v1/chat/completions";
     let long = json!({"model": "Qwen3-32B", "prompt": vec![1; 40_000]});
     let deep = format!("{}{}", "[".repeat(100_000), "]".repeat(100_000));
+
     let cases = [
         (path, "{".to_owned(), 400, "body: EOF"),
         (path, deep, 400, "body: "),
@@ -132,6 +140,7 @@ async fn bad_requests_are_refused_as_vllm_does() {
             "prompt: ",
         ),
     ];
+
     for (path, body, status, message) in cases {
         let response = send(at, "POST", path, body).await;
         assert_eq!(response.status().as_u16(), status, "{message}");
@@ -141,7 +150,7 @@ async fn bad_requests_are_refused_as_vllm_does() {
 }
 
 #[tokio::test]
-async fn bodies_beyond_the_limit_are_refused_and_long_ones_are_not() {
+async fn body_size_limit_is_enforced() {
     let mut config = config();
     config.body_bytes = 4 << 20;
     let engine = EngineSim::start(config).await.unwrap();
@@ -160,6 +169,7 @@ async fn metrics_have_vllms_names_and_the_requests_counts() {
     for _ in 0..2 {
         post(engine.address(), "/v1/chat/completions", &chat(LONG, 3)).await;
     }
+
     let page = get(engine.address(), "/metrics").await;
     let labels = "{engine=\"0\",model_name=\"Qwen3-32B\"}";
     for line in [
@@ -171,19 +181,22 @@ async fn metrics_have_vllms_names_and_the_requests_counts() {
     ] {
         assert!(page.contains(&line), "{line} in {page}");
     }
+
     let reason = "vllm:request_success_total{engine=\"0\",model_name=\"Qwen3-32B\",\
                   finished_reason=\"length\"} 2";
     assert!(page.contains(reason), "{page}");
     assert!(page.contains("block_size=\"16\""), "{page}");
+
     let hits = engine.stats().prefix_hits;
     assert!(hits > 0);
     assert!(page.contains(&format!("vllm:prefix_cache_hits_total{labels} {hits}")));
 }
 
 #[tokio::test]
-async fn models_version_and_health_answer() {
+async fn models_version_and_health_routes_respond() {
     let engine = start().await;
     let at = engine.address();
+
     assert!(
         get(at, "/v1/models")
             .await

@@ -33,9 +33,11 @@ async fn hits(engine: &EngineSim, rank: &str) -> bool {
 #[tokio::test]
 async fn each_rank_has_its_own_cache_metrics_and_events() {
     let engine = two_ranks().await;
+
     assert!(!hits(&engine, "1").await);
     assert!(hits(&engine, "1").await);
     assert!(!hits(&engine, "0").await);
+
     let page = get(engine.address(), "/metrics").await;
     let sources = get(engine.address(), "/kv_event_sources").await;
     let sources: Value = sources.parse().unwrap();
@@ -43,6 +45,7 @@ async fn each_rank_has_its_own_cache_metrics_and_events() {
         let labels = format!("engine=\"{rank}\",model_name=\"Qwen3-32B\"");
         let line = format!("vllm:generation_tokens_total{{{labels}}} {tokens}");
         assert!(page.contains(&line), "{line} in {page}");
+
         let source = &sources[rank.to_string()];
         assert_eq!(source["topic"], "");
         let address = source["replay_endpoint"].as_str().unwrap();
@@ -50,6 +53,7 @@ async fn each_rank_has_its_own_cache_metrics_and_events() {
         let batch: (f64, IgnoredAny, u32) = rmp_serde::from_slice(&messages[0].1).unwrap();
         assert_eq!(batch.2, rank);
     }
+
     assert_eq!(page.matches("# TYPE vllm:num_requests_running").count(), 1);
 }
 
@@ -65,6 +69,7 @@ async fn requests_that_name_no_rank_go_to_idle_ranks_in_turn() {
 async fn the_responses_api_ignores_the_rank() {
     let engine = two_ranks().await;
     let body = json!({"input": "hi ".repeat(60), "max_output_tokens": 1}).to_string();
+
     for expected in [false, false, true] {
         let header = ("x-data-parallel-rank", "1");
         let response = send_with(
@@ -75,6 +80,7 @@ async fn the_responses_api_ignores_the_rank() {
             body.clone(),
         )
         .await;
+
         let answer: Value = text(response).await.parse().unwrap();
         let cached = &answer["usage"]["input_tokens_details"]["cached_tokens"];
         assert_eq!(cached.as_u64().unwrap() > 0, expected);
@@ -82,7 +88,7 @@ async fn the_responses_api_ignores_the_rank() {
 }
 
 #[tokio::test]
-async fn a_rank_that_does_not_exist_is_refused_and_in_a_stream_with_status_200() {
+async fn unknown_rank_gets_400_or_an_error_event_in_a_stream() {
     let engine = two_ranks().await;
     let mut body = chat("hi", 1);
     for rank in ["2", "-1"] {

@@ -54,12 +54,13 @@ fn outcome(engine: &mut Engine) -> StepOutcome {
 }
 
 #[test]
-fn requests_of_one_adapter_too_many_wait_and_others_go_before_them() {
+fn requests_beyond_max_loras_wait_without_blocking_others() {
     let mut engine = Engine::new(&EngineConfig {
         max_loras: 1,
         ..config()
     })
     .unwrap();
+
     for (id, adapter) in [(1, Some(7)), (2, Some(8)), (3, Some(7)), (4, None)] {
         let lora = adapter.map(|id| Lora {
             id,
@@ -75,13 +76,14 @@ fn requests_of_one_adapter_too_many_wait_and_others_go_before_them() {
         };
         engine.submit(Duration::ZERO, submission).unwrap();
     }
+
     assert_eq!(step(&mut engine), [1, 3, 4]);
     assert_eq!(step(&mut engine), [1, 3, 4]);
     assert_eq!(step(&mut engine), [2]);
 }
 
 #[test]
-fn a_long_prompt_is_computed_in_chunks_beside_others_tokens() {
+fn chunked_prefill_shares_steps_with_decoding() {
     let mut engine = Engine::new(&EngineConfig {
         max_num_batched_tokens: 8,
         ..config()
@@ -97,7 +99,7 @@ fn a_long_prompt_is_computed_in_chunks_beside_others_tokens() {
 }
 
 #[test]
-fn no_more_run_than_may() {
+fn max_num_seqs_limits_running_requests() {
     let mut engine = Engine::new(&EngineConfig {
         max_num_seqs: 2,
         ..config()
@@ -135,10 +137,11 @@ fn a_prompt_begins_only_if_all_of_it_fits() {
 }
 
 #[test]
-fn who_came_last_gives_up_its_blocks_and_computes_again() {
+fn newest_request_is_preempted_and_recomputed() {
     let mut engine = Engine::new(&config()).unwrap();
     submit(&mut engine, 1, 0..16, 12);
     submit(&mut engine, 2, 100..116, 12);
+
     let mut last_seen = [0; 2];
     let mut preempted_at = None;
     for number in 0.. {
@@ -154,13 +157,14 @@ fn who_came_last_gives_up_its_blocks_and_computes_again() {
             assert_eq!(engine.load().waiting, 1);
         }
     }
+
     assert!(preempted_at.is_some(), "ten blocks are not enough for both");
     assert_eq!(last_seen, [12, 12], "no token is lost or given twice");
     assert!(engine.load().kv_usage.abs() < f64::EPSILON);
 }
 
 #[test]
-fn a_prompt_that_runs_is_found_by_the_next_one() {
+fn running_requests_blocks_give_prefix_cache_hits() {
     let mut engine = Engine::new(&config()).unwrap();
     submit(&mut engine, 1, 0..10, 5);
     step(&mut engine);
@@ -175,7 +179,7 @@ fn a_prompt_that_runs_is_found_by_the_next_one() {
 }
 
 #[test]
-fn an_aborted_request_is_gone_wherever_it_was() {
+fn abort_removes_running_waiting_and_arriving_requests() {
     let mut engine = Engine::new(&EngineConfig {
         max_num_seqs: 1,
         ..config()
@@ -185,16 +189,18 @@ fn an_aborted_request_is_gone_wherever_it_was() {
     submit(&mut engine, 2, 20..30, 5);
     step(&mut engine);
     submit(&mut engine, 3, 40..50, 5);
+
     for id in [1, 2, 3] {
         assert!(engine.abort(id), "{id} runs, waits or comes");
         assert!(!engine.abort(id));
     }
+
     assert!(engine.step(Duration::ZERO).is_none());
     assert!(engine.load().kv_usage.abs() < f64::EPSILON);
 }
 
 #[test]
-fn what_cannot_be_computed_is_refused() {
+fn submit_refuses_empty_overlong_and_excess_requests() {
     let mut engine = Engine::new(&EngineConfig {
         max_waiting: 1,
         ..config()
@@ -210,16 +216,18 @@ fn what_cannot_be_computed_is_refused() {
         };
         engine.submit(Duration::ZERO, submission)
     };
+
     assert_eq!(ask(0, 1), Err(SubmitError::EmptyPrompt));
     assert_eq!(ask(1, 0), Err(SubmitError::EmptyReply));
     let long = ask(39, 2).unwrap_err();
     assert!(long.to_string().contains("prompt (39) and reply (2)"));
+
     assert_eq!(ask(39, 1), Ok(()));
     assert_eq!(ask(1, 1), Err(SubmitError::Full { limit: 1 }));
 }
 
 #[test]
-fn a_cache_too_small_for_one_request_is_no_engine() {
+fn engine_refuses_too_small_cache_and_zero_block_size() {
     let refused = Engine::new(&EngineConfig {
         max_model_len: 41,
         ..config()
@@ -229,6 +237,7 @@ fn a_cache_too_small_for_one_request_is_no_engine() {
         room: 40,
     };
     assert_eq!(refused.err(), Some(expected));
+
     let zero = Engine::new(&EngineConfig {
         block_size: 0,
         ..config()

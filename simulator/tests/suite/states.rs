@@ -26,14 +26,17 @@ async fn a_pause_and_sleep_hold_requests_and_clear_the_cache() {
         let engine = EngineSim::start(newest()).await.unwrap();
         let (at, body) = (engine.address(), chat(&"hi ".repeat(60), 1));
         post(at, PATH, &body).await;
+
         send(at, "POST", halt, "").await;
         let asked = tokio::spawn(async move { post(at, PATH, &body).await });
         until("the request arrives", || engine.stats().requests == 2).await;
+
         assert_eq!(get(at, "/is_paused").await, r#"{"is_paused":true}"#);
         assert_eq!(health(&engine).await, StatusCode::OK);
         assert_eq!(metric(&engine, "sleep_state=\"awake\"").await, awake);
         assert_eq!(metric(&engine, "num_requests_waiting").await, 0.0);
         assert!(!asked.is_finished());
+
         send(at, "POST", go_on, "").await;
         assert_eq!(cached(&asked.await.unwrap().1), 0);
         assert_eq!(get(at, "/is_sleeping").await, r#"{"is_sleeping":false}"#);
@@ -66,17 +69,19 @@ async fn a_dead_core_fails_open_and_new_requests_until_a_restart() {
     let mut streaming = chat("hi", 2);
     streaming["stream"] = json!(true);
     let open = send(at, "POST", PATH, streaming.to_string()).await;
+
     put_faults(at, json!({"core": "dead"})).await;
     assert!(text(open).await.contains("InternalServerError"));
     assert_eq!(post(at, PATH, &streaming).await.0, 500);
     assert_eq!(health(&engine).await, StatusCode::SERVICE_UNAVAILABLE);
+
     send(at, "POST", "/debug/restart", "").await;
     assert_eq!(post(at, PATH, &chat("hi", 2)).await.0, StatusCode::OK);
     assert!(metric(&engine, "process_start_time_seconds").await > started_at);
 }
 
 #[tokio::test]
-async fn only_requests_with_the_text_fail() {
+async fn fail_containing_fault_hits_only_matching_requests() {
     let engine = EngineSim::start(newest()).await.unwrap();
     let at = engine.address();
     put_faults(at, json!({"fail_containing": "poison"})).await;

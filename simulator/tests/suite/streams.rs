@@ -33,10 +33,12 @@ async fn read_tokens(response: &mut Response<Incoming>, tokens: usize) -> String
 }
 
 #[tokio::test]
-async fn a_stream_is_role_tokens_usage_and_done() {
+async fn chat_stream_sends_role_tokens_usage_and_done() {
     let engine = start().await;
     let path = "/v1/chat/completions";
+
     let response = send(engine.address(), "POST", path, streaming("hi", 3)).await;
+
     assert_eq!(
         response.headers()["content-type"],
         "text/event-stream; charset=utf-8"
@@ -49,6 +51,7 @@ async fn a_stream_is_role_tokens_usage_and_done() {
         .map(|event| event["choices"][0]["finish_reason"].clone())
         .collect();
     assert_eq!(reasons, [Value::Null, Value::Null, json!("length")]);
+
     assert_eq!(events[4]["choices"], json!([]));
     assert_eq!(events[4]["usage"]["completion_tokens"], 3);
     assert_eq!(
@@ -73,14 +76,16 @@ async fn a_held_stream_goes_on_when_it_is_released() {
 }
 
 #[tokio::test]
-async fn a_client_that_goes_away_frees_its_blocks() {
+async fn client_disconnect_frees_its_blocks() {
     let mut config = crate::client::config();
     config.speed = 1.0;
     let engine = simulator::EngineSim::start(config).await.unwrap();
     let at = engine.address();
+
     let mut response = send(at, "POST", "/v1/chat/completions", streaming("hi", 30_000)).await;
     read_tokens(&mut response, 1).await;
     assert_eq!(engine.stats().running, 1);
+
     drop(response);
     until("the request is given up", || {
         let stats = engine.stats();
@@ -92,7 +97,7 @@ async fn a_client_that_goes_away_frees_its_blocks() {
 }
 
 #[tokio::test]
-async fn a_thousand_streams_at_once() {
+async fn thousand_concurrent_streams_complete() {
     let engine = start().await;
     let at = engine.address();
     put_faults(at, json!({"hold_after_tokens": 1})).await;

@@ -142,7 +142,7 @@ async fn complete(step: &Step, engine: &EngineSim, source: Option<SocketAddr>) {
 }
 
 #[tokio::test]
-async fn hits_events_counters_and_waits_are_those_of_the_recorded_engines() {
+async fn kv_offloading_matches_recorded_engines() {
     let folder = format!("tiers-{}", std::process::id());
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(folder);
     let short = Duration::from_millis(1);
@@ -153,6 +153,7 @@ async fn hits_events_counters_and_waits_are_those_of_the_recorded_engines() {
     let sources = engines.each_ref().map(|it| it.p2p_address().unwrap());
     let mut engines = engines.map(Some);
     let (mut real, mut simulated, mut read) = (Numbers::default(), Numbers::default(), [0; 2]);
+
     for line in include_str!("../../../testdata/vllm/experiments/tiers.jsonl").lines() {
         let step: Step = serde_json::from_str(line).unwrap();
         let engine = engines[step.engine].as_ref().unwrap();
@@ -165,6 +166,7 @@ async fn hits_events_counters_and_waits_are_those_of_the_recorded_engines() {
                 fs::create_dir(&folder).unwrap();
             }
         }
+
         for (at, engine) in engines.iter().enumerate() {
             let Some(engine) = engine else { continue };
             let messages = replay(engine.replay_address().unwrap(), read[at]).await;
@@ -178,12 +180,13 @@ async fn hits_events_counters_and_waits_are_those_of_the_recorded_engines() {
             );
         }
     }
+
     assert_eq!(real.0.len(), 27);
     fs::remove_dir_all(&folder).unwrap();
 }
 
 #[tokio::test]
-async fn a_request_that_waits_for_its_source_holds_up_no_other_and_ends_with_its_client() {
+async fn pending_p2p_fetch_blocks_no_other_request_and_ends_on_disconnect() {
     let engine = start(None, Duration::MAX).await;
     let at = engine.address();
     let named = body((100, 70), 1, engine.p2p_address());

@@ -114,7 +114,7 @@ fn three_hours() -> Simulation {
 }
 
 #[test]
-fn three_hours_of_two_engines_are_the_same_every_time() {
+fn virtual_time_run_is_deterministic() {
     let (one, two) = (three_hours(), three_hours());
     assert!(one.now > Duration::from_secs(10_000));
     assert_eq!(one.finished, 1_080);
@@ -129,7 +129,7 @@ fn three_hours_of_two_engines_are_the_same_every_time() {
 }
 
 #[test]
-fn the_calibration_gives_the_published_times_to_the_first_token() {
+fn calibration_reproduces_published_ttft() {
     let mut engine = Engine::new(&EngineConfig::default()).unwrap();
     let mut first_token = |id: u64, now: Duration| {
         let submission = Submission {
@@ -149,8 +149,10 @@ fn the_calibration_gives_the_published_times_to_the_first_token() {
             }
         }
     };
+
     let (cold, nothing) = first_token(1, Duration::ZERO);
     let (warm, cached) = first_token(2, Duration::from_secs(60));
+
     assert_eq!((nothing, cached), (0, 9_984));
     assert!((cold - 4.3).abs() < 0.02, "published 4.3 s, here {cold}");
     assert!((warm - 0.6).abs() < 0.01, "published 0.6 s, here {warm}");

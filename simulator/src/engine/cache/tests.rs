@@ -214,19 +214,21 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn any_history_is_the_naive_models(
+    fn kv_cache_matches_naive_model(
         blocks in 3..14_usize,
         newest in any::<bool>(),
         actions in prop::collection::vec(action(), 1..120),
     ) {
         let generation = if newest { Generation::V0_32 } else { Generation::V0_10 };
         let mut pair = Pair::new(blocks, generation);
+
         for action in actions {
             pair.apply(action);
         }
         while !pair.running.is_empty() {
             pair.apply(Action::End(0));
         }
+
         prop_assert_eq!(pair.cache.pool.free(), blocks - 1, "no block is lost");
         let distinct: std::collections::HashSet<_> =
             pair.naive.content.iter().flatten().collect();
@@ -235,7 +237,7 @@ proptest! {
 }
 
 #[test]
-fn nothing_is_reset_while_blocks_are_in_use() {
+fn cache_reset_is_refused_while_blocks_are_in_use() {
     let mut cache = cache(4, Generation::V0_32);
     let mut sequence = sequence(vec![1, 2, 3]);
     assert!(cache.allocate(&mut sequence, &[], 3));
