@@ -1,7 +1,7 @@
 //! Client TLS for connections to other KVAtlas processes.
 
 use std::path::PathBuf;
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, LazyLock, Once, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -32,7 +32,15 @@ pub fn system_authorities() -> &'static [CertificateDer<'static>] {
 /// The present ones, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`. Blocks while it reads the files.
 #[must_use]
 pub fn read_system_authorities() -> Vec<CertificateDer<'static>> {
-    rustls_native_certs::load_native_certs().certs
+    static WARNING: Once = Once::new();
+
+    let found = rustls_native_certs::load_native_certs();
+    if let Some(error) = found.errors.first() {
+        WARNING.call_once(|| {
+            tracing::warn!(%error, "cannot read a trusted authority: check SSL_CERT_FILE and SSL_CERT_DIR");
+        });
+    }
+    found.certs
 }
 
 /// Files in PEM form. Changed ones are used from the next connection on.

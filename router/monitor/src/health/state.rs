@@ -208,7 +208,7 @@ fn explain_tls(fault: TlsFault) -> (&'static str, &'static str) {
         TlsFault::Handshake => (
             "the TLS handshake fails",
             "let the engine serve TLS 1.2 or 1.3 without client certificates. Its own certificate needs \
-             CA:FALSE and a subjectAltName, even if it is self-signed",
+             CA:FALSE and a subjectAltName, even if it is self-signed, and an RSA, P-256, P-384 or Ed25519 key",
         ),
     }
 }
