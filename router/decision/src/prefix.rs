@@ -130,8 +130,15 @@ impl PrefixMatcher {
 
         match request.strategy() {
             Strategy::LoadOnly => ScoredPrompt::unscored(Mode::Load, bytes),
-            Strategy::Tracking(_) if self.is_scorer_needless(request.model()) => {
-                ScoredPrompt::unscored(Mode::Estimated, bytes)
+            Strategy::Tracking(_) if self.are_routes_needless(request.model()) => {
+                // Where models differ, the prompt's exact length decides whose context is long enough.
+                if self.engines.same_models().is_some() {
+                    return ScoredPrompt::unscored(Mode::Estimated, bytes);
+                }
+                Query::new(self, request, shortlist)
+                    .without_routes()
+                    .run()
+                    .await
             }
             Strategy::Tracking(_) | Strategy::Estimated(_) => {
                 Query::new(self, request, shortlist).run().await
@@ -139,16 +146,14 @@ impl PrefixMatcher {
         }
     }
 
-    /// Whether the memory says all that a scorer could: no engine sends events, and no other picker would
-    /// read this picker's estimated routes.
-    fn is_scorer_needless(&self, model: &str) -> bool {
+    /// Whether the memory says all that estimated routes could: no engine sends events, and no other picker
+    /// would read or write routes.
+    fn are_routes_needless(&self, model: &str) -> bool {
         let Some(scorer) = self.scorers.own() else {
             return false;
         };
 
-        // Where models differ, the prompt's exact length decides whose context is long enough.
         self.memory.picks() >= REQUESTS_WITHOUT_EVENTS
-            && self.engines.same_models().is_some()
             && scorer.knows_only_own_routes(model)
             && scorer.hub().is_none_or(|hub| hub.traffic().pickers <= 1)
     }

@@ -22,6 +22,7 @@ pub(super) struct Query<'a, 's> {
     request: &'a Admitted<'a>,
     /// Gets the best holders that a scorer finds in a large pool.
     shortlist: &'a mut Shortlist<'s>,
+    uses_routes: bool,
 }
 
 impl<'a, 's> Query<'a, 's> {
@@ -34,6 +35,15 @@ impl<'a, 's> Query<'a, 's> {
             matcher,
             request,
             shortlist,
+            uses_routes: true,
+        }
+    }
+
+    /// Estimated routes are then neither looked up nor recorded.
+    pub(super) fn without_routes(self) -> Self {
+        Self {
+            uses_routes: false,
+            ..self
         }
     }
 
@@ -184,12 +194,6 @@ impl<'a, 's> Query<'a, 's> {
     /// The query without its candidates.
     fn scorer_request(&self, input: Input) -> ScorerRequest {
         let route = &self.request.route;
-        let keys = self
-            .request
-            .hashes
-            .keys()
-            .take(limits::TEXT_BLOCKS as usize)
-            .collect();
         let mut request = v1::ScoreRequest {
             request_id: truncated_to(&route.request_id, limits::REQUEST_ID_BYTES).to_owned(),
             model: self.request.model().to_owned(),
@@ -198,7 +202,6 @@ impl<'a, 's> Query<'a, 's> {
                 .tokens
                 .as_ref()
                 .and_then(|tokens| tokens.cache_salt.clone()),
-            text_keys: Some(v1::TextKeys { keys }),
             estimation: self.estimated_routing().map(|_| v1::Estimation::default()),
             include_route_keys: true,
             held_prefix_only: true,
@@ -207,7 +210,17 @@ impl<'a, 's> Query<'a, 's> {
             ..Default::default()
         };
 
-        compat::ask_for_fallback(&mut request);
+        if self.uses_routes {
+            let keys = self
+                .request
+                .hashes
+                .keys()
+                .take(limits::TEXT_BLOCKS as usize);
+            request.text_keys = Some(v1::TextKeys {
+                keys: keys.collect(),
+            });
+            compat::ask_for_fallback(&mut request);
+        }
 
         // The body that comes with a scheduler's token ids has no prompt.
         let body = self

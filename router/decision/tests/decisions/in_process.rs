@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use crate::live_view::joined;
 use crate::pool::{Picker, patient, pool, post};
 use crate::scorer_double::Does;
+use crate::tracking::seen_by_b;
 use crate::{LIMIT, eventually, within};
 
 struct OwnScorer {
@@ -164,6 +165,37 @@ async fn without_events_conversations_stay_by_the_pickers_own_memory() {
 }
 
 #[tokio::test]
+async fn a_lone_picker_without_events_asks_only_for_tokens_where_models_differ() {
+    let (own, picker) = picker();
+    *own.does.lock().unwrap() = Does::Answer(Box::new(v1::ScoreResponse {
+        prompt_tokens: 1000,
+        unknown_candidates: ENGINES.map(str::to_owned).into(),
+        ..Default::default()
+    }));
+    for _ in 0..100 {
+        picker.first(completion("hi")).await;
+    }
+    own.asked.lock().unwrap().clear();
+
+    for number in 0..10 {
+        let prompt = format!("{number} ").repeat(1000);
+        let mut routed = picker.route(completion(&prompt)).await.ok().unwrap();
+        routed.observer.on(RequestEvent::Progressed);
+        let engine = routed.endpoints[0].to_string();
+        drop(routed);
+        assert_eq!(picker.first(completion(&(prompt + "more"))).await, engine);
+    }
+
+    let asked = own.asked.lock().unwrap();
+    assert_eq!(asked.len(), 20);
+    assert!(
+        asked
+            .iter()
+            .all(|(query, _)| query.fallback.is_none() && query.text_keys.is_none())
+    );
+}
+
+#[tokio::test]
 async fn without_events_a_prompt_is_forgotten_once_its_engine_has_filled_its_cache_anew() {
     let offloading = "vllm:kv_offload_store_bytes_total 0";
     let external_hits = "vllm:external_prefix_cache_hits_total 64";
@@ -177,7 +209,16 @@ async fn without_events_a_prompt_is_forgotten_once_its_engine_has_filled_its_cac
         let prompt = "word ".repeat(1000);
         let mut routed = picker.route(completion(&prompt)).await.ok().unwrap();
         routed.observer.on(RequestEvent::Progressed);
+        let mut route = seen_by_b(u32::MAX);
+        route.endpoints[0].address = routed.endpoints[0].to_string();
         drop(routed);
+
+        // The estimated route lasts longer, and must give way.
+        *own.does.lock().unwrap() = Does::Answer(Box::new(v1::ScoreResponse {
+            prompt_tokens: 1000,
+            by_text: Some(route),
+            ..Default::default()
+        }));
 
         let expected_tokens = async || {
             let routed = picker.route(completion(&prompt)).await.ok().unwrap();
