@@ -58,14 +58,6 @@ const SHOWN_FILES: &[(&str, &str)] = &[
         "guides/deploy/multi-cluster.md",
     ),
     (
-        "chart/examples/autoscaling/keda.yaml",
-        "guides/deploy/autoscaling.md",
-    ),
-    (
-        "chart/examples/autoscaling/hpa.yaml",
-        "guides/deploy/autoscaling.md",
-    ),
-    (
         "chart/examples/autoscaling/prometheus-adapter.yaml",
         "guides/deploy/autoscaling.md",
     ),
