@@ -14,7 +14,7 @@ for engine in vllm sglang; do
 done
 
 if [ "${#failed[@]}" -gt 0 ]; then
-  echo "failed: ${failed[*]}. See \"Engine releases\" in docs/contributing/testing.md." >&2
+  echo "failed: ${failed[*]}. See \"Engine releases\" in loadtest/README.md." >&2
   exit 1
 fi
 echo "All passed"

@@ -1,6 +1,6 @@
 //! Every benchmark of KVAtlas and the gateway suite, one subcommand of `loadtest-bench` each.
 //!
-//! `docs/benchmarks/` and `docs/contributing/testing.md` have the commands and their results. Each
+//! `docs/benchmarks/` and `loadtest/README.md` have the commands and their results. Each
 //! subcommand starts the real processes on loopback, compares what they answer with what
 //! simulated engines hold, and gives its figures as a [`Report`].
 
