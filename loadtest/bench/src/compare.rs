@@ -2,7 +2,7 @@
 //!
 //! A *round* starts a process of each binary, and gives both the same work in alternating *slices*
 //! of some milliseconds. Each round yields one ratio, and the ratios of all rounds yield the
-//! interval. `docs/benchmarks/compare.md` has the reasons.
+//! interval. `docs/contributing/compare.md` has the reasons.
 
 mod affinity;
 mod chats;
