@@ -3,6 +3,7 @@
 mod client;
 mod engines;
 mod flags;
+mod help_layout;
 mod other_pickers;
 mod other_routers;
 mod store;
@@ -54,11 +55,11 @@ impl Cli {
     /// All commands, with the flags that stand for settings.
     fn with_own_flags() -> clap::Command {
         Self::command().mut_subcommands(|command| {
-            let flags = flags::of(command.get_name());
-            let command = command.args(flags);
-            match command.get_name() {
+            let name = command.get_name().to_owned();
+            let command = flags::add_to(command, &name);
+            match name.as_str() {
                 "store" => {
-                    command.mut_subcommand("recover", |recover| recover.args(flags::of("store")))
+                    command.mut_subcommand("recover", |recover| flags::add_to(recover, "store"))
                 }
                 _ => command,
             }
@@ -207,6 +208,10 @@ pub enum ClientCommand {
     )]
     Report(ReportArgs),
     /// Remove a stopped engine and all its blocks from the cache index.
+    #[command(
+        after_help = "--http must name an ingestor (port 7501) or `kvatlas standalone`.\n\
+        Without --http or --config, this command tries only port 8090 of this machine."
+    )]
     Forget(ForgetArgs),
     /// Diagnose a running deployment, and suggest a fix for each problem.
     #[command(

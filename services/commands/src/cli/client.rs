@@ -9,27 +9,34 @@ use common_server::config::host_port;
 use super::EngineAction;
 use crate::addresses::url_of;
 
+/// The heading that keeps these shared flags below a command's own in its help.
+const CONNECTION: &str = "Connection";
+
 /// What every command takes that asks a running process.
 #[derive(Debug, Clone, Default, Args)]
 pub struct AskArgs {
-    /// The HTTP address of any running KVAtlas process. Only `forget` needs an ingestor (port
-    /// 7501) or `kvatlas standalone`. Default: port 8090 of this machine. All commands but `forget`
-    /// also try the other default admin ports.
+    /// The HTTP address of a running KVAtlas process. Default: port 8090 of this machine, and then
+    /// the default ports of the other roles.
     #[arg(long, global = true, env = "KVATLAS_HTTP", value_name = "URL", value_parser = url)]
+    #[arg(help_heading = CONNECTION)]
     pub(crate) http: Option<String>,
     /// The scorer's gRPC address. Default: discovered through --http, or port 50051 of this
     /// machine.
     #[arg(long, global = true, env = "KVATLAS_SERVER", value_name = "URL", value_parser = url)]
+    #[arg(help_heading = CONNECTION)]
     pub(crate) server: Option<String>,
     /// The deployment's configuration file, which supplies the defaults of --http and --ca.
     // KVATLAS_CONFIG is not read, because `doctor` must work while that file has a mistake.
     #[arg(long, global = true, value_name = "FILE")]
+    #[arg(help_heading = CONNECTION)]
     pub(crate) config: Option<PathBuf>,
     /// The CA certificate (PEM file) that verifies https:// addresses. Default: the system's CAs.
     #[arg(long, global = true, env = "KVATLAS_CA", value_name = "FILE")]
+    #[arg(help_heading = CONNECTION)]
     pub(crate) ca: Option<PathBuf>,
     /// A file with the bearer token to authenticate with.
     #[arg(long, global = true, env = "KVATLAS_TOKEN_FILE", value_name = "FILE")]
+    #[arg(help_heading = CONNECTION)]
     pub(crate) token_file: Option<PathBuf>,
     /// Print JSON instead of text.
     #[arg(long, global = true)]

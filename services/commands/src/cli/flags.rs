@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use clap::{Arg, ArgAction, ArgMatches};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 use common_server::config::host_port;
 use indexer_ingest::{BindSettings, ConnectSettings};
 use serde_json::{Value, json};
 
 use self::FlagArity::{List, One, Switch};
+use super::help_layout::{self, Heading};
 
 /// A flag. `commands` lists the subcommands that have it, separated by spaces.
 struct Flag {
@@ -16,6 +17,7 @@ struct Flag {
     value_name: &'static str,
     setting: &'static str,
     arity: FlagArity,
+    heading: Heading,
     help: &'static str,
 }
 
@@ -38,6 +40,7 @@ const FLAGS: &[Flag] = &[
         value_name: "BOOL",
         setting: "access.private",
         arity: Switch,
+        heading: Heading::Access,
         help: "Restrict all ports to this machine, except the client port, probes and metrics. Add \
                --bind if remote engines connect to KVAtlas to publish KV events",
     },
@@ -47,6 +50,7 @@ const FLAGS: &[Flag] = &[
         value_name: "tcp://ADDR:PORT",
         setting: "ingest.bind",
         arity: List(bind),
+        heading: Heading::Events,
         help: "Listen address for engines that connect to KVAtlas to publish KV events",
     },
     Flag {
@@ -55,6 +59,7 @@ const FLAGS: &[Flag] = &[
         value_name: "TARGET",
         setting: "ingest.connect",
         arity: List(connect),
+        heading: Heading::Events,
         help: "Subscribe to an engine's KV events: \
                tcp://IP:PORT[,endpoint=IP:PORT][,model=M][,replay=tcp://IP:PORT][,ranks=N]",
     },
@@ -64,6 +69,7 @@ const FLAGS: &[Flag] = &[
         value_name: "PORT",
         setting: "ingest.replay_port",
         arity: One(number),
+        heading: Heading::Events,
         help: "The replay port of engines that connect to KVAtlas, for recovering lost KV events",
     },
     Flag {
@@ -72,6 +78,7 @@ const FLAGS: &[Flag] = &[
         value_name: "NAME=SOURCE",
         setting: "models",
         arity: List(model),
+        heading: Heading::Index,
         help: "A model's tokenizer, from a directory or the Hugging Face Hub: NAME=DIRECTORY, \
                NAME=HUB_NAME or HUB_NAME",
     },
@@ -81,6 +88,7 @@ const FLAGS: &[Flag] = &[
         value_name: "cpu|disk|remote",
         setting: "scorer.shared_tiers",
         arity: List(tier),
+        heading: Heading::Index,
         help: "A cache tier that all engines share, so that each can read the others' blocks",
     },
     Flag {
@@ -89,6 +97,7 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "store.addresses",
         arity: List(text),
+        heading: Heading::Index,
         help: "The address of a store node. Selects the Raft backend",
     },
     Flag {
@@ -97,6 +106,7 @@ const FLAGS: &[Flag] = &[
         value_name: "FILE|DIR",
         setting: "epp.manifests",
         arity: List(path),
+        heading: Heading::Discovery,
         help: "A manifest file, a directory of manifests, or a file with one endpoint per line",
     },
     Flag {
@@ -105,6 +115,7 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "epp.endpoints",
         arity: List(text),
+        heading: Heading::Discovery,
         help: "An engine, as IP:PORT, HOST:PORT or a URL, optionally followed by =NAME. \
                +HOST after the port adds another node of the same engine. \
                `announced` adds every engine that publishes KV events to this process. \
@@ -116,6 +127,7 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "epp.prefill_endpoints",
         arity: List(text),
+        heading: Heading::Routing,
         help: "A prefill engine for disaggregated prefill (P/D), optionally followed by SGLang's \
                bootstrap port",
     },
@@ -125,6 +137,7 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "epp.decode_endpoints",
         arity: List(text),
+        heading: Heading::Routing,
         help: "A decode engine for disaggregated prefill",
     },
     Flag {
@@ -133,6 +146,7 @@ const FLAGS: &[Flag] = &[
         value_name: "NAME=URL",
         setting: "epp.peers",
         arity: List(peer),
+        heading: Heading::Clusters,
         help: "The gateway of a peer cluster, for multi-cluster routing: \
                NAME=URL[,region=REGION][,key_file=FILE]",
     },
@@ -142,6 +156,7 @@ const FLAGS: &[Flag] = &[
         value_name: "NAME",
         setting: "epp.region",
         arity: One(text),
+        heading: Heading::Clusters,
         help: "The region of this cluster",
     },
     Flag {
@@ -150,6 +165,7 @@ const FLAGS: &[Flag] = &[
         value_name: "BOOL",
         setting: "epp.fetch.enabled",
         arity: Switch,
+        heading: Heading::Routing,
         help: "Let engines fetch prefixes from each other by P2P KV transfer. Needs vLLM's p2p \
                tier",
     },
@@ -159,6 +175,7 @@ const FLAGS: &[Flag] = &[
         value_name: "BOOL",
         setting: "epp.flow_control.by_cache",
         arity: Switch,
+        heading: Heading::Routing,
         help: "Queue new conversations while active ones fill the engines' KV caches",
     },
     Flag {
@@ -167,6 +184,7 @@ const FLAGS: &[Flag] = &[
         value_name: "NAME",
         setting: "epp.pool.name",
         arity: One(text),
+        heading: Heading::Discovery,
         help: "The name of the InferencePool",
     },
     Flag {
@@ -175,6 +193,7 @@ const FLAGS: &[Flag] = &[
         value_name: "NAME",
         setting: "epp.pool.namespace",
         arity: One(text),
+        heading: Heading::Discovery,
         help: "The namespace of the pool",
     },
     Flag {
@@ -183,6 +202,7 @@ const FLAGS: &[Flag] = &[
         value_name: "GROUP",
         setting: "epp.pool.group",
         arity: One(text),
+        heading: Heading::Discovery,
         help: "The API group of the InferencePool",
     },
     Flag {
@@ -191,6 +211,7 @@ const FLAGS: &[Flag] = &[
         value_name: "BOOL",
         setting: "epp.kubernetes",
         arity: Switch,
+        heading: Heading::Discovery,
         help: "Discover engines through the Kubernetes API. Implied by --pool-name without \
                --manifests or --endpoint",
     },
@@ -200,6 +221,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "epp.grpc",
         arity: One(text),
+        heading: Heading::Envoy,
         help: "Listen address for Envoy's ext_proc protocol",
     },
     Flag {
@@ -208,6 +230,7 @@ const FLAGS: &[Flag] = &[
         value_name: "PORT",
         setting: "epp.grpc",
         arity: One(port),
+        heading: Heading::Envoy,
         help: "Like --ext-proc, on all interfaces",
     },
     Flag {
@@ -216,6 +239,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "epp.health",
         arity: One(text),
+        heading: Heading::Envoy,
         help: "Listen address for gRPC health checks",
     },
     Flag {
@@ -224,6 +248,7 @@ const FLAGS: &[Flag] = &[
         value_name: "PORT",
         setting: "epp.health",
         arity: One(port),
+        heading: Heading::Envoy,
         help: "Like --health, on all interfaces",
     },
     Flag {
@@ -232,6 +257,7 @@ const FLAGS: &[Flag] = &[
         value_name: "BOOL",
         setting: "epp.serve.tls",
         arity: Switch,
+        heading: Heading::Envoy,
         help: "Serve TLS on the ext_proc port",
     },
     Flag {
@@ -240,6 +266,7 @@ const FLAGS: &[Flag] = &[
         value_name: "DIR",
         setting: "epp.serve.certificates",
         arity: One(path_or_none),
+        heading: Heading::Envoy,
         help: "The directory with tls.crt and tls.key for the ext_proc port",
     },
     Flag {
@@ -248,6 +275,7 @@ const FLAGS: &[Flag] = &[
         value_name: "BOOL",
         setting: "epp.serve.health_checking",
         arity: Switch,
+        heading: Heading::Envoy,
         help: "Also serve health checks on the ext_proc port",
     },
     Flag {
@@ -256,6 +284,7 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "epp.scorers",
         arity: List(text),
+        heading: Heading::Index,
         help: "The address of a scorer. All addresses of a host name are used",
     },
     Flag {
@@ -264,6 +293,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "epp.http",
         arity: One(text),
+        heading: Heading::Access,
         help: "Listen address for the dashboard, metrics and health checks",
     },
     Flag {
@@ -272,6 +302,7 @@ const FLAGS: &[Flag] = &[
         value_name: "PORT",
         setting: "epp.http",
         arity: One(port),
+        heading: Heading::Access,
         help: "Like --http, on all interfaces",
     },
     Flag {
@@ -280,6 +311,7 @@ const FLAGS: &[Flag] = &[
         value_name: "DURATION",
         setting: "drain_timeout",
         arity: One(text),
+        heading: Heading::Operation,
         help: "How long to wait for in-flight requests at shutdown, such as 30s",
     },
     Flag {
@@ -288,6 +320,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "gateway.http",
         arity: One(text),
+        heading: Heading::Access,
         help: "Listen address of the OpenAI-compatible API. Default: port 8080",
     },
     Flag {
@@ -296,6 +329,7 @@ const FLAGS: &[Flag] = &[
         value_name: "FILE",
         setting: "gateway.keys",
         arity: One(path),
+        heading: Heading::Access,
         help: "A file with the clients' API keys, one per line",
     },
     Flag {
@@ -304,6 +338,7 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "epp.scorers",
         arity: List(text),
+        heading: Heading::Index,
         help: "Use this scorer instead of keeping an index in the gateway",
     },
     Flag {
@@ -312,6 +347,7 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "epp.scorers",
         arity: List(text),
+        heading: Heading::Operation,
         help: "Report to this scorer, so that the dashboard and `kvatlas doctor` include this \
                process",
     },
@@ -321,6 +357,7 @@ const FLAGS: &[Flag] = &[
         value_name: "DIR",
         setting: "store.data",
         arity: One(path),
+        heading: Heading::Index,
         help: "Persist the index in this directory. Default: memory only",
     },
     Flag {
@@ -329,6 +366,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "scorer.grpc",
         arity: One(text),
+        heading: Heading::Access,
         help: "The scorer's gRPC listen address",
     },
     Flag {
@@ -337,6 +375,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "gateway.admin_http",
         arity: One(text),
+        heading: Heading::Access,
         help: "Listen address for the dashboard, HTTP queries, metrics and health checks",
     },
     Flag {
@@ -345,6 +384,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "scorer.http",
         arity: One(text),
+        heading: Heading::Access,
         help: "Listen address for the dashboard, HTTP queries, metrics and health checks",
     },
     Flag {
@@ -353,6 +393,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "ingest.http",
         arity: One(text),
+        heading: Heading::Access,
         help: "Listen address for metrics, health checks and operator commands",
     },
     Flag {
@@ -361,6 +402,7 @@ const FLAGS: &[Flag] = &[
         value_name: "LEVEL",
         setting: "telemetry.log_level",
         arity: One(text),
+        heading: Heading::Operation,
         help: "The log level: error, warn, info, debug or trace",
     },
     Flag {
@@ -369,6 +411,7 @@ const FLAGS: &[Flag] = &[
         value_name: "N",
         setting: "store.node_id",
         arity: One(number),
+        heading: Heading::Options,
         help: "The unique ID of this node, 1 or higher",
     },
     Flag {
@@ -377,6 +420,7 @@ const FLAGS: &[Flag] = &[
         value_name: "HOST:PORT",
         setting: "store.advertise",
         arity: One(address),
+        heading: Heading::Options,
         help: "The address at which other processes reach this node",
     },
     Flag {
@@ -385,6 +429,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "store.listen",
         arity: One(text),
+        heading: Heading::Access,
         help: "gRPC listen address",
     },
     Flag {
@@ -393,6 +438,7 @@ const FLAGS: &[Flag] = &[
         value_name: "ADDR:PORT",
         setting: "store.http",
         arity: One(text),
+        heading: Heading::Access,
         help: "Listen address for metrics and health checks",
     },
     Flag {
@@ -401,6 +447,7 @@ const FLAGS: &[Flag] = &[
         value_name: "DIR",
         setting: "store.data",
         arity: One(path),
+        heading: Heading::Index,
         help: "The data directory. Default: ./kvatlas-data",
     },
 ];
@@ -412,22 +459,34 @@ struct FlagValue {
     value: Value,
 }
 
-/// The flags of a command. Two flags for the same setting conflict.
-pub(super) fn of(command: &str) -> Vec<Arg> {
-    let flags: Vec<&Flag> = FLAGS
+/// Adds the flags of `role`, if that is the name of a role. Two flags for the same setting conflict.
+pub(super) fn add_to(mut command: Command, role: &str) -> Command {
+    let mut flags: Vec<&Flag> = FLAGS
         .iter()
-        .filter(|flag| flag.commands.split(' ').any(|name| name == command))
+        .filter(|flag| flag.commands.split(' ').any(|name| name == role))
         .collect();
+    if flags.is_empty() {
+        return command;
+    }
 
-    let mut arguments = Vec::new();
-    for flag in &flags {
+    // clap prints flags and headings in the order in which they are added.
+    let position = |flag: &Flag| help_layout::position(role, flag.name, flag.heading);
+    flags.sort_by_key(|flag| position(flag));
+
+    for &flag in &flags {
         let conflicting = flags
             .iter()
             .filter(|other| other.setting == flag.setting && other.name != flag.name)
             .map(|other| other.name);
-        arguments.push(flag.argument().conflicts_with_all(conflicting));
+        let mut argument = flag.argument().conflicts_with_all(conflicting);
+
+        let (heading, _) = position(flag);
+        if let Some(title) = heading.title() {
+            argument = argument.help_heading(title);
+        }
+        command = command.arg(argument);
     }
-    arguments
+    help_layout::with_config_flags_last(command)
 }
 
 impl Flag {
