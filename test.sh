@@ -7,9 +7,11 @@
 #   ./test.sh --scripts   only the lints of Python, JavaScript and shell files
 #   ./test.sh --alone     checks every crate by itself, without the features of tests
 #
-# Needs a Rust toolchain with rustfmt and clippy. On Debian and its relatives, missing
-# packages of the system are installed, with sudo where that asks for no password. All
+# Needs a Rust toolchain with rustfmt and clippy. On Debian and its relatives, the system
+# packages that a mode needs are installed, with sudo where that asks for no password. All
 # other tools go below target/.
+#
+# Rust's lints fail the run with CI's version of Rust, or with CI=true. Otherwise they only warn.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
@@ -17,7 +19,6 @@ target="$(mkdir -p "${CARGO_TARGET_DIR:-target}" && cd "${CARGO_TARGET_DIR:-targ
 peers="$target/peers"
 linters="$target/linters"
 tools="$target/tools"
-linting_compiler="$PWD/lint/compile-with-clippy.sh"
 PATH="$PATH:$tools/bin"
 
 export KVATLAS_PYTHON="$peers/bin/python"
@@ -90,27 +91,36 @@ fail() {
   exit 1
 }
 
-# Prints the Debian packages of the programs that are not there.
-missing_packages() {
+# Each of these three functions prints the Debian packages that a mode needs and the machine lacks.
+missing_for_quick() {
   command -v cc >/dev/null 2>&1 || echo build-essential
-  command -v python3 >/dev/null 2>&1 || echo python3
-  # ensurepip is what Debian leaves out of a Python without venv.
-  python3 -c 'import ensurepip, venv' >/dev/null 2>&1 || echo python3-venv
-  # The tests of the store on Redis start their own; REDIS_SERVER may name a Valkey.
-  command -v "${REDIS_SERVER:-redis-server}" >/dev/null 2>&1 || echo redis-server
-  command -v openssl >/dev/null 2>&1 || echo openssl
-  command -v curl >/dev/null 2>&1 || echo curl
-  [ -z "$(scripts sh)" ] || command -v shellcheck >/dev/null 2>&1 || echo shellcheck
-  [ -z "$(scripts js)" ] || command -v npm >/dev/null 2>&1 || echo npm
-  # The page for operators is tested in a browser.
-  command -v chromedriver >/dev/null 2>&1 || echo chromium-driver
   # Tests send signals with the program; the shell's own would hide that it is missing.
   type -P kill >/dev/null || echo procps
 }
 
+missing_for_scripts() {
+  command -v python3 >/dev/null 2>&1 || echo python3
+  # ensurepip is what Debian leaves out of a Python without venv.
+  python3 -c 'import ensurepip, venv' >/dev/null 2>&1 || echo python3-venv
+  [ -z "$(scripts sh)" ] || command -v shellcheck >/dev/null 2>&1 || echo shellcheck
+  [ -z "$(scripts js)" ] || command -v npm >/dev/null 2>&1 || echo npm
+}
+
+missing_for_all() {
+  missing_for_quick
+  missing_for_scripts
+  # The tests of the store on Redis start their own; REDIS_SERVER may name a Valkey.
+  command -v "${REDIS_SERVER:-redis-server}" >/dev/null 2>&1 || echo redis-server
+  command -v openssl >/dev/null 2>&1 || echo openssl
+  command -v curl >/dev/null 2>&1 || echo curl
+  # The page for operators is tested in a browser.
+  command -v chromedriver >/dev/null 2>&1 || echo chromium-driver
+}
+
+# Argument: one of the functions above.
 install_packages() {
   local packages as_root=()
-  mapfile -t packages < <(missing_packages)
+  mapfile -t packages < <("$1")
   if [ "${#packages[@]}" -eq 0 ]; then
     return
   fi
@@ -214,12 +224,31 @@ install_buf() {
     ln -sf ../buf/node_modules/.bin/buf "$tools/bin/"
 }
 
+# Sets lint_flag for clippy, and linting_compiler for builds that lint.
+choose_lint_level() {
+  local ci_version version
+  ci_version="$(sed -n 's/^ *RUSTUP_TOOLCHAIN: //p' .github/workflows/test.yml)"
+  version="$(rustc --version | cut -d' ' -f2)"
+
+  if [ "${CI:-}" = true ] || [ "$version" = "$ci_version" ]; then
+    lint_flag=--deny=warnings
+    linting_compiler="$PWD/lint/compile-with-clippy.sh"
+  else
+    printf 'Lints only warn, because this is Rust %s and CI has %s. CI=true makes them errors.\n' "$version" "$ci_version"
+    # The cap also covers the lints that clippy or Cargo.toml deny.
+    lint_flag=--cap-lints=warn
+    linting_compiler="$PWD/lint/compile-with-warnings.sh"
+  fi
+}
+
+# The argument goes to install_packages.
 prepare_programs() {
   section "Programs"
-  install_packages
+  install_packages "$1"
   for component in fmt clippy; do
     cargo "$component" --version || fail "cargo $component is missing; add the component with rustup"
   done
+  choose_lint_level
 }
 
 prepare_nextest() {
@@ -269,7 +298,7 @@ lint_scripts() {
 lint_rust() {
   cargo fmt --all --check
   if [ "${RUSTC_WORKSPACE_WRAPPER:-}" != "$linting_compiler" ]; then
-    cargo clippy --workspace --all-targets --locked --quiet -- -D warnings
+    cargo clippy --workspace --all-targets --locked --quiet -- "$lint_flag"
   fi
 }
 
@@ -311,12 +340,12 @@ command -v cargo >/dev/null 2>&1 || fail "cargo is missing; install Rust 1.90 or
 
 case "$*" in
   "")
+    prepare_programs missing_for_all
     # Without a developer's build to reuse, as in CI, one pass compiles and lints each crate.
     if ! compgen -G "$target/debug/incremental/*" >/dev/null; then
       export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}" RUSTC_WORKSPACE_WRAPPER="$linting_compiler"
       export CARGO_PROFILE_DEV_CODEGEN_UNITS=1
     fi
-    prepare_programs
     prepare_nextest
     start_background prepare_tools
     build_tests --examples
@@ -324,20 +353,20 @@ case "$*" in
     test_and_lint default lint_all
     ;;
   --quick)
-    prepare_programs
+    prepare_programs missing_for_quick
     prepare_nextest
     build_tests --exclude 'loadtest-*'
     test_and_lint quick lint_rust
     ;;
   --prepare)
-    prepare_programs
+    prepare_programs missing_for_all
     prepare_nextest
     prepare_tools
     printf 'KVATLAS_PYTHON=%s\nPATH=%s\n' "$KVATLAS_PYTHON" "$PATH"
     ;;
   --scripts)
-    prepare_programs
     section "Scripts"
+    install_packages missing_for_scripts
     prepare_linters
     lint_scripts
     ;;

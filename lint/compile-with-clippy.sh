@@ -3,7 +3,7 @@
 # `cargo clippy` would check every crate and all its dependencies a second time.
 # It needs bash: dash drops variables with a hyphen in their name, such as CARGO_BIN_EXE_loadtest-chaos.
 
-flags=(-D warnings)
+flags=("${LINT_FLAG:---deny=warnings}")
 
 # Tests start thousands of processes. At a fixed address, these need not relocate themselves first.
 if [[ $OSTYPE == linux* ]]; then

@@ -10,7 +10,7 @@ permissions:
   contents: read
 
 env:
-  # Pinned, because a newer clippy has new lints and every warning is an error.
+  # Pinned, because a newer clippy has new lints and every warning is an error. test.sh reads this line.
   RUSTUP_TOOLCHAIN: 1.95.0
 
 jobs:
