@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Packs the wheel's program into an archive for hosts without Python, with the manual, the chart,
-# example configurations and the API definitions.
+# example configurations, the API definitions, and every file that the manual links to.
 
 # shellcheck source=deploy/release/common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
@@ -13,8 +13,10 @@ contents=(
   Cargo.toml # The Python client takes its version from this file.
 )
 
+mkdir "$scratch/$archive_name"
+git ls-files "${contents[@]}" | python3 deploy/release/links.py follow |
+  xargs -d '\n' cp --parents --target-directory "$scratch/$archive_name"
 unpack_program "$scratch/$archive_name"
-git ls-files -z "${contents[@]}" | xargs -0 cp --parents --target-directory "$scratch/$archive_name"
 chmod -R u=rwX,go=rX "$scratch/$archive_name"
 
 # Equal contents make equal archives.

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the wheels, the archive and the image of one architecture as a user would, in containers
-# without a network. Runs both demos and the README's calls of Score.
+# without a network. Runs both demos and the README's calls of Score, and checks the manual's links.
 
 # shellcheck source=deploy/release/common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
@@ -80,10 +80,15 @@ score_with_grpcurl() {
   grep reusableTokens <<<"$answer"
 }
 
+check_manual() {
+  echo "=== The manual in the archive"
+  python3 deploy/release/links.py check "$scratch/$archive_name" ||
+    fail "the archive's manual has dead links; correct them, and run archive.sh again"
+}
+
 # This runs on the host, because pip downloads the build backend.
 check_client_source() {
   echo "=== The client's source in the archive"
-  tar -xzf "$archive" -C "$scratch"
   use_build_tools
   pip wheel --quiet --no-deps --wheel-dir "$scratch" "$scratch/$archive_name/proto/python" ||
     fail "the archive's proto/python does not build; add the missing file to archive.sh"
@@ -126,7 +131,9 @@ require "$client_wheel" client.sh
 require "$archive" archive.sh
 require "$image_file" image.sh
 unpack_program "$scratch/expected"
+tar -xzf "$archive" -C "$scratch"
 
+check_manual
 check_client_source
 check_wheels
 check_archive
