@@ -1,4 +1,5 @@
-# A tag such as v0.2.0 gives an image in the repository's registry, and a draft of a release.
+# A tag such as v0.2.0 gives an image and a chart in GitHub's registry, and a draft of a release.
+# If the repository's variable PUBLISH_TO_PYPI is true, the wheels also go to PyPI.
 # Started by hand, the workflow builds and checks the packages, and publishes nothing.
 # docs/contributing/releasing.md explains the scripts, which also run on your own machine.
 name: release
@@ -13,6 +14,7 @@ permissions:
 
 env:
   RUSTUP_TOOLCHAIN: 1.95.0
+  IMAGE: ghcr.io/${{ github.repository }}
 
 jobs:
   version:
@@ -56,18 +58,13 @@ jobs:
           path: target/packages
           if-no-files-found: error
 
-  publish:
-    needs: [test, build]
-    if: github.event_name == 'push'
+  collect:
+    needs: build
     runs-on: ubuntu-24.04
-    permissions:
-      contents: write
-      packages: write
-    env:
-      GH_TOKEN: ${{ github.token }}
-      IMAGE: ghcr.io/${{ github.repository }}
     steps:
       - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
       # One after the other, because both have the client's wheel and the list of licences.
       - uses: actions/download-artifact@v8
         with: {name: packages-ARM64, path: target/packages}
@@ -75,5 +72,46 @@ jobs:
         with: {name: packages-X64, path: target/packages}
       - run: deploy/release/chart.sh "$IMAGE"
       - run: deploy/release/checksums.sh
+      - uses: actions/upload-artifact@v7
+        with:
+          name: release
+          path: target/packages
+          if-no-files-found: error
+
+  publish:
+    needs: [test, collect]
+    if: github.event_name == 'push'
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+      packages: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+    steps:
+      - uses: actions/checkout@v7
+      - uses: actions/download-artifact@v8
+        with: {name: release, path: target/packages}
       - run: podman login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+      - run: helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
       - run: deploy/release/publish.sh "$IMAGE"
+
+  # Last, because PyPI never replaces a file. The job can get PyPI's token, so it runs none of our code.
+  pypi:
+    needs: publish
+    if: vars.PUBLISH_TO_PYPI == 'true'
+    strategy:
+      fail-fast: false
+      matrix:
+        project: [kvatlas, kvatlas-client]
+    runs-on: ubuntu-24.04
+    # PyPI refuses two pending publishers with the same workflow and environment.
+    environment: pypi-${{ matrix.project }}
+    permissions:
+      id-token: write
+    env:
+      PROJECT: ${{ matrix.project }}
+    steps:
+      - uses: actions/download-artifact@v8
+        with: {name: release, path: packages}
+      - run: mkdir dist && cp packages/*/"${PROJECT//-/_}"-*.whl dist
+      - uses: pypa/gh-action-pypi-publish@release/v1
