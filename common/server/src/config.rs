@@ -1,7 +1,7 @@
 //! Configuration: one YAML file, then the environment, then the command line.
 //!
 //! A configuration is an ordinary serde type with `#[serde(default, deny_unknown_fields)]`. All
-//! mistakes are reported at once, each with its line, variable or flag and with a hint.
+//! errors are reported at once, each with its line, variable or flag and with a hint.
 //!
 //! That rules out `figment` 0.10, which stops at the first invalid value and does not know YAML
 //! line numbers.
@@ -10,17 +10,17 @@ mod address;
 pub mod host_port;
 mod key_path;
 mod lines;
-mod mistakes;
 mod read;
 mod relative_paths;
 mod sources;
 mod text;
 mod units;
+mod validation;
 
 pub use address::{BindError, ListenAddress};
-pub use mistakes::{Mistake, Mistakes, Origin};
 pub use sources::{
     MAX_FILE_BYTES, OPEN_BRACKETS_MAX, Sources, is_nested_too_deeply, stray_characters, to_yaml,
 };
 pub use text::{decode_text, entries, from_home, read_bounded, read_text};
 pub use units::{ByteSize, HumanDuration, byte_size, human_duration};
+pub use validation::{Origin, ValidationError, ValidationErrors};

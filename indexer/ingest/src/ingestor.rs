@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use common_server::config::Mistakes;
+use common_server::config::ValidationErrors;
 use common_server::metrics::Registry;
 use futures::future::BoxFuture;
 use indexer_store::IndexWriter;
@@ -46,7 +46,7 @@ const HANDOVER_TIME: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
-    Settings(#[from] Mistakes),
+    Settings(#[from] ValidationErrors),
     #[error(transparent)]
     Address(#[from] AddressError),
     #[error(transparent)]
@@ -80,9 +80,9 @@ impl Ingestor {
         registry: &mut Registry,
     ) -> BoxFuture<'_, Result<Self, StartError>> {
         Box::pin(async move {
-            let mut mistakes = Mistakes::new();
-            mistakes.below("ingest", |mistakes| config.validate(true, mistakes));
-            mistakes.into_result()?;
+            let mut errors = ValidationErrors::new();
+            errors.below("ingest", |errors| config.validate(true, errors));
+            errors.into_result()?;
 
             let metrics = IngestMetrics::register(registry);
             let findings = Findings::new(config.findings_per_kind(), metrics.findings.clone());

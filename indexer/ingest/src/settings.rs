@@ -5,7 +5,7 @@ mod sockets;
 
 use std::time::Duration;
 
-use common_server::config::{ByteSize, ListenAddress, Mistakes, byte_size, human_duration};
+use common_server::config::{ByteSize, ListenAddress, ValidationErrors, byte_size, human_duration};
 use common_server::memory;
 use indexer_store::Backoff;
 use proto_model::Medium;
@@ -141,10 +141,10 @@ impl Default for IngestSettings {
 impl IngestSettings {
     /// `runs` is whether this process ingests events. One file may serve all roles, so the others
     /// check only the form of each value.
-    pub fn validate(&self, runs: bool, mistakes: &mut Mistakes) {
-        sockets::validate(self, runs, mistakes);
+    pub fn validate(&self, runs: bool, errors: &mut ValidationErrors) {
+        sockets::validate(self, runs, errors);
 
-        mistakes.at_least_one(&[
+        errors.at_least_one(&[
             ("queue_messages", self.queue_messages),
             ("connections", self.connections),
             ("publishers", self.publishers),
@@ -152,24 +152,24 @@ impl IngestSettings {
 
         let message = ByteSize(self.message_bytes as u64);
         if self.message_bytes < 64 << 10 {
-            mistakes.push("message_bytes", message, "at least 64KiB");
+            errors.push("message_bytes", message, "at least 64KiB");
         }
         if let Some(size) = self.offloaded_bytes.filter(|size| *size < ByteSize::mib(1)) {
-            mistakes.push("offloaded_bytes", size, "at least 1MiB");
+            errors.push("offloaded_bytes", size, "at least 1MiB");
         }
 
         // A semaphore counts the queue's bytes in KiB.
         let most = ByteSize(1 << 40);
         match self.queue_bytes {
             Some(size) if size < ByteSize::mib(1) => {
-                mistakes.push("queue_bytes", size, "at least 1MiB");
+                errors.push("queue_bytes", size, "at least 1MiB");
             }
             Some(size) if runs && !(message..=most).contains(&size) => {
                 let want = format!("ingest.message_bytes ({message}) to {most}");
-                mistakes.push("queue_bytes", size, want);
+                errors.push("queue_bytes", size, want);
             }
             None if runs && message > most => {
-                mistakes.push("message_bytes", message, format!("at most {most}"));
+                errors.push("message_bytes", message, format!("at most {most}"));
             }
             _ => {}
         }

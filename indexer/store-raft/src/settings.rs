@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use common_server::config::{ByteSize, HumanDuration, Mistakes, human_duration};
+use common_server::config::{ByteSize, HumanDuration, ValidationErrors, human_duration};
 use common_server::tls::TlsClient;
 use indexer_store::{StateSettings, host_and_port};
 use serde::{Deserialize, Serialize};
@@ -112,10 +112,10 @@ impl Default for RaftTuning {
 }
 
 impl RaftTuning {
-    pub fn validate(&self, mistakes: &mut Mistakes) {
+    pub fn validate(&self, errors: &mut ValidationErrors) {
         let heartbeat = self.heartbeat_interval;
         if heartbeat.as_millis() < 10 {
-            mistakes.push(
+            errors.push(
                 "heartbeat_interval",
                 HumanDuration(self.heartbeat_interval),
                 "at least 10ms",
@@ -127,7 +127,7 @@ impl RaftTuning {
                 "at least three of heartbeat_interval ({})",
                 HumanDuration(self.heartbeat_interval)
             );
-            mistakes.push(
+            errors.push(
                 "election_timeout_min",
                 HumanDuration(self.election_timeout_min),
                 want,
@@ -139,7 +139,7 @@ impl RaftTuning {
                 "more than election_timeout_min ({})",
                 HumanDuration(self.election_timeout_min)
             );
-            mistakes.push(
+            errors.push(
                 "election_timeout_max",
                 HumanDuration(self.election_timeout_max),
                 want,
@@ -151,11 +151,11 @@ impl RaftTuning {
                 "at least election_timeout_max ({})",
                 HumanDuration(self.election_timeout_max)
             );
-            mistakes.push("contact_max", HumanDuration(self.contact_max), want);
+            errors.push("contact_max", HumanDuration(self.contact_max), want);
         }
 
         if self.log_bytes.bytes() < 1 << 20 {
-            mistakes.push("log_bytes", self.log_bytes, "at least 1MiB");
+            errors.push("log_bytes", self.log_bytes, "at least 1MiB");
         }
     }
 }

@@ -141,10 +141,10 @@ impl fmt::Display for LoadProgress {
 
 /// Settings that cannot work.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}", mistakes.join("; "))]
+#[error("{}", errors.join("; "))]
 pub struct InvalidSettings {
-    /// One sentence per mistake: the setting, its value, and what is valid.
-    pub mistakes: Vec<String>,
+    /// One sentence per error: the setting, its value, and what is valid.
+    pub errors: Vec<String>,
 }
 
 /// Host and port of `host:port`. An IPv6 host keeps its brackets.

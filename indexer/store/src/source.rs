@@ -6,7 +6,7 @@ mod tls;
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 
-use common_server::config::{Mistakes, host_port};
+use common_server::config::{ValidationErrors, host_port};
 use serde::{Deserialize, Serialize};
 
 pub use redis::{RedisMode, RedisSource, RedisUrl};
@@ -48,21 +48,21 @@ pub struct StoreSource {
 
 impl StoreSource {
     /// `section` is this section's path, for messages.
-    pub fn validate(&self, section: &str, allow_embedded: bool, mistakes: &mut Mistakes) {
+    pub fn validate(&self, section: &str, allow_embedded: bool, errors: &mut ValidationErrors) {
         let mut seen = BTreeSet::new();
         for (index, address) in self.addresses.iter().enumerate() {
             let key = format!("addresses.{index}");
-            host_port::check(&key, address, mistakes);
+            host_port::check(&key, address, errors);
             if !seen.insert(address) {
-                mistakes.push(key, format!("{address:?} twice"), "each node once");
+                errors.push(key, format!("{address:?} twice"), "each node once");
             }
         }
-        mistakes.below("tls", |mistakes| self.tls.validate(mistakes));
+        errors.below("tls", |errors| self.tls.validate(errors));
 
         let mut wrong_backend = |key: &str, backend: &str| {
             let saw = format!("settings of another backend than {:?}", self.backend);
             let want = format!("{section}.backend: {backend}, or no {section}.{key}");
-            mistakes.push(key, saw.to_lowercase(), want);
+            errors.push(key, saw.to_lowercase(), want);
         };
         if self.backend != Backend::Raft && !self.addresses.is_empty() {
             wrong_backend("addresses", "raft");
@@ -73,18 +73,18 @@ impl StoreSource {
 
         match self.backend {
             Backend::Embedded if allow_embedded || !self.addresses.is_empty() => {}
-            Backend::Embedded => mistakes.push(
+            Backend::Embedded => errors.push(
                 "backend",
                 "embedded, which no other process can use",
                 format!("raft with {section}.addresses, or redis with {section}.redis.urls"),
             ),
-            Backend::Raft if self.addresses.is_empty() => mistakes.push(
+            Backend::Raft if self.addresses.is_empty() => errors.push(
                 "addresses",
                 "no address",
                 "host:port of the store's nodes, such as [store-1:7400, store-2:7400, store-3:7400]",
             ),
             Backend::Raft => {}
-            Backend::Redis => mistakes.below("redis", |mistakes| self.redis.validate(mistakes)),
+            Backend::Redis => errors.below("redis", |errors| self.redis.validate(errors)),
         }
     }
 }

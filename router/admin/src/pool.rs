@@ -115,7 +115,7 @@ impl PoolAdmin {
             is_bypassed: engine.is_bypassed_for_prefill(),
             load: listed_load(&engine),
             kv_tokens: kv_tokens(&engine),
-            no_load: listed_scrape_trouble(&engine),
+            no_load: listed_scrape_fault(&engine),
             state: state.to_owned(),
             cause,
             kind,
@@ -151,8 +151,8 @@ fn listed_load(engine: &Engine) -> Option<ListedLoad> {
     })
 }
 
-fn listed_scrape_trouble(engine: &Engine) -> Option<ListedCause> {
-    let (seen, advice) = engine.scrape_trouble()?.explain();
+fn listed_scrape_fault(engine: &Engine) -> Option<ListedCause> {
+    let (seen, advice) = engine.scrape_fault()?.explain();
     engine.load().is_none().then(|| ListedCause {
         level: Level::Warning,
         seen: seen.to_owned(),

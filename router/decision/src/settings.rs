@@ -12,7 +12,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use common_engine::{EngineKey, EngineKind, EngineScheme, is_server_name};
-use common_server::config::{HumanDuration, ListenAddress, Mistakes, host_port, human_duration};
+use common_server::config::{
+    HumanDuration, ListenAddress, ValidationErrors, host_port, human_duration,
+};
 use common_server::tls::ClientTls;
 use ipnet::IpNet;
 use router_cost::Policy;
@@ -318,46 +320,44 @@ impl PickerSettings {
     }
 
     /// `required` is set for roles that cannot run without a pool.
-    pub fn validate(&self, required: bool, mistakes: &mut Mistakes) {
+    pub fn validate(&self, required: bool, errors: &mut ValidationErrors) {
         if required && !self.is_used() {
-            mistakes.push(
+            errors.push(
                 "manifests",
                 "nothing to route to",
                 "manifests (--manifests FILE), epp.endpoints (--endpoint IP:PORT), or a pool in \
                  Kubernetes (--pool-name NAME, or epp.pool.selector)",
             );
         }
-        self.check_pool(mistakes);
-        self.check_server_name(mistakes);
-        self.rewrites.validate(mistakes);
-        self.check_disaggregated_prefill(mistakes);
-        PeerSettings::validate(&self.peers, self.region.as_deref(), mistakes);
+        self.check_pool(errors);
+        self.check_server_name(errors);
+        self.rewrites.validate(errors);
+        self.check_disaggregated_prefill(errors);
+        PeerSettings::validate(&self.peers, self.region.as_deref(), errors);
 
         for (index, scorer) in self.scorers.iter().enumerate() {
-            host_port::check_url(format!("scorers.{index}"), scorer, mistakes);
+            host_port::check_url(format!("scorers.{index}"), scorer, errors);
         }
         for error in self.named_endpoints().filter_map(Result::err) {
             let want =
                 "an address, a URL, `announced` or `candidates`; a file goes into epp.manifests";
-            mistakes.push("endpoints", error, want);
+            errors.push("endpoints", error, want);
         }
 
         if !(1..=CHOICES_MAX).contains(&self.choices) {
-            mistakes.push("choices", self.choices, "a number from 1 to 16");
+            errors.push("choices", self.choices, "a number from 1 to 16");
         }
-        mistakes.shares(&[("hedge_share", self.hedge_share)]);
-        self.check_times(mistakes);
+        errors.shares(&[("hedge_share", self.hedge_share)]);
+        self.check_times(errors);
         if let Some(objective) = self.ttft_objective {
-            mistakes.nonzero_durations(&[("ttft_objective", objective)]);
+            errors.nonzero_durations(&[("ttft_objective", objective)]);
         }
 
         self.policy
-            .validate(|key, saw, want| mistakes.push(format!("policy.{key}"), saw, want));
-        mistakes.below("flow_control", |mistakes| {
-            self.flow_control.validate(mistakes)
-        });
-        mistakes.below("fetch", |mistakes| self.fetch.validate(mistakes));
-        mistakes.below("serve", |mistakes| self.serve.validate(mistakes));
+            .validate(|key, saw, want| errors.push(format!("policy.{key}"), saw, want));
+        errors.below("flow_control", |errors| self.flow_control.validate(errors));
+        errors.below("fetch", |errors| self.fetch.validate(errors));
+        errors.below("serve", |errors| self.serve.validate(errors));
     }
 
     /// The fewest missing tokens for which a request goes to a prefill engine.
@@ -369,17 +369,17 @@ impl PickerSettings {
         }
     }
 
-    fn check_pool(&self, mistakes: &mut Mistakes) {
+    fn check_pool(&self, errors: &mut ValidationErrors) {
         let has_selector = !self.pool.selector.is_empty();
         let ports = &self.pool.ports;
 
         if ports.contains(&0) || (!ports.is_empty() && !has_selector) {
             let want = "ports above 0, beside epp.pool.selector";
-            mistakes.push("pool.ports", format!("{ports:?}"), want);
+            errors.push("pool.ports", format!("{ports:?}"), want);
         }
 
         if has_selector && !self.manifests.is_empty() {
-            mistakes.push(
+            errors.push(
                 "pool.selector",
                 "labels, beside manifests",
                 "one of the two",
@@ -388,7 +388,7 @@ impl PickerSettings {
 
         if self.kubernetes && self.pool.name.is_none() && !has_selector {
             let want = "the InferencePool's name (--pool-name)";
-            mistakes.push("pool.name", "none, with epp.kubernetes", want);
+            errors.push("pool.name", "none, with epp.kubernetes", want);
         }
 
         if let Some(further) = self.pools.keys().next() {
@@ -398,47 +398,47 @@ impl PickerSettings {
             if has_selector || !reads_pools || !has_distinct_first {
                 let want = "InferencePools of Kubernetes or of manifests, and another one in \
                             epp.pool.name, without epp.pool.selector";
-                mistakes.push("pools", further, want);
+                errors.push("pools", further, want);
             }
         }
 
         if self.pool.deletion_cost && self.is_used() && !self.is_in_kubernetes() {
             let want = "a pool in Kubernetes (--pool-name NAME, or epp.pool.selector)";
-            mistakes.push("pool.deletion_cost", "true, without pods to annotate", want);
+            errors.push("pool.deletion_cost", "true, without pods to annotate", want);
         }
 
         if self.kubernetes && self.is_listed() {
             let want = "either Kubernetes, or manifests and endpoints";
-            mistakes.push("kubernetes", "true, beside manifests or endpoints", want);
+            errors.push("kubernetes", "true, beside manifests or endpoints", want);
         }
     }
 
-    fn check_server_name(&self, mistakes: &mut Mistakes) {
+    fn check_server_name(&self, errors: &mut ValidationErrors) {
         let Some(name) = &self.pool.server_name else {
             return;
         };
 
         if !is_server_name(name) {
             let want = "a DNS name or an IP address, without a scheme, a port or a wildcard";
-            mistakes.push("pool.server_name", format!("{name:?}"), want);
+            errors.push("pool.server_name", format!("{name:?}"), want);
         }
         if self.pool.scheme == EngineScheme::Http && self.is_in_kubernetes() {
             let want = "https, because plain HTTP has no certificate to check";
-            mistakes.push("pool.scheme", "http, beside epp.pool.server_name", want);
+            errors.push("pool.scheme", "http, beside epp.pool.server_name", want);
         }
     }
 
-    fn check_times(&self, mistakes: &mut Mistakes) {
+    fn check_times(&self, errors: &mut ValidationErrors) {
         if self.speculation.as_millis() == 0 || self.speculation > SPECULATION_MAX {
-            mistakes.push("speculation", HumanDuration(self.speculation), "1ms to 1m");
+            errors.push("speculation", HumanDuration(self.speculation), "1ms to 1m");
         }
-        mistakes.nonzero_durations(&[
+        errors.nonzero_durations(&[
             ("scorer_timeout", self.scorer_timeout),
             ("scorer_age_max", self.scorer_age_max),
             ("response_patience", self.response_patience),
         ]);
         if let Err(error) = self.scrape.validate() {
-            mistakes.push("scrape", error, "times that go together");
+            errors.push("scrape", error, "times that go together");
         }
     }
 

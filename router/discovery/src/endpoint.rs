@@ -390,7 +390,7 @@ async fn addresses_of(
     Ok(addresses)
 }
 
-/// Finds the addresses of host names. A name that does not exist has none, which is no error.
+/// Finds the addresses of host names. A name that does not exist has none, which is not an error.
 pub trait Resolver: Send + Sync + 'static {
     fn look_up(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
 }

@@ -13,8 +13,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use crate::departures::{Departure, DepartureTracker, QUEUE_CAPACITY};
-use crate::manifest::{ManifestMistake, ManifestMistakes, Resolved};
-use crate::source::{Discovery, Publisher, Trouble};
+use crate::manifest::{ManifestError, ManifestErrors, Resolved};
+use crate::source::{Discovery, Publisher, SourceError};
 use crate::view::Strategy;
 use load::{LoadedPool, load};
 use missing::{MissingFiles, MissingTracker};
@@ -42,7 +42,7 @@ pub struct FileSettings {
     /// A change is applied once the files have been unchanged for this long, so that a half-written
     /// file is not used.
     pub settle: Duration,
-    /// Files that keep changing for this long are reported as a mistake. The last good pool stays
+    /// Files that keep changing for this long are reported as an error. The last good pool stays
     /// in use.
     pub settle_timeout: Duration,
     /// How long an endpoint must be absent to count as departed, and how long the content of a
@@ -70,14 +70,14 @@ impl Default for FileSettings {
 /// departure is sent once, and waits until the receiver has capacity.
 ///
 /// # Errors
-/// All mistakes, if the files are invalid at the start or never stop changing.
+/// All errors, if the files are invalid at the start or never stop changing.
 pub fn follow_files(
     settings: FileSettings,
-) -> BoxFuture<'static, Result<(Discovery, mpsc::Receiver<Departure>), ManifestMistakes>> {
+) -> BoxFuture<'static, Result<(Discovery, mpsc::Receiver<Departure>), ManifestErrors>> {
     Box::pin(async move {
         let settings = Arc::new(settings);
         let seen = settled(&settings, read(&settings).await).await?;
-        let files = seen.clone().map_err(ManifestMistakes::some)?;
+        let files = seen.clone().map_err(ManifestErrors::some)?;
         let LoadedPool {
             resolved, files, ..
         } = load_blocking(&settings, files, MissingFiles::default(), Vec::new()).await?;
@@ -161,7 +161,7 @@ impl FileFollower {
         self.seen = Some(files_read.clone());
         let present = match files_read {
             Ok(present) => present,
-            Err(unread) => return self.refuse(ManifestMistakes::some(unread)),
+            Err(unread) => return self.refuse(ManifestErrors::some(unread)),
         };
 
         let gone = self.missing.update(now, &self.applied, &present);
@@ -172,7 +172,7 @@ impl FileFollower {
         let applied = self.applied.clone();
         match load_blocking(&self.settings, present, gone, applied).await {
             Ok(loaded) => self.apply(loaded),
-            Err(mistakes) => self.refuse(mistakes),
+            Err(errors) => self.refuse(errors),
         }
     }
 
@@ -191,28 +191,28 @@ impl FileFollower {
             );
         }
 
-        let mut troubles = Vec::new();
+        let mut errors = Vec::new();
         if kept > 0 {
             let reason = format!(
                 "{kept} are missing, and what they held stays for a while; put them back to keep it"
             );
-            troubles.push(Trouble::new("files", reason));
+            errors.push(SourceError::new("files", reason));
         }
         self.publisher
             .view(resolved.view(true, &self.settings.strategy));
         self.publisher.status(|status| {
             status.last_error = None;
             status.stale = None;
-            status.troubles = troubles;
+            status.errors = errors;
         });
 
         self.applied = files;
         self.resolved = Some(resolved);
     }
 
-    fn refuse(&mut self, mistakes: ManifestMistakes) {
-        for mistake in mistakes.listed() {
-            tracing::warn!(%mistake, "manifests changed and were rejected; the last valid ones stay in use");
+    fn refuse(&mut self, errors: ManifestErrors) {
+        for error in errors.listed() {
+            tracing::warn!(mistake = %error, "manifests changed and were rejected; the last valid ones stay in use");
         }
 
         self.resolved = None;
@@ -221,8 +221,8 @@ impl FileFollower {
             let reason = "the manifests have mistakes, or are being written";
             status
                 .stale
-                .get_or_insert_with(|| Trouble::new("files", reason));
-            status.last_error = Some(Arc::new(mistakes));
+                .get_or_insert_with(|| SourceError::new("files", reason));
+            status.last_error = Some(Arc::new(errors));
         });
     }
 
@@ -258,7 +258,7 @@ async fn read(settings: &Arc<FileSettings>) -> FilesRead {
 async fn settled(
     settings: &Arc<FileSettings>,
     mut last: FilesRead,
-) -> Result<FilesRead, ManifestMistakes> {
+) -> Result<FilesRead, ManifestErrors> {
     let began = Instant::now();
     loop {
         sleep(settings.settle.max(READ_INTERVAL_MIN)).await;
@@ -278,12 +278,12 @@ async fn load_blocking(
     present: Vec<FileContent>,
     gone: MissingFiles,
     applied: Vec<FileContent>,
-) -> Result<LoadedPool, ManifestMistakes> {
+) -> Result<LoadedPool, ManifestErrors> {
     let settings = Arc::clone(settings);
     blocking(move || load(&settings, present, &gone, &applied)).await
 }
 
-fn unsettled(settings: &FileSettings) -> ManifestMistakes {
+fn unsettled(settings: &FileSettings) -> ManifestErrors {
     let FileSettings {
         settle,
         settle_timeout,
@@ -292,7 +292,7 @@ fn unsettled(settings: &FileSettings) -> ManifestMistakes {
     let reason = format!(
         "written again and again for {settle_timeout:?}; taken once they hold still for {settle:?}"
     );
-    ManifestMistakes::one(ManifestMistake::of_settings("manifests", reason))
+    ManifestErrors::one(ManifestError::of_settings("manifests", reason))
 }
 
 /// Runs `work` off the async threads: file I/O blocks, and large manifests are slow to parse.

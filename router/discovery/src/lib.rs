@@ -35,12 +35,12 @@ pub use kubernetes::{
     follow_kubernetes, watched_resources,
 };
 pub use manifest::{
-    ManifestMistake, ManifestMistakes, ManifestOrigin, PickerConfig, PickerConfigError, PoolGroup,
+    ManifestError, ManifestErrors, ManifestOrigin, PickerConfig, PickerConfigError, PoolGroup,
 };
 pub use peer::{HOP_HEADER, KEYS_PATH, LOAD_PATH, PeerSettings, is_region, peer_client};
 pub use rewrites::Rewrites;
 pub use several_pools::follow_several;
-pub use source::{Discovery, SourceStatus, Trouble};
+pub use source::{Discovery, SourceError, SourceStatus};
 pub use view::{
     Criticality, EstimatedRouting, ModelRule, PoolMemberKey, PoolView, Strategy, TargetModel,
     TrackingRouting,

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use common_engine::{EngineClient, EngineKey, EngineLocation};
-use common_server::config::Mistakes;
+use common_server::config::ValidationErrors;
 use http::{HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 
@@ -47,34 +47,34 @@ pub struct PeerSettings {
 
 impl PeerSettings {
     /// Checks `epp.peers` and `epp.region`.
-    pub fn validate(peers: &[Self], region: Option<&str>, mistakes: &mut Mistakes) {
+    pub fn validate(peers: &[Self], region: Option<&str>, errors: &mut ValidationErrors) {
         if let Some(region) = region {
-            check_name("region".to_owned(), region, mistakes);
+            check_name("region".to_owned(), region, errors);
         }
         if peers.len() > PEERS_MAX {
-            mistakes.push("peers", peers.len(), "at most 64 peers");
+            errors.push("peers", peers.len(), "at most 64 peers");
         }
 
         let mut names = BTreeSet::new();
         let mut urls = BTreeSet::new();
         for (index, peer) in peers.iter().enumerate() {
             let key = |field| format!("peers.{index}.{field}");
-            check_name(key("name"), &peer.name, mistakes);
+            check_name(key("name"), &peer.name, errors);
             if let Some(region) = &peer.region {
-                check_name(key("region"), region, mistakes);
+                check_name(key("region"), region, errors);
             }
 
             let url = match peer.endpoint() {
                 Ok(endpoint) => endpoint.url().to_string(),
                 Err(error) => {
-                    mistakes.push(key("url"), error, "the URL of a gateway");
+                    errors.push(key("url"), error, "the URL of a gateway");
                     continue;
                 }
             };
             let is_unique = names.insert(&peer.name) && urls.insert(url.clone());
             if !is_unique {
                 let seen = format!("{}={url}", peer.name);
-                mistakes.push(key("name"), seen, "a name and a URL that no other peer has");
+                errors.push(key("name"), seen, "a name and a URL that no other peer has");
             }
         }
     }
@@ -99,9 +99,9 @@ impl PeerSettings {
     }
 }
 
-fn check_name(key: String, name: &str, mistakes: &mut Mistakes) {
+fn check_name(key: String, name: &str, errors: &mut ValidationErrors) {
     if !is_region(name) {
-        mistakes.push(key, format!("{name:?}"), "a name such as `eu-west-1`");
+        errors.push(key, format!("{name:?}"), "a name such as `eu-west-1`");
     }
 }
 
@@ -137,13 +137,13 @@ mod tests {
             peer("a b", "ftp://a", Some("eu,us")),
         ];
 
-        let mut mistakes = Mistakes::new();
-        PeerSettings::validate(&peers, Some(""), &mut mistakes);
+        let mut errors = ValidationErrors::new();
+        PeerSettings::validate(&peers, Some(""), &mut errors);
 
-        let paths: Vec<_> = mistakes
+        let paths: Vec<_> = errors
             .list()
             .iter()
-            .map(|mistake| mistake.path.as_str())
+            .map(|error| error.path.as_str())
             .collect();
         let expected = "region peers.1.name peers.2.name peers.3.name peers.3.region peers.3.url";
         assert_eq!(paths.join(" "), expected);

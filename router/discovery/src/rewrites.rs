@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use common_server::config::Mistakes;
+use common_server::config::ValidationErrors;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -29,25 +29,25 @@ pub struct Rewrites(BTreeMap<String, Targets>);
 struct Targets(BTreeMap<String, Option<u32>>);
 
 impl Rewrites {
-    pub fn validate(&self, mistakes: &mut Mistakes) {
+    pub fn validate(&self, errors: &mut ValidationErrors) {
         let is_name = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
 
         for (name, Targets(weights)) in &self.0 {
             let saw = format!("{name:?}: {}", serde_json::json!(weights));
             if !is_name(name) || !weights.keys().all(is_name) {
-                mistakes.push("rewrites", saw, "model names of 1 to 512 bytes");
+                errors.push("rewrites", saw, "model names of 1 to 512 bytes");
             } else if name != ANY_NAME && name.contains('*') {
-                mistakes.push(
+                errors.push(
                     "rewrites",
                     saw,
                     "an exact name, or \"*\" alone for every name",
                 );
             } else if weights.values().any(Option::is_none) {
                 let want = "a weight for each target, after a colon and a space: {v1: 80, v2: 20}";
-                mistakes.push("rewrites", saw, want);
+                errors.push("rewrites", saw, want);
             } else if weights.values().all(|weight| *weight == Some(0)) {
                 let want = "a target with a weight above 0, as in {chat: {v1: 80, v2: 20}}";
-                mistakes.push("rewrites", saw, want);
+                errors.push("rewrites", saw, want);
             }
         }
     }
@@ -112,9 +112,9 @@ mod tests {
             ("{'gpt-*': {a: 1}}", false),
         ] {
             let rewrites: Rewrites = serde_yaml_ng::from_str(text).unwrap();
-            let mut mistakes = Mistakes::new();
-            rewrites.validate(&mut mistakes);
-            assert_eq!(mistakes.is_empty(), is_valid, "{text}");
+            let mut errors = ValidationErrors::new();
+            rewrites.validate(&mut errors);
+            assert_eq!(errors.is_empty(), is_valid, "{text}");
         }
     }
 

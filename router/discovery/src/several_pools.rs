@@ -77,7 +77,7 @@ fn publish(publisher: &Publisher, sources: &mut [Discovery], has_waited: bool) {
         let status = source.status.borrow_and_update();
         all.stale = all.stale.or_else(|| status.stale.clone());
         all.last_error = all.last_error.or_else(|| status.last_error.clone());
-        all.troubles.extend_from_slice(&status.troubles);
+        all.errors.extend_from_slice(&status.errors);
         all.applied += status.applied;
         all.refused += status.refused;
     }

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::manifest::ManifestMistakes;
+use crate::manifest::ManifestErrors;
 use crate::view::PoolView;
 
 /// A running source of [`PoolView`]s. Dropping it stops the source; the last
@@ -45,21 +45,21 @@ pub struct SourceStatus {
     pub synced: bool,
     /// Set while the source is unreadable, so the endpoints may have changed unnoticed. The last
     /// view stays in use.
-    pub stale: Option<Trouble>,
-    /// The current mistakes of the manifests, including files that keep changing. The last valid
+    pub stale: Option<SourceError>,
+    /// The current errors of the manifests, including files that keep changing. The last valid
     /// manifests stay in use.
-    pub last_error: Option<Arc<ManifestMistakes>>,
+    pub last_error: Option<Arc<ManifestErrors>>,
     /// Problems that do not make the endpoints stale, such as unreadable kinds and missing files.
-    pub troubles: Vec<Trouble>,
+    pub errors: Vec<SourceError>,
     /// The number of published views.
     pub applied: u64,
-    /// The number of changes refused for mistakes.
+    /// The number of changes refused for errors.
     pub refused: u64,
 }
 
 /// An ongoing problem of a source.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Trouble {
+pub struct SourceError {
     /// A kind of objects, or `files`.
     pub what: String,
     /// The cause, and how to fix it.
@@ -67,7 +67,7 @@ pub struct Trouble {
     pub since: Instant,
 }
 
-impl Trouble {
+impl SourceError {
     pub(crate) fn new(what: impl Into<String>, reason: impl Into<String>) -> Self {
         Self {
             what: what.into(),
@@ -80,11 +80,11 @@ impl Trouble {
 impl SourceStatus {
     /// Everything that is wrong, one line each.
     pub(crate) fn problems(&self) -> Vec<String> {
-        let mistakes = self.last_error.iter().flat_map(|error| error.listed());
-        let troubles = self.stale.iter().chain(&self.troubles);
-        troubles
-            .map(|trouble| format!("{}: {}", trouble.what, trouble.reason))
-            .chain(mistakes.map(ToString::to_string))
+        let in_manifests = self.last_error.iter().flat_map(|error| error.listed());
+        let errors = self.stale.iter().chain(&self.errors);
+        errors
+            .map(|error| format!("{}: {}", error.what, error.reason))
+            .chain(in_manifests.map(ToString::to_string))
             .collect()
     }
 }

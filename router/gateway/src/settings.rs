@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use common_server::config::{ByteSize, ListenAddress, Mistakes, byte_size, human_duration};
+use common_server::config::{ByteSize, ListenAddress, ValidationErrors, byte_size, human_duration};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,24 +100,24 @@ impl Default for GatewaySettings {
 }
 
 impl GatewaySettings {
-    pub fn validate(&self, mistakes: &mut Mistakes) {
+    pub fn validate(&self, errors: &mut ValidationErrors) {
         let prefix = &self.path_prefix;
         if !prefix.is_empty() && (!prefix.starts_with('/') || prefix.ends_with('/')) {
             let want = "a path such as /llm, without a slash at its end";
-            mistakes.push("path_prefix", format!("{prefix:?}"), want);
+            errors.push("path_prefix", format!("{prefix:?}"), want);
         }
 
         if self.body_bytes_max == 0 {
-            mistakes.push("body_bytes", ByteSize(0), "more than 0");
+            errors.push("body_bytes", ByteSize(0), "more than 0");
         }
         if self.buffered_bytes_max < self.body_bytes_max {
             let all = ByteSize(self.buffered_bytes_max as u64);
             let want = "at least gateway.body_bytes";
-            mistakes.push("buffered_bytes", all, want);
+            errors.push("buffered_bytes", all, want);
         }
 
-        mistakes.at_least_one(&[("requests", self.requests_max)]);
-        mistakes.nonzero_durations(&[
+        errors.at_least_one(&[("requests", self.requests_max)]);
+        errors.nonzero_durations(&[
             ("connect_timeout", self.connect_timeout),
             ("silence_timeout", self.silence_timeout),
         ]);

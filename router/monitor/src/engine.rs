@@ -33,7 +33,7 @@ use self::weights::ReportedWeights;
 use crate::engines::Shared;
 use crate::health::{Activity, CauseExplanation, Health};
 use crate::poll::{EarlyPoll, P2pPorts, Sharing};
-use crate::{AdapterRecord, Cause, EngineLoad, EngineState, HealthTier, Peer, ScrapeTrouble};
+use crate::{AdapterRecord, Cause, EngineLoad, EngineState, HealthTier, Peer, ScrapeFault};
 
 /// An engine's [location](common_engine::EngineLocation) as a small key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -111,7 +111,7 @@ pub(crate) struct ProcessInfo {
     cache_size: CacheSize,
     pub(crate) alternation: Alternation,
     /// Why this picker's last scrape has failed, where the reason is a special one.
-    pub(crate) scrape_trouble: Option<ScrapeTrouble>,
+    pub(crate) scrape_fault: Option<ScrapeFault>,
     /// The number of restarts that were noticed.
     pub(crate) run: u64,
     /// A connection was refused, and it is not known yet whether the process is another.

@@ -28,7 +28,7 @@ pub use self::roster::Roster;
 pub(crate) use self::shared::Shared;
 use crate::metrics::SCRAPE_ERROR_KINDS;
 use crate::poll::RelistQueue;
-use crate::{Engine, EngineId, MonitorSettings, ScrapeMistake};
+use crate::{Engine, EngineId, MonitorSettings, ScrapeSettingsError};
 
 /// How long a model counts as away after its last engine has left.
 const AWAY_FOR: Duration = Duration::from_secs(10 * 60);
@@ -89,7 +89,7 @@ impl Engines {
     pub fn new(
         settings: MonitorSettings,
         pool: watch::Receiver<Arc<PoolView>>,
-    ) -> Result<Self, ScrapeMistake> {
+    ) -> Result<Self, ScrapeSettingsError> {
         settings.validate()?;
         Ok(Self {
             pool,

@@ -68,7 +68,7 @@ impl Default for MonitorSettings {
 
 /// Settings that cannot work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum ScrapeMistake {
+pub enum ScrapeSettingsError {
     #[error("interval is {0:?}: give at least 10 ms")]
     Interval(Duration),
     #[error("timeout is 0: give each scrape some time, such as 1 s")]
@@ -86,15 +86,15 @@ pub enum ScrapeMistake {
 
 impl MonitorSettings {
     /// Checks ranges and relations.
-    pub fn validate(&self) -> Result<(), ScrapeMistake> {
+    pub fn validate(&self) -> Result<(), ScrapeSettingsError> {
         if self.interval < Duration::from_millis(10) {
-            return Err(ScrapeMistake::Interval(self.interval));
+            return Err(ScrapeSettingsError::Interval(self.interval));
         }
         if self.timeout.is_zero() {
-            return Err(ScrapeMistake::Timeout);
+            return Err(ScrapeSettingsError::Timeout);
         }
         if self.stale_after <= self.interval.saturating_add(self.timeout) {
-            return Err(ScrapeMistake::StaleBeforeNext {
+            return Err(ScrapeSettingsError::StaleBeforeNext {
                 stale_after: self.stale_after,
                 interval: self.interval,
                 timeout: self.timeout,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use common_engine::EngineScheme;
-use common_server::config::{ByteSize, ListenAddress, Mistakes, host_port, human_duration};
+use common_server::config::{ByteSize, ListenAddress, ValidationErrors, host_port, human_duration};
 use indexer_store::StoreSource;
 use proto_api::{Candidate, MediumWeights};
 use proto_model::{Endpoint, Medium};
@@ -127,9 +127,9 @@ impl ScorerSettings {
         }
     }
 
-    pub fn validate(&self, mistakes: &mut Mistakes) {
+    pub fn validate(&self, errors: &mut ValidationErrors) {
         let weights = self.medium_weights;
-        mistakes.shares(&[
+        errors.shares(&[
             ("medium_weights.gpu", weights.gpu),
             ("medium_weights.cpu", weights.cpu),
             ("medium_weights.disk", weights.disk),
@@ -138,36 +138,36 @@ impl ScorerSettings {
         ]);
         for endpoint in self.instances.keys() {
             if let Err(error) = endpoint.parse::<Endpoint>() {
-                mistakes.push("instances", error, "endpoints as cluster/ip:port");
+                errors.push("instances", error, "endpoints as cluster/ip:port");
             }
         }
 
-        mistakes.at_least_one(&[("in_flight", self.in_flight), ("streams", self.streams)]);
-        mistakes.nonzero_durations(&[("estimated_lifetime", self.estimated_lifetime)]);
+        errors.at_least_one(&[("in_flight", self.in_flight), ("streams", self.streams)]);
+        errors.nonzero_durations(&[("estimated_lifetime", self.estimated_lifetime)]);
         if let Some(size) = self.index_memory.filter(|size| size.bytes() < 1 << 20) {
-            mistakes.push("index_memory", size, "at least 1MiB");
+            errors.push("index_memory", size, "at least 1MiB");
         }
         if (1..1 << 20).contains(&self.key_cache.bytes()) {
-            mistakes.push("key_cache", self.key_cache, "0, or at least 1MiB");
+            errors.push("key_cache", self.key_cache, "0, or at least 1MiB");
         }
 
         for (index, tier) in self.shared_tiers.iter().enumerate() {
-            mistakes.below(format_args!("shared_tiers.{index}"), |mistakes| {
-                tier.validate(mistakes)
+            errors.below(format_args!("shared_tiers.{index}"), |errors| {
+                tier.validate(errors)
             });
         }
-        self.check_stores(mistakes);
-        self.check_peers(mistakes);
+        self.check_stores(errors);
+        self.check_peers(errors);
 
         let same_port = self.grpc.port() == self.http.port() && self.grpc.port() != 0;
         if same_port && self.grpc.host() == self.http.host() {
-            mistakes.push("http", &self.http, "another port than scorer.grpc");
+            errors.push("http", &self.http, "another port than scorer.grpc");
         }
     }
 
-    fn check_peers(&self, mistakes: &mut Mistakes) {
+    fn check_peers(&self, errors: &mut ValidationErrors) {
         if self.peers.len() > PEERS_MAX {
-            mistakes.push(
+            errors.push(
                 "peers",
                 self.peers.len(),
                 format!("at most {PEERS_MAX} peers"),
@@ -176,10 +176,10 @@ impl ScorerSettings {
 
         let mut names = BTreeSet::new();
         for (index, peer) in self.peers.iter().enumerate() {
-            mistakes.below(format_args!("peers.{index}"), |mistakes| {
-                peer.validate(mistakes);
+            errors.below(format_args!("peers.{index}"), |errors| {
+                peer.validate(errors);
                 if !names.insert(&peer.name) {
-                    mistakes.push(
+                    errors.push(
                         "name",
                         format!("{:?} twice", peer.name),
                         "one entry for each cluster, with all its scorers in urls",
@@ -189,22 +189,22 @@ impl ScorerSettings {
         }
     }
 
-    fn check_stores(&self, mistakes: &mut Mistakes) {
+    fn check_stores(&self, errors: &mut ValidationErrors) {
         const OWN_NAME: &str = "a name of its own for each store";
         let mut clusters = BTreeSet::new();
         for (index, source) in self.stores.iter().enumerate() {
-            mistakes.below(format_args!("stores.{index}"), |mistakes| {
-                source.validate(&format!("scorer.stores.{index}"), false, mistakes);
+            errors.below(format_args!("stores.{index}"), |errors| {
+                source.validate(&format!("scorer.stores.{index}"), false, errors);
                 match &source.cluster {
                     None if self.stores.len() > 1 => {
-                        mistakes.push("cluster", "nothing, beside other stores", OWN_NAME);
+                        errors.push("cluster", "nothing, beside other stores", OWN_NAME);
                     }
                     Some(name) if Endpoint::new(name, "a").is_err() => {
                         let want = "a name such as `default` or `eu-west-1`";
-                        mistakes.push("cluster", format!("{name:?}"), want);
+                        errors.push("cluster", format!("{name:?}"), want);
                     }
                     Some(name) if !clusters.insert(name) => {
-                        mistakes.push("cluster", format!("{name:?} twice"), OWN_NAME);
+                        errors.push("cluster", format!("{name:?} twice"), OWN_NAME);
                     }
                     _ => {}
                 }
@@ -237,16 +237,16 @@ pub struct PeerScorerSettings {
 }
 
 impl PeerScorerSettings {
-    fn validate(&self, mistakes: &mut Mistakes) {
+    fn validate(&self, errors: &mut ValidationErrors) {
         if Endpoint::new(&self.name, "a").is_err() {
-            mistakes.push(
+            errors.push(
                 "name",
                 format!("{:?}", self.name),
                 "a name such as `eu-west-1`",
             );
         }
         if self.urls.is_empty() {
-            mistakes.push(
+            errors.push(
                 "urls",
                 "no address",
                 "such as [https://ohio.example.com:50051]",
@@ -256,9 +256,9 @@ impl PeerScorerSettings {
         let expects_tls = self.ca.is_some() || self.server_name.is_some();
         for (index, url) in self.urls.iter().enumerate() {
             let key = format!("urls.{index}");
-            host_port::check_url(&key, url, mistakes);
+            host_port::check_url(&key, url, errors);
             if expects_tls && !url.starts_with("https://") {
-                mistakes.push(
+                errors.push(
                     key,
                     format!("{url:?}, with ca or server_name"),
                     "https:// before the address",
@@ -389,10 +389,10 @@ pub struct SharedTierSettings {
 }
 
 impl SharedTierSettings {
-    pub(crate) fn validate(&self, mistakes: &mut Mistakes) {
+    pub(crate) fn validate(&self, errors: &mut ValidationErrors) {
         let medium = self.medium.parse::<Medium>();
         if !medium.is_ok_and(|medium| medium != Medium::Gpu) {
-            mistakes.push(
+            errors.push(
                 "medium",
                 format!("{:?}", self.medium),
                 "cpu, disk or remote",
@@ -401,7 +401,7 @@ impl SharedTierSettings {
 
         for endpoint in &self.endpoints {
             if let Err(error) = endpoint.parse::<Candidate>() {
-                mistakes.push("endpoints", error, "endpoints as [cluster/]ip[:port]");
+                errors.push("endpoints", error, "endpoints as [cluster/]ip[:port]");
             }
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Error, Result, bail};
 use common_server::access::{check_clients, read_keys};
-use common_server::config::{Mistakes, to_yaml};
+use common_server::config::{ValidationErrors, to_yaml};
 use common_server::tls::{Certificates, ClientTls, TlsClient, TlsSource};
 use router_decision::PickerSettings;
 use router_discovery::{ENDPOINTS_MAX, EndpointLists, follow_files};
@@ -19,7 +19,7 @@ use services_config::{Config, ConfigArgs, Role};
 use crate::cli::{Cli, ConfigAction};
 use crate::progress::Progress;
 
-/// Checks or prints. A wrong configuration is an error that lists every mistake.
+/// Checks or prints. A wrong configuration fails with all its validation errors.
 #[expect(
     clippy::print_stdout,
     reason = "the configuration is this command's output"
@@ -35,8 +35,12 @@ pub(crate) async fn run(action: &ConfigAction) -> Result<ExitCode> {
             let checked = Box::pin(check(source, *role, *no_files)).await;
             if *json {
                 let notes = checked.as_deref().unwrap_or_default();
-                let mistakes = checked.as_ref().err().map(mistakes).unwrap_or_default();
-                println!("{}", json!({ "mistakes": mistakes, "notes": notes }));
+                let errors = checked
+                    .as_ref()
+                    .err()
+                    .map(errors_as_json)
+                    .unwrap_or_default();
+                println!("{}", json!({ "mistakes": errors, "notes": notes }));
                 return Ok(ExitCode::from(if checked.is_ok() { 0 } else { 2 }));
             }
 
@@ -58,19 +62,19 @@ pub(crate) async fn run(action: &ConfigAction) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn mistakes(error: &Error) -> Vec<Value> {
-    let Some(errors) = error.downcast_ref::<Mistakes>() else {
+fn errors_as_json(error: &Error) -> Vec<Value> {
+    let Some(errors) = error.downcast_ref::<ValidationErrors>() else {
         return vec![json!({ "seen": format!("{error:#}") })];
     };
-    let mistakes = errors.list().iter().map(|mistake| {
+    let rows = errors.list().iter().map(|error| {
         json!({
-            "setting": mistake.path,
-            "seen": mistake.saw,
-            "expected": mistake.want,
-            "from": mistake.origin.as_ref().map(ToString::to_string),
+            "setting": error.path,
+            "seen": error.saw,
+            "expected": error.want,
+            "from": error.origin.as_ref().map(ToString::to_string),
         })
     });
-    mistakes.collect()
+    rows.collect()
 }
 
 /// Checks the configuration, and returns notes on settings that are valid but noteworthy.
@@ -90,7 +94,7 @@ async fn check(source: &ConfigArgs, role: Option<Role>, no_files: bool) -> Resul
 }
 
 /// Other checks report the endpoints and files that cannot be read.
-fn check_endpoint_count(section: &PickerSettings, no_files: bool) -> Result<(), Mistakes> {
+fn check_endpoint_count(section: &PickerSettings, no_files: bool) -> Result<(), ValidationErrors> {
     let mut named: Vec<_> = section.named_endpoints().flatten().collect();
     named.extend(section.disaggregated_endpoints().unwrap_or_default());
 
@@ -107,12 +111,12 @@ fn check_endpoint_count(section: &PickerSettings, no_files: bool) -> Result<(), 
         .iter()
         .map(|endpoint| endpoint.url().to_string())
         .collect();
-    let mut mistakes = Mistakes::new();
+    let mut errors = ValidationErrors::new();
     if urls.len() > ENDPOINTS_MAX {
         let want = format!("at most {ENDPOINTS_MAX} in a pool; split it");
-        mistakes.push(setting, format!("{} endpoints", urls.len()), want);
+        errors.push(setting, format!("{} endpoints", urls.len()), want);
     }
-    mistakes.into_result()
+    errors.into_result()
 }
 
 /// Reads the files that `role` reads at its start, or those of all roles. A file that the role
@@ -161,13 +165,13 @@ async fn check_files(config: &Config, role: Option<Role>, notes: &mut Vec<String
     notes.extend(unreadable_key_files(config));
     notes.extend(unreadable_peer_authorities(config).await);
 
-    let mut mistakes = Mistakes::new();
+    let mut errors = ValidationErrors::new();
     for (setting, result) in results {
         if let Err(error) = result {
-            mistakes.push(setting, format!("{error:#}"), "files that can be used");
+            errors.push(setting, format!("{error:#}"), "files that can be used");
         }
     }
-    Ok(mistakes.into_result()?)
+    Ok(errors.into_result()?)
 }
 
 /// Reads the files of `epp.manifests` as a picker does, and asks no engine.
@@ -196,7 +200,7 @@ fn check_api_keys(
     Ok(())
 }
 
-/// These are no mistakes, because a scorer starts without its peers.
+/// These are not errors, because a scorer starts without its peers.
 async fn unreadable_peer_authorities(config: &Config) -> Vec<String> {
     let mut notes = Vec::new();
     for peer in config.peer_scorers() {
@@ -245,7 +249,7 @@ fn unreadable_key_files(config: &Config) -> Vec<String> {
 }
 
 /// By default that holds only for a model's folder without a vocabulary that KVAtlas reads. Any other
-/// failure is a mistake in the configuration.
+/// failure is an error in the configuration.
 fn is_left_to_engines(config: &Config, error: &LibraryError) -> bool {
     config.scorer.engines.prompts.unwrap_or_else(|| {
         let LibraryError::Load(error) = error else {

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use common_server::config::Mistakes;
+use common_server::config::ValidationErrors;
 use common_server::process_client::ProcessClient;
 use common_server::tls::{CertificateFiles, ClientTls, TlsSource};
 use serde::{Deserialize, Serialize};
@@ -39,9 +39,9 @@ impl AccessSection {
         self.private == Some(true)
     }
 
-    pub(crate) fn check(&self, mistakes: &mut Mistakes) {
+    pub(crate) fn check(&self, errors: &mut ValidationErrors) {
         if self.certificate.is_some() != self.key.is_some() {
-            mistakes.push(
+            errors.push(
                 "certificate",
                 "one of certificate and key",
                 "both, or neither",

@@ -1,14 +1,14 @@
 //! The configuration: the list of its sections, and the checks between them.
 //!
 //! Each section is one type with its defaults, checks and descriptions, in the lowest crate that
-//! reads it. Those of this crate are read by several crates, or by the roles only. The mistakes
+//! reads it. Those of this crate are read by several crates, or by the roles only. The errors
 //! of all sections are reported together, before any port is bound.
 
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use common_server::config::{HumanDuration, ListenAddress, Mistakes, Sources};
+use common_server::config::{HumanDuration, ListenAddress, Sources, ValidationErrors};
 use common_server::telemetry::TelemetrySettings;
 use indexer_ingest::IngestSettings;
 use indexer_store::{Backend, StoreTls};
@@ -36,7 +36,7 @@ pub struct ConfigArgs {
 }
 
 /// Loads the configuration and checks it for `role`. Without a role, only the checks common to all
-/// roles run. The error lists every mistake.
+/// roles run. A failure lists all validation errors.
 pub fn load(args: &ConfigArgs, flags: Vec<(String, String)>, role: Option<Role>) -> Result<Config> {
     let mut overrides = flags;
     for pair in &args.overrides {
@@ -49,7 +49,7 @@ pub fn load(args: &ConfigArgs, flags: Vec<(String, String)>, role: Option<Role>)
     let sources = Sources::new(args.config.as_deref(), overrides)
         .with_path_settings(PATH_SETTINGS)
         .with_process_environment();
-    let mut config = sources.load(|config: &Config, mistakes| config.check(role, mistakes))?;
+    let mut config = sources.load(|config: &Config, errors| config.check(role, errors))?;
 
     // A private process takes events from other machines only at sockets that are named.
     for bind in &mut config.ingest.bind {
@@ -149,33 +149,33 @@ impl Config {
         !names_store && self.peer_scorers().next().is_some()
     }
 
-    /// Records the mistakes that apply to every role, and those for `role`.
-    fn check(&self, role: Option<Role>, mistakes: &mut Mistakes) {
+    /// Records the errors that apply to every role, and those for `role`.
+    fn check(&self, role: Option<Role>, errors: &mut ValidationErrors) {
         if let Some(name) = &self.epp.cluster {
-            check_cluster_name("epp.cluster", name, mistakes);
+            check_cluster_name("epp.cluster", name, errors);
         }
-        check_cluster_name("cluster", &self.cluster, mistakes);
-        mistakes.below("telemetry", |mistakes| self.telemetry.validate(mistakes));
+        check_cluster_name("cluster", &self.cluster, errors);
+        errors.below("telemetry", |errors| self.telemetry.validate(errors));
 
-        mistakes.below("access", |mistakes| self.access.check(mistakes));
+        errors.below("access", |errors| self.access.check(errors));
         let is_plaintext_node = role == Some(Role::Store) && self.store.tls == StoreTls::default();
         if is_plaintext_node && self.access.clients.is_some() {
             let want = "store.tls too: a node knows its callers by their certificates";
-            mistakes.push("access.clients", "set, without store.tls", want);
+            errors.push("access.clients", "set, without store.tls", want);
         }
 
         let ingests = role.is_none_or(Role::ingests);
-        mistakes.below("ingest", |mistakes| self.ingest.validate(ingests, mistakes));
+        errors.below("ingest", |errors| self.ingest.validate(ingests, errors));
 
         let has_own_stores = role == Some(Role::Scorer)
             && (!self.scorer.stores.is_empty() || self.is_global_scorer());
-        mistakes.below("store", |mistakes| {
-            self.store.check(role, has_own_stores, mistakes)
+        errors.below("store", |errors| {
+            self.store.check(role, has_own_stores, errors)
         });
-        mistakes.below("scorer", |mistakes| self.scorer.validate(mistakes));
+        errors.below("scorer", |errors| self.scorer.validate(errors));
 
         let routes = matches!(role, Some(Role::Epp | Role::Gateway));
-        mistakes.below("epp", |mistakes| self.epp.validate(routes, mistakes));
+        errors.below("epp", |errors| self.epp.validate(routes, errors));
         let receives_events = match role {
             Some(Role::Epp) => false,
             Some(Role::Gateway) => self.epp.scorers.is_empty(),
@@ -183,18 +183,18 @@ impl Config {
         };
         if self.epp.is_announced() && !receives_events {
             let want = "addresses: engines do not publish their events to this process";
-            mistakes.push("epp.endpoints", "announced", want);
+            errors.push("epp.endpoints", "announced", want);
         }
 
-        mistakes.below("gateway", |mistakes| self.gateway.validate(mistakes));
-        mistakes.below("models", |mistakes| models::check(&self.models, mistakes));
-        mistakes.below("hub", |mistakes| self.hub.check(mistakes));
+        errors.below("gateway", |errors| self.gateway.validate(errors));
+        errors.below("models", |errors| models::check(&self.models, errors));
+        errors.below("hub", |errors| self.hub.check(errors));
     }
 }
 
 /// A cluster's name must be valid as the first part of an endpoint's name.
-fn check_cluster_name(setting: &str, name: &str, mistakes: &mut Mistakes) {
+fn check_cluster_name(setting: &str, name: &str, errors: &mut ValidationErrors) {
     if let Err(error) = proto_model::Endpoint::new(name, "a") {
-        mistakes.push(setting, error, "a name such as `default` or `eu-west-1`");
+        errors.push(setting, error, "a name such as `default` or `eu-west-1`");
     }
 }

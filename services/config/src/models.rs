@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use common_server::config::{HumanDuration, Mistakes};
+use common_server::config::{HumanDuration, ValidationErrors};
 use proto_model::engine::{EngineHasher, EngineVersion, HashAlgorithm, HashRules, HashRulesError};
 use proto_model::{Lora, Profile};
 use scorer_prompt::{ContentFormat, Engine, HubError, HubModel};
@@ -174,18 +174,18 @@ impl Default for HubSection {
 }
 
 impl HubSection {
-    pub(crate) fn check(&self, mistakes: &mut Mistakes) {
+    pub(crate) fn check(&self, errors: &mut ValidationErrors) {
         if let Some(file) = &self.token_file
             && let Err(error) = std::fs::metadata(file)
         {
-            mistakes.push("token_file", error, "a readable file");
+            errors.push("token_file", error, "a readable file");
         }
 
         if let Some(endpoint) = &self.endpoint
             && !(endpoint.starts_with("http://") || endpoint.starts_with("https://"))
         {
             let want = "a URL that begins with http:// or https://";
-            mistakes.push("endpoint", endpoint, want);
+            errors.push("endpoint", endpoint, want);
         }
     }
 }
@@ -202,36 +202,36 @@ pub(crate) fn names(models: &[ModelSection]) -> BTreeMap<String, String> {
     names
 }
 
-pub(crate) fn check(models: &[ModelSection], mistakes: &mut Mistakes) {
+pub(crate) fn check(models: &[ModelSection], errors: &mut ValidationErrors) {
     let mut names = BTreeSet::new();
     for (index, model) in models.iter().enumerate() {
-        mistakes.below(index, |mistakes| {
+        errors.below(index, |errors| {
             for name in std::iter::once(&model.name).chain(&model.aliases) {
                 if !names.insert(name) {
                     let saw = format!("the name {name:?} twice");
-                    mistakes.push("", saw, "each name for one model only");
+                    errors.push("", saw, "each name for one model only");
                 }
             }
-            model.check(mistakes);
+            model.check(errors);
         });
     }
 }
 
 impl ModelSection {
-    fn check(&self, mistakes: &mut Mistakes) {
+    fn check(&self, errors: &mut ValidationErrors) {
         if self.name.is_empty() {
-            mistakes.push("name", "empty", "the name that requests use");
+            errors.push("name", "empty", "the name that requests use");
         }
         if self.aliases.iter().any(String::is_empty) {
-            mistakes.push("aliases", "an empty name", "other names that requests use");
+            errors.push("aliases", "an empty name", "other names that requests use");
         }
-        self.check_adapters(mistakes);
+        self.check_adapters(errors);
 
         let has_tokenizer_settings = self.chat_template.is_some()
             || self.max_model_len.is_some()
             || !self.chat_template_kwargs.is_empty();
         if has_tokenizer_settings && self.source.is_none() {
-            mistakes.push(
+            errors.push(
                 "source",
                 "nothing, but settings of a tokenizer",
                 "the tokenizer that chat_template, chat_template_kwargs or max_model_len belong to",
@@ -241,43 +241,43 @@ impl ModelSection {
         if let Some(size) = self.block_size
             && !(1..=proto_api::limits::BLOCK_SIZE).contains(&size)
         {
-            mistakes.push("block_size", size, "the engines' --block-size");
+            errors.push("block_size", size, "the engines' --block-size");
         }
         if let Some(source) = &self.source
             && !is_directory(source)
         {
-            self.check_hub_name(source, mistakes);
+            self.check_hub_name(source, errors);
         }
 
         if let Some(Err(error)) = self.engine.as_ref().map(EngineSection::hasher) {
-            mistakes.push("engine.algorithm", error, "rules that can be reproduced");
+            errors.push("engine.algorithm", error, "rules that can be reproduced");
         }
         if self.profile == Profile::Engine && self.engine.is_none() {
             let want = "algorithm and hash_seed, which profile `engine` needs";
-            mistakes.push("engine", "nothing", want);
+            errors.push("engine", "nothing", want);
         }
     }
 
-    fn check_hub_name(&self, name: &str, mistakes: &mut Mistakes) {
+    fn check_hub_name(&self, name: &str, errors: &mut ValidationErrors) {
         match self.hub_model(name) {
             Ok(_) => {}
             Err(error @ HubError::BadRevision { .. }) => {
-                mistakes.push("revision", error, "a branch, tag or commit");
+                errors.push("revision", error, "a branch, tag or commit");
             }
-            Err(error) => mistakes.push("source", error, "a directory, or a name on the hub"),
+            Err(error) => errors.push("source", error, "a directory, or a name on the hub"),
         }
     }
 
     /// An adapter's name may recur in another model, but not within one.
-    fn check_adapters(&self, mistakes: &mut Mistakes) {
+    fn check_adapters(&self, errors: &mut ValidationErrors) {
         let mut names = BTreeSet::from([&self.name]);
         for Lora { name, .. } in &self.adapters {
             if name.is_empty() {
-                mistakes.push("adapters", "an empty name", "the name that requests use");
+                errors.push("adapters", "an empty name", "the name that requests use");
             }
             if !names.insert(name) {
                 let saw = format!("the name {name:?} twice");
-                mistakes.push("adapters", saw, "each name once");
+                errors.push("adapters", saw, "each name once");
             }
         }
     }

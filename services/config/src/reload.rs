@@ -1,6 +1,6 @@
 //! Follows the configuration file of a running process.
 //!
-//! A changed file is checked as a whole, with the variables and flags of the start. If it has a mistake,
+//! A changed file is checked as a whole, with the variables and flags of the start. If it has an error,
 //! nothing changes. Otherwise the roles get the settings that can be reloaded, and a finding names the others.
 
 mod rules;
@@ -40,7 +40,7 @@ pub struct ConfigFile {
     args: ConfigArgs,
     flags: Vec<(String, String)>,
     role: Role,
-    /// The last text without mistakes.
+    /// The last text without errors.
     accepted: String,
     /// The inode that had this text.
     inode: Option<u64>,

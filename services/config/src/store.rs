@@ -6,7 +6,7 @@ use std::fs;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
-use common_server::config::{ByteSize, ListenAddress, Mistakes, host_port};
+use common_server::config::{ByteSize, ListenAddress, ValidationErrors, host_port};
 use indexer_store::{Backend, RedisSource, StateSettings, StoreSource, StoreTls};
 use indexer_store_raft::{MemberPattern, RaftTuning};
 use serde::{Deserialize, Serialize};
@@ -112,14 +112,19 @@ impl StoreSection {
 
     /// `has_own_stores` is set for a scorer with `scorer.stores` or with only peers, which then does
     /// not use this section.
-    pub(crate) fn check(&self, role: Option<Role>, has_own_stores: bool, mistakes: &mut Mistakes) {
+    pub(crate) fn check(
+        &self,
+        role: Option<Role>,
+        has_own_stores: bool,
+        errors: &mut ValidationErrors,
+    ) {
         if self.history.bytes() < 1 << 20 {
-            mistakes.push("history", self.history, "at least 1MiB");
+            errors.push("history", self.history, "at least 1MiB");
         }
         if let Some(url) = &self.copy_from {
-            host_port::check_url("copy_from", url, mistakes);
+            host_port::check_url("copy_from", url, errors);
             if self.data.is_none() {
-                mistakes.push(
+                errors.push(
                     "data",
                     "none, with store.copy_from",
                     "a directory (--data DIR)",
@@ -129,20 +134,18 @@ impl StoreSection {
 
         match role {
             Some(Role::Store) => {
-                self.check_node(mistakes);
-                mistakes.below("tls", |mistakes| self.tls.validate(mistakes));
+                self.check_node(errors);
+                errors.below("tls", |errors| self.tls.validate(errors));
             }
             Some(Role::Epp) => {}
             Some(Role::Ingestor | Role::Scorer) if has_own_stores => {}
-            Some(Role::Ingestor | Role::Scorer) => self.source().validate("store", false, mistakes),
-            Some(Role::Standalone | Role::Gateway) => {
-                self.source().validate("store", true, mistakes)
-            }
+            Some(Role::Ingestor | Role::Scorer) => self.source().validate("store", false, errors),
+            Some(Role::Standalone | Role::Gateway) => self.source().validate("store", true, errors),
             None => {
                 if self.node_id.is_some() {
-                    self.check_node(mistakes);
+                    self.check_node(errors);
                 }
-                self.source().validate("store", true, mistakes);
+                self.source().validate("store", true, errors);
             }
         }
     }
@@ -176,34 +179,34 @@ impl StoreSection {
             .filter_map(|(id, address)| Some((id.parse().ok()?, address.clone())))
     }
 
-    fn check_node(&self, mistakes: &mut Mistakes) {
+    fn check_node(&self, errors: &mut ValidationErrors) {
         match self.node_id {
-            None => mistakes.push(
+            None => errors.push(
                 "node_id",
                 "nothing",
                 "a number from 1 that no other node has",
             ),
-            Some(0) => mistakes.push("node_id", 0, "a number from 1"),
+            Some(0) => errors.push("node_id", 0, "a number from 1"),
             Some(_) => {}
         }
 
         if let Some(address) = &self.advertise {
-            host_port::check("advertise", address, mistakes);
+            host_port::check("advertise", address, errors);
         } else if self.advertised().is_none() {
-            mistakes.push(
+            errors.push(
                 "advertise",
                 format!("nothing, and store.listen is {}", self.listen),
                 "the host:port that other processes reach this node by",
             );
         }
 
-        self.check_members(mistakes);
-        self.check_own_entry(mistakes);
-        mistakes.below("raft", |mistakes| self.raft.validate(mistakes));
+        self.check_members(errors);
+        self.check_own_entry(errors);
+        errors.below("raft", |errors| self.raft.validate(errors));
 
         let same_port = self.listen.port() == self.http.port() && self.listen.port() != 0;
         if same_port && self.listen.host() == self.http.host() {
-            mistakes.push("http", &self.http, "another port than store.listen");
+            errors.push("http", &self.http, "another port than store.listen");
         }
     }
 
@@ -212,19 +215,19 @@ impl StoreSection {
         fs::read_dir(data).is_ok_and(|mut entries| entries.next().is_some())
     }
 
-    fn check_members(&self, mistakes: &mut Mistakes) {
+    fn check_members(&self, errors: &mut ValidationErrors) {
         for (id, address) in &self.peers {
             if id.parse::<u64>().is_ok_and(|id| id > 0) {
-                host_port::check(format!("peers.{id}"), address, mistakes);
+                host_port::check(format!("peers.{id}"), address, errors);
             } else {
-                mistakes.push("peers", format!("the node {id:?}"), "numbers from 1");
+                errors.push("peers", format!("the node {id:?}"), "numbers from 1");
             }
         }
 
         if let Some(pattern) = &self.member_pattern
             && !pattern.is_valid()
         {
-            mistakes.push(
+            errors.push(
                 "member_pattern",
                 format!("{:?}", pattern.0),
                 "host:port with {id} for the node's number, such as store-{id}.store:7400",
@@ -232,7 +235,7 @@ impl StoreSection {
         }
 
         if self.bootstrap && self.peers.is_empty() {
-            mistakes.push(
+            errors.push(
                 "bootstrap",
                 "true, but no store.peers",
                 "the nodes of the first cluster in store.peers",
@@ -240,14 +243,14 @@ impl StoreSection {
         }
     }
 
-    fn check_own_entry(&self, mistakes: &mut Mistakes) {
+    fn check_own_entry(&self, errors: &mut ValidationErrors) {
         let Some(id) = self.node_id else {
             return;
         };
         let Some(listed) = self.own_entry() else {
             if !self.peers.is_empty() {
                 let saw = format!("no node {id}, which is this one");
-                mistakes.push("peers", saw, "all nodes of the store, this one too");
+                errors.push("peers", saw, "all nodes of the store, this one too");
             }
             return;
         };
@@ -258,7 +261,7 @@ impl StoreSection {
             && !self.has_data()
         {
             let saw = format!("{listed}, but store.advertise is {advertised}");
-            mistakes.push(format!("peers.{id}"), saw, "one address for this node");
+            errors.push(format!("peers.{id}"), saw, "one address for this node");
         }
     }
 }
@@ -267,17 +270,17 @@ impl StoreSection {
 mod tests {
     use super::*;
 
-    fn mistakes_of(section: &StoreSection) -> String {
-        let mut mistakes = Mistakes::new();
-        mistakes.below("store", |mistakes| section.check_node(mistakes));
-        mistakes
+    fn errors_of(section: &StoreSection) -> String {
+        let mut errors = ValidationErrors::new();
+        errors.below("store", |errors| section.check_node(errors));
+        errors
             .into_result()
             .map_or_else(|errors| errors.to_string(), |()| String::new())
     }
 
     #[test]
     fn store_node_needs_an_id_and_an_advertised_address() {
-        let said = mistakes_of(&StoreSection::default());
+        let said = errors_of(&StoreSection::default());
         assert!(said.contains("store.node_id"), "{said}");
         assert!(said.contains("store.advertise"), "{said}");
         let right = StoreSection {
@@ -285,7 +288,7 @@ mod tests {
             advertise: Some("store-1:7400".to_owned()),
             ..StoreSection::default()
         };
-        assert_eq!(mistakes_of(&right), "");
+        assert_eq!(errors_of(&right), "");
     }
 
     #[test]
@@ -300,7 +303,7 @@ mod tests {
                 member_pattern: Some(MemberPattern(pattern.to_owned())),
                 ..StoreSection::default()
             };
-            let is_refused = mistakes_of(&section).contains("store.member_pattern");
+            let is_refused = errors_of(&section).contains("store.member_pattern");
             assert_eq!(is_refused, !is_valid, "{pattern}");
         }
     }
@@ -314,24 +317,24 @@ mod tests {
             ..StoreSection::default()
         };
         assert_eq!(section.advertised().as_deref(), Some("b:2"));
-        assert_eq!(mistakes_of(&section), "");
+        assert_eq!(errors_of(&section), "");
 
         let other = StoreSection {
             advertise: Some("c:3".to_owned()),
             ..section.clone()
         };
-        assert!(mistakes_of(&other).contains("store.peers.2"));
+        assert!(errors_of(&other).contains("store.peers.2"));
 
         let moved = StoreSection {
             data: Some(env!("CARGO_MANIFEST_DIR").into()),
             ..other
         };
-        assert_eq!(mistakes_of(&moved), "");
+        assert_eq!(errors_of(&moved), "");
 
         let stranger = StoreSection {
             node_id: Some(3),
             ..section
         };
-        assert!(mistakes_of(&stranger).contains("no node 3"));
+        assert!(errors_of(&stranger).contains("no node 3"));
     }
 }

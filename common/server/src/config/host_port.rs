@@ -4,7 +4,7 @@ use std::net::Ipv6Addr;
 
 use serde::{Deserialize, Deserializer};
 
-use super::Mistakes;
+use super::ValidationErrors;
 
 const WANT: &str = "host:port, such as store-1:7400 or 10.0.0.1:7400";
 
@@ -77,17 +77,17 @@ pub fn split(text: &str) -> Vec<&str> {
     parts
 }
 
-pub fn check(path: impl Into<String>, text: &str, mistakes: &mut Mistakes) {
+pub fn check(path: impl Into<String>, text: &str, errors: &mut ValidationErrors) {
     if !is_host_port(text) {
-        mistakes.push(path, format!("{text:?}"), WANT);
+        errors.push(path, format!("{text:?}"), WANT);
     }
 }
 
 /// Like [`check`], but allows an `http://` or `https://` prefix.
-pub fn check_url(path: impl Into<String>, text: &str, mistakes: &mut Mistakes) {
+pub fn check_url(path: impl Into<String>, text: &str, errors: &mut ValidationErrors) {
     let plain = text.strip_prefix("http://").unwrap_or(text);
     let address = text.strip_prefix("https://").unwrap_or(plain);
-    check(path, address, mistakes);
+    check(path, address, errors);
 }
 
 pub fn is_host_port(text: &str) -> bool {

@@ -1,7 +1,7 @@
 //! Finds the line of a setting in a YAML text.
 //!
 //! A parsed tree has no line numbers, but the parser adds its position to every error. So the text
-//! is parsed again by a visitor that fails at the wanted key. This only happens for mistakes.
+//! is parsed again by a visitor that fails at the wanted key. This only happens for errors.
 
 use std::fmt;
 

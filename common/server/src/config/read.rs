@@ -1,6 +1,6 @@
-//! Deserializes a tree of settings and collects all its mistakes.
+//! Deserializes a tree of settings and collects all its errors.
 //!
-//! serde stops at the first mistake. So each wrong value is recorded and removed from the tree, its
+//! serde stops at the first error. So each wrong value is recorded and removed from the tree, its
 //! default applies, and the tree is deserialized again.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,11 +10,11 @@ use serde_path_to_error::{Path, Segment};
 use serde_yaml_ng::Value;
 
 use super::key_path::KeyPath;
-use super::mistakes::{Mistakes, NO_BREAK_SPACE};
 use super::text::from_home;
+use super::validation::{NO_BREAK_SPACE, ValidationErrors};
 
 /// Deserialization gives up after this many attempts: such a file is not a KVAtlas configuration.
-const MISTAKES_MAX: usize = 200;
+const ERRORS_MAX: usize = 200;
 
 /// The longest part of a value that a message quotes.
 const SHOWN_CHARS_MAX: usize = 60;
@@ -25,7 +25,7 @@ pub(super) fn read_all<T: DeserializeOwned>(
     mut tree: Value,
     defaults: &Value,
     mut raw_texts: BTreeMap<KeyPath, String>,
-    mistakes: &mut Mistakes,
+    errors: &mut ValidationErrors,
 ) -> Option<T> {
     expand_homes(&mut tree);
     let mut remaining = Remaining {
@@ -33,7 +33,7 @@ pub(super) fn read_all<T: DeserializeOwned>(
         removed: BTreeSet::new(),
     };
 
-    for _ in 0..MISTAKES_MAX {
+    for _ in 0..ERRORS_MAX {
         let error = match serde_path_to_error::deserialize::<_, T>(&remaining.tree) {
             Ok(settings) => return Some(settings),
             Err(error) => error,
@@ -50,7 +50,7 @@ pub(super) fn read_all<T: DeserializeOwned>(
             }
         }
 
-        remaining.report(&setting, &message, defaults, mistakes);
+        remaining.report(&setting, &message, defaults, errors);
         if !remaining.remove(setting) {
             return None;
         }
@@ -106,19 +106,19 @@ impl Remaining {
         (0..).filter(is_kept).nth(index).unwrap_or(index)
     }
 
-    /// Records the mistake that serde's `message` describes, in words for an operator.
+    /// Records the error that serde's `message` describes, in words for an operator.
     fn report(
         &mut self,
         setting: &SettingPath,
         message: &str,
         defaults: &Value,
-        mistakes: &mut Mistakes,
+        errors: &mut ValidationErrors,
     ) {
         if let Some(field) = message.strip_prefix("missing field ") {
             // A field that was removed for a wrong value has been reported already.
             let missing = setting.original.child(field.trim_matches('`'));
             if !self.removed.contains(&missing) {
-                mistakes.push(missing.to_string(), "nothing", "a value: it has no default");
+                errors.push(missing.to_string(), "nothing", "a value: it has no default");
             }
             return;
         }
@@ -133,16 +133,16 @@ impl Remaining {
             let known = names_in(expectation(message).unwrap_or_default());
             let path = setting.original.to_string();
             let want = hint(&path, key.trim_start(), &known, defaults);
-            mistakes.push(path, saw, want);
+            errors.push(path, saw, want);
             return;
         }
 
-        // `key:` with nothing after it means that the key is not given, which is no mistake.
+        // `key:` with nothing after it means that the key is not given, which is not an error.
         let value = self.value_mut(setting).map(|value| &*value);
         let is_given = value.is_some_and(|value| !value.is_null());
         if is_given || setting.current.is_empty() {
             let want = in_words(expectation(message).unwrap_or(message));
-            mistakes.push(setting.original.to_string(), shown(value), want);
+            errors.push(setting.original.to_string(), shown(value), want);
         }
     }
 

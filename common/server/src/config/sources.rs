@@ -9,10 +9,10 @@ use serde_yaml_ng::{Mapping, Value};
 
 use super::key_path::{KeyPath, MAX_DEPTH};
 use super::lines::{line_of, nearest_line_of};
-use super::mistakes::{Mistakes, NO_BREAK_SPACE, Origin};
 use super::read::read_all;
 use super::relative_paths;
 use super::text::{from_home, read_text};
+use super::validation::{NO_BREAK_SPACE, Origin, ValidationErrors};
 
 /// The largest configuration file that is read, in bytes.
 pub const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -99,15 +99,15 @@ impl Sources {
     }
 
     /// Reads the configuration, then calls `check` to validate the relations between settings.
-    /// `check` also runs after mistakes, with defaults in place of the wrong values.
+    /// `check` also runs after errors, with defaults in place of the wrong values.
     ///
     /// # Errors
-    /// All mistakes, each with the origin of its setting.
+    /// All errors, each with the origin of its setting.
     pub fn load<T: DeserializeOwned + Serialize + Default>(
         &self,
-        check: impl FnOnce(&T, &mut Mistakes),
-    ) -> Result<T, Mistakes> {
-        let mut mistakes = Mistakes::new();
+        check: impl FnOnce(&T, &mut ValidationErrors),
+    ) -> Result<T, ValidationErrors> {
+        let mut errors = ValidationErrors::new();
         let defaults = serde_yaml_ng::to_value(T::default()).unwrap_or(Value::Null);
 
         // An unreadable file is reported alone: any setting that seems to be missing may be in it.
@@ -126,7 +126,7 @@ impl Sources {
 
         let mut applied = BTreeMap::new();
         for setting in self.environment.iter().chain(&self.overrides) {
-            if let Some(path) = apply(&mut tree, setting, &mut mistakes) {
+            if let Some(path) = apply(&mut tree, setting, &mut errors) {
                 applied.insert(path, setting);
             }
         }
@@ -135,12 +135,12 @@ impl Sources {
             .iter()
             .map(|(path, setting)| (path.clone(), setting.text.clone()))
             .collect();
-        let settings = read_all::<T>(tree.clone(), &defaults, raw_texts, &mut mistakes);
+        let settings = read_all::<T>(tree.clone(), &defaults, raw_texts, &mut errors);
         if let Some(settings) = &settings {
-            check(settings, &mut mistakes);
+            check(settings, &mut errors);
         }
 
-        mistakes.locate(|path| {
+        errors.locate(|path| {
             let path: KeyPath = path.parse().ok()?;
             match path.with_ancestors().find_map(|above| applied.get(&above)) {
                 Some(setting) => Some(setting.origin.clone()),
@@ -149,8 +149,8 @@ impl Sources {
         });
 
         match settings {
-            Some(settings) => mistakes.into_result().map(|()| settings),
-            None => Err(mistakes.sorted()),
+            Some(settings) => errors.into_result().map(|()| settings),
+            None => Err(errors.sorted()),
         }
     }
 
@@ -172,20 +172,20 @@ impl Sources {
 }
 
 /// The text of a configuration file, and its tree.
-fn read_file(path: &Path) -> Result<(String, Value), Mistakes> {
-    let mistake = |saw: &str, want: &str, line| {
-        let mut mistakes = Mistakes::new();
+fn read_file(path: &Path) -> Result<(String, Value), ValidationErrors> {
+    let invalid = |saw: &str, want: &str, line| {
+        let mut errors = ValidationErrors::new();
         let path = path.to_owned();
-        mistakes.push_from("", saw, want, Origin::File { path, line });
-        mistakes
+        errors.push_from("", saw, want, Origin::File { path, line });
+        errors
     };
 
     let text = read_text(path, MAX_FILE_BYTES)
-        .map_err(|error| mistake(&error.to_string(), "a file of at most 1 MiB of text", None))?;
+        .map_err(|error| invalid(&error.to_string(), "a file of at most 1 MiB of text", None))?;
 
     let too_deep = || {
         let want = "at most 16 sections or lists inside each other";
-        mistake("deeper nesting", want, None)
+        invalid("deeper nesting", want, None)
     };
     if is_nested_too_deeply(&text) {
         return Err(too_deep());
@@ -195,10 +195,10 @@ fn read_file(path: &Path) -> Result<(String, Value), Mistakes> {
     let parsed = serde_yaml_ng::from_str::<Value>(&text)
         .or_else(|yaml_error| serde_json::from_str(&text).map_err(|_| yaml_error));
     let tree = parsed.map_err(|error| match stray_characters(&text) {
-        Some((line, saw)) => mistake(saw, "valid YAML", Some(line)),
+        Some((line, saw)) => invalid(saw, "valid YAML", Some(line)),
         None => {
             let line = error.location().map(|location| location.line());
-            mistake(&error.to_string(), "valid YAML", line)
+            invalid(&error.to_string(), "valid YAML", line)
         }
     })?;
 
@@ -206,7 +206,7 @@ fn read_file(path: &Path) -> Result<(String, Value), Mistakes> {
         return Err(too_deep());
     }
     if !matches!(tree, Value::Mapping(_) | Value::Null) {
-        return Err(mistake("no section", "lines of the form key: value", None));
+        return Err(invalid("no section", "lines of the form key: value", None));
     }
     Ok((text, tree))
 }
@@ -278,11 +278,11 @@ fn normalise(tree: Value, defaults: &Value) -> Value {
     Value::Mapping(normalised)
 }
 
-/// Writes a setting into the tree and returns its path. Records a mistake if the setting does not
+/// Writes a setting into the tree and returns its path. Records an error if the setting does not
 /// fit.
-fn apply(tree: &mut Value, setting: &Setting, mistakes: &mut Mistakes) -> Option<KeyPath> {
+fn apply(tree: &mut Value, setting: &Setting, errors: &mut ValidationErrors) -> Option<KeyPath> {
     let mut wrong = |path: &str, saw: &str, want: &str| {
-        mistakes.push_from(path, saw, want, setting.origin.clone());
+        errors.push_from(path, saw, want, setting.origin.clone());
         None
     };
 

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::config::Mistakes;
+use crate::config::ValidationErrors;
 
 /// The `telemetry` section of a configuration.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -90,9 +90,9 @@ impl TelemetrySettings {
             .map(with_standard_level)
     }
 
-    pub fn validate(&self, mistakes: &mut Mistakes) {
+    pub fn validate(&self, errors: &mut ValidationErrors) {
         if EnvFilter::builder().parse(self.filter()).is_err() {
-            mistakes.push(
+            errors.push(
                 "log_level",
                 format_args!("{:?}", self.log_level),
                 "error, warn, info, debug or trace, or info,some_crate=debug",
@@ -102,13 +102,13 @@ impl TelemetrySettings {
         if let Some(endpoint) = &self.otlp.endpoint
             && !is_http(endpoint)
         {
-            mistakes.push(
+            errors.push(
                 "otlp.endpoint",
                 format_args!("{endpoint:?}"),
                 "a URL such as http://collector:4317",
             );
         }
-        mistakes.shares(&[("otlp.sample_ratio", self.otlp.sample_ratio)]);
+        errors.shares(&[("otlp.sample_ratio", self.otlp.sample_ratio)]);
     }
 }
 
@@ -169,13 +169,13 @@ mod tests {
             ..TelemetrySettings::default()
         };
 
-        let mut mistakes = Mistakes::new();
-        settings.validate(&mut mistakes);
-        let paths: Vec<_> = mistakes.list().iter().map(|m| m.path.as_str()).collect();
+        let mut errors = ValidationErrors::new();
+        settings.validate(&mut errors);
+        let paths: Vec<_> = errors.list().iter().map(|m| m.path.as_str()).collect();
         assert_eq!(paths, ["log_level", "otlp.endpoint", "otlp.sample_ratio"]);
 
-        let mut mistakes = Mistakes::new();
-        TelemetrySettings::default().validate(&mut mistakes);
-        assert!(mistakes.is_empty());
+        let mut errors = ValidationErrors::new();
+        TelemetrySettings::default().validate(&mut errors);
+        assert!(errors.is_empty());
     }
 }

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 
 use common_server::config::{
-    ByteSize, HumanDuration, ListenAddress, MAX_FILE_BYTES, Mistakes, Sources, to_yaml,
+    ByteSize, HumanDuration, ListenAddress, MAX_FILE_BYTES, Sources, ValidationErrors, to_yaml,
 };
 use serde::{Deserialize, Serialize};
 
@@ -71,14 +71,14 @@ impl Default for Scorer {
     }
 }
 
-fn check(demo: &Demo, mistakes: &mut Mistakes) {
+fn check(demo: &Demo, errors: &mut ValidationErrors) {
     if demo.scorer.max_prompts == 0 {
-        mistakes.push("scorer.max_prompts", 0, "1 or more");
+        errors.push("scorer.max_prompts", 0, "1 or more");
     }
 }
 
 /// Loads `yaml` with variables and overrides, both as `name=value`.
-fn load(yaml: &str, variables: &[&str], overrides: &[&str]) -> Result<Demo, Mistakes> {
+fn load(yaml: &str, variables: &[&str], overrides: &[&str]) -> Result<Demo, ValidationErrors> {
     let mut file = tempfile::NamedTempFile::new().unwrap();
     file.write_all(yaml.as_bytes()).unwrap();
     load_file(Some(file.path()), variables, overrides)
@@ -88,7 +88,7 @@ fn load_file(
     path: Option<&Path>,
     variables: &[&str],
     overrides: &[&str],
-) -> Result<Demo, Mistakes> {
+) -> Result<Demo, ValidationErrors> {
     let pairs = |list: &[&str]| -> Vec<(String, String)> {
         let pair = |entry: &&str| {
             let (name, value) = entry.split_once('=').unwrap();

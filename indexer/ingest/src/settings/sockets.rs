@@ -1,6 +1,6 @@
 //! `ingest.bind` and `ingest.connect`: where events come from.
 
-use common_server::config::Mistakes;
+use common_server::config::ValidationErrors;
 use proto_model::Endpoint;
 use serde::{Deserialize, Serialize};
 
@@ -82,17 +82,17 @@ impl ConnectSettings {
     }
 }
 
-pub(super) fn validate(settings: &IngestSettings, runs: bool, mistakes: &mut Mistakes) {
+pub(super) fn validate(settings: &IngestSettings, runs: bool, errors: &mut ValidationErrors) {
     if runs && settings.bind.is_empty() && settings.connect.is_empty() {
         let want = "at least one source of events";
-        mistakes.push("", "no bind and no connect", want);
+        errors.push("", "no bind and no connect", want);
     }
 
-    let bound = check_binds(settings, runs, mistakes);
-    let connected = check_connects(settings, runs, mistakes);
+    let bound = check_binds(settings, runs, errors);
+    let connected = check_connects(settings, runs, errors);
     if runs {
-        check_distinct(bound, mistakes);
-        check_distinct(connected, mistakes);
+        check_distinct(bound, errors);
+        check_distinct(connected, errors);
     }
 }
 
@@ -100,25 +100,25 @@ pub(super) fn validate(settings: &IngestSettings, runs: bool, mistakes: &mut Mis
 fn check_binds(
     settings: &IngestSettings,
     runs: bool,
-    mistakes: &mut Mistakes,
+    errors: &mut ValidationErrors,
 ) -> Vec<(String, TcpAddress)> {
     let mut bound = Vec::new();
     for (index, bind) in settings.bind.iter().enumerate() {
         let socket = format!("bind.{index}");
-        mistakes.below(&socket, |mistakes| {
+        errors.below(&socket, |errors| {
             check_engine(
                 bind.ranks,
                 bind.endpoint.as_deref(),
                 bind.model.as_deref(),
                 runs,
-                mistakes,
+                errors,
             )
         });
 
         let key = format!("{socket}.address");
-        bound.extend(of_ranks(&key, &bind.address, bind.ranks, mistakes));
+        bound.extend(of_ranks(&key, &bind.address, bind.ranks, errors));
         if runs && let Some(port) = settings.replay_port {
-            of_ranks("replay_port", &format!("*:{port}"), bind.ranks, mistakes);
+            of_ranks("replay_port", &format!("*:{port}"), bind.ranks, errors);
         }
     }
     bound
@@ -128,30 +128,30 @@ fn check_binds(
 fn check_connects(
     settings: &IngestSettings,
     runs: bool,
-    mistakes: &mut Mistakes,
+    errors: &mut ValidationErrors,
 ) -> Vec<(String, TcpAddress)> {
     let mut connected = Vec::new();
     for (index, connect) in settings.connect.iter().enumerate() {
         let socket = format!("connect.{index}");
-        mistakes.below(&socket, |mistakes| {
+        errors.below(&socket, |errors| {
             check_engine(
                 connect.ranks,
                 connect.endpoint.as_deref(),
                 connect.model.as_deref(),
                 runs,
-                mistakes,
+                errors,
             )
         });
 
         let replay = connect.replay.as_ref().map(|replay| ("replay", replay));
         for (key, text) in [("address", &connect.address)].into_iter().chain(replay) {
             let key = format!("{socket}.{key}");
-            let ranks = of_ranks(&key, text, connect.ranks, mistakes);
+            let ranks = of_ranks(&key, text, connect.ranks, errors);
             let has_wildcard = ranks
                 .iter()
                 .any(|(_, address)| address.port() == 0 || address.host() == "*");
             if runs && has_wildcard {
-                mistakes.push(key, text, "a host, and a port other than 0, to connect to");
+                errors.push(key, text, "a host, and a port other than 0, to connect to");
             } else {
                 connected.extend(ranks);
             }
@@ -165,7 +165,7 @@ fn of_ranks(
     key: &str,
     text: &str,
     ranks: u32,
-    mistakes: &mut Mistakes,
+    errors: &mut ValidationErrors,
 ) -> Vec<(String, TcpAddress)> {
     let all = text.parse::<TcpAddress>().and_then(|first| {
         (0..ranks.min(RANKS_MAX))
@@ -174,19 +174,19 @@ fn of_ranks(
     });
     all.unwrap_or_else(|error| {
         let want = "tcp://ADDRESS:PORT, with a port left for every rank";
-        mistakes.push(key, error, want);
+        errors.push(key, error, want);
         Vec::new()
     })
 }
 
-fn check_distinct(mut sockets: Vec<(String, TcpAddress)>, mistakes: &mut Mistakes) {
+fn check_distinct(mut sockets: Vec<(String, TcpAddress)>, errors: &mut ValidationErrors) {
     sockets.retain(|(_, address)| address.port() != 0);
     sockets.sort_by(|(_, one), (_, other)| one.cmp(other));
 
     for ((other, taken), (key, address)) in sockets.iter().zip(sockets.iter().skip(1)) {
         if taken == address {
             let saw = format!("{address}, which ingest.{other} uses too");
-            mistakes.push(key, saw, "a port of its own for each rank");
+            errors.push(key, saw, "a port of its own for each rank");
         }
     }
 }
@@ -196,21 +196,21 @@ fn check_engine(
     endpoint: Option<&str>,
     model: Option<&str>,
     runs: bool,
-    mistakes: &mut Mistakes,
+    errors: &mut ValidationErrors,
 ) {
     if !(1..=RANKS_MAX).contains(&ranks) {
-        mistakes.push("ranks", ranks, format!("a number from 1 to {RANKS_MAX}"));
+        errors.push("ranks", ranks, format!("a number from 1 to {RANKS_MAX}"));
     }
     if let Some(address) = endpoint
         && let Err(error) = Endpoint::new("any", address)
     {
-        mistakes.push("endpoint", error, "ip or ip:port");
+        errors.push("endpoint", error, "ip or ip:port");
     }
     if endpoint.is_some() != model.is_some() {
-        mistakes.push("", "only one of endpoint and model", "both or neither");
+        errors.push("", "only one of endpoint and model", "both or neither");
     }
     if runs && model == Some("") {
-        mistakes.push("model", "empty", "the model's name");
+        errors.push("model", "empty", "the model's name");
     }
 }
 
@@ -221,10 +221,10 @@ mod tests {
     use super::*;
 
     fn wrong_keys(settings: &IngestSettings, runs: bool) -> Vec<String> {
-        let mut mistakes = Mistakes::new();
-        settings.validate(runs, &mut mistakes);
-        let list = mistakes.list().iter();
-        list.map(|mistake| mistake.path.clone()).collect()
+        let mut errors = ValidationErrors::new();
+        settings.validate(runs, &mut errors);
+        let list = errors.list().iter();
+        list.map(|error| error.path.clone()).collect()
     }
 
     fn two_ranks(address: &str) -> BindSettings {

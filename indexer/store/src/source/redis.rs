@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use common_server::config::{Mistakes, host_port};
+use common_server::config::{ValidationErrors, host_port};
 use serde::{Deserialize, Serialize};
 
 /// The Redis topology.
@@ -78,37 +78,37 @@ impl RedisSource {
         parsed.filter_map(Result::ok).collect()
     }
 
-    pub fn validate(&self, mistakes: &mut Mistakes) {
+    pub fn validate(&self, errors: &mut ValidationErrors) {
         if self.urls.is_empty() {
             let want = "at least one, such as [\"redis://redis-1:6379\"]";
-            mistakes.push("urls", "no URL", want);
+            errors.push("urls", "no URL", want);
         }
         for (index, text) in self.urls.iter().enumerate() {
             if let Err(saw) = RedisUrl::parse(text, self.mode) {
                 let want = "redis://host:port[/database], or rediss:// with TLS";
-                mistakes.push(format!("urls.{index}"), saw, want);
+                errors.push(format!("urls.{index}"), saw, want);
             }
         }
 
-        self.check_mode(mistakes);
-        self.check_targets(mistakes);
+        self.check_mode(errors);
+        self.check_targets(errors);
 
         let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || ".:-_/".contains(letter);
         let prefix = &self.prefix;
         if prefix.is_empty() || prefix.len() > PREFIX_MAX || !prefix.chars().all(is_allowed) {
             let want = format!("1 to {PREFIX_MAX} letters, digits or . : - _ /");
-            mistakes.push("prefix", format!("{prefix:?}"), want);
+            errors.push("prefix", format!("{prefix:?}"), want);
         }
 
         if self.certificate.is_some() != self.key.is_some() {
             let saw = "only one of certificate and key";
-            mistakes.push("certificate", saw, "both or neither");
+            errors.push("certificate", saw, "both or neither");
         }
-        self.check_files(mistakes);
+        self.check_files(errors);
     }
 
     /// All URLs must agree with each other, and with the other settings.
-    fn check_targets(&self, mistakes: &mut Mistakes) {
+    fn check_targets(&self, errors: &mut ValidationErrors) {
         let targets = self.targets();
         let Some(first) = targets.first() else {
             return;
@@ -118,40 +118,40 @@ impl RedisSource {
             |other: &RedisUrl| other.tls == first.tls && other.database == first.database;
         if !targets.iter().all(is_alike) {
             let want = "the same scheme and database in all of them";
-            mistakes.push("urls", "different schemes or databases", want);
+            errors.push("urls", "different schemes or databases", want);
         }
         if self.mode == RedisMode::Cluster && first.database != 0 {
             let want = "no database: a cluster has only 0";
-            mistakes.push("urls", format!("database {}", first.database), want);
+            errors.push("urls", format!("database {}", first.database), want);
         }
 
         let tls_files = [&self.ca, &self.certificate, &self.key];
         if !first.tls && tls_files.iter().any(|file| file.is_some()) {
             let want = "rediss://, or no ca, certificate and key";
-            mistakes.push("urls", "redis://, but files for TLS", want);
+            errors.push("urls", "redis://, but files for TLS", want);
         }
     }
 
-    fn check_mode(&self, mistakes: &mut Mistakes) {
+    fn check_mode(&self, errors: &mut ValidationErrors) {
         if self.mode == RedisMode::Standalone && self.urls.len() > 1 {
             let saw = format!("{} URLs of one server", self.urls.len());
-            mistakes.push("urls", saw, "one URL, or mode sentinel or cluster");
+            errors.push("urls", saw, "one URL, or mode sentinel or cluster");
         }
 
         match (self.mode, self.master.as_deref()) {
             (RedisMode::Sentinel, None | Some("")) => {
                 let want = "the master's name in the Sentinels' configuration";
-                mistakes.push("master", "nothing", want);
+                errors.push("master", "nothing", want);
             }
             (RedisMode::Standalone | RedisMode::Cluster, Some(_)) => {
                 let saw = "a master's name without mode sentinel";
-                mistakes.push("master", saw, "mode: sentinel, or no master");
+                errors.push("master", saw, "mode: sentinel, or no master");
             }
             _ => {}
         }
     }
 
-    fn check_files(&self, mistakes: &mut Mistakes) {
+    fn check_files(&self, errors: &mut ValidationErrors) {
         for (key, file) in [
             ("password_file", &self.password_file),
             ("sentinel_password_file", &self.sentinel_password_file),
@@ -163,7 +163,7 @@ impl RedisSource {
                 && let Err(error) = std::fs::File::open(file)
             {
                 let saw = format!("{}: {error}", file.display());
-                mistakes.push(key, saw, "a readable file");
+                errors.push(key, saw, "a readable file");
             }
         }
     }
@@ -222,10 +222,10 @@ impl RedisUrl {
 mod tests {
     use super::*;
 
-    fn mistakes_of(section: &RedisSource) -> String {
-        let mut mistakes = Mistakes::new();
-        mistakes.below("store.redis", |mistakes| section.validate(mistakes));
-        mistakes
+    fn errors_of(section: &RedisSource) -> String {
+        let mut errors = ValidationErrors::new();
+        errors.below("store.redis", |errors| section.validate(errors));
+        errors
             .into_result()
             .map_or_else(|errors| errors.to_string(), |()| String::new())
     }
@@ -239,27 +239,27 @@ mod tests {
 
     #[test]
     fn redis_urls_are_validated_against_the_mode() {
-        assert_eq!(mistakes_of(&with(&["redis://a:6379/2"])), "");
-        assert!(mistakes_of(&with(&[])).contains("no URL"));
-        assert!(mistakes_of(&with(&["redis://a:1", "redis://b:1"])).contains("2 URLs"));
+        assert_eq!(errors_of(&with(&["redis://a:6379/2"])), "");
+        assert!(errors_of(&with(&[])).contains("no URL"));
+        assert!(errors_of(&with(&["redis://a:1", "redis://b:1"])).contains("2 URLs"));
 
         let cluster = RedisSource {
             mode: RedisMode::Cluster,
             ..with(&["redis://a:1", "redis://b:1"])
         };
-        assert_eq!(mistakes_of(&cluster), "");
+        assert_eq!(errors_of(&cluster), "");
 
         let database = RedisSource {
             mode: RedisMode::Cluster,
             ..with(&["redis://a:1/2"])
         };
-        assert!(mistakes_of(&database).contains("database 2"));
+        assert!(errors_of(&database).contains("database 2"));
 
         let sentinel = RedisSource {
             mode: RedisMode::Sentinel,
             ..with(&["redis://a:26379"])
         };
-        assert!(mistakes_of(&sentinel).contains("store.redis.master"));
+        assert!(errors_of(&sentinel).contains("store.redis.master"));
     }
 
     #[test]
@@ -272,7 +272,7 @@ mod tests {
             ..with(&["redis://a:1", "http://b:1"])
         };
 
-        let said = mistakes_of(&section);
+        let said = errors_of(&section);
 
         for part in [
             "urls.1",

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use common_server::config::{Mistakes, read_text};
+use common_server::config::{ValidationErrors, read_text};
 use serde::{Deserialize, Serialize};
 
 /// The largest file of certificates that is read, in bytes.
@@ -25,7 +25,7 @@ const ALL: &str = "certificate, key and ca, or none of them";
 
 impl StoreTls {
     /// Records missing or invalid files, unless TLS is off.
-    pub fn validate(&self, mistakes: &mut Mistakes) {
+    pub fn validate(&self, errors: &mut ValidationErrors) {
         if *self == Self::default() {
             return;
         }
@@ -45,7 +45,7 @@ impl StoreTls {
                 Some(Err(saw)) => (saw, format!("a readable file with {what} in PEM form")),
                 None => ("nothing".to_owned(), ALL.to_owned()),
             };
-            mistakes.push(key, saw, want);
+            errors.push(key, saw, want);
         }
     }
 }
@@ -79,9 +79,9 @@ mod tests {
             ca: None,
         };
 
-        let mut mistakes = Mistakes::new();
-        mistakes.below("store.tls", |mistakes| section.validate(mistakes));
-        let said = mistakes.into_result().unwrap_err().to_string();
+        let mut errors = ValidationErrors::new();
+        errors.below("store.tls", |errors| section.validate(errors));
+        let said = errors.into_result().unwrap_err().to_string();
 
         for part in [
             "store.tls.certificate",
@@ -96,8 +96,8 @@ mod tests {
 
     #[test]
     fn empty_tls_section_is_valid() {
-        let mut mistakes = Mistakes::new();
-        StoreTls::default().validate(&mut mistakes);
-        assert!(mistakes.is_empty());
+        let mut errors = ValidationErrors::new();
+        StoreTls::default().validate(&mut errors);
+        assert!(errors.is_empty());
     }
 }

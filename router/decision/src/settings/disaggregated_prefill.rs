@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use common_server::config::Mistakes;
+use common_server::config::ValidationErrors;
 use router_discovery::{EndpointError, NamedEndpoint};
 
 use super::PickerSettings;
@@ -37,10 +37,10 @@ impl PickerSettings {
         Ok(all)
     }
 
-    pub(super) fn check_disaggregated_prefill(&self, mistakes: &mut Mistakes) {
+    pub(super) fn check_disaggregated_prefill(&self, errors: &mut ValidationErrors) {
         if let Err(error) = self.disaggregated_endpoints() {
             let want = "addresses here and in epp.decode_endpoints";
-            mistakes.push("prefill_endpoints", error, want);
+            errors.push("prefill_endpoints", error, want);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use common_server::config::{Mistakes, human_duration};
+use common_server::config::{ValidationErrors, human_duration};
 use serde::{Deserialize, Serialize};
 
 /// The default of `VLLM_P2P_SIDE_CHANNEL_PORT`.
@@ -40,11 +40,11 @@ impl FetchSettings {
         pair.map_or(P2P_PORT, |(_, p2p)| *p2p)
     }
 
-    pub fn validate(&self, mistakes: &mut Mistakes) {
+    pub fn validate(&self, errors: &mut ValidationErrors) {
         let is_wrong = |(http, p2p): &(u16, u16)| *p2p == 0 || self.port(*http) != *p2p;
         if self.ports.iter().any(is_wrong) {
             let want = "one port above 0 for each HTTP port";
-            mistakes.push("ports", format!("{:?}", self.ports), want);
+            errors.push("ports", format!("{:?}", self.ports), want);
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use common_server::config::{ByteSize, Mistakes, byte_size, human_duration};
+use common_server::config::{ByteSize, ValidationErrors, byte_size, human_duration};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ impl Default for FlowControlSettings {
 }
 
 impl FlowControlSettings {
-    pub fn validate(&self, mistakes: &mut Mistakes) {
+    pub fn validate(&self, errors: &mut ValidationErrors) {
         let limits = [
             ("tenant_requests", self.tenant_requests),
             ("cluster_tenant_requests", self.cluster_tenant_requests),
@@ -55,15 +55,15 @@ impl FlowControlSettings {
             if let Some(limit) = limit
                 && !self.enabled
             {
-                mistakes.push(name, limit, "epp.flow_control.enabled: true beside it");
+                errors.push(name, limit, "epp.flow_control.enabled: true beside it");
             }
         }
 
-        mistakes.at_least_one(&[("requests", self.requests)]);
+        errors.at_least_one(&[("requests", self.requests)]);
         if self.bytes == 0 {
             let want = "more than 0";
-            mistakes.push("bytes", ByteSize(0), want);
+            errors.push("bytes", ByteSize(0), want);
         }
-        mistakes.nonzero_durations(&[("timeout", self.timeout)]);
+        errors.nonzero_durations(&[("timeout", self.timeout)]);
     }
 }

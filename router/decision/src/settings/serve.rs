@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use common_server::config::{ByteSize, HumanDuration, Mistakes, byte_size, human_duration};
+use common_server::config::{ByteSize, HumanDuration, ValidationErrors, byte_size, human_duration};
 use common_server::tls::TlsSource;
 use serde::{Deserialize, Serialize};
 
@@ -94,37 +94,37 @@ impl Default for ServeSettings {
 }
 
 impl ServeSettings {
-    pub fn validate(&self, mistakes: &mut Mistakes) {
+    pub fn validate(&self, errors: &mut ValidationErrors) {
         let size = |bytes: usize| ByteSize(bytes as u64);
         for (key, value) in [
             ("body_bytes", self.body_bytes_max),
             ("message_bytes", self.message_bytes_max),
         ] {
             if value == 0 {
-                mistakes.push(key, size(value), "more than 0");
+                errors.push(key, size(value), "more than 0");
             }
         }
         if self.buffered_bytes_max < self.body_bytes_max {
             let all = size(self.buffered_bytes_max);
             let want = "at least epp.serve.body_bytes";
-            mistakes.push("buffered_bytes", all, want);
+            errors.push("buffered_bytes", all, want);
         }
-        mistakes.at_least_one(&[("streams", self.streams_max)]);
+        errors.at_least_one(&[("streams", self.streams_max)]);
 
-        mistakes.nonzero_durations(&[
+        errors.nonzero_durations(&[
             ("decision_timeout", self.decision_timeout),
             ("body_idle_timeout", self.body_idle_timeout),
         ]);
         if self.body_timeout < self.body_idle_timeout {
             let whole = HumanDuration(self.body_timeout);
             let want = "at least epp.serve.body_idle_timeout";
-            mistakes.push("body_timeout", whole, want);
+            errors.push("body_timeout", whole, want);
         }
 
         if self.certificates.is_some() && !self.tls {
             let want = "no directory, or epp.serve.tls: true";
             let folder = "a directory, without TLS";
-            mistakes.push("certificates", folder, want);
+            errors.push("certificates", folder, want);
         }
     }
 

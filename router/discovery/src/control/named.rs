@@ -7,13 +7,13 @@ use tokio::time::Instant;
 
 use super::ListedBy;
 use crate::endpoint::{NamedEndpoint, PoolEndpoint};
-use crate::source::Trouble;
+use crate::source::SourceError;
 
 pub(super) struct OperatorEntry {
     pub(super) endpoint: NamedEndpoint,
     /// The resolver's last answer.
     pub(super) found: Vec<Arc<PoolEndpoint>>,
-    pub(super) failure: Option<Trouble>,
+    pub(super) failure: Option<SourceError>,
     /// The resolver fails, so `found` may be out of date.
     pub(super) is_stale: bool,
     /// When a caller's candidate leaves the pool.
@@ -67,7 +67,7 @@ impl OperatorEntry {
             let url = self.endpoint.url();
             let kept = self.found.len();
             tracing::warn!(%url, error, kept, "the host cannot be looked up");
-            self.failure = Some(Trouble::new(url.to_string(), error));
+            self.failure = Some(SourceError::new(url.to_string(), error));
         }
     }
 }

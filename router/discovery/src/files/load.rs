@@ -9,8 +9,8 @@ use super::FileSettings;
 use super::missing::MissingFiles;
 use super::read::FileContent;
 use crate::manifest::{
-    Document, ManifestMistake, ManifestMistakes, ManifestOrigin, PoolChoice, Read, Resolved,
-    documents, is_about_routing, read_object, resolve,
+    Document, ManifestError, ManifestErrors, ManifestOrigin, PoolChoice, Read, Resolved, documents,
+    is_about_routing, read_object, resolve,
 };
 
 const DEFAULT_NAMESPACE: &str = "default";
@@ -23,14 +23,14 @@ pub(super) struct LoadedPool {
     pub(super) kept: usize,
 }
 
-/// The pool that the files describe, or all their mistakes. A missing file counts with its last
+/// The pool that the files describe, or all their errors. A missing file counts with its last
 /// content. If that content conflicts with the present files, the file is taken to have moved.
 pub(super) fn load(
     settings: &FileSettings,
     present: Vec<FileContent>,
     missing: &MissingFiles,
     applied: &[FileContent],
-) -> Result<LoadedPool, ManifestMistakes> {
+) -> Result<LoadedPool, ManifestErrors> {
     let emptied = emptied(&present, applied);
     if missing.kept.is_empty() || !emptied.is_empty() {
         return load_all(settings, present, emptied);
@@ -43,27 +43,27 @@ pub(super) fn load(
             kept: missing.kept.len(),
             ..loaded
         }),
-        Err(mistakes) => load_all(settings, present, Vec::new()).map_err(|_| mistakes),
+        Err(errors) => load_all(settings, present, Vec::new()).map_err(|_| errors),
     }
 }
 
 /// Reports files that had manifests and have none now. Such a file was emptied by mistake or is
 /// being written.
-fn emptied(present: &[FileContent], applied: &[FileContent]) -> Vec<ManifestMistake> {
+fn emptied(present: &[FileContent], applied: &[FileContent]) -> Vec<ManifestError> {
     let reason = "held manifests and holds none any more; delete the file, or write \
                   \"endpoints: []\" in a KVAtlasEndpoints to have no endpoints";
 
-    let mut mistakes = Vec::new();
+    let mut errors = Vec::new();
     for file in present {
         let Some(before) = applied.iter().find(|before| before.path == file.path) else {
             continue;
         };
         let has_changed = !Arc::ptr_eq(&before.bytes, &file.bytes) && before.bytes != file.bytes;
         if has_changed && is_blank(file) && !is_blank(before) {
-            mistakes.push(file.mistake(0, reason.to_owned()));
+            errors.push(file.error(0, reason.to_owned()));
         }
     }
-    mistakes
+    errors
 }
 
 fn is_blank(file: &FileContent) -> bool {
@@ -73,25 +73,25 @@ fn is_blank(file: &FileContent) -> bool {
 fn load_all(
     settings: &FileSettings,
     files: Vec<FileContent>,
-    mut mistakes: Vec<ManifestMistake>,
-) -> Result<LoadedPool, ManifestMistakes> {
+    mut errors: Vec<ManifestError>,
+) -> Result<LoadedPool, ManifestErrors> {
     let namespace = settings
         .pool_namespace
         .as_deref()
         .unwrap_or(DEFAULT_NAMESPACE);
 
-    if mistakes.is_empty() && files.iter().all(is_blank) {
+    if errors.is_empty() && files.iter().all(is_blank) {
         let reason = "the file is empty, or has only comments; write one engine's host:port on each \
                       line, or manifests with an InferencePool";
-        mistakes.extend(files.iter().map(|file| file.mistake(0, reason.to_owned())));
+        errors.extend(files.iter().map(|file| file.error(0, reason.to_owned())));
     }
 
     let mut resources = Vec::new();
     let mut skipped = BTreeMap::new();
     // References to pools can be checked only if every pool was read.
-    let mut all_pools_read = mistakes.is_empty();
+    let mut all_pools_read = errors.is_empty();
     for read in files.iter().flat_map(|file| read_file(file, namespace)) {
-        mistakes.extend(read.mistakes);
+        errors.extend(read.errors);
         resources.extend(read.resources);
         all_pools_read &= !read.pool_unread;
         for kind in read.skipped {
@@ -104,12 +104,12 @@ fn load_all(
         name: settings.pool_name.clone(),
         namespace: settings.pool_namespace.clone(),
     };
-    let resolved = resolve(&resources, all_pools_read, &choice, &mut mistakes);
-    if let Some(mistakes) = ManifestMistakes::of(mistakes) {
-        return Err(mistakes);
+    let resolved = resolve(&resources, all_pools_read, &choice, &mut errors);
+    if let Some(errors) = ManifestErrors::of(errors) {
+        return Err(errors);
     }
     Ok(LoadedPool {
-        resolved: resolved.ok_or_else(ManifestMistakes::no_pool)?,
+        resolved: resolved.ok_or_else(ManifestErrors::no_pool)?,
         files,
         kept: 0,
     })
@@ -132,7 +132,7 @@ fn log_skipped(count_by_kind: BTreeMap<String, usize>) {
 /// Reads each document of a file.
 fn read_file(file: &FileContent, namespace: &str) -> Vec<Read> {
     let unreadable = |document, reason| Read {
-        mistakes: vec![file.mistake(document, reason)],
+        errors: vec![file.error(document, reason)],
         pool_unread: true,
         ..Read::default()
     };

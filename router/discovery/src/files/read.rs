@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use crate::manifest::{ManifestMistake, ManifestOrigin};
+use crate::manifest::{ManifestError, ManifestOrigin};
 
 const FILE_BYTES_MAX: usize = 4 << 20;
 const TOTAL_BYTES_MAX: usize = 32 << 20;
@@ -16,7 +16,7 @@ const FILES_MAX: usize = 1_000;
 const FOLDER_ENTRIES_MAX: usize = 10_000;
 
 /// The files' contents sorted by path, or the reasons why they could not be read.
-pub(super) type FilesRead = Result<Vec<FileContent>, Vec<ManifestMistake>>;
+pub(super) type FilesRead = Result<Vec<FileContent>, Vec<ManifestError>>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FileContent {
@@ -26,9 +26,9 @@ pub(super) struct FileContent {
 }
 
 impl FileContent {
-    /// A mistake in this file. `document` counts from 1, and 0 means the whole file.
-    pub(super) fn mistake(&self, document: usize, reason: String) -> ManifestMistake {
-        mistake(&self.path, document, reason)
+    /// An error in this file. `document` counts from 1, and 0 means the whole file.
+    pub(super) fn error(&self, document: usize, reason: String) -> ManifestError {
+        error(&self.path, document, reason)
     }
 }
 
@@ -56,12 +56,12 @@ pub(super) fn same_contents(one: &FilesRead, other: &FilesRead) -> bool {
 
 /// Reads files, and the manifests in folders. Does not descend into subfolders.
 pub(super) fn read_all(paths: &[PathBuf]) -> FilesRead {
-    let mut mistakes = Vec::new();
+    let mut errors = Vec::new();
     let mut files = Vec::new();
     for path in paths {
         match manifests_at(path) {
             Ok(found) => files.extend(found),
-            Err(reason) => mistakes.push(mistake(path, 0, reason)),
+            Err(reason) => errors.push(error(path, 0, reason)),
         }
     }
     files.sort();
@@ -72,7 +72,7 @@ pub(super) fn read_all(paths: &[PathBuf]) -> FilesRead {
             "{} files in all; accepted: at most {FILES_MAX}",
             files.len()
         );
-        return Err(vec![mistake(&files[FILES_MAX], 0, reason)]);
+        return Err(vec![error(&files[FILES_MAX], 0, reason)]);
     }
 
     let mut contents = Vec::new();
@@ -81,24 +81,24 @@ pub(super) fn read_all(paths: &[PathBuf]) -> FilesRead {
         let (bytes, stamp) = match read_file(&path) {
             Ok(read) => read,
             Err(reason) => {
-                mistakes.push(mistake(&path, 0, reason));
+                errors.push(error(&path, 0, reason));
                 continue;
             }
         };
         total_bytes = total_bytes.saturating_add(bytes.len());
         if total_bytes > TOTAL_BYTES_MAX {
             let reason = format!("more than {TOTAL_BYTES_MAX} bytes in all files");
-            mistakes.push(mistake(&path, 0, reason));
+            errors.push(error(&path, 0, reason));
             break;
         }
         let bytes = bytes.into();
         contents.push(FileContent { path, bytes, stamp });
     }
 
-    if mistakes.is_empty() {
+    if errors.is_empty() {
         Ok(contents)
     } else {
-        Err(mistakes)
+        Err(errors)
     }
 }
 
@@ -166,8 +166,8 @@ fn stamp_of(metadata: &fs::Metadata) -> Stamp {
     }
 }
 
-fn mistake(path: &Path, document: usize, reason: String) -> ManifestMistake {
-    ManifestMistake {
+fn error(path: &Path, document: usize, reason: String) -> ManifestError {
+    ManifestError {
         origin: ManifestOrigin::File {
             path: path.to_owned(),
             document,

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::KubernetesSettings;
 use super::follow::Object;
 use crate::manifest::{
-    InferencePool, Kind, ManifestMistake, ManifestMistakes, PoolGroup, PoolRules, Readiness,
-    Resolved, ResolvedEndpoint, Resource, ResourceName, Spec, add_workers, endpoints_of, rules_of,
+    InferencePool, Kind, ManifestError, ManifestErrors, PoolGroup, PoolRules, Readiness, Resolved,
+    ResolvedEndpoint, Resource, ResourceName, Spec, add_workers, endpoints_of, rules_of,
 };
 
 /// The objects of the cluster that concern one pool.
@@ -33,8 +33,8 @@ struct Objects {
     known: bool,
     /// The last valid version of each object.
     valid: BTreeMap<String, Resource>,
-    /// The mistakes of the objects that are invalid now.
-    invalid: BTreeMap<String, Vec<ManifestMistake>>,
+    /// The errors of the objects that are invalid now.
+    invalid: BTreeMap<String, Vec<ManifestError>>,
     /// The namespace's other pools, if the followed one is missing.
     others: Vec<String>,
 }
@@ -46,8 +46,8 @@ impl Objects {
                 self.invalid.remove(&object.name);
                 self.valid.insert(object.name, resource);
             }
-            Err(mistakes) => {
-                self.invalid.insert(object.name, mistakes);
+            Err(errors) => {
+                self.invalid.insert(object.name, errors);
             }
         }
     }
@@ -184,9 +184,9 @@ impl Cluster {
         ))
     }
 
-    /// The current pool and its mistakes.
-    pub(super) fn resolve(&mut self) -> (Resolved, Option<ManifestMistakes>) {
-        let mut mistakes: Vec<ManifestMistake> = self
+    /// The current pool and its errors.
+    pub(super) fn resolve(&mut self) -> (Resolved, Option<ManifestErrors>) {
+        let mut errors: Vec<ManifestError> = self
             .pool_objects()
             .flat_map(|objects| objects.invalid.values())
             .flatten()
@@ -201,7 +201,7 @@ impl Cluster {
         }
         match rules {
             Ok(rules) => self.rules = rules,
-            Err(conflicts) => mistakes.extend(conflicts),
+            Err(conflicts) => errors.extend(conflicts),
         }
 
         let settled = self.pool_objects().all(|objects| objects.settled);
@@ -212,7 +212,7 @@ impl Cluster {
             rules: self.rules.clone(),
             endpoints,
         };
-        (resolved, ManifestMistakes::of(mistakes))
+        (resolved, ManifestErrors::of(errors))
     }
 
     fn endpoints(&self, pool: &InferencePool) -> BTreeMap<SocketAddr, ResolvedEndpoint> {

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use super::follow::{Fault, with_timeout};
 use crate::manifest::{DELETION_COST, ResourceName};
-use crate::source::Trouble;
+use crate::source::SourceError;
 
 /// The most patches in one round.
 const PATCHES_MAX: usize = 30;
@@ -91,7 +91,7 @@ pub(super) struct CostWriter {
     /// A round ends at its first failure. That pod comes last in the next one, so that it cannot keep
     /// the others from being patched.
     failed_pod: Option<String>,
-    pub(super) trouble: Option<Trouble>,
+    pub(super) error: Option<SourceError>,
 }
 
 pub(super) enum CostEvent {
@@ -105,7 +105,7 @@ impl CostWriter {
             wanted,
             round: JoinSet::new(),
             failed_pod: None,
-            trouble: None,
+            error: None,
         }
     }
 
@@ -140,14 +140,14 @@ impl CostWriter {
     fn note(&mut self, result: Result<(), FailedPatch>) {
         let Err(FailedPatch { pod, reason }) = result else {
             self.failed_pod = None;
-            self.trouble = None;
+            self.error = None;
             return;
         };
 
         self.failed_pod = Some(pod);
-        if self.trouble.is_none() {
+        if self.error.is_none() {
             tracing::warn!(reason, "the deletion costs of pods cannot be written");
-            self.trouble = Some(Trouble::new("deletion costs of pods", reason));
+            self.error = Some(SourceError::new("deletion costs of pods", reason));
         }
     }
 }

@@ -17,8 +17,8 @@ use super::deletion_costs::{CostEvent, CostWriter};
 use super::follow::{KindChange, KindFollower, Progress};
 use super::pod_checks::{CONCURRENT_CHECKS_MAX, PodChecks, PodVerdict};
 use crate::departures::{Departure, DepartureTracker, QUEUE_CAPACITY};
-use crate::manifest::{Kind, ManifestMistakes, Resolved, ResourceName, selector_of_sets};
-use crate::source::{Discovery, Publisher, Trouble};
+use crate::manifest::{Kind, ManifestErrors, Resolved, ResourceName, selector_of_sets};
+use crate::source::{Discovery, Publisher, SourceError};
 use crate::view::PoolView;
 
 const INBOX_CAPACITY: usize = 256;
@@ -55,8 +55,8 @@ pub(super) fn start(
         changes,
         followers: BTreeMap::new(),
         started: 0,
-        troubles: Troubles::default(),
-        mistakes: None,
+        errors: KindErrors::default(),
+        manifest_errors: None,
         checks: PodChecks::default(),
     };
     for kind in Kind::ALL {
@@ -90,8 +90,8 @@ struct ClusterDriver {
     cluster: Cluster,
     /// The pool behind the last view.
     resolved: Resolved,
-    /// The mistakes at the time of the last view.
-    mistakes: Option<Arc<ManifestMistakes>>,
+    /// The errors at the time of the last view.
+    manifest_errors: Option<Arc<ManifestErrors>>,
     publisher: Publisher,
     tracker: DepartureTracker,
     queue: mpsc::Sender<Departure>,
@@ -99,7 +99,7 @@ struct ClusterDriver {
     followers: BTreeMap<Kind, RunningFollower>,
     /// Counts started followers. The number identifies changes from a replaced follower.
     started: u64,
-    troubles: Troubles,
+    errors: KindErrors,
     checks: PodChecks,
     costs: CostWriter,
 }
@@ -133,7 +133,7 @@ impl ClusterDriver {
                 (gone, verdict) = self.checks.next() => self.on_verdict(gone, &verdict),
                 event = self.costs.next() => match event {
                     CostEvent::RoundDue => self.patch_deletion_costs(),
-                    CostEvent::RoundEnded => self.publish_troubles(),
+                    CostEvent::RoundEnded => self.publish_errors(),
                 },
             }
         }
@@ -191,7 +191,7 @@ impl ClusterDriver {
             return;
         }
 
-        self.troubles.readable(kind);
+        self.errors.readable(kind);
         if labels.is_some() {
             // Old objects that also match the new selector stay until the new list arrives.
             self.follow(kind, labels);
@@ -211,42 +211,42 @@ impl ClusterDriver {
             KindChange::Applied(object) => self.cluster.applied(kind, *object),
             KindChange::Deleted(name) => self.cluster.deleted(kind, &name),
             KindChange::OtherPools(names) => self.cluster.other_pools(kind, names),
-            KindChange::Lost(reason) => self.troubles.unreadable(kind, reason),
+            KindChange::Lost(reason) => self.errors.unreadable(kind, reason),
             KindChange::Forbidden(reason) => {
                 if !kind.decides_endpoints() {
                     self.cluster.unreadable(kind);
                 }
-                self.troubles.forbidden(kind, &reason);
+                self.errors.forbidden(kind, &reason);
             }
             KindChange::Absent if kind == Kind::Pod => {
                 let reason = "the API server does not know pods".to_owned();
-                self.troubles.unreadable(kind, reason);
+                self.errors.unreadable(kind, reason);
             }
             KindChange::Absent => {
                 self.cluster.absent(kind);
-                self.troubles.readable(kind);
+                self.errors.readable(kind);
             }
             KindChange::Listed(objects) => {
                 self.cluster.listed(kind, objects);
-                self.troubles.readable(kind);
+                self.errors.readable(kind);
             }
-            KindChange::Connected => self.troubles.readable(kind),
+            KindChange::Connected => self.errors.readable(kind),
         }
     }
 
     fn publish(&mut self) {
-        let (resolved, mistakes) = self.cluster.resolve();
+        let (resolved, errors) = self.cluster.resolve();
         let view = resolved.view(self.cluster.synced, &self.settings.strategy);
         self.publisher.view(view);
         self.resolved = resolved;
 
-        let has_new_mistakes = mistakes.is_some() && mistakes.as_ref() != self.mistakes.as_deref();
-        if has_new_mistakes {
-            for mistake in mistakes.iter().flat_map(ManifestMistakes::listed) {
-                tracing::warn!(%mistake, "not taken; the last good manifest stays in use, if there was one");
+        let has_new_errors = errors.is_some() && errors.as_ref() != self.manifest_errors.as_deref();
+        if has_new_errors {
+            for error in errors.iter().flat_map(ManifestErrors::listed) {
+                tracing::warn!(mistake = %error, "not taken; the last good manifest stays in use, if there was one");
             }
         }
-        self.mistakes = mistakes.map(Arc::new);
+        self.manifest_errors = errors.map(Arc::new);
 
         self.observe(Instant::now());
 
@@ -254,28 +254,28 @@ impl ClusterDriver {
             .cluster
             .pool_kind_absent()
             .then(|| POOLS_UNKNOWN.to_owned());
-        set_pool_trouble(&mut self.troubles.no_pools, no_pools);
-        set_pool_trouble(&mut self.troubles.missing_pool, self.cluster.missing_pool());
+        set_pool_error(&mut self.errors.no_pools, no_pools);
+        set_pool_error(&mut self.errors.missing_pool, self.cluster.missing_pool());
         self.publisher.status(|status| {
-            status.stale = self.troubles.stale();
-            status.troubles = self.other_troubles();
-            status.last_error = self.mistakes.clone();
-            if has_new_mistakes {
+            status.stale = self.errors.stale();
+            status.errors = self.other_errors();
+            status.last_error = self.manifest_errors.clone();
+            if has_new_errors {
                 status.refused = status.refused.saturating_add(1);
             }
         });
     }
 
-    fn publish_troubles(&self) {
+    fn publish_errors(&self) {
         self.publisher
-            .status(|status| status.troubles = self.other_troubles());
+            .status(|status| status.errors = self.other_errors());
     }
 
     /// The problems that do not make the list of endpoints stale.
-    fn other_troubles(&self) -> Vec<Trouble> {
-        let mut troubles = self.troubles.others();
-        troubles.extend(self.costs.trouble.clone());
-        troubles
+    fn other_errors(&self) -> Vec<SourceError> {
+        let mut errors = self.errors.others();
+        errors.extend(self.costs.error.clone());
+        errors
     }
 
     /// A stale watch would not show the patches, and every round would repeat them.
@@ -299,7 +299,7 @@ impl ClusterDriver {
 
     /// Whether the list of endpoints is up to date.
     fn is_up_to_date(&self) -> bool {
-        self.cluster.synced && self.troubles.stale().is_none()
+        self.cluster.synced && self.errors.stale().is_none()
     }
 
     fn check_departures(&mut self) {
@@ -338,27 +338,27 @@ impl ClusterDriver {
 }
 
 /// Sets or clears a problem with the pool, and logs a new reason.
-fn set_pool_trouble(known: &mut Option<Trouble>, reason: Option<String>) {
-    if known.as_ref().map(|trouble| &trouble.reason) == reason.as_ref() {
+fn set_pool_error(known: &mut Option<SourceError>, reason: Option<String>) {
+    if known.as_ref().map(|error| &error.reason) == reason.as_ref() {
         return;
     }
     *known = reason.map(|reason| {
         tracing::warn!("{reason}");
-        Trouble::new("inferencepools", reason)
+        SourceError::new("inferencepools", reason)
     });
 }
 
 /// The kinds that cannot be read now.
 #[derive(Default)]
-struct Troubles {
-    by_kind: BTreeMap<Kind, Trouble>,
+struct KindErrors {
+    by_kind: BTreeMap<Kind, SourceError>,
     /// Set if the API server does not know the kind InferencePool.
-    no_pools: Option<Trouble>,
+    no_pools: Option<SourceError>,
     /// Set if the kind is known but the followed pool does not exist.
-    missing_pool: Option<Trouble>,
+    missing_pool: Option<SourceError>,
 }
 
-impl Troubles {
+impl KindErrors {
     fn readable(&mut self, kind: Kind) {
         if self.by_kind.remove(&kind).is_some() {
             tracing::info!(%kind, "can be read again");
@@ -375,7 +375,7 @@ impl Troubles {
     }
 
     fn unreadable(&mut self, kind: Kind, reason: String) {
-        let new = || Trouble::new(kind.to_string(), "");
+        let new = || SourceError::new(kind.to_string(), "");
         let known = self.by_kind.entry(kind).or_insert_with(new);
         if known.reason != reason {
             tracing::warn!(%kind, reason, "cannot be read; what was read last stays in use");
@@ -384,21 +384,21 @@ impl Troubles {
     }
 
     /// The oldest problem that makes the list of endpoints stale.
-    fn stale(&self) -> Option<Trouble> {
+    fn stale(&self) -> Option<SourceError> {
         self.by_kind
             .iter()
             .filter(|(kind, _)| kind.decides_endpoints())
-            .map(|(_, trouble)| trouble)
+            .map(|(_, error)| error)
             .chain(&self.no_pools)
-            .min_by_key(|trouble| trouble.since)
+            .min_by_key(|error| error.since)
             .cloned()
     }
 
-    fn others(&self) -> Vec<Trouble> {
+    fn others(&self) -> Vec<SourceError> {
         self.by_kind
             .iter()
             .filter(|(kind, _)| !kind.decides_endpoints())
-            .map(|(_, trouble)| trouble)
+            .map(|(_, error)| error)
             .chain(&self.missing_pool)
             .cloned()
             .collect()

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::KubernetesSettings;
 use crate::manifest::{
-    Kind, ManifestMistake, ManifestOrigin, PoolGroup, Read, Resource, ResourceName, read_object,
+    Kind, ManifestError, ManifestOrigin, PoolGroup, Read, Resource, ResourceName, read_object,
 };
 
 const PAGE_SIZE: u32 = 500;
@@ -68,7 +68,7 @@ pub(super) enum KindChange {
 #[derive(Debug)]
 pub(super) struct Object {
     pub(super) name: String,
-    pub(super) read: Result<Resource, Vec<ManifestMistake>>,
+    pub(super) read: Result<Resource, Vec<ManifestError>>,
 }
 
 /// Why a list or a watch failed.
@@ -324,7 +324,7 @@ impl KindFollower {
         Ok(())
     }
 
-    /// `None` for an object of another pool. That pool's pickers report its mistakes.
+    /// `None` for an object of another pool. That pool's pickers report its errors.
     fn read(&mut self, object: &DynamicObject) -> Option<Object> {
         let name = object.metadata.name.clone().unwrap_or_default();
         let pool = match self.kind {
@@ -348,7 +348,7 @@ impl KindFollower {
         }
 
         Some(Object {
-            read: read.resources.pop().ok_or(read.mistakes),
+            read: read.resources.pop().ok_or(read.errors),
             name,
         })
     }

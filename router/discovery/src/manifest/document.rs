@@ -193,7 +193,7 @@ impl<'de> Visitor<'de> for Bounded<'_> {
                 return Err(A::Error::custom("a key begins with a no-break space"));
             }
             if values.contains_key(&key) {
-                let key = super::mistake::quoted(&key);
+                let key = super::error::quoted(&key);
                 return Err(A::Error::custom(format_args!("the key {key} comes twice")));
             }
             values.insert(key, entries.next_value_seed(self)?);

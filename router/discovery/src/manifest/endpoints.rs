@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use super::mistake::{ManifestOrigin, quoted};
+use super::error::{ManifestOrigin, quoted};
 use super::node::{ManifestFields, ManifestNode};
 use crate::endpoint::PoolEndpoint;
 
@@ -115,7 +115,7 @@ fn address(node: &ManifestNode<'_>) -> Option<(IpAddr, Option<u16>)> {
         return Some((ip, None));
     }
 
-    // An empty text stands for a mistake that has been reported.
+    // An empty text stands for an error that has been reported.
     if !text.is_empty() {
         node.expected("ip, ip:port or [ip]:port, as numbers");
     }

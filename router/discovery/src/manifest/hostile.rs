@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use serde_json::{Map, Value};
 
-use super::{ManifestMistake, ManifestOrigin, PoolChoice, documents, read_object, resolve};
+use super::{ManifestError, ManifestOrigin, PoolChoice, documents, read_object, resolve};
 
 const MANIFESTS: [&str; 5] = [
     include_str!("../../../../testdata/manifests/tracking.yaml"),
@@ -93,16 +93,16 @@ fn origin() -> ManifestOrigin {
     }
 }
 
-/// Reads a value to the end: either it makes sense, or it has mistakes.
-fn read(value: &Value) -> (bool, Vec<ManifestMistake>) {
+/// Reads a value to the end: either it makes sense, or it has errors.
+fn read(value: &Value) -> (bool, Vec<ManifestError>) {
     let read = read_object(value, origin(), "default");
-    let mistakes = read.mistakes.clone();
+    let errors = read.errors.clone();
     let understood = !read.resources.is_empty() || !read.skipped.is_empty();
     let mut together = Vec::new();
     let choice = PoolChoice::default();
     let resolved = resolve(&read.resources, !read.pool_unread, &choice, &mut together);
-    assert!(resolved.is_some() || !together.is_empty() || !mistakes.is_empty());
-    (understood, mistakes)
+    assert!(resolved.is_some() || !together.is_empty() || !errors.is_empty());
+    (understood, errors)
 }
 
 fn value() -> impl Strategy<Value = Value> {
@@ -132,8 +132,8 @@ proptest! {
     fn any_text_is_read_or_refused(text in ".{0,400}") {
         for document in documents(&text) {
             if let Ok(value) = document.content {
-                let (understood, mistakes) = read(&value);
-                prop_assert!(understood || !mistakes.is_empty());
+                let (understood, errors) = read(&value);
+                prop_assert!(understood || !errors.is_empty());
             }
         }
     }
@@ -152,8 +152,8 @@ proptest! {
 
         for document in documents(&text) {
             if let Ok(value) = document.content {
-                let (understood, mistakes) = read(&value);
-                prop_assert!(understood || !mistakes.is_empty());
+                let (understood, errors) = read(&value);
+                prop_assert!(understood || !errors.is_empty());
             }
         }
     }
@@ -175,9 +175,9 @@ proptest! {
             fields.insert("status".to_owned(), other);
         }
 
-        let (understood, mistakes) = read(&Value::Object(fields));
+        let (understood, errors) = read(&Value::Object(fields));
 
-        prop_assert!(understood || !mistakes.is_empty());
+        prop_assert!(understood || !errors.is_empty());
     }
 }
 
@@ -187,7 +187,7 @@ fn sample_manifests_are_valid() {
         for document in documents(text) {
             let value = document.content.expect("YAML");
             let read = read_object(&value, origin(), "default");
-            assert_eq!(read.mistakes, []);
+            assert_eq!(read.errors, []);
         }
     }
 }

@@ -1,9 +1,9 @@
-//! A strict reader of values: a field that the code never asks for is a mistake. Objects from an
+//! A strict reader of values: a field that the code never asks for is an error. Objects from an
 //! API server are exempt, because new releases add fields and values, often with a default that
 //! every object then carries.
 //!
-//! After a mistake, reading continues with a default, so that all mistakes are reported at once. A
-//! manifest with a mistake is never used.
+//! After an error, reading continues with a default, so that all errors are reported at once. A
+//! manifest with an error is never used.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,23 +11,23 @@ use std::ops::RangeInclusive;
 
 use serde_json::{Map, Value};
 
-use super::mistake::{ManifestMistake, ManifestOrigin, quoted};
+use super::error::{ManifestError, ManifestOrigin, quoted};
 
 /// Collects what is wrong in one document.
-pub(super) struct DocumentMistakes {
+pub(super) struct DocumentErrors {
     pub(super) origin: ManifestOrigin,
-    pub(super) mistakes: RefCell<Vec<ManifestMistake>>,
+    pub(super) errors: RefCell<Vec<ManifestError>>,
     /// Unknown fields and values in an object from an API server.
-    pub(super) ignored: RefCell<Vec<ManifestMistake>>,
+    pub(super) ignored: RefCell<Vec<ManifestError>>,
 }
 
 /// A value and its path in the document.
 #[derive(Clone)]
 pub(super) struct ManifestNode<'v> {
-    /// `None` if the value is absent, or its mistake is reported already.
+    /// `None` if the value is absent, or its error is reported already.
     value: Option<&'v Value>,
     path: String,
-    report: &'v DocumentMistakes,
+    report: &'v DocumentErrors,
 }
 
 /// An object whose fields are being read.
@@ -40,7 +40,7 @@ pub(super) struct ManifestFields<'v> {
 }
 
 impl<'v> ManifestNode<'v> {
-    pub(super) fn root(value: &'v Value, report: &'v DocumentMistakes) -> Self {
+    pub(super) fn root(value: &'v Value, report: &'v DocumentErrors) -> Self {
         Self {
             value: Some(value),
             path: String::new(),
@@ -56,7 +56,7 @@ impl<'v> ManifestNode<'v> {
         }
     }
 
-    pub(super) fn report(&self) -> &'v DocumentMistakes {
+    pub(super) fn report(&self) -> &'v DocumentErrors {
         self.report
     }
 
@@ -70,23 +70,23 @@ impl<'v> ManifestNode<'v> {
     }
 
     pub(super) fn wrong(&self, reason: impl Into<String>) {
-        let mistake = self.mistake(reason.into());
-        self.report.mistakes.borrow_mut().push(mistake);
+        let error = self.error(reason.into());
+        self.report.errors.borrow_mut().push(error);
     }
 
-    /// Reports an unknown field or value: a mistake in a file, only logged for an API server's
+    /// Reports an unknown field or value: an error in a file, only logged for an API server's
     /// object.
     fn unknown(&self, reason: impl Into<String>) {
         if matches!(self.report.origin, ManifestOrigin::Object { .. }) {
-            let ignored = self.mistake(reason.into());
+            let ignored = self.error(reason.into());
             self.report.ignored.borrow_mut().push(ignored);
         } else {
             self.wrong(reason);
         }
     }
 
-    fn mistake(&self, reason: String) -> ManifestMistake {
-        ManifestMistake {
+    fn error(&self, reason: String) -> ManifestError {
+        ManifestError {
             origin: self.report.origin.clone(),
             path: self.path.clone(),
             reason,
@@ -111,7 +111,7 @@ impl<'v> ManifestNode<'v> {
         format!("{seen} is not accepted; accepted: {accepted}")
     }
 
-    /// Reads an object's fields; those that `read` does not ask for are mistakes.
+    /// Reads an object's fields; those that `read` does not ask for are errors.
     pub(super) fn fields<T>(&self, read: impl FnOnce(&mut ManifestFields<'v>) -> T) -> T {
         let map = self.value.and_then(Value::as_object);
         if map.is_none() {
@@ -130,7 +130,7 @@ impl<'v> ManifestNode<'v> {
         read
     }
 
-    /// The items of a list. More than `limit` items are a mistake.
+    /// The items of a list. More than `limit` items are an error.
     pub(super) fn items(&self, limit: usize) -> Vec<Self> {
         let Some(Value::Array(items)) = self.value else {
             self.expected("a list");
@@ -146,7 +146,7 @@ impl<'v> ManifestNode<'v> {
         items.iter().enumerate().map(item).collect()
     }
 
-    /// A non-empty string. Returns `""` after a mistake.
+    /// A non-empty string. Returns `""` after an error.
     pub(super) fn text(&self) -> &'v str {
         match self.value {
             Some(Value::String(text)) if text.is_empty() => self.wrong("empty; accepted: a text"),
@@ -156,7 +156,7 @@ impl<'v> ManifestNode<'v> {
         ""
     }
 
-    /// An integer within `range`. Returns the start of the range after a mistake.
+    /// An integer within `range`. Returns the start of the range after an error.
     pub(super) fn number<N: TryFrom<i64> + Copy + Into<i64>>(&self, range: RangeInclusive<N>) -> N {
         let min: i64 = (*range.start()).into();
         let max: i64 = (*range.end()).into();

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::document::documents;
-use super::mistake::quoted;
+use super::error::quoted;
 
 /// Plugins that exclude endpoints which this picker would choose.
 const SELECTORS: [&str; 3] = ["label-selector-filter", "by-label-selector", "by-label"];

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::mistake::quoted;
+use super::error::quoted;
 use super::name::ResourceName;
 use super::node::{ManifestFields, ManifestNode};
 use crate::view::{EstimatedRouting, Strategy};

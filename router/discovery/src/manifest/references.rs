@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::mistake::ManifestOrigin;
+use super::error::ManifestOrigin;
 use super::node::{ManifestFields, ManifestNode};
 use super::pool::{InferencePool, PoolGroup};
 

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::endpoints::{Readiness, ResolvedEndpoint};
+use super::error::ManifestError;
 use super::groups::add_workers;
-use super::mistake::ManifestMistake;
 use super::pool::{InferencePool, PoolChoice};
 use super::resource::{Kind, Resource, RouterGroup, Spec};
 use super::routing::RewriteRule;
@@ -77,7 +77,7 @@ impl Resolved {
 pub(crate) fn rules_of<'r>(
     pool: &InferencePool,
     resources: impl IntoIterator<Item = &'r Resource>,
-) -> Result<PoolRules, Vec<ManifestMistake>> {
+) -> Result<PoolRules, Vec<ManifestError>> {
     let mut rules = PoolRules {
         strategy: pool.strategy.clone(),
         ..PoolRules::default()
@@ -85,7 +85,7 @@ pub(crate) fn rules_of<'r>(
     let mut policy = None;
     let mut models = BTreeMap::new();
     let mut rewrites = Vec::new();
-    let mut mistakes = Vec::new();
+    let mut errors = Vec::new();
 
     for resource in resources
         .into_iter()
@@ -104,7 +104,7 @@ pub(crate) fn rules_of<'r>(
                          accepted: one",
                         pool.name
                     );
-                    mistakes.push(resource.mistake("spec.poolRef", reason));
+                    errors.push(resource.error("spec.poolRef", reason));
                 }
             },
             Spec::Model(model, rule) => {
@@ -113,7 +113,7 @@ pub(crate) fn rules_of<'r>(
                         "{model:?} is also the modelName of InferenceModel {first}; each pool \
                          takes a modelName once"
                     );
-                    mistakes.push(resource.mistake("spec.modelName", reason));
+                    errors.push(resource.error("spec.modelName", reason));
                 }
                 rules.models.insert(model.clone(), rule.clone());
             }
@@ -129,8 +129,8 @@ pub(crate) fn rules_of<'r>(
             Spec::Pool(_) | Spec::Endpoints(_) | Spec::Pod(_) => {}
         }
     }
-    if !mistakes.is_empty() {
-        return Err(mistakes);
+    if !errors.is_empty() {
+        return Err(errors);
     }
 
     // The rewrites of llm-d's group come first, and within a group the older ones.
@@ -192,13 +192,13 @@ pub(crate) fn endpoints_of<'r>(
     found
 }
 
-/// Resolves the chosen pool from a complete set of manifests. Also reports the mistakes of other
+/// Resolves the chosen pool from a complete set of manifests. Also reports the errors of other
 /// pools. `all_pools_read` is false if some pool could not be read.
 pub(crate) fn resolve(
     resources: &[Resource],
     all_pools_read: bool,
     choice: &PoolChoice,
-    mistakes: &mut Vec<ManifestMistake>,
+    errors: &mut Vec<ManifestError>,
 ) -> Option<Resolved> {
     let mut pools = Vec::new();
     for resource in resources {
@@ -207,21 +207,21 @@ pub(crate) fn resolve(
         }
     }
 
-    check_names(resources, mistakes);
+    check_names(resources, errors);
     if all_pools_read {
-        check_references(resources, &pools, mistakes);
+        check_references(resources, &pools, errors);
     }
 
     let mut rules_by_pool = Vec::new();
     for pool in &pools {
         match rules_of(pool, resources) {
             Ok(rules) => rules_by_pool.push((*pool, rules)),
-            Err(conflicts) => mistakes.extend(conflicts),
+            Err(conflicts) => errors.extend(conflicts),
         }
     }
 
-    let chosen = choose(&pools, all_pools_read, choice, mistakes)?;
-    let mut endpoints = distinct_endpoints(chosen, resources, mistakes);
+    let chosen = choose(&pools, all_pools_read, choice, errors)?;
+    let mut endpoints = distinct_endpoints(chosen, resources, errors);
     let in_namespace = resources
         .iter()
         .filter(|resource| resource.refers_to(chosen));
@@ -237,11 +237,11 @@ pub(crate) fn resolve(
     })
 }
 
-/// The pool's endpoints. An address that comes twice is a mistake.
+/// The pool's endpoints. An address that comes twice is an error.
 fn distinct_endpoints(
     pool: &InferencePool,
     resources: &[Resource],
-    mistakes: &mut Vec<ManifestMistake>,
+    errors: &mut Vec<ManifestError>,
 ) -> BTreeMap<SocketAddr, ResolvedEndpoint> {
     let mut endpoints = BTreeMap::<_, ResolvedEndpoint>::new();
     for found in endpoints_of(pool, resources) {
@@ -251,7 +251,7 @@ fn distinct_endpoints(
                 "{address} is already the endpoint {:?}",
                 other.endpoint.name
             );
-            mistakes.push(found.resource.mistake(found.path, reason));
+            errors.push(found.resource.error(found.path, reason));
         } else {
             let endpoint = Arc::new(found.endpoint);
             let readiness = found.readiness;
@@ -268,12 +268,12 @@ fn distinct_endpoints(
     if endpoints.len() > ENDPOINTS_MAX {
         let count = endpoints.len();
         let reason = format!("{count} endpoints; accepted: at most {ENDPOINTS_MAX}");
-        mistakes.push(ManifestMistake::of_settings("endpoints", reason));
+        errors.push(ManifestError::of_settings("endpoints", reason));
     }
     endpoints
 }
 
-fn check_names(resources: &[Resource], mistakes: &mut Vec<ManifestMistake>) {
+fn check_names(resources: &[Resource], errors: &mut Vec<ManifestError>) {
     let mut seen = BTreeMap::new();
     for resource in resources
         .iter()
@@ -282,7 +282,7 @@ fn check_names(resources: &[Resource], mistakes: &mut Vec<ManifestMistake>) {
         let Resource { kind, name, .. } = resource;
         if let Some(first) = seen.insert((kind, name), &resource.origin) {
             let reason = format!("{} {name} is there already, in {first}", kind.name());
-            mistakes.push(resource.mistake("metadata.name", reason));
+            errors.push(resource.error("metadata.name", reason));
         }
     }
 }
@@ -290,7 +290,7 @@ fn check_names(resources: &[Resource], mistakes: &mut Vec<ManifestMistake>) {
 fn check_references(
     resources: &[Resource],
     pools: &[&InferencePool],
-    mistakes: &mut Vec<ManifestMistake>,
+    errors: &mut Vec<ManifestError>,
 ) {
     for resource in resources {
         let reason = match &resource.pool {
@@ -306,7 +306,7 @@ fn check_references(
             ),
             _ => continue,
         };
-        mistakes.push(resource.mistake("spec.poolRef", reason));
+        errors.push(resource.error("spec.poolRef", reason));
     }
 }
 
@@ -322,7 +322,7 @@ fn choose<'r>(
     pools: &[&'r InferencePool],
     all_pools_read: bool,
     choice: &PoolChoice,
-    mistakes: &mut Vec<ManifestMistake>,
+    errors: &mut Vec<ManifestError>,
 ) -> Option<&'r InferencePool> {
     let mut found = pools.to_vec();
     found.retain(|pool| choice.matches(&pool.name));
@@ -346,6 +346,6 @@ fn choose<'r>(
              --pool-namespace: {available}"
         ),
     };
-    mistakes.push(ManifestMistake::of_settings("pool", reason));
+    errors.push(ManifestError::of_settings("pool", reason));
     None
 }

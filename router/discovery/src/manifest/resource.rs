@@ -6,9 +6,9 @@ use std::fmt;
 use serde_json::Value;
 
 use super::endpoints::{EngineAddress, endpoint_list, pod};
-use super::mistake::{ManifestMistake, ManifestOrigin, quoted};
+use super::error::{ManifestError, ManifestOrigin, quoted};
 use super::name::ResourceName;
-use super::node::{DocumentMistakes, ManifestFields, ManifestNode};
+use super::node::{DocumentErrors, ManifestFields, ManifestNode};
 use super::pool::{InferencePool, PoolGroup, inference_pool};
 use super::references::PoolReferences;
 use super::routing::{RewriteRule, model_rule, rewrite_rules, traffic_policy};
@@ -56,8 +56,8 @@ impl Resource {
             && named.is_none_or(|named| named.refers_to(pool))
     }
 
-    pub(super) fn mistake(&self, path: impl Into<String>, reason: String) -> ManifestMistake {
-        ManifestMistake {
+    pub(super) fn error(&self, path: impl Into<String>, reason: String) -> ManifestError {
+        ManifestError {
             origin: self.origin.clone(),
             path: path.into(),
             reason,
@@ -201,7 +201,7 @@ impl Kind {
             return Ok(Some(*found));
         }
 
-        // Other API groups may have a kind `Pod` of their own, which is no mistake.
+        // Other API groups may have a kind `Pod` of their own, which is not an error.
         let is_foreign_pod = kind == "Pod" && !is_about_routing(version);
         let is_own = version.split('/').next() == Some(OWN_GROUP);
         let version = quoted(version);
@@ -240,40 +240,40 @@ pub(crate) struct Read {
     pub(crate) resources: Vec<Resource>,
     /// Kinds in the document that the picker does not use.
     pub(crate) skipped: Vec<String>,
-    pub(crate) mistakes: Vec<ManifestMistake>,
+    pub(crate) errors: Vec<ManifestError>,
     /// Unknown fields and values in an object from an API server.
-    pub(crate) ignored: Vec<ManifestMistake>,
-    /// An InferencePool has mistakes.
+    pub(crate) ignored: Vec<ManifestError>,
+    /// An InferencePool has errors.
     pub(crate) pool_unread: bool,
 }
 
 /// Reads one manifest, or a list of them. Resources without a namespace get
 /// `namespace`.
 pub(crate) fn read_object(value: &Value, origin: ManifestOrigin, namespace: &str) -> Read {
-    let report = DocumentMistakes {
+    let report = DocumentErrors {
         origin,
-        mistakes: RefCell::default(),
+        errors: RefCell::default(),
         ignored: RefCell::default(),
     };
     let root = ManifestNode::root(value, &report);
 
     let mut read = Read::default();
     read_node(&root, namespace, LIST_DEPTH_MAX, &mut read);
-    read.mistakes = report.mistakes.into_inner();
+    read.errors = report.errors.into_inner();
     read.ignored = report.ignored.into_inner();
     read
 }
 
 /// `depth` is the number of lists that may still be nested.
 fn read_node(node: &ManifestNode<'_>, namespace: &str, depth: usize, read: &mut Read) {
-    let mistake_count = || node.report().mistakes.borrow().len();
-    let mistakes_before = mistake_count();
+    let error_count = || node.report().errors.borrow().len();
+    let errors_before = error_count();
 
     let found = node.fields(|fields| {
         let version = fields.required("apiVersion").text();
         let kind = fields.required("kind").text();
         match (version, kind) {
-            // The mistake has been reported.
+            // The error has been reported.
             ("", _) | (_, "") => {}
             ("v1", "List") => read_list(&fields.required("items"), namespace, depth, read),
             _ => match Kind::of(version, kind) {
@@ -291,7 +291,7 @@ fn read_node(node: &ManifestNode<'_>, namespace: &str, depth: usize, read: &mut 
         return;
     };
 
-    if mistake_count() == mistakes_before {
+    if error_count() == errors_before {
         read.resources.push(resource);
     } else if matches!(resource.kind, Kind::Pool(_)) {
         read.pool_unread = true;

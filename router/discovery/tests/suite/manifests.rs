@@ -1,7 +1,7 @@
-//! Manifests as users have them, and every mistake by name.
+//! Manifests as users have them, and every error by name.
 
+mod errors;
 mod folder;
-mod mistakes;
 mod reload;
 mod unsteady;
 

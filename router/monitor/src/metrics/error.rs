@@ -31,14 +31,14 @@ pub(crate) const SCRAPE_ERROR_KINDS: [&str; 9] = [
 
 /// A failure of scrapes that switching the engine's metrics on would not mend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ScrapeTrouble {
+pub enum ScrapeFault {
     TimedOut,
     Redirected,
     Unauthorized,
     TooLong,
 }
 
-impl ScrapeTrouble {
+impl ScrapeFault {
     /// What is seen, and what to do.
     #[must_use]
     pub fn explain(self) -> (&'static str, &'static str) {
@@ -67,12 +67,12 @@ impl ScrapeTrouble {
 }
 
 impl ScrapeError {
-    pub(crate) fn trouble(&self) -> Option<ScrapeTrouble> {
+    pub(crate) fn fault(&self) -> Option<ScrapeFault> {
         match self {
-            Self::Call(CallError::TimedOut { .. }) => Some(ScrapeTrouble::TimedOut),
-            Self::Call(CallError::TooLong { .. }) => Some(ScrapeTrouble::TooLong),
-            Self::Status { status: 300..=399 } => Some(ScrapeTrouble::Redirected),
-            Self::Status { status: 401 | 403 } => Some(ScrapeTrouble::Unauthorized),
+            Self::Call(CallError::TimedOut { .. }) => Some(ScrapeFault::TimedOut),
+            Self::Call(CallError::TooLong { .. }) => Some(ScrapeFault::TooLong),
+            Self::Status { status: 300..=399 } => Some(ScrapeFault::Redirected),
+            Self::Status { status: 401 | 403 } => Some(ScrapeFault::Unauthorized),
             _ => None,
         }
     }

@@ -12,7 +12,7 @@ use router_cost::Load;
 use tokio::time::{Instant, sleep};
 
 use crate::metrics::{self, RankLoads, ScrapeError};
-use crate::{Engine, EngineLoad, MonitorSettings, ScrapeTrouble};
+use crate::{Engine, EngineLoad, MonitorSettings, ScrapeFault};
 
 /// Unreadable metrics are logged after this many failures in a row.
 const LOGGED_AFTER: u32 = 3;
@@ -109,9 +109,9 @@ impl<'e> Scraper<'e> {
         let began = Instant::now();
         let result = self.fetch_sample().await;
 
-        let trouble = result.as_ref().err().and_then(ScrapeError::trouble);
-        self.engine.process.lock().scrape_trouble = trouble;
-        if trouble == Some(ScrapeTrouble::TimedOut) {
+        let fault = result.as_ref().err().and_then(ScrapeError::fault);
+        self.engine.process.lock().scrape_fault = fault;
+        if fault == Some(ScrapeFault::TimedOut) {
             self.timeouts_in_row = self.timeouts_in_row.saturating_add(1);
         } else {
             self.timeouts_in_row = 0;
@@ -245,8 +245,8 @@ impl<'e> Scraper<'e> {
 
 impl Engine {
     /// Why this picker's last scrape has failed, unless the metrics may simply be switched off.
-    pub fn scrape_trouble(&self) -> Option<ScrapeTrouble> {
-        self.process.lock().scrape_trouble
+    pub fn scrape_fault(&self) -> Option<ScrapeFault> {
+        self.process.lock().scrape_fault
     }
 }
 

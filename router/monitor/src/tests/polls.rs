@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::engine::{until, vllm};
-use crate::{Cause, EngineLoad, Engines, MonitorSettings, ScrapeMistake};
+use crate::{Cause, EngineLoad, Engines, MonitorSettings, ScrapeSettingsError};
 
 /// A pool whose endpoints are asked every 10 ms.
 pub(super) struct Pool {
@@ -231,16 +231,16 @@ async fn settings_that_cannot_work_are_refused() {
             interval,
             ..usual.clone()
         }),
-        ScrapeMistake::Interval(interval)
+        ScrapeSettingsError::Interval(interval)
     );
 
     let stale_after = Duration::from_millis(1_200);
-    let mistake = refused(MonitorSettings {
+    let error = refused(MonitorSettings {
         stale_after,
         ..usual
     });
     assert_eq!(
-        mistake.to_string(),
+        error.to_string(),
         "stale_after (1.2s) is not above interval + timeout (200ms + 1s): every slow response \
          would make its endpoint's load unknown"
     );

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::config::Mistakes;
+use common_server::config::ValidationErrors;
 use common_server::diagnosis;
 use proto_api::v1::{KeySample, PeerState, ScoreResponse};
 use proto_api::{Input, KeyForm, KeyList, ScoreQuery};
@@ -226,13 +226,13 @@ fn peer_settings_refuse_a_repeated_name_a_missing_port_and_an_unused_authority()
     ]});
     let settings: ScorerSettings = serde_json::from_value(peers).unwrap();
 
-    let mut mistakes = Mistakes::new();
-    settings.validate(&mut mistakes);
+    let mut errors = ValidationErrors::new();
+    settings.validate(&mut errors);
 
-    let paths: Vec<_> = mistakes
+    let paths: Vec<_> = errors
         .list()
         .iter()
-        .map(|mistake| mistake.path.as_str())
+        .map(|error| error.path.as_str())
         .collect();
     assert_eq!(
         paths.join(" "),

@@ -91,9 +91,9 @@ async fn shared_tier_may_be_cpu_but_not_gpu() {
         ..ScorerSettings::default()
     };
     let is_valid = |medium| {
-        let mut mistakes = common_server::config::Mistakes::default();
-        settings(medium).validate(&mut mistakes);
-        mistakes.is_empty()
+        let mut errors = common_server::config::ValidationErrors::default();
+        settings(medium).validate(&mut errors);
+        errors.is_empty()
     };
     assert!(is_valid("cpu") && !is_valid("gpu"));
 }

@@ -120,13 +120,13 @@ pub enum StoreAction {
 
 /// Parses `ID=HOST:PORT`.
 fn node(text: &str) -> Result<(u64, String), String> {
-    let mistake = || format!("{text:?}: want ID=HOST:PORT, such as 2=store-2:7400");
-    let (id, address) = text.split_once('=').ok_or_else(mistake)?;
-    let id: u64 = id.parse().map_err(|_| mistake())?;
+    let error = || format!("{text:?}: want ID=HOST:PORT, such as 2=store-2:7400");
+    let (id, address) = text.split_once('=').ok_or_else(error)?;
+    let id: u64 = id.parse().map_err(|_| error())?;
 
     let address = host_port::plain(address);
     if id == 0 || !is_host_port(&address) {
-        return Err(mistake());
+        return Err(error());
     }
     Ok((id, address))
 }

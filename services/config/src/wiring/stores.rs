@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow};
-use common_server::config::Mistakes;
+use common_server::config::ValidationErrors;
 use common_server::tls::{CertificateFiles, ClientTls, TlsClient, TlsSource};
 use indexer_store::grpc::RemoteSettings;
 use indexer_store::{RedisMode, StateSettings, StoreSource, StoreTls};
@@ -92,9 +92,9 @@ pub fn redis_settings(source: &StoreSource) -> Result<RedisSettings> {
 
 /// TLS towards the store's nodes, if it is on.
 pub fn store_client_tls(section: &StoreTls) -> Result<Option<TlsClient>> {
-    let mut mistakes = Mistakes::new();
-    mistakes.below("store.tls", |mistakes| section.validate(mistakes));
-    mistakes.into_result()?;
+    let mut errors = ValidationErrors::new();
+    errors.below("store.tls", |errors| section.validate(errors));
+    errors.into_result()?;
 
     if section.ca.is_none() {
         return Ok(None);

@@ -62,15 +62,15 @@ impl RemoteSettings {
     }
 
     pub(super) fn validate(&self) -> Result<(), InvalidSettings> {
-        let mut mistakes = Vec::new();
+        let mut errors = Vec::new();
         if self.addresses.is_empty() {
-            mistakes.push(
+            errors.push(
                 "addresses is empty; give the host:port of at least one node of the store".into(),
             );
         }
         for address in &self.addresses {
             if let Err(error) = endpoint(address) {
-                mistakes.push(format!("addresses: {address:?}: {error}"));
+                errors.push(format!("addresses: {address:?}: {error}"));
             }
         }
 
@@ -85,21 +85,21 @@ impl RemoteSettings {
             ("backoff.min", self.backoff.min),
         ] {
             if value.is_zero() {
-                mistakes.push(format!("{name} is 0; give the time that may pass"));
+                errors.push(format!("{name} is 0; give the time that may pass"));
             }
         }
 
         let Backoff { min, max } = self.backoff;
         if min > max {
-            mistakes.push(format!(
+            errors.push(format!(
                 "backoff.min ({min:?}) is more than backoff.max ({max:?})"
             ));
         }
 
-        if mistakes.is_empty() {
+        if errors.is_empty() {
             return Ok(());
         }
-        Err(InvalidSettings { mistakes })
+        Err(InvalidSettings { errors })
     }
 
     pub(super) fn dialer(&self, address: &str) -> Result<Dialer, String> {

@@ -107,13 +107,13 @@ async fn forbidden_patch_is_reported_once_with_its_fix_until_a_round_succeeds() 
     assert_eq!(annotating.round(&costs, 1).await, ["a -2"]);
 
     let world = &mut annotating.world;
-    let status = world.status(|status| !status.troubles.is_empty()).await;
-    assert!(status.stale.is_none() && status.troubles.len() == 1);
-    let reason = &status.troubles[0].reason;
+    let status = world.status(|status| !status.errors.is_empty()).await;
+    assert!(status.stale.is_none() && status.errors.len() == 1);
+    let reason = &status.errors[0].reason;
     assert!(reason.contains("grant patch on pods"), "{reason}");
 
     world.server.change(|store| store.forbids_patches = false);
     assert_eq!(annotating.round(&costs, 3).await, ["a -2", "b 5", "a -2"]);
     let world = &mut annotating.world;
-    world.status(|status| status.troubles.is_empty()).await;
+    world.status(|status| status.errors.is_empty()).await;
 }

@@ -143,7 +143,7 @@ async fn optional_crd_is_followed_only_while_it_is_installed() {
     world.view(|view| view.synced).await;
     let status = world.status(|status| status.synced).await;
     assert!(
-        status.stale.is_none() && status.troubles.is_empty(),
+        status.stale.is_none() && status.errors.is_empty(),
         "{status:?}"
     );
 
@@ -187,9 +187,9 @@ async fn missing_pool_is_awaited_and_the_error_lists_existing_pools() {
     server.apply(pod("a", "10.0.0.1", true, "qwen"));
 
     let mut world = World::follow(server, None).await;
-    let status = world.status(|status| !status.troubles.is_empty()).await;
+    let status = world.status(|status| !status.errors.is_empty()).await;
     assert!(!status.synced);
-    let reason = &status.troubles[0].reason;
+    let reason = &status.errors[0].reason;
     assert!(
         reason.contains("no InferencePool llm/qwen; its namespace has qwen3"),
         "{reason}"
@@ -198,7 +198,7 @@ async fn missing_pool_is_awaited_and_the_error_lists_existing_pools() {
     world.server.apply(pool("qwen", &[8000]));
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
     world
-        .status(|status| status.synced && status.troubles.is_empty())
+        .status(|status| status.synced && status.errors.is_empty())
         .await;
 }
 
@@ -219,7 +219,7 @@ async fn kinds_of_older_releases_need_no_grant() {
 
     let status = world.status(|status| status.synced).await;
     assert!(
-        status.stale.is_none() && status.troubles.is_empty(),
+        status.stale.is_none() && status.errors.is_empty(),
         "{status:?}"
     );
 }
@@ -231,7 +231,7 @@ async fn a_kind_that_is_not_installed_needs_no_grant() {
     server.forbid(POLICIES, true);
     server.apply(pool("qwen", &[8000]));
     let mut world = World::follow(server, None).await;
-    assert_eq!(world.status(|status| status.synced).await.troubles, []);
+    assert_eq!(world.status(|status| status.synced).await.errors, []);
 }
 
 #[tokio::test]
@@ -244,7 +244,7 @@ async fn rbac_denial_is_reported_with_the_needed_grant() {
 
     let mut world = World::follow(server, None).await;
     let status = world
-        .status(|status| status.stale.is_some() && !status.troubles.is_empty())
+        .status(|status| status.stale.is_some() && !status.errors.is_empty())
         .await;
     assert!(!status.synced);
     let reason = status.stale.expect("it is there").reason;
@@ -252,7 +252,7 @@ async fn rbac_denial_is_reported_with_the_needed_grant() {
         reason.contains("grant get, list and watch on pods"),
         "{reason}"
     );
-    assert_eq!(status.troubles[0].what, POLICIES);
+    assert_eq!(status.errors[0].what, POLICIES);
 
     world.server.forbid("pods", false);
     // Policies cannot be read; endpoints can.
@@ -260,7 +260,7 @@ async fn rbac_denial_is_reported_with_the_needed_grant() {
     let status = world
         .status(|status| status.synced && status.stale.is_none())
         .await;
-    assert_eq!(status.troubles.len(), 1);
+    assert_eq!(status.errors.len(), 1);
 }
 
 /// Waits until the double has done something.

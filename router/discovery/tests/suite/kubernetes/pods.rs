@@ -126,7 +126,7 @@ async fn pods_are_followed_by_their_labels_without_any_pool() {
     let pods = ([("app".to_owned(), "qwen".to_owned())].into(), vec![8000]);
     let mut world = World::follow_with(server, |settings| settings.pods = Some(pods)).await;
     let status = world.status(|status| status.synced).await;
-    assert!(status.stale.is_none() && status.troubles.is_empty());
+    assert!(status.stale.is_none() && status.errors.is_empty());
     world.server.apply(pod("other", "10.0.0.2", true, "llama"));
     world.server.apply(pod("a", "10.0.0.1", true, "qwen"));
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;

@@ -119,7 +119,7 @@ async fn deleted_files_endpoints_stay_for_the_grace_period() {
     .await;
 
     fs::remove_file(folder.path("e.yaml")).expect("there");
-    let missing = |status: &SourceStatus| status.troubles.iter().any(|t| t.what == "files");
+    let missing = |status: &SourceStatus| status.errors.iter().any(|t| t.what == "files");
     status(&discovery, missing).await;
     assert_eq!(view(&discovery, |_| true).await.endpoints.len(), 2);
 

@@ -3,14 +3,14 @@
 use std::fmt;
 use std::path::PathBuf;
 
-/// The most mistakes that are listed. The rest are only counted.
+/// The most errors that are listed. The rest are only counted.
 const LISTED_MAX: usize = 100;
-/// The most bytes of a manifest's text that a mistake quotes.
+/// The most bytes of a manifest's text that an error quotes.
 const QUOTED_BYTES: usize = 60;
 
 /// One thing that is wrong in a manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct ManifestMistake {
+pub struct ManifestError {
     pub origin: ManifestOrigin,
     /// The field, as a JSON path from the manifest's root (empty for the whole manifest).
     pub path: String,
@@ -55,7 +55,7 @@ impl fmt::Display for ManifestOrigin {
     }
 }
 
-impl ManifestMistake {
+impl ManifestError {
     pub(crate) fn of_settings(path: &str, reason: impl Into<String>) -> Self {
         Self {
             origin: ManifestOrigin::Settings,
@@ -65,7 +65,7 @@ impl ManifestMistake {
     }
 }
 
-impl fmt::Display for ManifestMistake {
+impl fmt::Display for ManifestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.path.is_empty() {
             write!(f, "{}: {}", self.origin, self.reason)
@@ -77,63 +77,63 @@ impl fmt::Display for ManifestMistake {
 
 /// Everything that is wrong in a set of manifests; never empty.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub struct ManifestMistakes {
-    listed: Vec<ManifestMistake>,
+pub struct ManifestErrors {
+    listed: Vec<ManifestError>,
     unlisted: usize,
 }
 
-impl ManifestMistakes {
+impl ManifestErrors {
     /// `None` if there are none.
-    pub(crate) fn of(mut mistakes: Vec<ManifestMistake>) -> Option<Self> {
-        if mistakes.is_empty() {
+    pub(crate) fn of(mut errors: Vec<ManifestError>) -> Option<Self> {
+        if errors.is_empty() {
             return None;
         }
-        let unlisted = mistakes.len().saturating_sub(LISTED_MAX);
-        mistakes.truncate(LISTED_MAX);
+        let unlisted = errors.len().saturating_sub(LISTED_MAX);
+        errors.truncate(LISTED_MAX);
         Some(Self {
-            listed: mistakes,
+            listed: errors,
             unlisted,
         })
     }
 
-    /// The mistake for valid manifests that contain no pool.
+    /// The error for valid manifests that contain no pool.
     pub(crate) fn no_pool() -> Self {
         let reason = "no InferencePool in the manifests";
-        Self::one(ManifestMistake::of_settings("pool", reason))
+        Self::one(ManifestError::of_settings("pool", reason))
     }
 
-    pub(crate) fn one(mistake: ManifestMistake) -> Self {
+    pub(crate) fn one(error: ManifestError) -> Self {
         Self {
-            listed: vec![mistake],
+            listed: vec![error],
             unlisted: 0,
         }
     }
 
     /// Like [`of`](Self::of), but an empty list becomes [`no_pool`](Self::no_pool).
-    pub(crate) fn some(mistakes: Vec<ManifestMistake>) -> Self {
-        Self::of(mistakes).unwrap_or_else(Self::no_pool)
+    pub(crate) fn some(errors: Vec<ManifestError>) -> Self {
+        Self::of(errors).unwrap_or_else(Self::no_pool)
     }
 
-    /// The first hundred mistakes, in the order of the manifests.
+    /// The first hundred errors, in the order of the manifests.
     #[must_use]
-    pub fn listed(&self) -> &[ManifestMistake] {
+    pub fn listed(&self) -> &[ManifestError] {
         &self.listed
     }
 
-    /// The total, including mistakes that are not listed.
+    /// The total, including errors that are not listed.
     #[must_use]
     pub fn count(&self) -> usize {
         self.listed.len().saturating_add(self.unlisted)
     }
 }
 
-impl fmt::Display for ManifestMistakes {
+impl fmt::Display for ManifestErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (position, mistake) in self.listed.iter().enumerate() {
+        for (position, error) in self.listed.iter().enumerate() {
             if position > 0 {
                 f.write_str("\n")?;
             }
-            write!(f, "{mistake}")?;
+            write!(f, "{error}")?;
         }
         if self.unlisted > 0 {
             write!(f, "\nand {} more", self.unlisted)?;

@@ -1,10 +1,10 @@
-//! Collects the mistakes of a configuration, so that all are reported at once.
+//! Collects the validation errors of a configuration, so that all are reported at once.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How many mistakes are listed; the rest are counted.
+/// How many errors are listed; the rest are counted.
 const MAX_LISTED: usize = 50;
 
 pub(super) const NO_BREAK_SPACE: &str = "a no-break space where YAML wants an ordinary one";
@@ -22,26 +22,26 @@ pub enum Origin {
     Default,
 }
 
-/// One mistake: where, what was seen, what would be right.
+/// One error: where, what was seen, what would be right.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mistake {
+pub struct ValidationError {
     /// The setting, `section.key`; empty for the file as a whole.
     pub path: String,
     /// The wrong value. Must not be a secret, because it is printed.
     pub saw: String,
-    /// The accepted values, or how to fix the mistake.
+    /// The accepted values, or how to fix the error.
     pub want: String,
     pub origin: Option<Origin>,
 }
 
-/// A list of mistakes, so that a check can continue after the first. Never empty when returned as
+/// A list of errors, so that a check can continue after the first. Never empty when returned as
 /// an error.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Mistakes {
-    list: Vec<Mistake>,
+pub struct ValidationErrors {
+    list: Vec<ValidationError>,
 }
 
-impl Mistakes {
+impl ValidationErrors {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -54,7 +54,7 @@ impl Mistakes {
         saw: impl fmt::Display,
         want: impl fmt::Display,
     ) {
-        self.list.push(Mistake {
+        self.list.push(ValidationError {
             path: path.into(),
             saw: saw.to_string(),
             want: want.to_string(),
@@ -85,7 +85,7 @@ impl Mistakes {
         }
     }
 
-    /// Runs `check` and prefixes the paths of its mistakes with `section`. An empty path stands for
+    /// Runs `check` and prefixes the paths of its errors with `section`. An empty path stands for
     /// the section itself.
     pub fn below<T>(
         &mut self,
@@ -95,7 +95,7 @@ impl Mistakes {
         let count_before = self.list.len();
         let checked = check(self);
 
-        for Mistake { path, .. } in &mut self.list[count_before..] {
+        for ValidationError { path, .. } in &mut self.list[count_before..] {
             *path = match path.as_str() {
                 "" => section.to_string(),
                 key => format!("{section}.{key}"),
@@ -111,7 +111,7 @@ impl Mistakes {
         want: &str,
         origin: Origin,
     ) {
-        self.list.push(Mistake {
+        self.list.push(ValidationError {
             path: path.to_owned(),
             saw: saw.to_string(),
             want: want.to_owned(),
@@ -125,21 +125,21 @@ impl Mistakes {
     }
 
     #[must_use]
-    pub fn list(&self) -> &[Mistake] {
+    pub fn list(&self) -> &[ValidationError] {
         &self.list
     }
 
     /// Fills in where the values came from.
     pub(super) fn locate(&mut self, origin_of: impl Fn(&str) -> Option<Origin>) {
-        for mistake in &mut self.list {
-            if mistake.origin.is_none() {
-                mistake.origin = origin_of(&mistake.path);
+        for error in &mut self.list {
+            if error.origin.is_none() {
+                error.origin = origin_of(&error.path);
             }
         }
     }
 
     /// # Errors
-    /// All mistakes, if there are any.
+    /// All errors, if there are any.
     pub fn into_result(self) -> Result<(), Self> {
         if self.list.is_empty() {
             return Ok(());
@@ -149,7 +149,7 @@ impl Mistakes {
 
     /// Sorts by source: the file by line, then the environment, the command line and defaults.
     pub(super) fn sorted(mut self) -> Self {
-        self.list.sort_by_key(|mistake| match &mistake.origin {
+        self.list.sort_by_key(|error| match &error.origin {
             Some(Origin::File { line, .. }) => (0, line.unwrap_or(0)),
             Some(Origin::Environment(_)) => (1, 0),
             Some(Origin::Override(_)) => (2, 0),
@@ -159,17 +159,17 @@ impl Mistakes {
     }
 }
 
-impl std::error::Error for Mistakes {}
+impl std::error::Error for ValidationErrors {}
 
-impl fmt::Display for Mistakes {
+impl fmt::Display for ValidationErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.list.len() {
             1 => f.write_str("1 mistake in the configuration")?,
             count => write!(f, "{count} mistakes in the configuration")?,
         }
 
-        for mistake in self.list.iter().take(MAX_LISTED) {
-            write!(f, "\n  {mistake}")?;
+        for error in self.list.iter().take(MAX_LISTED) {
+            write!(f, "\n  {error}")?;
         }
         if self.list.len() > MAX_LISTED {
             write!(f, "\n  and {} more", self.list.len() - MAX_LISTED)?;
@@ -178,7 +178,7 @@ impl fmt::Display for Mistakes {
     }
 }
 
-impl fmt::Display for Mistake {
+impl fmt::Display for ValidationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.path.is_empty() {
             write!(f, "{}: ", self.path)?;

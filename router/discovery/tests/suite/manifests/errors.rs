@@ -1,4 +1,4 @@
-//! Every mistake that a manifest can have, with its message.
+//! Every error that a manifest can have, with its message.
 
 use super::folder::Folder;
 use router_discovery::{FileSettings, ManifestOrigin, follow_files};
@@ -52,7 +52,7 @@ async fn told(text: &str) -> String {
     folder.write("m.yaml", text);
     match follow_files(folder.settings()).await {
         Ok(_) => "no mistake".to_owned(),
-        Err(mistakes) => mistakes.to_string(),
+        Err(errors) => errors.to_string(),
     }
 }
 
@@ -351,7 +351,7 @@ async fn errors_of_all_manifest_files_are_reported_together() {
     let origins: Vec<(String, usize)> = error
         .listed()
         .iter()
-        .filter_map(|mistake| match &mistake.origin {
+        .filter_map(|error| match &error.origin {
             ManifestOrigin::File { path, document } => {
                 let name = path.file_name()?.to_str()?.to_owned();
                 Some((name, *document))
