@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use router_decision::stable_hash;
 use router_discovery::{DeletionCost, DeletionCosts};
-use router_monitor::{Cause, Engine, EngineState, Roster};
+use router_monitor::{Cause, Engine, EngineState, PoolSnapshot};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -38,10 +38,10 @@ impl PoolAdmin {
     }
 
     fn own_deletion_costs(&self, is_warm: bool, is_stopping: bool) -> DeletionCosts {
-        let roster = self.engines.current();
+        let snapshot = self.engines.current();
         let mut costs = DeletionCosts::new();
 
-        for pool in roster.each_pool() {
+        for pool in snapshot.each_pool() {
             // Without a scorer, this picker knows only its own conversations.
             let Some((own_id, others)) = self.drains.pickers_of(&pool.view.pool) else {
                 continue;
@@ -65,7 +65,7 @@ impl PoolAdmin {
 }
 
 /// A pod has one engine at each of the pool's ports.
-fn engines_by_pod(pool: &Roster) -> BTreeMap<&str, Vec<&Engine>> {
+fn engines_by_pod(pool: &PoolSnapshot) -> BTreeMap<&str, Vec<&Engine>> {
     let mut pods = BTreeMap::<_, Vec<&Engine>>::new();
     for engine in pool
         .engines
@@ -159,12 +159,12 @@ mod tests {
         };
         let (_views, receiver) = watch::channel(Arc::new(view));
         let engines = Engines::new(MonitorSettings::default(), receiver).unwrap();
-        let roster = engines.current();
-        for engine in roster.all().filter(|it| it.endpoint.name != "not asked") {
+        let snapshot = engines.current();
+        for engine in snapshot.all().filter(|it| it.endpoint.name != "not asked") {
             engine.sampled(EngineLoad::of(Load::default()));
         }
 
-        let pods = engines_by_pod(&roster);
+        let pods = engines_by_pod(&snapshot);
         let live_tokens = |engine: &Engine| u64::from(engine.id.address.port());
         let cost = |pod: &str, is_warm| cost_of(&pods[pod], is_warm, live_tokens);
         assert_eq!(cost("two ports", true), Some(DeletionCost::Tokens(3)));

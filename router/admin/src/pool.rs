@@ -15,7 +15,7 @@ use common_server::diagnosis::Level;
 use ipnet::IpNet;
 use router_decision::Decider;
 use router_discovery::{ListedEndpoint, PoolControl, PoolControlError};
-use router_monitor::{Engine, Engines, Roster};
+use router_monitor::{Engine, Engines, PoolSnapshot};
 
 pub use self::administer::Administration;
 use self::administer::administer;
@@ -61,10 +61,10 @@ impl PoolAdmin {
     }
 
     pub(crate) fn describe_all(&self, endpoints: &[ListedEndpoint]) -> Vec<EndpointListing> {
-        let roster = self.engines.current();
+        let snapshot = self.engines.current();
         endpoints
             .iter()
-            .map(|listed| self.describe(listed, &roster))
+            .map(|listed| self.describe(listed, &snapshot))
             .collect()
     }
 
@@ -75,11 +75,11 @@ impl PoolAdmin {
         })
     }
 
-    fn describe(&self, listed: &ListedEndpoint, roster: &Roster) -> EndpointListing {
+    fn describe(&self, listed: &ListedEndpoint, snapshot: &PoolSnapshot) -> EndpointListing {
         let endpoint = &listed.endpoint;
 
-        // A removed engine is gone from the roster, but may still have in-flight requests.
-        let monitored = roster.of(endpoint);
+        // A removed engine is gone from the pool snapshot, but may still have in-flight requests.
+        let monitored = snapshot.of(endpoint);
         let engine = monitored.map_or_else(|| Engine::at(endpoint.address), Arc::clone);
         let state = monitored.map_or("removed", |engine| engine.state().as_str());
         let cause = monitored.and_then(|engine| listed_cause(engine));

@@ -30,7 +30,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, Guard};
 use router_cost::Newcomer;
 use router_discovery::Strategy;
-use router_monitor::{Engines, PromptSize, Roster};
+use router_monitor::{Engines, PoolSnapshot, PromptSize};
 use router_openai::{BodyDecoder, Refused, Steering};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -73,7 +73,7 @@ pub(crate) struct Admitted<'a> {
     /// Empty where only load counts.
     pub(crate) hashes: PromptHashes,
     /// The pool as it was at the admission.
-    pub(crate) roster: Arc<Roster>,
+    pub(crate) snapshot: Arc<PoolSnapshot>,
     /// An engine may be told to fetch the prefix from a P2P source.
     pub(crate) may_fetch: bool,
     /// The body has a KV transfer that the client has arranged.
@@ -319,8 +319,9 @@ impl Admitter {
         parsing: Parsing,
         began: Instant,
     ) -> Result<Admitted<'_>, Refused> {
-        let roster = self.engines.of_pool(pool);
-        let mut parsed = ParsedRequest::parse(&route, &roster.view, &self.decoder, parsing).await?;
+        let snapshot = self.engines.of_pool(pool);
+        let mut parsed =
+            ParsedRequest::parse(&route, &snapshot.view, &self.decoder, parsing).await?;
         target::choose_target(&*self.supply, pool, &route, &mut parsed);
         let is_short = parsed.bytes / BYTES_PER_TOKEN < self.prefill_tokens_min as usize;
 
@@ -331,12 +332,12 @@ impl Admitter {
                 .load()
                 .objective_of(&route)
                 .filter(|_| parsed.is_scored()),
-            skips_prefill: !roster.prefill.is_empty() && (is_short || !parsed.is_scored()),
+            skips_prefill: !snapshot.prefill.is_empty() && (is_short || !parsed.is_scored()),
             requirements: Requirements::of(pool, &route, &parsed),
             route,
             parsed,
             hashes: PromptHashes::default(),
-            roster,
+            snapshot,
             may_fetch: false,
             has_kv_transfer: false,
             queued: Duration::ZERO,
@@ -394,7 +395,7 @@ impl Admitted<'_> {
     }
 
     pub(crate) fn strategy(&self) -> &Strategy {
-        &self.roster.view.strategy
+        &self.snapshot.view.strategy
     }
 
     /// The priority by which saturated engines shed the request. One that flow control has admitted, or
@@ -466,7 +467,7 @@ impl Admitted<'_> {
     fn entry(&self) -> Entry {
         let mut entry = Entry::of(
             self.requirements.pool,
-            &self.roster,
+            &self.snapshot,
             &self.route,
             &self.parsed,
         );

@@ -320,8 +320,8 @@ fn own_backlogs(engines: &Arc<Engines>, admitter: &Arc<Admitter>) -> Backlogs {
 fn pool_name(engines: &Engines, pool: Option<usize>, model: &str) -> String {
     let lists_model = |engine: &Arc<Engine>| engine.lists(model) == Some(true);
     let with_model = || {
-        let roster = engines.current();
-        let mut pools = roster.pools.iter();
+        let snapshot = engines.current();
+        let mut pools = snapshot.pools.iter();
         pools.position(|pool| pool.engines.iter().any(lists_model))
     };
 
@@ -342,9 +342,9 @@ impl Decide for Decider {
     }
 
     async fn await_model(&self, model: &str, route: RouteRequest) -> Result<(), Refused> {
-        let roster = self.engines.current();
+        let snapshot = self.engines.current();
         let is_absent = |name: &str| self.filter.absent_models.contains(name);
-        let targets = roster.view.targets_of(model);
+        let targets = snapshot.view.targets_of(model);
         let is_awaited = is_absent(model) || targets.iter().any(|target| is_absent(&target.name));
 
         let is_enabled = self.admitter.flow_control().enabled;
@@ -389,9 +389,9 @@ impl Decide for Decider {
     }
 
     fn picker_load(&self) -> PickerLoad {
-        let roster = self.engines.current();
+        let snapshot = self.engines.current();
         let requests_at = self.in_flight();
-        let without_metrics = roster
+        let without_metrics = snapshot
             .engines
             .iter()
             .filter(|engine| engine.load().is_none());

@@ -76,11 +76,11 @@ impl Filter {
         request: &'a Admitted<'_>,
     ) -> Result<Shortlist<'a>, Refused> {
         let requirements = &request.requirements;
-        let mut set = self.sets.get(&request.roster, requirements);
+        let mut set = self.sets.get(&request.snapshot, requirements);
         if set.sleep.asleep > 0 || set.may_be_new_adapter {
             // The box keeps this rare future from enlarging that of every request.
             Box::pin(self.ask_engines(request, &set)).await;
-            set = self.sets.get(&request.roster, requirements);
+            set = self.sets.get(&request.snapshot, requirements);
         }
 
         let mut shortlist = Shortlist::new(self, set, requirements, request.hashes.conversation)?;
@@ -115,7 +115,7 @@ impl Filter {
 
 impl Supply for Filter {
     fn capacity(&self, requirements: &Requirements, priority: i32, enough: usize) -> Capacity {
-        let roster = self.engines.of_pool(requirements.pool);
+        let snapshot = self.engines.of_pool(requirements.pool);
         let counter = CapacityCounter {
             in_flight: &self.memory.in_flight,
             limits: &self.policy,
@@ -134,7 +134,7 @@ impl Supply for Filter {
             Capacity::NONE
         };
 
-        let set = self.sets.get(&roster, requirements);
+        let set = self.sets.get(&snapshot, requirements);
         match Shortlist::new(self, set, requirements, None) {
             Ok(list)
                 if list.destinations.iter().all(lacks_model)
@@ -145,7 +145,7 @@ impl Supply for Filter {
             Ok(shortlist) => counter.count(&shortlist),
             Err(refused) if refused.kind == RefusedKind::Forbidden => Capacity::UNLIMITED,
             // The request waits, because an endpoint may still become ready.
-            Err(_) if roster.engines.is_empty() => Capacity::NONE,
+            Err(_) if snapshot.engines.is_empty() => Capacity::NONE,
             Err(_) if self.absent_models.contains(model) => while_absent,
             // The request need not wait to be refused.
             Err(_) => Capacity::UNLIMITED,
@@ -160,8 +160,8 @@ impl Supply for Filter {
     }
 
     fn availability(&self, requirements: &Requirements) -> Availability {
-        let roster = self.engines.of_pool(requirements.pool);
-        let set = self.sets.get(&roster, requirements);
+        let snapshot = self.engines.of_pool(requirements.pool);
+        let set = self.sets.get(&snapshot, requirements);
         let Ok(list) = Shortlist::new(self, set, requirements, None) else {
             return Availability::Expected;
         };
@@ -170,7 +170,7 @@ impl Supply for Filter {
         let has_model =
             |engine: &Arc<Engine>| engine.models().is_some() && !rules::lacks(engine, model);
         let serves = |engine: &Arc<Engine>| {
-            has_model(engine) && self.clusters.works(engine, &roster, requirements)
+            has_model(engine) && self.clusters.works(engine, &snapshot, requirements)
         };
 
         if list.destinations.iter().any(serves) {
@@ -183,8 +183,8 @@ impl Supply for Filter {
     }
 
     fn caches(&self, requirements: &Requirements) -> Caches {
-        let roster = self.engines.of_pool(requirements.pool);
-        let set = self.sets.get(&roster, requirements);
+        let snapshot = self.engines.of_pool(requirements.pool);
+        let set = self.sets.get(&snapshot, requirements);
         let group = if self.always_prefill && !set.prefill.engines.is_empty() {
             &set.prefill
         } else {
@@ -198,25 +198,25 @@ impl Supply for Filter {
     }
 
     fn has_peer(&self, requirements: &Requirements) -> bool {
-        let roster = self.engines.of_pool(requirements.pool);
-        if roster.peers.is_empty() {
+        let snapshot = self.engines.of_pool(requirements.pool);
+        if snapshot.peers.is_empty() {
             return false;
         }
 
         let is_peer = |engine: &Arc<Engine>| engine.peer().is_some();
-        let set = self.sets.get(&roster, requirements);
+        let set = self.sets.get(&snapshot, requirements);
         Shortlist::new(self, set, requirements, None)
             .is_ok_and(|list| list.destinations.iter().any(is_peer))
     }
 
     fn absence(&self, requirements: &Requirements) -> Option<Refused> {
-        let roster = self.engines.of_pool(requirements.pool);
+        let snapshot = self.engines.of_pool(requirements.pool);
         let model = &requirements.model;
         let lacks_model = |engine: &Arc<Engine>| rules::lacks(engine, model);
 
-        if roster.destinations().next().is_none() {
-            Some(no_endpoint(&roster.view))
-        } else if roster.destinations().all(lacks_model) && self.absent_models.contains(model) {
+        if snapshot.destinations().next().is_none() {
+            Some(no_endpoint(&snapshot.view))
+        } else if snapshot.destinations().all(lacks_model) && self.absent_models.contains(model) {
             Some(model_away(model))
         } else {
             None

@@ -118,8 +118,8 @@ pub(crate) fn start(
 /// Pickers exchange news if they have the same pools. A picker that has yet to read its pools stays apart,
 /// because it could not place the others' requests.
 fn group_of(cluster: Option<&str>, engines: &Engines) -> u64 {
-    let roster = engines.current();
-    let view = &roster.view;
+    let snapshot = engines.current();
+    let view = &snapshot.view;
 
     let mut pools = BTreeSet::from([&view.pool]);
     pools.extend(view.pools.iter().map(|pool| &pool.pool));

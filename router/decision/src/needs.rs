@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use router_cost::{Backlog, Demand};
-use router_monitor::{Engine, Roster};
+use router_monitor::{Engine, PoolSnapshot};
 
 use crate::filter::Filter;
 use crate::live::Backlogs;
@@ -71,14 +71,14 @@ pub(crate) struct Needs<'a> {
 }
 
 impl Needs<'_> {
-    pub(crate) fn of_all_pools(&self, roster: &Arc<Roster>) -> Vec<ModelNeed> {
+    pub(crate) fn of_all_pools(&self, snapshot: &Arc<PoolSnapshot>) -> Vec<ModelNeed> {
         // A picker that has yet to read its pool must not say that no engine is needed.
-        if !roster.view.synced {
+        if !snapshot.view.synced {
             return Vec::new();
         }
 
         let mut needs = Vec::new();
-        for (index, pool) in roster.each_pool().iter().enumerate() {
+        for (index, pool) in snapshot.each_pool().iter().enumerate() {
             let mut decode = self.by_model(pool.engines.iter());
             let waiting = self.backlogs.of_pool(&pool.view.pool);
 
@@ -101,7 +101,7 @@ impl Needs<'_> {
 
     fn of_pool(
         &self,
-        pool: &Roster,
+        pool: &PoolSnapshot,
         decode: &Groups,
         waiting: &BTreeMap<String, Backlog>,
     ) -> Vec<ModelNeed> {

@@ -6,7 +6,7 @@ pub(crate) mod search;
 pub(crate) mod stored;
 
 use router_decision::{Subset, SubsetEntry, model_away, unknown_model};
-use router_monitor::{Engine, EngineId, Roster};
+use router_monitor::{Engine, EngineId, PoolSnapshot};
 use router_openai::{Refused, RefusedKind, Steering, names_model, truncated};
 use tokio::time::Instant;
 
@@ -89,8 +89,8 @@ impl Gateway {
             return Ok(Vec::new());
         };
 
-        let roster = self.engines.current();
-        let engines: Vec<_> = roster
+        let snapshot = self.engines.current();
+        let engines: Vec<_> = snapshot
             .destinations()
             .filter(|engine| request.clusters.allows(engine) && engine.lists(&model) != Some(false))
             .map(|engine| engine.id)
@@ -113,11 +113,11 @@ impl Gateway {
     ) -> Result<Vec<EngineId>, Refused> {
         let names = self.checked_model_names(request, allowed).await?;
 
-        let mut roster = self.engines.current();
+        let mut snapshot = self.engines.current();
         let mut engines = if names.is_empty() {
-            engines_within(allowed, object_engine, &roster)
+            engines_within(allowed, object_engine, &snapshot)
         } else {
-            self.engines_serving(&names, &roster)
+            self.engines_serving(&names, &snapshot)
         };
 
         // Only a queued request makes an autoscaler start a model.
@@ -128,12 +128,12 @@ impl Gateway {
             request.awaited_model_since = Some(route.arrived);
             self.decide.await_model(name, route).await?;
 
-            roster = self.engines.current();
-            engines = self.engines_serving(&names, &roster);
+            snapshot = self.engines.current();
+            engines = self.engines_serving(&names, &snapshot);
         }
 
         if engines.is_empty() {
-            return Err(self.no_engine_for_key(names.first(), &roster));
+            return Err(self.no_engine_for_key(names.first(), &snapshot));
         }
         if let Some(object_engine) = object_engine
             && engines.contains(&object_engine)
@@ -174,11 +174,11 @@ impl Gateway {
     }
 
     /// The engines that list one of `names`, or a model to which such a name is rewritten.
-    fn engines_serving(&self, names: &[String], roster: &Roster) -> Vec<EngineId> {
+    fn engines_serving(&self, names: &[String], snapshot: &PoolSnapshot) -> Vec<EngineId> {
         let mut served = Vec::from_iter(names);
         for name in names {
             served.extend(
-                roster
+                snapshot
                     .view
                     .targets_of(name)
                     .iter()
@@ -195,13 +195,13 @@ impl Gateway {
             let listed = engine.models();
             listed.is_some_and(|listed| served.iter().any(|name| listed.find(name).is_some()))
         };
-        let engines = roster.destinations().filter(|engine| serves(engine));
+        let engines = snapshot.destinations().filter(|engine| serves(engine));
         engines.map(|engine| engine.id).collect()
     }
 
-    fn no_engine_for_key(&self, model: Option<&String>, roster: &Roster) -> Refused {
-        let is_empty = roster.destinations().next().is_none();
-        let awaits_listing = roster
+    fn no_engine_for_key(&self, model: Option<&String>, snapshot: &PoolSnapshot) -> Refused {
+        let is_empty = snapshot.destinations().next().is_none();
+        let awaits_listing = snapshot
             .destinations()
             .any(|engine| engine.models().is_none());
         if is_empty || awaits_listing {
@@ -212,7 +212,7 @@ impl Gateway {
         let is_expected =
             |name: &str| self.engines.away(name).is_some() || self.decide.expects_model(name);
         let has_expected_target = |name: &str| {
-            let targets = roster.view.targets_of(name);
+            let targets = snapshot.view.targets_of(name);
             targets.iter().any(|target| is_expected(&target.name))
         };
 
@@ -232,7 +232,7 @@ impl Gateway {
 fn engines_within(
     allowed: &AllowedModels,
     object_engine: Option<EngineId>,
-    roster: &Roster,
+    snapshot: &PoolSnapshot,
 ) -> Vec<EngineId> {
     let fits = |engine: &Engine| {
         let Some(listed) = engine.models() else {
@@ -246,7 +246,7 @@ fn engines_within(
         }
     };
 
-    let engines = roster.destinations().filter(|engine| fits(engine));
+    let engines = snapshot.destinations().filter(|engine| fits(engine));
     engines.map(|engine| engine.id).collect()
 }
 

@@ -45,8 +45,8 @@ pub struct EngineId {
 
 pub struct Engine {
     pub id: EngineId,
-    /// As it was when the engine joined the pool. The roster's view has its present labels, and says
-    /// whether it is terminating.
+    /// As it was when the engine joined the pool. The pool snapshot's view has its present labels,
+    /// and says whether it is terminating.
     pub endpoint: Arc<PoolEndpoint>,
     pub(crate) joined_at: Instant,
     pub(crate) client: EngineClient,

@@ -3,8 +3,8 @@
 mod administration;
 mod findings;
 mod keys;
+mod pool_snapshot;
 mod revision_findings;
-mod roster;
 mod shared;
 
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 pub(crate) use self::administration::administer_one;
 pub use self::administration::{Administered, AdministeredEngines, EngineOutcome, NoSuchEngine};
 pub use self::keys::EngineKeys;
-pub use self::roster::Roster;
+pub use self::pool_snapshot::PoolSnapshot;
 pub(crate) use self::shared::Shared;
 use crate::metrics::SCRAPE_ERROR_KINDS;
 use crate::poll::RelistQueue;
@@ -43,8 +43,8 @@ pub struct Engines {
     pub(crate) pool: watch::Receiver<Arc<PoolView>>,
     pub(crate) shared: Arc<Shared>,
     pub(crate) relist_queue: RelistQueue,
-    roster: ArcSwap<Roster>,
-    /// By the model's name. The lock is also held while the roster is replaced, so that only one
+    snapshot: ArcSwap<PoolSnapshot>,
+    /// By the model's name. The lock is also held while the snapshot is replaced, so that only one
     /// caller replaces it.
     away: Mutex<HashMap<String, AwayModel>>,
     same_models: ArcSwapOption<ModelList>,
@@ -95,7 +95,7 @@ impl Engines {
             pool,
             shared: Arc::new(Shared::new(settings)),
             relist_queue: RelistQueue::default(),
-            roster: ArcSwap::default(),
+            snapshot: ArcSwap::default(),
             away: Mutex::default(),
             same_models: ArcSwapOption::empty(),
             listings: Cache::new(LISTINGS_MAX),
@@ -104,36 +104,36 @@ impl Engines {
     }
 
     /// The pool as it is at this moment.
-    pub fn current(&self) -> Arc<Roster> {
-        let roster = self.roster.load_full();
-        if Arc::ptr_eq(&roster.view, &self.pool.borrow()) {
-            return roster;
+    pub fn current(&self) -> Arc<PoolSnapshot> {
+        let snapshot = self.snapshot.load_full();
+        if Arc::ptr_eq(&snapshot.view, &self.pool.borrow()) {
+            return snapshot;
         }
         self.follow_view()
     }
 
     /// One of [`PoolView::pools`] as it is at this moment, or all engines.
-    pub fn of_pool(&self, pool: Option<usize>) -> Arc<Roster> {
+    pub fn of_pool(&self, pool: Option<usize>) -> Arc<PoolSnapshot> {
         let all = self.current();
         let part = pool.and_then(|index| all.pools.get(index).cloned());
         part.unwrap_or(all)
     }
 
-    /// Replaces the roster by one for the newest view.
-    fn follow_view(&self) -> Arc<Roster> {
+    /// Replaces the snapshot by one for the newest view.
+    fn follow_view(&self) -> Arc<PoolSnapshot> {
         let mut away = self.away.lock();
-        let before = self.roster.load_full();
+        let before = self.snapshot.load_full();
         let view = Arc::clone(&self.pool.borrow());
         if Arc::ptr_eq(&before.view, &view) {
-            // Another caller has replaced the roster meanwhile.
+            // Another caller has replaced the snapshot meanwhile.
             return before;
         }
 
-        let roster = Arc::new(before.next(view, &self.shared));
-        self.shared.circles.forget_departed(&roster);
+        let snapshot = Arc::new(before.next(view, &self.shared));
+        self.shared.circles.forget_departed(&snapshot);
         away.retain(|_, model| model.left_at.elapsed() < AWAY_FOR);
         for engine in before.all() {
-            let is_kept = roster
+            let is_kept = snapshot
                 .get(engine.id)
                 .is_some_and(|kept| Arc::ptr_eq(kept, engine));
             engine.is_removed.store(!is_kept, Relaxed);
@@ -142,12 +142,12 @@ impl Engines {
             }
         }
 
-        let is_large = roster.engines.len() + roster.prefill.len() > COMPARED_WHOLE_MAX;
+        let is_large = snapshot.engines.len() + snapshot.prefill.len() > COMPARED_WHOLE_MAX;
         self.shared.is_large.store(is_large, Relaxed);
         self.same_models.store(None);
-        self.roster.store(Arc::clone(&roster));
+        self.snapshot.store(Arc::clone(&snapshot));
         self.shared.description_changed();
-        roster
+        snapshot
     }
 
     /// Grows when the engines that a request may go to can have changed: with the pool, and with any
@@ -169,8 +169,8 @@ impl Engines {
             return None;
         }
 
-        let roster = self.roster.load();
-        let is_served = roster
+        let snapshot = self.snapshot.load();
+        let is_served = snapshot
             .engines
             .iter()
             .any(|engine| engine.lists(model) == Some(true));
@@ -186,7 +186,7 @@ impl Engines {
 
     /// The engines and peers that list a model. They are searched once for each generation.
     pub fn listing(&self, model: &str) -> Vec<EngineId> {
-        // A change of the pool moves the generation only once the roster has followed it.
+        // A change of the pool moves the generation only once the snapshot has followed it.
         self.current();
         let generation = self.generation();
         if let Some(cached) = self.listings.get(model)
@@ -228,10 +228,10 @@ impl Engines {
         let mut pool = self.pool.clone();
         let mut descriptions = self.descriptions();
         loop {
-            let roster = self.current();
+            let snapshot = self.current();
             let is_described = |engine: &&Arc<Engine>| engine.peer.is_none() && !engine.is_worker();
-            let own_engines = roster.all().filter(is_described).count();
-            if roster.view.synced && descriptions.borrow_and_update().len() >= own_engines {
+            let own_engines = snapshot.all().filter(is_described).count();
+            if snapshot.view.synced && descriptions.borrow_and_update().len() >= own_engines {
                 return;
             }
 
@@ -247,13 +247,13 @@ impl Engines {
 
     /// Brings [`same_models`](Self::same_models) and the descriptions up to date with the records.
     pub fn publish(&self) {
-        let roster = self.current();
-        self.same_models.store(common_model_list(&roster.engines));
+        let snapshot = self.current();
+        self.same_models.store(common_model_list(&snapshot.engines));
         self.shared.next_generation();
 
-        let mut descriptions: Vec<_> = roster
+        let mut descriptions: Vec<_> = snapshot
             .all()
-            .filter_map(|engine| description_in(&roster, engine))
+            .filter_map(|engine| description_in(&snapshot, engine))
             .collect();
         descriptions.sort_by_cached_key(|description| {
             let location = &description.location;
@@ -319,12 +319,12 @@ fn note_models_away(away: &mut HashMap<String, AwayModel>, engine: &Engine) {
 
 /// llm-d gives every pod the label `decode`, also in a pool without prefill engines. Such an engine
 /// computes its prompts itself.
-fn description_in(roster: &Arc<Roster>, engine: &Engine) -> Option<EngineDescription> {
+fn description_in(snapshot: &Arc<PoolSnapshot>, engine: &Engine) -> Option<EngineDescription> {
     let mut description = engine.description().filter(|_| !engine.is_worker())?;
     let computes_prompts =
-        |pool: &Arc<Roster>| pool.prefill.is_empty() && pool.of(&engine.endpoint).is_some();
+        |pool: &Arc<PoolSnapshot>| pool.prefill.is_empty() && pool.of(&engine.endpoint).is_some();
 
-    if description.only_decodes && roster.each_pool().iter().any(computes_prompts) {
+    if description.only_decodes && snapshot.each_pool().iter().any(computes_prompts) {
         description.only_decodes = false;
     }
     Some(description)

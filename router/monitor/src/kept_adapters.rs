@@ -86,11 +86,11 @@ impl Engines {
                 continue;
             }
 
-            let roster = self.current();
+            let snapshot = self.current();
             let is_open = |kept: &KeptAdapter| !kept.is_confirmed && kept.record.path.is_some();
             let unconfirmed = table.borrow().changed_since(&mut 0, is_open);
             for record in unconfirmed {
-                if roster.all().any(|engine| record.is_listed_by(engine)) {
+                if snapshot.all().any(|engine| record.is_listed_by(engine)) {
                     table.send_if_modified(|table| table.merge(Arc::unwrap_or_clone(record), true));
                 }
             }

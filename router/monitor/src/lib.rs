@@ -44,7 +44,7 @@ pub use clusters::{
 pub use engine::{Drain, Engine, EngineId, PollingGuard};
 pub use engines::{
     Administered, AdministeredEngines, EngineKeys, EngineOutcome, Engines, LoadCounters,
-    NoSuchEngine, Roster,
+    NoSuchEngine, PoolSnapshot,
 };
 pub use health::{Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptSize};
 pub use kept_adapters::AdapterRecord;

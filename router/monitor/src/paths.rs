@@ -150,12 +150,12 @@ impl Engines {
 
     /// Drops old evidence and that of engines which have left the pool, and ends connectors' trials.
     pub(crate) fn judge_paths(&self) {
-        let roster = self.current();
+        let snapshot = self.current();
         self.shared.paths.update(|evidence| {
             evidence.expire(Instant::now());
-            evidence.forget(|engine| roster.get(engine).is_none());
+            evidence.forget(|engine| snapshot.get(engine).is_none());
         });
         self.shared.connector_trials.judge();
-        self.shared.connector_trials.forget_departed(&roster);
+        self.shared.connector_trials.forget_departed(&snapshot);
     }
 }

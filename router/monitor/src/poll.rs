@@ -93,12 +93,12 @@ impl Engines {
         let mut tasks = HashMap::<_, (Arc<Engine>, _)>::new();
         let mut departed = Vec::new();
         loop {
-            let roster = self.current();
+            let snapshot = self.current();
             let removed = tasks.extract_if(|_, (engine, _)| engine.is_removed.load(Relaxed));
             departed.extend(removed.map(|(_, polled)| polled));
             departed.retain(|(engine, _)| engine.needs_polling());
 
-            for engine in roster.all() {
+            for engine in snapshot.all() {
                 tasks.entry(engine.id).or_insert_with(|| {
                     let task = tokio::spawn(Arc::clone(engine).poll());
                     (Arc::clone(engine), AbortOnDropHandle::new(task))

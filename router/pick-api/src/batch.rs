@@ -105,8 +105,8 @@ impl Picks {
     }
 
     fn has_sleeping_candidate(&self, items: &[BatchItem]) -> bool {
-        let roster = self.decider.engines().current();
-        let mut sleeping = Vec::from_iter(roster.all().cloned());
+        let snapshot = self.decider.engines().current();
+        let mut sleeping = Vec::from_iter(snapshot.all().cloned());
         sleeping.retain(|engine| engine.is_asleep());
         if sleeping.is_empty() {
             return false;
@@ -147,12 +147,12 @@ impl Picks {
     /// what large ones leave. A run is at most an engine's share of the batch.
     fn runs(&self, items: &[BatchItem]) -> Vec<Vec<usize>> {
         let groups = equal_items(items);
-        let roster = self.decider.engines().current();
+        let snapshot = self.decider.engines().current();
 
         let mut runs = Vec::new();
         for group in groups {
             let engines = match &items[group[0]].candidates.subset {
-                Subset::Whole => roster.engines.len(),
+                Subset::Whole => snapshot.engines.len(),
                 Subset::Only(entries) => entries.len(),
             };
             let length_max = items.len().div_ceil(engines.max(1)).max(RUN_MIN);

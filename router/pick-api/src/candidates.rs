@@ -111,9 +111,9 @@ impl NamedCandidates {
         let mut found = self.pool.find(candidates, strangers).await;
         self.find_by_index_names(candidates, &mut found).await;
 
-        let roster = self.engines.current();
+        let snapshot = self.engines.current();
         let is_named = |address| found.iter().any(|addresses| addresses.contains(address));
-        let names_new_engine = roster
+        let names_new_engine = snapshot
             .all()
             .any(|engine| engine.cause() == Some(Cause::NotAsked) && is_named(&engine.id.address));
         if names_new_engine {
@@ -154,11 +154,11 @@ impl NamedCandidates {
 
     /// Empties the cache first if the pool has changed or the TTL has passed.
     fn cache(&self) -> MutexGuard<'_, AddressCache> {
-        let roster = self.engines.current();
+        let snapshot = self.engines.current();
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
 
-        if !Arc::ptr_eq(&cache.view, &roster.view) || cache.since.elapsed() > LOOKUP_INTERVAL {
-            cache.view = Arc::clone(&roster.view);
+        if !Arc::ptr_eq(&cache.view, &snapshot.view) || cache.since.elapsed() > LOOKUP_INTERVAL {
+            cache.view = Arc::clone(&snapshot.view);
             cache.since = Instant::now();
             cache.addresses.clear();
         }

@@ -76,8 +76,8 @@ impl Picks {
             return Ok(());
         }
 
-        let roster = self.decider.engines().current();
-        let mut peers = roster.peers.iter();
+        let snapshot = self.decider.engines().current();
+        let mut peers = snapshot.peers.iter();
         let Some(peer) = peers.find(|peer| peer.lists(model) == Some(true)) else {
             return Ok(());
         };

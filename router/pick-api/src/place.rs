@@ -83,9 +83,9 @@ impl Picks {
         subset: Subset,
         may_be_held: bool,
     ) -> Result<Routed, Failure> {
-        let roster = self.decider.engines().current();
+        let snapshot = self.decider.engines().current();
         let timeout = self.decider.settings().serve.decision_timeout;
-        let route = prompt.route(request_id.to_owned(), subset, &roster, timeout);
+        let route = prompt.route(request_id.to_owned(), subset, &snapshot, timeout);
         let decided = if may_be_held {
             self.decider.decide(route).await
         } else {
@@ -114,8 +114,8 @@ impl Picks {
     fn followers_subset(&self, leaders_engine: &Engine, candidates: &Resolved) -> Subset {
         let mut entries = vec![subset_entry(leaders_engine)];
         if needs_prefill(leaders_engine) {
-            let roster = self.decider.engines().current();
-            for engine in allowed(&roster.prefill, &candidates.subset) {
+            let snapshot = self.decider.engines().current();
+            for engine in allowed(&snapshot.prefill, &candidates.subset) {
                 if engine.endpoint.only_prefills() {
                     entries.push(subset_entry(engine));
                 }

@@ -11,7 +11,7 @@ use router_decision::{
     KnownClient, RouteRequest, Subset, TenantHash, TokenPrompt, allowed, stable_hash,
 };
 use router_discovery::HOP_HEADER;
-use router_monitor::{AllowedClusters, Roster};
+use router_monitor::{AllowedClusters, PoolSnapshot};
 use router_openai::{Headers, parse_body};
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
@@ -117,19 +117,19 @@ impl Prompt {
         &self,
         request_id: String,
         subset: Subset,
-        roster: &Roster,
+        snapshot: &PoolSnapshot,
         timeout: Duration,
     ) -> RouteRequest {
         let fields = &self.fields;
         let (body, tokens) = match &self.content {
             Content::Body(body) => (body.clone(), None),
-            Content::Text(text) => (self.completion(Some(text), roster, &subset), None),
+            Content::Text(text) => (self.completion(Some(text), snapshot, &subset), None),
             Content::Tokens(ids) => {
                 let tokens = TokenPrompt {
                     ids_le: ids.clone(),
                     cache_salt: fields.cache_salt.clone(),
                 };
-                (self.completion(None, roster, &subset), Some(tokens))
+                (self.completion(None, snapshot, &subset), Some(tokens))
             }
         };
 
@@ -159,9 +159,9 @@ impl Prompt {
     }
 
     /// The body of a completion, for a caller that has sent only text or token ids.
-    fn completion(&self, prompt: Option<&str>, roster: &Roster, subset: &Subset) -> Bytes {
+    fn completion(&self, prompt: Option<&str>, snapshot: &PoolSnapshot, subset: &Subset) -> Bytes {
         let model = match self.fields.model.as_str() {
-            "" => first_model(roster, subset),
+            "" => first_model(snapshot, subset),
             model => Some(model.to_owned()),
         };
         let body = json!({"model": model, "prompt": prompt, "cache_salt": self.fields.cache_salt});
@@ -232,7 +232,7 @@ async fn with_model(body: &Bytes, model: String) -> Result<Bytes, Failure> {
 }
 
 /// The model that engines use for a request that names none.
-fn first_model(roster: &Roster, subset: &Subset) -> Option<String> {
-    let mut engines = allowed(&roster.engines, subset).into_iter();
+fn first_model(snapshot: &PoolSnapshot, subset: &Subset) -> Option<String> {
+    let mut engines = allowed(&snapshot.engines, subset).into_iter();
     engines.find_map(|engine| Some(engine.models()?.base_models().next()?.id.clone()))
 }

@@ -88,8 +88,8 @@ impl World {
 
     /// Requests in flight, by engine, where there are any.
     fn load(&self) -> BTreeMap<String, u32> {
-        let (roster, requests) = (self.engines.current(), self.decider.in_flight());
-        let all = roster.all().map(|it| (it.to_string(), requests(it)));
+        let (snapshot, requests) = (self.engines.current(), self.decider.in_flight());
+        let all = snapshot.all().map(|it| (it.to_string(), requests(it)));
         all.filter(|(_, requests)| *requests > 0).collect()
     }
 
@@ -481,9 +481,9 @@ async fn a_model_that_only_a_peer_has_gets_no_engine() {
         ..pool(&ENGINES[..1])
     };
     let world = World::of_view(view, |_| {}).await;
-    let roster = world.engines.current();
-    list(&roster.engines[0], "near", "");
-    list(&roster.peers[0], "m", "");
+    let snapshot = world.engines.current();
+    list(&snapshot.engines[0], "near", "");
+    list(&snapshot.peers[0], "m", "");
 
     let refused = world.picks.pick(tokens(0..9), WRITER).await.unwrap_err();
     assert_eq!(refused.kind, FailureKind::NotFound);

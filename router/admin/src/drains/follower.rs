@@ -14,7 +14,7 @@ use proto_api::v1::{self, PickerPresence};
 use proto_model::DrainId;
 use router_decision::Decider;
 use router_discovery::{ListedEndpoint, PoolControl, SightedDrain};
-use router_monitor::{Engine, Engines, Roster};
+use router_monitor::{Engine, Engines, PoolSnapshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::ClusterDrains;
@@ -229,7 +229,7 @@ impl DrainFollower {
         let now = Instant::now();
         let news = self.cluster.news();
         let pickers = Pickers::of(&news);
-        let roster = self.engines.current();
+        let snapshot = self.engines.current();
         let targets = followed.values().map(|known| &known.drain.target);
         let sighted = self.control.sight(targets);
 
@@ -239,13 +239,13 @@ impl DrainFollower {
             let others = others_of(&pickers, &known.drain, own_id);
             known.ending.observe(sighted.sighting, &others, now);
             if known.is_inherited {
-                backdate(&known.drain, &sighted.endpoints, &roster);
+                backdate(&known.drain, &sighted.endpoints, &snapshot);
             }
 
             let is_fresh = now - known.applied_at < DECISIONS_END_WITHIN;
             let is_in_use = self.track_unlisted_requests(known, &sighted)
                 || is_fresh
-                || self.uses(&sighted, &roster);
+                || self.uses(&sighted, &snapshot);
             known.is_finishing = sighted.endpoints.is_empty()
                 && (is_in_use || is_used_by_other(&pickers, &known.drain, own_id));
 
@@ -271,9 +271,9 @@ impl DrainFollower {
     }
 
     /// Whether stopping a listed endpoint could break a request or a KV transfer of this picker.
-    fn uses(&self, sighted: &SightedDrain, roster: &Roster) -> bool {
+    fn uses(&self, sighted: &SightedDrain, snapshot: &PoolSnapshot) -> bool {
         sighted.endpoints.iter().any(|listed| {
-            let Some(engine) = roster.of(&listed.endpoint) else {
+            let Some(engine) = snapshot.of(&listed.endpoint) else {
                 return !listed.drained;
             };
             engine.drain().is_none()
@@ -396,12 +396,12 @@ fn others_of(pickers: &Pickers<'_>, drain: &PoolDrain, own_id: u64) -> OtherPick
 }
 
 /// A picker that starts after `pool drain --wait` has ended must not make the engine a P2P source again.
-fn backdate(drain: &PoolDrain, endpoints: &[ListedEndpoint], roster: &Roster) {
+fn backdate(drain: &PoolDrain, endpoints: &[ListedEndpoint], snapshot: &PoolSnapshot) {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     let age = now.saturating_sub(Duration::from_micros(drain.began_at.0));
 
     for listed in endpoints {
-        if let Some(engine) = roster.of(&listed.endpoint) {
+        if let Some(engine) = snapshot.of(&listed.endpoint) {
             engine.backdate_drain(age);
         }
     }

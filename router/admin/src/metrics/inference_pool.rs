@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use common_server::metrics::{Scrape, label_value};
 use router_cost::Load;
-use router_monitor::{EngineState, Roster};
+use router_monitor::{EngineState, PoolSnapshot};
 
 use super::mean;
 
@@ -29,11 +29,11 @@ const POOL_GAUGES: [(&str, PoolGauge); 4] = [
     }),
 ];
 
-pub(super) fn read(scrape: &mut Scrape, roster: &Roster) {
-    let pools = if roster.pools.is_empty() {
-        vec![PoolLoads::of(roster)]
+pub(super) fn read(scrape: &mut Scrape, snapshot: &PoolSnapshot) {
+    let pools = if snapshot.pools.is_empty() {
+        vec![PoolLoads::of(snapshot)]
     } else {
-        roster
+        snapshot
             .pools
             .iter()
             .map(|pool| PoolLoads::of(pool))
@@ -65,12 +65,12 @@ struct PoolLoads {
 }
 
 impl PoolLoads {
-    fn of(roster: &Roster) -> Self {
+    fn of(snapshot: &PoolSnapshot) -> Self {
         let mut queue_by_pod: BTreeMap<String, Option<f64>> = BTreeMap::new();
         let mut ready_pods = BTreeSet::new();
         let mut loads = Vec::new();
 
-        for engine in &roster.engines {
+        for engine in &snapshot.engines {
             let pod = match engine.endpoint.name.split_once('/') {
                 Some((_namespace, pod)) => label_value(pod),
                 None => engine.id.address.to_string(),
@@ -86,7 +86,7 @@ impl PoolLoads {
             }
         }
 
-        let name_without_namespace = roster.view.pool.rsplit('/').next().unwrap_or_default();
+        let name_without_namespace = snapshot.view.pool.rsplit('/').next().unwrap_or_default();
         Self {
             name: label_value(name_without_namespace),
             ready_pods: ready_pods.len(),

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use common_server::metrics::{Scrape, ScrapedMetric};
-use router_monitor::{Engine, Peer, Roster};
+use router_monitor::{Engine, Peer, PoolSnapshot};
 
 /// A counter is the sum over a peer's gateways, and a gauge is their maximum.
-pub(super) fn read(scrape: &mut Scrape, roster: &Roster) {
-    // The roster has a record for each address of a peer, and all of them have the peer's name.
-    let mut gateways: Vec<&Engine> = roster.peers.iter().map(Arc::as_ref).collect();
+pub(super) fn read(scrape: &mut Scrape, snapshot: &PoolSnapshot) {
+    // The pool snapshot has a record for each address of a peer, and all of them have the peer's name.
+    let mut gateways: Vec<&Engine> = snapshot.peers.iter().map(Arc::as_ref).collect();
     gateways.sort_by_key(|gateway| &gateway.endpoint.name);
     let peers = || gateways.chunk_by(|a, b| a.endpoint.name == b.endpoint.name);
 

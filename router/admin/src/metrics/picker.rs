@@ -3,7 +3,7 @@
 use common_server::metrics::Scrape;
 use router_decision::Scorers;
 use router_discovery::SourceStatus;
-use router_monitor::{EngineState, Engines, LoadCounters, Roster};
+use router_monitor::{EngineState, Engines, LoadCounters, PoolSnapshot};
 
 use super::mean;
 
@@ -13,11 +13,11 @@ pub(super) fn read(
     scorers: &Scorers,
     status: &SourceStatus,
 ) {
-    let roster = engines.current();
+    let snapshot = engines.current();
 
     read_scorers(scrape, scorers);
-    read_engines_by_state(scrape, &roster);
-    read_engines_not_up(scrape, &roster);
+    read_engines_by_state(scrape, &snapshot);
+    read_engines_not_up(scrape, &snapshot);
     scrape.gauge(
         "kvatlas_epp_paths_avoided",
         "KV transfer paths, and models of peer clusters, that have failed and get only probe \
@@ -27,9 +27,9 @@ pub(super) fn read(
     scrape.gauge(
         "kvatlas_epp_endpoints",
         "Endpoints that the pool lists and that are not drained, whether or not they are up",
-        roster.view.endpoints.len(),
+        snapshot.view.endpoints.len(),
     );
-    read_mean_loads(scrape, &roster);
+    read_mean_loads(scrape, &snapshot);
     read_source_status(scrape, status);
     read_scrapes(scrape, &engines.counters());
 }
@@ -44,8 +44,8 @@ fn read_scorers(scrape: &mut Scrape, scorers: &Scorers) {
     );
 }
 
-fn read_engines_by_state(scrape: &mut Scrape, roster: &Roster) {
-    let states: Vec<_> = roster
+fn read_engines_by_state(scrape: &mut Scrape, snapshot: &PoolSnapshot) {
+    let states: Vec<_> = snapshot
         .all()
         .filter(|engine| engine.peer().is_none())
         .map(|engine| engine.state())
@@ -59,14 +59,14 @@ fn read_engines_by_state(scrape: &mut Scrape, roster: &Roster) {
     }
 }
 
-fn read_engines_not_up(scrape: &mut Scrape, roster: &Roster) {
+fn read_engines_not_up(scrape: &mut Scrape, snapshot: &PoolSnapshot) {
     let metric = scrape.gauges(
         "kvatlas_epp_engines_not_up",
         "1 for each engine that is not up",
     );
 
     // Further engines behind the same address would repeat a series.
-    for engine in roster.all().filter(|engine| engine.id.url == 0) {
+    for engine in snapshot.all().filter(|engine| engine.id.url == 0) {
         let Some(cause) = engine.cause().filter(|_| !engine.is_worker()) else {
             continue;
         };
@@ -81,8 +81,8 @@ fn read_engines_not_up(scrape: &mut Scrape, roster: &Roster) {
     }
 }
 
-fn read_mean_loads(scrape: &mut Scrape, roster: &Roster) {
-    let loads: Vec<_> = roster
+fn read_mean_loads(scrape: &mut Scrape, snapshot: &PoolSnapshot) {
+    let loads: Vec<_> = snapshot
         .engines
         .iter()
         .filter_map(|engine| engine.load())

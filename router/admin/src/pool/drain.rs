@@ -126,12 +126,12 @@ impl PoolAdmin {
 
     /// The same at this picker alone. It counts only its own requests, because the others may go on.
     pub(crate) fn own_progress(&self, id: &str) -> DrainAnswer {
-        let roster = self.engines.current();
+        let snapshot = self.engines.current();
         let matching = self.control.matching(id);
 
         let mut endpoints = self.describe_all(&matching);
         for (endpoint, listed) in endpoints.iter_mut().zip(&matching) {
-            let monitored = roster.of(&listed.endpoint).cloned();
+            let monitored = snapshot.of(&listed.endpoint).cloned();
             let engine = monitored.unwrap_or_else(|| Engine::at(endpoint.address));
             endpoint.requests = self.decider.own_in_flight(&engine);
         }

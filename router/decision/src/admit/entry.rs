@@ -2,7 +2,7 @@
 
 use router_cost::Newcomer;
 use router_discovery::HOP_HEADER;
-use router_monitor::Roster;
+use router_monitor::PoolSnapshot;
 
 use super::request_queue::FlowId;
 use crate::hash::EnginesHash;
@@ -52,7 +52,7 @@ pub(super) enum Awaited {
 impl Entry {
     pub(super) fn of(
         pool: Option<usize>,
-        roster: &Roster,
+        snapshot: &PoolSnapshot,
         route: &RouteRequest,
         parsed: &ParsedRequest<'_>,
     ) -> Self {
@@ -70,7 +70,7 @@ impl Entry {
                 priority: parsed.model.priority,
                 tenant: route.tenant(),
             },
-            account: account_of(route, roster),
+            account: account_of(route, snapshot),
             requirements,
             bytes: route.body.as_ref().map_or(0, |body| body.len()),
             prompt_tokens: prompt_tokens as u32,
@@ -93,7 +93,7 @@ impl Entry {
 
 /// A request counts in the cluster where it has entered. If a forwarded request waited for the permits of requests
 /// that this cluster forwards in turn, two clusters could wait for each other.
-fn account_of(route: &RouteRequest, roster: &Roster) -> Account {
+fn account_of(route: &RouteRequest, snapshot: &PoolSnapshot) -> Account {
     let origin = route.client.as_ref().map(|client| client.origin);
     let account = match route.key_limit() {
         Some(limit) => Account::Key(limit),
@@ -105,7 +105,7 @@ fn account_of(route: &RouteRequest, roster: &Roster) -> Account {
     let is_forwarded =
         route.headers.get(HOP_HEADER).is_some() && origin != Some(ClientOrigin::Direct);
 
-    if is_forwarded && !roster.peers.is_empty() {
+    if is_forwarded && !snapshot.peers.is_empty() {
         account.for_forwarded_requests()
     } else {
         account

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use common_engine::WeightsMatch;
 use router_cost::{Candidate, Policy};
-use router_monitor::{Engine, Path, Roster};
+use router_monitor::{Engine, Path, PoolSnapshot};
 
 use super::ranks::Target;
 use crate::admit::Admitted;
@@ -201,13 +201,13 @@ impl<'a> P2pSources<'a> {
 }
 
 /// Names two engines that cannot fetch from each other, because one `p2p` port is assumed of both.
-pub(crate) fn shared_p2p_port(roster: &Roster, settings: &FetchSettings) -> Option<String> {
+pub(crate) fn shared_p2p_port(snapshot: &PoolSnapshot, settings: &FetchSettings) -> Option<String> {
     if !settings.enabled {
         return None;
     }
 
     let mut owners = HashMap::new();
-    for engine in roster.all().filter(|engine| can_fetch(engine)) {
+    for engine in snapshot.all().filter(|engine| can_fetch(engine)) {
         let address = engine.id.address;
         let http = address.port();
         let port = settings.port(http);

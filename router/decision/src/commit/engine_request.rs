@@ -49,7 +49,7 @@ impl EngineRequestRules {
             remove_headers.push("content-encoding");
         }
 
-        let has_roles = !eligible.roster.prefill.is_empty() || engine.endpoint.role().is_some();
+        let has_roles = !eligible.snapshot.prefill.is_empty() || engine.endpoint.role().is_some();
         if !self.trusts_clients {
             remove_headers.extend(steering_in(&request.route.headers));
         } else if has_roles {

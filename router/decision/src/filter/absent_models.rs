@@ -45,8 +45,8 @@ impl AbsentModels {
             return self.engines.away(name) == Some(true);
         };
 
-        let roster = self.engines.current();
-        let mut engines = roster.engines.iter().filter(|engine| !engine.is_worker());
+        let snapshot = self.engines.current();
+        let mut engines = snapshot.engines.iter().filter(|engine| !engine.is_worker());
         self.engines.away(name) == Some(true)
             || engines.all(|engine| is_other(engine, model, &configured))
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use router_cost::Policy;
-use router_monitor::{AllowedClusters, Engine, Engines, HealthTier, Path, Peer, Roster};
+use router_monitor::{AllowedClusters, Engine, Engines, HealthTier, Path, Peer, PoolSnapshot};
 use router_openai::{Refused, RefusedKind, truncated};
 
 use super::rules;
@@ -48,11 +48,11 @@ impl ClusterFilter {
     pub(super) fn select<'a>(
         &self,
         own_engines: Result<Vec<&'a Arc<Engine>>, Refused>,
-        roster: &'a Roster,
+        snapshot: &'a PoolSnapshot,
         requirements: &Requirements,
     ) -> Result<Vec<&'a Arc<Engine>>, Refused> {
-        let may_stay = self.may_stay(roster, &requirements.clusters)?;
-        let peers = self.permitted_peers(roster, requirements);
+        let may_stay = self.may_stay(snapshot, &requirements.clusters)?;
+        let peers = self.permitted_peers(snapshot, requirements);
         if peers.is_empty() {
             return if may_stay {
                 own_engines
@@ -62,8 +62,10 @@ impl ClusterFilter {
         }
 
         let own_fitness = match &own_engines {
-            _ if !may_stay || roster.engines.is_empty() => Fitness::Excluded,
-            Ok(engines) if self.chooses_prefill && lacks_prefill(engines, roster, requirements) => {
+            _ if !may_stay || snapshot.engines.is_empty() => Fitness::Excluded,
+            Ok(engines)
+                if self.chooses_prefill && lacks_prefill(engines, snapshot, requirements) =>
+            {
                 fitness_of_own(engines, &requirements.model).max(Fitness::Failing)
             }
             Ok(engines) => fitness_of_own(engines, &requirements.model),
@@ -96,20 +98,25 @@ impl ClusterFilter {
     pub(super) fn works(
         &self,
         engine: &Arc<Engine>,
-        roster: &Roster,
+        snapshot: &PoolSnapshot,
         requirements: &Requirements,
     ) -> bool {
         if engine.peer().is_some() {
             return fitness_of_peer(engine, requirements, &self.limits) < Fitness::Failing;
         }
 
-        let lacks_partner = self.chooses_prefill && lacks_prefill(&[engine], roster, requirements);
+        let lacks_partner =
+            self.chooses_prefill && lacks_prefill(&[engine], snapshot, requirements);
         engine.health_tier() < HealthTier::LastResort && !lacks_partner
     }
 
     /// Whether this cluster is in one of the request's regions. Refuses a request whose regions cannot
     /// be read, or cannot be enforced.
-    fn may_stay(&self, roster: &Roster, clusters: &AllowedClusters) -> Result<bool, Refused> {
+    fn may_stay(
+        &self,
+        snapshot: &PoolSnapshot,
+        clusters: &AllowedClusters,
+    ) -> Result<bool, Refused> {
         if let Some(seen) = clusters.malformed().map(truncated) {
             let message = format!(
                 "{REGIONS_HEADER} has {seen:?}; expected are names with commas between them, as in \
@@ -119,7 +126,8 @@ impl ClusterFilter {
         }
 
         let may_stay = clusters.has_region(self.monitor.region());
-        let local_endpoints = roster.engines.len() + roster.prefill.len() + roster.drained.len();
+        let local_endpoints =
+            snapshot.engines.len() + snapshot.prefill.len() + snapshot.drained.len();
         if !may_stay && self.is_behind_envoy && local_endpoints > 0 {
             let message = format!(
                 "this cluster is in none of the regions that {REGIONS_HEADER} allows, and its \
@@ -132,7 +140,7 @@ impl ClusterFilter {
 
     fn permitted_peers<'a>(
         &self,
-        roster: &'a Roster,
+        snapshot: &'a PoolSnapshot,
         requirements: &Requirements,
     ) -> Vec<&'a Arc<Engine>> {
         // Each cluster wakes its own engines.
@@ -141,7 +149,7 @@ impl ClusterFilter {
         }
 
         let clusters = &requirements.clusters;
-        let mut peers = rules::permitted(&roster.peers, requirements);
+        let mut peers = rules::permitted(&snapshot.peers, requirements);
         peers.retain(|peer| clusters.allows(peer));
 
         // Envoy may fall back on another peer, so a confined request must take its regions along. A peer
@@ -155,10 +163,14 @@ impl ClusterFilter {
 }
 
 /// Whether all of `engines` need a prefill engine, and those of their revision are down.
-fn lacks_prefill(engines: &[&Arc<Engine>], roster: &Roster, requirements: &Requirements) -> bool {
+fn lacks_prefill(
+    engines: &[&Arc<Engine>],
+    snapshot: &PoolSnapshot,
+    requirements: &Requirements,
+) -> bool {
     engines
         .iter()
-        .all(|engine| needs_prefill(engine) && !rules::has_partner(engine, roster, requirements))
+        .all(|engine| needs_prefill(engine) && !rules::has_partner(engine, snapshot, requirements))
 }
 
 fn fitness_of_own(engines: &[&Arc<Engine>], model: &str) -> Fitness {
@@ -212,7 +224,7 @@ fn keep_best_addresses(peers: &mut Vec<(&Arc<Engine>, Fitness)>) {
 }
 
 /// The refusal for a request whose regions have no cluster.
-fn no_cluster(roster: &Roster, clusters: &AllowedClusters) -> Refused {
+fn no_cluster(snapshot: &PoolSnapshot, clusters: &AllowedClusters) -> Refused {
     let regions = clusters.regions().unwrap_or_default();
 
     // A drained peer may come back, and one that was never heard may turn out to be there.
@@ -222,7 +234,7 @@ fn no_cluster(roster: &Roster, clusters: &AllowedClusters) -> Refused {
             is_unheard || clusters.allows(engine)
         })
     };
-    let (kind, advice) = if !regions.is_empty() && roster.all().any(may_be_there) {
+    let (kind, advice) = if !regions.is_empty() && snapshot.all().any(may_be_there) {
         (RefusedKind::NoEndpoint, "try again")
     } else {
         (RefusedKind::Forbidden, "ask a gateway there")

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 use router_cost::{COMPARED_WHOLE_MAX, Demand, Policy, draw};
-use router_monitor::{Engine, EngineId, Engines, Roster, SleepCounts};
+use router_monitor::{Engine, EngineId, Engines, PoolSnapshot, SleepCounts};
 use router_openai::Refused;
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -39,7 +39,7 @@ const COUNTED_AT_ONCE: usize = 8;
 
 /// The eligible engines of this cluster.
 pub(super) struct EligibleSet {
-    pub(super) roster: Arc<Roster>,
+    pub(super) snapshot: Arc<PoolSnapshot>,
     /// The monitor's generation before the rules were applied.
     generation: u64,
     pub(super) decode: Group,
@@ -55,10 +55,10 @@ pub(super) struct EligibleSet {
 }
 
 impl EligibleSet {
-    fn new(monitor: &Engines, roster: &Arc<Roster>, requirements: &Requirements) -> Self {
+    fn new(monitor: &Engines, snapshot: &Arc<PoolSnapshot>, requirements: &Requirements) -> Self {
         // The generation is read first, so that a change from here on makes the set outdated.
         let mut set = Self {
-            roster: Arc::clone(roster),
+            snapshot: Arc::clone(snapshot),
             generation: monitor.generation(),
             decode: Group::default(),
             prefill: Group::default(),
@@ -68,17 +68,17 @@ impl EligibleSet {
             may_be_new_adapter: false,
         };
 
-        match rules::decode_engines(monitor, roster, requirements) {
+        match rules::decode_engines(monitor, snapshot, requirements) {
             Ok(engines) => {
                 set.decode = Group::new(&engines);
-                set.prefill = Group::new(&rules::prefill_engines(roster, requirements));
+                set.prefill = Group::new(&rules::prefill_engines(snapshot, requirements));
             }
             Err(refused) => set.refusal = Some(refused),
         }
 
         let eligible = &set.decode.engines;
-        set.sleep = rules::sleep_counts(roster, requirements, eligible);
-        set.may_be_new_adapter = rules::may_be_new_adapter(roster, &requirements.model, eligible);
+        set.sleep = rules::sleep_counts(snapshot, requirements, eligible);
+        set.may_be_new_adapter = rules::may_be_new_adapter(snapshot, &requirements.model, eligible);
 
         if set.is_large() {
             set.context_min = set.decode.shortest_context(&requirements.model);
@@ -289,8 +289,8 @@ struct SetCache {
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct SetContent {
-    /// A cached set keeps its roster alive, so no other roster has this address.
-    roster_address: usize,
+    /// A cached set keeps its snapshot alive, so no other snapshot has this address.
+    snapshot_address: usize,
     decode: Vec<EngineId>,
     prefill: Vec<EngineId>,
     context_min: Option<u32>,
@@ -313,27 +313,27 @@ impl EligibleSets {
         }
     }
 
-    /// The engines of `roster` that are eligible now.
+    /// The engines of `snapshot` that are eligible now.
     pub(super) fn get(
         &self,
-        roster: &Arc<Roster>,
+        snapshot: &Arc<PoolSnapshot>,
         requirements: &Requirements,
     ) -> Arc<EligibleSet> {
         // An engine's sleep is no part of the generation, so a set for waking could be outdated.
-        let is_small = roster.engines.len().max(roster.prefill.len()) <= COMPARED_WHOLE_MAX;
+        let is_small = snapshot.engines.len().max(snapshot.prefill.len()) <= COMPARED_WHOLE_MAX;
         if is_small || requirements.purpose == Purpose::Wake {
-            return Arc::new(EligibleSet::new(&self.monitor, roster, requirements));
+            return Arc::new(EligibleSet::new(&self.monitor, snapshot, requirements));
         }
 
         let cached = self.cache.lock().get(requirements);
         if let Some(set) = cached
             && set.generation == self.monitor.generation()
-            && Arc::ptr_eq(&set.roster, roster)
+            && Arc::ptr_eq(&set.snapshot, snapshot)
         {
             return set;
         }
 
-        let set = Arc::new(EligibleSet::new(&self.monitor, roster, requirements));
+        let set = Arc::new(EligibleSet::new(&self.monitor, snapshot, requirements));
         if set.refusal.is_some() {
             return set;
         }
@@ -358,7 +358,7 @@ impl SetCache {
         }
 
         let content = SetContent {
-            roster_address: Arc::as_ptr(&set.roster).addr(),
+            snapshot_address: Arc::as_ptr(&set.snapshot).addr(),
             decode: set.decode.ids(),
             prefill: set.prefill.ids(),
             context_min: set.context_min,

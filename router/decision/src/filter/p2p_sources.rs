@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::EngineKind;
-use router_monitor::{Drain, Engine, Roster};
+use router_monitor::{Drain, Engine, PoolSnapshot};
 use tokio::time::Instant;
 
 use super::rules;
@@ -58,7 +58,7 @@ impl DrainedSources {
     /// The drained engines that a request may fetch from.
     pub(super) fn of<'r>(
         &self,
-        roster: &'r Roster,
+        snapshot: &'r PoolSnapshot,
         requirements: &Requirements,
     ) -> Vec<&'r Arc<Engine>> {
         if !self.is_enabled {
@@ -67,7 +67,7 @@ impl DrainedSources {
 
         // The age is checked first, because old drains then need no lock.
         let is_recent = |drain: Drain| drain.since.elapsed() < self.drain_time;
-        let mut drained = rules::permitted(&roster.drained, requirements);
+        let mut drained = rules::permitted(&snapshot.drained, requirements);
         drained.retain(|engine| {
             engine.drain().is_some_and(is_recent) && self.use_of(engine).is_source
         });

@@ -14,7 +14,7 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use router_monitor::{Engine, EngineState, Engines, HealthTier, Roster, SleepCounts};
+use router_monitor::{Engine, EngineState, Engines, HealthTier, PoolSnapshot, SleepCounts};
 use router_openai::{Refused, RefusedKind};
 
 use crate::needs_prefill;
@@ -36,12 +36,12 @@ pub(super) fn permitted<'a>(
 /// prefill, every engine is a decode engine.
 pub(super) fn decode_engines<'a>(
     monitor: &Engines,
-    roster: &'a Roster,
+    snapshot: &'a PoolSnapshot,
     requirements: &Requirements,
 ) -> Result<Vec<&'a Arc<Engine>>, Refused> {
-    let mut eligible = permitted(&roster.engines, requirements);
+    let mut eligible = permitted(&snapshot.engines, requirements);
     if eligible.is_empty() {
-        return Err(no_endpoint(&roster.view));
+        return Err(no_endpoint(&snapshot.view));
     }
 
     eligible.retain(|engine| !engine.is_worker());
@@ -52,19 +52,19 @@ pub(super) fn decode_engines<'a>(
 
     keep_serving_model(&mut eligible, monitor, &requirements.model)?;
     keep_best(&mut eligible, Engine::has_unlisted_role);
-    keep_paired(&mut eligible, roster, requirements);
+    keep_paired(&mut eligible, snapshot, requirements);
     keep_healthiest(&mut eligible, requirements.purpose)?;
-    keep_known_weights(&mut eligible, roster);
+    keep_known_weights(&mut eligible, snapshot);
     Ok(eligible)
 }
 
 /// The engines that may compute the prompt for another. Only healthy ones are included, because most
 /// decode engines can compute the prompt themselves.
 pub(super) fn prefill_engines<'a>(
-    roster: &'a Roster,
+    snapshot: &'a PoolSnapshot,
     requirements: &Requirements,
 ) -> Vec<&'a Arc<Engine>> {
-    let mut eligible = permitted(&roster.prefill, requirements);
+    let mut eligible = permitted(&snapshot.prefill, requirements);
 
     eligible.retain(|engine| {
         // An engine that also answers requests gets its half-open probes that way.
@@ -76,21 +76,21 @@ pub(super) fn prefill_engines<'a>(
     let model = &requirements.model;
     let all_lack_model = keep_best(&mut eligible, |engine| lacks(engine, model)) == Some(true);
     let lists_model = |engine: &Arc<Engine>| engine.lists(model) == Some(true);
-    if all_lack_model && roster.engines.iter().any(lists_model) {
+    if all_lack_model && snapshot.engines.iter().any(lists_model) {
         eligible.clear();
     }
 
-    keep_known_weights(&mut eligible, roster);
+    keep_known_weights(&mut eligible, snapshot);
     eligible
 }
 
 /// The prefill engines for a decode engine that cannot do without one. Whatever other requests have met
 /// there must not stop this one.
 pub(super) fn last_resort_prefill_engines<'a>(
-    roster: &'a Roster,
+    snapshot: &'a PoolSnapshot,
     requirements: &Requirements,
 ) -> Vec<&'a Arc<Engine>> {
-    let engines = roster.prefill.iter();
+    let engines = snapshot.prefill.iter();
     engines
         .filter(|engine| may_prefill(engine, requirements))
         .collect()
@@ -101,15 +101,23 @@ pub(super) fn may_prefill(engine: &Engine, requirements: &Requirements) -> bool 
 }
 
 /// Whether a prefill engine works that may have the weights of `decode`.
-pub(super) fn has_partner(decode: &Engine, roster: &Roster, requirements: &Requirements) -> bool {
-    let mut engines = roster.prefill.iter();
+pub(super) fn has_partner(
+    decode: &Engine,
+    snapshot: &PoolSnapshot,
+    requirements: &Requirements,
+) -> bool {
+    let mut engines = snapshot.prefill.iter();
     engines
         .any(|prefill| prefill.may_share_cache_with(decode) && may_prefill(prefill, requirements))
 }
 
 /// Drops the engines that need a prefill engine, and whose revision has none.
-fn keep_paired(engines: &mut Vec<&Arc<Engine>>, roster: &Roster, requirements: &Requirements) {
-    if roster.prefill.is_empty() || requirements.purpose != Purpose::Inference {
+fn keep_paired(
+    engines: &mut Vec<&Arc<Engine>>,
+    snapshot: &PoolSnapshot,
+    requirements: &Requirements,
+) {
+    if snapshot.prefill.is_empty() || requirements.purpose != Purpose::Inference {
         return;
     }
 
@@ -121,13 +129,13 @@ fn keep_paired(engines: &mut Vec<&Arc<Engine>>, roster: &Roster, requirements: &
         }
         *is_unpaired
             .entry((weights, decode.has_known_weights()))
-            .or_insert_with(|| !has_partner(decode, roster, requirements))
+            .or_insert_with(|| !has_partner(decode, snapshot, requirements))
     });
 }
 
 /// An engine that has just started would be paired blindly, so it waits for its first check.
-fn keep_known_weights(engines: &mut Vec<&Arc<Engine>>, roster: &Roster) {
-    if !roster.prefill.is_empty() {
+fn keep_known_weights(engines: &mut Vec<&Arc<Engine>>, snapshot: &PoolSnapshot) {
+    if !snapshot.prefill.is_empty() {
         keep_best(engines, |engine| !engine.has_known_weights());
     }
 }
@@ -210,7 +218,7 @@ pub(super) fn lacks(engine: &Engine, model: &str) -> bool {
 
 /// How many engines for the request sleep, of any role, and how many of the `eligible` ones are awake.
 pub(super) fn sleep_counts(
-    roster: &Roster,
+    snapshot: &PoolSnapshot,
     requirements: &Requirements,
     eligible: &[Arc<Engine>],
 ) -> SleepCounts {
@@ -222,7 +230,7 @@ pub(super) fn sleep_counts(
     let is_awake = |engine: &Engine| engine.health_tier() < HealthTier::LastResort;
     let model = &requirements.model;
     let has_model = |engine: &Engine| !lacks(engine, model);
-    let is_any_model = model.is_empty() || !roster.engines.iter().any(|engine| has_model(engine));
+    let is_any_model = model.is_empty() || !snapshot.engines.iter().any(|engine| has_model(engine));
     let sleeps = |engine: &&Arc<Engine>| {
         !is_awake(engine)
             && engine.is_asleep()
@@ -230,11 +238,11 @@ pub(super) fn sleep_counts(
             && (is_any_model || has_model(engine))
     };
 
-    let only_prefill = roster
+    let only_prefill = snapshot
         .prefill
         .iter()
         .filter(|engine| engine.endpoint.only_prefills());
-    let all = roster.engines.iter().chain(only_prefill);
+    let all = snapshot.engines.iter().chain(only_prefill);
     SleepCounts {
         asleep: all.filter(sleeps).count(),
         awake: eligible.iter().filter(|engine| is_awake(engine)).count(),
@@ -242,13 +250,17 @@ pub(super) fn sleep_counts(
 }
 
 /// Whether the model can only be an adapter that is new, or that the `eligible` engines load on demand.
-pub(super) fn may_be_new_adapter(roster: &Roster, model: &str, eligible: &[Arc<Engine>]) -> bool {
+pub(super) fn may_be_new_adapter(
+    snapshot: &PoolSnapshot,
+    model: &str,
+    eligible: &[Arc<Engine>],
+) -> bool {
     let would_resolve =
         |engine: &Arc<Engine>| lacks(engine, model) && engine.may_resolve_adapters();
     let lists_model = |engine: &Arc<Engine>| engine.lists(model) == Some(true);
 
     !model.is_empty()
-        && !roster.destinations().any(lists_model)
+        && !snapshot.destinations().any(lists_model)
         && eligible.iter().any(would_resolve)
 }
 

@@ -25,7 +25,7 @@
 use std::sync::Arc;
 
 use router_cost::{AdapterId, ConversationHash};
-use router_monitor::{Engine, EngineId, HealthTier, Roster};
+use router_monitor::{Engine, EngineId, HealthTier, PoolSnapshot};
 use router_openai::Refused;
 
 use super::eligible_set::{EligibleSet, Group};
@@ -68,7 +68,7 @@ pub(crate) struct Eligible {
     pub(crate) is_large_pool: bool,
     /// The LoRA adapter that the request names, by these engines' lists of models.
     pub(crate) adapter: Option<AdapterId>,
-    pub(crate) roster: Arc<Roster>,
+    pub(crate) snapshot: Arc<PoolSnapshot>,
     set: Arc<EligibleSet>,
 }
 
@@ -117,15 +117,15 @@ impl<'a> Shortlist<'a> {
             return self.destinations.iter().collect();
         }
 
-        let roster = &self.set.roster;
+        let snapshot = &self.set.snapshot;
         let mut engines = self.compared_engines();
-        engines.extend(self.filter.drained_sources.of(roster, self.requirements));
+        engines.extend(self.filter.drained_sources.of(snapshot, self.requirements));
 
         // A small pool names its unhealthy prefill engines too, which may serve as a last resort.
         if self.set.is_large() {
             engines.extend(self.listed_of(&self.set.prefill));
         } else {
-            engines.extend(rules::permitted(&roster.prefill, self.requirements));
+            engines.extend(rules::permitted(&snapshot.prefill, self.requirements));
         }
         engines
     }
@@ -218,7 +218,7 @@ impl<'a> Shortlist<'a> {
         let drained = self
             .filter
             .drained_sources
-            .of(&set.roster, self.requirements);
+            .of(&set.snapshot, self.requirements);
         Ok(Eligible {
             adapter: adapter_of(request, &decode),
             decode,
@@ -226,7 +226,7 @@ impl<'a> Shortlist<'a> {
             drained: owned(drained),
             unlisted: set.decode.engines.len() - self.listed_of(&set.decode).len(),
             is_large_pool: set.is_large(),
-            roster: Arc::clone(&set.roster),
+            snapshot: Arc::clone(&set.snapshot),
             set: Arc::clone(set),
         })
     }
@@ -262,19 +262,19 @@ impl<'a> Shortlist<'a> {
 
     /// Filters again, because engines may have left the pool or got their half-open probe.
     fn refresh(&mut self) -> Result<(), Refused> {
-        let roster = self.filter.engines.of_pool(self.requirements.pool);
+        let snapshot = self.filter.engines.of_pool(self.requirements.pool);
 
         // This is the usual case, and saves applying the rules twice.
         let is_healthy = |engine: &Arc<Engine>| engine.health_tier() == HealthTier::Healthy;
-        let is_unchanged = Arc::ptr_eq(&roster, &self.set.roster)
+        let is_unchanged = Arc::ptr_eq(&snapshot, &self.set.snapshot)
             && !self.set.is_large()
-            && roster.prefill.is_empty()
+            && snapshot.prefill.is_empty()
             && self.destinations.iter().all(is_healthy);
         if is_unchanged {
             return Ok(());
         }
 
-        let set = self.filter.sets.get(&roster, self.requirements);
+        let set = self.filter.sets.get(&snapshot, self.requirements);
         if !Arc::ptr_eq(&set, &self.set) {
             self.set = set;
             self.draw();
@@ -289,7 +289,7 @@ impl<'a> Shortlist<'a> {
         };
 
         let clusters = &self.filter.clusters;
-        let selected = clusters.select(own_engines, &self.set.roster, self.requirements)?;
+        let selected = clusters.select(own_engines, &self.set.snapshot, self.requirements)?;
         self.destinations = owned(selected);
         Ok(())
     }
@@ -343,7 +343,7 @@ impl Eligible {
     /// The prefill engines to try if none of [`Self::prefill`] suits a decode engine that needs one.
     pub(crate) fn last_resort_prefill(&self, requirements: &Requirements) -> Vec<Arc<Engine>> {
         owned(rules::last_resort_prefill_engines(
-            &self.roster,
+            &self.snapshot,
             requirements,
         ))
     }

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use hashbrown::HashMap;
 use proto_api::{Candidate, limits};
-use router_monitor::{Engine, EngineId, Engines, Roster};
+use router_monitor::{Engine, EngineId, Engines, PoolSnapshot};
 
 pub(super) struct EngineNames {
     /// The cluster's name and a slash, or nothing.
     prefix: String,
     engines: Arc<Engines>,
-    current: ArcSwap<NamesOfRoster>,
+    current: ArcSwap<NamesOfSnapshot>,
 }
 
 #[derive(Default)]
-struct NamesOfRoster {
-    roster: Arc<Roster>,
+struct NamesOfSnapshot {
+    snapshot: Arc<PoolSnapshot>,
     names: HashMap<EngineId, Candidate>,
 }
 
@@ -50,21 +50,21 @@ impl EngineNames {
         format!("{}{address}", self.prefix).parse().ok()
     }
 
-    fn up_to_date(&self) -> Arc<NamesOfRoster> {
-        let roster = self.engines.current();
+    fn up_to_date(&self) -> Arc<NamesOfSnapshot> {
+        let snapshot = self.engines.current();
         let current = self.current.load_full();
-        if Arc::ptr_eq(&current.roster, &roster) {
+        if Arc::ptr_eq(&current.snapshot, &snapshot) {
             return current;
         }
 
         let mut names = HashMap::new();
-        for engine in roster.all() {
+        for engine in snapshot.all() {
             if let Some(name) = self.write_name(engine) {
                 names.insert(engine.id, name);
             }
         }
 
-        let renewed = Arc::new(NamesOfRoster { roster, names });
+        let renewed = Arc::new(NamesOfSnapshot { snapshot, names });
         self.current.store(Arc::clone(&renewed));
         renewed
     }

@@ -114,8 +114,12 @@ impl StatsByModel {
         loop {
             sleep(PRUNE_INTERVAL).await;
 
-            let roster = engines.current();
-            self.prune(|model| roster.all().any(|engine| engine.lists(model) == Some(true)));
+            let snapshot = engines.current();
+            self.prune(|model| {
+                snapshot
+                    .all()
+                    .any(|engine| engine.lists(model) == Some(true))
+            });
         }
     }
 

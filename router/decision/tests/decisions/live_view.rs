@@ -75,8 +75,8 @@ fn picker(hub: &Arc<Hub>) -> Picker {
 
 pub(crate) fn in_flight(picker: &Picker) -> u32 {
     let requests_at = picker.decider.in_flight();
-    let roster = picker.engines.current();
-    roster.all().map(|engine| requests_at(engine)).sum()
+    let snapshot = picker.engines.current();
+    snapshot.all().map(|engine| requests_at(engine)).sum()
 }
 
 #[tokio::test]

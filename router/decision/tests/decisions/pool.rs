@@ -75,8 +75,8 @@ impl Picker {
     }
 
     pub(crate) fn engine(&self, address: &str) -> Arc<Engine> {
-        let roster = self.engines.current();
-        let engine = roster.all().find(|engine| engine.to_string() == address);
+        let snapshot = self.engines.current();
+        let engine = snapshot.all().find(|engine| engine.to_string() == address);
         Arc::clone(engine.expect("an engine of the pool"))
     }
 

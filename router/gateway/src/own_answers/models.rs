@@ -27,20 +27,20 @@ impl Gateway {
         allowed: Option<&AllowedModels>,
         clusters: &AllowedClusters,
     ) -> Result<Response<Bytes>, Refused> {
-        let roster = self.engines.current();
+        let snapshot = self.engines.current();
         let key = headers.get(AUTHORIZATION);
         let is_new = |engine: &Arc<Engine>| engine.cause() == Some(Cause::NotAsked);
-        if roster.engines.iter().any(is_new) || (key.is_some() && self.engines.lacks_key(false)) {
+        if snapshot.engines.iter().any(is_new) || (key.is_some() && self.engines.lacks_key(false)) {
             self.engines.relist(key).await;
         }
 
-        let lists: Vec<_> = roster
+        let lists: Vec<_> = snapshot
             .destinations()
             .filter(|engine| engine.answers() && clusters.allows(engine))
             .filter_map(|engine| engine.models())
             .collect();
         let mut models = lists.iter().flat_map(|list| list.iter());
-        let view = &roster.view;
+        let view = &snapshot.view;
         let own_names = self.own_model_names(view, clusters);
         let is_allowed = |name: &str| allowed.is_none_or(|allowed| allowed.has(name));
 

@@ -111,8 +111,8 @@ impl Gateway {
             return;
         }
 
-        let roster = self.engines.current();
-        let answering = roster.engines.iter().filter(|engine| engine.answers());
+        let snapshot = self.engines.current();
+        let answering = snapshot.engines.iter().filter(|engine| engine.answers());
         let Some(engine) = answering.min_by_key(|engine| engine.health_tier()) else {
             return;
         };

@@ -175,8 +175,8 @@ impl Sender<'_> {
     }
 
     fn spare_prefill_engines(&self, decode: &Engine) -> Candidates {
-        let roster = self.gateway.engines.current();
-        let (matching, others): (Vec<_>, Vec<_>) = roster
+        let snapshot = self.gateway.engines.current();
+        let (matching, others): (Vec<_>, Vec<_>) = snapshot
             .prefill
             .iter()
             .filter(|prefill| self.is_spare_for(prefill, decode))
@@ -205,8 +205,8 @@ impl Sender<'_> {
             return false;
         }
 
-        let roster = self.gateway.engines.current();
-        roster.prefill.iter().any(|other| {
+        let snapshot = self.gateway.engines.current();
+        snapshot.prefill.iter().any(|other| {
             other.compare_weights(decode) < weights
                 && other.health_tier() == HealthTier::Healthy
                 && self.is_spare_for(other, decode)
@@ -300,8 +300,8 @@ impl Sender<'_> {
 
     /// The engines of `worst_tier` or better that no try has ruled out.
     fn untried(&self, worst_tier: HealthTier, fits: impl Fn(&Engine) -> bool) -> Candidates {
-        let roster = self.gateway.engines.current();
-        healthiest(roster.destinations().filter(|engine| {
+        let snapshot = self.gateway.engines.current();
+        healthiest(snapshot.destinations().filter(|engine| {
             self.may_use(engine)
                 && self.can_send_to(engine)
                 && engine.health_tier() <= worst_tier

@@ -180,13 +180,13 @@ impl Gateway {
             if search.result.is_closed() {
                 continue;
             }
-            let roster = self.engines.current();
-            if let Some(location) = self.stored.remembered(&search.query, &roster) {
+            let snapshot = self.engines.current();
+            if let Some(location) = self.stored.remembered(&search.query, &snapshot) {
                 let _ = search.result.send(location);
                 continue;
             }
 
-            let engines = roster.engines.len() + roster.peers.len();
+            let engines = snapshot.engines.len() + snapshot.peers.len();
             budget.spend(engines * search.query.paths.len(), Instant::now());
 
             while running.try_join_next().is_some() {}
@@ -201,14 +201,14 @@ impl Gateway {
 
     /// Peers are asked only for what no engine here has.
     async fn search_fleet(&self, query: &Query) -> Location {
-        let roster = self.engines.current();
+        let snapshot = self.engines.current();
 
-        let here = self.search_among(&roster.engines, query).await;
+        let here = self.search_among(&snapshot.engines, query).await;
         if let Location::At(_) = here {
             return here;
         }
 
-        match self.search_among(&roster.peers, query).await {
+        match self.search_among(&snapshot.peers, query).await {
             Location::Nowhere => here,
             at_peers => at_peers,
         }

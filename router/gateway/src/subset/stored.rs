@@ -14,7 +14,7 @@ use http::{HeaderMap, Method};
 use memchr::memmem::{find, find_iter};
 use quick_cache::sync::Cache;
 use router_decision::{OtherPickers, names_conversation};
-use router_monitor::{Engine, EngineId, Roster};
+use router_monitor::{Engine, EngineId, PoolSnapshot};
 use router_openai::{Refused, names_model, parse_body};
 use serde::Deserialize;
 use tokio::time::Instant;
@@ -86,8 +86,8 @@ impl Gateway {
             return Ok(Location::Unknown);
         };
 
-        let roster = self.engines.current();
-        if let Some(engine) = self.stored.known_engine(&id, &roster) {
+        let snapshot = self.engines.current();
+        if let Some(engine) = self.stored.known_engine(&id, &snapshot) {
             return Ok(Location::At(engine));
         }
 
@@ -97,7 +97,7 @@ impl Gateway {
         }
 
         // The futures are boxed because they are large, and few requests need them.
-        if let Some(engine) = Box::pin(self.ask_other_gateways(&id, &roster)).await {
+        if let Some(engine) = Box::pin(self.ask_other_gateways(&id, &snapshot)).await {
             return Ok(Location::At(engine));
         }
         if paths.is_empty() {
@@ -113,30 +113,30 @@ impl Gateway {
             generation: self.engines.generation(),
             via: request.headers.get(VIA_HEADER).cloned(),
         };
-        Box::pin(self.find_object(query, request, &roster)).await
+        Box::pin(self.find_object(query, request, &snapshot)).await
     }
 
-    async fn ask_other_gateways(&self, id: &str, roster: &Roster) -> Option<EngineId> {
+    async fn ask_other_gateways(&self, id: &str, snapshot: &PoolSnapshot) -> Option<EngineId> {
         let engine = self.decide.other_pickers()?.locate_object(id).await?;
         self.stored.engines.insert(id.to_owned(), engine);
-        self.stored.known_engine(id, roster)
+        self.stored.known_engine(id, snapshot)
     }
 
     async fn find_object(
         &self,
         query: Query,
         request: &EngineRequest,
-        roster: &Roster,
+        snapshot: &PoolSnapshot,
     ) -> Result<Location, Refused> {
         let stored = &self.stored;
         let conversation = stored.conversation_of(&request.headers);
 
-        let likely = stored.likely_engines(conversation, roster);
+        let likely = stored.likely_engines(conversation, snapshot);
         let mut location = self.search_among(&likely, &query).await;
 
         if let Location::At(_) = location {
             stored.remember(&query, location);
-        } else if let Some(remembered) = stored.remembered(&query, roster) {
+        } else if let Some(remembered) = stored.remembered(&query, snapshot) {
             location = remembered;
         } else {
             let tenant = request.client.as_ref().map(|client| client.tenant);
@@ -195,8 +195,8 @@ impl StoredObjects {
     }
 
     /// The result of a query, if no engine has to be asked for it.
-    pub(super) fn remembered(&self, query: &Query, roster: &Roster) -> Option<Location> {
-        if let Some(engine) = self.known_engine(&query.id, roster) {
+    pub(super) fn remembered(&self, query: &Query, snapshot: &PoolSnapshot) -> Option<Location> {
+        if let Some(engine) = self.known_engine(&query.id, snapshot) {
             return Some(Location::At(engine));
         }
 
@@ -215,8 +215,8 @@ impl StoredObjects {
         }
     }
 
-    fn known_engine(&self, id: &str, roster: &Roster) -> Option<EngineId> {
-        let engine = roster.get(self.engines.get(id)?)?;
+    fn known_engine(&self, id: &str, snapshot: &PoolSnapshot) -> Option<EngineId> {
+        let engine = snapshot.get(self.engines.get(id)?)?;
         // The engine may have left the pool since.
         engine.takes_requests().then_some(engine.id)
     }
@@ -233,11 +233,15 @@ impl StoredObjects {
         Some(hasher?.finish())
     }
 
-    fn likely_engines(&self, conversation: Option<u64>, roster: &Roster) -> Vec<Arc<Engine>> {
+    fn likely_engines(
+        &self,
+        conversation: Option<u64>,
+        snapshot: &PoolSnapshot,
+    ) -> Vec<Arc<Engine>> {
         let ids = conversation.and_then(|conversation| self.conversations.get(&conversation));
         ids.into_iter()
             .flatten()
-            .filter_map(|id| roster.get(id))
+            .filter_map(|id| snapshot.get(id))
             .filter(|engine| engine.takes_requests())
             .map(Arc::clone)
             .collect()

@@ -66,8 +66,8 @@ async fn load(gateway: &TestGateway) {
 }
 
 fn loading_on_demand(gateway: &TestGateway) -> usize {
-    let roster = gateway.engines.current();
-    let engines = roster.engines.iter();
+    let snapshot = gateway.engines.current();
+    let engines = snapshot.engines.iter();
     engines
         .filter(|engine| engine.loads_on_demand("sql"))
         .count()
@@ -82,8 +82,8 @@ async fn on_demand_adapter_can_be_routed_to_other_engines() {
     assert_eq!(loading_on_demand(&gateway), 3);
 
     // The other engines are eligible, so they get the requests while the first is out of reach.
-    let roster = gateway.engines.current();
-    let first = roster.get(gateway.engines.listing("sql")[0]).unwrap();
+    let snapshot = gateway.engines.current();
+    let first = snapshot.get(gateway.engines.listing("sql")[0]).unwrap();
     let others = || engines.iter().filter(|it| it.address != first.id.address);
     for _ in 0..5 {
         first
@@ -124,8 +124,8 @@ async fn an_engine_that_refuses_the_adapter_is_not_expected_to_load_it() {
     RESOLVING.lock().unwrap().extend(addresses);
     load(&gateway).await;
 
-    let roster = gateway.engines.current();
-    let mut engines = roster.engines.iter();
+    let snapshot = gateway.engines.current();
+    let mut engines = snapshot.engines.iter();
     let other = engines.find(|it| it.lists("sql") == Some(false)).unwrap();
     other.answered_for_model("sql", 404, tokio::time::Instant::now());
     assert!(!other.loads_on_demand("sql"));

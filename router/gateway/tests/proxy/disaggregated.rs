@@ -153,8 +153,8 @@ impl Apart {
     }
 
     fn check_engines(&self) {
-        let roster = self.gateway.engines.current();
-        let all = roster.engines.iter().chain(&roster.prefill);
+        let snapshot = self.gateway.engines.current();
+        let all = snapshot.engines.iter().chain(&snapshot.prefill);
         all.for_each(|engine| engine.check_soon());
     }
 }
@@ -306,7 +306,7 @@ async fn prefill_engine_loss_retries_an_unstreamed_request_only_if_it_may_still_
         apart.prefill.next().await.answer(200, CLOSE, HANDED).await;
         let (_first, began) = (apart.decode.next().await, Instant::now());
 
-        let roster = apart.gateway.engines.current();
+        let snapshot = apart.gateway.engines.current();
         let mut sample = EngineLoad::of(Default::default());
         let mut after_death = 0;
         while after_death < 10 && apart.decode.requests.is_empty() {
@@ -314,12 +314,12 @@ async fn prefill_engine_loss_retries_an_unstreamed_request_only_if_it_may_still_
             sample.load.waiting = waiting.max(after_death / 5);
             (sample.load.kv_usage, sample.sampled_at) =
                 (0.5 - sample.load.kv_usage, Instant::now());
-            roster.engines[0].sampled(sample.clone());
+            snapshot.engines[0].sampled(sample.clone());
             if began.elapsed().as_secs() >= 6 {
                 apart.prefill.set_health(503);
                 apart.check_engines();
             }
-            after_death += u32::from(roster.prefill[0].is_down());
+            after_death += u32::from(snapshot.prefill[0].is_down());
             sleep(Duration::from_millis(100)).await;
         }
 

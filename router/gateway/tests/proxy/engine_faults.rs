@@ -79,8 +79,12 @@ async fn hang(mut asked: Asked) {
 }
 
 fn states(gateway: &TestGateway) -> Vec<EngineState> {
-    let roster = gateway.engines.current();
-    roster.engines.iter().map(|engine| engine.state()).collect()
+    let snapshot = gateway.engines.current();
+    snapshot
+        .engines
+        .iter()
+        .map(|engine| engine.state())
+        .collect()
 }
 
 async fn fails(mut asked: Asked) {

@@ -56,8 +56,8 @@ impl Site {
         self.views
             .send_replace(Arc::new(view_of(endpoints, peers.collect())));
 
-        let roster = self.gateway.engines.current();
-        eventually(async || roster.all().all(|engine| engine.models().is_some())).await;
+        let snapshot = self.gateway.engines.current();
+        eventually(async || snapshot.all().all(|engine| engine.models().is_some())).await;
     }
 }
 

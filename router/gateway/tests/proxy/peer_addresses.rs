@@ -94,8 +94,8 @@ async fn peer_keeps_its_requests_and_prefixes_when_its_addresses_change() {
 
     let idle = addresses("idle", 1).await;
     site.list(&[], &[ohio[1], ohio[2], idle[0]]).await;
-    let roster = site.gateway.engines.current();
-    let in_flight = roster
+    let snapshot = site.gateway.engines.current();
+    let in_flight = snapshot
         .peers
         .iter()
         .map(|peer| site.decider.own_in_flight(peer));
@@ -115,8 +115,8 @@ async fn a_drained_address_does_not_count_the_later_requests_of_the_others() {
         site.views.send_replace(Arc::new(view));
 
         let _open = decide(&site, "hello").await.unwrap();
-        let roster = site.gateway.engines.current();
-        assert_eq!(site.decider.own_in_flight(&roster.drained[0]), 0);
-        assert_eq!(site.decider.own_in_flight(&roster.peers[0]), 1);
+        let snapshot = site.gateway.engines.current();
+        assert_eq!(site.decider.own_in_flight(&snapshot.drained[0]), 0);
+        assert_eq!(site.decider.own_in_flight(&snapshot.peers[0]), 1);
     }
 }

@@ -253,8 +253,8 @@ async fn a_peer_that_is_the_gateway_itself_is_a_finding() {
         found.any(|it| it.subject.ends_with(name) && it.seen.contains("own load"))
     };
     eventually(async || {
-        let roster = gateway.engines.current();
-        roster.peers.iter().all(|it| it.models().is_some()) && is_found("oneself")
+        let snapshot = gateway.engines.current();
+        snapshot.peers.iter().all(|it| it.models().is_some()) && is_found("oneself")
     })
     .await;
     assert!(!is_found("another"));

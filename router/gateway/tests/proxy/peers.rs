@@ -40,9 +40,9 @@ pub(crate) async fn cluster(
         ..GatewaySettings::default()
     };
     let gateway = TestGateway::among(region, engines, peers, keys, settings).await;
-    let roster = gateway.engines.current();
+    let snapshot = gateway.engines.current();
     let heard = async {
-        while roster.peers.iter().any(|peer| peer.models().is_none()) {
+        while snapshot.peers.iter().any(|peer| peer.models().is_none()) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

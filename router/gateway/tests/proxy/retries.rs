@@ -52,8 +52,8 @@ async fn tier(endpoints: &[SocketAddr], size: usize) -> Vec<TestGateway> {
 }
 
 async fn await_chain(gateway: &TestGateway) {
-    let roster = gateway.engines.current();
-    eventually(async || roster.all().all(|endpoint| endpoint.is_gateway())).await;
+    let snapshot = gateway.engines.current();
+    eventually(async || snapshot.all().all(|endpoint| endpoint.is_gateway())).await;
 }
 
 #[tokio::test]

@@ -146,9 +146,9 @@ async fn an_object_is_not_called_missing_while_a_peer_in_its_regions_is_lost() {
     let engines = [engine.address];
     let gateway = TestGateway::among(Some("eu"), &engines, peers, Keys::default(), settings).await;
 
-    let roster = gateway.engines.current();
+    let snapshot = gateway.engines.current();
     let lost = async {
-        while !roster.peers[0].is_lost_peer() {
+        while !snapshot.peers[0].is_lost_peer() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

@@ -37,8 +37,8 @@ struct Observer(Arc<Mutex<Vec<End>>>);
 #[async_trait]
 impl Decide for InOrder {
     async fn decide(&self, request: RouteRequest) -> Result<Routed, Refused> {
-        let roster = self.engines.current();
-        let endpoints = allowed(&roster.engines, &request.subset).into_iter();
+        let snapshot = self.engines.current();
+        let endpoints = allowed(&snapshot.engines, &request.subset).into_iter();
         let endpoints: Vec<_> = endpoints.map(Arc::clone).collect();
         if endpoints.is_empty() {
             return Err(Refused::new(RefusedKind::NoEndpoint, "none is allowed"));

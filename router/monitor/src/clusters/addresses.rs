@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crate::{Engine, EngineId, Roster};
+use crate::{Engine, EngineId, PoolSnapshot};
 
 impl Engine {
     /// The id under which requests and prefixes are remembered. All addresses of a peer have the same, and
@@ -21,7 +21,7 @@ impl Engine {
     }
 }
 
-impl Roster {
+impl PoolSnapshot {
     /// A new peer goes by its lowest address, so that pickers record their routes under one name. It keeps
     /// that id while its addresses change, unless another record needs the id.
     pub(crate) fn assign_candidate_ids(&self, before: &Self) {

@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderName, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{Cause, Engine, EngineId, Engines, Roster};
+use crate::{Cause, Engine, EngineId, Engines, PoolSnapshot};
 
 /// In an answer at `/health`: the [`GatewayChain`] from an engine to the gateway that answers.
 pub const GATEWAYS_HEADER: HeaderName = HeaderName::from_static("x-kvatlas-gateways");
@@ -104,8 +104,9 @@ impl Engines {
     }
 
     pub(crate) fn circle_finding(&self) -> Option<Diagnosis> {
-        let roster = self.current();
-        let seen = if let Some(engine) = roster.engines.iter().find(|engine| engine.leads_back()) {
+        let snapshot = self.current();
+        let seen = if let Some(engine) = snapshot.engines.iter().find(|engine| engine.leads_back())
+        {
             let name = &engine.endpoint.name;
             format!("the endpoint {name} is a gateway that sends its requests back to this one")
         } else {
@@ -163,7 +164,9 @@ impl Engine {
 }
 
 impl CircleEvidence {
-    pub(crate) fn forget_departed(&self, roster: &Roster) {
-        self.chains.lock().retain(|id, _| roster.get(*id).is_some());
+    pub(crate) fn forget_departed(&self, snapshot: &PoolSnapshot) {
+        self.chains
+            .lock()
+            .retain(|id, _| snapshot.get(*id).is_some());
     }
 }

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use router_cost::{Backlog, EngineCapacity, Policy};
 
-use crate::{ClusterLoad, Engine, EngineId, EngineLoad, Engines, HealthTier, MeanLoad, Roster};
+use crate::{
+    ClusterLoad, Engine, EngineId, EngineLoad, Engines, HealthTier, MeanLoad, PoolSnapshot,
+};
 
 /// The part of a cluster's load that no engine's metrics show, as a sum over all its pickers.
 #[derive(Debug, Default)]
@@ -32,8 +34,8 @@ struct WorkingEngine<'a> {
 impl Engines {
     /// The load of this cluster's own engines, with the requests that wait for them.
     pub fn cluster_load(&self, pickers: &PickerLoad) -> ClusterLoad {
-        let roster = self.current();
-        let answering = roster.engines.iter().filter(|engine| engine.answers());
+        let snapshot = self.current();
+        let answering = snapshot.engines.iter().filter(|engine| engine.answers());
         let lists: Vec<_> = answering.filter_map(|engine| engine.models()).collect();
 
         // A base model without a working engine stays in the answer, with no ranks.
@@ -57,10 +59,10 @@ impl Engines {
                 }
             }
         };
-        for working in working_engines(&roster, pickers) {
+        for working in working_engines(&snapshot, pickers) {
             count(working.engine, &|sum| sum.add(&working));
         }
-        for engine in &roster.prefill {
+        for engine in &snapshot.prefill {
             if engine.endpoint.only_prefills()
                 && engine.health_tier() < HealthTier::LastResort
                 && let Some(sample) = engine.load()
@@ -91,9 +93,9 @@ impl Engines {
 
 /// A backlog is spread over the engines that it waits for. So it counts for every name that those engines
 /// serve, such as an adapter's base model.
-fn working_engines<'a>(roster: &'a Roster, pickers: &PickerLoad) -> Vec<WorkingEngine<'a>> {
+fn working_engines<'a>(snapshot: &'a PoolSnapshot, pickers: &PickerLoad) -> Vec<WorkingEngine<'a>> {
     let mut all = Vec::new();
-    for engine in &roster.engines {
+    for engine in &snapshot.engines {
         if engine.health_tier() < HealthTier::LastResort && !engine.leads_back() {
             all.push(WorkingEngine {
                 engine,
@@ -109,7 +111,7 @@ fn working_engines<'a>(roster: &'a Roster, pickers: &PickerLoad) -> Vec<WorkingE
     for (model, backlog) in &pickers.backlogs {
         // A name that nobody lists goes to any engine.
         let lists = |engine: &Engine| engine.lists(model) == Some(true);
-        let is_listed = roster.destinations().any(|engine| lists(engine));
+        let is_listed = snapshot.destinations().any(|engine| lists(engine));
         let mut awaited = Vec::from_iter(&mut all);
         awaited.retain(|working| !is_listed || lists(working.engine));
 

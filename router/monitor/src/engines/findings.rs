@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::revision_findings::unmatched_decode_engines;
 use crate::kept_adapters::missing_adapter;
-use crate::{Engine, Engines, Roster};
+use crate::{Engine, Engines, PoolSnapshot};
 
 const EXAMINE_INTERVAL: Duration = Duration::from_millis(500);
 /// The further engines that a finding names.
@@ -35,12 +35,12 @@ impl Engines {
 
     /// Engines with the same fault share a finding, because a fleet's engines are mostly set up alike.
     pub(crate) fn findings(&self) -> Vec<Diagnosis> {
-        let roster = self.current();
-        let mut named = self.path_findings(&roster);
-        for pool in roster.each_pool() {
+        let snapshot = self.current();
+        let mut named = self.path_findings(&snapshot);
+        for pool in snapshot.each_pool() {
             named.extend(unmatched_decode_engines(pool));
         }
-        for engine in roster.all() {
+        for engine in snapshot.all() {
             if engine.peer().is_some() || !engine.takes_requests() {
                 continue;
             }
@@ -65,7 +65,7 @@ impl Engines {
         let merged = by_subject.into_values().filter_map(merged);
         merged
             .chain(self.circle_finding())
-            .chain(unlisted_target(&roster))
+            .chain(unlisted_target(&snapshot))
             .collect()
     }
 }
@@ -86,17 +86,17 @@ fn merged(mut by_engine: BTreeMap<&str, Diagnosis>) -> Option<Diagnosis> {
 }
 
 /// The other targets of a traffic split take such a target's share, so no client may notice a misspelt name.
-fn unlisted_target(roster: &Roster) -> Option<Diagnosis> {
+fn unlisted_target(snapshot: &PoolSnapshot) -> Option<Diagnosis> {
     // An empty pool has a finding of its own.
-    roster.destinations().find(|engine| !engine.is_worker())?;
+    snapshot.destinations().find(|engine| !engine.is_worker())?;
     let is_unlisted = |name: &str| {
-        roster
+        snapshot
             .destinations()
             .all(|engine| engine.is_worker() || engine.lists(name) == Some(false))
     };
 
     let mut targets = Vec::new();
-    for view in roster.view.pools.iter().chain([&roster.view]) {
+    for view in snapshot.view.pools.iter().chain([&snapshot.view]) {
         targets.extend(&view.default_targets);
         for (name, rule) in &view.models {
             if rule.targets.iter().any(|target| target.name != *name) {

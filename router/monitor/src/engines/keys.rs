@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-use crate::{Engine, EngineId, Engines, Roster};
+use crate::{Engine, EngineId, Engines, PoolSnapshot};
 
 /// The keys of a pool's engines and peers, as of the last [`refresh`](Self::refresh).
 pub struct EngineKeys {
     engines: Arc<Engines>,
     host: String,
-    roster: Arc<Roster>,
+    snapshot: Arc<PoolSnapshot>,
     by_key: HashMap<u64, Arc<Engine>>,
     by_id: HashMap<EngineId, u64>,
 }
@@ -23,7 +23,7 @@ impl EngineKeys {
         Self {
             engines,
             host,
-            roster: Arc::default(),
+            snapshot: Arc::default(),
             by_key: HashMap::new(),
             by_id: HashMap::new(),
         }
@@ -31,21 +31,21 @@ impl EngineKeys {
 
     /// Follows the pool, and returns whether it may have changed. Cheap while it has not.
     pub fn refresh(&mut self) -> bool {
-        let roster = self.engines.current();
-        if Arc::ptr_eq(&roster, &self.roster) {
+        let snapshot = self.engines.current();
+        if Arc::ptr_eq(&snapshot, &self.snapshot) {
             return false;
         }
 
         self.by_key.clear();
         self.by_id.clear();
-        for engine in roster.all() {
+        for engine in snapshot.all() {
             let key = self.compute_key(engine);
             self.by_key.insert(key, Arc::clone(engine));
             self.by_id.insert(engine.id, key);
             // A peer may go by an address that it has given up.
             self.by_id.entry(engine.candidate_id()).or_insert(key);
         }
-        self.roster = roster;
+        self.snapshot = snapshot;
         true
     }
 

@@ -6,10 +6,10 @@ use common_engine::{WeightsMatch, WeightsRevision};
 use common_server::diagnosis::{Diagnosis, Level};
 use hashbrown::HashMap;
 
-use crate::{Engine, Roster};
+use crate::{Engine, PoolSnapshot};
 
 /// Each finding comes with the name of its decode engine.
-pub(super) fn unmatched_decode_engines(pool: &Roster) -> Vec<(String, Diagnosis)> {
+pub(super) fn unmatched_decode_engines(pool: &PoolSnapshot) -> Vec<(String, Diagnosis)> {
     let mut found = Vec::new();
     if pool.prefill.is_empty() {
         return found;
@@ -40,7 +40,7 @@ fn base_model(engine: &Engine) -> Option<String> {
 }
 
 fn closest_prefill_engine<'a>(
-    pool: &'a Roster,
+    pool: &'a PoolSnapshot,
     model: &str,
     decode: &Engine,
 ) -> Option<&'a Arc<Engine>> {

@@ -14,7 +14,7 @@ use hashbrown::{HashMap, HashSet};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{Engine, EngineId, Engines, Roster};
+use crate::{Engine, EngineId, Engines, PoolSnapshot};
 
 /// An engine that lives for this long without an answer makes way for another trial.
 const TRIAL_TIME: Duration = Duration::from_secs(10);
@@ -158,12 +158,12 @@ impl Engine {
 }
 
 impl ConnectorTrials {
-    pub(super) fn forget_departed(&self, roster: &Roster) {
+    pub(super) fn forget_departed(&self, snapshot: &PoolSnapshot) {
         if self.by_setup.lock().len() <= SETUPS_KEPT {
             return;
         }
 
-        let present: HashSet<_> = roster
+        let present: HashSet<_> = snapshot
             .all()
             .filter_map(|engine| engine.unknown_setup())
             .collect();

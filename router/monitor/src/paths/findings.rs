@@ -7,31 +7,31 @@ use common_server::diagnosis::{Diagnosis, Level};
 
 use super::evidence::{Part, PartVerdict};
 use super::{PathFault, TransferKind};
-use crate::{Engine, EngineId, Engines, Roster};
+use crate::{Engine, EngineId, Engines, PoolSnapshot};
 
 const USE_NIXL: &str = "start the prefill and decode engines with NixlConnector";
 
 impl Engines {
     /// Each finding with the name of what it is about.
-    pub(crate) fn path_findings(&self, roster: &Roster) -> Vec<(String, Diagnosis)> {
+    pub(crate) fn path_findings(&self, snapshot: &PoolSnapshot) -> Vec<(String, Diagnosis)> {
         let verdicts = self.shared.paths.evidence.lock().verdicts();
         let of_paths = verdicts
             .iter()
-            .filter_map(|verdict| of_verdict(verdict, roster));
+            .filter_map(|verdict| of_verdict(verdict, snapshot));
 
         // A sidecar may know the fields of other connectors.
         if !self.shared.connector_trials.is_in_use.load(Relaxed) {
             return of_paths.collect();
         }
 
-        let of_connectors = roster
+        let of_connectors = snapshot
             .prefill
             .iter()
             .filter_map(|engine| Some((engine.endpoint.name.clone(), of_connector(engine)?)));
-        let of_decode_engines = roster.engines.iter().filter_map(|engine| {
+        let of_decode_engines = snapshot.engines.iter().filter_map(|engine| {
             Some((
                 engine.endpoint.name.clone(),
-                missing_connector(engine, roster)?,
+                missing_connector(engine, snapshot)?,
             ))
         });
 
@@ -43,8 +43,11 @@ impl Engines {
 }
 
 /// `None` if an engine has left the pool.
-fn of_verdict(verdict: &PartVerdict<EngineId>, roster: &Roster) -> Option<(String, Diagnosis)> {
-    let name_of = |engine| Some(roster.get(engine)?.endpoint.name.as_str());
+fn of_verdict(
+    verdict: &PartVerdict<EngineId>,
+    snapshot: &PoolSnapshot,
+) -> Option<(String, Diagnosis)> {
+    let name_of = |engine| Some(snapshot.get(engine)?.endpoint.name.as_str());
 
     let (kind, engine, way) = match verdict.part {
         Part::Pair { kind, from, to } => {
@@ -79,7 +82,7 @@ fn of_verdict(verdict: &PartVerdict<EngineId>, roster: &Roster) -> Option<(Strin
         subject,
         seen: format!("{transfers} {way} {}", symptom(verdict)),
         expected: "transfers that bring the prompt's KV cache".to_owned(),
-        advice: advice_for_transfers(kind, verdict.fault, roster.get(engine)?),
+        advice: advice_for_transfers(kind, verdict.fault, snapshot.get(engine)?),
     };
     Some((way, finding))
 }
@@ -159,7 +162,7 @@ fn of_connector(engine: &Engine) -> Option<Diagnosis> {
 }
 
 /// A vLLM without a connector ignores `kv_transfer_params` and computes the prompt, so no request fails.
-fn missing_connector(decode: &Engine, roster: &Roster) -> Option<Diagnosis> {
+fn missing_connector(decode: &Engine, snapshot: &PoolSnapshot) -> Option<Diagnosis> {
     let may_receive = decode.load()?.has_kv_store || decode.connector() == KvConnector::Nixl;
     if may_receive || decode.kind() != Some(EngineKind::Vllm) {
         return None;
@@ -168,7 +171,7 @@ fn missing_connector(decode: &Engine, roster: &Roster) -> Option<Diagnosis> {
     // A prefill engine of the same version proves that NIXL would show in the metrics.
     let models = decode.models()?;
     let model = models.base_models().next()?;
-    let prefill = roster.prefill.iter().find(|prefill| {
+    let prefill = snapshot.prefill.iter().find(|prefill| {
         prefill.connector() == KvConnector::Nixl
             && prefill.lists(&model.id) == Some(true)
             && prefill.has_version_of(decode)

@@ -115,9 +115,9 @@ impl Engines {
             None => engine.list_models(engine.client()).await,
         };
 
-        let roster = self.current();
+        let snapshot = self.current();
         let mut listings = Vec::new();
-        for engine in &roster.engines {
+        for engine in &snapshot.engines {
             if engine.health_tier() < HealthTier::LastResort {
                 listings.push(list_models(engine));
             }

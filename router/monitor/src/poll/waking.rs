@@ -134,8 +134,8 @@ impl Engines {
 
             sender.send_modify(|rounds| rounds.begun += 1);
             let began = Instant::now();
-            let roster = self.current();
-            let sleeping = Vec::from_iter(roster.all().filter(|engine| engine.is_asleep()));
+            let snapshot = self.current();
+            let sleeping = Vec::from_iter(snapshot.all().filter(|engine| engine.is_asleep()));
             let polls = sleeping.iter().copied().map(poll_now);
             let _ = timeout(ROUND_TIMEOUT, join_all(polls)).await;
 

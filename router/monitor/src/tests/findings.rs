@@ -161,7 +161,7 @@ fn a_decode_engine_whose_weights_no_prefill_engine_has_is_a_finding() {
         ..PoolView::default()
     };
     let engines = identified(view, &Identity::default());
-    let roster = engines.current();
+    let snapshot = engines.current();
 
     for (reports, expected) in [
         ([("/a", "1"), ("/b", "1")], None),
@@ -171,7 +171,12 @@ fn a_decode_engine_whose_weights_no_prefill_engine_has_is_a_finding() {
         ),
         ([("/a", "default"), ("/b", "default")], Some("e2 (path /b)")),
     ] {
-        for (engine, (path, version)) in roster.engines.iter().chain(&roster.prefill).zip(reports) {
+        for (engine, (path, version)) in snapshot
+            .engines
+            .iter()
+            .chain(&snapshot.prefill)
+            .zip(reports)
+        {
             let report = serde_json::json!({"model_path": path, "weight_version": version});
             engine.listed(ModelList::read(br#"{"data": [{"id": "m"}]}"#).unwrap());
             engine.take_reported_weights(0, serde_json::from_value(report).ok());

@@ -166,8 +166,8 @@ async fn a_groups_further_pod_is_a_worker_if_its_port_is_closed_and_not_if_it_is
     let engines = Arc::new(Engines::new(quick(), pool).unwrap());
     tokio::spawn(Arc::clone(&engines).run());
 
-    let roster = engines.current();
-    until("a worker", || roster.engines[0].is_worker()).await;
-    until("a check", || roster.engines[1].description().is_some()).await;
-    assert!(!roster.engines[1].is_worker());
+    let snapshot = engines.current();
+    until("a worker", || snapshot.engines[0].is_worker()).await;
+    until("a check", || snapshot.engines[1].description().is_some()).await;
+    assert!(!snapshot.engines[1].is_worker());
 }

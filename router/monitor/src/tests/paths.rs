@@ -31,8 +31,8 @@ fn pool(kind: EngineKind) -> (Engines, [Arc<Engine>; 4]) {
 
     let engines = Engines::new(settings, watch::channel(Arc::new(view)).1).unwrap();
     engines.check_connectors();
-    let roster = engines.current();
-    let all = [&roster.prefill[..], &roster.engines].concat();
+    let snapshot = engines.current();
+    let all = [&snapshot.prefill[..], &snapshot.engines].concat();
     for engine in &all {
         engine.sampled(idle());
     }

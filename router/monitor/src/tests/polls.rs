@@ -34,8 +34,8 @@ impl Pool {
     }
 
     pub(super) fn engine(&self, address: &SocketAddr) -> Option<Arc<crate::Engine>> {
-        let roster = self.engines.current();
-        roster.all().find(|it| it.id.address == *address).cloned()
+        let snapshot = self.engines.current();
+        snapshot.all().find(|it| it.id.address == *address).cloned()
     }
 
     pub(super) fn load(&self, address: &SocketAddr) -> Option<Arc<EngineLoad>> {

@@ -34,9 +34,9 @@ async fn pools_share_engines_and_added_ones_belong_to_the_first() {
     let engines = Engines::new(MonitorSettings::default(), views).unwrap();
     let members = || {
         [0, 1, 2].map(|index| {
-            let roster = engines.of_pool(Some(index));
-            let names = roster.engines.iter().map(|engine| &*engine.endpoint.name);
-            format!("{}:{}", roster.view.pool, names.collect::<String>())
+            let snapshot = engines.of_pool(Some(index));
+            let names = snapshot.engines.iter().map(|engine| &*engine.endpoint.name);
+            format!("{}:{}", snapshot.view.pool, names.collect::<String>())
         })
     };
     assert_eq!(members(), ["a:129", "b:23", "c:"]);
@@ -66,8 +66,8 @@ async fn a_terminating_pod_is_drained_in_its_own_pool_and_leaves_its_address_to_
     let engines = Engines::new(MonitorSettings::default(), all.views()).unwrap();
 
     let members = [0, 1, 2].map(|index| {
-        let roster = engines.of_pool(Some(index));
-        [&roster.engines, &roster.drained].map(|engines| {
+        let snapshot = engines.of_pool(Some(index));
+        [&snapshot.engines, &snapshot.drained].map(|engines| {
             let names = engines.iter().map(|engine| &*engine.endpoint.name);
             names.collect::<String>()
         })

@@ -50,8 +50,8 @@ impl Picker {
 
     /// Reads the engines that no other picker reads, and returns their number.
     fn read(&self, running: u32) -> usize {
-        let (roster, mut read) = (self.engines.current(), 0);
-        for engine in roster.all() {
+        let (snapshot, mut read) = (self.engines.current(), 0);
+        for engine in snapshot.all() {
             if engine.uncovered().now_or_never().is_some() {
                 engine.sampled(EngineLoad::of(Load {
                     running,
@@ -89,8 +89,12 @@ async fn sample_exchange_assigns_one_scraper_per_engine_and_shares_its_load() {
     assert!(read.iter().all(|n| (8..=35).contains(n)), "{read:?}");
     exchange(&mut pickers);
     for picker in &pickers {
-        let roster = picker.engines.current();
-        assert!(roster.all().all(|it| it.load().unwrap().load.running == 2));
+        let snapshot = picker.engines.current();
+        assert!(
+            snapshot
+                .all()
+                .all(|it| it.load().unwrap().load.running == 2)
+        );
     }
 }
 
@@ -179,8 +183,8 @@ async fn picker_resumes_scraping_when_shared_samples_stop() {
     let end = |n: u64| SampleExchange::new(keys(n), n);
     let [mut one, mut other] = [0, 1].map(end);
     let is_covered = |pool: &Pool| {
-        let roster = pool.engines.current();
-        roster.engines[0].uncovered().now_or_never().is_none()
+        let snapshot = pool.engines.current();
+        snapshot.engines[0].uncovered().now_or_never().is_none()
     };
 
     until("one reader", || {

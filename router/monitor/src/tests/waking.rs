@@ -71,8 +71,8 @@ async fn sleeping_pool(signal: Signal, size: usize) -> (Vec<TestEngine>, Pool) {
 }
 
 fn asleep(pool: &Pool) -> usize {
-    let roster = pool.engines.current();
-    roster.all().filter(|engine| engine.is_asleep()).count()
+    let snapshot = pool.engines.current();
+    snapshot.all().filter(|engine| engine.is_asleep()).count()
 }
 
 fn counts(asleep: usize, awake: usize) -> SleepCounts {

@@ -71,8 +71,8 @@ impl Readings {
             .map(|engine| engine.location.address)
             .collect();
 
-        let roster = pool.admin.engines.current();
-        let mut engines: Vec<_> = roster
+        let snapshot = pool.admin.engines.current();
+        let mut engines: Vec<_> = snapshot
             .all()
             .filter_map(|engine| Reading::of(engine, decode_engines.contains(&engine.id.address)))
             .collect();

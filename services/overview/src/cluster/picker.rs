@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use router_admin::{EndpointListing, ListedLoad, PoolAdmin};
-use router_monitor::{Engine, EngineState, Roster};
+use router_monitor::{Engine, EngineState, PoolSnapshot};
 
 use super::status::{
     EndpointLoad, PickerPool, PickerPools, PickerQueue, SaturatedModel, Status, ThrashingModel,
@@ -27,10 +27,10 @@ pub(crate) struct ListedPools {
 impl PoolParts {
     /// Takes the lock of the in-flight requests for each endpoint.
     pub(crate) fn list(&self) -> ListedPools {
-        let roster = self.admin.engines.current();
+        let snapshot = self.admin.engines.current();
         let listing = self.admin.listing();
 
-        let mut pools = split_by_pool(listing.endpoints, &roster);
+        let mut pools = split_by_pool(listing.endpoints, &snapshot);
         let endpoints = pools.iter_mut().flat_map(|pool| &mut pool.endpoints);
         let loads = endpoints.map(EndpointLoad::take_from).collect();
 
@@ -71,10 +71,10 @@ impl PoolParts {
             .collect()
     }
 
-    fn saturated_models(&self, roster: &Arc<Roster>) -> Vec<SaturatedModel> {
+    fn saturated_models(&self, snapshot: &Arc<PoolSnapshot>) -> Vec<SaturatedModel> {
         let mut saturated = Vec::new();
 
-        for pool in roster.each_pool() {
+        for pool in snapshot.each_pool() {
             // A request may need an engine of each role.
             for engines in [&pool.engines, &pool.prefill] {
                 let models = self.saturated_among(engines).into_iter();
@@ -129,10 +129,10 @@ impl ListedPools {
 }
 
 /// An engine is listed in each of its pools. Peers are listed once, in the first pool.
-fn split_by_pool(endpoints: Vec<EndpointListing>, roster: &Arc<Roster>) -> Vec<PickerPool> {
+fn split_by_pool(endpoints: Vec<EndpointListing>, snapshot: &Arc<PoolSnapshot>) -> Vec<PickerPool> {
     let mut pools = Vec::new();
     let mut members = Vec::new();
-    for pool in roster.each_pool() {
+    for pool in snapshot.each_pool() {
         let engines = pool
             .engines
             .iter()

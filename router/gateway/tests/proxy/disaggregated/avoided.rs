@@ -50,9 +50,9 @@ async fn a_prefill_engine_without_parameters_is_used_for_as_long_as_a_shared_sto
 async fn a_decode_engine_gets_a_prefill_engine_of_its_version() {
     for same in 0..3 {
         let mut apart = Apart::start(Vllm, 3, 1).await;
-        let roster = apart.gateway.engines.current();
-        for engine in roster.all() {
-            let is_new = *engine == roster.prefill[same] || *engine == roster.engines[0];
+        let snapshot = apart.gateway.engines.current();
+        for engine in snapshot.all() {
+            let is_new = *engine == snapshot.prefill[same] || *engine == snapshot.engines[0];
             engine.identified(Identity {
                 kind: Vllm,
                 version: Some(if is_new { "0.35.0" } else { "0.34.0" }.to_owned()),
@@ -63,7 +63,7 @@ async fn a_decode_engine_gets_a_prefill_engine_of_its_version() {
         let _client = apart.send().await;
         assert_eq!(
             address(&apart.prefill.next().await),
-            roster.prefill[same].id.address
+            snapshot.prefill[same].id.address
         );
     }
 }
@@ -107,17 +107,17 @@ async fn a_retry_mixes_no_revisions() {
             }
         }
 
-        let roster = apart.gateway.engines.current();
+        let snapshot = apart.gateway.engines.current();
         let reported = async {
-            while roster.all().any(|it| it.weights() == Arc::default()) {
-                roster.all().for_each(|engine| engine.check_soon());
+            while snapshot.all().any(|it| it.weights() == Arc::default()) {
+                snapshot.all().for_each(|engine| engine.check_soon());
                 sleep(Duration::from_millis(10)).await;
             }
         };
         timeout(PATIENCE, reported).await.unwrap();
 
         let weights_at = |asked: &Asked| {
-            let engine = roster.all().find(|it| it.id.address == asked.address);
+            let engine = snapshot.all().find(|it| it.id.address == asked.address);
             engine.unwrap().weights()
         };
         let mut client = apart.send().await;

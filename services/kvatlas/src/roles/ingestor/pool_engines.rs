@@ -10,7 +10,7 @@ use indexer_ingest::{
     EngineCondition, EngineOutage, EventSocket, Monitor, PoolEngine, RankSockets,
 };
 use router_discovery::PoolControl;
-use router_monitor::{Engine, EngineState, Engines, MonitorSettings, Roster};
+use router_monitor::{Engine, EngineState, Engines, MonitorSettings, PoolSnapshot};
 use services_config::Config;
 use services_overview::{Overview, examine_pool_troubles, publish_pool};
 use tokio::time::{sleep, timeout};
@@ -126,8 +126,11 @@ pub(crate) async fn follow_engines(engines: Arc<Engines>, monitor: Monitor) {
     }
 }
 
-fn pool_engines(described: &[Arc<EngineDescription>], roster: &Roster) -> Arc<[PoolEngine]> {
-    let monitored: HashMap<_, _> = roster
+fn pool_engines(
+    described: &[Arc<EngineDescription>],
+    snapshot: &PoolSnapshot,
+) -> Arc<[PoolEngine]> {
+    let monitored: HashMap<_, _> = snapshot
         .all()
         .map(|engine| (engine.id.address, engine))
         .collect();

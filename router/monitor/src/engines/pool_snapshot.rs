@@ -12,7 +12,7 @@ use crate::{Engine, EngineId};
 
 /// A view of the pool, with the record of each endpoint.
 #[derive(Default)]
-pub struct Roster {
+pub struct PoolSnapshot {
     pub view: Arc<PoolView>,
     /// The records of `view.endpoints`, in the same order.
     pub engines: Vec<Arc<Engine>>,
@@ -22,19 +22,19 @@ pub struct Roster {
     pub drained: Vec<Arc<Engine>>,
     /// The records of `view.peers`.
     pub peers: Vec<Arc<Engine>>,
-    /// The rosters of `view.pools`.
-    pub pools: Vec<Arc<Roster>>,
-    /// Has drained engines too, except in the rosters of `pools`.
+    /// The snapshots of `view.pools`.
+    pub pools: Vec<Arc<PoolSnapshot>>,
+    /// Has drained engines too, except in the snapshots of `pools`.
     by_id: HashMap<EngineId, Arc<Engine>>,
 }
 
-impl Roster {
+impl PoolSnapshot {
     /// Every engine once, in no order: of all roles, peers and drained ones too.
     pub fn all(&self) -> impl Iterator<Item = &Arc<Engine>> {
         self.by_id.values()
     }
 
-    /// The rosters of `pools`, or this one if there is only one pool.
+    /// The snapshots of `pools`, or this one if there is only one pool.
     pub fn each_pool(self: &Arc<Self>) -> &[Arc<Self>] {
         if self.pools.is_empty() {
             std::slice::from_ref(self)
@@ -59,7 +59,7 @@ impl Roster {
             .or_else(|| self.get(id_by_url(endpoint)))
     }
 
-    /// The roster of the next view. Engines that remain keep their records.
+    /// The snapshot of the next view. Engines that remain keep their records.
     pub(super) fn next(&self, view: Arc<PoolView>, shared: &Arc<Shared>) -> Self {
         let shared_addresses = addresses_with_several_urls(&view);
         let mut by_id = HashMap::new();
@@ -87,7 +87,7 @@ impl Roster {
         let prefill = records(&view.prefill_endpoints, false);
         let peers = records(&view.peers, false);
 
-        let mut roster = Self {
+        let mut snapshot = Self {
             view,
             engines,
             prefill,
@@ -96,9 +96,9 @@ impl Roster {
             pools: Vec::new(),
             by_id,
         };
-        roster.assign_candidate_ids(self);
-        roster.pools = roster.split_by_pool();
-        roster
+        snapshot.assign_candidate_ids(self);
+        snapshot.pools = snapshot.split_by_pool();
+        snapshot
     }
 
     fn kept_or_new(
@@ -118,15 +118,15 @@ impl Roster {
         let pools = &self.view.pools;
         let in_any_pool: HashSet<_> = pools.iter().flat_map(|pool| pool.member_keys()).collect();
 
-        let mut rosters = Vec::new();
+        let mut snapshots = Vec::new();
         for (index, pool) in pools.iter().enumerate() {
             let in_this_pool: HashSet<_> = pool.member_keys().collect();
             let is_member = |key: &PoolMemberKey| {
                 in_this_pool.contains(key) || (index == 0 && !in_any_pool.contains(key))
             };
-            rosters.push(Arc::new(self.part(pool, is_member)));
+            snapshots.push(Arc::new(self.part(pool, is_member)));
         }
-        rosters
+        snapshots
     }
 
     fn part(&self, pool: &PoolView, is_member: impl Fn(&PoolMemberKey) -> bool) -> Self {
