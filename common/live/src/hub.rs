@@ -233,7 +233,7 @@ impl Hub {
         if let Some(report) = message.drains {
             drains::check_report(&report)?;
             entry.drain_report = Some(report);
-            self.drains.has_news.notify_one();
+            self.drains.notifier.notify_one();
         }
 
         if !message.status.is_empty() {

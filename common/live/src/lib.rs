@@ -31,7 +31,7 @@ use tonic::Status;
 
 pub use addresses::{ScorerAddresses, ScorerChannel, WhichCluster};
 pub use hub::{DEPARTED_TTL, Departure, DrainStore, Hub, HubTraffic, KnownProcess};
-pub use member::{DrainNewsByScorer, Exchange, LinkState, Member, News, Received};
+pub use member::{DrainUpdatesByScorer, Exchange, LinkState, Member, Received, Update};
 
 /// The largest message of a stream, in either direction.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;

@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::drains::DrainLinks;
-pub use self::drains::DrainNewsByScorer;
-pub use self::exchange::{Exchange, News, Received};
+pub use self::drains::DrainUpdatesByScorer;
+pub use self::exchange::{Exchange, Received, Update};
 use self::link::{Link, LinkEvent, Target};
 use crate::{Hub, ScorerAddresses, ScorerChannel, StatusSections};
 

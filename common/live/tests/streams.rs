@@ -118,9 +118,9 @@ impl Counter {
                 received = exchange.receive() => for received in received {
                     let mut other = other.lock();
                     *other = match received {
-                        Received::Whole(news) => Some(number(news.content)),
-                        Received::Changes(news) => {
-                            let next = number(news.content);
+                        Received::Whole(update) => Some(number(update.content)),
+                        Received::Changes(update) => {
+                            let next = number(update.content);
                             assert_eq!(*other, Some(next - 1), "changes have no gap");
                             Some(next)
                         }

@@ -23,7 +23,7 @@ use crate::lease::LeaseKeeper;
 use crate::order::{ReplayEnd, SecondOpinion, Work};
 use crate::receive::queue::{Burst, ConnectionId, StreamRun};
 use crate::receive::resolver::Stream;
-use crate::replay::{ReplayNews, Replayed, Replayer};
+use crate::replay::{ReplayUpdate, Replayed, Replayer};
 use crate::settings::{IngestSettings, ModelSettings};
 use crate::translate::models::{Models, hash_rules};
 use crate::translate::{SettingsProbe, TranslateContext, Translator};
@@ -199,12 +199,12 @@ impl Publishers {
     pub(crate) fn replayed(&mut self, replayed: Replayed) {
         let run = replayed.run;
         let publisher = &replayed.publisher;
-        if matches!(replayed.news, ReplayNews::Absent) {
+        if matches!(replayed.update, ReplayUpdate::Absent) {
             return self.found_absent(publisher);
         }
 
-        self.update(publisher, |known, context| match replayed.news {
-            ReplayNews::Message(received, topic) => {
+        self.update(publisher, |known, context| match replayed.update {
+            ReplayUpdate::Message(received, topic) => {
                 if !clashes::check_replayed(known, publisher, topic.as_deref(), &context.findings) {
                     return;
                 }
@@ -214,7 +214,7 @@ impl Publishers {
                 let pending = known.translator.translate(*received, context);
                 known.sequencer.replayed(run, pending);
             }
-            ReplayNews::Ended(end) => {
+            ReplayUpdate::Ended(end) => {
                 context.metrics.replays.add(end.label(), 1);
                 if end == ReplayEnd::Complete {
                     let subject = publisher.to_string();
@@ -227,9 +227,9 @@ impl Publishers {
                     known.sequencer.confirm_empty(model, known.is_pooled);
                 }
             }
-            ReplayNews::Absent => {}
-            ReplayNews::Paused => known.sequencer.paused(run),
-            ReplayNews::Answers => {
+            ReplayUpdate::Absent => {}
+            ReplayUpdate::Paused => known.sequencer.paused(run),
+            ReplayUpdate::Answers => {
                 known.replay_watch = None;
                 known.sequencer.replay_answers();
             }
@@ -476,7 +476,7 @@ impl Publishers {
 
         let has_lease = self.lease.is_in_use();
         if has_lease {
-            self.wants_renewal |= known.has_news_for_lease();
+            self.wants_renewal |= known.has_update_for_lease();
         } else {
             known.sequencer.take_second_opinion(SecondOpinion::Nobody);
         }

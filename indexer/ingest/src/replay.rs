@@ -64,13 +64,13 @@ const PROBE: ReplayRequest = ReplayRequest {
 pub(crate) struct Replayed {
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) run: u64,
-    pub(crate) news: ReplayNews,
+    pub(crate) update: ReplayUpdate,
     /// The message's share of the queue's byte budget.
     _reservation: Option<Reservation>,
 }
 
 #[derive(Debug)]
-pub(crate) enum ReplayNews {
+pub(crate) enum ReplayUpdate {
     /// With its topic, if the engine sends one.
     Message(Box<ReceivedMessage>, Option<Box<[u8]>>),
     Ended(ReplayEnd),
@@ -129,7 +129,7 @@ pub(crate) struct Replayer {
     timeout: Duration,
     pause: Backoff,
     backoff: Backoff,
-    news: mpsc::Sender<Replayed>,
+    updates: mpsc::Sender<Replayed>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -142,7 +142,7 @@ impl Replayer {
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> (Self, mpsc::Receiver<Replayed>) {
-        let (news, replayed) = mpsc::channel(REPLAY_QUEUE);
+        let (updates, replayed) = mpsc::channel(REPLAY_QUEUE);
         let slots = settings.parallel_replays.min(Semaphore::MAX_PERMITS);
         let open = slots.saturating_mul(OPEN_PER_SLOT);
         let queue_bytes = settings.queue_budget();
@@ -162,21 +162,21 @@ impl Replayer {
                 max: settings.replay_pause,
             },
             backoff: settings.backoff,
-            news,
+            updates,
             tasks,
             stop,
         };
         (replayer, replayed)
     }
 
-    /// Sends [`ReplayNews::Paused`] after 50 to 100% of
+    /// Sends [`ReplayUpdate::Paused`] after 50 to 100% of
     /// [`IngestSettings::replay_pause`].
     pub(crate) fn pause(&self, publisher: &Arc<Publisher>, run: u64) -> AbortHandle {
         let replayer = self.clone();
         let publisher = Arc::clone(publisher);
         let pause = async move {
             tokio::time::sleep(replayer.pause.delay(1)).await;
-            let paused = replayer.send(&publisher, run, ReplayNews::Paused, None);
+            let paused = replayer.send(&publisher, run, ReplayUpdate::Paused, None);
             paused.await.ok();
         };
         self.tasks.spawn(pause).abort_handle()
@@ -215,14 +215,17 @@ impl Replayer {
                 }
             };
             if stop.run_until_cancelled(answers).await.is_some() {
-                let news = ReplayNews::Answers;
-                replayer.send(&publisher, PROBE.run, news, None).await.ok();
+                let update = ReplayUpdate::Answers;
+                replayer
+                    .send(&publisher, PROBE.run, update, None)
+                    .await
+                    .ok();
             }
         };
         self.tasks.spawn(watch).abort_handle()
     }
 
-    /// Sends [`ReplayNews::Absent`] for a publisher that has lost its connection: soon if its
+    /// Sends [`ReplayUpdate::Absent`] for a publisher that has lost its connection: soon if its
     /// replay socket is closed too. Otherwise its engine may be running, and it is absent only if the
     /// caller `waits_for_return` in vain.
     pub(crate) fn await_absence(
@@ -247,7 +250,7 @@ impl Replayer {
             }
 
             replayer
-                .send(&publisher, 0, ReplayNews::Absent, None)
+                .send(&publisher, 0, ReplayUpdate::Absent, None)
                 .await
                 .ok();
         };
@@ -263,8 +266,8 @@ impl Replayer {
         address: &TcpAddress,
         cursor: Cursor,
     ) -> bool {
-        let (news, mut replayed) = mpsc::channel(1);
-        self.news = news;
+        let (updates, mut replayed) = mpsc::channel(1);
+        self.updates = updates;
         let newest = cursor.next.checked_sub(1);
         let request = ReplayRequest {
             from: newest.unwrap_or(0),
@@ -274,8 +277,8 @@ impl Replayer {
         // Either future ends the other by dropping its end of the channel.
         let fetching = async move { self.fetch(&publisher, address, request).await };
         let comparing = async move {
-            let first = match replayed.recv().await.map(|first| first.news) {
-                Some(ReplayNews::Message(first, _)) => Some((first.sequence, first.timestamp)),
+            let first = match replayed.recv().await.map(|first| first.update) {
+                Some(ReplayUpdate::Message(first, _)) => Some((first.sequence, first.timestamp)),
                 _ => None,
             };
             first == newest.zip(Some(cursor.timestamp)) && replayed.recv().await.is_none()
@@ -304,7 +307,7 @@ impl Replayer {
             }
         };
 
-        let ended = ReplayNews::Ended(end);
+        let ended = ReplayUpdate::Ended(end);
         self.send(&publisher, request.run, ended, None).await.ok();
     }
 
@@ -414,8 +417,9 @@ impl Replayer {
             let reservation = self.queue.take(size).await;
             drop(received.reservation);
             let message = Box::new(payloads.read(sequence, stream, &payload));
-            let news = ReplayNews::Message(message, replay_topic(&frames).map(Box::from));
-            self.send(publisher, request.run, news, reservation).await?;
+            let update = ReplayUpdate::Message(message, replay_topic(&frames).map(Box::from));
+            self.send(publisher, request.run, update, reservation)
+                .await?;
         }
     }
 
@@ -423,16 +427,16 @@ impl Replayer {
         &self,
         publisher: &Arc<Publisher>,
         run: u64,
-        news: ReplayNews,
+        update: ReplayUpdate,
         reservation: Option<Reservation>,
     ) -> Result<(), ReplayError> {
         let replayed = Replayed {
             publisher: Arc::clone(publisher),
             run,
-            news,
+            update,
             _reservation: reservation,
         };
-        self.news
+        self.updates
             .send(replayed)
             .await
             .map_err(|_| ReplayError::Stopped)

@@ -2,11 +2,11 @@
 //!
 //! A picker counts its own requests at once, and tells the others their [`RequestState`]s. The others
 //! count those in the same [`SentRequests`] as their own, with the times at which things happened. So
-//! apart from the delay of the news, every picker has the records that a single picker would have.
+//! apart from the delay of the updates, every picker has the records that a single picker would have.
 //!
 //! Sums would not do that. A conversation's turns come through different pickers, and each turn must
 //! replace the context of the one before. Nor would sums be less traffic: an engine's load changes less
-//! often than news is sent.
+//! often than updates are sent.
 
 mod other_parts;
 mod own_part;
@@ -24,11 +24,11 @@ use crate::{
 };
 
 /// A picker tells the others at once that it has sent a request, but at most once in this time. The pause
-/// bounds what news costs a busy picker.
-pub const URGENT_NEWS_PAUSE: Duration = Duration::from_millis(5);
+/// bounds what updates cost a busy picker.
+pub const URGENT_UPDATE_PAUSE: Duration = Duration::from_millis(5);
 
-/// All other news goes at this interval, unless urgent news takes it along.
-pub const NEWS_INTERVAL: Duration = Duration::from_millis(20);
+/// All other updates go at this interval, unless an urgent update takes them along.
+pub const UPDATE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// From this many records on, those of idle endpoints are dropped.
 const IDLE_ENDPOINTS_MAX: usize = 16_384;
@@ -287,11 +287,11 @@ impl<E: Copy + Eq + Hash> Records<E> {
 
     /// Returns whether anything has changed. Only a refusal follows another end of the prefill.
     fn end_prefill(&mut self, entry: &mut Entry<E>, end: PrefillEnd, now: Instant) -> bool {
-        let is_news = match entry.prefill {
+        let is_new = match entry.prefill {
             None => true,
             Some(earlier) => end == PrefillEnd::Refused && earlier != end,
         };
-        if !is_news {
+        if !is_new {
             return false;
         }
 

@@ -43,7 +43,9 @@ pub use candidate::{Candidate, Sharing, share_of_others};
 pub use capacity::{CapacityLearner, Counters, Precedence};
 pub use cost::Cost;
 pub use demand::{Backlog, Demand, Member};
-pub use ledger::{Ledger, NEWS_INTERVAL, Placement, PrefillEnd, RequestState, URGENT_NEWS_PAUSE};
+pub use ledger::{
+    Ledger, Placement, PrefillEnd, RequestState, UPDATE_INTERVAL, URGENT_UPDATE_PAUSE,
+};
 pub use load::{EngineCapacity, InFlight, Load};
 pub use policy::Policy;
 pub use request::SelectionRequest;

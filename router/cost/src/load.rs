@@ -96,6 +96,7 @@ pub struct InFlight {
     /// Tokens of the last prompts, and those of them that some endpoint held. Only their ratio counts.
     pub recent_tokens: f64,
     pub repeated_tokens: f64,
-    /// The mean number of requests that other pickers have sent there, and whose news is still on its way.
+    /// The mean number of requests that other pickers have sent there, and whose updates are still
+    /// on their way.
     pub unheard: f64,
 }

@@ -24,7 +24,8 @@ const SPREAD: f64 = 2.0;
 /// Caps that cost. Pickers send little between two samples, so larger differences are real.
 const LOAD_SECONDS_MAX: f64 = 0.4;
 
-/// How widely requests are spread because news is under way, as a multiple of the time for a usual prompt.
+/// How widely requests are spread because updates are under way, as a multiple of the time for a
+/// usual prompt.
 const UNHEARD_SPREAD: f64 = 2.0;
 
 /// Where a request should go.

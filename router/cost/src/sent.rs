@@ -153,7 +153,7 @@ pub struct SentRequests {
     conversations: Conversations,
     work: RecentWork,
     adapters: SentAdapters,
-    /// [`InFlight::unheard`] at the time of the last news.
+    /// [`InFlight::unheard`] at the time of the last update.
     unheard: Option<(f64, Instant)>,
 }
 

@@ -40,10 +40,10 @@ use self::queue::{Queue, QueueHandle};
 use self::topic::QueueTopic;
 use crate::memory::PickerMemory;
 use crate::memory::tenants::TenantPermit;
-use crate::news::{NewsBell, Topic};
 use crate::objective::{ObjectiveRules, TtftObjective};
 use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{BYTES_PER_TOKEN, ParsedRequest, Parsing, Requirements};
+use crate::updates::{Topic, UpdateNotifier};
 use crate::{
     DecisionStats, FlowControlSettings, PickerSettings, QueueOutcome, RouteRequest, Scorers,
 };
@@ -109,7 +109,7 @@ impl Admitter {
         memory: &PickerMemory,
         scorers: &Arc<Scorers>,
         stats: &Arc<DecisionStats>,
-        bell: &Arc<NewsBell>,
+        notifier: &Arc<UpdateNotifier>,
     ) -> Self {
         let queue = Queue::new(
             &settings.flow_control,
@@ -117,7 +117,7 @@ impl Admitter {
             memory,
             scorers,
             stats,
-            bell,
+            notifier,
         );
 
         Self {

@@ -149,15 +149,15 @@ impl Decider {
             engines.check_connectors();
         }
 
-        let bell = Arc::default();
-        let memory = Arc::new(PickerMemory::new(&settings, &bell));
+        let notifier = Arc::default();
+        let memory = Arc::new(PickerMemory::new(&settings, &notifier));
         engines.pace_scrapes(Arc::clone(&memory.in_flight) as _, &settings.policy);
         let stats = Arc::<DecisionStats>::default();
         let filter = Arc::new(Filter::new(&settings, &engines, &memory));
 
         let supply = Arc::<Filter>::clone(&filter);
         let admitter = Admitter::new(
-            &settings, &engines, supply, &memory, &scorers, &stats, &bell,
+            &settings, &engines, supply, &memory, &scorers, &stats, &notifier,
         );
         let admitter = Arc::new(admitter);
         let backlogs = own_backlogs(&engines, &admitter);
@@ -169,7 +169,7 @@ impl Decider {
             media: &memory.media,
             queues: admitter.topics(),
             backlogs: &backlogs,
-            bell: &bell,
+            notifier: &notifier,
         };
         let others = live::start(&scorers, &settings, parts);
 

@@ -34,7 +34,8 @@ mod decide;
 mod decider;
 mod lifecycle;
 
-// Beside the decisions: upkeep of the index, news for the other pickers, and the signal for autoscalers.
+// Beside the decisions: upkeep of the index, updates for the other pickers, and the signal for
+// autoscalers.
 mod departed;
 mod live;
 mod needs;
@@ -42,13 +43,13 @@ mod needs;
 // What the steps share.
 mod hash;
 mod memory;
-mod news;
 mod objective;
 mod refusals;
 mod request;
 mod scorer_client;
 mod settings;
 mod stats;
+mod updates;
 
 pub use admit::QueuedModel;
 pub use decide::{

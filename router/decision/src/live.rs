@@ -29,10 +29,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_live::{Exchange, News, Received};
+use common_live::{Exchange, Received, Update};
 use common_server::metrics::Gauge;
 use proto_api::v1::PickerNews;
-use router_cost::{NEWS_INTERVAL, URGENT_NEWS_PAUSE};
+use router_cost::{UPDATE_INTERVAL, URGENT_UPDATE_PAUSE};
 use router_monitor::{EngineKeys, Engines, SampleExchange};
 use tokio::time::{Instant, sleep_until};
 
@@ -45,13 +45,13 @@ use self::trials::TrialsTopic;
 use crate::memory::in_flight::InFlightTracker;
 use crate::memory::media::MediaMemory;
 use crate::memory::prefixes::PrefixMemory;
-use crate::news::{NewsBell, Origin, Topic};
+use crate::updates::{Origin, Topic, UpdateNotifier};
 use crate::{PickerSettings, Scorers, stable_hash};
 
 pub(crate) use backlogs::Backlogs;
 pub use inquiries::OtherPickers;
 
-/// A picker without others only follows its pool's name, and discards its news.
+/// A picker without others only follows its pool's name, and discards its updates.
 const INTERVAL_ALONE: Duration = Duration::from_millis(100);
 
 /// What the task is made of.
@@ -63,7 +63,7 @@ pub(crate) struct LiveParts<'a> {
     /// Those of flow control and of admission by cache.
     pub(crate) queues: Vec<Box<dyn Topic>>,
     pub(crate) backlogs: &'a Backlogs,
-    pub(crate) bell: &'a Arc<NewsBell>,
+    pub(crate) notifier: &'a Arc<UpdateNotifier>,
 }
 
 /// Runs the task until the scorers are stopped.
@@ -75,7 +75,7 @@ pub(crate) fn start(
     let member = scorers.member();
     let engines = parts.engines;
     let keys = || EngineKeys::new(Arc::clone(engines), member.host().to_owned());
-    let others = OtherPickers::new(member.id(), keys(), Arc::clone(parts.bell));
+    let others = OtherPickers::new(member.id(), keys(), Arc::clone(parts.notifier));
 
     let Some(exchange) = member.exchange(group_of(settings.cluster.as_deref(), engines)) else {
         return others;
@@ -98,7 +98,7 @@ pub(crate) fn start(
         topics.push(Box::new(TrialsTopic::new(Arc::clone(engines))));
     }
 
-    let task = NewsTask {
+    let task = UpdateTask {
         exchange,
         topics,
         others: Arc::clone(&others),
@@ -106,7 +106,7 @@ pub(crate) fn start(
         cluster: settings.cluster.clone(),
         other_pickers: scorers.stats().other_pickers.clone(),
     };
-    scorers.spawn(task.run(Arc::clone(parts.bell)));
+    scorers.spawn(task.run(Arc::clone(parts.notifier)));
 
     // For scorers of release 4c3813dc.
     let samples = SampleExchange::new(keys(), member.id());
@@ -115,8 +115,8 @@ pub(crate) fn start(
     others
 }
 
-/// Pickers exchange news if they have the same pools. A picker that has yet to read its pools stays apart,
-/// because it could not place the others' requests.
+/// Pickers exchange updates if they have the same pools. A picker that has yet to read its pools
+/// stays apart, because it could not place the others' requests.
 fn group_of(cluster: Option<&str>, engines: &Engines) -> u64 {
     let snapshot = engines.current();
     let view = &snapshot.view;
@@ -126,7 +126,7 @@ fn group_of(cluster: Option<&str>, engines: &Engines) -> u64 {
     stable_hash(&(cluster, pools, view.synced))
 }
 
-struct NewsTask {
+struct UpdateTask {
     exchange: Exchange,
     topics: Vec<Box<dyn Topic>>,
     others: Arc<OtherPickers>,
@@ -135,8 +135,8 @@ struct NewsTask {
     other_pickers: Gauge,
 }
 
-impl NewsTask {
-    async fn run(mut self, bell: Arc<NewsBell>) {
+impl UpdateTask {
+    async fn run(mut self, notifier: Arc<UpdateNotifier>) {
         let mut due_at = Instant::now();
         let mut urgent_not_before = due_at;
         let mut is_urgent = false;
@@ -145,10 +145,10 @@ impl NewsTask {
             tokio::select! {
                 received = self.exchange.receive() => {
                     received.into_iter().for_each(|received| self.take(received));
-                    self.count_others(&bell);
+                    self.count_others(&notifier);
                     is_urgent |= self.exchange.is_whole_due();
                 }
-                () = bell.rung(), if !is_urgent => is_urgent = true,
+                () = notifier.notified(), if !is_urgent => is_urgent = true,
                 () = sleep_until(due_at) => {}
             }
 
@@ -162,11 +162,11 @@ impl NewsTask {
 
             self.publish(is_urgent);
             if std::mem::take(&mut is_urgent) {
-                urgent_not_before = now + URGENT_NEWS_PAUSE;
+                urgent_not_before = now + URGENT_UPDATE_PAUSE;
             }
             due_at = match self.exchange.others().len() {
                 0 => now + INTERVAL_ALONE,
-                _ => now + NEWS_INTERVAL,
+                _ => now + UPDATE_INTERVAL,
             };
         }
     }
@@ -203,11 +203,11 @@ impl NewsTask {
 
     fn take(&mut self, received: Received) {
         match received {
-            Received::Whole(news) => self.read(news, true),
-            Received::Changes(news) => self.read(news, false),
-            Received::Direct(News { from, content, .. }) => {
-                if let Some(news) = PickerNews::decoded(content) {
-                    self.others.receive(from, news);
+            Received::Whole(update) => self.read(update, true),
+            Received::Changes(update) => self.read(update, false),
+            Received::Direct(Update { from, content, .. }) => {
+                if let Some(update) = PickerNews::decoded(content) {
+                    self.others.receive(from, update);
                 }
             }
             Received::Ended(picker) => {
@@ -218,13 +218,13 @@ impl NewsTask {
         }
     }
 
-    fn read(&mut self, news: News, is_whole: bool) {
+    fn read(&mut self, update: Update, is_whole: bool) {
         let origin = Origin {
-            picker: news.from,
-            sent_at: news.sent_at,
+            picker: update.from,
+            sent_at: update.sent_at,
             is_whole,
         };
-        let Some(news) = PickerNews::decoded(news.content) else {
+        let Some(update) = PickerNews::decoded(update.content) else {
             tracing::debug!(
                 picker = origin.picker,
                 "another picker's update cannot be decoded"
@@ -233,14 +233,14 @@ impl NewsTask {
         };
 
         for topic in self.topics.iter_mut().rev() {
-            topic.read(&news, origin);
+            topic.read(&update, origin);
         }
     }
 
-    fn count_others(&self, bell: &NewsBell) {
+    fn count_others(&self, notifier: &UpdateNotifier) {
         if self.others.set_pickers(self.exchange.others()) {
             let count = self.exchange.others().len();
-            bell.set_listeners(count);
+            notifier.set_listeners(count);
             self.other_pickers.set(count as u64);
             tracing::info!(others = count, "pickers in the live view");
         }

@@ -22,7 +22,7 @@ use self::in_flight::InFlightTracker;
 use self::media::MediaMemory;
 use self::prefixes::PrefixMemory;
 use crate::PickerSettings;
-use crate::news::NewsBell;
+use crate::updates::UpdateNotifier;
 
 /// The engines that are remembered for one adapter.
 const ADAPTER_USERS_MAX: usize = 4;
@@ -39,12 +39,12 @@ pub(crate) struct PickerMemory {
 }
 
 impl PickerMemory {
-    pub(crate) fn new(settings: &PickerSettings, bell: &Arc<NewsBell>) -> Self {
+    pub(crate) fn new(settings: &PickerSettings, notifier: &Arc<UpdateNotifier>) -> Self {
         Self {
-            in_flight: InFlightTracker::new(settings.policy, Arc::clone(bell)),
+            in_flight: InFlightTracker::new(settings.policy, Arc::clone(notifier)),
             prefixes: PrefixMemory::new(settings.speculation),
             adapter_users: AdapterUsers(Mutex::new(Cache::new(ADAPTERS_MAX))),
-            media: MediaMemory::new(Arc::clone(bell)),
+            media: MediaMemory::new(Arc::clone(notifier)),
             picks: AtomicU64::new(0),
         }
     }

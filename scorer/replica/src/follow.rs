@@ -354,7 +354,7 @@ fn advance(
     replica.freshness.received();
     replica.freshness.up_to_date(at_ms);
     replica.freshness.reached(revision);
-    if content.questions().take_news() {
+    if content.questions().take_updates() {
         replica.asked.notify_one();
     }
     ItemEffect::Progress

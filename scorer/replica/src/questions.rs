@@ -34,7 +34,7 @@ pub struct Questions {
     publishers: HashMap<usize, AskedPublisher>,
     /// Only those with open questions.
     spaces: BTreeMap<Arc<KeySpace>, SpaceQuestions>,
-    has_news: bool,
+    has_updates: bool,
 }
 
 #[derive(Debug)]
@@ -70,7 +70,7 @@ struct SpaceQuestions {
     by_key: HashMap<BlockKey, Vec<QuestionId>>,
     /// By the slot of each publisher that has a question here.
     attempts: HashMap<usize, Attempts>,
-    news: QuestionNews,
+    updates: QuestionUpdates,
     /// When the first answered question may be answered again.
     retry_at: Option<Instant>,
 }
@@ -98,7 +98,7 @@ pub struct QuestionsVersion {
 
 /// The newest questions of a key space.
 #[derive(Debug, Clone)]
-pub struct QuestionNews {
+pub struct QuestionUpdates {
     pub version: QuestionsVersion,
     /// The last changes, as far back as each was one new question.
     latest: VecDeque<(EngineHash, Option<BlockKey>)>,
@@ -108,7 +108,7 @@ pub struct QuestionNews {
 #[derive(Debug)]
 pub struct AskedSpace {
     pub space: Arc<KeySpace>,
-    pub news: QuestionNews,
+    pub updates: QuestionUpdates,
     /// The schemes of the publishers that have questions here.
     pub proven: Vec<HashScheme>,
     pub has_unproven: bool,
@@ -131,7 +131,7 @@ impl Questions {
     pub(crate) fn ask(&mut self, slot: usize, question: &Question) {
         let Question { parent, key, .. } = *question;
         self.close(slot, parent);
-        self.has_news = true;
+        self.has_updates = true;
 
         let space = match self.spaces.get_key_value(&question.space) {
             Some((known, _)) => Arc::clone(known),
@@ -158,7 +158,7 @@ impl Questions {
             space,
             key,
             blocks: question.blocks,
-            version: of_space.news.version,
+            version: of_space.updates.version,
             answers: 0,
             retry_at: None,
         };
@@ -205,8 +205,8 @@ impl Questions {
     }
 
     /// Whether a question was asked since the last call.
-    pub(crate) fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_news)
+    pub(crate) fn take_updates(&mut self) -> bool {
+        std::mem::take(&mut self.has_updates)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -251,7 +251,7 @@ impl Questions {
     fn describe(&self, space: &Arc<KeySpace>, of_space: &SpaceQuestions) -> AskedSpace {
         let mut asked = AskedSpace {
             space: Arc::clone(space),
-            news: of_space.news.clone(),
+            updates: of_space.updates.clone(),
             proven: Vec::new(),
             has_unproven: false,
             has_keys: !of_space.by_key.is_empty(),
@@ -289,7 +289,7 @@ impl Questions {
             };
 
             // Hashes come first, and were not tried on a question that came during the search.
-            if scheme.is_none() && question.version > asked.news.version {
+            if scheme.is_none() && question.version > asked.updates.version {
                 continue;
             }
             if question.begin_answer(now) {
@@ -305,7 +305,7 @@ impl Questions {
                 if publisher.scheme_in(&asked.space).as_ref() != Some(scheme) {
                     publisher.unit = asked.space.block_size / scheme.hashes_per_block();
                     publisher.scheme = Some(scheme.with_unit(publisher.unit, publisher.unit));
-                    of_space.news.renew_all();
+                    of_space.updates.renew_all();
                 }
             }
         }
@@ -330,7 +330,7 @@ impl Questions {
             if own_depth <= depth
                 && let Some(publisher) = self.publishers.get_mut(&slot)
                 && publisher.scheme.is_none()
-                && publisher.open[&parent].version <= asked.news.version
+                && publisher.open[&parent].version <= asked.updates.version
             {
                 match asked.space.lora {
                     None => publisher.base_mismatch_at = Some(Instant::now()),
@@ -367,7 +367,7 @@ impl Questions {
         let now = Instant::now();
         for of_space in self.spaces.values_mut() {
             if of_space.retry_at.take_if(|due| *due <= now).is_some() {
-                of_space.news.renew_all();
+                of_space.updates.renew_all();
             }
         }
     }
@@ -446,7 +446,7 @@ impl SpaceQuestions {
             by_hash: HashMap::new(),
             by_key: HashMap::new(),
             attempts: HashMap::new(),
-            news: QuestionNews {
+            updates: QuestionUpdates {
                 version,
                 latest: VecDeque::new(),
             },
@@ -456,7 +456,7 @@ impl SpaceQuestions {
 
     fn add(&mut self, id: QuestionId, key: Option<BlockKey>) {
         let (slot, parent) = id;
-        self.news.add(parent, key);
+        self.updates.add(parent, key);
         list_under(&mut self.by_hash, parent, id);
 
         let attempts = self.attempts.entry(slot).or_default();
@@ -509,7 +509,7 @@ impl SpaceQuestions {
     }
 }
 
-impl QuestionNews {
+impl QuestionUpdates {
     /// Whether a chain that was searched at `searched` may answer a question of this version.
     pub fn may_concern(&self, chain: &PromptChain, searched: QuestionsVersion) -> bool {
         let mut new = self.version.changes;

@@ -112,7 +112,7 @@ impl Linker {
                     continue;
                 }
             }
-            self.wait_for_news(tick_at).await;
+            self.wait_for_updates(tick_at).await;
         }
     }
 
@@ -200,7 +200,7 @@ impl Linker {
         });
     }
 
-    async fn wait_for_news(&self, until: Instant) {
+    async fn wait_for_updates(&self, until: Instant) {
         let replicas = self.resolver.replicas.iter();
         let asked = select_all(replicas.map(|replica| Box::pin(replica.asked.notified())));
         tokio::select! {

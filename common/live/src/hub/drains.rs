@@ -54,7 +54,7 @@ pub trait DrainStore: Send + Sync + 'static {
 pub(crate) struct DrainRelay {
     pub(crate) store: OnceLock<Arc<dyn DrainStore>>,
     /// Wakes the relay when a process has reported.
-    pub(super) has_news: Notify,
+    pub(super) notifier: Notify,
     /// When each picker of an older release has last called.
     older_pickers: Mutex<BTreeMap<u64, Instant>>,
 }
@@ -74,19 +74,19 @@ impl Hub {
             loop {
                 hub.uptime.lock().note_running();
 
-                let mut news = hub.drain_news(&*store);
-                if !news.pickers.is_empty() {
+                let mut update = hub.drain_update(&*store);
+                if !update.pickers.is_empty() {
                     first_picker_at.get_or_insert_with(Instant::now);
                 }
-                news.is_settled =
+                update.is_settled =
                     first_picker_at.is_some_and(|joined_at| joined_at.elapsed() >= SETTLED_AFTER);
 
-                if !is_same(&news, &sent) {
-                    sent = Arc::new(news);
+                if !is_same(&update, &sent) {
+                    sent = Arc::new(update);
                 }
-                hub.send_drain_news(&sent);
+                hub.send_drain_update(&sent);
 
-                let _ = timeout(INTERVAL, hub.drains.has_news.notified()).await;
+                let _ = timeout(INTERVAL, hub.drains.notifier.notified()).await;
             }
         }
     }
@@ -99,7 +99,7 @@ impl Hub {
         }
     }
 
-    fn drain_news(&self, store: &dyn DrainStore) -> v1::DrainNews {
+    fn drain_update(&self, store: &dyn DrainStore) -> v1::DrainNews {
         let pickers = self.reporting_pickers();
         let reports = pickers.iter().filter_map(|picker| picker.report.as_ref());
         let clusters: BTreeSet<&String> = reports.map(|report| &report.cluster).collect();
@@ -135,17 +135,17 @@ impl Hub {
         pickers.collect()
     }
 
-    fn send_drain_news(&self, news: &Arc<v1::DrainNews>) {
+    fn send_drain_update(&self, update: &Arc<v1::DrainNews>) {
         for entry in self.state.lock().processes.values() {
             if let Some(outbox) = &entry.outbox {
-                outbox.set_drains(news);
+                outbox.set_drains(update);
             }
         }
     }
 }
 
 /// Ignores revisions, which rise with every event of an engine.
-fn is_same(news: &v1::DrainNews, other: &v1::DrainNews) -> bool {
+fn is_same(update: &v1::DrainNews, other: &v1::DrainNews) -> bool {
     let has_same_set = |(cluster, set): (&String, &v1::DrainSet)| {
         let other = other.sets.get(cluster);
         other.is_some_and(|other| {
@@ -155,11 +155,11 @@ fn is_same(news: &v1::DrainNews, other: &v1::DrainNews) -> bool {
         })
     };
 
-    news.pickers == other.pickers
-        && news.is_settled == other.is_settled
-        && news.older_pickers == other.older_pickers
-        && news.sets.len() == other.sets.len()
-        && news.sets.iter().all(has_same_set)
+    update.pickers == other.pickers
+        && update.is_settled == other.is_settled
+        && update.older_pickers == other.older_pickers
+        && update.sets.len() == other.sets.len()
+        && update.sets.iter().all(has_same_set)
 }
 
 /// `None` once the picker is not listed any more.
@@ -230,7 +230,7 @@ mod tests {
         let hub = Hub::new(drop);
         tokio::spawn(hub.relay_drains(Arc::new(UnloadedStore)));
         let member = Member::start("host".to_owned(), Some(hub), None);
-        let is_settled = || member.drain_news().borrow()[Member::OWN_SCORER].is_settled;
+        let is_settled = || member.drain_updates().borrow()[Member::OWN_SCORER].is_settled;
 
         sleep(2 * SETTLED_AFTER).await;
         member.set_drain_report(v1::DrainReport::default());

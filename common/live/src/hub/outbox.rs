@@ -25,7 +25,7 @@ const ENVELOPE_BYTES: usize = 128;
 
 pub(super) struct Outbox {
     waiting: Mutex<Waiting>,
-    has_news: Notify,
+    notifier: Notify,
     /// Ends both directions of the stream.
     pub(super) closed: CancellationToken,
 }
@@ -33,7 +33,7 @@ pub(super) struct Outbox {
 #[derive(Default)]
 struct Waiting {
     pickers: Option<v1::PickerList>,
-    /// The latest news, which stays when it has been sent.
+    /// The latest update, which stays when it has been sent.
     drains: Option<Arc<v1::DrainNews>>,
     has_unsent_drains: bool,
     /// Each with the time of its arrival.
@@ -50,7 +50,7 @@ impl Outbox {
     pub(super) fn new(closed: CancellationToken) -> Self {
         Self {
             waiting: Mutex::default(),
-            has_news: Notify::new(),
+            notifier: Notify::new(),
             closed,
         }
     }
@@ -59,16 +59,16 @@ impl Outbox {
         let mut waiting = self.waiting.lock();
         waiting.pickers = Some(pickers);
         waiting.pause = pause;
-        self.has_news.notify_one();
+        self.notifier.notify_one();
     }
 
-    /// Does nothing if this very news has been set before.
-    pub(super) fn set_drains(&self, news: &Arc<v1::DrainNews>) {
+    /// Does nothing if this very update has been set before.
+    pub(super) fn set_drains(&self, update: &Arc<v1::DrainNews>) {
         let mut waiting = self.waiting.lock();
-        let before = waiting.drains.replace(Arc::clone(news));
-        if before.is_none_or(|before| !Arc::ptr_eq(&before, news)) {
+        let before = waiting.drains.replace(Arc::clone(update));
+        if before.is_none_or(|before| !Arc::ptr_eq(&before, update)) {
             waiting.has_unsent_drains = true;
-            self.has_news.notify_one();
+            self.notifier.notify_one();
         }
     }
 
@@ -81,7 +81,7 @@ impl Outbox {
 
         if waiting.bytes <= WAITING_BYTES_MAX {
             if is_due_sooner {
-                self.has_news.notify_one();
+                self.notifier.notify_one();
             }
             return;
         }
@@ -122,7 +122,7 @@ impl Outbox {
             if due_at <= Instant::now() {
                 return self.waiting.lock().take_message();
             }
-            let _ = timeout_at(due_at, self.has_news.notified()).await;
+            let _ = timeout_at(due_at, self.notifier.notified()).await;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A process's part in drains: it reports, hears the scorers' news, and writes through any scorer.
+//! A process's part in drains: it reports, hears the scorers' updates, and writes through any scorer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use crate::{Hub, MESSAGE_BYTES_MAX, ScorerChannel};
 /// waits for its process.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The latest news of each scorer that is joined, by the scorer's name.
-pub type DrainNewsByScorer = BTreeMap<String, Arc<v1::DrainNews>>;
+/// The latest update of each scorer that is joined, by the scorer's name.
+pub type DrainUpdatesByScorer = BTreeMap<String, Arc<v1::DrainNews>>;
 
 #[derive(Debug)]
 pub(super) struct DrainLinks {
     pub(super) report: watch::Sender<Option<v1::DrainReport>>,
-    news: watch::Sender<DrainNewsByScorer>,
+    updates: watch::Sender<DrainUpdatesByScorer>,
     own_hub: Option<Arc<Hub>>,
 }
 
@@ -31,19 +31,19 @@ impl DrainLinks {
     pub(super) fn new(own_hub: Option<Arc<Hub>>) -> Self {
         Self {
             report: watch::Sender::default(),
-            news: watch::Sender::default(),
+            updates: watch::Sender::default(),
             own_hub,
         }
     }
 
-    pub(super) fn hear(&self, scorer: &str, news: v1::DrainNews) {
-        self.news.send_modify(|by_scorer| {
-            by_scorer.insert(scorer.to_owned(), Arc::new(news));
+    pub(super) fn hear(&self, scorer: &str, update: v1::DrainNews) {
+        self.updates.send_modify(|by_scorer| {
+            by_scorer.insert(scorer.to_owned(), Arc::new(update));
         });
     }
 
     pub(super) fn forget(&self, scorer: &str) {
-        self.news
+        self.updates
             .send_if_modified(|by_scorer| by_scorer.remove(scorer).is_some());
     }
 }
@@ -59,8 +59,8 @@ impl Member {
     }
 
     #[must_use]
-    pub fn drain_news(&self) -> watch::Receiver<DrainNewsByScorer> {
-        self.shared.drains.news.subscribe()
+    pub fn drain_updates(&self) -> watch::Receiver<DrainUpdatesByScorer> {
+        self.shared.drains.updates.subscribe()
     }
 
     #[must_use]

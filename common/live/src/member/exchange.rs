@@ -41,17 +41,17 @@ struct Path {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Received {
     /// Replaces all that is known of the sender's part.
-    Whole(News),
+    Whole(Update),
     /// Follows the sender's whole part or its last changes, without a gap.
-    Changes(News),
+    Changes(Update),
     /// See [`Exchange::send_to`].
-    Direct(News),
+    Direct(Update),
     /// No scorer has the picker with this id any more, and its part has ended.
     Ended(u64),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct News {
+pub struct Update {
     pub from: u64,
     pub content: Bytes,
     /// By this process's clock. It is late by the time on the network.
@@ -204,23 +204,23 @@ impl Exchange {
 
     fn accept(&mut self, envelope: v1::Envelope, received_at: Instant) -> Option<Received> {
         let kind = EnvelopeKind::try_from(envelope.kind).ok()?;
-        let news = News {
+        let update = Update {
             from: envelope.from,
             content: envelope.content,
             sent_at: received_at.checked_sub(Duration::from_micros(envelope.age_us))?,
         };
 
         let sequence = envelope.sequence;
-        let last = self.received.get(&news.from).copied();
+        let last = self.received.get(&update.from).copied();
         match kind {
-            EnvelopeKind::Direct => Some(Received::Direct(news)),
+            EnvelopeKind::Direct => Some(Received::Direct(update)),
             EnvelopeKind::Whole if last.is_none_or(|last| sequence >= last) => {
-                self.received.insert(news.from, sequence);
-                Some(Received::Whole(news))
+                self.received.insert(update.from, sequence);
+                Some(Received::Whole(update))
             }
             EnvelopeKind::Changes if last.is_some() && last == sequence.checked_sub(1) => {
-                self.received.insert(news.from, sequence);
-                Some(Received::Changes(news))
+                self.received.insert(update.from, sequence);
+                Some(Received::Changes(update))
             }
             EnvelopeKind::Whole | EnvelopeKind::Changes => None,
         }

@@ -234,8 +234,8 @@ impl Keeper {
                 Err(_) => return silent(),
             };
 
-            if let Some(news) = message.drains.take() {
-                self.shared.drains.hear(&self.name, news);
+            if let Some(update) = message.drains.take() {
+                self.shared.drains.hear(&self.name, update);
             }
 
             let is_for_picker = message.pickers.is_some() || !message.envelopes.is_empty();

@@ -194,7 +194,7 @@ impl Publishers {
 
 impl TrackedPublisher {
     /// Whether the lease should not wait for its next regular renewal.
-    pub(super) fn has_news_for_lease(&self) -> bool {
+    pub(super) fn has_update_for_lease(&self) -> bool {
         self.sequencer.has_new_doubt() || (self.is_joining && self.sequencer.is_up_to_date())
     }
 

@@ -85,9 +85,12 @@ async fn stalled_handshakes_do_not_block_other_replays() {
     let ((), _stream) = tokio::join!(run, serve);
 
     let first = replayed.recv().await.unwrap();
-    assert!(matches!(first.news, ReplayNews::Message(..)));
+    assert!(matches!(first.update, ReplayUpdate::Message(..)));
     let last = replayed.recv().await.unwrap();
-    assert!(matches!(last.news, ReplayNews::Ended(ReplayEnd::Complete)));
+    assert!(matches!(
+        last.update,
+        ReplayUpdate::Ended(ReplayEnd::Complete)
+    ));
     for (_, task) in silent {
         assert!(!task.is_finished());
         task.abort();

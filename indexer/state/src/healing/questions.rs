@@ -253,14 +253,14 @@ impl Changes<'_, '_> {
         open.number = questions.witnesses;
 
         let earlier_witness = questions.witness_of(open.parent);
-        let mut is_news = true;
+        let mut is_new = true;
         if let Some(earlier) =
             earlier_witness.and_then(|witness| questions.by_witness.remove(&witness))
         {
             open.key = earlier.key;
             open.space = earlier.space;
-            is_news = earlier.blocks != 0 && (open.blocks == 0 || open.blocks > earlier.blocks);
-            if is_news {
+            is_new = earlier.blocks != 0 && (open.blocks == 0 || open.blocks > earlier.blocks);
+            if is_new {
                 self.context
                     .deltas
                     .push(question_closed(&earlier, self.context.publisher));
@@ -275,7 +275,7 @@ impl Changes<'_, '_> {
             .questions
             .by_witness
             .insert(witness, open);
-        if is_news {
+        if is_new {
             let asked = self.state.question_asked(&open, self.context.publisher);
             self.context.deltas.push(asked);
         }

@@ -166,11 +166,11 @@ impl Naive {
                 }
             }
         }
-        let news = p.blocks.take_news();
-        if outcome.restarted || news.ended {
+        let updates = p.blocks.take_updates();
+        if outcome.restarted || updates.ended {
             self.routes.forget(&command.publisher);
         }
-        self.routes.give_up(&command.publisher, &news.given_up);
+        self.routes.give_up(&command.publisher, &updates.given_up);
         if known || outcome.applied > 0 {
             outcome.cursor = Some(p.cursor());
             self.publishers.insert(command.publisher.clone(), p);

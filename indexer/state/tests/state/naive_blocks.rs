@@ -15,11 +15,11 @@ pub(crate) struct NaiveBlocks {
     copies: BTreeMap<(u64, u16, Medium), u64>,
     /// Every (medium, group) that was seen to store.
     groups: BTreeSet<(Medium, u16)>,
-    /// What is on the GPU, and what was there since [`Self::take_news`].
+    /// What is on the GPU, and what was there since [`Self::take_updates`].
     on_gpu: BTreeSet<BlockKey>,
-    news: News,
+    updates: RouteUpdates,
     /// Looking for news after every block takes too long with many blocks.
-    has_news: bool,
+    records_updates: bool,
     excluded: BTreeSet<u16>,
     /// Hashes that stand for "this group has this block".
     markers: BTreeSet<u64>,
@@ -35,8 +35,8 @@ impl Default for NaiveBlocks {
             copies: BTreeMap::new(),
             groups: BTreeSet::new(),
             on_gpu: BTreeSet::new(),
-            news: News::default(),
-            has_news: true,
+            updates: RouteUpdates::default(),
+            records_updates: true,
             excluded: BTreeSet::new(),
             markers: BTreeSet::new(),
         }
@@ -45,7 +45,7 @@ impl Default for NaiveBlocks {
 
 /// What events say that matters to routes.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct News {
+pub(crate) struct RouteUpdates {
     /// Keys that were on the GPU and then were not.
     pub(crate) given_up: BTreeSet<BlockKey>,
     /// Whether nothing is left there.
@@ -64,9 +64,9 @@ pub(crate) struct Parked {
 
 impl NaiveBlocks {
     /// For a test without routes.
-    pub(crate) fn without_news() -> Self {
+    pub(crate) fn without_updates() -> Self {
         Self {
-            has_news: false,
+            records_updates: false,
             ..Self::default()
         }
     }
@@ -97,25 +97,27 @@ impl NaiveBlocks {
         copies.map_while(move |((of, _, medium), _)| (*of == hash).then_some(*medium))
     }
 
-    pub(crate) fn take_news(&mut self) -> News {
-        std::mem::take(&mut self.news)
+    pub(crate) fn take_updates(&mut self) -> RouteUpdates {
+        std::mem::take(&mut self.updates)
     }
 
     /// Notes what has left the GPU.
     fn look(&mut self) {
-        if !self.has_news {
+        if !self.records_updates {
             return;
         }
         let members = self.members();
         let on_gpu = members.iter().filter(|(medium, _)| *medium == Medium::Gpu);
         let on_gpu: BTreeSet<_> = on_gpu.map(|(_, key)| *key).collect();
         let before = std::mem::replace(&mut self.on_gpu, on_gpu);
-        self.news.given_up.extend(before.difference(&self.on_gpu));
+        self.updates
+            .given_up
+            .extend(before.difference(&self.on_gpu));
     }
 
     pub(crate) fn change(&mut self, change: &Change, spaces: &[KeySpace]) {
         if let Change::Cleared { medium } = change {
-            self.news.ended |= medium.is_none_or(|medium| medium == Medium::Gpu);
+            self.updates.ended |= medium.is_none_or(|medium| medium == Medium::Gpu);
         }
         match change {
             Change::Stored {

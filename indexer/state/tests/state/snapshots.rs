@@ -14,7 +14,7 @@ fn long_chains_match_naive_model() {
     for seed in 0..12 {
         let mut engine = ChainEngine::new(seed, 8);
         let mut state = State::new(StateLimits::default());
-        let mut model = NaiveBlocks::without_news();
+        let mut model = NaiveBlocks::without_updates();
         let mut replica = Replica::default();
 
         for step in 0..60 {

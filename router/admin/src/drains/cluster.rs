@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_live::{DrainNewsByScorer, LinkState, Member};
+use common_live::{DrainUpdatesByScorer, LinkState, Member};
 use parking_lot::Mutex;
 use proto_api::v1::{self, PickerPresence};
 use proto_model::{DrainChange, DrainId, DrainRecord, RouteRecorded};
@@ -33,8 +33,8 @@ impl ClusterDrains {
         }
     }
 
-    pub(super) fn news(&self) -> DrainNewsByScorer {
-        self.member.drain_news().borrow().clone()
+    pub(super) fn updates(&self) -> DrainUpdatesByScorer {
+        self.member.drain_updates().borrow().clone()
     }
 
     /// The drains of a cluster's pools; `None` until any scorer has been heard.
@@ -44,8 +44,10 @@ impl ClusterDrains {
 
     /// The same, with the number of times that the cluster's store was seen to be restored.
     pub(super) fn with_restores(&self, cluster: &str) -> Option<(Vec<PoolDrain>, u64)> {
-        let news = self.news();
-        let sets = news.values().filter_map(|news| news.sets.get(cluster));
+        let updates = self.updates();
+        let sets = updates
+            .values()
+            .filter_map(|update| update.sets.get(cluster));
 
         let mut known = self.known.lock();
         let known = known.entry(cluster.to_owned()).or_default();
@@ -115,8 +117,8 @@ impl ClusterDrains {
         endpoints: Vec<EndpointListing>,
         drains: &[PoolDrain],
     ) -> DrainAnswer {
-        let news = self.news();
-        let pickers = Pickers::of(&news);
+        let updates = self.updates();
+        let pickers = Pickers::of(&updates);
         let mut awaited = BTreeSet::new();
         let mut troubles = BTreeSet::new();
 
@@ -177,8 +179,8 @@ impl ClusterDrains {
 
     /// The names of the other pickers that are joined and serve any of these pools.
     pub(crate) fn other_pickers(&self, wanted: &[(PoolName, DrainTarget)]) -> BTreeSet<String> {
-        let news = self.news();
-        let pickers = Pickers::of(&news);
+        let updates = self.updates();
+        let pickers = Pickers::of(&updates);
 
         let all = wanted
             .iter()
@@ -208,9 +210,9 @@ impl ClusterDrains {
 
     /// Waits until every joined picker of the drains' pools has applied them, or has dropped them.
     async fn await_pickers(&self, drains: &[PoolDrain], are_applied: bool) {
-        let mut news = self.member.drain_news();
-        let obeyed = news.wait_for(|news| {
-            let pickers = Pickers::of(news);
+        let mut updates = self.member.drain_updates();
+        let obeyed = updates.wait_for(|updates| {
+            let pickers = Pickers::of(updates);
             let mut all = drains.iter().flat_map(|drain| pickers.of_drain(drain));
             all.all(|picker| !picker.is_joined() || picker.applied.is_some() == are_applied)
         });

@@ -23,7 +23,7 @@ use super::memory::DrainMemory;
 use super::pickers::Pickers;
 use super::{PoolDrain, PoolName};
 
-/// How often the drained engines are looked at, besides when the pool or the scorers' news change.
+/// How often the drained engines are looked at, besides when the pool or the scorers' updates change.
 const INTERVAL: Duration = Duration::from_millis(200);
 
 /// A decision that began before a drain can still choose the engine. It counts as in flight by then.
@@ -125,12 +125,12 @@ impl DrainFollower {
     }
 
     async fn follow(&self) {
-        let mut news = self.cluster.member.drain_news();
+        let mut updates = self.cluster.member.drain_updates();
         let mut views = self.control.views();
         loop {
             self.step();
             tokio::select! {
-                Ok(()) = news.changed() => {}
+                Ok(()) = updates.changed() => {}
                 Ok(()) = views.changed() => {}
                 () = sleep(INTERVAL) => {}
             }
@@ -149,8 +149,8 @@ impl DrainFollower {
     /// The id of this picker, and those of the pool's other pickers that a scorer hears. `None` if this
     /// picker has scorers, and none of them knows all pickers.
     pub(crate) fn pickers_of(&self, pool: &str) -> Option<(u64, Vec<u64>)> {
-        let news = self.cluster.news();
-        let pickers = Pickers::of(&news);
+        let updates = self.cluster.updates();
+        let pickers = Pickers::of(&updates);
         if self.has_scorers && !pickers.is_complete {
             return None;
         }
@@ -180,8 +180,8 @@ impl DrainFollower {
 
     /// Whether this picker has scorers, and none of them tells it the store's drains at present.
     pub(crate) fn misses_store(&self) -> bool {
-        let news = self.cluster.news();
-        let mut sets = news.values().map(|news| &news.sets);
+        let updates = self.cluster.updates();
+        let mut sets = updates.values().map(|update| &update.sets);
         self.has_scorers && !sets.any(|sets| sets.contains_key(&self.cluster_name))
     }
 
@@ -227,8 +227,8 @@ impl DrainFollower {
         }
 
         let now = Instant::now();
-        let news = self.cluster.news();
-        let pickers = Pickers::of(&news);
+        let updates = self.cluster.updates();
+        let pickers = Pickers::of(&updates);
         let snapshot = self.engines.current();
         let targets = followed.values().map(|known| &known.drain.target);
         let sighted = self.control.sight(targets);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use common_live::DrainNewsByScorer;
+use common_live::DrainUpdatesByScorer;
 use proto_api::v1::{AppliedDrain, PickerPresence, ReportingPicker};
 
 use proto_model::DrainId;
@@ -27,9 +27,9 @@ pub(super) struct PickerOfDrain<'a> {
 }
 
 impl<'a> Pickers<'a> {
-    pub(super) fn of(news: &'a DrainNewsByScorer) -> Self {
+    pub(super) fn of(updates: &'a DrainUpdatesByScorer) -> Self {
         let mut by_id = BTreeMap::new();
-        for picker in news.values().flat_map(|news| &news.pickers) {
+        for picker in updates.values().flat_map(|update| &update.pickers) {
             let known = by_id.entry(picker.id).or_insert(picker);
             if picker.presence < known.presence {
                 *known = picker;
@@ -38,8 +38,8 @@ impl<'a> Pickers<'a> {
 
         Self {
             by_id,
-            is_complete: news.values().any(|news| news.is_settled),
-            older: news.values().map(|news| news.older_pickers).sum(),
+            is_complete: updates.values().any(|update| update.is_settled),
+            older: updates.values().map(|update| update.older_pickers).sum(),
         }
     }
 

@@ -162,8 +162,11 @@ impl WithoutPicker {
     }
 
     fn stored_drains(&self, id: &str, selected: &[Selected]) -> Vec<PoolDrain> {
-        let news = self.cluster.news();
-        let clusters: BTreeSet<_> = news.values().flat_map(|news| news.sets.keys()).collect();
+        let updates = self.cluster.updates();
+        let clusters: BTreeSet<_> = updates
+            .values()
+            .flat_map(|update| update.sets.keys())
+            .collect();
         let targets: Vec<_> = selected
             .iter()
             .map(|endpoint| endpoint.target.clone())

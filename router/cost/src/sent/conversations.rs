@@ -297,7 +297,7 @@ impl Conversations {
         context.seen_at = now;
         context.is_paused = true;
 
-        // Another picker's news may come when the conversation's next turn has already begun.
+        // Another picker's update may come when the conversation's next turn has already begun.
         let ended = *context;
         let is_next_turn =
             |other: &Context| other.begun_at > now && ended.may_grow_into(other.tokens);

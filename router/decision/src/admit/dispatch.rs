@@ -42,8 +42,8 @@ pub(super) struct Dispatcher {
     clock: u64,
     others: OtherQueues,
     /// For the other pickers: the head and the lengths of the queue at the last pass, and the flows served
-    /// since the last news.
-    news: v1::QueueNews,
+    /// since the last update.
+    update: v1::QueueNews,
 }
 
 pub(super) struct WaitingRequest {
@@ -59,7 +59,7 @@ pub(super) struct Grant {
 }
 
 pub(super) struct PassResult {
-    pub(super) has_news: bool,
+    pub(super) has_update: bool,
     /// When a request may go on even if nothing happens until then.
     pub(super) due_at: Option<Instant>,
 }
@@ -110,7 +110,7 @@ impl Dispatcher {
             admitted: HashMap::new(),
             clock: 0,
             others: OtherQueues::default(),
-            news: v1::QueueNews::default(),
+            update: v1::QueueNews::default(),
         }
     }
 
@@ -261,19 +261,19 @@ impl Dispatcher {
     }
 
     /// The state for the other pickers, with the flows that were served since the last call.
-    pub(super) fn take_news(&mut self) -> v1::QueueNews {
+    pub(super) fn take_update(&mut self) -> v1::QueueNews {
         v1::QueueNews {
-            served: take(&mut self.news.served),
-            shares: take(&mut self.news.shares),
-            ..self.state_news()
+            served: take(&mut self.update.served),
+            shares: take(&mut self.update.shares),
+            ..self.state_update()
         }
     }
 
-    pub(super) fn state_news(&self) -> v1::QueueNews {
+    pub(super) fn state_update(&self) -> v1::QueueNews {
         v1::QueueNews {
             clock: self.clock,
-            waiting: self.news.waiting.clone(),
-            lengths: self.news.lengths.clone(),
+            waiting: self.update.waiting.clone(),
+            lengths: self.update.lengths.clone(),
             admitted: self
                 .admitted
                 .values()
@@ -283,14 +283,14 @@ impl Dispatcher {
         }
     }
 
-    pub(super) fn read(&mut self, picker: u64, news: &v1::QueueNews) {
-        self.clock = self.clock.max(news.clock);
-        self.others.replace(picker, news);
+    pub(super) fn read(&mut self, picker: u64, update: &v1::QueueNews) {
+        self.clock = self.clock.max(update.clock);
+        self.others.replace(picker, update);
 
-        for served in &news.served {
+        for served in &update.served {
             self.queue.move_back(FlowId::from(*served), served.turn);
         }
-        for share in &news.shares {
+        for share in &update.shares {
             self.shares.merge(share);
         }
     }
@@ -391,8 +391,8 @@ impl Dispatcher {
             .shares
             .charge(flow, entry.endpoints, tokens.into(), flows);
         if !self.others.is_alone() {
-            self.news.served.push(flow.with_timestamp(new_timestamp));
-            self.news.shares.push(share);
+            self.update.served.push(flow.with_timestamp(new_timestamp));
+            self.update.shares.push(share);
         }
 
         self.room.take(ready.room, ready.position, &entry);
@@ -419,13 +419,13 @@ impl Dispatcher {
         } else {
             (self.head(), self.lengths(|_, _| true))
         };
-        let has_news =
-            grant_due_at.is_some() || head != self.news.waiting || !self.news.served.is_empty();
-        self.news.waiting = head;
-        self.news.lengths = flow_lengths::summarize(lengths);
+        let has_update =
+            grant_due_at.is_some() || head != self.update.waiting || !self.update.served.is_empty();
+        self.update.waiting = head;
+        self.update.lengths = flow_lengths::summarize(lengths);
 
         PassResult {
-            has_news,
+            has_update,
             due_at: grant_due_at.into_iter().chain(pass.room.due_at).min(),
         }
     }
@@ -473,7 +473,7 @@ impl Dispatcher {
                 requests
                     .iter()
                     .take(most)
-                    .map(|(_, request)| request.news()),
+                    .map(|(_, request)| request.as_update()),
             );
         }
         head

@@ -55,29 +55,29 @@ impl FairShares {
             0
         };
 
-        let news = ShareNews {
+        let update = ShareNews {
             priority: flow.priority,
             tenant: flow.tenant.0,
             endpoints: endpoints.0,
             virtual_time: start.saturating_add(step),
             finish: start.saturating_add(tokens),
         };
-        self.merge(&news);
-        news
+        self.merge(&update);
+        update
     }
 
-    pub(super) fn merge(&mut self, news: &ShareNews) {
+    pub(super) fn merge(&mut self, update: &ShareNews) {
         let flow = FlowId {
-            priority: news.priority,
-            tenant: TenantHash(news.tenant),
+            priority: update.priority,
+            tenant: TenantHash(update.tenant),
         };
-        let endpoints = EnginesHash(news.endpoints);
+        let endpoints = EnginesHash(update.endpoints);
 
-        let virtual_time = news.virtual_time.max(self.virtual_time(flow, endpoints));
+        let virtual_time = update.virtual_time.max(self.virtual_time(flow, endpoints));
         self.virtual_times
             .insert((flow.priority, endpoints), virtual_time);
 
-        let finish = news.finish.max(self.finish(flow, endpoints));
+        let finish = update.finish.max(self.finish(flow, endpoints));
         self.finishes.insert((flow, endpoints), finish);
     }
 

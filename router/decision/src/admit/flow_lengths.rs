@@ -8,7 +8,7 @@ use proto_api::v1::FlowLength;
 use super::request_queue::FlowId;
 use crate::hash::EnginesHash;
 
-/// News names the tenants of so many flows.
+/// An update names the tenants of so many flows.
 const NAMED_MAX: usize = 32;
 
 /// Takes the flow and the engines of each request.
@@ -29,7 +29,7 @@ pub(super) fn count(requests: impl Iterator<Item = (FlowId, EnginesHash)>) -> Ve
     requests.chunk_by(PartialEq::eq).map(length_of).collect()
 }
 
-/// Adds up all but the longest flows, so that news does not grow with the number of tenants.
+/// Adds up all but the longest flows, so that an update does not grow with the number of tenants.
 pub(super) fn summarize(mut lengths: Vec<FlowLength>) -> Vec<FlowLength> {
     lengths.sort_by_key(|length| Reverse(length.requests));
 

@@ -55,7 +55,7 @@ pub(super) struct Contender {
     /// The engines that it waits for.
     pub(super) endpoints: EnginesHash,
     pub(super) account: Account,
-    /// What its picker will charge for it. Only news has that.
+    /// What its picker will charge for it. Only an update has that.
     pub(super) tokens: u32,
 }
 
@@ -83,19 +83,19 @@ pub(super) struct OthersPass {
 }
 
 impl OtherQueues {
-    pub(super) fn replace(&mut self, picker: u64, news: &v1::QueueNews) {
-        let contender = |request| Contender::of_news(picker, request);
+    pub(super) fn replace(&mut self, picker: u64, update: &v1::QueueNews) {
+        let contender = |request| Contender::of_update(picker, request);
 
         let queue = self.by_picker.entry(picker).or_default();
-        queue.waiting = news.waiting.iter().map(contender).collect();
-        queue.lengths.clone_from(&news.lengths);
-        queue.admitted = news.admitted.iter().copied().map(EnginesHash).collect();
+        queue.waiting = update.waiting.iter().map(contender).collect();
+        queue.lengths.clone_from(&update.lengths);
+        queue.admitted = update.admitted.iter().copied().map(EnginesHash).collect();
 
         // A request whose client has left passes the time on to the next one.
         let is_waiting =
             |arrival: &u64| queue.waiting.iter().any(|other| other.arrival == *arrival);
         queue.granted = queue.granted.filter(is_waiting);
-        if queue.granted.is_none() && (!news.served.is_empty() || queue.waiting.is_empty()) {
+        if queue.granted.is_none() && (!update.served.is_empty() || queue.waiting.is_empty()) {
             queue.unused = Duration::ZERO;
         }
     }
@@ -259,7 +259,7 @@ impl Contender {
         }
     }
 
-    pub(super) fn news(&self) -> v1::WaitingRequest {
+    pub(super) fn as_update(&self) -> v1::WaitingRequest {
         let (account, key_requests) = match self.account {
             Account::Tenant(tenant) => (tenant.0, 0),
             Account::Key(limit) => (limit.key, limit.requests.get()),
@@ -275,34 +275,34 @@ impl Contender {
         }
     }
 
-    fn of_news(picker: u64, news: &v1::WaitingRequest) -> Self {
-        let flow = news.flow.unwrap_or_default();
-        let account = match NonZeroU32::new(news.key_requests) {
+    fn of_update(picker: u64, update: &v1::WaitingRequest) -> Self {
+        let flow = update.flow.unwrap_or_default();
+        let account = match NonZeroU32::new(update.key_requests) {
             Some(requests) => Account::Key(KeyLimit {
-                key: news.account,
+                key: update.account,
                 requests,
             }),
-            None if news.account == 0 => Account::Tenant(TenantHash(flow.tenant)),
-            None => Account::Tenant(TenantHash(news.account)),
+            None if update.account == 0 => Account::Tenant(TenantHash(flow.tenant)),
+            None => Account::Tenant(TenantHash(update.account)),
         };
 
         Self {
             flow: flow.into(),
             timestamp: flow.turn,
-            arrival: news.arrival,
+            arrival: update.arrival,
             picker,
-            endpoints: EnginesHash(news.endpoints),
+            endpoints: EnginesHash(update.endpoints),
             account,
-            tokens: news.tokens,
+            tokens: update.tokens,
         }
     }
 }
 
 impl From<v1::FlowTurn> for FlowId {
-    fn from(news: v1::FlowTurn) -> Self {
+    fn from(update: v1::FlowTurn) -> Self {
         Self {
-            priority: news.priority,
-            tenant: TenantHash(news.tenant),
+            priority: update.priority,
+            tenant: TenantHash(update.tenant),
         }
     }
 }

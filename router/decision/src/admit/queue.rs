@@ -32,8 +32,8 @@ use super::waiting::Waiting;
 use crate::hash::RequestHash;
 use crate::memory::PickerMemory;
 use crate::memory::tenants::{TenantPermit, Tenants};
-use crate::news::NewsBell;
 use crate::objective::TtftObjective;
+use crate::updates::UpdateNotifier;
 use crate::{DecisionStats, FlowControlSettings, QueueOutcome, Scorers};
 
 /// The events during a pause share the next pass. A pass visits every waiting request, so the pause grows
@@ -56,7 +56,7 @@ pub(super) struct Queue {
     arrivals: Notify,
     /// Weak, because a task of theirs holds the queue.
     scorers: Weak<Scorers>,
-    bell: Arc<NewsBell>,
+    notifier: Arc<UpdateNotifier>,
     stats: Arc<DecisionStats>,
 }
 
@@ -94,10 +94,10 @@ impl Queue {
         memory: &PickerMemory,
         scorers: &Arc<Scorers>,
         stats: &Arc<DecisionStats>,
-        bell: &Arc<NewsBell>,
+        notifier: &Arc<UpdateNotifier>,
     ) -> Self {
         let changes = Arc::clone(&memory.in_flight.changes);
-        let tenants = Tenants::new(settings, Arc::clone(bell), Arc::clone(&changes));
+        let tenants = Tenants::new(settings, Arc::clone(notifier), Arc::clone(&changes));
         let picker = scorers.member().id();
 
         Self {
@@ -109,7 +109,7 @@ impl Queue {
             changes,
             arrivals: Notify::new(),
             scorers: Arc::downgrade(scorers),
-            bell: Arc::clone(bell),
+            notifier: Arc::clone(notifier),
             stats: Arc::clone(stats),
         }
     }
@@ -226,8 +226,8 @@ impl Queue {
         let scorers = self.scorers.upgrade();
         let (_, answering_scorers) = scorers.as_deref().map_or((0, 0), Scorers::known_and_asked);
         let result = dispatcher.admit_waiting(answering_scorers > 0);
-        if result.has_news {
-            self.bell.ring();
+        if result.has_update {
+            self.notifier.notify();
         }
         result.due_at
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use proto_api::v1::{PickerNews, QueueNews};
 
 use super::queue::Queue;
-use crate::news::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, Origin, Topic};
 
 pub(super) struct QueueTopic {
     queue: Arc<Queue>,
@@ -21,11 +21,11 @@ impl QueueTopic {
 }
 
 impl Topic for QueueTopic {
-    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
+    fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         // Under one lock, so that an admitted request is either in the queue or in its tenant's count.
         let mut dispatcher = self.queue.dispatcher.lock();
-        let queue = dispatcher.take_news();
-        news.tenants = self.queue.tenants.take_changes();
+        let queue = dispatcher.take_update();
+        update.tenants = self.queue.tenants.take_changes();
         drop(dispatcher);
 
         let state = QueueNews {
@@ -34,7 +34,7 @@ impl Topic for QueueTopic {
         };
         if self.sent.as_ref() != Some(&state) {
             self.sent = Some(state);
-            news.queue = Some(queue);
+            update.queue = Some(queue);
         }
         Ok(())
     }
@@ -43,22 +43,22 @@ impl Topic for QueueTopic {
         let _ = self.write_changes(&mut PickerNews::default());
     }
 
-    fn write_whole(&mut self, news: &mut PickerNews) {
-        news.queue = Some(self.queue.dispatcher.lock().state_news());
-        news.tenants = self.queue.tenants.whole();
+    fn write_whole(&mut self, update: &mut PickerNews) {
+        update.queue = Some(self.queue.dispatcher.lock().state_update());
+        update.tenants = self.queue.tenants.whole();
         self.sent = None;
     }
 
-    fn read(&mut self, news: &PickerNews, origin: Origin) {
-        if news.queue.is_some() || !news.tenants.is_empty() {
+    fn read(&mut self, update: &PickerNews, origin: Origin) {
+        if update.queue.is_some() || !update.tenants.is_empty() {
             let mut dispatcher = self.queue.dispatcher.lock();
-            if let Some(queue) = &news.queue {
+            if let Some(queue) = &update.queue {
                 dispatcher.read(origin.picker, queue);
             }
-            self.queue.tenants.read(&news.tenants, origin);
+            self.queue.tenants.read(&update.tenants, origin);
         }
 
-        // This topic is read last, so the pass sees the news of all others too.
+        // This topic is read last, so the pass sees the updates of all others too.
         self.queue.changes.notify_one();
     }
 

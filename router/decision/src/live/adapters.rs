@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proto_api::v1::{AdapterNews, PickerNews};
 use router_monitor::{AdapterRecord, Engines};
 
-use crate::news::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, Origin, Topic};
 
 pub(super) struct AdaptersTopic {
     engines: Arc<Engines>,
@@ -19,19 +19,19 @@ impl AdaptersTopic {
 }
 
 impl Topic for AdaptersTopic {
-    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
-        write(&self.engines.adapter_records(&mut self.cursor), news);
+    fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
+        write(&self.engines.adapter_records(&mut self.cursor), update);
         Ok(())
     }
 
     fn discard_changes(&mut self) {}
 
-    fn write_whole(&mut self, news: &mut PickerNews) {
-        write(&self.engines.adapter_records(&mut 0), news);
+    fn write_whole(&mut self, update: &mut PickerNews) {
+        write(&self.engines.adapter_records(&mut 0), update);
     }
 
-    fn read(&mut self, news: &PickerNews, _: Origin) {
-        for adapter in &news.adapters {
+    fn read(&mut self, update: &PickerNews, _: Origin) {
+        for adapter in &update.adapters {
             self.engines.take_adapter_record(AdapterRecord {
                 version: adapter.version,
                 name: adapter.name.clone(),
@@ -46,9 +46,9 @@ impl Topic for AdaptersTopic {
     fn end_part(&mut self, _: u64) {}
 }
 
-fn write(records: &[Arc<AdapterRecord>], news: &mut PickerNews) {
+fn write(records: &[Arc<AdapterRecord>], update: &mut PickerNews) {
     for record in records {
-        news.adapters.push(AdapterNews {
+        update.adapters.push(AdapterNews {
             version: record.version,
             name: record.name.clone(),
             base_model: record.base_model.clone(),

@@ -9,7 +9,7 @@ use proto_api::v1::{BacklogNews, ModelBacklog, PickerNews};
 use router_cost::Backlog;
 use tokio::time::Instant;
 
-use crate::news::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, Origin, Topic};
 
 /// Counting visits every waiting request, so the others are told only this often.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -78,7 +78,7 @@ impl BacklogTopic {
 }
 
 impl Topic for BacklogTopic {
-    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
+    fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         if self.counted_at.elapsed() < INTERVAL {
             return Ok(());
         }
@@ -87,21 +87,21 @@ impl Topic for BacklogTopic {
         let models = (self.backlogs.own)();
         if self.told.as_ref() != Some(&models) {
             self.told = Some(models.clone());
-            news.backlog = Some(BacklogNews { models });
+            update.backlog = Some(BacklogNews { models });
         }
         Ok(())
     }
 
     fn discard_changes(&mut self) {}
 
-    fn write_whole(&mut self, news: &mut PickerNews) {
+    fn write_whole(&mut self, update: &mut PickerNews) {
         let models = (self.backlogs.own)();
-        news.backlog = Some(BacklogNews { models });
+        update.backlog = Some(BacklogNews { models });
         self.told = None;
     }
 
-    fn read(&mut self, news: &PickerNews, origin: Origin) {
-        if let Some(backlog) = &news.backlog {
+    fn read(&mut self, update: &PickerNews, origin: Origin) {
+        if let Some(backlog) = &update.backlog {
             let mut others = self.backlogs.others.lock();
             others.insert(origin.picker, backlog.models.clone());
         }

@@ -2,7 +2,7 @@
 //! given out: the id of a stored response, or a ticket of `Pick`.
 //!
 //! These are too many to be told to every picker in advance. And the client may come back sooner than any
-//! news, whereas the other picker has known the answer before the client.
+//! update, whereas the other picker has known the answer before the client.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};
@@ -17,7 +17,7 @@ use router_monitor::{EngineId, EngineKeys};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
-use crate::news::NewsBell;
+use crate::updates::UpdateNotifier;
 
 /// Answers take milliseconds. After this time the asker goes on without one.
 const INQUIRY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -35,7 +35,7 @@ pub struct OtherPickers {
     ids: Semaphore,
     reports: Semaphore,
     keys: Mutex<EngineKeys>,
-    bell: Arc<NewsBell>,
+    notifier: Arc<UpdateNotifier>,
     find_object: OnceLock<Box<ObjectFinder>>,
     take_report: OnceLock<Box<TicketTaker>>,
 }
@@ -63,14 +63,14 @@ struct Asking<'a> {
 }
 
 impl OtherPickers {
-    pub(super) fn new(own_id: u64, keys: EngineKeys, bell: Arc<NewsBell>) -> Arc<Self> {
+    pub(super) fn new(own_id: u64, keys: EngineKeys, notifier: Arc<UpdateNotifier>) -> Arc<Self> {
         Arc::new(Self {
             own_tag: tag_of(own_id),
             inquiries: Mutex::default(),
             ids: Semaphore::new(SUBJECTS_MAX),
             reports: Semaphore::new(SUBJECTS_MAX),
             keys: Mutex::new(keys),
-            bell,
+            notifier,
             find_object: OnceLock::new(),
             take_report: OnceLock::new(),
         })
@@ -145,7 +145,7 @@ impl OtherPickers {
                 number,
             };
 
-            self.bell.ring();
+            self.notifier.notify();
             answer.await.ok()
         };
         timeout(INQUIRY_TIMEOUT, answered).await.ok()?
@@ -170,27 +170,27 @@ impl OtherPickers {
     /// Sends the inquiries and answers that have gathered.
     pub(super) fn send(&self, exchange: &Exchange) {
         let unsent = std::mem::take(&mut self.inquiries.lock().unsent);
-        for (pickers, news) in unsent {
-            exchange.send_to(&pickers, &news.encoded());
+        for (pickers, update) in unsent {
+            exchange.send_to(&pickers, &update.encoded());
         }
     }
 
-    pub(super) fn receive(&self, from: u64, news: PickerNews) {
-        let answers: Vec<_> = news
+    pub(super) fn receive(&self, from: u64, update: PickerNews) {
+        let answers: Vec<_> = update
             .questions
             .iter()
             .map(|inquiry| self.answer(inquiry))
             .collect();
 
         let mut inquiries = self.inquiries.lock();
-        for answer in news.answers {
+        for answer in update.answers {
             inquiries.take_answer(from, answer);
         }
 
         if !answers.is_empty() {
             let unsent = inquiries.unsent.entry(vec![from]).or_default();
             unsent.answers.extend(answers);
-            self.bell.ring();
+            self.notifier.notify();
         }
     }
 

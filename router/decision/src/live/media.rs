@@ -7,7 +7,7 @@ use router_monitor::EngineKeys;
 
 use crate::hash::MediaHash;
 use crate::memory::media::{MediaMemory, MediaReceipt};
-use crate::news::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, Origin, Topic};
 
 pub(super) struct MediaTopic {
     memory: Arc<MediaMemory>,
@@ -19,7 +19,7 @@ impl MediaTopic {
         Self { memory, keys }
     }
 
-    fn write(&mut self, receipts: &[MediaReceipt], news: &mut PickerNews) {
+    fn write(&mut self, receipts: &[MediaReceipt], update: &mut PickerNews) {
         if receipts.is_empty() {
             return;
         }
@@ -27,15 +27,15 @@ impl MediaTopic {
         self.keys.refresh();
         for &(MediaHash(id), engine) in receipts {
             if let Some(engine) = self.keys.key(engine) {
-                news.media.push(MediaNews { id, engine });
+                update.media.push(MediaNews { id, engine });
             }
         }
     }
 }
 
 impl Topic for MediaTopic {
-    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
-        self.write(&self.memory.take_unsent(), news);
+    fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
+        self.write(&self.memory.take_unsent(), update);
         Ok(())
     }
 
@@ -43,17 +43,17 @@ impl Topic for MediaTopic {
         self.memory.take_unsent();
     }
 
-    fn write_whole(&mut self, news: &mut PickerNews) {
-        self.write(&self.memory.receipts(), news);
+    fn write_whole(&mut self, update: &mut PickerNews) {
+        self.write(&self.memory.receipts(), update);
     }
 
-    fn read(&mut self, news: &PickerNews, origin: Origin) {
-        if news.media.is_empty() {
+    fn read(&mut self, update: &PickerNews, origin: Origin) {
+        if update.media.is_empty() {
             return;
         }
 
         // A whole part may be older than what this picker knows of an item.
-        let mut receipts = Vec::from_iter(&news.media);
+        let mut receipts = Vec::from_iter(&update.media);
         if origin.is_whole {
             receipts.retain(|receipt| !self.memory.contains(MediaHash(receipt.id)));
         }

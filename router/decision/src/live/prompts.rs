@@ -1,7 +1,7 @@
 //! Enters the prompts of other pickers into this picker's memory, by a few of their keys.
 //!
-//! A request's news leaves when the request is sent. So any picker knows the engine of the next turn before
-//! an estimated route could tell, and also while the store is down.
+//! A request's update leaves when the request is sent. So any picker knows the engine of the next
+//! turn before an estimated route could tell, and also while the store is down.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -16,9 +16,9 @@ use super::prompts::HeardPrompts;
 use crate::memory::Placement;
 use crate::memory::in_flight::InFlightTracker;
 use crate::memory::prefixes::PrefixMemory;
-use crate::news::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, Origin, Topic};
 
-/// What news is taken to spend on the network, which no age shows.
+/// What an update is taken to spend on the network, which no age shows.
 const NETWORK_TIME: Duration = Duration::from_millis(1);
 
 const UNPLACED_MAX: usize = 4_096;
@@ -29,7 +29,7 @@ pub(super) struct RequestsTopic {
     keys: EngineKeys,
     others_in_flight: Gauge,
     /// By picker and number: requests in flight at engines that this picker has not discovered yet, each
-    /// with the time of its news.
+    /// with the time of its update.
     unplaced: BTreeMap<(u64, u64), (v1::RequestNews, Instant)>,
 }
 
@@ -90,10 +90,10 @@ impl RequestsTopic {
         self.unplaced.retain(|(sender, _), _| *sender != picker);
     }
 
-    fn write(&mut self, states: &[RequestState<EngineId>], news: &mut PickerNews) {
+    fn write(&mut self, states: &[RequestState<EngineId>], update: &mut PickerNews) {
         self.refresh();
         let now = tokio::time::Instant::now().into_std();
-        news.requests = states.iter().map(|state| self.encode(state, now)).collect();
+        update.requests = states.iter().map(|state| self.encode(state, now)).collect();
     }
 
     fn encode(&self, state: &RequestState<EngineId>, now: Instant) -> v1::RequestNews {
@@ -137,7 +137,7 @@ impl RequestsTopic {
         }
     }
 
-    fn decode(&self, news: &v1::RequestNews, sent_at: Instant) -> RequestState<EngineId> {
+    fn decode(&self, update: &v1::RequestNews, sent_at: Instant) -> RequestState<EngineId> {
         // The clock of a machine that has just started may not reach back that far.
         let time = |age_us| {
             let age = Duration::from_micros(age_us);
@@ -150,7 +150,7 @@ impl RequestsTopic {
             })
         };
 
-        let prefill = match news.prefill() {
+        let prefill = match update.prefill() {
             PrefillOutcome::Pending => None,
             PrefillOutcome::FirstToken => Some(PrefillEnd::FirstToken),
             PrefillOutcome::Untimed => Some(PrefillEnd::Untimed),
@@ -158,37 +158,37 @@ impl RequestsTopic {
         };
 
         RequestState {
-            number: news.number,
-            placement: news.at.as_ref().and_then(placement),
+            number: update.number,
+            placement: update.at.as_ref().and_then(placement),
             request: SentRequest {
-                prompt_tokens: news.prompt_tokens,
-                cached_tokens: news.cached_tokens,
-                fetched_tokens: news.fetched_tokens,
-                repeated_tokens: news.repeated_tokens,
-                conversation: news.conversation.map(ConversationHash),
-                continued_tokens: news.continued_tokens,
+                prompt_tokens: update.prompt_tokens,
+                cached_tokens: update.cached_tokens,
+                fetched_tokens: update.fetched_tokens,
+                repeated_tokens: update.repeated_tokens,
+                conversation: update.conversation.map(ConversationHash),
+                continued_tokens: update.continued_tokens,
                 shared: SharedPrefix {
-                    hash: news.shared_hash,
-                    tokens: news.shared_tokens,
+                    hash: update.shared_hash,
+                    tokens: update.shared_tokens,
                 },
-                adapter: news.adapter.map(AdapterId::from),
-                is_streamed: news.streamed,
-                priority: news.priority,
-                last_keys: news.last_keys.last_chunk().copied(),
-                is_rank_guessed: news.rank_is_guessed,
+                adapter: update.adapter.map(AdapterId::from),
+                is_streamed: update.streamed,
+                priority: update.priority,
+                last_keys: update.last_keys.last_chunk().copied(),
+                is_rank_guessed: update.rank_is_guessed,
             },
-            left: news.left.iter().filter_map(placement).collect(),
-            sent_at: time(news.sent_age_us),
-            prefill: prefill.map(|end| (end, time(news.prefill_age_us))),
-            ended_at: news.ended_age_us.map(time),
+            left: update.left.iter().filter_map(placement).collect(),
+            sent_at: time(update.sent_age_us),
+            prefill: prefill.map(|end| (end, time(update.prefill_age_us))),
+            ended_at: update.ended_age_us.map(time),
         }
     }
 }
 
 impl Topic for RequestsTopic {
-    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
+    fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         let changes = self.tracker.lock().ledger.take_changes();
-        self.write(&changes.ok_or(ChangesLost)?, news);
+        self.write(&changes.ok_or(ChangesLost)?, update);
         Ok(())
     }
 
@@ -196,13 +196,13 @@ impl Topic for RequestsTopic {
         self.tracker.lock().ledger.discard_changes();
     }
 
-    fn write_whole(&mut self, news: &mut PickerNews) {
+    fn write_whole(&mut self, update: &mut PickerNews) {
         let whole = self.tracker.lock().ledger.whole_part();
-        self.write(&whole, news);
+        self.write(&whole, update);
     }
 
-    fn read(&mut self, news: &PickerNews, origin: Origin) {
-        if news.requests.is_empty() && !origin.is_whole {
+    fn read(&mut self, update: &PickerNews, origin: Origin) {
+        if update.requests.is_empty() && !origin.is_whole {
             return;
         }
 
@@ -211,8 +211,8 @@ impl Topic for RequestsTopic {
         }
         self.refresh();
 
-        let mut states = Vec::with_capacity(news.requests.len());
-        for request in &news.requests {
+        let mut states = Vec::with_capacity(update.requests.len());
+        for request in &update.requests {
             let state = self.decode(request, origin.sent_at);
             self.note(origin.picker, request, &state, origin.sent_at);
             states.push(state);

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use proto_api::v1::PickerNews;
-use router_cost::NEWS_INTERVAL;
+use router_cost::UPDATE_INTERVAL;
 use router_monitor::{EngineKeys, SampleExchange};
 use tokio::time::Instant;
 
 use crate::PickerSettings;
-use crate::news::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, Origin, Topic};
 
 /// Samples are sent this often within one interval between scrapes.
 const BATCHES_PER_INTERVAL: u32 = 4;
@@ -16,22 +16,22 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct SamplesTopic {
     exchange: SampleExchange,
-    /// A batch visits every engine, which is too much for each urgent piece of news.
+    /// A batch visits every engine, which is too much for each urgent update.
     pause: Duration,
     next_batch_at: Instant,
 }
 
 /// The time between two batches of samples.
 pub(super) fn pause_between_batches(settings: &PickerSettings) -> Duration {
-    (settings.scrape.interval / BATCHES_PER_INTERVAL).clamp(NEWS_INTERVAL, PAUSE_MAX)
+    (settings.scrape.interval / BATCHES_PER_INTERVAL).clamp(UPDATE_INTERVAL, PAUSE_MAX)
 }
 
 impl SamplesTopic {
     pub(super) fn new(keys: EngineKeys, picker: u64, settings: &PickerSettings) -> Self {
         Self {
             exchange: SampleExchange::new(keys, picker),
-            // News goes at its own times, so a batch may be a little early.
-            pause: pause_between_batches(settings) - NEWS_INTERVAL / 2,
+            // Updates go at their own times, so a batch may be a little early.
+            pause: pause_between_batches(settings) - UPDATE_INTERVAL / 2,
             next_batch_at: Instant::now(),
         }
     }
@@ -39,7 +39,7 @@ impl SamplesTopic {
 
 /// A sample is soon replaced by the next one, so there is no whole part and nothing to end.
 impl Topic for SamplesTopic {
-    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
+    fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         let now = Instant::now();
         if now < self.next_batch_at {
             return Ok(());
@@ -48,8 +48,8 @@ impl Topic for SamplesTopic {
 
         let batch = self.exchange.outgoing();
         if !batch.is_empty() {
-            news.samples = batch.into();
-            news.sample_format = SampleExchange::FORMAT;
+            update.samples = batch.into();
+            update.sample_format = SampleExchange::FORMAT;
         }
         Ok(())
     }
@@ -58,10 +58,10 @@ impl Topic for SamplesTopic {
 
     fn write_whole(&mut self, _: &mut PickerNews) {}
 
-    fn read(&mut self, news: &PickerNews, origin: Origin) {
-        if news.sample_format == SampleExchange::FORMAT {
+    fn read(&mut self, update: &PickerNews, origin: Origin) {
+        if update.sample_format == SampleExchange::FORMAT {
             self.exchange
-                .incoming(origin.picker, &news.samples, origin.sent_at.into());
+                .incoming(origin.picker, &update.samples, origin.sent_at.into());
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proto_api::v1::{ConnectorNews, PickerNews};
 use router_monitor::Engines;
 
-use crate::news::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, Origin, Topic};
 
 pub(super) struct TrialsTopic {
     engines: Arc<Engines>,
@@ -23,25 +23,25 @@ impl TrialsTopic {
 }
 
 impl Topic for TrialsTopic {
-    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
+    fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         let closed_setups = self.engines.closed_setups();
         if self.told.as_ref() != Some(&closed_setups) {
             self.told = Some(closed_setups.clone());
-            news.connectors = Some(ConnectorNews { closed_setups });
+            update.connectors = Some(ConnectorNews { closed_setups });
         }
         Ok(())
     }
 
     fn discard_changes(&mut self) {}
 
-    fn write_whole(&mut self, news: &mut PickerNews) {
+    fn write_whole(&mut self, update: &mut PickerNews) {
         let closed_setups = self.engines.closed_setups();
-        news.connectors = Some(ConnectorNews { closed_setups });
+        update.connectors = Some(ConnectorNews { closed_setups });
         self.told = None;
     }
 
-    fn read(&mut self, news: &PickerNews, origin: Origin) {
-        if let Some(connectors) = &news.connectors {
+    fn read(&mut self, update: &PickerNews, origin: Origin) {
+        if let Some(connectors) = &update.connectors {
             self.engines
                 .take_closed_setups(origin.picker, &connectors.closed_setups);
         }

@@ -17,12 +17,12 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::Placement;
-use crate::news::NewsBell;
+use crate::updates::UpdateNotifier;
 
 pub(crate) struct InFlightTracker {
     ledger: Mutex<Ledger<EngineId>>,
     policy: Policy,
-    bell: Arc<NewsBell>,
+    notifier: Arc<UpdateNotifier>,
     /// Wakes the queue when a request or its prefill has ended.
     pub(crate) changes: Arc<Notify>,
     /// Whether front ends have shown the first token of any stream, and whether they have hidden any.
@@ -57,11 +57,11 @@ pub(crate) struct InFlightGuard {
 }
 
 impl InFlightTracker {
-    pub(crate) fn new(policy: Policy, bell: Arc<NewsBell>) -> Arc<Self> {
+    pub(crate) fn new(policy: Policy, notifier: Arc<UpdateNotifier>) -> Arc<Self> {
         Arc::new(Self {
             ledger: Mutex::new(Ledger::new(policy)),
             policy,
-            bell,
+            notifier,
             changes: Arc::default(),
             has_seen_token: AtomicBool::new(false),
             has_missed_token: AtomicBool::new(false),
@@ -223,7 +223,7 @@ impl LockedRecords<'_> {
 
         let number = self.ledger.send(placement, request, self.now);
         drop(self);
-        tracker.bell.ring();
+        tracker.notifier.notify();
 
         InFlightGuard {
             tracker: Arc::clone(tracker),

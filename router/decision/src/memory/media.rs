@@ -14,10 +14,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::RouteRequest;
 use crate::hash::MediaHash;
-use crate::news::NewsBell;
 use crate::request::ParsedRequest;
+use crate::updates::UpdateNotifier;
 
-/// Clients choose the uuids, so their number needs a limit. It also limits one piece of news.
+/// Clients choose the uuids, so their number needs a limit. It also limits one update.
 const ITEMS_MAX: usize = 16_384;
 
 /// The engines that are remembered for one item.
@@ -60,15 +60,15 @@ pub(crate) struct MediaMemory {
     recipients: Mutex<Cache<MediaHash, Vec<EngineId>>>,
     /// The receipts that other pickers have yet to hear of.
     unsent: Mutex<Vec<MediaReceipt>>,
-    bell: Arc<NewsBell>,
+    notifier: Arc<UpdateNotifier>,
 }
 
 impl MediaMemory {
-    pub(super) fn new(bell: Arc<NewsBell>) -> Arc<Self> {
+    pub(super) fn new(notifier: Arc<UpdateNotifier>) -> Arc<Self> {
         Arc::new(Self {
             recipients: Mutex::new(Cache::new(ITEMS_MAX)),
             unsent: Mutex::default(),
-            bell,
+            notifier,
         })
     }
 
@@ -87,7 +87,7 @@ impl MediaMemory {
         Some(Box::new(PendingMedia { memory, ids }))
     }
 
-    /// Returns whether the receipt is news. A chat repeats its items in every turn.
+    /// Returns whether the receipt is new. A chat repeats its items in every turn.
     pub(crate) fn add(&self, (id, engine): MediaReceipt) -> bool {
         let mut cache = self.recipients.lock();
         let mut recipients = cache.get(&id).cloned().unwrap_or_default();
@@ -140,7 +140,7 @@ impl PendingMedia {
             let mut unsent = self.memory.unsent.lock();
             if unsent.len() < ITEMS_MAX {
                 unsent.push((id, engine));
-                self.memory.bell.ring();
+                self.memory.notifier.notify();
             }
         }
     }

@@ -11,7 +11,7 @@ use quick_cache::unsync::Cache;
 use tokio::sync::Notify;
 
 use crate::hash::{EnginesHash, TenantHash};
-use crate::news::{NewsBell, Origin};
+use crate::updates::{Origin, UpdateNotifier};
 use crate::{FlowControlSettings, KeyLimit, stable_hash};
 
 /// Clients choose the tenants' names, so the number of means needs a limit.
@@ -27,7 +27,7 @@ pub(crate) struct Tenants {
     counts: Mutex<Counts>,
     /// By tenant and engines: the mean tokens of recent replies, and the number of those.
     means: Mutex<Cache<(TenantHash, EnginesHash), (f64, u32)>>,
-    bell: Arc<NewsBell>,
+    notifier: Arc<UpdateNotifier>,
     /// Notified when a request stops counting.
     ends: Arc<Notify>,
 }
@@ -69,13 +69,13 @@ pub(crate) struct TenantPermit {
 impl Tenants {
     pub(crate) fn new(
         settings: &FlowControlSettings,
-        bell: Arc<NewsBell>,
+        notifier: Arc<UpdateNotifier>,
         ends: Arc<Notify>,
     ) -> Arc<Self> {
         let tenants = Self {
             counts: Mutex::default(),
             means: Mutex::new(Cache::new(MEANS_MAX)),
-            bell,
+            notifier,
             ends,
         };
         tenants.set_limits(settings);
@@ -141,27 +141,27 @@ impl Tenants {
 
     pub(crate) fn take_changes(&self) -> Vec<TenantNews> {
         let counts = &mut *self.counts.lock();
-        let news_of = |tenant| TenantNews {
+        let update_of = |tenant| TenantNews {
             tenant,
             requests: counts.own.get(&tenant).copied().unwrap_or(0),
         };
-        counts.changed.drain().map(news_of).collect()
+        counts.changed.drain().map(update_of).collect()
     }
 
     pub(crate) fn whole(&self) -> Vec<TenantNews> {
         let counts = self.counts.lock();
-        let news_of = |(&tenant, &requests)| TenantNews { tenant, requests };
-        counts.own.iter().map(news_of).collect()
+        let update_of = |(&tenant, &requests)| TenantNews { tenant, requests };
+        counts.own.iter().map(update_of).collect()
     }
 
-    pub(crate) fn read(&self, news: &[TenantNews], origin: Origin) {
+    pub(crate) fn read(&self, updates: &[TenantNews], origin: Origin) {
         let mut counts = self.counts.lock();
         let part = counts.by_picker.entry(origin.picker).or_default();
         if origin.is_whole {
             part.clear();
         }
 
-        for &TenantNews { tenant, requests } in news {
+        for &TenantNews { tenant, requests } in updates {
             set_count(part, tenant, requests);
         }
     }
@@ -184,7 +184,7 @@ impl Tenants {
 
         // Another picker may be about to admit the tenant's next request, or be waiting to.
         if is_limited_in_cluster {
-            self.bell.ring();
+            self.notifier.notify();
         }
     }
 }

@@ -91,7 +91,7 @@ async fn media_uuid_location_reaches_other_pickers_including_later_ones() {
                 .endpoints
                 != expected
             {
-                tokio::time::sleep(router_cost::NEWS_INTERVAL).await;
+                tokio::time::sleep(router_cost::UPDATE_INTERVAL).await;
             }
         })
         .await;

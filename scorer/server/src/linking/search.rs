@@ -260,7 +260,7 @@ impl<'a> SpaceSearch<'a> {
     ) -> bool {
         let index = prompt.space_index(self.store, &self.asked.space);
         let work = &mut prompt.spaces[index];
-        let version = self.asked.news.version;
+        let version = self.asked.updates.version;
         if work.searched[self.stage as usize] == version {
             return false;
         }
@@ -318,7 +318,7 @@ impl<'a> SpaceSearch<'a> {
         let schemes = self.schemes();
         let (version, mut remaining) = work.unusual.take().unwrap_or_else(|| {
             (
-                self.asked.news.version,
+                self.asked.updates.version,
                 *next_scheme..*next_scheme + schemes.len(),
             )
         });
@@ -333,7 +333,7 @@ impl<'a> SpaceSearch<'a> {
             }
         }
 
-        slice.is_unfinished |= version != self.asked.news.version;
+        slice.is_unfinished |= version != self.asked.updates.version;
         version
     }
 
@@ -346,7 +346,7 @@ impl<'a> SpaceSearch<'a> {
     ) {
         let searched = work.searched[self.stage as usize];
         for chain in self.chains(prompt, scheme, work) {
-            if self.asked.news.may_concern(&chain, searched) {
+            if self.asked.updates.may_concern(&chain, searched) {
                 self.answer(&chain, Some(scheme), slice);
             }
         }
@@ -416,7 +416,7 @@ impl<'a> SpaceSearch<'a> {
             .get_or_insert_with(|| Arc::new(self.keys_of(prepared)));
         if !self
             .asked
-            .news
+            .updates
             .may_concern(keys, work.searched[self.stage as usize])
         {
             return;

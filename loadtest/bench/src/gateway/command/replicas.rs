@@ -11,7 +11,7 @@ use anyhow::Result;
 use loadtest_testbed::{Port, Server};
 use tokio::time::sleep;
 
-use self::news_delay::NewsListener;
+use self::news_delay::UpdateListener;
 use self::traffic::Traffic;
 use crate::Report;
 use crate::gateway::command::world::{MODEL, total_processor_seconds};
@@ -132,7 +132,7 @@ async fn run_once(
 
     let mut listener = None;
     if args.news_delay {
-        listener = Some(NewsListener::join(index.address(Port::Grpc)).await?);
+        listener = Some(UpdateListener::join(index.address(Port::Grpc)).await?);
     }
     sleep(SETTLING).await;
 

@@ -11,12 +11,12 @@ use router_cost::WAIT_MAX;
 use tokio::time::Instant;
 
 use crate::hash::RequestHash;
-use crate::news::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, Origin, Topic};
 
 /// A request that is not tried again within this time begins a new wait.
 const RETRY_WITHIN: Duration = Duration::from_secs(120);
 
-/// Limits the requests that are remembered, and those in one piece of news.
+/// Limits the requests that are remembered, and those in one update.
 const REQUESTS_MAX: usize = 16_384;
 
 #[derive(Clone)]
@@ -25,7 +25,7 @@ pub(in crate::admit) struct Ages(Arc<Mutex<State>>);
 struct State {
     by_request: Cache<RequestHash, Refusal>,
     /// What the other pickers have yet to learn.
-    news: Vec<AgeNews>,
+    updates: Vec<AgeNews>,
 }
 
 #[derive(Clone, Copy)]
@@ -38,7 +38,7 @@ impl Default for Ages {
     fn default() -> Self {
         Self(Arc::new(Mutex::new(State {
             by_request: Cache::new(REQUESTS_MAX),
-            news: Vec::new(),
+            updates: Vec::new(),
         })))
     }
 }
@@ -55,13 +55,13 @@ impl Ages {
         state.remember(request, first_held_at);
 
         let waited_ms = first_held_at.elapsed().as_millis() as u64;
-        state.add_news(request, waited_ms.max(1));
+        state.add_update(request, waited_ms.max(1));
     }
 
     pub(in crate::admit) fn note_admitted(&self, request: RequestHash) {
         let mut state = self.0.lock();
         if state.by_request.remove(&request).is_some() {
-            state.add_news(request, 0);
+            state.add_update(request, 0);
         }
     }
 }
@@ -75,9 +75,9 @@ impl State {
         self.by_request.insert(request, refusal);
     }
 
-    fn add_news(&mut self, request: RequestHash, waited_ms: u64) {
-        if self.news.len() < REQUESTS_MAX {
-            self.news.push(AgeNews {
+    fn add_update(&mut self, request: RequestHash, waited_ms: u64) {
+        if self.updates.len() < REQUESTS_MAX {
+            self.updates.push(AgeNews {
                 request: request.0,
                 waited_ms,
             });
@@ -86,20 +86,20 @@ impl State {
 }
 
 impl Topic for Ages {
-    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
-        news.ages = std::mem::take(&mut self.0.lock().news);
+    fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
+        update.ages = std::mem::take(&mut self.0.lock().updates);
         Ok(())
     }
 
     fn discard_changes(&mut self) {
-        self.0.lock().news.clear();
+        self.0.lock().updates.clear();
     }
 
     /// A picker that joins learns of each request at its next refusal.
-    fn write_whole(&mut self, _news: &mut PickerNews) {}
+    fn write_whole(&mut self, _update: &mut PickerNews) {}
 
-    fn read(&mut self, news: &PickerNews, _origin: Origin) {
-        for age in &news.ages {
+    fn read(&mut self, update: &PickerNews, _origin: Origin) {
+        for age in &update.ages {
             let request = RequestHash(age.request);
             let mut state = self.0.lock();
             if age.waited_ms == 0 {

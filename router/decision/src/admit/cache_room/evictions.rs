@@ -8,23 +8,23 @@ use proto_api::v1::{EvictionNews, PickerNews};
 use router_cost::ConversationHash;
 
 use crate::memory::in_flight::InFlightTracker;
-use crate::news::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, Origin, Topic};
 
-/// Further contexts in one piece of news are left to fade at the other pickers.
-const NEWS_MAX: usize = 1_024;
+/// Further contexts in one update are left to fade at the other pickers.
+const UPDATES_MAX: usize = 1_024;
 
 #[derive(Clone)]
 pub(in crate::admit) struct Evictions {
     in_flight: Arc<InFlightTracker>,
     /// What the other pickers have yet to learn.
-    news: Arc<Mutex<Vec<EvictionNews>>>,
+    updates: Arc<Mutex<Vec<EvictionNews>>>,
 }
 
 impl Evictions {
     pub(in crate::admit) fn new(in_flight: Arc<InFlightTracker>) -> Self {
         Self {
             in_flight,
-            news: Arc::default(),
+            updates: Arc::default(),
         }
     }
 
@@ -35,9 +35,9 @@ impl Evictions {
             prompt_tokens,
         };
         if self.forget_context(&eviction) {
-            let mut news = self.news.lock();
-            news.truncate(NEWS_MAX - 1);
-            news.push(eviction);
+            let mut updates = self.updates.lock();
+            updates.truncate(UPDATES_MAX - 1);
+            updates.push(eviction);
         }
     }
 
@@ -53,19 +53,19 @@ impl Evictions {
 }
 
 impl Topic for Evictions {
-    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost> {
-        news.evictions = std::mem::take(&mut self.news.lock());
+    fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
+        update.evictions = std::mem::take(&mut self.updates.lock());
         Ok(())
     }
 
     fn discard_changes(&mut self) {
-        self.news.lock().clear();
+        self.updates.lock().clear();
     }
 
-    fn write_whole(&mut self, _news: &mut PickerNews) {}
+    fn write_whole(&mut self, _update: &mut PickerNews) {}
 
-    fn read(&mut self, news: &PickerNews, _origin: Origin) {
-        for eviction in &news.evictions {
+    fn read(&mut self, update: &PickerNews, _origin: Origin) {
+        for eviction in &update.evictions {
             self.forget_context(eviction);
         }
     }

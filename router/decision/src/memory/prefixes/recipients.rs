@@ -29,7 +29,7 @@ impl Recipient {
         self.pending -= 1;
         self.running += 1;
 
-        // Another picker's news may be older than what is known.
+        // Another picker's update may be older than what is known.
         if self.confirmed_at <= Some(now) {
             self.confirmed_at = Some(now);
             self.used_ms = 0;

@@ -22,12 +22,12 @@ const HEARTBEAT: Duration = Duration::from_millis(250);
 /// When requests were first heard of, by the length of their prompts.
 type Heard = Arc<Mutex<HashMap<u32, Vec<Instant>>>>;
 
-pub(super) struct NewsListener {
+pub(super) struct UpdateListener {
     heard: Heard,
     _tasks: JoinSet<()>,
 }
 
-impl NewsListener {
+impl UpdateListener {
     /// Joins the group of the pickers that the scorer already has.
     pub(super) async fn join(scorer: SocketAddr) -> Result<Self> {
         let (outgoing, unsent) = mpsc::channel(4);

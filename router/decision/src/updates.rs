@@ -1,21 +1,22 @@
-//! What a module needs to have news for the other pickers. The task in `live.rs` sends and receives it.
+//! What a module needs to have updates for the other pickers. The task in `live.rs` sends and
+//! receives them.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use proto_api::v1::PickerNews;
 use tokio::sync::Notify;
 
-/// One kind of news. Each topic has fields of its own in [`PickerNews`].
+/// One kind of update. Each topic has fields of its own in [`PickerNews`].
 pub(crate) trait Topic: Send + 'static {
     /// Writes what has changed since the last call.
-    fn write_changes(&mut self, news: &mut PickerNews) -> Result<(), ChangesLost>;
+    fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost>;
 
     /// Nobody is there to read the changes.
     fn discard_changes(&mut self);
 
-    fn write_whole(&mut self, news: &mut PickerNews);
+    fn write_whole(&mut self, update: &mut PickerNews);
 
-    fn read(&mut self, news: &PickerNews, origin: Origin);
+    fn read(&mut self, update: &PickerNews, origin: Origin);
 
     /// Forgets a picker's part.
     fn end_part(&mut self, picker: u64);
@@ -29,28 +30,28 @@ pub(crate) struct ChangesLost;
 pub(crate) struct Origin {
     pub(crate) picker: u64,
     pub(crate) sent_at: std::time::Instant,
-    /// The news replaces all that is known of that picker.
+    /// The update replaces all that is known of that picker.
     pub(crate) is_whole: bool,
 }
 
-/// Tells the task that there is urgent news.
+/// Tells the task that there is an urgent update.
 #[derive(Default)]
-pub(crate) struct NewsBell {
-    rung: Notify,
+pub(crate) struct UpdateNotifier {
+    wake_up: Notify,
     has_listeners: AtomicBool,
 }
 
-impl NewsBell {
+impl UpdateNotifier {
     /// Costs nothing while there is no other picker.
-    pub(crate) fn ring(&self) {
+    pub(crate) fn notify(&self) {
         if self.has_listeners.load(Relaxed) {
-            self.rung.notify_one();
+            self.wake_up.notify_one();
         }
     }
 
     /// Cancel safe.
-    pub(crate) async fn rung(&self) {
-        self.rung.notified().await;
+    pub(crate) async fn notified(&self) {
+        self.wake_up.notified().await;
     }
 
     pub(crate) fn set_listeners(&self, count: usize) {
