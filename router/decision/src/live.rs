@@ -12,18 +12,18 @@
 //! | evictions | `admit/cache_room/evictions.rs` | which contexts were found evicted |
 //! | media | `live/media.rs` | which engines have received media with a `uuid` |
 //! | adapters | `live/adapters.rs` | which LoRA adapters operators have loaded and unloaded |
-//! | trials | `live/trials.rs` | which unknown KV connectors no other picker should try |
+//! | connector probes | `live/connector_probes.rs` | which unknown KV connectors no other picker should try |
 //!
 //! `live/inquiries.rs` has what one picker asks of others. `common/live` carries all of it.
 
 mod adapters;
 mod backlogs;
+mod connector_probes;
 mod inquiries;
 mod media;
 mod prompts;
 mod requests;
 mod samples;
-mod trials;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,10 +38,10 @@ use tokio::time::{Instant, sleep_until};
 
 use self::adapters::AdaptersTopic;
 use self::backlogs::BacklogTopic;
+use self::connector_probes::ConnectorProbesTopic;
 use self::media::MediaTopic;
 use self::requests::RequestsTopic;
 use self::samples::SamplesTopic;
-use self::trials::TrialsTopic;
 use crate::memory::in_flight::InFlightTracker;
 use crate::memory::media::MediaMemory;
 use crate::memory::prefixes::PrefixMemory;
@@ -95,7 +95,7 @@ pub(crate) fn start(
     topics.push(Box::new(MediaTopic::new(Arc::clone(parts.media), keys())));
     topics.push(Box::new(AdaptersTopic::new(Arc::clone(engines))));
     if settings.transfers_kv {
-        topics.push(Box::new(TrialsTopic::new(Arc::clone(engines))));
+        topics.push(Box::new(ConnectorProbesTopic::new(Arc::clone(engines))));
     }
 
     let task = UpdateTask {

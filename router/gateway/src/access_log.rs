@@ -155,7 +155,7 @@ impl AccessLine {
         self.owner.as_ref()?.stats.as_deref()
     }
 
-    /// A client that has got an early head has got status 200, however the tries have ended.
+    /// A client that has got an early head has got status 200, however the attempts have ended.
     fn note_early_head(&mut self) {
         let Some(sent_at) = self.early_head.sent_at() else {
             return;

@@ -1,4 +1,5 @@
-//! Carries a stream's head from the request's tries to `respond/early.rs`, which sends it to the client.
+//! Carries a stream's head from the request's attempts to `respond/early.rs`, which sends it to the
+//! client.
 
 use std::mem::take;
 use std::net::SocketAddr;
@@ -9,8 +10,8 @@ use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// What a request's tries have for the client before they are over. It needs no waker, because its reader
-/// is the task that polls the tries.
+/// What a request's attempts have for the client before they are over. It needs no waker, because
+/// its reader is the task that polls the attempts.
 #[derive(Clone, Default)]
 pub(crate) struct EarlyHead(Arc<Mutex<Offer>>);
 

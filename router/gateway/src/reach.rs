@@ -6,7 +6,8 @@ use http::{HeaderMap, HeaderValue};
 use memchr::memmem;
 
 /// In a response to another gateway: the engines behind this gateway that have received the request. A refusal
-/// with 0 is the gateway's own. In a request to a chained gateway: the tries that the sender has used or keeps.
+/// with 0 is the gateway's own. In a request to a chained gateway: the attempts that the sender has
+/// used or keeps.
 pub(crate) const REACHED_HEADER: &str = "x-kvatlas-reached";
 
 const COMMENT_START: &str = ": x-kvatlas-reached: ";
@@ -14,14 +15,14 @@ const COMMENT_START: &str = ": x-kvatlas-reached: ";
 /// OpenAI's and Anthropic's SDKs repeat a failed call twice, unless this header is `false`.
 const SHOULD_RETRY_HEADER: &str = "x-should-retry";
 
-/// The sum of a request's tries, over all its decisions.
+/// The sum of a request's attempts, over all its decisions.
 #[derive(Default)]
 pub(crate) struct Reach {
     /// The engines that have received the request through this gateway.
     pub(crate) engines: usize,
     /// One of them has failed in a way that the request may have caused.
     pub(crate) may_have_harmed: bool,
-    /// The limit of tries has kept the request from further engines, here or at a later gateway.
+    /// The limit of attempts has kept the request from further engines, here or at a later gateway.
     pub(crate) is_at_limit: bool,
 }
 

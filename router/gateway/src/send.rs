@@ -1,15 +1,16 @@
 //! Sends a request to the decision's first choice, and on other paths where that helps.
 //!
-//! [`tries`] has the rules. This file drives them: it performs each step, and reports what happened.
+//! [`retry_policy`] has the rules. This file drives them: it performs each step, and reports what
+//! happened.
 
 mod aborted;
 mod candidates;
 pub(crate) mod connection;
 pub(crate) mod peers;
 mod plain;
+mod retry_policy;
 mod suspects;
 mod transfers;
-mod tries;
 mod unsupported;
 pub(crate) mod upstream;
 
@@ -29,11 +30,11 @@ use crate::request::{Changes, EngineRequest};
 use crate::subset::{allows, unread_model};
 use connection::EngineError;
 use peers::origin_of;
-use suspects::Suspects;
-use tries::{
-    Destination, Failure, Next, REACHED_MAX, Refusal, Reply, Report, RequestFacts, Side, Tries,
-    Try, TryPath, Verdict,
+use retry_policy::{
+    AttemptPath, AttemptPlan, Destination, Failure, Next, REACHED_MAX, Refusal, Reply, Report,
+    RequestFacts, RetryPolicy, Side, Verdict,
 };
+use suspects::Suspects;
 use upstream::EngineAnswer;
 
 /// Operators filter log lines by these names.
@@ -42,12 +43,11 @@ const TRANSFERS_LOG_TARGET: &str = "router_gateway::transfers";
 
 type Answered = Result<EngineAnswer, EngineError>;
 
-type EnginePath = TryPath<Arc<Engine>>;
+type EnginePath = AttemptPath<Arc<Engine>>;
 
-type EngineTry = Try<Arc<Engine>>;
+type EngineAttemptPlan = AttemptPlan<Arc<Engine>>;
 
-/// How a try has ended.
-struct Tried {
+struct FinishedAttempt {
     side: Side,
     answered: Answered,
     /// The request at that side, unless the observer has it.
@@ -62,7 +62,7 @@ struct Sender<'a> {
     subset: &'a [EngineId],
     routed: Routed,
     changes: Changes,
-    tries: Tries<Arc<Engine>>,
+    retry_policy: RetryPolicy<Arc<Engine>>,
     suspects: Suspects,
     /// The answer that the client gets unless a better one comes.
     kept: Option<EngineAnswer>,
@@ -70,7 +70,7 @@ struct Sender<'a> {
     refusers: Vec<Arc<Engine>>,
     /// See [`Transfers::prefill_choices`].
     prefill_choices: Option<Vec<Arc<Engine>>>,
-    /// The decision has given the request a helper, and no try has gone without one yet.
+    /// The decision has given the request a helper, and no attempt has gone without one yet.
     has_planned_transfer: bool,
     /// Set once it is known that SGLang's pairs cannot serve the request.
     unsupported: Option<Refused>,
@@ -101,8 +101,9 @@ impl Gateway {
             .filter(|_| !routed.is_single_use);
 
         let result = self.send_routed(request, subset, routed, reach).await;
-        let has_tries = request.reached_elsewhere() + reach.engines < REACHED_MAX;
-        let Some(model) = fallback_model.filter(|_| has_tries && has_lost_model(&result)) else {
+        let has_attempts_left = request.reached_elsewhere() + reach.engines < REACHED_MAX;
+        let Some(model) = fallback_model.filter(|_| has_attempts_left && has_lost_model(&result))
+        else {
             return behind_early_head(result?, request);
         };
 
@@ -122,7 +123,7 @@ impl Gateway {
         behind_early_head(sent, request)
     }
 
-    /// Tries the engines of one decision, and adds the tries to `reach`.
+    /// Tries the engines of one decision, and adds the attempts to `reach`.
     async fn send_routed(
         &self,
         request: &EngineRequest,
@@ -146,8 +147,8 @@ impl Gateway {
 
         let mut sender = Sender::new(self, request, subset, routed, reach.engines);
         let result = sender.run().await;
-        reach.engines += sender.tries.reached_from_here();
-        reach.may_have_harmed |= sender.is_retry_forbidden || sender.tries.may_have_harmed();
+        reach.engines += sender.retry_policy.reached_from_here();
+        reach.may_have_harmed |= sender.is_retry_forbidden || sender.retry_policy.may_have_harmed();
         reach.is_at_limit |=
             sender.is_retry_forbidden || request.reached_elsewhere() + reach.engines >= REACHED_MAX;
 
@@ -206,7 +207,7 @@ impl<'a> Sender<'a> {
             gateway,
             request,
             subset,
-            tries: Tries::new(facts, routed.endpoints.first().cloned()),
+            retry_policy: RetryPolicy::new(facts, routed.endpoints.first().cloned()),
             prefill_choices: routed
                 .transfers
                 .as_deref()
@@ -236,10 +237,10 @@ impl<'a> Sender<'a> {
         let first_path = planned.or_else(|| self.take_next_path());
         let mut last_path = self.try_paths(first_path, &mut transfers).await;
 
-        if self.tries.refusal() == Some(Refusal::NoneReached)
+        if self.retry_policy.refusal() == Some(Refusal::NoneReached)
             && let Some(peer) = Box::pin(self.peer_after_silence()).await
         {
-            let path = TryPath::plain(peer);
+            let path = AttemptPath::plain(peer);
             last_path = self.try_paths(Some(path), &mut transfers).await;
         }
 
@@ -248,7 +249,7 @@ impl<'a> Sender<'a> {
         take(&mut self.suspects).charge(served_by.as_ref(), &self.routed.model);
         give_up_prefill(&mut transfers);
 
-        let Some(refusal) = self.tries.refusal() else {
+        let Some(refusal) = self.retry_policy.refusal() else {
             return self.kept.take().ok_or_else(|| refused(Refusal::NoAnswer));
         };
         if refusal == Refusal::NoneReached
@@ -259,14 +260,14 @@ impl<'a> Sender<'a> {
         Err(refused(refusal))
     }
 
-    /// Returns the path whose try has ended the request, or `None` if the paths have run out.
+    /// Returns the path whose attempt has ended the request, or `None` if the paths have run out.
     async fn try_paths(
         &mut self,
         mut next_path: Option<EnginePath>,
         transfers: &mut Option<Box<Transfers>>,
     ) -> Option<EnginePath> {
         loop {
-            let current = self.tries.begin(next_path?);
+            let current = self.retry_policy.begin(next_path?);
             if self
                 .find_unsupported_at(&current.path.engine, transfers.as_deref())
                 .await
@@ -279,7 +280,7 @@ impl<'a> Sender<'a> {
             let path = current.path;
             next_path = match next {
                 Next::RepeatWithoutRank => Some(path),
-                Next::RepeatWithoutHelper => Some(TryPath::plain(path.engine)),
+                Next::RepeatWithoutHelper => Some(AttemptPath::plain(path.engine)),
                 Next::OtherPath => {
                     self.rank_fallbacks_if_outdated();
                     self.take_next_path()
@@ -293,19 +294,19 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Makes one try, and has the rules judge it.
+    /// Makes one attempt, and has the rules judge it.
     async fn try_path(
         &mut self,
-        current: &EngineTry,
+        current: &EngineAttemptPlan,
         transfers: &mut Option<Box<Transfers>>,
     ) -> Next {
         let path = &current.path;
         let sent_at = Instant::now();
-        let Tried {
+        let FinishedAttempt {
             side,
             answered,
             attempt,
-        } = self.send_try(current, transfers).await;
+        } = self.send_attempt(current, transfers).await;
         log_failure(path, side, &answered);
 
         let engine = path.part(side);
@@ -324,7 +325,7 @@ impl<'a> Sender<'a> {
             self.is_retry_forbidden |= forbids_retry(answer.response.headers());
         }
 
-        let step = self.tries.on(path, report);
+        let step = self.retry_policy.on(path, report);
         let is_success = answered.as_ref().is_ok_and(EngineAnswer::is_success);
         let has_worked = || is_success && engine.is_up_since(sent_at);
         if path.helper.is_none() && self.suspects.has_path_to(engine) && !has_worked() {
@@ -348,11 +349,11 @@ impl<'a> Sender<'a> {
         step.next
     }
 
-    async fn send_try(
+    async fn send_attempt(
         &mut self,
-        current: &EngineTry,
+        current: &EngineAttemptPlan,
         transfers: &mut Option<Box<Transfers>>,
-    ) -> Tried {
+    ) -> FinishedAttempt {
         if let Some((help, _helper)) = &current.path.helper
             && let Some(transfers) = transfers.as_mut()
         {
@@ -362,7 +363,7 @@ impl<'a> Sender<'a> {
 
         give_up_prefill(transfers);
         self.drop_planned_transfer();
-        Tried::at_engine(self.send_plain(current).await)
+        FinishedAttempt::at_engine(self.send_plain(current).await)
     }
 
     /// Notes what an answer shows of the ranks and the adapters that `engine` takes.
@@ -405,7 +406,7 @@ impl<'a> Sender<'a> {
     }
 }
 
-impl Tried {
+impl FinishedAttempt {
     fn at_engine(answered: Answered) -> Self {
         Self {
             side: Side::Engine,
@@ -465,7 +466,7 @@ fn log_failure(path: &EnginePath, side: Side, answered: &Answered) {
     }
 }
 
-/// Refuses an answer that cannot follow the head that the client has got from an earlier try.
+/// Refuses an answer that cannot follow the head that the client has got from an earlier attempt.
 fn behind_early_head(
     (answer, mut routed): (EngineAnswer, Routed),
     request: &EngineRequest,

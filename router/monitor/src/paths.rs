@@ -6,10 +6,10 @@
 //! | `evidence` | which part of a path is to blame, and when it is probed |
 //! | `pair_wait` | which of SGLang's two engines keeps the other waiting |
 //! | `expected_transfer` | whether a transfer has brought any tokens |
-//! | `connector_trials` | whether vLLM's connector survives a request for prefill |
+//! | `connector_probes` | whether vLLM's connector survives a request for prefill |
 //! | `findings` | the verdicts in words |
 
-mod connector_trials;
+mod connector_probes;
 mod evidence;
 mod expected_transfer;
 mod findings;
@@ -21,7 +21,7 @@ use common_engine::EngineKind;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub(crate) use self::connector_trials::ConnectorTrials;
+pub(crate) use self::connector_probes::ConnectorProbes;
 use self::evidence::{Evidence, Part};
 pub use self::evidence::{PathFault, TransferKind};
 pub use self::expected_transfer::ExpectedTransfer;
@@ -148,14 +148,14 @@ impl Engines {
         verdicts.iter().filter(|verdict| verdict.is_avoided).count()
     }
 
-    /// Drops old evidence and that of engines which have left the pool, and ends connectors' trials.
+    /// Drops old evidence and that of engines which have left the pool, and ends connectors' probes.
     pub(crate) fn judge_paths(&self) {
         let snapshot = self.current();
         self.shared.paths.update(|evidence| {
             evidence.expire(Instant::now());
             evidence.forget(|engine| snapshot.get(engine).is_none());
         });
-        self.shared.connector_trials.judge();
-        self.shared.connector_trials.forget_departed(&snapshot);
+        self.shared.connector_probes.judge();
+        self.shared.connector_probes.forget_departed(&snapshot);
     }
 }

@@ -32,7 +32,9 @@ mod settings;
 pub use content::{Content, DeltaObserver, RevisionWentBack, Routed};
 pub use directory::{Directory, KnownPublisher};
 pub use layouts::LayoutGap;
-pub use questions::{AskedSpace, Attempts, QuestionUpdates, Questions, QuestionsVersion, Unlinked};
+pub use questions::{
+    AskedSpace, LinkAttempts, QuestionUpdates, Questions, QuestionsVersion, Unlinked,
+};
 pub use replica::Replica;
 pub use replicas::{Replicas, ReplicasError, StoreFreshness};
 pub use settings::FollowSettings;

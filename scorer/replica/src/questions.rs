@@ -69,7 +69,7 @@ struct SpaceQuestions {
     by_hash: HashMap<EngineHash, Vec<QuestionId>>,
     by_key: HashMap<BlockKey, Vec<QuestionId>>,
     /// By the slot of each publisher that has a question here.
-    attempts: HashMap<usize, Attempts>,
+    attempts: HashMap<usize, LinkAttempts>,
     updates: QuestionUpdates,
     /// When the first answered question may be answered again.
     retry_at: Option<Instant>,
@@ -77,7 +77,7 @@ struct SpaceQuestions {
 
 /// What was tried for one publisher in one key space, since its last answer with hashes.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Attempts {
+pub struct LinkAttempts {
     open: usize,
     /// The open questions without a key, below which blocks are parked.
     keyless: usize,
@@ -120,7 +120,7 @@ pub struct AskedSpace {
 pub struct Unlinked {
     pub slot: usize,
     pub space: Arc<KeySpace>,
-    pub attempts: Attempts,
+    pub attempts: LinkAttempts,
     pub scheme: Option<HashScheme>,
     /// Whether no scheme gave the hash of a base model's block whose tokens are known.
     pub has_mismatch: bool,
@@ -485,9 +485,9 @@ impl SpaceQuestions {
         if attempts.open == 0 {
             self.attempts.remove(&slot);
         } else if attempts.keyless == 0 {
-            *attempts = Attempts {
+            *attempts = LinkAttempts {
                 open: attempts.open,
-                ..Attempts::default()
+                ..LinkAttempts::default()
             };
         }
     }

@@ -46,7 +46,7 @@ impl LeadershipTransfer {
 
     /// Returns when this node does not lead, or when there is no other voter.
     async fn transfer(&self, to: Option<NodeId>) {
-        let _attempt = Attempt::begin(self);
+        let _guard = TransferGuard::begin(self);
         self.proposals.idle().await;
         if !self.cluster.leads() || self.cluster.other_voters().is_empty() {
             return;
@@ -122,16 +122,16 @@ impl LeadershipTransfer {
 }
 
 /// Pauses appends during a transfer. Dropping it resumes appends and heartbeats.
-struct Attempt<'a>(&'a Cluster);
+struct TransferGuard<'a>(&'a Cluster);
 
-impl<'a> Attempt<'a> {
+impl<'a> TransferGuard<'a> {
     fn begin(transfer: &'a LeadershipTransfer) -> Self {
         transfer.cluster.health.pause_appends();
         Self(&transfer.cluster)
     }
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
         self.0.raft.runtime_config().heartbeat(true);
         self.0.health.set_successor(None);

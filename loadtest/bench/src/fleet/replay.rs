@@ -139,7 +139,7 @@ impl<'a> Replay<'a> {
 
             if now == self.clients.next_at() {
                 match self.clients.take() {
-                    Due::Try(number) => self.arrive(number, now, router),
+                    Due::Attempt(number) => self.arrive(number, now, router),
                     Due::Timeout { request, attempt } => {
                         self.give_up(request, attempt, now, router)
                     }

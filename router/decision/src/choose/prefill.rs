@@ -105,7 +105,7 @@ impl PrefillRules {
         });
         prefer_same_version(&mut engines, decode.engine());
         if self.transfers_kv {
-            Engine::keep_one_for_each_trial(&mut engines);
+            Engine::keep_one_for_each_probe(&mut engines);
         }
 
         // Behind a sidecar, this picker never learns how the prefill engine has fared.

@@ -46,7 +46,7 @@ impl CircleGuard {
         Ok(Via { number, gateways })
     }
 
-    /// Takes the status with which the request's tries have ended.
+    /// Takes the status with which the request's attempts have ended.
     pub(crate) fn note_answer(&self, via: &Via, status: StatusCode) {
         if status == StatusCode::LOOP_DETECTED {
             self.dead_ends.insert(via.number, ());

@@ -1,7 +1,7 @@
 //! Sends a stream's head to the client while its request may still go to another engine.
 //!
 //! vLLM sends the head before it queues a request, and clients have timeouts for the head. So the head
-//! passes at once, and the response's body goes on driving the request's tries. The body then continues
+//! passes at once, and the response's body goes on driving the request's attempts. The body then continues
 //! with the stream of the engine that has the first event.
 
 use std::future::poll_fn;
@@ -24,7 +24,7 @@ use crate::early_head::EarlyHead;
 use crate::reach::comment_for;
 use crate::send::connection::EngineError;
 
-/// Handles a request until its tries are over.
+/// Handles a request until its attempts are over.
 type Answering = BoxFuture<'static, Response<ResponseBody>>;
 
 /// The body behind an early head.
@@ -36,7 +36,7 @@ pub(crate) struct EarlyBody {
     /// For the next comment, and later for the cut.
     timer: Pin<Box<Sleep>>,
     ends_with_comment: bool,
-    /// The client is a chained gateway, which counts the tries.
+    /// The client is a chained gateway, which counts the attempts.
     is_for_gateway: bool,
 }
 

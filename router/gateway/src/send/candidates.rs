@@ -10,7 +10,7 @@ use http::header::AUTHORIZATION;
 use router_decision::{Routed, Transfers, can_transfer, needs_prefill};
 use router_monitor::{Engine, HealthTier, Path};
 
-use super::tries::{Destination, Help, Standing};
+use super::retry_policy::{Destination, Help, Standing};
 use super::{EnginePath, Sender};
 use crate::subset::allows;
 
@@ -38,7 +38,7 @@ impl Sender<'_> {
 
     /// Takes the best path that is left.
     pub(super) fn take_next_path(&self) -> Option<EnginePath> {
-        let path = self.tries.choose(self.candidates())?;
+        let path = self.retry_policy.choose(self.candidates())?;
 
         self.gateway.stats.sent_elsewhere.inc();
         if let Some(monitored) = path.monitored(&self.routed.model) {
@@ -83,12 +83,12 @@ impl Sender<'_> {
     }
 
     pub(super) fn has_other_path_than(&self, engine: &Arc<Engine>) -> bool {
-        self.has_next_try(|path| path.parts().all(|part| part != engine))
+        self.has_next_attempt(|path| path.parts().all(|part| part != engine))
     }
 
     /// Whether the request could go on outside of this peer.
     pub(super) fn has_fallback_for(&self, peer: &Arc<Engine>) -> bool {
-        self.has_next_try(|path| path.engine.cluster() != peer.cluster())
+        self.has_next_attempt(|path| path.engine.cluster() != peer.cluster())
     }
 
     pub(super) fn can_send_to(&self, engine: &Engine) -> bool {
@@ -116,11 +116,11 @@ impl Sender<'_> {
         self.routed.endpoints = self.better_than(&refuser, status);
     }
 
-    fn has_next_try(&self, fits: impl Fn(&EnginePath) -> bool) -> bool {
+    fn has_next_attempt(&self, fits: impl Fn(&EnginePath) -> bool) -> bool {
         let mut candidates = self.candidates();
-        !self.tries.is_last_try()
+        !self.retry_policy.is_last_attempt()
             && candidates.any(|(path, standing)| {
-                standing < Standing::Avoided && self.tries.permits(&path) && fits(&path)
+                standing < Standing::Avoided && self.retry_policy.permits(&path) && fits(&path)
             })
     }
 
@@ -128,14 +128,14 @@ impl Sender<'_> {
     fn candidates(&self) -> impl Iterator<Item = (EnginePath, Standing)> {
         let may_have_model = |engine: &Engine| self.lists_model(engine) != Some(false);
         let spares = self
-            .tries
+            .retry_policy
             .spares_tier()
             .into_iter()
             .flat_map(move |worst_tier| self.untried(worst_tier, may_have_model));
 
         let engines = self.routed.endpoints.iter().cloned().chain(spares);
         engines
-            .filter(|engine| self.can_send_to(engine) && !self.tries.is_ruled_out(engine))
+            .filter(|engine| self.can_send_to(engine) && !self.retry_policy.is_ruled_out(engine))
             .flat_map(|engine| self.paths_to(engine))
             .filter(|path| !self.has_closer_partner(path))
             .map(|path| {
@@ -148,7 +148,7 @@ impl Sender<'_> {
     /// decision has chosen for it, and can do without.
     fn paths_to(&self, engine: Arc<Engine>) -> impl Iterator<Item = EnginePath> {
         let is_needed = self.prefill_choices.is_some() && needs_prefill(&engine);
-        let is_planned = self.has_planned_transfer && self.tries.is_first_choice(&engine);
+        let is_planned = self.has_planned_transfer && self.retry_policy.is_first_choice(&engine);
         let plain = (!is_needed).then(|| EnginePath::plain(Arc::clone(&engine)));
 
         let chosen = self
@@ -298,14 +298,14 @@ impl Sender<'_> {
         longer
     }
 
-    /// The engines of `worst_tier` or better that no try has ruled out.
+    /// The engines of `worst_tier` or better that no attempt has ruled out.
     fn untried(&self, worst_tier: HealthTier, fits: impl Fn(&Engine) -> bool) -> Candidates {
         let snapshot = self.gateway.engines.current();
         healthiest(snapshot.destinations().filter(|engine| {
             self.may_use(engine)
                 && self.can_send_to(engine)
                 && engine.health_tier() <= worst_tier
-                && !self.tries.is_ruled_out(engine)
+                && !self.retry_policy.is_ruled_out(engine)
                 && fits(engine)
         }))
     }

@@ -7,7 +7,7 @@ use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, Engine, Peer};
 use router_openai::CLIENT_HEADER;
 
-use super::tries::{Origin, REACHED_MAX};
+use super::retry_policy::{Origin, REACHED_MAX};
 use super::upstream::EngineAnswer;
 use crate::admit::api_keys::API_KEY;
 use crate::admit::key_line::{AllowedModels, KeyAttributes};

@@ -1,4 +1,4 @@
-//! One try without a KV transfer: sends the request, and waits for as long as that is worthwhile.
+//! One attempt without a KV transfer: sends the request, and waits for as long as that is worthwhile.
 
 use std::mem::take;
 use std::pin::{Pin, pin};
@@ -20,7 +20,7 @@ use super::aborted::mark_abort_as_unavailable;
 use super::connection::EngineError;
 use super::peers::{FALLBACK_HEADER, MODELS_HEADER};
 use super::upstream::{EngineAnswer, STATUS_WITHOUT_TOKEN};
-use super::{Answered, EngineTry, Sender};
+use super::{Answered, EngineAttemptPlan, Sender};
 use crate::reach::REACHED_HEADER;
 use crate::request::{REQUEST_ID, remove_hop_by_hop_headers};
 
@@ -37,7 +37,7 @@ const SILENCE_BEFORE_SENDING_MAX: Duration = Duration::from_secs(15);
 const HEARD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Sender<'_> {
-    pub(super) async fn send_plain(&mut self, current: &EngineTry) -> Answered {
+    pub(super) async fn send_plain(&mut self, current: &EngineAttemptPlan) -> Answered {
         self.report_sending(current);
 
         let engine = &current.path.engine;
@@ -47,7 +47,7 @@ impl Sender<'_> {
             .await;
 
         if engine.peer().is_some() && sendings.into_inner() > 1 {
-            self.tries.count_lost_copy();
+            self.retry_policy.count_lost_copy();
         }
 
         let mut answer = answered?;
@@ -62,14 +62,14 @@ impl Sender<'_> {
         Ok(answer)
     }
 
-    pub(super) fn report_sending(&mut self, current: &EngineTry) {
+    pub(super) fn report_sending(&mut self, current: &EngineAttemptPlan) {
         self.routed.observer.on(RequestEvent::Sending {
             engine: &current.path.engine,
             names_rank: current.names_rank,
         });
     }
 
-    async fn answer_to(&self, current: &EngineTry, sendings: &AtomicUsize) -> Answered {
+    async fn answer_to(&self, current: &EngineAttemptPlan, sendings: &AtomicUsize) -> Answered {
         let engine = &current.path.engine;
         let settings = &self.gateway.settings;
 
@@ -98,9 +98,9 @@ impl Sender<'_> {
             return false;
         }
 
-        // A peer may have given the first copy to an engine, so the second copy costs a try. Any other
-        // path is a better use of that try.
-        engine.peer().is_none() || !(self.tries.is_last_try() || self.can_leave(engine))
+        // A peer may have given the first copy to an engine, so the second copy costs an attempt.
+        // Any other path is a better use of that attempt.
+        engine.peer().is_none() || !(self.retry_policy.is_last_attempt() || self.can_leave(engine))
     }
 
     /// Waits for a stream's first event, and returns the status of an error in it. The client gets the head
@@ -152,7 +152,7 @@ impl Sender<'_> {
                 return Ok(answer);
             }
 
-            // A stream that gets no further try ends like one that has had events.
+            // A stream that gets no further attempt ends like one that has had events.
             let waited = began.elapsed();
             let is_lost =
                 waited >= Engine::SILENCE_CHECKED_AFTER && engine.has_lost_response(waited);
@@ -175,7 +175,7 @@ impl Sender<'_> {
     }
 
     fn can_wait_behind_head(&self, answer: &EngineAnswer) -> bool {
-        // The head tells a peer how many engines its request has reached, so no try may follow it.
+        // The head tells a peer how many engines its request has reached, so no attempt may follow it.
         !self.request.clusters.has_crossed
             && answer.status == 200
             && answer.is_plain_stream()
@@ -195,8 +195,8 @@ impl Sender<'_> {
     }
 
     /// Whether a stream's head waits for the first token, so that the client gets the status and the opening
-    /// events of a later try.
-    fn holds_head(&self, current: &EngineTry) -> bool {
+    /// events of a later attempt.
+    fn holds_head(&self, current: &EngineAttemptPlan) -> bool {
         let engine = &current.path.engine;
 
         // SGLang sends its head with the first event, and a peer that has sent this request waits for it.
@@ -212,7 +212,11 @@ impl Sender<'_> {
         costs_nothing || is_likely
     }
 
-    fn plain_request(&self, current: &EngineTry, lost_copies: usize) -> Request<Full<Bytes>> {
+    fn plain_request(
+        &self,
+        current: &EngineAttemptPlan,
+        lost_copies: usize,
+    ) -> Request<Full<Bytes>> {
         let engine = &current.path.engine;
         let names_helpers = current.is_first_choice || needs_prefill(engine);
         let mut request = self
@@ -220,20 +224,22 @@ impl Sender<'_> {
             .build(&self.changes, names_helpers, current.names_rank);
 
         if let (Some(peer), Some(cluster_hop)) = (engine.peer(), &self.routed.cluster_hop) {
-            // The peer must leave one try for the fallback.
+            // The peer must leave one attempt for the fallback.
             let has_fallback = self.has_fallback_for(engine);
-            let kept_tries = if has_fallback { 1 } else { 0 };
+            let kept_attempts = if has_fallback { 1 } else { 0 };
 
-            let mut added =
-                cluster_hop.headers(peer, self.tries.reached() + lost_copies + kept_tries);
+            let mut added = cluster_hop.headers(
+                peer,
+                self.retry_policy.reached() + lost_copies + kept_attempts,
+            );
             added.push((FALLBACK_HEADER, has_fallback.to_string()));
             if let Some(models) = &self.request.models {
                 added.push((MODELS_HEADER, self.with_target(models)));
             }
             self.gateway.address_to(peer, added, request.headers_mut());
         } else if engine.is_gateway() {
-            let kept_tries = usize::from(self.has_other_path_than(engine));
-            let used_tries = self.tries.reached() + lost_copies + kept_tries;
+            let kept_attempts = usize::from(self.has_other_path_than(engine));
+            let used_attempts = self.retry_policy.reached() + lost_copies + kept_attempts;
             let has_fallback = if self.can_leave(engine) {
                 "true"
             } else {
@@ -241,7 +247,7 @@ impl Sender<'_> {
             };
 
             let headers = request.headers_mut();
-            headers.insert(REACHED_HEADER, used_tries.into());
+            headers.insert(REACHED_HEADER, used_attempts.into());
             headers.insert(FALLBACK_HEADER, HeaderValue::from_static(has_fallback));
         }
         request

@@ -1,13 +1,13 @@
-//! Tells the monitor what a request's tries say about engines and paths.
+//! Tells the monitor what a request's attempts say about engines and paths.
 //!
-//! A failure may be the request's own fault, so it is charged only when the tries are over.
+//! A failure may be the request's own fault, so it is charged only when the attempts are over.
 
 use std::sync::Arc;
 
 use router_monitor::{Attempt, Engine, Outcome, Path, PathFault};
 
 use super::EnginePath;
-use super::tries::{Help, Verdict, blame};
+use super::retry_policy::{Help, Verdict, blame};
 
 #[derive(Default)]
 pub(super) struct Suspects {
@@ -25,7 +25,7 @@ impl Suspects {
         self.paths.retain(|(path, _)| path.engine != *engine);
     }
 
-    /// `engine` is the part of `path` that has ended the try, and `attempt` is the request there.
+    /// `engine` is the part of `path` that has ended the attempt, and `attempt` is the request there.
     pub(super) fn note(
         &mut self,
         verdict: Verdict,

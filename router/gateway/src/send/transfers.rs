@@ -1,4 +1,4 @@
-//! One try of a request whose KV cache comes from another engine.
+//! One attempt of a request whose KV cache comes from another engine.
 //!
 //! ```text
 //!  vLLM       prefill ──▶ KV transfer ──▶ decode
@@ -25,9 +25,9 @@ use tokio::time::{Instant, timeout};
 
 use self::vllm::withdrawn;
 use super::connection::EngineError;
-use super::tries::{Help, Side};
+use super::retry_policy::{Help, Side};
 use super::upstream::{EngineAnswer, TRANSFER_STEP_MAX};
-use super::{Answered, EngineTry, Sender, Tried};
+use super::{Answered, EngineAttemptPlan, FinishedAttempt, Sender};
 use crate::settings::GatewaySettings;
 
 /// How often a waiting request looks at the states of its engines.
@@ -36,10 +36,10 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 impl Sender<'_> {
     pub(super) async fn send_with_helper(
         &mut self,
-        current: &EngineTry,
+        current: &EngineAttemptPlan,
         help: Help,
         transfers: &mut Transfers,
-    ) -> Tried {
+    ) -> FinishedAttempt {
         let suits = |bodies: &TransferBodies| help == Help::NeededPrefill || bodies.suit_vllm();
         let Some(bodies) = transfers.bodies().await.filter(suits) else {
             return withdrawn("the request needs one engine");
@@ -62,13 +62,13 @@ impl Sender<'_> {
                 .await;
         }
 
-        let tried = self
+        let finished = self
             .prefill_at_sglang(current, transfers, prefill, &bodies)
             .await;
         if bodies.has_request_id() {
             self.note_taken_id(path);
         }
-        tried
+        finished
     }
 
     /// The request goes on without the helper that the decision gave it, if it had one.

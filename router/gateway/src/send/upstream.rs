@@ -47,7 +47,7 @@ pub(crate) struct Upstream {
 /// The head of an engine's answer, and the connection that the rest comes on.
 pub(crate) struct EngineAnswer {
     pub(crate) response: Response<Incoming>,
-    /// The status by which the try is judged: the response's, or that of an error in its first event.
+    /// The status by which the attempt is judged: the response's, or that of an error in its first event.
     pub(super) status: u16,
     /// The engines that have received the request, if the answer is from a gateway.
     pub(super) reached: Option<usize>,

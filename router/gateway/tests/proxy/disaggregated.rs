@@ -230,8 +230,8 @@ async fn prefill_failure_sends_the_plain_body_to_the_decode_engine() {
 #[tokio::test]
 async fn request_that_crashes_prefill_engines_reaches_only_two() {
     let mut apart = Apart::start(Vllm, 4, 1).await;
-    let (mut client, connectors_trial) = apart.handed_over().await;
-    answers(connectors_trial, &mut client).await;
+    let (mut client, connector_probe) = apart.handed_over().await;
+    answers(connector_probe, &mut client).await;
 
     let client = apart.send().await;
     let first = address(&apart.prefill.next().await);
@@ -437,8 +437,8 @@ async fn each_try_at_a_prefill_engine_has_its_own_transfer_id() {
     let mut apart = Apart::start(Vllm, 2, 1).await;
 
     // An unknown connector is tried at only one engine, until that has answered.
-    let (mut client, trial) = apart.handed_over().await;
-    answers(trial, &mut client).await;
+    let (mut client, probe) = apart.handed_over().await;
+    answers(probe, &mut client).await;
 
     let _client = apart.send().await;
     let mut failed = apart.prefill.next().await;

@@ -15,7 +15,7 @@ use crate::health::PoolEvidence;
 use crate::kept_adapters::KeptAdapters;
 use crate::metrics::SCRAPE_ERROR_KINDS;
 use crate::on_demand::OnDemandAdapters;
-use crate::paths::{ConnectorTrials, Paths};
+use crate::paths::{ConnectorProbes, Paths};
 use crate::poll::{ScrapePace, WakeRounds};
 
 /// How long a request that failed at a working engine excuses other failures.
@@ -43,7 +43,7 @@ pub(crate) struct Shared {
     pub(crate) on_demand: OnDemandAdapters,
     pub(crate) kept_adapters: watch::Sender<KeptAdapters>,
     pub(crate) paths: Paths,
-    pub(crate) connector_trials: ConnectorTrials,
+    pub(crate) connector_probes: ConnectorProbes,
     generation: AtomicU64,
     served_requests: AtomicU64,
     /// Prompt tokens a second, as last measured at any engine; 0 before that.

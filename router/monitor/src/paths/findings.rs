@@ -20,7 +20,7 @@ impl Engines {
             .filter_map(|verdict| of_verdict(verdict, snapshot));
 
         // A sidecar may know the fields of other connectors.
-        if !self.shared.connector_trials.is_in_use.load(Relaxed) {
+        if !self.shared.connector_probes.is_in_use.load(Relaxed) {
             return of_paths.collect();
         }
 
@@ -144,7 +144,7 @@ fn of_connector(engine: &Engine) -> Option<Diagnosis> {
         let cause = format!("its {connector} needs other kv_transfer_params");
         (cause, USE_NIXL.to_owned())
     } else {
-        let ended = engine.ended_by_trial()?.address;
+        let ended = engine.ended_by_probe()?.address;
         let cause = format!(
             "its connector is unknown, and the engine at {ended} ended at the first request for a KV transfer"
         );

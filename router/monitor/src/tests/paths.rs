@@ -221,7 +221,7 @@ async fn a_transfer_is_judged_by_the_answer_or_else_by_the_metrics() {
 async fn unknown_connector_that_crashes_its_engine_is_not_retried_by_any_picker() {
     let (engines, [p, q, ..]) = pool(EngineKind::Vllm);
     let mut both = vec![Arc::clone(&q), Arc::clone(&p)];
-    Engine::keep_one_for_each_trial(&mut both);
+    Engine::keep_one_for_each_probe(&mut both);
     assert_eq!(both, [Arc::clone(&p)]);
 
     p.asked_for_prefill();

@@ -54,7 +54,7 @@ impl Acknowledged {
 /// Sends the batch until it is accepted, refused permanently, or the deadline has passed.
 pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Appended, AppendError> {
     let begun = Instant::now();
-    let attempts = Attempts {
+    let attempts = AppendAttempts {
         client,
         request: BatchRequest::of(batch),
         commands: batch.commands.len(),
@@ -82,7 +82,7 @@ pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Append
     result
 }
 
-struct Attempts<'a> {
+struct AppendAttempts<'a> {
     client: &'a ClientState,
     request: BatchRequest,
     commands: usize,
@@ -106,7 +106,7 @@ enum Next {
     GiveUp(AppendError),
 }
 
-impl Attempts<'_> {
+impl AppendAttempts<'_> {
     async fn run(mut self) -> Result<Appended, AppendError> {
         let nodes = &self.client.nodes;
         let presumed_leader = self.target.clone();

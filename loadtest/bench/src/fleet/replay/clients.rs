@@ -24,7 +24,7 @@ pub(crate) const WAVE_HEIGHT: f64 = 4.0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Due {
-    Try(usize),
+    Attempt(usize),
     /// The client's patience with a try ends. `attempt` counts the tries before it.
     Timeout {
         request: usize,
@@ -85,7 +85,7 @@ impl<'a> Clients<'a> {
             return self.later.take();
         }
         self.remaining -= 1;
-        Due::Try(self.new.take())
+        Due::Attempt(self.new.take())
     }
 
     /// A try has begun.
@@ -103,7 +103,7 @@ impl<'a> Clients<'a> {
     }
 
     pub(crate) fn try_again(&mut self, request: usize, time: f64) {
-        self.later.add(time, Due::Try(request));
+        self.later.add(time, Due::Attempt(request));
     }
 
     /// A user goes on with the session, or begins another. A pause lasts at least until the next scrape,

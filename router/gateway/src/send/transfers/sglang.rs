@@ -1,4 +1,4 @@
-//! One try at SGLang's prefill engine and decode engine, which get the request at once. If one of them
+//! One attempt at SGLang's prefill engine and decode engine, which get the request at once. If one of them
 //! fails, the other's request is ended.
 
 use std::pin::pin;
@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{TRANSFER_STEP_MAX, WATCH_INTERVAL, until_first_token, with_prefill_half};
 use crate::send::connection::EngineError;
-use crate::send::tries::Side;
+use crate::send::retry_policy::Side;
 use crate::send::upstream::EngineAnswer;
-use crate::send::{EnginePath, EngineTry, Sender, Tried};
+use crate::send::{EngineAttemptPlan, EnginePath, FinishedAttempt, Sender};
 
 /// SGLang notices a closed connection within 4 s, and refuses the client's `rid` until then.
 const ID_TAKEN_FOR: Duration = Duration::from_millis(4_500);
@@ -22,11 +22,11 @@ const ID_TAKEN_FOR: Duration = Duration::from_millis(4_500);
 impl Sender<'_> {
     pub(super) async fn prefill_at_sglang(
         &mut self,
-        current: &EngineTry,
+        current: &EngineAttemptPlan,
         transfers: &mut Transfers,
         mut prefill: Prefill,
         bodies: &TransferBodies,
-    ) -> Tried {
+    ) -> FinishedAttempt {
         let path = &current.path;
         let decode_attempt = self.routed.observer.take_attempt();
         let decode_attempt = decode_attempt.unwrap_or_else(|| path.engine.attempt(None));
@@ -64,7 +64,7 @@ impl Sender<'_> {
             if side != Side::Engine || !answered.as_ref().is_ok_and(EngineAnswer::is_success) {
                 transfers.prefill = Some(prefill);
                 let attempt = wait.failed_at(path.part(side));
-                return Tried {
+                return FinishedAttempt {
                     side,
                     answered,
                     attempt,
@@ -94,14 +94,14 @@ impl Sender<'_> {
         let Some(prefill_answer) = prefill_answer else {
             // The prefill engine's answer is about to end. To close it would abort its request.
             tokio::spawn(timeout(TRANSFER_STEP_MAX, prefilled));
-            return Tried::at_engine(answered);
+            return FinishedAttempt::at_engine(answered);
         };
-        Tried::at_engine(with_prefill_half(answered, bodies, prefill_answer).await)
+        FinishedAttempt::at_engine(with_prefill_half(answered, bodies, prefill_answer).await)
     }
 
     /// Completes when one of the two is down, or when the request has timed out and can go elsewhere.
     async fn until_pair_is_lost(&self, path: &EnginePath, wait: &mut PairWait) -> Side {
-        // A connection that does not open must say so itself, because then the try does not count.
+        // A connection that does not open must say so itself, because then the attempt does not count.
         sleep(self.gateway.settings.connect_timeout).await;
 
         loop {
@@ -133,7 +133,7 @@ impl Sender<'_> {
     pub(super) fn note_taken_id(&mut self, path: &EnginePath) {
         let free_at = Instant::now() + ID_TAKEN_FOR;
         for engine in path.parts() {
-            self.tries.put_last(engine);
+            self.retry_policy.put_last(engine);
             self.id_free_at.push((Arc::clone(engine), free_at));
         }
     }

@@ -1,4 +1,4 @@
-//! One try at a vLLM that gets the prompt's KV cache from a prefill engine or a P2P source.
+//! One attempt at a vLLM that gets the prompt's KV cache from a prefill engine or a P2P source.
 //!
 //! vLLM 0.32 reads the blocks of a KV transfer without checking that they are still the prompt's. So
 //! a transfer is sent once. It is withdrawn unless the decode engine keeps working, which renews its
@@ -15,8 +15,8 @@ use tokio::time::{Instant, timeout};
 use super::{TRANSFER_STEP_MAX, until_first_token, watched, with_prefill_half};
 use crate::send::aborted::mark_abort_as_unavailable;
 use crate::send::connection::EngineError;
-use crate::send::tries::{Help, Side};
-use crate::send::{Answered, EngineTry, Sender, Tried};
+use crate::send::retry_policy::{Help, Side};
+use crate::send::{Answered, EngineAttemptPlan, FinishedAttempt, Sender};
 
 /// An unstreamed answer does not show the end of its transfer. vLLM counts the request as waiting
 /// until then, and has taken it in after this time.
@@ -31,26 +31,26 @@ struct ComputedPrompt {
 impl Sender<'_> {
     pub(super) async fn fetch_at_vllm(
         &mut self,
-        current: &EngineTry,
+        current: &EngineAttemptPlan,
         transfers: &mut Transfers,
         bodies: &TransferBodies,
-    ) -> Tried {
+    ) -> FinishedAttempt {
         let Some(source) = transfers.source.take() else {
             return withdrawn("the request has no P2P source");
         };
 
         let body = bodies.fetching(source.params());
-        Tried::at_engine(self.send_transfer(current, body, transfers).await)
+        FinishedAttempt::at_engine(self.send_transfer(current, body, transfers).await)
     }
 
     /// Has the prompt computed, and then sends the decode engine the KV transfer.
     pub(super) async fn prefill_at_vllm(
         &mut self,
-        current: &EngineTry,
+        current: &EngineAttemptPlan,
         transfers: &mut Transfers,
         mut prefill: Prefill,
         bodies: &TransferBodies,
-    ) -> Tried {
+    ) -> FinishedAttempt {
         // The decode engine is not judged by the time that the prefill engine takes.
         drop(self.routed.observer.take_attempt());
 
@@ -83,7 +83,7 @@ impl Sender<'_> {
 
         self.begin_decode_attempt(transfers);
         let answered = self.send_transfer(current, body, transfers).await;
-        Tried::at_engine(with_prefill_half(answered, bodies, answer).await)
+        FinishedAttempt::at_engine(with_prefill_half(answered, bodies, answer).await)
     }
 
     /// A prefill engine that fails with its P2P source is asked again without, which shows which of the
@@ -93,7 +93,7 @@ impl Sender<'_> {
         prefill: &mut Prefill,
         source: &P2pSource,
         bodies: &TransferBodies,
-    ) -> Result<ComputedPrompt, Box<Tried>> {
+    ) -> Result<ComputedPrompt, Box<FinishedAttempt>> {
         let failed = match self.compute_prompt(prefill, Some(source), bodies).await {
             Ok(computed) => return Ok(computed),
             Err(failed) => failed,
@@ -118,18 +118,18 @@ impl Sender<'_> {
         prefill: &mut Prefill,
         source: Option<&P2pSource>,
         bodies: &TransferBodies,
-    ) -> Result<ComputedPrompt, Box<Tried>> {
+    ) -> Result<ComputedPrompt, Box<FinishedAttempt>> {
         let mut attempt = prefill.attempt();
         attempt.abandon_on_drop();
         let engine = &prefill.engine;
         engine.asked_for_prefill();
 
-        // Each try has its own id, because an engine may still keep the blocks of an earlier one.
+        // Each attempt has its own id, because an engine may still keep the blocks of an earlier one.
         let transfer_id = engine.takes_transfer_id().then(TransferId::random);
         let body = bodies.prefill(source.map(P2pSource::params), transfer_id);
         let is_source_lost = || source.is_some_and(|source| self.is_gone(&source.engine));
 
-        // A connection that does not open must say so itself, because then the try does not count.
+        // A connection that does not open must say so itself, because then the attempt does not count.
         let connected_by = Instant::now() + self.gateway.settings.connect_timeout;
         let is_down = || engine.is_down() && Instant::now() > connected_by;
         let is_lost = || is_down() || attempt.has_timed_out() || is_source_lost();
@@ -157,7 +157,7 @@ impl Sender<'_> {
         if was_refused || was_unreachable {
             engine.missed_prefill();
         }
-        Err(Box::new(Tried {
+        Err(Box::new(FinishedAttempt {
             side: Side::Helper,
             answered,
             attempt: Some(attempt),
@@ -167,7 +167,7 @@ impl Sender<'_> {
     /// Sends a body that names the path's helper, and waits for as long as the transfer can succeed.
     async fn send_transfer(
         &self,
-        current: &EngineTry,
+        current: &EngineAttemptPlan,
         body: Bytes,
         transfers: &mut Transfers,
     ) -> Answered {
@@ -238,8 +238,8 @@ impl Sender<'_> {
     }
 }
 
-pub(super) fn withdrawn(cause: &'static str) -> Tried {
-    Tried::at_engine(Err(EngineError::TransferWithdrawn(cause)))
+pub(super) fn withdrawn(cause: &'static str) -> FinishedAttempt {
+    FinishedAttempt::at_engine(Err(EngineError::TransferWithdrawn(cause)))
 }
 
 fn has_empty_queue_after(engine: &Engine, time: Instant) -> bool {

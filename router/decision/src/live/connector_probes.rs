@@ -1,4 +1,4 @@
-//! The trials of unknown KV connectors, so that several pickers do not each end an engine with one.
+//! The probes of unknown KV connectors, so that several pickers do not each end an engine with one.
 
 use std::sync::Arc;
 
@@ -7,13 +7,13 @@ use router_monitor::Engines;
 
 use crate::updates::{ChangesLost, Origin, Topic};
 
-pub(super) struct TrialsTopic {
+pub(super) struct ConnectorProbesTopic {
     engines: Arc<Engines>,
     /// What all other pickers know. `None` if they may know different states.
     told: Option<Vec<u64>>,
 }
 
-impl TrialsTopic {
+impl ConnectorProbesTopic {
     pub(super) fn new(engines: Arc<Engines>) -> Self {
         Self {
             engines,
@@ -22,7 +22,7 @@ impl TrialsTopic {
     }
 }
 
-impl Topic for TrialsTopic {
+impl Topic for ConnectorProbesTopic {
     fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         let closed_setups = self.engines.closed_setups();
         if self.told.as_ref() != Some(&closed_setups) {

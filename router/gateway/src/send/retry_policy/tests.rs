@@ -19,7 +19,7 @@ impl Destination for char {
 }
 
 /// `a` is an engine, `a=p` SGLang's pair, and `a<p` vLLM's. A path that ends in `!` is avoided.
-fn candidate(word: &str) -> (TryPath<char>, Standing) {
+fn candidate(word: &str) -> (AttemptPath<char>, Standing) {
     let letters = Vec::from_iter(word.chars());
     let helper = match letters.get(1) {
         Some('=') => Some((Help::NeededPrefill, letters[2])),
@@ -33,12 +33,12 @@ fn candidate(word: &str) -> (TryPath<char>, Standing) {
     };
 
     let engine = letters[0];
-    (TryPath { engine, helper }, standing)
+    (AttemptPath { engine, helper }, standing)
 }
 
 /// A result may begin with `helper:` or `both:`. A status may be followed by `key` for the gateway's
 /// key, by `busy`, by `proxy`, or by `/` and the engines that a peer has reached.
-fn report(word: &str, current: &Try<char>) -> Report {
+fn report(word: &str, current: &AttemptPlan<char>) -> Report {
     let (side, word) = match word.split_once(':') {
         Some(("helper", rest)) => (Side::Helper, rest),
         Some((_, rest)) => (Side::Both, rest),
@@ -74,20 +74,20 @@ fn report(word: &str, current: &Try<char>) -> Report {
     }
 }
 
-/// Returns each try with its verdict, and then what the client gets.
+/// Returns each attempt with its verdict, and then what the client gets.
 fn play(request: RequestFacts, candidates: &str, results: &str) -> String {
     let candidates = || candidates.split(' ').map(candidate);
-    let mut tries = Tries::new(request, Some('a'));
-    let mut next_path = tries.choose(candidates());
+    let mut retry_policy = RetryPolicy::new(request, Some('a'));
+    let mut next_path = retry_policy.choose(candidates());
     let mut seen = Vec::new();
     let mut kept = "";
 
     for word in results.split(' ') {
-        let current = tries.begin(next_path.expect("a try too many"));
+        let current = retry_policy.begin(next_path.expect("an attempt too many"));
         let rank = if current.names_rank { "+rank" } else { "" };
         seen.push(String::from_iter(current.path.parts()) + rank);
 
-        let step = tries.on(&current.path, report(word, &current));
+        let step = retry_policy.on(&current.path, report(word, &current));
         if step.keeps_answer {
             kept = word;
         }
@@ -100,14 +100,14 @@ fn play(request: RequestFacts, candidates: &str, results: &str) -> String {
 
         next_path = match step.next {
             Next::RepeatWithoutRank => Some(current.path),
-            Next::RepeatWithoutHelper => Some(TryPath::plain(current.path.engine)),
-            Next::OtherPath | Next::BetterEngine(_) => tries.choose(candidates()),
+            Next::RepeatWithoutHelper => Some(AttemptPath::plain(current.path.engine)),
+            Next::OtherPath | Next::BetterEngine(_) => retry_policy.choose(candidates()),
             Next::End => None,
         };
     }
 
     assert_eq!(next_path, None, "{results}");
-    match tries.refusal() {
+    match retry_policy.refusal() {
         Some(refusal) => format!("{} -> {refusal:?}", seen.join(" ")),
         None => format!("{} -> {kept}", seen.join(" ")),
     }
@@ -139,7 +139,7 @@ fn retry_excludes_engines_that_have_failed() {
 
 #[test]
 #[rustfmt::skip]
-fn retry_rules_depend_on_the_kind_of_request_and_earlier_tries() {
+fn retry_rules_depend_on_the_kind_of_request_and_earlier_attempts() {
     check(RequestFacts::default(), &[
         ("a b", "404", "a -> 404"),
         ("a b", "500", "a -> 500"),

@@ -1,7 +1,7 @@
-//! The rules for a request's next try. No I/O and no clock.
+//! The rules for a request's next attempt. No I/O and no clock.
 //!
-//! A try takes a path: an engine or a peer, perhaps with a helper that has the prompt's KV cache. A
-//! failure rules a part of the path out, or makes its parts suspect. The next try takes the path with
+//! An attempt takes a path: an engine or a peer, perhaps with a helper that has the prompt's KV cache. A
+//! failure rules a part of the path out, or makes its parts suspect. The next attempt takes the path with
 //! the least suspicion.
 //!
 //! | what happens | the part | then |
@@ -41,7 +41,7 @@ pub(super) trait Destination: Clone + PartialEq {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct TryPath<E> {
+pub(super) struct AttemptPath<E> {
     pub(super) engine: E,
     pub(super) helper: Option<(Help, E)>,
 }
@@ -66,8 +66,8 @@ pub(super) enum Standing {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Try<E> {
-    pub(super) path: TryPath<E>,
+pub(super) struct AttemptPlan<E> {
+    pub(super) path: AttemptPath<E>,
     pub(super) is_first_choice: bool,
     pub(super) names_rank: bool,
 }
@@ -84,13 +84,13 @@ pub(super) struct RequestFacts {
     pub(super) reached_elsewhere: usize,
 }
 
-/// What a try says about the [`Side`] that has ended it.
+/// What an attempt says about the [`Side`] that has ended it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// The rest of the request's life will tell.
     Open,
     Ended(Outcome),
-    /// The engine has failed. Whose fault that is depends on the other tries: see [`blame`].
+    /// The engine has failed. Whose fault that is depends on the other attempts: see [`blame`].
     Suspect,
     /// The same for the pair, or for the peer's model.
     PathSuspect(PathFault),
@@ -113,7 +113,7 @@ pub(super) enum Next {
 pub(super) struct Step {
     pub(super) verdict: Verdict,
     pub(super) next: Next,
-    /// The client gets this try's answer, unless a better one comes.
+    /// The client gets this attempt's answer, unless a better one comes.
     pub(super) keeps_answer: bool,
 }
 
@@ -127,14 +127,14 @@ pub(super) enum Refusal {
     PeerRefusesKey,
 }
 
-/// The tries of one request.
-pub(super) struct Tries<E> {
+/// Decides on the next attempt of one request, from what its earlier attempts have shown.
+pub(super) struct RetryPolicy<E> {
     request: RequestFacts,
     first_choice: Option<E>,
     /// The number of engines that have received the request.
     reached: usize,
     reached_at_start: usize,
-    /// The engine of the current try is in `reached` already, because it has had the request.
+    /// The engine of the current attempt is in `reached` already, because it has had the request.
     is_engine_counted: bool,
     has_tried_own_cluster: bool,
     may_have_harmed: bool,
@@ -142,20 +142,20 @@ pub(super) struct Tries<E> {
     ruled_out: Vec<E>,
     /// An address of each peer whose gateway has answered.
     answered_peers: Vec<E>,
-    failed_pairs: Vec<TryPath<E>>,
+    failed_pairs: Vec<AttemptPath<E>>,
     suspicions: Vec<(E, u32)>,
 
-    /// The worst health tier in which further engines than the decision's are worth a try. The worse
+    /// The worst health tier in which further engines than the decision's are worth an attempt. The worse
     /// the client's answer is so far, the worse the tier.
     spares_tier: Option<HealthTier>,
     /// `None` while an answer is kept for the client.
     refusal: Option<Refusal>,
 }
 
-impl<E: Destination> Tries<E> {
+impl<E: Destination> RetryPolicy<E> {
     pub(super) fn new(mut request: RequestFacts, first_choice: Option<E>) -> Self {
         // Every request may reach one engine here. A KV transfer can be read only once, so a request
-        // that brings one gets no second engine, and no second try without its rank.
+        // that brings one gets no second engine, and no second attempt without its rank.
         let reached = if request.is_single_use {
             request.names_rank = false;
             REACHED_MAX - 1
@@ -195,7 +195,7 @@ impl<E: Destination> Tries<E> {
     }
 
     /// Whether the engine that is tried now is the last that the request may reach.
-    pub(super) fn is_last_try(&self) -> bool {
+    pub(super) fn is_last_attempt(&self) -> bool {
         let uncounted = if self.is_engine_counted { 0 } else { 1 };
         self.reached + uncounted >= REACHED_MAX
     }
@@ -218,15 +218,15 @@ impl<E: Destination> Tries<E> {
         self.ruled_out.contains(engine) || self.answered_peers.iter().any(is_same_peer)
     }
 
-    pub(super) fn permits(&self, path: &TryPath<E>) -> bool {
+    pub(super) fn permits(&self, path: &AttemptPath<E>) -> bool {
         !self.failed_pairs.contains(path) && !path.parts().any(|part| self.is_ruled_out(part))
     }
 
     /// The first of the least suspect `candidates`. They are read only up to one without suspicion.
     pub(super) fn choose(
         &self,
-        candidates: impl Iterator<Item = (TryPath<E>, Standing)>,
-    ) -> Option<TryPath<E>> {
+        candidates: impl Iterator<Item = (AttemptPath<E>, Standing)>,
+    ) -> Option<AttemptPath<E>> {
         if self.reached >= REACHED_MAX {
             return None;
         }
@@ -246,9 +246,9 @@ impl<E: Destination> Tries<E> {
         best
     }
 
-    pub(super) fn begin(&self, path: TryPath<E>) -> Try<E> {
+    pub(super) fn begin(&self, path: AttemptPath<E>) -> AttemptPlan<E> {
         let is_first_choice = self.is_first_choice(&path.engine);
-        Try {
+        AttemptPlan {
             path,
             is_first_choice,
             names_rank: is_first_choice && self.request.names_rank,
@@ -265,8 +265,8 @@ impl<E: Destination> Tries<E> {
         self.suspicions.push((engine.clone(), BYSTANDER));
     }
 
-    /// Judges a try.
-    pub(super) fn on(&mut self, path: &TryPath<E>, report: Report) -> Step {
+    /// Judges an attempt.
+    pub(super) fn on(&mut self, path: &AttemptPath<E>, report: Report) -> Step {
         let meaning = report.meaning(self.request.names_model);
         self.count(path, report, meaning);
 
@@ -298,8 +298,8 @@ impl<E: Destination> Tries<E> {
         step
     }
 
-    /// Counts the engines that the try has reached.
-    fn count(&mut self, path: &TryPath<E>, report: Report, meaning: Meaning) {
+    /// Counts the engines that the attempt has reached.
+    fn count(&mut self, path: &AttemptPath<E>, report: Report, meaning: Meaning) {
         let engines = report.engines_reached(meaning).min(REACHED_MAX);
         if engines > 0 && !self.is_engine_counted {
             self.reached += engines;
@@ -321,7 +321,7 @@ impl<E: Destination> Tries<E> {
         // The last engine that a request may reach is its decode engine.
         self.ruled_out.push(helper.clone());
         self.is_engine_counted = false;
-        let next = if self.is_last_try() {
+        let next = if self.is_last_attempt() {
             Next::RepeatWithoutHelper
         } else {
             Next::OtherPath
@@ -329,7 +329,7 @@ impl<E: Destination> Tries<E> {
         step(meaning.verdict_on_engine(), next)
     }
 
-    fn judge(&mut self, path: &TryPath<E>, report: Report, meaning: Meaning) -> Step {
+    fn judge(&mut self, path: &AttemptPath<E>, report: Report, meaning: Meaning) -> Step {
         let next = match meaning {
             Meaning::Final => return step(Verdict::Open, Next::End),
             Meaning::NoAnswer(Failure::Silent(_)) => Next::End,
@@ -359,7 +359,7 @@ impl<E: Destination> Tries<E> {
         step(verdict, next)
     }
 
-    fn suspect_pair(&mut self, path: &TryPath<E>, side: Side) {
+    fn suspect_pair(&mut self, path: &AttemptPath<E>, side: Side) {
         for part in path.parts() {
             let is_reporter = side != Side::Both && part == path.part(side);
             let suspicion = if is_reporter { REPORTER } else { BYSTANDER };
@@ -368,7 +368,7 @@ impl<E: Destination> Tries<E> {
         self.failed_pairs.push(path.clone());
     }
 
-    fn suspicion_of(&self, path: &TryPath<E>) -> u32 {
+    fn suspicion_of(&self, path: &AttemptPath<E>) -> u32 {
         let mut suspicion = self
             .suspicions
             .iter()
@@ -385,7 +385,7 @@ impl<E: Destination> Tries<E> {
                 suspicion += REPORTER;
             }
 
-            let is_own_cluster_due = self.is_last_try() && !self.has_tried_own_cluster;
+            let is_own_cluster_due = self.is_last_attempt() && !self.has_tried_own_cluster;
             if is_own_cluster_due {
                 suspicion += REPORTER;
             }
@@ -393,7 +393,7 @@ impl<E: Destination> Tries<E> {
         suspicion
     }
 
-    /// Notes what the client gets if no later try does better. Returns whether that is this answer.
+    /// Notes what the client gets if no later attempt does better. Returns whether that is this answer.
     fn note_for_client(&mut self, report: Report, meaning: Meaning) -> bool {
         let has_answer = self.refusal.is_none();
 
@@ -430,7 +430,7 @@ impl<E: Destination> Tries<E> {
     }
 }
 
-impl<E> TryPath<E> {
+impl<E> AttemptPath<E> {
     pub(super) fn plain(engine: E) -> Self {
         Self {
             engine,
@@ -459,7 +459,7 @@ fn step(verdict: Verdict, next: Next) -> Step {
     }
 }
 
-/// The outcome at each of a request's `suspects`, once its tries are over.
+/// The outcome at each of a request's `suspects`, once its attempts are over.
 pub(super) fn blame(is_served: bool, suspects: usize) -> Outcome {
     if is_served {
         Outcome::FailedAlone

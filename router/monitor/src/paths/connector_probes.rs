@@ -2,7 +2,7 @@
 //!
 //! Some connectors end their engine when `kv_transfer_params` lack a field. Engines with the same
 //! version and model count as one set-up. A set-up has passed once an engine has computed a prompt,
-//! and is not asked again if that engine ends instead. Pickers tell each other of their trials.
+//! and is not asked again if that engine ends instead. Pickers tell each other of their probes.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -16,17 +16,17 @@ use tokio::time::Instant;
 
 use crate::{Engine, EngineId, Engines, PoolSnapshot};
 
-/// An engine that lives for this long without an answer makes way for another trial.
-const TRIAL_TIME: Duration = Duration::from_secs(10);
+/// An engine that lives for this long without an answer makes way for another probe.
+const PROBE_TIME: Duration = Duration::from_secs(10);
 
 /// Up to this many set-ups are remembered without an engine, because ended engines are replaced.
 const SETUPS_KEPT: usize = 1_024;
 
 #[derive(Default)]
-pub(crate) struct ConnectorTrials {
+pub(crate) struct ConnectorProbes {
     /// This picker sends prompts to prefill engines itself.
     pub(super) is_in_use: AtomicBool,
-    by_setup: Mutex<HashMap<SetupHash, Trial>>,
+    by_setup: Mutex<HashMap<SetupHash, ConnectorProbe>>,
     /// By picker: the set-ups that it is trying, or that have ended an engine.
     closed_elsewhere: Mutex<HashMap<u64, Vec<SetupHash>>>,
 }
@@ -35,7 +35,7 @@ pub(crate) struct ConnectorTrials {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct SetupHash(u64);
 
-enum Trial {
+enum ConnectorProbe {
     Running {
         process: Process,
         began: Instant,
@@ -56,12 +56,12 @@ struct Process {
 
 impl Engine {
     /// Keeps only one engine of each set-up that has not been tried. Requests and pickers that begin a
-    /// trial at the same time keep the same one.
-    pub fn keep_one_for_each_trial(engines: &mut Vec<Arc<Self>>) {
+    /// probe at the same time keep the same one.
+    pub fn keep_one_for_each_probe(engines: &mut Vec<Arc<Self>>) {
         let is_untried = |engine: &Arc<Self>| {
-            let trials = &engine.shared.connector_trials;
+            let probes = &engine.shared.connector_probes;
             let setup = engine.unknown_setup();
-            setup.is_some_and(|setup| !trials.by_setup.lock().contains_key(&setup))
+            setup.is_some_and(|setup| !probes.by_setup.lock().contains_key(&setup))
         };
         let mut untried = Vec::from_iter(engines.extract_if(.., |engine| is_untried(engine)));
         untried.sort_by_cached_key(|engine| {
@@ -80,13 +80,13 @@ impl Engine {
             return !matches!(self.connector(), KvConnector::Incompatible(_));
         };
 
-        let trials = &self.shared.connector_trials;
-        match trials.by_setup.lock().get(&setup) {
-            Some(Trial::Passed) => true,
-            Some(Trial::Running { process, .. }) => process.id == self.id,
-            Some(Trial::EndedEngine(_)) => false,
+        let probes = &self.shared.connector_probes;
+        match probes.by_setup.lock().get(&setup) {
+            Some(ConnectorProbe::Passed) => true,
+            Some(ConnectorProbe::Running { process, .. }) => process.id == self.id,
+            Some(ConnectorProbe::EndedEngine(_)) => false,
             None => {
-                let closed = trials.closed_elsewhere.lock();
+                let closed = probes.closed_elsewhere.lock();
                 !closed.values().any(|setups| setups.contains(&setup))
             }
         }
@@ -97,7 +97,7 @@ impl Engine {
         let Some(setup) = self.unknown_setup() else {
             return;
         };
-        let new_trial = Trial::Running {
+        let new_probe = ConnectorProbe::Running {
             process: Process {
                 id: self.id,
                 engine: Arc::downgrade(self),
@@ -107,8 +107,9 @@ impl Engine {
             requests: 0,
         };
 
-        let mut by_setup = self.shared.connector_trials.by_setup.lock();
-        if let Trial::Running { requests, .. } = by_setup.entry(setup).or_insert(new_trial) {
+        let mut by_setup = self.shared.connector_probes.by_setup.lock();
+        if let ConnectorProbe::Running { requests, .. } = by_setup.entry(setup).or_insert(new_probe)
+        {
             *requests += 1;
         }
     }
@@ -119,26 +120,26 @@ impl Engine {
             return;
         };
 
-        let mut by_setup = self.shared.connector_trials.by_setup.lock();
+        let mut by_setup = self.shared.connector_probes.by_setup.lock();
         match by_setup.get_mut(&setup) {
-            Some(Trial::Running { requests: 1, .. }) => drop(by_setup.remove(&setup)),
-            Some(Trial::Running { requests, .. }) => *requests -= 1,
+            Some(ConnectorProbe::Running { requests: 1, .. }) => drop(by_setup.remove(&setup)),
+            Some(ConnectorProbe::Running { requests, .. }) => *requests -= 1,
             _ => {}
         }
     }
 
     pub fn answered_prefill(&self) {
         if let Some(setup) = self.unknown_setup() {
-            let mut by_setup = self.shared.connector_trials.by_setup.lock();
-            by_setup.insert(setup, Trial::Passed);
+            let mut by_setup = self.shared.connector_probes.by_setup.lock();
+            by_setup.insert(setup, ConnectorProbe::Passed);
         }
     }
 
-    /// The engine of this one's set-up that has ended during its trial.
-    pub(super) fn ended_by_trial(&self) -> Option<EngineId> {
+    /// The engine of this one's set-up that has ended during its probe.
+    pub(super) fn ended_by_probe(&self) -> Option<EngineId> {
         let setup = self.unknown_setup()?;
-        match self.shared.connector_trials.by_setup.lock().get(&setup)? {
-            Trial::EndedEngine(process) => Some(process.id),
+        match self.shared.connector_probes.by_setup.lock().get(&setup)? {
+            ConnectorProbe::EndedEngine(process) => Some(process.id),
             _ => None,
         }
     }
@@ -157,7 +158,7 @@ impl Engine {
     }
 }
 
-impl ConnectorTrials {
+impl ConnectorProbes {
     pub(super) fn forget_departed(&self, snapshot: &PoolSnapshot) {
         if self.by_setup.lock().len() <= SETUPS_KEPT {
             return;
@@ -172,17 +173,17 @@ impl ConnectorTrials {
             .retain(|setup, _| present.contains(setup));
     }
 
-    /// Ends the trials whose engine has ended, or has outlived them.
+    /// Ends the probes whose engine has ended, or has outlived them.
     pub(super) fn judge(&self) {
-        self.by_setup.lock().retain(|_, trial| match trial {
-            Trial::Running { process, .. } if process.lives() == Some(false) => {
-                *trial = Trial::EndedEngine(process.clone());
+        self.by_setup.lock().retain(|_, probe| match probe {
+            ConnectorProbe::Running { process, .. } if process.lives() == Some(false) => {
+                *probe = ConnectorProbe::EndedEngine(process.clone());
                 true
             }
-            Trial::Running { began, .. } => began.elapsed() < TRIAL_TIME,
+            ConnectorProbe::Running { began, .. } => began.elapsed() < PROBE_TIME,
             // If the same process is back, it was only out of reach.
-            Trial::EndedEngine(process) => process.lives() != Some(true),
-            Trial::Passed => true,
+            ConnectorProbe::EndedEngine(process) => process.lives() != Some(true),
+            ConnectorProbe::Passed => true,
         });
     }
 }
@@ -203,15 +204,15 @@ impl Engines {
     /// This picker sends prompts to prefill engines itself, so a connector that cannot take them is a
     /// finding.
     pub fn check_connectors(&self) {
-        self.shared.connector_trials.is_in_use.store(true, Relaxed);
+        self.shared.connector_probes.is_in_use.store(true, Relaxed);
     }
 
-    /// The set-ups with which no other picker should begin a trial, in order.
+    /// The set-ups with which no other picker should begin a probe, in order.
     pub fn closed_setups(&self) -> Vec<u64> {
-        let by_setup = self.shared.connector_trials.by_setup.lock();
+        let by_setup = self.shared.connector_probes.by_setup.lock();
         let mut setups: Vec<_> = by_setup
             .iter()
-            .filter(|(_, trial)| !matches!(trial, Trial::Passed))
+            .filter(|(_, probe)| !matches!(probe, ConnectorProbe::Passed))
             .map(|(setup, _)| setup.0)
             .collect();
         setups.sort_unstable();
@@ -220,7 +221,7 @@ impl Engines {
 
     /// Takes another picker's [`closed_setups`](Self::closed_setups).
     pub fn take_closed_setups(&self, picker: u64, setups: &[u64]) {
-        let mut by_picker = self.shared.connector_trials.closed_elsewhere.lock();
+        let mut by_picker = self.shared.connector_probes.closed_elsewhere.lock();
         if setups.is_empty() {
             by_picker.remove(&picker);
         } else {

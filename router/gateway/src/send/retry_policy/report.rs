@@ -1,4 +1,4 @@
-//! How a try has ended, and what that means whatever the other tries did.
+//! How an attempt has ended, and what that means whatever the other attempts did.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub(crate) struct Report {
     pub(crate) result: Result<Reply, Failure>,
 }
 
-/// The part of a path that has ended its try.
+/// The part of a path that has ended its attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Engine,
@@ -105,7 +105,7 @@ impl Report {
                 }),
             ) => reached,
             (_, Some(Origin::ChainedGateway { reached })) => reached.max(1),
-            // An older peer has used all its tries, and at most one was kept from it.
+            // An older peer has used all its attempts, and at most one was kept from it.
             (Meaning::Failed(status), Some(Origin::Peer { .. })) if status != 503 => 2,
             (Meaning::NoAnswer(Failure::Unreachable | Failure::TransferWithdrawn), _)
             | (Meaning::Declined, _) => 0,
