@@ -13,7 +13,7 @@ use scorer_prompt::TokenCacheStats;
 use scorer_replica::{Replica, Replicas};
 
 use crate::engines::Engines;
-use crate::peer_samples::PeerSamples;
+use crate::peers::PeerSamples;
 use crate::scoring::KeyCacheStats;
 use crate::trust::EngineTrust;
 use crate::view::View;

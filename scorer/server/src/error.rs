@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proto_api::{Failure, FailureKind, InvalidQuery, limits};
 
-use crate::tokenize::PromptsError;
+use crate::models::PromptsError;
 
 /// The most model names in one message.
 const MAX_LISTED_MODELS: usize = 20;

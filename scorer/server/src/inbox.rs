@@ -13,8 +13,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::engines::Rendering;
+use crate::models::Prepared;
 use crate::resolve::Target;
-use crate::tokenize::Prepared;
 
 /// How long a prompt is kept. Its request may wait in an engine's queue before any block is stored.
 pub(crate) const PROMPT_TTL: Duration = Duration::from_secs(120);

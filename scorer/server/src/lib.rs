@@ -6,10 +6,10 @@
 //! | layer | modules |
 //! |---|---|
 //! | settings and tools | `compat`, `runtime`, `settings`, `query_totals`, `metrics`, `panics` |
-//! | the models | `catalog`, `tokenize`, `models`, `error` |
+//! | the models | `models`, `error` |
 //! | the index, from `scorer-replica` | `view`, `candidates`, `drains` |
-//! | other clusters | `key_sample`, `peer_samples`, `peer_sync` |
-//! | the engines | `engines`, `engine_watch`, `upper_bound`, `trust`, `listing` |
+//! | other clusters | `peers` |
+//! | the engines | `engines`, `upper_bound`, `trust`, `listing` |
 //! | one query | `resolve`, `inbox`, `prepare`, `scoring`, `engine_tokens` |
 //! | pickers' decisions | `reported_hits`, `missed_hits` |
 //! | all queries | `collectors`, `scorer` |
@@ -23,7 +23,7 @@
 //! | receive | `grpc`, `http` |
 //! | admit, choose a thread, keep the deadline | `scorer` |
 //! | run the steps below | `scoring` |
-//! | read, resolve the model, render, tokenize | `prepare`, with `resolve` and `tokenize` |
+//! | read, resolve the model, render, tokenize | `prepare`, with `resolve` and `models/tokenize` |
 //! | key | `scoring/keys` |
 //! | look up | `scoring/lookup`, with `candidates` and `scorer-index` |
 //! | answer | `scoring/answer`, with `trust` |
@@ -34,26 +34,22 @@
 //! for the blocks that the replicas' questions name, and `routes` appends the answer to the store.
 
 mod candidates;
-mod catalog;
 mod collectors;
 mod compat;
 mod drains;
 mod engine_tokens;
-mod engine_watch;
 mod engines;
 mod error;
 mod grpc;
 mod http;
 mod inbox;
-mod key_sample;
 mod linking;
 mod listing;
 mod metrics;
 mod missed_hits;
 mod models;
 mod panics;
-mod peer_samples;
-mod peer_sync;
+mod peers;
 mod prepare;
 mod query_totals;
 mod reported_hits;
@@ -64,24 +60,21 @@ mod scorer;
 mod scoring;
 mod settings;
 mod sweeping;
-mod tokenize;
 mod trust;
 mod upper_bound;
 mod view;
 
-pub use catalog::{ModelCatalog, ModelSettings, ModelsSettings};
 pub use engines::{AdapterPaths, Engines, OTHER_HITS, Probe, TokenizeError, adapter_paths};
 pub use error::ScoreError;
 pub use grpc::{GrpcError, GrpcSettings, MoreServices, serve as serve_grpc};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};
-pub use key_sample::KeySampler;
 pub use linking::link_blocks;
 pub use listing::{index_listing, stats as index_stats};
 pub use metrics::{Rpc, ScorerMetrics};
-pub use models::Models;
-pub use peer_samples::{PeerSample, PeerSamples};
-pub use peer_sync::{
-    GatewaySource, PeerGateways, SampleFailure, SampleSource, ScorerSource, follow_peer,
+pub use models::{ModelCatalog, ModelSettings, Models, ModelsSettings, Prompts, PromptsError};
+pub use peers::{
+    GatewaySource, KeySampler, PeerGateways, PeerSample, PeerSamples, SampleFailure, SampleSource,
+    ScorerSource, follow_peer,
 };
 pub use query_totals::QueryTotals;
 pub use routes::{RouteWriting, Routes};
@@ -96,4 +89,3 @@ pub use settings::{
     EngineSettings, PeerScorerSettings, ScorerSettings, SharedTierSettings, Weights,
 };
 pub use sweeping::sweep_ghosts;
-pub use tokenize::{Prompts, PromptsError};

@@ -1,13 +1,18 @@
 //! The models as they are configured now, and their tokenizers.
 
+mod catalog;
+mod tokenize;
+
+pub use catalog::{ModelCatalog, ModelSettings, ModelsSettings};
+pub use tokenize::{Prompts, PromptsError};
+
+pub(crate) use tokenize::{Parsed, Prepared, TokenPrompt};
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use arc_swap::{ArcSwap, Guard};
 use scorer_prompt::{LibrarySettings, ModelLibrary, SourceChanges};
-
-use crate::catalog::{ModelCatalog, ModelsSettings};
-use crate::tokenize::Prompts;
 
 #[derive(Debug)]
 pub struct Models {

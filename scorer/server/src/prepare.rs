@@ -7,8 +7,8 @@ use scorer_prompt::Engine;
 use crate::engines::Rendering;
 use crate::error::ScoreError;
 use crate::inbox::{ReadPrompt, UnreadPrompt};
+use crate::models::{Parsed, Prepared};
 use crate::resolve::{Resolver, Target};
-use crate::tokenize::{Parsed, Prepared};
 use crate::view::View;
 
 /// Reads the input, resolves its model and rules, and sets the prompt up for tokenising. After an

@@ -9,13 +9,11 @@ use scorer_prompt::Engine;
 use scorer_replica::Replicas;
 use serde::Deserialize;
 
-use crate::catalog::{ModelCatalog, ModelSettings};
 use crate::engines::{Engines, ModelPart, Rendering};
 use crate::error::ScoreError;
-use crate::models::Models;
-use crate::peer_samples::PeerSamples;
+use crate::models::{ModelCatalog, ModelSettings, Models, Parsed};
+use crate::peers::PeerSamples;
 use crate::settings::EngineSettings;
-use crate::tokenize::Parsed;
 use crate::view::{Directories, View, Warnings};
 
 /// The beginning of a warning.

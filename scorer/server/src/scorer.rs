@@ -22,21 +22,20 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
+use crate::collectors;
 use crate::compat::ReadingRelay;
 use crate::engine_tokens::{EngineBudget, EngineQuery, EngineTokenizer, TokenNeed, compare_tokens};
-use crate::engines::{Engines, Rendering};
+use crate::engines::{Engines, Rendering, follow_engines};
 use crate::error::ScoreError;
-use crate::key_sample::KeySampler;
 use crate::metrics::{Rpc, ScorerMetrics};
 use crate::missed_hits::note_missed_hit;
-use crate::models::Models;
+use crate::models::{Models, PromptsError};
+use crate::peers::KeySampler;
 use crate::reported_hits::check_hits;
 use crate::resolve::Target;
 use crate::scoring::{Outcome, Row, Scoring, merge_renderings, renderings_for};
 use crate::settings::ScorerSettings;
-use crate::tokenize::PromptsError;
 use crate::view::View;
-use crate::{collectors, engine_watch};
 
 /// The longest list of tokens or keys that is scored on the caller's thread: about a millisecond of
 /// hashing.
@@ -275,7 +274,7 @@ impl Scorer {
     /// Follows the engines of this process's pool, if it has one, and probes all described engines.
     /// Returns when that pool is dropped.
     pub fn follow_engines(&self, own_pool: Option<Descriptions>) -> BoxFuture<'_, ()> {
-        Box::pin(engine_watch::follow(self.scoring.engines(), own_pool))
+        Box::pin(follow_engines(self.scoring.engines(), own_pool))
     }
 
     pub fn settings(&self) -> &ScorerSettings {

@@ -31,16 +31,14 @@ use scorer_prompt::LibraryError;
 use scorer_replica::{KnownPublisher, Replicas};
 
 use crate::candidates::CandidateSet;
-use crate::catalog::{ModelCatalog, ModelsSettings};
 use crate::engines::{Engines, ModelPart, Rendering, RenderingId};
 use crate::error::ScoreError;
 use crate::inbox::{Inbox, ReadPrompt, SeenPrompt};
-use crate::models::Models;
-use crate::peer_samples::PeerSamples;
+use crate::models::{ModelCatalog, Models, ModelsSettings, Prepared, Prompts};
+use crate::peers::PeerSamples;
 use crate::prepare::prepare;
 use crate::resolve::{Resolver, Target};
 use crate::settings::{EngineSettings, SharedTierSettings, Weights};
-use crate::tokenize::{Prepared, Prompts};
 use crate::trust::TrustBasis;
 use crate::view::{View, Warnings};
 use answer::{BlockFormat, Listing, ScoreBasis, matched_rows};

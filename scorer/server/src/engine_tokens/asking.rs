@@ -30,9 +30,9 @@ use crate::engines::{
 };
 use crate::error::ScoreError;
 use crate::inbox::{Inbox, ReadPrompt, SeenPrompt};
+use crate::models::Prepared;
 use crate::resolve::{Resolver, Target, model_in_body};
 use crate::scoring::Outcome;
-use crate::tokenize::Prepared;
 use crate::view::View;
 
 /// The answer cache's memory limit and its initial number of entries.

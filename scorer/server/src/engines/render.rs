@@ -10,7 +10,7 @@ use scorer_prompt::{ChatBody, ChatInterface, Engine, RequestLimits};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::tokenize::{Parsed, Prompts};
+use crate::models::{Parsed, Prompts};
 
 pub(super) const TOKENIZE: &str = "/tokenize";
 const RESPONSES: &str = "/v1/responses/render";

@@ -13,8 +13,7 @@ use super::hybrid_caches::HybridCaches;
 use super::model_engine::{KeyPolicy, ModelEngine, differences_of, renderings_of};
 use super::names::{ListedNames, NameTable, NameTableBuilder};
 use super::renderings::Renderings;
-use crate::catalog::ModelCatalog;
-use crate::models::Models;
+use crate::models::{ModelCatalog, Models};
 
 #[derive(Debug, Default)]
 pub(crate) struct ServedModels {

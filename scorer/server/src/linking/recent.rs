@@ -15,9 +15,9 @@ use crate::error::ScoreError;
 use crate::inbox::{
     BYTES_MAX, Inbox, PROMPT_TTL, PROMPTS_MAX, ReadPrompt, SeenPrompt, UnreadPrompt, prepared_bytes,
 };
+use crate::models::{Prepared, PromptsError};
 use crate::prepare::read_again;
 use crate::resolve::Resolver;
-use crate::tokenize::{Prepared, PromptsError};
 
 /// Queries for unknown models may never become readable, and must not crowd the others out.
 const UNREAD_MAX: usize = 16;

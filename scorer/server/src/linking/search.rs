@@ -16,12 +16,11 @@ use scorer_replica::{AskedSpace, Content, QuestionsVersion};
 
 use super::budget::CpuBudget;
 use super::recent::{PromptGroup, PromptInSpace, RecentPrompt, RecentPrompts};
-use crate::catalog::ModelCatalog;
 use crate::engines::Engines;
 use crate::inbox::Inbox;
+use crate::models::{ModelCatalog, Prepared, TokenPrompt};
 use crate::resolve::Resolver;
 use crate::scoring::fill_from_keys;
-use crate::tokenize::{Prepared, TokenPrompt};
 
 /// After this long, a stage makes way for newer prompts and questions.
 const TIME_SLICE: Duration = Duration::from_millis(2);

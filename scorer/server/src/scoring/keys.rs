@@ -17,8 +17,8 @@ use proto_model::{
 use scorer_prompt::ModelLibrary;
 
 use crate::error::ScoreError;
+use crate::models::{Prepared, TokenPrompt};
 use crate::resolve::Target;
-use crate::tokenize::{Prepared, TokenPrompt};
 use crate::view::Warnings;
 
 /// One way to compute the prompt's keys.

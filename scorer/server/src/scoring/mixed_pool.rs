@@ -26,8 +26,8 @@ use super::lookup::tie_seed;
 use crate::candidates::{CandidateSet, block_sizes};
 use crate::engines::{Engines, ModelPart, Rendering};
 use crate::error::ScoreError;
+use crate::models::Prepared;
 use crate::resolve::{NO_BLOCKS, Resolver, Target, model_in_body};
-use crate::tokenize::Prepared;
 use crate::view::{View, Warnings};
 
 /// See [`tokenize_short_rest`].

@@ -9,10 +9,9 @@ use proto_model::KeySpace;
 use super::answer::Row;
 use super::keys::{KeyPlan, KeySource, plans};
 use crate::error::ScoreError;
-use crate::key_sample::sampled;
-use crate::peer_samples::{MatchBounds, PeerSample, PeerSamples, SampledPrompt, WantedModel};
+use crate::models::Prepared;
+use crate::peers::{MatchBounds, PeerSample, PeerSamples, SampledPrompt, WantedModel, sampled};
 use crate::resolve::Target;
-use crate::tokenize::Prepared;
 use crate::view::Warnings;
 
 /// The most ways in which a prompt is hashed for peers.

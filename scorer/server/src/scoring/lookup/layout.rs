@@ -16,8 +16,8 @@ use scorer_replica::{Directory, KnownPublisher};
 use super::index_query::{HolderMatch, IndexQuery};
 use super::markers::{KeyedPrompt, PromptMarkers};
 use super::reuse::ReuseLimits;
+use crate::models::Prepared;
 use crate::scoring::keys::{KeyPlan, KeySource};
-use crate::tokenize::Prepared;
 
 /// Holders by the length that is to be tried next.
 type ByLength = BTreeMap<usize, Vec<Holder>>;

@@ -7,8 +7,8 @@ use proto_model::{BlockKey, Holder, InnerPrompt, KeySpace, LayoutGroup, Scope, i
 use scorer_index::Scratch;
 
 use super::index_query::IndexQuery;
+use crate::models::Prepared;
 use crate::scoring::keys::{KeyPlan, KeySource};
-use crate::tokenize::Prepared;
 
 type ByHolder = HashMap<Holder, usize>;
 

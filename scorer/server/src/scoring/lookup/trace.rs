@@ -13,8 +13,8 @@ use scorer_replica::{Content, Replicas};
 use super::index_query::{HolderMatch, IndexQuery};
 use super::matches::{Workspace, add_matches};
 use super::reuse::ReuseLimits;
+use crate::models::Prepared;
 use crate::scoring::keys::{KeyPlan, KeySource};
-use crate::tokenize::Prepared;
 
 /// So many of the last tokenised blocks decide whether tokenising goes on.
 const TAIL_BLOCKS: usize = 256;

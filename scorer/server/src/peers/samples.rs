@@ -11,7 +11,7 @@ use proto_api::v1;
 use proto_model::KeySpace;
 use tokio::time::Instant;
 
-use crate::key_sample::{KEYS_MAX, SPACES_MAX};
+use super::key_sample::{KEYS_MAX, SPACES_MAX};
 
 /// A sample that has not been confirmed for this long is not used.
 const SAMPLE_TTL: Duration = Duration::from_secs(60);

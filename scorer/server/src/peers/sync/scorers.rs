@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::source::{CHECK_NETWORK, READ_TIMEOUT, SampleFailure, SampleSource};
-use crate::key_sample::KEYS_MAX;
+use crate::peers::key_sample::KEYS_MAX;
 use crate::settings::PeerScorerSettings;
 
 /// The keys of the largest sample, and as much again for its key spaces.

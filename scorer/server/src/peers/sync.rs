@@ -16,7 +16,7 @@ use std::time::Duration;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio::time::{sleep, timeout_at};
 
-use crate::peer_samples::{PeerSample, pause_after};
+use super::samples::{PeerSample, pause_after};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

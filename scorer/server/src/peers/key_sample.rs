@@ -25,6 +25,9 @@ use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+/// Operators filter log lines by this name.
+const LOG_TARGET: &str = "scorer_server::key_sample";
+
 /// One key in this many is sampled. All clusters must agree on it.
 const SAMPLED_ONE_IN: u64 = 64;
 
@@ -108,7 +111,7 @@ impl KeySampler {
     pub async fn run(&self) {
         loop {
             self.asked.notified().await;
-            tracing::info!("a peer cluster asks for block keys: collecting a sample");
+            tracing::info!(target: LOG_TARGET, "a peer cluster asks for block keys: collecting a sample");
 
             let replicas = self.replicas.iter().enumerate();
             let collect = join_all(replicas.map(|(store, replica)| self.collect(store, replica)));

@@ -11,11 +11,18 @@ use scorer_prompt::with_causes;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::probe_series::ProbeSeries;
-use crate::engines::{
-    BaseModel, Engines, ModelEngine, NoAnswer, ProbeRecord, ProbedTemplate, RECHECK_INTERVAL,
-    RenderingId,
-};
+use crate::engines::answers::NoAnswer;
+use crate::engines::clients::RECHECK_INTERVAL;
+use crate::engines::model_engine::ModelEngine;
+use crate::engines::probe_record::ProbeRecord;
+use crate::engines::registry::Engines;
+use crate::engines::renderings::RenderingId;
+use crate::engines::served::BaseModel;
+use crate::engines::template::ProbedTemplate;
 use crate::view::View;
+
+/// Operators filter log lines by this name.
+const LOG_TARGET: &str = "scorer_server::engine_watch::probing";
 
 /// How often tokenizers and versions are looked at.
 pub(super) const TICK: Duration = Duration::from_millis(250);
@@ -172,7 +179,7 @@ async fn probe(engines: &Arc<Engines>, engine: Arc<ModelEngine>) -> bool {
         && let Some(difference) = &result.difference
         && template != assumed
     {
-        tracing::warn!(model, %difference, "the engine tokenizes a request differently from KVAtlas");
+        tracing::warn!(target: LOG_TARGET, model, %difference, "the engine tokenizes a request differently from KVAtlas");
     }
 
     let is_repeat = engine.probes.lock().is_answered();
@@ -192,6 +199,7 @@ async fn probe(engines: &Arc<Engines>, engine: Arc<ModelEngine>) -> bool {
         }
         Err(error) => {
             tracing::debug!(
+                target: LOG_TARGET,
                 engine = engine.address,
                 error = with_causes(&error),
                 "probes have no response"

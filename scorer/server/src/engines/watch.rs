@@ -11,8 +11,11 @@ use common_engine::Descriptions;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio::time::sleep;
 
-use crate::engines::Engines;
+use super::registry::Engines;
 use probing::{TICK, probe_engines};
+
+/// Operators filter log lines by this name.
+const LOG_TARGET: &str = "scorer_server::engine_watch";
 
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -45,6 +48,7 @@ async fn log_missing_tokenizers(engines: &Engines) {
         let missing = engines.models_without_tokenizer();
         for model in missing.difference(&logged) {
             tracing::warn!(
+                target: LOG_TARGET,
                 model,
                 reason = engines
                     .models

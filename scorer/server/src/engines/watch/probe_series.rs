@@ -6,11 +6,14 @@ use proto_model::TokenId;
 use scorer_prompt::{Engine, LoadedModel};
 use tokio::task::spawn_blocking;
 
-use crate::engines::{
-    Difference, Engines, IdentifiedEngine, ModelEngine, Probe, ProbeResult, RenderRoutes,
-    TokenizeError, template_of,
-};
-use crate::tokenize::Prepared;
+use crate::engines::call::TokenizeError;
+use crate::engines::clients::RenderRoutes;
+use crate::engines::comparisons::{Difference, IdentifiedEngine, template_of};
+use crate::engines::model_engine::ModelEngine;
+use crate::engines::probe_record::ProbeResult;
+use crate::engines::probes::Probe;
+use crate::engines::registry::Engines;
+use crate::models::Prepared;
 
 pub(super) struct ProbeSeries<'a> {
     engines: &'a Arc<Engines>,
