@@ -23,7 +23,7 @@ use crate::append::{BatchLimits, StoreHealth, append_until_known};
 use crate::lease::Division;
 use crate::metrics::IngestMetrics;
 use crate::order::Work;
-use crate::publishers::{IdleCheck, PublisherView, PublisherWork, Publishers};
+use crate::publishers::{IdleCheckResult, PublisherView, PublisherWork, Publishers};
 use crate::receive::queue::{Inbound, TimeSlice};
 use crate::replay::Replayed;
 use crate::settings::{IngestSettings, ModelSettings};
@@ -76,7 +76,7 @@ pub(crate) struct Driver {
     appends_with_work: usize,
     /// Whether the last renewal was in a batch that the store found too large.
     renews_alone: bool,
-    idle_checks: FuturesUnordered<BoxFuture<'static, IdleCheck>>,
+    idle_checks: FuturesUnordered<BoxFuture<'static, IdleCheckResult>>,
     division: watch::Sender<Division>,
     leaving: Option<oneshot::Sender<()>>,
 }
@@ -154,7 +154,7 @@ impl Driver {
                         self.publishers.verify();
                     }
                 }
-                Some(check) = self.idle_checks.next() => self.publishers.idle_checked(&check),
+                Some(check) = self.idle_checks.next() => self.publishers.finish_idle_check(&check),
                 () = &mut batch_timer, if due.is_some() => {}
                 inbound = inputs.inbound.recv(), if is_queue_open && has_capacity => match inbound {
                     Some(inbound) => self.handle_waiting(inbound, &mut inputs.inbound),
@@ -234,7 +234,7 @@ impl Driver {
                 answer.send(self.publishers.absent()).ok();
             }
             MonitorRequest::HeardIdle(answer) => {
-                answer.send(self.publishers.heard_idle()).ok();
+                answer.send(self.publishers.heard_idle_publishers()).ok();
             }
             MonitorRequest::Forget(publisher) => self.publishers.forget(&publisher),
             MonitorRequest::SetModels(models) => self.publishers.set_models(&models),
@@ -406,7 +406,7 @@ impl Driver {
         self.publishers.renewed(table);
 
         let limit = IDLE_CHECKS - self.idle_checks.len();
-        let checks = self.publishers.find_idle(&self.writer, limit);
+        let checks = self.publishers.start_idle_checks(&self.writer, limit);
         self.idle_checks.extend(checks);
 
         let division = self.publishers.division();

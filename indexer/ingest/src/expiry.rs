@@ -78,7 +78,7 @@ impl Expiry {
             }
         }
 
-        for publisher in monitor.heard_idle().await {
+        for publisher in monitor.heard_idle_publishers().await {
             absent.remove(&publisher);
         }
         absent

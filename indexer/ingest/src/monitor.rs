@@ -62,7 +62,7 @@ impl Monitor {
     }
 
     /// The publishers that are heard through connections that have not named them yet.
-    pub(crate) async fn heard_idle(&self) -> Vec<Publisher> {
+    pub(crate) async fn heard_idle_publishers(&self) -> Vec<Publisher> {
         let (answer, idle) = oneshot::channel();
         let request = MonitorRequest::HeardIdle(answer);
         self.requests.send(request).await.ok();

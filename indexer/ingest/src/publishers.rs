@@ -7,7 +7,7 @@ mod idle;
 mod lease;
 mod tracked;
 
-pub(crate) use idle::IdleCheck;
+pub(crate) use idle::IdleCheckResult;
 pub use tracked::PublisherView;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -412,7 +412,7 @@ impl Publishers {
 
     /// Forgets a publisher that was removed from the store, unless a connection delivers it.
     pub(crate) fn forget(&mut self, publisher: &Publisher) {
-        self.end_idle(|idle, _| idle == publisher);
+        self.drop_idle_matches(|idle, _| idle == publisher);
         self.forget_if_disconnected(publisher);
         if !self.known.contains_key(publisher) {
             self.lease.forget(publisher);

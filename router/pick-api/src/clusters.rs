@@ -24,7 +24,7 @@ pub(crate) fn clusters_in(regions: &[String]) -> Result<AllowedClusters, Failure
 
     let mut clusters = AllowedClusters::default();
     if !regions.is_empty() {
-        clusters.confine(regions.join(",").as_bytes());
+        clusters.restrict_to_regions(regions.join(",").as_bytes());
     }
     Ok(clusters)
 }
@@ -37,10 +37,10 @@ impl Picks {
     ) -> Result<(), Failure> {
         let mut clusters = AllowedClusters::default();
         for list in lists {
-            clusters.confine(list);
+            clusters.restrict_to_regions(list);
         }
 
-        if let Some(seen) = clusters.malformed().map(truncated) {
+        if let Some(seen) = clusters.invalid_region().map(truncated) {
             let message = format!(
                 "{REGIONS_HEADER} has {seen:?}; expected are names with commas between them, as in \
                  eu,us, each of {REGION_FORM}"
@@ -52,7 +52,7 @@ impl Picks {
 
     pub(crate) fn check_regions(&self, clusters: &AllowedClusters) -> Result<(), Failure> {
         let own_region = self.decider.engines().region();
-        if clusters.has_region(own_region) {
+        if clusters.allows_region(own_region) {
             return Ok(());
         }
 

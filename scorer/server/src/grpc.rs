@@ -2,12 +2,12 @@
 
 mod counting;
 mod drains;
+mod extra_services;
 mod failures;
 mod headers;
 mod health;
 mod index;
 mod live_view;
-mod more;
 mod pods;
 mod port;
 mod routes;
@@ -46,9 +46,9 @@ use health::{Condition, PortHealth};
 use port::GrpcPort;
 use service::GrpcService;
 
+pub use self::extra_services::ExtraServices;
 pub use self::failures::GrpcError;
 pub(crate) use self::failures::failed;
-pub use self::more::MoreServices;
 pub use self::settings::GrpcSettings;
 
 /// The services that health and reflection know.
@@ -72,7 +72,7 @@ pub fn serve(
     scorer: Arc<Scorer>,
     stores: Vec<Arc<dyn IndexWatch>>,
     routes: Arc<Routes>,
-    more: MoreServices,
+    extra_services: ExtraServices,
     settings: GrpcSettings,
     stop: CancellationToken,
 ) -> BoxFuture<'static, Result<(), GrpcError>> {
@@ -83,11 +83,15 @@ pub fn serve(
             return Err(GrpcError::Stores { stores, replicas });
         }
 
-        let names = [&SERVICES[..], &more.names].concat();
+        let names = [&SERVICES[..], &extra_services.names].concat();
         let is_loaded = Arc::new(AtomicBool::new(false));
         let health = PortHealth::new(
             [&names[..], &[health::LIVE]].concat(),
-            condition(Arc::clone(&scorer), Arc::clone(&is_loaded), more.readiness),
+            condition(
+                Arc::clone(&scorer),
+                Arc::clone(&is_loaded),
+                extra_services.readiness,
+            ),
             stop.clone(),
         );
         let loading = stop.run_until_cancelled(async {
@@ -104,10 +108,10 @@ pub fn serve(
         let metrics = scorer.metrics().clone();
         let deadline = scorer.settings().deadline;
         let served = GrpcPort {
-            services: add_services(more.routes, service, settings.arrival),
+            services: add_services(extra_services.routes, service, settings.arrival),
             names,
             health,
-            failed_calls: more.failed_calls,
+            failed_calls: extra_services.failed_calls,
             on_panic: Arc::new(move || panicked(&metrics)),
             connections_max: usize::MAX,
             close_after: deadline.saturating_add(settings.last_answers),

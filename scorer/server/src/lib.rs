@@ -66,7 +66,7 @@ mod view;
 
 pub use engines::{AdapterPaths, Engines, OTHER_HITS, Probe, TokenizeError, adapter_paths};
 pub use error::ScoreError;
-pub use grpc::{GrpcError, GrpcSettings, MoreServices, serve as serve_grpc};
+pub use grpc::{ExtraServices, GrpcError, GrpcSettings, serve as serve_grpc};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};
 pub use linking::link_blocks;
 pub use listing::{index_listing, stats as index_stats};

@@ -86,7 +86,7 @@ impl Publishers {
         open.publishers.push(Arc::clone(publisher));
         let alive_at = open.alive_at;
         self.disconnected.remove(publisher);
-        let heard_idle_at = self.identified(connection, publisher);
+        let heard_idle_at = self.identify_connection(connection, publisher);
 
         check_port(publisher, stream, &self.context.findings);
         let shares_replay = self.claim_replay(publisher, stream);
@@ -132,7 +132,7 @@ impl Publishers {
         if is_silent && is_drained {
             return;
         }
-        self.end_idle(|_, connections| connections.contains(&connection));
+        self.drop_idle_matches(|_, connections| connections.contains(&connection));
 
         let closed = self.connections.remove(&connection).unwrap_or_default();
         for publisher in closed.publishers {
@@ -204,7 +204,7 @@ impl Publishers {
 
     /// Checks every publisher's cursor, because the store may have lost batches.
     pub(crate) fn verify(&mut self) {
-        self.end_idle(|_, _| true);
+        self.drop_idle_matches(|_, _| true);
         for publisher in self.known.keys().cloned().collect::<Vec<_>>() {
             self.update(&publisher, |known, _| {
                 known.sequencer.verify(!known.connections.is_empty());

@@ -1,15 +1,20 @@
-//! Recognizes idle engines that have connected anew, as all do when their ingestor stops.
+//! Keeps idle engines in the lease after they reconnect, as all engines do when their ingestor stops.
 //!
-//! Such an engine is named only by its next message. Until then, the silent connections from its IP
-//! address stand for it, if they are enough for all unheard publishers with that address. The lease
-//! lists the publisher as heard once one of these shows that the store is up to date:
+//! A new connection does not say which publisher it belongs to. Only its first message does, and an idle
+//! engine sends none. Such a connection is *silent*.
 //!
-//! - The engine's replay ends with the store's newest message.
-//! - Without a replay: its last ingestor's final renewal vouches for it, and the connections came sooner
-//!   after that than an engine can restart. libzmq would have delivered any message since.
+//! Silent connections are therefore matched to unheard publishers by IP address. An address must have at
+//! least as many silent connections as unheard publishers. The lease lists a matched publisher as heard
+//! once one of two checks shows that the store has all its messages:
 //!
-//! The connections may yet be those of a neighbour that has never published. So the publisher is given
-//! up if another ingestor keeps it in its lease.
+//! - With a replay socket: the engine's replay ends with the store's newest message.
+//! - Without one: the previous ingestor heard the publisher in its final lease renewal, and the
+//!   connections opened too soon after that for an engine restart. libzmq would have delivered any later
+//!   message.
+//!
+//! A match can be wrong, because the connections may belong to another engine at that address which has
+//! never published. So the publisher is dropped from this lease if another ingestor's lease keeps
+//! naming it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -29,10 +34,10 @@ use crate::receive::queue::ConnectionId;
 use crate::receive::resolver::{ip_of, replay_address};
 use crate::zmtp::Dialler;
 
-/// How long a publisher that was not recognized waits for its next check.
+/// How long a publisher waits for its next check after a failed one.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
-/// The publishers that may be behind silent connections.
+/// The publishers that are matched to silent connections.
 #[derive(Debug, Default)]
 pub(super) struct IdleEngines {
     by_publisher: BTreeMap<Publisher, IdleEngine>,
@@ -40,54 +45,58 @@ pub(super) struct IdleEngines {
 
 #[derive(Debug)]
 struct IdleEngine {
-    /// One of them is the publisher's.
+    /// The silent connections from the publisher's IP address. Which one is the publisher's is unknown.
     connections: Vec<ConnectionId>,
-    found_at: Instant,
+    /// When the match was made. It tells the current check's result from that of an earlier match.
+    matched_at: Instant,
     phase: IdlePhase,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum IdlePhase {
     Checking,
-    /// No other ingestor's lease named the publisher at `undisputed_at`.
+    /// The check has passed. `undisputed_at` is the last time that no other lease named the publisher.
     Heard {
         undisputed_at: Instant,
     },
+    /// The check has failed, and is repeated after [`RETRY_AFTER`].
     Failed,
+    /// Another ingestor's lease has named the publisher for longer than [`HEARD_WITHIN`].
     Disputed,
 }
 
-/// Whether the store has all messages of an idle engine.
-pub(crate) struct IdleCheck {
+/// The result of a check: whether the store has all messages of an idle engine.
+pub(crate) struct IdleCheckResult {
     publisher: Publisher,
-    found_at: Instant,
+    matched_at: Instant,
     is_up_to_date: bool,
 }
 
 impl Publishers {
-    /// Returns the checks to run, at most `limit`. Their results go to [`Self::idle_checked`].
-    pub(crate) fn find_idle(
+    /// Matches at most `limit` publishers to silent connections, and returns a check for each. The caller
+    /// runs the checks, and passes their results to [`Self::finish_idle_check`].
+    pub(crate) fn start_idle_checks(
         &mut self,
         store: &Arc<dyn IndexWriter>,
         limit: usize,
-    ) -> Vec<BoxFuture<'static, IdleCheck>> {
+    ) -> Vec<BoxFuture<'static, IdleCheckResult>> {
         let now = Instant::now();
-        self.review_idle(now);
+        self.expire_idle_matches(now);
 
         let mut checks = Vec::new();
         for (publisher, connections) in self.idle_candidates(limit) {
             let checking = self.check_idle(&publisher, &connections, store);
             let engine = IdleEngine {
                 connections,
-                found_at: now,
+                matched_at: now,
                 phase: IdlePhase::Checking,
             };
             self.idle.by_publisher.insert(publisher.clone(), engine);
 
-            let check: BoxFuture<'static, IdleCheck> = Box::pin(async move {
-                IdleCheck {
+            let check: BoxFuture<'static, IdleCheckResult> = Box::pin(async move {
+                IdleCheckResult {
                     publisher,
-                    found_at: now,
+                    matched_at: now,
                     is_up_to_date: checking.await,
                 }
             });
@@ -96,9 +105,9 @@ impl Publishers {
         checks
     }
 
-    pub(crate) fn idle_checked(&mut self, check: &IdleCheck) {
+    pub(crate) fn finish_idle_check(&mut self, check: &IdleCheckResult) {
         let engine = self.idle.by_publisher.get_mut(&check.publisher);
-        let Some(engine) = engine.filter(|engine| engine.found_at == check.found_at) else {
+        let Some(engine) = engine.filter(|engine| engine.matched_at == check.matched_at) else {
             return;
         };
 
@@ -113,15 +122,18 @@ impl Publishers {
     }
 
     /// The publishers that are heard through silent connections.
-    pub(crate) fn heard_idle(&self) -> Vec<Publisher> {
+    pub(crate) fn heard_idle_publishers(&self) -> Vec<Publisher> {
         let standings = self.idle.standings(&self.connections);
         standings
             .map(|standing| standing.publisher.clone())
             .collect()
     }
 
-    /// Drops the idle engines for which `has_ended` is true. They can be found again.
-    pub(super) fn end_idle(&mut self, has_ended: impl Fn(&Publisher, &[ConnectionId]) -> bool) {
+    /// Drops the idle engines for which `has_ended` is true. They can be matched again.
+    pub(super) fn drop_idle_matches(
+        &mut self,
+        has_ended: impl Fn(&Publisher, &[ConnectionId]) -> bool,
+    ) {
         self.idle.by_publisher.retain(|publisher, engine| {
             let ends = has_ended(publisher, &engine.connections);
             if ends && engine.is_heard() {
@@ -132,9 +144,9 @@ impl Publishers {
         });
     }
 
-    /// The connection has named its publisher, so it stands for no other. Returns the time up to which
-    /// the publisher was heard while it was idle.
-    pub(super) fn identified(
+    /// Removes a connection from all matches, because its first message has named its publisher.
+    /// Returns the time up to which that publisher was heard while it was idle.
+    pub(super) fn identify_connection(
         &mut self,
         connection: ConnectionId,
         publisher: &Publisher,
@@ -143,17 +155,18 @@ impl Publishers {
         for engine in self.idle.by_publisher.values_mut() {
             engine.connections.retain(|other| *other != connection);
         }
-        self.end_idle(|_, connections| connections.is_empty());
+        self.drop_idle_matches(|_, connections| connections.is_empty());
 
         named
             .filter(IdleEngine::is_heard)?
             .heard_at(&self.connections)
     }
 
-    fn review_idle(&mut self, now: Instant) {
+    /// Forgets failed checks that are due again, and stops hearing disputed publishers.
+    fn expire_idle_matches(&mut self, now: Instant) {
         let engines = &mut self.idle.by_publisher;
         engines.retain(|_, engine| {
-            engine.phase != IdlePhase::Failed || now - engine.found_at < RETRY_AFTER
+            engine.phase != IdlePhase::Failed || now - engine.matched_at < RETRY_AFTER
         });
 
         for (publisher, engine) in engines {
@@ -274,7 +287,7 @@ impl IdleEngines {
 }
 
 impl IdleEngine {
-    /// The oldest sign of life of its connections.
+    /// The oldest of the connections' last signs of life, because any connection may be the engine's.
     fn heard_at(&self, open: &HashMap<ConnectionId, OpenConnection>) -> Option<Instant> {
         let signs = self
             .connections

@@ -117,7 +117,7 @@ impl ClusterFilter {
         snapshot: &PoolSnapshot,
         clusters: &AllowedClusters,
     ) -> Result<bool, Refused> {
-        if let Some(seen) = clusters.malformed().map(truncated) {
+        if let Some(seen) = clusters.invalid_region().map(truncated) {
             let message = format!(
                 "{REGIONS_HEADER} has {seen:?}; expected are names with commas between them, as in \
                  eu,us, each of at most 63 letters, digits, '-', '_' and '.'"
@@ -125,7 +125,7 @@ impl ClusterFilter {
             return Err(Refused::new(RefusedKind::Forbidden, message));
         }
 
-        let may_stay = clusters.has_region(self.monitor.region());
+        let may_stay = clusters.allows_region(self.monitor.region());
         let local_endpoints =
             snapshot.engines.len() + snapshot.prefill.len() + snapshot.drained.len();
         if !may_stay && self.is_behind_envoy && local_endpoints > 0 {
@@ -154,7 +154,7 @@ impl ClusterFilter {
 
         // Envoy may fall back on another peer, so a confined request must take its regions along. A peer
         // that does not know its own region cannot be given them.
-        let is_confined = !clusters.has_region(None);
+        let is_confined = !clusters.allows_region(None);
         if self.is_behind_envoy && is_confined {
             peers.retain(|engine| engine.peer().and_then(Peer::reported_region).is_some());
         }

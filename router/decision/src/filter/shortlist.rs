@@ -113,7 +113,7 @@ impl<'a> Shortlist<'a> {
     pub(crate) fn scored_engines(&self) -> Vec<&Arc<Engine>> {
         // A scorer may send the prompt to any engine that a query names.
         let own_region = self.filter.engines.region();
-        if !self.requirements.clusters.has_region(own_region) {
+        if !self.requirements.clusters.allows_region(own_region) {
             return self.destinations.iter().collect();
         }
 

@@ -118,7 +118,7 @@ fn allowed_clusters(headers: &Headers) -> AllowedClusters {
     clusters.has_crossed = has_hopped || headers.prefers(RESERVE);
 
     for regions in headers.get_all(REGIONS_HEADER) {
-        clusters.confine(regions);
+        clusters.restrict_to_regions(regions);
     }
     clusters
 }

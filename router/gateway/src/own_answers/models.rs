@@ -82,7 +82,7 @@ impl Gateway {
             .iter()
             .filter(|(_, rule)| !rule.targets.is_empty());
         let mut names = Vec::from_iter(rewrites.map(|(name, _)| name.clone()));
-        if clusters.has_region(self.engines.region()) {
+        if clusters.allows_region(self.engines.region()) {
             names.extend(self.decide.unlisted_models());
         }
         names

@@ -41,10 +41,10 @@ pub(crate) fn allowed_clusters(
     clusters.has_crossed = headers.contains_key(HOP_HEADER);
 
     for regions in headers.get_all(REGIONS_HEADER) {
-        clusters.confine(regions.as_bytes());
+        clusters.restrict_to_regions(regions.as_bytes());
     }
     if let Some(regions) = key.and_then(|key| key.regions.as_deref()) {
-        clusters.confine(regions.as_bytes());
+        clusters.restrict_to_regions(regions.as_bytes());
     }
     clusters
 }
@@ -64,8 +64,8 @@ impl EngineRequest {
     /// Takes the client and the clusters from the request's key. The clusters also become headers,
     /// because the decision reads them there.
     pub(crate) fn apply_key(&mut self, key: Option<&KeyAttributes>, clusters: AllowedClusters) {
-        let malformed = clusters.malformed().map(str::to_owned);
-        if let Some(regions) = malformed.or_else(|| clusters.regions()) {
+        let invalid_region = clusters.invalid_region().map(str::to_owned);
+        if let Some(regions) = invalid_region.or_else(|| clusters.regions()) {
             // Names of regions are valid in a header, and an empty list allows none.
             let regions =
                 HeaderValue::from_bytes(regions.as_bytes()).unwrap_or(HeaderValue::from_static(""));

@@ -10,7 +10,7 @@ use futures::future::join_all;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ScoreRequest, ScoreResponse};
 use scorer_server::{
-    GrpcError, GrpcSettings, ModelsSettings, MoreServices, Routes, ScorerSettings, serve_grpc,
+    ExtraServices, GrpcError, GrpcSettings, ModelsSettings, Routes, ScorerSettings, serve_grpc,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -56,14 +56,14 @@ async fn serve(deadline: Duration, settings: GrpcSettings) -> Served {
     let address = listener.local_addr().expect("bound");
     let (scorer, store) = (Arc::clone(&world.scorer), Arc::clone(&world.store));
     let (routes, stop) = (Routes::refusing(&scorer, String::new()), world.stop.clone());
-    let more = MoreServices::default();
-    let readiness = more.readiness.clone();
+    let extra_services = ExtraServices::default();
+    let readiness = extra_services.readiness.clone();
     let task = tokio::spawn(serve_grpc(
         listener.into(),
         scorer,
         vec![store as _],
         routes,
-        more,
+        extra_services,
         settings,
         stop,
     ));

@@ -19,7 +19,7 @@ use router_decision::{Decider, DepartureRemover, PickerSettings, Scorers};
 use router_discovery::{Departure, PoolControl};
 use router_ext_proc::StreamStats;
 use router_pick_api::{PICK_CHOICES, PickService, Picks};
-use scorer_server::{GrpcSettings, MoreServices};
+use scorer_server::{ExtraServices, GrpcSettings};
 use services_config::Config;
 use services_overview::PoolParts;
 use tokio::sync::{mpsc, watch};
@@ -139,11 +139,11 @@ impl Picker {
             .merge(pick_http::routes(self.pick_service.clone()))
     }
 
-    pub(super) fn grpc_services(&self) -> MoreServices {
-        MoreServices {
+    pub(super) fn grpc_services(&self) -> ExtraServices {
+        ExtraServices {
             routes: self.pick_service.grpc_routes(),
             names: vec![picker_server::SERVICE_NAME],
-            ..MoreServices::default()
+            ..ExtraServices::default()
         }
     }
 
@@ -159,7 +159,7 @@ impl Picker {
 
         let port = bind_grpc(config, address).await?;
         let url = bound_url(&port)?;
-        let services = MoreServices {
+        let services = ExtraServices {
             readiness: process.readiness.clone(),
             failed_calls: process.failed_calls.clone(),
             ..self.grpc_services()

@@ -22,7 +22,7 @@ use router_decision::ScorerApi;
 use scorer_index::IndexLimits;
 use scorer_prompt::{LOAD_MAX, ModelLibrary};
 use scorer_server::{
-    FollowSettings, InstanceNames, ModelCatalog, MoreServices, Prompts, Replica, Replicas,
+    ExtraServices, FollowSettings, InstanceNames, ModelCatalog, Prompts, Replica, Replicas,
     RouteWriting, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
 };
 use services_config::{Config, Role};
@@ -67,7 +67,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let scorer = role.scorer();
 
     let routes = overview::routes(config, process, &overview).merge(routes_without_picker());
-    role.spawn(process, routes, MoreServices::default());
+    role.spawn(process, routes, ExtraServices::default());
 
     let library = Arc::clone(scorer.models().library());
     let keeping = freed_memory::keep_during_conversations(library);
@@ -221,12 +221,12 @@ impl ScorerRole {
     }
 
     /// Starts following and serving. The HTTP port also serves `more_routes`, and the gRPC port
-    /// `more_services`.
+    /// `extra_services`.
     pub(crate) fn spawn(
         self,
         process: &mut Process,
         more_routes: Router,
-        mut more_services: MoreServices,
+        mut extra_services: ExtraServices,
     ) {
         let stop = process.roles.stop();
 
@@ -266,16 +266,16 @@ impl ScorerRole {
             .merge(process.routes())
             .route("/v1/ports", ports)
             .merge(more_routes);
-        add_relay_service(&mut more_services, router.clone(), self.admission);
-        more_services.readiness = process.readiness.clone();
-        more_services.failed_calls = process.failed_calls.clone();
+        add_relay_service(&mut extra_services, router.clone(), self.admission);
+        extra_services.readiness = process.readiness.clone();
+        extra_services.failed_calls = process.failed_calls.clone();
 
         let grpc = scorer_server::serve_grpc(
             self.grpc,
             self.scorer,
             self.watches,
             self.routes,
-            more_services,
+            extra_services,
             Default::default(),
             stop.clone(),
         );

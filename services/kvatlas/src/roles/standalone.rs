@@ -21,7 +21,7 @@ use indexer_store::{Backend, LoadProgress};
 use proto_model::Revision;
 use router_admin::PoolAdmin;
 use router_decision::Scorers;
-use scorer_server::{MoreServices, Replica};
+use scorer_server::{ExtraServices, Replica};
 use services_config::{Config, Role};
 use services_overview::{Comparison, StoreNodes};
 
@@ -208,7 +208,7 @@ impl Standalone {
 
         let (picker_routes, picker_services) = match &self.picker {
             Some(role) => (role.picker().routes(), role.picker().grpc_services()),
-            None => (routes_without_picker(), MoreServices::default()),
+            None => (routes_without_picker(), ExtraServices::default()),
         };
         let routes = self
             .ingestor

@@ -328,7 +328,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "counting",
             "health",
             "port",
-            "more",
+            "extra_services",
             "service",
             "scorer",
             "pods",

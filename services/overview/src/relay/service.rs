@@ -10,7 +10,7 @@ use common_live::MESSAGE_BYTES_MAX;
 use common_server::guard::RequestTimeout;
 use proto_api::v1::operators_server::{self, Operators, OperatorsServer};
 use proto_api::v1::{RelayRequest, RelayResponse};
-use scorer_server::MoreServices;
+use scorer_server::ExtraServices;
 use tonic::service::LayerExt;
 use tonic::{Request, Response, Status};
 use tower::limit::GlobalConcurrencyLimitLayer;
@@ -57,7 +57,7 @@ impl RelayAdmission {
     }
 }
 
-pub fn add_relay_service(services: &mut MoreServices, routes: Router, admission: RelayAdmission) {
+pub fn add_relay_service(services: &mut ExtraServices, routes: Router, admission: RelayAdmission) {
     let service = RelayService { routes, admission };
     let server = OperatorsServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
 

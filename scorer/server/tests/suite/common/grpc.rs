@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use scorer_server::{GrpcSettings, MoreServices, Routes, serve_grpc};
+use scorer_server::{ExtraServices, GrpcSettings, Routes, serve_grpc};
 use tokio::net::TcpListener;
 use tonic::transport::{Channel, Endpoint};
 
@@ -24,14 +24,16 @@ pub(crate) async fn serve_with(world: &World, routes: Arc<Routes>) -> Channel {
         vec![Arc::clone(&world.store) as _],
     );
     let settings = GrpcSettings::default();
-    let more = MoreServices::default();
-    scorer.metrics().count_failures_of(&more.failed_calls);
+    let extra_services = ExtraServices::default();
+    scorer
+        .metrics()
+        .count_failures_of(&extra_services.failed_calls);
     tokio::spawn(serve_grpc(
         listener.into(),
         scorer,
         stores,
         routes,
-        more,
+        extra_services,
         settings,
         world.stop.clone(),
     ));

@@ -1,4 +1,7 @@
-//! Services of other roles, on a scorer's gRPC port or on one of their own.
+//! The gRPC services that are not the scorer's own, such as a picker's.
+//!
+//! They share the scorer's port if the process has a scorer. Otherwise [`ExtraServices::serve`] gives
+//! them a port of their own.
 
 use std::sync::Arc;
 
@@ -15,19 +18,19 @@ use super::health::{Condition, PortHealth};
 use super::port::GrpcPort;
 use super::settings::GrpcSettings;
 
-/// Each service sets its own limits on messages and time.
+/// The services to add to a gRPC port. Each must set its own message size limits and timeouts.
 #[derive(Default)]
-pub struct MoreServices {
+pub struct ExtraServices {
     pub routes: tonic::service::Routes,
-    /// The services' full names, for health and reflection.
+    /// The services' full names, for the health and reflection services.
     pub names: Vec<&'static str>,
-    /// That of the whole process. The port's health follows it.
+    /// The process's readiness, which the port's health service reports.
     pub readiness: Readiness,
-    /// Those of the whole process.
+    /// The process's counters of failed calls.
     pub failed_calls: FailedCalls,
 }
 
-impl MoreServices {
+impl ExtraServices {
     /// Serves these services, health and reflection, without a scorer, until `stop`.
     pub fn serve(
         self,
@@ -36,7 +39,7 @@ impl MoreServices {
         stop: CancellationToken,
     ) -> BoxFuture<'static, Result<(), GrpcError>> {
         let readiness = self.readiness;
-        let condition = move || {
+        let health_condition = move || {
             if readiness.report().ready {
                 Condition::Ready
             } else {
@@ -48,9 +51,9 @@ impl MoreServices {
             Failure::new(FailureKind::Internal, message)
         };
 
-        let served = GrpcPort {
+        let server = GrpcPort {
             services: self.routes,
-            health: PortHealth::new(self.names.clone(), condition, stop.clone()),
+            health: PortHealth::new(self.names.clone(), health_condition, stop.clone()),
             names: self.names,
             failed_calls: self.failed_calls,
             on_panic: Arc::new(on_panic),
@@ -59,6 +62,6 @@ impl MoreServices {
             settings,
             stop,
         };
-        Box::pin(served.serve(port))
+        Box::pin(server.serve(port))
     }
 }
