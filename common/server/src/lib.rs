@@ -20,6 +20,7 @@ pub mod listener;
 pub mod long_waits;
 pub mod memory;
 pub mod metrics;
+pub mod no_proxy;
 pub mod port;
 pub mod process_client;
 pub mod reload;

@@ -19,6 +19,7 @@ mod token_review;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use common_server::no_proxy::bypasses_proxy;
 use futures::future::BoxFuture;
 use http::header::{HeaderValue, USER_AGENT};
 use kube::config::InferConfigError;
@@ -124,6 +125,11 @@ async fn client(access: Option<Config>) -> Result<(Client, String), AccessError>
             inferred.map_err(|error| AccessError::Infer(Box::new(error)))?
         }
     };
+
+    // kube 5.0 looks for the proxy's own host in `NO_PROXY`, and not for the API server's.
+    if bypasses_proxy(&config.cluster_url) {
+        config.proxy_url = None;
+    }
 
     config.connect_timeout = Some(CONNECT_TIMEOUT);
     // Followers have their own backoff, and report each failure.

@@ -3,7 +3,7 @@
 use std::fs;
 
 use loadtest_scripted_engine::TestEngine;
-use loadtest_testbed::blocking::{Running, free_address, post, wait_for};
+use loadtest_testbed::blocking::{Running, post, wait_for};
 use loadtest_testbed::{Certificates, Role};
 use serde_json::json;
 
@@ -56,8 +56,8 @@ fn access_control_enforces_client_rights_and_reports_tls_and_file_errors() {
     server.settings["access"]["clients"] = json!(clients);
     server.variable("KUBECONFIG", file("kubeconfig", &api_server("gr4fana")));
     // A proxy for downloads must not keep the process from its API server.
-    server.variable("HTTPS_PROXY", format!("http://{}", free_address()));
-    server.variable("NO_PROXY", "127.0.0.1");
+    server.variable("HTTPS_PROXY", "http://127.0.0.2:1");
+    server.variable("NO_PROXY", ".svc, 127.0.0.0/31");
     let standalone = Running::start(server);
     assert!(standalone.http().starts_with("https://"));
 
