@@ -169,14 +169,16 @@ fn lacks_port(given: &str) -> bool {
     is_name || host.parse::<IpAddr>().is_ok()
 }
 
-/// Whether a `+host` would become a part of the name or of the path.
+/// The words after a `+` that could be hosts.
+fn hosts_in_name(name: &str) -> impl Iterator<Item = String> {
+    name.split('+').skip(1).filter_map(node_host)
+}
+
+/// Whether a `+host` would become a part of the name or of the path. A name such as `llama+lora` is valid, so
+/// only an IP address counts there.
 fn has_misplaced_worker(given: &str) -> bool {
     let (location, name) = given.split_once('=').unwrap_or((given, ""));
-    if name
-        .split('+')
-        .skip(1)
-        .any(|text| node_host(text).is_some())
-    {
+    if hosts_in_name(name).any(|host| host.parse::<IpAddr>().is_ok()) {
         return true;
     }
 
@@ -317,6 +319,16 @@ impl NamedEndpoint {
                 .insert(BOOTSTRAP_PORT.to_owned(), port.to_string());
         }
         self
+    }
+
+    pub(crate) fn warn_of_worker_in_name(&self) {
+        if hosts_in_name(&self.name).next().is_some() {
+            tracing::warn!(
+                name = self.name,
+                "the words after + are a part of this engine's name; write workers right after the port, as \
+                 in host:port+worker=name"
+            );
+        }
     }
 
     /// Resolves the host to at least one endpoint, within `LOOKUP_TIMEOUT`. The error is `NotFound`
@@ -466,7 +478,7 @@ mod tests {
     #[test]
     fn worker_after_a_name_or_a_path_is_refused() {
         for given in [
-            "host:8000=big+worker",
+            "host:8000=big+10.0.0.2",
             "host:8000+one=big+[fd00::2]",
             "http://host:8000/v1+worker",
             "http://host:8000/+worker=big",
@@ -476,7 +488,9 @@ mod tests {
             assert_eq!(given.parse::<NamedEndpoint>(), Err(expected));
         }
 
-        assert_eq!(read("host:8000=command-r+").name, "command-r+");
+        for name in ["command-r+", "llama+lora"] {
+            assert_eq!(read(&format!("host:8000={name}")).name, name);
+        }
     }
 
     #[test]

@@ -22,6 +22,7 @@ pub(super) struct OperatorEntry {
 
 impl OperatorEntry {
     pub(super) fn new(endpoint: NamedEndpoint, found: Vec<Arc<PoolEndpoint>>) -> Self {
+        endpoint.warn_of_worker_in_name();
         Self {
             endpoint,
             found,
