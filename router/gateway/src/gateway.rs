@@ -131,13 +131,18 @@ impl Gateway {
         request: Request<Incoming>,
     ) -> impl Future<Output = Response<ResponseBody>> {
         let comment_interval = self.settings.keep_alive_interval;
-        let is_for_gateway = request.headers().contains_key(REACHED_HEADER);
+        let client_counts_attempts = request.headers().contains_key(REACHED_HEADER);
         let early_head = EarlyHead::default();
 
         // hyper reserves a future's size for as long as the connection lasts. The memory of a boxed
         // future is free while the answer streams.
         let answering = Box::pin(self.answer(client, request, early_head.clone()));
-        respond_early(early_head, answering, comment_interval, is_for_gateway)
+        respond_early(
+            early_head,
+            answering,
+            comment_interval,
+            client_counts_attempts,
+        )
     }
 
     async fn answer(

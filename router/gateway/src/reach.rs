@@ -46,7 +46,8 @@ pub(crate) fn comment_for(headers: &HeaderMap) -> Option<Bytes> {
     Some(format!("{COMMENT_START}{engines}\n\n").into())
 }
 
-/// Removes [`comment_for`] from the start of a stream, and returns its number.
+/// Removes [`comment_for`] from the comments that a stream begins with, and returns its number. A request has
+/// three attempts, so the number is one digit.
 pub(crate) fn take_comment(opening: &mut BytesMut) -> Option<usize> {
     if !opening.starts_with(b":") {
         return None;

@@ -19,7 +19,7 @@ pub(crate) struct Socket<S> {
     stream: S,
     /// `None` where nearly every poll finds data.
     reads: Option<WakeFilter>,
-    /// Until then a flush may drive the TLS handshake, and take the socket's wakes away from the filter.
+    /// Before the first read, a flush may drive the TLS handshake, and take the socket's wakes away from the filter.
     has_read: bool,
 }
 

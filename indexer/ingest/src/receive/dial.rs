@@ -166,8 +166,9 @@ impl Redialler {
             match opened {
                 None => break,
                 Some(Ok((connection, remote))) => {
-                    // The node may have left the engine during the handshake.
                     self.remote.send_replace(Some(remote));
+
+                    // The node may have left the engine during the handshake.
                     let listed = addresses();
                     if listed != next && !listed.contains(&remote) {
                         next = listed;

@@ -36,8 +36,8 @@ pub(crate) struct EarlyBody {
     /// For the next comment, and later for the cut.
     timer: Pin<Box<Sleep>>,
     ends_with_comment: bool,
-    /// The client is a chained gateway, which counts the attempts.
-    is_for_gateway: bool,
+    /// The client is a chained gateway.
+    client_counts_attempts: bool,
 }
 
 enum Stage {
@@ -52,7 +52,7 @@ pub(crate) async fn respond_early(
     head: EarlyHead,
     mut answering: Answering,
     comment_interval: Duration,
-    is_for_gateway: bool,
+    client_counts_attempts: bool,
 ) -> Response<ResponseBody> {
     let began = Instant::now();
     let finished = poll_fn(|cx| match answering.as_mut().poll(cx) {
@@ -71,7 +71,7 @@ pub(crate) async fn respond_early(
         comment_interval,
         timer: Box::pin(sleep_until(began + comment_interval)),
         ends_with_comment: false,
-        is_for_gateway,
+        client_counts_attempts,
     })));
     *response.headers_mut() = headers;
     response
@@ -86,7 +86,8 @@ impl EarlyBody {
                     return Poll::Ready(Some(Ok(Frame::data(comment))));
                 };
 
-                let comment = comment_for(response.headers()).filter(|_| self.is_for_gateway);
+                let comment =
+                    comment_for(response.headers()).filter(|_| self.client_counts_attempts);
                 self.continue_with(response);
                 match comment {
                     Some(comment) => Poll::Ready(Some(Ok(Frame::data(comment)))),

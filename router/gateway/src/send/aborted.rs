@@ -21,7 +21,7 @@ const ARRIVAL_TIME: Duration = Duration::from_secs(2);
 /// A longer body is not read ahead.
 const BODY_BYTES_MAX: u64 = 4 << 10;
 
-/// Has such an answer judged as status 503.
+/// Sets the status of such an answer to 503, so that the request is retried.
 pub(super) async fn mark_abort_as_unavailable(
     path: &str,
     answer: &mut EngineAnswer,

@@ -68,11 +68,11 @@ impl Sender<'_> {
         self.routed.endpoints.extend(spares);
 
         let fallbacks = self.routed.endpoints.iter_mut().skip(1);
-        let positions = Vec::from_iter(fallbacks.filter(|engine| engine.peer().is_none()));
-        let mut ranked = Vec::from_iter(positions.iter().map(|engine| Arc::clone(engine)));
+        let local_slots = Vec::from_iter(fallbacks.filter(|engine| engine.peer().is_none()));
+        let mut ranked = Vec::from_iter(local_slots.iter().map(|engine| Arc::clone(engine)));
         self.routed.observer.rank_again(&mut ranked);
-        for (position, engine) in positions.into_iter().zip(ranked) {
-            *position = engine;
+        for (slot, engine) in local_slots.into_iter().zip(ranked) {
+            *slot = engine;
         }
     }
 

@@ -46,7 +46,7 @@ impl Sender<'_> {
             .unless_given_up(engine, pin!(self.answer_to(current, &sendings)))
             .await;
 
-        if engine.peer().is_some() && sendings.into_inner() > 1 {
+        if has_engines_behind(engine) && sendings.into_inner() > 1 {
             self.retry_policy.count_lost_copy();
         }
 
@@ -98,9 +98,10 @@ impl Sender<'_> {
             return false;
         }
 
-        // A peer may have given the first copy to an engine, so the second copy costs an attempt.
-        // Any other path is a better use of that attempt.
-        engine.peer().is_none() || !(self.retry_policy.is_last_attempt() || self.can_leave(engine))
+        // Another gateway may have given the first copy to an engine, so the second copy costs an attempt. Any
+        // other path is a better use of that attempt.
+        !has_engines_behind(engine)
+            || !(self.retry_policy.is_last_attempt() || self.can_leave(engine))
     }
 
     /// Waits for a stream's first event, and returns the status of an error in it. The client gets the head
@@ -314,4 +315,9 @@ impl Sender<'_> {
 
 fn has_no_event(opening: &[u8]) -> bool {
     opening.is_empty() || has_only_comments(opening)
+}
+
+/// Whether the endpoint is a peer or a chained gateway.
+fn has_engines_behind(endpoint: &Engine) -> bool {
+    endpoint.peer().is_some() || endpoint.is_gateway()
 }

@@ -184,7 +184,7 @@ impl<E: Destination> RetryPolicy<E> {
         self.reached
     }
 
-    /// Without the engines of the cluster where the request entered.
+    /// Without the engines that earlier gateways have tried.
     pub(super) fn reached_from_here(&self) -> usize {
         self.reached.min(REACHED_MAX) - self.reached_at_start
     }
@@ -255,7 +255,7 @@ impl<E: Destination> RetryPolicy<E> {
         }
     }
 
-    /// A copy of the request may have reached an engine of a peer, and no answer tells.
+    /// A copy of the request may have reached an engine behind another gateway, and no answer tells.
     pub(super) fn count_lost_copy(&mut self) {
         self.reached += 1;
     }

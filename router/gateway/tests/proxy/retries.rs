@@ -119,6 +119,32 @@ async fn chained_gateway_leaves_a_try_for_the_next_one() {
 }
 
 #[tokio::test]
+async fn copy_that_a_chained_gateway_may_have_passed_on_counts_as_an_attempt() {
+    // Cuts a fatal request on a reused connection, and fails its second copy at two engines.
+    async fn inner(mut asked: Asked) {
+        while !asked.body.contains("fatal") {
+            asked.answer(200, "x-kvatlas-gateways: 1\r\n", "{}").await;
+            let Some(next) = asked.next_request().await else {
+                return;
+            };
+            asked = next;
+        }
+        if asked.header("x-kvatlas-reached") == Some("1") {
+            asked.answer(500, "x-kvatlas-reached: 2\r\n", "dead").await;
+        }
+    }
+    let inner = TestEngine::start("", inner).await;
+    let front = TestGateway::before(&[inner.address]).await;
+    await_chain(&front).await;
+    front.chat().await;
+
+    let answer = front.ask(CHAT, "", r#"{"prompt":"fatal"}"#).await;
+
+    assert!(answer.ends_with("dead"), "{answer}");
+    assert!(answer.contains(NO_RETRY), "{answer}");
+}
+
+#[tokio::test]
 async fn client_retry_is_forbidden_after_failures_in_peer_clusters() {
     for (behavior, is_forbidden) in [("fatal", true), ("busy", false)] {
         let engines = join_all([behavior; 6].map(engine)).await;

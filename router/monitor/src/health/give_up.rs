@@ -9,7 +9,8 @@ use super::{Health, MEDIA_TIME, PoolEvidence, Waiting};
 /// A request leaves an engine that has been silent for this long, or unhealthy without a sign of work.
 pub(crate) const GIVEN_UP_AFTER: Duration = Duration::from_secs(10);
 
-/// A longer `epp.response_patience` than the default prolongs that time to this fraction of it.
+/// Before its first token, a request waits for `epp.response_patience` divided by this, if that is longer than
+/// [`GIVEN_UP_AFTER`]. The two are equal with the default setting.
 const WAITING_PATIENCE_DIVISOR: u32 = 6;
 
 /// Before the first token.
