@@ -96,10 +96,10 @@ data:
       serve:
         buffered_bytes: 512MiB
         health_checking: true
-        streams: 12288
+        streams: 11264
     gateway:
       buffered_bytes: 512MiB
-      requests: 6144
+      requests: 5632
     ingest:
       queue_bytes: 245MiB
       replay_port: null
@@ -395,7 +395,7 @@ spec:
         app.kubernetes.io/instance: vllm-qwen3-32b
         app.kubernetes.io/name: kvatlas
       annotations:
-        checksum/config: 4bb512416e5f392f8b202f05946a44747f84445fca4b47b2e32002e555d5a2a9
+        checksum/config: e3d3470823c6d70ca94d21a1f41aeaece5ac9f3f88dfe5e5617387109776edcc
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       serviceAccount: vllm-qwen3-32b-epp

@@ -45,7 +45,8 @@ gives "$tls,provider=gke" 'scheme: https' 'server_name: engines.example' /etc/ss
 gives "$tls,frontEnd=gateway,discovery=dns" https://q-engines:8000
 gives modelServers.tls.serverName=engines.example 'set modelServers.tls.enabled=true'
 gives modelServers.tls=null,provider=gke httpHealthCheck '!kvatlas-engines'
-gives size=replicated,router.resources.limits.memory=4Gi 'requests: 12288' 'streams: 24576'
+gives size=replicated,router.resources.limits.memory=4Gi 'requests: 13824' 'streams: 27648'
+gives size=replicated,router.resources.limits.memory=512Mi 'requests: 256'
 gives size=replicated,router.replicas=0 'replicas: 0'
 gives size=replicated,router.replicas=null $'spec:\n  strategy:'
 gives size=replicated,events.atEpp=true 'targetPort: http-router'

@@ -56,8 +56,10 @@ ingest:
 scorer:
   index_memory: {{ include "kvatlas.share" (list ($small | ternary .Values.small .Values.scorer) ($small | ternary 0.25 0.35)) }}
 {{- $buffered := include "kvatlas.share" (list ($small | ternary .Values.small .Values.router) ($small | ternary 0.06 0.25)) }}
+{{- /* In a router, bodies may take half of the limit and the process itself 320 MiB. Open requests get the rest. */}}
+{{- $streamsMiB := include "kvatlas.share" (list ($small | ternary .Values.small .Values.router) ($small | ternary 0.125 0.5)) | trimSuffix "MiB" }}
+{{- $streamsKiB := sub $streamsMiB ($small | ternary 0 320) | max 32 | mul 1024 }}
 {{- /* An open request counts as 128 KiB in a gateway, and as 64 KiB in a picker. */}}
-{{- $streamsKiB := include "kvatlas.share" (list ($small | ternary .Values.small .Values.router) ($small | ternary 0.125 0.375)) | trimSuffix "MiB" | mul 1024 }}
 gateway:
   buffered_bytes: {{ $buffered }}
   requests: {{ div $streamsKiB 128 }}

@@ -1,5 +1,5 @@
 //! The memory of `kvatlas gateway`: per open stream, and after very many requests. A stream must take
-//! less than 64 KiB, and memory must not grow in the second half of the requests.
+//! less than 64 KiB, or 128 KiB with a long prompt. Memory must not grow in the second half of the requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +37,9 @@ pub(crate) struct Args {
 
 /// The most that an open stream may take, in bytes.
 const STREAM_BYTES: u64 = 64 << 10;
+
+/// A prompt of so many tokens or more fills the connection's read buffers, and may double that.
+const LONG_PROMPT_TOKENS: usize = 2_000;
 
 /// The requests are reported in this many rows. Caches may still fill during the first half.
 const PARTS: usize = 10;
@@ -113,8 +116,13 @@ async fn streams(
     let each = now.saturating_sub(before) / count as u64;
     let after = format!("{count} streams open");
     measure(report, gateway, &after, Some(each))?;
-    report.check(each < STREAM_BYTES, || {
-        format!("a stream takes {each} bytes: at most {STREAM_BYTES}")
+    let bytes_max = if args.prompt_tokens < LONG_PROMPT_TOKENS {
+        STREAM_BYTES
+    } else {
+        2 * STREAM_BYTES
+    };
+    report.check(each < bytes_max, || {
+        format!("a stream takes {each} bytes: at most {bytes_max}")
     });
 
     for (number, mut stream) in open.into_iter().enumerate() {
