@@ -405,8 +405,8 @@ impl<'a> CostModel<'a> {
     }
 
     /// By candidate: the time for the tokens that it lacks and others hold, each divided by the
-    /// number of endpoints that hold it. A prefix that many endpoints hold is popular, so many
-    /// requests share the cost of one more copy.
+    /// number of endpoints that hold it, because as many requests share the cost of one more copy.
+    /// The tokens of a [`PopularPrefix`] are divided by its conversations, if those are more.
     fn copy_seconds(&self) -> Vec<f64> {
         let missing = &self.missing;
         let mut order: Vec<usize> = (0..missing.len()).collect();

@@ -38,8 +38,8 @@ pub(crate) use holdings::Holdings;
 pub(crate) use scored::ScoredPrompt;
 
 /// Engines announce their first blocks after their first requests. If this many have brought no
-/// event, the engines send none. Skipping the scorer then only saves work, because its estimated routes
-/// have the same keys as the memory.
+/// event, the engines send none, and the scorer is skipped. The matches stay the same, because its estimated
+/// routes have the memory's keys. Only the prompt's length is then estimated from its bytes.
 const REQUESTS_WITHOUT_EVENTS: u64 = 100;
 
 /// Limits the distinct pairs of block sizes that get a warning.

@@ -24,10 +24,10 @@ impl PopularPrefix {
         let holders = local()
             .filter(|candidate| candidate.reusable_tokens > tokens / 2)
             .count() as f64;
-        let usual = mean(sharing().map(|sharing| sharing.conversations));
+        let conversations_per_engine = mean(sharing().map(|sharing| sharing.conversations));
 
         // The holders get their even share of all conversations from this prefix alone.
-        let needs_more_engines = users > 1.0 && users >= holders * usual;
+        let needs_more_engines = users > 1.0 && users >= holders * conversations_per_engine;
         needs_more_engines.then(|| Self {
             tokens: tokens.into(),
             payers: users,

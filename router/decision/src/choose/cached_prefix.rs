@@ -26,7 +26,7 @@ use crate::request::prompt_hashes::{PromptHashes, STEP_PARTS};
 /// A prompt counts as under way if the memory has this much more of it than the index.
 const UNINDEXED_SHARE_MIN: f64 = 0.5;
 
-/// The events of a computed prompt usually reach the index within this time.
+/// The events of a computed prompt usually reach the store within this time.
 const EVENT_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) struct CachedPrefixes<'a> {
@@ -83,24 +83,31 @@ impl<'a> CachedPrefixes<'a> {
         let scored = |target: &Target<'_>| self.scorer_evidence(target.placement());
         let mut evidence: Vec<_> = targets.iter().map(scored).collect();
 
-        // Where the index is complete, the memory only bridges the time until the engine's events come.
+        // Where the index is complete, the memory only bridges the time until the engine's events come. Once
+        // events have announced the prompt and its removal, only a request that is newer than they are counts.
+        let evicted_middle = self.middle_of_evicted();
+        let bridged = match evicted_middle {
+            Some(_) => EVENT_DELAY + self.prompt.index_age,
+            None => self.memory.speculation(),
+        };
         let recalls = targets.iter().zip(&evidence).map(|(target, known)| Recall {
             engine: target.engine,
             placement: target.remembered_at(),
-            computed_within: known.is_complete.then(|| self.memory.speculation()),
+            computed_within: known.is_complete.then_some(bridged),
         });
         let recalled = self.memory.recall(self.hashes, recalls, Instant::now());
 
         for (position, known) in evidence.iter_mut().enumerate() {
             known.recalled = recalled[position];
             known.pending_tokens = candidates[position].in_flight.prefill_tokens;
-            if self.has_evicted(&targets[position], known) {
+            if !known.is_complete {
+                continue;
+            }
+
+            if evicted_middle.is_some_and(|share| known.recalled.share < share) {
                 known.indexed = known.announced();
                 known.speculative_tokens = 0;
-                known.recalled.share = 0.0;
-            }
-            if known.is_complete && known.recalled.share > known.without_refused_speculation().share
-            {
+            } else if known.recalled.share > known.without_refused_speculation().share {
                 known.sent_by_keys = self.sent_by_keys(&targets[position]);
             }
         }
@@ -201,18 +208,13 @@ impl<'a> CachedPrefixes<'a> {
             .share
     }
 
-    /// Whether events have overtaken what a speculative route or the memory says of a target: they have
-    /// announced the prompt's next blocks and then their removal, and no request is bringing the blocks back.
-    fn has_evicted(&self, target: &Target<'_>, known: &Evidence) -> bool {
+    /// The middle of the blocks that engines have had and none holds, as a share of the prompt. A request that
+    /// reaches it brings these blocks back. Their ends would not do, because shares of text and tokens differ.
+    fn middle_of_evicted(&self) -> Option<f64> {
         let trace = &self.prompt.trace;
-        let has_guess = known.speculative_tokens > 0 || known.recalled.share > known.indexed.share;
-        if !known.is_complete || !has_guess || trace.past_tokens <= trace.held_tokens {
-            return false;
-        }
-
-        let sent_share = self.sent_within(target.engine, target.remembered_at(), EVENT_DELAY);
-        sent_share * f64::from(self.prompt.prompt_tokens)
-            < f64::from(trace.held_tokens.midpoint(trace.past_tokens))
+        let middle = trace.held_tokens.midpoint(trace.past_tokens);
+        (trace.past_tokens > trace.held_tokens)
+            .then(|| f64::from(middle) / f64::from(self.prompt.prompt_tokens.max(1)))
     }
 
     /// The prefix that recent prompts bring to an endpoint before its events announce it. `None` if the
@@ -349,6 +351,11 @@ fn merge(prompt_tokens: u32, threshold: f64, evidence: &[Evidence]) -> Vec<Held>
     all_held
 }
 
+/// A prefix of which the memory has `share` ends before this share, because no two keys are further apart.
+fn one_step_longer(share: f64) -> f64 {
+    share + share / STEP_PARTS as f64
+}
+
 /// The position of the endpoint that had the conversation's id last.
 fn last_turn(evidence: &[Evidence]) -> Option<usize> {
     let with_age = |(position, known): (usize, &Evidence)| Some((known.recalled.id_age?, position));
@@ -376,12 +383,7 @@ impl Evidence {
     /// Whether the indexed prefix may be gone, and no recent request has brought it there again.
     fn is_unsure(&self) -> bool {
         let is_routed = self.speculative_tokens > 0 && !self.recalled.has_refused;
-        self.is_suspect && !is_routed && self.indexed.share > self.share_at_next_hash()
-    }
-
-    /// The prefix that this picker has sent there ends before this share of the prompt.
-    fn share_at_next_hash(&self) -> f64 {
-        self.recalled.share + self.recalled.share / STEP_PARTS as f64
+        self.is_suspect && !is_routed && self.indexed.share > one_step_longer(self.recalled.share)
     }
 
     /// An engine reuses only whole blocks, and always computes the last token.
@@ -395,9 +397,10 @@ impl Evidence {
         whole_blocks * block_size.get()
     }
 
-    /// Events overrule estimated routes, and so does the memory's rule for forgetting.
+    /// Events overrule estimated routes, and so does the memory's rule for forgetting. A route that is clearly
+    /// longer than the expired prefix is of a later turn, which this picker has not heard of.
     fn estimated_share(&self) -> f64 {
-        if self.is_complete || self.recalled.is_expired {
+        if self.is_complete || self.estimated <= one_step_longer(self.recalled.expired_share) {
             0.0
         } else {
             self.estimated
@@ -428,7 +431,7 @@ impl Evidence {
         }
     }
 
-    /// The share of the prompt that this picker has sent there.
+    /// The share of the prompt that was sent there, by the memory.
     ///
     /// A shared prefix ends between two hashes, so the memory underrates it. While the endpoint computes
     /// its copy, the index of another tells the true end. Otherwise each request of a burst would seem to
@@ -439,8 +442,8 @@ impl Evidence {
         let is_copying =
             unannounced_tokens > 0.0 && unannounced_tokens <= self.pending_tokens as f64;
 
-        let until_next_hash = sent..self.share_at_next_hash();
-        if is_copying && until_next_hash.contains(&most_indexed) {
+        let until_next_step = sent..one_step_longer(sent);
+        if is_copying && until_next_step.contains(&most_indexed) {
             most_indexed
         } else {
             sent
@@ -465,6 +468,7 @@ mod tests {
                 "speculative" => at.speculative_tokens = tokens,
                 "estimated" => at.estimated = share,
                 "sent" => at.recalled.share = share,
+                "expired" => at.recalled.expired_share = share,
                 "by_keys" => at.sent_by_keys = Some(Held { tokens, share }),
                 "id_age" => at.recalled.id_age = Some(Duration::from_secs(tokens.into())),
                 "refused" => at.recalled.has_refused = true,
@@ -497,6 +501,8 @@ mod tests {
             (0.0, ["estimated=500 sent=250", ""], [(500, 500), (0, 0)]),
             // Events overrule estimated routes.
             (0.0, ["estimated=500 indexed=125 complete=1", ""], [(125, 125), (0, 0)]),
+            // An estimated route expires with its prompt, but not with an earlier turn.
+            (0.0, ["estimated=500 expired=475", "estimated=500 expired=250"], [(0, 0), (500, 500)]),
             // Keys overrule the text that was sent.
             (0.0, ["indexed=125 sent=750 by_keys=0", "sent=750 by_keys=250"], [(125, 125), (250, 250)]),
             // The threshold is for the best match by text.

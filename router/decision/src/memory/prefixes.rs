@@ -39,7 +39,7 @@ pub(crate) use sent_keys::{PromptKeys, SentKeys};
 pub(crate) const CONFIRMED_TTL: Duration = Duration::from_secs(60 * 60);
 
 /// How long an engine is assumed to keep a prompt that no request uses. This is the only rule for forgetting:
-/// an estimated route gives way to it, see [`Recalled::is_expired`].
+/// an estimated route gives way to it, see [`Recalled::expired_share`].
 fn retention(engine: &Engine) -> Duration {
     let turnover = engine.last_load().and_then(|sample| sample.turnover());
     turnover.map_or(CONFIRMED_TTL, |turnover| turnover.min(CONFIRMED_TTL))
@@ -77,9 +77,9 @@ pub(crate) struct Recall<'a> {
 pub(crate) struct Recalled {
     /// The share of the prompt that was sent there.
     pub(crate) share: f64,
-    /// The longest prefix that was sent there does not count any more. An estimated route has no age, so it
-    /// would still claim that prefix.
-    pub(crate) is_expired: bool,
+    /// The share of the longest prefix that was sent there, if it does not count any more. An estimated route
+    /// has no age, so it would still claim that prefix.
+    pub(crate) expired_share: f64,
     /// How long ago the conversation's id was there.
     pub(crate) id_age: Option<Duration>,
     /// The engine has turned a request away while that request's speculative route still counts.
@@ -205,13 +205,13 @@ impl PrefixMemory {
                 .iter()
                 .filter_map(|(count, recipients)| Some((*count, age(recipients.get(key)?))))
                 .peekable();
-            let is_expired = longest_first.peek().is_some_and(|(_, age)| age.is_none());
+            let expired = longest_first.next_if(|(_, age)| age.is_none());
             let held = longest_first.find_map(|(count, age)| age.map(|_| count));
 
             let refused_until = known.refusals.get(&endpoint.placement.engine);
             Recalled {
                 share: prompt.share_of(held.unwrap_or(0)),
-                is_expired,
+                expired_share: prompt.share_of(expired.map_or(0, |(count, _)| count)),
                 id_age: of_id.and_then(|recipients| age(recipients.get(key)?)),
                 has_refused: refused_until.is_some_and(|until| *until > now),
             }

@@ -74,9 +74,11 @@ impl<'a, 's> Query<'a, 's> {
         let unknown_engines = response.unknown_candidates.len();
         let mut prompt = self.interpret(response);
 
-        // A second query is only about the shortlist. The box keeps its future from enlarging every request's.
+        // A second query is only about the shortlist.
         query.request.best_holders = 0;
         query.request.seed = 0;
+
+        // The box keeps its future from enlarging every request's.
         if self.lacks_rows(&prompt, unknown_engines)
             && let Some(deadline) = self.deadline()
             && let Ok(response) = Box::pin(self.send(&mut query, deadline)).await

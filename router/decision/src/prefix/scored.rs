@@ -37,6 +37,8 @@ pub(crate) struct ScoredPrompt {
     pub(crate) counted_tokens: u32,
     /// Set while the scorer is behind a store: the clusters whose stores are all current.
     pub(super) current_clusters: Option<Vec<String>>,
+    /// How far the scorer was behind its stores, up to the age of a current index.
+    pub(crate) index_age: Duration,
     /// The matches at peers, from their samples of keys. A row's cluster is the peer's name.
     pub(crate) peers: Vec<v1::EndpointScore>,
     /// Set where tokens are unknown, or the index of some engine is incomplete.
@@ -57,6 +59,7 @@ impl ScoredPrompt {
             holdings: Holdings::default(),
             counted_tokens: 0,
             current_clusters: None,
+            index_age: Duration::ZERO,
             peers: Vec::new(),
             text_match: None,
             trace: v1::PrefixTrace::default(),
@@ -96,6 +99,7 @@ impl ScoredPrompt {
 
         Self {
             current_clusters: current_clusters(&response),
+            index_age: Duration::from_millis(response.age_ms.min(CURRENT_AGE_MS_MAX)),
             prompt_tokens,
             counted_tokens,
             holdings: Holdings::new(response.endpoints, response.route_keys)

@@ -39,8 +39,8 @@ pub(crate) const STEP_PARTS: usize = 8;
 const FINE_STEPS_MAX: usize = 32;
 const FINE_STEP_BYTES_MIN: usize = 512;
 
-/// The end of a message gets no key within one part in so many after the last key. That keeps a
-/// prompt of tiny messages below the number of keys that a scorer takes.
+/// A message's end gets a key only if the text has grown by 1 / `MESSAGE_PARTS` since the last key. That
+/// keeps a prompt of tiny messages below the number of keys that a scorer takes.
 const MESSAGE_PARTS: usize = 1024;
 
 /// A long prefix doubles in this many steps.
@@ -138,13 +138,10 @@ impl PromptHashes {
     /// The longest keys that a next turn has if it replaces the last message, extends it, or adds another. The
     /// whole prompt's key is not among them, because it covers the JSON's closing bracket.
     pub(crate) fn last_keys(&self) -> Option<[u64; 3]> {
-        let last = self.prefixes.len().checked_sub(2)?;
-        let positions = [
-            self.keys_before_last_part.saturating_sub(1),
-            last.saturating_sub(1),
-            last,
-        ];
-        Some(positions.map(|position| self.prefixes[position].hash))
+        let if_added = self.prefixes.len().checked_sub(2)?;
+        let if_extended = if_added.saturating_sub(1);
+        let if_replaced = self.keys_before_last_part.saturating_sub(1);
+        Some([if_replaced, if_extended, if_added].map(|position| self.prefixes[position].hash))
     }
 
     /// The share of a chat that comes before its first turn: the tools and the system prompt.

@@ -1,8 +1,10 @@
 //! Agents add short turns to a long system prompt. They keep their engine at any picker, without an index.
 
 use common_live::Hub;
+use router_cost::Load;
 use router_decision::{End, RequestEvent, RouteRequest, Routed};
 use router_discovery::Strategy;
+use router_monitor::EngineLoad;
 use serde_json::json;
 
 use crate::eventually;
@@ -83,6 +85,32 @@ async fn agent_finds_its_last_turn_at_either_picker_in_small_and_large_pools() {
             );
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn system_prompt_spreads_over_the_ranks_of_one_engine() {
+    let [picker, _] = two_pickers(1).await;
+    let mut sample = EngineLoad::of(Load::default());
+    sample.ranks = (0..4).map(|rank| (rank, Load::default())).collect();
+    picker.sampled(&sample);
+
+    let mut running = Vec::new();
+    let mut by_rank = [0; 4];
+    for agent in 0..24 {
+        let system = json!({"role": "system", "content": "the ".repeat(SYSTEM_TOKENS as usize)});
+        let task = json!({"role": "user", "content": format!("task {agent} ").repeat(100)});
+        let body = json!({"model": "m", "stream": true, "messages": [system, task]});
+        let request = post("/v1/chat/completions", &body.to_string());
+        let mut routed = picker.route(request).await.unwrap();
+
+        let (_, rank) = routed.set_headers.first().expect("a rank");
+        by_rank[rank.parse::<usize>().unwrap()] += 1;
+        routed.observer.on(RequestEvent::Progressed);
+        running.push(routed);
+    }
+
+    assert!(by_rank.iter().all(|agents| *agents >= 3), "{by_rank:?}");
+    drop(running);
 }
 
 #[tokio::test(start_paused = true)]

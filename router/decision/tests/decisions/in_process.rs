@@ -110,7 +110,7 @@ fn picker() -> (Arc<OwnScorer>, Picker) {
     (own, Picker::asking(view, scorers, patient()))
 }
 
-fn completion(prompt: &str) -> RouteRequest {
+pub(crate) fn completion(prompt: &str) -> RouteRequest {
     let body = format!(r#"{{"model":"m","prompt":"{prompt}"}}"#);
     post("/v1/completions", &body)
 }

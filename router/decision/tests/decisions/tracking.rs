@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use crate::eventually;
+use crate::in_process::completion;
 use crate::pool::{Picker, chat, fallbacks, new_chat, patient, pool, post, row, rows};
 use crate::scorer_double::{Does, ScorerDouble};
 
@@ -434,5 +435,32 @@ async fn speculative_route_gives_way_once_events_have_removed_its_blocks() {
         let scorer = answering(answer).await;
 
         assert_eq!(precise(&scorer, &[A, B]).first(new_chat()).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn speculative_route_outlasts_an_eviction_that_the_index_may_have_from_before_its_request() {
+    for (age_ms, expected_tokens) in [(0, 0), (3_000, 960)] {
+        let mut answer = rows(vec![row(A, 0, 60)]);
+        answer.endpoints[0].speculative_tokens = 960;
+        answer.endpoints[0].set_trust(v1::Trust::Exact);
+        answer.age_ms = age_ms;
+        answer.trace = Some(v1::PrefixTrace {
+            past_tokens: 960,
+            ..Default::default()
+        });
+        let scorer = answering(answer).await;
+        let picker = precise(&scorer, &[A]);
+        let request = || completion(&"word ".repeat(1000));
+
+        let mut first = picker.route(request()).await.unwrap();
+        first.observer.on(RequestEvent::Progressed);
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_millis(300)).await;
+        tokio::time::resume();
+        let second = picker.route(request()).await.unwrap();
+
+        let reusable_tokens = second.observer.explanation().reusable_tokens[0];
+        assert_eq!(reusable_tokens.min(960), expected_tokens, "{age_ms} ms");
     }
 }

@@ -108,6 +108,7 @@ impl Recipients {
         }
     }
 
+    /// Whether these are few, and `others` has each of them with the same times and counts.
     pub(super) fn are_few_and_among(&self, others: &Self) -> bool {
         let are_many = matches!(self, Self::Many(many) if many.len() > FEW);
         !are_many

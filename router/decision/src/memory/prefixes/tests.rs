@@ -114,15 +114,15 @@ fn prompt_ages_only_from_the_end_of_its_request() {
             [recall].into_iter(),
             began + seconds * SECOND,
         )[0];
-        (recalled.share, recalled.is_expired)
+        (recalled.share, recalled.expired_share)
     };
 
     let mut prefix = memory.begin_use(placement, vec![1]);
     prefix.confirm(&engine, began);
-    assert_eq!(after(100), (1.0, false));
+    assert_eq!(after(100), (1.0, 0.0));
 
     prefix.end(began + 100 * SECOND);
-    assert_eq!([119, 121].map(after), [(1.0, false), (0.0, true)]);
+    assert_eq!([119, 121].map(after), [(1.0, 0.0), (0.0, 1.0)]);
 }
 
 #[test]
