@@ -19,4 +19,5 @@ mod rewriting;
 mod roles;
 mod rounds;
 mod savings;
+mod short_turns;
 mod subsets;

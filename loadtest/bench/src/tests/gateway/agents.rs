@@ -1,15 +1,14 @@
 //! Coding agents, whose conversations are worth most where they were before.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use loadtest_testbed::{Port, Role, Server, Testbed, eventually};
 use serde_json::json;
 use simulator::engine::Generation;
 
 use crate::gateway::{
-    Fleet, Gateway, GatewaySetup, Manifests, Mode, Pool, TOKENIZER, caught_up, post, start_engines,
+    Fleet, Gateway, GatewaySetup, Manifests, Mode, Pool, TOKENIZER, caught_up, post,
 };
 use crate::tests::gateway::agent::{Agent, Coding, Interface};
 use crate::tests::gateway::bench::{CHAT, HOST, programs};
@@ -32,14 +31,8 @@ async fn gateway(index: &Server, speed: f64) -> (Gateway, Fleet) {
         config.engine.generation = Generation::V0_32;
     });
     let fleet = fleet.await.unwrap();
-    (
-        gateway_before(&fleet.addresses(), index, speed).await,
-        fleet,
-    )
-}
 
-async fn gateway_before(engines: &[SocketAddr], index: &Server, speed: f64) -> Gateway {
-    let manifests = Manifests::new(engines, Mode::Tracking);
+    let manifests = Manifests::new(&fleet.addresses(), Mode::Tracking);
     let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests).patient();
     setup.scorers = vec![index.address(Port::Grpc)];
 
@@ -49,7 +42,7 @@ async fn gateway_before(engines: &[SocketAddr], index: &Server, speed: f64) -> G
         setup.settings.extend(rarely.map(str::to_owned));
     }
 
-    Gateway::start(programs(), &setup).await.unwrap()
+    (Gateway::start(programs(), &setup).await.unwrap(), fleet)
 }
 
 /// Two agents for each interface, of which the second has a screenshot.
@@ -123,61 +116,4 @@ async fn concurrent_requests_with_the_same_new_prefix_go_to_one_engine() {
 
     let (one, two, three) = tokio::join!(ask("Who?"), ask("When?"), ask("Where?"));
     assert_eq!(BTreeSet::from([one, two, three]).len(), 1);
-}
-
-#[tokio::test]
-async fn agents_under_load_find_their_contexts_with_events() {
-    let index = index().await;
-    let (gateway, _fleet) = gateway(&index, 0.0).await;
-
-    assert_agents_keep_contexts(&gateway).await;
-}
-
-#[tokio::test]
-async fn agents_under_load_find_their_contexts_without_events() {
-    let index = index().await;
-    let engines = start_engines(3, MODEL, |config| {
-        config.engine.generation = Generation::V0_32
-    });
-    let engines = engines.await.unwrap();
-    let addresses = Vec::from_iter(engines.iter().map(|engine| engine.address()));
-    let gateway = gateway_before(&addresses, &index, 0.0).await;
-
-    assert_agents_keep_contexts(&gateway).await;
-}
-
-/// A conversation may leave a busy engine, so this limits the tokens that moves cost, and not the moves.
-async fn assert_agents_keep_contexts(gateway: &Gateway) {
-    let system = "Never delete a file. ".repeat(200);
-
-    // Returns what the engines have computed again, as a share of the last prompt.
-    let converse = async |agent: u32| {
-        let mut messages = vec![json!({"role": "system", "content": system})];
-        let mut previous_tokens = 0_u64;
-        let mut lost_tokens = 0;
-        for turn in 0..6 {
-            let text =
-                format!("Agent {agent}, turn {turn}. ").repeat(if turn == 0 { 200 } else { 10 });
-            messages.push(json!({"role": "user", "content": text}));
-            let body = json!({"model": MODEL, "max_tokens": 1, "messages": messages});
-            let answer = gateway.ask(post(HOST, CHAT, &body)).await.unwrap();
-            messages.push(json!({"role": "assistant", "content": "Done."}));
-
-            let answer: serde_json::Value = serde_json::from_str(&answer.text()).unwrap();
-            let usage = &answer["usage"];
-            let cached_tokens = usage["prompt_tokens_details"]["cached_tokens"]
-                .as_u64()
-                .unwrap_or(0);
-            lost_tokens += previous_tokens.saturating_sub(cached_tokens);
-            previous_tokens = usage["prompt_tokens"].as_u64().unwrap();
-        }
-        lost_tokens as f64 / previous_tokens as f64
-    };
-
-    let lost_contexts: f64 = join_all((0..9).map(converse)).await.into_iter().sum();
-
-    assert!(
-        lost_contexts < 4.0,
-        "{lost_contexts} contexts in 45 later turns"
-    );
 }
