@@ -15,11 +15,15 @@ use crate::tests::gateway::bench::{CHAT, HOST, programs};
 use crate::tests::gateway::rounds::MODEL;
 
 const ENGINES: usize = 3;
-const AGENTS: u32 = 9;
-const TURNS: u32 = 5;
+const AGENTS: usize = 9;
+const LATER_TURNS: usize = 4;
 
-/// An agent's own text is less than an eighth of this, so only the keys at the ends of messages find it.
-const SYSTEM_BYTES: usize = 24_000;
+/// Ends just behind a step of the text keys. An agent's own text ends before the next step, so only the keys at
+/// the ends of its messages find it.
+const SYSTEM_BYTES: usize = 25_500;
+
+/// Unfilled blocks account for less than two. Routing that cannot tell the agents apart loses ten or more.
+const LOST_CONTEXTS_MAX: f64 = 6.0;
 
 /// What an engine has answered to one turn.
 struct Turn {
@@ -58,52 +62,66 @@ async fn assert_agents_spread_and_keep_contexts(engines: &[EngineSim]) {
     let gateway = gateway.unwrap();
     let address = gateway.address(Port::Listen);
 
-    let greeting = [json!({"role": "user", "content": "Hi"})];
-    join_all((0..100).map(|_| ask(address, &greeting))).await;
+    let greeting = [says("user", "Hi")];
+    join_all((0..100).map(|_| ask(address, &greeting, 1))).await;
+    spread_system_prompt(address).await;
 
-    let question = [system_prompt(), json!({"role": "user", "content": "Hi"})];
+    let lost = lost_contexts(address).await;
+
+    assert!(lost < LOST_CONTEXTS_MAX, "{lost} contexts");
+}
+
+/// Sends bursts of questions until one burst uses all engines.
+async fn spread_system_prompt(gateway: SocketAddr) {
+    let question = async |number: usize| {
+        let messages = [system_prompt(), says("user", &format!("Question {number}"))];
+        ask(gateway, &messages, 600).await.engine
+    };
     let has_spread = async || {
-        let turns = join_all((0..AGENTS).map(|_| ask(address, &question))).await;
-        let used = BTreeSet::from_iter(turns.into_iter().map(|turn| turn.engine));
+        let used = BTreeSet::from_iter(join_all((0..24).map(question)).await);
         Ok((used.len() == ENGINES).then_some(()))
     };
+
     eventually("the system prompt at all engines", has_spread)
         .await
         .unwrap();
-
-    let lost = join_all((0..AGENTS).map(|agent| lost_contexts(address, agent))).await;
-
-    // A conversation may leave a busy engine, so this limits the tokens that moves cost, and not the moves.
-    let lost: f64 = lost.into_iter().sum();
-    assert!(lost < f64::from(AGENTS) / 2.0, "{lost} contexts");
 }
 
-/// Plays one conversation. Returns what the engines have computed again, as a share of the agent's own tokens.
-async fn lost_contexts(gateway: SocketAddr, agent: u32) -> f64 {
-    let task = format!("Agent {agent} has a task. ").repeat(100);
-    let mut messages = vec![system_prompt(), json!({"role": "user", "content": task})];
-    let first = ask(gateway, &messages).await;
+/// Plays all agents' turns at once. Returns the tokens that the engines have computed again, in multiples of an
+/// agent's own text. A conversation may leave a busy engine, so the moves themselves are not counted.
+async fn lost_contexts(gateway: SocketAddr) -> f64 {
+    let task = |agent: usize| says("user", &format!("Agent {agent} has a task. ").repeat(80));
+    let mut chats = Vec::from_iter((0..AGENTS).map(|agent| vec![system_prompt(), task(agent)]));
+    let mut previous = join_all(chats.iter().map(|chat| ask(gateway, chat, 100))).await;
+    let own_tokens = previous[0].prompt_tokens - previous[0].cached_tokens;
 
-    let mut previous_tokens = first.prompt_tokens;
     let mut lost_tokens = 0;
-    for number in 1..TURNS {
-        messages.push(json!({"role": "assistant", "content": "Done."}));
-        messages.push(json!({"role": "user", "content": format!("Go on with step {number}.")}));
-        let turn = ask(gateway, &messages).await;
+    for step in 1..=LATER_TURNS {
+        for chat in &mut chats {
+            chat.push(says("assistant", "Done."));
+            chat.push(says("user", &format!("Go on with step {step}.")));
+        }
+        let turns = join_all(chats.iter().map(|chat| ask(gateway, chat, 100))).await;
 
-        lost_tokens += previous_tokens.saturating_sub(turn.cached_tokens);
-        previous_tokens = turn.prompt_tokens;
+        for (before, turn) in previous.iter().zip(&turns) {
+            lost_tokens += before.prompt_tokens.saturating_sub(turn.cached_tokens);
+        }
+        previous = turns;
     }
-    lost_tokens as f64 / (previous_tokens - first.cached_tokens) as f64
+    lost_tokens as f64 / own_tokens as f64
+}
+
+fn says(role: &str, text: &str) -> Value {
+    json!({"role": role, "content": text})
 }
 
 fn system_prompt() -> Value {
     let rule = "Never delete a file. ";
-    json!({"role": "system", "content": rule.repeat(SYSTEM_BYTES / rule.len())})
+    says("system", &rule.repeat(SYSTEM_BYTES / rule.len()))
 }
 
-async fn ask(gateway: SocketAddr, messages: &[Value]) -> Turn {
-    let body = json!({"model": MODEL, "max_tokens": 40, "messages": messages});
+async fn ask(gateway: SocketAddr, messages: &[Value], reply_tokens: u32) -> Turn {
+    let body = json!({"model": MODEL, "max_tokens": reply_tokens, "messages": messages});
     let answer = Client::once(gateway, post(HOST, CHAT, &body))
         .await
         .unwrap();
