@@ -1,5 +1,7 @@
 //! Agents add short turns to a long system prompt. They keep their engine at any picker, without an index.
 
+use std::time::Duration;
+
 use common_live::Hub;
 use router_cost::Load;
 use router_decision::{End, RequestEvent, RouteRequest, Routed};
@@ -42,6 +44,18 @@ fn request(form: Form, turns: usize) -> RouteRequest {
         "/v1/chat/completions",
         &json!({"model": "m", "messages": messages}).to_string(),
     )
+}
+
+/// A turn of one of many agents that share the system prompt.
+fn turn_of(agent: usize, turn: usize) -> RouteRequest {
+    let system = "the ".repeat(SYSTEM_TOKENS as usize);
+    let mut messages = vec![json!({"role": "system", "content": system})];
+    for role in ["user", "assistant"].iter().cycle().take(2 * turn - 1) {
+        messages.push(json!({"role": role, "content": format!("agent {agent} ").repeat(20)}));
+    }
+
+    let body = json!({"model": "m", "stream": true, "messages": messages});
+    post("/v1/chat/completions", &body.to_string())
 }
 
 async fn two_pickers(engines: u8) -> [Picker; 2] {
@@ -94,23 +108,25 @@ async fn system_prompt_spreads_over_the_ranks_of_one_engine() {
     sample.ranks = (0..4).map(|rank| (rank, Load::default())).collect();
     picker.sampled(&sample);
 
-    let mut running = Vec::new();
     let mut by_rank = [0; 4];
-    for agent in 0..24 {
-        let system = json!({"role": "system", "content": "the ".repeat(SYSTEM_TOKENS as usize)});
-        let task = json!({"role": "user", "content": format!("task {agent} ").repeat(100)});
-        let body = json!({"model": "m", "stream": true, "messages": [system, task]});
-        let request = post("/v1/chat/completions", &body.to_string());
-        let mut routed = picker.route(request).await.unwrap();
+    for turn in 1..=4 {
+        let mut running = Vec::new();
+        for agent in 0..24 {
+            let mut routed = picker.route(turn_of(agent, turn)).await.unwrap();
+            routed.observer.on(RequestEvent::Progressed);
+            running.push(routed);
+        }
 
-        let (_, rank) = routed.set_headers.first().expect("a rank");
-        by_rank[rank.parse::<usize>().unwrap()] += 1;
-        routed.observer.on(RequestEvent::Progressed);
-        running.push(routed);
+        by_rank = [0; 4];
+        for routed in running {
+            let (_, rank) = routed.set_headers.first().expect("a rank");
+            by_rank[rank.parse::<usize>().unwrap()] += 1;
+            finish(routed, 200);
+        }
+        tokio::time::sleep(Duration::from_secs(3)).await;
     }
 
     assert!(by_rank.iter().all(|agents| *agents >= 3), "{by_rank:?}");
-    drop(running);
 }
 
 #[tokio::test(start_paused = true)]

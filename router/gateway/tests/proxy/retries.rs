@@ -134,11 +134,13 @@ async fn copy_that_a_chained_gateway_may_have_passed_on_counts_as_an_attempt() {
         }
     }
     let inner = TestEngine::start("", inner).await;
-    let front = TestGateway::before(&[inner.address]).await;
+    let front = TestGateway::without_scorer(&[inner.address]).await;
     await_chain(&front).await;
     front.chat().await;
 
-    let answer = front.ask(CHAT, "", r#"{"prompt":"fatal"}"#).await;
+    let answer = front
+        .ask(CHAT, "", r#"{"model":"q","prompt":"fatal"}"#)
+        .await;
 
     assert!(answer.ends_with("dead"), "{answer}");
     assert!(answer.contains(NO_RETRY), "{answer}");
