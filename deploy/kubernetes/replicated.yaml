@@ -325,7 +325,7 @@ spec:
             app.kubernetes.io/component: ingestor
       containers:
       - name: kvatlas
-        image: kvatlas:0.2.0
+        image: kvatlas:0.3.0
         imagePullPolicy: IfNotPresent
         args:
         - ingestor
@@ -412,7 +412,7 @@ spec:
             app.kubernetes.io/component: router
       containers:
       - name: kvatlas
-        image: kvatlas:0.2.0
+        image: kvatlas:0.3.0
         imagePullPolicy: IfNotPresent
         args:
         - epp
@@ -503,7 +503,7 @@ spec:
             app.kubernetes.io/component: scorer
       containers:
       - name: kvatlas
-        image: kvatlas:0.2.0
+        image: kvatlas:0.3.0
         imagePullPolicy: IfNotPresent
         args:
         - scorer
@@ -589,7 +589,7 @@ spec:
             app.kubernetes.io/component: store
       containers:
       - name: kvatlas
-        image: kvatlas:0.2.0
+        image: kvatlas:0.3.0
         imagePullPolicy: IfNotPresent
         args:
         - store

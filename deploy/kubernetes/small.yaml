@@ -184,7 +184,7 @@ spec:
             app.kubernetes.io/component: router
       containers:
       - name: kvatlas
-        image: kvatlas:0.2.0
+        image: kvatlas:0.3.0
         imagePullPolicy: IfNotPresent
         args:
         - standalone
