@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use common_server::config::read_bounded;
 use common_server::memory;
+use common_server::no_proxy::bypasses_proxy;
 use indexer_ingest::{EngineKind, IngestSettings};
 use indexer_store::{Backend, EmbeddedSettings};
 use proto_model::engine::EngineHasher;
@@ -136,6 +137,7 @@ fn hasher(model: &ModelSection) -> Result<Option<EngineHasher>> {
 pub fn library_settings(config: &Config) -> Result<LibrarySettings> {
     let hub = &config.hub;
     let mut settings = HubSettings::from_variables(|name| std::env::var(name).ok());
+    settings.proxies.bypass = Some(bypasses_proxy);
 
     if let Some(endpoint) = &hub.endpoint {
         settings.endpoint.clone_from(endpoint);

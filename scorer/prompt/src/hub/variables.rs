@@ -7,20 +7,19 @@ use ureq::{Error, Proxy};
 
 use super::{DEFAULT_ENDPOINT, DEFAULT_TIMEOUT, HubSettings};
 
-/// The proxies of `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`.
+/// The proxies of `HTTP_PROXY`, `HTTPS_PROXY` and `ALL_PROXY`.
 #[derive(Clone, Default)]
 pub struct Proxies {
     /// For `http://` addresses: `[scheme://][user:password@]host[:port]`.
     pub http: Option<String>,
     pub https: Option<String>,
-    /// Hosts, with or without a port, that bypass the proxy. A name includes its subdomains, and
-    /// `*` matches every host.
-    pub none_for: Vec<String>,
+    /// Tells the addresses that are reached directly, such as those of `NO_PROXY`.
+    pub bypass: Option<fn(&Uri) -> bool>,
 }
 
 impl Proxies {
     pub(super) fn for_uri(&self, address: &Uri) -> Result<Option<Proxy>, Error> {
-        if self.is_bypassed_for(address) {
+        if self.bypass.is_some_and(|bypasses| bypasses(address)) {
             return Ok(None);
         }
 
@@ -29,29 +28,6 @@ impl Proxies {
             _ => &self.https,
         };
         proxy.as_deref().map(Proxy::new).transpose()
-    }
-
-    fn is_bypassed_for(&self, address: &Uri) -> bool {
-        let host = address.host().unwrap_or_default().to_ascii_lowercase();
-        let default_port = if address.scheme_str() == Some("http") {
-            80
-        } else {
-            443
-        };
-        let with_port = format!("{host}:{}", address.port_u16().unwrap_or(default_port));
-
-        self.none_for.iter().any(|pattern| {
-            let name = pattern.trim_start_matches('*').trim_start_matches('.');
-            let target = if name.contains(':') {
-                &with_port
-            } else {
-                &host
-            };
-            let Some(subdomain) = target.strip_suffix(&name.to_ascii_lowercase()) else {
-                return false;
-            };
-            name.is_empty() || subdomain.is_empty() || subdomain.ends_with('.')
-        })
     }
 }
 
@@ -84,13 +60,7 @@ impl HubSettings {
         let proxies = Proxies {
             http: proxy(["http_proxy", "HTTP_PROXY"]),
             https: proxy(["https_proxy", "HTTPS_PROXY"]),
-            none_for: first(&["no_proxy", "NO_PROXY"])
-                .unwrap_or_default()
-                .split(',')
-                .map(str::trim)
-                .filter(|host| !host.is_empty())
-                .map(str::to_owned)
-                .collect(),
+            bypass: None,
         };
 
         Self {
@@ -144,18 +114,12 @@ mod tests {
             ("HF_TOKEN", "secret"),
             ("HTTPS_PROXY", "http://outside:3128"),
             ("all_proxy", "http://user:pass@rest"),
-            ("NO_PROXY", "localhost, .svc"),
         ]);
 
         assert_eq!((&*all.endpoint, all.offline), ("http://m", true));
-        let Proxies {
-            http,
-            https,
-            none_for,
-        } = &all.proxies;
+        let Proxies { http, https, .. } = &all.proxies;
         assert_eq!(https.as_deref(), Some("http://outside:3128"));
         assert_eq!(http.as_deref(), Some("http://user:pass@rest"));
-        assert_eq!(none_for, &["localhost", ".svc"]);
 
         let shown = format!("{all:?}");
         assert!(!shown.contains("secret") && !shown.contains("pass"));

@@ -392,20 +392,20 @@ fn hub_token_is_read_from_variables_or_token_file() {
 }
 
 #[test]
-fn hub_proxy_is_used_except_for_no_proxy_hosts() {
+fn hub_proxy_is_used_except_for_bypassed_hosts() {
     let hub = Hub::start(routes(""));
     let proxy = Hub::start(HashMap::new());
     let cache = TempDir::new().unwrap();
-    let through = |none_for: &[&str]| HubSettings {
+    let through = |bypass: fn(&ureq::http::Uri) -> bool| HubSettings {
         proxies: Proxies {
             http: Some(proxy.address.clone()),
             https: None,
-            none_for: none_for.iter().map(|host| (*host).to_owned()).collect(),
+            bypass: Some(bypass),
         },
         ..config(&hub, &cache)
     };
 
-    assert!(through(&["other.host"]).fetch(&named("org/model")).is_err());
+    assert!(through(|_| false).fetch(&named("org/model")).is_err());
     let per_fetch = proxy.asked().len();
     assert!(
         proxy.asked()[0].contains(&hub.address),
@@ -414,18 +414,9 @@ fn hub_proxy_is_used_except_for_no_proxy_hosts() {
     );
     assert!(hub.asked().is_empty());
 
-    let with_port = hub.address.trim_start_matches("http://");
-    assert!(
-        through(&["127.0.0.1:1"])
-            .fetch(&named("org/other"))
-            .is_err()
-    );
-    assert_eq!(proxy.asked().len(), 2 * per_fetch);
-
-    for host in ["127.0.0.1", with_port, "*"] {
-        through(&[host]).fetch(&named("org/model")).unwrap();
-    }
-    assert_eq!(proxy.asked().len(), 2 * per_fetch);
+    let direct = through(|url| url.host() == Some("127.0.0.1"));
+    direct.fetch(&named("org/model")).unwrap();
+    assert_eq!(proxy.asked().len(), per_fetch);
 }
 
 #[test]

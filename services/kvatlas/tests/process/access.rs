@@ -57,6 +57,7 @@ fn access_control_enforces_client_rights_and_reports_tls_and_file_errors() {
     server.variable("KUBECONFIG", file("kubeconfig", &api_server("gr4fana")));
     // A proxy for downloads must not keep the process from its API server.
     server.variable("HTTPS_PROXY", "http://127.0.0.2:1");
+    server.variable("no_proxy", "");
     server.variable("NO_PROXY", ".svc, 127.0.0.0/31");
     let standalone = Running::start(server);
     assert!(standalone.http().starts_with("https://"));
