@@ -1,4 +1,4 @@
-//! An HTTP/1.1 client with one connection, and the bodies of requests and responses.
+//! An HTTP client with one connection, and the bodies of requests and responses.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -9,14 +9,15 @@ use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Empty, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use loadtest_testbed::LIMIT;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// Why a body broke off.
@@ -30,8 +31,14 @@ const BUFFERED_FRAMES: usize = 16;
 /// A connection; closed when dropped.
 #[derive(Debug)]
 pub struct Client {
-    sender: SendRequest<Body>,
+    sender: Sender,
     _driver: JoinSet<()>,
+}
+
+#[derive(Debug)]
+enum Sender {
+    Http1(http1::SendRequest<Body>),
+    Http2(http2::SendRequest<Body>),
 }
 
 /// A complete response.
@@ -46,25 +53,40 @@ pub struct Answer {
 }
 
 impl Client {
+    /// Speaks HTTP/1.1 without TLS.
     pub async fn connect(address: SocketAddr) -> Result<Self> {
-        let stream = TcpStream::connect(address).await;
-        let stream = stream.with_context(|| format!("connect to {address}"))?;
-        stream.set_nodelay(true)?;
+        let stream = connect_tcp(address).await?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        Ok(Self::driving(Sender::Http1(sender), connection))
+    }
+
+    pub async fn connect_http2(address: SocketAddr, tls: &TlsConnector) -> Result<Self> {
+        let stream = connect_tcp(address).await?;
+        let stream = TokioIo::new(tls.connect(address.ip().into(), stream).await?);
+        let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
+        Ok(Self::driving(Sender::Http2(sender), connection))
+    }
+
+    fn driving(sender: Sender, connection: impl Future + Send + 'static) -> Self {
         // The sender of the request sees the same error.
         let driver = async { drop(connection.await) };
-        Ok(Self {
+        Self {
             sender,
             _driver: JoinSet::from_iter([driver]),
-        })
+        }
     }
 
     /// Sends a request; returns with the response's headers.
     pub async fn send(&mut self, request: Request<Body>) -> Result<Response<Incoming>> {
         let what = format!("{} {}", request.method(), request.uri());
         let sent = async {
-            self.sender.ready().await?;
-            self.sender.send_request(origin_form(request)).await
+            match &mut self.sender {
+                Sender::Http1(sender) => {
+                    sender.ready().await?;
+                    sender.send_request(origin_form(request)).await
+                }
+                Sender::Http2(sender) => sender.send_request(request).await,
+            }
         };
         let response = timeout(LIMIT, sent).await;
         let response = response.with_context(|| format!("{what}: no answer within {LIMIT:?}"))?;
@@ -81,6 +103,13 @@ impl Client {
         let mut client = Self::connect(address).await?;
         client.ask(request).await
     }
+}
+
+async fn connect_tcp(address: SocketAddr) -> Result<TcpStream> {
+    let stream = TcpStream::connect(address).await;
+    let stream = stream.with_context(|| format!("connect to {address}"))?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }
 
 impl Answer {

@@ -55,7 +55,7 @@ impl Envoy {
         std::fs::write(&file, configuration)?;
         let options = "--disable-hot-restart --concurrency 1 --log-level warning \
                        --file-flush-interval-msec 50 --config-path";
-        let mut server = bed.program("envoy", &programs.envoy, inference);
+        let mut server = bed.program("envoy", &programs.envoy()?, inference);
         server.args(options.split(' ')).args([file.display()]);
         server.spawn()?;
 

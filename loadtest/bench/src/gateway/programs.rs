@@ -12,23 +12,26 @@ use crate::gateway::{Body, Client};
 #[derive(Debug, Clone)]
 pub struct Programs {
     pub kvatlas: PathBuf,
-    pub envoy: PathBuf,
+    named_envoy: Option<PathBuf>,
 }
 
 impl Programs {
-    /// `kvatlas` defaults to the one beside this program. Envoy is searched for below the build
-    /// folder, below the project's `target`, and on the path.
+    /// `kvatlas` defaults to the one beside this program.
     pub fn find(kvatlas: Option<&Path>, envoy: Option<&Path>) -> Result<Self> {
         Ok(Self {
             kvatlas: crate::binary(kvatlas)?,
-            envoy: match envoy {
-                Some(given) => {
-                    let path = given.canonicalize();
-                    path.with_context(|| format!("no Envoy at {}", given.display()))?
-                }
-                None => find_envoy()?,
-            },
+            named_envoy: envoy.map(Path::to_owned),
         })
+    }
+
+    /// Unless it is named, Envoy is searched for below the build folder, below the project's
+    /// `target`, and on the path.
+    pub fn envoy(&self) -> Result<PathBuf> {
+        let Some(named) = &self.named_envoy else {
+            return find_envoy();
+        };
+        let path = named.canonicalize();
+        path.with_context(|| format!("no Envoy at {}", named.display()))
     }
 }
 

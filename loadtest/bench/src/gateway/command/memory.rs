@@ -1,16 +1,22 @@
 //! The memory of `kvatlas gateway`: per open stream, and after very many requests. A stream must take
-//! less than 64 KiB, or 128 KiB with a long prompt. Memory must not grow in the second half of the requests.
+//! less than 64 KiB, or 128 KiB with a long prompt or HTTP/2. Memory must not grow in the second half of
+//! the requests.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use common_server::tls::crypto_provider;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use loadtest_testbed::{LIMIT, Port, ResidentMemory, Server};
+use loadtest_testbed::{LIMIT, Port, ResidentMemory, Role, Server, Testbed, eventually};
+use serde_json::json;
 use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, echoes, said, text};
@@ -27,6 +33,9 @@ pub(crate) struct Args {
     /// Tokens of each of their prompts, about.
     #[arg(long, default_value_t = 1_000)]
     prompt_tokens: usize,
+    /// Open each stream on an HTTP/2 connection of its own, with TLS. No requests follow.
+    #[arg(long, conflicts_with_all = ["requests", "words"])]
+    http2: bool,
     /// Requests after that.
     #[arg(long, default_value_t = 1_000_000)]
     requests: usize,
@@ -57,12 +66,62 @@ const COLUMNS: &[&str] = &["after", "MiB", "files", "KiB per stream"];
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
     let engines = echoes(4).await?;
     let addresses: Vec<_> = engines.iter().map(EchoEngine::address).collect();
-    let gateway = start_gateway(&programs.kvatlas, &addresses, &[], &[]).await?;
+    let (gateway, tls) = if args.http2 {
+        let (gateway, tls) = start_gateway_with_tls(programs, &addresses).await?;
+        (gateway, Some(tls))
+    } else {
+        let gateway = start_gateway(&programs.kvatlas, &addresses, &[], &[]).await?;
+        (gateway, None)
+    };
+
     let mut report = Report::new("Memory of `kvatlas gateway`", COLUMNS);
     measure(&mut report, &gateway, "start", None)?;
-    streams(args, &engines, &gateway, &mut report).await?;
-    requests(args, &gateway, &mut report).await?;
+    streams(args, &engines, &gateway, tls.as_ref(), &mut report).await?;
+    if !args.http2 {
+        requests(args, &gateway, &mut report).await?;
+    }
     Ok(vec![report])
+}
+
+/// The connector trusts the gateway's certificate, and asks for HTTP/2.
+async fn start_gateway_with_tls(
+    programs: &Programs,
+    engines: &[SocketAddr],
+) -> Result<(Server, TlsConnector)> {
+    let testbed = Testbed::new(&programs.kvatlas)?;
+    let folder = testbed.folder();
+    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
+    std::fs::write(folder.join("tls.crt"), made.cert.pem())?;
+    std::fs::write(folder.join("tls.key"), made.signing_key.serialize_pem())?;
+
+    let mut authorities = RootCertStore::empty();
+    authorities.add(made.cert.der().clone())?;
+    let mut config = ClientConfig::builder_with_provider(crypto_provider().into())
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(authorities)
+        .with_no_client_auth();
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    let tls = TlsConnector::from(Arc::new(config));
+
+    let mut gateway = testbed.server("gateway", Role::Gateway).await?;
+    gateway.set(json!({"gateway": {"certificates": folder}}));
+    gateway.flags("--endpoint", engines).start().await?;
+
+    eventually("an answer of the gateway", async || {
+        let mut client = connect(&gateway, Some(&tls)).await?;
+        let answer = client.ask(post(HOST, CHAT, &said("Hi"))).await?;
+        Ok((answer.status == 200).then_some(()))
+    })
+    .await?;
+    Ok((gateway, tls))
+}
+
+async fn connect(gateway: &Server, tls: Option<&TlsConnector>) -> Result<Client> {
+    let address = gateway.address(Port::Listen);
+    match tls {
+        Some(tls) => Client::connect_http2(address, tls).await,
+        None => Client::connect(address).await,
+    }
 }
 
 /// Adds a row; gives the resident memory in bytes.
@@ -87,6 +146,7 @@ async fn streams(
     args: &Args,
     engines: &[EchoEngine],
     gateway: &Server,
+    tls: Option<&TlsConnector>,
     report: &mut Report,
 ) -> Result<()> {
     let count = args.streams;
@@ -96,7 +156,7 @@ async fn streams(
     }
 
     // Serve the prompts first, so that their memory is not counted for the streams.
-    let mut client = Client::connect(gateway.address(Port::Listen)).await?;
+    let mut client = connect(gateway, tls).await?;
     for number in 0..count {
         let answer = client.ask(prompt(number)).await?;
         ensure!(answer.status == 200, "{}", answer.text());
@@ -106,7 +166,8 @@ async fn streams(
     for number in 0..count {
         // An engine that held back all first events would count as stalled, and lose its streams.
         allow(engines, number, 1);
-        let mut stream = Stream::open(gateway, number, prompt(number)).await?;
+        let client = connect(gateway, tls).await?;
+        let mut stream = Stream::open(client, number, prompt(number)).await?;
         let event = stream.next().await?;
         ensure!(event.is_some(), "a stream ended before its first event");
         open.push(stream);
@@ -116,7 +177,7 @@ async fn streams(
     let each = now.saturating_sub(before) / count as u64;
     let after = format!("{count} streams open");
     measure(report, gateway, &after, Some(each))?;
-    let bytes_max = if args.prompt_tokens < LONG_PROMPT_TOKENS {
+    let bytes_max = if args.prompt_tokens < LONG_PROMPT_TOKENS && !args.http2 {
         STREAM_BYTES
     } else {
         2 * STREAM_BYTES
@@ -127,11 +188,11 @@ async fn streams(
 
     for (number, mut stream) in open.into_iter().enumerate() {
         allow(engines, number, 4);
-        let mut last = Bytes::new();
+        let mut rest = Vec::new();
         while let Some(data) = stream.next().await? {
-            last = data;
+            rest.extend_from_slice(&data);
         }
-        ensure!(last.ends_with(b"[DONE]\n\n"), "a stream ended early");
+        ensure!(rest.ends_with(b"[DONE]\n\n"), "a stream ended early");
     }
     measure(report, gateway, "their ends", None)?;
     Ok(())
@@ -150,8 +211,7 @@ struct Stream {
 }
 
 impl Stream {
-    async fn open(gateway: &Server, number: usize, request: Request<Body>) -> Result<Self> {
-        let mut client = Client::connect(gateway.address(Port::Listen)).await?;
+    async fn open(mut client: Client, number: usize, request: Request<Body>) -> Result<Self> {
         let request = with_header(request, "x-test", &number.to_string());
         let request = with_header(request, "x-echo", "sse=1");
         let answer = client.send(request).await;
