@@ -128,6 +128,7 @@ mod tests {
     fn tcp_address_parses_zeromq_spellings() {
         assert_eq!("1".parse::<TcpAddress>(), TcpAddress::new("*", 1));
         assert_eq!("h:1/".parse::<TcpAddress>(), TcpAddress::new("h", 1));
+
         for text in [
             "tcp://*:5557",
             "tcp://10.0.0.1:0",

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn asking_for_a_cursor_changes_nothing() {
+    async fn cursor_query_returns_the_stored_cursor_without_moving_it() {
         let store = EmbeddedStore::in_memory(EmbeddedSettings::default());
         let engine = named("10.0.0.1:8000");
         let asked = || cursors(vec![engine.clone()], &store);

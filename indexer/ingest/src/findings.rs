@@ -297,13 +297,16 @@ mod tests {
     fn repeated_finding_is_listed_once_with_a_count() {
         let metric = ByKind::default();
         let findings = Findings::new(2, metric.clone());
+
         findings.add(FindingKind::BlockSize, "a", || text("first"));
         findings.add(FindingKind::BlockSize, "a", || text("second"));
         let list = findings.list();
         assert_eq!((list[0].seen.as_str(), list[0].count), ("first", 2));
         assert_eq!(metric.get("block_size"), 1);
+
         findings.clear(FindingKind::BlockSize, "a");
         assert!(findings.list().is_empty());
+
         findings.add(FindingKind::Lost, "b", || text("gone soon"));
         findings.forget("b");
         assert!(findings.list().is_empty());
@@ -313,12 +316,14 @@ mod tests {
     fn findings_are_limited_per_kind_and_overflow_is_counted() {
         let metric = ByKind::default();
         let findings = Findings::new(2, metric.clone());
+
         for subject in 0..100 {
             findings.add(FindingKind::UnknownSource, &subject.to_string(), || {
                 text("stranger")
             });
         }
         findings.add(FindingKind::HashMismatch, "engine", || text("wrong seed"));
+
         let list = findings.list();
         let seen: Vec<_> = list.iter().map(|f| (&f.subject[..], f.count)).collect();
         assert_eq!(seen, [("engine", 1), ("0", 1), ("1", 1), ("others", 98)]);

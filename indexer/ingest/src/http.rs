@@ -165,9 +165,11 @@ mod tests {
             rank: Rank(rank),
         };
         let known = BTreeSet::from([seen("10.0.0.1:8000", 0), seen("10.0.0.1:8000", 1)]);
+
         let text = unknown_endpoint(&endpoint("10.0.0.2:8000"), Some(Rank(3)), &known);
         assert!(text.contains("rank 3 of default/10.0.0.2:8000"), "{text}");
         assert_eq!(text.matches("10.0.0.1:8000").count(), 1, "{text}");
+
         let text = unknown_endpoint(&endpoint("10.0.0.2:8000"), None, &BTreeSet::new());
         assert!(text.contains("endpoints at this ingestor: none"), "{text}");
     }

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn followed_store_outlives_the_reuse_of_its_configured_addresses() {
+    fn client_stays_with_its_moved_store_when_another_takes_the_configured_address() {
         let moved = store("own", &["d:1"]);
 
         let chosen = following(own()).update(vec![store("other", &["a:1"])], Some(moved.clone()));

@@ -160,6 +160,7 @@ fn snapshot_head_and_response_match_golden_bytes() {
         cluster: Some(ClusterId(9)),
         revision: Revision(1024),
     };
+
     let expected = [&[3, 2, 1], &meta_bytes[..], &[1, 9, 0x80, 8]];
     assert_bytes(&head, &expected.concat());
     assert_bytes(&SnapshotResponse::new(head.vote), &[3, 2, 1]);
@@ -175,6 +176,7 @@ fn configuration_matches_golden_bytes() {
     };
     let batch = indexer_store::configuring(configuration, true);
     assert_bytes(&batch, &[1, 6, 9, 2, 0xac, 2, 1]);
+
     let piece = ImagePiece::Configured {
         configuration,
         hash: 77,

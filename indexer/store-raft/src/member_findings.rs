@@ -325,6 +325,7 @@ mod tests {
     fn unreachable_member_is_a_finding_until_it_returns() {
         let (whole, one_away) = (["", "", ""], ["", "", "refused"]);
         let mut found = MemberFindings::default();
+
         for (reasons, is_found) in [
             (whole, false),
             (one_away, false),
@@ -341,6 +342,7 @@ mod tests {
     #[test]
     fn cluster_status_is_current_only_with_a_ready_leader() {
         assert!(!is_current(&status(Some(1), ["refused", "", ""])));
+
         let mut status = status(Some(1), ["", "", ""]);
         for (role, ready, expected) in [
             (Role::Removed, true, false),
@@ -361,9 +363,11 @@ mod tests {
         for reason in ["answer: refused", "answer: timed out"] {
             assert!(found[0].seen.contains(reason), "{}", found[0].seen);
         }
+
         let lost = status(None, ["refused", "", "timed out"]);
         let states = lost.nodes.iter().map(|member| member_state(&lost, member));
         assert!(states.eq(["silent", "without leader", "silent"]));
+
         let command = "--node-id 2 --advertise store-2:7400";
         assert!(found[0].advice.contains(command), "{}", found[0].advice);
     }
@@ -375,7 +379,9 @@ mod tests {
             let node = member.node.as_mut().unwrap();
             (node.node_id, node.cluster) = (9, Some(format!("{cluster:016x}")));
         }
+
         let found = diagnose(&other, &[]);
+
         let seen: Vec<_> = found.iter().map(|found| &*found.seen).collect();
         assert_eq!(
             seen,

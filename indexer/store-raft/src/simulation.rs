@@ -137,7 +137,7 @@ fn simulation_is_deterministic_per_seed() {
 #[test]
 #[ignore = "takes an hour; a command of its own"]
 #[expect(clippy::disallowed_methods, reason = "a test has no other arguments")]
-fn many_seeds() {
+fn many_seeds_keep_the_invariants() {
     let variable = |name, default: &str| std::env::var(name).unwrap_or_else(|_| default.to_owned());
     let number = |text: &str| -> u64 {
         let advice = "KVATLAS_SEEDS is FROM..TO, FROM.. or SEED, and KVATLAS_MINUTES a number";

@@ -199,8 +199,10 @@ mod tests {
         piece.push(&ImagePiece::End).expect("takes one");
         piece.push(&ImagePiece::End).expect("takes another");
         let bytes = piece.finish();
+
         let read = decode_piece(&bytes, 3, 7).expect("reads");
         assert_eq!(read, [ImagePiece::End, ImagePiece::End]);
+
         for (number, index) in [(4, 7), (3, 6)] {
             decode_piece(&bytes, number, index).expect_err("another piece");
         }
@@ -211,11 +213,14 @@ mod tests {
     fn stored_batch_with_unknown_format_or_trailing_bytes_is_refused() {
         let mut bytes = encode_batch(&Batch::default()).expect("encodes");
         assert_eq!(decode_batch(&bytes).expect("reads"), Batch::default());
+
         bytes.push(0);
         decode_batch(&bytes).expect_err("something is left");
+
         bytes.pop();
         bytes[0] = 1;
         assert_eq!(decode_batch(&bytes).expect("reads"), Batch::default());
+
         bytes[0] = 9;
         decode_batch(&bytes).expect_err("another format");
         decode_batch(&[]).expect_err("nothing");

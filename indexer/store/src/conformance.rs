@@ -47,12 +47,12 @@ pub use concurrent::{
 pub use drains::{a_drain_appended_again_changes_nothing, drains_are_seen_by_watchers};
 pub use edges::{
     a_batch_near_the_limit_arrives_whole, concurrent_resets_start_one_incarnation,
-    parked_blocks_are_listed_once_their_parent_arrives,
+    orphan_blocks_are_listed_once_their_parent_arrives,
     unfilled_gap_lowers_trust_and_counts_lost_messages,
 };
 pub use healing::{
-    Outage, adapters_that_come_and_go_reach_no_limit,
-    ancestry_answer_of_maximum_length_is_accepted, missed_events_are_healed,
+    Outage, ancestry_answer_of_maximum_length_is_accepted,
+    lora_adapter_churn_does_not_exhaust_key_spaces, missed_events_are_healed,
 };
 pub use ingestors::{
     endpoints_removed_under_load_leave_the_others, gaps_given_up_by_several_ingestors_count_once,
@@ -111,7 +111,7 @@ macro_rules! conformance_suite {
                 a_batch_near_the_limit_arrives_whole,
                 concurrent_resets_start_one_incarnation,
                 unfilled_gap_lowers_trust_and_counts_lost_messages,
-                parked_blocks_are_listed_once_their_parent_arrives,
+                orphan_blocks_are_listed_once_their_parent_arrives,
                 overlapping_ingestors_equal_a_single_ingestor,
                 gaps_given_up_by_several_ingestors_count_once,
                 revisions_of_concurrent_writers_are_unique,
@@ -131,7 +131,7 @@ macro_rules! conformance_suite {
                 late_messages_stay_out_after_a_restart,
                 missed_events_are_healed,
                 ancestry_answer_of_maximum_length_is_accepted,
-                adapters_that_come_and_go_reach_no_limit,
+                lora_adapter_churn_does_not_exhaust_key_spaces,
             ],
             ShortRing: [
                 too_old_a_revision_gets_a_snapshot,

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_small_batch_does_not_hide_a_full_disk() {
+    async fn store_stays_unavailable_until_a_batch_as_large_as_the_failed_one_succeeds() {
         let store = Arc::new(Switched::default());
         let writer = MonitoredWriter::new(Arc::clone(&store) as _, true);
         let until = Timestamp(1);

@@ -177,6 +177,7 @@ mod tests {
     fn address_splits_into_valid_host_and_port() {
         assert_eq!(host_and_port("[::1]:6379"), Some(("[::1]", 6379)));
         assert_eq!(host_and_port("redis:6379"), Some(("redis", 6379)));
+
         for bad in [
             "redis",
             ":6379",

@@ -166,12 +166,14 @@ mod tests {
     fn unbracketed_ipv6_topic_is_disambiguated_by_peer_address() {
         let address = "fd00::2:8000";
         let remote = |text: &str| text.parse().unwrap();
+
         assert_eq!(with_brackets(address, remote("fd00::2")), "[fd00::2]:8000");
         assert_eq!(with_brackets(address, remote("10.0.0.1")), address);
         assert_eq!(
             with_brackets("10.0.0.1:80", remote("10.0.0.1")),
             "10.0.0.1:80"
         );
+
         assert_eq!(unclear_port(address, remote("10.0.0.1")), Some("8000"));
         assert_eq!(unclear_port(address, remote(address)), None);
         assert_eq!(unclear_port("[fd00::2]:8000", remote("10.0.0.1")), None);

@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn wide_ids_are_read_around_a_narrow_one_and_not_beyond_their_count() {
+    fn token_id_reader_handles_a_16_bit_id_among_32_bit_ids_and_stops_at_the_count() {
         for narrow in 0..40 {
             let mut ids: Vec<TokenId> = (0..60).map(|id| 0xcece_ce00 + id).collect();
             ids[narrow] = 0xcece;

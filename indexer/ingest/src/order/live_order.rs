@@ -175,9 +175,10 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_to_an_older_time_is_a_restart() {
+    fn sequence_gap_with_an_older_timestamp_means_the_clock_went_back() {
         let mut order = LiveOrder::default();
         classify(&mut order, 0, 100, true);
+
         assert_eq!(
             classify(&mut order, 1, 99, true),
             LiveVerdict::Pass,

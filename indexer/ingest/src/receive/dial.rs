@@ -259,10 +259,12 @@ mod tests {
             let found = addresses.iter().map(|address| address.parse().unwrap());
             engines_at(found.collect(), is_one_engine).len()
         };
+
         let three = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"];
         assert_eq!(engines(&three, false), 3);
         assert_eq!(engines(&three, true), 1);
         assert_eq!(engines(&["127.0.0.1:1", "[::1]:1"], false), 1);
+
         let both = ["10.0.0.1:1", "10.0.0.2:1", "[fd00::1]:1", "[fd00::2]:1"];
         assert_eq!(engines(&both, false), 2);
         assert_eq!(engines(&both[2..], false), 2);

@@ -142,10 +142,12 @@ async fn replay_queue_is_bounded_in_bytes() {
     let (replayer, mut replayed) = replayer(4096, Duration::from_secs(5));
     let stream = slow(Duration::ZERO).await;
     let mut asking = Box::pin(read(&replayer, stream));
+
     // Far longer than the engine may be silent: back-pressure must not count against the engine.
     let wait = tokio::time::timeout(Duration::from_secs(600), asking.as_mut());
     assert!(wait.await.is_err());
     assert_eq!(replayed.len(), 4);
+
     drop(replayed.recv().await);
     let wait = tokio::time::timeout(Duration::from_secs(1), asking.as_mut());
     assert!(wait.await.is_err());

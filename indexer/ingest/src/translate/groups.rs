@@ -202,10 +202,12 @@ mod tests {
     fn cache_group_of_unknown_kind_stays_excluded() {
         let (mut groups, unknown) = (Groups::default(), GroupNeeds::Unknown);
         assert_eq!(groups.stored(&group(2, None), true), GroupUse::Index);
+
         assert_eq!(
             groups.stored(&group(2, None), false),
             GroupUse::Exclude(unknown)
         );
+
         assert_eq!(
             groups.stored(&group(2, None), true),
             GroupUse::Mark(unknown)

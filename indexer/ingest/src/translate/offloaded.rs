@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn beyond_its_share_a_tier_loses_its_oldest_blocks_and_others_lose_none() {
+    fn offload_tier_over_its_quota_drops_only_its_own_oldest_blocks() {
         let limits = limits(10);
         let (mut large, mut small) = (holding(0..8, &limits), holding(0..3, &limits));
         large.follow(&stored(Medium::Gpu, &[1]), Timestamp(0), &limits);
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn removals_come_in_bounded_steps_that_keep_up_with_stores() {
+    fn offloaded_block_expiry_is_batched_but_keeps_up_with_new_blocks() {
         let step = REMOVED_AT_ONCE as u64;
         let (ample, scarce) = (limits(1 << 20), limits(1));
         let mut blocks = holding(0..2 * step, &ample);

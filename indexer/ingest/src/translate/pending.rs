@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_ends_where_the_model_changes_or_spaces_run_out() {
+    fn events_command_is_cut_at_a_model_change_or_the_key_space_limit() {
         let mut messages = [pending(0, "m", &[16]), pending(1, "n", &[16])];
         assert_eq!(events_command(publisher(), &mut messages).1, 1);
         let mut many: Vec<PendingMessage> = (0..70)

@@ -133,7 +133,9 @@ fn block_hash_includes_lookahead_tokens() {
         lookahead_token_ids: vec![4, 99],
         ..stored(&[1, 2], 8)
     };
+
     let entry = one(&mut translator, &context, event);
+
     let expected = [
         LocalHash::of(&[0, 1, 2, 3, 4], &[]),
         LocalHash::of(&[4, 5, 6, 7, 99], &[]),
@@ -150,11 +152,13 @@ fn older_readers_get_no_key_space_that_they_cannot_read() {
     let (mut draft, mut hybrid) = (stored(&[1], 4), stored(&[1], 4));
     (draft.lookahead_tokens, draft.lookahead_token_ids) = (1, vec![4]);
     (hybrid.group_idx, hybrid.spec_kind) = (Some(1), Some(SpecKind::Mamba));
+
     for event in [draft, hybrid] {
         let entry = one(&mut translator, &context, event);
         assert_eq!(entry.message.changes, [Change::Unreadable]);
         assert_eq!(entry.spaces[..], []);
     }
+
     let plain = one(&mut translator, &context, stored(&[1], 4));
     assert_eq!(locals(&plain).len(), 1);
 }
@@ -237,7 +241,9 @@ fn gpu_only_ignores_offloaded_blocks() {
         medium: Medium::Disk,
         ..stored(&[1], 4)
     };
+
     assert_eq!(one(&mut translator, &context, copy).message.changes, []);
+
     let entry = one(&mut translator, &context, stored(&[1], 4));
     assert_eq!(locals(&entry).len(), 1);
 }
@@ -300,7 +306,7 @@ fn model_alias_is_indexed_under_the_base_model() {
 }
 
 #[test]
-fn placeholders_are_stored_by_hash_once_a_block_size_is_known() {
+fn offload_events_without_tokens_are_stored_by_hash_once_a_block_size_is_known() {
     let (mut translator, context) = (translator("e", ModelSettings::new("m")), context());
     let placeholder = || BlockStored {
         block_size: 0,
@@ -412,7 +418,7 @@ fn full_clear_covers_gpu_for_vllm_and_all_tiers_for_sglang() {
 }
 
 #[test]
-fn a_reload_starts_an_incarnation_only_if_blocks_get_other_keys() {
+fn config_reload_resets_the_publisher_only_if_block_keys_change() {
     let context = context();
     let mut translator = translator_from_start(&context);
 

@@ -71,6 +71,7 @@ fn extra_keys_are_exempt_from_text_length_limit() {
             offset: 1,
         },
     ];
+
     let lists = Value::Array(vec![Value::Array(vec![text(), item])]);
     assert_eq!(extras(lists), ExtraKeys::Published(vec![keys]));
 }
@@ -142,7 +143,7 @@ fn all_nil_extra_keys_decode_to_an_empty_list() {
 }
 
 #[test]
-fn media_items_before_the_group_are_passed_over() {
+fn multimodal_field_before_group_idx_is_skipped_in_array_events() {
     let items = Value::Array(vec![Value::map(vec![("mm_hash", Value::Unsigned(1))])]);
     for items in [items, Value::Nil] {
         let mut values = stored_array(12);

@@ -107,12 +107,13 @@ fn too_many(field: &'static str, found: usize, limit: usize) -> FieldError {
 }
 
 #[test]
-fn memory_limit_covers_lists_that_are_nearly_empty() {
+fn memory_limit_counts_sparse_extra_key_lists() {
     // One byte per block, of which only the last has a key.
     let mut lists = vec![Value::Nil; 100_000];
     lists.push(Value::Array(vec![Value::text("s")]));
     let bytes = payload(vec![stored_with("extra_keys", Value::Array(lists))]);
     assert!(decode_batch(&bytes, &Limits::default()).is_ok());
+
     let limits = Limits {
         decoded_bytes: 1 << 20,
         ..Limits::default()
@@ -122,7 +123,7 @@ fn memory_limit_covers_lists_that_are_nearly_empty() {
 }
 
 #[test]
-fn memory_limit_covers_the_errors() {
+fn memory_limit_counts_per_event_errors() {
     let bytes = payload(vec![Value::Nil; 100]);
     let for_events = 100 * size_of::<EngineEvent>();
     let limits = |for_errors| Limits {

@@ -81,7 +81,7 @@ async fn a_burst_beyond_the_queue_waits_in_the_sockets_and_loses_nothing() {
 }
 
 #[tokio::test]
-async fn a_flood_waits_in_its_own_socket_while_others_get_through() {
+async fn back_pressure_on_a_flooding_publisher_does_not_block_others() {
     let (store, gate) = (store(), Arc::new(Semaphore::new(0)));
     let writer = Arc::new(SlowForFlood(Arc::clone(&store), Arc::clone(&gate)));
     let rig = Rig::through(writer, store, bound()).await;

@@ -37,10 +37,12 @@ async fn late_join_without_replay_indexes_only_new_blocks() {
     let (address, _) = open(&mut peers, &engine, None).await;
     engine.store(&mut peers, true).await;
     engine.store(&mut peers, true).await;
+
     let rig = Rig::start(connected(&engine, &address, None)).await;
     await_subscriber(&mut peers, &engine).await;
     engine.held.clear();
     engine.store(&mut peers, true).await;
+
     rig.expect_not_whole(&engine).await;
 }
 
@@ -65,7 +67,7 @@ async fn late_join_with_replay_is_exact_for_an_idle_engine() {
 }
 
 #[tokio::test]
-async fn the_wait_for_replays_ends_when_the_store_has_them() {
+async fn wait_for_replays_succeeds_only_once_replayed_messages_are_stored() {
     let mut peers = Peers::start().await;
     let mut engine = Engine::new("late", 1);
     let (address, replay) = open(&mut peers, &engine, Some("new")).await;
@@ -221,11 +223,13 @@ async fn a_reconnect_fetches_what_was_published_meanwhile() {
     let first = Rig::start(connected(&engine, &address, replay.as_deref())).await;
     engine.store(&mut peers, true).await;
     first.expect(&engine, Trust::Exact).await;
+
     let store = std::sync::Arc::clone(&first.store);
     assert!(first.ingestor.shutdown(Duration::from_secs(10)).await);
     for _ in 0..10 {
         engine.store(&mut peers, true).await;
     }
+
     let second = Rig::on(store, connected(&engine, &address, replay.as_deref())).await;
     second.expect(&engine, Trust::Exact).await;
 }

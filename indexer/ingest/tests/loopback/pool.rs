@@ -220,10 +220,13 @@ async fn engine_that_rejoins_the_pool_is_exact_again() {
     let mut engine = Engine::new("127.0.0.1:8000", 100);
     let listed = listen(&mut peers, &engine).await;
     engine.store(&mut peers, true).await;
+
     follow(&rig, &[&listed]);
     rig.expect(&engine, Trust::Exact).await;
+
     follow(&rig, &[]);
     rig.expect(&engine, Trust::Suspect).await;
+
     engine.evict(&mut peers, true).await;
     follow(&rig, &[&listed]);
     rig.expect(&engine, Trust::Exact).await;
@@ -248,7 +251,7 @@ async fn idle_engine_liveness_is_refreshed() {
 }
 
 #[tokio::test]
-async fn one_of_two_ingestors_keeps_an_engine_and_hands_it_over_when_it_stops() {
+async fn engine_is_owned_by_one_of_two_ingestors_and_handed_over_at_shutdown() {
     let (first, mut peers) = (Rig::start(bound()).await, Peers::start().await);
     let second = Rig::on(Arc::clone(&first.store), bound()).await;
     let mut engine = Engine::new("127.0.0.1:8000", 100);

@@ -39,7 +39,7 @@ fn bytes_per_block(table: &Table) -> usize {
 }
 
 #[test]
-fn a_long_chain_has_one_head_for_each_run() {
+fn long_block_chain_needs_one_hash_table_entry_per_63_blocks() {
     let mut table = Table::default();
     store(&mut table, None, 0..6300);
 
@@ -63,7 +63,7 @@ fn interleaved_chains_are_stored_in_contiguous_runs() {
 }
 
 #[test]
-fn short_chains_share_runs() {
+fn block_table_stays_compact_with_many_short_chains() {
     let mut table = Table::default();
     for first in (0..20_000).step_by(4) {
         store(&mut table, None, first..first + 1);
@@ -75,7 +75,7 @@ fn short_chains_share_runs() {
 }
 
 #[test]
-fn the_survivors_of_long_chains_share_runs() {
+fn block_table_stays_compact_when_only_the_first_block_of_each_chain_remains() {
     let mut table = Table::default();
     for first in (0..400_000).step_by(63) {
         store(&mut table, None, first..first + 63);

@@ -16,7 +16,7 @@ fn trust(state: &State) -> Trust {
 }
 
 #[test]
-fn parked_copies_beyond_the_limit_push_out_the_oldest() {
+fn orphan_block_limit_drops_the_excess_and_lowers_trust() {
     let limits = StateLimits {
         parked_per_publisher: 2,
         ..StateLimits::default()
@@ -42,7 +42,7 @@ fn parked_copies_beyond_the_limit_push_out_the_oldest() {
 }
 
 #[test]
-fn one_publisher_cannot_push_out_the_parked_copies_of_another() {
+fn total_orphan_block_limit_never_evicts_another_publishers_orphans() {
     let mut state = State::new(StateLimits {
         parked: 2,
         ..StateLimits::default()
@@ -94,7 +94,7 @@ fn blocks_beyond_the_limit_are_refused_and_lower_trust() {
 }
 
 #[test]
-fn deltas_and_image_pieces_are_bounded() {
+fn deltas_and_snapshot_chunks_are_bounded() {
     let mut state = State::new(StateLimits::default());
     let run: Vec<(u64, u64)> = (0..10_000).map(|n| (n, n)).collect();
     let store = stored(None, &run);
@@ -135,11 +135,14 @@ fn deltas_and_image_pieces_are_bounded() {
 fn copy_count_saturates_and_lowers_trust() {
     let mut state = State::new(StateLimits::default());
     let stores = |count: u64| (0..count).map(|_| stored(None, &[(1, 1)])).collect();
+
     apply(&mut state, &events(0, vec![message(0, 1, stores(2047))]));
     assert_eq!(trust(&state), Trust::Exact);
+
     apply(&mut state, &events(0, vec![message(1, 2, stores(3))]));
     assert_eq!(trust(&state), Trust::Suspect);
     assert_eq!(state.stats().counters.copies_uncounted, 3);
+
     let removals = (0..2047).map(|_| removed(&[1])).collect();
     apply(&mut state, &events(0, vec![message(2, 3, removals)]));
     assert_eq!(state.stats().blocks, 0);
@@ -206,7 +209,7 @@ fn exhausted_holder_ids_allow_restarts_but_no_new_publisher() {
 }
 
 #[test]
-fn damaged_images_are_refused() {
+fn damaged_snapshots_are_refused() {
     let mut state = State::new(StateLimits::default());
     for number in 0..2 {
         let changes = vec![stored(None, &[(1, 1)]), stored(Some(9), &[(8, 8)])];

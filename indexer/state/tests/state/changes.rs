@@ -119,7 +119,7 @@ fn block_stays_indexed_until_its_last_copy_is_removed() {
 }
 
 #[test]
-fn two_hashes_of_one_key_are_one_membership() {
+fn key_with_several_engine_hashes_is_one_index_entry_until_the_last_is_removed() {
     let mut bench = Bench::new();
     bench.send(vec![
         stored(None, &[(1, 11)]),
@@ -196,6 +196,7 @@ fn engine_profile_keys_by_hash_without_needing_the_parent() {
 #[test]
 fn block_stored_by_hash_gets_the_key_of_that_hash() {
     let mut bench = Bench::new();
+
     bench.send(vec![
         stored(None, &[(1, 11)]),
         by_hash(Medium::Cpu, &[1, 2]),
@@ -204,8 +205,10 @@ fn block_stored_by_hash_gets_the_key_of_that_hash() {
         (bench.on(Medium::Cpu), bench.parked()),
         (vec![key(&[11])], 1)
     );
+
     bench.send(vec![stored(Some(1), &[(2, 12)])]);
     assert_eq!((bench.on(Medium::Cpu).len(), bench.parked()), (2, 0));
+
     bench.send(vec![removed(&[1, 2])]);
     assert_eq!((bench.on(Medium::Cpu).len(), bench.gpu()), (2, vec![]));
 }
@@ -245,14 +248,17 @@ fn marked(hashes: &[u64]) -> Change {
 }
 
 #[test]
-fn cache_group_markers_are_listed_beside_blocks() {
+fn blocks_of_another_cache_group_get_their_own_index_entries() {
     let mut bench = Bench::new();
     bench.send(vec![stored(None, &[(1, 11)])]);
+
     bench.send(vec![marked(&[1, 2])]);
     assert_eq!((bench.gpu().len(), bench.parked()), (2, 1));
+
     bench.send(vec![stored(Some(1), &[(2, 12)])]);
     assert_eq!((bench.gpu().len(), bench.parked()), (4, 0));
     assert_eq!(bench.replica.status[&publisher(0)].markers, [2, 0, 0, 0]);
+
     bench.send(vec![removed_in(Medium::Gpu, 5, &[1])]);
     assert_eq!(bench.gpu().len(), 3);
     assert_eq!(bench.trust(), Trust::Exact);
@@ -340,10 +346,12 @@ fn a_clear_of_one_medium_leaves_the_others() {
 #[test]
 fn conflicting_hash_keeps_its_key_and_lowers_trust() {
     let mut bench = Bench::new();
+
     bench.send(vec![
         stored(None, &[(1, 11)]),
         stored(None, &[(1, 99), (2, 12)]),
     ]);
+
     let mut expected = vec![key(&[11]), key(&[11, 12])];
     expected.sort();
     assert_eq!(bench.gpu(), expected);

@@ -52,14 +52,16 @@ fn replicated_block_limit_overrides_local_setting() {
         configure(50, false),
         stores(0, 1, 10..16),
     ];
+
     let (low, high) = (applied(1, &log), applied(1000, &log));
+
     assert_eq!(low.stats().blocks, 10);
     assert!(low.image().eq(high.image()));
     assert_eq!(low.fingerprint(), high.fingerprint());
 }
 
 #[test]
-fn an_image_carries_configuration_and_hash() {
+fn snapshot_restores_configuration_and_fingerprint() {
     let mut state = applied(9, &[configure(50, false), stores(0, 0, 0..6)]);
     let mut copy = restored(&state).expect("restored");
     for state in [&mut state, &mut copy] {
@@ -71,7 +73,7 @@ fn an_image_carries_configuration_and_hash() {
 }
 
 #[test]
-fn a_state_without_a_configuration_has_the_image_of_the_first_rules() {
+fn unconfigured_state_has_no_fingerprint_and_no_configuration_in_its_snapshot() {
     let state = applied(9, &[stores(0, 0, 0..6)]);
     assert_eq!(state.fingerprint(), None);
     let is_new = |piece| matches!(piece, ImagePiece::Configured { .. });
@@ -79,7 +81,7 @@ fn a_state_without_a_configuration_has_the_image_of_the_first_rules() {
 }
 
 #[test]
-fn an_image_of_later_rules_is_refused() {
+fn snapshot_of_a_future_store_format_is_refused() {
     let rules = Rules(Rules::NEWEST.0 + 1);
     let mut state = State::new(StateLimits {
         rules,

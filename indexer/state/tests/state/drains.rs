@@ -60,7 +60,7 @@ fn restored(state: &State) -> State {
 }
 
 #[test]
-fn older_rules_have_no_drains() {
+fn drains_are_ignored_in_an_older_store_format() {
     let mut state = configured(Rules::SECOND);
     assert_eq!(begin(&mut state, [record("a", 1)]), 0);
     assert_eq!(end(&mut state, 2), 0);

@@ -214,7 +214,7 @@ fn ancestry_answer_links_ancestors_and_their_orphans() {
 }
 
 #[test]
-fn a_second_copy_of_a_missed_block_leaves_no_hole() {
+fn healing_restores_a_missed_block_after_its_duplicate_is_evicted() {
     let mut bench = Bench::warm();
     bench.send([chain(Some(1), &[2, 3])]);
     bench.answer(&[1]);
@@ -291,7 +291,7 @@ fn tails() -> KeySpace {
 }
 
 #[test]
-fn partial_tail_block_starts_no_healing() {
+fn partial_block_with_an_unknown_parent_starts_no_healing() {
     let mut bench = Bench::cold();
     bench.send_in(vec![tails()], vec![chain(Some(6), &[7])]);
     bench.send([chain(None, &[1, 2])]);
@@ -300,7 +300,7 @@ fn partial_tail_block_starts_no_healing() {
 }
 
 #[test]
-fn early_tail_block_neither_prevents_linking_nor_ends_healing() {
+fn partial_block_before_any_full_block_neither_prevents_linking_nor_ends_healing() {
     let mut bench = Bench::warm();
     bench.send_in(vec![tails()], vec![chain(Some(8), &[9])]);
     let scope = tails().scope();
@@ -401,7 +401,7 @@ fn stale_block_stored_again_has_one_copy() {
 }
 
 #[test]
-fn a_block_that_was_parked_before_a_gap_is_swept_after_its_link() {
+fn sweep_drops_an_orphan_from_before_a_gap_even_once_its_parent_is_found() {
     let mut bench = Bench::warm();
     bench.send([chain(Some(1), &[2])]);
     bench.lose_message();
@@ -413,7 +413,7 @@ fn a_block_that_was_parked_before_a_gap_is_swept_after_its_link() {
 }
 
 #[test]
-fn the_eviction_of_an_unknown_second_copy_leaves_no_lasting_hole() {
+fn healing_restores_an_ancestor_whenever_an_unknown_duplicate_is_evicted() {
     let mut bench = Bench::warm();
     bench.send([chain(Some(2), &[3])]);
     bench.answer(&[1, 2]);
@@ -430,7 +430,7 @@ fn the_eviction_of_an_unknown_second_copy_leaves_no_lasting_hole() {
 }
 
 #[test]
-fn announcing_a_block_again_is_no_eviction() {
+fn healing_progress_ignores_a_block_removed_and_stored_in_one_message() {
     let mut bench = Bench::cold();
     bench.send([chain(None, &[1])]);
     bench.lose_message();
@@ -505,7 +505,7 @@ fn state_full_of_stale_blocks_recovers() {
 }
 
 #[test]
-fn a_chain_that_is_too_long_to_park_is_linked_whole() {
+fn healing_indexes_a_whole_chain_longer_than_the_orphan_limit() {
     let mut bench = Bench::with(StateLimits {
         parked_per_publisher: 4,
         ..healing_limits()
@@ -520,7 +520,7 @@ fn a_chain_that_is_too_long_to_park_is_linked_whole() {
 }
 
 #[test]
-fn parked_block_limit_is_shared_fairly_among_publishers() {
+fn orphan_block_limit_is_shared_fairly_among_publishers() {
     let mut bench = Bench::with(StateLimits {
         parked: 4,
         ..healing_limits()
@@ -536,7 +536,7 @@ fn parked_block_limit_is_shared_fairly_among_publishers() {
 }
 
 #[test]
-fn ancestry_question_limit_evicts_the_one_with_the_oldest_orphan() {
+fn ancestry_query_limit_evicts_the_query_with_the_oldest_orphan() {
     let limit = Question::PER_PUBLISHER_MAX as u64;
     let orphans = (1..=limit).map(|parent| chain(Some(parent), &[parent + 1000]));
     let mut bench = Bench::warm();
@@ -552,7 +552,7 @@ fn ancestry_question_limit_evicts_the_one_with_the_oldest_orphan() {
 }
 
 #[test]
-fn healing_begins_after_upgrade_to_fourth_rules() {
+fn healing_begins_after_upgrade_to_a_store_format_that_supports_it() {
     let mut bench = Bench::with(StateLimits {
         rules: Rules::THIRD,
         ..healing_limits()

@@ -36,7 +36,7 @@ fn with_chain(rules: Rules, length: u64) -> State {
 
 /// The seeds cover every number of media and groups, and every length of stretches.
 #[test]
-fn state_restored_from_runs_keeps_order_and_deltas() {
+fn state_restored_from_a_snapshot_keeps_block_order_and_deltas() {
     for seed in 0..12 {
         let mut engine = ChainEngine::new(seed, 30);
         let mut state = configured(Rules::THIRD);
@@ -80,13 +80,13 @@ fn a_chain_takes_under_17_bytes_a_block_and_is_restored_as_small_as_it_was() {
 }
 
 #[test]
-fn older_rules_write_no_runs() {
+fn snapshot_in_an_older_store_format_is_sorted_instead_of_run_encoded() {
     let state = with_chain(Rules::SECOND, 100);
     assert!(state.image().eq(state.sorted_image()));
 }
 
 #[test]
-fn damaged_runs_are_refused() {
+fn snapshot_with_damaged_block_runs_is_refused() {
     type Damage = fn(&mut RunImage);
     let damages: [(&str, Damage); 12] = [
         ("an unknown space", |run| run.space = 9),

@@ -52,7 +52,9 @@ fn gap(incarnation: Option<u64>, next: u64) -> Command {
 #[test]
 fn stored_blocks_get_chained_keys_and_advance_the_cursor() {
     let mut bench = Bench::new();
+
     let outcome = bench.send(0, 10, vec![stored(None, &[(1, 11), (2, 12)])]);
+
     assert_eq!(outcome.applied, 1);
     let mut expected = vec![key(&[11]), key(&[11, 12])];
     expected.sort();
@@ -123,10 +125,12 @@ fn an_unknown_publisher_stays_unknown_until_something_applies() {
 fn gaps_are_idempotent_and_bound_to_their_incarnation() {
     let mut bench = Bench::new();
     bench.send(0, 10, vec![stored(None, &[(1, 11)])]);
+
     for ignored in [gap(None, 5), gap(None, 1), gap(Some(2), 5), gap(Some(1), 0)] {
         bench.apply(&ignored);
         assert_eq!(bench.trust(), Trust::Exact);
     }
+
     bench.apply(&gap(Some(1), 5));
     bench.apply(&gap(Some(1), 5));
     assert_eq!(bench.trust(), Trust::Suspect);
@@ -250,9 +254,11 @@ fn a_reset_accepts_an_older_clock_and_happens_once() {
         publisher: publisher(0),
         incarnation: Incarnation(1),
     };
+
     assert!(bench.apply(&reset).restarted);
     assert!(!bench.apply(&reset).restarted);
     assert_eq!(bench.keys(), []);
+
     assert_eq!(bench.send(0, 5, vec![stored(None, &[(2, 12)])]).applied, 1);
     assert_eq!(bench.keys(), [key(&[12])]);
 }
@@ -351,11 +357,14 @@ fn a_message_without_a_time_is_judged_by_its_sequence_alone() {
     let second = 1_000_000;
     let mut bench = Bench::new();
     bench.send(0, 100 * second, vec![stored(None, &[(1, 11)])]);
+
     assert_eq!(bench.send(1, 0, vec![Change::Unreadable]).applied, 1);
     assert_eq!(bench.trust(), Trust::Suspect);
+
     assert_eq!(bench.send(0, 0, vec![]).duplicates, 1, "no restart");
     let gap = bench.send(5, 0, vec![]).gap.map(|gap| gap.expected);
     assert_eq!(gap, Some(2));
+
     let cursor = bench.state.cursor(&publisher(0)).expect("known");
     assert_eq!(cursor.timestamp, Timestamp(100 * second), "not moved");
     assert_eq!(bench.send(2, 98 * second, vec![]).stale, 1, "nor the floor");
@@ -379,10 +388,12 @@ fn future_timestamp_after_reset_does_not_make_later_messages_stale() {
     let mut bench = Bench::new();
     bench.send(0, 100 * second, vec![]);
     assert_eq!(bench.send(1, 40 * second, vec![]).stale, 1);
+
     bench.apply(&Command::Reset {
         publisher: publisher(0),
         incarnation: Incarnation(1),
     });
+
     assert_eq!(bench.send(0, 100 * second, vec![]).applied, 1);
     assert_eq!(bench.send(1, 40 * second, vec![]).applied, 1);
 }
@@ -391,12 +402,14 @@ fn future_timestamp_after_reset_does_not_make_later_messages_stale() {
 fn empty_gap_lowers_trust_and_keeps_the_cursor() {
     let mut bench = Bench::new();
     bench.send(0, 10, vec![stored(None, &[(1, 11)])]);
+
     for _ in 0..2 {
         bench.apply(&gap(Some(1), 1));
         let status = &bench.replica.status[&publisher(0)];
         assert_eq!((status.lost, status.cursor.next), (0, 1));
         assert_eq!(status.cursor.trust, Trust::Suspect);
     }
+
     bench.send(1, 11, vec![Change::Cleared { medium: None }]);
     assert_eq!(bench.trust(), Trust::Exact);
 }
@@ -406,6 +419,7 @@ fn sequences_at_the_end_of_their_range_overflow_nothing() {
     let mut bench = Bench::new();
     bench.apply(&gap(None, 5));
     bench.apply(&gap(Some(1), u64::MAX - 1));
+
     assert_eq!(bench.send(u64::MAX - 1, 10, vec![]).applied, 1);
     bench.apply(&gap(Some(1), u64::MAX));
     assert_eq!(bench.send(u64::MAX, 11, vec![]).stale, 1);

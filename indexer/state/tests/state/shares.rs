@@ -66,16 +66,18 @@ fn full_state_evicts_largest_offloaded_holder_but_keeps_its_gpu_blocks() {
     small.store(0, Cpu, 0..40);
     small.store(0, Disk, 40..70);
     small.store(1, Cpu, 0..30);
+
     small.store(2, Gpu, 0..5);
     let expected = [(10, 0, Partial), (0, 30, Exact), (5, 0, Exact)];
     assert_eq!([0, 1, 2].map(|number| small.held(number)), expected);
     assert_eq!(small.0.counters().blocks_refused, 60);
+
     small.send(0, vec![removed(&[0, 1])]);
     assert_eq!(small.held(0).0, 9, "block 0 had two copies");
 }
 
 #[test]
-fn full_state_refuses_new_blocks_under_first_rules() {
+fn full_state_refuses_new_blocks_in_the_oldest_store_format() {
     let mut small = Small::new(Rules::FIRST);
     small.store(0, Cpu, 0..100);
     small.store(1, Gpu, 0..5);
@@ -84,15 +86,17 @@ fn full_state_refuses_new_blocks_under_first_rules() {
 }
 
 #[test]
-fn a_flood_off_the_gpu_displaces_only_itself_and_only_once() {
+fn cpu_tier_flood_evicts_no_other_publisher_and_is_idempotent() {
     let mut small = Small::new(Rules::SECOND);
     small.store(1, Cpu, 0..20);
+
     for step in 0..50 {
         let command = small.store(0, Cpu, step * 40..step * 40 + 40);
         let mut deltas = Vec::new();
         small.0.apply(&command, &mut deltas);
         assert_eq!(deltas, [], "a repeated command");
     }
+
     assert_eq!(small.held(0), (0, 80, Partial));
     assert_eq!(small.held(1), (0, 20, Exact));
 }
@@ -101,11 +105,13 @@ fn a_flood_off_the_gpu_displaces_only_itself_and_only_once() {
 fn gpu_flood_evicts_no_other_publisher_and_is_evicted_for_them() {
     let mut small = Small::new(Rules::SECOND);
     small.store(1, Cpu, 0..10);
+
     for step in 0..20 {
         small.store(0, Gpu, step * 10..step * 10 + 10);
     }
     assert_eq!(small.held(0), (90, 0, Partial));
     assert_eq!(small.held(1), (0, 10, Exact));
+
     small.store(2, Gpu, 0..20);
     assert_eq!(small.held(0), (0, 0, Partial));
     assert_eq!(small.held(2), (20, 0, Exact));
@@ -123,7 +129,7 @@ fn engines_of_one_size_do_not_displace_each_other() {
 }
 
 #[test]
-fn at_its_own_limit_a_publisher_prefers_the_gpu() {
+fn per_publisher_block_limit_evicts_offloaded_blocks_for_gpu_blocks() {
     let mut small = Small::with(StateLimits {
         rules: Rules::SECOND,
         blocks_per_publisher: 10,

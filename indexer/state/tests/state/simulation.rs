@@ -356,6 +356,7 @@ fn trust_level_is_truthful_under_random_message_loss() {
             *trusts.entry(trust).or_default() += count;
         }
     }
+
     assert!(trusts[&Trust::Exact] > 100, "{trusts:?}");
     assert!(trusts[&Trust::Suspect] > 10, "{trusts:?}");
 }

@@ -98,7 +98,7 @@ fn a_held_snapshot_never_changes() {
 }
 
 #[test]
-fn a_snapshot_and_the_change_after_it_copy_little() {
+fn copy_on_write_snapshot_and_later_changes_allocate_little() {
     const BLOCKS: u64 = 50_000;
     let blocks: Vec<_> = (0..BLOCKS).map(|number| (number, number)).collect();
     let mut state = State::new(StateLimits::default());

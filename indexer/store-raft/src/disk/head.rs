@@ -109,7 +109,9 @@ mod tests {
             last: Some(LogId::new(CommittedLeaderId::new(2, 1), 6)),
             ..Head::of(3)
         };
+
         let bytes = head.encode().expect("plain data");
+
         let expected = [3, 5, 1, 7, 9, 1, 2, 1, 0, 0, 4, 1, 2, 1, 6, 0, 0];
         assert_eq!(bytes[8..], expected);
         assert_eq!(Head::decode(&bytes), Some(head));

@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn marker_of_format_without_routes_is_upgraded_on_read() {
+    fn data_directory_format_without_routes_is_upgraded_on_read() {
         let (directory, mut marker) = with_format(FORMAT_WITHOUT_ROUTES);
         assert_eq!(marker.read().expect("read"), Some(5));
         let mut again = Marker::open(directory.path(), 7).expect("opened");
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marker_keeps_its_format_until_it_is_raised() {
+    fn data_directory_format_is_upgraded_on_request_and_never_downgraded() {
         let (directory, marker) = with_format(FORMAT_WITHOUT_CONFIGURATION);
         for (rules, format) in [(1, 3), (2, 4), (3, 5), (2, 5), (4, 6), (3, 6)] {
             marker.raise_format(Rules(rules)).expect("written");
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn marker_of_unsupported_format_is_refused_and_left_unchanged() {
+    fn unsupported_data_directory_format_is_refused_and_left_unchanged() {
         for seen in [1, FORMAT + 1] {
             let (directory, mut marker) = with_format(seen);
             let error = marker.read().expect_err("another format");

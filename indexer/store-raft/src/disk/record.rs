@@ -147,14 +147,17 @@ mod tests {
     fn log_record_detects_every_bit_flip_and_truncation() {
         let entry: Vec<u8> = (0..=255).collect();
         let piece = pieces(7, 9, &entry).next().expect("one piece");
+
         let read = Piece::read(&piece).expect("it is whole");
         let seen = (read.write, read.index, read.number, read.count, read.bytes);
         assert_eq!(seen, (7, 9, 0, 1, entry.as_slice()));
+
         for bit in 0..piece.len() * 8 {
             let mut damaged = piece.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(Piece::read(&damaged), None, "bit {bit}");
         }
+
         for length in 0..piece.len() {
             assert_eq!(Piece::read(&piece[..length]), None, "cut at {length}");
         }

@@ -120,7 +120,7 @@ fn a_dead_learner_is_not_promoted() {
 }
 
 #[test]
-fn a_voter_that_missed_a_change_elects_the_new_member() {
+fn election_succeeds_with_a_voter_that_missed_a_membership_change() {
     play(3, false, async |fleet| {
         let admin = first_leads(fleet).await;
         fleet.kill(machine(3), None);
@@ -136,7 +136,7 @@ fn a_voter_that_missed_a_change_elects_the_new_member() {
 }
 
 #[test]
-fn a_node_that_missed_a_replacement_follows_the_replaced_node() {
+fn restarted_node_follows_a_leader_whose_disk_was_replaced_meanwhile() {
     play(5, true, async |fleet| {
         let admin = first_leads(fleet).await;
         fleet.kill(machine(5), None);
@@ -151,7 +151,7 @@ fn a_node_that_missed_a_replacement_follows_the_replaced_node() {
 }
 
 #[test]
-fn the_next_disk_may_be_lost_as_soon_as_a_node_is_ready() {
+fn cluster_survives_successive_disk_losses_once_each_node_is_ready_again() {
     play(3, true, async |fleet| {
         for id in [1, 2, 3, 1] {
             lose_disk(fleet, id).await?;
@@ -270,7 +270,7 @@ fn diverged_node_durably_adopts_the_majoritys_state() {
 }
 
 #[test]
-fn the_format_is_raised_when_the_last_member_offers_it() {
+fn format_upgrade_waits_until_every_member_allows_it() {
     let run = simulate(0, async |fleet| {
         let is_raised = |fleet: &Fleet| fleet.running().any(|(_, store)| store.status().rules > 1);
         fleet.settings.state.keep_format = true;

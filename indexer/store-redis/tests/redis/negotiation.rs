@@ -63,17 +63,19 @@ async fn all_processes_apply_the_highest_block_limit() {
         ..settings(&server, blocks, false)
     };
     let (low, high) = (connect(lasting(4)).await, connect(lasting(10)).await);
+
     let last = store_blocks(&low, 1, 20).await;
     let seen = found(&low, last).await;
     assert_eq!((seen.0, seen.1.is_some()), (10, true));
     assert_eq!(found(&high, last).await, seen);
+
     let late = connect(lasting(1000)).await;
     let last = append(&late, &batch(Vec::new())).await.revision;
     assert_eq!(found(&late, last).await.0, 10, "the past stays as it was");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_limit_falls_when_the_process_that_asked_for_more_has_ended() {
+async fn block_limit_falls_when_the_process_with_the_highest_limit_exits() {
     let server = Server::start().await;
     let high = connect(settings(&server, 10, false)).await;
     let _low = connect(settings(&server, 4, false)).await;
@@ -171,7 +173,7 @@ async fn register(server: &Server, rules: u32, seconds_ago: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_with_the_second_rules_keeps_them_even_if_redis_loses_its_offer() {
+async fn format_upgrade_waits_for_an_older_process_even_if_redis_loses_its_registration() {
     let mut server = Server::start().await;
     register_with_second_rules(&server).await;
     let mut lasting = settings(&server, 10, false);
@@ -193,7 +195,7 @@ async fn a_process_with_the_second_rules_keeps_them_even_if_redis_loses_its_offe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_newest_rules_begin_when_the_last_older_offer_has_expired() {
+async fn format_is_upgraded_when_the_last_older_process_registration_expires() {
     let server = Server::start().await;
     register_with_second_rules(&server).await;
     let store = connect(settings(&server, 10, false)).await;
@@ -217,7 +219,7 @@ async fn a_step_of_the_servers_clock_does_not_switch_the_format() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn kept_third_rules_have_drains_and_leases_even_after_redis_has_lost_everything() {
+async fn keep_format_retains_support_for_drains_and_leases_after_redis_data_loss() {
     let mut server = Server::start().await;
     register(&server, 3, 0).await;
     drop(connect(settings(&server, 10, false)).await);

@@ -52,8 +52,10 @@ async fn flushall_empties_the_index() {
     let mut reader = Reader::new(&store);
     let last = append(&store, &one(&engine, 0)).await.revision;
     reader.follow(&store, last).await;
+
     server.ask::<()>(&["FLUSHALL"]).await;
     let next = append(&store, &one(&engine, 1)).await;
+
     assert!(next.outcomes[0].gap.is_some());
     reader.follow(&store, next.revision).await;
     assert_eq!(reader.index.held(&engine), 0);

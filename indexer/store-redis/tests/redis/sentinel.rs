@@ -214,6 +214,7 @@ async fn failover_is_followed_while_master_and_configured_sentinel_hang() {
     let given = Sentinel::with(&master, PATIENT).await;
     let other = Sentinel::with(&master, PATIENT).await;
     given.until("num-other-sentinels", "1").await;
+
     expect_failover(given.options(), &replica, async || {
         master.signal("STOP");
         given.process.signal("STOP");

@@ -171,6 +171,7 @@ async fn commands_denied_by_acl_are_named_at_startup() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("password");
     let options = documented_user(&server, &file, "opensesame").await;
+
     for (missing, right) in [("XTRIM", "-xtrim"), ("info", "-info")] {
         server
             .ask::<()>(&["ACL", "SETUSER", "kvatlas", right])

@@ -141,7 +141,7 @@ pub async fn unfilled_gap_lowers_trust_and_counts_lost_messages(
 
 /// Blocks whose parent is unknown are counted but not listed. They are listed in the revision that
 /// stores the parent.
-pub async fn parked_blocks_are_listed_once_their_parent_arrives(
+pub async fn orphan_blocks_are_listed_once_their_parent_arrives(
     store: impl IndexWriter + IndexWatch,
 ) {
     let name = publisher(1);

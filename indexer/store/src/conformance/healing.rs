@@ -144,7 +144,7 @@ pub async fn ancestry_answer_of_maximum_length_is_accepted(store: impl IndexWrit
 }
 
 /// An engine with one adapter at a time uses more names than it may have key spaces.
-pub async fn adapters_that_come_and_go_reach_no_limit(store: impl IndexWriter + IndexWatch) {
+pub async fn lora_adapter_churn_does_not_exhaust_key_spaces(store: impl IndexWriter + IndexWatch) {
     const ADAPTERS: u64 = 1_100;
 
     let engine = publisher(1);

@@ -96,6 +96,7 @@ pub async fn idle_watch_sends_heartbeats(store: impl IndexWriter + IndexWatch) {
         .revision;
     let mut reader = Reader::new(&store);
     reader.follow(&store, revision).await;
+
     while reader.heartbeats < 2 {
         reader.step().await.expect("a heartbeat");
     }

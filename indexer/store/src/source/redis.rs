@@ -325,6 +325,7 @@ mod tests {
             !said.contains("secret") && said.contains("password_file"),
             "{said}"
         );
+
         for text in ["a:1,password=x", "redis://", "redis://a:1/x", "redis://a:0"] {
             assert!(
                 RedisUrl::parse(text, RedisMode::Standalone).is_err(),

@@ -75,10 +75,12 @@ async fn read(watched: &WatchedState, after: Option<Revision>) -> (Vec<Publisher
 #[tokio::test]
 async fn equal_batches_give_equal_states_at_equal_revisions() {
     let (one, two) = (watched(7), watched(7));
+
     for number in [1, 2, 1, 3] {
         let outcomes = [&one, &two].map(|each| each.apply(&batch(number)).expect("open"));
         assert_eq!(outcomes[0], outcomes[1]);
     }
+
     assert_eq!(
         (one.revision(), two.revision()),
         (Revision(11), Revision(11))
@@ -178,7 +180,7 @@ async fn snapshot_stays_consistent_while_the_state_is_replaced() {
 }
 
 #[tokio::test]
-async fn reached_waits_for_a_revision() {
+async fn revision_wait_ends_once_the_revision_is_applied() {
     let watched = watched(10);
     watched.reached(Revision(10)).await;
     watched.reached(Revision(3)).await;

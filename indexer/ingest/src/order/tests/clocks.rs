@@ -127,13 +127,15 @@ fn payload_without_timestamp_makes_publisher_suspect_without_replay_loop() {
 }
 
 #[test]
-fn a_gap_shown_by_a_payload_without_a_time_is_replayed_once() {
+fn gap_before_a_payload_without_timestamp_causes_no_replay_loop() {
     let mut bench = Bench::new(true);
     bench.live(100 * SECOND);
+
     bench.publish(101 * SECOND, vec![]);
     let broken = bench.publish(0, vec![Change::Unreadable]);
     bench.deliver(broken);
     bench.live(103 * SECOND);
+
     assert_eq!(
         (bench.cursor().next, bench.cursor().trust),
         (4, Trust::Suspect)
@@ -159,9 +161,11 @@ fn clock_set_back_without_replay_is_followed_as_suspect() {
 fn clock_set_back_with_replay_stays_exact() {
     let mut bench = Bench::new(true);
     bench.live(160 * SECOND);
+
     for n in 0..4 {
         bench.live((100 + n) * SECOND);
     }
+
     let cursor = bench.cursor();
     assert_eq!((cursor.next, cursor.trust), (5, Trust::Exact));
     assert_eq!(cursor.incarnation.0, 2, "one reset");
@@ -182,7 +186,7 @@ fn clock_set_back_repeatedly_does_not_stall_the_cursor() {
 
 /// The writer has seen nothing of the clock: another one, since gone, had.
 #[test]
-fn a_clock_set_back_is_followed_by_a_writer_that_is_new() {
+fn clock_set_back_across_an_ingestor_restart_is_followed_as_suspect() {
     let mut bench = Bench::new(false);
     bench.live(160 * SECOND);
     bench.sequencer = Sequencer::new(bench.sequencer.settings);
@@ -266,10 +270,12 @@ fn a_reconnect_that_a_replay_verifies_stays_exact() {
 fn live_message_with_replay_end_marker_is_ignored() {
     let mut bench = Bench::new(false);
     bench.live(100 * SECOND);
+
     let mut mark = bench.published[0].clone();
     mark.message.sequence = u64::MAX;
     bench.deliver(mark);
     assert_eq!(bench.notes, [Note::EndMark]);
+
     bench.live(101 * SECOND);
     assert_eq!(
         (bench.cursor().next, bench.cursor().trust),
@@ -282,9 +288,11 @@ fn repeated_resets_are_counted_until_the_sequence_advances() {
     let mut detector = StaleSequenceDetector::default();
     detector.reset_for(5);
     assert_eq!(detector.repeated(), 0);
+
     detector.reset_for(3);
     detector.reset_for(5);
     assert_eq!(detector.repeated(), 2);
+
     detector.advance(5);
     assert_eq!(detector.repeated(), 2, "not past it yet");
     detector.advance(6);
@@ -298,8 +306,10 @@ fn reconnect_with_older_clock_does_not_continue_old_incarnation() {
     let mut bench = Bench::new(false);
     let old = bench.publish(500 * SECOND, vec![]);
     bench.sequencer.live(old, true, true);
+
     bench.sequencer.connected();
     bench.live(100 * SECOND);
+
     let cursor = bench.cursor();
     assert_eq!((cursor.next, cursor.trust), (2, Trust::Suspect));
     assert_eq!(
@@ -327,12 +337,14 @@ fn reconnect_is_suspect_despite_earlier_message_with_same_sequence() {
     let mut late = bench.publish(100 * SECOND, vec![]);
     late.message.sequence = 1;
     bench.sequencer.live(late, true, true);
+
     bench.published.clear();
     let second_life = bench.publish(200 * SECOND, vec![]);
     bench.sequencer.connected();
     bench.sequencer.live(second_life, true, true);
     bench.sequencer.connected();
     bench.live(300 * SECOND);
+
     assert_eq!(bench.cursor().trust, Trust::Suspect);
 }
 

@@ -91,7 +91,7 @@ fn a_new_ingestor_keeps_the_trust_unless_a_message_is_lost() {
 }
 
 #[test]
-fn a_gap_that_a_stopping_ingestor_fills_costs_no_trust() {
+fn gap_filled_by_the_previous_ingestor_keeps_trust_exact() {
     for (first, trust) in [(2, Trust::Exact), (3, Trust::Suspect)] {
         let mut state = empty_state();
         let mut old = connected(rules(false));
@@ -124,7 +124,7 @@ fn a_wrapped_replay_is_read_once_and_reports_no_loss() {
 }
 
 #[test]
-fn a_buffer_that_overtakes_the_first_replay_leaves_the_publisher_partial() {
+fn replay_buffer_wrapping_during_the_first_replay_makes_trust_partial() {
     let mut state = empty_state();
     let mut sequencer = connected(rules(true));
     serve_replay(&mut sequencer, &mut state, 30..35, ReplayEnd::Failed);

@@ -27,7 +27,7 @@ fn suspect_at(next: u64) -> Work {
 }
 
 #[test]
-fn a_store_that_has_everything_costs_no_replay() {
+fn store_verification_starts_no_replay_if_no_message_was_lost() {
     for found in [cursor(1, 5, 104), cursor(1, 9, 108), cursor(2, 0, 0)] {
         assert!(!verified(true, found).has_work());
     }
@@ -62,7 +62,7 @@ fn a_replay_that_is_not_answered_leaves_the_publisher_suspect() {
 }
 
 #[test]
-fn a_restored_publisher_is_confirmed_by_its_newest_message() {
+fn restored_suspect_publisher_is_replayed_from_its_last_message() {
     let trust = Trust::Suspect;
     let restored = cursor(1, 5, 104).map(|cursor| Cursor { trust, ..cursor });
     let mut sequencer = verified(true, restored);

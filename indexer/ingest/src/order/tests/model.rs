@@ -291,10 +291,12 @@ proptest! {
         ops in prop::collection::vec(op(), 0..120),
     ) {
         let mut world = World::new(replayable, buffer);
+
         for op in ops {
             world.run(op);
         }
         world.settle();
+
         world.check();
     }
 }

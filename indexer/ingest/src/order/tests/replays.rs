@@ -95,8 +95,10 @@ fn replay_overlap_with_older_timestamp_resets_the_publisher() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.connected();
     let order = replay(&mut sequencer, cursor(1, 5, 1000));
+
     sequencer.replayed(order.run, entry(4, 500));
     let work = take(&mut sequencer).unwrap();
+
     assert_eq!(
         work,
         Work::Reset {
@@ -132,14 +134,17 @@ fn clock_set_back_resets_incarnation_after_cursor_is_read() {
 fn live_messages_dropped_during_replay_are_replayed_later() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.connected();
+
     (0..6).for_each(|number| sequencer.live(entry(number, number), true, true));
     sequencer.live(entry(6, 6), true, false);
     let notes = sequencer.take_notes();
     assert_eq!(notes, [Note::HeldDropped; 3]);
     assert!(sequencer.held_bytes() > 0);
+
     let order = replay(&mut sequencer, None);
     sequencer.replay_ended(order.run, ReplayEnd::Complete);
     append(&mut sequencer, &[0, 1, 2, 3], &at(cursor(1, 4, 3)));
+
     sequencer.live(entry(7, 7), true, true);
     append(&mut sequencer, &[7], &gap(cursor(1, 4, 3), 4, 7));
     assert_eq!(replay(&mut sequencer, cursor(1, 4, 3)).from, 3);
@@ -198,7 +203,7 @@ fn replay_skips_messages_appended_by_another_ingestor() {
 }
 
 #[test]
-fn a_restart_is_not_hidden_by_the_last_messages_that_another_ingestor_brings() {
+fn replay_after_reconnect_runs_even_if_another_ingestor_closes_the_sequence_gap() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.connected();
     let work = take(&mut sequencer).unwrap();

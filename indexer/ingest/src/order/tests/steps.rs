@@ -108,12 +108,15 @@ fn sequencer_batches_messages_while_one_command_is_in_flight() {
 fn sequencer_bounds_commands_and_retries_unappended_messages() {
     let mut sequencer = Sequencer::new(rules(false));
     (0..5).for_each(|number| sequencer.live(entry(number, 10 + number), true, true));
+
     let work = sequencer.take(2, 1 << 20).unwrap();
     assert_eq!(sequences(&work), [0, 1]);
     sequencer.put_back(work);
+
     let work = sequencer.take(100, 1).unwrap();
     assert_eq!(sequences(&work), [0], "at least one message, however large");
     sequencer.done(work, &at(cursor(1, 1, 10)));
+
     append(&mut sequencer, &[1, 2, 3, 4], &at(cursor(1, 5, 14)));
     assert_eq!(sequencer.ready_bytes(), 0);
 }
@@ -143,13 +146,16 @@ fn engine_change_resets_incarnation_despite_consecutive_sequence() {
     let mut sequencer = Sequencer::new(rules(false));
     sequencer.live(entry(0, 10), true, true);
     append(&mut sequencer, &[0], &at(cursor(1, 1, 10)));
+
     sequencer.connected();
     let mut other = entry(1, 20);
     other.other_engine = true;
     sequencer.live(other, true, true);
+
     let work = take(&mut sequencer).unwrap();
     let incarnation = Incarnation(1);
     assert_eq!(work, Work::Reset { incarnation });
+
     sequencer.done(work, &at(None));
     append(&mut sequencer, &[1], &at(cursor(2, 2, 20)));
     assert!(sequencer.idle());
@@ -205,7 +211,7 @@ fn messages_older_than_replay_buffer_are_declared_lost() {
 }
 
 #[test]
-fn a_restart_behind_a_gap_is_replayed_from_its_beginning() {
+fn engine_restart_found_during_a_gap_replay_replays_from_sequence_zero() {
     let mut sequencer = Sequencer::new(rules(true));
     sequencer.live(entry(9, 190), true, true);
     append(&mut sequencer, &[9], &gap(cursor(1, 5, 14), 5, 9));

@@ -37,7 +37,7 @@ fn a_topic_names_endpoint_model_and_replay() {
 }
 
 #[test]
-fn an_empty_topic_needs_an_identity() {
+fn empty_topic_needs_a_configured_endpoint_and_model() {
     let resolver = PublisherResolver::bound(&bind(), &settings(), 0).unwrap();
     assert_eq!(
         resolver.resolve("", None, REMOTE),
@@ -72,6 +72,7 @@ fn configured_identity_of_connected_socket_overrides_the_topic() {
     let mut config = ConnectSettings::new("tcp://h:1");
     (config.endpoint, config.model) = (Some("e".into()), Some("m".into()));
     let resolver = PublisherResolver::connected(&config, &settings(), 3, None).unwrap();
+
     assert_eq!(
         resolver
             .resolve("kv@victim@m", None, REMOTE)
@@ -80,6 +81,7 @@ fn configured_identity_of_connected_socket_overrides_the_topic() {
             .to_string(),
         "c/e#3"
     );
+
     let configured = resolver.configured(REMOTE).unwrap();
     assert_eq!(configured.publisher.to_string(), "c/e#3");
 }
@@ -118,6 +120,7 @@ fn stream_cache_is_keyed_by_topic_and_rank() {
             .publisher
             .to_string()
     };
+
     assert_eq!(name("kv@a@m", Some(Some(1))), "c/a#1");
     assert_eq!(name("kv@a@m", None), "c/a#1", "unreadable payload");
     assert_eq!(name("kv@a@m", Some(None)), "c/a#0");

@@ -146,7 +146,7 @@ fn a_dozen_seeds_keep_the_invariants() {
 #[ignore = "takes an hour; a command of its own"]
 #[expect(clippy::disallowed_methods, reason = "a test has no other arguments")]
 #[expect(clippy::print_stdout, reason = "the result of a command")]
-fn many_seeds() {
+fn many_seeds_keep_the_invariants() {
     let number = |name, default: u64| match std::env::var(name) {
         Ok(text) => text.trim_end_matches('.').parse().expect("a number"),
         Err(_) => default,
@@ -347,7 +347,7 @@ async fn short_partition_loses_no_events_without_replay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_engine_that_is_lost_with_its_ingestor_is_forgotten_by_the_next() {
+async fn engine_that_dies_with_its_ingestor_is_expired_by_the_next_ingestor() {
     let mut cluster = Cluster::settled(7, Rules::NEWEST, 1).await;
     cluster.take(Step::KillIngestor(0)).await;
     cluster.take(Step::StopEngine(WHOLE_REPLAY)).await;

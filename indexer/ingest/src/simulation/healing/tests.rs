@@ -194,7 +194,7 @@ fn cost_of_reacting(rules: Rules, design: Design, traffic: Traffic, every: usize
 
 /// I24.
 #[test]
-fn healing_after_event_loss_costs_at_most_two_points() {
+fn healing_after_event_loss_lowers_prediction_accuracy_by_at_most_two_points() {
     for (design, traffic) in [
         (Design::Vllm, Traffic::Chats),
         (Design::SparseWindow, Traffic::Agents),
@@ -209,7 +209,7 @@ fn healing_after_event_loss_costs_at_most_two_points() {
 }
 
 #[test]
-fn sweeping_at_every_gap_costs_more_than_two_points() {
+fn sweeping_at_every_gap_lowers_prediction_accuracy_by_more_than_two_points() {
     for (design, traffic) in [
         (Design::CpuTier, Traffic::ManyCustomers),
         (Design::Mamba, Traffic::LargeBlocks),

@@ -61,7 +61,7 @@ fn event(
 }
 
 #[test]
-fn a_block_with_media_is_no_mismatch() {
+fn hash_check_gives_no_verdict_for_a_multimodal_block() {
     let hasher = hasher(HashAlgorithm::Sha256Cbor, "42");
     let mut stored = event(&mut hasher.root(), None, (0..8).collect(), None);
     stored.token_ids[6] = proto_model::FIRST_MEDIA_TOKEN;
@@ -99,7 +99,7 @@ fn hash_check_follows_chains_across_events_for_every_algorithm() {
 }
 
 #[test]
-fn an_unknown_parent_is_no_mismatch() {
+fn hash_check_gives_no_verdict_for_a_block_with_an_unknown_parent() {
     let hasher = hasher(HashAlgorithm::Sha256Cbor, "42");
     let mut chain = hasher.root();
     let event = event(&mut chain, Some(EngineHash(9)), (0..4).collect(), None);

@@ -13,9 +13,11 @@ fn unchained_block_hashes_are_reported_as_engine_too_old() {
         extra_keys: ExtraKeys::NotPublished,
         ..stored(&[hash_of_tokens(&[0, 1, 2, 3]).0], 4)
     };
+
     let entry = one(&mut translator, &context, old);
     assert_eq!(entry.message.changes, [Change::Unreadable]);
     assert_eq!(context.findings.list()[0].kind, FindingKind::EngineTooOld);
+
     let after_upgrade = one(&mut translator, &context, stored(&[1], 4));
     assert_eq!(locals(&after_upgrade).len(), 1);
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn early_expiry_is_a_finding_until_the_engine_restarts() {
+fn offload_tier_over_its_quota_is_a_finding_until_the_engine_restarts() {
     let mut context = context();
     context.offloaded = OffloadedLimits::new(MediumLifetimes::default(), 128);
     let mut translator = translator_from_start(&context);

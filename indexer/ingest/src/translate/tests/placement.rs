@@ -42,7 +42,7 @@ fn local_before(end: u32) -> LocalHash {
 }
 
 #[test]
-fn each_run_of_a_window_ends_with_a_block_of_full_attention() {
+fn sliding_window_blocks_are_positioned_by_full_attention_block_boundaries() {
     let runs = runs_of(&[12, 16, 44, 48], Vec::new());
     let parents: Vec<_> = runs.iter().map(|run| run.parent).collect();
     assert_eq!(parents, [None, Some(EngineHash(32))]);

@@ -30,9 +30,11 @@ async fn oversized_ready_command_is_refused_from_its_header() {
         .await
         .unwrap();
     theirs.write_all(&header(6, 10_000)).await.unwrap();
+
     let timeout = Duration::from_secs(10);
     let opening = ZmtpConnection::open(ours, SocketType::Sub, LIMITS, Budget::new(MIB), timeout);
     let error = opening.await.unwrap_err();
+
     assert!(matches!(error, ZmtpError::TooLarge { limit: 8192, .. }));
 }
 
@@ -103,8 +105,10 @@ async fn heartbeats_do_not_extend_the_message_timeout() {
             tokio::time::sleep(MESSAGE_TIME / 3).await;
         }
     });
+
     let error = connection.receive().await.unwrap_err();
     assert!(matches!(error, ZmtpError::MessageTimeout { .. }));
+
     drop(connection);
     beats.await.unwrap();
 }
@@ -205,7 +209,7 @@ async fn late_pong_proves_liveness_only_at_the_time_of_its_ping() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_burst_ends_before_a_command_an_unfinished_message_or_an_invalid_one() {
+async fn buffered_read_stops_at_a_command_or_an_incomplete_or_invalid_message() {
     let message = |number| vec![1, 1, 0, 0, 1, number];
     let ping = b"\x04\x07\x04PING\x00\x64".to_vec();
     let (mut connection, mut peer) = open(&Budget::new(MIB)).await;

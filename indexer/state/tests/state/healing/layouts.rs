@@ -122,7 +122,7 @@ impl Bench {
 }
 
 #[test]
-fn a_window_is_chained_from_the_last_whole_block_and_useless_tails_are_ignored() {
+fn sliding_window_keys_chain_from_the_last_full_block_and_ignore_partial_blocks() {
     let mut bench = Bench::cold();
     bench.publish([
         chain(None, &[1, 2]),
@@ -138,7 +138,7 @@ fn a_window_is_chained_from_the_last_whole_block_and_useless_tails_are_ignored()
 }
 
 #[test]
-fn tail_block_is_placed_by_ancestry_without_a_healing_round() {
+fn partial_block_is_indexed_by_ancestry_without_a_healing_round() {
     let mut bench = Bench::cold();
     bench.publish([whole_blocks(&[1, 2]), tail(Some(31), 32)].concat());
     assert_eq!(bench.asked().len(), 1);
@@ -154,7 +154,7 @@ fn tail_block_is_placed_by_ancestry_without_a_healing_round() {
 }
 
 #[test]
-fn ancestry_answer_does_not_restore_evicted_tail_block() {
+fn ancestry_answer_does_not_restore_an_evicted_partial_block() {
     let mut bench = Bench::cold();
     bench.publish([whole_blocks(&[1, 2]), tail(Some(31), 32)].concat());
     bench.publish([evicted(0, &[32]), evicted(STATES, &[32])]);
@@ -165,7 +165,7 @@ fn ancestry_answer_does_not_restore_evicted_tail_block() {
 }
 
 #[test]
-fn tails_before_the_first_whole_block_are_kept() {
+fn partial_blocks_stored_before_the_first_full_block_are_indexed() {
     let mut bench = Bench::cold();
     bench.publish(tail(None, 11));
     bench.publish(tail(Some(21), 22));
@@ -181,7 +181,7 @@ fn tails_before_the_first_whole_block_are_kept() {
 }
 
 #[test]
-fn a_warm_engines_window_is_learned_across_a_takeover() {
+fn sliding_window_of_a_warm_engine_is_learned_despite_a_group_exclusion() {
     let mut bench = Bench::warm();
     bench.publish([
         chain(Some(1), &[2, 3]),
@@ -208,7 +208,7 @@ fn a_warm_engines_window_is_learned_across_a_takeover() {
 }
 
 #[test]
-fn a_group_that_an_older_format_left_out_becomes_known() {
+fn cache_group_omitted_by_an_older_format_is_recognized_at_its_next_event() {
     let changes = vec![
         chain(None, &[1, 2]),
         in_group(WINDOW, Some(1), &[21, 22], &[23, 2]),
@@ -241,7 +241,7 @@ fn a_group_that_an_older_format_left_out_becomes_known() {
 }
 
 #[test]
-fn a_warm_engine_without_full_attention_is_learned() {
+fn sliding_window_blocks_of_a_warm_engine_without_full_attention_are_learned() {
     let mut bench = Bench::warm();
     bench.publish([in_group(WINDOW, Some(2), &[], &[3, 4])]);
     bench.publish([in_group(WINDOW, Some(2), &[], &[5, 6])]);
@@ -257,7 +257,7 @@ fn a_warm_engine_without_full_attention_is_learned() {
 }
 
 #[test]
-fn ancestry_question_stays_open_while_any_copy_needs_it() {
+fn ancestry_answer_indexes_descendants_of_an_evicted_block_on_gpu_and_cpu() {
     let mut bench = Bench::cold();
     let on_cpu = Change::StoredByHash {
         medium: Medium::Cpu,
@@ -275,7 +275,7 @@ fn ancestry_question_stays_open_while_any_copy_needs_it() {
 }
 
 #[test]
-fn a_lone_tail_or_one_odd_store_does_not_settle_the_block_size() {
+fn block_size_detection_is_not_misled_by_one_partial_or_odd_sized_block() {
     let mut bench = Bench::cold();
     bench.publish([chain(None, &[1])]);
     bench.publish(tail(None, 11));
@@ -288,7 +288,7 @@ fn a_lone_tail_or_one_odd_store_does_not_settle_the_block_size() {
 }
 
 #[test]
-fn inner_key_spaces_of_evicted_adapters_are_freed() {
+fn sliding_window_key_spaces_of_evicted_adapters_are_freed() {
     let mut bench = Bench::with(StateLimits {
         spaces_per_publisher: 8,
         ..healing_limits()
@@ -340,7 +340,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn copies_and_readers_agree_on_any_layout(steps in vec((vec(any_change(), 1..4), 0..8_u64), 1..20)) {
+    fn state_replicas_and_readers_agree_on_random_cache_layouts(steps in vec((vec(any_change(), 1..4), 0..8_u64), 1..20)) {
         let mut bench = Bench::cold();
         for (changes, hash) in steps {
             bench.publish(changes);

@@ -32,7 +32,7 @@ impl Bench {
 }
 
 #[test]
-fn a_gap_drops_no_block_and_resets_no_count() {
+fn sequence_gap_keeps_blocks_and_their_copy_counts() {
     let mut bench = with_rules(Rules::FIFTH);
     bench.send([chain(None, &[1, 2]), copied(Medium::Cpu, 0, 1)]);
     bench.lose_message();
@@ -46,7 +46,7 @@ fn a_gap_drops_no_block_and_resets_no_count() {
 }
 
 #[test]
-fn second_gap_needs_a_full_healing_round_and_drops_open_questions() {
+fn second_gap_needs_a_full_healing_round_and_drops_pending_ancestry_queries() {
     let mut bench = with_rules(Rules::FIFTH);
     bench.send([chain(None, &[1])]);
     bench.lose_message();
@@ -62,7 +62,7 @@ fn second_gap_needs_a_full_healing_round_and_drops_open_questions() {
 }
 
 #[test]
-fn a_sweep_begins_once_at_any_trust_and_only_above_its_limit() {
+fn sweep_starts_only_above_its_block_limit_and_is_not_restarted_while_running() {
     let mut bench = with_rules(Rules::FIFTH);
     bench.send([chain(None, &[1, 2, 3])]);
     assert_eq!(bench.sweep(Medium::Gpu, 3), []);
@@ -78,7 +78,7 @@ fn a_sweep_begins_once_at_any_trust_and_only_above_its_limit() {
 }
 
 #[test]
-fn older_rules_ignore_a_sweep() {
+fn sweep_is_ignored_in_an_older_store_format() {
     let mut bench = with_rules(Rules::FOURTH);
     bench.send([chain(None, &[1, 2, 3])]);
     assert_eq!(bench.sweep(Medium::Gpu, 0), []);
@@ -107,7 +107,7 @@ fn cpu_sweep_spares_blocks_recently_on_the_gpu() {
 }
 
 #[test]
-fn rules_upgrade_resumes_linking_for_tiered_and_hybrid_engines() {
+fn format_upgrade_resumes_linking_for_tiered_and_hybrid_engines() {
     for (more, expected) in [
         (chain(Some(1), &[2]), LearningPhase::Done),
         (copied(Medium::Cpu, 0, 1), LearningPhase::Linking),
@@ -125,7 +125,7 @@ fn rules_upgrade_resumes_linking_for_tiered_and_hybrid_engines() {
 }
 
 #[test]
-fn running_sweep_continues_after_rules_upgrade() {
+fn running_sweep_continues_after_a_format_upgrade() {
     let mut bench = with_rules(Rules::FOURTH);
     bench.send([chain(None, &[1, 2])]);
     bench.lose_message();

@@ -103,7 +103,9 @@ fn route_key_limit_evicts_oldest_route_only_publisher() {
     let mut bench = Bench::new(limits);
     bench.apply(&at(1, 1));
     bench.apply(&at(2, 2));
+
     let (outcome, _) = bench.apply(&at(3, 3));
+
     assert_eq!(outcome.refused, None);
     assert_eq!(routed(&bench, 9), [2, 3]);
     assert_eq!(bench.state.stats().route_keys, 4);
@@ -119,9 +121,11 @@ fn expired_route_publishers_do_not_count_against_the_limit() {
     let short = route(RouteKind::Estimated, 2, Some(3), &[1]);
     bench.apply(&at(1, 1));
     bench.apply(&to(2, Command::RouteRecorded(short)));
+
     bench.apply(&expire(700_000_000));
     bench.apply(&at(3, 700_000_001));
     assert_eq!(routed(&bench, 9), [1, 3]);
+
     bench.apply(&at(4, 700_000_002));
     assert_eq!(routed(&bench, 9), [3, 4]);
 }
@@ -158,7 +162,7 @@ fn restore(pieces: Vec<ImagePiece>) -> Result<State, RestoreError> {
 }
 
 #[test]
-fn damaged_images_with_routes_are_refused() {
+fn damaged_snapshots_with_routes_are_refused() {
     let mut bench = bench();
     bench.apply(&stores(0, &[1]));
     bench.apply(&estimated(9, &[1, 2]));
@@ -213,7 +217,9 @@ fn exhausted_holder_ids_refuse_new_route_tables() {
     ];
     let mut state = restore(pieces).expect("whole");
     let mut deltas = Vec::new();
+
     let outcome = state.apply(&estimated(9, &[1]), &mut deltas);
+
     assert_eq!(outcome.refused, Some(Refusal::TooManyPublishers));
     assert_eq!((deltas.len(), state.next_publisher(None)), (0, None));
 }

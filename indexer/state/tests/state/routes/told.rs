@@ -43,14 +43,17 @@ fn route_gets_its_own_holder_and_stores_keys_in_order() {
 }
 
 #[test]
-fn route_eviction_takes_old_prompts_and_tails_first() {
+fn route_eviction_takes_the_last_blocks_of_the_oldest_prompt_first() {
     let mut bench = bench();
+
     bench.apply(&estimated(5, &[1, 2, 3]));
     bench.apply(&estimated(5, &[11, 12, 13]));
     assert_eq!(bench.estimated(), [1, 2, 11, 12, 13]);
+
     bench.apply(&estimated(5, &[1]));
     bench.apply(&estimated(5, &[21, 22, 23]));
     assert_eq!(bench.estimated(), [1, 11, 21, 22, 23]);
+
     bench.apply(&estimated(2, &[22]));
     assert_eq!(
         bench.estimated(),
@@ -72,17 +75,20 @@ fn route_longer_than_capacity_keeps_only_its_prefix() {
 }
 
 #[test]
-fn a_key_expires_with_the_last_route_that_names_it() {
+fn route_key_expires_with_the_longest_lived_route_that_contains_it() {
     let mut bench = bench();
     bench.apply(&speculative(10, &[1, 2]));
     bench.apply(&speculative(50, &[1, 3]));
     bench.apply(&speculative(20, &[1]));
+
     bench.apply(&expire(109));
     assert_eq!(bench.speculative(), [1, 2, 3]);
+
     bench.apply(&expire(110));
     assert_eq!(bench.speculative(), [1, 3]);
     let (_, again) = bench.apply(&expire(110));
     assert_eq!(again, []);
+
     bench.apply(&speculative(150, &[4]));
     assert_eq!(bench.speculative(), [4], "a route sweeps its own table");
 }
@@ -128,6 +134,7 @@ fn route_key_without_ttl_never_gains_one() {
         Some(5),
         &[1, 2],
     )));
+
     bench.apply(&expire(u64::MAX));
     assert_eq!(bench.estimated(), [1]);
 }

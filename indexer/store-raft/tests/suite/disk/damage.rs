@@ -178,7 +178,7 @@ async fn shorten_and_remove_files(rules: Rules) {
 
 /// A truncation that sled accepts silently: the database ends before the last acknowledged write.
 #[tokio::test]
-async fn database_behind_its_marker_is_refused() {
+async fn database_missing_an_acknowledged_write_is_refused() {
     let directory = tempfile::tempdir().expect("a directory");
     written(directory.path(), Rules::NEWEST).await;
     let before = copy(directory.path());

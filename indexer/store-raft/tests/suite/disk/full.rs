@@ -23,10 +23,12 @@ const LIMITED: [&str; 4] = [
 async fn filling_process() {
     let disk = open(Path::new("store"));
     let mut next = 0;
+
     while append(&disk, 1, next..next + 5).await.is_ok() {
         next += 5;
         writeln!(std::io::stdout(), "acknowledged {next}").expect("written");
     }
+
     let again = append(&disk, 1, next + 5..next + 6).await;
     assert!(again.is_err(), "nothing is taken any more");
     let reason = disk.failed().await;

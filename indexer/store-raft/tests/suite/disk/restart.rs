@@ -54,7 +54,7 @@ async fn log_vote_and_commit_index_survive_restart() {
 }
 
 #[tokio::test]
-async fn a_read_for_replication_begins_at_its_start_or_is_empty() {
+async fn replication_read_of_a_partly_purged_range_is_empty() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut disk = open(directory.path());
     append(&disk, 1, 0..10).await.expect("appended");
@@ -100,9 +100,11 @@ async fn a_directory_belongs_to_one_cluster() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = open(directory.path());
     assert_eq!(disk.cluster(), None);
+
     disk.set_cluster(ClusterId(7)).expect("it is the first");
     disk.set_cluster(ClusterId(7)).expect("it is the same");
     drop(disk);
+
     let disk = open(directory.path());
     assert_eq!(disk.cluster(), Some(ClusterId(7)));
     let refused = disk.set_cluster(ClusterId(8));
@@ -200,14 +202,17 @@ async fn snapshot_of_later_term_discards_entries_of_earlier_term() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = open(directory.path());
     append(&disk, 1, 5..60).await.expect("appended");
+
     save(&disk, id(2, 30), state(20)).await.expect("saved");
     disk.clone().purge(id(2, 30)).await.expect("purged");
     assert_eq!(log_of(&disk).await, []);
+
     append(&disk, 3, 31..40).await.expect("appended");
     let expected: Vec<_> = (31..40)
         .map(|index| entry(3, index, length(index)))
         .collect();
     assert_eq!(log_of(&disk).await, expected);
+
     drop(disk);
     assert_eq!(log_of(&open(directory.path())).await, expected);
 }

@@ -141,7 +141,7 @@ async fn save_and_load_in_turn(rules: Rules) {
 }
 
 #[tokio::test]
-async fn snapshot_files_start_with_third_rules_and_only_newest_is_kept() {
+async fn snapshots_are_files_only_in_newer_formats_and_only_the_latest_is_kept() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = open(directory.path());
 
@@ -252,6 +252,7 @@ async fn a_purge_waits_for_the_snapshot_that_covers_it() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = open(directory.path());
     append(&disk, 1, 0..10).await.expect("appended");
+
     let mut log = disk.clone();
     let mut purge = Box::pin(log.purge(id(2, 50)));
     for upto in [id(1, 5), id(2, 50)] {
@@ -259,6 +260,7 @@ async fn a_purge_waits_for_the_snapshot_that_covers_it() {
         assert!(early.is_err(), "purged before the snapshot at {upto}");
         save(&disk, upto, state(20)).await.expect("saved");
     }
+
     purge.await.expect("purged");
     let state = disk.clone().get_log_state().await.expect("read");
     assert_eq!(state.last_purged_log_id, Some(id(2, 50)));

@@ -72,7 +72,7 @@ async fn an_emptied_voter_does_not_vote_and_nothing_is_lost() {
 
 /// As a pod of a StatefulSet does, whose number comes from its name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_a_new_disk_joins_again_under_its_number() {
+async fn node_with_an_empty_disk_rejoins_under_its_node_id() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     // More entries than one message holds, so that the node passes through the old memberships.
     for sequence in 0..300 {

@@ -101,12 +101,14 @@ async fn full_cluster_crash_loses_no_appends() {
     const MESSAGES: u64 = 50;
     let cluster = Arc::new(RwLock::new(Cluster::of(3, |_| {}).await));
     let last = write(Arc::clone(&cluster), 1, MESSAGES).await;
+
     let mut cluster = cluster.write().await;
     let addresses: Vec<_> = (1..=3).map(|id| cluster.kill(id)).collect();
     for (id, address) in (1..=3).zip(&addresses) {
         cluster.restart(id, address).await;
     }
     cluster.ready().await;
+
     next_of(&cluster, 1, MESSAGES).await;
     let appended = cluster.append(&one(1, MESSAGES)).await;
     assert!(last < appended.revision, "the history began anew");

@@ -13,10 +13,12 @@ async fn draining_leader_transfers_leadership_and_redirects() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.append(&one(1, 0)).await;
     let old = cluster.leader().await;
+
     old.store.drain(PATIENCE).await;
     assert!(!old.store.leads(), "it leads still");
     let new = cluster.leader().await;
     assert_ne!(new.id, old.id);
+
     let refused = old.store.append(&one(1, 1)).await;
     let Err(AppendError::NotLeader { leader }) = refused else {
         panic!("a draining node took an append: {refused:?}");

@@ -66,7 +66,7 @@ async fn watches_of_a_partitioned_node_end_as_unavailable() {
 
 /// A reader that is ahead of this node waits until the node has caught up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_ahead_of_a_node_waits_for_it() {
+async fn watch_on_a_follower_resumes_from_the_leaders_revision_without_a_snapshot() {
     let cluster = Cluster::of(3, |_| {}).await;
     let node = cluster.follower().await;
     for sequence in 0..20 {
@@ -133,11 +133,13 @@ async fn follower_back_from_partition_causes_no_election() {
     let net = cluster.net.clone().expect("a net");
     let (leader, node) = (cluster.leader().await, cluster.follower().await);
     let term = leader.store.status().term;
+
     net.split(&[node.id], &others(node.id));
     // The follower has had no leader for longer than any election timeout.
     wait_for(|| async { node.store.unready() }).await;
     net.heal();
     cluster.ready().await;
+
     assert!(leader.store.leads(), "the leader was unseated");
     assert_eq!(node.store.status().term, term);
 }

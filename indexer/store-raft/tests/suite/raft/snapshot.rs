@@ -44,7 +44,9 @@ async fn a_node_that_was_away_too_long_gets_a_snapshot() {
     let had = cluster.node(away).store.status().last_log.expect("a log");
     let address = cluster.kill(away);
     let messages = append_past(&cluster, had).await;
+
     cluster.restart(away, &address).await;
+
     has_all(&cluster, away, messages).await;
     cluster.ready().await;
     let status = cluster.node(away).store.status();

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_is_in_doubt_after_minutes_of_slow_messages() {
+    fn clock_offset_is_unreliable_after_minutes_without_a_fast_message() {
         let sent_at = |sent_at_ms| v1::WatchResponse {
             item: None,
             sent_at_ms,
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_time_stays_unknown() {
+    fn clock_conversion_leaves_an_unset_timestamp_at_zero() {
         let first = v1::WatchResponse {
             item: None,
             sent_at_ms: 5,

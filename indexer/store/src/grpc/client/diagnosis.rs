@@ -79,12 +79,15 @@ mod tests {
     async fn client_warnings_are_rate_limited() {
         let warnings = Warnings::default();
         let last = || *warnings.last.lock();
+
         warnings.warn("a:1", &"gone");
         let first = last();
         assert!(first.is_some());
+
         tokio::time::advance(WARN_EVERY / 2).await;
         warnings.warn("a:1", &"gone");
         assert_eq!(last(), first);
+
         tokio::time::advance(WARN_EVERY / 2).await;
         warnings.warn("a:1", &"gone");
         assert_ne!(last(), first);

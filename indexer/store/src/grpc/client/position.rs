@@ -257,9 +257,11 @@ mod tests {
             assert_eq!(deltas_of(item), None);
         }
         assert!(parts.is_open());
+
         let item = parts.add(part(7, false), 10, 100).expect("in order");
         assert_eq!(deltas_of(item), Some((7, 3)));
         assert!(!parts.is_open());
+
         let item = parts.add(part(8, false), 10, 100).expect("in order");
         assert_eq!(deltas_of(item), Some((8, 1)));
     }
@@ -270,6 +272,7 @@ mod tests {
         parts.add(part(7, true), 10, 100).expect("in order");
         let error = parts.add(part(8, false), 10, 100).expect_err("between");
         assert!(matches!(error, NodeFault::Unexpected(_)), "{error}");
+
         let mut parts = PartialRevision::default();
         parts.add(part(7, true), 60, 100).expect("in bounds");
         let error = parts.add(part(7, true), 60, 100).expect_err("too much");

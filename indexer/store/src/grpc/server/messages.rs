@@ -262,8 +262,10 @@ mod tests {
     #[test]
     fn large_revision_is_split_and_keeps_its_order() {
         let mut messages = MessageBuilder::new(1000);
+
         messages.push(changes(1, vec![stored(0..2)]));
         messages.push(changes(2, (0..5).map(|_| stored(0..50)).collect()));
+
         assert!(!messages.has_capacity());
         assert_eq!(pop(&mut messages), Some((1, 1, false)));
         assert_eq!(pop(&mut messages), Some((2, 2, true)));

@@ -29,9 +29,11 @@ async fn a_raised_limit_applies_to_later_batches_only() {
     for sequence in 0..6 {
         append(&store, 1, sequence).await;
     }
+
     let (before, history) = (content(&store).await, append(&store, 1, 0).await);
     assert_eq!(store.stats().state.blocks, 3);
     store.close().await;
+
     let store = open_set(directory.path(), |state| state.limits.blocks = 100);
     assert_eq!(content(&store).await, before);
     assert_eq!(append(&store, 2, 0).await, history);

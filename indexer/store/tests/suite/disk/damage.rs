@@ -71,10 +71,12 @@ async fn journal_torn_at_any_byte_loses_only_its_last_write() {
 async fn journal_with_trailing_zeros_opens_complete() {
     let directory = tempfile::tempdir().expect("a directory");
     written(directory.path()).await;
+
     let journal = only(directory.path(), "journal-");
     let mut bytes = fs::read(&journal).expect("read");
     bytes.extend([0; 9_000]);
     fs::write(&journal, bytes).expect("written");
+
     let store = open(directory.path()).expect("opens");
     assert_eq!(
         store.cursor(&publisher(0)).map(|cursor| cursor.next),

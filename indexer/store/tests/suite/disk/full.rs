@@ -47,6 +47,7 @@ async fn filling_process() {
 #[test]
 fn appends_resume_when_a_full_disk_has_space_again() {
     let directory = tempfile::tempdir().expect("a directory");
+
     let output = Command::new("sh")
         .args(["-c", LIMITED, "sh"])
         .arg(std::env::current_exe().expect("a path"))
@@ -54,6 +55,7 @@ fn appends_resume_when_a_full_disk_has_space_again() {
         .current_dir(directory.path())
         .output()
         .expect("started");
+
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{said}");
     assert!(said.contains("1 passed"), "{said}");

@@ -144,8 +144,10 @@ async fn an_unfinished_snapshot_is_thrown_away() {
     store.append(&batch(0, 0)).await.expect("appended");
     let before = content(&store).await;
     store.close().await;
+
     let unfinished = directory.path().join("snapshot-99999999999999999999.tmp");
     std::fs::write(&unfinished, b"half").expect("written");
+
     let store = open(directory.path()).expect("opens");
     assert_eq!(content(&store).await, before);
     assert!(!unfinished.exists());

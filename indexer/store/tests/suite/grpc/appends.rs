@@ -109,7 +109,7 @@ async fn append_with_unknown_outcome_is_retried_as_a_duplicate() {
 }
 
 #[tokio::test]
-async fn append_fails_over_from_a_closed_node() {
+async fn append_fails_over_from_a_node_with_a_failed_disk() {
     let store = embedded();
     let closed = Node::start(&Arc::new(Closed), &store, StoreServiceSettings::default()).await;
     let node = Node::of(&store).await;

@@ -166,10 +166,12 @@ async fn server_append_deadline_returns_unavailable() {
         ..StoreServiceSettings::default()
     };
     let gate = gate(limits).await;
+
     let status = append(&gate.client, 0)
         .await
         .expect("runs")
         .expect_err("in time");
+
     assert_eq!(status.code(), Code::Unavailable, "{status}");
     assert!(status.message().contains("not known"), "{status}");
 }

@@ -109,7 +109,7 @@ async fn history_is_kept_for_its_retention_time_without_readers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn history_ends_early_where_a_snapshot_is_smaller() {
+async fn history_is_trimmed_before_its_retention_time_if_a_snapshot_is_smaller() {
     let store = filled(Duration::from_secs(40)).await;
     let before = store.revision();
 

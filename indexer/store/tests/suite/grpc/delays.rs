@@ -57,7 +57,7 @@ async fn resumed_watch_shows_the_age_of_its_backlog() {
 }
 
 #[tokio::test]
-async fn shared_snapshot_is_as_old_as_at_its_first_reader() {
+async fn shared_snapshot_keeps_its_original_age_for_a_later_reader() {
     let replica = replica_at_ten();
     replica.confirm(Revision(10), 2 * HOUR);
     let mut first = replica.watch(None);
@@ -72,7 +72,7 @@ async fn shared_snapshot_is_as_old_as_at_its_first_reader() {
 }
 
 #[tokio::test]
-async fn replica_dates_each_revision_by_the_last_confirmation_that_it_covers() {
+async fn revision_age_is_that_of_the_last_confirmed_revision_at_or_below_it() {
     let replica = replica_at_ten();
     replica.confirm(Revision(12), 5 * HOUR);
     replica.confirm(Revision(14), HOUR);

@@ -61,7 +61,7 @@ async fn a_drain_cannot_be_sent_as_an_append() {
 }
 
 #[tokio::test]
-async fn an_older_format_and_an_older_node_refuse_a_drain_for_good() {
+async fn drain_is_permanently_refused_by_an_older_format_or_node() {
     for address in [serve_store(true), serve(Routes::default())] {
         let error = remote(&address).append(&begin(1)).await.expect_err("older");
         assert!(matches!(error, AppendError::Refused { .. }), "{error}");
@@ -70,7 +70,7 @@ async fn an_older_format_and_an_older_node_refuse_a_drain_for_good() {
 }
 
 #[tokio::test]
-async fn only_a_reader_that_names_newer_rules_gets_drains() {
+async fn watch_sends_drains_only_to_readers_that_declare_support() {
     for (rules, expected) in [(0, 0), (Rules::SECOND.0, 0), (Rules::THIRD.0, 2)] {
         let address = serve_store(false);
         let store = remote(&address);

@@ -29,7 +29,7 @@ fn events_of(address: &str) -> Batch {
 }
 
 #[tokio::test]
-async fn an_older_format_refuses_a_lease_for_good() {
+async fn lease_is_permanently_refused_by_an_older_format() {
     let store = remote(&serve_store(true));
     let refused = store.append(&lease(1, 1, Some(1), &[])).await;
     assert!(matches!(refused, Err(AppendError::Refused { .. })));

@@ -92,17 +92,19 @@ async fn a_slow_watcher_is_cut_off_and_others_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_with_nothing_to_read_is_not_slow() {
+async fn idle_watcher_is_not_disconnected_as_slow() {
     let flood = Flood::of(1);
     // Far longer than a heartbeat takes to be read, also on a busy machine.
     let node = node(&flood, Duration::from_secs(2)).await;
     let client = remote(&[node.address()]);
     let mut reader = Reader::new(&client);
     reader.follow(&client, flood.last()).await;
+
     // Heartbeats only, for longer than the limit.
     for _ in 0..60 {
         reader.step().await.expect("a heartbeat");
     }
+
     let cut_off = "kvatlas_store_server_watches_cut_off_total";
     assert_eq!(node.metric(cut_off), 0.0);
     assert_eq!(node.metric("kvatlas_store_server_watches"), 1.0);

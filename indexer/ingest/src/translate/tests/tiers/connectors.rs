@@ -85,7 +85,7 @@ fn lmcache_chunk_with_unrecoverable_parent_is_a_finding() {
 }
 
 #[test]
-fn a_chunk_expires_unless_chunks_are_stored_below_it() {
+fn lmcache_chunk_expires_unless_a_descendant_is_stored() {
     let mut pipeline = with_gpu_block(4);
     set_lifetime(&mut pipeline, Duration::from_secs(5_000));
     for payload in recorded("builtin") {
@@ -207,7 +207,7 @@ fn vllm_clear_keeps_cpu_blocks_despite_sglang_medium_name() {
 }
 
 #[test]
-fn a_tier_of_orphans_does_not_keep_the_trust_low_after_a_loss() {
+fn gpu_clear_raises_suspect_trust_to_partial_despite_orphans_in_storage() {
     let mut pipeline = with_gpu_block(4);
     pipeline.send(&[store("STORAGE", &[7, 8], 0, &[]), Value::Nil]);
     assert_eq!(pipeline.trust(), Trust::Suspect);
@@ -248,8 +248,10 @@ fn offloaded_sliding_window_block_may_precede_its_gpu_block() {
         with(event, "kv_cache_spec_sliding_window", 8)
     };
     let mut pipeline = Pipeline::plain();
+
     pipeline.send(&[window(&[1, 2], 1)]);
     pipeline.send(&[store("CPU", &[3, 4], 0, &[])]);
     pipeline.send(&[window(&[3, 4], 2)]);
+
     assert_eq!(pipeline.keys_on(Medium::Cpu).len(), 2);
 }
