@@ -83,10 +83,13 @@ mod tests {
     fn large_index_leaves_other_indexes_their_reserved_memory() {
         let shares: Vec<_> = MemoryShare::of(IndexLimits { max_bytes: 400 }, 2).collect();
         assert_eq!((allowed(&shares[0]), allowed(&shares[1])), (300, 300));
+
         shares[0].used[0].store(250, Ordering::Relaxed);
         assert_eq!(allowed(&shares[1]), 150);
+
         shares[0].used[0].store(300, Ordering::Relaxed);
         assert_eq!((allowed(&shares[0]), allowed(&shares[1])), (300, 100));
+
         shares[1].used[1].store(100, Ordering::Relaxed);
         assert_eq!(
             allowed(&shares[0]),

@@ -590,7 +590,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn link_questions_get_the_deepest_answer_per_publisher_with_backoff() {
+    async fn missing_parent_lookup_returns_the_longest_prefix_per_publisher_with_backoff() {
         let mut questions = Questions::default();
         for slot in 0..1000 {
             for parent in [1, 2, 100 + slot as u64] {

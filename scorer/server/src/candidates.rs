@@ -143,6 +143,7 @@ mod tests {
             let publisher = Publisher { endpoint, rank };
             set.matching(&publisher).collect::<BTreeSet<_>>()
         };
+
         assert_eq!(matching("c/h:80"), [1, 3, 4].into());
         assert_eq!(matching("c/h:82"), [1].into());
         assert_eq!(matching("c/h"), [0, 1, 3, 4, 6].into());

@@ -86,11 +86,13 @@ mod tests {
             let _held = held;
             std::future::pending::<()>().await;
         };
+
         {
             let running = runtime.run(work);
             tokio::pin!(running);
             assert!(futures::poll!(&mut running).is_pending());
         }
+
         let ended = tokio::time::timeout(Duration::from_secs(60), gone).await;
         assert!(matches!(ended, Ok(Err(_))), "{ended:?}");
     }

@@ -441,8 +441,10 @@ mod tests {
             ring.insert(decision(number), began + Duration::from_millis(2 * number));
             ring.shortened_bytes
         };
+
         let each = (0..100).map(&mut keep).max().unwrap() / 100;
         assert!(each * ENTRIES_MAX <= BYTES_MAX, "{each}");
+
         keep(500 * 600 + 7);
         let found = |number: u64| of_request(&ring, number);
         assert_eq!(found(6), None);

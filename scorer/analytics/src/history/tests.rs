@@ -232,17 +232,19 @@ fn history_uses_engine_counters_until_a_request_is_routed() {
 }
 
 #[test]
-fn a_short_outage_stays_visible_and_memory_is_bounded() {
+fn history_keeps_a_short_outage_visible_in_bounded_memory() {
     let mut history = History::default();
     for now in 0..2 * HOUR_S {
         let up = u32::from(now != HOUR_S + 7);
         history.note_engines(now, Fleet, EngineCount { up, all: 1 });
         history.count(now, &ended(&now.to_string(), 200, 1), true);
     }
+
     let engines = history.sum(Fleet, Resolution::COARSE, HOUR_S, 1e9).engines;
     assert_eq!(engines, Some(EngineCount { up: 0, all: 1 }));
     assert!(history.fleet.0.iter().all(|(_, steps)| steps.len() == 121));
     assert_eq!(history.models().count(), MODELS_MAX);
+
     history.forget_idle(2 * HOUR_S);
     assert_eq!(history.models().count(), 0);
 }

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_model_without_holders_frees_its_slot() {
+    fn eviction_tracking_frees_a_models_slot_at_its_last_release() {
         let mut evicted = EvictedByModel::default();
         let slots: Vec<_> = (0..MODELS_MAX + 9)
             .map(|model| evicted.acquire(&model.to_string()))

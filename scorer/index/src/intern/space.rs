@@ -195,8 +195,10 @@ mod tests {
     fn remainder_of_a_full_page_becomes_free_records() {
         let mut space = Space::default();
         let mut budget = 2 * PAGE_BYTES;
+
         let first = space.take(5000, &mut budget, |_| true);
         let second = space.take(5000, &mut budget, |_| true);
+
         assert!(first.is_some() && second.is_some() && first != second);
         assert!(space.free_words > 3000);
         assert_eq!(

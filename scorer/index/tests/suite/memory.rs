@@ -116,9 +116,11 @@ fn scattered_evictions_release_memory() {
     index.apply(&began(1));
     index.apply(&stored(1, 0..400_000));
     let full = index.stats().bytes;
+
     // One block in ten stays, so no page becomes empty by itself.
     index.apply(&removed(1, (0..400_000).filter(|key| key % 10 != 0)));
     while index.purge(10_000) {}
+
     let stats = index.stats();
     assert_eq!(stats.blocks, 40_000);
     assert!(stats.bytes < full / 3, "{} of {full}", stats.bytes);
@@ -225,9 +227,11 @@ fn idle_purge_continues_until_the_table_is_fully_shrunk() {
     // Too few removals for a sub-table to shrink at once, but enough for it to shrink when idle.
     index.apply(&removed(1, 0..30_000));
     let before = index.bytes();
+
     while index.purge(1_000) {}
     let fits = index.bytes();
     assert!(fits < before, "{fits} of {before}");
+
     while index.purge(10_000_000) {}
     assert_eq!(index.bytes(), fits, "nothing was left to give back");
 }
@@ -303,13 +307,14 @@ fn a_few_free_pages_of_a_large_index_are_kept_for_the_next_blocks() {
         while index.purge(1 << 20) {}
         index.bytes()
     };
+
     let full = bytes_without(0..0);
     assert!(bytes_without(0..5_000) >= full);
     assert!(bytes_without(5_000..30_000) < full);
 }
 
 #[test]
-fn a_conversation_is_matched_exactly_after_its_turns_have_moved_or_left() {
+fn lookup_stays_exact_across_evictions_and_compaction() {
     const TURN: u64 = 150;
     let index = PrefixIndex::new(IndexLimits::default());
     index.apply_all(&[began(1), began(2)]);

@@ -266,8 +266,10 @@ mod tests {
         assert_eq!(split_space(" a ", Some(1)), ["a"]);
         assert_eq!(split_space("\u{1c}a\u{a0}b", None), ["a", "b"]);
         assert_eq!(split_space(" ", None), [""; 0]);
+
         assert_eq!(rsplit_space("  a  b c ", Some(1)), ["  a  b", "c"]);
         assert_eq!(rsplit_space(" a ", Some(1)), ["a"]);
+
         assert_eq!(
             lines("a\r\nb\u{2028}c\n\nd", false),
             ["a", "b", "c", "", "d"]

@@ -203,7 +203,7 @@ fn late_system_messages_stay_in_place_only_where_vllm_has_tested_the_template() 
 }
 
 #[test]
-fn vllm_0_35_keeps_its_rules_for_custom_tools() {
+fn custom_tools_render_differently_for_vllm_0_35_and_0_36() {
     let tool = json!({"type": "custom", "name": "patch", "defer_loading": true});
     let body = json!({
         "input": [{"type": "custom_tool_call", "name": "patch", "namespace": "files", "input": ""}],

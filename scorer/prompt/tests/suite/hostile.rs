@@ -32,6 +32,7 @@ fn deeply_nested_templates_do_not_overflow_the_stack() {
 fn templates_near_the_nesting_limits_compile() {
     let (ifs, ends) = ("{% if a %}".repeat(20), "{% endif %}".repeat(20));
     let branches = "{% elif a %}".repeat(500);
+
     for deep in [
         format!("{}1", "- ".repeat(390)),
         format!("a{}", ".a".repeat(190)),

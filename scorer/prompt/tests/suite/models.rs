@@ -179,6 +179,7 @@ fn truncation_and_padding_in_tokenizer_json_are_ignored() {
         json!({"direction": "Right", "max_length": 2, "strategy": "LongestFirst", "stride": 0});
     tokenizer["padding"] = json!({"strategy": {"Fixed": 64}, "direction": "Right", "pad_to_multiple_of": null, "pad_id": 0, "pad_type_id": 0, "pad_token": "x"});
     files.tokenizer = tokenizer.to_string().into_bytes();
+
     let body = json!({"prompt": "one two three four"});
     assert_eq!(
         complete(&load(files).unwrap(), body.clone()).unwrap(),

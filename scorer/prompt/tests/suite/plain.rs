@@ -76,7 +76,9 @@ fn plain_prompt_gives_images_a_fixed_length_and_distinct_bytes() {
         let part = json!({"type": "image_url", "image_url": {"url": url}});
         bytes(&messages(&[json!({"role": "user", "content": [part]})]))
     };
+
     let (one, other) = (picture("a"), picture("b"));
+
     assert_eq!(one.len(), other.len());
     assert!((4096..4160).contains(&one.len()), "{}", one.len());
     assert_ne!(one, other);
@@ -239,6 +241,7 @@ proptest! {
         prop_assert!(after.starts_with(&before));
         prop_assert!(after.len() > before.len());
         prop_assert!(keys(&after).starts_with(&keys(&before)));
+
         let mut changed = turns;
         changed[earlier - 1]["content"] = json!("something else entirely, said by nobody");
         let other = bytes(&messages(&changed));

@@ -148,6 +148,7 @@ fn recorded_agent_turn_is_a_prefix_of_the_next_turn() {
         let body = chat(request["path"].as_str().unwrap(), &request["body"]).unwrap();
         body.into_plain(usize::MAX).unwrap()
     };
+
     for agent in ["r-codex", "m-claude-code"] {
         let [first, next] = [1, 2].map(|turn| plain(format!("{agent}-{turn}")));
         assert!(next.bytes().starts_with(first.bytes()), "{agent}");
@@ -166,7 +167,9 @@ fn deepseek_v4_completion_suffix_uses_fill_in_the_middle_tokens() {
         let request = CompletionRequest::parse(body.as_bytes(), &RequestLimits::default());
         model.completion(request.unwrap()).unwrap().remove(0)
     };
+
     let filled = ids(r#"{"prompt": "a", "suffix": "b"}"#);
     let written = ids(r#"{"prompt": "<｜fim▁begin｜>a<｜fim▁hole｜>b<｜fim▁end｜>"}"#);
+
     assert_eq!(filled, written);
 }

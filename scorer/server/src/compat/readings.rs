@@ -134,12 +134,15 @@ mod tests {
         for (group, picker) in [(1, 1), (1, 2), (2, 3), (1, 4)] {
             relay.exchange(request(group, picker, 0, 8), now);
         }
+
         let later = now + Duration::from_millis(30);
         let first = relay.exchange(request(1, 1, 0, 8), later);
         let seen = first.others.iter().map(|it| (it.picker, it.age_us));
         assert_eq!(seen.collect::<Vec<_>>(), [(2, 30_000), (4, 30_000)]);
+
         let second = relay.exchange(request(1, 1, first.cursor, 8), later);
         assert_eq!(second.others, []);
+
         let late = relay.exchange(request(1, 5, 0, 8), later + 2 * KEPT_FOR);
         assert_eq!(late.others, []);
     }

@@ -137,6 +137,7 @@ mod tests {
             [ten - 1, ten, ten + 1, ten * 42 / 10, ten * 10 - 1]
         });
         let ids: Vec<u32> = edges.collect();
+
         for gap in [",", ", ", " ,\n\t"] {
             let texts: Vec<String> = ids.iter().map(u32::to_string).collect();
             let body = format!("{{\"model\": \"m\",\"token_ids\":[{}]}}", texts.join(gap));

@@ -44,6 +44,7 @@ mod tests {
         let step = Duration::from_millis(100);
         let mut budget = CpuBudget::percent_of_a_core(2);
         let mut worked = Duration::ZERO;
+
         for _ in 0..1000 {
             if budget.pause().is_zero() {
                 budget.spend(step);
@@ -51,6 +52,7 @@ mod tests {
             }
             tokio::time::advance(step).await;
         }
+
         assert_eq!(worked, BURST + step * 1000 / 50);
     }
 }

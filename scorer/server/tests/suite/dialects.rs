@@ -191,7 +191,9 @@ async fn invalid_dynamo_and_mooncake_queries_are_refused_with_the_field() {
 #[tokio::test]
 async fn workers_are_listed_in_dynamos_shape() {
     let (_world, routes) = two_instances().await;
+
     let (status, reply) = get(&routes, "/workers?model_name=llama-3-8b&routing_group=west").await;
+
     let listener = json!({"endpoint": "10.0.0.2:8000", "status": "active"});
     let expected = json!([{
         "instance_id": 2, "source": "zmq", "status": "active", "model_name": "llama-3-8b",

@@ -364,8 +364,10 @@ async fn unresponsive_engine_yields_no_tokenizer_error_before_the_deadline() {
     world
         .publish(&publisher(&address, 0), &space, vec![blocks])
         .await;
+
     let patience = Some(Duration::from_millis(500));
     let answer = world.scorer.score(Rpc::Score, Ok(chat("hi")), patience);
+
     let error = answer.await.unwrap_err();
     assert!(error.message.contains("no tokenizer"), "{error:?}");
 }

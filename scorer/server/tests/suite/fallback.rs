@@ -103,6 +103,7 @@ async fn model_is_routes_only_until_any_engine_sends_an_event() {
     let scoring = world.scorer.scoring();
     assert!(scoring.has_only_routes("m"));
     assert!(!scoring.has_only_routes("bare"), "estimated routes last");
+
     let space = space("another", None, 4);
     let blocks = vec![stored(&space, &tokens(1, 4), Medium::Gpu)];
     world

@@ -232,8 +232,10 @@ async fn replica_turns_stale_and_reconnects_when_its_store_is_behind() {
     let replica = Replica::new(IndexLimits::default(), FollowSettings::default());
     let behind = Arc::new(Behind::default());
     let watch = Arc::clone(&behind);
+
     tokio::spawn(Arc::clone(&replica).follow(watch, CancellationToken::new()));
     replica.reached(Revision(6)).await;
+
     assert_eq!(behind.watches.load(Ordering::Relaxed), 3);
     assert!(
         behind.stale.load(Ordering::Relaxed),
@@ -287,8 +289,10 @@ async fn replica_reconnects_to_a_silent_store() {
         again: AtomicBool::default(),
     });
     let watch = Arc::clone(&script);
+
     tokio::spawn(Arc::clone(&replica).follow(watch, CancellationToken::new()));
     replica.reached(Revision(6)).await;
+
     assert!(script.again.load(Ordering::Relaxed));
 }
 
@@ -313,7 +317,7 @@ impl IndexWatch for Silent {
 }
 
 #[tokio::test]
-async fn a_closed_store_leaves_a_stale_replica_that_still_answers() {
+async fn replica_turns_stale_but_keeps_scoring_after_store_shutdown() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let prompt = tokens(1, 9);
     world

@@ -34,6 +34,7 @@ async fn fingerprint_mismatch_reloads_the_replica_and_raises_a_finding() {
 async fn replica_needs_a_new_snapshot_after_store_rollback_or_lag() {
     let (offered, at) = (Revision(3), Revision(5));
     let went_back = WatchError::WentBack { offered, at };
+
     for (end, refusals) in [(went_back, 1), (WatchError::Lagged { at }, 0)] {
         let mut plays = vec![snapshot(5, &[1]), vec![Err(end)]];
         plays.extend([vec![deltas(6, &[2])], snapshot(6, &[9])]);

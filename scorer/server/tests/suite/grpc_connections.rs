@@ -112,6 +112,7 @@ async fn connection_without_a_preface_does_not_delay_shutdown() {
     let silent = [served.connect().await, served.connect().await];
     // The listener accepts in order: those before have been accepted too.
     drop(served.open().await);
+
     served.world.stop.cancel();
     ends(served.task)
         .await
@@ -127,10 +128,12 @@ async fn a_connection_without_a_preface_is_closed() {
         ..PATIENT
     };
     let served = serve(NEVER, settings).await;
+
     let mut silent = served.connect().await;
     let mut seen = Vec::new();
     // Whether it ends in order or by a reset: it ends.
     let _ = ends(silent.read_to_end(&mut seen)).await;
+
     served.open().await;
 }
 
@@ -142,6 +145,7 @@ async fn unresponsive_client_delays_shutdown_only_for_the_grace_period() {
     };
     let served = serve(SHORT, settings).await;
     let deaf = served.open().await;
+
     served.world.stop.cancel();
     ends(served.task)
         .await

@@ -62,7 +62,7 @@ async fn exact(world: &World) -> Vec<bool> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leased_publisher_is_exact_only_while_a_live_lease_hears_it() {
+async fn leased_publisher_is_exact_only_while_an_unexpired_lease_reports_it_reachable() {
     let world = World::new().await;
     let renew = |renewal| world.append(Command::RenewLease(renewal));
 
@@ -113,7 +113,7 @@ async fn a_lease_that_lapsed_before_the_scorer_started_counts_as_lapsed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn miss_is_blamed_on_an_ended_engine_only_if_others_are_still_heard() {
+async fn miss_is_blamed_on_engine_exit_only_if_other_engines_are_reachable() {
     for (is_holder_heard, is_other_heard, expected) in [
         (true, true, "ineligible_holder"),
         (false, true, "engine_ended"),
@@ -134,7 +134,7 @@ async fn miss_is_blamed_on_an_ended_engine_only_if_others_are_still_heard() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unheard_engine_is_listed_as_behind_only_while_its_events_arrive() {
+async fn engine_with_an_expired_lease_is_listed_as_behind_only_while_its_events_arrive() {
     let world = World::new().await;
     let behind = || {
         let (rows, _) = index_listing(world.scorer.engines()).expect("listed");

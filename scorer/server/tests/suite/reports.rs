@@ -46,9 +46,11 @@ async fn duplicate_decision_reports_count_as_one_request() {
         result: None,
         ..ended(1, "m")
     };
+
     for report in [begun, ended(1, "m"), ended(1, "m")] {
         world.scorer.report(vec![report]);
     }
+
     assert_eq!(*counted.0.lock(), (1, 1));
 }
 

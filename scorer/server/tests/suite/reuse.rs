@@ -126,7 +126,9 @@ async fn reuse_is_limited_by_each_endpoints_own_cache_groups() {
     let state = group(1, GroupNeeds::State);
     publish(&world, &a, &prompt, &[(state, &[3])]).await;
     publish(&world, &b, &prompt, &[]).await;
+
     let answer = world.score_tokens("m", prompt).await;
+
     let expected = [("10.0.0.2#0".into(), 16), ("10.0.0.1#0".into(), 12)];
     assert_eq!(reusable(&answer), expected);
     // Events of the second one's state have never come.
@@ -146,7 +148,7 @@ async fn unknown_cache_group_kind_makes_trust_suspect() {
 }
 
 #[tokio::test]
-async fn tail_blocks_missing_from_an_older_format_make_trust_partial() {
+async fn partial_blocks_missing_from_an_older_format_lower_trust() {
     let (world, prompt) = (World::new().await, tokens(1, 17));
     let state = group(1, GroupNeeds::State);
     let tails = KeySpace {

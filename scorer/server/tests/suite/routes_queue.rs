@@ -129,9 +129,11 @@ async fn route_append_is_retried_until_the_store_recovers() {
         .lock()
         .extend([AppendError::NotLeader { leader: None }, away(), away()]);
     let (_world, routes) = routes(&store).await;
+
     let recorded = routes
         .record(route(1, 3), Some(Duration::from_secs(60)))
         .await;
+
     assert_eq!(recorded, Ok(store.store.revision()));
     assert_eq!(*store.sizes.lock(), [1]);
     assert!(store.failures.lock().is_empty());

@@ -111,10 +111,12 @@ async fn estimated_routes_do_not_count_in_token_queries() {
     let (prompt, engine) = (tokens(1, 13), publisher("10.0.0.1:8000", 0));
     let first = vec![stored(&space, &prompt[..4], Medium::Gpu)];
     world.publish(&engine, &space, first).await;
+
     let keys = route_keys(&world, with_keys("m", prompt.clone())).await;
     world.record(&engine, Route::estimated(keys.clone())).await;
     let other = publisher("10.0.0.2:8000", 0);
     world.record(&other, Route::estimated(keys)).await;
+
     let answer = world.score_tokens("m", prompt).await;
     assert_eq!(reusable(&answer), [("10.0.0.1:8000#0".to_owned(), 4)]);
     assert_eq!(answer.endpoints[0].speculative_tokens, 0);
@@ -365,7 +367,9 @@ async fn estimation_of_a_prompt_shorter_than_a_block_matches_nothing() {
     let mut query =
         estimating(r#"{"model": "m", "messages": [{"role": "user", "content": "Hi"}]}"#);
     query.candidates = vec!["10.0.0.1:8000".parse().expect("a name")];
+
     let answer = world.score(query).await.expect("an answer");
+
     assert_eq!((answer.prompt_blocks, answer.endpoints.len()), (0, 0));
     assert_eq!(
         (answer.route_keys, answer.unknown_candidates),

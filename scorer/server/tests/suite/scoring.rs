@@ -356,9 +356,11 @@ async fn restarted_engine_is_not_scored_by_its_old_blocks() {
     world
         .publish_at(&a, &space, 0, vec![stored(&space, &old, Medium::Gpu)])
         .await;
+
     let outcome = world
         .publish_at(&a, &space, 0, vec![stored(&space, &new, Medium::Gpu)])
         .await;
+
     assert!(outcome.restarted);
     assert!(world.score_tokens("m", old).await.endpoints.is_empty());
     let answer = world.score_tokens("m", new).await;

@@ -34,7 +34,9 @@ async fn labelled() -> (Several, Vec<u32>) {
 #[tokio::test]
 async fn score_merges_all_stores_under_their_labels() {
     let (several, prompt) = labelled().await;
+
     let answer = several.score(&prompt, &[]).await;
+
     assert_eq!(
         named(&answer),
         all(&[
@@ -164,7 +166,9 @@ async fn name_collision_under_one_store_label_gets_the_shorter_match() {
     several
         .publish(0, &publisher("b/10.0.0.1", 0), &prompt[..8])
         .await;
+
     let answer = several.score(&prompt, &[]).await;
+
     assert_eq!(named(&answer), all(&[("east/10.0.0.1#0", 8)]));
     assert_eq!(answer.endpoints[0].trust(), Trust::Suspect);
 }

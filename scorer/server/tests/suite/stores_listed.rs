@@ -96,6 +96,7 @@ async fn endpoint_pagination_spans_all_stores() {
         (0..5).map(name).collect::<Vec<_>>()
     };
     let expected = [of("east", 0), of("west", 1)].concat();
+
     for size in [1, 3, 4, 10, 1000] {
         assert_eq!(pages(&several, "", size).await, expected, "{size} a page");
     }
@@ -111,6 +112,7 @@ async fn endpoint_pagination_keeps_names_duplicated_across_stores() {
             several.publish(store, &name, &tokens(1, 4)).await;
         }
     }
+
     let expected: Vec<_> = [0, 0, 1, 1, 2, 2]
         .map(|n| format!("default/10.0.0.{n}"))
         .into();

@@ -193,7 +193,7 @@ async fn cache_of_unknown_size_is_swept_only_on_growth_after_event_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_tier_without_a_size_is_swept_once_it_evicts() {
+async fn cpu_tier_of_unknown_size_is_swept_at_its_first_eviction_after_event_loss() {
     let world = sweeping(CacheSize::default(), true).await;
     let space = space("m", None, 4);
     let offloaded = |number| stored(&space, &tokens(number, 400), Medium::Cpu);

@@ -98,7 +98,7 @@ async fn trace_distinguishes_a_cleared_cache_from_an_eviction() {
 }
 
 #[tokio::test]
-async fn tokenising_follows_an_evicted_prefix_to_its_end() {
+async fn trace_of_a_text_prompt_covers_its_whole_evicted_prefix() {
     let text: String = (0..2_000)
         .map(|number| format!("word {number}\n"))
         .collect();

@@ -161,6 +161,7 @@ fn token_cache_is_separated_by_cache_salt() {
     let model = model(|_| {});
     let text = "The cache holds what was read.<|im_end|>".repeat(100);
     let salts = [None, Some(CacheSalt::new("a".to_owned()))];
+
     for salt in &salts {
         for known in [false, true] {
             let mut prompt = model.begin(text.clone(), OPTIONS, salt.as_ref()).unwrap();

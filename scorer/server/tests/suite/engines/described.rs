@@ -123,6 +123,7 @@ async fn sglang_adapter_is_selected_by_model_suffix_or_lora_path() {
     let models = json!([{"id": "m", "root": "m"}, {"id": "sql", "parent": "m"}]);
     let engines = described(nowhere(), EngineKind::Sglang, None, &models);
     let (world, _pool) = following(vec![model()], engines).await;
+
     for (body, adapter) in [
         (json!({"model": "m:sql"}), Some("sql")),
         (json!({"model": "m", "lora_path": "sql"}), Some("sql")),

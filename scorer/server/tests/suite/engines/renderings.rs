@@ -147,7 +147,7 @@ async fn each_engine_is_matched_by_its_own_rendering_and_block_size() {
 }
 
 #[tokio::test]
-async fn only_a_long_new_prompt_has_an_estimated_length() {
+async fn token_count_is_estimated_for_a_long_uncached_prompt_but_not_a_short_one() {
     let (vllm, sglang) = (engine("vllm 0.32.0").await, engine("sglang 1.0.1").await);
     let world = holding([&vllm, &sglang], [16, 1]).await;
 

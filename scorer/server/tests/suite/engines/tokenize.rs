@@ -86,6 +86,7 @@ async fn vllm_tokenize_gets_responses_and_messages_as_equivalent_chats() {
 async fn sglang_tokenize_gets_responses_and_messages_as_equivalent_chats() {
     let recording = "../sglang/prompts/v1.0.1-qwen3.jsonl";
     let not_asked = compare("sglang 1.0.1", recording, "reasoning").await;
+
     let expected = [
         "m-thinking-disabled",
         "m-system-in-messages",
@@ -104,7 +105,9 @@ async fn older_sglang_gets_system_texts_and_thinking_in_its_own_form() {
         "messages": [{"role": "assistant", "content": [{"type": "thinking", "thinking": "c"}]}],
     });
     let input = Input::Messages(body.to_string().into());
+
     let body = Box::pin(sent("sglang 0.5.23", input)).await.unwrap();
+
     let texts: Vec<_> = elements(&body["messages"])
         .map(|message| &message["content"])
         .collect();

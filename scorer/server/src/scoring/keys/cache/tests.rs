@@ -105,9 +105,11 @@ fn key_cache_computes_only_the_new_chunks_of_a_longer_prompt() {
     );
     let (space, mut keys) = (space("m", 64), Vec::new());
     let tokens: Vec<TokenId> = (0..7_200).collect();
+
     cache.keys(&space, &hasher, &tokens[..6_000], &mut keys);
     let first = cache.stats();
     assert_eq!((first.hits, first.misses, first.chunks), (0, 11, 11));
+
     cache.keys(&space, &hasher, &tokens, &mut keys);
     let second = cache.stats();
     assert_eq!((second.hits, second.misses, second.chunks), (11, 14, 14));
@@ -121,11 +123,13 @@ fn key_cache_keeps_frequently_used_chunks_under_eviction() {
     // Room for some of the chunks.
     let cache = KeyCache::new(192_000);
     let kept: Vec<TokenId> = (0..512).collect();
+
     for other in 1..200 {
         cache.keys(&space, &hasher, &kept, &mut keys);
         let others: Vec<TokenId> = (0..512).map(|id| id + other * 1_000).collect();
         cache.keys(&space, &hasher, &others, &mut keys);
     }
+
     let stats = cache.stats();
     assert!(stats.evictions > 0, "{stats:?}");
     assert_eq!(stats.hits, 198, "{stats:?}");
