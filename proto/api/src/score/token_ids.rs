@@ -129,6 +129,7 @@ mod tests {
             let expected = generated(&bytes);
             let read = TokenIds::decode(&bytes[..]).map(|tokens| tokens.ids);
             prop_assert_eq!(&read, &expected);
+
             // A run may also lie in two pieces.
             let (first, second) = bytes.split_at(cut.index(bytes.len() + 1));
             let pieces = first.chain(second);

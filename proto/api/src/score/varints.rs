@@ -151,6 +151,7 @@ mod tests {
                     bytes[place] = byte;
                 }
             }
+
             let mut ids = Vec::new();
             let read = append(&bytes, &mut ids).map(|()| ids);
             prop_assert_eq!(read, one_by_one(&bytes));

@@ -337,6 +337,7 @@ fn model_field_is_optional_with_a_chat_body() {
         input,
         ..good()
     };
+
     assert_eq!(
         ScoreQuery::try_from(request).map(|query| query.model),
         Ok(String::new())

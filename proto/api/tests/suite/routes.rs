@@ -114,6 +114,7 @@ fn remove_endpoint_request_parses() {
         assert_eq!(removed.endpoint.cluster(), None);
         assert_eq!(removed.endpoint.address(), "[fd00::1]:8000");
     }
+
     let nowhere = RemoveEndpoint::try_from(RemoveEndpointRequest::default());
     assert_eq!(nowhere.expect_err("no address").field(), "address");
 }

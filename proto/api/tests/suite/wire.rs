@@ -14,6 +14,7 @@ fn llm_d_messages_match_its_wire_format() {
         pod_identifiers: vec!["x".to_owned()],
     };
     assert_eq!(request.encode_to_vec(), b"\x0a\x01p\x12\x01m\x1a\x01x");
+
     let score = proto_api::llmd::PodScore {
         pod: "x".to_owned(),
         score: 1.0,
@@ -64,7 +65,7 @@ proptest! {
     }
 
     #[test]
-    fn both_forms_of_token_ids_mean_the_same(ids in prop::collection::vec(any::<u32>(), 1..50)) {
+    fn dense_and_list_token_ids_decode_to_the_same_query(ids in prop::collection::vec(any::<u32>(), 1..50)) {
         let query = |input| {
             let request = ScoreRequest {
                 input: Some(input),
@@ -74,6 +75,7 @@ proptest! {
             let bytes = request.encode_to_vec();
             ScoreQuery::try_from(ScoreRequest::decode(&*bytes).expect("own encoding")).map(|query| query.input)
         };
+
         let dense = query(WireInput::dense(&ids));
         prop_assert!(dense.is_ok());
         prop_assert_eq!(query(WireInput::Tokens(TokenIds { ids })), dense);

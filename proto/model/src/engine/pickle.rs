@@ -318,12 +318,13 @@ mod tests {
     }
 
     #[test]
-    fn long_texts_and_bytes_have_four_byte_lengths() {
+    fn pickle_encodes_long_strings_and_bytes_with_four_byte_lengths() {
         let value = Py::Tuple(vec![
             Py::Bytes(vec![b'q'; 300]),
             Py::Tuple(vec![Py::Text("s".repeat(256)), Py::Text("é".to_owned())]),
             Py::Bytes(Vec::new()),
         ]);
+
         let expected = format!(
             "80059545020000000000004 22c010000{}945800010000{}948c02c3a994869443009487942e",
             "71".repeat(300),

@@ -123,7 +123,7 @@ mod tests {
     use GroupNeeds::{Prefix, State, Tail, Unknown, Window};
 
     #[test]
-    fn hit_alignment_is_lcm_of_block_sizes_unless_states_have_tails() {
+    fn hit_alignment_is_lcm_of_block_sizes_unless_mamba_states_have_partial_blocks() {
         for (anchor, groups, expected) in [
             (64, vec![(0, Window(1024), 16)], 64),
             (32, vec![(0, Window(128), 48)], 96),

@@ -102,9 +102,11 @@ mod tests {
         assert_eq!(all.len(), 2);
         assert_eq!(keys(&space("m"), &text[..7]), []);
         assert_eq!(keys(&space("m"), &text[..16]), all);
+
         let mut first = Vec::new();
         space("m").keys(text, 1, &mut first);
         assert_eq!(first, all[..1]);
+
         let none = TextSpace {
             block_bytes: 0,
             ..space("m")

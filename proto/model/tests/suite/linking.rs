@@ -137,7 +137,7 @@ fn unknown_seed_confirms_keys_but_links_only_once_configured() {
 }
 
 #[test]
-fn keys_of_profile_engine_are_made_of_the_hashes() {
+fn linking_in_the_engine_profile_derives_keys_from_engine_hashes() {
     let space = KeySpace {
         profile: Profile::Engine,
         ..space()

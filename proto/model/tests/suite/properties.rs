@@ -189,11 +189,12 @@ proptest! {
     }
 
     #[test]
-    fn hidden_blocks_are_opaque_where_they_have_extras_and_only_there(prompt in prompts()) {
+    fn content_keys_use_the_engine_hash_only_for_blocks_with_hidden_extra_keys(prompt in prompts()) {
         let hasher = hasher(HashAlgorithm::Sha256Cbor64);
         let scope = prompt.space(Profile::Content, Extras::Hidden).scope();
         let (mut chain, mut engine, mut events) = (ContentChain::root(), hasher.root(), Vec::new());
         let blocks = prompt.tokens.chunks_exact(prompt.block_size as usize);
+
         for (index, tokens) in blocks.enumerate() {
             let own = expected_extras(&prompt, index);
             let keys: Vec<_> = own.iter().map(ExtraKey::borrowed).collect();
@@ -202,6 +203,7 @@ proptest! {
             let local = if plain { LocalHash::of(tokens, &[]) } else { opaque_local_hash(hash) };
             events.push(scope.key(chain.push(local)));
         }
+
         prop_assert_eq!(prompt.keys(prompt.tokens.len(), hidden), events);
     }
 

@@ -331,7 +331,7 @@ fn linking_gives_the_hashes_and_keys_of_the_events() {
 }
 
 #[test]
-fn linking_gives_the_hashes_of_engines_that_look_ahead() {
+fn linking_reproduces_recorded_eagle_block_hashes() {
     let recording = Recording {
         extras: Extras::Lookahead(1),
         ..Recording::open("v0.35.0-sha256_cbor-eagle")

@@ -92,6 +92,7 @@ fn vectors() -> Vec<Vector> {
 fn text_keys_match_golden_file() {
     let computed: Vec<_> = vectors().into_iter().map(Vector::computed).collect();
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../golden/text-v1.json");
+
     if std::env::var_os("KVATLAS_WRITE_GOLDEN").is_some() {
         let lines: Vec<_> = computed
             .iter()
@@ -99,6 +100,7 @@ fn text_keys_match_golden_file() {
             .collect();
         std::fs::write(path, format!("[\n{}\n]\n", lines.join(",\n"))).unwrap();
     }
+
     let published: Vec<Vector> =
         serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
     assert_eq!(published, computed);
