@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_differ_only_if_names_differ_not_paths() {
+    fn model_weights_comparison_is_unsure_if_only_paths_differ_or_a_name_is_missing() {
         for (one, other, expected) in [
             (["", "", ""], ["", "", ""], WeightsMatch::Same),
             (["/a", "x", "1"], ["/a", "x", "1"], WeightsMatch::Same),

@@ -268,7 +268,7 @@ async fn hub_times_out_silent_process_but_not_idle_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_without_an_identity_or_a_reader_is_refused() {
+async fn hub_refuses_a_stream_that_sends_no_identity_or_does_not_read() {
     let hub = Hub::new(drop);
     let stop = CancellationToken::new();
     let join = |messages: Vec<v1::ProcessMessage>| {

@@ -213,15 +213,18 @@ mod tests {
     fn readiness_requires_all_gates_ready() {
         let readiness = Readiness::default();
         assert!(readiness.report().ready);
+
         let watch = readiness.gate("watch");
         let model = readiness.gate("model");
         assert_eq!(
             waiting(&readiness),
             [pair("watch", "starting"), pair("model", "starting")]
         );
+
         watch.ready();
         model.ready();
         assert!(readiness.report().ready);
+
         watch.not_ready("store away");
         assert_eq!(waiting(&readiness), [pair("watch", "store away")]);
     }
@@ -232,8 +235,10 @@ mod tests {
         let readiness = Readiness::until(&stop);
         let gate = readiness.gate("watch");
         gate.ready();
+
         stop.cancel();
         assert_eq!(waiting(&readiness), [pair("process", "draining")]);
+
         drop(gate);
         assert_eq!(
             waiting(&readiness),

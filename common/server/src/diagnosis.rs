@@ -220,13 +220,16 @@ mod tests {
         let smoke = wrong("kitchen", Level::Warning);
         let nothing = (vec![], vec![]);
         let is_listed = || current().contains(&smoke);
+
         assert_eq!(
             one.replace(vec![smoke.clone()]),
             (vec![smoke.clone()], vec![])
         );
         assert_eq!(other.replace(vec![smoke.clone()]), nothing);
+
         assert_eq!(one.replace(vec![]), nothing);
         assert!(is_listed());
+
         assert_eq!(other.replace(vec![]), (vec![], vec!["kitchen".to_owned()]));
         assert!(!is_listed());
     }
@@ -235,14 +238,17 @@ mod tests {
     fn diagnosis_is_raised_again_on_higher_level_but_not_on_new_text() {
         let cellar = Diagnoses::default();
         cellar.set(vec![wrong("cellar", Level::Warning)]);
+
         let more = Diagnosis {
             seen: "more smoke".to_owned(),
             ..wrong("cellar", Level::Warning)
         };
         assert_eq!(cellar.replace(vec![more.clone()]), (vec![], vec![]));
         assert!(current().contains(&more));
+
         let fire = wrong("cellar", Level::Error);
         assert_eq!(cellar.replace(vec![fire.clone()]), (vec![fire], vec![]));
+
         drop(cellar);
         assert!(current().iter().all(|found| found.subject != "cellar"));
     }

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn name_has_moved_only_if_answers_in_a_row_lack_its_address() {
+    async fn dns_change_is_detected_only_if_consecutive_answers_lack_the_old_address() {
         assert!(has_moved(&[&[OLD], &[], &[NEW], &[NEW], &[NEW]]).await);
 
         assert!(!has_moved(&[&[]]).await, "DNS is away");

@@ -277,8 +277,10 @@ mod tests {
         let mut roles = roles();
         roles.spawn("quick", obedient(roles.stop()));
         roles.spawn("stuck", pending::<io::Result<()>>());
+
         roles.stop().cancel();
         let error = roles.serve(GRACE).await.unwrap_err();
+
         assert_eq!(
             error.to_string(),
             "still running after the grace period of 30s: stuck"

@@ -69,9 +69,11 @@ mod tests {
             create_dir_all(&group).unwrap();
             write(group.join(file), limit).unwrap();
         };
+
         limit("pods/a", "memory.max", "max\n");
         limit("pods", "memory.max", "4096\n");
         limit("memory", "memory.limit_in_bytes", "8192\n");
+
         let found = |groups| limits(root.path(), groups);
         assert_eq!(found("0::/pods/a\n"), [4096]);
         assert_eq!(found("4:memory:/not/seen/here\n0::/\n"), [8192]);

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_scorer_is_not_settled_before_pickers_have_found_it() {
+    async fn drain_status_of_a_new_scorer_is_provisional_until_pickers_had_time_to_connect() {
         let hub = Hub::new(drop);
         tokio::spawn(hub.relay_drains(Arc::new(UnloadedStore)));
         let member = Member::start("host".to_owned(), Some(hub), None);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_picker_that_leaves_only_this_scorer_is_missing_for_drains_but_has_not_crashed() {
+    async fn picker_that_disconnects_but_keeps_routing_is_missing_for_drains_but_not_crashed() {
         let hub = Hub::new(drop);
         let last_message = v1::ProcessMessage {
             identity: Some(v1::ProcessIdentity::default()),

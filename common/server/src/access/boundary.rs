@@ -136,12 +136,14 @@ mod tests {
     #[test]
     fn a_private_port_gives_other_machines_only_probes_and_metrics() {
         let outside = |is_private, line| refusal(is_private, "10.0.0.9", line, "localhost", "");
+
         for line in ["GET /", "GET /v1/store/backup", "GET /metrics/../v1/pool"] {
             assert_eq!(
                 (outside(true, line), outside(false, line)),
                 ("not local", "")
             );
         }
+
         let health = "POST /grpc.health.v1.Health/Check";
         for line in ["GET /healthz", "GET /readyz", "GET /metrics", health] {
             assert_eq!(outside(true, line), "", "{line}");

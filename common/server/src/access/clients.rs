@@ -123,9 +123,11 @@ mod tests {
     fn clients_file_grants_rights_by_token_or_certificate() {
         let text = "# who\n\nadminister token ops s3cret\n  write certificate picker.svc\n";
         let clients = Clients::parse(text).ok().unwrap();
+
         let ops = clients.with_token(b"s3cret").unwrap();
         assert_eq!((&*ops.name, ops.right), ("ops", Right::Administer));
         assert_eq!(clients.with_token(b"s3cre"), None);
+
         let names = ["x".to_owned(), "picker.svc".to_owned()];
         assert_eq!(
             clients.with_certificate(&names).unwrap().right,

@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_included_metric_has_its_unit_and_the_outer_label() {
+    fn nested_registry_metric_keeps_its_unit_and_gets_the_parents_label() {
         let mut part = Registry::default();
         let sent: Counter = part.declare_with_unit("sent_bytes", "Sent", Counter::default());
         let _without_series: Counters<1> = part.declare("errors", "Errors");

@@ -42,6 +42,7 @@ fn json_lines_are_objects_with_fields_and_span() {
         tracing::info!(tokens = 7, "scored");
         tracing::debug!("not shown");
     });
+
     assert_eq!(log.lines().count(), 1, "{log}");
     let line: serde_json::Value = serde_json::from_str(&log).unwrap();
     assert_eq!(line["message"], "scored");
@@ -125,6 +126,7 @@ fn panic_is_logged_as_one_line_without_user_data() {
     let line = panic_line(|| panic!("on purpose"));
     assert_eq!(line["message"], "panic: on purpose");
     assert!(line["location"].as_str().unwrap().contains("tests.rs"));
+
     let prompt = String::from("sécret");
     let line = panic_line(move || assert!(prompt[..2].is_empty()));
     assert!(
@@ -171,7 +173,7 @@ fn json_lines(log: &[u8]) -> Vec<serde_json::Value> {
 }
 
 #[test]
-fn a_full_queue_drops_audit_lines_last_and_marks_the_gap_where_it_is() {
+fn full_log_queue_drops_audit_lines_last_and_logs_the_dropped_count_in_order() {
     let (queue, _guard) = queued_log();
     let padding = "x".repeat(1 << 20);
     (0..7).for_each(|_| tracing::info!(padding, "routine"));

@@ -112,10 +112,12 @@ mod tests {
         let key = KeyPair::generate().unwrap();
         let certificate = params.self_signed(&key).unwrap();
         let expiry = Expiry::new(Path::new("tls.crt"), &[certificate.der().clone()]);
+
         let level = |days_left: i64| {
             let now = 999_993_600 - days_left * 24 * 60 * 60;
             expiry.diagnosis(now).map(|found| found.level)
         };
+
         assert_eq!(level(15), None);
         assert_eq!(level(14), Some(Level::Warning));
         assert_eq!(level(0), Some(Level::Error));

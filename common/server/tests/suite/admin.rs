@@ -141,6 +141,7 @@ async fn incomplete_request_head_times_out() {
         ..HttpSettings::default()
     };
     let server = start(Router::new(), settings).await;
+
     for begun in ["", "P", "GET / HTT"] {
         let mut slow = server.connect().await;
         slow.write_all(begun.as_bytes()).await.unwrap();
@@ -156,8 +157,10 @@ async fn oversized_request_head_gets_431() {
     };
     let server = start(Router::new(), limits).await;
     let mut stream = server.connect().await;
+
     let head = format!("GET / HTTP/1.1\r\nx: {}\r\n\r\n", "y".repeat(20_000));
     stream.write_all(head.as_bytes()).await.unwrap();
+
     let mut status = [0; 12];
     stream.read_exact(&mut status).await.unwrap();
     assert_eq!(&status, b"HTTP/1.1 431");

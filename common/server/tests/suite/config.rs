@@ -138,7 +138,9 @@ fn config_precedence_is_override_then_environment_then_file() {
         "OTHER__SCORER__FAST=true",
         "KVATLAS_CONFIG=x",
     ];
+
     let demo = load(yaml, &variables, &["scorer.deadline=3s"]).unwrap();
+
     assert_eq!(demo.scorer.deadline, HumanDuration::from_secs(3));
     assert_eq!(demo.scorer.max_prompts, 2);
     assert_eq!(demo.scorer.cache_size, ByteSize::mib(1));
@@ -146,7 +148,7 @@ fn config_precedence_is_override_then_environment_then_file() {
 }
 
 #[test]
-fn quoted_numbers_and_switches_are_read_as_such() {
+fn config_parses_quoted_numbers_and_booleans() {
     let file = "scorer: {max_prompts: '7', fast: 'true'}\nsizes: ['16', ' 32']\nnote: '0.9'";
     let demo = load(file, &[], &[]).unwrap();
     assert_eq!((demo.scorer.max_prompts, demo.scorer.fast), (7, true));
@@ -256,6 +258,7 @@ fn config_validation_error_names_its_source_beside_type_errors() {
          \n  note: saw a list, want text (demo.yaml line 1)\
          \n  scorer.max_prompts: saw 0, want 1 or more (demo.yaml line 3)"
     );
+
     let seen = message("", &["KVATLAS__SCORER__MAX_PROMPTS=0"], &[]);
     assert!(
         seen.ends_with("(environment variable KVATLAS__SCORER__MAX_PROMPTS)"),

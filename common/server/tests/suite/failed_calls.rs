@@ -40,7 +40,7 @@ async fn failed_call_is_counted_unless_its_own_handler_has_counted_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropped_call_counts_as_late_unless_its_deadline_is_far() {
+async fn cancelled_call_counts_as_504_or_as_499_if_long_before_its_deadline() {
     let (calls, statuses) = counting_picks();
     let second = Duration::from_secs(1);
 

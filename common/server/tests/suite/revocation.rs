@@ -111,7 +111,7 @@ async fn revocation_aborts_http_download() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_changes_and_a_broken_file_leave_a_stream_open() {
+async fn stream_stays_open_if_the_clients_file_breaks_or_changes_without_revocation() {
     let mut call = open(BY_TOKEN, silent_grpc).await;
     for list in [
         "administer token renamed s3cret\n",

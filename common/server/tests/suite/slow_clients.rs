@@ -151,8 +151,10 @@ async fn partial_request_does_not_block_shutdown() {
     let server = start(routes(), limits).await;
     let body = server.send_half().await;
     let head = server.send("POST /read HTT").await;
+
     server.stop.cancel();
     server.task.await.unwrap().unwrap();
+
     assert_eq!(rest(body).await, "");
     assert_eq!(rest(head).await, "");
 }

@@ -109,7 +109,7 @@ impl Port {
 }
 
 #[tokio::test(start_paused = true)]
-async fn accepted_token_passes_for_an_hour_without_the_api_server_and_a_new_one_never() {
+async fn api_server_outage_admits_known_tokens_for_an_hour_and_no_new_ones() {
     for outage in [ApiServer::Fails, ApiServer::Hangs] {
         let known = token(DAY_S);
         let port = Port::knowing(&known).await;
@@ -157,7 +157,7 @@ async fn expired_token_never_passes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn open_stream_lasts_without_the_api_server_as_long_as_its_token_passes() {
+async fn api_server_outage_keeps_a_stream_open_until_token_expiry_or_for_an_hour() {
     for (seconds_left, minutes) in [(630, 10), (DAY_S, 60)] {
         let known = token(seconds_left);
         let port = Port::knowing(&known).await;
