@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_restart_also_closes_a_connection_whose_handshake_is_under_way() {
+    async fn publisher_shutdown_closes_a_connection_in_mid_handshake() {
         let config = PublisherConfig {
             events: EventsEndpoint::Bind(([127, 0, 0, 1], 0).into()),
             replay: None,

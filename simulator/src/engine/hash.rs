@@ -202,6 +202,7 @@ mod tests {
             }),
             salt: Some("s".to_owned()),
         };
+
         let link = Hasher::of(Generation::V0_32).link(None, &[1, 2, 151_644, 300], &extras);
         assert_eq!(link.published(), 16_254_322_399_539_703_872);
     }

@@ -98,10 +98,12 @@ async fn a_silent_engine_leaves_a_gap_that_a_replay_fills() {
     let (mut subscriber, address) = subscriber("tcp://127.0.0.1:0").await;
     let engine = engine(EventsEndpoint::Connect(address)).await;
     engine.subscribed().await;
+
     put_faults(engine.address(), json!({"silent": true})).await;
     post(engine.address(), PATH, &chat(LONG, 1)).await;
     put_faults(engine.address(), json!({})).await;
     post(engine.address(), PATH, &chat(&format!("other {LONG}"), 1)).await;
+
     assert_eq!(next(&mut subscriber).await.1, 1, "0 was not sent");
     let all = replay(engine.replay_address().unwrap(), 0).await;
     assert_eq!(all.len(), 2);
@@ -137,9 +139,11 @@ async fn publisher_reconnects_to_a_restarted_subscriber() {
     let (first, address) = subscriber("tcp://127.0.0.1:0").await;
     let engine = engine(EventsEndpoint::Connect(address.clone())).await;
     engine.subscribed().await;
+
     first.close().await;
     crate::client::until("the end is noticed", || !engine.stats().subscribed).await;
     post(engine.address(), PATH, &chat(LONG, 1)).await;
+
     let (mut second, _) = subscriber(&address).await;
     engine.subscribed().await;
     post(engine.address(), PATH, &chat(&format!("other {LONG}"), 1)).await;
@@ -154,8 +158,10 @@ async fn cache_reset_is_published_with_the_next_step() {
     let at = engine.address();
     post(at, PATH, &chat(LONG, 1)).await;
     next(&mut subscriber).await;
+
     send(at, "POST", "/reset_prefix_cache", "").await;
     post(at, PATH, &chat(LONG, 1)).await;
+
     let (_, _, payload) = next(&mut subscriber).await;
     let text = String::from_utf8_lossy(&payload);
     let cleared = text.find("AllBlocksCleared").expect("told");

@@ -17,12 +17,14 @@ async fn die_after_tokens_fault_cuts_the_connection() {
     put_faults(at, json!({"die_after_tokens": 2})).await;
     let mut streaming = chat("hi", 9);
     streaming["stream"] = json!(true);
+
     for body in [streaming, chat("hi", 9)] {
         let response = send(at, "POST", PATH, body.to_string()).await;
         assert_eq!(response.status(), StatusCode::OK);
         let end = response.into_body().collect().await;
         assert!(end.is_err(), "the connection is cut, not ended");
     }
+
     put_faults(at, json!({})).await;
     assert_eq!(post(at, PATH, &chat("hi", 9)).await.0, StatusCode::OK);
 }
@@ -32,11 +34,13 @@ async fn a_frozen_engine_answers_nothing_until_it_thaws() {
     let engine = start().await;
     let at = engine.address();
     put_faults(at, json!({"frozen": true})).await;
+
     let asked = tokio::spawn(async move { post(at, PATH, &chat("hi", 2)).await });
     let scraped = tokio::spawn(async move { get(at, "/metrics").await });
     // Longer than an answer takes; a slow machine makes this weaker, not wrong.
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(!asked.is_finished() && !scraped.is_finished());
+
     put_faults(at, json!({})).await;
     assert_eq!(asked.await.unwrap().0, StatusCode::OK);
     assert!(scraped.await.unwrap().contains("vllm:num_requests_running"));

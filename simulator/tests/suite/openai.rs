@@ -62,8 +62,10 @@ async fn token_id_prompts_are_counted_and_cached_unchanged() {
     let ids: Vec<u32> = (0..64).collect();
     let body = json!({"model": "Qwen3-32B", "prompt": ids, "max_tokens": 1});
     let path = "/v1/completions";
+
     let (_, first) = post(engine.address(), path, &body).await;
     let (_, again) = post(engine.address(), path, &body).await;
+
     assert_eq!(first["usage"]["prompt_tokens"], 64);
     assert_eq!(first["choices"][0]["text"], again["choices"][0]["text"]);
     // The last token of a prompt is always computed, and so its block.
@@ -154,10 +156,12 @@ async fn body_size_limit_is_enforced() {
     let mut config = config();
     config.body_bytes = 4 << 20;
     let engine = EngineSim::start(config).await.unwrap();
+
     let mut body = chat("hi", 1);
     body["padding"] = json!("x".repeat(3 << 20));
     let path = "/v1/chat/completions";
     assert_eq!(post(engine.address(), path, &body).await.0, StatusCode::OK);
+
     body["padding"] = json!("x".repeat(5 << 20));
     let response = send(engine.address(), "POST", path, body.to_string()).await;
     assert_eq!(response.status(), StatusCode::PAYLOAD_TOO_LARGE);

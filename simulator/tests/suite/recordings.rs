@@ -262,25 +262,25 @@ fn without_session(payload: Vec<u8>) -> Vec<u8> {
 }
 
 #[test]
-fn hits_and_messages_are_those_of_vllm_0_32() {
+fn cache_hits_and_kv_events_match_the_vllm_0_32_recording() {
     let (requests, messages) = compare("v0.32.0-sha256_cbor", Generation::V0_32);
     assert_eq!((requests, messages), (39, 66));
 }
 
 #[test]
-fn the_default_hashes_are_those_of_vllm_0_32() {
+fn default_block_hashes_match_the_vllm_0_32_recording() {
     let (requests, messages) = compare("v0.32.0-sha256", Generation::V0_32);
     assert_eq!((requests, messages), (36, 58));
 }
 
 #[test]
-fn interleaved_conversations_are_those_of_vllm_0_32() {
+fn interleaved_conversations_match_the_vllm_0_32_recording() {
     let (requests, messages) = compare("v0.32.0-sha256_cbor-mix", Generation::V0_32);
     assert_eq!((requests, messages), (360, 693));
 }
 
 #[test]
-fn hits_and_messages_are_those_of_vllm_0_10() {
+fn cache_hits_and_kv_events_match_the_vllm_0_10_recording() {
     let tag = "v0.10.1.1-sha256_cbor_64bit";
     let (requests, messages) = compare(tag, Generation::V0_10);
     assert_eq!((requests, messages), (35, 102));

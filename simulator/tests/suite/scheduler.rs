@@ -91,6 +91,7 @@ fn chunked_prefill_shares_steps_with_decoding() {
     .unwrap();
     submit(&mut engine, 1, 0..4, 3);
     submit(&mut engine, 2, 100..110, 1);
+
     // 4 tokens of the first, 4 of the second; then 1 and 6.
     assert_eq!(step(&mut engine), [1]);
     assert_eq!(step(&mut engine), [1, 2]);
@@ -109,6 +110,7 @@ fn max_num_seqs_limits_running_requests() {
         let first = u32::try_from(id).unwrap() * 100;
         submit(&mut engine, id, first..first + 4, 2);
     }
+
     let first = outcome(&mut engine);
     assert_eq!((first.load.running, first.load.waiting), (2, 1));
     assert_eq!(step(&mut engine), [1, 2]);
@@ -168,6 +170,7 @@ fn running_requests_blocks_give_prefix_cache_hits() {
     let mut engine = Engine::new(&config()).unwrap();
     submit(&mut engine, 1, 0..10, 5);
     step(&mut engine);
+
     submit(&mut engine, 2, 0..10, 1);
     let cached: Vec<_> = outcome(&mut engine)
         .tokens
@@ -175,6 +178,7 @@ fn running_requests_blocks_give_prefix_cache_hits() {
         .filter_map(|token| token.first)
         .map(|first| first.cached_tokens)
         .collect();
+
     assert_eq!(cached, [8]);
 }
 

@@ -44,18 +44,21 @@ async fn a_pause_and_sleep_hold_requests_and_clear_the_cache() {
 }
 
 #[tokio::test]
-async fn a_stalled_core_looks_idle_and_a_responses_stream_opens_all_the_same() {
+async fn stalled_engine_core_looks_idle_and_still_opens_a_responses_stream() {
     let engine = EngineSim::start(newest()).await.unwrap();
     let at = engine.address();
     put_faults(at, json!({"core": "stalled"})).await;
+
     let body = json!({"input": "hi", "max_output_tokens": 2, "stream": true});
     let mut response = send(at, "POST", "/v1/responses", body.to_string()).await;
     let opening = response.frame().await.unwrap().unwrap();
     let opening = opening.into_data().unwrap();
     assert!(opening.starts_with(b"event: response.created"));
+
     assert_eq!(health(&engine).await, StatusCode::OK);
     assert_eq!(metric(&engine, "num_requests_waiting").await, 0.0);
     assert_eq!(metric(&engine, "generation_tokens_total").await, 0.0);
+
     put_faults(at, json!({})).await;
     assert!(text(response).await.contains("response.completed"));
 }
@@ -99,8 +102,10 @@ async fn metrics_say_idle_until_the_first_step_has_ended() {
     config.engine.calibration.step = 3_600.0;
     let engine = EngineSim::start(config).await.unwrap();
     let at = engine.address();
+
     let asked = tokio::spawn(async move { post(at, PATH, &chat("hi", 2)).await });
     until("the step begins", || engine.stats().running == 1).await;
+
     assert_eq!(metric(&engine, "num_requests_running").await, 0.0);
     assert_eq!(metric(&engine, "prompt_tokens_total").await, 0.0);
     asked.abort();

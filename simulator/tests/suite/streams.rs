@@ -62,13 +62,15 @@ async fn chat_stream_sends_role_tokens_usage_and_done() {
 }
 
 #[tokio::test]
-async fn a_held_stream_goes_on_when_it_is_released() {
+async fn hold_after_tokens_fault_pauses_a_stream_until_it_is_cleared() {
     let engine = start().await;
     let at = engine.address();
     put_faults(at, json!({"hold_after_tokens": 2})).await;
+
     let mut response = send(at, "POST", "/v1/chat/completions", streaming("hi", 5)).await;
     let held = read_tokens(&mut response, 2).await;
     assert!(!held.contains("[DONE]"));
+
     put_faults(at, json!({})).await;
     let rest = text(response).await;
     assert_eq!(rest.matches("\"content\":\" ").count(), 3);
@@ -101,11 +103,13 @@ async fn thousand_concurrent_streams_complete() {
     let engine = start().await;
     let at = engine.address();
     put_faults(at, json!({"hold_after_tokens": 1})).await;
+
     let mut streams = Vec::new();
     for number in 0..1_000 {
         let body = streaming(&format!("stream {number}"), 4);
         streams.push(send(at, "POST", "/v1/chat/completions", body).await);
     }
+
     put_faults(at, json!({})).await;
     for stream in streams {
         assert!(text(stream).await.ends_with("data: [DONE]\n\n"));

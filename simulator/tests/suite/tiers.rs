@@ -192,8 +192,10 @@ async fn pending_p2p_fetch_blocks_no_other_request_and_ends_on_disconnect() {
     let named = body((100, 70), 1, engine.p2p_address());
     let waiting = tokio::spawn(async move { post(at, PATH, &named).await });
     until("the request waits", || engine.stats().waiting == 1).await;
+
     let (status, _) = post(at, PATH, &body((100, 70), 1, None)).await;
     assert!(status.is_success() && !waiting.is_finished());
+
     waiting.abort();
     until("the request ends", || engine.stats().waiting == 0).await;
     assert_eq!(engine.stats().generated_tokens, 1);

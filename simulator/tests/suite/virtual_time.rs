@@ -116,10 +116,12 @@ fn three_hours() -> Simulation {
 #[test]
 fn virtual_time_run_is_deterministic() {
     let (one, two) = (three_hours(), three_hours());
+
     assert!(one.now > Duration::from_secs(10_000));
     assert_eq!(one.finished, 1_080);
     assert_eq!((one.now, one.blocks_told), (two.now, two.blocks_told));
     assert_eq!(one.firsts, two.firsts);
+
     // Whole blocks of 64 of the context, for all but each customer's first request.
     let warm = one
         .firsts
