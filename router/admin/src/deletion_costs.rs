@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_pod_has_one_picker_and_keeps_it_when_another_leaves() {
+    fn deletion_cost_of_a_pod_is_set_by_one_picker_that_stays_when_another_leaves() {
         let pickers_of = |pod: &str, pickers: &[u64]| -> Vec<u64> {
             let annotates = |picker: &u64| {
                 let others: Vec<_> = pickers.iter().copied().filter(|id| id != picker).collect();

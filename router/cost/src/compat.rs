@@ -49,11 +49,13 @@ mod tests {
     #[test]
     fn deprecated_settings_are_accepted_and_reported_as_having_no_effect() {
         assert_eq!(Policy::default().without_effect(), None);
+
         let old = Policy {
             prefix_weight: Some(3.0),
             slack_tokens: Some(2_048.0),
             ..Policy::default()
         };
+
         let said = old.without_effect().unwrap();
         assert!(
             said.contains("epp.policy.prefix_weight, epp.policy.slack_tokens."),

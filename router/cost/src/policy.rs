@@ -139,13 +139,16 @@ mod tests {
     #[test]
     fn policy_values_are_clamped_to_their_ranges() {
         assert_eq!(Policy::default().in_range(), Policy::default());
+
         let mut policy = Policy {
             near_tie: f64::NAN,
             ..Policy::default()
         };
         policy.prefill_rate = 0;
         policy.others_share = 7.0;
+
         let policy = policy.in_range();
+
         assert_eq!((policy.near_tie, policy.others_share), (0.0, 1.0));
         assert_eq!(policy.prefill_rate, 1);
     }

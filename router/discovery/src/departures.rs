@@ -193,9 +193,11 @@ mod tests {
         let mut tracker = DepartureTracker::new(GRACE);
         tracker.observe(start, [(at(1), "a")]);
         tracker.observe(start, []);
+
         tracker.postpone(start + GRACE, at(1));
         assert!(due(&tracker, start + GRACE * 2).is_empty());
         assert_eq!(due(&tracker, start + GRACE * 3), [1]);
+
         for _ in 0..100 {
             tracker.postpone(start, at(1));
         }

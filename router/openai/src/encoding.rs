@@ -242,6 +242,7 @@ mod tests {
             damaged[20] ^= 0xff;
             assert_ne!(inflated(&damaged, 64, text.len()).ok(), Some(text.clone()));
         }
+
         assert_eq!((Coding::of(b"{}"), Coding::of(b"")), (None, None));
     }
 

@@ -284,6 +284,7 @@ mod tests {
     #[test]
     fn refusal_body_is_an_openai_error() {
         let sent = immediate(RefusedKind::NoEndpoint);
+
         let body: Value = serde_json::from_slice(&sent.body).unwrap();
         assert_eq!(body["error"]["message"], "say \"why\"");
         assert_eq!(body["error"]["type"], "service_unavailable");
@@ -309,6 +310,7 @@ mod tests {
         let header = ("retry-after", "1".to_owned());
         let mut kinds = RefusedKind::ALL.to_vec();
         kinds.retain(|kind| immediate(*kind).headers.contains(&header));
+
         let expected = [
             RefusedKind::Saturated,
             RefusedKind::NoEndpoint,

@@ -145,7 +145,7 @@ fn first(pick: &v1::PickResponse) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_is_load_until_its_ticket_ends() {
+async fn pick_counts_as_load_until_its_end_is_reported() {
     let world = World::new(&ENGINES, |_| {}).await;
     for end in [Event::Done, Event::Failed, Event::Cancelled] {
         let pick = world.pick(tokens(0..100)).await;
@@ -219,6 +219,7 @@ async fn cancelled_pick_leaves_no_cached_prefix() {
 #[tokio::test(start_paused = true)]
 async fn conversation_id_gives_session_affinity() {
     let world = World::new(&ENGINES, |_| {}).await;
+
     let mut engines = Vec::new();
     for turn in 0..8 {
         let request = v1::PickRequest {
@@ -229,6 +230,7 @@ async fn conversation_id_gives_session_affinity() {
         assert!(world.send(report(&pick, Event::Done), WRITER));
         engines.push(first(&pick));
     }
+
     engines.dedup();
     assert_eq!(engines.len(), 1);
 }
@@ -260,7 +262,7 @@ async fn only_a_writers_reports_count_for_an_engines_health() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn readers_leave_tickets_for_writers() {
+async fn pick_limit_reserves_capacity_for_callers_with_write_access() {
     let world = World::new(&ENGINES, |settings| settings.serve.streams_max = 2).await;
     for (rights, is_placed) in [(READER, true), (READER, false), (WRITER, true)] {
         let picked = world.picks.pick(tokens(0..9), rights).await;
@@ -272,14 +274,17 @@ async fn readers_leave_tickets_for_writers() {
 async fn candidates_come_back_as_they_were_spelled() {
     let world = World::new(&ENGINES, |_| {}).await;
     let named = ["http://127.0.0.1:2/v1", "default/127.0.0.1:3"];
+
     let pick = world
         .pick(among(&[named[0], "?", named[1], "127.0.0.1:9"]))
         .await;
+
     let mut answered: Vec<_> = pick.endpoints.iter().collect();
     answered.sort_by_key(|it| &it.address);
     let answered: Vec<_> = answered.iter().map(|it| &*it.candidate).collect();
     assert_eq!(answered, named);
     assert_eq!(pick.unknown_candidates, ["?", "127.0.0.1:9"]);
+
     let refused = world.picks.pick(among(&["127.0.0.1:9"]), WRITER).await;
     let message = refused.unwrap_err().message;
     assert!(message.contains("--endpoint candidates"), "{message}");
@@ -367,7 +372,7 @@ async fn a_request_of_a_batch_that_finds_no_room_fails_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_invalid_request_names_its_field_and_places_nothing() {
+async fn invalid_batch_pick_names_the_field_and_adds_no_load() {
     let world = World::new(&ENGINES, |_| {}).await;
     let changes: [(fn(&mut v1::PickRequest), _); 7] = [
         (|it| it.input = None, "input"),
@@ -500,7 +505,7 @@ async fn a_model_that_only_a_peer_has_gets_no_engine() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sglang_in_decode_mode_comes_with_a_prefill_engine_and_a_room() {
+async fn sglang_decode_pick_includes_a_prefill_engine_and_a_bootstrap_room() {
     let with_role = |address: &str, role: &str| {
         let mut endpoint = PoolEndpoint::new(address, address.parse().unwrap());
         let label = "llm-d.ai/role".to_owned();

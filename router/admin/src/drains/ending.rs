@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_picker_whose_view_has_recovered_holds_the_drain_again() {
+    fn drain_does_not_end_after_a_pickers_pool_was_briefly_empty() {
         let steps = [
             (0, Present, Holds),
             (1, EmptyPool, Holds),
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_picker_holds_a_drain_until_it_has_read_its_pool() {
+    fn drain_is_kept_until_the_picker_has_read_its_pool() {
         let mut ending = DrainEnding::default();
         let held = [Unknown, LeftOut].map(|sighting| {
             ending.observe(sighting, &OtherPickers::default(), Instant::now());

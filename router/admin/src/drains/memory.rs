@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_since_the_backup_are_written_again_and_unknown_drains_stay() {
+    fn store_restore_reapplies_later_drain_changes_and_keeps_unknown_drains() {
         let now = Instant::now();
         let mut memory = restored(now);
         assert_eq!(obeyed(&mut memory, &[1, 3], 1, now), [2, 3]);

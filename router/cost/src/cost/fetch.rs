@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_conversation_moves_only_while_the_tier_has_room_for_its_copy() {
+    fn kv_fetch_moves_a_conversation_only_if_the_offload_tier_has_room() {
         let mut pool = pool(40_000, 1.0, HELD);
         for candidate in &mut pool {
             candidate.in_flight.live_tokens = 300e3;

@@ -115,7 +115,7 @@ fn at_low_load_a_prefix_stays_on_one_endpoint() {
 }
 
 #[test]
-fn a_burst_waits_for_its_prefix_until_a_copy_costs_less() {
+fn burst_queues_at_the_cached_prefix_until_recomputing_it_costs_less() {
     let mut fleet = Fleet::new(8);
     let picks: Vec<_> = (0..3).map(|seed| fleet.route(seed).0).collect();
     let home = picks[0].ranked[0];
@@ -150,8 +150,10 @@ fn a_streamed_prompt_is_pending_until_its_first_token() {
         let id = fleet.send(1, &streamed(100));
         fleet.endpoints[1].0.first_token(id, fleet.now);
     }
+
     fleet.wait(600.0);
     assert_eq!(fleet.pick(100, 1).ranked, [1]);
+
     fleet.endpoints[0].0.first_token(long, fleet.now);
     assert_eq!(fleet.in_flight(0).prefill_tokens, 0);
 }
@@ -213,7 +215,7 @@ fn in_flight_requests_are_split_into_before_and_after_a_scrape() {
 }
 
 #[test]
-fn new_work_avoids_paused_conversations_until_they_seem_over() {
+fn new_prompts_avoid_engines_with_paused_conversations_until_those_expire() {
     let mut fleet = Fleet::new(2);
     (0..3).for_each(|agent| fleet.answer(0, &turn(agent, 100_000), 0.0));
     // The other endpoint is the busier one.
@@ -226,16 +228,18 @@ fn new_work_avoids_paused_conversations_until_they_seem_over() {
 }
 
 #[test]
-fn a_conversation_counts_once_and_a_side_request_does_not_replace_it() {
+fn live_tokens_count_a_conversation_once_and_add_its_side_requests() {
     let mut fleet = Fleet::new(1);
     for (tokens, live) in [(50_000, 50_000.0), (60_000, 60_000.0), (500, 60_500.0)] {
         fleet.answer(0, &turn(1, tokens), 0.0);
         assert_eq!(fleet.in_flight(0).live_tokens, live);
     }
+
     fleet.endpoints[0]
         .0
         .resume(ConversationHash(1), 70_000, fleet.now);
     assert_eq!(fleet.in_flight(0).live_tokens, 500.0);
+
     (0..2_000).for_each(|number| fleet.answer(0, &turn(number, 10), 0.0));
     assert_eq!(fleet.in_flight(0).live_tokens, 10_240.0, "the newest 1024");
 }
@@ -275,12 +279,14 @@ fn shared_conversation_id_does_not_expire_other_conversations() {
     fleet.answer(0, &turn(1, 100_000), 0.0);
     (0..500).for_each(|_| fleet.answer(0, &turn(2, 100), 0.01));
     (0..3).for_each(|_| _ = fleet.send(0, &turn(2, 1_000)));
+
     assert!(
         fleet.endpoints[0]
             .0
             .resume(ConversationHash(2), 1_000, fleet.now)
             .is_running
     );
+
     fleet.wait(5.0);
     let live = fleet.in_flight(0).live_tokens;
     assert!((102_000.0..=103_000.0).contains(&live), "{live}");

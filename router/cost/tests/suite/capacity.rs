@@ -111,7 +111,7 @@ fn engines_needed(members: &[Member]) -> f64 {
 }
 
 #[test]
-fn a_standing_queue_shows_the_batch_limit_until_a_larger_batch_runs() {
+fn batch_limit_is_inferred_from_a_standing_queue_until_a_larger_batch_runs() {
     let mut engine = Engine::limited_to(8);
     engine.decode(load(3, 0, 0.1), 10_000);
     assert_eq!(engine.load.capacity.batch_limit(), Some(8));
@@ -121,7 +121,7 @@ fn a_standing_queue_shows_the_batch_limit_until_a_larger_batch_runs() {
 }
 
 #[test]
-fn three_slow_steps_show_the_batch_limit_unless_a_prompt_has_slowed_them() {
+fn batch_limit_is_inferred_from_three_slow_steps_unless_prefill_slowed_them() {
     let after_slow_steps = |decoding_requests: f64| {
         let step = Counters {
             output_tokens: decoding_requests,
@@ -147,7 +147,7 @@ fn three_slow_steps_show_the_batch_limit_unless_a_prompt_has_slowed_them() {
 }
 
 #[test]
-fn busy_engines_without_a_kv_cache_are_needed_whether_or_not_they_count_tokens() {
+fn engines_needed_counts_busy_engines_without_kv_usage_or_token_counters() {
     for tokens in [0.0, 1.6] {
         let gained = Counters {
             output_tokens: tokens,
@@ -301,7 +301,7 @@ fn lower_priorities_do_not_saturate_an_engine_for_higher_ones() {
 }
 
 #[test]
-fn a_small_batch_takes_one_request_of_all_lower_priorities_together() {
+fn lower_priorities_share_one_slot_of_a_small_batch() {
     let takes = |engine: &mut Engine| [-1, 0, 5].map(|priority| engine.takes(priority, None));
     let mut engine = Engine::limited_to(3);
 

@@ -214,7 +214,7 @@ fn next_turn_replaces_the_previous_one_whose_end_arrives_late() {
 }
 
 #[test]
-fn requests_end_with_their_picker_and_computed_contexts_stay() {
+fn picker_loss_ends_its_in_flight_requests_and_keeps_prefilled_contexts() {
     let mut sender = ledger();
     let mut receiver = ledger();
     let answering = send(&mut sender, 0, turn(1, 1_000), second(1));

@@ -115,7 +115,7 @@ fn mean_wait(rule: Rule, pickers: usize, tokens: u32, requests_per_second: f64) 
 }
 
 #[test]
-fn new_prompts_wait_no_longer_than_with_round_robin() {
+fn mean_wait_of_new_prompts_is_at_most_10_percent_above_round_robin() {
     // 85 % of what the endpoints can compute.
     let wait = |rule| mean_wait(rule, 1, 4_000, 0.85 * 8.0 * 3.5);
     let [ours, in_turn, chance] = [Rule::Cost, Rule::RoundRobin, Rule::Chance].map(wait);

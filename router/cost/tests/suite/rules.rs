@@ -93,6 +93,7 @@ fn own_requests_in_an_engines_queue_are_not_counted_twice() {
         ..InFlight::default()
     };
     assert_eq!(usual(&[holder, loaded(0, 0)]), (0, Reason::Prefix));
+
     // Seven more, of another picker.
     holder.in_flight.at_scrape = 0;
     let spill = Reason::Spill { from: 0 };
@@ -328,7 +329,7 @@ fn a_prompt_that_does_not_fit_waits_for_room() {
 }
 
 #[test]
-fn a_copy_costs_more_where_caches_are_full() {
+fn full_caches_keep_a_request_at_its_prefix_instead_of_spilling() {
     let pool = |kv_usage| {
         let mut holder = with_prefix(&filled(kv_usage), 6_000, 0.83);
         holder.in_flight.prefill_work = 27_000;
@@ -353,7 +354,7 @@ fn long_contexts_slow_a_reply_more_than_short_ones() {
 }
 
 #[test]
-fn a_delay_and_an_adapter_that_is_not_there_count_as_waits() {
+fn routing_cost_includes_endpoint_delay_and_lora_adapter_loading() {
     let idle = |adapter, millis| Candidate {
         adapter,
         delay: Duration::from_millis(millis),
@@ -400,8 +401,10 @@ fn decode_speed_follows_a_lasting_change_but_not_one_token() {
         candidate
     };
     let speed = DecodeSpeed::default().after(2_000.0, 40.0, 10);
+
     let slowed = (0..25).fold(speed, |speed, _| speed.after(2_000.0, 120.0, 10));
     assert_eq!(usual(&[with(9, slowed), with(10, speed)]).0, 1);
+
     let lucky = speed.after(1.0, 1e-4, 10);
     assert_eq!(usual(&[with(10, lucky), with(9, speed)]).0, 1);
 }

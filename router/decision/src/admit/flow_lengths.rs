@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_that_waits_at_two_pickers_has_one_share() {
+    fn queue_position_counts_one_fair_share_for_a_tenant_at_two_pickers() {
         let flood = repeat_n((flow(0, 1), ENGINES), 100);
         let at_each = count(flood.chain([(flow(0, 2), ENGINES)]));
         let ahead = |own, endpoints| ahead_of(own, endpoints, at_each.repeat(2));

@@ -408,6 +408,7 @@ mod tests {
         let addresses = ["10.0.0.1:80", "10.0.0.1:81", "[::ffff:10.0.0.2]:80"];
         let group = group(addresses.map(String::from).into_iter());
         let found = |address| group.at(SubsetEntry::parse(address).unwrap()).count();
+
         let asked = ["10.0.0.1", "10.0.0.1:81", "10.0.0.1:82", "10.0.0.2:80"];
         assert_eq!(asked.map(found), [2, 1, 0, 1]);
         assert!(
@@ -452,15 +453,17 @@ mod tests {
     }
 
     #[test]
-    fn capacity_is_counted_only_until_it_is_enough() {
+    fn capacity_count_stops_once_the_needed_amount_is_found() {
         let group = group((0..1000).map(|port| format!("10.0.0.1:{port}")));
         let visited = Cell::new(0);
         let each_has_one = |some: &[Arc<Engine>]| {
             visited.set(visited.get() + some.len());
             Some(some.len())
         };
+
         assert!(group.count_capacity(0, 3, each_has_one) >= Some(3));
         assert!(visited.get() < 3 + COUNTED_AT_ONCE);
+
         assert_eq!(group.count_capacity(0, 2000, each_has_one), Some(1000));
         assert_eq!(group.count_capacity(0, 1, |_| None), None);
     }

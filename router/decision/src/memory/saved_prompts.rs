@@ -252,11 +252,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (file, now) = (folder.path().join("prompts"), clock(1_000));
         fs::write(&file, b"\n1000000 10.0.\xff").unwrap();
+
         let saved = [prompt(now, vec![0xab, u64::MAX])];
         append(&file, &saved, now).unwrap();
+
         let line = b"\n1000000 [fd00::1]:8000/0/3 7 ab ffffffffffffffff";
         assert!(fs::read(&file).unwrap().ends_with(line));
         assert_eq!(read(&file, now), (saved.to_vec(), 1));
+
         let found = [999, 4_600, 4_601].map(|unix| read(&file, clock(unix)));
         let counts = found.map(|(prompts, damaged_lines)| (prompts.len(), damaged_lines));
         assert_eq!(counts, [(0, 1), (1, 1), (0, 1)]);

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_rank_of_an_address_counts() {
+    fn prefix_match_of_an_address_is_that_of_its_best_rank() {
         let rows = vec![
             row("10.0.0.1:80", 0, 1),
             row("10.0.0.1:80", 2, 5),

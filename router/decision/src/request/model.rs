@@ -205,8 +205,10 @@ mod tests {
             (plain.criticality, plain.priority),
             (Criticality::Standard, 0)
         );
+
         let named = resolve(&view(&[]), &headers(&[]), Some("m"), || 1);
         assert_eq!((named.target.as_str(), named.priority), ("m", -1));
+
         let weightless = resolve(&view(&[("a", 0)]), &headers(&[]), Some("m"), || 1);
         assert_eq!(weightless.target, "m");
     }
@@ -244,6 +246,7 @@ mod tests {
             resolve(&view, &stranger, Some("other"), || 1).target,
             "other"
         );
+
         // Under another name a sheddable model stays sheddable.
         let sheddable = headers(&[("x-llm-d-model-name-rewrite", "m")]);
         let renamed = resolve(&view, &sheddable, Some("other"), || 1);
@@ -270,6 +273,7 @@ mod tests {
     fn model_rules_matter_only_if_they_rename_or_change_criticality() {
         assert!(!model_rules_matter(&PoolView::default()));
         assert!(model_rules_matter(&view(&[])), "sheddable");
+
         let standard = |target: &str| {
             let mut view = view(&[(target, 1)]);
             for rule in view.models.values_mut() {
@@ -277,6 +281,7 @@ mod tests {
             }
             model_rules_matter(&view)
         };
+
         assert!(!standard("m"));
         assert!(standard("m-v2"));
     }
@@ -286,8 +291,10 @@ mod tests {
         let view = view(&[("a", 1), ("z", 0)]);
         let rewritten = headers(&[("x-gateway-model-name-rewrite", "z")]);
         assert_eq!(resolve(&view, &rewritten, Some("m"), || 1).target, "z");
+
         let pool = PoolView::default();
         assert_eq!(resolve(&pool, &rewritten, Some("m"), || 1).target, "z");
+
         for name in OBJECTIVE {
             let batch = resolve(&view, &headers(&[(name, "batch")]), Some("other"), || 1);
             assert_eq!(batch.priority, -5);

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_hashes_alike_in_each_of_its_forms() {
+    fn message_hash_is_equal_for_plain_text_string_content_and_content_parts() {
         let text = hash_of_texts(br#""a \"b\": c""#);
         for message in [
             r#"[{"role":"user","content":"a \"b\": c"}"#,

@@ -164,8 +164,10 @@ mod tests {
             latency.note(100, Duration::from_millis(millis));
         }
         latency.note(1 << 20, Duration::from_secs(3));
+
         assert_eq!(latency.p95(200), Some(Duration::from_millis(20)));
         assert_eq!(latency.p95(1 << 20), None, "one answer says nothing");
+
         for _ in 0..WINDOW {
             latency.note(100, Duration::from_millis(2));
         }

@@ -292,6 +292,7 @@ mod tests {
         let mut away = Breaker::default();
         assert!(away.failed(ScorerFailure::Away, now, 1.0));
         assert!(!away.is_closed());
+
         let mut silent = Breaker::default();
         assert!(!silent.failed(ScorerFailure::Silent, now, 1.0));
         assert!(!silent.failed(ScorerFailure::Silent, now, 1.0));

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bootstrap_port_follows_its_address() {
+    fn prefill_endpoint_setting_takes_a_bootstrap_port_after_the_address() {
         let settings = |prefill: &[&str]| PickerSettings {
             prefill_endpoints: prefill.iter().map(|text| (*text).to_owned()).collect(),
             decode_endpoints: vec!["d:1,b:1".to_owned()],

@@ -56,9 +56,11 @@ mod tests {
     #[test]
     fn prediction_error_sums_absolute_differences() {
         let stats = PredictionStats::new(&mut Registry::default());
+
         for (predicted, cached) in [(10, 10), (0, 16), (48, 32)] {
             stats.compare(predicted, cached);
         }
+
         assert_eq!((stats.compared.get(), stats.compared_exact.get()), (3, 1));
         assert_eq!(
             (stats.predicted_tokens.get(), stats.cached_tokens.get()),

@@ -130,7 +130,7 @@ async fn system_prompt_spreads_over_the_ranks_of_one_engine() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_pickers_prompt_counts_from_its_sending_unless_it_is_refused() {
+async fn prompt_sent_by_another_picker_counts_as_cached_unless_it_is_refused() {
     for is_refused in [false, true] {
         let pickers = two_pickers(1).await;
         let first = pickers[0].route(request(Form::Chat, 1)).await.unwrap();

@@ -166,7 +166,7 @@ async fn without_the_flag_no_request_waits_for_cache() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_conversation_keeps_its_age_at_every_picker() {
+async fn refused_conversation_ages_across_pickers_until_it_is_admitted() {
     let pickers = crowded(4, by_cache()).await;
     let began = Instant::now();
 
@@ -235,7 +235,7 @@ async fn one_tenants_conversations_do_not_take_the_whole_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shed_turn_leaves_its_context_live() {
+async fn shedding_a_turn_does_not_lower_cache_demand() {
     let pickers = crowded(1, FlowControlSettings::default()).await;
     pickers[0].sampled(&EngineLoad::of(Load {
         waiting: 100,
@@ -294,7 +294,7 @@ async fn free_cache_space_is_noticed_while_queued_clients_keep_cancelling() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_may_not_be_held_is_refused_and_ages_between_its_tries() {
+async fn request_that_cannot_queue_ages_across_retries_until_it_is_admitted() {
     let pickers = crowded(1, by_cache()).await;
     let began = Instant::now();
 
@@ -310,7 +310,7 @@ async fn a_request_that_may_not_be_held_is_refused_and_ages_between_its_tries() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_turn_passes_while_the_one_before_it_is_still_in_flight() {
+async fn next_turn_is_admitted_while_the_previous_turn_is_in_flight() {
     let pickers = crowded(1, by_cache()).await;
     let decider = &pickers[0].decider;
 

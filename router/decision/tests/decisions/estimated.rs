@@ -34,7 +34,7 @@ async fn picker(scorer: &ScorerDouble) -> Picker {
 }
 
 #[tokio::test]
-async fn above_the_threshold_the_longest_match_is_picked_and_recorded() {
+async fn longest_prefix_match_above_the_threshold_is_picked_and_recorded() {
     let scorer = ScorerDouble::start(answer(vec![matched(B, 5), matched(A, 2)])).await;
     let picker = picker(&scorer).await;
 
@@ -60,7 +60,7 @@ async fn above_the_threshold_the_longest_match_is_picked_and_recorded() {
 }
 
 #[tokio::test]
-async fn at_the_threshold_load_decides_and_the_route_is_recorded_all_the_same() {
+async fn prefix_match_at_the_threshold_is_routed_by_load_and_still_recorded() {
     let scorer = ScorerDouble::start(answer(vec![matched(B, 4)])).await;
     let picker = picker(&scorer).await;
     let mut seen = std::collections::BTreeSet::new();
@@ -127,7 +127,7 @@ async fn a_route_is_recorded_once_and_for_the_engine_that_answers() {
 }
 
 #[tokio::test]
-async fn blocks_that_an_older_scorer_has_cut_are_not_taken_for_text_keys() {
+async fn block_matches_from_an_older_scorer_do_not_count_as_text_key_matches() {
     let own_blocks = v1::EndpointScore {
         block_size: 64,
         ..matched(B, 8)

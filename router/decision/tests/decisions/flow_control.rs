@@ -205,12 +205,14 @@ async fn a_tenant_at_its_limit_waits_for_its_own_answers_only() {
         ..enabled()
     };
     let picker = picker(&fleet, settings);
+
     let began = tokio::time::Instant::now();
     let ends = ["a", "a", "a", "a", "a", "b"].map(|tenant| async {
         let served = serve(&picker, &fleet, of(tenant), Duration::from_secs(1));
         served.await.expect("it waits");
         began.elapsed().as_secs()
     });
+
     assert_eq!(join_all(ends).await, [1, 1, 2, 2, 3, 1]);
 }
 
@@ -272,11 +274,13 @@ async fn body_too_large_for_the_queue_evicts_no_request() {
         body: Some(long.into()),
         ..of("b")
     };
+
     let began = tokio::time::Instant::now();
     let refused = [of("a"), of("a"), of("a"), long].map(|request| async {
         picker.decider.decide(request).await.err().expect("refused");
         began.elapsed().as_secs()
     });
+
     assert_eq!(join_all(refused).await, [60, 60, 60, 0]);
 }
 
@@ -330,7 +334,9 @@ async fn higher_priority_evicts_lower_from_a_full_queue() {
         assert!(picker.decider.decide(asked).await.is_err());
         began.elapsed().as_secs()
     };
+
     let (batch, urgent) = join(ask(with_objective("batch")), ask(with_objective("urgent"))).await;
+
     assert_eq!((batch, urgent), (0, 60));
 }
 
@@ -350,8 +356,10 @@ async fn request_queues_until_an_empty_pool_gets_an_engine() {
     let fleet = Fleet::new(&[A], 1);
     let picker = picker(&fleet, enabled());
     picker.view.send_replace(Arc::new(PoolView::default()));
+
     let refused = picker.decider.decide(chat()).await.err().expect("refused");
     assert_eq!(refused.kind, RefusedKind::NoEndpoint);
+
     let appear = async {
         sleep(Duration::from_secs(30)).await;
         let view = pool(Strategy::LoadOnly, &[A]);

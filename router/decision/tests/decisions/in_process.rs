@@ -120,7 +120,9 @@ async fn in_process_scorer_gets_the_body_uncopied_and_parsed() {
     let (own, picker) = picker();
     let request = completion("hi");
     let body = request.body.clone().unwrap();
+
     picker.first(request).await;
+
     let (request, document) = own.asked.lock().unwrap().remove(0);
     let Some(Input::Completion(seen)) = &request.input else {
         panic!("no completion")
@@ -165,7 +167,7 @@ async fn without_events_conversations_stay_by_the_pickers_own_memory() {
 }
 
 #[tokio::test]
-async fn a_lone_picker_without_events_asks_only_for_tokens_where_models_differ() {
+async fn single_picker_without_kv_events_or_a_common_model_sends_no_text_keys() {
     let (own, picker) = picker();
     *own.does.lock().unwrap() = Does::Answer(Box::new(v1::ScoreResponse {
         prompt_tokens: 1000,
@@ -250,7 +252,7 @@ async fn without_events_a_prompt_is_forgotten_once_its_engine_has_filled_its_cac
 }
 
 #[tokio::test]
-async fn without_events_a_picker_keeps_asking_for_the_routes_of_another() {
+async fn picker_without_kv_events_keeps_querying_estimates_while_another_picker_runs() {
     let (own, picker) = picker();
     for engine in ENGINES {
         picker.lists(engine, r#"{"id": "m"}"#);
@@ -274,11 +276,14 @@ async fn in_process_scorer_failures_are_handled_like_remote_ones() {
     let own = OwnScorer::new(Does::Silent);
     let scorers = Scorers::in_process(Arc::clone(&own) as _, &PickerSettings::default());
     assert_eq!(reason(&scorers, Duration::from_millis(20)).await, "late");
+
     *own.does.lock().unwrap() = Does::Wait(Arc::default(), Box::default());
     assert_eq!(reason(&scorers, LIMIT).await, "internal", "a panic");
+
     *own.does.lock().unwrap() = Does::Fail(tonic::Code::Unavailable);
     assert_eq!(reason(&scorers, LIMIT).await, "unavailable");
     assert_eq!(reason(&scorers, LIMIT).await, "left_out");
+
     *own.does.lock().unwrap() = Does::Answer(Box::default());
     eventually("the scorer back", || scorers.known_and_asked() == (1, 1)).await;
     assert_eq!(reason(&scorers, LIMIT).await, "ok");

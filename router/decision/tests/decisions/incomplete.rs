@@ -136,7 +136,7 @@ async fn estimates_do_not_inflate_the_prediction_of_a_linked_prefix() {
 }
 
 #[tokio::test]
-async fn a_complete_engine_gets_no_estimated_route_but_its_fallback_does() {
+async fn estimated_route_is_recorded_only_for_an_incompletely_indexed_engine() {
     let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 62), linking(0)]))).await;
     let picker = precise(&scorer, &[A, B]);
 
@@ -216,7 +216,7 @@ async fn exact_partial_match_beats_an_unconfirmed_suspect_full_match() {
 }
 
 #[tokio::test]
-async fn a_bound_counts_in_full_and_is_reported_as_an_estimate() {
+async fn upper_bound_or_whole_block_match_counts_in_full_and_is_reported_as_inexact() {
     for (trust, reason) in [
         (Trust::Suspect, v1::TrustReason::UpperBound),
         (Trust::Partial, v1::TrustReason::WholeBlocks),

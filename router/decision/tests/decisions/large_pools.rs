@@ -149,7 +149,7 @@ async fn pickers_that_share_nothing_send_a_conversation_to_the_same_engine() {
 }
 
 #[tokio::test]
-async fn a_burst_of_one_conversation_is_not_confined_to_the_engines_of_its_hash() {
+async fn burst_of_one_conversation_spreads_beyond_its_hashed_shortlist() {
     let picker = Picker::new(view(0..300), &[]);
     let body = r#"{"model":"m","messages":[{"role":"user","content":"a"}]}"#;
     let mut running = Vec::new();
@@ -244,9 +244,11 @@ async fn cache_hits_at_prefill_engines_cause_no_second_query() {
         prefill_endpoints: view(200..220).endpoints,
         ..view(0..100)
     };
+
     Picker::with(both, &[&scorer], patient())
         .first(chat())
         .await;
+
     assert_eq!(questions(&scorer), [(36, 16)]);
 }
 

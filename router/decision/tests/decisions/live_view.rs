@@ -179,7 +179,7 @@ async fn a_stored_object_is_found_at_the_picker_that_knows_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reports_reach_the_picker_of_their_tickets_with_the_callers_trust() {
+async fn pick_reports_are_forwarded_to_the_ticket_owner_with_the_callers_trust() {
     let hub = Hub::new(drop);
     let pickers = [(); 3].map(|()| picker(&hub));
     hear_each_other(&pickers).await;

@@ -209,7 +209,7 @@ async fn busy_prefill_engines_stop_only_long_prompts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_has_awaited_its_model_is_not_refused() {
+async fn ttft_objective_does_not_refuse_a_request_that_waited_for_its_model_to_start() {
     let picker = picker(with_objective(5));
     let _earlier = picker.route(long_prompt()).await.unwrap();
 
@@ -242,7 +242,7 @@ async fn a_queue_for_lora_slots_sheds_only_adapters() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_priority_holds_lower_ones_back() {
+async fn ttft_refusal_of_a_high_priority_keeps_lower_priorities_queued() {
     let mut settings = PickerSettings::default();
     settings.flow_control.enabled = true;
     let picker = picker(settings);

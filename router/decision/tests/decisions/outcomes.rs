@@ -152,7 +152,7 @@ async fn every_scorer_can_explain_a_decision_before_and_after_its_end() {
 }
 
 #[tokio::test]
-async fn a_request_that_its_front_end_gives_up_is_reported_again_with_the_reason() {
+async fn failed_request_updates_its_reported_decision_with_status_and_reason() {
     let (picker, scorer) = picker().await;
     let mut routed = picker.route(chat()).await.ok().unwrap();
     eventually("a decision", || scorer.last_decision().is_some()).await;

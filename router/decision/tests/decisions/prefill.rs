@@ -184,6 +184,7 @@ async fn the_gateways_retry_leaves_the_prefill_endpoint_out() {
     let (picker, _scorer) = picker(&[(DECODE[1], 10), (PREFILL[1], 30)], 500).await;
     let in_flight = picker.decider.in_flight();
     let mut observer = routed(&picker).await.observer;
+
     for (decode, at_prefill) in [(DECODE[1], 1), (DECODE[0], 0)] {
         observer.on(RequestEvent::Sending {
             engine: &picker.engine(decode),

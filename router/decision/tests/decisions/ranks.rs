@@ -97,7 +97,7 @@ async fn ranks_of_an_outdated_sample_are_still_named() {
 }
 
 #[tokio::test]
-async fn a_worker_gets_no_request_even_without_its_leader() {
+async fn multi_node_worker_gets_no_request_even_without_its_leader() {
     let scorer = answering(rows(Vec::new())).await;
     let picker = picker(&scorer, &[]);
     picker.engine(A).set_worker(true);
@@ -110,7 +110,7 @@ async fn a_worker_gets_no_request_even_without_its_leader() {
 }
 
 #[tokio::test]
-async fn no_rank_is_named_on_a_route_on_which_the_version_ignores_it() {
+async fn rank_header_is_omitted_on_apis_where_the_vllm_version_ignores_it() {
     let scorer = answering(rows(vec![row(A, 0, 0), row(A, 1, 40)])).await;
     let responses = || post("/v1/responses", r#"{"model":"m","input":"hi"}"#);
     for (version, request, names_rank) in [

@@ -62,7 +62,7 @@ async fn affinity_survives_a_scorer_outage() {
 }
 
 #[tokio::test]
-async fn only_an_index_that_has_everything_sends_a_conversation_elsewhere() {
+async fn affinity_yields_only_to_an_exact_and_fresh_index() {
     let cases = [
         (v1::Trust::Exact, 0, false),
         (v1::Trust::Exact, 5_000, true),
@@ -192,7 +192,7 @@ async fn affinity_holds_before_kv_events_arrive() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_burst_is_shared_with_an_endpoint_that_still_computes_its_copy() {
+async fn burst_spreads_to_an_endpoint_that_is_still_prefilling_the_shared_prefix() {
     // On a slow machine this would be no burst. A paused clock stands still while a task blocks.
     let (_until_the_end, blocked) = std::sync::mpsc::sync_channel::<()>(0);
     tokio::task::spawn_blocking(move || blocked.recv());

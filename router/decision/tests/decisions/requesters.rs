@@ -69,7 +69,7 @@ async fn a_known_client_overrules_the_tenant_of_the_header() {
 }
 
 #[tokio::test]
-async fn a_conversation_is_named_by_the_body_or_else_by_its_beginning() {
+async fn conversation_id_comes_from_the_prompt_cache_key_or_the_opening_messages() {
     let conversation_of = async |members: &str, messages: &str| {
         let body = format!(r#"{{"model":"m",{members}"messages":[{messages}]}}"#);
         let decision = reported(tracking(), post(CHAT, &body)).await;

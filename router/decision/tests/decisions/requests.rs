@@ -57,9 +57,11 @@ async fn unparsed_bodies_are_routed_by_load() {
     let mut compressed = post("/v1/chat/completions", "\u{1}not JSON");
     compressed.headers = Headers::new([("Content-Encoding".to_owned(), b"gzip".to_vec())]);
     let unknown = post("/v2/anything", "not JSON");
+
     for asked in [empty, get, compressed, unknown] {
         assert_eq!(picker.first(asked).await, A);
     }
+
     assert_eq!(picker.decider.stats().modes[Mode::Load as usize].get(), 4);
 }
 
@@ -68,6 +70,7 @@ async fn refusal_distinguishes_an_empty_pool_from_an_unmatched_subset() {
     let (kind, message) = refused(&by_load(&[]), chat()).await;
     assert_eq!(kind, RefusedKind::NoEndpoint);
     assert!(message.contains("ready"), "{message}");
+
     let mut elsewhere = chat();
     elsewhere.subset = Subset::Only(vec![SubsetEntry {
         ip: "10.9.9.9".parse().unwrap(),
@@ -182,7 +185,7 @@ async fn encoding_header_and_path_spelling_cannot_bypass_an_inference_model() {
 }
 
 #[tokio::test]
-async fn plain_body_labelled_gzip_is_parsed_if_no_model_rule_applies() {
+async fn uncompressed_body_with_a_gzip_header_is_routed_if_no_model_rule_applies() {
     let view = with_model(Criticality::Standard, "m");
     let mut asked = gzip(chat());
     let rewrite = ("x-gateway-model-name-rewrite".to_owned(), b"z".to_vec());
@@ -220,10 +223,12 @@ async fn only_sheddable_requests_are_shed_when_all_are_saturated() {
 async fn in_flight_requests_steer_new_ones_to_other_engines() {
     let addresses = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1", "10.0.0.4:1"];
     let picker = by_load(&addresses);
+
     let mut open = Vec::new();
     for _ in 0..addresses.len() {
         open.push(picker.route(chat()).await.ok().unwrap());
     }
+
     let used: BTreeSet<_> = open
         .iter()
         .map(|routed| routed.endpoints[0].id.address)
@@ -273,7 +278,7 @@ async fn routing_prefers_engines_that_list_the_model_with_enough_context() {
 }
 
 #[tokio::test]
-async fn clients_steer_engines_only_as_far_as_the_settings_allow() {
+async fn kv_transfer_headers_and_fields_from_clients_follow_the_trust_settings() {
     let picker = |trust_clients, refuse_connecting_fields| {
         let settings = PickerSettings {
             trust_clients,

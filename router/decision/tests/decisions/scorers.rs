@@ -42,11 +42,13 @@ async fn a_dead_scorer_is_passed_over_and_comes_back() {
         ScorerDouble::start(answer(2)).await,
     );
     let scorers = client(&[&one, &two]);
+
     let address = one.kill().await;
     for _ in 0..20 {
         assert_eq!(ask(&scorers, LIMIT).await, Ok(2));
     }
     eventually("scorer left out", || scorers.known_and_asked() == (2, 1)).await;
+
     let _one = ScorerDouble::start_at(&address.to_string(), answer(1)).await;
     eventually("scorer back", || scorers.known_and_asked() == (2, 2)).await;
 }
@@ -118,7 +120,9 @@ async fn invalid_score_request_is_not_retried_at_another_scorer() {
     let refuses = || ScorerDouble::start(Does::Fail(Code::InvalidArgument));
     let (one, two) = (refuses().await, refuses().await);
     let scorers = client(&[&one, &two]);
+
     let refused = ask(&scorers, LIMIT).await.unwrap_err();
+
     assert_eq!(
         (refused.reason().as_str(), refused.retryable()),
         ("refused", false)
@@ -236,6 +240,7 @@ async fn scorer_host_name_is_resolved() {
         scorers: vec![format!("localhost:{}", one.address.port())],
         ..Default::default()
     });
+
     within("an answer", async {
         while ask(&scorers, LIMIT).await != Ok(1) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -271,9 +276,11 @@ async fn no_record_is_lost_to_a_frozen_scorer_while_another_is_there() {
     let well = ScorerDouble::start(answer(1)).await;
     frozen.does_with_records(Does::Silent);
     let scorers = client(&[&frozen, &well]);
+
     for _ in 0..16 {
         scorers.record(route(60_000));
     }
+
     eventually("sixteen records", || well.recorded().len() == 16).await;
     assert!(frozen.record_calls() > 0);
     assert_eq!(scorers.stats().records_lost.get(), 0);
@@ -289,6 +296,7 @@ async fn frozen_or_cancelling_scorer_is_reported_as_late() {
         assert_eq!(error.reason().as_str(), "late", "{error}");
         assert!(error.retryable(), "{error}");
     }
+
     // A scorer's own timeout also counts as late.
     let gives_up = ScorerDouble::start(Does::Fail(Code::Cancelled)).await;
     let error = ask(&client(&[&gives_up]), LIMIT).await.unwrap_err();
@@ -323,12 +331,14 @@ async fn endpoint_removal_fails_over_to_a_live_scorer() {
     );
     let scorers = client(&[&one, &two]);
     one.kill().await;
+
     let request = v1::RemoveEndpointRequest {
         address: "10.0.0.1:80".to_owned(),
         ..Default::default()
     };
     let removal = scorers.remove_endpoint(request.clone(), Instant::now() + LIMIT);
     within("a removal", removal).await.unwrap();
+
     assert_eq!(two.removed(), [request]);
 }
 

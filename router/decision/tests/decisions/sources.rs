@@ -77,7 +77,7 @@ fn header(routed: &Routed) -> Option<&str> {
 }
 
 #[tokio::test]
-async fn a_spill_names_its_source_and_is_compared_with_the_engines_report() {
+async fn kv_fetch_names_its_source_and_reports_predicted_and_fetched_tokens() {
     let held = vec![holding(HOLDER, 3), row(IDLE, 0, 5)];
     let (picker, scorer) = fetching(view(&[HOLDER, IDLE], &[]), held, |it| it.choices = 2).await;
     queue(&picker, HOLDER, 9);
@@ -312,7 +312,9 @@ async fn the_prefill_engine_fetches_what_the_decode_engine_holds() {
         it.prefill_threshold = 1
     })
     .await;
+
     let (engine, source) = way(&picker, chat()).await;
+
     assert_eq!(
         (&*engine, source.as_deref()),
         (HOLDER, Some("10.0.0.1:5710"))

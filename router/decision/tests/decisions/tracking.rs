@@ -80,12 +80,15 @@ async fn prefix_confirmed_by_kv_events_gets_no_speculative_route() {
     let scorer = answering(rows(vec![row(A, 0, 62)])).await;
     let picker = precise(&scorer, &[A]);
     picker.first(chat()).await;
+
     scorer.does(Does::Answer(Box::new(rows(vec![row(A, 0, 55)]))));
     picker.first(chat()).await;
+
     let mut speculative = row(A, 0, 62);
     speculative.speculative_tokens = 16;
     scorer.does(Does::Answer(Box::new(rows(vec![speculative]))));
     picker.first(chat()).await;
+
     eventually("a record", || scorer.recorded().len() == 1).await;
     assert_eq!((scorer.asked().len(), scorer.record_calls()), (3, 1));
 }
@@ -94,7 +97,9 @@ async fn prefix_confirmed_by_kv_events_gets_no_speculative_route() {
 async fn rank_header_names_the_rank_with_the_longest_match() {
     let scorer = answering(rows(vec![row(A, 0, 2), row(A, 3, 40), row(B, 0, 1)])).await;
     let picker = precise(&scorer, &[A, B]);
+
     let routed = picker.route(chat()).await.ok().unwrap();
+
     assert_eq!(routed.endpoints[0].to_string(), A);
     assert_eq!(
         routed.set_headers,
@@ -123,7 +128,9 @@ async fn fallbacks_follow_in_order() {
     };
     let view = pool(tracking(), &[A, B]);
     let picker = Picker::with(view, &[&scorer], options);
+
     let routed = picker.route(chat()).await.ok().unwrap();
+
     let expected = [B, A].map(|address| picker.engine(address));
     assert_eq!(routed.endpoints, expected);
 }
@@ -138,6 +145,7 @@ async fn subset_hint_overrides_a_prefix_match_outside_it() {
         port: None,
     };
     asked.subset = Subset::Only(vec![entry]);
+
     assert_eq!(picker.first(asked).await, A);
     assert_eq!(scorer.asked()[0].candidates, [A]);
 }
@@ -183,7 +191,7 @@ pub(crate) fn seen_by_b(keys: u32) -> Box<v1::ScoreResponse> {
 }
 
 #[tokio::test]
-async fn a_prompt_without_tokens_goes_where_its_text_went() {
+async fn prompt_that_cannot_be_tokenized_is_routed_by_text_match() {
     let mut answer = *seen_by_b(1);
     answer.no_tokens = Some(v1::ScoreError {
         code: Code::InvalidArgument.into(),
@@ -207,7 +215,7 @@ async fn a_prompt_without_tokens_goes_where_its_text_went() {
 }
 
 #[tokio::test]
-async fn a_scorer_that_falls_back_by_itself_is_asked_once() {
+async fn text_match_fallback_needs_no_second_scorer_query() {
     let no_tokens = v1::ScoreError {
         code: Code::FailedPrecondition.into(),
         ..Default::default()
@@ -343,11 +351,14 @@ async fn only_the_text_behind_a_picture_is_added_to_the_counted_tokens() {
 async fn scorer_is_skipped_near_the_deadline_or_for_an_oversized_body() {
     let scorer = answering(rows(Vec::new())).await;
     let picker = precise(&scorer, &[A]);
+
     let mut late = chat();
     late.deadline = Instant::now() + Duration::from_millis(1);
     assert_eq!(picker.first(late).await, A);
+
     let long = format!(r#"{{"model":"m","messages":"{}"}}"#, "x ".repeat(3 << 20));
     assert_eq!(picker.first(post("/v1/chat/completions", &long)).await, A);
+
     assert!(scorer.asked().is_empty());
     assert_eq!(
         picker.decider.stats().modes[Mode::Fallback as usize].get(),
@@ -361,7 +372,9 @@ async fn images_in_a_long_body_are_truncated_for_the_scorer() {
     let picker = precise(&scorer, &[A]);
     let picture = "iVBORw0K".repeat(1 << 20);
     let long = format!(r#"{{"model":"m","messages":["{picture}"]}}"#);
+
     picker.first(post("/v1/chat/completions", &long)).await;
+
     let asked = scorer.asked().remove(0);
     let Some(v1::score_request::Input::Chat(body)) = asked.input else {
         panic!("no chat");
@@ -375,11 +388,13 @@ async fn endpoint_that_leaves_during_scoring_is_not_picked() {
     let answer = Box::new(rows(vec![row(A, 0, 60)]));
     let scorer = ScorerDouble::start(Does::Wait(Arc::clone(&told), answer)).await;
     let picker = Arc::new(precise(&scorer, &[A, B]));
+
     let asking = Arc::clone(&picker);
     let decision = tokio::spawn(async move { asking.first(chat()).await });
     eventually("a question", || !scorer.asked().is_empty()).await;
     picker.view.send_replace(Arc::new(pool(tracking(), &[B])));
     told.notify_one();
+
     assert_eq!(decision.await.unwrap(), B);
 }
 

@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_current_source_with_other_pods_says_that_a_pod_is_left_out() {
+    fn drained_pod_counts_as_absent_only_in_a_current_nonempty_pool() {
         let mut sources = pod_drained_by(ADDRESS);
         let target = DrainTarget::of(&sources.list()[0]);
         let mut sighting = |pods: &[(&str, &str)], is_current| {

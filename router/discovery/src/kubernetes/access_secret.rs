@@ -138,13 +138,13 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_secret_takes_the_seed() {
+    fn empty_secret_is_filled_with_the_initial_entries() {
         let seed = entries("new", &["administer token operators new"]);
         assert_eq!(filled(Entries::new(), seed.clone()), seed);
     }
 
     #[test]
-    fn a_filled_secret_changes_only_the_service_accounts_of_the_values() {
+    fn existing_secret_changes_only_the_service_accounts_from_helm_values() {
         let operators = "administer token operators old";
         let by_hand = "ask service-account team/by-hand";
         let revoked = "ask service-account team/revoked";

@@ -215,6 +215,7 @@ mod tests {
     #[test]
     fn documents_are_numbered_and_empty_ones_left_out() {
         let found = documents("---\n# nothing\n---\na: 1\n---\n{\"b\": [true, null, 2.5]}\n");
+
         let seen: Vec<(usize, String)> = found
             .into_iter()
             .map(|document| (document.number, document.content.expect("fine").to_string()))

@@ -260,7 +260,7 @@ schedulingProfiles:
     }
 
     #[test]
-    fn thresholds_are_read_where_older_and_newer_releases_have_them() {
+    fn saturation_thresholds_are_read_from_old_and_new_config_layouts() {
         let thresholds = "{queueDepthThreshold: 8, kvCacheUtilThreshold: 0.9}";
         for (section, ignores) in [
             (format!("saturationDetector: {thresholds}"), &[][..]),
@@ -323,9 +323,11 @@ plugins:
                  schedulingProfiles: [{{name: {profile}, plugins: [{{pluginRef: mine}}]}}]"
             )
         };
+
         let refused = PickerConfig::read(&text("decode")).unwrap_err();
         assert!(refused.to_string().contains("plugin mine"), "{refused}");
         assert!(PickerConfig::read(&text("prefill")).is_ok());
+
         let listed = "kind: EndpointPickerConfig\ndataLayer: {discovery: {pluginRef: file}}";
         let refused = PickerConfig::read(listed).unwrap_err();
         assert!(refused.to_string().contains("discovery"), "{refused}");

@@ -55,7 +55,7 @@ async fn deploy_manifests_define_two_valid_pools() {
 }
 
 #[test]
-fn the_role_grants_what_is_watched_and_nothing_more() {
+fn rbac_role_grants_read_access_to_exactly_the_watched_resources() {
     let documents = documents();
     let role = only(&documents, "Role");
     let mut granted = BTreeSet::new();
@@ -100,7 +100,7 @@ fn probes_ask_for_liveness_and_readiness() {
 }
 
 #[test]
-fn the_pool_leads_to_the_service_and_the_service_to_the_pods() {
+fn route_pool_service_and_deployment_references_match() {
     let documents = documents();
     let mut services = documents["Service"].iter();
     let service = services.find(|service| service["spec"]["ports"][0]["port"] == 9002);

@@ -38,7 +38,7 @@ fn role_of(deployment: &Value) -> &str {
 }
 
 #[test]
-fn the_release_selects_the_engines_and_a_terminating_one_can_finish() {
+fn example_values_select_the_engines_and_grace_periods_cover_shutdown() {
     for (folder, engines) in EXAMPLES {
         let values = documents(folder, "values.yaml").remove(0);
         let selector = values["modelServers"]["matchLabels"].as_object();

@@ -311,6 +311,7 @@ mod tests {
         let context = context(1 << 20);
         let sent = [3, 0, 300_000, 7];
         let bytes = sent.map(body_message).concat();
+
         for part in [1, 4, 20, 16_384, bytes.len()] {
             let mut messages = messages(&bytes, part, &context);
             for one in sent {
@@ -351,6 +352,7 @@ mod tests {
             let mut head = messages(&framed(length, b""), 5, &context);
             assert_eq!(body_bytes(&mut head).await, Err(MessageError::Headers));
         }
+
         let most = context.settings.message_bytes_max;
         let bytes = [framed(0, b""), framed(most + 1, b"")].concat();
         let mut later = messages(&bytes, 5, &context);

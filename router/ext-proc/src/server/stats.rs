@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gauge_keeps_its_limit() {
+    fn bounded_gauge_refuses_an_addition_over_its_limit() {
         let gauge = Gauge::default();
         assert!(add_within(&gauge, 6, 10));
         assert!(!add_within(&gauge, 5, 10));

@@ -31,7 +31,9 @@ async fn a_wrong_body_mode_is_failed_precondition_and_names_the_fix() {
         protocol_config: Some(protocol(2, 4)),
         ..request_headers(&[], false)
     };
+
     let status = failure(&picker, vec![head]).await;
+
     assert_eq!(status.code(), Code::FailedPrecondition);
     assert!(
         status.message().contains("FULL_DUPLEX_STREAMED"),
@@ -55,6 +57,7 @@ async fn missing_protocol_config_is_accepted() {
 #[tokio::test]
 async fn messages_out_of_order_end_their_own_stream() {
     let picker = Picker::start().await;
+
     for messages in [
         vec![request_body(b"x", false)],
         vec![request_trailers()],
@@ -64,6 +67,7 @@ async fn messages_out_of_order_end_their_own_stream() {
         let status = failure(&picker, messages).await;
         assert_eq!(status.code(), Code::InvalidArgument, "{status}");
     }
+
     picker.call().await.routed().await;
 }
 
@@ -81,11 +85,13 @@ async fn messages_without_content_are_ignored() {
 async fn a_body_in_thousands_of_tiny_parts_comes_back_whole() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
+
     call.send(request_headers(&[], false)).await;
     for at in 0..20_000_u32 {
         call.send(request_body(&[(at % 251) as u8], false)).await;
     }
     call.send(request_body(b"", true)).await;
+
     destination(&call.answer().await);
     let expected: Vec<u8> = (0..20_000_u32).map(|at| (at % 251) as u8).collect();
     assert_eq!(request_part(&call.answer().await), (&expected[..], true));

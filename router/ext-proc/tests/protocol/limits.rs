@@ -48,9 +48,11 @@ async fn a_late_decision_is_503_and_given_up() {
         ..settings()
     })
     .await;
+
     let mut call = picker.call().await;
     call.send(request_headers(&[], true)).await;
     let answer = call.answer().await;
+
     assert_eq!(status(&answer), 503);
     assert_eq!(immediate(&answer).details, "kvatlas_deadline");
     call.ended().await;
@@ -77,9 +79,11 @@ async fn a_body_that_stops_coming_is_503() {
         ..settings()
     })
     .await;
+
     let mut call = picker.call().await;
     call.send(request_headers(&[], false)).await;
     call.send(request_body(b"abc", false)).await;
+
     assert_eq!(status(&call.answer().await), 503);
     call.ended().await;
     assert_eq!(picker.stats.bytes_buffered.get(), 0);
@@ -93,12 +97,14 @@ async fn a_body_that_never_ends_is_503() {
         ..settings()
     })
     .await;
+
     let mut call = picker.call().await;
     call.send(request_headers(&[], false)).await;
     while picker.stats.refused(RefusedKind::Deadline).get() == 0 {
         call.try_send(request_body(b"x", false)).await;
         tokio::task::yield_now().await;
     }
+
     assert_eq!(status(&call.answer().await), 503);
 }
 

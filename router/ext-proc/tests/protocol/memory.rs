@@ -50,7 +50,7 @@ async fn empty_headers_count_towards_the_header_limit() {
 }
 
 #[tokio::test]
-async fn a_hint_over_the_limit_is_refused_and_never_the_whole_pool() {
+async fn subset_hint_over_the_header_limit_is_refused() {
     let picker = Picker::start().await;
     let hint = text(&"10.0.0.1,".repeat(32_000));
     let head = with_metadata(request_headers(&[], true), HINT, HINT_KEY, hint);
@@ -111,8 +111,10 @@ async fn response_headers_over_the_limit_end_their_stream() {
     let long = "x".repeat(2 << 20);
     let mut call = picker.call().await;
     call.routed().await;
+
     call.send(response_headers(&[(":status", "200"), ("x", &long)], false))
         .await;
+
     let end = call.next().await.expect_err("an error");
     assert_eq!(end.code(), Code::ResourceExhausted);
     let end = Note::Finished(End::Cancelled, None);
@@ -176,9 +178,11 @@ async fn connections_over_the_limit_are_closed() {
     .await;
     let channel = picker.channel().await;
     Call::on(channel.clone()).await.routed().await;
+
     let mut second = TcpStream::connect(picker.address).await.unwrap();
     let mut byte = [0];
     let read = timeout(PATIENCE, second.read(&mut byte)).await.unwrap();
+
     assert!(matches!(read, Ok(0) | Err(_)), "{read:?}");
     Call::on(channel).await.routed().await;
 }

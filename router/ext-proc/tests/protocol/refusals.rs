@@ -63,8 +63,10 @@ async fn a_decision_without_endpoint_is_500() {
         })
     })
     .await;
+
     let mut call = picker.call().await;
     call.send(request_headers(&[], true)).await;
+
     assert_eq!(status(&call.answer().await), 500);
     assert_eq!(picker.books.notes(), [Note::Dropped]);
 }

@@ -24,8 +24,10 @@ async fn headers_overwrite_what_the_client_sent() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
     let forged = (DESTINATION, "169.254.169.254:80");
+
     call.send(request_headers(&[forged], true)).await;
     let answer = call.answer().await;
+
     let mutation = common(&answer).header_mutation.as_ref().unwrap();
     let actions: Vec<i32> = mutation
         .set_headers
@@ -163,9 +165,11 @@ async fn an_empty_body_is_sent_back_as_one_empty_part() {
 async fn trailers_end_the_body() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
+
     call.send(request_headers(&[], false)).await;
     call.send(request_body(b"abc", false)).await;
     call.send(request_trailers()).await;
+
     destination(&call.answer().await);
     assert_eq!(request_part(&call.answer().await), (&b"abc"[..], false));
     let last = call.answer().await.response;

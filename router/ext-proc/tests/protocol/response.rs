@@ -49,7 +49,9 @@ async fn set_cookie_headers_are_not_modified() {
         ("set-cookie", "a=1"),
         ("set-cookie", "b=2"),
     ];
+
     call.send(response_headers(&cookies, true)).await;
+
     match call.answer().await.response {
         Some(Response::ResponseHeaders(headers)) => assert_eq!(headers.response, None),
         other => panic!("not the headers: {other:?}"),
@@ -83,13 +85,16 @@ async fn the_served_endpoint_is_read_from_metadata_or_attributes() {
     let key = "x-gateway-destination-endpoint-served";
     let in_metadata = |endpoint| with_metadata(head(), "envoy.lb", key, text(endpoint));
     let expected = Note::Responded(200, Some(SERVED.parse().unwrap()));
+
     assert_eq!(served_by(in_metadata(SERVED)).await, expected);
     let attribute = with_attribute(head(), "upstream.address", SERVED);
     assert_eq!(served_by(attribute).await, expected);
+
     let both = with_attribute(in_metadata(SERVED), "upstream.address", "10.9.9.9:1");
     assert_eq!(served_by(both).await, expected);
     let unreadable = with_attribute(in_metadata("?"), "upstream.address", SERVED);
     assert_eq!(served_by(unreadable).await, expected);
+
     assert_eq!(served_by(head()).await, Note::Responded(200, None));
 }
 
@@ -156,6 +161,7 @@ async fn usage_split_across_messages_is_read() {
 #[tokio::test]
 async fn observer_finishes_before_the_last_reply_reaches_envoy() {
     let picker = Picker::start().await;
+
     // The observer is notified before each answer is sent, so no wait is needed.
     for _ in 0..50 {
         let mut call = picker.call().await;
@@ -166,6 +172,7 @@ async fn observer_finishes_before_the_last_reply_reaches_envoy() {
         call.answer().await;
         assert_eq!(picker.books.notes().last(), Some(&finished(End::Complete)));
     }
+
     assert_eq!(picker.stats.completed.get(), 50);
 }
 
@@ -199,16 +206,18 @@ async fn stream_end_counts_as_complete_if_envoy_sends_no_response_bodies() {
         protocol_config: Some(protocol(4, 0)),
         ..request_headers(&[], true)
     };
+
     call.send(head).await;
     call.answer().await;
     call.send(sse_headers()).await;
     call.answer().await;
     drop(call);
+
     until(|| picker.books.notes().last() == Some(&finished(End::Complete))).await;
 }
 
 #[tokio::test]
-async fn a_gateway_that_shows_no_response_drops_the_observer() {
+async fn half_close_without_a_response_drops_the_observer() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
     call.routed().await;
@@ -222,10 +231,12 @@ async fn a_gateway_that_shows_no_response_drops_the_observer() {
 async fn a_local_reply_passes_without_a_request() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
+
     call.send(response_headers(&[(":status", "503")], false))
         .await;
     call.answer().await;
     call.send(response_body(b"no healthy upstream", true)).await;
+
     assert_eq!(
         response_part(&call.answer().await),
         (&b"no healthy upstream"[..], true)

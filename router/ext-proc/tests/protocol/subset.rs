@@ -34,6 +34,7 @@ async fn subset_absent_is_the_whole_pool() {
         "something-else",
         text("10.0.0.2"),
     );
+
     call.send(other_key).await;
     assert_eq!(destination(&call.answer().await), FIRST);
 }
@@ -41,6 +42,7 @@ async fn subset_absent_is_the_whole_pool() {
 #[tokio::test]
 async fn subset_as_list_and_as_string_is_obeyed() {
     let picker = Picker::start().await;
+
     let second = "10.0.0.2:8000";
     assert_eq!(
         picked(&picker, list(&["10.0.0.2", "10.0.0.9"])).await,
@@ -50,6 +52,7 @@ async fn subset_as_list_and_as_string_is_obeyed() {
         picked(&picker, text("10.0.0.9:1, 10.0.0.2:8000")).await,
         second
     );
+
     let third = "[2001:db8::1]:8000";
     assert_eq!(picked(&picker, list(&["[2001:db8::1]:8000"])).await, third);
     assert_eq!(picked(&picker, text("2001:db8::1")).await, third);
@@ -70,6 +73,7 @@ async fn subset_present_and_empty_is_503() {
     let null = Value {
         kind: Some(Kind::NullValue(0)),
     };
+
     for value in [list(&[]), text(""), null, Value::default()] {
         let mut call = picker.call().await;
         call.send(hinted(value)).await;
@@ -84,11 +88,13 @@ async fn invalid_subset_is_503_and_counted() {
     let number = Value {
         kind: Some(Kind::NumberValue(10.1)),
     };
+
     for value in [list(&["pod-a", "pod-b"]), number] {
         let mut call = picker.call().await;
         call.send(hinted(value)).await;
         assert_eq!(status(&call.answer().await), 503);
     }
+
     assert_eq!(picker.stats.subset_entries_ignored.get(), 3);
 }
 

@@ -130,6 +130,7 @@ async fn trusting(picker: &Picker, certificate: &str) -> Channel {
 #[tokio::test]
 async fn tls_defaults_to_a_generated_certificate_with_h2() {
     assert!(Settings::default().tls);
+
     let mut certificates = Vec::new();
     for _ in 0..2 {
         let picker = with_tls(None).await;
@@ -138,6 +139,7 @@ async fn tls_defaults_to_a_generated_certificate_with_h2() {
         assert_eq!(protocol.as_deref(), Some(&b"h2"[..]));
         certificates.push(certificate);
     }
+
     assert_ne!(certificates[0], certificates[1]);
 }
 

@@ -85,7 +85,7 @@ fn without_faults_all_is_served_and_every_kind_of_path_is_taken() {
 
 #[test]
 #[ignore = "takes an hour; a command of its own"]
-fn many_seeds_of_faults() {
+fn fault_simulation_keeps_the_invariants_on_many_seeds() {
     check_many_seeds(|seed| {
         let report = Report::of_run(Scenario::of_seed(seed));
         let description = report.to_string();
@@ -96,7 +96,7 @@ fn many_seeds_of_faults() {
 
 #[test]
 #[ignore = "takes an hour; a command of its own"]
-fn many_seeds_of_overload() {
+fn overload_simulation_keeps_the_invariants_on_many_seeds() {
     check_many_seeds(queues::check);
 }
 

@@ -133,7 +133,7 @@ async fn a_request_gives_up_its_only_engine_after_a_minute() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hung_core_ends_its_streams_and_a_pause_does_not() {
+async fn stream_times_out_at_a_hung_engine_but_not_at_a_paused_one() {
     let site = Site::start(GatewaySettings::default()).await;
     let engine = &site.engines[0];
     let readings = Readings {
@@ -346,7 +346,7 @@ async fn response_patience_keeps_a_queued_stream_at_a_frozen_engine() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_retries_go_by_the_present_loads() {
+async fn retry_of_a_queued_request_is_routed_by_current_load() {
     let engines = [1, 2, 3, 4].map(|port| engine_at(([127, 0, 0, 1], port)));
     let mut options = Options::default();
     options.picker.choices = 2;

@@ -363,7 +363,7 @@ async fn client_disconnect_cancels_prefill_and_decode_requests() {
 }
 
 #[tokio::test]
-async fn sglang_gets_both_requests_at_once_and_a_new_room_after_a_failure() {
+async fn sglang_prefill_and_decode_run_concurrently_and_retry_with_a_new_bootstrap_room() {
     let mut apart = Apart::start(Sglang, 2, 2).await;
     let (mut client, mut rooms) = (apart.send().await, Vec::new());
 
@@ -404,6 +404,7 @@ async fn without_a_prefill_engine_sglang_cannot_answer() {
         decode.closed().await;
         until(&mut client, expected).await;
     }
+
     let apart = Apart::start(Sglang, 0, 1).await;
     let answer = until(&mut apart.send().await, "no prefill engine works").await;
     assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");

@@ -63,7 +63,7 @@ async fn clients_do_not_wait_for_the_models_of_an_engine_that_hangs() {
 }
 
 #[tokio::test]
-async fn an_engine_that_hangs_is_left_out_with_a_short_limit_on_silence() {
+async fn gateway_health_reports_a_hung_engine_with_a_short_silence_timeout() {
     let hangs = TestEngine::start("", hang).await;
     let settings = GatewaySettings {
         silence_timeout: Duration::from_millis(100),
@@ -157,12 +157,15 @@ async fn an_engine_that_breaks_its_answers_off_is_left_out() {
         asked.stream().await;
         asked.event("{}").await;
     }
+
     let breaks = TestEngine::start("q", one_event).await;
     let works = TestEngine::start("q", good).await;
     let gateway = TestGateway::without_scorer(&[breaks.address, works.address]).await;
+
     for _ in 0..60 {
         gateway.chat().await;
     }
+
     assert_eq!(states(&gateway), [EngineState::Failing, EngineState::Up]);
 }
 

@@ -136,7 +136,7 @@ async fn a_key_reaches_only_its_models() {
 }
 
 #[tokio::test]
-async fn objects_are_found_at_their_engine_and_preflights_are_not_searched() {
+async fn stored_objects_are_routed_to_their_engine_and_preflights_cause_no_lookup() {
     async fn has_none(mut asked: Asked) {
         asked.answer(404, "", "{}").await;
     }

@@ -36,7 +36,7 @@ async fn head_limit_admits_a_header_of_64_kib_in_both_protocols() {
 }
 
 #[tokio::test]
-async fn crowded_refusal_reaches_a_client_that_is_still_sending() {
+async fn overload_503_reaches_a_client_that_is_still_sending() {
     let engine = TestEngine::start("q", good).await;
     let longer_than_socket_buffers = "x".repeat(12 << 20);
 

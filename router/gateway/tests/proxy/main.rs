@@ -60,6 +60,7 @@ async fn busy_engine_is_retried_elsewhere_and_the_last_429_is_forwarded() {
     );
     let gateway = TestGateway::before(&[first.address, works.address]).await;
     assert!(gateway.chat().await.ends_with("good"));
+
     let alone = TestGateway::before(&[first.address]).await;
     let answer = alone.chat().await;
     assert!(answer.starts_with("HTTP/1.1 429") && answer.contains("retry-after: 7"));
@@ -96,9 +97,11 @@ async fn a_gateway_is_healthy_while_an_engine_answers() {
     let works = TestEngine::start("q", good).await;
     let gateway = TestGateway::before(&[nobody(), works.address]).await;
     assert!(gateway.ask("GET /health", "", "").await.contains(" 200 "));
+
     let alone = TestGateway::before(&[nobody()]).await;
     let health = alone.ask("GET /health", "", "").await;
     assert!(health.contains(" 503 ") && health.ends_with("no engine answers\n"));
+
     // It is unknown whether the model exists.
     let body = r#"{"model":"m"}"#;
     let counted = alone.ask("POST /v1/messages/count_tokens", "", body).await;
@@ -366,9 +369,11 @@ async fn one_http2_connection_may_carry_all_requests() {
     let mut client = tokio::net::TcpStream::connect(gateway.address)
         .await
         .unwrap();
+
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     client.write_all(preface).await.unwrap();
     client.shutdown().await.unwrap();
+
     // SETTINGS_MAX_CONCURRENT_STREAMS is 16,384.
     let settings = until_end(&mut client).await;
     assert!(

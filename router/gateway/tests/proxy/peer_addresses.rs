@@ -106,7 +106,7 @@ async fn peer_keeps_its_requests_and_prefixes_when_its_addresses_change() {
 }
 
 #[tokio::test]
-async fn a_drained_address_does_not_count_the_later_requests_of_the_others() {
+async fn drained_peer_address_does_not_count_requests_sent_to_other_addresses() {
     for position in 0..2 {
         let site = Site::start().await;
         site.list(&[], &addresses("ohio", 2).await).await;

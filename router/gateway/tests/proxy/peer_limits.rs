@@ -68,7 +68,7 @@ async fn hears_its_peer(gateway: &TestGateway) {
 }
 
 #[tokio::test]
-async fn a_gateway_that_is_listed_as_an_endpoint_obeys_regions_and_the_hop() {
+async fn gateway_listed_as_an_endpoint_obeys_the_regions_and_hop_headers() {
     let (near, far) = (
         TestEngine::start("near", good).await,
         TestEngine::start("far", good).await,
@@ -108,6 +108,7 @@ async fn wake_up_request_is_never_routed_to_a_peer() {
     let (_views, pool) = pool(view_of(&[], vec![peer("other", other.address, None, None)]));
     hears_its_peer(&gateway(Arc::clone(&pool), PickerSettings::default()).await).await;
     let decider = decider(pool, PickerSettings::default());
+
     for (path, crosses) in [("/tokenize", true), ("/wake_up", false)] {
         assert_eq!(
             decider.decide(request(path, None)).await.is_ok(),
@@ -177,7 +178,7 @@ async fn peer_added_before_a_retry_gets_the_hop_header() {
 }
 
 #[tokio::test]
-async fn with_only_peers_flow_control_refuses_for_the_true_reason() {
+async fn flow_control_with_only_peers_does_not_refuse_with_no_endpoint() {
     let full = TestEngine::start("", |asked| mock_peer(asked, 6)).await;
     let (_views, pool) = pool(view_of(
         &[],

@@ -54,7 +54,7 @@ async fn cluster_and_reader(engine: &TestEngine, picker: PickerSettings) -> (Sit
 }
 
 #[tokio::test]
-async fn the_queue_of_flow_control_counts_for_the_base_model() {
+async fn reported_load_of_a_base_model_includes_queued_lora_requests() {
     let engine = TestEngine::start("", |asked| loaded(asked, 2, 2)).await;
     let mut picker = PickerSettings::default();
     picker.flow_control.enabled = true;
@@ -69,7 +69,7 @@ async fn the_queue_of_flow_control_counts_for_the_base_model() {
 }
 
 #[tokio::test]
-async fn a_cluster_is_full_by_its_own_limits() {
+async fn peer_saturation_is_judged_by_the_peers_own_thresholds() {
     let engine = TestEngine::start("", |asked| loaded(asked, 4, 2)).await;
     for (its_limit, readers_limit, capacity) in [(1, 50, 0), (50, 1, 47)] {
         let mut picker = PickerSettings::default();

@@ -249,16 +249,18 @@ async fn peer_with_a_mismatched_region_gets_no_region_limited_requests() {
     let us = cluster(Some("us"), &[engine.address], Vec::new(), Keys::default()).await;
     let peers = vec![peer("mislabelled", us.address, Some("eu"), None)];
     let front = cluster(None, &[], peers, Keys::default()).await;
+
     let confined = "x-kvatlas-regions: eu,us\r\n";
     let answer = front.ask(CHAT, confined, r#"{"model":"q"}"#).await;
     assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
     assert!(front.chat().await.ends_with("good"));
+
     let mut found = common_server::diagnosis::current().into_iter();
     assert!(found.any(|it| it.subject == "region of peer mislabelled"));
 }
 
 #[tokio::test]
-async fn a_full_peer_gets_nothing_and_the_other_gets_its_own_key_only() {
+async fn saturated_peer_is_skipped_and_the_chosen_peer_gets_no_client_credentials() {
     let (full, idle) = (
         TestEngine::start("", |asked| mock_peer(asked, 6)).await,
         TestEngine::start("", |asked| mock_peer(asked, 5)).await,
@@ -290,7 +292,7 @@ async fn a_full_peer_gets_nothing_and_the_other_gets_its_own_key_only() {
 }
 
 #[tokio::test]
-async fn a_request_reaches_three_engines_in_all_clusters_together() {
+async fn retries_are_limited_to_three_engines_across_all_clusters() {
     let mut engines = Vec::new();
     for _ in 0..7 {
         engines.push(TestEngine::start("q", broken).await);
@@ -300,6 +302,7 @@ async fn a_request_reaches_three_engines_in_all_clusters_together() {
     let b = cluster(None, &addresses[4..], Vec::new(), Keys::default()).await;
     let peers = [("a", a.address), ("b", b.address)].map(|(name, at)| peer(name, at, None, None));
     let entry = cluster(None, &addresses[..1], peers.into(), Keys::default()).await;
+
     assert!(entry.chat().await.ends_with("broken"));
     assert_eq!(engines.iter().map(TestEngine::count).sum::<usize>(), 3);
 }

@@ -147,7 +147,7 @@ async fn copy_that_a_chained_gateway_may_have_passed_on_counts_as_an_attempt() {
 }
 
 #[tokio::test]
-async fn client_retry_is_forbidden_after_failures_in_peer_clusters() {
+async fn client_retry_is_forbidden_after_peer_engines_fail_but_allowed_if_they_are_busy() {
     for (behavior, is_forbidden) in [("fatal", true), ("busy", false)] {
         let engines = join_all([behavior; 6].map(engine)).await;
         let mut peers = Vec::new();

@@ -188,7 +188,7 @@ async fn lookup_budget_holds_despite_cancelling_clients_and_serves_others() {
 }
 
 #[tokio::test]
-async fn a_request_has_models_listed_at_most_once_and_not_for_a_missing_object() {
+async fn engine_404_refreshes_the_model_list_once_but_not_for_a_missing_stored_response() {
     async fn refuses(mut asked: Asked) {
         if asked.head.starts_with("GET /v1/models ") {
             let models = r#"{"data":[{"id":"q"}]}"#;

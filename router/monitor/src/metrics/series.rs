@@ -63,6 +63,7 @@ mod tests {
             "engine: 1",
             "block_size: 16",
         ];
+
         assert_eq!(
             shown(text),
             (expected.map(str::to_owned).to_vec(), Some(&b" 3"[..]))

@@ -92,15 +92,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_counts_as_refusing_only_until_it_listens() {
+    async fn p2p_port_counts_as_refusing_kv_fetches_until_it_listens() {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = socket.local_addr().unwrap();
         let (engine, port) = (Engine::at(address), address.port());
         assert!(!engine.refuses_fetches_at(port));
+
         engine.probe_p2p_port(port).await;
         assert!(engine.refuses_fetches_at(port));
         assert_eq!(engine.refusing_ports().len(), 1);
+
         let _listener = socket.listen(1).unwrap();
         engine.probe_p2p_port(port).await;
         assert!(!engine.refuses_fetches_at(port));

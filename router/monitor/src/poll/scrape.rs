@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_metrics_are_awaited_until_one_sample_has_told_the_ranks() {
+    fn slow_scrape_gets_a_long_timeout_only_until_the_first_sample() {
         let engine = Engine::at(([10, 0, 0, 1], 80).into());
         engine.observe(|health, now| health.contact.heard(now));
         let mut scraper = Scraper::new(&engine);
@@ -327,9 +327,10 @@ mod tests {
     }
 
     #[test]
-    fn the_pause_grows_with_the_scrape_while_the_load_stays_fresh() {
+    fn scrape_interval_grows_with_scrape_duration_up_to_a_cap() {
         let engine = Engine::at(([10, 0, 0, 1], 80).into());
         let mut scraper = Scraper::new(&engine);
+
         for (times_ms, expected_ms) in [
             ([5, 5], 160..=240),
             ([900, 5], 160..=240),

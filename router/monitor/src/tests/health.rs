@@ -61,9 +61,11 @@ fn failures_mark_an_engine_as_failing_only_if_another_serves() {
     engine.fail(50);
     assert_eq!(engine.after(0), (None, HealthTier::Doubted));
     assert_eq!(engine.after(2), (None, HealthTier::Healthy));
+
     engine.evidence.served += 1;
     let failing = Some(Cause::RequestsFail);
     assert_eq!(engine.after(0), (failing, HealthTier::LastResort));
+
     // One request tries it.
     assert_eq!(engine.after(2), (failing, HealthTier::Healthy));
     engine.health.sent(engine.now);

@@ -117,11 +117,13 @@ async fn scrape_of_a_closed_port_counts_as_a_connect_failure() {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let closed = socket.local_addr().unwrap();
+
     let pool = Pool::of(&[closed, sound.address], quick());
     let count = |kind| {
         let failed = pool.engines.counters().failed;
         failed.iter().find(|(named, _)| *named == kind).unwrap().1
     };
+
     until("refused", || count("connect") >= 2).await;
     until("the other's load", || pool.load(&sound.address).is_some()).await;
     assert!(pool.failures(&closed) >= 1);

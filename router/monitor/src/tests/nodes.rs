@@ -91,7 +91,7 @@ async fn the_ranks_of_other_nodes_count_with_and_without_their_load() {
 }
 
 #[tokio::test]
-async fn a_ranks_own_port_has_only_that_rank_with_and_without_metrics() {
+async fn per_rank_port_reports_only_its_data_parallel_rank_with_or_without_metrics() {
     let info =
         |rank: u32| json!({"version": "1.0.1", "deployment_info": {"dp_size": 4, "dp_rank": rank}});
 
@@ -103,7 +103,7 @@ async fn a_ranks_own_port_has_only_that_rank_with_and_without_metrics() {
 }
 
 #[tokio::test]
-async fn a_nodes_metrics_name_no_ranks_until_the_port_has_told_its_own() {
+async fn ranks_in_node_metrics_are_ignored_until_server_info_is_read() {
     let engine = sglang(metrics(&[2, 3]), Value::Null, &[]).await;
     engine.route("/server_info", UNREADABLE_STATUS, "");
 
@@ -151,7 +151,7 @@ async fn a_server_with_nothing_but_health_checks_is_a_worker() {
 }
 
 #[tokio::test]
-async fn a_groups_further_pod_is_a_worker_if_its_port_is_closed_and_not_if_it_is_silent() {
+async fn leader_worker_set_pod_is_a_worker_if_its_port_is_closed_but_not_if_silent() {
     let closed = TcpSocket::new_v4().unwrap();
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let silent = TestEngine::with_metrics(Answer::Raw(Vec::new())).await;

@@ -136,7 +136,7 @@ async fn pair_wait_is_eventually_stuck_despite_progress_for_other_pickers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_short_prompt_gets_the_time_of_a_long_one_at_its_prefill_engine() {
+async fn short_prompt_is_not_stuck_while_a_long_one_occupies_its_prefill_engine() {
     let (_engines, [p, _, a, b]) = pool(EngineKind::Sglang);
     let long = Some(PromptSize {
         tokens: 2000,
@@ -177,7 +177,7 @@ async fn clients_that_give_up_on_an_idle_pair_count_against_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_transfer_is_judged_by_the_answer_or_else_by_the_metrics() {
+async fn kv_transfer_success_is_judged_by_cached_tokens_or_else_by_metrics() {
     use TransferKind::{Fetch, Prefill};
 
     for (kind, tokens, cached, external_hits, stays_usable) in [

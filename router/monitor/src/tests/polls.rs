@@ -177,7 +177,9 @@ async fn stale_sample_gives_no_load() {
     };
     let pool = Pool::of(&[engine.address], settings);
     until("answered", || pool.engines.counters().answered > 0).await;
+
     engine.set_metrics(Answer::Silence);
+
     until("stale", || pool.engines.counters().stale == 1).await;
     assert!(pool.load(&engine.address).is_none());
     until("told", || pool.failures(&engine.address) > 0).await;
@@ -194,8 +196,10 @@ async fn engines_that_hang_do_not_hold_up_the_others() {
     let pool = Pool::of(&[engine.address, hanging.address], settings);
     let hangs = || pool.failures(&hanging.address);
     until("it hangs", || hangs() > 0).await;
+
     let (before, seen) = (hangs(), engine.scrapes());
     until("three more", || hangs() >= before + 3).await;
+
     assert!(engine.scrapes() - seen > 10, "{}", engine.scrapes() - seen);
 }
 
@@ -356,15 +360,17 @@ async fn idle_engine_of_a_large_pool_is_scraped_less_until_it_works_or_dies() {
 }
 
 #[test]
-fn the_engines_of_a_model_follow_their_lists_and_the_pool() {
+fn engines_of_a_model_follow_model_lists_and_pool_changes() {
     let addresses = [1, 2].map(|n| SocketAddr::from(([10, 0, 0, n], 80)));
     let (pool, engines) = unasked(&addresses);
     let listing = || Vec::from_iter(engines.listing("q").iter().map(|it| it.address));
+
     for (at, engine) in engines.current().engines.iter().enumerate() {
         assert_eq!(listing(), addresses[..at]);
         engine.listed(ModelList::read(br#"{"data": [{"id": "q"}]}"#).unwrap());
     }
     assert_eq!(listing(), addresses);
+
     pool.send_replace(Arc::new(view(&addresses[1..])));
     assert_eq!(listing(), addresses[1..]);
 }

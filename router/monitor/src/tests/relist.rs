@@ -32,7 +32,7 @@ fn times_since(began: Instant, gap_ms: u128) -> usize {
 }
 
 #[tokio::test]
-async fn callers_that_give_up_cause_no_more_listings() {
+async fn model_list_refresh_stays_rate_limited_when_callers_cancel() {
     let fast = engine_with_a_model().await;
     let slow = engine_with_a_model().await;
     let pool = pool_of(&[&fast, &slow]).await;
@@ -51,7 +51,7 @@ async fn callers_that_give_up_cause_no_more_listings() {
 }
 
 #[tokio::test]
-async fn callers_share_a_listing_that_begins_after_their_call() {
+async fn concurrent_callers_share_one_fresh_model_list_request() {
     let engine = engine_with_a_model().await;
     let pool = pool_of(&[&engine]).await;
     pool.engines.relist(None).await;
@@ -66,7 +66,7 @@ async fn callers_share_a_listing_that_begins_after_their_call() {
 }
 
 #[tokio::test]
-async fn a_clients_key_serves_one_listing_also_if_the_client_has_left() {
+async fn model_list_refresh_uses_a_client_key_once_even_if_the_client_cancels() {
     let engine = engine_with_a_model().await;
     let pool = pool_of(&[&engine]).await;
     let with_key = || {

@@ -83,10 +83,12 @@ async fn sample_exchange_assigns_one_scraper_per_engine_and_shares_its_load() {
     let addresses = addresses(100);
     let mut pickers: Vec<_> = (0..5).map(|n| Picker::new(n, "", &addresses)).collect();
     assert!(pickers.iter().all(|picker| picker.read(1) == 100));
+
     exchange(&mut pickers);
     let read: Vec<_> = pickers.iter().map(|picker| picker.read(2)).collect();
     assert_eq!(read.iter().sum::<usize>(), 100);
     assert!(read.iter().all(|n| (8..=35).contains(n)), "{read:?}");
+
     exchange(&mut pickers);
     for picker in &pickers {
         let snapshot = picker.engines.current();
@@ -134,10 +136,12 @@ async fn shared_sample_of_a_sleeping_engine_triggers_a_local_scrape() {
     assert!(pickers.iter().all(|picker| picker.read(1) == 1));
     exchange(&mut pickers);
     let reader = usize::from(pickers[0].read(1) == 0);
+
     let mut asleep = EngineLoad::of(Load::default());
     asleep.sleeps = true;
     pickers[reader].first().sampled(asleep);
     exchange(&mut pickers);
+
     assert_eq!(pickers[1 - reader].first().cause(), None);
     assert_eq!(pickers[1 - reader].read(1), 1);
 }

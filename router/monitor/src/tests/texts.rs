@@ -146,7 +146,9 @@ fn ranks_are_added_up_and_their_caches_averaged() {
             vllm(rank, 10 * rank, f64::from(rank) / 4.0).replace("\"0\"", &engine)
         })
         .collect();
+
     let engine = read(&ranks).unwrap();
+
     assert_eq!(figures(&engine), (6, 60, 0.375, Some(8)));
     let (rank, load) = engine.ranks[2];
     assert_eq!(
@@ -166,6 +168,7 @@ fn tensor_parallel_gpus_of_one_rank_count_once() {
             );
         }
     }
+
     assert_eq!(figures(&read(text).unwrap()), (3, 3, 0.0, Some(0)));
 }
 
@@ -333,6 +336,7 @@ fn the_adapters_that_ran_last_are_on_the_gpu() {
 #[test]
 fn served_token_counters_are_summed_over_ranks() {
     let served = |lines: &str| with("", lines.as_bytes()).unwrap().served.unwrap();
+
     let before = served("vllm:prefix_cache_hits_total 16\nvllm:prompt_tokens_total NaN");
     let after = served(
         "vllm:prefix_cache_hits_total 20\nvllm:prompt_tokens_total 100\n\
@@ -340,6 +344,7 @@ fn served_token_counters_are_summed_over_ranks() {
          vllm:prompt_tokens_cached_total{engine=\"1\"} 48\n\
          vllm:time_to_first_token_seconds_count 2\nvllm:time_to_first_token_seconds_sum 0.5",
     );
+
     assert_eq!((before.prompt_tokens, before.cached_tokens), (0.0, 16.0));
     assert_eq!((after.requests, after.first_token_seconds), (2.0, 0.5));
     assert_eq!((after.prompt_tokens, after.cached_tokens), (100.0, 80.0));

@@ -80,7 +80,7 @@ fn counts(asleep: usize, awake: usize) -> SleepCounts {
 }
 
 #[tokio::test]
-async fn a_request_and_a_batch_find_all_engines_that_have_woken() {
+async fn wake_up_polling_finds_all_woken_engines_for_a_request_or_a_batch() {
     for signal in [Signal::VllmGauge, Signal::VllmPause, Signal::SglangReady] {
         for is_batch in [false, true] {
             let (engines, pool) = sleeping_pool(signal, 4).await;

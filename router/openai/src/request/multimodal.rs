@@ -85,6 +85,7 @@ mod tests {
     fn media_data_is_distinguished_from_text() {
         let base64 = "iVBORw0K".repeat(MEDIA_BYTES / 8);
         let prose = "Never delete a file. ".repeat(MEDIA_BYTES / 8);
+
         for (text, expected) in [
             (format!("{base64}AAAA"), true),
             (base64.clone(), false),

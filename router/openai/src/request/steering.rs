@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connecting_field_is_found_in_every_spelling_and_place() {
+    fn kv_transfer_field_is_detected_when_escaped_nested_or_repeated() {
         let found = |body: &str| Steering::of(body.as_bytes()).unwrap().connecting;
 
         for body in [
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_of_a_model_is_found() {
+    fn model_names_are_read_from_top_level_model_and_lora_path_fields() {
         let body = br#"{"model":"a","metadata":{"model":"x"},"MODEL":"\u0062","lora_path":"c"}"#;
         assert_eq!(Steering::of(body).unwrap().models, ["a", "b", "c"]);
         let many = format!("{{{}}}", r#""model":"a","#.repeat(MODELS_MAX + 1));

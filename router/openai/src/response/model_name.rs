@@ -143,6 +143,7 @@ mod tests {
             });
             restorer.is_some()
         };
+
         assert!(is_read("identity"));
         assert!(!is_read("gzip"));
     }

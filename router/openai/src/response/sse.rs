@@ -178,6 +178,7 @@ mod tests {
     #[test]
     fn an_opening_event_in_several_pieces_is_no_token() {
         let mut opening = Opening::default();
+
         for piece in [
             "event: response.created\n",
             "data: {\"response\":{\"instructions\":\"Be",
@@ -186,6 +187,7 @@ mod tests {
         ] {
             assert_eq!(opening.feed(piece.as_bytes()), Progress::None, "{piece}");
         }
+
         assert!(opening.0.len() < 4);
         assert_eq!(opening.feed(b"event: delta\ndata: {}\n\n"), Progress::Token);
     }

@@ -231,6 +231,7 @@ mod tests {
             );
             assert_eq!(sse(&body), Some(EXPECTED));
         }
+
         let body = format!(r#"{{"id":"a","type":"message","usage":{whole}}}"#);
         assert_eq!(usage_of("application/json", &body, 10), Some(EXPECTED));
     }
@@ -267,6 +268,7 @@ mod tests {
         for piece in [100, 70_000, usize::MAX] {
             assert_eq!(usage_of("application/json", &body, piece), Some(EXPECTED));
         }
+
         let mut tail = Tail::default();
         for _ in 0..10_000 {
             tail.feed(&[b'x'; 1_000]);

@@ -63,14 +63,17 @@ fn pending_prefix_moves_with_its_request_and_is_removed_on_drop() {
 fn confirmed_prefix_expires_with_its_ttl_or_an_engine_restart() {
     let (memory, engine, now) = (PrefixMemory::new(SECOND), engine(1), Instant::now());
     memory.restore(&fact(&engine, &[1, 2], now));
+
     let share = |after: u32| recalled(&memory, &engine, &[1, 2], now + after * SECOND).share;
     assert_eq!([share(5), share(6)], [1.0, 0.0]);
+
     for (start_ms, expected) in [(None, 1.0), (Some(7), 1.0), (Some(8), 0.0)] {
         let mut sample = EngineLoad::of(Default::default());
         sample.process_start_ms = start_ms;
         engine.sampled(sample);
         assert_eq!(share(0), expected, "{start_ms:?}");
     }
+
     memory.restore(&fact(&engine, &[3], now + CONFIRMED_TTL + SECOND));
     assert_eq!(Vec::from_iter(memory.known().recipients.keys()), [&3]);
 }
@@ -148,12 +151,14 @@ fn saved_prompt_with_only_some_of_its_keys_is_found() {
 #[test]
 fn prefix_memory_evicts_oldest_first_and_keeps_shared_hashes() {
     let (memory, engine, now) = (PrefixMemory::new(SECOND), engine(1), Instant::now());
+
     for number in 1..=5 {
         let mut fact = fact(&engine, &[0], now + number * SECOND);
         let own = (u64::from(number)..).step_by(10);
         fact.hashes.extend(own.take(HASHES_MAX / 5 + 1));
         memory.restore(&fact);
     }
+
     assert!(memory.known().confirmed_hashes <= HASHES_MAX);
     let share = |number| recalled(&memory, &engine, &[0, number], now + 5 * SECOND).share;
     assert_eq!([1, 2, 5].map(share), [0.5, 1.0, 1.0]);
@@ -167,7 +172,9 @@ fn the_engines_of_a_prompt_are_found_among_many() {
     }
     let mut prompt = prompt(&[1, 1007, 5]);
     prompt.id = Some(1009);
+
     let found = memory.sent_to(&prompt, 4);
+
     assert_eq!(found.len(), 4);
     assert_eq!(found[..2], [engine(9).id, engine(7).id]);
     assert_eq!(recalled(&memory, &engine(500), &[1, 1007], now).share, 0.5);
@@ -178,6 +185,7 @@ fn a_prefix_is_forgotten_with_the_last_of_its_engines() {
     let (memory, now) = (PrefixMemory::new(SECOND), Instant::now());
     let ports = [1, 2, 1, 3];
     let intents = ports.map(|port| memory.add_pending(&engine(port), None, vec![7], None));
+
     let mut intents = intents.into_iter();
     for expected in [[1.0, 1.0, 1.0], [1.0, 0.0, 1.0], [0.0, 0.0, 1.0], [0.0; 3]] {
         assert!(memory.knows(7));
@@ -185,5 +193,6 @@ fn a_prefix_is_forgotten_with_the_last_of_its_engines() {
         let shares = [1, 2, 3].map(|port| recalled(&memory, &engine(port), &[7], now).share);
         assert_eq!(shares, expected);
     }
+
     assert!(!memory.knows(7));
 }

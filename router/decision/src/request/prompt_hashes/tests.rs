@@ -93,6 +93,7 @@ async fn prompt_hashes_differ_by_model_adapter_salt_and_extra_key() {
         );
         all.push(one);
     }
+
     let unset = json!({"cache_salt": null, "tools": [], "messages": turns(&[&rules()])});
     assert_eq!(hashed(CHAT, unset).await.prefixes, all[0].prefixes);
 }
@@ -265,10 +266,12 @@ async fn long_conversation_has_few_checkpoints_including_the_last_turns_end() {
     let texts = Vec::from_iter(texts.iter().map(String::as_str));
     let mut earlier = turns(&texts[..591]);
     earlier[590]["cache_control"] = json!({"type": "ephemeral"});
+
     let earlier = hashed(CHAT, json!({"messages": earlier})).await.checkpoints;
     let later = hashed(CHAT, json!({"messages": turns(&texts)}))
         .await
         .checkpoints;
+
     let [earlier, later] = [earlier, later].map(|marks| PromptCheckpoint::unpack(&marks));
     assert!((30..=48).contains(&later.len()), "{}", later.len());
     assert!(later.contains(earlier.last().unwrap()));

@@ -128,7 +128,7 @@ fn one_per_tenant() -> FlowControlSettings {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_keys_limit_replaces_that_for_tenants_and_needs_no_flow_control() {
+async fn api_key_concurrency_limit_overrides_the_tenant_limit_and_needs_no_flow_control() {
     for settings in [one_per_tenant(), enabled(), FlowControlSettings::default()] {
         let fleet = Fleet::new(&[A], 100);
         let picker = picker(&fleet, settings);

@@ -93,7 +93,7 @@ impl Cluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_tenant_at_one_picker_takes_turns_with_a_tenant_at_all() {
+async fn fair_queuing_alternates_tenants_however_many_pickers_each_uses() {
     let cluster = Cluster::new(&[1; 3], &enabled()).await;
     let flood = [0, 1, 2, 0, 1, 2].map(|picker| (picker, "flood"));
     let quiet = [(0, "quiet"); 3];

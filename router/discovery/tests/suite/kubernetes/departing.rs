@@ -35,6 +35,7 @@ async fn a_pod_that_is_unready_leaving_or_relabelled_does_not_depart() {
     let pods = [("a", "10.0.0.1"), ("b", "10.0.0.2"), ("c", "10.0.0.3")];
     let mut world = World::with_pods(&pods).await;
     world.view(|view| view.endpoints.len() == 3).await;
+
     world.server.apply(pod("a", "10.0.0.1", false, "qwen"));
     let mut leaving = pod("b", "10.0.0.2", true, "qwen");
     leaving["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
@@ -42,6 +43,7 @@ async fn a_pod_that_is_unready_leaving_or_relabelled_does_not_depart() {
     world.server.apply(pod("c", "10.0.0.3", true, "other"));
     world.endpoints(&[]).await;
     nothing_departed_before(&mut world, "z").await;
+
     // Deleted in the end, also while it was not in the pool.
     world.server.delete("pods", NAMESPACE, "c");
     assert_eq!(world.departure().await.name, "llm/c");
@@ -61,11 +63,14 @@ async fn a_pod_with_a_new_address_departs_from_the_old_one() {
 async fn deleting_the_pool_causes_no_pod_departure() {
     let mut world = World::with_pods(&[("a", "10.0.0.1"), ("b", "10.0.0.2")]).await;
     world.view(|view| view.endpoints.len() == 2).await;
+
     world.server.delete(STABLE_POOLS, NAMESPACE, "qwen");
     world.endpoints(&[]).await;
+
     // Its pods go one by one; the other is still there.
     world.server.delete("pods", NAMESPACE, "b");
     assert_eq!(world.departure().await.name, "llm/b");
+
     world.server.apply(pool("qwen", &[8000]));
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
     nothing_departed_before(&mut world, "z").await;

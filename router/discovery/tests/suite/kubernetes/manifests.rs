@@ -63,11 +63,13 @@ async fn a_second_policy_for_the_pool_is_refused_and_the_first_stays() {
     let mut world = World::with_pods(&[]).await;
     world.server.apply(policy("precise", "qwen", 64));
     world.view(|view| block_size(view) == Some(64)).await;
+
     world.server.apply(policy("also", "qwen", 16));
     let status = world.status(|status| status.last_error.is_some()).await;
     let told = status.last_error.expect("it is there").to_string();
     assert!(told.contains("already; accepted: one"), "{told}");
     assert_eq!(block_size(&*world.view(|_| true).await), Some(64));
+
     world.server.delete(POLICIES, NAMESPACE, "precise");
     world.view(|view| block_size(view) == Some(16)).await;
 }
@@ -138,7 +140,9 @@ async fn fields_and_values_of_later_releases_are_ignored() {
     later["spec"]["endpointPickerRef"]["failureMode"] = json!("FailSlowly");
     server.apply(later);
     server.apply(pod("a", "10.0.0.1", true, "qwen"));
+
     let mut world = World::follow(server, None).await;
+
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
     let status = world.status(|status| status.synced).await;
     assert_eq!(status.last_error, None);
@@ -152,8 +156,10 @@ async fn without_a_policy_the_configured_strategy_holds() {
     let wanted = tracking.clone();
     let mut world = World::follow_with(server, |settings| settings.strategy = wanted).await;
     assert_eq!(world.view(|view| view.synced).await.strategy, tracking);
+
     world.server.apply(policy("precise", "qwen", 64));
     world.view(|view| block_size(view) == Some(64)).await;
+
     world.server.delete(POLICIES, NAMESPACE, "precise");
     world.view(|view| view.strategy == tracking).await;
 }
@@ -163,12 +169,15 @@ async fn a_pool_of_either_group_is_followed_and_the_stable_one_goes_first() {
     let server = ApiServer::start();
     server.apply(experimental_pool("qwen", 9000));
     server.apply(pod("a", "10.0.0.1", true, "qwen"));
+
     let mut world = World::follow(server, None).await;
     let view = world.endpoints(&["llm/a 10.0.0.1:9000"]).await;
     assert!(matches!(view.strategy, Strategy::Estimated(_)));
+
     world.server.apply(pool("qwen", &[8000]));
     let view = world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
     assert_eq!(view.strategy, Strategy::LoadOnly);
+
     world.server.delete(STABLE_POOLS, NAMESPACE, "qwen");
     world.endpoints(&["llm/a 10.0.0.1:9000"]).await;
 }

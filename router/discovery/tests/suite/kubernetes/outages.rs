@@ -36,9 +36,11 @@ async fn an_api_server_that_comes_later_is_found() {
     server.apply(pool("qwen", &[8000]));
     server.apply(pod("a", "10.0.0.1", true, "qwen"));
     server.kill();
+
     let mut world = World::follow(server, None).await;
     let status = world.status(|status| status.stale.is_some()).await;
     assert!(!status.synced);
+
     world.server.revive();
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
     world
@@ -108,8 +110,10 @@ async fn a_slow_api_server_is_waited_for() {
     server.delay(Duration::from_millis(300));
     server.apply(pool("qwen", &[8000]));
     server.apply(pod("a", "10.0.0.1", true, "qwen"));
+
     let mut world = World::follow(server, None).await;
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
+
     world.server.apply(pod("b", "10.0.0.2", true, "qwen"));
     world
         .endpoints(&["llm/a 10.0.0.1:8000", "llm/b 10.0.0.2:8000"])
@@ -119,11 +123,13 @@ async fn a_slow_api_server_is_waited_for() {
 #[tokio::test]
 async fn frozen_api_server_marks_the_view_stale_until_it_recovers() {
     let mut world = World::with_pods(&[("a", "10.0.0.1")]).await;
+
     world.server.freeze(true);
     let status = world.status(|status| status.stale.is_some()).await;
     let reason = status.stale.expect("it is there").reason;
     assert!(reason.contains("no response within"), "{reason}");
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
+
     world.server.freeze(false);
     world.server.apply(pod("b", "10.0.0.2", true, "qwen"));
     world

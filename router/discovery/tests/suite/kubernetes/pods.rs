@@ -58,7 +58,9 @@ async fn ready_pods_give_one_endpoint_per_port_including_ipv6() {
     server.apply(pool("qwen", &[8001, 8000]));
     server.apply(pod("a", "fd00::1", true, "qwen"));
     server.apply(pod("b", "10.0.0.2", true, "qwen"));
+
     let mut world = World::follow(server, None).await;
+
     let expected = [
         "llm/b 10.0.0.2:8000",
         "llm/b 10.0.0.2:8001",
@@ -71,6 +73,7 @@ async fn ready_pods_give_one_endpoint_per_port_including_ipv6() {
 #[tokio::test]
 async fn pods_without_an_address_and_pods_of_others_are_left_out() {
     let mut world = World::with_pods(&[("a", "10.0.0.1")]).await;
+
     let mut early = pod("b", "", true, "qwen");
     early["status"] = json!({"phase": "Pending"});
     world.server.apply(early);
@@ -79,6 +82,7 @@ async fn pods_without_an_address_and_pods_of_others_are_left_out() {
     elsewhere["metadata"]["namespace"] = json!("other");
     world.server.apply(elsewhere);
     world.server.apply(pod("e", "10.0.0.5", true, "qwen"));
+
     world
         .endpoints(&["llm/a 10.0.0.1:8000", "llm/e 10.0.0.5:8000"])
         .await;
@@ -88,10 +92,12 @@ async fn pods_without_an_address_and_pods_of_others_are_left_out() {
 async fn endpoints_follow_changes_of_the_pools_selector_and_ports() {
     let mut world = World::with_pods(&[("a", "10.0.0.1")]).await;
     world.server.apply(pod("b", "10.0.0.2", true, "llama"));
+
     let mut changed = pool("qwen", &[9000]);
     changed["spec"]["selector"]["matchLabels"] = json!({"app": "llama"});
     world.server.apply(changed);
     world.endpoints(&["llm/b 10.0.0.2:9000"]).await;
+
     // The old selector's pods are not followed any more, the new one's are.
     world.server.apply(pod("c", "10.0.0.3", true, "qwen"));
     world.server.apply(pod("d", "10.0.0.4", true, "llama"));
@@ -127,9 +133,11 @@ async fn pods_are_followed_by_their_labels_without_any_pool() {
     let mut world = World::follow_with(server, |settings| settings.pods = Some(pods)).await;
     let status = world.status(|status| status.synced).await;
     assert!(status.stale.is_none() && status.errors.is_empty());
+
     world.server.apply(pod("other", "10.0.0.2", true, "llama"));
     world.server.apply(pod("a", "10.0.0.1", true, "qwen"));
     world.endpoints(&["llm/a 10.0.0.1:8000"]).await;
+
     world.server.delete("pods", NAMESPACE, "a");
     assert_eq!(world.departure().await.name, "llm/a");
     assert_eq!(world.server.lists_of(STABLE_POOLS), 0);

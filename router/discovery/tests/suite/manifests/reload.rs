@@ -154,16 +154,18 @@ async fn briefly_emptied_endpoint_list_causes_no_departure() {
 }
 
 #[tokio::test]
-async fn views_are_published_only_when_they_differ() {
+async fn comment_only_manifest_change_publishes_no_extra_pool_view() {
     let folder = Folder::new();
     folder.write("m.yaml", &manifest("tracking.yaml"));
     let (discovery, _departures) = follow_files(settings(&folder)).await.expect("good");
     let before = view(&discovery, |_| true).await;
+
     folder.write(
         "m.yaml",
         &format!("# a comment\n{}", manifest("tracking.yaml")),
     );
     folder.write("e.yaml", &endpoints(&["10.0.0.1:1"]));
+
     view(&discovery, |view| view.endpoints.len() == 1).await;
     assert_eq!(discovery.status().borrow().applied, 2);
     assert_eq!(before.endpoints.len(), 0);

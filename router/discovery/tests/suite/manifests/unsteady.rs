@@ -94,6 +94,7 @@ async fn constantly_rewritten_file_is_reported_and_never_applied_half_written() 
 async fn emptied_file_is_an_error_but_an_empty_list_is_valid() {
     let folder = Folder::new();
     let discovery = two_endpoints(&folder, settings(&folder)).await;
+
     for (times, text) in [(1, ""), (2, "# nothing\n---\n \n")] {
         folder.write("e.yaml", text);
         let told = refused(&discovery, times).await;
@@ -101,6 +102,7 @@ async fn emptied_file_is_an_error_but_an_empty_list_is_valid() {
         assert!(told.contains("endpoints: []"), "{told}");
     }
     assert_eq!(view(&discovery, |_| true).await.endpoints.len(), 2);
+
     folder.write("e.yaml", &endpoints(&[]));
     view(&discovery, |view| view.endpoints.is_empty()).await;
     status(&discovery, |status| status.last_error.is_none()).await;

@@ -14,8 +14,10 @@ fn request_without_a_body_is_decided_at_its_headers() {
 fn an_empty_body_is_a_body_and_is_sent_back() {
     let mut stream = stream();
     stream.on(head(false));
+
     let asked = to_decide(stream.on(request_body(b"", true)));
     assert_eq!(asked.body, Some(Bytes::new()));
+
     let sent = stream.on(decided(None));
     assert!(matches!(
         &sent[1],
@@ -73,7 +75,9 @@ fn a_body_over_the_limit_is_413_and_the_rest_is_not_read() {
     let mut stream = stream();
     stream.on(head(false));
     stream.on(request_body(&[b'x'; 200_000], false));
+
     let sent = stream.on(request_body(b"x", false));
+
     assert!(matches!(
         &sent[..],
         [Action::Send(PickerMessage::Immediate(refused)), Action::Close]
@@ -135,7 +139,9 @@ fn a_header_that_would_break_the_request_is_not_set() {
         ("x-model", "a\r\nb: c".to_owned()),
         ("x-ok", "ü".to_owned()),
     ];
+
     let change = mutation(stream.on(Event::Decided(Ok(route))));
+
     let names: Vec<_> = change.set.iter().map(|(name, _)| *name).collect();
     assert_eq!(names, ["x-ok", "x-request-id"]);
 }

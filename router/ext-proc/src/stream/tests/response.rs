@@ -107,7 +107,7 @@ fn early_reset_has_no_outcome_if_envoy_sends_no_response_bodies() {
 }
 
 #[test]
-fn a_gateway_that_shows_no_response_leaves_the_end_unknown() {
+fn half_close_without_a_response_closes_the_stream_without_an_outcome() {
     let after = routed(b"").on(Event::HalfClosed);
     assert!(matches!(after[..], [Action::Forget, Action::Close]));
     let mut stream = deciding(b"");
@@ -152,6 +152,7 @@ fn refusal_after_routing_is_ignored() {
 fn shutdown_refuses_pending_requests_and_aborts_responses() {
     let waiting = deciding(b"").on(Event::Stopped);
     assert!(shape(&waiting).contains("kind: Unavailable"));
+
     let mut stream = routed(b"");
     stream.on(response_head(false));
     let cut = stream.on(Event::Stopped);

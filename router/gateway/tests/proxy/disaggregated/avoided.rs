@@ -19,7 +19,7 @@ async fn pair_with_failing_kv_transfers_is_avoided() {
 }
 
 #[tokio::test]
-async fn a_prefill_engine_without_parameters_is_used_for_as_long_as_a_shared_store_works() {
+async fn prefill_without_kv_transfer_params_is_avoided_only_if_decode_has_no_cache_hits() {
     for (cached_tokens, avoided) in [(1000, 0), (0, 1)] {
         let mut apart = Apart::start(Vllm, 1, 1).await;
         let details = json!({"cached_tokens": cached_tokens});
@@ -83,6 +83,7 @@ async fn a_prompt_counts_at_its_prefill_engine_until_the_decode_engine_has_read_
 #[tokio::test]
 async fn a_pair_is_not_blamed_for_requests_that_fail_without_a_transfer_too() {
     let mut apart = Apart::start(Vllm, 1, 1).await;
+
     for _ in 0..4 {
         let (mut client, mut asked) = apart.handed_over().await;
         asked.answer(422, CLOSE, "").await;
@@ -94,6 +95,7 @@ async fn a_pair_is_not_blamed_for_requests_that_fail_without_a_transfer_too() {
             .await;
         until(&mut client, "no such picture").await;
     }
+
     assert_eq!(apart.gateway.engines.avoided_paths(), 0);
 }
 

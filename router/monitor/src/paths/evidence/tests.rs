@@ -95,7 +95,7 @@ fn an_avoided_engine_gets_one_probe_for_all_its_partners() {
 }
 
 #[test]
-fn kinds_of_transfer_and_models_of_a_peer_are_judged_apart() {
+fn path_failures_are_tracked_per_transfer_kind_and_per_peer_model() {
     let now = Instant::now();
     let model = |model: &str| Part::PeerModel {
         peer: "ohio".to_owned(),

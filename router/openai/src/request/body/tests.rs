@@ -107,10 +107,13 @@ fn invalid_model_field_gives_a_specific_error() {
     ] {
         assert_eq!(model(text), Err(BodyError::ModelNotText), "{text}");
     }
+
     let twice = r#"{"model":"a","mode\u006c":"b"}"#;
     assert_eq!(model(twice), Err(BodyError::ModelTwice));
+
     let long = format!(r#"{{"model":"{}"}}"#, "m".repeat(513));
     assert_eq!(model(&long), Err(BodyError::ModelTooLong(513)));
+
     assert_eq!(model("[]"), Err(BodyError::NotAnObject));
     assert_eq!(model("3"), Err(BodyError::NotAnObject));
 }
@@ -121,10 +124,12 @@ fn json_depth_is_bounded_without_stack_overflow() {
         let (open, close) = ("[".repeat(depth), "]".repeat(depth));
         format!(r#"{{"a":{open}{close},"model":"m"}}"#)
     };
+
     assert_eq!(model(&nested(127)), Ok("m".to_owned()));
     for depth in [128, 1_000_000] {
         assert!(matches!(model(&nested(depth)), Err(BodyError::TooDeep(_))));
     }
+
     let objects = r#"{"a":"#.repeat(1_000_000);
     assert!(matches!(model(&objects), Err(BodyError::TooDeep(_))));
 }

@@ -61,7 +61,7 @@ fn documents(answer: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn generate_has_the_log_probabilities_of_a_whole_engine_in_every_event() {
+async fn merged_generate_logprobs_match_an_aggregated_engine_in_every_event() {
     for form in ["json", "sse"] {
         let decode = sglang(&format!("decode-generate.{form}"));
         let whole = documents(&sglang(&format!("whole-generate.{form}")))
@@ -83,7 +83,7 @@ async fn generate_has_the_log_probabilities_of_a_whole_engine_in_every_event() {
 }
 
 #[tokio::test]
-async fn an_echo_has_the_log_probabilities_of_a_whole_engine() {
+async fn merged_echo_logprobs_match_an_aggregated_engine() {
     let entries = |answer: &str, name: &str| -> Vec<Value> {
         let list = |event: &Value| event["choices"][0]["logprobs"][name].as_array().cloned();
         documents(answer)
@@ -110,7 +110,7 @@ async fn an_echo_has_the_log_probabilities_of_a_whole_engine() {
 }
 
 #[tokio::test]
-async fn each_result_of_a_batch_gets_its_own_prompt() {
+async fn prompt_logprobs_are_merged_into_the_matching_batch_result() {
     let result = |input: Value, rows: Value| json!({"meta_info": {"input_token_ids_logprobs": input, "output_token_ids_logprobs": rows}});
     let prefill = json!([1, 2].map(|id| result(json!([id]), json!([[id]]))));
     let mut decode =
@@ -139,7 +139,7 @@ async fn each_result_of_a_batch_gets_its_own_prompt() {
 }
 
 #[tokio::test]
-async fn each_choice_of_a_stream_gets_its_own_prompt_once() {
+async fn prompt_logprobs_are_merged_once_into_each_streamed_choice() {
     let choice = |index: u8, tokens: &[u8]| json!({"index": index, "logprobs": {"tokens": tokens}});
     let event =
         |index, tokens: &[u8]| format!("data: {}\n\n", json!({"choices": [choice(index, tokens)]}));
@@ -199,7 +199,7 @@ async fn cached_tokens_are_the_prefill_engines_on_every_api() {
 }
 
 #[tokio::test]
-async fn a_count_that_only_the_kv_transfer_has_is_left_to_the_decode_engine() {
+async fn prefill_response_without_cached_tokens_in_its_usage_is_not_merged() {
     for prefill in [
         r#"{"usage":{"prompt_tokens_details":null}}"#,
         r#"{"usage":{},"kv_transfer_params":{"remote_prefill_cached_tokens":4}}"#,
