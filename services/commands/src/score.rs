@@ -157,12 +157,14 @@ mod tests {
     fn a_peer_that_holds_the_prompt_is_listed() {
         let mut answer = ScoreResponse::default();
         assert!(matches_table(&answer).starts_with("no endpoint"));
+
         answer.peers.push(EndpointScore {
             cluster: "ohio".to_owned(),
             reusable_tokens: 4096,
             ..Default::default()
         });
         let text = matches_table(&answer);
+
         assert!(
             text.contains("peer ohio") && text.contains("4096"),
             "{text}"

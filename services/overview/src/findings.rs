@@ -250,6 +250,7 @@ mod tests {
             let endpoints: Vec<_> = serde_json::from_value(json!(endpoints)).unwrap();
             refuses_all_requests(&endpoints).map(|finding| finding.seen)
         };
+
         assert_eq!(seen(&[("prefill", true), ("decode", false)]), None);
         assert_eq!(seen(&[]), None);
         assert!(seen(&[("prefill", false)]).unwrap().contains("no decode"));

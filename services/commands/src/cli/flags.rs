@@ -688,6 +688,7 @@ mod tests {
         let read = super::connect("tcp://a:1,model=org/M,ranks=2");
         let expected = serde_json::json!({"address": "tcp://a:1", "model": "org/M", "ranks": 2});
         assert_eq!(read, Ok(expected));
+
         for (part, named) in [
             ("modle=x", "modle"),
             ("ranks=two", "two"),

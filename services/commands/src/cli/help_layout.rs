@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn help_of_every_role_has_only_its_first_flags_before_config() {
+    fn role_help_lists_only_the_main_flags_before_the_config_flag() {
         for (role, first_flags) in FIRST_FLAGS {
             let printed = outline(role).join(" ");
 

@@ -319,6 +319,7 @@ mod tests {
             "--zap-encoder",
             "console",
         ]);
+
         let text = ("telemetry.log_format".to_owned(), "text".to_owned());
         assert_eq!(flags.unwrap().settings, [text]);
     }
@@ -336,7 +337,9 @@ mod tests {
     fn endpoint_picker_config_is_translated_to_settings() {
         let config = "{kind: EndpointPickerConfig, plugins: [{type: queue-scorer}], \
                       saturationDetector: {queueDepthThreshold: 9}, flowControl: {}}";
+
         let flags = read(&["--config-text", config]).unwrap();
+
         let expected = [
             ("epp.strategy", "load"),
             ("epp.policy.saturated_waiting", "9"),
@@ -344,6 +347,7 @@ mod tests {
         let expected = expected.map(|(key, value)| (key.to_owned(), value.to_owned()));
         assert_eq!(flags.settings, expected);
         assert_eq!(flags.ignored, ["--config-text: flowControl"]);
+
         let missing = read(&["--config-file=/no/such/file.yaml"]).unwrap_err();
         assert!(missing.contains("/no/such/file.yaml"), "{missing}");
     }

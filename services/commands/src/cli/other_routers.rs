@@ -194,7 +194,9 @@ mod tests {
     fn other_routers_flags_become_gateway_settings() {
         let line = "kvatlas --worker-urls http://a:1 http://b:2 --policy round_robin --host :: \
                     --port 30000 --log-level warning --max-concurrent-requests -1 --disable-retries -v";
+
         let flags = read(line).unwrap().flags;
+
         let expected = [
             ("gateway.http", "'[::]:30000'"),
             ("epp.strategy", "load"),

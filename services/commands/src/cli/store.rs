@@ -139,6 +139,7 @@ mod tests {
     fn store_node_argument_parses_as_id_and_address() {
         let known = node("2=store-2:7400").unwrap();
         assert_eq!(known, (2, "store-2:7400".to_owned()));
+
         for text in [
             "store-2:7400",
             "x=a:1",

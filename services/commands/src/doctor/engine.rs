@@ -237,6 +237,7 @@ mod tests {
     #[test]
     fn token_difference_names_the_first_differing_position() {
         let found = difference("m", "chat", &[1, 2, 3], &[1, 2, 4, 5]);
+
         assert!(
             found.seen.contains("from position 2: [3]"),
             "{}",

@@ -256,6 +256,7 @@ mod tests {
     #[test]
     fn pool_policy_yields_complete_model_settings() {
         let model = added(Vec::new(), &view(Some(42)));
+
         assert_eq!(model.name, "Qwen3-32B");
         assert_eq!(model.aliases, ["Qwen/Qwen3-32B", "served"]);
         assert_eq!(model.source.as_deref(), Some("Qwen/Qwen3-32B"));
@@ -263,6 +264,7 @@ mod tests {
             (model.profile, model.block_size),
             (Profile::Engine, Some(64))
         );
+
         let engine = model.engine.as_ref().unwrap();
         assert_eq!(engine.algorithm, ALGORITHM);
         assert_eq!(engine.hash_seed.as_deref(), Some("42"));

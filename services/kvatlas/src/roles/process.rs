@@ -312,9 +312,11 @@ mod tests {
         process.stop_after_drain(async {
             let _ = wait.await;
         });
+
         process.draining.cancel();
         tokio::task::yield_now().await;
         assert!(!process.roles.stop().is_cancelled());
+
         done.send(()).unwrap();
         process.roles.stop().cancelled().await;
     }

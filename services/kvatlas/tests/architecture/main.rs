@@ -104,6 +104,7 @@ fn crate_dependencies_follow_the_layering_rules() {
 #[test]
 fn product_crates_do_not_depend_on_loadtest_crates() {
     let workspace = Workspace::read();
+
     let mut faults = Vec::new();
     for package in workspace.packages.iter().filter(|p| p.is_product()) {
         for kind in [Kind::Normal, Kind::Build] {
@@ -112,6 +113,7 @@ fn product_crates_do_not_depend_on_loadtest_crates() {
             faults.extend(load_tests.map(|name| format!("{} imports {name}", package.name)));
         }
     }
+
     assert_none("load tests in the product", &faults);
 }
 

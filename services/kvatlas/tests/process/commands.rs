@@ -72,6 +72,7 @@ fn an_adapter_is_learned_from_events() {
     let standalone = start(Role::Standalone, &[]);
     let engine = Engine::play(&standalone, TAG, TOPIC);
     settled(&standalone, &engine);
+
     let asked = [
         "score",
         "--server",
@@ -81,6 +82,7 @@ fn an_adapter_is_learned_from_events() {
         "my-adapter",
     ];
     let answer = parsed(&run(&[&asked[..], &["--tokens", "1,2,3"]].concat()));
+
     assert_eq!(answer["model"], MODEL);
 }
 
@@ -322,6 +324,7 @@ fn config_check_reports_all_errors_at_once() {
 fn printed_configuration_round_trips() {
     let printed = run(&["config", "print", "--set", "cluster=eu-west-1"]);
     assert!(printed.status.success(), "{}", text(&printed.stderr));
+
     let file = tempfile::NamedTempFile::new().expect("a file");
     fs::write(file.path(), &printed.stdout).expect("a file");
     let again = run(&[
@@ -330,6 +333,7 @@ fn printed_configuration_round_trips() {
         "--config",
         file.path().to_str().expect("UTF-8"),
     ]);
+
     assert_eq!(text(&printed.stdout), text(&again.stdout));
     assert!(text(&again.stdout).contains("cluster: eu-west-1"));
 }

@@ -359,6 +359,7 @@ fn dashboard_reports_a_lost_backend_and_recovers() {
 fn dashboard_groups_similar_findings_and_lists_errors_first() {
     let standalone = start(Role::Standalone, &[]);
     let browser = Browser::open(&standalone.http());
+
     browser.run(
         "const findings = [1, 2].map((n) => ({ level: 'warning', subject: `e${n}`, seen: `${n} lost`, advice: 'a' }));
          const real = fetch;
@@ -368,6 +369,7 @@ fn dashboard_groups_similar_findings_and_lists_errors_first() {
          }",
     );
     browser.click("#more summary");
+
     browser.shows("#more article", "e1, e2 (2 lost)");
     browser.shows("#findings article:first-child", "publisher");
 }

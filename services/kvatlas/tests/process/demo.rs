@@ -14,14 +14,14 @@ use crate::programs::{curl, kvatlas, run, text};
 use crate::publisher::recordings;
 
 #[test]
-fn every_prediction_equals_vllm_by_content() {
+fn demo_predictions_match_vllm_with_the_content_hash_profile() {
     // The recordings in the program. Left out are requests that overlapped others, and
     // each first one after a reset of an idle engine.
     every_prediction_equals_vllm(&["demo"], 987, 50);
 }
 
 #[test]
-fn every_prediction_equals_vllm_by_engine_hash() {
+fn demo_predictions_match_vllm_with_the_engine_hash_profile() {
     let folder = recordings();
     let folder = folder.to_str().expect("UTF-8");
     let command = ["demo", "--profile", "engine", "--recordings", folder];

@@ -161,7 +161,7 @@ fn new_authority_is_refused_and_named_until_its_file_is_replaced() {
 }
 
 #[test]
-fn server_name_that_cannot_be_verified_is_a_mistake() {
+fn config_check_reports_an_invalid_or_unused_tls_server_name() {
     for (settings, expected) in [
         (
             [HTTPS, "--set=epp.pool.server_name=engines:8000"],

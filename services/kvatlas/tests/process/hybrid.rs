@@ -36,6 +36,7 @@ fn reusable(standalone: &Running) -> u64 {
 fn hybrid_model_reuse_matches_the_recorded_engine() {
     let standalone = start(Role::Standalone, &[]);
     let mut engine = Engine::stepwise(&standalone, "exp-hybrid", "kv@10.1.1.1:8000@Qwen3-32B");
+
     for (messages, cached) in [(1, 288), (1, 288), (9, 0)] {
         engine.publish(messages);
         let endpoint = settled(&standalone, &engine);

@@ -47,10 +47,12 @@ fn metric_names_match_golden_file_before_any_request() {
     let picker = start(Role::Picker, &["--endpoint", &engine]);
     let gateway = start(Role::Gateway, &["--endpoint", &engine]);
     gateway.ready();
+
     let all: BTreeSet<_> = [&picker, &gateway].into_iter().flat_map(series).collect();
     let lines: String = all.iter().map(|line| format!("{line}\n")).collect();
     let seen = concat!(env!("CARGO_TARGET_TMPDIR"), "/metrics.txt");
     std::fs::write(seen, lines).expect("written");
+
     let golden = include_str!("../golden/metrics.txt").lines();
     let golden: BTreeSet<_> = golden.map(str::to_owned).collect();
     let differing: Vec<_> = all.symmetric_difference(&golden).collect();

@@ -11,7 +11,7 @@ use crate::gateway::engine;
 use crate::programs::{curl, prepare, run, text};
 
 #[test]
-fn a_peer_over_tls_gets_requests_and_gives_keys_only_if_its_authority_is_trusted() {
+fn tls_peer_is_routed_to_and_sampled_only_if_its_ca_is_trusted() {
     let folder = tempfile::tempdir().expect("a folder");
     let certificates = Certificates::make(folder.path()).expect("certificates");
     let file = |name: &str| folder.path().join(name);
@@ -69,7 +69,7 @@ fn far_index(folder: &Path) -> (Running, Certificates) {
 }
 
 #[test]
-fn peer_token_opens_nothing_but_the_sample() {
+fn peer_token_cannot_score_write_back_up_or_list_endpoints() {
     let folder = tempfile::tempdir().expect("a folder");
     let (far, certificates) = far_index(folder.path());
     let ca = certificates.ca().display().to_string();

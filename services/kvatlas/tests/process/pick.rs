@@ -335,10 +335,12 @@ fn shared_p2p_port_raises_a_finding_and_a_drained_pool_logs_advice() {
     let (first, second) = (engine(), engine());
     let pool = ["--endpoint", &first, "--endpoint", &second, "--fetch"];
     let process = start(Role::StandaloneWithPicker, &pool);
+
     wait_for("the finding", || {
         let (_, findings) = process.get("/v1/findings");
         findings.contains("share the p2p port 5710").then_some(())
     });
+
     for address in [&first, &second] {
         run(&["pool", "drain", address, "--http", &process.http()]);
     }

@@ -37,9 +37,11 @@ fn copy_from_warns_when_the_predecessor_denies_access() {
         Role::Standalone,
         &["--set", &format!("access.clients={}", clients.display())],
     );
+
     let data = folders[1].path().to_str().expect("UTF-8");
     let from = format!("store.copy_from={}", first.http());
     let second = start(Role::Standalone, &["--data", data, "--set", &from]);
+
     let warning = second.logged("denies access to its index").to_string();
     assert!(warning.contains("401"), "{warning}");
 }

@@ -43,6 +43,7 @@ fn config_check_notes_ignored_environment_variables() {
         ("KVATLAS_EPP_SERVICE_HOST", "10.0.0.1"),
         ("KVATLAS_PORT", "tcp://10.0.0.1:80"),
     ]);
+
     let note = "the variable KVATLAS_GATEWAY__KEYS is not read; a setting is written \
                 KVATLAS__GATEWAY__KEYS";
     assert_eq!(

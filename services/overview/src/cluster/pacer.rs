@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_pool_is_sent_less_often_and_least_often_if_its_list_changes() {
+    fn pool_status_is_sent_less_often_for_large_and_changing_pools() {
         assert_eq!(sent_at(150, true).len(), 25);
         assert_eq!(sent_at(1_000, false), [0, 12, 17, 22]);
         assert_eq!(sent_at(1_000, true), [0, 12, 24]);

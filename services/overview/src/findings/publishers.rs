@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_store_hides_no_unheard_engine_of_another_store() {
+    fn store_outage_hides_no_silent_engine_of_another_store() {
         let unheard = ["lost", "live"].map(|cluster| EndpointInfo {
             cluster: cluster.to_owned(),
             unheard_ms: 90_000,

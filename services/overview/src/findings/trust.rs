@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_start_and_a_healed_loss_are_no_findings() {
+    fn partial_trust_during_or_after_learning_raises_no_finding() {
         for phase in [
             LearningPhase::Checking,
             LearningPhase::Linking,

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_picker_with_fallbacks_warns_of_a_peers_key() {
+    fn peer_key_exposure_warning_appears_only_for_a_picker_with_fallbacks() {
         let mut config = Config::default();
         config.epp.peers.push(PeerSettings {
             name: "ohio".to_owned(),

@@ -46,7 +46,7 @@ fn ready_standalone(engine: &str) -> Running {
 }
 
 #[test]
-fn scorers_and_gateways_render_per_engine_like_a_standalone() {
+fn scorers_and_gateways_count_prompt_tokens_per_engine_like_a_standalone() {
     let root = recordings().join("model");
     let engines = [
         engine("vllm", "0.32.0", &root),

@@ -69,7 +69,7 @@ fn unreachable_store_nodes_are_reported_until_they_return() {
 }
 
 #[test]
-fn index_service_reports_missing_engines_and_scorers() {
+fn findings_name_engines_without_kv_events_and_unreachable_scorers() {
     let [heard, mute] = [(); 2].map(|()| gateway::engine());
     let [dead, absent_scorer] = [(); 2].map(|()| free_address());
 

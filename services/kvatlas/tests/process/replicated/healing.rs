@@ -117,10 +117,12 @@ fn store_node_removal_that_leaves_no_majority_is_refused() {
     cluster.nodes[2].process.kill();
     cluster.leader(Some(2));
     let first = cluster.nodes[0].address.clone();
+
     for healthy in ["1", "2"] {
         let said = text(&cluster.command(&first, &["remove", healthy]).stderr);
         assert!(said.contains("leaves no majority"), "{said}");
     }
+
     assert!(cluster.command(&first, &["remove", "3"]).status.success());
     await_voters(&cluster, 2);
 }
@@ -132,9 +134,11 @@ fn store_clients_fail_over_from_their_only_configured_node() {
     let others = cluster.nodes.split_off(1);
     let (ingestor, scorer) = (cluster.ingestor(&[]), cluster.scorer(&[]));
     cluster.nodes.extend(others);
+
     let mut publisher = engine(&[&ingestor], "10.1.2.3:8000", &[]);
     publisher.publish(20);
     settled(&scorer, &publisher);
+
     cluster.nodes[0].process.kill();
     publisher.publish(20);
     assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
