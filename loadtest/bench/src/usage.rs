@@ -106,10 +106,12 @@ mod tests {
     fn process_usage_reports_cpu_time_and_open_files() {
         let process = std::process::id();
         let before = processor_seconds(process).unwrap();
+
         let mut sum = 0_u64;
         while processor_seconds(process).unwrap() < before + 0.02 {
             sum = (0..10_000).fold(sum, |sum, n| sum ^ std::hint::black_box(n));
         }
+
         assert!(open_files(process).unwrap() >= 3);
         assert!(machine().contains(" core"));
         // No process has this number.

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_never_goes_back_to_an_earlier_incarnation() {
+    fn score_from_an_earlier_engine_incarnation_is_a_violation() {
         let mut process = Incarnations::new(1).process();
         assert_eq!(process.scored(0, 1, 10), None);
         assert_eq!(process.scored(0, 2, 10), None);

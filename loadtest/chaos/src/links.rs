@@ -239,7 +239,9 @@ mod tests {
         let client = TcpStream::connect(("127.0.0.1", local)).unwrap();
         let peer = client.local_addr().unwrap().port();
         let ours = std::process::id();
+
         let table = read_sockets();
+
         assert_eq!(
             process_behind(&table, peer, local, [1, ours].into_iter()),
             Some(ours)

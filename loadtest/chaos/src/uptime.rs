@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn availability_is_owed_only_while_a_loaded_process_runs() {
+    fn availability_is_required_only_while_a_process_is_loaded_and_running() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let uptime = Uptime::default();

@@ -155,6 +155,7 @@ fn chaos_run_fails_if_a_process_does_not_start() {
         ])
         .output()
         .expect("the suite runs");
+
     let printed = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(1), "{printed}");
     assert!(printed.contains("ended with"), "{printed}");

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hit_stores_only_what_is_missing() {
+    fn partial_cache_hit_stores_only_the_missing_blocks() {
         let mut cache = Cache::new(8);
         let [short, long] = [Prompt::unique(1, 2), Prompt::unique(1, 3)];
         cache.run(&short);

@@ -258,6 +258,7 @@ mod tests {
                 },
             )
         };
+
         let expected = [21, 22].map(|ms| Some(now + Duration::from_millis(ms)));
         assert_eq!([pass(), pass()], expected);
     }

@@ -188,8 +188,10 @@ mod tests {
             memberships: 12_000,
             seed: 3,
         });
+
         let shared = |question: &&crate::trace::Question| question.answer.len() > 3;
         assert!(trace.questions.iter().filter(shared).count() > 10);
+
         assert!(measure::<Ours>(&trace).is_exact());
         assert!(measure::<Chain>(&trace).is_exact());
         assert!(measure::<ConcurrentRadix>(&trace).is_exact());

@@ -58,7 +58,7 @@ fn at_times(milliseconds: impl Iterator<Item = u32>) -> Trace {
 }
 
 #[test]
-fn timestamps_in_seconds_are_refused_with_the_load_to_give() {
+fn trace_with_timestamps_in_seconds_is_refused_with_a_suggested_load_flag() {
     let (trace, engine) = (
         at_times((0..100).map(|at| at / 4)),
         EngineModel::Base.config(),
@@ -177,7 +177,7 @@ fn throughput_equals_the_offered_load_below_saturation() {
 }
 
 #[test]
-fn short_prompts_in_large_batches_wait_no_longer_than_with_round_robin() {
+fn p90_ttft_of_short_prompts_is_at_most_10_percent_above_round_robin() {
     let mut random = SmallRng::seed_from_u64(1);
     let mut builder = TraceBuilder::new(128);
     for conversation in 0..1_500 {
@@ -286,7 +286,7 @@ fn invalid_trace_or_setup_is_refused_with_the_reason() {
 }
 
 #[test]
-fn agents_near_saturation_wait_less_than_with_any_rival() {
+fn mean_ttft_of_agents_near_saturation_is_at_most_10_percent_above_other_policies() {
     let trace = agents(40, 15, 512, Timing::Sessions);
     let setup = setup(EngineModel::Base, 160_000, 14.0);
     let short = Setup {

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn soak_blames_lag_on_a_cut_only_until_the_scorer_has_caught_up() {
+    fn soak_blames_lag_on_a_partition_only_until_the_scorer_has_caught_up() {
         let start = Instant::now();
         let cut = start + Duration::from_secs(10)..start + Duration::from_secs(30);
         let ages = ages(
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_near_a_snapshot_are_compared_with_the_median_of_the_others() {
+    fn soak_reports_lag_near_a_snapshot_relative_to_the_median_lag() {
         let start = Instant::now();
         let disturbances = Disturbances {
             store_snapshot: vec![start + Duration::from_secs(10)],

@@ -86,7 +86,9 @@ fn soak_with_a_cut_off_scorer_ends_with_what_the_engines_hold() {
 fn score_benchmark_reports_server_time_for_every_setup() {
     let arguments =
         "score --engines 9 --memberships 20000 --tokens 960 --seconds 0.1 --turns 1 --callers 2";
+
     let tables = tables(arguments);
+
     assert_eq!(tables[0]["rows"].as_array().map(Vec::len), Some(3));
     for table in &tables[1..] {
         for row in table["rows"].as_array().expect("rows") {
@@ -167,7 +169,7 @@ fn a_gateway_holds_many_streams_in_little_memory() {
 }
 
 #[test]
-fn a_client_with_only_bad_requests_takes_no_engine_out() {
+fn engines_stay_up_when_a_client_sends_only_bad_requests() {
     let arguments = "gateway engine-faults --outages --troubles bad-requests --front-ends gateway";
     let row = &tables(arguments)[1]["rows"][0];
     assert_eq!(row["states"], "up", "{row}");

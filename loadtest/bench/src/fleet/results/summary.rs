@@ -125,7 +125,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_best_rival_is_chosen_in_each_row() {
+    fn summary_compares_each_row_with_its_best_baseline_policy() {
         let group = Group {
             name: "chats",
             rows: vec![row(1.0, 2.0, 8.0), row(10.0, 45.0, 5.0)],

@@ -225,11 +225,13 @@ mod tests {
         let mut setup = setup(EngineModel::Base, 60_000, 4.0);
         setup.engines = 1;
         let [variant, ..] = variants(HARDWARE);
+
         let most = most_users(&trace, setup.clone(), &variant, &[1]);
         let kept = [most, most + 1.0].map(|load| {
             setup.load = load;
             measure(&trace, &setup, &variant, &[1]).kept >= KEPT_MIN
         });
+
         assert_eq!(kept, [true, false], "{most}");
     }
 }

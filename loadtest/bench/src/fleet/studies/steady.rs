@@ -307,7 +307,9 @@ mod tests {
             only: "batch, users, unstreamed".to_owned(),
             pickers: PickerOptions::default(),
         };
+
         let report = run(&args).unwrap();
+
         assert!(report.is_clean(), "{report}");
     }
 }

@@ -78,7 +78,7 @@ fn estimates_keep_a_conversation_over_a_pause_of_half_an_hour() {
 }
 
 #[test]
-fn only_events_show_where_a_second_scheduler_has_sent_a_document() {
+fn kv_events_beat_estimates_in_hit_rate_beside_a_second_scheduler() {
     let trace = questions(200, 60);
     let mut setup = setup(EngineModel::Base, 160_000, 5.0);
     let alone = ours(&trace, &setup, &[1]).hit_rate;
@@ -126,7 +126,7 @@ fn a_hybrid_model_reuses_a_shared_prefix_from_its_third_prompt_on() {
 }
 
 #[test]
-fn dropped_reasoning_changes_the_prompt_and_not_the_text() {
+fn dropped_reasoning_rewrites_prompt_blocks_while_the_request_text_only_grows() {
     let shape = Shape {
         prefixes: 1.0,
         prefix_tokens: 640.0,
@@ -270,7 +270,7 @@ fn predictions_are_exact_under_eviction_if_requests_come_one_by_one() {
 }
 
 #[test]
-fn agents_behind_a_long_prompt_use_engines_that_join_and_are_no_slower_than_by_load() {
+fn agent_latency_after_scale_up_is_at_most_10_percent_above_load_only_routing() {
     let shape = Shape {
         prefixes: 1.0,
         prefix_tokens: 20_000.0,

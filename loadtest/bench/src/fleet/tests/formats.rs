@@ -68,7 +68,7 @@ fn trace_errors_name_the_bad_field_or_block_size() {
 }
 
 #[test]
-fn mooncakes_format_is_read_and_conversations_are_told_apart() {
+fn mooncake_trace_is_sorted_by_time_and_later_turns_are_detected() {
     let line = |timestamp, tokens, ids: &[u64]| json!({"timestamp": timestamp, "input_length": tokens, "output_length": 0, "hash_ids": ids});
     let lines = [
         line(0, 250, &[0, 1, 2]),
@@ -101,7 +101,9 @@ fn mooncakes_format_is_read_and_conversations_are_told_apart() {
 #[test]
 fn a_sessions_requests_follow_each_other_with_their_pauses() {
     let line = |session, delay| json!({"session_id": session, "delay": delay, "input_length": 150, "output_length": 9});
+
     let trace = read(&[line("a", 0), line("b", 0), line("a", 8_000)]).unwrap();
+
     let seen = trace
         .requests
         .iter()
@@ -114,7 +116,7 @@ fn a_sessions_requests_follow_each_other_with_their_pauses() {
 }
 
 #[test]
-fn a_byte_order_mark_is_skipped_and_a_lacking_timestamp_is_named() {
+fn trace_reader_skips_a_byte_order_mark_and_names_a_request_without_a_timestamp() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let timed = r#"{"timestamp": 0, "input_length": 9, "output_length": 1}"#;
     std::fs::write(&file, format!("\u{feff}{timed}\r\n")).unwrap();
@@ -126,7 +128,7 @@ fn a_byte_order_mark_is_skipped_and_a_lacking_timestamp_is_named() {
 }
 
 #[test]
-fn the_checkouts_of_published_traces_are_read() {
+fn trace_reader_accepts_the_folder_layouts_of_published_traces() {
     let checkout = |files: &[(&str, serde_json::Value)]| {
         let folder = tempfile::tempdir().unwrap();
         for (name, value) in files {

@@ -247,12 +247,14 @@ async fn affinity_survives_a_restart_with_a_data_directory() {
 async fn affinity_survives_a_temporarily_unready_endpoint() {
     let installation = Installation::start(json!([model()])).await;
     let mut conversations = installation.conversations().await;
+
     list(&installation.manifests(), &installation.engines[1..]);
     installation.has_endpoints(2).await;
     // Longer than the grace of endpoints that leave.
     tokio::time::sleep(std::time::Duration::from_secs(3)).await;
     list(&installation.manifests(), &installation.engines);
     installation.has_endpoints(3).await;
+
     let staying = conversations.turn(&installation.gateway).await;
     assert_eq!(staying, CONVERSATIONS);
 }

@@ -50,6 +50,7 @@ async fn large_bodies_are_retried_on_routes_that_buffer_them() {
     let (bench, serving) = one_refuses().await;
     bench.engines[0].refuse(true);
     let body = large(2);
+
     for _ in 0..5 {
         let request = marked(post("retries.test", CHAT, &said("x")), "again");
         let answer = bench.ask(request.map(|_| whole(body.clone()))).await;
@@ -82,7 +83,7 @@ async fn dead_endpoint_in_the_fallback_list_is_skipped() {
 }
 
 #[tokio::test]
-async fn by_default_one_endpoint_is_named() {
+async fn destination_header_has_no_fallbacks_by_default() {
     let bench = Bench::start(Pool::OverrideHost).await;
     let answer = bench.ask(chat("one")).await;
     let seen = bench.assert_served(&answer, "one");

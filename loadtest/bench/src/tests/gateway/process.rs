@@ -142,10 +142,12 @@ async fn frozen_scorer_blocks_no_request_and_is_used_again_after_thawing() {
 async fn a_picker_that_comes_back_is_used_again() {
     let mut bench = Bench::with(Pool::OriginalDst, 1, |_| {}).await;
     assert_eq!(bench.ask(chat("before")).await.status, 200);
+
     bench.gateway.picker.kill().await.unwrap();
     let answered = tokio::time::timeout(LIMIT, bench.ask(chat("without"))).await;
     let status = answered.unwrap().status.as_u16();
     assert!([500, 503].contains(&status), "{status}");
+
     bench.gateway.picker.start().await.unwrap();
     let again = async || {
         tokio::time::sleep(Duration::from_millis(50)).await;

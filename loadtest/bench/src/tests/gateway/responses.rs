@@ -63,12 +63,12 @@ async fn every_part_passes_at_once(pool: Pool, test: &'static str) {
 }
 
 #[tokio::test]
-async fn events_pass_unbuffered_and_a_split_usage_is_read() {
+async fn sse_events_pass_unbuffered_and_split_usage_is_read() {
     every_part_passes_at_once(Pool::OriginalDst, "sse").await;
 }
 
 #[tokio::test]
-async fn events_pass_unbuffered_with_override_host() {
+async fn sse_events_pass_unbuffered_with_override_host() {
     every_part_passes_at_once(Pool::OverrideHost, "sse").await;
 }
 

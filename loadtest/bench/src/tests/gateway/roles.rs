@@ -68,7 +68,7 @@ async fn only_a_running_prefill_endpoint_of_the_model_is_named() {
 }
 
 #[tokio::test]
-async fn a_client_names_no_prefill_endpoint_while_none_is_ready() {
+async fn client_prefill_header_is_dropped_in_a_pool_without_prefill_endpoints() {
     let engines = echoes(&["127.0.0.1:0"]).await;
     let gateway = start(&[(engines[0].address(), "decode")]).await;
     assert_eq!(prefill_of(&gateway, &engines[0], 0).await, "");
@@ -81,7 +81,9 @@ async fn an_unknown_role_is_warned_of() {
         (engines[0].address(), "decode"),
         (engines[1].address(), "decoder"),
     ];
+
     let gateway = start(&roles).await;
+
     let warned = eventually("the warning", async || {
         let log = gateway.log().text()?;
         Ok(log.contains("unknown llm-d.ai/role").then_some(()))

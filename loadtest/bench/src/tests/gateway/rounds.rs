@@ -26,7 +26,7 @@ async fn round(bench: &Bench, body: &Value, id: &str) -> (String, Value) {
 }
 
 #[tokio::test]
-async fn in_estimation_mode_the_second_round_goes_where_the_first_went() {
+async fn estimation_mode_routes_the_second_turn_to_the_engine_of_the_first() {
     let index = index().await;
     let engines = echoes(&["127.0.0.1:0", "127.0.0.1:0", "127.0.0.1:0"]).await;
     let bench = Bench::before(engines, Pool::OriginalDst, |setup| {
@@ -60,7 +60,7 @@ async fn in_estimation_mode_the_second_round_goes_where_the_first_went() {
 }
 
 #[tokio::test]
-async fn in_tracking_mode_the_second_round_goes_where_the_first_is_cached() {
+async fn tracking_mode_routes_the_second_turn_to_the_engine_that_cached_the_first() {
     let index = index().await;
     let fleet = Fleet::start(3, MODEL, &index, |_| {}).await.unwrap();
     let manifests = Manifests::new(&fleet.addresses(), Mode::Tracking);

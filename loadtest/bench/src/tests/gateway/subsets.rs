@@ -48,6 +48,7 @@ async fn subset_hint_as_a_list_restricts_routing() {
         setup.subset = setup.manifests.endpoints[1..2].to_vec();
     });
     let bench = bench.await;
+
     for _ in 0..TRIES {
         let request = marked(post("subset.test", CHAT, &said("list")), "list");
         let answer = bench.ask(request).await;
@@ -60,6 +61,7 @@ async fn subset_hint_as_a_list_restricts_routing() {
 async fn subset_hint_restricts_requests_without_a_body() {
     let bench = Bench::with(Pool::OriginalDst, 3, |_| {}).await;
     let third = bench.addresses()[2].to_string();
+
     for _ in 0..TRIES {
         let request = marked(get(HOST, "/v1/models"), "get");
         let request = with_header(request, "x-test-subset", &third);
