@@ -9,14 +9,18 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use crate::wakes::WakeFilter;
 
 /// hyper doubles its buffer whenever a read fills it, and keeps it for as long as the connection lasts. With
-/// this limit the buffer stays at 16 KiB, however long a prompt or an event is.
-const READ_BYTES_MAX: u64 = (16 << 10) - 1;
+/// this limit the buffer stays at 16 KiB, however long a prompt is.
+const CLIENT_READ_BYTES_MAX: u64 = (16 << 10) - 1;
+
+/// Long events are rare, so the buffer for an engine keeps its first size of 8 KiB.
+const ENGINE_READ_BYTES_MAX: u64 = (8 << 10) - 1;
 
 /// Up to this length, copying a chunk and its framing together costs less than a vectored write.
 const JOINED_BYTES_MAX: usize = 512;
 
 pub(crate) struct Socket<S> {
     stream: S,
+    read_bytes_max: u64,
     /// `None` where nearly every poll finds data.
     reads: Option<WakeFilter>,
     /// Before the first read, a flush may drive the TLS handshake, and take the socket's wakes away from the filter.
@@ -29,6 +33,7 @@ impl<S> Socket<S> {
         let reads = Some(WakeFilter::default());
         Self {
             stream,
+            read_bytes_max: CLIENT_READ_BYTES_MAX,
             reads,
             has_read: false,
         }
@@ -37,6 +42,7 @@ impl<S> Socket<S> {
     pub(crate) fn of_engine(stream: S) -> Self {
         Self {
             stream,
+            read_bytes_max: ENGINE_READ_BYTES_MAX,
             reads: None,
             has_read: false,
         }
@@ -55,10 +61,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
     ) -> Poll<io::Result<()>> {
         let Self {
             stream,
+            read_bytes_max,
             reads,
             has_read,
         } = self.get_mut();
-        let mut limited = stream.take(READ_BYTES_MAX);
+        let mut limited = stream.take(*read_bytes_max);
         let mut read = |cx: &mut Context<'_>| Pin::new(&mut limited).poll_read(cx, buffer);
 
         let polled = match reads {
@@ -115,13 +122,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn socket_reads_never_fill_a_buffer_of_16_kib() {
-        let prompt = vec![b'x'; 100_000];
-        let mut buffer = vec![0; 16 << 10];
+    async fn socket_reads_never_fill_16_kib_from_a_client_or_8_kib_from_an_engine() {
+        let body = vec![b'x'; 100_000];
 
-        for mut socket in [
-            Socket::of_client(&prompt[..]),
-            Socket::of_engine(&prompt[..]),
+        for (mut socket, mut buffer) in [
+            (Socket::of_client(&body[..]), vec![0; 16 << 10]),
+            (Socket::of_engine(&body[..]), vec![0; 8 << 10]),
         ] {
             let length = socket.read(&mut buffer).await.unwrap();
             assert!((1..buffer.len()).contains(&length), "{length}");

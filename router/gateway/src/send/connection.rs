@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use common_engine::EngineStream;
+use http::{HeaderMap, HeaderValue};
 use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
@@ -98,7 +99,10 @@ impl EngineConnection {
         });
 
         match answered.await {
-            Ok(Ok(response)) => Ok(response),
+            Ok(Ok(mut response)) => {
+                copy_values(response.headers_mut());
+                Ok(response)
+            }
             Ok(Err(error)) if error.is_parse() => Err(EngineError::Malformed(error)),
             Ok(Err(error)) => Err(EngineError::Ended(error)),
             Err(error) => Err(error),
@@ -153,6 +157,16 @@ impl EngineConnection {
     fn dispatch(&mut self, cx: &mut Context<'_>) {
         if !self.ended {
             self.ended = Pin::new(&mut self.dispatcher).poll(cx).is_ready();
+        }
+    }
+}
+
+/// The values are slices of hyper's read buffer. The header table of an HTTP/2 client's connection would keep
+/// that whole buffer alive.
+fn copy_values(headers: &mut HeaderMap) {
+    for value in headers.values_mut() {
+        if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {
+            *value = copy;
         }
     }
 }

@@ -28,7 +28,7 @@ struct Addition {
     queued_at: Instant,
     /// By [`Known::key`].
     endpoint: u64,
-    hashes: Vec<u64>,
+    hashes: Box<[u64]>,
 }
 
 #[derive(Default)]
@@ -115,16 +115,16 @@ impl Known {
             recipient.confirm(prefix.process_start_ms, now);
         });
 
-        self.enqueue(endpoint, added, now);
+        self.enqueue(endpoint, &added, now);
         self.evict(now);
     }
 
-    fn enqueue(&mut self, endpoint: u64, hashes: Vec<u64>, queued_at: Instant) {
+    fn enqueue(&mut self, endpoint: u64, hashes: &[u64], queued_at: Instant) {
         if !hashes.is_empty() {
             let addition = Addition {
                 queued_at,
                 endpoint,
-                hashes,
+                hashes: hashes.into(),
             };
             self.confirmed_hashes += addition.size();
             self.confirmed.push_back(addition);
@@ -152,7 +152,7 @@ impl Known {
                     .take_if(|time| *time <= oldest.queued_at);
                 used_again.extend(recipient.confirmed_at.map(|_| hash));
             });
-            self.enqueue(oldest.endpoint, used_again, now);
+            self.enqueue(oldest.endpoint, &used_again, now);
         }
     }
 

@@ -14,7 +14,8 @@ pub(super) struct Recipient {
     pub(super) key: u64,
     /// Requests with this prefix that await their first token there.
     pub(super) pending: u32,
-    /// Those that have had it, and have not ended.
+    /// Those that have had it, and have not ended. Too low if the prefix was evicted during one of them, and
+    /// has been sent again.
     running: u32,
     /// The low bits of the time at which the engine's process started; 0: unknown.
     process: u32,
@@ -38,7 +39,7 @@ impl Recipient {
     }
 
     pub(super) fn release(&mut self, now: Instant) {
-        self.running -= 1;
+        self.running = self.running.saturating_sub(1);
         if let Some(confirmed_at) = self.confirmed_at {
             self.used_ms = self.used_ms.max((now - confirmed_at).as_millis() as u32);
         }
@@ -74,8 +75,9 @@ impl Recipient {
         Some(since_computed.saturating_sub(Duration::from_millis(self.used_ms.into())))
     }
 
+    /// A running request does not keep an evicted prefix, or open streams would grow the table past its limit.
     fn is_void(&self) -> bool {
-        self.pending == 0 && self.running == 0 && self.confirmed_at.is_none()
+        self.pending == 0 && self.confirmed_at.is_none()
     }
 }
 
@@ -140,7 +142,7 @@ impl Recipients {
         recipient.pending += 1;
     }
 
-    /// Forgets the recipient if its prefix is then neither in use nor confirmed. Returns whether any
+    /// Forgets the recipient if its prefix is then neither pending nor confirmed. Returns whether any
     /// recipient is left.
     pub(super) fn update(&mut self, key: u64, change: impl FnOnce(&mut Recipient)) -> bool {
         match self {

@@ -165,6 +165,41 @@ fn prefix_memory_evicts_oldest_first_and_keeps_shared_hashes() {
 }
 
 #[test]
+fn open_streams_do_not_grow_the_prefix_memory_past_its_limit() {
+    let (memory, engine, now) = (PrefixMemory::new(SECOND), engine(1), Instant::now());
+    let placement = Placement::whole(engine.id);
+
+    let _open_streams = [1, 2, 3].map(|first_key| {
+        let keys = (first_key..).step_by(10).take(HASHES_MAX / 3 + 1);
+        let mut prefix = memory.begin_use(placement, keys.collect());
+        prefix.confirm(&engine, now);
+        prefix
+    });
+
+    assert!(memory.known().recipients.len() <= HASHES_MAX);
+    assert_eq!([1, 2, 3].map(|key| memory.knows(key)), [false, true, true]);
+}
+
+#[test]
+fn prefix_evicted_during_its_stream_and_sent_again_ages_from_the_last_end() {
+    let (memory, engine, began) = (PrefixMemory::new(SECOND), engine(1), Instant::now());
+    let placement = Placement::whole(engine.id);
+    let mut long_stream = memory.begin_use(placement, vec![1]);
+    long_stream.confirm(&engine, began);
+
+    let later = began + CONFIRMED_TTL + SECOND;
+    memory.restore(&fact(&engine, &[2], later));
+    assert!(!memory.knows(1));
+
+    memory.restore(&fact(&engine, &[1], later));
+    long_stream.end(later + 10 * SECOND);
+
+    let recipient = *memory.known().recipients[&1].iter().next().unwrap();
+    let age = recipient.since_used(None, later + 15 * SECOND);
+    assert_eq!(age, Some(5 * SECOND));
+}
+
+#[test]
 fn the_engines_of_a_prompt_are_found_among_many() {
     let (memory, now) = (PrefixMemory::new(SECOND), Instant::now());
     for port in 0..1000 {
