@@ -15,6 +15,15 @@ pub fn bypasses_proxy(url: &Uri) -> bool {
         .is_some_and(|list| list_covers(&list, url))
 }
 
+/// Whether `HTTPS_PROXY` names this proxy. `NO_PROXY` does not apply to a proxy that a file names.
+#[must_use]
+pub fn is_environment_proxy(proxy: &Uri) -> bool {
+    ["https_proxy", "HTTPS_PROXY"]
+        .into_iter()
+        .filter_map(|name| std::env::var(name).ok()?.parse::<Uri>().ok())
+        .any(|named| named == *proxy)
+}
+
 fn list_covers(list: &str, url: &Uri) -> bool {
     let host = url.host().unwrap_or_default().to_ascii_lowercase();
     let is_plain = url.scheme_str() == Some("http");
@@ -44,9 +53,11 @@ fn entry_covers(entry: &str, host: &str) -> bool {
     }
 
     let name = entry.trim_start_matches(['*', '.']);
-    host.strip_suffix(name).is_some_and(|subdomain| {
-        name.is_empty() || subdomain.is_empty() || subdomain.ends_with('.')
-    })
+    if name.is_empty() {
+        return entry == "*";
+    }
+    host.strip_suffix(name)
+        .is_some_and(|subdomain| subdomain.is_empty() || subdomain.ends_with('.'))
 }
 
 #[cfg(test)]
@@ -57,7 +68,7 @@ mod tests {
     fn no_proxy_covers_listed_names_networks_and_ports_and_no_others() {
         for (list, url, is_covered) in [
             ("*", "https://10.96.0.1", true),
-            (" , ", "https://hub.test", false),
+            (" , .", "https://hub.test", false),
             ("localhost, .SVC", "https://kubernetes.default.svc", true),
             ("*.hub.test", "https://Hub.test", true),
             ("hub.test", "https://github.test", false),

@@ -19,7 +19,7 @@ mod token_review;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use common_server::no_proxy::bypasses_proxy;
+use common_server::no_proxy::{bypasses_proxy, is_environment_proxy};
 use futures::future::BoxFuture;
 use http::header::{HeaderValue, USER_AGENT};
 use kube::config::InferConfigError;
@@ -128,7 +128,9 @@ async fn client(access: Option<Config>) -> Result<(Client, String), AccessError>
 
     // kube 5.0 looks for the proxy's own host in `NO_PROXY`, and not for the API server's.
     if bypasses_proxy(&config.cluster_url) {
-        config.proxy_url = None;
+        config
+            .proxy_url
+            .take_if(|proxy| is_environment_proxy(proxy));
     }
 
     config.connect_timeout = Some(CONNECT_TIMEOUT);

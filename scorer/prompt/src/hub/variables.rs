@@ -36,7 +36,7 @@ impl HubSettings {
     /// variables that it reads: `HF_HUB_CACHE`, `HUGGINGFACE_HUB_CACHE`, `HF_HOME`,
     /// `XDG_CACHE_HOME`, `HOME`, `HF_ENDPOINT`, `HF_TOKEN`,
     /// `HUGGING_FACE_HUB_TOKEN`, `HF_TOKEN_PATH`, `HF_HUB_OFFLINE`,
-    /// `TRANSFORMERS_OFFLINE`, and those of [`Proxies`].
+    /// `TRANSFORMERS_OFFLINE`, and those of [`Proxies`]. The caller sets [`Proxies::bypass`].
     pub fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Self {
         // The value of the first of these variables that is not blank.
         let first = |names: &[&str]| {
