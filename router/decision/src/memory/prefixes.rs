@@ -166,7 +166,10 @@ impl PrefixMemory {
         placement: Placement,
         hashes: Vec<u64>,
     ) -> PrefixInUse {
-        self.known().add_pending(placement, &hashes, Instant::now());
+        let mut known = self.known();
+        let hashes = known.fitting(hashes);
+        known.add_pending(placement, &hashes, Instant::now());
+
         PrefixInUse {
             memory: Arc::clone(self),
             placement,
@@ -260,7 +263,7 @@ impl PrefixMemory {
 }
 
 /// The keys of a request in flight. An engine cannot evict its prompt, so the keys age only once this is
-/// dropped. They are forgotten if it is dropped unconfirmed.
+/// dropped. They are forgotten if it is dropped unconfirmed, or if the memory evicts them.
 pub(crate) struct PrefixInUse {
     memory: Arc<PrefixMemory>,
     placement: Placement,

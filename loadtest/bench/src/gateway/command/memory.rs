@@ -47,7 +47,7 @@ pub(crate) struct Args {
 /// The most that an open stream may take, in bytes.
 const STREAM_BYTES: u64 = 64 << 10;
 
-/// A prompt of so many tokens or more fills the connection's read buffers, and may double that.
+/// A prompt of so many tokens or more fills the connection's read buffers, and may double [`STREAM_BYTES`].
 const LONG_PROMPT_TOKENS: usize = 2_000;
 
 /// The requests are reported in this many rows. Caches may still fill during the first half.

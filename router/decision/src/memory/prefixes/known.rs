@@ -16,6 +16,12 @@ use crate::request::prompt_hashes::PromptHashes;
 /// The confirmed hashes, each counted once for each endpoint: some 20,000 new prompts of 10 KB, in about 60 MB at most.
 pub(super) const HASHES_MAX: usize = 1 << 19;
 
+/// Pending hashes cannot be evicted. Once the table has this many hashes, a prompt adds only a sample of its own.
+pub(super) const CROWDED_HASHES: usize = HASHES_MAX + HASHES_MAX / 2;
+
+/// The sample has this many last hashes, by which a next turn finds its engine, and as many earlier ones.
+const SAMPLED_HASHES: usize = 8;
+
 /// An [`Addition`] with fewer hashes counts as this many, for its own size.
 const CONFIRMED_HASHES_MIN: usize = 8;
 
@@ -70,6 +76,17 @@ impl Known {
         self.recipients.get(&prompt.id?)
     }
 
+    /// Those of a prompt's hashes for which the table has room. The first is always among them.
+    pub(super) fn fitting(&self, hashes: Vec<u64>) -> Vec<u64> {
+        if self.recipients.len() < CROWDED_HASHES || hashes.len() <= 2 * SAMPLED_HASHES {
+            return hashes;
+        }
+
+        let (earlier, last) = hashes.split_at(hashes.len() - SAMPLED_HASHES);
+        let step = earlier.len().div_ceil(SAMPLED_HASHES);
+        earlier.iter().step_by(step).chain(last).copied().collect()
+    }
+
     pub(super) fn add_pending(&mut self, placement: Placement, hashes: &[u64], now: Instant) {
         let key = self.key(placement);
 
@@ -104,7 +121,7 @@ impl Known {
         });
     }
 
-    /// Turns a pending prefix into a confirmed one, which is in use until its release.
+    /// Turns a pending prefix into a confirmed one, which is in use until its release or its eviction.
     pub(super) fn confirm(&mut self, prefix: &ConfirmedPrefix) {
         let now = prefix.confirmed_at;
         let endpoint = self.key(prefix.endpoint);

@@ -14,8 +14,7 @@ pub(super) struct Recipient {
     pub(super) key: u64,
     /// Requests with this prefix that await their first token there.
     pub(super) pending: u32,
-    /// Those that have had it, and have not ended. Too low if the prefix was evicted during one of them, and
-    /// has been sent again.
+    /// Requests between their first token and their end. An eviction resets the count, so it can be too low.
     running: u32,
     /// The low bits of the time at which the engine's process started; 0: unknown.
     process: u32,

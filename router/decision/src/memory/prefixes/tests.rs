@@ -1,6 +1,6 @@
 use router_monitor::EngineLoad;
 
-use super::known::HASHES_MAX;
+use super::known::{CROWDED_HASHES, HASHES_MAX};
 use super::*;
 use crate::request::prompt_hashes::PrefixHash;
 
@@ -178,6 +178,22 @@ fn open_streams_do_not_grow_the_prefix_memory_past_its_limit() {
 
     assert!(memory.known().recipients.len() <= HASHES_MAX);
     assert_eq!([1, 2, 3].map(|key| memory.knows(key)), [false, true, true]);
+}
+
+#[test]
+fn crowded_prefix_memory_keeps_few_keys_of_a_prompt_and_still_finds_its_next_turn() {
+    let (memory, engine, now) = (PrefixMemory::new(SECOND), engine(1), Instant::now());
+    let queued_keys = (10_000..).take(CROWDED_HASHES).collect();
+    let _queued = memory.add_pending(&engine, None, queued_keys, None);
+
+    let pending = memory.add_pending(&engine, None, (0..600).collect(), None);
+
+    assert_eq!(memory.known().recipients.len(), CROWDED_HASHES + 16);
+    let next_turn = Vec::from_iter(0..800);
+    assert_eq!(recalled(&memory, &engine, &next_turn, now).share, 0.75);
+
+    drop(pending);
+    assert_eq!(memory.known().recipients.len(), CROWDED_HASHES);
 }
 
 #[test]
