@@ -179,3 +179,14 @@ pub fn embedded_settings(config: &Config) -> EmbeddedSettings {
         ..Default::default()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hub_settings_get_the_exceptions_of_no_proxy() {
+        let settings = library_settings(&Config::default()).unwrap();
+        assert!(settings.hub.proxies.bypass.is_some());
+    }
+}
