@@ -49,6 +49,7 @@ SCORER_DEADLINE_MS = 10_000
 def compare(release: Release, kvatlas: Path, names: list[str]) -> bool:
     random.seed(1)
     results = [compare_model(release, kvatlas, name) for name in names]
+    print(f"encoders: {sum(results)} of {len(names)} without a difference", flush=True)
     return all(results)
 
 
@@ -171,9 +172,18 @@ def survives_frozen_routes(proxy: "FreezingProxy", scorer: str, front: str) -> b
         f"Score answered {score_status} after {score_ms:.0f} ms",
         flush=True,
     )
-    is_in_time = longest_ms < PICKER_TIMEOUT_MS and score_ms < SCORER_DEADLINE_MS
-    # Score over HTTP has no fallback to text, so it must say that it has no tokens.
-    return len(proxy.held) > 4 and failed == 0 and score_status == 409 and is_in_time
+
+    expectations = {
+        "more than 4 calls at the frozen routes": len(proxy.held) > 4,
+        "no failed request": failed == 0,
+        f"each request within {PICKER_TIMEOUT_MS} ms, which needs idle cores": longest_ms < PICKER_TIMEOUT_MS,
+        # Score over HTTP has no fallback to text, so it must say that it has no tokens.
+        f"status 409 from Score within {SCORER_DEADLINE_MS} ms": score_status == 409 and score_ms < SCORER_DEADLINE_MS,
+    }
+    unmet = [expected for expected, holds in expectations.items() if not holds]
+    for expected in unmet:
+        print(f"FAILED frozen routes: expected {expected}")
+    return not unmet
 
 
 @contextmanager
