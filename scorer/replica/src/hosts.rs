@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_lookup_returns_only_slots_matching_the_address() {
+    fn host_lookup_matches_host_and_port_and_treats_a_missing_port_as_any() {
         let mut hosts = Hosts::default();
         let few = ["10.0.0.1", "10.0.0.1:80", "10.0.0.1:80", "[::1]:80", "::1"];
         for (slot, address) in few.into_iter().enumerate() {

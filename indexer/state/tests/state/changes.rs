@@ -363,7 +363,7 @@ fn conflicting_hash_keeps_its_key_and_lowers_trust() {
 
 /// Engines announce copies off the GPU without the salts that the blocks depend on.
 #[test]
-fn copies_with_hidden_extra_keys_reuse_existing_keys() {
+fn offloaded_blocks_without_extra_keys_reuse_their_gpu_block_keys() {
     let mut bench = Bench::new();
     bench.send(vec![stored(None, &[(1, 11), (2, 12)])]);
 

@@ -40,7 +40,7 @@ async fn open_streams_are_served_to_their_end() {
     call.ended().await;
 
     let last = Note::Finished(End::Complete, None);
-    assert_eq!(picker.books.notes().last(), Some(&last));
+    assert_eq!(picker.call_log.notes().last(), Some(&last));
     ended(&mut picker).await;
 }
 
@@ -63,12 +63,12 @@ async fn after_the_drain_timeout_requests_get_503_and_responses_are_cut() {
             drain_timeout: Duration::from_millis(50),
             ..settings()
         },
-        |asked, books| {
+        |asked, call_log| {
             Box::pin(async move {
                 if asked.request_id == "stuck" {
                     std::future::pending::<()>().await;
                 }
-                Ok(routed_to(FIRST, &books))
+                Ok(routed_to(FIRST, &call_log))
             })
         },
     )
@@ -92,6 +92,6 @@ async fn after_the_drain_timeout_requests_get_503_and_responses_are_cut() {
     let cut = passing.next().await.expect_err("no end with OK");
     assert_eq!(cut.code(), Code::Unavailable);
     let last = Note::Finished(End::Cancelled, None);
-    assert_eq!(picker.books.notes().last(), Some(&last));
+    assert_eq!(picker.call_log.notes().last(), Some(&last));
     ended(&mut picker).await;
 }

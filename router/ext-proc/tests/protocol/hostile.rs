@@ -125,7 +125,7 @@ async fn headers_that_are_long_or_not_text_are_no_reason_to_fail() {
     .await;
 
     assert_eq!(destination(&call.answer().await), FIRST);
-    let asked = picker.books.asked.lock().unwrap();
+    let asked = picker.call_log.asked.lock().unwrap();
     assert_eq!(asked[0].path, "");
     assert_eq!(asked[0].request_id.len(), 36);
 }

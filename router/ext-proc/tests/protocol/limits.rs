@@ -29,10 +29,10 @@ impl Drop for Flag {
 async fn undecided(settings: Settings) -> (Picker, Arc<AtomicBool>) {
     let dropped = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&dropped);
-    let picker = Picker::scripted(settings, move |asked, books| {
+    let picker = Picker::scripted(settings, move |asked, call_log| {
         let flag = Flag(Arc::clone(&dropped));
         Box::pin(async move {
-            books.asked.lock().unwrap().push(asked);
+            call_log.asked.lock().unwrap().push(asked);
             let _flag = flag;
             std::future::pending().await
         })
@@ -65,7 +65,7 @@ async fn decision_is_cancelled_when_the_client_leaves() {
     let (picker, dropped) = undecided(settings()).await;
     let call = picker.call().await;
     call.send(request_headers(&[], true)).await;
-    until(|| !picker.books.asked.lock().unwrap().is_empty()).await;
+    until(|| !picker.call_log.asked.lock().unwrap().is_empty()).await;
     drop(call);
     until(|| dropped.load(Ordering::SeqCst)).await;
     until(|| picker.stats.streams_open.get() == 0).await;
@@ -151,7 +151,7 @@ async fn a_stream_over_the_limit_is_503_and_not_a_grpc_error() {
     second.ended().await;
     assert_eq!(picker.stats.streams_over_limit.get(), 1);
     assert_eq!(
-        *picker.books.refused.lock().unwrap(),
+        *picker.call_log.refused.lock().unwrap(),
         [RefusedKind::Crowded]
     );
 
@@ -180,7 +180,7 @@ async fn bytes_of_all_streams_are_bounded_and_given_back() {
     assert_eq!(status(&answer), 503);
     assert_eq!(immediate(&answer).details, "kvatlas_crowded");
     assert_eq!(
-        *picker.books.refused.lock().unwrap(),
+        *picker.call_log.refused.lock().unwrap(),
         [RefusedKind::Crowded]
     );
 
@@ -266,12 +266,12 @@ async fn a_stream_that_is_not_read_stalls_no_other() {
 
 #[tokio::test]
 async fn a_decision_that_hangs_stalls_no_other() {
-    let picker = Picker::scripted(settings(), |asked, books| {
+    let picker = Picker::scripted(settings(), |asked, call_log| {
         Box::pin(async move {
             if asked.request_id == "stuck" {
                 std::future::pending::<()>().await;
             }
-            Ok(routed_to(FIRST, &books))
+            Ok(routed_to(FIRST, &call_log))
         })
     })
     .await;

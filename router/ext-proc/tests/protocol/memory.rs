@@ -25,7 +25,7 @@ async fn headers_too_large(picker: &Picker, head: ProcessingRequest) -> String {
     assert_eq!(sent.details, "kvatlas_headers_too_large");
     let message = String::from_utf8(sent.body.clone()).unwrap();
     call.ended().await;
-    assert!(picker.books.asked.lock().unwrap().is_empty());
+    assert!(picker.call_log.asked.lock().unwrap().is_empty());
     until(|| picker.stats.bytes_buffered.get() == 0).await;
     message
 }
@@ -118,7 +118,7 @@ async fn response_headers_over_the_limit_end_their_stream() {
     let end = call.next().await.expect_err("an error");
     assert_eq!(end.code(), Code::ResourceExhausted);
     let end = Note::Finished(End::Cancelled, None);
-    assert_eq!(picker.books.notes(), [end]);
+    assert_eq!(picker.call_log.notes(), [end]);
 }
 
 #[tokio::test]
@@ -140,7 +140,7 @@ async fn unread_response_is_aborted_at_the_shared_buffer_limit() {
 
     until(|| picker.stats.streams_open.get() == 0).await;
     let end = Note::Finished(End::Cancelled, None);
-    assert_eq!(picker.books.notes().last(), Some(&end));
+    assert_eq!(picker.call_log.notes().last(), Some(&end));
     while let Ok(Some(_)) = call.next().await {}
     until(|| picker.stats.bytes_buffered.get() == 0).await;
 }

@@ -39,14 +39,14 @@ pub(crate) enum Note {
 
 /// The notes of all observers, and what was asked.
 #[derive(Default)]
-pub(crate) struct Books {
+pub(crate) struct CallLog {
     notes: Mutex<Vec<Note>>,
     pub(crate) asked: Mutex<Vec<RouteRequest>>,
     /// The requests that were refused without a decision.
     pub(crate) refused: Mutex<Vec<RefusedKind>>,
 }
 
-impl Books {
+impl CallLog {
     pub(crate) fn notes(&self) -> Vec<Note> {
         self.notes.lock().unwrap().clone()
     }
@@ -57,7 +57,7 @@ impl Books {
 
     pub(crate) fn observer(self: &Arc<Self>) -> Box<dyn ResponseObserver> {
         Box::new(Recorded {
-            books: Arc::clone(self),
+            call_log: Arc::clone(self),
             served: None,
             finished: false,
         })
@@ -65,7 +65,7 @@ impl Books {
 }
 
 struct Recorded {
-    books: Arc<Books>,
+    call_log: Arc<CallLog>,
     served: Option<SocketAddr>,
     finished: bool,
 }
@@ -75,12 +75,13 @@ impl ResponseObserver for Recorded {
         match event {
             RequestEvent::Forwarded(engine) => self.served = Some(engine.id.address),
             RequestEvent::Responded(status) => {
-                self.books.note(Note::Responded(status, self.served.take()));
+                self.call_log
+                    .note(Note::Responded(status, self.served.take()));
             }
-            RequestEvent::Progressed => self.books.note(Note::Progressed),
+            RequestEvent::Progressed => self.call_log.note(Note::Progressed),
             RequestEvent::Finished(end, usage) => {
                 self.finished = true;
-                self.books.note(Note::Finished(end, usage));
+                self.call_log.note(Note::Finished(end, usage));
             }
             _ => {}
         }
@@ -90,32 +91,32 @@ impl ResponseObserver for Recorded {
 impl Drop for Recorded {
     fn drop(&mut self) {
         if !self.finished {
-            self.books.note(Note::Dropped);
+            self.call_log.note(Note::Dropped);
         }
     }
 }
 
 pub(crate) type Answer = Result<Routed, Refused>;
-type Script = Box<dyn Fn(RouteRequest, Arc<Books>) -> BoxFuture<'static, Answer> + Send + Sync>;
+type Script = Box<dyn Fn(RouteRequest, Arc<CallLog>) -> BoxFuture<'static, Answer> + Send + Sync>;
 
 struct Scripted {
     script: Script,
-    books: Arc<Books>,
+    call_log: Arc<CallLog>,
 }
 
 #[async_trait]
 impl Decide for Scripted {
     async fn decide(&self, asked: RouteRequest) -> Answer {
-        (self.script)(asked, Arc::clone(&self.books)).await
+        (self.script)(asked, Arc::clone(&self.call_log)).await
     }
 
     fn refused(&self, _request_id: &str, _client: Option<&KnownClient>, kind: RefusedKind) {
-        self.books.refused.lock().unwrap().push(kind);
+        self.call_log.refused.lock().unwrap().push(kind);
     }
 }
 
 /// To this endpoint, with nothing changed.
-pub(crate) fn routed_to(endpoint: &str, books: &Arc<Books>) -> Routed {
+pub(crate) fn routed_to(endpoint: &str, call_log: &Arc<CallLog>) -> Routed {
     Routed {
         endpoints: vec![router_monitor::Engine::at(endpoint.parse().unwrap())],
         model: String::new(),
@@ -128,7 +129,7 @@ pub(crate) fn routed_to(endpoint: &str, books: &Arc<Books>) -> Routed {
         remove_headers: Vec::new(),
         model_name: None,
         cluster_hop: None,
-        observer: books.observer(),
+        observer: call_log.observer(),
     }
 }
 
@@ -137,7 +138,7 @@ pub(crate) fn refused(kind: RefusedKind) -> Refused {
 }
 
 /// The first of three endpoints that the subset allows.
-fn first_allowed(asked: RouteRequest, books: &Arc<Books>) -> Answer {
+fn first_allowed(asked: RouteRequest, call_log: &Arc<CallLog>) -> Answer {
     let pool = [FIRST, "10.0.0.2:8000", "[2001:db8::1]:8000"];
     let allowed = |endpoint: &&str| {
         let address: SocketAddr = endpoint.parse().unwrap();
@@ -149,9 +150,9 @@ fn first_allowed(asked: RouteRequest, books: &Arc<Books>) -> Answer {
         }
     };
     let chosen = pool.into_iter().find(allowed);
-    books.asked.lock().unwrap().push(asked);
+    call_log.asked.lock().unwrap().push(asked);
     let endpoint = chosen.ok_or_else(|| refused(RefusedKind::NoEndpoint))?;
-    Ok(routed_to(endpoint, books))
+    Ok(routed_to(endpoint, call_log))
 }
 
 /// A picker that serves.
@@ -159,7 +160,7 @@ pub(crate) struct Picker {
     pub(crate) address: SocketAddr,
     pub(crate) health: SocketAddr,
     pub(crate) stats: Arc<StreamStats>,
-    pub(crate) books: Arc<Books>,
+    pub(crate) call_log: Arc<CallLog>,
     pub(crate) ready: watch::Sender<bool>,
     pub(crate) shutdown: CancellationToken,
     pub(crate) serving: JoinHandle<Result<(), ServeError>>,
@@ -189,26 +190,32 @@ impl Picker {
     }
 
     pub(crate) async fn with(settings: Settings) -> Self {
-        Self::scripted(settings, |asked, books| {
-            Box::pin(async move { first_allowed(asked, &books) })
+        Self::scripted(settings, |asked, call_log| {
+            Box::pin(async move { first_allowed(asked, &call_log) })
         })
         .await
     }
 
     pub(crate) async fn scripted(
         settings: Settings,
-        script: impl Fn(RouteRequest, Arc<Books>) -> BoxFuture<'static, Answer> + Send + Sync + 'static,
+        script: impl Fn(RouteRequest, Arc<CallLog>) -> BoxFuture<'static, Answer>
+        + Send
+        + Sync
+        + 'static,
     ) -> Self {
         let listen = || async { TcpListener::bind("127.0.0.1:0").await.unwrap() };
         let (ext_proc, health) = (listen().await, listen().await);
         let (address, health_address) =
             (ext_proc.local_addr().unwrap(), health.local_addr().unwrap());
-        let (books, stats) = (Arc::new(Books::default()), Arc::new(StreamStats::default()));
+        let (call_log, stats) = (
+            Arc::new(CallLog::default()),
+            Arc::new(StreamStats::default()),
+        );
         let (ready, readiness) = watch::channel(true);
         let shutdown = CancellationToken::new();
         let decide = Arc::new(Scripted {
             script: Box::new(script),
-            books: Arc::clone(&books),
+            call_log: Arc::clone(&call_log),
         });
         let listeners = Listeners {
             pools: Vec::new(),
@@ -224,7 +231,7 @@ impl Picker {
             address,
             health: health_address,
             stats,
-            books,
+            call_log,
             ready,
             shutdown,
             serving: tokio::spawn(serving),
@@ -321,7 +328,7 @@ pub(crate) async fn until(mut condition: impl FnMut() -> bool) {
 }
 
 /// The body of the last request that was asked about.
-pub(crate) fn last_body(books: &Books) -> Option<Bytes> {
-    let asked = books.asked.lock().unwrap();
+pub(crate) fn last_body(call_log: &CallLog) -> Option<Bytes> {
+    let asked = call_log.asked.lock().unwrap();
     asked.last().expect("a request").body.clone()
 }

@@ -24,7 +24,7 @@ async fn every_refusal_has_its_status_and_ends_the_stream_with_ok() {
         assert_eq!(status(&answer), i32::from(kind.status()));
         call.ended().await;
         assert_eq!(picker.stats.refused(kind).get(), 1);
-        assert_eq!(picker.books.notes(), []);
+        assert_eq!(picker.call_log.notes(), []);
     }
 }
 
@@ -55,9 +55,9 @@ async fn saturation_refusal_has_a_json_body_and_retry_after() {
 
 #[tokio::test]
 async fn a_decision_without_endpoint_is_500() {
-    let picker = Picker::scripted(settings(), |_, books| {
+    let picker = Picker::scripted(settings(), |_, call_log| {
         Box::pin(async move {
-            let mut routed = routed_to(FIRST, &books);
+            let mut routed = routed_to(FIRST, &call_log);
             routed.endpoints.clear();
             Ok(routed)
         })
@@ -68,16 +68,16 @@ async fn a_decision_without_endpoint_is_500() {
     call.send(request_headers(&[], true)).await;
 
     assert_eq!(status(&call.answer().await), 500);
-    assert_eq!(picker.books.notes(), [Note::Dropped]);
+    assert_eq!(picker.call_log.notes(), [Note::Dropped]);
 }
 
 #[tokio::test]
 async fn a_decision_that_panics_costs_its_own_request_only() {
-    let picker = Picker::scripted(settings(), |asked, books| {
+    let picker = Picker::scripted(settings(), |asked, call_log| {
         assert!(asked.request_id == "one", "before the first wait");
         Box::pin(async move {
             assert!(asked.path != "/", "after it");
-            Ok(routed_to(FIRST, &books))
+            Ok(routed_to(FIRST, &call_log))
         })
     })
     .await;

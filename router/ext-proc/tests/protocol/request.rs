@@ -45,9 +45,9 @@ async fn fallback_list_is_limited_to_destinations_max() {
             destinations_max: most,
             ..settings()
         };
-        let picker = Picker::scripted(settings, |_, books| {
+        let picker = Picker::scripted(settings, |_, call_log| {
             Box::pin(async move {
-                let mut routed = routed_to("[2001:db8::1]:80", &books);
+                let mut routed = routed_to("[2001:db8::1]:80", &call_log);
                 routed
                     .endpoints
                     .push(router_monitor::Engine::at("10.0.0.2:81".parse().unwrap()));
@@ -81,7 +81,7 @@ async fn a_request_id_is_made_only_where_there_is_none() {
     let made = set_header(mutation, "x-request-id")
         .expect("a new id")
         .to_owned();
-    let asked = picker.books.asked.lock().unwrap();
+    let asked = picker.call_log.asked.lock().unwrap();
     let ids: Vec<&str> = asked
         .iter()
         .map(|asked| asked.request_id.as_str())
@@ -115,7 +115,7 @@ async fn control_headers_are_kept_from_the_engine() {
     ];
     assert_eq!(removed, expected);
 
-    let asked = picker.books.asked.lock().unwrap();
+    let asked = picker.call_log.asked.lock().unwrap();
     assert_eq!(
         asked[0].headers.get("x-gateway-inference-objective"),
         Some("fast")
@@ -127,7 +127,7 @@ async fn a_request_without_body_is_routed_at_its_headers() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
     call.routed().await;
-    assert_eq!(last_body(&picker.books), None);
+    assert_eq!(last_body(&picker.call_log), None);
 }
 
 #[tokio::test]
@@ -145,7 +145,7 @@ async fn an_empty_last_part_ends_the_body() {
         (&b"{\"a\":1}"[..], true)
     );
     assert_eq!(
-        last_body(&picker.books),
+        last_body(&picker.call_log),
         Some(Bytes::from_static(b"{\"a\":1}"))
     );
 }
@@ -158,7 +158,7 @@ async fn an_empty_body_is_sent_back_as_one_empty_part() {
     call.send(request_body(b"", true)).await;
     destination(&call.answer().await);
     assert_eq!(request_part(&call.answer().await), (&b""[..], true));
-    assert_eq!(last_body(&picker.books), Some(Bytes::new()));
+    assert_eq!(last_body(&picker.call_log), Some(Bytes::new()));
 }
 
 #[tokio::test]
@@ -209,9 +209,9 @@ async fn a_body_of_8_mb_comes_back_whole_in_parts_of_at_most_62000_bytes() {
 
 #[tokio::test]
 async fn a_changed_body_is_sent_with_its_length() {
-    let picker = Picker::scripted(settings(), |_, books| {
+    let picker = Picker::scripted(settings(), |_, call_log| {
         Box::pin(async move {
-            let mut routed = routed_to(FIRST, &books);
+            let mut routed = routed_to(FIRST, &call_log);
             routed.body = Some(Bytes::from_static(b"another"));
             routed.set_headers = vec![("x-model", "m".to_owned())];
             Ok(routed)

@@ -67,7 +67,7 @@ async fn the_status_is_read_from_its_pseudo_header() {
     call.send(response_headers(&pairs, true)).await;
     call.answer().await;
     let expected = [Note::Responded(503, None), finished(End::Complete)];
-    assert_eq!(picker.books.notes(), expected);
+    assert_eq!(picker.call_log.notes(), expected);
 }
 
 async fn served_by(message: ProcessingRequest) -> Note {
@@ -76,7 +76,7 @@ async fn served_by(message: ProcessingRequest) -> Note {
     call.routed().await;
     call.send(message).await;
     call.answer().await;
-    picker.books.notes()[0].clone()
+    picker.call_log.notes()[0].clone()
 }
 
 #[tokio::test]
@@ -150,7 +150,7 @@ async fn usage_split_across_messages_is_read() {
         cached_tokens: Some(64),
         completion_tokens: 5,
     };
-    let notes = picker.books.notes();
+    let notes = picker.call_log.notes();
     assert_eq!(
         notes.last(),
         Some(&Note::Finished(End::Complete, Some(usage)))
@@ -170,7 +170,10 @@ async fn observer_finishes_before_the_last_reply_reaches_envoy() {
         call.answer().await;
         call.send(response_body(b"x", true)).await;
         call.answer().await;
-        assert_eq!(picker.books.notes().last(), Some(&finished(End::Complete)));
+        assert_eq!(
+            picker.call_log.notes().last(),
+            Some(&finished(End::Complete))
+        );
     }
 
     assert_eq!(picker.stats.completed.get(), 50);
@@ -186,14 +189,17 @@ async fn a_reset_after_the_last_message_is_complete_and_before_it_cancelled() {
     call.send(response_body(b"x", true)).await;
     call.answer().await;
     drop(call);
-    assert_eq!(picker.books.notes().last(), Some(&finished(End::Complete)));
+    assert_eq!(
+        picker.call_log.notes().last(),
+        Some(&finished(End::Complete))
+    );
 
     let mut call = picker.call().await;
     call.routed().await;
     call.send(sse_headers()).await;
     call.answer().await;
     drop(call);
-    until(|| picker.books.notes().last() == Some(&finished(End::Cancelled))).await;
+    until(|| picker.call_log.notes().last() == Some(&finished(End::Cancelled))).await;
     until(|| picker.stats.streams_open.get() == 0).await;
     assert_eq!(picker.stats.cancelled.get(), 1);
 }
@@ -213,7 +219,7 @@ async fn stream_end_counts_as_complete_if_envoy_sends_no_response_bodies() {
     call.answer().await;
     drop(call);
 
-    until(|| picker.books.notes().last() == Some(&finished(End::Complete))).await;
+    until(|| picker.call_log.notes().last() == Some(&finished(End::Complete))).await;
 }
 
 #[tokio::test]
@@ -223,7 +229,7 @@ async fn half_close_without_a_response_drops_the_observer() {
     call.routed().await;
     call.half_close();
     call.ended().await;
-    assert_eq!(picker.books.notes(), [Note::Dropped]);
+    assert_eq!(picker.call_log.notes(), [Note::Dropped]);
     assert_eq!(picker.stats.unseen.get(), 1);
 }
 
@@ -242,7 +248,7 @@ async fn a_local_reply_passes_without_a_request() {
         (&b"no healthy upstream"[..], true)
     );
     call.ended().await;
-    assert_eq!(picker.books.notes(), []);
+    assert_eq!(picker.call_log.notes(), []);
 }
 
 #[tokio::test]

@@ -395,7 +395,7 @@ async fn sglang_prefill_and_decode_run_concurrently_and_retry_with_a_new_bootstr
 }
 
 #[tokio::test]
-async fn without_a_prefill_engine_sglang_cannot_answer() {
+async fn sglang_request_fails_if_prefill_fails_or_has_no_engine() {
     for (status, expected) in [(400, "too long"), (500, "no prefill engine works")] {
         let mut apart = Apart::start(Sglang, 1, 1).await;
         let (mut client, mut decode) = (apart.send().await, apart.decode.next().await);

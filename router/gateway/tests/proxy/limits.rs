@@ -13,7 +13,7 @@ use crate::peers::CHAT;
 use crate::world::{TestEngine, TestGateway};
 
 #[tokio::test]
-async fn head_limit_admits_a_header_of_64_kib_in_both_protocols() {
+async fn head_limit_admits_64_kib_and_refuses_100_kib_in_both_protocols() {
     let engine = TestEngine::start("q", good).await;
     let gateway = TestGateway::before(&[engine.address]).await;
 

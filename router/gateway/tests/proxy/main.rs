@@ -65,7 +65,7 @@ async fn busy_engine_is_retried_elsewhere_and_the_last_429_is_forwarded() {
     let answer = alone.chat().await;
     assert!(answer.starts_with("HTTP/1.1 429") && answer.contains("retry-after: 7"));
     assert!(answer.ends_with("busy"));
-    // It was not left out.
+    // A busy engine still gets the next request.
     assert!(alone.chat().await.starts_with("HTTP/1.1 429"));
 }
 

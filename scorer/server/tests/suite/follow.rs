@@ -190,9 +190,9 @@ async fn replica_refuses_a_single_older_snapshot() {
     assert_eq!(replica.content().revision(), Revision(6));
 }
 
-/// One node's older history is nothing; the same again and again is the store's.
+/// One stale snapshot may come from a node that lags. Several in a row show that the store went back.
 #[tokio::test(start_paused = true)]
-async fn store_rollback_is_reported_until_the_store_catches_up() {
+async fn store_rollback_is_reported_after_repeated_stale_snapshots_until_the_store_catches_up() {
     let refusals = 5;
     let mut plays = vec![snapshot(5, &[1])];
     plays[0].push(lost());
@@ -214,7 +214,7 @@ async fn store_rollback_is_reported_until_the_store_catches_up() {
             assert_ne!(
                 replica.state(),
                 ReplicaState::Live,
-                "an older history is no news"
+                "a stale snapshot does not make the replica live"
             );
         }
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
@@ -222,7 +222,7 @@ async fn store_rollback_is_reported_until_the_store_catches_up() {
 
     assert!(seen.contains(&(refusals, true)), "{seen:?}");
     assert!(seen.contains(&(refusals - 1, false)), "{seen:?}");
-    assert!(!replica.store_went_back(), "it leads on");
+    assert!(!replica.store_went_back(), "the store has caught up");
     assert_eq!(held(&replica, &[1, 2]), 2);
 }
 

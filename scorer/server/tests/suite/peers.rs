@@ -130,7 +130,7 @@ async fn silent_peer_is_reported_as_lost_until_it_responds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn peer_keeps_its_match_while_its_next_scorer_collects_the_sample() {
+async fn peer_prefix_match_survives_a_scorer_failover_while_the_key_sample_is_incomplete() {
     let world = World::new().await;
     let first_keys = KeySample {
         whole: true,

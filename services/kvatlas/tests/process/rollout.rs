@@ -47,7 +47,7 @@ fn copy_from_warns_when_the_predecessor_denies_access() {
 }
 
 #[test]
-fn a_gateway_without_engines_is_ready_and_counts_no_pods() {
+fn gateway_without_engines_is_ready_but_unhealthy_and_reports_zero_pods() {
     let gateway = start(Role::Gateway, &["--endpoint", "announced"]);
     gateway.ready();
     let health = gateway.listen().replace("/v1", "/health");

@@ -123,7 +123,7 @@ async fn when_all_are_saturated_sheddable_requests_are_429_and_critical_ones_pas
 }
 
 #[tokio::test]
-async fn access_log_has_the_reason_of_a_refusal() {
+async fn envoy_access_log_has_the_reason_of_a_refusal() {
     let bench = Bench::start(Pool::OriginalDst).await;
     let request = chat("why").map(|_| whole("no json"));
     assert_eq!(bench.ask(request).await.status, 400);
