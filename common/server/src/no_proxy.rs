@@ -15,7 +15,7 @@ pub fn bypasses_proxy(url: &Uri) -> bool {
         .is_some_and(|list| list_covers(&list, url))
 }
 
-/// Whether `HTTPS_PROXY` names this proxy. `NO_PROXY` does not apply to a proxy that a file names.
+/// Whether `HTTPS_PROXY` names this proxy, as opposed to a configuration file.
 #[must_use]
 pub fn is_environment_proxy(proxy: &Uri) -> bool {
     ["https_proxy", "HTTPS_PROXY"]
