@@ -283,6 +283,9 @@ async fn round_robin(args: &Args, kvatlas: &Path) -> Result<Report> {
         .await?;
     let printed: Value = serde_json::from_slice(&output.stdout)?;
     let reported = number(&printed["fleet"]["events"]["held_elsewhere_tokens"]);
+
+    // A replay of the last second's events would count as live traffic.
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     // A scorer that starts now gets a snapshot, and a standalone gets the engines' replays.
     let late = [
         setup
