@@ -74,8 +74,20 @@ impl Engine {
 
 /// The one endpoint as `kvatlas endpoints` lists it, once the scorer has all that was published.
 pub(crate) fn settled(scorer: &Running, engine: &Engine) -> Value {
-    let is_complete = |endpoint: &Value| endpoint["next_sequence"] == engine.published;
+    listed_when(scorer, |endpoint| {
+        endpoint["next_sequence"] == engine.published
+    })
+}
 
+/// As [`settled`], but also waits for the ingestor's lease. After an outage of some seconds, the
+/// messages reach the store before the renewal that confirms them, and are `suspect` until then.
+pub(crate) fn recovered(scorer: &Running, engine: &Engine) -> Value {
+    listed_when(scorer, |endpoint| {
+        endpoint["next_sequence"] == engine.published && endpoint["unheard_ms"].is_null()
+    })
+}
+
+fn listed_when(scorer: &Running, is_complete: impl Fn(&Value) -> bool) -> Value {
     wait_for("complete endpoint", || {
         // A request costs far less than the command.
         let served: Value = scorer.get("/v1/endpoints").1.parse().ok()?;
@@ -84,6 +96,6 @@ pub(crate) fn settled(scorer: &Running, engine: &Engine) -> Value {
         }
 
         let listed = parsed(&run(&["endpoints", "--server", &scorer.grpc(), "--json"]));
-        listed.get(0).cloned().filter(is_complete)
+        listed.get(0).cloned().filter(&is_complete)
     })
 }

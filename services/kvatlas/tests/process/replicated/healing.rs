@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::cluster::{Cluster, engine};
 use crate::programs::{curl, parsed, run, text};
-use crate::publisher::settled;
+use crate::publisher::{recovered, settled};
 
 /// Waits until the store has this many members, all of them ready voters.
 fn await_voters(cluster: &Cluster, count: usize) {
@@ -141,7 +141,7 @@ fn store_clients_fail_over_from_their_only_configured_node() {
 
     cluster.nodes[0].process.kill();
     publisher.publish(20);
-    assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
+    assert_eq!(recovered(&scorer, &publisher)["trust"], "exact");
 }
 
 fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {

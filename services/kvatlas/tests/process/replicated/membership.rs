@@ -7,7 +7,7 @@ use loadtest_testbed::{Port, Role};
 
 use super::cluster::{Cluster, engine, recorded};
 use crate::programs::{run, start, text};
-use crate::publisher::{Engine, recordings, settled};
+use crate::publisher::{Engine, recordings, recovered, settled};
 
 #[test]
 fn store_membership_is_initialized_grown_and_shrunk_by_commands() {
@@ -82,7 +82,7 @@ fn store_membership_is_initialized_grown_and_shrunk_by_commands() {
     });
     assert_ne!(next, 0);
     publisher.publish(recorded() - 40);
-    assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
+    assert_eq!(recovered(&scorer, &publisher)["trust"], "exact");
 }
 
 #[test]
@@ -102,6 +102,7 @@ fn store_recover_restores_service_from_one_surviving_node() {
             .all(|node| node["node"]["applied"] == last)
             .then_some(())
     });
+
     for lost in [1, 2] {
         cluster.nodes[lost].process.kill();
     }
@@ -111,10 +112,15 @@ fn store_recover_restores_service_from_one_surviving_node() {
     });
     assert!(said.contains("no majority"), "{said}");
 
+    // A recovery by hand takes longer than a lease lasts.
+    wait_for("the end of the lease", || {
+        (settled(&scorer, &publisher)["trust"] == "suspect").then_some(())
+    });
+
     cluster.nodes[0].process.kill();
     let (data, before) = (cluster.data(1), cluster.data(9));
     std::fs::rename(&data, &before).expect("moved");
-    let recovered = run(&[
+    let output = run(&[
         "store",
         "recover",
         "--from",
@@ -126,11 +132,12 @@ fn store_recover_restores_service_from_one_surviving_node() {
         "--advertise",
         &address,
     ]);
-    assert!(recovered.status.success(), "{}", text(&recovered.stderr));
+    assert!(output.status.success(), "{}", text(&output.stderr));
     cluster.nodes[0].process.start_again();
     cluster.nodes[0].process.ready();
+
     publisher.publish(20);
-    assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
+    assert_eq!(recovered(&scorer, &publisher)["trust"], "exact");
 }
 
 /// A standalone becomes a node and a node's backup a standalone, while engines publish.
@@ -180,8 +187,8 @@ fn online_backup_restores_between_standalone_and_replicated_stores() {
         &cluster.data(1),
     ];
     let node = ["--node-id", "1", "--advertise", &address];
-    let recovered = run(&[&args[..], &node].concat());
-    assert!(recovered.status.success(), "{}", text(&recovered.stderr));
+    let output = run(&[&args[..], &node].concat());
+    assert!(output.status.success(), "{}", text(&output.stderr));
     cluster.add(server);
     let scorer = cluster.scorer(&[]);
     assert_eq!(settled(&scorer, &publisher)["blocks"], before["blocks"]);

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::cluster::{engine, last_prompt, prepare_scorer, recorded, reusable};
 use crate::programs::{prepare, testbed};
-use crate::publisher::settled;
+use crate::publisher::{recovered, settled};
 
 /// A Redis server that syncs every write.
 struct Redis {
@@ -61,7 +61,7 @@ fn roles_wait_for_redis_and_survive_its_restart() {
     publisher.publish(20);
     block_on(redis.server.start());
     publisher.publish(recorded() - 50);
-    let endpoint = settled(&scorer, &publisher);
+    let endpoint = recovered(&scorer, &publisher);
     assert_eq!(endpoint["trust"], "exact");
     assert_eq!(endpoint["incarnation"], 1);
     let (_, whole) = last_prompt();

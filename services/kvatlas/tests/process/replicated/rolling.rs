@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::cluster::{Cluster, MODEL, engine, last_prompt, recorded, reusable};
-use crate::publisher::settled;
+use crate::publisher::{recovered, settled};
 
 /// Asks one of several scorers, and the next one if it is unavailable, as gRPC
 /// clients do.
@@ -142,7 +142,7 @@ fn rolling_restart_fails_no_query_and_loses_no_event() {
 
     publisher.publish(recorded() - publisher.published);
     for scorer in &scorers {
-        let endpoint = settled(scorer, &publisher);
+        let endpoint = recovered(scorer, &publisher);
         assert_eq!(endpoint["trust"], "exact");
         assert_eq!(endpoint["lost"], 0);
         assert_eq!(reusable(scorer), last_prompt().1);

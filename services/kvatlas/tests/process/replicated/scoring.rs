@@ -4,7 +4,7 @@ use loadtest_testbed::blocking::wait_for;
 
 use super::cluster::{Cluster, engine, last_prompt, recorded, reusable};
 use crate::programs::{parsed, run, text};
-use crate::publisher::settled;
+use crate::publisher::{recovered, settled};
 
 const ENGINE: &str = "10.1.2.3:8000";
 
@@ -24,12 +24,12 @@ fn leader_failover_loses_no_event_and_a_new_scorer_loads_the_whole_index() {
     publisher.publish(20);
     let next = cluster.leader(Some(leader));
     assert_ne!(next, leader);
-    assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
+    assert_eq!(recovered(&scorer, &publisher)["trust"], "exact");
 
     cluster.nodes[leader].process.start_again();
     cluster.nodes[leader].process.ready();
     publisher.publish(recorded() - 40);
-    let endpoint = settled(&scorer, &publisher);
+    let endpoint = recovered(&scorer, &publisher);
     assert_eq!(endpoint["trust"], "exact");
     assert_eq!(endpoint["incarnation"], 1);
     let (_, whole) = last_prompt();
@@ -60,14 +60,14 @@ fn index_survives_killing_all_store_nodes_at_once() {
     scorer.start_again();
     scorer.ready();
 
-    let after = settled(&scorer, &publisher);
+    let after = recovered(&scorer, &publisher);
     for field in ["incarnation", "next_sequence", "blocks", "trust"] {
         assert_eq!(before[field], after[field], "{field}");
     }
 
     // The same ingestor goes on.
     publisher.publish(30);
-    assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
+    assert_eq!(recovered(&scorer, &publisher)["trust"], "exact");
 }
 
 #[test]

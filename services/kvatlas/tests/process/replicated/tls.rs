@@ -5,7 +5,7 @@ use loadtest_testbed::{Certificates, Role};
 
 use super::cluster::{Cluster, engine};
 use crate::programs::{kvatlas, run, start, text};
-use crate::publisher::settled;
+use crate::publisher::{recovered, settled};
 
 /// The flag with which a process or a command uses this certificate.
 fn tls_flag(certificates: &Certificates, common_name: &str) -> String {
@@ -93,5 +93,5 @@ fn connections_to_the_store_take_up_new_certificates() {
     cluster.nodes[0].process.start_again();
     let mut publisher = engine(&[&ingestor], "10.1.2.3:8000", &[]);
     publisher.publish(10);
-    assert_eq!(settled(&scorer, &publisher)["trust"], "exact");
+    assert_eq!(recovered(&scorer, &publisher)["trust"], "exact");
 }
