@@ -7,8 +7,12 @@
 //! What fits is the size that the engine reports. Without one, it is the most that was listed before
 //! the first loss since the last sweep. But a cache that still fills grows by itself, and what a hybrid
 //! cache lists varies with its traffic. There a loss counts only if it is about a twentieth of the cache.
+//!
+//! A full GPU seems to fill too, if its first eviction was lost. So unless the model is hybrid, the loss
+//! that ends an `exact` list counts until that list has doubled. A tier is spared this rule, because the
+//! blocks that a sweep drops there are not learned again.
 
-use crate::{Incarnation, Learning, LearningPhase, Medium, MediumSet, PublisherStatus};
+use crate::{Incarnation, Learning, LearningPhase, Medium, MediumSet, PublisherStatus, Trust};
 
 /// How much more than fits may be listed.
 const SLACK_PERCENT: u64 = 5;
@@ -54,6 +58,8 @@ pub struct Excess {
 struct MediumFill {
     listed: u64,
     first_listed: u64,
+    /// At the last sample with the trust `exact`.
+    exact_listed: u64,
     /// Without what was listed after a loss.
     most_listed: u64,
     /// What the last sweep has left, if few messages were lost during it.
@@ -85,8 +91,11 @@ impl CacheFill {
             fill.listed = sample.listed[medium as usize];
             fill.evicted = fill.evicted.saturating_add(sample.evicted[medium as usize]);
             fill.has_markers = sample.status.markers[medium as usize] > 0;
+            if sample.status.cursor.trust == Trust::Exact {
+                fill.exact_listed = fill.listed;
+            }
 
-            if !fill.is_sweeping && !fill.may_grow_by_ghosts(received) {
+            if !fill.is_sweeping && !fill.may_grow_by_ghosts(medium, received) {
                 fill.most_listed = fill.most_listed.max(fill.listed);
             }
             fill.follow_sweep(sample.sweeping().contains(medium), received);
@@ -181,8 +190,13 @@ impl MediumFill {
         self.counted_losses.max(self.was_checked.into())
     }
 
-    fn may_grow_by_ghosts(&self, received: u64) -> bool {
-        let grows_by_itself = self.evicted == 0 || self.has_markers;
+    fn may_grow_by_ghosts(&self, medium: Medium, received: u64) -> bool {
+        // A lost first eviction leaves at most as many ghosts as were listed then.
+        let may_have_missed_first_eviction =
+            medium == Medium::Gpu && self.listed <= with_slack(self.exact_listed.saturating_mul(2));
+        let is_filling = self.evicted == 0 && !may_have_missed_first_eviction;
+
+        let grows_by_itself = is_filling || self.has_markers;
         if grows_by_itself {
             self.has_lost_much(received)
         } else {
@@ -223,7 +237,7 @@ fn with_slack(blocks: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Cursor, Endpoint, Incarnation, Publisher, Rank, Timestamp, Trust};
+    use crate::{Cursor, Endpoint, Incarnation, Publisher, Rank, Timestamp};
 
     /// One medium of an engine that publishes ten messages between two samples.
     struct Watched {
@@ -442,6 +456,28 @@ mod tests {
             gpu.lists(0).loses(50).lists(1000).lists(999).fits(None),
             None
         );
+    }
+
+    #[test]
+    fn sweep_follows_a_loss_that_may_have_hidden_the_first_eviction_of_an_exact_gpu() {
+        for (medium, trust, first_eviction_at, expected) in [
+            (Medium::Gpu, Trust::Exact, 1200, Some(1000)),
+            (Medium::Gpu, Trust::Exact, 2000, Some(1000)),
+            (Medium::Gpu, Trust::Exact, 2200, None),
+            (Medium::Gpu, Trust::Partial, 1200, None),
+            (Medium::Cpu, Trust::Exact, 1200, None),
+        ] {
+            let mut cache = Watched::new(medium);
+            cache.status.cursor.trust = trust;
+            cache.grows_to(1000);
+
+            cache.status.cursor.trust = Trust::Suspect;
+            cache.loses(1).grows_to(first_eviction_at);
+            cache.lists(first_eviction_at - 10);
+
+            let case = (medium, trust, first_eviction_at);
+            assert_eq!(cache.fits(None), expected, "{case:?}");
+        }
     }
 
     #[test]
