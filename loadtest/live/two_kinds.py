@@ -6,7 +6,8 @@ from traffic import Turn
 
 ENGINES = ("readme-vllm", "readme-sglang")
 REQUESTS_MIN = 32
-REQUESTS_MAX = 160
+# For each engine.
+FURTHER_REQUESTS_MAX = 128
 
 
 def readme_pair(run: Run, *, envoy: bool = False) -> None:
@@ -15,14 +16,16 @@ def readme_pair(run: Run, *, envoy: bool = False) -> None:
     run.traffic.has_text_parts = True
     turns = run.traffic.turns
 
-    def untried() -> list[str]:
-        return [engine.name for engine in run.engines if not has_continued_a_chat(engine, turns)]
-
-    # The front end decides which engine gets a conversation.
     run.traffic.send(REQUESTS_MIN)
-    while untried() and len(turns) < REQUESTS_MAX:
-        run.traffic.send(4)
-    run.expect(not untried(), f"no chat with text parts and tools had a hit at {untried()}")
+
+    # SGLang's pages of one token match the first tokens of any chat, so it may get all new ones.
+    for engine, other in zip(run.engines, reversed(run.engines), strict=True):
+        run.front_end.pool("drain", other.address)
+        turns_max = len(turns) + FURTHER_REQUESTS_MAX
+        while not has_continued_a_chat(engine, turns) and len(turns) < turns_max:
+            run.traffic.send(4)
+        run.front_end.pool("add", other.address)
+        run.expect(has_continued_a_chat(engine, turns), f"no chat with text parts and tools had a hit at {engine.name}")
 
     run.expect_exact("two kinds", turns)
     for turn in turns:
@@ -35,7 +38,7 @@ def readme_pair(run: Run, *, envoy: bool = False) -> None:
 
 def has_continued_a_chat(engine: Server, turns: list[Turn]) -> bool:
     chats = [turn for turn in turns if turn.engine == engine.address and turn.api == "chat" and turn.has_tools]
-    return any(turn.previous and turn.is_hit and not turn.missed_its_prefix for turn in chats)
+    return any(turn.previous and turn.is_hit and not (turn.has_moved or turn.missed_its_prefix) for turn in chats)
 
 
 SCENARIOS = {
