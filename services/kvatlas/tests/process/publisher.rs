@@ -80,7 +80,7 @@ pub(crate) fn settled(scorer: &Running, engine: &Engine) -> Value {
 }
 
 /// As [`settled`], but also waits for the ingestor's lease. After an outage of some seconds, the
-/// messages reach the store before the renewal that confirms them, and are `suspect` until then.
+/// messages reach the store before the renewal that confirms them. The engine is `suspect` until then.
 pub(crate) fn recovered(scorer: &Running, engine: &Engine) -> Value {
     listed_when(scorer, |endpoint| {
         endpoint["next_sequence"] == engine.published && endpoint["unheard_ms"].is_null()
