@@ -31,7 +31,7 @@ use self::request::{Answer, InFlight};
 use self::scorer::{Call, SimulatedScorer};
 
 pub(super) use self::pool::MODEL;
-pub(super) use self::relay::NewsOptions;
+pub(super) use self::relay::RelayOptions;
 pub(super) use self::request::{BYTES_PER_TOKEN, Decision, Destination, Prompt, text_of};
 pub(super) use self::scorer::{Held, Index, Lookup, Query};
 
@@ -60,7 +60,7 @@ pub(super) struct Topology {
     pub(super) adapters: Vec<String>,
     /// In each cluster.
     pub(super) pickers: usize,
-    pub(super) news: NewsOptions,
+    pub(super) news: RelayOptions,
     /// Whether the engines publish KV events.
     pub(super) has_events: bool,
     pub(super) strategy: Strategy,
@@ -101,7 +101,7 @@ impl Topology {
             prefill_engines: 0,
             adapters: Vec::new(),
             pickers,
-            news: NewsOptions::default(),
+            news: RelayOptions::default(),
             has_events: true,
             strategy: Strategy::Tracking(Default::default()),
             settings: PickerSettings::default(),

@@ -14,7 +14,7 @@ use self::formats::read;
 use crate::fleet::engines::engine::{Engine, Output, OutputKind};
 use crate::fleet::engines::models::EngineModel;
 use crate::fleet::engines::transfers::{Hardware, Transfers};
-use crate::fleet::pickers::{Decision, Destination, NewsOptions};
+use crate::fleet::pickers::{Decision, Destination, RelayOptions};
 use crate::fleet::replay::Replay;
 use crate::fleet::replay::setup::Setup;
 use crate::fleet::results::compare::{ours, theirs};
@@ -129,7 +129,7 @@ fn ttft_rises_if_updates_between_pickers_are_late_or_lost() {
     let mut setup = setup(EngineModel::Base, 160_000, 20.0);
     setup.pickers.count = 3;
     let mut wait = |delay_ms, loss| {
-        setup.pickers.news = NewsOptions { delay_ms, loss };
+        setup.pickers.news = RelayOptions { delay_ms, loss };
         ours(&trace, &setup, &[1]).ttft_mean
     };
 

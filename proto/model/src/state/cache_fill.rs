@@ -320,24 +320,27 @@ mod tests {
         fn is_swept_to(&mut self, blocks: u64, lost_meanwhile: u64) -> &mut Self {
             self.sweeping = MediumSet::EMPTY.with(self.medium);
             self.lists(self.listed).loses(lost_meanwhile);
-            assert_eq!(self.fits(None), None, "one sweep is enough");
+            assert_eq!(self.exceeded_size(None), None, "one sweep is enough");
 
             self.sweeping = MediumSet::EMPTY;
             self.lists(blocks)
         }
 
-        fn fits(&self, reported: Option<u64>) -> Option<u64> {
+        fn exceeded_size(&self, reported: Option<u64>) -> Option<u64> {
             Some(self.fill.excess(self.medium, reported)?.fits)
         }
     }
 
     #[test]
-    fn cache_capacity_defaults_to_peak_size_before_event_loss() {
+    fn cache_of_unknown_size_is_overfull_5_percent_above_its_peak_before_a_loss() {
         let mut gpu = Watched::new(Medium::Gpu);
-        assert_eq!(gpu.lists(500).lists(1000).lists(990).fits(None), None);
-        assert_eq!(gpu.loses(1).lists(1050).fits(None), None);
-        assert_eq!(gpu.lists(1051).fits(None), Some(1000));
-        assert_eq!(gpu.fits(Some(2000)), None);
+        assert_eq!(
+            gpu.lists(500).lists(1000).lists(990).exceeded_size(None),
+            None
+        );
+        assert_eq!(gpu.loses(1).lists(1050).exceeded_size(None), None);
+        assert_eq!(gpu.lists(1051).exceeded_size(None), Some(1000));
+        assert_eq!(gpu.exceeded_size(Some(2000)), None);
     }
 
     #[test]
@@ -359,8 +362,11 @@ mod tests {
         for (lost_meanwhile, expected) in [(0, None), (1, None), (20, Some(100))] {
             let mut gpu = Watched::new(Medium::Gpu);
             gpu.lists(100).loses(50).lists(901);
-            assert_eq!(gpu.lists(900).fits(None), Some(100));
-            assert_eq!(gpu.is_swept_to(1000, lost_meanwhile).fits(None), expected);
+            assert_eq!(gpu.lists(900).exceeded_size(None), Some(100));
+            assert_eq!(
+                gpu.is_swept_to(1000, lost_meanwhile).exceeded_size(None),
+                expected
+            );
         }
     }
 
@@ -370,22 +376,25 @@ mod tests {
         gpu.listed = 2000;
         gpu.is_swept_to(1000, 0);
 
-        assert_eq!(gpu.loses(50).lists(1100).fits(None), Some(1000));
+        assert_eq!(gpu.loses(50).lists(1100).exceeded_size(None), Some(1000));
     }
 
     #[test]
     fn growth_after_long_outage_is_not_mistaken_for_cache_warm_up() {
         let mut cpu = Watched::new(Medium::Cpu);
-        assert_eq!(cpu.lists(100).loses(50).lists(200).fits(None), None);
-        assert_eq!(cpu.lists(199).fits(None), Some(100));
+        assert_eq!(
+            cpu.lists(100).loses(50).lists(200).exceeded_size(None),
+            None
+        );
+        assert_eq!(cpu.lists(199).exceeded_size(None), Some(100));
     }
 
     #[test]
     fn sweep_result_overrides_reported_capacity() {
         let mut gpu = Watched::new(Medium::Gpu);
-        assert_eq!(gpu.lists(600).fits(Some(500)), Some(500));
-        assert_eq!(gpu.is_swept_to(1000, 0).fits(Some(500)), None);
-        assert_eq!(gpu.lists(1051).fits(Some(500)), Some(1000));
+        assert_eq!(gpu.lists(600).exceeded_size(Some(500)), Some(500));
+        assert_eq!(gpu.is_swept_to(1000, 0).exceeded_size(Some(500)), None);
+        assert_eq!(gpu.lists(1051).exceeded_size(Some(500)), Some(1000));
     }
 
     #[test]
@@ -393,8 +402,8 @@ mod tests {
         let mut gpu = Watched::new(Medium::Gpu);
         gpu.status.markers[Medium::Gpu as usize] = 1;
 
-        assert_eq!(gpu.lists(2000).fits(Some(1000)), None);
-        assert_eq!(gpu.lists(2101).fits(Some(1000)), Some(2000));
+        assert_eq!(gpu.lists(2000).exceeded_size(Some(1000)), None);
+        assert_eq!(gpu.lists(2101).exceeded_size(Some(1000)), Some(2000));
     }
 
     #[test]
@@ -404,8 +413,8 @@ mod tests {
 
             gpu.loses(lost).grows_to(1300);
 
-            assert_eq!(gpu.fits(None), expected, "{lost} lost");
-            assert_eq!(gpu.fits(Some(900)), expected, "{lost} lost");
+            assert_eq!(gpu.exceeded_size(None), expected, "{lost} lost");
+            assert_eq!(gpu.exceeded_size(Some(900)), expected, "{lost} lost");
         }
     }
 
@@ -417,7 +426,7 @@ mod tests {
             gpu.loses(1).lists(listed - 145).lists(listed + 5);
         }
 
-        assert!(gpu.fits(None).is_some());
+        assert!(gpu.exceeded_size(None).is_some());
     }
 
     #[test]
@@ -425,7 +434,7 @@ mod tests {
         let mut gpu = Watched::full_hybrid();
         gpu.phase = LearningPhase::Checking { percent: 0 };
 
-        assert_eq!(gpu.grows_to(1300).fits(None), None);
+        assert_eq!(gpu.grows_to(1300).exceeded_size(None), None);
     }
 
     #[test]
@@ -434,7 +443,7 @@ mod tests {
         gpu.status.parked = 1000;
         gpu.lists(0).loses(50);
 
-        assert!(gpu.lists(1500).lists(1490).fits(None).is_some());
+        assert!(gpu.lists(1500).lists(1490).exceeded_size(None).is_some());
     }
 
     #[test]
@@ -442,8 +451,8 @@ mod tests {
         let mut gpu = Watched::new(Medium::Gpu);
         gpu.lists(50).loses(5);
 
-        assert_eq!(gpu.lists(100).fits(None), None);
-        assert_eq!(gpu.grows_to(1000).lists(990).fits(None), None);
+        assert_eq!(gpu.lists(100).exceeded_size(None), None);
+        assert_eq!(gpu.grows_to(1000).lists(990).exceeded_size(None), None);
     }
 
     #[test]
@@ -453,7 +462,11 @@ mod tests {
 
         gpu.status.cursor.incarnation = Incarnation(2);
         assert_eq!(
-            gpu.lists(0).loses(50).lists(1000).lists(999).fits(None),
+            gpu.lists(0)
+                .loses(50)
+                .lists(1000)
+                .lists(999)
+                .exceeded_size(None),
             None
         );
     }
@@ -476,7 +489,7 @@ mod tests {
             cache.lists(first_eviction_at - 10);
 
             let case = (medium, trust, first_eviction_at);
-            assert_eq!(cache.fits(None), expected, "{case:?}");
+            assert_eq!(cache.exceeded_size(None), expected, "{case:?}");
         }
     }
 
@@ -484,8 +497,11 @@ mod tests {
     fn a_cache_that_still_fills_is_not_swept() {
         for medium in [Medium::Gpu, Medium::Cpu] {
             let mut cache = Watched::new(medium);
-            assert_eq!(cache.lists(100).loses(1).lists(1000).fits(None), None);
-            assert_eq!(cache.lists(999).lists(1100).fits(None), Some(1000));
+            assert_eq!(
+                cache.lists(100).loses(1).lists(1000).exceeded_size(None),
+                None
+            );
+            assert_eq!(cache.lists(999).lists(1100).exceeded_size(None), Some(1000));
         }
     }
 }

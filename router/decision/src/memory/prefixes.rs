@@ -167,7 +167,7 @@ impl PrefixMemory {
         hashes: Vec<u64>,
     ) -> PrefixInUse {
         let mut known = self.known();
-        let hashes = known.fitting(hashes);
+        let hashes = known.sample_if_crowded(hashes);
         known.add_pending(placement, &hashes, Instant::now());
 
         PrefixInUse {

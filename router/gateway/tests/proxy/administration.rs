@@ -108,7 +108,7 @@ async fn admin_broadcast_reports_each_engines_outcome() {
 }
 
 #[tokio::test]
-async fn engines_header_does_not_bypass_access_control() {
+async fn broadcast_to_engines_needs_access_and_reaches_only_the_keys_models() {
     let (own, other) = (
         TestEngine::start("q", good).await,
         TestEngine::start("other", good).await,

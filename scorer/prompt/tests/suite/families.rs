@@ -41,7 +41,7 @@ fn render(model: &Model, interface: ChatInterface, body: &Value) -> String {
 }
 
 #[test]
-fn chat_template_is_not_used_if_the_engine_has_its_own_renderer() {
+fn chat_rendering_is_refused_if_the_engine_has_its_own_renderer() {
     let qwen4 = json!({"architectures": ["Qwen4MoeForConditionalGeneration"]});
     let ergo = json!({"architectures": ["ErgoForCausalLM"]});
 

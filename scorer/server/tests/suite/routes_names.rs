@@ -203,7 +203,7 @@ async fn endpoint_removal_accepts_any_unambiguous_address_form() {
 }
 
 #[tokio::test]
-async fn route_without_a_cluster_goes_to_the_store_that_lists_its_engine() {
+async fn route_without_a_cluster_goes_to_its_engines_store_or_else_the_first() {
     for own in ["a", "default"] {
         let several = Several::new([Some("a"), Some("b")]).await;
         let prompt = tokens(1, 13);

@@ -179,7 +179,7 @@ fn only_programs_use_anyhow() {
 }
 
 #[test]
-fn cargo_manifests_follow_workspace_conventions() {
+fn crates_are_listed_named_by_folder_and_inherit_lints_and_versions() {
     let workspace = Workspace::read();
     let mut faults = Vec::new();
 

@@ -215,7 +215,7 @@ fn dashboard_row_opens_its_own_request_despite_a_duplicate_id() {
 }
 
 #[test]
-fn dashboard_scales_the_prediction_to_the_engines_prompt_length() {
+fn dashboard_scales_estimates_and_caps_tracked_predictions_to_the_prompt_length() {
     let gateway = gateway(&[&engine()]);
     assert_eq!(send(&gateway, "one", CHAT), 200);
     let mut decision = wait_for("the decision", || {

@@ -115,7 +115,7 @@ fn coverage_skips_endpoints_that_need_no_events() {
 }
 
 #[test]
-fn an_engine_that_may_be_idle_is_named_in_a_hint() {
+fn event_coverage_gives_only_a_hint_for_a_possibly_idle_engine() {
     for report in [
         with_connections(1),
         json!({"silent_peers": ["::ffff:10.0.0.2"]}),

@@ -29,9 +29,9 @@ const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Samples that take longer come too late to keep a picker from reading the engine itself.
 const SAMPLE_DELAY_MS_MAX: f64 = 300.0;
 
-/// How news travels between pickers.
+/// How updates travel between pickers.
 #[derive(Debug, Clone, Copy, PartialEq, clap::Args)]
-pub(crate) struct NewsOptions {
+pub(crate) struct RelayOptions {
     /// With a trace: milliseconds from one picker through a scorer to another. The default is what real
     /// processes show.
     #[arg(long = "news-delay", default_value_t = Self::default().delay_ms)]
@@ -56,7 +56,7 @@ struct Direction {
     random: SmallRng,
 }
 
-impl Default for NewsOptions {
+impl Default for RelayOptions {
     fn default() -> Self {
         Self {
             delay_ms: 2.0,
@@ -65,7 +65,7 @@ impl Default for NewsOptions {
     }
 }
 
-impl NewsOptions {
+impl RelayOptions {
     pub(crate) fn validate(&self) -> Result<()> {
         let Self { delay_ms, loss } = *self;
         ensure!(
@@ -85,7 +85,7 @@ impl NewsOptions {
 }
 
 /// Starts a relay for each pair of pickers.
-pub(super) async fn connect(ends: Vec<RelayEnd>, options: NewsOptions, seed: u64) {
+pub(super) async fn connect(ends: Vec<RelayEnd>, options: RelayOptions, seed: u64) {
     let Some(first) = ends.first() else {
         return;
     };
@@ -103,7 +103,7 @@ pub(super) async fn connect(ends: Vec<RelayEnd>, options: NewsOptions, seed: u64
 async fn relay(
     [one, other]: [RelayEnd; 2],
     group: u64,
-    options: NewsOptions,
+    options: RelayOptions,
     mut random: SmallRng,
 ) {
     loop {
@@ -152,7 +152,7 @@ impl RelayEnd {
 
 impl Direction {
     /// Returns when the stream breaks.
-    async fn run(mut self, options: NewsOptions) -> Option<()> {
+    async fn run(mut self, options: RelayOptions) -> Option<()> {
         let delay = Duration::from_secs_f64(options.delay_ms / 1e3);
         let mut under_way = VecDeque::<(Instant, v1::Envelope)>::new();
         let mut heartbeat_at = Instant::now() + HEARTBEAT;

@@ -8,7 +8,7 @@ use simulator::engine::EngineConfig;
 
 use super::SCRAPE_SECONDS;
 use super::conditions::Conditions;
-use crate::fleet::pickers::{NewsOptions, PICKERS_MAX, Topology};
+use crate::fleet::pickers::{PICKERS_MAX, RelayOptions, Topology};
 use crate::fleet::traffic::trace::{Request, Timing, Trace, hash_of};
 
 /// Requests of one replay of sessions, unless a number is given.
@@ -83,7 +83,7 @@ pub(crate) struct PickerOptions {
     #[arg(skip)]
     pub(crate) all_candidates: bool,
     #[command(flatten)]
-    pub(crate) news: NewsOptions,
+    pub(crate) news: RelayOptions,
     /// With a trace: requests wait in KVAtlas while all engines are saturated.
     #[arg(long)]
     pub(crate) flow_control: bool,
@@ -102,7 +102,7 @@ impl Default for PickerOptions {
             no_events: false,
             by_load: false,
             all_candidates: false,
-            news: NewsOptions::default(),
+            news: RelayOptions::default(),
             flow_control: false,
             admit_by_cache: false,
             ttft_objective: None,

@@ -76,8 +76,8 @@ impl Known {
         self.recipients.get(&prompt.id?)
     }
 
-    /// Those of a prompt's hashes for which the table has room. The first is always among them.
-    pub(super) fn fitting(&self, hashes: Vec<u64>) -> Vec<u64> {
+    /// A sample always has the prompt's first hash and its last ones.
+    pub(super) fn sample_if_crowded(&self, hashes: Vec<u64>) -> Vec<u64> {
         if self.recipients.len() < CROWDED_HASHES || hashes.len() <= 2 * SAMPLED_HASHES {
             return hashes;
         }

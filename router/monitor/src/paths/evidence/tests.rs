@@ -69,7 +69,7 @@ fn blame_goes_to_the_pair_until_an_engine_fails_with_other_partners() {
 }
 
 #[test]
-fn a_path_on_which_every_request_fails_is_reported_but_stays_usable() {
+fn transfer_path_is_reported_but_stays_usable_if_its_requests_fail_everywhere() {
     let now = Instant::now();
     let evidence = play("pa! pa! pa! pa! pa!", now);
 
