@@ -8,20 +8,20 @@ use ipnet::IpNet;
 /// Whether `no_proxy`, or else `NO_PROXY`, covers the host of `url`.
 #[must_use]
 pub fn bypasses_proxy(url: &Uri) -> bool {
-    ["no_proxy", "NO_PROXY"]
-        .into_iter()
-        .filter_map(|name| std::env::var(name).ok())
-        .find(|list| !list.trim().is_empty())
-        .is_some_and(|list| list_covers(&list, url))
+    first_variable(["no_proxy", "NO_PROXY"]).is_some_and(|list| list_covers(&list, url))
 }
 
-/// Whether `HTTPS_PROXY` names this proxy, as opposed to a configuration file.
+/// The value of `HTTPS_PROXY`, or else of `https_proxy`, unless `url` is reached without a proxy.
 #[must_use]
-pub fn is_environment_proxy(proxy: &Uri) -> bool {
-    ["https_proxy", "HTTPS_PROXY"]
+pub fn https_proxy_for(url: &Uri) -> Option<String> {
+    first_variable(["HTTPS_PROXY", "https_proxy"]).filter(|_| !bypasses_proxy(url))
+}
+
+fn first_variable(names: [&str; 2]) -> Option<String> {
+    names
         .into_iter()
-        .filter_map(|name| std::env::var(name).ok()?.parse::<Uri>().ok())
-        .any(|named| named == *proxy)
+        .filter_map(|name| std::env::var(name).ok())
+        .find(|value| !value.trim().is_empty())
 }
 
 fn list_covers(list: &str, url: &Uri) -> bool {

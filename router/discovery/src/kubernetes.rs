@@ -19,10 +19,11 @@ mod token_review;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use common_server::no_proxy::{bypasses_proxy, is_environment_proxy};
+use common_server::no_proxy::https_proxy_for;
 use futures::future::BoxFuture;
+use http::Uri;
 use http::header::{HeaderValue, USER_AGENT};
-use kube::config::InferConfigError;
+use kube::config::{InferConfigError, Kubeconfig};
 use kube::{Client, Config};
 use tokio::sync::{mpsc, watch};
 
@@ -122,16 +123,11 @@ async fn client(access: Option<Config>) -> Result<(Client, String), AccessError>
         Some(config) => config,
         None => {
             let inferred = Config::infer().await;
-            inferred.map_err(|error| AccessError::Infer(Box::new(error)))?
+            let mut config = inferred.map_err(|error| AccessError::Infer(Box::new(error)))?;
+            config.proxy_url = kubeconfig_proxy(&config.cluster_url);
+            config
         }
     };
-
-    // kube 5.0 looks for the proxy's own host in `NO_PROXY`, and not for the API server's.
-    if bypasses_proxy(&config.cluster_url) {
-        config
-            .proxy_url
-            .take_if(|proxy| is_environment_proxy(proxy));
-    }
 
     config.connect_timeout = Some(CONNECT_TIMEOUT);
     // Followers have their own backoff, and report each failure.
@@ -143,6 +139,22 @@ async fn client(access: Option<Config>) -> Result<(Client, String), AccessError>
     let client =
         Client::try_from(config).map_err(|error| AccessError::Credentials(Box::new(error)))?;
     Ok((client, namespace))
+}
+
+/// The `proxy-url` of the kubeconfig's current cluster, or else the proxy of the environment.
+/// A pod without a kubeconfig uses none.
+///
+/// kube 5.0 chooses wrongly, because it looks for the proxy's own host in `NO_PROXY`.
+fn kubeconfig_proxy(api_server: &Uri) -> Option<Uri> {
+    let file = Kubeconfig::read().ok()?;
+    let current = file.current_context?;
+    let context = file.contexts.into_iter().find(|one| one.name == current)?;
+    let name = context.context?.cluster;
+    let cluster = file.clusters.into_iter().find(|one| one.name == name)?;
+
+    let own_proxy = cluster.cluster?.proxy_url.filter(|url| !url.is_empty());
+    let proxy = own_proxy.or_else(|| https_proxy_for(api_server))?;
+    proxy.parse().ok()
 }
 
 /// Everything that a picker reads from Kubernetes, as API group and plural. It needs

@@ -13,6 +13,7 @@ mod epp;
 mod gateway;
 mod guard;
 mod hybrid;
+mod kubeconfig;
 mod layouts;
 mod log;
 mod metrics;

@@ -1,0 +1,67 @@
+//! The way to the Kubernetes API server, for a process outside the cluster.
+
+use std::fs;
+use std::net::TcpListener;
+
+use loadtest_testbed::Role;
+use loadtest_testbed::blocking::{Running, wait_for};
+use serde_json::json;
+
+use crate::programs::prepare;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Hop {
+    ApiServer,
+    EnvironmentProxy,
+    KubeconfigProxy,
+}
+
+/// Where a picker connects to. The API server is named `127.0.0.1`, and the proxies `localhost`.
+fn first_hop(has_proxy_url: bool, no_proxy: &str) -> Hop {
+    let hops = [Hop::ApiServer, Hop::EnvironmentProxy, Hop::KubeconfigProxy];
+    let listeners = hops.map(|_| {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        listener.set_nonblocking(true).expect("a socket option");
+        listener
+    });
+    let url = |host: &str, hop: Hop| {
+        let address = listeners[hop as usize].local_addr().expect("an address");
+        format!("http://{host}:{}", address.port())
+    };
+
+    let cluster = json!({
+        "server": url("127.0.0.1", Hop::ApiServer),
+        "proxy-url": has_proxy_url.then(|| url("localhost", Hop::KubeconfigProxy)),
+    });
+    let kubeconfig = json!({
+        "current-context": "work",
+        "contexts": [{"name": "work", "context": {"cluster": "gpus"}}],
+        "clusters": [{"name": "gpus", "cluster": cluster}],
+    });
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("kubeconfig");
+    fs::write(&file, kubeconfig.to_string()).expect("written");
+
+    let mut picker = prepare(Role::Picker, &["--pool-name", "qwen"]);
+    picker.variable("KUBECONFIG", file.display());
+    picker.variable("HTTPS_PROXY", url("localhost", Hop::EnvironmentProxy));
+    picker.variable("NO_PROXY", no_proxy);
+    picker.variable("no_proxy", no_proxy);
+    let _picker = Running::start(picker);
+
+    wait_for("a connection of the picker", || {
+        hops.into_iter()
+            .find(|hop| listeners[*hop as usize].accept().is_ok())
+    })
+}
+
+#[test]
+fn kubeconfig_proxy_url_is_used_whatever_no_proxy_lists() {
+    assert_eq!(first_hop(true, "localhost,127.0.0.1"), Hop::KubeconfigProxy);
+}
+
+#[test]
+fn environment_proxy_is_bypassed_only_if_no_proxy_lists_the_api_server() {
+    assert_eq!(first_hop(false, "127.0.0.1"), Hop::ApiServer);
+    assert_eq!(first_hop(false, "localhost"), Hop::EnvironmentProxy);
+}
