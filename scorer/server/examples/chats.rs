@@ -54,15 +54,21 @@ struct Texts {
 
 impl Texts {
     fn read() -> Self {
-        let pages = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
-        let pages = std::fs::read_dir(pages).expect("the project's pages");
-        let pages = pages.filter_map(|page| std::fs::read_to_string(page.ok()?.path()).ok());
-        let paragraphs = pages.flat_map(|page| {
-            let paragraphs = page.split("\n\n").map(str::to_owned);
-            paragraphs.collect::<Vec<_>>()
-        });
+        let mut paths = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs")];
+        let mut paragraphs = Vec::new();
+        while let Some(path) = paths.pop() {
+            if let Ok(folder) = path.read_dir() {
+                paths.extend(folder.map(|entry| entry.expect("a folder's entry").path()));
+            } else if path.extension().is_some_and(|ending| ending == "md") {
+                let page = std::fs::read_to_string(path).expect("a page");
+                paragraphs.extend(page.split("\n\n").map(str::to_owned));
+            }
+        }
+
+        // The order of a folder's entries depends on the file system.
+        paragraphs.sort_unstable();
         Self {
-            paragraphs: paragraphs.collect(),
+            paragraphs,
             random: SmallRng::seed_from_u64(1),
         }
     }
