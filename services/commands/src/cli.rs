@@ -34,14 +34,14 @@ pub(crate) const KEY_VARIABLE: &str = "KVATLAS_ENGINE_KEY";
     version,
     about = "KVAtlas is a KV-cache index and router for LLM inference engines such as vLLM and SGLang",
     long_about = "KVAtlas is a KV-cache index and router for LLM inference engines such as vLLM and SGLang.\n\n\
-                  It builds an index of the engines' prefix caches from their KV events, and routes each\n\
-                  request by cached prefix and load to lower the time to first token (TTFT). It runs as a\n\
+                  It builds an index of the engines' prefix caches from their KV events, and routes each \
+                  request by cached prefix and load to lower the time to first token (TTFT). It runs as a \
                   gateway, as an endpoint picker behind Envoy, or beside your own scheduler.",
     after_help = "Start here:\n  \
-                  kvatlas demo --replicated --serve    run the replicated index, and call its Score API\n  \
-                  kvatlas demo --serve                 watch it route to simulated engines, without a GPU\n  \
-                  kvatlas gateway --endpoint IP:PORT   route requests to your engines, on port 8080\n  \
-                  kvatlas standalone                   run without the proxy, for Envoy or your own scheduler\n  \
+                  kvatlas demo --replicated --serve    try the replicated index and Score\n  \
+                  kvatlas demo --serve                 try the router, without a GPU\n  \
+                  kvatlas gateway --endpoint IP:PORT   route to your engines, on port 8080\n  \
+                  kvatlas standalone                   serve Envoy or your own scheduler\n  \
                   kvatlas doctor                       diagnose a running deployment"
 )]
 pub struct Cli {
@@ -133,24 +133,25 @@ pub enum Command {
         after_help = "KVAtlas finds the KV event sockets of SGLang and of vLLM 0.31 or later:\n  \
         kvatlas standalone --endpoint ENGINE_IP:8000\n\
         Alternatively, an engine can publish its KV events to port 5557:\n  \
-        vllm serve M --kv-events-config '{\"enable_kv_cache_events\":true,\"publisher\":\"zmq\",\n    \
-        \"endpoint\":\"tcp://THIS_HOST:5557\",\"topic\":\"kv@ENGINE_IP:8000@M\"}'\n\
+        vllm serve M --kv-events-config '{\"enable_kv_cache_events\":true,\n    \
+        \"publisher\":\"zmq\",\"endpoint\":\"tcp://THIS_HOST:5557\",\n    \
+        \"topic\":\"kv@ENGINE_IP:8000@M\"}'\n\
         Or you can name the engine's sockets yourself:\n  \
-        --connect tcp://ENGINE_IP:5557,endpoint=ENGINE_IP:8000,model=M,replay=tcp://ENGINE_IP:5558\n\n\
-        Any setting can also be given as --set section.key=value, or as an environment\n\
+        --connect tcp://IP:5557,endpoint=IP:8000,model=M,replay=tcp://IP:5558\n\n\
+        Any setting can also be given as --set section.key=value, or as an environment \
         variable KVATLAS__SECTION__KEY=value. `kvatlas config print` lists all settings."
     )]
     Standalone(ConfigArgs),
     /// Run an OpenAI-compatible gateway that routes requests by KV cache and load.
     #[command(after_help = "Example:\n  \
         kvatlas gateway --private --endpoint 127.0.0.1:8000 --endpoint 127.0.0.1:8001\n\n\
-        Clients use http://localhost:8080/v1, and the dashboard is at http://localhost:8090.\n\
-        If an engine publishes KV events, KVAtlas knows exactly what it has cached. Otherwise\n\
+        Clients use http://localhost:8080/v1, and the dashboard is at http://localhost:8090. \
+        If an engine publishes KV events, KVAtlas knows exactly what it has cached. Otherwise \
         KVAtlas estimates the cache from the prompts that it has sent to the engine.")]
     Gateway(ConfigArgs),
     /// Run an ingestor, which writes the engines' KV events to a store.
     #[command(
-        after_help = "Several ingestors may subscribe to the same engine, because the store drops duplicates.\n\
+        after_help = "Several ingestors may subscribe to the same engine, because the store drops duplicates. \
         `kvatlas standalone --help` shows the ways to connect engines."
     )]
     Ingestor(ConfigArgs),
@@ -159,9 +160,11 @@ pub enum Command {
     /// Run an endpoint picker (EPP) for Envoy and the Gateway API Inference Extension.
     #[command(
         after_help = "With manifests of the Gateway API Inference Extension:\n  \
-        kvatlas epp --manifests pool.yaml --scorer scorer-1:50051 --scorer scorer-2:50051\n\
+        kvatlas epp --manifests pool.yaml \\\n    \
+        --scorer scorer-1:50051 --scorer scorer-2:50051\n\
         With a fixed list of engines:\n  \
-        kvatlas epp --endpoint 10.0.0.1:8000 --endpoint 10.0.0.2:8000 --scorer scorer:50051"
+        kvatlas epp --endpoint 10.0.0.1:8000 --endpoint 10.0.0.2:8000 \\\n    \
+        --scorer scorer:50051"
     )]
     Epp(ConfigArgs),
     /// Run a node of the replicated Raft store, or manage the store's nodes.
@@ -169,7 +172,8 @@ pub enum Command {
         after_help = "Start each node with a unique ID and the address at which others reach it:\n  \
         kvatlas store --node-id 1 --advertise store-1:7400\n\
         Then create the store once, through any of these nodes:\n  \
-        kvatlas store init --at store-1:7400 --node 1=store-1:7400 --node 2=store-2:7400 --node 3=store-3:7400"
+        kvatlas store init --at store-1:7400 \\\n    \
+        --node 1=store-1:7400 --node 2=store-2:7400 --node 3=store-3:7400"
     )]
     Store(StoreArgs),
     /// Try KVAtlas without a GPU: check its predictions against recordings of vLLM, watch it route (--serve),
@@ -187,7 +191,7 @@ pub enum ClientCommand {
     Endpoints(AskArgs),
     /// List, add, drain, remove or administer the engines that requests are routed to.
     #[command(
-        after_help = "Without a subcommand, this lists the engines. A drained engine finishes its in-flight\n\
+        after_help = "Without a subcommand, this lists the engines. A drained engine finishes its in-flight \
         requests and gets no new ones until `add` ends the drain.\n\n\
         Examples:\n  \
         kvatlas pool add http://engine-3:8000\n  \
@@ -203,13 +207,13 @@ pub enum ClientCommand {
     Why(WhyArgs),
     /// Report the cache hit rate, the causes of misses, and what a larger cache would gain.
     #[command(
-        after_help = "To evaluate another router, run `kvatlas standalone --endpoint IP:PORT` beside it.\n\
+        after_help = "To evaluate another router, run `kvatlas standalone --endpoint IP:PORT` beside it. \
         The report then counts the tokens that one engine computed while another had them cached."
     )]
     Report(ReportArgs),
     /// Remove a stopped engine and all its blocks from the cache index.
     #[command(
-        after_help = "--http must name an ingestor (port 7501) or `kvatlas standalone`.\n\
+        after_help = "--http must name an ingestor (port 7501) or `kvatlas standalone`. \
         Without --http or --config, this command tries only port 8090 of this machine."
     )]
     Forget(ForgetArgs),

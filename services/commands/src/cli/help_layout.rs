@@ -114,6 +114,20 @@ mod tests {
         }
     }
 
+    /// A wrapped example cannot be pasted into a shell.
+    #[test]
+    fn help_examples_fit_80_columns() {
+        let root = Cli::with_flags();
+        let commands = root.get_subcommands().chain([&root]);
+
+        for footer in commands.filter_map(clap::Command::get_after_help) {
+            let footer = footer.to_string();
+            for example in footer.lines().filter(|line| line.starts_with(' ')) {
+                assert!(example.len() <= 80, "{example}");
+            }
+        }
+    }
+
     #[test]
     fn client_help_lists_own_flags_before_those_of_the_connection() {
         assert_eq!(
