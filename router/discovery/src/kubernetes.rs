@@ -115,6 +115,24 @@ pub enum AccessError {
     Infer(#[source] Box<InferConfigError>),
     #[error("the credentials for Kubernetes cannot be used")]
     Credentials(#[source] Box<kube::Error>),
+    #[error(
+        "the proxy {host} for Kubernetes is not an HTTP proxy: give a URL with http:// or https:// \
+         in the kubeconfig's proxy-url or in HTTPS_PROXY"
+    )]
+    Proxy { host: String },
+}
+
+impl From<kube::Error> for AccessError {
+    fn from(error: kube::Error) -> Self {
+        match error {
+            // kube's messages have the whole URL, with its password.
+            kube::Error::ProxyProtocolUnsupported { proxy_url }
+            | kube::Error::ProxyProtocolDisabled { proxy_url, .. } => Self::Proxy {
+                host: proxy_url.host().unwrap_or_default().to_owned(),
+            },
+            other => Self::Credentials(Box::new(other)),
+        }
+    }
 }
 
 /// A client and its default namespace.
@@ -136,9 +154,7 @@ async fn client(access: Option<Config>) -> Result<(Client, String), AccessError>
     config.headers.push((USER_AGENT, program));
 
     let namespace = config.default_namespace.clone();
-    let client =
-        Client::try_from(config).map_err(|error| AccessError::Credentials(Box::new(error)))?;
-    Ok((client, namespace))
+    Ok((Client::try_from(config)?, namespace))
 }
 
 /// The `proxy-url` of the kubeconfig's current cluster, or else the proxy of the environment.

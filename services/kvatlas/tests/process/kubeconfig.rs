@@ -5,15 +5,28 @@ use std::net::TcpListener;
 
 use loadtest_testbed::Role;
 use loadtest_testbed::blocking::{Running, wait_for};
-use serde_json::json;
+use serde_json::{Value, json};
+use tempfile::NamedTempFile;
 
-use crate::programs::prepare;
+use crate::programs::{kvatlas, prepare, text};
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Hop {
     ApiServer,
     EnvironmentProxy,
     KubeconfigProxy,
+}
+
+fn kubeconfig(cluster: &Value) -> NamedTempFile {
+    let content = json!({
+        "current-context": "work",
+        "contexts": [{"name": "work", "context": {"cluster": "gpus"}}],
+        "clusters": [{"name": "gpus", "cluster": cluster}],
+    });
+
+    let file = NamedTempFile::new().expect("a file");
+    fs::write(&file, content.to_string()).expect("written");
+    file
 }
 
 /// Where a picker connects to. The API server is named `127.0.0.1`, and the proxies `localhost`.
@@ -33,17 +46,10 @@ fn first_hop(has_proxy_url: bool, no_proxy: &str) -> Hop {
         "server": url("127.0.0.1", Hop::ApiServer),
         "proxy-url": has_proxy_url.then(|| url("localhost", Hop::KubeconfigProxy)),
     });
-    let kubeconfig = json!({
-        "current-context": "work",
-        "contexts": [{"name": "work", "context": {"cluster": "gpus"}}],
-        "clusters": [{"name": "gpus", "cluster": cluster}],
-    });
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("kubeconfig");
-    fs::write(&file, kubeconfig.to_string()).expect("written");
+    let file = kubeconfig(&cluster);
 
     let mut picker = prepare(Role::Picker, &["--pool-name", "qwen"]);
-    picker.variable("KUBECONFIG", file.display());
+    picker.variable("KUBECONFIG", file.path().display());
     picker.variable("HTTPS_PROXY", url("localhost", Hop::EnvironmentProxy));
     picker.variable("NO_PROXY", no_proxy);
     picker.variable("no_proxy", no_proxy);
@@ -56,7 +62,7 @@ fn first_hop(has_proxy_url: bool, no_proxy: &str) -> Hop {
 }
 
 #[test]
-fn kubeconfig_proxy_url_is_used_whatever_no_proxy_lists() {
+fn kubeconfig_proxy_url_is_used_although_no_proxy_lists_both_hosts() {
     assert_eq!(first_hop(true, "localhost,127.0.0.1"), Hop::KubeconfigProxy);
 }
 
@@ -64,4 +70,22 @@ fn kubeconfig_proxy_url_is_used_whatever_no_proxy_lists() {
 fn environment_proxy_is_bypassed_only_if_no_proxy_lists_the_api_server() {
     assert_eq!(first_hop(false, "127.0.0.1"), Hop::ApiServer);
     assert_eq!(first_hop(false, "localhost"), Hop::EnvironmentProxy);
+}
+
+#[test]
+fn unsupported_proxy_is_named_without_its_password() {
+    for proxy in ["socks5://me:s3cret@localhost:1", "me:s3cret@localhost:1"] {
+        let file = kubeconfig(&json!({"server": "http://127.0.0.1:1", "proxy-url": proxy}));
+
+        let output = kvatlas(&["epp", "--pool-name", "qwen"])
+            .env("KUBECONFIG", file.path())
+            .env_remove("NO_PROXY")
+            .env_remove("no_proxy")
+            .output()
+            .expect("kvatlas runs");
+
+        let said = text(&output.stderr);
+        assert!(said.contains("proxy localhost for Kubernetes"), "{said}");
+        assert!(!said.contains("s3cret"), "{said}");
+    }
 }
