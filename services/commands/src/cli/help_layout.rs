@@ -120,7 +120,7 @@ mod tests {
         let root = Cli::with_flags();
         let commands = root.get_subcommands().chain([&root]);
 
-        for footer in commands.filter_map(clap::Command::get_after_help) {
+        for footer in commands.filter_map(Command::get_after_help) {
             let footer = footer.to_string();
             for example in footer.lines().filter(|line| line.starts_with(' ')) {
                 assert!(example.len() <= 80, "{example}");
