@@ -29,7 +29,7 @@ fn kubeconfig(cluster: &Value) -> NamedTempFile {
     file
 }
 
-/// Where a picker connects to. The API server is named `127.0.0.1`, and the proxies `localhost`.
+/// Where a picker connects to. The API server is named `localhost`, and the proxies `127.0.0.1`.
 fn first_hop(has_proxy_url: bool, no_proxy: &str) -> Hop {
     let hops = [Hop::ApiServer, Hop::EnvironmentProxy, Hop::KubeconfigProxy];
     let listeners = hops.map(|_| {
@@ -43,14 +43,14 @@ fn first_hop(has_proxy_url: bool, no_proxy: &str) -> Hop {
     };
 
     let cluster = json!({
-        "server": url("127.0.0.1", Hop::ApiServer),
-        "proxy-url": has_proxy_url.then(|| url("localhost", Hop::KubeconfigProxy)),
+        "server": url("localhost", Hop::ApiServer),
+        "proxy-url": has_proxy_url.then(|| url("127.0.0.1", Hop::KubeconfigProxy)),
     });
     let file = kubeconfig(&cluster);
 
     let mut picker = prepare(Role::Picker, &["--pool-name", "qwen"]);
     picker.variable("KUBECONFIG", file.path().display());
-    picker.variable("HTTPS_PROXY", url("localhost", Hop::EnvironmentProxy));
+    picker.variable("HTTPS_PROXY", url("127.0.0.1", Hop::EnvironmentProxy));
     picker.variable("NO_PROXY", no_proxy);
     picker.variable("no_proxy", no_proxy);
     let _picker = Running::start(picker);
@@ -68,8 +68,8 @@ fn kubeconfig_proxy_url_is_used_although_no_proxy_lists_both_hosts() {
 
 #[test]
 fn environment_proxy_is_bypassed_only_if_no_proxy_lists_the_api_server() {
-    assert_eq!(first_hop(false, "127.0.0.1"), Hop::ApiServer);
-    assert_eq!(first_hop(false, "localhost"), Hop::EnvironmentProxy);
+    assert_eq!(first_hop(false, "localhost"), Hop::ApiServer);
+    assert_eq!(first_hop(false, "127.0.0.1"), Hop::EnvironmentProxy);
 }
 
 #[test]
