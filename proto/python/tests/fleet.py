@@ -6,6 +6,7 @@
 import atexit
 import json
 import os
+import random
 import re
 import shutil
 import socket
@@ -16,6 +17,7 @@ import time
 import unittest
 import urllib.request
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -50,8 +52,14 @@ def wait_for(what: str, holds: Callable[[], object], seconds: float = 120) -> No
 
 
 def free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return f"127.0.0.1:{listener.getsockname()[1]}"
+    """Claims a port as `free_port` in simulator/src/process.rs does, so that no other test takes it."""
+    for port in random.SystemRandom().sample(range(10_000, 32_000), 100):
+        with suppress(OSError), ExitStack() as claim:
+            claim.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind(("127.0.0.1", port))
+            socket.create_server(("127.0.0.1", port)).close()
+            atexit.register(claim.pop_all().close)
+            return f"127.0.0.1:{port}"
+    raise AssertionError("no free port on 127.0.0.1")
 
 
 def start(test: unittest.TestCase, command: list[Any], **options: Any) -> "subprocess.Popen[bytes]":

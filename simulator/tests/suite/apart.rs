@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use serde_json::{Value, json};
+use simulator::process::{free_port, loopback};
 use simulator::{Apart, EngineSim, SimConfig};
 
 use crate::client::{cached, chat, get, newest, post};
@@ -14,8 +15,11 @@ const LONG: Apart = Apart::Nixl {
 };
 
 async fn start(apart: Apart) -> EngineSim {
-    let apart = Some(apart);
-    let config = SimConfig { apart, ..newest() };
+    let config = SimConfig {
+        listen: loopback(free_port().await.unwrap()),
+        apart: Some(apart),
+        ..newest()
+    };
     EngineSim::start(config).await.unwrap()
 }
 

@@ -9,6 +9,7 @@ use zeromq::{DealerSocket, Endpoint, Socket, SocketRecv, SocketSend, SubSocket, 
 
 use crate::client::{LIMIT, cached, chat, config, newest, post, put_faults, send};
 use simulator::engine::Generation;
+use simulator::process::free_port;
 use simulator::{EngineSim, EventsEndpoint, SimConfig};
 
 const PATH: &str = "/v1/chat/completions";
@@ -136,7 +137,8 @@ async fn restart_resets_sequence_and_keeps_ports() {
 
 #[tokio::test]
 async fn publisher_reconnects_to_a_restarted_subscriber() {
-    let (first, address) = subscriber("tcp://127.0.0.1:0").await;
+    let port = free_port().await.unwrap();
+    let (first, address) = subscriber(&format!("tcp://127.0.0.1:{port}")).await;
     let engine = engine(EventsEndpoint::Connect(address.clone())).await;
     engine.subscribed().await;
 

@@ -8,15 +8,15 @@ use proto_model::Trust;
 use serde_json::json;
 
 use crate::engine::{Engine, Peers};
-use crate::support::{Rig, bound, connected, eventually, store};
+use crate::support::{Rig, bound, connected, eventually, free_address, store};
 
 /// Opens an engine that binds, with a replay socket if a form is given.
 async fn open(peers: &mut Peers, engine: &Engine, form: Option<&str>) -> (String, Option<String>) {
     let mut command = json!({
-        "op": "open", "name": engine.name, "topic": engine.topic(), "bind": "tcp://127.0.0.1:*",
+        "op": "open", "name": engine.name, "topic": engine.topic(), "bind": free_address().await,
     });
     if let Some(form) = form {
-        command["replay"] = json!("tcp://127.0.0.1:*");
+        command["replay"] = json!(free_address().await);
         command["form"] = json!(form);
     }
     let answer = peers.call(&command).await;

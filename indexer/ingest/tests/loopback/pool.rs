@@ -6,9 +6,10 @@ use std::time::Duration;
 use indexer_ingest::{EngineCondition, FindingKind, IngestSettings, PoolEngine, RankSockets};
 use proto_model::Trust;
 use serde_json::{Value, json};
+use simulator::process::free_port;
 
 use crate::engine::{Engine, Peers};
-use crate::support::{Rig, bound, connected, eventually, tcp};
+use crate::support::{Rig, bound, connected, eventually, free_address, tcp};
 
 fn alone() -> IngestSettings {
     IngestSettings {
@@ -34,10 +35,11 @@ fn described(engine: &Engine, sockets: Vec<RankSockets>) -> PoolEngine {
     }
 }
 
-/// Opens sockets without a topic, on ports that the system chooses.
+/// Opens sockets without a topic.
 async fn listen(peers: &mut Peers, engine: &Engine) -> PoolEngine {
-    let any = "tcp://127.0.0.1:*";
-    let open = json!({"op": "open", "name": engine.name, "topic": "", "bind": any, "replay": any});
+    let (events, replay) = (free_address().await, free_address().await);
+    let open =
+        json!({"op": "open", "name": engine.name, "topic": "", "bind": events, "replay": replay});
     let opened = peers.call(&open).await;
     let sockets = RankSockets {
         host: None,
@@ -93,8 +95,8 @@ async fn listen_on(
 async fn a_rank_is_found_on_the_engines_other_nodes_also_after_it_has_moved() {
     let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
     let mut engine = Engine::new("127.0.0.1:8000", 100);
-    let sockets = listen_on("127.0.0.3", "*", &mut peers, &engine).await;
-    let port = sockets.port.to_string();
+    let port = free_port().await.expect("a port").to_string();
+    let sockets = listen_on("127.0.0.3", &port, &mut peers, &engine).await;
     let mut listed = described(&engine, vec![sockets]);
     listed.nodes = vec![[127, 0, 0, 2].into(), [127, 0, 0, 3].into()];
     follow(&rig, &[&listed]);

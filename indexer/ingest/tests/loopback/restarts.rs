@@ -8,7 +8,7 @@ use proto_model::Trust;
 use serde_json::json;
 
 use crate::engine::{Engine, Peers};
-use crate::support::{Rig, bound, eventually, publisher, tcp};
+use crate::support::{Rig, bound, eventually, free_address, publisher, tcp};
 
 /// An ingestor that has heard one message, and the settings of its successor.
 async fn start(peers: &mut Peers, engine: &mut Engine, has_replay: bool) -> (Rig, IngestSettings) {
@@ -17,14 +17,14 @@ async fn start(peers: &mut Peers, engine: &mut Engine, has_replay: bool) -> (Rig
     let opened = peers.call(&open).await;
     let replay = tcp(opened["replay"].as_str().expect("bound"));
 
-    let mut settings = IngestSettings {
+    let address = free_address().await;
+    let settings = IngestSettings {
+        bind: vec![BindSettings::new(address.as_str())],
         is_alone: true,
         replay_port: has_replay.then_some(replay.port()),
         ..bound()
     };
     let rig = Rig::start(settings.clone()).await;
-    let address = rig.address();
-    settings.bind = vec![BindSettings::new(address.as_str())];
 
     peers
         .call(&json!({ "op": "connect", "name": name, "address": address }))

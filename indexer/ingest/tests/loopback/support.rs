@@ -10,6 +10,7 @@ use futures::StreamExt;
 use indexer_ingest::{BindSettings, ConnectSettings, IngestSettings, Ingestor, TcpAddress};
 use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter, WatchItem};
 use proto_model::{Cursor, Delta, Endpoint, Hearing, Publisher, Rank, Timestamp, Trust};
+use simulator::process::free_port;
 
 use crate::engine::Engine;
 
@@ -25,6 +26,11 @@ pub(crate) fn store() -> Arc<EmbeddedStore> {
 
 pub(crate) fn tcp(text: &str) -> TcpAddress {
     text.parse().expect("an address")
+}
+
+/// An address that no other test takes while its socket is closed.
+pub(crate) async fn free_address() -> String {
+    format!("tcp://127.0.0.1:{}", free_port().await.expect("a port"))
 }
 
 pub(crate) fn bound() -> IngestSettings {

@@ -2,18 +2,19 @@
 
 use indexer_store::conformance::Setup;
 use indexer_store_redis::Topology;
+use simulator::process::free_port;
 
 use crate::conformance::{On, set_up};
 use crate::make::{append, one, publisher};
 use crate::reader::{Reader, expect_failover};
-use crate::support::{Server, connect, free_port, options};
+use crate::support::{Server, connect, options};
 
 /// Slots per node.
 const SHARE: u32 = 16_384 / 3;
 
 /// A node, and the port of its bus.
 async fn node() -> (Server, String) {
-    let bus = free_port().to_string();
+    let bus = free_port().await.expect("a port").to_string();
     let arguments = ["--cluster-enabled", "yes", "--cluster-port", &bus];
     (Server::with(&arguments).await, bus)
 }

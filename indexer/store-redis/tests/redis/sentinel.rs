@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use indexer_store_redis::{RedisSettings, Topology};
 use proto_model::Trust;
+use simulator::process::free_port;
 use tempfile::TempDir;
 
 use crate::make::{append, one, publisher};
 use crate::reader::{Reader, expect_failover};
-use crate::support::{PATIENCE, Process, Server, ask, binary, connect, free_port, options};
+use crate::support::{PATIENCE, Process, Server, ask, binary, connect, options};
 
 /// A sentinel that watches one master.
 struct Sentinel {
@@ -28,7 +29,7 @@ impl Sentinel {
     async fn with(master: &Server, lines: &str) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("sentinel.conf");
-        let (port, watched) = (free_port(), master.port());
+        let (port, watched) = (free_port().await.expect("a port"), master.port());
         let text = format!(
             "port {port}\nbind 127.0.0.1\nsentinel monitor main 127.0.0.1 {watched} 1\nsentinel failover-timeout main 5000\n{lines}\n"
         );

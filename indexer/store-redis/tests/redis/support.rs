@@ -1,12 +1,12 @@
 //! Real servers, each with a directory of its own, that end with the test.
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use indexer_store_redis::{RedisSettings, RedisStore, Topology};
+use simulator::process::free_port;
 use tempfile::TempDir;
 
 /// A test that waits this long is assumed to hang.
@@ -66,20 +66,16 @@ impl Server {
     pub(crate) async fn with(arguments: &[&str]) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let arguments: Vec<String> = arguments.iter().map(|a| (*a).to_owned()).collect();
-        // Between choosing a port and using it another may take it.
-        for _ in 0..10 {
-            let port = free_port();
-            let mut process = run(port, directory.path(), &arguments);
-            if answers(port, &mut process).await {
-                return Self {
-                    process,
-                    port,
-                    arguments,
-                    directory,
-                };
-            }
+        let port = free_port().await.expect("a port");
+
+        let mut process = run(port, directory.path(), &arguments);
+        assert!(answers(port, &mut process).await, "it starts");
+        Self {
+            process,
+            port,
+            arguments,
+            directory,
         }
-        panic!("no server started");
     }
 
     pub(crate) fn port(&self) -> u16 {
@@ -168,11 +164,6 @@ pub(crate) async fn ask<T: redis::FromRedisValue>(
         command.arg(*word);
     }
     command.query_async(&mut connection).await
-}
-
-pub(crate) fn free_port() -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    listener.local_addr().expect("it has an address").port()
 }
 
 /// The binary of the server.

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use proto_api::v1;
 use proto_api::v1::routes_server::{Routes, RoutesServer};
 use proto_api::v1::scorer_server::{Scorer, ScorerServer};
+use simulator::process::{free_port, loopback};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -45,12 +46,12 @@ struct State {
 
 impl ScorerDouble {
     pub(crate) async fn start(does: Does) -> Self {
-        Self::start_at("127.0.0.1:0", does).await
+        let port = free_port().await.expect("a port");
+        Self::start_at(loopback(port), does).await
     }
 
-    pub(crate) async fn start_at(address: &str, does: Does) -> Self {
-        let listener = TcpListener::bind(address).await.expect("a port");
-        let address = listener.local_addr().expect("an address");
+    pub(crate) async fn start_at(address: SocketAddr, does: Does) -> Self {
+        let listener = TcpListener::bind(address).await.expect("the port is free");
         let state = Arc::new(Mutex::new(State {
             does,
             records: Does::Answer(Box::default()),

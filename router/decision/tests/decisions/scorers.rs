@@ -49,7 +49,7 @@ async fn a_dead_scorer_is_passed_over_and_comes_back() {
     }
     eventually("scorer left out", || scorers.known_and_asked() == (2, 1)).await;
 
-    let _one = ScorerDouble::start_at(&address.to_string(), answer(1)).await;
+    let _one = ScorerDouble::start_at(address, answer(1)).await;
     eventually("scorer back", || scorers.known_and_asked() == (2, 2)).await;
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use loadtest_scripted_engine::{Answer, TestEngine};
-use tokio::net::TcpListener;
+use tokio::net::TcpSocket;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -47,14 +47,11 @@ async fn reachability_check_probes_one_engine_at_a_time() {
 
 #[tokio::test]
 async fn reachability_check_probes_all_engines_after_one_failure() {
-    let mut listeners = Vec::new();
-    for _ in 0..3 {
-        listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
-    }
-    let closed_ports: Vec<_> = listeners
-        .into_iter()
-        .map(|listener| listener.local_addr().unwrap())
-        .collect();
+    let not_listening = [(); 3].map(|()| TcpSocket::new_v4().unwrap());
+    let closed_ports = not_listening.each_ref().map(|socket| {
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        socket.local_addr().unwrap()
+    });
     let picker = picker(&closed_ports);
 
     picker.verify_reach(Instant::now() + LONG).await;

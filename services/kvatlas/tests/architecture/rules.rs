@@ -461,7 +461,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         // It declares section `ingest`; `indexer-store` brings `common-server` along anyway.
         "indexer-ingest" => (
             &["proto-model", "indexer-store", SERVER],
-            &["indexer-state", "scorer-index"],
+            &["indexer-state", "scorer-index", "simulator"],
         ),
         "indexer-store-raft" => (
             &[
@@ -471,7 +471,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "indexer-store",
                 SERVER,
             ],
-            &[],
+            &["simulator"],
         ),
         "indexer-store-redis" => (
             &[
@@ -480,7 +480,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "indexer-store",
                 "common-server",
             ],
-            &[],
+            &["simulator"],
         ),
         // It sees a replica only through a trait.
         "scorer-analytics" => (&["proto-model", "proto-api", SERVER], &["scorer-index"]),
@@ -511,7 +511,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
         ),
         "router-openai" => (&["proto-api"], &[]),
         "router-cost" => (&[], &[]),
-        "router-discovery" => (&["proto-model", SERVER, ENGINE], &[]),
+        "router-discovery" => (&["proto-model", SERVER, ENGINE], &["simulator"]),
         "router-monitor" => (
             &["router-cost", "router-discovery", SERVER, ENGINE],
             &[SCRIPTED_ENGINE],
@@ -528,7 +528,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 SERVER,
                 ENGINE,
             ],
-            &["router-pick-api"],
+            &["router-pick-api", "simulator"],
         ),
         "router-ext-proc" => (
             &["router-decision", "router-monitor", "router-openai", SERVER],

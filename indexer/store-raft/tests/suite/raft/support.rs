@@ -12,6 +12,7 @@ use indexer_store_raft::{AdminClient, NodeId, RaftSettings, RaftStore, server};
 use proto_api::v1::store_raft_client::StoreRaftClient;
 use proto_api::v1::{RaftCall, RaftHeader};
 use proto_model::{Batch, Revision};
+use simulator::process::{free_port, loopback};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -173,7 +174,8 @@ impl Cluster {
 
     /// Starts a node that is in no cluster yet.
     pub(crate) async fn add(&mut self, id: NodeId) {
-        let outside = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let port = free_port().await.expect("a port");
+        let outside = TcpListener::bind(loopback(port)).await.expect("it is free");
         self.start(id, outside).await;
     }
 

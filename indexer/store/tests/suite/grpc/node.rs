@@ -7,7 +7,7 @@ use common_server::metrics::Registry;
 use indexer_store::grpc::{RemoteSettings, RemoteStore, StoreService, StoreServiceSettings};
 use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter, StateSettings};
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinHandle;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
@@ -99,10 +99,9 @@ pub(crate) fn remote(addresses: &[String]) -> RemoteStore {
 }
 
 /// An address where nobody listens: its port is held, but not listened on.
-pub(crate) fn dead() -> (std::net::UdpSocket, String) {
-    // A free TCP port is found by binding and letting go; that it stays free for
-    // the test is likely, and a test is no worse if somebody else refuses it.
-    let held = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
+pub(crate) fn dead() -> (TcpSocket, String) {
+    let held = TcpSocket::new_v4().expect("a socket");
+    held.bind(([127, 0, 0, 1], 0).into()).expect("a port");
     let address = held.local_addr().expect("bound").to_string();
     (held, address)
 }

@@ -1,5 +1,7 @@
 //! An ordered list of endpoints: the first is dead, the second serves.
 
+use simulator::process::free_port;
+
 use crate::gateway::{EchoEngine, Pool, post};
 use crate::tests::gateway::bench::{Bench, CHAT, chat, echoes, marked, said, with_header};
 use crate::tests::gateway::requests::{large, whole};
@@ -63,8 +65,8 @@ async fn large_bodies_are_retried_on_routes_that_buffer_them() {
 
 #[tokio::test]
 async fn dead_endpoint_in_the_fallback_list_is_skipped() {
-    let mut engines = echoes(&["127.0.0.1:0", "127.0.0.1:0"]).await;
-    let dead = engines[0].address().to_string();
+    let dead = format!("127.0.0.1:{}", free_port().await.unwrap());
+    let mut engines = echoes(&[&dead, "127.0.0.1:0"]).await;
     let bench = Bench::with(Pool::OverrideHost, 1, |setup| {
         setup.settings.push(CHOICES.to_owned());
         setup.manifests.endpoints = engines.iter().map(EchoEngine::address).collect();

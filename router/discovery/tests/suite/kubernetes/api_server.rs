@@ -2,7 +2,7 @@
 //! versions, selectors and bookmarks, and everything that goes wrong with them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde_json::{Value, json};
+use simulator::process::{free_port, loopback};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
@@ -79,7 +80,7 @@ pub(crate) struct ApiServer {
 
 impl ApiServer {
     /// Knows every kind that a picker reads.
-    pub(crate) fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let store = Store {
             installed: router_discovery::watched_resources()
                 .iter()
@@ -93,7 +94,7 @@ impl ApiServer {
                 store: Arc::new(Mutex::new(store)),
                 changed: watch::Sender::new(0),
             },
-            address: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+            address: loopback(free_port().await.expect("a port")),
             runtime: None,
         };
         server.revive();
@@ -119,7 +120,6 @@ impl ApiServer {
         let runtime = Runtime::new().expect("a runtime");
         let bound = std::net::TcpListener::bind(self.address);
         let listener = bound.expect("the port is free");
-        self.address = listener.local_addr().expect("bound");
         listener.set_nonblocking(true).expect("a socket");
         let app = Router::new()
             .route("/api/v1/namespaces/{namespace}/{plural}", get(core_list))

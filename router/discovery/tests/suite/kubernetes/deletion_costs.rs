@@ -19,7 +19,7 @@ struct Annotating {
 
 impl Annotating {
     async fn start(pods: impl IntoIterator<Item = Value>) -> Self {
-        let server = ApiServer::start();
+        let server = ApiServer::start().await;
         server.apply(pool("qwen", &[8000]));
         pods.into_iter().for_each(|pod| server.apply(pod));
 

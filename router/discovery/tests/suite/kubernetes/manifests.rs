@@ -133,7 +133,7 @@ async fn a_broken_pool_keeps_its_last_good_form() {
 
 #[tokio::test]
 async fn fields_and_values_of_later_releases_are_ignored() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     let mut later = pool("qwen", &[8000]);
     later["spec"]["appProtocol"] = json!("kubernetes.io/h3");
     later["spec"]["loadBalancing"] = json!({"policy": "made up"});
@@ -150,7 +150,7 @@ async fn fields_and_values_of_later_releases_are_ignored() {
 
 #[tokio::test]
 async fn without_a_policy_the_configured_strategy_holds() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     server.apply(pool("qwen", &[8000]));
     let tracking = Strategy::Tracking(TrackingRouting::default());
     let wanted = tracking.clone();
@@ -166,7 +166,7 @@ async fn without_a_policy_the_configured_strategy_holds() {
 
 #[tokio::test]
 async fn a_pool_of_either_group_is_followed_and_the_stable_one_goes_first() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     server.apply(experimental_pool("qwen", 9000));
     server.apply(pod("a", "10.0.0.1", true, "qwen"));
 
@@ -184,7 +184,7 @@ async fn a_pool_of_either_group_is_followed_and_the_stable_one_goes_first() {
 
 #[tokio::test]
 async fn only_the_chosen_group_is_followed() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     server.install(STABLE_POOLS, false);
     server.apply(experimental_pool("qwen", 9000));
     server.apply(pod("a", "10.0.0.1", true, "qwen"));
@@ -207,7 +207,7 @@ async fn a_pool_that_is_deleted_has_no_endpoints_until_it_is_back() {
 
 #[tokio::test]
 async fn objectives_name_several_pools_or_select_them_by_label() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     let mut labelled = pool("qwen", &[8000]);
     labelled["metadata"]["labels"] = json!({"tier": "gold"});
     server.apply(labelled);

@@ -32,7 +32,7 @@ async fn while_the_api_server_is_away_the_last_view_stays_and_is_called_stale() 
 
 #[tokio::test]
 async fn an_api_server_that_comes_later_is_found() {
-    let mut server = ApiServer::start();
+    let mut server = ApiServer::start().await;
     server.apply(pool("qwen", &[8000]));
     server.apply(pod("a", "10.0.0.1", true, "qwen"));
     server.kill();
@@ -106,7 +106,7 @@ async fn a_watch_that_has_expired_is_listed_anew() {
 
 #[tokio::test]
 async fn a_slow_api_server_is_waited_for() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     server.delay(Duration::from_millis(300));
     server.apply(pool("qwen", &[8000]));
     server.apply(pod("a", "10.0.0.1", true, "qwen"));
@@ -140,7 +140,7 @@ async fn frozen_api_server_marks_the_view_stale_until_it_recovers() {
 
 #[tokio::test]
 async fn optional_crd_is_followed_only_while_it_is_installed() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     server.install(POLICIES, false);
     server.install(EXPERIMENTAL_POOLS, false);
     server.apply(pool("qwen", &[8000]));
@@ -167,7 +167,7 @@ async fn optional_crd_is_followed_only_while_it_is_installed() {
 
 #[tokio::test]
 async fn missing_pool_crds_prevent_sync_and_are_reported() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     server.install(STABLE_POOLS, false);
     server.install(EXPERIMENTAL_POOLS, false);
     server.apply(pool("qwen", &[8000]));
@@ -188,7 +188,7 @@ async fn missing_pool_crds_prevent_sync_and_are_reported() {
 
 #[tokio::test]
 async fn missing_pool_is_awaited_and_the_error_lists_existing_pools() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     server.apply(pool("qwen3", &[8000]));
     server.apply(pod("a", "10.0.0.1", true, "qwen"));
 
@@ -210,7 +210,7 @@ async fn missing_pool_is_awaited_and_the_error_lists_existing_pools() {
 
 #[tokio::test]
 async fn kinds_of_older_releases_need_no_grant() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     let older = router_discovery::watched_resources()
         .into_iter()
         .filter(|(group, _)| *group == "inference.networking.x-k8s.io");
@@ -232,7 +232,7 @@ async fn kinds_of_older_releases_need_no_grant() {
 
 #[tokio::test]
 async fn a_kind_that_is_not_installed_needs_no_grant() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     server.install(POLICIES, false);
     server.forbid(POLICIES, true);
     server.apply(pool("qwen", &[8000]));
@@ -242,7 +242,7 @@ async fn a_kind_that_is_not_installed_needs_no_grant() {
 
 #[tokio::test]
 async fn rbac_denial_is_reported_with_the_needed_grant() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     server.forbid("pods", true);
     server.forbid(POLICIES, true);
     server.apply(pool("qwen", &[8000]));

@@ -54,7 +54,7 @@ async fn a_terminating_pod_is_drained_for_as_long_as_it_is_ready() {
 
 #[tokio::test]
 async fn ready_pods_give_one_endpoint_per_port_including_ipv6() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     server.apply(pool("qwen", &[8001, 8000]));
     server.apply(pod("a", "fd00::1", true, "qwen"));
     server.apply(pod("b", "10.0.0.2", true, "qwen"));
@@ -108,7 +108,7 @@ async fn endpoints_follow_changes_of_the_pools_selector_and_ports() {
 
 #[tokio::test]
 async fn paginated_pod_list_is_read_completely() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     server.change(|store| store.page = 7);
     server.apply(pool("qwen", &[8000]));
     for number in 1..=100 {
@@ -128,7 +128,7 @@ async fn paginated_pod_list_is_read_completely() {
 
 #[tokio::test]
 async fn pods_are_followed_by_their_labels_without_any_pool() {
-    let server = ApiServer::start();
+    let server = ApiServer::start().await;
     let pods = ([("app".to_owned(), "qwen".to_owned())].into(), vec![8000]);
     let mut world = World::follow_with(server, |settings| settings.pods = Some(pods)).await;
     let status = world.status(|status| status.synced).await;

@@ -57,7 +57,7 @@ impl World {
 
     /// A stable pool of `app: qwen` at port 8000, with these ready pods.
     pub(crate) async fn with_pods(pods: &[(&str, &str)]) -> Self {
-        let server = ApiServer::start();
+        let server = ApiServer::start().await;
         server.apply(pool("qwen", &[8000]));
         for (name, ip) in pods {
             server.apply(pod(name, ip, true, "qwen"));
