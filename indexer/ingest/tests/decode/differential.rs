@@ -166,3 +166,44 @@ fn decoder_and_reference_skip_deeply_nested_values() {
         1
     );
 }
+
+#[test]
+fn reserved_byte_is_accepted_inside_a_value_and_refused_as_a_value() {
+    let (mut tally, mut spare) = (Tally::default(), Spare::default());
+    let batch_with_unknown_field = |value: &[u8]| [b"\x94\x01\x90\xc0", value].concat();
+
+    // A NaN of each width, an integer, text that is not UTF-8, and a byte string.
+    for value in [
+        &b"\xca\x7f\xc0\x00\xc1"[..],
+        b"\xcb\x7f\xf8\x00\x00\x00\x00\x00\xc1",
+        b"\xcc\xc1",
+        b"\xa1\xc1",
+        b"\xc4\x01\xc1",
+    ] {
+        let payload = batch_with_unknown_field(value);
+        tally.compare(&payload, &Limits::DEFAULT, &mut spare);
+    }
+    assert_eq!(tally.whole, 5, "{tally:?}");
+
+    // Alone, and in an array after a NaN.
+    for value in [&b"\xc1"[..], b"\x92\xca\x7f\xc0\x00\x00\xc1"] {
+        let payload = batch_with_unknown_field(value);
+        tally.compare(&payload, &Limits::DEFAULT, &mut spare);
+    }
+    assert_eq!(tally.unreadable, 2, "{tally:?}");
+}
+
+#[test]
+fn packed_event_is_decoded_even_if_too_deep_for_the_reference() {
+    let (mut tally, mut spare) = (Tally::default(), Spare::default());
+    let head = b"\x82\xa4type\xb0AllBlocksCleared\xa3new";
+    let event = [&head[..], &[0x91; 1_000], b"\xc0"].concat();
+    let length = u16::try_from(event.len()).unwrap().to_be_bytes();
+    let payload = [&b"\x92\x01\x91\xc5"[..], &length, &event].concat();
+
+    tally.compare(&payload, &Limits::DEFAULT, &mut spare);
+    let decoded = decode_batch(&payload, &Limits::DEFAULT).unwrap();
+
+    assert_eq!(tally.too_deep, 1, "{tally:?}");
+    assert_eq!((decoded.batch.events.len(), decoded.errors.len()), (1, 0));
+}

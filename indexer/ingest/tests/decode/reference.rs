@@ -16,6 +16,7 @@ use indexer_ingest::decode::{BatchError, EventError, FieldError, Limits};
 use proto_model::Timestamp;
 use rmpv::ValueRef;
 use rmpv::decode::{Error, read_value_ref};
+use rmpv::encode::write_value_ref;
 
 use crate::collect::{Decoded, EngineEvent, EventBatch};
 
@@ -37,6 +38,7 @@ pub(crate) fn read(payload: &[u8], limits: &Limits) -> Reading {
     match tree(payload) {
         Err(Error::DepthLimitExceeded) => Reading::TooDeep,
         Err(_) | Ok(None) => Reading::Unreadable,
+        Ok(Some(value)) if has_too_deep_packed_event(&value) => Reading::TooDeep,
         Ok(Some(value)) => match batch(&value, limits) {
             Ok(decoded) => Reading::Read(decoded),
             Err(error) => Reading::Refused(error),
@@ -63,14 +65,35 @@ fn stands_for_nil(payload: &[u8], value: &ValueRef<'_>) -> bool {
     if suspects.peek().is_none() {
         return false;
     }
-    // As text: a float that is no number equals nothing.
-    let value = format!("{value:?}");
+    let value = encoded(value);
     let mut other = payload.to_vec();
     suspects.any(|at| {
         other[at] = 0xc0;
-        let same = read_value_ref(&mut &other[..]).is_ok_and(|nil| format!("{nil:?}") == value);
+        let same = read_value_ref(&mut &other[..]).is_ok_and(|nil| encoded(&nil) == value);
         other[at] = 0xc1;
         same
+    })
+}
+
+/// Trees are compared in this form, which keeps a NaN's bits. With `==` no two NaNs are
+/// equal, and as text all are.
+fn encoded(value: &ValueRef<'_>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    write_value_ref(&mut bytes, value).unwrap();
+    bytes
+}
+
+/// A packed event is a tree of its own, so the batch's depth says nothing about it.
+fn has_too_deep_packed_event(batch: &ValueRef<'_>) -> bool {
+    let is_too_deep = |event: &ValueRef<'_>| match event {
+        ValueRef::Binary(bytes) => matches!(tree(bytes), Err(Error::DepthLimitExceeded)),
+        _ => false,
+    };
+
+    let fields = fields(batch).unwrap_or_default();
+    fields.iter().any(|field| match field {
+        ("events", ValueRef::Array(events)) => events.iter().any(is_too_deep),
+        _ => false,
     })
 }
 
