@@ -172,14 +172,12 @@ fn reserved_byte_is_accepted_inside_a_value_and_refused_as_a_value() {
     let (mut tally, mut spare) = (Tally::default(), Spare::default());
     let batch_with_unknown_field = |value: &[u8]| [b"\x94\x01\x90\xc0", value].concat();
 
-    // A NaN of each width, an integer, text that is not UTF-8, and a byte string.
-    for value in [
-        &b"\xca\x7f\xc0\x00\xc1"[..],
-        b"\xcb\x7f\xf8\x00\x00\x00\x00\x00\xc1",
-        b"\xcc\xc1",
-        b"\xa1\xc1",
-        b"\xc4\x01\xc1",
-    ] {
+    let nan32: &[u8] = b"\xca\x7f\xc0\x00\xc1";
+    let nan64 = b"\xcb\x7f\xf8\x00\x00\x00\x00\x00\xc1";
+    let integer = b"\xcc\xc1";
+    let invalid_utf8 = b"\xa1\xc1";
+    let byte_string = b"\xc4\x01\xc1";
+    for value in [nan32, nan64, integer, invalid_utf8, byte_string] {
         let payload = batch_with_unknown_field(value);
         tally.compare(&payload, &Limits::DEFAULT, &mut spare);
     }
@@ -193,17 +191,27 @@ fn reserved_byte_is_accepted_inside_a_value_and_refused_as_a_value() {
     assert_eq!(tally.unreadable, 2, "{tally:?}");
 }
 
-#[test]
-fn packed_event_is_decoded_even_if_too_deep_for_the_reference() {
-    let (mut tally, mut spare) = (Tally::default(), Spare::default());
+/// `[ts, [event]]`, with the event packed into a byte string. The event's last field is
+/// `innermost` inside 1,000 arrays.
+fn batch_with_deep_packed_event(innermost: &[u8]) -> Vec<u8> {
     let head = b"\x82\xa4type\xb0AllBlocksCleared\xa3new";
-    let event = [&head[..], &[0x91; 1_000], b"\xc0"].concat();
+    let event = [&head[..], &[0x91; 1_000], innermost].concat();
     let length = u16::try_from(event.len()).unwrap().to_be_bytes();
-    let payload = [&b"\x92\x01\x91\xc5"[..], &length, &event].concat();
+    [&b"\x92\x01\x91\xc5"[..], &length, &event].concat()
+}
 
-    tally.compare(&payload, &Limits::DEFAULT, &mut spare);
-    let decoded = decode_batch(&payload, &Limits::DEFAULT).unwrap();
+#[test]
+fn packed_event_too_deep_for_the_reference_is_decoded_unless_damaged() {
+    let (mut tally, mut spare) = (Tally::default(), Spare::default());
+    let mut events_and_errors = |innermost: &[u8]| {
+        let payload = batch_with_deep_packed_event(innermost);
+        tally.compare(&payload, &Limits::DEFAULT, &mut spare);
+        let decoded = decode_batch(&payload, &Limits::DEFAULT).unwrap();
+        (decoded.batch.events.len(), decoded.errors.len())
+    };
 
-    assert_eq!(tally.too_deep, 1, "{tally:?}");
-    assert_eq!((decoded.batch.events.len(), decoded.errors.len()), (1, 0));
+    assert_eq!(events_and_errors(b"\xc0"), (1, 0), "a nil");
+    assert_eq!(events_and_errors(b"\xc1"), (0, 1), "the reserved byte");
+    assert_eq!(events_and_errors(b""), (0, 1), "a truncated event");
+    assert_eq!(tally.too_deep, 3, "{tally:?}");
 }

@@ -25,7 +25,7 @@ use crate::collect::{Decoded, EngineEvent, EventBatch};
 pub(crate) enum Reading {
     /// Not one whole msgpack value.
     Unreadable,
-    /// Nested deeper than the tree's reader goes.
+    /// The batch or a packed event is nested too deeply for `rmpv`. Nothing is compared.
     TooDeep,
     /// Msgpack, but no batch.
     Refused(BatchError),
@@ -50,7 +50,7 @@ pub(crate) fn read(payload: &[u8], limits: &Limits) -> Reading {
 fn tree(payload: &[u8]) -> Result<Option<ValueRef<'_>>, Error> {
     let mut rest = payload;
     let value = read_value_ref(&mut rest)?;
-    if !rest.is_empty() || stands_for_nil(payload, &value) {
+    if !rest.is_empty() || has_reserved_marker(payload, &value) {
         return Ok(None);
     }
     Ok(Some(value))
@@ -58,18 +58,19 @@ fn tree(payload: &[u8]) -> Result<Option<ValueRef<'_>>, Error> {
 
 /// Whether a byte `c1`, which msgpack never uses, stands where a value begins. The
 /// tree's reader takes it for nil, so there a nil makes the same tree of it.
-fn stands_for_nil(payload: &[u8], value: &ValueRef<'_>) -> bool {
+fn has_reserved_marker(payload: &[u8], value: &ValueRef<'_>) -> bool {
     let mut suspects = (0..payload.len())
         .filter(|at| payload[*at] == 0xc1)
         .peekable();
     if suspects.peek().is_none() {
         return false;
     }
-    let value = encoded(value);
+    let original = encoded(value);
     let mut other = payload.to_vec();
     suspects.any(|at| {
         other[at] = 0xc0;
-        let same = read_value_ref(&mut &other[..]).is_ok_and(|nil| encoded(&nil) == value);
+        let same =
+            read_value_ref(&mut &other[..]).is_ok_and(|patched| encoded(&patched) == original);
         other[at] = 0xc1;
         same
     })
@@ -83,7 +84,7 @@ fn encoded(value: &ValueRef<'_>) -> Vec<u8> {
     bytes
 }
 
-/// A packed event is a tree of its own, so the batch's depth says nothing about it.
+/// Without this check, `events` would take such an event for a plain byte string.
 fn has_too_deep_packed_event(batch: &ValueRef<'_>) -> bool {
     let is_too_deep = |event: &ValueRef<'_>| match event {
         ValueRef::Binary(bytes) => matches!(tree(bytes), Err(Error::DepthLimitExceeded)),
