@@ -69,7 +69,8 @@ impl Server {
         let port = free_port().await.expect("a port");
 
         let mut process = run(port, directory.path(), &arguments);
-        assert!(answers(port, &mut process).await, "it starts");
+        let started = answers(port, &mut process).await;
+        assert!(started, "Redis did not start on {port} with {arguments:?}");
         Self {
             process,
             port,
