@@ -11,6 +11,10 @@
 //! A full GPU seems to fill too, if its first eviction was lost. So unless the model is hybrid, the loss
 //! that ends an `exact` list counts until that list has doubled. A tier is spared this rule, because the
 //! blocks that a sweep drops there are not learned again.
+//!
+//! A loss among nothing but orphans counts once the engine's hashes are proven, because linking then
+//! lists the orphans whose removal was lost. Without the proof, orphans are nearly always dropped, and the
+//! list grows by new blocks. The few ghosts that a parent's second store releases are accepted.
 
 use crate::{Incarnation, Learning, LearningPhase, Medium, MediumSet, PublisherStatus, Trust};
 
@@ -71,6 +75,8 @@ struct MediumFill {
     counted_losses: u64,
     /// An unreadable message or a restored store loses no message, but begins a check.
     was_checked: bool,
+    /// Whether blocks were listed at a loss or during its check, since the last sweep began.
+    had_blocks_at_loss: bool,
     is_sweeping: bool,
 }
 
@@ -84,6 +90,7 @@ impl CacheFill {
         let received = sample.received().saturating_sub(self.first_received);
         let newly_lost = sample.status.lost.saturating_sub(self.lost);
         self.lost = sample.status.lost;
+        let is_checking_loss = sample.is_checking() && sample.sweeping().is_empty();
 
         let mut has_outgrown = false;
         for (medium, fill) in Medium::ALL.into_iter().zip(&mut self.media) {
@@ -95,7 +102,9 @@ impl CacheFill {
                 fill.exact_listed = fill.listed;
             }
 
-            if !fill.is_sweeping && !fill.may_grow_by_ghosts(medium, received) {
+            let loss_affects_list = fill.had_blocks_at_loss || sample.can_link_orphans();
+            let is_size_frozen = loss_affects_list && fill.may_grow_by_ghosts(medium, received);
+            if !fill.is_sweeping && !is_size_frozen {
                 fill.most_listed = fill.most_listed.max(fill.listed);
             }
             fill.follow_sweep(sample.sweeping().contains(medium), received);
@@ -103,7 +112,8 @@ impl CacheFill {
             // An orphan whose removal was lost becomes a ghost when it is linked.
             if fill.listed > 0 || sample.status.parked > 0 {
                 fill.counted_losses = fill.counted_losses.saturating_add(newly_lost);
-                fill.was_checked |= sample.is_checking() && sample.sweeping().is_empty();
+                fill.was_checked |= is_checking_loss;
+                fill.had_blocks_at_loss |= fill.listed > 0 && (newly_lost > 0 || is_checking_loss);
             }
             has_outgrown |= !had_excess && fill.excess(None).is_some();
         }
@@ -145,6 +155,11 @@ impl FillSample<'_> {
     fn is_checking(&self) -> bool {
         let phase = self.learning.map(|learning| learning.phase);
         matches!(phase, Some(LearningPhase::Checking { .. }))
+    }
+
+    fn can_link_orphans(&self) -> bool {
+        self.learning
+            .is_some_and(|learning| learning.has_proven_hashes)
     }
 
     fn sweeping(&self) -> MediumSet {
@@ -220,6 +235,7 @@ impl MediumFill {
         if is_sweeping && !was_sweeping {
             self.counted_losses = 0;
             self.was_checked = false;
+            self.had_blocks_at_loss = false;
         }
 
         // Otherwise a steady trickle of losses would keep a size that is too small for ever.
@@ -245,6 +261,7 @@ mod tests {
         fill: CacheFill,
         status: PublisherStatus,
         phase: LearningPhase,
+        has_proven_hashes: bool,
         sweeping: MediumSet,
         listed: u64,
     }
@@ -272,6 +289,7 @@ mod tests {
                 fill: CacheFill::default(),
                 status,
                 phase: LearningPhase::Linking,
+                has_proven_hashes: true,
                 sweeping: MediumSet::EMPTY,
                 listed: 0,
             }
@@ -302,7 +320,7 @@ mod tests {
                 status: &self.status,
                 learning: Some(Learning {
                     phase: self.phase,
-                    has_proven_hashes: true,
+                    has_proven_hashes: self.has_proven_hashes,
                     sweeping: self.sweeping,
                 }),
                 listed,
@@ -444,6 +462,36 @@ mod tests {
         gpu.lists(0).loses(50);
 
         assert!(gpu.lists(1500).lists(1490).exceeded_size(None).is_some());
+    }
+
+    #[test]
+    fn loss_among_orphans_causes_a_sweep_only_once_they_can_be_linked() {
+        let mut gpu = Watched::new(Medium::Gpu);
+        gpu.has_proven_hashes = false;
+        gpu.status.parked = 1000;
+        gpu.lists(0).loses(50);
+
+        gpu.lists(300).lists(290).lists(600);
+        assert_eq!(gpu.exceeded_size(None), None);
+
+        gpu.has_proven_hashes = true;
+        assert_eq!(gpu.lists(1500).exceeded_size(None), Some(600));
+    }
+
+    #[test]
+    fn loss_among_unlinkable_orphans_counts_if_blocks_are_listed_during_its_check() {
+        for (listed_during_check, is_swept) in [(0, false), (100, true)] {
+            let mut gpu = Watched::new(Medium::Gpu);
+            gpu.has_proven_hashes = false;
+            gpu.status.parked = 1000;
+            gpu.phase = LearningPhase::Checking { percent: 0 };
+            gpu.lists(0).loses(50).lists(listed_during_check);
+
+            gpu.phase = LearningPhase::Linking;
+            gpu.lists(1500).lists(1490);
+
+            assert_eq!(gpu.exceeded_size(None).is_some(), is_swept);
+        }
     }
 
     #[test]
