@@ -4,6 +4,7 @@
 //! copies that differed before. Otherwise the hash covers deltas and not tables, so a damaged table
 //! shows only when it gives another delta.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use proto_model::{Configuration, Delta, Fingerprint, Medium, Outcome, Publisher};
@@ -72,6 +73,30 @@ impl State {
                 });
             }
         }
+    }
+
+    /// The switch to healing announces the phases that its first rounds change. But a `partial` engine
+    /// with a tier or a hybrid model is `linking` with or without a round, and readers must hear that too.
+    pub(crate) fn phases_missing_from(&self, deltas: &[Delta]) -> Vec<Delta> {
+        let announced: BTreeSet<&Publisher> = deltas
+            .iter()
+            .filter_map(|delta| match delta {
+                Delta::Learning { publisher, .. } => Some(publisher),
+                _ => None,
+            })
+            .collect();
+
+        let mut missing = Vec::new();
+        for (publisher, state) in &self.publishers {
+            let learning = state.learning(&self.limits);
+            if learning.is_some() && !announced.contains(publisher.as_ref()) {
+                missing.push(Delta::Learning {
+                    publisher: Publisher::clone(publisher),
+                    learning,
+                });
+            }
+        }
+        missing
     }
 
     pub(crate) fn adopt(&mut self, configuration: Configuration, hash: u64) {

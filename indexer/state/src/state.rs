@@ -60,6 +60,7 @@ impl State {
     /// Applies one command and appends to `deltas` what changed for readers.
     pub fn apply(&mut self, command: &Command, deltas: &mut Vec<Delta>) -> Outcome {
         let from = deltas.len();
+        let could_heal = self.limits.heals();
         let outcome = match command {
             Command::Events(events) => self.apply_events(events, deltas),
             Command::Gap {
@@ -124,6 +125,11 @@ impl State {
             for delta in &deltas[from..] {
                 fingerprint.add(delta);
             }
+        }
+        // Outside the fingerprint, because 0.2.0 applies the same rules without these deltas.
+        if !could_heal && self.limits.heals() {
+            let phases = self.phases_missing_from(&deltas[from..]);
+            deltas.extend(phases);
         }
         if outcome.refused.is_some() {
             self.counters.refused += 1;

@@ -576,6 +576,47 @@ fn healing_begins_after_upgrade_to_a_store_format_that_supports_it() {
     assert_eq!(bench.matched(&[1, 2, 3]), 3);
 }
 
+/// An engine with a tier that was joined late under the third rules, and the switch to the fifth.
+fn tiered_engine_before_upgrade() -> (Bench, Command) {
+    let mut bench = Bench::with(StateLimits {
+        rules: Rules::THIRD,
+        ..healing_limits()
+    });
+    bench.lose_message();
+    bench.send([chain(None, &[1]), copied(Medium::Cpu, 0, 1)]);
+
+    let upgrade = Command::Configure {
+        configuration: Configuration {
+            history: HistoryId(1),
+            rules: Rules::FIFTH,
+            blocks: 100,
+        },
+        is_restored: false,
+    };
+    (bench, upgrade)
+}
+
+#[test]
+fn upgrade_to_healing_tells_readers_the_phase_of_an_engine_with_a_tier() {
+    let (mut bench, upgrade) = tiered_engine_before_upgrade();
+
+    bench.apply(&upgrade);
+
+    assert_eq!(bench.phase(), Some(LearningPhase::Linking));
+}
+
+#[test]
+fn upgrade_to_healing_gives_the_released_fingerprint() {
+    let (mut bench, upgrade) = tiered_engine_before_upgrade();
+
+    bench.state.apply(&upgrade, &mut Vec::new());
+
+    assert_eq!(
+        bench.state.fingerprint().unwrap().hash,
+        0xbe2a_7173_6fc2_1e75
+    );
+}
+
 #[test]
 fn empty_key_spaces_are_freed() {
     let mut bench = Bench::with(StateLimits {
