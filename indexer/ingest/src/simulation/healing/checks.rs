@@ -89,6 +89,8 @@ pub(super) struct Checks {
     /// The engine's turnovers at the last loss, and when it was last being learnt.
     lost_at: f64,
     learning_at: f64,
+    /// When the engine last counted as learnt. The time for a later round runs from here.
+    learnt_at: f64,
 }
 
 impl Checks {
@@ -122,6 +124,9 @@ impl Checks {
     pub(super) fn check_index(&mut self, engine: &Engine, known: &Known, request: &Request) {
         if !known.is_complete() || !known.questions.is_empty() {
             self.learning_at = engine.turnovers();
+        }
+        if self.is_learnt(engine) {
+            self.learnt_at = engine.turnovers();
         }
         if known.next_sequence() != engine.next_sequence() {
             return;
@@ -169,13 +174,12 @@ impl Checks {
     }
 
     pub(super) fn has_seen_enough(&self, engine: &Engine) -> bool {
-        let awaits_learning = !self.is_learnt(engine);
-        let turnovers = if awaits_learning {
-            LEARNT_AFTER
+        let end = if self.is_learnt(engine) {
+            self.lost_at + WATCHED_UNTIL
         } else {
-            WATCHED_UNTIL
+            self.lost_at.max(self.learnt_at) + LEARNT_AFTER
         };
-        engine.turnovers() >= self.lost_at + turnovers
+        engine.turnovers() >= end
     }
 
     pub(super) fn finish(&mut self, engine: &Engine) {
