@@ -7,6 +7,9 @@
 //! An ingestor removes the publishers that it has seen or adopted, while no other ingestor hears
 //! them. An older ingestor has no lease to say so. A publisher therefore also stays if its position
 //! in the store has moved meanwhile.
+//!
+//! An ingestor that is cut off from the store cannot tell what the others hear, so its count begins anew
+//! when it is back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -118,6 +118,11 @@ impl LeaseKeeper {
         self.clock.is_some()
     }
 
+    /// Whether the store has not answered for so long that another ingestor may hear any publisher.
+    pub(crate) fn is_cut_off(&self, now: Instant) -> bool {
+        self.is_established() && self.others.are_outdated(now)
+    }
+
     /// When the next renewal may be made; `None` while one is in flight.
     pub(crate) fn earliest_renewal(&self, now: Instant) -> Option<Instant> {
         let pause = PAUSE_PER_PUBLISHER * self.list.len() as u32;

@@ -113,6 +113,11 @@ impl OtherLeases {
         self.by_ingestor.clear();
     }
 
+    pub(super) fn are_outdated(&self, now: Instant) -> bool {
+        self.last_read
+            .is_some_and(|(_, answered_at)| now - answered_at > Lease::DURATION)
+    }
+
     pub(super) fn lapsed(&self) -> impl Iterator<Item = &Lease> {
         let others = self.by_ingestor.values();
         others

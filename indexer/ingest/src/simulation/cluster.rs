@@ -52,12 +52,14 @@ const FORGET_AFTER: Duration = Duration::from_secs(20);
 /// No engine starts faster.
 const START_TIME: Duration = Duration::from_secs(2);
 
-/// Each names an engine.
+/// A `usize` names an engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Violation {
     UntrueScore(usize),
     Overruled(usize),
     NotHealed(usize),
+    /// Idle ingestors have appended so often, which is more than their renewals.
+    IdleAppends(u64),
 }
 
 #[derive(Debug, Clone, Copy)]

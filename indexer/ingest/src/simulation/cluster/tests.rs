@@ -102,7 +102,9 @@ impl Cluster {
         let before = self.store.watched.revision();
         self.run_for(seconds(3)).await?;
         let appends = self.store.watched.revision().0 - before.0;
-        assert!(appends <= 4 * INGESTORS as u64, "one renewal a second");
+        if appends > 4 * INGESTORS as u64 {
+            return Err(Violation::IdleAppends(appends));
+        }
 
         for engine in &self.engines {
             has_healed(&self.scorer, engine)?;
@@ -250,6 +252,31 @@ async fn ingestor_back_from_partition_keeps_index_correct() {
     cluster.take(Step::MendAll).await;
     cluster.wait(20).await;
     assert!(cluster.is_right(SHORT_REPLAY));
+}
+
+#[tokio::test(start_paused = true)]
+async fn ingestor_back_from_partition_does_not_expire_an_idle_engine_that_another_took_over() {
+    let engine = WHOLE_REPLAY;
+    let mut cluster = Cluster::settled(4, Rules::NEWEST, 2).await;
+    let ingestor = cluster.ingestors_of(engine)[0];
+    let (other, server) = (Machine::Ingestor(1 - ingestor), Machine::Engine(engine));
+
+    // The first ingestor's last view of the leases is that nobody hears the engine.
+    cluster.take(Step::Separate(other, server)).await;
+    cluster.take(Step::Refuse { engine, ingestor }).await;
+    cluster.wait(2).await;
+    cluster
+        .take(Step::Separate(Machine::Ingestor(ingestor), Machine::Store))
+        .await;
+    cluster.take(Step::Mend(other, server)).await;
+
+    // The partition ends just after the engine has become due for expiry.
+    cluster.wait(FORGET_AFTER.as_secs()).await;
+    assert!(cluster.is_right(engine));
+    cluster.take(Step::MendAll).await;
+    cluster.wait(1).await;
+
+    assert!(cluster.is_right(engine));
 }
 
 #[tokio::test(start_paused = true)]
