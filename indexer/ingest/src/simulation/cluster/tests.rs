@@ -99,17 +99,28 @@ impl Cluster {
         }
         self.run_for(3 * FORGET_AFTER).await?;
 
+        for engine in &self.engines {
+            has_healed(&self.scorer, engine)?;
+        }
+        assert_eq!(self.scorer.leases(), INGESTORS, "lapsed leases have ended");
+
+        self.check_idle_appends().await
+    }
+
+    async fn check_idle_appends(&mut self) -> Result<(), Violation> {
+        // While the store has no message of an engine without a replay, nothing shows whether an
+        // ingestor's backlog is of the engine's current run. It is offered every second until the next one.
+        if self.scorer.known(&publisher(NO_REPLAY)).next_sequence() == 0 {
+            self.work(NO_REPLAY);
+            self.run_for(seconds(10)).await?;
+        }
+
         let before = self.store.watched.revision();
         self.run_for(seconds(3)).await?;
         let appends = self.store.watched.revision().0 - before.0;
         if appends > 4 * INGESTORS as u64 {
             return Err(Violation::IdleAppends(appends));
         }
-
-        for engine in &self.engines {
-            has_healed(&self.scorer, engine)?;
-        }
-        assert_eq!(self.scorer.leases(), INGESTORS, "lapsed leases have ended");
         Ok(())
     }
 }
