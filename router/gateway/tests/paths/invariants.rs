@@ -64,8 +64,10 @@ pub(crate) fn is_exempt(scenario: &Scenario, trace: &Trace) -> bool {
     healthy_paths(scenario, trace).is_empty() || is_past_first_event(trace)
 }
 
-/// A plain vLLM of the home cluster sends `response.created` at once, and the gateway may pass it on.
-/// For chats, SGLang, peers and KV transfers, the first event comes with the first token.
+/// A plain vLLM of the home cluster sends `response.created` at once, and a chat's role even before an
+/// error. The gateway may pass both on.
+///
+/// For SGLang, peers and KV transfers, the first event comes with the first token.
 fn is_past_first_event(trace: &Trace) -> bool {
     let has_head = matches!(
         trace.result,
@@ -74,7 +76,8 @@ fn is_past_first_event(trace: &Trace) -> bool {
     let is_plain_vllm = |visit: &Visit| {
         visit.engine.cluster == HOME && !visit.engine.setup.is_sglang() && visit.helper.is_none()
     };
-    let has_event = has_head && trace.request.is_streamed && trace.request.api == Api::Responses;
+    let has_opening = trace.request.api == Api::Responses || trace.has_role_chunk;
+    let has_event = has_head && trace.request.is_streamed && has_opening;
     has_event && trace.visits.last().is_some_and(is_plain_vllm)
 }
 
