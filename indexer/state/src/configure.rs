@@ -75,8 +75,10 @@ impl State {
         }
     }
 
+    /// `Learning` deltas for the publishers that have a phase, and no such delta in `deltas`.
+    ///
     /// The switch to healing announces the phases that its first rounds change. But a `partial` engine
-    /// with a tier or a hybrid model is `linking` with or without a round, and readers must hear that too.
+    /// with a tier or a hybrid model is `linking` with or without a round.
     pub(crate) fn phases_missing_from(&self, deltas: &[Delta]) -> Vec<Delta> {
         let announced: BTreeSet<&Publisher> = deltas
             .iter()

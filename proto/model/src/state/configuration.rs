@@ -76,7 +76,8 @@ pub struct Configuration {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint {
     pub history: HistoryId,
-    /// A running XXH3 of the deltas. It is stored, so other input needs other [`Rules`].
+    /// A running XXH3 of all deltas, except some phases that the switch to healing announces.
+    /// It is stored, so other input needs other [`Rules`].
     pub hash: u64,
 }
 
