@@ -51,6 +51,7 @@ pub(crate) enum MonitorRequest {
     Absent(oneshot::Sender<Vec<Publisher>>),
     HeardIdle(oneshot::Sender<Vec<Publisher>>),
     Forget(Publisher),
+    MayBeHeardElsewhere(Publisher, oneshot::Sender<bool>),
     SetModels(Vec<ModelSettings>),
     /// The sender is dropped when the ingestor may stop.
     Leave(oneshot::Sender<()>),
@@ -235,6 +236,10 @@ impl Driver {
             }
             MonitorRequest::HeardIdle(answer) => {
                 answer.send(self.publishers.heard_idle_publishers()).ok();
+            }
+            MonitorRequest::MayBeHeardElsewhere(publisher, answer) => {
+                let may_be_heard = self.publishers.may_be_heard_elsewhere(&publisher);
+                answer.send(may_be_heard).ok();
             }
             MonitorRequest::Forget(publisher) => self.publishers.forget(&publisher),
             MonitorRequest::SetModels(models) => self.publishers.set_models(&models),

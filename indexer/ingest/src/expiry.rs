@@ -7,9 +7,6 @@
 //! An ingestor removes the publishers that it has seen or adopted, while no other ingestor hears
 //! them. An older ingestor has no lease to say so. A publisher therefore also stays if its position
 //! in the store has moved meanwhile.
-//!
-//! An ingestor that is cut off from the store cannot tell what the others hear, so its count begins anew
-//! when it is back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -59,7 +56,8 @@ impl Expiry {
         };
 
         for publisher in self.due(absent, Instant::now()) {
-            match self.forget(&publisher, store).await {
+            let may_be_heard = monitor.may_be_heard_elsewhere(&publisher);
+            match self.forget(&publisher, store, may_be_heard).await {
                 Ok(true) => monitor.forget(publisher).await,
                 Ok(false) => {}
                 Err(error) => {
@@ -126,11 +124,12 @@ impl Expiry {
         due
     }
 
-    /// Returns `false` if another ingestor still receives the publisher's messages.
+    /// Returns `false` if another ingestor may still receive the publisher's messages.
     async fn forget(
         &mut self,
         publisher: &Publisher,
         store: &dyn IndexWriter,
+        may_be_heard_elsewhere: impl Future<Output = bool>,
     ) -> Result<bool, AppendError> {
         if self.stored.is_none() {
             let cursors = cursors(vec![publisher.clone()], store).await?;
@@ -144,7 +143,10 @@ impl Expiry {
                 // The store has nothing to remove.
                 return Ok(true);
             }
-            if current != before {
+
+            // Asked only now, because the cursor may have waited for the end of a partition. An idle
+            // engine's position does not show that another ingestor has taken it over meanwhile.
+            if current != before || may_be_heard_elsewhere.await {
                 return Ok(false);
             }
         }
@@ -166,6 +168,8 @@ fn position(cursor: Cursor) -> (Incarnation, u64) {
 
 #[cfg(test)]
 mod tests {
+    use std::future::ready;
+
     use indexer_store::{EmbeddedSettings, EmbeddedStore};
     use proto_model::{Endpoint, EventsCommand, Message, Rank, Timestamp};
 
@@ -207,13 +211,16 @@ mod tests {
 
         // Another ingestor goes on.
         publish(&store, &engine, 1).await;
-        assert!(!expiry.forget(&engine, &store).await.unwrap());
+        assert!(!expiry.forget(&engine, &store, ready(false)).await.unwrap());
         assert!(store.cursor(&engine).is_some());
 
         // Nobody goes on.
-        assert!(expiry.forget(&engine, &store).await.unwrap());
+        assert!(expiry.forget(&engine, &store, ready(false)).await.unwrap());
         assert_eq!(store.cursor(&engine), None);
-        assert!(expiry.forget(&engine, &store).await.unwrap(), "unknown");
+        assert!(
+            expiry.forget(&engine, &store, ready(false)).await.unwrap(),
+            "unknown"
+        );
     }
 
     #[tokio::test]

@@ -118,11 +118,6 @@ impl LeaseKeeper {
         self.clock.is_some()
     }
 
-    /// Whether the store has not answered for so long that another ingestor may hear any publisher.
-    pub(crate) fn is_cut_off(&self, now: Instant) -> bool {
-        self.is_established() && self.others.are_outdated(now)
-    }
-
     /// When the next renewal may be made; `None` while one is in flight.
     pub(crate) fn earliest_renewal(&self, now: Instant) -> Option<Instant> {
         let pause = PAUSE_PER_PUBLISHER * self.list.len() as u32;
@@ -218,6 +213,12 @@ impl LeaseKeeper {
 
     pub(crate) fn is_heard_elsewhere(&self, publisher: &Publisher) -> bool {
         self.others.hear(publisher)
+    }
+
+    /// Also true if the other ingestors' leases are too old to tell.
+    pub(crate) fn may_be_heard_elsewhere(&self, publisher: &Publisher, now: Instant) -> bool {
+        let is_outdated = self.is_established() && !self.others.are_current(now);
+        is_outdated || self.is_heard_elsewhere(publisher)
     }
 
     pub(crate) fn is_named_elsewhere(&self, publisher: &Publisher) -> bool {

@@ -61,6 +61,14 @@ impl Monitor {
         absent.await.unwrap_or_default()
     }
 
+    /// False only if current leases show that no other ingestor hears the publisher, or the store has none.
+    pub(crate) async fn may_be_heard_elsewhere(&self, publisher: &Publisher) -> bool {
+        let (answer, may_be_heard) = oneshot::channel();
+        let request = MonitorRequest::MayBeHeardElsewhere(publisher.clone(), answer);
+        self.requests.send(request).await.ok();
+        may_be_heard.await.unwrap_or(true)
+    }
+
     /// The publishers that are heard through connections that have not named them yet.
     pub(crate) async fn heard_idle_publishers(&self) -> Vec<Publisher> {
         let (answer, idle) = oneshot::channel();

@@ -113,9 +113,10 @@ impl OtherLeases {
         self.by_ingestor.clear();
     }
 
-    pub(super) fn are_outdated(&self, now: Instant) -> bool {
-        self.last_read
-            .is_some_and(|(_, answered_at)| now - answered_at > Lease::DURATION)
+    /// False during an outage of the store, and until the others have had time to renew after it.
+    pub(super) fn are_current(&self, now: Instant) -> bool {
+        let is_recent = |(_, answered_at)| now - answered_at < TAKE_OVER_AFTER;
+        self.last_read.is_some_and(is_recent) && self.store_back_at.is_none()
     }
 
     pub(super) fn lapsed(&self) -> impl Iterator<Item = &Lease> {

@@ -142,10 +142,6 @@ impl Publishers {
     /// ingestor hears. An idle engine that connects here is named only by its next message, so an
     /// adopted publisher may be behind any silent connection from its host.
     pub(crate) fn absent(&self) -> Vec<Publisher> {
-        if self.lease.is_cut_off(Instant::now()) {
-            return Vec::new();
-        }
-
         let silent_hosts: HashSet<_> = self.silent_hosts().into_iter().collect();
         let may_be_idle = |publisher: &Publisher| {
             ip_of(&publisher.endpoint).is_some_and(|host| silent_hosts.contains(&host))
@@ -162,6 +158,10 @@ impl Publishers {
             .filter(|publisher| !self.lease.is_heard_elsewhere(publisher))
             .cloned()
             .collect()
+    }
+
+    pub(crate) fn may_be_heard_elsewhere(&self, publisher: &Publisher) -> bool {
+        self.lease.may_be_heard_elsewhere(publisher, Instant::now())
     }
 
     /// Asks the other ingestors to take over.

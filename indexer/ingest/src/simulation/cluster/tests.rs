@@ -107,18 +107,26 @@ impl Cluster {
         self.check_idle_appends().await
     }
 
+    /// An idle ingestor appends one renewal a second.
     async fn check_idle_appends(&mut self) -> Result<(), Violation> {
         // While the store has no message of an engine without a replay, nothing shows whether an
-        // ingestor's backlog is of the engine's current run. It is offered every second until the next one.
+        // ingestor's backlog is of the engine's current run. Until the engine's next message, that
+        // ingestor also offers its backlog and asks for a second opinion every second.
         if self.scorer.known(&publisher(NO_REPLAY)).next_sequence() == 0 {
+            self.require_appends_per_second(3).await?;
             self.work(NO_REPLAY);
             self.run_for(seconds(10)).await?;
         }
+        self.require_appends_per_second(1).await
+    }
 
+    async fn require_appends_per_second(&mut self, per_ingestor: u64) -> Result<(), Violation> {
         let before = self.store.watched.revision();
         self.run_for(seconds(3)).await?;
+
+        // Both ends of the three seconds can have appends.
         let appends = self.store.watched.revision().0 - before.0;
-        if appends > 4 * INGESTORS as u64 {
+        if appends > 4 * per_ingestor * INGESTORS as u64 {
             return Err(Violation::IdleAppends(appends));
         }
         Ok(())
@@ -268,26 +276,30 @@ async fn ingestor_back_from_partition_keeps_index_correct() {
 #[tokio::test(start_paused = true)]
 async fn ingestor_back_from_partition_does_not_expire_an_idle_engine_that_another_took_over() {
     let engine = WHOLE_REPLAY;
-    let mut cluster = Cluster::settled(4, Rules::NEWEST, 2).await;
-    let ingestor = cluster.ingestors_of(engine)[0];
-    let (other, server) = (Machine::Ingestor(1 - ingestor), Machine::Engine(engine));
+    for partition_seconds in [FORGET_AFTER.as_secs(), 8] {
+        let mut cluster = Cluster::settled(4, Rules::NEWEST, 2).await;
+        let ingestor = cluster.ingestors_of(engine)[0];
+        let (other, server) = (Machine::Ingestor(1 - ingestor), Machine::Engine(engine));
 
-    // The first ingestor's last view of the leases is that nobody hears the engine.
-    cluster.take(Step::Separate(other, server)).await;
-    cluster.take(Step::Refuse { engine, ingestor }).await;
-    cluster.wait(2).await;
-    cluster
-        .take(Step::Separate(Machine::Ingestor(ingestor), Machine::Store))
-        .await;
-    cluster.take(Step::Mend(other, server)).await;
+        // The first ingestor's last view of the leases is that nobody hears the engine.
+        cluster.take(Step::Separate(other, server)).await;
+        cluster.take(Step::Refuse { engine, ingestor }).await;
+        cluster
+            .wait(FORGET_AFTER.as_secs() + 2 - partition_seconds)
+            .await;
+        cluster
+            .take(Step::Separate(Machine::Ingestor(ingestor), Machine::Store))
+            .await;
+        cluster.take(Step::Mend(other, server)).await;
 
-    // The partition ends just after the engine has become due for expiry.
-    cluster.wait(FORGET_AFTER.as_secs()).await;
-    assert!(cluster.is_right(engine));
-    cluster.take(Step::MendAll).await;
-    cluster.wait(1).await;
+        // The partition ends just after the engine has become due for expiry.
+        cluster.wait(partition_seconds).await;
+        assert!(cluster.is_right(engine));
+        cluster.take(Step::MendAll).await;
+        cluster.wait(1).await;
 
-    assert!(cluster.is_right(engine));
+        assert!(cluster.is_right(engine), "{partition_seconds} s");
+    }
 }
 
 #[tokio::test(start_paused = true)]

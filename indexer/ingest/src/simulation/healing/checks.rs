@@ -89,8 +89,8 @@ pub(super) struct Checks {
     /// The engine's turnovers at the last loss, and when it was last being learnt.
     lost_at: f64,
     learning_at: f64,
-    /// When the engine last counted as learnt. The time for a later round runs from here.
-    learnt_at: f64,
+    /// When the engine last counted as learnt. The time for a later round runs from here, up to a limit.
+    complete_at: f64,
 }
 
 impl Checks {
@@ -126,7 +126,7 @@ impl Checks {
             self.learning_at = engine.turnovers();
         }
         if self.is_learnt(engine) {
-            self.learnt_at = engine.turnovers();
+            self.complete_at = engine.turnovers();
         }
         if known.next_sequence() != engine.next_sequence() {
             return;
@@ -177,7 +177,10 @@ impl Checks {
         let end = if self.is_learnt(engine) {
             self.lost_at + WATCHED_UNTIL
         } else {
-            self.lost_at.max(self.learnt_at) + LEARNT_AFTER
+            let began_at = self
+                .complete_at
+                .clamp(self.lost_at, self.lost_at + 2.0 * LEARNT_AFTER);
+            began_at + LEARNT_AFTER
         };
         engine.turnovers() >= end
     }

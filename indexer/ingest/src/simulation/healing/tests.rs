@@ -65,7 +65,7 @@ fn healing_converges_for_each_engine_design() {
 }
 
 #[test]
-fn seeds_that_have_found_faults_heal() {
+fn healing_converges_on_seeds_that_have_found_faults() {
     let late_sweep_of_an_unlinkable_engine = [153, 586, 665];
     let round_that_begins_late_in_the_run = [2048];
 
