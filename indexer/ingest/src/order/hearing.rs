@@ -137,8 +137,8 @@ impl Sequencer {
             return;
         };
 
-        // There is nothing that a new connection could fail to continue.
-        if self.expected() == 0 {
+        // There is nothing that a new connection could fail to continue, in the store or on its way there.
+        if self.expected() == 0 && self.ready.is_empty() {
             self.awaits_first_message = false;
         }
 

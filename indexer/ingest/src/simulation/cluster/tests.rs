@@ -303,6 +303,32 @@ async fn ingestor_back_from_partition_does_not_expire_an_idle_engine_that_anothe
 }
 
 #[tokio::test(start_paused = true)]
+async fn backlog_of_an_earlier_connection_does_not_make_an_idle_engine_live() {
+    let (engine, ingestor) = (NO_REPLAY, 0);
+    let mut cluster = Cluster::new(11, Rules::NEWEST).await;
+    cluster.fill(engine, 3).await;
+    cluster
+        .take(Step::Separate(Machine::Ingestor(ingestor), Machine::Store))
+        .await;
+    cluster.take(Step::StartIngestor(ingestor)).await;
+    cluster.wait(5).await;
+    cluster.fill(engine, 10).await;
+
+    // The ingestor misses messages, and has a new connection before it reaches the store.
+    cluster.take(Step::Refuse { engine, ingestor }).await;
+    cluster.fill(engine, 50).await;
+    cluster.network.refusals.lock().clear();
+    cluster.wait(15).await;
+    cluster.take(Step::MendAll).await;
+    cluster.wait(15).await;
+    assert_eq!(cluster.scorer.live_trust(&publisher(engine)), None);
+
+    cluster.fill(engine, 1).await;
+    cluster.wait(5).await;
+    assert!(cluster.scorer.live_trust(&publisher(engine)).is_some());
+}
+
+#[tokio::test(start_paused = true)]
 async fn messages_that_waited_in_a_queue_stay_out_of_the_next_incarnation() {
     let mut cluster = Cluster::settled(8, Rules::NEWEST, 2).await;
     let owner = Machine::Ingestor(cluster.ingestors_of(WHOLE_REPLAY)[0]);
