@@ -118,6 +118,12 @@ impl LeaseKeeper {
         self.clock.is_some()
     }
 
+    /// Whether another ingestor may have ended this lease, so that it names no publisher.
+    pub(crate) fn may_have_lapsed(&self, now: Instant) -> bool {
+        let renewed_at = self.others.last_asked_at();
+        renewed_at.is_some_and(|renewed_at| now - renewed_at > Lease::DURATION)
+    }
+
     /// When the next renewal may be made; `None` while one is in flight.
     pub(crate) fn earliest_renewal(&self, now: Instant) -> Option<Instant> {
         let pause = PAUSE_PER_PUBLISHER * self.list.len() as u32;

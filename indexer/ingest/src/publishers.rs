@@ -253,7 +253,7 @@ impl Publishers {
             let Some(publisher) = self.ready.pop_front() else {
                 break;
             };
-            if !will_renew && self.needs_renewal(&publisher) {
+            if !will_renew && self.needs_renewal(&publisher, self.last_batch_at) {
                 self.waiting.push(publisher);
                 self.is_renewal_awaited = true;
                 self.want_renewal();

@@ -1,8 +1,10 @@
 //! Keeps the lease in step with the publishers and their batches.
 //!
-//! A publisher's first messages go in the batch of the renewal that names it, or after it. So no
-//! ingestor dies and leaves behind blocks that no lease names. The messages that bring a new
-//! connection up to date go with a renewal too, so that readers get them and their trust at once.
+//! A publisher's first messages go in the batch of the renewal that names it, or after it, and so do
+//! those after the lease has lapsed. So no ingestor dies and leaves behind blocks that no lease names.
+//!
+//! The messages that bring a new connection up to date go with a renewal too, so that readers get them
+//! and their trust at once.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -175,9 +177,10 @@ impl Publishers {
     }
 
     /// Whether the publisher's next command must go in the batch of a renewal.
-    pub(super) fn needs_renewal(&self, publisher: &Publisher) -> bool {
+    pub(super) fn needs_renewal(&self, publisher: &Publisher, now: Instant) -> bool {
         let needs_it = |known: &TrackedPublisher| {
             !known.is_leased
+                || self.lease.may_have_lapsed(now)
                 || (known.is_joining && known.sequencer.is_one_command_behind(COMMAND_BYTES))
         };
         self.lease.is_in_use() && self.known.get(publisher).is_some_and(needs_it)

@@ -328,6 +328,34 @@ async fn backlog_of_an_earlier_connection_does_not_make_an_idle_engine_live() {
     assert!(cluster.scorer.live_trust(&publisher(engine)).is_some());
 }
 
+/// Renewals and messages are retried after random pauses, so it takes several runs to see both orders.
+#[tokio::test(start_paused = true)]
+async fn ingestor_back_from_partition_has_a_lease_before_it_restores_an_expired_engine() {
+    let engine = WHOLE_REPLAY;
+    let is_listed = |cluster: &Cluster| cluster.scorer.known(&publisher(engine)).cursor.is_some();
+
+    for seed in 0..8 {
+        let mut cluster = Cluster::settled(seed, Rules::NEWEST, 2).await;
+        let owner = cluster.ingestors_of(engine)[0];
+        let (owner, other) = (Machine::Ingestor(owner), Machine::Ingestor(1 - owner));
+        cluster
+            .take(Step::Separate(other, Machine::Engine(engine)))
+            .await;
+        cluster.take(Step::Separate(owner, Machine::Store)).await;
+        cluster.fill(engine, 5).await;
+        cluster.wait(2 * FORGET_AFTER.as_secs()).await;
+        assert!(!is_listed(&cluster));
+
+        cluster.take(Step::Mend(owner, Machine::Store)).await;
+        for _ in 0..150 {
+            cluster.run_for(super::TICK).await.expect("no violation");
+            assert!(!is_listed(&cluster) || cluster.scorer.leases() == 2);
+        }
+
+        assert!(cluster.is_right(engine));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn messages_that_waited_in_a_queue_stay_out_of_the_next_incarnation() {
     let mut cluster = Cluster::settled(8, Rules::NEWEST, 2).await;
