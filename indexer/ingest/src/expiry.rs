@@ -144,7 +144,7 @@ impl Expiry {
                 return Ok(true);
             }
 
-            // Asked only now, because the cursor may have waited for the end of a partition. An idle
+            // Asked only now, because reading the cursor may have outlasted a partition. An idle
             // engine's position does not show that another ingestor has taken it over meanwhile.
             if current != before || may_be_heard_elsewhere.await {
                 return Ok(false);

@@ -61,7 +61,7 @@ impl Monitor {
         absent.await.unwrap_or_default()
     }
 
-    /// False only if current leases show that no other ingestor hears the publisher, or the store has none.
+    /// Also true if the other ingestors' leases are too old to tell. False at a store without leases.
     pub(crate) async fn may_be_heard_elsewhere(&self, publisher: &Publisher) -> bool {
         let (answer, may_be_heard) = oneshot::channel();
         let request = MonitorRequest::MayBeHeardElsewhere(publisher.clone(), answer);

@@ -137,7 +137,7 @@ impl Sequencer {
             return;
         };
 
-        // There is nothing that a new connection could fail to continue, in the store or on its way there.
+        // No stored or queued message precedes the new connection.
         if self.expected() == 0 && self.ready.is_empty() {
             self.awaits_first_message = false;
         }

@@ -1,7 +1,8 @@
 //! Keeps the lease in step with the publishers and their batches.
 //!
-//! A publisher's first messages go in the batch of the renewal that names it, or after it, and so do
-//! those after the lease has lapsed. So no ingestor dies and leaves behind blocks that no lease names.
+//! A publisher's first messages go in the batch of the renewal that names it, or after it. Otherwise
+//! an ingestor could die and leave behind blocks that no lease names. Once the lease has lapsed, all new
+//! batches wait for a renewal too. Only those that are in flight already are retried without one.
 //!
 //! The messages that bring a new connection up to date go with a renewal too, so that readers get them
 //! and their trust at once.
