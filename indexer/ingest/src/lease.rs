@@ -120,8 +120,8 @@ impl LeaseKeeper {
 
     /// Whether another ingestor may have ended this lease, so that it names no publisher.
     pub(crate) fn may_have_lapsed(&self, now: Instant) -> bool {
-        let renewed_at = self.others.last_asked_at();
-        renewed_at.is_some_and(|renewed_at| now - renewed_at > Lease::DURATION)
+        let asked_at = self.others.last_asked_at();
+        asked_at.is_some_and(|asked_at| now - asked_at > Lease::DURATION)
     }
 
     /// When the next renewal may be made; `None` while one is in flight.

@@ -47,6 +47,8 @@ impl Publishers {
         }
 
         let in_batch: HashSet<_> = works.iter().map(|(publisher, _)| publisher).collect();
+        // After a lapse, a publisher may have expired, and the store would not take its messages.
+        let knows_cursors = !self.lease.may_have_lapsed(now);
         let dials_all = !self.settings.connect.is_empty();
         let mut standings = Vec::with_capacity(self.known.len());
         for (publisher, known) in &mut self.known {
@@ -54,7 +56,7 @@ impl Publishers {
             let confirmed = sequencer.confirm();
             let with_batch = sequencer
                 .confirmed_by_command()
-                .filter(|_| in_batch.contains(publisher));
+                .filter(|_| knows_cursors && in_batch.contains(publisher));
             if with_batch.is_some() || sequencer.is_up_to_date() {
                 known.is_joining = false;
             }

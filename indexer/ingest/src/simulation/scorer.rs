@@ -128,16 +128,20 @@ impl Scorer {
 
     /// `None` unless the publisher is answered as `live`.
     pub(super) fn live_trust(&self, publisher: &Publisher) -> Option<Trust> {
+        let cursor = self.known(publisher).cursor?;
+        let is_live = self.read_at.elapsed() <= STALE_AFTER && !self.is_unheard(publisher);
+        is_live.then_some(cursor.trust)
+    }
+
+    /// Whether leases name the publisher, and none vouches for it.
+    pub(super) fn is_unheard(&self, publisher: &Publisher) -> bool {
         let mut hearing = Hearing::default();
         for (lease, renewed_at) in self.leases.values() {
             if let Some(entry) = lease.entry_of(publisher) {
                 hearing.add(&lease.term, entry.unheard_since, renewed_at.elapsed());
             }
         }
-
-        let cursor = self.known(publisher).cursor?;
-        let is_live = self.read_at.elapsed() <= STALE_AFTER && hearing.unheard_for().is_none();
-        is_live.then_some(cursor.trust)
+        hearing.unheard_for().is_some()
     }
 
     /// The number of leases that list the publisher as heard.

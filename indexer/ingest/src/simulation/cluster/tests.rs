@@ -330,7 +330,7 @@ async fn backlog_of_an_earlier_connection_does_not_make_an_idle_engine_live() {
 
 /// Renewals and messages are retried after random pauses, so it takes several runs to see both orders.
 #[tokio::test(start_paused = true)]
-async fn ingestor_back_from_partition_has_a_lease_before_it_restores_an_expired_engine() {
+async fn ingestor_back_from_partition_leases_an_expired_engine_as_unheard_until_it_is_restored() {
     let engine = WHOLE_REPLAY;
     let is_listed = |cluster: &Cluster| cluster.scorer.known(&publisher(engine)).cursor.is_some();
 
@@ -342,6 +342,9 @@ async fn ingestor_back_from_partition_has_a_lease_before_it_restores_an_expired_
             .take(Step::Separate(other, Machine::Engine(engine)))
             .await;
         cluster.take(Step::Separate(owner, Machine::Store)).await;
+
+        // The backlog begins before the lease lapses, or after.
+        cluster.wait(seed % 2 * 12).await;
         cluster.fill(engine, 5).await;
         cluster.wait(2 * FORGET_AFTER.as_secs()).await;
         assert!(!is_listed(&cluster));
@@ -349,7 +352,12 @@ async fn ingestor_back_from_partition_has_a_lease_before_it_restores_an_expired_
         cluster.take(Step::Mend(owner, Machine::Store)).await;
         for _ in 0..150 {
             cluster.run_for(super::TICK).await.expect("no violation");
-            assert!(!is_listed(&cluster) || cluster.scorer.leases() == 2);
+            let has_lease = cluster.scorer.leases() == 2;
+            if is_listed(&cluster) {
+                assert!(has_lease);
+            } else if has_lease {
+                assert!(cluster.scorer.is_unheard(&publisher(engine)));
+            }
         }
 
         assert!(cluster.is_right(engine));
