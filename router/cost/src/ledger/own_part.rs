@@ -86,6 +86,16 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
         own.last_number
     }
 
+    /// A request of this picker, with what [`send`](Self::send) has taken from its previous turn.
+    ///
+    /// # Panics
+    ///
+    /// If the request has ended.
+    pub fn sent_request(&self, number: u64) -> SentRequest {
+        let (state, _) = &self.own.in_flight[&number];
+        state.request
+    }
+
     /// The request's prompt is no longer pending.
     pub fn end_prefill(&mut self, number: u64, end: PrefillEnd, now: Instant) {
         if let Some((state, entry)) = self.own.in_flight.get_mut(&number)

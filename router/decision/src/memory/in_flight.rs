@@ -48,7 +48,6 @@ pub(crate) struct InFlightGuard {
     /// In the ledger.
     number: u64,
     rank: Option<u32>,
-    request: SentRequest,
     /// Its first token has not been seen.
     is_prefilling: bool,
     /// The request was tried elsewhere first, so its time says nothing about this engine.
@@ -229,7 +228,6 @@ impl LockedRecords<'_> {
             tracker: Arc::clone(tracker),
             number,
             rank,
-            request,
             is_prefilling: true,
             has_moved: false,
             _polling: engine.keep_polled(),
@@ -244,7 +242,8 @@ impl InFlightGuard {
         engines: &mut [Arc<Engine>],
         reusable_at: impl Fn(&Arc<Engine>) -> u32,
     ) {
-        let prompt_tokens = self.request.prompt_tokens;
+        let sent = self.request();
+        let prompt_tokens = sent.prompt_tokens;
         let mut records = self.tracker.lock();
         let candidates = Vec::from_iter(engines.iter().map(|engine| {
             let load = engine.load().map(|sample| (sample.load, sample.sampled_at));
@@ -253,7 +252,7 @@ impl InFlightGuard {
             Candidate {
                 reusable_tokens,
                 prefix: f64::from(reusable_tokens) / f64::from(prompt_tokens.max(1)),
-                ..records.candidate(engine, placement, load, &self.request)
+                ..records.candidate(engine, placement, load, &sent)
             }
         }));
         drop(records);
@@ -279,16 +278,14 @@ impl InFlightGuard {
 
     /// Moves the request to an engine that holds `cached_tokens` of it, without naming a rank.
     pub(crate) fn move_to(&mut self, engine: &Engine, cached_tokens: u32) {
-        self.request.cached_tokens = cached_tokens;
-        self.request.fetched_tokens = 0;
-        self.resend(engine, None);
+        self.resend(engine, None, cached_tokens);
     }
 
     /// The same engine and rank get the request again, and compute its prompt.
     pub(crate) fn send_again(&mut self, engine: &Engine) {
-        let fetched_tokens = take(&mut self.request.fetched_tokens);
-        self.request.cached_tokens = self.request.cached_tokens.saturating_sub(fetched_tokens);
-        self.resend(engine, self.rank);
+        let sent = self.request();
+        let local_tokens = sent.cached_tokens.saturating_sub(sent.fetched_tokens);
+        self.resend(engine, self.rank, local_tokens);
     }
 
     /// A prefill endpoint computes the prompt, and this endpoint fetches the result.
@@ -327,9 +324,22 @@ impl InFlightGuard {
         }
     }
 
-    fn resend(&mut self, engine: &Engine, rank: Option<u32>) {
+    /// Takes the lock.
+    fn request(&self) -> SentRequest {
+        self.tracker.lock().ledger.sent_request(self.number)
+    }
+
+    fn resend(&mut self, engine: &Engine, rank: Option<u32>, cached_tokens: u32) {
+        let request = SentRequest {
+            cached_tokens,
+            fetched_tokens: 0,
+            // The first attempt has counted the work for the previous turn's context.
+            continued_tokens: 0,
+            ..self.request()
+        };
+
         // Dropping the old guard takes the lock, so the new one must have released it.
-        let resent = self.tracker.lock().send(engine, rank, self.request);
+        let resent = self.tracker.lock().send(engine, rank, request);
         *self = resent;
         self.has_moved = true;
     }

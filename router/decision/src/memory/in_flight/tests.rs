@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use router_cost::ConversationHash;
+use router_cost::{ConversationHash, SharedPrefix};
 
 use super::*;
 
@@ -72,6 +72,39 @@ fn moved_request_takes_its_load_off_the_old_engine_and_rank() {
     guard.first_token();
     drop(guard);
     assert_eq!(seen(), [(0, 0), (0, 0), (0, 900)]);
+}
+
+#[test]
+fn retried_turn_keeps_its_shared_prefix_and_counts_its_history_once() {
+    let retries: [fn(&mut InFlightGuard); 2] = [
+        |turn| turn.move_to(&engine(2), 0),
+        |turn| turn.send_again(&engine(1)),
+    ];
+    let prefix = |hash, tokens| SharedPrefix { hash, tokens };
+    let (system_prompt, own_history) = (prefix(1, 100), prefix(2, 900));
+
+    for retry in retries {
+        let tracker = tracker();
+        let send_turn = |prompt_tokens, longest_match| {
+            let request = SentRequest {
+                shared: longest_match,
+                ..prompt(prompt_tokens)
+            };
+            let mut records = tracker.lock();
+            records.find_context(address(1), &request);
+            records.send(&engine(1), None, request)
+        };
+        send_turn(900, system_prompt).first_token();
+        let mut second_turn = send_turn(1_000, own_history);
+
+        retry(&mut second_turn);
+
+        let states = tracker.lock().ledger.whole_part();
+        let running = states.iter().find(|state| state.ended_at.is_none());
+        let continued = states.iter().map(|state| state.request.continued_tokens);
+        assert_eq!(running.unwrap().request.shared, system_prompt);
+        assert_eq!(continued.sum::<u32>(), 900);
+    }
 }
 
 #[test]
