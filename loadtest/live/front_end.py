@@ -93,6 +93,11 @@ class FrontEnd:
     def state(self, engine: Server) -> str:
         return str(self.listing(engine).get("state"))
 
+    def trust(self, engine: Server) -> str | None:
+        """None if the index does not list the engine."""
+        rows = ask(OPERATORS, "/v1/endpoints")["endpoints"]
+        return next((row["trust"] for row in rows if row["address"] == engine.address), None)
+
     def pool(self, *arguments: str) -> None:
         done = subprocess.run([self._kvatlas, "pool", *arguments], capture_output=True, text=True, timeout=400)
         if done.returncode:

@@ -14,6 +14,7 @@ from processes import Failure, Server, ask, call, wait_for
 from traffic import Traffic, Turn
 
 SECONDS_TO_NOTICE_A_PAUSE = 5
+SECONDS_FOR_A_CHANGE_OF_TRUST = 5
 REQUESTS_TO_NOTICE_A_WRONG_TEMPLATE = 20
 SECONDS_FOR_A_FINDING = 15
 
@@ -63,6 +64,10 @@ class Run:
     def wait_until_up(self, engine: Server) -> None:
         wait_for(f"{engine.name} is up in the pool", lambda: self.front_end.state(engine) == "up")
 
+    def wait_for_trust(self, engine: Server, trust: str) -> None:
+        what = f"{engine.name} is {trust}"
+        wait_for(what, lambda: self.front_end.trust(engine) == trust, SECONDS_FOR_A_CHANGE_OF_TRUST)
+
 
 def conversations(run: Run) -> None:
     run.front_end.start()
@@ -87,11 +92,17 @@ def engine_restart(run: Run) -> None:
     restarted, *others = run.engines
     run.front_end.start()
     run.expect_exact("before the restart", run.traffic.send(16))
+
     restarted.stop()
     run.expect_exact("while the engine is down", run.traffic.send(4))
+    run.wait_for_trust(restarted, "suspect")
+
     restarted.start()
     restarted.wait_until_ready()
     run.wait_until_up(restarted)
+    # The old blocks stay listed, as suspect, until the ingestor has noticed the restart.
+    run.wait_for_trust(restarted, "exact")
+
     turns = run.traffic.send(30, conversations=12)
     run.expect_exact("after the restart", turns)
     run.expect_used("after the restart", turns, [restarted, *others])
