@@ -16,6 +16,7 @@ pub mod escape;
 pub mod failed_calls;
 pub mod guard;
 pub mod http;
+pub mod http2;
 pub mod listener;
 pub mod long_waits;
 pub mod memory;

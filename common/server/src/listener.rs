@@ -34,9 +34,6 @@ const BACKLOG: i32 = 65_535;
 /// The pause after a failed accept, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How often a server pings a client over HTTP/2.
-pub const PING_INTERVAL: Duration = Duration::from_secs(30);
-
 /// The idle time before TCP keepalive probes begin.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 

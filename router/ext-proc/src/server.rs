@@ -18,7 +18,8 @@ mod stats;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::listener::{Listener, ListenerSettings, PING_INTERVAL};
+use common_server::http2::Http2Settings;
+use common_server::listener::{Listener, ListenerSettings};
 use common_server::tls::{Certificates, TlsError};
 use futures::future::{BoxFuture, try_join_all};
 use router_decision::Decide;
@@ -26,7 +27,6 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Server;
 use tonic::transport::server::Router;
 
 use health::Health;
@@ -35,9 +35,6 @@ use service::Processor;
 
 pub use router_decision::ServeSettings as Settings;
 pub use stats::StreamStats;
-
-/// A connection that has not answered a ping within this time is dead.
-const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Time for connections to close after the drain timeout.
 const CLOSE_GRACE: Duration = Duration::from_secs(2);
@@ -139,7 +136,8 @@ async fn serve_health(
     };
 
     let listener = Listener::new(listener, connections, CancellationToken::new());
-    Server::builder()
+    Http2Settings::default()
+        .grpc_server()
         .add_service(health.service())
         .serve_with_incoming(listener.grpc(Duration::MAX))
         .await
@@ -165,26 +163,17 @@ async fn drain(
     sleep(CLOSE_GRACE).await;
 }
 
-/// The windows let a body of several megabytes arrive without waiting for updates. A stream that is
-/// not read fills only its own window. The connection's window is much larger, so other streams
-/// continue. A message in a single frame is not copied, and with HTTP/2's default frame size of 16
-/// KiB a body would need several.
 fn ext_proc_router(context: Arc<StreamContext>, settings: &Settings, health: &Health) -> Router {
-    const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-    const CONNECTION_WINDOW_BYTES: u32 = 1 << 28;
+    // Many streams may wait unread. Each fills only its own small window, so the others continue.
+    let http2 = Http2Settings {
+        stream_window_bytes: 256 << 10,
+        connection_window_bytes: 256 << 20,
+        ..Http2Settings::default()
+    };
 
     let health = settings.health_on_ext_proc.then(|| health.service());
-    Server::builder()
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_frame_size(STREAM_WINDOW_BYTES)
-        .http2_keepalive_interval(Some(PING_INTERVAL))
-        .http2_keepalive_timeout(Some(PING_TIMEOUT))
-        // Gateways reset every stream as soon as they have their last answer, and
-        // a burst of clients that leave resets many at once. Neither is abuse, and
-        // these counters end the whole connection, with every request on it.
-        .http2_max_local_error_reset_streams(None)
-        .http2_max_pending_accept_reset_streams(Some(settings.streams_max))
+    http2
+        .grpc_server()
         .add_service(Processor::new(context))
         .add_optional_service(health)
 }

@@ -8,7 +8,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::listener::{ListenerSettings, PING_INTERVAL};
+use common_server::http2::Http2Settings;
+use common_server::listener::ListenerSettings;
 use common_server::port::BoundPort;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
@@ -114,17 +115,19 @@ pub async fn serve_connections<Accepted, Connection>(
 }
 
 fn http_builder(requests_max: usize) -> auto::Builder<TokioExecutor> {
-    let mut http = auto::Builder::new(TokioExecutor::new());
+    let http2 = Http2Settings {
+        streams_max: Some(u32::try_from(requests_max).unwrap_or(u32::MAX)),
+        ..Http2Settings::default()
+    };
+
+    let mut http = http2.http_server();
     http.http1()
         .timer(TokioTimer::new())
         .max_buf_size(HEAD_BYTES_MAX as usize)
         .header_read_timeout(HEAD_TIMEOUT);
     http.http2()
-        .timer(TokioTimer::new())
-        .max_concurrent_streams(u32::try_from(requests_max).unwrap_or(u32::MAX))
         .max_header_list_size(HEAD_BYTES_MAX)
-        .max_send_buf_size(UNSENT_BYTES_MAX)
-        .keep_alive_interval(PING_INTERVAL);
+        .max_send_buf_size(UNSENT_BYTES_MAX);
     http
 }
 

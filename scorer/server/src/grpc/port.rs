@@ -15,6 +15,7 @@ use std::time::Duration;
 use common_server::access::AllowedClients;
 use common_server::failed_calls::FailedCalls;
 use common_server::guard::{RequestTimeout, catch_panics};
+use common_server::http2::Http2Settings;
 use common_server::listener::{Connection, ListenerSettings};
 use common_server::port::BoundPort;
 use common_server::telemetry::TraceRequests;
@@ -29,7 +30,6 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::service::{LayerExt, Routes};
-use tonic::transport::Server;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_reflection::server::Builder;
 use tower::ServiceBuilder;
@@ -39,11 +39,6 @@ use super::failures::{GrpcError, failed, timed_out};
 use super::headers;
 use super::health::PortHealth;
 use super::settings::GrpcSettings;
-
-/// The largest HTTP/2 frame: enough for a prompt of some ten thousand tokens. Each frame costs a
-/// poll of the connection, and most prompts need several frames of the default 16 KiB. A connection
-/// buffers at most one incomplete frame.
-const FRAME_BYTES: u32 = 256 << 10;
 
 /// Size limit of health and reflection requests, which hold little more than names.
 const SMALL_MESSAGE_BYTES: usize = 4 << 10;
@@ -157,7 +152,12 @@ impl GrpcPort {
         // A server shuts down when its stream of connections ends.
         let only = stream::iter([std::io::Result::Ok(connection)]).chain(stream::pending());
         let on_panic = Arc::clone(&self.on_panic);
-        let served = Server::builder()
+        let http2 = Http2Settings {
+            streams_max: Some(self.settings.per_connection),
+            ..Http2Settings::default()
+        };
+        let served = http2
+            .grpc_server()
             .layer(ServiceBuilder::new().map_request(note_client))
             .layer(CountFailures(self.failed_calls.clone()))
             .layer(TraceRequests)
@@ -165,9 +165,6 @@ impl GrpcPort {
             .layer(ServiceBuilder::new().map_response(headers::map_unary_status))
             .layer(catch_panics(move || failed(on_panic())))
             .concurrency_limit_per_connection(self.settings.per_connection as usize)
-            .max_concurrent_streams(self.settings.per_connection)
-            .http2_keepalive_interval(Some(self.settings.keepalive))
-            .max_frame_size(FRAME_BYTES)
             .serve_with_incoming_shutdown(self.services.clone(), only, go_away);
 
         Box::pin(async move {

@@ -7,8 +7,6 @@ pub struct GrpcSettings {
     /// Concurrent streams and calls on one connection. More than the picks and routes that may wait,
     /// so that their caller's other calls pass.
     pub per_connection: u32,
-    /// Idle time after which a connection is pinged.
-    pub keepalive: Duration,
     /// After at most this time, a client is asked to make its next calls on a new connection.
     pub connection_age: Duration,
     /// How long a new connection may take to send the HTTP/2 preface.
@@ -25,7 +23,6 @@ impl Default for GrpcSettings {
     fn default() -> Self {
         Self {
             per_connection: 2048,
-            keepalive: Duration::from_secs(30),
             connection_age: Duration::from_secs(60),
             preface: Duration::from_secs(10),
             arrival: Duration::from_secs(10),
