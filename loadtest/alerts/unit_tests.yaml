@@ -51,7 +51,7 @@ tests:
   - {series: 'kvatlas_epp_engines{job="kvatlas",pod="a",state="draining"}', values: 1x20}
   - {series: 'kvatlas_epp_engines{job="kvatlas",pod="a",state="asleep"}', values: 1x20}
   - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="a",status="2xx"}', values: 0+100x20}
-  - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="a",status="4xx"}', values: 0+100x20}
+  - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="a",status="4xx"}', values: 0+20x20}
   - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="a",status="5xx"}', values: 0+2x20}
   - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="b",status="5xx"}', values: 0x20}
   - {series: 'kvatlas_epp_queued_total{job="kvatlas",pod="a",outcome="admitted"}', values: 0+5x20}
@@ -131,3 +131,38 @@ tests:
   - {eval_time: 20m, alertname: KVAtlasScoreRejected, exp_alerts: [{}]}
   - {eval_time: 20m, alertname: KVAtlasRouteErrors, exp_alerts: [{}]}
   - {eval_time: 20m, alertname: KVAtlasAccessDenied, exp_alerts: [{exp_labels: {result: unauthenticated}}]}
+
+- name: a scorer that keeps refusing a small share is overloaded, whatever the other scorers do
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="a",rpc="score",result="ok"}', values: 0+9000x20}
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="b",rpc="score",result="ok"}', values: 0+980x20}
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="b",rpc="score",result="resource_exhausted"}', values: 0+20x10 200x9}
+  alert_rule_test:
+  - {eval_time: 7m, alertname: KVAtlasScorerOverloaded, exp_alerts: [{}]}
+  - {eval_time: 7m, alertname: KVAtlasScoreErrors}
+  - {eval_time: 14m, alertname: KVAtlasScorerOverloaded}
+
+- name: a picker that holds back its queries is an alert, also while the scorers refuse almost none
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="s",rpc="score",result="ok"}', values: 0+9900x10}
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="s",rpc="score",result="resource_exhausted"}', values: 0+5x10}
+  - {series: 'kvatlas_epp_decisions_total{job="kvatlas",pod="a",mode="tracking"}', values: 0+9000x10}
+  - {series: 'kvatlas_epp_decisions_total{job="kvatlas",pod="b",mode="tracking"}', values: 0+900x10}
+  - {series: 'kvatlas_epp_decisions_total{job="kvatlas",pod="b",mode="fallback"}', values: 0+50x10}
+  - {series: 'kvatlas_epp_fallbacks_total{job="kvatlas",pod="b",reason="scorer_busy"}', values: 0+50x10}
+  alert_rule_test:
+  - {eval_time: 7m, alertname: KVAtlasScoreThrottled, exp_alerts: [{}]}
+  - {eval_time: 7m, alertname: KVAtlasScorerOverloaded}
+
+- name: one burst of refusals and other fallbacks are no overload
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="s",rpc="score",result="ok"}', values: 0+1000x20}
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="s",rpc="score",result="resource_exhausted"}', values: 0x5 200x14}
+  - {series: 'kvatlas_epp_decisions_total{job="kvatlas",pod="a",mode="tracking"}', values: 0+1000x20}
+  - {series: 'kvatlas_epp_fallbacks_total{job="kvatlas",pod="a",reason="scorer_busy"}', values: 0x5 500x14}
+  - {series: 'kvatlas_epp_fallbacks_total{job="kvatlas",pod="a",reason="media"}', values: 0+500x20}
+  promql_expr_test:
+  - {eval_time: 20m, expr: 'max_over_time(ALERTS{alertstate="firing"}[20m])', exp_samples: []}

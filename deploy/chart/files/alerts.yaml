@@ -88,6 +88,21 @@ groups:
     for: 5m
     annotations:
       summary: A scorer cannot read what a peer cluster has cached, so Score leaves its matches out. `kvatlas doctor` says why.
+  - alert: KVAtlasScorerOverloaded
+    expr: >-
+      max(sum without (rpc, result) (rate(kvatlas_scorer_requests_total{job="kvatlas",result="resource_exhausted"}[3m]))
+      / sum without (rpc, result) (rate(kvatlas_scorer_requests_total{job="kvatlas"}[3m])) > 0.01)
+    for: 5m
+    annotations:
+      summary: A scorer is overloaded, and refuses more than 1 % of its Score calls. Add scorers, or give them more CPU.
+  # No scorer sees the queries that a refused picker holds back.
+  - alert: KVAtlasScoreThrottled
+    expr: >-
+      max(sum without (reason) (rate(kvatlas_epp_fallbacks_total{job="kvatlas",reason="scorer_busy"}[3m]))
+      / sum without (mode) (rate(kvatlas_epp_decisions_total{job="kvatlas"}[3m])) > 0.01)
+    for: 5m
+    annotations:
+      summary: A picker routes more than 1 % of its requests without the index, because the scorers are overloaded. Add scorers, or give them more CPU.
   - alert: KVAtlasScoreErrors
     expr: >-
       max(sum without (rpc, result) (rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"resource_exhausted|unavailable|deadline_exceeded|internal"}[5m]))

@@ -87,6 +87,22 @@
   unit: reqps
   expr: sum by (result) (rate(kvatlas_scorer_requests_total{job="kvatlas"}[$__rate_interval]))
   legend: "{{result}}"
+- title: Score calls refused by overload (add scorers)
+  unit: percentunit
+  expr: >-
+    sum by (pod) (rate(kvatlas_scorer_requests_total{job="kvatlas",result="resource_exhausted"}[$__rate_interval]))
+    / sum by (pod) (rate(kvatlas_scorer_requests_total{job="kvatlas"}[$__rate_interval]))
+  legend: "{{pod}}"
+- title: Requests not scored because of overload (add scorers)
+  unit: percentunit
+  expr: >-
+    sum by (pod) (rate(kvatlas_epp_fallbacks_total{job="kvatlas",reason="scorer_busy"}[$__rate_interval]))
+    / sum by (pod) (rate(kvatlas_epp_decisions_total{job="kvatlas"}[$__rate_interval]))
+  legend: "{{pod}}"
+- title: Wait in a scorer's queue, P99
+  unit: s
+  expr: histogram_quantile(0.99, sum by (le, pod) (rate(kvatlas_scorer_queue_wait_seconds_bucket{job="kvatlas"}[$__rate_interval])))
+  legend: "{{pod}}"
 - title: Recorded routes, by result
   unit: reqps
   expr: sum by (result) (rate(kvatlas_scorer_routes_total{job="kvatlas"}[$__rate_interval]))
