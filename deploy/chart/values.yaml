@@ -142,6 +142,12 @@ scorer:
   resources:
     requests: {cpu: "1", memory: 3Gi}
     limits: {memory: 8Gi}
+  # A HorizontalPodAutoscaler, which replaces `replicas` (docs/reference/helm-chart.md#scorer-autoscaling).
+  autoscaling:
+    enabled: false
+    minReplicas: 2
+    maxReplicas: 8
+    targetCPUUtilizationPercentage: 70
 store:
   # Added nodes join automatically. Scaling down needs `shrinkTo` (docs/guides/operate/store.md#change-nodes-on-kubernetes).
   replicas: 3

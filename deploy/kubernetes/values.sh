@@ -49,6 +49,17 @@ gives size=replicated,router.resources.limits.memory=4Gi 'requests: 13824' 'stre
 gives size=replicated,router.resources.limits.memory=512Mi 'requests: 256'
 gives size=replicated,router.replicas=0 'replicas: 0'
 gives size=replicated,router.replicas=null $'spec:\n  strategy:'
+gives size=replicated $'replicas: 2\n  minReadySeconds:' '!HorizontalPodAutoscaler'
+gives size=replicated,scorer.autoscaling=null $'replicas: 2\n  minReadySeconds:'
+scaled=size=replicated,scorer.autoscaling.enabled=true
+gives "$scaled" 'kind: Deployment, name: q-scorer}' $'minReplicas: 2\n  maxReplicas: 8' 'averageUtilization: 70}' \
+  $'spec:\n  minReadySeconds:' $'name: q-scorer\nspec:\n  maxUnavailable: 1'
+gives "$scaled,scorer.autoscaling.maxReplicas=null,scorer.autoscaling.targetCPUUtilizationPercentage=150" \
+  'maxReplicas: 8' 'averageUtilization: 150}'
+gives "$scaled,scorer.autoscaling.minReplicas=9" 'raise maxReplicas'
+gives "$scaled,scorer.autoscaling.minReplicas=1" Error minReplicas '!kind: Deployment'
+gives "$scaled,scorer.resources.requests.cpu=null" 'set scorer.resources.requests.cpu'
+gives scorer.autoscaling.enabled=true 'needs size=replicated'
 gives size=replicated,events.atEpp=true 'targetPort: http-router'
 gives frontEnd=gateway,service.type=LoadBalancer 'name: q-clients' 'type: LoadBalancer'
 gives 'env[0].name=HTTPS_PROXY,env[0].value=proxy,podLabels.a=1,podAnnotations.b=false,priorityClassName=high' \
@@ -58,7 +69,7 @@ gives 'networkPolicy.engines[0].ipBlock.cidr=10.0.0.0/8' 'cidr: 10.0.0.0/8'
 gives size=replicated 'epp.pick_grpc=":50051"' 'port: 50051, targetPort: grpc-pick' 'name: q-pick' '{port: grpc-pick}]'
 gives size=replicated,frontEnd=gateway,config.epp.pick_grpc=:7000 'grpc-pick, containerPort: 7000' '!epp.pick_grpc='
 VALUES=../chart/examples/index-service.yaml gives access.enabled=true,monitoring.enabled=true dns:///q-scorer. \
-  'ports: [{port: grpc-scorer}]' KVAtlasScoreErrors '!component: router' '!InferencePool' '!kvatlas_epp_' '!service: q-epp'
+  'ports: [{port: grpc-scorer}]' KVAtlasScoreErrors KVAtlasScorerOverloaded '!component: router' '!InferencePool' '!kvatlas_epp_' '!service: q-epp'
 gives frontEnd=none 'name: q-scorer' '- standalone' '!grpc-ext-proc' '!InferencePool'
 gives frontEnd=none,httpRoute.create=true 'httpRoute.create needs a picker or a gateway'
 gives frontEnd=none,discovery=kubernetes 'set pool.create=false'
@@ -148,6 +159,7 @@ restarts() {
 restarts config.epp.flow_control.enabled=true,config.epp.flow_control.tenant_requests=4
 restarts 'models[0].name=m,config.epp.rewrites.chat.m=1,store.replicas=5'
 restarts config.epp.flow_control.by_cache=true router
+restarts scorer.autoscaling.enabled=true
 restarts config.scorer.in_flight=9 scorer
 restarts config.ingest.forget_after=1m,config.store.history=1MiB ingestor store
 restarts config.telemetry.log_level=debug ingestor router scorer store

@@ -201,7 +201,7 @@ metadata:
     {{- include "kvatlas.workloadLabels" . | nindent 4 }}
 spec:
   {{- /* Without a number the field is left out, so that an autoscaler can own it. */}}
-  {{- if not (kindIs "invalid" .settings.replicas) }}
+  {{- if not (or (kindIs "invalid" .settings.replicas) (.settings.autoscaling).enabled) }}
   replicas: {{ .settings.replicas }}
   {{- end }}
   {{- if eq .role "scorer" }}
