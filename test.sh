@@ -288,7 +288,7 @@ lint_scripts() {
     # The configuration lies beside the packages that it imports.
     cp lint/eslint.config.mjs "$linters"
     npm install --silent --prefix "$linters" eslint@9 @eslint/js@9 globals@16 typescript@5
-    "$linters/node_modules/.bin/eslint" --config "$linters/eslint.config.mjs" "${files[@]}" loadtest/clients/client.mjs
+    "$linters/node_modules/.bin/eslint" --config "$linters/eslint.config.mjs" "${files[@]}" loadtest/clients/*.mjs
     # Only files with this comment are checked, so those that they import need no types.
     ! grep -Lx '// @ts-check' "${files[@]}" | grep . || fail "begin these files with // @ts-check"
     "$linters/node_modules/.bin/tsc" --allowJs --noEmit --strict --skipLibCheck --target es2022 --module es2022 "${files[@]}"

@@ -1,4 +1,4 @@
-"""Tests the manual's clients, while scorers come, roles restart, and a scorer or a cluster is lost."""
+"""Tests the manual's clients, while scorers come or refuse, roles restart, and a scorer or a cluster is lost."""
 
 import argparse
 import importlib.util
@@ -100,9 +100,13 @@ def add_scorers(deployment: Deployment, names: NameServer, clients: list[Client]
     time.sleep(max(0, began + CONNECTION_AGE_SECONDS + SETTLING_SECONDS - time.monotonic()))
 
 
-def restart_roles(kvatlas: Path, simulator: Path, folder: Path, cleanup: ExitStack) -> None:
+def install_node_packages() -> None:
     if not (NODE_FOLDER / "node_modules").is_dir():
         subprocess.run(["npm", "install", "--silent", "--prefix", str(NODE_FOLDER), *NODE_PACKAGES], check=True)
+
+
+def restart_roles(kvatlas: Path, simulator: Path, folder: Path, cleanup: ExitStack) -> None:
+    install_node_packages()
 
     deployment = Deployment(kvatlas, folder, cleanup)
     deployment.start(simulator)
@@ -123,6 +127,14 @@ def restart_roles(kvatlas: Path, simulator: Path, folder: Path, cleanup: ExitSta
     for client in clients:
         client.expect_only("Score", cached_tokens)
         client.expect_only("Pick", "ok")
+
+
+def refuse_calls() -> None:
+    install_node_packages()
+
+    command = [sys.executable, str(Path(__file__).with_name("refusals.py"))]
+    if subprocess.run(command, env={**os.environ, "NODE_PATH": str(NODE_FOLDER / "node_modules")}).returncode:
+        raise Failure("the part refusals has not passed")
 
 
 def lose_scorer(kvatlas: Path, simulator: Path, folder: Path) -> None:
@@ -147,11 +159,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python loadtest/clients", description=__doc__)
     parser.add_argument("--kvatlas", type=Path, default=built / "kvatlas", help="default: %(default)s")
     parser.add_argument("--simulator", type=Path, default=built / "loadtest-engine-sim", help="default: %(default)s")
-    parser.add_argument("--only", choices=["restarts", "lost-scorer", "fleet"], help="default: all parts")
+    parser.add_argument("--only", choices=["restarts", "refusals", "lost-scorer", "fleet"], help="default: all parts")
     arguments = parser.parse_args()
 
     for program in (arguments.kvatlas, arguments.simulator):
-        if not program.is_file():
+        if not program.is_file() and arguments.only != "refusals":
             parser.error(f"{program} is missing; run cargo build -p kvatlas -p loadtest-engines")
     if not importlib.util.find_spec("grpc_tools") or not shutil.which("npm"):
         parser.error("grpcio-tools or npm is missing; run ./test.sh --prepare, and use target/peers/bin/python")
@@ -163,6 +175,8 @@ def main() -> int:
         if arguments.only in (None, "restarts"):
             with ExitStack() as cleanup:
                 restart_roles(kvatlas, simulator, folder, cleanup)
+        if arguments.only in (None, "refusals"):
+            refuse_calls()
         if arguments.only in (None, "lost-scorer"):
             lose_scorer(kvatlas, simulator, folder)
         if arguments.only in (None, "fleet"):

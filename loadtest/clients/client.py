@@ -10,6 +10,7 @@ from pathlib import Path
 import grpc
 
 PROTO = Path(__file__).resolve().parents[2] / "proto"
+OPTIONS = [("grpc.service_config", (PROTO / "service-config.json").read_text()), ("grpc.enable_http_proxy", 0)]
 DEADLINE_SECONDS = 5
 PAUSE_SECONDS = 0.05
 
@@ -33,9 +34,8 @@ def main(scorers: str, pickers: str, model: str, text: str) -> None:
     scorer_messages, scorer_services = grpc.protos_and_services("scorer.proto")
     pick_messages, pick_services = grpc.protos_and_services("pick.proto")
 
-    options = [("grpc.service_config", (PROTO / "service-config.json").read_text()), ("grpc.enable_http_proxy", 0)]
-    scorer = scorer_services.ScorerStub(grpc.insecure_channel(scorers, options, grpc.Compression.Gzip))
-    picker = pick_services.PickerStub(grpc.insecure_channel(pickers, options))
+    scorer = scorer_services.ScorerStub(grpc.insecure_channel(scorers, OPTIONS, grpc.Compression.Gzip))
+    picker = pick_services.PickerStub(grpc.insecure_channel(pickers, OPTIONS))
     query = scorer_messages.ScoreRequest(request_id="python", model=model, text=text)
 
     def score() -> int:

@@ -19,7 +19,7 @@ class Error(Exception):
 
     @property
     def retryable(self) -> bool:
-        """Another try may succeed. The client has already tried all its addresses."""
+        """Another try may succeed. The client has already tried its addresses, except overloaded ones."""
         return self.code in ("deadline_exceeded", "resource_exhausted", "unavailable")
 
 

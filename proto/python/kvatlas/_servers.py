@@ -17,6 +17,7 @@ from typing import Any, Callable, TypeVar
 from urllib.parse import urlsplit
 
 from ._errors import Error, invalid
+from ._throttle import Throttle
 from ._token import Token
 
 T = TypeVar("T")
@@ -79,6 +80,7 @@ class Server:
     def _reset(self, addresses: tuple[str, ...]) -> None:
         self.addresses = addresses
         self.demoted_until = 0.0
+        self.throttle = Throttle()
         self.takes_packed_tokens = True
         self._idle: list[socket.socket] = []
         self._pid = os.getpid()
@@ -200,24 +202,36 @@ def with_failover(
 
     A server that has just failed comes last. Each but the last gets half of the time that is left.
     A call that `may_queue` is slow at healthy servers too, so it saves no time for other addresses of the same name.
+
+    An overloaded server comes after the other working ones, once it has had its share of calls. It then gets no
+    call that another has refused, or the load would multiply when all are overloaded.
     """
     now = time.monotonic()
     errors: list[Error] = []
-    untried = sorted(servers, key=lambda server: max(server.demoted_until, now))
+    untried = sorted(servers, key=lambda server: (max(server.demoted_until, now), server.throttle.is_exhausted()))
     while untried:
         server = untried.pop(0)
         is_last = all(other.origin == server.origin for other in untried) if may_queue else not untried
+        server.throttle.sent()
         try:
             answer = ask(server, deadline if is_last else (time.monotonic() + deadline) / 2)
         except Error as error:
             if not error.retryable:
                 raise
-            server.demoted_until = time.monotonic() + _DEMOTION_SECONDS
             errors.append(error)
+            server.throttle.failed()
+
+            is_refusal = error.code == "resource_exhausted"
+            if is_refusal:
+                untried = [other for other in untried if not other.throttle.is_exhausted()]
+            # A queue may take long to refuse. A scorer refuses at once, and keeps its conversations.
+            if may_queue or not is_refusal:
+                server.demoted_until = time.monotonic() + _DEMOTION_SECONDS
             if time.monotonic() >= deadline:
                 break
         else:
             server.demoted_until = 0
+            server.throttle.answered()
             return answer
     if len(errors) == 1:
         raise errors[0]

@@ -198,8 +198,8 @@ class Misbehaviour(unittest.TestCase):
 
     def test_an_address_that_has_failed_is_asked_last(self):
         good = http(b"200 OK", ANSWER)
-        full = http(b"429 Too Many Requests", b'{"code":"resource_exhausted","error":"full"}')
-        with server([full]) as first, server([good, good]) as second:
+        stopping = http(b"503 Service Unavailable", b'{"code":"unavailable","error":"stopping"}')
+        with server([stopping]) as first, server([good, good]) as second:
             with kvatlas.Client([first, second], timeout=60) as client:
                 self.assertEqual(client.score("m", tokens=[1]).revision, 1)
                 client._servers[0].call = None

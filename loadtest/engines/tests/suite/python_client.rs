@@ -22,6 +22,11 @@ fn python_client_passes_its_scorer_affinity_tests() {
     passes("test_affinity.py");
 }
 
+#[test]
+fn python_client_passes_its_overload_tests() {
+    passes("test_overload.py");
+}
+
 #[cfg(target_os = "linux")]
 #[test]
 fn python_client_passes_its_token_and_address_renewal_tests() {
