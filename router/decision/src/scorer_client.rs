@@ -3,6 +3,7 @@
 //! A circuit breaker leaves out a scorer that fails or times out, and probes it in the background
 //! so that requests do not pay for the check. The turns of a conversation go to one scorer, unless it
 //! is stale or overloaded. A bounded share of slow requests is hedged to a second scorer.
+//! A scorer that refuses queries is never left out for that, and `throttle` limits what it gets.
 //!
 //! A query goes through `call`, which takes a `node` from the `pool` and sends it over the `api`.
 //! `recorder` and `reporter` send in the background, so no request waits for them.
@@ -13,9 +14,12 @@ mod compat;
 mod hedging;
 mod key_sample;
 mod node;
+#[cfg(test)]
+mod overload_tests;
 mod pool;
 mod recorder;
 mod reporter;
+mod throttle;
 
 pub use api::{ScorerApi, ScorerRequest};
 pub(crate) use reporter::DecisionReport;
@@ -268,6 +272,9 @@ pub enum ScoreError {
     /// All scorers failed recently and are left out.
     #[error("all {0} scorers are left out after failures")]
     AllLeftOut(usize),
+    /// The query was not sent, because every working scorer has refused others.
+    #[error("the scorers are overloaded, and get only a share of the queries")]
+    Throttled,
     /// This picker waits for too many answers already.
     #[error("{0} requests wait for scorers already")]
     Busy(usize),
@@ -299,6 +306,7 @@ impl ScoreError {
             Self::Failed { failure, .. } => failure.retryable(),
             Self::NoScorer
             | Self::AllLeftOut(_)
+            | Self::Throttled
             | Self::Busy(_)
             | Self::Late(_)
             | Self::NoTime
@@ -312,6 +320,7 @@ impl ScoreError {
         match self {
             Self::NoScorer => FallbackReason::NoScorer,
             Self::AllLeftOut(_) => FallbackReason::LeftOut,
+            Self::Throttled => FallbackReason::ScorerBusy,
             Self::Busy(_) => FallbackReason::Busy,
             Self::Late(_) => FallbackReason::Late,
             Self::NoTime => FallbackReason::Deadline,

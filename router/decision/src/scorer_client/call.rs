@@ -6,6 +6,9 @@
 //!            │ half of the time is over, or it failed: fail over
 //!            └──▶ another ─────────────────▶ answer
 //! ```
+//!
+//! A throttled scorer gets no query that another scorer has refused or is working on. Otherwise the
+//! load would multiply when all are overloaded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +43,8 @@ pub(super) struct Call<'a> {
     asked_at: Vec<Instant>,
     /// The position of the hedged attempt in `asked`.
     hedge: Option<usize>,
+    /// An overloaded scorer has refused this query.
+    was_refused: bool,
     running: FuturesUnordered<BoxFuture<'a, AttemptResult>>,
 }
 
@@ -71,6 +76,7 @@ impl<'a> Call<'a> {
             asked: Vec::new(),
             asked_at: Vec::new(),
             hedge: None,
+            was_refused: false,
             running: FuturesUnordered::new(),
         }
     }
@@ -78,8 +84,10 @@ impl<'a> Call<'a> {
     /// The first answer that can be used, before the deadline.
     pub(super) async fn answer(mut self) -> Result<v1::ScoreResponse, ScoreError> {
         if !self.ask_another() {
-            return Err(match self.shared.pool.nodes().len() {
+            let nodes = self.shared.pool.nodes();
+            return Err(match nodes.len() {
                 0 => ScoreError::NoScorer,
+                _ if nodes.iter().any(|node| node.is_available()) => ScoreError::Throttled,
                 known => ScoreError::AllLeftOut(known),
             });
         }
@@ -159,16 +167,33 @@ impl<'a> Call<'a> {
     }
 
     fn send_hedge(&mut self) {
+        if self.asked.iter().any(|node| node.is_throttled()) {
+            return;
+        }
+
         if self.next_scorer().is_some() && self.shared.hedging.take() && self.ask_another() {
             self.hedge = Some(self.asked.len() - 1);
             self.shared.stats.hedges.inc();
         }
     }
 
+    /// The best scorer that has not been asked, and whose throttle lets the query through.
     fn next_scorer(&self) -> Option<Arc<ScorerNode>> {
-        self.shared
-            .pool
-            .choose_for(self.query.affinity, &self.asked)
+        let adds_load = self.was_refused || !self.running.is_empty();
+
+        let mut skipped = self.asked.clone();
+        loop {
+            let node = self.shared.pool.choose_for(self.query.affinity, &skipped)?;
+            let may_ask = if adds_load {
+                !node.is_throttled()
+            } else {
+                node.try_acquire()
+            };
+            if may_ask {
+                return Some(node);
+            }
+            skipped.push(node);
+        }
     }
 
     /// Asks a scorer that has not been asked yet; `false` if there is none.
@@ -196,13 +221,14 @@ impl<'a> Call<'a> {
 
     /// Checks that an answer is usable, and updates the scorer's breaker and the latency window.
     fn check_result(
-        &self,
+        &mut self,
         (position, result): AttemptResult,
     ) -> Result<v1::ScoreResponse, ScoreError> {
         let node = &self.asked[position];
         let mut response = match result {
             Ok(response) => response,
             Err(failure) => {
+                self.was_refused |= failure.kind == FailureKind::Busy;
                 self.note_failure(node, &failure);
                 let scorer = node.name.clone();
                 return Err(ScoreError::Failed { scorer, failure });
@@ -229,6 +255,7 @@ impl<'a> Call<'a> {
             FailureKind::DeadlineExceeded | FailureKind::Cancelled | FailureKind::Internal => {
                 self.penalise(node, ScorerFailure::Silent);
             }
+            FailureKind::Busy => node.refused(),
             // The scorer works and has rejected the request.
             _ => node.answered(),
         }

@@ -13,6 +13,7 @@ use rand::Rng;
 use tokio::time::Instant;
 
 use super::api::{ScorerApi, ScorerRequest};
+use super::throttle::Throttle;
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -24,6 +25,7 @@ pub(super) struct ScorerNode {
     pub(super) name: String,
     pub(super) api: Arc<dyn ScorerApi>,
     breaker: Mutex<Breaker>,
+    throttle: parking_lot::Mutex<Throttle>,
     in_flight: AtomicUsize,
     recent: AtomicUsize,
     /// Set if the scorer's last answer said that it is cut off from its store.
@@ -59,6 +61,7 @@ impl ScorerNode {
             name,
             api,
             breaker: Mutex::default(),
+            throttle: parking_lot::Mutex::default(),
             in_flight: AtomicUsize::new(0),
             recent: AtomicUsize::new(0),
             stale_until: parking_lot::Mutex::default(),
@@ -67,6 +70,16 @@ impl ScorerNode {
 
     pub(super) fn is_available(&self) -> bool {
         self.breaker().is_closed()
+    }
+
+    /// Whether the scorer has refused a query a moment ago.
+    pub(super) fn is_throttled(&self) -> bool {
+        self.throttle.lock().is_active(Instant::now())
+    }
+
+    /// Whether the throttle lets one more query through.
+    pub(super) fn try_acquire(&self) -> bool {
+        self.throttle.lock().try_acquire(Instant::now())
     }
 
     pub(super) fn load(&self) -> ScorerLoad {
@@ -155,10 +168,21 @@ impl ScorerNode {
 
     pub(super) fn answered(&self) {
         self.breaker().answered();
+        self.throttle.lock().accepted();
+    }
+
+    pub(super) fn refused(&self) {
+        self.breaker().answered();
+        self.throttle.lock().refused(Instant::now());
     }
 
     /// Returns whether this failure opened the breaker.
     pub(super) fn failed(&self, failure: ScorerFailure) -> bool {
+        // An overloaded scorer is slow, but alive. Leaving it out would move all its load to the others.
+        if failure != ScorerFailure::Away && self.is_throttled() {
+            return false;
+        }
+
         let left_out = self
             .breaker()
             .failed(failure, Instant::now(), rand::rng().random());

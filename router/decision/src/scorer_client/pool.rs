@@ -148,7 +148,7 @@ impl ScorerPool {
     }
 
     /// A new scorer may still be loading. It gets no request before a probe, unless no other works.
-    fn set_nodes(&self, nodes: Vec<Arc<ScorerNode>>) {
+    pub(super) fn set_nodes(&self, nodes: Vec<Arc<ScorerNode>>) {
         let old = self.nodes.load();
         let (kept, added): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| is_among(node, &old));
         if kept.iter().any(|node| node.is_available()) {

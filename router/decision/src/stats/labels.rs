@@ -51,7 +51,7 @@ pub enum FallbackReason {
     NotConfigured,
     /// The prompt exceeds the limit of a query.
     TooLarge,
-    /// The scorer has shed the query.
+    /// The scorer has refused the query, or so many others that this one was not sent.
     ScorerBusy,
     /// The scorer cannot be reached, or is not ready.
     Unavailable,
