@@ -17,6 +17,8 @@ pub struct QueryTotals {
     pub calls: u64,
     /// Calls that the scorer could not answer, because it was busy, late, not ready or broken.
     pub failed: u64,
+    /// The part of `failed` that the scorer was too busy for.
+    pub refused: u64,
     /// Calls that would fail at any scorer, such as those for an unknown model or from an unknown client.
     pub rejected: u64,
     pub prompt_tokens: u64,
@@ -44,7 +46,11 @@ impl QueryTotals {
         self.calls += 1;
         match http_status {
             CANCELLED => {}
-            429 | 500.. => self.failed += 1,
+            429 => {
+                self.failed += 1;
+                self.refused += 1;
+            }
+            500.. => self.failed += 1,
             _ => self.rejected += 1,
         }
     }
@@ -84,6 +90,7 @@ impl QueryTotals {
         Self {
             calls: operation(self.calls, other.calls),
             failed: operation(self.failed, other.failed),
+            refused: operation(self.refused, other.refused),
             rejected: operation(self.rejected, other.rejected),
             prompt_tokens: operation(self.prompt_tokens, other.prompt_tokens),
             matched_tokens: operation(self.matched_tokens, other.matched_tokens),

@@ -356,7 +356,7 @@ paths:
                         properties:
                           now: &indexSpan
                             type: object
-                            properties: {seconds: *count, calls: *count, failed: *count, rejected: *count, prompt_tokens: *count, matched_tokens: *count,
+                            properties: {seconds: *count, calls: *count, failed: *count, refused: *count, rejected: *count, prompt_tokens: *count, matched_tokens: *count,
                               p50_seconds: {type: [number, "null"]}, p99_seconds: {type: [number, "null"]},
                               messages: *count, age_ms: *countOrNull, blocks: *countOrNull, engines: *countOrNull}
                           total: *indexSpan

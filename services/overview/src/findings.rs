@@ -6,6 +6,7 @@
 
 mod backlog;
 mod ingestors;
+mod overload;
 mod pool;
 mod processes;
 mod publisher_context;
@@ -28,6 +29,7 @@ use proto_api::v1::{EndpointInfo, PeerStats, ReplicaState, StatsResponse};
 use router_admin::PoolListing;
 use scorer_server::SharedTierSettings;
 
+pub(crate) use self::overload::OverloadCheck;
 pub use self::pool::{examine_pool_troubles, refuses_all_requests};
 pub(crate) use self::processes::{of_processes, reaches_no_scorer, unreached_scorers};
 pub use self::shared_store::SharedStoreCheck;

@@ -53,6 +53,7 @@ struct IndexSpan {
     seconds: u64,
     calls: u64,
     failed: u64,
+    refused: u64,
     rejected: u64,
     prompt_tokens: u64,
     matched_tokens: u64,
@@ -179,6 +180,7 @@ impl IndexSpan {
             seconds: last.seconds.end - first.seconds.start,
             calls: queries.calls,
             failed: queries.failed,
+            refused: queries.refused,
             rejected: queries.rejected,
             prompt_tokens: queries.prompt_tokens,
             matched_tokens: queries.matched_tokens,
@@ -258,6 +260,7 @@ mod tests {
 
         let total = history.series(Duration::ZERO, Resolution::FINE).total;
         assert_eq!((total.calls, total.failed, total.rejected), (100, 1, 1));
+        assert_eq!(total.refused, 1);
         assert_eq!(
             (total.prompt_tokens, total.matched_tokens),
             (98 * 64, 98 * 16)

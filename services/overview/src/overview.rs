@@ -26,7 +26,7 @@ use crate::cluster::{
 use crate::comparison::Comparison;
 use crate::coverage::{AbsenceKey, Coverage, MissingEnginesGauge};
 use crate::findings::{
-    self, Evidence, NamedStore, SILENT_AFTER_S, SharedStoreCheck, examine, not_ready,
+    self, Evidence, NamedStore, OverloadCheck, SILENT_AFTER_S, SharedStoreCheck, examine, not_ready,
 };
 use crate::fleet::Fleet;
 use crate::history::HistoryCounter;
@@ -294,10 +294,18 @@ impl Overview {
         let mut tick = interval_at(started_at + step, step);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
+        let mut overload = OverloadCheck::default();
+        let picker = self.parts.pool.as_ref();
+        let decisions = picker.map(|pool| pool.admin.decider.stats());
+
         loop {
             tick.tick().await;
             let last_second = started_at.elapsed().as_secs() - 1;
             self.parts.counter.history.lock().forget_idle(last_second);
+
+            let scorer = self.parts.scorer.as_ref();
+            let queries = scorer.map(|scorer| scorer.metrics().totals());
+            overload.note(queries.as_ref(), decisions.as_deref());
 
             let processes = self.processes(None).await;
             if let Ok(evidence) = self.evidence(&processes, None) {

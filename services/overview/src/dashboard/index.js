@@ -7,7 +7,7 @@ import { FAILING } from './trouble.js';
 
 /**
  * @import { Overview } from './overview.js'
- * @typedef {{seconds: number, calls: number, failed: number, rejected: number, prompt_tokens: number, matched_tokens: number,
+ * @typedef {{seconds: number, calls: number, failed: number, refused?: number, rejected: number, prompt_tokens: number, matched_tokens: number,
  *   p50_seconds: number | null, p99_seconds: number | null, messages: number, age_ms: number | null,
  *   blocks: number | null, engines: number | null}} IndexSpan
  * @typedef {import('./panels.js').Series<IndexSpan>} IndexSeries
@@ -45,6 +45,7 @@ function callsPanel({ total }) {
 
 /** @param {IndexSeries} series @returns {IndexPanel} */
 function errorsPanel({ now, total }) {
+  const refused = total.refused ? `, ${short(total.refused)} of them by overload` : '';
   const invalid = total.rejected ? `, and ${short(total.rejected)} invalid or denied` : '';
   const isFailing = (ratio(now.failed, now.calls) ?? 0) >= FAILING;
 
@@ -52,8 +53,8 @@ function errorsPanel({ now, total }) {
     name: 'Failed calls',
     lines: [(span) => ratio(span.failed, span.calls), (span) => (total.rejected ? ratio(span.rejected, span.calls) : undefined)],
     unit: percent, least: 0.02,
-    note: `${short(total.failed)} ${within(total)}${invalid}`,
-    hint: 'A scorer was busy, late or not ready, or could not verify a token. Invalid and denied calls (dashed), such as for an unknown model or with an expired token, would fail at any scorer.',
+    note: `${short(total.failed)} ${within(total)}${refused}${invalid}`,
+    hint: 'A scorer was overloaded, late or not ready, or could not verify a token. Add scorers against overload. Invalid and denied calls (dashed), such as for an unknown model or with an expired token, would fail at any scorer.',
     tone: `errors ${isFailing ? 'bad' : total.failed ? 'past' : 'idle'}`,
   };
 }

@@ -68,9 +68,14 @@ function storeChecks({ stores }) {
   });
 }
 
-/** Pickers route without a failed call's answer, so such calls matter only to other callers. @param {Overview} overview @returns {Check} */
+/** Pickers route without a failed call's answer, so such calls are errors only for other callers. @param {Overview} overview @returns {Check} */
 function scoreCheck({ index, source }) {
-  const { failed = 0, calls = 0 } = index?.history?.now ?? {};
+  const { failed = 0, refused = 0, calls = 0 } = index?.history?.now ?? {};
+  const refusing = refused / Math.max(1, calls);
+  if (refusing >= FAILING && 2 * refused >= failed) {
+    return [true, source === 'decisions' ? 'warn' : 'bad', `Overloaded scorers refuse ${percent(refusing)} of Score calls`];
+  }
+
   const failing = failed / Math.max(1, calls);
   return [source !== 'decisions' && failing >= FAILING, 'bad', `${percent(failing)} of Score calls fail`];
 }
