@@ -143,6 +143,8 @@ impl Node {
             rules_known: Rules::NEWEST.0,
             rules_offered: offer.rules.0,
             blocks_offered: offer.blocks,
+            has_default_blocks: offer.is_default,
+            blocks_capacity: offer.capacity,
             rules: configuration.map_or(Rules::FIRST, |agreed| agreed.rules).0,
             blocks: configuration.map_or(offer.blocks, |agreed| agreed.blocks),
             snapshot: self.machine.saved_index(),

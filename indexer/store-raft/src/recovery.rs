@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use futures::future::BoxFuture;
-use indexer_store::{StateSettings, WatchedState, configuring, negotiate, read_directory};
+use indexer_store::{Offer, StateSettings, WatchedState, configuring, negotiate, read_directory};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{LogId, Membership, RaftLogReader, Snapshot, SnapshotMeta, StoredMembership};
 use proto_model::{HistoryId, Revision};
@@ -72,8 +72,13 @@ pub fn recover<'a>(
         }
 
         let cluster = ClusterId(random_id());
-        let offers = [Some(settings.state.offer())];
-        if let Some(agreed) = negotiate(HistoryId(cluster.0), watched.configuration(), &offers) {
+        let current = watched.configuration();
+        // This command may have another memory limit than the nodes, so a default limit stays.
+        let offer = Offer {
+            capacity: current.map(|current| current.blocks),
+            ..settings.state.offer()
+        };
+        if let Some(agreed) = negotiate(HistoryId(cluster.0), current, &[offer], None) {
             watched
                 .apply(&configuring(agreed, true))
                 .map_err(unreadable)?;

@@ -1,7 +1,7 @@
 //! Writes checkpoints: the whole state in pieces, then one script activates it.
 //!
 //! Only the process with the lease writes. The script fails if the lease was lost or the server
-//! has changed. Pieces of a failed checkpoint expire.
+//! has changed. The pieces of a failed checkpoint are deleted by their writer, or else by the next one.
 //!
 //! The activating script persists the pieces, trims the stream and removes the previous checkpoint.
 //! Only entries that a checkpoint covers are trimmed. Scorers write checkpoints. An ingestor loads
@@ -15,37 +15,22 @@ use indexer_state::{ImagePiece, State};
 use indexer_store::WatchedState;
 use parking_lot::Mutex;
 use proto_model::{Revision, Rules};
-use redis::Script;
+use redis::{Script, ScriptInvocation};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::budget::StreamLimits;
 use crate::error::LinkError;
-use crate::link::{Link, ScriptReply, millis};
+use crate::link::{Link, millis};
 use crate::master::Master;
+use crate::memory::make_room;
 use crate::metrics::{RedisMetrics, set};
-use crate::settings::{CheckpointSettings, RedisSettings};
+use crate::settings::RedisSettings;
 use crate::stored::{Keys, PieceWriter};
 
-/// Whether the stream has grown enough for the next checkpoint.
-fn is_due(settings: &CheckpointSettings, total: u64, last_total: u64, last_bytes: u64) -> bool {
-    total.saturating_sub(last_total) > settings.stream_bytes_min.max(last_bytes)
-}
-
-/// Whether the stream has grown so much that no process seems to write checkpoints.
-pub(crate) fn is_overdue(
-    settings: &CheckpointSettings,
-    total: u64,
-    last_total: u64,
-    last_bytes: u64,
-) -> bool {
-    let grown = total.saturating_sub(last_total);
-    let due = settings.stream_bytes_min.max(last_bytes);
-    let limit = settings.stream_bytes_max.max(last_bytes.saturating_mul(2));
-
-    // The threshold is halfway between `due` and the limit at which appends are refused.
-    grown > due + limit.saturating_sub(due) / 2
-}
+/// How often a process asks for another's lease, within the lease's TTL.
+const TRIES_PER_LEASE: u32 = 30;
 
 /// Starts checkpoints when they are due, one at a time.
 pub(crate) struct Checkpointer {
@@ -74,16 +59,15 @@ impl Checkpointer {
     }
 
     /// Starts a checkpoint if one is due. `total` is the bytes of all batches in `watched`,
-    /// `last_total` those in the last checkpoint, and `last_bytes` that checkpoint's size.
-    /// `needs_reference`: the watched state is configured, but no checkpoint has a hash yet.
+    /// and `last_total` those in the last checkpoint. With `is_requested`, any growth makes one due.
     pub(crate) fn start_if_due(
         &mut self,
         watched: &WatchedState,
         epoch: &str,
         total: u64,
         last_total: u64,
-        last_bytes: u64,
-        needs_reference: bool,
+        limits: StreamLimits,
+        is_requested: bool,
     ) {
         let is_running = self
             .running
@@ -93,8 +77,8 @@ impl Checkpointer {
             .not_before
             .lock()
             .is_some_and(|not_before| Instant::now() < not_before);
-        let is_due = is_due(&self.settings.checkpoint, total, last_total, last_bytes)
-            || (needs_reference && watched.configuration().is_some());
+        let grown = total.saturating_sub(last_total);
+        let is_due = grown > limits.due || (is_requested && grown > 0);
         if is_running || is_too_early || !is_due {
             return;
         }
@@ -109,17 +93,23 @@ impl Checkpointer {
             revision,
             hash: state.fingerprint().map(|fingerprint| fingerprint.hash),
             total,
+            last_total,
+            keeps_covered: limits.keeps_covered,
         };
 
         let metrics = self.metrics.clone();
         let not_before = Arc::clone(&self.not_before);
-        let pause = self.settings.checkpoint.lease / 2;
+        let lease = self.settings.checkpoint.lease;
         self.running = Some(tokio::spawn(async move {
             let outcome = writer.write(state).await;
             report(&outcome, revision, &metrics);
-            if !matches!(outcome, Ok(CheckpointOutcome::Activated { .. })) {
-                *not_before.lock() = Some(Instant::now() + pause);
-            }
+
+            let pause = match outcome {
+                Ok(CheckpointOutcome::Activated { .. }) => Duration::ZERO,
+                Ok(CheckpointOutcome::AnotherHasLease) => lease / TRIES_PER_LEASE,
+                Ok(CheckpointOutcome::Abandoned { .. }) | Err(_) => lease / 2,
+            };
+            *not_before.lock() = Some(Instant::now() + pause);
         }));
     }
 }
@@ -157,11 +147,21 @@ fn report(
 }
 
 static LEASE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/lease.lua")));
+static PIECE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/piece.lua")));
+static DISCARD: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("scripts/discard.lua")));
 static ACTIVATE: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("scripts/checkpoint.lua")));
 
 /// The TTL of a piece until its checkpoint is activated.
 const PIECE_SECONDS: u64 = 3600;
+
+/// Earlier checkpoints whose pieces are looked for. A process of 0.3.0 leaves them behind, and may fail
+/// 240 times within their TTL.
+const EARLIER_CHECKPOINTS: u64 = 256;
+
+/// Pieces deleted by one script call.
+const PIECES_PER_DISCARD: u64 = 256;
 
 /// Pieces encoded ahead of being written.
 const PIECES_AHEAD: usize = 4;
@@ -176,6 +176,8 @@ struct CheckpointWriter {
     revision: Revision,
     hash: Option<u64>,
     total: u64,
+    last_total: u64,
+    keeps_covered: bool,
 }
 
 enum CheckpointOutcome {
@@ -202,6 +204,26 @@ impl CheckpointWriter {
             return Ok(CheckpointOutcome::AnotherHasLease);
         };
 
+        self.discard_before(number).await?;
+        if !self.keeps_covered {
+            make_room(&self.link, &self.keys).await?;
+        }
+
+        let outcome = Box::pin(self.write_and_activate(state, number, previous)).await;
+        if !matches!(outcome, Ok(CheckpointOutcome::Activated { .. }))
+            && let Err(error) = self.discard(number).await
+        {
+            tracing::debug!(%error, "a failed checkpoint's pieces stay until the next checkpoint");
+        }
+        outcome
+    }
+
+    async fn write_and_activate(
+        &self,
+        state: State,
+        number: u64,
+        previous: Pieces,
+    ) -> Result<CheckpointOutcome, LinkError> {
         let (sender, mut pieces) = mpsc::channel(PIECES_AHEAD);
         let size = self.settings.checkpoint.piece_bytes;
         let encoding =
@@ -209,30 +231,17 @@ impl CheckpointWriter {
 
         let mut count = 0;
         let mut bytes = 0;
-        let renewal_interval = self.settings.checkpoint.lease / 3;
-        let mut renewed_at = Instant::now();
         while let Some(piece) = pieces.recv().await {
-            bytes += piece.len() as u64;
-            let mut set = redis::cmd("SET");
-            set.arg(self.keys.piece(number, count)).arg(piece);
-            set.arg("EX").arg(PIECE_SECONDS);
-            self.link.command::<()>(&set).await?;
-            count += 1;
-
-            if renewed_at.elapsed() > renewal_interval {
-                if !self.renew_lease().await? {
-                    return Ok(LEASE_LOST);
-                }
-                renewed_at = Instant::now();
+            if !self.write_piece(number, count, &piece).await? {
+                return Ok(LEASE_LOST);
             }
+            bytes += piece.len() as u64;
+            count += 1;
         }
         encoding
             .await
             .map_err(|error| LinkError::Redis(error.to_string()))??;
 
-        if !self.renew_lease().await? {
-            return Ok(LEASE_LOST);
-        }
         self.activate(Pieces { number, count }, bytes, previous)
             .await
     }
@@ -240,7 +249,9 @@ impl CheckpointWriter {
     /// Returns a number for the new checkpoint, and the pieces of the active one. `None` if another
     /// process has the lease.
     async fn acquire_lease(&self) -> Result<Option<(u64, Pieces)>, LinkError> {
-        let mut reply = self.run_lease_script(true).await?;
+        let mut invocation = self.with_lease(&LEASE);
+        invocation.arg(self.last_total);
+        let mut reply = self.link.script(&mut invocation).await?;
         let number = reply.number()?;
         if number == 0 {
             return Ok(None);
@@ -253,20 +264,56 @@ impl CheckpointWriter {
         Ok(Some((number, active)))
     }
 
-    /// Returns `false` if another process has the lease.
-    async fn renew_lease(&self) -> Result<bool, LinkError> {
-        let mut reply = self.run_lease_script(false).await?;
-        Ok(reply.number()? != 0)
+    /// Renews the lease too. Returns `false` if it was lost.
+    async fn write_piece(&self, number: u64, index: u64, piece: &[u8]) -> Result<bool, LinkError> {
+        let mut invocation = self.with_lease(&PIECE);
+        invocation.key(self.keys.piece(number, index));
+        invocation.arg(&self.epoch).arg(number);
+        invocation.arg(piece).arg(PIECE_SECONDS);
+        Ok(self.link.script(&mut invocation).await?.number()? != 0)
     }
 
-    async fn run_lease_script(&self, wants_number: bool) -> Result<ScriptReply, LinkError> {
-        let mut invocation = LEASE.prepare_invoke();
+    fn with_lease(&self, script: &'static Script) -> ScriptInvocation<'static> {
+        let mut invocation = script.prepare_invoke();
         invocation.key(self.keys.lease()).key(self.keys.meta());
         invocation
             .arg(&self.token)
             .arg(millis(self.settings.checkpoint.lease));
-        invocation.arg(u8::from(wants_number));
-        self.link.script(&mut invocation).await
+        invocation
+    }
+
+    /// Deletes the pieces that the writers of earlier checkpoints have left behind.
+    async fn discard_before(&self, number: u64) -> Result<(), LinkError> {
+        let numbers = number.saturating_sub(EARLIER_CHECKPOINTS)..number;
+        let mut commands = redis::pipe();
+        for earlier in numbers.clone() {
+            commands.exists(self.keys.piece(earlier, 0));
+        }
+        let found: Vec<bool> = self.link.commands(&commands).await?;
+
+        for (earlier, has_pieces) in numbers.zip(found) {
+            if has_pieces {
+                self.discard(earlier).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes a checkpoint's pieces, unless it is the active one.
+    async fn discard(&self, number: u64) -> Result<(), LinkError> {
+        let mut first = 0;
+        loop {
+            let mut invocation = DISCARD.prepare_invoke();
+            invocation.key(self.keys.meta()).arg(number);
+            for index in first..first + PIECES_PER_DISCARD {
+                invocation.key(self.keys.piece(number, index));
+            }
+
+            if self.link.script(&mut invocation).await?.number()? == 0 {
+                return Ok(());
+            }
+            first += PIECES_PER_DISCARD;
+        }
     }
 
     async fn activate(
@@ -326,32 +373,4 @@ fn encode_pieces(
         }
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn checkpoint_becomes_due_then_overdue_as_the_stream_grows() {
-        let settings = CheckpointSettings {
-            stream_bytes_min: 100,
-            stream_bytes_max: 300,
-            ..CheckpointSettings::default()
-        };
-        let seen = |total| {
-            (
-                is_due(&settings, total, 0, 0),
-                is_overdue(&settings, total, 0, 0),
-            )
-        };
-
-        assert_eq!(seen(100), (false, false));
-        assert_eq!(seen(101), (true, false));
-        assert_eq!(seen(201), (true, true));
-
-        assert!(!is_due(&settings, 500, 0, 500), "the last one is as large");
-        assert!(!is_overdue(&settings, 750, 0, 500));
-        assert!(is_overdue(&settings, 751, 0, 500));
-    }
 }

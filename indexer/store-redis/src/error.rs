@@ -31,6 +31,8 @@ impl ConnectError {
 pub(crate) enum LinkError {
     #[error("{0}")]
     Redis(String),
+    #[error("Redis is full: {0}")]
+    OutOfMemory(String),
     /// Only a change of the server, or of this user's rights, helps.
     #[error("{0}")]
     Unfit(String),
@@ -51,6 +53,8 @@ impl From<redis::RedisError> for LinkError {
 
         if error.code() == Some("NOPERM") || text.contains("unknown command") {
             Self::Unfit(line)
+        } else if error.code() == Some("OOM") {
+            Self::OutOfMemory(line)
         } else {
             Self::Redis(line)
         }
@@ -72,7 +76,9 @@ impl From<LinkError> for ConnectError {
             LinkError::Malformed { what } => Self::Damaged {
                 what: what.to_owned(),
             },
-            LinkError::Redis(reason) => Self::Unreachable { reason },
+            LinkError::Redis(reason) | LinkError::OutOfMemory(reason) => {
+                Self::Unreachable { reason }
+            }
             LinkError::Unfit(reason) => Self::Unfit { reason },
         }
     }

@@ -31,7 +31,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::watcher::start_watch;
-use crate::checkpoint::is_overdue;
 use crate::master::Master;
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
@@ -93,16 +92,12 @@ impl StreamFollower {
         }
     }
 
-    /// Starts the follower, which writes checkpoints, if no other process seems to write them.
-    pub(crate) fn start_if_overdue(
-        &self,
-        total: u64,
-        checkpoint_total: u64,
-        checkpoint_bytes: u64,
-    ) {
-        let settings = &self.shared.settings.checkpoint;
+    /// Starts the follower because no other process seems to write checkpoints, unless the index is
+    /// too large for this process.
+    pub(crate) fn start_for_checkpoints(&self, checkpoint_bytes: u64) {
+        let fits = checkpoint_bytes <= self.shared.settings.checkpoint.writer_loads_bytes_max;
         let running = self.shared.started.load(Ordering::Acquire);
-        if !running && is_overdue(settings, total, checkpoint_total, checkpoint_bytes) {
+        if !running && fits {
             tracing::warn!(
                 "no checkpoint is written by others; this process loads the index to write them"
             );
@@ -116,6 +111,13 @@ impl StreamFollower {
         self.shared.started.load(Ordering::Acquire)
             && status.confirmed.is_none()
             && status.last_error.is_none()
+    }
+
+    /// The blocks in the store, if the follower has lately been up to date.
+    pub(crate) fn blocks(&self) -> Option<u64> {
+        let status = self.shared.status.borrow().clone();
+        let is_recent = status.confirmed?.elapsed() < self.shared.settings.silence_max;
+        is_recent.then_some(status.watched?.blocks())
     }
 
     pub(crate) fn status(&self) -> watch::Receiver<FollowerStatus> {

@@ -18,11 +18,13 @@ use tokio::time::Instant;
 use self::headers::{EndpointHeaders, EndpointWrite, HeaderCache};
 use self::judge::{Judge, endpoints};
 use self::tail::Tail;
+use crate::budget::StreamLimits;
 use crate::connection::COMMAND_TIMEOUT;
 use crate::epoch::{Opened, open, previous_end};
 use crate::error::LinkError;
 use crate::follow::StreamFollower;
 use crate::link::{HashFields, Link, ScriptReply, flat_pairs, millis};
+use crate::memory::make_room;
 use crate::metrics::RedisMetrics;
 use crate::negotiation::rules_in_force;
 use crate::settings::RedisSettings;
@@ -49,6 +51,9 @@ const TRIES_MAX: u32 = 64;
 
 /// How often a store of an older format is asked whether it has switched.
 const RULES_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a writer leaves the checkpoint of a full Redis to the scorers.
+const FULL_PATIENCE: Duration = Duration::from_secs(5);
 
 pub(crate) struct EncodedBatch {
     pub(crate) batch: Batch,
@@ -77,6 +82,10 @@ pub(crate) struct GroupCommitter {
     origin: Revision,
     /// The newest revision that this writer has seen.
     revision: Revision,
+    /// The size of the active checkpoint, as last seen.
+    checkpoint_bytes: u64,
+    /// Since when Redis has had no memory for this writer's batches.
+    full_since: Option<Instant>,
     /// See [`indexer_store::IndexWriter::losses`].
     pub(crate) losses: Arc<AtomicU64>,
 }
@@ -115,6 +124,8 @@ impl GroupCommitter {
             publishers: opened.publishers,
             origin: opened.origin,
             revision: opened.revision,
+            checkpoint_bytes: opened.checkpoint.bytes,
+            full_since: None,
             losses: Arc::default(),
         }
     }
@@ -227,17 +238,51 @@ impl GroupCommitter {
         self.read_headers(group).await?;
         let plan = self.judge(group)?;
 
-        match append(self, &plan, group).await? {
+        let maxmemory = self.link.server().await?.maxmemory();
+        let most = self.stream_limits(maxmemory).most;
+        let reply = append(self, &plan, group, most).await;
+        if let Err(LinkError::OutOfMemory(_)) = reply {
+            self.ask_for_room().await?;
+        }
+
+        match reply? {
             AppendReply::Done(done) => {
+                self.full_since = None;
+                self.observe_stream(done.stream, maxmemory);
                 self.acknowledge_by_replicas().await?;
                 return Ok(Some(self.record_commit(plan, group, &done)));
             }
             AppendReply::AnotherEpoch => self.must_reopen = true,
             AppendReply::Stale(stale) => self.refresh_headers(plan, stale)?,
             AppendReply::Full { publishers } => self.publishers = publishers,
-            AppendReply::Capped { bytes, most } => return Err(capped(bytes, most)),
+            AppendReply::Capped(stream) => {
+                self.observe_stream(stream, maxmemory);
+                return Err(capped(stream.grown(), most));
+            }
         }
         Ok(None)
+    }
+
+    fn stream_limits(&self, maxmemory: Option<u64>) -> StreamLimits {
+        StreamLimits::new(&self.settings.checkpoint, maxmemory, self.checkpoint_bytes)
+    }
+
+    /// Makes this process write checkpoints if the next one is overdue.
+    fn observe_stream(&mut self, stream: StreamSize, maxmemory: Option<u64>) {
+        self.checkpoint_bytes = stream.checkpoint_bytes;
+        self.metrics.stream(stream.total, stream.checkpoint_total);
+
+        if stream.grown() > self.stream_limits(maxmemory).overdue() {
+            self.follower.start_for_checkpoints(self.checkpoint_bytes);
+        }
+    }
+
+    /// A batch takes memory while Redis reads it. So a Redis may be full only for its writers.
+    async fn ask_for_room(&mut self) -> Result<(), LinkError> {
+        if self.full_since.get_or_insert_with(Instant::now).elapsed() >= FULL_PATIENCE {
+            self.follower.start_for_checkpoints(self.checkpoint_bytes);
+        }
+        make_room(&self.link, &self.keys).await
     }
 
     async fn read_headers(&mut self, group: &[&EncodedBatch]) -> Result<(), LinkError> {
@@ -328,9 +373,6 @@ impl GroupCommitter {
     /// Updates this writer's view of Redis after a commit, and returns each batch's result.
     fn record_commit(&mut self, plan: Plan, group: &[&EncodedBatch], done: &Done) -> Vec<Appended> {
         self.publishers = done.publishers;
-        self.metrics.stream(done.total, done.checkpoint_total);
-        self.follower
-            .start_if_overdue(done.total, done.checkpoint_total, done.checkpoint_bytes);
 
         let version = done.revision.to_string();
         for write in plan.writes {
@@ -363,7 +405,7 @@ impl GroupCommitter {
 fn capped(bytes: u64, most: u64) -> AppendError {
     AppendError::Unavailable {
         reason: format!(
-            "the stream holds {bytes} bytes beyond the last checkpoint, at most {most} are allowed (checkpoint.stream_bytes_max); a scorer must be running to write the next checkpoint"
+            "the stream holds {bytes} bytes beyond the last checkpoint, at most {most} are allowed (stream_bytes_max, or what Redis's maxmemory leaves); events wait for the next checkpoint. If this lasts, start a scorer or raise maxmemory"
         ),
     }
 }
@@ -383,25 +425,43 @@ enum AppendReply {
         publishers: u64,
     },
     /// The stream holds too much beyond the last checkpoint.
-    Capped {
-        bytes: u64,
-        most: u64,
-    },
+    Capped(StreamSize),
 }
 
 struct Done {
     /// The last batch's revision.
     revision: u64,
     publishers: u64,
+    stream: StreamSize,
+}
+
+#[derive(Clone, Copy)]
+struct StreamSize {
+    /// Bytes of all batches so far.
     total: u64,
     checkpoint_total: u64,
     checkpoint_bytes: u64,
+}
+
+impl StreamSize {
+    fn read(reply: &mut ScriptReply) -> Result<Self, LinkError> {
+        Ok(Self {
+            total: reply.number()?,
+            checkpoint_total: reply.number()?,
+            checkpoint_bytes: reply.number()?,
+        })
+    }
+
+    fn grown(self) -> u64 {
+        self.total.saturating_sub(self.checkpoint_total)
+    }
 }
 
 async fn append(
     committer: &GroupCommitter,
     plan: &Plan,
     group: &[&EncodedBatch],
+    stream_bytes_max: u64,
 ) -> Result<AppendReply, LinkError> {
     let mut invocation = APPEND.prepare_invoke();
     invocation
@@ -409,7 +469,7 @@ async fn append(
         .key(committer.keys.stream());
     invocation.arg(committer.epoch.as_str());
     invocation.arg(committer.settings.state.limits.publishers as u64);
-    invocation.arg(committer.settings.checkpoint.stream_bytes_max);
+    invocation.arg(stream_bytes_max);
     invocation.arg(plan.added);
 
     for write in &plan.writes {
@@ -435,18 +495,13 @@ fn read_reply(mut reply: ScriptReply) -> Result<AppendReply, LinkError> {
         "done" => Ok(AppendReply::Done(Done {
             revision: reply.number()?,
             publishers: reply.number()?,
-            total: reply.number()?,
-            checkpoint_total: reply.number()?,
-            checkpoint_bytes: reply.number()?,
+            stream: StreamSize::read(&mut reply)?,
         })),
         "server" | "epoch" => Ok(AppendReply::AnotherEpoch),
         "full" => Ok(AppendReply::Full {
             publishers: reply.number()?,
         }),
-        "capped" => Ok(AppendReply::Capped {
-            bytes: reply.number()?,
-            most: reply.number()?,
-        }),
+        "capped" => StreamSize::read(&mut reply).map(AppendReply::Capped),
         "stale" => read_stale(reply).map(AppendReply::Stale),
         _ => Err(LinkError::Malformed {
             what: "the response to an append",

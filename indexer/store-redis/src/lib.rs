@@ -12,6 +12,7 @@
 //! checked and committed in one step. `stored` describes keys and formats, `docs/guides/operate/store.md`
 //! failures.
 
+mod budget;
 mod checkpoint;
 mod commit;
 mod compat;
@@ -25,6 +26,7 @@ mod lazy;
 mod leases;
 mod link;
 mod master;
+mod memory;
 mod metrics;
 mod negotiation;
 mod settings;

@@ -16,7 +16,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, Pipeline, ScriptInvocation};
 
 pub(crate) use reply::{HashFields, ScriptReply, flat_pairs};
-pub(crate) use server::{ServerInfo, check_commands};
+pub(crate) use server::{ServerInfo, ServerMemory, check_commands};
 
 use crate::connection::{ResolvedName, open_connection};
 use crate::error::LinkError;

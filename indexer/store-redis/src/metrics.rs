@@ -7,6 +7,7 @@ use common_server::metrics::{
 };
 
 use crate::epoch::{EpochStart, Opened};
+use crate::link::ServerMemory;
 
 /// All metrics of a store on Redis. Clones share them.
 #[derive(Debug, Clone)]
@@ -16,6 +17,8 @@ pub(crate) struct RedisMetrics {
     pub(crate) conflicts: Counter,
     group_batches: Histogram,
     stream_bytes: SignedGauge,
+    used_memory_bytes: SignedGauge,
+    maxmemory_bytes: SignedGauge,
     epochs: Counter,
     pub(crate) loads: Counter,
     pub(crate) follow_errors: Counter,
@@ -54,6 +57,14 @@ impl Default for RedisMetrics {
             stream_bytes: registry.declare(
                 "kvatlas_store_redis_stream_bytes",
                 "Bytes of batches beyond the last checkpoint",
+            ),
+            used_memory_bytes: registry.declare(
+                "kvatlas_store_redis_used_memory_bytes",
+                "Memory that counts against Redis's maxmemory; 0 without that limit",
+            ),
+            maxmemory_bytes: registry.declare(
+                "kvatlas_store_redis_maxmemory_bytes",
+                "Redis's maxmemory; 0 if it has none",
             ),
             epochs: registry.declare(
                 "kvatlas_store_redis_epochs",
@@ -109,6 +120,11 @@ impl RedisMetrics {
         if opened.began != EpochStart::Nothing {
             self.epochs.inc();
         }
+    }
+
+    pub(crate) fn memory(&self, memory: ServerMemory) {
+        set(&self.used_memory_bytes, memory.used_bytes);
+        set(&self.maxmemory_bytes, memory.max_bytes);
     }
 
     pub(crate) fn stream(&self, total: u64, checkpoint_total: u64) {

@@ -3,6 +3,8 @@
 //! Every process registers its offer in `{prefix}:readers`. A process that finds that the offers
 //! call for another configuration appends it to the stream. The first configuration waits for a
 //! [`Challenge`] to older releases.
+//!
+//! Each process reads `maxmemory` itself. Only one that has the index lowers a default limit.
 
 use std::sync::{Arc, LazyLock};
 
@@ -12,9 +14,13 @@ use redis::Script;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use crate::budget;
 use crate::compat::Challenge;
 use crate::error::LinkError;
-use crate::link::{Link, millis};
+use crate::follow::StreamFollower;
+use crate::link::{Link, ServerInfo, millis};
+use crate::memory::MemoryFindings;
+use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 use crate::stored::{Keys, encode_batch};
 
@@ -32,6 +38,8 @@ pub(crate) struct Negotiator {
     settings: Arc<RedisSettings>,
     keys: Keys,
     link: Link,
+    follower: StreamFollower,
+    metrics: RedisMetrics,
     /// This process's field in `readers`.
     token: String,
     started: Instant,
@@ -46,6 +54,7 @@ pub(crate) struct Negotiator {
     /// The distinct offers that count, each with the polls since it was last in `readers`.
     offers: Vec<(Offer, u32)>,
     findings: AgreementFindings,
+    memory_findings: MemoryFindings,
 }
 
 /// A field of `readers`. Times are milliseconds by the server's clock.
@@ -56,10 +65,18 @@ struct Registration {
 }
 
 impl Negotiator {
-    pub(crate) fn new(settings: Arc<RedisSettings>, link: Link, began_history: bool) -> Self {
+    pub(crate) fn new(
+        settings: Arc<RedisSettings>,
+        link: Link,
+        follower: StreamFollower,
+        metrics: RedisMetrics,
+        began_history: bool,
+    ) -> Self {
         Self {
             keys: Keys::new(&settings.prefix),
             link,
+            follower,
+            metrics,
             token: format!("{:032x}", rand::random::<u128>()),
             started: Instant::now(),
             epoch: String::new(),
@@ -68,6 +85,7 @@ impl Negotiator {
             rules_seen: None,
             offers: Vec::new(),
             findings: AgreementFindings::new(settings.state.offer()),
+            memory_findings: MemoryFindings::default(),
             settings,
         }
     }
@@ -91,37 +109,53 @@ impl Negotiator {
     }
 
     async fn poll(&mut self) -> Result<(), LinkError> {
-        let now_ms = self.link.server().await?.now().0 / 1000;
+        let server = self.link.server().await?;
+        let capacity = self.observe_memory(&server);
+
+        let now_ms = server.now().0 / 1000;
         let registered = self.register(now_ms).await?;
         self.note_offers(&registered);
 
         let mut read = redis::cmd("HMGET");
         read.arg(self.keys.meta())
-            .arg(&["origin", "epoch", "configuration"]);
-        let meta: (Option<u64>, Option<String>, Option<String>) = self.link.command(&read).await?;
-        let (Some(origin), Some(epoch), current_text) = meta else {
+            .arg(&["origin", "epoch", "configuration", "total"]);
+        let meta: (Option<u64>, Option<String>, Option<String>, Option<u64>) =
+            self.link.command(&read).await?;
+        let (Some(origin), Some(epoch), current_text, total) = meta else {
             return Ok(());
         };
 
         let history = HistoryId(origin);
         let current_text = current_text.unwrap_or_default();
-        let current = offer(&current_text).map(|Offer { rules, blocks }| Configuration {
+        let current = offer(&current_text).map(|Offer { rules, blocks, .. }| Configuration {
             history,
             rules,
             blocks,
         });
         self.observe(epoch, current);
 
-        let mut offers: Vec<_> = self.offers.iter().map(|(offer, _)| Some(*offer)).collect();
+        let mut offers: Vec<_> = self.offers.iter().map(|(offer, _)| *offer).collect();
+        for offer in &mut offers {
+            offer.capacity = offer.capacity.and(capacity);
+        }
         if let Some(rules) = self.rules_seen
             && self.epoch_seen_at.elapsed() < self.settings.registration
         {
             // After an outage the other processes need a moment to register again, and they may know
             // no later rules.
             let blocks = current.map_or(0, |current| current.blocks);
-            offers.push(Some(Offer { rules, blocks }));
+            offers.push(Offer {
+                capacity,
+                ..Offer::fixed(rules, blocks)
+            });
         }
-        let Some(agreed) = negotiate(history, current, &offers) else {
+
+        let held = if total == Some(0) {
+            Some(0)
+        } else {
+            self.follower.blocks()
+        };
+        let Some(agreed) = negotiate(history, current, &offers, held) else {
             return Ok(());
         };
 
@@ -150,6 +184,20 @@ impl Negotiator {
             self.rules_seen = Some(agreed.rules);
         }
         Ok(())
+    }
+
+    /// Updates the findings and the metrics of Redis's memory. Returns the blocks that fit into it.
+    fn observe_memory(&mut self, server: &ServerInfo) -> Option<u64> {
+        self.metrics.memory(server.memory.unwrap_or_default());
+        self.memory_findings
+            .report(server.memory, &self.settings.prefix);
+
+        let capacity = server.maxmemory().map(budget::capacity);
+        let watched = self.follower.status().borrow().watched.clone();
+        if let Some(watched) = watched {
+            watched.set_capacity(capacity);
+        }
+        capacity.map(|capacity| capacity.blocks)
     }
 
     fn note_offers(&mut self, registered: &[Registration]) {
@@ -191,7 +239,11 @@ impl Negotiator {
         }
 
         let uptime_ms = millis(self.started.elapsed());
-        let value = format!("{} {} {now_ms} {uptime_ms}", own.rules.0, own.blocks);
+        let origin = if own.is_default { "default" } else { "set" };
+        let value = format!(
+            "{} {} {now_ms} {uptime_ms} {origin}",
+            own.rules.0, own.blocks
+        );
 
         let mut commands = redis::pipe();
         commands.hset(&key, &self.token, value).ignore();
@@ -230,18 +282,27 @@ pub(crate) async fn rules_in_force(link: &Link, keys: &Keys) -> Result<Rules, Li
 /// Reads `RULES BLOCKS`, and ignores what follows.
 fn offer(text: &str) -> Option<Offer> {
     let mut numbers = text.split(' ');
-    Some(Offer {
-        rules: Rules(numbers.next()?.parse().ok()?),
-        blocks: numbers.next()?.parse().ok()?,
-    })
+    let rules = Rules(numbers.next()?.parse().ok()?);
+    Some(Offer::fixed(rules, numbers.next()?.parse().ok()?))
 }
 
-/// Reads `RULES BLOCKS RENEWED UPTIME`, and ignores what follows.
+/// Reads `RULES BLOCKS RENEWED UPTIME default|set`, and ignores what follows. A process of 0.3.0 lacks
+/// the last word, and would undo a limit that follows from `maxmemory`.
 fn registration(text: &str) -> Option<Registration> {
-    let mut times = text.split(' ').skip(2);
+    let mut words = text.split(' ').skip(2);
+    let renewed_ms = words.next()?.parse().ok()?;
+    let uptime_ms = words.next()?.parse().ok()?;
+
+    let mut offer = offer(text)?;
+    if let Some(origin) = words.next() {
+        offer.is_default = origin == "default";
+        // Each poll puts Redis's present capacity here.
+        offer.capacity = Some(u64::MAX);
+    }
+
     Some(Registration {
-        offer: offer(text)?,
-        renewed_ms: times.next()?.parse().ok()?,
-        uptime_ms: times.next()?.parse().ok()?,
+        offer,
+        renewed_ms,
+        uptime_ms,
     })
 }

@@ -43,15 +43,18 @@ pub struct TlsSettings {
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
-/// When checkpoints are written, and how far the stream may grow without one.
+/// When checkpoints are written, and how far the stream may grow without one. A small
+/// `maxmemory` lowers both sizes of the stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointSettings {
     /// A checkpoint is due when the stream has grown by this many bytes since the
     /// last, or by that one's size if it is larger.
     pub stream_bytes_min: u64,
-    /// Appends are refused when the stream would hold more bytes than this beyond
+    /// Appends are refused when the stream holds more bytes than this beyond
     /// the last checkpoint (or than twice that one's size, if it is larger).
     pub stream_bytes_max: u64,
+    /// A process that only appends loads no larger checkpoint in order to write the next one.
+    pub writer_loads_bytes_max: u64,
     /// Size after which a piece is closed. Pieces are at most twice as large.
     pub piece_bytes: usize,
     /// The TTL of the lease for writing checkpoints.
@@ -63,6 +66,7 @@ impl Default for CheckpointSettings {
         Self {
             stream_bytes_min: 64 << 20,
             stream_bytes_max: 1 << 30,
+            writer_loads_bytes_max: u64::MAX,
             piece_bytes: 128 << 10,
             lease: Duration::from_secs(30),
         }

@@ -74,12 +74,6 @@ impl RedisStore {
             }
 
             let closed = CancellationToken::new();
-            let began_history = opened.began == EpochStart::Fresh;
-            let mut negotiator =
-                Negotiator::new(Arc::clone(&settings), clock.clone(), began_history);
-            negotiator.negotiate().await;
-            tokio::spawn(negotiator.run(closed.clone()));
-
             let metrics = RedisMetrics::default();
             metrics.opened(&opened);
             metrics.stream(opened.total, opened.checkpoint.total);
@@ -90,6 +84,18 @@ impl RedisStore {
                 metrics.clone(),
                 closed.clone(),
             );
+
+            let began_history = opened.began == EpochStart::Fresh;
+            let mut negotiator = Negotiator::new(
+                Arc::clone(&settings),
+                clock.clone(),
+                follower.clone(),
+                metrics.clone(),
+                began_history,
+            );
+            negotiator.negotiate().await;
+            tokio::spawn(negotiator.run(closed.clone()));
+
             let committer = Committer::start(
                 Arc::clone(&settings),
                 opened,

@@ -28,6 +28,10 @@ pub(crate) const INCIDENT_SHOWN: Duration = Duration::from_secs(600);
 pub struct Offer {
     pub rules: Rules,
     pub blocks: u64,
+    /// Whether `blocks` is only the upper bound of a limit that follows from the store's memory.
+    pub is_default: bool,
+    /// The blocks that fit into memory. `None` if that is unknown, as with 0.3.0.
+    pub capacity: Option<u64>,
 }
 
 /// Reports where the configuration in force falls short of what this process could do.
@@ -59,6 +63,28 @@ impl AgreementFindings {
 }
 
 impl Offer {
+    /// The offer of a process that says nothing about memory.
+    #[must_use]
+    pub fn fixed(rules: Rules, blocks: u64) -> Self {
+        Self {
+            rules,
+            blocks,
+            is_default: false,
+            capacity: None,
+        }
+    }
+
+    /// Stands for a process that does not answer. It may ask for the highest limit, or have the
+    /// least memory.
+    #[must_use]
+    pub fn of_silent(current: Option<Configuration>) -> Self {
+        let blocks = current.map(|current| current.blocks);
+        Self {
+            capacity: blocks,
+            ..Self::fixed(Rules::FIRST, blocks.unwrap_or(0))
+        }
+    }
+
     fn keeps_format(self) -> bool {
         self.rules < Rules::NEWEST
     }
@@ -114,29 +140,49 @@ impl Offer {
 }
 
 /// The configuration that is to replace `current`, if any. `offers` has one item for each process
-/// of the store: `None` for one that does not answer.
+/// of the store. `held` is the number of blocks in the store, if the caller knows it.
 ///
 /// The rules are the highest that all can apply, and never go back. The limit is the highest that
-/// any asks for, so that one process with a low limit does not cost the others their blocks.
+/// any asks for, so that one process with a low limit does not cost the others their blocks. A
+/// process without a setting asks for what fits into the smallest memory, once all state theirs.
 #[must_use]
 pub fn negotiate(
     history: HistoryId,
     current: Option<Configuration>,
-    offers: &[Option<Offer>],
+    offers: &[Offer],
+    held: Option<u64>,
 ) -> Option<Configuration> {
-    let silent = Offer {
-        rules: Rules::FIRST,
-        blocks: current.map_or(0, |current| current.blocks),
-    };
-    let offers = offers.iter().map(|offer| offer.unwrap_or(silent));
-    let rules = offers.clone().map(|offer| offer.rules).min()?;
+    let rules = offers.iter().map(|offer| offer.rules).min()?;
+
+    // `None` is less than any number.
+    let smallest = offers.iter().map(|offer| offer.capacity).min()?;
+    let asked = offers.iter().map(|offer| match smallest {
+        Some(capacity) if offer.is_default => {
+            let in_force = current.map_or(offer.blocks, |current| current.blocks);
+            default_limit(capacity, in_force, held).min(offer.blocks)
+        }
+        _ => offer.blocks,
+    });
 
     let agreed = Configuration {
         history,
         rules: rules.max(Rules::of(current)),
-        blocks: offers.map(|offer| offer.blocks).max()?,
+        blocks: asked.max()?,
     };
     (agreed.rules > Rules::FIRST && Some(agreed) != current).then_some(agreed)
+}
+
+/// A store at its limit drops whole tiers, so a limit falls no further than to 1.25 times the blocks
+/// held. It never rises beyond `capacity`, or it would grow with them.
+fn default_limit(capacity: u64, in_force: u64, held: Option<u64>) -> u64 {
+    let floor = held.map_or(in_force, |held| in_force.min(held + held.div_ceil(4)));
+    if floor <= capacity {
+        return capacity;
+    }
+
+    // Each change is an entry of the log, so the limit does not follow every removal.
+    let is_small_step = floor > in_force - in_force / 10;
+    if is_small_step { in_force } else { floor }
 }
 
 /// The batch that puts a configuration in force.
@@ -175,7 +221,7 @@ mod tests {
 
     #[test]
     fn an_older_format_is_a_finding_that_names_its_cause() {
-        let finding = |rules, in_force| Offer { rules, blocks: 1 }.format_finding(in_force);
+        let finding = |rules, in_force| Offer::fixed(rules, 1).format_finding(in_force);
 
         for (offered, in_force, missing, cause) in [
             (
@@ -202,10 +248,7 @@ mod tests {
 
     #[test]
     fn negotiation_picks_common_rules_and_highest_block_limit() {
-        let offer = |rules, blocks| {
-            let rules = Rules(rules);
-            Some(Offer { rules, blocks })
-        };
+        let offer = |rules, blocks| Some(Offer::fixed(Rules(rules), blocks));
         let of = |(rules, blocks)| Configuration {
             history: HistoryId(1),
             rules: Rules(rules),
@@ -222,8 +265,75 @@ mod tests {
             (Some((2, 9)), [offer(2, 5), None], None),
             (Some((2, 9)), [offer(2, 5), offer(2, 5)], Some((2, 5))),
         ] {
-            let agreed = negotiate(HistoryId(1), current.map(of), &offers);
+            let current = current.map(of);
+            let offers = offers.map(|offer| offer.unwrap_or_else(|| Offer::of_silent(current)));
+            let agreed = negotiate(HistoryId(1), current, &offers, None);
             assert_eq!(agreed, expected.map(of), "{current:?}, {offers:?}");
+        }
+    }
+
+    const DEFAULT_MAX: u64 = 1000;
+
+    fn fitting(capacity: u64) -> Offer {
+        Offer {
+            is_default: true,
+            capacity: Some(capacity),
+            ..Offer::fixed(Rules::NEWEST, DEFAULT_MAX)
+        }
+    }
+
+    fn with_limit(blocks: u64) -> Option<Configuration> {
+        Some(Configuration {
+            history: HistoryId(1),
+            rules: Rules::NEWEST,
+            blocks,
+        })
+    }
+
+    fn next_limit(in_force: u64, offers: &[Offer], held: Option<u64>) -> u64 {
+        let agreed = negotiate(HistoryId(1), with_limit(in_force), offers, held);
+        agreed.map_or(in_force, |agreed| agreed.blocks)
+    }
+
+    #[test]
+    fn default_block_limit_follows_the_smallest_memory_once_all_processes_state_theirs() {
+        let older = |blocks| Offer::fixed(Rules::NEWEST, blocks);
+        let set = |blocks| Offer {
+            capacity: Some(100),
+            ..older(blocks)
+        };
+        let silent = Offer::of_silent(with_limit(200));
+
+        for (offers, expected) in [
+            ([fitting(100), fitting(300)], 100),
+            ([fitting(400), fitting(300)], 300),
+            ([fitting(4000), fitting(3000)], DEFAULT_MAX),
+            ([fitting(100), older(DEFAULT_MAX)], DEFAULT_MAX),
+            ([fitting(100), older(5)], DEFAULT_MAX),
+            ([fitting(100), silent], 200),
+            ([fitting(300), silent], 200),
+            ([fitting(100), set(5000)], 5000),
+            ([fitting(100), set(5)], 100),
+            ([set(7), set(5)], 7),
+        ] {
+            assert_eq!(next_limit(200, &offers, Some(10)), expected, "{offers:?}");
+        }
+    }
+
+    #[test]
+    fn default_block_limit_falls_only_to_a_quarter_above_the_index_and_does_not_grow_with_it() {
+        for (in_force, held, expected) in [
+            (DEFAULT_MAX, Some(400), 500),
+            (DEFAULT_MAX, None, DEFAULT_MAX),
+            (500, Some(500), 500),
+            (500, Some(390), 500),
+            (500, Some(200), 250),
+            (105, Some(80), 100),
+            (100, Some(100), 100),
+            (50, None, 100),
+        ] {
+            let limit = next_limit(in_force, &[fitting(100)], held);
+            assert_eq!(limit, expected, "from {in_force} with {held:?}");
         }
     }
 }

@@ -184,7 +184,7 @@ fn load(
         Some(current) if !is_restored => current.history,
         _ => HistoryId(rand::random()),
     };
-    let agreed = negotiate(id, current, &[Some(settings.offer())]);
+    let agreed = negotiate(id, current, &[settings.offer()], Some(watched.blocks()));
 
     let format = frame::format_of(agreed.or(current));
     let mut journal = last_journal(directory, watched.revision(), format, last)?;

@@ -7,6 +7,7 @@
 mod agreement;
 mod backup_http;
 mod batch;
+mod capacity;
 mod clocks;
 #[cfg(feature = "conformance")]
 pub mod conformance;
@@ -29,6 +30,7 @@ pub use agreement::{
 };
 pub use backup_http::{backup_route, copy_index};
 pub use batch::{batch_weight, needs_store_time, stamped};
+pub use capacity::{MemoryCapacity, WARNING_PERCENT};
 pub use clocks::{clock, steady_ms};
 pub use common_server::backoff::Backoff;
 pub use disk::{Backup, FORMAT, OpenError, read_directory};

@@ -9,12 +9,18 @@ use indexer_state::StateLimits;
 use proto_model::Rules;
 
 use crate::agreement::Offer;
+use crate::capacity::MemoryCapacity;
 
 /// Limits of the state and of its watchers.
 #[derive(Debug, Clone)]
 pub struct StateSettings {
     /// Once the history has a configuration, `blocks` is only what this process asks for.
     pub limits: StateLimits,
+    /// `store.blocks` is unset, so the store's memory may call for less than `limits.blocks`.
+    pub has_default_blocks: bool,
+    /// Reads this process's memory limit, which may change while it runs. Gives `None` if that
+    /// memory is not the store's.
+    pub read_capacity: fn() -> Option<MemoryCapacity>,
     /// Keeps the store at the format that it has, so that the release that wrote it can be started
     /// again. A new store gets the oldest format that is written.
     pub keep_format: bool,
@@ -36,6 +42,8 @@ impl Default for StateSettings {
     fn default() -> Self {
         Self {
             limits: StateLimits::default(),
+            has_default_blocks: false,
+            read_capacity: || None,
             keep_format: false,
             ring_bytes: 64 << 20,
             ring_time: Duration::ZERO,
@@ -58,6 +66,8 @@ impl StateSettings {
         Offer {
             rules,
             blocks: self.limits.blocks as u64,
+            is_default: self.has_default_blocks,
+            capacity: (self.read_capacity)().map(|capacity| capacity.blocks),
         }
     }
 }

@@ -22,6 +22,7 @@ mod core;
 mod metrics;
 mod ring;
 mod snapshot;
+mod usage;
 mod watcher;
 
 use std::sync::Arc;
@@ -35,11 +36,12 @@ use proto_model::{
 use tokio::sync::watch;
 
 pub use self::confirmations::Confirmations;
-pub use self::core::STORE_FULL;
 use self::core::{Core, SharedState};
 pub use self::metrics::register_state_metrics;
 use self::ring::After;
+pub use self::usage::STORE_FULL;
 use crate::agreement::{configuring, negotiate};
+use crate::capacity::MemoryCapacity;
 use crate::clocks::{steady_ms, system_clock};
 use crate::seam::{AppendError, Appended, IndexWatch, Position, WatchStream};
 use crate::settings::StateSettings;
@@ -66,7 +68,12 @@ impl WatchedState {
     /// An empty state, at a revision above that of any earlier history.
     pub(crate) fn fresh(settings: StateSettings) -> Self {
         let mut state = State::new(settings.limits.clone());
-        let agreed = negotiate(HistoryId(rand::random()), None, &[Some(settings.offer())]);
+        let agreed = negotiate(
+            HistoryId(rand::random()),
+            None,
+            &[settings.offer()],
+            Some(0),
+        );
         if let Some(configuration) = agreed {
             for command in configuring(configuration, false).commands {
                 state.apply(&command, &mut Vec::new());
@@ -155,6 +162,24 @@ impl WatchedState {
         drop(old);
     }
 
+    /// Frees memory for a state that is about to be loaded beside this one: the recent deltas, and
+    /// the tables' indexes. If the state stays after all, later batches rebuild the indexes.
+    pub fn shrink(&self) {
+        let freed = {
+            let mut state = self.shared.state.lock();
+            let mut core = self.shared.core.lock();
+            let head = core.ring.head();
+            core.ring.drop_through(head);
+
+            let without_indexes = state.clone();
+            (
+                std::mem::replace(&mut *state, without_indexes),
+                core.pinned.take(),
+            )
+        };
+        drop(freed);
+    }
+
     /// Continues with the same state at another revision. Watchers at other revisions have lagged.
     pub fn continue_at(&self, revision: Revision) {
         let pinned = {
@@ -186,6 +211,17 @@ impl WatchedState {
     #[must_use]
     pub fn configuration(&self) -> Option<Configuration> {
         self.shared.core.lock().configuration
+    }
+
+    /// The blocks that count against the limit.
+    #[must_use]
+    pub fn blocks(&self) -> u64 {
+        self.shared.core.lock().usage.blocks
+    }
+
+    /// Tells the findings and the metrics how much memory the store has at present.
+    pub fn set_capacity(&self, capacity: Option<MemoryCapacity>) {
+        self.shared.core.lock().usage.set_capacity(capacity);
     }
 
     /// Whether the rules in force have all commands of the batch.

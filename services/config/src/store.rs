@@ -38,12 +38,11 @@ pub struct StoreSection {
     pub copy_from: Option<String>,
     /// The memory that recent changes may always use. A scorer that lags or reconnects catches up
     /// from them. A Raft node keeps the last 40 s beyond this size, unless a snapshot would be smaller.
+    /// The default takes at most an eighth of the memory limit.
     pub history: ByteSize,
     /// The maximum number of blocks in the index, summed over all engines. The
     /// [highest value applies](../guides/operate/store.md#limits) if store nodes, or processes that share a Redis store,
-    /// disagree. An embedded store allows more if they fit into a quarter of its memory, counting 48
-    /// bytes for each. Default:
-    /// 134,217,728.
+    /// disagree. Default: what fits into the store's memory.
     pub blocks: Option<NonZeroUsize>,
     /// Keep the store's current data format, so that an [upgrade](../guides/operate/upgrading.md)
     /// can be rolled back. Set it in all upgraded processes.

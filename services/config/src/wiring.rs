@@ -12,7 +12,7 @@ use common_server::config::read_bounded;
 use common_server::memory;
 use common_server::no_proxy::bypasses_proxy;
 use indexer_ingest::{EngineKind, IngestSettings};
-use indexer_store::{Backend, EmbeddedSettings};
+use indexer_store::{Backend, EmbeddedSettings, MemoryCapacity};
 use proto_model::engine::EngineHasher;
 use scorer_prompt::{
     Engine, HubSettings, LibrarySettings, ModelLocation, ModelSource, ServingSettings,
@@ -162,11 +162,12 @@ pub fn library_settings(config: &Config) -> Result<LibrarySettings> {
 /// The memory per block in the store's tables.
 const BLOCK_BYTES: usize = 48;
 
-/// The embedded store's settings. It has only one process, so by default it may fill a quarter of
-/// the memory.
+/// The embedded store's settings. It has only one process, so its default limit may exceed that of
+/// other stores, if the blocks fit into a quarter of the memory.
 pub fn embedded_settings(config: &Config) -> EmbeddedSettings {
     let mut state = stores::state_settings(&config.store.source());
-    state.ring_bytes = config.store.history.as_usize();
+    state.ring_bytes = stores::history_bytes(config);
+    state.read_capacity = || Some(MemoryCapacity::of_embedded(memory::share(1) as u64));
     // With a journal, a client of `Index.Watch` may resume from before the start.
     state.expects_one_watch = config.store.data.is_none();
     if config.store.blocks.is_none() {

@@ -369,6 +369,7 @@ impl RaftService {
         let older = std::mem::replace(&mut *self.receiving.lock(), superseded.clone());
         older.cancel();
         tracing::info!(snapshot = %head.meta.snapshot_id, "receiving a snapshot");
+        self.node.machine.watched.shrink();
         let limits = self.node.machine.disk.settings().limits.clone();
         let state = tokio::select! {
             () = superseded.cancelled() => return Err(Status::aborted("a newer snapshot came")),

@@ -50,6 +50,7 @@ pub(crate) async fn agree(node: Arc<Node>) {
     let findings = AgreementFindings::new(cluster.settings.state.offer());
     loop {
         changes.mark_unchanged();
+        watched.set_capacity((cluster.settings.state.read_capacity)());
         let current = watched.configuration();
         if cluster.leads() || current.is_none() {
             let reports = ask(&node, cluster.others()).await;
@@ -104,17 +105,24 @@ async fn configure(node: &Node, reports: &Reports) {
     let cluster = &node.cluster;
     let current = node.machine.watched.configuration();
     cluster.health.set_diverged(false);
-    let offer = |report: &StoreNode| Offer {
-        rules: Rules(report.rules_offered).max(Rules::FIRST),
-        blocks: report.blocks_offered,
-    };
-    let mut offers: Vec<_> = reports
-        .iter()
-        .map(|(_, report)| report.as_ref().map(offer))
-        .collect();
-    offers.push(Some(cluster.settings.state.offer()));
+
+    let voters = cluster.voters();
+    let mut offers = vec![cluster.settings.state.offer()];
+    for (member, report) in reports {
+        let mut offer = report
+            .as_ref()
+            .map_or_else(|| Offer::of_silent(current), offer_of);
+        if !voters.contains(&member.id) {
+            // The store does not depend on a learner's memory.
+            offer.capacity = Some(u64::MAX);
+        }
+        offers.push(offer);
+    }
+
+    let held = Some(node.machine.watched.blocks());
     let history = cluster.health.cluster().map(|cluster| HistoryId(cluster.0));
-    let Some(agreed) = history.and_then(|history| negotiate(history, current, &offers)) else {
+    let Some(agreed) = history.and_then(|history| negotiate(history, current, &offers, held))
+    else {
         return;
     };
 
@@ -134,6 +142,15 @@ async fn configure(node: &Node, reports: &Reports) {
     match node.proposals.check_and_propose(&batch).await {
         Ok(_) => tracing::info!(rules, blocks, "the store has a new configuration"),
         Err(error) => tracing::debug!("the configuration is not in the log: {error}"),
+    }
+}
+
+fn offer_of(report: &StoreNode) -> Offer {
+    Offer {
+        rules: Rules(report.rules_offered).max(Rules::FIRST),
+        blocks: report.blocks_offered,
+        is_default: report.has_default_blocks,
+        capacity: report.blocks_capacity,
     }
 }
 

@@ -29,6 +29,7 @@ pub(crate) async fn repair(node: &Node, leader: &Member) -> Result<(), Status> {
         return Err(Status::unavailable("it is older than this node's"));
     }
 
+    machine.watched.shrink();
     let state = receive_state(machine.disk.settings().limits.clone(), pieces).await?;
     machine.replace_at(revision, state);
     Ok(())

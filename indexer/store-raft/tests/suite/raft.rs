@@ -8,6 +8,7 @@ mod failover;
 mod forged;
 mod handover;
 mod membership;
+mod memory;
 mod net;
 mod older_formats;
 mod partition;

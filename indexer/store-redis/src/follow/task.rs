@@ -11,10 +11,12 @@ use tokio::time::Instant;
 use super::position::{EntryOutcome, StreamPosition};
 use super::read::load;
 use super::{FollowerState, StreamFollower};
+use crate::budget::StreamLimits;
 use crate::checkpoint::Checkpointer;
 use crate::epoch::{Opened, open};
 use crate::error::LinkError;
 use crate::link::{Link, ScriptReply, ServerInfo, millis};
+use crate::memory::make_room;
 use crate::metrics::set;
 use crate::stored::Keys;
 use crate::stream::{self, EntryPayload, StreamEntry};
@@ -68,8 +70,8 @@ struct PollReply {
     checkpoint_bytes: u64,
     /// The server's answer to a write; empty if it accepts writes.
     refusal: String,
-    /// Whether a checkpoint is due whatever the sizes, because none has a hash yet.
-    needs_reference: bool,
+    /// Whether a checkpoint is due whatever the sizes, because none has a hash yet or Redis needs room.
+    is_requested: bool,
     /// The revision and the hash of a checkpoint, which every copy of the state must agree with.
     reference_revision: Revision,
     reference_hash: u64,
@@ -89,7 +91,7 @@ impl PollReply {
             checkpoint_total: answer.number()?,
             checkpoint_bytes: answer.number()?,
             refusal: answer.text()?,
-            needs_reference: answer.number()? == 1,
+            is_requested: answer.number()? == 1,
             reference_revision: Revision(answer.number()?),
             reference_hash: answer.number()?,
         }))
@@ -320,6 +322,12 @@ impl FollowerTask {
             .status
             .send_modify(|status| status.unwritable = reason);
 
+        // Writers do this too, unless they are of 0.3.0.
+        let is_full = reply.refusal.starts_with("OOM");
+        if is_full {
+            make_room(&self.link, &self.keys).await?;
+        }
+
         let Some(position) = &self.position else {
             return Ok(Some(ReadEnd::Gap));
         };
@@ -334,13 +342,18 @@ impl FollowerTask {
                 report_divergence("the store on Redis", reply.reference_revision);
                 return Ok(Some(ReadEnd::Gap));
             }
+
+            let settings = &self.shared.settings.checkpoint;
+            let limits = StreamLimits::new(settings, server.maxmemory(), reply.checkpoint_bytes);
+            // Only the checkpoint of a configured state ends a request.
+            let is_requested = reply.is_requested && watched.configuration().is_some();
             self.checkpointer.start_if_due(
                 watched,
                 epoch,
                 position.total,
                 reply.checkpoint_total,
-                reply.checkpoint_bytes,
-                reply.needs_reference,
+                limits,
+                is_requested || is_full,
             );
         }
 

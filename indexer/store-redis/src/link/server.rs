@@ -33,8 +33,17 @@ pub(crate) struct ServerInfo {
     pub(crate) append_only_file: bool,
     /// Replicas that keep up; `None` if the server does not say.
     pub(crate) replicas: Option<u32>,
+    /// `None` if the server has no limit, or does not say.
+    pub(crate) memory: Option<ServerMemory>,
     clock: Timestamp,
     asked_at: Instant,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ServerMemory {
+    /// What counts against `maxmemory`.
+    pub(crate) used_bytes: u64,
+    pub(crate) max_bytes: u64,
 }
 
 impl ServerInfo {
@@ -56,6 +65,7 @@ impl ServerInfo {
             identity: identity.unwrap_or(UNNAMED).to_owned(),
             append_only_file: field("aof_enabled") != Some("0"),
             replicas: replicas_in_sync(&info),
+            memory: memory(&info),
             clock,
             asked_at,
         })
@@ -63,6 +73,10 @@ impl ServerInfo {
 
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.identity == other.identity && self.identity != UNNAMED
+    }
+
+    pub(crate) fn maxmemory(&self) -> Option<u64> {
+        self.memory.map(|memory| memory.max_bytes)
     }
 
     pub(crate) fn is_recent(&self) -> bool {
@@ -100,6 +114,19 @@ fn check_usable(info: &str) -> Result<(), LinkError> {
     }
 
     Ok(())
+}
+
+fn memory(info: &str) -> Option<ServerMemory> {
+    let bytes = |name| {
+        let number = info_field(info, name).and_then(|text| text.parse::<u64>().ok());
+        number.unwrap_or(0)
+    };
+
+    let memory = ServerMemory {
+        used_bytes: bytes("used_memory").saturating_sub(bytes("mem_not_counted_for_evict")),
+        max_bytes: bytes("maxmemory"),
+    };
+    (memory.max_bytes > 0).then_some(memory)
 }
 
 /// A silent replica stays connected for a minute, but its `lag` grows.

@@ -5,7 +5,7 @@
 --       then the payloads, oldest first; the server's identity
 -- Answer: {'done', last revision, publishers, total, cp_total, cp_bytes} or
 --         {'server'} | {'epoch'} | {'stale', (endpoint, its hash)*}
---         | {'full', publishers} | {'capped', stream bytes, most}
+--         | {'full', publishers} | {'capped', total, cp_total, cp_bytes}
 local server = ARGV[#ARGV]
 local meta = redis.call('HMGET', KEYS[1],
   'epoch', 'revision', 'server', 'publishers', 'total', 'cp_total', 'cp_bytes')
@@ -29,15 +29,13 @@ local added = tonumber(ARGV[4])
 if added > 0 and tonumber(meta[4]) + added > tonumber(ARGV[2]) then
   return {'full', meta[4]}
 end
-local bytes = 0
-local newest = #ARGV - 1
-for i = at, newest do bytes = bytes + #ARGV[i] end
-local total, kept = tonumber(meta[5]), tonumber(meta[6])
-local most = math.max(tonumber(ARGV[3]), 2 * tonumber(meta[7]))
-if total - kept + bytes > most then
-  return {'capped', string.format('%.0f', total - kept), string.format('%.0f', most)}
+-- The new batches do not count, or a large one could be refused before a checkpoint is due.
+local total = tonumber(meta[5])
+if total - tonumber(meta[6]) > tonumber(ARGV[3]) then
+  return {'capped', meta[5], meta[6], meta[7]}
 end
 
+local newest = #ARGV - 1
 local revision = tonumber(meta[2])
 local last = string.format('%.0f', revision + newest - at + 1)
 -- The entries first: they are what Redis itself could refuse, before anything

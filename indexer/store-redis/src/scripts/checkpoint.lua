@@ -1,10 +1,12 @@
--- Activates a checkpoint, and removes what it replaces.
+-- Activates a checkpoint, removes what it replaces, and releases the lease.
+-- Runs in a full server too (memory.rs).
 -- KEYS: meta, stream, lease, the pieces, the pieces of the checkpoint before
 -- ARGV: token, epoch, number, revision, bytes, total, count of pieces, number of
 --       the checkpoint before, its hash or '', the server's identity
 -- Answer: 'done' or 'lease' | 'epoch' | 'older' | 'lost'
 local last = 3 + tonumber(ARGV[7])
 if redis.call('GET', KEYS[3]) ~= ARGV[1] then return 'lease' end
+redis.call('DEL', KEYS[3])
 local meta = redis.call('HMGET', KEYS[1], 'epoch', 'revision', 'server', 'cp', 'cp_revision', 'cp_total', 'origin')
 if meta[1] ~= ARGV[2] or string.match(meta[3], '%S*') ~= ARGV[#ARGV] then return 'epoch' end
 if meta[4] ~= ARGV[8] or tonumber(meta[5]) >= tonumber(ARGV[4])

@@ -9,6 +9,8 @@ local meta = redis.call('HMGET', KEYS[1], 'epoch', 'revision', 'server')
 local what = 'same'
 local function begin(revision)
   local text = string.format('%.0f', revision)
+  -- The deletion lets this run in a full server too (memory.rs).
+  redis.call('HDEL', KEYS[1], 'server')
   redis.call('HSET', KEYS[1], 'epoch', text, 'revision', text, 'server', server)
   return text
 end

@@ -19,12 +19,12 @@ fn small(server: &Server) -> RedisSettings {
     options
 }
 
-async fn meta(server: &Server, field: &str) -> u64 {
+pub(crate) async fn meta(server: &Server, field: &str) -> u64 {
     server.ask(&["HGET", "{test}:meta", field]).await
 }
 
 /// Waits until the condition on a number in the meta key holds.
-async fn until(server: &Server, field: &str, holds: impl Fn(u64) -> bool) {
+pub(crate) async fn until(server: &Server, field: &str, holds: impl Fn(u64) -> bool) {
     let begun = tokio::time::Instant::now();
     while !holds(meta(server, field).await) {
         assert!(begun.elapsed() < PATIENCE, "{field} does not come there");

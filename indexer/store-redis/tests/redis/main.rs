@@ -5,6 +5,7 @@ mod cluster;
 mod conformance;
 mod golden;
 mod make;
+mod memory;
 mod negotiation;
 mod proxy;
 mod reader;

@@ -159,7 +159,11 @@ pub(crate) async fn ask<T: redis::FromRedisValue>(
     words: &[&str],
 ) -> redis::RedisResult<T> {
     let client = redis::Client::open(format!("redis://127.0.0.1:{port}"))?;
-    let mut connection = client.get_multiplexed_async_connection().await?;
+    // The default of half a second is too short for `SAVE` on a busy machine.
+    let config = redis::AsyncConnectionConfig::new().set_response_timeout(Some(PATIENCE));
+    let mut connection = client
+        .get_multiplexed_async_connection_with_config(&config)
+        .await?;
     let mut command = redis::cmd(words[0]);
     for word in &words[1..] {
         command.arg(*word);

@@ -11,15 +11,9 @@ use tokio::sync::watch;
 use super::confirmations::Confirmations;
 use super::ring::Ring;
 use super::snapshot::PinnedSnapshot;
-use crate::agreement::INCIDENT_SHOWN;
+use super::usage::{BlockUsage, GAVE_WAY_MS};
 use crate::clocks::steady_ms;
 use crate::settings::StateSettings;
-
-/// The subject of the finding that a store has reached its block limit.
-pub const STORE_FULL: &str = "blocks of the store";
-
-/// How long that finding stays after blocks have given way, which frees much capacity at once.
-const GAVE_WAY_MS: u64 = INCIDENT_SHOWN.as_secs() * 1000;
 
 /// Shared by a watched state, its writers and its watchers. No lock is held across an await.
 #[derive(Debug)]
@@ -51,12 +45,9 @@ pub(crate) struct Core {
     pub(crate) watchers_lagged: u64,
     pub(crate) snapshots: u64,
     pub(crate) compactions: u64,
-    /// Set while the state is at its block limit.
-    full: Option<Diagnoses>,
+    pub(super) usage: BlockUsage,
     /// The state's counters after the last batch.
     pub(crate) counters: Counters,
-    /// Until when it is reported that blocks have given way.
-    gave_way_until_ms: u64,
     /// The finding that blocks have found no key space, and until when it stays.
     spaces_full: Option<(Diagnoses, u64)>,
 }
@@ -76,9 +67,8 @@ impl Core {
             watchers_lagged: 0,
             snapshots: 0,
             compactions: 0,
-            full: None,
+            usage: BlockUsage::new(state, settings),
             counters: Counters::default(),
-            gave_way_until_ms: 0,
             spaces_full: None,
         }
     }
@@ -86,6 +76,7 @@ impl Core {
     pub(crate) fn restart(&mut self, state: &State, revision: Revision) {
         self.ring.restart(revision, state.fingerprint());
         self.configuration = state.configuration();
+        self.usage.update(state, state.counters(), steady_ms());
     }
 
     /// Records the deltas of the batch that has led to `state`.
@@ -107,7 +98,7 @@ impl Core {
         }
 
         let now_ms = steady_ms();
-        self.report_full(state, now_ms);
+        self.usage.update(state, &self.counters, now_ms);
         self.report_spaces_full(state, now_ms);
         self.counters = *state.counters();
         revision
@@ -120,37 +111,6 @@ impl Core {
         };
         confirmations.applied_to(head);
         confirmations.caught_up_at().unwrap_or(0)
-    }
-
-    /// The finding stays until a tenth is free: a full store dips below its limit with each removal.
-    fn report_full(&mut self, state: &State, now_ms: u64) {
-        let (blocks, limit) = state.blocks_and_limit();
-        let left_out = |counters: &Counters| {
-            counters
-                .blocks_refused
-                .saturating_sub(counters.blocks_without_space)
-        };
-        if left_out(state.counters()) > left_out(&self.counters) && blocks < limit {
-            self.gave_way_until_ms = now_ms + GAVE_WAY_MS;
-        }
-
-        let gave_way = now_ms < self.gave_way_until_ms;
-        if (blocks >= limit || gave_way) && self.full.is_none() {
-            self.full.insert(Diagnoses::default()).set(vec![Diagnosis {
-                level: Level::Error,
-                subject: STORE_FULL.to_owned(),
-                seen: format!("the limit of {limit}, or that of one publisher, is reached; blocks are left out"),
-                expected: "room for everything that engines hold".to_owned(),
-                advice:
-                    "raise store.blocks in all processes of this store, and restart one at a time"
-                        .to_owned(),
-            }]);
-        } else if !gave_way
-            && blocks < limit - limit / 10
-            && let Some(full) = self.full.take()
-        {
-            full.clear();
-        }
     }
 
     fn report_spaces_full(&mut self, state: &State, now_ms: u64) {

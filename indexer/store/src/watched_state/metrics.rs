@@ -37,6 +37,26 @@ pub fn register_state_metrics(
             counters.blocks_refused,
         );
 
+        let (blocks, limit, capacity) = {
+            let usage = &watched.shared.core.lock().usage;
+            (usage.blocks, usage.limit, usage.capacity)
+        };
+        scrape.gauge(
+            "kvatlas_store_blocks",
+            "Blocks that count against the store's limit",
+            blocks,
+        );
+        scrape.gauge(
+            "kvatlas_store_blocks_limit",
+            "The limit on blocks in force",
+            limit,
+        );
+        scrape.gauge(
+            "kvatlas_store_blocks_capacity",
+            "Blocks that fit into the memory of this store node, embedded store or Redis",
+            capacity.map(|capacity| capacity.blocks),
+        );
+
         let history_bytes = watched.shared.core.lock().ring.bytes();
         scrape.gauge(
             "kvatlas_store_history_bytes",

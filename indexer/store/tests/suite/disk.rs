@@ -6,4 +6,4 @@ mod damage;
 mod full;
 mod golden;
 mod restart;
-mod support;
+pub(crate) mod support;

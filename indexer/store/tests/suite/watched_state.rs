@@ -286,3 +286,22 @@ async fn applied_deltas_are_dropped_only_until_a_second_watch_begins() {
         13
     );
 }
+
+#[tokio::test]
+async fn shrunk_state_has_no_recent_changes_and_goes_on_like_any_other() {
+    let [shrunk, other] = [watched(1), watched(1)];
+    let apply = |sequence| {
+        for copy in [&shrunk, &other] {
+            let next = crate::disk::support::batch(1, sequence);
+            copy.apply(&next).expect("open");
+        }
+    };
+    apply(0);
+
+    shrunk.shrink();
+    assert_eq!(shrunk.stats().ring_bytes, 0);
+
+    apply(1);
+    assert_eq!(shrunk.blocks(), 2);
+    assert_eq!(shrunk.stats().state, other.stats().state);
+}

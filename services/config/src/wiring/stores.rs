@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow};
 use common_server::config::ValidationErrors;
+use common_server::memory;
 use common_server::tls::{CertificateFiles, ClientTls, TlsClient, TlsSource};
 use indexer_store::grpc::RemoteSettings;
-use indexer_store::{RedisMode, StateSettings, StoreSource, StoreTls};
+use indexer_store::{MemoryCapacity, RedisMode, StateSettings, StoreSource, StoreTls};
 use indexer_store_raft::RaftSettings;
-use indexer_store_redis::{Login, RedisSettings, TlsSettings, Topology};
+use indexer_store_redis::{CheckpointSettings, Login, RedisSettings, TlsSettings, Topology};
 
 use crate::config::Config;
 use crate::store::NODE_DATA;
@@ -22,6 +23,7 @@ pub fn remote_settings(source: &StoreSource) -> Result<RemoteSettings> {
 /// The default settings of the state, with what the process asks of its store.
 pub fn state_settings(source: &StoreSource) -> StateSettings {
     let mut state = StateSettings {
+        has_default_blocks: source.blocks.is_none(),
         keep_format: source.keep_format,
         ..StateSettings::default()
     };
@@ -29,6 +31,16 @@ pub fn state_settings(source: &StoreSource) -> StateSettings {
         state.limits.blocks = blocks.get();
     }
     state
+}
+
+/// `store.history`, whose default would crowd the index out of a small process.
+pub(super) fn history_bytes(config: &Config) -> usize {
+    let bytes = config.store.history.as_usize();
+    if bytes == StateSettings::default().ring_bytes {
+        bytes.min(memory::share(8))
+    } else {
+        bytes
+    }
 }
 
 pub fn raft_settings(config: &Config) -> Result<RaftSettings> {
@@ -44,7 +56,8 @@ pub fn raft_settings(config: &Config) -> Result<RaftSettings> {
     settings.bootstrap = section.bootstrap;
     settings.member_pattern = section.member_pattern.clone();
     settings.state = state_settings(&section.source());
-    settings.state.ring_bytes = section.history.as_usize();
+    settings.state.ring_bytes = history_bytes(config);
+    settings.state.read_capacity = || Some(MemoryCapacity::of_node(memory::share(1) as u64));
     settings.state.ring_time = RaftSettings::HISTORY_TIME;
     settings.tls = store_client_tls(&section.tls)?;
     settings.tuning = section.raft.clone();
@@ -85,6 +98,11 @@ pub fn redis_settings(source: &StoreSource) -> Result<RedisSettings> {
         }),
         prefix: section.prefix.clone(),
         replicas_min: section.replicas_min,
+        checkpoint: CheckpointSettings {
+            // A state takes twice the size of its checkpoint.
+            writer_loads_bytes_max: memory::share(4) as u64,
+            ..CheckpointSettings::default()
+        },
         state: state_settings(source),
         ..RedisSettings::default()
     })
@@ -124,6 +142,24 @@ pub fn store_server_tls(section: &StoreTls) -> Result<TlsSource> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn block_limit_follows_the_memory_unless_it_is_set() {
+        let mut config = Config::default();
+        config.store.node_id = Some(1);
+        config.store.advertise = Some("node:7400".to_owned());
+
+        for blocks in [None, std::num::NonZeroUsize::new(5)] {
+            config.store.blocks = blocks;
+            let of_node = raft_settings(&config).unwrap().state.offer();
+            let of_embedded = crate::embedded_settings(&config).state.offer();
+
+            for offer in [of_node, of_embedded] {
+                assert_eq!(offer.is_default, blocks.is_none());
+                assert!(offer.capacity.is_some());
+            }
+        }
+    }
 
     #[test]
     fn history_of_a_raft_node_outlasts_a_failover() {

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use common_server::metrics::Registry;
-use indexer_store::{AppendError, EmbeddedStore, IndexWriter};
+use indexer_store::{AppendError, EmbeddedStore, IndexWriter, MemoryCapacity};
 use proto_model::{Command, HistoryId, Trust};
 
 use crate::disk::golden::golden;
@@ -38,6 +38,29 @@ async fn a_raised_limit_applies_to_later_batches_only() {
     assert_eq!(content(&store).await, before);
     assert_eq!(append(&store, 2, 0).await, history);
     assert_eq!(store.stats().state.blocks, 4);
+}
+
+#[tokio::test]
+async fn index_beyond_the_memory_gets_room_once_and_not_at_each_restart() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let store = open_set(directory.path(), |_| {});
+    for sequence in 0..8 {
+        append(&store, 1, sequence).await;
+    }
+    store.close().await;
+
+    for sequences in [8..16, 16..24] {
+        let store = open_set(directory.path(), |state| {
+            state.has_default_blocks = true;
+            state.read_capacity = || Some(MemoryCapacity::of_embedded(1000));
+        });
+        for sequence in sequences {
+            append(&store, 1, sequence).await;
+        }
+
+        assert_eq!(store.stats().state.blocks, 10);
+        store.close().await;
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,116 @@
+//! Divides Redis's `maxmemory`, so that the next checkpoint always fits.
+//!
+//! ```text
+//!  │ reserve │ the active checkpoint │ the stream after it │ the next checkpoint │
+//! ```
+//!
+//! The last three parts are equal. Between checkpoints, the last part holds the entries that the
+//! active checkpoint covers, which only slow readers need.
+
+use indexer_store::MemoryCapacity;
+
+use crate::settings::CheckpointSettings;
+
+/// For an empty server and its clients' buffers. A sixteenth of `maxmemory` is added.
+const RESERVED_BYTES: u64 = 4 << 20;
+
+/// A block takes about 17 bytes in a checkpoint, and more in short chains.
+const BLOCK_BYTES: u64 = 18;
+
+/// The bytes of values that fit into each of the three parts.
+fn part_bytes(maxmemory: u64) -> u64 {
+    let reserved = (RESERVED_BYTES + maxmemory / 16).min(maxmemory / 2);
+
+    // jemalloc rounds an allocation up by as much as a quarter.
+    let values = (maxmemory - reserved) / 5 * 4;
+    values / 3
+}
+
+pub(crate) fn capacity(maxmemory: u64) -> MemoryCapacity {
+    MemoryCapacity {
+        bytes: maxmemory,
+        blocks: (part_bytes(maxmemory) / BLOCK_BYTES).max(1),
+        advice: "raise Redis's maxmemory",
+    }
+}
+
+/// Thresholds for the bytes of batches beyond the active checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct StreamLimits {
+    /// Above this, the next checkpoint is written.
+    pub(crate) due: u64,
+    /// Above this, appends are refused.
+    pub(crate) most: u64,
+    /// Whether the entries for slow readers fit beside the next checkpoint.
+    pub(crate) keeps_covered: bool,
+}
+
+impl StreamLimits {
+    /// `checkpoint_bytes` is the size of the active checkpoint.
+    pub(crate) fn new(
+        settings: &CheckpointSettings,
+        maxmemory: Option<u64>,
+        checkpoint_bytes: u64,
+    ) -> Self {
+        let two_checkpoints = checkpoint_bytes.saturating_mul(2);
+        let due = settings.stream_bytes_min.max(checkpoint_bytes);
+        let most = settings.stream_bytes_max.max(two_checkpoints);
+
+        // Checkpoints that exceed their parts take the stream's, but some events must still fit.
+        let room = maxmemory.map(part_bytes).map_or(u64::MAX, |part| {
+            (3 * part)
+                .saturating_sub(two_checkpoints)
+                .clamp(part / 4, part)
+        });
+
+        Self {
+            due: due.min(room / 2),
+            most: most.min(room),
+            keeps_covered: most.saturating_add(two_checkpoints) <= room,
+        }
+    }
+
+    /// Above this, no process seems to write checkpoints.
+    pub(crate) fn overdue(self) -> u64 {
+        self.due.midpoint(self.most)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoint_becomes_due_then_overdue_as_the_stream_grows() {
+        let settings = CheckpointSettings {
+            stream_bytes_min: 100,
+            stream_bytes_max: 300,
+            ..CheckpointSettings::default()
+        };
+        let thresholds = |checkpoint_bytes| {
+            let limits = StreamLimits::new(&settings, None, checkpoint_bytes);
+            assert!(limits.keeps_covered);
+            [limits.due, limits.overdue(), limits.most]
+        };
+
+        assert_eq!(thresholds(0), [100, 200, 300]);
+        assert_eq!(thresholds(500), [500, 750, 1000]);
+    }
+
+    #[test]
+    fn next_checkpoint_of_a_full_index_fits_beside_the_longest_stream() {
+        for maxmemory in (24..38).map(|power| 1_u64 << power) {
+            let full = capacity(maxmemory).blocks * BLOCK_BYTES;
+
+            for active in [0, full / 10, full / 2, full] {
+                let limits =
+                    StreamLimits::new(&CheckpointSettings::default(), Some(maxmemory), active);
+                let covered = if limits.keeps_covered { 2 * active } else { 0 };
+
+                let values = active + covered + limits.most + full;
+                assert!(values + values / 4 < maxmemory, "{maxmemory}: {limits:?}");
+                assert!(limits.due < limits.overdue() && limits.overdue() < limits.most);
+            }
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Reports a Redis that is short of memory, and makes room in one that is full.
+//!
+//! The [budget](crate::budget) does not hold if `maxmemory` was lowered, if other data shares the
+//! server, or if 0.3.0 has filled it. Only a checkpoint can then shorten the stream, so the scripts
+//! that lead to one also write beyond `maxmemory`. Appends never do.
+//!
+//! Redis checks its memory only until a script's first write, and a deletion always passes
+//! (`scriptVerifyOOM` in Redis 7.0). So those scripts begin with a deletion.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use indexer_store::WARNING_PERCENT;
+use redis::Script;
+use tokio::time::Instant;
+
+use crate::error::LinkError;
+use crate::link::{Link, ServerMemory};
+use crate::stored::Keys;
+
+static MAKE_ROOM: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("scripts/make_room.lua")));
+
+/// The usage falls with each checkpoint, so a warning lasts this long after a peak.
+const PEAK_SHOWN: Duration = Duration::from_secs(300);
+
+/// Redis rejects a batch a little below its limit, because the request itself takes memory.
+const FULL_PERCENT: u64 = 97;
+
+/// Drops the entries that only slow readers need, and asks for a checkpoint.
+pub(crate) async fn make_room(link: &Link, keys: &Keys) -> Result<(), LinkError> {
+    let mut invocation = MAKE_ROOM.prepare_invoke();
+    invocation.key(keys.meta()).key(keys.stream());
+    link.script(&mut invocation).await.map(drop)
+}
+
+#[derive(Default)]
+pub(crate) struct MemoryFindings {
+    diagnoses: Diagnoses,
+    /// The latest usage that called for a warning, and its time.
+    peak: Option<(ServerMemory, Instant)>,
+}
+
+impl MemoryFindings {
+    pub(crate) fn report(&mut self, memory: Option<ServerMemory>, prefix: &str) {
+        let found = memory.and_then(|memory| self.finding(memory, prefix));
+        self.diagnoses.set(Vec::from_iter(found));
+    }
+
+    fn finding(&mut self, memory: ServerMemory, prefix: &str) -> Option<Diagnosis> {
+        if memory.used_bytes >= memory.max_bytes / 100 * WARNING_PERCENT {
+            self.peak = Some((memory, Instant::now()));
+        }
+        let (peak, seen_at) = self.peak?;
+        if seen_at.elapsed() >= PEAK_SHOWN || peak.max_bytes != memory.max_bytes {
+            return None;
+        }
+
+        let (level, condition) = if memory.used_bytes >= memory.max_bytes / 100 * FULL_PERCENT {
+            (Level::Error, "is full")
+        } else {
+            (Level::Warning, "is short of memory")
+        };
+        Some(Diagnosis {
+            level,
+            subject: "memory of Redis".to_owned(),
+            seen: format!(
+                "the Redis with the prefix {prefix} {condition}: it has used {} MiB, and maxmemory is {} MiB",
+                peak.used_bytes >> 20,
+                peak.max_bytes >> 20
+            ),
+            expected: format!("less than {WARNING_PERCENT} % of maxmemory in use"),
+            advice: "raise Redis's maxmemory, or move other data to another server".to_owned(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn redis_memory_finding_comes_before_the_limit_and_ends_when_it_is_raised() {
+        let mut findings = MemoryFindings::default();
+
+        for (used_bytes, max_bytes, expected) in [
+            (79, 100, None),
+            (80, 100, Some(Level::Warning)),
+            (101, 100, Some(Level::Error)),
+            (40, 100, Some(Level::Warning)),
+            (40, 200, None),
+        ] {
+            let memory = ServerMemory {
+                used_bytes,
+                max_bytes,
+            };
+            let level = findings.finding(memory, "test").map(|found| found.level);
+            assert_eq!(level, expected, "{memory:?}");
+        }
+    }
+}
