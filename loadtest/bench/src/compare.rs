@@ -4,7 +4,7 @@
 //! of some milliseconds. Each round yields one ratio, and the ratios of all rounds yield the
 //! interval. `docs/contributing/compare.md` has the reasons.
 
-mod affinity;
+pub(crate) mod affinity;
 mod chats;
 mod chunks;
 mod events;

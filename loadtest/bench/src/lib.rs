@@ -70,6 +70,8 @@ enum Benchmark {
     Score(score::Args),
     /// Score calls per CPU second where a whole fleet holds a system prompt, beside Dynamo's indexer.
     ScoreRate(score::rate::Args),
+    /// Answers in time when a scorer is offered more calls than it can answer, beside Dynamo's indexer.
+    ScoreOverload(score::overload::Args),
     /// The endpoint picker behind a real Envoy: what it costs, and what must hold.
     Gateway(gateway::command::Args),
     /// The page for operators in Chromium: how soon it is shown, and what it costs.
@@ -112,6 +114,7 @@ fn reports(args: &Args) -> Result<Vec<Report>> {
         Benchmark::Compare(args) => compare::run(args),
         Benchmark::CompareSmg(args) => compare::smg::run(args, &binary(kvatlas)?),
         Benchmark::CompareReplies(args) => compare::replies::run(args, &binary(kvatlas)?),
+        Benchmark::ScoreOverload(args) => score::overload::run(args, &binary(kvatlas)?),
         others => {
             let work = Box::pin(run_on_all_cores(others, kvatlas));
             Runtime::new()?.block_on(until_interrupted(work))
@@ -131,6 +134,7 @@ async fn run_on_all_cores(benchmark: &Benchmark, kvatlas: Option<&Path>) -> Resu
         Benchmark::Gateway(args) => gateway::command::run(args, kvatlas).await,
         Benchmark::Baseline => baseline::serve().await.map(|()| Vec::new()),
         Benchmark::Fleet(_)
+        | Benchmark::ScoreOverload(_)
         | Benchmark::Compare(_)
         | Benchmark::CompareSmg(_)
         | Benchmark::CompareReplies(_) => Ok(Vec::new()),

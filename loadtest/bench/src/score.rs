@@ -10,6 +10,7 @@
 mod calls;
 mod client;
 mod holders;
+pub(crate) mod overload;
 mod prompts;
 pub(crate) mod rate;
 

@@ -75,6 +75,7 @@ const COLUMNS: &[&str] = &[
     "delay beside a flood, most ms",
     "processor s per million block events",
     "bytes written per block event",
+    "processor s per million at the delay's rate",
 ];
 
 pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
@@ -95,7 +96,7 @@ async fn measure(
     kvatlas: &Path,
     store: Store,
     engines: usize,
-) -> Result<[String; 11]> {
+) -> Result<[String; 12]> {
     let mut bed = Testbed::new(kvatlas)?;
     bed.redis_server.clone_from(&args.redis_server);
     bed.cores = args.cores;
@@ -115,9 +116,13 @@ async fn measure(
     scorer.check(&fleet).await.context("throughput")?;
 
     let time = Duration::from_secs(args.seconds);
+    let before = deployment.usage()?;
     let delays = delays(&mut fleet, &scorer, args.rate.unwrap_or(rate / 2.0), time).await;
     let (sent_at, delays) = delays.context("delay")?;
+    let paced_events = sent_at * (WARM_UP + time).as_secs_f64();
+    let [paced_processor, _] = costs(&before, &deployment.usage()?, paced_events as u64);
     let delays = Quantiles::of(delays);
+
     let started = match deployment.restart_scorer().await.context("cold start")? {
         Some(time) => {
             let mut scorer = deployment.view().await?;
@@ -140,6 +145,7 @@ async fn measure(
         format!("{:.1}", flooded.at(1.0) / 1e3),
         processor,
         written,
+        paced_processor,
     ])
 }
 

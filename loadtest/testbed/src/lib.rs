@@ -10,6 +10,7 @@
 
 pub mod blocking;
 mod certificates;
+mod cgroup;
 mod credentials;
 mod folder;
 pub mod grpc;
@@ -25,6 +26,7 @@ mod testbed;
 mod wait;
 
 pub use certificates::Certificates;
+pub use cgroup::Cgroup;
 pub use credentials::Credentials;
 pub use harness::{kvatlas_for_tests, until_interrupted};
 pub use log::Log;

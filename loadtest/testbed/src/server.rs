@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use simulator::process::{Process, Program};
 use tokio::net::TcpStream;
 
+use crate::cgroup::Cgroup;
 use crate::folder::Folder;
 use crate::http;
 use crate::log::Log;
@@ -30,6 +31,10 @@ pub struct Server {
     pub program: Program,
     /// The configuration file of a `kvatlas` process. Without settings it gets no `--config`.
     pub settings: Value,
+    /// Confines the process to so many cores, with `taskset`.
+    pub cores: Option<usize>,
+    /// The process starts in this group. A change of the group's limits takes effect at once.
+    pub cgroup: Option<Cgroup>,
     kind: Kind,
     addresses: Vec<(Port, SocketAddr)>,
     process: Option<Process>,
@@ -39,7 +44,7 @@ pub struct Server {
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Kind {
-    Kvatlas { cores: Option<usize> },
+    Kvatlas,
     Other,
 }
 
@@ -60,6 +65,8 @@ impl Server {
         Self {
             program,
             settings: json!({}),
+            cores: None,
+            cgroup: None,
             kind,
             addresses: Vec::new(),
             process: None,
@@ -158,10 +165,24 @@ impl Server {
     /// Writes the configuration file, and returns the whole command line.
     fn prepare_program(&self) -> Result<Program> {
         let mut program = self.program.clone();
-        let Kind::Kvatlas { cores } = self.kind else {
-            return Ok(program);
-        };
+        if matches!(self.kind, Kind::Kvatlas) {
+            self.add_ports_and_settings(&mut program)?;
+        }
 
+        if let Some(cores) = self.cores {
+            let cores = format!("0-{}", cores.saturating_sub(1));
+            run_under(&mut program, "taskset", &["-c", &cores]);
+        }
+
+        // A process sizes its threads and budgets at its start, so it must be in the group by then.
+        for file in self.cgroup.iter().flat_map(Cgroup::member_files) {
+            let join = r#"echo $$ > "$0" && exec "$@""#;
+            run_under(&mut program, "sh", &["-c", join, &file.to_string_lossy()]);
+        }
+        Ok(program)
+    }
+
+    fn add_ports_and_settings(&self, program: &mut Program) -> Result<()> {
         let ports = self.addresses.iter();
         program
             .args
@@ -172,14 +193,7 @@ impl Server {
             let file = self.settings_file();
             program.args.push(format!("--config={}", file.display()));
         }
-
-        if let Some(cores) = cores {
-            let kvatlas = std::mem::replace(&mut program.binary, "taskset".into());
-            let cores = format!("0-{}", cores.saturating_sub(1));
-            let before = ["-c".to_owned(), cores, kvatlas.display().to_string()];
-            program.args.splice(0..0, before);
-        }
-        Ok(program)
+        Ok(())
     }
 }
 
@@ -222,7 +236,7 @@ impl Server {
     /// Checks once whether the server is ready.
     pub async fn probe(&self) -> Result<()> {
         match self.kind {
-            Kind::Kvatlas { .. } => drop(self.get("/readyz").await?),
+            Kind::Kvatlas => drop(self.get("/readyz").await?),
             Kind::Other => drop(TcpStream::connect(self.address(Port::Listen)).await?),
         }
         Ok(())
@@ -345,6 +359,15 @@ impl Drop for Server {
             std::thread::sleep(pause);
         }
     }
+}
+
+/// Lets `wrapper` execute the program.
+fn run_under(program: &mut Program, wrapper: &str, args: &[&str]) {
+    let binary = std::mem::replace(&mut program.binary, wrapper.into());
+    let args = args.iter().map(|&arg| arg.to_owned());
+    program
+        .args
+        .splice(0..0, args.chain([binary.display().to_string()]));
 }
 
 fn merge(settings: &mut Value, more: Value) {

@@ -78,8 +78,8 @@ impl Testbed {
     pub fn command(&self, name: &str, args: &[&str]) -> Server {
         let args = args.iter().map(|&arg| arg.to_owned());
         let program = Program::new(&self.kvatlas, self.folder(), name, args);
-        let kind = Kind::Kvatlas { cores: self.cores };
-        let mut server = Server::new(kind, program, Arc::clone(&self.folder), self.limit);
+        let mut server = Server::new(Kind::Kvatlas, program, Arc::clone(&self.folder), self.limit);
+        server.cores = self.cores;
         server.set(self.settings.clone());
 
         // A gateway without `--data` saves its prompts there, and a later one on its port would read them.

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use loadtest_testbed::until_interrupted;
 
 /// Runs the load generator on this thread.
-pub(super) fn block_on<T>(all_cores: bool, work: impl Future<Output = Result<T>>) -> Result<T> {
+pub(crate) fn block_on<T>(all_cores: bool, work: impl Future<Output = Result<T>>) -> Result<T> {
     if !all_cores {
         pin_to_current_core().context("cannot pin the comparison to one core")?;
     }

@@ -85,9 +85,9 @@ const FORMS: [(&str, Form); 6] = [
     ("/query", Form::Query),
 ];
 
-struct Chats {
-    bodies: Vec<Bytes>,
-    tokens: Vec<Vec<u32>>,
+pub(super) struct Chats {
+    pub(super) bodies: Vec<Bytes>,
+    pub(super) tokens: Vec<Vec<u32>>,
 }
 
 /// Each side has a process of its own.
@@ -98,7 +98,7 @@ struct Servers {
 }
 
 pub(crate) async fn run(args: &Args, program: &Path) -> Result<Vec<Report>> {
-    let chats = Chats::new(args, program).await?;
+    let chats = Chats::new(&args.tokenizer, args.chat_bytes, program).await?;
     let title = format!(
         "Calls per CPU second, prompts of {} tokens ({})",
         chats.tokens[0].len(),
@@ -156,17 +156,16 @@ impl Servers {
             .into_iter()
             .chain(other)
         {
-            kvatlas.push((name, start_kvatlas(args, program).await?));
+            kvatlas.push((name, start_kvatlas(&args.tokenizer, program).await?));
         }
 
         let bed = Testbed::new(program)?;
         let mut dynamo = None;
         if let Some(python) = &args.dynamo {
-            let port = free_port().await?;
-            let server =
-                dynamo.insert(bed.program("dynamo", &std::path::absolute(python)?, loopback(port)));
-            server.args(["-m", "dynamo.indexer", "--port", &port.to_string()]);
-            server.start().await?;
+            dynamo
+                .insert(prepare_dynamo(&bed, python).await?)
+                .start()
+                .await?;
         }
 
         let echo = Baseline::ScoreEcho(0).start(&bed).await?;
@@ -224,11 +223,22 @@ impl Servers {
     }
 }
 
-async fn start_kvatlas(args: &Args, program: &Path) -> Result<Deployment> {
-    let tokenizer = args.tokenizer.canonicalize().context("--tokenizer")?;
+pub(super) async fn prepare_dynamo(bed: &Testbed, python: &Path) -> Result<Server> {
+    let port = free_port().await?;
+    let mut server = bed.program("dynamo", &std::path::absolute(python)?, loopback(port));
+    server.args(["-m", "dynamo.indexer", "--port", &port.to_string()]);
+    Ok(server)
+}
+
+async fn start_kvatlas(tokenizer: &Path, program: &Path) -> Result<Deployment> {
+    Deployment::start(Store::Embedded, testbed_with_model(tokenizer, program)?).await
+}
+
+pub(super) fn testbed_with_model(tokenizer: &Path, program: &Path) -> Result<Testbed> {
+    let tokenizer = tokenizer.canonicalize().context("--tokenizer")?;
     let mut bed = Testbed::new(program)?;
     bed.settings["models"] = json!([{ "name": MODEL, "source": tokenizer }]);
-    Deployment::start(Store::Embedded, bed).await
+    Ok(bed)
 }
 
 impl Form {
@@ -248,9 +258,9 @@ impl Form {
 
 impl Chats {
     /// A scorer makes the tokens.
-    async fn new(args: &Args, program: &Path) -> Result<Self> {
-        let texts = ChatTexts::read(args.chat_bytes)?;
-        let kvatlas = start_kvatlas(args, program).await?;
+    pub(super) async fn new(tokenizer: &Path, bytes: usize, program: &Path) -> Result<Self> {
+        let texts = ChatTexts::read(bytes)?;
+        let kvatlas = start_kvatlas(tokenizer, program).await?;
         let mut random = SmallRng::seed_from_u64(1);
         let mut chats = Self {
             bodies: Vec::new(),
@@ -326,7 +336,7 @@ impl Chats {
     }
 }
 
-fn request_of(input: Input, best_holders: u32) -> ScoreRequest {
+pub(super) fn request_of(input: Input, best_holders: u32) -> ScoreRequest {
     ScoreRequest {
         model: MODEL.to_owned(),
         input: Some(input),

@@ -134,7 +134,10 @@ pub(super) struct ChatCalls(Vec<ChatCall>);
 
 struct ChatCall {
     is_first_turn: bool,
+    /// From the sending to the answer.
     latency: Duration,
+    /// How far the caller was behind its schedule, because it waits for each answer.
+    backlog: Duration,
     prompt_tokens: usize,
     /// At the caller's engine: in truth, and by the answer.
     held_tokens: usize,
@@ -152,6 +155,8 @@ impl ChatCalls {
             "p50 ms",
             "p99 ms",
             "most ms",
+            "caller's backlog p50 ms",
+            "caller's backlog p99 ms",
             "held tokens found %",
             "scorer's CPU ms per call",
         ];
@@ -165,12 +170,11 @@ impl ChatCalls {
                 |tokens: fn(&ChatCall) -> usize| calls.iter().copied().map(tokens).sum::<usize>();
 
             let rate = calls.len() as f64 / time.as_secs_f64();
-            let latencies = Quantiles::of(
-                calls
-                    .iter()
-                    .map(|call| call.latency.as_secs_f64())
-                    .collect(),
-            );
+            let quantiles = |time: fn(&ChatCall) -> Duration| {
+                Quantiles::of(calls.iter().map(|call| time(call).as_secs_f64()).collect())
+            };
+            let latencies = quantiles(|call| call.latency);
+            let backlogs = quantiles(|call| call.backlog);
             let found =
                 sum(|call| call.matched_tokens) as f64 / sum(|call| call.held_tokens).max(1) as f64;
             let cores = cores.filter(|_| only_first.is_none());
@@ -181,6 +185,8 @@ impl ChatCalls {
                 format!("{:.2}", latencies.at(0.5) * 1e3),
                 format!("{:.2}", latencies.at(0.99) * 1e3),
                 format!("{:.2}", latencies.at(1.0) * 1e3),
+                format!("{:.0}", backlogs.at(0.5) * 1e3),
+                format!("{:.0}", backlogs.at(0.99) * 1e3),
                 format!("{:.1}", found * 100.0),
                 cores.map_or_else(String::new, |cores| format!("{:.2}", cores / rate * 1e3)),
             ]);
@@ -221,9 +227,9 @@ impl ChatCaller {
 
         for number in 0..time.div_duration_f64(pause) as usize {
             let due = started + pause.mul_f64(number as f64 + self.random.random::<f64>());
-            let behind = due.elapsed();
+            let backlog = due.elapsed();
             tokio::time::sleep_until(due.into()).await;
-            self.take_turn(&mut chats[number % OPEN_CHATS], behind)
+            self.take_turn(&mut chats[number % OPEN_CHATS], backlog)
                 .await?;
 
             // An overloaded scorer answers the remaining calls after the run.
@@ -240,8 +246,7 @@ impl ChatCaller {
         Ok(self)
     }
 
-    /// The time that the caller is `behind` its schedule counts as latency.
-    async fn take_turn(&mut self, chat: &mut OpenChat, behind: Duration) -> Result<()> {
+    async fn take_turn(&mut self, chat: &mut OpenChat, backlog: Duration) -> Result<()> {
         if self.random.random_ratio(1, TURNS) {
             chat.messages.clear();
         }
@@ -263,7 +268,7 @@ impl ChatCaller {
                 return Ok(());
             }
         };
-        let latency = behind + sent_at.elapsed();
+        let latency = sent_at.elapsed();
 
         let hashes = block_hashes(&answer.token_ids);
         let own_row = answer
@@ -275,6 +280,7 @@ impl ChatCaller {
         self.calls.push(ChatCall {
             is_first_turn,
             latency,
+            backlog,
             prompt_tokens: answer.token_ids.len(),
             held_tokens,
             matched_tokens,

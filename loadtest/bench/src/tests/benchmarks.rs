@@ -111,6 +111,21 @@ fn score_rate_is_measured_for_every_form_of_a_request() {
 }
 
 #[test]
+fn overload_benchmark_gets_answers_over_every_transport() {
+    let arguments = "score-overload --one-core --tls --loads 0.1 --deadlines-ms 60000 \
+                     --prompts tokens --chat-bytes 400 --warm-up 0 --seconds 0.1";
+
+    let tables = tables(arguments);
+
+    let rows = tables[0]["rows"].as_array().expect("rows");
+    assert_eq!(rows.len(), 4);
+    for row in rows {
+        assert!(row["s µs"].as_f64() > Some(0.0), "{row}");
+        assert_eq!(row["failed %"], 0, "{row}");
+    }
+}
+
+#[test]
 fn compare_benchmark_runs_every_workload_on_both_binaries() {
     let arguments =
         "compare KVATLAS KVATLAS --rounds=1 --seconds=0 --memberships=4000 --endpoints=20";
