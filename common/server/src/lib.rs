@@ -7,6 +7,7 @@ pub mod access;
 pub mod admin;
 pub mod audit;
 pub mod backoff;
+pub mod cgroup;
 pub mod channel;
 pub mod config;
 pub mod diagnosis;

@@ -23,6 +23,7 @@ use parking_lot::RwLock;
 use prometheus_client::encoding::text;
 use prometheus_client::metrics::info::Info;
 
+pub use process::ProcessUsage;
 pub use registry::Registry;
 pub use scrape::{Scrape, ScrapedMetric, ScrapedValue};
 pub use types::{

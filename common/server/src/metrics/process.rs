@@ -2,7 +2,7 @@
 //!
 //! Names and units are those that all Prometheus clients use.
 
-use std::fs::{read_dir, read_to_string};
+use std::fs::{metadata, read_dir, read_to_string};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::registry::Registry;
@@ -12,6 +12,45 @@ use super::scrape::Scrape;
 /// supports.
 const TICKS_PER_SEC: f64 = 100.0;
 
+/// What this process uses. A value is `None` if its file in `/proc` cannot be read.
+#[derive(Debug, Clone, Copy)]
+pub struct ProcessUsage {
+    pub cpu_seconds: Option<f64>,
+    resident_bytes: Option<f64>,
+    /// The resident memory without the pages of files, which the kernel can take back.
+    pub anonymous_bytes: Option<f64>,
+    threads: Option<f64>,
+    pub open_files: Option<f64>,
+    open_files_max: Option<f64>,
+}
+
+impl ProcessUsage {
+    #[must_use]
+    pub fn read() -> Self {
+        let text = |name| read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
+        let status = text("status");
+        let bytes = |label| first_number(&status, label).map(|kib| kib * 1024.0);
+
+        Self {
+            cpu_seconds: cpu_secs(&text("stat")),
+            resident_bytes: bytes("VmRSS:"),
+            anonymous_bytes: bytes("RssAnon:"),
+            threads: first_number(&status, "Threads:"),
+            open_files: open_files(),
+            open_files_max: first_number(&text("limits"), "Max open files"),
+        }
+    }
+}
+
+/// Newer kernels give the count as the folder's size, which saves listing it.
+fn open_files() -> Option<f64> {
+    let folder = "/proc/self/fd";
+    match metadata(folder).ok()?.len() {
+        0 => Some(read_dir(folder).ok()?.count() as f64),
+        count => Some(count as f64),
+    }
+}
+
 pub(super) fn register(registry: &mut Registry) {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
     let started_unix_secs = since_epoch.map_or(0.0, |since| since.as_secs_f64());
@@ -19,12 +58,7 @@ pub(super) fn register(registry: &mut Registry) {
 }
 
 fn read_process(scrape: &mut Scrape, started_unix_secs: f64) {
-    // Where there is no `/proc`, the metrics that come from it are left out.
-    let text = |name| read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
-    let status = text("status");
-    let limits = text("limits");
-    let resident = first_number(&status, "VmRSS:").map(|kib| kib * 1024.0);
-    let open = read_dir("/proc/self/fd").map(|files| files.count() as f64);
+    let usage = ProcessUsage::read();
 
     scrape.gauge(
         "process_start_time_seconds",
@@ -34,23 +68,23 @@ fn read_process(scrape: &mut Scrape, started_unix_secs: f64) {
     scrape.gauge(
         "process_resident_memory_bytes",
         "Memory held in RAM",
-        resident,
+        usage.resident_bytes,
     );
+    scrape.gauge("process_threads", "Operating system threads", usage.threads);
     scrape.gauge(
-        "process_threads",
-        "Operating system threads",
-        first_number(&status, "Threads:"),
+        "process_open_fds",
+        "Open file descriptors",
+        usage.open_files,
     );
-    scrape.gauge("process_open_fds", "Open file descriptors", open.ok());
     scrape.gauge(
         "process_max_fds",
         "Most file descriptors allowed",
-        first_number(&limits, "Max open files"),
+        usage.open_files_max,
     );
     scrape.counter(
         "process_cpu_seconds",
         "CPU time spent, user and system",
-        cpu_secs(&text("stat")),
+        usage.cpu_seconds,
     );
 }
 
