@@ -154,12 +154,14 @@ store:
   # To confirm a scale-down, remove the surplus nodes from the store and set this to the new `replicas`.
   # Reset it to 0 when you scale up again, because a leftover value cannot confirm the next scale-down.
   shrinkTo: null
+  # The limit on blocks follows from the memory limit. While the store has no majority, a new limit
+  # needs a further command (docs/guides/operate/store.md#add-memory).
   resources:
     requests: {cpu: "1", memory: 3Gi}
     limits: {memory: 8Gi}
   persistence: {size: 20Gi, storageClass: null}
   # `store.redis` of docs/reference/configuration.md, such as {urls: ["redis://redis:6379"], prefix: qwen}:
-  # no nodes are started then. Give each release its own prefix.
+  # no nodes are started then. Give each release its own prefix. The limit on blocks follows from maxmemory.
   redis: {}
 
 # Divides the engines among several stores, each with the nodes and ingestors above

@@ -166,3 +166,25 @@ tests:
   - {series: 'kvatlas_epp_fallbacks_total{job="kvatlas",pod="a",reason="media"}', values: 0+500x20}
   promql_expr_test:
   - {eval_time: 20m, expr: 'max_over_time(ALERTS{alertstate="firing"}[20m])', exp_samples: []}
+
+- name: a store is almost full by its limit or by its memory, whichever is lower
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_store_blocks{job="kvatlas",pod="a"}', values: 79x4 80x15}
+  - {series: 'kvatlas_store_blocks_limit{job="kvatlas",pod="a"}', values: 100x9 200x10}
+  - {series: 'kvatlas_store_blocks_capacity{job="kvatlas",pod="a"}', values: _x10 100x4 200x5}
+  alert_rule_test:
+  - {eval_time: 4m, alertname: KVAtlasStoreAlmostFull}
+  - {eval_time: 8m, alertname: KVAtlasStoreAlmostFull, exp_alerts: [{}]}
+  - {eval_time: 13m, alertname: KVAtlasStoreAlmostFull, exp_alerts: [{}]}
+  - {eval_time: 17m, alertname: KVAtlasStoreAlmostFull}
+
+- name: a peak of Redis's memory is an alert until its limit is lifted
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_store_redis_used_memory_bytes{job="kvatlas",pod="a"}', values: 50 79 85 40 0}
+  - {series: 'kvatlas_store_redis_maxmemory_bytes{job="kvatlas",pod="a"}', values: 100x3 0}
+  alert_rule_test:
+  - {eval_time: 1m, alertname: KVAtlasRedisAlmostFull}
+  - {eval_time: 3m, alertname: KVAtlasRedisAlmostFull, exp_alerts: [{}]}
+  - {eval_time: 4m, alertname: KVAtlasRedisAlmostFull}

@@ -144,6 +144,20 @@ groups:
     expr: max(increase(kvatlas_scorer_index_overflowed_total{job="kvatlas"}[10m])) > 0
     annotations:
       summary: The index has reached scorer.index_memory. Raise the memory limit.
+  - alert: KVAtlasStoreAlmostFull
+    expr: >-
+      max(kvatlas_store_blocks{job="kvatlas"} / kvatlas_store_blocks_limit{job="kvatlas"}) >= 0.8
+      or max(kvatlas_store_blocks{job="kvatlas"} / kvatlas_store_blocks_capacity{job="kvatlas"}) >= 0.8
+    for: 1m
+    annotations:
+      summary: The store has 80% of the blocks that its memory or store.blocks allows. `kvatlas doctor` says which to raise.
+  # Redis's usage falls with each checkpoint, so its peaks count.
+  - alert: KVAtlasRedisAlmostFull
+    expr: >-
+      max(max_over_time(kvatlas_store_redis_used_memory_bytes{job="kvatlas"}[5m])
+      / (kvatlas_store_redis_maxmemory_bytes{job="kvatlas"} > 0)) >= 0.8
+    annotations:
+      summary: Redis has used 80% of its maxmemory. Raise it, or move other data to another server.
   - alert: KVAtlasStoreWithoutQuorum
     expr: max(kvatlas_store_raft_quorum{job="kvatlas"}) == 0
     for: 1m

@@ -147,6 +147,10 @@
   unit: short
   expr: max(kvatlas_scorer_blocks{job="kvatlas"})
   legend: blocks
+- title: Store usage
+  unit: percentunit
+  expr: max(kvatlas_store_blocks{job="kvatlas"} / kvatlas_store_blocks_limit{job="kvatlas"})
+  legend: of the limit on blocks
 - title: Index memory
   unit: bytes
   expr: sum by (pod) (kvatlas_scorer_index_bytes{job="kvatlas"})
