@@ -187,13 +187,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     compile_encoded_scorer(&include, out.join("encoded"))
 }
 
-/// Only the server of `Scorer`, with another type for its answers.
+/// Only the server of `Scorer`, with other types for its requests and answers.
 fn compile_encoded_scorer(include: &[PathBuf], out: PathBuf) -> Result<(), Box<dyn Error>> {
     std::fs::create_dir_all(&out)?;
     tonic_prost_build::configure()
         .build_client(false)
         .out_dir(out)
         .extern_path(".kvatlas.v1", "crate::v1")
+        .extern_path(".kvatlas.v1.ScoreRequest", "crate::EncodedRequest")
         .extern_path(".kvatlas.v1.ScoreResponse", "crate::EncodedAnswer")
         .compile_fds(protox::compile(["kvatlas/v1/scorer.proto"], include)?)?;
     Ok(())

@@ -30,6 +30,7 @@ pub use routes::{
 };
 pub use score::candidate::{Candidate, CandidateError, host_and_port};
 pub use score::encoded_answer::{EncodedAnswer, RowIdentity};
+pub use score::encoded_request::EncodedRequest;
 pub use score::encoding::json_in_utf8;
 pub use score::query::{Document, Estimation, Input, KeyForm, KeyList, ScoreQuery};
 pub use store::batch::{AppendRequest, InvalidBatch};
@@ -50,7 +51,7 @@ pub mod v1 {
     tonic::include_proto!("kvatlas.v1");
 }
 
-/// A server of `kvatlas.v1.Scorer` that answers with an [`EncodedAnswer`].
+/// A server of `kvatlas.v1.Scorer` that takes an [`EncodedRequest`] and gives an [`EncodedAnswer`].
 #[allow(
     clippy::all,
     clippy::clone_on_ref_ptr,

@@ -2,6 +2,7 @@
 
 pub(crate) mod candidate;
 pub(crate) mod encoded_answer;
+pub(crate) mod encoded_request;
 pub(crate) mod encoding;
 pub(crate) mod query;
 mod request;

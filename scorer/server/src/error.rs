@@ -48,6 +48,8 @@ pub enum ScoreError {
     NoEngineTokens(#[source] Box<Self>),
     #[error("{limit} {what} are in flight, which is the limit; try again, or ask another scorer")]
     Busy { what: &'static str, limit: usize },
+    #[error(transparent)]
+    Overloaded(#[from] Overloaded),
     #[error("the caller's deadline passed before the response was ready")]
     DeadlineExceeded,
     #[error(
@@ -58,6 +60,25 @@ pub enum ScoreError {
     OwnDeadline(Duration),
     #[error("the query's worker ended without a response")]
     WorkerLost,
+}
+
+/// What an overloaded scorer lacks for a query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Overloaded {
+    #[error("the scorer is short of CPU time; ask another scorer, or add scorers")]
+    Cpu,
+    #[error(
+        "the query would wait for CPU time beyond its deadline; ask another scorer, or add scorers"
+    )]
+    Deadline,
+    #[error("the scorer's memory for waiting queries is full; ask another scorer, or add scorers")]
+    Memory,
+}
+
+impl From<Overloaded> for Failure {
+    fn from(refusal: Overloaded) -> Self {
+        ScoreError::from(refusal).into()
+    }
 }
 
 impl ScoreError {
@@ -100,7 +121,7 @@ impl From<&ScoreError> for Failure {
                 }
                 _ => field(Kind::FailedPrecondition, "model"),
             },
-            ScoreError::Busy { .. } => Self::new(Kind::Busy, text),
+            ScoreError::Busy { .. } | ScoreError::Overloaded(_) => Self::new(Kind::Busy, text),
             ScoreError::DeadlineExceeded | ScoreError::OwnDeadline(_) => {
                 Self::new(Kind::DeadlineExceeded, text)
             }

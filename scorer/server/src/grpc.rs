@@ -10,7 +10,9 @@ mod index;
 mod live_view;
 mod pods;
 mod port;
+mod queued;
 mod routes;
+mod score_stream;
 mod scorer;
 mod service;
 mod settings;
@@ -44,6 +46,7 @@ use crate::scorer::Scorer;
 use failures::timed_out;
 use health::{Condition, PortHealth};
 use port::GrpcPort;
+use queued::QueueQueries;
 use service::GrpcService;
 
 pub use self::extra_services::ExtraServices;
@@ -154,16 +157,18 @@ fn add_services(
     let settings = service.scorer.settings();
     let max_bytes = settings.message_bytes();
 
-    // A message is read before it can be refused, so concurrent messages are limited, as for HTTP.
-    // Health checks are small and must not wait behind them, so they bypass the limit.
     let timeout = RequestTimeout {
         limit: settings.deadline.saturating_add(arrival),
         refusal: |limit| failed(timed_out(limit)),
     };
+    let queue = QueueQueries(Arc::clone(&service.scorer));
+    let queued = ServiceBuilder::new().layer(timeout).layer(queue);
+
+    // The other calls are limited in number, which bounds the memory of their messages.
     let concurrency = GlobalConcurrencyLimitLayer::new(settings.in_flight.saturating_mul(2));
     let limited = ServiceBuilder::new().layer(timeout).layer(concurrency);
 
-    // Calls that wait for a store must hold no permit that `Score` needs.
+    // Calls that wait for a store must hold no permit that others need.
     let store_calls = GlobalConcurrencyLimitLayer::new(STORE_CALLS_MAX);
     let writing = ServiceBuilder::new().layer(timeout).layer(store_calls);
 
@@ -179,10 +184,10 @@ fn add_services(
     let pods = IndexerServiceServer::from_arc(service).max_decoding_message_size(max_bytes);
 
     others
-        .add_service(limited.named_layer(scores.accept_compressed(Gzip)))
+        .add_service(queued.named_layer(scores.accept_compressed(Gzip)))
         .add_service(limited.named_layer(index.accept_compressed(Gzip)))
         .add_service(writing.named_layer(routes.accept_compressed(Gzip)))
         .add_service(writing.named_layer(drains.accept_compressed(Gzip)))
-        .add_service(limited.named_layer(pods.accept_compressed(Gzip)))
+        .add_service(queued.named_layer(pods.accept_compressed(Gzip)))
         .add_service(timeout.named_layer(live_view))
 }

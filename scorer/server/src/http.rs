@@ -16,8 +16,9 @@ pub use record::record_route;
 
 use std::sync::Arc;
 
-use axum::extract::DefaultBodyLimit;
+use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{Method, StatusCode, Uri};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -28,20 +29,20 @@ use proto_api::{Failure, FailureKind};
 use tower::ServiceBuilder;
 use tower::limit::GlobalConcurrencyLimitLayer;
 
+use crate::admission::Framing;
 use crate::panics::panicked;
 use crate::scorer::Scorer;
 use state::Http;
 
 /// All routes except `/metrics`, `/healthz` and `/readyz`, which the process merges in.
 pub fn routes(scorer: Arc<Scorer>, instances: InstanceNames) -> Router {
-    // A body is read before its query can be refused, so bodies are limited in number as well as in
-    // size. Further bodies wait unread.
-    let bodies = GlobalConcurrencyLimitLayer::new(scorer.settings().in_flight.saturating_mul(2));
+    let queued = from_fn_with_state(Arc::clone(&scorer), queue_query);
+    // The bodies of the other routes are limited in number. Further ones wait unread.
+    let bodies = GlobalConcurrencyLimitLayer::new(scorer.settings().in_flight);
     let metrics = scorer.metrics().clone();
     // Outermost first. A separate `Router::layer` for each would box every request again.
     let layers = ServiceBuilder::new()
         .layer(TraceRequests)
-        .layer(bodies)
         .layer(DefaultBodyLimit::max(scorer.settings().message_bytes()))
         .layer(catch_panics(move || failed(panicked(&metrics))));
 
@@ -51,22 +52,33 @@ pub fn routes(scorer: Arc<Scorer>, instances: InstanceNames) -> Router {
     };
     Router::new()
         .route("/v1/score", post(score::score))
+        .route("/query", post(dialects::query))
+        .route("/query_by_hash", post(dialects::query_by_hash))
+        .route_layer(queued)
         .route("/v1/endpoints", get(listing::endpoints))
         .route("/v1/stats", get(listing::stats))
         .route("/v1/sharing", get(listing::sharing))
         .route("/v1/decisions", get(listing::decisions))
         .route("/v1/savings", get(listing::savings))
-        .route("/query", post(dialects::query))
-        .route("/query_by_hash", post(dialects::query_by_hash))
         .route("/workers", get(dialects::workers))
-        .route("/register", post(dialects::register))
-        .route("/unregister", post(dialects::unregister))
+        .route("/register", post(dialects::register).layer(bodies.clone()))
+        .route("/unregister", post(dialects::unregister).layer(bodies))
         .route("/peers", get(|| async { Json([(); 0]) }))
         .route("/health", get(|| async {}))
         .fallback(no_route)
         .method_not_allowed_fallback(no_method)
         .layer(layers)
         .with_state(state)
+}
+
+async fn queue_query(State(scorer): State<Arc<Scorer>>, request: Request, next: Next) -> Response {
+    let handler = |request| next.run(request);
+    let handled = scorer
+        .admission()
+        .handle(request, Framing::Http, None, handler);
+    handled
+        .await
+        .unwrap_or_else(|refusal| failed(refusal.into()))
 }
 
 pub(crate) fn failed(failure: Failure) -> Response {

@@ -12,7 +12,7 @@
 //! | the engines | `engines`, `upper_bound`, `trust`, `listing` |
 //! | one query | `resolve`, `inbox`, `prepare`, `scoring`, `engine_tokens` |
 //! | pickers' decisions | `reported_hits`, `missed_hits` |
-//! | all queries | `collectors`, `scorer` |
+//! | all queries | `collectors`, `admission`, `scorer` |
 //! | writing to the stores | `routes`, `linking`, `sweeping` |
 //! | front ends | `grpc`, `http` |
 //!
@@ -21,7 +21,8 @@
 //! | step | module |
 //! |---|---|
 //! | receive | `grpc`, `http` |
-//! | admit, choose a thread, keep the deadline | `scorer` |
+//! | wait for CPU time, or be refused | `admission` |
+//! | choose a thread, keep the deadline | `scorer` |
 //! | run the steps below | `scoring` |
 //! | read, resolve the model, render, tokenize | `prepare`, with `resolve` and `models/tokenize` |
 //! | key | `scoring/keys` |
@@ -33,6 +34,7 @@
 //! A link begins where a query ends: `scoring` leaves the prompt in the `inbox`. `linking` searches it
 //! for the blocks that the replicas' questions name, and `routes` appends the answer to the store.
 
+mod admission;
 mod candidates;
 mod collectors;
 mod compat;
@@ -65,7 +67,7 @@ mod upper_bound;
 mod view;
 
 pub use engines::{AdapterPaths, Engines, OTHER_HITS, Probe, TokenizeError, adapter_paths};
-pub use error::ScoreError;
+pub use error::{Overloaded, ScoreError};
 pub use grpc::{ExtraServices, GrpcError, GrpcSettings, serve as serve_grpc};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};
 pub use linking::link_blocks;

@@ -80,6 +80,7 @@ impl Rpc {
 pub struct ScorerMetrics {
     requests: Counters<2>,
     seconds: Family<Labels<1>, Histogram, fn() -> Histogram>,
+    pub(crate) queue_wait: Histogram,
     prompt_tokens: Histogram,
     matched_ratio: Histogram,
     in_flight: Gauge,
@@ -104,8 +105,13 @@ impl Default for ScorerMetrics {
             ),
             seconds: registry.declare_as(
                 "kvatlas_scorer_request_seconds",
-                "Time from a query's admission to its response",
+                "Time from a query's arrival to its response, including its wait",
                 Family::new_with_constructor(|| Histogram::new(LATENCY_SECONDS)),
+            ),
+            queue_wait: registry.declare_as(
+                "kvatlas_scorer_queue_wait_seconds",
+                "Time that queries waited for a thread. A large prompt waits twice",
+                Histogram::new(LATENCY_SECONDS),
             ),
             prompt_tokens: registry.declare_as(
                 "kvatlas_scorer_prompt_tokens",

@@ -10,6 +10,10 @@ use std::io;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
+/// Tokio resumes a task that has yielded when no other task can run, or after this many polls.
+/// Admission yields to read all queries that have arrived, and the default of 61 would cut that short.
+const POLLS_BETWEEN_EVENTS_MAX: u32 = 4096;
+
 #[derive(Debug)]
 pub struct ScoringRuntime(Option<Runtime>);
 
@@ -18,6 +22,7 @@ impl ScoringRuntime {
     pub fn new() -> io::Result<Self> {
         let mut builder = Builder::new_multi_thread();
         builder.thread_name("answering").enable_all();
+        builder.event_interval(POLLS_BETWEEN_EVENTS_MAX);
         builder.build().map(|runtime| Self(Some(runtime)))
     }
 

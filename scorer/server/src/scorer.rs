@@ -1,4 +1,4 @@
-//! Scoring for many callers: admission, threads, deadlines, metrics.
+//! Scoring for many callers: limits, threads, deadlines, metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,11 +22,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
+use crate::admission::{Admission, Arrival, INLINE_BYTES};
 use crate::collectors;
 use crate::compat::ReadingRelay;
 use crate::engine_tokens::{EngineBudget, EngineQuery, EngineTokenizer, TokenNeed, compare_tokens};
 use crate::engines::{Engines, Rendering, follow_engines};
-use crate::error::ScoreError;
+use crate::error::{Overloaded, ScoreError};
 use crate::metrics::{Rpc, ScorerMetrics};
 use crate::missed_hits::note_missed_hit;
 use crate::models::{Models, PromptsError};
@@ -41,10 +42,6 @@ use crate::view::View;
 /// hashing.
 const INLINE_LENGTH: usize = 16 * 1024;
 
-/// The longest text that is tokenised on the caller's thread: about 50,000 tokens. A round trip to
-/// another thread takes up to 0.1 ms.
-const INLINE_BYTES: usize = 256 * 1024;
-
 /// Queries with at least this timeout wait for a model that is loading. Others fail at once, so
 /// that the caller keeps its time for a fallback.
 const MODEL_WAIT_MIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,7 +55,7 @@ pub struct Scorer {
     in_flight: Semaphore,
     engine_tokenizer: Arc<EngineTokenizer>,
     engine_budget: EngineBudget,
-    tokenizing: Arc<Semaphore>,
+    admission: Admission,
     streams: Arc<Semaphore>,
     draining: CancellationToken,
     decisions: Decisions,
@@ -70,10 +67,11 @@ pub struct Scorer {
     metrics: ScorerMetrics,
 }
 
-/// What limits a query's wait for an engine or a model.
+/// What limits a query's wait for a thread, an engine or a model.
 #[derive(Clone, Copy)]
 struct WaitLimits<'a> {
     timeout: Duration,
+    arrival: Arrival,
     stream_waits: Option<&'a LongWaits>,
 }
 
@@ -97,10 +95,6 @@ fn hub_of(scorer: Weak<Scorer>) -> Arc<Hub> {
 
 impl Scorer {
     pub fn new(scoring: Scoring, settings: ScorerSettings, metrics: ScorerMetrics) -> Arc<Self> {
-        let tokenizing = match settings.tokenizing {
-            0 => settings.cores,
-            given => given,
-        };
         let engine_tokenizer = EngineTokenizer::new(
             Arc::clone(&scoring.resolver),
             Arc::clone(&scoring.inbox),
@@ -114,7 +108,7 @@ impl Scorer {
             in_flight: Semaphore::new(settings.in_flight),
             engine_tokenizer: Arc::new(engine_tokenizer),
             engine_budget: EngineBudget::new(settings.in_flight),
-            tokenizing: Arc::new(Semaphore::new(tokenizing)),
+            admission: Admission::new(&settings, &metrics),
             streams: Arc::new(Semaphore::new(settings.streams)),
             draining: CancellationToken::new(),
             decisions: Decisions::new(Arc::clone(&metrics.causes)),
@@ -135,6 +129,10 @@ impl Scorer {
 
     pub fn engines(&self) -> &Engines {
         self.scoring.engines()
+    }
+
+    pub(crate) fn admission(&self) -> &Admission {
+        &self.admission
     }
 
     pub(crate) fn decisions(&self) -> &Decisions {
@@ -295,29 +293,29 @@ impl Scorer {
         self.draining.is_cancelled()
     }
 
-    /// Answers one query, within `timeout` or the scorer's own deadline.
+    /// Answers one query from this process, within `timeout` or the scorer's own deadline.
     pub fn score(
         &self,
         rpc: Rpc,
         query: Result<ScoreQuery, ScoreError>,
         timeout: Option<Duration>,
     ) -> BoxFuture<'_, Result<Outcome, Failure>> {
-        self.score_within(rpc, query, timeout, None)
+        self.score_arrived(rpc, query, Arrival::now(timeout), None)
     }
 
-    /// As [`score`](Self::score). `stream_waits` limits the queries of one stream that wait for an
-    /// engine or a model.
-    pub(crate) fn score_within<'a>(
+    /// As [`score`](Self::score), for a query that has waited for admission. `stream_waits` limits
+    /// the queries of one stream that wait for an engine or a model.
+    pub(crate) fn score_arrived<'a>(
         &'a self,
         rpc: Rpc,
         query: Result<ScoreQuery, ScoreError>,
-        timeout: Option<Duration>,
+        arrival: Arrival,
         stream_waits: Option<&'a LongWaits>,
     ) -> BoxFuture<'a, Result<Outcome, Failure>> {
         Box::pin(async move {
-            let start = Instant::now();
+            let start = arrival.time;
             let max_timeout = self.settings.deadline;
-            let (timeout, timeout_error) = match timeout {
+            let (timeout, timeout_error) = match arrival.timeout {
                 Some(timeout) if timeout <= max_timeout => (timeout, ScoreError::DeadlineExceeded),
                 _ => (max_timeout, ScoreError::OwnDeadline(max_timeout)),
             };
@@ -329,10 +327,12 @@ impl Scorer {
                     let span = info_span!(target: SPANS, "score", rpc = rpc.as_str(), model = %query.model, input = query.input.kind());
                     let limits = WaitLimits {
                         timeout,
+                        arrival,
                         stream_waits,
                     };
-                    let work = self.admit_and_score(query, limits).instrument(span);
-                    let in_time = tokio::time::timeout(timeout, work).await;
+                    let work = self.score_query(query, limits).instrument(span);
+                    let time_left = arrival.time_left().unwrap_or(timeout).min(timeout);
+                    let in_time = tokio::time::timeout(time_left, work).await;
                     in_time.unwrap_or(Err(timeout_error))
                 }
             };
@@ -363,7 +363,7 @@ impl Scorer {
         Arc::clone(&self.streams).try_acquire_owned().map_err(busy)
     }
 
-    async fn admit_and_score(
+    async fn score_query(
         &self,
         mut query: ScoreQuery,
         limits: WaitLimits<'_>,
@@ -420,7 +420,7 @@ impl Scorer {
             Some((estimation, input)) if needs_estimate(&by_tokens) => {
                 let mut query = Arc::unwrap_or_clone(query);
                 query.estimation = Some(estimation);
-                let by_text = self.compute(&Arc::new(query), None, input).await;
+                let by_text = self.compute(&Arc::new(query), None, input, limits).await;
                 with_fallback(by_tokens, by_text)
             }
             _ => self.with_text_keys(&query, by_tokens),
@@ -484,13 +484,13 @@ impl Scorer {
             && self.models().is_loaded(&query.model)
             && !self.engines().have_differences()
         {
-            return self.compute(query, rendering, input).await;
+            return self.compute(query, rendering, input, limits).await;
         }
 
         let began = Instant::now();
-        let mut result = self.compute(query, rendering, input.clone()).await;
+        let mut result = self.compute(query, rendering, input.clone(), limits).await;
         if limits.timeout >= MODEL_WAIT_MIN_TIMEOUT && self.wait_for_model(&result, limits).await {
-            result = self.compute(query, rendering, input.clone()).await;
+            result = self.compute(query, rendering, input.clone(), limits).await;
         }
 
         if let Ok(outcome) = &mut result {
@@ -542,7 +542,7 @@ impl Scorer {
         max_wait: Duration,
     ) -> Option<Outcome> {
         let api = input.kind();
-        let is_small = is_small(&input);
+        let large_bytes = large_bytes(&input);
         let prompt = engine_query
             .tokenize(input, &self.engine_budget, max_wait)
             .await?;
@@ -550,7 +550,8 @@ impl Scorer {
         let scored = self.run(
             query,
             rendering,
-            is_small,
+            large_bytes,
+            None,
             move |scoring, query, rendering| {
                 scoring.score_engine_tokens(query, rendering, api, prompt)
             },
@@ -590,21 +591,25 @@ impl Scorer {
         query: &Arc<ScoreQuery>,
         rendering: Option<&Rendering>,
         input: Input,
+        limits: WaitLimits<'_>,
     ) -> Result<Outcome, ScoreError> {
-        let is_small = is_small(&input);
-        let scored = self.run(query, rendering, is_small, |scoring, query, rendering| {
-            scoring.score_within(query, rendering, input)
-        });
+        let scored = self.run(
+            query,
+            rendering,
+            large_bytes(&input),
+            limits.arrival.time_left(),
+            |scoring, query, rendering| scoring.score_within(query, rendering, input),
+        );
         scored.await
     }
 
-    /// Scores on this thread if the input is small and a permit is free, and otherwise on a blocking
-    /// thread.
+    /// Scores on this thread, or on a blocking thread if the prompt is large.
     async fn run<F>(
         &self,
         query: &Arc<ScoreQuery>,
         rendering: Option<&Rendering>,
-        is_small: bool,
+        large_bytes: Option<usize>,
+        timeout: Option<Duration>,
         score: F,
     ) -> Result<Outcome, ScoreError>
     where
@@ -612,26 +617,28 @@ impl Scorer {
             + Send
             + 'static,
     {
-        if is_small && let Ok(_permit) = self.tokenizing.try_acquire() {
+        let Some(bytes) = large_bytes else {
             let score = || score(&self.scoring, query, rendering);
             return catch_unwind(AssertUnwindSafe(score)).unwrap_or_else(|_| {
                 self.metrics.panicked();
                 Err(ScoreError::WorkerLost)
             });
-        }
+        };
 
-        let permit = Arc::clone(&self.tokenizing)
-            .acquire_owned()
-            .await
-            .map_err(|_| ScoreError::WorkerLost)?;
+        // Waiting large prompts must leave some of the permits to small ones.
+        if self.in_flight.available_permits() < self.settings.in_flight / 8 {
+            return Err(Overloaded::Cpu.into());
+        }
+        let slot = self.admission.admit_large_prompt(bytes, timeout).await?;
+
         let scoring = Arc::clone(&self.scoring);
         let query = Arc::clone(query);
         let rendering = rendering.cloned();
         let span = tracing::Span::current();
         let work = move || {
-            // The permit is held until the work ends, even if the caller has left. Otherwise
+            // The slot is held until the work ends, even if the caller has left. Otherwise
             // cancelled queries would exceed the limit.
-            let _permit = permit;
+            let _slot = slot;
             span.in_scope(|| score(&scoring, &query, rendering.as_ref()))
         };
 
@@ -684,10 +691,14 @@ fn with_fallback(
     }
 }
 
-fn is_small(input: &Input) -> bool {
-    input
-        .text_bytes()
-        .is_some_and(|bytes| bytes <= INLINE_BYTES)
+/// The size of a prompt that would block its thread for too long. `None` for a smaller one.
+fn large_bytes(input: &Input) -> Option<usize> {
+    match input {
+        _ if is_short(input) => None,
+        Input::Tokens(ids) => Some(size_of_val(&ids[..])),
+        Input::Keys(keys) => Some(size_of_val(&keys.values[..])),
+        _ => input.text_bytes().filter(|bytes| *bytes > INLINE_BYTES),
+    }
 }
 
 /// Whether scoring the input takes less time than handing it to another thread.

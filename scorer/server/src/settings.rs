@@ -27,11 +27,11 @@ pub struct ScorerSettings {
     /// The memory limit of the scorer's index. A full index accepts no more blocks, and responses
     /// then carry a warning. Default: 1/4 of memory.
     pub index_memory: Option<ByteSize>,
-    /// The maximum number of concurrent queries. Further queries are rejected with
-    /// `RESOURCE_EXHAUSTED`.
+    /// The maximum number of queries that have been parsed and have no answer yet. Further queries
+    /// are rejected with `RESOURCE_EXHAUSTED`. [Overload](api/score.md#overload) needs no setting.
     pub in_flight: usize,
-    /// The maximum number of prompts that are tokenized concurrently. Further prompts wait. `0`
-    /// means one for each CPU core.
+    /// The maximum number of large prompts, of more than 256 KiB or 16,384 token IDs, that are
+    /// scored concurrently. Further ones wait. `0` means one for each CPU core.
     pub tokenizing: usize,
     /// The memory for [caching the tokens](sizing.md#the-token-cache) of recent prompts, for all models
     /// together. `0` disables the cache. Default: 64MiB for each loaded model.
@@ -72,7 +72,7 @@ pub struct ScorerSettings {
     /// Concurrent queries per stream.
     #[serde(skip)]
     pub per_stream: usize,
-    /// What `tokenizing: 0` stands for.
+    /// The threads that serve queries, and what `tokenizing: 0` stands for.
     #[serde(skip)]
     pub cores: usize,
 }

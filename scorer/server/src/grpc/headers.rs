@@ -1,8 +1,8 @@
 //! gRPC headers: reads the caller's deadline, and maps tonic's statuses to this API's.
 //!
 //! tonic reports an oversized message as "out of range". Other gRPC implementations and this API
-//! use "resource exhausted". tonic reports malformed protobuf as "internal", which this API
-//! reserves for its own faults.
+//! use "resource exhausted". tonic reports malformed protobuf and abandoned messages as "internal",
+//! which this API reserves for its own faults.
 
 use std::time::Duration;
 
@@ -40,8 +40,18 @@ pub(super) fn timeout_in(headers: &HeaderMap) -> Option<Duration> {
 /// How the messages of the protobuf decoder and of gzip begin.
 const MALFORMED: [&str; 2] = ["failed to decode Protobuf message", "Error decompressing"];
 
+/// tonic's messages for a call that its caller has ended before the message was complete.
+const ABANDONED: [&str; 2] = [
+    "Missing request message.",
+    "Unexpected EOF decoding stream.",
+];
+
 /// Maps the status of a unary call that could not be decoded, which no service sees.
 pub(super) fn map_unary_status(response: Response<Body>) -> Response<Body> {
+    if response.extensions().get::<FailureKind>().is_some() {
+        return response;
+    }
+
     let status = Status::from_header_map(response.headers());
     status
         .as_ref()
@@ -58,6 +68,7 @@ pub(super) fn unreadable_message(status: &Status) -> Option<Failure> {
         Code::OutOfRange => FailureKind::TooLarge,
         Code::ResourceExhausted if is_from_decoder => FailureKind::TooLarge,
         Code::Internal if is_from_decoder => FailureKind::InvalidArgument,
+        Code::Internal if ABANDONED.contains(&message) => FailureKind::Cancelled,
         _ => return None,
     };
     Some(Failure::new(kind, message))

@@ -10,7 +10,7 @@ use proto_api::{Candidate, ScoreQuery};
 use proto_model::Medium;
 use tonic::{Request, Response, Status};
 
-use super::headers;
+use super::queued::arrival_of;
 use super::service::GrpcService;
 use crate::candidates::CandidateSet;
 use crate::metrics::Rpc;
@@ -24,7 +24,7 @@ impl IndexerService for GrpcService {
         &self,
         request: Request<GetPodScoresRequest>,
     ) -> Result<Response<GetPodScoresResponse>, Status> {
-        let timeout = headers::timeout(request.metadata());
+        let arrival = arrival_of(&request);
         let request = request.into_inner();
         let query = ScoreQuery::try_from(ScoreRequest {
             model: request.model_name,
@@ -43,7 +43,10 @@ impl IndexerService for GrpcService {
             .unwrap_or_default();
 
         let query = query.map_err(Into::into);
-        let outcome = self.scorer.score(Rpc::GetPodScores, query, timeout).await?;
+        let outcome = self
+            .scorer
+            .score_arrived(Rpc::GetPodScores, query, arrival, None)
+            .await?;
 
         let listed = outcome.rows.iter().map(|row| &row.publisher.endpoint);
         let view = View::of(scoring.replicas());

@@ -164,7 +164,6 @@ impl GrpcPort {
             .layer(access)
             .layer(ServiceBuilder::new().map_response(headers::map_unary_status))
             .layer(catch_panics(move || failed(on_panic())))
-            .concurrency_limit_per_connection(self.settings.per_connection as usize)
             .serve_with_incoming_shutdown(self.services.clone(), only, go_away);
 
         Box::pin(async move {

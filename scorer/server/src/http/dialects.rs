@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Query, State};
+use axum::extract::{Extension, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use proto_api::{Failure, FailureKind, ScoreQuery};
@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 
 use super::json::{self, HttpFailure, ReceivedBody};
 use super::state::Http;
+use crate::admission::Arrival;
 use crate::metrics::Rpc;
 use crate::scoring::{Row, SharedAddresses};
 use crate::view::View;
@@ -29,26 +30,32 @@ use replies::InstanceMatches;
 
 pub(super) async fn query(
     State(http): State<Http>,
+    Extension(arrival): Extension<Arrival>,
     body: ReceivedBody,
 ) -> Result<Response, HttpFailure> {
     let query = json::read(body, "token_ids", DialectJson::read)?.into_query()?;
-    answer(&http, Rpc::HttpQuery, query).await
+    answer(&http, Rpc::HttpQuery, arrival, query).await
 }
 
 pub(super) async fn query_by_hash(
     State(http): State<Http>,
+    Extension(arrival): Extension<Arrival>,
     body: ReceivedBody,
 ) -> Result<Response, HttpFailure> {
     let query = json::read(body, "token_ids", DialectJson::read)?.into_query_by_hash()?;
-    answer(&http, Rpc::HttpQueryByHash, query).await
+    answer(&http, Rpc::HttpQueryByHash, arrival, query).await
 }
 
 async fn answer(
     http: &Http,
     rpc: Rpc,
+    arrival: Arrival,
     (selection, query): (Selection, ScoreQuery),
 ) -> Result<Response, HttpFailure> {
-    let outcome = http.scorer.score(rpc, Ok(query), None).await;
+    let outcome = http
+        .scorer
+        .score_arrived(rpc, Ok(query), arrival, None)
+        .await;
     match outcome.and_then(|outcome| selection.check(outcome)) {
         Ok(outcome) => reply(http, &selection, &outcome.rows),
         Err(failure) if selection.is_empty_result(&failure) => reply(http, &selection, &[]),

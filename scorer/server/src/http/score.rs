@@ -1,7 +1,7 @@
 //! `POST /v1/score`: the gRPC call in JSON, with the same fields and checks.
 
 use axum::body::Bytes;
-use axum::extract::State;
+use axum::extract::{Extension, State};
 use axum::response::Response;
 use proto_api::v1::block_keys::Form;
 use proto_api::v1::score_request::Input;
@@ -13,10 +13,12 @@ use serde_json::value::RawValue;
 use super::answer;
 use super::json::{self, Base64, HashNumber, HttpFailure, ReceivedBody};
 use super::state::Http;
+use crate::admission::Arrival;
 use crate::metrics::Rpc;
 
 pub(super) async fn score(
     State(http): State<Http>,
+    Extension(arrival): Extension<Arrival>,
     body: ReceivedBody,
 ) -> Result<Response, HttpFailure> {
     let request = json::read(body, "tokens", ScoreJson::read)?;
@@ -25,7 +27,10 @@ pub(super) async fn score(
     let is_counted = !is_estimated && !matches!(request.input, Some(Input::Keys(_)));
 
     let query = ScoreQuery::try_from(request).map_err(Into::into);
-    let outcome = http.scorer.score(Rpc::HttpScore, query, None).await?;
+    let outcome = http
+        .scorer
+        .score_arrived(Rpc::HttpScore, query, arrival, None)
+        .await?;
 
     // A count of 0 is written as unknown. Only the request shows that it is a real one.
     let zero = match (outcome.answer.prompt_tokens, outcome.answer.prompt_blocks) {

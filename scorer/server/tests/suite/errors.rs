@@ -199,6 +199,10 @@ async fn text_and_bodies_are_tokenised_as_the_engine_does() {
     );
 }
 
+fn large_query() -> ScoreQuery {
+    ScoreQuery::new("m", Input::Text("hello ".repeat(50_000)))
+}
+
 #[tokio::test]
 async fn queries_beyond_the_in_flight_limit_are_refused_at_once() {
     let limits = ScorerSettings {
@@ -208,10 +212,9 @@ async fn queries_beyond_the_in_flight_limit_are_refused_at_once() {
     };
     let world = World::with(with_tokenizer(), limits).await;
 
-    // No turn to tokenise will ever come, so that the first query keeps its place.
+    // A large prompt never gets a thread, so the first query keeps its permit.
     let scorer = Arc::clone(&world.scorer);
-    let text = || Ok(ScoreQuery::new("m", Input::Text("hello".to_owned())));
-    let mut first = Box::pin(scorer.score(Rpc::Score, text(), None));
+    let mut first = Box::pin(scorer.score(Rpc::Score, Ok(large_query()), None));
     assert!(futures::poll!(first.as_mut()).is_pending());
 
     let tokens = || ScoreQuery::new("m", Input::Tokens(vec![1]));
@@ -231,27 +234,38 @@ async fn queries_beyond_the_in_flight_limit_are_refused_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_query_fails_with_deadline_exceeded_naming_the_limit() {
+async fn query_without_a_thread_fails_naming_the_limit_that_it_would_miss() {
     let limits = ScorerSettings {
         cores: 0,
         ..ScorerSettings::default()
     };
     let world = World::with(with_tokenizer(), limits).await;
-    let query = || Ok(ScoreQuery::new("m", Input::Text("hello".to_owned())));
 
     let cases = [
-        (Some(Duration::from_millis(20)), "the caller's deadline"),
-        (Some(Duration::from_secs(60)), "within 10000 ms"),
-        (None, "the scorer's own limit"),
+        (
+            Some(Duration::from_millis(20)),
+            FailureKind::Busy,
+            "beyond its deadline",
+        ),
+        (
+            Some(Duration::from_secs(60)),
+            FailureKind::DeadlineExceeded,
+            "within 10000 ms",
+        ),
+        (
+            None,
+            FailureKind::DeadlineExceeded,
+            "the scorer's own limit",
+        ),
     ];
 
-    for (timeout, says) in cases {
+    for (timeout, kind, says) in cases {
         let failure = world
             .scorer
-            .score(Rpc::Score, query(), timeout)
+            .score(Rpc::Score, Ok(large_query()), timeout)
             .await
             .expect_err("late");
-        assert_eq!(failure.kind, FailureKind::DeadlineExceeded);
+        assert_eq!(failure.kind, kind);
         assert!(failure.message.contains(says), "{failure} lacks {says:?}");
     }
 }

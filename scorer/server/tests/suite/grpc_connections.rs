@@ -99,7 +99,6 @@ impl Served {
 
 const PATIENT: GrpcSettings = GrpcSettings {
     per_connection: 8,
-    keepalive: NEVER,
     connection_age: NEVER,
     preface: NEVER,
     arrival: NEVER,
@@ -159,8 +158,8 @@ async fn ends<T>(work: impl Future<Output = T>) -> T {
     ended.expect("it ends")
 }
 
-/// Messages that may be read at a time: twice the queries in flight.
-const PLACES: usize = 2;
+/// More than `scorer.in_flight`, and fewer than a connection may have.
+const UNFINISHED_CALLS: usize = 6;
 
 /// Begins a query, and never sends its message.
 async fn unfinished(channel: Channel) -> Result<(), Status> {
@@ -184,7 +183,7 @@ async fn unfinished_requests_time_out_and_release_their_permits() {
     let served = serve(SHORT, settings).await;
     let channel = served.channel().await;
 
-    let calls = (0..3 * PLACES).map(|_| unfinished(channel.clone()));
+    let calls = (0..UNFINISHED_CALLS).map(|_| unfinished(channel.clone()));
     for ended in ends(join_all(calls)).await {
         let status = ended.expect_err("nothing was asked");
         assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
@@ -198,25 +197,59 @@ async fn unfinished_requests_time_out_and_release_their_permits() {
 }
 
 #[tokio::test]
-async fn health_check_does_not_queue_behind_unfinished_requests() {
+async fn health_checks_and_queries_do_not_queue_behind_unfinished_requests() {
     let served = serve(NEVER, PATIENT).await;
     let channel = served.channel().await;
-    let calls: Vec<_> = (0..PLACES)
+    let calls: Vec<_> = (0..UNFINISHED_CALLS)
         .map(|_| tokio::spawn(unfinished(channel.clone())))
         .collect();
 
-    // Once both places are taken queries are not answered.
+    tokio::task::yield_now().await;
+
     let mut client = ScorerClient::new(channel.clone());
-    let mut query = async || {
-        let asked = client.score(ScoreRequest::default());
-        tokio::time::timeout(Duration::from_millis(200), asked).await
-    };
-    while query().await.is_ok() {}
+    let asked = ends(client.score(ScoreRequest::default())).await;
+    assert_eq!(asked.expect_err("empty").code(), Code::InvalidArgument);
 
     let mut client = HealthClient::new(channel);
     let asked = ends(client.check(HealthCheckRequest::default())).await;
     asked.expect("answered");
     calls.iter().for_each(JoinHandle::abort);
+}
+
+#[tokio::test]
+async fn call_that_ends_without_its_message_is_cancelled_and_no_internal_error() {
+    let served = serve(NEVER, PATIENT).await;
+    let mut client = Grpc::new(served.channel().await);
+    client.ready().await.expect("connected");
+
+    let nothing = Request::new(futures::stream::empty::<ScoreRequest>());
+    let path = PathAndQuery::from_static("/kvatlas.v1.Scorer/Score");
+    let codec = ProstCodec::<ScoreRequest, ScoreResponse>::default();
+    let ended = client.client_streaming(nothing, path, codec).await;
+
+    assert_eq!(ended.expect_err("no message").code(), Code::Cancelled);
+}
+
+#[tokio::test]
+async fn calls_that_are_cancelled_unread_do_not_end_their_connection() {
+    const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0is-alive";
+    let served = serve(NEVER, GrpcSettings::default()).await;
+    let mut client = served.open().await;
+
+    let mut frames = Vec::new();
+    for stream in (1..2000_u32).step_by(2).map(u32::to_be_bytes) {
+        // HEADERS with `POST /`, and RST_STREAM with CANCEL.
+        frames.extend([&b"\0\0\x03\x01\x04"[..], &stream, b"\x83\x86\x84"].concat());
+        frames.extend([&b"\0\0\x04\x03\0"[..], &stream, b"\0\0\0\x08"].concat());
+    }
+    frames.extend(PING);
+    client.write_all(&frames).await.expect("sent");
+
+    let mut seen = Vec::new();
+    while !seen.windows(8).any(|part| part == b"is-alive") {
+        let read = ends(client.read_buf(&mut seen)).await.expect("open");
+        assert_ne!(read, 0, "{}", String::from_utf8_lossy(&seen));
+    }
 }
 
 #[tokio::test]

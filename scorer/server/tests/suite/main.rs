@@ -18,6 +18,7 @@ mod keying;
 mod leases;
 mod linking;
 mod many_rows;
+mod overload;
 mod peers;
 mod reports;
 mod reuse;

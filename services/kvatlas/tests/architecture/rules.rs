@@ -81,6 +81,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
         folder: "indexer/store/src",
         modules: &[
             "clocks",
+            "fsync",
             "batch",
             "seam",
             "agreement",
@@ -99,6 +100,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
         folder: "indexer/store-raft/src",
         modules: &[
             "runtime",
+            "timeouts",
             "types",
             "disk",
             "settings",
@@ -233,6 +235,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "reported_hits",
             "missed_hits",
             "collectors",
+            "admission",
             "scorer",
             "routes",
             "linking",
@@ -330,6 +333,8 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "port",
             "extra_services",
             "service",
+            "queued",
+            "score_stream",
             "scorer",
             "pods",
             "index",
@@ -337,6 +342,10 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "drains",
             "live_view",
         ],
+    },
+    ModuleOrder {
+        folder: "scorer/server/src/admission",
+        modules: &["size_class", "bytes", "body", "overload", "queue"],
     },
     ModuleOrder {
         folder: "scorer/server/src/http",

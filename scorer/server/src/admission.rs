@@ -1,0 +1,157 @@
+//! Decides which queries get CPU time, and refuses those that do not fit.
+//!
+//! ```text
+//!  socket ─▶ body ─▶ queue of all queries ─▶ parse ─┬─▶ score on the same thread
+//!                                                   └─▶ queue of large prompts ─▶ blocking thread
+//! ```
+//!
+//! The threads that read the sockets also score, because handing a query to another thread can cost
+//! as much as scoring it. A thread that only scored would leave the waiting queries in the sockets'
+//! buffers, where nobody can see or refuse them. So after each [`TIME_SLICE`] of scoring, a thread
+//! reads everything that has arrived. Its slot stays taken meanwhile, so the new queries queue up.
+//!
+//! A picker in the scorer's process has its own limits, and passes only the second queue.
+
+mod body;
+mod bytes;
+mod overload;
+mod queue;
+mod size_class;
+
+use std::cell::Cell;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use axum::extract::Request;
+use tokio::task::yield_now;
+use tokio::time::Instant;
+
+use crate::error::Overloaded;
+use crate::metrics::ScorerMetrics;
+use crate::settings::ScorerSettings;
+pub(crate) use body::Framing;
+use body::ReadBody;
+use bytes::Reservation;
+pub(crate) use queue::Arrival;
+use queue::{Queue, Slot, Waiting};
+
+/// A longer text is a large prompt. This is about 50,000 tokens, or a few milliseconds of tokenizing.
+pub(crate) const INLINE_BYTES: usize = 256 << 10;
+
+/// How long a thread scores before it reads the sockets again.
+const TIME_SLICE: Duration = Duration::from_micros(500);
+
+/// Each queue holds at most this many bytes, and at most an eighth of the memory.
+const QUEUE_BYTES_MAX: usize = 256 << 20;
+
+thread_local! {
+    static USED_OF_SLICE: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+#[derive(Debug)]
+pub(crate) struct Admission {
+    queries: Arc<Queue>,
+    large_prompts: Arc<Queue>,
+    message_bytes_max: usize,
+}
+
+impl Admission {
+    pub(crate) fn new(settings: &ScorerSettings, metrics: &ScorerMetrics) -> Self {
+        let tokenizing = match settings.tokenizing {
+            0 => settings.cores,
+            given => given,
+        };
+        let bytes_max = QUEUE_BYTES_MAX.min(common_server::memory::share(8));
+        let queue = |slots| Queue::new(slots, bytes_max, metrics.queue_wait.clone());
+
+        Self {
+            queries: queue(settings.cores),
+            large_prompts: queue(tokenizing),
+            message_bytes_max: settings.message_bytes(),
+        }
+    }
+
+    /// Reads a request with one query, and calls `handler` when the query has a slot. The handler
+    /// finds the query's [`Arrival`] in the request's extensions.
+    pub(crate) async fn handle<F: Future>(
+        &self,
+        request: Request,
+        framing: Framing,
+        timeout: Option<Duration>,
+        handler: impl FnOnce(Request) -> F,
+    ) -> Result<F::Output, Overloaded> {
+        let (mut head, body) = request.into_parts();
+        let read = body::read(body, framing, self.message_bytes_max, &self.queries.bytes);
+        let ReadBody { body, reservation } = read.await?;
+
+        // The clock starts here, because a slow upload is no sign of overload.
+        let arrival = Arrival::now(timeout);
+        let queued = self.enqueue_reserved(reservation, arrival)?;
+
+        head.extensions.insert(arrival);
+        queued.run(handler(Request::from_parts(head, body))).await
+    }
+
+    /// Queues a query whose message has been read.
+    pub(crate) fn enqueue(&self, bytes: usize, arrival: Arrival) -> Result<Queued, Overloaded> {
+        self.enqueue_reserved(self.queries.bytes.reserve(bytes)?, arrival)
+    }
+
+    fn enqueue_reserved(
+        &self,
+        reservation: Reservation,
+        arrival: Arrival,
+    ) -> Result<Queued, Overloaded> {
+        // A large prompt is not parsed only to be refused by the next queue.
+        if reservation.bytes() > INLINE_BYTES {
+            self.large_prompts.check_room(reservation.class())?;
+        }
+        self.queries.join(reservation, arrival).map(Queued)
+    }
+
+    /// Waits for a slot to score a large prompt on a blocking thread.
+    pub(crate) async fn admit_large_prompt(
+        &self,
+        bytes: usize,
+        timeout: Option<Duration>,
+    ) -> Result<Slot, Overloaded> {
+        let reservation = self.large_prompts.bytes.reserve(bytes)?;
+        let waiting = self
+            .large_prompts
+            .join(reservation, Arrival::now(timeout))?;
+        let slot = waiting.into_slot().await?;
+
+        // Reading the sockets goes first, because the blocking thread competes for the same cores.
+        yield_now().await;
+        Ok(slot)
+    }
+}
+
+/// A query in the queue. It must be run or dropped promptly, because it may hold a slot.
+pub(crate) struct Queued(Waiting);
+
+impl Queued {
+    /// Begins `work` when the query has a slot. The slot is freed as soon as the work ends or waits,
+    /// so a query that waits for an engine holds up no other.
+    pub(crate) async fn run<F: Future>(self, work: F) -> Result<F::Output, Overloaded> {
+        let slot = self.0.into_slot().await?;
+        if USED_OF_SLICE.get() >= TIME_SLICE {
+            // Tokio resumes this task after it has run all other tasks and polled the sockets.
+            yield_now().await;
+            USED_OF_SLICE.set(Duration::ZERO);
+        }
+
+        let mut work = pin!(work);
+        let began = Instant::now();
+        let first_poll = futures::poll!(&mut work);
+        USED_OF_SLICE.set(USED_OF_SLICE.get() + began.elapsed());
+        drop(slot);
+
+        Ok(match first_poll {
+            Poll::Ready(output) => output,
+            Poll::Pending => work.await,
+        })
+    }
+}

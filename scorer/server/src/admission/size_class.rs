@@ -1,0 +1,11 @@
+//! Queries of similar size wait together, so that large ones cannot crowd out small ones.
+
+/// The largest message of each class but the last.
+const CLASS_BYTES: [usize; 4] = [16 << 10, 64 << 10, 256 << 10, 1 << 20];
+
+pub(super) const SIZE_CLASSES: usize = CLASS_BYTES.len() + 1;
+
+/// The index of a size's class.
+pub(super) fn size_class(bytes: usize) -> usize {
+    CLASS_BYTES.partition_point(|limit| *limit < bytes)
+}

@@ -1,0 +1,222 @@
+//! The answers of one `ScoreStream`.
+//!
+//! Only a few of a stream's queries are in the scorer's queue or have an unsent answer, so a client
+//! that reads slowly costs little memory. Further requests are read ahead and stamped. Otherwise they
+//! would wait in HTTP/2's buffers, and an overload would go unnoticed.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use common_server::long_waits::LongWaits;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt};
+use proto_api::v1::ScoreRequest;
+use proto_api::{EncodedAnswer, EncodedRequest, Failure, InvalidQuery, ScoreQuery};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::JoinSet;
+use tonic::Status;
+use tracing::{Instrument, Span};
+
+use super::headers;
+use crate::admission::{Arrival, Queued};
+use crate::error::ScoreError;
+use crate::metrics::Rpc;
+use crate::panics::isolate_panic;
+use crate::scorer::Scorer;
+
+/// Beyond either limit, HTTP/2's flow control holds the client back.
+const READ_AHEAD_BYTES: usize = 32 << 20;
+const READ_AHEAD_REQUESTS: usize = 2048;
+
+pub(super) struct Answers {
+    scorer: Arc<Scorer>,
+    /// `None` after the last request, or after one that cannot be read.
+    requests: Option<BoxStream<'static, Result<EncodedRequest, Status>>>,
+    read_ahead: VecDeque<(EncodedRequest, Arrival)>,
+    read_ahead_bytes: usize,
+    /// Each query has a task, because this stream is not polled while its client reads nothing. A
+    /// query that is not polled would keep its slot.
+    running: JoinSet<Result<EncodedAnswer, Failure>>,
+    /// Ends the stream when the other requests have their answers.
+    error: Option<Status>,
+    waits: Arc<LongWaits>,
+    span: Span,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Answers {
+    pub(super) fn open(
+        scorer: Arc<Scorer>,
+        requests: BoxStream<'static, Result<EncodedRequest, Status>>,
+    ) -> Result<Self, Failure> {
+        Ok(Self {
+            _permit: scorer.open_stream()?,
+            requests: Some(requests),
+            read_ahead: VecDeque::new(),
+            read_ahead_bytes: 0,
+            running: JoinSet::new(),
+            error: None,
+            // Half of the concurrent queries stay free for those that wait for no engine or model.
+            waits: Arc::new(LongWaits::new(scorer.settings().per_stream / 2)),
+            span: Span::current(),
+            scorer,
+        })
+    }
+
+    /// Reads the requests that have arrived, as far as there is room.
+    fn read(&mut self, context: &mut Context<'_>) {
+        while self.read_ahead_bytes < READ_AHEAD_BYTES
+            && self.read_ahead.len() < READ_AHEAD_REQUESTS
+            && let Some(requests) = &mut self.requests
+            && let Poll::Ready(request) = requests.poll_next_unpin(context)
+        {
+            match request {
+                Some(Ok(request)) => {
+                    self.read_ahead_bytes += request.bytes();
+                    self.read_ahead.push_back((request, Arrival::now(None)));
+                }
+                Some(Err(status)) => match headers::unreadable_message(&status) {
+                    Some(failure) => self.end_with_failure(failure),
+                    None => self.end_with(status),
+                },
+                None => self.requests = None,
+            }
+        }
+    }
+
+    fn next_to_start(&mut self) -> Option<(EncodedRequest, Arrival)> {
+        if self.running.len() >= self.scorer.settings().per_stream {
+            return None;
+        }
+
+        let (request, arrival) = self.read_ahead.pop_front()?;
+        self.read_ahead_bytes -= request.bytes();
+        Some((request, arrival))
+    }
+
+    /// Queues a request, or returns its refusal.
+    fn start(
+        &mut self,
+        request: EncodedRequest,
+        arrival: Arrival,
+    ) -> Result<Option<EncodedAnswer>, Failure> {
+        let query = StreamQuery {
+            scorer: Arc::clone(&self.scorer),
+            waits: Arc::clone(&self.waits),
+            request_id: truncated_id(request.request_id()?),
+            arrival,
+        };
+
+        match self.scorer.admission().enqueue(request.bytes(), arrival) {
+            Ok(queued) => {
+                let answer = query.answer(queued, request);
+                self.running.spawn(answer.instrument(self.span.clone()));
+                Ok(None)
+            }
+            Err(refusal) => Ok(Some(query.failed(&refusal.into()))),
+        }
+    }
+
+    fn end_with_failure(&mut self, failure: Failure) {
+        count_failure(&self.scorer, &failure, Arrival::now(None));
+        self.end_with(failure.into());
+    }
+
+    fn end_with(&mut self, status: Status) {
+        self.requests = None;
+        self.error.get_or_insert(status);
+    }
+}
+
+impl Stream for Answers {
+    type Item = Result<EncodedAnswer, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            self.read(context);
+
+            let answer = if let Some((request, arrival)) = self.next_to_start() {
+                self.start(request, arrival)
+            } else {
+                match std::task::ready!(self.running.poll_join_next(context)) {
+                    Some(Ok(answer)) => answer.map(Some),
+                    Some(Err(_)) => Err(ScoreError::WorkerLost.into()),
+                    None if self.requests.is_some() => return Poll::Pending,
+                    None => return Poll::Ready(self.error.take().map(Err)),
+                }
+            };
+
+            match answer {
+                Ok(Some(answer)) => return Poll::Ready(Some(Ok(answer))),
+                Ok(None) => {}
+                Err(failure) => self.end_with_failure(failure),
+            }
+        }
+    }
+}
+
+struct StreamQuery {
+    scorer: Arc<Scorer>,
+    waits: Arc<LongWaits>,
+    request_id: String,
+    arrival: Arrival,
+}
+
+impl StreamQuery {
+    /// A failed query becomes a response. Only a message that cannot be decoded ends the stream.
+    async fn answer(
+        self,
+        queued: Queued,
+        request: EncodedRequest,
+    ) -> Result<EncodedAnswer, Failure> {
+        let work = async { Ok(self.score(request.into_decoded()?).await) };
+        let work = isolate_panic(self.scorer.metrics(), work);
+
+        match queued.run(work).await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(panic)) => Ok(self.failed(&panic)),
+            Err(refusal) => Ok(self.failed(&refusal.into())),
+        }
+    }
+
+    async fn score(&self, request: ScoreRequest) -> EncodedAnswer {
+        let query = if request.request_id.is_empty() {
+            Err(InvalidQuery::RequestIdMissing.into())
+        } else {
+            ScoreQuery::try_from(request).map_err(Into::into)
+        };
+
+        let waits = Some(&*self.waits);
+        let scored = self
+            .scorer
+            .score_arrived(Rpc::ScoreStream, query, self.arrival, waits);
+        match scored.await {
+            Ok(outcome) => outcome.into_encoded(self.request_id.clone()),
+            Err(failure) => failure.on_stream(self.request_id.clone()).into(),
+        }
+    }
+
+    /// The response for a failure that the scorer has not counted.
+    fn failed(&self, failure: &Failure) -> EncodedAnswer {
+        count_failure(&self.scorer, failure, self.arrival);
+        failure.on_stream(self.request_id.clone()).into()
+    }
+}
+
+fn count_failure(scorer: &Scorer, failure: &Failure, arrival: Arrival) {
+    let status = failure.kind.http_status();
+    let elapsed = arrival.time.elapsed();
+    scorer.metrics().failed(Rpc::ScoreStream, status, elapsed);
+}
+
+/// The request id to echo. An overlong id is truncated, so that its refusal stays short.
+fn truncated_id(mut id: String) -> String {
+    let mut end = id.len().min(proto_api::limits::REQUEST_ID_BYTES);
+    while !id.is_char_boundary(end) {
+        end -= 1;
+    }
+    id.truncate(end);
+    id
+}
