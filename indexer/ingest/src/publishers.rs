@@ -5,6 +5,7 @@ mod connections;
 mod decode_steps;
 mod idle;
 mod lease;
+mod spacing;
 mod tracked;
 
 pub(crate) use idle::IdleCheckResult;
@@ -12,6 +13,7 @@ pub use tracked::PublisherView;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use proto_model::{Batch, IngestorId, Outcome, Publisher};
 use tokio::time::Instant;
@@ -21,7 +23,7 @@ use crate::append::BatchLimits;
 use crate::findings::{Description, FindingKind};
 use crate::lease::LeaseKeeper;
 use crate::order::{ReplayEnd, SecondOpinion, Work};
-use crate::receive::queue::{Burst, ConnectionId, StreamRun};
+use crate::receive::queue::{Burst, ConnectionId, StreamRun, share_bytes};
 use crate::receive::resolver::Stream;
 use crate::replay::{ReplayUpdate, Replayed, Replayer};
 use crate::settings::{IngestSettings, ModelSettings};
@@ -31,6 +33,7 @@ use crate::zmtp::Reservation;
 use connections::OpenConnection;
 use decode_steps::DECODE_BATCH_INTERVAL;
 use idle::IdleEngines;
+use spacing::{BUSY_BATCH_INTERVAL, BatchSpacing};
 use tracked::TrackedPublisher;
 
 /// The subject of findings about the table of publishers itself.
@@ -67,6 +70,7 @@ pub(crate) struct Publishers {
     /// When the first of them has waited long enough for a batch.
     due: Option<Instant>,
     last_batch_at: Instant,
+    spacing: BatchSpacing,
     lease: LeaseKeeper,
     wants_renewal: bool,
     /// Whether the ingestor is stopping, and has read a connection to its end.
@@ -98,6 +102,7 @@ impl Publishers {
         Self {
             models: Models::new(&settings.models),
             lease: LeaseKeeper::new(id, settings.is_alone),
+            spacing: BatchSpacing::new(share_bytes(&settings), Instant::now()),
             wants_renewal: true,
             has_drained: false,
             waiting: Vec::new(),
@@ -166,9 +171,15 @@ impl Publishers {
         };
 
         // A batch costs an embedded store little.
-        let batches_decode_steps = !self.settings.is_alone && !self.settings.batch_delay.is_zero();
+        let may_wait = !self.settings.is_alone && !self.settings.batch_delay.is_zero();
         let has_capacity = self.held_bytes < HELD_BYTES;
         let now = Instant::now();
+
+        self.spacing.reserve(share.bytes());
+        if may_wait && let Some(known) = self.known.get(&publisher) {
+            let previous_at = known.heard.map(|(_, heard_at)| heard_at);
+            self.spacing.note_sender(previous_at, now);
+        }
 
         self.update(&publisher, |known, context| {
             let alone = known.connections.len() <= 1;
@@ -179,7 +190,7 @@ impl Publishers {
                 known.heard = Some((sequence, now));
 
                 let pending = known.translator.translate(received, context);
-                if batches_decode_steps {
+                if may_wait {
                     known.decode_steps.note(&pending, now);
                 }
 
@@ -245,6 +256,7 @@ impl Publishers {
     ) -> (Batch, Vec<PublisherWork>) {
         self.due = None;
         self.last_batch_at = Instant::now();
+        self.spacing.note_batch();
         let mut left = limits;
         let mut batch = Batch::default();
         let mut works = Vec::new();
@@ -484,7 +496,8 @@ impl Publishers {
         let ready = known.sequencer.ready_bytes();
         let held = known.sequencer.held_bytes();
         if ready == 0 {
-            known.shares.clear();
+            let released = known.shares.drain(..).map(|share| share.bytes());
+            self.spacing.release(released.sum());
         }
         self.pending_bytes = (self.pending_bytes + ready).saturating_sub(ready_before);
         self.held_bytes = (self.held_bytes + held).saturating_sub(held_before);
@@ -505,20 +518,27 @@ impl Publishers {
         let is_held_back =
             has_lease && self.pending_bytes < HELD_REPLAY_BYTES && known.awaits_end_of_replay();
         if known.sequencer.has_work() && !is_held_back {
-            let next = known.sequencer.next_live_sequence();
-            let may_wait = next.is_some_and(|sequence| known.decode_steps.may_wait_from(sequence));
+            let interval = match known.sequencer.next_live_sequence() {
+                Some(next) if known.decode_steps.may_wait_from(next) => DECODE_BATCH_INTERVAL,
+                Some(_) if self.spacing.applies() => BUSY_BATCH_INTERVAL,
+                _ => Duration::ZERO,
+            };
             let was_queued = std::mem::replace(&mut known.queued, true);
-            self.queue_for_batch(publisher, was_queued, may_wait);
+            self.queue_for_batch(publisher, was_queued, interval);
         }
         Some(result)
     }
 
-    /// The publisher's work `may_wait` if it has only decode steps. Any other work takes those along.
-    fn queue_for_batch(&mut self, publisher: &Arc<Publisher>, was_queued: bool, may_wait: bool) {
-        let mut due = Instant::now() + self.settings.batch_delay;
-        if may_wait {
-            due = due.max(self.last_batch_at + DECODE_BATCH_INTERVAL);
-        }
+    /// The publisher's work may wait until `interval` after the last batch. Work that is due sooner
+    /// takes it along.
+    fn queue_for_batch(
+        &mut self,
+        publisher: &Arc<Publisher>,
+        was_queued: bool,
+        interval: Duration,
+    ) {
+        let earliest = Instant::now() + self.settings.batch_delay;
+        let due = earliest.max(self.last_batch_at + interval);
 
         if let Some(earlier) = self.due {
             self.due = Some(earlier.min(due));

@@ -53,8 +53,9 @@ pub struct IngestSettings {
     /// Each cache tier of each engine gets an equal share. When a share is full, its oldest blocks
     /// expire early. Default: 1/8 of memory.
     pub offloaded_bytes: Option<ByteSize>,
-    /// How long a message may wait to be batched with others. With Raft or Redis, the small messages
-    /// of decode steps may wait for up to 50 ms, unless this setting is `0s`.
+    /// How long a message may wait to be batched with others. With Raft or Redis, messages may wait
+    /// for up to 25 ms while many engines send, and the small messages of decode steps for up to 50 ms,
+    /// unless this setting is `0s`.
     #[serde(with = "human_duration")]
     pub batch_delay: Duration,
     /// How long a replay socket may send nothing before the replay is abandoned.

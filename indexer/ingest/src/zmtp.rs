@@ -95,6 +95,10 @@ pub(crate) struct Budget {
 pub(crate) struct Reservation(OwnedSemaphorePermit);
 
 impl Reservation {
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.num_permits() * 1024
+    }
+
     /// Takes `parts` of `all` equal parts out of this reservation.
     pub(crate) fn split_off(&mut self, parts: usize, all: usize) -> Self {
         let kib = self.0.num_permits() * parts / all;

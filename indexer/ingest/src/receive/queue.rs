@@ -34,6 +34,11 @@ const MESSAGE_BYTES_MIN: usize = 1 << 10;
 /// The most messages of one burst. Other connections of the thread wait while it is decoded.
 const BURST_MESSAGES: usize = 64;
 
+/// The size of each connection's share.
+pub(crate) fn share_bytes(settings: &IngestSettings) -> usize {
+    SHARE_BYTES.min(settings.queue_budget() / 4)
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct ConnectionId {
     /// Unique within the ingestor.
@@ -137,7 +142,7 @@ impl QueueSender {
             queue,
             bytes: Budget::new(settings.queue_budget()),
             messages: Arc::new(Semaphore::new(settings.queue_messages)),
-            share_bytes: SHARE_BYTES.min(settings.queue_budget() / 4),
+            share_bytes: share_bytes(settings),
             burst_messages: BURST_MESSAGES.min(settings.queue_messages),
             time_slice: TimeSlice::new(settings),
             metrics: metrics.clone(),
