@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use indexer_store::fsync::FsyncTimes;
 use openraft::{LogId, Raft, ServerState, StoredMembership};
 use parking_lot::Mutex;
 use proto_api::v1::{RaftHeader, StoreNode};
@@ -33,6 +34,11 @@ impl Cluster {
 
     pub(crate) fn has_peers(&self) -> bool {
         !self.peers.lock().is_empty()
+    }
+
+    /// Of this node's disk.
+    pub(crate) fn fsyncs(&self) -> &FsyncTimes {
+        self.client.disk.fsyncs()
     }
 
     pub(crate) fn leads(&self) -> bool {

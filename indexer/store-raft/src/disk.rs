@@ -35,6 +35,8 @@ use std::time::Duration;
 
 use indexer_state::StateLimits;
 use indexer_store::LoadProgress;
+use indexer_store::fsync::FsyncTimes;
+use openraft::Vote;
 use parking_lot::Mutex;
 use proto_model::Rules;
 use tokio::sync::{Notify, watch};
@@ -107,6 +109,9 @@ struct Storage {
     database: Arc<dyn Database>,
     memory: Arc<Mutex<Memory>>,
     writer: Mutex<DiskWriter>,
+    fsyncs: FsyncTimes,
+    /// The vote that is saved, or being saved.
+    latest_vote: Mutex<Option<Vote<NodeId>>>,
     /// Set to the reason when the disk has failed.
     failed: watch::Sender<Option<String>>,
     /// Held while a snapshot is written or read.
@@ -173,6 +178,16 @@ impl Disk {
     /// disk loses writes.
     pub(crate) fn writes(&self) -> u64 {
         self.storage.memory.lock().head.write
+    }
+
+    /// The times of the writes that openraft waits for.
+    pub(crate) fn fsyncs(&self) -> &FsyncTimes {
+        &self.storage.fsyncs
+    }
+
+    /// openraft's vote, which may not be durable yet. Its metrics stand still while it writes.
+    pub(crate) fn latest_vote(&self) -> Option<Vote<NodeId>> {
+        *self.storage.latest_vote.lock()
     }
 
     /// Durably records the directory's cluster. Idempotent. Blocks.

@@ -31,6 +31,8 @@ struct HealthState {
     confirmations: Confirmations<Option<u64>, Instant>,
     /// When a leader was last heard, or confirmed by its quorum if it is this node.
     leader_heard_at: Option<Instant>,
+    /// When a leader or candidate last said that it waits for its disk.
+    keep_alive_at: Option<Instant>,
     /// When a quorum last confirmed a leader, as far as this node has heard.
     majority_at: Option<Instant>,
     /// While this node leads: when a quorum last confirmed it.
@@ -109,6 +111,14 @@ impl NodeHealth {
 
     pub(crate) fn leader_heard_at(&self) -> Option<Instant> {
         self.state.lock().leader_heard_at
+    }
+
+    pub(crate) fn hear_keep_alive(&self) {
+        self.state.lock().keep_alive_at = Some(Instant::now());
+    }
+
+    pub(crate) fn keep_alive_at(&self) -> Option<Instant> {
+        self.state.lock().keep_alive_at
     }
 
     /// Whether no leader was heard for longer than `limit`, or none since the start.

@@ -5,7 +5,8 @@
 //! forms and changes their cluster. Modules, from the lowest layer:
 //!
 //! ```text
-//!  runtime, types, disk, settings, host        a node's machine and directory
+//!  runtime, timeouts, types                    what openraft is instantiated with
+//!  disk, settings, host                        a node's machine and directory
 //!  health, status, metrics                     what is known of a node
 //!  state_machine, rpc                          what openraft needs besides the disk
 //!  cluster                                     the members and the leader, as a node sees them
@@ -55,6 +56,7 @@ mod state_machine;
 mod status;
 mod store;
 mod tasks;
+mod timeouts;
 pub mod types;
 mod watch;
 

@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::future::BoxFuture;
+use indexer_store::fsync::slow_disk;
 use tokio::time::{Instant, sleep};
 
 use crate::admin::{ClusterStatus, MemberStatus};
 use crate::remote_status::DNS_DELAY_MAX;
-use crate::status::Role;
+use crate::status::{NodeStatus, Role};
 use crate::store::RaftStore;
 use crate::types::NodeId;
 
@@ -72,6 +73,7 @@ impl MemberFindings {
     /// `of_settings` are the findings about configured nodes that are no members.
     pub fn update(&mut self, status: &ClusterStatus, of_settings: Vec<Diagnosis>) {
         let mut found = diagnose(status, &self.down_members(status));
+        found.extend(slow_disks(status));
         found.extend(of_settings);
         let subjects = found
             .iter()
@@ -126,7 +128,7 @@ pub fn member_state(status: &ClusterStatus, member: &MemberStatus) -> String {
         None if !member.voter => "silent learner".to_owned(),
         None => "silent".to_owned(),
         Some(_) if absence(status, member).is_some() => "foreign".to_owned(),
-        Some(_) if status.leader_id.is_none() => "without leader".to_owned(),
+        Some(_) if !has_leader(status) => "without leader".to_owned(),
         Some(node) => node.role_name(),
     }
 }
@@ -146,7 +148,7 @@ fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Diagnosis> {
         .iter()
         .filter_map(|member| Some((member, absence(status, member)?)))
         .collect();
-    let has_lost_majority = status.leader_id.is_none() && !status.nodes.is_empty();
+    let has_lost_majority = !has_leader(status) && !status.nodes.is_empty();
 
     let mut members = status.nodes.iter();
     let present = members.find(|member| absence(status, member).is_none());
@@ -174,6 +176,26 @@ fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Diagnosis> {
         });
     }
     found
+}
+
+/// The members that take part in the cluster, with their reports.
+fn present_members(status: &ClusterStatus) -> impl Iterator<Item = (&MemberStatus, &NodeStatus)> {
+    let members = status.nodes.iter();
+    members
+        .filter(|member| absence(status, member).is_none())
+        .filter_map(|member| Some((member, member.node.as_ref()?)))
+}
+
+/// The node that gave the status may know no leader only because its own disk hangs.
+fn has_leader(status: &ClusterStatus) -> bool {
+    status.leader_id.is_some()
+        || present_members(status).any(|(_, node)| node.role == Role::Leader && node.ready)
+}
+
+fn slow_disks(status: &ClusterStatus) -> impl Iterator<Item = Diagnosis> {
+    present_members(status).filter_map(|(member, node)| {
+        slow_disk(&subject(member), Duration::from_millis(node.fsync_ms))
+    })
 }
 
 fn advice_unless_down(status: &ClusterStatus, member: &MemberStatus) -> String {
@@ -255,11 +277,8 @@ fn majority_advice(status: &ClusterStatus, down: &[NodeId]) -> String {
     let remaining = voters().filter(|member| !down.contains(&member.node_id) && !is_empty(member));
     let may_have_majority = remaining.count() > voters().count() / 2;
 
-    let with_longest_log = status
-        .nodes
-        .iter()
-        .filter(|member| absence(status, member).is_none())
-        .filter_map(|member| member.node.as_ref())
+    let with_longest_log = present_members(status)
+        .map(|(_, node)| node)
         .max_by_key(|node| node.last_log);
     let Some(node) = with_longest_log.filter(|_| !may_have_majority) else {
         return format!(
@@ -440,6 +459,20 @@ mod tests {
             let advice = advice_after(DNS_DELAY_MAX, &status).await;
             assert!(advice.contains(command), "{advice}");
         }
+    }
+
+    #[test]
+    fn hung_disk_is_named_and_is_no_lost_majority_while_another_node_leads() {
+        let mut status = status(None, ["", "", ""]);
+        status.nodes[0].node.as_mut().unwrap().fsync_ms = 9_000;
+        let leader = status.nodes[1].node.as_mut().unwrap();
+        leader.role = Role::Leader;
+        leader.ready = true;
+
+        let named: Vec<_> = slow_disks(&status).map(|found| found.subject).collect();
+
+        assert_eq!(named, ["disk of store node 1 at store-1:7400"]);
+        assert_eq!(diagnose(&status, &[]), []);
     }
 
     #[test]

@@ -29,6 +29,8 @@ pub(crate) struct Node {
     pub(crate) cluster: Cluster,
     /// Size of the directory when it was last measured.
     pub(crate) disk_bytes: AtomicU64,
+    /// Free space of its volume at that time; 0 if it is not known.
+    pub(crate) free_bytes: AtomicU64,
     pub(crate) machine: Arc<MachineShared>,
     pub(crate) transfer: Arc<LeadershipTransfer>,
     pub(crate) membership: MembershipChanges,
@@ -151,6 +153,7 @@ impl Node {
             purged: metrics.purged.map(|purged| purged.index),
             log_bytes: self.machine.disk.stats().log_bytes,
             disk_bytes: self.disk_bytes.load(Ordering::Relaxed),
+            fsync_ms: millis(self.cluster.fsyncs().typical()),
             ready: reason.is_none(),
             reason: reason.unwrap_or_default(),
             age_ms: health.caught_up_age().map(millis),

@@ -5,17 +5,21 @@
 //!  append ──▶ [bounded queue] ──▶ group ──▶ raft: flush, replicate, apply ──▶ answers
 //!                                   ▲ at most `ENTRIES_IN_FLIGHT`
 //! ```
+//!
+//! openraft 0.9 gives each entry an fsync of its own, and reads no acknowledgement while entries wait.
+//! So on a slow disk one entry is in flight, and takes the batches of all.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use indexer_store::fsync::SLOW_FSYNC;
 use indexer_store::{AppendError, Appended, batch_weight, clock, stamped};
+use openraft::ServerState;
 use openraft::error::ClientWriteError;
 use openraft::metrics::RaftServerMetrics;
 use openraft::raft::ClientWriteResult;
-use openraft::{Raft, ServerState};
 use proto_model::Batch;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
@@ -35,7 +39,7 @@ const GROUP_BYTES: usize = 1 << 20;
 
 const GROUP_BATCHES: usize = 1024;
 
-const ENTRIES_IN_FLIGHT: usize = 4;
+const ENTRIES_IN_FLIGHT: u32 = 4;
 
 /// Bytes of batches that may wait; one more makes `append` wait.
 const QUEUE_BYTES: u32 = 32 << 20;
@@ -70,7 +74,7 @@ impl Proposals {
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
         let proposer = Proposer {
-            raft: cluster.raft.clone(),
+            cluster: cluster.clone(),
             deadline: cluster.settings.tuning.append_timeout,
             metrics: Arc::clone(&metrics),
         };
@@ -215,7 +219,7 @@ async fn leadership_lost(
 
 /// Proposes queued batches in groups.
 struct Proposer {
-    raft: Raft<TypeConfig>,
+    cluster: Cluster,
     deadline: Duration,
     metrics: Arc<NodeMetrics>,
 }
@@ -223,11 +227,25 @@ struct Proposer {
 impl Proposer {
     /// Runs until the queue's sender is dropped.
     async fn run(self, waiting: mpsc::Receiver<QueuedProposal>) {
+        let in_flight = &Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT as usize));
+        let proposer = &self;
+
         let groups = stream::unfold(waiting, |mut waiting| async move {
             let first = waiting.recv().await?;
-            Some((group(first, &mut waiting), waiting))
+            let is_slow = proposer.cluster.fsyncs().latest() >= SLOW_FSYNC;
+            let entries = if is_slow { ENTRIES_IN_FLIGHT } else { 1 };
+            let permits = Arc::clone(in_flight)
+                .acquire_many_owned(entries)
+                .await
+                .ok()?;
+
+            let group = group(first, &mut waiting, GROUP_BYTES * entries as usize);
+            Some(((group, permits), waiting))
         });
-        let proposed = groups.for_each_concurrent(ENTRIES_IN_FLIGHT, |group| self.propose(group));
+        let proposed = groups.for_each_concurrent(None, |(group, permits)| async move {
+            proposer.propose(group).await;
+            drop(permits);
+        });
         proposed.await;
     }
 
@@ -242,8 +260,9 @@ impl Proposer {
         self.metrics.proposed(batches.len(), bytes);
 
         let begun = Instant::now();
-        let lost = leadership_lost(self.raft.server_metrics());
-        let applied = match self.raft.client_write_ff(Proposal::Batches(batches)).await {
+        let lost = leadership_lost(self.cluster.raft.server_metrics());
+        let proposal = Proposal::Batches(batches);
+        let applied = match self.cluster.raft.client_write_ff(proposal).await {
             // openraft answers when the entry is applied or truncated. Neither happens if a
             // snapshot of the next leader covers the entry.
             Ok(answered) => tokio::select! {
@@ -276,10 +295,11 @@ impl Proposer {
 fn group(
     first: QueuedProposal,
     waiting: &mut mpsc::Receiver<QueuedProposal>,
+    bytes_max: usize,
 ) -> Vec<QueuedProposal> {
     let mut bytes = first.batch.len();
     let mut group = vec![first];
-    while bytes < GROUP_BYTES
+    while bytes < bytes_max
         && group.len() < GROUP_BATCHES
         && let Ok(next) = waiting.try_recv()
     {

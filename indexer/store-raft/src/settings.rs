@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use common_server::config::{ByteSize, HumanDuration, ValidationErrors, human_duration};
@@ -43,8 +43,10 @@ pub struct RaftSettings {
     pub local_address: Option<IpAddr>,
     pub tuning: RaftTuning,
     /// The log must also have grown by this percentage of the snapshot's size, so that a large
-    /// state is not rewritten too often.
+    /// state is not rewritten too often. At most 100 apply while the volume has little free space.
     pub log_share_percent: u64,
+    /// Measures the free space of a directory's volume, and may block.
+    pub free_bytes: fn(&Path) -> Option<u64>,
     /// Log entries kept behind a snapshot, for followers that lag a little.
     pub log_keep_entries: u64,
     /// Log entries in one message to another node, whatever their size.
@@ -85,8 +87,8 @@ pub struct RaftTuning {
     /// `election_timeout_min`.
     #[serde(with = "human_duration")]
     pub heartbeat_interval: Duration,
-    /// The Raft log is compacted into a snapshot when it is larger than both this size and the
-    /// current snapshot.
+    /// The Raft log is compacted into a snapshot when it is larger than both this size and four times
+    /// the current snapshot. On a volume with little free space, the size of one snapshot is enough.
     pub log_bytes: ByteSize,
     /// The timeout of a write to the store. The ingestor retries a write that times out.
     #[serde(with = "human_duration")]
@@ -179,7 +181,8 @@ impl RaftSettings {
             tls: None,
             local_address: None,
             tuning: RaftTuning::default(),
-            log_share_percent: 100,
+            log_share_percent: 400,
+            free_bytes: |_| None,
             log_keep_entries: 64,
             entries_per_message: 256,
         }

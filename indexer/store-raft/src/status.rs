@@ -40,6 +40,8 @@ pub struct NodeStatus {
     pub purged: Option<u64>,
     pub log_bytes: u64,
     pub disk_bytes: u64,
+    /// What a write to the log typically takes, with its fsync; 0 if the node's release does not say.
+    pub fsync_ms: u64,
     /// Whether the node serves readers.
     pub ready: bool,
     /// Why the node is not ready.
@@ -88,6 +90,7 @@ impl From<v1::StoreNode> for NodeStatus {
             purged: node.purged,
             log_bytes: node.log_bytes,
             disk_bytes: node.disk_bytes,
+            fsync_ms: node.fsync_ms,
             ready: node.ready,
             reason: node.reason,
             age_ms: node.age_ms,

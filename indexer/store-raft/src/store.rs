@@ -27,7 +27,9 @@ use crate::cluster::Cluster;
 use crate::disk::{BACKUP, Disk, DiskSettings, OpenError, RECOVERED_FROM};
 use crate::health::{NodeHealth, millis};
 use crate::leadership::elections::campaign;
+use crate::leadership::keep_alive::send_keep_alives;
 use crate::leadership::resignation::check_quorum;
+use crate::leadership::slow_leader::yield_to_faster_disks;
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::membership::MembershipChanges;
 use crate::metrics::NodeMetrics;
@@ -132,6 +134,7 @@ impl RaftStore {
         let node = Arc::clone(&self.node);
         let status = move || (node.report().into(), node.machine.disk.stats());
         self.node.metrics.register(registry, status);
+        self.node.cluster.fsyncs().register(registry);
 
         let watched = self.node.machine.watched.clone();
         register_state_metrics(registry, move || Some(watched.clone()));
@@ -289,6 +292,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     let node = Arc::new(Node {
         cluster,
         disk_bytes: AtomicU64::new(0),
+        free_bytes: AtomicU64::new(0),
         machine: shared,
         transfer,
         membership,
@@ -325,6 +329,8 @@ fn spawn_tasks(
     running.spawn(proposer);
     running.spawn(campaign(node.cluster.clone()));
     running.spawn(check_quorum(node.cluster.clone()));
+    running.spawn(send_keep_alives(node.cluster.clone()));
+    running.spawn(yield_to_faster_disks(Arc::clone(&node.transfer)));
     running.spawn(tasks::follow_raft(Arc::clone(node)));
     running.spawn(tasks::follow_disk(Arc::clone(node)));
     running.spawn(tasks::begin_history(Arc::clone(node)));

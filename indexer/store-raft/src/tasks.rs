@@ -18,10 +18,18 @@ use openraft::{RaftMetrics, ServerState};
 use crate::membership::REMOVAL_CHECK_INTERVAL;
 use crate::node::Node;
 use crate::runtime;
+use crate::settings::RaftSettings;
 use crate::types::{ClusterId, NodeId, Proposal, RaftNode, random_id};
 
 /// How long a snapshot may take before it is checked again whether one is due.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The log outgrows a snapshot only while this many snapshots fit into the free space: the next one,
+/// which may be larger, and the log that comes while it is written.
+const FREE_SNAPSHOTS_MIN: u64 = 3;
+
+/// The same in bytes, for what is written between two measurements.
+const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// How often the directory is measured.
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
@@ -78,8 +86,9 @@ pub(crate) async fn take_snapshots(node: Arc<Node>) {
 
         let grown = node.machine.bytes_since_snapshot.load(Ordering::Relaxed);
         let settings = &node.cluster.settings;
-        let share = node.machine.disk.stats().snapshot_bytes / 100 * settings.log_share_percent;
-        if grown < settings.tuning.log_bytes.0.max(share) {
+        let snapshot_bytes = node.machine.disk.stats().snapshot_bytes;
+        let free_bytes = node.free_bytes.load(Ordering::Relaxed);
+        if grown < log_limit(settings, snapshot_bytes, free_bytes) {
             continue;
         }
 
@@ -97,13 +106,30 @@ pub(crate) async fn take_snapshots(node: Arc<Node>) {
     }
 }
 
+/// The growth of the log at which a snapshot is due.
+fn log_limit(settings: &RaftSettings, snapshot_bytes: u64, free_bytes: u64) -> u64 {
+    let mut percent = settings.log_share_percent;
+    if free_bytes < FREE_BYTES_MIN.max(snapshot_bytes * FREE_SNAPSHOTS_MIN) {
+        percent = percent.min(100);
+    }
+
+    let share = snapshot_bytes / 100 * percent;
+    share.max(settings.tuning.log_bytes.0)
+}
+
 /// Measures the directory, and replaces a snapshot file that is gone. The node could not start
 /// without that file, but has the whole state for as long as it runs.
 pub(crate) async fn measure_disk(node: Arc<Node>) {
     loop {
         let disk = node.machine.disk.clone();
-        let measuring = async move { (disk.bytes_on_disk(), disk.missing_snapshot_file()) };
-        if let Ok((bytes, missing)) = runtime::spawn_blocking(measuring).await {
+        let settings = Arc::clone(&node.cluster.settings);
+        let measuring = async move {
+            let free = (settings.free_bytes)(&settings.data);
+            (disk.bytes_on_disk(), free, disk.missing_snapshot_file())
+        };
+
+        if let Ok((bytes, free, missing)) = runtime::spawn_blocking(measuring).await {
+            node.free_bytes.store(free.unwrap_or(0), Ordering::Relaxed);
             if let Ok(bytes) = bytes {
                 node.disk_bytes.store(bytes, Ordering::Relaxed);
             }
@@ -179,5 +205,25 @@ fn note_metrics(node: &Node, metrics: &RaftMetrics<NodeId, RaftNode>) {
     if let Some(age) = quorum_age {
         // A leader has committed its whole log once it has applied it.
         node.machine.confirm_committed(metrics.last_log_index, age);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_grows_to_four_snapshots_only_while_the_volume_has_room() {
+        const MB: u64 = 1_000_000;
+        let settings = RaftSettings::new(1, "", "");
+
+        for (snapshot, free, limit) in [
+            (1_300 * MB, 10_000 * MB, 5_200 * MB),
+            (1_300 * MB, 3_000 * MB, 1_300 * MB),
+            (200 * MB, 800 * MB, 200 * MB),
+            (MB, 10_000 * MB, settings.tuning.log_bytes.0),
+        ] {
+            assert_eq!(log_limit(&settings, snapshot, free), limit, "{free} free");
+        }
     }
 }

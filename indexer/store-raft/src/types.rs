@@ -11,6 +11,7 @@ use proto_model::Revision;
 use serde::{Deserialize, Serialize};
 
 use crate::runtime;
+use crate::timeouts::ExtendedTimeouts;
 
 /// The id of a store node, chosen by the operator. A removed node's id may be reused, because
 /// members are also distinguished by their directory ids.
@@ -78,6 +79,7 @@ openraft::declare_raft_types!(
         NodeId = NodeId,
         Node = RaftNode,
         SnapshotData = SnapshotImage,
+        AsyncRuntime = ExtendedTimeouts,
 );
 
 /// The payload of a log entry.

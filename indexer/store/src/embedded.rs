@@ -83,6 +83,9 @@ impl EmbeddedStore {
     pub fn register(&self, registry: &mut Registry) {
         let watched = self.watched.clone();
         register_state_metrics(registry, move || Some(watched.clone()));
+        if let Some(journal) = &self.journal {
+            journal.fsyncs.register(registry);
+        }
     }
 
     /// A publisher's cursor; `None` if the publisher is not known.

@@ -13,6 +13,7 @@ mod clocks;
 pub mod conformance;
 mod disk;
 mod embedded;
+pub mod fsync;
 pub mod grpc;
 pub mod monitored_writer;
 mod seam;

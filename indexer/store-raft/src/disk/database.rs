@@ -66,6 +66,12 @@ pub(crate) trait Database: Debug + Send + Sync {
     /// Makes all changes durable, and records `write` as the number of the last durable write.
     fn sync(&self, write: u64) -> Result<(), String>;
 
+    /// The time of a sync. A simulation has one thread, and cannot block in [`sync`](Self::sync).
+    #[cfg(test)]
+    fn simulated_latency(&self) -> futures::future::BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     /// Durably writes a snapshot's file, and returns its length.
     fn write_file(&self, generation: u64, parts: FileParts<'_>) -> io::Result<u64>;
 

@@ -79,6 +79,8 @@ impl RaftLogStorage<TypeConfig> for Disk {
 
     async fn save_vote(&mut self, vote: &Vote<NodeId>) -> StorageResult<()> {
         let vote = Some(*vote);
+        *self.storage.latest_vote.lock() = vote;
+
         let change = move |writer: &mut DiskWriter| {
             writer.head.vote = vote;
             Ok(())

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use indexer_store::fsync::FsyncTimes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -296,6 +297,8 @@ impl Opening<'_> {
             settings: self.settings.clone(),
             database,
             memory,
+            fsyncs: FsyncTimes::default(),
+            latest_vote: Mutex::new(writer.head.vote),
             writer: Mutex::new(writer),
             failed: watch::Sender::new(None),
             snapshot_lock: Mutex::default(),

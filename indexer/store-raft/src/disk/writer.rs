@@ -48,11 +48,16 @@ pub(super) struct DiskWriter {
 }
 
 impl Disk {
-    /// As [`write_now`](Self::write_now), on a blocking thread.
+    /// As [`write_now`](Self::write_now), on a blocking thread. These are openraft's writes, which
+    /// come one at a time.
     pub(super) async fn write(
         &self,
         change: impl FnOnce(&mut DiskWriter) -> Result<(), String> + Send + 'static,
     ) -> Result<(), DiskError> {
+        let _timer = self.storage.fsyncs.start();
+        #[cfg(test)]
+        self.storage.database.simulated_latency().await;
+
         let disk = self.clone();
         let written = runtime::spawn_blocking(async move { disk.write_now(change) }).await;
         written.unwrap_or_else(|error| {

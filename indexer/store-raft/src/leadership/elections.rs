@@ -11,7 +11,8 @@
 //!
 //! Voters refuse if their log is longer, and for `timeout_min` after a leader's last message. So a
 //! lost leader is replaced within `timeout_max` plus the time of the election. A node that
-//! oversleeps its timer by much was suspended, and waits again.
+//! oversleeps its timer by much was suspended, and waits again. `keep_alive` holds the timer while
+//! disks are slow.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::keep_alive::timer_reset_at;
 use crate::cluster::Cluster;
 use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
@@ -77,7 +79,7 @@ pub(crate) async fn campaign(cluster: Cluster) {
 
 /// The time of a leader's last message, or the start of the election timer if that is later.
 fn silent_since(cluster: &Cluster, timer_started_at: Instant) -> Instant {
-    match cluster.health.leader_heard_at() {
+    match timer_reset_at(cluster) {
         Some(heard_at) => heard_at.max(timer_started_at),
         None => timer_started_at,
     }
@@ -88,13 +90,14 @@ fn can_campaign(cluster: &Cluster) -> bool {
         && !cluster.health.appends_paused()
         && !cluster.health.removed()
         && cluster.health.ended().is_none()
+        && cluster.fsyncs().hung_for().is_none()
         && cluster.is_voter()
 }
 
 /// The answer to a candidate whose log ends at `last`. The membership plays no part, as in
 /// openraft's votes: this node may have missed the change that made the candidate a voter.
 pub(crate) fn reply_to_pre_vote(cluster: &Cluster, last: Option<LogId<NodeId>>) -> PreVote {
-    let heard = cluster.health.leader_heard_at();
+    let heard = timer_reset_at(cluster);
     let lease = cluster.settings.tuning.election_timeout_min;
 
     if heard.is_some_and(|heard_at| heard_at.elapsed() < lease) {

@@ -21,6 +21,9 @@ use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
 use crate::types::NodeId;
 
+/// The successor and a voter each save a vote, the election's result and the first entry, in turn.
+const ELECTION_WRITES: u32 = 6;
+
 pub(crate) struct LeadershipTransfer {
     pub(crate) cluster: Cluster,
     pub(crate) proposals: Arc<Proposals>,
@@ -109,7 +112,9 @@ impl LeadershipTransfer {
         Ok(())
     }
 
+    /// Waits for `limit`, and for the writes of an election.
     async fn wait_for_other_leader(&self, limit: Duration) {
+        let limit = limit + self.cluster.fsyncs().latest() * ELECTION_WRITES;
         let id = self.cluster.settings.node_id;
         let mut metrics = self.cluster.raft.server_metrics();
         let other_leads = metrics.wait_for(|metrics| {

@@ -1,7 +1,8 @@
 //! Sends openraft's messages to other nodes.
 //!
-//! A message has at most 4 MiB and 256 entries; a single entry may be larger. Each time a node does
-//! not answer within a heartbeat, the limit for it is halved, down to 64 KiB.
+//! A message has at most 4 MiB and 256 entries; a single entry may be larger. Each time a message
+//! travels for longer than a heartbeat, the limit for its link is halved, down to 64 KiB. The time
+//! at the receiver does not count, because a slow disk needs large messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use openraft::raft::{
 use openraft::{OptionalSend, Snapshot, Vote};
 use proto_api::v1::RaftSnapshotPiece;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
@@ -24,6 +26,7 @@ use crate::metrics::NodeMetrics;
 use crate::rpc::client::{Lane, Member, MemberClient, within};
 use crate::rpc::wire::{self, SnapshotHead};
 use crate::runtime;
+use crate::timeouts::FSYNC_ALLOWANCE;
 use crate::types::{NodeId, RaftNode, TypeConfig, jitter};
 
 /// The lowest size limit of a slow link, in bytes.
@@ -120,7 +123,9 @@ impl RaftNetwork<TypeConfig> for Link {
             .stub(&self.target, Lane::Log)
             .map_err(|status| self.failed("Append", &status))?;
         // Time out before openraft does, so that the link can shrink its messages.
-        let sent = within(option.hard_ttl() * 9 / 10, stub.append_entries(message)).await;
+        let travel_max = option.hard_ttl() * 9 / 10;
+        let sent_at = Instant::now();
+        let sent = within(travel_max + FSYNC_ALLOWANCE, stub.append_entries(message)).await;
         let reply = match sent {
             Ok(reply) => reply,
             Err(status) => {
@@ -137,7 +142,12 @@ impl RaftNetwork<TypeConfig> for Link {
         let response =
             wire::decode(&reply.payload).map_err(|status| self.failed("Append", &status))?;
         if has_entries {
-            self.grow_messages();
+            let handling = Duration::from_millis(reply.handling_ms);
+            if sent_at.elapsed().saturating_sub(handling) > travel_max {
+                self.shrink_messages();
+            } else {
+                self.grow_messages();
+            }
         }
 
         // If entries were left out, openraft must learn where the message ended.
@@ -159,7 +169,7 @@ impl RaftNetwork<TypeConfig> for Link {
                 .links
                 .client
                 .call(&self.target, wire::encode(&request))?;
-            let reply = within(option.hard_ttl(), stub.vote(call)).await?;
+            let reply = within(option.hard_ttl() + FSYNC_ALLOWANCE, stub.vote(call)).await?;
             self.links
                 .client
                 .record_writes(self.target.directory, reply.writes);

@@ -16,11 +16,14 @@ use proto_api::v1::store_raft_server::StoreRaft;
 use proto_api::v1::{
     RaftAppendRequest, RaftCall, RaftCommitted, RaftHeader, RaftReply, RaftSnapshotPiece, StoreNode,
 };
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::cluster::Cluster;
+use crate::health::millis;
 use crate::leadership::elections::{reply_to_pre_vote, take_over};
+use crate::leadership::keep_alive::reply_to_keep_alive;
 use crate::node::Node;
 use crate::rpc::client::{older_directory, other_directory};
 use crate::rpc::network::{receive_state, send_state};
@@ -152,6 +155,7 @@ impl RaftService {
         Response::new(RaftReply {
             payload: wire::encode(value),
             writes: self.node.machine.disk.writes(),
+            handling_ms: 0,
         })
     }
 }
@@ -193,6 +197,7 @@ impl StoreRaft for RaftService {
         &self,
         request: Request<RaftAppendRequest>,
     ) -> Result<Response<RaftReply>, Status> {
+        let arrived_at = Instant::now();
         let message = request.into_inner();
         let header = self.check(message.header.as_ref())?;
         let request = wire::append_entries(&message.payload, message.batches)?;
@@ -229,7 +234,28 @@ impl StoreRaft for RaftService {
             self.node.machine.confirm_committed(Some(index), age);
         }
 
-        Ok(self.reply(&response))
+        let mut reply = self.reply(&response);
+        reply.get_mut().handling_ms = millis(arrived_at.elapsed());
+        Ok(reply)
+    }
+
+    async fn keep_alive(&self, request: Request<RaftCall>) -> Result<Response<RaftReply>, Status> {
+        let call = request.into_inner();
+        let header = self.check(call.header.as_ref())?;
+        let vote: Vote<NodeId> = wire::decode(&call.payload)?;
+        self.check_vote(header.from, &vote)?;
+
+        // The count is not recorded, or a large append that this call overtakes would be refused.
+        let cluster = &self.node.cluster;
+        let directory = DirectoryId(header.from_directory);
+        if cluster
+            .client
+            .is_below_recorded(directory, header.from_writes)
+        {
+            return Err(Status::aborted(older_directory(header.from)));
+        }
+
+        Ok(self.reply(&reply_to_keep_alive(cluster, vote)))
     }
 
     /// Answers a pre-vote. `Canvass` is the released name of the call.

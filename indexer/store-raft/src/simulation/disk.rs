@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sled::IVec;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::host::world;
@@ -13,6 +16,9 @@ use crate::disk::{Database, FileParts, Records, Tree};
 
 /// The text of every error that a simulated disk returns.
 pub(super) const DISK_ERROR: &str = "simulated disk error";
+
+/// The time of an fsync that ends only when the disk is given another time.
+pub(super) const HANGS: Duration = Duration::MAX;
 
 type Key = (Tree, IVec);
 
@@ -190,6 +196,20 @@ impl Database for Mount {
         let files = &mut self.volume.lock().files;
         files.retain(|generation, _| Some(*generation) == kept);
         Ok(())
+    }
+
+    fn simulated_latency(&self) -> BoxFuture<'_, ()> {
+        let began_at = Instant::now();
+        Box::pin(async move {
+            loop {
+                let fsync = world().fsyncs.lock().get(&self.machine).copied();
+                let left = fsync.unwrap_or_default().saturating_sub(began_at.elapsed());
+                if left.is_zero() || self.dead.is_cancelled() {
+                    return;
+                }
+                sleep(left.min(Duration::from_millis(250))).await;
+            }
+        })
     }
 
     fn sync(&self, _: u64) -> Result<(), String> {

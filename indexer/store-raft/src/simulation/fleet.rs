@@ -249,7 +249,15 @@ impl Fleet {
         // Every start asks for another limit, above what the writer stores.
         settings.state.limits.blocks = world().draw(1000..=1003) as usize;
 
-        let store = match RaftStore::start(settings).await {
+        // The schedule waits for the start, which may write, and so could never end a hang.
+        let fsync = world().fsyncs.lock().remove(&index);
+        let started = RaftStore::start(settings).await;
+        world()
+            .fsyncs
+            .lock()
+            .extend(fsync.map(|fsync| (index, fsync)));
+
+        let store = match started {
             Ok(store) => store,
             Err(error) if with_causes(&error).contains(DISK_ERROR) => {
                 mount.crash();

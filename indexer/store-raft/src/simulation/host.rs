@@ -74,6 +74,8 @@ pub(super) struct World {
     pub(super) network: Mutex<Network>,
     /// The share of blocking work that takes long.
     pub(super) stalls: Mutex<f64>,
+    /// The time of an fsync, by machine. Other machines take none.
+    pub(super) fsyncs: Mutex<BTreeMap<usize, Duration>>,
     /// The disk of every process ever started, by the path in its settings.
     mounts: Mutex<BTreeMap<String, Arc<Mount>>>,
     /// The first panic of any task.
@@ -101,6 +103,7 @@ impl World {
             random: Mutex::new(SmallRng::seed_from_u64(!seed)),
             network: Mutex::default(),
             stalls: Mutex::default(),
+            fsyncs: Mutex::default(),
             mounts: Mutex::default(),
             panic: Mutex::default(),
             counts: Mutex::default(),

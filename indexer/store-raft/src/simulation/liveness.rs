@@ -1,5 +1,5 @@
 //! Liveness under a lasting partition: if the voters of a majority all reach each other, the store
-//! has a leader and acknowledges appends, whatever the other links do.
+//! has a leader and acknowledges appends, whatever the other links do, and with fsyncs of up to 1 s.
 //!
 //! A majority that is connected only through one node is excluded on purpose. Raft cannot elect that
 //! node while its log is behind.
@@ -15,9 +15,13 @@ use super::fleet::Fleet;
 use super::healing::has_majority;
 use super::host::world;
 use super::network::cut_links;
+use super::schedule::slow_all_disks;
 
 /// A resignation and a few elections take less, in simulated time.
 const LIMIT: Duration = Duration::from_secs(15);
+
+/// Slow disks add the fsyncs of a resignation, two elections and the appends.
+const LIMIT_FSYNCS: u32 = 20;
 
 /// Time for the leader to record the addresses of members that have moved.
 const SETTLING: Duration = Duration::from_secs(3);
@@ -48,6 +52,12 @@ pub(super) async fn run(fleet: &mut Fleet) -> Result<(), Violation> {
     );
     world().network.lock().cuts = cuts;
 
+    if fleet.random.random_ratio(1, 3) {
+        let fsync = world().millis(100..=1000);
+        world().record("slow disks in that partition", format_args!("{fsync:?}"));
+        slow_all_disks(fleet, fsync);
+    }
+
     expect_appends(fleet, &majority).await
 }
 
@@ -60,7 +70,9 @@ pub(super) async fn expect_appends(
     let messages = fleet.writer.lock().acknowledged.len() + 2;
     fleet.writer.lock().limit = messages;
     let appended = |fleet: &Fleet| fleet.writer.lock().acknowledged.len() == messages;
-    if fleet.wait(LIMIT, appended).await? {
+    let fsync = world().fsyncs.lock().values().copied().max();
+    let limit = LIMIT + fsync.unwrap_or_default() * LIMIT_FSYNCS;
+    if fleet.wait(limit, appended).await? {
         return Ok(());
     }
 

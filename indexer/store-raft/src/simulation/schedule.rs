@@ -8,7 +8,7 @@ use rand::seq::{IndexedRandom, IteratorRandom};
 use tokio::time::Instant;
 
 use super::Violation;
-use super::disk::Trap;
+use super::disk::{HANGS, Trap};
 use super::fleet::Fleet;
 use super::host::world;
 use super::network::cut_links;
@@ -34,7 +34,10 @@ enum Step {
     Partition,
     CutLinks,
     BadNetwork,
+    Stalls,
     SlowDisks,
+    SlowDisk,
+    HungDisk,
     Calm,
     Grow,
     Remove,
@@ -43,7 +46,7 @@ enum Step {
 }
 
 /// Each step with its weight.
-const STEPS_DRAWN: [(Step, u32); 17] = [
+const STEPS_DRAWN: [(Step, u32); 20] = [
     (Step::Kill, 8),
     (Step::PowerFailure, 1),
     (Step::Drain, 2),
@@ -55,7 +58,10 @@ const STEPS_DRAWN: [(Step, u32); 17] = [
     (Step::Partition, 6),
     (Step::CutLinks, 2),
     (Step::BadNetwork, 2),
-    (Step::SlowDisks, 2),
+    (Step::Stalls, 2),
+    (Step::SlowDisks, 3),
+    (Step::SlowDisk, 2),
+    (Step::HungDisk, 2),
     (Step::Calm, 8),
     (Step::Grow, 6),
     (Step::Remove, 6),
@@ -149,7 +155,21 @@ async fn take(fleet: &mut Fleet, step: Step) {
             world.network.lock().loss = fleet.random.random_range(0.01..0.15);
         }
         Step::SlowDisks => {
-            world.record("slow disks", "");
+            let fsync = world.millis(50..=1200);
+            world.record("slow disks", format_args!("{fsync:?}"));
+            slow_all_disks(fleet, fsync);
+        }
+        Step::SlowDisk => {
+            let fsync = world.millis(50..=4000);
+            world.record("one slow disk", format_args!("{node}, {fsync:?}"));
+            world.fsyncs.lock().insert(index, fsync);
+        }
+        Step::HungDisk => {
+            world.record("hung disk", node);
+            world.fsyncs.lock().insert(index, HANGS);
+        }
+        Step::Stalls => {
+            world.record("stalls of blocking work", "");
             *world.stalls.lock() = fleet.random.random_range(0.01..0.1);
         }
         Step::Calm => calm(),
@@ -166,11 +186,17 @@ async fn take(fleet: &mut Fleet, step: Step) {
     }
 }
 
+pub(super) fn slow_all_disks(fleet: &Fleet, fsync: Duration) {
+    let machines = 0..fleet.machines.len();
+    *world().fsyncs.lock() = machines.map(|index| (index, fsync)).collect();
+}
+
 /// Ends the faults of the network, and slow disks.
 pub(super) fn calm() {
     let world = world();
     world.record("calm", "");
     *world.stalls.lock() = 0.0;
+    world.fsyncs.lock().clear();
     let mut network = world.network.lock();
     network.loss = 0.0;
     network.cuts.clear();

@@ -2,6 +2,7 @@
 
 mod admission;
 mod partitions;
+mod slow_disks;
 mod two_stores;
 
 use std::time::Duration;

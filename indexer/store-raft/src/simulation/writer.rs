@@ -16,7 +16,8 @@ use super::disk::Mount;
 use super::host::world;
 use crate::store::RaftStore;
 
-const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// As one attempt of the store's client.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Writer {

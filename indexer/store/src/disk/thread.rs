@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use common_server::diagnosis::Diagnoses;
 use indexer_state::State;
 use parking_lot::Mutex;
 use proto_model::{Batch, Revision};
@@ -19,6 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::journal::{Journal, WriteError};
 use super::{OpenError, files, frame, io_error, load, snapshot};
+use crate::fsync::{FsyncTimes, slow_disk};
 use crate::seam::{AppendError, Appended};
 use crate::settings::{EmbeddedSettings, JournalSettings};
 use crate::watched_state::WatchedState;
@@ -28,6 +30,7 @@ const GROUP_BYTES: usize = 16 << 20;
 
 #[derive(Debug)]
 pub(crate) struct JournalHandle {
+    pub(crate) fsyncs: Arc<FsyncTimes>,
     jobs: mpsc::Sender<Job>,
     thread: Arc<Mutex<Option<JoinHandle<()>>>>,
 }
@@ -53,12 +56,15 @@ impl JournalHandle {
         let watched = loaded.watched;
 
         let (jobs, queue) = mpsc::channel(disk.queue.max(1));
+        let fsyncs = Arc::<FsyncTimes>::default();
         let mut writer = JournalWriter {
             directory: directory.to_owned(),
             watched: watched.clone(),
             journal: loaded.journal,
             compactor: Compactor::new(snapshot::newest_bytes(directory)?),
             journal_bytes: disk.journal_bytes,
+            fsyncs: Arc::clone(&fsyncs),
+            findings: Diagnoses::default(),
         };
         let work = move || {
             writer.run(queue);
@@ -70,6 +76,7 @@ impl JournalHandle {
             .map_err(io_error("start the journal thread of", directory))?;
 
         let handle = Self {
+            fsyncs,
             jobs,
             thread: Arc::new(Mutex::new(Some(thread))),
         };
@@ -112,6 +119,8 @@ struct JournalWriter {
     journal: Journal,
     compactor: Compactor,
     journal_bytes: u64,
+    fsyncs: Arc<FsyncTimes>,
+    findings: Diagnoses,
 }
 
 /// Batches that share one fsync.
@@ -156,7 +165,15 @@ impl JournalWriter {
         let encoded = group.encoded.iter().map(Vec::as_slice);
         let directory = self.directory.display();
 
-        match self.journal.append(first, encoded) {
+        let timer = self.fsyncs.start();
+        let written = self.journal.append(first, encoded);
+        drop(timer);
+        match slow_disk("the embedded store", self.fsyncs.typical()) {
+            Some(finding) => self.findings.set(vec![finding]),
+            None => self.findings.clear(),
+        }
+
+        match written {
             Ok(()) => {}
             Err(WriteError::Full(error)) => {
                 let reason = format!("there is no room in {directory}: {error}");

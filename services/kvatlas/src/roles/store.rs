@@ -6,6 +6,7 @@
 //!  :7401 HTTP  ◀─ metrics, probes
 //! ```
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -128,8 +129,17 @@ async fn follow_peers(node: Arc<RaftStore>, mut reloads: Reloads) {
     }
 }
 
+fn free_bytes(folder: &Path) -> Option<u64> {
+    let volume = rustix::fs::statvfs(folder).ok()?;
+    Some(volume.f_bavail.saturating_mul(volume.f_frsize))
+}
+
 async fn open(settings: &RaftSettings) -> Result<Arc<RaftStore>> {
-    RaftStore::start(settings.clone())
+    let with_volume = RaftSettings {
+        free_bytes,
+        ..settings.clone()
+    };
+    RaftStore::start(with_volume)
         .await
         .with_context(|| format!("store.data {}", settings.data.display()))
 }

@@ -1,0 +1,91 @@
+//! Keeps the election timers from running out while nodes wait for their disks.
+//!
+//! openraft 0.9 neither sends nor reads a message while it writes. So a slow write
+//!
+//! - holds its own node's timer, because a leader's message may be waiting;
+//! - makes a leader or candidate send keep-alives beside the log, which hold the voters' timers.
+//!
+//! Both end when the write has taken [`HUNG_FSYNC`], so that a leader with a hung disk is replaced.
+//! With fast disks nothing is sent.
+//!
+//! A keep-alive only postpones elections. It never reaches openraft, and confirms neither a commit
+//! nor a quorum, so Raft's safety and the age of answers do not depend on it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use indexer_store::fsync::HUNG_FSYNC;
+use openraft::Vote;
+use tokio::time::{Instant, sleep_until};
+use tonic::Status;
+
+use crate::cluster::Cluster;
+use crate::rpc::client::{Member, within};
+use crate::rpc::wire;
+use crate::types::NodeId;
+
+/// Several shorter writes in a row fit into an election timeout.
+const LONG_WRITE: Duration = Duration::from_millis(50);
+
+/// Sends keep-alives whenever they are due, until the node stops.
+pub(crate) async fn send_keep_alives(cluster: Cluster) {
+    loop {
+        let next_at = Instant::now() + cluster.settings.tuning.heartbeat_interval;
+        send_if_due(&cluster).await;
+        sleep_until(next_at).await;
+    }
+}
+
+/// When a leader was last heard, or a disk last explained why none was.
+pub(super) fn timer_reset_at(cluster: &Cluster) -> Option<Instant> {
+    let health = &cluster.health;
+    let heard_at = health.leader_heard_at().max(health.keep_alive_at());
+    heard_at.max(waited_for_disk_at(cluster))
+}
+
+/// The last moment of a long write that had not hung yet.
+fn waited_for_disk_at(cluster: &Cluster) -> Option<Instant> {
+    let writes = cluster.fsyncs().latest_writes();
+    writes
+        .filter(|write| write.took >= LONG_WRITE)
+        .map(|write| write.began_at + write.took.min(HUNG_FSYNC))
+        .max()
+}
+
+async fn send_if_due(cluster: &Cluster) {
+    let interval = cluster.settings.tuning.heartbeat_interval;
+    if waited_for_disk_at(cluster).is_some_and(|waited_at| waited_at.elapsed() < interval) {
+        send_to_voters(cluster).await;
+    }
+}
+
+/// Sends keep-alives if this node leads or campaigns. Returns the latest fsync of each voter that
+/// answers within a heartbeat.
+pub(super) async fn send_to_voters(cluster: &Cluster) -> BTreeMap<NodeId, Duration> {
+    let is_own = |vote: &Vote<NodeId>| vote.leader_id().node_id == cluster.settings.node_id;
+    let Some(vote) = cluster.client.disk.latest_vote().filter(is_own) else {
+        return BTreeMap::new();
+    };
+
+    let sent = cluster.other_voters().into_iter().map(|voter| async move {
+        let fsync = send(cluster, &voter, vote).await.ok()?;
+        Some((voter.id, fsync))
+    });
+    join_all(sent).await.into_iter().flatten().collect()
+}
+
+async fn send(cluster: &Cluster, voter: &Member, vote: Vote<NodeId>) -> Result<Duration, Status> {
+    let (mut stub, call) = cluster.client.call(voter, wire::encode(&vote))?;
+    let limit = cluster.settings.tuning.heartbeat_interval;
+    let reply = within(limit, stub.keep_alive(call)).await?;
+    wire::decode(&reply.payload)
+}
+
+/// Takes a keep-alive, unless its sender has been superseded. Returns this node's latest fsync.
+pub(crate) fn reply_to_keep_alive(cluster: &Cluster, vote: Vote<NodeId>) -> Duration {
+    if Some(vote) >= cluster.client.disk.latest_vote() {
+        cluster.health.hear_keep_alive();
+    }
+    cluster.fsyncs().latest()
+}

@@ -1,0 +1,75 @@
+//! A leader whose disk alone is slow transfers the leadership.
+//!
+//! Every commit waits for the leader's disk, but only for the faster half of the followers' disks.
+//! So a transfer helps if a majority without this node is much faster.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use indexer_store::fsync::SLOW_FSYNC;
+use tokio::time::sleep;
+
+use super::keep_alive::send_to_voters;
+use super::transfer::LeadershipTransfer;
+use crate::cluster::Cluster;
+use crate::health::millis;
+use crate::types::NodeId;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Volumes with the same writes are throttled at nearly the same time, so one check is not enough.
+const CHECKS_IN_A_ROW: u32 = 3;
+
+/// How many times as fast the other disks must be.
+const SPEEDUP_MIN: u32 = 4;
+
+/// The log entries that a voter may lack. One that is further behind cannot take over soon.
+const LAG_MAX: u64 = 8;
+
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Compares the disks whenever this node leads with a slow one, until the node stops.
+pub(crate) async fn yield_to_faster_disks(transfer: Arc<LeadershipTransfer>) {
+    let cluster = &transfer.cluster;
+    let mut checks = 0;
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let Some(successor) = faster_successor(cluster).await else {
+            checks = 0;
+            continue;
+        };
+
+        checks += 1;
+        if checks == CHECKS_IN_A_ROW {
+            checks = 0;
+            tracing::warn!(
+                successor,
+                fsync_ms = millis(cluster.fsyncs().typical()),
+                "this leader's disk is much slower than the others; transferring the leadership"
+            );
+            transfer.step_down(TRANSFER_TIMEOUT, Some(successor)).await;
+        }
+    }
+}
+
+async fn faster_successor(cluster: &Cluster) -> Option<NodeId> {
+    // When all disks recover, the typical time is still high.
+    let own = cluster.fsyncs().typical().min(cluster.fsyncs().latest());
+    // A hung leader must stay silent, so that the others elect.
+    let is_slow = own >= SLOW_FSYNC && cluster.fsyncs().hung_for().is_none();
+    if !is_slow || !cluster.leads() || cluster.health.appends_paused() {
+        return None;
+    }
+
+    let mut faster = send_to_voters(cluster).await;
+    let lags = cluster.replication_lags();
+    faster.retain(|id, fsync| {
+        let lag = lags.get(id).copied().flatten();
+        *fsync < own / SPEEDUP_MIN && lag.is_some_and(|lag| lag <= LAG_MAX)
+    });
+
+    let ids: BTreeSet<NodeId> = faster.keys().copied().collect();
+    let (fastest, _) = faster.into_iter().min_by_key(|(_, fsync)| *fsync)?;
+    cluster.is_majority(&ids).then_some(fastest)
+}
