@@ -111,6 +111,17 @@ tests:
   - {eval_time: 25m, alertname: KVAtlasNoEvents, exp_alerts: [{}]}
   - {eval_time: 25m, alertname: KVAtlasStoreWithoutQuorum, exp_alerts: [{}]}
 
+- name: one disk that stays slow is an alert, and a busy or idle one is none
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_store_fsync_seconds_sum{job="kvatlas",pod="store-1"}', values: 0+30x20}
+  - {series: 'kvatlas_store_fsync_seconds_count{job="kvatlas",pod="store-1"}', values: 0+3000x10 30100+100x9}
+  - {series: 'kvatlas_store_fsync_seconds_sum{job="kvatlas",pod="store-2"}', values: 5x20}
+  - {series: 'kvatlas_store_fsync_seconds_count{job="kvatlas",pod="store-2"}', values: 5x20}
+  alert_rule_test:
+  - {eval_time: 12m, alertname: KVAtlasStoreDiskSlow}
+  - {eval_time: 16m, alertname: KVAtlasStoreDiskSlow, exp_alerts: [{}]}
+
 - name: an engine that stays out of the index is an alert, also while another scorer restarts
   interval: 1m
   input_series:

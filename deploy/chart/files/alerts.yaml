@@ -168,6 +168,11 @@ groups:
     for: 5m
     annotations:
       summary: A store node is not ready to serve scorers. `kvatlas store status` says why.
+  - alert: KVAtlasStoreDiskSlow
+    expr: max(rate(kvatlas_store_fsync_seconds_sum{job="kvatlas"}[2m]) / rate(kvatlas_store_fsync_seconds_count{job="kvatlas"}[2m]) >= 0.2)
+    for: 3m
+    annotations:
+      summary: An fsync of the store takes 200 ms or more. `kvatlas doctor` names the disk. Give its volume more IOPS or throughput.
   - alert: KVAtlasFinding
     expr: max(kvatlas_process_findings{job="kvatlas"}) > 0
     for: 5m
