@@ -4,8 +4,8 @@
 //!  │ reserve │ the active checkpoint │ the stream after it │ the next checkpoint │
 //! ```
 //!
-//! The last three parts are equal. Between checkpoints, the last part holds the entries that the
-//! active checkpoint covers, which only slow readers need.
+//! The last part fits the largest checkpoint of a full index. Between checkpoints it holds the entries
+//! that the active checkpoint covers, which only slow readers need. The stream gets what is left.
 
 use indexer_store::MemoryCapacity;
 
@@ -14,22 +14,35 @@ use crate::settings::CheckpointSettings;
 /// For an empty server and its clients' buffers. A sixteenth of `maxmemory` is added.
 const RESERVED_BYTES: u64 = 4 << 20;
 
-/// A block takes about 17 bytes in a checkpoint, and more in short chains.
-const BLOCK_BYTES: u64 = 18;
+/// A block takes 17 bytes in a checkpoint, and 11 more during a round. In a full store, all blocks may
+/// be in one.
+const CHECKPOINT_BLOCK_BYTES: u64 = 28;
 
-/// The bytes of values that fit into each of the three parts.
-fn part_bytes(maxmemory: u64) -> u64 {
+/// Two such checkpoints, and a short stream between them.
+const BLOCK_BYTES: u64 = 2 * CHECKPOINT_BLOCK_BYTES + 8;
+
+/// The bytes of checkpoints and batches that fit.
+fn usable_bytes(maxmemory: u64) -> u64 {
     let reserved = (RESERVED_BYTES + maxmemory / 16).min(maxmemory / 2);
 
     // jemalloc rounds an allocation up by as much as a quarter.
-    let values = (maxmemory - reserved) / 5 * 4;
-    values / 3
+    (maxmemory - reserved) / 5 * 4
+}
+
+/// The bytes of batches that fit beside the active checkpoint and the next one. Some events still
+/// fit if the index is too large.
+fn stream_room(maxmemory: u64, checkpoint_bytes: u64) -> u64 {
+    let usable = usable_bytes(maxmemory);
+    let next_bytes = checkpoint_bytes.max(capacity(maxmemory).blocks * CHECKPOINT_BLOCK_BYTES);
+
+    let left = usable.saturating_sub(checkpoint_bytes.saturating_add(next_bytes));
+    left.clamp(usable / 8, usable / 3)
 }
 
 pub(crate) fn capacity(maxmemory: u64) -> MemoryCapacity {
     MemoryCapacity {
         bytes: maxmemory,
-        blocks: (part_bytes(maxmemory) / BLOCK_BYTES).max(1),
+        blocks: (usable_bytes(maxmemory) / BLOCK_BYTES).max(1),
         advice: "raise Redis's maxmemory",
     }
 }
@@ -55,13 +68,7 @@ impl StreamLimits {
         let two_checkpoints = checkpoint_bytes.saturating_mul(2);
         let due = settings.stream_bytes_min.max(checkpoint_bytes);
         let most = settings.stream_bytes_max.max(two_checkpoints);
-
-        // Checkpoints that exceed their parts take the stream's, but some events must still fit.
-        let room = maxmemory.map(part_bytes).map_or(u64::MAX, |part| {
-            (3 * part)
-                .saturating_sub(two_checkpoints)
-                .clamp(part / 4, part)
-        });
+        let room = maxmemory.map_or(u64::MAX, |bytes| stream_room(bytes, checkpoint_bytes));
 
         Self {
             due: due.min(room / 2),
@@ -100,7 +107,7 @@ mod tests {
     #[test]
     fn next_checkpoint_of_a_full_index_fits_beside_the_longest_stream() {
         for maxmemory in (24..38).map(|power| 1_u64 << power) {
-            let full = capacity(maxmemory).blocks * BLOCK_BYTES;
+            let full = capacity(maxmemory).blocks * CHECKPOINT_BLOCK_BYTES;
 
             for active in [0, full / 10, full / 2, full] {
                 let limits =

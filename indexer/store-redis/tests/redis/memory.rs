@@ -122,7 +122,7 @@ async fn default_block_limit_follows_maxmemory_but_leaves_room_above_the_index()
 
     for (maxmemory, expected) in [
         ("10mb", 100_000..100_001),
-        ("100mb", 1_250_000..1_500_000),
+        ("100mb", 1_100_000..1_200_000),
         ("0", 128 << 20..(128 << 20) + 1),
     ] {
         set_maxmemory(&server, maxmemory).await;
