@@ -3,6 +3,7 @@
 mod exposure;
 mod open_ports;
 pub(super) mod ports;
+mod shortages;
 
 use std::pin::pin;
 use std::process::ExitCode;
@@ -67,6 +68,14 @@ pub(crate) async fn run(
 
     let mut process = Process::new();
     cancel_on_signal(process.draining.clone())?;
+
+    let data = match role {
+        Role::Store => Some(services_config::raft_settings(&config)?.data),
+        _ => config.store.data.clone(),
+    };
+    let shortages = shortages::monitor(process.metrics.clone(), data);
+    process.spawn_until_stop("shortages", shortages);
+
     Box::pin(start(&config, &mut process)).await?;
 
     if let Some(file) = file {

@@ -28,5 +28,7 @@ mod reload;
 mod replicated;
 mod requesters;
 mod rollout;
+#[cfg(target_os = "linux")]
+mod shortages;
 mod traces;
 mod typed;
