@@ -29,6 +29,7 @@ pub(crate) struct Client {
     index: IndexClient<Channel>,
     routes: RoutesClient<Channel>,
     authorization: AsciiMetadataValue,
+    pub(crate) deadline: Duration,
 }
 
 impl Client {
@@ -42,6 +43,7 @@ impl Client {
             index: IndexClient::new(channel.clone()),
             routes: RoutesClient::new(channel),
             authorization: format!("Bearer {}", *TOKEN).parse()?,
+            deadline: CALL_LIMIT,
         })
     }
 
@@ -69,7 +71,11 @@ impl Client {
         self.score(model, Input::Keys(keys)).await
     }
 
-    async fn score(&mut self, model: &str, input: Input) -> Result<ScoreResponse, Status> {
+    pub(crate) async fn score(
+        &mut self,
+        model: &str,
+        input: Input,
+    ) -> Result<ScoreResponse, Status> {
         let request = ScoreRequest {
             model: model.to_owned(),
             input: Some(input),
@@ -134,7 +140,7 @@ impl Client {
 
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.set_timeout(CALL_LIMIT);
+        request.set_timeout(self.deadline);
         request
             .metadata_mut()
             .insert("authorization", self.authorization.clone());

@@ -3,12 +3,15 @@
 mod leader;
 mod nodes;
 mod replicated_redis;
+pub(crate) mod slow_disk;
 
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use loadtest_engines::{Engine, Ports, Proxy};
-use loadtest_testbed::{Certificates, Port, Role, Server, Testbed, loopback, raft_store};
+use loadtest_testbed::{
+    Certificates, Cgroup, Port, Role, Server, Testbed, free_port, loopback, raft_store,
+};
 use serde_json::{Value, json};
 
 use self::nodes::DISK_MIB;
@@ -23,6 +26,8 @@ use crate::warm::{self, WarmEngine};
 use crate::{Backend, Settings};
 
 const SCORERS: usize = 2;
+
+const TOKENIZER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/vllm/model");
 
 /// How long a draining scorer goes on answering, so that callers can move to the other one.
 const DRAIN_DELAY: &str = "600ms";
@@ -88,6 +93,16 @@ impl Cluster {
         }
         if settings.backend != Backend::Standalone {
             cluster.prepare_roles(&ingest).await?;
+        }
+
+        if settings
+            .faults
+            .iter()
+            .any(|fault| fault.needs_cgroups(settings.backend))
+        {
+            for member in cluster.members() {
+                member.server.cgroup = Some(Cgroup::new()?);
+            }
         }
         Ok(cluster)
     }
@@ -167,6 +182,9 @@ impl Cluster {
                 .server(&format!("ingestor-{index}"), Role::Ingestor)
                 .await?;
             ingestor.set(store.clone()).set(json!({"ingest": ingest}));
+            if self.settings.injects(Scenario::StoreFull) {
+                ingestor.set_address(Port::Events, loopback(free_port().await?));
+            }
             let member = Member::new(Who::Ingestor(index), ingestor, &self.links);
             self.ingestors.push(member);
         }
@@ -198,6 +216,9 @@ impl Cluster {
     fn add_scorer(&mut self, mut server: Server) {
         server.set(json!({"scorer": {"index_memory": "256MiB"}}));
         self.api_server.protect(&mut server);
+        if self.settings.injects(Scenario::Overload) {
+            server.set(json!({"models": [{"name": MODEL, "source": TOKENIZER}]}));
+        }
 
         let grpc = server.address(Port::Grpc).port();
         let member = Member::new(Who::Scorer(self.scorers.len()), server, &self.links);

@@ -14,6 +14,7 @@
 //! | I4 age | in every answer to the scheduler, the age covers the time since the store passed its revision |
 //! | I26 availability | no `Score` of the scheduler fails at a scorer that has its index and runs |
 //! | I27 recovery | every process becomes ready and writes again; at the end every other endpoint is `exact`, except after `store-lost` |
+//! | I28 shortage | an overloaded scorer answers a part in time and refuses the rest; a store that is full or has slow disks goes on |
 //!
 //! With Raft, four writers also append through the Store API. Every connection to a node goes through
 //! a proxy that can hold, cut, delay or misdirect it.
@@ -56,7 +57,7 @@ const SKIPPED: u8 = 77;
 #[tokio::main]
 #[expect(clippy::print_stderr, reason = "the report is this program's output")]
 async fn main() -> Result<ExitCode> {
-    let settings = Settings::parse();
+    let mut settings = Settings::parse();
     let (scenario, backend) = (name(&settings.scenario), name(&settings.backend));
     if !settings.scenario.fits(settings.backend) {
         bail!("{scenario} makes no sense on {backend}");
@@ -65,10 +66,17 @@ async fn main() -> Result<ExitCode> {
         until_interrupted(Box::pin(churn::run(&settings))).await?;
         return Ok(ExitCode::SUCCESS);
     }
-    if let Some(missing) = series::missing(&settings) {
-        eprintln!("SKIPPED {scenario}: {missing}");
+
+    for fault in settings.scenario.faults(settings.backend) {
+        match series::missing(&settings, fault) {
+            Some(missing) => eprintln!("SKIPPED {}: {missing}", name(&fault)),
+            None => settings.faults.push(fault),
+        }
+    }
+    if settings.faults.is_empty() {
         return Ok(ExitCode::from(SKIPPED));
     }
+
     let passed = until_interrupted(Box::pin(series::run(&settings))).await?;
     Ok(ExitCode::from(u8::from(!passed)))
 }
@@ -131,6 +139,15 @@ pub(crate) struct Settings {
     /// Say every step.
     #[arg(long, short)]
     pub(crate) verbose: bool,
+    /// The scenario's faults that this machine can inject.
+    #[arg(skip)]
+    pub(crate) faults: Vec<Scenario>,
+}
+
+impl Settings {
+    pub(crate) fn injects(&self, fault: Scenario) -> bool {
+        self.faults.contains(&fault)
+    }
 }
 
 fn beside_this_program() -> PathBuf {

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use anyhow::Result;
-use loadtest_testbed::{Server, Signal};
+use anyhow::{Context, Result};
+use loadtest_testbed::{Cgroup, Server, Signal};
 use tokio::time::Instant;
 
 use crate::links::{Links, Who};
@@ -38,6 +38,11 @@ impl Member {
         let mut variables = self.server.program.variables.iter();
         let found = variables.find(|(name, _)| name == CLOCK_VARIABLE);
         found.map(|(_, file)| file.as_str())
+    }
+
+    pub(crate) fn cgroup(&self) -> Result<&Cgroup> {
+        let group = self.server.cgroup.as_ref();
+        group.with_context(|| format!("{} has no cgroup", self.who))
     }
 
     /// Starts the process unless it runs, and waits until it is ready.

@@ -59,7 +59,7 @@ async fn wait_for_writes(cluster: &Cluster, appends_before: Vec<f64>) -> Result<
 }
 
 /// The batches that the store has acknowledged.
-async fn appends(ingestor: &Server) -> Result<f64> {
+pub(crate) async fn appends(ingestor: &Server) -> Result<f64> {
     let metrics = ingestor.metrics().await?;
     Ok(metrics.sum("kvatlas_ingest_append_seconds_count", &[]))
 }

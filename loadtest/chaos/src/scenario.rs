@@ -3,10 +3,12 @@
 mod addresses;
 mod disks;
 mod failover;
+mod full_store;
 mod mixed;
 mod nodes;
 mod operations;
 mod outages;
+mod overload;
 mod processes;
 
 use std::ops::Range;
@@ -20,6 +22,8 @@ use rand::{Rng, SeedableRng};
 
 use crate::world::World;
 use crate::{Backend, fleet};
+
+const SHORTAGE_RULE: &str = "I28 shortage";
 
 /// Which faults, in which order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -76,6 +80,14 @@ pub(crate) enum Scenario {
     LaggingScorer,
     /// The Kubernetes API server is away or slow for over a minute.
     ApiServer,
+    /// A scorer gets three times the calls that it can answer. Needs cgroups.
+    Overload,
+    /// Any process gets a CPU limit of a few hundredths of a core. Needs cgroups.
+    CpuLimit,
+    /// The index outgrows the memory of Redis, or of the nodes. Raft needs cgroups.
+    StoreFull,
+    /// Every fsync of the nodes takes up to half a second. Needs cc.
+    SlowDisks,
     /// Three faults of the other scenarios, as the seed has it.
     Mixed,
     /// Nothing fails: millions of events, exact answers, flat memory.
@@ -91,6 +103,7 @@ impl Scenario {
             Self::Partition
             | Self::DamagedDisk
             | Self::LostDisks
+            | Self::SlowDisks
             | Self::ReusedAddresses
             | Self::NewAddresses
             | Self::OneSurvivor
@@ -102,6 +115,7 @@ impl Scenario {
             | Self::PowerLoss
             | Self::LateDns
             | Self::StoreOutage
+            | Self::StoreFull
             | Self::LaggingScorer
             | Self::ActiveActive
             | Self::RollingRestart
@@ -109,11 +123,32 @@ impl Scenario {
             Self::ClockJump
             | Self::Freeze
             | Self::SlowProcess
+            | Self::Overload
+            | Self::CpuLimit
             | Self::ApiServer
             | Self::SilentEngines
             | Self::ColdStart
             | Self::EngineRestart
             | Self::Mixed => true,
+        }
+    }
+
+    /// The faults that `mixed` draws from, or else the scenario itself.
+    pub(crate) fn faults(self, backend: Backend) -> Vec<Self> {
+        match self {
+            Self::Mixed => mixed::FAULTS
+                .into_iter()
+                .filter(|fault| fault.fits(backend))
+                .collect(),
+            _ => vec![self],
+        }
+    }
+
+    pub(crate) fn needs_cgroups(self, backend: Backend) -> bool {
+        match self {
+            Self::Overload | Self::CpuLimit => true,
+            Self::StoreFull => backend == Backend::Raft,
+            _ => false,
         }
     }
 
@@ -190,6 +225,10 @@ impl Scenario {
             Self::StoreOutage => outages::store_outage(world, dice).await?,
             Self::LaggingScorer => outages::lagging_scorer(world, dice).await?,
             Self::ApiServer => outages::api_server(world, dice).await?,
+            Self::Overload => overload::overloaded_scorer(world, dice).await?,
+            Self::CpuLimit => overload::cpu_limit(world, dice).await?,
+            Self::StoreFull => full_store::run(world, dice).await?,
+            Self::SlowDisks => disks::slow_disks(world, dice).await?,
             Self::Mixed => mixed::run(world, dice).await?,
             Self::Churn => bail!("churn has a system of its own"),
         }

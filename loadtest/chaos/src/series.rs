@@ -3,12 +3,14 @@
 #![expect(clippy::print_stdout, reason = "the report is this program's output")]
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use loadtest_testbed::Cgroup;
 use tokio::time::timeout;
 
-use crate::cluster::Tmpfs;
+use crate::cluster::{Tmpfs, slow_disk};
 use crate::findings::{Findings, Run};
 use crate::scenario::Scenario;
 use crate::world::World;
@@ -17,22 +19,27 @@ use crate::{Settings, name};
 /// Runs that share one set of processes, where the scenario allows it.
 const RUNS_PER_WORLD: usize = 25;
 
-/// What the scenario needs and this machine does not have.
-pub(crate) fn missing(settings: &Settings) -> Option<String> {
-    match settings.scenario {
+/// What the fault needs and this machine does not have.
+pub(crate) fn missing(settings: &Settings, fault: Scenario) -> Option<String> {
+    match fault {
         Scenario::ClockJump if !settings.faketime.exists() => {
             Some(format!("no libfaketime at {}", settings.faketime.display()))
         }
         Scenario::Upgrade if settings.other_release.is_none() => {
             Some("no --other-release".to_owned())
         }
-        Scenario::DiskFull => {
-            let tried = tempfile::tempdir().map_err(anyhow::Error::from);
-            let tried = tried.and_then(|dir| Tmpfs::mount(&dir.path().join("disk"), 1));
-            tried.err().map(|error| format!("{error:#}"))
-        }
+        Scenario::DiskFull => error_of(|folder| Tmpfs::mount(&folder.join("disk"), 1)),
+        Scenario::SlowDisks => error_of(slow_disk::library),
+        _ if fault.needs_cgroups(settings.backend) => error_of(|_| Cgroup::new()),
         _ => None,
     }
+}
+
+/// The attempt gets a temporary folder.
+fn error_of<T>(attempt: impl FnOnce(&Path) -> Result<T>) -> Option<String> {
+    let folder = tempfile::tempdir().map_err(anyhow::Error::from);
+    let tried = folder.and_then(|folder| attempt(folder.path()).map(drop));
+    tried.err().map(|error| format!("{error:#}"))
 }
 
 /// Stops after the first run with a violation. Returns whether there was none.

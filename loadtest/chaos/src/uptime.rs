@@ -11,7 +11,7 @@ pub(crate) struct Uptime(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    /// `None` while the process is down, draining or frozen.
+    /// `None` while the process is down, draining, frozen or short of CPU time.
     runs_since: Option<Instant>,
     /// When the process was first seen ready or answering.
     loaded_since: Option<Instant>,

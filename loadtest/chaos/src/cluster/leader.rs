@@ -82,6 +82,12 @@ impl Cluster {
         .await
     }
 
+    /// The newest term. Each election raises it.
+    pub(crate) async fn term(&self) -> Result<u64> {
+        let newest = self.statuses().await.iter().map(|node| node.term).max();
+        newest.context("no node answers")
+    }
+
     /// The entries in the shortest log of the nodes that answer.
     pub(crate) async fn log_entries(&self) -> u64 {
         let entries = |node: &NodeStatus| {

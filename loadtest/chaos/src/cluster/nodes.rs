@@ -9,7 +9,7 @@ use loadtest_testbed::{LIMIT, Port, Server, bootstrap, retry};
 use serde_json::json;
 use tokio::process::Command;
 
-use super::Cluster;
+use super::{Cluster, slow_disk};
 use crate::Backend;
 use crate::links::Who;
 use crate::member::Member;
@@ -96,6 +96,10 @@ impl Cluster {
     async fn raft_node(&self, id: u64) -> Result<StoreNode> {
         let mut server = self.bed.raft_node(id).await?;
         self.fake_clock(&mut server)?;
+        if self.settings.injects(Scenario::SlowDisks) {
+            slow_disk::preload(&mut server, self.bed.folder())?;
+        }
+
         let disk = server.data();
         std::fs::create_dir_all(&disk)?;
 
@@ -197,7 +201,7 @@ impl Drop for Tmpfs {
 }
 
 /// The error has the command's standard error.
-fn succeeded(output: &Output, command: &str) -> Result<()> {
+pub(super) fn succeeded(output: &Output, command: &str) -> Result<()> {
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{command}: {}", stderr.trim());
     Ok(())

@@ -1,4 +1,4 @@
-//! Full disks, damaged files and lost disks.
+//! Full and slow disks, damaged files and lost disks.
 
 use std::fs;
 use std::io::Write;
@@ -6,10 +6,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use loadtest_testbed::retry;
 use tokio::time::{Instant, sleep};
 
-use super::Dice;
+use super::outages::BEYOND_LEASE;
+use super::{Dice, SHORTAGE_RULE};
 use crate::Backend;
+use crate::cluster::slow_disk;
+use crate::recovery::appends;
 use crate::world::World;
 
 /// How long a node with damaged data may take to exit.
@@ -20,6 +24,45 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// The share of `--events-per-second` that the engines must reach.
 const RATE_MIN: f64 = 0.95;
+
+/// The leader may give way if its disk is the first to be slow.
+const SLOW_DISK_ELECTIONS_MAX: u64 = 2;
+
+/// All disks are slow. The store must keep its leader, and go on committing.
+pub(super) async fn slow_disks(world: &mut World, dice: &mut Dice) -> Result<()> {
+    world.recover().await?;
+    let delay = dice.milliseconds(200..500);
+    world.step(format!("delay every fsync by {delay:?}"));
+    let term_before = world.cluster.term().await?;
+    set_disk_delay(world, delay)?;
+    world.hold_fault(BEYOND_LEASE).await;
+
+    let ingestor = &world.cluster.ingestors[0].server;
+    let appends_before = appends(ingestor).await?;
+    let commits = retry(world.cluster.settings.settle_limit, async || {
+        ensure!(
+            appends(ingestor).await? > appends_before,
+            "nothing is committed"
+        );
+        Ok(())
+    });
+    commits.await.context(SHORTAGE_RULE)?;
+
+    set_disk_delay(world, Duration::ZERO)?;
+    let elections = world.cluster.term().await?.saturating_sub(term_before);
+    if elections > SLOW_DISK_ELECTIONS_MAX {
+        world.findings.violation(
+            SHORTAGE_RULE,
+            format!("slow disks cause {elections} elections"),
+        );
+    }
+    Ok(())
+}
+
+fn set_disk_delay(world: &World, delay: Duration) -> Result<()> {
+    let mut nodes = world.cluster.nodes.iter();
+    nodes.try_for_each(|node| slow_disk::set_delay(&node.member.server, delay))
+}
 
 /// Each node in turn returns with an empty disk, as soon as the one before is ready. No command is
 /// given.

@@ -8,7 +8,7 @@ use crate::world::World;
 
 const FAULTS_PER_RUN: usize = 3;
 
-const FAULTS: [Scenario; 13] = [
+pub(super) const FAULTS: [Scenario; 17] = [
     Scenario::LeaderKill,
     Scenario::PowerLoss,
     Scenario::Partition,
@@ -22,15 +22,23 @@ const FAULTS: [Scenario; 13] = [
     Scenario::StoreOutage,
     Scenario::LaggingScorer,
     Scenario::ApiServer,
+    Scenario::Overload,
+    Scenario::CpuLimit,
+    Scenario::StoreFull,
+    Scenario::SlowDisks,
 ];
 
 /// Before one fault in four, a process is killed and left down.
 pub(super) async fn run(world: &mut World, dice: &mut Dice) -> Result<()> {
-    let mut faults = FAULTS.to_vec();
-    faults.retain(|fault| fault.fits(world.backend()));
+    let mut faults = Scenario::Mixed.faults(world.backend());
     dice.shuffle(&mut faults);
 
     for fault in faults.into_iter().take(FAULTS_PER_RUN) {
+        if !world.cluster.settings.injects(fault) {
+            world.findings.count("faults_SKIPPED", 1);
+            continue;
+        }
+
         if dice.below(4) == 0 {
             kill_any(world, dice).await?;
         }
