@@ -272,7 +272,7 @@ pub enum ScoreError {
     /// All scorers failed recently and are left out.
     #[error("all {0} scorers are left out after failures")]
     AllLeftOut(usize),
-    /// The query was not sent, because every working scorer has refused others.
+    /// The query was not sent, because every working scorer is throttled.
     #[error("the scorers are overloaded, and get only a share of the queries")]
     Throttled,
     /// This picker waits for too many answers already.

@@ -72,7 +72,6 @@ impl ScorerNode {
         self.breaker().is_closed()
     }
 
-    /// Whether the scorer has refused a query a moment ago.
     pub(super) fn is_throttled(&self) -> bool {
         self.throttle.lock().is_active(Instant::now())
     }
@@ -178,16 +177,21 @@ impl ScorerNode {
 
     /// Returns whether this failure opened the breaker.
     pub(super) fn failed(&self, failure: ScorerFailure) -> bool {
+        let now = Instant::now();
+
         // An overloaded scorer is slow, but alive. Leaving it out would move all its load to the others.
-        if failure != ScorerFailure::Away && self.is_throttled() {
+        if failure != ScorerFailure::Away && self.throttle.lock().was_just_refused(now) {
             return false;
         }
 
-        let left_out = self
-            .breaker()
-            .failed(failure, Instant::now(), rand::rng().random());
+        let left_out = self.breaker().failed(failure, now, rand::rng().random());
         if left_out {
             tracing::warn!(scorer = %self.name, trouble = ?failure, "scorer is left out for a moment");
+
+            if failure == ScorerFailure::Silent {
+                let returns_at = self.breaker().open_until.unwrap_or(now);
+                self.throttle.lock().slow_start(returns_at);
+            }
         }
         left_out
     }

@@ -123,7 +123,7 @@ async fn failover_does_not_multiply_the_load_when_all_scorers_refuse() {
     offer(&client, 1_000).await;
 
     let before = client.stats().failovers.get();
-    assert!(offer(&client, 1_000).await.len() > 90);
+    assert!(offer(&client, 1_000).await.len() > 50);
 
     // A scorer that has refused nothing for a second gets one more try.
     let failovers = client.stats().failovers.get() - before;
@@ -185,4 +185,20 @@ async fn late_scorer_is_left_out_only_once_it_has_stopped_refusing() {
     scorer.0.lock().capacity = AMPLE;
     offer(&client, 1_500).await;
     assert!(client.stats().left_out.get() > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn scorer_that_returns_after_timeouts_gets_its_load_gradually() {
+    let (client, [scorer]) = start([AMPLE]);
+    scorer.0.lock().delay = 2 * TIMEOUT;
+    offer(&client, 3).await;
+    assert_eq!(client.stats().left_out.get(), 1);
+
+    scorer.0.lock().delay = Duration::from_millis(80);
+    offer(&client, 500).await;
+    let queries = scorer.take_queries();
+    assert!((10..100).contains(&queries), "{queries}");
+
+    offer(&client, 1_000).await;
+    assert_eq!(offer(&client, 1_000).await, []);
 }

@@ -20,10 +20,13 @@ const TOKENS_PER_SECOND: f64 = 10.0;
 /// A new bucket is full, so that a single refusal holds back no ordinary traffic.
 const TOKENS_MAX: f64 = 32.0;
 
+const SLOW_START_TOKENS: f64 = 4.0;
+
 /// The caller supplies the time.
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     bucket: Option<Bucket>,
+    refused_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -37,6 +40,10 @@ impl Throttle {
     pub(super) fn is_active(&self, now: Instant) -> bool {
         let bucket = self.bucket.as_ref();
         bucket.is_some_and(|bucket| now < bucket.expires_at)
+    }
+
+    pub(super) fn was_just_refused(&self, now: Instant) -> bool {
+        self.refused_at.is_some_and(|at| now < at + THROTTLED_FOR)
     }
 
     /// Whether one more query may be sent.
@@ -63,6 +70,8 @@ impl Throttle {
     }
 
     pub(super) fn refused(&mut self, now: Instant) {
+        self.refused_at = Some(now);
+
         let expires_at = now + THROTTLED_FOR;
         if let Some(bucket) = self.active_bucket(now) {
             bucket.expires_at = expires_at;
@@ -73,6 +82,16 @@ impl Throttle {
             tokens: TOKENS_MAX,
             refilled_at: now,
             expires_at,
+        });
+    }
+
+    /// For a scorer that is left out after timeouts. A sudden overload can make even its refusals late,
+    /// and the whole load at its return would do so again.
+    pub(super) fn slow_start(&mut self, returns_at: Instant) {
+        self.bucket = Some(Bucket {
+            tokens: SLOW_START_TOKENS,
+            refilled_at: returns_at,
+            expires_at: returns_at + THROTTLED_FOR,
         });
     }
 
