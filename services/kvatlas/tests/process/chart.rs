@@ -4,11 +4,11 @@ use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use loadtest_testbed::Role;
-use loadtest_testbed::blocking::{free_port, wait_for};
+use loadtest_testbed::blocking::{Running, block_on, free_port, wait_for};
+use loadtest_testbed::{Port, Role, redis_store};
 
 use crate::gateway::engine;
-use crate::programs::{curl, run, start, text};
+use crate::programs::{curl, prepare, run, start, testbed, text};
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
 
@@ -78,6 +78,13 @@ fn panels_alerts_and_autoscalers_ask_for_metrics_that_exist() {
     let store = start(Role::StoreNode, &["--node-id", "1", "--data", data]);
     gateway.ready();
 
+    let mut redis = block_on(testbed().redis("redis", &[]));
+    block_on(redis.start());
+    let mut on_redis = prepare(Role::Ingestor, &[]);
+    on_redis.set(redis_store(redis.address(Port::Listen)));
+    let on_redis = Running::start(on_redis);
+    on_redis.ready();
+
     // The series of queries, routes and refusals begin with the first one.
     let query = r#"{"model": "q", "tokens": [1]}"#;
     gateway.post("/v1/score", query);
@@ -89,7 +96,7 @@ fn panels_alerts_and_autoscalers_ask_for_metrics_that_exist() {
         let (_, metrics) = gateway.get("/metrics");
         metrics.contains("average_queue_size 1").then_some(())
     });
-    let metrics = [gateway, store].map(|role| {
+    let metrics = [gateway, store, on_redis].map(|role| {
         let (status, text) = role.get("/metrics");
         assert_eq!(status, 200);
         lint(&text);

@@ -5,7 +5,7 @@ use loadtest_testbed::{Port, Role, Server, redis_store};
 use serde_json::json;
 
 use super::cluster::{engine, last_prompt, prepare_scorer, recorded, reusable};
-use crate::programs::{prepare, testbed};
+use crate::programs::{prepare, run, testbed, text};
 use crate::publisher::{recovered, settled};
 
 /// A Redis server that syncs every write.
@@ -17,7 +17,11 @@ struct Redis {
 
 impl Redis {
     fn absent() -> Self {
-        let lines = ["appendonly yes", "appendfsync always"];
+        Self::with(&[])
+    }
+
+    fn with(lines: &[&str]) -> Self {
+        let lines = [&["appendonly yes", "appendfsync always"], lines].concat();
         Self {
             server: block_on(testbed().redis("redis", &lines)),
             prefix: "kvatlas",
@@ -71,6 +75,18 @@ fn roles_wait_for_redis_and_survive_its_restart() {
     let cold = redis.scorer();
     cold.ready();
     assert_eq!(reusable(&cold), whole);
+}
+
+#[test]
+fn doctor_at_a_scorer_names_a_full_redis() {
+    let mut redis = Redis::with(&["maxmemory 1"]);
+    block_on(redis.server.start());
+    let scorer = redis.scorer();
+
+    wait_for("the finding", || {
+        let found = text(&run(&["doctor", "--http", &scorer.http()]).stdout);
+        found.contains("error: memory of Redis").then_some(())
+    });
 }
 
 #[test]
