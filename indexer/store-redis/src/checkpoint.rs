@@ -5,7 +5,7 @@
 //!
 //! The activating script persists the pieces, trims the stream and removes the previous checkpoint.
 //! Only entries that a checkpoint covers are trimmed. Scorers write checkpoints. An ingestor loads
-//! the index and writes them too when the stream is halfway between the size at which a checkpoint
+//! the index and writes them too when the stream stays beyond halfway between the size at which a checkpoint
 //! is due and the size at which appends are refused.
 
 use std::sync::{Arc, LazyLock};

@@ -52,8 +52,9 @@ const TRIES_MAX: u32 = 64;
 /// How often a store of an older format is asked whether it has switched.
 const RULES_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a writer leaves the checkpoint of a full Redis to the scorers.
-const FULL_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a writer leaves an overdue checkpoint to the scorers. One burst can fill a small Redis's
+/// stream between two of their polls.
+const OVERDUE_PATIENCE: Duration = Duration::from_secs(3);
 
 pub(crate) struct EncodedBatch {
     pub(crate) batch: Batch,
@@ -84,8 +85,8 @@ pub(crate) struct GroupCommitter {
     revision: Revision,
     /// The size of the active checkpoint, as last seen.
     checkpoint_bytes: u64,
-    /// Since when Redis has had no memory for this writer's batches.
-    full_since: Option<Instant>,
+    /// Since when the next checkpoint has been overdue.
+    overdue_since: Option<Instant>,
     /// See [`indexer_store::IndexWriter::losses`].
     pub(crate) losses: Arc<AtomicU64>,
 }
@@ -125,7 +126,7 @@ impl GroupCommitter {
             origin: opened.origin,
             revision: opened.revision,
             checkpoint_bytes: opened.checkpoint.bytes,
-            full_since: None,
+            overdue_since: None,
             losses: Arc::default(),
         }
     }
@@ -242,12 +243,13 @@ impl GroupCommitter {
         let most = self.stream_limits(maxmemory).most;
         let reply = append(self, &plan, group, most).await;
         if let Err(LinkError::OutOfMemory(_)) = reply {
-            self.ask_for_room().await?;
+            // A batch takes memory while Redis reads it, so Redis may be full only for its writers.
+            self.note_overdue();
+            make_room(&self.link, &self.keys).await?;
         }
 
         match reply? {
             AppendReply::Done(done) => {
-                self.full_since = None;
                 self.observe_stream(done.stream, maxmemory);
                 self.acknowledge_by_replicas().await?;
                 return Ok(Some(self.record_commit(plan, group, &done)));
@@ -267,22 +269,23 @@ impl GroupCommitter {
         StreamLimits::new(&self.settings.checkpoint, maxmemory, self.checkpoint_bytes)
     }
 
-    /// Makes this process write checkpoints if the next one is overdue.
     fn observe_stream(&mut self, stream: StreamSize, maxmemory: Option<u64>) {
         self.checkpoint_bytes = stream.checkpoint_bytes;
         self.metrics.stream(stream.total, stream.checkpoint_total);
 
         if stream.grown() > self.stream_limits(maxmemory).overdue() {
-            self.follower.start_for_checkpoints(self.checkpoint_bytes);
+            self.note_overdue();
+        } else {
+            self.overdue_since = None;
         }
     }
 
-    /// A batch takes memory while Redis reads it. So a Redis may be full only for its writers.
-    async fn ask_for_room(&mut self) -> Result<(), LinkError> {
-        if self.full_since.get_or_insert_with(Instant::now).elapsed() >= FULL_PATIENCE {
+    /// Makes this process write checkpoints if the next one stays overdue.
+    fn note_overdue(&mut self) {
+        let since = self.overdue_since.get_or_insert_with(Instant::now);
+        if since.elapsed() >= OVERDUE_PATIENCE {
             self.follower.start_for_checkpoints(self.checkpoint_bytes);
         }
-        make_room(&self.link, &self.keys).await
     }
 
     async fn read_headers(&mut self, group: &[&EncodedBatch]) -> Result<(), LinkError> {
