@@ -33,7 +33,8 @@ use crate::metrics::ScorerMetrics;
 use crate::settings::ScorerSettings;
 pub(crate) use body::Framing;
 use body::ReadBody;
-use bytes::Reservation;
+use bytes::ByteLimit;
+pub(crate) use bytes::Reservation;
 pub(crate) use queue::Arrival;
 use queue::{Queue, Slot, Waiting};
 
@@ -43,7 +44,8 @@ pub(crate) const INLINE_BYTES: usize = 256 << 10;
 /// How long a thread scores before it reads the sockets again.
 const TIME_SLICE: Duration = Duration::from_micros(500);
 
-/// Each queue holds at most this many bytes, and at most an eighth of the memory.
+/// The most bytes in each queue, and that all streams read ahead. Each also gets at most an eighth of
+/// the memory.
 const QUEUE_BYTES_MAX: usize = 256 << 20;
 
 thread_local! {
@@ -54,6 +56,7 @@ thread_local! {
 pub(crate) struct Admission {
     queries: Arc<Queue>,
     large_prompts: Arc<Queue>,
+    read_ahead: Arc<ByteLimit>,
     message_bytes_max: usize,
 }
 
@@ -69,6 +72,7 @@ impl Admission {
         Self {
             queries: queue(settings.cores),
             large_prompts: queue(tokenizing),
+            read_ahead: ByteLimit::new(bytes_max),
             message_bytes_max: settings.message_bytes(),
         }
     }
@@ -94,6 +98,11 @@ impl Admission {
         queued.run(handler(Request::from_parts(head, body))).await
     }
 
+    /// Counts a message that a stream has read ahead. `None` if all streams together hold too much.
+    pub(crate) fn reserve_read_ahead(&self, bytes: usize) -> Option<Reservation> {
+        self.read_ahead.reserve(bytes).ok()
+    }
+
     /// Queues a query whose message has been read.
     pub(crate) fn enqueue(&self, bytes: usize, arrival: Arrival) -> Result<Queued, Overloaded> {
         self.enqueue_reserved(self.queries.bytes.reserve(bytes)?, arrival)
@@ -104,9 +113,9 @@ impl Admission {
         reservation: Reservation,
         arrival: Arrival,
     ) -> Result<Queued, Overloaded> {
-        // A large prompt is not parsed only to be refused by the next queue.
+        // Such a message nearly always has a large prompt, and need not be parsed to be refused.
         if reservation.bytes() > INLINE_BYTES {
-            self.large_prompts.check_room(reservation.class())?;
+            self.large_prompts.refuse_if_full(reservation.class())?;
         }
         self.queries.join(reservation, arrival).map(Queued)
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common_engine::Descriptions;
 use common_live::Hub;
@@ -487,7 +487,6 @@ impl Scorer {
             return self.compute(query, rendering, input, limits).await;
         }
 
-        let began = Instant::now();
         let mut result = self.compute(query, rendering, input.clone(), limits).await;
         if limits.timeout >= MODEL_WAIT_MIN_TIMEOUT && self.wait_for_model(&result, limits).await {
             result = self.compute(query, rendering, input.clone(), limits).await;
@@ -521,10 +520,12 @@ impl Scorer {
         };
 
         // Pickers send a hedged request to another scorer after half of their timeout.
-        let max_wait = (limits.timeout * 2 / 5).saturating_sub(began.elapsed());
+        let max_wait = (limits.timeout * 2 / 5).saturating_sub(limits.arrival.time.elapsed());
         let by_engine = self.score_by_engine(query, rendering, input, engine_query, max_wait);
-        let Some(mut outcome) = limits.wait_for(Box::pin(by_engine)).await.flatten() else {
-            return result.map_err(|own| ScoreError::NoEngineTokens(own.into()));
+        let mut outcome = match limits.wait_for(Box::pin(by_engine)).await.flatten() {
+            Some(Ok(outcome)) => outcome,
+            Some(Err(refusal @ ScoreError::Overloaded(_))) => return Err(refusal),
+            _ => return result.map_err(|own| ScoreError::NoEngineTokens(own.into())),
         };
         if !wants_token_ids {
             outcome.answer.token_ids = Vec::new();
@@ -540,7 +541,7 @@ impl Scorer {
         input: Input,
         engine_query: Arc<EngineQuery>,
         max_wait: Duration,
-    ) -> Option<Outcome> {
+    ) -> Option<Result<Outcome, ScoreError>> {
         let api = input.kind();
         let large_bytes = large_bytes(&input);
         let prompt = engine_query
@@ -556,7 +557,7 @@ impl Scorer {
                 scoring.score_engine_tokens(query, rendering, api, prompt)
             },
         );
-        scored.await.ok()
+        Some(scored.await)
     }
 
     /// Waits for the model if `result` failed for lack of its tokenizer. Returns `false` if the
@@ -625,8 +626,8 @@ impl Scorer {
             });
         };
 
-        // Waiting large prompts must leave some of the permits to small ones.
-        if self.in_flight.available_permits() < self.settings.in_flight / 8 {
+        let kept_for_small_prompts = self.settings.in_flight / 8;
+        if self.in_flight.available_permits() < kept_for_small_prompts {
             return Err(Overloaded::Cpu.into());
         }
         let slot = self.admission.admit_large_prompt(bytes, timeout).await?;

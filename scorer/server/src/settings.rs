@@ -69,7 +69,7 @@ pub struct ScorerSettings {
     pub stores: Vec<StoreSource>,
     pub peers: Vec<PeerScorerSettings>,
     pub engines: EngineSettings,
-    /// Concurrent queries per stream.
+    /// Concurrent queries per stream. Several for each core, or one stream could not show an overload.
     #[serde(skip)]
     pub per_stream: usize,
     /// The threads that serve queries, and what `tokenizing: 0` stands for.
@@ -79,6 +79,8 @@ pub struct ScorerSettings {
 
 impl Default for ScorerSettings {
     fn default() -> Self {
+        let cores = std::thread::available_parallelism().map_or(4, usize::from);
+
         Self {
             grpc: ListenAddress::any(50051),
             http: ListenAddress::any(8090),
@@ -100,8 +102,8 @@ impl Default for ScorerSettings {
             stores: Vec::new(),
             peers: Vec::new(),
             engines: EngineSettings::default(),
-            per_stream: 32,
-            cores: std::thread::available_parallelism().map_or(4, usize::from),
+            per_stream: (8 * cores).max(32),
+            cores,
         }
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct ByteLimit {
 
 /// A query's bytes, which count until this is dropped.
 #[derive(Debug)]
-pub(super) struct Reservation {
+pub(crate) struct Reservation {
     limit: Arc<ByteLimit>,
     bytes: usize,
 }

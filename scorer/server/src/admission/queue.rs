@@ -1,7 +1,7 @@
 //! A queue for a fixed number of slots, whose length is limited by the measured wait.
 //!
 //! Each size class waits in order of arrival, and the classes get equal shares of bytes (start-time
-//! fair queuing). So a small query waits for at most one query of each larger class.
+//! fair queuing). So a backlog of large queries hardly delays the small ones.
 
 #[cfg(test)]
 mod tests;
@@ -86,8 +86,8 @@ impl Queue {
     }
 
     /// Refuses if [`join`](Self::join) would refuse a new query of this size class.
-    pub(super) fn check_room(&self, class: usize) -> Result<(), Overloaded> {
-        self.state.lock().check_room(class, Duration::ZERO)
+    pub(super) fn refuse_if_full(&self, class: usize) -> Result<(), Overloaded> {
+        self.state.lock().refuse_if_full(class, Duration::ZERO)
     }
 
     /// Takes a free slot, or else a place in the queue.
@@ -102,7 +102,7 @@ impl Queue {
 
         let mut state = self.state.lock();
         state.review_waits(now);
-        state.check_room(class, now - arrival.time)?;
+        state.refuse_if_full(class, now - arrival.time)?;
         let id = state.push(Waiter {
             arrived: arrival.time,
             reservation,
@@ -193,7 +193,7 @@ struct State {
     free_slots: usize,
     /// While a slot is free, the start of the idle time that `load` has not been told of.
     idle_since: Instant,
-    classes: [SizeClass; SIZE_CLASSES],
+    classes: [ClassQueue; SIZE_CLASSES],
     /// The `served_bytes` at which the newest slot was granted.
     virtual_time: u64,
     last_id: u64,
@@ -201,7 +201,7 @@ struct State {
 }
 
 #[derive(Debug, Default)]
-struct SizeClass {
+struct ClassQueue {
     /// By id, which is the order of joining.
     waiters: BTreeMap<u64, Waiter>,
     /// The class with the lowest value is next.
@@ -221,7 +221,7 @@ impl State {
     /// Notes whether the wait is too long, and in an overload refuses those who have waited longest.
     fn review_waits(&mut self, now: Instant) {
         let slots = self.slots;
-        let is_too_long = |class: &SizeClass| class.excess_wait(slots, now) > WAIT_TARGET;
+        let is_too_long = |class: &ClassQueue| class.excess_wait(slots, now) > WAIT_TARGET;
         self.load
             .note_wait(self.classes.iter().any(is_too_long), now);
         if !self.load.is_overload() {
@@ -239,7 +239,7 @@ impl State {
     }
 
     /// In an overload, refuses a query that has `waited` already if its whole wait would be too long.
-    fn check_room(&mut self, class: usize, waited: Duration) -> Result<(), Overloaded> {
+    fn refuse_if_full(&mut self, class: usize, waited: Duration) -> Result<(), Overloaded> {
         let class = &self.classes[class];
         let ahead = class.waiters.len();
         if !self.load.is_overload() || ahead < self.slots {
@@ -309,7 +309,7 @@ impl State {
     }
 }
 
-impl SizeClass {
+impl ClassQueue {
     fn has_waiters(&self) -> bool {
         !self.waiters.is_empty()
     }

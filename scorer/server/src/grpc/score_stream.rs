@@ -20,13 +20,13 @@ use tonic::Status;
 use tracing::{Instrument, Span};
 
 use super::headers;
-use crate::admission::{Arrival, Queued};
+use crate::admission::{Arrival, Queued, Reservation};
 use crate::error::ScoreError;
 use crate::metrics::Rpc;
 use crate::panics::isolate_panic;
 use crate::scorer::Scorer;
 
-/// Beyond either limit, HTTP/2's flow control holds the client back.
+/// Beyond either limit, or that of all streams together, HTTP/2's flow control holds the client back.
 const READ_AHEAD_BYTES: usize = 32 << 20;
 const READ_AHEAD_REQUESTS: usize = 2048;
 
@@ -34,7 +34,7 @@ pub(super) struct Answers {
     scorer: Arc<Scorer>,
     /// `None` after the last request, or after one that cannot be read.
     requests: Option<BoxStream<'static, Result<EncodedRequest, Status>>>,
-    read_ahead: VecDeque<(EncodedRequest, Arrival)>,
+    read_ahead: VecDeque<ReadRequest>,
     read_ahead_bytes: usize,
     /// Each query has a task, because this stream is not polled while its client reads nothing. A
     /// query that is not polled would keep its slot.
@@ -44,6 +44,13 @@ pub(super) struct Answers {
     waits: Arc<LongWaits>,
     span: Span,
     _permit: OwnedSemaphorePermit,
+}
+
+struct ReadRequest {
+    request: EncodedRequest,
+    arrival: Arrival,
+    /// Without one, nothing more is read until this request has started.
+    reservation: Option<Reservation>,
 }
 
 impl Answers {
@@ -67,15 +74,18 @@ impl Answers {
 
     /// Reads the requests that have arrived, as far as there is room.
     fn read(&mut self, context: &mut Context<'_>) {
-        while self.read_ahead_bytes < READ_AHEAD_BYTES
-            && self.read_ahead.len() < READ_AHEAD_REQUESTS
+        while self.has_room()
             && let Some(requests) = &mut self.requests
             && let Poll::Ready(request) = requests.poll_next_unpin(context)
         {
             match request {
                 Some(Ok(request)) => {
                     self.read_ahead_bytes += request.bytes();
-                    self.read_ahead.push_back((request, Arrival::now(None)));
+                    self.read_ahead.push_back(ReadRequest {
+                        reservation: self.scorer.admission().reserve_read_ahead(request.bytes()),
+                        arrival: Arrival::now(None),
+                        request,
+                    });
                 }
                 Some(Err(status)) => match headers::unreadable_message(&status) {
                     Some(failure) => self.end_with_failure(failure),
@@ -86,14 +96,21 @@ impl Answers {
         }
     }
 
+    fn has_room(&self) -> bool {
+        let newest = self.read_ahead.back();
+        self.read_ahead_bytes < READ_AHEAD_BYTES
+            && self.read_ahead.len() < READ_AHEAD_REQUESTS
+            && newest.is_none_or(|read| read.reservation.is_some())
+    }
+
     fn next_to_start(&mut self) -> Option<(EncodedRequest, Arrival)> {
         if self.running.len() >= self.scorer.settings().per_stream {
             return None;
         }
 
-        let (request, arrival) = self.read_ahead.pop_front()?;
-        self.read_ahead_bytes -= request.bytes();
-        Some((request, arrival))
+        let read = self.read_ahead.pop_front()?;
+        self.read_ahead_bytes -= read.request.bytes();
+        Some((read.request, read.arrival))
     }
 
     /// Queues a request, or returns its refusal.
@@ -137,15 +154,17 @@ impl Stream for Answers {
         loop {
             self.read(context);
 
-            let answer = if let Some((request, arrival)) = self.next_to_start() {
+            // Finished answers go before further refusals.
+            let answer = if let Poll::Ready(Some(ended)) = self.running.poll_join_next(context) {
+                ended
+                    .unwrap_or_else(|_| Err(ScoreError::WorkerLost.into()))
+                    .map(Some)
+            } else if let Some((request, arrival)) = self.next_to_start() {
                 self.start(request, arrival)
+            } else if self.requests.is_none() && self.running.is_empty() {
+                return Poll::Ready(self.error.take().map(Err));
             } else {
-                match std::task::ready!(self.running.poll_join_next(context)) {
-                    Some(Ok(answer)) => answer.map(Some),
-                    Some(Err(_)) => Err(ScoreError::WorkerLost.into()),
-                    None if self.requests.is_some() => return Poll::Pending,
-                    None => return Poll::Ready(self.error.take().map(Err)),
-                }
+                return Poll::Pending;
             };
 
             match answer {

@@ -140,7 +140,8 @@ pub(crate) struct Listing<'a> {
     trust: Option<&'a TrustBasis<'a>>,
     /// Whether endpoints that hold nothing are listed, too.
     lists_unmatched: bool,
-    /// For each candidate, whether any store knows it.
+    /// For each of the query's own candidates, whether any store knows it. The best holders follow
+    /// these in `candidates`, and are never called unknown.
     seen: Vec<bool>,
     rows: Vec<Row>,
     pub(crate) warnings: Warnings,
@@ -158,7 +159,7 @@ impl<'a> Listing<'a> {
             trust,
             lists_unmatched: (query.include_unmatched && query.best_holders == 0)
                 || !candidates.is_all(),
-            seen: vec![false; candidates.len()],
+            seen: vec![false; query.candidates.len()],
             rows: Vec::new(),
             warnings,
         }
@@ -210,13 +211,18 @@ impl<'a> Listing<'a> {
         }
 
         let listed: HashSet<_> = rows.iter().map(|row| Arc::as_ptr(&row.publisher)).collect();
-        rows.reserve(self.candidates.len());
+        rows.reserve(self.candidates.len().saturating_sub(rows.len()));
         for known in self.candidates.known(directory) {
+            let is_listed = listed.contains(&Arc::as_ptr(&known.name));
+            if is_listed && self.seen.is_empty() {
+                continue;
+            }
+
             let Some(row) = unmatched(known).filter(|_| !known.name.endpoint.is_storage()) else {
                 continue;
             };
             self.set_seen(&known.name);
-            if !listed.contains(&Arc::as_ptr(&known.name)) {
+            if !is_listed {
                 rows.push(row);
             }
         }
@@ -224,7 +230,9 @@ impl<'a> Listing<'a> {
 
     fn set_seen(&mut self, publisher: &Publisher) {
         for index in self.candidates.matching(publisher) {
-            self.seen[index] = true;
+            if let Some(seen) = self.seen.get_mut(index) {
+                *seen = true;
+            }
         }
     }
 
@@ -245,8 +253,6 @@ impl<'a> Listing<'a> {
         }
         sort_and_limit(&mut self.rows, query);
 
-        // The best holders follow the query's own candidates, and are never called unknown.
-        self.seen.truncate(query.candidates.len());
         let freshness = view.into_freshness();
         let aliases = query.candidates.iter().filter(|name| name.is_alias());
         Outcome {
