@@ -139,13 +139,16 @@ impl Publishers {
 
     /// In order of their names.
     pub(crate) fn views(&self) -> Vec<PublisherView> {
-        let mut views: Vec<_> = self
-            .known
-            .iter()
+        // Thousands are sorted every second, and these keys compare much faster than the names.
+        let mut sorted: Vec<_> = self.known.iter().collect();
+        sorted.sort_by_cached_key(|&(name, _)| {
+            (name.endpoint.cluster(), name.endpoint.address(), name.rank)
+        });
+
+        sorted
+            .into_iter()
             .map(|(name, known)| known.view(name))
-            .collect();
-        views.sort_by(|a, b| a.publisher.cmp(&b.publisher));
-        views
+            .collect()
     }
 
     pub(crate) fn live(&mut self, mut burst: Burst) {

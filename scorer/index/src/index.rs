@@ -12,7 +12,7 @@ use crate::sharing::{MAX_SETS, sharing};
 use crate::sync::{Mutex, fence};
 use crate::table::SUB_TABLES;
 use crate::writer::Writer;
-use crate::{Matches, Scratch, Sharing};
+use crate::{Match, Matches, Scratch, Sharing, TiedHolders};
 
 /// Lock-free attempts of a lookup before it takes the writer's lock.
 const LOCK_FREE_ATTEMPTS: usize = 16;
@@ -56,11 +56,34 @@ impl PrefixIndex {
         scratch: &'s mut Scratch,
         candidates: Option<&HolderFilter>,
     ) -> Matches<'s> {
+        scratch.collector.keeps_ties = false;
+        self.collect(keys, scratch, candidates);
+        scratch.collector.matches()
+    }
+
+    /// As [`lookup`](Self::lookup) among all holders, but those with equal matches stay together. That
+    /// saves nearly all work for each holder. The `holder` of these matches has no meaning.
+    pub fn lookup_ties<'s>(
+        &self,
+        keys: &[BlockKey],
+        scratch: &'s mut Scratch,
+    ) -> impl Iterator<Item = (Match, TiedHolders)> + use<'s> {
+        scratch.collector.keeps_ties = true;
+        self.collect(keys, scratch, None);
+        scratch.collector.ties()
+    }
+
+    /// Removes a holder from `tied`. `None` if there is none at this position, or it has ended. If it
+    /// has ended since the lookup, this may be a newer holder, so look its match up again.
+    pub fn take_tied(&self, tied: &mut TiedHolders, position: usize) -> Option<Holder> {
+        tied.take(position, &self.shared.core.load())
+    }
+
+    fn collect(&self, keys: &[BlockKey], scratch: &mut Scratch, candidates: Option<&HolderFilter>) {
         let result = self.read(|core| lookup(core, keys, scratch, candidates));
         if result.is_err() {
             scratch.collector.clear();
         }
-        scratch.collector.matches()
     }
 
     /// The holders of one block, with their media.

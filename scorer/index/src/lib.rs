@@ -38,5 +38,5 @@ mod table;
 mod writer;
 
 pub use index::{HolderFilter, IndexLimits, IndexStats, PrefixIndex};
-pub use lookup::{Match, Matches, Scratch};
+pub use lookup::{Match, Matches, Scratch, TiedHolders};
 pub use sharing::{SharedBlocks, Sharing};

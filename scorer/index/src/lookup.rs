@@ -7,8 +7,10 @@
 mod matching;
 mod media;
 mod survivors;
+mod tied;
 
 pub use matching::{Match, Matches, Scratch};
+pub use tied::TiedHolders;
 
 use std::ops::Range;
 

@@ -129,6 +129,17 @@ pub(crate) fn answer(
     };
     let answer: Answer = matches.iter().map(numbers).collect();
     assert_eq!(answer.len(), matches.len(), "no holder is named twice");
+
+    if candidates.is_none() {
+        let mut by_ties = Answer::new();
+        for (matched, mut tied) in index.lookup_ties(keys, &mut scratch) {
+            for left in (0..tied.len()).rev() {
+                let holder = index.take_tied(&mut tied, left / 2);
+                by_ties.extend(holder.map(|holder| numbers(matched.with_holder(holder))));
+            }
+        }
+        assert_eq!(by_ties, answer);
+    }
     answer
 }
 

@@ -74,15 +74,16 @@ impl<'a> CandidateSet<'a> {
             return directory.publishers().filter(is_named).collect();
         }
 
-        let mut listed = HashSet::with_capacity(self.len());
         let mut named = Vec::with_capacity(self.len());
         for candidate in self.candidates {
-            for known in directory.at_address(candidate.address()) {
-                if candidate.matches_cluster_and_rank(&known.name) && listed.insert(known.slot) {
-                    named.push(known);
-                }
-            }
+            let at_address = directory.at_address(candidate.address());
+            named
+                .extend(at_address.filter(|known| candidate.matches_cluster_and_rank(&known.name)));
         }
+
+        // In a loop of its own, so that the cache misses of the one above can overlap.
+        let mut listed = HashSet::with_capacity(named.len());
+        named.retain(|known| listed.insert(known.slot));
         named
     }
 

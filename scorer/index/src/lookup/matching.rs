@@ -3,9 +3,9 @@
 use proto_model::{Holder, Medium};
 
 use super::survivors::Survivors;
+use super::tied::TiedHolders;
 use crate::lanes::SPAN;
-use crate::shared::live_holder;
-use crate::sync::AtomicU64;
+use crate::shared::{Core, live_holder};
 
 /// How much of the prompt one holder holds, from the first block on, without a
 /// hole. At least one block.
@@ -102,25 +102,6 @@ impl<'s> Matches<'s> {
         self.len() == 0
     }
 
-    /// The holders in runs that have equal counts, each with the match of one of them. Several runs
-    /// may have the same counts.
-    pub fn runs(&self) -> impl Iterator<Item = (Match, &'s [Holder])> + use<'s> {
-        let holders = self.holders;
-        let mut start = 0;
-        let uniform = self.groups.iter().map(move |group| {
-            let run = &holders[start..group.end];
-            start = group.end;
-            let counts = Match::uniform(group.blocks, group.fastest);
-            (counts.with_holder(run[0]), run)
-        });
-
-        let mixed = self
-            .mixed
-            .iter()
-            .map(|matched| (*matched, std::slice::from_ref(&matched.holder)));
-        uniform.chain(mixed)
-    }
-
     pub fn iter(&self) -> impl ExactSizeIterator<Item = Match> + use<'s> {
         let Self { holders, mixed, .. } = *self;
         let mut groups = self.groups.iter();
@@ -149,6 +130,9 @@ pub(crate) struct MatchCollector {
     found: usize,
     groups: Vec<MatchGroup>,
     mixed: Vec<Match>,
+    /// Whether `ties` is filled instead of `holders` and `groups`.
+    pub(crate) keeps_ties: bool,
+    ties: Vec<(Match, TiedHolders)>,
 }
 
 /// The capacity for the holders of one span. It is a power of two, so that taking an index modulo
@@ -160,6 +144,7 @@ impl MatchCollector {
         self.found = 0;
         self.groups.clear();
         self.mixed.clear();
+        self.ties.clear();
     }
 
     /// Adds the live holders among a span's `slots`, each with `blocks` blocks on the same fastest
@@ -168,11 +153,18 @@ impl MatchCollector {
     #[inline]
     pub(crate) fn push_uniform(
         &mut self,
-        holder_slots: &[AtomicU64],
+        core: &Core,
+        span: u32,
         mut slots: u64,
         blocks: u32,
         fastest: Medium,
     ) {
+        if self.keeps_ties {
+            let holders = TiedHolders::in_slots(span, slots);
+            return self.ties.push((Match::uniform(blocks, fastest), holders));
+        }
+
+        let holder_slots = core.holder_slots_from(span * SPAN);
         let mut added = 0;
         let spare = self.spare_capacity();
         while slots != 0 {
@@ -223,6 +215,14 @@ impl MatchCollector {
     fn grow(&mut self) {
         let len = (self.found + SPAN_CAPACITY).next_power_of_two();
         self.holders.resize(len, Holder(0));
+    }
+
+    pub(crate) fn ties(&self) -> impl Iterator<Item = (Match, TiedHolders)> {
+        let alone = |matched: &Match| (*matched, TiedHolders::one(matched.holder));
+        self.ties
+            .iter()
+            .copied()
+            .chain(self.mixed.iter().map(alone))
     }
 
     pub(crate) fn matches(&self) -> Matches<'_> {

@@ -247,10 +247,9 @@ impl Survivors {
     /// Reports holders that drop out. `medium` is the fastest one of their last block.
     #[inline]
     fn report(&self, span: u32, slots: u64, medium: Medium, step: &mut Step<'_>) {
-        let holder_slots = step.core.holder_slots_from(span * lanes::SPAN);
         let changed = slots & self.changes.slots(span);
         step.collector
-            .push_uniform(holder_slots, slots & !changed, step.position, medium);
+            .push_uniform(step.core, span, slots & !changed, step.position, medium);
         if changed != 0 {
             self.report_changed(span, changed, medium, step);
         }

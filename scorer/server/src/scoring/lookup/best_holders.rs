@@ -7,8 +7,8 @@ use proto_api::{Candidate, ScoreQuery};
 use proto_model::{BlockKey, Endpoint, Holder, Medium};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use scorer_index::{Match, Scratch};
-use scorer_replica::Directory;
+use scorer_index::{Match, PrefixIndex, Scratch, TiedHolders};
+use scorer_replica::Content;
 
 use super::index_query::{HolderMatch, IndexQuery};
 use crate::candidates::CandidateSet;
@@ -95,20 +95,20 @@ impl<'a> BestHolders<'a> {
         scratch: &mut Scratch,
     ) {
         let index = content.index();
-        let mut named = Vec::new();
+        let mut runs = Vec::new();
         if filter.is_some() {
-            named.extend(index.lookup(keys, scratch, filter.as_ref()).iter());
+            let named = index.lookup(keys, scratch, filter.as_ref()).iter();
+            runs.extend(named.map(|found| {
+                (
+                    self.rate(&found, block_size, true),
+                    TiedHolders::one(found.holder),
+                )
+            }));
         }
 
-        let mut runs = Vec::new();
-        for found in &named {
-            let holders = std::slice::from_ref(&found.holder);
-            runs.push((self.rate(found, block_size, true), holders));
-        }
-        for (found, holders) in index.lookup(keys, scratch, None).runs() {
-            runs.push((self.rate(&found, block_size, false), holders));
-        }
-        self.draw(runs, &content.directory());
+        let ties = index.lookup_ties(keys, scratch);
+        runs.extend(ties.map(|(found, holders)| (self.rate(&found, block_size, false), holders)));
+        self.draw(runs, content);
     }
 
     /// As [`Self::add`], from the matches of all holders.
@@ -120,11 +120,11 @@ impl<'a> BestHolders<'a> {
                 .as_ref()
                 .is_some_and(|filter| filter.contains(&found.holder));
             let rating = self.rate(&found.full, found.space.block_size, is_named);
-            runs.push((rating, std::slice::from_ref(&found.holder)));
+            runs.push((rating, TiedHolders::one(found.holder)));
         }
 
         runs.sort_by_key(|(rating, _)| !rating.is_named);
-        self.draw(runs, &named.content.directory());
+        self.draw(runs, named.content);
     }
 
     fn rate(&self, found: &Match, block_size: u32, is_named: bool) -> Rating {
@@ -139,23 +139,20 @@ impl<'a> BestHolders<'a> {
 
     /// Takes endpoints from the best runs of holders, at random among equals, until there is one more
     /// than was asked for.
-    fn draw(&mut self, mut runs: Vec<(Rating, &[Holder])>, directory: &Directory) {
+    fn draw(&mut self, mut runs: Vec<(Rating, TiedHolders)>, content: &Content) {
         // The sort is stable, so the named ones stay first among equals.
         runs.sort_by(|(a, _), (b, _)| b.worth.total_cmp(&a.worth).then(b.blocks.cmp(&a.blocks)));
 
+        let directory = content.directory();
         let mut listed = HashSet::with_capacity(self.query.best_holders.min(directory.len()) + 1);
-        let mut tied = Vec::<Holder>::new();
         for equal in runs.chunk_by(|(a, _), (b, _)| a == b) {
             let (rating, _) = equal[0];
-            for (_, holders) in equal {
-                tied.extend_from_slice(holders);
-            }
+            let mut tied = Ties::new(equal.iter().map(|(_, holders)| *holders));
 
-            while !tied.is_empty() {
+            while let Some(holder) = tied.draw(content.index(), &mut self.ties) {
                 if listed.len() > self.query.best_holders {
                     return;
                 }
-                let holder = tied.swap_remove(self.ties.random_range(0..tied.len()));
                 if let Some((known, _)) = directory.holder(holder)
                     && self
                         .rendering
@@ -203,5 +200,40 @@ impl<'a> BestHolders<'a> {
             candidates,
             unlisted_blocks: best.next().map_or(0, |next| next.blocks),
         }
+    }
+}
+
+/// All holders with one rating that have not been drawn yet.
+struct Ties {
+    groups: Vec<TiedHolders>,
+    largest_group: usize,
+}
+
+impl Ties {
+    fn new(groups: impl Iterator<Item = TiedHolders>) -> Self {
+        let groups: Vec<_> = groups.collect();
+        let largest_group = groups.iter().map(TiedHolders::len).fold(1, usize::max);
+        Self {
+            groups,
+            largest_group,
+        }
+    }
+
+    /// A position that its group lacks is drawn again, so all holders have the same chance.
+    fn draw(&mut self, index: &PrefixIndex, random: &mut SmallRng) -> Option<Holder> {
+        while !self.groups.is_empty() {
+            let number = random.random_range(0..self.groups.len());
+            let position = random.random_range(0..self.largest_group);
+            let group = &mut self.groups[number];
+
+            if group.is_empty() {
+                self.groups.swap_remove(number);
+            } else if position < group.len()
+                && let Some(holder) = index.take_tied(group, position)
+            {
+                return Some(holder);
+            }
+        }
+        None
     }
 }
