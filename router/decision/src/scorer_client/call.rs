@@ -34,7 +34,7 @@ const UNCACHED_COST: u32 = 3;
 pub(super) struct Call<'a> {
     shared: &'a ScorerClient,
     query: &'a ScorerRequest,
-    /// The prompt's size, which selects the latency class.
+    /// The prompt's size, which selects the latency class and the throttle's bucket.
     bytes: usize,
     began: Instant,
     deadline: Instant,
@@ -171,25 +171,19 @@ impl<'a> Call<'a> {
             return;
         }
 
-        if self.next_scorer().is_some() && self.shared.hedging.take() && self.ask_another() {
+        let has_other = self.next_scorer(|node| !node.is_throttled()).is_some();
+        if has_other && self.shared.hedging.take() && self.ask_another() {
             self.hedge = Some(self.asked.len() - 1);
             self.shared.stats.hedges.inc();
         }
     }
 
-    /// The best scorer that has not been asked, and whose throttle lets the query through.
-    fn next_scorer(&self) -> Option<Arc<ScorerNode>> {
-        let adds_load = self.was_refused || !self.running.is_empty();
-
+    /// The best scorer that has not been asked, and for which `admits` holds.
+    fn next_scorer(&self, admits: impl Fn(&ScorerNode) -> bool) -> Option<Arc<ScorerNode>> {
         let mut skipped = self.asked.clone();
         loop {
             let node = self.shared.pool.choose_for(self.query.affinity, &skipped)?;
-            let may_ask = if adds_load {
-                !node.is_throttled()
-            } else {
-                node.try_acquire()
-            };
-            if may_ask {
+            if admits(&node) {
                 return Some(node);
             }
             skipped.push(node);
@@ -202,7 +196,14 @@ impl<'a> Call<'a> {
         if position >= ATTEMPTS_MAX {
             return false;
         }
-        let Some(node) = self.next_scorer() else {
+
+        let adds_load = self.was_refused || !self.running.is_empty();
+        let next = if adds_load {
+            self.next_scorer(|node| !node.is_throttled())
+        } else {
+            self.next_scorer(|node| node.try_acquire(self.bytes))
+        };
+        let Some(node) = next else {
             return false;
         };
 
@@ -235,7 +236,7 @@ impl<'a> Call<'a> {
             }
         };
 
-        node.answered();
+        node.answered(self.bytes);
         let took = self.asked_at[position].elapsed();
         self.shared.latency.note(self.bytes, took);
 
@@ -252,12 +253,13 @@ impl<'a> Call<'a> {
     fn note_failure(&self, node: &ScorerNode, failure: &Failure) {
         match failure.kind {
             FailureKind::Unavailable => self.penalise(node, ScorerFailure::Away),
-            FailureKind::DeadlineExceeded | FailureKind::Cancelled | FailureKind::Internal => {
+            FailureKind::DeadlineExceeded | FailureKind::Cancelled => {
                 self.penalise(node, ScorerFailure::Silent);
             }
-            FailureKind::Busy => node.refused(),
+            FailureKind::Internal => self.penalise(node, ScorerFailure::Internal),
+            FailureKind::Busy => node.refused(self.bytes),
             // The scorer works and has rejected the request.
-            _ => node.answered(),
+            _ => node.answered(self.bytes),
         }
     }
 

@@ -77,8 +77,8 @@ impl ScorerNode {
     }
 
     /// Whether the throttle lets one more query through.
-    pub(super) fn try_acquire(&self) -> bool {
-        self.throttle.lock().try_acquire(Instant::now())
+    pub(super) fn try_acquire(&self, bytes: usize) -> bool {
+        self.throttle.lock().try_acquire(bytes, Instant::now())
     }
 
     pub(super) fn load(&self) -> ScorerLoad {
@@ -165,14 +165,14 @@ impl ScorerNode {
         })
     }
 
-    pub(super) fn answered(&self) {
+    pub(super) fn answered(&self, bytes: usize) {
         self.breaker().answered();
-        self.throttle.lock().accepted();
+        self.throttle.lock().accepted(bytes, Instant::now());
     }
 
-    pub(super) fn refused(&self) {
+    pub(super) fn refused(&self, bytes: usize) {
         self.breaker().answered();
-        self.throttle.lock().refused(Instant::now());
+        self.throttle.lock().refused(bytes, Instant::now());
     }
 
     /// Returns whether this failure opened the breaker.
@@ -180,18 +180,14 @@ impl ScorerNode {
         let now = Instant::now();
 
         // An overloaded scorer is slow, but alive. Leaving it out would move all its load to the others.
-        if failure != ScorerFailure::Away && self.throttle.lock().was_just_refused(now) {
+        let is_slow = matches!(failure, ScorerFailure::Silent | ScorerFailure::Outrun);
+        if is_slow && self.throttle.lock().was_just_refused(now) {
             return false;
         }
 
         let left_out = self.breaker().failed(failure, now, rand::rng().random());
         if left_out {
             tracing::warn!(scorer = %self.name, trouble = ?failure, "scorer is left out for a moment");
-
-            if failure == ScorerFailure::Silent {
-                let returns_at = self.breaker().open_until.unwrap_or(now);
-                self.throttle.lock().slow_start(returns_at);
-            }
         }
         left_out
     }
@@ -209,6 +205,11 @@ impl ScorerNode {
     pub(super) async fn probe(&self) {
         let asked = tokio::time::timeout(PROBE_TIMEOUT, self.api.is_serving()).await;
         let is_healthy = asked.unwrap_or(false);
+
+        let had_timed_out = self.breaker().opened_by == Some(ScorerFailure::Silent);
+        if is_healthy && had_timed_out {
+            self.throttle.lock().slow_start(Instant::now());
+        }
 
         self.breaker()
             .probed(is_healthy, Instant::now(), rand::rng().random());
@@ -229,8 +230,9 @@ const POINTS_MAX: u32 = 12;
 pub(super) enum ScorerFailure {
     /// The scorer is unreachable or reports that it is unavailable.
     Away,
-    /// The scorer timed out or failed internally.
+    /// The scorer timed out.
     Silent,
+    Internal,
     /// Another scorer, asked later, answered first.
     Outrun,
 }
@@ -239,7 +241,7 @@ impl ScorerFailure {
     fn points(self) -> u32 {
         match self {
             Self::Away => POINTS_MAX,
-            Self::Silent => 4,
+            Self::Silent | Self::Internal => 4,
             Self::Outrun => 1,
         }
     }
@@ -252,6 +254,7 @@ struct Breaker {
     /// How often the breaker has opened since the last answer.
     pauses: u32,
     open_until: Option<Instant>,
+    opened_by: Option<ScorerFailure>,
     probing: bool,
 }
 
@@ -275,6 +278,7 @@ impl Breaker {
             return false;
         }
 
+        self.opened_by = Some(failure);
         self.leave_out(now, jitter);
         true
     }

@@ -161,7 +161,7 @@ async fn hedging_pauses_from_and_to_an_overloaded_scorer() {
         let (client, scorers) = start([AMPLE, AMPLE]);
         offer(&client, 200).await;
         if is_overloaded {
-            client.shared.pool.nodes()[0].refused();
+            client.shared.pool.nodes()[0].refused(10);
         }
 
         let before = client.stats().hedges.get();
@@ -201,4 +201,15 @@ async fn scorer_that_returns_after_timeouts_gets_its_load_gradually() {
 
     offer(&client, 1_000).await;
     assert_eq!(offer(&client, 1_000).await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusals_of_large_prompts_hold_back_no_small_ones() {
+    let (client, _scorers) = start([AMPLE]);
+    let node = client.shared.pool.choose(&[]).unwrap();
+
+    node.refused(1 << 20);
+    assert!((0..100).any(|_| !node.try_acquire(1 << 20)));
+
+    assert_eq!(offer(&client, 100).await, []);
 }

@@ -22,14 +22,18 @@ const TOKENS_MAX: f64 = 32.0;
 
 const SLOW_START_TOKENS: f64 = 4.0;
 
-/// The caller supplies the time.
+/// A scorer queues prompts in these size classes, and may refuse one while it answers all of another.
+const CLASS_BYTES: [usize; 4] = [16 << 10, 64 << 10, 256 << 10, 1 << 20];
+
+/// The caller supplies the time. `bytes` is a prompt's size.
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
-    bucket: Option<Bucket>,
+    /// By size class.
+    buckets: [Option<Bucket>; CLASS_BYTES.len() + 1],
     refused_at: Option<Instant>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 struct Bucket {
     tokens: f64,
     refilled_at: Instant,
@@ -38,8 +42,8 @@ struct Bucket {
 
 impl Throttle {
     pub(super) fn is_active(&self, now: Instant) -> bool {
-        let bucket = self.bucket.as_ref();
-        bucket.is_some_and(|bucket| now < bucket.expires_at)
+        let mut buckets = self.buckets.iter().flatten();
+        buckets.any(|bucket| now < bucket.expires_at)
     }
 
     pub(super) fn was_just_refused(&self, now: Instant) -> bool {
@@ -47,8 +51,8 @@ impl Throttle {
     }
 
     /// Whether one more query may be sent.
-    pub(super) fn try_acquire(&mut self, now: Instant) -> bool {
-        let Some(bucket) = self.active_bucket(now) else {
+    pub(super) fn try_acquire(&mut self, bytes: usize, now: Instant) -> bool {
+        let Some(bucket) = self.bucket(bytes, now) else {
             return true;
         };
 
@@ -63,45 +67,42 @@ impl Throttle {
         has_token
     }
 
-    pub(super) fn accepted(&mut self) {
-        if let Some(bucket) = &mut self.bucket {
+    pub(super) fn accepted(&mut self, bytes: usize, now: Instant) {
+        if let Some(bucket) = self.bucket(bytes, now) {
             bucket.add(TOKENS_PER_ACCEPTED);
         }
     }
 
-    pub(super) fn refused(&mut self, now: Instant) {
+    pub(super) fn refused(&mut self, bytes: usize, now: Instant) {
         self.refused_at = Some(now);
 
-        let expires_at = now + THROTTLED_FOR;
-        if let Some(bucket) = self.active_bucket(now) {
-            bucket.expires_at = expires_at;
-            return;
-        }
-
-        self.bucket = Some(Bucket {
-            tokens: TOKENS_MAX,
-            refilled_at: now,
-            expires_at,
-        });
+        let full = Bucket::new(TOKENS_MAX, now);
+        self.bucket(bytes, now).get_or_insert(full).expires_at = full.expires_at;
     }
 
-    /// For a scorer that is left out after timeouts. A sudden overload can make even its refusals late,
-    /// and the whole load at its return would do so again.
-    pub(super) fn slow_start(&mut self, returns_at: Instant) {
-        self.bucket = Some(Bucket {
-            tokens: SLOW_START_TOKENS,
-            refilled_at: returns_at,
-            expires_at: returns_at + THROTTLED_FOR,
-        });
+    /// For a scorer that returns after timeouts. A sudden overload can make even its refusals late,
+    /// and the whole load would do so again.
+    pub(super) fn slow_start(&mut self, now: Instant) {
+        self.buckets.fill(Some(Bucket::new(SLOW_START_TOKENS, now)));
     }
 
-    fn active_bucket(&mut self, now: Instant) -> Option<&mut Bucket> {
-        let bucket = self.bucket.as_mut();
-        bucket.filter(|bucket| now < bucket.expires_at)
+    /// Removes the bucket first if it has expired.
+    fn bucket(&mut self, bytes: usize, now: Instant) -> &mut Option<Bucket> {
+        let bucket = &mut self.buckets[CLASS_BYTES.partition_point(|limit| *limit < bytes)];
+        *bucket = bucket.filter(|bucket| now < bucket.expires_at);
+        bucket
     }
 }
 
 impl Bucket {
+    fn new(tokens: f64, now: Instant) -> Self {
+        Self {
+            tokens,
+            refilled_at: now,
+            expires_at: now + THROTTLED_FOR,
+        }
+    }
+
     fn add(&mut self, tokens: f64) {
         self.tokens = (self.tokens + tokens).min(TOKENS_MAX);
     }
