@@ -29,8 +29,8 @@ pub(crate) struct Node {
     pub(crate) cluster: Cluster,
     /// Size of the directory when it was last measured.
     pub(crate) disk_bytes: AtomicU64,
-    /// Free space of its volume at that time; 0 if it is not known.
-    pub(crate) free_bytes: AtomicU64,
+    /// That size plus the free space of its volume; 0 if it is not known.
+    pub(crate) space_bytes: AtomicU64,
     pub(crate) machine: Arc<MachineShared>,
     pub(crate) transfer: Arc<LeadershipTransfer>,
     pub(crate) membership: MembershipChanges,

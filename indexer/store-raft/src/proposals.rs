@@ -41,6 +41,10 @@ const GROUP_BATCHES: usize = 1024;
 
 const ENTRIES_IN_FLIGHT: u32 = 4;
 
+/// On a slow disk, an entry waits for the next batches of the callers that were just answered.
+/// Otherwise each of them would wait for two commits, and leases would lapse.
+const SLOW_DISK_LINGER: Duration = Duration::from_millis(50);
+
 /// Bytes of batches that may wait; one more makes `append` wait.
 const QUEUE_BYTES: u32 = 32 << 20;
 
@@ -139,6 +143,13 @@ impl Proposals {
             return Err(AppendError::Unavailable { reason });
         }
 
+        // Such a node cannot even learn that another one leads.
+        if let Some(hung_for) = self.cluster.fsyncs().hung_for() {
+            let seconds = hung_for.as_secs();
+            let reason = format!("this node has waited {seconds} s for an fsync; check its disk");
+            return Err(AppendError::Unavailable { reason });
+        }
+
         let other_leader = || {
             let leader = self.cluster.leader();
             let other = leader.filter(|leader| leader.id != self.cluster.settings.node_id);
@@ -233,13 +244,18 @@ impl Proposer {
         let groups = stream::unfold(waiting, |mut waiting| async move {
             let first = waiting.recv().await?;
             let is_slow = proposer.cluster.fsyncs().latest() >= SLOW_FSYNC;
-            let entries = if is_slow { ENTRIES_IN_FLIGHT } else { 1 };
+            let permits_needed = if is_slow { ENTRIES_IN_FLIGHT } else { 1 };
+            let bytes_max = GROUP_BYTES * permits_needed as usize;
+
             let permits = Arc::clone(in_flight)
-                .acquire_many_owned(entries)
+                .acquire_many_owned(permits_needed)
                 .await
                 .ok()?;
+            if is_slow {
+                tokio::time::sleep(SLOW_DISK_LINGER).await;
+            }
 
-            let group = group(first, &mut waiting, GROUP_BYTES * entries as usize);
+            let group = group(first, &mut waiting, bytes_max);
             Some(((group, permits), waiting))
         });
         let proposed = groups.for_each_concurrent(None, |(group, permits)| async move {

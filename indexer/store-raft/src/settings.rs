@@ -43,7 +43,7 @@ pub struct RaftSettings {
     pub local_address: Option<IpAddr>,
     pub tuning: RaftTuning,
     /// The log must also have grown by this percentage of the snapshot's size, so that a large
-    /// state is not rewritten too often. At most 100 apply while the volume has little free space.
+    /// state is not rewritten too often. On a small volume less applies, down to 100.
     pub log_share_percent: u64,
     /// Measures the free space of a directory's volume, and may block.
     pub free_bytes: fn(&Path) -> Option<u64>,
@@ -88,7 +88,7 @@ pub struct RaftTuning {
     #[serde(with = "human_duration")]
     pub heartbeat_interval: Duration,
     /// The Raft log is compacted into a snapshot when it is larger than both this size and four times
-    /// the current snapshot. On a volume with little free space, the size of one snapshot is enough.
+    /// the current snapshot. On a small volume it is compacted sooner.
     pub log_bytes: ByteSize,
     /// The timeout of a write to the store. The ingestor retries a write that times out.
     #[serde(with = "human_duration")]

@@ -292,7 +292,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     let node = Arc::new(Node {
         cluster,
         disk_bytes: AtomicU64::new(0),
-        free_bytes: AtomicU64::new(0),
+        space_bytes: AtomicU64::new(0),
         machine: shared,
         transfer,
         membership,

@@ -24,12 +24,9 @@ use crate::types::{ClusterId, NodeId, Proposal, RaftNode, random_id};
 /// How long a snapshot may take before it is checked again whether one is due.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The log outgrows a snapshot only while this many snapshots fit into the free space: the next one,
-/// which may be larger, and the log that comes while it is written.
-const FREE_SNAPSHOTS_MIN: u64 = 3;
-
-/// The same in bytes, for what is written between two measurements.
-const FREE_BYTES_MIN: u64 = 1 << 30;
+/// The log outgrows a snapshot only up to this share of the node's space. sled needs half as much
+/// again and returns it slowly, and the rest must hold two snapshots of an index that may grow.
+const LOG_SPACE_PERCENT: u64 = 25;
 
 /// How often the directory is measured.
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
@@ -87,8 +84,8 @@ pub(crate) async fn take_snapshots(node: Arc<Node>) {
         let grown = node.machine.bytes_since_snapshot.load(Ordering::Relaxed);
         let settings = &node.cluster.settings;
         let snapshot_bytes = node.machine.disk.stats().snapshot_bytes;
-        let free_bytes = node.free_bytes.load(Ordering::Relaxed);
-        if grown < log_limit(settings, snapshot_bytes, free_bytes) {
+        let space_bytes = node.space_bytes.load(Ordering::Relaxed);
+        if grown < log_limit(settings, snapshot_bytes, space_bytes) {
             continue;
         }
 
@@ -107,14 +104,10 @@ pub(crate) async fn take_snapshots(node: Arc<Node>) {
 }
 
 /// The growth of the log at which a snapshot is due.
-fn log_limit(settings: &RaftSettings, snapshot_bytes: u64, free_bytes: u64) -> u64 {
-    let mut percent = settings.log_share_percent;
-    if free_bytes < FREE_BYTES_MIN.max(snapshot_bytes * FREE_SNAPSHOTS_MIN) {
-        percent = percent.min(100);
-    }
-
-    let share = snapshot_bytes / 100 * percent;
-    share.max(settings.tuning.log_bytes.0)
+fn log_limit(settings: &RaftSettings, snapshot_bytes: u64, space_bytes: u64) -> u64 {
+    let wanted = snapshot_bytes / 100 * settings.log_share_percent;
+    let fitting = snapshot_bytes.max(space_bytes / 100 * LOG_SPACE_PERCENT);
+    wanted.min(fitting).max(settings.tuning.log_bytes.0)
 }
 
 /// Measures the directory, and replaces a snapshot file that is gone. The node could not start
@@ -129,9 +122,10 @@ pub(crate) async fn measure_disk(node: Arc<Node>) {
         };
 
         if let Ok((bytes, free, missing)) = runtime::spawn_blocking(measuring).await {
-            node.free_bytes.store(free.unwrap_or(0), Ordering::Relaxed);
             if let Ok(bytes) = bytes {
                 node.disk_bytes.store(bytes, Ordering::Relaxed);
+                let space = free.map_or(0, |free| free.saturating_add(bytes));
+                node.space_bytes.store(space, Ordering::Relaxed);
             }
             if let Some(path) = missing {
                 let path = path.display();
@@ -217,13 +211,13 @@ mod tests {
         const MB: u64 = 1_000_000;
         let settings = RaftSettings::new(1, "", "");
 
-        for (snapshot, free, limit) in [
-            (1_300 * MB, 10_000 * MB, 5_200 * MB),
-            (1_300 * MB, 3_000 * MB, 1_300 * MB),
-            (200 * MB, 800 * MB, 200 * MB),
+        for (snapshot, space, limit) in [
+            (1_300 * MB, 30_000 * MB, 5_200 * MB),
+            (1_300 * MB, 4_550 * MB, 1_300 * MB),
+            (500 * MB, 4_000 * MB, 1_000 * MB),
             (MB, 10_000 * MB, settings.tuning.log_bytes.0),
         ] {
-            assert_eq!(log_limit(&settings, snapshot, free), limit, "{free} free");
+            assert_eq!(log_limit(&settings, snapshot, space), limit, "in {space}");
         }
     }
 }

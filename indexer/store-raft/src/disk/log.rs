@@ -20,8 +20,9 @@ use super::writer::DiskWriter;
 use crate::runtime;
 use crate::types::{NodeId, TypeConfig, entry_weight, next_index};
 
-/// Most bytes of entries that one read for replication returns.
-const READ_BYTES: usize = 1 << 20;
+/// Most bytes of entries that one read for replication returns, and so what a follower gets for
+/// one fsync.
+const READ_BYTES: usize = 4 << 20;
 
 type StorageResult<T> = Result<T, StorageError<NodeId>>;
 

@@ -20,12 +20,13 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use indexer_store::fsync::SLOW_FSYNC;
 use openraft::LogId;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::keep_alive::timer_reset_at;
+use super::keep_alive::{leader_alive_at, waited_for_disk_at};
 use crate::cluster::Cluster;
 use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
@@ -36,7 +37,8 @@ use crate::types::{NodeId, jitter};
 pub(crate) enum PreVote {
     Granted,
     LeaderHeard,
-    /// The candidate's log is shorter than the voter's.
+    /// The candidate's log is shorter than the voter's, or the voter waits for its disk, and so may
+    /// lack a leader's message. Other voters can still make a majority.
     LogBehind,
     /// The candidate is not a voter in the responder's membership. Only b1fa6af and 3e1403b send
     /// this.
@@ -51,7 +53,12 @@ pub(crate) async fn campaign(cluster: Cluster) {
     let mut timer_started_at = Instant::now();
 
     loop {
-        let timeout = settings.election_timeout_min + jitter(spread);
+        let mut timeout = settings.election_timeout_min + jitter(spread);
+        if cluster.fsyncs().latest() >= SLOW_FSYNC {
+            // Nodes with fast disks campaign first, and a candidate waits for its voters' fsyncs.
+            timeout += spread;
+        }
+
         let silence_began_at = silent_since(&cluster, timer_started_at);
         let now = Instant::now();
         let remaining = (silence_began_at + timeout).saturating_duration_since(now);
@@ -77,9 +84,9 @@ pub(crate) async fn campaign(cluster: Cluster) {
     }
 }
 
-/// The time of a leader's last message, or the start of the election timer if that is later.
+/// The latest of a leader's last message, this node's last long write, and the timer's start.
 fn silent_since(cluster: &Cluster, timer_started_at: Instant) -> Instant {
-    match timer_reset_at(cluster) {
+    match leader_alive_at(cluster).max(waited_for_disk_at(cluster)) {
         Some(heard_at) => heard_at.max(timer_started_at),
         None => timer_started_at,
     }
@@ -97,12 +104,14 @@ fn can_campaign(cluster: &Cluster) -> bool {
 /// The answer to a candidate whose log ends at `last`. The membership plays no part, as in
 /// openraft's votes: this node may have missed the change that made the candidate a voter.
 pub(crate) fn reply_to_pre_vote(cluster: &Cluster, last: Option<LogId<NodeId>>) -> PreVote {
-    let heard = timer_reset_at(cluster);
     let lease = cluster.settings.tuning.election_timeout_min;
+    let is_recent = |time: Instant| time.elapsed() < lease;
+    let waits_for_disk =
+        waited_for_disk_at(cluster).is_some_and(is_recent) || cluster.fsyncs().hung_for().is_some();
 
-    if heard.is_some_and(|heard_at| heard_at.elapsed() < lease) {
+    if leader_alive_at(cluster).is_some_and(is_recent) {
         PreVote::LeaderHeard
-    } else if last < cluster.last_log() {
+    } else if waits_for_disk || last < cluster.last_log() {
         PreVote::LogBehind
     } else {
         PreVote::Granted

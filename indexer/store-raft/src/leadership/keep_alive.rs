@@ -25,7 +25,8 @@ use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
 use crate::types::NodeId;
 
-/// Several shorter writes in a row fit into an election timeout.
+/// A write holds election timers from this time on. Several shorter ones in a row fit into an
+/// election timeout.
 const LONG_WRITE: Duration = Duration::from_millis(50);
 
 /// Sends keep-alives whenever they are due, until the node stops.
@@ -37,34 +38,43 @@ pub(crate) async fn send_keep_alives(cluster: Cluster) {
     }
 }
 
-/// When a leader was last heard, or a disk last explained why none was.
-pub(super) fn timer_reset_at(cluster: &Cluster) -> Option<Instant> {
+/// When a leader or candidate, which may be this node, was last known to be alive.
+pub(super) fn leader_alive_at(cluster: &Cluster) -> Option<Instant> {
     let health = &cluster.health;
     let heard_at = health.leader_heard_at().max(health.keep_alive_at());
-    heard_at.max(waited_for_disk_at(cluster))
+    heard_at.max(own_vote(cluster).and_then(|_| waited_for_disk_at(cluster)))
 }
 
-/// The last moment of a long write that had not hung yet.
-fn waited_for_disk_at(cluster: &Cluster) -> Option<Instant> {
+/// This node's vote, if it leads or campaigns.
+fn own_vote(cluster: &Cluster) -> Option<Vote<NodeId>> {
+    let vote = cluster.client.disk.latest_vote();
+    vote.filter(|vote| vote.leader_id().node_id == cluster.settings.node_id)
+}
+
+/// The last moment of a long write, or the moment at which the running one began to hang.
+pub(super) fn waited_for_disk_at(cluster: &Cluster) -> Option<Instant> {
+    if let Some(hung_for) = cluster.fsyncs().hung_for() {
+        return Instant::now().checked_sub(hung_for - HUNG_FSYNC);
+    }
+
     let writes = cluster.fsyncs().latest_writes();
     writes
         .filter(|write| write.took >= LONG_WRITE)
-        .map(|write| write.began_at + write.took.min(HUNG_FSYNC))
+        .map(|write| write.began_at + write.took)
         .max()
 }
 
 async fn send_if_due(cluster: &Cluster) {
     let interval = cluster.settings.tuning.heartbeat_interval;
     if waited_for_disk_at(cluster).is_some_and(|waited_at| waited_at.elapsed() < interval) {
-        send_to_voters(cluster).await;
+        exchange_keep_alives(cluster).await;
     }
 }
 
 /// Sends keep-alives if this node leads or campaigns. Returns the latest fsync of each voter that
 /// answers within a heartbeat.
-pub(super) async fn send_to_voters(cluster: &Cluster) -> BTreeMap<NodeId, Duration> {
-    let is_own = |vote: &Vote<NodeId>| vote.leader_id().node_id == cluster.settings.node_id;
-    let Some(vote) = cluster.client.disk.latest_vote().filter(is_own) else {
+pub(super) async fn exchange_keep_alives(cluster: &Cluster) -> BTreeMap<NodeId, Duration> {
+    let Some(vote) = own_vote(cluster) else {
         return BTreeMap::new();
     };
 

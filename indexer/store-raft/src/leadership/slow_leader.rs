@@ -10,7 +10,7 @@ use std::time::Duration;
 use indexer_store::fsync::SLOW_FSYNC;
 use tokio::time::sleep;
 
-use super::keep_alive::send_to_voters;
+use super::keep_alive::exchange_keep_alives;
 use super::transfer::LeadershipTransfer;
 use crate::cluster::Cluster;
 use crate::health::millis;
@@ -35,6 +35,10 @@ pub(crate) async fn yield_to_faster_disks(transfer: Arc<LeadershipTransfer>) {
     let mut checks = 0;
     loop {
         sleep(CHECK_INTERVAL).await;
+        if cluster.fsyncs().hung_for().is_some() {
+            // A hung leader must stay silent, so that the others elect.
+            continue;
+        }
         let Some(successor) = faster_successor(cluster).await else {
             checks = 0;
             continue;
@@ -56,13 +60,11 @@ pub(crate) async fn yield_to_faster_disks(transfer: Arc<LeadershipTransfer>) {
 async fn faster_successor(cluster: &Cluster) -> Option<NodeId> {
     // When all disks recover, the typical time is still high.
     let own = cluster.fsyncs().typical().min(cluster.fsyncs().latest());
-    // A hung leader must stay silent, so that the others elect.
-    let is_slow = own >= SLOW_FSYNC && cluster.fsyncs().hung_for().is_none();
-    if !is_slow || !cluster.leads() || cluster.health.appends_paused() {
+    if own < SLOW_FSYNC || !cluster.leads() || cluster.health.appends_paused() {
         return None;
     }
 
-    let mut faster = send_to_voters(cluster).await;
+    let mut faster = exchange_keep_alives(cluster).await;
     let lags = cluster.replication_lags();
     faster.retain(|id, fsync| {
         let lag = lags.get(id).copied().flatten();

@@ -1,12 +1,13 @@
 //! Sends openraft's messages to other nodes.
 //!
-//! A message has at most 4 MiB and 256 entries; a single entry may be larger. Each time a message
-//! travels for longer than a heartbeat, the limit for its link is halved, down to 64 KiB. The time
-//! at the receiver does not count, because a slow disk needs large messages.
+//! A message has at most 4 MiB and 256 entries; a single entry may be larger. No heartbeat passes a
+//! message, so a narrow link gets messages that travel within a heartbeat, down to 64 KiB. The time at
+//! the receiver does not count, because a slow disk needs large messages.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use indexer_state::{ImagePiece, RestoreError, Restorer, State, StateLimits};
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
@@ -29,7 +30,7 @@ use crate::runtime;
 use crate::timeouts::FSYNC_ALLOWANCE;
 use crate::types::{NodeId, RaftNode, TypeConfig, jitter};
 
-/// The lowest size limit of a slow link, in bytes.
+/// The first and lowest size limit of a link, in bytes.
 const BYTES_MIN: usize = 64 << 10;
 
 /// Short delays, because a restarted node is back quickly.
@@ -63,22 +64,25 @@ impl RaftNetworkFactory<TypeConfig> for Links {
         Link {
             links: self.clone(),
             target: Member::new(target, node),
-            bytes: wire::APPEND_BYTES,
+            bytes: BYTES_MIN,
             warned: false,
         }
     }
 }
 
+/// A link's limit after a message of `sent_bytes` has travelled for `travel`.
+fn next_limit(limit: usize, sent_bytes: usize, travel: Duration, travel_max: Duration) -> usize {
+    let in_time = (sent_bytes as f64 * travel_max.div_duration_f64(travel)) as usize;
+    let next = if travel > travel_max {
+        in_time
+    } else {
+        // A small message says little about the link's bandwidth.
+        in_time.min(sent_bytes * 4).max(limit)
+    };
+    next.clamp(BYTES_MIN, wire::APPEND_BYTES)
+}
+
 impl Link {
-    /// A slow link gets smaller messages, so that they arrive in time.
-    fn shrink_messages(&mut self) {
-        self.bytes = (self.bytes / 2).max(BYTES_MIN);
-    }
-
-    fn grow_messages(&mut self) {
-        self.bytes = (self.bytes * 2).min(wire::APPEND_BYTES);
-    }
-
     fn failed(&mut self, rpc: &'static str, status: &Status) -> RpcError {
         self.links.metrics.rpc_failed(rpc);
         self.links.client.end_if_replaced(status);
@@ -115,6 +119,7 @@ impl RaftNetwork<TypeConfig> for Link {
             self.bytes,
             quorum_age_ms,
         );
+        let sent_bytes = message.batches.iter().map(Bytes::len).sum();
         let message = self.links.client.addressed(message, &self.target);
 
         let mut stub = self
@@ -130,7 +135,7 @@ impl RaftNetwork<TypeConfig> for Link {
             Ok(reply) => reply,
             Err(status) => {
                 if has_entries && status.code() == Code::DeadlineExceeded {
-                    self.shrink_messages();
+                    self.bytes = BYTES_MIN;
                 }
                 return Err(self.failed("Append", &status));
             }
@@ -143,11 +148,8 @@ impl RaftNetwork<TypeConfig> for Link {
             wire::decode(&reply.payload).map_err(|status| self.failed("Append", &status))?;
         if has_entries {
             let handling = Duration::from_millis(reply.handling_ms);
-            if sent_at.elapsed().saturating_sub(handling) > travel_max {
-                self.shrink_messages();
-            } else {
-                self.grow_messages();
-            }
+            let travel = sent_at.elapsed().saturating_sub(handling);
+            self.bytes = next_limit(self.bytes, sent_bytes, travel, travel_max);
         }
 
         // If entries were left out, openraft must learn where the message ended.
@@ -282,4 +284,28 @@ pub(crate) async fn receive_state(
 
     let restored = restored.await;
     restored.map_err(|error| Status::internal(error.to_string()))?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_limit_follows_the_links_bandwidth_in_one_step() {
+        for (limit_kib, sent_kib, travel_ms, expected_kib) in [
+            (4096, 4096, 2000, 512),
+            (4096, 100, 2000, 64),
+            (512, 512, 125, 1024),
+            (512, 1, 1, 512),
+            (64, 64, 0, 256),
+            (2048, 2048, 1, 4096),
+        ] {
+            let travel = Duration::from_millis(travel_ms);
+            let travel_max = Duration::from_millis(250);
+
+            let next = next_limit(limit_kib << 10, sent_kib << 10, travel, travel_max);
+
+            assert_eq!(next >> 10, expected_kib, "{sent_kib} KiB in {travel:?}");
+        }
+    }
 }

@@ -9,8 +9,9 @@
 //! a crash could undo.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use common_server::diagnosis::Diagnoses;
 use indexer_state::State;
@@ -27,6 +28,8 @@ use crate::watched_state::WatchedState;
 
 /// Bytes after which a group takes no further batch.
 const GROUP_BYTES: usize = 16 << 20;
+
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct JournalHandle {
@@ -57,6 +60,12 @@ impl JournalHandle {
 
         let (jobs, queue) = mpsc::channel(disk.queue.max(1));
         let fsyncs = Arc::<FsyncTimes>::default();
+        let monitored = Arc::downgrade(&fsyncs);
+        std::thread::Builder::new()
+            .name("kva-disk-check".to_owned())
+            .spawn(move || report_slow_disk(&monitored))
+            .map_err(io_error("start the disk check of", directory))?;
+
         let mut writer = JournalWriter {
             directory: directory.to_owned(),
             watched: watched.clone(),
@@ -64,7 +73,6 @@ impl JournalHandle {
             compactor: Compactor::new(snapshot::newest_bytes(directory)?),
             journal_bytes: disk.journal_bytes,
             fsyncs: Arc::clone(&fsyncs),
-            findings: Diagnoses::default(),
         };
         let work = move || {
             writer.run(queue);
@@ -113,6 +121,18 @@ impl JournalHandle {
     }
 }
 
+/// Runs until the store is dropped. The journal's own thread could not report a write that hangs.
+fn report_slow_disk(fsyncs: &Weak<FsyncTimes>) {
+    let findings = Diagnoses::default();
+    while let Some(typical) = fsyncs.upgrade().map(|fsyncs| fsyncs.typical()) {
+        match slow_disk("the embedded store", typical) {
+            Some(finding) => findings.set(vec![finding]),
+            None => findings.clear(),
+        }
+        std::thread::sleep(DISK_CHECK_INTERVAL);
+    }
+}
+
 struct JournalWriter {
     directory: PathBuf,
     watched: WatchedState,
@@ -120,7 +140,6 @@ struct JournalWriter {
     compactor: Compactor,
     journal_bytes: u64,
     fsyncs: Arc<FsyncTimes>,
-    findings: Diagnoses,
 }
 
 /// Batches that share one fsync.
@@ -168,10 +187,6 @@ impl JournalWriter {
         let timer = self.fsyncs.start();
         let written = self.journal.append(first, encoded);
         drop(timer);
-        match slow_disk("the embedded store", self.fsyncs.typical()) {
-            Some(finding) => self.findings.set(vec![finding]),
-            None => self.findings.clear(),
-        }
 
         match written {
             Ok(()) => {}

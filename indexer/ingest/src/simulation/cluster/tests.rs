@@ -5,6 +5,7 @@ use std::time::Duration;
 use proto_model::{Medium, Rules};
 
 use super::checks::has_healed;
+use super::server::EngineServer;
 use super::{Cluster, FORGET_AFTER, INGESTORS, KEPT, Machine, Step, Violation, publisher};
 use crate::simulation::{Random, WARM_MESSAGES};
 
@@ -468,4 +469,31 @@ async fn engine_that_dies_with_its_ingestor_is_expired_by_the_next_ingestor() {
     cluster.wait(FORGET_AFTER.as_secs() + 15).await;
     assert_eq!(cluster.scorer.known(&publisher(WHOLE_REPLAY)).cursor, None);
     assert_eq!(cluster.scorer.leases(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_fleet_causes_few_batches_and_a_single_busy_engine_is_not_delayed() {
+    const ENGINES: usize = 24;
+    let mut cluster = Cluster::new(8, Rules::NEWEST).await;
+    for number in KEPT.len()..ENGINES {
+        let mut engine = EngineServer::new(number, usize::MAX);
+        engine.start(&cluster.network);
+        cluster.engines.push(engine);
+    }
+    cluster.take(Step::StartIngestor(0)).await;
+    cluster.wait(3).await;
+
+    // Each round takes a second. In the first one, the engines join the lease.
+    let mut batches = Vec::new();
+    for senders in [ENGINES, ENGINES, 1] {
+        let before = cluster.store.watched.revision();
+        for message in 0..250 {
+            cluster.work(message % senders);
+            tokio::time::sleep(Duration::from_millis(4)).await;
+        }
+        batches.push(cluster.store.watched.revision().0 - before.0);
+    }
+
+    assert!((35..=50).contains(&batches[1]), "{batches:?}");
+    assert!(batches[2] > 100, "{batches:?}");
 }

@@ -70,23 +70,27 @@ fn slow_disks_cost_no_leader() {
 }
 
 #[test]
-fn concurrent_appends_share_the_fsyncs_of_slow_disks() {
+fn appends_of_busy_callers_wait_for_one_commit_on_slow_disks() {
     play(3, true, async |fleet| {
         first_leads(fleet).await;
         slow_all_disks(fleet, SECOND);
         append(fleet, 1).await?;
         let leader = &Arc::clone(fleet.leader().expect("a leader").1);
-        let before = leader.status().last_log.expect("a log");
 
-        let began_at = Instant::now();
         let appends = (0..8).map(|number| async move {
             sleep(SECOND / 10 * number).await;
             leader.append(&Batch::default()).await.expect("appended");
-        });
-        join_all(appends).await;
+            sleep(SECOND / 100).await;
 
-        assert_eq!(leader.status().last_log, Some(before + 2));
-        assert!(began_at.elapsed() < SECOND * 7);
+            let began_at = Instant::now();
+            leader.append(&Batch::default()).await.expect("appended");
+            began_at.elapsed()
+        });
+        let times = join_all(appends).await;
+
+        // A commit takes two fsyncs, and a purge of the log may add one.
+        assert!(times.iter().all(|time| *time < SECOND * 7 / 2), "{times:?}");
+        assert!(leader.status().fsync_ms >= 1000);
         Ok(())
     });
 }
@@ -126,7 +130,7 @@ fn leader_gives_way_if_only_its_disk_is_slow_or_hangs() {
         (3, SECOND / 4, SECOND * 7),
         (3, SECOND, SECOND * 12),
         (5, SECOND, SECOND * 12),
-        (3, SECOND * 3, SECOND * 25),
+        (3, SECOND * 28 / 10, SECOND * 25),
         (3, HANGS, SECOND * 4),
     ] {
         play(nodes, true, async |fleet| {
@@ -143,6 +147,40 @@ fn leader_gives_way_if_only_its_disk_is_slow_or_hangs() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn leader_with_a_hung_disk_refuses_appends_at_once() {
+    play(3, true, async |fleet| {
+        first_leads(fleet).await;
+        slow_disk(1, HANGS);
+        first_is_replaced(fleet, SECOND * 4).await?;
+        fleet.pass(SECOND * 3).await?;
+
+        let hung = node(fleet, 1).expect("it runs");
+        let answer = hung.append(&Batch::default()).await;
+
+        assert!(answer.is_err_and(|error| error.to_string().contains("fsync")));
+        Ok(())
+    });
+}
+
+#[test]
+fn node_with_a_fast_disk_succeeds_a_killed_leader() {
+    play(5, true, async |fleet| {
+        first_leads(fleet).await;
+        for id in [1, 3, 4, 5] {
+            slow_disk(id, SECOND / 2);
+        }
+        append(fleet, 5).await?;
+        fleet.pass(SECOND * 3).await?;
+
+        fleet.kill(machine(1), None);
+        first_is_replaced(fleet, SECOND * 8).await?;
+
+        assert!(node(fleet, 2).expect("it runs").leads());
+        Ok(())
+    });
 }
 
 #[test]

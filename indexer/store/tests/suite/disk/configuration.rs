@@ -149,7 +149,9 @@ async fn healing_round_survives_restart_and_is_counted() {
     let mut registry = Registry::default();
     store.register(&mut registry);
     let text = registry.encode().expect("encoded");
+    let fsyncs = format!("fsync_seconds_count {}", outage.answers.len() + 1);
     for series in [
+        fsyncs.as_str(),
         "answers_total 2",
         "blocks_linked_total 3",
         "blocks_swept_total 2",
