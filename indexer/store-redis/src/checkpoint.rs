@@ -95,6 +95,8 @@ impl Checkpointer {
             total,
             last_total,
             keeps_covered: limits.keeps_covered,
+            is_early: grown <= limits.due,
+            started_at: Instant::now(),
         };
 
         let metrics = self.metrics.clone();
@@ -163,6 +165,10 @@ const EARLIER_CHECKPOINTS: u64 = 256;
 /// Pieces deleted by one script call.
 const PIECES_PER_DISCARD: u64 = 256;
 
+/// No checkpoint follows an early one for this many times its duration. A nearly full Redis would
+/// otherwise replace each before a starting scorer has loaded it.
+const PAUSE_FACTOR: u32 = 3;
+
 /// Pieces encoded ahead of being written.
 const PIECES_AHEAD: usize = 4;
 
@@ -178,6 +184,9 @@ struct CheckpointWriter {
     total: u64,
     last_total: u64,
     keeps_covered: bool,
+    /// Whether it was requested before the stream made it due.
+    is_early: bool,
+    started_at: Instant,
 }
 
 enum CheckpointOutcome {
@@ -301,19 +310,25 @@ impl CheckpointWriter {
 
     /// Deletes a checkpoint's pieces, unless it is the active one.
     async fn discard(&self, number: u64) -> Result<(), LinkError> {
-        let mut first = 0;
+        let mut calls = 0;
         loop {
+            let exists = redis::Cmd::exists(self.keys.piece(number, calls * PIECES_PER_DISCARD));
+            if !self.link.command::<bool>(&exists).await? {
+                break;
+            }
+            calls += 1;
+        }
+
+        // From the end, so that the next writer finds the rest if this one is interrupted.
+        for first in (0..calls).rev().map(|call| call * PIECES_PER_DISCARD) {
             let mut invocation = DISCARD.prepare_invoke();
             invocation.key(self.keys.meta()).arg(number);
             for index in first..first + PIECES_PER_DISCARD {
                 invocation.key(self.keys.piece(number, index));
             }
-
-            if self.link.script(&mut invocation).await?.number()? == 0 {
-                return Ok(());
-            }
-            first += PIECES_PER_DISCARD;
+            self.link.script(&mut invocation).await?;
         }
+        Ok(())
     }
 
     async fn activate(
@@ -336,6 +351,9 @@ impl CheckpointWriter {
         invocation.arg(self.revision.0).arg(bytes).arg(self.total);
         invocation.arg(new.count).arg(previous.number);
         invocation.arg(self.hash.map(|hash| hash.to_string()).unwrap_or_default());
+
+        let pause = (self.started_at.elapsed() * PAUSE_FACTOR).min(self.settings.checkpoint.lease);
+        invocation.arg(if self.is_early { millis(pause) } else { 0 });
 
         let answer = self.link.script(&mut invocation).await?.text()?;
         let why = match answer.as_str() {

@@ -48,6 +48,8 @@ struct FollowerState {
     metrics: RedisMetrics,
     status: watch::Sender<FollowerStatus>,
     started: AtomicBool,
+    /// Cancelled by the first watch. Until then the state serves only checkpoints.
+    first_watch: CancellationToken,
     closed: CancellationToken,
 }
 
@@ -80,24 +82,27 @@ impl StreamFollower {
                 metrics,
                 status: watch::Sender::default(),
                 started: AtomicBool::new(false),
+                first_watch: CancellationToken::new(),
                 closed,
             }),
         }
     }
 
+    pub(crate) fn start_for_watch(&self) {
+        self.shared.first_watch.cancel();
+        self.start();
+    }
+
     /// Starts the follower unless it is running.
-    pub(crate) fn start(&self) {
+    fn start(&self) {
         if !self.shared.started.swap(true, Ordering::AcqRel) {
             tokio::spawn(task::FollowerTask::new(self).run());
         }
     }
 
-    /// Starts the follower because no other process seems to write checkpoints, unless the index is
-    /// too large for this process.
-    pub(crate) fn start_for_checkpoints(&self, checkpoint_bytes: u64) {
-        let fits = checkpoint_bytes <= self.shared.settings.checkpoint.writer_loads_bytes_max;
-        let running = self.shared.started.load(Ordering::Acquire);
-        if !running && fits {
+    /// Starts the follower because no other process seems to write checkpoints.
+    pub(crate) fn start_for_checkpoints(&self) {
+        if !self.shared.started.load(Ordering::Acquire) {
             tracing::warn!(
                 "no checkpoint is written by others; this process loads the index to write them"
             );

@@ -259,6 +259,8 @@ impl GroupCommitter {
             AppendReply::Full { publishers } => self.publishers = publishers,
             AppendReply::Capped(stream) => {
                 self.observe_stream(stream, maxmemory);
+                // A scorer of 0.3.0 would wait for a longer stream.
+                make_room(&self.link, &self.keys).await?;
                 return Err(capped(stream.grown(), most));
             }
         }
@@ -284,7 +286,7 @@ impl GroupCommitter {
     fn note_overdue(&mut self) {
         let since = self.overdue_since.get_or_insert_with(Instant::now);
         if since.elapsed() >= OVERDUE_PATIENCE {
-            self.follower.start_for_checkpoints(self.checkpoint_bytes);
+            self.follower.start_for_checkpoints();
         }
     }
 

@@ -8,7 +8,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use indexer_store::{AgreementFindings, Offer, configuring, negotiate};
+use indexer_store::{AgreementFindings, Occupancy, Offer, configuring, negotiate};
 use proto_model::{Configuration, HistoryId, Rules};
 use redis::Script;
 use tokio::time::{Instant, sleep};
@@ -155,7 +155,8 @@ impl Negotiator {
         } else {
             self.follower.blocks()
         };
-        let Some(agreed) = negotiate(history, current, &offers, held) else {
+        let Some(agreed) = negotiate(history, current, &offers, held.map(Occupancy::of_blocks))
+        else {
             return Ok(());
         };
 
@@ -239,11 +240,8 @@ impl Negotiator {
         }
 
         let uptime_ms = millis(self.started.elapsed());
-        let origin = if own.is_default { "default" } else { "set" };
-        let value = format!(
-            "{} {} {now_ms} {uptime_ms} {origin}",
-            own.rules.0, own.blocks
-        );
+        let kind = if own.is_default { "default" } else { "set" };
+        let value = format!("{} {} {now_ms} {uptime_ms} {kind}", own.rules.0, own.blocks);
 
         let mut commands = redis::pipe();
         commands.hset(&key, &self.token, value).ignore();
@@ -294,8 +292,8 @@ fn registration(text: &str) -> Option<Registration> {
     let uptime_ms = words.next()?.parse().ok()?;
 
     let mut offer = offer(text)?;
-    if let Some(origin) = words.next() {
-        offer.is_default = origin == "default";
+    if let Some(kind) = words.next() {
+        offer.is_default = kind == "default";
         // Each poll puts Redis's present capacity here.
         offer.capacity = Some(u64::MAX);
     }

@@ -53,8 +53,8 @@ pub struct CheckpointSettings {
     /// Appends are refused when the stream holds more bytes than this beyond
     /// the last checkpoint (or than twice that one's size, if it is larger).
     pub stream_bytes_max: u64,
-    /// A process that only appends loads no larger checkpoint in order to write the next one.
-    pub writer_loads_bytes_max: u64,
+    /// A process that only appends holds no more blocks than this in order to write checkpoints.
+    pub writer_blocks_max: u64,
     /// Size after which a piece is closed. Pieces are at most twice as large.
     pub piece_bytes: usize,
     /// The TTL of the lease for writing checkpoints.
@@ -66,7 +66,7 @@ impl Default for CheckpointSettings {
         Self {
             stream_bytes_min: 64 << 20,
             stream_bytes_max: 1 << 30,
-            writer_loads_bytes_max: u64::MAX,
+            writer_blocks_max: u64::MAX,
             piece_bytes: 128 << 10,
             lease: Duration::from_secs(30),
         }

@@ -14,6 +14,8 @@ use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use proto_model::{Batch, Command, Configuration, HistoryId, Revision, Rules};
 use tokio::time::Instant;
 
+use crate::capacity::BLOCKS_PER_PARKED_COPY;
+
 /// The subject of the finding that a store keeps an older format.
 pub const STORE_FORMAT: &str = "format of the store";
 
@@ -32,6 +34,26 @@ pub struct Offer {
     pub is_default: bool,
     /// The blocks that fit into memory. `None` if that is unknown, as with 0.3.0.
     pub capacity: Option<u64>,
+}
+
+/// What a store holds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Occupancy {
+    pub blocks: u64,
+    /// Parked copies that take memory from the blocks.
+    pub parked: u64,
+    /// Whether blocks are being left out.
+    pub is_full: bool,
+}
+
+impl Occupancy {
+    #[must_use]
+    pub fn of_blocks(blocks: u64) -> Self {
+        Self {
+            blocks,
+            ..Self::default()
+        }
+    }
 }
 
 /// Reports where the configuration in force falls short of what this process could do.
@@ -140,7 +162,7 @@ impl Offer {
 }
 
 /// The configuration that is to replace `current`, if any. `offers` has one item for each process
-/// of the store. `held` is the number of blocks in the store, if the caller knows it.
+/// of the store. `held` is `None` if the caller does not have the index.
 ///
 /// The rules are the highest that all can apply, and never go back. The limit is the highest that
 /// any asks for, so that one process with a low limit does not cost the others their blocks. A
@@ -150,7 +172,7 @@ pub fn negotiate(
     history: HistoryId,
     current: Option<Configuration>,
     offers: &[Offer],
-    held: Option<u64>,
+    held: Option<Occupancy>,
 ) -> Option<Configuration> {
     let rules = offers.iter().map(|offer| offer.rules).min()?;
 
@@ -174,8 +196,15 @@ pub fn negotiate(
 
 /// A store at its limit drops whole tiers, so a limit falls no further than to 1.25 times the blocks
 /// held. It never rises beyond `capacity`, or it would grow with them.
-fn default_limit(capacity: u64, in_force: u64, held: Option<u64>) -> u64 {
-    let floor = held.map_or(in_force, |held| in_force.min(held + held.div_ceil(4)));
+fn default_limit(capacity: u64, in_force: u64, held: Option<Occupancy>) -> u64 {
+    let Some(held) = held else {
+        return capacity.max(in_force);
+    };
+    if in_force < capacity || (in_force == capacity && held.is_full) {
+        return capacity_beside(held.parked, capacity);
+    }
+
+    let floor = in_force.min(held.blocks + held.blocks.div_ceil(4));
     if floor <= capacity {
         return capacity;
     }
@@ -183,6 +212,18 @@ fn default_limit(capacity: u64, in_force: u64, held: Option<u64>) -> u64 {
     // Each change is an entry of the log, so the limit does not follow every removal.
     let is_small_step = floor > in_force - in_force / 10;
     if is_small_step { in_force } else { floor }
+}
+
+/// A full store parks the descendants of the blocks that it has refused. Their own limit is a part of
+/// the rules, and too high for a small node. But a store above its limit on blocks parks nothing.
+fn capacity_beside(parked: u64, capacity: u64) -> u64 {
+    const STEPS: u64 = 16;
+
+    let step = capacity / STEPS;
+    let steps_taken = (parked * BLOCKS_PER_PARKED_COPY)
+        .checked_div(step)
+        .unwrap_or(0);
+    capacity - steps_taken.min(STEPS - 1) * step
 }
 
 /// The batch that puts a configuration in force.
@@ -291,7 +332,12 @@ mod tests {
     }
 
     fn next_limit(in_force: u64, offers: &[Offer], held: Option<u64>) -> u64 {
-        let agreed = negotiate(HistoryId(1), with_limit(in_force), offers, held);
+        let agreed = negotiate(
+            HistoryId(1),
+            with_limit(in_force),
+            offers,
+            held.map(Occupancy::of_blocks),
+        );
         agreed.map_or(in_force, |agreed| agreed.blocks)
     }
 
@@ -317,6 +363,30 @@ mod tests {
             ([set(7), set(5)], 7),
         ] {
             assert_eq!(next_limit(200, &offers, Some(10)), expected, "{offers:?}");
+        }
+    }
+
+    #[test]
+    fn parked_copies_lower_the_default_block_limit_of_a_full_store_until_they_are_gone() {
+        for (in_force, is_full, parked, expected) in [
+            (2000, false, 100, 1600),
+            (1600, false, 100, 1600),
+            (1600, true, 10, 1600),
+            (1600, true, 100, 1000),
+            (1000, true, 9999, 100),
+            (1000, false, 50, 1300),
+            (1300, false, 0, 1600),
+        ] {
+            let held = Occupancy {
+                blocks: 1000,
+                parked,
+                is_full,
+            };
+            assert_eq!(
+                default_limit(1600, in_force, Some(held)),
+                expected,
+                "from {in_force} with {held:?}"
+            );
         }
     }
 

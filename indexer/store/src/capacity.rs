@@ -6,15 +6,18 @@
 /// A store that has used this much of a limit has a finding.
 pub const WARNING_PERCENT: u64 = 80;
 
-/// What a process needs beside its blocks: the program, queues, and the least recent changes.
-const RESERVED_BYTES: u64 = 128 << 20;
+/// What a process needs beside its blocks: the program, queues, the database and memory that was just freed.
+const RESERVED_BYTES: u64 = 160 << 20;
 
-/// A block takes 25 to 35 bytes in a node's tables. The rest is for recent changes and for a snapshot
-/// that is being written, or else for one that is being loaded.
-const NODE_BLOCK_BYTES: u64 = 64;
+/// A block takes 25 to 35 bytes in a node's tables, and more while caches turn over. The rest is for
+/// recent changes and for a snapshot that is being written, or else for one that is being loaded.
+const NODE_BLOCK_BYTES: u64 = 72;
+
+/// A parked copy takes about 200 bytes, and twice that while a snapshot is held.
+pub(crate) const BLOCKS_PER_PARKED_COPY: u64 = 400_u64.div_ceil(NODE_BLOCK_BYTES);
 
 /// An embedded store shares its process with an ingestor and with a scorer's index.
-const EMBEDDED_BLOCK_BYTES: u64 = 96;
+const EMBEDDED_BLOCK_BYTES: u64 = 128;
 
 /// The memory that holds a store, and the blocks that fit into it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

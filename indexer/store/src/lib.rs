@@ -27,7 +27,7 @@ pub mod snapshot_file {
 }
 
 pub use agreement::{
-    AgreementFindings, Offer, STORE_FORMAT, configuring, negotiate, report_divergence,
+    AgreementFindings, Occupancy, Offer, STORE_FORMAT, configuring, negotiate, report_divergence,
 };
 pub use backup_http::{backup_route, copy_index};
 pub use batch::{batch_weight, needs_store_time, stamped};

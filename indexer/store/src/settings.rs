@@ -29,6 +29,8 @@ pub struct StateSettings {
     pub ring_bytes: usize,
     /// Beyond `ring_bytes`, deltas are kept for this long, unless a snapshot would be smaller.
     pub ring_time: Duration,
+    /// Neither `ring_time` nor a slow watcher lets the deltas grow beyond this.
+    pub ring_bytes_max: usize,
     /// Drops deltas as soon as the first watcher has applied them, until a second watch begins. This
     /// suits a store in its scorer's process, which mostly has no other reader.
     pub expects_one_watch: bool,
@@ -47,6 +49,7 @@ impl Default for StateSettings {
             keep_format: false,
             ring_bytes: 64 << 20,
             ring_time: Duration::ZERO,
+            ring_bytes_max: usize::MAX,
             expects_one_watch: false,
             heartbeat: Duration::from_secs(1),
             watchers_max: 1024,

@@ -40,7 +40,7 @@ use self::core::{Core, SharedState};
 pub use self::metrics::register_state_metrics;
 use self::ring::After;
 pub use self::usage::STORE_FULL;
-use crate::agreement::{configuring, negotiate};
+use crate::agreement::{Occupancy, configuring, negotiate};
 use crate::capacity::MemoryCapacity;
 use crate::clocks::{steady_ms, system_clock};
 use crate::seam::{AppendError, Appended, IndexWatch, Position, WatchStream};
@@ -72,7 +72,7 @@ impl WatchedState {
             HistoryId(rand::random()),
             None,
             &[settings.offer()],
-            Some(0),
+            Some(Occupancy::default()),
         );
         if let Some(configuration) = agreed {
             for command in configuring(configuration, false).commands {
@@ -217,6 +217,18 @@ impl WatchedState {
     #[must_use]
     pub fn blocks(&self) -> u64 {
         self.shared.core.lock().usage.blocks
+    }
+
+    /// Waits for a batch that is being applied.
+    #[must_use]
+    pub fn occupancy(&self) -> Occupancy {
+        let parked = self.shared.state.lock().stats().parked;
+        let usage = &self.shared.core.lock().usage;
+        Occupancy {
+            blocks: usage.blocks,
+            parked,
+            is_full: usage.is_full(),
+        }
     }
 
     /// Tells the findings and the metrics how much memory the store has at present.

@@ -119,7 +119,7 @@ async fn configure(node: &Node, reports: &Reports) {
         offers.push(offer);
     }
 
-    let held = Some(node.machine.watched.blocks());
+    let held = Some(node.machine.watched.occupancy());
     let history = cluster.health.cluster().map(|cluster| HistoryId(cluster.0));
     let Some(agreed) = history.and_then(|history| negotiate(history, current, &offers, held))
     else {

@@ -52,6 +52,13 @@ impl StreamPosition {
         }
     }
 
+    pub(super) fn blocks(&self) -> u64 {
+        match &self.replica {
+            Replica::Loading { state, .. } => state.blocks_and_limit().0 as u64,
+            Replica::Served(watched) => watched.blocks(),
+        }
+    }
+
     /// Raises the revision that a loading state must reach.
     pub(super) fn must_reach(&mut self, revision: Revision) {
         if let Replica::Loading { until, .. } = &mut self.replica {

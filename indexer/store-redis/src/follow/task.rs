@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::position::{EntryOutcome, StreamPosition};
 use super::read::load;
-use super::{FollowerState, StreamFollower};
+use super::{FollowerState, FollowerStatus, StreamFollower};
 use crate::budget::StreamLimits;
 use crate::checkpoint::Checkpointer;
 use crate::epoch::{Opened, open};
@@ -43,6 +43,12 @@ const RETRY: Backoff = Backoff {
     min: Duration::from_millis(50),
     max: Duration::from_secs(1),
 };
+
+/// A block's hash and key in a checkpoint.
+const BLOCK_BYTES_MIN: u64 = 16;
+
+/// When a writer tries again to load an index that was too large for it.
+const TOO_LARGE_PAUSE: Duration = Duration::from_secs(600);
 
 pub(super) struct FollowerTask {
     shared: Arc<FollowerState>,
@@ -104,6 +110,8 @@ enum ReadEnd {
     OpenAgain,
     /// The next entry does not follow the position, or the state differs from the checkpoint.
     Gap,
+    /// The index does not fit into a process that needs it only for checkpoints.
+    TooLarge,
 }
 
 impl FollowerTask {
@@ -148,6 +156,7 @@ impl FollowerTask {
             match self.follow().await {
                 Ok(ReadEnd::OpenAgain) => {}
                 Ok(ReadEnd::Gap) => self.position = None,
+                Ok(ReadEnd::TooLarge) => self.drop_index_and_pause().await,
                 Err(error) => {
                     self.link.disconnect();
                     self.entries_per_read = 1;
@@ -170,6 +179,27 @@ impl FollowerTask {
         }
     }
 
+    fn is_too_large(&self, blocks: u64) -> bool {
+        blocks > self.shared.settings.checkpoint.writer_blocks_max
+            && !self.shared.first_watch.is_cancelled()
+    }
+
+    async fn drop_index_and_pause(&mut self) {
+        tracing::warn!(
+            blocks_max = self.shared.settings.checkpoint.writer_blocks_max,
+            "the index is too large for this process's memory; a scorer must write the checkpoints"
+        );
+        self.position = None;
+        let before = self.shared.status.send_replace(FollowerStatus::default());
+        if let Some(watched) = before.watched {
+            // A first watch may have begun in this very moment.
+            watched.close("the index was dropped");
+        }
+
+        let pause = tokio::time::sleep(TOO_LARGE_PAUSE);
+        self.shared.first_watch.run_until_cancelled(pause).await;
+    }
+
     /// Opens the history, and reads the stream until it must be reopened or reloaded.
     async fn follow(&mut self) -> Result<ReadEnd, LinkError> {
         // The epoch must continue above every revision already served.
@@ -179,6 +209,9 @@ impl FollowerTask {
         self.shared.metrics.opened(&opened);
 
         if self.position.is_none() {
+            if self.is_too_large(opened.checkpoint.bytes / BLOCK_BYTES_MIN) {
+                return Ok(ReadEnd::TooLarge);
+            }
             self.position = Some(self.load_checkpoint(&opened).await?);
         }
         self.serve_if_ready(&opened);
@@ -212,6 +245,9 @@ impl FollowerTask {
         let Some(position) = &self.position else {
             return Ok(Some(ReadEnd::Gap));
         };
+        if self.is_too_large(position.blocks()) {
+            return Ok(Some(ReadEnd::TooLarge));
+        }
 
         let mut command = redis::cmd("XREAD");
         command.arg("COUNT").arg(self.entries_per_read);

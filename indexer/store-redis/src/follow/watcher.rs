@@ -58,7 +58,7 @@ impl RedisWatcher {
 
     /// The watched state, once it has reached `after`. For a snapshot it needs all that Redis has.
     async fn watched(&mut self, after: Option<Revision>) -> Result<WatchedState, WatchError> {
-        self.follower.start();
+        self.follower.start_for_watch();
         let started_at = Instant::now();
         let limit = self.follower.settings().load_timeout;
         let silence_max = self.follower.settings().silence_max;

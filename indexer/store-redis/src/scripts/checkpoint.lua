@@ -2,7 +2,8 @@
 -- Runs in a full server too (memory.rs).
 -- KEYS: meta, stream, lease, the pieces, the pieces of the checkpoint before
 -- ARGV: token, epoch, number, revision, bytes, total, count of pieces, number of
---       the checkpoint before, its hash or '', the server's identity
+--       the checkpoint before, its hash or '', milliseconds without a further checkpoint,
+--       the server's identity
 -- Answer: 'done' or 'lease' | 'epoch' | 'older' | 'lost'
 local last = 3 + tonumber(ARGV[7])
 if redis.call('GET', KEYS[3]) ~= ARGV[1] then return 'lease' end
@@ -30,4 +31,5 @@ local bytes = math.max(tonumber(ARGV[6]) - tonumber(meta[6]), 1)
 local kept = math.floor(entries * math.min(2 * tonumber(ARGV[5]) / bytes, 1))
 redis.call('XTRIM', KEYS[2], 'MINID', string.format('%.0f-0', tonumber(ARGV[4]) - kept + 1))
 for i = last + 1, #KEYS do redis.call('UNLINK', KEYS[i]) end
+if ARGV[10] ~= '0' then redis.call('SET', KEYS[3], 'pause', 'PX', ARGV[10]) end
 return 'done'

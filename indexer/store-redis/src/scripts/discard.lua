@@ -2,8 +2,5 @@
 -- activation cannot know that.
 -- KEYS: meta, the pieces
 -- ARGV: the checkpoint's number
--- Answer: how many pieces were deleted
-if redis.call('HGET', KEYS[1], 'cp') == ARGV[1] then return 0 end
-local deleted = 0
-for i = 2, #KEYS do deleted = deleted + redis.call('UNLINK', KEYS[i]) end
-return deleted
+if redis.call('HGET', KEYS[1], 'cp') == ARGV[1] then return end
+for i = 2, #KEYS do redis.call('UNLINK', KEYS[i]) end

@@ -173,3 +173,31 @@ async fn failed_checkpoint_deletes_its_own_pieces_and_keeps_the_active_ones() {
         .until(&["EVAL", list, "0"], "[{test}:checkpoint:1:0]")
         .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writer_that_cannot_hold_the_index_asks_the_scorers_for_a_checkpoint() {
+    let server = Server::start().await;
+    let mut settings = server.options();
+    settings.checkpoint.stream_bytes_min = 100_000;
+    settings.checkpoint.stream_bytes_max = 400_000;
+    settings.checkpoint.writer_blocks_max = 1;
+    let writer = connect(settings).await;
+    server.ask::<()>(&["CONFIG", "RESETSTAT"]).await;
+
+    let start_scorer = async {
+        // The writer has begun to load the index.
+        server
+            .until(&["INFO", "commandstats"], "cmdstat_xread")
+            .await;
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        assert_eq!(meta(&server, "cp").await, 0);
+
+        // By its own settings no checkpoint is due, as with a scorer of 0.3.0.
+        let scorer = server.store().await;
+        Reader::new(&scorer).step().await.expect("it follows");
+        scorer
+    };
+    let (last, _scorer) = tokio::join!(publish(&writer, 0..15, 100), start_scorer);
+
+    assert_eq!(blocks_at(&server, last).await, 15 * BLOCKS_PER_MESSAGE);
+}

@@ -46,6 +46,7 @@ pub(crate) struct Ring {
     floor_fingerprint: Option<Fingerprint>,
     bytes: usize,
     bytes_min: usize,
+    bytes_max: usize,
     time: Duration,
     /// How many open watches hold the deltas after each revision.
     holds: BTreeMap<Revision, usize>,
@@ -79,6 +80,7 @@ impl Ring {
             floor_fingerprint: fingerprint,
             bytes: 0,
             bytes_min: settings.ring_bytes,
+            bytes_max: settings.ring_bytes_max,
             time: settings.ring_time,
             holds: BTreeMap::new(),
             extra_bytes_max: 0,
@@ -166,7 +168,8 @@ impl Ring {
     /// A hold below the floor has lapsed: its reader has lagged.
     fn evict(&mut self) {
         while self.bytes > self.bytes_min {
-            let has_room = self.bytes - self.bytes_min <= self.extra_bytes_max;
+            let has_room =
+                self.bytes - self.bytes_min <= self.extra_bytes_max && self.bytes <= self.bytes_max;
             if has_room && self.is_oldest_wanted() {
                 break;
             }
@@ -247,6 +250,25 @@ mod tests {
         assert_eq!(next.revision, Revision(12));
         assert!(matches!(ring.after(Revision(13).into()), After::AtHead));
         assert!(matches!(ring.after(Revision(14).into()), After::Unknown));
+    }
+
+    #[test]
+    fn slow_reader_holds_no_more_deltas_than_the_memory_allows() {
+        let item = size_of::<Applied>();
+        let settings = StateSettings {
+            ring_bytes_max: 3 * item,
+            ..of_size(item)
+        };
+        let mut ring = Ring::new(Revision(0), None, &settings);
+        ring.extra_bytes_max = 100 * item;
+        ring.hold(Revision(0));
+
+        let kept = [(); 4].map(|()| {
+            ring.push(1, Vec::new(), None);
+            ring.bytes() / item
+        });
+
+        assert_eq!(kept, [1, 2, 3, 1]);
     }
 
     #[test]

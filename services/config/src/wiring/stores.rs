@@ -23,6 +23,7 @@ pub fn remote_settings(source: &StoreSource) -> Result<RemoteSettings> {
 /// The default settings of the state, with what the process asks of its store.
 pub fn state_settings(source: &StoreSource) -> StateSettings {
     let mut state = StateSettings {
+        ring_bytes_max: history_bytes_max(),
         has_default_blocks: source.blocks.is_none(),
         keep_format: source.keep_format,
         ..StateSettings::default()
@@ -37,10 +38,14 @@ pub fn state_settings(source: &StoreSource) -> StateSettings {
 pub(super) fn history_bytes(config: &Config) -> usize {
     let bytes = config.store.history.as_usize();
     if bytes == StateSettings::default().ring_bytes {
-        bytes.min(memory::share(8))
+        bytes.min(history_bytes_max())
     } else {
         bytes
     }
+}
+
+fn history_bytes_max() -> usize {
+    memory::share(8)
 }
 
 pub fn raft_settings(config: &Config) -> Result<RaftSettings> {
@@ -99,8 +104,7 @@ pub fn redis_settings(source: &StoreSource) -> Result<RedisSettings> {
         prefix: section.prefix.clone(),
         replicas_min: section.replicas_min,
         checkpoint: CheckpointSettings {
-            // A state takes twice the size of its checkpoint.
-            writer_loads_bytes_max: memory::share(4) as u64,
+            writer_blocks_max: MemoryCapacity::of_node(memory::share(1) as u64).blocks,
             ..CheckpointSettings::default()
         },
         state: state_settings(source),

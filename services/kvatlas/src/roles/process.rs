@@ -95,8 +95,18 @@ pub(crate) async fn run(
 pub(crate) fn tune_system(role: Role) {
     raise_file_limit();
     #[cfg(target_os = "linux")]
-    if matches!(role, Role::Gateway) && std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
+    if !affords_huge_pages(role) && std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
         refuse_huge_pages();
+    }
+}
+
+/// Huge pages cost a store about 50 MiB, which a small one needs for its blocks.
+#[cfg(target_os = "linux")]
+fn affords_huge_pages(role: Role) -> bool {
+    match role {
+        Role::Gateway => false,
+        Role::Store | Role::Standalone => common_server::memory::share(1) >= 1 << 30,
+        _ => true,
     }
 }
 
