@@ -13,6 +13,7 @@
 pub(crate) mod epp;
 pub(crate) mod gateway;
 pub(crate) mod ingestor;
+mod open_files;
 mod open_store;
 mod overview;
 mod picker;

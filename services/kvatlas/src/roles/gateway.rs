@@ -27,7 +27,7 @@ use super::picker::{Picker, Pool, picker_settings};
 use super::process::ports::{bind_admin, bound_url};
 use super::scorer::Tokenizers;
 use super::warm_up::{WarmUp, wait_briefly};
-use super::{Process, Reloads};
+use super::{Process, Reloads, open_files};
 
 /// The most engines that are tried for one request.
 const CHOICES: usize = 16;
@@ -101,7 +101,7 @@ impl GatewayRole {
         let settings = GatewaySettings {
             decision_timeout: epp.serve.decision_timeout,
             cluster: config.cluster.clone(),
-            ..section.clone()
+            ..within_open_files(section)
         };
 
         let tls = match &section.certificates {
@@ -165,7 +165,15 @@ impl GatewayRole {
 async fn follow_limits(gateway: Arc<Gateway>, mut reloads: Reloads) {
     loop {
         let config = reloads.next().await;
-        gateway.reload(&config.gateway);
+        gateway.reload(&within_open_files(&config.gateway));
+    }
+}
+
+/// A request has a connection to its client, and one to its engine.
+fn within_open_files(section: &GatewaySettings) -> GatewaySettings {
+    GatewaySettings {
+        requests_max: open_files::fit("gateway.requests", section.requests_max, 2),
+        ..section.clone()
     }
 }
 

@@ -21,7 +21,7 @@ use super::open_store::OpenStore;
 use super::overview::{self, RoleParts};
 use super::process::READINESS_TICK;
 use super::process::ports::{bind_http, bound_url};
-use super::{Process, Reloads};
+use super::{Process, Reloads, open_files};
 
 /// How often absent publishers are expired and a quiet store is probed.
 const UPKEEP_TICK: Duration = Duration::from_secs(1);
@@ -97,12 +97,13 @@ impl IngestorRole {
     /// Pass `replica` if no other process writes to the store. Every publisher in it then expires
     /// without a connection. Otherwise only publishers that this ingestor has seen or adopted expire.
     pub(super) async fn start(
-        settings: IngestSettings,
+        mut settings: IngestSettings,
         store: OpenStore,
         replica: Option<Arc<Replica>>,
         metrics: &Metrics,
         gate: ReadyGate,
     ) -> Result<Self> {
+        settings.connections = open_files::fit("ingest.connections", settings.connections, 1);
         let writer = MonitoredWriter::new(Arc::clone(&store.writer), store.is_embedded());
 
         let mut registry = Registry::default();

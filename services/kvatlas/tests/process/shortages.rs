@@ -1,9 +1,12 @@
 //! A process that reaches a limit of the operating system says so, and recovers when it is lifted.
 
-use loadtest_testbed::Role;
+use std::net::TcpStream;
+
 use loadtest_testbed::blocking::{Running, wait_for};
+use loadtest_testbed::{Port, Role};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
+use crate::gateway::engine;
 use crate::programs::prepare;
 
 #[test]
@@ -31,4 +34,29 @@ fn shortage_of_open_files_is_reported_until_the_limit_is_lifted() {
                 .filter(|share| 0.0 < *share && *share < 1.0)
         });
     }
+}
+
+#[test]
+fn shortage_of_open_files_lowers_the_limits_on_clients() {
+    let mut server = prepare(Role::Gateway, &["--endpoint", &engine()]);
+    let kvatlas = std::mem::replace(&mut server.program.binary, "sh".into());
+    let limited = [
+        "-c",
+        r#"ulimit -n 200 && exec "$0" "$@""#,
+        kvatlas.to_str().unwrap(),
+    ];
+    server.program.args.splice(0..0, limited.map(str::to_owned));
+    let gateway = Running::start(server);
+    gateway.ready();
+
+    let events = gateway.server.address(Port::Events);
+    let _engines: Vec<_> = (0..200)
+        .map(|_| TcpStream::connect(events).unwrap())
+        .collect();
+
+    wait_for("refused engines", || {
+        let refused = gateway.metric("kvatlas_ingest_connection_errors_total{kind=\"too_many\"}");
+        refused.filter(|&refused| refused > 0.0)
+    });
+    gateway.logged("gateway.requests is 84 instead of");
 }

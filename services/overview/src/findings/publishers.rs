@@ -141,8 +141,9 @@ fn slow_ingestion(
         "ingestors",
         &seen,
         "events that are indexed within a second",
-        "wait, if an outage has just ended. Otherwise the ingestors cannot keep up: give them more CPU, \
-         or add one. If kvatlas_ingest_append_seconds is high, the store needs more CPU or a faster disk",
+        "wait, if an outage has just ended. Otherwise the ingestors cannot keep up: give them more CPU \
+         or bandwidth, or add one. If kvatlas_ingest_append_seconds is high, the store needs more CPU, \
+         more bandwidth or a faster disk",
     ))
 }
 
