@@ -1,8 +1,9 @@
 //! Tells a lasting overload from a burst.
 //!
-//! An overload begins when queries have waited too long for a whole [`BURST_MAX`]. Refusals then keep
-//! the wait short, so the wait cannot show when the overload ends. It ends when the scorer has been
-//! idle for as long as the recently refused queries would have taken.
+//! A scorer is behind while its queries wait too long. A short wait does not prove the opposite,
+//! because refusals and callers that leave shorten the queue too. So the scorer is also behind until
+//! it has been idle for as long as those lost queries would have taken. It is overloaded once it has
+//! been behind for [`BURST_MAX`].
 
 use std::time::Duration;
 
@@ -12,49 +13,39 @@ use tokio::time::Instant;
 const BURST_MAX: Duration = Duration::from_secs(1);
 
 /// An overload ends after at most this much idle time. A shorter pause of the callers does not end it.
-const REFUSED_WORK_MAX: Duration = Duration::from_millis(200);
+const LOST_WORK_MAX: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) enum Load {
-    #[default]
-    Normal,
-    Burst {
-        since: Instant,
-    },
-    Overload {
-        /// The time that the refused queries would have taken, less the idle time since.
-        refused_work: Duration,
-    },
+pub(super) struct Load {
+    behind_since: Option<Instant>,
+    is_overload: bool,
+    /// The time that the lost queries would have taken, less the idle time since.
+    lost_work: Duration,
 }
 
 impl Load {
     pub(super) fn is_overload(self) -> bool {
-        matches!(self, Self::Overload { .. })
+        self.is_overload
     }
 
     pub(super) fn note_wait(&mut self, is_too_long: bool, now: Instant) {
-        match *self {
-            Self::Normal if is_too_long => *self = Self::Burst { since: now },
-            Self::Burst { .. } if !is_too_long => *self = Self::Normal,
-            Self::Burst { since } if now - since >= BURST_MAX => {
-                *self = Self::Overload {
-                    refused_work: REFUSED_WORK_MAX,
-                };
-            }
-            _ => {}
+        if is_too_long || !self.lost_work.is_zero() {
+            let since = *self.behind_since.get_or_insert(now);
+            self.is_overload = now - since >= BURST_MAX;
+        } else {
+            *self = Self::default();
         }
     }
 
-    pub(super) fn note_refusal(&mut self, work: Duration) {
-        if let Self::Overload { refused_work } = self {
-            *refused_work = REFUSED_WORK_MAX.min(*refused_work + work);
-        }
+    /// Notes a query that was refused, or whose caller has left.
+    pub(super) fn note_lost(&mut self, work: Duration) {
+        self.lost_work = LOST_WORK_MAX.min(self.lost_work + work);
     }
 
     pub(super) fn note_idle(&mut self, time: Duration) {
-        match self {
-            Self::Overload { refused_work } if *refused_work > time => *refused_work -= time,
-            _ => *self = Self::Normal,
+        self.lost_work = self.lost_work.saturating_sub(time);
+        if self.lost_work.is_zero() {
+            *self = Self::default();
         }
     }
 }

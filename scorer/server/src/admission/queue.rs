@@ -162,7 +162,7 @@ impl Drop for Waiting {
 
         // Verdicts are sent under the lock, so none can come between these steps.
         let mut state = self.queue.state.lock();
-        state.classes[self.class].waiters.remove(&self.id);
+        state.remove(self.class, self.id);
         if let Ok(Ok(_)) = self.verdict.try_recv() {
             state.free_slot(Instant::now());
         }
@@ -232,7 +232,7 @@ impl State {
             while class.excess_wait(slots, now) > WAIT_MAX
                 && let Some((_, waiter)) = class.waiters.pop_first()
             {
-                self.load.note_refusal(class.time_per_query(slots));
+                self.load.note_lost(class.time_per_query(slots));
                 let _ = waiter.verdict.send(Err(Overloaded::Cpu));
             }
         }
@@ -253,7 +253,7 @@ impl State {
             return Ok(());
         }
 
-        self.load.note_refusal(time_per_query);
+        self.load.note_lost(time_per_query);
         Err(Overloaded::Cpu)
     }
 
@@ -266,6 +266,14 @@ impl State {
         self.last_id += 1;
         class.waiters.insert(self.last_id, waiter);
         self.last_id
+    }
+
+    /// Removes a query that gives up, if it still waits.
+    fn remove(&mut self, class: usize, id: u64) {
+        let class = &mut self.classes[class];
+        if class.waiters.remove(&id).is_some() {
+            self.load.note_lost(class.time_per_query(self.slots));
+        }
     }
 
     fn free_slot(&mut self, now: Instant) {

@@ -132,6 +132,19 @@ async fn short_pause_of_the_callers_does_not_end_an_overload() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn overload_is_noticed_although_callers_that_leave_keep_emptying_the_queue() {
+    let queue = one_slot();
+    for _ in 0..4 {
+        let calls = offer(&queue, CHAT, 600.0, 0.3).await;
+        calls.iter().for_each(JoinHandle::abort);
+        sleep(Duration::from_millis(20)).await;
+    }
+
+    let ended = ends(offer(&queue, CHAT, 600.0, 0.3).await).await;
+    assert_eq!(answered_within(&ended, 50), answered_within(&ended, 5000));
+}
+
+#[tokio::test(start_paused = true)]
 async fn query_that_would_miss_its_deadline_is_refused_before_it() {
     let queue = one_slot();
     let hasty = Query {
