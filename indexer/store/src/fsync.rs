@@ -131,16 +131,12 @@ impl Drop for FsyncTimer<'_> {
 /// The finding about the disk of `owner`, if its `typical` fsync is slow.
 #[must_use]
 pub fn slow_disk(owner: &str, typical: Duration) -> Option<Diagnosis> {
-    // Several processes report one disk, and `doctor` merges only equal findings.
-    let steps = [HUNG_FSYNC, HUNG_FSYNC / 2, HUNG_FSYNC / 4, SLOW_FSYNC];
-    let exceeded = steps.into_iter().find(|step| typical >= *step)?;
-
-    Some(Diagnosis {
+    (typical >= SLOW_FSYNC).then(|| Diagnosis {
         level: Level::Warning,
         subject: format!("disk of {owner}"),
         seen: format!(
-            "the disk is slow: a write with its fsync takes {} ms or more",
-            exceeded.as_millis()
+            "the disk is slow: a write with its fsync takes {} ms",
+            typical.as_millis()
         ),
         expected: format!(
             "less than {} ms, because an event is indexed only when it is durable",
