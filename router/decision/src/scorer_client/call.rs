@@ -254,6 +254,7 @@ impl<'a> Call<'a> {
         match failure.kind {
             FailureKind::Unavailable => self.penalise(node, ScorerFailure::Away),
             FailureKind::DeadlineExceeded | FailureKind::Cancelled => {
+                node.timed_out(self.bytes, self.began);
                 self.penalise(node, ScorerFailure::Silent);
             }
             FailureKind::Internal => self.penalise(node, ScorerFailure::Internal),
@@ -286,6 +287,7 @@ impl<'a> Call<'a> {
 
     fn late(&self) -> ScoreError {
         for node in &self.asked {
+            node.timed_out(self.bytes, self.began);
             self.penalise(node, ScorerFailure::Silent);
         }
         ScoreError::Late(self.began.elapsed())

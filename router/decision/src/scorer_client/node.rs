@@ -175,6 +175,12 @@ impl ScorerNode {
         self.throttle.lock().refused(bytes, Instant::now());
     }
 
+    pub(super) fn timed_out(&self, bytes: usize, asked_at: Instant) {
+        self.throttle
+            .lock()
+            .timed_out(bytes, asked_at, Instant::now());
+    }
+
     /// Returns whether this failure opened the breaker.
     pub(super) fn failed(&self, failure: ScorerFailure) -> bool {
         let now = Instant::now();

@@ -19,6 +19,7 @@ struct ScorerState {
     capacity: u32,
     /// Is added to the time of each answer.
     delay: Duration,
+    wait_max: Duration,
     idle_at: Instant,
     queries: u32,
 }
@@ -30,7 +31,7 @@ impl LimitedScorer {
         state.queries += 1;
 
         let now = Instant::now();
-        if state.capacity == 0 || state.idle_at > now + QUEUE_WAIT_MAX {
+        if state.capacity == 0 || state.idle_at > now + state.wait_max {
             return None;
         }
         state.idle_at = state.idle_at.max(now) + Duration::from_secs(1) / state.capacity;
@@ -74,6 +75,7 @@ fn start<const N: usize>(capacities: [u32; N]) -> (Scorers, [Arc<LimitedScorer>;
         Arc::new(LimitedScorer(Mutex::new(ScorerState {
             capacity,
             delay: Duration::ZERO,
+            wait_max: QUEUE_WAIT_MAX,
             idle_at: Instant::now(),
             queries: 0,
         })))
@@ -143,14 +145,14 @@ async fn scorer_that_refuses_everything_keeps_a_few_queries_and_another_answers_
 }
 
 #[tokio::test(start_paused = true)]
-async fn throttling_ends_a_second_after_the_overload() {
+async fn throttling_ends_within_two_seconds_of_the_overload() {
     let (client, [scorer]) = start([0]);
     offer(&client, 1_000).await;
 
-    // Slow answers return their tokens late, so they alone would not end it.
+    // Slow answers return their tokens late, which is the worst case.
     scorer.0.lock().capacity = AMPLE;
     scorer.0.lock().delay = Duration::from_millis(80);
-    offer(&client, 1_000).await;
+    offer(&client, 2_000).await;
 
     assert_eq!(offer(&client, 1_000).await, []);
 }
@@ -199,7 +201,7 @@ async fn scorer_that_returns_after_timeouts_gets_its_load_gradually() {
     let queries = scorer.take_queries();
     assert!((10..100).contains(&queries), "{queries}");
 
-    offer(&client, 1_000).await;
+    offer(&client, 2_000).await;
     assert_eq!(offer(&client, 1_000).await, []);
 }
 
@@ -212,4 +214,32 @@ async fn refusals_of_large_prompts_hold_back_no_small_ones() {
     assert!((0..100).any(|_| !node.try_acquire(1 << 20)));
 
     assert_eq!(offer(&client, 100).await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn scorer_that_falls_behind_without_refusing_is_throttled_and_not_left_out() {
+    let (client, [scorer]) = start([700]);
+    scorer.0.lock().wait_max = 100 * TIMEOUT;
+
+    let fallbacks = offer(&client, 3_000).await;
+
+    assert!(fallbacks.contains(&FallbackReason::ScorerBusy));
+    assert_eq!(client.stats().left_out.get(), 0);
+}
+
+#[test]
+fn throttling_outlasts_a_second_without_refusals_only_while_it_holds_queries_back() {
+    for (batch, last_active_tenth) in [(1, 9), (100, 19)] {
+        let began = Instant::now();
+        let mut throttle = throttle::Throttle::default();
+        throttle.refused(10, began);
+
+        for tenth in 0..40 {
+            let now = began + Duration::from_millis(100 * tenth);
+            for _ in 0..batch {
+                throttle.try_acquire(10, now);
+            }
+            assert_eq!(throttle.is_active(now), tenth <= last_active_tenth);
+        }
+    }
 }

@@ -8,8 +8,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Throttling ends this long after the last refusal.
+/// Throttling ends this long after the last query that was refused or held back. A scorer takes a burst
+/// for a second without refusing, so a second without refusals alone proves nothing.
 const THROTTLED_FOR: Duration = Duration::from_secs(1);
+
+/// Without a further refusal it ends after this long, because batches can empty any bucket.
+const THROTTLED_FOR_MAX: Duration = Duration::from_secs(2);
 
 /// Under a lasting overload, the scorer refuses about one query in six.
 const TOKENS_PER_ACCEPTED: f64 = 1.2;
@@ -31,6 +35,7 @@ pub(super) struct Throttle {
     /// By size class.
     buckets: [Option<Bucket>; CLASS_BYTES.len() + 1],
     refused_at: Option<Instant>,
+    accepted_at: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -38,6 +43,7 @@ struct Bucket {
     tokens: f64,
     refilled_at: Instant,
     expires_at: Instant,
+    expires_at_latest: Instant,
 }
 
 impl Throttle {
@@ -63,11 +69,14 @@ impl Throttle {
         let has_token = bucket.tokens >= 1.0;
         if has_token {
             bucket.tokens -= 1.0;
+        } else {
+            bucket.expires_at = bucket.expires_at_latest.min(now + THROTTLED_FOR);
         }
         has_token
     }
 
     pub(super) fn accepted(&mut self, bytes: usize, now: Instant) {
+        self.accepted_at = Some(now);
         if let Some(bucket) = self.bucket(bytes, now) {
             bucket.add(TOKENS_PER_ACCEPTED);
         }
@@ -77,7 +86,18 @@ impl Throttle {
         self.refused_at = Some(now);
 
         let full = Bucket::new(TOKENS_MAX, now);
-        self.bucket(bytes, now).get_or_insert(full).expires_at = full.expires_at;
+        let bucket = self.bucket(bytes, now).get_or_insert(full);
+        bucket.expires_at = full.expires_at;
+        bucket.expires_at_latest = full.expires_at_latest;
+    }
+
+    /// A timeout counts as a refusal if the scorer has answered others in the second half of the wait.
+    /// Such a scorer is behind, and not frozen.
+    pub(super) fn timed_out(&mut self, bytes: usize, asked_at: Instant, now: Instant) {
+        let halfway = asked_at + (now - asked_at) / 2;
+        if self.accepted_at.is_some_and(|at| at > halfway) {
+            self.refused(bytes, now);
+        }
     }
 
     /// For a scorer that returns after timeouts. A sudden overload can make even its refusals late,
@@ -100,6 +120,7 @@ impl Bucket {
             tokens,
             refilled_at: now,
             expires_at: now + THROTTLED_FOR,
+            expires_at_latest: now + THROTTLED_FOR_MAX,
         }
     }
 
