@@ -10,6 +10,7 @@ from pathlib import Path
 
 from chart import ROOT, rule_file
 from fleet import Failure, Fleet
+from overload import MEASUREMENTS
 from scenarios import SCENARIOS
 
 
@@ -28,13 +29,14 @@ def run(name: str, kvatlas: Path, folder: Path) -> None:
         return
 
     with ExitStack() as cleanup:
-        SCENARIOS[name](Fleet(kvatlas, folder, cleanup))
+        (SCENARIOS | MEASUREMENTS)[name](Fleet(kvatlas, folder, cleanup))
 
 
 def main() -> int:
-    known = ["unit-tests", *SCENARIOS]
+    usual = ["unit-tests", *SCENARIOS]
+    known = [*usual, *MEASUREMENTS]
     parser = argparse.ArgumentParser(prog="python3 loadtest/alerts", description=__doc__)
-    parser.add_argument("scenarios", nargs="*", help=f"default: all of {', '.join(known)}")
+    parser.add_argument("scenarios", nargs="*", help=f"default: {', '.join(usual)}; also: {', '.join(MEASUREMENTS)}")
     parser.add_argument("--kvatlas", type=Path, default=ROOT / "target/debug/kvatlas", help="default: %(default)s")
     arguments = parser.parse_args()
 
@@ -48,7 +50,7 @@ def main() -> int:
         parser.error(f"{arguments.kvatlas} is missing; run cargo build -p kvatlas, or give --kvatlas")
 
     failures = 0
-    for name in arguments.scenarios or known:
+    for name in arguments.scenarios or usual:
         folder = Path(tempfile.mkdtemp(prefix=f"kvatlas-alerts-{name}-"))
         try:
             run(name, arguments.kvatlas.resolve(), folder)

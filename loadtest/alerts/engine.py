@@ -19,8 +19,10 @@ class Behaviour(Enum):
 
 
 class Engine(ThreadingHTTPServer):
-    def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), Handler)
+    request_queue_size = 256
+
+    def __init__(self, handler: "type[Handler] | None" = None) -> None:
+        super().__init__(("127.0.0.1", 0), handler or Handler)
         self.address = f"127.0.0.1:{self.server_port}"
         self.behaviour = Behaviour.WORKS
         self.requests = 0
@@ -74,3 +76,14 @@ class Handler(BaseHTTPRequestHandler):
 
     def log_message(self, format: str, *arguments: object) -> None:
         """The gateways' logs have every request."""
+
+
+class KeepAliveHandler(Handler):
+    """For high rates. Its connections outlive `Engine.stop`."""
+
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def handle(self) -> None:
+        with suppress(ConnectionError):
+            super().handle()

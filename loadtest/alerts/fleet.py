@@ -48,7 +48,7 @@ class Fleet:
     def start(self, *flags: str) -> tuple[Gateway, Gateway]:
         """Starts two gateways with traffic, and returns once Prometheus has seen both serve without an alert."""
         gateways = self.start_gateway("first", *flags), self.start_gateway("second", *flags)
-        self.start_prometheus(gateways)
+        self.start_prometheus([gateway.operators_address for gateway in gateways])
         for gateway in gateways:
             self.start_traffic(gateway)
 
@@ -69,8 +69,7 @@ class Fleet:
             command += ["--endpoint", engine.address]
         return Gateway(self.start_process(name, command), clients_address, operators_address, engines)
 
-    def start_prometheus(self, gateways: tuple[Gateway, ...]) -> None:
-        targets = [gateway.operators_address for gateway in gateways]
+    def start_prometheus(self, targets: list[str]) -> None:
         configuration = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "500ms"},
             "rule_files": ["rules.yaml"],
