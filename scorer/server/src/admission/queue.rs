@@ -162,9 +162,13 @@ impl Drop for Waiting {
 
         // Verdicts are sent under the lock, so none can come between these steps.
         let mut state = self.queue.state.lock();
-        state.remove(self.class, self.id);
-        if let Ok(Ok(_)) = self.verdict.try_recv() {
-            state.free_slot(Instant::now());
+        match self.verdict.try_recv() {
+            Ok(Err(_refusal)) => {}
+            Ok(Ok(_granted)) => {
+                state.give_up(self.class, self.id);
+                state.free_slot(Instant::now());
+            }
+            Err(_still_waiting) => state.give_up(self.class, self.id),
         }
     }
 }
@@ -268,12 +272,11 @@ impl State {
         self.last_id
     }
 
-    /// Removes a query that gives up, if it still waits.
-    fn remove(&mut self, class: usize, id: u64) {
+    /// Removes a query that will not run, and counts it as lost.
+    fn give_up(&mut self, class: usize, id: u64) {
         let class = &mut self.classes[class];
-        if class.waiters.remove(&id).is_some() {
-            self.load.note_lost(class.time_per_query(self.slots));
-        }
+        class.waiters.remove(&id);
+        self.load.note_lost(class.time_per_query(self.slots));
     }
 
     fn free_slot(&mut self, now: Instant) {
