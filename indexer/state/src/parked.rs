@@ -1,9 +1,16 @@
 //! Copies that wait until the key of some engine hash is known.
+//!
+//! A store that is full or learning holds a million of them, whatever its memory. So they are kept
+//! compactly, in about 70 bytes each.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod id_index;
+mod pages;
 
 use proto_model::{EngineHash, LocalHash, Medium};
 use serde::{Deserialize, Serialize};
+
+use id_index::IdIndex;
+use pages::CopyPages;
 
 /// A physical copy whose key is not known yet. Images serialize this struct, so the order of its
 /// fields must never change.
@@ -25,9 +32,9 @@ pub struct ParkedCopy {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Parked {
     next_id: u64,
-    copies: BTreeMap<u64, ParkedCopy>,
-    by_needs: BTreeSet<(EngineHash, u64)>,
-    by_location: BTreeSet<(EngineHash, u16, Medium, u64)>,
+    copies: CopyPages,
+    by_needs: IdIndex,
+    by_location: IdIndex,
     by_medium: [usize; Medium::ALL.len()],
     /// For each medium, an id below which it has no copy.
     searched: [u64; Medium::ALL.len()],
@@ -35,11 +42,11 @@ pub(crate) struct Parked {
 
 impl Parked {
     pub(crate) fn len(&self) -> usize {
-        self.copies.len()
+        self.by_medium.iter().sum()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.copies.is_empty()
+        self.len() == 0
     }
 
     pub(crate) fn len_on(&self, medium: Medium) -> usize {
@@ -56,75 +63,89 @@ impl Parked {
     }
 
     pub(crate) fn count_before(&self, id: u64) -> u64 {
-        self.copies.range(..id).count() as u64
+        self.before(id).count() as u64
+    }
+
+    fn before(&self, end: u64) -> impl Iterator<Item = (u64, &ParkedCopy)> {
+        self.copies
+            .iter_from(0)
+            .take_while(move |(id, _)| *id < end)
     }
 
     pub(crate) fn spaces_mut(&mut self) -> impl Iterator<Item = &mut u16> {
-        self.copies.values_mut().map(|copy| &mut copy.space)
+        self.copies.iter_mut().map(|copy| &mut copy.space)
     }
 
     /// Oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &ParkedCopy> {
-        self.copies.values()
+        self.copies.iter_from(0).map(|(_, copy)| copy)
     }
 
     pub(crate) fn push(&mut self, copy: ParkedCopy) {
         let id = self.next_id;
         self.next_id += 1;
 
-        self.by_needs.insert((copy.needs, id));
+        self.by_needs.insert(copy.needs.0, id);
         self.by_location
-            .insert((copy.hash, copy.group, copy.medium, id));
+            .insert(location_key(copy.hash, copy.group, copy.medium), id);
         self.by_medium[copy.medium as usize] += 1;
-        self.copies.insert(id, copy);
+        self.copies.push(id, copy);
     }
 
     pub(crate) fn pop_oldest(&mut self) -> Option<ParkedCopy> {
-        let id = *self.copies.first_key_value()?.0;
+        let (id, _) = self.copies.iter_from(0).next()?;
         self.remove(id)
     }
 
     pub(crate) fn pop_oldest_on(&mut self, medium: Medium) -> Option<ParkedCopy> {
-        let mut copies = self.copies.range(self.searched[medium as usize]..);
-        let oldest = copies.find(|(_, copy)| copy.medium == medium);
-        let id = oldest.map_or(self.next_id, |(id, _)| *id);
+        let id = self
+            .copies
+            .iter_from(self.searched[medium as usize])
+            .find(|(_, copy)| copy.medium == medium)
+            .map_or(self.next_id, |(id, _)| id);
 
         self.searched[medium as usize] = id;
         self.remove(id)
     }
 
     pub(crate) fn remove(&mut self, id: u64) -> Option<ParkedCopy> {
-        let copy = self.copies.remove(&id)?;
-        self.by_needs.remove(&(copy.needs, id));
+        let copy = self.copies.remove(id)?;
+        self.by_needs.remove(copy.needs.0, id);
         self.by_location
-            .remove(&(copy.hash, copy.group, copy.medium, id));
+            .remove(location_key(copy.hash, copy.group, copy.medium), id);
         self.by_medium[copy.medium as usize] -= 1;
         Some(copy)
     }
 
     /// Whether a copy waits for `hash`.
     pub(crate) fn is_needed(&self, hash: EngineHash) -> bool {
-        let mut ids = self.by_needs.range((hash, 0)..=(hash, u64::MAX));
-        ids.next().is_some()
+        self.waiting_for(hash).next().is_some()
     }
 
     /// The copies that wait for `hash` with their ids, oldest first.
     pub(crate) fn needing(&self, hash: EngineHash) -> Vec<(u64, ParkedCopy)> {
-        let ids = self.by_needs.range((hash, 0)..=(hash, u64::MAX));
-        ids.filter_map(|(_, id)| self.copies.get(id).map(|copy| (*id, *copy)))
-            .collect()
+        self.waiting_for(hash).collect()
+    }
+
+    fn waiting_for(&self, hash: EngineHash) -> impl Iterator<Item = (u64, ParkedCopy)> {
+        let ids = self.by_needs.candidates(hash.0);
+        ids.filter_map(|id| Some((id, *self.copies.get(id)?)))
+            .filter(move |(_, copy)| copy.needs == hash)
     }
 
     /// The id of the oldest copy of `hash` in this group and medium.
     pub(crate) fn oldest_copy(&self, hash: EngineHash, group: u16, medium: Medium) -> Option<u64> {
-        let range = (hash, group, medium, 0)..=(hash, group, medium, u64::MAX);
-        self.by_location.range(range).next().map(|(.., id)| *id)
+        let is_there =
+            |copy: &ParkedCopy| (copy.hash, copy.group, copy.medium) == (hash, group, medium);
+        self.by_location
+            .candidates(location_key(hash, group, medium))
+            .find(|id| self.copies.get(*id).is_some_and(is_there))
     }
 
     /// The index of that copy's key space.
     pub(crate) fn space_of(&self, hash: EngineHash, group: u16, medium: Medium) -> Option<u16> {
         let id = self.oldest_copy(hash, group, medium)?;
-        Some(self.copies.get(&id)?.space)
+        Some(self.copies.get(id)?.space)
     }
 
     /// Removes that copy; false if there is none.
@@ -144,11 +165,8 @@ impl Parked {
         end: u64,
         is_dropped: impl Fn(&ParkedCopy) -> bool,
     ) -> usize {
-        let copies = self
-            .copies
-            .range(..end)
-            .filter(|(_, copy)| is_dropped(copy));
-        let ids: Vec<u64> = copies.map(|(id, _)| *id).collect();
+        let copies = self.before(end).filter(|(_, copy)| is_dropped(copy));
+        let ids: Vec<u64> = copies.map(|(id, _)| id).collect();
         for id in &ids {
             self.remove(*id);
         }
@@ -169,5 +187,93 @@ impl Parked {
             }
         }
         before - self.len()
+    }
+}
+
+fn location_key(hash: EngineHash, group: u16, medium: Medium) -> u64 {
+    hash.0 ^ (u64::from(group) << 32) ^ ((medium as u64) << 48)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// More than there are short hashes, so many of those collide.
+    const COPIES: u64 = 100_000;
+
+    /// Copy number `n` waits for number `n - 1`.
+    fn chain() -> Parked {
+        let mut parked = Parked::default();
+        for number in 1..=COPIES {
+            parked.push(ParkedCopy {
+                hash: EngineHash(number),
+                needs: EngineHash(number - 1),
+                local: Some(LocalHash(number)),
+                space: 0,
+                medium: Medium::Gpu,
+                group: 0,
+            });
+        }
+        parked
+    }
+
+    #[test]
+    fn parked_copies_of_one_block_leave_oldest_first_on_each_medium() {
+        let mut parked = Parked::default();
+        let mut expected = Vec::new();
+
+        for number in 0..2000_u16 {
+            let medium = Medium::ALL[usize::from(number % 2)];
+            let copy = ParkedCopy {
+                hash: EngineHash(u64::from(number % 11)),
+                needs: EngineHash(0),
+                local: None,
+                space: number,
+                medium,
+                group: 0,
+            };
+            parked.push(copy);
+            expected.push(copy);
+
+            if number % 5 == 0 {
+                let oldest = expected.iter().position(|other| other.medium == medium);
+                assert_eq!(
+                    parked.pop_oldest_on(medium),
+                    Some(expected.remove(oldest.unwrap()))
+                );
+            } else if number % 3 == 0 {
+                let is_same =
+                    |other: &ParkedCopy| (other.hash, other.medium) == (copy.hash, medium);
+                expected.remove(expected.iter().position(is_same).unwrap());
+                assert!(parked.take_copy(copy.hash, 0, medium));
+            }
+        }
+
+        assert!(parked.iter().eq(&expected));
+        assert!(
+            parked
+                .needing(EngineHash(0))
+                .iter()
+                .map(|(_, copy)| copy)
+                .eq(&expected)
+        );
+    }
+
+    #[test]
+    fn parked_copies_are_found_only_by_their_own_hashes() {
+        let mut parked = chain();
+        let snapshot = parked.clone();
+        let is_kept = |number: u64| number.is_multiple_of(5);
+
+        parked.drop_where(|copy| !is_kept(copy.hash.0));
+
+        for number in 1..=COPIES {
+            let id = is_kept(number).then_some(number - 1);
+            let waiting = parked.needing(EngineHash(number - 1));
+            assert!(waiting.iter().map(|(id, _)| *id).eq(id), "{number}");
+            assert_eq!(parked.oldest_copy(EngineHash(number), 0, Medium::Gpu), id);
+            assert_eq!(parked.oldest_copy(EngineHash(number), 1, Medium::Gpu), None);
+        }
+        assert!(snapshot.iter().map(|copy| copy.hash.0).eq(1..=COPIES));
     }
 }

@@ -10,7 +10,7 @@ use crate::table::TableIndex;
 ///
 /// The table's index lies outside the shared part, so it stays with the original and is never
 /// copied. The first change after a clone copies a pointer for each page of runs.
-/// A publisher's routes and parked copies are copied whole at their first change after a clone.
+/// A publisher's routes, and the indexes of its parked copies, are copied whole at that change.
 #[derive(Debug)]
 pub(crate) struct SharedPublisher {
     state: Arc<PublisherState>,

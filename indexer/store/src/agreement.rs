@@ -195,13 +195,17 @@ pub fn negotiate(
 }
 
 /// A store at its limit drops whole tiers, so a limit falls no further than to 1.25 times the blocks
-/// held. It never rises beyond `capacity`, or it would grow with them.
+/// held. It never rises beyond `capacity`, or it would grow with them. Only parked copies
+/// push it below `capacity`.
 fn default_limit(capacity: u64, in_force: u64, held: Option<Occupancy>) -> u64 {
     let Some(held) = held else {
         return capacity.max(in_force);
     };
     if in_force < capacity || (in_force == capacity && held.is_full) {
-        return capacity_beside(held.parked, capacity);
+        // The margin keeps the limit from rising and falling with a few copies.
+        let with_margin = capacity_beside(held.parked + held.parked / 4, capacity);
+        let fitting = capacity_beside(held.parked, capacity);
+        return in_force.clamp(with_margin, fitting);
     }
 
     let floor = in_force.min(held.blocks + held.blocks.div_ceil(4));
@@ -214,8 +218,9 @@ fn default_limit(capacity: u64, in_force: u64, held: Option<Occupancy>) -> u64 {
     if is_small_step { in_force } else { floor }
 }
 
-/// A full store parks the descendants of the blocks that it has refused. Their own limit is a part of
-/// the rules, and too high for a small node. But a store above its limit on blocks parks nothing.
+/// Removals free room in a full store, which then parks the descendants of refused blocks. The limit
+/// on parked copies is a part of the rules, and too high for a small node. Lowering the limit on
+/// blocks below the blocks held stops the parking.
 fn capacity_beside(parked: u64, capacity: u64) -> u64 {
     const STEPS: u64 = 16;
 
@@ -372,9 +377,10 @@ mod tests {
             (2000, false, 100, 1600),
             (1600, false, 100, 1600),
             (1600, true, 10, 1600),
-            (1600, true, 100, 1000),
+            (1600, true, 300, 1000),
             (1000, true, 9999, 100),
-            (1000, false, 50, 1300),
+            (1000, false, 290, 1000),
+            (1000, false, 150, 1300),
             (1300, false, 0, 1600),
         ] {
             let held = Occupancy {
