@@ -9,6 +9,7 @@ mod nodes;
 mod position;
 mod request;
 mod settings;
+mod slow_link;
 mod watch;
 
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use self::diagnosis::Warnings;
 pub use self::diagnosis::call_failure;
 use self::nodes::Nodes;
 pub use self::settings::RemoteSettings;
+use self::slow_link::SlowLink;
 use super::ExpectedStore;
 use super::metrics::ClientMetrics;
 use crate::batch::batch_weight;
@@ -55,6 +57,7 @@ struct ClientState {
     settings: RemoteSettings,
     nodes: Nodes,
     append_channels: ChannelPool<KeptChannel>,
+    slow_link: SlowLink,
     metrics: ClientMetrics,
     warnings: Warnings,
     acknowledged: Mutex<append::Acknowledged>,
@@ -68,6 +71,7 @@ impl RemoteStore {
         let shared = ClientState {
             nodes: Nodes::new(settings.addresses.clone()),
             append_channels: ChannelPool::default(),
+            slow_link: SlowLink::default(),
             settings,
             metrics: ClientMetrics::default(),
             warnings: Warnings::default(),

@@ -112,7 +112,7 @@ impl AppendAttempts<'_> {
         let presumed_leader = self.target.clone();
         let mut pauses = 0;
         loop {
-            let failure = match self.attempt().await {
+            let failure = match self.timed_attempt().await {
                 Ok(appended) => {
                     // Confirming the presumed leader could undo what was learnt in the meantime.
                     if self.target != presumed_leader {
@@ -162,20 +162,40 @@ impl AppendAttempts<'_> {
         }
     }
 
+    async fn timed_attempt(&self) -> Result<Appended, StoreFailure> {
+        let began = Instant::now();
+        let result = self.attempt().await;
+
+        let link = &self.client.slow_link;
+        let is_slow = began.elapsed() >= self.client.settings.keepalive;
+        match result {
+            Ok(_) if !is_slow => link.note_quick_success(self.request.bytes()),
+            Err(_) if is_slow => link.note_timeout(&self.target, self.request.bytes()),
+            _ => {}
+        }
+        result
+    }
+
     async fn attempt(&self) -> Result<Appended, StoreFailure> {
         let settings = &self.client.settings;
-        let channels = &self.client.append_channels;
+        let link = &self.client.slow_link;
+        let transfer_time = link.transfer_time(&self.target, self.request.bytes());
         self.client.metrics.attempts.inc();
+
+        let channels = match transfer_time {
+            Some(_) => &link.channels,
+            None => &self.client.append_channels,
+        };
+        let dialer = || match transfer_time {
+            Some(_) => settings.dialer_without_pings(&self.target),
+            None => settings.dialer(&self.target),
+        };
         let channel = channels
-            .get_or_open(&self.target, || {
-                settings.dialer(&self.target).map(KeptChannel::new)
-            })
+            .get_or_open(&self.target, || dialer().map(KeptChannel::new))
             .map_err(unavailable)?;
 
-        let limit = settings
-            .append_attempt
-            .min(self.time_left())
-            .max(ATTEMPT_MIN);
+        let usual_limit = settings.append_attempt.min(self.time_left());
+        let limit = usual_limit.max(ATTEMPT_MIN) + transfer_time.unwrap_or_default();
         let mut head = Request::new(());
         head.set_timeout(limit);
         inject_current(head.metadata_mut().as_mut());

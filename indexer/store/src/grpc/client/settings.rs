@@ -17,7 +17,8 @@ pub struct RemoteSettings {
     /// The certificate must name the host exactly as the address does.
     pub tls: Option<TlsClient>,
     pub connect_timeout: Duration,
-    /// How long one node may take to answer an append before another is tried.
+    /// How long one node may take to answer an append before another is tried. On a slow link,
+    /// a large batch adds its transfer time to this limit and the next.
     pub append_attempt: Duration,
     /// How long an append may take with all attempts; then `Unavailable`.
     pub append_deadline: Duration,
@@ -100,6 +101,11 @@ impl RemoteSettings {
             return Ok(());
         }
         Err(InvalidSettings { errors })
+    }
+
+    pub(super) fn dialer_without_pings(&self, address: &str) -> Result<Dialer, String> {
+        let node = endpoint(address)?.connect_timeout(self.connect_timeout);
+        Ok(Dialer::new(node, self.tls.clone()))
     }
 
     pub(super) fn dialer(&self, address: &str) -> Result<Dialer, String> {

@@ -88,6 +88,21 @@ async fn append_skips_dead_and_silent_nodes() {
 }
 
 #[tokio::test]
+async fn large_batch_passes_a_link_that_is_too_slow_for_the_usual_timeouts() {
+    let store = embedded();
+    let node = Node::of(&store).await;
+    let link = Proxy::to(node.address, Mode::Slow).await;
+    let mut options = RemoteSettings::new(vec![link.address.clone()]);
+    options.keepalive = Duration::from_millis(100);
+    options.append_attempt = Duration::from_millis(250);
+    let client = RemoteStore::connect(options).expect("valid");
+
+    let appended = client.append(&stored(1, 0, 50_000)).await;
+
+    assert_eq!(appended.expect("taken").outcomes.len(), 1);
+}
+
+#[tokio::test]
 async fn append_with_unknown_outcome_is_retried_as_a_duplicate() {
     let store = embedded();
     let writer = Arc::new(Forgetful {

@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
-use tokio::io::copy_bidirectional;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -14,6 +15,8 @@ use tokio::task::JoinHandle;
 pub(crate) enum Mode {
     /// They pass.
     Pass,
+    /// They pass at most 500 kB a second to the node, whatever mode follows.
+    Slow,
     /// They are closed at once; open ones too.
     Cut,
     /// They are taken, and nothing more is heard; open ones freeze.
@@ -75,6 +78,9 @@ impl Proxy {
 }
 
 async fn carry(mut client: TcpStream, target: SocketAddr, mut modes: watch::Receiver<Mode>) {
+    if *modes.borrow() == Mode::Slow {
+        return carry_slowly(client, target).await;
+    }
     if *modes.borrow_and_update() == Mode::Pass {
         let mut server = TcpStream::connect(target).await.expect("the node listens");
         tokio::select! {
@@ -87,4 +93,23 @@ async fn carry(mut client: TcpStream, target: SocketAddr, mut modes: watch::Rece
         return;
     }
     let _ = modes.wait_for(|mode| *mode != Mode::Silent).await;
+}
+
+async fn carry_slowly(mut client: TcpStream, target: SocketAddr) {
+    let mut server = TcpStream::connect(target).await.expect("the node listens");
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_server, mut to_server) = server.split();
+
+    let sending = async {
+        let mut piece = vec![0; 10_000];
+        while let Ok(read @ 1..) = from_client.read(&mut piece).await
+            && to_server.write_all(&piece[..read]).await.is_ok()
+        {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::select! {
+        () = sending => {}
+        _ = copy(&mut from_server, &mut to_client) => {}
+    }
 }
