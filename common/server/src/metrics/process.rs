@@ -29,16 +29,22 @@ impl ProcessUsage {
     pub fn read() -> Self {
         let text = |name| read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
         let status = text("status");
-        let bytes = |label| first_number(&status, label).map(|kib| kib * 1024.0);
 
         Self {
             cpu_seconds: cpu_secs(&text("stat")),
-            resident_bytes: bytes("VmRSS:"),
-            anonymous_bytes: bytes("RssAnon:"),
+            resident_bytes: first_number(&status, "VmRSS:").map(|kib| kib * 1024.0),
+            anonymous_bytes: Self::read_anonymous_bytes(),
             threads: first_number(&status, "Threads:"),
             open_files: open_files(),
             open_files_max: first_number(&text("limits"), "Max open files"),
         }
+    }
+
+    /// Much cheaper than [`Self::read`] in a process with many open files.
+    #[must_use]
+    pub fn read_anonymous_bytes() -> Option<f64> {
+        let status = read_to_string("/proc/self/status").ok()?;
+        first_number(&status, "RssAnon:").map(|kib| kib * 1024.0)
     }
 }
 

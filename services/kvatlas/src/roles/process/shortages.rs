@@ -15,8 +15,12 @@ use common_server::metrics::{Metrics, ProcessUsage};
 use rustix::io::Errno;
 use rustix::process::{Resource::Nofile, getrlimit};
 use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Loading an index takes new memory more slowly than this.
+const MEMORY_BYTES_PER_SECOND_MAX: f64 = 500.0 * MIB;
 
 /// A finding appears at the first share of a limit, and lasts down to the second.
 const SHORT_FROM: f64 = 0.9;
@@ -57,9 +61,28 @@ pub(super) async fn monitor(metrics: Metrics, data: Option<PathBuf>) {
         sampler = returned;
         short = shortages(&sample, &short);
         findings.set(short.iter().map(Utilization::finding).collect());
+
+        let is_memory = |utilization: &&Utilization| utilization.resource == Resource::Memory;
+        let memory = sample.iter().find(is_memory).copied();
         latest.send_replace(sample);
 
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        let read_used = ProcessUsage::read_anonymous_bytes;
+        match memory.filter(|memory| memory.share() < SHORT_FROM) {
+            Some(memory) => timeout(SAMPLE_INTERVAL, memory_runs_short(memory, read_used))
+                .await
+                .unwrap_or(()),
+            None => sleep(SAMPLE_INTERVAL).await,
+        }
+    }
+}
+
+/// Returns when memory is short, and polls faster as free memory shrinks. So the log names memory
+/// before the kernel kills a process whose index does not fit.
+async fn memory_runs_short(mut memory: Utilization, read_used: impl Fn() -> Option<f64>) {
+    while memory.share() < SHORT_FROM {
+        let free = memory.limit - memory.used;
+        sleep(Duration::from_secs_f64(free / MEMORY_BYTES_PER_SECOND_MAX)).await;
+        memory.used = read_used().unwrap_or(memory.used);
     }
 }
 
@@ -143,7 +166,10 @@ impl Sampler {
         let (then, before) = self
             .last_cpu_seconds
             .replace((Instant::now(), cpu_seconds))?;
-        Some((cpu_seconds - before) / then.elapsed().as_secs_f64())
+
+        // After an early sample, a short burst must not count as a shortage.
+        let elapsed = then.elapsed().max(SAMPLE_INTERVAL);
+        Some((cpu_seconds - before) / elapsed.as_secs_f64())
     }
 }
 
@@ -236,6 +262,22 @@ impl Utilization {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn memory_that_fills_within_a_second_is_noticed_before_its_limit() {
+        let memory = Utilization {
+            resource: Resource::Memory,
+            used: 0.0,
+            limit: 256.0 * MIB,
+        };
+        let began = tokio::time::Instant::now();
+        let used = || began.elapsed().as_secs_f64() * 300.0 * MIB;
+
+        memory_runs_short(memory, || Some(used())).await;
+
+        let share = used() / memory.limit;
+        assert!((SHORT_FROM..1.0).contains(&share), "{share}");
+    }
 
     #[test]
     fn shortage_begins_near_the_limit_and_ends_well_below_it() {
