@@ -7,5 +7,6 @@ pub(crate) mod encoding;
 pub(crate) mod query;
 mod request;
 mod secret;
+pub(crate) mod size_class;
 pub(crate) mod token_ids;
 mod varints;

@@ -16,7 +16,6 @@ mod body;
 mod bytes;
 mod overload;
 mod queue;
-mod size_class;
 
 use std::cell::Cell;
 use std::pin::pin;

@@ -167,11 +167,13 @@ impl<'a> Call<'a> {
     }
 
     fn send_hedge(&mut self) {
-        if self.asked.iter().any(|node| node.is_throttled()) {
+        if self.asked.iter().any(|node| node.is_throttled(self.bytes)) {
             return;
         }
 
-        let has_other = self.next_scorer(|node| !node.is_throttled()).is_some();
+        let has_other = self
+            .next_scorer(|node| !node.is_throttled(self.bytes))
+            .is_some();
         if has_other && self.shared.hedging.take() && self.ask_another() {
             self.hedge = Some(self.asked.len() - 1);
             self.shared.stats.hedges.inc();
@@ -199,7 +201,7 @@ impl<'a> Call<'a> {
 
         let adds_load = self.was_refused || !self.running.is_empty();
         let next = if adds_load {
-            self.next_scorer(|node| !node.is_throttled())
+            self.next_scorer(|node| !node.is_throttled(self.bytes))
         } else {
             self.next_scorer(|node| node.try_acquire(self.bytes))
         };

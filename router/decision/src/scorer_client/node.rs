@@ -72,8 +72,8 @@ impl ScorerNode {
         self.breaker().is_closed()
     }
 
-    pub(super) fn is_throttled(&self) -> bool {
-        self.throttle.lock().is_active(Instant::now())
+    pub(super) fn is_throttled(&self, bytes: usize) -> bool {
+        self.throttle.lock().is_active(bytes, Instant::now())
     }
 
     /// Whether the throttle lets one more query through.

@@ -239,7 +239,18 @@ fn throttling_outlasts_a_second_without_refusals_only_while_it_holds_queries_bac
             for _ in 0..batch {
                 throttle.try_acquire(10, now);
             }
-            assert_eq!(throttle.is_active(now), tenth <= last_active_tenth);
+            assert_eq!(throttle.is_active(10, now), tenth <= last_active_tenth);
         }
     }
+}
+
+#[test]
+fn refusal_of_a_large_prompt_does_not_throttle_smaller_ones() {
+    let now = Instant::now();
+    let mut throttle = throttle::Throttle::default();
+
+    throttle.refused(100_000, now);
+
+    let is_active = [10, 100_000, 2_000_000].map(|bytes| throttle.is_active(bytes, now));
+    assert_eq!(is_active, [false, true, true]);
 }

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use proto_api::{SIZE_CLASSES, size_class};
 use tokio::time::Instant;
 
 /// Throttling ends this long after the last query that was refused or held back. A scorer takes a burst
@@ -26,14 +27,11 @@ const TOKENS_MAX: f64 = 32.0;
 
 const SLOW_START_TOKENS: f64 = 4.0;
 
-/// A scorer queues prompts in these size classes, and may refuse one while it answers all of another.
-const CLASS_BYTES: [usize; 4] = [16 << 10, 64 << 10, 256 << 10, 1 << 20];
-
 /// The caller supplies the time. `bytes` is a prompt's size.
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     /// By size class.
-    buckets: [Option<Bucket>; CLASS_BYTES.len() + 1],
+    buckets: [Option<Bucket>; SIZE_CLASSES],
     refused_at: Option<Instant>,
     accepted_at: Option<Instant>,
 }
@@ -47,13 +45,15 @@ struct Bucket {
 }
 
 impl Throttle {
-    pub(super) fn is_active(&self, now: Instant) -> bool {
-        let mut buckets = self.buckets.iter().flatten();
+    /// Small prompts do not wait behind large ones, so refusals of larger prompts do not count.
+    pub(super) fn is_active(&self, bytes: usize, now: Instant) -> bool {
+        let mut buckets = self.buckets[..=size_class(bytes)].iter().flatten();
         buckets.any(|bucket| now < bucket.expires_at)
     }
 
     pub(super) fn was_just_refused(&self, now: Instant) -> bool {
-        self.refused_at.is_some_and(|at| now < at + THROTTLED_FOR)
+        self.refused_at
+            .is_some_and(|refused_at| now < refused_at + THROTTLED_FOR)
     }
 
     /// Whether one more query may be sent.
@@ -95,7 +95,10 @@ impl Throttle {
     /// Such a scorer is behind, and not frozen.
     pub(super) fn timed_out(&mut self, bytes: usize, asked_at: Instant, now: Instant) {
         let halfway = asked_at + (now - asked_at) / 2;
-        if self.accepted_at.is_some_and(|at| at > halfway) {
+        if self
+            .accepted_at
+            .is_some_and(|accepted_at| accepted_at > halfway)
+        {
             self.refused(bytes, now);
         }
     }
@@ -108,7 +111,7 @@ impl Throttle {
 
     /// Removes the bucket first if it has expired.
     fn bucket(&mut self, bytes: usize, now: Instant) -> &mut Option<Bucket> {
-        let bucket = &mut self.buckets[CLASS_BYTES.partition_point(|limit| *limit < bytes)];
+        let bucket = &mut self.buckets[size_class(bytes)];
         *bucket = bucket.filter(|bucket| now < bucket.expires_at);
         bucket
     }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use proto_api::{SIZE_CLASSES, size_class};
 
-use super::size_class::{SIZE_CLASSES, size_class};
 use crate::error::Overloaded;
 
 /// A smaller query counts as this large, for its headers and its task.

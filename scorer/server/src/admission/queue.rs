@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use common_server::metrics::Histogram;
 use parking_lot::Mutex;
+use proto_api::SIZE_CLASSES;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::bytes::{ByteLimit, Reservation};
 use super::overload::Load;
-use super::size_class::SIZE_CLASSES;
 use crate::error::Overloaded;
 
 /// A longer wait is too long. In an overload, a query that would wait longer is refused on arrival.

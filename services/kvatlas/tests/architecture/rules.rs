@@ -348,7 +348,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
     },
     ModuleOrder {
         folder: "scorer/server/src/admission",
-        modules: &["size_class", "bytes", "body", "overload", "queue"],
+        modules: &["bytes", "body", "overload", "queue"],
     },
     ModuleOrder {
         folder: "scorer/server/src/http",
