@@ -1,4 +1,4 @@
-//! Serves a router over HTTP/1.1, with timeouts and size limits against slow clients.
+//! Serves HTTP/1.1, with timeouts and size limits against slow clients.
 
 mod body;
 mod errors;
@@ -9,7 +9,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
+use axum::body::Body;
+use axum::response::Response;
 use futures::future::BoxFuture;
 use hyper::Request;
 use hyper::body::Incoming;
@@ -19,11 +20,10 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tower::ServiceExt;
+use tower::{Service, ServiceExt};
 
 use crate::listener::{Connection, ConnectionPermit, Listener};
-pub use body::RequestBody;
-use body::{Exchange, ResponseBody};
+use body::{Exchange, RequestBody, ResponseBody};
 pub use errors::{error_code, error_response, with_json_errors};
 
 pub type BoxError = Box<dyn Error + Send + Sync>;
@@ -61,11 +61,15 @@ impl Default for HttpSettings {
 
 /// Serves until the listener stops, then lets in-flight requests finish. The caller bounds that
 /// wait with a grace period ([`crate::drain`]).
-pub fn serve(
+pub fn serve<S>(
     mut listener: Listener,
-    router: Router,
+    service: S,
     settings: HttpSettings,
-) -> BoxFuture<'static, Result<(), Infallible>> {
+) -> BoxFuture<'static, Result<(), Infallible>>
+where
+    S: Service<Request<Body>, Response = Response, Error = Infallible, Future: Send>,
+    S: Clone + Send + 'static,
+{
     Box::pin(async move {
         let connections = TaskTracker::new();
         while let Some((connection, permit)) = listener.http().await {
@@ -73,7 +77,7 @@ pub fn serve(
             connections.spawn(serve_connection(
                 connection,
                 permit,
-                router.clone(),
+                service.clone(),
                 settings,
                 stop,
             ));
@@ -89,7 +93,7 @@ pub fn serve(
 async fn serve_connection(
     connection: Connection,
     permit: Arc<ConnectionPermit>,
-    router: Router,
+    service: impl Service<Request<Body>, Response = Response, Error = Infallible> + Clone,
     settings: HttpSettings,
     stop: CancellationToken,
 ) {
@@ -100,7 +104,7 @@ async fn serve_connection(
         let mut request =
             request.map(|body| RequestBody::new(body, Arc::clone(&exchange), &settings));
         request.extensions_mut().insert(client.clone());
-        let answering = router.clone().oneshot(request);
+        let answering = service.clone().oneshot(request.map(Body::new));
         async move {
             let response = answering.await?;
             Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, exchange)))

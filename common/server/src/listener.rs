@@ -6,6 +6,7 @@
 //!                                          └─▶ Listener::connections  the same for other servers
 //! ```
 
+mod backlog;
 mod connection;
 mod permits;
 
@@ -22,6 +23,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use crate::tls::Certificates;
+use backlog::Backlog;
 use connection::OpeningRules;
 pub use connection::{ClientInfo, Connection};
 pub(crate) use permits::ConnectionPermit;
@@ -29,7 +31,7 @@ use permits::ConnectionPermits;
 
 /// The connections that may wait to be accepted. A further client repeats its SYN after a second.
 /// The system lowers the number to its own limit, which is `net.core.somaxconn` on Linux.
-const BACKLOG: i32 = 65_535;
+const SYSTEM_QUEUE_LENGTH: i32 = 65_535;
 
 /// The pause after a failed accept, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -67,7 +69,7 @@ pub async fn bind(host: Option<&str>, port: u16) -> io::Result<TcpListener> {
     };
 
     // Tokio asks for a backlog of 128. Listening again changes only that number.
-    SockRef::from(&listener).listen(BACKLOG)?;
+    SockRef::from(&listener).listen(SYSTEM_QUEUE_LENGTH)?;
     Ok(listener)
 }
 
@@ -82,6 +84,8 @@ async fn bind_every_interface(port: u16) -> io::Result<TcpListener> {
 
 pub struct Listener {
     tcp: TcpListener,
+    /// Used only by [`Self::http`].
+    backlog: Backlog,
     acceptor: Option<TlsAcceptor>,
     /// The acceptor after each reload of the certificate. Connections do not wait for a reload.
     reloads: BoxStream<'static, TlsAcceptor>,
@@ -96,6 +100,7 @@ impl Listener {
     pub fn new(tcp: TcpListener, settings: ListenerSettings, stop: CancellationToken) -> Self {
         Self {
             tcp,
+            backlog: Backlog::new(settings.connections_max),
             acceptor: None,
             reloads: stream::pending().boxed(),
             permits: ConnectionPermits::new(settings.connections_max),
@@ -158,8 +163,12 @@ impl Listener {
     /// The next connection of an HTTP server, with its permit; `None` after the stop. Waits while
     /// all permits are taken and every connection is busy.
     pub(crate) async fn http(&mut self) -> Option<(Connection, Arc<ConnectionPermit>)> {
-        let tcp = self.accept().await?;
         let stop = self.stop.clone();
+        let waiting = self.backlog.take(&self.tcp, self.acceptor.is_some());
+        let tcp = match stop.run_until_cancelled(waiting).await? {
+            Some(waiting) => waiting,
+            None => self.accept().await?,
+        };
         let permit = stop.run_until_cancelled(self.permits.take()).await?;
 
         let rules = OpeningRules {
@@ -178,6 +187,9 @@ impl Listener {
     }
 
     fn open(&self, tcp: TcpStream, permit: ConnectionPermit, rules: OpeningRules) -> Connection {
+        if let Err(error) = prepare(&tcp) {
+            tracing::debug!(%error, "a connection keeps the system's settings");
+        }
         Connection::new(tcp, self.acceptor.clone(), permit, rules)
     }
 
@@ -194,12 +206,7 @@ impl Listener {
             };
 
             match accepted {
-                Ok((tcp, _)) => {
-                    if let Err(error) = prepare(&tcp) {
-                        tracing::debug!(%error, "a connection keeps the system's settings");
-                    }
-                    return Some(tcp);
-                }
+                Ok((tcp, _)) => return Some(tcp),
                 Err(error) => {
                     tracing::warn!(%error, "a connection cannot be accepted");
                     // Idle connections may hold the file descriptors that are missing.

@@ -39,7 +39,7 @@ pub fn routes(scorer: Arc<Scorer>, instances: InstanceNames) -> Router {
     let queued = from_fn_with_state(Arc::clone(&scorer), queue_query);
     // The bodies of the other routes are limited in number. Further ones wait unread.
     let bodies = GlobalConcurrencyLimitLayer::new(scorer.settings().in_flight);
-    let metrics = scorer.metrics().clone();
+    let metrics = Arc::new(scorer.metrics().clone());
     // Outermost first. A separate `Router::layer` for each would box every request again.
     let layers = ServiceBuilder::new()
         .layer(TraceRequests)

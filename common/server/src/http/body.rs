@@ -45,7 +45,7 @@ impl Drop for Exchange {
 }
 
 /// A request body that fails when the whole body, or its next chunk, is late.
-pub struct RequestBody {
+pub(super) struct RequestBody {
     inner: Incoming,
     exchange: Arc<Exchange>,
     body_timeout: Duration,

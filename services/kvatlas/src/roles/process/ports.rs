@@ -22,6 +22,7 @@ use services_config::{Config, Role};
 use services_overview::is_dashboard_file;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
+use tower::Layer;
 
 /// The steps of a drain after the picker's HTTP port. Each admits whom that port admits.
 const DRAIN_CALLS: [&str; 2] = [
@@ -116,14 +117,15 @@ pub(crate) fn answer_http(
         map_response(with_json_errors),
         port.access().clone(),
     );
-    let router = router.layer(layers);
+    // Each layer clones its inner service for every request. For a whole router that is one pointer.
+    let service = layers.layer(router.with_state(()));
 
     let connections = ListenerSettings {
         connections_max: HTTP_CONNECTIONS_MAX,
         ..ListenerSettings::default()
     };
     let listener = port.listen(connections, stop);
-    common_server::http::serve(listener, router, Default::default())
+    common_server::http::serve(listener, service, Default::default())
 }
 
 /// The right that an HTTP or gRPC request needs. Probes carry no credentials, so they need none.
