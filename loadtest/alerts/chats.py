@@ -11,7 +11,7 @@ from http.client import HTTPConnection, HTTPException
 from engine import MODEL
 
 # Long chats keep ten times a scorer's capacity within what Python can send.
-CHAT_BYTES = 100_000
+CHAT_BYTES = 200_000
 CONNECTIONS_MAX = 256
 
 

@@ -19,7 +19,7 @@ from engine import MODEL, Engine, KeepAliveHandler
 from fleet import WITHOUT_PROXY, Failure, Fleet, free_address
 
 SCORER_CORES = 0.1
-MEASURED_SECONDS = 12
+MEASURED_SECONDS = 30
 RECOVERY_SECONDS = 2
 REJOIN_SECONDS = 10
 # The chart's readiness probe has this timeout.
@@ -100,7 +100,7 @@ class Cluster:
 
     def capacity(self) -> float:
         """Of one scorer."""
-        rates = self.measure(lambda: self.chats.send_in_turn(3, MEASURED_SECONDS))
+        rates = self.measure(lambda: self.chats.send_in_turn(3, seconds=12))
         capacity = rates.in_time / rates.scorers_cpu_seconds * SCORER_CORES
         print(f"capacity of a scorer with {SCORER_CORES} cores: {capacity:.1f} answers/s", flush=True)
         return capacity

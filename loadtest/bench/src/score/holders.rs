@@ -16,10 +16,6 @@ use super::client::{by_hashes, by_tokens, query};
 use crate::gateway::{Client, post};
 use crate::publishers::MODEL;
 
-/// Further holders are further ranks of these engines, because Dynamo's indexer needs two threads for
-/// each engine.
-const ENGINES_MAX: usize = 1_000;
-
 /// The upkeep of a connection is work of an ingestor, which the measured process should hardly have.
 const HOLDERS_PER_CONNECTION: usize = 500;
 
@@ -32,11 +28,12 @@ pub(super) struct Holders<'a> {
 }
 
 impl<'a> Holders<'a> {
-    pub(super) fn new(count: usize, chats: &'a [Vec<u32>]) -> Result<Self> {
-        let engines = count.min(ENGINES_MAX);
+    /// Holders beyond `engines_max` are further ranks of the engines.
+    pub(super) fn new(count: usize, engines_max: usize, chats: &'a [Vec<u32>]) -> Result<Self> {
+        let engines = count.min(engines_max);
         ensure!(
             engines > 0 && count.is_multiple_of(engines),
-            "{count} holders; expected 1 to {ENGINES_MAX}, or a multiple of {ENGINES_MAX}"
+            "{count} holders; expected 1 to {engines_max}, or a multiple of {engines_max}"
         );
 
         let shared = chats

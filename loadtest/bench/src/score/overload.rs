@@ -141,7 +141,7 @@ async fn measure_all(args: &Args, program: &Path) -> Result<Vec<Report>> {
     for tokens in &mut chats.tokens {
         tokens.truncate(args.tokens);
     }
-    let holders = Holders::new(args.holders, &chats.tokens)?;
+    let holders = Holders::new(args.holders, args.holders, &chats.tokens)?;
 
     let mut nodes = bed.raft_nodes(1).await?;
     start_all(&mut nodes).await?;

@@ -46,6 +46,10 @@ pub(crate) struct Args {
     /// Engines or ranks that hold the system prompt; each number is measured.
     #[arg(long, value_delimiter = ',', default_values_t = [100, 1_000, 10_000])]
     holders: Vec<usize>,
+    /// The most engines. Further holders are further ranks, and each has a row in an answer.
+    /// Dynamo's indexer needs two threads for each engine.
+    #[arg(long, default_value_t = 1_000)]
+    engines: usize,
     /// A Python with the package ai-dynamo-runtime.
     #[arg(long, value_name = "PYTHON")]
     dynamo: Option<PathBuf>,
@@ -107,7 +111,7 @@ pub(crate) async fn run(args: &Args, program: &Path) -> Result<Vec<Report>> {
     let mut report = Report::new(title, &[&["holders", "request"][..], &SIDES].concat());
 
     for &count in &args.holders {
-        let holders = Holders::new(count, &chats.tokens)?;
+        let holders = Holders::new(count, args.engines, &chats.tokens)?;
         let servers = Servers::start(args, program).await?;
 
         let mut connections = Vec::new();
