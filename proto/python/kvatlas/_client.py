@@ -18,6 +18,7 @@ from ._errors import Error, invalid
 from ._names import NamedServers
 from ._picks import Pick, Picks, Reporter
 from ._servers import REQUEST_BYTES, Server, refusal, with_failover
+from ._throttle import with_backoff
 from ._token import Token
 from ._types import Endpoint, EndpointScore, PeerStanding, PickRequest, Request, Route, Scores, known
 
@@ -81,8 +82,11 @@ class Client:
             self._scorers.answered(server, scores)
             return scores
 
+        def ask_in_turn() -> Scores:
+            return with_failover(self._scorers.of(self._resolve(deadline), request), deadline, ask)
+
         deadline = self._deadline(timeout)
-        return with_failover(self._scorers.of(self._resolve(deadline), request), deadline, ask)
+        return with_backoff(ask_in_turn, deadline)
 
     def pick(self, model: str = "", *, timeout: float | None = None, **request: Unpack[PickRequest]) -> Pick:
         """Where the request shall go. Text and tokens without `model` get the engines' model; a body names its own."""

@@ -1,13 +1,39 @@
-"""The share of calls that an overloaded or failing server should get."""
+"""The share of calls that an overloaded or failing server should get, and when a refused call is repeated."""
 
 from __future__ import annotations
 
+import random
 import time
+from typing import Callable, TypeVar
+
+from ._errors import Error
+
+T = TypeVar("T")
 
 _THROTTLED_SECONDS = 1
 _TOKENS_PER_ANSWER = 1.2
 _TOKENS_PER_SECOND = 10
 _TOKENS_MAX = 32
+
+# A caller with more time than this is a batch job. A scheduler would rather have the refusal.
+_PATIENT_SECONDS = 10
+_FIRST_PAUSE_SECONDS = 1
+_PAUSE_SECONDS_MAX = 8
+
+
+def with_backoff(call: Callable[[], T], deadline: float) -> T:
+    """Repeats a refused call after growing pauses, while the deadline is far away."""
+    pause = _FIRST_PAUSE_SECONDS
+    while True:
+        try:
+            return call()
+        except Error as error:
+            if error.code != "resource_exhausted" or deadline - time.monotonic() <= _PATIENT_SECONDS:
+                raise
+
+        # The caller may have seeded the shared generator.
+        time.sleep(random.SystemRandom().uniform(pause / 2, pause))
+        pause = min(2 * pause, _PAUSE_SECONDS_MAX)
 
 
 class Throttle:

@@ -84,6 +84,27 @@ class Overload(unittest.TestCase):
 
         self.assertLess(attempts[FIRST], 50)
 
+    def test_refused_score_is_repeated_only_while_its_deadline_is_far_away(self) -> None:
+        def call(*_: object) -> Any:
+            if self.now < overloaded_until:
+                raise kvatlas.Error("resource_exhausted", "overloaded")
+            return SimpleNamespace(route_keys=[], renderings=[])
+
+        def sleep(seconds: float) -> None:
+            self.now += seconds
+
+        began = self.now
+        overloaded_until = began + 100
+        clock = mock.patch.multiple(time, monotonic=lambda: self.now, sleep=sleep)
+        with mock.patch.object(Server, "call", call), clock:
+            self.assertRaisesRegex(kvatlas.Error, "overloaded", self.client.score, "m", text="a")
+            self.assertEqual(self.now, began)
+
+            self.assertRaisesRegex(kvatlas.Error, "overloaded", self.client.score, "m", text="a", timeout=30)
+            self.assertLess(self.now, began + 30)
+
+            self.assertEqual(self.client.score("m", text="a", timeout=600).route_keys, [])
+
     def test_service_config_earns_more_than_a_retry_with_each_answer(self) -> None:
         """gRPC's C core reads a ratio without a decimal point as thousandths, and JSON tools rewrite 1.0 as 1."""
         config = json.loads((Path(__file__).parents[2] / "service-config.json").read_text())
