@@ -68,11 +68,15 @@ impl GrpcPort {
         self.add_standard_services()?;
 
         let mut connections = JoinSet::new();
+        let port_closed = CancellationToken::new();
         tokio::select! {
-            () = self.accept(port, &mut connections) => {}
+            () = self.accept(port, &mut connections, &port_closed) => {}
             never = self.health.update_watchers() => match never {},
         }
 
+        // A client reconnects after a GOAWAY. While the port is open, that connection would succeed,
+        // and then be reset with its first call.
+        port_closed.cancel();
         while connections.join_next().await.is_some() {}
         Ok(())
     }
@@ -118,7 +122,12 @@ impl GrpcPort {
     }
 
     /// Closes the listening socket at the stop.
-    async fn accept(&self, port: BoundPort, connections: &mut JoinSet<()>) {
+    async fn accept(
+        &self,
+        port: BoundPort,
+        connections: &mut JoinSet<()>,
+        port_closed: &CancellationToken,
+    ) {
         let access = port.access().clone();
         let limits = ListenerSettings {
             connections_max: self.connections_max,
@@ -130,7 +139,8 @@ impl GrpcPort {
         let mut incoming = pin!(listener.grpc(self.close_after));
         while let Some(Ok(connection)) = incoming.next().await {
             while connections.try_join_next().is_some() {}
-            connections.spawn(self.serve_connection(connection, access.clone()));
+            let ended = port_closed.child_token();
+            connections.spawn(self.serve_connection(connection, access.clone(), ended));
         }
     }
 
@@ -138,8 +148,8 @@ impl GrpcPort {
         &self,
         mut connection: Connection,
         access: AllowedClients,
+        ended: CancellationToken,
     ) -> BoxFuture<'static, ()> {
-        let ended = self.stop.child_token();
         connection.cancel_on_close(ended.clone());
 
         let is_exempt = Arc::new(OnceLock::new());
