@@ -10,8 +10,8 @@ from http.client import HTTPConnection, HTTPException
 
 from engine import MODEL
 
-# Long chats keep ten times a scorer's capacity within what Python can send.
-CHAT_BYTES = 200_000
+# Long chats of rare words keep ten times a scorer's capacity within what Python can send.
+CHAT_BYTES = 100_000
 CONNECTIONS_MAX = 256
 
 
@@ -23,8 +23,8 @@ class Chats:
         self.failures: list[str] = []
 
         self.random = random.Random(1)
-        words = ["".join(self.random.choices("etaoinshrdlu", k=self.random.randint(2, 9))) for _ in range(50_000)]
-        self.text = " ".join(self.random.choices(words, k=700_000))
+        words = ["".join(self.random.choices("etaoinshrdlu", k=self.random.randint(5, 12))) for _ in range(700_000)]
+        self.text = " ".join(words)
 
         self.gateways = itertools.cycle(gateways)
         self.local = threading.local()
