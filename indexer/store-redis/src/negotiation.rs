@@ -139,14 +139,12 @@ impl Negotiator {
             offer.capacity = offer.capacity.and(capacity);
         }
         if let Some(rules) = self.rules_seen
-            && self.epoch_seen_at.elapsed() < self.settings.registration
+            && self.is_epoch_new()
         {
-            // After an outage the other processes need a moment to register again, and they may know
-            // no later rules.
-            let blocks = current.map_or(0, |current| current.blocks);
+            // The processes that have yet to register may know no later rules.
             offers.push(Offer {
                 capacity,
-                ..Offer::fixed(rules, blocks)
+                ..Offer::fixed(rules, 0)
             });
         }
 
@@ -201,10 +199,16 @@ impl Negotiator {
         capacity.map(|capacity| capacity.blocks)
     }
 
+    /// Whether other processes may not have registered again after an outage.
+    fn is_epoch_new(&self) -> bool {
+        self.epoch_seen_at.elapsed() < self.settings.registration
+    }
+
     fn note_offers(&mut self, registered: &[Registration]) {
+        let is_epoch_new = self.is_epoch_new();
         self.offers.retain_mut(|(_, polls)| {
             *polls += 1;
-            *polls <= GRACE_POLLS
+            is_epoch_new || *polls <= GRACE_POLLS
         });
 
         for process in registered {

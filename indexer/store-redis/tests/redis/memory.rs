@@ -131,6 +131,24 @@ async fn default_block_limit_follows_maxmemory_but_leaves_room_above_the_index()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn default_block_limit_falls_at_once_when_redis_restarts_with_less_memory() {
+    let mut server = Server::with(&["--maxmemory", "10mb"]).await;
+    set_maxmemory(&server, "0").await;
+    let mut settings = default_limit(&server);
+    // The wait for other processes outlasts the test.
+    settings.registration = 2 * PATIENCE;
+    let store = connect(settings).await;
+    let last = publish(&store, 0..1, 100).await;
+    Reader::new(&store).follow(&store, last).await;
+    limit_within(&server, 1_000_000..u64::MAX).await;
+
+    server.ask::<()>(&["SAVE"]).await;
+    server.start_again().await;
+
+    limit_within(&server, 50_000..150_000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoint_deletes_the_pieces_that_earlier_writers_left_behind() {
     let server = Server::start().await;
     let store = server.store().await;
