@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
-use futures::{Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -123,7 +123,7 @@ impl Listener {
         };
         Self {
             acceptor: Some(certificates.acceptor()),
-            reloads: stream::unfold(certificates, reload).boxed(),
+            reloads: stream::unfold(certificates, reload).fuse().boxed(),
             ..self
         }
     }
@@ -163,6 +163,11 @@ impl Listener {
     /// The next connection of an HTTP server, with its permit; `None` after the stop. Waits while
     /// all permits are taken and every connection is busy.
     pub(crate) async fn http(&mut self) -> Option<(Connection, Arc<ConnectionPermit>)> {
+        // A server whose backlog never empties does not reach `accept`.
+        if let Some(Some(acceptor)) = self.reloads.next().now_or_never() {
+            self.acceptor = Some(acceptor);
+        }
+
         let stop = self.stop.clone();
         let waiting = self.backlog.take(&self.tcp, self.acceptor.is_some());
         let tcp = match stop.run_until_cancelled(waiting).await? {
