@@ -7,6 +7,8 @@
 //! write       certificate      picker.kvatlas.svc
 //! ask         service-account  monitoring/grafana
 //! ```
+//!
+//! The drop-in files `FILE.d/*.clients` add to that list.
 
 mod boundary;
 mod caller;

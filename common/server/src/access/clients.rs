@@ -1,11 +1,17 @@
-//! Parses the file of clients and looks clients up.
+//! Parses the files of clients and looks clients up.
 
 use std::collections::HashMap;
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{ClientFileError, Right, digest};
 use crate::config::decode_text;
+
+/// The Helm chart of 0.3.0 writes this line into the main file, before each account of its values.
+const CHART_COMMENT: &str = "# From access.serviceAccounts:";
+/// Later charts never change the main file. This drop-in file replaces those accounts.
+const CHART_ACCOUNTS: &str = "service-accounts.clients";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Client {
@@ -22,7 +28,7 @@ pub(super) struct Clients {
     by_account: HashMap<String, Client>,
     /// A note on each line that replaces an earlier one.
     repeated: Vec<String>,
-    /// The file has not even a comment.
+    /// The main file has not even a comment.
     pub(super) is_blank: bool,
 }
 
@@ -32,37 +38,52 @@ pub async fn check_clients(path: &Path) -> Result<Vec<String>, ClientFileError> 
 }
 
 impl Clients {
+    /// Reads the main file at `path`, and then its drop-in files.
     pub(super) async fn read(path: &Path) -> Result<Self, ClientFileError> {
-        let text = tokio::fs::read(path)
-            .await
-            .and_then(|bytes| decode_text(&bytes))
-            .map_err(|source| ClientFileError::Read {
-                path: path.to_owned(),
-                source,
-            })?;
-
-        Self::parse(&text).map_err(|line| ClientFileError::Line {
+        let wrong_line = |path: &Path, line| ClientFileError::Line {
             path: path.to_owned(),
             line,
-        })
+        };
+
+        let mut text = read_text(path).await?;
+        let mut folder = path.to_owned();
+        folder.as_mut_os_string().push(".d");
+        let drop_ins = list_drop_ins(&folder).await;
+        let drop_ins = drop_ins.map_err(|source| unreadable(&folder, source))?;
+        if drop_ins.iter().any(|file| file.ends_with(CHART_ACCOUNTS)) {
+            text = without_chart_accounts(&text);
+        }
+
+        let mut clients = Self::parse(&text).map_err(|line| wrong_line(path, line))?;
+        for file in drop_ins {
+            let text = read_text(&file).await?;
+            let added = clients.add_lines(&file.to_string_lossy(), &text);
+            added.map_err(|line| wrong_line(&file, line))?;
+        }
+        Ok(clients)
     }
 
-    /// Fails with the number of the first line that is wrong.
     fn parse(text: &str) -> Result<Self, usize> {
         let mut clients = Self {
             is_blank: text.trim().is_empty(),
             ..Self::default()
         };
+        clients.add_lines("access.clients", text)?;
+        Ok(clients)
+    }
+
+    /// Fails with the number of the first line that is wrong.
+    fn add_lines(&mut self, origin: &str, text: &str) -> Result<(), usize> {
         for (number, line) in (1_usize..).zip(text.lines()) {
-            let replaced = clients.add_line(line).map_err(|()| number)?;
+            let replaced = self.add_line(line).map_err(|()| number)?;
             if let Some(Client { name, .. }) = replaced {
-                clients.repeated.push(format!(
-                    "access.clients, line {number}: the same credential as that of {name:?}, \
+                self.repeated.push(format!(
+                    "{origin}, line {number}: the same credential as that of {name:?}, \
                      whose name and permission it replaces; give each client its own"
                 ));
             }
         }
-        Ok(clients)
+        Ok(())
     }
 
     /// Adds the line's client, if it has one. Returns the earlier client with the same credential.
@@ -115,9 +136,107 @@ impl Clients {
     }
 }
 
+async fn read_text(path: &Path) -> Result<String, ClientFileError> {
+    tokio::fs::read(path)
+        .await
+        .and_then(|bytes| decode_text(&bytes))
+        .map_err(|source| unreadable(path, source))
+}
+
+fn unreadable(path: &Path, source: io::Error) -> ClientFileError {
+    let path = path.to_owned();
+    ClientFileError::Read { path, source }
+}
+
+/// The folder's files `*.clients`, by name. An editor's backup must not keep a revoked token valid.
+async fn list_drop_ins(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut entries = match tokio::fs::read_dir(folder).await {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(error),
+    };
+
+    let mut files = Vec::new();
+    while let Some(entry) = entries.next_entry().await? {
+        let file = entry.path();
+        if file.extension().is_some_and(|ending| ending == "clients") {
+            files.push(file);
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// Empties the lines of the accounts that follow [`CHART_COMMENT`]. All lines keep their numbers.
+fn without_chart_accounts(text: &str) -> String {
+    let mut kept = String::new();
+    let mut follows_comment = false;
+    for line in text.lines() {
+        let is_account = line.split_whitespace().nth(1) == Some("service-account");
+        if !(follows_comment && is_account) {
+            kept.push_str(line);
+        }
+        kept.push('\n');
+        follows_comment = line == CHART_COMMENT;
+    }
+    kept
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    async fn read(main: &str, drop_ins: &[(&str, &str)]) -> Result<Clients, ClientFileError> {
+        let root = tempfile::tempdir().unwrap();
+        let file = root.path().join("clients.txt");
+        std::fs::write(&file, main).unwrap();
+
+        let folder = root.path().join("clients.txt.d");
+        for (name, text) in drop_ins {
+            std::fs::create_dir_all(&folder).unwrap();
+            std::fs::write(folder.join(name), text).unwrap();
+        }
+        Clients::read(&file).await
+    }
+
+    #[tokio::test]
+    async fn drop_in_files_add_clients_and_their_backups_do_not() {
+        let drop_ins = [
+            ("fleet.clients", "sample token peers new"),
+            ("fleet.clients~", "sample token peers revoked"),
+        ];
+
+        let clients = read("ask token a main", &drop_ins).await.unwrap();
+
+        assert!(clients.with_token(b"main").is_some());
+        assert!(clients.with_token(b"new").is_some());
+        assert_eq!(clients.with_token(b"revoked"), None);
+    }
+
+    #[tokio::test]
+    async fn drop_in_error_names_its_file_and_line() {
+        let result = read("ask token a b", &[("fleet.clients", "\nask token")]).await;
+
+        let message = result.err().unwrap().to_string();
+        assert!(message.contains("fleet.clients\", line 2"), "{message}");
+    }
+
+    #[tokio::test]
+    async fn drop_in_of_the_chart_replaces_only_the_accounts_from_helm_values() {
+        let main = "# From access.serviceAccounts:\nask service-account team/removed\n\
+                    ask service-account team/own\n\
+                    # From access.serviceAccounts:\nask token a own\n";
+        let of_chart = ("service-accounts.clients", "ask service-account team/added");
+
+        let before = read(main, &[]).await.unwrap();
+        let after = read(main, &[of_chart]).await.unwrap();
+
+        assert!(before.with_account("team/removed").is_some());
+        assert_eq!(after.with_account("team/removed"), None);
+        assert!(after.with_account("team/added").is_some());
+        assert!(after.with_account("team/own").is_some());
+        assert!(after.with_token(b"own").is_some());
+    }
 
     #[test]
     fn clients_file_grants_rights_by_token_or_certificate() {
