@@ -239,6 +239,12 @@ pub enum ClientCommand {
         #[arg(long)]
         seed: String,
     },
+    /// Wait, and then exit. The Helm chart's pods run this before they get SIGTERM.
+    #[command(hide = true)]
+    Sleep {
+        /// How long to wait.
+        seconds: u64,
+    },
 }
 
 #[derive(Debug, Args)]

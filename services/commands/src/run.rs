@@ -1,6 +1,7 @@
 //! The commands' entry points. Their futures are boxed, so that this crate compiles them and not its caller.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Result;
 use futures::future::LocalBoxFuture;
@@ -26,6 +27,10 @@ pub fn run_client_command(mut command: ClientCommand) -> LocalBoxFuture<'static,
             ClientCommand::FillSecret { name, seed } => {
                 let filled = router_discovery::fill_secret(name, seed).await;
                 filled.map(succeeded).map_err(anyhow::Error::msg)
+            }
+            ClientCommand::Sleep { seconds } => {
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+                Ok(ExitCode::SUCCESS)
             }
         }
     })

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use loadtest_testbed::blocking::{Running, block_on, free_port, wait_for};
 use loadtest_testbed::{Port, Role, redis_store};
@@ -66,6 +67,16 @@ fn helm_chart_passes_its_check_script() {
         .expect("bash");
     let said = text(&checked.stdout) + &text(&checked.stderr);
     assert!(checked.status.success(), "{said}");
+}
+
+#[test]
+fn pre_stop_command_waits_and_succeeds() {
+    let began = Instant::now();
+
+    let slept = run(&["sleep", "1"]);
+
+    assert!(slept.status.success(), "{}", text(&slept.stderr));
+    assert!(began.elapsed() >= Duration::from_secs(1));
 }
 
 #[test]
