@@ -125,6 +125,7 @@ small:
   # A volume keeps the index if the pod is lost, but each restart causes seconds of downtime.
   persistence: {enabled: false, size: 20Gi, storageClass: null}
 # `replicas: null` leaves the number of routers, ingestors or scorers to an autoscaler.
+# Helm 4.2 ignores a null in a parent chart's values.yaml (docs/reference/helm-chart.md#as-a-subchart).
 router:                       # pickers or gateways
   replicas: 2
   resources:
@@ -204,14 +205,20 @@ monitoring:
   interval: 15s
 
 # For every pod, as in Kubernetes.
-podSecurityContext: {fsGroup: 65532}      # null on OpenShift
+# On OpenShift set podSecurityContext to null. Helm 4.2 ignores a null in a parent chart's values.yaml
+# (docs/reference/helm-chart.md#as-a-subchart).
+podSecurityContext: {fsGroup: 65532}
+env: []                       # such as [{name: HTTPS_PROXY, value: "http://proxy:3128"}]
+envFrom: []
+volumes: []                   # such as a directory with models
+volumeMounts: []
+
+# For every pod too. `router`, `ingestor`, `scorer` and `store` also take these values, for their own
+# pods (docs/reference/helm-chart.md#pod-placement).
 podLabels: {}
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []
 affinity: {}
 priorityClassName: ""
-env: []                       # such as [{name: HTTPS_PROXY, value: "http://proxy:3128"}]
-envFrom: []
-volumes: []                   # such as a directory with models
-volumeMounts: []
+topologySpreadConstraints: []             # empty: a role's pods prefer different zones and hosts

@@ -31,6 +31,7 @@ metadata:
   name: vllm-qwen3-32b-ingestor
 spec:
   maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       app.kubernetes.io/name: kvatlas
@@ -44,6 +45,7 @@ metadata:
   name: vllm-qwen3-32b-epp
 spec:
   maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       app.kubernetes.io/name: kvatlas
@@ -57,6 +59,7 @@ metadata:
   name: vllm-qwen3-32b-scorer
 spec:
   maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       app.kubernetes.io/name: kvatlas
@@ -172,7 +175,7 @@ spec:
     app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: ingestor
   ports:
-  - {name: events, port: 5557, targetPort: events}
+  - {name: events, port: 5557, targetPort: events, appProtocol: tcp}
 ---
 # Source: kvatlas/templates/ingestor.yaml
 apiVersion: v1
@@ -189,7 +192,7 @@ spec:
     app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: ingestor
   ports:
-  - {name: events, port: 5557, targetPort: events}
+  - {name: events, port: 5557, targetPort: events, appProtocol: tcp}
   - {name: http, port: 7501, targetPort: http}
 ---
 # Source: kvatlas/templates/ingestor.yaml
@@ -314,15 +317,26 @@ spec:
       serviceAccount: vllm-qwen3-32b-epp
       terminationGracePeriodSeconds: 40
       securityContext: {"fsGroup":65532}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/component: ingestor
+                  app.kubernetes.io/instance: vllm-qwen3-32b
+                  app.kubernetes.io/name: kvatlas
+              topologyKey: topology.kubernetes.io/zone
+            weight: 100
       topologySpreadConstraints:
-      - maxSkew: 1
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/component: ingestor
+            app.kubernetes.io/instance: vllm-qwen3-32b
+            app.kubernetes.io/name: kvatlas
+        maxSkew: 1
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: ScheduleAnyway
-        labelSelector:
-          matchLabels:
-            app.kubernetes.io/name: kvatlas
-            app.kubernetes.io/instance: "vllm-qwen3-32b"
-            app.kubernetes.io/component: ingestor
       containers:
       - name: kvatlas
         image: kvatlas:0.3.0
@@ -399,17 +413,28 @@ spec:
     spec:
       serviceAccountName: vllm-qwen3-32b-epp
       serviceAccount: vllm-qwen3-32b-epp
-      terminationGracePeriodSeconds: 130
+      terminationGracePeriodSeconds: 225
       securityContext: {"fsGroup":65532}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/component: router
+                  app.kubernetes.io/instance: vllm-qwen3-32b
+                  app.kubernetes.io/name: kvatlas
+              topologyKey: topology.kubernetes.io/zone
+            weight: 100
       topologySpreadConstraints:
-      - maxSkew: 1
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/component: router
+            app.kubernetes.io/instance: vllm-qwen3-32b
+            app.kubernetes.io/name: kvatlas
+        maxSkew: 1
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: ScheduleAnyway
-        labelSelector:
-          matchLabels:
-            app.kubernetes.io/name: kvatlas
-            app.kubernetes.io/instance: "vllm-qwen3-32b"
-            app.kubernetes.io/component: router
       containers:
       - name: kvatlas
         image: kvatlas:0.3.0
@@ -445,6 +470,7 @@ spec:
           httpGet: {path: /readyz, port: http, scheme: HTTP}
           periodSeconds: 2
           timeoutSeconds: 2
+        lifecycle: {preStop: {exec: {command: [kvatlas, sleep, "95"]}}}
         resources: {"limits":{"memory":"2Gi"},"requests":{"cpu":"1","memory":"2Gi"}}
         securityContext:
           allowPrivilegeEscalation: false
@@ -490,17 +516,28 @@ spec:
         checksum/config: 7bcf12edd5dada3b1c565b6d704d82c62192d78985c8903707fd97aeea3d386b
     spec:
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 45
+      terminationGracePeriodSeconds: 140
       securityContext: {"fsGroup":65532}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/component: scorer
+                  app.kubernetes.io/instance: vllm-qwen3-32b
+                  app.kubernetes.io/name: kvatlas
+              topologyKey: topology.kubernetes.io/zone
+            weight: 100
       topologySpreadConstraints:
-      - maxSkew: 1
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/component: scorer
+            app.kubernetes.io/instance: vllm-qwen3-32b
+            app.kubernetes.io/name: kvatlas
+        maxSkew: 1
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: ScheduleAnyway
-        labelSelector:
-          matchLabels:
-            app.kubernetes.io/name: kvatlas
-            app.kubernetes.io/instance: "vllm-qwen3-32b"
-            app.kubernetes.io/component: scorer
       containers:
       - name: kvatlas
         image: kvatlas:0.3.0
@@ -529,6 +566,7 @@ spec:
           httpGet: {path: /readyz, port: http, scheme: HTTP}
           periodSeconds: 2
           timeoutSeconds: 2
+        lifecycle: {preStop: {exec: {command: [kvatlas, sleep, "95"]}}}
         resources: {"limits":{"memory":"8Gi"},"requests":{"cpu":"1","memory":"3Gi"}}
         securityContext:
           allowPrivilegeEscalation: false
@@ -578,15 +616,26 @@ spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 40
       securityContext: {"fsGroup":65532}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/component: store
+                  app.kubernetes.io/instance: vllm-qwen3-32b
+                  app.kubernetes.io/name: kvatlas
+              topologyKey: topology.kubernetes.io/zone
+            weight: 100
       topologySpreadConstraints:
-      - maxSkew: 1
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/component: store
+            app.kubernetes.io/instance: vllm-qwen3-32b
+            app.kubernetes.io/name: kvatlas
+        maxSkew: 1
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: ScheduleAnyway
-        labelSelector:
-          matchLabels:
-            app.kubernetes.io/name: kvatlas
-            app.kubernetes.io/instance: "vllm-qwen3-32b"
-            app.kubernetes.io/component: store
       containers:
       - name: kvatlas
         image: kvatlas:0.3.0
@@ -634,7 +683,9 @@ spec:
         configMap: {name: vllm-qwen3-32b-kvatlas}
       - {name: cache, emptyDir: {}}
   volumeClaimTemplates:
-  - metadata: {name: data}
+  - apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata: {name: data}
     spec:
       accessModes: [ReadWriteOnce]
       resources: {requests: {storage: 20Gi}}

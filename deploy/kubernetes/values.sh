@@ -6,9 +6,16 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 # VALUES, then texts that Helm prints for them: in objects, notes or its refusal. A text after !
 # must be missing.
 gives() {
-  local printed text
+  local printed
   printed="$("${HELM:-helm}" install "${NAME:-q}" ../chart --dry-run=client --set access.enabled=false \
     --set image.repository=kvatlas,modelServers.matchLabels.app=engine --values "${VALUES:-/dev/null}" --set "$1" 2>&1)" || true
+  expect_texts "$printed" "$@"
+}
+
+# What Helm has printed, then the arguments of `gives`.
+expect_texts() {
+  local printed="$1" text
+  shift
   for text in "${@:2}"; do
     if [[ "$text" == !* ]]; then
       [[ "$printed" != *"${text#!}"* ]]
@@ -63,7 +70,7 @@ gives scorer.autoscaling.enabled=true 'needs size=replicated'
 gives size=replicated,events.atEpp=true 'targetPort: http-router'
 gives frontEnd=gateway,service.type=LoadBalancer 'name: q-clients' 'type: LoadBalancer'
 gives 'env[0].name=HTTPS_PROXY,env[0].value=proxy,podLabels.a=1,podAnnotations.b=false,priorityClassName=high' \
-  'name: HTTPS_PROXY' 'a: "1"' 'b: "false"' 'priorityClassName: "high"'
+  'name: HTTPS_PROXY' 'a: "1"' 'b: "false"' 'priorityClassName: high'
 gives "image.digest=sha256:$(printf '%064d' 0)" "image: kvatlas:$(../release/version.sh)@sha256:0"
 gives 'networkPolicy.engines[0].ipBlock.cidr=10.0.0.0/8' 'cidr: 10.0.0.0/8'
 gives size=replicated 'epp.pick_grpc=":50051"' 'port: 50051, targetPort: grpc-pick' 'name: q-pick' '{port: grpc-pick}]'
@@ -133,6 +140,56 @@ NAME=no gives size=small 'instance: "no"' 'name: "no"'
 NAME=7b gives size=small 'accepted: a letter'
 NAME=qwen2.5 gives size=small 'accepted: a letter'
 NAME="$(printf 'a%046d' 0)" gives size=replicated 'accepted: 46'
+
+# Service accounts are listed outside the Secret, except in the seed for pods of 0.3.0.
+account=access.enabled=true,access.serviceAccounts.team/app=ask
+gives "$account" $'of access.serviceAccounts.\n    ask service-account team/app' '!# From access.serviceAccounts:' \
+  'path: clients.d/service-accounts.clients' 'name: q-access-fleet, optional: true' '!helm.sh/hook'
+gives "$account,access.job=true" $'# From access.serviceAccounts:\n    ask service-account team/app'
+gives "$account,access.secret=own" 'secret: {name: own}' '!clients.d'
+
+# TEMPLATE, then as `gives`, for one template of a replicated release.
+template_gives() {
+  local printed
+  printed="$("${HELM:-helm}" template q ../chart --show-only "templates/$1.yaml" \
+    ${KUBERNETES:+--kube-version "$KUBERNETES" --api-versions apps/v1/Deployment} \
+    --set image.repository=kvatlas,modelServers.matchLabels.app=engine,size=replicated --set "$2")"
+  expect_texts "$printed" "${@:2}"
+}
+
+# Pods behind a headless Service serve until clients know their successor.
+waits='command: [kvatlas, sleep, "95"]'
+template_gives scorer frontEnd=none "$waits" 'terminationGracePeriodSeconds: 140'
+template_gives router frontEnd=picker "$waits" 'terminationGracePeriodSeconds: 225'
+template_gives router size=small,frontEnd=none "$waits"
+template_gives router size=small,frontEnd=none,small.persistence.enabled=true '!preStop'
+template_gives ingestor frontEnd=none '!preStop' 'unhealthyPodEvictionPolicy: AlwaysAllow'
+template_gives store frontEnd=none '!AlwaysAllow' $'- apiVersion: v1\n    kind: PersistentVolumeClaim'
+
+# Each role spreads, and has its own placement.
+zones='topologyKey: topology.kubernetes.io/zone'
+for role in router ingestor scorer store; do
+  template_gives $role "nodeSelector.pool=all,$role.nodeSelector.own=pool,podLabels.a=all,podLabels.b=all,$role.podLabels.b=own" \
+    "$zones" 'topologyKey: kubernetes.io/hostname' 'own: pool' '!pool: all' 'a: all' 'b: own' '!matchLabelKeys'
+done
+racks='affinity.podAntiAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].podAffinityTerm.topologyKey=rack'
+template_gives ingestor "$racks,store.priorityClassName=high" "$zones" 'topologyKey: rack' '!component: store' '!high'
+template_gives store 'store.topologySpreadConstraints[0].topologyKey=rack' 'topologyKey: rack' labelSelector "!$zones" '!hostname'
+KUBERNETES=1.31.0 template_gives scorer frontEnd=none pod-template-hash
+KUBERNETES=1.28.0 template_gives scorer frontEnd=none '!matchLabelKeys'
+
+# No port with TLS is left to a name that means plaintext.
+for size in small replicated; do
+  gives "size=$size,access.enabled=true" 'grpc-scorer, appProtocol: tls}' 'targetPort: events, appProtocol: tcp}' \
+    '!targetPort: '{http,grpc-scorer,grpc-pick,grpc-store,events}'}'
+done
+gives size=replicated '!appProtocol: tls'
+gives size=replicated,config.store.tls.certificate=/own 'grpc-store, appProtocol: tls}' 'targetPort: grpc-scorer}'
+
+# The release's pods reach each other at every port, whoever else is admitted.
+template_gives network-policy networkPolicy.operators=null \
+  $'# each other\n    - podSelector:\n        matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: "q"}\n  - ports:' \
+  'policyTypes: [Ingress]' '!grpc-store' '!port: http'
 
 # The objects that Argo CD compares: all but its hooks.
 compared() {

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from functools import partial
 
 from cluster import Skipped, require, step, wait_for
+from credentials import change_clients, keep_credentials
 from groups import multi_node, multi_node_examples
 from load import Load, load
 from manifests import manifests_in_any_order, providers
@@ -176,7 +177,8 @@ def rollback(release: Release) -> None:
         running.calm_down()
         release.deploy(settings, "--set-string=env[0].name=KVATLAS__STORE__KEEP_FORMAT,env[0].value=true")
         step("rollback to the previous release")
-        release.roll_back()
+        # `helm rollback` to a revision of 0.3.0 would apply its Secret.
+        release.deploy(settings, version=old)
         release.wait_for_voters(3)
 
 
@@ -232,6 +234,10 @@ SCENARIOS: dict[str, Callable[[Release], None]] = {
     "upgrade-small": upgrade("size=small", publishing_to("q-epp"), "--reuse-values"),
     "upgrade-replicated": upgrade(f"{REPLICATED},{REPLAY}", publishing_to("q-ingestor")),
     "upgrade-volume": upgrade_with_volume,
+    "upgrade-credentials": lambda release: keep_credentials(release, previous(release)),
+    "upgrade-clients": lambda release: change_clients(release, previous(release)),
+    "credentials": keep_credentials,
+    "clients": change_clients,
     "rollback": rollback,
     "sizes": sizes,
     "volume": volume,

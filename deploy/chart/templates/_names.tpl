@@ -102,6 +102,11 @@ resources: {requests: {storage: {{ .size }}}}
 {{- end }}
 {{- end }}
 
+{{/* Not empty if the chart generates that Secret. */}}
+{{- define "kvatlas.generatesAccess" -}}
+{{- if and .Values.access.enabled (not .Values.access.secret) }}true{{ end }}
+{{- end }}
+
 {{/* What all processes are probed by: (list $ "/readyz" "http"). */}}
 {{- define "kvatlas.probe" -}}
 httpGet: {path: {{ index . 1 }}, port: {{ index . 2 }}, scheme: {{ include "kvatlas.scheme" (index . 0) | upper }}}
@@ -128,4 +133,14 @@ looks like an installation. A cluster returns a list even if it has no Secrets.
 */}}
 {{- define "kvatlas.seesCluster" -}}
 {{- if lookup "v1" "Secret" .Release.Namespace "" }}true{{ end }}
+{{- end }}
+
+{{/*
+Ends the entry of a Service's port, if the section `access` or `store` gives that port TLS: (list $ "access").
+A service mesh would otherwise go by the port's name, where grpc and http mean plaintext.
+*/}}
+{{- define "kvatlas.tlsProtocol" -}}
+{{- $config := include "kvatlas.configFile" (index . 0) | fromYaml }}
+{{- $tls := eq (index . 1) "store" | ternary ($config.store).tls $config.access }}
+{{- if ($tls).certificate }}, appProtocol: tls{{ end }}
 {{- end }}

@@ -2,11 +2,12 @@
 The pod of a role. Takes a dict:
   root       the chart's scope
   role       its name in labels
-  settings   its values: replicas, resources
+  settings   its values: replicas, resources, placement
   args       of kvatlas
   ports      by name; `http` has metrics and health
   httpName   another name for that port, or nothing
   grace      seconds from SIGTERM to SIGKILL
+  preStop    seconds for which a terminating pod serves before SIGTERM, or nothing
   account    whether it asks the API server
   store      for nodes and ingestors, their entry of "kvatlas.stores"
   claim      a PersistentVolumeClaim for the index, or nothing
@@ -22,9 +23,11 @@ The pod of a role. Takes a dict:
 metadata:
   labels:
     {{- $own := include "kvatlas.workloadLabels" . | fromYaml }}
-    {{- include "kvatlas.texts" $values.podLabels | fromJson | merge $own | toYaml | nindent 4 }}
+    {{- $ofRole := include "kvatlas.texts" .settings.podLabels | fromJson }}
+    {{- include "kvatlas.texts" $values.podLabels | fromJson | merge $own $ofRole | toYaml | nindent 4 }}
   annotations:
-    {{- include "kvatlas.texts" $values.podAnnotations | fromJson | merge $checksum | toYaml | nindent 4 }}
+    {{- $ofRole := include "kvatlas.texts" .settings.podAnnotations | fromJson }}
+    {{- include "kvatlas.texts" $values.podAnnotations | fromJson | merge $checksum $ofRole | toYaml | nindent 4 }}
 spec:
   {{- if or .account $values.access.serviceAccounts }}
   serviceAccountName: {{ .root.Release.Name }}-epp
@@ -33,32 +36,14 @@ spec:
   {{- else }}
   automountServiceAccountToken: false
   {{- end }}
-  terminationGracePeriodSeconds: {{ .grace }}
+  terminationGracePeriodSeconds: {{ add .grace (.preStop | default 0) }}
   {{- with $values.imagePullSecrets }}
   imagePullSecrets: {{ toJson . }}
   {{- end }}
   {{- with $values.podSecurityContext }}
   securityContext: {{ toJson . }}
   {{- end }}
-  {{- with $values.nodeSelector }}
-  nodeSelector: {{ toJson . }}
-  {{- end }}
-  {{- with $values.tolerations }}
-  tolerations: {{ toJson . }}
-  {{- end }}
-  {{- with $values.affinity }}
-  affinity: {{ toJson . }}
-  {{- end }}
-  {{- with $values.priorityClassName }}
-  priorityClassName: {{ quote . }}
-  {{- end }}
-  topologySpreadConstraints:
-  - maxSkew: 1
-    topologyKey: kubernetes.io/hostname
-    whenUnsatisfiable: ScheduleAnyway
-    labelSelector:
-      matchLabels:
-        {{- include "kvatlas.workloadLabels" . | nindent 8 }}
+  {{- include "kvatlas.placement" . | nindent 2 }}
   containers:
   - name: kvatlas
     image: {{ include "kvatlas.image" .root }}
@@ -123,6 +108,10 @@ spec:
       {{ include "kvatlas.probe" (list .root "/readyz" $http) }}
       periodSeconds: 2
       timeoutSeconds: 2
+    {{- with .preStop }}
+    {{- /* The image has no shell, and Kubernetes has its own sleep action only from 1.30. */}}
+    lifecycle: {preStop: {exec: {command: [kvatlas, sleep, {{ quote . }}]}}}
+    {{- end }}
     resources: {{ toJson .settings.resources }}
     securityContext:
       allowPrivilegeEscalation: false
@@ -133,7 +122,7 @@ spec:
     volumeMounts:
     - {name: config, mountPath: /etc/kvatlas, readOnly: true}
     {{- if $access }}
-    - {name: access, mountPath: /etc/kvatlas-access, readOnly: true}
+    - {name: kvatlas-access, mountPath: /etc/kvatlas-access, readOnly: true}
     {{- end }}
     {{- if $secrets }}
     - {name: kvatlas-secrets, mountPath: /etc/kvatlas-secrets, readOnly: true}
@@ -153,8 +142,15 @@ spec:
   - name: config
     configMap: {name: {{ .root.Release.Name }}-kvatlas}
   {{- if $access }}
-  - name: access
-    secret: {secretName: {{ $access }}}
+  - name: kvatlas-access
+    projected:
+      sources:
+      - secret: {name: {{ $access }}}
+      {{- if include "kvatlas.generatesAccess" .root }}
+      - secret: {name: {{ $access }}-fleet, optional: true, items: [{key: clients, path: clients.d/fleet.clients}]}
+      {{- /* Optional, because the check before an upgrade sees the previous ConfigMap. */}}
+      - configMap: {name: {{ $name }}-kvatlas, optional: true, items: [{key: service-accounts, path: clients.d/service-accounts.clients}]}
+      {{- end }}
   {{- end }}
   {{- with $secrets }}
   - name: kvatlas-secrets
@@ -183,6 +179,12 @@ spec:
   {{- end }}
 {{- end }}
 
+{{/*
+The seconds until the clients of a headless Service know a new pod. DNS keeps an answer for 30 s,
+and a gRPC client resolves the name again when its connection is renewed, which takes up to 60 s.
+*/}}
+{{- define "kvatlas.clientsDelay" -}}95{{- end }}
+
 {{/* The labels that select such pods. */}}
 {{- define "kvatlas.workloadLabels" -}}
 {{ include "kvatlas.selector" (list .root .role) }}
@@ -205,7 +207,7 @@ spec:
   replicas: {{ .settings.replicas }}
   {{- end }}
   {{- if eq .role "scorer" }}
-  {{- /* Pickers find scorers by DNS, which keeps an answer for 30 s. An old one stays until they know the new one. */}}
+  {{- /* Scorers of 0.3.0 have no preStop hook. This keeps an old one until DNS lists the new one. */}}
   minReadySeconds: 40
   {{- end }}
   {{- if .claim }}
@@ -229,6 +231,10 @@ metadata:
   name: {{ (.store).prefix | default .root.Release.Name }}-{{ .name }}
 spec:
   maxUnavailable: 1
+  {{- if ne .role "store" }}
+  {{- /* While the store is down these pods may all be unready, which must not block a node's drain. */}}
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  {{- end }}
   selector:
     matchLabels:
       {{- include "kvatlas.workloadLabels" . | nindent 6 }}

@@ -1,42 +1,54 @@
-{{- if and .Values.access.enabled (not .Values.access.secret) }}
+{{- /*
+The credentials belong to the operator, who edits them (docs/guides/deploy/security.md). A rollback
+applies an old manifest, so Helm creates them by hooks, which are rendered only while their Secret is absent.
+*/}}
+{{- if include "kvatlas.generatesAccess" . }}
 {{- $secret := include "kvatlas.access" . }}
-{{- $kept := (lookup "v1" "Secret" .Release.Namespace $secret).data }}
-{{- $accounts := include "kvatlas.accountClients" . }}
-# The certificate that all processes show to each other, and who may ask them
-# (docs/guides/deploy/security.md). Made once, and kept by upgrades with all changes.
+{{- $installed := lookup "v1" "Secret" .Release.Namespace $secret }}
+{{- if not $installed.data }}
+# The certificate that all processes show to each other, and who may ask them.
 apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $secret }}
-  annotations:
-    # Running clients have this authority and these tokens, also after a reinstallation.
-    helm.sh/resource-policy: keep
-{{- if $kept }}
-{{- $others := regexReplaceAll "# From access.serviceAccounts:\n.*\n?" (b64dec $kept.clients) "" | trimSuffix "\n" }}
-{{- range $entry, $client := include "kvatlas.fleetClients" . | fromYaml }}
-{{- if not (hasKey $kept $entry) }}
-{{- $token := randAlphaNum 40 }}
-{{- $_ := set $kept $entry (b64enc $token) }}
-{{- $others = printf "%s\n%s %s" $others $client $token }}
-{{- end }}
-{{- end }}
-data: {{ printf "%s\n%s" $others $accounts | b64enc | set $kept "clients" | toJson }}
-{{- else if or (not .Values.access.job) (include "kvatlas.seesCluster" .) }}
+{{- if include "kvatlas.seesCluster" . }}
+  {{- include "kvatlas.createdOnce" . | nindent 2 }}
 {{- include "kvatlas.newCredentials" . }}
 {{- else }}
+  {{- /* No hook, because Argo CD would prune the Secret. */}}
+  annotations:
+    helm.sh/resource-policy: keep
+{{- if .Values.access.job }}
     argocd.argoproj.io/sync-wave: "-2"
-    {{- /* Argo CD does not compare hooks, so a change of the accounts must show here to start a sync. */}}
-    checksum/service-accounts: {{ sha256sum $accounts | quote }}
 ---
 {{ include "kvatlas.accessJob" . }}
+{{- else }}
+{{- include "kvatlas.newCredentials" . }}
+{{- end }}
+{{- end }}
+{{- else if include "kvatlas.sharesIndex" . }}
+{{- $hasTokens := pick $installed.data "peer-token" "scheduler-token" }}
+{{- if not (or $hasTokens (lookup "v1" "Secret" .Release.Namespace (printf "%s-fleet" $secret))) }}
+# The tokens for other clusters, of a release that was installed without them.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $secret }}-fleet
+  {{- include "kvatlas.createdOnce" . | nindent 2 }}
+stringData:
+  {{- include "kvatlas.newTokens" (list (include "kvatlas.fleetClients" . | fromYaml) list) }}
+{{- end }}
 {{- end }}
 {{- end }}
 
-{{- /* The lines of `clients` for access.serviceAccounts. `kvatlas fill-secret` knows their comment too. */}}
-{{- define "kvatlas.accountClients" }}
-{{- range $account, $right := .Values.access.serviceAccounts }}
-{{- printf "# From access.serviceAccounts:\n%s service-account %s\n" $right $account }}
-{{- end }}
+{{- /* The metadata of such a hook. Helm's marks of ownership let the chart of 0.3.0 adopt the Secret. */}}
+{{- define "kvatlas.createdOnce" -}}
+labels: {app.kubernetes.io/managed-by: Helm}
+annotations:
+  helm.sh/hook: pre-install,pre-upgrade
+  helm.sh/resource-policy: keep
+  meta.helm.sh/release-name: {{ quote .Release.Name }}
+  meta.helm.sh/release-namespace: {{ quote .Release.Namespace }}
 {{- end }}
 
 {{- /* The tokens for other clusters, by their entries. `kvatlas fill-secret` knows these entries too. */}}
@@ -59,24 +71,23 @@ scheduler-token: ask token schedulers
 {{- $hosts = concat $hosts (list $host (printf "%s.%s.svc" $host $.Release.Namespace)) }}
 {{- end }}
 {{- $own := genSignedCert (printf "%s.kvatlas" $name) (list "127.0.0.1") $hosts 3650 $authority }}
-{{- $token := randAlphaNum 40 }}
-{{- $metrics := randAlphaNum 40 }}
+{{- $clients := dict "token" "administer token operators" "metrics-token" "ask token metrics" }}
+{{- $clients = include "kvatlas.fleetClients" . | fromYaml | merge $clients }}
 stringData:
   ca.crt: {{ toJson $authority.Cert }}
   tls.crt: {{ toJson $own.Cert }}
   tls.key: {{ toJson $own.Key }}
-  token: {{ quote $token }}
-  metrics-token: {{ quote $metrics }}
-  {{- $ofFleet := list }}
-  {{- range $entry, $client := include "kvatlas.fleetClients" . | fromYaml }}
+  {{- include "kvatlas.newTokens" (list $clients (printf "administer certificate %s.kvatlas" $name | list)) }}
+{{- end }}
+
+{{- /* An entry with a new token for each client, and last the entry `clients`: (list CLIENTS-BY-ENTRY FIRST-LINES). */}}
+{{- define "kvatlas.newTokens" }}
+  {{- $lines := index . 1 }}
+  {{- range $entry, $client := index . 0 }}
   {{- $token := randAlphaNum 40 }}
-  {{- $ofFleet = append $ofFleet (printf "%s %s" $client $token) }}
+  {{- $lines = append $lines (printf "%s %s" $client $token) }}
   {{ $entry }}: {{ quote $token }}
   {{- end }}
   clients: |
-    administer certificate {{ $name }}.kvatlas
-    administer token operators {{ $token }}
-    ask token metrics {{ $metrics }}
-    {{- range $ofFleet }}{{ nindent 4 . }}{{ end }}
-    {{- with include "kvatlas.accountClients" . }}{{ trim . | nindent 4 }}{{ end }}
+    {{- join "\n" $lines | nindent 4 }}
 {{- end }}

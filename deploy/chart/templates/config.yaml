@@ -4,6 +4,13 @@ kind: ConfigMap
 metadata:
   name: {{ $name }}-kvatlas
 data:
+  {{- if include "kvatlas.generatesAccess" . }}
+  service-accounts: |
+    # The clients of access.serviceAccounts.
+    {{- range $account, $right := .Values.access.serviceAccounts }}
+    {{ $right }} service-account {{ $account }}
+    {{- end }}
+  {{- end }}
   # docs/reference/configuration.md. One file for all roles.
   config.yaml: |
     {{- include "kvatlas.configFile" . | nindent 4 }}

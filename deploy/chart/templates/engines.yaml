@@ -13,7 +13,7 @@ spec:
   selector: {{ include "kvatlas.engineLabels" . }}
   ports:
   {{- range $ports }}
-  - {name: port-{{ . }}, port: {{ . }}}
+  - {name: port-{{ . }}, port: {{ . }}{{ if eq (toString .) (toString $.Values.modelServers.eventPort) }}, appProtocol: tcp{{ end }}}
   {{- end }}
 {{- end }}
 {{- $taken := list (printf "%s-events" .Release.Name) (printf "%s-ingestor" .Release.Name) }}

@@ -1,5 +1,6 @@
 {{- $name := .Release.Name }}
 {{- $small := eq .Values.size "small" }}
+{{- $tls := include "kvatlas.tlsProtocol" (list $ "access") }}
 {{- $selector := include "kvatlas.selector" (list $ ($small | ternary "router" "ingestor")) }}
 {{- range include "kvatlas.stores" . | fromJsonArray }}
 # Where engines publish that do not listen, in every size.
@@ -11,7 +12,7 @@ spec:
   selector:
     {{- include "kvatlas.workloadLabels" (dict "root" $ "role" ($small | ternary "router" "ingestor") "store" .) | nindent 4 }}
   ports:
-  - {name: events, port: 5557, targetPort: events}
+  - {name: events, port: 5557, targetPort: events, appProtocol: tcp}
 ---
 {{- end }}
 apiVersion: v1
@@ -27,10 +28,10 @@ spec:
     {{- $selector | nindent 4 }}
   ports:
   {{- if not .Values.stores }}
-  - {name: events, port: 5557, targetPort: events}
+  - {name: events, port: 5557, targetPort: events, appProtocol: tcp}
   {{- end }}
 {{- if not $small }}
-  - {name: http, port: 7501, targetPort: http}
+  - {name: http, port: 7501, targetPort: http{{ $tls }}}
 ---
 # This name stands for the address of every ingestor, ready or not.
 apiVersion: v1
@@ -43,7 +44,7 @@ spec:
   selector:
     {{- $selector | nindent 4 }}
   ports:
-  - {name: http, port: 7501, targetPort: http}
+  - {name: http, port: 7501, targetPort: http{{ $tls }}}
 {{- range include "kvatlas.stores" . | fromJsonArray }}
 ---
 {{- /* The ingestors of one of several stores have only its pods as their pool. */}}

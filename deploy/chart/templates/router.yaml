@@ -2,6 +2,7 @@
 {{- if include "kvatlas.hasRouter" . }}
 {{- $name := .Release.Name }}
 {{- $small := eq .Values.size "small" }}
+{{- $tls := include "kvatlas.tlsProtocol" (list $ "access") }}
 {{- $gateway := eq .Values.frontEnd "gateway" }}
 {{- $picker := eq .Values.frontEnd "picker" }}
 {{- $discovery := include "kvatlas.discovery" . }}
@@ -53,6 +54,10 @@ release, and each of its ports leads to those that have a port of that name.
 {{- $settings := $small | ternary (merge (dict "replicas" 1) .Values.small) .Values.router }}
 {{- $role := dict "root" $ "name" "epp" "role" "router" "settings" $settings
   "args" $args "ports" $ports "httpName" $http "grace" ($gateway | ternary 650 130) "account" (ne $discovery "dns") "claim" $claim }}
+{{- /* Only pods behind a headless Service wait. With a volume, the next pod could not start meanwhile. */}}
+{{- if or (not $small) (and (eq .Values.frontEnd "none") (not $claim)) }}
+{{- $_ := set $role "preStop" (include "kvatlas.clientsDelay" .) }}
+{{- end }}
 {{- $service := .Values.service | default dict }}
 {{- $isExposed := include "kvatlas.isExposed" . }}
 {{- $forClients := $gateway | ternary (printf "- {name: api, port: %d, targetPort: api}" ((.Values.gateway).tlsSecret | empty | ternary 80 443))
@@ -80,14 +85,14 @@ spec:
   {{- if or $gateway $picker }}
   {{- $forClients | nindent 2 }}
   {{- end }}
-  - {name: http, port: {{ $ports.http }}, targetPort: {{ $http }}}
+  - {name: http, port: {{ $ports.http }}, targetPort: {{ $http }}{{ $tls }}}
   {{- if or $small $passesEvents }}
-  - {name: events, port: 5557, targetPort: events}
+  - {name: events, port: 5557, targetPort: events, appProtocol: tcp}
   {{- end }}
   {{- if $small }}
-  - {name: grpc-scorer, port: 50051, targetPort: grpc-scorer}
+  - {name: grpc-scorer, port: 50051, targetPort: grpc-scorer{{ $tls }}}
   {{- else }}
-  - {name: grpc-pick, port: 50051, targetPort: grpc-pick}
+  - {name: grpc-pick, port: 50051, targetPort: grpc-pick{{ $tls }}}
   {{- end }}
 {{- if and $isExposed (or $gateway $picker) }}
 ---
@@ -107,7 +112,7 @@ spec:
   selector:
     {{- include "kvatlas.selector" (list $ "router") | nindent 4 }}
   ports:
-  - {name: grpc-pick, port: {{ get $ports "grpc-pick" }}, targetPort: grpc-pick}
+  - {name: grpc-pick, port: {{ get $ports "grpc-pick" }}, targetPort: grpc-pick{{ $tls }}}
 {{- end }}
 {{- if $claim }}
 ---

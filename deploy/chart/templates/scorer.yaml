@@ -1,14 +1,15 @@
 {{- $small := eq .Values.size "small" }}
+{{- $tls := include "kvatlas.tlsProtocol" (list $ "access") }}
 {{- if not $small }}
 {{- $role := dict "root" $ "name" "scorer" "role" "scorer" "settings" .Values.scorer "grace" 45
-  "args" (list "scorer") "ports" (dict "grpc-scorer" 50051 "http" 8090) }}
+  "preStop" (include "kvatlas.clientsDelay" .) "args" (list "scorer") "ports" (dict "grpc-scorer" 50051 "http" 8090) }}
 {{ include "kvatlas.deployment" $role }}
 ---
 {{ include "kvatlas.budget" $role }}
 {{- end }}
 {{- if or (not $small) (eq .Values.frontEnd "none") }}
 {{- $pods := $small | ternary "router" "scorer" }}
-{{- $ports := "- {name: grpc-scorer, port: 50051, targetPort: grpc-scorer}\n- {name: http, port: 8090, targetPort: http}" }}
+{{- $ports := printf "- {name: grpc-scorer, port: 50051, targetPort: grpc-scorer%s}\n- {name: http, port: 8090, targetPort: http%s}" $tls $tls }}
 ---
 # This name stands for every ready scorer. Pickers and gRPC clients choose among them.
 apiVersion: v1

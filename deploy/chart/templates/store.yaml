@@ -28,7 +28,10 @@ spec:
   template:
     {{- include "kvatlas.pod" $role | nindent 4 }}
   volumeClaimTemplates:
-  - metadata: {name: data}
+  {{- /* The API server adds the version and the kind, so a tool that compares would find a difference. */}}
+  - apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata: {name: data}
     spec:
       {{- include "kvatlas.claim" $.Values.store.persistence | nindent 6 }}
 ---
@@ -48,6 +51,6 @@ spec:
   selector:
     {{- include "kvatlas.selector" (list $ "store") | nindent 4 }}
   ports:
-  - {name: grpc-store, port: 7400, targetPort: grpc-store}
-  - {name: http, port: 7401, targetPort: http}
+  - {name: grpc-store, port: 7400, targetPort: grpc-store{{ include "kvatlas.tlsProtocol" (list $ "store") }}}
+  - {name: http, port: 7401, targetPort: http{{ include "kvatlas.tlsProtocol" (list $ "access") }}}
 {{- end }}

@@ -104,7 +104,7 @@ spec:
     app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: router
   ports:
-  - {name: events, port: 5557, targetPort: events}
+  - {name: events, port: 5557, targetPort: events, appProtocol: tcp}
 ---
 # Source: kvatlas/templates/ingestor.yaml
 apiVersion: v1
@@ -117,7 +117,7 @@ spec:
     app.kubernetes.io/instance: "vllm-qwen3-32b"
     app.kubernetes.io/component: router
   ports:
-  - {name: events, port: 5557, targetPort: events}
+  - {name: events, port: 5557, targetPort: events, appProtocol: tcp}
 ---
 # Source: kvatlas/templates/router.yaml
 apiVersion: v1
@@ -137,7 +137,7 @@ spec:
   - {name: grpc-ext-proc, port: 9002, targetPort: grpc-ext-proc, appProtocol: http2}
   - {name: grpc-health, port: 9003, targetPort: grpc-health}
   - {name: http, port: 8090, targetPort: http}
-  - {name: events, port: 5557, targetPort: events}
+  - {name: events, port: 5557, targetPort: events, appProtocol: tcp}
   - {name: grpc-scorer, port: 50051, targetPort: grpc-scorer}
 ---
 # Source: kvatlas/templates/router.yaml
@@ -171,14 +171,14 @@ spec:
       terminationGracePeriodSeconds: 130
       securityContext: {"fsGroup":65532}
       topologySpreadConstraints:
-      - maxSkew: 1
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/component: router
+            app.kubernetes.io/instance: vllm-qwen3-32b
+            app.kubernetes.io/name: kvatlas
+        maxSkew: 1
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: ScheduleAnyway
-        labelSelector:
-          matchLabels:
-            app.kubernetes.io/name: kvatlas
-            app.kubernetes.io/instance: "vllm-qwen3-32b"
-            app.kubernetes.io/component: router
       containers:
       - name: kvatlas
         image: kvatlas:0.3.0
