@@ -141,10 +141,13 @@ impl Negotiator {
         if let Some(rules) = self.rules_seen
             && self.is_epoch_new()
         {
-            // The processes that have yet to register may know no later rules.
+            // The processes that have yet to register may know no later rules, and may ask for the
+            // limit in force. Only a lack of memory lowers it meanwhile.
             offers.push(Offer {
+                rules,
+                blocks: current.map_or(0, |current| current.blocks),
+                is_default: true,
                 capacity,
-                ..Offer::fixed(rules, 0)
             });
         }
 
