@@ -45,7 +45,7 @@ subjects:
 - {kind: ServiceAccount, name: {{ $name }}}
 ---
 {{- /* The Job has the image, the placement and the restrictions of all other pods. */}}
-{{- $role := dict "root" . "role" "access" "settings" .Values.small "ports" (dict "http" 8090) "grace" 1 }}
+{{- $role := dict "root" . "role" "access" "settings" (include "kvatlas.hookSettings" . | fromYaml) "ports" (dict "http" 8090) "grace" 1 }}
 {{- $pod := include "kvatlas.pod" $role | fromYaml }}
 {{- /* `kubectl apply` can neither change nor repeat a Job that still exists, so other values give another name. */}}
 {{- $checksum := list .Release.Name .Chart .Values | toJson | sha256sum | trunc 8 }}

@@ -42,3 +42,9 @@ zones would turn the one for hosts off on nodes without a zone label.
 {{- $terms := append (get $antiAffinity $preferred | default list) (dict "weight" 100 "podAffinityTerm" $term) }}
 {{- $_ := set $spec "affinity" (set $affinity "podAntiAffinity" (set $antiAffinity $preferred $terms)) }}
 {{- end }}
+
+{{/* The settings of a hook's pod. It may run on the nodes that the scorers use. */}}
+{{- define "kvatlas.hookSettings" -}}
+{{- $role := eq .Values.size "small" | ternary .Values.small .Values.scorer }}
+{{- merge (pick $role "nodeSelector" "tolerations") .Values.small | toYaml }}
+{{- end }}

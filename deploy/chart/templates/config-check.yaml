@@ -13,7 +13,7 @@ and with a volume the old pod ends before the new one starts.
 {{- $role := eq .Values.frontEnd "gateway" | ternary "gateway" ($small | ternary "standalone" "epp") }}
 {{- $args := concat (list "config" "check" "--role" $role) (include "kvatlas.poolArgs" . | fromJsonArray) }}
 {{- if not $recreates }}{{ $args = append $args "--no-files" }}{{ end }}
-{{- $pod := include "kvatlas.pod" (dict "root" $ "role" "check" "settings" .Values.small "args" $args "ports" (dict "http" 8090) "grace" 1) | fromYaml }}
+{{- $pod := include "kvatlas.pod" (dict "root" $ "role" "check" "settings" (include "kvatlas.hookSettings" $ | fromYaml) "args" $args "ports" (dict "http" 8090) "grace" 1) | fromYaml }}
 {{- $container := omit (first $pod.spec.containers) "ports" "startupProbe" "livenessProbe" "readinessProbe" "resources" }}
 {{- $_ := set $container "resources" (fromYaml "{requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 1Gi}}") }}
 {{- $config := fromYaml `{name: config, downwardAPI: {items: [{path: config.yaml, fieldRef: {fieldPath: "metadata.annotations['config']"}}]}}` }}
