@@ -12,6 +12,7 @@ mod access_secret;
 mod cluster;
 mod deletion_costs;
 mod driver;
+mod errors;
 mod follow;
 mod pod_checks;
 mod token_review;
@@ -23,7 +24,7 @@ use common_server::no_proxy::https_proxy_for;
 use futures::future::BoxFuture;
 use http::Uri;
 use http::header::{HeaderValue, USER_AGENT};
-use kube::config::{InferConfigError, Kubeconfig};
+use kube::config::Kubeconfig;
 use kube::{Client, Config};
 use tokio::sync::{mpsc, watch};
 
@@ -111,10 +112,12 @@ pub fn follow_kubernetes(
 
 #[derive(Debug, thiserror::Error)]
 pub enum AccessError {
-    #[error("no access to Kubernetes: give a kubeconfig, or run in a pod with a service account")]
-    Infer(#[source] Box<InferConfigError>),
-    #[error("the credentials for Kubernetes cannot be used")]
-    Credentials(#[source] Box<kube::Error>),
+    #[error(
+        "no access to Kubernetes: give a kubeconfig, or run in a pod with a service account: {0}"
+    )]
+    Infer(String),
+    #[error("the credentials for Kubernetes cannot be used: {0}")]
+    Credentials(String),
     #[error(
         "the proxy {host} for Kubernetes is not an HTTP proxy: give a URL with http:// or https:// \
          in the kubeconfig's proxy-url or in HTTPS_PROXY"
@@ -130,7 +133,7 @@ impl From<kube::Error> for AccessError {
             | kube::Error::ProxyProtocolDisabled { proxy_url, .. } => Self::Proxy {
                 host: proxy_url.host().unwrap_or_default().to_owned(),
             },
-            other => Self::Credentials(Box::new(other)),
+            other => Self::Credentials(errors::describe(&other)),
         }
     }
 }
@@ -141,7 +144,8 @@ async fn client(access: Option<Config>) -> Result<(Client, String), AccessError>
         Some(config) => config,
         None => {
             let inferred = Config::infer().await;
-            let mut config = inferred.map_err(|error| AccessError::Infer(Box::new(error)))?;
+            let mut config =
+                inferred.map_err(|error| AccessError::Infer(errors::describe(&error)))?;
             config.proxy_url = kubeconfig_proxy(&config.cluster_url);
             config
         }

@@ -50,7 +50,7 @@ async fn read(secrets: &Api<Secret>, name: &str) -> Result<Secret, String> {
 }
 
 fn failure(verb: &str, name: &str, error: &kube::Error) -> String {
-    let cause = with_causes(error);
+    let cause = super::errors::describe(error);
     format!("cannot {verb} the Secret {name}: {cause}; apply all of the chart's objects again")
 }
 

@@ -388,13 +388,6 @@ fn fault(error: &kube::Error) -> Fault {
             401 | 403 => Fault::Forbidden(truncate(&status.message)),
             code => Fault::Other(truncate(&format!("{code} {}", status.message))),
         },
-        other => {
-            // The root cause is more specific than the error itself.
-            let mut cause: &dyn std::error::Error = other;
-            while let Some(deeper) = cause.source() {
-                cause = deeper;
-            }
-            Fault::Other(truncate(&cause.to_string()))
-        }
+        other => Fault::Other(truncate(&super::errors::root_cause(other))),
     }
 }

@@ -1,7 +1,6 @@
 //! Identifies a client's token through the Kubernetes TokenReview API.
 
 use common_server::access::service_account_of;
-use common_server::diagnosis::with_causes;
 use futures::future::BoxFuture;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus};
 use kube::Api;
@@ -59,7 +58,7 @@ impl TokenReviewer {
         };
         match self.0.create(&PostParams::default(), &review).await {
             Ok(reviewed) => Ok(reviewed.status.unwrap_or_default()),
-            Err(error) => Err(with_causes(&error)),
+            Err(error) => Err(super::errors::describe(&error)),
         }
     }
 }
