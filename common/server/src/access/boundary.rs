@@ -1,7 +1,7 @@
 //! Requests that a port refuses whatever the caller's rights: those from other machines to a
 //! private process, and changes from the web pages of other sites (cross-site request forgery).
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::LazyLock;
 
 use axum::http::header::{HOST, ORIGIN};
@@ -16,6 +16,23 @@ static HOST_NAME: LazyLock<String> = LazyLock::new(|| {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
     name.unwrap_or_default().trim().to_owned()
 });
+
+/// Istio's sidecar forwards the requests of other pods from this address.
+const SIDECAR: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 6);
+
+/// Marks a request that comes over loopback, but names another host. The handlers of gRPC do not see
+/// the `:authority` themselves.
+#[derive(Clone, Copy)]
+pub(super) struct NamesOtherHost;
+
+impl NamesOtherHost {
+    pub(super) fn mark<B>(request: &mut Request<B>) {
+        let remote_address = request.extensions().get().and_then(ClientInfo::address);
+        if is_over_loopback(remote_address) && !is_local_request(request) {
+            request.extensions_mut().insert(Self);
+        }
+    }
+}
 
 #[derive(Clone, Copy)]
 pub struct Boundary {
@@ -33,7 +50,7 @@ impl Boundary {
 
         let is_public = matches!(path, "/healthz" | "/readyz" | "/metrics")
             || path.starts_with("/grpc.health.v1.Health/");
-        if self.is_private && !is_public && !is_local(remote_address, headers) {
+        if self.is_private && !is_public && !is_local_request(request) {
             return Err(Denied::NotLocal);
         }
 
@@ -50,6 +67,13 @@ impl Boundary {
     }
 }
 
+/// HTTP/2 has the host in the URI's authority.
+fn is_local_request<B>(request: &Request<B>) -> bool {
+    let remote_address = request.extensions().get().and_then(ClientInfo::address);
+    is_local(remote_address, request.headers())
+        && request.uri().authority().is_none_or(names_this_machine)
+}
+
 /// Whether a request comes over loopback and names this machine. A web page whose name resolves to
 /// 127.0.0.1 comes over loopback too, but with its own name as `Host`.
 pub(crate) fn is_local(remote_address: Option<SocketAddr>, headers: &HeaderMap) -> bool {
@@ -57,14 +81,12 @@ pub(crate) fn is_local(remote_address: Option<SocketAddr>, headers: &HeaderMap) 
         return false;
     }
 
-    match headers.get(HOST) {
-        Some(host) => Authority::try_from(host.as_bytes()).is_ok_and(names_this_machine),
-        // gRPC has no `Host`, and browsers cannot speak it.
-        None => true,
-    }
+    headers.get(HOST).is_none_or(|host| {
+        Authority::try_from(host.as_bytes()).is_ok_and(|authority| names_this_machine(&authority))
+    })
 }
 
-fn names_this_machine(authority: Authority) -> bool {
+fn names_this_machine(authority: &Authority) -> bool {
     let host = authority
         .host()
         .trim_matches(['[', ']'])
@@ -102,7 +124,8 @@ pub fn is_from_other_site(remote_address: Option<SocketAddr>, headers: &HeaderMa
 }
 
 fn is_over_loopback(remote_address: Option<SocketAddr>) -> bool {
-    remote_address.is_some_and(|address| address.ip().to_canonical().is_loopback())
+    let ip = remote_address.map(|address| address.ip().to_canonical());
+    ip.is_some_and(|ip| ip.is_loopback() && ip != SIDECAR)
 }
 
 #[cfg(test)]
@@ -110,6 +133,7 @@ mod tests {
     use axum::http::Method;
 
     use super::*;
+    use crate::access::Caller;
 
     /// The refusal of `METHOD PATH`, with `Host` and `Origin` where they are not empty.
     fn refusal(is_private: bool, peer: &str, line: &str, host: &str, origin: &str) -> &'static str {
@@ -179,6 +203,31 @@ mod tests {
                     "{host}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn grpc_caller_is_local_only_with_a_local_authority_and_without_a_sidecar() {
+        for (peer, authority, is_local) in [
+            ("127.0.0.1", "localhost:50051", true),
+            ("::1", "[::1]:50051", true),
+            ("127.0.0.1", "scorer.kvatlas.svc:50051", false),
+            ("127.0.0.6", "localhost:50051", false),
+            ("::ffff:127.0.0.6", "localhost:50051", false),
+        ] {
+            let uri = format!("http://{authority}/kvatlas.v1.Scorer/Score");
+            let client = ClientInfo::new(Some(SocketAddr::new(peer.parse().unwrap(), 1)));
+            let mut request = Request::post(&uri).extension(client).body(()).unwrap();
+
+            NamesOtherHost::mark(&mut request);
+
+            let passes = refusal(true, peer, &format!("POST {uri}"), "", "").is_empty();
+            assert_eq!(passes, is_local, "{peer} {authority}");
+            assert_eq!(
+                Caller::of(request.extensions()).is_local(),
+                is_local,
+                "{peer} {authority}"
+            );
         }
     }
 

@@ -7,6 +7,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderMap};
 
+use super::boundary::NamesOtherHost;
 use super::{Client, Right, is_local};
 use crate::audit::AUDIT;
 use crate::listener::ClientInfo;
@@ -26,7 +27,8 @@ impl Caller {
     pub fn of(extensions: &Extensions) -> Self {
         let connection: ClientInfo = extensions.get().cloned().unwrap_or_default();
         Self {
-            is_local: is_local(connection.address(), &HeaderMap::new()),
+            is_local: is_local(connection.address(), &HeaderMap::new())
+                && extensions.get::<NamesOtherHost>().is_none(),
             connection,
             client: extensions.get().cloned(),
         }
@@ -38,7 +40,7 @@ impl Caller {
         self.connection.address()
     }
 
-    /// Whether the request comes over loopback, and the `Host` of an HTTP request names this machine.
+    /// Whether the request comes over loopback, and its `Host` or `:authority` names this machine.
     #[must_use]
     pub fn is_local(&self) -> bool {
         self.is_local
@@ -77,7 +79,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
         let mut caller = Self::of(&parts.extensions);
-        caller.is_local = is_local(caller.address(), &parts.headers);
+        caller.is_local &= is_local(caller.address(), &parts.headers);
         Ok(caller)
     }
 }

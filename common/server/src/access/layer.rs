@@ -12,6 +12,7 @@ use hyper::body::{Body, Frame};
 use tonic::Status;
 use tower::{Layer, Service};
 
+use super::boundary::NamesOtherHost;
 use super::revocable::{GuardedBody, Revocable};
 use super::{AllowedClients, Denied};
 use crate::http::error_response;
@@ -51,6 +52,7 @@ where
         // Only `self.inner` has been polled ready, so use it and leave the clone behind.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
+        NamesOtherHost::mark(&mut request);
         let claim = self.clients.claim(&request);
 
         Box::pin(async move {
