@@ -51,7 +51,7 @@ impl MissingCause {
     }
 
     pub(super) fn finding(&self, name: &str, address: SocketAddr) -> Diagnosis {
-        let (seen, advice) = self.in_words();
+        let (seen, advice) = self.in_words(address);
         let level = match self {
             Self::Down(outage) => outage.level,
             _ => Level::Warning,
@@ -66,7 +66,7 @@ impl MissingCause {
         }
     }
 
-    fn in_words(&self) -> (&str, &str) {
+    fn in_words(&self, address: SocketAddr) -> (&str, &str) {
         match self {
             Self::Down(outage) => (&outage.seen, &outage.advice),
             Self::Unsupported => (
@@ -91,6 +91,12 @@ impl MissingCause {
                 "it publishes at another IP address than the one that it is listed under",
                 "if the engine listens there, list it under that address, or set its endpoint to \
                  tcp://*:PORT. If it connects there, check that it reaches an ingestor's --bind",
+            ),
+            Self::NotConnected if address.is_ipv6() => (
+                "it names a port for them, but no ingestor can connect to it at its IPv6 address",
+                "tcp://*:PORT listens only on IPv4. Give vLLM the endpoints tcp://*:0 and this address \
+                 in VLLM_HOST_IP, or list the engine by its IPv4 address. Also check firewalls and \
+                 NetworkPolicies",
             ),
             Self::NotConnected => (
                 "it names a port for them, but no ingestor is connected to it",

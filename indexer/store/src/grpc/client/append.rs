@@ -18,6 +18,10 @@ use crate::seam::{AppendError, Appended};
 /// Most leader hints followed in a row, because nodes without a leader may name each other.
 const HINTS_MAX: usize = 4;
 
+/// The nodes replace a dead leader well within one attempt. One that they still name after this many
+/// attempts' time is alive, and only this process cannot reach it.
+const UNREACHABLE_AFTER_ATTEMPTS: u32 = 2;
+
 /// The response to an append takes a few bytes per command.
 const REPLY_BYTES_MAX: usize = 64 << 20;
 
@@ -60,6 +64,7 @@ pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Append
         commands: batch.commands.len(),
         begun,
         target: client.nodes.leader(),
+        unanswering: None,
         hints: 0,
         tried: 0,
     };
@@ -89,6 +94,8 @@ struct AppendAttempts<'a> {
     begun: Instant,
     /// The node that is tried next.
     target: String,
+    /// The last node that has neither taken the batch nor named a leader.
+    unanswering: Option<String>,
     /// Hints followed since the last pause.
     hints: usize,
     /// Nodes tried since the last pause.
@@ -127,6 +134,7 @@ impl AppendAttempts<'_> {
             };
 
             tracing::debug!(node = self.target, %failure, "an append was not taken");
+            self.check_leader(&failure);
             if self.tried + 1 >= nodes.len() || self.begun.elapsed() >= SLOW {
                 self.client.warnings.warn(&self.target, &failure);
             }
@@ -220,6 +228,19 @@ impl AppendAttempts<'_> {
             outcomes,
             leases: leases.map_err(unavailable)?,
         })
+    }
+
+    fn check_leader(&mut self, failure: &StoreFailure) {
+        let patience = self.client.settings.append_attempt * UNREACHABLE_AFTER_ATTEMPTS;
+        match failure {
+            StoreFailure::Unavailable { .. } => self.unanswering = Some(self.target.clone()),
+            StoreFailure::NotLeader {
+                leader: Some(leader),
+            } if self.unanswering.as_ref() == Some(leader) && self.begun.elapsed() >= patience => {
+                self.client.warnings.report_unreachable_leader(leader);
+            }
+            _ => {}
+        }
     }
 
     fn next_step(&self, failure: &StoreFailure) -> Next {

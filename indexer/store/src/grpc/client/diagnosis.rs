@@ -4,11 +4,12 @@ use std::error::Error;
 use std::fmt::Display;
 use std::time::Duration;
 
-use common_server::diagnosis::with_causes;
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use common_server::tls::TlsSettingNames;
 use parking_lot::Mutex;
 use proto_api::StoreFailure;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 /// Minimum time between two warnings.
@@ -16,6 +17,10 @@ const WARN_EVERY: Duration = Duration::from_secs(10);
 
 /// An attempt that takes this long is worth a warning before all nodes were tried.
 pub(super) const SLOW: Duration = Duration::from_millis(1500);
+
+/// A finding about the leader lasts this long after its last failure. A success does not end it,
+/// because small batches may pass where large ones are lost.
+const LEADER_FINDING_SHOWN: Duration = Duration::from_secs(15);
 
 const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
     tls: "store.tls",
@@ -26,6 +31,7 @@ const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
 #[derive(Debug, Default)]
 pub(super) struct Warnings {
     last: Mutex<Option<Instant>>,
+    leader_finding: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
 impl Warnings {
@@ -39,6 +45,26 @@ impl Warnings {
         drop(last);
 
         tracing::warn!(node, %failure, "the store cannot be used; trying on");
+    }
+
+    /// The nodes judge their leader only among themselves, so none of them can report this.
+    pub(super) fn report_unreachable_leader(&self, leader: &str) {
+        let finding = Diagnoses::default();
+        finding.set(vec![Diagnosis {
+            level: Level::Error,
+            subject: format!("store leader {leader}"),
+            seen: "the other nodes name it as their leader, but it does not answer this process's writes".to_owned(),
+            expected: "a leader that ingestors and scorers can reach".to_owned(),
+            advice: "if kvatlas store status shows no fault, move the leadership with kvatlas store \
+                     transfer. Then check the MTU, the firewalls and the bandwidth on the way to that node"
+                .to_owned(),
+        }]);
+
+        let showing = tokio::spawn(async move {
+            tokio::time::sleep(LEADER_FINDING_SHOWN).await;
+            finding.clear();
+        });
+        *self.leader_finding.lock() = Some(AbortOnDropHandle::new(showing));
     }
 }
 

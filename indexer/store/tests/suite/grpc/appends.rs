@@ -67,6 +67,31 @@ async fn redirect_to_unreachable_leader_backs_off_and_ends_unavailable() {
 }
 
 #[tokio::test]
+async fn leader_that_only_the_client_cannot_reach_is_a_finding() {
+    let store = embedded();
+    let leader = Node::of(&store).await;
+    let silent = Proxy::to(leader.address, Mode::Silent).await;
+    let (follower, _) = Follower::of(Some(silent.address.clone()));
+    let follower = Node::start(&follower, &store, StoreServiceSettings::default()).await;
+    let mut options = RemoteSettings::new(vec![follower.address()]);
+    options.append_attempt = Duration::from_millis(300);
+    options.append_deadline = Duration::from_secs(4);
+    let client = RemoteStore::connect(options).expect("valid");
+
+    client
+        .append(&stored(1, 0, 1))
+        .await
+        .expect_err("no leader");
+
+    let findings = common_server::diagnosis::current();
+    let subject = format!("store leader {}", silent.address);
+    assert!(
+        findings.iter().any(|found| found.subject == subject),
+        "{findings:?}"
+    );
+}
+
+#[tokio::test]
 async fn append_skips_dead_and_silent_nodes() {
     let store = embedded();
     let node = Node::of(&store).await;
