@@ -2,12 +2,12 @@
 //! change.
 
 mod advice;
+mod checks;
 mod client;
-mod expiry;
 mod provider;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
@@ -18,13 +18,31 @@ use rustls::{RootCertStore, ServerConfig};
 use tokio_rustls::TlsAcceptor;
 
 pub use self::advice::TlsSettingNames;
+use self::checks::{CertificateChecks, Usage};
 pub use self::client::{ClientTls, TlsClient, read_system_authorities, system_authorities};
-use self::expiry::Expiry;
-pub(crate) use self::expiry::register;
-pub use self::expiry::watch_certificate;
 pub use self::provider::crypto_provider;
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
+use crate::metrics::{Counters, Registry};
 use crate::reload::ReloadTimer;
+
+static FAILED_HANDSHAKES: LazyLock<Counters<1>> = LazyLock::new(Counters::default);
+
+pub(crate) fn register(registry: &mut Registry) {
+    checks::register(registry);
+    registry.declare_as(
+        "kvatlas_tls_handshake_failures",
+        "TLS handshakes that have failed at this process's ports, by reason",
+        FAILED_HANDSHAKES.clone(),
+    );
+}
+
+pub(crate) fn count_failed_handshake(error: &std::io::Error) {
+    let reason = match error.kind() {
+        std::io::ErrorKind::InvalidData => "rejected",
+        _ => "closed",
+    };
+    FAILED_HANDSHAKES.get_or_create(&[("reason", reason)]).inc();
+}
 
 /// Where the certificate of a port comes from.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -100,7 +118,8 @@ struct WatchedFiles {
     contents: Contents,
     /// Set while the files on disk are unusable.
     unusable: Diagnoses,
-    expiry: Expiry,
+    checks: CertificateChecks,
+    findings: Diagnoses,
     reload_timer: ReloadTimer,
 }
 
@@ -168,7 +187,6 @@ impl Certificates {
         let Some(watched) = &mut self.files else {
             return;
         };
-        watched.expiry.check();
 
         match watched.read_if_changed().await {
             Ok(None) => watched.unusable.clear(),
@@ -179,6 +197,15 @@ impl Certificates {
             }
             Err(error) => watched.unusable.set(vec![watched.diagnosis(&error)]),
         }
+        watched.findings.set(watched.checks.findings());
+    }
+
+    /// The faults of the certificate in use that clients will notice.
+    #[must_use]
+    pub fn findings(&self) -> Vec<Diagnosis> {
+        self.files
+            .as_ref()
+            .map_or_else(Vec::new, |files| files.checks.findings())
     }
 }
 
@@ -188,14 +215,16 @@ impl WatchedFiles {
         reload_interval: Duration,
     ) -> Result<(ServerConfig, Self), TlsError> {
         let contents = files.read().await?;
-        let (config, expiry) = files.parse(&contents)?;
-        expiry.check();
+        let (config, checks) = files.parse(&contents)?;
+        let findings = Diagnoses::default();
+        findings.set(checks.findings());
 
         let watched = Self {
             files: files.clone(),
             contents,
             unusable: Diagnoses::default(),
-            expiry,
+            checks,
+            findings,
             reload_timer: ReloadTimer::new(reload_interval),
         };
         Ok((config, watched))
@@ -208,12 +237,12 @@ impl WatchedFiles {
             return Ok(None);
         }
 
-        let (config, expiry) = self.files.parse(&contents)?;
+        let (config, checks) = self.files.parse(&contents)?;
         let certificate = self.files.certificate.display();
         tracing::info!(%certificate, "certificate read");
 
         self.contents = contents;
-        self.expiry = expiry;
+        self.checks = checks;
         Ok(Some(config))
     }
 
@@ -243,17 +272,21 @@ impl CertificateFiles {
         })
     }
 
-    fn parse(&self, contents: &Contents) -> Result<(ServerConfig, Expiry), TlsError> {
+    fn parse(&self, contents: &Contents) -> Result<(ServerConfig, CertificateChecks), TlsError> {
         let chain = certificates(&self.certificate, &contents.certificate)?;
-        let expiry = Expiry::new(&self.certificate, &chain);
         let key = private_key(&self.key, &contents.key)?;
         let authority = match (&self.client_authority, &contents.client_authority) {
             (Some(path), Some(pem)) => Some(certificates(path, pem)?),
             _ => None,
         };
 
+        let checks = CertificateChecks::new(
+            Usage::Server,
+            Some((&self.certificate, &chain)),
+            self.client_authority.as_deref().zip(authority.as_deref()),
+        );
         let config = server_config(chain, key, authority, self.anonymous_clients)?;
-        Ok((config, expiry))
+        Ok((config, checks))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Opens a connection to one address, with the login and TLS of the settings.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +20,13 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::{ConnectError, LinkError};
-use crate::settings::{Login, RedisSettings, TlsSettings};
+use crate::settings::{Login, RedisSettings, TlsSettings, Topology};
 
 /// The time limit of one command, and of connecting.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// From the error of rustls, which the crate `redis` passes on only as text.
+const WRONG_NAME: &str = "not valid for name";
 
 pub(crate) fn unbracketed(host: &str) -> &str {
     let inner = host
@@ -94,14 +97,47 @@ pub(crate) async fn open_connection(
         info = info.set_password(read_file(file).await?.trim());
     }
 
-    // No error here is `Unfit`. The caller retries whatever the cause, because a password or a
-    // right may be about to change.
-    let client = client(settings, address, info).await?;
-    client
-        .get_multiplexed_async_connection_with_config(&config)
-        .await
-        .map(|connection| (connection, name))
-        .map_err(|error| LinkError::Redis(LinkError::from(error).to_string()))
+    // The resolver gives the same addresses for every name, so a name only decides which
+    // certificate is accepted.
+    let mut wrong_name = None;
+    for verified in addresses_to_verify(&settings.topology, address) {
+        let client = client(settings, &verified, info.clone()).await?;
+        let reason = match client
+            .get_multiplexed_async_connection_with_config(&config)
+            .await
+        {
+            Ok(connection) => return Ok((connection, name)),
+            Err(error) => LinkError::from(error).to_string(),
+        };
+
+        // No error here is `Unfit`. The caller retries whatever the cause, because a password or a
+        // right may be about to change.
+        if !reason.contains(WRONG_NAME) {
+            return Err(LinkError::Redis(reason));
+        }
+        wrong_name.get_or_insert(reason);
+    }
+    Err(LinkError::Redis(wrong_name.unwrap_or_default()))
+}
+
+/// The addresses whose hosts the certificate at `address` may name. Sentinels and clusters name
+/// servers by IP address, while a certificate often has only the name of the service.
+fn addresses_to_verify(topology: &Topology, address: &str) -> Vec<String> {
+    let is_ip =
+        |address: &str| split(address).is_ok_and(|(host, _)| host.parse::<IpAddr>().is_ok());
+
+    let mut verified = vec![address.to_owned()];
+    if let Topology::Sentinel { addresses, .. } | Topology::Cluster { addresses } = topology
+        && is_ip(address)
+    {
+        verified.extend(
+            addresses
+                .iter()
+                .filter(|configured| !is_ip(configured))
+                .cloned(),
+        );
+    }
+    verified
 }
 
 /// Checks at start-up that certificates and keys are usable.
@@ -187,4 +223,28 @@ async fn read_file(path: &Path) -> Result<String, LinkError> {
 pub(crate) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificate_of_a_discovered_ip_address_may_have_a_configured_name() {
+        let addresses = ["cache.example:6380", "10.0.0.1:6380"]
+            .map(str::to_owned)
+            .to_vec();
+        let cluster = Topology::Cluster { addresses };
+
+        for address in ["10.0.0.2:13000", "[fd00::2]:13000"] {
+            assert_eq!(
+                addresses_to_verify(&cluster, address),
+                [address, "cache.example:6380"]
+            );
+        }
+        assert_eq!(
+            addresses_to_verify(&cluster, "other.example:1"),
+            ["other.example:1"]
+        );
+    }
 }

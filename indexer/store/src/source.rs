@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 
 use common_server::config::{ValidationErrors, host_port};
+use common_server::tls::ClientTls;
 use serde::{Deserialize, Serialize};
 
 pub use redis::{RedisMode, RedisSource, RedisUrl};
@@ -47,6 +48,19 @@ pub struct StoreSource {
 }
 
 impl StoreSource {
+    /// The files with which this process connects to the store.
+    #[must_use]
+    pub fn client_tls(&self) -> ClientTls {
+        let (ca, certificate, key) = match self.backend {
+            Backend::Redis => (&self.redis.ca, &self.redis.certificate, &self.redis.key),
+            _ => (&self.tls.ca, &self.tls.certificate, &self.tls.key),
+        };
+        ClientTls {
+            authority: ca.clone(),
+            identity: certificate.clone().zip(key.clone()),
+        }
+    }
+
     /// `section` is this section's path, for messages.
     pub fn validate(&self, section: &str, allow_embedded: bool, errors: &mut ValidationErrors) {
         let mut seen = BTreeSet::new();

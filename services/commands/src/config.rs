@@ -1,6 +1,6 @@
 //! `kvatlas config`: check or print the configuration.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Error, Result, bail};
 use common_server::access::{check_clients, read_keys};
 use common_server::config::{ValidationErrors, to_yaml};
+use common_server::diagnosis::Diagnosis;
 use common_server::tls::{Certificates, ClientTls, TlsClient, TlsSource};
 use router_decision::PickerSettings;
 use router_discovery::{ENDPOINTS_MAX, EndpointLists, follow_files};
@@ -158,10 +159,15 @@ async fn check_files(config: &Config, role: Option<Role>, notes: &mut Vec<String
         }
     }
 
+    let mut findings = client_certificate_findings(config).await;
     for (setting, source) in certificates {
         let loaded = Certificates::load(&source, &[], Duration::from_secs(60)).await;
+        findings.extend(loaded.iter().flatten().flat_map(Certificates::findings));
         results.push((setting, loaded.map(drop).map_err(Error::from)));
     }
+    let as_note =
+        |found: &Diagnosis| format!("{}: {}; {}", found.subject, found.seen, found.advice);
+    notes.extend(findings.iter().map(as_note).collect::<BTreeSet<_>>());
     notes.extend(unreadable_key_files(config));
     notes.extend(unreadable_peer_authorities(config).await);
 
@@ -172,6 +178,22 @@ async fn check_files(config: &Config, role: Option<Role>, notes: &mut Vec<String
         }
     }
     Ok(errors.into_result()?)
+}
+
+async fn client_certificate_findings(config: &Config) -> Vec<Diagnosis> {
+    let mut findings = config.store.source().client_tls().findings().await;
+    for source in &config.scorer.stores {
+        findings.extend(source.client_tls().findings().await);
+    }
+    if config
+        .epp
+        .scorers
+        .iter()
+        .any(|name| name.starts_with("https://"))
+    {
+        findings.extend(config.access.client_tls().findings().await);
+    }
+    findings
 }
 
 /// Reads the files of `epp.manifests` as a picker does, and asks no engine.

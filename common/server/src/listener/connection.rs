@@ -20,6 +20,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
 use super::permits::ConnectionPermit;
+use crate::tls::count_failed_handshake;
 
 /// The first byte that a TLS client sends. Plaintext gRPC begins with a letter.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -173,6 +174,7 @@ impl Connection {
     fn poll_handshake(&mut self, context: &mut Context<'_>) -> Poll<io::Result<&mut OpenIo>> {
         if let Io::Handshake(accept) = &mut self.io {
             let tls = ready!(Pin::new(accept).poll(context)).inspect_err(|error| {
+                count_failed_handshake(error);
                 if error.kind() == io::ErrorKind::InvalidData {
                     let expected = "TLS; a client's certificate has to be of this port's authority";
                     warn_of_client(&self.client, &error.to_string(), expected);

@@ -1,6 +1,6 @@
 //! Client TLS for connections to other KVAtlas processes.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Once, Weak};
 use std::time::Duration;
 
@@ -11,8 +11,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_util::task::AbortOnDropHandle;
 use tower::BoxError;
 
+use super::checks::{CertificateChecks, Usage};
 use super::{TlsError, certificates, private_key, read};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use crate::reload::CERTIFICATE_INTERVAL;
@@ -54,7 +56,7 @@ pub struct ClientTls {
 }
 
 /// Opens each connection with the current contents of the [`ClientTls`] files. Clones share their
-/// state.
+/// state. It checks the files in a task, so it must be made within a Tokio runtime.
 #[derive(Clone, Debug)]
 pub struct TlsClient {
     files: Arc<ClientFiles>,
@@ -65,6 +67,7 @@ impl TlsClient {
     #[must_use]
     pub fn new(tls: ClientTls) -> Self {
         let files = Arc::new(ClientFiles {
+            _reporting: AbortOnDropHandle::new(tokio::spawn(tls.clone().report_findings())),
             tls,
             last: Mutex::default(),
             reading: Arc::new(Semaphore::new(1)),
@@ -91,6 +94,34 @@ impl TlsClient {
 }
 
 impl ClientTls {
+    /// The faults of the files that will make handshakes fail. A file that cannot be read has none.
+    pub async fn findings(&self) -> Vec<Diagnosis> {
+        let own_file = self
+            .identity
+            .as_ref()
+            .map(|(certificate, _)| certificate.as_path());
+        let authority_file = self.authority.as_deref();
+        let chain = certificates_in(own_file).await;
+        let authorities = certificates_in(authority_file).await;
+
+        let own = own_file.zip(chain.as_deref());
+        CertificateChecks::new(
+            Usage::Client,
+            own,
+            authority_file.zip(authorities.as_deref()),
+        )
+        .findings()
+    }
+
+    /// Keeps reporting the [`findings`](Self::findings), as a [`TlsClient`] does by itself.
+    pub async fn report_findings(self) {
+        let findings = Diagnoses::default();
+        loop {
+            findings.set(self.findings().await);
+            tokio::time::sleep(CERTIFICATE_INTERVAL).await;
+        }
+    }
+
     pub(crate) async fn config(&self) -> Result<ClientConfig, TlsError> {
         let mut authorities = RootCertStore::empty();
         if let Some(path) = &self.authority {
@@ -121,6 +152,11 @@ impl ClientTls {
     }
 }
 
+async fn certificates_in(file: Option<&Path>) -> Option<Vec<CertificateDer<'static>>> {
+    let file = file?;
+    certificates(file, &read(file).await.ok()?).ok()
+}
+
 #[derive(Debug)]
 struct ClientFiles {
     tls: ClientTls,
@@ -128,6 +164,7 @@ struct ClientFiles {
     /// One read at a time, because each that hangs keeps a thread.
     reading: Arc<Semaphore>,
     unusable: Diagnoses,
+    _reporting: AbortOnDropHandle<()>,
 }
 
 impl ClientFiles {

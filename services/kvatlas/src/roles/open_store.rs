@@ -6,7 +6,6 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail};
 use axum::Router;
 use common_server::metrics::{Metrics, Registry};
-use common_server::tls::watch_certificate;
 use indexer_store::grpc::RemoteStore;
 use indexer_store::{
     Backend, EmbeddedStore, IndexWatch, IndexWriter, JournalSettings, LoadProgress, StoreSource,
@@ -120,18 +119,13 @@ impl OpenStore {
 
         let store = RemoteStore::connect(settings.clone())?;
         tokio::spawn(learn_members(store.clone(), settings));
-        if let Some(certificate) = &source.tls.certificate {
-            watch_certificate(certificate);
-        }
 
         metrics.register(|registry| store.register(labelled(registry, source.cluster.as_deref())));
         Ok(Self::new(source.cluster.clone(), Arc::new(store)))
     }
 
     async fn redis(source: &StoreSource, metrics: &Metrics) -> Result<Self> {
-        if let Some(certificate) = &source.redis.certificate {
-            watch_certificate(certificate);
-        }
+        tokio::spawn(source.client_tls().report_findings());
 
         let metrics = metrics.clone();
         let cluster = source.cluster.clone();
