@@ -270,6 +270,7 @@ fn with_shared_buffers(builder: Builder) -> Builder {
         .bytes(".kvatlas.v1.ProcessMessage")
         .bytes(".kvatlas.v1.RelayRequest")
         .bytes(".kvatlas.v1.RelayResponse")
+        .bytes(".kvatlas.v1.RelayEnginesResponse")
         .bytes(".kvatlas.v1.Envelope")
         .bytes(".kvatlas.v1.PickerNews")
         .bytes(".kvatlas.v1.Decision.marks")

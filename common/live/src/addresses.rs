@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use common_server::access::TokenFile;
@@ -15,7 +15,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::net::lookup_host;
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 use tonic::codegen::http::HeaderMap;
@@ -44,9 +44,12 @@ pub struct ScorerAddresses {
     channels: watch::Sender<Vec<Arc<ScorerChannel>>>,
     by_name: Mutex<Vec<(String, Vec<SocketAddr>)>>,
     tls: ClientTls,
+    /// Made for the first address with TLS.
+    tls_client: OnceLock<TlsClient>,
     token: Option<Arc<TokenFile>>,
     cluster: WhichCluster,
     is_scorer_missing: Notify,
+    is_looked_up: watch::Sender<bool>,
 }
 
 /// Where scorers run.
@@ -102,9 +105,11 @@ impl ScorerAddresses {
             channels: watch::Sender::default(),
             by_name: Mutex::default(),
             tls,
+            tls_client: OnceLock::new(),
             token: token.map(Arc::new),
             cluster,
             is_scorer_missing: Notify::new(),
+            is_looked_up: watch::Sender::default(),
         });
 
         let names: Vec<_> = names.iter().map(|text| Name::new(text)).collect();
@@ -133,6 +138,11 @@ impl ScorerAddresses {
         self.channels.subscribe()
     }
 
+    /// Waits until DNS has answered for every name, perhaps that it has no address.
+    pub async fn looked_up(&self) {
+        let _ = self.is_looked_up.subscribe().wait_for(|is| *is).await;
+    }
+
     /// A scorer cannot be reached, and may have a successor at another address.
     pub(crate) fn look_up_soon(&self) {
         self.is_scorer_missing.notify_one();
@@ -140,8 +150,12 @@ impl ScorerAddresses {
 
     async fn resolve(self: Arc<Self>, mut names: Vec<Name>) {
         loop {
+            let began = Instant::now();
             join_all(names.iter_mut().map(Name::look_up)).await;
             self.replace(&names);
+            if began.elapsed() < LOOKUP_TIMEOUT {
+                self.is_looked_up.send_replace(true);
+            }
 
             sleep(LOOKUP_INTERVAL_MIN).await;
             let rest = LOOKUP_INTERVAL - LOOKUP_INTERVAL_MIN;
@@ -206,8 +220,10 @@ impl ScorerAddresses {
         let dialer = match certificate_name {
             None => Dialer::new(endpoint, None),
             Some(host) => {
-                let tls = TlsClient::new(self.tls.clone());
-                Dialer::new(endpoint, Some(tls)).certificate_name(host)
+                let tls = self
+                    .tls_client
+                    .get_or_init(|| TlsClient::new(self.tls.clone()));
+                Dialer::new(endpoint, Some(tls.clone())).certificate_name(host)
             }
         };
         Some(Arc::new(ScorerChannel {

@@ -208,6 +208,7 @@ def with_failover(
     """
     now = time.monotonic()
     errors: list[Error] = []
+    precondition_error: Error | None = None
     untried = sorted(servers, key=lambda server: (max(server.demoted_until, now), server.throttle.is_exhausted()))
     while untried:
         server = untried.pop(0)
@@ -216,6 +217,10 @@ def with_failover(
         try:
             answer = ask(server, deadline if is_last else (time.monotonic() + deadline) / 2)
         except Error as error:
+            # A scorer that has just started may lack a tokenizer that the others have.
+            if error.code == "failed_precondition" and untried and not may_queue:
+                precondition_error = error
+                continue
             if not error.retryable:
                 raise
             errors.append(error)
@@ -233,6 +238,8 @@ def with_failover(
             server.demoted_until = 0
             server.throttle.answered()
             return answer
+    if precondition_error:
+        raise precondition_error
     if len(errors) == 1:
         raise errors[0]
     # A caller must learn of a timeout, which costs it the most.

@@ -205,6 +205,14 @@ class Misbehaviour(unittest.TestCase):
                 client._servers[0].call = None
                 self.assertEqual(client.score("m", tokens=[1]).revision, 1)
 
+    def test_a_missing_tokenizer_is_an_error_only_if_no_scorer_answers(self):
+        lacking = http(b"409 Conflict", b'{"code":"failed_precondition","error":"no tokenizer"}')
+        stopping = http(b"503 Service Unavailable", b'{"code":"unavailable","error":"stopping"}')
+        with server([lacking, lacking]) as first, server([http(b"200 OK", ANSWER), stopping]) as second:
+            with kvatlas.Client([first, second], timeout=60) as client:
+                self.assertEqual(client.score("m", tokens=[1]).revision, 1)
+                self.assertRaisesRegex(kvatlas.Error, "no tokenizer", client.score, "m", tokens=[1])
+
     def test_a_silent_address_leaves_time_for_the_next(self):
         with server([b""]) as silent, server([http(b"200 OK", ANSWER)]) as second:
             with kvatlas.Client(f"{silent}, {second}", timeout=4) as client:

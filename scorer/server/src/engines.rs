@@ -37,6 +37,7 @@ mod watch;
 pub use adapters::{AdapterPaths, adapter_paths};
 pub use agreement::OTHER_HITS;
 pub use call::TokenizeError;
+pub use described::PoolMembership;
 pub use probes::Probe;
 pub use registry::Engines;
 

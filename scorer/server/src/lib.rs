@@ -66,7 +66,9 @@ mod trust;
 mod upper_bound;
 mod view;
 
-pub use engines::{AdapterPaths, Engines, OTHER_HITS, Probe, TokenizeError, adapter_paths};
+pub use engines::{
+    AdapterPaths, Engines, OTHER_HITS, PoolMembership, Probe, TokenizeError, adapter_paths,
+};
 pub use error::{Overloaded, ScoreError};
 pub use grpc::{ExtraServices, GrpcError, GrpcSettings, serve as serve_grpc};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};

@@ -24,7 +24,7 @@ mod status;
 pub use self::backlog::Backlog;
 pub(crate) use self::backlog::RequestFigures;
 pub(crate) use self::counters::{CounterTracker, Readings, publish_counters};
-pub use self::engines::follow_remote_engines;
+pub use self::engines::RemoteEngines;
 pub(crate) use self::engines::publish_engines;
 pub(crate) use self::pacer::{Pacer, STATUS_INTERVAL};
 pub(crate) use self::picker::ListedPools;

@@ -23,7 +23,7 @@ mod relay;
 mod store_nodes;
 mod trust;
 
-pub use cluster::{Backlog, Identity, PoolParts, follow_remote_engines};
+pub use cluster::{Backlog, Identity, PoolParts, RemoteEngines};
 pub use comparison::{Comparison, Measurement, Pair};
 pub use coverage::Coverage;
 pub use dashboard::{

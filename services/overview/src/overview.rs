@@ -99,6 +99,11 @@ impl Overview {
         self.parts.readiness.report().ready
     }
 
+    /// Those of `epp.scorers`, if it names any.
+    pub fn scorer_addresses(&self) -> Option<Arc<common_live::ScorerAddresses>> {
+        self.parts.member.as_ref()?.addresses().cloned()
+    }
+
     /// What this process says of itself at this moment.
     pub(crate) async fn own_status(&self) -> Status {
         let pools = self.parts.pool.as_ref().map(PoolParts::list);

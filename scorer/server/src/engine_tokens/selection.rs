@@ -43,7 +43,9 @@ impl EngineSelection<'_> {
         let base = served.find(&self.target.model).map(|(_, base, _)| base);
 
         let of_pools = match base {
-            Some(base) if !base.engines.is_empty() => self.of_pools(base),
+            Some(base) if base.engines.iter().any(|engine| engine.is_in_pool()) => {
+                self.of_pools(base)
+            }
             _ => Ok(Vec::new()),
         };
         if !self.includes_publishers || of_pools.as_ref().is_ok_and(|found| !found.is_empty()) {
@@ -67,11 +69,12 @@ impl EngineSelection<'_> {
             return Ok(self.first_usable(candidates.flat_map(engines_of)));
         }
 
-        if !base.engines.iter().any(|engine| engine.is_trusted) {
+        if !base.engines.iter().any(|engine| engine.is_trusted()) {
             return Err(TokenizeError::Untrusted);
         }
-        Ok(self
-            .first_usable(rotated(&base.engines, self.rotation).filter(|engine| engine.is_trusted)))
+        Ok(self.first_usable(
+            rotated(&base.engines, self.rotation).filter(|engine| engine.is_trusted()),
+        ))
     }
 
     fn among_clusters(&self, base: &BaseModel) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
@@ -88,7 +91,7 @@ impl EngineSelection<'_> {
             &[]
         };
         let unnamed = rotated(unnamed, self.rotation)
-            .filter(|engine| engine.is_trusted && self.is_in_own_network(engine, None));
+            .filter(|engine| engine.is_trusted() && self.is_in_own_network(engine, None));
 
         let mut allowed = named.chain(unnamed).peekable();
         allowed.peek().ok_or(TokenizeError::SeveralClusters)?;
@@ -123,7 +126,7 @@ impl EngineSelection<'_> {
                 self.rendering
                     .is_none_or(|rendering| rendering.covers(&engine.address))
             })
-            .filter(|engine| !engine.client.is_paused())
+            .filter(|engine| engine.is_in_pool() && !engine.client.is_paused())
             .take(CHOICES_MAX)
             .collect();
 

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use common_server::config::host_port;
 use proto_api::{Candidate, InvalidQuery, limits};
 
-use super::described::DescribedEngines;
+use super::described::{DescribedEngines, PoolMembership};
 use crate::view::Directories;
 
 /// The addresses of each name, and of each URL without its scheme.
@@ -14,10 +14,17 @@ use crate::view::Directories;
 pub(super) struct EngineAliases(HashMap<String, Vec<SocketAddr>>);
 
 impl EngineAliases {
-    /// Only trusted pools count, because an engine that a query names may be sent the prompt.
+    /// Untrusted pools do not count, because an engine that a query names may be sent the prompt.
     pub(super) fn new(engines: &DescribedEngines) -> Self {
+        // A pod's successor takes over its name.
+        let Self(mut aliases) = Self::of(engines, PoolMembership::Former);
+        aliases.extend(Self::of(engines, PoolMembership::Trusted).0);
+        Self(aliases)
+    }
+
+    fn of(engines: &DescribedEngines, membership: PoolMembership) -> Self {
         let mut aliases = HashMap::<_, Vec<_>>::new();
-        for (engine, _) in engines.all().filter(|(_, is_trusted)| *is_trusted) {
+        for engine in engines.with(membership) {
             let address = engine.location.address;
             let url = &engine.location.url;
             let url = format!("{}{}", url.authority, url.path_prefix);

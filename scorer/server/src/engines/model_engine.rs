@@ -10,6 +10,7 @@ use scorer_prompt::Engine;
 use tokio::time::Instant;
 
 use super::clients::TokenClient;
+use super::described::PoolMembership;
 use super::probe_record::ProbeRecord;
 use super::renderings::{RENDERINGS_MAX, RenderingId, rules_of};
 use super::template::ProbedTemplate;
@@ -25,8 +26,7 @@ pub(crate) struct ModelEngine {
     pub(crate) model: String,
     pub(crate) listed_name: String,
     pub(crate) version: Engine,
-    /// Whether an operator's pool has the engine.
-    pub(crate) is_trusted: bool,
+    membership: PoolMembership,
     pub(crate) joined_at: Instant,
     pub(crate) client: Arc<TokenClient>,
     pub(crate) probes: Mutex<ProbeRecord>,
@@ -44,7 +44,7 @@ impl ModelEngine {
     pub(super) fn keep_or_new(
         known: Option<&Arc<Self>>,
         description: &Arc<EngineDescription>,
-        is_trusted: bool,
+        membership: PoolMembership,
         model: &str,
         listed_name: &str,
         key_policy: KeyPolicy<'_>,
@@ -55,14 +55,14 @@ impl ModelEngine {
             && known.description.revision == *revision
             && known.listed_name == listed_name
         {
-            if known.description.run == description.run && known.is_trusted == is_trusted {
+            if known.description.run == description.run && known.membership == membership {
                 return Some(Arc::clone(known));
             }
             probes.result.clone_from(&known.probes.lock().result);
         }
 
         let version = rules_of(revision.kind, revision.version.as_deref())?;
-        let key = if is_trusted || key_policy.includes_untrusted {
+        let key = if membership == PoolMembership::Trusted || key_policy.includes_untrusted {
             key_policy.key.clone()
         } else {
             EngineKey::None
@@ -75,11 +75,19 @@ impl ModelEngine {
             model: model.to_owned(),
             listed_name: listed_name.to_owned(),
             version,
-            is_trusted,
+            membership,
             joined_at: Instant::now(),
             client: Arc::new(TokenClient::new(location.clone(), key, Some(version))),
             probes: Mutex::new(probes),
         }))
+    }
+
+    pub(crate) fn is_trusted(&self) -> bool {
+        self.membership == PoolMembership::Trusted
+    }
+
+    pub(crate) fn is_in_pool(&self) -> bool {
+        self.membership != PoolMembership::Former
     }
 
     pub(crate) fn template(&self) -> Option<ProbedTemplate> {

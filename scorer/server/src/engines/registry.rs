@@ -14,7 +14,7 @@ use scorer_replica::{KnownPublisher, Replicas};
 use super::adapters::{AdapterPaths, KnownAdapters, adapter_paths};
 use super::agreement::Agreement;
 use super::comparisons::Comparisons;
-use super::described::DescribedEngines;
+use super::described::{DescribedEngines, PoolMembership};
 use super::model_engine::KeyPolicy;
 use super::names::ModelPart;
 use super::renderings::{Rendering, RenderingId, Renderings};
@@ -124,6 +124,24 @@ impl Engines {
         absent.chain(stalled).map(str::to_owned).collect()
     }
 
+    /// The configured and the engines' models whose tokenizers have failed to load or have stalled.
+    /// Starts the retries that are due.
+    pub fn retry_failed_tokenizers(&self) -> BTreeSet<String> {
+        let library = self.models.library();
+        let catalog = self.models.catalog();
+        let served = self.served();
+
+        let configured = catalog.models().map(|model| model.name.as_str());
+        configured
+            .chain(served.bases().map(|(name, _)| name))
+            .filter(|name| {
+                matches!(library.known(name), Some(Err(_))) || library.stall(name).is_some()
+            })
+            .filter(|name| library.try_get(name).is_err())
+            .map(str::to_owned)
+            .collect()
+    }
+
     /// Whether this prompt is sampled for a comparison with an engine's token ids.
     pub(crate) fn samples(&self, input: &Input) -> bool {
         input.is_body() && self.comparisons.sample()
@@ -219,7 +237,8 @@ impl Engines {
         self.adapters.write().own = adapter_paths(engines);
 
         let mut described = self.described.lock();
-        described.own = engines.to_vec();
+        described.change(|pools| pools.own = engines.to_vec());
+        self.drop_unlisted(&mut described);
         self.take_descriptions(&described);
     }
 
@@ -230,9 +249,54 @@ impl Engines {
         untrusted: Vec<Arc<EngineDescription>>,
     ) {
         let mut described = self.described.lock();
-        described.trusted = trusted;
-        described.untrusted = untrusted;
+        described.change(|pools| {
+            pools.trusted = trusted;
+            pools.untrusted = untrusted;
+        });
+        self.drop_unlisted(&mut described);
         self.take_descriptions(&described);
+    }
+
+    /// Adds the engines that another scorer has as former ones.
+    pub fn describe_former(&self, engines: Vec<Arc<EngineDescription>>) {
+        let mut described = self.described.lock();
+        let before = described.former.clone();
+        described.former.extend(engines);
+        described.change(|_| ());
+        self.drop_unlisted(&mut described);
+        if described.former != before {
+            self.take_descriptions(&described);
+        }
+    }
+
+    pub fn descriptions(&self, membership: PoolMembership) -> Vec<Arc<EngineDescription>> {
+        self.described.lock().with(membership).cloned().collect()
+    }
+
+    /// Forgets the engines that have left both their pool and the index.
+    pub(super) fn forget_unlisted(&self) {
+        let mut described = self.described.lock();
+        let before = described.former.len();
+        self.drop_unlisted(&mut described);
+        if described.former.len() < before {
+            self.take_descriptions(&described);
+        }
+    }
+
+    fn drop_unlisted(&self, described: &mut DescribedEngines) {
+        if !self.replicas.any_complete() {
+            return;
+        }
+
+        let view = View::of(&self.replicas);
+        let directories = view.directories();
+        described.former.retain(|engine| {
+            let address = engine.location.address.to_string();
+            let mut listed = directories
+                .iter()
+                .flat_map(|directory| directory.at_address(&address));
+            listed.any(|known| !known.is_routed_only())
+        });
     }
 
     /// Sorts the engines into renderings again, after probes have found another template.

@@ -8,7 +8,7 @@ use common_engine::{EngineDescription, ModelList, ServedModel};
 
 use super::aliases::EngineAliases;
 use super::cache_sizes::ReportedSizes;
-use super::described::DescribedEngines;
+use super::described::{DescribedEngines, PoolMembership};
 use super::hybrid_caches::HybridCaches;
 use super::model_engine::{KeyPolicy, ModelEngine, differences_of, renderings_of};
 use super::names::{ListedNames, NameTable, NameTableBuilder};
@@ -91,14 +91,14 @@ impl ServedModels {
 
         let catalog = models.catalog();
         let mut names = NameTableBuilder::default();
-        for (engine, is_trusted) in engines.all() {
+        for (engine, membership) in engines.all() {
             let Some(list) = &engine.models else {
                 continue;
             };
 
             for group in by_weights(list) {
                 let listed = listed_names(&group, &catalog);
-                served.add(engine, is_trusted, &listed.base, &group, before, key_policy);
+                served.add(engine, membership, &listed.base, &group, before, key_policy);
                 names.add_engine(listed, engine);
             }
             for model in list.iter() {
@@ -108,12 +108,7 @@ impl ServedModels {
             }
         }
 
-        // Queries keep their names while all pickers and ingestors are away.
-        served.names = if served.bases.is_empty() {
-            Arc::clone(&before.names)
-        } else {
-            Arc::new(names.build())
-        };
+        served.names = Arc::new(names.build());
 
         let library = models.library();
         for (name, base) in &mut served.bases {
@@ -134,7 +129,7 @@ impl ServedModels {
     fn add(
         &mut self,
         engine: &Arc<EngineDescription>,
-        is_trusted: bool,
+        membership: PoolMembership,
         name: &str,
         group: &[&ServedModel],
         before: &Self,
@@ -150,7 +145,7 @@ impl ServedModels {
             .get(name)
             .and_then(|known| known.engine(engine));
         let record =
-            ModelEngine::keep_or_new(known, engine, is_trusted, name, &group[0].id, key_policy);
+            ModelEngine::keep_or_new(known, engine, membership, name, &group[0].id, key_policy);
         base.engines.extend(record);
 
         for model in group {

@@ -17,12 +17,15 @@ use probing::{TICK, probe_engines};
 /// Operators filter log lines by this name.
 const LOG_TARGET: &str = "scorer_server::engine_watch";
 
+const FORGET_INTERVAL: Duration = Duration::from_secs(1);
+
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until it is dropped, or until `own_pool` is.
 pub(crate) async fn follow(engines: &Arc<Engines>, own_pool: Option<Descriptions>) {
     tokio::select! {
         () = follow_own_pool(engines, own_pool) => {}
+        () = forget_unlisted_engines(engines) => {}
         () = probe_engines(engines) => {}
         () = log_missing_tokenizers(engines) => {}
         () = report_unused_settings(engines) => {}
@@ -37,6 +40,13 @@ async fn follow_own_pool(engines: &Engines, own_pool: Option<Descriptions>) {
     descriptions.mark_changed();
     while descriptions.changed().await.is_ok() {
         engines.describe(&descriptions.borrow_and_update());
+    }
+}
+
+async fn forget_unlisted_engines(engines: &Engines) {
+    loop {
+        sleep(FORGET_INTERVAL).await;
+        engines.forget_unlisted();
     }
 }
 

@@ -3,10 +3,10 @@
 mod freed_memory;
 mod in_process;
 mod models;
+mod other_scorers;
 mod peers;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use axum::routing::get;
@@ -16,19 +16,20 @@ use common_server::admin::ReadyGate;
 use common_server::config::ByteSize;
 use common_server::port::BoundPort;
 use indexer_store::{IndexWatch, StoreSource};
-use ipnet::IpNet;
 use proto_model::Revision;
 use router_decision::ScorerApi;
 use scorer_index::IndexLimits;
-use scorer_prompt::{LOAD_MAX, ModelLibrary};
+use scorer_prompt::ModelLibrary;
 use scorer_server::{
     ExtraServices, FollowSettings, InstanceNames, ModelCatalog, Prompts, Replica, Replicas,
     RouteWriting, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
 };
 use services_config::{Config, Role};
-use services_overview::{RelayAdmission, add_relay_service, follow_remote_engines};
+use services_overview::{RelayAdmission, RemoteEngines, add_relay_service};
 
 use self::in_process::InProcess;
+use self::models::wait_for_tokenizers;
+use self::other_scorers::OtherScorers;
 use self::peers::FollowedPeer;
 use super::Process;
 use super::open_store::{OpenStore, watch_members};
@@ -36,9 +37,6 @@ use super::overview::{self, RoleParts};
 use super::picker::routes_without_picker;
 use super::process::READINESS_TICK;
 use super::process::ports::{answer_http, bind_admin, bind_grpc, bound_url};
-
-/// How often a new scorer polls whether its models are loaded.
-const LOADING_TICK: Duration = Duration::from_millis(10);
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let store_nodes = Arc::default();
@@ -65,6 +63,17 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let overview = overview::join(config, process, Role::Scorer, http_port, parts);
     let (grpc, http) = role.urls()?;
     let scorer = role.scorer();
+
+    if let Some(addresses) = overview.scorer_addresses() {
+        let other_scorers = OtherScorers {
+            scorer: role.scorer(),
+            engines: Arc::clone(&role.remote_engines),
+            addresses,
+            gate: process.readiness.gate("other scorers"),
+            readiness: process.readiness.clone(),
+        };
+        process.spawn_until_stop("other scorers", other_scorers.run());
+    }
 
     let routes = overview::routes(config, process, &overview).merge(routes_without_picker());
     role.spawn(process, routes, ExtraServices::default());
@@ -109,8 +118,7 @@ pub(crate) struct ScorerRole {
     /// Appends routes to the stores; `None` if routes are refused.
     route_writing: Option<RouteWriting>,
     admission: RelayAdmission,
-    /// `epp.operator_networks`.
-    operators: Vec<IpNet>,
+    remote_engines: Arc<RemoteEngines>,
     grpc: BoundPort,
     http: BoundPort,
 }
@@ -163,12 +171,15 @@ impl ScorerRole {
         };
 
         Ok(Self {
+            remote_engines: RemoteEngines::new(
+                Arc::clone(&scorer),
+                config.epp.operator_networks.clone(),
+            ),
             scorer,
             watches,
             routes,
             route_writing,
             admission,
-            operators: config.epp.operator_networks.clone(),
             replica_gates,
             models_gate: process.readiness.gate("models"),
             descriptions: None,
@@ -246,7 +257,7 @@ impl ScorerRole {
         process.spawn_until_stop("models", loading);
         let following = models::follow(Arc::clone(&self.scorer), process.reloads());
         process.spawn_until_stop("scorer's models", following);
-        let following = follow_remote_engines(Arc::clone(&self.scorer), self.operators);
+        let following = Arc::clone(&self.remote_engines).follow();
         process.spawn_until_stop("other processes' engines", following);
         let relaying = self.scorer.hub().relay_drains(self.routes.drains());
         process.spawn_until_stop("drains of the store", relaying);
@@ -266,7 +277,12 @@ impl ScorerRole {
             .merge(process.routes())
             .route("/v1/ports", ports)
             .merge(more_routes);
-        add_relay_service(&mut extra_services, router.clone(), self.admission);
+        add_relay_service(
+            &mut extra_services,
+            router.clone(),
+            self.admission,
+            self.remote_engines,
+        );
         extra_services.readiness = process.readiness.clone();
         extra_services.failed_calls = process.failed_calls.clone();
 
@@ -352,7 +368,7 @@ fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
     Ok(scoring)
 }
 
-/// Waits for the configured models, and follows the engines. The scorer becomes ready even if a load
+/// Waits for the configured models, and follows the engines. This gate opens even if a load
 /// fails or stalls, so that the other models are served. Never returns, because a dropped gate is
 /// not ready.
 async fn load_models(gate: ReadyGate, scorer: Arc<Scorer>, descriptions: Option<Descriptions>) {
@@ -366,16 +382,6 @@ async fn load_models(gate: ReadyGate, scorer: Arc<Scorer>, descriptions: Option<
     // `follow` is polled first, so that `ready` waits for the models that engines list already.
     tokio::join!(biased; follow, ready);
     std::future::pending::<()>().await;
-}
-
-async fn wait_for_tokenizers(scorer: &Scorer) {
-    let loaded = async {
-        while scorer.models().is_preparing() {
-            tokio::time::sleep(LOADING_TICK).await;
-        }
-    };
-    // Requests can start one load after another.
-    let _ = tokio::time::timeout(LOAD_MAX, loaded).await;
 }
 
 /// Lets a front end wait for the tokenizers of its engines' models, so that its first requests are

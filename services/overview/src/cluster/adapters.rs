@@ -38,7 +38,7 @@ pub(super) async fn publish(mut descriptions: Descriptions, member: Arc<Member>)
     }
 }
 
-fn encode(mut adapters: AdapterPaths) -> Bytes {
+pub(super) fn encode(mut adapters: AdapterPaths) -> Bytes {
     let mut bytes = 0;
     adapters.retain(|name, paths| {
         bytes += name.len() + paths.iter().map(String::len).sum::<usize>();

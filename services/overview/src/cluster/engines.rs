@@ -14,12 +14,13 @@ use common_engine::{
 };
 use common_live::{Hub, KnownProcess, Member, StatusSections};
 use common_server::access::check_operator;
-use futures::future::BoxFuture;
 use ipnet::IpNet;
-use scorer_server::Scorer;
+use parking_lot::Mutex;
+use proto_api::v1::RelayEnginesResponse;
+use scorer_server::{PoolMembership, Scorer};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::adapters;
 
@@ -36,7 +37,8 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// name.
 const SENT_BYTES_PER_S: f64 = 32_768.0;
 
-/// How long the list of a picker that has gone still counts, which bridges its restart.
+/// How long the engines of a process that has gone are still called, which bridges its restart.
+/// Afterwards their addresses may belong to others.
 const DEPARTED_TTL: Duration = Duration::from_secs(30);
 
 /// Of one picker.
@@ -110,39 +112,126 @@ async fn publish(mut descriptions: Descriptions, member: Arc<Member>) {
     }
 }
 
-/// A scorer's side. `operators` is `epp.operator_networks`. Never returns.
-pub fn follow_remote_engines(scorer: Arc<Scorer>, operators: Vec<IpNet>) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        let mut known = [Vec::new(), Vec::new()];
-        let mut known_adapters = Vec::new();
+/// A scorer's side.
+pub struct RemoteEngines {
+    scorer: Arc<Scorer>,
+    operators: Vec<IpNet>,
+    started_at: Instant,
+    lists: Mutex<KnownLists>,
+}
+
+#[derive(Default)]
+struct KnownLists {
+    /// From another scorer, while the processes may not find this one.
+    copy: Option<RelayEnginesResponse>,
+    /// What the scorer was last given: the trusted lists, and the others.
+    engines: [Vec<Bytes>; 2],
+    adapters: Vec<Bytes>,
+}
+
+impl RemoteEngines {
+    /// `operators` is `epp.operator_networks`.
+    pub fn new(scorer: Arc<Scorer>, operators: Vec<IpNet>) -> Arc<Self> {
+        Arc::new(Self {
+            scorer,
+            operators,
+            started_at: Instant::now(),
+            lists: Mutex::default(),
+        })
+    }
+
+    /// Never returns.
+    pub async fn follow(self: Arc<Self>) {
         loop {
-            let processes = recent_processes(scorer.hub());
-            scorer
-                .engines()
-                .set_older_pickers(processes.iter().any(is_older_picker));
-
-            let (trusted, others): (Vec<_>, Vec<_>) = processes
-                .iter()
-                .partition(|process| is_trusted(process, &operators));
-            let lists = [trusted, others].map(|processes| distinct_lists(processes, SECTION));
-            if lists != known {
-                let [trusted, others] = lists
-                    .each_ref()
-                    .map(|lists| lists.iter().flat_map(|list| decode(list)).collect());
-                scorer.engines().describe_remote(trusted, others);
-                known = lists;
-            }
-
-            let lists = distinct_lists(&processes, adapters::SECTION);
-            if lists != known_adapters {
-                scorer
-                    .engines()
-                    .describe_remote_adapters(adapters::decode(&lists));
-                known_adapters = lists;
-            }
+            self.update();
             sleep(INTERVAL).await;
         }
-    })
+    }
+
+    /// Whether any process besides the scorer's own reports to it.
+    pub fn has_reports(&self) -> bool {
+        let processes = self.scorer.hub().processes();
+        processes
+            .iter()
+            .filter(|process| process.departure.is_none())
+            .count()
+            > 1
+    }
+
+    /// Takes over the best of the other scorers' lists. Returns whether any was of use.
+    ///
+    /// Only a scorer that is older, or has the reports that this one lacks, is copied. Otherwise two
+    /// scorers could keep passing an outdated list to each other.
+    pub fn copy_best(&self, lists: impl Iterator<Item = RelayEnginesResponse>) -> bool {
+        let (uptime_ms, has_reports) = (self.uptime_ms(), self.has_reports());
+        let best = lists
+            .filter(|other| other.uptime_ms > uptime_ms || (other.has_reports && !has_reports))
+            .max_by_key(|other| (other.has_reports, other.uptime_ms));
+        let Some(best) = best else {
+            return false;
+        };
+
+        self.scorer
+            .engines()
+            .describe_former(Vec::from_iter(decode(&best.former)));
+        self.lists.lock().copy = Some(best);
+        self.update();
+        true
+    }
+
+    pub fn drop_copy(&self) {
+        self.lists.lock().copy = None;
+    }
+
+    pub(crate) fn make_copy(&self) -> RelayEnginesResponse {
+        let list = |membership| encode(&self.scorer.engines().descriptions(membership));
+        let adapters = adapters::decode(&self.lists.lock().adapters);
+        RelayEnginesResponse {
+            trusted: list(PoolMembership::Trusted),
+            untrusted: list(PoolMembership::Untrusted),
+            former: list(PoolMembership::Former),
+            adapters: adapters::encode(adapters),
+            uptime_ms: self.uptime_ms(),
+            has_reports: self.has_reports(),
+        }
+    }
+
+    fn uptime_ms(&self) -> u64 {
+        self.started_at.elapsed().as_millis() as u64
+    }
+
+    fn update(&self) {
+        let engines = self.scorer.engines();
+        let processes = recent_processes(self.scorer.hub());
+        engines.set_older_pickers(processes.iter().any(is_older_picker));
+
+        let (trusted, others): (Vec<_>, Vec<_>) = processes
+            .iter()
+            .partition(|process| is_trusted(process, &self.operators));
+        let mut trusted = distinct_lists(trusted, SECTION);
+        let mut others = distinct_lists(others, SECTION);
+        let mut of_adapters = distinct_lists(&processes, adapters::SECTION);
+
+        let mut known = self.lists.lock();
+        if let Some(copy) = known.copy.clone() {
+            trusted.push(copy.trusted);
+            others.push(copy.untrusted);
+            of_adapters.push(copy.adapters);
+        }
+
+        let lists = [trusted, others];
+        if lists != known.engines {
+            let [trusted, others] = lists
+                .each_ref()
+                .map(|lists| lists.iter().flat_map(|list| decode(list)).collect());
+            engines.describe_remote(trusted, others);
+            known.engines = lists;
+        }
+        if of_adapters != known.adapters {
+            engines.describe_remote_adapters(adapters::decode(&of_adapters));
+            known.adapters = of_adapters;
+        }
+    }
 }
 
 /// Without a list of clients anybody may report to a scorer. Only operators may then name the addresses

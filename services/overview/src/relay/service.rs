@@ -1,5 +1,6 @@
 //! The scorer's side of the relay.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -9,7 +10,7 @@ use axum::http::{Request as HttpRequest, Uri};
 use common_live::MESSAGE_BYTES_MAX;
 use common_server::guard::RequestTimeout;
 use proto_api::v1::operators_server::{self, Operators, OperatorsServer};
-use proto_api::v1::{RelayRequest, RelayResponse};
+use proto_api::v1::{RelayEnginesRequest, RelayEnginesResponse, RelayRequest, RelayResponse};
 use scorer_server::ExtraServices;
 use tonic::service::LayerExt;
 use tonic::{Request, Response, Status};
@@ -17,7 +18,7 @@ use tower::limit::GlobalConcurrencyLimitLayer;
 use tower::{ServiceBuilder, ServiceExt};
 
 use super::{ANSWER_BYTES_MAX, SCORER_ROUTES, STATUS_ROUTES};
-use crate::cluster::{self, AskingProcess};
+use crate::cluster::{self, AskingProcess, RemoteEngines};
 
 /// Further calls wait unread, so that operators cannot take the scorer's memory or threads from requests.
 const CALLS_MAX: usize = 16;
@@ -28,6 +29,7 @@ struct RelayService {
     /// The scorer's HTTP routes.
     routes: Router,
     admission: RelayAdmission,
+    copy_engines: Box<dyn Fn() -> RelayEnginesResponse + Send + Sync>,
 }
 
 /// What the scorer's own HTTP port demands of a caller. The relay demands the same, so that a process with
@@ -57,8 +59,17 @@ impl RelayAdmission {
     }
 }
 
-pub fn add_relay_service(services: &mut ExtraServices, routes: Router, admission: RelayAdmission) {
-    let service = RelayService { routes, admission };
+pub fn add_relay_service(
+    services: &mut ExtraServices,
+    routes: Router,
+    admission: RelayAdmission,
+    engines: Arc<RemoteEngines>,
+) {
+    let service = RelayService {
+        routes,
+        admission,
+        copy_engines: Box::new(move || engines.make_copy()),
+    };
     let server = OperatorsServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
 
     let timeout = RequestTimeout {
@@ -101,6 +112,13 @@ impl Operators for RelayService {
             is_json: content_type.is_some_and(|value| value == "application/json"),
         }))
     }
+
+    async fn relay_engines(
+        &self,
+        _: Request<RelayEnginesRequest>,
+    ) -> Result<Response<RelayEnginesResponse>, Status> {
+        Ok(Response::new((self.copy_engines)()))
+    }
 }
 
 fn relayed_uri(target: &str) -> Result<Uri, Status> {
@@ -123,6 +141,7 @@ mod tests {
         let service = RelayService {
             routes: Router::new().fallback(get(async || "an answer")),
             admission,
+            copy_engines: Box::new(RelayEnginesResponse::default),
         };
         let relayed = RelayRequest {
             target: target.to_owned(),

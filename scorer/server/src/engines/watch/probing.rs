@@ -108,7 +108,7 @@ fn due_engines(engines: &Engines) -> Vec<(Urgency, Arc<ModelEngine>)> {
         let doubted = engines.agreement.in_doubt(model);
 
         let mut revisions = HashSet::new();
-        for engine in &base.engines {
+        for engine in base.engines.iter().filter(|engine| engine.is_in_pool()) {
             let revision = &engine.description.revision;
             let is_first_of_revision = revisions.insert(revision);
             let record = engine.probes.lock();

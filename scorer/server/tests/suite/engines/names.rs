@@ -11,7 +11,9 @@ use proto_model::{Lora, Medium};
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
-use scorer_server::{EngineSettings, InstanceNames, ModelSettings, http_routes, index_listing};
+use scorer_server::{
+    EngineSettings, InstanceNames, ModelSettings, PoolMembership, http_routes, index_listing,
+};
 use serde_json::{Value, json};
 
 use super::described::described;
@@ -195,6 +197,34 @@ async fn second_model_name_needs_one_lookup_and_outlasts_engine_descriptions() {
         assert_eq!(rows(&answer), [(address(0), 8)], "{name}");
         assert_eq!(answer.renderings, []);
     }
+}
+
+#[tokio::test]
+async fn second_model_name_outlasts_its_pool_only_if_the_index_lists_the_engine() {
+    let world = pool(&["code", "v1 chat", "v2 unlisted"], Vec::new()).await;
+    hold(&world, 1, "v1", None, &tokens(1, 8)).await;
+    let engines = world.scorer.engines();
+    let described = engines.descriptions(PoolMembership::Trusted);
+
+    engines.describe_remote(described[..1].to_vec(), Vec::new());
+
+    let answer = world.score(query("chat")).await.unwrap();
+    assert_eq!(rows(&answer), [(address(1), 8)]);
+    assert_eq!(
+        engines.descriptions(PoolMembership::Trusted),
+        described[..1]
+    );
+    assert_eq!(
+        engines.descriptions(PoolMembership::Former),
+        described[1..2]
+    );
+
+    // A copy from another scorer adds neither a pool's engine nor one that the index lacks.
+    engines.describe_former(described.clone());
+    assert_eq!(
+        engines.descriptions(PoolMembership::Former),
+        described[1..2]
+    );
 }
 
 #[tokio::test]

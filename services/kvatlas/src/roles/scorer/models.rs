@@ -1,16 +1,30 @@
-//! Gives a scorer the reloaded section `models`.
+//! Waits for a scorer's tokenizers, and gives it the reloaded section `models`.
 
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use anyhow::Result;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
-use scorer_prompt::LibraryError;
+use scorer_prompt::{LOAD_MAX, LibraryError};
 use scorer_server::Scorer;
 use services_config::{Config, models_settings};
 use tokio::sync::oneshot;
 
 use crate::roles::Reloads;
+
+/// How often a new scorer polls whether its models are loaded.
+const LOADING_TICK: Duration = Duration::from_millis(10);
+
+pub(super) async fn wait_for_tokenizers(scorer: &Scorer) {
+    let loaded = async {
+        while scorer.models().is_preparing() {
+            tokio::time::sleep(LOADING_TICK).await;
+        }
+    };
+    // Requests can start one load after another.
+    let _ = tokio::time::timeout(LOAD_MAX, loaded).await;
+}
 
 pub(super) async fn follow(scorer: Arc<Scorer>, mut reloads: Reloads) {
     let findings = Diagnoses::default();

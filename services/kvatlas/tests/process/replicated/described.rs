@@ -4,7 +4,7 @@ use std::path::Path;
 
 use loadtest_scripted_engine::TestEngine;
 use loadtest_testbed::Role;
-use loadtest_testbed::blocking::{Running, post, wait_for};
+use loadtest_testbed::blocking::{Running, free_address, post, wait_for};
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
@@ -80,6 +80,66 @@ fn scorers_and_gateways_count_prompt_tokens_per_engine_like_a_standalone() {
             });
         }
     }
+}
+
+#[test]
+fn new_scorer_knows_the_engines_of_a_running_one_as_soon_as_it_is_ready() {
+    let engine = engine("sglang", "1.0.1", &recordings().join("model"));
+    let store = Cluster::start(1, &[]);
+    let running = store.scorer(&[]);
+    let only_running = format!("epp.scorers={}", json!([running.grpc()]));
+    let _ingestor = store.ingestor(&["--endpoint", &engine, "--set", &only_running]);
+    let length_at =
+        |scorer: &Running| ask(&scorer.http(), "/v1/score", &engine)["prompt_tokens"].as_u64();
+    let length = wait_for("the running scorer's answer", || length_at(&running));
+    running.ready();
+
+    let new = store.scorer(&["--set", &only_running]);
+    new.ready();
+
+    assert_eq!(length_at(&new), Some(length));
+}
+
+#[test]
+fn scorer_that_no_ingestor_finds_copies_the_engines_of_a_younger_one() {
+    let engine = engine("sglang", "1.0.1", &recordings().join("model"));
+    let store = Cluster::start(1, &[]);
+    let address = free_address();
+    let only_listed = format!("--set=epp.scorers={}", json!([address]));
+    let unlisted = store.scorer(&[&only_listed]);
+    unlisted.ready();
+
+    let listed = store.scorer_at(&address);
+    let _ingestor = store.ingestor(&["--endpoint", &engine, &only_listed]);
+
+    let [copied, reported] = [unlisted.http(), listed.http()].map(|scorer| {
+        wait_for("an answer", || {
+            ask(&scorer, "/v1/score", &engine)["prompt_tokens"].as_u64()
+        })
+    });
+    assert_eq!(copied, reported);
+}
+
+#[test]
+fn new_scorer_is_unready_while_only_a_running_one_has_a_tokenizer() {
+    let broken = tempfile::tempdir().expect("a folder");
+    std::fs::write(broken.path().join("tokenizer.json"), "{").expect("written");
+    let model_from = |folder: &Path| format!("--model=other={}", folder.display());
+    let store = Cluster::start(1, &[]);
+    let running = store.scorer(&[&model_from(&recordings().join("model"))]);
+    running.ready();
+
+    let scorers = format!("--set=epp.scorers={}", json!([running.grpc()]));
+    let new = store.scorer(&[&model_from(broken.path()), &scorers]);
+    wait_for("the reason", || {
+        new.get("/readyz")
+            .1
+            .contains("has a tokenizer for other")
+            .then_some(())
+    });
+
+    drop(running);
+    new.ready();
 }
 
 #[test]

@@ -1,0 +1,181 @@
+//! Makes a scorer answer as the others do, also while it is not in DNS.
+//!
+//! Ingestors and pickers describe their engines to the scorers that they find in DNS. Kubernetes
+//! lists neither a new pod nor a terminating one, so these copy the descriptions from a listed scorer.
+//!
+//! A new scorer also waits for each tokenizer that a ready scorer has, so that a rollout stalls while
+//! the model hub is away. If no other scorer is ready, it waits for nothing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use common_live::{MESSAGE_BYTES_MAX, ScorerAddresses, ScorerChannel};
+use common_server::admin::{Readiness, ReadyGate};
+use futures::future::join_all;
+use proto_api::ScoreQuery;
+use proto_api::v1::operators_client::OperatorsClient;
+use proto_api::v1::score_request::Input;
+use proto_api::v1::scorer_client::ScorerClient;
+use proto_api::v1::{RelayEnginesRequest, RelayEnginesResponse, ScoreRequest};
+use scorer_server::{Rpc, Scorer};
+use services_overview::RemoteEngines;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::Code;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
+
+use super::models::wait_for_tokenizers;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+const ASK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long a new scorer waits for DNS or for a scorer that does not answer.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// All processes find a scorer in DNS within this time after it has become ready.
+const FOUND_WITHIN: Duration = Duration::from_secs(60);
+
+pub(super) struct OtherScorers {
+    pub(super) scorer: Arc<Scorer>,
+    pub(super) engines: Arc<RemoteEngines>,
+    /// Of `epp.scorers`, which may include this scorer.
+    pub(super) addresses: Arc<ScorerAddresses>,
+    pub(super) gate: ReadyGate,
+    pub(super) readiness: Readiness,
+}
+
+impl OtherScorers {
+    /// Never returns, because a dropped gate is not ready.
+    pub(super) async fn run(self) {
+        self.gate
+            .not_ready("asking the other scorers about the engines");
+        let _ = timeout(SILENCE_MAX, self.addresses.looked_up()).await;
+        self.catch_up().await;
+        self.gate.ready();
+        self.copy_while_unlisted().await;
+    }
+
+    async fn catch_up(&self) {
+        let mut patience_ends = Instant::now() + SILENCE_MAX;
+        let mut has_waited = false;
+        loop {
+            let began = Instant::now();
+            let others = self.ready_scorers().await;
+            self.copy_engines(&others).await;
+
+            let mut missing = Vec::new();
+            if has_waited || !others.is_empty() {
+                wait_for_tokenizers(&self.scorer).await;
+                missing = self.missing_tokenizers().await;
+            }
+
+            if let Some(reason) = reason_to_wait(&missing, &others).await {
+                self.gate.not_ready(reason);
+                patience_ends = Instant::now() + SILENCE_MAX;
+                has_waited = true;
+            } else {
+                let may_have_timed_out = began.elapsed() >= CALL_TIMEOUT;
+                let is_unsure = may_have_timed_out || (has_waited && !missing.is_empty());
+                if !is_unsure || Instant::now() >= patience_ends {
+                    return;
+                }
+            }
+            sleep_until(began + ASK_INTERVAL).await;
+        }
+    }
+
+    async fn copy_while_unlisted(&self) {
+        let mut unlisted_at = Instant::now();
+        let mut copied_at = unlisted_at;
+        loop {
+            sleep(ASK_INTERVAL).await;
+            if !self.readiness.report().ready || !self.engines.has_reports() {
+                unlisted_at = Instant::now();
+            }
+
+            let needs_copy = unlisted_at.elapsed() < FOUND_WITHIN;
+            if needs_copy && self.copy_engines(&self.ready_scorers().await).await {
+                copied_at = Instant::now();
+            } else if !needs_copy || copied_at.elapsed() >= FOUND_WITHIN {
+                self.engines.drop_copy();
+            }
+        }
+    }
+
+    async fn ready_scorers(&self) -> Vec<Arc<ScorerChannel>> {
+        let checks = self.addresses.channels().into_iter().map(if_ready);
+        join_all(checks).await.into_iter().flatten().collect()
+    }
+
+    async fn copy_engines(&self, others: &[Arc<ScorerChannel>]) -> bool {
+        let answers = join_all(others.iter().cloned().map(engines_of)).await;
+        self.engines.copy_best(answers.into_iter().flatten())
+    }
+
+    /// The models whose tokenizer fails to load, and whose engines do not tokenize instead.
+    async fn missing_tokenizers(&self) -> Vec<String> {
+        let mut missing = Vec::new();
+        for model in self.scorer.engines().retry_failed_tokenizers() {
+            let query = ScoreQuery::try_from(text_query(&model)).map_err(Into::into);
+            if self
+                .scorer
+                .score(Rpc::Score, query, Some(CALL_TIMEOUT))
+                .await
+                .is_err()
+            {
+                missing.push(model);
+            }
+        }
+        missing
+    }
+}
+
+async fn reason_to_wait(missing: &[String], others: &[Arc<ScorerChannel>]) -> Option<String> {
+    for model in missing {
+        for other in others {
+            if can_tokenize(other, model).await {
+                return Some(format!(
+                    "the scorer at {} has a tokenizer for {model}, and this one cannot load it; \
+                     check the model's source, and the log for the cause",
+                    other.address
+                ));
+            }
+        }
+    }
+    None
+}
+
+async fn if_ready(other: Arc<ScorerChannel>) -> Option<Arc<ScorerChannel>> {
+    let mut client = HealthClient::new(other.channel.clone());
+    let call = client.check(other.request(HealthCheckRequest::default()));
+    let answer = timeout(CALL_TIMEOUT, call).await.ok()?.ok()?;
+    (answer.get_ref().status() == ServingStatus::Serving).then_some(other)
+}
+
+/// `None` also from a scorer of 0.3.0.
+async fn engines_of(other: Arc<ScorerChannel>) -> Option<RelayEnginesResponse> {
+    let mut client =
+        OperatorsClient::new(other.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let call = client.relay_engines(other.request(RelayEnginesRequest {}));
+    Some(timeout(CALL_TIMEOUT, call).await.ok()?.ok()?.into_inner())
+}
+
+/// An overloaded scorer counts as able until it has time to answer.
+async fn can_tokenize(other: &ScorerChannel, model: &str) -> bool {
+    let mut client = ScorerClient::new(other.channel.clone());
+    match timeout(CALL_TIMEOUT, client.score(other.request(text_query(model)))).await {
+        Ok(Ok(_)) => true,
+        Ok(Err(status)) => status.code() == Code::ResourceExhausted,
+        Err(_) => false,
+    }
+}
+
+fn text_query(model: &str) -> ScoreRequest {
+    ScoreRequest {
+        model: model.to_owned(),
+        input: Some(Input::Text("ready".into())),
+        ..ScoreRequest::default()
+    }
+}
