@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use crate::links::{Links, Who};
 
 const USER: &str = "system:serviceaccount:default:scheduler";
-const CLIENTS: &str = "write service-account default/scheduler\n";
+const ROLES_TOKEN: &str = "the-token-of-the-ingestors-and-scorers";
 const AUDIENCE: &str = "kvatlas";
 
 /// Longer than any series of runs.
@@ -45,6 +45,8 @@ pub(crate) static TOKEN: LazyLock<String> = LazyLock::new(|| {
 pub(crate) struct ApiServer {
     kubeconfig: PathBuf,
     clients: PathBuf,
+    /// The file with the token by which the roles call the scorers. It needs no review.
+    pub(crate) roles_token: PathBuf,
     _proxy: Proxy,
     _serving: JoinSet<std::io::Result<()>>,
 }
@@ -68,17 +70,23 @@ impl ApiServer {
         fs::write(&kubeconfig, config.to_string())?;
 
         let clients = folder.join("clients");
-        fs::write(&clients, CLIENTS)?;
+        let list = format!(
+            "write service-account default/scheduler\nadminister token roles {ROLES_TOKEN}\n"
+        );
+        fs::write(&clients, list)?;
+        let roles_token = folder.join("token");
+        fs::write(&roles_token, ROLES_TOKEN)?;
 
         Ok(Self {
             kubeconfig,
             clients,
+            roles_token,
             _proxy: proxy,
             _serving: JoinSet::from_iter([axum::serve(listener, routes).into_future()]),
         })
     }
 
-    /// Makes the scheduler's service account the scorer's only client.
+    /// Makes the scheduler's service account and the other roles the scorer's only clients.
     pub(crate) fn protect(&self, scorer: &mut Server) {
         scorer.set(json!({"access": {"clients": self.clients}}));
         scorer.variable("KUBECONFIG", self.kubeconfig.display());

@@ -160,7 +160,7 @@ pub(crate) fn matched(answer: &ScoreResponse, address: &str) -> u32 {
     found.map_or(0, |row| row.matched_blocks)
 }
 
-fn longest_match(answer: &ScoreResponse) -> u32 {
+pub(crate) fn longest_match(answer: &ScoreResponse) -> u32 {
     let matched = answer.endpoints.iter().map(|row| row.matched_blocks);
     matched.max().unwrap_or(0)
 }

@@ -8,7 +8,7 @@ pub(crate) mod slow_disk;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use loadtest_engines::{Engine, Ports, Proxy};
+use loadtest_engines::{Ports, Proxy};
 use loadtest_testbed::{
     Certificates, Cgroup, Port, Role, Server, Testbed, free_port, loopback, raft_store,
 };
@@ -18,7 +18,7 @@ use self::nodes::DISK_MIB;
 pub(crate) use self::nodes::{StoreNode, Tmpfs};
 use self::replicated_redis::RedisProcess;
 use crate::api_server::ApiServer;
-use crate::fleet::{Fleet, MODEL};
+use crate::fleet::{ENGINES, Fleet, MODEL};
 use crate::links::{Links, Who};
 use crate::member::{CLOCK_VARIABLE, Member};
 use crate::scenario::Scenario;
@@ -93,6 +93,7 @@ impl Cluster {
         }
         if settings.backend != Backend::Standalone {
             cluster.prepare_roles(&ingest).await?;
+            cluster.connect_roles(&fleet.engine(ENGINES).await.address);
         }
 
         if settings
@@ -163,7 +164,7 @@ impl Cluster {
             connect.push(json!({
                 "address": format!("tcp://127.0.0.1:{events}"),
                 "replay": format!("tcp://127.0.0.1:{replay}"),
-                "endpoint": Engine::address_of(number),
+                "endpoint": fleet.engine(number).await.address,
                 "model": MODEL,
             }));
         }
@@ -200,6 +201,18 @@ impl Cluster {
         Ok(())
     }
 
+    /// Lets the ingestors describe the anchor to the scorers, and the scorers ask each other.
+    fn connect_roles(&mut self, anchor: &str) {
+        let scorers = Vec::from_iter(self.scorers.iter().map(|scorer| loopback(scorer.grpc)));
+        let settings = json!({
+            "epp": {"endpoints": [anchor], "scorers": scorers},
+            "access": {"token_file": self.api_server.roles_token},
+        });
+        for member in self.roles() {
+            member.server.set(settings.clone());
+        }
+    }
+
     async fn prepare_standalone(&mut self, ingest: &Value) -> Result<()> {
         let mut standalone = self.server("standalone", Role::Standalone).await?;
         standalone.set(json!({"ingest": ingest}));
@@ -216,9 +229,7 @@ impl Cluster {
     fn add_scorer(&mut self, mut server: Server) {
         server.set(json!({"scorer": {"index_memory": "256MiB"}}));
         self.api_server.protect(&mut server);
-        if self.settings.injects(Scenario::Overload) {
-            server.set(json!({"models": [{"name": MODEL, "source": TOKENIZER}]}));
-        }
+        server.set(json!({"models": [{"name": MODEL, "source": TOKENIZER}]}));
 
         let grpc = server.address(Port::Grpc).port();
         let member = Member::new(Who::Scorer(self.scorers.len()), server, &self.links);

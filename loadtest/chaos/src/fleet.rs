@@ -15,11 +15,12 @@ use tokio::time::Instant;
 
 use crate::Settings;
 use crate::findings::Findings;
+use crate::second_name::serve_names;
 
 pub(crate) const MODEL: &str = "chaos";
 
 /// Engines that run prompts and restart. One more, the anchor, has the number `ENGINES`. It runs
-/// one prompt at the start and then stays idle.
+/// one prompt at the start and then stays idle. Only the anchor has an HTTP port.
 pub(crate) const ENGINES: usize = 6;
 
 /// Blocks that an engine's cache holds.
@@ -77,6 +78,8 @@ impl Fleet {
             fleet.ports.push(ports);
             fleet.engines.push(Arc::new(Mutex::new(engine)));
         }
+        let with_names = serve_names(&mut fleet.drivers).await?;
+        fleet.engine(ENGINES).await.address = with_names.to_string();
         fleet.engine(ENGINES).await.run(&anchor()).await?;
         for number in 0..ENGINES {
             let (engine, working) = (

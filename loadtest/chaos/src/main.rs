@@ -13,6 +13,7 @@
 //! | I21 | at the end, scorers converge on the cache of a warm engine whose replay is too short for an outage |
 //! | I4 age | in every answer to the scheduler, the age covers the time since the store passed its revision |
 //! | I26 availability | no `Score` of the scheduler fails at a scorer that has its index and runs |
+//! | I26 readiness | a ready scorer answers text and a model's second name as the scorer that ran before it |
 //! | I27 recovery | every process becomes ready and writes again; at the end every other endpoint is `exact`, except after `store-lost` |
 //! | I28 shortage | an overloaded scorer answers a part in time and refuses the rest; a store that is full or has slow disks goes on |
 //!
@@ -35,6 +36,7 @@ mod recovery;
 mod revisions;
 mod scenario;
 mod scheduler;
+mod second_name;
 mod series;
 mod uptime;
 mod warm;

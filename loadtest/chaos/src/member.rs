@@ -54,7 +54,7 @@ impl Member {
     pub(crate) async fn ready(&mut self) -> Result<()> {
         let asked = Instant::now();
         self.server.ready().await?;
-        self.uptime.answered(asked, Instant::now());
+        self.uptime.ready(asked, Instant::now());
         Ok(())
     }
 

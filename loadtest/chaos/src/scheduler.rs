@@ -208,7 +208,7 @@ pub(crate) fn route_to_best(answer: &ScoreResponse) -> Option<RecordRouteRequest
 }
 
 /// Whether the call timed out, or a client with the documented configuration tries another scorer.
-fn is_transient(status: &Status) -> bool {
+pub(crate) fn is_transient(status: &Status) -> bool {
     let transient = [
         Code::Cancelled,
         Code::DeadlineExceeded,

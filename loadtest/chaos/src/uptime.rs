@@ -15,6 +15,8 @@ struct State {
     runs_since: Option<Instant>,
     /// When the process was first seen ready or answering.
     loaded_since: Option<Instant>,
+    /// When the process was first seen ready. It may answer before.
+    ready_since: Option<Instant>,
 }
 
 impl Uptime {
@@ -31,12 +33,23 @@ impl Uptime {
         *self.0.lock() = State::default();
     }
 
-    /// A call or a readiness probe has succeeded. A late answer of an earlier process is ignored.
+    /// A call has succeeded. A late answer of an earlier process is ignored.
     pub(crate) fn answered(&self, sent: Instant, now: Instant) {
         let mut state = self.0.lock();
         if state.runs_since.is_some_and(|since| since <= sent) {
             state.loaded_since.get_or_insert(now);
         }
+    }
+
+    /// A readiness probe has succeeded.
+    pub(crate) fn ready(&self, sent: Instant, now: Instant) {
+        self.answered(sent, now);
+        self.0.lock().ready_since.get_or_insert(now);
+    }
+
+    /// Whether the process has been ready and running for all the time since `sent`.
+    pub(crate) fn is_ready_since(&self, sent: Instant) -> bool {
+        self.owes_answer(sent) && self.0.lock().ready_since.is_some_and(|since| since <= sent)
     }
 
     /// Whether the process has been loaded and running for all the time since `sent`.

@@ -21,7 +21,9 @@ use crate::findings::Findings;
 use crate::fleet::{ANCHOR_BLOCKS, Fleet};
 use crate::incarnations::Incarnations;
 use crate::revisions::Revisions;
+use crate::scenario::Scenario;
 use crate::scheduler::{self, Scheduler};
+use crate::second_name::{self, ComparedScorer};
 use crate::warm::WarmEngine;
 use crate::writer::{LastAck, Writer};
 use crate::{Backend, Settings, recovery};
@@ -80,6 +82,10 @@ impl World {
         world.wait_for_anchor().await?;
         world.start_checkers(seed)?;
         world.start_schedulers()?;
+        // A scorer of 0.3.0 neither copies the engines' names nor offers them.
+        if settings.backend != Backend::Standalone && settings.scenario != Scenario::Upgrade {
+            world.start_comparing_scorers().await?;
+        }
 
         let warm = Arc::clone(&world.warm);
         let driver = WarmEngine::drive(warm, world.writing.subscribe(), findings.clone());
@@ -154,6 +160,20 @@ impl World {
             };
             self.tasks.spawn(Arc::new(scheduler).run());
         }
+        Ok(())
+    }
+
+    async fn start_comparing_scorers(&mut self) -> Result<()> {
+        let mut scorers = Vec::new();
+        for scorer in &self.cluster.scorers {
+            let name = scorer.member.who.to_string();
+            let uptime = scorer.member.uptime.clone();
+            scorers.push(ComparedScorer::new(name, Client::new(scorer.grpc)?, uptime).await?);
+        }
+
+        let pause = scheduler::PAUSE * self.cluster.settings.pause_factor;
+        let comparing = second_name::compare(scorers, pause, self.findings.clone());
+        self.tasks.spawn(comparing);
         Ok(())
     }
 
