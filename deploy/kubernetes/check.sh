@@ -21,6 +21,8 @@ for size in small replicated; do
         --set "size=$size,frontEnd=$front_end,provider=$provider"
         --set "monitoring.enabled=true,small.persistence.enabled=true")
       [ "$front_end" != picker ] || settings+=(--set httpRoute.create=true)
+      # Generating the certificates takes most of a run's time, and does not depend on the provider.
+      [ "$provider" = none ] || settings+=(--set access.secret=own)
       "${HELM:-helm}" lint --quiet ../chart "${settings[@]}"
     done
   done

@@ -153,7 +153,7 @@ template_gives() {
   local printed
   printed="$("${HELM:-helm}" template q ../chart --show-only "templates/$1.yaml" \
     ${KUBERNETES:+--kube-version "$KUBERNETES" --api-versions apps/v1/Deployment} \
-    --set image.repository=kvatlas,modelServers.matchLabels.app=engine,size=replicated --set "$2")"
+    --set image.repository=kvatlas,modelServers.matchLabels.app=engine,size=replicated,access.secret=own --set "$2")"
   expect_texts "$printed" "${@:2}"
 }
 
@@ -167,7 +167,7 @@ template_gives ingestor frontEnd=none '!preStop' 'unhealthyPodEvictionPolicy: Al
 template_gives store frontEnd=none '!AlwaysAllow' $'- apiVersion: v1\n    kind: PersistentVolumeClaim'
 
 # Each role spreads, and has its own placement.
-template_gives access 'access.enabled=true,access.job=true,scorer.tolerations[0].key=index' 'key: index'
+template_gives access 'access.secret=,access.job=true,scorer.tolerations[0].key=index' 'key: index'
 zones='topologyKey: topology.kubernetes.io/zone'
 for role in router ingestor scorer store; do
   template_gives $role "nodeSelector.pool=all,$role.nodeSelector.own=pool,podLabels.a=all,podLabels.b=all,$role.podLabels.b=own" \
