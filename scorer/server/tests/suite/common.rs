@@ -243,6 +243,18 @@ impl World {
         appended.outcomes[0]
     }
 
+    /// Removes an engine from the index.
+    pub(crate) async fn forget(&self, address: impl ToString) {
+        let publisher = publisher(&address.to_string(), 0);
+        self.sequences.lock().remove(&publisher);
+        let endpoint = publisher.endpoint;
+        self.append(Command::EndpointRemoved {
+            endpoint,
+            rank: None,
+        })
+        .await;
+    }
+
     pub(crate) async fn score(&self, query: ScoreQuery) -> Result<ScoreResponse, Failure> {
         let outcome = self.scorer.score(Rpc::Score, Ok(query), None).await;
         outcome.map(|outcome| outcome.into_response(String::new()))

@@ -9,7 +9,7 @@ use proto_api::v1::Trust;
 use proto_api::{Input, ScoreQuery};
 use proto_model::Medium;
 use scorer_prompt::ModelLocation;
-use scorer_server::{EngineSettings, ModelSettings, Probe, index_listing};
+use scorer_server::{EngineSettings, ModelSettings, PoolMembership, Probe, index_listing};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -183,6 +183,12 @@ async fn probe_mismatch_lowers_trust_while_that_engine_version_runs() {
     assert_eq!(trust().await, Trust::Suspect);
 
     pool.send_replace(Arc::default());
+    let former = || world.scorer.engines().descriptions(PoolMembership::Former);
+    until(|| !former().is_empty()).await;
+    assert_eq!(trust().await, Trust::Suspect);
+
+    world.forget(engine.address).await;
     until(|| difference(&world).is_empty()).await;
+    engine.holds(&world, &tokens(1, 16)).await;
     assert_eq!(trust().await, Trust::Exact);
 }

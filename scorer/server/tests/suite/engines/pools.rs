@@ -209,6 +209,15 @@ async fn each_template_of_a_rollout_is_matched_with_its_own_tokens() {
         assert!(info.tokens_from_engines);
         assert_eq!(info.token_difference.contains("template"), has_tokenizer);
 
+        // The other two have left the pool, and the index still lists them.
+        let requests = engines[1].requests_with("");
+        deploy(&world, &engines[..1]).await;
+        world.score(chat(1)).await.unwrap();
+        assert_eq!(engines[1].requests_with(""), requests);
+
+        for engine in &engines[1..] {
+            world.forget(engine.address).await;
+        }
         deploy(&world, &engines[..1]).await;
         assert_eq!(model_info(&world).token_difference, "");
     }

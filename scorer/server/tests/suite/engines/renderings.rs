@@ -137,6 +137,7 @@ async fn each_engine_is_matched_by_its_own_rendering_and_block_size() {
             Some(answer.endpoints[1].matched_blocks)
         );
 
+        world.forget(vllm.address).await;
         world.scorer.engines().describe(&pool(&[&other]));
         let answer = world.score(query()).await.unwrap();
         assert_eq!(
