@@ -151,6 +151,7 @@ async fn client(access: Option<Config>) -> Result<(Client, String), AccessError>
         }
     };
 
+    trim_token(&mut config)?;
     config.connect_timeout = Some(CONNECT_TIMEOUT);
     // Followers have their own backoff, and report each failure.
     config.default_retry = false;
@@ -159,6 +160,21 @@ async fn client(access: Option<Config>) -> Result<(Client, String), AccessError>
 
     let namespace = config.default_namespace.clone();
     Ok((Client::try_from(config)?, namespace))
+}
+
+/// YAML's block style ends a token with a line break, at which kube 5.0 panics.
+fn trim_token(config: &mut Config) -> Result<(), AccessError> {
+    let user = serde_json::to_value(&config.auth_info).unwrap_or_default();
+    let Some(token) = user["token"].as_str().map(str::trim) else {
+        return Ok(());
+    };
+
+    if token.contains(char::is_control) {
+        let reason = "the kubeconfig's token has a control character; write it on one line";
+        return Err(AccessError::Credentials(reason.to_owned()));
+    }
+    config.auth_info.token = Some(token.to_owned().into());
+    Ok(())
 }
 
 /// The `proxy-url` of the kubeconfig's current cluster, or else the proxy of the environment.

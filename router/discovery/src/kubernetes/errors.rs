@@ -1,12 +1,12 @@
 //! Describes the errors of the crate `kube` without the secrets of a kubeconfig.
 //!
-//! kube 5.0 quotes a credential plugin's arguments, variables and output, and the lines around a
-//! mistake in the file.
+//! kube 5.0 quotes a credential plugin's arguments, variables and output, a malformed key, and the
+//! lines around a mistake in the file.
 
 use std::error::Error;
 
 use common_server::diagnosis::with_causes;
-use kube::client::AuthError;
+use kube::client::{AuthError, RustlsTlsError};
 use kube::config::KubeconfigError;
 
 /// The error and its causes.
@@ -38,6 +38,19 @@ fn redacted(error: &(dyn Error + 'static)) -> Option<String> {
         ));
     }
 
+    if let Some(RustlsTlsError::InvalidIdentityPem(_)) = error.downcast_ref() {
+        return Some(
+            "the kubeconfig's client certificate or key is not in PEM form; check its line breaks"
+                .to_owned(),
+        );
+    }
+    if let Some(unreadable @ KubeconfigError::LoadClientKey(_)) = error.downcast_ref() {
+        return Some(format!(
+            "the kubeconfig's key cannot be read ({}); client-key takes a path, and client-key-data takes base64",
+            causes(unreadable).last()?
+        ));
+    }
+
     match error.downcast_ref()? {
         AuthError::AuthExecRun { out, .. } => Some(format!(
             "the kubeconfig's credential plugin has failed ({}): {:?}",
@@ -56,9 +69,10 @@ fn redacted(error: &(dyn Error + 'static)) -> Option<String> {
 mod tests {
     use kube::config::{KubeConfigOptions, Kubeconfig};
     use kube::{Client, Config};
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::kubernetes::client;
 
     const SECRET: &str = "made-up-secret";
 
@@ -86,16 +100,52 @@ mod tests {
         ] {
             let plugin = json!({"command": "sh", "args": ["-c", script], "interactiveMode": "Never",
                 "env": [{"name": "KEY", "value": SECRET}]});
-            let file = json!({
-                "current-context": "c",
-                "clusters": [{"name": "c", "cluster": {"server": "http://127.0.0.1:1"}}],
-                "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
-                "users": [{"name": "u", "user": {"exec": plugin}}],
-            });
-            let file = Kubeconfig::from_yaml(&file.to_string()).unwrap();
-            let config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await;
 
-            assert_redacted(&Client::try_from(config.unwrap()).err().unwrap(), expected);
+            assert_redacted(
+                &Client::try_from(config_of(json!({"exec": plugin})).await)
+                    .err()
+                    .unwrap(),
+                expected,
+            );
         }
+    }
+
+    #[tokio::test]
+    async fn misplaced_or_malformed_credentials_are_described_without_their_contents() {
+        // The first line of a key, with a space for its line break.
+        let one_line = "LS0tLS1CRUdJTiBQUklWQVRFIEtFWS0tLS0tIEFBQUEK";
+        for (user, expected) in [
+            (
+                json!({"client-certificate-data": one_line, "client-key-data": one_line}),
+                "line breaks",
+            ),
+            (
+                json!({"client-certificate-data": one_line, "client-key": SECRET}),
+                "takes a path",
+            ),
+            (
+                json!({"token": format!("{SECRET}\nmore")}),
+                "control character",
+            ),
+        ] {
+            let error = client(Some(config_of(user).await)).await.err().unwrap();
+            assert_redacted(&error, expected);
+        }
+
+        let with_line_end = config_of(json!({"token": "token\n"})).await;
+        assert!(client(Some(with_line_end)).await.is_ok());
+    }
+
+    async fn config_of(user: Value) -> Config {
+        let file = json!({
+            "current-context": "c",
+            "clusters": [{"name": "c", "cluster": {"server": "http://127.0.0.1:1"}}],
+            "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
+            "users": [{"name": "u", "user": user}],
+        });
+        let file = Kubeconfig::from_yaml(&file.to_string()).unwrap();
+        Config::from_custom_kubeconfig(file, &KubeConfigOptions::default())
+            .await
+            .unwrap()
     }
 }
