@@ -280,8 +280,13 @@ impl CertificateFiles {
             _ => None,
         };
 
+        let usage = if self.anonymous_clients {
+            Usage::Server
+        } else {
+            Usage::MutualServer
+        };
         let checks = CertificateChecks::new(
-            Usage::Server,
+            usage,
             Some((&self.certificate, &chain)),
             self.client_authority.as_deref().zip(authority.as_deref()),
         );
@@ -306,7 +311,7 @@ fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>,
     let invalid = |source| TlsError::Pem {
         path: path.to_owned(),
         what: "certificate",
-        source,
+        source: without_contents(source),
     };
 
     let chain = CertificateDer::pem_slice_iter(pem)
@@ -322,8 +327,18 @@ fn private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsErr
     PrivateKeyDer::from_pem_slice(pem).map_err(|source| TlsError::Pem {
         path: path.to_owned(),
         what: "private key",
-        source,
+        source: without_contents(source),
     })
+}
+
+/// A key that has lost its line breaks is one malformed line, which the error would quote.
+fn without_contents(error: pem::Error) -> pem::Error {
+    match error {
+        pem::Error::IllegalSectionStart { .. } | pem::Error::MissingSectionEnd { .. } => {
+            pem::Error::NoItemsFound
+        }
+        other => other,
+    }
 }
 
 fn self_signed() -> Result<ServerConfig, TlsError> {

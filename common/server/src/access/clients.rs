@@ -159,7 +159,8 @@ async fn list_drop_ins(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     while let Some(entry) = entries.next_entry().await? {
         let file = entry.path();
-        if file.extension().is_some_and(|ending| ending == "clients") {
+        let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+        if !is_hidden && file.extension().is_some_and(|ending| ending == "clients") {
             files.push(file);
         }
     }
@@ -204,6 +205,7 @@ mod tests {
         let drop_ins = [
             ("fleet.clients", "sample token peers new"),
             ("fleet.clients~", "sample token peers revoked"),
+            (".fleet.clients", "sample token peers revoked"),
         ];
 
         let clients = read("ask token a main", &drop_ins).await.unwrap();

@@ -1,5 +1,5 @@
 //! Finds the faults of a certificate that only the other side of a handshake would notice: the
-//! expiry of its chain or of its authority, and a missing usage.
+//! validity of its chain and of its authority, a missing usage, and an unknown issuer.
 //!
 //! Open connections hide these faults until the next restart, and rustls accepts an expired
 //! authority although other clients do not.
@@ -39,6 +39,8 @@ pub(super) fn register(registry: &mut Registry) {
 pub(super) enum Usage {
     Server,
     Client,
+    /// A server whose clients verify it by the same authority as it verifies them.
+    MutualServer,
 }
 
 /// A file's path and its certificates.
@@ -47,7 +49,10 @@ pub(super) type PemFile<'a> = (&'a Path, &'a [CertificateDer<'a>]);
 #[derive(Default)]
 pub(super) struct CertificateChecks {
     expiries: Vec<Expiry>,
-    missing_usage: Option<Diagnosis>,
+    /// The file, and the time from which its whole chain is valid.
+    start: Option<(String, ASN1Time)>,
+    /// The faults that do not depend on the time.
+    faults: Vec<Diagnosis>,
 }
 
 struct Expiry {
@@ -64,20 +69,38 @@ impl CertificateChecks {
         authority: Option<PemFile<'_>>,
     ) -> Self {
         let mut checks = Self::default();
-        let chain = own.map_or_else(Vec::new, |(_, chain)| parse_all(chain));
+        let in_file = own.map_or_else(Vec::new, |(_, chain)| parse_all(chain));
+        let chain = with_issuers(in_file.first(), &in_file);
+
+        let authorities = authority.map_or_else(Vec::new, |(_, all)| parse_all(all));
+        let issuer = chain
+            .iter()
+            .find_map(|issued| issuer_of(issued, &authorities));
 
         if let Some((file, _)) = own {
-            let advice = "replace the file; it is reloaded automatically";
-            checks.add_expiry("certificate", file, chain.iter().map(end_of).min(), advice);
-            checks.missing_usage = chain
-                .first()
-                .and_then(|leaf| missing_usage(file, leaf, usage));
+            let advice = "replace the file, with its intermediates; it is reloaded automatically";
+            let end = chain.iter().copied().map(end_of).min();
+            checks.add_expiry("certificate", file, end, advice);
+
+            let start = chain.iter().map(|one| one.validity().not_before).max();
+            checks.start = Some(file.display().to_string()).zip(start);
+
+            let lacking = chain.iter().find_map(|one| missing_usage(file, one, usage));
+            checks.faults.extend(lacking);
+            if let (Usage::MutualServer, None, Some((authority, _))) = (usage, issuer, authority) {
+                checks.faults.push(unknown_issuer(file, authority));
+            }
         }
 
-        if let Some((file, authorities)) = authority {
+        if let Some((file, _)) = authority {
             let advice = "add a new authority to this file and to the clients, and then replace the \
                           certificates; see docs/guides/deploy/security.md";
-            let end = authority_end(chain.last(), &parse_all(authorities));
+
+            // A bundle may have expired authorities that nobody uses. So if none is known to be in
+            // use, the last expiry counts.
+            let in_use = with_issuers(issuer, &authorities);
+            let end = in_use.into_iter().map(end_of).min();
+            let end = end.or_else(|| authorities.iter().map(end_of).max());
             checks.add_expiry("certificate authority", file, end, advice);
         }
         checks
@@ -110,7 +133,18 @@ impl CertificateChecks {
             .expiries
             .iter()
             .filter_map(|expiry| expiry.finding(now));
-        expiring.chain(self.missing_usage.clone()).collect()
+        let early = self
+            .start
+            .iter()
+            .filter(|(_, start)| now < start.timestamp());
+        let early = early.map(|(file, start)| Diagnosis {
+            level: Level::Error,
+            subject: format!("certificate {file}"),
+            seen: format!("it is not valid yet, so new connections fail until {start}"),
+            expected: "a start in the past".to_owned(),
+            advice: "put the previous certificate back, or check this machine's clock".to_owned(),
+        });
+        expiring.chain(early).chain(self.faults.clone()).collect()
     }
 }
 
@@ -137,10 +171,14 @@ impl Expiry {
 }
 
 /// A certificate without the extension may be used for anything.
-fn missing_usage(file: &Path, leaf: &X509Certificate<'_>, usage: Usage) -> Option<Diagnosis> {
-    let allowed = leaf.extended_key_usage().ok()??.value;
+fn missing_usage(
+    file: &Path,
+    certificate: &X509Certificate<'_>,
+    usage: Usage,
+) -> Option<Diagnosis> {
+    let allowed = certificate.extended_key_usage().ok()??.value;
     let (is_allowed, side) = match usage {
-        Usage::Server => (allowed.server_auth, "server"),
+        Usage::Server | Usage::MutualServer => (allowed.server_auth, "server"),
         Usage::Client => (allowed.client_auth, "client"),
     };
 
@@ -148,7 +186,7 @@ fn missing_usage(file: &Path, leaf: &X509Certificate<'_>, usage: Usage) -> Optio
         level: Level::Error,
         subject: format!("{side} certificate {}", file.display()),
         seen: format!(
-            "its extended key usage lacks {side}Auth, so new connections that verify it fail"
+            "the extended key usage of {:?} lacks {side}Auth, so new connections that verify it fail", certificate.subject().to_string()
         ),
         expected: format!("{side}Auth, because this process presents it as a {side}"),
         advice:
@@ -158,23 +196,31 @@ fn missing_usage(file: &Path, leaf: &X509Certificate<'_>, usage: Usage) -> Optio
     })
 }
 
-/// The first expiry among the authorities above `certificate`. A bundle may also have expired ones
-/// that nobody uses. So if none has issued `certificate`, the last expiry counts.
-fn authority_end(
-    certificate: Option<&X509Certificate<'_>>,
-    authorities: &[X509Certificate<'_>],
-) -> Option<ASN1Time> {
-    let issuer_of = |issued: &X509Certificate<'_>| {
-        let issuers = authorities
-            .iter()
-            .filter(|authority| has_issued(authority, issued));
-        issuers.max_by_key(|issuer| end_of(issuer))
-    };
+fn unknown_issuer(file: &Path, authority: &Path) -> Diagnosis {
+    Diagnosis {
+        level: Level::Error,
+        subject: format!("issuer of certificate {}", file.display()),
+        seen: format!("it is not in {}, so new connections that verify by that file fail", authority.display()),
+        expected: "a chain that leads to an authority in that file".to_owned(),
+        advice: "append the intermediates to the certificate, or add its authority to that file in all processes".to_owned(),
+    }
+}
 
-    let issuers =
-        std::iter::successors(certificate.and_then(issuer_of), |issuer| issuer_of(issuer));
-    let first_end = issuers.take(ISSUERS_MAX).map(end_of).min();
-    first_end.or_else(|| authorities.iter().map(end_of).max())
+/// `first`, its issuer among `candidates`, and so on.
+fn with_issuers<'a, 'der>(
+    first: Option<&'a X509Certificate<'der>>,
+    candidates: &'a [X509Certificate<'der>],
+) -> Vec<&'a X509Certificate<'der>> {
+    let chain = std::iter::successors(first, |issued| issuer_of(issued, candidates));
+    chain.take(ISSUERS_MAX).collect()
+}
+
+fn issuer_of<'a, 'der>(
+    issued: &X509Certificate<'_>,
+    candidates: &'a [X509Certificate<'der>],
+) -> Option<&'a X509Certificate<'der>> {
+    let issuers = candidates.iter().filter(|one| has_issued(one, issued));
+    issuers.max_by_key(|issuer| end_of(issuer))
 }
 
 /// An old and a new authority often have the same name, and differ only in their keys.
@@ -216,7 +262,9 @@ fn end_of(certificate: &X509Certificate<'_>) -> ASN1Time {
 #[cfg(test)]
 mod tests {
     use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-    use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
+    use rcgen::{
+        BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd,
+    };
 
     use super::*;
 
@@ -283,6 +331,57 @@ mod tests {
         assert_eq!(subjects(&[], &both[..1]), ["certificate authority ca.crt"]);
         assert!(subjects(&[of_new], &both).is_empty());
         assert!(subjects(&[], &both).is_empty());
+    }
+
+    #[test]
+    fn certificate_that_is_not_valid_yet_is_reported_until_it_is() {
+        let mut params = ending_in(2040);
+        params.not_before = date_time_ymd(2001, 9, 9);
+        let checks = checks_of(&params, Usage::Server);
+
+        assert!(
+            checks.findings_at(END - 1)[0]
+                .seen
+                .contains("not valid yet")
+        );
+        assert!(checks.findings_at(END).is_empty());
+    }
+
+    #[test]
+    fn chain_is_checked_from_the_certificate_through_its_intermediates() {
+        let authority = |name: &str| {
+            let mut params = ending_in(2040);
+            params.distinguished_name.push(DnType::CommonName, name);
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            (params, KeyPair::generate().unwrap())
+        };
+        let (params, key) = authority("root");
+        let roots = [params.self_signed(&key).unwrap().into()];
+        let root = Issuer::new(params, key);
+
+        let (mut params, key) = authority("intermediate");
+        params.extended_key_usages = vec![ServerAuth];
+        let intermediate = params.signed_by(&key, &root).unwrap();
+        let leaf =
+            ending_in(2040).signed_by(&KeyPair::generate().unwrap(), &Issuer::new(params, key));
+        let [unused, _] = authority_ending_in(2000);
+        let chain = [leaf.unwrap().into(), intermediate.into(), unused];
+
+        for (usage, length, expected) in [
+            (Usage::MutualServer, 3, None),
+            (
+                Usage::MutualServer,
+                1,
+                Some("issuer of certificate tls.crt"),
+            ),
+            (Usage::Server, 1, None),
+            (Usage::Client, 2, Some("client certificate tls.crt")),
+        ] {
+            let own = Some((Path::new("tls.crt"), &chain[..length]));
+            let checks = CertificateChecks::new(usage, own, Some((Path::new("ca.crt"), &roots)));
+            let found = checks.findings_at(END).pop().map(|found| found.subject);
+            assert_eq!(found.as_deref(), expected);
+        }
     }
 
     #[test]
