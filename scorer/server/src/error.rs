@@ -16,6 +16,10 @@ pub enum ScoreError {
     Invalid(#[from] InvalidQuery),
     #[error("the index is not loaded yet; try again, or ask another scorer")]
     NotReady,
+    #[error(
+        "this scorer is new, and does not know all names of the models yet; try again, or ask another scorer"
+    )]
+    NamesPending,
     #[error("model {model:?} is unknown; known are: {}", list(.known))]
     UnknownModel { model: String, known: Vec<String> },
     #[error("adapter {lora:?} exists for {}; set model to one of them and lora to the adapter", list(.models))]
@@ -87,6 +91,7 @@ impl ScoreError {
         matches!(
             self,
             Self::UnknownModel { .. }
+                | Self::NamesPending
                 | Self::ModelMissing
                 | Self::Prompt(PromptsError::NoTokenizer { .. })
         )
@@ -100,7 +105,7 @@ impl From<&ScoreError> for Failure {
         let field = |kind, field| Self::of_field(kind, field, text.clone());
         match error {
             ScoreError::Invalid(invalid) => invalid.clone().into(),
-            ScoreError::NotReady => Self::new(Kind::Unavailable, text),
+            ScoreError::NotReady | ScoreError::NamesPending => Self::new(Kind::Unavailable, text),
             ScoreError::UnknownModel { .. } => field(Kind::NotFound, "model"),
             ScoreError::AmbiguousAdapter { .. } => field(Kind::InvalidArgument, "lora"),
             ScoreError::ModelMissing | ScoreError::NameTooLong(_) => {

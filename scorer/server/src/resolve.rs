@@ -162,6 +162,8 @@ impl Target {
             found
         } else if resolver.peers.know_model(model) {
             (model.to_owned(), None)
+        } else if resolver.engines.are_names_pending() {
+            return Err(ScoreError::NamesPending);
         } else {
             return Err(unknown(&catalog, directories, model));
         };

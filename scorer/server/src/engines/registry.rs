@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use common_engine::{EngineDescription, EngineKey};
 use parking_lot::{Mutex, RwLock};
@@ -37,6 +38,8 @@ pub struct Engines {
     pub(crate) settings: EngineSettings,
     pub(crate) key: EngineKey,
     described: Mutex<DescribedEngines>,
+    /// Until then, a scorer without descriptions expects some.
+    descriptions_due: Mutex<Option<Instant>>,
     served: RwLock<Arc<ServedModels>>,
     adapters: RwLock<KnownAdapters>,
     pub(crate) older_pickers: OlderPickers,
@@ -49,6 +52,7 @@ impl Engines {
         Self {
             key: EngineKey::from_file("scorer.engines.key_file", settings.key_file.clone()),
             described: Mutex::default(),
+            descriptions_due: Mutex::default(),
             served: RwLock::default(),
             adapters: RwLock::default(),
             peers: Arc::default(),
@@ -255,6 +259,16 @@ impl Engines {
         });
         self.drop_unlisted(&mut described);
         self.take_descriptions(&described);
+    }
+
+    /// Says that another scorer may know engines that this one will be told of within `time`.
+    pub fn expect_descriptions(&self, time: Duration) {
+        *self.descriptions_due.lock() = Some(Instant::now() + time);
+    }
+
+    pub(crate) fn are_names_pending(&self) -> bool {
+        let due = *self.descriptions_due.lock();
+        due.is_some_and(|due| Instant::now() < due) && self.served().bases().next().is_none()
     }
 
     /// Adds the engines that another scorer has as former ones.

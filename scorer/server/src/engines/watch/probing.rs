@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use scorer_prompt::with_causes;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::probe_series::ProbeSeries;
 use crate::engines::answers::NoAnswer;
@@ -91,6 +91,27 @@ pub(super) async fn probe_engines(engines: &Arc<Engines>) {
             engine.probes.lock().is_running = true;
             running.push(probe(engines, engine));
         }
+    }
+}
+
+impl Engines {
+    /// Waits until each engine has been probed once, and the results apply.
+    pub async fn first_probes(&self) {
+        let is_first = |(urgency, _): &(Urgency, _)| *urgency < Urgency::Retry;
+        let is_first_running = |engine: &Arc<ModelEngine>| {
+            let record = engine.probes.lock();
+            record.is_running && record.ended_at.is_none()
+        };
+
+        while due_engines(self).iter().any(is_first)
+            || self
+                .served()
+                .bases()
+                .any(|(_, base)| base.engines.iter().any(is_first_running))
+        {
+            sleep(TICK).await;
+        }
+        self.regroup();
     }
 }
 

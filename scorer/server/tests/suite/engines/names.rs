@@ -6,7 +6,7 @@ use std::time::Duration;
 use common_engine::EngineKind;
 use common_server::diagnosis;
 use proto_api::v1::{KeySample, ScoreResponse};
-use proto_api::{Input, ScoreQuery};
+use proto_api::{FailureKind, Input, ScoreQuery};
 use proto_model::{Lora, Medium};
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -225,6 +225,21 @@ async fn second_model_name_outlasts_its_pool_only_if_the_index_lists_the_engine(
         engines.descriptions(PoolMembership::Former),
         described[1..2]
     );
+}
+
+#[tokio::test]
+async fn unknown_model_is_left_to_other_scorers_only_while_descriptions_are_expected() {
+    let hour = Duration::from_secs(3600);
+    for (engines, time, expected) in [
+        (&[][..], hour, FailureKind::Unavailable),
+        (&[], Duration::ZERO, FailureKind::NotFound),
+        (&["code"], hour, FailureKind::NotFound),
+    ] {
+        let world = pool(engines, Vec::new()).await;
+        world.scorer.engines().expect_descriptions(time);
+
+        assert_eq!(world.score(query("chat")).await.unwrap_err().kind, expected);
+    }
 }
 
 #[tokio::test]

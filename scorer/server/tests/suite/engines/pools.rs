@@ -224,6 +224,19 @@ async fn each_template_of_a_rollout_is_matched_with_its_own_tokens() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn engines_own_template_applies_as_soon_as_the_first_probes_have_ended() {
+    let engines = start_fleet::<1>().await;
+    engines[0].state().extra_token = Some(("messages", 7));
+    let world = world(true, EngineSettings::default()).await;
+    world.score(chat(0)).await.unwrap();
+
+    world.scorer.engines().describe(&descriptions(&engines));
+    world.scorer.engines().first_probes().await;
+
+    assert!(model_info(&world).tokens_from_engines);
+}
+
+#[tokio::test(start_paused = true)]
 async fn engine_tokenizes_only_the_api_whose_tokens_changed_after_a_restart() {
     let engines = start_fleet::<1>().await;
     let [engine] = &engines;

@@ -34,6 +34,15 @@ const ASK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a new scorer waits for DNS or for a scorer that does not answer.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
+/// The same, if the scorer that had the tokenizer is frozen or cut off, rather than stopped.
+const FREEZE_MAX: Duration = Duration::from_secs(60);
+
+/// A health check that takes this long has probably timed out.
+const SLOW_CHECK: Duration = Duration::from_secs(1);
+
+/// A large fleet is probed for longer. Until then, the probed engines stand for the others.
+const PROBING_MAX: Duration = Duration::from_secs(5);
+
 /// All processes find a scorer in DNS within this time after it has become ready.
 const FOUND_WITHIN: Duration = Duration::from_secs(60);
 
@@ -53,18 +62,25 @@ impl OtherScorers {
             .not_ready("asking the other scorers about the engines");
         let _ = timeout(SILENCE_MAX, self.addresses.looked_up()).await;
         self.catch_up().await;
+        let _ = timeout(PROBING_MAX, self.scorer.engines().first_probes()).await;
         self.gate.ready();
         self.copy_while_unlisted().await;
     }
 
     async fn catch_up(&self) {
         let mut patience_ends = Instant::now() + SILENCE_MAX;
-        let mut has_waited = false;
+        let mut waited_at: Option<Instant> = None;
         loop {
             let began = Instant::now();
             let others = self.ready_scorers().await;
+            if began.elapsed() >= SLOW_CHECK
+                && waited_at.is_some_and(|at| at.elapsed() < FREEZE_MAX)
+            {
+                patience_ends = Instant::now() + SILENCE_MAX;
+            }
             self.copy_engines(&others).await;
 
+            let has_waited = waited_at.is_some();
             let mut missing = Vec::new();
             if has_waited || !others.is_empty() {
                 wait_for_tokenizers(&self.scorer).await;
@@ -74,7 +90,7 @@ impl OtherScorers {
             if let Some(reason) = reason_to_wait(&missing, &others).await {
                 self.gate.not_ready(reason);
                 patience_ends = Instant::now() + SILENCE_MAX;
-                has_waited = true;
+                waited_at = Some(Instant::now());
             } else {
                 let may_have_timed_out = began.elapsed() >= CALL_TIMEOUT;
                 let is_unsure = may_have_timed_out || (has_waited && !missing.is_empty());
@@ -111,6 +127,9 @@ impl OtherScorers {
 
     async fn copy_engines(&self, others: &[Arc<ScorerChannel>]) -> bool {
         let answers = join_all(others.iter().cloned().map(engines_of)).await;
+        if answers.iter().any(Option::is_none) && !self.readiness.report().ready {
+            self.scorer.engines().expect_descriptions(FOUND_WITHIN);
+        }
         self.engines.copy_best(answers.into_iter().flatten())
     }
 
