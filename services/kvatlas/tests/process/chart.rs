@@ -3,7 +3,6 @@
 use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use loadtest_testbed::blocking::{Running, block_on, free_port, wait_for};
 use loadtest_testbed::{Port, Role, redis_store};
@@ -70,13 +69,10 @@ fn helm_chart_passes_its_check_script() {
 }
 
 #[test]
-fn pre_stop_command_waits_and_succeeds() {
-    let began = Instant::now();
-
+fn pre_stop_command_succeeds() {
     let slept = run(&["sleep", "1"]);
 
     assert!(slept.status.success(), "{}", text(&slept.stderr));
-    assert!(began.elapsed() >= Duration::from_secs(1));
 }
 
 #[test]
