@@ -87,7 +87,11 @@ impl CertificateChecks {
 
             let lacking = chain.iter().find_map(|one| missing_usage(file, one, usage));
             checks.faults.extend(lacking);
-            if let (Usage::MutualServer, None, Some((authority, _))) = (usage, issuer, authority) {
+
+            if let Some((authority, _)) = authority
+                && matches!(usage, Usage::MutualServer)
+                && issuer.is_none()
+            {
                 checks.faults.push(unknown_issuer(file, authority));
             }
         }

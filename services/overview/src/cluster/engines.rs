@@ -163,7 +163,8 @@ impl RemoteEngines {
     /// Only a scorer that is older, or has the reports that this one lacks, is copied. Otherwise two
     /// scorers could keep passing an outdated list to each other.
     pub fn copy_best(&self, lists: impl Iterator<Item = RelayEnginesResponse>) -> bool {
-        let (uptime_ms, has_reports) = (self.uptime_ms(), self.has_reports());
+        let uptime_ms = self.uptime_ms();
+        let has_reports = self.has_reports();
         let best = lists
             .filter(|other| other.uptime_ms > uptime_ms || (other.has_reports && !has_reports))
             .max_by_key(|other| (other.has_reports, other.uptime_ms));

@@ -67,15 +67,17 @@ impl OtherScorers {
         self.copy_while_unlisted().await;
     }
 
+    /// Returns once no ready scorer has a tokenizer that this one lacks. A call that has timed out
+    /// proves nothing, so it is repeated for a while.
     async fn catch_up(&self) {
         let mut patience_ends = Instant::now() + SILENCE_MAX;
         let mut waited_at: Option<Instant> = None;
         loop {
             let began = Instant::now();
             let others = self.ready_scorers().await;
-            if began.elapsed() >= SLOW_CHECK
-                && waited_at.is_some_and(|at| at.elapsed() < FREEZE_MAX)
-            {
+            let is_any_silent = began.elapsed() >= SLOW_CHECK;
+            let has_waited_recently = waited_at.is_some_and(|at| at.elapsed() < FREEZE_MAX);
+            if is_any_silent && has_waited_recently {
                 patience_ends = Instant::now() + SILENCE_MAX;
             }
             self.copy_engines(&others).await;
