@@ -43,6 +43,9 @@ pub(crate) fn meaning_of(reason: TrustReason) -> &'static str {
         TrustReason::SharedName => "several stores or clusters list an engine of this name",
         TrustReason::Stale => "the scorer is behind its store, or cut off from it",
         TrustReason::Unheard => "no ingestor receives the engine's KV events in time",
+        TrustReason::UnreportedBlocks => {
+            "the engine's counters show caching that no KV event has reported"
+        }
         TrustReason::LostEvents => "KV events may be missing, so listed blocks may be gone",
         TrustReason::TooManyBlocks => "more blocks are listed than fit into the engine's cache",
         TrustReason::IndexFull => "the scorer's index has reached its memory limit",

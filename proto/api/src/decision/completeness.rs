@@ -11,10 +11,19 @@ impl EndpointScore {
         self.predicts_exactly() || (is_upper_bound && !self.is_being_learnt())
     }
 
+    /// Whether routing can do without estimates. An open socket does not prove that an engine publishes, so
+    /// that also takes a first event.
+    #[must_use]
+    pub fn is_proven_complete(&self) -> bool {
+        let awaits_first_event = self.incarnation > 0 && self.last_event_us == 0;
+        self.is_complete() && !awaits_first_event
+    }
+
     /// Whether the endpoint will report the hit that its events predict.
     #[must_use]
     pub fn predicts_exactly(&self) -> bool {
         !self.is_limited_by_engine()
+            && self.trust_reason() != TrustReason::UnreportedBlocks
             && matches!(
                 (self.trust(), self.learning()),
                 (Trust::Exact, LearningPhase::Unspecified) | (Trust::Partial, LearningPhase::Done)
@@ -25,7 +34,7 @@ impl EndpointScore {
     #[must_use]
     pub fn has_incomplete_events(&self) -> bool {
         let has_events = !matches!(self.trust(), Trust::Unspecified | Trust::Estimated);
-        has_events && !self.is_complete()
+        has_events && !self.is_proven_complete()
     }
 
     /// Whether the index has yet to recover from missed events. Older scorers and stores name no phase.

@@ -54,6 +54,14 @@ fn lack_of_trust(
             return (!is_left_out).then(|| stays_incomplete(endpoint, subject));
         }
 
+        // The engine publishes again.
+        TrustReason::UnreportedBlocks if endpoint.trust() == Trust::Partial => return None,
+        TrustReason::UnreportedBlocks => (
+            "a KV event for every block that the engine caches",
+            "its event socket is open, but its cache publishes nothing. Look for errors of the \
+             publisher in the engine's log, and restart or upgrade the engine. Until then Score \
+             misses its new prompts, and routing estimates them",
+        ),
         TrustReason::SharedName => (
             "one engine for each name",
             "give each entry of scorer.stores a cluster of its own",
