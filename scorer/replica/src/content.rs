@@ -220,7 +220,10 @@ impl Content {
                     let mut directory = self.directory.write();
                     directory.renew_lease(*term, publishers.as_ref(), time);
                 }
-                Delta::LeaseEnded { ingestor } => self.directory.write().end_lease(*ingestor),
+                Delta::LeaseEnded { ingestor } => {
+                    let time = *self.delta_time.lock();
+                    self.directory.write().end_lease(*ingestor, time);
+                }
             }
         }
     }

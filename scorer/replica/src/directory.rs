@@ -7,7 +7,8 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use proto_model::{
     CacheFill, CacheLayout, Delta, Endpoint, FillSample, Holder, IngestorId, KeySpace, Learning,
-    Lease, LeaseTerm, LeasedPublisher, Medium, Publisher, PublisherStatus, Source, SpaceAnnounced,
+    Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, Medium, Publisher, PublisherStatus, Source,
+    SpaceAnnounced, Timestamp,
 };
 use slab::Slab;
 use tokio::time::Instant;
@@ -185,6 +186,28 @@ impl Directory {
         self.leases.unheard_for(&known.leases, now)
     }
 
+    /// The lease that makes ingestors adopt the publishers that are unheard because no lease names them.
+    /// `None` if there is no such publisher.
+    pub fn lease_for_adoption(&self, now: Instant) -> Option<LeaseRenewal> {
+        let unleased: Vec<_> = self
+            .publishers()
+            .filter(|known| self.leases.unleased_for(&known.leases, now).is_some())
+            .map(KnownPublisher::name_in_store)
+            .collect();
+        if unleased.is_empty() {
+            return None;
+        }
+
+        let store_time = self.leases.last_renewed_at()?;
+        let unheard_since = store_time
+            .0
+            .saturating_sub(Lease::DURATION.as_micros() as u64);
+        Some(LeaseRenewal::for_adoption(
+            unleased,
+            Timestamp(unheard_since),
+        ))
+    }
+
     /// The number of publishers that no ingestor hears.
     pub fn count_unheard(&self, now: Instant) -> usize {
         self.publishers()
@@ -342,9 +365,11 @@ impl Directory {
         })
     }
 
-    /// Notes the time of a status, if the publisher's cursor has moved with it.
+    /// Notes the time of a status.
     pub(crate) fn note_advance(&mut self, slot: usize, time: DeltaTime) {
         let known = &mut self.publishers[slot];
+        known.leases.note_events(time);
+
         let next = known.status.as_ref().map_or(0, |status| status.cursor.next);
         let has_advanced = std::mem::replace(&mut known.advanced_to, next) < next;
         if has_advanced && let DeltaTime::Live { arrived, delay } = time {
@@ -360,28 +385,32 @@ impl Directory {
     ) {
         let before = self.leases.renew(term, publishers, time);
         if let Some(after) = publishers {
-            self.update_leases_of(differing(&before, after));
+            self.update_leases_of(differing(&before, after), time);
         }
     }
 
-    pub(crate) fn end_lease(&mut self, ingestor: IngestorId) {
+    pub(crate) fn end_lease(&mut self, ingestor: IngestorId, time: DeltaTime) {
         let before = self.leases.end(ingestor);
-        self.update_leases_of(differing(&before, &[]));
+        self.update_leases_of(differing(&before, &[]), time);
     }
 
-    fn update_leases_of(&mut self, publishers: Vec<&Publisher>) {
+    fn update_leases_of(&mut self, publishers: Vec<&Publisher>, time: DeltaTime) {
+        self.leases.update_requirement(time);
+
         for publisher in publishers {
             if let Some(slot) = self.slot_of(publisher) {
-                self.publishers[slot].leases = self.leases.naming(publisher);
+                let known = &mut self.publishers[slot];
+                known.leases = self.leases.naming(publisher);
+                if known.status.is_some() {
+                    known.leases.note_events(time);
+                }
             }
         }
     }
 
     fn begin(&mut self, holder: Holder, publisher: &Publisher, source: Source) {
-        let leases = self.leases.naming(publisher);
         let known = self.entry(publisher);
         let slot = known.slot;
-        known.leases = leases;
         let replaced = known.holder_of(source).replace(holder);
 
         if source == Source::Confirmed {
@@ -469,7 +498,7 @@ impl Directory {
             advanced_at: None,
             advanced_to: 0,
             slot,
-            leases: NamingLeases::default(),
+            leases: self.leases.naming(publisher),
         })
     }
 

@@ -19,14 +19,39 @@ pub(crate) enum DeltaTime {
     Snapshot(Instant),
 }
 
-/// The leases that name one publisher, each with its `unheard_since`.
+impl DeltaTime {
+    /// The store had applied the deltas by this time.
+    fn applied_by(self) -> Instant {
+        match self {
+            Self::Live { arrived, delay } => arrived.checked_sub(delay).unwrap_or(arrived),
+            Self::Snapshot(began) => began,
+        }
+    }
+}
+
+/// The leases that name one publisher.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct NamingLeases(Arc<[(IngestorId, Option<Timestamp>)]>);
+pub(crate) struct NamingLeases {
+    /// Each with its `unheard_since`.
+    entries: Arc<[(IngestorId, Option<Timestamp>)]>,
+    /// Since when the store has had the publisher's events and no such lease.
+    unleased_since: Option<Instant>,
+}
+
+impl NamingLeases {
+    /// The store has events of the publisher at `time`.
+    pub(crate) fn note_events(&mut self, time: DeltaTime) {
+        if self.entries.is_empty() {
+            self.unleased_since.get_or_insert_with(|| time.applied_by());
+        }
+    }
+}
 
 impl PartialEq for NamingLeases {
     #[inline]
     fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
+        (Arc::ptr_eq(&self.entries, &other.entries) || self.entries == other.entries)
+            && self.unleased_since == other.unleased_since
     }
 }
 
@@ -35,6 +60,8 @@ pub(crate) struct ReplicatedLeases {
     by_ingestor: BTreeMap<IngestorId, RenewedLease>,
     /// Most publishers have the same leases. One copy of them saves a query a cache miss for each row.
     last_naming: NamingLeases,
+    /// Since when [`Lease::are_required`] has been true.
+    required_since: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -111,15 +138,31 @@ impl ReplicatedLeases {
         ended.map_or_else(Arc::default, |ended| ended.lease.publishers)
     }
 
+    /// Must follow every change of a list.
+    pub(crate) fn update_requirement(&mut self, time: DeltaTime) {
+        let leases = self.by_ingestor.values().map(|renewed| &renewed.lease);
+        let since = self.required_since.unwrap_or_else(|| time.applied_by());
+        self.required_since = Lease::are_required(leases).then_some(since);
+    }
+
+    /// By the store's clock.
+    pub(crate) fn last_renewed_at(&self) -> Option<Timestamp> {
+        let leases = self.by_ingestor.values();
+        leases.map(|renewed| renewed.lease.term.renewed_at).max()
+    }
+
     pub(crate) fn naming(&mut self, publisher: &Publisher) -> NamingLeases {
         let entries = self.by_ingestor.iter().filter_map(|(ingestor, renewed)| {
             let entry = renewed.lease.entry_of(publisher)?;
             Some((*ingestor, entry.unheard_since))
         });
-        let naming = NamingLeases(entries.collect());
+        let naming = NamingLeases {
+            entries: entries.collect(),
+            unleased_since: None,
+        };
 
         // A new publisher has no lease yet, and must not end the sharing.
-        if naming.0.is_empty() {
+        if naming.entries.is_empty() {
             return NamingLeases::default();
         }
         if naming != self.last_naming {
@@ -128,11 +171,18 @@ impl ReplicatedLeases {
         self.last_naming.clone()
     }
 
-    /// As [`Hearing::unheard_for`].
+    /// How long the publisher has lacked a required lease; `None` up to [`Lease::DURATION`].
+    #[inline]
+    pub(crate) fn unleased_for(&self, naming: &NamingLeases, now: Instant) -> Option<Duration> {
+        let since = naming.unleased_since?.max(self.required_since?);
+        Some(now.saturating_duration_since(since)).filter(|age| *age > Lease::DURATION)
+    }
+
+    /// As [`Hearing::unheard_for`], or else [`Self::unleased_for`].
     #[inline]
     pub(crate) fn unheard_for(&self, naming: &NamingLeases, now: Instant) -> Option<Duration> {
         let mut hearing = Hearing::default();
-        for (ingestor, unheard_since) in &*naming.0 {
+        for (ingestor, unheard_since) in &*naming.entries {
             if let Some(renewed) = self.by_ingestor.get(ingestor) {
                 let elapsed = renewed
                     .since_commit(now)
@@ -140,7 +190,9 @@ impl ReplicatedLeases {
                 hearing.add(&renewed.lease.term, *unheard_since, elapsed);
             }
         }
-        hearing.unheard_for()
+        hearing
+            .unheard_for()
+            .or_else(|| self.unleased_for(naming, now))
     }
 }
 

@@ -9,11 +9,11 @@
 //! | the models | `models`, `error` |
 //! | the index, from `scorer-replica` | `view`, `candidates`, `drains` |
 //! | other clusters | `peers` |
-//! | the engines | `engines`, `upper_bound`, `trust`, `listing` |
+//! | the engines | `engines`, `upper_bound`, `silence`, `trust`, `listing` |
 //! | one query | `resolve`, `inbox`, `prepare`, `scoring`, `engine_tokens` |
 //! | pickers' decisions | `reported_hits`, `missed_hits` |
 //! | all queries | `collectors`, `admission`, `scorer` |
-//! | writing to the stores | `routes`, `linking`, `sweeping` |
+//! | writing to the stores | `routes`, `linking`, `sweeping`, `unleased` |
 //! | front ends | `grpc`, `http` |
 //!
 //! The path of a query:
@@ -61,8 +61,10 @@ mod runtime;
 mod scorer;
 mod scoring;
 mod settings;
+mod silence;
 mod sweeping;
 mod trust;
+mod unleased;
 mod upper_bound;
 mod view;
 
@@ -92,4 +94,6 @@ pub use scoring::{KeyCache, KeyCacheStats, Outcome, Row, Scoring};
 pub use settings::{
     EngineSettings, PeerScorerSettings, ScorerSettings, SharedTierSettings, Weights,
 };
+pub use silence::{CacheCounters, CacheReading, SilenceCheck};
 pub use sweeping::sweep_ghosts;
+pub use unleased::report_unleased;

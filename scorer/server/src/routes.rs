@@ -21,7 +21,7 @@ use common_server::http::error_code;
 use futures::future::{BoxFuture, join_all};
 use indexer_store::IndexWriter;
 use proto_api::{Failure, InvalidRoute, RecordRoute, RemoveEndpoint, RouteClaim, limits};
-use proto_model::{Ancestry, Batch, Command, Revision, RouteKind, RouteRecorded, Sweep, Timestamp};
+use proto_model::{Ancestry, Batch, Command, Revision, RouteKind, RouteRecorded, Timestamp};
 use scorer_replica::{Replica, Replicas};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -167,17 +167,19 @@ impl Routes {
         })
     }
 
-    /// Appends sweeps as a batch of their own, because a store of an older format refuses the whole
+    /// Appends commands as a batch of their own, because a store of an older format refuses the whole
     /// batch. The error is for a finding.
-    pub(crate) async fn sweep(&self, store: usize, sweeps: Vec<Sweep>) -> Result<(), String> {
+    pub(crate) async fn append_apart(
+        &self,
+        store: usize,
+        commands: Vec<Command>,
+    ) -> Result<(), String> {
         let writer = self
             .writers
             .0
             .get(store)
             .ok_or("scorer.accept_routes is false")?;
-        let batch = Batch {
-            commands: sweeps.into_iter().map(Command::Sweep).collect(),
-        };
+        let batch = Batch { commands };
 
         match tokio::time::timeout_at(self.deadline_for(None), writer.append(&batch)).await {
             Ok(appended) => appended.map(drop).map_err(|error| error.to_string()),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use common_engine::{CacheSize, tokens_in_blocks};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::future::{BoxFuture, select_all};
-use proto_model::{Excess, LearningPhase, Medium, Publisher, Sweep};
+use proto_model::{Command, Excess, LearningPhase, Medium, Publisher, Sweep};
 use scorer_replica::{Content, KnownPublisher, Replicas};
 use tokio::time::{Instant, sleep};
 
@@ -108,8 +108,11 @@ impl Sweeper {
             return;
         }
 
-        let sweeps = overfull.iter().map(|one| one.sweep.clone()).collect();
-        let appended = self.routes.sweep(store, sweeps).await;
+        let sweeps = overfull
+            .iter()
+            .map(|one| Command::Sweep(one.sweep.clone()))
+            .collect();
+        let appended = self.routes.append_apart(store, sweeps).await;
         *failure = appended.err().map(|reason| (Instant::now(), reason));
     }
 

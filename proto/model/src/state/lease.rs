@@ -2,7 +2,8 @@
 //!
 //! An ingestor has one lease, however many engines it hears, and renews it every second. A reader
 //! believes a publisher that some lease names only while a lease that hears it has not lapsed. A
-//! publisher that no lease names is believed as far as its events allow.
+//! publisher that no lease names is *unleased*. Where [`Lease::are_required`], it is believed only for
+//! [`Lease::DURATION`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{Endpoint, Publisher, Timestamp};
+use crate::{Endpoint, Publisher, RouteRecorded, Timestamp};
 
 /// A random number that names one run of an ingestor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -22,6 +23,12 @@ impl IngestorId {
     /// All ingestors of 4c3813dc and before, which know no leases. A node holds this lease for them.
     /// It vouches for the publishers that other leases name, and asks nothing of the rest.
     pub const OLDER: Self = Self(0);
+
+    /// Never [`Self::OLDER`].
+    #[must_use]
+    pub fn from_random(number: u64) -> Self {
+        Self(number.max(Self::OLDER.0 + 1))
+    }
 
     /// Of the ingestors that hear an endpoint, the one with the highest bid keeps it.
     #[must_use]
@@ -89,6 +96,47 @@ pub struct LeaseTable {
     pub leases: Vec<Lease>,
 }
 
+impl LeaseRenewal {
+    /// A lease that lists `unleased` publishers as unheard, and that nobody renews. Ingestors cannot
+    /// list a store's publishers, but they adopt those of a lapsed lease.
+    ///
+    /// The same publishers give the same lease, so several readers may append it. A long list is
+    /// cut, because a full lease would end the [requirement](Lease::are_required).
+    #[must_use]
+    pub fn for_adoption(mut unleased: Vec<Publisher>, unheard_since: Timestamp) -> Self {
+        unleased.sort_unstable();
+
+        let mut list = Vec::new();
+        let mut weight = 0;
+        let mut hash = 0;
+        for publisher in unleased {
+            hash = xxh3_64_with_seed(publisher.to_string().as_bytes(), hash);
+            let entry = LeasedPublisher {
+                publisher,
+                unheard_since: Some(unheard_since),
+            };
+            weight += entry.weight();
+            list.push(entry);
+            if weight > LeasedPublisher::WEIGHT_MAX / 2 {
+                break;
+            }
+        }
+
+        Self {
+            term: LeaseTerm {
+                ingestor: IngestorId::from_random(hash),
+                number: 1,
+                version: 1,
+                renewed_at: RouteRecorded::BY_STORE,
+                heard_at: RouteRecorded::BY_STORE,
+                is_leaving: true,
+            },
+            publishers: Some(list.into()),
+            ended: Vec::new(),
+        }
+    }
+}
+
 impl LeasedPublisher {
     /// The limit on the sum of [`weight`](Self::weight) in one lease: about 20,000 publishers.
     pub const WEIGHT_MAX: usize = 1 << 20;
@@ -108,6 +156,21 @@ impl Lease {
 
     /// A store keeps this many leases. A further one ends that which was renewed longest ago.
     pub const PER_STORE_MAX: usize = 256;
+
+    /// Whether every publisher of a store with these leases must be named by one. That is not so in a
+    /// store without leases, or while a full lease may have left publishers out. Linear in the lists.
+    pub fn are_required<'a>(mut leases: impl Iterator<Item = &'a Self> + Clone) -> bool {
+        let has_full_lease = leases.clone().any(Self::is_full);
+        !has_full_lease && leases.any(|lease| lease.term.ingestor != IngestorId::OLDER)
+    }
+
+    fn is_full(&self) -> bool {
+        /// More than the weight of any one entry.
+        const ROOM_MIN: usize = 4 << 10;
+
+        let weight: usize = self.publishers.iter().map(LeasedPublisher::weight).sum();
+        weight + ROOM_MIN > LeasedPublisher::WEIGHT_MAX
+    }
 
     #[must_use]
     pub fn entry_of(&self, publisher: &Publisher) -> Option<&LeasedPublisher> {

@@ -1,5 +1,6 @@
 //! Trust follows the ingestors' leases.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use indexer_store::{IndexWriter, WatchItem, clock};
@@ -8,7 +9,7 @@ use proto_model::{
     Batch, Command, Delta, IngestorId, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, Medium,
     Revision, RouteRecorded, Timestamp,
 };
-use scorer_server::{ModelsSettings, ScorerSettings, index_listing};
+use scorer_server::{ModelsSettings, Routes, ScorerSettings, index_listing, report_unleased};
 
 use crate::common::trust::{agreed_trust, reason_of_miss};
 use crate::common::{World, publisher, space, stored, tokens};
@@ -75,22 +76,96 @@ async fn leased_publisher_is_exact_only_while_an_unexpired_lease_reports_it_reac
     assert_eq!(exact(&world).await, [true, true, true]);
 
     tokio::time::advance(Lease::DURATION + Duration::from_secs(1)).await;
-    assert_eq!(exact(&world).await, [false, false, true]);
+    assert_eq!(exact(&world).await, [false; 3]);
 
     // The store's clock has stood still, as for a renewal that has waited for a majority.
     renew(renewal(2, 2, &[(1, true)])).await;
-    assert_eq!(exact(&world).await, [false, false, true]);
+    assert_eq!(exact(&world).await, [false; 3]);
 
     let taking_over = LeaseRenewal {
         ended: vec![(IngestorId(1), 1)],
         ..renewal(2, 3, &[(0, true), (1, false)])
     };
     renew(taking_over).await;
-    assert_eq!(exact(&world).await, [true, false, true]);
+    assert_eq!(exact(&world).await, [true, false, false]);
 
     let answer = world.score_tokens("m", tokens(1, 9)).await;
     assert!(answer.endpoints[1].unheard_ms >= 60_000);
     assert_eq!(agreed_trust(&world.scorer, &answer)[1], "suspect unheard");
+}
+
+#[tokio::test(start_paused = true)]
+async fn publisher_is_unheard_once_it_has_lacked_a_required_lease_for_ten_seconds() {
+    let world = World::new().await;
+    fill(&world).await;
+    tokio::time::advance(2 * Lease::DURATION).await;
+    assert_eq!(exact(&world).await, [true; 3], "the store has no leases");
+
+    world
+        .append(Command::RenewLease(renewal(1, 1, &[(1, true)])))
+        .await;
+    tokio::time::advance(Lease::DURATION * 2 / 3).await;
+    world.append(Command::RenewLease(renewal(1, 2, &[]))).await;
+    fill(&world).await;
+    assert_eq!(exact(&world).await, [true; 3]);
+
+    tokio::time::advance(Lease::DURATION * 2 / 3).await;
+    assert_eq!(exact(&world).await, [false, true, false]);
+
+    world
+        .append(Command::RenewLease(renewal(2, 1, &[(0, true)])))
+        .await;
+    assert_eq!(exact(&world).await, [true, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn publisher_needs_no_lease_beside_a_full_one_or_only_that_of_older_ingestors() {
+    let entry = |rank| LeasedPublisher {
+        publisher: publisher("c/other:1", rank),
+        unheard_since: None,
+    };
+    let entries = LeasedPublisher::WEIGHT_MAX / entry(0).weight();
+    let full = LeaseRenewal {
+        publishers: Some((0..).map(entry).take(entries).collect()),
+        ..renewal(1, 1, &[])
+    };
+
+    for lease in [full, renewal(IngestorId::OLDER.0, 1, &[])] {
+        let world = World::new().await;
+        world.append(Command::RenewLease(lease)).await;
+        fill(&world).await;
+
+        tokio::time::advance(2 * Lease::DURATION).await;
+
+        assert_eq!(exact(&world).await, [true; 3]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn scorer_appends_one_lease_for_the_publishers_that_have_none() {
+    let world = World::new().await;
+    world
+        .append(Command::RenewLease(renewal(1, 1, &[(0, true)])))
+        .await;
+    fill(&world).await;
+    let writers = vec![Arc::clone(&world.store) as _];
+    let (routes, _) = Routes::new(&world.scorer, "default".to_owned(), writers);
+    let before = world.store.revision();
+
+    let reporting = report_unleased(&world.scorer, routes);
+    tokio::time::timeout(3 * Lease::DURATION, reporting)
+        .await
+        .ok();
+
+    assert_eq!(world.store.revision().0, before.0 + 1);
+    let lease = world.store.leases().remove(1);
+    let listed: Vec<_> = lease
+        .publishers
+        .iter()
+        .map(|entry| entry.publisher.clone())
+        .collect();
+    assert_eq!(listed, [1, 2].map(|engine| publisher(ENGINES[engine], 0)));
+    assert_eq!(exact(&world).await, [false; 3]);
 }
 
 #[tokio::test]
@@ -141,6 +216,8 @@ async fn engine_with_an_expired_lease_is_listed_as_behind_only_while_its_events_
         rows.iter().map(|row| row.behind).collect::<Vec<_>>()
     };
     let heard = renewal(1, 1, &[(0, true), (1, true)]);
+    let of_older_ingestors = renewal(IngestorId::OLDER.0, 1, &[(2, true)]);
+    world.append(Command::RenewLease(of_older_ingestors)).await;
     world.append(Command::RenewLease(heard)).await;
     fill(&world).await;
 

@@ -268,6 +268,8 @@ impl ScorerRole {
         process.spawn_until_stop("linking", linking);
         let sweeping = scorer_server::sweep_ghosts(&self.scorer, Arc::clone(&self.routes));
         process.spawn_until_stop("sweeping", sweeping);
+        let reporting = scorer_server::report_unleased(&self.scorer, Arc::clone(&self.routes));
+        process.spawn_until_stop("unleased publishers", reporting);
 
         // Commands ask this route for the gRPC port, so that they need only the HTTP address.
         let grpc_port = self.grpc.address().ok().map(|address| address.port());
