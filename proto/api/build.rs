@@ -25,7 +25,7 @@ const JSON: &str = "#[derive(serde::Serialize, serde::Deserialize)]";
 const READ_JSON: &str = "#[derive(serde::Deserialize)] #[serde(deny_unknown_fields)]";
 
 /// Answers that HTTP and the commands write in JSON, with every field under its own name.
-const ANSWERS: [&str; 24] = [
+const ANSWERS: [&str; 25] = [
     "PickResponse",
     "PickedEndpoint",
     "PickError",
@@ -40,6 +40,7 @@ const ANSWERS: [&str; 24] = [
     "StoreStanding",
     "PeerStanding",
     "PeerStats",
+    "PeerEngines",
     "ListEndpointsResponse",
     "EndpointInfo",
     "LearningInfo",
@@ -105,6 +106,9 @@ const ANSWER_FIELDS: [(&str, &[&str]); 13] = [
             "EndpointScore.unheard_ms",
             "EndpointInfo.unheard_ms",
             "EndpointInfo.behind",
+            "EndpointInfo.stored_cluster",
+            "PeerStanding.engines",
+            "PeerStats.engines",
             "EndpointScore.learning",
             "EndpointInfo.learning",
             "EndpointScore.trust_reason",

@@ -39,7 +39,7 @@ names!(profile, Profile, Unspecified => "unknown", Content => "content", Engine 
 names!(state, ReplicaState, Unspecified => "unknown", Starting => "starting", Live => "live",
     Stale => "stale");
 names!(peer_state, PeerState, Unspecified => "unknown", Starting => "starting", Live => "live",
-    Lost => "lost");
+    Lost => "lost", Unheard => "unheard");
 // A scorer of release b1fa6af does not send the field, and looks up whole prompts.
 names!(extent, PromptExtent, Unspecified => "whole", Whole => "whole", UntilMedia => "until_media",
     FirstPrompt => "first_prompt");

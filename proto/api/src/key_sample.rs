@@ -27,6 +27,35 @@ impl v1::KeySample {
     }
 }
 
+impl v1::PeerEngines {
+    /// Whether a tenth of the engines or more are unheard or being learned. A large cluster always
+    /// has a few.
+    #[must_use]
+    pub fn is_incomplete(&self) -> bool {
+        let lacking = u64::from(self.unheard) + u64::from(self.learning);
+        lacking > 0 && 10 * lacking >= u64::from(self.total)
+    }
+
+    #[must_use]
+    pub fn are_all_unheard(&self) -> bool {
+        self.total > 0 && self.unheard >= self.total
+    }
+
+    /// Such as `2 of 8 engines not heard`. `None` unless [`Self::is_incomplete`].
+    #[must_use]
+    pub fn caveat(&self) -> Option<String> {
+        let total = self.total;
+        self.is_incomplete()
+            .then(|| match (self.unheard, self.learning) {
+                (unheard, 0) => format!("{unheard} of {total} engines not heard"),
+                (0, learning) => format!("{learning} of {total} engines still being learned"),
+                (unheard, learning) => format!(
+                    "{unheard} of {total} engines not heard and {learning} still being learned"
+                ),
+            })
+    }
+}
+
 fn is_within_limits(space: &v1::Space) -> bool {
     let lora_bytes = space.lora.as_ref().map_or(0, String::len);
     (1..=limits::BLOCK_SIZE).contains(&space.block_size)

@@ -17,7 +17,7 @@ from ._asynchronous import AsyncClient
 from ._client import Client
 from ._errors import Error
 from ._picks import Pick, PickedEndpoint, Picks
-from ._types import Endpoint, EndpointScore, PeerStanding, PickRequest, Request, Route, Scores
+from ._types import Endpoint, EndpointScore, PeerEngines, PeerStanding, PickRequest, Request, Route, Scores
 
 __all__ = [
     "AsyncClient",
@@ -25,6 +25,7 @@ __all__ = [
     "Endpoint",
     "EndpointScore",
     "Error",
+    "PeerEngines",
     "PeerStanding",
     "Pick",
     "PickRequest",

@@ -20,7 +20,7 @@ from ._picks import Pick, Picks, Reporter
 from ._servers import REQUEST_BYTES, Server, refusal, with_failover
 from ._throttle import with_backoff
 from ._token import Token
-from ._types import Endpoint, EndpointScore, PeerStanding, PickRequest, Request, Route, Scores, known
+from ._types import Endpoint, EndpointScore, PeerEngines, PeerStanding, PickRequest, Request, Route, Scores, known
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -212,8 +212,13 @@ class Client:
 
 def _scores(answer: Any) -> Scores:
     rows = {name: [known(EndpointScore, each) for each in answer.get(name, ())] for name in ("endpoints", "peers")}
-    peer_states = [known(PeerStanding, each) for each in answer.get("peer_states", ())]
+    peer_states = [_peer_standing(each) for each in answer.get("peer_states", ())]
     return known(Scores, {**answer, **rows, "peer_states": peer_states})
+
+
+def _peer_standing(values: Mapping[str, Any]) -> PeerStanding:
+    engines = known(PeerEngines, values["engines"]) if "engines" in values else None
+    return known(PeerStanding, {**values, "engines": engines})
 
 
 def _batches(

@@ -95,11 +95,21 @@ class EndpointScore:
 
 
 @dataclass(frozen=True)
+class PeerEngines:
+    """How well a peer's index knows its engines. Each data-parallel rank counts as one."""
+
+    total: int
+    unheard: int  # Their KV events do not arrive, so their blocks are left out.
+    learning: int  # They may hold blocks that the index lacks.
+
+
+@dataclass(frozen=True)
 class PeerStanding:
     cluster: str
-    state: str  # "starting", "live" or "lost".
+    state: str  # "starting", "live", "lost", or "unheard" if all its engines are.
     age_ms: int  # Since its sample of block keys was last read.
     has_model: bool  # Its engines have stored blocks of the model.
+    engines: PeerEngines | None = None  # Unknown before its first sample, and at version 0.3.0.
 
 
 @dataclass(frozen=True)

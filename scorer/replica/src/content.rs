@@ -1,5 +1,6 @@
 //! The index and its directory, and the only way to change them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -53,7 +54,7 @@ pub struct Content {
     drains: Mutex<ReplicatedDrains>,
     delta_time: Mutex<DeltaTime>,
     revision: AtomicU64,
-    observer: Mutex<Option<Box<dyn DeltaObserver>>>,
+    observers: Mutex<BTreeMap<&'static str, Box<dyn DeltaObserver>>>,
     replaced: CancellationToken,
     /// What an engine has evicted from each medium since the last status, with which a command's deltas end.
     evicted: Mutex<[u64; Medium::ALL.len()]>,
@@ -70,7 +71,7 @@ impl Content {
             drains: Mutex::default(),
             delta_time: Mutex::new(DeltaTime::Snapshot(Instant::now())),
             revision: AtomicU64::new(0),
-            observer: Mutex::default(),
+            observers: Mutex::default(),
             replaced: CancellationToken::new(),
             evicted: Mutex::default(),
             outgrown: Notify::new(),
@@ -130,13 +131,15 @@ impl Content {
         self.drains.lock().history = fingerprint.map(|fingerprint| fingerprint.history);
     }
 
-    /// Replaces the observer. When this returns, the earlier observer gets no further call.
-    pub fn set_observer(&self, observer: Option<Box<dyn DeltaObserver>>) {
-        *self.observer.lock() = observer;
+    /// Replaces the observer of this name. When this returns, the earlier one gets no further call.
+    pub fn set_observer(&self, name: &'static str, observer: Option<Box<dyn DeltaObserver>>) {
+        let mut observers = self.observers.lock();
+        observers.remove(name);
+        observers.extend(observer.map(|observer| (name, observer)));
     }
 
-    pub(crate) fn notify_observer(&self, applied: &[Delta]) {
-        if let Some(observer) = &*self.observer.lock() {
+    pub(crate) fn notify_observers(&self, applied: &[Delta]) {
+        for observer in self.observers.lock().values() {
             observer.applied(applied);
         }
     }

@@ -285,7 +285,7 @@ fn apply_change(replica: &Replica, item: WatchItem) -> Result<ItemEffect, WatchE
             replica
                 .stored_blocks
                 .observe(content, &deltas, applied_at_ms);
-            content.notify_observer(&deltas);
+            content.notify_observers(&deltas);
         }),
         WatchItem::Heartbeat {
             revision, at_ms, ..

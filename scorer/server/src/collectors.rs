@@ -298,6 +298,15 @@ pub(crate) fn read_peers(scrape: &mut Scrape, peers: &PeerSamples) {
         lost.add(&[("peer", &peer.name)], f64::from(peer.is_lost()));
     }
 
+    let stats: Vec<_> = peers.iter().map(|peer| peer.stats()).collect();
+    let best_matches = scrape.counters(
+        "kvatlas_scorer_peer_best_matches",
+        "Answers in which a peer cluster had a longer match than any other cluster",
+    );
+    for peer in &stats {
+        best_matches.add(&[("peer", &peer.cluster)], peer.best_matches as f64);
+    }
+
     let sampled: Vec<_> = peers
         .iter()
         .filter_map(|peer| Some((&peer.name, peer.size_and_age()?)))
@@ -320,6 +329,27 @@ pub(crate) fn read_peers(scrape: &mut Scrape, peers: &PeerSamples) {
     );
     for (name, (_, age)) in &sampled {
         ages.add(&[("peer", name)], age.as_secs_f64());
+    }
+
+    let by_state = scrape.gauges(
+        "kvatlas_scorer_peer_engines",
+        "Engines of a peer cluster as of its last sample, by state: indexed, learning or unheard",
+    );
+    for peer in &stats {
+        let Some(engines) = peer.engines else {
+            continue;
+        };
+        let heard = engines.total.saturating_sub(engines.unheard);
+        for (state, count) in [
+            ("indexed", heard.saturating_sub(engines.learning)),
+            ("learning", engines.learning),
+            ("unheard", engines.unheard),
+        ] {
+            by_state.add(
+                &[("peer", &peer.cluster), ("state", state)],
+                f64::from(count),
+            );
+        }
     }
 }
 

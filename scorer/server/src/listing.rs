@@ -191,6 +191,7 @@ fn endpoint_info(content: &Content, known: &KnownPublisher, trust: EngineTrust) 
     let name = status.map_or(&*known.name, |status| &status.publisher);
     EndpointInfo {
         cluster: name.endpoint.cluster().to_owned(),
+        stored_cluster: known.own_cluster.clone().unwrap_or_default(),
         address: name.endpoint.address().to_owned(),
         rank: name.rank.0,
         model: known.model().to_owned(),
@@ -257,6 +258,7 @@ pub fn stats(engines: &Engines) -> StatsResponse {
         });
 
     StatsResponse {
+        cluster: engines.settings.cluster.clone(),
         peers: engines.peers.stats(),
         revision: freshness.revision.0,
         age_ms: freshness.age_ms,

@@ -120,7 +120,7 @@ impl Default for ScorerMetrics {
             ),
             matched_ratio: registry.declare_as(
                 "kvatlas_scorer_matched_ratio",
-                "Share of each prompt that its best endpoint need not compute",
+                "Share of each prompt that its best endpoint or peer cluster need not compute",
                 Histogram::new(RATIO),
             ),
             in_flight: registry.declare("kvatlas_scorer_in_flight", "Queries being answered"),
@@ -170,7 +170,7 @@ impl ScorerMetrics {
         self.totals.lock().clone()
     }
 
-    /// `best` is the part of the prompt's `tokens` that the best endpoint can reuse.
+    /// `best` is the part of the prompt's `tokens` that the best endpoint or peer can reuse.
     pub(crate) fn answered(&self, rpc: Rpc, tokens: u32, best: u32, elapsed: Duration) {
         self.count(rpc, "ok", elapsed);
         self.totals.lock().count_answer(tokens, best, elapsed);

@@ -2,19 +2,26 @@
 //!
 //! | subject | module |
 //! |---|---|
+//! | which keys are sampled | `density` |
 //! | the sample of this cluster's keys | `key_sample` |
+//! | the task that collects it | `sampler` |
+//! | a compact set of sampled keys | `key_set` |
 //! | the copies of the peers' samples | `samples` |
 //! | the task that keeps a copy current | `sync` |
 
+mod density;
 mod key_sample;
+mod key_set;
+mod sampler;
 mod samples;
 mod sync;
 
-pub use key_sample::KeySampler;
+pub use density::Density;
+pub use sampler::KeySampler;
 pub use samples::{PeerSample, PeerSamples};
 pub use sync::{
     GatewaySource, PeerGateways, SampleFailure, SampleSource, ScorerSource, follow_peer,
 };
 
-pub(crate) use key_sample::sampled;
-pub(crate) use samples::{MatchBounds, SampledPrompt, WantedModel};
+pub(crate) use key_sample::KEYS_MAX;
+pub(crate) use samples::{MatchBounds, WantedModel};

@@ -11,13 +11,14 @@ use common_server::long_waits::LongWaits;
 use common_server::metrics::Registry;
 use common_server::telemetry::SPANS;
 use futures::future::{BoxFuture, join_all};
-use proto_api::v1::{Decision, KeySample};
+use proto_api::v1::{Decision, KeySample, SampleKeysRequest};
 use proto_api::{
     DecisionCounter, Failure, FailureKind, Input, InvalidQuery, PromptExtent, ReplicaState,
     ScoreQuery,
 };
 use scorer_analytics::{CounterGain, Decisions, Savings, register_savings};
 use scorer_prompt::LibraryError;
+use scorer_replica::KnownPublisher;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
@@ -31,7 +32,7 @@ use crate::error::{Overloaded, ScoreError};
 use crate::metrics::{Rpc, ScorerMetrics};
 use crate::missed_hits::note_missed_hit;
 use crate::models::{Models, PromptsError};
-use crate::peers::KeySampler;
+use crate::peers::{Density, KEYS_MAX, KeySampler};
 use crate::reported_hits::check_hits;
 use crate::resolve::Target;
 use crate::scoring::{Outcome, Row, Scoring, merge_renderings, renderings_for};
@@ -59,7 +60,9 @@ pub struct Scorer {
     streams: Arc<Semaphore>,
     draining: CancellationToken,
     decisions: Decisions,
-    pub key_sampler: KeySampler,
+    dense_sampler: KeySampler,
+    /// For readers that do not ask for the dense sample, such as those of 0.3.0.
+    sparse_sampler: KeySampler,
     /// Sees every reported decision, once it is set.
     pub counter: OnceLock<Arc<dyn DecisionCounter>>,
     hub: Arc<Hub>,
@@ -101,9 +104,14 @@ impl Scorer {
             metrics.engine_prompts.clone(),
         );
 
+        let sampler = |density| KeySampler::new(scoring.replicas().clone(), density, KEYS_MAX);
+        let dense_sampler = sampler(Density::DENSE);
+        let sparse_sampler = sampler(Density::SPARSE);
+
         Arc::new_cyclic(|scorer: &Weak<Self>| Self {
             hub: hub_of(Weak::clone(scorer)),
-            key_sampler: KeySampler::new(scoring.replicas().clone()),
+            dense_sampler,
+            sparse_sampler,
             scoring: Arc::new(scoring),
             in_flight: Semaphore::new(settings.in_flight),
             engine_tokenizer: Arc::new(engine_tokenizer),
@@ -139,12 +147,27 @@ impl Scorer {
         &self.decisions
     }
 
+    /// Collects each sample of keys while peers ask for it. Never returns.
+    pub async fn collect_key_samples(&self) {
+        let engines = Arc::clone(self.scoring.engines());
+        let is_silent = move |known: &KnownPublisher| {
+            let unreported = engines.unreported_blocks();
+            known.status.as_ref().is_some_and(|status| {
+                unreported.messages_since(&known.name, &status.cursor) == Some(0)
+            })
+        };
+        tokio::join!(
+            self.dense_sampler.run(is_silent.clone()),
+            self.sparse_sampler.run(is_silent)
+        );
+    }
+
     /// The sample of keys for peers, or its changes after a position.
     ///
     /// # Errors
     /// If no store is live. The caller then asks the next scorer, and without one the peer has a
     /// finding instead of a sample that only seems current.
-    pub fn sample_keys(&self, after: u64) -> Result<KeySample, Failure> {
+    pub fn sample_keys(&self, request: SampleKeysRequest) -> Result<KeySample, Failure> {
         let mut replicas = self.scoring.replicas().iter();
         if !replicas.any(|replica| replica.state() == ReplicaState::Live) {
             let text = "the scorer cannot reach its store, so its sample of block keys would be \
@@ -152,11 +175,28 @@ impl Scorer {
             return Err(Failure::new(FailureKind::Unavailable, text));
         }
 
+        let sampler = if request.dense {
+            &self.dense_sampler
+        } else {
+            &self.sparse_sampler
+        };
         Ok(KeySample {
             cluster: self.engines().settings.cluster.clone(),
             models: self.engines().other_names(),
-            ..self.key_sampler.read(after)
+            ..sampler.read(request.after)
         })
+    }
+
+    fn count_answer(&self, rpc: Rpc, outcome: &Outcome, elapsed: Duration) {
+        let answer = &outcome.answer;
+        let own = outcome.rows.iter().map(Row::reusable_tokens).max();
+        let own = own.unwrap_or(0);
+        self.scoring.peers().count_best_match(&answer.peers, own);
+
+        let of_peers = answer.peers.iter().map(|peer| peer.reusable_tokens);
+        let best = of_peers.fold(own, u32::max);
+        self.metrics
+            .answered(rpc, answer.prompt_tokens, best, elapsed);
     }
 
     /// What caches have saved in the last `period`.
@@ -339,12 +379,7 @@ impl Scorer {
             let result = result.map_err(Failure::from);
 
             match &result {
-                Ok(outcome) => {
-                    let tokens = outcome.answer.prompt_tokens;
-                    let best = outcome.rows.iter().map(Row::reusable_tokens).max();
-                    self.metrics
-                        .answered(rpc, tokens, best.unwrap_or(0), start.elapsed());
-                }
+                Ok(outcome) => self.count_answer(rpc, outcome, start.elapsed()),
                 Err(failure) => {
                     self.metrics
                         .failed(rpc, failure.kind.http_status(), start.elapsed())

@@ -192,6 +192,13 @@ fn as_text(answer: &FindingsAnswer) -> String {
             if !peer.models.is_empty() {
                 line += &format!(", with blocks of {:.200}", peer.models.join(", "));
             }
+            if peer.best_matches > 0 {
+                let answers = counted(peer.best_matches as usize, "answer");
+                line += &format!(", the best match in {answers}");
+            }
+            if let Some(caveat) = &peer.caveat {
+                line += &format!("; {caveat}");
+            }
             text += &format!("{}\n", escaped(&line));
         }
 

@@ -146,7 +146,7 @@ paths:
                     type: array
                     items:
                       type: object
-                      properties: {cluster: *text, address: *text, rank: *count, model: *text, incarnation: *count, next_sequence: *count, last_event_us: *count, parked: *count, lost: *count, unheard_ms: *count, behind: {type: boolean},
+                      properties: {cluster: *text, address: *text, rank: *count, model: *text, incarnation: *count, next_sequence: *count, last_event_us: *count, parked: *count, lost: *count, unheard_ms: *count, behind: {type: boolean}, stored_cluster: *text,
                         trust: &trust {enum: [exact, partial, suspect, estimated, unknown]},
                         trust_reason: &trustReason {description: Why the trust is suspect or partial,
                           enum: [shared_name, stale, unheard, unreported_blocks, lost_events, too_many_blocks, index_full, other_tokens, unknown_group, missing_group, missed_events, upper_bound, learning, whole_blocks, learned, unknown]},
@@ -179,11 +179,12 @@ paths:
             application/json:
               schema:
                 type: object
-                properties: {revision: *count, age_ms: *count, state: *state, publishers: *count, memberships: *count, blocks: *count, bytes: *count, resets: *count, version: *text,
+                properties: {revision: *count, age_ms: *count, state: *state, publishers: *count, memberships: *count, blocks: *count, bytes: *count, resets: *count, version: *text, cluster: *text,
                   models: {type: array, items: {type: object, properties: {name: *text, publishers: *count, spaces: *spaces, tokenizer: *flag, tokenizer_error: *text, commit: *text, token_difference: *text, tokenizer_unneeded: *flag, tokens_from_engines: *flag, engine_error: *text,
                     renderings: {type: array, items: {type: object, properties: {engine: *text, block_sizes: {type: array, items: *count}}}}}}},
                   stores: {type: array, items: {type: object, properties: {cluster: *text, revision: *count, age_ms: *count, state: *state, publishers: *count, memberships: *count, blocks: *count, bytes: *count, resets: *count}}},
-                  peers: {type: array, items: {type: object, properties: {cluster: *text, state: &peerState {enum: [starting, live, lost, unknown]}, age_ms: *count, url: *text, keys: *count, models: *texts}}}}
+                  peers: {type: array, items: {type: object, properties: {cluster: *text, state: &peerState {enum: [starting, live, lost, unheard, unknown]}, age_ms: *count, url: *text, keys: *count, models: *texts,
+                    tokens_per_key: *count, best_matches: *count, engines: &peerEngines {type: object, properties: {total: *count, unheard: *count, learning: *count}}}}}}
         default: *error
   /v1/sharing:
     get:
@@ -315,7 +316,7 @@ paths:
                       properties: {name: *text, role: *text, version: *text, state: {enum: [starting, ready, not ready, stopping, reconnecting, left, vanished, replaced]},
                         started_at_ms: *count, gone_seconds: *countOrNull, ingests: *flag, pools: *texts, findings: *diagnoses}
                   index: {type: [object, "null"], properties: {endpoints: *count, models: {type: array, items: {type: object, properties: {name: *text, commit: *text}}},
-                    peers: {type: array, items: {type: object, properties: {cluster: *text, state: *peerState, models: *texts}}},
+                    peers: &peerSummaries {type: array, items: {type: object, properties: {cluster: *text, state: *peerState, models: *texts, caveat: *text, age_ms: *count, keys: *count, best_matches: *count}}},
                     trust: {type: array, items: {type: object, properties: {trust: *trust, trust_reason: *trustReason, meaning: *text, endpoints: *count}}}}}
                   learning: &fleetLearning {type: [object, "null"], description: "The publishers whose caches KVAtlas is learning, the least advanced first",
                     properties: {summary: *text, publishers: {type: array, items: {type: object, properties: {name: *text, progress: *text}}}}}
@@ -348,8 +349,10 @@ paths:
                   index:
                     type: [object, "null"]
                     properties:
+                      cluster: *text
                       state: *text
                       blocks: *count
+                      peers: *peerSummaries
                       history:
                         type: object
                         description: The Score calls of all scorers and models, and the KV event messages, over `range`
@@ -657,7 +660,7 @@ components:
             properties: {cluster: *text, address: *text, candidate: *text, rank: *count, matched_blocks: *count, matched_tokens: *count, reusable_tokens: *count, speculative_tokens: *count, servable_tokens: *count, unheard_ms: *count,
               by_medium: *media, score: *number, trust: *trust, trust_reason: *trustReason, learning: *learningPhase, incarnation: *count, block_size: *count, profile: *profile, last_event_us: *count}
         peers: *scores
-        peer_states: {type: array, items: {type: object, properties: {cluster: *text, state: *peerState, age_ms: *count, has_model: *flag}}}
+        peer_states: {type: array, items: {type: object, properties: {cluster: *text, state: *peerState, age_ms: *count, has_model: *flag, engines: *peerEngines}}}
         unlisted_blocks: *count
         revision: *count
         age_ms: *count

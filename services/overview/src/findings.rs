@@ -11,6 +11,7 @@ mod pool;
 mod processes;
 mod publisher_context;
 mod publishers;
+mod renamed;
 mod scorer;
 mod shared_store;
 mod trust;
@@ -52,6 +53,10 @@ const AWAITS_PROMPTS: &str = "Blocks are waiting because KVAtlas missed the KV e
     only observes the engines, start it with the tokenizer (--model NAME), and run kvatlas score \
     --chat FILE with one request body for each system prompt.";
 
+const INCOMPLETE_PEERS: &str = "Matches at a peer cluster may be missing while its engines are not \
+    heard or still being learned. A cluster learns only from the prompts that it scores, so score each \
+    prompt in the cluster that you send it to. kvatlas doctor in that cluster names the engines.";
+
 /// What findings are made from.
 #[derive(Default)]
 pub struct Evidence {
@@ -90,6 +95,10 @@ impl Evidence {
         }
         if self.scores_only_peers() && !has_events {
             hints.push(ONLY_PEERS.to_owned());
+        }
+        let mut of_peers = self.peers().iter().filter_map(|peer| peer.engines);
+        if of_peers.any(|engines| engines.is_incomplete()) {
+            hints.push(INCOMPLETE_PEERS.to_owned());
         }
         hints.extend(self.coverage.hint());
         hints.extend(unused::hints(self));

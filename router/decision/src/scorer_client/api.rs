@@ -69,7 +69,11 @@ pub trait ScorerApi: Send + Sync + 'static {
         Ok(())
     }
 
-    async fn sample_keys(&self, _after: u64, _timeout: Duration) -> Result<v1::KeySample, Failure> {
+    async fn sample_keys(
+        &self,
+        _request: v1::SampleKeysRequest,
+        _timeout: Duration,
+    ) -> Result<v1::KeySample, Failure> {
         Err(Failure::new(FailureKind::Unavailable, "it has no sample"))
     }
 
@@ -215,11 +219,14 @@ impl ScorerApi for GrpcScorer {
         answer.map(drop).map_err(|status| self.failure(&status))
     }
 
-    async fn sample_keys(&self, after: u64, timeout: Duration) -> Result<v1::KeySample, Failure> {
+    async fn sample_keys(
+        &self,
+        request: v1::SampleKeysRequest,
+        timeout: Duration,
+    ) -> Result<v1::KeySample, Failure> {
         let mut client =
             IndexClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES_MAX);
-        let request = self.request(v1::SampleKeysRequest { after }, timeout);
-        let answer = client.sample_keys(request).await;
+        let answer = client.sample_keys(self.request(request, timeout)).await;
         Ok(answer.map_err(|status| self.failure(&status))?.into_inner())
     }
 

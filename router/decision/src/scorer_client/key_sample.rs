@@ -22,7 +22,13 @@ impl Scorers {
 
             let mut last = ScoreError::NoScorer;
             for node in nodes {
-                let call = node.api.sample_keys(after, TIMEOUT);
+                let call = node.api.sample_keys(
+                    proto_api::v1::SampleKeysRequest {
+                        after,
+                        dense: false,
+                    },
+                    TIMEOUT,
+                );
                 last = match tokio::time::timeout(TIMEOUT, call).await {
                     Ok(Ok(sample)) => return Ok(sample.encoded()),
                     Ok(Err(failure)) => ScoreError::Failed {

@@ -69,8 +69,8 @@ impl Index for GrpcService {
         &self,
         request: Request<SampleKeysRequest>,
     ) -> Result<Response<KeySample>, Status> {
-        let after = request.into_inner().after;
-        Ok(Response::new(self.scorer.sample_keys(after)?))
+        let sample = self.scorer.sample_keys(request.into_inner())?;
+        Ok(Response::new(sample))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;

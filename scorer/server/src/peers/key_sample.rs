@@ -1,250 +1,140 @@
 //! The sample of this cluster's keys that other clusters follow.
 //!
 //! A key stands for its whole prefix, so the deepest sampled key that a cluster has tells how much
-//! of a prompt it holds. The sample is collected only while it is asked for, so a cluster without
-//! peers pays nothing.
-//!
-//! The sample begins with the keys that each replica has, and then follows the replica's deltas.
-//! Both run at once. That is safe, because a replica applies a delta before the sample sees it, and
-//! the last delta about a block decides.
+//! of a prompt it holds.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures::future::join_all;
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
-use parking_lot::Mutex;
 use proto_api::v1;
-use proto_model::{BlockKey, Delta, Holder, KeySpace, MediumSet, Source};
-use scorer_index::PrefixIndex;
-use scorer_replica::{Content, DeltaObserver, Directory, Replica, Replicas};
-use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use proto_model::{BlockKey, Delta, Holder, KeySpace, Medium, MediumSet, Source};
+use scorer_replica::Directory;
 
-/// Operators filter log lines by this name.
-const LOG_TARGET: &str = "scorer_server::key_sample";
+use super::density::{Density, KeyFilter};
 
-/// One key in this many is sampled. All clusters must agree on it.
-const SAMPLED_ONE_IN: u64 = 64;
+/// The most keys of a sample: 24 MiB on the wire, for 1.6 billion tokens at the full density.
+pub(crate) const KEYS_MAX: usize = 6 << 20;
+pub(super) const SPACES_MAX: usize = 4096;
 
-/// The most keys of a sample: 16 MiB on the wire, for 268 million blocks.
-pub(crate) const KEYS_MAX: usize = 1 << 22;
-pub(crate) const SPACES_MAX: usize = 4096;
-
-/// A reader that is further behind gets the whole sample.
-const CHANGES_MAX: usize = 1 << 20;
-
-/// The sample is dropped if nobody has asked for this long.
-const IDLE_TTL: Duration = Duration::from_secs(10 * 60);
-
-/// The name of a key in samples, if it is sampled. Among a million keys, one lookup in 4,000 finds
-/// another key's name, which lengthens a match by one step.
-pub(crate) fn sampled(key: BlockKey) -> Option<u32> {
-    let is_sampled = key.0.is_multiple_of(SAMPLED_ONE_IN);
-    is_sampled.then_some((key.0 >> 32) as u32)
-}
-
-#[derive(Debug)]
-pub struct KeySampler {
-    replicas: Replicas,
-    sample: Arc<Mutex<Sample>>,
-    asked: Notify,
-}
-
-/// The part of the sample that comes from one store.
-#[derive(Debug, Clone)]
-struct StoreSample {
-    store: usize,
-    sample: Arc<Mutex<Sample>>,
-}
+/// A reader that is further behind gets the whole sample. At 700,000 events a second with blocks of 16,
+/// these last 95 s, which is longer than a whole sample's transfer and the pause after it.
+const CHANGES_MAX: usize = 1 << 22;
 
 /// A store's number, and a holder in that store.
 type StoreHolder = (usize, Holder);
 
 #[derive(Debug)]
-struct Sample {
-    /// The sampled keys of each holder of events. Routes are left out: they also lead to peers,
-    /// which would then find their own keys here.
-    holders: HashMap<StoreHolder, HashMap<u32, MediumSet>>,
-    /// The number of holders of each key.
-    keys: HashMap<u32, u32>,
+pub(super) struct Sample {
+    density: Density,
+    keys_max: usize,
+    /// A key was left out because of `keys_max`.
+    has_overflowed: bool,
+    /// The holders of events. Routes are left out: they also lead to peers, which would then find
+    /// their own keys here.
+    holders: HashMap<StoreHolder, HolderKeys>,
+    listed: ListedKeys,
     spaces: BTreeSet<KeySpace>,
+    spaces_changed_at: u64,
+    /// For each store, whether its earlier keys have all been copied.
+    is_copied: Vec<bool>,
+    engines: v1::PeerEngines,
+}
+
+#[derive(Debug, Default)]
+struct HolderKeys {
+    media: HashMap<u32, MediumSet>,
+    /// Passes all keys in `media`. `None` before the first store.
+    filter: Option<KeyFilter>,
+    is_unheard: bool,
+}
+
+/// The keys of the heard holders, which is what readers get.
+#[derive(Debug)]
+struct ListedKeys {
+    /// The number of holders of each key.
+    holders: HashMap<u32, u32>,
     /// The keys that came or went, up to `position`.
     changes: VecDeque<u32>,
     /// Starts at random, so that the positions of other samples are not among those of `changes`.
     position: u64,
-    spaces_changed_at: u64,
-    /// The stores whose earlier keys have all been copied.
-    copied_stores: BTreeSet<usize>,
-}
-
-impl KeySampler {
-    pub(crate) fn new(replicas: Replicas) -> Self {
-        Self {
-            replicas,
-            sample: Arc::default(),
-            asked: Notify::new(),
-        }
-    }
-
-    /// What has changed after a position, or the whole sample.
-    pub fn read(&self, after: u64) -> v1::KeySample {
-        self.asked.notify_one();
-
-        let sample = self.sample.lock();
-        if sample.copied_stores.len() < self.replicas.iter().count() {
-            // No changes, so that a reader of 0.2.0 keeps its copy too.
-            return v1::KeySample {
-                position: after,
-                incomplete: true,
-                ..v1::KeySample::default()
-            };
-        }
-        sample.since(after)
-    }
-
-    /// Collects the sample whenever it is asked for. Never returns.
-    pub async fn run(&self) {
-        loop {
-            self.asked.notified().await;
-            tracing::info!(target: LOG_TARGET, "a peer cluster asks for block keys: collecting a sample");
-
-            let replicas = self.replicas.iter().enumerate();
-            let collect = join_all(replicas.map(|(store, replica)| self.collect(store, replica)));
-            let while_asked = async {
-                while timeout(IDLE_TTL, self.asked.notified()).await.is_ok() {
-                    self.drop_unused_spaces();
-                }
-            };
-            tokio::select! {
-                _ = collect => {}
-                () = while_asked => {}
-            }
-
-            for replica in self.replicas.iter() {
-                replica.content().set_observer(None);
-            }
-            *self.sample.lock() = Sample::default();
-        }
-    }
-
-    /// Samples a replica, and starts over after each snapshot. Never returns.
-    async fn collect(&self, store: usize, replica: &Replica) {
-        let part = StoreSample {
-            store,
-            sample: Arc::clone(&self.sample),
-        };
-        loop {
-            let replaced = {
-                let content = replica.content();
-                part.start_over(&content);
-                content.replaced()
-            };
-            replaced.run_until_cancelled(part.copy_keys(replica)).await;
-            replaced.cancelled().await;
-        }
-    }
-
-    /// No delta says that a key space has lost its last publisher. So the list is replaced by the
-    /// spaces in use, or peers would believe in a model that has gone.
-    fn drop_unused_spaces(&self) {
-        let mut sample = self.sample.lock();
-        let mut in_use = BTreeSet::new();
-        for replica in self.replicas.iter() {
-            in_use.extend(replica.content().directory().all_spaces().cloned());
-        }
-        sample.replace_spaces(&in_use);
-    }
-}
-
-impl StoreSample {
-    /// Replaces the store's holders by those of `content`, as yet without keys, and subscribes to
-    /// the deltas of `content`.
-    fn start_over(&self, content: &Content) {
-        self.sample.lock().forget(self.store);
-        content.set_observer(Some(Box::new(self.clone())));
-        self.sample
-            .lock()
-            .add_publishers(self.store, &content.directory());
-    }
-
-    /// Copies the sampled keys that the replica has. A large index takes seconds, so it is read
-    /// shard by shard on a blocking thread.
-    async fn copy_keys(&self, replica: &Replica) {
-        for shard in 0..PrefixIndex::SHARDS {
-            let part = self.clone();
-            let content = replica.content();
-            // The shard is lost only if the runtime shuts down.
-            let _ = spawn_blocking(move || part.copy_shard(&content, shard)).await;
-        }
-        self.sample.lock().copied_stores.insert(self.store);
-    }
-
-    fn copy_shard(&self, content: &Content, shard: usize) {
-        let index = content.index();
-        let replaced = content.replaced();
-        for key in index.keys_of_shard(shard, |key| sampled(key).is_some()) {
-            // The holders are read under the lock, so that no later delta is overwritten.
-            let mut sample = self.sample.lock();
-            if replaced.is_cancelled() {
-                return;
-            }
-            for (holder, media) in index.holders(key) {
-                sample.change((self.store, holder), key, |_| media);
-            }
-        }
-    }
-}
-
-impl DeltaObserver for StoreSample {
-    fn applied(&self, deltas: &[Delta]) {
-        self.sample.lock().apply(self.store, deltas);
-    }
-}
-
-impl Default for Sample {
-    fn default() -> Self {
-        let position = (RandomState::new().hash_one(0) >> 2) | (1 << 61);
-        Self {
-            holders: HashMap::new(),
-            keys: HashMap::new(),
-            spaces: BTreeSet::new(),
-            changes: VecDeque::new(),
-            position,
-            spaces_changed_at: position,
-            copied_stores: BTreeSet::new(),
-        }
-    }
 }
 
 impl Sample {
-    fn since(&self, after: u64) -> v1::KeySample {
+    pub(super) fn new(density: Density, keys_max: usize, stores: usize) -> Self {
+        let position = (RandomState::new().hash_one(0) >> 2) | (1 << 61);
+        Self {
+            density,
+            keys_max,
+            has_overflowed: false,
+            holders: HashMap::new(),
+            listed: ListedKeys {
+                holders: HashMap::new(),
+                changes: VecDeque::new(),
+                position,
+            },
+            spaces: BTreeSet::new(),
+            spaces_changed_at: position,
+            is_copied: vec![false; stores],
+            engines: v1::PeerEngines::default(),
+        }
+    }
+
+    pub(super) fn reset(&mut self, density: Density) {
+        *self = Self::new(density, self.keys_max, self.is_copied.len());
+    }
+
+    pub(super) fn density(&self) -> Density {
+        self.density
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        let awaits_thinning = self.is_too_large() && self.density.thinner().is_some();
+        !self.is_copied.contains(&false) && !awaits_thinning
+    }
+
+    fn is_too_large(&self) -> bool {
+        self.has_overflowed || self.listed.holders.len() > self.keys_max
+    }
+
+    /// The density at which the sample should be collected again, if any.
+    pub(super) fn better_density(&self) -> Option<Density> {
+        if self.is_too_large() {
+            return self.density.thinner();
+        }
+
+        // Twice the keys must leave room to spare, also once all engines are heard again.
+        let unheard = self.holders.values().filter(|held| held.is_unheard);
+        let unlisted: usize = unheard.map(|held| held.media.len()).sum();
+        let is_small = self.listed.holders.len() + unlisted < self.keys_max / 3;
+        self.density
+            .denser()
+            .filter(|_| is_small && self.is_complete())
+    }
+
+    pub(super) fn since(&self, after: u64) -> v1::KeySample {
+        let listed = &self.listed;
         let mut answer = v1::KeySample {
-            position: self.position,
+            position: listed.position,
+            tokens_per_key: self.density.tokens_per_key,
+            engines: Some(self.engines),
             ..Default::default()
         };
 
         // Among changes, an empty list of spaces would mean that they are as before.
         let has_lost_all_spaces = after < self.spaces_changed_at && self.spaces.is_empty();
 
-        match self.position.checked_sub(after) {
-            Some(behind) if behind <= self.changes.len() as u64 && !has_lost_all_spaces => {
-                let latest = self.changes.iter().rev().take(behind as usize);
-                for key in BTreeSet::from_iter(latest) {
-                    if self.keys.contains_key(key) {
-                        answer.stored.push(*key);
-                    } else {
-                        answer.removed.push(*key);
-                    }
-                }
+        match listed.changed_since(after) {
+            Some(changed) if !has_lost_all_spaces => {
+                (answer.stored, answer.removed) = changed
+                    .into_iter()
+                    .partition(|key| listed.holders.contains_key(key));
             }
             _ => {
                 answer.whole = true;
-                answer.stored = self.keys.keys().copied().collect();
+                answer.stored = listed.holders.keys().copied().take(self.keys_max).collect();
             }
         }
 
@@ -254,7 +144,19 @@ impl Sample {
         answer
     }
 
-    fn add_publishers(&mut self, store: usize, directory: &Directory) {
+    /// Makes the sample incomplete, and returns the store's holders, which the caller must end.
+    pub(super) fn begin_copy(&mut self, store: usize) -> Vec<StoreHolder> {
+        self.is_copied[store] = false;
+
+        let holders = self.holders.keys().filter(|(own, _)| *own == store);
+        holders.copied().collect()
+    }
+
+    pub(super) fn end_copy(&mut self, store: usize) {
+        self.is_copied[store] = true;
+    }
+
+    pub(super) fn add_publishers(&mut self, store: usize, directory: &Directory) {
         for holder in directory.publishers().filter_map(|known| known.holder) {
             self.holders.entry((store, holder)).or_default();
         }
@@ -263,7 +165,12 @@ impl Sample {
         }
     }
 
-    fn apply(&mut self, store: usize, deltas: &[Delta]) {
+    pub(super) fn apply(
+        &mut self,
+        store: usize,
+        deltas: &[Delta],
+        block_size: impl Fn(Holder, Medium) -> u32,
+    ) {
         for delta in deltas {
             match delta {
                 Delta::HolderBegan {
@@ -277,19 +184,14 @@ impl Sample {
                     medium,
                     keys,
                 } => {
-                    for key in keys {
-                        self.change((store, *holder), *key, |media| media.with(*medium));
-                    }
+                    let block_size = block_size(*holder, *medium);
+                    self.store((store, *holder), *medium, block_size, keys);
                 }
                 Delta::Removed {
                     holder,
                     medium,
                     keys,
-                } => {
-                    for key in keys {
-                        self.change((store, *holder), *key, |media| media.without(*medium));
-                    }
-                }
+                } => self.remove((store, *holder), *medium, keys),
                 Delta::Space(announced) => self.announce(&announced.space),
                 Delta::HolderBegan { .. }
                 | Delta::Status(_)
@@ -306,59 +208,80 @@ impl Sample {
         }
     }
 
-    /// Changes the media on which a holder has a block. Ignores keys that are not sampled, and
-    /// holders that are not known.
-    fn change(&mut self, holder: StoreHolder, key: BlockKey, to: impl Fn(MediumSet) -> MediumSet) {
-        let Some(key) = sampled(key) else { return };
+    /// Ignores keys that are not sampled, and holders that are not known.
+    pub(super) fn store(
+        &mut self,
+        holder: StoreHolder,
+        medium: Medium,
+        block_size: u32,
+        keys: &[BlockKey],
+    ) {
         let Some(held) = self.holders.get_mut(&holder) else {
             return;
         };
+        let filter = self.density.filter(block_size);
+        held.filter = Some(held.filter.unwrap_or(filter).min(filter));
 
-        let before = held.get(&key).copied();
-        let media = to(before.unwrap_or_default());
-        if media.is_empty() {
-            if held.remove(&key).is_some() {
-                self.release(key);
-            }
-        } else if before.is_some() {
-            held.insert(key, media);
-        } else if self.keys.len() < KEYS_MAX {
-            held.insert(key, media);
-            self.acquire(key);
-        }
-    }
-
-    fn acquire(&mut self, key: u32) {
-        let holders = self.keys.entry(key).or_default();
-        *holders += 1;
-        if *holders == 1 {
-            self.note_change(key);
-        }
-    }
-
-    fn release(&mut self, key: u32) {
-        if let Entry::Occupied(mut holders) = self.keys.entry(key) {
-            *holders.get_mut() -= 1;
-            if *holders.get() == 0 {
-                holders.remove();
-                self.note_change(key);
+        for key in keys.iter().filter_map(|key| filter.sampled(*key)) {
+            if let Some(media) = held.media.get_mut(&key) {
+                *media = media.with(medium);
+            } else if self.listed.holders.len() >= self.keys_max {
+                self.has_overflowed = true;
+            } else {
+                held.media.insert(key, MediumSet::EMPTY.with(medium));
+                if !held.is_unheard {
+                    self.listed.acquire(key);
+                }
             }
         }
     }
 
-    fn end(&mut self, holder: StoreHolder) {
-        for key in self.holders.remove(&holder).unwrap_or_default().into_keys() {
-            self.release(key);
+    fn remove(&mut self, holder: StoreHolder, medium: Medium, keys: &[BlockKey]) {
+        let Some(held) = self.holders.get_mut(&holder) else {
+            return;
+        };
+        let Some(filter) = held.filter else { return };
+
+        for key in keys.iter().filter_map(|key| filter.sampled(*key)) {
+            let Some(media) = held.media.get_mut(&key) else {
+                continue;
+            };
+            *media = media.without(medium);
+            if media.is_empty() {
+                held.media.remove(&key);
+                if !held.is_unheard {
+                    self.listed.release(key);
+                }
+            }
         }
     }
 
-    fn forget(&mut self, store: usize) {
-        self.copied_stores.remove(&store);
-
-        let holders = self.holders.keys().filter(|(own, _)| *own == store);
-        for holder in holders.copied().collect::<Vec<_>>() {
-            self.end(holder);
+    /// An unheard holder's keys are kept up to date, but readers do not get them.
+    pub(super) fn set_heard(&mut self, holder: StoreHolder, is_heard: bool) {
+        let Some(held) = self.holders.get_mut(&holder) else {
+            return;
+        };
+        let was_heard = !std::mem::replace(&mut held.is_unheard, !is_heard);
+        if was_heard == is_heard {
+            return;
         }
+
+        for key in held.media.keys() {
+            if is_heard {
+                self.listed.acquire(*key);
+            } else {
+                self.listed.release(*key);
+            }
+        }
+    }
+
+    pub(super) fn end(&mut self, holder: StoreHolder) {
+        self.set_heard(holder, false);
+        self.holders.remove(&holder);
+    }
+
+    pub(super) fn set_engines(&mut self, engines: v1::PeerEngines) {
+        self.engines = engines;
     }
 
     fn announce(&mut self, space: &KeySpace) {
@@ -368,7 +291,7 @@ impl Sample {
         }
     }
 
-    fn replace_spaces(&mut self, in_use: &BTreeSet<Arc<KeySpace>>) {
+    pub(super) fn replace_spaces(&mut self, in_use: &BTreeSet<Arc<KeySpace>>) {
         let in_use = in_use.iter().take(SPACES_MAX).map(AsRef::as_ref);
         if !self.spaces.iter().eq(in_use.clone()) {
             self.spaces = in_use.cloned().collect();
@@ -378,8 +301,39 @@ impl Sample {
 
     fn note_spaces_changed(&mut self) {
         // Any key will do to advance the position: readers only learn whether the sample has it.
-        self.note_change(0);
-        self.spaces_changed_at = self.position;
+        self.listed.note_change(0);
+        self.spaces_changed_at = self.listed.position;
+    }
+}
+
+impl ListedKeys {
+    /// Sorted. `None` if the changes after that position are not known.
+    fn changed_since(&self, after: u64) -> Option<Vec<u32>> {
+        let behind = usize::try_from(self.position.checked_sub(after)?).ok()?;
+        let first = self.changes.len().checked_sub(behind)?;
+
+        let mut changed: Vec<_> = self.changes.range(first..).copied().collect();
+        changed.sort_unstable();
+        changed.dedup();
+        Some(changed)
+    }
+
+    fn acquire(&mut self, key: u32) {
+        let holders = self.holders.entry(key).or_default();
+        *holders += 1;
+        if *holders == 1 {
+            self.note_change(key);
+        }
+    }
+
+    fn release(&mut self, key: u32) {
+        if let Entry::Occupied(mut holders) = self.holders.entry(key) {
+            *holders.get_mut() -= 1;
+            if *holders.get() == 0 {
+                holders.remove();
+                self.note_change(key);
+            }
+        }
     }
 
     fn note_change(&mut self, key: u32) {
@@ -393,11 +347,20 @@ impl Sample {
 
 #[cfg(test)]
 mod tests {
-    use proto_model::{Medium, Publisher, Rank};
+    use proto_model::{Publisher, Rank};
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
 
     use super::*;
+
+    fn empty(density: Density) -> Sample {
+        Sample::new(density, KEYS_MAX, 1)
+    }
+
+    /// All blocks have 16 tokens.
+    fn apply(sample: &mut Sample, deltas: &[Delta]) {
+        sample.apply(0, deltas, |_, _| 16);
+    }
 
     fn began(holder: Holder, source: Source) -> Delta {
         Delta::HolderBegan {
@@ -411,20 +374,21 @@ mod tests {
     }
 
     #[test]
-    fn key_sample_changes_reproduce_the_sampled_confirmed_keys() {
+    fn key_sample_changes_reproduce_the_sampled_confirmed_keys_of_heard_engines() {
         let mut random = SmallRng::seed_from_u64(1);
-        let mut sample = Sample::default();
+        let mut sample = empty(Density::SPARSE);
         let (mut held, mut read, mut after) = (BTreeSet::new(), BTreeSet::new(), 0);
+        let mut unheard = BTreeSet::new();
         // Holder 0 has routes. The others are the last three that began.
-        sample.apply(0, &[began(Holder(0), Source::Speculative)]);
+        apply(&mut sample, &[began(Holder(0), Source::Speculative)]);
 
         for step in 0..4_000 {
             let newest = 3 + step / 100;
             if step % 100 == 0 {
                 let (holder, oldest) = (Holder(newest), Holder(newest - 3));
                 let ended = Delta::HolderEnded { holder: oldest };
-                sample.apply(0, &[began(holder, Source::Confirmed)]);
-                sample.apply(0, &Vec::from_iter((step > 0).then_some(ended)));
+                apply(&mut sample, &[began(holder, Source::Confirmed)]);
+                apply(&mut sample, &Vec::from_iter((step > 0).then_some(ended)));
                 held.retain(|(holder, _, _)| *holder != oldest);
             }
 
@@ -449,9 +413,16 @@ mod tests {
                 },
             };
 
-            sample.apply(0, &[delta]);
+            apply(&mut sample, &[delta]);
             held.remove(&member);
             held.extend((is_stored && holder.0 >= 3 && key.0 & 96 == 0).then_some(member));
+
+            if step % 11 == 0 {
+                let is_heard = random.random();
+                sample.set_heard((0, holder), is_heard);
+                unheard.remove(&holder);
+                unheard.extend((!is_heard).then_some(holder));
+            }
 
             if step % 7 == 0 {
                 let changes = sample.since(after);
@@ -459,21 +430,37 @@ mod tests {
                 read.retain(|key| !changes.removed.contains(key));
                 read.extend(changes.stored);
                 after = changes.position;
-                let expected = held.iter().map(|(_, _, key)| (key >> 32) as u32);
+                let heard = held
+                    .iter()
+                    .filter(|(holder, _, _)| !unheard.contains(holder));
+                let expected = heard.map(|(_, _, key)| (key >> 32) as u32);
                 assert_eq!(read, expected.collect(), "step {step}");
             }
         }
 
-        assert!(!read.is_empty() && Sample::default().since(after).whole);
-        sample.forget(0);
-        assert!(sample.keys.is_empty());
+        assert!(!read.is_empty() && empty(Density::SPARSE).since(after).whole);
+        for holder in sample.begin_copy(0) {
+            sample.end(holder);
+        }
+        assert!(sample.listed.holders.is_empty());
     }
 
-    /// 1,000 endpoints store and evict 175,000 blocks a second.
     #[test]
-    fn key_sample_of_a_large_cluster_needs_under_200_kbit_per_second() {
+    fn sparse_sample_of_a_large_cluster_needs_under_200_kbit_per_second() {
+        let bits = bits_of_turnover(Density::SPARSE, 175_000);
+        assert!((160_000..190_000).contains(&bits), "{bits}");
+    }
+
+    #[test]
+    fn dense_sample_of_the_reference_cluster_needs_under_1500_kbit_per_second() {
+        let bits = bits_of_turnover(Density::DENSE, 350_000);
+        assert!((1_300_000..1_500_000).contains(&bits), "{bits}");
+    }
+
+    /// The size of the changes after so many blocks were stored, and as many evicted.
+    fn bits_of_turnover(density: Density, blocks: usize) -> usize {
         let mut random = SmallRng::seed_from_u64(1);
-        let mut keys = || Vec::from_iter((0..175_000).map(|_| BlockKey(random.random())));
+        let mut keys = || Vec::from_iter((0..blocks).map(|_| BlockKey(random.random())));
         let (old, new, holder, medium) = (keys(), keys(), Holder(1), Medium::Gpu);
         let stored = |keys| Delta::Stored {
             holder,
@@ -481,18 +468,20 @@ mod tests {
             keys,
         };
 
-        let mut sample = Sample::default();
-        sample.apply(0, &[began(holder, Source::Confirmed), stored(old.clone())]);
+        let mut sample = empty(density);
+        apply(
+            &mut sample,
+            &[began(holder, Source::Confirmed), stored(old.clone())],
+        );
 
-        let (after, keys) = (sample.position, old);
+        let (after, keys) = (sample.listed.position, old);
         let removed = Delta::Removed {
             holder,
             medium,
             keys,
         };
-        sample.apply(0, &[removed, stored(new)]);
+        apply(&mut sample, &[removed, stored(new)]);
 
-        let bits = 8 * sample.since(after).encoded().len();
-        assert!((160_000..190_000).contains(&bits), "{bits}");
+        8 * sample.since(after).encoded().len()
     }
 }

@@ -2,16 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use hashbrown::HashSet;
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockWriteGuard};
 use proto_api::v1;
-use proto_model::KeySpace;
+use proto_model::{BlockKey, KeySpace};
 use tokio::time::Instant;
 
+use super::density::Density;
 use super::key_sample::{KEYS_MAX, SPACES_MAX};
+use super::key_set::KeySet;
 
 /// A sample that has not been confirmed for this long is not used.
 const SAMPLE_TTL: Duration = Duration::from_secs(60);
@@ -21,8 +24,11 @@ const OVERDUE_MAX: Duration = Duration::from_secs(10);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A whole sample is followed by a pause, so that whole samples take at most this much of the link.
+/// Repeated whole samples are followed by pauses, so that they take at most this much of the link.
 const WHOLE_BYTES_PER_SECOND: f64 = 500e3;
+
+/// A query waits for at most this many changes of keys.
+const CHANGES_PER_LOCK: usize = 512;
 
 /// The samples of all peers.
 #[derive(Debug, Default)]
@@ -35,11 +41,14 @@ pub struct PeerSample {
     pub(crate) url: String,
     listed_at: Instant,
     copy: RwLock<SampleCopy>,
+    best_matches: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct SampleCopy {
-    keys: HashSet<u32>,
+    keys: KeySet,
+    density: Density,
+    engines: Option<v1::PeerEngines>,
     /// By base model.
     spaces: BTreeMap<String, Vec<Arc<KeySpace>>>,
     /// The keys of `spaces` that each further name stands for.
@@ -49,6 +58,8 @@ struct SampleCopy {
     read_at: Option<Instant>,
     /// From `read_at` until the next read is due.
     pause: Duration,
+    /// When the whole samples so far would have arrived at [`WHOLE_BYTES_PER_SECOND`].
+    link_free_at: Option<Instant>,
 }
 
 /// The model of a query, as peers are searched for it.
@@ -61,6 +72,22 @@ pub(crate) struct WantedModel<'a> {
 }
 
 impl SampleCopy {
+    /// A single whole sample, as after a start or a failover, delays none of the changes after it.
+    fn note_read(&mut self, is_whole: bool) {
+        let now = Instant::now();
+        self.read_at = Some(now);
+        self.pause = POLL_INTERVAL;
+
+        if is_whole {
+            let free_at = self.link_free_at.unwrap_or(now).max(now);
+            self.pause += free_at - now;
+
+            let bytes = self.keys.len() * size_of::<u32>();
+            let transfer = Duration::from_secs_f64(bytes as f64 / WHOLE_BYTES_PER_SECOND);
+            self.link_free_at = Some(free_at + transfer);
+        }
+    }
+
     fn set_names(&mut self, models: &[v1::ModelNames]) {
         self.stored_names.clear();
         self.named_models.clear();
@@ -98,14 +125,6 @@ impl SampleCopy {
     }
 }
 
-/// A prompt's keys under one plan, as far as they can be in a sample.
-pub(crate) struct SampledPrompt {
-    /// The names of the sampled keys, each with its block's index.
-    pub(crate) keys: Vec<(u32, u32)>,
-    /// The number of all blocks.
-    pub(crate) blocks: u32,
-}
-
 /// What a sample tells about the length of a peer's match, in blocks.
 pub(crate) struct MatchBounds {
     /// Up to the last of the leading sampled keys that the peer holds.
@@ -114,36 +133,21 @@ pub(crate) struct MatchBounds {
     pub(crate) most: Option<u32>,
 }
 
-/// How long a reader waits after this answer.
-pub(crate) fn pause_after(sample: &v1::KeySample) -> Duration {
-    let whole_bytes = if sample.whole {
-        size_of_val(&sample.stored[..])
-    } else {
-        0
-    };
-    POLL_INTERVAL + Duration::from_secs_f64(whole_bytes as f64 / WHOLE_BYTES_PER_SECOND)
-}
-
 impl PeerSample {
-    /// Takes a whole sample, or the changes since the last one.
+    /// Takes a whole sample, or the changes since the last one. The largest takes about a second.
     pub fn apply(&self, sample: &v1::KeySample) {
-        let stored = sample.stored.iter().copied();
-        // A whole sample is large, so its set is built before queries are locked out.
-        let whole: Option<HashSet<_>> = sample
-            .whole
-            .then(|| stored.clone().take(KEYS_MAX).collect());
-
-        let mut copy = self.copy.write();
-        if let Some(whole) = whole {
-            copy.keys = whole;
+        if sample.whole {
+            self.replace_keys(sample);
         } else {
-            for key in &sample.removed {
-                copy.keys.remove(key);
-            }
-            let capacity = KEYS_MAX - copy.keys.len();
-            copy.keys.extend(stored.take(capacity));
+            self.change_keys(&sample.removed, KeySet::remove);
+            self.change_keys(&sample.stored, |keys, key| {
+                if keys.len() < KEYS_MAX {
+                    keys.insert(key);
+                }
+            });
         }
 
+        let mut copy = self.copy.write();
         if sample.whole || !sample.spaces.is_empty() {
             copy.spaces.clear();
             for space in sample.key_spaces().take(SPACES_MAX) {
@@ -152,8 +156,34 @@ impl PeerSample {
             }
         }
         copy.set_names(&sample.models);
-        copy.read_at = Some(Instant::now());
-        copy.pause = pause_after(sample);
+        copy.engines = sample.engines;
+        copy.note_read(sample.whole);
+    }
+
+    /// Queries wait neither while the new set is built, nor while the old one is freed.
+    fn replace_keys(&self, sample: &v1::KeySample) {
+        let mut keys: KeySet = sample.stored.iter().copied().take(KEYS_MAX).collect();
+
+        let mut copy = self.copy.write();
+        std::mem::swap(&mut copy.keys, &mut keys);
+        copy.density = Density {
+            tokens_per_key: sample.tokens_per_key,
+        };
+    }
+
+    fn change_keys(&self, keys: &[u32], change: impl Fn(&mut KeySet, u32)) {
+        for chunk in keys.chunks(CHANGES_PER_LOCK) {
+            let mut copy = self.copy.write();
+            for key in chunk {
+                change(&mut copy.keys, *key);
+            }
+            RwLockWriteGuard::unlock_fair(copy);
+        }
+    }
+
+    /// How long the reader waits after the last sample.
+    pub(super) fn pause(&self) -> Duration {
+        self.copy.read().pause
     }
 
     /// The number of keys, and how long ago they were confirmed; `None` before the first sample.
@@ -175,8 +205,12 @@ impl PeerSample {
     pub(crate) fn standing(&self, names: &WantedModel<'_>) -> v1::PeerStanding {
         let is_lost = self.is_lost();
         let copy = self.copy.read();
+        let is_unheard = copy
+            .engines
+            .is_some_and(|engines| engines.are_all_unheard());
         let state = match copy.read_at {
             _ if is_lost => v1::PeerState::Lost,
+            _ if is_unheard => v1::PeerState::Unheard,
             Some(_) => v1::PeerState::Live,
             None => v1::PeerState::Starting,
         };
@@ -186,10 +220,11 @@ impl PeerSample {
             state: state.into(),
             age_ms: copy.read_at.unwrap_or(self.listed_at).elapsed().as_millis() as u64,
             has_model: copy.spaces_of(names).next().is_some(),
+            engines: copy.engines,
         }
     }
 
-    fn stats(&self) -> v1::PeerStats {
+    pub(crate) fn stats(&self) -> v1::PeerStats {
         let standing = self.standing(&WantedModel::default());
         let copy = self.copy.read();
         v1::PeerStats {
@@ -199,6 +234,9 @@ impl PeerSample {
             url: self.url.clone(),
             keys: copy.keys.len() as u64,
             models: copy.spaces.keys().cloned().collect(),
+            tokens_per_key: copy.density.tokens_per_key,
+            engines: copy.engines,
+            best_matches: self.best_matches.load(Ordering::Relaxed),
         }
     }
 
@@ -215,7 +253,7 @@ impl PeerSample {
             .collect()
     }
 
-    pub(crate) fn bounds(&self, prompt: &SampledPrompt) -> MatchBounds {
+    pub(crate) fn bounds(&self, prompt: &[BlockKey], block_size: u32) -> MatchBounds {
         let copy = self.copy.read();
         let is_fresh = copy
             .read_at
@@ -227,15 +265,21 @@ impl PeerSample {
             };
         }
 
-        let leading = prompt
-            .keys
-            .iter()
-            .take_while(|(key, _)| copy.keys.contains(key));
-        let (held, lacking) = prompt.keys.split_at(leading.count());
-        MatchBounds {
-            least: held.last().map_or(0, |(_, index)| index + 1),
-            most: lacking.first().map(|(_, index)| *index),
+        let filter = copy.density.filter(block_size);
+        let mut least = 0;
+        for (key, index) in prompt.iter().zip(0..) {
+            let Some(name) = filter.sampled(*key) else {
+                continue;
+            };
+            if !copy.keys.contains(name) {
+                return MatchBounds {
+                    least,
+                    most: Some(index),
+                };
+            }
+            least = index + 1;
         }
+        MatchBounds { least, most: None }
     }
 }
 
@@ -253,6 +297,7 @@ impl PeerSamples {
                     url,
                     listed_at: Instant::now(),
                     copy: RwLock::default(),
+                    best_matches: AtomicU64::new(0),
                 })
             })
         };
@@ -285,6 +330,21 @@ impl PeerSamples {
             let is_of_other = |stored: &str| copy.stored_names_of(other).any(|name| name == stored);
             copy.stored_names_of(one).any(is_of_other)
         })
+    }
+
+    /// Counts an answer for the peer whose match is longer than `own_tokens` and than any other
+    /// peer's. `rows` are the answer's, best first.
+    pub(crate) fn count_best_match(&self, rows: &[v1::EndpointScore], own_tokens: u32) {
+        let Some(best) = rows.first() else { return };
+        let second_tokens = rows.get(1).map_or(0, |row| row.reusable_tokens);
+        if best.reusable_tokens <= own_tokens.max(second_tokens) {
+            return;
+        }
+
+        let peers = self.0.load();
+        if let Some(peer) = peers.iter().find(|peer| peer.name == best.cluster) {
+            peer.best_matches.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn stats(&self) -> Vec<v1::PeerStats> {

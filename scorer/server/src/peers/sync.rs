@@ -11,29 +11,39 @@ pub use scorers::ScorerSource;
 pub use source::{SampleFailure, SampleSource};
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
-use tokio::time::{sleep, timeout_at};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout_at};
 
-use super::samples::{PeerSample, pause_after};
+use super::samples::PeerSample;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Applies the changes of the peer's sample to `sample`. There is a finding while the peer is lost.
-/// Never returns.
-pub async fn follow_peer(mut source: impl SampleSource, sample: &PeerSample) {
+/// The largest sample takes 20 s at 10 Mbit/s.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// After a read that has timed out. A narrow link would otherwise never deliver a large sample.
+const SLOW_READ_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Applies the changes of the peer's sample to `sample`. There is a finding while the peer is lost or
+/// unheard. Never returns.
+pub async fn follow_peer(mut source: impl SampleSource, sample: &Arc<PeerSample>) {
     let diagnoses = Diagnoses::default();
     let location = source.location();
     let mut position = 0;
     let mut pause = Duration::ZERO;
+    let mut timeout = READ_TIMEOUT;
     let mut last_failure: Option<SampleFailure> = None;
 
     loop {
+        let times_out_at = Instant::now() + pause + timeout;
         let source = &mut source;
         let mut read = pin!(async move {
             sleep(pause).await;
-            source.read_after(position).await
+            source.read_after(position, timeout).await
         });
 
         // On a link that drops packets, the peer is lost before the read fails.
@@ -41,7 +51,7 @@ pub async fn follow_peer(mut source: impl SampleSource, sample: &PeerSample) {
             Ok(answer) => answer,
             Err(_) => {
                 let failure = last_failure.clone().unwrap_or_else(SampleFailure::silence);
-                diagnoses.set(vec![finding(&sample.name, &location, failure)]);
+                diagnoses.set(vec![lost_finding(&sample.name, &location, failure)]);
                 read.await
             }
         };
@@ -55,13 +65,27 @@ pub async fn follow_peer(mut source: impl SampleSource, sample: &PeerSample) {
                 ));
             }
             Ok(changes) => {
-                sample.apply(&changes);
+                let is_unheard = changes
+                    .engines
+                    .is_some_and(|engines| engines.are_all_unheard());
                 position = changes.position;
-                pause = pause_after(&changes);
+
+                // The changes are lost only if the runtime shuts down.
+                let copy = Arc::clone(sample);
+                let _ = spawn_blocking(move || copy.apply(&changes)).await;
+
+                pause = sample.pause();
+                timeout = READ_TIMEOUT;
                 last_failure = None;
-                diagnoses.clear();
+                diagnoses.set(Vec::from_iter(
+                    is_unheard.then(|| unheard_finding(&sample.name)),
+                ));
             }
             Err(failure) => {
+                if Instant::now() >= times_out_at {
+                    timeout = SLOW_READ_TIMEOUT;
+                }
+
                 // After the first failure, the next address is tried at once.
                 pause = if last_failure.is_some() {
                     RETRY_INTERVAL
@@ -74,7 +98,18 @@ pub async fn follow_peer(mut source: impl SampleSource, sample: &PeerSample) {
     }
 }
 
-fn finding(peer: &str, location: &str, failure: SampleFailure) -> Diagnosis {
+fn unheard_finding(peer: &str) -> Diagnosis {
+    Diagnosis {
+        level: Level::Warning,
+        subject: format!("engines of peer {peer}"),
+        seen: "none of the peer's engines is heard, so no answer names that cluster".to_owned(),
+        expected: "engines whose KV events reach the peer's index".to_owned(),
+        advice: "run kvatlas doctor in that cluster, and check its engines and ingestors"
+            .to_owned(),
+    }
+}
+
+fn lost_finding(peer: &str, location: &str, failure: SampleFailure) -> Diagnosis {
     Diagnosis {
         level: Level::Warning,
         subject: format!("keys of peer {peer}"),

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use proto_api::v1;
-use proto_model::KeySpace;
+use proto_model::{BlockKey, KeySpace};
 
 use super::answer::Row;
 use super::keys::{KeyPlan, KeySource, plans};
 use crate::error::ScoreError;
 use crate::models::Prepared;
-use crate::peers::{MatchBounds, PeerSample, PeerSamples, SampledPrompt, WantedModel, sampled};
+use crate::peers::{MatchBounds, PeerSample, PeerSamples, WantedModel};
 use crate::resolve::Target;
 use crate::view::Warnings;
 
@@ -21,6 +21,8 @@ pub(super) struct PeerLookup {
     peers: Arc<Vec<Arc<PeerSample>>>,
     /// In the order of `peers`.
     standings: Vec<v1::PeerStanding>,
+    /// For each peer, its key spaces that fit the query.
+    spaces: Vec<Vec<Arc<KeySpace>>>,
     /// The ways in which peers may have keyed the prompt.
     plans: Vec<KeyPlan>,
 }
@@ -36,6 +38,7 @@ impl PeerLookup {
         let mut lookup = Self {
             peers: samples.all(),
             standings: Vec::new(),
+            spaces: Vec::new(),
             plans: Vec::new(),
         };
         if lookup.peers.is_empty() {
@@ -62,13 +65,15 @@ impl PeerLookup {
             .map(|peer| peer.standing(&names))
             .collect();
         warn_of_lost(&lookup.standings, warnings);
+        warn_of_incomplete(&lookup.standings, warnings);
 
         if !prepared.bypasses_cache() {
-            let spaces = lookup
+            lookup.spaces = lookup
                 .peers
                 .iter()
-                .flat_map(|peer| peer.spaces(&names, |space| target.fits(space)))
+                .map(|peer| peer.spaces(&names, |space| target.fits(space)))
                 .collect();
+            let spaces = lookup.spaces.iter().flatten().cloned().collect();
             lookup.plans = peer_plans(target, spaces, prepared, warnings);
         }
         lookup
@@ -86,11 +91,21 @@ impl PeerLookup {
     /// Whether any peer has all the sampled keys of the part that has been tokenised.
     pub(super) fn may_hold_more(&self, source: &KeySource<'_>) -> bool {
         self.plans.iter().any(|plan| {
-            let prompt = sampled_prompt(plan, source);
-            self.peers
-                .iter()
-                .any(|peer| peer.bounds(&prompt).most.is_none())
+            let prompt = prompt_keys(plan, source);
+            let size = plan.space.block_size;
+            self.with_block_size(size)
+                .any(|(peer, _)| peer.bounds(&prompt, size).most.is_none())
         })
+    }
+
+    fn with_block_size(
+        &self,
+        size: u32,
+    ) -> impl Iterator<Item = (&Arc<PeerSample>, &v1::PeerStanding)> {
+        let peers = self.peers.iter().zip(&self.standings).zip(&self.spaces);
+        peers
+            .filter(move |(_, spaces)| spaces.iter().any(|space| space.block_size == size))
+            .map(|(peer, _)| peer)
     }
 
     /// A row for each peer with a match, best first. `own` are the rows of this cluster.
@@ -102,9 +117,8 @@ impl PeerLookup {
         let own_tokens = own.iter().map(Row::reusable_tokens).max().unwrap_or(0);
         let mut rows = Vec::new();
         for plan in &self.plans {
-            let prompt = sampled_prompt(plan, source);
-            let peers = self.peers.iter().zip(&self.standings);
-            for (peer, standing) in peers.filter(|(_, standing)| standing.has_model) {
+            let prompt = prompt_keys(plan, source);
+            for (peer, standing) in self.with_block_size(plan.space.block_size) {
                 let Some(mut row) =
                     score_of(peer, &prompt, &plan.space, source.prepared, own_tokens)
                 else {
@@ -119,8 +133,10 @@ impl PeerLookup {
 
         // A peer that matches under several plans is listed with its longest match.
         rows.sort_by_key(|row| std::cmp::Reverse(row.matched_tokens));
-        let mut listed = BTreeSet::new();
-        rows.retain(|row| listed.insert(row.cluster.clone()));
+        if self.plans.len() > 1 {
+            let mut listed = BTreeSet::new();
+            rows.retain(|row| listed.insert(row.cluster.clone()));
+        }
         rows
     }
 }
@@ -135,6 +151,20 @@ fn warn_of_lost(standings: &[v1::PeerStanding], warnings: &mut Warnings) {
         warnings.push(format!(
             "lost peers, whose matches are old or missing: {}; see kvatlas doctor",
             lost.join(", ")
+        ));
+    }
+}
+
+fn warn_of_incomplete(standings: &[v1::PeerStanding], warnings: &mut Warnings) {
+    let incomplete: Vec<_> = standings
+        .iter()
+        .filter(|peer| peer.state() != v1::PeerState::Lost)
+        .filter_map(|peer| Some(format!("{} ({})", peer.cluster, peer.engines?.caveat()?)))
+        .collect();
+    if !incomplete.is_empty() {
+        warnings.push(format!(
+            "peers whose matches may be missing: {}; see kvatlas doctor",
+            incomplete.join(", ")
         ));
     }
 }
@@ -174,19 +204,20 @@ fn peer_plans(
 /// The peer's estimated match; `None` without one. `own_tokens` is this cluster's longest match.
 fn score_of(
     peer: &PeerSample,
-    prompt: &SampledPrompt,
+    prompt: &[BlockKey],
     space: &KeySpace,
     prepared: &Prepared,
     own_tokens: u32,
 ) -> Option<v1::EndpointScore> {
     let block_size = space.block_size;
+    let prompt_blocks = prompt.len() as u32;
     let tokens = |blocks: u32| blocks.saturating_mul(block_size);
 
     // The match ends somewhere between the bounds. But without a key that this cluster lacks, a
     // guess would send requests away for a prefix that all clusters hold.
-    let MatchBounds { least, most } = peer.bounds(prompt);
+    let MatchBounds { least, most } = peer.bounds(prompt, block_size);
     let matched_blocks = if tokens(least.saturating_sub(1)) > own_tokens {
-        least.midpoint(most.unwrap_or(prompt.blocks))
+        least.midpoint(most.unwrap_or(prompt_blocks))
     } else {
         least
     };
@@ -196,7 +227,7 @@ fn score_of(
 
     let prompt_tokens = prepared
         .prompt_tokens()
-        .unwrap_or_else(|| tokens(prompt.blocks));
+        .unwrap_or_else(|| tokens(prompt_blocks));
     let reusable_blocks = prepared.reusable_tokens().unwrap_or(u32::MAX) / block_size;
     let reusable_tokens = tokens(matched_blocks.min(reusable_blocks));
     Some(v1::EndpointScore {
@@ -217,16 +248,8 @@ fn score_of(
     })
 }
 
-fn sampled_prompt(plan: &KeyPlan, source: &KeySource<'_>) -> SampledPrompt {
-    let mut all = Vec::new();
-    source.fill(plan, &mut Warnings::default(), &mut all);
-
-    let keys = all
-        .iter()
-        .zip(0..)
-        .filter_map(|(key, index)| Some((sampled(*key)?, index)));
-    SampledPrompt {
-        keys: keys.collect(),
-        blocks: all.len() as u32,
-    }
+fn prompt_keys(plan: &KeyPlan, source: &KeySource<'_>) -> Vec<BlockKey> {
+    let mut keys = Vec::new();
+    source.fill(plan, &mut Warnings::default(), &mut keys);
+    keys
 }

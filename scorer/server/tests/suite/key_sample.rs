@@ -8,12 +8,19 @@ use futures::StreamExt;
 use futures::channel::mpsc::{Receiver, Sender, channel};
 use indexer_store::{IndexWatch, Position, WatchError, WatchItem, WatchStream};
 use parking_lot::Mutex;
-use proto_api::v1::KeySample;
+use proto_api::v1::{KeySample, PeerEngines, SampleKeysRequest};
 use proto_api::{FailureKind, ReplicaState};
-use proto_model::{BlockKey, Delta, Holder, Medium, Revision, Source, SpaceAnnounced};
-use scorer_server::{ModelsSettings, Replica, ScorerSettings};
+use proto_model::{
+    BlockKey, Cursor, Delta, Extras, Holder, Incarnation, IngestorId, KeySpace, Learning,
+    LearningPhase, LeaseTerm, LeasedPublisher, Medium, MediumSet, PublisherStatus, Revision,
+    Source, SpaceAnnounced, Timestamp, Trust,
+};
+use scorer_server::{Density, KeySampler, ModelsSettings, Replica, ScorerSettings};
 
 use crate::common::{World, publisher, space};
+
+/// The holder whose engine caches without sending events.
+const SILENT: u32 = 99;
 
 type Item = Result<WatchItem, WatchError>;
 
@@ -28,21 +35,35 @@ impl IndexWatch for OneWatch {
 
 struct Cluster {
     world: World,
+    sampler: Arc<KeySampler>,
     items: Sender<Item>,
     revision: u64,
 }
 
 impl Cluster {
     fn new() -> Self {
+        Self::with(Density::SPARSE, usize::MAX)
+    }
+
+    fn with(density: Density, keys_max: usize) -> Self {
         let world = World::unfollowed(ModelsSettings::default(), ScorerSettings::default());
         let (items, receiver) = channel(16);
         let watch = Arc::new(OneWatch(Mutex::new(Some(receiver))));
         let scorer = Arc::clone(&world.scorer);
         let replica = Arc::clone(scorer.scoring().replicas().first());
         tokio::spawn(replica.follow(watch, world.stop.clone()));
-        tokio::spawn(async move { scorer.key_sampler.run().await });
+
+        let replicas = scorer.scoring().replicas().clone();
+        let sampler = Arc::new(KeySampler::new(replicas, density, keys_max));
+        let running = Arc::clone(&sampler);
+        tokio::spawn(async move {
+            running
+                .run(|known| known.holder == Some(Holder(SILENT)))
+                .await
+        });
         Self {
             world,
+            sampler,
             items,
             revision: 0,
         }
@@ -83,12 +104,12 @@ impl Cluster {
     /// Asks for the whole sample until it is as expected.
     async fn sample_until(&self, is_expected: impl Fn(&KeySample) -> bool) {
         for _ in 0..1_000 {
-            if is_expected(&self.world.scorer.key_sampler.read(0)) {
+            if is_expected(&self.sampler.read(0)) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        panic!("{:?}", self.world.scorer.key_sampler.read(0));
+        panic!("{:?}", self.sampler.read(0));
     }
 
     async fn expect_keys(&self, expected: impl Iterator<Item = u32>) {
@@ -101,16 +122,16 @@ impl Cluster {
 #[tokio::test]
 async fn key_sample_is_unavailable_without_a_live_store() {
     let starting = World::unfollowed(ModelsSettings::default(), ScorerSettings::default());
-    assert!(starting.scorer.sample_keys(0).is_err());
+    assert!(starting.scorer.sample_keys(Default::default()).is_err());
 
     let world = World::new().await;
-    assert!(world.scorer.sample_keys(0).is_ok());
+    assert!(world.scorer.sample_keys(Default::default()).is_ok());
 
     world.store.close().await;
     while world.scorer.scoring().replicas().first().state() != ReplicaState::Stale {
         tokio::task::yield_now().await;
     }
-    let refusal = world.scorer.sample_keys(0).unwrap_err();
+    let refusal = world.scorer.sample_keys(Default::default()).unwrap_err();
     assert_eq!(refusal.kind, FailureKind::Unavailable);
 }
 
@@ -164,7 +185,7 @@ async fn key_sample_follows_existing_keys_changes_and_new_snapshots() {
     ];
     cluster.snapshot(first).await;
     cluster.expect_keys(1..2_000).await;
-    assert_eq!(cluster.world.scorer.key_sampler.read(0).spaces.len(), 1);
+    assert_eq!(cluster.sampler.read(0).spaces.len(), 1);
 
     let changes = vec![
         removed(1, Medium::Gpu, 1..1_000),
@@ -192,7 +213,7 @@ async fn key_sample_keeps_changes_made_during_its_initial_copy() {
     ];
     cluster.snapshot(first).await;
 
-    cluster.world.scorer.key_sampler.read(0);
+    cluster.sampler.read(0);
     for start in (1..4_001).step_by(20) {
         let evicted = removed(1, Medium::Gpu, start..start + 10);
         let computed = stored(1, Medium::Gpu, start + 4_000..start + 4_020);
@@ -213,7 +234,7 @@ async fn idle_key_sample_is_dropped_and_rebuilt_on_demand() {
         tokio::time::sleep(Duration::from_secs(10)).await;
         cluster.apply(vec![stored(1, Medium::Gpu, 9..11)]).await;
     }
-    assert!(cluster.world.scorer.key_sampler.read(0).stored.is_empty());
+    assert!(cluster.sampler.read(0).stored.is_empty());
     cluster.expect_keys(1..11).await;
 }
 
@@ -266,7 +287,11 @@ async fn key_sample_is_incomplete_until_it_has_all_keys_and_drops_a_model_that_h
 async fn incomplete_key_sample_changes_nothing_at_a_reader_of_0_2_0() {
     let world = World::new().await;
 
-    let sample = world.scorer.sample_keys(7).unwrap();
+    let request = SampleKeysRequest {
+        after: 7,
+        dense: false,
+    };
+    let sample = world.scorer.sample_keys(request).unwrap();
 
     assert!(sample.incomplete);
     assert!(!sample.whole);
@@ -280,7 +305,7 @@ async fn key_sample_tells_a_reader_that_the_last_model_has_gone() {
     cluster
         .sample_until(|sample| sample.spaces.len() == 1)
         .await;
-    let position = cluster.world.scorer.key_sampler.read(0).position;
+    let position = cluster.sampler.read(0).position;
 
     let gone = Delta::PublisherRemoved {
         publisher: publisher("10.0.0.1", 0),
@@ -290,5 +315,216 @@ async fn key_sample_tells_a_reader_that_the_last_model_has_gone() {
         .sample_until(|sample| sample.spaces.is_empty())
         .await;
 
-    assert!(cluster.world.scorer.key_sampler.read(position).whole);
+    assert!(cluster.sampler.read(position).whole);
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_sample_leaves_a_silent_engine_out_from_its_first_answer() {
+    let mut cluster = Cluster::new();
+    let first = vec![
+        began(SILENT, Source::Confirmed),
+        stored(SILENT, Medium::Gpu, 1..9),
+    ];
+    cluster.snapshot(first).await;
+
+    cluster.sample_until(|sample| !sample.incomplete).await;
+
+    let sample = cluster.sampler.read(0);
+    assert!(sample.stored.is_empty());
+    assert!(sample.engines.unwrap().are_all_unheard());
+}
+
+/// Keys that are as divisible as their names.
+fn counted_keys(names: impl Iterator<Item = u32>) -> Vec<BlockKey> {
+    names
+        .map(|name| BlockKey((u64::from(name) << 32) | u64::from(name)))
+        .collect()
+}
+
+fn stored_counted(holder: u32, medium: Medium, names: impl Iterator<Item = u32>) -> Delta {
+    Delta::Stored {
+        holder: Holder(holder),
+        medium,
+        keys: counted_keys(names),
+    }
+}
+
+fn removed_counted(holder: u32, medium: Medium, names: impl Iterator<Item = u32>) -> Delta {
+    Delta::Removed {
+        holder: Holder(holder),
+        medium,
+        keys: counted_keys(names),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dense_sample_follows_the_block_size_of_each_engine_and_tier() {
+    let with_blocks = |holder: u32, block_size, extras| {
+        Delta::Space(SpaceAnnounced {
+            publisher: publisher(&format!("10.0.0.{holder}"), 0),
+            space: KeySpace {
+                extras,
+                ..space("m", None, block_size)
+            },
+        })
+    };
+    let deltas = vec![
+        began(1, Source::Confirmed),
+        announced(1, "m"),
+        with_blocks(1, 256, Extras::Hidden),
+        stored_counted(1, Medium::Cpu, 1..4),
+        stored_counted(1, Medium::Gpu, 16..48),
+        // This engine had blocks of 16 before a restart.
+        announced(2, "m"),
+        began(2, Source::Confirmed),
+        with_blocks(2, 64, Extras::Published),
+        stored_counted(2, Medium::Gpu, 100..108),
+    ];
+
+    for (copied, followed) in [(deltas.clone(), Vec::new()), (Vec::new(), deltas)] {
+        let mut cluster = Cluster::with(Density::DENSE, usize::MAX);
+        cluster.snapshot(copied).await;
+        cluster.sample_until(|sample| !sample.incomplete).await;
+        cluster.apply(followed).await;
+        cluster
+            .expect_keys([1, 2, 3, 16, 32, 100, 104].into_iter())
+            .await;
+
+        cluster
+            .apply(vec![removed_counted(1, Medium::Cpu, 1..4)])
+            .await;
+        cluster.expect_keys([16, 32, 100, 104].into_iter()).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dense_sample_is_thinned_by_halves_beyond_its_limit_until_it_fits_again() {
+    let mut cluster = Cluster::with(Density::DENSE, 30);
+    let first = vec![
+        began(1, Source::Confirmed),
+        announced(1, "m"),
+        stored_counted(1, Medium::Gpu, 64..128),
+    ];
+    cluster.snapshot(first).await;
+    cluster.expect_keys((64..128).step_by(16)).await;
+    let position = cluster.sampler.read(0).position;
+
+    cluster
+        .apply(vec![stored_counted(1, Medium::Gpu, 128..1_600)])
+        .await;
+    assert!(cluster.sampler.read(position).incomplete);
+    cluster.expect_keys((64..1_600).step_by(64)).await;
+    let thinned = cluster.sampler.read(position);
+    assert!(thinned.whole);
+    assert_eq!(thinned.tokens_per_key, 1_024);
+
+    cluster
+        .apply(vec![removed_counted(1, Medium::Gpu, 128..1_600)])
+        .await;
+    cluster.expect_keys((64..128).step_by(16)).await;
+    assert_eq!(cluster.sampler.read(0).tokens_per_key, 256);
+}
+
+fn status(holder: u32, parked: u64) -> Delta {
+    Delta::Status(PublisherStatus {
+        publisher: publisher(&format!("10.0.0.{holder}"), 0),
+        model: "m".to_owned(),
+        cursor: Cursor {
+            incarnation: Incarnation(1),
+            next: 1,
+            timestamp: Timestamp(1),
+            trust: Trust::Partial,
+        },
+        parked,
+        lost: 0,
+        markers: [0; 4],
+    })
+}
+
+/// Each engine has an ingestor of its own.
+fn heard(holder: u32, second: u64) -> Delta {
+    let now = Timestamp(second * 1_000_000);
+    let leased = LeasedPublisher {
+        publisher: publisher(&format!("10.0.0.{holder}"), 0),
+        unheard_since: None,
+    };
+    Delta::LeaseRenewed {
+        term: LeaseTerm {
+            ingestor: IngestorId(holder.into()),
+            number: second,
+            version: 1,
+            renewed_at: now,
+            heard_at: now,
+            is_leaving: false,
+        },
+        publishers: Some([leased].into()),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_sample_leaves_an_engine_out_while_its_lease_has_lapsed() {
+    for density in [Density::SPARSE, Density::DENSE] {
+        let mut cluster = Cluster::with(density, usize::MAX);
+        cluster.snapshot(Vec::new()).await;
+        for (holder, names) in [(1, 1..6), (2, 4..9)] {
+            let engine = vec![
+                began(holder, Source::Confirmed),
+                stored(holder, Medium::Gpu, names),
+                status(holder, 0),
+                heard(holder, 1),
+            ];
+            cluster.apply(engine).await;
+        }
+        cluster.expect_keys(1..9).await;
+
+        for second in 2..15 {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            cluster.apply(vec![heard(1, second)]).await;
+        }
+        cluster.expect_keys(1..6).await;
+        let expected = PeerEngines {
+            total: 2,
+            unheard: 1,
+            learning: 0,
+        };
+        assert_eq!(cluster.sampler.read(0).engines, Some(expected));
+
+        cluster
+            .apply(vec![removed(2, Medium::Gpu, 8..9), heard(2, 15)])
+            .await;
+        cluster.expect_keys(1..8).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_sample_counts_a_linking_engine_with_a_tier_only_while_blocks_wait() {
+    for (phase, medium, parked, expected) in [
+        (LearningPhase::Checking { percent: 0 }, Medium::Cpu, 0, 1),
+        (LearningPhase::Linking, Medium::Gpu, 0, 1),
+        (LearningPhase::Linking, Medium::Cpu, 5, 1),
+        (LearningPhase::Linking, Medium::Cpu, 0, 0),
+        (LearningPhase::Done, Medium::Gpu, 0, 0),
+    ] {
+        let learning = Delta::Learning {
+            publisher: publisher("10.0.0.1", 0),
+            learning: Some(Learning {
+                phase,
+                has_proven_hashes: true,
+                sweeping: MediumSet::EMPTY,
+            }),
+        };
+        let mut cluster = Cluster::new();
+        let first = vec![
+            began(1, Source::Confirmed),
+            stored(1, medium, 1..3),
+            status(1, parked),
+            learning,
+        ];
+
+        cluster.snapshot(first).await;
+        cluster.expect_keys(1..3).await;
+
+        let engines = cluster.sampler.read(0).engines.unwrap();
+        assert_eq!(engines.learning, expected, "{phase:?} {medium:?} {parked}");
+    }
 }

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use common_server::config::ValidationErrors;
 use common_server::diagnosis;
-use proto_api::v1::{KeySample, PeerState, ScoreResponse};
+use proto_api::v1::{KeySample, PeerEngines, PeerState, SampleKeysRequest, ScoreResponse};
 use proto_api::{Input, KeyForm, KeyList, ScoreQuery};
 use proto_model::{LocalHash, Medium};
 use scorer_server::{
     ModelSettings, ModelsSettings, SampleFailure, SampleSource, ScorerSettings, follow_peer,
+    index_listing,
 };
 use serde_json::json;
 use tokio::time::sleep;
@@ -33,19 +34,23 @@ async fn cluster_with_prompt(model: &str, block_size: u32) -> World {
 
 /// The sample of a cluster that holds the prompt.
 async fn sample_of(model: &str, block_size: u32) -> KeySample {
-    let world = cluster_with_prompt(model, block_size).await;
-    let sampler = &world.scorer.key_sampler;
+    whole_sample(&cluster_with_prompt(model, block_size).await, true).await
+}
+
+async fn whole_sample(world: &World, dense: bool) -> KeySample {
+    let request = SampleKeysRequest { after: 0, dense };
+    let read = || world.scorer.sample_keys(request).unwrap();
     let complete = async {
-        while sampler.read(0).incomplete {
+        while read().incomplete {
             sleep(Duration::from_millis(5)).await;
         }
     };
 
     tokio::select! {
-        () = sampler.run() => {}
+        () = world.scorer.collect_key_samples() => {}
         () = complete => {}
     }
-    sampler.read(0)
+    read()
 }
 
 /// Peers that hold the prompt, each named after its model and its block size.
@@ -79,12 +84,15 @@ impl SampleSource for ScriptedSource {
         String::new()
     }
 
-    async fn read_after(&mut self, _: u64) -> Result<KeySample, SampleFailure> {
+    async fn read_after(&mut self, _: u64, timeout: Duration) -> Result<KeySample, SampleFailure> {
         let Some((seconds, answer)) = self.0.pop_front() else {
             return std::future::pending().await;
         };
-        sleep(Duration::from_secs(seconds)).await;
-        answer
+        let delay = sleep(Duration::from_secs(seconds));
+        match tokio::time::timeout(timeout, delay).await {
+            Ok(()) => answer,
+            Err(_) => Err(SampleFailure::new("no answer", "")),
+        }
     }
 }
 
@@ -99,7 +107,12 @@ fn follow(world: &World, name: &str, source: ScriptedSource) {
 async fn silent_peer_is_reported_as_lost_until_it_responds() {
     let world = cluster_with_prompt("m", 16).await;
     let sample = sample_of("m", 16).await;
-    let answers = [(2, Ok(sample.clone())), (80, Ok(sample))];
+    // The second read times out after 30 s, and the third gets more time.
+    let answers = [
+        (2, Ok(sample.clone())),
+        (50, Ok(sample.clone())),
+        (50, Ok(sample)),
+    ];
     follow(&world, "silent", ScriptedSource(answers.into()));
 
     for (seconds, state, expected_holders) in [
@@ -214,6 +227,138 @@ async fn peers_match_block_hashes_of_their_own_size_whatever_the_other_clusters_
             warnings.contains("8 tokens are left out"),
             block_size.is_some()
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn peer_is_named_for_95_percent_of_chats_with_1000_own_tokens_and_for_no_unknown_chat() {
+    const SYSTEM_TOKENS: u32 = 512;
+    let chat = |number: u32, own| [tokens(1, SYSTEM_TOKENS), tokens(2 + number, own)].concat();
+
+    for block_size in [16, 64] {
+        let far = World::new().await;
+        let space = space("m", None, block_size);
+        let blocks = (0..100).map(|number| stored(&space, &chat(number, 1_000), Medium::Gpu));
+        far.publish(&publisher("10.0.0.1", 0), &space, blocks.collect())
+            .await;
+        let near = cluster_with_prompt("m", block_size).await;
+        set_peers(&near, &[whole_sample(&far, true).await]);
+
+        let mut named = Vec::new();
+        for number in 0..120 {
+            let answer = near.score_tokens("m", chat(number, 1_050)).await;
+            if answer
+                .peers
+                .iter()
+                .any(|row| row.reusable_tokens > SYSTEM_TOKENS)
+            {
+                named.push(number);
+            }
+        }
+
+        assert!(named.len() >= 95, "{block_size}: {}", named.len());
+        assert!(named.iter().all(|number| *number < 100));
+    }
+}
+
+/// The peers are called `p0`, `p1` and so on.
+fn set_peers(world: &World, samples: &[KeySample]) {
+    let peers = world.scorer.scoring().peers();
+    peers.set((0..samples.len()).map(|number| (format!("p{number}"), String::new())));
+    for (copy, sample) in peers.all().iter().zip(samples) {
+        copy.apply(sample);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn peer_of_0_3_0_is_matched_by_its_sparse_sample_beside_a_dense_one() {
+    let mut sparse = whole_sample(&cluster_with_prompt("m", 16).await, false).await;
+    sparse.engines = None;
+    assert_eq!(sparse.tokens_per_key, 0);
+    let world = World::new().await;
+    set_peers(&world, &[sparse, sample_of("m", 16).await]);
+
+    let answer = world.score_tokens("m", prompt()).await;
+
+    assert_eq!(holders(&answer), "p0 p1");
+    assert!(answer.peers.iter().all(|row| row.reusable_tokens > 6_000));
+    assert_eq!(answer.peer_states[0].state(), PeerState::Live);
+}
+
+#[tokio::test(start_paused = true)]
+async fn peer_has_a_warning_from_a_tenth_of_its_engines_on_and_a_finding_if_none_is_heard() {
+    let cases = [
+        (1, 0, ""),
+        (0, 2, "ailing (2 of 20 engines still being learned)"),
+        (1, 1, "1 of 20 engines not heard and 1 still being learned"),
+        (20, 0, "ailing (20 of 20 engines not heard)"),
+        (0, 0, ""),
+    ];
+    let world = World::new().await;
+    let sample = sample_of("m", 16).await;
+    let answers = cases.map(|(unheard, learning, _)| {
+        let engines = Some(PeerEngines {
+            total: 20,
+            unheard,
+            learning,
+        });
+        (
+            1,
+            Ok(KeySample {
+                engines,
+                ..sample.clone()
+            }),
+        )
+    });
+    follow(&world, "ailing", ScriptedSource(answers.into()));
+
+    for (unheard, _, expected) in cases {
+        sleep(Duration::from_secs(2)).await;
+        let answer = world.score_tokens("m", prompt()).await;
+
+        let warnings = answer.warnings.concat();
+        assert!(warnings.contains(expected), "{warnings}");
+        assert_eq!(warnings.contains("ailing"), !expected.is_empty());
+
+        let is_unheard = answer.peer_states[0].state() == PeerState::Unheard;
+        let has_finding = diagnosis::current()
+            .iter()
+            .any(|found| found.subject == "engines of peer ailing");
+        assert_eq!([is_unheard, has_finding], [unheard == 20; 2]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn peer_counts_as_the_best_match_only_without_a_tie() {
+    let world = World::new().await;
+    let sample = sample_of("m", 16).await;
+
+    for other in [KeySample::default(), sample.clone()] {
+        set_peers(&world, &[sample.clone(), other]);
+        world.score_tokens("m", prompt()).await;
+    }
+
+    let (_, stats) = index_listing(world.scorer.engines()).unwrap();
+    let counts: Vec<_> = stats.peers.iter().map(|peer| peer.best_matches).collect();
+    assert_eq!(counts, [1, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn peer_is_read_again_at_once_after_one_whole_sample_and_later_after_two() {
+    // The first sample takes the link's budget for 4 s.
+    let whole = |keys| KeySample {
+        whole: true,
+        stored: (0..keys).collect(),
+        ..KeySample::default()
+    };
+    let world = World::new().await;
+    let answers = [500_000, 2, 3].map(|keys| (0, Ok(whole(keys))));
+    follow(&world, "large", ScriptedSource(answers.into()));
+    let copy = Arc::clone(&world.scorer.scoring().peers().all()[0]);
+
+    for expected_keys in [2, 2, 3] {
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(copy.size_and_age().unwrap().0, expected_keys);
     }
 }
 

@@ -279,7 +279,14 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
     },
     ModuleOrder {
         folder: "scorer/server/src/peers",
-        modules: &["key_sample", "samples", "sync"],
+        modules: &[
+            "density",
+            "key_sample",
+            "sampler",
+            "key_set",
+            "samples",
+            "sync",
+        ],
     },
     ModuleOrder {
         folder: "scorer/server/src/peers/sync",

@@ -49,6 +49,7 @@ fn tls_peer_is_routed_to_and_sampled_only_if_its_ca_is_trusted() {
     wait_for("an answer and a sample", || {
         (has(&trusting, "/metrics", sample) && status(&trusting) == 200).then_some(())
     });
+    assert!(has(&trusting, "/v1/stats", r#""tokens_per_key":256"#));
     wait_for("a finding", || {
         has(&wary, "/v1/findings", "UnknownIssuer").then_some(())
     });
@@ -161,6 +162,8 @@ fn global_scorer_names_each_peer_misconfiguration_and_recovers_without_a_restart
     fs::copy(certificates.ca(), other_authority.ca()).expect("copied");
     fs::copy(file("token"), file("old-token")).expect("copied");
     doctor_with("peer far: live");
+    assert!(near.get("/v1/stats").1.contains(r#""tokens_per_key":256"#));
+    assert!(near.get("/v1/overview").1.contains(r#""cluster":"near""#));
 
     let dead = format!("https://{}", free_address());
     let with_dead_scorer = peer("far", "urls", json!([dead, far.grpc()]));

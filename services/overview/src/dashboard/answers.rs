@@ -1,7 +1,7 @@
 //! The parts that several JSON answers share, and those that commands read again.
 
 use common_server::diagnosis::Diagnosis;
-use proto_api::v1::{EndpointInfo, StatsResponse};
+use proto_api::v1::{EndpointInfo, PeerStats, StatsResponse};
 use router_admin::PoolListing;
 use serde::{Deserialize, Serialize};
 
@@ -112,6 +112,29 @@ pub struct PeerSummary {
     pub cluster: String,
     pub state: String,
     pub models: Vec<String>,
+    /// Why matches at the peer may be missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub caveat: Option<String>,
+    #[serde(default)]
+    pub age_ms: u64,
+    #[serde(default)]
+    pub keys: u64,
+    #[serde(default)]
+    pub best_matches: u64,
+}
+
+impl PeerSummary {
+    pub(super) fn of(peer: &PeerStats) -> Self {
+        Self {
+            cluster: peer.cluster.clone(),
+            state: peer.state().as_str().to_owned(),
+            models: peer.models.clone(),
+            caveat: peer.engines.and_then(|engines| engines.caveat()),
+            age_ms: peer.age_ms,
+            keys: peer.keys,
+            best_matches: peer.best_matches,
+        }
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -127,14 +150,9 @@ impl IndexSummary {
             name: model.name.clone(),
             commit: model.commit.clone(),
         });
-        let peers = stats.peers.iter().map(|peer| PeerSummary {
-            cluster: peer.cluster.clone(),
-            state: peer.state().as_str().to_owned(),
-            models: peer.models.clone(),
-        });
 
         Self {
-            peers: peers.collect(),
+            peers: stats.peers.iter().map(PeerSummary::of).collect(),
             endpoints: endpoints.len(),
             models: models.collect(),
             trust: TrustSummary::of_all(endpoints),

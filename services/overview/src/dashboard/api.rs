@@ -14,7 +14,9 @@ use proto_api::Failure;
 use scorer_analytics::history::{Figures, History, Resolution, SAMPLE_S, Subject};
 use serde::{Deserialize, Serialize};
 
-use super::answers::{FindingsAnswer, IndexSummary, ListedProcess, PoolsAnswer, Scope};
+use super::answers::{
+    FindingsAnswer, IndexSummary, ListedProcess, PeerSummary, PoolsAnswer, Scope,
+};
 use crate::cluster::{AskingProcess, RequestFigures, SaturatedModel};
 use crate::comparison::ComparisonFigures;
 use crate::coverage::Coverage;
@@ -126,9 +128,11 @@ struct OverviewAnswer {
 
 #[derive(Serialize)]
 struct IndexFigures {
+    cluster: String,
     state: String,
     blocks: u64,
     history: IndexSeries,
+    peers: Vec<PeerSummary>,
 }
 
 #[derive(Serialize)]
@@ -236,9 +240,11 @@ async fn get_overview(
 
     let resolution = traffic.range.resolution(Subject::Fleet);
     let index = evidence.index.as_ref().map(|(_, stats)| IndexFigures {
+        cluster: stats.cluster.clone(),
         state: stats.state().as_str_name()["REPLICA_STATE_".len()..].to_lowercase(),
         blocks: stats.blocks,
         history: overview.index_history.lock().series(uptime, resolution),
+        peers: stats.peers.iter().map(PeerSummary::of).collect(),
     });
     let stores = overview.parts.store_nodes.list();
 

@@ -28,10 +28,9 @@ export function chosenIndexSeries({ index, source, has_pool: hasPool }) {
 
 /** @param {Overview} overview @param {IndexSeries} series @returns {IndexPanel[]} */
 export function indexPanels(overview, series) {
-  return [
-    callsPanel(series), errorsPanel(series), latencyPanel(series), matchedPanel(series),
-    enginesPanel(), blocksPanel(), messagesPanel(series), agePanel(overview, series),
-  ];
+  const ofCalls = [callsPanel(series), errorsPanel(series), latencyPanel(series), matchedPanel(series)];
+  const hasOnlyPeers = overview.peers.length > 0 && overview.engines.length === 0 && series.total.messages === 0;
+  return hasOnlyPeers ? ofCalls : [...ofCalls, enginesPanel(), blocksPanel(), messagesPanel(series), agePanel(overview, series)];
 }
 
 /** @param {IndexSeries} series @returns {IndexPanel} */
@@ -77,7 +76,7 @@ function matchedPanel({ total }) {
     name: 'Matched share of prompts',
     lines: [(span) => ratio(span.matched_tokens, span.prompt_tokens)], unit: percent, least: 1, tone: 'saving',
     note: matched === undefined ? '' : `${within(total)}: ${percent(matched)} of ${short(total.prompt_tokens)} tokens`,
-    hint: 'The share of prompt tokens that the best engine for each prompt had cached.',
+    hint: 'The share of prompt tokens that the best engine for each prompt had cached. A peer cluster counts with its estimate.',
   };
 }
 

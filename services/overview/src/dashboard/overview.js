@@ -6,7 +6,7 @@ import { box, changed, duration, link, memberItem, percent, place, rankOf, redra
 import { chosenIndexSeries, INDEX_NOTE, indexPanels } from './index.js';
 import { errors, fleetPanels, hits, showPanels, sourceNote, typical } from './panels.js';
 import { showProcesses } from './processes.js';
-import { count, find, make, plain, sortKey, Table } from './table.js';
+import { ago, count, find, make, plain, some, sortKey, Table } from './table.js';
 import { enginesOf } from './trouble.js';
 
 /**
@@ -22,8 +22,9 @@ import { enginesOf } from './trouble.js';
  *   pools: string[], findings: Finding[]}} Process
  * @typedef {{waiting_at_pickers: number, longest_wait_seconds: number, waiting_in_engines: number, running: number}} UnderWay
  * @typedef {{name: string, now: Figures, total: Figures}} Model
+ * @typedef {{cluster: string, state: string, models: string[], caveat?: string, age_ms: number, keys: number, best_matches: number}} Peer
  * @typedef {{findings: Finding[], engines: Member[], has_pool: boolean, missing_engines?: number, peers: Member[], stores: Member[][],
- *   index: {state: string, blocks: number, history?: import('./index.js').IndexSeries} | null, hint?: string | null, awaits_candidates?: boolean,
+ *   index: {cluster?: string, state: string, blocks: number, peers?: Peer[], history?: import('./index.js').IndexSeries} | null, hint?: string | null, awaits_candidates?: boolean,
  *   processes: Process[], under_way: UnderWay | null, saturated: {model: string, pool: string}[], own_part_only: string | null,
  *   source: string, range: string, now: Figures, total: Figures, steps: Figures[], age_seconds: number, models: Model[],
  *   learning?: {summary: string, publishers: {name: string, progress: string}[]} | null,
@@ -50,6 +51,21 @@ const models = new Table(find('#by-model .rows'), [
   column('prefill saved', (row) => row.total.saved_seconds, duration),
   column('TTFT', (row) => typical(row.total.first_token), duration),
 ], 3);
+
+const peers = new Table(find('#peers .rows'), [
+  { name: 'cluster', of: (/** @type {Peer} */ row) => row.cluster },
+  {
+    name: 'state', of: (/** @type {Peer} */ row) => (row.caveat ? `${row.state}, ${row.caveat}` : row.state),
+    paint: (/** @type {HTMLElement} */ cell, /** @type {Peer} */ row) => cell.classList.toggle('failing', toneOf(row.state) === 'bad'),
+  },
+  { name: 'models', of: (/** @type {Peer} */ row) => some(row.models) },
+  { name: 'age', look: 'number', of: (/** @type {Peer} */ row) => row.age_ms, text: (/** @type {Peer} */ row) => ago(row.age_ms / 1e3) },
+  { name: 'sampled keys', look: 'number', of: (/** @type {Peer} */ row) => row.keys },
+  {
+    name: 'best matches', look: 'number', of: (/** @type {Peer} */ row) => row.best_matches,
+    hint: 'Answers of this scorer in which the peer had a longer match than any other cluster.',
+  },
+], 0, true);
 
 /** @param {string} title @param {Member[]} members @param {boolean} hasViews Whether each member has an engine's view. */
 function group(title, members, hasViews) {
@@ -99,6 +115,9 @@ export function showOverview(overview) {
 
   find('#by-model').hidden = overview.models.length < 2 || Boolean(chosenIndexSeries(overview));
   models.show(overview.models.map((it) => ({ ...it, ...enginesOf(overview, it.name), errors: source === 'decisions' ? errors(it.total) : undefined })));
+  find('#peers').hidden = !index?.peers?.length;
+  peers.show(index?.peers ?? []);
+
   const copy = index ? [{ name: 'index', address: '', state: index.state, models: [] }] : [];
   redraw(find('#members'),
     group('Engines', overview.engines.filter((it) => !model || it.models.includes(model)), true),

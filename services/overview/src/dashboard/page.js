@@ -186,7 +186,7 @@ const wholeBlocks = (row) => (row.block_size ? Math.floor(row.prompt_tokens / ro
 
 // Where the match ends, and why.
 function ending(row) {
-  if (row.isPeer) return `estimated from one in 64 of its blocks${row.unheard_ms ? ', before it was lost' : ''}`;
+  if (row.isPeer) return `estimated from a sample of its blocks${row.unheard_ms ? ', before it was lost' : ''}`;
   const notes = {
     partial: row.trust_reason === 'learned' ? '' : `. Its trust is ${trustOf(row)}: it may reuse more`,
     suspect: `. Its trust is ${trustOf(row)}: it may reuse less`,

@@ -99,7 +99,15 @@ function showLearning({ learning }) {
 }
 
 /** @param {Overview} overview */
+function showCluster({ index }) {
+  const name = index?.cluster === 'default' ? '' : plain(index?.cluster, 40);
+  find('#cluster').hidden = !name;
+  redraw(find('#cluster'), name);
+}
+
+/** @param {Overview} overview */
 export function showTrouble(overview) {
+  showCluster(overview);
   showScope(overview);
   showLearning(overview);
   showHint(overview);
@@ -108,6 +116,7 @@ export function showTrouble(overview) {
   const drained = overview.engines.length - all;
   const peersAway = peers.filter((peer) => toneOf(peer.state) !== 'good').map((peer) => `${peer.name} is ${peer.state}`);
   const peersUp = peers.length - peersAway.length;
+  const incomplete = (overview.index?.peers ?? []).filter((peer) => peer.state === 'live' && peer.caveat).map((peer) => peer.cluster);
   const indexed = overview.engines.some((it) => it.state === 'idle') ? 'in the index or idle' : 'in the index';
   const verb = overview.has_pool ? 'up' : indexed;
   const missing = overview.missing_engines ?? 0;
@@ -123,6 +132,7 @@ export function showTrouble(overview) {
     [up && unserved.length, 'bad', `No engine of ${some(unserved)} is ${verb}`],
     [failing >= FAILING, 'bad', `${percent(failing)} of requests fail`],
     [peersAway.length, all || peersUp ? 'warn' : 'bad', `${peersUp} of ${counted(peers.length, 'peer')} up: ${some(peersAway)}`],
+    [incomplete.length, 'warn', `Matches may be missing at ${some(incomplete)}`],
     ...storeChecks(overview),
     scoreCheck(overview),
     ...overloadChecks(overview),
@@ -154,7 +164,7 @@ export function showVerdict(tone, text, aside) {
   redraw(find('#verdict'), box('strong', '', `${text}.`), ' ', aside && box('span', '', aside));
   find('#status').className = `state ${tone}`;
   redraw(find('#status'), text);
-  document.title = tone === 'good' ? 'KVAtlas' : `${text} · KVAtlas`;
+  document.title = [find('#cluster').textContent, tone !== 'good' && text, 'KVAtlas'].filter(Boolean).join(' · ');
   const icon = `data:image/svg+xml,<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'><rect width='16' height='16' rx='4' fill='%23${ICONS[tone]}'/></svg>`;
   const element = find('link[rel=icon]');
   if (element.getAttribute('href') !== icon) element.setAttribute('href', icon);

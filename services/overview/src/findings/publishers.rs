@@ -7,7 +7,7 @@ use proto_api::Candidate;
 use proto_api::v1::EndpointInfo;
 
 use super::publisher_context::{PublisherContext, warning};
-use super::trust;
+use super::{renamed, trust};
 use crate::coverage::START_WITH_EVENTS;
 use crate::names::publisher_name;
 
@@ -25,9 +25,11 @@ pub(super) fn endpoints(
         return Vec::from_iter(no_publisher(context));
     }
 
-    let mut found = trust::diagnose(&heard, context);
+    let mut unexplained = heard.clone();
+    let mut found = renamed::extract(&mut unexplained);
+    found.extend(trust::diagnose(&unexplained, context));
     found.extend(slow_ingestion(&heard, now_s, context));
-    for endpoint in heard.iter().filter(|endpoint| !endpoint.behind) {
+    for endpoint in unexplained.iter().filter(|endpoint| !endpoint.behind) {
         found.extend(lack_of_contact(endpoint, now_s, silent_after_s, context));
     }
     found.extend(without_events(&heard, &unheard, context));

@@ -97,7 +97,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
         let metrics = both.metrics().await?;
         anyhow::Ok(metrics.sum("kvatlas_scorer_peer_keys", &[]) as u64)
     };
-    let is_whole = async || Ok((sampled().await? > held / 70).then_some(()));
+    let is_whole = async || Ok((sampled().await? > held / 18).then_some(()));
     eventually("the sample", is_whole).await?;
     let (rate, time) = (2.0 * args.blocks, Duration::from_secs(args.seconds));
     fleet.send_paced(rate, time / 5, |_, _| {}).await?;
@@ -121,8 +121,8 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     report.check(blocks > 0.95 * args.blocks, || {
         "the rate is not reached".to_owned()
     });
-    report.check(2.0 * of_both < 1.0, || {
-        "two of each take more than 1 Mbit/s".to_owned()
+    report.check(of_both - load <= 2.0, || {
+        "a scorer takes more than 2 Mbit/s".to_owned()
     });
     Ok(vec![report])
 }

@@ -2,12 +2,13 @@
 //! of each other.
 
 use std::io;
+use std::time::Duration;
 
 use common_engine::{CallError, EngineClient};
 use common_server::diagnosis::with_causes;
 use proto_api::v1::KeySample;
 
-use super::source::{READ_TIMEOUT, SampleFailure, SampleSource};
+use super::source::{SampleFailure, SampleSource};
 
 const ADVICE: &str = "check its gateway, its scorers and the peer's key_file; until then its \
     prefixes are known only from the requests that were sent there";
@@ -49,8 +50,12 @@ impl<G: PeerGateways + Send + Sync> SampleSource for GatewaySource<G> {
         format!("{}{}", self.gateways.url(), G::KEYS_PATH)
     }
 
-    async fn read_after(&mut self, position: u64) -> Result<KeySample, SampleFailure> {
-        self.read_changes(position).await.map_err(|error| {
+    async fn read_after(
+        &mut self,
+        position: u64,
+        timeout: Duration,
+    ) -> Result<KeySample, SampleFailure> {
+        self.read_changes(position, timeout).await.map_err(|error| {
             self.failures += 1;
             SampleFailure::new(with_causes(&error), ADVICE)
         })
@@ -66,7 +71,11 @@ impl<G: PeerGateways> GatewaySource<G> {
         }
     }
 
-    async fn read_changes(&mut self, position: u64) -> Result<KeySample, ReadError> {
+    async fn read_changes(
+        &mut self,
+        position: u64,
+        timeout: Duration,
+    ) -> Result<KeySample, ReadError> {
         let client = match self.client.take() {
             Some(client) => client,
             None => {
@@ -77,8 +86,8 @@ impl<G: PeerGateways> GatewaySource<G> {
             }
         };
 
-        let path = format!("{}?after={position}", G::KEYS_PATH);
-        let answer = client.get(&path, READ_TIMEOUT).await?;
+        let path = format!("{}?after={position}&dense=true", G::KEYS_PATH);
+        let answer = client.get(&path, timeout).await?;
         if answer.status != 200 {
             let refusal: serde_json::Value =
                 serde_json::from_slice(&answer.body).unwrap_or_default();

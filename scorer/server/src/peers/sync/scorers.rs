@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::sync::Arc;
+use std::time::Duration;
 
 use common_live::{ScorerAddresses, ScorerChannel, WhichCluster};
 use common_server::access::TokenFile;
@@ -9,12 +10,11 @@ use common_server::diagnosis::with_causes;
 use common_server::tls::{ClientTls, TlsSettingNames};
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::{KeySample, SampleKeysRequest};
-use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::source::{CHECK_NETWORK, READ_TIMEOUT, SampleFailure, SampleSource};
+use super::source::{CHECK_NETWORK, SampleFailure, SampleSource};
 use crate::peers::key_sample::KEYS_MAX;
 use crate::settings::PeerScorerSettings;
 
@@ -97,7 +97,11 @@ impl SampleSource for ScorerSource {
         self.peer.urls.join(", ")
     }
 
-    async fn read_after(&mut self, position: u64) -> Result<KeySample, SampleFailure> {
+    async fn read_after(
+        &mut self,
+        position: u64,
+        timeout: Duration,
+    ) -> Result<KeySample, SampleFailure> {
         let Some((scorer, channel)) = self.take_connection() else {
             return Err(SampleFailure::new(
                 "its host name has no address",
@@ -107,8 +111,11 @@ impl SampleSource for ScorerSource {
 
         let mut client =
             IndexClient::new(channel.clone()).max_decoding_message_size(SAMPLE_BYTES_MAX);
-        let request = scorer.request(SampleKeysRequest { after: position });
-        let sample = timeout(READ_TIMEOUT, client.sample_keys(request))
+        let request = scorer.request(SampleKeysRequest {
+            after: position,
+            dense: true,
+        });
+        let sample = tokio::time::timeout(timeout, client.sample_keys(request))
             .await
             .map_err(|_| SampleFailure::silence())?
             .map_err(|status| explain(&status, scorer.is_encrypted))?

@@ -4,9 +4,6 @@ use std::time::Duration;
 
 use proto_api::v1::KeySample;
 
-/// The largest sample takes 13 s at 10 Mbit/s.
-pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(30);
-
 pub(super) const CHECK_NETWORK: &str =
     "check the peer's address and the network, and run kvatlas doctor in that cluster";
 
@@ -20,6 +17,7 @@ pub trait SampleSource {
     fn read_after(
         &mut self,
         position: u64,
+        timeout: Duration,
     ) -> impl Future<Output = Result<KeySample, SampleFailure>> + Send;
 }
 

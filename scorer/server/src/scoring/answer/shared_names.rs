@@ -44,11 +44,13 @@ pub(crate) fn deduplicate(
 
     let mut doubtful = shared.iter().filter(|(_, count)| count.by_events > 1);
     if let Some((first, _)) = doubtful.next() {
-        let more = doubtful.count();
+        let names = match doubtful.count() {
+            0 => format!("{first} is"),
+            more => format!("{first} and {more} more are"),
+        };
         warnings.push(format!(
-            "{first} and {more} other names are listed by several stores, or by several clusters \
-             of one; the least of what each of them holds is told. Give every store a cluster of \
-             its own",
+            "{names} listed by several stores, or by several clusters of one, so the shortest match \
+             counts; see kvatlas doctor",
         ));
     }
 }

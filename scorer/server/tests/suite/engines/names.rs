@@ -70,9 +70,9 @@ async fn hold(world: &World, engine: usize, model: &str, lora: Option<&str>, pro
 
 async fn sample_of(world: &World) -> KeySample {
     let scorer = Arc::clone(&world.scorer);
-    tokio::spawn(async move { scorer.key_sampler.run().await });
+    tokio::spawn(async move { scorer.collect_key_samples().await });
 
-    let sample = || world.scorer.sample_keys(0).unwrap();
+    let sample = || world.scorer.sample_keys(Default::default()).unwrap();
     super::described::until(|| !sample().incomplete).await;
     sample()
 }

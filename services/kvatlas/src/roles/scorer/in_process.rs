@@ -61,8 +61,12 @@ impl ScorerApi for InProcess {
         Ok(())
     }
 
-    async fn sample_keys(&self, after: u64, _: Duration) -> Result<v1::KeySample, Failure> {
-        self.scorer.sample_keys(after)
+    async fn sample_keys(
+        &self,
+        request: v1::SampleKeysRequest,
+        _: Duration,
+    ) -> Result<v1::KeySample, Failure> {
+        self.scorer.sample_keys(request)
     }
 
     fn hub(&self) -> Option<Arc<Hub>> {

@@ -58,7 +58,7 @@ pub(super) fn spawn(process: &mut Process, scorer: Arc<Scorer>, peers: Vec<Follo
     process.spawn_until_stop("samples of keys", async move {
         tokio::join!(
             follow_peers(&scorer, peers, reloads),
-            scorer.key_sampler.run()
+            scorer.collect_key_samples()
         );
     });
 }

@@ -1,0 +1,324 @@
+//! Collects the sample of this cluster's keys, but only while it is asked for. So a cluster without
+//! peers pays nothing.
+//!
+//! The sample begins with the keys that each replica has, and then follows the replica's deltas.
+//! Both run at once. That is safe, because a replica applies a delta before the sample sees it, and
+//! the last delta about a block decides.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use proto_api::v1;
+use proto_model::{Delta, Extras, Holder, LearningPhase, Medium};
+use scorer_index::PrefixIndex;
+use scorer_replica::{Content, DeltaObserver, KnownPublisher, Replica, Replicas};
+use tokio::sync::Notify;
+use tokio::task::{spawn_blocking, yield_now};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::density::Density;
+use super::key_sample::Sample;
+
+/// Operators filter log lines by this name.
+const LOG_TARGET: &str = "scorer_server::key_sample";
+
+/// The sample is dropped if nobody has asked for this long.
+const IDLE_TTL: Duration = Duration::from_secs(10 * 60);
+
+const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+
+type IsSilent = Arc<dyn Fn(&KnownPublisher) -> bool + Send + Sync>;
+
+#[derive(Debug)]
+pub struct KeySampler {
+    replicas: Replicas,
+    /// Among the replicas' observers, and in the log.
+    name: &'static str,
+    sample: Arc<Mutex<Sample>>,
+    asked: Notify,
+}
+
+/// The part of the sample that comes from one store, until its next snapshot.
+#[derive(Debug, Clone)]
+struct StoreSample {
+    store: usize,
+    content: Weak<Content>,
+    sample: Arc<Mutex<Sample>>,
+}
+
+impl KeySampler {
+    /// Beyond `keys_max`, a dense sample is thinned, and a sparse one leaves keys out.
+    pub fn new(replicas: Replicas, density: Density, keys_max: usize) -> Self {
+        let sample = Sample::new(density, keys_max, replicas.iter().count());
+        Self {
+            replicas,
+            name: if density == Density::SPARSE {
+                "sparse"
+            } else {
+                "dense"
+            },
+            sample: Arc::new(Mutex::new(sample)),
+            asked: Notify::new(),
+        }
+    }
+
+    /// What has changed after a position, or the whole sample.
+    pub fn read(&self, after: u64) -> v1::KeySample {
+        self.asked.notify_one();
+
+        let sample = self.sample.lock();
+        if !sample.is_complete() {
+            // No changes, so that a reader of 0.2.0 keeps its copy too.
+            return v1::KeySample {
+                position: after,
+                incomplete: true,
+                ..v1::KeySample::default()
+            };
+        }
+        sample.since(after)
+    }
+
+    /// Collects the sample whenever it is asked for. Never returns.
+    ///
+    /// `is_silent` tells the engines that cache without sending events. They count as unheard.
+    pub async fn run(&self, is_silent: impl Fn(&KnownPublisher) -> bool + Send + Sync + 'static) {
+        let is_silent: IsSilent = Arc::new(is_silent);
+
+        loop {
+            self.asked.notified().await;
+            let density = self.sample.lock().density();
+            tracing::info!(
+                target: LOG_TARGET,
+                sample = self.name,
+                tokens_per_key = density.tokens_per_key,
+                "a peer cluster asks for block keys: collecting a sample"
+            );
+
+            let replicas = self.replicas.iter().enumerate();
+            let collect =
+                join_all(replicas.map(|(store, replica)| self.collect(store, replica, &is_silent)));
+            let while_asked =
+                async { while timeout(IDLE_TTL, self.asked.notified()).await.is_ok() {} };
+            let next_density = tokio::select! {
+                _ = collect => density,
+                () = while_asked => density,
+                better = self.review_until_density_changes(&is_silent) => better,
+            };
+
+            for replica in self.replicas.iter() {
+                replica.content().set_observer(self.name, None);
+            }
+            self.sample.lock().reset(next_density);
+        }
+    }
+
+    /// Samples a replica, and starts over after each snapshot. Never returns.
+    async fn collect(&self, store: usize, replica: &Replica, is_silent: &IsSilent) {
+        loop {
+            let content = replica.content();
+            let replaced = content.replaced();
+            let part = StoreSample {
+                store,
+                content: Arc::downgrade(&content),
+                sample: Arc::clone(&self.sample),
+            };
+
+            part.forget().await;
+            content.set_observer(self.name, Some(Box::new(part.clone())));
+            self.sample
+                .lock()
+                .add_publishers(store, &content.directory());
+            drop(content);
+
+            let copy = async {
+                part.copy_keys().await;
+                self.review(is_silent).await;
+                self.sample.lock().end_copy(store);
+            };
+            replaced.run_until_cancelled(copy).await;
+            replaced.cancelled().await;
+        }
+    }
+
+    /// Keeps current what no delta tells: that a lease has lapsed, or that a key space has lost its last
+    /// publisher.
+    async fn review(&self, is_silent: &IsSilent) {
+        let replicas = self.replicas.clone();
+        let sample = Arc::clone(&self.sample);
+        let is_silent = Arc::clone(is_silent);
+        run_blocking(move || {
+            review_engines(&replicas, &sample, &is_silent);
+            review_spaces(&replicas, &sample);
+        })
+        .await;
+    }
+
+    async fn review_until_density_changes(&self, is_silent: &IsSilent) -> Density {
+        loop {
+            sleep(REVIEW_INTERVAL).await;
+            self.review(is_silent).await;
+
+            let better = self.sample.lock().better_density();
+            if let Some(density) = better {
+                return density;
+            }
+        }
+    }
+}
+
+impl StoreSample {
+    /// Removes the store's holders. Readers and other stores wait for only one holder at a time.
+    async fn forget(&self) {
+        let holders = self.sample.lock().begin_copy(self.store);
+        for holder in holders {
+            self.sample.lock().end(holder);
+            yield_now().await;
+        }
+    }
+
+    /// Copies the sampled keys that the replica has. A large index takes seconds, so it is read
+    /// shard by shard.
+    async fn copy_keys(&self) {
+        for shard in 0..PrefixIndex::SHARDS {
+            let part = self.clone();
+            run_blocking(move || part.copy_shard(shard)).await;
+        }
+    }
+
+    fn copy_shard(&self, shard: usize) {
+        let Some(content) = self.content.upgrade() else {
+            return;
+        };
+        let index = content.index();
+        let replaced = content.replaced();
+
+        let largest = content
+            .directory()
+            .all_spaces()
+            .map(|space| space.block_size)
+            .max();
+        let filter = self.sample.lock().density().filter(largest.unwrap_or(1));
+
+        for key in index.keys_of_shard(shard, |key| filter.sampled(key).is_some()) {
+            // The holders are read under the lock, so that no later delta is overwritten.
+            let mut sample = self.sample.lock();
+            if replaced.is_cancelled() {
+                return;
+            }
+            for (holder, media) in index.holders(key) {
+                for medium in Medium::ALL
+                    .into_iter()
+                    .filter(|medium| media.contains(*medium))
+                {
+                    let block_size = largest_block(&content, holder, medium);
+                    sample.store((self.store, holder), medium, block_size, &[key]);
+                }
+            }
+        }
+    }
+}
+
+impl DeltaObserver for StoreSample {
+    fn applied(&self, deltas: &[Delta]) {
+        if let Some(content) = self.content.upgrade() {
+            let block_size = |holder, medium| largest_block(&content, holder, medium);
+            self.sample.lock().apply(self.store, deltas, block_size);
+        }
+    }
+}
+
+async fn run_blocking(work: impl FnOnce() + Send + 'static) {
+    // The work is lost only if the runtime shuts down.
+    let _ = spawn_blocking(work).await;
+}
+
+/// A key does not tell its block size. The largest that is possible samples every key that readers look for.
+fn largest_block(content: &Content, holder: Holder, medium: Medium) -> u32 {
+    let directory = content.directory();
+    let Some((known, _)) = directory.holder(holder) else {
+        return 1;
+    };
+
+    // A tier's chunks have no extra keys, and are never on the GPU.
+    let spaces = known.spaces.iter();
+    let on_gpu = spaces
+        .clone()
+        .filter(|space| medium == Medium::Gpu && space.extras != Extras::Hidden);
+    on_gpu
+        .map(|space| space.block_size)
+        .max()
+        .or_else(|| spaces.map(|space| space.block_size).max())
+        .unwrap_or(1)
+}
+
+fn review_spaces(replicas: &Replicas, sample: &Mutex<Sample>) {
+    let mut sample = sample.lock();
+    let mut in_use = BTreeSet::new();
+    for replica in replicas.iter() {
+        in_use.extend(replica.content().directory().all_spaces().cloned());
+    }
+    sample.replace_spaces(&in_use);
+}
+
+/// Leaves the unheard engines out of the sample, and counts the engines.
+fn review_engines(replicas: &Replicas, sample: &Mutex<Sample>, is_silent: &IsSilent) {
+    let mut counts = v1::PeerEngines::default();
+
+    for (store, replica) in replicas.iter().enumerate() {
+        let content = replica.content();
+        for engine in ReviewedEngine::all_of(&content, is_silent) {
+            counts.total += 1;
+            counts.unheard += u32::from(!engine.is_heard);
+            counts.learning += u32::from(engine.is_heard && engine.is_learning(content.index()));
+            sample
+                .lock()
+                .set_heard((store, engine.holder), engine.is_heard);
+        }
+    }
+    sample.lock().set_engines(counts);
+}
+
+/// A copy from the directory, whose lock must not be held while the sample or the index is waited for.
+struct ReviewedEngine {
+    holder: Holder,
+    is_heard: bool,
+    phase: Option<LearningPhase>,
+    has_waiting_blocks: bool,
+    is_hybrid: bool,
+}
+
+impl ReviewedEngine {
+    fn all_of(content: &Content, is_silent: &IsSilent) -> Vec<Self> {
+        let directory = content.directory();
+        let now = Instant::now();
+        let review = |known: &KnownPublisher| {
+            Some(Self {
+                holder: known.holder?,
+                is_heard: directory.unheard_for(known.slot, now).is_none() && !is_silent(known),
+                phase: known.learning.map(|learning| learning.phase),
+                has_waiting_blocks: known
+                    .status
+                    .as_ref()
+                    .is_some_and(|status| status.parked > 0),
+                is_hybrid: known.layout(known.model()).is_some(),
+            })
+        };
+        directory.publishers().filter_map(review).collect()
+    }
+
+    fn is_learning(&self, index: &PrefixIndex) -> bool {
+        match self.phase {
+            None | Some(LearningPhase::Done) => false,
+            Some(LearningPhase::Checking { .. }) => true,
+            // With a tier or a hybrid model this phase never ends, and nor would the peers' warnings.
+            Some(LearningPhase::Linking) => {
+                let [_gpu, tiers @ ..] = index.held_by(self.holder);
+                let never_ends = self.is_hybrid || tiers.iter().any(|blocks| *blocks > 0);
+                self.has_waiting_blocks || !never_ends
+            }
+        }
+    }
+}
