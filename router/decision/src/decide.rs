@@ -4,6 +4,7 @@
 mod cluster_hop;
 mod routed;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use router_monitor::PickerLoad;
 use router_openai::{Refused, RefusedKind};
 
-use crate::{KnownClient, OtherPickers, RouteRequest, ScoreError};
+use crate::{FatalRequests, KnownClient, OtherPickers, RouteRequest, ScoreError};
 
 pub use cluster_hop::{ClusterHop, LIMITED_HEADER};
 pub(crate) use routed::host_of;
@@ -52,6 +53,11 @@ pub trait Decide: Send + Sync + 'static {
 
     /// `None` if there can be no other pickers.
     fn other_pickers(&self) -> Option<&OtherPickers> {
+        None
+    }
+
+    /// For a front end that makes a request's attempts itself.
+    fn fatal_requests(&self) -> Option<&Arc<FatalRequests>> {
         None
     }
 

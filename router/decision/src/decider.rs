@@ -25,8 +25,8 @@ use crate::memory::{PickerMemory, Placement, saved_prompts};
 use crate::needs::{ModelNeed, Needs};
 use crate::prefix::{Matched, PrefixMatcher};
 use crate::{
-    Decide, DecisionStats, EngineUse, KnownClient, PickerSettings, QueuedModel, RouteRequest,
-    Routed, ScoreError, Scorers,
+    Decide, DecisionStats, EngineUse, FatalRequests, KnownClient, PickerSettings, QueuedModel,
+    RouteRequest, Routed, ScoreError, Scorers,
 };
 
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -167,12 +167,14 @@ impl Decider {
             in_flight: &memory.in_flight,
             prefixes: &memory.prefixes,
             media: &memory.media,
+            fatal: &memory.fatal,
             queues: admitter.topics(),
             backlogs: &backlogs,
             notifier: &notifier,
         };
         let others = live::start(&scorers, &settings, parts);
 
+        scorers.spawn(Arc::clone(&memory.fatal).settle_regularly());
         scorers.spawn({
             let stats = Arc::clone(&stats);
             let engines = Arc::clone(&engines);
@@ -382,6 +384,10 @@ impl Decide for Decider {
         } else {
             Duration::ZERO
         }
+    }
+
+    fn fatal_requests(&self) -> Option<&Arc<FatalRequests>> {
+        Some(&self.memory.fatal)
     }
 
     fn other_pickers(&self) -> Option<&OtherPickers> {

@@ -64,6 +64,8 @@ pub use lifecycle::{
     End, Explanation, Prefill, RequestEvent, ResponseObserver, can_transfer, needs_prefill,
 };
 pub use live::OtherPickers;
+pub use memory::body_hash::BodyHash;
+pub use memory::fatal::{AllowedAttempt, FatalRequests};
 pub use needs::{ModelNeed, Role};
 pub use refusals::{model_away, no_prefill, unknown_model};
 pub use request::model::REWRITE_HEADER;

@@ -11,12 +11,14 @@
 //! | ages | `admit/cache_room/ages.rs` | for how long refused requests have waited for room |
 //! | evictions | `admit/cache_room/evictions.rs` | which contexts were found evicted |
 //! | media | `live/media.rs` | which engines have received media with a `uuid` |
+//! | attempts | `live/attempts.rs` | with which bodies engines have failed |
 //! | adapters | `live/adapters.rs` | which LoRA adapters operators have loaded and unloaded |
 //! | connector probes | `live/connector_probes.rs` | which unknown KV connectors no other picker should try |
 //!
 //! `live/inquiries.rs` has what one picker asks of others. `common/live` carries all of it.
 
 mod adapters;
+mod attempts;
 mod backlogs;
 mod connector_probes;
 mod inquiries;
@@ -37,11 +39,13 @@ use router_monitor::{EngineKeys, Engines, SampleExchange};
 use tokio::time::{Instant, sleep_until};
 
 use self::adapters::AdaptersTopic;
+use self::attempts::AttemptsTopic;
 use self::backlogs::BacklogTopic;
 use self::connector_probes::ConnectorProbesTopic;
 use self::media::MediaTopic;
 use self::requests::RequestsTopic;
 use self::samples::SamplesTopic;
+use crate::memory::fatal::FatalRequests;
 use crate::memory::in_flight::InFlightTracker;
 use crate::memory::media::MediaMemory;
 use crate::memory::prefixes::PrefixMemory;
@@ -60,6 +64,7 @@ pub(crate) struct LiveParts<'a> {
     pub(crate) in_flight: &'a Arc<InFlightTracker>,
     pub(crate) prefixes: &'a Arc<PrefixMemory>,
     pub(crate) media: &'a Arc<MediaMemory>,
+    pub(crate) fatal: &'a Arc<FatalRequests>,
     /// Those of flow control and of admission by cache.
     pub(crate) queues: Vec<Box<dyn Topic>>,
     pub(crate) backlogs: &'a Backlogs,
@@ -94,6 +99,10 @@ pub(crate) fn start(
     topics.push(Box::new(SamplesTopic::new(keys(), member.id(), settings)));
     topics.push(Box::new(MediaTopic::new(Arc::clone(parts.media), keys())));
     topics.push(Box::new(AdaptersTopic::new(Arc::clone(engines))));
+    topics.push(Box::new(AttemptsTopic::new(
+        Arc::clone(parts.fatal),
+        keys(),
+    )));
     if settings.transfers_kv {
         topics.push(Box::new(ConnectorProbesTopic::new(Arc::clone(engines))));
     }

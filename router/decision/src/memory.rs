@@ -4,6 +4,8 @@
 //! The steps learn of earlier requests only through [`PickerMemory`]. The requests in flight are those of all
 //! pickers. Of the other pickers' prompts it has only the last keys, and the index has the rest as routes.
 
+pub(crate) mod body_hash;
+pub(crate) mod fatal;
 pub(crate) mod in_flight;
 pub(crate) mod media;
 pub(crate) mod prefixes;
@@ -18,6 +20,7 @@ use quick_cache::unsync::Cache;
 use router_cost::AdapterId;
 use router_monitor::EngineId;
 
+use self::fatal::FatalRequests;
 use self::in_flight::InFlightTracker;
 use self::media::MediaMemory;
 use self::prefixes::PrefixMemory;
@@ -35,6 +38,7 @@ pub(crate) struct PickerMemory {
     pub(crate) prefixes: Arc<PrefixMemory>,
     pub(crate) adapter_users: AdapterUsers,
     pub(crate) media: Arc<MediaMemory>,
+    pub(crate) fatal: Arc<FatalRequests>,
     picks: AtomicU64,
 }
 
@@ -45,6 +49,7 @@ impl PickerMemory {
             prefixes: PrefixMemory::new(settings.speculation),
             adapter_users: AdapterUsers(Mutex::new(Cache::new(ADAPTERS_MAX))),
             media: MediaMemory::new(Arc::clone(notifier)),
+            fatal: FatalRequests::new(Arc::clone(notifier)),
             picks: AtomicU64::new(0),
         }
     }

@@ -12,7 +12,7 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::{Body, Incoming};
-use router_decision::{Decide, Routed};
+use router_decision::{BodyHash, Decide, Routed};
 use router_discovery::HOP_HEADER;
 use router_monitor::Engines;
 use router_openai::{BodyDecoder, End, Refused, RefusedKind};
@@ -21,7 +21,7 @@ use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
 use crate::access_log::{AccessLine, GatewayStats};
-use crate::admit::api_keys::{Keys, UsedKey};
+use crate::admit::api_keys::{Keys, UsedKey, hash_of_sent_keys};
 use crate::admit::body::{BodyMemory, discard};
 use crate::admit::circles::{CircleGuard, VIA_HEADER};
 use crate::admit::key_line::{AllowedModels, KeyAttributes};
@@ -80,6 +80,7 @@ struct ClientRequest<'a> {
     /// The protocol to which the client wants to switch.
     upgrade_to: Option<HeaderValue>,
     early_head: EarlyHead,
+    key_hash: u64,
 }
 
 impl Gateway {
@@ -203,6 +204,7 @@ impl Gateway {
         let responder = match route {
             Ok(route) => {
                 let request = ClientRequest {
+                    key_hash: hash_of_sent_keys(&head.headers),
                     head,
                     body,
                     path: &path,
@@ -322,6 +324,7 @@ impl Gateway {
             route,
             upgrade_to,
             early_head,
+            key_hash,
         } = request;
         let passed_models = take_passed_models(&mut head.headers);
         let key_models = key.and_then(|key| key.models.as_ref());
@@ -367,10 +370,14 @@ impl Gateway {
         }
         via.write(&mut request.headers);
         request.apply_key(key, clusters);
+        request.body_hash =
+            (!request.body.is_empty()).then(|| BodyHash::of(key_hash, path.path(), &request.body));
         request.models = allowed.map(AllowedModels::list);
         if let Some(protocol) = upgrade_to {
             set_upgrade_headers(&mut request.headers, protocol);
         }
+
+        self.refuse_fatal(&request)?;
 
         // The 404 for an object that no engine has says nothing about their models.
         let location = self.locate_object(&request).await?;
@@ -392,6 +399,18 @@ impl Gateway {
             warn_of_unchecked_models(&answer, allowed);
         }
         Ok(Responder::Engine(answer, Box::new(routed), permit))
+    }
+
+    /// A body that has killed engines takes no place in a queue, and leaves no route.
+    fn refuse_fatal(&self, request: &EngineRequest) -> Result<(), Refused> {
+        let Some((fatal, body)) = self.decide.fatal_requests().zip(request.body_hash) else {
+            return Ok(());
+        };
+
+        fatal.check(body).inspect_err(|refused| {
+            self.decide
+                .refused(request.id(), request.client.as_ref(), refused.kind);
+        })
     }
 
     fn may_administer(&self, key: Option<&KeyAttributes>) -> bool {

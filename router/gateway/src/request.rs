@@ -12,7 +12,8 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
 use http_body_util::Full;
 use router_decision::{
-    KnownClient, PREFILL_HEADER, RANK_HEADERS, RouteRequest, SOURCE_HEADER, Subset, reads_header,
+    BodyHash, KnownClient, PREFILL_HEADER, RANK_HEADERS, RouteRequest, SOURCE_HEADER, Subset,
+    reads_header,
 };
 use router_monitor::AllowedClusters;
 use router_openai::Headers;
@@ -30,6 +31,8 @@ pub(crate) struct EngineRequest {
     pub(crate) path: PathAndQuery,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
+    /// `None` without a body.
+    pub(crate) body_hash: Option<BodyHash>,
     pub(crate) client: Option<KnownClient>,
     pub(crate) clusters: AllowedClusters,
     /// The models that its key allows, as peers are told. `None`: all.
@@ -75,6 +78,7 @@ impl EngineRequest {
             path: path.clone(),
             headers,
             body,
+            body_hash: None,
             client: None,
             clusters: AllowedClusters::default(),
             models: None,
@@ -84,12 +88,15 @@ impl EngineRequest {
         }
     }
 
+    pub(crate) fn id(&self) -> &str {
+        let id = self.headers.get(REQUEST_ID).and_then(|id| id.to_str().ok());
+        id.unwrap_or_default()
+    }
+
     pub(crate) fn for_decision(&self, subset: Subset, timeout: Duration) -> RouteRequest {
         let now = Instant::now();
-        let id = self.headers.get(REQUEST_ID).and_then(|id| id.to_str().ok());
-
         RouteRequest {
-            request_id: id.unwrap_or_default().to_owned(),
+            request_id: self.id().to_owned(),
             path: self.path.path().to_owned(),
             headers: self.deciding_headers(),
             body: (!self.body.is_empty()).then(|| self.body.clone()),

@@ -18,7 +18,8 @@ use std::mem::take;
 use std::sync::Arc;
 
 use router_decision::{
-    RANK_HEADER, REWRITE_HEADER, RequestEvent, Routed, Transfers, model_away, no_prefill,
+    AllowedAttempt, RANK_HEADER, REWRITE_HEADER, RequestEvent, Routed, Transfers, model_away,
+    no_prefill,
 };
 use router_monitor::{Attempt, Engine, EngineId, HealthTier};
 use router_openai::{Refused, RefusedKind, ResponseFault};
@@ -74,6 +75,8 @@ struct Sender<'a> {
     has_planned_transfer: bool,
     /// Set once it is known that SGLang's pairs cannot serve the request.
     unsupported: Option<Refused>,
+    /// Set once the request has killed too many engines.
+    fatal: Option<Refused>,
     /// When engines that have had the request take its client's id again.
     id_free_at: Vec<(Arc<Engine>, Instant)>,
     /// When the request was sent with a rank that the engine then refused.
@@ -219,6 +222,7 @@ impl<'a> Sender<'a> {
             refusers: Vec::new(),
             has_planned_transfer: false,
             unsupported: None,
+            fatal: None,
             id_free_at: Vec::new(),
             rank_refused_at: None,
             may_list_models: request.may_list_models,
@@ -237,7 +241,8 @@ impl<'a> Sender<'a> {
         let first_path = planned.or_else(|| self.take_next_path());
         let mut last_path = self.try_paths(first_path, &mut transfers).await;
 
-        if self.retry_policy.refusal() == Some(Refusal::NoneReached)
+        if self.fatal.is_none()
+            && self.retry_policy.refusal() == Some(Refusal::NoneReached)
             && let Some(peer) = Box::pin(self.peer_after_silence()).await
         {
             let path = AttemptPath::plain(peer);
@@ -249,6 +254,9 @@ impl<'a> Sender<'a> {
         take(&mut self.suspects).charge(served_by.as_ref(), &self.routed.model);
         give_up_prefill(&mut transfers);
 
+        if let Some(fatal) = self.fatal.take() {
+            return Err(fatal);
+        }
         let Some(refusal) = self.retry_policy.refusal() else {
             return self.kept.take().ok_or_else(|| refused(Refusal::NoAnswer));
         };
@@ -301,10 +309,18 @@ impl<'a> Sender<'a> {
         transfers: &mut Option<Box<Transfers>>,
     ) -> Next {
         let path = &current.path;
+        let allowed = match self.allow_attempt(path).await {
+            Ok(allowed) => allowed,
+            Err(refused) => {
+                self.fatal = Some(refused);
+                return Next::End;
+            }
+        };
+
         let sent_at = Instant::now();
         let FinishedAttempt {
             side,
-            answered,
+            mut answered,
             attempt,
         } = self.send_attempt(current, transfers).await;
         log_failure(path, side, &answered);
@@ -323,6 +339,14 @@ impl<'a> Sender<'a> {
         self.learn_about(engine, &answered);
         if let Ok(answer) = &answered {
             self.is_retry_forbidden |= forbids_retry(answer.response.headers());
+        }
+
+        if let Some(allowed) = allowed {
+            match &mut answered {
+                Ok(answer) if answer.is_success() => answer.allowed = Some(Box::new(allowed)),
+                _ if self.retry_policy.shows_harm(report) => allowed.failed_at(engine),
+                _ => {}
+            }
         }
 
         let step = self.retry_policy.on(path, report);
@@ -347,6 +371,17 @@ impl<'a> Sender<'a> {
             }
         }
         step.next
+    }
+
+    /// `None` for a request whose failures are not remembered.
+    async fn allow_attempt(&self, path: &EnginePath) -> Result<Option<AllowedAttempt>, Refused> {
+        let fatal = self.gateway.decide.fatal_requests();
+        let Some((fatal, body)) = fatal.zip(self.request.body_hash) else {
+            return Ok(None);
+        };
+
+        let helper = path.helper.as_ref().map(|(_, helper)| &**helper);
+        fatal.allow(body, &path.engine, helper).await.map(Some)
     }
 
     async fn send_attempt(

@@ -2,6 +2,7 @@
 
 mod abilities;
 mod alternation;
+mod death;
 mod drain;
 mod named_prefill;
 mod nodes;
@@ -76,6 +77,7 @@ pub struct Engine {
     is_drained: AtomicBool,
     /// When the engine last left another state than `up`.
     recovered_at: Mutex<Option<Instant>>,
+    died_at: Mutex<Option<Instant>>,
     drain: Mutex<Option<Drain>>,
     named_prefill: Mutex<NamedPrefill>,
     load: ArcSwapOption<EngineLoad>,
@@ -154,6 +156,7 @@ impl Engine {
             polling: PollingGuard::default(),
             is_drained: AtomicBool::new(false),
             recovered_at: Mutex::default(),
+            died_at: Mutex::default(),
             drain: Mutex::default(),
             named_prefill: Mutex::default(),
             p2p_ports: P2pPorts::default(),
@@ -473,6 +476,7 @@ impl Engine {
 
         if cause_before != cause {
             self.log_state(cause_before, cause);
+            self.note_death(cause_before, cause, now);
             if cause_before.is_some() {
                 *self.recovered_at.lock() = Some(now);
             }

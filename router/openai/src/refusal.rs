@@ -97,6 +97,8 @@ pub enum RefusedKind {
     LoopDetected,
     /// The request would wait, or has waited, beyond its TTFT objective.
     TtftObjective,
+    /// Several engines have died with this request, one after another.
+    FatalRequest,
 }
 
 /// Status, `code`, `type`, and the value of [`DROP_REASON`].
@@ -104,7 +106,7 @@ type RefusalCodes = (u16, &'static str, &'static str, Option<&'static str>);
 
 impl RefusedKind {
     /// Every kind, in the order of the declaration: counters are indexed by it.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::BadRequest,
         Self::TooLarge,
         Self::Saturated,
@@ -123,6 +125,7 @@ impl RefusedKind {
         Self::Reserved,
         Self::LoopDetected,
         Self::TtftObjective,
+        Self::FatalRequest,
     ];
 
     const fn codes(self) -> RefusalCodes {
@@ -148,6 +151,8 @@ impl RefusedKind {
             Self::NotCached => (412, "not_cached", CLIENT, None),
             Self::Reserved => (204, "reserved", CLIENT, None),
             Self::LoopDetected => (508, "loop_detected", SERVICE, None),
+            // Some clients repeat a request after any other status.
+            Self::FatalRequest => (400, "fatal_request", CLIENT, None),
             Self::TtftObjective => (429, "ttft_objective", "rate_limit_error", SATURATED),
         }
     }
@@ -276,7 +281,7 @@ mod tests {
         let statuses = RefusedKind::ALL.map(RefusedKind::status);
         let expected = [
             400, 413, 429, 503, 503, 503, 500, 431, 503, 401, 403, 404, 502, 504, 412, 204, 508,
-            429,
+            429, 400,
         ];
         assert_eq!(statuses, expected);
     }

@@ -357,6 +357,11 @@ impl Keys {
     }
 }
 
+/// Tells clients apart, also if only the engines check their keys. [`Keys::check`] removes what it reads.
+pub(crate) fn hash_of_sent_keys(headers: &HeaderMap) -> u64 {
+    sent_keys(headers).fold(0, |hash, key| router_decision::stable_hash(&(hash, key)))
+}
+
 fn sent_keys(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let plain = headers.get(API_KEY).map(HeaderValue::as_bytes);
     bearer_token(headers).into_iter().chain(plain)

@@ -10,7 +10,7 @@ use http::Response;
 use http::header::CONTENT_LENGTH;
 use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use router_decision::{End, RequestEvent, ResponseObserver, Routed};
+use router_decision::{AllowedAttempt, End, RequestEvent, ResponseObserver, Routed};
 use router_openai::{
     AnswerJoiner, ModelNameRestorer, Progress, Refused, RefusedKind, ResponseFault, ResponseTap,
 };
@@ -46,6 +46,7 @@ pub(crate) struct PassingBody {
     opening: Bytes,
     upstream: Arc<Upstream>,
     observer: Option<Box<dyn ResponseObserver>>,
+    allowed: Option<Box<AllowedAttempt>>,
     /// `None` where no prefill engine has a part in the answer.
     joiner: Option<Box<AnswerJoiner>>,
     tap: ResponseTap,
@@ -106,6 +107,7 @@ impl PassingBody {
             opening: answer.opening,
             upstream: answer.upstream,
             observer: Some(observer),
+            allowed: answer.allowed,
             cut: None,
             line,
             _permit: permit,
@@ -270,6 +272,15 @@ impl PassingBody {
         self.line.used(usage);
         if let Some(observer) = self.observer.take() {
             observer.finished(end, usage);
+        }
+
+        if let Some(allowed) = self.allowed.take() {
+            match end {
+                End::Complete => allowed.served(),
+                End::Cancelled
+                | End::Failed(ResponseFault::Refused(_) | ResponseFault::Error(..500 | 503)) => {}
+                End::Failed(_) => allowed.failed_at(&self.upstream.engine),
+            }
         }
     }
 }

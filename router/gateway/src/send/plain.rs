@@ -13,13 +13,13 @@ use http::{HeaderValue, Request};
 use http_body_util::Full;
 use router_decision::{RequestEvent, needs_prefill};
 use router_monitor::Engine;
-use router_openai::{Progress, has_only_comments};
+use router_openai::{ApiPath, Progress, has_only_comments};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::aborted::mark_abort_as_unavailable;
 use super::connection::EngineError;
 use super::peers::{FALLBACK_HEADER, MODELS_HEADER};
-use super::upstream::{EngineAnswer, STATUS_WITHOUT_TOKEN};
+use super::upstream::{EngineAnswer, OPENING_BYTES_MAX, STATUS_WITHOUT_TOKEN};
 use super::{Answered, EngineAttemptPlan, Sender};
 use crate::reach::REACHED_HEADER;
 use crate::request::{REQUEST_ID, remove_hop_by_hop_headers};
@@ -134,15 +134,15 @@ impl Sender<'_> {
         }
     }
 
-    /// Passes a stream's comments on behind its early head, until anything else comes.
+    /// Passes a stream's comments on behind its early head, until the client must get anything else.
     async fn until_first_event(&self, engine: &Arc<Engine>, mut answer: EngineAnswer) -> Answered {
         let early_head = &self.request.early_head;
         let silence_timeout = self.gateway.settings.silence_timeout;
         let check_interval = Engine::SILENCE_CHECK_INTERVAL.min(silence_timeout);
         let began = Instant::now();
 
-        while has_no_event(&answer.opening) {
-            if !answer.opening.is_empty() {
+        while self.can_hold_back(&answer.opening) {
+            if has_only_comments(&answer.opening) {
                 early_head.pass_comments(take(&mut answer.opening));
             }
 
@@ -157,7 +157,7 @@ impl Sender<'_> {
             let waited = began.elapsed();
             let is_lost =
                 waited >= Engine::SILENCE_CHECKED_AFTER && engine.has_lost_response(waited);
-            if is_lost && has_no_event(&answer.opening) && self.can_leave(engine) {
+            if is_lost && self.can_hold_back(&answer.opening) && self.can_leave(engine) {
                 return Err(EngineError::TimedOut);
             }
             if is_lost || answer.connection.silent_since().elapsed() >= silence_timeout {
@@ -181,7 +181,21 @@ impl Sender<'_> {
             && answer.status == 200
             && answer.is_plain_stream()
             && !answer.response.headers().contains_key(CONTENT_LENGTH)
-            && has_no_event(&answer.opening)
+            && self.can_hold_back(&answer.opening)
+    }
+
+    /// A chat's role and `message_start` come with the first token or with an error, so holding them back costs
+    /// no time. `response.created` comes before the engine's queue, and has the id that cancels the response.
+    fn can_hold_back(&self, opening: &[u8]) -> bool {
+        if opening.is_empty() || has_only_comments(opening) {
+            return true;
+        }
+
+        matches!(
+            ApiPath::of(self.request.path.path()),
+            ApiPath::Chat | ApiPath::Messages
+        ) && opening.len() < OPENING_BYTES_MAX
+            && Progress::of_opening(opening) == Progress::None
     }
 
     fn offer_head(&mut self, engine: &Engine, answer: &EngineAnswer) {
@@ -311,10 +325,6 @@ impl Sender<'_> {
             sleep(HEARD_CHECK_INTERVAL).await;
         }
     }
-}
-
-fn has_no_event(opening: &[u8]) -> bool {
-    opening.is_empty() || has_only_comments(opening)
 }
 
 /// Whether the endpoint is a peer or a chained gateway.

@@ -194,6 +194,11 @@ impl<E: Destination> RetryPolicy<E> {
         self.may_have_harmed
     }
 
+    /// The same for one attempt.
+    pub(super) fn shows_harm(&self, report: Report) -> bool {
+        report.meaning(self.request.names_model).may_have_harmed()
+    }
+
     /// Whether the engine that is tried now is the last that the request may reach.
     pub(super) fn is_last_attempt(&self) -> bool {
         let uncounted = if self.is_engine_counted { 0 } else { 1 };

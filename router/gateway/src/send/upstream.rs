@@ -12,6 +12,7 @@ use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
+use router_decision::AllowedAttempt;
 use router_monitor::{Engine, EngineId};
 use router_openai::{PrefillHalf, Progress};
 use tokio::time::{Instant, timeout};
@@ -30,7 +31,7 @@ pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 const IDLE_CONNECTIONS_MAX: usize = 1_024;
 
 /// The most that is read of a stream before its first token.
-const OPENING_BYTES_MAX: usize = 256 << 10;
+pub(super) const OPENING_BYTES_MAX: usize = 256 << 10;
 
 /// A stream that ends without a token has failed, although no event says so.
 pub(super) const STATUS_WITHOUT_TOKEN: u16 = 500;
@@ -57,6 +58,8 @@ pub(crate) struct EngineAnswer {
     pub(crate) sent_at: Instant,
     /// What a prefill engine adds to this answer.
     pub(crate) prefill_half: Option<Box<PrefillHalf>>,
+    /// Set for a success, during which the engine can still die.
+    pub(crate) allowed: Option<Box<AllowedAttempt>>,
     pub(crate) connection: Box<EngineConnection>,
     pub(crate) upstream: Arc<Upstream>,
 }
@@ -208,6 +211,7 @@ impl Upstream {
             opening: Bytes::new(),
             sent_at: connection.silent_since(),
             prefill_half: None,
+            allowed: None,
             connection,
             upstream: Arc::clone(self),
         })

@@ -71,7 +71,6 @@ impl ClientRequest {
 
             let mut trace = world.trace(self.number);
             trace.result = result_of(&answer, has_ended);
-            trace.has_role_chunk = answer.contains(r#""delta":{"role""#);
             trace.ended_at = world.now();
             if has_ended || is_exempt(&world.scenario, &trace) {
                 break;

@@ -64,8 +64,7 @@ pub(crate) fn is_exempt(scenario: &Scenario, trace: &Trace) -> bool {
     healthy_paths(scenario, trace).is_empty() || is_past_first_event(trace)
 }
 
-/// A plain vLLM of the home cluster sends `response.created` at once, and a chat's role even before an
-/// error. The gateway may pass both on.
+/// A plain vLLM of the home cluster sends `response.created` at once, and the gateway may pass it on.
 ///
 /// For SGLang, peers and KV transfers, the first event comes with the first token.
 fn is_past_first_event(trace: &Trace) -> bool {
@@ -76,7 +75,7 @@ fn is_past_first_event(trace: &Trace) -> bool {
     let is_plain_vllm = |visit: &Visit| {
         visit.engine.cluster == HOME && !visit.engine.setup.is_sglang() && visit.helper.is_none()
     };
-    let has_opening = trace.request.api == Api::Responses || trace.has_role_chunk;
+    let has_opening = trace.request.api == Api::Responses;
     let has_event = has_head && trace.request.is_streamed && has_opening;
     has_event && trace.visits.last().is_some_and(is_plain_vllm)
 }

@@ -8,12 +8,13 @@
 //! ```
 //! A seed fixes the fleet, the traffic and the faults, but not the router's jitter and tie-breaks.
 //! `queues` has the scenarios of overload, and `streams` those of engines that are lost in mid-response.
-//! `churn` has engines that fail again and again.
+//! `churn` has engines that fail again and again, and `fatal` has requests that kill them.
 
 mod churn;
 mod client;
 mod cluster;
 mod engine;
+mod fatal;
 mod faults;
 mod fixed;
 mod fleet;

@@ -13,7 +13,7 @@ use router_decision::{Decider, PickerSettings, Scorers};
 use router_discovery::{PoolEndpoint, PoolView};
 use router_gateway::{Gateway, GatewaySettings, GatewayStats, Keys};
 use router_monitor::{Engines, MonitorSettings};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -24,10 +24,11 @@ use crate::fleet::{Fleet, HOME, Setup};
 use crate::recordings::{Readings, metrics_page};
 use crate::scorer::FixedScorer;
 
-const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
 const ADDRESSES: [([u8; 4], u16); 2] = [([127, 0, 0, 1], 1), ([127, 0, 0, 1], 2)];
-const CHAT: &str = "chat/completions";
-const TOKEN: &str = r#"{"choices":[{"delta":{"content":"a"}}]}"#;
+pub(crate) const CHAT: &str = "chat/completions";
+const ROLE: &str = r#"{"choices":[{"delta":{"role":"assistant","content":""}}]}"#;
+pub(crate) const TOKEN: &str = r#"{"choices":[{"delta":{"content":"a"}}]}"#;
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_from_a_lost_engine_ends_with_the_error_event_of_its_api() {
@@ -220,6 +221,21 @@ async fn an_engines_comments_pass_and_an_error_after_them_is_tried_elsewhere() {
     let body = read_to_end(client, 10).await;
     assert!(body.contains(TOKEN) && !body.contains("error"), "{body}");
     site.assert_counts(1, 0, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_that_fails_after_its_role_chunk_is_retried() {
+    for script in ["role, and an error", "role, and a cut"] {
+        let site = Site::start(GatewaySettings::default()).await;
+        let client = site.send(CHAT, script).await;
+
+        site.list(1);
+        let answer = read_to_end(client, 20).await;
+
+        assert!(answer.contains(TOKEN), "{script}: {answer}");
+        assert_eq!(answer.matches(ROLE).count(), 1, "{script}: {answer}");
+        site.assert_counts(1, 0, 0);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -430,7 +446,15 @@ async fn play(mut asked: Asked) {
     }
 
     asked.stream().await;
-    if script.starts_with("queued") {
+    if script.starts_with("role") {
+        asked.event(ROLE).await;
+        sleep(5 * SECOND).await;
+        match script.as_str() {
+            _ if !is_first_engine => {}
+            "role, and an error" => return asked.event(r#"{"error":{"code":500}}"#).await,
+            _ => return,
+        }
+    } else if script.starts_with("queued") {
         sleep(40 * SECOND).await;
     } else if script == "long prompt" {
         pending::<()>().await;
@@ -465,8 +489,8 @@ async fn play(mut asked: Asked) {
 }
 
 /// A gateway and its engines, of which the first is in the pool.
-struct Site {
-    engines: Vec<TestEngine>,
+pub(crate) struct Site {
+    pub(crate) engines: Vec<TestEngine>,
     pool: watch::Sender<Arc<PoolView>>,
     port: Port,
     decider: Arc<Decider>,
@@ -476,10 +500,10 @@ struct Site {
 }
 
 #[derive(Default)]
-struct Options {
-    gateway: GatewaySettings,
-    picker: PickerSettings,
-    hub: Option<Arc<Hub>>,
+pub(crate) struct Options {
+    pub(crate) gateway: GatewaySettings,
+    pub(crate) picker: PickerSettings,
+    pub(crate) hub: Option<Arc<Hub>>,
 }
 
 impl Site {
@@ -494,7 +518,7 @@ impl Site {
         .await
     }
 
-    async fn before(engines: impl Into<Vec<TestEngine>>, options: Options) -> Self {
+    pub(crate) async fn before(engines: impl Into<Vec<TestEngine>>, options: Options) -> Self {
         let engines: Vec<_> = engines.into();
         let by_port = engines.clone();
         common_engine::connect_in_memory(move |address| {
@@ -514,7 +538,7 @@ impl Site {
         let decider = Arc::new(Decider::new(Arc::clone(&monitor), scorers, picker));
 
         let key_file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&key_file, "sk-1 name=app").unwrap();
+        std::fs::write(&key_file, "sk-1 name=app\nsk-2").unwrap();
         let keys = Arc::new(Keys::read(Some(key_file.path().to_owned()), None).unwrap());
         let gateway = Gateway::new(
             Arc::<Decider>::clone(&decider),
@@ -543,7 +567,7 @@ impl Site {
         self.list_all(&self.engines[engine..=engine]);
     }
 
-    fn list_all(&self, engines: &[TestEngine]) {
+    pub(crate) fn list_all(&self, engines: &[TestEngine]) {
         let endpoint = |engine: &TestEngine| {
             Arc::new(PoolEndpoint::new(
                 engine.address.to_string(),
@@ -564,16 +588,27 @@ impl Site {
             body["messages"] = json!([{"role": "user", "content": "the ".repeat(1_000)}]);
         }
 
+        let client = self.post(api, "sk-1", script, &body).await;
+        sleep(SECOND).await;
+        client
+    }
+
+    pub(crate) async fn post(
+        &self,
+        api: &str,
+        key: &str,
+        script: &str,
+        body: &Value,
+    ) -> DuplexStream {
         let body = body.to_string();
         let request = format!(
-            "POST /v1/{api} HTTP/1.1\r\nhost: x\r\nconnection: close\r\nx-api-key: sk-1\r\n\
+            "POST /v1/{api} HTTP/1.1\r\nhost: x\r\nconnection: close\r\nx-api-key: {key}\r\n\
              x-script: {script}\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
 
         let mut client = self.port.connect();
         client.write_all(request.as_bytes()).await.unwrap();
-        sleep(SECOND).await;
         client
     }
 
@@ -604,7 +639,7 @@ async fn read_now(client: &mut DuplexStream) -> String {
     piece.expect("data").expect("an open connection")
 }
 
-async fn read_to_end(mut client: DuplexStream, seconds: u32) -> String {
+pub(crate) async fn read_to_end(mut client: DuplexStream, seconds: u32) -> String {
     let mut answer = String::new();
     let reading = async {
         while let Some(piece) = wire::read(&mut client).await {

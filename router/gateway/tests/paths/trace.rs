@@ -11,8 +11,6 @@ pub(crate) struct Trace {
     pub(crate) crossings: Vec<Crossing>,
     pub(crate) visits: Vec<Visit>,
     pub(crate) result: ClientResult,
-    /// The client has got the event that opens a chat's stream.
-    pub(crate) has_role_chunk: bool,
     pub(crate) ended_at: Duration,
     /// For people. No invariant reads it.
     pub(crate) log: Vec<(Duration, String)>,
@@ -47,7 +45,6 @@ impl Trace {
             crossings: Vec::new(),
             visits: Vec::new(),
             result: ClientResult::Hangs,
-            has_role_chunk: false,
             ended_at: Duration::MAX,
             log: Vec::new(),
         }
