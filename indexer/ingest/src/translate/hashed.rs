@@ -195,6 +195,14 @@ impl HashedMessage {
             // Most messages join into one removal and one store.
             Visit::Begin(_) => self.events = Vec::with_capacity(2),
             Visit::Stored(event) if event.medium != Medium::Gpu => self.offloaded(event),
+            // llm-d's simulator gives a prompt's first block the parent 0.
+            Visit::Stored(event) if event.parent_block_hash == Some(EngineHash(0)) => {
+                let first = BlockStored {
+                    parent_block_hash: None,
+                    ..event.clone()
+                };
+                self.stored(&first, keep_originals);
+            }
             Visit::Stored(event) => self.stored(event, keep_originals),
             Visit::Removed(event) => self.removed(event, 1),
             Visit::RemovedEach(event) => self.removed(event, event.block_hashes.len() as u64),

@@ -98,6 +98,22 @@ fn locals(pending: &PendingMessage) -> Vec<LocalHash> {
 }
 
 #[test]
+fn gpu_block_with_the_parent_zero_begins_a_prompt() {
+    let context = context();
+    let event = BlockStored {
+        parent_block_hash: Some(EngineHash(0)),
+        ..stored(&[1], 4)
+    };
+
+    let pending = one(&mut translator_from_start(&context), &context, event);
+
+    assert!(matches!(
+        pending.message.changes[..],
+        [Change::Stored { parent: None, .. }]
+    ));
+}
+
+#[test]
 fn blocks_get_the_hash_of_their_own_tokens_and_extras() {
     let (mut translator, context) = (translator("e", ModelSettings::new("m")), context());
     let mut event = stored(&[1, 2], 8);
