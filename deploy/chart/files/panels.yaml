@@ -75,6 +75,14 @@
   unit: short
   expr: sum by (peer) (kvatlas_scorer_peer_lost{job="kvatlas"})
   legend: "{{peer}}"
+- title: Unheard and learning engines in peer clusters
+  unit: short
+  expr: max by (peer, state) (kvatlas_scorer_peer_engines{job="kvatlas",state!="indexed"})
+  legend: "{{peer}} {{state}}"
+- title: Best matches in peer clusters
+  unit: reqps
+  expr: sum by (peer) (rate(kvatlas_scorer_peer_best_matches_total{job="kvatlas"}[$__rate_interval]))
+  legend: "{{peer}}"
 - title: Requests in flight
   unit: short
   expr: sum by (pod) (kvatlas_epp_requests_in_flight{job="kvatlas"})

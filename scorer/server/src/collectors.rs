@@ -307,6 +307,27 @@ pub(crate) fn read_peers(scrape: &mut Scrape, peers: &PeerSamples) {
         best_matches.add(&[("peer", &peer.cluster)], peer.best_matches as f64);
     }
 
+    let by_state = scrape.gauges(
+        "kvatlas_scorer_peer_engines",
+        "Engines of a peer cluster as of its last sample, by state: indexed, learning or unheard",
+    );
+    for peer in &stats {
+        let Some(engines) = peer.engines else {
+            continue;
+        };
+        let heard = engines.total.saturating_sub(engines.unheard);
+        for (state, count) in [
+            ("indexed", heard.saturating_sub(engines.learning)),
+            ("learning", engines.learning),
+            ("unheard", engines.unheard),
+        ] {
+            by_state.add(
+                &[("peer", &peer.cluster), ("state", state)],
+                f64::from(count),
+            );
+        }
+    }
+
     let sampled: Vec<_> = peers
         .iter()
         .filter_map(|peer| Some((&peer.name, peer.size_and_age()?)))
@@ -329,27 +350,6 @@ pub(crate) fn read_peers(scrape: &mut Scrape, peers: &PeerSamples) {
     );
     for (name, (_, age)) in &sampled {
         ages.add(&[("peer", name)], age.as_secs_f64());
-    }
-
-    let by_state = scrape.gauges(
-        "kvatlas_scorer_peer_engines",
-        "Engines of a peer cluster as of its last sample, by state: indexed, learning or unheard",
-    );
-    for peer in &stats {
-        let Some(engines) = peer.engines else {
-            continue;
-        };
-        let heard = engines.total.saturating_sub(engines.unheard);
-        for (state, count) in [
-            ("indexed", heard.saturating_sub(engines.learning)),
-            ("learning", engines.learning),
-            ("unheard", engines.unheard),
-        ] {
-            by_state.add(
-                &[("peer", &peer.cluster), ("state", state)],
-                f64::from(count),
-            );
-        }
     }
 }
 

@@ -11,7 +11,7 @@ use crate::fleet::pickers::{Held, Index, Lookup, Query};
 use crate::fleet::replay::setup::Setup;
 use crate::fleet::traffic::trace::{Trace, uniform};
 
-/// The mean distance between two keys of a peer's sample: 64 blocks of 16 tokens.
+/// The mean distance between two keys of a peer's sparse sample: 64 blocks of 16 tokens.
 const SAMPLE_TOKENS: f64 = 1_024.0;
 
 /// The default of `scorer.estimated_lifetime`.
