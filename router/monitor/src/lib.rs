@@ -48,7 +48,7 @@ pub use engines::{
 };
 pub use health::{Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptSize};
 pub use kept_adapters::AdapterRecord;
-pub use metrics::{EngineLoad, ScrapeFault, Served};
+pub use metrics::{Caching, EngineLoad, ScrapeFault, Served};
 pub use paths::{ExpectedTransfer, PairWait, Path, PathFault, TransferKind};
 pub use poll::{KnownRequests, SampleExchange, SleepCounts};
 pub use settings::{MonitorSettings, ScrapeSettingsError};

@@ -20,7 +20,7 @@ pub(crate) use self::adapter_series::without_old_adapter_series;
 pub use self::error::ScrapeFault;
 pub(crate) use self::error::{SCRAPE_ERROR_KINDS, ScrapeError};
 pub(crate) use self::rank_loads::RankLoads;
-pub use self::served::Served;
+pub use self::served::{Caching, Served};
 pub(crate) use self::text::read;
 
 /// An older sample's KV usage says nothing about the sizes of the present requests.

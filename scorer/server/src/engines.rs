@@ -5,7 +5,7 @@
 //! | which engines serve a model, and which of them render alike | `described`, `served`, `model_engine`, `adapters`, `renderings` |
 //! | which engines a model's name covers | `names` |
 //! | which engine a caller's name stands for | `aliases` |
-//! | what an engine says of its caches | `cache_sizes`, `hybrid_caches` |
+//! | what an engine says of its caches | `cache_sizes`, `hybrid_caches`, `unreported` |
 //! | which template an engine has | `probes`, `probe_record`, `template` |
 //! | how an engine is asked for tokens, and how long that takes | `render`, `call`, `clients`, `latency` |
 //! | whether the tokens are right | `agreement`, `answers`, `comparisons` |
@@ -32,6 +32,7 @@ mod render;
 mod renderings;
 mod served;
 mod template;
+mod unreported;
 mod watch;
 
 pub use adapters::{AdapterPaths, adapter_paths};
@@ -53,4 +54,5 @@ pub(crate) use render::{EngineTokens, RenderRequest, RequestHash};
 pub(crate) use renderings::{Rendering, RenderingId, Renderings};
 pub(crate) use served::BaseModel;
 pub(crate) use template::APIS;
+pub(crate) use unreported::UnreportedBlocks;
 pub(crate) use watch::follow as follow_engines;

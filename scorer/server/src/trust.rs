@@ -3,13 +3,15 @@
 //! [`StoreTrust::of`] decides that for `Score`, for the listing and for the metrics. The commands
 //! and the dashboard only show the result.
 
+use std::sync::Arc;
+
 use proto_api::ReplicaState;
 use proto_api::v1::{Trust, TrustReason};
 use proto_model::LearningPhase;
 use scorer_replica::{Content, Directory, KnownPublisher, LayoutGap};
 use tokio::time::Instant;
 
-use crate::engines::{APIS, Engines};
+use crate::engines::{APIS, Engines, UnreportedBlocks};
 use crate::upper_bound::UpperBounds;
 use crate::view::{Directories, View};
 
@@ -28,6 +30,7 @@ pub(crate) struct TrustBasis<'a> {
     model: &'a str,
     has_other_tokens: bool,
     upper_bounds: Option<UpperBounds>,
+    unreported: Arc<UnreportedBlocks>,
     now: Instant,
 }
 
@@ -55,6 +58,7 @@ impl<'a> TrustBasis<'a> {
             model,
             has_other_tokens,
             upper_bounds: UpperBounds::of(engines, base),
+            unreported: engines.unreported_blocks(),
             now: Instant::now(),
         }
     }
@@ -84,6 +88,10 @@ impl<'a> StoreTrust<'a> {
         let phase = known.learning.map(|learning| learning.phase);
         let unheard_ms = self.unheard_ms(known);
         let layout_gap = known.layout_gap(self.basis.model, &self.expected_groups);
+        let since_unreported = self
+            .basis
+            .unreported
+            .messages_since(&known.name, &status.cursor);
 
         let is_unheard = unheard_ms > 0;
         let is_partial = of_events == Trust::Partial;
@@ -102,6 +110,7 @@ impl<'a> StoreTrust<'a> {
         let limits = [
             (Trust::Suspect, TrustReason::Stale,        is_unheard && self.is_stale()),
             (Trust::Suspect, TrustReason::Unheard,      is_unheard),
+            (Trust::Suspect, TrustReason::UnreportedBlocks, since_unreported == Some(0)),
             (Trust::Suspect, TrustReason::TooManyBlocks, is_swept && status.lost == 0),
             (Trust::Suspect, TrustReason::LostEvents,   of_events == Trust::Suspect),
             (Trust::Suspect, TrustReason::IndexFull,    self.has_overflowed),
@@ -110,6 +119,7 @@ impl<'a> StoreTrust<'a> {
             (Trust::Suspect, TrustReason::MissingGroup, layout_gap == Some(LayoutGap::MissingGroup)),
             (Trust::Partial, TrustReason::MissedEvents, is_partial && phase.is_none()),
             (Trust::Suspect, TrustReason::UpperBound,   is_upper_bound),
+            (Trust::Partial, TrustReason::UnreportedBlocks, since_unreported.is_some()),
             (Trust::Partial, TrustReason::Learning,     is_partial && phase != Some(LearningPhase::Done)),
             (Trust::Partial, TrustReason::WholeBlocks,  layout_gap == Some(LayoutGap::WholeBlocksOnly)),
             (Trust::Partial, TrustReason::Learned,      is_partial),

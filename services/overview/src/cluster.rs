@@ -23,7 +23,9 @@ mod status;
 
 pub use self::backlog::Backlog;
 pub(crate) use self::backlog::RequestFigures;
-pub(crate) use self::counters::{CounterTracker, Readings, publish_counters};
+pub(crate) use self::counters::{
+    CounterTracker, Readings, check_silences, publish_counters, publish_ingestor_counters,
+};
 pub use self::engines::RemoteEngines;
 pub(crate) use self::engines::publish_engines;
 pub(crate) use self::pacer::{Pacer, STATUS_INTERVAL};

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::{
     AskingProcess, Backlog, ClusterProcess, Disagreements, Identity, ListedPools, OtherProcesses,
     Phase, PoolParts, ProcessStatus, Processes, Readings, STATUS_INTERVAL, ScorerStatus, Status,
-    merge_pools,
+    check_silences, merge_pools,
 };
 use crate::comparison::Comparison;
 use crate::coverage::{AbsenceKey, Coverage, MissingEnginesGauge};
@@ -332,6 +332,13 @@ impl Overview {
                 }
                 diagnosis::count_in_all(examine(&evidence).len());
             }
+        }
+    }
+
+    /// Returns at once in a process without a scorer, and otherwise never.
+    pub(crate) async fn check_silences(self: Arc<Self>) {
+        if let Some(scorer) = &self.parts.scorer {
+            check_silences(scorer, self.parts.pool.as_ref()).await;
         }
     }
 

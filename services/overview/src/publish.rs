@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
-use common_engine::Descriptions;
 use common_live::Member;
 use common_server::drain::Roles;
 use futures::future::join;
+use router_monitor::Engines;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::cluster::{Pacer, PoolParts, STATUS_INTERVAL, publish_counters, publish_engines};
+use crate::cluster::{
+    Pacer, PoolParts, STATUS_INTERVAL, publish_counters, publish_engines, publish_ingestor_counters,
+};
 use crate::overview::Overview;
 
 /// Keeps the scorers informed of this process and its engines until `tasks` stop, and then leaves the
@@ -41,9 +43,14 @@ pub fn publish_status(overview: Arc<Overview>, tasks: &mut Roles) {
 
 /// Keeps the scorers informed of a pool that has no picker in this process. Returns at once in a
 /// process that is no member of the live view.
-pub async fn publish_pool(overview: &Overview, descriptions: Descriptions) {
+pub async fn publish_pool(overview: &Overview, engines: &Engines, cluster: &str) {
     if let Some(member) = &overview.parts.member {
-        publish_engines(descriptions, Arc::clone(member)).await;
+        let of_engines = publish_engines(engines.descriptions(), Arc::clone(member));
+        join(
+            of_engines,
+            publish_ingestor_counters(engines, cluster, member),
+        )
+        .await;
     }
 }
 

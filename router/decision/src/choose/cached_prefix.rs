@@ -293,7 +293,7 @@ impl<'a> CachedPrefixes<'a> {
             .prompt
             .counted_tokens_at(placement.engine)
             .saturating_sub(row.reusable_tokens);
-        row.is_complete()
+        row.is_proven_complete()
             && self.prompt.is_current(row)
             && (self.prompt.fallback.is_none() || lacking > row.block_size)
     }

@@ -247,7 +247,7 @@ fn prediction(
         confirmed_tokens,
         block_size: row.block_size,
         next_key,
-        exact: row.is_complete(),
+        exact: row.is_proven_complete(),
         several_ranks,
     })
 }

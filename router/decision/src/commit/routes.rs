@@ -63,7 +63,7 @@ impl RouteRecorder {
 
         if let Some(text_match) = &prompt.text_match {
             let indexed = prompt.holdings.of(placement);
-            let will_be_indexed = indexed.is_some_and(v1::EndpointScore::is_complete)
+            let will_be_indexed = indexed.is_some_and(v1::EndpointScore::is_proven_complete)
                 || assignment.engine().peer().is_some();
             let needless_at = (prompt.is_exact() && will_be_indexed).then_some(placement.engine);
 

@@ -76,6 +76,24 @@ async fn estimates_count_unless_the_index_is_complete() {
 }
 
 #[tokio::test]
+async fn exact_engine_is_routed_by_estimates_until_its_first_event() {
+    for (last_event_us, expected) in [(0, B), (1, A)] {
+        let of_b = v1::EndpointScore {
+            incarnation: 2,
+            last_event_us,
+            ..exact(B, 0)
+        };
+        let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 10), of_b]))).await;
+        let picker = precise(&scorer, &[A, B]);
+
+        assert_eq!(picker.first(new_chat()).await, expected);
+        if expected == B {
+            assert_eq!(estimated_route(&scorer).await.address, B);
+        }
+    }
+}
+
+#[tokio::test]
 async fn an_engine_that_has_published_nothing_gets_estimated_routes() {
     let mut answer = rows(vec![exact(A, 10)]);
     answer.unknown_candidates.push(B.to_owned());

@@ -1,14 +1,16 @@
 //! What an engine has served since its start, from the counters among its metrics.
 
-use common_engine::MetricNames;
+use common_engine::{EngineKind, MetricNames};
 
 use super::series::{labels, number};
 
-/// Named alike in vLLM and SGLang: requests, their time to the first token, their prompts.
-const COUNTERS: [&str; 3] = [
+/// Named alike in vLLM and SGLang: requests, their time to the first token, their prompts, and
+/// finished requests.
+const COUNTERS: [&str; 4] = [
     "time_to_first_token_seconds_count",
     "time_to_first_token_seconds_sum",
     "prompt_tokens_total",
+    "e2e_request_latency_seconds_count",
 ];
 
 /// A larger value is no count.
@@ -24,11 +26,25 @@ pub struct Served {
     pub cached_tokens: f64,
     /// False if `cached_tokens` is 0 because the engine has no such counter.
     pub counts_hits: bool,
+    /// `None` if the counters cannot show what the engine has put into its prefix cache.
+    pub caching: Option<Caching>,
 }
 
-/// The sums of [`COUNTERS`] and of both names of the cached tokens.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Caching {
+    /// The requests in [`Served::prompt_tokens`].
+    pub prompts: f64,
+    /// The cached tokens without those that vLLM's connectors have brought.
+    pub local_hit_tokens: f64,
+}
+
 #[derive(Debug, Default)]
-pub(crate) struct ServedSums([Option<f64>; 5]);
+pub(crate) struct ServedSums {
+    /// Of [`COUNTERS`] and of both names of the cached tokens.
+    sums: [Option<f64>; 6],
+    /// SGLang's decode engine counts the hits of its prefill engines.
+    is_decode_engine: bool,
+}
 
 impl ServedSums {
     /// Reads a series if its metric matters, and returns whether it does. `rest` has its labels and value.
@@ -39,21 +55,24 @@ impl ServedSums {
             return false;
         };
 
-        if let Some(value) = labels(rest, |_, _| ()).and_then(number::<f64>)
+        let value = labels(rest, |label, value| {
+            self.is_decode_engine |= label == b"engine_type" && value == b"decode";
+        });
+        if let Some(value) = value.and_then(number::<f64>)
             && (0.0..VALUE_MAX).contains(&value)
         {
-            *self.0[index].get_or_insert(0.0) += value;
+            *self.sums[index].get_or_insert(0.0) += value;
         }
         true
     }
 
     /// `None` for a kind that does not count cached tokens.
-    pub(crate) fn served(&self, names: &MetricNames) -> Option<Served> {
+    pub(crate) fn served(&self, kind: EngineKind, names: &MetricNames) -> Option<Served> {
         if names.cached_tokens[0].is_empty() {
             return None;
         }
 
-        let [requests, seconds, prompts, cached, older_cached] = self.0;
+        let [requests, seconds, prompts, _, cached, older_cached] = self.sums;
         let cached = cached.or(older_cached);
         Some(Served {
             requests: requests.unwrap_or(0.0),
@@ -61,6 +80,24 @@ impl ServedSums {
             prompt_tokens: prompts.unwrap_or(0.0),
             cached_tokens: cached.unwrap_or(0.0),
             counts_hits: cached.is_some() || names.omits_unused_counters,
+            caching: self.caching(kind),
         })
+    }
+
+    fn caching(&self, kind: EngineKind) -> Option<Caching> {
+        let [first_tokens, _, _, finished, cached, prefix_cache_hits] = self.sums;
+        match kind {
+            // SGLang counts a prompt when its request ends.
+            EngineKind::Sglang if !self.is_decode_engine => Some(Caching {
+                prompts: finished.or(first_tokens)?,
+                local_hit_tokens: cached.unwrap_or(0.0),
+            }),
+            // Without `cached`, vLLM counts a hit long before its prompt, which then looks computed.
+            EngineKind::Vllm if cached.is_some() => Some(Caching {
+                prompts: first_tokens?,
+                local_hit_tokens: prefix_cache_hits?,
+            }),
+            _ => None,
+        }
     }
 }

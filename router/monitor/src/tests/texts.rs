@@ -353,6 +353,25 @@ fn served_token_counters_are_summed_over_ranks() {
 }
 
 #[test]
+fn caching_counters_cover_only_the_engines_own_prefix_cache() {
+    let caching = |text: &str| {
+        let caching = crate::EngineLoad::parse(text).unwrap().served?.caching?;
+        Some((caching.prompts, caching.local_hit_tokens))
+    };
+    let older_vllm = "vllm:num_requests_waiting 0\nvllm:num_requests_running 0\n\
+        vllm:time_to_first_token_seconds_count 5\nvllm:prefix_cache_hits_total 16\n";
+    let vllm = format!("{older_vllm}vllm:prompt_tokens_cached_total 80");
+    let sglang = "sglang:num_queue_reqs 0\nsglang:num_running_reqs 0\n\
+        sglang:time_to_first_token_seconds_count 5\nsglang:e2e_request_latency_seconds_count 3\n\
+        sglang:cached_tokens_total{engine_type=\"unified\"} 7";
+
+    assert_eq!(caching(&vllm), Some((5.0, 16.0)));
+    assert_eq!(caching(older_vllm), None);
+    assert_eq!(caching(sglang), Some((3.0, 7.0)));
+    assert_eq!(caching(&sglang.replace("unified", "decode")), None);
+}
+
+#[test]
 fn an_ignored_metric_hides_none_whose_name_is_longer_or_shorter() {
     let text = "vllm:num_requests{engine=\"0\"} 9\n\
                 vllm:num_requests_running{engine=\"0\"} 2\n\

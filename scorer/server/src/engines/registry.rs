@@ -21,6 +21,7 @@ use super::names::ModelPart;
 use super::renderings::{Rendering, RenderingId, Renderings};
 use super::served::ServedModels;
 use super::template::ProbedTemplate;
+use super::unreported::UnreportedBlocks;
 use crate::compat::OlderPickers;
 use crate::models::{ModelCatalog, ModelSettings, Models};
 use crate::peers::PeerSamples;
@@ -41,6 +42,7 @@ pub struct Engines {
     /// Until then, a scorer without descriptions expects some.
     descriptions_due: Mutex<Option<Instant>>,
     served: RwLock<Arc<ServedModels>>,
+    unreported_blocks: RwLock<Arc<UnreportedBlocks>>,
     adapters: RwLock<KnownAdapters>,
     pub(crate) older_pickers: OlderPickers,
     pub(crate) agreement: Agreement,
@@ -54,6 +56,7 @@ impl Engines {
             described: Mutex::default(),
             descriptions_due: Mutex::default(),
             served: RwLock::default(),
+            unreported_blocks: RwLock::default(),
             adapters: RwLock::default(),
             peers: Arc::default(),
             older_pickers: OlderPickers::default(),
@@ -83,6 +86,14 @@ impl Engines {
     /// Empty while no pool is described.
     pub(crate) fn served(&self) -> Arc<ServedModels> {
         Arc::clone(&self.served.read())
+    }
+
+    pub(crate) fn unreported_blocks(&self) -> Arc<UnreportedBlocks> {
+        Arc::clone(&self.unreported_blocks.read())
+    }
+
+    pub(crate) fn set_unreported_blocks(&self, found: UnreportedBlocks) {
+        *self.unreported_blocks.write() = Arc::new(found);
     }
 
     /// Whether a probe of any model differs.

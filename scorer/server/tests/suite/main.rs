@@ -27,6 +27,7 @@ mod routes_names;
 mod routes_queue;
 mod routes_scored;
 mod scoring;
+mod silence;
 mod silent_hub;
 mod stores;
 mod stores_listed;

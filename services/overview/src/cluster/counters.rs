@@ -3,24 +3,36 @@
 //! One picker of a pool scrapes each engine, and publishes its counters as they stand. A scorer takes
 //! the differences itself, so an engine counts once however many pickers name it, and a status that is
 //! lost or repeated changes no sum.
+//!
+//! Ingestors publish the counters of their pools too. Scorers use these only to check engines' silence.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use common_live::{Hub, Member, StatusSections};
-use router_monitor::Engine;
+use router_monitor::{Engine, Engines};
 use scorer_analytics::{CounterGain, Tokens};
+use scorer_server::{CacheCounters, CacheReading, Scorer, SilenceCheck};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::pacer::STATUS_INTERVAL;
 use super::picker::PoolParts;
 
-/// The section of a process's status. It is a [`Readings`].
-const SECTION: &str = "counters";
+/// The sections of a process's status. Each is a [`Readings`].
+const PICKER_SECTION: &str = "counters";
+const INGESTOR_SECTION: &str = "ingestor_counters";
 
-/// What the readings of a large pool may cost. An engine takes about 80 bytes.
+const SILENCE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// An older sample is not compared with events.
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// A stream of the live view ends before a status takes this long.
+const TRANSIT_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// What the readings of a large pool may cost. An engine takes about 100 bytes.
 const SENT_BYTES_PER_S: f64 = 8_192.0;
 
 /// An engine is forgotten once no reading has been accepted for this long.
@@ -34,11 +46,15 @@ const ENGINES_MAX: usize = 16_384;
 /// No engine gains so much between two readings. The address has led to another engine.
 const GAIN_MAX: u64 = 100_000_000;
 
-/// The counters that one picker has scraped itself.
+/// The counters that one process has scraped itself.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Readings {
-    /// `epp.policy.prefill_rate`.
+    /// `epp.policy.prefill_rate`; 0 from an ingestor.
     pub(crate) prefill_rate: u32,
+    cluster: Option<String>,
+    /// The pause until the process sends its next readings.
+    #[serde(skip)]
+    pause: Duration,
     engines: Vec<Reading>,
 }
 
@@ -53,6 +69,9 @@ struct Reading {
     counts_hits: bool,
     #[serde(rename = "c")]
     counters: Counters,
+    /// Prompts, tokens of local hits, and ranks. `None` if the engine's silence cannot be checked.
+    #[serde(rename = "k", skip_serializing_if = "Option::is_none")]
+    caching: Option<[u64; 3]>,
 }
 
 /// Requests, the sum of their TTFTs in milliseconds, prompt tokens and cached tokens.
@@ -63,7 +82,15 @@ pub(crate) type Reader = Option<u64>;
 
 impl Readings {
     pub(crate) fn of(pool: &PoolParts) -> Self {
-        let descriptions = pool.admin.engines.descriptions();
+        let cluster = pool.admin.decider.settings().cluster.clone();
+        Self {
+            prefill_rate: pool.prefill_rate,
+            ..Self::of_engines(&pool.admin.engines, cluster)
+        }
+    }
+
+    fn of_engines(pool: &Engines, cluster: Option<String>) -> Self {
+        let descriptions = pool.descriptions();
         let decode_engines: HashSet<_> = descriptions
             .borrow()
             .iter()
@@ -71,7 +98,7 @@ impl Readings {
             .map(|engine| engine.location.address)
             .collect();
 
-        let snapshot = pool.admin.engines.current();
+        let snapshot = pool.current();
         let mut engines: Vec<_> = snapshot
             .all()
             .filter_map(|engine| Reading::of(engine, decode_engines.contains(&engine.id.address)))
@@ -79,21 +106,47 @@ impl Readings {
         engines.sort_by_key(|reading| reading.address);
 
         Self {
-            prefill_rate: pool.prefill_rate,
+            prefill_rate: 0,
+            cluster,
+            pause: Duration::ZERO,
             engines,
         }
     }
 
     /// The readings of the pickers that report to a scorer.
     pub(crate) fn at(hub: &Hub) -> Vec<(Reader, Self)> {
+        Self::in_section(hub, PICKER_SECTION)
+    }
+
+    fn in_section(hub: &Hub, section: &str) -> Vec<(Reader, Self)> {
         let processes = hub.processes().into_iter();
         processes
             .filter(|process| process.departure.is_none())
             .filter_map(|process| {
-                let readings = serde_json::from_slice(process.status.get(SECTION)?).ok()?;
+                let encoded = process.status.get(section)?;
+                let mut readings: Self = serde_json::from_slice(encoded).ok()?;
+                readings.pause = pause_after(encoded);
                 Some((Some(process.id), readings))
             })
             .collect()
+    }
+
+    fn of_caches(&self) -> impl Iterator<Item = CacheReading> {
+        self.engines.iter().take(ENGINES_MAX).filter_map(|reading| {
+            let [prompts, hit_tokens, ranks] = reading.caching?;
+            let [_, _, prompt_tokens, cached_tokens] = reading.counters;
+            Some(CacheReading {
+                cluster: self.cluster.clone(),
+                address: reading.address,
+                ranks: ranks as usize,
+                age_max: SAMPLE_AGE_MAX + self.pause + TRANSIT_TIME_MAX,
+                counters: CacheCounters {
+                    prompts,
+                    computed_tokens: prompt_tokens.saturating_sub(cached_tokens),
+                    hit_tokens,
+                },
+            })
+        })
     }
 }
 
@@ -102,7 +155,18 @@ impl Reading {
         if engine.peer().is_some() || engine.is_several_engines() {
             return None;
         }
-        let served = engine.load()?.served?;
+        let sample = engine.load()?;
+        let served = sample.served?;
+        let caching = served
+            .caching
+            .filter(|_| !only_decodes && sample.sampled_at.elapsed() <= SAMPLE_AGE_MAX)
+            .map(|caching| {
+                [
+                    caching.prompts as u64,
+                    caching.local_hit_tokens as u64,
+                    sample.rank_count().into(),
+                ]
+            });
 
         let models = engine.models();
         let base_model = models.as_ref().and_then(|list| list.base_models().next());
@@ -118,18 +182,52 @@ impl Reading {
             model: base_model.map(|model| model.id.clone()).unwrap_or_default(),
             counts_hits: served.counts_hits && !only_decodes,
             counters: counters.map(|value| value as u64),
+            caching,
         })
     }
 }
 
 /// A picker's side. Never returns.
 pub(crate) async fn publish_counters(pool: &PoolParts, member: &Member) {
-    loop {
-        let section = serde_json::to_vec(&Readings::of(pool)).unwrap_or_default();
-        let pause = Duration::from_secs_f64(section.len() as f64 / SENT_BYTES_PER_S);
+    publish(member, PICKER_SECTION, || Readings::of(pool)).await;
+}
 
-        member.set_status(StatusSections::from([(SECTION.to_owned(), section.into())]));
-        sleep(pause.max(STATUS_INTERVAL)).await;
+/// An ingestor's side. Never returns.
+pub(crate) async fn publish_ingestor_counters(pool: &Engines, cluster: &str, member: &Member) {
+    let read = || Readings::of_engines(pool, Some(cluster.to_owned()));
+    publish(member, INGESTOR_SECTION, read).await;
+}
+
+async fn publish(member: &Member, section: &str, read: impl Fn() -> Readings) {
+    loop {
+        let encoded = serde_json::to_vec(&read()).unwrap_or_default();
+        let pause = pause_after(&encoded);
+
+        member.set_status(StatusSections::from([(section.to_owned(), encoded.into())]));
+        sleep(pause).await;
+    }
+}
+
+fn pause_after(encoded: &[u8]) -> Duration {
+    Duration::from_secs_f64(encoded.len() as f64 / SENT_BYTES_PER_S).max(STATUS_INTERVAL)
+}
+
+/// Has a scorer compare the counters from all processes with its index. Never returns.
+pub(crate) async fn check_silences(scorer: &Scorer, own_pool: Option<&PoolParts>) {
+    let mut check = SilenceCheck::default();
+    loop {
+        sleep(SILENCE_CHECK_INTERVAL).await;
+
+        let mut of_caches = Vec::new();
+        if let Some(pool) = own_pool {
+            of_caches.extend(Readings::of(pool).of_caches());
+        }
+        for section in [PICKER_SECTION, INGESTOR_SECTION] {
+            for (_, readings) in Readings::in_section(scorer.hub(), section) {
+                of_caches.extend(readings.of_caches());
+            }
+        }
+        check.update(scorer.engines(), &of_caches);
     }
 }
 
@@ -266,9 +364,12 @@ mod tests {
                 model: "q".to_owned(),
                 counts_hits: true,
                 counters: [0, 0, prompt_tokens, 0],
+                caching: None,
             };
             let readings = Readings {
                 prefill_rate: 1,
+                cluster: None,
+                pause: Duration::ZERO,
                 engines: vec![reading],
             };
             (Some(reader), readings)
@@ -284,6 +385,26 @@ mod tests {
             gains.iter().map(|gain| gain.tokens.prompt).sum()
         };
         (0..).zip(steps).map(gained_at).collect()
+    }
+
+    #[test]
+    fn readings_of_an_older_picker_count_and_check_no_silence() {
+        let older = r#"{"prefill_rate":1,"engines":[{"a":"10.0.0.1:80","m":"q","h":true,"c":[3,0,90,50]}]}"#;
+        let of_caches = |text: &str| {
+            let readings: Readings = serde_json::from_str(text).unwrap();
+            Vec::from_iter(readings.of_caches().map(|reading| reading.counters))
+        };
+        let expected = CacheCounters {
+            prompts: 2,
+            computed_tokens: 40,
+            hit_tokens: 16,
+        };
+
+        assert!(of_caches(older).is_empty());
+        assert_eq!(
+            of_caches(&older.replace("50]", r#"50],"k":[2,16,1]"#)),
+            [expected]
+        );
     }
 
     #[test]

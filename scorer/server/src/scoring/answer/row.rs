@@ -69,7 +69,13 @@ impl Row {
 
     /// Whether the endpoint publishes events, and may hold more or less of the prompt than they say.
     pub(crate) fn has_incomplete_events(&self) -> bool {
-        self.trust_only().has_incomplete_events()
+        let identity = self.identity();
+        let row = EndpointScore {
+            incarnation: identity.incarnation,
+            last_event_us: identity.last_event_us,
+            ..self.trust_only()
+        };
+        row.has_incomplete_events()
     }
 
     pub(crate) fn is_routed_only(&self) -> bool {

@@ -30,7 +30,7 @@ pub(super) async fn follow_pool(
     overview: Arc<Overview>,
     reloads: Reloads,
 ) {
-    // An ingestor needs no other clusters, no admin key and no load, only restarts and ranks.
+    // An ingestor needs no other clusters, no admin key and no load, only restarts, ranks and counters.
     config.gateway.engine_admin_key = None;
     config.epp.peers.clear();
     config.epp.scrape = MonitorSettings {
@@ -51,7 +51,7 @@ pub(super) async fn follow_pool(
     tokio::join!(
         follow_engines(Arc::clone(&pool.engines), monitor),
         report_troubles(&pool.control),
-        publish_pool(&overview, pool.descriptions()),
+        publish_pool(&overview, &pool.engines, &config.cluster),
         follow_endpoints(&pool.control, reloads),
         discard_departures
     );

@@ -1,0 +1,277 @@
+//! Checks an engine's silence against its own counters. An open event socket proves nothing: SGLang has
+//! shipped caches that publish no event.
+//!
+//! | the index lists | evidence of unreported blocks, while no rank of the engine sends a message |
+//! |---|---|
+//! | no block, and has missed no event | a hit in the engine's prefix cache |
+//! | some blocks | prompts of which the engine has computed more than their ends |
+//!
+//! Counters and events arrive by different paths. So counting begins with a reading that is newer than the
+//! last message, and evidence must outlast a lease, after which a heard engine's events have arrived.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hashbrown::HashMap;
+use proto_model::{Cursor, Lease, Publisher, Trust};
+use scorer_replica::KnownPublisher;
+use tokio::time::Instant;
+
+use crate::engines::{Engines, UnreportedBlocks};
+use crate::upper_bound::UpperBounds;
+use crate::view::View;
+
+/// An engine computes the last block of a cached prompt again, and with speculative decoding one more.
+const RECOMPUTED_BLOCKS: u64 = 2;
+
+/// Less may be a few requests that were aborted, or that bypassed the cache.
+const PROMPTS_MIN: u64 = 4;
+const TOKENS_MIN: u64 = 512;
+
+/// One reading of an engine's counters.
+#[derive(Debug, Clone)]
+pub struct CacheReading {
+    /// `None` if the reader does not know it.
+    pub cluster: Option<String>,
+    pub address: SocketAddr,
+    pub ranks: usize,
+    /// The reading is no older than this.
+    pub age_max: Duration,
+    pub counters: CacheCounters,
+}
+
+/// Of all ranks, since the engine's start. Later readings sort last.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CacheCounters {
+    pub prompts: u64,
+    /// The prompts' tokens that came from no cache.
+    pub computed_tokens: u64,
+    /// Those that came from the engine's own prefix cache.
+    pub hit_tokens: u64,
+}
+
+/// Lowers the trust in engines that cache without publishing.
+#[derive(Debug, Default)]
+pub struct SilenceCheck {
+    /// By the engine's first rank.
+    silences: HashMap<Arc<Publisher>, Silence>,
+    /// For each rank of an engine that was found out, its cursor and the prompts in the evidence.
+    verdicts: HashMap<Arc<Publisher>, (Cursor, u64)>,
+}
+
+/// What the index has of one engine.
+#[derive(Debug, Default, PartialEq)]
+struct IndexedEngine {
+    ranks: Vec<(Arc<Publisher>, Cursor)>,
+    has_blocks: bool,
+    /// `None` if it is unknown, or if the engine also computes listed blocks again.
+    block_size: Option<u32>,
+}
+
+/// A time in which an engine is heard and sends no message.
+#[derive(Debug)]
+struct Silence {
+    engine: IndexedEngine,
+    began_at: Instant,
+    baseline: Option<CacheCounters>,
+    /// Since when the counters show unreported blocks, and their prompts then.
+    evidence: Option<(Instant, u64)>,
+}
+
+impl SilenceCheck {
+    /// Must be called every few seconds, with the newest readings of all processes.
+    pub fn update(&mut self, engines: &Engines, readings: &[CacheReading]) {
+        let view = View::of(&engines.replicas);
+        let mut earlier = std::mem::take(&mut self.silences);
+
+        for (name, (engine, reading)) in newest_readings(engines, &view, readings) {
+            let ongoing = earlier
+                .remove(&name)
+                .filter(|silence| silence.engine == engine);
+            let mut silence = ongoing.unwrap_or_else(|| Silence::begin(engine));
+            silence.note(reading);
+
+            self.judge(&silence, reading);
+            self.silences.insert(name, silence);
+        }
+
+        self.verdicts
+            .retain(|name, (cursor, _)| is_same_incarnation(&view, name, cursor));
+        let cursors = self
+            .verdicts
+            .iter()
+            .map(|(name, (cursor, _))| (Arc::clone(name), *cursor));
+        engines.set_unreported_blocks(UnreportedBlocks(cursors.collect()));
+    }
+
+    fn judge(&mut self, silence: &Silence, reading: &CacheReading) {
+        // The reading's age is added, because it may be of a process that has ended since.
+        let proven = silence
+            .evidence
+            .filter(|(since, _)| since.elapsed() > Lease::DURATION + reading.age_max);
+
+        for (name, cursor) in &silence.engine.ranks {
+            let before = self.verdicts.get(name).copied();
+
+            if let Some((_, prompts)) = proven {
+                if before.is_none_or(|(known, _)| known != *cursor) {
+                    tracing::warn!(
+                        publisher = %name,
+                        "the engine's counters show caching that no KV event has reported"
+                    );
+                }
+                self.verdicts.insert(Arc::clone(name), (*cursor, prompts));
+            } else if before.is_some_and(|(_, prompts)| reading.counters.prompts < prompts) {
+                // The restart of an engine without any message begins no incarnation.
+                self.verdicts.remove(name);
+            }
+        }
+    }
+}
+
+impl Silence {
+    fn begin(engine: IndexedEngine) -> Self {
+        let is_from_start = engine.ranks.iter().all(|(_, cursor)| cursor.next == 0);
+        Self {
+            engine,
+            began_at: Instant::now(),
+            baseline: is_from_start.then(CacheCounters::default),
+            evidence: None,
+        }
+    }
+
+    fn note(&mut self, reading: &CacheReading) {
+        let counters = reading.counters;
+        let Some(baseline) = self.baseline else {
+            self.baseline = (self.began_at.elapsed() > reading.age_max).then_some(counters);
+            return;
+        };
+
+        let shows_blocks = if self.engine.has_blocks {
+            let prompts = counters.prompts.saturating_sub(baseline.prompts);
+            let computed_tokens = counters
+                .computed_tokens
+                .saturating_sub(baseline.computed_tokens);
+            let new_tokens = self.engine.tokens_in_new_blocks(prompts, computed_tokens);
+
+            // Hours of short prompts must not excuse the long ones after them.
+            if new_tokens == 0 {
+                self.baseline = Some(counters);
+            }
+            prompts >= PROMPTS_MIN && new_tokens >= TOKENS_MIN
+        } else {
+            counters.hit_tokens > baseline.hit_tokens && self.engine.has_missed_nothing()
+        };
+
+        let earlier = self
+            .evidence
+            .filter(|(_, prompts)| counters.prompts >= *prompts);
+        self.evidence =
+            earlier.or_else(|| shows_blocks.then(|| (Instant::now(), counters.prompts)));
+    }
+}
+
+impl IndexedEngine {
+    /// `None` unless the reading is of exactly one engine, all of whose ranks are heard.
+    fn find(
+        engines: &Engines,
+        view: &View,
+        reading: &CacheReading,
+        is_alone_on_host: bool,
+    ) -> Option<Self> {
+        let address = reading.address.to_string();
+        let mut engine = Self::default();
+        let mut model = String::new();
+
+        for content in view.contents() {
+            let directory = content.directory();
+            for known in directory.at_address(&address) {
+                let is_named = is_alone_on_host || known.name.endpoint.address() == address;
+                if is_named
+                    && is_in_cluster(known, reading)
+                    && let Some(status) = &known.status
+                {
+                    if directory.unheard_ms(known.slot, Instant::now()) > 0 {
+                        return None;
+                    }
+
+                    let held = known.holder.map(|holder| content.index().held_by(holder));
+                    let block_sizes = known.spaces.iter().map(|space| space.block_size);
+                    engine.has_blocks |=
+                        status.parked > 0 || held.into_iter().flatten().any(|blocks| blocks > 0);
+                    engine.block_size = engine.block_size.max(block_sizes.max());
+                    engine.ranks.push((Arc::clone(&known.name), status.cursor));
+                    model.clone_from(&status.model);
+                }
+            }
+        }
+
+        if UpperBounds::of(engines, &model).is_some_and(|bounds| bounds.applies_to(&address)) {
+            engine.block_size = None;
+        }
+
+        let (first, others) = engine.ranks.split_first()?;
+        let is_one_engine = others
+            .iter()
+            .all(|(name, _)| name.endpoint == first.0.endpoint);
+        (is_one_engine && engine.ranks.len() >= reading.ranks).then_some(engine)
+    }
+
+    /// A lower bound.
+    fn tokens_in_new_blocks(&self, prompts: u64, computed_tokens: u64) -> u64 {
+        self.block_size.map_or(0, |block_size| {
+            let ends = prompts.saturating_mul(RECOMPUTED_BLOCKS * u64::from(block_size));
+            computed_tokens.saturating_sub(ends)
+        })
+    }
+
+    fn has_missed_nothing(&self) -> bool {
+        self.ranks
+            .iter()
+            .all(|(_, cursor)| cursor.trust == Trust::Exact)
+    }
+}
+
+/// One for each engine that can be checked, by its first rank.
+fn newest_readings<'a>(
+    engines: &Engines,
+    view: &View,
+    readings: &'a [CacheReading],
+) -> HashMap<Arc<Publisher>, (IndexedEngine, &'a CacheReading)> {
+    // Events may name an engine without its port.
+    let mut only_ports = HashMap::<IpAddr, Option<u16>>::new();
+    for CacheReading { address, .. } in readings {
+        let port = address.port();
+        only_ports
+            .entry(address.ip())
+            .or_insert(Some(port))
+            .take_if(|only| *only != port);
+    }
+
+    let mut oldest_first = Vec::from_iter(readings);
+    oldest_first.sort_by_key(|reading| reading.counters);
+    oldest_first
+        .into_iter()
+        .filter_map(|reading| {
+            let is_alone_on_host = only_ports[&reading.address.ip()].is_some();
+            let engine = IndexedEngine::find(engines, view, reading, is_alone_on_host)?;
+            Some((Arc::clone(&engine.ranks[0].0), (engine, reading)))
+        })
+        .collect()
+}
+
+fn is_in_cluster(known: &KnownPublisher, reading: &CacheReading) -> bool {
+    let cluster = reading.cluster.as_deref();
+    cluster.is_none_or(|cluster| cluster == known.name.endpoint.cluster())
+}
+
+fn is_same_incarnation(view: &View, name: &Publisher, cursor: &Cursor) -> bool {
+    view.directories().iter().any(|directory| {
+        let known = directory.publishers_from(Some(name)).next();
+        let status = known
+            .filter(|known| *known.name == *name)
+            .and_then(|known| known.status.as_ref());
+        status.is_some_and(|status| status.cursor.incarnation == cursor.incarnation)
+    })
+}

@@ -1,0 +1,199 @@
+//! An engine's silence is checked against its own counters.
+
+use std::time::Duration;
+
+use proto_api::v1::TrustReason;
+use proto_model::{Command, Incarnation, Medium};
+use scorer_server::{CacheCounters, CacheReading, SilenceCheck, index_listing};
+use tokio::time::sleep;
+
+use crate::common::trust::agreed_trust;
+use crate::common::{World, publisher, space, stored, tokens};
+
+const ADDRESS: &str = "10.0.0.1:8000";
+
+/// The tokens of a prompt that are computed, and those that are hits. Blocks have 16.
+type Prompt = (u64, u64);
+
+const NEW: Prompt = (640, 0);
+const CACHED: Prompt = (16, 624);
+const SHORT: Prompt = (15, 0);
+
+#[tokio::test(start_paused = true)]
+async fn engine_with_hits_and_no_message_is_suspect_until_it_restarts() {
+    let mut engine = CheckedEngine::without_messages().await;
+
+    engine.serve(CACHED, 30).await;
+    assert!(engine.is_found_out());
+
+    engine.check.update(engine.world.scorer.engines(), &[]);
+    assert!(
+        engine.is_found_out(),
+        "the loss of its reader mends nothing"
+    );
+
+    engine.reading.counters = CacheCounters::default();
+    engine.idle(1).await;
+    assert!(!engine.is_found_out());
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_that_stops_publishing_is_not_exact_again_before_its_restart() {
+    let mut engine = CheckedEngine::with_blocks().await;
+    engine.serve(SHORT, 2_000).await;
+
+    engine.serve(NEW, 30).await;
+    assert_eq!(engine.trust().await, ["suspect unreported_blocks"]);
+
+    engine.publish(0).await;
+    engine.idle(60).await;
+    assert_eq!(engine.trust().await, ["partial unreported_blocks"]);
+
+    engine.restart().await;
+    assert!(!engine.is_found_out());
+}
+
+#[tokio::test(start_paused = true)]
+async fn rest_short_prompts_and_hits_on_listed_blocks_lower_no_trust() {
+    let mut engine = CheckedEngine::with_blocks().await;
+
+    engine.idle(60).await;
+    engine.serve(SHORT, 120).await;
+    engine.serve(CACHED, 120).await;
+
+    assert_eq!(engine.trust().await, ["exact none"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_without_prefix_caching_has_no_unreported_blocks() {
+    let mut engine = CheckedEngine::without_messages().await;
+    engine.serve(NEW, 60).await;
+    assert!(!engine.is_found_out());
+}
+
+#[tokio::test(start_paused = true)]
+async fn hits_on_a_cache_that_is_being_learned_are_no_unreported_blocks() {
+    let mut engine = CheckedEngine::without_messages().await;
+    let gap = Command::Gap {
+        publisher: publisher(ADDRESS, 0),
+        incarnation: None,
+        next: 50,
+    };
+    engine.world.append(gap).await;
+
+    engine.serve(CACHED, 60).await;
+
+    assert!(!engine.is_found_out());
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_counters_and_late_events_are_no_unreported_blocks() {
+    let mut engine = CheckedEngine::with_blocks().await;
+    engine.serve(NEW, 7).await;
+    engine.idle(60).await;
+
+    engine.serve(NEW, 14).await;
+    engine.publish(0).await;
+    engine.idle(60).await;
+
+    assert_eq!(engine.trust().await, ["exact none"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_rank_is_not_judged_by_the_counters_of_another() {
+    let mut engine = CheckedEngine::with_blocks().await;
+    engine.reading.ranks = 2;
+
+    engine.serve(NEW, 60).await;
+    for _ in 0..12 {
+        engine.publish(1).await;
+        engine.serve(NEW, 5).await;
+    }
+
+    assert!(!engine.is_found_out());
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_is_not_judged_by_the_counters_of_another_cluster() {
+    let mut engine = CheckedEngine::with_blocks().await;
+    engine.reading.cluster = Some("other".to_owned());
+    engine.serve(NEW, 60).await;
+    assert!(!engine.is_found_out());
+}
+
+struct CheckedEngine {
+    world: World,
+    check: SilenceCheck,
+    reading: CacheReading,
+}
+
+impl CheckedEngine {
+    async fn with_blocks() -> Self {
+        let engine = Self {
+            world: World::new().await,
+            check: SilenceCheck::default(),
+            reading: CacheReading {
+                cluster: None,
+                address: ADDRESS.parse().unwrap(),
+                ranks: 1,
+                age_max: Duration::from_secs(7),
+                counters: CacheCounters::default(),
+            },
+        };
+        engine.publish(0).await;
+        engine
+    }
+
+    async fn without_messages() -> Self {
+        let engine = Self::with_blocks().await;
+        engine.restart().await;
+        engine
+    }
+
+    async fn publish(&self, rank: u32) {
+        let space = space("m", None, 16);
+        let changes = vec![stored(&space, &tokens(1, 640), Medium::Gpu)];
+        self.world
+            .publish(&publisher(ADDRESS, rank), &space, changes)
+            .await;
+    }
+
+    async fn restart(&self) {
+        let reset = Command::Reset {
+            publisher: publisher(ADDRESS, 0),
+            incarnation: Incarnation(1),
+        };
+        self.world.append(reset).await;
+    }
+
+    /// One prompt a second, without an event.
+    async fn serve(&mut self, (computed_tokens, hit_tokens): Prompt, seconds: u32) {
+        for _ in 0..seconds {
+            let counters = &mut self.reading.counters;
+            counters.prompts += 1;
+            counters.computed_tokens += computed_tokens;
+            counters.hit_tokens += hit_tokens;
+            self.idle(1).await;
+        }
+    }
+
+    async fn idle(&mut self, seconds: u32) {
+        for _ in 0..seconds {
+            sleep(Duration::from_secs(1)).await;
+            self.check.update(
+                self.world.scorer.engines(),
+                std::slice::from_ref(&self.reading),
+            );
+        }
+    }
+
+    async fn trust(&self) -> Vec<String> {
+        let answer = self.world.score_tokens("m", tokens(1, 640)).await;
+        agreed_trust(&self.world.scorer, &answer)
+    }
+
+    fn is_found_out(&self) -> bool {
+        let (endpoints, _) = index_listing(self.world.scorer.engines()).unwrap();
+        endpoints[0].trust_reason() == TrustReason::UnreportedBlocks
+    }
+}
