@@ -312,9 +312,7 @@ pub(crate) fn read_peers(scrape: &mut Scrape, peers: &PeerSamples) {
         "Engines of a peer cluster as of its last sample, by state: indexed, learning or unheard",
     );
     for peer in &stats {
-        let Some(engines) = peer.engines else {
-            continue;
-        };
+        let engines = peer.engines.unwrap_or_default();
         let heard = engines.total.saturating_sub(engines.unheard);
         for (state, count) in [
             ("indexed", heard.saturating_sub(engines.learning)),

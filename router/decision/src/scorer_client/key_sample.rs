@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use proto_api::v1::SampleKeysRequest;
 
 use super::{ScoreError, Scorers};
 
@@ -12,7 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 impl Scorers {
     /// An encoded `KeySample`. Every gateway asks the same scorer while that works, because only
     /// that scorer knows the position `after`.
-    pub fn sample_keys(&self, after: u64) -> BoxFuture<'_, Result<Bytes, ScoreError>> {
+    pub fn sample_keys(&self, after: u64, dense: bool) -> BoxFuture<'_, Result<Bytes, ScoreError>> {
         Box::pin(async move {
             let mut nodes = self.shared.pool.nodes().to_vec();
             nodes.retain(|node| node.is_available());
@@ -22,13 +23,9 @@ impl Scorers {
 
             let mut last = ScoreError::NoScorer;
             for node in nodes {
-                let call = node.api.sample_keys(
-                    proto_api::v1::SampleKeysRequest {
-                        after,
-                        dense: false,
-                    },
-                    TIMEOUT,
-                );
+                let call = node
+                    .api
+                    .sample_keys(SampleKeysRequest { after, dense }, TIMEOUT);
                 last = match tokio::time::timeout(TIMEOUT, call).await {
                     Ok(Ok(sample)) => return Ok(sample.encoded()),
                     Ok(Err(failure)) => ScoreError::Failed {

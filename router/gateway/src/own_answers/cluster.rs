@@ -14,11 +14,11 @@ use crate::admit::key_line::KeyAttributes;
 use crate::admit::path::Route;
 use crate::gateway::Gateway;
 
-/// Samples of keys that are fetched at a time, and large ones that are sent. One has up to 16 MiB.
+/// Samples of keys that are fetched at a time, and large ones that are sent. One has up to 24 MiB.
 const SAMPLES_MAX: usize = 16;
 
 /// The changes of a few seconds. They pass even while stuck readers keep large samples.
-const SMALL_SAMPLE_BYTES: usize = 256 << 10;
+const SMALL_SAMPLE_BYTES: usize = 1 << 20;
 
 pub(crate) struct SamplePermits {
     fetched: Arc<Semaphore>,
@@ -103,9 +103,10 @@ impl Gateway {
 
     async fn key_sample(&self, query: &str) -> Result<Response<Bytes>, Refused> {
         let after = parameter(query, "after").and_then(|after| after.parse().ok());
+        let is_dense = parameter(query, "dense").is_some_and(|dense| dense == "true");
 
         let _fetching = sample_permit(&self.samples.fetched)?;
-        let mut sample = match self.decide.sample_keys(after.unwrap_or(0)).await {
+        let mut sample = match self.decide.sample_keys(after.unwrap_or(0), is_dense).await {
             Ok(sample) => sample,
             Err(error) => return Err(Refused::new(RefusedKind::Unavailable, error.to_string())),
         };
