@@ -7,10 +7,14 @@ use indexer_store::{AppendError, Appended, Backoff, IndexWriter};
 use proto_model::{Batch, Command, Cursor, EventsCommand, Publisher, Rules};
 
 use crate::metrics::ByKind;
+use crate::random;
 
 /// Estimated bytes of one batch, which a single message may exceed. Stores accept several times as
 /// much.
 const BATCH_BYTES: usize = 1 << 20;
+
+/// Estimated bytes of a command without messages.
+const CURSOR_CHECK_BYTES: usize = 256;
 
 /// What one batch may hold.
 #[derive(Debug, Clone, Copy)]
@@ -25,6 +29,10 @@ impl BatchLimits {
             messages,
             bytes: BATCH_BYTES,
         }
+    }
+
+    pub(crate) fn cursor_checks(self) -> usize {
+        self.bytes.div_ceil(CURSOR_CHECK_BYTES)
     }
 
     /// Called when the store has refused a batch as too large.
@@ -65,7 +73,7 @@ pub(crate) async fn append_until_known(
                     health.retrying.fetch_add(1, Ordering::Relaxed);
                 }
 
-                tokio::time::sleep(backoff.delay(failures)).await;
+                tokio::time::sleep(random::delay(backoff, failures)).await;
             }
             // A store with an older format refuses inner markers, and an older store rejects them.
             Err(AppendError::Refused { .. } | AppendError::Closed { .. })
@@ -88,15 +96,7 @@ pub async fn cursors(
     publishers: Vec<Publisher>,
     store: &dyn IndexWriter,
 ) -> Result<Vec<Option<Cursor>>, AppendError> {
-    let empty_command = |publisher| {
-        Command::Events(EventsCommand {
-            publisher,
-            model: String::new(),
-            spaces: Vec::new(),
-            messages: Vec::new(),
-        })
-    };
-    let commands = publishers.into_iter().map(empty_command).collect();
+    let commands = publishers.into_iter().map(cursor_query).collect();
 
     let appended = store.append(&Batch { commands }).await?;
     Ok(appended
@@ -104,4 +104,14 @@ pub async fn cursors(
         .iter()
         .map(|outcome| outcome.cursor)
         .collect())
+}
+
+/// A command that changes nothing, and whose outcome has the publisher's cursor.
+pub(crate) fn cursor_query(publisher: Publisher) -> Command {
+    Command::Events(EventsCommand {
+        publisher,
+        model: String::new(),
+        spaces: Vec::new(),
+        messages: Vec::new(),
+    })
 }

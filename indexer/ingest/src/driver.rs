@@ -23,7 +23,8 @@ use crate::append::{BatchLimits, StoreHealth, append_until_known};
 use crate::lease::Division;
 use crate::metrics::IngestMetrics;
 use crate::order::Work;
-use crate::publishers::{IdleCheckResult, PublisherView, PublisherWork, Publishers};
+use crate::publishers::{CursorCheck, IdleCheckResult, PublisherView, PublisherWork, Publishers};
+use crate::random;
 use crate::receive::queue::{Inbound, TimeSlice};
 use crate::replay::Replayed;
 use crate::settings::{IngestSettings, ModelSettings};
@@ -35,7 +36,7 @@ const PENDING_BYTES: usize = 32 << 20;
 /// one passes the state and the scorer while it is still in the processor's cache.
 const EMBEDDED_BATCH_BYTES: usize = 8 << 10;
 
-/// Most appends in flight, besides one that renews the lease. No publisher is in two of them.
+/// Most appends in flight, besides those that renew the lease or check cursors.
 const APPENDS: usize = 4;
 
 /// After this many messages from the queue, the driver looks at its other inputs.
@@ -73,7 +74,7 @@ pub(crate) struct Driver {
     publishers: Publishers,
     limits: BatchLimits,
     appends: FuturesUnordered<BoxFuture<'static, FinishedAppend>>,
-    /// Those of `appends` that have more than a renewal.
+    /// Those of `appends` that have more than a renewal and cursor checks.
     appends_with_work: usize,
     /// Whether the last renewal was in a batch that the store found too large.
     renews_alone: bool,
@@ -84,6 +85,8 @@ pub(crate) struct Driver {
 
 struct FinishedAppend {
     works: Vec<PublisherWork>,
+    /// Their commands follow those of `works`.
+    checks: Vec<CursorCheck>,
     has_renewal: bool,
     /// Whether a store of an older format refuses the batch.
     needs_leases: bool,
@@ -123,7 +126,6 @@ impl Driver {
         let mut is_queue_open = true;
         let time_slice = TimeSlice::new(&self.settings);
         let mut batch_timer = pin!(tokio::time::sleep_until(Instant::now()));
-        let mut known_losses = self.writer.losses();
         let mut upkeep = tokio::time::interval(RENEWAL_INTERVAL);
         upkeep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 
@@ -143,18 +145,9 @@ impl Driver {
                 batch_timer.as_mut().reset(due);
             }
 
-            tokio::select! {
+            random::select! {
                 Some(finished) = self.appends.next() => self.finish_append(finished),
-                _ = upkeep.tick(), if is_queue_open => {
-                    self.publishers.want_renewal();
-
-                    let losses = self.writer.losses();
-                    if losses != known_losses {
-                        known_losses = losses;
-                        tracing::info!("the store may have lost batches; checking all publishers");
-                        self.publishers.verify();
-                    }
-                }
+                _ = upkeep.tick(), if is_queue_open => self.publishers.want_renewal(),
                 Some(check) = self.idle_checks.next() => self.publishers.finish_idle_check(&check),
                 () = &mut batch_timer, if due.is_some() => {}
                 inbound = inputs.inbound.recv(), if is_queue_open && has_capacity => match inbound {
@@ -294,15 +287,16 @@ impl Driver {
         if self.may_append() && self.publishers.has_ready() && is_due() {
             let (batch, works) = self.publishers.take_batch(self.limits, false);
             if !works.is_empty() {
-                self.start_append(batch, works);
+                self.start_append(batch, works, Vec::new());
             }
         }
     }
 
-    /// A renewal shares its batch only with publishers that wait for it, so that no large batch
-    /// delays it.
+    /// A renewal shares its batch only with cursor checks and with publishers that wait for it, so
+    /// that no large batch delays it.
     fn append_with_renewal(&mut self) {
         let is_alone = std::mem::take(&mut self.renews_alone);
+        let checks = self.start_cursor_checks(!is_alone && self.publishers.store_has_leases());
         let (mut batch, works) = if !is_alone && self.publishers.can_share_renewal() {
             self.publishers.release_waiting();
             self.publishers.take_batch(self.limits, true)
@@ -311,11 +305,33 @@ impl Driver {
         };
 
         let renewal = self.publishers.renewal(&works);
+        batch
+            .commands
+            .extend(checks.iter().map(CursorCheck::command));
         batch.commands.push(Command::RenewLease(renewal));
-        self.start_append(batch, works);
+        self.start_append(batch, works, checks);
     }
 
-    fn start_append(&mut self, batch: Batch, works: Vec<PublisherWork>) {
+    /// Returns the due checks that fit into the renewal's batch, if that `may_share`. The others get
+    /// batches of their own, unless the last such batches are still in flight.
+    fn start_cursor_checks(&mut self, may_share: bool) -> Vec<CursorCheck> {
+        let per_batch = self.limits.cursor_checks();
+        let mut due = self.publishers.due_cursor_checks().into_iter().peekable();
+        let shared = due
+            .by_ref()
+            .take(if may_share { per_batch } else { 0 })
+            .collect();
+
+        let are_checks_in_flight = self.appends.len() > self.appends_with_work;
+        while !are_checks_in_flight && due.peek().is_some() {
+            let checks: Vec<_> = due.by_ref().take(per_batch).collect();
+            let commands = checks.iter().map(CursorCheck::command).collect();
+            self.start_append(Batch { commands }, Vec::new(), checks);
+        }
+        shared
+    }
+
+    fn start_append(&mut self, batch: Batch, works: Vec<PublisherWork>, checks: Vec<CursorCheck>) {
         let has_renewal = batch.renewal().is_some();
         let needs_leases = batch
             .commands
@@ -350,6 +366,7 @@ impl Driver {
             };
             FinishedAppend {
                 works,
+                checks,
                 has_renewal,
                 needs_leases,
                 answer,
@@ -367,6 +384,7 @@ impl Driver {
             self.appends_with_work -= 1;
         }
 
+        let has_checks = !finished.checks.is_empty();
         match finished.answer {
             Ok(appended) => {
                 self.metrics.appends.add("done", 1);
@@ -377,13 +395,16 @@ impl Driver {
                         None => self.publishers.put_back(work),
                     }
                 }
+                for (check, outcome) in finished.checks.iter().zip(outcomes) {
+                    self.publishers.finish_cursor_check(check, outcome.cursor);
+                }
                 if finished.has_renewal {
                     self.finish_renewal(appended.leases);
                 }
             }
             // Work and renewal are tried again apart, which shows which of them is too large.
             Err(AppendError::TooLarge { .. })
-                if finished.has_renewal && !finished.works.is_empty() =>
+                if finished.has_renewal && (has_checks || !finished.works.is_empty()) =>
             {
                 self.renews_alone = true;
                 self.publishers.repeat_renewal();
@@ -391,6 +412,7 @@ impl Driver {
                     self.publishers.put_back(work);
                 }
             }
+            Err(AppendError::TooLarge { .. }) if has_checks => self.limits.halve(),
             // The work is tried again as at a store without leases.
             Err(error)
                 if is_refused_for_leases(&error, finished.has_renewal, finished.needs_leases) =>

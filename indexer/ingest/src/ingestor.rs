@@ -1,6 +1,5 @@
 //! Starting, watching and stopping an ingestor.
 
-use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,6 +25,7 @@ use crate::metrics::IngestMetrics;
 use crate::monitor::Monitor;
 use crate::pool::PoolFollower;
 use crate::publishers::{PublisherView, Publishers};
+use crate::random;
 use crate::receive::dial::{DialTarget, dial_engines};
 use crate::receive::queue::QueueSender;
 use crate::receive::resolver::PublisherResolver;
@@ -115,13 +115,14 @@ impl Ingestor {
             let context = translate_context(&config, &findings, &metrics);
             let config = Arc::new(config);
             let (division, divided) = watch::channel(Division::default());
+            let id = IngestorId::from_random(random::number());
             let driver = Driver::new(
                 Arc::clone(&config),
                 writer,
                 metrics,
                 Arc::clone(&health),
                 stop.clone(),
-                Publishers::new(random_id(), Arc::clone(&config), context, replayer),
+                Publishers::new(id, Arc::clone(&config), context, replayer),
                 division,
             );
             let driver = tokio::spawn(driver.run(DriverInputs {
@@ -219,10 +220,6 @@ impl Drop for Ingestor {
         self.stop.cancel();
         self.driver.abort();
     }
-}
-
-fn random_id() -> IngestorId {
-    IngestorId(RandomState::new().hash_one(())).max(IngestorId(IngestorId::OLDER.0 + 1))
 }
 
 fn payload_settings(config: &IngestSettings) -> PayloadSettings {

@@ -8,9 +8,10 @@
 //! ```
 //!
 //! A publisher is *heard* while the store has everything that its engine had sent a few seconds ago.
-//! A publisher that is not heard stays in the lease, because readers believe one that no lease names.
+//! A publisher that is not heard stays in the lease, so that readers doubt it at once and it expires.
 //! It leaves when it is removed from the store, or when another ingestor has heard it since. The
 //! publishers of a lapsed lease are adopted, so that some ingestor always answers for each.
+//! `docs/contributing/architecture.md` has the whole protocol.
 
 mod clock;
 mod others;
@@ -30,7 +31,7 @@ pub(crate) use self::others::Division;
 use self::others::OtherLeases;
 use crate::order::SecondOpinion;
 
-/// A publisher stops being heard when its last confirmation is this old. That leaves time to
+/// A publisher stops being heard when it was last up to date this long ago. That leaves time to
 /// connect again and read a replay.
 pub(crate) const HEARD_WITHIN: Duration = Duration::from_secs(5);
 
@@ -49,6 +50,8 @@ pub(crate) struct Standing<'a> {
     pub(crate) publisher: &'a Publisher,
     /// The store has everything that the engine had sent at this time.
     pub(crate) heard_at: Option<Instant>,
+    /// The same by the last known cursor, which a cursor check has yet to confirm.
+    pub(crate) caught_up_at: Option<Instant>,
     pub(crate) is_connected: bool,
     /// Whether another ingestor can connect to the engine while this one is connected.
     pub(crate) is_dialled: bool,
@@ -116,12 +119,6 @@ impl LeaseKeeper {
     /// Whether the store has answered a [greeting](Self::greeting).
     pub(crate) fn is_established(&self) -> bool {
         self.clock.is_some()
-    }
-
-    /// Whether another ingestor may have ended this lease, so that it names no publisher.
-    pub(crate) fn may_have_lapsed(&self, now: Instant) -> bool {
-        let asked_at = self.others.last_asked_at();
-        asked_at.is_some_and(|asked_at| now - asked_at > Lease::DURATION)
     }
 
     /// When the next renewal may be made; `None` while one is in flight.
@@ -287,6 +284,10 @@ impl LeaseKeeper {
         self.leaving_from = Some(self.number + 1);
     }
 
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.leaving_from.is_some()
+    }
+
     /// Makes the next renewal the final one.
     pub(crate) fn finish(&mut self) {
         self.number = FINAL_NUMBER - 1;
@@ -318,7 +319,7 @@ impl LeaseKeeper {
             version,
             renewed_at: RouteRecorded::BY_STORE,
             heard_at,
-            is_leaving: self.leaving_from.is_some(),
+            is_leaving: self.is_leaving(),
         }
     }
 
@@ -339,7 +340,17 @@ impl LeaseKeeper {
             entry.disconnected_at.or(Some(now))
         };
 
-        let is_recent = |heard_at: &Instant| now - *heard_at <= HEARD_WITHIN;
+        // The lease claims only confirmed times. But a publisher stays in it while a cursor check is
+        // overdue, or every election in the store would make all idle engines unheard.
+        let is_caught_up = standing
+            .caught_up_at
+            .is_some_and(|time| now - time <= HEARD_WITHIN);
+        let age_max = if is_caught_up && entry.is_heard() {
+            Lease::DURATION
+        } else {
+            HEARD_WITHIN
+        };
+        let is_recent = |heard_at: &Instant| now - *heard_at <= age_max;
         if let Some(heard_at) = standing.heard_at.filter(is_recent) {
             if std::mem::take(&mut entry.is_loss_logged) {
                 tracing::info!(%publisher, "this ingestor receives the engine's KV events again");

@@ -35,6 +35,8 @@ mod order;
 mod pool;
 mod pool_engine;
 mod publishers;
+#[cfg(not(test))]
+mod random;
 mod receive;
 mod replay;
 mod report;
@@ -46,7 +48,7 @@ mod warm_up;
 mod zmtp;
 
 #[cfg(test)]
-use simulation::network;
+use simulation::{network, random};
 
 pub use address::{AddressError, TcpAddress};
 pub use append::cursors;

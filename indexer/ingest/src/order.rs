@@ -52,7 +52,8 @@
 //! - The engine is absent: the lease says so. A store without leases gets an empty `Gap` instead.
 //!   When the engine is back there, replay from 0; if the engine still has message 0, `Reset` and
 //!   replay, which makes the publisher `exact` again.
-//! - The store may have lost batches: read the cursor. If it went back, replay, or an empty `Gap`.
+//! - An idle publisher's cursor has moved: as after a new connection. If it went back and no replay
+//!   answers, also an empty `Gap`.
 //! - Sequence 2^64-1: drop, count as rejected.
 //! - An unreadable payload: `Unreadable`. The sequence is kept, the publisher is `suspect`. If the
 //!   payload's time cannot be read either, it is 0 and the sequence alone decides.
@@ -83,6 +84,7 @@ use live_order::{LiveOrder, LiveVerdict};
 use recovery::ReplayRun;
 use stale::StaleSequenceDetector;
 use verification::Verification;
+pub(crate) use verification::has_same_messages;
 use work::{AppendStep, HeldMessages, ReadyQueue};
 pub(crate) use work::{Note, Work};
 
@@ -238,10 +240,9 @@ impl Sequencer {
 
         self.awaits_first_message = !self.is_replayable();
         if self.awaits_first_message {
-            // If the store still has none of its messages, there is nothing to continue.
-            if self.expected() == 0 {
-                self.verify(true);
-            }
+            // An empty publisher has nothing to continue. For any other, a second opinion holds only
+            // while the cursor stays as it was before the opinion.
+            self.verification.get_or_insert_default();
             return;
         }
 
@@ -292,6 +293,7 @@ impl Sequencer {
             }
         }
 
+        self.verification = None;
         self.confirmation.lacks_replay = false;
         self.confirmation.dropped = None;
         if matches!(self.phase, SequencerPhase::Live) {
@@ -328,6 +330,7 @@ impl Sequencer {
     /// Handles the outcome of an appended command.
     pub(crate) fn done(&mut self, work: Work, outcome: &Outcome) {
         self.in_flight = false;
+        self.ask_again();
         if outcome.restarted && matches!(work, Work::Messages(_)) {
             self.notes.push(Note::Restarted);
         }
@@ -339,9 +342,16 @@ impl Sequencer {
             return self.give_up_messages();
         }
 
+        let is_unexplained = match work {
+            Work::Gap { .. } => !has_same_messages(outcome.cursor, before),
+            Work::Reset { .. } | Work::Restart { .. } => self.expected() > 0,
+            Work::AskCursor | Work::Messages(_) => false,
+        };
         match work {
             Work::AskCursor if self.rechecks_gap() => self.finish_recheck(before),
-            Work::AskCursor if matches!(self.phase, SequencerPhase::Live) => self.compare_cursor(),
+            Work::AskCursor if matches!(self.phase, SequencerPhase::Live) => {
+                self.compare_cursor(before);
+            }
             Work::AskCursor => {
                 if let SequencerPhase::Asking { before } = self.phase
                     && self.ready.is_empty()
@@ -356,6 +366,10 @@ impl Sequencer {
             }
             Work::Reset { .. } | Work::Restart { .. } => self.after_reset(),
             Work::Messages(messages) => self.messages_done(messages, outcome, before),
+        }
+
+        if is_unexplained {
+            self.cursor_moved();
         }
         self.note_outcome(outcome);
     }

@@ -19,6 +19,7 @@ use crate::findings::{Description, FindingKind};
 use crate::lease::Division;
 use crate::monitor::Monitor;
 use crate::pool_engine::{FollowedPool, PoolEngine};
+use crate::random::{self, HashState};
 use crate::receive::ReceiveContext;
 use crate::receive::dial::Redialler;
 use crate::receive::queue::Inbound;
@@ -35,7 +36,7 @@ pub(crate) struct PoolFollower {
     bound: Vec<SocketAddr>,
     monitor: Monitor,
     engines: Arc<[PoolEngine]>,
-    connections: HashMap<Subscription, Connection>,
+    connections: HashMap<Subscription, Connection, HashState>,
     /// The findings that are currently reported, by their subjects.
     reported: BTreeMap<FindingKind, BTreeMap<String, Description>>,
     /// The engines that lacked ranks at the last check. Ranks connect one after the other.
@@ -71,7 +72,7 @@ impl PoolFollower {
             bound,
             monitor,
             engines: Arc::default(),
-            connections: HashMap::new(),
+            connections: HashMap::default(),
             reported: BTreeMap::new(),
             incomplete: BTreeSet::new(),
         }
@@ -90,7 +91,7 @@ impl PoolFollower {
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 
         loop {
-            tokio::select! {
+            random::select! {
                 () = stop.cancelled() => return,
                 _ = tick.tick() => {
                     self.check_ranks().await;

@@ -2,12 +2,14 @@
 
 mod clashes;
 mod connections;
+mod cursor_checks;
 mod decode_steps;
 mod idle;
 mod lease;
 mod spacing;
 mod tracked;
 
+pub(crate) use cursor_checks::CursorCheck;
 pub(crate) use idle::IdleCheckResult;
 pub use tracked::PublisherView;
 
@@ -23,6 +25,7 @@ use crate::append::BatchLimits;
 use crate::findings::{Description, FindingKind};
 use crate::lease::LeaseKeeper;
 use crate::order::{ReplayEnd, SecondOpinion, Work};
+use crate::random::HashState;
 use crate::receive::queue::{Burst, ConnectionId, StreamRun, share_bytes};
 use crate::receive::resolver::Stream;
 use crate::replay::{ReplayUpdate, Replayed, Replayer};
@@ -58,7 +61,7 @@ pub(crate) struct Publishers {
     context: TranslateContext,
     models: Models,
     replayer: Replayer,
-    known: HashMap<Arc<Publisher>, TrackedPublisher>,
+    known: HashMap<Arc<Publisher>, TrackedPublisher, HashState>,
     connections: HashMap<ConnectionId, OpenConnection>,
     /// The publisher that last named each replay address.
     replays: HashMap<TcpAddress, Arc<Publisher>>,
@@ -110,7 +113,7 @@ impl Publishers {
             settings,
             context,
             replayer,
-            known: HashMap::new(),
+            known: HashMap::default(),
             connections: HashMap::new(),
             replays: HashMap::new(),
             disconnected: BTreeSet::new(),
@@ -268,7 +271,7 @@ impl Publishers {
             let Some(publisher) = self.ready.pop_front() else {
                 break;
             };
-            if !will_renew && self.needs_renewal(&publisher, self.last_batch_at) {
+            if !will_renew && self.needs_renewal(&publisher) {
                 self.waiting.push(publisher);
                 self.is_renewal_awaited = true;
                 self.want_renewal();

@@ -27,6 +27,7 @@ use crate::address::TcpAddress;
 use crate::decode::{FrameError, ReplayFrame, parse_replay, replay_request, replay_topic};
 use crate::network;
 use crate::order::{ReplayEnd, ReplayRequest};
+use crate::random;
 use crate::settings::IngestSettings;
 use crate::translate::{PayloadReader, PayloadSettings, ReceivedMessage};
 use crate::zmtp::{Budget, MessageLimits, Reservation, SocketType, ZmtpConnection, ZmtpError};
@@ -175,7 +176,7 @@ impl Replayer {
         let replayer = self.clone();
         let publisher = Arc::clone(publisher);
         let pause = async move {
-            tokio::time::sleep(replayer.pause.delay(1)).await;
+            tokio::time::sleep(random::delay(replayer.pause, 1)).await;
             let paused = replayer.send(&publisher, run, ReplayUpdate::Paused, None);
             paused.await.ok();
         };
@@ -294,7 +295,7 @@ impl Replayer {
 
     async fn run(self, publisher: Arc<Publisher>, address: TcpAddress, request: ReplayRequest) {
         if request.failures > 0 {
-            tokio::time::sleep(self.backoff.delay(request.failures)).await;
+            tokio::time::sleep(random::delay(self.backoff, request.failures)).await;
         }
 
         let end = match self.fetch(&publisher, &address, request).await {

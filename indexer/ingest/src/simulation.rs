@@ -16,6 +16,7 @@ mod feed;
 mod healing;
 pub(crate) mod network;
 mod ordering;
+pub(crate) mod random;
 mod replica;
 mod request;
 mod scorer;

@@ -12,7 +12,6 @@
 //! has already appended costs few bytes.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use indexer_store::{AppendError, Appended};
@@ -44,7 +43,6 @@ struct QueuedBatch {
 pub(crate) struct Committer {
     queue: mpsc::Sender<QueuedBatch>,
     timeout: Duration,
-    pub(crate) losses: Arc<AtomicU64>,
     closed: CancellationToken,
 }
 
@@ -62,13 +60,11 @@ impl Committer {
         let timeout = settings.append_timeout;
 
         let committer = GroupCommitter::new(settings, opened, link, follower, metrics);
-        let losses = Arc::clone(&committer.losses);
         tokio::spawn(run(committer, batches, closed.clone()));
 
         Self {
             queue,
             timeout,
-            losses,
             closed,
         }
     }

@@ -5,7 +5,6 @@ mod judge;
 mod tail;
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -81,14 +80,10 @@ pub(crate) struct GroupCommitter {
     epoch: String,
     publishers: u64,
     origin: Revision,
-    /// The newest revision that this writer has seen.
-    revision: Revision,
     /// The size of the active checkpoint, as last seen.
     checkpoint_bytes: u64,
     /// Since when the next checkpoint has been overdue.
     overdue_since: Option<Instant>,
-    /// See [`indexer_store::IndexWriter::losses`].
-    pub(crate) losses: Arc<AtomicU64>,
 }
 
 /// What the script is to do for a group, and the outcomes for its writers.
@@ -124,10 +119,8 @@ impl GroupCommitter {
             epoch: opened.epoch,
             publishers: opened.publishers,
             origin: opened.origin,
-            revision: opened.revision,
             checkpoint_bytes: opened.checkpoint.bytes,
             overdue_since: None,
-            losses: Arc::default(),
         }
     }
 
@@ -198,7 +191,6 @@ impl GroupCommitter {
         self.metrics.opened(&opened);
 
         if opened.epoch != self.epoch {
-            self.losses.fetch_add(1, Ordering::Relaxed);
             self.find_lost_batches(&opened.epoch).await?;
         }
 
@@ -385,13 +377,7 @@ impl GroupCommitter {
             self.headers.put(endpoint, headers);
         }
 
-        // Revisions go back if older data was restored into the running server.
         let first_revision = done.revision + 1 - plan.outcomes.len() as u64;
-        if first_revision <= self.revision.0 {
-            self.losses.fetch_add(1, Ordering::Relaxed);
-        }
-        self.revision = Revision(done.revision);
-
         let mut appended = Vec::with_capacity(group.len());
         for (index, outcomes) in plan.outcomes.into_iter().enumerate() {
             let revision = Revision(first_revision + index as u64);

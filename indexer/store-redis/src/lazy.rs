@@ -83,10 +83,6 @@ impl IndexWriter for LazyRedis {
             }),
         }
     }
-
-    fn losses(&self) -> u64 {
-        self.store.get().map_or(0, |store| store.losses())
-    }
 }
 
 impl IndexWatch for LazyRedis {

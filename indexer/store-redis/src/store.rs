@@ -1,7 +1,6 @@
 //! The store traits, implemented on Redis.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -172,10 +171,6 @@ impl IndexWriter for RedisStore {
         let seconds = started_at.elapsed().as_secs_f64();
         self.metrics.append_seconds.observe(seconds);
         appended
-    }
-
-    fn losses(&self) -> u64 {
-        self.committer.losses.load(Ordering::Relaxed)
     }
 }
 

@@ -125,10 +125,6 @@ impl IndexWriter for MonitoredWriter {
         self.record(batch, &result);
         result
     }
-
-    fn losses(&self) -> u64 {
-        self.writer.losses()
-    }
 }
 
 #[cfg(test)]

@@ -24,8 +24,12 @@ pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// - **Durable**: when `append` returns `Ok`, the batch survives whatever the
 ///   store promises to survive (nothing for the embedded store in memory, a
 ///   crash for the embedded store on disk, a minority's loss for Raft).
-/// - **Idempotent**: appending a batch again changes nothing; a batch whose
-///   outcome is unknown must be appended again as it is.
+/// - **Repeatable**: a batch whose outcome is unknown must be appended again as it is. Right after
+///   the first copy, the second changes nothing.
+/// - **Not fenced**: a copy may arrive at any later time. `EndpointRemoved` then removes a publisher
+///   that has returned, and old messages can enter a publisher that has none. A store that was restored
+///   or failed over may also lack acknowledged batches. So a writer that vouches for a publisher keeps
+///   reading its cursor.
 /// - **Timed**: the store sets the timestamps that a batch leaves to it ([`crate::stamped`]) before
 ///   the batch enters the history.
 /// - **Readable**: a batch that needs newer rules than those in force is refused, because some
@@ -34,12 +38,6 @@ pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 pub trait IndexWriter: Send + Sync + 'static {
     /// Appends the batch and returns the outcome of each command, in order.
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError>;
-
-    /// Grows whenever the store may have lost batches that it acknowledged to this writer: it was
-    /// restored, put back or failed over. The writer then checks its publishers' cursors.
-    fn losses(&self) -> u64 {
-        0
-    }
 
     /// The publishers that are known by their events, where this process has the state.
     fn publishers(&self) -> Vec<Publisher> {

@@ -119,11 +119,6 @@ impl OtherLeases {
         self.last_read.is_some_and(is_recent) && self.store_back_at.is_none()
     }
 
-    /// When the last renewal that the store has answered was made.
-    pub(super) fn last_asked_at(&self) -> Option<Instant> {
-        self.last_read.map(|(asked_at, _)| asked_at)
-    }
-
     pub(super) fn lapsed(&self) -> impl Iterator<Item = &Lease> {
         let others = self.by_ingestor.values();
         others

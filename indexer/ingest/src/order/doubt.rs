@@ -6,6 +6,10 @@
 //! Meanwhile this ingestor does not count as hearing it, so two that have the same doubt do not wait
 //! for each other.
 //!
+//! The opinion is sought while no command is in flight, so it rests on a cursor that was read after
+//! this ingestor's last write. The messages that were queued by then are dropped with the step. They are
+//! in the store, or belong to a run of the engine that has ended.
+//!
 //! An ingestor that is starting or stopping gives no opinion, but may still deliver the missing messages.
 //! So the cursor is read once more before a `Gap`.
 
@@ -29,6 +33,8 @@ pub(crate) enum SecondOpinion {
 pub(super) struct Doubt {
     /// When the other ingestors' opinion was first sought.
     asked_at: Option<Instant>,
+    /// The steps that were queued then.
+    earlier_steps: usize,
     /// Whether nobody contradicts the step at the front of the queue.
     is_upheld: bool,
     /// Whether the cursor has yet to be read again, if the step is a `Gap`.
@@ -50,7 +56,7 @@ impl Sequencer {
         }
     }
 
-    /// A new connection needs a new opinion.
+    /// A new connection or a new outcome needs a new opinion.
     pub(super) fn ask_again(&mut self) {
         self.doubt.asked_at = None;
     }
@@ -61,14 +67,21 @@ impl Sequencer {
 
     /// Whether a step waits for a second opinion, and the others have not been asked yet.
     pub(crate) fn has_new_doubt(&self) -> bool {
-        self.awaits_second_opinion() && self.doubt.asked_at.is_none()
+        self.awaits_second_opinion() && !self.in_flight && self.doubt.asked_at.is_none()
     }
 
     /// The other ingestors' leases are about to be read. Besides a doubt, a second opinion can settle
     /// whether the connection to an idle engine continues the stored messages.
     pub(crate) fn seek_second_opinion(&mut self, now: Instant) {
-        let is_wanted = self.awaits_second_opinion() || (self.is_unverified() && self.idle());
-        self.doubt.asked_at = self.doubt.asked_at.or(Some(now)).filter(|_| is_wanted);
+        let awaits_verification = self.is_unverified() && self.idle() && !self.asks_cursor();
+        let is_wanted = self.awaits_second_opinion() || awaits_verification;
+
+        if !is_wanted || self.in_flight {
+            self.doubt.asked_at = None;
+        } else if self.doubt.asked_at.is_none() {
+            self.doubt.asked_at = Some(now);
+            self.doubt.earlier_steps = self.ready.len();
+        }
     }
 
     /// Since when a second opinion is wanted.
@@ -116,8 +129,12 @@ impl Sequencer {
         self.confirmation.lacks_replay = false;
         self.doubt.asked_at = None;
 
-        if self.awaits_second_opinion() {
-            self.doubt.note = None;
+        if !self.awaits_second_opinion() {
+            return;
+        }
+
+        self.doubt.note = None;
+        for _ in 0..self.doubt.earlier_steps {
             if let Some(AppendStep::Reset(_)) = self.ready.pop_front() {
                 self.after_reset();
             }

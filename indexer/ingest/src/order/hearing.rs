@@ -1,14 +1,14 @@
 //! Up to which time the store has all of an engine's messages.
 //!
 //! A connection gives a sign of life every second: all that the engine had sent by then has arrived.
-//! That time is *confirmed* once those messages are in the store, and are known to continue the
-//! stored ones.
+//! Only the outcome of a later append *confirms* that time. It must show that those messages are in
+//! the store, and continue the stored ones. An idle publisher gets a cursor check for that.
 
-use proto_model::Outcome;
+use proto_model::{Cursor, Outcome};
 use tokio::time::Instant;
 
 use super::work::AppendStep;
-use super::{Sequencer, SequencerPhase, Work};
+use super::{Sequencer, SequencerPhase, Work, has_same_messages};
 use crate::translate::pending::PendingMessage;
 
 #[derive(Debug, Default)]
@@ -16,6 +16,8 @@ pub(super) struct Confirmation {
     /// The newest sign of life.
     received: Option<Instant>,
     confirmed: Option<Instant>,
+    /// The newest sign of life at which nothing was left to append.
+    caught_up: Option<Instant>,
     /// The command in flight, unless a connection has come since it was taken.
     taken: Option<TakenCommand>,
     /// Whether the replay for this connection has failed, and no live message has come since.
@@ -64,15 +66,40 @@ impl Sequencer {
         self.confirmation.withdraw();
     }
 
-    /// Confirms the newest sign of life if the store is up to date, and returns the newest confirmed
-    /// time. A publisher that waits for a second opinion has none.
-    pub(crate) fn confirm(&mut self) -> Option<Instant> {
-        if self.is_up_to_date() {
-            self.confirmation.confirmed = self.confirmation.received;
-        }
+    /// The newest confirmed sign of life. A publisher that waits for a second opinion has none.
+    pub(crate) fn confirmed_at(&self) -> Option<Instant> {
         self.confirmation
             .confirmed
             .filter(|_| !self.awaits_second_opinion())
+    }
+
+    /// The newest sign of life that lacked only a cursor check, at this call or an earlier one.
+    pub(crate) fn caught_up_at(&mut self) -> Option<Instant> {
+        if self.is_up_to_date() {
+            self.confirmation.caught_up = self.confirmation.received;
+        }
+        self.confirmation.caught_up
+    }
+
+    /// The store had the cursor `stored` after the sign of life `alive_at`. The publisher was up to
+    /// date then, with the cursor `expected`.
+    pub(crate) fn cursor_checked(
+        &mut self,
+        alive_at: Instant,
+        expected: Option<Cursor>,
+        stored: Option<Cursor>,
+    ) {
+        // Whatever has happened since has an outcome of its own.
+        if self.cursor() != expected || !self.has_whole_stream() {
+            return;
+        }
+
+        if has_same_messages(stored, expected) {
+            self.inherit_confirmation(self.confirmation.received.min(Some(alive_at)));
+        }
+        if stored != expected && self.idle() {
+            self.verify();
+        }
     }
 
     /// The time that the command in flight confirms, if the state is certain to take it as it is. A
@@ -82,7 +109,7 @@ impl Sequencer {
         taken.confirms.filter(|_| taken.is_in_order)
     }
 
-    /// Whether the store has all that was received.
+    /// Whether the store has all that was received, by its latest outcome.
     pub(crate) fn is_up_to_date(&self) -> bool {
         self.idle() && self.has_whole_stream()
     }
@@ -138,7 +165,7 @@ impl Sequencer {
         };
 
         // No stored or queued message precedes the new connection.
-        if self.expected() == 0 && self.ready.is_empty() {
+        if self.cursor().is_some_and(|cursor| cursor.next == 0) && self.ready.is_empty() {
             self.awaits_first_message = false;
         }
 

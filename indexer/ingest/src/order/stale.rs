@@ -125,7 +125,7 @@ impl Sequencer {
         self.hold(live, self.held_limit());
     }
 
-    fn mark_suspect(&mut self) {
+    pub(super) fn mark_suspect(&mut self) {
         self.ready
             .push_front(AppendStep::MarkSuspect(self.incarnation()));
         self.raise_doubt(Note::MarkedSuspect);

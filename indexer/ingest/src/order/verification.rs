@@ -1,33 +1,26 @@
-//! Checks that the store still has what it acknowledged, after it was restored or failed over.
+//! Reacts to a cursor that has moved without this ingestor's messages.
 //!
-//! A busy publisher's next message reveals such a loss as a gap. An idle one has no next message.
+//! Another writer's batch may have come late, or the store was restored or failed over. A busy
+//! publisher's next message reveals that as a gap or a restart. An idle one has no next message, so its
+//! connection counts as new: a replay or a second opinion must show that the store is right.
 
 use proto_model::{Cursor, Trust};
 
-use super::work::AppendStep;
-use super::{Note, Sequencer, SequencerPhase, position};
+use super::{Sequencer, SequencerPhase, position};
 
-#[derive(Debug, Clone, Copy)]
+/// The cursor is to be read, unless a live message comes first.
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Verification {
-    /// The cursor that the store acknowledged before the possible loss.
-    acknowledged: Cursor,
-    is_connected: bool,
-    has_replayed: bool,
+    /// A store that stays behind this cursor has lost batches.
+    acknowledged: Option<Cursor>,
 }
 
 impl Sequencer {
-    /// The store may have lost batches.
-    pub(crate) fn verify(&mut self, is_connected: bool) {
-        let earlier = self
-            .verification
-            .map(|verification| verification.acknowledged);
-        self.verification = earlier
-            .or_else(|| self.cursor())
-            .map(|acknowledged| Verification {
-                acknowledged,
-                is_connected,
-                has_replayed: false,
-            });
+    /// The store may have another cursor than its latest outcome had.
+    pub(crate) fn verify(&mut self) {
+        let acknowledged = self.cursor();
+        self.verification
+            .get_or_insert(Verification { acknowledged });
     }
 
     /// Whether the state's cursor is to be read once nothing else is to be appended.
@@ -39,38 +32,54 @@ impl Sequencer {
         }
     }
 
-    /// Compares the cursor that was just read with the acknowledged one. Missing messages are
-    /// replayed, or else the publisher becomes `suspect`. A replay also confirms a publisher that a
-    /// restored store doubts.
-    pub(super) fn compare_cursor(&mut self) {
-        let Some(check) = self.verification.take() else {
+    /// Compares the cursor that was just read with the one `before`.
+    pub(super) fn compare_cursor(&mut self, before: Option<Cursor>) {
+        let Some(Verification { acknowledged }) = self.verification else {
             return;
         };
         let stored = self.cursor();
-        let acknowledged = check.acknowledged;
 
-        let is_behind = position(stored) < position(Some(acknowledged));
-        // The acknowledged trust says nothing here, because it may have risen since.
-        let is_doubted = stored.is_some_and(|stored| stored.trust <= Trust::Suspect);
-        let may_replay = check.is_connected && !check.has_replayed && self.is_replayable();
-        if (is_behind || is_doubted) && may_replay {
-            self.verification = Some(Verification {
-                has_replayed: true,
-                ..check
-            });
-            return self.connected();
+        if !has_same_messages(stored, before) {
+            self.cursor_moved();
+        } else if is_suspect(stored) && !is_suspect(before) && self.is_replayable() {
+            // A restored store doubts every publisher until a replay confirms it.
+            self.connected();
         }
 
-        let Some(stored) = stored else {
+        // The cursor is compared again after the replay.
+        if self.recovering() {
             return;
-        };
-        // A replay across several lost restarts counts only one incarnation.
-        let has_caught_up = check.has_replayed
-            && (stored.timestamp, stored.next) >= (acknowledged.timestamp, acknowledged.next);
-        if is_behind && !has_caught_up {
-            let step = AppendStep::MarkSuspect(Some(stored.incarnation));
-            self.ready.push_back(step);
-            self.raise_doubt(Note::MarkedSuspect);
+        }
+        self.verification = None;
+
+        // A store without leases has no other way to say that messages are missing.
+        let has_replayed = self.is_replayable() && !self.is_unverified();
+        if stored.is_some() && !has_replayed && position(stored) < position(acknowledged) {
+            self.mark_suspect();
         }
     }
+
+    /// The latest outcome has a cursor that its command does not explain. A replay that is due, or a
+    /// waiting message, finds out by itself whether the store is right.
+    pub(super) fn cursor_moved(&mut self) {
+        if !self.idle() {
+            return;
+        }
+
+        self.confirmation.withdraw();
+        let is_empty = self.cursor().is_some_and(|cursor| cursor.next == 0);
+        if !self.is_unverified() && (self.is_replayable() || !is_empty) {
+            self.connected();
+        }
+    }
+}
+
+/// Whether two cursors differ at most in their trust.
+pub(crate) fn has_same_messages(one: Option<Cursor>, other: Option<Cursor>) -> bool {
+    let messages = |cursor: Cursor| (cursor.incarnation, cursor.next, cursor.timestamp);
+    one.map(messages) == other.map(messages)
+}
+
+fn is_suspect(cursor: Option<Cursor>) -> bool {
+    cursor.is_some_and(|cursor| cursor.trust <= Trust::Suspect)
 }

@@ -9,6 +9,7 @@ use crate::decode::Topic;
 use crate::findings::Description;
 use crate::lease::Division;
 use crate::pool_engine::{PoolEngine, RankSockets};
+use crate::random::HashState;
 
 /// One connection to keep. If any part changes, the connection is made anew.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -31,7 +32,7 @@ type EnginesBySocket = BTreeMap<SocketAddr, BTreeSet<SocketAddr>>;
 #[derive(Debug)]
 pub(super) struct Plan {
     /// Each with the sockets at one of which its rank listens.
-    pub(super) subscriptions: HashMap<Subscription, Vec<SocketAddr>>,
+    pub(super) subscriptions: HashMap<Subscription, Vec<SocketAddr>, HashState>,
     /// The sockets that several engines name. Their owner is unknown, so they are not used.
     pub(super) contested: EnginesBySocket,
 }
@@ -89,7 +90,7 @@ impl Plan {
                 .get(&socket)
                 .is_some_and(|engines| engines.len() > 1)
         };
-        let mut subscriptions = HashMap::new();
+        let mut subscriptions = HashMap::default();
         for (mut subscription, mut sockets) in wanted {
             let socket = subscription.socket;
             if is_contested(socket) {

@@ -202,16 +202,6 @@ impl Publishers {
         });
     }
 
-    /// Checks every publisher's cursor, because the store may have lost batches.
-    pub(crate) fn verify(&mut self) {
-        self.drop_idle_matches(|_, _| true);
-        for publisher in self.known.keys().cloned().collect::<Vec<_>>() {
-            self.update(&publisher, |known, _| {
-                known.sequencer.verify(!known.connections.is_empty());
-            });
-        }
-    }
-
     /// Ends the blocks of an endpoint whose process was replaced. A connection that is open is one
     /// to the new process, whose replay or messages show the restart without losing its blocks.
     pub(crate) fn replaced(&mut self, endpoint: &Endpoint) {

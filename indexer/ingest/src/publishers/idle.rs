@@ -12,6 +12,8 @@
 //!   connections opened too soon after that for an engine restart. libzmq would have delivered any later
 //!   message.
 //!
+//! The publisher then stays heard for as long as its cursor does not move.
+//!
 //! A match can be wrong, because the connections may belong to another engine at that address which has
 //! never published. So the publisher is dropped from this lease if another ingestor's lease keeps
 //! naming it.
@@ -23,13 +25,14 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use indexer_store::IndexWriter;
-use proto_model::Publisher;
+use proto_model::{Cursor, Publisher};
 use tokio::time::Instant;
 
-use super::Publishers;
 use super::connections::OpenConnection;
+use super::{CursorCheck, Publishers};
 use crate::append::cursors;
 use crate::lease::{HEARD_WITHIN, Standing};
+use crate::order::has_same_messages;
 use crate::receive::queue::ConnectionId;
 use crate::receive::resolver::{ip_of, replay_address};
 use crate::zmtp::Dialler;
@@ -49,6 +52,8 @@ struct IdleEngine {
     connections: Vec<ConnectionId>,
     /// When the match was made. It tells the current check's result from that of an earlier match.
     matched_at: Instant,
+    /// The newest sign of life from before the cursor was last read.
+    confirmed_at: Option<Instant>,
     phase: IdlePhase,
 }
 
@@ -58,6 +63,7 @@ enum IdlePhase {
     /// The check has passed. `undisputed_at` is the last time that no other lease named the publisher.
     Heard {
         undisputed_at: Instant,
+        cursor: Cursor,
     },
     /// The check has failed, and is repeated after [`RETRY_AFTER`].
     Failed,
@@ -69,7 +75,8 @@ enum IdlePhase {
 pub(crate) struct IdleCheckResult {
     publisher: Publisher,
     matched_at: Instant,
-    is_up_to_date: bool,
+    /// `None` unless the store is up to date.
+    cursor: Option<Cursor>,
 }
 
 impl Publishers {
@@ -87,6 +94,7 @@ impl Publishers {
         for (publisher, connections) in self.idle_candidates(limit) {
             let checking = self.check_idle(&publisher, &connections, store);
             let engine = IdleEngine {
+                confirmed_at: alive_at(&connections, &self.connections),
                 connections,
                 matched_at: now,
                 phase: IdlePhase::Checking,
@@ -97,7 +105,7 @@ impl Publishers {
                 IdleCheckResult {
                     publisher,
                     matched_at: now,
-                    is_up_to_date: checking.await,
+                    cursor: checking.await,
                 }
             });
             checks.push(check);
@@ -111,13 +119,30 @@ impl Publishers {
             return;
         };
 
-        if check.is_up_to_date {
+        if let Some(cursor) = check.cursor {
             engine.phase = IdlePhase::Heard {
                 undisputed_at: Instant::now(),
+                cursor,
             };
             self.want_renewal();
         } else {
             engine.phase = IdlePhase::Failed;
+        }
+    }
+
+    /// Takes the cursor that the store has for a matched publisher.
+    pub(super) fn confirm_idle_match(&mut self, check: &CursorCheck, stored: Option<Cursor>) {
+        let Some(engine) = self.idle.by_publisher.get_mut(&*check.publisher) else {
+            return;
+        };
+
+        if has_same_messages(stored, engine.cursor()) {
+            engine.confirmed_at = engine.confirmed_at.max(Some(check.alive_at));
+        } else {
+            engine.phase = IdlePhase::Failed;
+            engine.matched_at = Instant::now();
+            self.lease.stop_hearing(&check.publisher, Instant::now());
+            self.want_renewal();
         }
     }
 
@@ -157,9 +182,7 @@ impl Publishers {
         }
         self.drop_idle_matches(|_, connections| connections.is_empty());
 
-        named
-            .filter(IdleEngine::is_heard)?
-            .heard_at(&self.connections)
+        named.filter(IdleEngine::is_heard)?.confirmed_at
     }
 
     /// Forgets failed checks that are due again, and stops hearing disputed publishers.
@@ -170,7 +193,7 @@ impl Publishers {
         });
 
         for (publisher, engine) in engines {
-            let IdlePhase::Heard { undisputed_at } = &mut engine.phase else {
+            let IdlePhase::Heard { undisputed_at, .. } = &mut engine.phase else {
                 continue;
             };
 
@@ -230,35 +253,39 @@ impl Publishers {
         publisher: &Publisher,
         connections: &[ConnectionId],
         store: &Arc<dyn IndexWriter>,
-    ) -> BoxFuture<'static, bool> {
+    ) -> BoxFuture<'static, Option<Cursor>> {
         let port = self.settings.replay_port;
-        let Some(address) =
-            port.and_then(|port| replay_address(&publisher.endpoint, port, publisher.rank.0))
-        else {
-            let follows_handover = |connection: &ConnectionId| {
-                let opened_at = self
-                    .connections
-                    .get(connection)
-                    .and_then(|open| open.opened_at);
-                opened_at.is_some_and(|time| self.lease.follows_handover(publisher, time))
-            };
-            let is_up_to_date =
-                !self.known.contains_key(publisher) && connections.iter().all(follows_handover);
-            return Box::pin(std::future::ready(is_up_to_date));
-        };
+        let replay =
+            port.and_then(|port| replay_address(&publisher.endpoint, port, publisher.rank.0));
+        if replay.is_none() && !self.follow_handover(publisher, connections) {
+            return Box::pin(std::future::ready(None));
+        }
 
         let replayer = self.replayer.clone();
         let publisher = publisher.clone();
         let store = Arc::clone(store);
         Box::pin(async move {
             let read = cursors(vec![publisher.clone()], &*store).await;
-            let Some(cursor) = read.ok().and_then(|mut all| all.pop()).flatten() else {
-                return false;
+            let cursor = read.ok()?.pop()??;
+
+            let Some(address) = replay else {
+                return Some(cursor);
             };
-            replayer
+            let is_up_to_date = replayer
                 .ends_at(Arc::new(publisher), &address, cursor)
-                .await
+                .await;
+            is_up_to_date.then_some(cursor)
         })
+    }
+
+    /// Whether all these connections opened right after the publisher's previous ingestor stopped.
+    fn follow_handover(&self, publisher: &Publisher, connections: &[ConnectionId]) -> bool {
+        let follows = |connection: &ConnectionId| {
+            let open = self.connections.get(connection);
+            let opened_at = open.and_then(|open| open.opened_at);
+            opened_at.is_some_and(|time| self.lease.follows_handover(publisher, time))
+        };
+        !self.known.contains_key(publisher) && connections.iter().all(follows)
     }
 }
 
@@ -267,6 +294,22 @@ impl IdleEngines {
         self.by_publisher
             .get(publisher)
             .is_some_and(IdleEngine::is_heard)
+    }
+
+    pub(super) fn cursor_checks(
+        &self,
+        open: &HashMap<ConnectionId, OpenConnection>,
+    ) -> impl Iterator<Item = CursorCheck> {
+        self.by_publisher
+            .iter()
+            .filter_map(move |(publisher, engine)| {
+                Some(CursorCheck {
+                    expected: Some(engine.cursor()?),
+                    alive_at: alive_at(&engine.connections, open)?,
+                    confirmed_at: engine.confirmed_at,
+                    publisher: Arc::new(publisher.clone()),
+                })
+            })
     }
 
     pub(super) fn standings<'a>(
@@ -279,7 +322,8 @@ impl IdleEngines {
             .filter(|(_, engine)| engine.is_heard());
         heard.map(move |(publisher, engine)| Standing {
             publisher,
-            heard_at: engine.heard_at(open),
+            heard_at: engine.confirmed_at,
+            caught_up_at: alive_at(&engine.connections, open),
             is_connected: true,
             is_dialled: false,
         })
@@ -287,16 +331,26 @@ impl IdleEngines {
 }
 
 impl IdleEngine {
-    /// The oldest of the connections' last signs of life, because any connection may be the engine's.
-    fn heard_at(&self, open: &HashMap<ConnectionId, OpenConnection>) -> Option<Instant> {
-        let signs = self
-            .connections
-            .iter()
-            .map(|connection| open.get(connection)?.alive_at);
-        signs.min().flatten()
+    /// The cursor at which it is heard.
+    fn cursor(&self) -> Option<Cursor> {
+        match self.phase {
+            IdlePhase::Heard { cursor, .. } => Some(cursor),
+            _ => None,
+        }
     }
 
     fn is_heard(&self) -> bool {
         matches!(self.phase, IdlePhase::Heard { .. })
     }
+}
+
+/// The oldest of the connections' last signs of life, because any connection may be the engine's.
+fn alive_at(
+    connections: &[ConnectionId],
+    open: &HashMap<ConnectionId, OpenConnection>,
+) -> Option<Instant> {
+    let signs = connections
+        .iter()
+        .map(|connection| open.get(connection)?.alive_at);
+    signs.min().flatten()
 }

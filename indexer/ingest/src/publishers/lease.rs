@@ -1,8 +1,7 @@
 //! Keeps the lease in step with the publishers and their batches.
 //!
 //! A publisher's first messages go in the batch of the renewal that names it, or after it. Otherwise
-//! an ingestor could die and leave behind blocks that no lease names. Once the lease has lapsed, all new
-//! batches wait for a renewal too. Only those that are in flight already are retried without one.
+//! an ingestor could die and leave behind blocks that no lease names.
 //!
 //! The messages that bring a new connection up to date go with a renewal too, so that readers get them
 //! and their trust at once.
@@ -32,6 +31,10 @@ impl Publishers {
         self.lease.earliest_renewal(Instant::now())
     }
 
+    pub(crate) fn store_has_leases(&self) -> bool {
+        self.lease.is_established()
+    }
+
     /// Whether publishers wait to go in the batch of the next renewal, and may.
     pub(crate) fn can_share_renewal(&self) -> bool {
         self.is_renewal_awaited && self.lease.is_established()
@@ -47,16 +50,13 @@ impl Publishers {
         }
 
         let in_batch: HashSet<_> = works.iter().map(|(publisher, _)| publisher).collect();
-        // After a lapse, a publisher may have expired, and the store would not take its messages.
-        let knows_cursors = !self.lease.may_have_lapsed(now);
         let dials_all = !self.settings.connect.is_empty();
         let mut standings = Vec::with_capacity(self.known.len());
         for (publisher, known) in &mut self.known {
             let sequencer = &mut known.sequencer;
-            let confirmed = sequencer.confirm();
             let with_batch = sequencer
                 .confirmed_by_command()
-                .filter(|_| knows_cursors && in_batch.contains(publisher));
+                .filter(|_| known.is_joining && in_batch.contains(publisher));
             if with_batch.is_some() || sequencer.is_up_to_date() {
                 known.is_joining = false;
             }
@@ -64,7 +64,8 @@ impl Publishers {
 
             standings.push(Standing {
                 publisher,
-                heard_at: confirmed.max(with_batch),
+                heard_at: sequencer.confirmed_at().max(with_batch),
+                caught_up_at: sequencer.caught_up_at(),
                 is_connected: !known.connections.is_empty(),
                 is_dialled: known.is_pooled || dials_all,
             });
@@ -180,10 +181,9 @@ impl Publishers {
     }
 
     /// Whether the publisher's next command must go in the batch of a renewal.
-    pub(super) fn needs_renewal(&self, publisher: &Publisher, now: Instant) -> bool {
+    pub(super) fn needs_renewal(&self, publisher: &Publisher) -> bool {
         let needs_it = |known: &TrackedPublisher| {
             !known.is_leased
-                || self.lease.may_have_lapsed(now)
                 || (known.is_joining && known.sequencer.is_one_command_behind(COMMAND_BYTES))
         };
         self.lease.is_in_use() && self.known.get(publisher).is_some_and(needs_it)

@@ -19,6 +19,7 @@ use super::{HANDSHAKE_TIMEOUT, ReceiveContext};
 use crate::address::TcpAddress;
 use crate::findings::{Description, FindingKind};
 use crate::network;
+use crate::random;
 use crate::zmtp::{Dialler, ZmtpConnection, ZmtpError};
 
 /// How often names are looked up again.
@@ -190,7 +191,7 @@ impl Redialler {
                 }
             }
 
-            let pause = tokio::time::sleep(self.backoff.delay(failures));
+            let pause = tokio::time::sleep(random::delay(self.backoff, failures));
             stop.run_until_cancelled(pause).await;
             next = addresses();
         }

@@ -5,9 +5,8 @@
 //!         └─ network: any link may be cut, in one direction or in both ─┘
 //! ```
 //!
-//! All of an ingestor above TCP is the product's code. A seed fixes the faults and the engines' work.
-//! It does not fix the ingestors' random pauses and bids, so a violation may need several runs to
-//! repeat. `docs/contributing/testing.md` has the commands.
+//! All of an ingestor above TCP is the product's code. A seed fixes the whole run.
+//! `docs/contributing/testing.md` has the commands.
 
 mod checks;
 mod server;
@@ -19,18 +18,19 @@ use std::time::Duration;
 
 use common_server::metrics::Registry;
 use indexer_store::{StateSettings, configuring};
-use proto_model::Rules;
+use parking_lot::Mutex;
+use proto_model::{Command, Rules};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::checks::UnbrokenHearing;
+use self::checks::{TrueScores, UnbrokenHearing};
 use self::server::EngineServer;
-use self::store_link::StoreLink;
+use self::store_link::{BatchKind, LateBatches, StoreLink};
 use super::network::{Machine, Network, address_of, events_port};
 use super::scorer::Scorer;
 use super::store::{Store, first_configuration};
-use super::{Random, publisher};
+use super::{Random, publisher, random};
 use crate::expiry::Expiry;
 use crate::ingestor::Ingestor;
 use crate::pool_engine::{EngineCondition, PoolEngine, RankSockets};
@@ -85,6 +85,8 @@ enum Step {
     StartIngestor(usize),
     /// By this many seconds.
     SetStoreClock(i64),
+    /// The next such batch of any ingestor arrives after this many seconds.
+    Delay(BatchKind, u64),
 }
 
 struct Cluster {
@@ -93,6 +95,7 @@ struct Cluster {
     ticks: u64,
     network: Arc<Network>,
     store: Arc<Store>,
+    late: Arc<Mutex<LateBatches>>,
     engines: Vec<EngineServer>,
     ingestors: [Option<RunningIngestor>; INGESTORS],
     /// The ingestors that hand over, and the expiry of each ingestor.
@@ -100,6 +103,7 @@ struct Cluster {
     scorer: Scorer,
     /// A scorer that is never cut off, and so shows what the store has.
     observer: Scorer,
+    true_scores: TrueScores,
     unbroken: UnbrokenHearing,
     /// Which engines work. The others are idle.
     is_busy: [bool; KEPT.len()],
@@ -120,6 +124,7 @@ impl Cluster {
         let configured = store.apply(&configuring(first_configuration(rules), false));
         configured.expect("the store is open");
 
+        random::install(Random(seed).fork());
         let mut cluster = Self {
             random: Random(seed),
             began: Instant::now(),
@@ -133,6 +138,8 @@ impl Cluster {
             tasks: JoinSet::new(),
             scorer: Scorer::caught_up(&store),
             observer: Scorer::caught_up(&store),
+            late: Arc::default(),
+            true_scores: TrueScores::default(),
             unbroken: UnbrokenHearing::default(),
             is_busy: [false; KEPT.len()],
             trace: Vec::new(),
@@ -149,10 +156,7 @@ impl Cluster {
         self.note(format!("{step:?}"));
         match step {
             Step::Cut(from, to) => self.network.cut(from, to),
-            Step::Separate(one, other) => {
-                self.network.cut(one, other);
-                self.network.cut(other, one);
-            }
+            Step::Separate(one, other) => self.network.separate(one, other),
             Step::Mend(one, other) => self.network.mend(one, other),
             Step::MendAll => self.network.mend_all(),
             Step::Refuse { engine, ingestor } => {
@@ -181,6 +185,12 @@ impl Cluster {
                 }
             }
             Step::SetStoreClock(seconds) => self.store.shift_clock(seconds),
+            Step::Delay(kind, seconds) => {
+                self.late
+                    .lock()
+                    .delays
+                    .insert(kind, Duration::from_secs(seconds));
+            }
         }
     }
 
@@ -189,6 +199,7 @@ impl Cluster {
         let link = Arc::new(StoreLink {
             store: Arc::clone(&self.store),
             network: Arc::clone(&self.network),
+            late: Arc::clone(&self.late),
             ingestor: Machine::Ingestor(number),
             ended: ended.clone(),
         });
@@ -270,15 +281,30 @@ impl Cluster {
 
     async fn check(&mut self) -> Result<(), Violation> {
         self.observer.read(&self.store, usize::MAX).await;
+        self.observer.note_unleased();
         if self.network.joins(Machine::Scorer, Machine::Store) {
             self.scorer.read(&self.store, usize::MAX).await;
+
+            // A real scorer also dates a change by when the store applied it.
+            self.scorer
+                .unleased_since
+                .clone_from(&self.observer.unleased_since);
+            if let Some(lease) = self.scorer.lease_for_adoption() {
+                self.store.append(&Command::RenewLease(lease));
+            }
         }
+
         let ended_watches = self.observer.ended_watches + self.scorer.ended_watches;
         assert_eq!(ended_watches, 0, "the ring has every change");
 
+        let disturbed = std::mem::take(&mut self.late.lock().disturbed);
         let is_running = |ingestor: usize| self.ingestors[ingestor].is_some();
         for engine in &self.engines {
-            checks::score_was_true(&self.scorer, engine)?;
+            if disturbed.contains(&engine.publisher.endpoint) {
+                self.unbroken.begin_again(engine);
+            }
+            self.true_scores
+                .check(&self.scorer, &self.observer, engine)?;
             self.unbroken
                 .check(&self.observer, engine, &self.network, is_running)?;
         }

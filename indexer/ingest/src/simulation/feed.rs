@@ -79,7 +79,9 @@ impl Feed {
 
     /// The store may have lost batches.
     pub(super) fn verify_store(&mut self) {
-        self.sequencer.verify(self.connected);
+        if self.connected {
+            self.sequencer.verify();
+        }
     }
 
     pub(super) fn receive(&mut self, messages: usize) {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split};
 use tokio::net::TcpStream;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc};
 use tokio::time::sleep;
 
 /// How long bytes take over a link that works.
@@ -57,7 +57,9 @@ pub(super) struct Accepted {
 #[derive(Default)]
 pub(super) struct Network {
     /// From and to.
-    cuts: watch::Sender<BTreeSet<(Machine, Machine)>>,
+    cuts: Mutex<BTreeSet<(Machine, Machine)>>,
+    /// A watch channel would wake its receivers in a random order.
+    mended: Notify,
     /// Ingestors and the engines whose firewalls refuse their new connections.
     pub(super) refusals: Mutex<BTreeSet<(usize, usize)>>,
     listeners: Mutex<BTreeMap<usize, mpsc::UnboundedSender<Accepted>>>,
@@ -104,32 +106,39 @@ impl Network {
     }
 
     pub(super) fn cut(&self, from: Machine, to: Machine) {
-        self.cuts.send_if_modified(|cuts| cuts.insert((from, to)));
+        self.cuts.lock().insert((from, to));
+    }
+
+    pub(super) fn separate(&self, one: Machine, other: Machine) {
+        self.cut(one, other);
+        self.cut(other, one);
     }
 
     /// Mends both directions.
     pub(super) fn mend(&self, one: Machine, other: Machine) {
-        self.cuts.send_modify(|cuts| {
-            cuts.remove(&(one, other));
-            cuts.remove(&(other, one));
-        });
+        let mut cuts = self.cuts.lock();
+        cuts.remove(&(one, other));
+        cuts.remove(&(other, one));
+        self.mended.notify_waiters();
     }
 
     pub(super) fn mend_all(&self) {
-        self.cuts.send_modify(BTreeSet::clear);
+        self.cuts.lock().clear();
+        self.mended.notify_waiters();
         self.refusals.lock().clear();
     }
 
     /// Whether both directions work.
     pub(super) fn joins(&self, one: Machine, other: Machine) -> bool {
-        let cuts = self.cuts.borrow();
+        let cuts = self.cuts.lock();
         !cuts.contains(&(one, other)) && !cuts.contains(&(other, one))
     }
 
     /// Returns when something that is sent now has arrived.
     pub(super) async fn carry(&self, from: Machine, to: Machine) {
-        let mut cuts = self.cuts.subscribe();
-        drop(cuts.wait_for(|cuts| !cuts.contains(&(from, to))).await);
+        while self.cuts.lock().contains(&(from, to)) {
+            self.mended.notified().await;
+        }
         sleep(LATENCY).await;
     }
 

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
 use indexer_store::{IndexWatch, WatchItem, WatchStream};
-use proto_model::{Delta, Hearing, IngestorId, Lease, Medium, Publisher, Revision, Trust};
+use proto_model::{
+    Delta, Hearing, IngestorId, Lease, LeaseRenewal, Medium, Publisher, Revision, Trust,
+};
 use scorer_index::{IndexLimits, PrefixIndex, Scratch};
 use tokio::time::Instant;
 
@@ -34,6 +36,8 @@ pub(super) struct Scorer {
     doubted: BTreeMap<Publisher, Content>,
     /// Each with the time of its renewal. Snapshots add none.
     leases: BTreeMap<IngestorId, (Lease, Instant)>,
+    /// The publishers that lack a required lease, as of [`Self::note_unleased`].
+    pub(super) unleased_since: BTreeMap<Publisher, Instant>,
 }
 
 impl Scorer {
@@ -50,6 +54,7 @@ impl Scorer {
             replica: Replica::default(),
             doubted: BTreeMap::new(),
             leases: BTreeMap::new(),
+            unleased_since: BTreeMap::new(),
         }
     }
 
@@ -133,8 +138,37 @@ impl Scorer {
         is_live.then_some(cursor.trust)
     }
 
-    /// Whether leases name the publisher, and none vouches for it.
+    pub(super) fn note_unleased(&mut self) {
+        let before = std::mem::take(&mut self.unleased_since);
+        let leases = self.leases.values().map(|(lease, _)| lease);
+
+        for publisher in self.replica.publishers.keys() {
+            let is_named = leases
+                .clone()
+                .any(|lease| lease.entry_of(publisher).is_some());
+            if !is_named && Lease::are_required(leases.clone()) {
+                let since = before.get(publisher).copied().unwrap_or_else(Instant::now);
+                self.unleased_since.insert(publisher.clone(), since);
+            }
+        }
+    }
+
+    pub(super) fn lease_for_adoption(&self) -> Option<LeaseRenewal> {
+        let unleased = self.unleased_since.keys();
+        let unheard: Vec<_> = unleased
+            .filter(|publisher| self.is_unheard(publisher))
+            .cloned()
+            .collect();
+        let (any_lease, _) = self.leases.values().next()?;
+        (!unheard.is_empty()).then(|| LeaseRenewal::for_adoption(unheard, any_lease.term.heard_at))
+    }
+
+    /// Whether the publisher needs a lease, and none vouches for it.
     pub(super) fn is_unheard(&self, publisher: &Publisher) -> bool {
+        if let Some(since) = self.unleased_since.get(publisher) {
+            return since.elapsed() >= Lease::DURATION;
+        }
+
         let mut hearing = Hearing::default();
         for (lease, renewed_at) in self.leases.values() {
             if let Some(entry) = lease.entry_of(publisher) {

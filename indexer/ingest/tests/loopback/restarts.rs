@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use indexer_ingest::{BindSettings, IngestSettings};
-use proto_model::Trust;
+use indexer_store::IndexWriter;
+use proto_model::{Batch, Command, Trust};
 use serde_json::json;
 
 use crate::engine::{Engine, Peers};
@@ -89,6 +90,37 @@ async fn ingestor_restart_keeps_idle_engine_live_until_it_exits() {
         .await;
     };
     tokio::join!(run(false), run(true));
+}
+
+#[tokio::test]
+async fn idle_engine_behind_a_silent_connection_is_heard_until_its_cursor_moves() {
+    let mut peers = Peers::start().await;
+    let mut engine = Engine::new("127.0.0.1:8000", 1);
+    let (rig, settings) = start(&mut peers, &mut engine, false).await;
+    let rig = restart(rig, &settings).await;
+    eventually(|| async { is_heard(&rig, &engine) }, || "heard".to_owned()).await;
+
+    let first_heard_at = rig.heard_at(&engine).expect("heard");
+    let is_confirmed = || async {
+        rig.heard_at(&engine)
+            .is_some_and(|time| time.0 > first_heard_at.0 + 500_000)
+    };
+    eventually(is_confirmed, || "a later sign of life".to_owned()).await;
+
+    let commands = vec![Command::EndpointRemoved {
+        endpoint: publisher(&engine).endpoint,
+        rank: None,
+    }];
+    rig.store
+        .append(&Batch { commands })
+        .await
+        .expect("appended");
+
+    eventually(
+        || async { !is_heard(&rig, &engine) },
+        || "unheard".to_owned(),
+    )
+    .await;
 }
 
 #[tokio::test]

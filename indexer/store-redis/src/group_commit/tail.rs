@@ -91,8 +91,13 @@ fn weight(payload: &[u8]) -> usize {
 }
 
 /// Routes are hints, and one that is recorded again later would count as a new use. A lease is
-/// renewed anyway. A lost answer leaves its question open, so scorers answer again.
+/// renewed anyway. A lost answer leaves its question open, so scorers answer again. A command without
+/// messages only reads a cursor.
 fn is_worth_repeating(command: &Command) -> bool {
+    if let Command::Events(events) = command {
+        return !events.messages.is_empty();
+    }
+
     !matches!(
         command,
         Command::RouteRecorded(_)

@@ -147,14 +147,12 @@ async fn copies_that_diverged_under_the_older_format_become_equal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_writer_learns_that_redis_may_have_lost_batches() {
+async fn writer_begins_and_configures_a_new_history_after_redis_has_lost_its_data() {
     let mut server = Server::start().await;
     let store = connect(settings(&server, 10, false)).await;
     let first = append(&store, &one(&publisher(1, 0), 0)).await;
-    assert_eq!(store.losses(), 0);
     server.start_again().await;
     let second = append(&store, &batch(Vec::new())).await;
-    assert_eq!(store.losses(), 1);
     assert_ne!(first.history, second.history);
     until(&server, "configuration", |it| it == Some("5 10")).await;
 }

@@ -17,7 +17,6 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use common_server::channel::{ChannelPool, KeptChannel};
 use common_server::metrics::Registry;
-use parking_lot::Mutex;
 use proto_model::Batch;
 
 use self::diagnosis::Warnings;
@@ -60,7 +59,6 @@ struct ClientState {
     slow_link: SlowLink,
     metrics: ClientMetrics,
     warnings: Warnings,
-    acknowledged: Mutex<append::Acknowledged>,
 }
 
 impl RemoteStore {
@@ -75,7 +73,6 @@ impl RemoteStore {
             settings,
             metrics: ClientMetrics::default(),
             warnings: Warnings::default(),
-            acknowledged: Mutex::default(),
         };
         Ok(Self {
             shared: Arc::new(shared),
@@ -106,10 +103,6 @@ impl IndexWriter for RemoteStore {
             return Err(AppendError::TooLarge { bytes, limit });
         }
         append::append(&self.shared, batch).await
-    }
-
-    fn losses(&self) -> u64 {
-        self.shared.acknowledged.lock().losses
     }
 }
 

@@ -196,6 +196,6 @@ fn an_empty_replay_confirms_a_restored_engine_without_events() {
         assert_eq!(next_and_trust(&state), (0, Trust::Exact));
 
         configure(&mut state, true);
-        sequencer.verify(true);
+        sequencer.verify();
     }
 }

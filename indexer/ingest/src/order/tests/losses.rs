@@ -1,6 +1,7 @@
-//! An idle publisher whose store may have lost batches.
+//! An idle publisher whose store may have lost batches, or taken another writer's.
 
 use proto_model::{Cursor, Incarnation, Trust};
+use tokio::time::Instant;
 
 use super::super::*;
 use super::steps::{append, at, cursor, entry, replay, rules, take};
@@ -10,7 +11,7 @@ fn verified(replayable: bool, found: Option<Cursor>) -> Sequencer {
     let mut sequencer = Sequencer::new(rules(replayable));
     (0..5).for_each(|sequence| sequencer.live(entry(sequence, 100 + sequence), true, true));
     append(&mut sequencer, &[0, 1, 2, 3, 4], &at(cursor(1, 5, 104)));
-    sequencer.verify(true);
+    sequencer.verify();
     answer(&mut sequencer, found);
     sequencer
 }
@@ -27,9 +28,40 @@ fn suspect_at(next: u64) -> Work {
 }
 
 #[test]
-fn store_verification_starts_no_replay_if_no_message_was_lost() {
-    for found in [cursor(1, 5, 104), cursor(1, 9, 108), cursor(2, 0, 0)] {
-        assert!(!verified(true, found).has_work());
+fn store_verification_starts_no_replay_if_the_cursor_has_not_moved() {
+    assert!(verified(true, cursor(1, 5, 104)).is_up_to_date());
+}
+
+#[test]
+fn cursor_that_another_writer_has_moved_counts_as_a_new_connection() {
+    for (found, from) in [
+        (cursor(1, 9, 108), 8),
+        (cursor(1, 5, 99), 4),
+        (cursor(2, 0, 0), 0),
+        (None, 0),
+    ] {
+        let mut sequencer = verified(true, found);
+        assert_eq!(replay(&mut sequencer, found).from, from);
+    }
+
+    let without_replay = verified(false, cursor(1, 9, 108));
+    assert!(without_replay.is_unverified() && !without_replay.has_work());
+}
+
+#[test]
+fn sign_of_life_of_an_idle_engine_is_confirmed_only_by_an_unchanged_cursor() {
+    let expected = cursor(1, 5, 104);
+    for (stored, is_confirmed) in [(expected, true), (cursor(1, 6, 105), false), (None, false)] {
+        let mut sequencer = verified(true, expected);
+        let now = Instant::now();
+        sequencer.alive(now);
+        assert_eq!(sequencer.caught_up_at(), Some(now));
+        assert_eq!(sequencer.confirmed_at(), None);
+
+        sequencer.cursor_checked(now, expected, stored);
+
+        assert_eq!(sequencer.confirmed_at().is_some(), is_confirmed);
+        assert_eq!(sequencer.has_work(), !is_confirmed);
     }
 }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use proto_model::{Incarnation, Lease, Medium, Trust};
 use tokio::time::Instant;
 
-use super::Violation;
 use super::server::{EngineServer, Subscription};
+use super::{TICK, Violation};
 use crate::simulation::network::{Machine, Network};
 use crate::simulation::replica::{Content, Known};
 use crate::simulation::scorer::Scorer;
@@ -20,23 +20,50 @@ const SETTLING_TIME: Duration = Duration::from_secs(13);
 ///
 /// An index without blocks is left out. It promises no hit, and nothing shows an ingestor that an
 /// idle engine without a replay has published before they met.
-pub(super) fn score_was_true(scorer: &Scorer, engine: &EngineServer) -> Result<(), Violation> {
+///
+/// The state cannot reject a late batch for a publisher that has no message. So if readers believe
+/// such a publisher, its first blocks may be wrong for as long as a lease lasts.
+#[derive(Default)]
+pub(super) struct TrueScores {
+    /// By engine: when the store last had no message of it, and no lease that made it unheard.
+    believed_empty_at: BTreeMap<usize, Instant>,
+}
+
+impl TrueScores {
+    /// `store` has read everything.
+    pub(super) fn check(
+        &mut self,
+        scorer: &Scorer,
+        store: &Scorer,
+        engine: &EngineServer,
+    ) -> Result<(), Violation> {
+        let publisher = &engine.publisher;
+        if store.known(publisher).next_sequence() == 0 && !store.is_unheard(publisher) {
+            self.believed_empty_at.insert(engine.number, Instant::now());
+        }
+
+        let believed_empty_at = self.believed_empty_at.get(&engine.number);
+        let may_be_late =
+            believed_empty_at.is_some_and(|time| time.elapsed() <= Lease::DURATION + TICK);
+        if may_be_late || was_true(scorer, engine) {
+            return Ok(());
+        }
+        Err(Violation::UntrueScore(engine.number))
+    }
+}
+
+fn was_true(scorer: &Scorer, engine: &EngineServer) -> bool {
     let publisher = &engine.publisher;
     let content = scorer.known(publisher).listed(Medium::Gpu);
     let mut recent = held_within(engine, Lease::DURATION);
-    let was_true = match scorer.live_trust(publisher) {
+    match scorer.live_trust(publisher) {
         Some(Trust::Exact) => content.is_empty() || recent.any(|held| held == content),
         Some(Trust::Partial) => {
             let undoubted = scorer.undoubted(publisher);
             recent.any(|held| held.is_superset(&undoubted))
         }
         _ => true,
-    };
-
-    if was_true {
-        return Ok(());
     }
-    Err(Violation::UntrueScore(engine.number))
 }
 
 /// The contents that the engine has had lately, newest first.
@@ -72,6 +99,17 @@ struct Connection {
 }
 
 impl UnbrokenHearing {
+    /// Messages are delayed, or a removal or a doubt has arrived late. No ingestor can prevent that,
+    /// and [`has_healed`] checks the result.
+    pub(super) fn begin_again(&mut self, engine: &EngineServer) {
+        for subscription in engine.subscriptions() {
+            if let Some(connection) = self.connections.get_mut(&(engine.number, subscription)) {
+                connection.opened_at = Instant::now();
+                connection.right = None;
+            }
+        }
+    }
+
     /// `store` has read everything.
     pub(super) fn check(
         &mut self,

@@ -1,12 +1,16 @@
 //! Random schedules, and fixed ones for the faults that leases exist for.
 
+mod late_batches;
+
 use std::time::Duration;
 
-use proto_model::{Medium, Rules};
+use proto_model::{Command, Medium, Rules};
 
 use super::checks::has_healed;
 use super::server::EngineServer;
+use super::store_link::BatchKind;
 use super::{Cluster, FORGET_AFTER, INGESTORS, KEPT, Machine, Step, Violation, publisher};
+use crate::simulation::network::LATENCY;
 use crate::simulation::{Random, WARM_MESSAGES};
 
 /// The engines of [`KEPT`] that keep all their messages, a few, and none.
@@ -14,7 +18,10 @@ const WHOLE_REPLAY: usize = 0;
 const SHORT_REPLAY: usize = 2;
 const NO_REPLAY: usize = 3;
 
-const STEPS: usize = 30;
+const STEPS: usize = 34;
+
+/// How late a batch arrives. The longest delays outlast the expiry of an engine.
+const DELAY_SECONDS: [u64; 4] = [2, 8, 25, 45];
 
 fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -29,8 +36,9 @@ fn draw(random: &mut Random) -> Step {
         _ => [Machine::Scorer, Machine::Store],
     };
     let from = random.below(2);
+    let delay = random.pick(&DELAY_SECONDS);
 
-    match random.below(100) {
+    match random.below(112) {
         0..12 => Step::Cut(link[from], link[1 - from]),
         12..24 => Step::Separate(link[0], link[1]),
         24..36 => Step::Mend(link[0], link[1]),
@@ -42,7 +50,11 @@ fn draw(random: &mut Random) -> Step {
         78..82 => Step::KillIngestor(ingestor),
         82..86 => Step::StopIngestor(ingestor),
         86..98 => Step::StartIngestor(ingestor),
-        _ => Step::SetStoreClock([-3600, 3600][from]),
+        98..100 => Step::SetStoreClock([-3600, 3600][from]),
+        100..105 => Step::Delay(BatchKind::FirstMessage, delay),
+        105..107 => Step::Delay(BatchKind::Messages, delay),
+        107..109 => Step::Delay(BatchKind::Doubt, delay),
+        _ => Step::Delay(BatchKind::Removal, delay),
     }
 }
 
@@ -98,7 +110,8 @@ impl Cluster {
         for ingestor in 0..INGESTORS {
             self.take(Step::StartIngestor(ingestor)).await;
         }
-        self.run_for(3 * FORGET_AFTER).await?;
+        let last_arrival = self.late.lock().stop_delaying();
+        self.run_for(last_arrival + 3 * FORGET_AFTER).await?;
 
         for engine in &self.engines {
             has_healed(&self.scorer, engine)?;
@@ -110,32 +123,20 @@ impl Cluster {
 
     /// An idle ingestor appends one renewal a second.
     async fn check_idle_appends(&mut self) -> Result<(), Violation> {
-        // While the store has no message of an engine without a replay, nothing shows whether an
-        // ingestor's backlog is of the engine's current run. Until the engine's next message, that
-        // ingestor also offers its backlog and asks for a second opinion every second.
-        if self.scorer.known(&publisher(NO_REPLAY)).next_sequence() == 0 {
-            self.require_appends_per_second(3).await?;
-            self.work(NO_REPLAY);
-            self.run_for(seconds(10)).await?;
-        }
-        self.require_appends_per_second(1).await
-    }
-
-    async fn require_appends_per_second(&mut self, per_ingestor: u64) -> Result<(), Violation> {
         let before = self.store.watched.revision();
         self.run_for(seconds(3)).await?;
 
         // Both ends of the three seconds can have appends.
         let appends = self.store.watched.revision().0 - before.0;
-        if appends > 4 * per_ingestor * INGESTORS as u64 {
+        if appends > 4 * INGESTORS as u64 {
             return Err(Violation::IdleAppends(appends));
         }
         Ok(())
     }
 }
 
-/// The violation and the steps that led to it.
-fn run(seed: u64) -> Result<(), String> {
+/// The steps with the store's state at each, as an error if they led to a violation.
+fn run(seed: u64) -> Result<String, String> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build();
 
@@ -149,11 +150,18 @@ fn run(seed: u64) -> Result<(), String> {
         cluster.settle(INGESTORS).await;
 
         let result = cluster.run_schedule(&mut Random(!seed)).await;
-        result.map_err(|violation| {
-            cluster.note(format!("{violation:?}"));
-            format!("seed {seed}: {violation:?}\n{}", cluster.trace.join("\n"))
-        })
+        cluster.note(format!("{:?}", cluster.store.state().fingerprint()));
+        let trace = cluster.trace.join("\n");
+        match result {
+            Ok(()) => Ok(trace),
+            Err(violation) => Err(format!("seed {seed}: {violation:?}\n{trace}")),
+        }
     })
+}
+
+#[test]
+fn same_seed_repeats_every_change_of_the_store() {
+    assert_eq!(run(12), run(12));
 }
 
 #[test]
@@ -163,22 +171,27 @@ fn a_dozen_seeds_keep_the_invariants() {
     }
 }
 
-/// `KVATLAS_SEEDS` is the first seed. No seed begins after `KVATLAS_MINUTES`, by default 60.
+/// `KVATLAS_SEEDS` is one seed or a range. No seed begins after `KVATLAS_MINUTES`, by default 60.
 #[test]
 #[ignore = "takes an hour; a command of its own"]
 #[expect(clippy::disallowed_methods, reason = "a test has no other arguments")]
 #[expect(clippy::print_stdout, reason = "the result of a command")]
 fn many_seeds_keep_the_invariants() {
-    let number = |name, default: u64| match std::env::var(name) {
-        Ok(text) => text.trim_end_matches('.').parse().expect("a number"),
-        Err(_) => default,
+    let number = |text: &str, default: u64| match text {
+        "" => default,
+        _ => text.parse().expect("a number"),
     };
-    let first = number("KVATLAS_SEEDS", 0);
-    let end = std::time::Instant::now() + seconds(60 * number("KVATLAS_MINUTES", 60));
+    let text = std::env::var("KVATLAS_SEEDS").unwrap_or_else(|_| "0..".to_owned());
+    let seeds = match text.split_once("..") {
+        Some((first, end)) => number(first, 0)..number(end, u64::MAX),
+        None => number(&text, 0)..number(&text, 0) + 1,
+    };
+    let minutes = std::env::var("KVATLAS_MINUTES").unwrap_or_default();
+    let end = std::time::Instant::now() + seconds(60 * number(&minutes, 60));
 
     let (mut done, mut failed) = (0, 0);
-    while std::time::Instant::now() < end {
-        if let Err(trace) = run(first + done) {
+    for seed in seeds.take_while(|_| std::time::Instant::now() < end) {
+        if let Err(trace) = run(seed) {
             println!("{trace}");
             failed += 1;
         }
@@ -354,9 +367,7 @@ async fn ingestor_back_from_partition_leases_an_expired_engine_as_unheard_until_
         for _ in 0..150 {
             cluster.run_for(super::TICK).await.expect("no violation");
             let has_lease = cluster.scorer.leases() == 2;
-            if is_listed(&cluster) {
-                assert!(has_lease);
-            } else if has_lease {
+            if has_lease && !is_listed(&cluster) {
                 assert!(cluster.scorer.is_unheard(&publisher(engine)));
             }
         }
@@ -496,4 +507,43 @@ async fn busy_fleet_causes_few_batches_and_a_single_busy_engine_is_not_delayed()
 
     assert!((35..=50).contains(&batches[1]), "{batches:?}");
     assert!(batches[2] > 100, "{batches:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_engines_stay_exact_through_an_outage_of_the_store_of_five_seconds() {
+    for ticks_before in (0..20).step_by(3) {
+        let mut cluster = Cluster::settled(12, Rules::NEWEST, 1).await;
+        cluster
+            .run_for(super::TICK * ticks_before)
+            .await
+            .expect("no violation");
+        cluster
+            .take(Step::Separate(Machine::Ingestor(0), Machine::Store))
+            .await;
+        cluster.wait(5).await;
+        cluster.take(Step::MendAll).await;
+
+        // Two renewals can be closer together than a tick.
+        for _ in 0..300 {
+            cluster.check().await.expect("no violation");
+            assert!((0..KEPT.len()).all(|engine| cluster.is_exact(engine)));
+            tokio::time::sleep(LATENCY).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_engine_that_the_store_has_lost_is_replayed_with_and_without_leases() {
+    for rules in [Rules::SECOND, Rules::NEWEST] {
+        let mut cluster = Cluster::settled(13, rules, 1).await;
+
+        let endpoint = publisher(WHOLE_REPLAY).endpoint;
+        cluster.store.append(&Command::EndpointRemoved {
+            endpoint,
+            rank: None,
+        });
+        cluster.wait(5).await;
+
+        assert!(cluster.is_right(WHOLE_REPLAY), "{rules:?}");
+    }
 }

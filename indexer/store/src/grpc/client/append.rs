@@ -6,7 +6,7 @@ use common_server::channel::KeptChannel;
 use common_server::telemetry::inject_current;
 use proto_api::StoreFailure;
 use proto_api::v1::store_client::StoreClient;
-use proto_model::{Batch, HistoryId, Revision};
+use proto_model::{Batch, HistoryId};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Request;
 
@@ -28,33 +28,6 @@ const REPLY_BYTES_MAX: usize = 64 << 20;
 /// A shorter attempt would only time out, and hide why the previous one failed.
 const ATTEMPT_MIN: Duration = Duration::from_millis(10);
 
-/// The store's latest answers, by which a store that has lost batches is noticed.
-#[derive(Debug, Default)]
-pub(super) struct Acknowledged {
-    newest: Option<(Option<HistoryId>, Revision)>,
-    pub(super) losses: u64,
-}
-
-impl Acknowledged {
-    /// `before` was the newest answer when the append began. Concurrent ones come in any order.
-    fn record(&mut self, before: Option<(Option<HistoryId>, Revision)>, appended: &Appended) {
-        let is_lost = before.is_some_and(|(history, revision)| {
-            history != appended.history || revision >= appended.revision
-        });
-        if is_lost {
-            self.losses += 1;
-        }
-
-        if is_lost
-            || self
-                .newest
-                .is_none_or(|(_, newest)| newest < appended.revision)
-        {
-            self.newest = Some((appended.history, appended.revision));
-        }
-    }
-}
-
 /// Sends the batch until it is accepted, refused permanently, or the deadline has passed.
 pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Appended, AppendError> {
     let begun = Instant::now();
@@ -69,11 +42,7 @@ pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Append
         tried: 0,
     };
 
-    let before = client.acknowledged.lock().newest;
     let result = attempts.run().await;
-    if let Ok(appended) = &result {
-        client.acknowledged.lock().record(before, appended);
-    }
 
     client.metrics.append_ended(match &result {
         Ok(_) => "ok",
