@@ -33,8 +33,14 @@ pub fn block_on<T>(call: impl Future<Output = Result<T>>) -> T {
 
 /// Repeats `attempt` until it returns a value, at most for [`LIMIT`].
 #[track_caller]
-pub fn wait_for<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
-    let backoff = Backoff::new(LIMIT);
+pub fn wait_for<T>(what: &str, attempt: impl FnMut() -> Option<T>) -> T {
+    wait_within(LIMIT, what, attempt)
+}
+
+/// As [`wait_for`], where the product promises a shorter time.
+#[track_caller]
+pub fn wait_within<T>(limit: Duration, what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+    let backoff = Backoff::new(limit);
     loop {
         let began = Instant::now();
         if let Some(found) = attempt() {
@@ -42,7 +48,7 @@ pub fn wait_for<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
         }
 
         let Some(pause) = backoff.next_pause() else {
-            panic!("no {what} within {LIMIT:?}");
+            panic!("no {what} within {limit:?}");
         };
         // An attempt may run whole programs, which should leave the CPU to what is awaited.
         let rest = (began.elapsed() * 3).min(REST_MAX);

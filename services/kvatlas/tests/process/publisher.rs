@@ -3,11 +3,16 @@
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Stdio};
+use std::time::Duration;
 
-use loadtest_testbed::blocking::{KillOnDrop, Running, wait_for};
+use loadtest_testbed::LIMIT;
+use loadtest_testbed::blocking::{KillOnDrop, Running, wait_within};
 use serde_json::Value;
 
 use crate::programs::{parsed, python, run};
+
+/// How long an engine may stay unheard once the store has all its messages: as long as a lease lasts.
+const CONFIRMED_WITHIN: Duration = Duration::from_secs(10);
 
 /// The recordings' folder.
 pub(crate) fn recordings() -> PathBuf {
@@ -74,7 +79,7 @@ impl Engine {
 
 /// The one endpoint as `kvatlas endpoints` lists it, once the scorer has all that was published.
 pub(crate) fn settled(scorer: &Running, engine: &Engine) -> Value {
-    listed_when(scorer, |endpoint| {
+    listed_when(scorer, LIMIT, |endpoint| {
         endpoint["next_sequence"] == engine.published
     })
 }
@@ -82,13 +87,14 @@ pub(crate) fn settled(scorer: &Running, engine: &Engine) -> Value {
 /// As [`settled`], but also waits for the ingestor's lease. After an outage of some seconds, the
 /// messages reach the store before the renewal that confirms them. The engine is `suspect` until then.
 pub(crate) fn recovered(scorer: &Running, engine: &Engine) -> Value {
-    listed_when(scorer, |endpoint| {
+    settled(scorer, engine);
+    listed_when(scorer, CONFIRMED_WITHIN, |endpoint| {
         endpoint["next_sequence"] == engine.published && endpoint["unheard_ms"].is_null()
     })
 }
 
-fn listed_when(scorer: &Running, is_complete: impl Fn(&Value) -> bool) -> Value {
-    wait_for("complete endpoint", || {
+fn listed_when(scorer: &Running, limit: Duration, is_complete: impl Fn(&Value) -> bool) -> Value {
+    wait_within(limit, "complete endpoint", || {
         // A request costs far less than the command.
         let served: Value = scorer.get("/v1/endpoints").1.parse().ok()?;
         if !is_complete(&served["endpoints"][0]) {
