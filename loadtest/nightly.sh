@@ -96,7 +96,7 @@ try_oldest_rust() (
 run_part() {
   case "$1" in
     raft) simulate "$first_seed.." -p indexer-store-raft --lib many_seeds ;;
-    ingestors) simulate "$first_seed" -p indexer-ingest --lib many_seeds ;;
+    ingestors) simulate "$first_seed.." -p indexer-ingest --lib many_seeds ;;
     healing) simulate "$first_seed..$((first_seed + 5000))" -p indexer-ingest --lib many_fleets_heal ;;
     paths) simulate "$first_seed.." --release -p router-gateway --test paths many_seeds ;;
     properties) try_property_seeds ;;
