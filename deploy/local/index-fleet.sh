@@ -11,7 +11,8 @@
 #   ohio       8200, 8201   8251   8290
 #
 # FIRST_PORT moves all ports, which lie within 300 of it. With PEER_HOST, the clusters call each
-# other at that host, where a proxy can delay or cut their links.
+# other at that host, where a proxy can delay or cut their links. BLOCK_SIZE is the engines', 64 by
+# default. With SYSTEM_PROMPT, they start with caches full of chats whose KV events are lost.
 set -euo pipefail
 # shellcheck source=deploy/local/simulated.sh
 source "$(dirname "$0")/simulated.sh"
@@ -72,18 +73,22 @@ scorer:
   peers:$peers
 END
   run "$name-engines" "$engines" --engines 2 --listen "127.0.0.1:$port" --name "$name" --like v0.32 --speed 0 \
-    --model Qwen/Qwen3-32B --block-size 16 --tokenizer "$model/tokenizer.json" \
+    --model Qwen/Qwen3-32B --block-size "${BLOCK_SIZE:-64}" --tokenizer "$model/tokenizer.json" ${SYSTEM_PROMPT:+--warm "$SYSTEM_PROMPT"} \
     --events "bind=127.0.0.1:$((port + 60))" --replay "127.0.0.1:$((port + 70))"
   run "$name" "$kvatlas" standalone --private --config "$dir/$name.yaml" \
     --http "127.0.0.1:$((port + 90))" --grpc "127.0.0.1:$((port + 51))" --bind "tcp://127.0.0.1:$((port + 57))" \
     --set "epp.grpc=127.0.0.1:$((port + 2))" --set "epp.health=127.0.0.1:$((port + 3))"
 done
 
+has_both_engines() {
+  [ "$(grep -c '^{"engine"' "$dir/${names[$1]}-engines.log")" = 2 ]
+}
 has_both_peers() {
   local files="$dir/scheduler/${names[$1]}" url="https://127.0.0.1:$((first + 100 * $1 + 90))"
   [ "$("$kvatlas" doctor --http "$url" --ca "$files.crt" --token-file "$files.token" 2>&1 | grep -c '^peer .*: live')" = 2 ]
 }
 for at in 0 1 2; do
+  wait_until has_both_engines "$at"
   wait_until has_both_peers "$at"
   echo "${names[at]}: Score and dashboard at https://localhost:$((first + 100 * at + 90)), token in $dir/scheduler/${names[at]}.token"
 done
