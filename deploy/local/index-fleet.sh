@@ -81,7 +81,7 @@ END
 done
 
 has_both_engines() {
-  [ "$(grep -c '^{"engine"' "$dir/${names[$1]}-engines.log")" = 2 ]
+  [ "$(grep -sc '^{"engine"' "$dir/${names[$1]}-engines.log")" = 2 ]
 }
 has_both_peers() {
   local files="$dir/scheduler/${names[$1]}" url="https://127.0.0.1:$((first + 100 * $1 + 90))"
