@@ -29,6 +29,9 @@ const RECOMPUTED_BLOCKS: u64 = 2;
 const PROMPTS_MIN: u64 = 4;
 const TOKENS_MIN: u64 = 512;
 
+/// Scrapes of a busy engine can fail, and that must not begin its check anew.
+const READING_GAP_MAX: Duration = Duration::from_secs(60);
+
 /// One reading of an engine's counters.
 #[derive(Debug, Clone)]
 pub struct CacheReading {
@@ -69,11 +72,12 @@ struct IndexedEngine {
     block_size: Option<u32>,
 }
 
-/// A time in which an engine is heard and sends no message.
+/// A time in which an engine sends no message.
 #[derive(Debug)]
 struct Silence {
     engine: IndexedEngine,
     began_at: Instant,
+    read_at: Instant,
     baseline: Option<CacheCounters>,
     /// Since when the counters show unreported blocks, and their prompts then.
     evidence: Option<(Instant, u64)>,
@@ -83,10 +87,12 @@ impl SilenceCheck {
     /// Must be called every few seconds, with the newest readings of all processes.
     pub fn update(&mut self, engines: &Engines, readings: &[CacheReading]) {
         let view = View::of(&engines.replicas);
-        let mut earlier = std::mem::take(&mut self.silences);
+        self.silences
+            .retain(|_, silence| silence.read_at.elapsed() < READING_GAP_MAX);
 
         for (name, (engine, reading)) in newest_readings(engines, &view, readings) {
-            let ongoing = earlier
+            let ongoing = self
+                .silences
                 .remove(&name)
                 .filter(|silence| silence.engine == engine);
             let mut silence = ongoing.unwrap_or_else(|| Silence::begin(engine));
@@ -136,12 +142,14 @@ impl Silence {
         Self {
             engine,
             began_at: Instant::now(),
+            read_at: Instant::now(),
             baseline: is_from_start.then(CacheCounters::default),
             evidence: None,
         }
     }
 
     fn note(&mut self, reading: &CacheReading) {
+        self.read_at = Instant::now();
         let counters = reading.counters;
         let Some(baseline) = self.baseline else {
             self.baseline = (self.began_at.elapsed() > reading.age_max).then_some(counters);

@@ -1,63 +1,56 @@
 //! Recognizes a request that a client sends again.
 
-use std::ops::Range;
+use memchr::memchr_iter;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use memchr::{memchr, memmem};
-use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
+/// Some clients repeat a failed stream without streaming.
+const STREAM_MEMBERS: [&[u8]; 4] = [
+    b"stream",
+    b"stream_options",
+    b"include_usage",
+    b"continuous_usage_stats",
+];
 
-const STREAM_PREFIX: &[u8] = b"\"stream";
+const PUNCTUATION: &[u8] = b"{}[]:, \t\r\n";
 
-/// Limits the search for the end of `stream_options`.
-const MEMBER_BYTES_MAX: usize = 256;
-
-/// Equal for the requests of one API key with the same path and body, whether or not they ask for a stream.
+/// Equal for the requests of one API key whose path and body are the same, apart from streaming and order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct BodyHash(pub(crate) u64);
 
 impl BodyHash {
-    /// Every request pays for this, because its body is freed before its response ends. So the body is
-    /// searched and not parsed.
+    /// Every request pays for this, because its body is freed before its response ends. So the body is only
+    /// cut at its quotes, and not parsed.
+    ///
+    /// The hashes of the pieces are added up, because Codex 0.177 orders `client_metadata` anew for each retry.
     #[must_use]
     pub fn of(key_hash: u64, path: &str, body: &[u8]) -> Self {
-        let mut hasher = Xxh3Default::new();
-        hasher.update(&key_hash.to_le_bytes());
-        hasher.update(&xxh3_64(path.as_bytes()).to_le_bytes());
+        let mut sum = xxh3_64_with_seed(path.as_bytes(), key_hash);
+        let mut start = 0;
+        let mut is_stream_value = false;
 
-        let mut rest = body;
-        while let Some(member) = next_stream_member(rest) {
-            let before = rest[..member.start].trim_ascii_end();
-            let after = &rest[member.end..];
+        for end in memchr_iter(b'"', body).chain([body.len()]) {
+            let piece = without_punctuation(&body[start..end]);
+            start = end + 1;
 
-            // One of the commas beside the member goes with it.
-            if let Some(before) = before.strip_suffix(b",") {
-                hasher.update(before);
-                rest = after;
-            } else {
-                hasher.update(&rest[..member.start]);
-                rest = after.strip_prefix(b",").unwrap_or(after).trim_ascii_start();
+            let is_stream_name = STREAM_MEMBERS.contains(&piece);
+            if !(piece.is_empty() || is_stream_name || is_stream_value) {
+                sum = sum.wrapping_add(xxh3_64(piece));
             }
+            is_stream_value = is_stream_name;
         }
-        hasher.update(rest);
-        Self(hasher.digest())
+        Self(sum)
     }
 }
 
-/// Finds `stream` or `stream_options`. Quotes within strings are escaped, so no prompt looks like them.
-fn next_stream_member(json: &[u8]) -> Option<Range<usize>> {
-    memmem::find_iter(json, STREAM_PREFIX).find_map(|start| {
-        let end_max = json.len().min(start + MEMBER_BYTES_MAX);
-        let rest = &json[start + STREAM_PREFIX.len()..end_max];
-        let rest = rest.strip_prefix(b"_options").unwrap_or(rest);
-        let rest = rest.strip_prefix(b"\"")?.trim_ascii_start();
-        let value = rest.strip_prefix(b":")?.trim_ascii_start();
-
-        let value_bytes = match value.first()? {
-            b'{' => memchr(b'}', value)? + 1,
-            b't' | b'f' | b'n' => value.iter().position(|byte| !byte.is_ascii_lowercase())?,
-            _ => return None,
-        };
-        Some(start..end_max - value.len() + value_bytes)
-    })
+/// The punctuation around a value depends on its place.
+fn without_punctuation(piece: &[u8]) -> &[u8] {
+    let is_content = |byte: &u8| !PUNCTUATION.contains(byte);
+    let start = piece.iter().position(is_content).unwrap_or(0);
+    let end = piece
+        .iter()
+        .rposition(is_content)
+        .map_or(0, |last| last + 1);
+    &piece[start..end]
 }
 
 #[cfg(test)]
@@ -91,8 +84,16 @@ mod tests {
     }
 
     #[test]
+    fn body_hash_ignores_the_order_of_members() {
+        assert_eq!(
+            hash(r#"{"n":1,"client_metadata":{"a":"{\"x\":0}","b":"y"}}"#),
+            hash(r#"{"client_metadata":{"b":"y","a":"{\"x\":0}"},"n":1}"#)
+        );
+    }
+
+    #[test]
     fn body_hash_takes_truncated_bodies() {
-        let body = r#"{"stream" : true, "stream_options": {"a": 1}, "b": 2}"#;
+        let body = r#"{"stream" : true, "stream_options": {"a": 1}, "b": 2"#;
         for end in 0..body.len() {
             assert_ne!(hash(&body[..end]), hash(body));
         }

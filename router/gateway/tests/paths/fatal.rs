@@ -34,6 +34,20 @@ async fn fatal_request_kills_three_engines_however_often_it_is_sent() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn deaths_of_engines_with_slow_health_checks_count() {
+    let site = &start(1).await[0];
+    for engine in &site.engines {
+        engine.delay_routes(3 * SECOND / 2);
+    }
+
+    for _ in 0..3 {
+        ask(site, "sk-1", "crash", false).await;
+    }
+
+    assert_eq!(dead(site), 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn fatal_request_gets_only_the_attempts_that_its_body_has_left() {
     let site = &start(1).await[0];
     ask(site, "sk-1", "token, then crash", true).await;

@@ -1,13 +1,9 @@
 //! The evidence that a request has killed an engine: it was alive before, and has died since.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 
+use crate::health::SILENT_AFTER;
 use crate::{Cause, Engine};
-
-/// A request waits for this check.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Engine {
     /// When the engine was last found to have crashed or hung. Failing requests alone is neither.
@@ -23,7 +19,7 @@ impl Engine {
 
         let traits = self.kind().unwrap_or_default().traits();
         let path = traits.health.unwrap_or("/v1/models");
-        let answer = self.client.get(path, LIVENESS_TIMEOUT).await;
+        let answer = self.client.get(path, SILENT_AFTER).await;
         answer.is_ok_and(|answer| !answer.status.is_server_error())
     }
 

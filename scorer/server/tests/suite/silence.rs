@@ -54,6 +54,18 @@ async fn engine_that_stops_publishing_is_not_exact_again_before_its_restart() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn silence_check_outlasts_failed_scrapes() {
+    let mut engine = CheckedEngine::with_blocks().await;
+
+    for _ in 0..8 {
+        engine.serve(NEW, 5).await;
+        engine.check.update(engine.world.scorer.engines(), &[]);
+    }
+
+    assert!(engine.is_found_out());
+}
+
+#[tokio::test(start_paused = true)]
 async fn rest_short_prompts_and_hits_on_listed_blocks_lower_no_trust() {
     let mut engine = CheckedEngine::with_blocks().await;
 
