@@ -168,7 +168,9 @@ impl Cluster {
                 "model": MODEL,
             }));
         }
-        Ok(json!({"bind": [], "connect": connect, "replay_timeout": "2s"}))
+
+        // No lease names the suite's own chains, which must not expire in a long run.
+        Ok(json!({"bind": [], "connect": connect, "replay_timeout": "2s", "forget_after": "24h"}))
     }
 
     async fn prepare_roles(&mut self, ingest: &Value) -> Result<()> {

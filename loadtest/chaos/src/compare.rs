@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, bail, ensure};
 use loadtest_testbed::retry;
-use proto_api::v1::{EndpointInfo, ReplicaState, Trust};
+use proto_api::v1::{EndpointInfo, ReplicaState, Trust, TrustReason};
 use tonic::Status;
 
 use crate::chains;
@@ -25,6 +25,8 @@ struct Truth {
     address: String,
     next_sequence: u64,
     blocks: u64,
+    /// The suite appends its chains without a lease, so scorers call them unheard.
+    has_lease: bool,
 }
 
 /// Waits until the scorer has caught up, and records every difference that stays as a violation.
@@ -64,12 +66,14 @@ async fn truths(world: &World) -> Vec<Truth> {
             address: engine.address.clone(),
             next_sequence: engine.sequence(),
             blocks: engine.cache.len() as u64,
+            has_lease: true,
         });
     }
     truths.extend(world.chains.iter().map(|chains| Truth {
         address: chains.address(),
         next_sequence: chains.len(),
         blocks: chains.held().len() as u64 * u64::from(chains::BLOCKS),
+        has_lease: false,
     }));
     truths
 }
@@ -115,8 +119,10 @@ fn compare_endpoint(truth: &Truth, endpoint: &EndpointInfo, exact: bool) -> Resu
         "{address} has {seen} blocks, the engine {held}"
     );
     let (trust, lost) = (endpoint.trust(), endpoint.lost);
+    let lacks_only_lease =
+        !truth.has_lease && lost == 0 && endpoint.trust_reason() == TrustReason::Unheard;
     ensure!(
-        !exact || trust == Trust::Exact,
+        !exact || trust == Trust::Exact || lacks_only_lease,
         "{address} is {trust:?} with {lost} lost, though nothing was lost"
     );
     Ok(())
