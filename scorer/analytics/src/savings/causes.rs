@@ -141,6 +141,8 @@ impl<'a> Answered<'a> {
                 Reason::HybridState
             } else if self.decision.learning {
                 Reason::Learning
+            } else if self.has_waited_at_exact_engine() {
+                Reason::Removed
             } else {
                 Reason::MissedHit
             };
@@ -148,6 +150,12 @@ impl<'a> Answered<'a> {
         }
 
         explanation.up_to(trace.past_tokens, self.reason_of_eviction());
+    }
+
+    /// An exact index was right when the request was routed, so the prompts ahead of it have evicted its prefix.
+    fn has_waited_at_exact_engine(&self) -> bool {
+        let has_waited = self.serving.requests > 0 && self.serving.wait > 0.0;
+        has_waited && self.decision.has_exact_events && self.decision.prefill.is_none()
     }
 
     /// Explains the tokens that other engines or ranks held.

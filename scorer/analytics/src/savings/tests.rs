@@ -258,10 +258,24 @@ fn dropped_reasoning_is_neither_rewritten_nor_new() {
 }
 
 #[test]
-fn failed_hit_prediction_counts_as_eviction_only_after_a_removal() {
+fn failed_hit_prediction_at_an_idle_engine_counts_as_eviction_only_after_a_removal() {
     for (is_removed, expected) in [(true, "512 evicted"), (false, "512 unexplained, although")] {
         let mut waiting = decision("s1 u1 a1", 10_000, [2, 0]);
         waiting.held_prefix_removed = is_removed;
+        result_of(&mut waiting).cached_tokens = Some(0);
+
+        let said = explained(vec![decision("s1 u1", 0, [0, 0]), waiting]);
+        assert!(said.starts_with(expected), "{said}");
+    }
+}
+
+#[test]
+fn failed_hit_prediction_behind_other_prompts_counts_as_eviction_if_the_index_is_exact() {
+    for (is_exact, expected) in [(true, "512 evicted"), (false, "512 unexplained, although")] {
+        let mut waiting = decision("s1 u1 a1", 10_000, [2, 0]);
+        waiting.has_exact_events = is_exact;
+        waiting.endpoints[0].requests = 1;
+        waiting.endpoints[0].wait = 0.5;
         result_of(&mut waiting).cached_tokens = Some(0);
 
         let said = explained(vec![decision("s1 u1", 0, [0, 0]), waiting]);
