@@ -50,7 +50,7 @@ pub(crate) struct Standing<'a> {
     pub(crate) publisher: &'a Publisher,
     /// The store has everything that the engine had sent at this time.
     pub(crate) heard_at: Option<Instant>,
-    /// The same by the last known cursor, which a cursor check has yet to confirm.
+    /// This ingestor had nothing left to append at this time. A cursor check turns it into `heard_at`.
     pub(crate) caught_up_at: Option<Instant>,
     pub(crate) is_connected: bool,
     /// Whether another ingestor can connect to the engine while this one is connected.
@@ -345,7 +345,7 @@ impl LeaseKeeper {
         let is_caught_up = standing
             .caught_up_at
             .is_some_and(|time| now - time <= HEARD_WITHIN);
-        let age_max = if is_caught_up && entry.is_heard() {
+        let age_max = if is_caught_up && standing.is_connected && entry.is_heard() {
             Lease::DURATION
         } else {
             HEARD_WITHIN

@@ -242,7 +242,7 @@ impl Sequencer {
         if self.awaits_first_message {
             // An empty publisher has nothing to continue. For any other, a second opinion holds only
             // while the cursor stays as it was before the opinion.
-            self.verification.get_or_insert_default();
+            self.read_cursor_again();
             return;
         }
 

@@ -73,8 +73,8 @@ impl Sequencer {
             .filter(|_| !self.awaits_second_opinion())
     }
 
-    /// The newest sign of life that lacked only a cursor check, at this call or an earlier one.
-    pub(crate) fn caught_up_at(&mut self) -> Option<Instant> {
+    /// Returns the newest sign of life at which this or an earlier call found nothing left to append.
+    pub(crate) fn update_caught_up(&mut self) -> Option<Instant> {
         if self.is_up_to_date() {
             self.confirmation.caught_up = self.confirmation.received;
         }

@@ -23,6 +23,11 @@ impl Sequencer {
             .get_or_insert(Verification { acknowledged });
     }
 
+    /// Like [`Self::verify`], but a cursor that has gone back is no loss.
+    pub(super) fn read_cursor_again(&mut self) {
+        self.verification.get_or_insert_default();
+    }
+
     /// Whether the state's cursor is to be read once nothing else is to be appended.
     pub(super) fn asks_cursor(&self) -> bool {
         match self.phase {

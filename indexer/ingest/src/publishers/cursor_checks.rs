@@ -1,7 +1,7 @@
 //! Reads the cursors of idle publishers, whose signs of life no other append confirms.
 //!
-//! A check is a command without messages in the batch of a renewal. It does not count as the publisher's
-//! command in flight, so no message waits for it.
+//! A check is a command without messages that is sent with a renewal. It does not count as the
+//! publisher's command in flight, so no message waits for it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,7 @@ impl Publishers {
             Some(CursorCheck {
                 publisher: Arc::clone(publisher),
                 expected: sequencer.cursor(),
-                alive_at: sequencer.caught_up_at()?,
+                alive_at: sequencer.update_caught_up()?,
                 confirmed_at: sequencer.confirmed_at(),
             })
         });

@@ -257,7 +257,7 @@ impl Publishers {
         let port = self.settings.replay_port;
         let replay =
             port.and_then(|port| replay_address(&publisher.endpoint, port, publisher.rank.0));
-        if replay.is_none() && !self.follow_handover(publisher, connections) {
+        if replay.is_none() && !self.all_opened_after_handover(publisher, connections) {
             return Box::pin(std::future::ready(None));
         }
 
@@ -279,7 +279,11 @@ impl Publishers {
     }
 
     /// Whether all these connections opened right after the publisher's previous ingestor stopped.
-    fn follow_handover(&self, publisher: &Publisher, connections: &[ConnectionId]) -> bool {
+    fn all_opened_after_handover(
+        &self,
+        publisher: &Publisher,
+        connections: &[ConnectionId],
+    ) -> bool {
         let follows = |connection: &ConnectionId| {
             let open = self.connections.get(connection);
             let opened_at = open.and_then(|open| open.opened_at);

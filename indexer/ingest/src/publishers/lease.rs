@@ -65,7 +65,7 @@ impl Publishers {
             standings.push(Standing {
                 publisher,
                 heard_at: sequencer.confirmed_at().max(with_batch),
-                caught_up_at: sequencer.caught_up_at(),
+                caught_up_at: sequencer.update_caught_up(),
                 is_connected: !known.connections.is_empty(),
                 is_dialled: known.is_pooled || dials_all,
             });

@@ -55,7 +55,7 @@ fn sign_of_life_of_an_idle_engine_is_confirmed_only_by_an_unchanged_cursor() {
         let mut sequencer = verified(true, expected);
         let now = Instant::now();
         sequencer.alive(now);
-        assert_eq!(sequencer.caught_up_at(), Some(now));
+        assert_eq!(sequencer.update_caught_up(), Some(now));
         assert_eq!(sequencer.confirmed_at(), None);
 
         sequencer.cursor_checked(now, expected, stored);
