@@ -6,6 +6,7 @@
 //! | which engines a model's name covers | `names` |
 //! | which engine a caller's name stands for | `aliases` |
 //! | what an engine says of its caches | `cache_sizes`, `hybrid_caches`, `unreported` |
+//! | which engines the sample for peer clusters leaves out | `pool_facts` |
 //! | which template an engine has | `probes`, `probe_record`, `template` |
 //! | how an engine is asked for tokens, and how long that takes | `render`, `call`, `clients`, `latency` |
 //! | whether the tokens are right | `agreement`, `answers`, `comparisons` |
@@ -25,6 +26,7 @@ mod hybrid_caches;
 mod latency;
 mod model_engine;
 mod names;
+mod pool_facts;
 mod probe_record;
 mod probes;
 mod registry;

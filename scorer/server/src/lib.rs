@@ -79,8 +79,8 @@ pub use listing::{index_listing, stats as index_stats};
 pub use metrics::{Rpc, ScorerMetrics};
 pub use models::{ModelCatalog, ModelSettings, Models, ModelsSettings, Prompts, PromptsError};
 pub use peers::{
-    Density, GatewaySource, KeySampler, PeerGateways, PeerSample, PeerSamples, SampleFailure,
-    SampleSource, ScorerSource, follow_peer,
+    Density, GatewaySource, KeySampler, PeerGateways, PeerSample, PeerSamples, PoolFacts,
+    SampleFailure, SampleSource, ScorerSource, follow_peer,
 };
 pub use query_totals::QueryTotals;
 pub use routes::{RouteWriting, Routes};

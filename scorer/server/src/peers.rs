@@ -17,11 +17,11 @@ mod samples;
 mod sync;
 
 pub use density::Density;
-pub use sampler::KeySampler;
+pub use sampler::{KeySampler, PoolFacts};
 pub use samples::{PeerSample, PeerSamples};
 pub use sync::{
     GatewaySource, PeerGateways, SampleFailure, SampleSource, ScorerSource, follow_peer,
 };
 
 pub(crate) use key_sample::KEYS_MAX;
-pub(crate) use samples::{MatchBounds, WantedModel};
+pub(crate) use samples::{CURRENT_AGE_MAX, MatchBounds, WantedModel};

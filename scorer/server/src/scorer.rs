@@ -18,7 +18,6 @@ use proto_api::{
 };
 use scorer_analytics::{CounterGain, Decisions, Savings, register_savings};
 use scorer_prompt::LibraryError;
-use scorer_replica::KnownPublisher;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
@@ -150,15 +149,10 @@ impl Scorer {
     /// Collects each sample of keys while peers ask for it. Never returns.
     pub async fn collect_key_samples(&self) {
         let engines = Arc::clone(self.scoring.engines());
-        let is_silent = move |known: &KnownPublisher| {
-            let unreported = engines.unreported_blocks();
-            known.status.as_ref().is_some_and(|status| {
-                unreported.messages_since(&known.name, &status.cursor) == Some(0)
-            })
-        };
+        let read_facts = move || engines.pool_facts();
         tokio::join!(
-            self.dense_sampler.run(is_silent.clone()),
-            self.sparse_sampler.run(is_silent)
+            self.dense_sampler.run(read_facts.clone()),
+            self.sparse_sampler.run(read_facts)
         );
     }
 

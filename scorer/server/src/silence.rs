@@ -59,8 +59,21 @@ pub struct CacheCounters {
 pub struct SilenceCheck {
     /// By the engine's first rank.
     silences: HashMap<Arc<Publisher>, Silence>,
-    /// For each rank of an engine that was found out, its cursor and the prompts in the evidence.
-    verdicts: HashMap<Arc<Publisher>, (Cursor, u64)>,
+    /// For each rank of an engine with unreported blocks.
+    verdicts: HashMap<Arc<Publisher>, Verdict>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Verdict {
+    silent_at: Cursor,
+    evidence: Evidence,
+}
+
+/// The first reading that has shown unreported blocks.
+#[derive(Debug, Clone, Copy)]
+struct Evidence {
+    read_at: Instant,
+    prompts: u64,
 }
 
 /// What the index has of one engine.
@@ -79,8 +92,7 @@ struct Silence {
     began_at: Instant,
     read_at: Instant,
     baseline: Option<CacheCounters>,
-    /// Since when the counters show unreported blocks, and their prompts then.
-    evidence: Option<(Instant, u64)>,
+    evidence: Option<Evidence>,
 }
 
 impl SilenceCheck {
@@ -103,11 +115,11 @@ impl SilenceCheck {
         }
 
         self.verdicts
-            .retain(|name, (cursor, _)| is_same_incarnation(&view, name, cursor));
+            .retain(|name, verdict| is_same_incarnation(&view, name, &verdict.silent_at));
         let cursors = self
             .verdicts
             .iter()
-            .map(|(name, (cursor, _))| (Arc::clone(name), *cursor));
+            .map(|(name, verdict)| (Arc::clone(name), verdict.silent_at));
         engines.set_unreported_blocks(UnreportedBlocks(cursors.collect()));
     }
 
@@ -115,24 +127,34 @@ impl SilenceCheck {
         // The reading's age is added, because it may be of a process that has ended since.
         let proven = silence
             .evidence
-            .filter(|(since, _)| since.elapsed() > Lease::DURATION + reading.age_max);
+            .filter(|evidence| evidence.read_at.elapsed() > Lease::DURATION + reading.age_max);
 
         for (name, cursor) in &silence.engine.ranks {
             let before = self.verdicts.get(name).copied();
 
-            if let Some((_, prompts)) = proven {
-                if before.is_none_or(|(known, _)| known != *cursor) {
+            if let Some(evidence) = proven {
+                if before.is_none_or(|verdict| verdict.silent_at != *cursor) {
                     tracing::warn!(
                         publisher = %name,
                         "the engine's counters show caching that no KV event has reported"
                     );
                 }
-                self.verdicts.insert(Arc::clone(name), (*cursor, prompts));
-            } else if before.is_some_and(|(_, prompts)| reading.counters.prompts < prompts) {
+                let verdict = Verdict {
+                    silent_at: *cursor,
+                    evidence,
+                };
+                self.verdicts.insert(Arc::clone(name), verdict);
+            } else if before.is_some_and(|verdict| verdict.evidence.predates_restart(reading)) {
                 // The restart of an engine without any message begins no incarnation.
                 self.verdicts.remove(name);
             }
         }
+    }
+}
+
+impl Evidence {
+    fn predates_restart(&self, reading: &CacheReading) -> bool {
+        reading.counters.prompts < self.prompts
     }
 }
 
@@ -172,11 +194,14 @@ impl Silence {
             counters.hit_tokens > baseline.hit_tokens && self.engine.has_missed_nothing()
         };
 
-        let earlier = self
-            .evidence
-            .filter(|(_, prompts)| counters.prompts >= *prompts);
-        self.evidence =
-            earlier.or_else(|| shows_blocks.then(|| (Instant::now(), counters.prompts)));
+        self.evidence
+            .take_if(|evidence| evidence.predates_restart(reading));
+        if shows_blocks && self.evidence.is_none() {
+            self.evidence = Some(Evidence {
+                read_at: self.read_at,
+                prompts: counters.prompts,
+            });
+        }
     }
 }
 
@@ -193,6 +218,7 @@ impl IndexedEngine {
         let mut model = String::new();
 
         for content in view.contents() {
+            let mut holders = Vec::new();
             let directory = content.directory();
             for known in directory.at_address(&address) {
                 let is_named = is_alone_on_host || known.name.endpoint.address() == address;
@@ -204,15 +230,21 @@ impl IndexedEngine {
                         return None;
                     }
 
-                    let held = known.holder.map(|holder| content.index().held_by(holder));
+                    holders.extend(known.holder);
                     let block_sizes = known.spaces.iter().map(|space| space.block_size);
-                    engine.has_blocks |=
-                        status.parked > 0 || held.into_iter().flatten().any(|blocks| blocks > 0);
+                    engine.has_blocks |= status.parked > 0;
                     engine.block_size = engine.block_size.max(block_sizes.max());
                     engine.ranks.push((Arc::clone(&known.name), status.cursor));
                     model.clone_from(&status.model);
                 }
             }
+
+            // Queries would queue behind the directory's lock while this waits for the index.
+            drop(directory);
+            let mut held = holders
+                .iter()
+                .flat_map(|holder| content.index().held_by(*holder));
+            engine.has_blocks |= held.any(|blocks| blocks > 0);
         }
 
         if UpperBounds::of(engines, &model).is_some_and(|bounds| bounds.applies_to(&address)) {

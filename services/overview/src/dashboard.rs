@@ -11,7 +11,7 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use common_live::Member;
-use futures::future::join3;
+use futures::future::join;
 use ipnet::IpNet;
 use router_admin::drain_routes;
 use tokio_util::sync::CancellationToken;
@@ -74,10 +74,9 @@ pub fn dashboard_routes(
     settings: DashboardSettings,
     stop: CancellationToken,
 ) -> Router {
-    let recording = join3(
+    let recording = join(
         Arc::clone(overview).record_history(),
         Arc::clone(overview).record_counters(),
-        Arc::clone(overview).check_silences(),
     );
     tokio::spawn(stop.run_until_cancelled_owned(recording));
 

@@ -335,8 +335,8 @@ impl Overview {
         }
     }
 
-    /// Returns at once in a process without a scorer, and otherwise never.
-    pub(crate) async fn check_silences(self: Arc<Self>) {
+    /// Lowers the trust in engines that cache without publishing. Returns only in a process without a scorer.
+    pub async fn check_silences(self: Arc<Self>) {
         if let Some(scorer) = &self.parts.scorer {
             check_silences(scorer, self.parts.pool.as_ref()).await;
         }

@@ -355,7 +355,7 @@ fn served_token_counters_are_summed_over_ranks() {
 #[test]
 fn caching_counters_cover_only_the_engines_own_prefix_cache() {
     let caching = |text: &str| {
-        let caching = crate::EngineLoad::parse(text).unwrap().served?.caching?;
+        let caching = EngineLoad::parse(text).unwrap().served?.caching?;
         Some((caching.prompts, caching.local_hit_tokens))
     };
     let older_vllm = "vllm:num_requests_waiting 0\nvllm:num_requests_running 0\n\

@@ -1,6 +1,7 @@
 //! `kvatlas.v1.Index`.
 
 use std::pin::Pin;
+use std::sync::Arc;
 
 use futures::{Stream, StreamExt};
 use indexer_store::grpc::requested_watch;
@@ -11,6 +12,7 @@ use proto_api::v1::{
     StatsResponse, WatchRequest, WatchResponse,
 };
 use proto_api::{Failure, FailureKind, StoreFailure};
+use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 
 use super::service::GrpcService;
@@ -69,7 +71,11 @@ impl Index for GrpcService {
         &self,
         request: Request<SampleKeysRequest>,
     ) -> Result<Response<KeySample>, Status> {
-        let sample = self.scorer.sample_keys(request.into_inner())?;
+        // An answer can have millions of keys.
+        let scorer = Arc::clone(&self.scorer);
+        let sample = spawn_blocking(move || scorer.sample_keys(request.into_inner()))
+            .await
+            .map_err(|error| Status::internal(error.to_string()))??;
         Ok(Response::new(sample))
     }
 

@@ -5,14 +5,14 @@
 //! Both run at once. That is safe, because a replica applies a delta before the sample sees it, and
 //! the last delta about a block decides.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
 use proto_api::v1;
-use proto_model::{Delta, Extras, Holder, LearningPhase, Medium};
+use proto_model::{Delta, Extras, Holder, LearningPhase, Medium, Publisher};
 use scorer_index::PrefixIndex;
 use scorer_replica::{Content, DeltaObserver, KnownPublisher, Replica, Replicas};
 use tokio::sync::Notify;
@@ -30,7 +30,16 @@ const IDLE_TTL: Duration = Duration::from_secs(10 * 60);
 
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
-type IsSilent = Arc<dyn Fn(&KnownPublisher) -> bool + Send + Sync>;
+/// What pools know of the engines, and the index does not.
+#[derive(Debug, Default)]
+pub struct PoolFacts {
+    /// These cache without sending events, and count as unheard.
+    pub silent: HashSet<Arc<Publisher>>,
+    /// A rollout or a scale-in has removed these, so no match is missing if they are unheard.
+    pub departed: HashSet<Arc<Publisher>>,
+}
+
+type ReadFacts = Arc<dyn Fn() -> PoolFacts + Send + Sync>;
 
 #[derive(Debug)]
 pub struct KeySampler {
@@ -82,10 +91,8 @@ impl KeySampler {
     }
 
     /// Collects the sample whenever it is asked for. Never returns.
-    ///
-    /// `is_silent` tells the engines that cache without sending events. They count as unheard.
-    pub async fn run(&self, is_silent: impl Fn(&KnownPublisher) -> bool + Send + Sync + 'static) {
-        let is_silent: IsSilent = Arc::new(is_silent);
+    pub async fn run(&self, read_facts: impl Fn() -> PoolFacts + Send + Sync + 'static) {
+        let read_facts: ReadFacts = Arc::new(read_facts);
 
         loop {
             self.asked.notified().await;
@@ -98,14 +105,15 @@ impl KeySampler {
             );
 
             let replicas = self.replicas.iter().enumerate();
-            let collect =
-                join_all(replicas.map(|(store, replica)| self.collect(store, replica, &is_silent)));
+            let collect = join_all(
+                replicas.map(|(store, replica)| self.collect(store, replica, &read_facts)),
+            );
             let while_asked =
                 async { while timeout(IDLE_TTL, self.asked.notified()).await.is_ok() {} };
             let next_density = tokio::select! {
                 _ = collect => density,
                 () = while_asked => density,
-                better = self.review_until_density_changes(&is_silent) => better,
+                better = self.review_until_density_changes(&read_facts) => better,
             };
 
             for replica in self.replicas.iter() {
@@ -116,7 +124,7 @@ impl KeySampler {
     }
 
     /// Samples a replica, and starts over after each snapshot. Never returns.
-    async fn collect(&self, store: usize, replica: &Replica, is_silent: &IsSilent) {
+    async fn collect(&self, store: usize, replica: &Replica, read_facts: &ReadFacts) {
         loop {
             let content = replica.content();
             let replaced = content.replaced();
@@ -135,7 +143,7 @@ impl KeySampler {
 
             let copy = async {
                 part.copy_keys().await;
-                self.review(is_silent).await;
+                self.review(read_facts).await;
                 self.sample.lock().end_copy(store);
             };
             replaced.run_until_cancelled(copy).await;
@@ -145,21 +153,21 @@ impl KeySampler {
 
     /// Keeps current what no delta tells: that a lease has lapsed, or that a key space has lost its last
     /// publisher.
-    async fn review(&self, is_silent: &IsSilent) {
+    async fn review(&self, read_facts: &ReadFacts) {
         let replicas = self.replicas.clone();
         let sample = Arc::clone(&self.sample);
-        let is_silent = Arc::clone(is_silent);
+        let read_facts = Arc::clone(read_facts);
         run_blocking(move || {
-            review_engines(&replicas, &sample, &is_silent);
+            review_engines(&replicas, &sample, &read_facts());
             review_spaces(&replicas, &sample);
         })
         .await;
     }
 
-    async fn review_until_density_changes(&self, is_silent: &IsSilent) -> Density {
+    async fn review_until_density_changes(&self, read_facts: &ReadFacts) -> Density {
         loop {
             sleep(REVIEW_INTERVAL).await;
-            self.review(is_silent).await;
+            self.review(read_facts).await;
 
             let better = self.sample.lock().better_density();
             if let Some(density) = better {
@@ -264,14 +272,15 @@ fn review_spaces(replicas: &Replicas, sample: &Mutex<Sample>) {
 }
 
 /// Leaves the unheard engines out of the sample, and counts the engines.
-fn review_engines(replicas: &Replicas, sample: &Mutex<Sample>, is_silent: &IsSilent) {
+fn review_engines(replicas: &Replicas, sample: &Mutex<Sample>, facts: &PoolFacts) {
     let mut counts = v1::PeerEngines::default();
 
     for (store, replica) in replicas.iter().enumerate() {
         let content = replica.content();
-        for engine in ReviewedEngine::all_of(&content, is_silent) {
-            counts.total += 1;
-            counts.unheard += u32::from(!engine.is_heard);
+        for engine in ReviewedEngine::all_of(&content, facts) {
+            let is_missed = !engine.is_heard && !engine.has_departed;
+            counts.total += u32::from(engine.is_heard || is_missed);
+            counts.unheard += u32::from(is_missed);
             counts.learning += u32::from(engine.is_heard && engine.is_learning(content.index()));
             sample
                 .lock()
@@ -285,19 +294,22 @@ fn review_engines(replicas: &Replicas, sample: &Mutex<Sample>, is_silent: &IsSil
 struct ReviewedEngine {
     holder: Holder,
     is_heard: bool,
+    has_departed: bool,
     phase: Option<LearningPhase>,
     has_waiting_blocks: bool,
     is_hybrid: bool,
 }
 
 impl ReviewedEngine {
-    fn all_of(content: &Content, is_silent: &IsSilent) -> Vec<Self> {
+    fn all_of(content: &Content, facts: &PoolFacts) -> Vec<Self> {
         let directory = content.directory();
         let now = Instant::now();
         let review = |known: &KnownPublisher| {
             Some(Self {
                 holder: known.holder?,
-                is_heard: directory.unheard_for(known.slot, now).is_none() && !is_silent(known),
+                is_heard: directory.unheard_for(known.slot, now).is_none()
+                    && !facts.silent.contains(&known.name),
+                has_departed: facts.departed.contains(&known.name),
                 phase: known.learning.map(|learning| learning.phase),
                 has_waiting_blocks: known
                     .status

@@ -19,13 +19,17 @@ use super::key_set::KeySet;
 /// A sample that has not been confirmed for this long is not used.
 const SAMPLE_TTL: Duration = Duration::from_secs(60);
 
-/// A peer is lost when its sample is this much overdue. That outlasts a change to its next scorer.
+/// A peer is lost when its sample is this much overdue. That outlasts a change to its next scorer, unless
+/// the whole sample takes longer to arrive.
 const OVERDUE_MAX: Duration = Duration::from_secs(10);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Repeated whole samples are followed by pauses, so that they take at most this much of the link.
-const WHOLE_BYTES_PER_SECOND: f64 = 500e3;
+/// Only a pause after large answers makes the sample of a peer that is not lost older than this.
+pub(crate) const CURRENT_AGE_MAX: Duration = POLL_INTERVAL.saturating_add(OVERDUE_MAX);
+
+/// Repeated large answers are followed by pauses, so that they take at most this much of the link.
+const LINK_BYTES_PER_SECOND: f64 = 500e3;
 
 /// A query waits for at most this many changes of keys.
 const CHANGES_PER_LOCK: usize = 512;
@@ -49,6 +53,7 @@ struct SampleCopy {
     keys: KeySet,
     density: Density,
     engines: Option<v1::PeerEngines>,
+    is_unheard: bool,
     /// By base model.
     spaces: BTreeMap<String, Vec<Arc<KeySpace>>>,
     /// The keys of `spaces` that each further name stands for.
@@ -58,7 +63,7 @@ struct SampleCopy {
     read_at: Option<Instant>,
     /// From `read_at` until the next read is due.
     pause: Duration,
-    /// When the whole samples so far would have arrived at [`WHOLE_BYTES_PER_SECOND`].
+    /// When the large answers so far would have arrived at [`LINK_BYTES_PER_SECOND`].
     link_free_at: Option<Instant>,
 }
 
@@ -72,20 +77,27 @@ pub(crate) struct WantedModel<'a> {
 }
 
 impl SampleCopy {
-    /// A single whole sample, as after a start or a failover, delays none of the changes after it.
-    fn note_read(&mut self, is_whole: bool) {
+    /// One large answer, as after a start or a failover, delays none of the small ones after it.
+    fn note_read(&mut self, sample: &v1::KeySample) {
         let now = Instant::now();
         self.read_at = Some(now);
         self.pause = POLL_INTERVAL;
 
-        if is_whole {
+        let bytes = (sample.stored.len() + sample.removed.len()) * size_of::<u32>();
+        let transfer = Duration::from_secs_f64(bytes as f64 / LINK_BYTES_PER_SECOND);
+        if sample.whole || transfer > OVERDUE_MAX {
             let free_at = self.link_free_at.unwrap_or(now).max(now);
             self.pause += free_at - now;
-
-            let bytes = self.keys.len() * size_of::<u32>();
-            let transfer = Duration::from_secs_f64(bytes as f64 / WHOLE_BYTES_PER_SECOND);
             self.link_free_at = Some(free_at + transfer);
         }
+    }
+
+    fn set_engines(&mut self, engines: Option<v1::PeerEngines>) {
+        // Dead engines expire from the peer's index, which does not bring the peer back to life.
+        let have_expired = self.is_unheard && engines.is_some_and(|engines| engines.total == 0);
+
+        self.is_unheard = have_expired || engines.is_some_and(|engines| engines.are_all_unheard());
+        self.engines = engines;
     }
 
     fn set_names(&mut self, models: &[v1::ModelNames]) {
@@ -156,8 +168,8 @@ impl PeerSample {
             }
         }
         copy.set_names(&sample.models);
-        copy.engines = sample.engines;
-        copy.note_read(sample.whole);
+        copy.set_engines(sample.engines);
+        copy.note_read(sample);
     }
 
     /// Queries wait neither while the new set is built, nor while the old one is freed.
@@ -202,15 +214,16 @@ impl PeerSample {
         Instant::now() >= self.lost_at()
     }
 
+    pub(super) fn is_unheard(&self) -> bool {
+        self.copy.read().is_unheard
+    }
+
     pub(crate) fn standing(&self, names: &WantedModel<'_>) -> v1::PeerStanding {
         let is_lost = self.is_lost();
         let copy = self.copy.read();
-        let is_unheard = copy
-            .engines
-            .is_some_and(|engines| engines.are_all_unheard());
         let state = match copy.read_at {
             _ if is_lost => v1::PeerState::Lost,
-            _ if is_unheard => v1::PeerState::Unheard,
+            _ if copy.is_unheard => v1::PeerState::Unheard,
             Some(_) => v1::PeerState::Live,
             None => v1::PeerState::Starting,
         };

@@ -65,9 +65,6 @@ pub async fn follow_peer(mut source: impl SampleSource, sample: &Arc<PeerSample>
                 ));
             }
             Ok(changes) => {
-                let is_unheard = changes
-                    .engines
-                    .is_some_and(|engines| engines.are_all_unheard());
                 position = changes.position;
 
                 // The changes are lost only if the runtime shuts down.
@@ -78,7 +75,7 @@ pub async fn follow_peer(mut source: impl SampleSource, sample: &Arc<PeerSample>
                 timeout = READ_TIMEOUT;
                 last_failure = None;
                 diagnoses.set(Vec::from_iter(
-                    is_unheard.then(|| unheard_finding(&sample.name)),
+                    sample.is_unheard().then(|| unheard_finding(&sample.name)),
                 ));
             }
             Err(failure) => {

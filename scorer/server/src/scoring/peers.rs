@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use proto_api::v1;
 use proto_model::{BlockKey, KeySpace};
@@ -10,7 +11,7 @@ use super::answer::Row;
 use super::keys::{KeyPlan, KeySource, plans};
 use crate::error::ScoreError;
 use crate::models::Prepared;
-use crate::peers::{MatchBounds, PeerSample, PeerSamples, WantedModel};
+use crate::peers::{CURRENT_AGE_MAX, MatchBounds, PeerSample, PeerSamples, WantedModel};
 use crate::resolve::Target;
 use crate::view::Warnings;
 
@@ -159,7 +160,7 @@ fn warn_of_incomplete(standings: &[v1::PeerStanding], warnings: &mut Warnings) {
     let incomplete: Vec<_> = standings
         .iter()
         .filter(|peer| peer.state() != v1::PeerState::Lost)
-        .filter_map(|peer| Some(format!("{} ({})", peer.cluster, peer.engines?.caveat()?)))
+        .filter_map(|peer| Some(format!("{} ({})", peer.cluster, caveat_of(peer)?)))
         .collect();
     if !incomplete.is_empty() {
         warnings.push(format!(
@@ -167,6 +168,14 @@ fn warn_of_incomplete(standings: &[v1::PeerStanding], warnings: &mut Warnings) {
             incomplete.join(", ")
         ));
     }
+}
+
+fn caveat_of(peer: &v1::PeerStanding) -> Option<String> {
+    let age = Duration::from_millis(peer.age_ms);
+    if age > CURRENT_AGE_MAX {
+        return Some(format!("its sample is {} s old", age.as_secs()));
+    }
+    peer.engines?.caveat()
 }
 
 /// Plans each block size alone, so that a peer whose blocks do not fit the query hides no other peer.

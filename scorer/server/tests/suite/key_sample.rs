@@ -15,7 +15,7 @@ use proto_model::{
     LearningPhase, LeaseTerm, LeasedPublisher, Medium, MediumSet, PublisherStatus, Revision,
     Source, SpaceAnnounced, Timestamp, Trust,
 };
-use scorer_server::{Density, KeySampler, ModelsSettings, Replica, ScorerSettings};
+use scorer_server::{Density, KeySampler, ModelsSettings, PoolFacts, Replica, ScorerSettings};
 
 use crate::common::{World, publisher, space};
 
@@ -56,11 +56,11 @@ impl Cluster {
         let replicas = scorer.scoring().replicas().clone();
         let sampler = Arc::new(KeySampler::new(replicas, density, keys_max));
         let running = Arc::clone(&sampler);
-        tokio::spawn(async move {
-            running
-                .run(|known| known.holder == Some(Holder(SILENT)))
-                .await
-        });
+        let facts = || PoolFacts {
+            silent: [Arc::new(publisher(&format!("10.0.0.{SILENT}"), 0))].into(),
+            ..PoolFacts::default()
+        };
+        tokio::spawn(async move { running.run(facts).await });
         Self {
             world,
             sampler,

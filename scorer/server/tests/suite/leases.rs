@@ -26,7 +26,7 @@ async fn fill(world: &World) {
 }
 
 /// `listed` has positions in [`ENGINES`], each with whether it is heard.
-fn renewal(ingestor: u64, number: u64, listed: &[(usize, bool)]) -> LeaseRenewal {
+pub(crate) fn renewal(ingestor: u64, number: u64, listed: &[(usize, bool)]) -> LeaseRenewal {
     let entry = |&(engine, is_heard): &(usize, bool)| LeasedPublisher {
         publisher: publisher(ENGINES[engine], 0),
         unheard_since: (!is_heard).then(|| Timestamp(clock().0 - 60_000_000)),

@@ -362,6 +362,57 @@ async fn peer_is_read_again_at_once_after_one_whole_sample_and_later_after_two()
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn peer_stays_unheard_when_its_dead_engines_expire() {
+    let world = cluster_with_prompt("m", 16).await;
+
+    for (total, unheard, state, warning) in [
+        (0, 0, PeerState::Live, "no engine in its index"),
+        (2, 2, PeerState::Unheard, "2 of 2"),
+        (0, 0, PeerState::Unheard, "no engine in its index"),
+        (2, 1, PeerState::Live, "1 of 2"),
+    ] {
+        let engines = Some(PeerEngines {
+            total,
+            unheard,
+            learning: 0,
+        });
+        set_peers(
+            &world,
+            &[KeySample {
+                engines,
+                ..KeySample::default()
+            }],
+        );
+
+        let answer = world.score_tokens("m", prompt()).await;
+        assert_eq!(answer.peer_states[0].state(), state);
+        assert!(answer.warnings.concat().contains(warning), "{answer:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn peer_has_a_warning_while_repeated_large_changes_delay_its_sample() {
+    let world = cluster_with_prompt("m", 16).await;
+    let large = [KeySample {
+        removed: vec![1; 1_300_000],
+        ..KeySample::default()
+    }];
+    set_peers(&world, &large);
+    set_peers(&world, &large);
+
+    sleep(Duration::from_secs(12)).await;
+    let answer = world.score_tokens("m", prompt()).await;
+
+    assert_eq!(answer.peer_states[0].state(), PeerState::Live);
+    assert!(
+        answer
+            .warnings
+            .concat()
+            .contains("p0 (its sample is 12 s old)")
+    );
+}
+
 #[test]
 fn peer_settings_refuse_a_repeated_name_a_missing_port_and_an_unused_authority() {
     let peers = json!({"peers": [

@@ -63,6 +63,9 @@ pub(super) fn join(
         comparison: parts.comparison,
     });
     publish_status(Arc::clone(&overview), &mut process.roles);
+
+    let checks = Arc::clone(&overview).check_silences();
+    tokio::spawn(process.roles.stop().run_until_cancelled_owned(checks));
     overview
 }
 

@@ -274,6 +274,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "unreported",
             "served",
             "registry",
+            "pool_facts",
             "watch",
         ],
     },

@@ -100,7 +100,10 @@ impl<G: PeerGateways> GatewaySource<G> {
             });
         }
 
-        let changes = KeySample::decoded(answer.body).ok_or(ReadError::NoSample)?;
+        let mut changes = KeySample::decoded(answer.body).ok_or(ReadError::NoSample)?;
+        // A gateway can route without KV events, so an empty index is no fault there.
+        changes.engines.take_if(|engines| engines.total == 0);
+
         self.client = Some(client);
         Ok(changes)
     }

@@ -7,7 +7,7 @@ use common_engine::EngineKind;
 use common_server::diagnosis;
 use proto_api::v1::{KeySample, ScoreResponse};
 use proto_api::{FailureKind, Input, ScoreQuery};
-use proto_model::{Lora, Medium};
+use proto_model::{Command, Lease, Lora, Medium};
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -424,5 +424,27 @@ async fn peer_only_model_name_uses_the_tokenizer_of_its_other_name() {
 
         assert_eq!(answer.model, with_tokenizer);
         assert!(answer.peer_states[0].has_model);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_sample_counts_a_departed_engine_only_if_its_model_has_no_other() {
+    for (second_model, expected) in [("chat", 1), ("code", 2)] {
+        let world = pool(&["chat", second_model], Vec::new()).await;
+        hold(&world, 0, "chat", None, &tokens(1, 40)).await;
+        hold(&world, 1, second_model, None, &tokens(1, 40)).await;
+
+        // No lease names the engines, so both become unheard.
+        world
+            .append(Command::RenewLease(crate::leases::renewal(1, 1, &[])))
+            .await;
+        tokio::time::advance(2 * Lease::DURATION).await;
+
+        let engines = world.scorer.engines();
+        let only_first = engines.descriptions(PoolMembership::Trusted)[..1].to_vec();
+        engines.describe_remote(only_first, Vec::new());
+
+        let counts = sample_of(&world).await.engines.unwrap();
+        assert_eq!([counts.total, counts.unheard], [expected; 2]);
     }
 }
