@@ -22,12 +22,12 @@ pub enum InvalidQuery {
     #[error("lora is empty; leave it out for the base model")]
     LoraEmpty,
     #[error(
-        "input is missing; set one of text, chat, completion, responses, messages, \
-             tokens, keys"
+        "the prompt is missing; set one of text, tokens, chat, completion, responses, messages, \
+         token_ids_le, keys"
     )]
     InputMissing,
-    #[error("{0} is empty; give at least one element")]
-    InputEmpty(&'static str),
+    #[error("{0} is empty; give the JSON body of the request")]
+    BodyEmpty(&'static str),
     #[error("token_ids_le has {0} bytes; every id takes 4, so give a multiple of 4")]
     TokenBytes(usize),
     #[error("{form} has {size} {unit}; at most {limit} are allowed")]
@@ -37,7 +37,7 @@ pub enum InvalidQuery {
         unit: &'static str,
         limit: usize,
     },
-    #[error("keys.form is {0}; say 1 (key), 2 (rolling) or 3 (local)")]
+    #[error("keys.form is {0}; say FORM_KEY, FORM_ROLLING or FORM_LOCAL")]
     KeyForm(i32),
     #[error("keys.block_size is 0; with form key the block size must be given")]
     BlockSizeMissing,
@@ -103,7 +103,7 @@ impl InvalidQuery {
             Self::NameTooLong { field, .. } => field,
             Self::LoraEmpty => "lora",
             Self::InputMissing => "input",
-            Self::InputEmpty(form) | Self::InputTooLarge { form, .. } => form,
+            Self::BodyEmpty(form) | Self::InputTooLarge { form, .. } => form,
             Self::TokenBytes(_) => "token_ids_le",
             Self::KeyForm(_) => "keys.form",
             Self::BlockSizeMissing | Self::BlockSizeTooLarge(_) => "keys.block_size",

@@ -32,6 +32,7 @@ pub use score::candidate::{Candidate, CandidateError, host_and_port};
 pub use score::encoded_answer::{EncodedAnswer, RowIdentity};
 pub use score::encoded_request::EncodedRequest;
 pub use score::encoding::json_in_utf8;
+pub use score::misplaced::MisplacedInput;
 pub use score::query::{Document, Estimation, Input, KeyForm, KeyList, ScoreQuery};
 pub use score::size_class::{SIZE_CLASSES, size_class};
 pub use store::batch::{AppendRequest, InvalidBatch};

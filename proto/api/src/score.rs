@@ -4,6 +4,7 @@ pub(crate) mod candidate;
 pub(crate) mod encoded_answer;
 pub(crate) mod encoded_request;
 pub(crate) mod encoding;
+pub(crate) mod misplaced;
 pub(crate) mod query;
 mod request;
 mod secret;

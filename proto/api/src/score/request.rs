@@ -90,7 +90,6 @@ fn name(field: &'static str, name: String) -> Result<String, InvalidQuery> {
 
 fn input(input: Option<WireInput>) -> Result<Input, InvalidQuery> {
     Ok(match input.ok_or(InvalidQuery::InputMissing)? {
-        WireInput::Text(text) if text.is_empty() => return Err(InvalidQuery::InputEmpty("text")),
         WireInput::Text(text) => Input::Text(text),
         WireInput::Chat(json) => Input::Chat(body("chat", json)?),
         WireInput::Completion(json) => Input::Completion(body("completion", json)?),
@@ -111,7 +110,7 @@ fn input(input: Option<WireInput>) -> Result<Input, InvalidQuery> {
 /// Texts and bodies have no limit here, because a scorer bounds them by its own setting.
 fn body(form: &'static str, json: Bytes) -> Result<Bytes, InvalidQuery> {
     if json.is_empty() {
-        return Err(InvalidQuery::InputEmpty(form));
+        return Err(InvalidQuery::BodyEmpty(form));
     }
     Ok(json_in_utf8(json))
 }
@@ -122,9 +121,6 @@ fn check_size(
     unit: &'static str,
     limit: usize,
 ) -> Result<(), InvalidQuery> {
-    if size == 0 {
-        return Err(InvalidQuery::InputEmpty(form));
-    }
     if size > limit {
         return Err(InvalidQuery::InputTooLarge {
             form,
@@ -289,15 +285,8 @@ fn limit(limit: u32) -> Result<Option<usize>, InvalidQuery> {
 }
 
 fn text_keys(wire: v1::TextKeys) -> Result<Vec<BlockKey>, InvalidQuery> {
-    // A short prompt has no keys.
-    if !wire.keys.is_empty() {
-        check_size(
-            "text_keys",
-            wire.keys.len(),
-            "keys",
-            limits::TEXT_BLOCKS as usize,
-        )?;
-    }
+    let limit = limits::TEXT_BLOCKS as usize;
+    check_size("text_keys", wire.keys.len(), "keys", limit)?;
     Ok(wire.keys.into_iter().map(BlockKey).collect())
 }
 

@@ -96,14 +96,6 @@ fn score_request_error_names_the_invalid_field() {
                 },
             ),
             (
-                "text",
-                Invalid,
-                ScoreRequest {
-                    input: text(String::new()),
-                    ..good()
-                },
-            ),
-            (
                 "chat",
                 Invalid,
                 ScoreRequest {
@@ -125,14 +117,6 @@ fn score_request_error_names_the_invalid_field() {
                 "token_ids_le",
                 Invalid,
                 ScoreRequest {
-                    input: Some(WireInput::dense(&[])),
-                    ..good()
-                },
-            ),
-            (
-                "token_ids_le",
-                Invalid,
-                ScoreRequest {
                     input: Some(WireInput::TokenIdsLe(vec![1, 0, 0, 0, 2].into())),
                     ..good()
                 },
@@ -142,14 +126,6 @@ fn score_request_error_names_the_invalid_field() {
                 TooLarge,
                 ScoreRequest {
                     input: Some(WireInput::dense(&vec![0; limits::TOKENS + 1])),
-                    ..good()
-                },
-            ),
-            (
-                "keys",
-                Invalid,
-                ScoreRequest {
-                    input: keys(|k| k.values.clear()),
                     ..good()
                 },
             ),
