@@ -1,4 +1,4 @@
-# The public API. `internal` is between KVAtlas's own processes, and `compat` is llm-d's.
+# The public API. `internal` is between KVAtlas's own processes, and `compat` is other projects'.
 #
 # test.sh compares it with the last release, which docs/contributing/releasing.md says how to record.
 version: v2

@@ -19,6 +19,7 @@ const FILES: &[&str] = &[
     "kvatlas/v1/store.proto",
     "kvatlas/v1/store_admin.proto",
     "indexer/v1/indexer.proto",
+    "kv_indexer/v1/kv_indexer.proto",
 ];
 
 const JSON: &str = "#[derive(serde::Serialize, serde::Deserialize)]";

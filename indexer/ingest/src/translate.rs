@@ -101,6 +101,8 @@ pub(crate) struct Translator {
     early: early::EarlyCopies,
     /// Whether another publisher has a different hash for the same first block.
     hashes_differ: bool,
+    /// Whether a first block of the engine's current run has had SGLang's hash.
+    has_shown_sglang_hash: bool,
     unreadable: u64,
 }
 
@@ -120,6 +122,7 @@ impl Translator {
             offloaded: OffloadedBlocks::default(),
             early: early::EarlyCopies::default(),
             hashes_differ: false,
+            has_shown_sglang_hash: false,
             unreadable: 0,
         }
     }
@@ -199,6 +202,7 @@ impl Translator {
         let was_short = self.offloaded.exceeded_share().is_some();
         if received.sequence == 0 {
             self.groups.note_start();
+            self.has_shown_sglang_hash = false;
             self.offloaded = OffloadedBlocks::default();
         }
 
@@ -361,6 +365,7 @@ impl Translator {
             && let Some(block) = blocks.first()
         {
             self.compare_first_block(&space, *block, &first_tokens, context);
+            self.check_sglang_hash(block.hash, &first_tokens, context);
         }
         if let Some(original) = original {
             self.check_hashes(&original, &mut blocks, context);

@@ -75,5 +75,16 @@ pub mod llmd {
     tonic::include_proto!("indexer.v1");
 }
 
+/// sgl-router's `kv_indexer.v1`, as generated.
+#[allow(
+    clippy::all,
+    clippy::clone_on_ref_ptr,
+    unused_qualifications,
+    reason = "generated"
+)]
+pub mod sgl_router {
+    tonic::include_proto!("kv_indexer.v1");
+}
+
 /// Every served `.proto` file, encoded, for the reflection service.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -35,7 +35,7 @@ pub mod lmcache;
 mod pickle;
 mod python;
 mod rules;
-pub(crate) mod sglang;
+pub mod sglang;
 mod sink;
 mod tuple;
 mod version;

@@ -28,7 +28,7 @@ pub use keys::extras::{
 pub use keys::group::{CacheGroup, GroupNeeds, marker_hash};
 pub use keys::inner::{AT_BLOCK_END, InnerPrompt, inner_marker_key};
 pub use keys::layout::{CacheLayout, LayoutGroup};
-pub use keys::prompt::{Coverage, UnknowableReason, content_keys, engine_keys};
+pub use keys::prompt::{Coverage, UnknowableReason, content_keys, engine_keys, sglang_keys};
 pub use keys::space::{Extras, KEY_VERSION, KeySpace, Profile, Scope};
 pub use keys::text::TextSpace;
 pub use medium::{Medium, MediumSet, UnknownMedium, tier_hash};

@@ -33,6 +33,7 @@ mod renderings;
 mod served;
 mod template;
 mod unreported;
+mod urls;
 mod watch;
 
 pub use adapters::{AdapterPaths, adapter_paths};

@@ -42,9 +42,19 @@ pub enum ScoreError {
     KeysNeedContent { model: String },
     #[error(
         "model {model} is indexed by engine hashes; configure models[].engine (algorithm, hash_seed \
-         and version as on the engine)"
+         and version as on the engine), or profile: engine with server: sglang"
     )]
     HashRulesMissing { model: String },
+    #[error(
+        "model {model} is indexed by content, where engine hashes match nothing; give the ingestors \
+         its profile: engine too"
+    )]
+    HashesNeedEngineProfile { model: String },
+    #[error(
+        "sgl-router's call names no model; configure one model with profile: engine and server: \
+         sglang, or choose among several with scorer.sgl_router.model"
+    )]
+    SglRouterModelMissing,
     #[error(transparent)]
     Prompt(#[from] PromptsError),
     /// With the reason for which an engine was asked.
@@ -115,7 +125,9 @@ impl From<&ScoreError> for Failure {
                 field(Kind::InvalidArgument, "keys.block_size")
             }
             ScoreError::KeysNeedContent { .. } => field(Kind::FailedPrecondition, "keys"),
-            ScoreError::HashRulesMissing { .. } => field(Kind::FailedPrecondition, "model"),
+            ScoreError::HashRulesMissing { .. }
+            | ScoreError::HashesNeedEngineProfile { .. }
+            | ScoreError::SglRouterModelMissing => field(Kind::FailedPrecondition, "model"),
             ScoreError::Prompt(error) => error.into(),
             ScoreError::NoEngineTokens(own) => match &**own {
                 ScoreError::Prompt(own) => {

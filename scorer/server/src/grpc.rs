@@ -16,19 +16,23 @@ mod score_stream;
 mod scorer;
 mod service;
 mod settings;
+mod sgl_router;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use common_server::admin::Readiness;
+use common_server::failed_calls::FailedCalls;
 use common_server::guard::RequestTimeout;
+use common_server::listener::ListenerSettings;
 use common_server::port::BoundPort;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use indexer_store::IndexWatch;
 use proto_api::encoded::scorer_server::ScorerServer;
 use proto_api::llmd::indexer_service_server::IndexerServiceServer;
+use proto_api::sgl_router::kv_indexer_server::{self, KvIndexerServer};
 use proto_api::v1::drains_server::DrainsServer;
 use proto_api::v1::index_server::IndexServer;
 use proto_api::v1::live_view_server::LiveViewServer;
@@ -48,6 +52,7 @@ use health::{Condition, PortHealth};
 use port::GrpcPort;
 use queued::QueueQueries;
 use service::GrpcService;
+use sgl_router::SglRouterService;
 
 pub use self::extra_services::ExtraServices;
 pub use self::failures::GrpcError;
@@ -55,18 +60,19 @@ pub(crate) use self::failures::failed;
 pub use self::settings::GrpcSettings;
 
 /// The services that health and reflection know.
-const SERVICES: [&str; 5] = [
+const SERVICES: [&str; 6] = [
     "kvatlas.v1.Scorer",
     "kvatlas.v1.Index",
     "kvatlas.v1.Routes",
     "indexer.v1.IndexerService",
     "kvatlas.v1.Drains",
+    kv_indexer_server::SERVICE_NAME,
 ];
 
 /// The calls of `Routes` and `Drains` that are read or answered at a time. Further ones wait unread.
 const STORE_CALLS_MAX: usize = 4 * LONG_WAITS_MAX;
 
-/// Serves scorer, index, routes, live view, llm-d, health and reflection until `stop`, then returns once the
+/// Serves all services of a scorer, health and reflection until `stop`, then returns once the
 /// in-flight calls are answered. Stalled clients delay the return by at most the scorer's deadline
 /// plus [`GrpcSettings::last_answers`]. `stores` are the stores that the scorer's replicas follow,
 /// in the same order.
@@ -114,6 +120,7 @@ pub fn serve(
             services: add_services(extra_services.routes, service, settings.arrival),
             names,
             health,
+            has_reflection: true,
             failed_calls: extra_services.failed_calls,
             on_panic: Arc::new(move || panicked(&metrics)),
             connections_max: usize::MAX,
@@ -124,6 +131,38 @@ pub fn serve(
 
         tokio::try_join!(loading.map(Ok), served.serve(port)).map(drop)
     })
+}
+
+/// Serves only sgl-router's call and health, until `stop`. `readiness` and `failed_calls` are the
+/// process's.
+pub fn serve_sgl_router(
+    port: BoundPort,
+    scorer: &Arc<Scorer>,
+    readiness: Readiness,
+    failed_calls: FailedCalls,
+    stop: CancellationToken,
+) -> BoxFuture<'static, Result<(), GrpcError>> {
+    let settings = GrpcSettings::default();
+    let names = vec![kv_indexer_server::SERVICE_NAME];
+    let metrics = scorer.metrics().clone();
+
+    // The process is not ready before its index is loaded.
+    let is_loaded = Arc::new(AtomicBool::new(true));
+    let condition = condition(Arc::clone(scorer), is_loaded, readiness);
+
+    let served = GrpcPort {
+        services: add_sgl_router(tonic::service::Routes::default(), scorer, settings.arrival),
+        health: PortHealth::new(names.clone(), condition, stop.clone()),
+        names,
+        has_reflection: false,
+        failed_calls,
+        on_panic: Arc::new(move || panicked(&metrics)),
+        connections_max: ListenerSettings::default().connections_max,
+        close_after: settings.last_answers,
+        settings,
+        stop,
+    };
+    Box::pin(served.serve(port))
 }
 
 /// A scorer that loses a store stays ready, because its answers report their age.
@@ -181,13 +220,31 @@ fn add_services(
         .max_decoding_message_size(common_live::MESSAGE_BYTES_MAX);
     let drains = DrainsServer::from_arc(Arc::clone(&service))
         .max_decoding_message_size(limits::ROUTE_MESSAGE_BYTES);
-    let pods = IndexerServiceServer::from_arc(service).max_decoding_message_size(max_bytes);
+    let pods =
+        IndexerServiceServer::from_arc(Arc::clone(&service)).max_decoding_message_size(max_bytes);
 
-    others
+    add_sgl_router(others, &service.scorer, arrival)
         .add_service(queued.named_layer(scores.accept_compressed(Gzip)))
         .add_service(limited.named_layer(index.accept_compressed(Gzip)))
         .add_service(writing.named_layer(routes.accept_compressed(Gzip)))
         .add_service(writing.named_layer(drains.accept_compressed(Gzip)))
         .add_service(queued.named_layer(pods.accept_compressed(Gzip)))
         .add_service(timeout.named_layer(live_view))
+}
+
+fn add_sgl_router(
+    others: tonic::service::Routes,
+    scorer: &Arc<Scorer>,
+    arrival: Duration,
+) -> tonic::service::Routes {
+    let timeout = RequestTimeout {
+        limit: scorer.settings().deadline.saturating_add(arrival),
+        refusal: |limit| failed(timed_out(limit)),
+    };
+    let queue = QueueQueries(Arc::clone(scorer));
+    let queued = ServiceBuilder::new().layer(timeout).layer(queue);
+
+    let server = KvIndexerServer::new(SglRouterService::new(Arc::clone(scorer)))
+        .max_decoding_message_size(limits::MESSAGE_BYTES);
+    others.add_service(queued.named_layer(server))
 }

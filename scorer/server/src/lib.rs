@@ -72,7 +72,7 @@ pub use engines::{
     AdapterPaths, Engines, OTHER_HITS, PoolMembership, Probe, TokenizeError, adapter_paths,
 };
 pub use error::{Overloaded, ScoreError};
-pub use grpc::{ExtraServices, GrpcError, GrpcSettings, serve as serve_grpc};
+pub use grpc::{ExtraServices, GrpcError, GrpcSettings, serve as serve_grpc, serve_sgl_router};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};
 pub use linking::link_blocks;
 pub use listing::{index_listing, stats as index_stats};
@@ -92,7 +92,8 @@ pub use scorer_replica::{
 };
 pub use scoring::{KeyCache, KeyCacheStats, Outcome, Row, Scoring};
 pub use settings::{
-    EngineSettings, PeerScorerSettings, ScorerSettings, SharedTierSettings, Weights,
+    EngineSettings, PeerScorerSettings, ScorerSettings, SglRouterSettings, SharedTierSettings,
+    Weights,
 };
 pub use silence::{CacheCounters, CacheReading, SilenceCheck};
 pub use sweeping::sweep_ghosts;

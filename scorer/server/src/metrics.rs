@@ -38,15 +38,20 @@ pub enum Rpc {
     Score,
     ScoreStream,
     GetPodScores,
+    SglRouter,
     HttpScore,
     HttpQuery,
     HttpQueryByHash,
 }
 
-const QUERY_PATHS: [(&str, Rpc); 6] = [
+const QUERY_PATHS: [(&str, Rpc); 7] = [
     ("/kvatlas.v1.Scorer/Score", Rpc::Score),
     ("/kvatlas.v1.Scorer/ScoreStream", Rpc::ScoreStream),
     ("/indexer.v1.IndexerService/GetPodScores", Rpc::GetPodScores),
+    (
+        "/kv_indexer.v1.KVIndexer/MatchExternalKvPrefix",
+        Rpc::SglRouter,
+    ),
     ("/v1/score", Rpc::HttpScore),
     ("/query", Rpc::HttpQuery),
     ("/query_by_hash", Rpc::HttpQueryByHash),
@@ -68,6 +73,7 @@ impl Rpc {
             Self::Score => "score",
             Self::ScoreStream => "score_stream",
             Self::GetPodScores => "get_pod_scores",
+            Self::SglRouter => "sgl_router",
             Self::HttpScore => "http_score",
             Self::HttpQuery => "http_query",
             Self::HttpQueryByHash => "http_query_by_hash",

@@ -94,6 +94,12 @@ impl Target {
         }
     }
 
+    pub(crate) fn has_sglang_keys(&self) -> bool {
+        self.configured
+            .as_ref()
+            .is_some_and(|model| model.has_sglang_keys)
+    }
+
     /// The base name of one engine.
     pub(crate) fn model_at(&self, engines: &Engines, address: &str) -> String {
         let served = engines.served();

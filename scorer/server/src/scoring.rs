@@ -251,8 +251,11 @@ impl Scoring {
             outcome.answer.warnings.push(text.to_owned());
         }
 
-        self.inbox
-            .push(SeenPrompt::Read(ReadPrompt { target, prepared }));
+        // Nothing proves that a caller's hashes belong to one prompt, so they must not reach the store.
+        if !keys::are_engine_hashes(&prepared) {
+            self.inbox
+                .push(SeenPrompt::Read(ReadPrompt { target, prepared }));
+        }
         Ok(outcome)
     }
 
@@ -317,12 +320,15 @@ impl Scoring {
             &mut warnings,
         );
 
-        let trust = TrustBasis::new(
+        let mut trust = TrustBasis::new(
             self.engines(),
             &target.model,
             &target.stored,
             has_other_tokens,
         );
+        if matches!(source.prepared, Prepared::Keys(_)) {
+            trust.ignore_other_hashes();
+        }
         let mut listing = Listing::new(&candidates, Some(&trust), query, warnings);
         let rows = StoreRows {
             scoring: self,
@@ -428,7 +434,17 @@ fn key_plans(
     peers: &PeerLookup,
     warnings: &mut Warnings,
 ) -> Result<Vec<KeyPlan>, ScoreError> {
-    let mut spaces = target.spaces(&view.directories());
+    let mut spaces = if keys::are_engine_hashes(prepared) {
+        // The hashes cover an adapter that the query does not name.
+        let directories = view.directories();
+        directories
+            .spaces(&target.stored)
+            .into_iter()
+            .cloned()
+            .collect()
+    } else {
+        target.spaces(&view.directories())
+    };
     let is_only_at_peers = spaces.is_empty() && peers.can_match();
     if !is_only_at_peers {
         target.warn(&spaces, warnings);

@@ -69,6 +69,7 @@ pub struct ScorerSettings {
     pub stores: Vec<StoreSource>,
     pub peers: Vec<PeerScorerSettings>,
     pub engines: EngineSettings,
+    pub sgl_router: SglRouterSettings,
     /// Concurrent queries per stream. Several for each core, or one stream could not show an overload.
     #[serde(skip)]
     pub per_stream: usize,
@@ -102,6 +103,7 @@ impl Default for ScorerSettings {
             stores: Vec::new(),
             peers: Vec::new(),
             engines: EngineSettings::default(),
+            sgl_router: SglRouterSettings::default(),
             per_stream: (8 * cores).max(32),
             cores,
         }
@@ -160,10 +162,25 @@ impl ScorerSettings {
         }
         self.check_stores(errors);
         self.check_peers(errors);
+        self.check_sgl_router(errors);
 
-        let same_port = self.grpc.port() == self.http.port() && self.grpc.port() != 0;
-        if same_port && self.grpc.host() == self.http.host() {
+        if is_same_port(&self.grpc, &self.http) {
             errors.push("http", &self.http, "another port than scorer.grpc");
+        }
+    }
+
+    fn check_sgl_router(&self, errors: &mut ValidationErrors) {
+        let Some(listen) = &self.sgl_router.listen else {
+            return;
+        };
+
+        if self.sgl_router.model.is_none() {
+            let want = "the model that the clients of sgl_router.listen may ask about";
+            errors.push("sgl_router.model", "nothing", want);
+        }
+        if is_same_port(listen, &self.grpc) || is_same_port(listen, &self.http) {
+            let want = "another port than scorer.grpc and scorer.http";
+            errors.push("sgl_router.listen", listen, want);
         }
     }
 
@@ -213,6 +230,22 @@ impl ScorerSettings {
             });
         }
     }
+}
+
+fn is_same_port(one: &ListenAddress, other: &ListenAddress) -> bool {
+    one.port() != 0 && one.port() == other.port() && one.host() == other.host()
+}
+
+/// Section `scorer.sgl_router` of the configuration.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct SglRouterSettings {
+    /// The model that [sgl-router](../guides/integrations/sgl-router.md) asks about, because its
+    /// call names none. Default: the only model with `profile: engine` and `server: sglang`.
+    pub model: Option<String>,
+    /// The listen address of a port that serves only sgl-router's call and gRPC health checks, to
+    /// any client, without TLS or tokens. It needs `model`.
+    pub listen: Option<ListenAddress>,
 }
 
 /// An entry of `scorer.peers`.

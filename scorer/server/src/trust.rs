@@ -3,11 +3,12 @@
 //! [`StoreTrust::of`] decides that for `Score`, for the listing and for the metrics. The commands
 //! and the dashboard only show the result.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use proto_api::ReplicaState;
 use proto_api::v1::{Trust, TrustReason};
-use proto_model::LearningPhase;
+use proto_model::{LearningPhase, Profile};
 use scorer_replica::{Content, Directory, KnownPublisher, LayoutGap};
 use tokio::time::Instant;
 
@@ -31,6 +32,7 @@ pub(crate) struct TrustBasis<'a> {
     has_other_tokens: bool,
     upper_bounds: Option<UpperBounds>,
     unreported: Arc<UnreportedBlocks>,
+    hash_mismatches: Option<Arc<HashSet<String>>>,
     now: Instant,
 }
 
@@ -59,8 +61,26 @@ impl<'a> TrustBasis<'a> {
             has_other_tokens,
             upper_bounds: UpperBounds::of(engines, base),
             unreported: engines.unreported_blocks(),
+            hash_mismatches: engines.hash_mismatches(),
             now: Instant::now(),
         }
+    }
+
+    /// For a query by keys, whose caller has hashed the prompt itself.
+    pub(crate) fn ignore_other_hashes(&mut self) {
+        self.hash_mismatches = None;
+    }
+
+    /// Whether the publisher's keys are hashes that the scorer cannot compute from tokens.
+    fn has_other_hashes(&self, known: &KnownPublisher) -> bool {
+        let Some(mismatches) = &self.hash_mismatches else {
+            return false;
+        };
+        known
+            .spaces
+            .iter()
+            .any(|space| space.profile == Profile::Engine)
+            && mismatches.contains(&known.name_in_store().to_string())
     }
 
     pub(crate) fn in_store(
@@ -114,6 +134,7 @@ impl<'a> StoreTrust<'a> {
             (Trust::Suspect, TrustReason::TooManyBlocks, is_swept && status.lost == 0),
             (Trust::Suspect, TrustReason::LostEvents,   of_events == Trust::Suspect),
             (Trust::Suspect, TrustReason::IndexFull,    self.has_overflowed),
+            (Trust::Suspect, TrustReason::OtherHashes,  self.basis.has_other_hashes(known)),
             (Trust::Suspect, TrustReason::OtherTokens,  self.basis.has_other_tokens),
             (Trust::Suspect, TrustReason::UnknownGroup, layout_gap == Some(LayoutGap::UnknownGroup)),
             (Trust::Suspect, TrustReason::MissingGroup, layout_gap == Some(LayoutGap::MissingGroup)),

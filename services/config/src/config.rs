@@ -189,6 +189,17 @@ impl Config {
         errors.below("gateway", |errors| self.gateway.validate(errors));
         errors.below("models", |errors| models::check(&self.models, errors));
         errors.below("hub", |errors| self.hub.check(errors));
+
+        if let Some(name) = &self.scorer.sgl_router.model
+            && !self
+                .models
+                .iter()
+                .any(|model| model.name == *name && model.has_sglang_keys())
+        {
+            let want =
+                "the name of a model with profile: engine, server: sglang and no section engine";
+            errors.push("scorer.sgl_router.model", format!("{name:?}"), want);
+        }
     }
 }
 

@@ -53,7 +53,8 @@ pub struct ModelSection {
     /// Index only blocks in GPU memory. Use it with KV offloading tiers that [do not report
     /// evictions](../guides/engines/kv-events.md#known-gaps).
     pub gpu_only: bool,
-    /// How [block keys](api/block-keys.md#profiles) are computed: `content` or `engine`.
+    /// How [block keys](api/block-keys.md#profiles) are computed: `content` or `engine`. The latter
+    /// needs either the section `engine` or `server: sglang`.
     pub profile: Profile,
     /// The engines' block size in tokens. An engine with another block size causes a finding.
     pub block_size: Option<u32>,
@@ -72,6 +73,13 @@ impl ModelSection {
             name: name.to_owned(),
             ..Self::default()
         }
+    }
+
+    /// Whether block keys are SGLang's hashes. Section `engine` describes only vLLM's.
+    pub(crate) fn has_sglang_keys(&self) -> bool {
+        self.profile == Profile::Engine
+            && matches!(self.server, Engine::Sglang(_))
+            && self.engine.is_none()
     }
 
     /// The model `name` on the hub, at this section's revision.
@@ -252,8 +260,9 @@ impl ModelSection {
         if let Some(Err(error)) = self.engine.as_ref().map(EngineSection::hasher) {
             errors.push("engine.algorithm", error, "rules that can be reproduced");
         }
-        if self.profile == Profile::Engine && self.engine.is_none() {
-            let want = "algorithm and hash_seed, which profile `engine` needs";
+        if self.profile == Profile::Engine && self.engine.is_none() && !self.has_sglang_keys() {
+            let want =
+                "algorithm and hash_seed, which profile `engine` needs unless server is sglang";
             errors.push("engine", "nothing", want);
         }
     }

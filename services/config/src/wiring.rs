@@ -73,6 +73,7 @@ pub fn models_settings(config: &Config) -> Result<ModelsSettings> {
             source,
             profile: model.profile,
             hasher: hasher(model)?,
+            has_sglang_keys: model.has_sglang_keys(),
             block_size: model.block_size,
             eagle: model.eagle,
             has_event_settings: model.gpu_only

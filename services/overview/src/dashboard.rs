@@ -77,7 +77,7 @@ pub fn dashboard_routes(
     let recording = join3(
         Arc::clone(overview).record_history(),
         Arc::clone(overview).record_counters(),
-        Arc::clone(overview).check_silences(),
+        Arc::clone(overview).check_trust(),
     );
     tokio::spawn(stop.run_until_cancelled_owned(recording));
 

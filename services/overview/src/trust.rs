@@ -49,6 +49,9 @@ pub(crate) fn meaning_of(reason: TrustReason) -> &'static str {
         TrustReason::LostEvents => "KV events may be missing, so listed blocks may be gone",
         TrustReason::TooManyBlocks => "more blocks are listed than fit into the engine's cache",
         TrustReason::IndexFull => "the scorer's index has reached its memory limit",
+        TrustReason::OtherHashes => {
+            "the model's settings do not reproduce the engine's block hashes"
+        }
         TrustReason::OtherTokens => "the engine makes other tokens of some requests than KVAtlas",
         TrustReason::UnknownGroup => {
             "the engine has a KV-cache group whose rule for a hit is unknown"

@@ -54,7 +54,16 @@ impl ModelRules {
     pub(crate) fn hashes_like(&self, other: &Self) -> bool {
         let own_rules = self.hasher.as_deref().map(EngineHasher::rules);
         let other_rules = other.hasher.as_deref().map(EngineHasher::rules);
-        own_rules == other_rules && self.adapters == other.adapters
+        own_rules == other_rules
+            && self.adapters == other.adapters
+            && self.has_sglang_keys() == other.has_sglang_keys()
+    }
+
+    /// Whether scorers look the model's blocks up by SGLang's hashes.
+    pub(crate) fn has_sglang_keys(&self) -> bool {
+        self.profile == Profile::Engine
+            && self.engine == EngineKind::Sglang
+            && self.hasher.is_none()
     }
 
     /// An event's adapter: the configured one, or else one built from the event's name and id.

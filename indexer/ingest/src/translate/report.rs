@@ -1,6 +1,9 @@
 //! Findings about an engine: its messages, its block sizes and its hashes.
 
-use proto_model::{EngineHash, KeySpace, Medium, Profile, StoredBlock, opaque_local_hash};
+use proto_model::engine::sglang;
+use proto_model::{
+    EngineHash, FIRST_MEDIA_TOKEN, KeySpace, Medium, Profile, StoredBlock, opaque_local_hash,
+};
 
 use super::hash_check::{HashCheck, HashVerdict};
 use super::hash_settings::OtherHash;
@@ -108,6 +111,41 @@ impl Translator {
         }
     }
 
+    /// One matching first block settles the check. Others may differ, because SGLang's events do not
+    /// show all that a hash can cover, such as a request's `extra_key`.
+    pub(super) fn check_sglang_hash(
+        &mut self,
+        hash: EngineHash,
+        first_tokens: &[u32],
+        context: &TranslateContext,
+    ) {
+        if !self.model.has_sglang_keys()
+            || self.has_shown_sglang_hash
+            || first_tokens.iter().any(|token| *token >= FIRST_MEDIA_TOKEN)
+        {
+            return;
+        }
+
+        let expected = sglang::first_page_hash(first_tokens);
+        if expected == hash {
+            self.has_shown_sglang_hash = true;
+            context.metrics.hash_checks.add("match", 1);
+            context
+                .findings
+                .clear(FindingKind::HashMismatch, &self.subject);
+            return;
+        }
+
+        context.metrics.hash_checks.add("mismatch", 1);
+        self.report(FindingKind::HashMismatch, context, || Description {
+            seen: format!("block hash {:#018x} for a first block", hash.0),
+            expected: format!("{:#018x}, as SGLang hashes it", expected.0),
+            advice: "if the engine is vLLM, give its hash settings in the model's section engine. \
+                     The profile content works with any hashes"
+                .to_owned(),
+        });
+    }
+
     /// Whether other settings explain a first block's hash, rather than a salt that the event does
     /// not show. Checked only until a first block has matched.
     fn has_other_settings(
@@ -152,7 +190,11 @@ impl Translator {
             });
 
             // Only the hash of a prompt's first block can be recomputed with other settings.
-            let advice = if event.parent_block_hash.is_none()
+            let advice = if sglang::first_page_hash(tokens) == hash {
+                "the engine hashes as SGLang does: set the model's server to sglang, and remove its \
+                 section engine"
+                    .to_owned()
+            } else if event.parent_block_hash.is_none()
                 && let Some(uses) = context.probe.explain(tokens, chunk.lookahead, hash)
             {
                 format!("the engine seems to run with {uses}; configure the same here")

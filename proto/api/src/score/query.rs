@@ -193,6 +193,8 @@ pub enum KeyForm {
     Rolling,
     /// Local hashes: Dynamo's `block_hashes`.
     Local,
+    /// The hashes in the engine's own events, of any adapter and block size: sgl-router's `hashes`.
+    EngineHash,
 }
 
 impl MediumWeights {

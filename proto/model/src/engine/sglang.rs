@@ -19,6 +19,12 @@ const NAMESPACE_TAG: &[u8] = b"sglang-kv-event-namespace-v1";
 /// The namespace of URLs among UUIDs (RFC 9562, section 6.6).
 const UUID_OF_URLS: u128 = 0x6ba7_b811_9dad_11d1_80b4_00c0_4fd4_30c8;
 
+/// The hash of a prompt's first page, without a salt, an adapter or EAGLE.
+#[must_use]
+pub fn first_page_hash(tokens: &[TokenId]) -> EngineHash {
+    EngineHash::from_digest(&sha256(&mut tokens.as_bytes().to_vec())[..8])
+}
+
 /// The hashes of a prompt's full pages, outside any namespace. `page_size` must not be 0.
 pub(crate) fn page_hashes(
     tokens: &[TokenId],

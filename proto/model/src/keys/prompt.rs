@@ -2,7 +2,7 @@
 //! same key on both paths".
 
 use super::extras::ExtrasWalk;
-use crate::engine::{EngineChain, EngineExtras, EngineHasher, LoraKeyError};
+use crate::engine::{EngineChain, EngineExtras, EngineHasher, LoraKeyError, sglang};
 use crate::{
     BlockKey, ContentChain, EngineHash, ExtraRef, Extras, ItemForm, KeySpace, LocalHash,
     PromptContext, TokenId, opaque_local_hash,
@@ -141,6 +141,38 @@ pub fn engine_keys(
     while let Some(hash) = walk.next_block() {
         out.push(scope.engine_key(hash));
     }
+    Coverage::Complete
+}
+
+/// As [`engine_keys`], for SGLang. Its hashes have no settings, and cover media only by their token ids.
+pub fn sglang_keys(
+    space: &KeySpace,
+    tokens: &[TokenId],
+    context: &PromptContext<'_>,
+    out: &mut Vec<BlockKey>,
+) -> Coverage {
+    out.clear();
+    if space.block_size == 0 {
+        return Coverage::Complete;
+    }
+
+    let page_size = space.block_size as usize;
+    let has_pairs = space.lookahead() > 0;
+    let mut hashes = sglang::page_hashes(tokens, context.effective_salt(), page_size, has_pairs);
+
+    if let Some(lora) = context.lora {
+        let Some(path) = &lora.path else {
+            return Coverage::Unknowable {
+                from_block: 0,
+                reason: LoraKeyError::MissingPath.into(),
+            };
+        };
+        let id = sglang::adapter_id(&lora.name, path);
+        hashes = sglang::in_namespace(&hashes, Some(&id), None);
+    }
+
+    let scope = space.scope();
+    out.extend(hashes.into_iter().map(|hash| scope.engine_key(hash)));
     Coverage::Complete
 }
 

@@ -43,6 +43,7 @@ pub struct Engines {
     descriptions_due: Mutex<Option<Instant>>,
     served: RwLock<Arc<ServedModels>>,
     unreported_blocks: RwLock<Arc<UnreportedBlocks>>,
+    hash_mismatches: RwLock<Option<Arc<HashSet<String>>>>,
     adapters: RwLock<KnownAdapters>,
     pub(crate) older_pickers: OlderPickers,
     pub(crate) agreement: Agreement,
@@ -57,6 +58,7 @@ impl Engines {
             descriptions_due: Mutex::default(),
             served: RwLock::default(),
             unreported_blocks: RwLock::default(),
+            hash_mismatches: RwLock::default(),
             adapters: RwLock::default(),
             peers: Arc::default(),
             older_pickers: OlderPickers::default(),
@@ -94,6 +96,17 @@ impl Engines {
 
     pub(crate) fn set_unreported_blocks(&self, found: UnreportedBlocks) {
         *self.unreported_blocks.write() = Arc::new(found);
+    }
+
+    /// `None` if there is none.
+    pub(crate) fn hash_mismatches(&self) -> Option<Arc<HashSet<String>>> {
+        self.hash_mismatches.read().clone()
+    }
+
+    /// Replaces the publishers whose hashes differ from what their model's settings give. Each is
+    /// `cluster/address#rank`, as its ingestor names it.
+    pub fn set_hash_mismatches(&self, publishers: HashSet<String>) {
+        *self.hash_mismatches.write() = (!publishers.is_empty()).then(|| Arc::new(publishers));
     }
 
     /// Whether a probe of any model differs.

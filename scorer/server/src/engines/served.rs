@@ -13,6 +13,7 @@ use super::hybrid_caches::HybridCaches;
 use super::model_engine::{KeyPolicy, ModelEngine, differences_of, renderings_of};
 use super::names::{ListedNames, NameTable, NameTableBuilder};
 use super::renderings::Renderings;
+use super::urls::EngineUrls;
 use crate::models::{ModelCatalog, Models};
 
 #[derive(Debug, Default)]
@@ -21,6 +22,7 @@ pub(crate) struct ServedModels {
     bases: BTreeMap<String, BaseModel>,
     pub(crate) names: Arc<NameTable>,
     pub(super) aliases: EngineAliases,
+    pub(crate) urls: EngineUrls,
     pub(crate) cache_sizes: ReportedSizes,
     /// Whether any model has several renderings.
     pub(super) is_mixed: bool,
@@ -85,6 +87,7 @@ impl ServedModels {
     ) -> Self {
         let mut served = Self {
             aliases: EngineAliases::new(engines),
+            urls: EngineUrls::new(engines),
             cache_sizes: ReportedSizes::new(engines.trusted()),
             ..Self::default()
         };

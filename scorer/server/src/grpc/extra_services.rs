@@ -55,6 +55,7 @@ impl ExtraServices {
             services: self.routes,
             health: PortHealth::new(self.names.clone(), health_condition, stop.clone()),
             names: self.names,
+            has_reflection: true,
             failed_calls: self.failed_calls,
             on_panic: Arc::new(on_panic),
             connections_max: ListenerSettings::default().connections_max,

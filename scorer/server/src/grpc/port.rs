@@ -52,6 +52,7 @@ pub(super) struct GrpcPort {
     /// The services' full names.
     pub(super) names: Vec<&'static str>,
     pub(super) health: Arc<PortHealth>,
+    pub(super) has_reflection: bool,
     pub(super) failed_calls: FailedCalls,
     /// Answers a call whose handler has panicked.
     pub(super) on_panic: Arc<dyn Fn() -> Failure + Send + Sync>,
@@ -90,12 +91,14 @@ impl GrpcPort {
         let health = HealthServer::from_arc(Arc::clone(&self.health)).accept_compressed(Gzip);
         let health = timeout.named_layer(health.max_decoding_message_size(SMALL_MESSAGE_BYTES));
 
-        let v1 = self.reflection().build_v1()?.accept_compressed(Gzip);
-        let v1alpha = self.reflection().build_v1alpha()?.accept_compressed(Gzip);
-        let services = std::mem::take(&mut self.services)
-            .add_service(health)
-            .add_service(v1.max_decoding_message_size(SMALL_MESSAGE_BYTES))
-            .add_service(v1alpha.max_decoding_message_size(SMALL_MESSAGE_BYTES));
+        let mut services = std::mem::take(&mut self.services).add_service(health);
+        if self.has_reflection {
+            let v1 = self.reflection().build_v1()?.accept_compressed(Gzip);
+            let v1alpha = self.reflection().build_v1alpha()?.accept_compressed(Gzip);
+            services = services
+                .add_service(v1.max_decoding_message_size(SMALL_MESSAGE_BYTES))
+                .add_service(v1alpha.max_decoding_message_size(SMALL_MESSAGE_BYTES));
+        }
 
         let advice = Status::unimplemented(format!(
             "this port serves {}. Call Score at a scorer, and Pick at a gateway or picker, which \

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use crate::routes::Routes;
 use crate::scorer::Scorer;
 
-/// Implements all services, one per file.
+/// Implements all services but sgl-router's, one per file.
 pub(super) struct GrpcService {
     pub(super) scorer: Arc<Scorer>,
     pub(super) routes: Arc<Routes>,

@@ -22,9 +22,11 @@ pub struct ModelSettings {
     /// or requests must bring token ids or keys.
     pub source: Option<ModelSource>,
     pub profile: Profile,
-    /// Hashes as the engine does: needed in profile `engine`, and for salts and
+    /// Hashes as vLLM does: needed in profile `engine`, and for salts and
     /// items of engines that do not publish extra keys.
     pub hasher: Option<EngineHasher>,
+    /// Whether the profile is `engine` with SGLang's hashes, which need no `hasher`.
+    pub has_sglang_keys: bool,
     /// The engine's block size, if it is to be checked.
     pub block_size: Option<u32>,
     /// Whether the engines draft with EAGLE, EAGLE-3 or MTP.

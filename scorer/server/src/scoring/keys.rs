@@ -11,8 +11,8 @@ use proto_api::v1::{self, RouteKeys};
 use proto_api::{KeyForm, KeyList, limits};
 use proto_model::engine::EngineHasher;
 use proto_model::{
-    BlockKey, ContentChain, Coverage, Extras, ItemForm, KeySpace, LocalHash, Profile, content_keys,
-    engine_keys,
+    BlockKey, ContentChain, Coverage, EngineHash, Extras, ItemForm, KeySpace, LocalHash, Profile,
+    content_keys, engine_keys, sglang_keys,
 };
 use scorer_prompt::ModelLibrary;
 
@@ -36,8 +36,13 @@ pub(crate) fn plans(
 ) -> Result<Vec<KeyPlan>, ScoreError> {
     match prepared {
         Prepared::Tokens(prompt) => token_plans(target, spaces, prompt),
+        Prepared::Keys(_) if are_engine_hashes(prepared) => engine_hash_plans(target, spaces),
         Prepared::Keys(keys) => key_list_plans(target, spaces, keys),
     }
+}
+
+pub(super) fn are_engine_hashes(prepared: &Prepared) -> bool {
+    matches!(prepared, Prepared::Keys(keys) if keys.form == KeyForm::EngineHash)
 }
 
 fn token_plans(
@@ -62,13 +67,15 @@ fn token_plans(
     let mut seen = BTreeSet::new();
     let mut plans = Vec::new();
     for space in spaces {
-        if space.profile == Profile::Engine && hasher.is_none() {
+        if space.profile == Profile::Engine && hasher.is_none() && !target.has_sglang_keys() {
             continue;
         }
         // Spaces that differ only in whether extras are published have the same keys for a prompt
         // without any.
         let hides_extras = !is_plain && space.extras == Extras::Hidden;
-        if !seen.insert((space.scope().0, hides_extras)) {
+        // SGLang's hashes with and without EAGLE share a scope.
+        let has_pairs = target.has_sglang_keys() && space.lookahead() > 0;
+        if !seen.insert((space.scope().0, hides_extras, has_pairs)) {
             continue;
         }
 
@@ -85,6 +92,30 @@ fn token_plans(
 
     if plans.is_empty() && !spaces.is_empty() {
         return Err(ScoreError::HashRulesMissing {
+            model: target.model.clone(),
+        });
+    }
+    Ok(plans)
+}
+
+/// One plan for each block size. A hash of another size matches nothing.
+fn engine_hash_plans(
+    target: &Target,
+    spaces: &[Arc<KeySpace>],
+) -> Result<Vec<KeyPlan>, ScoreError> {
+    let mut scopes = BTreeSet::new();
+    let mut plans = Vec::new();
+    for space in spaces {
+        if space.profile == Profile::Engine && scopes.insert(space.scope().0) {
+            plans.push(KeyPlan {
+                space: Arc::clone(space),
+                form: ItemForm::default(),
+            });
+        }
+    }
+
+    if plans.is_empty() && !spaces.is_empty() {
+        return Err(ScoreError::HashesNeedEngineProfile {
             model: target.model.clone(),
         });
     }
@@ -194,7 +225,8 @@ impl KeySource<'_> {
                 Coverage::Complete
             }
             (Profile::Engine, Some(hasher)) => engine_keys(space, hasher, ids, &context, out),
-            _ => content_keys(space, plan.form, hasher, ids, &context, out),
+            (Profile::Engine, None) => sglang_keys(space, ids, &context, out),
+            (Profile::Content, _) => content_keys(space, plan.form, hasher, ids, &context, out),
         };
         if let Coverage::Unknowable { from_block, reason } = coverage {
             warnings.push(format!("keys end before block {from_block}: {reason}"));
@@ -208,6 +240,10 @@ pub(crate) fn fill_from_keys(space: &KeySpace, keys: &KeyList, out: &mut Vec<Blo
     match keys.form {
         KeyForm::Key => out.extend(keys.values.iter().copied().map(BlockKey)),
         KeyForm::Rolling => out.extend(keys.values.iter().map(|chain| scope.key(*chain))),
+        KeyForm::EngineHash => {
+            let hashes = keys.values.iter().copied().map(EngineHash);
+            out.extend(hashes.map(|hash| scope.engine_key(hash)));
+        }
         KeyForm::Local => {
             let mut chain = ContentChain::root();
             let chained = keys

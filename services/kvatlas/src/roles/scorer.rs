@@ -36,7 +36,7 @@ use super::open_store::{OpenStore, watch_members};
 use super::overview::{self, RoleParts};
 use super::picker::routes_without_picker;
 use super::process::READINESS_TICK;
-use super::process::ports::{answer_http, bind_admin, bind_grpc, bound_url};
+use super::process::ports::{answer_http, bind_admin, bind_grpc, bind_sgl_router, bound_url};
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let store_nodes = Arc::default();
@@ -121,10 +121,11 @@ pub(crate) struct ScorerRole {
     remote_engines: Arc<RemoteEngines>,
     grpc: BoundPort,
     http: BoundPort,
+    sgl_router: Option<BoundPort>,
 }
 
 impl ScorerRole {
-    /// Finishes validating the configuration, and binds the gRPC port.
+    /// Finishes validating the configuration, and binds the gRPC ports.
     pub(crate) async fn build(
         config: &Config,
         stores: Vec<OpenStore>,
@@ -188,6 +189,7 @@ impl ScorerRole {
             runtime: ScoringRuntime::new().context("start threads that answer")?,
             grpc: bind_grpc(config, &config.scorer.grpc).await?,
             http,
+            sgl_router: bind_sgl_router(config).await?,
         })
     }
 
@@ -288,6 +290,22 @@ impl ScorerRole {
         extra_services.readiness = process.readiness.clone();
         extra_services.failed_calls = process.failed_calls.clone();
 
+        let runtime = Arc::new(self.runtime);
+        if let Some(port) = self.sgl_router {
+            let serving = scorer_server::serve_sgl_router(
+                port,
+                &self.scorer,
+                process.readiness.clone(),
+                process.failed_calls.clone(),
+                stop.clone(),
+            );
+            let runtime = Arc::clone(&runtime);
+            process.roles.spawn(
+                "gRPC for sgl-router",
+                async move { runtime.run(serving).await },
+            );
+        }
+
         let grpc = scorer_server::serve_grpc(
             self.grpc,
             self.scorer,
@@ -297,8 +315,7 @@ impl ScorerRole {
             Default::default(),
             stop.clone(),
         );
-        let http_runtime = Arc::new(self.runtime);
-        let grpc_runtime = Arc::clone(&http_runtime);
+        let grpc_runtime = Arc::clone(&runtime);
         process
             .roles
             .spawn("gRPC", async move { grpc_runtime.run(grpc).await });
@@ -306,7 +323,7 @@ impl ScorerRole {
         let http = answer_http(self.http, router, process.failed_calls.clone(), stop);
         process
             .roles
-            .spawn("HTTP", async move { http_runtime.run(http).await });
+            .spawn("HTTP", async move { runtime.run(http).await });
     }
 }
 

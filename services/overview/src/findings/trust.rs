@@ -77,11 +77,12 @@ fn lack_of_trust(
              same version and flags",
         ),
 
-        // The first five have findings of their own, and the others need no operator.
+        // The first six have findings of their own, and the others need no operator.
         TrustReason::Stale
         | TrustReason::Unheard
         | TrustReason::TooManyBlocks
         | TrustReason::IndexFull
+        | TrustReason::OtherHashes
         | TrustReason::OtherTokens
         | TrustReason::UpperBound
         | TrustReason::Learning

@@ -1,6 +1,8 @@
 //! What the engines' hashes tell of their settings.
 
-use proto_model::engine::{EngineExtras, EngineHasher, HashAlgorithm, HashRules, hash_of_tokens};
+use proto_model::engine::{
+    EngineExtras, EngineHasher, HashAlgorithm, HashRules, hash_of_tokens, sglang,
+};
 use proto_model::opaque_local_hash;
 
 use super::*;
@@ -68,6 +70,23 @@ fn persistent_hash_mismatch_is_reported_despite_hidden_extra_keys() {
     }
 
     assert_eq!(context.findings.list()[0].kind, FindingKind::HashMismatch);
+}
+
+#[test]
+fn sglang_hash_mismatch_is_reported_until_a_first_block_matches() {
+    let config = ModelSettings {
+        profile: Profile::Engine,
+        engine: EngineKind::Sglang,
+        ..ModelSettings::new("m")
+    };
+    let (mut translator, context) = (translator("e", config), context());
+
+    one(&mut translator, &context, stored(&[1], 4));
+    assert_eq!(context.findings.list()[0].kind, FindingKind::HashMismatch);
+
+    let of_sglang = sglang::first_page_hash(&[0, 1, 2, 3]);
+    one(&mut translator, &context, stored(&[of_sglang.0], 4));
+    assert_eq!(context.findings.list(), []);
 }
 
 #[test]

@@ -44,10 +44,11 @@ impl ReuseLimits {
         // The engine's kind takes a lock, and matters only for a prompt that ends with a block, or for
         // small blocks.
         let is_sglang = (keys.len() > at_sglang || sglang_loads > 1)
-            && matches!(
-                source.library.engine(&source.target.model),
-                Engine::Sglang(_)
-            );
+            && (source.target.has_sglang_keys()
+                || matches!(
+                    source.library.engine(&source.target.model),
+                    Engine::Sglang(_)
+                ));
 
         let configured = source.target.configured.as_ref();
         let eagle = configured.is_some_and(|model| model.eagle);

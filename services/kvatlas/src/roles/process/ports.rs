@@ -59,6 +59,22 @@ pub(crate) async fn bind_grpc(config: &Config, address: &ListenAddress) -> Resul
     bind(config, address, "h2").await
 }
 
+/// Section `access` does not apply, because sgl-router sends no token and sets up no TLS.
+pub(crate) async fn bind_sgl_router(config: &Config) -> Result<Option<BoundPort>> {
+    let Some(address) = &config.scorer.sgl_router.listen else {
+        return Ok(None);
+    };
+
+    let listener = address.bind().await.context("scorer.sgl_router.listen")?;
+    let port = BoundPort::from(listener);
+    let url = bound_url(&port)?;
+    tracing::info!(
+        url,
+        "serving sgl-router's call to any client, without TLS or tokens"
+    );
+    Ok(Some(port))
+}
+
 async fn bind(config: &Config, address: &ListenAddress, protocol: &str) -> Result<BoundPort> {
     let tls = config.access.server_tls();
     let access = allowed_clients(config).await?;
@@ -131,7 +147,7 @@ pub(crate) fn answer_http(
 /// The right that an HTTP or gRPC request needs. Probes carry no credentials, so they need none.
 /// The operator page's files need none either: the page asks for a token itself.
 fn needed_right(method: &Method, path: &str) -> Option<Right> {
-    const READS: [&str; 12] = [
+    const READS: [&str; 13] = [
         "/v1/score",
         "/v1/pick",
         "/kvatlas.v1.Picker/",
@@ -143,6 +159,7 @@ fn needed_right(method: &Method, path: &str) -> Option<Right> {
         "/kvatlas.v1.Store/Watch",
         "/kvatlas.v1.StoreAdmin/Status",
         "/indexer.v1.IndexerService/",
+        "/kv_indexer.v1.KVIndexer/",
         "/grpc.reflection.",
     ];
     const WRITES: [&str; 6] = [
@@ -201,6 +218,8 @@ mod tests {
         assert_eq!(of(Method::GET, "/metrics"), Some(Right::Ask));
         let score = "/kvatlas.v1.Scorer/Score";
         assert_eq!(of(Method::POST, score), Some(Right::Ask));
+        let of_sgl_router = "/kv_indexer.v1.KVIndexer/MatchExternalKvPrefix";
+        assert_eq!(of(Method::POST, of_sgl_router), Some(Right::Ask));
         let record = "/kvatlas.v1.Routes/Record";
         assert_eq!(of(Method::POST, record), Some(Right::Write));
 

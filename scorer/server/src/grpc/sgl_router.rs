@@ -1,0 +1,152 @@
+//! sgl-router's `kv_indexer.v1.KVIndexer`. `docs/guides/integrations/sgl-router.md` names the source
+//! that this follows.
+
+use std::cmp::Reverse;
+use std::sync::{Arc, Once};
+
+use proto_api::sgl_router::kv_indexer_server::KvIndexer;
+use proto_api::sgl_router::{
+    ExternalKvPrefixMatch, MatchExternalKvPrefixRequest, MatchExternalKvPrefixResponse,
+};
+use proto_api::{Failure, FailureKind, Input, KeyForm, KeyList, ScoreQuery, limits};
+use proto_model::Medium;
+use tonic::{Request, Response, Status};
+
+use super::queued::arrival_of;
+use crate::error::ScoreError;
+use crate::metrics::Rpc;
+use crate::resolve::only;
+use crate::scorer::Scorer;
+use crate::scoring::Row;
+use crate::view::{Directories, View};
+
+/// Has neither routes nor a store, so it cannot write to the index.
+pub(super) struct SglRouterService {
+    scorer: Arc<Scorer>,
+    first_warning: Once,
+}
+
+#[tonic::async_trait]
+impl KvIndexer for SglRouterService {
+    async fn match_external_kv_prefix(
+        &self,
+        request: Request<MatchExternalKvPrefixRequest>,
+    ) -> Result<Response<MatchExternalKvPrefixResponse>, Status> {
+        let arrival = arrival_of(&request);
+        let keys = key_list(request.into_inner());
+        let blocks_read = keys.values.len() as u32;
+
+        let query = self
+            .model()
+            .map(|model| ScoreQuery::new(model, Input::Keys(keys)));
+        let scored = self
+            .scorer
+            .score_arrived(Rpc::SglRouter, query, arrival, None);
+        let outcome = scored.await.map_err(|failure| self.as_temporary(failure))?;
+
+        let matches = self.matches(outcome.rows);
+        Ok(Response::new(MatchExternalKvPrefixResponse {
+            best_prefix_blocks: matches.first().map_or(0, |best| best.matched_prefix_blocks),
+            matches,
+            blocks_read,
+        }))
+    }
+}
+
+impl SglRouterService {
+    pub(super) fn new(scorer: Arc<Scorer>) -> Self {
+        Self {
+            scorer,
+            first_warning: Once::new(),
+        }
+    }
+
+    fn model(&self) -> Result<String, ScoreError> {
+        if let Some(model) = &self.scorer.settings().sgl_router.model {
+            return Ok(model.clone());
+        }
+
+        let catalog = self.scorer.models().catalog();
+        let of_sglang = catalog.models().filter(|model| model.has_sglang_keys);
+        let name = only(of_sglang.map(|model| model.name.as_str()));
+        name.map(str::to_owned)
+            .ok_or(ScoreError::SglRouterModelMissing)
+    }
+
+    /// The router routes by load if the indexer is unavailable, busy or late. After another status it
+    /// fails its client's request. It logs no status message, so the scorer logs the first one.
+    fn as_temporary(&self, failure: Failure) -> Failure {
+        if failure.kind.retryable() {
+            return failure;
+        }
+
+        self.first_warning.call_once(|| {
+            tracing::warn!(%failure, "sgl-router gets no answer, and routes by load");
+        });
+        Failure::new(FailureKind::Unavailable, failure.message)
+    }
+
+    /// One match for each engine, the longest first.
+    fn matches(&self, mut rows: Vec<Row>) -> Vec<ExternalKvPrefixMatch> {
+        rows.sort_by(|a, b| a.publisher.cmp(&b.publisher));
+
+        let engines = self.scorer.engines();
+        let served = engines.served();
+        let view = View::of(&engines.replicas);
+        let directories = view.directories();
+
+        let mut matches = Vec::new();
+        for ranks in rows.chunk_by(|a, b| a.publisher.endpoint == b.publisher.endpoint) {
+            let endpoint = &ranks[0].publisher.endpoint;
+            let blocks = blocks_at_every_rank(ranks, &directories);
+            if blocks > 0 {
+                matches.push(ExternalKvPrefixMatch {
+                    worker_address: served.urls.get(endpoint.address(), engines.settings.port),
+                    matched_prefix_blocks: blocks,
+                    worker_id: endpoint.to_string(),
+                });
+            }
+        }
+
+        matches.sort_by_key(|found| Reverse(found.matched_prefix_blocks));
+        matches
+    }
+}
+
+/// The protocol refuses no prompt for its length.
+fn key_list(request: MatchExternalKvPrefixRequest) -> KeyList {
+    let blocks_max = match request.max_blocks {
+        0 => limits::KEYS,
+        blocks => limits::KEYS.min(blocks as usize),
+    };
+    let hashes = request.hashes.into_iter().take(blocks_max);
+
+    KeyList {
+        values: hashes.map(|hash| hash as u64).collect(),
+        form: KeyForm::EngineHash,
+        block_size: None,
+        prompt_tokens: None,
+    }
+}
+
+/// A match names no rank, so the request may reach any. `ranks` are the rows of one engine.
+///
+/// A match names no medium either. As in SGLang's own indexer, only GPU and host memory count.
+fn blocks_at_every_rank(ranks: &[Row], directories: &Directories<'_>) -> u32 {
+    let endpoint = &ranks[0].publisher.endpoint;
+    let has_rank_without_row = directories
+        .iter()
+        .flat_map(|directory| directory.at_address(endpoint.address()))
+        .filter(|known| known.name.endpoint == *endpoint && !known.is_routed_only())
+        .any(|known| {
+            ranks
+                .iter()
+                .all(|row| row.publisher.rank != known.name.rank)
+        });
+    if has_rank_without_row {
+        return 0;
+    }
+
+    let in_memory = |row: &Row| row.held.within[Medium::Cpu as usize];
+    ranks.iter().map(in_memory).min().unwrap_or(0)
+}

@@ -1,0 +1,39 @@
+//! Tells a scorer which engines' hashes it cannot reproduce. Only ingestors can check that, because the
+//! store has no tokens.
+
+use std::collections::HashSet;
+
+use indexer_ingest::{FindingKind, IngestReport, Monitor};
+use scorer_server::Scorer;
+use tokio::time::sleep;
+
+use super::pacer::STATUS_INTERVAL;
+use super::status::INGEST_FINDINGS;
+
+/// Never returns.
+pub(crate) async fn follow_hash_mismatches(scorer: &Scorer, own_ingestor: Option<&Monitor>) {
+    loop {
+        let mut publishers = reported_mismatches(scorer);
+        for finding in own_ingestor.iter().flat_map(|own| own.findings().list()) {
+            if finding.kind == FindingKind::HashMismatch {
+                publishers.insert(finding.subject);
+            }
+        }
+
+        scorer.engines().set_hash_mismatches(publishers);
+        sleep(STATUS_INTERVAL).await;
+    }
+}
+
+fn reported_mismatches(scorer: &Scorer) -> HashSet<String> {
+    let processes = scorer.hub().processes();
+    processes
+        .iter()
+        .filter(|process| process.departure.is_none())
+        .filter_map(|process| process.status.get(INGEST_FINDINGS))
+        .filter_map(|section| serde_json::from_slice::<IngestReport>(section).ok())
+        .flat_map(|report| report.findings)
+        .filter(|finding| finding.kind == FindingKind::HashMismatch.as_str())
+        .map(|finding| finding.subject)
+        .collect()
+}
