@@ -52,7 +52,6 @@ class Fleet(unittest.TestCase):
         with kvatlas.Client(self.fleet["url"] + "/v1/") as client:
             scores = client.score(self.model, tokens=range(1, 4), include_token_ids=True)
             self.assertEqual(scores.token_ids, [1, 2, 3])
-            self.assertRaisesRegex(kvatlas.Error, "is empty", client.score, self.model, tokens=())
             chat = self.fleet["chat"]
             scores = client.score(self.model, chat=types.MappingProxyType(chat))
             self.assertEqual(self.held(scores), self.wanted())
@@ -60,6 +59,12 @@ class Fleet(unittest.TestCase):
             self.assertEqual(self.held(scores), self.wanted())
             with contextlib.suppress(kvatlas.Error):
                 client.score(self.model, text="half an emoji: \ud83d")
+
+    def test_prompt_shorter_than_a_block_gets_an_empty_answer(self):
+        prompts = [{"tokens": ()}, {"tokens": [1]}, {"text": ""}, {"keys": {"values": [], "form": "local"}}]
+        with kvatlas.Client(self.fleet["url"]) as client:
+            for prompt in prompts:
+                self.assertEqual(client.score(self.model, **prompt).endpoints, [], prompt)
 
     def test_calls_at_once_are_all_answered(self):
         async def ask():

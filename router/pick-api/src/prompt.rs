@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proto_api::v1::pick_request::Input;
-use proto_api::{Failure, json_in_utf8, limits, v1};
+use proto_api::{Failure, MisplacedInput, json_in_utf8, limits, v1};
 use router_decision::{
     KnownClient, RouteRequest, Subset, TenantHash, TokenPrompt, allowed, stable_hash,
 };
@@ -40,7 +40,8 @@ pub(crate) struct Prompt {
 }
 
 enum Content {
-    Body(Bytes),
+    /// With the name of its field.
+    Body(&'static str, Bytes),
     Text(String),
     /// Little-endian.
     Tokens(Bytes),
@@ -74,11 +75,11 @@ impl Prompt {
         };
 
         let (path, mut content) = content(fields.input.take())?;
-        if let Content::Body(body) = &mut content {
+        if let Content::Body(field, body) = &mut content {
             if fields.cache_salt.is_some() {
                 return Err(invalid("cache_salt", "put the salt into the body"));
             }
-            *body = with_model(body, fields.model.clone()).await?;
+            *body = with_model(field, body, fields.model.clone()).await?;
         }
 
         Ok(Self {
@@ -122,7 +123,7 @@ impl Prompt {
     ) -> RouteRequest {
         let fields = &self.fields;
         let (body, tokens) = match &self.content {
-            Content::Body(body) => (body.clone(), None),
+            Content::Body(_, body) => (body.clone(), None),
             Content::Text(text) => (self.completion(Some(text), snapshot, &subset), None),
             Content::Tokens(ids) => {
                 let tokens = TokenPrompt {
@@ -172,7 +173,7 @@ impl Prompt {
 impl Content {
     fn bytes(&self) -> &[u8] {
         match self {
-            Self::Body(bytes) | Self::Tokens(bytes) => bytes,
+            Self::Body(_, bytes) | Self::Tokens(bytes) => bytes,
             Self::Text(text) => text.as_bytes(),
         }
     }
@@ -180,13 +181,13 @@ impl Content {
 
 /// The checked input, and the path of the engine's API that takes it.
 fn content(input: Option<Input>) -> Result<(&'static str, Content), Failure> {
-    let body = |body| Content::Body(json_in_utf8(body));
+    let body = |field, body| Content::Body(field, json_in_utf8(body));
     let (path, content) = match input {
         Some(Input::Text(text)) => (COMPLETIONS, Content::Text(text)),
-        Some(Input::Chat(chat)) => ("/v1/chat/completions", body(chat)),
-        Some(Input::Completion(completion)) => (COMPLETIONS, body(completion)),
-        Some(Input::Responses(responses)) => ("/v1/responses", body(responses)),
-        Some(Input::Messages(messages)) => ("/v1/messages", body(messages)),
+        Some(Input::Chat(chat)) => ("/v1/chat/completions", body("chat", chat)),
+        Some(Input::Completion(completion)) => (COMPLETIONS, body("completion", completion)),
+        Some(Input::Responses(responses)) => ("/v1/responses", body("responses", responses)),
+        Some(Input::Messages(messages)) => ("/v1/messages", body("messages", messages)),
         Some(Input::TokenIdsLe(ids)) => (COMPLETIONS, Content::Tokens(ids)),
         Some(Input::Tokens(tokens)) => {
             let ids: Vec<_> = tokens.ids.into_iter().map(u32::to_le_bytes).collect();
@@ -214,21 +215,26 @@ fn content(input: Option<Input>) -> Result<(&'static str, Content), Failure> {
 }
 
 /// The body with this model, unless that is empty. The other members' values stay byte for byte.
-async fn with_model(body: &Bytes, model: String) -> Result<Bytes, Failure> {
+async fn with_model(field: &'static str, body: &Bytes, model: String) -> Result<Bytes, Failure> {
     if model.is_empty() {
         return Ok(body.clone());
     }
 
     let renamed = parse_body(body, move |body| {
-        let model = to_raw_value(&model)?;
-        let mut members: BTreeMap<String, &RawValue> = serde_json::from_slice(body)?;
-        members.insert("model".to_owned(), &model);
-        serde_json::to_vec(&members)
+        // The parser's message may quote the body, so the caller does not get it.
+        set_model(body, &model).map_err(|_| match MisplacedInput::find(field, body) {
+            Some(misplaced) => invalid("input", misplaced.to_string()),
+            None => invalid("input", "the body is not a JSON object"),
+        })
     });
+    renamed.await.map(Bytes::from)
+}
 
-    // The parser's message may quote the body, so the caller does not get it.
-    let refused = |_| invalid("input", "the body is not a JSON object");
-    renamed.await.map(Bytes::from).map_err(refused)
+fn set_model(body: &[u8], model: &str) -> serde_json::Result<Vec<u8>> {
+    let model = to_raw_value(model)?;
+    let mut members: BTreeMap<String, &RawValue> = serde_json::from_slice(body)?;
+    members.insert("model".to_owned(), &model);
+    serde_json::to_vec(&members)
 }
 
 /// The model that engines use for a request that names none.

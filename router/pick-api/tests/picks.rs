@@ -372,6 +372,17 @@ async fn a_request_of_a_batch_that_finds_no_room_fails_alone() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pick_with_a_list_of_messages_is_told_the_right_field() {
+    let world = World::new(&ENGINES, |_| {}).await;
+    let mut request = tokens(0..9);
+    request.input = Some(Input::Messages("[]".into()));
+
+    let refused = world.picks.pick(request, WRITER).await.unwrap_err();
+
+    assert!(refused.message.contains("in `chat`"), "{refused:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn invalid_batch_pick_names_the_field_and_adds_no_load() {
     let world = World::new(&ENGINES, |_| {}).await;
     let changes: [(fn(&mut v1::PickRequest), _); 7] = [

@@ -1,5 +1,6 @@
 //! The HTTP front end: the API in JSON, and the query routes of Dynamo's and Mooncake's indexers.
 
+mod advice;
 mod answer;
 mod decimals;
 mod dialects;

@@ -742,10 +742,7 @@ fn is_short(input: &Input) -> bool {
     match input {
         Input::Tokens(ids) => ids.len() <= INLINE_LENGTH,
         Input::Keys(keys) => keys.values.len() <= INLINE_LENGTH,
-        Input::Text(_)
-        | Input::Chat(_)
-        | Input::Completion(_)
-        | Input::Responses(_)
-        | Input::Messages(_) => false,
+        Input::Text(text) => text.is_empty(),
+        Input::Chat(_) | Input::Completion(_) | Input::Responses(_) | Input::Messages(_) => false,
     }
 }

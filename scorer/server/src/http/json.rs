@@ -15,6 +15,7 @@ use proto_api::{Failure, FailureKind, limits};
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::advice::with_advice;
 use super::token_list::{self, TokenList};
 
 /// The most characters of the parser's message that are passed on.
@@ -68,6 +69,11 @@ pub fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Failure> {
         };
         not_json(&error, field)
     })
+}
+
+/// As [`parse`], for a body of `Score` or `Pick`. A likely mistake is answered with the right field.
+pub fn parse_query<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Failure> {
+    parse(body).map_err(with_advice)
 }
 
 /// Parses the body again, to find the path of its first error. Following the path costs time, so

@@ -6,7 +6,7 @@ use axum::response::Response;
 use proto_api::v1::block_keys::Form;
 use proto_api::v1::score_request::Input;
 use proto_api::v1::{BlockKeys, Estimation, MediaItem, MediumWeights, ScoreRequest, TokenIds};
-use proto_api::{Failure, FailureKind, ScoreQuery};
+use proto_api::{Failure, ScoreQuery};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -100,24 +100,12 @@ impl ScoreJson<'_> {
     /// Builds the protobuf message, which is then validated like one received by gRPC. `tokens` are
     /// the ids that were taken out of the body.
     fn read(body: &Bytes, tokens: Option<Vec<u32>>) -> Result<ScoreRequest, Failure> {
-        let mut read: ScoreJson<'_> = json::parse(body).map_err(suggest_input)?;
+        let mut read: ScoreJson<'_> = json::parse_query(body)?;
         read.tokens = tokens.or(read.tokens);
         read.into_request(body)
     }
 
     fn into_request(self, body: &Bytes) -> Result<ScoreRequest, Failure> {
-        if self
-            .messages
-            .is_some_and(|body| body.get().starts_with('['))
-        {
-            let text = r#"`messages` is an array; expected a whole body of Anthropic's Messages API. For a chat, send "chat": {"messages": [...]}"#;
-            return Err(Failure::of_field(
-                FailureKind::InvalidArgument,
-                "messages",
-                text,
-            ));
-        }
-
         // Long prompts are not copied.
         let raw = |part: &RawValue| body.slice_ref(part.get().as_bytes());
         let input = json::one_input([
@@ -154,16 +142,6 @@ impl ScoreJson<'_> {
             text_keys: None,
         })
     }
-}
-
-/// Adds our name for a field that engines call otherwise.
-fn suggest_input(mut failure: Failure) -> Failure {
-    for (theirs, ours) in [("prompt", "text"), ("token_ids", "tokens")] {
-        if failure.field.as_deref() == Some(theirs) {
-            failure.message += &format!("; send `{theirs}` as `{ours}`");
-        }
-    }
-    failure
 }
 
 impl From<KeysJson> for BlockKeys {

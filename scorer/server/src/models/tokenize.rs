@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use proto_api::{Document, Failure, FailureKind, Input, KeyList, PromptExtent, limits};
+use proto_api::{
+    Document, Failure, FailureKind, Input, KeyList, MisplacedInput, PromptExtent, limits,
+};
 use proto_model::{CacheSalt, PromptExtras, TokenId};
 use scorer_prompt::{
     Body, BodyError, ChatBody, ChatInterface, CompletionPrompt, CompletionRequest, Engine,
@@ -219,7 +221,10 @@ impl Prompts {
             None => CompletionRequest::of_body(body, &self.limits)
                 .map(|request| Parsed::Completion(Box::new(request))),
         };
-        parsed.map_err(|error| PromptsError::Body { field, error })
+        parsed.map_err(|error| match MisplacedInput::find(field, &bytes) {
+            Some(misplaced) => PromptsError::Misplaced(misplaced),
+            None => PromptsError::Body { field, error },
+        })
     }
 
     /// The first `max_bytes` of the input as plain bytes, and which part of the prompt they cover.
@@ -265,6 +270,10 @@ impl Prompts {
         let prompt = match parsed {
             Parsed::Keys(keys) => return Ok(Prepared::Keys(keys)),
             Parsed::Tokens(ids) => TokenPrompt::new(PromptText::of_ids(ids), None, extras),
+            // Needs no tokenizer, and an engine would give no tokens for it.
+            Parsed::Text(text) if text.is_empty() => {
+                TokenPrompt::new(PromptText::of_ids(Vec::new()), None, extras)
+            }
             Parsed::Text(text) => self.prepare_text(model, rules, text, extras)?,
             Parsed::Chat(field, body) => self.prepare_chat(model, rules, field, *body, extras)?,
             Parsed::Completion(request) => {
@@ -407,6 +416,8 @@ pub enum PromptsError {
         #[source]
         error: BodyError,
     },
+    #[error(transparent)]
+    Misplaced(MisplacedInput),
     #[error("{field} has no tokens")]
     Prompt {
         field: &'static str,
@@ -432,7 +443,7 @@ impl PromptsError {
                     | PromptError::ContextTooSmall { .. }
             ),
             Self::Body { error, .. } => matches!(error, BodyError::UnknownPart { .. }),
-            Self::TooManyTokens(_) | Self::NoText(_) => false,
+            Self::Misplaced(_) | Self::TooManyTokens(_) | Self::NoText(_) => false,
         }
     }
 }
@@ -457,6 +468,9 @@ impl From<&PromptsError> for Failure {
                     _ => Kind::InvalidArgument,
                 };
                 Self::of_field(kind, field, text)
+            }
+            PromptsError::Misplaced(misplaced) => {
+                Self::of_field(Kind::InvalidArgument, misplaced.field, text)
             }
             PromptsError::Prompt { field, error } => {
                 let kind = match error {

@@ -91,32 +91,11 @@ async fn http_score_tokenizes_chat_responses_and_messages_bodies_alike() {
 }
 
 #[tokio::test]
-async fn http_score_with_an_engines_field_is_told_the_right_one() {
-    let (_world, routes) = two_instances().await;
-    for (field, advice) in [
-        ("messages", r#"send "chat""#),
-        ("prompt", "as `text`"),
-        ("token_ids", "as `tokens`"),
-    ] {
-        let body = json!({"model": "llama-3-8b", field: [1]});
-
-        let (status, reply) = post(&routes, "/v1/score", body).await;
-
-        assert_eq!(status.as_u16(), 400);
-        assert!(reply["error"].as_str().unwrap().contains(advice), "{reply}");
-    }
-}
-
-#[tokio::test]
 async fn http_errors_have_the_documented_status_and_code() {
     let (_world, routes) = two_instances().await;
     let cases = [
         (json!({"model": "nobody", "tokens": [1]}), 404, "not_found"),
-        (
-            json!({"model": "llama-3-8b", "tokens": []}),
-            400,
-            "invalid_argument",
-        ),
+        (json!({"model": "llama-3-8b"}), 400, "invalid_argument"),
         (
             json!({"model": "llama-3-8b", "tokens": [1], "text": "a"}),
             400,

@@ -6,6 +6,7 @@ mod dialects;
 mod engines;
 mod errors;
 mod fallback;
+mod first_calls;
 mod follow;
 mod follow_histories;
 mod golden;

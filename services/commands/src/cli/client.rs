@@ -64,7 +64,7 @@ pub struct ScoreArgs {
 #[group(required = true, multiple = false)]
 pub(crate) struct ScoreInput {
     /// The text of a completion prompt.
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, visible_alias = "text", value_name = "TEXT")]
     pub(crate) prompt: Option<String>,
     /// A JSON file with an OpenAI Chat Completions request, or - for standard input.
     #[arg(long, value_name = "FILE")]

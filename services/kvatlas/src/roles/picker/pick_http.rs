@@ -88,7 +88,7 @@ async fn pick(
     check_regions(&service, &headers)?;
 
     let request = json::read(body, "tokens", |body, tokens| {
-        let mut parsed: PickJson<'_> = json::parse(body)?;
+        let mut parsed: PickJson<'_> = json::parse_query(body)?;
         parsed.tokens = tokens.or(parsed.tokens);
         parsed.into_request(body)
     })?;
@@ -109,7 +109,7 @@ async fn pick_batch(
     check_regions(&service, &headers)?;
 
     let body = json::received(body)?;
-    let parsed: BatchJson<'_> = json::parse(&body)?;
+    let parsed: BatchJson<'_> = json::parse_query(&body)?;
 
     let mut requests = Vec::with_capacity(parsed.requests.len());
     for (index, request) in parsed.requests.into_iter().enumerate() {
