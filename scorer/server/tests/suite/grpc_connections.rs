@@ -10,9 +10,10 @@ use futures::future::join_all;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ScoreRequest, ScoreResponse};
 use scorer_server::{
-    ExtraServices, GrpcError, GrpcSettings, ModelsSettings, Routes, ScorerSettings, serve_grpc,
+    ExtraServices, GrpcError, GrpcSettings, ModelsSettings, PeerScorerSettings, Routes,
+    SampleSource, ScorerSettings, ScorerSource, serve_grpc,
 };
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tonic::client::Grpc;
@@ -331,4 +332,34 @@ async fn health_follows_readiness_and_kvatlas_live_needs_a_live_index() {
 
     served.world.stop.cancel();
     assert_eq!(next_live().await, None, "a watch does not delay the end");
+}
+
+#[tokio::test]
+async fn peer_that_refuses_new_connections_fails_although_the_old_one_works() {
+    let served = serve(NEVER, GrpcSettings::default()).await;
+    let scorer = served.address;
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let mut source = ScorerSource::new(PeerScorerSettings {
+        name: "ohio".to_owned(),
+        urls: vec![format!("http://{}", listener.local_addr().expect("bound"))],
+        ca: None,
+        server_name: None,
+        token_file: None,
+    });
+
+    // Only the first connection reaches the scorer.
+    tokio::spawn(async move {
+        let (mut client, _) = listener.accept().await?;
+        drop(listener);
+        copy_bidirectional(&mut client, &mut TcpStream::connect(scorer).await?).await
+    });
+    for _ in 0..2 {
+        assert!(source.read_after(0, PATIENCE).await.is_ok());
+    }
+
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(60)).await;
+    tokio::time::resume();
+
+    assert!(source.read_after(0, PATIENCE).await.is_err());
 }

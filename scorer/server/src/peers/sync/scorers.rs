@@ -10,9 +10,12 @@ use common_server::diagnosis::with_causes;
 use common_server::tls::{ClientTls, TlsSettingNames};
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::{KeySample, SampleKeysRequest};
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
 
 use super::source::{CHECK_NETWORK, SampleFailure, SampleSource};
 use crate::peers::key_sample::KEYS_MAX;
@@ -20,6 +23,11 @@ use crate::settings::PeerScorerSettings;
 
 /// The keys of the largest sample, and as much again for its key spaces.
 const SAMPLE_BYTES_MAX: usize = 2 * KEYS_MAX * size_of::<u32>();
+
+const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Far less than the time after which a peer is lost, because the next read waits.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
     tls: "https:// in scorer.peers[].urls",
@@ -34,6 +42,7 @@ pub struct ScorerSource {
     connection: Option<(Arc<ScorerChannel>, Channel)>,
     /// Each connection goes to the next address.
     connections: usize,
+    next_handshake: Instant,
     _stops_lookups: DropGuard,
 }
 
@@ -59,6 +68,7 @@ impl ScorerSource {
             peer,
             connection: None,
             connections: 0,
+            next_handshake: Instant::now() + HANDSHAKE_INTERVAL,
             _stops_lookups: stop.drop_guard(),
         }
     }
@@ -75,6 +85,26 @@ impl ScorerSource {
         let scorer = &scorers[self.connections.checked_rem(scorers.len())?];
         self.connections += 1;
         Some((Arc::clone(scorer), scorer.new_connection()))
+    }
+
+    /// An open connection outlives a certificate that this cluster cannot verify, so a forgotten CA
+    /// would show only at some later restart. The check has a connection of its own: behind a load
+    /// balancer, reading on a new one could reach another scorer, which sends the whole sample.
+    async fn check_handshake(&mut self, scorer: &ScorerChannel) -> Result<(), SampleFailure> {
+        if Instant::now() < self.next_handshake {
+            return Ok(());
+        }
+        self.next_handshake = Instant::now() + HANDSHAKE_INTERVAL;
+
+        let mut client = HealthClient::new(scorer.new_connection());
+        let call = client.check(HealthCheckRequest::default());
+        match tokio::time::timeout(HANDSHAKE_TIMEOUT, call).await {
+            // A status without a source is the server's, so the handshake has worked.
+            Ok(Err(status)) if status.source().is_some() => {
+                Err(explain(&status, scorer.is_encrypted))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// A sample under the wrong name would send requests to the wrong cluster. A cluster without a
@@ -108,6 +138,7 @@ impl SampleSource for ScorerSource {
                 CHECK_NETWORK,
             ));
         };
+        self.check_handshake(&scorer).await?;
 
         let mut client =
             IndexClient::new(channel.clone()).max_decoding_message_size(SAMPLE_BYTES_MAX);
