@@ -8,6 +8,7 @@ mod features;
 mod manual;
 mod module_order;
 mod rules;
+mod score_reference;
 mod settings;
 mod sources;
 mod workspace;

@@ -63,7 +63,7 @@ const SHOWN_FILES: &[(&str, &str)] = &[
     ),
 ];
 
-fn read(path: &str) -> String {
+pub(crate) fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
