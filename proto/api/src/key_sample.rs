@@ -28,31 +28,29 @@ impl v1::KeySample {
 }
 
 impl v1::PeerEngines {
-    /// Whether a tenth of the engines or more are unheard or being learned. A large cluster always
-    /// has a few.
-    #[must_use]
-    pub fn is_incomplete(&self) -> bool {
-        let lacking = u64::from(self.unheard) + u64::from(self.learning);
-        lacking > 0 && 10 * lacking >= u64::from(self.total)
-    }
-
     #[must_use]
     pub fn are_all_unheard(&self) -> bool {
         self.total > 0 && self.unheard >= self.total
     }
 
-    /// Such as `2 of 8 engines not heard`. `None` unless [`Self::is_incomplete`].
+    /// Why matches may be missing, such as `2 of 8 engines not heard`. `None` if less than a tenth of the
+    /// engines are unheard or being learned, because a large cluster always has a few.
     #[must_use]
     pub fn caveat(&self) -> Option<String> {
         let total = self.total;
-        self.is_incomplete()
-            .then(|| match (self.unheard, self.learning) {
-                (unheard, 0) => format!("{unheard} of {total} engines not heard"),
-                (0, learning) => format!("{learning} of {total} engines still being learned"),
-                (unheard, learning) => format!(
-                    "{unheard} of {total} engines not heard and {learning} still being learned"
-                ),
-            })
+        let lacking = u64::from(self.unheard) + u64::from(self.learning);
+        if 10 * lacking < u64::from(total) {
+            return None;
+        }
+
+        Some(match (self.unheard, self.learning) {
+            (0, 0) => "no engine in its index".to_owned(),
+            (unheard, 0) => format!("{unheard} of {total} engines not heard"),
+            (0, learning) => format!("{learning} of {total} engines still being learned"),
+            (unheard, learning) => {
+                format!("{unheard} of {total} engines not heard and {learning} still being learned")
+            }
+        })
     }
 }
 

@@ -97,7 +97,7 @@ impl Evidence {
             hints.push(ONLY_PEERS.to_owned());
         }
         let mut of_peers = self.peers().iter().filter_map(|peer| peer.engines);
-        if of_peers.any(|engines| engines.is_incomplete()) {
+        if of_peers.any(|engines| engines.caveat().is_some()) {
             hints.push(INCOMPLETE_PEERS.to_owned());
         }
         hints.extend(self.coverage.hint());
