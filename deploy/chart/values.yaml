@@ -64,6 +64,12 @@ gateway:
   tlsSecret: ""               # of the type kubernetes.io/tls; the clients' port is then 443
   keysSecret: {name: "", key: keys}       # API keys of clients and peer clusters (docs/reference/api/gateway.md#api-keys)
 
+# The Service RELEASE-sgl-indexer, for sgl-router's --kv-indexer-endpoint
+# (docs/guides/integrations/sgl-router.md). Its port has only that call, without TLS or tokens.
+sglRouter:
+  model: ""                   # one of `models`; empty: no such port
+  clients: []                 # required: who may reach the port, as in a NetworkPolicy's `from`
+
 # Multi-cluster routing (docs/guides/deploy/multi-cluster.md); examples/fleet.yaml has three clusters.
 fleet:
   cluster: ""                 # this cluster's name

@@ -92,6 +92,14 @@ for group in a b; do
 done
 VALUES=../chart/examples/model-group.yaml gives 'store.redis.mode=cluster,store.redis.urls={redis://r},store.redis.prefix=a' \
   'backend: redis' 'prefix: a'
+sgl_router() { VALUES=../chart/examples/sgl-router.yaml gives "$@"; }
+for size in small replicated; do
+  sgl_router size=$size 'name: q-sgl-indexer' 'sgl_router.model="Qwen/Qwen3-32B"' 'containerPort: 50052' \
+    $'[{port: grpc-sgl-router}]\n    from: [{"podSelector":{"matchLabels":{"app":"sgl-router"}}}]'
+done
+sgl_router sglRouter.clients=null "list the router's pods in sglRouter.clients"
+sgl_router networkPolicy.enabled=false 'keep networkPolicy.enabled=true'
+sgl_router 'models[0].profile=content' 'needs this entry in models'
 divided() { VALUES=../chart/examples/several-stores.yaml gives "$@"; }
 divided access.enabled=true,monitoring.enabled=true q-b-store-3.q-store.default.svc:7400 /etc/kvatlas/store-b.yaml \
   '{"app":"engine","kvatlas-store":"b"}' 'name: q-b-events' 'max by (store)' '!q-store-1' '!name: q-events'

@@ -8,6 +8,7 @@ from processes import Server
 
 HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 SCORERS = [f"{host}:8090" for host in HOSTS[:2]]
+SGL_ROUTER_PORTS = [f"{host}:50052" for host in HOSTS[:2]]
 # Envoy may have port 8080.
 GATEWAYS = [f"{host}:8081" for host in HOSTS[:2]]
 PICKERS = [f"{host}:8091" for host in HOSTS[:2]]

@@ -26,6 +26,8 @@ CLOSED_PORT = 8997
 # The KV cache of 32 tokens of the model, in float32.
 BLOCK_BYTES = 1_474_560
 WARM_ENGINES = ("vllm-wrapped", "vllm-no-replay", "sglang-wrapped", "sglang-no-replay")
+SGL_ROUTER_ENGINES = ("sglang-paged-a", "sglang-paged-b")
+PAGE_TOKENS = 16
 # The messages in a replay that has wrapped around.
 WRAPPED_STEPS = 4
 # By default, vLLM takes nearly all memory, binds itself to the cores, and sends usage statistics to its makers.
@@ -48,6 +50,7 @@ def all_engines(installation: Installation) -> dict[str, Server]:
         *from_quickstart(installation),
         with_published_tokenizer(installation),
         *with_vision(installation),
+        *for_sgl_router(installation),
         *warm(installation),
         *apart(installation),
         *with_tiers(installation, "p2p", 8010, [{"type": "p2p"}]),
@@ -94,6 +97,18 @@ def with_vision(installation: Installation) -> list[Server]:
     engines[1].command += ["--model-path", str(folder), "--page-size", "16"]
     for server in engines:
         server.command += ["--load-format", "dummy", "--served-model-name", VISION_MODEL]
+    return engines
+
+
+def for_sgl_router(installation: Installation) -> list[Server]:
+    """The model is narrow, because only the engines' caches matter."""
+    home = hub_home(installation, "narrow", template_with_tools(), is_narrow=True)
+    engines = []
+    for number, name in enumerate(SGL_ROUTER_ENGINES):
+        server = sglang(installation, name, 8003 + number, fixed_ports(5577 + 10 * number))
+        server.command += ["--page-size", str(PAGE_TOKENS), "--load-format", "dummy"]
+        server.environment = {**server.environment, "HF_HOME": str(home)}
+        engines.append(server)
     return engines
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from deployment import Deployment
+from deployment import SGL_ROUTER_PORTS, Deployment
 from install import REPOSITORY, Installation
 from model import MODEL, hub_home, template_with_tools
 from processes import Failure, Server, ask, start_all, wait_for
@@ -43,18 +43,32 @@ class FrontEnd:
 
     def start_replicated(self) -> None:
         """Starts the nine processes, and beside them Envoy with a picker. A model has the name of its engine."""
+        deployment = self._deployment([{"name": engine.name, "source": MODEL} for engine in self._engines])
+        picker = deployment.server("epp", 1, "127.0.0.1:9090", ["--health-checking"])
+        self._servers = [*deployment.replicated(), picker, self._envoy()]
+        start_all(self._servers)
+
+    def start_for_sgl_router(self) -> dict[str, Server]:
+        """Starts the replicated index without gateways, and returns its processes by name."""
+        deployment = self._deployment([{"name": MODEL, "source": MODEL, "server": "sglang", "profile": "engine"}])
+        servers = {server.name: server for server in deployment.replicated() if "gateway" not in server.name}
+        for number, address in enumerate(SGL_ROUTER_PORTS, start=1):
+            settings = json.dumps({"model": MODEL, "listen": address})
+            servers[f"scorer-{number}"].command.append(f"--set=scorer.sgl_router={settings}")
+
+        self._servers = list(servers.values())
+        start_all(self._servers)
+        return servers
+
+    def _deployment(self, models: list[dict[str, str]]) -> Deployment:
         home = hub_home(self._installation, "kvatlas", template_with_tools())
         settings = {
             "epp.endpoints": [engine.address for engine in self._engines],
             # Scrapes are most of what an idle engine costs.
             "epp.scrape.interval": "2s",
-            "models": [{"name": engine.name, "source": MODEL} for engine in self._engines],
+            "models": models,
         }
-        deployment = Deployment(self._kvatlas, self._folder, settings, {"HF_HOME": str(home), "HF_HUB_OFFLINE": "1"})
-
-        picker = deployment.server("epp", 1, "127.0.0.1:9090", ["--health-checking"])
-        self._servers = [*deployment.replicated(), picker, self._envoy()]
-        start_all(self._servers)
+        return Deployment(self._kvatlas, self._folder, settings, {"HF_HOME": str(home), "HF_HUB_OFFLINE": "1"})
 
     def stop(self) -> None:
         for server in self._servers:

@@ -15,6 +15,7 @@ import quickstart
 import real_text
 import rolling_update
 import scenarios
+import sgl_router
 import sglang_apart
 import streams
 import transfers
@@ -41,6 +42,7 @@ SCENARIOS = {
     **two_kinds.SCENARIOS,
     **pictures.SCENARIOS,
     **real_text.SCENARIOS,
+    **sgl_router.SCENARIOS,
     **warm.SCENARIOS,
     **apart.SCENARIOS,
     **rolling_update.SCENARIOS,

@@ -35,6 +35,10 @@ spec:
     {{- toYaml . | nindent 4 }}
     {{- end }}
   {{- end }}
+  {{- if (.Values.sglRouter).model }}
+  - ports: [{port: grpc-sgl-router}]
+    from: {{ toJson .Values.sglRouter.clients }}
+  {{- end }}
   {{- with .Values.networkPolicy.operators }}
   - ports: [{port: http}, {port: http-router}, {port: grpc-scorer}, {port: grpc-pick}]
     from: {{ toJson . }}

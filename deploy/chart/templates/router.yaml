@@ -67,6 +67,7 @@ release, and each of its ports leads to those that have a port of that name.
 {{- $_ := set $ports $port .port }}
 {{- $forClients = printf "%s\n- {name: %s, port: %v, targetPort: %s, appProtocol: http2}" $forClients $port .port $port }}
 {{- end }}
+{{- if $small }}{{ include "kvatlas.addSglRouterPort" $role }}{{ end }}
 {{ include "kvatlas.deployment" $role }}
 ---
 apiVersion: v1

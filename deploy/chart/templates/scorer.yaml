@@ -3,6 +3,7 @@
 {{- if not $small }}
 {{- $role := dict "root" $ "name" "scorer" "role" "scorer" "settings" .Values.scorer "grace" 45
   "preStop" (include "kvatlas.clientsDelay" .) "args" (list "scorer") "ports" (dict "grpc-scorer" 50051 "http" 8090) }}
+{{- include "kvatlas.addSglRouterPort" $role }}
 {{ include "kvatlas.deployment" $role }}
 ---
 {{ include "kvatlas.budget" $role }}

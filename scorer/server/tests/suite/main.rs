@@ -28,6 +28,7 @@ mod routes_names;
 mod routes_queue;
 mod routes_scored;
 mod scoring;
+mod sgl_router;
 mod silence;
 mod silent_hub;
 mod stores;

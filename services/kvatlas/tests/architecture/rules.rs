@@ -366,6 +366,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
     ModuleOrder {
         folder: "scorer/server/src/http",
         modules: &[
+            "advice",
             "decimals",
             "token_list",
             "json",

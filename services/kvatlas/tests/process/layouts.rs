@@ -76,6 +76,12 @@ fn sglang_does_not_load_a_few_tokens_from_its_host_tier() {
     play(&recording, Placement::ByEvents);
 }
 
+#[test]
+fn predictions_match_sglang_in_the_profile_engine() {
+    let recording = format!("sglang/pairs/pages-of-16+write-through+{ALL_FEATURES}");
+    play_in_profile(&recording, Placement::ByEvents, "engine");
+}
+
 /// How the index learns where a layout's blocks belong.
 #[derive(Clone, Copy, PartialEq)]
 enum Placement {
@@ -100,6 +106,10 @@ struct Request {
 }
 
 fn play(recording: &str, placement: Placement) {
+    play_in_profile(recording, placement, "content");
+}
+
+fn play_in_profile(recording: &str, placement: Placement, profile: &str) {
     let file = File::open(recordings().join(format!("../{recording}.jsonl.gz"))).unwrap();
     let text = std::io::read_to_string(GzDecoder::new(file)).unwrap();
     let (heading, requests) = text.split_once('\n').unwrap();
@@ -107,7 +117,8 @@ fn play(recording: &str, placement: Placement) {
 
     let model = tempfile::tempdir().unwrap();
     write_model(model.path(), &heading);
-    let scorer = Scorer::start(model.path(), heading["server"].as_str().unwrap_or("vllm"));
+    let server = heading["server"].as_str().unwrap_or("vllm");
+    let scorer = Scorer::start(model.path(), server, profile);
     let mut publishers = HashMap::new();
 
     for (number, line) in requests.lines().enumerate() {
@@ -156,11 +167,11 @@ struct Scorer {
 }
 
 impl Scorer {
-    fn start(model: &Path, server: &str) -> Self {
+    fn start(model: &Path, server: &str, profile: &str) -> Self {
         let adapter = |name| json!({"name": name, "path": format!("/adapters/{name}")});
         let adapters = ["poet", "lawyer"].map(adapter);
-        let models =
-            json!([{"name": MODEL, "source": model, "server": server, "adapters": adapters}]);
+        let models = json!([{"name": MODEL, "source": model, "server": server, "profile": profile,
+            "adapters": adapters}]);
         let scorer = Self {
             standalone: start(Role::Standalone, &["--set", &format!("models={models}")]),
             agent: Agent::config_builder().proxy(None).build().into(),

@@ -4,7 +4,7 @@ use loadtest_testbed::Role;
 use loadtest_testbed::blocking::{free_address, free_port, get, wait_for};
 use serde_json::json;
 
-use super::cluster::{Cluster, engine};
+use super::cluster::{Cluster, MODEL, engine};
 use crate::browser::Browser;
 use crate::gateway;
 use crate::programs::{run, start, start_as_typed, text};
@@ -124,6 +124,23 @@ fn ingestor_reports_an_unreadable_pool_file_until_it_is_readable() {
 
     std::fs::write(&file, gateway::engine() + "\n").expect("written");
     await_finding(&url, "the ingestor cannot read it", false);
+}
+
+#[test]
+fn hash_mismatch_at_an_ingestor_lowers_the_trust_at_its_scorer() {
+    let models = json!([{"name": MODEL, "server": "sglang", "profile": "engine"}]);
+    let models = format!("models={models}");
+    let cluster = Cluster::start(1, &[]);
+    let scorer = cluster.scorer(&["--set", &models]);
+    let ingestor = cluster.ingestor(&["--scorer", &scorer.grpc(), "--set", &models]);
+
+    let mut vllm = engine(&[&ingestor], "127.0.0.1:8000", &[]);
+    vllm.publish(3);
+
+    wait_for("the reason other_hashes", || {
+        let (_, listed) = scorer.get("/v1/endpoints");
+        listed.contains("other_hashes").then_some(())
+    });
 }
 
 #[test]
