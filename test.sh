@@ -9,7 +9,7 @@
 #
 # Needs a Rust toolchain with rustfmt and clippy. On Debian and its relatives, the system
 # packages that a mode needs are installed, with sudo where that asks for no password. All
-# other tools go below target/.
+# other tools go below target/. On other systems than Debian itself, a full run also needs Go.
 #
 # Rust's lints fail the run with CI's version of Rust, or with CI=true. Otherwise they only warn.
 set -euo pipefail
@@ -264,6 +264,7 @@ prepare_tools() {
   prepare_tool buf buf=1.66 install_buf
   prepare_tool actionlint actionlint=1.7 download_actionlint
   prepare_tool cargo-deny cargo-deny=0.19 compile_tool 'cargo-deny@^0.19'
+  proto/go/tools.sh install
 }
 
 # Prints the files with this ending, except for those in lint/unchecked.txt.
@@ -311,6 +312,7 @@ lint_all() {
   lint_rust
   lint_protos
   lint_scripts
+  proto/go/tools.sh lint
   actionlint .github/workflows/*.yml
   cargo deny --locked check --hide-inclusion-graph licenses bans sources
 }
@@ -322,7 +324,14 @@ build_tests() {
     --list-type binaries-only --message-format json >"$target/test-programs.json"
 }
 
-# Arguments: a profile of .config/nextest.toml, and the function that lints while the tests wait.
+# The lints have compiled the module's dependencies, in CPU time that the other tests left over.
+test_go() {
+  section "Go tests"
+  proto/go/tools.sh test
+}
+
+# Arguments: a profile of .config/nextest.toml, the function that lints while the tests wait, and
+# optionally one with tests that follow both.
 test_and_lint() {
   local failed=()
   section "Tests, with lints beside them"
@@ -332,6 +341,7 @@ test_and_lint() {
 
   section "The rest of the lints"
   finish_background || failed+=(lints)
+  "${3:-true}" || failed+=("$current_section")
   [ "${#failed[@]}" -eq 0 ] || fail "failed: ${failed[*]}"
   printf '\n=== All passed\n'
 }
@@ -350,7 +360,7 @@ case "$*" in
     start_background prepare_tools
     build_tests --examples
     finish_background
-    test_and_lint default lint_all
+    test_and_lint default lint_all test_go
     ;;
   --quick)
     prepare_programs missing_for_quick

@@ -37,7 +37,7 @@ jobs:
       - uses: actions/cache@v5
         with:
           path: target/tools
-          key: tools-${{ runner.arch }}-${{ hashFiles('test.sh') }}
+          key: tools-${{ runner.arch }}-${{ hashFiles('test.sh', 'proto/go/tools.sh', 'proto/go/go.mod') }}
       - run: ./test.sh
       - run: ./test.sh --alone
       - name: Memory order of the index

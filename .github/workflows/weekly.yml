@@ -5,11 +5,25 @@ on:
     - cron: "23 4 * * 1"
   workflow_dispatch:
 
-# The job runs the newest packages from PyPI, so it gets no secrets and saves no cache.
+# The jobs run the newest Python packages and Go modules, so they get no secrets and save no cache.
 permissions:
   contents: read
 
 jobs:
+  newest-grpc-go:
+    # Has Go.
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - working-directory: proto/go
+        run: |
+          go mod tidy -diff
+          go get -u -t ./...
+          go test ./...
+
   engines-and-advisories:
     # Has Rust, and the Python 3.12 that the engines need.
     runs-on: ubuntu-24.04

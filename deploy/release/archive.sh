@@ -8,7 +8,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 contents=(
   ':(glob)*.md' docs .github/ISSUE_TEMPLATE
   deploy/{chart,compose.yaml,config,kubernetes,local/replicated.sh}
-  proto/{golden,kvatlas,python,service-config.json}
+  proto/{go,golden,kvatlas,python,service-config.json}
   testdata/{envoy,vllm/model}
   Cargo.toml # The Python client takes its version from this file.
 )

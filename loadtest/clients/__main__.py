@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
+from go_failover import fail_over_in_go
 from guide import build_programs
 from name_server import NameServer
 from replicated import (
@@ -32,6 +33,7 @@ from replicated import (
     wait_until_ready,
 )
 
+PARTS = ["restarts", "refusals", "go", "lost-scorer", "fleet"]
 NODE_FOLDER = ROOT / "target/clients"
 NODE_PACKAGES = ["@grpc/grpc-js@1.14", "@grpc/proto-loader@0.8"]
 CONNECTION_AGE_SECONDS = 60
@@ -154,12 +156,17 @@ def lose_cluster(kvatlas: Path, simulator: Path, folder: Path) -> None:
         raise Failure("the part fleet has not passed")
 
 
+def new_folder(path: Path) -> Path:
+    path.mkdir()
+    return path
+
+
 def main() -> int:
     built = ROOT / "target/debug"
     parser = argparse.ArgumentParser(prog="python loadtest/clients", description=__doc__)
     parser.add_argument("--kvatlas", type=Path, default=built / "kvatlas", help="default: %(default)s")
     parser.add_argument("--simulator", type=Path, default=built / "loadtest-engine-sim", help="default: %(default)s")
-    parser.add_argument("--only", choices=["restarts", "refusals", "lost-scorer", "fleet"], help="default: all parts")
+    parser.add_argument("--only", choices=PARTS, help="default: all parts")
     arguments = parser.parse_args()
 
     for program in (arguments.kvatlas, arguments.simulator):
@@ -177,8 +184,11 @@ def main() -> int:
                 restart_roles(kvatlas, simulator, folder, cleanup)
         if arguments.only in (None, "refusals"):
             refuse_calls()
+        if arguments.only in (None, "go"):
+            with ExitStack() as cleanup:
+                fail_over_in_go(kvatlas, simulator, new_folder(folder / "go"), cleanup)
         if arguments.only in (None, "lost-scorer"):
-            lose_scorer(kvatlas, simulator, folder)
+            lose_scorer(kvatlas, simulator, new_folder(folder / "lost-scorer"))
         if arguments.only in (None, "fleet"):
             lose_cluster(kvatlas, simulator, folder)
     except Failure as failure:

@@ -1,6 +1,5 @@
 """Builds the programs that the guide to the index service prints, so that the suite tests what readers copy."""
 
-import os
 import re
 import shutil
 import subprocess
@@ -10,45 +9,41 @@ from pathlib import Path
 from replicated import MODEL, ROOT
 
 GUIDE = ROOT / "docs/guides/integrations/index-service.md"
-GO_MODULE = ROOT / "target/clients/go"
-GO_GRPC = "google.golang.org/grpc@v1.83.1"
-GO_PLUGINS = [
-    "google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.11",
-    "google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2",
-]
+GO_MODULE = ROOT / "proto/go"
 PROTOC = [sys.executable, "-m", "grpc_tools.protoc"]
 
 
 def build_programs(folder: Path) -> None:
-    """Leaves `score.py` in the folder, and `score` where Go is installed."""
+    """Leaves `score.py` and the Go program `score` in the folder."""
     shutil.copy(ROOT / "proto/service-config.json", folder)
     (folder / "score.py").write_text(program("python", folder))
     stubs = [f"-I{ROOT}/proto/kvatlas/v1", "--python_out=.", "--grpc_python_out=.", "scorer.proto"]
     subprocess.run([*PROTOC, *stubs], cwd=folder, check=True)
 
-    if shutil.which("go"):
-        build_go(folder)
-    else:
-        print("go is not installed, so the guide's Go program is left out", flush=True)
+    build_go(program("go", folder), folder)
 
 
-def build_go(folder: Path) -> None:
-    plugins = GO_MODULE / "bin"
-    environment = {**os.environ, "GOBIN": str(plugins), "PATH": f"{plugins}:{os.environ['PATH']}"}
+def build_go(source: str, folder: Path) -> Path:
+    """Builds a module of its own, which imports the client as the guide says."""
+    module = folder / "scheduler"
+    module.mkdir()
+    (module / "main.go").write_text(source)
 
-    def run(*command: str) -> None:
-        subprocess.run(command, cwd=GO_MODULE, env=environment, check=True)
+    # These files stand for `go mod tidy`, which needs a module proxy.
+    for name in ("go.mod", "go.sum"):
+        shutil.copy(GO_MODULE / name, module)
 
-    if not (plugins / "protoc-gen-go-grpc").exists():
-        GO_MODULE.mkdir(parents=True, exist_ok=True)
-        (GO_MODULE / "go.mod").write_text("module scheduler\n")
-        run("go", "get", GO_GRPC)
-        for plugin in GO_PLUGINS:
-            run("go", "install", plugin)
+    def go(*arguments: str) -> str:
+        return subprocess.check_output([GO_MODULE / "tools.sh", "go", *arguments], cwd=module, text=True).strip()
 
-    (GO_MODULE / "main.go").write_text(program("go", folder))
-    run(*PROTOC, f"-I{ROOT}/proto", "--go_out=.", "--go-grpc_out=.", "kvatlas/v1/scorer.proto")
-    run("go", "build", "-mod=mod", "-buildvcs=false", "-o", str(folder / "score"))
+    client = go("list", "-m")
+    go("mod", "edit", "-module=scheduler", f"-require={client}@v0.0.0", f"-replace={client}={GO_MODULE}")
+    go("build", "-o", str(folder / "score"))
+
+    grpc = Path(go("list", "-f={{.Dir}}", "google.golang.org/grpc"))
+    (version,) = re.findall('Version = "(.*)"', (grpc / "version.go").read_text())
+    print(f"built {len(source.splitlines())} lines with {go('env', 'GOVERSION')} and grpc-go {version}", flush=True)
+    return folder / "score"
 
 
 def program(language: str, credentials: Path) -> str:

@@ -50,9 +50,12 @@ class Process:
         self.cleanup.callback(self.running.wait)
         self.cleanup.callback(self.running.kill)
 
-    def restart(self) -> None:
+    def stop(self) -> None:
         self.running.terminate()
         wait_until(f"the end of {self.log.stem}", lambda: self.running.poll() is not None)
+
+    def restart(self) -> None:
+        self.stop()
         self.start()
 
 
@@ -64,13 +67,7 @@ class Deployment:
         self.by_host: dict[str, Process] = {}
 
     def start(self, simulator: Path) -> None:
-        start_engine(simulator, self.folder, self.cleanup)
-
-        (self.folder / "kvatlas.yaml").write_text(json.dumps(configuration()))
-        for number, host in enumerate(STORES, 1):
-            self.start_role("store", host, "--node-id", str(number), "--listen", f"{host}:{GRPC_PORT}", "--data", host)
-        for host in INGESTORS:
-            self.start_role("ingestor", host, "--bind", f"tcp://{host}:{EVENTS_PORT}")
+        self.start_store_and_ingestors(simulator)
         for host in SCORERS:
             self.start_scorer(host)
         for host in GATEWAYS:
@@ -80,8 +77,17 @@ class Deployment:
         for host in self.by_host:
             wait_until_ready(host)
 
-    def start_scorer(self, host: str) -> None:
-        self.start_role("scorer", host, "--grpc", f"{host}:{GRPC_PORT}", "--model", f"{MODEL}={TOKENIZER}")
+    def start_store_and_ingestors(self, simulator: Path) -> None:
+        start_engine(simulator, self.folder, self.cleanup)
+
+        (self.folder / "kvatlas.yaml").write_text(json.dumps(configuration()))
+        for number, host in enumerate(STORES, 1):
+            self.start_role("store", host, "--node-id", str(number), "--listen", f"{host}:{GRPC_PORT}", "--data", host)
+        for host in INGESTORS:
+            self.start_role("ingestor", host, "--bind", f"tcp://{host}:{EVENTS_PORT}")
+
+    def start_scorer(self, host: str, *flags: str) -> None:
+        self.start_role("scorer", host, "--grpc", f"{host}:{GRPC_PORT}", "--model", f"{MODEL}={TOKENIZER}", *flags)
 
     def start_role(self, role: str, host: str, *flags: str) -> None:
         command = [str(self.kvatlas), role, "--config", "kvatlas.yaml", "--http", f"{host}:{HTTP_PORT}", *flags]

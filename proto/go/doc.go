@@ -1,0 +1,18 @@
+// Package kvatlas is the gRPC client of KVAtlas, an index of the KV caches of LLM engines.
+//
+// Create one connection with [DialOptions], and share it among all goroutines. Then use the
+// generated clients:
+//
+//   - [ScorerClient] says how much of a prompt each engine has cached. [Matches] reduces its
+//     answer to the tokens that a scheduler should count on.
+//   - [RoutesClient] records where a request was sent, before the engine's KV events arrive.
+//   - [PickerClient] lets KVAtlas choose the engine. Connect it to the pickers.
+//
+// A failed call returns a gRPC status, whose message says what to do. A scheduler should then
+// choose by load alone, so that it does not depend on the index.
+//
+// Do not link code that you have generated from KVAtlas's .proto files into the same program.
+// The protobuf runtime refuses to register a message twice.
+package kvatlas
+
+//go:generate bash tools.sh generate

@@ -1,0 +1,101 @@
+package kvatlas
+
+import (
+	"context"
+	_ "embed"
+	"fmt"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	_ "google.golang.org/grpc/health" // Enables the health checks of the service configuration.
+	"google.golang.org/grpc/keepalive"
+)
+
+//go:embed service-config.json
+var serviceConfig string
+
+// gRPC retries only requests that fit its buffer. This is the largest request that a scorer accepts.
+const retryBufferBytes = 8 << 20
+
+// Config says how to connect. The zero value uses TLS with the system's CAs, and no token.
+type Config struct {
+	// ServerName is a name in the servers' certificate, which need not be in DNS. By default it
+	// is the target's host, or each address of a list.
+	ServerName string
+
+	// CAFile has the trusted CA certificates, in PEM. It is read for each new connection.
+	CAFile string
+
+	// TokenFile has the bearer token. It is read for each call, because Kubernetes renews it.
+	TokenFile string
+
+	// Insecure turns TLS off. Prompts and the token are then sent in plain text.
+	Insecure bool
+
+	// Timeout limits each unary call with its retries. With 0, only the call's context does.
+	Timeout time.Duration
+}
+
+// DialOptions returns the options for [grpc.NewClient], whose target names all scorers or all pickers:
+//
+//	dns:///qwen-scorer.default.svc:50051
+//	ipv4:10.0.0.1:50051,10.0.0.2:50051
+//
+// The connection balances calls round-robin over the healthy servers. It retries Score and Record
+// at another scorer if one is down, overloaded or without its tokenizer, and the calls of
+// [PickerClient] if a picker is unavailable. A server that freezes or loses its host is left
+// within 15 s, and until then its share of the calls times out. Streams are not retried.
+//
+// DialOptions fails if a file is unusable. If a file becomes so later, as it may while it is
+// replaced, its last valid content is used.
+//
+// To change an option, append your own, such as [grpc.WithTransportCredentials] for a client
+// certificate.
+func DialOptions(config Config) ([]grpc.DialOption, error) {
+	transport, err := newTransportCredentials(config)
+	if err != nil {
+		return nil, fmt.Errorf("kvatlas: CAFile: %w", err)
+	}
+
+	// By default gRPC waits up to two minutes to reconnect, and a rolling restart does not wait for that.
+	reconnect := backoff.DefaultConfig
+	reconnect.BaseDelay = 100 * time.Millisecond
+	reconnect.MaxDelay = time.Second
+
+	options := []grpc.DialOption{
+		grpc.WithTransportCredentials(transport),
+		grpc.WithAuthority(config.ServerName),
+		grpc.WithResolvers(addressListResolver{}),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 20 * time.Second}),
+		// grpc-go allows no shorter time between pings.
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}),
+		// Otherwise the first call waits for a lookup of TXT records.
+		grpc.WithDisableServiceConfig(),
+		grpc.WithDefaultServiceConfig(strings.Replace(serviceConfig, "round_robin", balancerName, 1)),
+		grpc.WithDefaultCallOptions(grpc.MaxRetryRPCBufferSize(retryBufferBytes)),
+		grpc.WithChainUnaryInterceptor(config.intercept),
+	}
+
+	if config.TokenFile != "" {
+		token, err := newReloadingFile(config.TokenFile, parseToken)
+		if err != nil {
+			return nil, fmt.Errorf("kvatlas: TokenFile: %w", err)
+		}
+		options = append(options, grpc.WithPerRPCCredentials(tokenCredentials{token, !config.Insecure}))
+	}
+	return options, nil
+}
+
+func (c Config) intercept(
+	ctx context.Context, method string, request, response any,
+	conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption,
+) error {
+	if c.Timeout > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, c.Timeout)
+		defer cancel()
+	}
+	return invoke(withAttempts(ctx), method, request, response, conn, options...)
+}

@@ -1,0 +1,118 @@
+package kvatlas
+
+import (
+	"context"
+	"errors"
+	"net"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
+)
+
+func TestDialOptionsNameUnusableSetting(t *testing.T) {
+	for want, config := range map[string]Config{
+		"TokenFile: open":        {TokenFile: filepath.Join(t.TempDir(), "missing")},
+		"found no token":         {TokenFile: newFile(t, "\n")},
+		"expected one line":      {TokenFile: newFile(t, "two\nlines")},
+		"found no certificate":   {CAFile: newFile(t, "text")},
+		"together with Insecure": {CAFile: "ca.crt", Insecure: true},
+	} {
+		_, err := DialOptions(config)
+		checkError(t, err, want)
+	}
+}
+
+func TestAddressListNamesEntryWithoutPort(t *testing.T) {
+	checkError(t, callMock(dial(t, Config{}, "127.0.0.1"), ""), `the target lists "127.0.0.1"`)
+}
+
+func TestZeroConfigRefusesPlainText(t *testing.T) {
+	checkError(t, callMock(dial(t, Config{}, startMock(t).address), ""), "handshake")
+}
+
+func TestTimeoutEndsCallToSilentServer(t *testing.T) {
+	silent, err := net.Listen("tcp", "127.0.0.1:0")
+	check(t, err)
+	defer silent.Close()
+
+	conn := dial(t, Config{Timeout: time.Millisecond}, silent.Addr().String())
+
+	checkError(t, callMock(conn, ""), "DeadlineExceeded")
+}
+
+func TestBalancerAvoidsServerThatIsNotServing(t *testing.T) {
+	mock := startMock(t)
+	mock.health.Shutdown()
+
+	conn := dial(t, Config{Insecure: true}, mock.address)
+
+	checkError(t, callMock(conn, ""), "NOT_SERVING")
+}
+
+func TestRetriesOfLongPromptReachOnlyWillingScorerOfFive(t *testing.T) {
+	var mocks []*mockScorer
+	var addresses []string
+	for i := range 5 {
+		mocks = append(mocks, startMock(t))
+		addresses = append(addresses, mocks[i].address)
+	}
+	conn := dial(t, Config{Insecure: true, TokenFile: newFile(t, testToken)}, addresses...)
+	for _, mock := range mocks {
+		eventually(t, func() error {
+			if err := callMock(conn, ""); err != nil || mock.wasCalled.Load() {
+				return err
+			}
+			return errors.New("round robin leaves a scorer out")
+		})
+	}
+
+	for _, mock := range mocks[1:] {
+		mock.refuses.Store(true)
+	}
+
+	for range 10 {
+		check(t, callMock(conn, strings.Repeat("x", 300<<10)))
+	}
+}
+
+type mockScorer struct {
+	UnimplementedScorerServer
+	address   string
+	health    *health.Server
+	refuses   atomic.Bool
+	wasCalled atomic.Bool
+}
+
+func startMock(t *testing.T) *mockScorer {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	check(t, err)
+	mock := &mockScorer{address: listener.Addr().String(), health: health.NewServer()}
+
+	server := grpc.NewServer()
+	RegisterScorerServer(server, mock)
+	grpc_health_v1.RegisterHealthServer(server, mock.health)
+	go server.Serve(listener)
+	t.Cleanup(server.Stop)
+	return mock
+}
+
+func (m *mockScorer) Score(context.Context, *ScoreRequest) (*ScoreResponse, error) {
+	m.wasCalled.Store(true)
+	if m.refuses.Load() {
+		return nil, status.Error(codes.ResourceExhausted, "overloaded")
+	}
+	return &ScoreResponse{}, nil
+}
+
+func callMock(conn *grpc.ClientConn, prompt string) error {
+	_, err := NewScorerClient(conn).Score(context.Background(), textRequest(prompt))
+	return err
+}

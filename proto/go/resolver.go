@@ -1,0 +1,32 @@
+package kvatlas
+
+import (
+	"fmt"
+	"net/netip"
+	"strings"
+
+	"google.golang.org/grpc/resolver"
+)
+
+// addressListResolver resolves the scheme "ipv4", which gRPC specifies and grpc-go lacks.
+type addressListResolver struct{}
+
+func (addressListResolver) Scheme() string { return "ipv4" }
+
+func (r addressListResolver) Build(
+	target resolver.Target, conn resolver.ClientConn, _ resolver.BuildOptions,
+) (resolver.Resolver, error) {
+	var state resolver.State
+	for _, address := range strings.Split(target.Endpoint(), ",") {
+		if _, err := netip.ParseAddrPort(address); err != nil {
+			return nil, fmt.Errorf("kvatlas: the target lists %q; expected ipv4:IP:PORT,IP:PORT or dns:///NAME:PORT", address)
+		}
+		// Without a server name, the whole list would be sent as the authority.
+		state.Addresses = append(state.Addresses, resolver.Address{Addr: address, ServerName: address})
+	}
+	return r, conn.UpdateState(state)
+}
+
+func (addressListResolver) ResolveNow(resolver.ResolveNowOptions) {}
+
+func (addressListResolver) Close() {}

@@ -1,0 +1,59 @@
+package kvatlas
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+)
+
+// Match is what a scheduler should count on at one data-parallel rank of an engine.
+type Match struct {
+	// Endpoint is the row of the response.
+	Endpoint *EndpointScore
+
+	// Tokens is the row's ReusableTokens, or half of them if the blocks may be gone.
+	Tokens uint32
+}
+
+// String returns a text such as "10.0.0.1:8000 rank 0: 512 tokens".
+func (m Match) String() string {
+	return fmt.Sprintf("%s rank %d: %d tokens", m.Endpoint.GetAddress(), m.Endpoint.GetRank(), m.Tokens)
+}
+
+// Matches weighs the response's Endpoints by their trust, and returns them with the most tokens
+// first. The nil response of a failed call has no matches.
+//
+// A suspect row counts half, because its blocks may be gone. If that half beats every row that is
+// not in doubt, the row counts in full. Otherwise conversations would scatter whenever all engines
+// are suspect. The reason [TrustReason_TRUST_REASON_UPPER_BOUND] does not put a row in doubt.
+//
+// Trust says nothing of an engine's health, and the index lists a stopped engine for some minutes.
+// Rows that fail your own check isReady are left out. With nil, all rows count.
+//
+// Weigh the tokens against each engine's load, or a shared system prompt draws all requests to one.
+func Matches(response *ScoreResponse, isReady func(*EndpointScore) bool) []Match {
+	var matches []Match
+	var mostSureTokens uint32
+	for _, row := range response.GetEndpoints() {
+		if isReady != nil && !isReady(row) {
+			continue
+		}
+		matches = append(matches, Match{Endpoint: row, Tokens: row.GetReusableTokens()})
+		if !hasDoubtfulBlocks(row) {
+			mostSureTokens = max(mostSureTokens, row.GetReusableTokens())
+		}
+	}
+
+	for i, match := range matches {
+		if half := match.Tokens / 2; hasDoubtfulBlocks(match.Endpoint) && half <= mostSureTokens {
+			matches[i].Tokens = half
+		}
+	}
+
+	slices.SortStableFunc(matches, func(a, b Match) int { return cmp.Compare(b.Tokens, a.Tokens) })
+	return matches
+}
+
+func hasDoubtfulBlocks(row *EndpointScore) bool {
+	return row.GetTrust() == Trust_TRUST_SUSPECT && row.GetTrustReason() != TrustReason_TRUST_REASON_UPPER_BOUND
+}
