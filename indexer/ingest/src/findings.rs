@@ -29,6 +29,8 @@ const OTHERS: &str = "others";
 pub enum FindingKind {
     /// The engine's hashes are not what algorithm, seed and version give.
     HashMismatch,
+    /// In profile `engine`, the hashes differ and no first block has matched. Scorers lower the trust.
+    OtherHashes,
     /// Two endpoints name the same first block differently.
     HashesDiffer,
     /// Blocks have another size than configured.
@@ -77,6 +79,7 @@ impl FindingKind {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::HashMismatch => "hash_mismatch",
+            Self::OtherHashes => "other_hashes",
             Self::HashesDiffer => "hashes_differ",
             Self::BlockSize => "block_size",
             Self::Unreadable => "unreadable",

@@ -101,8 +101,8 @@ pub(crate) struct Translator {
     early: early::EarlyCopies,
     /// Whether another publisher has a different hash for the same first block.
     hashes_differ: bool,
-    /// Whether a first block of the engine's current run has had SGLang's hash.
-    has_shown_sglang_hash: bool,
+    /// Whether a first block of the engine's current run has had the expected hash.
+    hashes_verified: bool,
     unreadable: u64,
 }
 
@@ -122,7 +122,7 @@ impl Translator {
             offloaded: OffloadedBlocks::default(),
             early: early::EarlyCopies::default(),
             hashes_differ: false,
-            has_shown_sglang_hash: false,
+            hashes_verified: false,
             unreadable: 0,
         }
     }
@@ -140,6 +140,12 @@ impl Translator {
             context
                 .findings
                 .clear(FindingKind::BlockSize, &self.subject);
+        }
+        if !model.hashes_like(&self.model) || model.profile != self.model.profile {
+            context
+                .findings
+                .clear(FindingKind::OtherHashes, &self.subject);
+            self.hashes_verified = false;
         }
         if !model.hashes_like(&self.model) {
             context
@@ -202,7 +208,7 @@ impl Translator {
         let was_short = self.offloaded.exceeded_share().is_some();
         if received.sequence == 0 {
             self.groups.note_start();
-            self.has_shown_sglang_hash = false;
+            self.hashes_verified = false;
             self.offloaded = OffloadedBlocks::default();
         }
 

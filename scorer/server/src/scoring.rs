@@ -329,6 +329,8 @@ impl Scoring {
         if matches!(source.prepared, Prepared::Keys(_)) {
             trust.ignore_other_hashes();
         }
+        trust.warn(&mut warnings);
+
         let mut listing = Listing::new(&candidates, Some(&trust), query, warnings);
         let rows = StoreRows {
             scoring: self,

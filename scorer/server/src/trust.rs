@@ -3,18 +3,17 @@
 //! [`StoreTrust::of`] decides that for `Score`, for the listing and for the metrics. The commands
 //! and the dashboard only show the result.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use proto_api::ReplicaState;
 use proto_api::v1::{Trust, TrustReason};
-use proto_model::{LearningPhase, Profile};
+use proto_model::LearningPhase;
 use scorer_replica::{Content, Directory, KnownPublisher, LayoutGap};
 use tokio::time::Instant;
 
-use crate::engines::{APIS, Engines, UnreportedBlocks};
+use crate::engines::{APIS, Engines, OtherHashes, UnreportedBlocks};
 use crate::upper_bound::UpperBounds;
-use crate::view::{Directories, View};
+use crate::view::{Directories, View, Warnings};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EngineTrust {
@@ -32,7 +31,7 @@ pub(crate) struct TrustBasis<'a> {
     has_other_tokens: bool,
     upper_bounds: Option<UpperBounds>,
     unreported: Arc<UnreportedBlocks>,
-    hash_mismatches: Option<Arc<HashSet<String>>>,
+    other_hashes: Option<Arc<OtherHashes>>,
     now: Instant,
 }
 
@@ -61,26 +60,30 @@ impl<'a> TrustBasis<'a> {
             has_other_tokens,
             upper_bounds: UpperBounds::of(engines, base),
             unreported: engines.unreported_blocks(),
-            hash_mismatches: engines.hash_mismatches(),
+            other_hashes: engines.other_hashes(model),
             now: Instant::now(),
         }
     }
 
     /// For a query by keys, whose caller has hashed the prompt itself.
     pub(crate) fn ignore_other_hashes(&mut self) {
-        self.hash_mismatches = None;
+        self.other_hashes = None;
     }
 
-    /// Whether the publisher's keys are hashes that the scorer cannot compute from tokens.
+    /// An engine with other hashes matches nothing, so most answers have no row for its trust.
+    pub(crate) fn warn(&self, warnings: &mut Warnings) {
+        if self.other_hashes.is_some() {
+            warnings.push(
+                "the model's settings do not reproduce the block hashes of some engines, whose \
+                 matches are missing; see kvatlas doctor",
+            );
+        }
+    }
+
     fn has_other_hashes(&self, known: &KnownPublisher) -> bool {
-        let Some(mismatches) = &self.hash_mismatches else {
-            return false;
-        };
-        known
-            .spaces
-            .iter()
-            .any(|space| space.profile == Profile::Engine)
-            && mismatches.contains(&known.name_in_store().to_string())
+        self.other_hashes
+            .as_ref()
+            .is_some_and(|found| found.publishers.contains(&known.name))
     }
 
     pub(crate) fn in_store(

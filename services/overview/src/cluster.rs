@@ -8,7 +8,7 @@
 //! | it adds up the pickers' pools and queues | `pools`, `backlog` |
 //! | it learns the revisions and models of the pools' engines | `engines`, `adapters` |
 //! | it follows the engines' counters of requests and tokens | `counters` |
-//! | it learns which engines' hashes it cannot reproduce | `hash_mismatches` |
+//! | it learns which engines' hashes it cannot reproduce | `other_hashes` |
 //!
 //! A process that reaches no scorer runs the same code over its own status alone.
 
@@ -16,7 +16,7 @@ mod adapters;
 mod backlog;
 mod counters;
 mod engines;
-mod hash_mismatches;
+mod other_hashes;
 mod pacer;
 mod picker;
 mod pools;
@@ -30,7 +30,7 @@ pub(crate) use self::counters::{
 };
 pub use self::engines::RemoteEngines;
 pub(crate) use self::engines::publish_engines;
-pub(crate) use self::hash_mismatches::follow_hash_mismatches;
+pub(crate) use self::other_hashes::follow_other_hashes;
 pub(crate) use self::pacer::{Pacer, STATUS_INTERVAL};
 pub(crate) use self::picker::ListedPools;
 pub use self::picker::PoolParts;

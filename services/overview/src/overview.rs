@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::{
     AskingProcess, Backlog, ClusterProcess, Disagreements, Identity, ListedPools, OtherProcesses,
     Phase, PoolParts, ProcessStatus, Processes, Readings, STATUS_INTERVAL, ScorerStatus, Status,
-    check_silences, follow_hash_mismatches, merge_pools,
+    check_silences, follow_other_hashes, merge_pools,
 };
 use crate::comparison::Comparison;
 use crate::coverage::{AbsenceKey, Coverage, MissingEnginesGauge};
@@ -335,13 +335,13 @@ impl Overview {
         }
     }
 
-    /// Gives the scorer the reasons for less trust that the index does not have. Returns at once in a
+    /// Tells the scorer which engines publish nothing, or have other hashes. Returns at once in a
     /// process without a scorer, and otherwise never.
     pub(crate) async fn check_trust(self: Arc<Self>) {
         if let Some(scorer) = &self.parts.scorer {
             tokio::join!(
                 check_silences(scorer, self.parts.pool.as_ref()),
-                follow_hash_mismatches(scorer, self.parts.ingestor.as_ref()),
+                follow_other_hashes(scorer, self.parts.ingestor.as_ref()),
             );
         }
     }

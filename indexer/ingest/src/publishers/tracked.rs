@@ -342,6 +342,7 @@ fn clear_findings_of_past_engine(subject: &str, context: &TranslateContext) {
         FindingKind::Lost,
         FindingKind::BlockSize,
         FindingKind::HashMismatch,
+        FindingKind::OtherHashes,
         FindingKind::HashesDiffer,
         FindingKind::EngineTooOld,
     ] {

@@ -81,6 +81,9 @@ impl Translator {
             .model
             .adapter(event.lora_name.as_deref(), event.lora_id);
         let verdicts = check.check(event, lora.as_ref());
+        if event.parent_block_hash.is_none() && verdicts.first() == Some(&HashVerdict::Match) {
+            self.note_verified_hashes(context);
+        }
         if event.medium == Medium::Gpu {
             self.compare_lookahead(event.lookahead_tokens.into(), context);
         }
@@ -111,8 +114,7 @@ impl Translator {
         }
     }
 
-    /// One matching first block settles the check. Others may differ, because SGLang's events do not
-    /// show all that a hash can cover, such as a request's `extra_key`.
+    /// SGLang's hashes have no settings, so only first blocks are checked, until one matches.
     pub(super) fn check_sglang_hash(
         &mut self,
         hash: EngineHash,
@@ -120,28 +122,43 @@ impl Translator {
         context: &TranslateContext,
     ) {
         if !self.model.has_sglang_keys()
-            || self.has_shown_sglang_hash
+            || self.hashes_verified
             || first_tokens.iter().any(|token| *token >= FIRST_MEDIA_TOKEN)
         {
             return;
         }
 
-        let expected = sglang::first_page_hash(first_tokens);
-        if expected == hash {
-            self.has_shown_sglang_hash = true;
+        if sglang::first_page_hash(first_tokens) == hash {
             context.metrics.hash_checks.add("match", 1);
+            self.note_verified_hashes(context);
+        } else {
+            context.metrics.hash_checks.add("mismatch", 1);
+            self.report_other_hashes(context);
+        }
+    }
+
+    /// One matching first block proves the settings. A later mismatch concerns only some prompts,
+    /// such as those of one adapter, and must not cost the whole engine its trust.
+    fn note_verified_hashes(&mut self, context: &TranslateContext) {
+        if !self.hashes_verified {
+            self.hashes_verified = true;
             context
                 .findings
-                .clear(FindingKind::HashMismatch, &self.subject);
+                .clear(FindingKind::OtherHashes, &self.subject);
+        }
+    }
+
+    fn report_other_hashes(&self, context: &TranslateContext) {
+        if self.hashes_verified || self.model.profile != Profile::Engine {
             return;
         }
 
-        context.metrics.hash_checks.add("mismatch", 1);
-        self.report(FindingKind::HashMismatch, context, || Description {
-            seen: format!("block hash {:#018x} for a first block", hash.0),
-            expected: format!("{:#018x}, as SGLang hashes it", expected.0),
-            advice: "if the engine is vLLM, give its hash settings in the model's section engine. \
-                     The profile content works with any hashes"
+        self.report(FindingKind::OtherHashes, context, || Description {
+            seen: "block hashes that the model's settings do not give, so tokens find no block"
+                .to_owned(),
+            expected: "hashes that the profile engine can reproduce".to_owned(),
+            advice: "for vLLM, give its hash settings in the model's section engine. For SGLang, \
+                     set only server: sglang. The profile content works with any hashes"
                 .to_owned(),
         });
     }
@@ -177,6 +194,10 @@ impl Translator {
         expected: EngineHash,
         context: &TranslateContext,
     ) {
+        if event.lora_name.is_none() && event.lora_id.is_none() {
+            self.report_other_hashes(context);
+        }
+
         let Chunk { hash, tokens, .. } = chunk;
         let rules = self.model.hasher.as_ref().map(|hasher| hasher.rules());
 
@@ -225,6 +246,7 @@ impl Translator {
             return;
         }
 
+        self.report_other_hashes(context);
         self.report(FindingKind::HashMismatch, context, || Description {
             seen: format!("block hashes that cover {seen} tokens after the block"),
             expected: format!("{expected}, as configured"),

@@ -18,6 +18,7 @@ use super::comparisons::Comparisons;
 use super::described::{DescribedEngines, PoolMembership};
 use super::model_engine::KeyPolicy;
 use super::names::ModelPart;
+use super::other_hashes::OtherHashes;
 use super::renderings::{Rendering, RenderingId, Renderings};
 use super::served::ServedModels;
 use super::template::ProbedTemplate;
@@ -43,7 +44,7 @@ pub struct Engines {
     descriptions_due: Mutex<Option<Instant>>,
     served: RwLock<Arc<ServedModels>>,
     unreported_blocks: RwLock<Arc<UnreportedBlocks>>,
-    hash_mismatches: RwLock<Option<Arc<HashSet<String>>>>,
+    other_hashes: RwLock<Arc<OtherHashes>>,
     adapters: RwLock<KnownAdapters>,
     pub(crate) older_pickers: OlderPickers,
     pub(crate) agreement: Agreement,
@@ -58,7 +59,7 @@ impl Engines {
             descriptions_due: Mutex::default(),
             served: RwLock::default(),
             unreported_blocks: RwLock::default(),
-            hash_mismatches: RwLock::default(),
+            other_hashes: RwLock::default(),
             adapters: RwLock::default(),
             peers: Arc::default(),
             older_pickers: OlderPickers::default(),
@@ -98,15 +99,18 @@ impl Engines {
         *self.unreported_blocks.write() = Arc::new(found);
     }
 
-    /// `None` if there is none.
-    pub(crate) fn hash_mismatches(&self) -> Option<Arc<HashSet<String>>> {
-        self.hash_mismatches.read().clone()
+    /// `None` unless an engine of the model with this `stored` name is among them.
+    pub(crate) fn other_hashes(&self, stored: &str) -> Option<Arc<OtherHashes>> {
+        let found = self.other_hashes.read();
+        found.models.contains(stored).then(|| Arc::clone(&found))
     }
 
-    /// Replaces the publishers whose hashes differ from what their model's settings give. Each is
-    /// `cluster/address#rank`, as its ingestor names it.
-    pub fn set_hash_mismatches(&self, publishers: HashSet<String>) {
-        *self.hash_mismatches.write() = (!publishers.is_empty()).then(|| Arc::new(publishers));
+    /// Takes the subjects of the ingestors' findings `other_hashes`. Those that the index does not
+    /// list yet need another call.
+    pub fn set_other_hashes(&self, publishers: &HashSet<String>) {
+        let view = View::of(&self.replicas);
+        let found = OtherHashes::new(publishers, &view.directories());
+        *self.other_hashes.write() = Arc::new(found);
     }
 
     /// Whether a probe of any model differs.

@@ -1,12 +1,11 @@
 //! The URLs by which another router knows the engines.
 
-use common_engine::names_in_events;
 use hashbrown::HashMap;
 use proto_api::host_and_port;
 
 use super::described::{DescribedEngines, PoolMembership};
 
-/// The URLs that pools list, by the engines' [`names_in_events`].
+/// The URLs that pools list, by `ip:port`.
 #[derive(Debug, Default)]
 pub(crate) struct EngineUrls(HashMap<String, String>);
 
@@ -22,7 +21,7 @@ impl EngineUrls {
         let mut urls = HashMap::new();
         for (url, addresses) in addresses_by_url {
             if let [address] = addresses[..] {
-                urls.extend(names_in_events(address).map(|name| (name, url.to_string())));
+                urls.insert(address.to_string(), url.to_string());
             }
         }
         Self(urls)
@@ -30,14 +29,13 @@ impl EngineUrls {
 
     /// The URL of the engine that has this `address` in the index.
     pub(crate) fn get(&self, address: &str, default_port: u16) -> String {
-        if let Some(url) = self.0.get(address) {
-            return url.clone();
-        }
+        let address = match host_and_port(address) {
+            (_, Some(_)) => address.to_owned(),
+            (ipv6, None) if ipv6.contains(':') => format!("[{ipv6}]:{default_port}"),
+            (host, None) => format!("{host}:{default_port}"),
+        };
 
-        match host_and_port(address) {
-            (_, Some(_)) => format!("http://{address}"),
-            (ipv6, None) if ipv6.contains(':') => format!("http://[{ipv6}]:{default_port}"),
-            (host, None) => format!("http://{host}:{default_port}"),
-        }
+        let listed = self.0.get(&address).cloned();
+        listed.unwrap_or_else(|| format!("http://{address}"))
     }
 }

@@ -2,8 +2,9 @@
 //! that this follows.
 
 use std::cmp::Reverse;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use proto_api::sgl_router::kv_indexer_server::KvIndexer;
 use proto_api::sgl_router::{
     ExternalKvPrefixMatch, MatchExternalKvPrefixRequest, MatchExternalKvPrefixResponse,
@@ -23,7 +24,7 @@ use crate::view::{Directories, View};
 /// Has neither routes nor a store, so it cannot write to the index.
 pub(super) struct SglRouterService {
     scorer: Arc<Scorer>,
-    first_warning: Once,
+    last_warning: Mutex<String>,
 }
 
 #[tonic::async_trait]
@@ -42,7 +43,9 @@ impl KvIndexer for SglRouterService {
         let scored = self
             .scorer
             .score_arrived(Rpc::SglRouter, query, arrival, None);
-        let outcome = scored.await.map_err(|failure| self.as_temporary(failure))?;
+        let outcome = scored
+            .await
+            .map_err(|failure| self.make_retryable(failure))?;
 
         let matches = self.matches(outcome.rows);
         Ok(Response::new(MatchExternalKvPrefixResponse {
@@ -57,7 +60,7 @@ impl SglRouterService {
     pub(super) fn new(scorer: Arc<Scorer>) -> Self {
         Self {
             scorer,
-            first_warning: Once::new(),
+            last_warning: Mutex::default(),
         }
     }
 
@@ -74,15 +77,17 @@ impl SglRouterService {
     }
 
     /// The router routes by load if the indexer is unavailable, busy or late. After another status it
-    /// fails its client's request. It logs no status message, so the scorer logs the first one.
-    fn as_temporary(&self, failure: Failure) -> Failure {
+    /// fails its client's request. It logs no status message, so the scorer logs each new one.
+    fn make_retryable(&self, failure: Failure) -> Failure {
         if failure.kind.retryable() {
             return failure;
         }
 
-        self.first_warning.call_once(|| {
+        let mut last_warning = self.last_warning.lock();
+        if *last_warning != failure.message {
+            last_warning.clone_from(&failure.message);
             tracing::warn!(%failure, "sgl-router gets no answer, and routes by load");
-        });
+        }
         Failure::new(FailureKind::Unavailable, failure.message)
     }
 

@@ -284,11 +284,10 @@ async fn sglang_hashes_are_reproduced_from_tokens_with_eagle_salts_and_adapters(
 }
 
 #[tokio::test]
-async fn hash_mismatch_lowers_trust_only_for_tokens_in_the_profile_engine() {
+async fn other_hashes_lower_the_trust_and_warn_unless_the_query_has_keys() {
     let world = sglang_world().await;
     store(&world, "a:1", &pages("m", None, 4), &HASHES).await;
     store(&world, "b:1", &pages("m", None, 4), &HASHES).await;
-    store(&world, "c:1", &space("m", None, 4), &HASHES).await;
     let ask = |input| {
         world.score(ScoreQuery {
             include_unmatched: true,
@@ -296,15 +295,14 @@ async fn hash_mismatch_lowers_trust_only_for_tokens_in_the_profile_engine() {
         })
     };
 
-    let mismatches = ["a:1", "c:1"].map(|address| publisher(address, 0).to_string());
-    world
-        .scorer
-        .engines()
-        .set_hash_mismatches(mismatches.into());
+    let reported = HashSet::from([publisher("a:1", 0).to_string()]);
+    world.scorer.engines().set_other_hashes(&reported);
+    let without_rows = world.score_tokens("m", vec![1; 8]).await;
+    assert!(without_rows.warnings[0].contains("block hashes"));
     let answer = ask(Input::Tokens(vec![1; 8])).await.unwrap();
     assert_eq!(
         agreed_trust(&world.scorer, &answer),
-        ["suspect other_hashes", "exact none", "exact none"]
+        ["suspect other_hashes", "exact none"]
     );
 
     let keys = KeyList {
@@ -316,7 +314,7 @@ async fn hash_mismatch_lowers_trust_only_for_tokens_in_the_profile_engine() {
     let answer = ask(Input::Keys(keys)).await.unwrap();
     assert_eq!(answer.endpoints[0].trust(), Trust::Exact);
 
-    world.scorer.engines().set_hash_mismatches(HashSet::new());
+    world.scorer.engines().set_other_hashes(&HashSet::new());
     let answer = ask(Input::Tokens(vec![1; 8])).await.unwrap();
     assert_eq!(answer.endpoints[0].trust(), Trust::Exact);
 }

@@ -146,6 +146,9 @@ scorer:
     compared: 0.0
     port: 8000
     key_file: null
+  sgl_router:
+    model: null
+    listen: null
 epp:
   grpc: :9002
   health: :9003

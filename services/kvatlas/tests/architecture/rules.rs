@@ -270,6 +270,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "adapters",
             "aliases",
             "urls",
+            "other_hashes",
             "cache_sizes",
             "hybrid_caches",
             "unreported",

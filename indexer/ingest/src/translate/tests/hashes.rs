@@ -73,20 +73,46 @@ fn persistent_hash_mismatch_is_reported_despite_hidden_extra_keys() {
 }
 
 #[test]
-fn sglang_hash_mismatch_is_reported_until_a_first_block_matches() {
-    let config = ModelSettings {
-        profile: Profile::Engine,
-        engine: EngineKind::Sglang,
-        ..ModelSettings::new("m")
-    };
-    let (mut translator, context) = (translator("e", config), context());
+fn other_hashes_are_reported_only_until_a_first_block_matches() {
+    let tokens = [0, 1, 2, 3];
+    let rules = HashRules::new(HashAlgorithm::Sha256Cbor, None, None);
+    let hasher = EngineHasher::new(rules.clone()).unwrap();
+    let of_vllm = hasher.root().push(&tokens, &EngineExtras::default());
 
-    one(&mut translator, &context, stored(&[1], 4));
-    assert_eq!(context.findings.list()[0].kind, FindingKind::HashMismatch);
+    for (engine, hash, right) in [
+        (EngineKind::Vllm, Some(rules), of_vllm),
+        (EngineKind::Sglang, None, sglang::first_page_hash(&tokens)),
+    ] {
+        let config = ModelSettings {
+            profile: Profile::Engine,
+            engine,
+            hash,
+            ..ModelSettings::new("m")
+        };
+        let (mut translator, context) = (translator("e", config), context());
 
-    let of_sglang = sglang::first_page_hash(&[0, 1, 2, 3]);
-    one(&mut translator, &context, stored(&[of_sglang.0], 4));
-    assert_eq!(context.findings.list(), []);
+        // The last message is the first after a restart.
+        for (sequence, hash, is_reported) in [
+            (0, 1, true),
+            (1, right.0, false),
+            (2, 2, false),
+            (0, 3, true),
+        ] {
+            let event = stored(&[hash], 4);
+            run(
+                &mut translator,
+                &context,
+                sequence,
+                &[Visit::Stored(&event)],
+            );
+
+            let findings = context.findings.list();
+            let is_listed = findings
+                .iter()
+                .any(|found| found.kind == FindingKind::OtherHashes);
+            assert_eq!(is_listed, is_reported, "{engine:?}, hash {hash}");
+        }
+    }
 }
 
 #[test]
