@@ -1,10 +1,13 @@
 //! A port's health, the age of its connections, and connections that do not do their part.
 
+use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::World;
 use common_server::admin::Readiness;
+use common_server::tls::{Certificates, TlsSource};
 use futures::SinkExt;
 use futures::future::join_all;
 use proto_api::v1::scorer_client::ScorerClient;
@@ -334,32 +337,84 @@ async fn health_follows_readiness_and_kvatlas_live_needs_a_live_index() {
     assert_eq!(next_live().await, None, "a watch does not delay the end");
 }
 
-#[tokio::test]
-async fn peer_that_refuses_new_connections_fails_although_the_old_one_works() {
-    let served = serve(NEVER, GrpcSettings::default()).await;
-    let scorer = served.address;
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+/// A source that has read a sample through a TLS proxy, and the proxy's port for later connections.
+async fn connected_to_peer(peer: &Served, folder: &Path) -> (ScorerSource, TcpListener) {
+    let arguments = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=ohio \
+        -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1 \
+        -keyout tls.key -out tls.crt";
+    let made = Command::new("openssl")
+        .args(arguments.split(' '))
+        .current_dir(folder)
+        .output();
+    assert!(made.expect("openssl runs").status.success());
+
+    let proxy = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let mut source = ScorerSource::new(PeerScorerSettings {
         name: "ohio".to_owned(),
-        urls: vec![format!("http://{}", listener.local_addr().expect("bound"))],
-        ca: None,
+        urls: vec![format!("https://{}", proxy.local_addr().expect("bound"))],
+        ca: Some(folder.join("tls.crt")),
         server_name: None,
         token_file: None,
     });
 
-    // Only the first connection reaches the scorer.
+    let tls = TlsSource::directory(folder);
+    let (sample, ()) = tokio::join!(
+        source.read_after(0, PATIENCE),
+        forward_one(&proxy, &tls, peer.address)
+    );
+    assert!(sample.is_ok());
+    (source, proxy)
+}
+
+async fn forward_one(proxy: &TcpListener, tls: &TlsSource, scorer: std::net::SocketAddr) {
+    let certificates = Certificates::load(tls, &["h2"], NEVER)
+        .await
+        .expect("valid");
+    let acceptor = certificates.expect("encrypted").acceptor();
+
+    let (client, _) = proxy.accept().await.expect("a connection");
     tokio::spawn(async move {
-        let (mut client, _) = listener.accept().await?;
-        drop(listener);
+        let mut client = acceptor.accept(client).await?;
         copy_bidirectional(&mut client, &mut TcpStream::connect(scorer).await?).await
     });
-    for _ in 0..2 {
-        assert!(source.read_after(0, PATIENCE).await.is_ok());
-    }
+}
 
+async fn reads_a_minute_later(source: &mut ScorerSource) -> bool {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(60)).await;
     tokio::time::resume();
+    source.read_after(0, PATIENCE).await.is_ok()
+}
 
-    assert!(source.read_after(0, PATIENCE).await.is_err());
+#[tokio::test]
+async fn peer_with_a_new_unknown_certificate_fails_although_the_old_connection_works() {
+    let peer = serve(NEVER, GrpcSettings::default()).await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let (mut source, proxy) = connected_to_peer(&peer, folder.path()).await;
+
+    let scorer = peer.address;
+    tokio::spawn(async move {
+        loop {
+            forward_one(&proxy, &TlsSource::SelfSigned, scorer).await;
+        }
+    });
+
+    // On a busy machine, a handshake can time out.
+    for _ in 0..3 {
+        if !reads_a_minute_later(&mut source).await {
+            return;
+        }
+    }
+    panic!("the new certificate was not noticed");
+}
+
+#[tokio::test]
+async fn peer_that_refuses_new_connections_is_still_read_on_the_old_one() {
+    let peer = serve(NEVER, GrpcSettings::default()).await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let (mut source, proxy) = connected_to_peer(&peer, folder.path()).await;
+
+    drop(proxy);
+
+    assert!(reads_a_minute_later(&mut source).await);
 }

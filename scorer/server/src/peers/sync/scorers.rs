@@ -91,20 +91,23 @@ impl ScorerSource {
     /// would show only at some later restart. The check has a connection of its own: behind a load
     /// balancer, reading on a new one could reach another scorer, which sends the whole sample.
     async fn check_handshake(&mut self, scorer: &ScorerChannel) -> Result<(), SampleFailure> {
-        if Instant::now() < self.next_handshake {
+        if !scorer.is_encrypted || Instant::now() < self.next_handshake {
             return Ok(());
         }
         self.next_handshake = Instant::now() + HANDSHAKE_INTERVAL;
 
         let mut client = HealthClient::new(scorer.new_connection());
         let call = client.check(HealthCheckRequest::default());
-        match tokio::time::timeout(HANDSHAKE_TIMEOUT, call).await {
-            // A status without a source is the server's, so the handshake has worked.
-            Ok(Err(status)) if status.source().is_some() => {
-                Err(explain(&status, scorer.is_encrypted))
-            }
-            _ => Ok(()),
+        let Ok(Err(status)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, call).await else {
+            return Ok(());
+        };
+
+        // Other failures may pass, and are no reason to give up a connection that works.
+        let failure = explain(&status, scorer.is_encrypted);
+        if failure.seen.contains("invalid peer certificate") {
+            return Err(failure);
         }
+        Ok(())
     }
 
     /// A sample under the wrong name would send requests to the wrong cluster. A cluster without a
