@@ -216,7 +216,9 @@ fn content(input: Option<Input>) -> Result<(&'static str, Content), Failure> {
 
 /// The body with this model, unless that is empty. The other members' values stay byte for byte.
 async fn with_model(field: &'static str, body: &Bytes, model: String) -> Result<Bytes, Failure> {
-    if model.is_empty() {
+    // A list is a common mistake, and would be routed without its prompt.
+    let is_list = body.trim_ascii_start().starts_with(b"[");
+    if model.is_empty() && !is_list {
         return Ok(body.clone());
     }
 

@@ -375,6 +375,7 @@ async fn a_request_of_a_batch_that_finds_no_room_fails_alone() {
 async fn pick_with_a_list_of_messages_is_told_the_right_field() {
     let world = World::new(&ENGINES, |_| {}).await;
     let mut request = tokens(0..9);
+    request.model.clear();
     request.input = Some(Input::Messages("[]".into()));
 
     let refused = world.picks.pick(request, WRITER).await.unwrap_err();

@@ -60,7 +60,14 @@ pub(crate) fn prepare(
     let mut prepared = resolver
         .models
         .prompts()
-        .prepare(&target.model, rules, parsed, extras)?;
+        .prepare(&target.model, rules, parsed, extras)
+        .map_err(|error| match &*unread {
+            // A chat's members are read only here, by the engine's rules.
+            Some(Input::Chat(body) | Input::Responses(body) | Input::Messages(body)) => {
+                error.or_misplaced(body)
+            }
+            _ => error,
+        })?;
 
     let needs_all_tokens = !query.held_prefix_only || query.include_token_ids;
     if needs_all_tokens && let Prepared::Tokens(prompt) = &mut prepared {

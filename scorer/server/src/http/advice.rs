@@ -3,7 +3,7 @@
 
 use proto_api::Failure;
 
-const OTHER_FIELD: &str = r#"if it belongs to an engine's request, send that whole body in one field, as in {"chat": {"messages": [...]}}"#;
+const WHOLE_BODY_ADVICE: &str = r#"if it belongs to an engine's request, send that whole body in one field, as in {"chat": {"messages": [...]}}"#;
 
 /// `failure` is from the JSON parser.
 pub(super) fn with_advice(mut failure: Failure) -> Failure {
@@ -15,18 +15,18 @@ pub(super) fn with_advice(mut failure: Failure) -> Failure {
 
     let unknown = format!("unknown field `{field}`");
     if let Some((_, expected)) = failure.message.split_once(&unknown) {
-        failure.message = match right_field(field) {
+        failure.message = match advice_for_unknown_field(field) {
             Some(advice) => format!("{unknown}; {advice}"),
-            None => format!("{unknown} ({OTHER_FIELD}){expected}"),
+            None => format!("{unknown} ({WHOLE_BODY_ADVICE}){expected}"),
         };
-    } else if let Some(advice) = right_value(field) {
+    } else if let Some(advice) = advice_for_wrong_type(field) {
         failure.message = format!("{}; {advice}", failure.message);
     }
     failure
 }
 
 /// For the names that engines and other indexers use.
-fn right_field(unknown: &str) -> Option<&'static str> {
+fn advice_for_unknown_field(unknown: &str) -> Option<&'static str> {
     Some(match unknown {
         "prompt" => {
             "send a plain prompt in `text`, token ids in `tokens`, or the whole body of a request \
@@ -43,7 +43,7 @@ fn right_field(unknown: &str) -> Option<&'static str> {
     })
 }
 
-fn right_value(field: &str) -> Option<&'static str> {
+fn advice_for_wrong_type(field: &str) -> Option<&'static str> {
     Some(match field {
         "text" => "`text` is one string; send token ids in `tokens`, or a chat's body in `chat`",
         "tokens" | "tokens[0]" => {

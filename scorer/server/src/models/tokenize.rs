@@ -221,10 +221,7 @@ impl Prompts {
             None => CompletionRequest::of_body(body, &self.limits)
                 .map(|request| Parsed::Completion(Box::new(request))),
         };
-        parsed.map_err(|error| match MisplacedInput::find(field, &bytes) {
-            Some(misplaced) => PromptsError::Misplaced(misplaced),
-            None => PromptsError::Body { field, error },
-        })
+        parsed.map_err(|error| PromptsError::Body { field, error }.or_misplaced(&bytes))
     }
 
     /// The first `max_bytes` of the input as plain bytes, and which part of the prompt they cover.
@@ -431,6 +428,16 @@ pub enum PromptsError {
 }
 
 impl PromptsError {
+    /// Replaces the refusal of a `body` that belongs in another field.
+    pub(crate) fn or_misplaced(self, body: &[u8]) -> Self {
+        match self {
+            Self::Body { field, .. } => {
+                MisplacedInput::find(field, body).map_or(self, Self::Misplaced)
+            }
+            _ => self,
+        }
+    }
+
     /// Whether an engine of the model may be able to tokenise the prompt despite this error.
     pub(crate) fn engines_may_know(&self) -> bool {
         match self {

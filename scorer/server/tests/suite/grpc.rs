@@ -115,9 +115,9 @@ async fn grpc_failures_carry_status_code_and_field() {
             "model",
         ),
         (
-            request("", "m", vec![]),
+            ScoreRequest::default(),
             FailureKind::InvalidArgument,
-            "tokens",
+            "input",
         ),
     ];
 
@@ -209,7 +209,7 @@ async fn score_stream_answers_each_request_and_survives_invalid_ones() {
         request("good", "m", tokens(1, 13)),
         request("unknown", "nobody", vec![1]),
         request("", "m", vec![1]),
-        request("empty", "m", vec![]),
+        request("empty", "", vec![]),
         request("good too", "m", tokens(1, 5)),
     ];
 

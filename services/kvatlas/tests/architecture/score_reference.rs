@@ -32,7 +32,7 @@ fn score_reference_lists_every_field_of_every_message() {
             Some((_, heading)) => first_column(&page, heading),
             None => rows(&page, "Message")
                 .iter()
-                .filter(|cells| cells[0].trim_matches('`') == message)
+                .filter(|cells| quoted(cells[0]).any(|name| name == message))
                 .flat_map(|cells| quoted(cells[1]))
                 .collect(),
         };
