@@ -101,6 +101,8 @@ pub(crate) struct Translator {
     early: early::EarlyCopies,
     /// Whether another publisher has a different hash for the same first block.
     hashes_differ: bool,
+    /// Whether a first block of the engine's current run has had the expected hash.
+    hashes_verified: bool,
     unreadable: u64,
 }
 
@@ -120,6 +122,7 @@ impl Translator {
             offloaded: OffloadedBlocks::default(),
             early: early::EarlyCopies::default(),
             hashes_differ: false,
+            hashes_verified: false,
             unreadable: 0,
         }
     }
@@ -137,6 +140,12 @@ impl Translator {
             context
                 .findings
                 .clear(FindingKind::BlockSize, &self.subject);
+        }
+        if !model.hashes_like(&self.model) || model.profile != self.model.profile {
+            context
+                .findings
+                .clear(FindingKind::OtherHashes, &self.subject);
+            self.hashes_verified = false;
         }
         if !model.hashes_like(&self.model) {
             context
@@ -199,6 +208,7 @@ impl Translator {
         let was_short = self.offloaded.exceeded_share().is_some();
         if received.sequence == 0 {
             self.groups.note_start();
+            self.hashes_verified = false;
             self.offloaded = OffloadedBlocks::default();
         }
 
@@ -361,6 +371,7 @@ impl Translator {
             && let Some(block) = blocks.first()
         {
             self.compare_first_block(&space, *block, &first_tokens, context);
+            self.check_sglang_hash(block.hash, &first_tokens, context);
         }
         if let Some(original) = original {
             self.check_hashes(&original, &mut blocks, context);

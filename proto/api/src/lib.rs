@@ -32,6 +32,7 @@ pub use score::candidate::{Candidate, CandidateError, host_and_port};
 pub use score::encoded_answer::{EncodedAnswer, RowIdentity};
 pub use score::encoded_request::EncodedRequest;
 pub use score::encoding::json_in_utf8;
+pub use score::misplaced::MisplacedInput;
 pub use score::query::{Document, Estimation, Input, KeyForm, KeyList, ScoreQuery};
 pub use score::size_class::{SIZE_CLASSES, size_class};
 pub use store::batch::{AppendRequest, InvalidBatch};
@@ -72,6 +73,17 @@ pub mod encoded {
 )]
 pub mod llmd {
     tonic::include_proto!("indexer.v1");
+}
+
+/// sgl-router's `kv_indexer.v1`, as generated.
+#[allow(
+    clippy::all,
+    clippy::clone_on_ref_ptr,
+    unused_qualifications,
+    reason = "generated"
+)]
+pub mod sgl_router {
+    tonic::include_proto!("kv_indexer.v1");
 }
 
 /// Every served `.proto` file, encoded, for the reflection service.

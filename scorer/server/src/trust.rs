@@ -11,9 +11,9 @@ use proto_model::LearningPhase;
 use scorer_replica::{Content, Directory, KnownPublisher, LayoutGap};
 use tokio::time::Instant;
 
-use crate::engines::{APIS, Engines, UnreportedBlocks};
+use crate::engines::{APIS, Engines, OtherHashes, UnreportedBlocks};
 use crate::upper_bound::UpperBounds;
-use crate::view::{Directories, View};
+use crate::view::{Directories, View, Warnings};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EngineTrust {
@@ -31,6 +31,7 @@ pub(crate) struct TrustBasis<'a> {
     has_other_tokens: bool,
     upper_bounds: Option<UpperBounds>,
     unreported: Arc<UnreportedBlocks>,
+    other_hashes: Option<Arc<OtherHashes>>,
     now: Instant,
 }
 
@@ -59,8 +60,30 @@ impl<'a> TrustBasis<'a> {
             has_other_tokens,
             upper_bounds: UpperBounds::of(engines, base),
             unreported: engines.unreported_blocks(),
+            other_hashes: engines.other_hashes(model),
             now: Instant::now(),
         }
+    }
+
+    /// For a query by keys, whose caller has hashed the prompt itself.
+    pub(crate) fn ignore_other_hashes(&mut self) {
+        self.other_hashes = None;
+    }
+
+    /// An engine with other hashes matches nothing, so most answers have no row for its trust.
+    pub(crate) fn warn(&self, warnings: &mut Warnings) {
+        if self.other_hashes.is_some() {
+            warnings.push(
+                "the model's settings do not reproduce the block hashes of some engines, whose \
+                 matches are missing; see kvatlas doctor",
+            );
+        }
+    }
+
+    fn has_other_hashes(&self, known: &KnownPublisher) -> bool {
+        self.other_hashes
+            .as_ref()
+            .is_some_and(|found| found.publishers.contains(&known.name))
     }
 
     pub(crate) fn in_store(
@@ -111,6 +134,7 @@ impl<'a> StoreTrust<'a> {
             (Trust::Suspect, TrustReason::TooManyBlocks, is_swept && status.lost == 0),
             (Trust::Suspect, TrustReason::LostEvents,   of_events == Trust::Suspect),
             (Trust::Suspect, TrustReason::IndexFull,    self.has_overflowed),
+            (Trust::Suspect, TrustReason::OtherHashes,  self.basis.has_other_hashes(known)),
             (Trust::Suspect, TrustReason::OtherTokens,  self.basis.has_other_tokens),
             (Trust::Suspect, TrustReason::UnknownGroup, layout_gap == Some(LayoutGap::UnknownGroup)),
             (Trust::Suspect, TrustReason::MissingGroup, layout_gap == Some(LayoutGap::MissingGroup)),

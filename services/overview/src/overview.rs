@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::{
     AskingProcess, Backlog, ClusterProcess, Disagreements, Identity, ListedPools, OtherProcesses,
     Phase, PoolParts, ProcessStatus, Processes, Readings, STATUS_INTERVAL, ScorerStatus, Status,
-    check_silences, merge_pools,
+    check_silences, follow_other_hashes, merge_pools,
 };
 use crate::comparison::Comparison;
 use crate::coverage::{AbsenceKey, Coverage, MissingEnginesGauge};
@@ -335,10 +335,14 @@ impl Overview {
         }
     }
 
-    /// Lowers the trust in engines that cache without publishing. Returns only in a process without a scorer.
-    pub async fn check_silences(self: Arc<Self>) {
+    /// Tells the scorer which engines publish nothing, or have other hashes. Returns at once in a
+    /// process without a scorer, and otherwise never.
+    pub async fn check_trust(self: Arc<Self>) {
         if let Some(scorer) = &self.parts.scorer {
-            check_silences(scorer, self.parts.pool.as_ref()).await;
+            tokio::join!(
+                check_silences(scorer, self.parts.pool.as_ref()),
+                follow_other_hashes(scorer, self.parts.ingestor.as_ref()),
+            );
         }
     }
 

@@ -1,6 +1,9 @@
 //! Findings about an engine: its messages, its block sizes and its hashes.
 
-use proto_model::{EngineHash, KeySpace, Medium, Profile, StoredBlock, opaque_local_hash};
+use proto_model::engine::sglang;
+use proto_model::{
+    EngineHash, FIRST_MEDIA_TOKEN, KeySpace, Medium, Profile, StoredBlock, opaque_local_hash,
+};
 
 use super::hash_check::{HashCheck, HashVerdict};
 use super::hash_settings::OtherHash;
@@ -78,6 +81,9 @@ impl Translator {
             .model
             .adapter(event.lora_name.as_deref(), event.lora_id);
         let verdicts = check.check(event, lora.as_ref());
+        if event.parent_block_hash.is_none() && verdicts.first() == Some(&HashVerdict::Match) {
+            self.note_verified_hashes(context);
+        }
         if event.medium == Medium::Gpu {
             self.compare_lookahead(event.lookahead_tokens.into(), context);
         }
@@ -106,6 +112,55 @@ impl Translator {
                 }
             }
         }
+    }
+
+    /// SGLang's hashes have no settings, so only first blocks are checked, until one matches.
+    pub(super) fn check_sglang_hash(
+        &mut self,
+        hash: EngineHash,
+        first_tokens: &[u32],
+        context: &TranslateContext,
+    ) {
+        if !self.model.has_sglang_keys()
+            || self.hashes_verified
+            || first_tokens.iter().any(|token| *token >= FIRST_MEDIA_TOKEN)
+        {
+            return;
+        }
+
+        if sglang::first_page_hash(first_tokens) == hash {
+            context.metrics.hash_checks.add("match", 1);
+            self.note_verified_hashes(context);
+        } else {
+            context.metrics.hash_checks.add("mismatch", 1);
+            self.report_other_hashes(context);
+        }
+    }
+
+    /// One matching first block proves the settings. A later mismatch concerns only some prompts,
+    /// such as those of one adapter, and must not cost the whole engine its trust.
+    fn note_verified_hashes(&mut self, context: &TranslateContext) {
+        if !self.hashes_verified {
+            self.hashes_verified = true;
+            context
+                .findings
+                .clear(FindingKind::OtherHashes, &self.subject);
+        }
+    }
+
+    fn report_other_hashes(&self, context: &TranslateContext) {
+        if self.hashes_verified || self.model.profile != Profile::Engine {
+            return;
+        }
+
+        self.report(FindingKind::OtherHashes, context, || Description {
+            seen: "block hashes that the model's settings do not give, so tokens find no block"
+                .to_owned(),
+            expected: "hashes that the profile engine can reproduce".to_owned(),
+            advice: "for vLLM, give its hash settings in the model's section engine. For SGLang, \
+                     set only server: sglang. The profile content works with any hashes"
+                .to_owned(),
+        });
     }
 
     /// Whether other settings explain a first block's hash, rather than a salt that the event does
@@ -139,6 +194,10 @@ impl Translator {
         expected: EngineHash,
         context: &TranslateContext,
     ) {
+        if event.lora_name.is_none() && event.lora_id.is_none() {
+            self.report_other_hashes(context);
+        }
+
         let Chunk { hash, tokens, .. } = chunk;
         let rules = self.model.hasher.as_ref().map(|hasher| hasher.rules());
 
@@ -152,7 +211,11 @@ impl Translator {
             });
 
             // Only the hash of a prompt's first block can be recomputed with other settings.
-            let advice = if event.parent_block_hash.is_none()
+            let advice = if sglang::first_page_hash(tokens) == hash {
+                "the engine hashes as SGLang does: set the model's server to sglang, and remove its \
+                 section engine"
+                    .to_owned()
+            } else if event.parent_block_hash.is_none()
                 && let Some(uses) = context.probe.explain(tokens, chunk.lookahead, hash)
             {
                 format!("the engine seems to run with {uses}; configure the same here")
@@ -183,6 +246,7 @@ impl Translator {
             return;
         }
 
+        self.report_other_hashes(context);
         self.report(FindingKind::HashMismatch, context, || Description {
             seen: format!("block hashes that cover {seen} tokens after the block"),
             expected: format!("{expected}, as configured"),

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use proto_api::{Document, Failure, FailureKind, Input, KeyList, PromptExtent, limits};
+use proto_api::{
+    Document, Failure, FailureKind, Input, KeyList, MisplacedInput, PromptExtent, limits,
+};
 use proto_model::{CacheSalt, PromptExtras, TokenId};
 use scorer_prompt::{
     Body, BodyError, ChatBody, ChatInterface, CompletionPrompt, CompletionRequest, Engine,
@@ -219,7 +221,7 @@ impl Prompts {
             None => CompletionRequest::of_body(body, &self.limits)
                 .map(|request| Parsed::Completion(Box::new(request))),
         };
-        parsed.map_err(|error| PromptsError::Body { field, error })
+        parsed.map_err(|error| PromptsError::Body { field, error }.or_misplaced(&bytes))
     }
 
     /// The first `max_bytes` of the input as plain bytes, and which part of the prompt they cover.
@@ -265,6 +267,10 @@ impl Prompts {
         let prompt = match parsed {
             Parsed::Keys(keys) => return Ok(Prepared::Keys(keys)),
             Parsed::Tokens(ids) => TokenPrompt::new(PromptText::of_ids(ids), None, extras),
+            // Needs no tokenizer, and an engine would give no tokens for it.
+            Parsed::Text(text) if text.is_empty() => {
+                TokenPrompt::new(PromptText::of_ids(Vec::new()), None, extras)
+            }
             Parsed::Text(text) => self.prepare_text(model, rules, text, extras)?,
             Parsed::Chat(field, body) => self.prepare_chat(model, rules, field, *body, extras)?,
             Parsed::Completion(request) => {
@@ -407,6 +413,8 @@ pub enum PromptsError {
         #[source]
         error: BodyError,
     },
+    #[error(transparent)]
+    Misplaced(MisplacedInput),
     #[error("{field} has no tokens")]
     Prompt {
         field: &'static str,
@@ -420,6 +428,16 @@ pub enum PromptsError {
 }
 
 impl PromptsError {
+    /// Replaces the refusal of a `body` that belongs in another field.
+    pub(crate) fn or_misplaced(self, body: &[u8]) -> Self {
+        match self {
+            Self::Body { field, .. } => {
+                MisplacedInput::find(field, body).map_or(self, Self::Misplaced)
+            }
+            _ => self,
+        }
+    }
+
     /// Whether an engine of the model may be able to tokenise the prompt despite this error.
     pub(crate) fn engines_may_know(&self) -> bool {
         match self {
@@ -432,7 +450,7 @@ impl PromptsError {
                     | PromptError::ContextTooSmall { .. }
             ),
             Self::Body { error, .. } => matches!(error, BodyError::UnknownPart { .. }),
-            Self::TooManyTokens(_) | Self::NoText(_) => false,
+            Self::Misplaced(_) | Self::TooManyTokens(_) | Self::NoText(_) => false,
         }
     }
 }
@@ -457,6 +475,9 @@ impl From<&PromptsError> for Failure {
                     _ => Kind::InvalidArgument,
                 };
                 Self::of_field(kind, field, text)
+            }
+            PromptsError::Misplaced(misplaced) => {
+                Self::of_field(Kind::InvalidArgument, misplaced.field, text)
             }
             PromptsError::Prompt { field, error } => {
                 let kind = match error {

@@ -64,7 +64,7 @@ pub(super) fn join(
     });
     publish_status(Arc::clone(&overview), &mut process.roles);
 
-    let checks = Arc::clone(&overview).check_silences();
+    let checks = Arc::clone(&overview).check_trust();
     tokio::spawn(process.roles.stop().run_until_cancelled_owned(checks));
     overview
 }

@@ -269,6 +269,8 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "model_engine",
             "adapters",
             "aliases",
+            "urls",
+            "other_hashes",
             "cache_sizes",
             "hybrid_caches",
             "unreported",
@@ -352,6 +354,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "score_stream",
             "scorer",
             "pods",
+            "sgl_router",
             "index",
             "routes",
             "drains",
@@ -365,6 +368,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
     ModuleOrder {
         folder: "scorer/server/src/http",
         modules: &[
+            "advice",
             "decimals",
             "token_list",
             "json",
