@@ -4,6 +4,10 @@
 //! fixes, tuples by xxHash-like mixing of their elements' hashes. Before 3.12 the hash of `None`
 //! was its address, so block hashes of such an engine cannot be reproduced.
 
+use std::hash::Hasher;
+
+use siphasher::sip::SipHasher13;
+
 use super::sink::Sink;
 use crate::{EngineHash, TokenId};
 
@@ -89,74 +93,15 @@ impl HashSecret {
             _ => 4,
         };
 
-        let mut sip = Sip13::new(self.key);
+        let mut sip = self.sip_hasher();
         for character in text.chars() {
             sip.write(&u32::from(character).to_le_bytes()[..width]);
         }
         never_minus_one(sip.finish() as i64)
     }
-}
 
-/// SipHash-1-3, bytewise.
-struct Sip13 {
-    v: [u64; 4],
-    tail: u64,
-    length: u64,
-}
-
-impl Sip13 {
-    fn new([k0, k1]: [u64; 2]) -> Self {
-        let v = [
-            k0 ^ 0x736f_6d65_7073_6575,
-            k1 ^ 0x646f_7261_6e64_6f6d,
-            k0 ^ 0x6c79_6765_6e65_7261,
-            k1 ^ 0x7465_6462_7974_6573,
-        ];
-        Self {
-            v,
-            tail: 0,
-            length: 0,
-        }
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        for byte in bytes {
-            self.tail |= u64::from(*byte) << (8 * (self.length % 8));
-            self.length += 1;
-            if self.length.is_multiple_of(8) {
-                self.word(self.tail);
-                self.tail = 0;
-            }
-        }
-    }
-
-    fn word(&mut self, word: u64) {
-        self.v[3] ^= word;
-        self.round();
-        self.v[0] ^= word;
-    }
-
-    fn finish(mut self) -> u64 {
-        self.word(self.tail | self.length << 56);
-        self.v[2] ^= 0xff;
-        for _ in 0..3 {
-            self.round();
-        }
-        self.v.into_iter().fold(0, |all, word| all ^ word)
-    }
-
-    fn round(&mut self) {
-        let [mut a, mut b, mut c, mut d] = self.v;
-        a = a.wrapping_add(b);
-        c = c.wrapping_add(d);
-        b = b.rotate_left(13) ^ a;
-        d = d.rotate_left(16) ^ c;
-        a = a.rotate_left(32).wrapping_add(d);
-        c = c.wrapping_add(b);
-        d = d.rotate_left(21) ^ a;
-        b = b.rotate_left(17) ^ c;
-        c = c.rotate_left(32);
-        self.v = [a, b, c, d];
+    fn sip_hasher(self) -> SipHasher13 {
+        SipHasher13::new_with_keys(self.key[0], self.key[1])
     }
 }
 
@@ -246,7 +191,7 @@ impl Sink for Python<'_> {
         }
 
         // `bytes` hash like a text with one byte per character.
-        let mut sip = Sip13::new(self.secret.key);
+        let mut sip = self.secret.sip_hasher();
         sip.write(bytes);
         self.add(never_minus_one(sip.finish() as i64));
     }
