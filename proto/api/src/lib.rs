@@ -14,6 +14,7 @@ pub mod limits;
 mod marks;
 mod names;
 mod news;
+mod prost_internals;
 mod routes;
 mod score;
 mod store;

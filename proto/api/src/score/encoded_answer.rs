@@ -4,10 +4,10 @@
 //! other fields are encoded once for such a run, and copied. Protobuf allows fields in any order.
 
 use bytes::{Buf, BufMut};
-use prost::encoding::{DecodeContext, WireType, encode_key, encode_varint};
 use prost::{DecodeError, Message};
 
 use crate::v1::{EndpointScore, ScoreResponse};
+use crate::prost_internals::{DecodeContext, WireType, encode_key, encode_varint};
 
 // The number of a field in `ScoreResponse`.
 const ENDPOINTS: u32 = 6;

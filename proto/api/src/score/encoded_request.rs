@@ -1,11 +1,11 @@
 //! A `ScoreRequest` that has not been decoded, so that an overloaded scorer can refuse it cheaply.
 
 use prost::bytes::{Buf, BufMut, Bytes};
-use prost::encoding::{DecodeContext, WireType, skip_field};
 use prost::{DecodeError, Message};
 
 use crate::failure::{Failure, FailureKind};
 use crate::v1::ScoreRequest;
+use crate::prost_internals::{DecodeContext, WireType, skip_field};
 
 /// Only for the request of a call. As a field of another message it would stay empty.
 #[derive(Default)]

@@ -5,9 +5,9 @@
 
 use bytes::{Buf, BufMut};
 use prost::DecodeError;
-use prost::encoding::{self, DecodeContext, WireType, uint32};
 
 use super::varints;
+use crate::prost_internals::{self, DecodeContext, WireType, uint32};
 
 /// The number of the message's only field.
 const IDS: u32 = 1;
@@ -32,7 +32,7 @@ impl prost::Message for TokenIds {
         ctx: DecodeContext,
     ) -> Result<(), DecodeError> {
         if tag != IDS {
-            return encoding::skip_field(wire_type, tag, buf, ctx);
+            return prost_internals::skip_field(wire_type, tag, buf, ctx);
         }
 
         if wire_type == WireType::LengthDelimited
@@ -59,7 +59,7 @@ impl prost::Message for TokenIds {
 /// consumed. Returns `None` and appends nothing if the run is incomplete or malformed.
 fn packed_run(bytes: &[u8], ids: &mut Vec<u32>) -> Option<usize> {
     let mut rest = bytes;
-    let length = usize::try_from(encoding::decode_varint(&mut rest).ok()?).ok()?;
+    let length = usize::try_from(prost_internals::decode_varint(&mut rest).ok()?).ok()?;
     let run = rest.get(..length)?;
 
     let before = ids.len();
@@ -83,10 +83,10 @@ mod tests {
         let (mut ids, mut buf) = (Vec::new(), bytes);
         let ctx = DecodeContext::default();
         while buf.has_remaining() {
-            let (tag, wire_type) = encoding::decode_key(&mut buf)?;
+            let (tag, wire_type) = prost_internals::decode_key(&mut buf)?;
             match tag {
                 IDS => uint32::merge_repeated(wire_type, &mut ids, &mut buf, ctx.clone())?,
-                _ => encoding::skip_field(wire_type, tag, &mut buf, ctx.clone())?,
+                _ => prost_internals::skip_field(wire_type, tag, &mut buf, ctx.clone())?,
             }
         }
         Ok(ids)

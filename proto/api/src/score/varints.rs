@@ -4,7 +4,7 @@
 //! processor cannot predict when ids have two or three bytes. This decoder finds the last bytes of
 //! all numbers in a block at once, as a bit mask, and then decodes the numbers independently.
 
-use prost::encoding::decode_varint;
+use crate::prost_internals::decode_varint;
 
 /// Bytes per block.
 const BLOCK: usize = 64;
@@ -110,7 +110,7 @@ fn last_bytes(block: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use prost::encoding::encode_varint;
+    use crate::prost_internals::encode_varint;
 
     use super::*;
 

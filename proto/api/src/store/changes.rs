@@ -5,10 +5,10 @@
 
 use bytes::{Buf, BufMut};
 use prost::DecodeError;
-use prost::encoding::{self, DecodeContext, WireType, message, uint64};
 
 use crate::v1::delta::Change;
 use crate::v1::{BlocksChanged, Delta, Fingerprint};
+use crate::prost_internals::{self, DecodeContext, WireType, message, uint64};
 
 /// Field numbers of `Changes`.
 const REVISION: u32 = 1;
@@ -41,7 +41,7 @@ impl prost::Message for Changes {
         }
         message::encode_repeated(DELTAS, &self.deltas, buf);
         if self.more {
-            encoding::bool::encode(MORE, &self.more, buf);
+            prost_internals::bool::encode(MORE, &self.more, buf);
         }
         message::encode_repeated(FINGERPRINT, self.fingerprint.as_slice(), buf);
     }
@@ -57,12 +57,12 @@ impl prost::Message for Changes {
             REVISION => uint64::merge(wire_type, &mut self.revision, buf, ctx),
             APPLIED_AT_MS => uint64::merge(wire_type, &mut self.applied_at_ms, buf, ctx),
             DELTAS => append_delta(wire_type, &mut self.deltas, buf, ctx),
-            MORE => encoding::bool::merge(wire_type, &mut self.more, buf, ctx),
+            MORE => prost_internals::bool::merge(wire_type, &mut self.more, buf, ctx),
             FINGERPRINT => {
                 let fingerprint = self.fingerprint.get_or_insert_default();
                 message::merge(wire_type, fingerprint, buf, ctx)
             }
-            _ => encoding::skip_field(wire_type, tag, buf, ctx),
+            _ => prost_internals::skip_field(wire_type, tag, buf, ctx),
         }
     }
 
@@ -117,8 +117,8 @@ fn append_delta(
 /// The first field number and the length of the delta that `bytes` begin with. `None` if the delta is
 /// empty, malformed or not whole.
 fn peek_delta(mut bytes: &[u8]) -> Option<(u32, usize)> {
-    let length = usize::try_from(encoding::decode_varint(&mut bytes).ok()?).ok()?;
-    let (tag, _) = encoding::decode_key(&mut bytes.get(..length)?).ok()?;
+    let length = usize::try_from(prost_internals::decode_varint(&mut bytes).ok()?).ok()?;
+    let (tag, _) = prost_internals::decode_key(&mut bytes.get(..length)?).ok()?;
     Some((tag, length))
 }
 
