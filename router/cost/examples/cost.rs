@@ -4,7 +4,7 @@ use std::hint::black_box;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use router_cost::{Candidate, InFlight, Load, Policy, SelectionRequest, select};
+use router_cost::{Candidate, InFlightLoad, Load, Policy, SelectionRequest, select};
 
 const ROUNDS: u64 = 2_000;
 
@@ -22,11 +22,11 @@ fn candidate(index: usize, silent: bool) -> Candidate {
             kv_usage: f64::from(n % 10) / 10.0,
             ..Load::default()
         }),
-        in_flight: InFlight {
+        in_flight: InFlightLoad {
             requests: n % 13,
             prefill_work: u64::from(n % 5) * 1_200,
             at_scrape: n % 13,
-            ..InFlight::default()
+            ..InFlightLoad::default()
         },
         reusable_tokens: (n % 4) * 2_000,
         prefix: f64::from(n % 4) * 0.25,

@@ -119,7 +119,7 @@ impl SentAdapters {
         }
     }
 
-    /// See [`Precedence::without_slot`](crate::Precedence::without_slot).
+    /// See [`QueuePrecedence::without_slot`](crate::QueuePrecedence::without_slot).
     pub(crate) fn without_slot(&self, adapter: AdapterId) -> u32 {
         let mut requests = 0;
         for (other, used) in &self.0 {

@@ -1,14 +1,14 @@
-//! Admission by cache: which requests wait while live contexts fill the caches, and for how long.
+//! Admission by cache: holds new conversations back while the active ones fill the KV caches.
 //!
-//! Without it each turn evicts another conversation's context, until every prompt is computed whole.
-//! With it the cached conversations go on, and the others take turns at joining them. A newcomer passes if
-//! any of these holds:
+//! Without it each turn evicts another conversation's context, until every prompt is computed whole. With it
+//! the cached conversations go on, and the others take turns at joining them. A request brings a *new context*
+//! if it is its conversation's first, or if the conversation was evicted. It is admitted if any of these holds:
 //!
 //! | | |
 //! |---|---|
 //! | there is room | live contexts and its own fit into the caches |
 //! | evictions are affordable | computing all live contexts again would not overwhelm the engines |
-//! | there is time | few newcomers have been computed lately |
+//! | there is time | few new contexts have been computed lately |
 //! | it has waited enough | longer for a prompt that costs more |
 //!
 //! The rule looks at one request at a time, so pickers need no common queue.
@@ -16,7 +16,7 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
-use crate::demand::Demand;
+use crate::demand::EngineGroupDemand;
 use crate::sent::work::WINDOW_SECONDS;
 
 /// No request waits longer, so every conversation has its next turn within ten minutes.
@@ -44,10 +44,10 @@ const RECOVERY_TIME: Duration = Duration::from_secs(120);
 const COLLAPSED_WAITING: f64 = 3.0;
 const COLLAPSED_WORK_FACTOR: f64 = 2.0;
 
-/// The share of the engines' time that newcomers may take although there is no room for them.
+/// The share of the engines' time that new contexts may take although there is no room for them.
 const ENTERING_SHARE_MAX: f64 = 0.2;
 
-/// A newcomer waits at most this many times as long as its prompt takes to compute.
+/// A new context waits at most this many times as long as its prompt takes to compute.
 const WAIT_FACTOR: f64 = 60.0;
 
 /// One with a positive priority waits this many times less, and one with a negative priority more.
@@ -55,24 +55,24 @@ const PRIORITY_FACTOR: u32 = 4;
 
 /// The first request of a conversation, or one whose context has been evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Newcomer {
+pub struct NewContext {
     pub prompt_tokens: u32,
     /// The most of them that any engine holds.
     pub cached_tokens: u32,
     pub priority: i32,
 }
 
-/// The other newcomers that one picker has for the same engines.
+/// The other new contexts that one picker has for the same engines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct OtherNewcomers {
+pub struct OtherNewContexts {
     /// The tokens of those that have passed, and that the demand does not have yet.
     pub reserved_tokens: u64,
     /// For how long some have been waiting, without a break. `None` if none is.
     pub held_for: Option<Duration>,
 }
 
-impl Newcomer {
-    /// Whether the request goes on with a cached context of `previous_tokens`, and so is no newcomer.
+impl NewContext {
+    /// Whether the request goes on with a cached context of `previous_tokens`, and so adds no new context.
     pub(crate) fn continues(&self, previous_tokens: u32) -> bool {
         let continued = previous_tokens.min(self.prompt_tokens);
         f64::from(self.cached_tokens) >= CACHED_SHARE_MIN * f64::from(continued)
@@ -84,7 +84,7 @@ impl Newcomer {
     }
 
     /// A request that passes without room displaces the context that has paused longest.
-    pub fn may_pass(&self, demand: &Demand, others: OtherNewcomers, waited: Duration) -> bool {
+    pub fn may_pass(&self, demand: &EngineGroupDemand, others: OtherNewContexts, waited: Duration) -> bool {
         // The work of reserved requests is not in the demand yet, so they take the time one by one.
         let has_time = others.reserved_tokens == 0 && demand.entering_share() < ENTERING_SHARE_MAX;
 
@@ -95,7 +95,7 @@ impl Newcomer {
     }
 
     /// After this time the request passes in any case.
-    pub fn longest_wait(&self, demand: &Demand) -> Duration {
+    pub fn longest_wait(&self, demand: &EngineGroupDemand) -> Duration {
         let seconds = WAIT_FACTOR * demand.prefill_seconds(self.cached_tokens, self.prompt_tokens);
         let usual = Duration::from_secs_f64(seconds.min(WAIT_MAX.as_secs_f64()));
 
@@ -107,7 +107,7 @@ impl Newcomer {
     }
 }
 
-impl Demand {
+impl EngineGroupDemand {
     /// With tokens that requests have added to the live contexts since the demand was read.
     #[must_use]
     pub fn with_added_tokens(mut self, tokens: u64) -> Self {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::adapters::AdapterState;
-use crate::load::{InFlight, Load};
+use crate::load::{InFlightLoad, Load};
 use crate::share::share;
 
 /// One endpoint that may serve the request.
@@ -12,15 +12,15 @@ pub struct Candidate {
     /// The engine's own metrics; `None` without a fresh sample.
     pub load: Option<Load>,
     /// What this picker and those of its live view have sent there.
-    pub in_flight: InFlight,
+    pub in_flight: InFlightLoad,
     /// Tokens of the prompt that need not be computed there. They decide only where the
     /// prompt's length is unknown.
     pub reusable_tokens: u32,
-    /// The same as a share of the prompt, weighted by medium: 0 to 1.
+    /// The same as a share of the prompt, weighted by cache tier: 0 to 1.
     pub prefix: f64,
     /// The endpoint has computed most of that prefix already, and has done so for another conversation.
     pub has_shared_prefix: bool,
-    pub sharing: Sharing,
+    pub sharing: PrefixSharing,
     /// Tokens after `reusable_tokens` that it would fetch from another engine: see
     /// [`offer_source`](Self::offer_source).
     pub fetched_tokens: u32,
@@ -34,7 +34,7 @@ pub struct Candidate {
 /// How many of an endpoint's conversations begin as the prompt does, such as with its system prompt.
 /// A conversation counts from its first answer on, by its chance to go on.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Sharing {
+pub struct PrefixSharing {
     /// The length of the shared prefix; 0 if it has no users there.
     pub tokens: u32,
     /// The conversations with that prefix.

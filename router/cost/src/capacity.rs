@@ -21,7 +21,7 @@ mod learning;
 
 pub use self::counters::Counters;
 pub use self::learning::CapacityLearner;
-use crate::load::{EngineCapacity, InFlight, Load};
+use crate::load::{EngineCapacity, InFlightLoad, Load};
 use crate::policy::Policy;
 use crate::share::share;
 
@@ -43,7 +43,7 @@ const KV_SHARE_TARGET: f64 = 0.875;
 /// How a new request relates to the known requests at an engine. By default it waits behind all but the
 /// deferred ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Precedence {
+pub struct QueuePrecedence {
     /// The requests of lower priorities, and those of them that have no first token yet.
     pub lower_requests: u32,
     pub lower_prefills: u32,
@@ -160,9 +160,9 @@ impl Policy {
     pub fn requests_until_saturated(
         &self,
         load: &Load,
-        sent: &InFlight,
+        sent: &InFlightLoad,
         ranks: u32,
-        precedence: Precedence,
+        precedence: QueuePrecedence,
     ) -> u32 {
         let reported = load.waiting.saturating_add(load.running);
         let unknown = reported.saturating_sub(sent.at_scrape);
@@ -203,7 +203,7 @@ impl Policy {
 
     /// The time after which an engine of so many `ranks` takes one more request from a queue, by the tightest of
     /// its limits. 0 if it is at none.
-    pub fn seconds_per_request(&self, load: &Load, sent: &InFlight, ranks: u32) -> f64 {
+    pub fn seconds_per_request(&self, load: &Load, sent: &InFlightLoad, ranks: u32) -> f64 {
         let work_each = sent.prefill_work as f64 / f64::from(sent.prefills.max(1));
         let by_prefill = work_each * sent.speed.token_seconds(self) / f64::from(ranks.max(1));
 
@@ -241,7 +241,7 @@ fn unreserved(limit: u32) -> u32 {
 }
 
 /// The requests that wait at an engine, with those that its sample lacks.
-fn waiting_now(load: &Load, sent: &InFlight) -> u32 {
+fn waiting_now(load: &Load, sent: &InFlightLoad) -> u32 {
     // All requests that were sent after the sample are assumed to wait.
     let waiting = load
         .waiting

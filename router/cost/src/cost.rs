@@ -1,26 +1,26 @@
 //! The cost of a request at one candidate: seconds of delay for the request itself and for the other
-//! requests there. The cost is a sum of terms, each a method of [`Terms`], and [`Terms::sum`] adds
+//! requests there. The cost is a sum of terms, each a method of [`CostTerms`], and [`CostTerms::sum`] adds
 //! them up.
 //!
 //! # Adding a term
 //!
-//! 1. Write a method of [`Terms`] that returns seconds. The result must be finite and at least 0 for
+//! 1. Write a method of [`CostTerms`] that returns seconds. The result must be finite and at least 0 for
 //!    any input, because engines report nonsense too: [`share`] clamps a ratio and turns NaN into 0.
 //!    Multiply by `self.pace` if a slower engine takes longer for it.
-//! 2. Add the method to one of the four parts in [`Terms::sum`]. Use `wait` only for a delay of the
+//! 2. Add the method to one of the four parts in [`CostTerms::sum`]. Use `wait` only for a delay of the
 //!    first token, because that part also decides whether a request leaves for a peer or is refused. A price
 //!    that delays nobody fits `displace` best, and `kvatlas why` shows it under that name. A fifth
 //!    part would change `routes.proto`, `kvatlas why` and the dashboard.
 //! 3. Name the term in the table "The cost" of `docs/concepts/routing.md`, and add a case to `tests/suite/rules.rs`.
 //!
-//! That is all, unless the term needs an input that [`Terms`] cannot reach yet:
+//! That is all, unless the term needs an input that [`CostTerms`] cannot reach yet:
 //!
 //! | new input | what else to touch |
 //! |---|---|
 //! | a weight that operators set | A field of `Policy` in `policy.rs`, with its default, and its range in `validate` and `in_range`. Then `KVATLAS_WRITE_GOLDEN=1 cargo test -p kvatlas --test architecture` writes it into the docs |
 //! | a fact about the endpoint, such as a label | A field of `Candidate` in `candidate.rs`, whose default costs nothing. Set it in `Comparison::candidates` of `router/decision/src/choose/comparison.rs` |
 //! | a metric of the engine | A field of `Load` in `load.rs`, read in `router/monitor`. Pickers send `Load` to each other in postcard, so raise `FORMAT` in that crate's `sharing.rs` |
-//! | a count of the requests in flight | A field of `InFlight` in `load.rs`, kept in `sent.rs`, and divided among a peer's ranks in `cost/peer.rs`. A new field of `SentRequest` also goes into `news.proto` |
+//! | a count of the requests in flight | A field of `InFlightLoad` in `load.rs`, kept in `sent.rs`, and divided among a peer's ranks in `cost/peer.rs`. A new field of `SentRequest` also goes into `news.proto` |
 //! | a mean over the pool | A field of `PoolMeans` in `cost/pool_means.rs` |
 //! | a fact about the request | A field of `SelectionRequest` in `select.rs`, copied in [`CostModel::new`] |
 //!
@@ -105,7 +105,7 @@ impl fmt::Display for Cost {
 }
 
 /// One request at one candidate: everything that a term can read.
-struct Terms<'a> {
+struct CostTerms<'a> {
     policy: &'a Policy,
     pool: &'a PoolMeans,
     /// What is the same at all candidates, such as the prompt's length.
@@ -124,7 +124,7 @@ struct Terms<'a> {
     context_tokens: f64,
 }
 
-impl Terms<'_> {
+impl CostTerms<'_> {
     fn sum(&self) -> Cost {
         Cost {
             wait: self.turn_seconds()
@@ -205,7 +205,7 @@ impl Terms<'_> {
         self.candidate.delay.as_secs_f64() + adapter_seconds
     }
 
-    /// Blocks on slower media have to be loaded. Without a P2P source that counts as computing.
+    /// Blocks on slower cache tiers have to be loaded. Without a P2P source that counts as computing.
     fn loading_seconds(&self) -> f64 {
         if !self.model.has_p2p_source {
             return 0.0;
@@ -286,7 +286,7 @@ pub(crate) struct CostModel<'a> {
     prompt_tokens: f64,
     /// By candidate: tokens of the prompt that must be computed or fetched there.
     missing: Vec<f64>,
-    /// Some candidate fetches. Slower media then cost a share of a transfer instead of a share of
+    /// Some candidate fetches. Slower tiers then cost a share of a transfer instead of a share of
     /// computing, or a fetch would seem cheaper than the same blocks in the engine's own host memory.
     has_p2p_source: bool,
     /// The least of `missing`: tokens that no endpoint holds.
@@ -381,7 +381,7 @@ impl<'a> CostModel<'a> {
         self.pool.uncached_tokens * self.pool.token_seconds
     }
 
-    fn terms(&self, index: usize, copy_seconds: f64) -> Terms<'_> {
+    fn terms(&self, index: usize, copy_seconds: f64) -> CostTerms<'_> {
         let candidate = &self.candidates[index];
         let requests = self.pool.requests_at(candidate);
 
@@ -390,7 +390,7 @@ impl<'a> CostModel<'a> {
         // Only the cache's usage shows what the replies have grown to.
         let in_cache = self.pool.kv_tokens(candidate) * candidate.remaining_usage();
 
-        Terms {
+        CostTerms {
             policy: self.policy,
             pool: &self.pool,
             model: self,

@@ -1,16 +1,17 @@
-//! What the traffic asks of a group of engines as a whole, and how many engines there should be for it.
+//! Sums up the traffic's demand on a group of engines, and computes how many engines the group needs.
+//! Autoscalers and admission by cache use the result.
 
 mod occupancy;
 
 use std::iter::Sum;
 use std::ops::AddAssign;
 
-use self::occupancy::Occupancy;
+use self::occupancy::OccupiedEngines;
 use crate::cost::mean;
 use crate::load::Load;
 use crate::policy::Policy;
-use crate::sent::Usage;
-use crate::sent::work::WorkRates;
+use crate::sent::EndpointUsage;
+use crate::sent::work::PrefillWorkRates;
 use crate::share::share;
 use crate::speed::{PrefillSpeed, PrefillThroughput, work};
 
@@ -21,19 +22,19 @@ const PREFILL_SHARE_TARGET: f64 = 0.5;
 
 /// One engine of a group.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Member {
+pub struct EngineInGroup {
     /// `None` without a fresh sample.
     pub load: Option<Load>,
     /// Its data-parallel ranks, which compute prompts side by side.
     pub ranks: u32,
-    pub usage: Usage,
+    pub usage: EndpointUsage,
     /// Its server is there, whether or not it has metrics.
     pub answers: bool,
 }
 
 /// Requests that wait in pickers, and that no engine shows.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Backlog {
+pub struct PickerBacklog {
     /// Those that wait for an engine that is not saturated.
     pub queued: u32,
     /// The part of `queued` that waits for the limit of a tenant or key, which no further engine would raise.
@@ -45,37 +46,37 @@ pub struct Backlog {
 
 /// Sums over the engines of a group. The default is a group without engines.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Demand {
+pub struct EngineGroupDemand {
     pub(crate) engines: f64,
     /// The tokens that caches and tiers hold; 0 if no engine reports its size.
     capacity: f64,
     /// The requests in flight alone need more.
     pub(crate) is_overfilled: bool,
     pub(crate) live_tokens: f64,
-    pub(crate) work: WorkRates,
+    pub(crate) work: PrefillWorkRates,
     /// The time that one rank takes for a unit of work.
     token_seconds: f64,
     is_speed_measured: bool,
     ranks: f64,
-    occupancy: Occupancy,
+    occupancy: OccupiedEngines,
     pub(crate) waiting: f64,
 }
 
-impl Member {
+impl EngineInGroup {
     fn prefill_speed(&self) -> PrefillSpeed {
         let reported = self.load.map(|load| load.capacity.prefill);
         self.usage.speed.completed_by(reported.unwrap_or_default())
     }
 }
 
-impl Backlog {
+impl PickerBacklog {
     /// The requests that wait only for capacity.
     pub fn for_engines(&self) -> u32 {
         self.queued.saturating_sub(self.at_limit)
     }
 }
 
-impl AddAssign for Backlog {
+impl AddAssign for PickerBacklog {
     fn add_assign(&mut self, more: Self) {
         self.queued = self.queued.saturating_add(more.queued);
         self.at_limit = self.at_limit.saturating_add(more.at_limit);
@@ -84,7 +85,7 @@ impl AddAssign for Backlog {
     }
 }
 
-impl Sum for Backlog {
+impl Sum for PickerBacklog {
     fn sum<I: Iterator<Item = Self>>(backlogs: I) -> Self {
         let mut sum = Self::default();
         backlogs.for_each(|backlog| sum += backlog);
@@ -92,8 +93,8 @@ impl Sum for Backlog {
     }
 }
 
-impl Demand {
-    pub fn of(policy: &Policy, members: &[Member]) -> Self {
+impl EngineGroupDemand {
+    pub fn of(policy: &Policy, members: &[EngineInGroup]) -> Self {
         let usages = || members.iter().map(|member| &member.usage);
         let loads = || members.iter().filter_map(|member| member.load.as_ref());
         let engines = members.len() as f64;
@@ -105,13 +106,13 @@ impl Demand {
         // that a context was cached when its turn was sent.
         let running_tokens: u64 = usages().map(|usage| usage.running_tokens).sum();
         let is_overfilled = capacity > 0.0 && running_tokens as f64 > capacity;
-        let mut work: WorkRates = usages().map(|usage| usage.work).sum();
+        let mut work: PrefillWorkRates = usages().map(|usage| usage.work).sum();
         if is_overfilled {
             work.lost = work.continued;
         }
 
         let reported = PrefillSpeed::mean(loads().map(|load| load.capacity.prefill));
-        let speed = PrefillSpeed::mean(members.iter().map(Member::prefill_speed));
+        let speed = PrefillSpeed::mean(members.iter().map(EngineInGroup::prefill_speed));
         let measured = PrefillThroughput::token_seconds(usages().map(|usage| usage.throughput));
 
         Self {
@@ -126,7 +127,7 @@ impl Demand {
                 .iter()
                 .map(|member| f64::from(member.ranks.max(1)))
                 .sum(),
-            occupancy: Occupancy::of(policy, members),
+            occupancy: OccupiedEngines::of(policy, members),
             waiting: loads().map(|load| f64::from(load.waiting)).sum(),
         }
     }
@@ -145,9 +146,9 @@ impl Demand {
         Self {
             engines: self.engines,
             ranks: self.ranks,
-            work: WorkRates {
+            work: PrefillWorkRates {
                 new: self.work.new,
-                ..WorkRates::default()
+                ..PrefillWorkRates::default()
             },
             token_seconds: self.token_seconds,
             ..Self::default()
@@ -170,7 +171,7 @@ impl Demand {
     }
 
     /// The engines that the traffic needs, with headroom. At least 1 while anything waits.
-    pub fn engines_needed(&self, backlog: Backlog) -> f64 {
+    pub fn engines_needed(&self, backlog: PickerBacklog) -> f64 {
         let at_least = f64::from(backlog.queued.max(backlog.held).min(1));
         if self.engines == 0.0 {
             return at_least;
@@ -185,7 +186,7 @@ impl Demand {
     }
 
     /// Contexts are kept or computed again, whichever takes fewer engines.
-    fn engines_for_contexts(&self, backlog: Backlog) -> f64 {
+    fn engines_for_contexts(&self, backlog: PickerBacklog) -> f64 {
         let for_work = |work| self.engines * self.time_share(work) / PREFILL_SHARE_TARGET;
         let tokens = self.live_tokens + backlog.held_tokens as f64;
         let for_caches = self.engines * self.cache_share(tokens) / LIVE_SHARE_TARGET;

@@ -1,4 +1,5 @@
-//! The jitter that spreads near-ties, and from which all draws are made.
+//! Seeded pseudo-random numbers, which spread requests among endpoints of nearly equal cost. Every random draw
+//! of this crate uses them.
 
 /// A pseudo-random number for each request and endpoint.
 pub(crate) struct Jitter(u64);

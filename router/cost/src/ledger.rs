@@ -1,12 +1,13 @@
-//! The requests of all pickers at all endpoints, as one picker knows them.
+//! Tracks the requests that all pickers (router replicas) have sent to each endpoint, so that several pickers
+//! route like one.
 //!
-//! A picker counts its own requests at once, and tells the others their [`RequestState`]s. The others
-//! count those in the same [`SentRequests`] as their own, with the times at which things happened. So
-//! apart from the delay of the updates, every picker has the records that a single picker would have.
+//! A picker counts its own requests at once, and sends their [`RequestState`]s to the other pickers. Those
+//! count them in the same [`SentRequests`] as their own, with the original times. So apart from the delay of
+//! the updates, every picker has the records that a single picker would have.
 //!
-//! Sums would not do that. A conversation's turns come through different pickers, and each turn must
-//! replace the context of the one before. Nor would sums be less traffic: an engine's load changes less
-//! often than updates are sent.
+//! Exchanging totals for each engine would not work. A conversation's turns come through different pickers, and
+//! each turn must replace the context of the one before. Nor would totals be less traffic: an engine's load
+//! changes less often than updates are sent.
 
 mod other_parts;
 mod own_part;
@@ -16,11 +17,11 @@ use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 
-use self::other_parts::OtherPart;
-use self::own_part::OwnPart;
+use self::other_parts::OtherPickerRequests;
+use self::own_part::OwnRequests;
 use crate::{
-    AdapterId, AdapterState, Adapters, ConversationHash, InFlight, Load, Newcomer, Policy,
-    PreviousTurn, SentId, SentRequest, SentRequests, Usage,
+    AdapterId, AdapterState, Adapters, ConversationHash, InFlightLoad, Load, NewContext, Policy,
+    PreviousTurn, SentRequestId, SentRequest, SentRequests, EndpointUsage,
 };
 
 /// A picker tells the others at once that it has sent a request, but at most once in this time. The pause
@@ -85,17 +86,17 @@ pub enum PrefillEnd {
 }
 
 #[derive(Debug)]
-pub struct Ledger<E> {
-    records: Records<E>,
-    own: OwnPart<E>,
+pub struct RequestLedger<E> {
+    records: EndpointRecords<E>,
+    own: OwnRequests<E>,
     /// By picker.
-    others: HashMap<u64, OtherPart<E>>,
-    resumed: Option<Resumption<E>>,
+    others: HashMap<u64, OtherPickerRequests<E>>,
+    resumed: Option<LastResumedConversation<E>>,
 }
 
 /// The conversation that was resumed last.
 #[derive(Debug)]
-struct Resumption<E> {
+struct LastResumedConversation<E> {
     conversation: ConversationHash,
     previous: PreviousTurn,
     /// Where it has lost a context by that.
@@ -103,7 +104,7 @@ struct Resumption<E> {
 }
 
 #[derive(Debug)]
-struct Records<E> {
+struct EndpointRecords<E> {
     by_placement: HashMap<Placement<E>, SentRequests>,
     policy: Policy,
     added_tokens: u64,
@@ -111,22 +112,22 @@ struct Records<E> {
 
 /// A request in the record of its engine, and in that of its rank if it names one.
 #[derive(Debug)]
-struct Entry<E> {
-    at_engine: (Placement<E>, SentId),
-    at_rank: Option<(Placement<E>, SentId)>,
+struct LedgerEntry<E> {
+    at_engine: (Placement<E>, SentRequestId),
+    at_rank: Option<(Placement<E>, SentRequestId)>,
     uncached_tokens: u32,
     prefill: Option<PrefillEnd>,
 }
 
-impl<E: Copy + Eq + Hash> Ledger<E> {
+impl<E: Copy + Eq + Hash> RequestLedger<E> {
     pub fn new(policy: Policy) -> Self {
         Self {
-            records: Records {
+            records: EndpointRecords {
                 by_placement: HashMap::new(),
                 policy,
                 added_tokens: 0,
             },
-            own: OwnPart::default(),
+            own: OwnRequests::default(),
             others: HashMap::new(),
             resumed: None,
         }
@@ -143,10 +144,10 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
         placement: Placement<E>,
         sampled_at: Option<Instant>,
         now: Instant,
-    ) -> InFlight {
+    ) -> InFlightLoad {
         match self.record(placement) {
             Some(record) => record.in_flight(sampled_at, now),
-            None => InFlight::default(),
+            None => InFlightLoad::default(),
         }
     }
 
@@ -157,31 +158,31 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
         load: &Load,
         sampled_at: Instant,
         now: Instant,
-    ) -> InFlight {
+    ) -> InFlightLoad {
         let Some(record) = self.record(placement) else {
-            return InFlight {
+            return InFlightLoad {
                 speed: load.capacity.prefill,
-                ..InFlight::default()
+                ..InFlightLoad::default()
             };
         };
         record.note_sample(load, sampled_at);
         record.in_flight(Some(sampled_at), now)
     }
 
-    pub fn usage(&mut self, engine: E, now: Instant) -> Usage {
+    pub fn usage(&mut self, engine: E, now: Instant) -> EndpointUsage {
         let record = self.record(Placement::whole(engine));
         record.map(|record| record.usage(now)).unwrap_or_default()
     }
 
     /// `None` if a request is the next turn of a conversation, and will find its context at one of `engines`.
     /// Each comes with its load.
-    pub fn newcomer(
+    pub fn new_context(
         &self,
         engines: impl Iterator<Item = (E, Option<Load>)>,
         conversation: ConversationHash,
-        request: Newcomer,
-    ) -> Option<Newcomer> {
-        let mut newcomer = request;
+        request: NewContext,
+    ) -> Option<NewContext> {
+        let mut new_context = request;
         for (engine, load) in engines {
             let Some(record) = self.records.by_placement.get(&Placement::whole(engine)) else {
                 continue;
@@ -199,9 +200,9 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
             }
 
             // The context is cached now, but the requests before this one will evict it.
-            newcomer.cached_tokens = request.cached_tokens.min(previous.shared.tokens);
+            new_context.cached_tokens = request.cached_tokens.min(previous.shared.tokens);
         }
-        Some(newcomer)
+        Some(new_context)
     }
 
     /// The context that a turn would continue stops counting everywhere, because it has been evicted. Returns
@@ -254,7 +255,7 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
         if let Some(previous) = resumed.replaced {
             self.resumed
                 .take_if(|last| last.conversation != conversation);
-            let resumption = self.resumed.get_or_insert(Resumption {
+            let resumption = self.resumed.get_or_insert(LastResumedConversation {
                 conversation,
                 previous,
                 left: Vec::new(),
@@ -265,15 +266,15 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
     }
 }
 
-impl<E: Copy + Eq + Hash> Records<E> {
-    fn enter(&mut self, placement: Placement<E>, state: &RequestState<E>) -> Entry<E> {
+impl<E: Copy + Eq + Hash> EndpointRecords<E> {
+    fn enter(&mut self, placement: Placement<E>, state: &RequestState<E>) -> LedgerEntry<E> {
         let request = &state.request;
         let counted_tokens = request.continued_tokens.max(request.shared.tokens);
         let added_tokens = request.prompt_tokens.saturating_sub(counted_tokens);
         self.added_tokens = self.added_tokens.wrapping_add(added_tokens.into());
 
         let whole = Placement::whole(placement.engine);
-        let mut entry = Entry {
+        let mut entry = LedgerEntry {
             at_engine: (whole, self.add(whole, state)),
             at_rank: None,
             uncached_tokens: request.prompt_tokens.saturating_sub(request.cached_tokens),
@@ -286,7 +287,7 @@ impl<E: Copy + Eq + Hash> Records<E> {
     }
 
     /// Returns whether anything has changed. Only a refusal follows another end of the prefill.
-    fn end_prefill(&mut self, entry: &mut Entry<E>, end: PrefillEnd, now: Instant) -> bool {
+    fn end_prefill(&mut self, entry: &mut LedgerEntry<E>, end: PrefillEnd, now: Instant) -> bool {
         let is_new = match entry.prefill {
             None => true,
             Some(earlier) => end == PrefillEnd::Refused && earlier != end,
@@ -305,14 +306,14 @@ impl<E: Copy + Eq + Hash> Records<E> {
         true
     }
 
-    fn end(&mut self, entry: &Entry<E>, now: Instant) {
+    fn end(&mut self, entry: &LedgerEntry<E>, now: Instant) {
         self.update(entry, SentRequests::end, now);
     }
 
     fn update(
         &mut self,
-        entry: &Entry<E>,
-        change: fn(&mut SentRequests, SentId, Instant),
+        entry: &LedgerEntry<E>,
+        change: fn(&mut SentRequests, SentRequestId, Instant),
         now: Instant,
     ) {
         for (placement, id) in [entry.at_engine].into_iter().chain(entry.at_rank) {
@@ -322,7 +323,7 @@ impl<E: Copy + Eq + Hash> Records<E> {
         }
     }
 
-    fn add(&mut self, placement: Placement<E>, state: &RequestState<E>) -> SentId {
+    fn add(&mut self, placement: Placement<E>, state: &RequestState<E>) -> SentRequestId {
         let is_pruning_due = self.by_placement.len().is_multiple_of(PRUNE_AFTER);
         if is_pruning_due && !self.by_placement.contains_key(&placement) {
             self.drop_idle(state.sent_at);

@@ -38,21 +38,21 @@ mod shortlist;
 mod speed;
 
 pub use adapters::{AdapterId, AdapterState, Adapters};
-pub use admission::{ADMISSION_INTERVAL, Newcomer, OtherNewcomers, WAIT_MAX};
-pub use candidate::{Candidate, Sharing, share_of_others};
-pub use capacity::{CapacityLearner, Counters, Precedence};
+pub use admission::{ADMISSION_INTERVAL, NewContext, OtherNewContexts, WAIT_MAX};
+pub use candidate::{Candidate, PrefixSharing, share_of_others};
+pub use capacity::{CapacityLearner, Counters, QueuePrecedence};
 pub use cost::Cost;
-pub use demand::{Backlog, Demand, Member};
+pub use demand::{PickerBacklog, EngineGroupDemand, EngineInGroup};
 pub use ledger::{
-    Ledger, Placement, PrefillEnd, RequestState, UPDATE_INTERVAL, URGENT_UPDATE_PAUSE,
+    RequestLedger, Placement, PrefillEnd, RequestState, UPDATE_INTERVAL, URGENT_UPDATE_PAUSE,
 };
-pub use load::{EngineCapacity, InFlight, Load};
+pub use load::{EngineCapacity, InFlightLoad, Load};
 pub use policy::Policy;
 pub use request::SelectionRequest;
-pub use select::{Reason, Selection, SelectionError, WaitLimit, select, select_within};
+pub use select::{SelectionReason, Selection, SelectionError, WaitLimit, select, select_within};
 pub use sent::{
-    ConversationHash, FoundContext, PreviousTurn, Resumed, SentId, SentRequest, SentRequests,
-    SharedPrefix, Usage,
+    ConversationHash, FoundContext, PreviousTurn, ResumedContext, SentRequestId, SentRequest, SentRequests,
+    SharedPrefix, EndpointUsage,
 };
 pub use shortlist::{COMPARED_WHOLE_MAX, LONGEST_PREFIXES, draw};
 pub use speed::{DecodeSpeed, PrefillSpeed};

@@ -71,7 +71,7 @@ impl EngineCapacity {
 
 /// The known requests at one endpoint, including those that no metric shows yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct InFlight {
+pub struct InFlightLoad {
     /// Requests sent and not finished.
     pub requests: u32,
     /// The tokens of their prompts.

@@ -6,7 +6,7 @@ mod wait_limit;
 
 use std::time::Duration;
 
-use self::ranking::{RankedCandidate, Ranking};
+use self::ranking::{RankedCandidate, CheapestCandidates};
 pub use self::wait_limit::WaitLimit;
 use crate::candidate::Candidate;
 use crate::cost::{Cost, CostModel, mean, peer};
@@ -34,7 +34,7 @@ pub struct Selection {
     /// Positions in the candidates, best first, at most [`SelectionRequest::choices`].
     pub ranked: Vec<usize>,
     /// Why the first is the first.
-    pub reason: Reason,
+    pub reason: SelectionReason,
     /// What the request costs at the best candidates, by their positions: at the choice, the
     /// next best one, and some more. Where the choice is a spill, the last one is `from`.
     pub costs: Vec<(usize, Cost)>,
@@ -47,7 +47,7 @@ pub struct Selection {
 
 /// Why an endpoint comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
+pub enum SelectionReason {
     /// The endpoint holds more of the prompt than some other candidate, and none holds more.
     Prefix,
     /// All candidates hold the same share of the prompt.
@@ -138,7 +138,7 @@ pub fn select_within(
 fn cheapest(model: &CostModel<'_>, costs: &[Cost], count: usize, jitter: &Jitter) -> Vec<usize> {
     let near_tie = model.seconds(model.near_tie_tokens());
 
-    let mut ranking = Ranking::new(count, costs.len());
+    let mut ranking = CheapestCandidates::new(count, costs.len());
     for (index, cost) in costs.iter().enumerate() {
         let drawn = jitter.of(index);
         ranking.offer(RankedCandidate {
@@ -234,9 +234,9 @@ fn move_to_front(ranked: &mut [usize], first: usize) {
     ranked[0] = first;
 }
 
-fn reason(model: &CostModel<'_>, first: usize) -> Reason {
+fn reason(model: &CostModel<'_>, first: usize) -> SelectionReason {
     if model.candidates.len() == 1 {
-        return Reason::Only;
+        return SelectionReason::Only;
     }
 
     let missing = model.missing(first);
@@ -253,20 +253,20 @@ fn reason(model: &CostModel<'_>, first: usize) -> Reason {
     }
 
     if missing - least > model.near_tie_tokens() {
-        Reason::Spill {
+        SelectionReason::Spill {
             from: longest_prefix,
         }
     } else if most > missing {
-        Reason::Prefix
+        SelectionReason::Prefix
     } else {
-        Reason::Load
+        SelectionReason::Load
     }
 }
 
 /// See [`Selection::costs`].
-fn reported_costs(ranked: &[usize], reason: Reason, costs: &[Cost]) -> Vec<(usize, Cost)> {
+fn reported_costs(ranked: &[usize], reason: SelectionReason, costs: &[Cost]) -> Vec<(usize, Cost)> {
     let mut reported: Vec<usize> = ranked.iter().take(COSTS_REPORTED).copied().collect();
-    if let Reason::Spill { from } = reason
+    if let SelectionReason::Spill { from } = reason
         && !reported.contains(&from)
     {
         reported.push(from);

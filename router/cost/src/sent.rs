@@ -10,21 +10,21 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crate::adapters::{AdapterId, AdapterState, Adapters, SentAdapters};
-use crate::candidate::{Candidate, Sharing};
-use crate::capacity::Precedence;
-use crate::load::{InFlight, Load};
+use crate::candidate::{Candidate, PrefixSharing};
+use crate::capacity::QueuePrecedence;
+use crate::load::{InFlightLoad, Load};
 use crate::policy::Policy;
-use crate::sent::conversations::{ContextId, Conversations};
-use crate::sent::prefills::{Prefills, Progress};
-use crate::sent::priorities::Priorities;
-use crate::sent::work::{RecentWork, WorkRates};
+use crate::sent::conversations::{ContextId, LiveConversations};
+use crate::sent::prefills::{PendingPrefills, EngineQueueSample};
+use crate::sent::priorities::InFlightPriorities;
+use crate::sent::work::{RecentPrefillWork, PrefillWorkRates};
 use crate::speed::{PrefillSpeed, PrefillThroughput};
 
 /// Limits of the timestamps. No usable load sample is older.
 const TIMESTAMPS_MAX: usize = 1024;
 const TIMESTAMP_TTL: Duration = Duration::from_secs(10);
 
-/// The window of the moving average of [`InFlight::unheard`].
+/// The window of the moving average of [`InFlightLoad::unheard`].
 const UNHEARD_WINDOW_SECONDS: f64 = 10.0;
 
 /// A request as the accounting needs it.
@@ -72,13 +72,13 @@ pub struct PreviousTurn {
     pub shared: SharedPrefix,
 }
 
-/// What recent traffic takes of one endpoint, for [`Demand`](crate::Demand).
+/// What recent traffic takes of one endpoint, for [`EngineGroupDemand`](crate::EngineGroupDemand).
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Usage {
+pub struct EndpointUsage {
     pub requests: u32,
     pub(crate) live_tokens: f64,
     pub(crate) running_tokens: u64,
-    pub(crate) work: WorkRates,
+    pub(crate) work: PrefillWorkRates,
     pub(crate) speed: PrefillSpeed,
     pub(crate) throughput: PrefillThroughput,
 }
@@ -110,7 +110,7 @@ impl SentRequest {
 
 /// Names a request to the [`SentRequests`] that returned it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SentId {
+pub struct SentRequestId {
     number: u64,
     priority: Option<i32>,
     prompt_tokens: u32,
@@ -120,7 +120,7 @@ pub struct SentId {
 
 /// What [`SentRequests::resume`] has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Resumed {
+pub struct ResumedContext {
     /// Another request of the conversation is in flight at the endpoint.
     pub is_running: bool,
     /// A paused context of the conversation that has stopped counting there.
@@ -143,17 +143,17 @@ pub struct SentRequests {
     requests: u32,
     context_tokens: u64,
     last_number: u64,
-    sent: Timestamps,
-    ended: Timestamps,
-    prefills: Prefills,
+    sent: RecentTimestamps,
+    ended: RecentTimestamps,
+    prefills: PendingPrefills,
     /// Both are from the last sample of the engine's metrics.
-    progress: Option<Progress>,
+    progress: Option<EngineQueueSample>,
     batch_limit: Option<u32>,
-    priorities: Priorities,
-    conversations: Conversations,
-    work: RecentWork,
+    priorities: InFlightPriorities,
+    conversations: LiveConversations,
+    work: RecentPrefillWork,
     adapters: SentAdapters,
-    /// [`InFlight::unheard`] at the time of the last update.
+    /// [`InFlightLoad::unheard`] at the time of the last update.
     unheard: Option<(f64, Instant)>,
 }
 
@@ -175,7 +175,7 @@ impl SentRequests {
         conversation: ConversationHash,
         prompt_tokens: u32,
         now: Instant,
-    ) -> Resumed {
+    ) -> ResumedContext {
         self.conversations.resume(conversation, prompt_tokens, now)
     }
 
@@ -194,7 +194,7 @@ impl SentRequests {
         let known_share = (f64::from(requests) / reported.max(1.0)).min(1.0);
         let waiting = (f64::from(load.queued()) * known_share) as u32;
 
-        self.progress = Some(Progress {
+        self.progress = Some(EngineQueueSample {
             sampled_at,
             waiting,
             not_running: requests.saturating_sub(load.running).max(load.waiting),
@@ -214,9 +214,9 @@ impl SentRequests {
         priority: i32,
         adapter: Option<AdapterId>,
         now: Instant,
-    ) -> Precedence {
+    ) -> QueuePrecedence {
         let lower_requests = self.priorities.requests_below(priority);
-        Precedence {
+        QueuePrecedence {
             lower_requests,
             lower_prefills: match lower_requests {
                 0 => 0,
@@ -229,11 +229,11 @@ impl SentRequests {
     }
 
     /// What is in flight, for a load that was sampled at `sampled_at`.
-    pub fn in_flight(&mut self, sampled_at: Option<Instant>, now: Instant) -> InFlight {
+    pub fn in_flight(&mut self, sampled_at: Option<Instant>, now: Instant) -> InFlightLoad {
         self.expire(now);
         self.conversations.weigh(now);
 
-        InFlight {
+        InFlightLoad {
             requests: self.requests,
             at_scrape: sampled_at.map_or(0, |moment| self.requests_at(moment)),
             since_scrape: sampled_at.map_or(0, |moment| self.sent.since(moment)),
@@ -251,7 +251,7 @@ impl SentRequests {
         }
     }
 
-    /// The conversations that are likely to go on, and [`InFlight::live_tokens`].
+    /// The conversations that are likely to go on, and [`InFlightLoad::live_tokens`].
     pub fn conversations(&mut self, now: Instant) -> (u32, f64) {
         self.conversations.weigh(now);
         (self.conversations.likely(), self.conversations.live_tokens)
@@ -270,7 +270,7 @@ impl SentRequests {
     }
 
     /// The use of the [`SharedPrefix`] with this hash, as of the last [`in_flight`](Self::in_flight).
-    pub fn sharing(&self, hash: u64) -> Sharing {
+    pub fn sharing(&self, hash: u64) -> PrefixSharing {
         self.conversations.sharing(hash)
     }
 
@@ -291,9 +291,9 @@ impl SentRequests {
             .tokens_to_keep(conversation, prompt_tokens)
     }
 
-    pub fn usage(&mut self, now: Instant) -> Usage {
+    pub fn usage(&mut self, now: Instant) -> EndpointUsage {
         self.conversations.weigh(now);
-        Usage {
+        EndpointUsage {
             requests: self.requests,
             live_tokens: self.conversations.live_tokens,
             running_tokens: self.conversations.running_tokens,
@@ -314,7 +314,7 @@ impl SentRequests {
     }
 
     /// Counts a request from now until [`end`](Self::end).
-    pub fn send(&mut self, policy: &Policy, request: &SentRequest, now: Instant) -> SentId {
+    pub fn send(&mut self, policy: &Policy, request: &SentRequest, now: Instant) -> SentRequestId {
         self.expire(now);
         self.last_number += 1;
         let number = self.last_number;
@@ -326,7 +326,7 @@ impl SentRequests {
             self.conversations
                 .begin((conversation, number), request, now)
         });
-        let id = SentId {
+        let id = SentRequestId {
             number,
             priority: request.priority,
             prompt_tokens,
@@ -349,21 +349,21 @@ impl SentRequests {
 
     /// Ends the request's prefill. A streamed prompt that had no other before it tells the endpoint's
     /// speed.
-    pub fn first_token(&mut self, id: SentId, now: Instant) {
+    pub fn first_token(&mut self, id: SentRequestId, now: Instant) {
         self.expire(now);
         self.prefills.first_token(id.number, now);
         self.adapters.has_run(id.adapter);
     }
 
     /// The request's prompt is no longer pending, and its time says nothing about the endpoint.
-    pub fn end_prefill(&mut self, id: SentId, now: Instant) {
+    pub fn end_prefill(&mut self, id: SentRequestId, now: Instant) {
         self.expire(now);
         self.prefills.end(id.number, now);
         self.adapters.has_run(id.adapter);
     }
 
     /// Call it once for each request.
-    pub fn end(&mut self, id: SentId, now: Instant) {
+    pub fn end(&mut self, id: SentRequestId, now: Instant) {
         self.prefills.end(id.number, now);
         self.priorities.end(id.priority);
         self.requests -= 1;
@@ -379,7 +379,7 @@ impl SentRequests {
     }
 
     /// The endpoint will not compute the prompt, and so will not hold its context.
-    pub fn refuse(&mut self, id: SentId, now: Instant) {
+    pub fn refuse(&mut self, id: SentRequestId, now: Instant) {
         self.prefills.end(id.number, now);
         if let Some(context) = id.context {
             self.conversations.remove(context);
@@ -413,7 +413,7 @@ impl SentRequests {
         }
 
         let is_fresh =
-            |progress: &Progress| now.duration_since(progress.sampled_at) < TIMESTAMP_TTL;
+            |progress: &EngineQueueSample| now.duration_since(progress.sampled_at) < TIMESTAMP_TTL;
         let progress = self.progress.filter(is_fresh);
         let sent_since = progress.map_or(0, |progress| self.sent.since(progress.sampled_at));
         self.prefills.expire(progress, sent_since, now);
@@ -422,9 +422,9 @@ impl SentRequests {
 
 /// Recent timestamps, oldest first.
 #[derive(Debug, Default)]
-struct Timestamps(VecDeque<Instant>);
+struct RecentTimestamps(VecDeque<Instant>);
 
-impl Timestamps {
+impl RecentTimestamps {
     fn note(&mut self, now: Instant) {
         let is_old = |time: &Instant| now.duration_since(*time) > TIMESTAMP_TTL;
         while self.0.len() >= TIMESTAMPS_MAX || self.0.front().is_some_and(is_old) {

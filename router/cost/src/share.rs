@@ -1,4 +1,4 @@
-//! Keeps a share within its range, whatever an engine or an operator has given.
+//! Clamps a ratio to the range from 0 to 1, because engines and operators may give any number.
 
 /// Clamps to 0 to 1. NaN becomes 0.
 pub(crate) fn share(value: f64) -> f64 {

@@ -8,14 +8,14 @@ use super::Counters;
 const PARTS: usize = 8;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct CacheWrites {
+pub(super) struct CacheFillRate {
     /// The seconds since each of the last times that another part of the cache was full, the newest first.
     marks: [Option<f32>; PARTS + 1],
     /// The tokens since the newest mark.
     tokens: f64,
 }
 
-impl CacheWrites {
+impl CacheFillRate {
     /// `cache_tokens` and `cache_blocks` are 0 if the engine does not report them.
     pub(super) fn note(
         &mut self,
@@ -58,7 +58,7 @@ mod tests {
 
     /// Each sample has the tokens of one second, in a cache of 800.
     fn turnover_after(samples: impl IntoIterator<Item = f64>) -> Option<u64> {
-        let mut writes = CacheWrites::default();
+        let mut writes = CacheFillRate::default();
         for tokens in samples {
             let gained = Counters {
                 computed_tokens: 0.75 * tokens,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::cache_writes::CacheWrites;
+use super::cache_writes::CacheFillRate;
 use super::{Counters, FULL_KV_USAGE, unreserved};
 use crate::load::{EngineCapacity, Load};
 use crate::speed::{DecodeSpeed, PrefillSpeed, work};
@@ -16,11 +16,11 @@ pub struct CapacityLearner {
     #[serde(skip)]
     decoding: DecodeSpeed,
     #[serde(skip)]
-    stays: Stays,
+    stays: BatchResidenceTime,
     #[serde(skip)]
     prefill: PrefillTimes,
     #[serde(skip)]
-    writes: CacheWrites,
+    writes: CacheFillRate,
     /// Of one rank.
     #[serde(skip)]
     mean_running: Option<f64>,
@@ -187,12 +187,12 @@ impl BatchLimit {
 
 /// How long recent requests have stayed in the batch, by Little's law.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-struct Stays {
+struct BatchResidenceTime {
     requests: f64,
     seconds: f64,
 }
 
-impl Stays {
+impl BatchResidenceTime {
     /// The window of the moving sums. Requests may begin in waves of a whole batch.
     const BATCHES: f64 = 4.0;
     const REQUESTS_MIN: f64 = 16.0;

@@ -13,7 +13,7 @@ const STEP_TOKENS: f64 = 8_192.0;
 
 impl Candidate {
     /// Another engine can send the prompt's first `source_tokens`, and has prompts of `source_work`
-    /// ([`InFlight::prefill_work`](crate::InFlight::prefill_work)) to compute. Sets `fetched_tokens`, so
+    /// ([`InFlightLoad::prefill_work`](crate::InFlightLoad::prefill_work)) to compute. Sets `fetched_tokens`, so
     /// call it when `reusable_tokens` and `in_flight` are known.
     pub fn offer_source(&mut self, policy: &Policy, source_tokens: u32, source_work: u64) {
         let tokens = source_tokens.saturating_sub(self.reusable_tokens);
@@ -56,19 +56,19 @@ impl Policy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{InFlight, Reason, SelectionRequest, SentRequest, select};
+    use crate::{InFlightLoad, SelectionReason, SelectionRequest, SentRequest, select};
 
     const PROMPT: u32 = 20_000;
     const HELD: u32 = 19_000;
 
-    /// The holder has `queued` tokens to compute, and its prefix on a medium of this `weight`.
+    /// The holder has `queued` tokens to compute, and its prefix in a cache tier of this `weight`.
     fn pool(queued: u64, weight: f64, source_tokens: u32) -> [Candidate; 2] {
         let holder = Candidate {
             reusable_tokens: HELD,
             prefix: weight * f64::from(HELD) / f64::from(PROMPT),
-            in_flight: InFlight {
+            in_flight: InFlightLoad {
                 prefill_work: queued,
-                ..InFlight::default()
+                ..InFlightLoad::default()
             },
             ..Candidate::default()
         };
@@ -77,11 +77,11 @@ mod tests {
         [holder, idle]
     }
 
-    fn reason(pool: &[Candidate]) -> Reason {
+    fn reason(pool: &[Candidate]) -> SelectionReason {
         reason_with(&Policy::default(), pool)
     }
 
-    fn reason_with(policy: &Policy, pool: &[Candidate]) -> Reason {
+    fn reason_with(policy: &Policy, pool: &[Candidate]) -> SelectionReason {
         let request = SelectionRequest {
             prompt_tokens: PROMPT,
             priority: 0,
@@ -94,9 +94,9 @@ mod tests {
 
     #[test]
     fn kv_fetch_makes_a_spill_cheaper_but_not_free() {
-        assert_eq!(reason(&pool(20_000, 1.0, 0)), Reason::Prefix);
-        assert_eq!(reason(&pool(20_000, 1.0, HELD)), Reason::Spill { from: 0 });
-        assert_eq!(reason(&pool(2_000, 1.0, HELD)), Reason::Prefix);
+        assert_eq!(reason(&pool(20_000, 1.0, 0)), SelectionReason::Prefix);
+        assert_eq!(reason(&pool(20_000, 1.0, HELD)), SelectionReason::Spill { from: 0 });
+        assert_eq!(reason(&pool(2_000, 1.0, HELD)), SelectionReason::Prefix);
     }
 
     #[test]
@@ -114,9 +114,9 @@ mod tests {
 
         assert_eq!(
             reason_with(&with_tier(1_200_000), &pool),
-            Reason::Spill { from: 0 }
+            SelectionReason::Spill { from: 0 }
         );
-        assert_eq!(reason_with(&with_tier(300_000), &pool), Reason::Prefix);
+        assert_eq!(reason_with(&with_tier(300_000), &pool), SelectionReason::Prefix);
     }
 
     #[test]
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn blocks_in_the_own_host_memory_are_cheaper_than_fetching_them() {
-        assert_eq!(reason(&pool(0, 0.8, HELD)), Reason::Prefix);
+        assert_eq!(reason(&pool(0, 0.8, HELD)), SelectionReason::Prefix);
     }
 
     #[test]

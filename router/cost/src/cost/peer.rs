@@ -1,11 +1,11 @@
-//! A peer, which is another cluster, as one candidate. A peer costs what its mean engine costs, plus
-//! the way there.
+//! Turns a peer cluster into one routing candidate. Its cost is that of its average engine, plus the network
+//! delay.
 
 use std::time::Duration;
 
 use crate::candidate::{Candidate, share_of_others};
 use crate::cost::{Cost, CostModel, mean};
-use crate::load::InFlight;
+use crate::load::InFlightLoad;
 use crate::policy::Policy;
 
 /// What leaving the cluster costs beside the round trip: a second decision, a longer upload, and a
@@ -21,7 +21,7 @@ impl Candidate {
         let each = |tokens: u64| tokens / u64::from(ranks);
 
         self.delay = round_trip + CROSSING;
-        self.in_flight = InFlight {
+        self.in_flight = InFlightLoad {
             requests: sent.requests / ranks,
             context_tokens: each(sent.context_tokens),
             at_scrape: sent.at_scrape / ranks,
@@ -101,10 +101,10 @@ mod tests {
         };
         let mut far = Candidate {
             load: Some(Load::default()),
-            in_flight: InFlight {
+            in_flight: InFlightLoad {
                 requests: 50,
                 prefill_work: 50 * 4_000,
-                ..InFlight::default()
+                ..InFlightLoad::default()
             },
             prefix,
             ..Candidate::default()

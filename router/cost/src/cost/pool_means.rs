@@ -1,5 +1,5 @@
-//! What the cost needs to know of the pool as a whole. All of it is means over the candidates, so a
-//! sample of a large pool gives about the same.
+//! The pool-wide averages that the cost function needs, such as the length of a reply. All are means over the
+//! candidates, so a sample of a large pool gives about the same figures.
 
 use crate::candidate::Candidate;
 use crate::cost::mean;

@@ -1,6 +1,6 @@
-//! The engines that the requests in flight at a group need.
+//! Estimates how many engines a group needs for its requests in flight.
 
-use super::Member;
+use super::EngineInGroup;
 use crate::capacity::BATCH_SHARE_TARGET;
 use crate::cost::mean;
 use crate::load::Load;
@@ -13,7 +13,7 @@ const UNKNOWN_PLACES_FACTOR: f64 = 2.0;
 const UNKNOWN_PLACES_MIN: f64 = 16.0;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct Occupancy {
+pub(super) struct OccupiedEngines {
     /// The engines for the running requests, with headroom.
     engines: f64,
     /// The requests that wait at the engines for capacity, and those that wait for something else.
@@ -23,8 +23,8 @@ pub(super) struct Occupancy {
     batch: f64,
 }
 
-impl Occupancy {
-    pub(super) fn of(policy: &Policy, members: &[Member]) -> Self {
+impl OccupiedEngines {
+    pub(super) fn of(policy: &Policy, members: &[EngineInGroup]) -> Self {
         let loads = || members.iter().filter_map(|member| member.load.as_ref());
         let smallest_batch = f64::from(policy.saturated_waiting.max(1));
 
@@ -39,7 +39,7 @@ impl Occupancy {
             let limit = load.capacity.batch_limit().map(f64::from).or(shared_limit);
             policy.utilization(load, limit.unwrap_or(unknown_places))
         };
-        let unmeasured = Unmeasured::of(members, smallest_batch);
+        let unmeasured = UnmeasuredEngines::of(members, smallest_batch);
         let over_all =
             |figure: &dyn Fn(&Load) -> f64| mean(loads().map(figure)) * unmeasured.weight;
 
@@ -82,16 +82,16 @@ fn smoothing<'a>(loads: impl Iterator<Item = &'a Load>) -> f64 {
 }
 
 /// How the engines without a sample count.
-struct Unmeasured {
+struct UnmeasuredEngines {
     /// The group's load is so many times that of a mean engine with a sample.
     weight: f64,
     /// Further engines, for the load that no sample gives a measure of.
     engines: f64,
 }
 
-impl Unmeasured {
-    fn of(members: &[Member], smallest_batch: f64) -> Self {
-        let requests_at = |member: &Member| f64::from(member.usage.requests);
+impl UnmeasuredEngines {
+    fn of(members: &[EngineInGroup], smallest_batch: f64) -> Self {
+        let requests_at = |member: &EngineInGroup| f64::from(member.usage.requests);
         let measured = || members.iter().filter(|member| member.load.is_some());
         let mean_requests = mean(measured().map(requests_at));
 

@@ -5,17 +5,17 @@ use std::time::Instant;
 
 use hashbrown::{HashMap, HashSet};
 
-use super::{Entry, IDLE_TTL, Ledger, Placement, PrefillEnd, Records, RequestState};
+use super::{LedgerEntry, IDLE_TTL, RequestLedger, Placement, PrefillEnd, EndpointRecords, RequestState};
 use crate::SentRequests;
 
 /// Further requests of one picker count only through the engines' metrics.
 const IN_FLIGHT_MAX: usize = 1 << 17;
 
 #[derive(Debug)]
-pub(super) struct OtherPart<E> {
-    in_flight: HashMap<u64, Entry<E>>,
+pub(super) struct OtherPickerRequests<E> {
+    in_flight: HashMap<u64, LedgerEntry<E>>,
     /// The requests that were in flight when the part ended. They count again if the picker was only cut off.
-    interrupted: HashMap<u64, Entry<E>>,
+    interrupted: HashMap<u64, LedgerEntry<E>>,
     /// Ended requests up to this number have been counted, and may come again in a whole part.
     highest_number: u64,
     /// Set while the picker is gone. It may be only cut off, so `highest_number` is kept for a while.
@@ -24,13 +24,13 @@ pub(super) struct OtherPart<E> {
 
 /// One moment in the life of a request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Step {
+enum RequestMilestone {
     Sent,
     PrefillEnded,
     Ended,
 }
 
-impl<E: Copy + Eq + Hash> Ledger<E> {
+impl<E: Copy + Eq + Hash> RequestLedger<E> {
     /// Counts what another picker's [`take_changes`](Self::take_changes) has returned.
     pub fn apply_changes(&mut self, picker: u64, states: &[RequestState<E>], now: Instant) {
         let highest_before = self
@@ -48,7 +48,7 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
     }
 
     fn apply(&mut self, picker: u64, states: &[RequestState<E>]) {
-        let part = self.others.entry(picker).or_insert_with(|| OtherPart {
+        let part = self.others.entry(picker).or_insert_with(|| OtherPickerRequests {
             in_flight: HashMap::new(),
             interrupted: HashMap::new(),
             highest_number: 0,
@@ -111,11 +111,11 @@ impl<E: Copy + Eq + Hash> Ledger<E> {
     }
 }
 
-impl<E: Copy + Eq + Hash> OtherPart<E> {
+impl<E: Copy + Eq + Hash> OtherPickerRequests<E> {
     fn new_steps<'a>(
         &self,
         states: &'a [RequestState<E>],
-    ) -> Vec<(Instant, Step, &'a RequestState<E>)> {
+    ) -> Vec<(Instant, RequestMilestone, &'a RequestState<E>)> {
         let mut steps = Vec::new();
         for state in states {
             if !self.in_flight.contains_key(&state.number) {
@@ -123,17 +123,17 @@ impl<E: Copy + Eq + Hash> OtherPart<E> {
                 if was_counted {
                     continue;
                 }
-                steps.push((state.sent_at, Step::Sent, state));
+                steps.push((state.sent_at, RequestMilestone::Sent, state));
             }
 
             // No sender's times may put the steps of a request out of order.
             let mut time = state.sent_at;
             if let Some((_, prefill_ended_at)) = state.prefill {
                 time = time.max(prefill_ended_at);
-                steps.push((time, Step::PrefillEnded, state));
+                steps.push((time, RequestMilestone::PrefillEnded, state));
             }
             if let Some(ended_at) = state.ended_at {
-                steps.push((time.max(ended_at), Step::Ended, state));
+                steps.push((time.max(ended_at), RequestMilestone::Ended, state));
             }
         }
         steps
@@ -141,14 +141,14 @@ impl<E: Copy + Eq + Hash> OtherPart<E> {
 
     fn take_step(
         &mut self,
-        records: &mut Records<E>,
-        step: Step,
+        records: &mut EndpointRecords<E>,
+        step: RequestMilestone,
         state: &RequestState<E>,
         time: Instant,
     ) {
         let number = state.number;
         match step {
-            Step::Sent => {
+            RequestMilestone::Sent => {
                 self.highest_number = self.highest_number.max(number);
                 if let Some(placement) = state.placement
                     && self.in_flight.len() < IN_FLIGHT_MAX
@@ -163,14 +163,14 @@ impl<E: Copy + Eq + Hash> OtherPart<E> {
                         .insert(number, records.enter(placement, state));
                 }
             }
-            Step::PrefillEnded => {
+            RequestMilestone::PrefillEnded => {
                 if let Some(entry) = self.in_flight.get_mut(&number)
                     && let Some((end, _)) = state.prefill
                 {
                     records.end_prefill(entry, end, time);
                 }
             }
-            Step::Ended => {
+            RequestMilestone::Ended => {
                 if let Some(entry) = self.in_flight.remove(&number) {
                     records.end(&entry, time);
                 }
@@ -178,7 +178,7 @@ impl<E: Copy + Eq + Hash> OtherPart<E> {
         }
     }
 
-    fn end_all_but(&mut self, kept: &HashSet<u64>, records: &mut Records<E>, now: Instant) {
+    fn end_all_but(&mut self, kept: &HashSet<u64>, records: &mut EndpointRecords<E>, now: Instant) {
         let ended = self
             .in_flight
             .extract_if(|number, _| !kept.contains(number));
@@ -197,7 +197,7 @@ impl<E: Copy + Eq + Hash> OtherPart<E> {
 
 /// Takes the conversation's earlier context away wherever the request's own picker has.
 fn resume_as_sender<E: Copy + Eq + Hash>(
-    records: &mut Records<E>,
+    records: &mut EndpointRecords<E>,
     chosen: Placement<E>,
     state: &RequestState<E>,
 ) {

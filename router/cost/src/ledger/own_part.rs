@@ -6,16 +6,16 @@ use std::time::Instant;
 
 use hashbrown::{HashMap, HashSet};
 
-use super::{Entry, Ledger, Placement, PrefillEnd, RequestState};
+use super::{LedgerEntry, RequestLedger, Placement, PrefillEnd, RequestState};
 use crate::SentRequest;
 
 /// The ended requests that are kept. They tell a picker that joins which conversations may go on.
 const ENDED_MAX: usize = 4_096;
 
 #[derive(Debug)]
-pub(super) struct OwnPart<E> {
+pub(super) struct OwnRequests<E> {
     last_number: u64,
-    in_flight: HashMap<u64, (RequestState<E>, Entry<E>)>,
+    in_flight: HashMap<u64, (RequestState<E>, LedgerEntry<E>)>,
     /// Oldest first.
     ended: VecDeque<RequestState<E>>,
     /// Since the changes were last taken: the requests in flight that have changed, and how many ended.
@@ -23,7 +23,7 @@ pub(super) struct OwnPart<E> {
     newly_ended: usize,
 }
 
-impl<E> Default for OwnPart<E> {
+impl<E> Default for OwnRequests<E> {
     fn default() -> Self {
         Self {
             last_number: 0,
@@ -35,7 +35,7 @@ impl<E> Default for OwnPart<E> {
     }
 }
 
-impl<E: Copy + Eq + Hash> Ledger<E> {
+impl<E: Copy + Eq + Hash> RequestLedger<E> {
     /// This picker's requests at an engine. Linear in all its requests.
     pub fn own_requests(&self, engine: E) -> usize {
         let entries = self.own.in_flight.values().map(|(_, entry)| entry);

@@ -1,4 +1,4 @@
-//! Which candidates would begin a prompt in time for its objective.
+//! Finds the candidates whose predicted wait is short enough for a request's TTFT objective.
 
 use std::time::Duration;
 

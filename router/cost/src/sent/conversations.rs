@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 
-use super::{ConversationHash, FoundContext, PreviousTurn, Resumed, SentRequest, SharedPrefix};
-use crate::candidate::Sharing;
+use super::{ConversationHash, FoundContext, PreviousTurn, ResumedContext, SentRequest, SharedPrefix};
+use crate::candidate::PrefixSharing;
 
 /// After this many usual pauses, a conversation counts half.
 const PAUSES_ALIVE: f64 = 3.5;
@@ -42,7 +42,7 @@ const WEIGHING_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) type ContextId = (ConversationHash, u64);
 
 #[derive(Debug, Clone, Copy)]
-struct Context {
+struct ConversationContext {
     tokens: u32,
     shared: SharedPrefix,
     /// The chance that the conversation goes on.
@@ -56,14 +56,14 @@ struct Context {
 
 /// What the contexts with one [`SharedPrefix`] add up to.
 #[derive(Debug, Clone, Copy, Default)]
-struct PrefixUse {
+struct SharedPrefixTotals {
     live_tokens: f64,
     /// The least that any of them shares.
     tokens: u32,
     users: f64,
 }
 
-impl Context {
+impl ConversationContext {
     /// Whether a prompt may be the next turn. A much shorter one is a side request, such as for a title.
     fn may_grow_into(&self, prompt_tokens: u32) -> bool {
         self.tokens <= prompt_tokens.saturating_mul(2)
@@ -74,7 +74,7 @@ impl Context {
         self.chance * f64::from(self.tokens - self.shared.tokens)
     }
 
-    /// Its part of [`Sharing`]. A burst of first requests does not show that a prefix will be used again.
+    /// Its part of [`PrefixSharing`]. A burst of first requests does not show that a prefix will be used again.
     fn weight_as_user(&self) -> f64 {
         if self.is_paused || self.is_later_turn {
             self.chance
@@ -103,13 +103,13 @@ fn ids_of(conversation: ConversationHash) -> RangeInclusive<ContextId> {
 }
 
 #[derive(Debug)]
-pub(crate) struct Conversations {
-    contexts: BTreeMap<ContextId, Context>,
+pub(crate) struct LiveConversations {
+    contexts: BTreeMap<ContextId, ConversationContext>,
     /// The next contexts to forget, the oldest last. One that has been seen since is passed over.
     oldest: Vec<(Instant, ContextId)>,
     /// By hash. A prefix that is no longer used counts until the next weighing.
-    prefixes: HashMap<u64, PrefixUse>,
-    /// [`Sharing::conversations`] at the last weighing.
+    prefixes: HashMap<u64, SharedPrefixTotals>,
+    /// [`PrefixSharing::conversations`] at the last weighing.
     all_users: f64,
     /// The sum over `contexts` and `prefixes`.
     pub(crate) live_tokens: f64,
@@ -124,7 +124,7 @@ pub(crate) struct Conversations {
     pub(crate) repeated_tokens: f64,
 }
 
-impl Default for Conversations {
+impl Default for LiveConversations {
     fn default() -> Self {
         Self {
             contexts: BTreeMap::new(),
@@ -142,7 +142,7 @@ impl Default for Conversations {
     }
 }
 
-impl Conversations {
+impl LiveConversations {
     pub(crate) fn find(
         &self,
         conversation: ConversationHash,
@@ -162,11 +162,11 @@ impl Conversations {
         conversation: ConversationHash,
         prompt_tokens: u32,
         now: Instant,
-    ) -> Resumed {
+    ) -> ResumedContext {
         let is_running = self.is_running(conversation);
 
         let Some((id, context)) = self.replaced_by(conversation, prompt_tokens, now) else {
-            return Resumed {
+            return ResumedContext {
                 is_running,
                 replaced: None,
             };
@@ -178,7 +178,7 @@ impl Conversations {
             self.pause_seconds += (pause - self.pause_seconds) / self.pauses;
         }
         self.remove(id);
-        Resumed {
+        ResumedContext {
             is_running,
             replaced: Some(context.as_previous_turn()),
         }
@@ -190,7 +190,7 @@ impl Conversations {
         prompt_tokens: u32,
     ) -> Option<PreviousTurn> {
         let context = self.continued_by(conversation, prompt_tokens);
-        context.map(Context::as_previous_turn)
+        context.map(ConversationContext::as_previous_turn)
     }
 
     /// What a cache must hold for a context to last until its next turn is computed: the context itself,
@@ -200,7 +200,7 @@ impl Conversations {
             return 0;
         };
 
-        let is_newer = |other: &&Context| !other.is_paused || other.seen_at >= kept.seen_at;
+        let is_newer = |other: &&ConversationContext| !other.is_paused || other.seen_at >= kept.seen_at;
         let newer = self.contexts.values().filter(is_newer);
         let own_tokens = newer.map(|context| u64::from(context.tokens - context.shared.tokens));
         own_tokens.sum::<u64>() + u64::from(kept.shared.tokens)
@@ -211,7 +211,7 @@ impl Conversations {
         contexts.any(|(_, context)| !context.is_paused)
     }
 
-    fn continued_by(&self, conversation: ConversationHash, prompt_tokens: u32) -> Option<&Context> {
+    fn continued_by(&self, conversation: ConversationHash, prompt_tokens: u32) -> Option<&ConversationContext> {
         self.contexts
             .range(ids_of(conversation))
             .map(|(_, context)| context)
@@ -224,7 +224,7 @@ impl Conversations {
         conversation: ConversationHash,
         prompt_tokens: u32,
         now: Instant,
-    ) -> Option<(ContextId, Context)> {
+    ) -> Option<(ContextId, ConversationContext)> {
         self.contexts
             .range(ids_of(conversation))
             .filter(|(_, context)| context.is_paused && context.seen_at <= now)
@@ -255,13 +255,13 @@ impl Conversations {
                 self.list_oldest();
                 continue;
             };
-            let is_unchanged = |context: &Context| context.seen_at == seen_at;
+            let is_unchanged = |context: &ConversationContext| context.seen_at == seen_at;
             if self.contexts.get(&oldest).is_some_and(is_unchanged) {
                 self.remove(oldest);
             }
         }
 
-        let context = Context {
+        let context = ConversationContext {
             tokens: request.prompt_tokens,
             shared: SharedPrefix {
                 tokens: request.shared.tokens.min(request.prompt_tokens),
@@ -300,7 +300,7 @@ impl Conversations {
         // Another picker's update may come when the conversation's next turn has already begun.
         let ended = *context;
         let is_next_turn =
-            |other: &Context| other.begun_at > now && ended.may_grow_into(other.tokens);
+            |other: &ConversationContext| other.begun_at > now && ended.may_grow_into(other.tokens);
         let mut others = self.contexts.range(ids_of(id.0));
         if others.any(|(_, other)| is_next_turn(other)) {
             self.remove(id);
@@ -316,13 +316,13 @@ impl Conversations {
 
     /// Contexts that are more likely to be used again than not.
     pub(crate) fn likely(&self) -> u32 {
-        let is_likely = |context: &&Context| context.chance > 0.5;
+        let is_likely = |context: &&ConversationContext| context.chance > 0.5;
         self.contexts.values().filter(is_likely).count() as u32
     }
 
-    pub(crate) fn sharing(&self, hash: u64) -> Sharing {
+    pub(crate) fn sharing(&self, hash: u64) -> PrefixSharing {
         let prefix = self.prefixes.get(&hash).copied().unwrap_or_default();
-        Sharing {
+        PrefixSharing {
             tokens: prefix.tokens,
             users: prefix.users,
             conversations: self.all_users,
@@ -362,15 +362,15 @@ impl Conversations {
 }
 
 /// Counts a context's shared prefix, and returns the live tokens that no other context had brought.
-fn add_prefix(prefixes: &mut HashMap<u64, PrefixUse>, context: &Context, users: f64) -> f64 {
+fn add_prefix(prefixes: &mut HashMap<u64, SharedPrefixTotals>, context: &ConversationContext, users: f64) -> f64 {
     if context.shared.tokens == 0 {
         return 0.0;
     }
 
     let SharedPrefix { hash, tokens } = context.shared;
-    let prefix = prefixes.entry(hash).or_insert_with(|| PrefixUse {
+    let prefix = prefixes.entry(hash).or_insert_with(|| SharedPrefixTotals {
         tokens,
-        ..PrefixUse::default()
+        ..SharedPrefixTotals::default()
     });
     prefix.tokens = prefix.tokens.min(tokens);
     prefix.users += users;

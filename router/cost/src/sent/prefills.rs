@@ -1,8 +1,8 @@
-//! The prompts that an endpoint has yet to compute, and what their times say of its speed.
+//! Tracks the prompts that an endpoint has yet to prefill, and learns its prefill speed from their times.
 //!
-//! A stream's prompt is pending until its first token. Nothing shows when any other prompt is done, so it
-//! ends when an engine that computes prompts in order would have done it. The engine's metrics correct that:
-//! a prompt stays while it is among the waiting requests, and ends once a later one runs.
+//! A streamed request's prompt is pending until its first token. Other requests do not show when their prefill
+//! ends, so the end is estimated as if the engine computed prompts in order. The engine's metrics correct that
+//! estimate: a prompt stays pending while it is among the waiting requests, and ends once a later one runs.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,12 +12,12 @@ use crate::policy::Policy;
 use crate::speed::{PrefillSpeed, PrefillThroughput, work};
 
 #[derive(Debug, Default)]
-pub(super) struct Prefills {
+pub(super) struct PendingPrefills {
     /// By the number of the request.
-    streamed: BTreeMap<u64, Prefill>,
-    unstreamed: BTreeMap<u64, Prefill>,
+    streamed: BTreeMap<u64, PendingPrefill>,
+    unstreamed: BTreeMap<u64, PendingPrefill>,
 
-    /// Sums over both, as in [`InFlight`](crate::InFlight).
+    /// Sums over both, as in [`InFlightLoad`](crate::InFlightLoad).
     pub(super) tokens: u64,
     pub(super) work: u64,
     pub(super) context_tokens: u64,
@@ -31,7 +31,7 @@ pub(super) struct Prefills {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Prefill {
+struct PendingPrefill {
     tokens: u32,
     context_tokens: u32,
     work: u64,
@@ -45,7 +45,7 @@ struct Prefill {
 
 /// What a sample of the engine's metrics says of the requests that had been sent by then.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Progress {
+pub(super) struct EngineQueueSample {
     pub(super) sampled_at: Instant,
     /// So many of the newest were in the engine's queue.
     pub(super) waiting: u32,
@@ -53,7 +53,7 @@ pub(super) struct Progress {
     pub(super) not_running: u32,
 }
 
-impl Prefills {
+impl PendingPrefills {
     pub(super) fn len(&self) -> u32 {
         (self.streamed.len() + self.unstreamed.len()) as u32
     }
@@ -94,7 +94,7 @@ impl Prefills {
 
         let prompt_tokens = request.prompt_tokens;
         let cached_tokens = request.cached_tokens.min(prompt_tokens);
-        let mut prefill = Prefill {
+        let mut prefill = PendingPrefill {
             tokens: prompt_tokens - cached_tokens,
             context_tokens: prompt_tokens,
             work: work(f64::from(cached_tokens), f64::from(prompt_tokens)) as u64,
@@ -150,7 +150,7 @@ impl Prefills {
 
     /// Ends the unstreamed prompts that the endpoint should have computed. `sent_since` requests are newer than
     /// the sample of `progress`.
-    pub(super) fn expire(&mut self, progress: Option<Progress>, sent_since: u32, now: Instant) {
+    pub(super) fn expire(&mut self, progress: Option<EngineQueueSample>, sent_since: u32, now: Instant) {
         while let Some((&number, &oldest)) = self.unstreamed.first_key_value() {
             let earlier_streams = self.streamed.range(..number).count() as u32;
             let begun_at = self.computes_since.unwrap_or(now).max(oldest.sent_at);
@@ -181,7 +181,7 @@ impl Prefills {
         }
     }
 
-    fn remove(&mut self, number: u64, now: Instant) -> Option<Prefill> {
+    fn remove(&mut self, number: u64, now: Instant) -> Option<PendingPrefill> {
         let streamed = self.streamed.remove(&number);
         let prefill = streamed.or_else(|| self.unstreamed.remove(&number))?;
 

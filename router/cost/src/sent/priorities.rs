@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 const EXPECTED_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
-pub(super) struct Priorities {
+pub(super) struct InFlightPriorities {
     in_flight: BTreeMap<i32, u32>,
     /// The highest recent priority, and when it was last sent.
     highest: Option<(i32, Instant)>,
 }
 
-impl Priorities {
+impl InFlightPriorities {
     pub(super) fn begin(&mut self, priority: Option<i32>, now: Instant) {
         let Some(priority) = priority else {
             return;

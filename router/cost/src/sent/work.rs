@@ -14,7 +14,7 @@ const WINDOWS_MAX: f64 = 5.0;
 
 /// Work in a second, in the unit of [`work`].
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(crate) struct WorkRates {
+pub(crate) struct PrefillWorkRates {
     /// For tokens that are new to their conversation. No cache could save it.
     pub(crate) new: f64,
     /// The part of `new` for requests that continue no known context.
@@ -26,12 +26,12 @@ pub(crate) struct WorkRates {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct RecentWork {
-    rates: WorkRates,
+pub(super) struct RecentPrefillWork {
+    rates: PrefillWorkRates,
     noted_at: Option<Instant>,
 }
 
-impl RecentWork {
+impl RecentPrefillWork {
     pub(super) fn note(&mut self, request: &SentRequest, now: Instant) {
         let prompt = f64::from(request.prompt_tokens);
         let cached = f64::from(request.cached_tokens).min(prompt);
@@ -48,15 +48,15 @@ impl RecentWork {
         self.noted_at = self.noted_at.max(Some(now));
     }
 
-    pub(super) fn at(&self, now: Instant) -> WorkRates {
+    pub(super) fn at(&self, now: Instant) -> PrefillWorkRates {
         let age = now.duration_since(self.noted_at.unwrap_or(now));
         let windows = age.as_secs_f64() / WINDOW_SECONDS;
         if windows > WINDOWS_MAX {
-            return WorkRates::default();
+            return PrefillWorkRates::default();
         }
 
         let kept = (-windows).exp();
-        WorkRates {
+        PrefillWorkRates {
             new: kept * self.rates.new,
             first: kept * self.rates.first,
             continued: kept * self.rates.continued,
@@ -65,7 +65,7 @@ impl RecentWork {
     }
 }
 
-impl Sum for WorkRates {
+impl Sum for PrefillWorkRates {
     fn sum<I: Iterator<Item = Self>>(rates: I) -> Self {
         rates.fold(Self::default(), |sum, more| Self {
             new: sum.new + more.new,

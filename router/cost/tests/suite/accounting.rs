@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use router_cost::{
-    AdapterId, AdapterState, Adapters, Candidate, ConversationHash, Load, Policy, Reason,
-    Selection, SelectionRequest, SentId, SentRequest, SentRequests, select,
+    AdapterId, AdapterState, Adapters, Candidate, ConversationHash, Load, Policy, SelectionReason,
+    Selection, SelectionRequest, SentRequestId, SentRequest, SentRequests, select,
 };
 
 /// Tokens that all prompts share, and those of one prompt.
@@ -66,7 +66,7 @@ impl Fleet {
         select(&Policy::default(), &request, &candidates).unwrap()
     }
 
-    fn send(&mut self, at: usize, request: &SentRequest) -> SentId {
+    fn send(&mut self, at: usize, request: &SentRequest) -> SentRequestId {
         self.endpoints[at]
             .0
             .send(&Policy::default(), request, self.now)
@@ -86,7 +86,7 @@ impl Fleet {
     }
 
     /// Picks for a prompt with the shared prefix, and sends it there.
-    fn route(&mut self, seed: u64) -> (Selection, SentId) {
+    fn route(&mut self, seed: u64) -> (Selection, SentRequestId) {
         let picked = self.pick(PROMPT, seed);
         let at = picked.ranked[0];
         let request = SentRequest {
@@ -96,7 +96,7 @@ impl Fleet {
         (picked, self.send(at, &request))
     }
 
-    fn in_flight(&mut self, at: usize) -> router_cost::InFlight {
+    fn in_flight(&mut self, at: usize) -> router_cost::InFlightLoad {
         self.endpoints[at].0.in_flight(None, self.now)
     }
 }
@@ -110,7 +110,7 @@ fn at_low_load_a_prefix_stays_on_one_endpoint() {
         fleet.endpoints[home].0.end(id, fleet.now);
         let picked;
         (picked, id) = fleet.route(seed);
-        assert_eq!((picked.ranked[0], picked.reason), (home, Reason::Prefix));
+        assert_eq!((picked.ranked[0], picked.reason), (home, SelectionReason::Prefix));
     }
 }
 
@@ -123,8 +123,8 @@ fn burst_queues_at_the_cached_prefix_until_recomputing_it_costs_less() {
         .iter()
         .map(|it| format!("{:.2}", it.costs[0].1.total()));
     assert_eq!(costs.collect::<Vec<_>>(), ["0.81", "1.18", "1.47"]);
-    assert_eq!(picks[1].reason, Reason::Prefix);
-    assert_eq!(picks[2].reason, Reason::Spill { from: home });
+    assert_eq!(picks[1].reason, SelectionReason::Prefix);
+    assert_eq!(picks[2].reason, SelectionReason::Spill { from: home });
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use router_cost::{
-    AdapterId, Backlog, Candidate, CapacityLearner, Counters, Demand, Load, Member, Policy,
-    SelectionError, SelectionRequest, SentId, SentRequest, SentRequests, WaitLimit, select_within,
+    AdapterId, PickerBacklog, Candidate, CapacityLearner, Counters, EngineGroupDemand, Load, EngineInGroup, Policy,
+    SelectionError, SelectionRequest, SentRequestId, SentRequest, SentRequests, WaitLimit, select_within,
 };
 
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -71,7 +71,7 @@ impl Engine {
         (0..steps / 10).for_each(|_| self.sample(load, &gained));
     }
 
-    fn send(&mut self, request: SentRequest, times: usize) -> Vec<SentId> {
+    fn send(&mut self, request: SentRequest, times: usize) -> Vec<SentRequestId> {
         let send = |_| self.sent.send(&Policy::default(), &request, self.now);
         (0..times).map(send).collect()
     }
@@ -96,8 +96,8 @@ impl Engine {
         Policy::default().requests_until_saturated(&self.load, &sent, 1, precedence)
     }
 
-    fn member(&mut self) -> Member {
-        Member {
+    fn member(&mut self) -> EngineInGroup {
+        EngineInGroup {
             load: Some(self.load),
             ranks: 1,
             usage: self.sent.usage(self.now),
@@ -106,8 +106,8 @@ impl Engine {
     }
 }
 
-fn engines_needed(members: &[Member]) -> f64 {
-    Demand::of(&Policy::default(), members).engines_needed(Backlog::default())
+fn engines_needed(members: &[EngineInGroup]) -> f64 {
+    EngineGroupDemand::of(&Policy::default(), members).engines_needed(PickerBacklog::default())
 }
 
 #[test]
@@ -222,18 +222,18 @@ fn an_engine_without_a_sample_counts_by_its_requests() {
     engine.decode(load(6, 0, 0.72), 10);
 
     let measured = engine.member();
-    let late = Member {
+    let late = EngineInGroup {
         load: None,
         ..measured
     };
     let one = engines_needed(&[measured]);
     assert_eq!(engines_needed(&[measured, late, late, late]), 4.0 * one);
-    assert_eq!(engines_needed(&[measured, Member::default()]), one);
+    assert_eq!(engines_needed(&[measured, EngineInGroup::default()]), one);
 
     // Further engines must not raise the need, or a target below 1 would add engines for ever.
-    let idle = Member {
+    let idle = EngineInGroup {
         answers: true,
-        ..Member::default()
+        ..EngineInGroup::default()
     };
     assert_eq!(engines_needed(&[late, idle, idle]), 1.0);
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use router_cost::{
-    Backlog, ConversationHash, Demand, Ledger, Load, Member, Newcomer, OtherNewcomers, Placement,
+    PickerBacklog, ConversationHash, EngineGroupDemand, RequestLedger, Load, EngineInGroup, NewContext, OtherNewContexts, Placement,
     Policy, PrefillEnd, SentRequest, SharedPrefix, WAIT_MAX,
 };
 
@@ -12,14 +12,14 @@ const ENGINES: usize = 2;
 /// The prompt of an agent, which takes 9.2 s to compute. Two of them fill a cache.
 const CONTEXT: u32 = 50_000;
 
-const NEWCOMER: Newcomer = Newcomer {
+const NEW_CONTEXT: NewContext = NewContext {
     prompt_tokens: CONTEXT,
     cached_tokens: 0,
     priority: 0,
 };
 
 struct Fleet {
-    ledger: Ledger<usize>,
+    ledger: RequestLedger<usize>,
     policy: Policy,
     load: Load,
     now: Instant,
@@ -30,7 +30,7 @@ impl Fleet {
     fn new() -> Self {
         let policy = Policy::default();
         Self {
-            ledger: Ledger::new(policy),
+            ledger: RequestLedger::new(policy),
             policy,
             load: Load {
                 kv_tokens: 2 * CONTEXT,
@@ -94,35 +94,35 @@ impl Fleet {
         }
     }
 
-    fn newcomer(&self, conversation: u64, request: Newcomer) -> Option<Newcomer> {
+    fn new_context(&self, conversation: u64, request: NewContext) -> Option<NewContext> {
         let engines = (0..ENGINES).map(|engine| (engine, Some(self.load)));
         self.ledger
-            .newcomer(engines, ConversationHash(conversation), request)
+            .new_context(engines, ConversationHash(conversation), request)
     }
 
-    fn demand(&mut self) -> Demand {
-        let member = |engine| Member {
+    fn demand(&mut self) -> EngineGroupDemand {
+        let member = |engine| EngineInGroup {
             load: Some(self.load),
             ranks: 1,
             answers: true,
             usage: self.ledger.usage(engine, self.now),
         };
         let members: Vec<_> = (0..ENGINES).map(member).collect();
-        Demand::of(&self.policy, &members)
+        EngineGroupDemand::of(&self.policy, &members)
     }
 
-    /// The whole seconds after which the newcomer passes, if nothing changes meanwhile.
-    fn wait_of(&mut self, newcomer: Newcomer) -> u64 {
+    /// The whole seconds after which the new context passes, if nothing changes meanwhile.
+    fn wait_of(&mut self, new_context: NewContext) -> u64 {
         let demand = self.demand();
         let passes = |seconds: &u64| {
             let waited = Duration::from_secs(*seconds);
-            newcomer.may_pass(&demand, OtherNewcomers::default(), waited)
+            new_context.may_pass(&demand, OtherNewContexts::default(), waited)
         };
         (0..=WAIT_MAX.as_secs()).find(passes).expect("it passes")
     }
 
     fn engines_needed(&mut self) -> f64 {
-        self.demand().engines_needed(Backlog::default())
+        self.demand().engines_needed(PickerBacklog::default())
     }
 }
 
@@ -130,10 +130,10 @@ impl Fleet {
 fn new_conversation_wait_depends_on_prompt_cost_and_priority() {
     let mut fleet = Fleet::crowded(2);
     let mut wait = |prompt_tokens, priority| {
-        fleet.wait_of(Newcomer {
+        fleet.wait_of(NewContext {
             prompt_tokens,
             priority,
-            ..NEWCOMER
+            ..NEW_CONTEXT
         })
     };
 
@@ -147,62 +147,62 @@ fn new_conversation_wait_depends_on_prompt_cost_and_priority() {
 
 #[test]
 fn new_conversation_does_not_wait_if_engines_keep_up_without_caches() {
-    assert_eq!(Fleet::crowded(60).wait_of(NEWCOMER), 0);
+    assert_eq!(Fleet::crowded(60).wait_of(NEW_CONTEXT), 0);
 }
 
 #[test]
 fn admission_hold_lasts_through_recovery_and_ends_if_it_saves_little() {
     let demand = Fleet::crowded(60).demand();
     let passes_after = |seconds| {
-        let others = OtherNewcomers {
+        let others = OtherNewContexts {
             reserved_tokens: 0,
             held_for: Some(Duration::from_secs(seconds)),
         };
-        NEWCOMER.may_pass(&demand, others, Duration::ZERO)
+        NEW_CONTEXT.may_pass(&demand, others, Duration::ZERO)
     };
     assert!(!passes_after(100) && passes_after(130));
 }
 
 #[test]
 fn engines_without_metrics_are_not_taken_for_idle() {
-    let silent = Demand::of(&Policy::default(), &[Member::default(); 3]);
-    assert_eq!(silent.engines_needed(Backlog::default()), 3.0);
+    let silent = EngineGroupDemand::of(&Policy::default(), &[EngineInGroup::default(); 3]);
+    assert_eq!(silent.engines_needed(PickerBacklog::default()), 3.0);
 }
 
 #[test]
 fn single_new_conversation_does_not_wait_for_cache_space() {
     let mut fleet = Fleet::new();
     fleet.run(4, 2, CONTEXT);
-    assert_eq!(fleet.wait_of(NEWCOMER), 0);
+    assert_eq!(fleet.wait_of(NEW_CONTEXT), 0);
 
-    let one_before_it = OtherNewcomers {
+    let one_before_it = OtherNewContexts {
         reserved_tokens: CONTEXT.into(),
         held_for: None,
     };
-    assert!(!NEWCOMER.may_pass(&fleet.demand(), one_before_it, Duration::ZERO));
+    assert!(!NEW_CONTEXT.may_pass(&fleet.demand(), one_before_it, Duration::ZERO));
 }
 
 #[test]
 fn new_conversation_does_not_wait_with_a_large_tier_or_unknown_cache_size() {
     let mut fleet = Fleet::crowded(2);
     fleet.policy.tier_tokens = 6 * CONTEXT;
-    assert_eq!(fleet.wait_of(NEWCOMER), 0);
+    assert_eq!(fleet.wait_of(NEW_CONTEXT), 0);
 
     fleet.load.kv_tokens = 0;
     fleet.policy.tier_tokens = 0;
-    assert_eq!(fleet.wait_of(NEWCOMER), 0);
+    assert_eq!(fleet.wait_of(NEW_CONTEXT), 0);
 }
 
 #[test]
 fn configured_tier_size_overrides_the_reported_one() {
     let mut fleet = Fleet::crowded(2);
     fleet.load.tier_tokens = 6 * CONTEXT;
-    assert_eq!(fleet.wait_of(NEWCOMER), 0);
+    assert_eq!(fleet.wait_of(NEW_CONTEXT), 0);
 
     let mut fleet = Fleet::crowded(2);
     fleet.load.tier_tokens = 6 * CONTEXT;
     fleet.policy.tier_tokens = 1;
-    assert!(fleet.wait_of(NEWCOMER) > 0);
+    assert!(fleet.wait_of(NEW_CONTEXT) > 0);
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn idle_conversations_stop_counting_as_demand() {
 
     fleet.now += Duration::from_secs(200);
     assert_eq!(fleet.demand().live_share(), 0.0);
-    assert_eq!(fleet.wait_of(NEWCOMER), 0);
+    assert_eq!(fleet.wait_of(NEW_CONTEXT), 0);
 
     fleet.now += Duration::from_secs(101);
     fleet.load.kv_usage = 0.001;
@@ -226,9 +226,9 @@ fn the_speed_of_an_engine_that_always_has_a_queue_is_learnt() {
     // Both prompts of a step get their first token at its end.
     fleet.stream(&[2_000, 0, 2_000, 0]);
 
-    let same_prompt = Newcomer {
+    let same_prompt = NewContext {
         prompt_tokens: 600,
-        ..NEWCOMER
+        ..NEW_CONTEXT
     };
     assert_eq!(fleet.wait_of(same_prompt), 60);
 }
@@ -251,12 +251,12 @@ fn a_turn_continues_its_conversation_only_while_the_context_is_cached() {
     let mut fleet = Fleet::crowded(2);
     fleet.load.kv_tokens = 10 * CONTEXT;
     let is_continued = |conversation, cached_tokens| {
-        let turn = Newcomer {
+        let turn = NewContext {
             prompt_tokens: 2 * CONTEXT,
             cached_tokens,
-            ..NEWCOMER
+            ..NEW_CONTEXT
         };
-        fleet.newcomer(conversation, turn).is_none()
+        fleet.new_context(conversation, turn).is_none()
     };
 
     assert!(is_continued(1, CONTEXT - 100));
@@ -269,22 +269,22 @@ fn cached_context_counts_as_evicted_behind_requests_that_overfill_the_cache() {
     // Without pauses, each context is still cached when its next turn comes.
     let mut fleet = Fleet::new();
     fleet.run(8, 40, CONTEXT);
-    let turn = Newcomer {
+    let turn = NewContext {
         cached_tokens: CONTEXT,
-        ..NEWCOMER
+        ..NEW_CONTEXT
     };
 
     fleet.load.kv_tokens = 5 * CONTEXT / 2;
     fleet.now += Duration::from_secs(1);
     fleet.answer(0, CONTEXT, SharedPrefix::default());
     fleet.send(2, CONTEXT, SharedPrefix::default());
-    assert_eq!(fleet.newcomer(0, turn), None);
+    assert_eq!(fleet.new_context(0, turn), None);
     assert!(!fleet.demand().is_thrashing());
 
     (3..8).for_each(|other| _ = fleet.send(other, CONTEXT, SharedPrefix::default()));
-    assert_eq!(fleet.newcomer(0, turn), Some(NEWCOMER));
+    assert_eq!(fleet.new_context(0, turn), Some(NEW_CONTEXT));
     assert!(fleet.demand().is_thrashing());
-    assert_eq!(fleet.wait_of(NEWCOMER), 480);
+    assert_eq!(fleet.wait_of(NEW_CONTEXT), 480);
 }
 
 #[test]
@@ -303,10 +303,10 @@ fn engines_are_needed_for_paused_contexts_unless_computing_them_is_cheaper() {
     busy.run(4, 2, CONTEXT);
     assert_eq!(busy.engines_needed(), 2.0 / 0.7);
 
-    let held = Backlog {
+    let held = PickerBacklog {
         held: 2,
         held_tokens: 2 * u64::from(CONTEXT),
-        ..Backlog::default()
+        ..PickerBacklog::default()
     };
     assert_eq!(busy.demand().engines_needed(held), 3.0 / 0.7);
 
@@ -321,11 +321,11 @@ fn engines_are_needed_for_paused_contexts_unless_computing_them_is_cheaper() {
 
 #[test]
 fn queue_raises_engines_needed_only_if_engines_are_the_bottleneck() {
-    let queued = Backlog {
+    let queued = PickerBacklog {
         queued: 40,
-        ..Backlog::default()
+        ..PickerBacklog::default()
     };
-    assert_eq!(Demand::default().engines_needed(queued), 1.0);
+    assert_eq!(EngineGroupDemand::default().engines_needed(queued), 1.0);
 
     let mut fleet = Fleet::new();
     assert_eq!(fleet.demand().engines_needed(queued), 1.0);

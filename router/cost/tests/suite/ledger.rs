@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
-use router_cost::{ConversationHash, InFlight, Ledger, Placement, Policy, PrefillEnd, SentRequest};
+use router_cost::{ConversationHash, InFlightLoad, RequestLedger, Placement, Policy, PrefillEnd, SentRequest};
 
 const ENGINES: usize = 3;
 const PICKERS: usize = 3;
@@ -16,8 +16,8 @@ fn second(seconds: u64) -> Instant {
     *START + Duration::from_secs(seconds)
 }
 
-fn ledger() -> Ledger<usize> {
-    Ledger::new(Policy::default())
+fn ledger() -> RequestLedger<usize> {
+    RequestLedger::new(Policy::default())
 }
 
 fn turn(conversation: u64, prompt_tokens: u32) -> SentRequest {
@@ -30,7 +30,7 @@ fn turn(conversation: u64, prompt_tokens: u32) -> SentRequest {
 }
 
 /// Decides as a picker does, which resumes the conversation at every candidate.
-fn send(ledger: &mut Ledger<usize>, engine: usize, request: SentRequest, now: Instant) -> u64 {
+fn send(ledger: &mut RequestLedger<usize>, engine: usize, request: SentRequest, now: Instant) -> u64 {
     for candidate in 0..ENGINES {
         let conversation = request.conversation.unwrap();
         ledger.resume(
@@ -43,12 +43,12 @@ fn send(ledger: &mut Ledger<usize>, engine: usize, request: SentRequest, now: In
     ledger.send(Placement::whole(engine), request, now)
 }
 
-fn at_engine(ledger: &mut Ledger<usize>, engine: usize, now: Instant) -> InFlight {
+fn at_engine(ledger: &mut RequestLedger<usize>, engine: usize, now: Instant) -> InFlightLoad {
     ledger.in_flight(Placement::whole(engine), None, now)
 }
 
 /// Requests, pending prompts and live tokens at engine 0.
-fn counts(ledger: &mut Ledger<usize>, now: Instant) -> (u32, u32, u32) {
+fn counts(ledger: &mut RequestLedger<usize>, now: Instant) -> (u32, u32, u32) {
     let seen = at_engine(ledger, 0, now);
     (
         seen.requests,
@@ -57,7 +57,7 @@ fn counts(ledger: &mut Ledger<usize>, now: Instant) -> (u32, u32, u32) {
     )
 }
 
-fn tell(sender: &mut Ledger<usize>, id: u64, receiver: &mut Ledger<usize>) {
+fn tell(sender: &mut RequestLedger<usize>, id: u64, receiver: &mut RequestLedger<usize>) {
     receiver.apply_changes(id, &sender.take_changes().unwrap(), second(0));
 }
 
@@ -95,8 +95,8 @@ fn action() -> impl Strategy<Value = Action> {
 
 /// One picker beside several, which get the same requests.
 struct Comparison {
-    single: Ledger<usize>,
-    pickers: Vec<Ledger<usize>>,
+    single: RequestLedger<usize>,
+    pickers: Vec<RequestLedger<usize>>,
     /// Each request's picker, its number there, and its number at the single picker.
     open: Vec<(usize, u64, u64)>,
 }
@@ -183,7 +183,7 @@ proptest! {
         }
         comparison.exchange();
 
-        let load = |ledger: &mut Ledger<usize>, engine| {
+        let load = |ledger: &mut RequestLedger<usize>, engine| {
             let seen = at_engine(ledger, engine, second(100));
             (seen.requests, seen.context_tokens, seen.prefills, seen.prefill_work)
         };
@@ -241,8 +241,8 @@ fn ledger_snapshot_after_a_disconnect_counts_nothing_twice() {
     let missed = send(&mut sender, 0, turn(3, 30), second(4));
     sender.end(missed, second(5));
 
-    let mut newcomer = ledger();
-    for picker in [&mut receiver, &mut newcomer] {
+    let mut late_picker = ledger();
+    for picker in [&mut receiver, &mut late_picker] {
         for _ in 0..2 {
             picker.apply_whole(1, &sender.whole_part(), second(6));
             assert_eq!(counts(picker, second(6)), (1, 0, 1_230));
@@ -266,11 +266,11 @@ fn ledger_snapshots_keep_a_conversations_last_turn_in_any_order() {
     }
 
     for order in [[0, 1], [1, 0]] {
-        let mut newcomer = ledger();
+        let mut late_picker = ledger();
         for sender in order {
-            newcomer.apply_whole(sender as u64, &senders[sender].whole_part(), second(11));
+            late_picker.apply_whole(sender as u64, &senders[sender].whole_part(), second(11));
         }
-        assert_eq!(counts(&mut newcomer, second(11)), (0, 0, 1_500));
+        assert_eq!(counts(&mut late_picker, second(11)), (0, 0, 1_500));
     }
 }
 

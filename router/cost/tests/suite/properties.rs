@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use router_cost::{
-    Candidate, DecodeSpeed, EngineCapacity, InFlight, Load, Policy, Reason, Selection,
+    Candidate, DecodeSpeed, EngineCapacity, InFlightLoad, Load, Policy, SelectionReason, Selection,
     SelectionError, SelectionRequest, select,
 };
 
@@ -52,7 +52,7 @@ fn hostile_candidate() -> impl Strategy<Value = Candidate> {
     (proptest::option::of(load), own, held, any_number()).prop_map(
         |(load, own, (reusable_tokens, fetched_tokens), prefix)| Candidate {
             load,
-            in_flight: InFlight {
+            in_flight: InFlightLoad {
                 requests: own.0[0],
                 at_scrape: own.0[1],
                 since_scrape: own.0[2],
@@ -65,7 +65,7 @@ fn hostile_candidate() -> impl Strategy<Value = Candidate> {
                 live_tokens: own.2[0],
                 recent_tokens: own.2[1],
                 repeated_tokens: own.2[2],
-                ..InFlight::default()
+                ..InFlightLoad::default()
             },
             reusable_tokens,
             fetched_tokens,
@@ -87,12 +87,12 @@ fn candidate() -> impl Strategy<Value = Candidate> {
     (proptest::option::weighted(0.8, load), own, 0u32..=10).prop_map(|(load, own, tenths)| {
         Candidate {
             load,
-            in_flight: InFlight {
+            in_flight: InFlightLoad {
                 requests: own.0,
                 context_tokens: u64::from(own.0) * 7_200,
                 prefill_work: own.1,
                 at_scrape: own.2,
-                ..InFlight::default()
+                ..InFlightLoad::default()
             },
             reusable_tokens: tenths * 720,
             prefix: f64::from(tenths) / 10.0,
@@ -161,7 +161,7 @@ fn well_formed(picked: &Selection, candidates: usize, choices: usize) {
     assert!(picked.costs.len() >= candidates.min(2));
     assert_eq!(picked.costs[0].0, picked.ranked[0]);
     assert!((0.0..=1.0).contains(&picked.saturation));
-    if let Reason::Spill { from } = picked.reason {
+    if let SelectionReason::Spill { from } = picked.reason {
         assert!(from != picked.ranked[0]);
         assert!(picked.costs.iter().any(|(at, _)| *at == from));
     }
@@ -364,14 +364,14 @@ fn selection_reason_names_the_deciding_factor() {
         |policy: &Policy, pool: &[Candidate]| select(policy, &ask(3, 1), pool).unwrap().reason;
     let policy = Policy::default();
 
-    assert_eq!(reason(&policy, &[holder]), Reason::Only);
-    assert_eq!(reason(&policy, &[idle, holder]), Reason::Prefix);
-    assert_eq!(reason(&policy, &[holder, holder]), Reason::Load);
-    assert_eq!(reason(&policy, &[idle, idle]), Reason::Load);
+    assert_eq!(reason(&policy, &[holder]), SelectionReason::Only);
+    assert_eq!(reason(&policy, &[idle, holder]), SelectionReason::Prefix);
+    assert_eq!(reason(&policy, &[holder, holder]), SelectionReason::Load);
+    assert_eq!(reason(&policy, &[idle, idle]), SelectionReason::Load);
 
     let blind = Policy {
         prefix_weight: Some(0.0),
         ..policy
     };
-    assert_eq!(reason(&blind, &[idle, holder]), Reason::Load);
+    assert_eq!(reason(&blind, &[idle, holder]), SelectionReason::Load);
 }

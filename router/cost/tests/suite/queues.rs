@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use router_cost::{Candidate, InFlight, Load, Policy, SelectionRequest, select, share_of_others};
+use router_cost::{Candidate, InFlightLoad, Load, Policy, SelectionRequest, select, share_of_others};
 
 const ENDPOINTS: usize = 8;
 const REQUESTS: usize = 10_000;
@@ -52,13 +52,13 @@ fn candidate(requests: &[Sent], picker: usize, tokens: u32, now: f64) -> Candida
             running: in_engine - waiting,
             ..Load::default()
         }),
-        in_flight: InFlight {
+        in_flight: InFlightLoad {
             requests: count(&|r| is_own(r) && is_there(r, now)),
             context_tokens: u64::from(count(&|r| is_own(r) && is_there(r, now)) * tokens),
             prefill_work: pending().count() as u64 * u64::from(tokens),
             prefill_time: Duration::from_secs_f64(now - computes_since),
             at_scrape: count(&|r| is_own(r) && is_there(r, sampled)),
-            ..InFlight::default()
+            ..InFlightLoad::default()
         },
         ..Candidate::default()
     }

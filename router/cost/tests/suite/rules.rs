@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use router_cost::{
-    AdapterState, Candidate, DecodeSpeed, InFlight, Load, Policy, Reason, SelectionRequest,
-    Sharing, select, share_of_others,
+    AdapterState, Candidate, DecodeSpeed, InFlightLoad, Load, Policy, SelectionReason, SelectionRequest,
+    PrefixSharing, select, share_of_others,
 };
 
 fn loaded(waiting: u32, running: u32) -> Candidate {
@@ -28,7 +28,7 @@ fn with_prefix(candidate: &Candidate, reusable_tokens: u32, prefix: f64) -> Cand
 }
 
 /// The first choice and its reason, which must not depend on the seed.
-fn first(policy: &Policy, prompt_tokens: u32, candidates: &[Candidate]) -> (usize, Reason) {
+fn first(policy: &Policy, prompt_tokens: u32, candidates: &[Candidate]) -> (usize, SelectionReason) {
     let with = |seed| {
         let request = SelectionRequest {
             prompt_tokens,
@@ -48,55 +48,55 @@ fn first(policy: &Policy, prompt_tokens: u32, candidates: &[Candidate]) -> (usiz
     outcome
 }
 
-fn usual(candidates: &[Candidate]) -> (usize, Reason) {
+fn usual(candidates: &[Candidate]) -> (usize, SelectionReason) {
     first(&Policy::default(), 7_200, candidates)
 }
 
 #[test]
 fn requests_sent_after_a_scrape_add_to_the_scraped_load() {
     let mut sent = loaded(0, 9);
-    sent.in_flight = InFlight {
+    sent.in_flight = InFlightLoad {
         requests: 3,
-        ..InFlight::default()
+        ..InFlightLoad::default()
     };
     let mut seen = sent;
     seen.in_flight.at_scrape = 3;
-    assert_eq!(usual(&[sent, seen]), (1, Reason::Load));
+    assert_eq!(usual(&[sent, seen]), (1, SelectionReason::Load));
 }
 
 #[test]
 fn in_flight_requests_count_as_running() {
     let mut sent = loaded(0, 0);
     sent.in_flight.requests = 30;
-    assert_eq!(usual(&[sent, loaded(0, 0)]), (1, Reason::Load));
+    assert_eq!(usual(&[sent, loaded(0, 0)]), (1, SelectionReason::Load));
 }
 
 #[test]
 fn unfinished_requests_cost_even_where_the_engine_shows_none() {
     let mut holder = with_prefix(&loaded(0, 0), 6_480, 0.9);
     holder.in_flight.requests = 30;
-    assert_eq!(usual(&[holder, loaded(0, 0)]), (0, Reason::Prefix));
+    assert_eq!(usual(&[holder, loaded(0, 0)]), (0, SelectionReason::Prefix));
     holder.in_flight.requests = 100;
     assert_eq!(
         usual(&[holder, loaded(0, 0)]),
-        (1, Reason::Spill { from: 0 })
+        (1, SelectionReason::Spill { from: 0 })
     );
 }
 
 #[test]
 fn own_requests_in_an_engines_queue_are_not_counted_twice() {
     let mut holder = with_prefix(&loaded(7, 0), 6_000, 0.83);
-    holder.in_flight = InFlight {
+    holder.in_flight = InFlightLoad {
         requests: 7,
         prefill_work: 7_000,
         at_scrape: 7,
-        ..InFlight::default()
+        ..InFlightLoad::default()
     };
-    assert_eq!(usual(&[holder, loaded(0, 0)]), (0, Reason::Prefix));
+    assert_eq!(usual(&[holder, loaded(0, 0)]), (0, SelectionReason::Prefix));
 
     // Seven more, of another picker.
     holder.in_flight.at_scrape = 0;
-    let spill = Reason::Spill { from: 0 };
+    let spill = SelectionReason::Spill { from: 0 };
     assert_eq!(usual(&[holder, loaded(0, 0)]), (1, spill));
 }
 
@@ -104,22 +104,22 @@ fn own_requests_in_an_engines_queue_are_not_counted_twice() {
 fn prefill_wait_shrinks_with_elapsed_time_but_lasts_until_the_first_token() {
     let computing = |millis| {
         let mut candidate = loaded(0, 0);
-        candidate.in_flight = InFlight {
+        candidate.in_flight = InFlightLoad {
             requests: 1,
             prefills: 1,
             prefill_work: 4_000,
             prefill_time: Duration::from_millis(millis),
-            ..InFlight::default()
+            ..InFlightLoad::default()
         };
         candidate
     };
 
     let pool = [computing(50), computing(150), computing(0)];
-    assert_eq!(usual(&pool), (1, Reason::Load));
+    assert_eq!(usual(&pool), (1, SelectionReason::Load));
 
     // Without a first token it is not done, however late it is.
     let pool = [computing(60_000), loaded(0, 1)];
-    assert_eq!(usual(&pool), (1, Reason::Load));
+    assert_eq!(usual(&pool), (1, SelectionReason::Load));
 }
 
 #[test]
@@ -127,25 +127,25 @@ fn queued_prompt_costs_more_than_a_slightly_larger_batch() {
     let mut computing = loaded(0, 150);
     computing.in_flight.prefill_work = 1_000;
     let pool = [computing, loaded(0, 160)];
-    assert_eq!(first(&Policy::default(), 1_000, &pool), (1, Reason::Load));
+    assert_eq!(first(&Policy::default(), 1_000, &pool), (1, SelectionReason::Load));
 }
 
 #[test]
 fn widely_cached_prefix_spills_sooner() {
     let holder = with_prefix(&loaded(0, 18), 6_000, 0.83);
     let idle = loaded(0, 0);
-    assert_eq!(usual(&[holder, idle]), (0, Reason::Prefix));
+    assert_eq!(usual(&[holder, idle]), (0, SelectionReason::Prefix));
     let (last, reason) = usual(&[holder, holder, holder, idle]);
-    assert!(last == 3 && matches!(reason, Reason::Spill { .. }));
+    assert!(last == 3 && matches!(reason, SelectionReason::Spill { .. }));
 }
 
 #[test]
 fn a_prefix_that_conversations_share_is_copied_sooner_than_the_context_of_one() {
     let mut holder = with_prefix(&loaded(0, 18), 6_000, 0.83);
-    assert_eq!(usual(&[holder, loaded(0, 0)]), (0, Reason::Prefix));
+    assert_eq!(usual(&[holder, loaded(0, 0)]), (0, SelectionReason::Prefix));
 
     holder.has_shared_prefix = true;
-    let spill = Reason::Spill { from: 0 };
+    let spill = SelectionReason::Spill { from: 0 };
     assert_eq!(usual(&[holder, loaded(0, 0)]), (1, spill));
 }
 
@@ -153,7 +153,7 @@ fn a_prefix_that_conversations_share_is_copied_sooner_than_the_context_of_one() 
 fn long_prefix_is_copied_only_if_its_conversations_need_another_engine() {
     let choice = |users, others| {
         let mut holder = with_prefix(&loaded(0, 12), 7_000, 0.97);
-        holder.sharing = Sharing {
+        holder.sharing = PrefixSharing {
             tokens: 7_000,
             users,
             conversations: users + others,
@@ -171,7 +171,7 @@ fn long_prefix_is_copied_only_if_its_conversations_need_another_engine() {
 #[test]
 fn an_endpoint_without_metrics_counts_as_busy_as_the_others() {
     let holder = with_prefix(&loaded(3, 0), 720, 0.1);
-    assert_eq!(usual(&[holder, Candidate::default()]), (0, Reason::Prefix));
+    assert_eq!(usual(&[holder, Candidate::default()]), (0, SelectionReason::Prefix));
 }
 
 #[test]
@@ -180,9 +180,9 @@ fn reusable_tokens_are_capped_at_the_prompt_length() {
     holder.in_flight.prefill_work = 5_000;
     let pool = [holder, loaded(0, 0)];
     let policy = Policy::default();
-    assert_eq!(first(&policy, 100, &pool), (1, Reason::Spill { from: 0 }));
+    assert_eq!(first(&policy, 100, &pool), (1, SelectionReason::Spill { from: 0 }));
     // Of a prompt of unknown length, what is held is what can be saved.
-    assert_eq!(first(&policy, 0, &pool), (0, Reason::Prefix));
+    assert_eq!(first(&policy, 0, &pool), (0, SelectionReason::Prefix));
 }
 
 #[test]
@@ -195,19 +195,19 @@ fn a_slower_engine_costs_more() {
     };
 
     let pool = [decoding(0.06), decoding(0.03)];
-    assert_eq!(usual(&pool), (1, Reason::Load));
+    assert_eq!(usual(&pool), (1, SelectionReason::Load));
 
     // A few tokens of an engine that has just begun say little.
     let mut new = loaded(0, 9);
     let first_tokens = DecodeSpeed::default().after(5.0, 1.0, 1);
     new.load.as_mut().unwrap().decoding = first_tokens;
-    assert_eq!(usual(&[decoding(0.03), new]), (1, Reason::Load));
+    assert_eq!(usual(&[decoding(0.03), new]), (1, SelectionReason::Load));
 
     // Neither a small difference nor a prefill that stalled the replies outweighs one request.
     let mut stalled = loaded(0, 9);
     let speed = DecodeSpeed::default().after(100.0, 3.3, 10);
     stalled.load.as_mut().unwrap().decoding = speed.after(2_000.0, 2_000.0, 10);
-    assert_eq!(usual(&[decoding(0.03), stalled]), (1, Reason::Load));
+    assert_eq!(usual(&[decoding(0.03), stalled]), (1, SelectionReason::Load));
 }
 
 #[test]
@@ -219,8 +219,8 @@ fn longer_replies_spill_from_a_cached_prefix_sooner() {
             candidate
         })
     };
-    assert_eq!(usual(&pool(40.0)), (0, Reason::Prefix));
-    assert_eq!(usual(&pool(1_000.0)), (1, Reason::Spill { from: 0 }));
+    assert_eq!(usual(&pool(40.0)), (0, SelectionReason::Prefix));
+    assert_eq!(usual(&pool(1_000.0)), (1, SelectionReason::Spill { from: 0 }));
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn zero_prefix_weight_ignores_cached_prefixes() {
         ..Policy::default()
     };
     let pool = [with_prefix(&loaded(1, 0), 6_000, 0.9), loaded(0, 0)];
-    assert_eq!(first(&policy, 7_200, &pool), (1, Reason::Load));
+    assert_eq!(first(&policy, 7_200, &pool), (1, SelectionReason::Load));
 }
 
 #[test]
@@ -241,7 +241,7 @@ fn prefix_cached_everywhere_does_not_mask_a_longer_match() {
         with_prefix(&loaded(0, 3), 7_056, 0.98),
         with_prefix(&loaded(0, 3), 6_480, 0.9),
     ];
-    assert_eq!(usual(&pool), (0, Reason::Prefix));
+    assert_eq!(usual(&pool), (0, SelectionReason::Prefix));
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn fallbacks_are_ordered_by_cost() {
     let picked = select(&Policy::default(), &request, &pool).unwrap();
 
     assert_eq!(picked.ranked, [1, 2, 0]);
-    assert_eq!(picked.reason, Reason::Spill { from: 0 });
+    assert_eq!(picked.reason, SelectionReason::Spill { from: 0 });
     let [(_, chosen), (next, second), (from, _)] = picked.costs[..] else {
         panic!("{picked:?}");
     };
@@ -309,11 +309,11 @@ fn filled(kv_usage: f64) -> Candidate {
             kv_tokens: 100_000,
             ..Load::default()
         }),
-        in_flight: InFlight {
+        in_flight: InFlightLoad {
             requests: 10,
             at_scrape: 10,
             context_tokens: 200_000,
-            ..InFlight::default()
+            ..InFlightLoad::default()
         },
         ..Candidate::default()
     }
@@ -335,8 +335,8 @@ fn full_caches_keep_a_request_at_its_prefix_instead_of_spilling() {
         holder.in_flight.prefill_work = 27_000;
         [holder, filled(kv_usage)]
     };
-    assert_eq!(usual(&pool(0.2)), (1, Reason::Spill { from: 0 }));
-    assert_eq!(usual(&pool(0.95)), (0, Reason::Prefix));
+    assert_eq!(usual(&pool(0.2)), (1, SelectionReason::Spill { from: 0 }));
+    assert_eq!(usual(&pool(0.95)), (0, SelectionReason::Prefix));
 }
 
 #[test]
@@ -350,7 +350,7 @@ fn tiny_prefix_match_does_not_outweigh_load_in_full_caches() {
 fn long_contexts_slow_a_reply_more_than_short_ones() {
     let mut short = filled(0.3);
     short.in_flight.context_tokens = 30_000;
-    assert_eq!(usual(&[filled(0.3), short]), (1, Reason::Load));
+    assert_eq!(usual(&[filled(0.3), short]), (1, SelectionReason::Load));
 }
 
 #[test]
@@ -413,11 +413,11 @@ fn decode_speed_follows_a_lasting_change_but_not_one_token() {
 fn unreported_requests_randomize_the_choice_only_among_near_ties() {
     let chosen = |unheard: f64| {
         let with_work = |prefill_work| Candidate {
-            in_flight: InFlight {
+            in_flight: InFlightLoad {
                 prefill_work,
                 unheard,
                 recent_tokens: 1_000.0,
-                ..InFlight::default()
+                ..InFlightLoad::default()
             },
             ..Candidate::default()
         };
