@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::Engine;
-use crate::health::{Health, Outcome, PromptSize, Waiting};
+use crate::health::{Health, Outcome, PromptSize, AwaitedFirstToken};
 
 /// Dropping it is [`Outcome::Unknown`], except after [`abandon_on_drop`](Self::abandon_on_drop).
 pub struct Attempt {
@@ -15,7 +15,7 @@ pub struct Attempt {
     pub(crate) prompt: Option<PromptSize>,
     sent_at: Instant,
     /// Set while the wait counts towards a stall of the engine.
-    waiting: Option<Waiting>,
+    waiting: Option<AwaitedFirstToken>,
     has_ended: bool,
     outcome_on_drop: Outcome,
 }

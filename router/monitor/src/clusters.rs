@@ -9,8 +9,8 @@ mod own_load;
 mod peer;
 
 pub use allowed::AllowedClusters;
-pub(crate) use circles::CircleEvidence;
-pub use circles::{CircleError, GATEWAYS_HEADER, GatewayChain};
+pub(crate) use circles::GatewayLoopEvidence;
+pub use circles::{GatewayLoopError, GATEWAYS_HEADER, GatewayChain};
 pub use load::{ClusterLoad, LoadNotes, MeanLoad};
 pub use own_load::PickerLoad;
 pub use peer::Peer;

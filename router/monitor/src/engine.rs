@@ -25,15 +25,15 @@ use router_discovery::{PoolEndpoint, peer_client};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::alternation::Alternation;
-pub use self::drain::Drain;
-use self::named_prefill::NamedPrefill;
+use self::alternation::SharedAddressDetector;
+pub use self::drain::DrainTimes;
+use self::named_prefill::UnusedPrefillDetector;
 use self::ranks::RankNumbering;
 pub use self::responses::PollingGuard;
 use self::weights::ReportedWeights;
-use crate::engines::Shared;
-use crate::health::{Activity, CauseExplanation, Health};
-use crate::poll::{EarlyPoll, P2pPorts, Sharing};
+use crate::engines::SharedPoolState;
+use crate::health::{ReportedActivity, CauseExplanation, Health};
+use crate::poll::{EarlyPoll, P2pPorts, ScrapeSharingState};
 use crate::{AdapterRecord, Cause, EngineLoad, EngineState, HealthTier, Peer, ScrapeFault};
 
 /// An engine's [location](common_engine::EngineLocation) as a small key.
@@ -52,7 +52,7 @@ pub struct Engine {
     pub(crate) joined_at: Instant,
     pub(crate) client: EngineClient,
     pub(crate) peer: Option<Box<Peer>>,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedPoolState>,
     pub(crate) models: ArcSwapOption<ModelList>,
     pub(crate) process: Mutex<ProcessInfo>,
     /// Metrics that could not be read, in a row.
@@ -71,15 +71,15 @@ pub struct Engine {
     pub(crate) restarts: Notify,
     pub(crate) early_check: EarlyPoll,
     pub(crate) early_scrape: EarlyPoll,
-    pub(crate) sharing: Mutex<Sharing>,
+    pub(crate) sharing: Mutex<ScrapeSharingState>,
     /// Each request in flight has a clone.
     polling: PollingGuard,
     is_drained: AtomicBool,
     /// When the engine last left another state than `up`.
     recovered_at: Mutex<Option<Instant>>,
     died_at: Mutex<Option<Instant>>,
-    drain: Mutex<Option<Drain>>,
-    named_prefill: Mutex<NamedPrefill>,
+    drain: Mutex<Option<DrainTimes>>,
+    named_prefill: Mutex<UnusedPrefillDetector>,
     load: ArcSwapOption<EngineLoad>,
     weights: ArcSwap<WeightsRevision>,
     has_known_weights: AtomicBool,
@@ -88,7 +88,7 @@ pub struct Engine {
     /// This field and the next three repeat the last verdict, so that requests need no lock.
     health_tier: AtomicU8,
     is_half_open: AtomicBool,
-    has_trouble: AtomicBool,
+    is_likely_to_fail: AtomicBool,
     has_refused_lately: AtomicBool,
     numbering: Mutex<RankNumbering>,
 }
@@ -111,7 +111,7 @@ pub(crate) struct ProcessInfo {
     /// A sample of this run has shown it. The gauges of an idle engine may be 0.
     pub(crate) has_hybrid_cache: bool,
     cache_size: CacheSize,
-    pub(crate) alternation: Alternation,
+    pub(crate) alternation: SharedAddressDetector,
     /// Why this picker's last scrape has failed, where the reason is a special one.
     pub(crate) scrape_fault: Option<ScrapeFault>,
     /// The number of restarts that were noticed.
@@ -127,7 +127,7 @@ pub(crate) struct ProcessInfo {
 }
 
 impl Engine {
-    pub(crate) fn new(id: EngineId, endpoint: Arc<PoolEndpoint>, shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(id: EngineId, endpoint: Arc<PoolEndpoint>, shared: Arc<SharedPoolState>) -> Self {
         let peer = endpoint.peer.as_ref().map(Peer::new);
         let client = match &peer {
             Some(peer) => peer_client(endpoint.location(), peer.key.clone()),
@@ -172,7 +172,7 @@ impl Engine {
             health: Mutex::new((Health::default(), Some(Cause::NotAsked))),
             health_tier: AtomicU8::new(HealthTier::Healthy as u8),
             is_half_open: AtomicBool::new(false),
-            has_trouble: AtomicBool::new(false),
+            is_likely_to_fail: AtomicBool::new(false),
             has_refused_lately: AtomicBool::new(false),
             numbering: Mutex::default(),
         }
@@ -243,8 +243,8 @@ impl Engine {
     }
 
     /// Whether the engine's last request failed, or it is failing or stalled.
-    pub fn has_trouble(&self) -> bool {
-        self.has_trouble.load(Relaxed)
+    pub fn is_likely_to_fail(&self) -> bool {
+        self.is_likely_to_fail.load(Relaxed)
     }
 
     /// Whether a request has failed or found the engine full within the last seconds.
@@ -388,7 +388,7 @@ impl Engine {
         self.scrape_failures.store(0, Relaxed);
         self.shared.changes.notify_waiters();
         if has_worked {
-            *self.named_prefill.lock() = NamedPrefill::default();
+            *self.named_prefill.lock() = UnusedPrefillDetector::default();
         }
 
         if has_restarted {
@@ -453,7 +453,7 @@ impl Engine {
         let mut locked = self.health.lock();
         let (health, last_cause) = &mut *locked;
         let now = Instant::now();
-        health.progress.activity = sample.as_deref().map(Activity::of);
+        health.progress.activity = sample.as_deref().map(ReportedActivity::of);
         health.sleeps = sample.is_some_and(|sample| sample.sleeps);
         if self.has_worked.swap(false, Relaxed) {
             health.streamed(now);
@@ -468,7 +468,7 @@ impl Engine {
 
         self.note_wake(*last_cause, cause);
         self.publish_verdict(cause, tier);
-        self.has_trouble.store(health.has_trouble(), Relaxed);
+        self.is_likely_to_fail.store(health.is_likely_to_fail(), Relaxed);
         self.has_refused_lately
             .store(health.failures.has_refused_lately(now), Relaxed);
         let cause_before = std::mem::replace(last_cause, cause);

@@ -25,7 +25,7 @@ pub(crate) use self::administration::administer_one;
 pub use self::administration::{Administered, AdministeredEngines, EngineOutcome, NoSuchEngine};
 pub use self::keys::EngineKeys;
 pub use self::pool_snapshot::PoolSnapshot;
-pub(crate) use self::shared::Shared;
+pub(crate) use self::shared::SharedPoolState;
 use crate::metrics::SCRAPE_ERROR_KINDS;
 use crate::poll::RelistQueue;
 use crate::{Engine, EngineId, MonitorSettings, ScrapeSettingsError};
@@ -41,34 +41,34 @@ const LISTINGS_MAX: usize = 256;
 /// Readers never wait for an engine. [`run`](Self::run) keeps the records current.
 pub struct Engines {
     pub(crate) pool: watch::Receiver<Arc<PoolView>>,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedPoolState>,
     pub(crate) relist_queue: RelistQueue,
     snapshot: ArcSwap<PoolSnapshot>,
     /// By the model's name. The lock is also held while the snapshot is replaced, so that only one
     /// caller replaces it.
-    away: Mutex<HashMap<String, AwayModel>>,
+    away: Mutex<HashMap<String, DepartedModel>>,
     same_models: ArcSwapOption<ModelList>,
     /// By the model's name.
-    listings: Cache<String, Listing>,
+    listings: Cache<String, EnginesWithModel>,
     descriptions: watch::Sender<Arc<[Arc<EngineDescription>]>>,
 }
 
 /// A model of an engine that has left the pool or been drained.
 #[derive(Clone, Copy)]
-struct AwayModel {
+struct DepartedModel {
     left_at: Instant,
     is_base: bool,
 }
 
 /// The engines that listed a model in one generation.
 #[derive(Clone)]
-struct Listing {
+struct EnginesWithModel {
     generation: u64,
     engines: Vec<EngineId>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LoadCounters {
+pub struct ScrapeStats {
     /// Scrapes that gave a load, since the start.
     pub answered: u64,
     /// Loads that another picker has read, since the start.
@@ -93,7 +93,7 @@ impl Engines {
         settings.validate()?;
         Ok(Self {
             pool,
-            shared: Arc::new(Shared::new(settings)),
+            shared: Arc::new(SharedPoolState::new(settings)),
             relist_queue: RelistQueue::default(),
             snapshot: ArcSwap::default(),
             away: Mutex::default(),
@@ -204,7 +204,7 @@ impl Engines {
 
         // Clients can invent any number of names, which must not evict the real ones.
         if !engines.is_empty() {
-            let listing = Listing {
+            let listing = EnginesWithModel {
                 generation,
                 engines: engines.clone(),
             };
@@ -267,12 +267,12 @@ impl Engines {
         });
     }
 
-    pub fn counters(&self) -> LoadCounters {
+    pub fn counters(&self) -> ScrapeStats {
         let failed = std::array::from_fn(|index| {
             let count = self.shared.scrapes_failed[index].load(Relaxed);
             (SCRAPE_ERROR_KINDS[index], count)
         });
-        let mut counters = LoadCounters {
+        let mut counters = ScrapeStats {
             answered: self.shared.scrapes.load(Relaxed),
             shared: self.shared.scrapes_shared.load(Relaxed),
             failed,
@@ -299,7 +299,7 @@ impl Engines {
     }
 }
 
-fn note_models_away(away: &mut HashMap<String, AwayModel>, engine: &Engine) {
+fn note_models_away(away: &mut HashMap<String, DepartedModel>, engine: &Engine) {
     let Some(models) = engine.models() else {
         return;
     };
@@ -308,7 +308,7 @@ fn note_models_away(away: &mut HashMap<String, AwayModel>, engine: &Engine) {
         let reserve = if is_base { AWAY_BASE_MODELS_RESERVE } else { 0 };
 
         if away.len() < AWAY_MODELS_MAX + reserve || away.contains_key(&model.id) {
-            let entry = AwayModel {
+            let entry = DepartedModel {
                 left_at: Instant::now(),
                 is_base,
             };

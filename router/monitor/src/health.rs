@@ -9,7 +9,7 @@
 //! | says that it cannot serve | down until it says otherwise | this file |
 //! | shows no work while requests wait | stalled until it shows work | `stall.rs` |
 //! | fails requests that other engines serve | failing until it serves one | `failures.rs` |
-//! | begins to look stalled or failing | up, but doubted: other engines are preferred | the same two files |
+//! | begins to look stalled or failing | up, but degraded: other engines are preferred | the same two files |
 //!
 //! A stalled or failing engine gets single requests as half-open probes.
 //!
@@ -33,7 +33,7 @@ use common_engine::TlsFailure;
 use common_server::backoff::Backoff;
 use tokio::time::Instant;
 
-use self::contact::Contact;
+use self::contact::Reachability;
 pub(crate) use self::contact::SILENT_AFTER;
 use self::failures::Failures;
 pub(crate) use self::generation::GenerationCheck;
@@ -41,9 +41,9 @@ use self::generation::GenerationChecks;
 pub(crate) use self::give_up::GIVEN_UP_AFTER;
 use self::prefill_rate::PrefillRate;
 use self::progress::Progress;
-pub(crate) use self::progress::{ABANDONED_AFTER, Activity, Waiting};
+pub(crate) use self::progress::{ABANDONED_AFTER, ReportedActivity, AwaitedFirstToken};
 pub use self::request::{Outcome, PromptSize};
-pub(crate) use self::stall::{DOUBTED_AFTER, MEDIA_TIME};
+pub(crate) use self::stall::{DEGRADED_AFTER, MULTIMODAL_TIME};
 pub use self::state::{Cause, CauseExplanation, EngineState, HealthTier};
 use crate::probes::HalfOpenProbe;
 
@@ -58,7 +58,7 @@ pub(crate) struct Health {
     pub(crate) is_unhealthy: bool,
     pub(crate) tls_failure: Option<TlsFailure>,
 
-    pub(crate) contact: Contact,
+    pub(crate) contact: Reachability,
     pub(crate) failures: Failures,
     pub(crate) progress: Progress,
     pub(crate) prefill_rate: PrefillRate,
@@ -77,7 +77,7 @@ pub(crate) struct Health {
 
 /// How requests have fared at all engines of the pool together.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct PoolEvidence {
+pub(crate) struct PoolRequestOutcomes {
     /// Requests that were served.
     pub(crate) served: u64,
     /// Requests have lately failed at engines that work.
@@ -91,7 +91,7 @@ impl Health {
     /// Why the engine is not up, if it is not, and which requests it should get.
     pub(crate) fn judge(
         &mut self,
-        pool: &PoolEvidence,
+        pool: &PoolRequestOutcomes,
         now: Instant,
     ) -> (Option<Cause>, HealthTier) {
         self.progress.advance(now);
@@ -122,14 +122,14 @@ impl Health {
 
         self.next_probe = None;
         if self.failures.are_suspicious(now) || self.begins_to_stall(&overdue) {
-            (None, HealthTier::Doubted)
+            (None, HealthTier::Degraded)
         } else {
             (None, HealthTier::Healthy)
         }
     }
 
     /// Whether the next request is more likely to fail than at an engine that works.
-    pub(crate) fn has_trouble(&self) -> bool {
+    pub(crate) fn is_likely_to_fail(&self) -> bool {
         self.failures.has_last_request_failed() || self.next_probe.is_some()
     }
 

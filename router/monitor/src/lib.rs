@@ -38,17 +38,17 @@ mod tests;
 
 pub use attempt::Attempt;
 pub use clusters::{
-    AllowedClusters, CircleError, ClusterLoad, GATEWAYS_HEADER, GatewayChain, LoadNotes, MeanLoad,
+    AllowedClusters, GatewayLoopError, ClusterLoad, GATEWAYS_HEADER, GatewayChain, LoadNotes, MeanLoad,
     Peer, PickerLoad,
 };
-pub use engine::{Drain, Engine, EngineId, PollingGuard};
+pub use engine::{DrainTimes, Engine, EngineId, PollingGuard};
 pub use engines::{
-    Administered, AdministeredEngines, EngineKeys, EngineOutcome, Engines, LoadCounters,
+    Administered, AdministeredEngines, EngineKeys, EngineOutcome, Engines, ScrapeStats,
     NoSuchEngine, PoolSnapshot,
 };
 pub use health::{Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptSize};
 pub use kept_adapters::AdapterRecord;
-pub use metrics::{Caching, EngineLoad, ScrapeFault, Served};
+pub use metrics::{LocalCacheTotals, EngineLoad, ScrapeFault, ServedTotals};
 pub use paths::{ExpectedTransfer, PairWait, Path, PathFault, TransferKind};
 pub use poll::{KnownRequests, SampleExchange, SleepCounts};
 pub use settings::{MonitorSettings, ScrapeSettingsError};

@@ -20,7 +20,7 @@ pub(crate) use self::adapter_series::without_old_adapter_series;
 pub use self::error::ScrapeFault;
 pub(crate) use self::error::{SCRAPE_ERROR_KINDS, ScrapeError};
 pub(crate) use self::rank_loads::RankLoads;
-pub use self::served::{Caching, Served};
+pub use self::served::{LocalCacheTotals, ServedTotals};
 pub(crate) use self::text::read;
 
 /// An older sample's KV usage says nothing about the sizes of the present requests.
@@ -43,7 +43,7 @@ pub struct EngineLoad {
     pub sampled_at: Instant,
     /// `None` also in a sample that another picker has read.
     #[serde(skip)]
-    pub served: Option<Served>,
+    pub served: Option<ServedTotals>,
     pub(crate) kind: Option<EngineKind>,
     /// As far as the names of the metrics tell.
     pub connector: KvConnector,

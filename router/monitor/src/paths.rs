@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(crate) use self::connector_probes::ConnectorProbes;
-use self::evidence::{Evidence, Part};
+use self::evidence::{PathEvidence, BlamedPart};
 pub use self::evidence::{PathFault, TransferKind};
 pub use self::expected_transfer::ExpectedTransfer;
 pub use self::pair_wait::PairWait;
@@ -41,8 +41,8 @@ pub enum Path<'a> {
 
 /// The evidence of one pool.
 #[derive(Default)]
-pub(crate) struct Paths {
-    evidence: Mutex<Evidence<EngineId>>,
+pub(crate) struct PathHealth {
+    evidence: Mutex<PathEvidence<EngineId>>,
     /// Lets requests skip the lock while no path fails.
     has_failures: AtomicBool,
 }
@@ -107,33 +107,33 @@ impl<'a> Path<'a> {
         }
     }
 
-    fn part(self) -> Part<EngineId> {
+    fn part(self) -> BlamedPart<EngineId> {
         match self {
-            Self::Transfer { kind, from, to } => Part::Pair {
+            Self::Transfer { kind, from, to } => BlamedPart::Pair {
                 kind,
                 from: from.id,
                 to: to.id,
             },
-            Self::PeerModel { peer, model } => Part::PeerModel {
+            Self::PeerModel { peer, model } => BlamedPart::PeerModel {
                 peer: peer.endpoint.name.clone(),
                 model: model.to_owned(),
             },
         }
     }
 
-    fn paths(self) -> &'a Paths {
+    fn paths(self) -> &'a PathHealth {
         let (Self::Transfer { to: engine, .. } | Self::PeerModel { peer: engine, .. }) = self;
         &engine.shared.paths
     }
 }
 
-impl Paths {
+impl PathHealth {
     /// The engine has restarted or was down, so the failures of its paths say nothing any more.
     pub(crate) fn forget(&self, engine: EngineId) {
         self.update(|evidence| evidence.forget(|other| other == engine));
     }
 
-    fn update<T>(&self, change: impl FnOnce(&mut Evidence<EngineId>) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut PathEvidence<EngineId>) -> T) -> T {
         let mut evidence = self.evidence.lock();
         let result = change(&mut evidence);
         self.has_failures.store(evidence.has_failures(), Relaxed);

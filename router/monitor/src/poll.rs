@@ -43,7 +43,7 @@ pub(crate) use self::pace::ScrapePace;
 pub(crate) use self::relist::RelistQueue;
 use self::scrape::Scraper;
 pub use self::sharing::SampleExchange;
-pub(crate) use self::sharing::Sharing;
+pub(crate) use self::sharing::ScrapeSharingState;
 pub use self::waking::SleepCounts;
 pub(crate) use self::waking::{EarlyPoll, WakeRounds};
 use crate::health::Health;

@@ -1,4 +1,4 @@
-//! When something that is avoided gets its next half-open probe. Engines and paths share this rule.
+//! Schedules half-open probes: the single requests that test whether a failing engine or path works again.
 
 use common_server::backoff::Backoff;
 use tokio::time::Instant;

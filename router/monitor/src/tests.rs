@@ -1,4 +1,4 @@
-//! Against real HTTP servers, kind and hostile.
+//! Tests of the monitor against real HTTP servers, both well-behaved and hostile.
 
 mod abilities;
 mod engine;

@@ -32,7 +32,7 @@ pub struct GatewayChain(Vec<u64>);
 
 /// Why a gateway cannot join a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum CircleError {
+pub enum GatewayLoopError {
     #[error("has come back to a gateway that it had passed")]
     Returned,
     #[error("has passed {GATEWAYS_MAX} gateways")]
@@ -40,10 +40,10 @@ pub enum CircleError {
 }
 
 #[derive(Default)]
-pub(crate) struct CircleEvidence {
+pub(crate) struct GatewayLoopEvidence {
     /// Has only the endpoints that are gateways.
     chains: Mutex<HashMap<EngineId, GatewayChain>>,
-    last_refusal: Mutex<Option<(CircleError, Instant)>>,
+    last_refusal: Mutex<Option<(GatewayLoopError, Instant)>>,
 }
 
 impl GatewayChain {
@@ -55,12 +55,12 @@ impl GatewayChain {
         Self(ids.take(GATEWAYS_MAX).collect())
     }
 
-    fn with(mut self, gateway: u64) -> Result<Self, CircleError> {
+    fn with(mut self, gateway: u64) -> Result<Self, GatewayLoopError> {
         if self.0.contains(&gateway) {
-            return Err(CircleError::Returned);
+            return Err(GatewayLoopError::Returned);
         }
         if self.0.len() >= GATEWAYS_MAX {
-            return Err(CircleError::TooLong);
+            return Err(GatewayLoopError::TooLong);
         }
 
         self.0.push(gateway);
@@ -81,7 +81,7 @@ impl fmt::Display for GatewayChain {
 
 impl Engines {
     /// Adds this gateway to those that a request has passed. An error becomes a finding.
-    pub fn join_chain(&self, passed: GatewayChain) -> Result<GatewayChain, CircleError> {
+    pub fn join_chain(&self, passed: GatewayChain) -> Result<GatewayChain, GatewayLoopError> {
         passed.with(self.shared.id).inspect_err(|error| {
             *self.shared.circles.last_refusal.lock() = Some((*error, Instant::now()));
         })
@@ -163,7 +163,7 @@ impl Engine {
     }
 }
 
-impl CircleEvidence {
+impl GatewayLoopEvidence {
     pub(crate) fn forget_departed(&self, snapshot: &PoolSnapshot) {
         self.chains
             .lock()

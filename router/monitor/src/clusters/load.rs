@@ -1,4 +1,5 @@
-//! A whole pool as one engine: the mean of the engines that work. Peers and other routers read it.
+//! The load report that a cluster serves to its peers and other routers: the average load of its working
+//! engines.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -70,8 +71,8 @@ pub struct LoadNotes {
     #[serde(skip_serializing_if = "is_default")]
     pub saturated: bool,
     /// Admission by cache is holding a conversation back, so peers treat the cluster as full.
-    #[serde(skip_serializing_if = "is_default")]
-    pub holds_newcomers: bool,
+    #[serde(skip_serializing_if = "is_default", rename = "holds_newcomers")]
+    pub holds_new_contexts: bool,
     /// Engines without metrics. Their in-flight requests count as running.
     #[serde(skip_serializing_if = "is_default")]
     pub unknown_ranks: u32,
@@ -96,7 +97,7 @@ impl MeanLoad {
     /// Whether a new request had better go elsewhere. `limits` are for a peer that reports none.
     #[must_use]
     pub fn is_full(&self, limits: &Policy) -> bool {
-        self.is_saturated(limits) || self.notes.holds_newcomers
+        self.is_saturated(limits) || self.notes.holds_new_contexts
     }
 
     /// For all ranks together. Deferred requests take none of it, because only the peer knows whether a
@@ -267,7 +268,7 @@ mod tests {
         long.models.get_mut("b").unwrap().notes = LoadNotes {
             deferred: 1.5,
             saturated: true,
-            holds_newcomers: true,
+            holds_new_contexts: true,
             unknown_ranks: 1,
             batch_limit: 8,
             request_seconds: 2.5,

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use router_cost::{Backlog, EngineCapacity, Policy};
+use router_cost::{PickerBacklog, EngineCapacity, Policy};
 
 use crate::{
     ClusterLoad, Engine, EngineId, EngineLoad, Engines, HealthTier, MeanLoad, PoolSnapshot,
@@ -16,7 +16,7 @@ use crate::{
 pub struct PickerLoad {
     pub limits: Policy,
     /// By the name that the requests ask for.
-    pub backlogs: BTreeMap<String, Backlog>,
+    pub backlogs: BTreeMap<String, PickerBacklog>,
     /// The in-flight requests at engines without metrics.
     pub in_flight: HashMap<EngineId, u32>,
 }
@@ -137,7 +137,7 @@ struct LoadSum {
     /// The engines without metrics, and the requests that pickers have sent them.
     unknown_ranks: u32,
     in_flight: f64,
-    /// As in [`Backlog`].
+    /// As in [`PickerBacklog`].
     queued: f64,
     held: f64,
     /// The engines that know the length of their replies, which is in `reply_tokens`.
@@ -214,7 +214,7 @@ impl LoadSum {
         let deferred = self.held + self.deferred;
         mean.notes.deferred = rounded_up(per_rank(deferred));
         mean.notes.saturated = pickers.limits.is_saturated(&mean.load());
-        mean.notes.holds_newcomers = self.held > 0.0;
+        mean.notes.holds_new_contexts = self.held > 0.0;
         mean.notes.unknown_ranks = self.unknown_ranks;
 
         if let Some(limit) = self.capacity.batch_limit()

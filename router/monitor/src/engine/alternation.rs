@@ -15,7 +15,7 @@ const STEPS_BACK_MIN: usize = 3;
 const WINDOW: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Debug, Default)]
-pub(crate) struct Alternation {
+pub(crate) struct SharedAddressDetector {
     /// The start time and the work of this picker's last scrape, if that has succeeded. Other pickers'
     /// samples may arrive out of order, so they do not count.
     last: Option<(Option<u64>, f64)>,
@@ -23,7 +23,7 @@ pub(crate) struct Alternation {
     steps_back: VecDeque<Instant>,
 }
 
-impl Alternation {
+impl SharedAddressDetector {
     pub(crate) fn scraped(&mut self, sample: &EngineLoad) {
         let start = sample.process_start_ms;
         let Some((start_before, work_before)) = self.last.replace((start, sample.work)) else {
@@ -67,8 +67,8 @@ mod tests {
     use super::*;
 
     /// Each scrape has a start time, where 0 is none, and its work. Negative work is a failure.
-    fn after(scrapes: &[(u64, i32)]) -> Alternation {
-        let mut alternation = Alternation::default();
+    fn after(scrapes: &[(u64, i32)]) -> SharedAddressDetector {
+        let mut alternation = SharedAddressDetector::default();
         for &(start, work) in scrapes {
             let mut sample = EngineLoad::of(Load::default());
             sample.process_start_ms = (start > 0).then_some(start);

@@ -1,4 +1,5 @@
-//! The times by which a drained engine stops being a P2P source.
+//! Records when an engine was drained and when it was last named as a P2P source. These times decide how long
+//! other engines may still fetch its KV cache.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use tokio::time::Instant;
 use crate::Engine;
 
 #[derive(Debug, Clone, Copy)]
-pub struct Drain {
+pub struct DrainTimes {
     pub since: Instant,
     /// When the engine was last named as a P2P source, or else `since`.
     pub named_at: Instant,
@@ -16,7 +17,7 @@ pub struct Drain {
 
 impl Engine {
     /// `None` unless the engine is drained.
-    pub fn drain(&self) -> Option<Drain> {
+    pub fn drain(&self) -> Option<DrainTimes> {
         *self.drain.lock()
     }
 
@@ -45,7 +46,7 @@ impl Engine {
         }
 
         let now = Instant::now();
-        *self.drain.lock() = is_drained.then_some(Drain {
+        *self.drain.lock() = is_drained.then_some(DrainTimes {
             since: now,
             named_at: now,
         });

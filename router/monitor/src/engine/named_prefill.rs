@@ -17,7 +17,7 @@ const WORK_SHOWS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The requests that have named an engine since its metrics last showed work.
 #[derive(Debug, Default)]
-pub(super) struct NamedPrefill {
+pub(super) struct UnusedPrefillDetector {
     requests: u32,
     /// A sample from after this time should show work.
     work_due_at: Option<Instant>,

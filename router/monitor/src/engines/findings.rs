@@ -1,4 +1,5 @@
-//! Findings about engines that are up, but are not what the pool takes them for, and about paths.
+//! Diagnostics for `kvatlas doctor`: engines that are up but differ from what the pool expects, and failing KV
+//! transfers or peers' models.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The numbers by which pickers name engines to each other.
+//! Maps engines to the numeric ids that pickers use in their messages to each other.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;

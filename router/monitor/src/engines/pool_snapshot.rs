@@ -1,4 +1,5 @@
-//! A view of the pool with the record of each endpoint, and its parts for several pools.
+//! A snapshot of a pool's endpoints, with the monitor's record of each. With several pools it also has a
+//! snapshot of each pool.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use router_discovery::{PoolEndpoint, PoolMemberKey, PoolView};
 
-use super::Shared;
+use super::SharedPoolState;
 use crate::{Engine, EngineId};
 
 /// A view of the pool, with the record of each endpoint.
@@ -60,7 +61,7 @@ impl PoolSnapshot {
     }
 
     /// The snapshot of the next view. Engines that remain keep their records.
-    pub(super) fn next(&self, view: Arc<PoolView>, shared: &Arc<Shared>) -> Self {
+    pub(super) fn next(&self, view: Arc<PoolView>, shared: &Arc<SharedPoolState>) -> Self {
         let shared_addresses = addresses_with_several_urls(&view);
         let mut by_id = HashMap::new();
         let mut records = |endpoints: &[Arc<PoolEndpoint>], is_drained| {
@@ -105,7 +106,7 @@ impl PoolSnapshot {
         &self,
         id: EngineId,
         endpoint: &Arc<PoolEndpoint>,
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedPoolState>,
     ) -> Arc<Engine> {
         match self.get(id) {
             Some(kept) if is_same_engine(&kept.endpoint, endpoint) => Arc::clone(kept),

@@ -10,22 +10,22 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::MonitorSettings;
-use crate::clusters::CircleEvidence;
-use crate::health::PoolEvidence;
+use crate::clusters::GatewayLoopEvidence;
+use crate::health::PoolRequestOutcomes;
 use crate::kept_adapters::KeptAdapters;
 use crate::metrics::SCRAPE_ERROR_KINDS;
 use crate::on_demand::OnDemandAdapters;
-use crate::paths::{ConnectorProbes, Paths};
+use crate::paths::{ConnectorProbes, PathHealth};
 use crate::poll::{ScrapePace, WakeRounds};
 
 /// How long a request that failed at a working engine excuses other failures.
 const BAD_REQUESTS_FOR: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub(crate) struct Shared {
+pub(crate) struct SharedPoolState {
     /// Random, so that a gateway recognises its own load, and requests that it has passed on.
     pub(crate) id: u64,
-    pub(crate) circles: CircleEvidence,
+    pub(crate) circles: GatewayLoopEvidence,
     pub(crate) settings: MonitorSettings,
     pub(crate) scrapes: AtomicU64,
     pub(crate) scrapes_shared: AtomicU64,
@@ -42,7 +42,7 @@ pub(crate) struct Shared {
     pub(crate) wake_rounds: watch::Sender<WakeRounds>,
     pub(crate) on_demand: OnDemandAdapters,
     pub(crate) kept_adapters: watch::Sender<KeptAdapters>,
-    pub(crate) paths: Paths,
+    pub(crate) paths: PathHealth,
     pub(crate) connector_probes: ConnectorProbes,
     generation: AtomicU64,
     served_requests: AtomicU64,
@@ -51,7 +51,7 @@ pub(crate) struct Shared {
     bad_request_at: ArcSwapOption<Instant>,
 }
 
-impl Shared {
+impl SharedPoolState {
     pub(super) fn new(settings: MonitorSettings) -> Self {
         Self {
             id: rand::random(),
@@ -60,12 +60,12 @@ impl Shared {
         }
     }
 
-    pub(crate) fn evidence(&self) -> PoolEvidence {
+    pub(crate) fn evidence(&self) -> PoolRequestOutcomes {
         let prefill_rate = self.prefill_rate.load(Relaxed);
         let bad_request_at = self.bad_request_at.load();
         let is_recent = |failed_at: &Arc<Instant>| failed_at.elapsed() < BAD_REQUESTS_FOR;
 
-        PoolEvidence {
+        PoolRequestOutcomes {
             served: self.served_requests.load(Relaxed),
             has_bad_requests: bad_request_at.as_ref().is_some_and(is_recent),
             rate: (prefill_rate > 0).then_some(f64::from(prefill_rate)),

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 pub(crate) const SILENT_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
-pub(crate) struct Contact {
+pub(crate) struct Reachability {
     heard_at: Option<Instant>,
     /// When the first query was sent that no answer has followed.
     unanswered_since: Option<Instant>,
@@ -20,7 +20,7 @@ pub(crate) struct Contact {
 }
 
 /// Observations.
-impl Contact {
+impl Reachability {
     /// The engine has answered, with whatever status.
     pub(crate) fn heard(&mut self, now: Instant) {
         self.heard_at = Some(now);
@@ -61,7 +61,7 @@ impl Contact {
 }
 
 /// What follows from them.
-impl Contact {
+impl Reachability {
     pub(super) fn is_silent(&self, now: Instant) -> bool {
         self.unanswered_since
             .is_some_and(|since| now.duration_since(since) >= SILENT_AFTER)

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Outcome, PoolEvidence};
+use super::{Outcome, PoolRequestOutcomes};
 
 #[derive(Debug, Default)]
 pub(crate) struct Failures {
-    streak: Streak,
+    streak: FailureStreak,
     /// Answers in a row that the engine began and did not finish.
     broken_off: u32,
     /// When a request last failed or was refused as too much.
@@ -26,21 +26,21 @@ pub(crate) struct Failures {
 
 /// The failures since the last success.
 #[derive(Debug, Default)]
-struct Streak {
+struct FailureStreak {
     count: u32,
     /// Failures of requests that another engine then served.
     proven: u32,
     /// Failures with a success at another engine between them and the failure before.
     outliers: u32,
     last_at: Option<Instant>,
-    /// [`PoolEvidence::served`] at the last failure.
+    /// [`PoolRequestOutcomes::served`] at the last failure.
     served: u64,
     is_engines_fault: bool,
 }
 
 /// Observations.
 impl Failures {
-    pub(crate) fn failed(&mut self, outcome: Outcome, pool: &PoolEvidence, now: Instant) {
+    pub(crate) fn failed(&mut self, outcome: Outcome, pool: &PoolRequestOutcomes, now: Instant) {
         let streak = &mut self.streak;
         let others_served_meanwhile = streak.count > 0 && streak.served != pool.served;
         if outcome == Outcome::FailedAlone {
@@ -82,7 +82,7 @@ impl Failures {
     }
 
     pub(super) fn restarted(&mut self) {
-        self.streak = Streak::default();
+        self.streak = FailureStreak::default();
         self.broken_off = 0;
     }
 }
@@ -96,7 +96,7 @@ const RECENT_FOR: Duration = Duration::from_secs(10);
 /// Rules.
 impl Failures {
     /// Each of three rules can show that the streak is the engine's fault.
-    pub(super) fn judge(&mut self, pool: &PoolEvidence, now: Instant) {
+    pub(super) fn judge(&mut self, pool: &PoolRequestOutcomes, now: Instant) {
         let streak = &mut self.streak;
         streak.is_engines_fault |=
             streak.fails_alone(pool, now) || streak.is_proven() || streak.is_outlier();
@@ -109,9 +109,9 @@ impl Failures {
 
     /// After several failures, other engines are preferred for a moment. Their outcomes show who is at fault.
     pub(super) fn are_suspicious(&self, now: Instant) -> bool {
-        const DOUBTED_FOR: Duration = Duration::from_secs(2);
+        const DEGRADED_FOR: Duration = Duration::from_secs(2);
 
-        self.streak.count >= SEVERAL && self.streak.last_is_within(DOUBTED_FOR, now)
+        self.streak.count >= SEVERAL && self.streak.last_is_within(DEGRADED_FOR, now)
     }
 
     pub(super) fn has_last_request_failed(&self) -> bool {
@@ -124,10 +124,10 @@ impl Failures {
     }
 }
 
-impl Streak {
+impl FailureStreak {
     /// Several requests have failed here, and another engine has served one since. This shows nothing while bad
     /// requests are about.
-    fn fails_alone(&self, pool: &PoolEvidence, now: Instant) -> bool {
+    fn fails_alone(&self, pool: &PoolRequestOutcomes, now: Instant) -> bool {
         let has_failed_lately = self.count >= SEVERAL && self.last_is_within(RECENT_FOR, now);
         let others_served_since = self.served != pool.served;
 

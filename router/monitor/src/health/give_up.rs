@@ -1,10 +1,10 @@
-//! When a request stops waiting for its engine.
+//! Decides when a request without a first token gives up on its engine.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Health, MEDIA_TIME, PoolEvidence, Waiting};
+use super::{Health, MULTIMODAL_TIME, PoolRequestOutcomes, AwaitedFirstToken};
 
 /// A request leaves an engine that has been silent for this long, or unhealthy without a sign of work.
 pub(crate) const GIVEN_UP_AFTER: Duration = Duration::from_secs(10);
@@ -18,9 +18,9 @@ impl Health {
     /// Whether a request should stop waiting and go to another engine.
     pub(crate) fn has_timed_out(
         &mut self,
-        request: &Waiting,
+        request: &AwaitedFirstToken,
         patience: Duration,
-        pool: &PoolEvidence,
+        pool: &PoolRequestOutcomes,
         now: Instant,
     ) -> bool {
         let waited = now.duration_since(request.since);
@@ -43,15 +43,15 @@ impl Health {
             return true;
         }
 
-        let may_prepare_media =
-            request.has_media && !self.progress.reports_requests() && waited < MEDIA_TIME;
+        let may_prepare_multimodal =
+            request.is_multimodal && !self.progress.reports_requests() && waited < MULTIMODAL_TIME;
         let added_patience = given_up_after.saturating_sub(GIVEN_UP_AFTER);
         self.is_stalled
-            && !may_prepare_media
+            && !may_prepare_multimodal
             && self.progress.time_without_work(now) >= added_patience
     }
 
-    fn shortest_wait(&self, request: &Waiting, pool: &PoolEvidence) -> Duration {
+    fn shortest_wait(&self, request: &AwaitedFirstToken, pool: &PoolRequestOutcomes) -> Duration {
         /// A request waits at least this much longer than its prompt may take.
         const TIMED_OUT_AFTER: Duration = Duration::from_secs(5);
 
@@ -66,14 +66,14 @@ impl Health {
 /// For a response that has begun.
 impl Health {
     /// Whether the engine has long been silent, or says that it is unhealthy and shows no work.
-    pub(crate) fn is_lost(&self, pool: &PoolEvidence, now: Instant) -> bool {
+    pub(crate) fn is_lost(&self, pool: &PoolRequestOutcomes, now: Instant) -> bool {
         self.contact.unanswered_for(now) >= GIVEN_UP_AFTER
             || (self.is_unhealthy
                 && self.is_past(self.progress.worked_at, GIVEN_UP_AFTER, pool, now))
     }
 
     /// Whether metrics that count tokens have stood still for `time` with running requests.
-    pub(crate) fn has_hung_for(&self, time: Duration, pool: &PoolEvidence, now: Instant) -> bool {
+    pub(crate) fn has_hung_for(&self, time: Duration, pool: &PoolRequestOutcomes, now: Instant) -> bool {
         let since = self.progress.worked_at.max(self.progress.idle_at);
         self.progress.should_count_tokens() && self.is_past(since, time, pool, now)
     }
@@ -83,7 +83,7 @@ impl Health {
         &self,
         since: Option<Instant>,
         time: Duration,
-        pool: &PoolEvidence,
+        pool: &PoolRequestOutcomes,
         now: Instant,
     ) -> bool {
         let granted = time.saturating_add(

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{PoolEvidence, PromptSize};
+use super::{PoolRequestOutcomes, PromptSize};
 
 /// Prompt tokens a second, as a slowly falling maximum of all answers.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl PrefillRate {
     }
 
     /// The longest that a prompt may take. An engine without a measured rate goes by another engine's.
-    pub(crate) fn time_for(&self, tokens: u32, pool: &PoolEvidence) -> Duration {
+    pub(crate) fn time_for(&self, tokens: u32, pool: &PoolRequestOutcomes) -> Duration {
         /// Each token of a long prompt may be this many times slower than the measured ones.
         const SLOWDOWN: f64 = 4.0;
         /// The expected rate before any engine was measured.

@@ -13,16 +13,16 @@ use crate::EngineLoad;
 
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    pub(crate) activity: Option<Activity>,
+    pub(crate) activity: Option<ReportedActivity>,
     /// The last sign of work.
     pub(crate) worked_at: Option<Instant>,
     /// When the metrics last showed no running request, or else when they were first read.
     pub(super) idle_at: Option<Instant>,
 
-    waiting: BTreeSet<Waiting>,
+    waiting: BTreeSet<AwaitedFirstToken>,
     /// Numbers the waiting requests.
     requests: u64,
-    pub(super) abandoned: Abandoned,
+    pub(super) abandoned: AbandonedRequests,
     /// The tokens of the longest prompt that waits for another picker, while the engine
     /// [stands still](super::Health::stands_still).
     pub(crate) longest_prompt_elsewhere: u32,
@@ -34,7 +34,7 @@ pub(crate) struct Progress {
 
 /// What fresh metrics say.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Activity {
+pub(crate) struct ReportedActivity {
     pub(crate) running: u32,
     pub(crate) waiting: u32,
     /// Generating shows in the metrics before a request ends.
@@ -43,21 +43,21 @@ pub(crate) struct Activity {
 
 /// A request without a first token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Waiting {
+pub(crate) struct AwaitedFirstToken {
     /// Tokens to compute. This field is first, so that the longest prompt sorts last.
     pub(super) tokens: u32,
     pub(super) since: Instant,
     is_streamed: bool,
-    pub(super) has_media: bool,
+    pub(super) is_multimodal: bool,
     number: u64,
 }
 
 /// The requests since the last sign of work whose clients left without a token.
 #[derive(Debug, Default)]
-pub(super) struct Abandoned {
+pub(super) struct AbandonedRequests {
     count: u32,
     pub(super) longest_prompt_tokens: u32,
-    had_media: bool,
+    had_multimodal: bool,
     /// When the first was sent of those that waited at a pair of SGLang's engines.
     pub(super) first_paired_at: Option<Instant>,
 }
@@ -67,22 +67,22 @@ pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(1);
 
 /// Observations.
 impl Progress {
-    pub(crate) fn wait(&mut self, prompt: PromptSize, now: Instant) -> Waiting {
+    pub(crate) fn wait(&mut self, prompt: PromptSize, now: Instant) -> AwaitedFirstToken {
         self.advance(now);
 
         self.requests += 1;
-        let waiting = Waiting {
+        let waiting = AwaitedFirstToken {
             tokens: prompt.tokens,
             since: now,
             is_streamed: prompt.is_streamed,
-            has_media: prompt.has_media,
+            is_multimodal: prompt.is_multimodal,
             number: self.requests,
         };
         self.waiting.insert(waiting);
         waiting
     }
 
-    pub(crate) fn end_wait(&mut self, request: &Waiting, is_abandoned: bool, now: Instant) {
+    pub(crate) fn end_wait(&mut self, request: &AwaitedFirstToken, is_abandoned: bool, now: Instant) {
         self.advance(now);
         self.waiting.remove(request);
 
@@ -91,7 +91,7 @@ impl Progress {
             let abandoned = &mut self.abandoned;
             abandoned.count = abandoned.count.saturating_add(1);
             abandoned.longest_prompt_tokens = abandoned.longest_prompt_tokens.max(request.tokens);
-            abandoned.had_media |= request.has_media;
+            abandoned.had_multimodal |= request.is_multimodal;
         }
 
         if self.waiting.is_empty() && self.abandoned.count == 0 {
@@ -125,7 +125,7 @@ impl Progress {
     /// The waits so far do not count against the engine.
     pub(super) fn forget_waits(&mut self) {
         self.waited = Duration::ZERO;
-        self.abandoned = Abandoned::default();
+        self.abandoned = AbandonedRequests::default();
     }
 
     /// Counts the time with waiting requests up to `now`. The time does not run while the engine may be
@@ -173,9 +173,9 @@ impl Progress {
             .saturating_add(self.waiting.len() as u32)
     }
 
-    /// Whether a waiting or abandoned request has media.
-    pub(super) fn has_unserved_media(&self) -> bool {
-        self.abandoned.had_media || self.waiting.iter().any(|request| request.has_media)
+    /// Whether a waiting or abandoned request has multimodal items.
+    pub(super) fn has_unserved_multimodal(&self) -> bool {
+        self.abandoned.had_multimodal || self.waiting.iter().any(|request| request.is_multimodal)
     }
 }
 
@@ -199,7 +199,7 @@ impl Progress {
     }
 
     /// Whether the response or the metrics would show it if the engine worked on the request.
-    pub(super) fn would_show_work_on(&self, request: &Waiting) -> bool {
+    pub(super) fn would_show_work_on(&self, request: &AwaitedFirstToken) -> bool {
         request.is_streamed || self.shows_generating()
     }
 
@@ -210,7 +210,7 @@ impl Progress {
     }
 }
 
-impl Activity {
+impl ReportedActivity {
     pub(crate) fn of(sample: &EngineLoad) -> Self {
         Self {
             running: sample.load.running,

@@ -1,4 +1,4 @@
-//! What a request asks of an engine, and how it ends there.
+//! The inputs that one request gives to an engine's health: the size of its prompt, and its outcome.
 
 /// A request's prompt.
 #[derive(Debug, Clone, Copy, Default)]
@@ -7,7 +7,7 @@ pub struct PromptSize {
     pub tokens: u32,
     pub is_streamed: bool,
     /// The engine has to download or decode pictures, sounds or videos first.
-    pub has_media: bool,
+    pub is_multimodal: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,42 +1,42 @@
 //! When an engine that shows no work counts as stalled.
 //!
 //! An engine shows no work during a long prompt either. So its requests are *overdue* only by the time that
-//! their prompts and media do not explain. As that time grows, the engine is first doubted and asked whether it
-//! can generate. Then it is stalled.
+//! their prompts and multimodal items do not explain. As that time grows, the engine is first marked as
+//! degraded and asked whether it can generate. Then it is stalled.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{GenerationCheck, Health, PoolEvidence};
+use super::{GenerationCheck, Health, PoolRequestOutcomes};
 
 /// The requests that should have had a token by now.
 #[derive(Default)]
-pub(super) struct Overdue {
+pub(super) struct OverdueRequests {
     requests: u32,
     by: Duration,
 }
 
-/// What an engine's front end may take to download and decode a request's media.
-pub(crate) const MEDIA_TIME: Duration = Duration::from_secs(60);
+/// What an engine's front end may take to download and decode a request's multimodal items.
+pub(crate) const MULTIMODAL_TIME: Duration = Duration::from_secs(60);
 
 /// Which requests are overdue.
 impl Health {
-    pub(super) fn overdue(&self, pool: &PoolEvidence) -> Overdue {
+    pub(super) fn overdue(&self, pool: &PoolRequestOutcomes) -> OverdueRequests {
         // No rule applies sooner.
-        if self.progress.waited < DOUBTED_AFTER {
-            return Overdue::default();
+        if self.progress.waited < DEGRADED_AFTER {
+            return OverdueRequests::default();
         }
 
-        let explained = self.time_for_prompts(pool) + self.time_for_media();
-        Overdue {
+        let explained = self.time_for_prompts(pool) + self.time_for_multimodal();
+        OverdueRequests {
             requests: self.progress.unserved_requests(),
             by: self.progress.waited.saturating_sub(explained),
         }
     }
 
     /// The engine gets the time for the longest prompt that it may be computing.
-    fn time_for_prompts(&self, pool: &PoolEvidence) -> Duration {
+    fn time_for_prompts(&self, pool: &PoolRequestOutcomes) -> Duration {
         let progress = &self.progress;
 
         // A step that left requests waiting and none running has ended without beginning another.
@@ -50,10 +50,11 @@ impl Health {
         self.prefill_rate.time_for(tokens, pool)
     }
 
-    /// No metric shows that media are being prepared. So an engine that reports no request gets time for them.
-    fn time_for_media(&self) -> Duration {
-        if self.progress.has_unserved_media() && !self.progress.reports_requests() {
-            MEDIA_TIME
+    /// No metric shows that multimodal items are being prepared. So an engine that reports no request gets time
+    /// for them.
+    fn time_for_multimodal(&self) -> Duration {
+        if self.progress.has_unserved_multimodal() && !self.progress.reports_requests() {
+            MULTIMODAL_TIME
         } else {
             Duration::ZERO
         }
@@ -76,21 +77,21 @@ impl Health {
 const SEVERAL: u32 = 3;
 
 /// An engine begins to look stalled when requests are overdue by this time.
-pub(crate) const DOUBTED_AFTER: Duration = Duration::from_secs(3);
+pub(crate) const DEGRADED_AFTER: Duration = Duration::from_secs(3);
 
-/// The doubt.
+/// When an engine counts as degraded.
 impl Health {
     /// Several requests are overdue, and at least one of them still waits.
-    pub(super) fn begins_to_stall(&self, overdue: &Overdue) -> bool {
+    pub(super) fn begins_to_stall(&self, overdue: &OverdueRequests) -> bool {
         overdue.requests >= SEVERAL
-            && overdue.by >= DOUBTED_AFTER
+            && overdue.by >= DEGRADED_AFTER
             && self.progress.has_waiting_requests()
     }
 
     /// Whether the engine should be asked now if it can generate.
-    pub(crate) fn needs_generation_check(&self, pool: &PoolEvidence, now: Instant) -> bool {
+    pub(crate) fn needs_generation_check(&self, pool: &PoolRequestOutcomes, now: Instant) -> bool {
         let is_overdue =
-            self.progress.has_waiting_requests() && self.overdue(pool).by >= DOUBTED_AFTER;
+            self.progress.has_waiting_requests() && self.overdue(pool).by >= DEGRADED_AFTER;
         is_overdue && self.generation.may_ask(now)
     }
 
@@ -106,7 +107,7 @@ impl Health {
     pub(crate) fn generation_checked(&mut self, check: GenerationCheck, now: Instant) {
         match check {
             GenerationCheck::Failed => {
-                self.is_stalled |= self.progress.waited >= DOUBTED_AFTER
+                self.is_stalled |= self.progress.waited >= DEGRADED_AFTER
                     || self.progress.abandoned.first_paired_at.is_some();
             }
             GenerationCheck::Passed if self.generation.has_failed() => self.progressed(now),
@@ -127,7 +128,7 @@ const STALLED_IF_UNCLEAR_AFTER: Duration = Duration::from_secs(60);
 /// The verdict.
 impl Health {
     /// The case is clear if several requests are overdue, or if the engine reports that none runs.
-    pub(super) fn shows_stall(&self, overdue: &Overdue, now: Instant) -> bool {
+    pub(super) fn shows_stall(&self, overdue: &OverdueRequests, now: Instant) -> bool {
         let is_clear = overdue.requests >= SEVERAL || self.progress.runs_nothing();
 
         // An engine that can generate may still lose requests, so its answer only puts the verdict off.

@@ -50,7 +50,7 @@ pub enum HealthTier {
     /// Up, not asked yet, or due for a half-open probe.
     Healthy,
     /// Up, but its last requests have failed or have no answer.
-    Doubted,
+    Degraded,
     LastResort,
     /// Gets no prompt, even if there is no other engine.
     Excluded,
@@ -59,7 +59,7 @@ pub enum HealthTier {
 impl HealthTier {
     pub(crate) const ALL: [Self; 4] = [
         Self::Healthy,
-        Self::Doubted,
+        Self::Degraded,
         Self::LastResort,
         Self::Excluded,
     ];

@@ -22,7 +22,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const BACKOFF_MIN: Duration = Duration::from_secs(2);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-struct PendingLoad {
+struct PendingAdapterLoad {
     record: Arc<AdapterRecord>,
     due_at: Instant,
     backoff: Duration,
@@ -90,7 +90,7 @@ impl Engine {
         }
     }
 
-    fn new_loads(&self, cursor: &mut u64) -> Vec<PendingLoad> {
+    fn new_loads(&self, cursor: &mut u64) -> Vec<PendingAdapterLoad> {
         let is_wanted = |kept: &KeptAdapter| {
             kept.is_confirmed
                 && kept.record.path.is_some()
@@ -102,7 +102,7 @@ impl Engine {
             .borrow()
             .changed_since(cursor, is_wanted);
 
-        let pending = |record| PendingLoad {
+        let pending = |record| PendingAdapterLoad {
             record,
             due_at: Instant::now(),
             backoff: BACKOFF_MIN,
@@ -112,7 +112,7 @@ impl Engine {
     }
 
     /// Returns the load if it is still pending.
-    async fn try_load(&self, mut load: PendingLoad) -> Option<PendingLoad> {
+    async fn try_load(&self, mut load: PendingAdapterLoad) -> Option<PendingAdapterLoad> {
         let record = Arc::clone(&load.record);
 
         // An operator may be trying other weights at this engine, so they are only reported.

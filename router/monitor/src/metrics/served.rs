@@ -17,7 +17,7 @@ const COUNTERS: [&str; 4] = [
 const VALUE_MAX: f64 = 1e15;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Served {
+pub struct ServedTotals {
     /// Requests that have had their first token.
     pub requests: f64,
     /// The sum of their times to it.
@@ -27,12 +27,12 @@ pub struct Served {
     /// False if `cached_tokens` is 0 because the engine has no such counter.
     pub counts_hits: bool,
     /// `None` if the counters cannot show what the engine has put into its prefix cache.
-    pub caching: Option<Caching>,
+    pub caching: Option<LocalCacheTotals>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Caching {
-    /// The requests in [`Served::prompt_tokens`].
+pub struct LocalCacheTotals {
+    /// The requests in [`ServedTotals::prompt_tokens`].
     pub prompts: f64,
     /// The cached tokens without those that vLLM's connectors have brought.
     pub local_hit_tokens: f64,
@@ -67,14 +67,14 @@ impl ServedSums {
     }
 
     /// `None` for a kind that does not count cached tokens.
-    pub(crate) fn served(&self, kind: EngineKind, names: &MetricNames) -> Option<Served> {
+    pub(crate) fn served(&self, kind: EngineKind, names: &MetricNames) -> Option<ServedTotals> {
         if names.cached_tokens[0].is_empty() {
             return None;
         }
 
         let [requests, seconds, prompts, _, cached, older_cached] = self.sums;
         let cached = cached.or(older_cached);
-        Some(Served {
+        Some(ServedTotals {
             requests: requests.unwrap_or(0.0),
             first_token_seconds: seconds.unwrap_or(0.0),
             prompt_tokens: prompts.unwrap_or(0.0),
@@ -84,16 +84,16 @@ impl ServedSums {
         })
     }
 
-    fn caching(&self, kind: EngineKind) -> Option<Caching> {
+    fn caching(&self, kind: EngineKind) -> Option<LocalCacheTotals> {
         let [first_tokens, _, _, finished, cached, prefix_cache_hits] = self.sums;
         match kind {
             // SGLang counts a prompt when its request ends.
-            EngineKind::Sglang if !self.is_decode_engine => Some(Caching {
+            EngineKind::Sglang if !self.is_decode_engine => Some(LocalCacheTotals {
                 prompts: finished.or(first_tokens)?,
                 local_hit_tokens: cached.unwrap_or(0.0),
             }),
             // Without `cached`, vLLM counts a hit long before its prompt, which then looks computed.
-            EngineKind::Vllm if cached.is_some() => Some(Caching {
+            EngineKind::Vllm if cached.is_some() => Some(LocalCacheTotals {
                 prompts: first_tokens?,
                 local_hit_tokens: prefix_cache_hits?,
             }),

@@ -35,7 +35,7 @@ pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, Scrap
 
     let mut kinds: Vec<_> = EngineKind::KNOWN
         .into_iter()
-        .filter_map(KindMetrics::new)
+        .filter_map(EngineKindMetrics::new)
         .collect();
     let mut process_start_ms = None;
     let mut connectors = ConnectorMetrics::default();
@@ -63,7 +63,7 @@ pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, Scrap
         }
     }
 
-    kinds.iter_mut().for_each(KindMetrics::fill_in_if_unused);
+    kinds.iter_mut().for_each(EngineKindMetrics::fill_in_if_unused);
 
     // Without any load, the error names the missing metric as the engine's kind does.
     let kind = kinds
@@ -98,32 +98,32 @@ fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// The metrics that a text has under the names of one kind of engine.
-struct KindMetrics {
+struct EngineKindMetrics {
     kind: EngineKind,
     names: &'static MetricNames,
     /// Any series has the kind's prefix.
     has_series: bool,
-    waiting: Metric,
-    running: Metric,
-    usage: Metric,
+    waiting: MetricByRank,
+    running: MetricByRank,
+    usage: MetricByRank,
     /// The usage under the name that older releases of the engine give it.
-    older_usage: Metric,
+    older_usage: MetricByRank,
     /// Output tokens, without the first of each request.
-    tokens: Metric,
-    token_seconds: Metric,
-    finished_requests: Metric,
+    tokens: MetricByRank,
+    token_seconds: MetricByRank,
+    finished_requests: MetricByRank,
     /// vLLM has a series for each sleep state, of which only `awake` is read.
-    awake: Metric,
+    awake: MetricByRank,
     /// SGLang's size of each rank's KV cache.
-    kv_tokens: Metric,
+    kv_tokens: MetricByRank,
     /// vLLM's count of the tokens that connectors have brought.
-    external_hits: Metric,
+    external_hits: MetricByRank,
     /// Counters that grow while the engine computes.
-    work: Vec<Metric>,
+    work: Vec<MetricByRank>,
     /// Further queues, whose requests count as waiting.
-    queues: Vec<Metric>,
+    queues: Vec<MetricByRank>,
     /// The waiting requests that wait for something else than this engine's capacity.
-    deferred: [Metric; 3],
+    deferred: [MetricByRank; 3],
     prefill: PrefillMetrics,
     capacity: Capacity,
     served: ServedSums,
@@ -131,26 +131,26 @@ struct KindMetrics {
 
 /// The prompts that an engine has timed, as in [`Counters`].
 struct PrefillMetrics {
-    count: Metric,
-    seconds: Metric,
-    computed_tokens: Metric,
+    count: MetricByRank,
+    seconds: MetricByRank,
+    computed_tokens: MetricByRank,
     /// Their sum counts.
-    prompt_tokens: Vec<Metric>,
+    prompt_tokens: Vec<MetricByRank>,
 }
 
 impl PrefillMetrics {
     fn of(kind: EngineKind) -> Self {
         if kind != EngineKind::Sglang {
             return Self {
-                count: Metric::named("request_prefill_time_seconds_count"),
-                seconds: Metric::named("request_prefill_time_seconds_sum"),
-                computed_tokens: Metric::named("request_prefill_kv_computed_tokens_sum"),
-                prompt_tokens: vec![Metric::named("request_prompt_tokens_sum")],
+                count: MetricByRank::named("request_prefill_time_seconds_count"),
+                seconds: MetricByRank::named("request_prefill_time_seconds_sum"),
+                computed_tokens: MetricByRank::named("request_prefill_kv_computed_tokens_sum"),
+                prompt_tokens: vec![MetricByRank::named("request_prompt_tokens_sum")],
             };
         }
 
-        let stage = |name| Metric::named(name).only("stage", "prefill_forward");
-        let tokens = |mode| Metric::named("realtime_tokens_total").only("mode", mode);
+        let stage = |name| MetricByRank::named(name).only("stage", "prefill_forward");
+        let tokens = |mode| MetricByRank::named("realtime_tokens_total").only("mode", mode);
         Self {
             count: stage("per_stage_req_latency_seconds_count"),
             seconds: stage("per_stage_req_latency_seconds_sum"),
@@ -160,38 +160,38 @@ impl PrefillMetrics {
     }
 }
 
-impl KindMetrics {
+impl EngineKindMetrics {
     /// `None` for a kind without metrics.
     fn new(kind: EngineKind) -> Option<Self> {
         let names = kind.traits().metrics.as_ref()?;
-        let [usage, older_usage] = names.usage.map(Metric::named);
+        let [usage, older_usage] = names.usage.map(MetricByRank::named);
 
         Some(Self {
             kind,
             names,
             has_series: false,
-            waiting: Metric::named(names.waiting),
-            running: Metric::named(names.running),
+            waiting: MetricByRank::named(names.waiting),
+            running: MetricByRank::named(names.running),
             usage,
             older_usage,
-            tokens: Metric::named("inter_token_latency_seconds_count"),
-            token_seconds: Metric::named("inter_token_latency_seconds_sum"),
-            finished_requests: Metric::named("e2e_request_latency_seconds_count"),
-            awake: Metric::named("engine_sleep_state"),
-            kv_tokens: Metric::named("max_total_num_tokens"),
-            external_hits: Metric::named("external_prefix_cache_hits_total"),
-            work: names.work.iter().copied().map(Metric::named).collect(),
+            tokens: MetricByRank::named("inter_token_latency_seconds_count"),
+            token_seconds: MetricByRank::named("inter_token_latency_seconds_sum"),
+            finished_requests: MetricByRank::named("e2e_request_latency_seconds_count"),
+            awake: MetricByRank::named("engine_sleep_state"),
+            kv_tokens: MetricByRank::named("max_total_num_tokens"),
+            external_hits: MetricByRank::named("external_prefix_cache_hits_total"),
+            work: names.work.iter().copied().map(MetricByRank::named).collect(),
             queues: names
                 .also_waiting
                 .iter()
                 .copied()
-                .map(Metric::named)
+                .map(MetricByRank::named)
                 .collect(),
             deferred: [
-                Metric::named("num_requests_waiting_by_reason").only("reason", "deferred"),
+                MetricByRank::named("num_requests_waiting_by_reason").only("reason", "deferred"),
                 // SGLang's requests that wait for the other engine of their pair.
-                Metric::named("num_decode_transfer_queue_reqs"),
-                Metric::named("num_prefill_bootstrap_queue_reqs"),
+                MetricByRank::named("num_decode_transfer_queue_reqs"),
+                MetricByRank::named("num_prefill_bootstrap_queue_reqs"),
             ],
             prefill: PrefillMetrics::of(kind),
             capacity: Capacity::default(),
@@ -215,7 +215,7 @@ impl KindMetrics {
         Some(matters)
     }
 
-    fn metrics(&mut self) -> impl Iterator<Item = &mut Metric> {
+    fn metrics(&mut self) -> impl Iterator<Item = &mut MetricByRank> {
         let single = [
             &mut self.waiting,
             &mut self.running,
@@ -272,7 +272,7 @@ impl KindMetrics {
             ranks.push((*rank, rank_load));
         }
 
-        let has_counter = self.tokens.is_present() || self.work.iter().any(Metric::is_present);
+        let has_counter = self.tokens.is_present() || self.work.iter().any(MetricByRank::is_present);
         let external_hits = &self.external_hits;
         Ok(EngineLoad {
             ranks,
@@ -285,7 +285,7 @@ impl KindMetrics {
                 .then(|| external_hits.sum() as u64),
             sleeps: self.awake.is_present() && self.awake.sum() == 0.0,
             counts_tokens: self.names.counts_tokens && has_counter,
-            work: self.work.iter().map(Metric::sum).sum(),
+            work: self.work.iter().map(MetricByRank::sum).sum(),
             counters: self.counters(),
             ..EngineLoad::of(load)
         })
@@ -309,17 +309,17 @@ impl KindMetrics {
             begun_requests,
             prefills: self.prefill.count.sum(),
             prefill_seconds: self.prefill.seconds.sum(),
-            prompt_tokens: self.prefill.prompt_tokens.iter().map(Metric::sum).sum(),
+            prompt_tokens: self.prefill.prompt_tokens.iter().map(MetricByRank::sum).sum(),
             computed_tokens: self.prefill.computed_tokens.sum(),
         }
     }
 
     /// The load of all ranks together. The casts saturate.
     fn whole_load(&self) -> Result<Load, ScrapeError> {
-        let in_queues: f64 = self.queues.iter().map(Metric::sum).sum();
+        let in_queues: f64 = self.queues.iter().map(MetricByRank::sum).sum();
         let waiting = (self.checked_sum(&self.waiting)? + in_queues) as u32;
         let running = self.checked_sum(&self.running)? as u32;
-        let deferred: f64 = self.deferred.iter().map(Metric::sum).sum();
+        let deferred: f64 = self.deferred.iter().map(MetricByRank::sum).sum();
 
         Ok(Load {
             waiting,
@@ -352,7 +352,7 @@ impl KindMetrics {
         }
     }
 
-    fn usage(&self) -> &Metric {
+    fn usage(&self) -> &MetricByRank {
         if self.usage.is_present() {
             &self.usage
         } else {
@@ -385,7 +385,7 @@ impl KindMetrics {
         self.running.by_rank.len() as f64
     }
 
-    fn checked_sum(&self, metric: &Metric) -> Result<f64, ScrapeError> {
+    fn checked_sum(&self, metric: &MetricByRank) -> Result<f64, ScrapeError> {
         if !metric.is_present() {
             let metric = self.full_name(metric);
             return Err(ScrapeError::Missing { metric });
@@ -399,14 +399,14 @@ impl KindMetrics {
         Ok(sum)
     }
 
-    fn full_name(&self, metric: &Metric) -> String {
+    fn full_name(&self, metric: &MetricByRank) -> String {
         format!("{}{}", self.names.prefix, metric.name)
     }
 }
 
 /// One metric, by data-parallel rank: the maximum over a rank's GPUs, which each report the same
 /// requests, and the sum over all other labels.
-struct Metric {
+struct MetricByRank {
     /// Without the kind's prefix.
     name: &'static str,
     /// Only the series with this label and value count.
@@ -417,7 +417,7 @@ struct Metric {
     is_invalid: bool,
 }
 
-impl Metric {
+impl MetricByRank {
     fn named(name: &'static str) -> Self {
         Self {
             name,

@@ -26,29 +26,29 @@ const SETUPS_KEPT: usize = 1_024;
 pub(crate) struct ConnectorProbes {
     /// This picker sends prompts to prefill engines itself.
     pub(super) is_in_use: AtomicBool,
-    by_setup: Mutex<HashMap<SetupHash, ConnectorProbe>>,
+    by_setup: Mutex<HashMap<EngineSetupHash, ConnectorProbe>>,
     /// By picker: the set-ups that it is trying, or that have ended an engine.
-    closed_elsewhere: Mutex<HashMap<u64, Vec<SetupHash>>>,
+    closed_elsewhere: Mutex<HashMap<u64, Vec<EngineSetupHash>>>,
 }
 
 /// Equal for engines of the same version and model.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct SetupHash(u64);
+struct EngineSetupHash(u64);
 
 enum ConnectorProbe {
     Running {
-        process: Process,
+        process: EngineRun,
         began: Instant,
         /// The requests that may have reached the engine.
         requests: u32,
     },
     Passed,
-    EndedEngine(Process),
+    EndedEngine(EngineRun),
 }
 
 /// One run of an engine.
 #[derive(Clone)]
-struct Process {
+struct EngineRun {
     id: EngineId,
     engine: Weak<Engine>,
     run: u64,
@@ -67,7 +67,7 @@ impl Engine {
         untried.sort_by_cached_key(|engine| {
             (
                 engine.unknown_setup(),
-                engine.has_trouble(),
+                engine.is_likely_to_fail(),
                 engine.id.address,
             )
         });
@@ -98,7 +98,7 @@ impl Engine {
             return;
         };
         let new_probe = ConnectorProbe::Running {
-            process: Process {
+            process: EngineRun {
                 id: self.id,
                 engine: Arc::downgrade(self),
                 run: self.process.lock().run,
@@ -145,7 +145,7 @@ impl Engine {
     }
 
     /// `None` unless this is a vLLM with an unknown connector.
-    fn unknown_setup(&self) -> Option<SetupHash> {
+    fn unknown_setup(&self) -> Option<EngineSetupHash> {
         if self.kind() != Some(EngineKind::Vllm) || self.connector() != KvConnector::Unknown {
             return None;
         }
@@ -154,7 +154,7 @@ impl Engine {
         let model = models.as_ref().and_then(|list| list.base_models().next());
         let mut hasher = DefaultHasher::new();
         (self.version(), model.map(|model| &model.id)).hash(&mut hasher);
-        Some(SetupHash(hasher.finish()))
+        Some(EngineSetupHash(hasher.finish()))
     }
 }
 
@@ -188,7 +188,7 @@ impl ConnectorProbes {
     }
 }
 
-impl Process {
+impl EngineRun {
     /// `None` if the engine has left the pool, and its record is gone.
     fn lives(&self) -> Option<bool> {
         let engine = self.engine.upgrade()?;
@@ -225,7 +225,7 @@ impl Engines {
         if setups.is_empty() {
             by_picker.remove(&picker);
         } else {
-            by_picker.insert(picker, setups.iter().copied().map(SetupHash).collect());
+            by_picker.insert(picker, setups.iter().copied().map(EngineSetupHash).collect());
         }
     }
 }

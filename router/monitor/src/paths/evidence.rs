@@ -1,4 +1,5 @@
-//! Turns the outcomes of paths into verdicts on their parts. No I/O and no clock.
+//! Decides what is to blame when a KV transfer or a request to a peer cluster fails, so that later requests
+//! avoid it. No I/O and no clock.
 //!
 //! A failure is charged to the path itself: a pair of engines, or one model of a peer. It is charged
 //! to an engine once that engine has also failed with another partner, and no partner is known to work
@@ -56,21 +57,21 @@ pub enum PathFault {
 
 /// What a failure can be charged to. `E` names an engine.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Part<E> {
+pub(crate) enum BlamedPart<E> {
     Pair { kind: TransferKind, from: E, to: E },
     Sender(TransferKind, E),
     Receiver(TransferKind, E),
     PeerModel { peer: String, model: String },
 }
 
-pub(crate) struct Evidence<E> {
+pub(crate) struct PathEvidence<E> {
     /// The parts that have failed since their last success.
-    records: HashMap<Part<E>, Record<E>>,
+    records: HashMap<BlamedPart<E>, PartFailureRecord<E>>,
     /// The partner in the last success of each sender and receiver.
-    worked_with: HashMap<Part<E>, E>,
+    worked_with: HashMap<BlamedPart<E>, E>,
 }
 
-struct Record<E> {
+struct PartFailureRecord<E> {
     failures: u32,
     weight: u32,
     fault: PathFault,
@@ -83,21 +84,21 @@ struct Record<E> {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PartVerdict<E> {
-    pub(crate) part: Part<E>,
+    pub(crate) part: BlamedPart<E>,
     pub(crate) fault: PathFault,
     pub(crate) is_avoided: bool,
 }
 
-impl<E: Copy + Eq + Hash> Evidence<E> {
+impl<E: Copy + Eq + Hash> PathEvidence<E> {
     /// Whether a request may take the path: none of its parts is avoided, or their probes are due.
-    pub(crate) fn is_usable(&self, path: &Part<E>, now: Instant) -> bool {
+    pub(crate) fn is_usable(&self, path: &BlamedPart<E>, now: Instant) -> bool {
         path.with_ends()
             .filter_map(|part| self.records.get(&part)?.next_probe)
             .all(|probe| probe.is_due(now))
     }
 
     /// A request takes the path. It is the probe of the parts that are avoided.
-    pub(crate) fn taken(&mut self, path: &Part<E>, now: Instant) {
+    pub(crate) fn taken(&mut self, path: &BlamedPart<E>, now: Instant) {
         for part in path.with_ends() {
             let record = self.records.get_mut(&part);
             if let Some(probe) = record.and_then(|record| record.next_probe.as_mut()) {
@@ -106,7 +107,7 @@ impl<E: Copy + Eq + Hash> Evidence<E> {
         }
     }
 
-    pub(crate) fn worked(&mut self, path: &Part<E>) {
+    pub(crate) fn worked(&mut self, path: &BlamedPart<E>) {
         self.records.remove(path);
         for (end, partner) in path.ends() {
             self.records.remove(&end);
@@ -117,7 +118,7 @@ impl<E: Copy + Eq + Hash> Evidence<E> {
     /// `outcome` says how the request has fared on other paths. Returns the engine that is to blame.
     pub(crate) fn failed(
         &mut self,
-        path: &Part<E>,
+        path: &BlamedPart<E>,
         fault: PathFault,
         outcome: Outcome,
         now: Instant,
@@ -160,7 +161,7 @@ impl<E: Copy + Eq + Hash> Evidence<E> {
         let mut verdicts = Vec::new();
         for (part, record) in &self.records {
             let is_avoided = record.next_probe.is_some();
-            let is_path = matches!(part, Part::Pair { .. } | Part::PeerModel { .. });
+            let is_path = matches!(part, BlamedPart::Pair { .. } | BlamedPart::PeerModel { .. });
             let keeps_failing = is_path && record.failures >= REPORTED_AFTER;
 
             if (is_avoided || keeps_failing) && self.blamed_end(part).is_none() {
@@ -193,8 +194,8 @@ impl<E: Copy + Eq + Hash> Evidence<E> {
             .retain(|end, partner| !end.engines().chain([*partner]).any(&has_ended));
     }
 
-    fn blamed_end(&self, path: &Part<E>) -> Option<Part<E>> {
-        let is_avoided = |record: &Record<E>| record.next_probe.is_some();
+    fn blamed_end(&self, path: &BlamedPart<E>) -> Option<BlamedPart<E>> {
+        let is_avoided = |record: &PartFailureRecord<E>| record.next_probe.is_some();
         path.ends()
             .map(|(end, _)| end)
             .find(|end| self.records.get(end).is_some_and(is_avoided))
@@ -202,12 +203,12 @@ impl<E: Copy + Eq + Hash> Evidence<E> {
 
     fn charge(
         &mut self,
-        part: &Part<E>,
+        part: &BlamedPart<E>,
         fault: PathFault,
         weight: u32,
         now: Instant,
-    ) -> &mut Record<E> {
-        let record = self.records.entry(part.clone()).or_insert_with(|| Record {
+    ) -> &mut PartFailureRecord<E> {
+        let record = self.records.entry(part.clone()).or_insert_with(|| PartFailureRecord {
             failures: 0,
             weight: 0,
             fault,
@@ -224,7 +225,7 @@ impl<E: Copy + Eq + Hash> Evidence<E> {
     }
 }
 
-impl<E> Default for Evidence<E> {
+impl<E> Default for PathEvidence<E> {
     fn default() -> Self {
         Self {
             records: HashMap::new(),
@@ -243,7 +244,7 @@ fn weight_of(outcome: Outcome) -> u32 {
     }
 }
 
-impl<E: PartialEq> Record<E> {
+impl<E: PartialEq> PartFailureRecord<E> {
     fn avoid(&mut self, backoff: Backoff, now: Instant) {
         self.next_probe
             .get_or_insert_with(|| HalfOpenProbe::first(backoff, now));
@@ -257,7 +258,7 @@ impl<E: PartialEq> Record<E> {
     }
 }
 
-impl<E: Copy> Part<E> {
+impl<E: Copy> BlamedPart<E> {
     /// The sender and the receiver of a pair, each with its partner.
     fn ends(&self) -> impl Iterator<Item = (Self, E)> + use<E> {
         let ends = match *self {

@@ -1,11 +1,11 @@
-//! The verdicts on paths and connectors, as findings for the log and `kvatlas doctor`.
+//! Describes failing KV transfers, KV connectors and peers' models for the log and `kvatlas doctor`.
 
 use std::sync::atomic::Ordering::Relaxed;
 
 use common_engine::{EngineKind, KvConnector};
 use common_server::diagnosis::{Diagnosis, Level};
 
-use super::evidence::{Part, PartVerdict};
+use super::evidence::{BlamedPart, PartVerdict};
 use super::{PathFault, TransferKind};
 use crate::{Engine, EngineId, Engines, PoolSnapshot};
 
@@ -50,19 +50,19 @@ fn of_verdict(
     let name_of = |engine| Some(snapshot.get(engine)?.endpoint.name.as_str());
 
     let (kind, engine, way) = match verdict.part {
-        Part::Pair { kind, from, to } => {
+        BlamedPart::Pair { kind, from, to } => {
             let way = format!("from {} to {}", name_of(from)?, name_of(to)?);
             (kind, from, way)
         }
-        Part::Sender(kind, from) => {
+        BlamedPart::Sender(kind, from) => {
             let way = format!("from {} to several engines", name_of(from)?);
             (kind, from, way)
         }
-        Part::Receiver(kind, to) => {
+        BlamedPart::Receiver(kind, to) => {
             let way = format!("from several engines to {}", name_of(to)?);
             (kind, to, way)
         }
-        Part::PeerModel {
+        BlamedPart::PeerModel {
             ref peer,
             ref model,
         } => return Some((model.clone(), of_peer(verdict, peer, model))),

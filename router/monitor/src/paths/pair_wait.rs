@@ -11,12 +11,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Path, PathFault};
-use crate::health::{ABANDONED_AFTER, DOUBTED_AFTER, MEDIA_TIME};
+use crate::health::{ABANDONED_AFTER, DEGRADED_AFTER, MULTIMODAL_TIME};
 use crate::{Attempt, Engine, Outcome, PromptSize};
 
 // These times run beyond what the prefill engine's longest prompt may take.
 /// Clients that leave count against the pair once an engine has shown no work for this long.
-const IDLE_FOR: Duration = DOUBTED_AFTER;
+const IDLE_FOR: Duration = DEGRADED_AFTER;
 /// A decode engine that cannot reach the bootstrap port says so itself after 15 s.
 const STUCK_AFTER: Duration = Duration::from_secs(20);
 /// A prefill engine that serves later requests may prefer them, or have them at another rank.
@@ -180,8 +180,8 @@ impl PairedPrompt {
                 .time_for(longest.copied().unwrap_or(0), &pool)
         });
 
-        if self.size.has_media {
-            computing + MEDIA_TIME
+        if self.size.is_multimodal {
+            computing + MULTIMODAL_TIME
         } else {
             computing
         }

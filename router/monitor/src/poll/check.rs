@@ -30,7 +30,7 @@ struct EarlierChecks {
 }
 
 /// The statuses that a check has got. `None` stands for no answer, or no such query.
-struct Statuses {
+struct CheckHttpStatuses {
     models: Option<StatusCode>,
     health: Option<StatusCode>,
 }
@@ -148,11 +148,11 @@ impl Engine {
         self.set_worker(is_worker);
     }
 
-    async fn query_models_and_health(&self) -> Statuses {
+    async fn query_models_and_health(&self) -> CheckHttpStatuses {
         if let Some(kind) = self.kind() {
             let (models, health) =
                 tokio::join!(self.list_models(&self.client), self.query_health(kind));
-            return Statuses { models, health };
+            return CheckHttpStatuses { models, health };
         }
 
         // The list may tell the kind. It comes first, because SGLang's `/health` generates a token.
@@ -161,7 +161,7 @@ impl Engine {
             Some(_) => self.query_health(self.kind().unwrap_or_default()).await,
             None => None,
         };
-        Statuses { models, health }
+        CheckHttpStatuses { models, health }
     }
 
     async fn query_health(&self, kind: EngineKind) -> Option<StatusCode> {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use router_cost::{InFlight, Load, Policy};
+use router_cost::{InFlightLoad, Load, Policy};
 use tokio::time::{Instant, sleep};
 
 use crate::{Engine, EngineId, EngineLoad, Engines};
@@ -26,7 +26,7 @@ const KV_USAGE_MARGIN: f64 = 0.1;
 
 /// The requests of all pickers.
 pub trait KnownRequests: Send + Sync {
-    fn at_engine(&self, engine: EngineId, sampled_at: Instant) -> InFlight;
+    fn at_engine(&self, engine: EngineId, sampled_at: Instant) -> InFlightLoad;
 
     /// The uncached tokens of the longest prompt that another picker awaits from the engine.
     fn longest_prompt_elsewhere(&self, _engine: EngineId) -> u32 {
@@ -100,7 +100,7 @@ impl Engine {
             return false;
         };
         let has_failed = self.scrape_failures.load(Relaxed) > 0 || self.has_refused_lately();
-        if has_failed || self.has_trouble() || self.cause().is_some() {
+        if has_failed || self.is_likely_to_fail() || self.cause().is_some() {
             return false;
         }
 

@@ -1,4 +1,4 @@
-//! Listings of all engines' models that clients' requests ask for.
+//! Refreshes all engines' lists of models on demand, such as when a request names an unknown model.
 //!
 //! One task of the monitor makes these listings, one at a time and within a budget. A request only
 //! asks for the next listing and waits for it. So neither many requests nor cancelled ones add to

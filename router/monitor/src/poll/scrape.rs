@@ -274,14 +274,14 @@ mod tests {
     use std::sync::Arc;
 
     use parking_lot::Mutex;
-    use router_cost::{InFlight, Load, Policy};
+    use router_cost::{InFlightLoad, Load, Policy};
 
     use super::*;
     use crate::poll::ScrapePace;
     use crate::{EngineId, KnownRequests};
 
-    impl KnownRequests for Mutex<InFlight> {
-        fn at_engine(&self, _: EngineId, _: Instant) -> InFlight {
+    impl KnownRequests for Mutex<InFlightLoad> {
+        fn at_engine(&self, _: EngineId, _: Instant) -> InFlightLoad {
             *self.lock()
         }
     }
@@ -289,7 +289,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn scraping_slows_after_three_steady_samples_until_a_request_arrives() {
         let engine = Engine::at(([10, 0, 0, 1], 80).into());
-        let known = Arc::new(Mutex::new(InFlight::default()));
+        let known = Arc::new(Mutex::new(InFlightLoad::default()));
         let pace = ScrapePace::new(Arc::clone(&known) as _, &Policy::default());
         engine.shared.pace.get_or_init(|| pace);
         engine.shared.is_large.store(true, Relaxed);

@@ -48,14 +48,14 @@ struct SharedSample {
     engine: u64,
     /// Since the scrape began.
     age_us: u64,
-    /// [`Sharing::checked`] of the reader.
+    /// [`ScrapeSharingState::checked`] of the reader.
     checked: Option<u64>,
     sample: EngineLoad,
 }
 
 /// Who reads one engine.
 #[derive(Debug, Default)]
-pub(crate) struct Sharing {
+pub(crate) struct ScrapeSharingState {
     /// This picker's last sample, until it is sent.
     pub(crate) unsent: Option<Arc<EngineLoad>>,
     /// Until then another picker reads the engine.
@@ -66,7 +66,7 @@ pub(crate) struct Sharing {
     reader_agrees: bool,
 }
 
-impl Sharing {
+impl ScrapeSharingState {
     fn covered_until(&self, grace: Duration) -> Option<Instant> {
         let until = self.covered_until?.checked_add(grace);
         until.filter(|until| *until > Instant::now())

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::Engine;
 
-/// How often the certificate of an engine without trouble is verified.
+/// How often the certificate of an engine without failures is verified.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(30);
 /// The rest of the check waits meanwhile, and a plain server may never answer a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);

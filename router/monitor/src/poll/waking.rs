@@ -1,4 +1,5 @@
-//! Engines that wake together are used together.
+//! Polls all sleeping engines together, so that engines that wake at the same time get requests at the same
+//! time.
 //!
 //! A trainer wakes all engines and then sends a burst. Each engine's own polls would find it awake up to
 //! 2 s later, and the first one found would get the whole burst. So one task of the monitor polls all

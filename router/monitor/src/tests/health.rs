@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::health::{Activity, GenerationCheck, Health, PoolEvidence};
+use crate::health::{ReportedActivity, GenerationCheck, Health, PoolRequestOutcomes};
 use crate::{Cause, HealthTier, Outcome, PromptSize};
 
 struct Watched {
     health: Health,
-    evidence: PoolEvidence,
+    evidence: PoolRequestOutcomes,
     now: Instant,
 }
 
@@ -18,12 +18,12 @@ impl Watched {
     fn up(running: Option<u32>) -> Self {
         let (mut health, now) = (Health::default(), Instant::now());
         health.contact.heard(now);
-        health.progress.activity = running.map(|running| Activity {
+        health.progress.activity = running.map(|running| ReportedActivity {
             running,
             waiting: 0,
             counts_tokens: true,
         });
-        let evidence = PoolEvidence::default();
+        let evidence = PoolRequestOutcomes::default();
         let mut watched = Self {
             health,
             evidence,
@@ -51,7 +51,7 @@ fn prompt(tokens: u32, is_streamed: bool) -> PromptSize {
     PromptSize {
         tokens,
         is_streamed,
-        has_media: false,
+        is_multimodal: false,
     }
 }
 
@@ -59,7 +59,7 @@ fn prompt(tokens: u32, is_streamed: bool) -> PromptSize {
 fn failures_mark_an_engine_as_failing_only_if_another_serves() {
     let mut engine = Watched::up(Some(0));
     engine.fail(50);
-    assert_eq!(engine.after(0), (None, HealthTier::Doubted));
+    assert_eq!(engine.after(0), (None, HealthTier::Degraded));
     assert_eq!(engine.after(2), (None, HealthTier::Healthy));
 
     engine.evidence.served += 1;
@@ -216,9 +216,9 @@ fn single_request_times_out_at_a_stalled_engine() {
 }
 
 #[test]
-fn media_requests_get_a_longer_stall_timeout_while_nothing_runs() {
+fn multimodal_requests_get_a_longer_stall_timeout_while_nothing_runs() {
     let video = PromptSize {
-        has_media: true,
+        is_multimodal: true,
         ..prompt(20, true)
     };
     for (running, after_a_minute) in [(0, None), (4, Some(Cause::NoProgress))] {

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use router_cost::{InFlight, Load, Policy};
+use router_cost::{InFlightLoad, Load, Policy};
 use tokio::time::Instant;
 
 use super::polls::unasked;
@@ -13,12 +13,12 @@ struct Situation {
     engines: u8,
     steady_samples: u32,
     sample: EngineLoad,
-    known: InFlight,
+    known: InFlightLoad,
     policy: Policy,
 }
 
-impl KnownRequests for InFlight {
-    fn at_engine(&self, _: EngineId, _: Instant) -> InFlight {
+impl KnownRequests for InFlightLoad {
+    fn at_engine(&self, _: EngineId, _: Instant) -> InFlightLoad {
         *self
     }
 }
@@ -34,11 +34,11 @@ fn delays_ms(change: impl FnOnce(&mut Situation)) -> [u128; 2] {
             kv_tokens: 100_000,
             ..Load::default()
         }),
-        known: InFlight {
+        known: InFlightLoad {
             requests: 12,
             at_scrape: 10,
             since_scrape: 2,
-            ..InFlight::default()
+            ..InFlightLoad::default()
         },
         policy: Policy::default(),
     };

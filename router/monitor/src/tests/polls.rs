@@ -7,7 +7,7 @@ use std::time::Duration;
 use common_engine::{EngineKey, EngineKind, ModelList};
 use futures::FutureExt;
 use loadtest_scripted_engine::{Answer, TestEngine};
-use router_cost::{InFlight, Load, Policy};
+use router_cost::{InFlightLoad, Load, Policy};
 use router_discovery::{PoolEndpoint, PoolView};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -338,7 +338,7 @@ async fn idle_engine_of_a_large_pool_is_scraped_less_until_it_works_or_dies() {
     let addresses = Vec::from_iter([server.address].into_iter().chain(others));
     let (pool, engines) = unasked(&addresses[..64]);
     let engine = Arc::clone(&engines.current().engines[0]);
-    engines.pace_scrapes(Arc::new(InFlight::default()), &Policy::default());
+    engines.pace_scrapes(Arc::new(InFlightLoad::default()), &Policy::default());
     let delay_after = |samples, running| {
         engine.sampled(EngineLoad::of(Load {
             running,

@@ -2,9 +2,9 @@ use super::TransferKind::{Fetch, Prefill};
 use super::*;
 
 /// `pa` is the transfer from prefill engine `p` to decode engine `a`.
-fn pair(name: &str) -> Part<char> {
+fn pair(name: &str) -> BlamedPart<char> {
     let engines = Vec::from_iter(name.chars());
-    Part::Pair {
+    BlamedPart::Pair {
         kind: Prefill,
         from: engines[0],
         to: engines[1],
@@ -13,8 +13,8 @@ fn pair(name: &str) -> Part<char> {
 
 /// Plays outcomes such as `pa+ pb-`. After `-` another path has served the request, after `?` no
 /// other path was tried, and after `!` the request has failed everywhere.
-fn play(outcomes: &str, now: Instant) -> Evidence<char> {
-    let mut evidence = Evidence::default();
+fn play(outcomes: &str, now: Instant) -> PathEvidence<char> {
+    let mut evidence = PathEvidence::default();
     for word in outcomes.split(' ') {
         let outcome = match &word[2..] {
             "+" => {
@@ -30,7 +30,7 @@ fn play(outcomes: &str, now: Instant) -> Evidence<char> {
     evidence
 }
 
-fn avoided(evidence: &Evidence<char>) -> String {
+fn avoided(evidence: &PathEvidence<char>) -> String {
     let mut names: Vec<String> = evidence
         .verdicts()
         .iter()
@@ -97,11 +97,11 @@ fn an_avoided_engine_gets_one_probe_for_all_its_partners() {
 #[test]
 fn path_failures_are_tracked_per_transfer_kind_and_per_peer_model() {
     let now = Instant::now();
-    let model = |model: &str| Part::PeerModel {
+    let model = |model: &str| BlamedPart::PeerModel {
         peer: "ohio".to_owned(),
         model: model.to_owned(),
     };
-    let fetch = Part::Pair {
+    let fetch = BlamedPart::Pair {
         kind: Fetch,
         from: 'p',
         to: 'a',
