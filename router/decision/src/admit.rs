@@ -1,4 +1,5 @@
-//! Step 1: parses a request, and queues it until its limit, the engines and their caches allow it.
+//! Step 1 of a routing decision: parses a request, and queues it if it cannot go to an engine yet. A request
+//! waits while its tenant is at its limit, the engines are saturated, or their KV caches have no room for it.
 //!
 //! | file | has |
 //! |---|---|
@@ -28,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
-use router_cost::Newcomer;
+use router_cost::NewContext;
 use router_discovery::Strategy;
 use router_monitor::{Engines, PoolSnapshot, PromptSize};
 use router_openai::{BodyDecoder, Refused, Steering};
@@ -42,20 +43,20 @@ use crate::memory::PickerMemory;
 use crate::memory::tenants::TenantPermit;
 use crate::objective::{ObjectiveRules, TtftObjective};
 use crate::request::prompt_hashes::PromptHashes;
-use crate::request::{BYTES_PER_TOKEN, ParsedRequest, Parsing, Requirements};
-use crate::updates::{Topic, UpdateNotifier};
+use crate::request::{BYTES_PER_TOKEN, ParsedRequest, BodyParseDepth, Requirements};
+use crate::updates::{LiveViewTopic, UpdateNotifier};
 use crate::{
     DecisionStats, FlowControlSettings, PickerSettings, QueueOutcome, RouteRequest, Scorers,
 };
 
-pub(crate) use queue::WithoutRoom;
-pub(crate) use supply::{Availability, Caches, Capacity, Supply};
+pub(crate) use queue::FullCacheAction;
+pub(crate) use supply::{ModelAvailability, EligibleCaches, FreeCapacity, EngineSupply};
 pub use waiting::QueuedModel;
 pub(crate) use waiting::WaitingCounts;
 
 pub(crate) struct Admitter {
     engines: Arc<Engines>,
-    supply: Arc<dyn Supply>,
+    supply: Arc<dyn EngineSupply>,
     decoder: BodyDecoder,
     queue: Arc<Queue>,
     refuses_connecting_fields: bool,
@@ -70,7 +71,7 @@ pub(crate) struct Admitted<'a> {
     pub(crate) route: RouteRequest,
     pub(crate) parsed: ParsedRequest<'a>,
     pub(crate) requirements: Requirements,
-    /// Empty where only load counts.
+    /// Empty if requests are routed by load alone.
     pub(crate) hashes: PromptHashes,
     /// The pool as it was at the admission.
     pub(crate) snapshot: Arc<PoolSnapshot>,
@@ -83,7 +84,7 @@ pub(crate) struct Admitted<'a> {
     is_objective_waived: bool,
     skips_prefill: bool,
     queued: Duration,
-    /// Later by the time in the queue.
+    /// When the decision began, plus the time in the queue.
     began: Instant,
     /// Flow control has found capacity for the request.
     has_capacity: bool,
@@ -94,7 +95,7 @@ pub(crate) struct Admitted<'a> {
 
 /// Whether a scored request has room in the caches.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Room {
+pub(crate) enum CacheRoomVerdict {
     Here,
     OnlyAtPeers,
     /// The request is queued. [`Admitter::readmit`] waits for it.
@@ -105,7 +106,7 @@ impl Admitter {
     pub(crate) fn new(
         settings: &PickerSettings,
         engines: &Arc<Engines>,
-        supply: Arc<dyn Supply>,
+        supply: Arc<dyn EngineSupply>,
         memory: &PickerMemory,
         scorers: &Arc<Scorers>,
         stats: &Arc<DecisionStats>,
@@ -148,9 +149,9 @@ impl Admitter {
         AbortOnDropHandle::new(tokio::spawn(dispatching))
     }
 
-    pub(crate) fn topics(&self) -> Vec<Box<dyn Topic>> {
+    pub(crate) fn topics(&self) -> Vec<Box<dyn LiveViewTopic>> {
         let queue = &self.queue;
-        let mut topics: Vec<Box<dyn Topic>> = vec![Box::new(QueueTopic::new(Arc::clone(queue)))];
+        let mut topics: Vec<Box<dyn LiveViewTopic>> = vec![Box::new(QueueTopic::new(Arc::clone(queue)))];
         if self.flow_control().by_cache {
             topics.push(Box::new(queue.ages.clone()));
             topics.push(Box::new(queue.evictions.clone()));
@@ -163,7 +164,7 @@ impl Admitter {
         &self,
         pool: Option<usize>,
         route: RouteRequest,
-        parsing: Parsing,
+        parsing: BodyParseDepth,
     ) -> Result<Admitted<'_>, Refused> {
         let began = Instant::now();
         self.check_connecting_fields(&route).await?;
@@ -185,20 +186,20 @@ impl Admitter {
         Ok(request)
     }
 
-    /// Reserves room for a newcomer to the caches, or does as `without_room` says.
+    /// Reserves room in the caches for a new context, or does as `without_room` says.
     pub(crate) fn reserve_room<'a>(
         &'a self,
         request: &mut Admitted<'a>,
-        newcomer: Newcomer,
-        without_room: WithoutRoom,
-    ) -> Result<Room, Refused> {
+        new_context: NewContext,
+        without_room: FullCacheAction,
+    ) -> Result<CacheRoomVerdict, Refused> {
         let earlier_wait = request
             .queue_handle
             .as_ref()
-            .filter(|handle| handle.is_newcomer());
+            .filter(|handle| handle.is_new_context());
         if let Some(handle) = earlier_wait {
             if handle.has_room {
-                return Ok(Room::Here);
+                return Ok(CacheRoomVerdict::Here);
             }
             handle.save_age();
         }
@@ -209,23 +210,23 @@ impl Admitter {
         entry.is_charged = !request.queued.is_zero();
 
         let hashes = &request.hashes;
-        let entered = self.queue.enter_newcomer(
+        let entered = self.queue.enter_new_context(
             entry,
-            newcomer,
+            new_context,
             hashes.of_request(),
             hashes.conversation,
             without_room,
         )?;
         let Some(handle) = entered else {
-            return Ok(Room::OnlyAtPeers);
+            return Ok(CacheRoomVerdict::OnlyAtPeers);
         };
 
         if handle.is_waiting() {
             request.queue_handle = Some(handle);
-            Ok(Room::Awaited)
+            Ok(CacheRoomVerdict::Awaited)
         } else {
             request.room_handle = Some(handle);
-            Ok(Room::Here)
+            Ok(CacheRoomVerdict::Here)
         }
     }
 
@@ -233,7 +234,7 @@ impl Admitter {
     pub(crate) async fn readmit<'a>(
         &'a self,
         mut request: Admitted<'a>,
-        parsing: Parsing,
+        parsing: BodyParseDepth,
     ) -> Result<Admitted<'a>, Refused> {
         while request.is_waiting() {
             let awaited_model = request.model().to_owned();
@@ -253,7 +254,7 @@ impl Admitter {
     async fn wait_and_parse<'a>(
         &'a self,
         mut request: Admitted<'a>,
-        parsing: Parsing,
+        parsing: BodyParseDepth,
     ) -> Result<Admitted<'a>, Refused> {
         let Some(mut handle) = request.queue_handle.take() else {
             return Ok(request);
@@ -316,7 +317,7 @@ impl Admitter {
         &self,
         pool: Option<usize>,
         route: RouteRequest,
-        parsing: Parsing,
+        parsing: BodyParseDepth,
         began: Instant,
     ) -> Result<Admitted<'_>, Refused> {
         let snapshot = self.engines.of_pool(pool);
@@ -369,7 +370,7 @@ impl Admitter {
         Ok(())
     }
 
-    /// `None` if the request passes the queue by, as one does that has no body or computes nothing.
+    /// `None` if the request bypasses the queue, such as one that has no body or computes nothing.
     fn enter(&self, request: &Admitted<'_>) -> Result<Option<QueueHandle<'_>>, Refused> {
         let route = &request.route;
         let is_limited = self.flow_control().enabled || route.key_limit().is_some();
@@ -424,7 +425,7 @@ impl Admitted<'_> {
         let prompt = PromptSize {
             tokens: missing_tokens,
             is_streamed: self.parsed.is_streamed(),
-            has_media: self.parsed.has_media(),
+            is_multimodal: self.parsed.is_multimodal(),
         };
         Some(self.parsed.is_scored().then_some(prompt))
     }

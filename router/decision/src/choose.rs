@@ -11,12 +11,12 @@
 //! | `p2p.rs` | the tokens that a candidate could fetch from a P2P source |
 //! | `prefill.rs` | a second comparison, among prefill engines |
 //!
-//! `newcomer.rs` uses the same prefixes to find the requests that need room in the caches.
+//! `new_context.rs` uses the same prefixes to find the requests that need room in the caches.
 
 mod assignment;
 mod cached_prefix;
 mod comparison;
-mod newcomer;
+mod new_context;
 mod p2p;
 mod peers;
 mod prefill;
@@ -24,19 +24,19 @@ mod ranks;
 
 use std::sync::Arc;
 
-use router_cost::{Newcomer, Policy, WaitLimit};
+use router_cost::{NewContext, Policy, WaitLimit};
 use router_monitor::{Engine, Path};
 use router_openai::{RESERVE, Refused, RefusedKind};
 
 use self::comparison::Comparison;
 use self::prefill::PrefillRules;
 use crate::admit::Admitted;
-use crate::filter::Eligible;
+use crate::filter::EligibleEngines;
 use crate::memory::PickerMemory;
 use crate::prefix::Matched;
 use crate::{FetchSettings, P2pSource, PickerSettings};
 
-pub(crate) use assignment::{Assignment, Considered};
+pub(crate) use assignment::{Assignment, ComparedEndpoint};
 pub(crate) use p2p::shared_p2p_port;
 
 pub(crate) struct Chooser {
@@ -72,7 +72,7 @@ impl Chooser {
     }
 
     /// `Some` if the request would add a conversation to the caches of this cluster.
-    pub(crate) fn newcomer(&self, request: &Admitted<'_>, matched: &Matched) -> Option<Newcomer> {
+    pub(crate) fn new_context(&self, request: &Admitted<'_>, matched: &Matched) -> Option<NewContext> {
         // The prompt of a client's own KV transfer has been computed, and a reservation computes none.
         let adds_nothing = !request.parsed.is_scored()
             || request.has_kv_transfer
@@ -85,7 +85,7 @@ impl Chooser {
         let own = eligible.decode.iter();
         let own = own.take_while(|engine| engine.peer().is_none());
         let engines: Vec<_> = own.chain(&eligible.prefill).collect();
-        newcomer::find(&self.memory, request, &matched.prompt, &engines)
+        new_context::find(&self.memory, request, &matched.prompt, &engines)
     }
 
     /// Refuses a sheddable request if all engines are saturated, one that would wait beyond its objective, and
@@ -155,7 +155,7 @@ impl Choice {
 }
 
 /// Tells llm-d's coordinator which endpoint would compute the prompt. It sends the request itself.
-fn reserve(comparison: &Comparison<'_>, eligible: &Eligible, priority: i32) -> Refused {
+fn reserve(comparison: &Comparison<'_>, eligible: &EligibleEngines, priority: i32) -> Refused {
     let engines = if eligible.prefill.is_empty() {
         &eligible.decode
     } else {

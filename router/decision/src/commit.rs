@@ -1,4 +1,5 @@
-//! Step 5: makes a choice known, and tells the front end what to send. This step cannot fail.
+//! Step 5 of a routing decision: records and reports the chosen engine, and tells the front end what to send.
+//! This step cannot fail.
 //!
 //! | file | tells |
 //! |---|---|
@@ -23,7 +24,7 @@ use self::engine_request::{EngineRequest, EngineRequestRules};
 use self::routes::RouteRecorder;
 use crate::admit::Admitted;
 use crate::choose::{Assignment, Choice};
-use crate::filter::Eligible;
+use crate::filter::EligibleEngines;
 use crate::lifecycle::{Committed, PrefillPrompt, observe};
 use crate::memory::PickerMemory;
 use crate::memory::in_flight::InFlightTracker;
@@ -31,10 +32,10 @@ use crate::prefix::{Matched, ScoredPrompt};
 use crate::scorer_client::DecisionReport;
 use crate::{
     ClusterHop, DecisionStats, ObjectiveOutcome, P2pSource, PickerSettings, Prefill, Routed,
-    Scorers, Transfers, stable_hash,
+    Scorers, KvTransferPlan, stable_hash,
 };
 
-pub(crate) use report::RequestSummary;
+pub(crate) use report::RefusedRequestSummary;
 pub(crate) use requester::Requester;
 
 pub(crate) struct Committer {
@@ -48,11 +49,11 @@ pub(crate) struct Committer {
     transfers_kv: bool,
 }
 
-/// A whole decision, for those that explain it.
+/// The inputs and the result of a decision, for its log lines and its report.
 struct Decision<'a> {
     request: &'a Admitted<'a>,
     prompt: &'a ScoredPrompt,
-    eligible: &'a Eligible,
+    eligible: &'a EligibleEngines,
     choice: &'a Choice,
     /// Without the time in the queue.
     took: Duration,
@@ -103,7 +104,7 @@ impl Committer {
         let computed_tokens = choice.computing().prompt_tokens;
         let prefill_prompt = || PrefillPrompt {
             tokens: computed_tokens,
-            has_media: request.parsed.has_media(),
+            is_multimodal: request.parsed.is_multimodal(),
             in_flight: Arc::clone(&self.in_flight),
             scorers: Arc::clone(&self.scorers),
         };
@@ -175,7 +176,7 @@ impl Committer {
     }
 
     /// Counts, and lets `kvatlas why` show, a request that a step or the front end has refused.
-    pub(crate) fn report_refusal(&self, request: RequestSummary, kind: RefusedKind) {
+    pub(crate) fn report_refusal(&self, request: RefusedRequestSummary, kind: RefusedKind) {
         // These answer a query of llm-d's coordinator, and the request itself follows.
         if !matches!(kind, RefusedKind::Reserved | RefusedKind::NotCached) {
             self.stats.responded(kind.status());
@@ -264,24 +265,24 @@ fn transfers(
     source: Option<P2pSource>,
     prefill: Option<Prefill>,
     prompt: Option<PrefillPrompt>,
-) -> Option<Box<Transfers>> {
+) -> Option<Box<KvTransferPlan>> {
     if source.is_none() && prompt.is_none() {
         return None;
     }
 
     let (text, _) = request.parsed.text()?;
-    Some(Box::new(Transfers {
+    Some(Box::new(KvTransferPlan {
         source,
         prefill,
         is_streamed: request.parsed.is_streamed(),
-        has_media: request.parsed.has_media(),
+        is_multimodal: request.parsed.is_multimodal(),
         body: changes.body.as_ref().unwrap_or(text).clone(),
         path: request.parsed.path,
         prompt,
     }))
 }
 
-fn cluster_hop(request: &Admitted<'_>, eligible: &Eligible, chosen: &Assignment) -> ClusterHop {
+fn cluster_hop(request: &Admitted<'_>, eligible: &EligibleEngines, chosen: &Assignment) -> ClusterHop {
     // Any healthy engine of this cluster will do if the peer is lost. The hash spreads the requests.
     let mut local_fallback = None;
     if chosen.engine().peer().is_some() {

@@ -1,4 +1,4 @@
-//! Runs the steps of a decision.
+//! Routes one request by running the five steps: admit, filter, prefix, choose and commit.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,16 +16,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument, info_span};
 
-use crate::admit::{Admitted, Admitter, Room, WithoutRoom};
+use crate::admit::{Admitted, Admitter, CacheRoomVerdict, FullCacheAction};
 use crate::choose::{Chooser, shared_p2p_port};
-use crate::commit::{Committer, RequestSummary, Requester};
+use crate::commit::{Committer, RefusedRequestSummary, Requester};
 use crate::filter::Filter;
-use crate::live::{self, Backlogs, LiveParts, OtherPickers};
+use crate::live::{self, Backlogs, UpdateTaskInputs, OtherPickers};
 use crate::memory::{PickerMemory, Placement, saved_prompts};
-use crate::needs::{ModelNeed, Needs};
+use crate::needs::{ModelScalingSignal, AutoscalingInputs};
 use crate::prefix::{Matched, PrefixMatcher};
 use crate::{
-    Decide, DecisionStats, EngineUse, FatalRequests, KnownClient, PickerSettings, QueuedModel,
+    Decide, DecisionStats, ContextsAtEngine, FatalRequests, KnownClient, PickerSettings, QueuedModel,
     RouteRequest, Routed, ScoreError, Scorers,
 };
 
@@ -56,8 +56,8 @@ impl Decider {
         &self,
         pool: Option<usize>,
         route: RouteRequest,
-        without_room: WithoutRoom,
-        summary: &mut RequestSummary,
+        without_room: FullCacheAction,
+        summary: &mut RefusedRequestSummary,
     ) -> Result<Routed, Refused> {
         // Parse the request, and queue it while its tenant is at its limit or its engines are saturated.
         let parsing = self.matcher.parsing();
@@ -74,9 +74,9 @@ impl Decider {
 
             // A new or evicted conversation goes back to the queue while the caches are full.
             match self.reserve_room(&mut request, &matched, without_room)? {
-                Room::Here => break matched,
-                Room::OnlyAtPeers => break only_peers(matched),
-                Room::Awaited => drop(matched),
+                CacheRoomVerdict::Here => break matched,
+                CacheRoomVerdict::OnlyAtPeers => break only_peers(matched),
+                CacheRoomVerdict::Awaited => drop(matched),
             }
 
             // The box keeps this rare future from enlarging that of every request.
@@ -95,25 +95,25 @@ impl Decider {
         &'a self,
         request: &mut Admitted<'a>,
         matched: &Matched,
-        mut without_room: WithoutRoom,
-    ) -> Result<Room, Refused> {
+        mut without_room: FullCacheAction,
+    ) -> Result<CacheRoomVerdict, Refused> {
         if !self.settings.flow_control.by_cache {
-            return Ok(Room::Here);
+            return Ok(CacheRoomVerdict::Here);
         }
-        let Some(newcomer) = self.chooser.newcomer(request, matched) else {
-            return Ok(Room::Here);
+        let Some(new_context) = self.chooser.new_context(request, matched) else {
+            return Ok(CacheRoomVerdict::Here);
         };
 
         if matched.eligible.decode.iter().any(is_peer) {
-            without_room = WithoutRoom::GoToPeer;
+            without_room = FullCacheAction::GoToPeer;
         }
-        self.admitter.reserve_room(request, newcomer, without_room)
+        self.admitter.reserve_room(request, new_context, without_room)
     }
 
     /// As [`Decide::decide`], but a request that would wait for room in the caches is refused. Its time until
     /// the next try counts as a wait.
     pub fn decide_unheld(&self, route: RouteRequest) -> BoxFuture<'_, Result<Routed, Refused>> {
-        Box::pin(self.decide_in(None, route, WithoutRoom::BeRefused))
+        Box::pin(self.decide_in(None, route, FullCacheAction::BeRefused))
     }
 
     /// Runs the steps in a span, and reports a refusal. Without a `pool`, all engines count.
@@ -121,13 +121,13 @@ impl Decider {
         &self,
         pool: Option<usize>,
         route: RouteRequest,
-        without_room: WithoutRoom,
+        without_room: FullCacheAction,
     ) -> Result<Routed, Refused> {
         let span = info_span!(target: SPANS, "pick");
         adopt_parent(&span, |name| route.headers.get(name));
 
         let requester = Requester::of_route(&route);
-        let mut summary = RequestSummary::new(&route.request_id, requester, route.arrived);
+        let mut summary = RefusedRequestSummary::new(&route.request_id, requester, route.arrived);
         summary.has_objective = self
             .admitter
             .objectives
@@ -162,11 +162,11 @@ impl Decider {
         let admitter = Arc::new(admitter);
         let backlogs = own_backlogs(&engines, &admitter);
 
-        let parts = LiveParts {
+        let parts = UpdateTaskInputs {
             engines: &engines,
             in_flight: &memory.in_flight,
             prefixes: &memory.prefixes,
-            media: &memory.media,
+            multimodal: &memory.multimodal,
             fatal: &memory.fatal,
             queues: admitter.topics(),
             backlogs: &backlogs,
@@ -252,8 +252,8 @@ impl Decider {
 
     /// What the traffic of all pickers asks of the engines, by pool, model and role.
     #[must_use]
-    pub fn needs(&self) -> Vec<ModelNeed> {
-        let needs = Needs {
+    pub fn needs(&self) -> Vec<ModelScalingSignal> {
+        let needs = AutoscalingInputs {
             filter: &self.filter,
             backlogs: &self.backlogs,
             expects_prefill: self.settings.transfers_kv || self.settings.always_prefill,
@@ -267,8 +267,8 @@ impl Decider {
         records.ledger.own_requests(engine.candidate_id()) as u32
     }
 
-    /// What the pickers would lose if the engine went.
-    pub fn use_of(&self, engine: &Engine) -> EngineUse {
+    /// The cached conversations that would be lost if the engine were removed.
+    pub fn use_of(&self, engine: &Engine) -> ContextsAtEngine {
         self.filter.use_of(engine)
     }
 
@@ -334,12 +334,12 @@ fn pool_name(engines: &Engines, pool: Option<usize>, model: &str) -> String {
 #[async_trait]
 impl Decide for Decider {
     async fn decide(&self, route: RouteRequest) -> Result<Routed, Refused> {
-        self.decide_in(None, route, WithoutRoom::Wait).await
+        self.decide_in(None, route, FullCacheAction::Wait).await
     }
 
     fn refused(&self, request_id: &str, client: Option<&KnownClient>, kind: RefusedKind) {
         let requester = client.map(Requester::of_client).unwrap_or_default();
-        let summary = RequestSummary::new(request_id, requester, Instant::now());
+        let summary = RefusedRequestSummary::new(request_id, requester, Instant::now());
         self.committer.report_refusal(summary, kind);
     }
 
@@ -428,7 +428,7 @@ struct PoolDecider {
 impl Decide for PoolDecider {
     async fn decide(&self, route: RouteRequest) -> Result<Routed, Refused> {
         let pool = Some(self.pool);
-        self.decider.decide_in(pool, route, WithoutRoom::Wait).await
+        self.decider.decide_in(pool, route, FullCacheAction::Wait).await
     }
 
     fn refused(&self, request_id: &str, client: Option<&KnownClient>, kind: RefusedKind) {

@@ -18,14 +18,14 @@ use crate::Scorers;
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Asks the scorers to remove departed endpoints from the index.
-pub struct DepartureRemover {
+pub struct DepartedEndpointRemover {
     pub scorers: Arc<Scorers>,
     pub views: watch::Receiver<Arc<PoolView>>,
     /// `epp.cluster`.
     pub cluster: Option<String>,
 }
 
-impl DepartureRemover {
+impl DepartedEndpointRemover {
     /// `connected` has the addresses of the engines that are connected to an ingestor in this
     /// process. Such engines keep their blocks even outside the pool, and the ingestor expires them
     /// after they disconnect.

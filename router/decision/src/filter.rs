@@ -30,16 +30,16 @@ use self::clusters::ClusterFilter;
 use self::eligible_set::{EligibleSet, EligibleSets};
 use self::p2p_sources::DrainedSources;
 use crate::PickerSettings;
-use crate::admit::{Admitted, Availability, Caches, Capacity, Supply};
+use crate::admit::{Admitted, ModelAvailability, EligibleCaches, FreeCapacity, EngineSupply};
 use crate::memory::PickerMemory;
-use crate::memory::media::MediaIds;
+use crate::memory::multimodal::MultimodalItemIds;
 use crate::refusals::{model_away, no_endpoint};
 use crate::request::Requirements;
 
-pub use p2p_sources::EngineUse;
+pub use p2p_sources::ContextsAtEngine;
 pub(crate) use p2p_sources::{can_fetch, can_serve};
 pub(crate) use rules::keep_best;
-pub(crate) use shortlist::{Eligible, Shortlist};
+pub(crate) use shortlist::{EligibleEngines, Shortlist};
 
 pub(crate) struct Filter {
     engines: Arc<Engines>,
@@ -86,7 +86,7 @@ impl Filter {
         let mut shortlist = Shortlist::new(self, set, requirements, request.hashes.conversation)?;
 
         shortlist.add_adapter_users(&request.parsed);
-        shortlist.add_media_holders(&MediaIds::of(&request.route, &request.parsed).omitted);
+        shortlist.add_multimodal_recipients(&MultimodalItemIds::of(&request.route, &request.parsed).omitted);
         shortlist.add_recent_recipients(&request.hashes);
         Ok(shortlist)
     }
@@ -108,13 +108,13 @@ impl Filter {
         }
     }
 
-    pub(crate) fn use_of(&self, engine: &Engine) -> EngineUse {
+    pub(crate) fn use_of(&self, engine: &Engine) -> ContextsAtEngine {
         self.drained_sources.use_of(engine)
     }
 }
 
-impl Supply for Filter {
-    fn capacity(&self, requirements: &Requirements, priority: i32, enough: usize) -> Capacity {
+impl EngineSupply for Filter {
+    fn capacity(&self, requirements: &Requirements, priority: i32, enough: usize) -> FreeCapacity {
         let snapshot = self.engines.of_pool(requirements.pool);
         let counter = CapacityCounter {
             in_flight: &self.memory.in_flight,
@@ -129,9 +129,9 @@ impl Supply for Filter {
 
         // A request that leaves the queue chooses its target again.
         let while_absent = if requirements.has_fallback_model {
-            Capacity::UNLIMITED
+            FreeCapacity::UNLIMITED
         } else {
-            Capacity::NONE
+            FreeCapacity::NONE
         };
 
         let set = self.sets.get(&snapshot, requirements);
@@ -143,12 +143,12 @@ impl Supply for Filter {
                 while_absent
             }
             Ok(shortlist) => counter.count(&shortlist),
-            Err(refused) if refused.kind == RefusedKind::Forbidden => Capacity::UNLIMITED,
+            Err(refused) if refused.kind == RefusedKind::Forbidden => FreeCapacity::UNLIMITED,
             // The request waits, because an endpoint may still become ready.
-            Err(_) if snapshot.engines.is_empty() => Capacity::NONE,
+            Err(_) if snapshot.engines.is_empty() => FreeCapacity::NONE,
             Err(_) if self.absent_models.contains(model) => while_absent,
             // The request need not wait to be refused.
-            Err(_) => Capacity::UNLIMITED,
+            Err(_) => FreeCapacity::UNLIMITED,
         }
     }
 
@@ -159,11 +159,11 @@ impl Supply for Filter {
         self.wait_behind(requirements, priority, ahead)
     }
 
-    fn availability(&self, requirements: &Requirements) -> Availability {
+    fn availability(&self, requirements: &Requirements) -> ModelAvailability {
         let snapshot = self.engines.of_pool(requirements.pool);
         let set = self.sets.get(&snapshot, requirements);
         let Ok(list) = Shortlist::new(self, set, requirements, None) else {
-            return Availability::Expected;
+            return ModelAvailability::Expected;
         };
 
         let model = &requirements.model;
@@ -174,15 +174,15 @@ impl Supply for Filter {
         };
 
         if list.destinations.iter().any(serves) {
-            Availability::Served
+            ModelAvailability::Served
         } else if list.destinations.iter().any(has_model) || self.absent_models.contains(model) {
-            Availability::Expected
+            ModelAvailability::Expected
         } else {
-            Availability::Unknown
+            ModelAvailability::Unknown
         }
     }
 
-    fn caches(&self, requirements: &Requirements) -> Caches {
+    fn caches(&self, requirements: &Requirements) -> EligibleCaches {
         let snapshot = self.engines.of_pool(requirements.pool);
         let set = self.sets.get(&snapshot, requirements);
         let group = if self.always_prefill && !set.prefill.engines.is_empty() {
@@ -191,7 +191,7 @@ impl Supply for Filter {
             &set.decode
         };
 
-        Caches {
+        EligibleCaches {
             engines: group.hash(),
             demand: self.demand_of(group),
         }

@@ -31,6 +31,6 @@ pub(crate) struct RequirementsHash(pub(crate) u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct RequestHash(pub(crate) u64);
 
-/// Equal for the media items of one tenant that have the same `uuid`.
+/// Equal for the multimodal items of one tenant that have the same `uuid`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct MediaHash(pub(crate) u64);
+pub(crate) struct MultimodalItemHash(pub(crate) u64);

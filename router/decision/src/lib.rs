@@ -54,19 +54,19 @@ mod updates;
 pub use admit::QueuedModel;
 pub use decide::{
     ClusterHop, Decide, LIMITED_HEADER, P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS,
-    Routed, SOURCE_HEADER, Transfers,
+    Routed, SOURCE_HEADER, KvTransferPlan,
 };
 pub use decider::Decider;
-pub use departed::DepartureRemover;
-pub use filter::EngineUse;
+pub use departed::DepartedEndpointRemover;
+pub use filter::ContextsAtEngine;
 pub use hash::{TenantHash, stable_hash};
 pub use lifecycle::{
-    End, Explanation, Prefill, RequestEvent, ResponseObserver, can_transfer, needs_prefill,
+    End, RoutingExplanation, Prefill, RequestEvent, ResponseObserver, can_transfer, needs_prefill,
 };
 pub use live::OtherPickers;
 pub use memory::body_hash::BodyHash;
 pub use memory::fatal::{AllowedAttempt, FatalRequests};
-pub use needs::{ModelNeed, Role};
+pub use needs::{ModelScalingSignal, Role};
 pub use refusals::{model_away, no_prefill, unknown_model};
 pub use request::model::REWRITE_HEADER;
 pub use request::prompt_hashes::names_conversation;
@@ -76,10 +76,10 @@ pub use request::{
 };
 pub use scorer_client::{REPORT_INTERVAL, ScoreError, ScorerApi, ScorerRequest, Scorers};
 pub use settings::{
-    FetchSettings, FlowControlSettings, PickerSettings, PoolSettings, ServeSettings, StrategyKind,
+    FetchSettings, FlowControlSettings, PickerSettings, PoolSettings, ExtProcSettings, StrategyKind,
 };
 pub use stats::{
-    DecisionStats, FallbackReason, Mode, ModelStats, ObjectiveOutcome, PredictionStats,
+    DecisionStats, FallbackReason, DecisionMode, ModelStats, ObjectiveOutcome, PredictionStats,
     QueueOutcome, QueueStats, ScorerStats, StatsByModel,
 };
 

@@ -24,9 +24,9 @@ use crate::memory::prefixes::PendingPrefix;
 use crate::memory::tenants::TenantPermit;
 use crate::objective::TtftObjective;
 use crate::scorer_client::DecisionReport;
-use crate::{DecisionStats, Mode, Scorers};
+use crate::{DecisionStats, DecisionMode, Scorers};
 
-pub use observer::{Explanation, RequestEvent, ResponseObserver};
+pub use observer::{RoutingExplanation, RequestEvent, ResponseObserver};
 pub use prefill::{Prefill, can_transfer, needs_prefill};
 pub(crate) use prefill::{PrefillPrompt, is_sglang, prefill_attempt};
 pub use router_openai::End;
@@ -44,7 +44,7 @@ pub(crate) struct Committed {
     /// generated.
     pub(crate) work: Option<Option<PromptSize>>,
 
-    pub(crate) mode: Mode,
+    pub(crate) mode: DecisionMode,
     /// The whole prompt was compared by its tokens.
     pub(crate) is_exact: bool,
     pub(crate) reason: &'static str,

@@ -1,4 +1,5 @@
-//! This picker's part of the live view, and its use of the other pickers' parts.
+//! Exchanges state with the other pickers (router replicas), so that they route like one. This exchange is the
+//! *live view*, and each kind of state is a *topic*.
 //!
 //! One task sends and receives for all topics, so no request waits for it:
 //!
@@ -10,19 +11,19 @@
 //! | backlogs | `live/backlogs.rs` | how many requests wait here, by model |
 //! | ages | `admit/cache_room/ages.rs` | for how long refused requests have waited for room |
 //! | evictions | `admit/cache_room/evictions.rs` | which contexts were found evicted |
-//! | media | `live/media.rs` | which engines have received media with a `uuid` |
+//! | multimodal | `live/multimodal.rs` | which engines have received multimodal items with a `uuid` |
 //! | attempts | `live/attempts.rs` | with which bodies engines have failed |
 //! | adapters | `live/adapters.rs` | which LoRA adapters operators have loaded and unloaded |
 //! | connector probes | `live/connector_probes.rs` | which unknown KV connectors no other picker should try |
 //!
-//! `live/inquiries.rs` has what one picker asks of others. `common/live` carries all of it.
+//! `live/picker_queries.rs` has what one picker asks of others. `common/live` carries all of it.
 
 mod adapters;
 mod attempts;
 mod backlogs;
 mod connector_probes;
-mod inquiries;
-mod media;
+mod picker_queries;
+mod multimodal;
 mod prompts;
 mod requests;
 mod samples;
@@ -39,34 +40,34 @@ use router_monitor::{EngineKeys, Engines, SampleExchange};
 use tokio::time::{Instant, sleep_until};
 
 use self::adapters::AdaptersTopic;
-use self::attempts::AttemptsTopic;
+use self::attempts::FatalAttemptsTopic;
 use self::backlogs::BacklogTopic;
 use self::connector_probes::ConnectorProbesTopic;
-use self::media::MediaTopic;
+use self::multimodal::MultimodalTopic;
 use self::requests::RequestsTopic;
 use self::samples::SamplesTopic;
 use crate::memory::fatal::FatalRequests;
 use crate::memory::in_flight::InFlightTracker;
-use crate::memory::media::MediaMemory;
+use crate::memory::multimodal::MultimodalItemLocations;
 use crate::memory::prefixes::PrefixMemory;
-use crate::updates::{Origin, Topic, UpdateNotifier};
+use crate::updates::{UpdateOrigin, LiveViewTopic, UpdateNotifier};
 use crate::{PickerSettings, Scorers, stable_hash};
 
 pub(crate) use backlogs::Backlogs;
-pub use inquiries::OtherPickers;
+pub use picker_queries::OtherPickers;
 
 /// A picker without others only follows its pool's name, and discards its updates.
 const INTERVAL_ALONE: Duration = Duration::from_millis(100);
 
 /// What the task is made of.
-pub(crate) struct LiveParts<'a> {
+pub(crate) struct UpdateTaskInputs<'a> {
     pub(crate) engines: &'a Arc<Engines>,
     pub(crate) in_flight: &'a Arc<InFlightTracker>,
     pub(crate) prefixes: &'a Arc<PrefixMemory>,
-    pub(crate) media: &'a Arc<MediaMemory>,
+    pub(crate) multimodal: &'a Arc<MultimodalItemLocations>,
     pub(crate) fatal: &'a Arc<FatalRequests>,
     /// Those of flow control and of admission by cache.
-    pub(crate) queues: Vec<Box<dyn Topic>>,
+    pub(crate) queues: Vec<Box<dyn LiveViewTopic>>,
     pub(crate) backlogs: &'a Backlogs,
     pub(crate) notifier: &'a Arc<UpdateNotifier>,
 }
@@ -75,7 +76,7 @@ pub(crate) struct LiveParts<'a> {
 pub(crate) fn start(
     scorers: &Scorers,
     settings: &PickerSettings,
-    parts: LiveParts<'_>,
+    parts: UpdateTaskInputs<'_>,
 ) -> Arc<OtherPickers> {
     let member = scorers.member();
     let engines = parts.engines;
@@ -97,9 +98,9 @@ pub(crate) fn start(
         scorers.stats().other_pickers_requests.clone(),
     )));
     topics.push(Box::new(SamplesTopic::new(keys(), member.id(), settings)));
-    topics.push(Box::new(MediaTopic::new(Arc::clone(parts.media), keys())));
+    topics.push(Box::new(MultimodalTopic::new(Arc::clone(parts.multimodal), keys())));
     topics.push(Box::new(AdaptersTopic::new(Arc::clone(engines))));
-    topics.push(Box::new(AttemptsTopic::new(
+    topics.push(Box::new(FatalAttemptsTopic::new(
         Arc::clone(parts.fatal),
         keys(),
     )));
@@ -137,7 +138,7 @@ fn group_of(cluster: Option<&str>, engines: &Engines) -> u64 {
 
 struct UpdateTask {
     exchange: Exchange,
-    topics: Vec<Box<dyn Topic>>,
+    topics: Vec<Box<dyn LiveViewTopic>>,
     others: Arc<OtherPickers>,
     engines: Arc<Engines>,
     cluster: Option<String>,
@@ -228,7 +229,7 @@ impl UpdateTask {
     }
 
     fn read(&mut self, update: Update, is_whole: bool) {
-        let origin = Origin {
+        let origin = UpdateOrigin {
             picker: update.from,
             sent_at: update.sent_at,
             is_whole,

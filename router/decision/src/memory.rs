@@ -7,7 +7,7 @@
 pub(crate) mod body_hash;
 pub(crate) mod fatal;
 pub(crate) mod in_flight;
-pub(crate) mod media;
+pub(crate) mod multimodal;
 pub(crate) mod prefixes;
 pub(crate) mod saved_prompts;
 pub(crate) mod tenants;
@@ -22,7 +22,7 @@ use router_monitor::EngineId;
 
 use self::fatal::FatalRequests;
 use self::in_flight::InFlightTracker;
-use self::media::MediaMemory;
+use self::multimodal::MultimodalItemLocations;
 use self::prefixes::PrefixMemory;
 use crate::PickerSettings;
 use crate::updates::UpdateNotifier;
@@ -36,8 +36,8 @@ const ADAPTERS_MAX: usize = 16_384;
 pub(crate) struct PickerMemory {
     pub(crate) in_flight: Arc<InFlightTracker>,
     pub(crate) prefixes: Arc<PrefixMemory>,
-    pub(crate) adapter_users: AdapterUsers,
-    pub(crate) media: Arc<MediaMemory>,
+    pub(crate) adapter_users: RecentAdapterEngines,
+    pub(crate) multimodal: Arc<MultimodalItemLocations>,
     pub(crate) fatal: Arc<FatalRequests>,
     picks: AtomicU64,
 }
@@ -47,8 +47,8 @@ impl PickerMemory {
         Self {
             in_flight: InFlightTracker::new(settings.policy, Arc::clone(notifier)),
             prefixes: PrefixMemory::new(settings.speculation),
-            adapter_users: AdapterUsers(Mutex::new(Cache::new(ADAPTERS_MAX))),
-            media: MediaMemory::new(Arc::clone(notifier)),
+            adapter_users: RecentAdapterEngines(Mutex::new(Cache::new(ADAPTERS_MAX))),
+            multimodal: MultimodalItemLocations::new(Arc::clone(notifier)),
             fatal: FatalRequests::new(Arc::clone(notifier)),
             picks: AtomicU64::new(0),
         }
@@ -69,9 +69,9 @@ impl PickerMemory {
 pub(crate) type Placement = router_cost::Placement<EngineId>;
 
 /// The engines that last got a request for each LoRA adapter, the newest first.
-pub(crate) struct AdapterUsers(Mutex<Cache<AdapterId, Vec<EngineId>>>);
+pub(crate) struct RecentAdapterEngines(Mutex<Cache<AdapterId, Vec<EngineId>>>);
 
-impl AdapterUsers {
+impl RecentAdapterEngines {
     pub(crate) fn of(&self, adapter: AdapterId) -> Vec<EngineId> {
         self.0.lock().get(&adapter).cloned().unwrap_or_default()
     }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use router_cost::{Backlog, Demand};
+use router_cost::{PickerBacklog, EngineGroupDemand};
 use router_monitor::{Engine, PoolSnapshot};
 
 use crate::filter::Filter;
@@ -22,14 +22,14 @@ pub enum Role {
 
 /// What the traffic asks of the engines of one model and role in one pool.
 #[derive(Debug, Clone)]
-pub struct ModelNeed {
+pub struct ModelScalingSignal {
     pub pool: String,
     /// A base model; empty for engines that list none.
     pub model: String,
     pub role: Role,
-    pub demand: Demand,
+    pub demand: EngineGroupDemand,
     /// The model's requests at all pickers.
-    pub backlog: Backlog,
+    pub backlog: PickerBacklog,
 }
 
 impl Role {
@@ -42,7 +42,7 @@ impl Role {
     }
 }
 
-impl ModelNeed {
+impl ModelScalingSignal {
     #[must_use]
     pub fn engines_needed(&self) -> f64 {
         self.demand.engines_needed(self.backlog)
@@ -63,15 +63,15 @@ impl ModelNeed {
 type Groups = BTreeMap<String, Vec<Arc<Engine>>>;
 
 /// What the needs are computed from.
-pub(crate) struct Needs<'a> {
+pub(crate) struct AutoscalingInputs<'a> {
     pub(crate) filter: &'a Filter,
     pub(crate) backlogs: &'a Backlogs,
     /// The settings provide for prefill engines, so that role has a need even without any.
     pub(crate) expects_prefill: bool,
 }
 
-impl Needs<'_> {
-    pub(crate) fn of_all_pools(&self, snapshot: &Arc<PoolSnapshot>) -> Vec<ModelNeed> {
+impl AutoscalingInputs<'_> {
+    pub(crate) fn of_all_pools(&self, snapshot: &Arc<PoolSnapshot>) -> Vec<ModelScalingSignal> {
         // A picker that has yet to read its pool must not say that no engine is needed.
         if !snapshot.view.synced {
             return Vec::new();
@@ -103,9 +103,9 @@ impl Needs<'_> {
         &self,
         pool: &PoolSnapshot,
         decode: &Groups,
-        waiting: &BTreeMap<String, Backlog>,
-    ) -> Vec<ModelNeed> {
-        let mut backlogs = BTreeMap::<&str, Backlog>::new();
+        waiting: &BTreeMap<String, PickerBacklog>,
+    ) -> Vec<ModelScalingSignal> {
+        let mut backlogs = BTreeMap::<&str, PickerBacklog>::new();
         for (name, backlog) in waiting {
             for model in self.models_serving(name, decode) {
                 *backlogs.entry(model).or_default() += *backlog;
@@ -118,7 +118,7 @@ impl Needs<'_> {
         let mut needs = Vec::new();
         for (model, engines) in decode {
             let mut add = |role, demand| {
-                needs.push(ModelNeed {
+                needs.push(ModelScalingSignal {
                     pool: pool.view.pool.clone(),
                     model: model.clone(),
                     role,

@@ -1,5 +1,7 @@
-//! A request's objective for its first token. `admit` holds the request's wait in the queue against it, and
-//! `choose` the wait at an engine. The time for the request's own prompt is no reason to refuse it.
+//! A request's objective for its time to first token (TTFT). A request that would wait longer is refused.
+//!
+//! `admit` checks the wait in the picker's queue, and `choose` the wait at an engine. The time to compute the
+//! request's own prompt is no reason to refuse it.
 
 use std::time::Duration;
 

@@ -29,12 +29,12 @@ use self::compat::OlderScorers;
 use self::names::EngineNames;
 use self::query::Query;
 use crate::admit::Admitted;
-use crate::filter::{Eligible, Shortlist};
+use crate::filter::{EligibleEngines, Shortlist};
 use crate::memory::PickerMemory;
-use crate::request::Parsing;
-use crate::{DecisionStats, Mode, PickerSettings, Scorers};
+use crate::request::BodyParseDepth;
+use crate::{DecisionStats, DecisionMode, PickerSettings, Scorers};
 
-pub(crate) use holdings::Holdings;
+pub(crate) use holdings::ScoresByEndpoint;
 pub(crate) use scored::ScoredPrompt;
 
 /// Engines announce their first blocks after their first requests. If this many have brought no
@@ -53,7 +53,7 @@ pub(crate) struct PrefixMatcher {
     names: EngineNames,
     older_scorers: OlderScorers,
 
-    /// `epp.cluster`: the rows of other clusters are not this pool's.
+    /// `epp.cluster`: the scores of other clusters are not this pool's.
     cluster: Option<String>,
     timeout: Duration,
     timeout_per_mib: Duration,
@@ -66,10 +66,10 @@ pub(crate) struct PrefixMatcher {
     warned_sizes: Mutex<BTreeSet<(u32, u32)>>,
 }
 
-/// A prompt's scores, and the engines that are still eligible after the time that they took.
+/// A prompt's scores, and the engines that are still eligible once the scores have arrived.
 pub(crate) struct Matched {
     pub(crate) prompt: ScoredPrompt,
-    pub(crate) eligible: Eligible,
+    pub(crate) eligible: EligibleEngines,
 }
 
 impl PrefixMatcher {
@@ -97,11 +97,11 @@ impl PrefixMatcher {
     }
 
     /// How much of the next request's body this step is likely to need.
-    pub(crate) fn parsing(&self) -> Parsing {
+    pub(crate) fn parsing(&self) -> BodyParseDepth {
         if self.wants_document.load(Relaxed) {
-            Parsing::Document
+            BodyParseDepth::Document
         } else {
-            Parsing::Fields
+            BodyParseDepth::Fields
         }
     }
 
@@ -125,15 +125,15 @@ impl PrefixMatcher {
     async fn score(&self, request: &Admitted<'_>, shortlist: &mut Shortlist<'_>) -> ScoredPrompt {
         let bytes = request.parsed.bytes;
         if !request.parsed.is_scored() {
-            return ScoredPrompt::unscored(Mode::Load, bytes);
+            return ScoredPrompt::unscored(DecisionMode::Load, bytes);
         }
 
         match request.strategy() {
-            Strategy::LoadOnly => ScoredPrompt::unscored(Mode::Load, bytes),
+            Strategy::LoadOnly => ScoredPrompt::unscored(DecisionMode::Load, bytes),
             Strategy::Tracking(_) if self.are_routes_needless(request.model()) => {
                 // Where models differ, the prompt's exact length decides whose context is long enough.
                 if self.engines.same_models().is_some() {
-                    return ScoredPrompt::unscored(Mode::Estimated, bytes);
+                    return ScoredPrompt::unscored(DecisionMode::Estimated, bytes);
                 }
                 Query::new(self, request, shortlist)
                     .without_routes()

@@ -57,7 +57,7 @@ pub fn reads_header(name: &str) -> bool {
 
 /// How much of a body is parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Parsing {
+pub(crate) enum BodyParseDepth {
     /// Only the fields that the picker reads.
     Fields,
     /// Also the whole document, which saves a scorer in this process from parsing it again.
@@ -71,7 +71,7 @@ pub(crate) struct ParsedRequest<'a> {
     /// `None` where the body is not read.
     body: Option<ParsedBody<'a>>,
     pub(crate) model: ResolvedModel,
-    /// Bytes that an engine may have to compute. Each media string counts as [`MEDIA_BYTES`].
+    /// Bytes that an engine may have to compute. Each multimodal string counts as [`MEDIA_BYTES`].
     pub(crate) bytes: usize,
 }
 
@@ -92,7 +92,7 @@ impl<'a> ParsedRequest<'a> {
         route: &RouteRequest,
         view: &PoolView,
         decoder: &'a BodyDecoder,
-        parsing: Parsing,
+        parsing: BodyParseDepth,
     ) -> Result<Self, Refused> {
         // Some servers ignore a line end after a path, which would bypass the model's rules.
         if plain_path(&route.path).contains(char::is_control) {
@@ -215,14 +215,14 @@ impl<'a> ParsedRequest<'a> {
         }
     }
 
-    pub(crate) fn has_media(&self) -> bool {
+    pub(crate) fn is_multimodal(&self) -> bool {
         self.text()
             .is_some_and(|(_, fields)| fields.has_media_parts)
     }
 
-    /// The part of [`bytes`](Self::bytes) that follows the type of the prompt's first media part. `None`
+    /// The part of [`bytes`](Self::bytes) that follows the type of the prompt's first multimodal part. `None`
     /// if no such type is found.
-    pub(crate) fn bytes_from_media(&self) -> Option<usize> {
+    pub(crate) fn bytes_from_first_multimodal_item(&self) -> Option<usize> {
         let (text, fields) = self.text()?;
         let prompt = self.prompt_range()?;
         let mut types = fields.media_types.iter();
@@ -402,7 +402,7 @@ impl<'a> ParsedBody<'a> {
         route: &RouteRequest,
         path: ApiPath,
         view: &PoolView,
-        parsing: Parsing,
+        parsing: BodyParseDepth,
     ) -> Result<Option<Self>, Refused> {
         // An engine may or may not honour a `content-encoding` that cannot be decoded here.
         let is_undecoded = !text.decoded && is_encoded(&route.headers);
@@ -414,7 +414,7 @@ impl<'a> ParsedBody<'a> {
             ));
         }
 
-        let keeps_document = parsing == Parsing::Document && path.is_scored_as_sent();
+        let keeps_document = parsing == BodyParseDepth::Document && path.is_scored_as_sent();
         let read_fields = move |bytes: &[u8]| BodyFields::read(bytes, keeps_document);
 
         match parse_body(&text.bytes, read_fields).await {

@@ -38,11 +38,11 @@ use tokio_util::task::TaskTracker;
 use crate::{FallbackReason, PickerSettings, ScorerStats};
 
 use call::Call;
-use hedging::{Hedging, Latency};
+use hedging::{Hedging, LatencyByPromptSize};
 use node::ScorerNode;
 use pool::ScorerPool;
 use recorder::QueuedRecord;
-use reporter::Reports;
+use reporter::UnsentReports;
 
 const REMOVAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -64,11 +64,11 @@ struct ScorerClient {
     pool: ScorerPool,
     member: Arc<Member>,
     hedging: Hedging,
-    latency: Latency,
+    latency: LatencyByPromptSize,
     in_flight: Semaphore,
     in_flight_max: usize,
     max_age: Duration,
-    reports: Reports,
+    reports: UnsentReports,
     stats: ScorerStats,
 }
 
@@ -114,11 +114,11 @@ impl Scorers {
             pool,
             member: Arc::new(member),
             hedging: Hedging::new(settings.hedge_share),
-            latency: Latency::default(),
+            latency: LatencyByPromptSize::default(),
             in_flight: Semaphore::new(settings.serve.streams_max),
             in_flight_max: settings.serve.streams_max,
             max_age: settings.scorer_age_max,
-            reports: Reports::new(settings.name.clone()),
+            reports: UnsentReports::new(settings.name.clone()),
             stats: ScorerStats::default(),
         });
 

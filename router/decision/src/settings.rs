@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 pub use fetch::FetchSettings;
 pub use flow_control::FlowControlSettings;
-pub use serve::ServeSettings;
+pub use serve::ExtProcSettings;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -148,7 +148,7 @@ pub struct PickerSettings {
     /// cannot identify. If unset, each engine's kind is detected.
     pub engine_kind: Option<EngineKind>,
     pub scrape: MonitorSettings,
-    pub serve: ServeSettings,
+    pub serve: ExtProcSettings,
     /// The front end sends the request to the prefill endpoint itself.
     #[serde(skip)]
     pub transfers_kv: bool,
@@ -251,7 +251,7 @@ impl Default for PickerSettings {
             policy: Policy::default(),
             engine_kind: None,
             scrape: MonitorSettings::default(),
-            serve: ServeSettings::default(),
+            serve: ExtProcSettings::default(),
             model_names: BTreeMap::new(),
             scorer_tls: ClientTls::default(),
             scorer_token_file: None,
@@ -443,8 +443,8 @@ impl PickerSettings {
     }
 
     /// The ext_proc server's settings. `drain_timeout` is how long open streams may take to end.
-    pub fn ext_proc(&self, drain_timeout: Duration) -> ServeSettings {
-        ServeSettings {
+    pub fn ext_proc(&self, drain_timeout: Duration) -> ExtProcSettings {
+        ExtProcSettings {
             destinations_max: self.choices,
             drain_delay: self.serve.drain_delay.min(drain_timeout),
             drain_timeout,

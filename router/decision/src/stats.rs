@@ -15,7 +15,7 @@ use std::time::Duration;
 use common_server::metrics::{Counter, Gauge, Histogram, Registry, seconds_histogram};
 
 pub(crate) use labels::PickReason;
-pub use labels::{FallbackReason, Mode};
+pub use labels::{FallbackReason, DecisionMode};
 pub use models::{ModelStats, StatsByModel};
 pub use objective::ObjectiveOutcome;
 pub use predictions::PredictionStats;
@@ -25,7 +25,7 @@ pub use scorers::ScorerStats;
 /// Counts of one decider.
 #[derive(Debug)]
 pub struct DecisionStats {
-    pub modes: [Counter; Mode::ALL.len()],
+    pub modes: [Counter; DecisionMode::ALL.len()],
     pub fallbacks: [Counter; FallbackReason::ALL.len()],
     reasons: [Counter; PickReason::ALL.len()],
     pub in_flight: Gauge,
@@ -58,7 +58,7 @@ impl Default for DecisionStats {
             modes: all.declare_each(
                 "kvatlas_epp_decisions",
                 "Requests routed, by routing mode",
-                ("mode", Mode::ALL.map(Mode::as_str)),
+                ("mode", DecisionMode::ALL.map(DecisionMode::as_str)),
             ),
             fallbacks: all.declare_each(
                 "kvatlas_epp_fallbacks",
@@ -143,7 +143,7 @@ impl DecisionStats {
     /// Counts a routed request, which is in flight from now on.
     pub(crate) fn decided(
         &self,
-        mode: Mode,
+        mode: DecisionMode,
         fallback: Option<FallbackReason>,
         reason: PickReason,
         took: Duration,

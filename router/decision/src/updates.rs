@@ -1,5 +1,5 @@
-//! What a module needs to have updates for the other pickers. The task in `live.rs` sends and
-//! receives them.
+//! The trait that a module implements to share its state with the other pickers. The task in `live.rs` sends
+//! and receives the updates.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -7,7 +7,7 @@ use proto_api::v1::PickerNews;
 use tokio::sync::Notify;
 
 /// One kind of update. Each topic has fields of its own in [`PickerNews`].
-pub(crate) trait Topic: Send + 'static {
+pub(crate) trait LiveViewTopic: Send + 'static {
     /// Writes what has changed since the last call.
     fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost>;
 
@@ -16,7 +16,7 @@ pub(crate) trait Topic: Send + 'static {
 
     fn write_whole(&mut self, update: &mut PickerNews);
 
-    fn read(&mut self, update: &PickerNews, origin: Origin);
+    fn read(&mut self, update: &PickerNews, origin: UpdateOrigin);
 
     /// Forgets a picker's part.
     fn end_part(&mut self, picker: u64);
@@ -27,7 +27,7 @@ pub(crate) trait Topic: Send + 'static {
 pub(crate) struct ChangesLost;
 
 #[derive(Clone, Copy)]
-pub(crate) struct Origin {
+pub(crate) struct UpdateOrigin {
     pub(crate) picker: u64,
     pub(crate) sent_at: std::time::Instant,
     /// The update replaces all that is known of that picker.

@@ -1,14 +1,14 @@
-//! Admission by cache: whether the caches have room for a newcomer, which is a request of a new or evicted
-//! conversation.
+//! Admission by cache: makes a request wait if its context would evict active conversations from the KV caches.
+//! This concerns only a *new context*: a conversation's first request, or one whose context was evicted.
 //!
-//! [`Newcomer::may_pass`] is the rule for one newcomer. This file applies it to the queue:
+//! [`NewContext::may_pass`] is the rule for one new context. This file applies it to the queue:
 //!
-//! 1. A newcomer arrives, and [`CacheRoom::try_reserve`] lets it pass if it may.
-//! 2. Otherwise it waits. Each pass over the queue looks for room with [`CacheRoom::find`].
-//! 3. When the newcomer is admitted, [`CacheRoom::take`] reserves that room.
-//! 4. Once in flight, the request counts in the engines' demand. [`CacheRoom::release`] ends the reservation.
+//! 1. A new context arrives, and [`CacheAdmission::try_reserve`] lets it pass if it may.
+//! 2. Otherwise it waits. Each pass over the queue looks for room with [`CacheAdmission::find`].
+//! 3. When the new context is admitted, [`CacheAdmission::take`] reserves that room.
+//! 4. Once in flight, the request counts in the engines' demand. [`CacheAdmission::release`] ends the reservation.
 //!
-//! `holds.rs` records for which caches newcomers wait. `ages.rs` lets a refused request keep its waiting time.
+//! `holds.rs` records for which caches new contexts wait. `ages.rs` lets a refused request keep its waiting time.
 //! `evictions.rs` tells the other pickers which contexts are gone.
 
 pub(super) mod ages;
@@ -18,39 +18,39 @@ mod holds;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use router_cost::{ADMISSION_INTERVAL, Newcomer, OtherNewcomers, WAIT_MAX};
+use router_cost::{ADMISSION_INTERVAL, NewContext, OtherNewContexts, WAIT_MAX};
 use tokio::time::Instant;
 
-use self::holds::Holds;
+use self::holds::AdmissionHolds;
 use super::entry::Entry;
 use super::request_queue::Position;
-use super::supply::{Caches, Supply};
+use super::supply::{EligibleCaches, EngineSupply};
 use crate::hash::{EnginesHash, RequirementsHash};
 
-pub(super) struct CacheRoom {
-    supply: Arc<dyn Supply>,
+pub(super) struct CacheAdmission {
+    supply: Arc<dyn EngineSupply>,
     /// By the number of the request's [`Position`].
     reservations: HashMap<u64, Reservation>,
-    pub(super) holds: Holds,
-    /// When the next waiting newcomer may go to a peer.
+    pub(super) holds: AdmissionHolds,
+    /// When the next waiting new context may go to a peer.
     next_to_peer_at: Instant,
 }
 
-/// The room of a newcomer that has passed, and is not in flight yet.
+/// The room of a new context that has passed, and is not in flight yet.
 struct Reservation {
     caches: EnginesHash,
     tokens: u64,
 }
 
-/// Where a waiting newcomer finds room.
+/// Where a waiting new context finds room.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum FoundRoom {
+pub(super) enum RoomLocation {
     Here,
     AtPeer,
 }
 
 /// The state of one pass over the queue.
-pub(super) struct RoomPass {
+pub(super) struct RoomSearch {
     now: Instant,
     has_scorers: bool,
     /// Read once for all requests with the same requirements.
@@ -61,23 +61,23 @@ pub(super) struct RoomPass {
 
 /// Where a request could go.
 struct Destinations {
-    caches: Caches,
+    caches: EligibleCaches,
     has_peer: bool,
 }
 
-impl CacheRoom {
-    pub(super) fn new(supply: Arc<dyn Supply>) -> Self {
+impl CacheAdmission {
+    pub(super) fn new(supply: Arc<dyn EngineSupply>) -> Self {
         Self {
             supply,
             reservations: HashMap::new(),
-            holds: Holds::default(),
+            holds: AdmissionHolds::default(),
             next_to_peer_at: Instant::now(),
         }
     }
 
     /// Reserves room for a request that has just come. Returns false if the request may not pass.
     pub(super) fn try_reserve(&mut self, position: Position, entry: &mut Entry) -> bool {
-        let Some(newcomer) = entry.newcomer else {
+        let Some(new_context) = entry.new_context else {
             return true;
         };
 
@@ -85,41 +85,41 @@ impl CacheRoom {
         let caches = self.supply.caches(&entry.requirements);
         entry.caches = caches.engines;
 
-        // Waiting newcomers of a higher priority go first, unless this one's tries have taken the longest wait.
+        // Waiting new contexts of a higher priority go first, unless this one's tries have taken the longest wait.
         let now = Instant::now();
         let may_overtake = now - position.since >= WAIT_MAX;
         if !may_overtake
             && self
                 .holds
-                .has_priority_above(caches.engines, newcomer.priority)
+                .has_priority_above(caches.engines, new_context.priority)
         {
             return false;
         }
 
-        let may_pass = self.may_pass(newcomer, position, &caches, now);
+        let may_pass = self.may_pass(new_context, position, &caches, now);
         if may_pass {
-            self.take(FoundRoom::Here, position, entry);
+            self.take(RoomLocation::Here, position, entry);
         }
         may_pass
     }
 
     /// Looks for room for a waiting request, and reserves none. `None` if the request must go on waiting.
     ///
-    /// A small newcomer overtakes those that do not fit, whose wait is bounded anyway.
+    /// A small new context overtakes those that do not fit, whose wait is bounded anyway.
     pub(super) fn find(
         &mut self,
-        pass: &mut RoomPass,
+        pass: &mut RoomSearch,
         position: Position,
         entry: &mut Entry,
         requirements_hash: RequirementsHash,
-    ) -> Option<FoundRoom> {
-        let Some(newcomer) = entry.newcomer else {
-            return Some(FoundRoom::Here);
+    ) -> Option<RoomLocation> {
+        let Some(new_context) = entry.new_context else {
+            return Some(RoomLocation::Here);
         };
 
         // Only scorers can tell that a context has been evicted, so without them all requests pass.
         if !pass.has_scorers {
-            return Some(FoundRoom::Here);
+            return Some(RoomLocation::Here);
         }
 
         let read = || Destinations {
@@ -132,17 +132,17 @@ impl CacheRoom {
             .or_insert_with(read);
         self.holds.follow_engines(entry, caches.engines, pass.now);
 
-        if self.may_pass(newcomer, position, caches, pass.now) {
-            return Some(FoundRoom::Here);
+        if self.may_pass(new_context, position, caches, pass.now) {
+            return Some(RoomLocation::Here);
         }
 
         let may_go_to_peer = *has_peer && entry.may_go_to_peer;
         if may_go_to_peer && self.next_to_peer_at <= pass.now {
-            return Some(FoundRoom::AtPeer);
+            return Some(RoomLocation::AtPeer);
         }
 
         // Time alone can end the wait, and no event would start a pass then.
-        let longest_wait = newcomer.longest_wait(&caches.demand);
+        let longest_wait = new_context.longest_wait(&caches.demand);
         pass.repeat_by(position.since + longest_wait);
         if may_go_to_peer {
             pass.repeat_by(self.next_to_peer_at);
@@ -151,14 +151,14 @@ impl CacheRoom {
     }
 
     /// Gives an admitted request the room that was found for it.
-    pub(super) fn take(&mut self, room: FoundRoom, position: Position, entry: &Entry) {
-        if room == FoundRoom::AtPeer {
-            // A peer's load shows late what it was sent, so waiting newcomers go there one by one.
+    pub(super) fn take(&mut self, room: RoomLocation, position: Position, entry: &Entry) {
+        if room == RoomLocation::AtPeer {
+            // A peer's load shows late what it was sent, so waiting new contexts go there one by one.
             self.next_to_peer_at = Instant::now() + ADMISSION_INTERVAL;
-        } else if let Some(newcomer) = entry.newcomer {
+        } else if let Some(new_context) = entry.new_context {
             let reservation = Reservation {
                 caches: entry.caches,
-                tokens: newcomer.tokens(),
+                tokens: new_context.tokens(),
             };
             self.reservations.insert(position.number, reservation);
         }
@@ -171,16 +171,16 @@ impl CacheRoom {
 
     fn may_pass(
         &self,
-        newcomer: Newcomer,
+        new_context: NewContext,
         position: Position,
-        caches: &Caches,
+        caches: &EligibleCaches,
         now: Instant,
     ) -> bool {
-        let others = OtherNewcomers {
+        let others = OtherNewContexts {
             reserved_tokens: self.reserved_tokens(caches.engines),
             held_for: self.holds.since(caches.engines).map(|since| now - since),
         };
-        newcomer.may_pass(&caches.demand, others, now - position.since)
+        new_context.may_pass(&caches.demand, others, now - position.since)
     }
 
     fn reserved_tokens(&self, caches: EnginesHash) -> u64 {
@@ -192,7 +192,7 @@ impl CacheRoom {
     }
 }
 
-impl RoomPass {
+impl RoomSearch {
     pub(super) fn new(has_scorers: bool) -> Self {
         Self {
             now: Instant::now(),

@@ -10,16 +10,16 @@ use proto_api::v1;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::cache_room::{CacheRoom, FoundRoom, RoomPass};
-use super::entry::{Awaited, Entry};
+use super::cache_room::{CacheAdmission, RoomLocation, RoomSearch};
+use super::entry::{WaitReason, Entry};
 use super::fair_shares::FairShares;
 use super::flow_lengths;
-use super::other_queues::{Contender, OtherQueues, OthersPass};
+use super::other_queues::{CompetingRequest, OtherPickerQueues, OtherQueuesInPass};
 use super::ready_flows::ReadyFlows;
 use super::request_queue::{FlowId, Position, RequestQueue};
-use super::supply::{Capacity, Supply};
+use super::supply::{FreeCapacity, EngineSupply};
 use crate::hash::{EnginesHash, RequirementsHash};
-use crate::memory::tenants::{Account, Allowance, TenantPermit, Tenants};
+use crate::memory::tenants::{LimitAccount, TenantAllowance, TenantPermit, TenantRequestTracker};
 use crate::{FlowControlSettings, stable_hash};
 
 /// The other pickers learn of this many waiting requests, and of half as many more whose tenants are at
@@ -29,18 +29,18 @@ const LISTED_MAX: usize = 32;
 pub(super) struct Dispatcher {
     picker: u64,
     /// `None` without flow control, where no request waits for capacity.
-    supply: Option<Arc<dyn Supply>>,
+    supply: Option<Arc<dyn EngineSupply>>,
     pub(super) queue: RequestQueue<WaitingRequest>,
-    pub(super) room: CacheRoom,
-    tenants: Arc<Tenants>,
+    pub(super) room: CacheAdmission,
+    tenants: Arc<TenantRequestTracker>,
     shares: FairShares,
-    contested: Contested,
+    contested: AwaitedResources,
     /// Admitted requests that are not in flight yet: from the request's number to the
-    /// [`Capacity::endpoints`] whose capacity it takes.
+    /// [`FreeCapacity::endpoints`] whose capacity it takes.
     admitted: HashMap<u64, EnginesHash>,
     /// The logical clock, which numbers arrivals and gives flows their timestamps.
     clock: u64,
-    others: OtherQueues,
+    others: OtherPickerQueues,
     /// For the other pickers: the head and the lengths of the queue at the last pass, and the flows served
     /// since the last update.
     update: v1::QueueNews,
@@ -49,10 +49,10 @@ pub(super) struct Dispatcher {
 pub(super) struct WaitingRequest {
     pub(super) entry: Entry,
     requirements_hash: RequirementsHash,
-    grant: oneshot::Sender<Grant>,
+    grant: oneshot::Sender<AdmissionGrant>,
 }
 
-pub(super) struct Grant {
+pub(super) struct AdmissionGrant {
     pub(super) permit: TenantPermit,
     /// Room in the caches is reserved.
     pub(super) has_room: bool,
@@ -66,55 +66,55 @@ pub(super) struct PassResult {
 
 /// What the waiting requests would take as soon as it came free. With this an arrival need not visit them.
 #[derive(Default)]
-struct Contested {
-    accounts: HashSet<Account>,
+struct AwaitedResources {
+    accounts: HashSet<LimitAccount>,
     /// The highest priority that waits for some endpoints.
     endpoints: HashMap<EnginesHash, i32>,
 }
 
 /// What one pass has read. Each capacity and allowance is read once, and then only reduced.
-struct Pass {
-    others: OthersPass,
-    room: RoomPass,
+struct DispatchPass {
+    others: OtherQueuesInPass,
+    room: RoomSearch,
     enough: usize,
     /// By requirements and priority.
-    capacities: HashMap<(RequirementsHash, i32), Capacity>,
+    capacities: HashMap<(RequirementsHash, i32), FreeCapacity>,
     /// Requests that are admitted and not in flight yet.
     taken: HashMap<EnginesHash, usize>,
-    allowances: HashMap<Account, Allowance>,
+    allowances: HashMap<LimitAccount, TenantAllowance>,
     ready: ReadyFlows,
 }
 
 /// A request of this picker that has nothing to wait for.
-struct Ready {
-    contender: Contender,
+struct ReadyRequest {
+    contender: CompetingRequest,
     position: Position,
-    room: FoundRoom,
+    room: RoomLocation,
 }
 
 impl Dispatcher {
     pub(super) fn new(
         settings: &FlowControlSettings,
         picker: u64,
-        supply: Arc<dyn Supply>,
-        tenants: &Arc<Tenants>,
+        supply: Arc<dyn EngineSupply>,
+        tenants: &Arc<TenantRequestTracker>,
     ) -> Self {
         Self {
             picker,
             supply: settings.enabled.then(|| Arc::clone(&supply)),
             queue: RequestQueue::new(settings.requests, settings.bytes),
-            room: CacheRoom::new(supply),
+            room: CacheAdmission::new(supply),
             tenants: Arc::clone(tenants),
             shares: FairShares::new(),
-            contested: Contested::default(),
+            contested: AwaitedResources::default(),
             admitted: HashMap::new(),
             clock: 0,
-            others: OtherQueues::default(),
+            others: OtherPickerQueues::default(),
             update: v1::QueueNews::default(),
         }
     }
 
-    pub(super) fn reload(&mut self, settings: &FlowControlSettings, supply: &Arc<dyn Supply>) {
+    pub(super) fn reload(&mut self, settings: &FlowControlSettings, supply: &Arc<dyn EngineSupply>) {
         self.supply = settings.enabled.then(|| Arc::clone(supply));
         self.queue.set_limits(settings.requests, settings.bytes);
         self.tenants.set_limits(settings);
@@ -129,9 +129,9 @@ impl Dispatcher {
     }
 
     /// What a request that has just come must wait for, apart from the requests that wait at this picker.
-    pub(super) fn check_arrival(&self, entry: &mut Entry) -> Awaited {
+    pub(super) fn check_arrival(&self, entry: &mut Entry) -> WaitReason {
         if self.tenants.allowance(entry.account).requests() == 0 {
-            return Awaited::Limit;
+            return WaitReason::Limit;
         }
 
         let enough = self.all_admitted().count() + 1;
@@ -141,23 +141,23 @@ impl Dispatcher {
         let taken = self
             .all_admitted()
             .filter(|endpoints| *endpoints == capacity.endpoints);
-        let competes = |other: &Contender| {
+        let competes = |other: &CompetingRequest| {
             other.endpoints == capacity.endpoints
                 && other.flow.priority >= entry.flow.priority
                 && self.tenants.allowance(other.account).in_cluster > 0
         };
         if capacity.requests <= taken.count() {
-            Awaited::Capacity
+            WaitReason::Capacity
         } else if self.others.waiting().any(competes) {
-            Awaited::Competitors
+            WaitReason::Competitors
         } else {
-            Awaited::Nothing
+            WaitReason::Nothing
         }
     }
 
     /// Whether a request at this picker waits for what the arrival would take.
     pub(super) fn has_competitor(&self, entry: &Entry) -> bool {
-        let Contested {
+        let AwaitedResources {
             accounts,
             endpoints,
         } = &self.contested;
@@ -169,7 +169,7 @@ impl Dispatcher {
     /// it waits for something else.
     pub(super) fn ahead_of(&self, own: FlowId, position: Position) -> Option<usize> {
         let entry = &self.queue.get(own, position)?.entry;
-        if entry.awaited != Awaited::Capacity {
+        if entry.awaited != WaitReason::Capacity {
             return None;
         }
 
@@ -186,7 +186,7 @@ impl Dispatcher {
     fn lengths(&self, counts: impl Fn(&Entry, Position) -> bool) -> Vec<v1::FlowLength> {
         flow_lengths::count(self.queue.contents().filter_map(|(position, request)| {
             let entry = &request.entry;
-            let is_counted = entry.awaited == Awaited::Capacity && counts(entry, position);
+            let is_counted = entry.awaited == WaitReason::Capacity && counts(entry, position);
             is_counted.then_some((entry.flow, entry.endpoints))
         }))
     }
@@ -198,7 +198,7 @@ impl Dispatcher {
     }
 
     /// The receiver completes when the request is admitted, and fails when it is displaced.
-    pub(super) fn push(&mut self, position: Position, entry: Entry) -> oneshot::Receiver<Grant> {
+    pub(super) fn push(&mut self, position: Position, entry: Entry) -> oneshot::Receiver<AdmissionGrant> {
         self.contested.add(&entry);
         self.room.holds.add(&entry);
 
@@ -233,7 +233,7 @@ impl Dispatcher {
 
         while let Some(ready) = self.first_ready(&mut pass) {
             let own = ready.contender;
-            let competes = |other: &Contender| {
+            let competes = |other: &CompetingRequest| {
                 other.endpoints == own.endpoints
                     && allowance_in(&mut pass.allowances, &self.tenants, other.account).in_cluster
                         > 0
@@ -299,16 +299,16 @@ impl Dispatcher {
         self.others.remove(picker);
     }
 
-    fn begin_pass(&self, has_scorers: bool) -> Pass {
+    fn begin_pass(&self, has_scorers: bool) -> DispatchPass {
         let mut taken = HashMap::new();
         for endpoints in self.all_admitted() {
             *taken.entry(endpoints).or_default() += 1;
         }
 
         let waiting = self.queue.requests() + self.others.waiting().count();
-        Pass {
+        DispatchPass {
             others: self.others.begin_pass(),
-            room: RoomPass::new(has_scorers),
+            room: RoomSearch::new(has_scorers),
             enough: self.all_admitted().count() + waiting,
             capacities: HashMap::new(),
             taken,
@@ -318,14 +318,14 @@ impl Dispatcher {
     }
 
     /// This picker's next request. If there is none, every entry says what it waits for.
-    fn first_ready(&mut self, pass: &mut Pass) -> Option<Ready> {
+    fn first_ready(&mut self, pass: &mut DispatchPass) -> Option<ReadyRequest> {
         loop {
             let firsts = pass.ready.firsts(&self.shares).into_iter();
-            let still_ready: Option<Vec<Ready>> = firsts
+            let still_ready: Option<Vec<ReadyRequest>> = firsts
                 .map(|(flow, position)| self.find_ready(pass, flow, position..=position))
                 .collect();
             if let Some(ready) = still_ready {
-                let order = |ready: &Ready| pass.others.order_of(&ready.contender, &self.shares);
+                let order = |ready: &ReadyRequest| pass.others.order_of(&ready.contender, &self.shares);
                 return ready.into_iter().min_by_key(order);
             }
 
@@ -336,7 +336,7 @@ impl Dispatcher {
         }
     }
 
-    fn add_if_ready(&mut self, pass: &mut Pass, flow: FlowId, among: impl RangeBounds<Position>) {
+    fn add_if_ready(&mut self, pass: &mut DispatchPass, flow: FlowId, among: impl RangeBounds<Position>) {
         if let Some(ready) = self.find_ready(pass, flow, among) {
             pass.ready
                 .push(&ready.contender, ready.position, &pass.others, &self.shares);
@@ -347,10 +347,10 @@ impl Dispatcher {
     /// of the pass, and their entries say for what.
     fn find_ready(
         &mut self,
-        pass: &mut Pass,
+        pass: &mut DispatchPass,
         flow: FlowId,
         among: impl RangeBounds<Position>,
-    ) -> Option<Ready> {
+    ) -> Option<ReadyRequest> {
         let flow = self.queue.flow_mut(flow)?;
         let timestamp = flow.timestamp();
 
@@ -361,19 +361,19 @@ impl Dispatcher {
                 .find(&mut pass.room, position, &mut request.entry, hash);
             request.entry.awaited = match room {
                 Some(_) => pass.check(request, self.supply.as_deref(), &self.tenants),
-                None => Awaited::Room,
+                None => WaitReason::Room,
             };
 
-            let room = room.filter(|_| request.entry.awaited == Awaited::Nothing)?;
-            Some(Ready {
-                contender: Contender::own(self.picker, timestamp, position, &request.entry),
+            let room = room.filter(|_| request.entry.awaited == WaitReason::Nothing)?;
+            Some(ReadyRequest {
+                contender: CompetingRequest::own(self.picker, timestamp, position, &request.entry),
                 position,
                 room,
             })
         })
     }
 
-    fn admit(&mut self, ready: &Ready, new_timestamp: u64) {
+    fn admit(&mut self, ready: &ReadyRequest, new_timestamp: u64) {
         let flow = ready.contender.flow;
         let flows = self.queue.flows().len();
         self.queue.move_back(flow, new_timestamp);
@@ -398,16 +398,16 @@ impl Dispatcher {
         self.room.take(ready.room, ready.position, &entry);
 
         // This fails if the client has just left. Its handle is dropped next.
-        let _ = grant.send(Grant {
+        let _ = grant.send(AdmissionGrant {
             permit: self.admit_at_once(ready.position, &entry),
-            has_room: entry.newcomer.is_some() && ready.room == FoundRoom::Here,
+            has_room: entry.new_context.is_some() && ready.room == RoomLocation::Here,
         });
     }
 
-    fn end_pass(&mut self, pass: &Pass) -> PassResult {
+    fn end_pass(&mut self, pass: &DispatchPass) -> PassResult {
         let entries = || self.queue.contents().map(|(_, request)| &request.entry);
         self.room.holds.recount(entries());
-        self.contested = Contested::default();
+        self.contested = AwaitedResources::default();
         for entry in entries() {
             self.contested.add(entry);
         }
@@ -439,7 +439,7 @@ impl Dispatcher {
             let entries = flow
                 .requests()
                 .map(|(position, request)| (position, &request.entry));
-            let with_room = entries.filter(|(_, entry)| entry.awaited != Awaited::Room);
+            let with_room = entries.filter(|(_, entry)| entry.awaited != WaitReason::Room);
 
             for (depth, (position, entry)) in (0_u32..).zip(with_room.take(LISTED_MAX)) {
                 let allowance = self.tenants.allowance(entry.account);
@@ -447,9 +447,9 @@ impl Dispatcher {
                     continue;
                 }
 
-                let contender = Contender {
+                let contender = CompetingRequest {
                     tokens: entry.expected_tokens(&self.tenants),
-                    ..Contender::own(self.picker, flow.timestamp(), position, entry)
+                    ..CompetingRequest::own(self.picker, flow.timestamp(), position, entry)
                 };
                 match depth.checked_sub(allowance.in_cluster) {
                     None => ready.push((depth, contender)),
@@ -492,29 +492,29 @@ impl Dispatcher {
     }
 }
 
-impl Contested {
+impl AwaitedResources {
     fn add(&mut self, entry: &Entry) {
         match entry.awaited {
-            Awaited::Limit => {
+            WaitReason::Limit => {
                 self.accounts.insert(entry.account);
             }
-            Awaited::Capacity | Awaited::Competitors => {
+            WaitReason::Capacity | WaitReason::Competitors => {
                 let highest = self.endpoints.entry(entry.endpoints).or_insert(i32::MIN);
                 *highest = entry.flow.priority.max(*highest);
             }
-            Awaited::Room | Awaited::Nothing => {}
+            WaitReason::Room | WaitReason::Nothing => {}
         }
     }
 }
 
-impl Pass {
+impl DispatchPass {
     /// What a request waits for, apart from room in the caches.
     fn check(
         &mut self,
         request: &mut WaitingRequest,
-        supply: Option<&dyn Supply>,
-        tenants: &Tenants,
-    ) -> Awaited {
+        supply: Option<&dyn EngineSupply>,
+        tenants: &TenantRequestTracker,
+    ) -> WaitReason {
         let entry = &mut request.entry;
         let capacity = *self
             .capacities
@@ -524,26 +524,26 @@ impl Pass {
 
         let taken = self.taken.get(&capacity.endpoints).copied().unwrap_or(0);
         if allowance_in(&mut self.allowances, tenants, entry.account).requests() == 0 {
-            Awaited::Limit
+            WaitReason::Limit
         } else if capacity.requests <= taken {
-            Awaited::Capacity
+            WaitReason::Capacity
         } else {
-            Awaited::Nothing
+            WaitReason::Nothing
         }
     }
 }
 
-fn capacity_for(entry: &Entry, supply: Option<&dyn Supply>, enough: usize) -> Capacity {
-    supply.map_or(Capacity::UNLIMITED, |supply| {
+fn capacity_for(entry: &Entry, supply: Option<&dyn EngineSupply>, enough: usize) -> FreeCapacity {
+    supply.map_or(FreeCapacity::UNLIMITED, |supply| {
         supply.capacity(&entry.requirements, entry.flow.priority, enough)
     })
 }
 
 fn allowance_in<'a>(
-    read: &'a mut HashMap<Account, Allowance>,
-    tenants: &Tenants,
-    account: Account,
-) -> &'a mut Allowance {
+    read: &'a mut HashMap<LimitAccount, TenantAllowance>,
+    tenants: &TenantRequestTracker,
+    account: LimitAccount,
+) -> &'a mut TenantAllowance {
     read.entry(account)
         .or_insert_with(|| tenants.allowance(account))
 }

@@ -1,21 +1,21 @@
-//! A request as the queue knows it.
+//! An entry of the admission queue: a waiting request's tenant, size and requirements, and why it waits.
 
-use router_cost::Newcomer;
+use router_cost::NewContext;
 use router_discovery::HOP_HEADER;
 use router_monitor::PoolSnapshot;
 
 use super::request_queue::FlowId;
 use crate::hash::EnginesHash;
-use crate::memory::tenants::{Account, Tenants};
+use crate::memory::tenants::{LimitAccount, TenantRequestTracker};
 use crate::request::{BYTES_PER_TOKEN, ParsedRequest, Purpose, Requirements};
 use crate::{ClientOrigin, RouteRequest};
 
 /// Pictures and sound have far fewer tokens than their bytes suggest.
-const MEDIA_TOKENS_MAX: usize = 4_096;
+const MULTIMODAL_TOKENS_MAX: usize = 4_096;
 
 pub(super) struct Entry {
     pub(super) flow: FlowId,
-    pub(super) account: Account,
+    pub(super) account: LimitAccount,
     pub(super) requirements: Requirements,
     /// The size of the body.
     pub(super) bytes: usize,
@@ -24,20 +24,20 @@ pub(super) struct Entry {
     /// The request has waited before, and its tenant was charged then.
     pub(super) is_charged: bool,
     /// Set if the request needs room in the caches.
-    pub(super) newcomer: Option<Newcomer>,
-    /// A peer that has capacity ends the newcomer's wait for room.
+    pub(super) new_context: Option<NewContext>,
+    /// A peer that has capacity ends the new context's wait for room.
     pub(super) may_go_to_peer: bool,
 
     /// As of the last check: what the request waits for, and the hashes of the engines for whose capacity and
     /// caches it competes. Requests with different requirements may compete for the same engines.
-    pub(super) awaited: Awaited,
+    pub(super) awaited: WaitReason,
     pub(super) endpoints: EnginesHash,
     pub(super) caches: EnginesHash,
 }
 
 /// The first condition that a request does not meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Awaited {
+pub(super) enum WaitReason {
     /// Live contexts fill the caches.
     Room,
     /// Its tenant or its key has as many requests as it may.
@@ -61,8 +61,8 @@ impl Entry {
         requirements.purpose = Purpose::Inference;
 
         let mut prompt_tokens = parsed.bytes / BYTES_PER_TOKEN;
-        if parsed.has_media() || !parsed.is_scored() {
-            prompt_tokens = prompt_tokens.min(MEDIA_TOKENS_MAX);
+        if parsed.is_multimodal() || !parsed.is_scored() {
+            prompt_tokens = prompt_tokens.min(MULTIMODAL_TOKENS_MAX);
         }
 
         Self {
@@ -75,9 +75,9 @@ impl Entry {
             bytes: route.body.as_ref().map_or(0, |body| body.len()),
             prompt_tokens: prompt_tokens as u32,
             is_charged: false,
-            newcomer: None,
+            new_context: None,
             may_go_to_peer: false,
-            awaited: Awaited::Nothing,
+            awaited: WaitReason::Nothing,
             endpoints: EnginesHash::NONE,
             caches: EnginesHash::NONE,
         }
@@ -85,7 +85,7 @@ impl Entry {
 
     /// What the request is charged. Charging a reply only at its end would let a tenant with long replies fill
     /// the engines first.
-    pub(super) fn expected_tokens(&self, tenants: &Tenants) -> u32 {
+    pub(super) fn expected_tokens(&self, tenants: &TenantRequestTracker) -> u32 {
         let reply_tokens = tenants.mean_reply_tokens(self.flow.tenant, self.endpoints);
         self.prompt_tokens.saturating_add(reply_tokens)
     }
@@ -93,12 +93,12 @@ impl Entry {
 
 /// A request counts in the cluster where it has entered. If a forwarded request waited for the permits of requests
 /// that this cluster forwards in turn, two clusters could wait for each other.
-fn account_of(route: &RouteRequest, snapshot: &PoolSnapshot) -> Account {
+fn account_of(route: &RouteRequest, snapshot: &PoolSnapshot) -> LimitAccount {
     let origin = route.client.as_ref().map(|client| client.origin);
     let account = match route.key_limit() {
-        Some(limit) => Account::Key(limit),
-        None if origin == Some(ClientOrigin::PeerWithLimit) => return Account::UNLIMITED,
-        None => Account::Tenant(route.tenant()),
+        Some(limit) => LimitAccount::Key(limit),
+        None if origin == Some(ClientOrigin::PeerWithLimit) => return LimitAccount::UNLIMITED,
+        None => LimitAccount::Tenant(route.tenant()),
     };
 
     // A client with a key of its own is not believed. A caller without a key names its tenant itself anyway.

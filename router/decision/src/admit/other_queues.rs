@@ -1,4 +1,5 @@
-//! The heads of the other pickers' queues.
+//! Keeps the first requests of the other pickers' queues, so that all pickers admit requests in one common
+//! order.
 //!
 //! All pickers see capacity come free at the same moment. Each then goes through the requests that wait at
 //! all of them, in the one order of the cluster, and admits only its own. It leaves the capacity for the
@@ -18,22 +19,22 @@ use super::fair_shares::FairShares;
 use super::request_queue::{FlowId, Position};
 use crate::KeyLimit;
 use crate::hash::{EnginesHash, TenantHash};
-use crate::memory::tenants::Account;
+use crate::memory::tenants::LimitAccount;
 
 /// A picker that leaves the capacity for its request unused for this long is passed over, until it admits
 /// requests again. It may be frozen, or see less capacity than this one.
 const GRANT_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
-pub(super) struct OtherQueues {
-    by_picker: BTreeMap<u64, OtherQueue>,
+pub(super) struct OtherPickerQueues {
+    by_picker: BTreeMap<u64, OtherPickerQueue>,
     /// The time of the last pass, if it has left capacity to another picker.
     granted_at: Option<Instant>,
 }
 
 #[derive(Default)]
-struct OtherQueue {
-    waiting: Vec<Contender>,
+struct OtherPickerQueue {
+    waiting: Vec<CompetingRequest>,
     /// Pickers of release 39d9c9b8 send none.
     lengths: Vec<v1::FlowLength>,
     /// The engines of each request that is admitted and not in flight yet.
@@ -46,7 +47,7 @@ struct OtherQueue {
 
 /// A waiting request of any picker.
 #[derive(Clone, Copy)]
-pub(super) struct Contender {
+pub(super) struct CompetingRequest {
     pub(super) flow: FlowId,
     /// The flow's timestamp at the request's picker.
     pub(super) timestamp: u64,
@@ -54,14 +55,14 @@ pub(super) struct Contender {
     pub(super) picker: u64,
     /// The engines that it waits for.
     pub(super) endpoints: EnginesHash,
-    pub(super) account: Account,
+    pub(super) account: LimitAccount,
     /// What its picker will charge for it. Only an update has that.
     pub(super) tokens: u32,
 }
 
 /// The order of admission. The least is next.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Order {
+pub(super) struct AdmissionOrder {
     priority: Reverse<i32>,
     lead_tokens: u64,
     timestamp: u64,
@@ -72,19 +73,19 @@ pub(super) struct Order {
 
 /// The other pickers' requests during one pass over the queue.
 #[derive(Default)]
-pub(super) struct OthersPass {
-    waiting: Vec<Contender>,
+pub(super) struct OtherQueuesInPass {
+    waiting: Vec<CompetingRequest>,
     /// The latest timestamp of each flow that waits elsewhere. It moves with each request that is served.
     timestamps: HashMap<FlowId, u64>,
     /// The requests that their pickers are expected to admit.
-    granted: Vec<Contender>,
+    granted: Vec<CompetingRequest>,
     /// Requests wait at a picker of release 110cea05, which knows no tokens. All pickers must have one order.
     is_by_timestamps_only: bool,
 }
 
-impl OtherQueues {
+impl OtherPickerQueues {
     pub(super) fn replace(&mut self, picker: u64, update: &v1::QueueNews) {
-        let contender = |request| Contender::of_update(picker, request);
+        let contender = |request| CompetingRequest::of_update(picker, request);
 
         let queue = self.by_picker.entry(picker).or_default();
         queue.waiting = update.waiting.iter().map(contender).collect();
@@ -109,7 +110,7 @@ impl OtherQueues {
         self.by_picker.is_empty()
     }
 
-    pub(super) fn waiting(&self) -> impl Iterator<Item = &Contender> {
+    pub(super) fn waiting(&self) -> impl Iterator<Item = &CompetingRequest> {
         let queues = self.by_picker.values();
         queues.flat_map(|queue| &queue.waiting)
     }
@@ -134,8 +135,8 @@ impl OtherQueues {
         of_flow.map(|other| other.timestamp).max()
     }
 
-    pub(super) fn begin_pass(&self) -> OthersPass {
-        let mut pass = OthersPass::default();
+    pub(super) fn begin_pass(&self) -> OtherQueuesInPass {
+        let mut pass = OtherQueuesInPass::default();
         for queue in self.by_picker.values() {
             if queue.unused < GRANT_TIMEOUT {
                 pass.waiting.extend(&queue.waiting);
@@ -151,7 +152,7 @@ impl OtherQueues {
     }
 
     /// If the pass has left capacity to another picker, returns when to look whether that was used.
-    pub(super) fn end_pass(&mut self, pass: &OthersPass, now: Instant) -> Option<Instant> {
+    pub(super) fn end_pass(&mut self, pass: &OtherQueuesInPass, now: Instant) -> Option<Instant> {
         let granted_for = self
             .granted_at
             .map(|granted_at| (now - granted_at).min(GRANT_TIMEOUT / 2));
@@ -167,20 +168,20 @@ impl OtherQueues {
     }
 }
 
-impl Order {
+impl AdmissionOrder {
     /// The lead, and the order that the request has without a lead.
     pub(super) fn split_lead(mut self) -> (u64, Self) {
         (std::mem::take(&mut self.lead_tokens), self)
     }
 }
 
-impl OthersPass {
+impl OtherQueuesInPass {
     pub(super) fn has_flow(&self, flow: FlowId) -> bool {
         self.timestamps.contains_key(&flow)
     }
 
-    pub(super) fn order_of(&self, request: &Contender, shares: &FairShares) -> Order {
-        let Contender {
+    pub(super) fn order_of(&self, request: &CompetingRequest, shares: &FairShares) -> AdmissionOrder {
+        let CompetingRequest {
             flow, endpoints, ..
         } = *request;
 
@@ -192,7 +193,7 @@ impl OthersPass {
         }
 
         let timestamp_elsewhere = self.timestamps.get(&flow).copied().unwrap_or(0);
-        Order {
+        AdmissionOrder {
             priority: Reverse(flow.priority),
             lead_tokens: if self.is_by_timestamps_only {
                 0
@@ -209,9 +210,9 @@ impl OthersPass {
     /// The index of the first request of another picker that can be admitted, if it goes before `own`.
     pub(super) fn first_before(
         &self,
-        own: &Contender,
+        own: &CompetingRequest,
         shares: &FairShares,
-        mut can_admit: impl FnMut(&Contender) -> bool,
+        mut can_admit: impl FnMut(&CompetingRequest) -> bool,
     ) -> Option<usize> {
         let own_order = self.order_of(own, shares);
 
@@ -232,7 +233,7 @@ impl OthersPass {
     }
 
     /// Counts on another picker to admit the request at `index`, which gives its flow `new_timestamp`.
-    pub(super) fn grant(&mut self, index: usize, new_timestamp: u64) -> Account {
+    pub(super) fn grant(&mut self, index: usize, new_timestamp: u64) -> LimitAccount {
         let other = self.waiting.swap_remove(index);
         self.granted.push(other);
         self.served(other.flow, new_timestamp);
@@ -246,7 +247,7 @@ impl OthersPass {
     }
 }
 
-impl Contender {
+impl CompetingRequest {
     pub(super) fn own(picker: u64, timestamp: u64, position: Position, entry: &Entry) -> Self {
         Self {
             flow: entry.flow,
@@ -261,8 +262,8 @@ impl Contender {
 
     pub(super) fn as_update(&self) -> v1::WaitingRequest {
         let (account, key_requests) = match self.account {
-            Account::Tenant(tenant) => (tenant.0, 0),
-            Account::Key(limit) => (limit.key, limit.requests.get()),
+            LimitAccount::Tenant(tenant) => (tenant.0, 0),
+            LimitAccount::Key(limit) => (limit.key, limit.requests.get()),
         };
 
         v1::WaitingRequest {
@@ -278,12 +279,12 @@ impl Contender {
     fn of_update(picker: u64, update: &v1::WaitingRequest) -> Self {
         let flow = update.flow.unwrap_or_default();
         let account = match NonZeroU32::new(update.key_requests) {
-            Some(requests) => Account::Key(KeyLimit {
+            Some(requests) => LimitAccount::Key(KeyLimit {
                 key: update.account,
                 requests,
             }),
-            None if update.account == 0 => Account::Tenant(TenantHash(flow.tenant)),
-            None => Account::Tenant(TenantHash(update.account)),
+            None if update.account == 0 => LimitAccount::Tenant(TenantHash(flow.tenant)),
+            None => LimitAccount::Tenant(TenantHash(update.account)),
         };
 
         Self {

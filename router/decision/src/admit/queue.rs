@@ -16,22 +16,22 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use router_cost::{ConversationHash, Newcomer};
+use router_cost::{ConversationHash, NewContext};
 use router_monitor::Engines;
 use router_openai::{Refused, RefusedKind};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::cache_room::ages::Ages;
-use super::cache_room::evictions::Evictions;
-use super::dispatch::{Dispatcher, Grant};
-use super::entry::{Awaited, Entry};
+use super::cache_room::ages::RefusedRequestAges;
+use super::cache_room::evictions::EvictedContextsTopic;
+use super::dispatch::{Dispatcher, AdmissionGrant};
+use super::entry::{WaitReason, Entry};
 use super::request_queue::{FlowId, Position};
-use super::supply::Supply;
-use super::waiting::Waiting;
+use super::supply::EngineSupply;
+use super::waiting::QueuedRequestSummary;
 use crate::hash::RequestHash;
 use crate::memory::PickerMemory;
-use crate::memory::tenants::{TenantPermit, Tenants};
+use crate::memory::tenants::{TenantPermit, TenantRequestTracker};
 use crate::objective::TtftObjective;
 use crate::updates::UpdateNotifier;
 use crate::{DecisionStats, FlowControlSettings, QueueOutcome, Scorers};
@@ -47,9 +47,9 @@ const AFTER_SAMPLE: Duration = Duration::from_millis(1);
 pub(super) struct Queue {
     pub(super) settings: ArcSwap<FlowControlSettings>,
     pub(super) dispatcher: Mutex<Dispatcher>,
-    pub(super) tenants: Arc<Tenants>,
-    pub(super) ages: Ages,
-    pub(super) evictions: Evictions,
+    pub(super) tenants: Arc<TenantRequestTracker>,
+    pub(super) ages: RefusedRequestAges,
+    pub(super) evictions: EvictedContextsTopic,
     /// Notified when a request has come, made progress or ended, here or at another picker.
     pub(super) changes: Arc<Notify>,
     /// Starts the dispatcher's task, which ignores all other events while the queue is empty.
@@ -60,9 +60,9 @@ pub(super) struct Queue {
     stats: Arc<DecisionStats>,
 }
 
-/// What a newcomer does if the caches have no room for it.
+/// What a new context does if the caches have no room for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WithoutRoom {
+pub(crate) enum FullCacheAction {
     Wait,
     GoToPeer,
     BeRefused,
@@ -73,16 +73,16 @@ pub(super) struct QueueHandle<'a> {
     queue: &'a Queue,
     flow: FlowId,
     position: Position,
-    wait: Option<Wait>,
+    wait: Option<PendingAdmission>,
     pub(super) permit: Option<TenantPermit>,
     /// Room in the caches is reserved.
     pub(super) has_room: bool,
-    /// The hash of a newcomer, under which its next try finds its age.
-    newcomer_hash: Option<RequestHash>,
+    /// Set for a new context. A retry finds its earlier waiting time by this hash.
+    new_context_hash: Option<RequestHash>,
 }
 
-struct Wait {
-    granted: oneshot::Receiver<Grant>,
+struct PendingAdmission {
+    granted: oneshot::Receiver<AdmissionGrant>,
     since: Instant,
     bytes: usize,
 }
@@ -90,22 +90,22 @@ struct Wait {
 impl Queue {
     pub(super) fn new(
         settings: &FlowControlSettings,
-        supply: Arc<dyn Supply>,
+        supply: Arc<dyn EngineSupply>,
         memory: &PickerMemory,
         scorers: &Arc<Scorers>,
         stats: &Arc<DecisionStats>,
         notifier: &Arc<UpdateNotifier>,
     ) -> Self {
         let changes = Arc::clone(&memory.in_flight.changes);
-        let tenants = Tenants::new(settings, Arc::clone(notifier), Arc::clone(&changes));
+        let tenants = TenantRequestTracker::new(settings, Arc::clone(notifier), Arc::clone(&changes));
         let picker = scorers.member().id();
 
         Self {
             settings: ArcSwap::from_pointee(settings.clone()),
             dispatcher: Mutex::new(Dispatcher::new(settings, picker, supply, &tenants)),
             tenants,
-            ages: Ages::default(),
-            evictions: Evictions::new(Arc::clone(&memory.in_flight)),
+            ages: RefusedRequestAges::default(),
+            evictions: EvictedContextsTopic::new(Arc::clone(&memory.in_flight)),
             changes,
             arrivals: Notify::new(),
             scorers: Arc::downgrade(scorers),
@@ -114,7 +114,7 @@ impl Queue {
         }
     }
 
-    pub(super) fn reload(&self, settings: &FlowControlSettings, supply: &Arc<dyn Supply>) {
+    pub(super) fn reload(&self, settings: &FlowControlSettings, supply: &Arc<dyn EngineSupply>) {
         self.dispatcher.lock().reload(settings, supply);
         self.settings.store(Arc::new(settings.clone()));
         self.changes.notify_one();
@@ -150,8 +150,8 @@ impl Queue {
         let position = dispatcher.position(Instant::now());
 
         entry.awaited = dispatcher.check_arrival(&mut entry);
-        if entry.awaited == Awaited::Nothing && dispatcher.has_competitor(&entry) {
-            entry.awaited = Awaited::Competitors;
+        if entry.awaited == WaitReason::Nothing && dispatcher.has_competitor(&entry) {
+            entry.awaited = WaitReason::Competitors;
 
             // A full queue must not refuse a request for which its competitors leave capacity.
             if !dispatcher.queue.has_place_for(entry.bytes) {
@@ -160,7 +160,7 @@ impl Queue {
             }
         }
 
-        if entry.awaited != Awaited::Nothing {
+        if entry.awaited != WaitReason::Nothing {
             return self.enqueue(&mut dispatcher, position, entry);
         }
 
@@ -169,54 +169,54 @@ impl Queue {
         Ok(handle)
     }
 
-    /// Reserves room for a newcomer, or does as `without_room` says. `None` if it is to go to a peer.
-    pub(super) fn enter_newcomer(
+    /// Reserves room for a new context, or does as `without_room` says. `None` if it is to go to a peer.
+    pub(super) fn enter_new_context(
         &self,
         mut entry: Entry,
-        newcomer: Newcomer,
+        new_context: NewContext,
         request_hash: RequestHash,
         conversation: Option<ConversationHash>,
-        without_room: WithoutRoom,
+        without_room: FullCacheAction,
     ) -> Result<Option<QueueHandle<'_>>, Refused> {
         let earlier_try = self.ages.first_held_at(request_hash);
         let since = earlier_try.unwrap_or_else(Instant::now);
-        entry.newcomer = Some(newcomer);
-        entry.awaited = Awaited::Room;
+        entry.new_context = Some(new_context);
+        entry.awaited = WaitReason::Room;
 
         let mut dispatcher = self.dispatcher.lock();
         let position = dispatcher.position(since);
         let has_room = dispatcher.room.try_reserve(position, &mut entry);
         let entered = match without_room {
             _ if has_room => Ok(self.handle(entry.flow, position)),
-            WithoutRoom::GoToPeer => return Ok(None),
-            WithoutRoom::Wait => self.enqueue(&mut dispatcher, position, entry),
-            WithoutRoom::BeRefused => Err(self.refuse(&entry)),
+            FullCacheAction::GoToPeer => return Ok(None),
+            FullCacheAction::Wait => self.enqueue(&mut dispatcher, position, entry),
+            FullCacheAction::BeRefused => Err(self.refuse(&entry)),
         };
         drop(dispatcher);
 
         // A further try would forget another context of the conversation. A request that is refused at once
         // may be tried at other engines next, one of which has its context.
-        let is_first_wait = !has_room && earlier_try.is_none() && without_room == WithoutRoom::Wait;
+        let is_first_wait = !has_room && earlier_try.is_none() && without_room == FullCacheAction::Wait;
         if is_first_wait && let Some(conversation) = conversation {
-            self.evictions.note(conversation, newcomer.prompt_tokens);
+            self.evictions.note(conversation, new_context.prompt_tokens);
             self.changes.notify_one();
         }
 
         let mut handle = entered.inspect_err(|_| self.ages.note_refused(request_hash, since))?;
         handle.has_room = has_room;
-        handle.newcomer_hash = Some(request_hash);
+        handle.new_context_hash = Some(request_hash);
         Ok(Some(handle))
     }
 
-    pub(super) fn visit_waiting(&self, visit: &mut dyn FnMut(Waiting<'_>)) {
+    pub(super) fn visit_waiting(&self, visit: &mut dyn FnMut(QueuedRequestSummary<'_>)) {
         for (position, request) in self.dispatcher.lock().queue.contents() {
             let entry = &request.entry;
-            let held = entry.newcomer.filter(|_| entry.awaited == Awaited::Room);
-            visit(Waiting {
+            let held = entry.new_context.filter(|_| entry.awaited == WaitReason::Room);
+            visit(QueuedRequestSummary {
                 requirements: &entry.requirements,
                 since: position.since,
-                is_at_limit: entry.awaited == Awaited::Limit,
-                held_tokens: held.map(|newcomer| newcomer.tokens()),
+                is_at_limit: entry.awaited == WaitReason::Limit,
+                held_tokens: held.map(|new_context| new_context.tokens()),
             });
         }
     }
@@ -245,7 +245,7 @@ impl Queue {
         }
 
         let mut handle = self.handle(flow, position);
-        handle.wait = Some(Wait {
+        handle.wait = Some(PendingAdmission {
             granted: dispatcher.push(position, entry),
             since: Instant::now(),
             bytes,
@@ -261,7 +261,7 @@ impl Queue {
         let stats = &self.stats.queue;
         stats.entered(entry.bytes);
         stats.left(QueueOutcome::Full, entry.bytes, Duration::ZERO);
-        full(entry.newcomer.is_some())
+        full(entry.new_context.is_some())
     }
 
     /// Dropping the handle takes the dispatcher's lock.
@@ -273,7 +273,7 @@ impl Queue {
             wait: None,
             permit: None,
             has_room: false,
-            newcomer_hash: None,
+            new_context_hash: None,
         }
     }
 }
@@ -289,9 +289,9 @@ impl QueueHandle<'_> {
         dispatcher.ahead_of(self.flow, self.position)
     }
 
-    /// Whether the request has come here as a newcomer to the caches.
-    pub(super) fn is_newcomer(&self) -> bool {
-        self.newcomer_hash.is_some()
+    /// Whether the request has entered the queue to get room for a new context.
+    pub(super) fn is_new_context(&self) -> bool {
+        self.new_context_hash.is_some()
     }
 
     /// Waits for admission, and returns the time that this took. The time for which the request has been
@@ -301,7 +301,7 @@ impl QueueHandle<'_> {
         queued: Duration,
         objective: Option<TtftObjective>,
     ) -> Result<Duration, Refused> {
-        let is_newcomer = self.is_newcomer();
+        let is_new_context = self.is_new_context();
         let Some(wait) = &mut self.wait else {
             return Ok(Duration::ZERO);
         };
@@ -319,10 +319,10 @@ impl QueueHandle<'_> {
                 (QueueOutcome::Admitted, Ok(wait.since.elapsed()))
             }
             // The queue drops the sender of a request that it displaces.
-            Ok(Err(_)) => (QueueOutcome::Full, Err(full(is_newcomer))),
+            Ok(Err(_)) => (QueueOutcome::Full, Err(full(is_new_context))),
             Err(_) => {
                 let refused =
-                    objective.map_or_else(|| expired(limit, is_newcomer), TtftObjective::expiry);
+                    objective.map_or_else(|| expired(limit, is_new_context), TtftObjective::expiry);
                 (QueueOutcome::Expired, Err(refused))
             }
         };
@@ -333,7 +333,7 @@ impl QueueHandle<'_> {
 
     /// The request is in flight, where it takes its capacity and its room itself.
     pub(super) fn into_permit(mut self) -> Option<TenantPermit> {
-        if let Some(request_hash) = self.newcomer_hash.take() {
+        if let Some(request_hash) = self.new_context_hash.take() {
             self.queue.ages.note_admitted(request_hash);
         }
         self.permit.take()
@@ -341,7 +341,7 @@ impl QueueHandle<'_> {
 
     /// Lets the request's next entry into the queue find its age.
     pub(super) fn save_age(&self) {
-        if let Some(request_hash) = self.newcomer_hash {
+        if let Some(request_hash) = self.new_context_hash {
             self.queue
                 .ages
                 .note_refused(request_hash, self.position.since);
@@ -369,8 +369,8 @@ impl Drop for QueueHandle<'_> {
     }
 }
 
-fn full(is_newcomer: bool) -> Refused {
-    let message = if is_newcomer {
+fn full(is_new_context: bool) -> Refused {
+    let message = if is_new_context {
         "the engines' caches are full of other conversations, and this request cannot wait here: \
          try again; the time already waited counts toward admission"
     } else {
@@ -379,8 +379,8 @@ fn full(is_newcomer: bool) -> Refused {
     Refused::new(RefusedKind::Saturated, message)
 }
 
-fn expired(limit: Duration, is_newcomer: bool) -> Refused {
-    let message = if is_newcomer {
+fn expired(limit: Duration, is_new_context: bool) -> Refused {
+    let message = if is_new_context {
         format!(
             "the engines' caches had no room for another conversation for {limit:?}: try again; \
              the time already waited counts toward admission"

@@ -1,13 +1,15 @@
-//! The flows that have a request to admit, sorted once in a pass so that an admission need not visit them all.
+//! Finds the flow whose request is admitted next. A flow is the waiting requests of one tenant at one priority.
+//! The flows are sorted once for each pass over the queue, so that an admission need not visit them all.
 //!
-//! Each admission moves a virtual time, and with it the leads of the flows that share that time. These flows
-//! form a group, within which the order changes only when a lead reaches zero.
+//! A flow's *lead* is how far it is ahead of the virtual time of fair queuing. Each admission advances a
+//! virtual time, which shortens the leads of all flows that share it. These flows form a group, within which
+//! the order changes only when a lead reaches zero.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use super::fair_shares::FairShares;
-use super::other_queues::{Contender, Order, OthersPass};
+use super::other_queues::{CompetingRequest, AdmissionOrder, OtherQueuesInPass};
 use super::request_queue::{FlowId, Position};
 use crate::hash::{EnginesHash, TenantHash};
 
@@ -15,10 +17,10 @@ use crate::hash::{EnginesHash, TenantHash};
 pub(super) type FlowHead = (FlowId, Position);
 
 #[derive(Default)]
-pub(super) struct ReadyFlows(BTreeMap<GroupId, Group>);
+pub(super) struct ReadyFlows(BTreeMap<FlowGroupId, FlowGroup>);
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct GroupId {
+struct FlowGroupId {
     priority: i32,
     endpoints: EnginesHash,
     /// A flow that also waits at another picker is a group of its own, because admissions there move it.
@@ -27,21 +29,21 @@ struct GroupId {
 
 /// The orders are without their leads.
 #[derive(Default)]
-struct Group {
-    without_lead: BinaryHeap<Reverse<(Order, FlowHead)>>,
+struct FlowGroup {
+    without_lead: BinaryHeap<Reverse<(AdmissionOrder, FlowHead)>>,
     /// By the virtual time at which the lead ends.
-    with_lead: BinaryHeap<Reverse<(u64, Order, FlowHead)>>,
+    with_lead: BinaryHeap<Reverse<(u64, AdmissionOrder, FlowHead)>>,
 }
 
 impl ReadyFlows {
     pub(super) fn push(
         &mut self,
-        request: &Contender,
+        request: &CompetingRequest,
         position: Position,
-        others: &OthersPass,
+        others: &OtherQueuesInPass,
         shares: &FairShares,
     ) {
-        let group = self.0.entry(GroupId::of(request, others)).or_default();
+        let group = self.0.entry(FlowGroupId::of(request, others)).or_default();
         let head = (request.flow, position);
         let (lead, order) = others.order_of(request, shares).split_lead();
 
@@ -63,8 +65,8 @@ impl ReadyFlows {
     }
 
     /// Removes the flow of a request that the last call of [`Self::firsts`] has returned.
-    pub(super) fn pop(&mut self, request: &Contender, others: &OthersPass) {
-        if let Some(group) = self.0.get_mut(&GroupId::of(request, others))
+    pub(super) fn pop(&mut self, request: &CompetingRequest, others: &OtherQueuesInPass) {
+        if let Some(group) = self.0.get_mut(&FlowGroupId::of(request, others))
             && group.without_lead.pop().is_none()
         {
             group.with_lead.pop();
@@ -81,8 +83,8 @@ impl ReadyFlows {
     }
 }
 
-impl GroupId {
-    fn of(request: &Contender, others: &OthersPass) -> Self {
+impl FlowGroupId {
+    fn of(request: &CompetingRequest, others: &OtherQueuesInPass) -> Self {
         Self {
             priority: request.flow.priority,
             endpoints: request.endpoints,
@@ -91,7 +93,7 @@ impl GroupId {
     }
 }
 
-impl Group {
+impl FlowGroup {
     fn first(&mut self, endpoints: EnginesHash, shares: &FairShares) -> Option<FlowHead> {
         while let Some(&Reverse((lead_ends, order, head))) = self.with_lead.peek()
             && lead_ends <= shares.virtual_time(head.0, endpoints)
@@ -112,11 +114,11 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::memory::tenants::Account;
+    use crate::memory::tenants::LimitAccount;
 
     #[test]
     fn ready_flows_yield_the_same_order_as_a_full_search() {
-        let others = OthersPass::default();
+        let others = OtherQueuesInPass::default();
         let mut shares = FairShares::new();
         let mut ready = ReadyFlows::default();
         let position = Position {
@@ -124,7 +126,7 @@ mod tests {
             number: 0,
         };
 
-        let mut requests = Vec::from_iter((0..60).map(|tenant| Contender {
+        let mut requests = Vec::from_iter((0..60).map(|tenant| CompetingRequest {
             flow: FlowId {
                 priority: 0,
                 tenant: TenantHash(tenant),
@@ -133,7 +135,7 @@ mod tests {
             arrival: tenant,
             picker: 0,
             endpoints: EnginesHash(tenant % 2),
-            account: Account::Tenant(TenantHash(tenant)),
+            account: LimitAccount::Tenant(TenantHash(tenant)),
             tokens: 0,
         }));
         for request in &requests {
@@ -141,7 +143,7 @@ mod tests {
         }
 
         for timestamp in 100..1_000 {
-            let order = |request: &&Contender| others.order_of(request, &shares);
+            let order = |request: &&CompetingRequest| others.order_of(request, &shares);
             let mut next = *requests.iter().min_by_key(order).unwrap();
             let firsts = ready.firsts(&shares);
             assert_eq!(firsts.len(), 2);

@@ -1,4 +1,4 @@
-//! The waiting requests by flow, and the budget that they share.
+//! Stores the waiting requests by tenant and priority, within a shared limit on their number and their bytes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -10,7 +10,7 @@ use crate::hash::TenantHash;
 
 pub(super) struct RequestQueue<T> {
     flows: BTreeMap<FlowId, Flow<T>>,
-    ranks: DisplacementRanks,
+    ranks: FlowsBySize,
     requests: usize,
     bytes: usize,
     requests_max: usize,
@@ -27,7 +27,7 @@ pub(super) struct FlowId {
 /// A request's position in its flow. The least is next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
-    /// When the request came. For a newcomer to the caches, when its first try did.
+    /// When the request came. For a new context, when its first try did.
     pub(super) since: Instant,
     /// The logical time of its arrival.
     pub(super) number: u64,
@@ -46,13 +46,13 @@ type DisplacementRank = (Reverse<i32>, usize, u64, FlowId);
 
 /// All flows by either measure of their size, so that an arrival at a full queue need not visit them.
 #[derive(Default)]
-struct DisplacementRanks {
+struct FlowsBySize {
     by_requests: BTreeSet<DisplacementRank>,
     by_bytes: BTreeSet<DisplacementRank>,
 }
 
 /// A request that is to be displaced.
-struct Victim {
+struct DisplacedRequest {
     flow: FlowId,
     position: Position,
     /// What it takes of the exhausted limit.
@@ -63,7 +63,7 @@ impl<T> RequestQueue<T> {
     pub(super) fn new(requests_max: usize, bytes_max: usize) -> Self {
         Self {
             flows: BTreeMap::new(),
-            ranks: DisplacementRanks::default(),
+            ranks: FlowsBySize::default(),
             requests: 0,
             bytes: 0,
             requests_max,
@@ -181,7 +181,7 @@ impl<T> RequestQueue<T> {
         own: FlowId,
         own_position: Position,
         bytes: usize,
-    ) -> Option<(Vec<Victim>, usize)> {
+    ) -> Option<(Vec<DisplacedRequest>, usize)> {
         let missing_bytes = (self.bytes + bytes).saturating_sub(self.bytes_max.max(self.bytes));
         let size_of =
             |requests: usize, bytes: usize| if missing_bytes > 0 { bytes } else { requests };
@@ -214,7 +214,7 @@ impl<T> RequestQueue<T> {
             if let Some((position, bytes)) = newest {
                 let size = size_of(1, bytes);
                 freed += size;
-                victims.push(Victim {
+                victims.push(DisplacedRequest {
                     flow,
                     position,
                     size,
@@ -229,7 +229,7 @@ impl<T> RequestQueue<T> {
     }
 }
 
-impl DisplacementRanks {
+impl FlowsBySize {
     fn insert<T>(&mut self, id: FlowId, flow: &Flow<T>) {
         self.by_requests.insert(flow.rank(id, flow.requests.len()));
         self.by_bytes.insert(flow.rank(id, flow.bytes));

@@ -2,13 +2,13 @@
 
 use router_discovery::TargetModel;
 
-use super::supply::{Availability, Supply};
+use super::supply::{ModelAvailability, EngineSupply};
 use crate::RouteRequest;
 use crate::request::{ParsedRequest, Requirements};
 
 /// Takes the conversation's first target that has a working engine, and the second as its fallback.
 pub(super) fn choose_target(
-    supply: &dyn Supply,
+    supply: &dyn EngineSupply,
     pool: Option<usize>,
     route: &RouteRequest,
     request: &mut ParsedRequest<'_>,
@@ -20,7 +20,7 @@ pub(super) fn choose_target(
 
     let requirements = Requirements::of(pool, route, request);
     let (weighted, weightless) = split.split_at(split.partition_point(|target| target.weight > 0));
-    let mut served = with_availability(supply, weighted, &requirements, Availability::Served);
+    let mut served = with_availability(supply, weighted, &requirements, ModelAvailability::Served);
     let chosen = served
         .next()
         .or_else(|| last_resort(supply, weighted, weightless, &requirements));
@@ -34,7 +34,7 @@ pub(super) fn choose_target(
 
 /// The target of a request for which none of the `weighted` targets is served.
 fn last_resort(
-    supply: &dyn Supply,
+    supply: &dyn EngineSupply,
     weighted: &[TargetModel],
     weightless: &[TargetModel],
     requirements: &Requirements,
@@ -46,20 +46,20 @@ fn last_resort(
     // A stored response ties its conversation to one engine, also when that engine's model has lost its share.
     let is_tied = requirements
         .without_subset()
-        .is_some_and(|untied| first(weighted, &untied, Availability::Served).is_some());
-    if is_tied && let Some(target) = first(weightless, requirements, Availability::Served) {
+        .is_some_and(|untied| first(weighted, &untied, ModelAvailability::Served).is_some());
+    if is_tied && let Some(target) = first(weightless, requirements, ModelAvailability::Served) {
         return Some(target);
     }
 
     // The request then waits or gets 503, where an unknown name would get 404.
-    first(weighted, requirements, Availability::Expected)
+    first(weighted, requirements, ModelAvailability::Expected)
 }
 
 fn with_availability(
-    supply: &dyn Supply,
+    supply: &dyn EngineSupply,
     targets: &[TargetModel],
     requirements: &Requirements,
-    wanted: Availability,
+    wanted: ModelAvailability,
 ) -> impl Iterator<Item = String> {
     let mut requirements = requirements.clone();
     targets.iter().filter_map(move |target| {

@@ -1,12 +1,12 @@
-//! The queue as a topic of the live view. Each picker keeps its own waiting requests, but their order and the
-//! tenants' counts are the cluster's.
+//! Exchanges the state of the admission queue with the other pickers. Each picker keeps its own waiting
+//! requests, but the order of admission and the tenants' request counts are cluster-wide.
 
 use std::sync::Arc;
 
 use proto_api::v1::{PickerNews, QueueNews};
 
 use super::queue::Queue;
-use crate::updates::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
 
 pub(super) struct QueueTopic {
     queue: Arc<Queue>,
@@ -20,7 +20,7 @@ impl QueueTopic {
     }
 }
 
-impl Topic for QueueTopic {
+impl LiveViewTopic for QueueTopic {
     fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         // Under one lock, so that an admitted request is either in the queue or in its tenant's count.
         let mut dispatcher = self.queue.dispatcher.lock();
@@ -49,7 +49,7 @@ impl Topic for QueueTopic {
         self.sent = None;
     }
 
-    fn read(&mut self, update: &PickerNews, origin: Origin) {
+    fn read(&mut self, update: &PickerNews, origin: UpdateOrigin) {
         if update.queue.is_some() || !update.tenants.is_empty() {
             let mut dispatcher = self.queue.dispatcher.lock();
             if let Some(queue) = &update.queue {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use router_cost::Backlog;
+use router_cost::PickerBacklog;
 use router_openai::truncated;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -13,7 +13,7 @@ use crate::request::Requirements;
 const MODELS_MAX: usize = 64;
 
 /// A request in a queue.
-pub(crate) struct Waiting<'a> {
+pub(crate) struct QueuedRequestSummary<'a> {
     pub(crate) requirements: &'a Requirements,
     pub(crate) since: Instant,
     pub(crate) is_at_limit: bool,
@@ -35,16 +35,16 @@ pub struct QueuedModel {
 
 /// Sums by model, and then by pool.
 #[derive(Default)]
-pub(crate) struct WaitingCounts(BTreeMap<String, ModelCount>);
+pub(crate) struct WaitingCounts(BTreeMap<String, ModelQueueCount>);
 
 #[derive(Default)]
-struct ModelCount {
-    by_pool: BTreeMap<Option<usize>, Backlog>,
+struct ModelQueueCount {
+    by_pool: BTreeMap<Option<usize>, PickerBacklog>,
     oldest: Option<Instant>,
 }
 
 impl WaitingCounts {
-    pub(crate) fn add(&mut self, request: &Waiting<'_>) {
+    pub(crate) fn add(&mut self, request: &QueuedRequestSummary<'_>) {
         let mut name = truncated(&request.requirements.model);
         if self.0.len() >= MODELS_MAX && !self.0.contains_key(name) {
             name = "";
@@ -52,7 +52,7 @@ impl WaitingCounts {
 
         let count = self.0.entry(name.to_owned()).or_default();
         count.oldest = count.oldest.into_iter().chain([request.since]).min();
-        *count.by_pool.entry(request.requirements.pool).or_default() += Backlog {
+        *count.by_pool.entry(request.requirements.pool).or_default() += PickerBacklog {
             queued: request.held_tokens.is_none().into(),
             at_limit: request.is_at_limit.into(),
             held: request.held_tokens.is_some().into(),
@@ -61,8 +61,8 @@ impl WaitingCounts {
     }
 
     pub(crate) fn by_model(&self) -> Vec<QueuedModel> {
-        let queued = |(model, count): (&String, &ModelCount)| {
-            let backlog: Backlog = count.by_pool.values().copied().sum();
+        let queued = |(model, count): (&String, &ModelQueueCount)| {
+            let backlog: PickerBacklog = count.by_pool.values().copied().sum();
             QueuedModel {
                 model: model.clone(),
                 requests: backlog.queued + backlog.held,
@@ -74,7 +74,7 @@ impl WaitingCounts {
     }
 
     /// Each model with each of its pools.
-    pub(crate) fn backlogs(&self) -> impl Iterator<Item = (&str, Option<usize>, Backlog)> {
+    pub(crate) fn backlogs(&self) -> impl Iterator<Item = (&str, Option<usize>, PickerBacklog)> {
         self.0.iter().flat_map(|(model, count)| {
             let pools = count.by_pool.iter();
             pools.map(|(pool, backlog)| (model.as_str(), *pool, *backlog))
@@ -94,7 +94,7 @@ mod tests {
         let mut add = |number: u32, held_tokens| {
             let mut requirements = Requirements::default();
             requirements.model = format!("m{number}");
-            counts.add(&Waiting {
+            counts.add(&QueuedRequestSummary {
                 requirements: &requirements,
                 since: Instant::now(),
                 is_at_limit: false,

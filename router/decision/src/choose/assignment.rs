@@ -1,4 +1,4 @@
-//! The result of one comparison.
+//! The result of comparing engines for a request: the chosen engine, its fallbacks, and the reason.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub(crate) struct Assignment {
 
     pub(crate) reason: PickReason,
     /// The chosen candidate, the next best one, and some more.
-    pub(crate) considered: Vec<Considered>,
+    pub(crate) considered: Vec<ComparedEndpoint>,
     /// Only peers would meet the request's objective.
     pub(crate) is_late_here: bool,
 
@@ -41,7 +41,7 @@ pub(crate) struct Assignment {
 }
 
 /// An endpoint that the request could have gone to, for `kvatlas why`.
-pub(crate) struct Considered {
+pub(crate) struct ComparedEndpoint {
     pub(crate) address: SocketAddr,
     pub(crate) candidate: Candidate,
     pub(crate) cost: Cost,
@@ -74,13 +74,13 @@ impl Assignment {
         }
     }
 
-    /// Drops the fallbacks whose weights match those of `helper` worse than the engine's do. Envoy names
-    /// the same helper to every fallback.
-    pub(super) fn keep_fallbacks_for(&mut self, helper: &Engine) {
+    /// Drops the fallbacks whose weights match those of `kv_source` worse than the engine's do. Envoy names
+    /// the same KV source to every fallback.
+    pub(super) fn keep_fallbacks_for(&mut self, kv_source: &Engine) {
         let chosen = self.engine().id;
-        let accepted = self.engine().compare_weights(helper);
+        let accepted = self.engine().compare_weights(kv_source);
         self.predicted.retain(|(engine, _)| {
-            engine.id == chosen || engine.compare_weights(helper) <= accepted
+            engine.id == chosen || engine.compare_weights(kv_source) <= accepted
         });
     }
 

@@ -17,9 +17,9 @@ use router_cost::Candidate;
 use router_monitor::Engine;
 use tokio::time::Instant;
 
-use super::ranks::Target;
+use super::ranks::EngineOrRank;
 use crate::memory::Placement;
-use crate::memory::prefixes::{PrefixMemory, PromptKeys, Recall, Recalled, SentKeys};
+use crate::memory::prefixes::{PrefixMemory, PromptKeys, RecallTarget, RememberedMatch, SentKeys};
 use crate::prefix::ScoredPrompt;
 use crate::request::prompt_hashes::{PromptHashes, STEP_PARTS};
 
@@ -37,9 +37,9 @@ pub(super) struct CachedPrefixes<'a> {
 
 /// All that is known of one prompt at one endpoint.
 #[derive(Debug, Clone, Copy, Default)]
-struct Evidence {
+struct PrefixEvidence {
     /// By the engine's events and speculative routes.
-    indexed: Held,
+    indexed: ReusablePrefix,
     /// The tokens of `indexed` that only a speculative route predicts.
     speculative_tokens: u32,
     /// The share of the prompt's text that estimated routes have.
@@ -50,18 +50,18 @@ struct Evidence {
     is_suspect: bool,
     /// Set if the prompt's tokens and the endpoint's blocks are both known.
     block_size: Option<NonZeroU32>,
-    recalled: Recalled,
+    recalled: RememberedMatch,
     /// What was sent there by the prompts' keys. If they can tell, this replaces `recalled.share`.
-    sent_by_keys: Option<Held>,
+    sent_by_keys: Option<ReusablePrefix>,
     /// Tokens of other requests' prompts that the endpoint has yet to compute.
     pending_tokens: u64,
 }
 
 /// The part of a prompt that an endpoint need not compute.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-struct Held {
+struct ReusablePrefix {
     tokens: u32,
-    /// Weighted by medium: 0 to 1.
+    /// Weighted by cache tier: 0 to 1.
     share: f64,
 }
 
@@ -79,8 +79,8 @@ impl<'a> CachedPrefixes<'a> {
     }
 
     /// Sets the prefix of each target's candidate.
-    pub(super) fn apply(&self, targets: &[Target<'_>], candidates: &mut [Candidate]) {
-        let scored = |target: &Target<'_>| self.scorer_evidence(target.placement());
+    pub(super) fn apply(&self, targets: &[EngineOrRank<'_>], candidates: &mut [Candidate]) {
+        let scored = |target: &EngineOrRank<'_>| self.scorer_evidence(target.placement());
         let mut evidence: Vec<_> = targets.iter().map(scored).collect();
 
         // Where the index is complete, the memory only bridges the time until the engine's events come. Once
@@ -90,7 +90,7 @@ impl<'a> CachedPrefixes<'a> {
             Some(_) => EVENT_DELAY + self.prompt.index_age,
             None => self.memory.speculation(),
         };
-        let recalls = targets.iter().zip(&evidence).map(|(target, known)| Recall {
+        let recalls = targets.iter().zip(&evidence).map(|(target, known)| RecallTarget {
             engine: target.engine,
             placement: target.remembered_at(),
             computed_within: known.is_complete.then_some(bridged),
@@ -130,7 +130,7 @@ impl<'a> CachedPrefixes<'a> {
 
     /// The hit that the engine should report: by the index, or by the keys of a prompt that it has yet to
     /// compute. Unlike the candidate's figure, it rests on no match by text.
-    pub(super) fn predicted_tokens(&self, target: &Target<'_>, candidate: &Candidate) -> u32 {
+    pub(super) fn predicted_tokens(&self, target: &EngineOrRank<'_>, candidate: &Candidate) -> u32 {
         let evidence = self.scorer_evidence(target.placement());
         let indexed = evidence.indexed.tokens;
         if !evidence.is_complete {
@@ -159,11 +159,11 @@ impl<'a> CachedPrefixes<'a> {
     /// The cached tokens at an engine that is being learnt, once the prompt's beginning is linked there.
     /// Events have then announced the rest, so the index predicts the hit better than a match by text.
     pub(super) fn linked_tokens(&self, placement: Placement) -> Option<u32> {
-        let row = self.prompt.holdings.of(placement)?;
+        let score = self.prompt.holdings.of(placement)?;
         let is_linked = self.prompt.is_exact()
-            && row.learning() == v1::LearningPhase::Linking
-            && !row.has_doubtful_blocks()
-            && row.reusable_tokens > row.speculative_tokens;
+            && score.learning() == v1::LearningPhase::Linking
+            && !score.has_doubtful_blocks()
+            && score.reusable_tokens > score.speculative_tokens;
         is_linked.then(|| self.indexed_tokens(placement))
     }
 
@@ -198,7 +198,7 @@ impl<'a> CachedPrefixes<'a> {
 
     /// The share of the prompt that is pending at an endpoint, or was confirmed there within `age_max`.
     fn sent_within(&self, engine: &Engine, placement: Placement, age_max: Duration) -> f64 {
-        let recall = Recall {
+        let recall = RecallTarget {
             engine,
             placement,
             computed_within: Some(age_max),
@@ -219,21 +219,21 @@ impl<'a> CachedPrefixes<'a> {
 
     /// The prefix that recent prompts bring to an endpoint before its events announce it. `None` if the
     /// keys cannot tell.
-    fn sent_by_keys(&self, target: &Target<'_>) -> Option<Held> {
+    fn sent_by_keys(&self, target: &EngineOrRank<'_>) -> Option<ReusablePrefix> {
         let placement = target.placement();
         let keys = self.keys(placement)?;
         let blocks = self
             .memory
             .shared_blocks(target.remembered_at(), self.hashes, keys)?;
         if blocks <= keys.announced_blocks {
-            return Some(Held::default());
+            return Some(ReusablePrefix::default());
         }
 
         // An engine always computes the last token.
         let prompt_tokens = self.prompt.tokens_at(placement.engine).max(1);
         let block_size = keys.list.block_size;
         let tokens = (blocks as u32).min((prompt_tokens - 1) / block_size) * block_size;
-        Some(Held {
+        Some(ReusablePrefix {
             tokens,
             share: f64::from(tokens) / f64::from(prompt_tokens),
         })
@@ -246,13 +246,13 @@ impl<'a> CachedPrefixes<'a> {
             .prompt
             .tokens_at(placement.engine)
             .checked_div(list.block_size)?;
-        let announced_blocks = holdings.of(placement).map_or(0, |row| {
-            let on_gpu = row
+        let announced_blocks = holdings.of(placement).map_or(0, |score| {
+            let on_gpu = score
                 .by_medium
-                .map_or(row.reusable_tokens, |tokens| tokens.gpu);
-            let offloaded = row.reusable_tokens.saturating_sub(on_gpu);
-            row.matched_blocks
-                .saturating_sub(row.speculative_tokens.saturating_add(offloaded) / list.block_size)
+                .map_or(score.reusable_tokens, |tokens| tokens.gpu);
+            let offloaded = score.reusable_tokens.saturating_sub(on_gpu);
+            score.matched_blocks
+                .saturating_sub(score.speculative_tokens.saturating_add(offloaded) / list.block_size)
         });
 
         Some(PromptKeys {
@@ -262,63 +262,63 @@ impl<'a> CachedPrefixes<'a> {
         })
     }
 
-    fn scorer_evidence(&self, placement: Placement) -> Evidence {
+    fn scorer_evidence(&self, placement: Placement) -> PrefixEvidence {
         let prompt = self.prompt;
-        let mut evidence = Evidence::default();
+        let mut evidence = PrefixEvidence::default();
 
         if let Some(text_match) = &prompt.text_match {
             evidence.estimated = text_match.share(placement, self.hashes);
         }
 
-        if let Some(row) = prompt.holdings.of(placement) {
+        if let Some(score) = prompt.holdings.of(placement) {
             let counted_share =
                 f64::from(prompt.counted_tokens) / f64::from(prompt.prompt_tokens.max(1));
-            evidence.indexed = Held {
-                tokens: row.reusable_tokens.min(prompt.prompt_tokens),
+            evidence.indexed = ReusablePrefix {
+                tokens: score.reusable_tokens.min(prompt.prompt_tokens),
                 // A broken scorer's NaN becomes 0 too.
-                share: (row.score * counted_share).max(0.0),
+                share: (score.score * counted_share).max(0.0),
             };
-            evidence.speculative_tokens = row.speculative_tokens;
-            evidence.is_complete = self.is_complete(row, placement);
-            evidence.is_suspect = row.has_doubtful_blocks();
-            evidence.block_size = NonZeroU32::new(row.block_size).filter(|_| prompt.is_exact());
+            evidence.speculative_tokens = score.speculative_tokens;
+            evidence.is_complete = self.is_complete(score, placement);
+            evidence.is_suspect = score.has_doubtful_blocks();
+            evidence.block_size = NonZeroU32::new(score.block_size).filter(|_| prompt.is_exact());
         }
         evidence
     }
 
-    /// Whether a row says all that there is to know.
-    fn is_complete(&self, row: &v1::EndpointScore, placement: Placement) -> bool {
+    /// Whether a score says all that there is to know.
+    fn is_complete(&self, score: &v1::EndpointScore, placement: Placement) -> bool {
         // Tokens end at a picture. What follows is reusable only if all before it is cached.
         let lacking = self
             .prompt
             .counted_tokens_at(placement.engine)
-            .saturating_sub(row.reusable_tokens);
-        row.is_proven_complete()
-            && self.prompt.is_current(row)
-            && (self.prompt.fallback.is_none() || lacking > row.block_size)
+            .saturating_sub(score.reusable_tokens);
+        score.is_proven_complete()
+            && self.prompt.is_current(score)
+            && (self.prompt.fallback.is_none() || lacking > score.block_size)
     }
 }
 
 /// For each endpoint, the longer of its indexed prefix and its match by text. Matches by text count
 /// only if the best one exceeds `threshold`.
-fn merge(prompt_tokens: u32, threshold: f64, evidence: &[Evidence]) -> Vec<Held> {
-    let best = |share: fn(&Evidence) -> f64| evidence.iter().map(share).fold(0.0, f64::max);
+fn merge(prompt_tokens: u32, threshold: f64, evidence: &[PrefixEvidence]) -> Vec<ReusablePrefix> {
+    let best = |share: fn(&PrefixEvidence) -> f64| evidence.iter().map(share).fold(0.0, f64::max);
     let most_indexed = best(|known| known.indexed.share);
     let counts_text = best(|known| known.estimated_share().max(known.recalled.share)) > threshold;
 
-    let with_sent = |known: &Evidence, indexed: Held| match known.sent_by_keys {
+    let with_sent = |known: &PrefixEvidence, indexed: ReusablePrefix| match known.sent_by_keys {
         Some(sent) => indexed.max(sent),
         None if counts_text => {
             let sent_share = known.sent_share(indexed.share, most_indexed, prompt_tokens);
             let share = sent_share.max(known.estimated_share());
             let tokens = known.tokens_of_share(share, prompt_tokens);
-            indexed.max(Held { tokens, share })
+            indexed.max(ReusablePrefix { tokens, share })
         }
         None => indexed,
     };
-    let sure = |known: &Evidence| {
+    let sure = |known: &PrefixEvidence| {
         if known.is_unsure() {
-            with_sent(known, Held::default())
+            with_sent(known, ReusablePrefix::default())
         } else {
             with_sent(known, known.without_refused_speculation())
         }
@@ -357,13 +357,13 @@ fn one_step_longer(share: f64) -> f64 {
 }
 
 /// The position of the endpoint that had the conversation's id last.
-fn last_turn(evidence: &[Evidence]) -> Option<usize> {
-    let with_age = |(position, known): (usize, &Evidence)| Some((known.recalled.id_age?, position));
+fn last_turn(evidence: &[PrefixEvidence]) -> Option<usize> {
+    let with_age = |(position, known): (usize, &PrefixEvidence)| Some((known.recalled.id_age?, position));
     let (_, position) = evidence.iter().enumerate().filter_map(with_age).min()?;
     Some(position)
 }
 
-impl Held {
+impl ReusablePrefix {
     fn max(self, other: Self) -> Self {
         Self {
             tokens: self.tokens.max(other.tokens),
@@ -379,7 +379,7 @@ impl Held {
     }
 }
 
-impl Evidence {
+impl PrefixEvidence {
     /// Whether the indexed prefix may be gone, and no recent request has brought it there again.
     fn is_unsure(&self) -> bool {
         let is_routed = self.speculative_tokens > 0 && !self.recalled.has_refused;
@@ -408,7 +408,7 @@ impl Evidence {
     }
 
     /// A speculative route stays in the index even if the engine has refused its request.
-    fn without_refused_speculation(&self) -> Held {
+    fn without_refused_speculation(&self) -> ReusablePrefix {
         if self.recalled.has_refused {
             self.announced()
         } else {
@@ -417,7 +417,7 @@ impl Evidence {
     }
 
     /// The indexed prefix by events alone.
-    fn announced(&self) -> Held {
+    fn announced(&self) -> ReusablePrefix {
         let indexed = self.indexed;
         if self.speculative_tokens == 0 {
             return indexed;
@@ -425,7 +425,7 @@ impl Evidence {
 
         let tokens = indexed.tokens.saturating_sub(self.speculative_tokens);
         let kept = f64::from(tokens) / f64::from(indexed.tokens.max(1));
-        Held {
+        ReusablePrefix {
             tokens,
             share: indexed.share * kept,
         }
@@ -458,18 +458,18 @@ mod tests {
     use super::*;
 
     /// Such as `indexed=500 sent=250`, in tokens of a prompt of 1,000.
-    fn evidence(words: &str) -> Evidence {
-        let mut at = Evidence::default();
+    fn evidence(words: &str) -> PrefixEvidence {
+        let mut at = PrefixEvidence::default();
         for (name, number) in words.split(' ').filter_map(|word| word.split_once('=')) {
             let tokens: u32 = number.parse().unwrap();
             let share = f64::from(tokens) / 1000.0;
             match name {
-                "indexed" => at.indexed = Held { tokens, share },
+                "indexed" => at.indexed = ReusablePrefix { tokens, share },
                 "speculative" => at.speculative_tokens = tokens,
                 "estimated" => at.estimated = share,
                 "sent" => at.recalled.share = share,
                 "expired" => at.recalled.expired_share = share,
-                "by_keys" => at.sent_by_keys = Some(Held { tokens, share }),
+                "by_keys" => at.sent_by_keys = Some(ReusablePrefix { tokens, share }),
                 "id_age" => at.recalled.id_age = Some(Duration::from_secs(tokens.into())),
                 "refused" => at.recalled.has_refused = true,
                 "complete" => at.is_complete = true,
@@ -483,7 +483,7 @@ mod tests {
 
     #[test]
     fn a_match_by_text_is_whole_blocks_where_their_size_is_known() {
-        let known = Evidence {
+        let known = PrefixEvidence {
             block_size: NonZeroU32::new(16),
             ..evidence("sent=1000")
         };

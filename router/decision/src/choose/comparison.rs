@@ -13,18 +13,18 @@ use router_cost::{
 use router_monitor::{Attempt, Engine};
 use router_openai::{Refused, RefusedKind};
 
-use super::assignment::{Assignment, Considered};
+use super::assignment::{Assignment, ComparedEndpoint};
 use super::cached_prefix::CachedPrefixes;
 use super::p2p::P2pSources;
-use super::ranks::{self, Rank, Target};
+use super::ranks::{self, Rank, EngineOrRank};
 use super::{Chooser, peers};
 use crate::admit::Admitted;
 use crate::memory::Placement;
-use crate::memory::in_flight::LockedRecords;
-use crate::memory::media::MediaIds;
+use crate::memory::in_flight::LockedLedger;
+use crate::memory::multimodal::MultimodalItemIds;
 use crate::objective::TtftObjective;
 use crate::prefix::{Matched, ScoredPrompt};
-use crate::{Mode, stable_hash};
+use crate::{DecisionMode, stable_hash};
 
 pub(super) struct Comparison<'a> {
     chooser: &'a Chooser,
@@ -38,12 +38,12 @@ pub(super) struct Comparison<'a> {
 }
 
 /// The candidates of one comparison. A target and its candidate have the same position.
-struct Table<'a> {
-    targets: Vec<Target<'a>>,
+struct CandidateTable<'a> {
+    targets: Vec<EngineOrRank<'a>>,
     candidates: Vec<Candidate>,
 }
 
-impl Table<'_> {
+impl CandidateTable<'_> {
     /// The tokens that a request for this target need not compute, whichever rank the engine gives it to.
     fn assured_tokens(&self, position: usize) -> u32 {
         let own = self.candidates[position].cached_tokens();
@@ -98,7 +98,7 @@ impl<'a> Comparison<'a> {
     ) -> Result<Assignment, Refused> {
         let memory = &self.chooser.memory;
         let route = ranks::route_of(self.request.parsed.path);
-        let media = MediaIds::of(&self.request.route, &self.request.parsed);
+        let multimodal = MultimodalItemIds::of(&self.request.route, &self.request.parsed);
         let targets = self.targets(engines);
 
         // The lock is held until the request is recorded, so that a burst does not follow its first
@@ -131,7 +131,7 @@ impl<'a> Comparison<'a> {
             memory
                 .prefixes
                 .add_pending(target.engine, rank.map(|rank| rank.id), hashes, keys);
-        pending_prefix.media = memory.media.pending(media.with_data);
+        pending_prefix.multimodal = memory.multimodal.pending(multimodal.with_data);
 
         let hash_of = |tokens| {
             let share = f64::from(tokens) / f64::from(self.prompt.prompt_tokens.max(1));
@@ -191,14 +191,14 @@ impl<'a> Comparison<'a> {
         })
     }
 
-    fn targets<'e>(&self, engines: &'e [Arc<Engine>]) -> Vec<Target<'e>> {
+    fn targets<'e>(&self, engines: &'e [Arc<Engine>]) -> Vec<EngineOrRank<'e>> {
         let route = ranks::route_of(self.request.parsed.path);
         let targets_of = |engine| ranks::targets(engine, &self.prompt.holdings, route);
         engines.iter().flat_map(targets_of).collect()
     }
 
-    fn table<'e>(&self, targets: Vec<Target<'e>>, records: &mut LockedRecords<'_>) -> Table<'e> {
-        Table {
+    fn table<'e>(&self, targets: Vec<EngineOrRank<'e>>, records: &mut LockedLedger<'_>) -> CandidateTable<'e> {
+        CandidateTable {
             candidates: self.candidates(&targets, records),
             targets,
         }
@@ -206,10 +206,10 @@ impl<'a> Comparison<'a> {
 
     fn select(
         &self,
-        table: &Table<'_>,
+        table: &CandidateTable<'_>,
         request: &SelectionRequest,
         limit: Option<WaitLimit<'_>>,
-        records: &mut LockedRecords<'_>,
+        records: &mut LockedLedger<'_>,
     ) -> Result<Selection, Refused> {
         let mut overtaken = Vec::new();
         if limit.is_some() {
@@ -243,7 +243,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// The pending prompts that the engine puts behind this one.
-    fn overtaken_at(&self, target: &Target<'_>, records: &mut LockedRecords<'_>) -> u32 {
+    fn overtaken_at(&self, target: &EngineOrRank<'_>, records: &mut LockedLedger<'_>) -> u32 {
         if !self.chooser.passes_priority {
             return 0;
         }
@@ -256,11 +256,11 @@ impl<'a> Comparison<'a> {
     /// All that the cost knows of each target.
     fn candidates(
         &self,
-        targets: &[Target<'_>],
-        records: &mut LockedRecords<'_>,
+        targets: &[EngineOrRank<'_>],
+        records: &mut LockedLedger<'_>,
     ) -> Vec<Candidate> {
         // Load: the engine's last metrics sample, and the requests that were sent to it.
-        let with_load = |target: &Target<'_>| {
+        let with_load = |target: &EngineOrRank<'_>| {
             records.candidate(target.engine, target.placement(), target.load, &self.sent)
         };
         let mut candidates: Vec<_> = targets.iter().map(with_load).collect();
@@ -288,7 +288,7 @@ impl<'a> Comparison<'a> {
 
     /// Set for a chat that the ledger has forgotten, as after a long pause. Its own history is cached, and must
     /// not be taken for a prefix that it shares with others.
-    fn shared_tokens_max(&self, records: &LockedRecords<'_>) -> Option<u32> {
+    fn shared_tokens_max(&self, records: &LockedLedger<'_>) -> Option<u32> {
         let hashes = &self.request.hashes;
         let share = hashes.system_share()?;
         let is_in_ledger = records.is_conversation_running || !records.paused_at.is_empty();
@@ -301,9 +301,9 @@ impl<'a> Comparison<'a> {
     /// longest match says which beginning that is.
     fn set_sharing(
         &self,
-        targets: &[Target<'_>],
+        targets: &[EngineOrRank<'_>],
         candidates: &mut [Candidate],
-        records: &mut LockedRecords<'_>,
+        records: &mut LockedLedger<'_>,
     ) {
         let holders = targets
             .iter()
@@ -325,7 +325,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Estimates count in the choice, but must not blur the figures that are reported of it.
-    fn prefer_linked_tokens(&self, table: &mut Table<'_>, selection: &Selection) {
+    fn prefer_linked_tokens(&self, table: &mut CandidateTable<'_>, selection: &Selection) {
         for (position, _) in &selection.costs {
             if let Some(tokens) = self
                 .cached
@@ -338,10 +338,10 @@ impl<'a> Comparison<'a> {
 
     fn selection_request(
         &self,
-        table: &Table<'_>,
+        table: &CandidateTable<'_>,
         engines: usize,
         priority: i32,
-        records: &LockedRecords<'_>,
+        records: &LockedLedger<'_>,
     ) -> SelectionRequest {
         // All pickers break the ties of a conversation alike, so that it stays together. Concurrent
         // requests of one conversation must not, or they would all go to one engine.
@@ -364,14 +364,14 @@ impl<'a> Comparison<'a> {
     }
 
     /// The rank of the best target, if the picker's choice of it beats the engine's own.
-    fn rank_to_name(&self, table: &Table<'_>, best: usize) -> Option<Rank> {
+    fn rank_to_name(&self, table: &CandidateTable<'_>, best: usize) -> Option<Rank> {
         let target = &table.targets[best];
         let rank = target.rank.filter(|_| !target.ignores_rank)?;
 
         let siblings = ranks::of_same_engine(&table.targets, best);
         let placements = table.targets[siblings.clone()]
             .iter()
-            .map(Target::placement);
+            .map(EngineOrRank::placement);
         let events_tell_rank = self.cached.events_tell_rank(target.engine, placements);
 
         let candidates = &table.candidates[siblings];
@@ -381,12 +381,12 @@ impl<'a> Comparison<'a> {
     /// The best engine and its fallbacks, as [`Assignment::predicted`].
     fn predictions(
         &self,
-        table: &Table<'_>,
+        table: &CandidateTable<'_>,
         selection: &Selection,
         names_rank: bool,
     ) -> Vec<(Arc<Engine>, Option<u32>)> {
         let cached_tokens = |position: usize| match self.prompt.mode {
-            Mode::Tracking => self
+            DecisionMode::Tracking => self
                 .cached
                 .predicted_tokens(&table.targets[position], &table.candidates[position]),
             _ => table.candidates[position].reusable_tokens,
@@ -416,11 +416,11 @@ impl<'a> Comparison<'a> {
     }
 }
 
-fn considered(table: &Table<'_>, selection: &Selection) -> Vec<Considered> {
+fn considered(table: &CandidateTable<'_>, selection: &Selection) -> Vec<ComparedEndpoint> {
     let describe = |&(position, cost): &(usize, _)| {
         let engine = table.targets[position].engine;
         let candidate = table.candidates[position];
-        Considered {
+        ComparedEndpoint {
             address: engine.id.address,
             candidate,
             cost,

@@ -1,7 +1,7 @@
-//! P2P fetching: the engines from which a candidate could take a prefix instead of computing it.
+//! P2P fetching: finds the engines from which a candidate could copy a cached prefix instead of computing it.
 //!
-//! A source that does not answer costs its request 30 s. So no port is named that refuses connections,
-//! or at which the fetching engine itself may listen.
+//! A source that does not answer delays the request by 30 s. So a source is skipped if its port refuses
+//! connections, or if the fetching engine itself may be the one that listens there.
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;
@@ -12,25 +12,25 @@ use common_engine::WeightsMatch;
 use router_cost::{Candidate, Policy};
 use router_monitor::{Engine, Path, PoolSnapshot};
 
-use super::ranks::Target;
+use super::ranks::EngineOrRank;
 use crate::admit::Admitted;
 use crate::decide::host_of;
-use crate::filter::{Eligible, can_fetch, can_serve};
-use crate::memory::in_flight::LockedRecords;
-use crate::prefix::{Holdings, Matched};
+use crate::filter::{EligibleEngines, can_fetch, can_serve};
+use crate::memory::in_flight::LockedLedger;
+use crate::prefix::{ScoresByEndpoint, Matched};
 use crate::{FetchSettings, P2pSource};
 
 /// The P2P sources of one prompt.
 pub(super) struct P2pSources<'a> {
     settings: &'a FetchSettings,
-    holdings: &'a Holdings,
-    eligible: &'a Eligible,
+    holdings: &'a ScoresByEndpoint,
+    eligible: &'a EligibleEngines,
     /// Best first.
-    offers: Vec<Offer<'a>>,
+    offers: Vec<PrefixOffer<'a>>,
 }
 
 /// One rank that has a prefix of the prompt in host memory.
-struct Offer<'a> {
+struct PrefixOffer<'a> {
     engine: &'a Arc<Engine>,
     rank: u32,
     port: u16,
@@ -77,9 +77,9 @@ impl<'a> P2pSources<'a> {
     pub(super) fn apply(
         &self,
         policy: &Policy,
-        targets: &[Target<'_>],
+        targets: &[EngineOrRank<'_>],
         candidates: &mut [Candidate],
-        records: &mut LockedRecords<'_>,
+        records: &mut LockedLedger<'_>,
     ) {
         let Some(longest) = self.offers.first() else {
             return;
@@ -115,24 +115,24 @@ impl<'a> P2pSources<'a> {
     }
 
     fn add_offers(&mut self, engine: &'a Arc<Engine>, prompt_tokens: u32) {
-        for row in self.holdings.rows(engine.id) {
-            if row.servable_tokens > 0
+        for score in self.holdings.scores(engine.id) {
+            if score.servable_tokens > 0
                 && can_serve(engine)
-                && let Some(port) = self.port(engine, row.rank)
+                && let Some(port) = self.port(engine, score.rank)
                 && !engine.refuses_fetches_at(port)
             {
-                self.offers.push(Offer {
+                self.offers.push(PrefixOffer {
                     engine,
-                    rank: row.rank,
+                    rank: score.rank,
                     port,
-                    tokens: row.servable_tokens.min(prompt_tokens),
-                    block_size: row.block_size,
+                    tokens: score.servable_tokens.min(prompt_tokens),
+                    block_size: score.block_size,
                 });
             }
         }
     }
 
-    fn best_offer(&self, reader: &Engine) -> Option<&Offer<'a>> {
+    fn best_offer(&self, reader: &Engine) -> Option<&PrefixOffer<'a>> {
         if !can_fetch(reader) {
             return None;
         }
@@ -153,7 +153,7 @@ impl<'a> P2pSources<'a> {
         })
     }
 
-    fn can_read(&self, reader: &Engine, offer: &Offer<'_>) -> bool {
+    fn can_read(&self, reader: &Engine, offer: &PrefixOffer<'_>) -> bool {
         // No rank fetches from another rank of its engine, because a retry may omit the rank.
         if **offer.engine == *reader {
             return false;
@@ -178,8 +178,8 @@ impl<'a> P2pSources<'a> {
             return false;
         }
 
-        let mut rows = self.holdings.rows(reader.id);
-        rows.all(|row| row.block_size == 0 || row.block_size == offer.block_size)
+        let mut scores = self.holdings.scores(reader.id);
+        scores.all(|score| score.block_size == 0 || score.block_size == offer.block_size)
     }
 
     /// An engine that the index does not know is assumed to have rank 0 only.

@@ -1,17 +1,17 @@
-//! A peer as a candidate. It costs what its mean engine would, and the round trip to it.
+//! Turns a peer cluster into a routing candidate, with the load of its average engine and the round-trip time.
 
 use proto_api::v1;
 use router_cost::{Candidate, Load};
 use router_monitor::{Engine, MeanLoad, Peer};
 
-use super::ranks::Target;
+use super::ranks::EngineOrRank;
 use crate::prefix::ScoredPrompt;
 
 /// Gives the candidates of peers, which are the last, their load and their prefix.
 pub(super) fn apply(
     prompt: &ScoredPrompt,
     model: &str,
-    targets: &[Target<'_>],
+    targets: &[EngineOrRank<'_>],
     candidates: &mut [Candidate],
 ) {
     let first_peer = targets.partition_point(|target| target.engine.peer().is_none());
@@ -34,11 +34,11 @@ pub(super) fn apply(
         candidate.spread_over(ranks, round_trip, own);
 
         // The peer's sample of keys may know more than this picker remembers having sent there.
-        let row = prompt
+        let score = prompt
             .peers
             .iter()
-            .find(|row| row.cluster == peer.endpoint.name);
-        let tokens = row.map_or(0, |row| row.reusable_tokens.min(prompt.prompt_tokens));
+            .find(|score| score.cluster == peer.endpoint.name);
+        let tokens = score.map_or(0, |score| score.reusable_tokens.min(prompt.prompt_tokens));
         let share = f64::from(tokens) / f64::from(prompt.prompt_tokens.max(1));
         candidate.reusable_tokens = candidate.reusable_tokens.max(tokens);
         candidate.prefix = candidate.prefix.max(share);

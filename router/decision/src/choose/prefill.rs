@@ -10,7 +10,7 @@ use router_openai::{Refused, RefusedKind};
 use super::Assignment;
 use super::comparison::Comparison;
 use crate::admit::Admitted;
-use crate::filter::{Eligible, keep_best};
+use crate::filter::{EligibleEngines, keep_best};
 use crate::lifecycle::{is_sglang, prefill_attempt};
 use crate::{PickerSettings, can_transfer, needs_prefill, no_prefill};
 
@@ -55,7 +55,7 @@ impl PrefillRules {
     pub(super) fn with_usable_path<'e>(
         &self,
         request: &Admitted<'_>,
-        eligible: &'e Eligible,
+        eligible: &'e EligibleEngines,
     ) -> Cow<'e, [Arc<Engine>]> {
         let all = Cow::Borrowed(&eligible.decode[..]);
         if !self.transfers_kv || !request.parsed.is_scored() {
@@ -81,7 +81,7 @@ impl PrefillRules {
         &self,
         comparison: &Comparison<'_>,
         request: &Admitted<'_>,
-        eligible: &Eligible,
+        eligible: &EligibleEngines,
         decode: &mut Assignment,
     ) -> Result<Option<Assignment>, Refused> {
         if !self.is_wanted(request, eligible, decode) {
@@ -112,7 +112,7 @@ impl PrefillRules {
         let begin_attempt = |engine: &Arc<Engine>, missing_tokens| {
             Path::prefill(engine, decode.engine()).taken();
             self.transfers_kv
-                .then(|| prefill_attempt(engine, missing_tokens, request.parsed.has_media()))
+                .then(|| prefill_attempt(engine, missing_tokens, request.parsed.is_multimodal()))
         };
         let mut prefill = match comparison.assign(&engines, PRIORITY, None, begin_attempt) {
             Ok(prefill) => prefill,
@@ -130,7 +130,7 @@ impl PrefillRules {
         Ok(Some(prefill))
     }
 
-    fn is_wanted(&self, request: &Admitted<'_>, eligible: &Eligible, decode: &Assignment) -> bool {
+    fn is_wanted(&self, request: &Admitted<'_>, eligible: &EligibleEngines, decode: &Assignment) -> bool {
         let engine = decode.engine();
         if !request.parsed.is_scored() || engine.peer().is_some() {
             return false;

@@ -15,7 +15,7 @@ use smallvec::{SmallVec, smallvec};
 use tokio::time::Instant;
 
 use crate::memory::Placement;
-use crate::prefix::Holdings;
+use crate::prefix::ScoresByEndpoint;
 
 /// Ranks whose prefixes differ by less than this share of the prompt count as equal.
 const PREFIX_GAIN_MIN: f64 = 1.0 / 16.0;
@@ -29,7 +29,7 @@ pub(crate) struct Rank {
 }
 
 /// The engine or rank behind a candidate.
-pub(super) struct Target<'a> {
+pub(super) struct EngineOrRank<'a> {
     pub(super) engine: &'a Arc<Engine>,
     /// `None`: the engine as a whole.
     pub(super) rank: Option<Rank>,
@@ -39,7 +39,7 @@ pub(super) struct Target<'a> {
     pub(super) load: Option<(Load, Instant)>,
 }
 
-impl Target<'_> {
+impl EngineOrRank<'_> {
     pub(super) fn placement(&self) -> Placement {
         Placement {
             engine: self.engine.candidate_id(),
@@ -67,12 +67,12 @@ pub(super) fn route_of(path: ApiPath) -> RankRoute {
 /// One target for each rank of the engine, or one for all of it if its ranks cannot be named.
 pub(super) fn targets<'a>(
     engine: &'a Arc<Engine>,
-    holdings: &Holdings,
+    holdings: &ScoresByEndpoint,
     route: RankRoute,
-) -> SmallVec<[Target<'a>; 1]> {
+) -> SmallVec<[EngineOrRank<'a>; 1]> {
     let sample = engine.load();
     let sample = sample.as_deref();
-    let target = |rank, load: Option<Load>| Target {
+    let target = |rank, load: Option<Load>| EngineOrRank {
         engine,
         rank,
         ignores_rank: false,
@@ -91,7 +91,7 @@ pub(super) fn targets<'a>(
         let Some(number) = engine.rank_number(id, lowest) else {
             return whole();
         };
-        targets.push(Target {
+        targets.push(EngineOrRank {
             ignores_rank,
             ..target(Some(Rank { id, number }), load)
         });
@@ -104,7 +104,7 @@ pub(super) fn targets<'a>(
 fn loads_by_rank(
     engine: &Engine,
     sample: Option<&EngineLoad>,
-    holdings: &Holdings,
+    holdings: &ScoresByEndpoint,
 ) -> SmallVec<[(u32, Option<Load>); 8]> {
     if let Some(sample) = sample
         && !sample.ranks.is_empty()
@@ -128,9 +128,9 @@ fn loads_by_rank(
 }
 
 /// The positions of all ranks of the engine at `position`. They are neighbours.
-pub(super) fn of_same_engine(targets: &[Target<'_>], position: usize) -> Range<usize> {
+pub(super) fn of_same_engine(targets: &[EngineOrRank<'_>], position: usize) -> Range<usize> {
     let engine = targets[position].engine.id;
-    let is_same = |other: &&Target<'_>| other.engine.id == engine;
+    let is_same = |other: &&EngineOrRank<'_>| other.engine.id == engine;
 
     let before = targets[..position].iter().rev().take_while(is_same).count();
     let from_here = targets[position..].iter().take_while(is_same).count();

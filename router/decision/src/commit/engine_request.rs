@@ -7,11 +7,11 @@ use router_openai::{ApiPath, steering_in};
 
 use crate::admit::Admitted;
 use crate::choose::Choice;
-use crate::filter::Eligible;
+use crate::filter::EligibleEngines;
 use crate::{PREFILL_HEADER, PickerSettings, RANK_HEADER, RANK_HEADERS, SOURCE_HEADER};
 
-/// Where endpoints have roles, not even a trusted client names the engines that help.
-const HELPER_HEADERS: [&str; 2] = [PREFILL_HEADER, "x-encoder-hosts-ports"];
+/// Where endpoints have roles, not even a trusted client names the KV sources.
+const KV_SOURCE_HEADERS: [&str; 2] = [PREFILL_HEADER, "x-encoder-hosts-ports"];
 
 pub(super) struct EngineRequestRules {
     passes_priority: bool,
@@ -36,7 +36,7 @@ impl EngineRequestRules {
     pub(super) fn apply(
         &self,
         request: &Admitted<'_>,
-        eligible: &Eligible,
+        eligible: &EligibleEngines,
         choice: &Choice,
     ) -> EngineRequest {
         let engine = choice.decode.engine();
@@ -53,7 +53,7 @@ impl EngineRequestRules {
         if !self.trusts_clients {
             remove_headers.extend(steering_in(&request.route.headers));
         } else if has_roles {
-            remove_headers.extend(HELPER_HEADERS);
+            remove_headers.extend(KV_SOURCE_HEADERS);
         }
 
         EngineRequest {

@@ -8,7 +8,7 @@ use router_discovery::{Criticality, PoolEndpoint};
 use router_openai::truncated;
 
 use super::Decision;
-use crate::choose::Considered;
+use crate::choose::ComparedEndpoint;
 use crate::{FallbackReason, LOG_TARGET};
 
 /// The most labels that are logged of one endpoint.
@@ -61,7 +61,7 @@ pub(super) fn decision(decision: &Decision<'_>) {
 }
 
 /// The cost breakdown at the chosen endpoint and at the next best one.
-fn cost_line(considered: &[Considered]) -> String {
+fn cost_line(considered: &[ComparedEndpoint]) -> String {
     match considered {
         [] => String::new(),
         [only] => only.cost.to_string(),

@@ -10,10 +10,10 @@ use tokio::time::Instant;
 
 use super::{Decision, Requester};
 use crate::admit::Admitted;
-use crate::choose::{Choice, Considered};
+use crate::choose::{Choice, ComparedEndpoint};
 
 /// What is reported of a request that is refused.
-pub(crate) struct RequestSummary {
+pub(crate) struct RefusedRequestSummary {
     request_id: String,
     /// Empty until the request has been admitted.
     model: String,
@@ -22,7 +22,7 @@ pub(crate) struct RequestSummary {
     pub(crate) has_objective: bool,
 }
 
-impl RequestSummary {
+impl RefusedRequestSummary {
     pub(crate) fn new(request_id: &str, requester: Requester, arrived: Instant) -> Self {
         Self {
             request_id: truncated(request_id).to_owned(),
@@ -49,7 +49,7 @@ impl RequestSummary {
     }
 }
 
-pub(super) fn refusal(request: RequestSummary, kind: RefusedKind) -> v1::Decision {
+pub(super) fn refusal(request: RefusedRequestSummary, kind: RefusedKind) -> v1::Decision {
     let result = v1::DecisionResult {
         status: Some(kind.status().into()),
         complete: true,
@@ -88,8 +88,8 @@ pub(super) fn decision(
     let speed = considered
         .first()
         .map(|chosen| chosen.candidate.in_flight.speed);
-    let exact_row = exact_row(decision);
-    let computing_row = prompt.holdings.of(choice.computing().placement());
+    let exact_score = exact_score(decision);
+    let computing_score = prompt.holdings.of(choice.computing().placement());
 
     v1::Decision {
         request_id: truncated(&request.route.request_id).to_owned(),
@@ -116,9 +116,9 @@ pub(super) fn decision(
         prediction: comparable_prediction(decision),
         marks: request.hashes.checkpoints.clone(),
         trace: prompt.trace.encoded(),
-        has_exact_events: exact_row.is_some(),
-        exact: exact_row.is_some_and(|row| is_predicted_by_events(row, choice)),
-        learning: computing_row.is_some_and(v1::EndpointScore::is_being_learnt),
+        has_exact_events: exact_score.is_some(),
+        exact: exact_score.is_some_and(|score| is_predicted_by_events(score, choice)),
+        learning: computing_score.is_some_and(v1::EndpointScore::is_being_learnt),
         several_samples: has_several_samples(request),
         endpoints: considered.iter().map(considered_endpoint).collect(),
         ..Default::default()
@@ -126,30 +126,30 @@ pub(super) fn decision(
 }
 
 /// What the endpoint that computes the prompt holds of it, if a complete index tells for all its tokens.
-fn exact_row<'a>(decision: &'a Decision<'_>) -> Option<&'a v1::EndpointScore> {
+fn exact_score<'a>(decision: &'a Decision<'_>) -> Option<&'a v1::EndpointScore> {
     let Decision { prompt, choice, .. } = decision;
     let computing = choice
         .prefill
         .as_ref()
         .unwrap_or(&choice.decode)
         .placement();
-    let row = prompt.holdings.of(computing)?;
+    let score = prompt.holdings.of(computing)?;
     let obstacle = prompt.trace.obstacle();
 
     let is_exact = prompt.is_exact()
         && !has_extra_key(decision.request)
         && obstacle != v1::prefix_trace::Obstacle::SeveralPrompts
-        && row.is_complete()
+        && score.is_complete()
         && !prompt.holdings.is_rank_unknown(computing);
-    is_exact.then_some(row)
+    is_exact.then_some(score)
 }
 
 /// Otherwise the prediction is a bound, or counts on a fetch or on a prompt that is still on its way.
-fn is_predicted_by_events(row: &v1::EndpointScore, choice: &Choice) -> bool {
+fn is_predicted_by_events(score: &v1::EndpointScore, choice: &Choice) -> bool {
     let predicted = choice.computing().predicted_tokens().unwrap_or(0);
-    row.predicts_exactly()
-        && row.speculative_tokens == 0
-        && predicted <= row.reusable_tokens
+    score.predicts_exactly()
+        && score.speculative_tokens == 0
+        && predicted <= score.reusable_tokens
         && choice.source().is_none()
 }
 
@@ -163,8 +163,8 @@ fn has_several_samples(request: &Admitted<'_>) -> bool {
     samples.is_some_and(|samples| samples.parse().is_ok_and(|samples: f64| samples > 1.0))
 }
 
-fn considered_endpoint(considered: &Considered) -> v1::ConsideredEndpoint {
-    let Considered {
+fn considered_endpoint(considered: &ComparedEndpoint) -> v1::ConsideredEndpoint {
+    let ComparedEndpoint {
         address,
         candidate,
         cost,
@@ -199,13 +199,13 @@ fn comparable_prediction(decision: &Decision<'_>) -> Option<v1::Prediction> {
     }
 
     // SGLang may keep these requests apart from others with the same tokens, and the scorer cannot know.
-    if request.parsed.has_media() || has_extra_key(request) {
+    if request.parsed.is_multimodal() || has_extra_key(request) {
         return None;
     }
 
     let placement = choice.decode.placement();
     let holdings = &prompt.holdings;
-    let row = holdings.of(placement)?;
+    let score = holdings.of(placement)?;
 
     // The index lacks a rank that has published nothing yet.
     let sample = choice.decode.engine().last_load();
@@ -214,7 +214,7 @@ fn comparable_prediction(decision: &Decision<'_>) -> Option<v1::Prediction> {
         holdings.is_rank_unknown(placement) || (has_ranks && placement.rank.is_none());
     prediction(
         request.parsed.path,
-        row,
+        score,
         holdings.keys(placement),
         several_ranks,
     )
@@ -223,7 +223,7 @@ fn comparable_prediction(decision: &Decision<'_>) -> Option<v1::Prediction> {
 /// What an endpoint's events say of a prompt with these `keys`. `None` unless it has sent events.
 fn prediction(
     path: ApiPath,
-    row: &v1::EndpointScore,
+    score: &v1::EndpointScore,
     keys: Option<&v1::RouteKeys>,
     several_ranks: bool,
 ) -> Option<v1::Prediction> {
@@ -234,20 +234,20 @@ fn prediction(
         ApiPath::Messages => "messages",
         _ => return None,
     };
-    if row.trust() == v1::Trust::Estimated {
+    if score.trust() == v1::Trust::Estimated {
         return None;
     }
 
-    let confirmed_tokens = row.reusable_tokens.saturating_sub(row.speculative_tokens);
-    let confirmed_blocks = confirmed_tokens.checked_div(row.block_size)? as usize;
+    let confirmed_tokens = score.reusable_tokens.saturating_sub(score.speculative_tokens);
+    let confirmed_blocks = confirmed_tokens.checked_div(score.block_size)? as usize;
     let next_key = keys.and_then(|list| list.keys.get(confirmed_blocks).copied());
 
     Some(v1::Prediction {
         api: api.to_owned(),
         confirmed_tokens,
-        block_size: row.block_size,
+        block_size: score.block_size,
         next_key,
-        exact: row.is_proven_complete(),
+        exact: score.is_proven_complete(),
         several_ranks,
     })
 }
@@ -266,7 +266,7 @@ mod tests {
 
     #[test]
     fn prediction_excludes_speculative_tokens() {
-        let row = v1::EndpointScore {
+        let score = v1::EndpointScore {
             reusable_tokens: 48,
             speculative_tokens: 32,
             block_size: 16,
@@ -279,7 +279,7 @@ mod tests {
             ..Default::default()
         };
 
-        let found = prediction(ApiPath::Messages, &row, Some(&keys), false).unwrap();
+        let found = prediction(ApiPath::Messages, &score, Some(&keys), false).unwrap();
 
         assert_eq!((found.confirmed_tokens, found.next_key), (16, Some(8)));
         assert!(found.exact && found.api == "messages");

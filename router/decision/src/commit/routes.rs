@@ -1,7 +1,9 @@
-//! The routes by which other pickers learn where a prompt went.
+//! Records in the index which engine a prompt was sent to, so that other pickers count it as cached there. Such
+//! a record is a *route*.
 //!
-//! A speculative route has the prompt's keys by tokens, and is recorded at once. An estimated route has
-//! its keys by text, and is recorded with the first token. An engine needs none if its events will tell.
+//! A speculative route has the hashes of the prompt's token blocks, and is recorded at once. An estimated route
+//! has hashes of the prompt's text, and is recorded with the first token. An engine needs no estimated route if
+//! its KV events will report the prompt.
 
 use std::sync::Arc;
 
@@ -9,9 +11,9 @@ use proto_api::v1;
 
 use crate::choose::{Assignment, Choice};
 use crate::memory::Placement;
-use crate::prefix::{Holdings, ScoredPrompt};
+use crate::prefix::{ScoresByEndpoint, ScoredPrompt};
 use crate::request::prompt_hashes::PromptHashes;
-use crate::{DecisionStats, Mode, PickerSettings, Scorers};
+use crate::{DecisionStats, DecisionMode, PickerSettings, Scorers};
 
 /// A route is truncated to this many keys.
 const KEYS_MAX: usize = 65_536;
@@ -52,7 +54,7 @@ impl RouteRecorder {
     fn record_to(&self, assignment: &mut Assignment, prompt: &ScoredPrompt, hashes: &PromptHashes) {
         let placement = assignment.placement();
 
-        if prompt.mode == Mode::Tracking {
+        if prompt.mode == DecisionMode::Tracking {
             let kind = v1::RouteKind::Speculative;
             let keys = token_keys(placement, &prompt.holdings);
             if let Some(mut route) = self.route(kind, placement, &prompt.holdings, keys) {
@@ -73,7 +75,7 @@ impl RouteRecorder {
             {
                 // The only rank of an engine need not be 0, and the route must end with that rank's cache.
                 route.rank = indexed
-                    .map(|row| row.rank)
+                    .map(|score| score.rank)
                     .or_else(|| assignment.engine().only_rank())
                     .unwrap_or(route.rank);
                 route.capacity = text_match.rules.capacity;
@@ -89,10 +91,10 @@ impl RouteRecorder {
         &self,
         kind: v1::RouteKind,
         placement: Placement,
-        holdings: &Holdings,
+        holdings: &ScoresByEndpoint,
         keys: Option<&[u64]>,
     ) -> Option<v1::RecordRouteRequest> {
-        let row = holdings.of(placement);
+        let score = holdings.of(placement);
         let shares_address = placement.engine.url != 0;
         let Some(keys) = keys.filter(|_| !shares_address) else {
             self.stats.not_recorded.inc();
@@ -100,9 +102,9 @@ impl RouteRecorder {
         };
         let keys = &keys[..keys.len().min(KEYS_MAX)];
 
-        let confirmed = match row {
-            Some(row) if kind == v1::RouteKind::Speculative && row.speculative_tokens == 0 => {
-                row.matched_blocks as usize
+        let confirmed = match score {
+            Some(score) if kind == v1::RouteKind::Speculative && score.speculative_tokens == 0 => {
+                score.matched_blocks as usize
             }
             _ => 0,
         };
@@ -112,8 +114,8 @@ impl RouteRecorder {
         }
 
         // The index may know the endpoint under another name than the pool does.
-        let (cluster, address, rank) = match row {
-            Some(row) => (row.cluster.clone(), row.address.clone(), row.rank),
+        let (cluster, address, rank) = match score {
+            Some(score) => (score.cluster.clone(), score.address.clone(), score.rank),
             None => {
                 let address = placement.engine.address.to_string();
                 (self.cluster.clone(), address, placement.rank.unwrap_or(0))
@@ -132,7 +134,7 @@ impl RouteRecorder {
 
 /// The prompt's keys for the endpoint's rendering, block size and profile. `None` if the endpoint's rank or
 /// its list of keys is unknown.
-fn token_keys(placement: Placement, holdings: &Holdings) -> Option<&[u64]> {
+fn token_keys(placement: Placement, holdings: &ScoresByEndpoint) -> Option<&[u64]> {
     if holdings.is_rank_unknown(placement) {
         return None;
     }

@@ -1,4 +1,4 @@
-//! What a request takes along to another cluster.
+//! The data that goes with a request to a peer cluster, such as its tenant, priority and TTFT objective.
 
 use std::sync::Arc;
 

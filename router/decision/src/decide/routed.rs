@@ -1,4 +1,4 @@
-//! A decision as a front end gets it.
+//! The result of a routing decision: the endpoints that a front end should try, and the changes to the request.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub struct Routed {
     /// Replaces the request's body.
     pub body: Option<Bytes>,
     /// `None`: no other engine helps with the prompt, unless a header says so.
-    pub transfers: Option<Box<Transfers>>,
+    pub transfers: Option<Box<KvTransferPlan>>,
     /// The body has a KV transfer that the client has arranged. The first engine that gets it may free
     /// its blocks, and a second one would then read another prompt's.
     pub is_single_use: bool,
@@ -111,13 +111,13 @@ impl Routed {
 
 /// The engines from which the first choice gets KV cache. In a pool with disaggregated prefill every
 /// prompt has this, because a retry may need a prefill engine.
-pub struct Transfers {
+pub struct KvTransferPlan {
     /// For the engine that computes the prompt.
     pub source: Option<P2pSource>,
     /// Only for a front end that sends the request to the prefill engine itself.
     pub prefill: Option<Prefill>,
     pub is_streamed: bool,
-    pub has_media: bool,
+    pub is_multimodal: bool,
     /// As UTF-8, with the decision's changes.
     pub(crate) body: Bytes,
     pub(crate) path: ApiPath,
@@ -125,7 +125,7 @@ pub struct Transfers {
     pub(crate) prompt: Option<PrefillPrompt>,
 }
 
-impl Transfers {
+impl KvTransferPlan {
     /// The decision's prefill engines, best first. `None` if a sidecar sends prompts to prefill engines.
     #[must_use]
     pub fn prefill_choices(&self) -> Option<Vec<Arc<Engine>>> {

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use router_cost::{AdapterId, InFlight, Policy};
+use router_cost::{AdapterId, InFlightLoad, Policy};
 use router_monitor::Engine;
 
-use super::eligible_set::{EligibleSet, Group};
+use super::eligible_set::{EligibleSet, EligibleRoleGroup};
 use super::{Filter, Shortlist};
-use crate::admit::Capacity;
+use crate::admit::FreeCapacity;
 use crate::memory::Placement;
-use crate::memory::in_flight::{InFlightTracker, LockedRecords};
+use crate::memory::in_flight::{InFlightTracker, LockedLedger};
 use crate::request::Requirements;
 use crate::{needs_prefill, stable_hash};
 
@@ -34,7 +34,7 @@ pub(super) struct CapacityCounter<'a> {
 fn needed_groups<'s>(
     set: &'s EligibleSet,
     requirements: &Requirements,
-) -> impl Iterator<Item = &'s Group> {
+) -> impl Iterator<Item = &'s EligibleRoleGroup> {
     let cannot_prefill = || {
         set.decode
             .engines
@@ -49,7 +49,7 @@ fn needed_groups<'s>(
 }
 
 impl Filter {
-    /// See [`Supply::predicted_wait`](crate::admit::Supply::predicted_wait).
+    /// See [`EngineSupply::predicted_wait`](crate::admit::EngineSupply::predicted_wait).
     pub(super) fn wait_behind(
         &self,
         requirements: &Requirements,
@@ -64,7 +64,7 @@ impl Filter {
         Duration::try_from_secs_f64(waits.fold(0.0, f64::max)).unwrap_or(Duration::MAX)
     }
 
-    fn seconds_behind(&self, group: &Group, priority: i32, ahead: usize) -> f64 {
+    fn seconds_behind(&self, group: &EligibleRoleGroup, priority: i32, ahead: usize) -> f64 {
         let share_of_each = (ahead + 1) as f64 / group.engines.len() as f64;
         let mut requests = 0.0;
         let mut per_second = 0.0;
@@ -95,14 +95,14 @@ impl Filter {
 }
 
 impl CapacityCounter<'_> {
-    pub(super) fn count(&self, shortlist: &Shortlist<'_>) -> Capacity {
+    pub(super) fn count(&self, shortlist: &Shortlist<'_>) -> FreeCapacity {
         let destinations = &shortlist.destinations;
         let first_peer = destinations.partition_point(|engine| engine.peer().is_none());
 
-        let mut capacity = Capacity::NONE;
+        let mut capacity = FreeCapacity::NONE;
         if first_peer > 0 {
             let groups = needed_groups(&shortlist.set, self.requirements);
-            capacity = Capacity {
+            capacity = FreeCapacity {
                 endpoints: shortlist.set.decode.hash(),
                 requests: groups
                     .map(|group| self.of_group(group))
@@ -119,7 +119,7 @@ impl CapacityCounter<'_> {
 
     /// Requests spread evenly, so the engines with a fresh sample speak for the others. Without any, old samples
     /// count. Unlimited if those show no limit either.
-    fn of_group(&self, group: &Group) -> usize {
+    fn of_group(&self, group: &EligibleRoleGroup) -> usize {
         let by_fresh_samples = |engines: &[Arc<Engine>]| self.sum(engines, Self::by_fresh_sample);
         let requests = if group.is_large() {
             let asker = stable_hash(&(self.priority, self.adapter_at(&group.engines[0])));
@@ -138,7 +138,7 @@ impl CapacityCounter<'_> {
     fn sum(
         &self,
         engines: &[Arc<Engine>],
-        capacity_at: fn(&Self, &Engine, &mut LockedRecords<'_>) -> Option<u32>,
+        capacity_at: fn(&Self, &Engine, &mut LockedLedger<'_>) -> Option<u32>,
     ) -> Option<usize> {
         let mut records = self.in_flight.lock();
         let capacities = engines
@@ -149,7 +149,7 @@ impl CapacityCounter<'_> {
             .reduce(usize::saturating_add)
     }
 
-    fn by_fresh_sample(&self, engine: &Engine, records: &mut LockedRecords<'_>) -> Option<u32> {
+    fn by_fresh_sample(&self, engine: &Engine, records: &mut LockedLedger<'_>) -> Option<u32> {
         // A new engine has no capacity until its first scrape has ended.
         if engine.is_pending() {
             return Some(0);
@@ -172,13 +172,13 @@ impl CapacityCounter<'_> {
         )
     }
 
-    fn by_stale_sample(&self, engine: &Engine, records: &mut LockedRecords<'_>) -> Option<u32> {
+    fn by_stale_sample(&self, engine: &Engine, records: &mut LockedLedger<'_>) -> Option<u32> {
         let sample = engine.last_load()?;
         let placement = Placement::whole(engine.id);
         let sent = records.in_flight(placement, None);
 
         let load = sample.extrapolated(sent.requests)?;
-        let sent = InFlight {
+        let sent = InFlightLoad {
             at_scrape: sent.requests,
             ..sent
         };

@@ -21,9 +21,9 @@ pub(super) struct ClusterFilter {
 
 /// How well a cluster can serve a request, best first. Only the best kind is compared by cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Fitness {
+enum ClusterFitness {
     Serves,
-    /// A peer that is full or doubted, or a request whose cost is unknown.
+    /// A peer that is full or degraded, or a request whose cost is unknown.
     IfNeeded,
     /// The cluster lists the model, and does not work.
     Failing,
@@ -62,14 +62,14 @@ impl ClusterFilter {
         }
 
         let own_fitness = match &own_engines {
-            _ if !may_stay || snapshot.engines.is_empty() => Fitness::Excluded,
+            _ if !may_stay || snapshot.engines.is_empty() => ClusterFitness::Excluded,
             Ok(engines)
                 if self.chooses_prefill && lacks_prefill(engines, snapshot, requirements) =>
             {
-                fitness_of_own(engines, &requirements.model).max(Fitness::Failing)
+                fitness_of_own(engines, &requirements.model).max(ClusterFitness::Failing)
             }
             Ok(engines) => fitness_of_own(engines, &requirements.model),
-            Err(_) => Fitness::Failing,
+            Err(_) => ClusterFitness::Failing,
         };
         let mut peers: Vec<_> = peers
             .into_iter()
@@ -79,15 +79,15 @@ impl ClusterFilter {
         let best = peers
             .iter()
             .map(|(_, fitness)| *fitness)
-            .fold(own_fitness, Fitness::min);
+            .fold(own_fitness, ClusterFitness::min);
 
         let mut destinations = Vec::new();
         if own_fitness == best {
             destinations = own_engines?;
         }
 
-        // A peer in trouble gets the request only if this cluster is in worse trouble.
-        if best == Fitness::Serves || best < own_fitness {
+        // An unhealthy peer gets the request only if this cluster is in a worse state.
+        if best == ClusterFitness::Serves || best < own_fitness {
             let fittest = peers.into_iter().filter(|(_, fitness)| *fitness == best);
             destinations.extend(fittest.map(|(peer, _)| peer));
         }
@@ -102,7 +102,7 @@ impl ClusterFilter {
         requirements: &Requirements,
     ) -> bool {
         if engine.peer().is_some() {
-            return fitness_of_peer(engine, requirements, &self.limits) < Fitness::Failing;
+            return fitness_of_peer(engine, requirements, &self.limits) < ClusterFitness::Failing;
         }
 
         let lacks_partner =
@@ -173,49 +173,49 @@ fn lacks_prefill(
         .all(|engine| needs_prefill(engine) && !rules::has_partner(engine, snapshot, requirements))
 }
 
-fn fitness_of_own(engines: &[&Arc<Engine>], model: &str) -> Fitness {
+fn fitness_of_own(engines: &[&Arc<Engine>], model: &str) -> ClusterFitness {
     let serving = engines
         .iter()
         .find(|engine| model.is_empty() || !rules::lacks(engine, model));
 
     // All eligible engines have the same health tier.
     match serving {
-        Some(engine) if engine.health_tier() < HealthTier::LastResort => Fitness::Serves,
-        Some(_) => Fitness::Failing,
-        None => Fitness::Unlisted,
+        Some(engine) if engine.health_tier() < HealthTier::LastResort => ClusterFitness::Serves,
+        Some(_) => ClusterFitness::Failing,
+        None => ClusterFitness::Unlisted,
     }
 }
 
-fn fitness_of_peer(peer: &Engine, requirements: &Requirements, limits: &Policy) -> Fitness {
+fn fitness_of_peer(peer: &Engine, requirements: &Requirements, limits: &Policy) -> ClusterFitness {
     let model = &requirements.model;
     let names_model = requirements.purpose == Purpose::Inference && !model.is_empty();
 
     let Some(lists_model) = peer.lists(model) else {
-        return Fitness::NeverHeard;
+        return ClusterFitness::NeverHeard;
     };
     let lacks_model = names_model && !lists_model;
 
     // A peer without a rank has no engine that could serve an unlisted model.
     let Some(load) = peer.mean_load(model).filter(|load| load.ranks > 0) else {
         return if lacks_model {
-            Fitness::NeverHeard
+            ClusterFitness::NeverHeard
         } else {
-            Fitness::Failing
+            ClusterFitness::Failing
         };
     };
 
     match peer.health_tier() {
-        _ if lacks_model => Fitness::Unlisted,
-        _ if Path::to_peer(peer, model).is_some_and(|path| !path.is_usable()) => Fitness::Failing,
-        HealthTier::Healthy if names_model && !load.is_full(limits) => Fitness::Serves,
-        HealthTier::Healthy | HealthTier::Doubted => Fitness::IfNeeded,
-        HealthTier::LastResort | HealthTier::Excluded => Fitness::Failing,
+        _ if lacks_model => ClusterFitness::Unlisted,
+        _ if Path::to_peer(peer, model).is_some_and(|path| !path.is_usable()) => ClusterFitness::Failing,
+        HealthTier::Healthy if names_model && !load.is_full(limits) => ClusterFitness::Serves,
+        HealthTier::Healthy | HealthTier::Degraded => ClusterFitness::IfNeeded,
+        HealthTier::LastResort | HealthTier::Excluded => ClusterFitness::Failing,
     }
 }
 
 /// Leaves one address of each peer, so that a cluster is one candidate. Chance decides among equally good
 /// addresses, which spreads the requests over the peer's gateways.
-fn keep_best_addresses(peers: &mut Vec<(&Arc<Engine>, Fitness)>) {
+fn keep_best_addresses(peers: &mut Vec<(&Arc<Engine>, ClusterFitness)>) {
     peers.sort_by_cached_key(|&(peer, fitness)| {
         let quality = (!peer.answers(), fitness, peer.health_tier());
         (&peer.endpoint.name, quality, rand::random::<u32>())

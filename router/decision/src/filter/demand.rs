@@ -1,19 +1,19 @@
-//! What the traffic asks of a group of engines.
+//! Gathers the load and the cache usage of a group of engines, for autoscalers and admission by cache.
 
 use std::sync::Arc;
 
-use router_cost::{ADMISSION_INTERVAL, Demand, Member};
+use router_cost::{ADMISSION_INTERVAL, EngineGroupDemand, EngineInGroup};
 use router_monitor::{Engine, HealthTier};
 use tokio::time::Instant;
 
 use super::Filter;
-use super::eligible_set::{DemandSnapshot, Group};
+use super::eligible_set::{DemandSnapshot, EligibleRoleGroup};
 
 /// Engines that are read under one lock, which every pick needs.
 const READ_AT_ONCE: usize = 32;
 
 impl Filter {
-    pub(super) fn demand_of(&self, group: &Group) -> Demand {
+    pub(super) fn demand_of(&self, group: &EligibleRoleGroup) -> EngineGroupDemand {
         if !group.is_large() {
             return self.demand_at(&group.engines);
         }
@@ -35,7 +35,7 @@ impl Filter {
         snapshot.demand.with_added_tokens(added_since)
     }
 
-    pub(crate) fn demand_at(&self, engines: &[Arc<Engine>]) -> Demand {
+    pub(crate) fn demand_at(&self, engines: &[Arc<Engine>]) -> EngineGroupDemand {
         let mut members = Vec::with_capacity(engines.len());
         for some_engines in engines.chunks(READ_AT_ONCE) {
             let mut records = self.memory.in_flight.lock();
@@ -43,7 +43,7 @@ impl Filter {
 
             for engine in some_engines {
                 let sample = engine.load();
-                members.push(Member {
+                members.push(EngineInGroup {
                     load: sample.as_ref().map(|sample| sample.load),
                     ranks: sample.map_or(1, |sample| sample.ranks.len() as u32),
                     usage: records.ledger.usage(engine.id, now),
@@ -61,6 +61,6 @@ impl Filter {
                 }
             }
         }
-        Demand::of(&self.policy, &members)
+        EngineGroupDemand::of(&self.policy, &members)
     }
 }

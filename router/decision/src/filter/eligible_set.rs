@@ -1,4 +1,4 @@
-//! The result of the rules for one kind of request.
+//! Computes and caches the set of engines that may serve requests with the same requirements, such as a model.
 //!
 //! The cost of a request must not grow with the fleet. So a large pool applies the rules once for each
 //! [`Requirements`] and change of the pool, and caches the result.
@@ -11,7 +11,7 @@ use hashbrown::HashMap;
 use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
-use router_cost::{COMPARED_WHOLE_MAX, Demand, Policy, draw};
+use router_cost::{COMPARED_WHOLE_MAX, EngineGroupDemand, Policy, draw};
 use router_monitor::{Engine, EngineId, Engines, PoolSnapshot, SleepCounts};
 use router_openai::Refused;
 use smallvec::SmallVec;
@@ -42,8 +42,8 @@ pub(super) struct EligibleSet {
     pub(super) snapshot: Arc<PoolSnapshot>,
     /// The monitor's generation before the rules were applied.
     generation: u64,
-    pub(super) decode: Group,
-    pub(super) prefill: Group,
+    pub(super) decode: EligibleRoleGroup,
+    pub(super) prefill: EligibleRoleGroup,
     /// The shortest context of the decode engines, if their lengths differ. Always `None` in a small
     /// set, whose engines are all listed anyway.
     pub(super) context_min: Option<u32>,
@@ -60,8 +60,8 @@ impl EligibleSet {
         let mut set = Self {
             snapshot: Arc::clone(snapshot),
             generation: monitor.generation(),
-            decode: Group::default(),
-            prefill: Group::default(),
+            decode: EligibleRoleGroup::default(),
+            prefill: EligibleRoleGroup::default(),
             context_min: None,
             refusal: None,
             sleep: SleepCounts::default(),
@@ -70,8 +70,8 @@ impl EligibleSet {
 
         match rules::decode_engines(monitor, snapshot, requirements) {
             Ok(engines) => {
-                set.decode = Group::new(&engines);
-                set.prefill = Group::new(&rules::prefill_engines(snapshot, requirements));
+                set.decode = EligibleRoleGroup::new(&engines);
+                set.prefill = EligibleRoleGroup::new(&rules::prefill_engines(snapshot, requirements));
             }
             Err(refused) => set.refusal = Some(refused),
         }
@@ -90,14 +90,14 @@ impl EligibleSet {
         self.decode.is_large() || self.prefill.is_large()
     }
 
-    pub(super) fn groups(&self) -> [&Group; 2] {
+    pub(super) fn groups(&self) -> [&EligibleRoleGroup; 2] {
         [&self.decode, &self.prefill]
     }
 }
 
 /// The eligible engines of one role.
 #[derive(Default)]
-pub(super) struct Group {
+pub(super) struct EligibleRoleGroup {
     /// In the pool's order. A large group is sorted by address, so that all pickers draw alike.
     pub(super) engines: Vec<Arc<Engine>>,
     hash: OnceLock<EnginesHash>,
@@ -114,13 +114,13 @@ pub(super) struct Group {
 /// The demand of a large group, which is too costly to read for each request.
 #[derive(Clone, Copy)]
 pub(super) struct DemandSnapshot {
-    pub(super) demand: Demand,
+    pub(super) demand: EngineGroupDemand,
     pub(super) read_at: Instant,
     /// The ledger's sum before the demand was read.
     pub(super) added_tokens: u64,
 }
 
-impl Group {
+impl EligibleRoleGroup {
     fn new(engines: &[&Arc<Engine>]) -> Self {
         let mut group = Self {
             engines: engines.iter().copied().cloned().collect(),
@@ -283,12 +283,12 @@ pub(super) struct EligibleSets {
 /// are kept once.
 struct SetCache {
     generation: u64,
-    by_requirements: Cache<Requirements, Weak<EligibleSet>, EngineCount>,
-    by_content: Cache<SetContent, Arc<EligibleSet>, EngineCount>,
+    by_requirements: Cache<Requirements, Weak<EligibleSet>, EngineCountWeighter>,
+    by_content: Cache<EligibleSetKey, Arc<EligibleSet>, EngineCountWeighter>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct SetContent {
+struct EligibleSetKey {
     /// A cached set keeps its snapshot alive, so no other snapshot has this address.
     snapshot_address: usize,
     decode: Vec<EngineId>,
@@ -303,8 +303,8 @@ impl EligibleSets {
         let entries = CACHED_ENGINES_MAX as usize / COMPARED_WHOLE_MAX;
         let cache = SetCache {
             generation: 0,
-            by_requirements: Cache::with_weighter(entries, CACHED_ENGINES_MAX, EngineCount),
-            by_content: Cache::with_weighter(entries, CACHED_ENGINES_MAX, EngineCount),
+            by_requirements: Cache::with_weighter(entries, CACHED_ENGINES_MAX, EngineCountWeighter),
+            by_content: Cache::with_weighter(entries, CACHED_ENGINES_MAX, EngineCountWeighter),
         };
 
         Self {
@@ -357,7 +357,7 @@ impl SetCache {
             self.by_content.clear();
         }
 
-        let content = SetContent {
+        let content = EligibleSetKey {
             snapshot_address: Arc::as_ptr(&set.snapshot).addr(),
             decode: set.decode.ids(),
             prefill: set.prefill.ids(),
@@ -376,16 +376,16 @@ impl SetCache {
 
 /// Weighs the entries of both caches.
 #[derive(Clone)]
-struct EngineCount;
+struct EngineCountWeighter;
 
-impl Weighter<Requirements, Weak<EligibleSet>> for EngineCount {
+impl Weighter<Requirements, Weak<EligibleSet>> for EngineCountWeighter {
     fn weight(&self, requirements: &Requirements, _: &Weak<EligibleSet>) -> u64 {
         (ENTRY_ENGINES + requirements.heap_bytes() / BYTES_PER_ENGINE) as u64
     }
 }
 
-impl Weighter<SetContent, Arc<EligibleSet>> for EngineCount {
-    fn weight(&self, content: &SetContent, _: &Arc<EligibleSet>) -> u64 {
+impl Weighter<EligibleSetKey, Arc<EligibleSet>> for EngineCountWeighter {
+    fn weight(&self, content: &EligibleSetKey, _: &Arc<EligibleSet>) -> u64 {
         (ENTRY_ENGINES + content.decode.len() + content.prefill.len()) as u64
     }
 }
@@ -398,9 +398,9 @@ mod tests {
 
     use super::*;
 
-    fn group(addresses: impl Iterator<Item = String>) -> Group {
+    fn group(addresses: impl Iterator<Item = String>) -> EligibleRoleGroup {
         let engines = Vec::from_iter(addresses.map(|at| Engine::at(at.parse().unwrap())));
-        Group::new(&Vec::from_iter(&engines))
+        EligibleRoleGroup::new(&Vec::from_iter(&engines))
     }
 
     #[test]

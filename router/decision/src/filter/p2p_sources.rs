@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::EngineKind;
-use router_monitor::{Drain, Engine, PoolSnapshot};
+use router_monitor::{DrainTimes, Engine, PoolSnapshot};
 use tokio::time::Instant;
 
 use super::rules;
@@ -30,7 +30,7 @@ pub(crate) fn can_serve(engine: &Engine) -> bool {
 
 /// What this picker has at an engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct EngineUse {
+pub struct ContextsAtEngine {
     /// Conversations whose last request went there, and that are likely to go on.
     pub conversations: u32,
     /// The contexts there, each weighted by the chance that its conversation goes on.
@@ -66,7 +66,7 @@ impl DrainedSources {
         }
 
         // The age is checked first, because old drains then need no lock.
-        let is_recent = |drain: Drain| drain.since.elapsed() < self.drain_time;
+        let is_recent = |drain: DrainTimes| drain.since.elapsed() < self.drain_time;
         let mut drained = rules::permitted(&snapshot.drained, requirements);
         drained.retain(|engine| {
             engine.drain().is_some_and(is_recent) && self.use_of(engine).is_source
@@ -74,11 +74,11 @@ impl DrainedSources {
         drained
     }
 
-    pub(super) fn use_of(&self, engine: &Engine) -> EngineUse {
+    pub(super) fn use_of(&self, engine: &Engine) -> ContextsAtEngine {
         let (conversations, live_tokens) = self.in_flight.lock().conversations(engine);
         let is_needed = |drain| lasts(drain, self.drain_time, conversations, Instant::now());
 
-        EngineUse {
+        ContextsAtEngine {
             conversations,
             live_tokens: live_tokens as u64,
             is_source: self.is_enabled
@@ -88,7 +88,7 @@ impl DrainedSources {
     }
 }
 
-fn lasts(drain: Drain, at_most: Duration, conversations: u32, now: Instant) -> bool {
+fn lasts(drain: DrainTimes, at_most: Duration, conversations: u32, now: Instant) -> bool {
     let is_in_use = conversations > 0 || now.duration_since(drain.named_at) < QUIET;
     is_in_use && now.duration_since(drain.since) < at_most
 }
@@ -103,7 +103,7 @@ mod tests {
         let lasts = |conversations, named, now| {
             let named_at = since + Duration::from_secs(named);
             let (at_most, now) = (Duration::from_secs(300), since + Duration::from_secs(now));
-            lasts(Drain { since, named_at }, at_most, conversations, now)
+            lasts(DrainTimes { since, named_at }, at_most, conversations, now)
         };
         assert!(lasts(0, 0, 9) && !lasts(0, 0, 11));
         assert!(lasts(0, 100, 109) && !lasts(0, 100, 111));

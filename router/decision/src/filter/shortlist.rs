@@ -6,7 +6,7 @@
 //! ```text
 //!  drawn by chance ─────────┐
 //!  were sent the prefix ────┼─▶ named to the scorer ─▶ with its best holders ─▶ Eligible
-//!  were sent the media ─────┤
+//!  have multimodal items ───┤
 //!  were sent the adapter ───┘
 //! ```
 //!
@@ -28,11 +28,11 @@ use router_cost::{AdapterId, ConversationHash};
 use router_monitor::{Engine, EngineId, HealthTier, PoolSnapshot};
 use router_openai::Refused;
 
-use super::eligible_set::{EligibleSet, Group};
+use super::eligible_set::{EligibleSet, EligibleRoleGroup};
 use super::{Filter, rules};
 use crate::SubsetEntry;
-use crate::hash::MediaHash;
-use crate::memory::media::MediaHolders;
+use crate::hash::MultimodalItemHash;
+use crate::memory::multimodal::MultimodalRecipients;
 use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{ParsedRequest, Requirements};
 
@@ -53,11 +53,11 @@ pub(crate) struct Shortlist<'a> {
     /// The hash of a conversation that this picker does not remember. It seeds the draw, so that all
     /// pickers draw the same engines and break their ties alike.
     new_conversation: Option<ConversationHash>,
-    media_holders: MediaHolders,
+    multimodal_recipients: MultimodalRecipients,
 }
 
 /// The engines among which a request's choice is made.
-pub(crate) struct Eligible {
+pub(crate) struct EligibleEngines {
     /// Engines that may answer, and then peers. Never empty.
     pub(crate) decode: Vec<Arc<Engine>>,
     pub(crate) prefill: Vec<Arc<Engine>>,
@@ -87,7 +87,7 @@ impl<'a> Shortlist<'a> {
             listed: Vec::new(),
             is_whole: false,
             new_conversation: conversation,
-            media_holders: MediaHolders::default(),
+            multimodal_recipients: MultimodalRecipients::default(),
         };
 
         shortlist.draw();
@@ -159,12 +159,12 @@ impl<'a> Shortlist<'a> {
         }
     }
 
-    /// Lists the engines that have received the media which the request names without their data.
-    pub(super) fn add_media_holders(&mut self, ids: &[MediaHash]) {
-        self.media_holders = self.filter.memory.media.holders(ids);
+    /// Lists the engines that have received the multimodal items which the request names without their data.
+    pub(super) fn add_multimodal_recipients(&mut self, ids: &[MultimodalItemHash]) {
+        self.multimodal_recipients = self.filter.memory.multimodal.holders(ids);
         add_new(
             &mut self.listed,
-            self.media_holders.engines().take(RECIPIENTS_MAX),
+            self.multimodal_recipients.engines().take(RECIPIENTS_MAX),
         );
     }
 
@@ -189,7 +189,7 @@ impl<'a> Shortlist<'a> {
         request: &ParsedRequest<'_>,
         prompt: &PromptHashes,
         prompt_tokens: u32,
-    ) -> Result<Eligible, Refused> {
+    ) -> Result<EligibleEngines, Refused> {
         // Other requests with this prefix may have been sent meanwhile.
         self.add_recent_recipients(prompt);
 
@@ -212,14 +212,14 @@ impl<'a> Shortlist<'a> {
 
         self.add_partners(&decode);
         let mut prefill = owned(self.listed_of(&self.set.prefill));
-        self.keep_media_holders(&mut decode, &mut prefill);
+        self.keep_multimodal_recipients(&mut decode, &mut prefill);
 
         let set = &self.set;
         let drained = self
             .filter
             .drained_sources
             .of(&set.snapshot, self.requirements);
-        Ok(Eligible {
+        Ok(EligibleEngines {
             adapter: adapter_of(request, &decode),
             decode,
             prefill,
@@ -246,9 +246,9 @@ impl<'a> Shortlist<'a> {
         }
     }
 
-    /// Both engines of a pair refuse a request whose media they lack.
-    fn keep_media_holders(&self, decode: &mut Vec<Arc<Engine>>, prefill: &mut Vec<Arc<Engine>>) {
-        let holders = &self.media_holders;
+    /// Both engines of a pair refuse a request whose multimodal items they lack.
+    fn keep_multimodal_recipients(&self, decode: &mut Vec<Arc<Engine>>, prefill: &mut Vec<Arc<Engine>>) {
+        let holders = &self.multimodal_recipients;
         if holders.engines().next().is_none() {
             return;
         }
@@ -319,7 +319,7 @@ impl<'a> Shortlist<'a> {
             .is_some()
     }
 
-    fn listed_of<'g>(&self, group: &'g Group) -> Vec<&'g Arc<Engine>> {
+    fn listed_of<'g>(&self, group: &'g EligibleRoleGroup) -> Vec<&'g Arc<Engine>> {
         if group.is_large() && !self.is_whole {
             let mut engines = Vec::with_capacity(self.listed.len());
             engines.extend(self.listed.iter().filter_map(|id| group.get(*id)));
@@ -330,7 +330,7 @@ impl<'a> Shortlist<'a> {
     }
 }
 
-impl Eligible {
+impl EligibleEngines {
     /// Counts the eligible engines that are not on the shortlist too.
     pub(crate) fn has_other_with_weights_of(&self, engine: &Engine) -> bool {
         let weights = engine.weights();

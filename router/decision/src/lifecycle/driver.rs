@@ -1,4 +1,5 @@
-//! Owns a request's guards, and performs the effects of its state machine on them.
+//! Performs the effects that a routed request's state machine returns. It owns the request's guards, such as
+//! the one that counts the request as in flight.
 
 use std::sync::Arc;
 
@@ -8,9 +9,9 @@ use router_monitor::{
 use router_openai::End;
 
 use super::Committed;
-use super::machine::{Effect, Ending, Machine};
-use super::observer::{Explanation, RequestEvent, ResponseObserver};
-use super::prediction::{FetchTokens, Prediction, PrefillTokens};
+use super::machine::{Effect, RequestEnding, Machine};
+use super::observer::{RoutingExplanation, RequestEvent, ResponseObserver};
+use super::prediction::{FetchTokens, CacheHitPrediction, PrefillTokens};
 use super::summary::Summary;
 use crate::memory::in_flight::InFlightGuard;
 use crate::memory::prefixes::{PendingPrefix, PrefixInUse};
@@ -19,16 +20,16 @@ use crate::{Prefill, Scorers, needs_prefill};
 
 pub(super) struct Driver {
     machine: Machine,
-    request: Request,
+    request: TrackedRequest,
     reason: &'static str,
     /// The tokens that the cost counted as missing at the first choice.
     missing_tokens: u32,
 }
 
 /// Everything that effects change.
-struct Request {
+struct TrackedRequest {
     summary: Summary,
-    prediction: Prediction,
+    prediction: CacheHitPrediction,
     prompt_tokens: u32,
     /// See [`Committed::work`].
     work: Option<Option<PromptSize>>,
@@ -75,7 +76,7 @@ impl Driver {
             stats: committed.stats,
             report: committed.report,
         };
-        let prediction = Prediction {
+        let prediction = CacheHitPrediction {
             is_exact: committed.is_exact,
             by_engine: committed.predicted,
             at_prefill: committed.prefill.as_ref().map(|prefill| PrefillTokens {
@@ -86,7 +87,7 @@ impl Driver {
                 .fetch
                 .map(|(held, predicted)| FetchTokens { held, predicted }),
         };
-        let request = Request {
+        let request = TrackedRequest {
             summary,
             prediction,
             prompt_tokens: committed.prompt_tokens,
@@ -155,7 +156,7 @@ impl ResponseObserver for Driver {
         pending.is_some_and(PendingPrefix::has_never_seen_response)
     }
 
-    fn explanation(&self) -> Explanation {
+    fn explanation(&self) -> RoutingExplanation {
         let prompt_tokens = self.request.prompt_tokens;
 
         let mut reusable_tokens = vec![prompt_tokens.saturating_sub(self.missing_tokens)];
@@ -163,7 +164,7 @@ impl ResponseObserver for Driver {
             reusable_tokens.push(tokens.unwrap_or(0));
         }
 
-        Explanation {
+        RoutingExplanation {
             reason: self.reason,
             mode: self.request.summary.mode.as_str(),
             prompt_tokens,
@@ -178,7 +179,7 @@ impl Drop for Driver {
     }
 }
 
-impl Request {
+impl TrackedRequest {
     fn perform(&mut self, effect: Effect<'_>) {
         match effect {
             Effect::MoveTo(engine) => self.move_to(engine),
@@ -269,7 +270,7 @@ impl Request {
         self.attempt = None;
     }
 
-    fn note_reply(&self, ending: Ending) {
+    fn note_reply(&self, ending: RequestEnding) {
         let is_served = ending.status.is_some_and(|status| status < 300);
         let Some(permit) = self.tenant_permit.as_ref().filter(|_| is_served) else {
             return;
@@ -323,7 +324,7 @@ impl Request {
         ));
     }
 
-    fn judge_transfer(&mut self, ending: Ending) {
+    fn judge_transfer(&mut self, ending: RequestEnding) {
         let is_served = ending.status == Some(200) && ending.end == End::Complete;
         if let Some(transfer) = self.expected_transfer.take()
             && is_served

@@ -94,13 +94,13 @@ pub(super) enum Effect<'a> {
     WithdrawPrompt,
 
     /// Updates the metrics, writes the log line, and judges an expected transfer.
-    Count(Ending),
+    Count(RequestEnding),
     /// Tells the scorers.
-    Report(Ending),
+    Report(RequestEnding),
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Ending {
+pub(super) struct RequestEnding {
     pub(super) end: End,
     pub(super) status: Option<u16>,
     pub(super) usage: Option<Usage>,
@@ -323,10 +323,10 @@ impl Machine {
         self.finished(end, None, emit);
     }
 
-    fn end(&mut self, end: End, usage: Option<Usage>) -> Ending {
+    fn end(&mut self, end: End, usage: Option<Usage>) -> RequestEnding {
         let status = self.state.status();
         self.state = State::Ended;
-        Ending { end, status, usage }
+        RequestEnding { end, status, usage }
     }
 }
 

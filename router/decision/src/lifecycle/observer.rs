@@ -36,8 +36,8 @@ pub trait ResponseObserver: Send + Sync {
     }
 
     /// For a front end that tells its client.
-    fn explanation(&self) -> Explanation {
-        Explanation::default()
+    fn explanation(&self) -> RoutingExplanation {
+        RoutingExplanation::default()
     }
 }
 
@@ -105,7 +105,7 @@ pub enum RequestEvent<'a> {
 
 /// Why a request goes where it does, in the words of `kvatlas why`.
 #[derive(Debug, Default)]
-pub struct Explanation {
+pub struct RoutingExplanation {
     pub reason: &'static str,
     pub mode: &'static str,
     pub prompt_tokens: u32,

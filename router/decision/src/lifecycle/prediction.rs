@@ -1,11 +1,12 @@
-//! How many of a request's tokens should be cached, wherever the request goes.
+//! The predicted number of a request's cached tokens at each engine that may serve it, for comparison with the
+//! number that the engine reports.
 
 use std::sync::Arc;
 
 use router_monitor::Engine;
 use router_openai::Usage;
 
-pub(super) struct Prediction {
+pub(super) struct CacheHitPrediction {
     /// The whole prompt was compared by its tokens.
     pub(super) is_exact: bool,
     /// The reusable tokens at the first choice and at each fallback.
@@ -30,7 +31,7 @@ pub(super) struct FetchTokens {
     pub(super) predicted: u32,
 }
 
-impl Prediction {
+impl CacheHitPrediction {
     /// What the decision found at `engine`, even if it is only an estimate.
     pub(super) fn reusable_at(&self, engine: &Arc<Engine>) -> Option<u32> {
         let (_, tokens) = self.by_engine.iter().find(|(known, _)| known == engine)?;

@@ -35,7 +35,7 @@ pub struct Prefill {
 #[derive(Clone)]
 pub(crate) struct PrefillPrompt {
     pub(crate) tokens: u32,
-    pub(crate) has_media: bool,
+    pub(crate) is_multimodal: bool,
     pub(crate) in_flight: Arc<InFlightTracker>,
     pub(crate) scorers: Arc<Scorers>,
 }
@@ -86,7 +86,7 @@ impl Prefill {
 
         let cached_tokens = self.predicted.unwrap_or(0);
         let missing_tokens = self.prompt.tokens.saturating_sub(cached_tokens);
-        prefill_attempt(&self.engine, missing_tokens, self.prompt.has_media)
+        prefill_attempt(&self.engine, missing_tokens, self.prompt.is_multimodal)
     }
 
     /// The engine has refused the request, perhaps for its rank.
@@ -167,11 +167,11 @@ pub(crate) fn is_sglang(engine: &Engine) -> bool {
 pub(crate) fn prefill_attempt(
     engine: &Arc<Engine>,
     missing_tokens: u32,
-    has_media: bool,
+    is_multimodal: bool,
 ) -> Attempt {
     engine.attempt(Some(PromptSize {
         tokens: missing_tokens,
         is_streamed: true,
-        has_media,
+        is_multimodal,
     }))
 }

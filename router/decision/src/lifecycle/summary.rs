@@ -8,20 +8,20 @@ use router_monitor::Engine;
 use router_openai::{End, RefusedKind};
 use tokio::time::Instant;
 
-use super::machine::Ending;
-use super::prediction::Prediction;
+use super::machine::RequestEnding;
+use super::prediction::CacheHitPrediction;
 use crate::LOG_TARGET;
 use crate::objective::TtftObjective;
 use crate::scorer_client::DecisionReport;
 use crate::stats::ModelStats;
-use crate::{DecisionStats, Mode, ObjectiveOutcome, Scorers};
+use crate::{DecisionStats, DecisionMode, ObjectiveOutcome, Scorers};
 
 pub(super) struct Summary {
     pub(super) request_id: String,
     /// The target model.
     pub(super) model: String,
     pub(super) is_base_model: bool,
-    pub(super) mode: Mode,
+    pub(super) mode: DecisionMode,
     pub(super) arrived: Instant,
     pub(super) objective: Option<TtftObjective>,
     pub(super) is_streamed: bool,
@@ -43,8 +43,8 @@ impl Summary {
     }
 
     /// Compares the predictions with the engine's figures, and writes the log line.
-    pub(super) fn count(&self, ending: Ending, engine: &Arc<Engine>, prediction: &Prediction) {
-        let Ending { end, status, usage } = ending;
+    pub(super) fn count(&self, ending: RequestEnding, engine: &Arc<Engine>, prediction: &CacheHitPrediction) {
+        let RequestEnding { end, status, usage } = ending;
         let predicted = prediction.exact_at(engine);
         let cached = prediction.cached(usage);
 
@@ -82,12 +82,12 @@ impl Summary {
     /// Reports the request's end, and counts its status and its tokens as the scorers will.
     pub(super) fn report(
         &self,
-        ending: Ending,
+        ending: RequestEnding,
         engine: &Arc<Engine>,
-        prediction: &Prediction,
+        prediction: &CacheHitPrediction,
         scorers: &Scorers,
     ) {
-        let Ending { end, status, usage } = ending;
+        let RequestEnding { end, status, usage } = ending;
         let status = status.or_else(|| self.failure.map(RefusedKind::status));
         let counted_status = status.map(|status| end.counted_status(status));
         if let Some(status) = counted_status {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proto_api::v1::{AdapterNews, PickerNews};
 use router_monitor::{AdapterRecord, Engines};
 
-use crate::updates::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
 
 pub(super) struct AdaptersTopic {
     engines: Arc<Engines>,
@@ -18,7 +18,7 @@ impl AdaptersTopic {
     }
 }
 
-impl Topic for AdaptersTopic {
+impl LiveViewTopic for AdaptersTopic {
     fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         write(&self.engines.adapter_records(&mut self.cursor), update);
         Ok(())
@@ -30,7 +30,7 @@ impl Topic for AdaptersTopic {
         write(&self.engines.adapter_records(&mut 0), update);
     }
 
-    fn read(&mut self, update: &PickerNews, _: Origin) {
+    fn read(&mut self, update: &PickerNews, _: UpdateOrigin) {
         for adapter in &update.adapters {
             self.engines.take_adapter_record(AdapterRecord {
                 version: adapter.version,

@@ -10,17 +10,17 @@ use tokio::time::Instant;
 
 use crate::memory::body_hash::BodyHash;
 use crate::memory::fatal::{AttemptUpdate, FatalRequests};
-use crate::updates::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
 
 /// This picker may find an engine dead while the update is on its way.
 const TRANSIT_TIME: Duration = Duration::from_secs(1);
 
-pub(super) struct AttemptsTopic {
+pub(super) struct FatalAttemptsTopic {
     requests: Arc<FatalRequests>,
     keys: EngineKeys,
 }
 
-impl AttemptsTopic {
+impl FatalAttemptsTopic {
     pub(super) fn new(requests: Arc<FatalRequests>, keys: EngineKeys) -> Self {
         Self { requests, keys }
     }
@@ -48,7 +48,7 @@ impl AttemptsTopic {
     }
 }
 
-impl Topic for AttemptsTopic {
+impl LiveViewTopic for FatalAttemptsTopic {
     fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         for attempt in self.requests.take_unsent() {
             update.attempts.extend(self.encode(&attempt));
@@ -63,7 +63,7 @@ impl Topic for AttemptsTopic {
     /// A picker that joins later has not seen the engines die.
     fn write_whole(&mut self, _: &mut PickerNews) {}
 
-    fn read(&mut self, update: &PickerNews, _: Origin) {
+    fn read(&mut self, update: &PickerNews, _: UpdateOrigin) {
         for attempt in &update.attempts {
             let body = BodyHash(attempt.body);
             let Some(key) = attempt.engine else {

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use proto_api::v1::{BacklogNews, ModelBacklog, PickerNews};
-use router_cost::Backlog;
+use router_cost::PickerBacklog;
 use tokio::time::Instant;
 
-use crate::updates::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
 
 /// Counting visits every waiting request, so the others are told only this often.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -40,22 +40,22 @@ impl Backlogs {
     }
 
     /// By the name that the requests ask for.
-    pub(crate) fn of_pool(&self, pool: &str) -> BTreeMap<String, Backlog> {
+    pub(crate) fn of_pool(&self, pool: &str) -> BTreeMap<String, PickerBacklog> {
         self.sum(|part| part.pool == pool)
     }
 
-    pub(crate) fn of_all_pools(&self) -> BTreeMap<String, Backlog> {
+    pub(crate) fn of_all_pools(&self) -> BTreeMap<String, PickerBacklog> {
         self.sum(|_| true)
     }
 
-    fn sum(&self, counts: impl Fn(&ModelBacklog) -> bool) -> BTreeMap<String, Backlog> {
+    fn sum(&self, counts: impl Fn(&ModelBacklog) -> bool) -> BTreeMap<String, PickerBacklog> {
         let own = (self.own)();
         let others = self.others.lock();
 
-        let mut sums = BTreeMap::<String, Backlog>::new();
+        let mut sums = BTreeMap::<String, PickerBacklog>::new();
         for part in own.iter().chain(others.values().flatten()) {
             if counts(part) {
-                *sums.entry(part.model.clone()).or_default() += Backlog {
+                *sums.entry(part.model.clone()).or_default() += PickerBacklog {
                     queued: part.queued,
                     at_limit: part.at_limit,
                     held: part.held,
@@ -77,7 +77,7 @@ impl BacklogTopic {
     }
 }
 
-impl Topic for BacklogTopic {
+impl LiveViewTopic for BacklogTopic {
     fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         if self.counted_at.elapsed() < INTERVAL {
             return Ok(());
@@ -100,7 +100,7 @@ impl Topic for BacklogTopic {
         self.told = None;
     }
 
-    fn read(&mut self, update: &PickerNews, origin: Origin) {
+    fn read(&mut self, update: &PickerNews, origin: UpdateOrigin) {
         if let Some(backlog) = &update.backlog {
             let mut others = self.backlogs.others.lock();
             others.insert(origin.picker, backlog.models.clone());

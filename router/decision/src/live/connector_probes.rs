@@ -1,11 +1,12 @@
-//! The probes of unknown KV connectors, so that several pickers do not each end an engine with one.
+//! Tells the other pickers when this one tests an unknown KV connector. The test request can crash its engine,
+//! so the pickers must not each send one.
 
 use std::sync::Arc;
 
 use proto_api::v1::{ConnectorNews, PickerNews};
 use router_monitor::Engines;
 
-use crate::updates::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
 
 pub(super) struct ConnectorProbesTopic {
     engines: Arc<Engines>,
@@ -22,7 +23,7 @@ impl ConnectorProbesTopic {
     }
 }
 
-impl Topic for ConnectorProbesTopic {
+impl LiveViewTopic for ConnectorProbesTopic {
     fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         let closed_setups = self.engines.closed_setups();
         if self.told.as_ref() != Some(&closed_setups) {
@@ -40,7 +41,7 @@ impl Topic for ConnectorProbesTopic {
         self.told = None;
     }
 
-    fn read(&mut self, update: &PickerNews, origin: Origin) {
+    fn read(&mut self, update: &PickerNews, origin: UpdateOrigin) {
         if let Some(connectors) = &update.connectors {
             self.engines
                 .take_closed_setups(origin.picker, &connectors.closed_setups);

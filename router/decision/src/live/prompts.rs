@@ -1,7 +1,7 @@
-//! Enters the prompts of other pickers into this picker's memory, by a few of their keys.
+//! Remembers to which engines the other pickers have sent prompts, by a few of each prompt's prefix hashes.
 //!
-//! A request's update leaves when the request is sent. So any picker knows the engine of the next
-//! turn before an estimated route could tell, and also while the store is down.
+//! A picker broadcasts these hashes when it sends the request. So any picker can route the conversation's next
+//! turn to the same engine before the index has the prompt, and also while the store is down.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use crate::memory::prefixes::{PrefixInUse, PrefixMemory};
 /// Further prompts count as if their requests ended with the first token.
 const IN_FLIGHT_MAX: usize = 1 << 16;
 
-pub(super) struct HeardPrompts {
+pub(super) struct OtherPickerPrompts {
     memory: Arc<PrefixMemory>,
     /// By picker and number.
     in_flight: BTreeMap<(u64, u64), PrefixInUse>,
 }
 
-impl HeardPrompts {
+impl OtherPickerPrompts {
     pub(super) fn new(memory: Arc<PrefixMemory>) -> Self {
         Self {
             memory,

@@ -12,11 +12,11 @@ use router_cost::{
 };
 use router_monitor::{EngineId, EngineKeys};
 
-use super::prompts::HeardPrompts;
+use super::prompts::OtherPickerPrompts;
 use crate::memory::Placement;
 use crate::memory::in_flight::InFlightTracker;
 use crate::memory::prefixes::PrefixMemory;
-use crate::updates::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
 
 /// What an update is taken to spend on the network, which no age shows.
 const NETWORK_TIME: Duration = Duration::from_millis(1);
@@ -25,7 +25,7 @@ const UNPLACED_MAX: usize = 4_096;
 
 pub(super) struct RequestsTopic {
     tracker: Arc<InFlightTracker>,
-    prompts: HeardPrompts,
+    prompts: OtherPickerPrompts,
     keys: EngineKeys,
     others_in_flight: Gauge,
     /// By picker and number: requests in flight at engines that this picker has not discovered yet, each
@@ -42,7 +42,7 @@ impl RequestsTopic {
     ) -> Self {
         Self {
             tracker,
-            prompts: HeardPrompts::new(prefixes),
+            prompts: OtherPickerPrompts::new(prefixes),
             keys,
             others_in_flight,
             unplaced: BTreeMap::new(),
@@ -185,7 +185,7 @@ impl RequestsTopic {
     }
 }
 
-impl Topic for RequestsTopic {
+impl LiveViewTopic for RequestsTopic {
     fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         let changes = self.tracker.lock().ledger.take_changes();
         self.write(&changes.ok_or(ChangesLost)?, update);
@@ -201,7 +201,7 @@ impl Topic for RequestsTopic {
         self.write(&whole, update);
     }
 
-    fn read(&mut self, update: &PickerNews, origin: Origin) {
+    fn read(&mut self, update: &PickerNews, origin: UpdateOrigin) {
         if update.requests.is_empty() && !origin.is_whole {
             return;
         }

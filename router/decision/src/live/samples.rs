@@ -8,7 +8,7 @@ use router_monitor::{EngineKeys, SampleExchange};
 use tokio::time::Instant;
 
 use crate::PickerSettings;
-use crate::updates::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
 
 /// Samples are sent this often within one interval between scrapes.
 const BATCHES_PER_INTERVAL: u32 = 4;
@@ -38,7 +38,7 @@ impl SamplesTopic {
 }
 
 /// A sample is soon replaced by the next one, so there is no whole part and nothing to end.
-impl Topic for SamplesTopic {
+impl LiveViewTopic for SamplesTopic {
     fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         let now = Instant::now();
         if now < self.next_batch_at {
@@ -58,7 +58,7 @@ impl Topic for SamplesTopic {
 
     fn write_whole(&mut self, _: &mut PickerNews) {}
 
-    fn read(&mut self, update: &PickerNews, origin: Origin) {
+    fn read(&mut self, update: &PickerNews, origin: UpdateOrigin) {
         if update.sample_format == SampleExchange::FORMAT {
             self.exchange
                 .incoming(origin.picker, &update.samples, origin.sent_at.into());

@@ -38,7 +38,7 @@ const UNSENT_MAX: usize = 1_024;
 
 /// The bodies with which engines have lately failed, at all gateways of the pool.
 pub struct FatalRequests {
-    bodies: Mutex<HashMap<BodyHash, BodyRecord>>,
+    bodies: Mutex<HashMap<BodyHash, BodyFailures>>,
     unsent: Mutex<Vec<AttemptUpdate>>,
     notifier: Arc<UpdateNotifier>,
 }
@@ -66,7 +66,7 @@ pub(crate) enum AttemptUpdate {
 
 /// The failures with one body, the oldest first.
 #[derive(Default)]
-struct BodyRecord(Vec<EngineFailure>);
+struct BodyFailures(Vec<EngineFailure>);
 
 struct EngineFailure {
     engine: Arc<Engine>,
@@ -86,7 +86,7 @@ impl FatalRequests {
 
     /// Refuses a body that has no attempts left.
     pub fn check(&self, body: BodyHash) -> Result<(), Refused> {
-        let refusal = self.read(body, BodyRecord::refusal).flatten();
+        let refusal = self.read(body, BodyFailures::refusal).flatten();
         refusal.map_or(Ok(()), Err)
     }
 
@@ -95,7 +95,7 @@ impl FatalRequests {
         self: &Arc<Self>,
         body: BodyHash,
         engine: &Engine,
-        helper: Option<&Engine>,
+        kv_source: Option<&Engine>,
     ) -> Result<AllowedAttempt, Refused> {
         let mut attempt = AllowedAttempt {
             requests: Arc::clone(self),
@@ -107,7 +107,7 @@ impl FatalRequests {
         let has_failed = self.bodies.lock().contains_key(&body);
         if has_failed {
             // The box keeps this rare future from enlarging that of every request.
-            Box::pin(attempt.prepare_repeat(engine, helper)).await?;
+            Box::pin(attempt.prepare_repeat(engine, kv_source)).await?;
         }
         Ok(attempt)
     }
@@ -143,7 +143,7 @@ impl FatalRequests {
         self.bodies.lock().remove(&body).is_some()
     }
 
-    fn read<T>(&self, body: BodyHash, read: impl FnOnce(&BodyRecord) -> T) -> Option<T> {
+    fn read<T>(&self, body: BodyHash, read: impl FnOnce(&BodyFailures) -> T) -> Option<T> {
         let mut bodies = self.bodies.lock();
         let record = bodies.get_mut(&body)?;
         record.settle();
@@ -166,7 +166,7 @@ impl FatalRequests {
             bodies.remove(&least_suspect);
         }
 
-        let BodyRecord(failures) = bodies.entry(body).or_default();
+        let BodyFailures(failures) = bodies.entry(body).or_default();
         let outlived = failures.len();
         if outlived >= FAILURES_PER_BODY_MAX || !has_outlived(failures) {
             return None;
@@ -229,20 +229,20 @@ impl AllowedAttempt {
     async fn prepare_repeat(
         &mut self,
         engine: &Engine,
-        helper: Option<&Engine>,
+        kv_source: Option<&Engine>,
     ) -> Result<(), Refused> {
-        let must_wait = |record: &BodyRecord| record.awaits_verdict_before(engine);
+        let must_wait = |record: &BodyFailures| record.awaits_verdict_before(engine);
         while self.began_at.elapsed() < VERDICT_WAIT
             && self.requests.read(self.body, must_wait) == Some(true)
         {
             self.requests
-                .read(self.body, BodyRecord::check_engines_soon);
+                .read(self.body, BodyFailures::check_engines_soon);
             sleep(VERDICT_CHECK_INTERVAL).await;
         }
         self.requests.check(self.body)?;
 
         self.began_at = Instant::now();
-        for part in [Some(engine), helper] {
+        for part in [Some(engine), kv_source] {
             if let Some(part) = part
                 && can_be_killed(part)
                 && part.proves_alive().await
@@ -254,7 +254,7 @@ impl AllowedAttempt {
     }
 }
 
-impl BodyRecord {
+impl BodyFailures {
     /// Applies the monitor's verdicts, and forgets what has expired.
     fn settle(&mut self) {
         let deaths_before = self.deaths();

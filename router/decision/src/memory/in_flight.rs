@@ -1,6 +1,6 @@
 //! The requests that all pickers have in flight at each endpoint.
 //!
-//! The [`Ledger`] of `router/cost` does the accounting. This file gives it a clock, a lock and guards, and
+//! The [`RequestLedger`] of `router/cost` does the accounting. This file gives it a clock, a lock and guards, and
 //! `live/requests.rs` connects it to the other pickers.
 
 use std::mem::take;
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use parking_lot::{Mutex, MutexGuard};
 use router_cost::{
-    AdapterId, Candidate, InFlight, Ledger, Load, Policy, Precedence, PrefillEnd, SelectionRequest,
+    AdapterId, Candidate, InFlightLoad, RequestLedger, Load, Policy, QueuePrecedence, PrefillEnd, SelectionRequest,
     SentRequest, select, share_of_others,
 };
 use router_monitor::{Engine, EngineId, KnownRequests, PollingGuard};
@@ -20,7 +20,7 @@ use super::Placement;
 use crate::updates::UpdateNotifier;
 
 pub(crate) struct InFlightTracker {
-    ledger: Mutex<Ledger<EngineId>>,
+    ledger: Mutex<RequestLedger<EngineId>>,
     policy: Policy,
     notifier: Arc<UpdateNotifier>,
     /// Wakes the queue when a request or its prefill has ended.
@@ -32,9 +32,9 @@ pub(crate) struct InFlightTracker {
 }
 
 /// The records, locked during a pick so that the next pick sees its result.
-pub(crate) struct LockedRecords<'a> {
+pub(crate) struct LockedLedger<'a> {
     tracker: &'a Arc<InFlightTracker>,
-    pub(crate) ledger: MutexGuard<'a, Ledger<EngineId>>,
+    pub(crate) ledger: MutexGuard<'a, RequestLedger<EngineId>>,
     pub(crate) now: std::time::Instant,
     /// A candidate has another request of the conversation in flight.
     pub(crate) is_conversation_running: bool,
@@ -58,7 +58,7 @@ pub(crate) struct InFlightGuard {
 impl InFlightTracker {
     pub(crate) fn new(policy: Policy, notifier: Arc<UpdateNotifier>) -> Arc<Self> {
         Arc::new(Self {
-            ledger: Mutex::new(Ledger::new(policy)),
+            ledger: Mutex::new(RequestLedger::new(policy)),
             policy,
             notifier,
             changes: Arc::default(),
@@ -67,8 +67,8 @@ impl InFlightTracker {
         })
     }
 
-    pub(crate) fn lock(self: &Arc<Self>) -> LockedRecords<'_> {
-        LockedRecords {
+    pub(crate) fn lock(self: &Arc<Self>) -> LockedLedger<'_> {
+        LockedLedger {
             tracker: self,
             ledger: self.ledger.lock(),
             now: Instant::now().into_std(),
@@ -79,7 +79,7 @@ impl InFlightTracker {
 }
 
 impl KnownRequests for InFlightTracker {
-    fn at_engine(&self, engine: EngineId, sampled_at: Instant) -> InFlight {
+    fn at_engine(&self, engine: EngineId, sampled_at: Instant) -> InFlightLoad {
         let placement = Placement::whole(engine);
         let now = Instant::now().into_std();
         let mut ledger = self.ledger.lock();
@@ -91,13 +91,13 @@ impl KnownRequests for InFlightTracker {
     }
 }
 
-impl LockedRecords<'_> {
+impl LockedLedger<'_> {
     /// What is in flight at an endpoint whose load was sampled at `sampled_at`.
     pub(crate) fn in_flight(
         &mut self,
         endpoint: Placement,
         sampled_at: Option<Instant>,
-    ) -> InFlight {
+    ) -> InFlightLoad {
         let sampled_at = sampled_at.map(Instant::into_std);
         self.ledger.in_flight(endpoint, sampled_at, self.now)
     }
@@ -108,7 +108,7 @@ impl LockedRecords<'_> {
         endpoint: Placement,
         load: &Load,
         sampled_at: Instant,
-    ) -> InFlight {
+    ) -> InFlightLoad {
         self.ledger
             .in_flight_under(endpoint, load, sampled_at.into_std(), self.now)
     }
@@ -118,14 +118,14 @@ impl LockedRecords<'_> {
         endpoint: Placement,
         priority: i32,
         adapter: Option<AdapterId>,
-    ) -> Precedence {
+    ) -> QueuePrecedence {
         match self.ledger.record(endpoint) {
             Some(record) => record.precedence(priority, adapter, self.now),
-            None => Precedence::default(),
+            None => QueuePrecedence::default(),
         }
     }
 
-    /// [`InFlight::prefill_work`] at a rank, or at its engine if no request has named the rank.
+    /// [`InFlightLoad::prefill_work`] at a rank, or at its engine if no request has named the rank.
     pub(crate) fn prefill_work(&mut self, engine: &Engine, rank: u32) -> u64 {
         let whole = Placement::whole(engine.candidate_id());
         let at_rank = Placement {

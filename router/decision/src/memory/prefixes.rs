@@ -25,11 +25,11 @@ use router_monitor::{Engine, EngineId};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use self::known::Known;
+use self::known::SentPrefixTable;
 use self::recipients::{Recipient, Recipients};
 use self::sent_keys::RecentPrompts;
 use super::Placement;
-use super::media::PendingMedia;
+use super::multimodal::PendingMultimodalItems;
 use crate::Scorers;
 use crate::request::prompt_hashes::PromptHashes;
 
@@ -39,14 +39,14 @@ pub(crate) use sent_keys::{PromptKeys, SentKeys};
 pub(crate) const CONFIRMED_TTL: Duration = Duration::from_secs(60 * 60);
 
 /// How long an engine is assumed to keep a prompt that no request uses. This is the only rule for forgetting:
-/// an estimated route gives way to it, see [`Recalled::expired_share`].
+/// an estimated route gives way to it, see [`RememberedMatch::expired_share`].
 fn retention(engine: &Engine) -> Duration {
     let turnover = engine.last_load().and_then(|sample| sample.turnover());
     turnover.map_or(CONFIRMED_TTL, |turnover| turnover.min(CONFIRMED_TTL))
 }
 
 pub(crate) struct PrefixMemory {
-    known: Mutex<Known>,
+    known: Mutex<SentPrefixTable>,
     recent: Mutex<RecentPrompts>,
     speculation: Duration,
     has_seen_response: AtomicBool,
@@ -64,7 +64,7 @@ pub(super) struct ConfirmedPrefix {
 }
 
 /// An endpoint that the memory is asked about.
-pub(crate) struct Recall<'a> {
+pub(crate) struct RecallTarget<'a> {
     pub(crate) engine: &'a Engine,
     pub(crate) placement: Placement,
     /// Only prefixes count that are pending, or had a first token within this time. With `None`, all count
@@ -74,7 +74,7 @@ pub(crate) struct Recall<'a> {
 
 /// What the memory says of one prompt at one endpoint.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(crate) struct Recalled {
+pub(crate) struct RememberedMatch {
     /// The share of the prompt that was sent there.
     pub(crate) share: f64,
     /// The share of the longest prefix that was sent there, if it does not count any more. An estimated route
@@ -120,7 +120,7 @@ impl PrefixMemory {
             engine: Arc::clone(engine),
             recent_number: self.add_recent(placement, &hashes, keys),
             prefix: self.begin_use(placement, hashes),
-            media: None,
+            multimodal: None,
             route: None,
             route_needless_at: None,
         }
@@ -182,14 +182,14 @@ impl PrefixMemory {
     pub(crate) fn recall<'a>(
         &self,
         prompt: &PromptHashes,
-        endpoints: impl Iterator<Item = Recall<'a>>,
+        endpoints: impl Iterator<Item = RecallTarget<'a>>,
         now: Instant,
-    ) -> Vec<Recalled> {
+    ) -> Vec<RememberedMatch> {
         let known = self.known();
         let of_prefixes = known.of_prefixes(prompt);
         let of_id = known.of_id(prompt);
 
-        let recall_at = |endpoint: Recall<'_>| {
+        let recall_at = |endpoint: RecallTarget<'_>| {
             let key = known.key(endpoint.placement);
             let age_max = endpoint
                 .computed_within
@@ -212,7 +212,7 @@ impl PrefixMemory {
             let held = longest_first.find_map(|(count, age)| age.map(|_| count));
 
             let refused_until = known.refusals.get(&endpoint.placement.engine);
-            Recalled {
+            RememberedMatch {
                 share: prompt.share_of(held.unwrap_or(0)),
                 expired_share: prompt.share_of(expired.map_or(0, |(count, _)| count)),
                 id_age: of_id.and_then(|recipients| age(recipients.get(key)?)),
@@ -257,7 +257,7 @@ impl PrefixMemory {
         self.known().recipients.contains_key(&hash)
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn known(&self) -> MutexGuard<'_, SentPrefixTable> {
         self.known.lock()
     }
 }
@@ -326,7 +326,7 @@ pub(crate) struct PendingPrefix {
     prefix: PrefixInUse,
     /// Its number among the [`RecentPrompts`], until it is confirmed.
     recent_number: Option<u64>,
-    pub(crate) media: Option<Box<PendingMedia>>,
+    pub(crate) multimodal: Option<Box<PendingMultimodalItems>>,
     /// The estimated route, which is recorded with the confirmation.
     route: Option<v1::RecordRouteRequest>,
     /// The route is not recorded if this engine answers.
@@ -385,8 +385,8 @@ impl PendingPrefix {
 
     /// The engine has computed the prompt.
     pub(crate) fn confirm(mut self, scorers: &Scorers) -> PrefixInUse {
-        if let Some(media) = &self.media {
-            media.received_by(self.prefix.placement.engine);
+        if let Some(multimodal) = &self.multimodal {
+            multimodal.received_by(self.prefix.placement.engine);
         }
         if let Some(route) = self.route.take()
             && self.route_needless_at != Some(self.prefix.placement.engine)

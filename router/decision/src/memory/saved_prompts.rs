@@ -45,7 +45,7 @@ pub(crate) fn restore_and_save(
     file: PathBuf,
     stop: CancellationToken,
 ) -> impl Future<Output = ()> + Send + use<> {
-    let (restored, damaged_lines) = read(&file, Clock::now());
+    let (restored, damaged_lines) = read(&file, WallClockAnchor::now());
     if damaged_lines > 0 {
         tracing::warn!(
             file = %file.display(),
@@ -84,7 +84,7 @@ async fn save(
         queue.recv_many(&mut prompts, waiting).await;
 
         let path = Arc::clone(&file);
-        let task = tokio::task::spawn_blocking(move || append(&path, &prompts, Clock::now()));
+        let task = tokio::task::spawn_blocking(move || append(&path, &prompts, WallClockAnchor::now()));
         let saved = task.await.unwrap_or_else(|error| Err(error.into()));
 
         if let Err(error) = &saved
@@ -101,7 +101,7 @@ async fn save(
     }
 }
 
-fn append(file: &Path, prompts: &[ConfirmedPrefix], clock: Clock) -> io::Result<()> {
+fn append(file: &Path, prompts: &[ConfirmedPrefix], clock: WallClockAnchor) -> io::Result<()> {
     let mut lines = String::new();
     for prompt in prompts {
         write_line(&mut lines, prompt, clock).map_err(io::Error::other)?;
@@ -116,7 +116,7 @@ fn append(file: &Path, prompts: &[ConfirmedPrefix], clock: Clock) -> io::Result<
     Ok(())
 }
 
-fn write_line(lines: &mut String, prompt: &ConfirmedPrefix, clock: Clock) -> fmt::Result {
+fn write_line(lines: &mut String, prompt: &ConfirmedPrefix, clock: WallClockAnchor) -> fmt::Result {
     // The newline comes first, to terminate a line that a crash cut short.
     write!(lines, "\n{}", clock.unix_ms(prompt.confirmed_at))?;
 
@@ -140,7 +140,7 @@ fn write_line(lines: &mut String, prompt: &ConfirmedPrefix, clock: Clock) -> fmt
 }
 
 /// The unexpired prompts, oldest first, and the number of damaged lines.
-fn read(file: &Path, clock: Clock) -> (Vec<ConfirmedPrefix>, usize) {
+fn read(file: &Path, clock: WallClockAnchor) -> (Vec<ConfirmedPrefix>, usize) {
     let mut prompts = Vec::new();
     let mut damaged_lines = 0;
 
@@ -158,7 +158,7 @@ fn read(file: &Path, clock: Clock) -> (Vec<ConfirmedPrefix>, usize) {
 }
 
 /// `None` if the line is damaged, and `Some(None)` if its prompt has expired.
-fn parse(line: &str, clock: Clock) -> Option<Option<ConfirmedPrefix>> {
+fn parse(line: &str, clock: WallClockAnchor) -> Option<Option<ConfirmedPrefix>> {
     let mut words = line.split(' ');
     let unix_ms = words.next()?.parse().ok()?;
     let endpoint = parse_endpoint(words.next()?)?;
@@ -193,12 +193,12 @@ fn older(file: &Path) -> PathBuf {
 
 /// One moment on both clocks: an `Instant` means nothing to the next process.
 #[derive(Debug, Clone, Copy)]
-struct Clock {
+struct WallClockAnchor {
     instant: Instant,
     unix: Duration,
 }
 
-impl Clock {
+impl WallClockAnchor {
     fn now() -> Self {
         let unix = SystemTime::now().duration_since(UNIX_EPOCH);
         Self {
@@ -225,14 +225,14 @@ impl Clock {
 mod tests {
     use super::*;
 
-    fn clock(unix_seconds: u64) -> Clock {
-        Clock {
+    fn clock(unix_seconds: u64) -> WallClockAnchor {
+        WallClockAnchor {
             instant: Instant::now(),
             unix: Duration::from_secs(unix_seconds),
         }
     }
 
-    fn prompt(clock: Clock, hashes: Vec<u64>) -> ConfirmedPrefix {
+    fn prompt(clock: WallClockAnchor, hashes: Vec<u64>) -> ConfirmedPrefix {
         ConfirmedPrefix {
             confirmed_at: clock.instant,
             endpoint: Placement {

@@ -11,7 +11,7 @@ use quick_cache::unsync::Cache;
 use tokio::sync::Notify;
 
 use crate::hash::{EnginesHash, TenantHash};
-use crate::updates::{Origin, UpdateNotifier};
+use crate::updates::{UpdateOrigin, UpdateNotifier};
 use crate::{FlowControlSettings, KeyLimit, stable_hash};
 
 /// Clients choose the tenants' names, so the number of means needs a limit.
@@ -23,8 +23,8 @@ const MEAN_REQUESTS: u32 = 8;
 /// For a tenant without a mean.
 const GUESSED_REPLY_TOKENS: u32 = 256;
 
-pub(crate) struct Tenants {
-    counts: Mutex<Counts>,
+pub(crate) struct TenantRequestTracker {
+    counts: Mutex<TenantCounts>,
     /// By tenant and engines: the mean tokens of recent replies, and the number of those.
     means: Mutex<Cache<(TenantHash, EnginesHash), (f64, u32)>>,
     notifier: Arc<UpdateNotifier>,
@@ -34,14 +34,14 @@ pub(crate) struct Tenants {
 
 /// The limit against which a request counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Account {
+pub(crate) enum LimitAccount {
     Tenant(TenantHash),
     Key(KeyLimit),
 }
 
 /// The tenants' limits, and the requests by the hash of a tenant or a key. One without requests has no entry.
 #[derive(Default)]
-struct Counts {
+struct TenantCounts {
     picker_limit: Option<NonZeroU32>,
     cluster_limit: Option<NonZeroU32>,
     own: HashMap<u64, u32>,
@@ -52,21 +52,21 @@ struct Counts {
 
 /// How many more requests of a tenant may be admitted, by each of the limits.
 #[derive(Clone, Copy)]
-pub(crate) struct Allowance {
+pub(crate) struct TenantAllowance {
     pub(crate) at_picker: u32,
     pub(crate) in_cluster: u32,
 }
 
 /// Counts a request for its tenant until it is dropped.
 pub(crate) struct TenantPermit {
-    tenants: Arc<Tenants>,
+    tenants: Arc<TenantRequestTracker>,
     tenant: TenantHash,
-    account: Account,
+    account: LimitAccount,
     /// The engines for which the request was admitted.
     endpoints: EnginesHash,
 }
 
-impl Tenants {
+impl TenantRequestTracker {
     pub(crate) fn new(
         settings: &FlowControlSettings,
         notifier: Arc<UpdateNotifier>,
@@ -89,15 +89,15 @@ impl Tenants {
         counts.cluster_limit = settings.cluster_tenant_requests;
     }
 
-    pub(crate) fn allowance(&self, account: Account) -> Allowance {
+    pub(crate) fn allowance(&self, account: LimitAccount) -> TenantAllowance {
         let counts = self.counts.lock();
         let (tenant, picker_limit, cluster_limit) = match account {
-            Account::Tenant(tenant) => (tenant.0, counts.picker_limit, counts.cluster_limit),
-            Account::Key(limit) => (limit.key, None, Some(limit.requests)),
+            LimitAccount::Tenant(tenant) => (tenant.0, counts.picker_limit, counts.cluster_limit),
+            LimitAccount::Key(limit) => (limit.key, None, Some(limit.requests)),
         };
         let own = counts.own.get(&tenant).copied().unwrap_or(0);
 
-        let mut allowance = Allowance {
+        let mut allowance = TenantAllowance {
             at_picker: u32::MAX,
             in_cluster: u32::MAX,
         };
@@ -119,7 +119,7 @@ impl Tenants {
     pub(crate) fn admit(
         self: &Arc<Self>,
         tenant: TenantHash,
-        account: Account,
+        account: LimitAccount,
         endpoints: EnginesHash,
     ) -> TenantPermit {
         self.change(account, |count| count + 1);
@@ -154,7 +154,7 @@ impl Tenants {
         counts.own.iter().map(update_of).collect()
     }
 
-    pub(crate) fn read(&self, updates: &[TenantNews], origin: Origin) {
+    pub(crate) fn read(&self, updates: &[TenantNews], origin: UpdateOrigin) {
         let mut counts = self.counts.lock();
         let part = counts.by_picker.entry(origin.picker).or_default();
         if origin.is_whole {
@@ -170,11 +170,11 @@ impl Tenants {
         self.counts.lock().by_picker.remove(&picker);
     }
 
-    fn change(&self, account: Account, new_count: impl FnOnce(u32) -> u32) {
+    fn change(&self, account: LimitAccount, new_count: impl FnOnce(u32) -> u32) {
         let mut counts = self.counts.lock();
         let (tenant, is_limited_in_cluster) = match account {
-            Account::Tenant(tenant) => (tenant.0, counts.cluster_limit.is_some()),
-            Account::Key(limit) => (limit.key, true),
+            LimitAccount::Tenant(tenant) => (tenant.0, counts.cluster_limit.is_some()),
+            LimitAccount::Key(limit) => (limit.key, true),
         };
 
         let count = counts.own.get(&tenant).copied().unwrap_or(0);
@@ -189,13 +189,13 @@ impl Tenants {
     }
 }
 
-impl Allowance {
+impl TenantAllowance {
     pub(crate) fn requests(self) -> u32 {
         self.at_picker.min(self.in_cluster)
     }
 }
 
-impl Account {
+impl LimitAccount {
     pub(crate) const UNLIMITED: Self = Self::Key(KeyLimit {
         key: 0,
         requests: NonZeroU32::MAX,
@@ -215,12 +215,12 @@ impl Account {
 
 impl TenantPermit {
     pub(crate) fn is_limited(&self) -> bool {
-        let Counts {
+        let TenantCounts {
             picker_limit,
             cluster_limit,
             ..
         } = *self.tenants.counts.lock();
-        matches!(self.account, Account::Key(_)) || picker_limit.or(cluster_limit).is_some()
+        matches!(self.account, LimitAccount::Key(_)) || picker_limit.or(cluster_limit).is_some()
     }
 
     pub(crate) fn note_reply(&self, tokens: u64) {

@@ -33,10 +33,10 @@ impl OlderScorers {
     }
 }
 
-/// Scorers up to 0.2.0 ignore `text_keys`, and match blocks of the text that they cut themselves. Such rows
+/// Scorers up to 0.2.0 ignore `text_keys`, and match blocks of the text that they cut themselves. Such scores
 /// say nothing about the picker's keys.
-pub(super) fn is_by_text_keys(row: &v1::EndpointScore) -> bool {
-    row.block_size == 0
+pub(super) fn is_by_text_keys(score: &v1::EndpointScore) -> bool {
+    score.block_size == 0
 }
 
 /// Without this, scorers up to 0.2.0 fail on a prompt that they cannot tokenise. They refuse it with token ids.

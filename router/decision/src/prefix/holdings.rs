@@ -10,9 +10,9 @@ use crate::memory::Placement;
 
 /// The matches of one prompt, by tokens or by text.
 #[derive(Debug, Default)]
-pub(crate) struct Holdings {
-    rows: Vec<v1::EndpointScore>,
-    /// Indexes in `rows`, one for each rank.
+pub(crate) struct ScoresByEndpoint {
+    scores: Vec<v1::EndpointScore>,
+    /// Indexes in `scores`, one for each rank.
     by_address: HashMap<SubsetEntry, SmallVec<[usize; 2]>>,
     /// The prompt's keys, one list for each block size and profile.
     keys: Vec<v1::RouteKeys>,
@@ -22,18 +22,18 @@ pub(crate) struct Holdings {
     rendering_by_address: HashMap<SubsetEntry, usize>,
 }
 
-impl Holdings {
-    /// Ignores rows whose endpoint is not an IP address: requests cannot be routed to a name.
-    pub(super) fn new(rows: Vec<v1::EndpointScore>, keys: Vec<v1::RouteKeys>) -> Self {
-        let mut by_address = HashMap::<_, SmallVec<_>>::with_capacity(rows.len());
-        for (index, row) in rows.iter().enumerate() {
-            if let Some(address) = SubsetEntry::parse(&row.address) {
+impl ScoresByEndpoint {
+    /// Ignores scores whose endpoint is not an IP address: requests cannot be routed to a name.
+    pub(super) fn new(scores: Vec<v1::EndpointScore>, keys: Vec<v1::RouteKeys>) -> Self {
+        let mut by_address = HashMap::<_, SmallVec<_>>::with_capacity(scores.len());
+        for (index, score) in scores.iter().enumerate() {
+            if let Some(address) = SubsetEntry::parse(&score.address) {
                 by_address.entry(address).or_default().push(index);
             }
         }
 
         Self {
-            rows,
+            scores,
             by_address,
             keys,
             ..Self::default()
@@ -66,10 +66,10 @@ impl Holdings {
     }
 
     /// The prompt's keys in an endpoint's rendering, block size and profile. An endpoint without a
-    /// row is taken to be like the others, if those are alike.
+    /// score is taken to be like the others, if those are alike.
     pub(crate) fn keys(&self, placement: Placement) -> Option<&v1::RouteKeys> {
         let (profile, block_size) = match (self.of(placement), &self.keys[..]) {
-            (Some(row), _) => (row.profile, row.block_size),
+            (Some(score), _) => (score.profile, score.block_size),
             (None, [only]) => (only.profile, only.block_size),
             (None, _) => return None,
         };
@@ -103,9 +103,9 @@ impl Holdings {
         own.chain(&self.keys)
     }
 
-    /// The rows of an engine. They have the index's name for it, not the pool's: engines often name
+    /// The scores of an engine. They have the index's name for it, not the pool's: engines often name
     /// themselves without a port.
-    pub(crate) fn rows(&self, engine: EngineId) -> impl Iterator<Item = &v1::EndpointScore> {
+    pub(crate) fn scores(&self, engine: EngineId) -> impl Iterator<Item = &v1::EndpointScore> {
         // The index cannot tell engines apart that share an address and differ in their URL.
         let is_indexed = engine.url == 0;
         let addresses = is_indexed.then(|| SubsetEntry::covering(engine.address));
@@ -115,13 +115,13 @@ impl Holdings {
             .flatten()
             .filter_map(|address| self.by_address.get(&address))
             .flatten()
-            .map(|index| &self.rows[*index])
+            .map(|index| &self.scores[*index])
     }
 
-    /// The row with the most blocks, then the best score, then the lowest rank.
+    /// The match with the most blocks, then the best score, then the lowest rank.
     pub(crate) fn of(&self, placement: Placement) -> Option<&v1::EndpointScore> {
-        self.rows(placement.engine)
-            .filter(|row| placement.rank.is_none_or(|rank| row.rank == rank))
+        self.scores(placement.engine)
+            .filter(|score| placement.rank.is_none_or(|rank| score.rank == rank))
             .max_by(|one, other| {
                 one.matched_blocks
                     .cmp(&other.matched_blocks)
@@ -132,7 +132,7 @@ impl Holdings {
 
     /// The data-parallel ranks that the index knows of an engine, in order.
     pub(crate) fn ranks(&self, engine: EngineId) -> SmallVec<[u32; 8]> {
-        let mut ranks: SmallVec<_> = self.rows(engine).map(|row| row.rank).collect();
+        let mut ranks: SmallVec<_> = self.scores(engine).map(|score| score.rank).collect();
         ranks.sort_unstable();
         ranks.dedup();
         ranks
@@ -143,18 +143,18 @@ impl Holdings {
         placement.rank.is_none() && self.ranks(placement.engine).len() > 1
     }
 
-    /// Whether any row rests on KV events.
+    /// Whether any score rests on KV events.
     pub(super) fn has_events(&self) -> bool {
-        self.rows
+        self.scores
             .iter()
-            .any(|row| row.trust() != v1::Trust::Estimated)
+            .any(|score| score.trust() != v1::Trust::Estimated)
     }
 
     /// The block sizes that engines announce.
     pub(super) fn block_sizes(&self) -> impl Iterator<Item = u32> {
-        self.rows
+        self.scores
             .iter()
-            .map(|row| row.block_size)
+            .map(|score| score.block_size)
             .filter(|size| *size > 0)
     }
 }
@@ -163,7 +163,7 @@ impl Holdings {
 mod tests {
     use super::*;
 
-    fn row(address: &str, rank: u32, matched_blocks: u32) -> v1::EndpointScore {
+    fn score(address: &str, rank: u32, matched_blocks: u32) -> v1::EndpointScore {
         v1::EndpointScore {
             address: address.to_owned(),
             rank,
@@ -173,32 +173,32 @@ mod tests {
         }
     }
 
-    fn best(holdings: &Holdings, address: &str) -> Option<(u32, u32, Option<u32>)> {
+    fn best(holdings: &ScoresByEndpoint, address: &str) -> Option<(u32, u32, Option<u32>)> {
         let engine = router_monitor::Engine::at(address.parse().unwrap()).id;
-        let (row, ranks) = (
+        let (score, ranks) = (
             holdings.of(Placement::whole(engine))?,
             holdings.ranks(engine),
         );
         Some((
-            row.matched_blocks,
-            row.rank,
+            score.matched_blocks,
+            score.rank,
             (ranks.len() > 1).then(|| ranks[0]),
         ))
     }
 
     #[test]
     fn prefix_match_of_an_address_is_that_of_its_best_rank() {
-        let rows = vec![
-            row("10.0.0.1:80", 0, 1),
-            row("10.0.0.1:80", 2, 5),
-            row("10.0.0.1:80", 1, 5),
-            row("10.0.0.2", 0, 3),
-            row("10.0.0.2:81", 0, 4),
-            row("[fd00::1]:80", 0, 6),
-            row("pod-1:80", 0, 9),
+        let scores = vec![
+            score("10.0.0.1:80", 0, 1),
+            score("10.0.0.1:80", 2, 5),
+            score("10.0.0.1:80", 1, 5),
+            score("10.0.0.2", 0, 3),
+            score("10.0.0.2:81", 0, 4),
+            score("[fd00::1]:80", 0, 6),
+            score("pod-1:80", 0, 9),
         ];
 
-        let holdings = Holdings::new(rows, Vec::new());
+        let holdings = ScoresByEndpoint::new(scores, Vec::new());
 
         assert_eq!(best(&holdings, "10.0.0.1:80"), Some((5, 1, Some(0))));
         assert_eq!(best(&holdings, "10.0.0.1:81"), None);

@@ -1,4 +1,4 @@
-//! The engines as scorers name them. The names are written once for each change of the pool.
+//! Caches the engines' names for score requests. The names are formatted once for each change of the pool.
 
 use std::sync::Arc;
 

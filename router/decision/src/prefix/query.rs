@@ -79,7 +79,7 @@ impl<'a, 's> Query<'a, 's> {
         query.request.seed = 0;
 
         // The box keeps its future from enlarging every request's.
-        if self.lacks_rows(&prompt, unknown_engines)
+        if self.lacks_scores(&prompt, unknown_engines)
             && let Some(deadline) = self.deadline()
             && let Ok(response) = Box::pin(self.send(&mut query, deadline)).await
         {
@@ -103,18 +103,18 @@ impl<'a, 's> Query<'a, 's> {
         }
 
         // The tokens may end at the first picture. The text then covers what follows.
-        let ends_at_media = response.prompt_extent() == v1::PromptExtent::UntilMedia;
+        let ends_at_multimodal_item = response.prompt_extent() == v1::PromptExtent::UntilMedia;
         let by_text = response.by_text.take();
         ScoredPrompt {
-            fallback: ends_at_media.then_some(FallbackReason::Media),
+            fallback: ends_at_multimodal_item.then_some(FallbackReason::Media),
             text_match: by_text.map(|by_text| self.text_match(*by_text)),
             ..ScoredPrompt::tracked(response, parsed)
         }
     }
 
     /// Whether the text has brought engines onto the shortlist whose events may overrule it or predict the
-    /// hit. The scorer was asked about `unknown_engines` that it has no row for.
-    fn lacks_rows(&self, prompt: &ScoredPrompt, unknown_engines: usize) -> bool {
+    /// hit. The scorer was asked about `unknown_engines` that it has no score for.
+    fn lacks_scores(&self, prompt: &ScoredPrompt, unknown_engines: usize) -> bool {
         let Some(text_match) = &prompt.text_match else {
             return false;
         };
@@ -124,10 +124,10 @@ impl<'a, 's> Query<'a, 's> {
 
         let engines = self.shortlist.scored_engines().into_iter();
         let placements = engines.map(|engine| Placement::whole(engine.id));
-        let mut without_row =
+        let mut without_score =
             placements.filter(|placement| prompt.holdings.of(*placement).is_none());
-        without_row.clone().count() > unknown_engines
-            && without_row.any(|placement| text_match.share(placement, &self.request.hashes) > 0.0)
+        without_score.clone().count() > unknown_engines
+            && without_score.any(|placement| text_match.share(placement, &self.request.hashes) > 0.0)
     }
 
     /// Asks about the shortlist. A partial one is first completed by the scorer's best holders, and
@@ -169,26 +169,26 @@ impl<'a, 's> Query<'a, 's> {
     /// Lists the engines that a response names. Returns false if engines that are not eligible may
     /// have taken the places of eligible ones.
     fn add_best_holders(&mut self, response: &mut v1::ScoreResponse) -> bool {
-        let all_rows = response.endpoints.len();
+        let all_scores = response.endpoints.len();
         if let Some(cluster) = &self.matcher.cluster {
-            response.endpoints.retain(|row| row.cluster == *cluster);
+            response.endpoints.retain(|score| score.cluster == *cluster);
         }
 
-        let mut eligible_rows = 0;
+        let mut eligible_scores = 0;
         let mut longest_blocks = 0;
-        for row in &response.endpoints {
-            if let Some(address) = SubsetEntry::parse(&row.address)
+        for score in &response.endpoints {
+            if let Some(address) = SubsetEntry::parse(&score.address)
                 && self.shortlist.is_eligible(address)
             {
-                eligible_rows += 1;
-                longest_blocks = longest_blocks.max(row.matched_blocks);
-                if row.matched_blocks > 0 {
+                eligible_scores += 1;
+                longest_blocks = longest_blocks.max(score.matched_blocks);
+                if score.matched_blocks > 0 {
                     self.shortlist.add_address(address);
                 }
             }
         }
 
-        let is_enough = eligible_rows == all_rows || longest_blocks >= response.unlisted_blocks();
+        let is_enough = eligible_scores == all_scores || longest_blocks >= response.unlisted_blocks();
         let by_text = response.by_text.as_deref_mut();
         is_enough && by_text.is_none_or(|by_text| self.add_best_holders(by_text))
     }

@@ -1,4 +1,4 @@
-//! What scorers have said of a prompt: by its tokens, by its text, or nothing.
+//! The result of a prompt's cache lookup: matches by tokens, matches by text, or the reason why there are none.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,11 +8,11 @@ use router_discovery::EstimatedRouting;
 use router_monitor::{Engine, EngineId};
 use router_openai::MEDIA_BYTES;
 
-use super::{Holdings, compat};
+use super::{ScoresByEndpoint, compat};
 use crate::memory::Placement;
 use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{BYTES_PER_TOKEN, ParsedRequest};
-use crate::{FallbackReason, Mode};
+use crate::{FallbackReason, DecisionMode};
 
 /// Tokens that do not grow with the body: a template's own text, or an image behind a short URL. A
 /// scorer's token count is capped by this and [`TOKENS_PER_BYTE`].
@@ -25,21 +25,21 @@ const TOKENS_PER_BYTE: usize = 4;
 const CURRENT_AGE_MS_MAX: u64 = 3_000;
 
 pub(crate) struct ScoredPrompt {
-    pub(crate) mode: Mode,
+    pub(crate) mode: DecisionMode,
     /// Why the scores are not exact.
     pub(crate) fallback: Option<FallbackReason>,
     /// Estimated from the prompt's bytes if no scorer has counted them. Among several renderings,
     /// the longest: see [`tokens_at`](Self::tokens_at).
     pub(crate) prompt_tokens: u32,
     /// The matches by tokens.
-    pub(crate) holdings: Holdings,
+    pub(crate) holdings: ScoresByEndpoint,
     /// `holdings` cover this many leading tokens of the prompt.
     pub(crate) counted_tokens: u32,
     /// Set while the scorer is behind a store: the clusters whose stores are all current.
     pub(super) current_clusters: Option<Vec<String>>,
     /// How far the scorer was behind its stores, up to the age of a current index.
     pub(crate) index_age: Duration,
-    /// The matches at peers, from their samples of keys. A row's cluster is the peer's name.
+    /// The matches at peers, from their samples of keys. A score's cluster is the peer's name.
     pub(crate) peers: Vec<v1::EndpointScore>,
     /// Set where tokens are unknown, or the index of some engine is incomplete.
     pub(crate) text_match: Option<TextMatch>,
@@ -51,12 +51,12 @@ pub(crate) struct ScoredPrompt {
 
 impl ScoredPrompt {
     /// Only the prompt's size is known.
-    pub(super) fn unscored(mode: Mode, bytes: usize) -> Self {
+    pub(super) fn unscored(mode: DecisionMode, bytes: usize) -> Self {
         Self {
             mode,
             fallback: None,
             prompt_tokens: guessed_tokens(bytes),
-            holdings: Holdings::default(),
+            holdings: ScoresByEndpoint::default(),
             counted_tokens: 0,
             current_clusters: None,
             index_age: Duration::ZERO,
@@ -70,12 +70,12 @@ impl ScoredPrompt {
     pub(super) fn fallback(bytes: usize, reason: FallbackReason) -> Self {
         Self {
             fallback: Some(reason),
-            ..Self::unscored(Mode::Fallback, bytes)
+            ..Self::unscored(DecisionMode::Fallback, bytes)
         }
     }
 
     pub(super) fn tracked(response: v1::ScoreResponse, request: &ParsedRequest<'_>) -> Self {
-        let guessed = Self::unscored(Mode::Tracking, request.bytes);
+        let guessed = Self::unscored(DecisionMode::Tracking, request.bytes);
         let lengths = response
             .renderings
             .iter()
@@ -89,7 +89,7 @@ impl ScoredPrompt {
             // The rest must add to the length, or every engine with the system prompt would seem to have
             // the image too. It is at least one image, which may be no more than a URL in the body.
             v1::PromptExtent::UntilMedia => {
-                let rest_bytes = request.bytes_from_media().unwrap_or(0).max(MEDIA_BYTES);
+                let rest_bytes = request.bytes_from_first_multimodal_item().unwrap_or(0).max(MEDIA_BYTES);
                 let with_rest = counted_tokens.saturating_add(guessed_tokens(rest_bytes));
                 with_rest.max(guessed.prompt_tokens)
             }
@@ -102,7 +102,7 @@ impl ScoredPrompt {
             index_age: Duration::from_millis(response.age_ms.min(CURRENT_AGE_MS_MAX)),
             prompt_tokens,
             counted_tokens,
-            holdings: Holdings::new(response.endpoints, response.route_keys)
+            holdings: ScoresByEndpoint::new(response.endpoints, response.route_keys)
                 .with_renderings(response.renderings),
             peers: response.peers,
             trace: response.trace.unwrap_or_default(),
@@ -113,7 +113,7 @@ impl ScoredPrompt {
     pub(super) fn estimated(text_match: TextMatch, bytes: usize) -> Self {
         Self {
             text_match: Some(text_match),
-            ..Self::unscored(Mode::Estimated, bytes)
+            ..Self::unscored(DecisionMode::Estimated, bytes)
         }
     }
 
@@ -130,16 +130,16 @@ impl ScoredPrompt {
         }
     }
 
-    /// Whether the scorer had the newest events of a row's store.
-    pub(crate) fn is_current(&self, row: &v1::EndpointScore) -> bool {
+    /// Whether the scorer had the newest events of a score's store.
+    pub(crate) fn is_current(&self, score: &v1::EndpointScore) -> bool {
         self.current_clusters
             .as_ref()
-            .is_none_or(|current| current.contains(&row.cluster))
+            .is_none_or(|current| current.contains(&score.cluster))
     }
 
     /// Whether the whole prompt was compared by its tokens.
     pub(crate) fn is_exact(&self) -> bool {
-        self.mode == Mode::Tracking && self.fallback.is_none()
+        self.mode == DecisionMode::Tracking && self.fallback.is_none()
     }
 
     /// The share of the prompt that the best match by text must exceed to count.
@@ -174,22 +174,22 @@ fn current_clusters(response: &v1::ScoreResponse) -> Option<Vec<String>> {
 /// The endpoints that were sent the same text before, by estimated routes.
 pub(crate) struct TextMatch {
     pub(crate) rules: EstimatedRouting,
-    pub(crate) holdings: Holdings,
+    pub(crate) holdings: ScoresByEndpoint,
     /// The largest share of the text that an eligible endpoint has seen.
     best_share: f64,
 }
 
 impl TextMatch {
     pub(super) fn new(
-        mut rows: Vec<v1::EndpointScore>,
+        mut scores: Vec<v1::EndpointScore>,
         hashes: &PromptHashes,
         rules: EstimatedRouting,
         eligible: &[&Arc<Engine>],
     ) -> Self {
-        rows.retain(compat::is_by_text_keys);
+        scores.retain(compat::is_by_text_keys);
         let mut text_match = Self {
             rules,
-            holdings: Holdings::new(rows, Vec::new()),
+            holdings: ScoresByEndpoint::new(scores, Vec::new()),
             best_share: 0.0,
         };
 
@@ -202,8 +202,8 @@ impl TextMatch {
 
     /// The share of the text that an endpoint has seen.
     pub(crate) fn share(&self, placement: Placement, hashes: &PromptHashes) -> f64 {
-        let row = self.holdings.of(placement);
-        let keys = row.map_or(0, |row| row.matched_blocks as usize);
+        let score = self.holdings.of(placement);
+        let keys = score.map_or(0, |score| score.matched_blocks as usize);
         hashes.share_of(keys.min(hashes.prefixes.len()))
     }
 }

@@ -31,7 +31,7 @@ const STRIDE: usize = 1024;
 
 /// A tool, a message, or a member of the body that is no list of objects.
 #[derive(Clone, Copy)]
-pub(super) struct Part {
+pub(super) struct PromptSegment {
     /// An offset in the body.
     pub(super) end: usize,
     kind: PromptPart,
@@ -43,7 +43,7 @@ pub(super) struct Part {
     pub(super) may_grow: bool,
 }
 
-impl Part {
+impl PromptSegment {
     /// A prompt of token ids.
     pub(super) const WHOLE: Self = Self {
         end: 0,
@@ -130,13 +130,13 @@ pub(super) struct Checkpoints {
 
 impl Checkpoints {
     /// Whether the end of a part, after `end` bytes of the prompt, gets a checkpoint.
-    pub(super) fn wants_end(&self, part: Part, end: usize) -> bool {
+    pub(super) fn wants_end(&self, part: PromptSegment, end: usize) -> bool {
         let last_end = self.ranked.last().map_or(0, |(_, last)| last.end as usize);
         part.is_required || end - last_end >= stride(end) / 2
     }
 
     /// `text` is the part up to the checkpoint, and `prefix` the whole prompt up to there.
-    pub(super) fn add(&mut self, part: Part, text: &[u8], ends_part: bool, prefix: PrefixHash) {
+    pub(super) fn add(&mut self, part: PromptSegment, text: &[u8], ends_part: bool, prefix: PrefixHash) {
         let text = &text[text.len().saturating_sub(TEXT_BYTES)..];
         let checkpoint = PromptCheckpoint {
             prefix: prefix.hash,

@@ -23,7 +23,7 @@ use router_cost::ConversationHash;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use super::ParsedRequest;
-use super::checkpoints::{Checkpoints, Part};
+use super::checkpoints::{Checkpoints, PromptSegment};
 use crate::hash::{RequestHash, TenantHash};
 use crate::{RouteRequest, stable_hash};
 use router_openai::ApiPath;
@@ -110,7 +110,7 @@ impl PromptHashes {
         let id = conversation_id(route, request, tenant_scope);
 
         if let Some(tokens) = &route.tokens {
-            hasher.add_part(&tokens.ids_le, Part::WHOLE);
+            hasher.add_part(&tokens.ids_le, PromptSegment::WHOLE);
         }
         let opening = hasher.add_body(request).map(|hash| hash ^ tenant);
 
@@ -285,13 +285,13 @@ impl PrefixHasher {
             (Member::Instructions, PromptPart::System),
         ] {
             if let Some(range) = fields.at(member) {
-                let parts = Part::of(fields, range.clone(), kind);
+                let parts = PromptSegment::of(fields, range.clone(), kind);
                 self.add_range(body, range, &parts, &fields.ignored);
             }
         }
 
         let prompt = request.prompt_range().unwrap_or_default();
-        let parts = Part::of(fields, prompt.clone(), PromptPart::Message);
+        let parts = PromptSegment::of(fields, prompt.clone(), PromptPart::Message);
         let opening_end = opening_end(&fields.turns, &prompt);
         let split = opening_end.unwrap_or(prompt.end);
 
@@ -308,7 +308,7 @@ impl PrefixHasher {
         &mut self,
         body: &[u8],
         range: Range<usize>,
-        parts: &[Part],
+        parts: &[PromptSegment],
         ignored: &[Range<usize>],
     ) {
         let mut from = range.start;
@@ -322,14 +322,14 @@ impl PrefixHasher {
         self.add_text(&without(body, from..range.end, ignored), false);
     }
 
-    fn add_part(&mut self, text: &[u8], part: Part) {
+    fn add_part(&mut self, text: &[u8], part: PromptSegment) {
         self.keys_before_last_part = self.prefixes.len();
         if part.may_grow {
             self.keys_before_first_turn = self.prefixes.len();
         }
 
         let mut from = 0;
-        for cut in Part::cuts(text, self.bytes).chain([text.len()]) {
+        for cut in PromptSegment::cuts(text, self.bytes).chain([text.len()]) {
             self.add_text(&text[from..cut], part.may_grow);
 
             // A part with checkpoints inside always gets one at its end.

@@ -53,7 +53,7 @@ type AttemptResult = (usize, Result<v1::ScoreResponse, Failure>);
 
 /// What happens when the timer fires before an answer.
 #[derive(Clone, Copy)]
-enum Next {
+enum TimerAction {
     /// This long after the query began.
     Hedge(Duration),
     FailOver,
@@ -120,15 +120,15 @@ impl<'a> Call<'a> {
                     }
                 },
                 () = tokio::time::sleep_until(due_at) => match next {
-                    Next::Hedge(_) => {
+                    TimerAction::Hedge(_) => {
                         self.send_hedge();
-                        next = Next::FailOver;
+                        next = TimerAction::FailOver;
                     }
-                    Next::FailOver => {
+                    TimerAction::FailOver => {
                         self.fail_over();
-                        next = Next::GiveUp;
+                        next = TimerAction::GiveUp;
                     }
-                    Next::GiveUp => {
+                    TimerAction::GiveUp => {
                         let error = self.late();
                         return by_text.map(|response| *response).ok_or(error);
                     }
@@ -138,20 +138,20 @@ impl<'a> Call<'a> {
     }
 
     /// A query is hedged only if its usual latency is known, and is shorter than half of its time.
-    fn first_timer(&self) -> Next {
+    fn first_timer(&self) -> TimerAction {
         let p95 = self.shared.latency.p95(self.bytes);
         let patience = self.query.affinity.map_or(1, |_| UNCACHED_COST);
         match p95.map(|p95| (p95 * patience).max(HEDGE_AFTER_MIN)) {
-            Some(after) if after < self.half() => Next::Hedge(after),
-            _ => Next::FailOver,
+            Some(after) if after < self.half() => TimerAction::Hedge(after),
+            _ => TimerAction::FailOver,
         }
     }
 
-    fn due_at(&self, next: Next) -> Instant {
+    fn due_at(&self, next: TimerAction) -> Instant {
         match next {
-            Next::Hedge(after) => self.began + after,
-            Next::FailOver => self.began + self.half(),
-            Next::GiveUp => self.deadline,
+            TimerAction::Hedge(after) => self.began + after,
+            TimerAction::FailOver => self.began + self.half(),
+            TimerAction::GiveUp => self.deadline,
         }
     }
 
@@ -317,13 +317,13 @@ fn remove_stale(response: &mut v1::ScoreResponse, bound: Duration) -> Option<Dur
     }
 
     if is_old(oldest_ms) {
-        response.endpoints.retain(|row| {
-            let store = stores.iter().find(|store| store.cluster == row.cluster);
+        response.endpoints.retain(|score| {
+            let store = stores.iter().find(|store| store.cluster == score.cluster);
             !is_old(store.map_or(oldest_ms, |store| store.age_ms))
         });
     }
 
-    // A prompt with media has a second answer, which matches its text.
+    // A prompt with multimodal items has a second answer, which matches its text.
     remove_stale(response.by_text.as_mut()?, bound)
 }
 

@@ -30,13 +30,13 @@ const PASSED_OVER: Backoff = Backoff {
 
 /// The exchange with one scorer.
 #[derive(Default)]
-struct Relay {
+struct SampleRelay {
     cursor: u64,
     failures: u32,
     retry_at: Option<Instant>,
 }
 
-impl Relay {
+impl SampleRelay {
     fn is_due(&self) -> bool {
         self.retry_at
             .is_none_or(|retry_at| retry_at <= Instant::now())
@@ -77,7 +77,7 @@ async fn run(
     cluster: Option<String>,
 ) {
     let picker = client.member.id();
-    let mut relays = HashMap::<String, Relay>::new();
+    let mut relays = HashMap::<String, SampleRelay>::new();
     let mut others_seen_at = Instant::now();
 
     loop {
@@ -95,7 +95,7 @@ async fn run(
         // All pickers of a group choose the same scorer.
         let chosen = nodes
             .iter()
-            .filter(|node| node.is_available() && relays.get(&node.name).is_none_or(Relay::is_due))
+            .filter(|node| node.is_available() && relays.get(&node.name).is_none_or(SampleRelay::is_due))
             .min_by_key(|node| stable_hash(&(group, &node.name)));
         let Some(node) = chosen else {
             continue;

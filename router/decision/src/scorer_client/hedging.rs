@@ -77,17 +77,17 @@ const CLASSES: [usize; 3] = [8 << 10, 64 << 10, 512 << 10];
 /// Recent latencies by prompt size. Long prompts take longer to tokenise, which must not make a
 /// scorer look slow.
 #[derive(Debug, Default)]
-pub(super) struct Latency {
-    classes: [Mutex<Window>; CLASSES.len() + 1],
+pub(super) struct LatencyByPromptSize {
+    classes: [Mutex<LatencyWindow>; CLASSES.len() + 1],
 }
 
 #[derive(Debug, Clone)]
-struct Window {
+struct LatencyWindow {
     micros: [u32; WINDOW],
     seen: usize,
 }
 
-impl Default for Window {
+impl Default for LatencyWindow {
     fn default() -> Self {
         Self {
             micros: [0; WINDOW],
@@ -96,7 +96,7 @@ impl Default for Window {
     }
 }
 
-impl Latency {
+impl LatencyByPromptSize {
     pub(super) fn note(&self, bytes: usize, took: Duration) {
         let mut window = self.window(bytes);
         let slot = window.seen % WINDOW;
@@ -118,7 +118,7 @@ impl Latency {
         Some(Duration::from_micros(u64::from(*p95)))
     }
 
-    fn window(&self, bytes: usize) -> MutexGuard<'_, Window> {
+    fn window(&self, bytes: usize) -> MutexGuard<'_, LatencyWindow> {
         let class = CLASSES.iter().position(|bound| bytes <= *bound);
         self.classes[class.unwrap_or(CLASSES.len())]
             .lock()
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn p95_latency_is_tracked_per_request_size_class() {
-        let latency = Latency::default();
+        let latency = LatencyByPromptSize::default();
         for millis in 1..=20 {
             latency.note(100, Duration::from_millis(millis));
         }

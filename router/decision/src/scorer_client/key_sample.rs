@@ -1,4 +1,5 @@
-//! Fetches this cluster's sample of keys for a peer.
+//! Fetches a sample of this cluster's cached block keys from a scorer. A peer cluster estimates cache hits from
+//! it.
 
 use std::time::Duration;
 

@@ -36,7 +36,7 @@ pub(crate) struct DecisionReport {
 
 /// Reports that have not been sent yet.
 #[derive(Debug)]
-pub(super) struct Reports {
+pub(super) struct UnsentReports {
     picker: String,
     next_number: AtomicU64,
     /// By number. Encoded when they are sent: most requests have ended by then.
@@ -76,7 +76,7 @@ impl DecisionReport {
     }
 }
 
-impl Reports {
+impl UnsentReports {
     pub(super) fn new(picker: String) -> Self {
         Self {
             picker,

@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 
 /// How ext_proc is served. The gateway takes `streams` and `decision_timeout` from here too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(expecting = "struct ServeSettings")]
 #[serde(default, deny_unknown_fields)]
-pub struct ServeSettings {
+pub struct ExtProcSettings {
     /// Serve TLS on `epp.grpc`.
     pub tls: bool,
     /// The directory with `tls.crt` and `tls.key` for `epp.grpc`. If unset, a self-signed
@@ -69,7 +70,7 @@ pub struct ServeSettings {
     pub test_endpoint_selection: bool,
 }
 
-impl Default for ServeSettings {
+impl Default for ExtProcSettings {
     fn default() -> Self {
         let secs = Duration::from_secs;
         Self {
@@ -93,7 +94,7 @@ impl Default for ServeSettings {
     }
 }
 
-impl ServeSettings {
+impl ExtProcSettings {
     pub fn validate(&self, errors: &mut ValidationErrors) {
         let size = |bytes: usize| ByteSize(bytes as u64);
         for (key, value) in [

@@ -1,10 +1,10 @@
 //! The words that describe a decision in metrics, in the log and in `kvatlas why`.
 
-use router_cost::Reason;
+use router_cost::SelectionReason;
 
 /// How a decision came about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
+pub enum DecisionMode {
     /// By what engines announced.
     Tracking,
     /// By where requests went before.
@@ -15,7 +15,7 @@ pub enum Mode {
     Fallback,
 }
 
-impl Mode {
+impl DecisionMode {
     /// Every mode, in the order of [`DecisionStats::modes`].
     pub const ALL: [Self; 4] = [Self::Tracking, Self::Estimated, Self::Load, Self::Fallback];
 
@@ -135,13 +135,13 @@ impl PickReason {
     }
 }
 
-impl From<Reason> for PickReason {
-    fn from(reason: Reason) -> Self {
+impl From<SelectionReason> for PickReason {
+    fn from(reason: SelectionReason) -> Self {
         match reason {
-            Reason::Prefix => Self::Prefix,
-            Reason::Load => Self::Load,
-            Reason::Spill { .. } => Self::Spill,
-            Reason::Only => Self::Only,
+            SelectionReason::Prefix => Self::Prefix,
+            SelectionReason::Load => Self::Load,
+            SelectionReason::Spill { .. } => Self::Spill,
+            SelectionReason::Only => Self::Only,
         }
     }
 }

@@ -7,7 +7,7 @@ use common_live::Hub;
 use futures::future::{join, join_all, join3};
 use router_cost::Load;
 use router_decision::{
-    Decide, FlowControlSettings, KnownClient, ModelNeed, PickerSettings, RequestEvent, Role,
+    Decide, FlowControlSettings, KnownClient, ModelScalingSignal, PickerSettings, RequestEvent, Role,
     RouteRequest, TenantHash,
 };
 use router_discovery::{PoolView, Strategy, TrackingRouting};
@@ -114,9 +114,9 @@ async fn during_turns<T>(
     }
 }
 
-/// Other newcomers keep entering during `work`, so that the engine has neither room nor time for more.
+/// Other new contexts keep entering during `work`, so that the engine has neither room nor time for more.
 async fn while_crowded(pickers: &[Picker], work: impl Future<Output = ()>) {
-    let newcomers = async {
+    let new_contexts = async {
         for number in 0..u32::MAX {
             // They come between two passes over the queue, which never see the large cache.
             sleep(Duration::from_millis(20_001)).await;
@@ -129,11 +129,11 @@ async fn while_crowded(pickers: &[Picker], work: impl Future<Output = ()>) {
     };
     tokio::select! {
         () = work => {}
-        () = newcomers => {}
+        () = new_contexts => {}
     }
 }
 
-fn need(picker: &Picker, model: &str) -> Option<ModelNeed> {
+fn need(picker: &Picker, model: &str) -> Option<ModelScalingSignal> {
     let mut needs = picker.decider.needs().into_iter();
     needs.find(|need| need.model == model && need.role == Role::Decode)
 }

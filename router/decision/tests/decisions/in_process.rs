@@ -9,7 +9,7 @@ use common_live::Hub;
 use proto_api::v1::score_request::Input;
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::{
-    Mode, PickerSettings, RequestEvent, RouteRequest, ScorerApi, ScorerRequest, Scorers,
+    DecisionMode, PickerSettings, RequestEvent, RouteRequest, ScorerApi, ScorerRequest, Scorers,
 };
 use router_discovery::Strategy;
 use router_monitor::EngineLoad;
@@ -157,7 +157,7 @@ async fn without_events_conversations_stay_by_the_pickers_own_memory() {
 
     let stats = picker.decider.stats();
     assert_eq!(
-        (asked(), stats.modes[Mode::Estimated as usize].get()),
+        (asked(), stats.modes[DecisionMode::Estimated as usize].get()),
         (100, 20)
     );
 

@@ -6,7 +6,7 @@ use router_decision::{RequestEvent, TokenPrompt};
 use router_monitor::EngineLoad;
 
 use crate::eventually;
-use crate::pool::{new_chat, post, row, rows};
+use crate::pool::{new_chat, post, endpoint_score, score_response};
 use crate::scorer_double::{Does, ScorerDouble};
 use crate::tracking::{answering, precise, seen_by_b};
 
@@ -16,7 +16,7 @@ const B: &str = "10.0.0.2:8000";
 fn exact(address: &str, blocks: u32) -> v1::EndpointScore {
     v1::EndpointScore {
         trust: Trust::Exact.into(),
-        ..row(address, 0, blocks)
+        ..endpoint_score(address, 0, blocks)
     }
 }
 
@@ -24,7 +24,7 @@ fn of_b(trust: Trust, phase: LearningPhase, blocks: u32) -> v1::EndpointScore {
     v1::EndpointScore {
         trust: trust.into(),
         learning: phase.into(),
-        ..row(B, 0, blocks)
+        ..endpoint_score(B, 0, blocks)
     }
 }
 
@@ -62,7 +62,7 @@ async fn estimates_count_unless_the_index_is_complete() {
         (Trust::Suspect, LearningPhase::Done, false),
         (Trust::Estimated, LearningPhase::Unspecified, false),
     ] {
-        let answer = rows(vec![exact(A, 10), of_b(trust, phase, 0)]);
+        let answer = score_response(vec![exact(A, 10), of_b(trust, phase, 0)]);
         let scorer = ScorerDouble::start(sent_to_b(answer)).await;
         let chosen = precise(&scorer, &[A, B]).first(new_chat()).await;
 
@@ -83,7 +83,7 @@ async fn exact_engine_is_routed_by_estimates_until_its_first_event() {
             last_event_us,
             ..exact(B, 0)
         };
-        let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 10), of_b]))).await;
+        let scorer = ScorerDouble::start(sent_to_b(score_response(vec![exact(A, 10), of_b]))).await;
         let picker = precise(&scorer, &[A, B]);
 
         assert_eq!(picker.first(new_chat()).await, expected);
@@ -95,7 +95,7 @@ async fn exact_engine_is_routed_by_estimates_until_its_first_event() {
 
 #[tokio::test]
 async fn an_engine_that_has_published_nothing_gets_estimated_routes() {
-    let mut answer = rows(vec![exact(A, 10)]);
+    let mut answer = score_response(vec![exact(A, 10)]);
     answer.unknown_candidates.push(B.to_owned());
     let scorer = ScorerDouble::start(sent_to_b(answer)).await;
     let picker = precise(&scorer, &[A, B]);
@@ -118,7 +118,7 @@ async fn prediction_is_omitted_for_requests_with_an_extra_key_or_image() {
         (r#""hi""#, r#","extra_key":"step-7""#, false),
         (picture, "", false),
     ] {
-        let scorer = answering(rows(vec![exact(A, 30)])).await;
+        let scorer = answering(score_response(vec![exact(A, 30)])).await;
         let picker = precise(&scorer, &[A]);
         let body =
             format!(r#"{{"model":"m","messages":[{{"role":"user","content":{content}}}]{more}}}"#);
@@ -136,7 +136,7 @@ async fn prediction_is_omitted_for_requests_with_an_extra_key_or_image() {
 
 #[tokio::test]
 async fn estimates_do_not_inflate_the_prediction_of_a_linked_prefix() {
-    let mut answer = rows(vec![exact(A, 30), linking(20)]);
+    let mut answer = score_response(vec![exact(A, 30), linking(20)]);
     answer.by_text = Some(seen_by_b(7));
     let scorer = answering(answer).await;
     let picker = precise(&scorer, &[A, B]);
@@ -155,7 +155,7 @@ async fn estimates_do_not_inflate_the_prediction_of_a_linked_prefix() {
 
 #[tokio::test]
 async fn estimated_route_is_recorded_only_for_an_incompletely_indexed_engine() {
-    let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 62), linking(0)]))).await;
+    let scorer = ScorerDouble::start(sent_to_b(score_response(vec![exact(A, 62), linking(0)]))).await;
     let picker = precise(&scorer, &[A, B]);
 
     for tried in [&[A][..], &[A, B][..]] {
@@ -180,7 +180,7 @@ async fn estimated_route_names_the_rank_that_matched_by_text() {
     };
     let mut by_text = seen_by_b(7);
     by_text.endpoints[0].rank = 1;
-    let mut answer = rows(vec![linking(0), second_rank]);
+    let mut answer = score_response(vec![linking(0), second_rank]);
     answer.by_text = Some(by_text);
     let scorer = answering(answer).await;
     let picker = precise(&scorer, &[A, B]);
@@ -191,7 +191,7 @@ async fn estimated_route_names_the_rank_that_matched_by_text() {
 
 #[tokio::test]
 async fn token_ids_are_compared_with_events_and_estimates_in_one_query() {
-    let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 10), linking(0)]))).await;
+    let scorer = ScorerDouble::start(sent_to_b(score_response(vec![exact(A, 10), linking(0)]))).await;
     let mut request = post("/v1/completions", r#"{"model":"m"}"#);
     request.tokens = Some(TokenPrompt {
         ids_le: [7, 0, 0, 0].repeat(512).into(),
@@ -211,11 +211,11 @@ async fn token_ids_are_compared_with_events_and_estimates_in_one_query() {
 async fn large_pool_finds_an_incompletely_indexed_engine_outside_the_shortlist() {
     let addresses = Vec::from_iter((1..=200).map(|host| format!("10.0.0.{host}:8000")));
     let addresses = Vec::from_iter(addresses.iter().map(String::as_str));
-    let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 62), linking(0)]))).await;
+    let scorer = ScorerDouble::start(sent_to_b(score_response(vec![exact(A, 62), linking(0)]))).await;
     let picker = precise(&scorer, &addresses);
     picker.first(new_chat()).await;
 
-    scorer.does(sent_to_b(rows(vec![exact(A, 10)])));
+    scorer.does(sent_to_b(score_response(vec![exact(A, 10)])));
     assert_eq!(picker.first(new_chat()).await, B);
 
     let last = scorer.asked().pop().unwrap();
@@ -224,9 +224,9 @@ async fn large_pool_finds_an_incompletely_indexed_engine_outside_the_shortlist()
 
 #[tokio::test]
 async fn exact_partial_match_beats_an_unconfirmed_suspect_full_match() {
-    let ghost = of_b(Trust::Suspect, LearningPhase::Checking, 62);
+    let stale = of_b(Trust::Suspect, LearningPhase::Checking, 62);
     for (sent_blocks, expected) in [(0, A), (99, B)] {
-        let mut answer = rows(vec![ghost.clone(), exact(A, 46)]);
+        let mut answer = score_response(vec![stale.clone(), exact(A, 46)]);
         answer.by_text = Some(seen_by_b(sent_blocks));
         let scorer = answering(answer).await;
         assert_eq!(precise(&scorer, &[A, B]).first(new_chat()).await, expected);
@@ -241,7 +241,7 @@ async fn upper_bound_or_whole_block_match_counts_in_full_and_is_reported_as_inex
     ] {
         let mut bound = of_b(trust, LearningPhase::Unspecified, 60);
         bound.set_trust_reason(reason);
-        let scorer = ScorerDouble::start(sent_to_b(rows(vec![exact(A, 40), bound.clone()]))).await;
+        let scorer = ScorerDouble::start(sent_to_b(score_response(vec![exact(A, 40), bound.clone()]))).await;
         let picker = precise(&scorer, &[A, B]);
 
         assert_eq!(picker.first(new_chat()).await, B);

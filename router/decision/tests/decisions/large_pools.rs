@@ -12,7 +12,7 @@ use router_discovery::{PeerSettings, PoolEndpoint, PoolView, Strategy};
 use router_monitor::{EngineLoad, Outcome};
 use router_openai::{Headers, RefusedKind};
 
-use crate::pool::{Picker, chat, patient, pool, post, row, rows};
+use crate::pool::{Picker, chat, patient, pool, post, endpoint_score, score_response};
 use crate::scorer_double::{Does, ScorerDouble};
 
 fn address(number: usize) -> String {
@@ -28,7 +28,7 @@ fn view(engines: impl Iterator<Item = usize>) -> PoolView {
 fn answer(holders: Vec<v1::EndpointScore>, unlisted_blocks: Option<u32>) -> Does {
     Does::Answer(Box::new(v1::ScoreResponse {
         unlisted_blocks,
-        ..rows(holders)
+        ..score_response(holders)
     }))
 }
 
@@ -55,7 +55,7 @@ fn waiting(waiting: u32) -> EngineLoad {
 
 #[tokio::test]
 async fn large_pool_queries_a_shortlist_and_picks_the_scorers_best_match() {
-    let (scorer, picker) = picker(300, answer(vec![row("10.0.2.7", 0, 60)], Some(0))).await;
+    let (scorer, picker) = picker(300, answer(vec![endpoint_score("10.0.2.7", 0, 60)], Some(0))).await;
     assert_eq!(picker.first(chat()).await, address(207));
     assert_eq!(questions(&scorer), [(16, 16)]);
     crate::eventually("a report", || scorer.last_decision().is_some()).await;
@@ -93,7 +93,7 @@ async fn request_for_another_region_has_only_the_peer_as_candidate() {
 
 #[tokio::test]
 async fn older_scorer_is_queried_with_all_candidates() {
-    let (scorer, picker) = picker(100, answer(vec![row(&address(9), 0, 60)], None)).await;
+    let (scorer, picker) = picker(100, answer(vec![endpoint_score(&address(9), 0, 60)], None)).await;
     for _ in 0..2 {
         assert_eq!(picker.first(chat()).await, address(9));
     }
@@ -102,10 +102,10 @@ async fn older_scorer_is_queried_with_all_candidates() {
 
 #[tokio::test]
 async fn cache_hits_in_other_pools_do_not_hide_those_in_this_pool() {
-    let strangers = || (900..916).map(|number| row(&address(number), 0, 60));
+    let strangers = || (900..916).map(|number| endpoint_score(&address(number), 0, 60));
     let (scorer, picker) = picker(100, answer(strangers().collect(), Some(50))).await;
     picker.first(chat()).await;
-    let own = strangers().chain([row(&address(3), 0, 50)]);
+    let own = strangers().chain([endpoint_score(&address(3), 0, 50)]);
     scorer.does(answer(own.collect(), Some(50)));
     assert_eq!(picker.first(chat()).await, address(3));
     assert_eq!(questions(&scorer), [(16, 16), (100, 0), (16, 16)]);
@@ -238,7 +238,7 @@ async fn shortlist_includes_the_engine_that_last_ran_the_adapter() {
 
 #[tokio::test]
 async fn cache_hits_at_prefill_engines_cause_no_second_query() {
-    let holders = (200..216).map(|number| row(&address(number), 0, 60));
+    let holders = (200..216).map(|number| endpoint_score(&address(number), 0, 60));
     let scorer = ScorerDouble::start(answer(holders.collect(), Some(60))).await;
     let both = PoolView {
         prefill_endpoints: view(200..220).endpoints,

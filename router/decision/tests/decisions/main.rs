@@ -10,7 +10,7 @@ mod in_process;
 mod incomplete;
 mod large_pools;
 mod live_view;
-mod media;
+mod multimodal;
 mod objective;
 mod outcomes;
 mod pathless;

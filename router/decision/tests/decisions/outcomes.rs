@@ -9,7 +9,7 @@ use router_monitor::Engine;
 use router_openai::{RefusedKind, Usage};
 
 use crate::eventually;
-use crate::pool::{Picker, chat, patient, pool, row, rows};
+use crate::pool::{Picker, chat, patient, pool, endpoint_score, score_response};
 use crate::scorer_double::{Does, ScorerDouble};
 
 const A: &str = "10.0.0.1:8000";
@@ -24,7 +24,7 @@ fn usage(cached: u64) -> Option<Usage> {
 }
 
 async fn picker() -> (Picker, ScorerDouble) {
-    let answer = rows(vec![row(A, 0, 50), row(B, 0, 10)]);
+    let answer = score_response(vec![endpoint_score(A, 0, 50), endpoint_score(B, 0, 10)]);
     let scorer = ScorerDouble::start(Does::Answer(Box::new(answer))).await;
     let view = pool(Strategy::Tracking(TrackingRouting::default()), &[A, B]);
     let options = router_decision::PickerSettings {
@@ -110,7 +110,7 @@ async fn predictions_are_not_compared_after_errors_or_without_usage_or_known_eng
 
 #[tokio::test]
 async fn every_scorer_can_explain_a_decision_before_and_after_its_end() {
-    let answer = rows(vec![row(A, 0, 50), row(B, 0, 10)]);
+    let answer = score_response(vec![endpoint_score(A, 0, 50), endpoint_score(B, 0, 10)]);
     let answer = Does::Answer(Box::new(answer));
     let scorers = [
         ScorerDouble::start(answer.clone()).await,
@@ -176,7 +176,7 @@ async fn failed_request_updates_its_reported_decision_with_status_and_reason() {
 
 #[tokio::test]
 async fn the_answer_of_a_peer_is_compared_with_no_prediction() {
-    let scorer = ScorerDouble::start(Does::Answer(Box::new(rows(Vec::new())))).await;
+    let scorer = ScorerDouble::start(Does::Answer(Box::new(score_response(Vec::new())))).await;
     let mut view = pool(Strategy::Tracking(TrackingRouting::default()), &[]);
     let peer = PeerSettings {
         name: "far".to_owned(),

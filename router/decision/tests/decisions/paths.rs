@@ -6,7 +6,7 @@ use router_decision::{KnownClient, PickerSettings};
 use router_discovery::Strategy;
 use router_openai::RefusedKind;
 
-use crate::pool::{Picker, pool, post, row, rows};
+use crate::pool::{Picker, pool, post, endpoint_score, score_response};
 use crate::tracking::{answering, precise};
 
 const A: &str = "10.0.0.1:8000";
@@ -14,7 +14,7 @@ const B: &str = "10.0.0.2:8000";
 
 #[tokio::test]
 async fn native_api_prompts_reach_scorers_as_completions_or_chats() {
-    let scorer = answering(rows(vec![row(B, 0, 40)])).await;
+    let scorer = answering(score_response(vec![endpoint_score(B, 0, 40)])).await;
     let picker = precise(&scorer, &[A, B]);
     let completion = |body: &'static str| Input::Completion(body.into());
     let chat = r#"{"model":"m","messages":[{"role":"user","content":"Hi"}]}"#;
@@ -54,7 +54,7 @@ async fn native_api_prompts_reach_scorers_as_completions_or_chats() {
 
 #[tokio::test]
 async fn unknown_body_passes_on_generate_but_not_on_completions() {
-    let scorer = answering(rows(Vec::new())).await;
+    let scorer = answering(score_response(Vec::new())).await;
     let picker = precise(&scorer, &[A]);
     for body in ["--form", r#"{"inputs":"Hi"}"#] {
         assert_eq!(picker.first(post("/generate", body)).await, A);
@@ -66,7 +66,7 @@ async fn unknown_body_passes_on_generate_but_not_on_completions() {
 
 #[tokio::test]
 async fn generate_gets_its_rank_in_sglangs_header_too() {
-    let scorer = answering(rows(vec![row(A, 0, 2), row(A, 3, 40)])).await;
+    let scorer = answering(score_response(vec![endpoint_score(A, 0, 2), endpoint_score(A, 3, 40)])).await;
     let picker = precise(&scorer, &[A]);
     let routed = picker.route(post("/generate", r#"{"text":"Hi"}"#)).await;
     let expected = ["x-data-parallel-rank", "x-override-routed-dp-rank"];

@@ -156,8 +156,8 @@ pub(crate) fn new_chat() -> RouteRequest {
     )
 }
 
-/// A row of an answer, with blocks of 16 tokens.
-pub(crate) fn row(address: &str, rank: u32, blocks: u32) -> v1::EndpointScore {
+/// An endpoint's score, with blocks of 16 tokens.
+pub(crate) fn endpoint_score(address: &str, rank: u32, blocks: u32) -> v1::EndpointScore {
     v1::EndpointScore {
         cluster: "default".to_owned(),
         address: address.to_owned(),
@@ -172,7 +172,7 @@ pub(crate) fn row(address: &str, rank: u32, blocks: u32) -> v1::EndpointScore {
 }
 
 /// An answer for a prompt of 1000 tokens.
-pub(crate) fn rows(endpoints: Vec<v1::EndpointScore>) -> v1::ScoreResponse {
+pub(crate) fn score_response(endpoints: Vec<v1::EndpointScore>) -> v1::ScoreResponse {
     v1::ScoreResponse {
         prompt_tokens: 1000,
         endpoints,

@@ -12,7 +12,7 @@ use router_openai::{Headers, Immediate};
 use tokio::time::Instant;
 
 use crate::eventually;
-use crate::pool::{Picker, chat, patient, pool, row, rows};
+use crate::pool::{Picker, chat, patient, pool, endpoint_score, score_response};
 use crate::revisions::{HERE, endpoints, list_roots};
 use crate::scorer_double::{Does, ScorerDouble};
 
@@ -33,8 +33,8 @@ async fn picker(held: &[(&str, u32)], threshold: u32) -> (Picker, ScorerDouble) 
 async fn with_ranks(held: &[(&str, u32, u32)], settings: PickerSettings) -> (Picker, ScorerDouble) {
     let held = held
         .iter()
-        .map(|(at, rank, blocks)| row(at, *rank, *blocks));
-    let answer = rows(held.collect());
+        .map(|(at, rank, blocks)| endpoint_score(at, *rank, *blocks));
+    let answer = score_response(held.collect());
     let scorer = ScorerDouble::start(Does::Answer(Box::new(answer))).await;
     let strategy = Strategy::Tracking(TrackingRouting::default());
     let view = PoolView {

@@ -6,7 +6,7 @@ use router_decision::{End, RequestEvent, Routed};
 use router_discovery::{Strategy, TrackingRouting};
 use router_monitor::EngineLoad;
 
-use crate::pool::{Picker, STALE_AFTER, chat, patient, pool, post, row, rows};
+use crate::pool::{Picker, STALE_AFTER, chat, patient, pool, post, endpoint_score, score_response};
 use crate::scorer_double::ScorerDouble;
 use crate::tracking::answering;
 
@@ -38,7 +38,7 @@ async fn named(picker: &Picker) -> (Option<u32>, Routed) {
 
 #[tokio::test]
 async fn only_a_rank_that_the_engine_has_is_named_and_counted_from_0() {
-    let scorer = answering(rows(vec![row(A, 9, 2), row(A, 13, 40)])).await;
+    let scorer = answering(score_response(vec![endpoint_score(A, 9, 2), endpoint_score(A, 13, 40)])).await;
     for (ranks, expected) in [
         (&[][..], Some(4)),
         (&[(8, 0), (9, 0), (13, 0)], Some(5)),
@@ -56,7 +56,7 @@ async fn only_a_rank_that_the_engine_has_is_named_and_counted_from_0() {
 #[tokio::test]
 async fn a_rank_without_metrics_or_events_gets_requests() {
     // With the same keys, all prompts would look alike.
-    let mut answer = rows(vec![row(A, 0, 0), row(A, 1, 0)]);
+    let mut answer = score_response(vec![endpoint_score(A, 0, 0), endpoint_score(A, 1, 0)]);
     answer.route_keys.clear();
     let scorer = answering(answer).await;
     let picker = picker(&scorer, &[]);
@@ -84,7 +84,7 @@ async fn a_rank_without_metrics_or_events_gets_requests() {
 
 #[tokio::test]
 async fn ranks_of_an_outdated_sample_are_still_named() {
-    let scorer = answering(rows(vec![row(A, 2, 40)])).await;
+    let scorer = answering(score_response(vec![endpoint_score(A, 2, 40)])).await;
     let picker = picker(&scorer, &[]);
     let mut sample = EngineLoad::of(Load::default());
     sample.ranks = (0..4).map(|rank| (rank, Load::default())).collect();
@@ -98,7 +98,7 @@ async fn ranks_of_an_outdated_sample_are_still_named() {
 
 #[tokio::test]
 async fn multi_node_worker_gets_no_request_even_without_its_leader() {
-    let scorer = answering(rows(Vec::new())).await;
+    let scorer = answering(score_response(Vec::new())).await;
     let picker = picker(&scorer, &[]);
     picker.engine(A).set_worker(true);
 
@@ -111,7 +111,7 @@ async fn multi_node_worker_gets_no_request_even_without_its_leader() {
 
 #[tokio::test]
 async fn rank_header_is_omitted_on_apis_where_the_vllm_version_ignores_it() {
-    let scorer = answering(rows(vec![row(A, 0, 0), row(A, 1, 40)])).await;
+    let scorer = answering(score_response(vec![endpoint_score(A, 0, 0), endpoint_score(A, 1, 40)])).await;
     let responses = || post("/v1/responses", r#"{"model":"m","input":"hi"}"#);
     for (version, request, names_rank) in [
         ("0.32.0", responses(), false),
@@ -133,7 +133,7 @@ async fn rank_header_is_omitted_on_apis_where_the_vllm_version_ignores_it() {
 #[tokio::test]
 async fn decode_only_engine_is_the_last_choice_in_a_pool_without_roles() {
     const B: &str = "10.0.0.2:8000";
-    let scorer = answering(rows(vec![row(A, 0, 40), row(B, 0, 0)])).await;
+    let scorer = answering(score_response(vec![endpoint_score(A, 0, 40), endpoint_score(B, 0, 0)])).await;
     let view = pool(Strategy::Tracking(TrackingRouting::default()), &[A, B]);
     let picker = Picker::with(view, &[&scorer], patient());
     let decodes = Identity {
@@ -149,14 +149,14 @@ async fn decode_only_engine_is_the_last_choice_in_a_pool_without_roles() {
 
 #[tokio::test]
 async fn a_full_rank_does_not_draw_requests_with_a_short_prefix() {
-    let scorer = answering(rows(vec![row(A, 0, 2), row(A, 1, 0)])).await;
+    let scorer = answering(score_response(vec![endpoint_score(A, 0, 2), endpoint_score(A, 1, 0)])).await;
     let picker = picker(&scorer, &[(0, 40), (1, 0)]);
     assert_eq!(named(&picker).await.0, Some(1));
 }
 
 #[tokio::test]
 async fn refused_local_rank_falls_back_to_the_global_rank_and_then_none() {
-    let scorer = answering(rows(vec![row(A, 4, 0), row(A, 5, 40)])).await;
+    let scorer = answering(score_response(vec![endpoint_score(A, 4, 0), endpoint_score(A, 5, 40)])).await;
     for (status, expected) in [(400, [Some(1), Some(5), None]), (200, [Some(1); 3])] {
         let picker = picker(&scorer, &[(4, 0), (5, 0)]);
         for expected in expected {

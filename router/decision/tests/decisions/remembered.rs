@@ -11,7 +11,7 @@ use router_monitor::EngineLoad;
 use router_openai::Headers;
 use tonic::Code;
 
-use crate::pool::{Picker, patient, pool, post, row, rows};
+use crate::pool::{Picker, patient, pool, post, endpoint_score, score_response};
 use crate::scorer_double::{Does, ScorerDouble};
 use crate::tracking::{answering, precise};
 
@@ -53,7 +53,7 @@ async fn staying(picker: &Picker, change: impl FnOnce()) -> usize {
 #[tokio::test]
 async fn affinity_survives_a_scorer_outage() {
     for strategy in [tracking(), Strategy::Estimated(EstimatedRouting::default())] {
-        let scorer = ScorerDouble::start(Does::Answer(Box::new(rows(Vec::new())))).await;
+        let scorer = ScorerDouble::start(Does::Answer(Box::new(score_response(Vec::new())))).await;
         let view = pool(strategy, &[A, B]);
         let picker = Picker::with(view, &[&scorer], patient());
         let change = || scorer.does(Does::Fail(Code::Unavailable));
@@ -69,7 +69,7 @@ async fn affinity_yields_only_to_an_exact_and_fresh_index() {
         (v1::Trust::Partial, 0, true),
     ];
     for (trust, age_ms, stays) in cases {
-        let scorer = ScorerDouble::start(Does::Answer(Box::new(rows(Vec::new())))).await;
+        let scorer = ScorerDouble::start(Does::Answer(Box::new(score_response(Vec::new())))).await;
         let settings = PickerSettings {
             speculation: Duration::from_millis(1),
             ..patient()
@@ -81,9 +81,9 @@ async fn affinity_yields_only_to_an_exact_and_fresh_index() {
         let other = if first == A { B } else { A };
         let with_trust = |address: &str, blocks| v1::EndpointScore {
             trust: trust.into(),
-            ..row(address, 0, blocks)
+            ..endpoint_score(address, 0, blocks)
         };
-        let held = rows(vec![with_trust(other, 10), with_trust(&first, 0)]);
+        let held = score_response(vec![with_trust(other, 10), with_trust(&first, 0)]);
         scorer.does(Does::Answer(Box::new(v1::ScoreResponse { age_ms, ..held })));
         tokio::time::sleep(Duration::from_millis(5)).await;
 
@@ -171,7 +171,7 @@ async fn a_long_new_prompt_that_comes_twice_at_once_is_computed_once() {
 
 #[tokio::test]
 async fn affinity_holds_before_kv_events_arrive() {
-    let scorer = answering(rows(Vec::new())).await;
+    let scorer = answering(score_response(Vec::new())).await;
     let picker = precise(&scorer, &[A, B]);
     let turn = |messages: &str| {
         let body = format!(r#"{{"n":{},"messages":[{messages}]}}"#, messages.len());
@@ -200,11 +200,11 @@ async fn burst_spreads_to_an_endpoint_that_is_still_prefilling_the_shared_prefix
     // Contexts that end at different distances from a hash.
     for tokens in [6_000, 6_240, 6_480] {
         let prompt_tokens = tokens + 100;
-        let mut held = row(A, 0, tokens / 16);
+        let mut held = endpoint_score(A, 0, tokens / 16);
         held.score = f64::from(tokens) / f64::from(prompt_tokens);
         let scorer = answering(v1::ScoreResponse {
             prompt_tokens,
-            ..rows(vec![held])
+            ..score_response(vec![held])
         })
         .await;
         let picker = precise(&scorer, &[A, B]);
@@ -253,9 +253,9 @@ async fn session_id_keeps_affinity_across_different_prompts() {
 
 #[tokio::test]
 async fn after_a_retry_the_engine_that_answered_holds_the_prompt() {
-    let mut speculative = row(A, 0, 62);
+    let mut speculative = endpoint_score(A, 0, 62);
     speculative.speculative_tokens = speculative.reusable_tokens;
-    let scorer = answering(rows(vec![speculative])).await;
+    let scorer = answering(score_response(vec![speculative])).await;
     let picker = precise(&scorer, &[A, B]);
     let body = format!(
         r#"{{"model":"m","prompt":"0{}"}}"#,

@@ -4,16 +4,16 @@ use proto_api::v1;
 use router_decision::{End, RequestEvent};
 
 use crate::eventually;
-use crate::pool::{chat, post, row, rows};
+use crate::pool::{chat, post, endpoint_score, score_response};
 use crate::scorer_double::Does;
 use crate::tracking::{answering, precise};
 
 const A: &str = "10.0.0.1:8000";
 const B: &str = "10.0.0.2:8000";
 
-/// The first `count` keys of a prompt that has `shared` blocks in common with that of [`rows`].
+/// The first `count` keys of a prompt that has `shared` blocks in common with that of [`score_response`].
 fn keys(shared: u64, count: u64) -> Vec<v1::RouteKeys> {
-    let mut lists = rows(Vec::new()).route_keys;
+    let mut lists = score_response(Vec::new()).route_keys;
     lists[0].keys = (0..shared).chain(1000..).take(count as usize).collect();
     lists
 }
@@ -38,7 +38,7 @@ async fn prompt_length_and_route_keys_follow_the_chosen_engines_rendering() {
         let other = rendering(if chosen == A { B } else { A }, 1050, 9);
         let scorer = answering(v1::ScoreResponse {
             renderings: vec![other, own.clone()],
-            ..rows(vec![row(chosen, 0, 40)])
+            ..score_response(vec![endpoint_score(chosen, 0, 40)])
         })
         .await;
 
@@ -80,9 +80,9 @@ async fn block_keys_override_the_text_match_of_a_recent_request() {
     ] {
         let answer = |shared| v1::ScoreResponse {
             route_keys: keys(shared, known),
-            ..rows(vec![v1::EndpointScore {
+            ..score_response(vec![v1::EndpointScore {
                 trust: trust.into(),
-                ..row(A, 0, 0)
+                ..endpoint_score(A, 0, 0)
             }])
         };
 
@@ -117,9 +117,9 @@ async fn block_keys_override_the_text_match_of_a_recent_request() {
 #[tokio::test]
 async fn a_prefix_that_still_waits_at_the_engine_is_predicted_as_an_estimate() {
     let body = format!(r#"{{"model":"m","prompt":"{}"}}"#, " and so on".repeat(400));
-    let mut unmatched = row(A, 0, 0);
+    let mut unmatched = endpoint_score(A, 0, 0);
     unmatched.set_trust(v1::Trust::Exact);
-    let scorer = answering(rows(vec![unmatched])).await;
+    let scorer = answering(score_response(vec![unmatched])).await;
     let picker = precise(&scorer, &[A]);
     let route = || picker.route(post("/v1/completions", &body));
 

@@ -7,14 +7,14 @@ use router_discovery::{Strategy, TrackingRouting};
 use router_openai::Headers;
 
 use crate::eventually;
-use crate::pool::{Picker, patient, pool, post, rows};
+use crate::pool::{Picker, patient, pool, post, score_response};
 use crate::scorer_double::{Does, ScorerDouble};
 
 const CHAT: &str = "/v1/chat/completions";
 const TENANT: &str = "x-llm-d-inference-fairness-id";
 
 async fn reported(strategy: Strategy, request: RouteRequest) -> Decision {
-    let scorer = ScorerDouble::start(Does::Answer(Box::new(rows(Vec::new())))).await;
+    let scorer = ScorerDouble::start(Does::Answer(Box::new(score_response(Vec::new())))).await;
     let picker = Picker::with(pool(strategy, &["10.0.0.1:8000"]), &[&scorer], patient());
 
     drop(picker.route(request).await);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use router_cost::Load;
-use router_decision::{Mode, PickerSettings, Subset, SubsetEntry};
+use router_decision::{DecisionMode, PickerSettings, Subset, SubsetEntry};
 use router_discovery::{Criticality, ModelRule, PoolView, Strategy, TargetModel};
 use router_monitor::EngineLoad;
 use router_openai::{Headers, RefusedKind};
@@ -62,7 +62,7 @@ async fn unparsed_bodies_are_routed_by_load() {
         assert_eq!(picker.first(asked).await, A);
     }
 
-    assert_eq!(picker.decider.stats().modes[Mode::Load as usize].get(), 4);
+    assert_eq!(picker.decider.stats().modes[DecisionMode::Load as usize].get(), 4);
 }
 
 #[tokio::test]

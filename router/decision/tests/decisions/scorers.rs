@@ -143,20 +143,20 @@ async fn a_busy_scorer_is_not_left_out_but_another_is_asked() {
 }
 
 #[tokio::test]
-async fn stale_store_drops_only_its_own_rows_from_a_score() {
+async fn stale_store_drops_only_its_own_endpoints_from_a_score() {
     let store = |cluster: &str, age_ms| v1::StoreStanding {
         cluster: cluster.to_owned(),
         age_ms,
         ..Default::default()
     };
-    let row = |cluster: &str| v1::EndpointScore {
+    let endpoint_score = |cluster: &str| v1::EndpointScore {
         cluster: cluster.to_owned(),
         ..Default::default()
     };
     let scorer = ScorerDouble::start(Does::Answer(Box::new(v1::ScoreResponse {
         age_ms: 90_000,
         stores: vec![store("east", 10), store("west", 90_000)],
-        endpoints: vec![row("west"), row("east"), row("named by no store")],
+        endpoints: vec![endpoint_score("west"), endpoint_score("east"), endpoint_score("named by no store")],
         ..Default::default()
     })))
     .await;
@@ -166,7 +166,7 @@ async fn stale_store_drops_only_its_own_rows_from_a_score() {
     let scored = scorers.score(&question, 10, Instant::now() + LIMIT);
     let scored = within("an answer", scored).await.unwrap();
 
-    assert_eq!(scored.endpoints, [row("east")]);
+    assert_eq!(scored.endpoints, [endpoint_score("east")]);
 }
 
 #[tokio::test]
@@ -218,7 +218,7 @@ async fn in_flight_score_requests_are_bounded() {
     let one = ScorerDouble::start(Does::Silent).await;
     let scorers = std::sync::Arc::new(Scorers::start(PickerSettings {
         scorers: vec![one.address.to_string()],
-        serve: router_decision::ServeSettings {
+        serve: router_decision::ExtProcSettings {
             streams_max: 1,
             ..Default::default()
         },

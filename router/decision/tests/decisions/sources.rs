@@ -14,7 +14,7 @@ use router_pick_api::{PickRights, Picks};
 use serde_json::Value;
 
 use crate::eventually;
-use crate::pool::{Picker, chat, patient, pool, post, row, rows};
+use crate::pool::{Picker, chat, patient, pool, post, endpoint_score, score_response};
 use crate::renderings::rendering;
 use crate::revisions::{HERE, NEW, OLD, THERE, endpoints, list_roots};
 use crate::scorer_double::{Does, ScorerDouble};
@@ -33,7 +33,7 @@ fn view(engines: &[&str], drained: &[&str]) -> PoolView {
 fn holding(address: &str, rank: u32) -> v1::EndpointScore {
     v1::EndpointScore {
         servable_tokens: 800,
-        ..row(address, rank, 60)
+        ..endpoint_score(address, rank, 60)
     }
 }
 
@@ -42,7 +42,7 @@ async fn fetching(
     held: Vec<v1::EndpointScore>,
     change: impl FnOnce(&mut PickerSettings),
 ) -> (Picker, ScorerDouble) {
-    let mut answer = rows(held);
+    let mut answer = score_response(held);
     answer.unlisted_blocks = Some(0);
     let scorer = ScorerDouble::start(Does::Answer(Box::new(answer))).await;
     let mut settings = patient();
@@ -78,7 +78,7 @@ fn header(routed: &Routed) -> Option<&str> {
 
 #[tokio::test]
 async fn kv_fetch_names_its_source_and_reports_predicted_and_fetched_tokens() {
-    let held = vec![holding(HOLDER, 3), row(IDLE, 0, 5)];
+    let held = vec![holding(HOLDER, 3), endpoint_score(IDLE, 0, 5)];
     let (picker, scorer) = fetching(view(&[HOLDER, IDLE], &[]), held, |it| it.choices = 2).await;
     queue(&picker, HOLDER, 9);
     let mut asked = chat();
@@ -155,7 +155,7 @@ async fn an_engine_fetches_only_a_prefix_that_it_renders_alike() {
         let (picker, scorer) = fetching(view(&[IDLE], &[HOLDER]), Vec::new(), |_| {}).await;
         scorer.does(Does::Answer(Box::new(v1::ScoreResponse {
             renderings: vec![rendering(IDLE, 1000, shared_blocks)],
-            ..rows(vec![holding(HOLDER, 0)])
+            ..score_response(vec![holding(HOLDER, 0)])
         })));
 
         let (_, source) = way(&picker, chat()).await;
@@ -167,7 +167,7 @@ async fn an_engine_fetches_only_a_prefix_that_it_renders_alike() {
 async fn kv_source_is_omitted_where_a_fetch_cannot_work() {
     let sized = |block_size| v1::EndpointScore {
         block_size,
-        ..row(IDLE, 0, 0)
+        ..endpoint_score(IDLE, 0, 0)
     };
     let own = r#"{"model":"m","prompt":"a","kv_transfer_params":{"remote_host":"a"}}"#;
     let several = r#"{"model":"m","prompt":"a","n":2}"#;
@@ -178,7 +178,7 @@ async fn kv_source_is_omitted_where_a_fetch_cannot_work() {
     for (enabled, held, body, is_named) in [
         (true, [holding(HOLDER, 0), sized(16)], plain, true),
         (false, [holding(HOLDER, 0), sized(16)], plain, false),
-        (true, [row(HOLDER, 0, 60), sized(16)], plain, false),
+        (true, [endpoint_score(HOLDER, 0, 60), sized(16)], plain, false),
         (true, [holding(HOLDER, 0), sized(32)], plain, false),
         (true, [holding("10.0.0.9:8000", 0), sized(16)], plain, false),
         (true, [holding(HOLDER, 0), sized(16)], own, false),
@@ -289,7 +289,7 @@ async fn kv_source_is_never_the_fetching_engines_own_port() {
         assert_eq!((&*engine, source.as_deref()), (near, expected));
     }
 
-    let held = vec![holding(HOLDER, 0), row(HOLDER, 1, 0)];
+    let held = vec![holding(HOLDER, 0), endpoint_score(HOLDER, 1, 0)];
     let (picker, _scorer) = fetching(view(&[HOLDER], &[]), held, |_| ()).await;
     let mut sample = EngineLoad::of(Load::default());
     let busy = Load {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto_api::v1;
-use router_decision::{End, Mode, PickerSettings, RequestEvent, RouteRequest, Subset, SubsetEntry};
+use router_decision::{End, DecisionMode, PickerSettings, RequestEvent, RouteRequest, Subset, SubsetEntry};
 use router_discovery::{Strategy, TrackingRouting};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -13,7 +13,7 @@ use tonic::Code;
 
 use crate::eventually;
 use crate::in_process::completion;
-use crate::pool::{Picker, chat, fallbacks, new_chat, patient, pool, post, row, rows};
+use crate::pool::{Picker, chat, fallbacks, new_chat, patient, pool, post, endpoint_score, score_response};
 use crate::scorer_double::{Does, ScorerDouble};
 
 const A: &str = "10.0.0.1:8000";
@@ -34,7 +34,7 @@ pub(crate) async fn answering(answer: v1::ScoreResponse) -> ScorerDouble {
 
 #[tokio::test]
 async fn the_endpoint_with_the_prefix_is_picked_and_recorded_under_its_own_name() {
-    let scorer = answering(rows(vec![row("10.0.0.2", 0, 40), row("10.0.0.1", 0, 0)])).await;
+    let scorer = answering(score_response(vec![endpoint_score("10.0.0.2", 0, 40), endpoint_score("10.0.0.1", 0, 0)])).await;
     let picker = precise(&scorer, &[A, B]);
 
     let routed = picker.route(chat()).await.ok().unwrap();
@@ -59,14 +59,14 @@ async fn the_endpoint_with_the_prefix_is_picked_and_recorded_under_its_own_name(
     assert_eq!(record.kind, i32::from(v1::RouteKind::Speculative));
     assert_eq!((record.keys.len(), record.lifetime_ms), (62, 5000));
     assert_eq!(
-        picker.decider.stats().modes[Mode::Tracking as usize].get(),
+        picker.decider.stats().modes[DecisionMode::Tracking as usize].get(),
         1
     );
 }
 
 #[tokio::test]
 async fn an_endpoint_that_the_index_does_not_know_is_recorded_by_its_address() {
-    let scorer = answering(rows(Vec::new())).await;
+    let scorer = answering(score_response(Vec::new())).await;
     let picker = precise(&scorer, &[A]);
     assert_eq!(picker.first(chat()).await, A);
     eventually("a record", || scorer.recorded().len() == 1).await;
@@ -77,16 +77,16 @@ async fn an_endpoint_that_the_index_does_not_know_is_recorded_by_its_address() {
 #[tokio::test]
 async fn prefix_confirmed_by_kv_events_gets_no_speculative_route() {
     // The second one of 62 blocks but for a few, as in the next turn of a conversation.
-    let scorer = answering(rows(vec![row(A, 0, 62)])).await;
+    let scorer = answering(score_response(vec![endpoint_score(A, 0, 62)])).await;
     let picker = precise(&scorer, &[A]);
     picker.first(chat()).await;
 
-    scorer.does(Does::Answer(Box::new(rows(vec![row(A, 0, 55)]))));
+    scorer.does(Does::Answer(Box::new(score_response(vec![endpoint_score(A, 0, 55)]))));
     picker.first(chat()).await;
 
-    let mut speculative = row(A, 0, 62);
+    let mut speculative = endpoint_score(A, 0, 62);
     speculative.speculative_tokens = 16;
-    scorer.does(Does::Answer(Box::new(rows(vec![speculative]))));
+    scorer.does(Does::Answer(Box::new(score_response(vec![speculative]))));
     picker.first(chat()).await;
 
     eventually("a record", || scorer.recorded().len() == 1).await;
@@ -95,7 +95,7 @@ async fn prefix_confirmed_by_kv_events_gets_no_speculative_route() {
 
 #[tokio::test]
 async fn rank_header_names_the_rank_with_the_longest_match() {
-    let scorer = answering(rows(vec![row(A, 0, 2), row(A, 3, 40), row(B, 0, 1)])).await;
+    let scorer = answering(score_response(vec![endpoint_score(A, 0, 2), endpoint_score(A, 3, 40), endpoint_score(B, 0, 1)])).await;
     let picker = precise(&scorer, &[A, B]);
 
     let routed = picker.route(chat()).await.ok().unwrap();
@@ -111,7 +111,7 @@ async fn rank_header_names_the_rank_with_the_longest_match() {
 
 #[tokio::test]
 async fn an_engine_without_the_prefix_chooses_its_rank_itself() {
-    let scorer = answering(rows(vec![row(A, 0, 0), row(A, 1, 0)])).await;
+    let scorer = answering(score_response(vec![endpoint_score(A, 0, 0), endpoint_score(A, 1, 0)])).await;
     let picker = precise(&scorer, &[A]);
     let routed = picker.route(chat()).await.ok().unwrap();
     assert!(routed.set_headers.is_empty());
@@ -121,7 +121,7 @@ async fn an_engine_without_the_prefix_chooses_its_rank_itself() {
 
 #[tokio::test]
 async fn fallbacks_follow_in_order() {
-    let scorer = answering(rows(vec![row(A, 0, 10), row(B, 0, 50)])).await;
+    let scorer = answering(score_response(vec![endpoint_score(A, 0, 10), endpoint_score(B, 0, 50)])).await;
     let options = PickerSettings {
         choices: 2,
         ..patient()
@@ -137,7 +137,7 @@ async fn fallbacks_follow_in_order() {
 
 #[tokio::test]
 async fn subset_hint_overrides_a_prefix_match_outside_it() {
-    let scorer = answering(rows(vec![row(B, 0, 60)])).await;
+    let scorer = answering(score_response(vec![endpoint_score(B, 0, 60)])).await;
     let picker = precise(&scorer, &[A, B]);
     let mut asked = chat();
     let entry = SubsetEntry {
@@ -171,7 +171,7 @@ async fn scorer_failure_falls_back_to_load_and_counts_the_reason() {
         assert_eq!(picker.first(chat()).await, A);
         assert_eq!(fallbacks(&picker, reason), 1, "{reason}");
         let stats = picker.decider.stats();
-        assert_eq!(stats.modes[Mode::Fallback as usize].get(), 1);
+        assert_eq!(stats.modes[DecisionMode::Fallback as usize].get(), 1);
         assert_eq!(scorer.asked().len(), 1, "{reason}");
     }
 }
@@ -205,7 +205,7 @@ async fn prompt_that_cannot_be_tokenized_is_routed_by_text_match() {
     }
 
     let stats = picker.decider.stats();
-    assert_eq!(stats.modes[Mode::Estimated as usize].get(), 20);
+    assert_eq!(stats.modes[DecisionMode::Estimated as usize].get(), 20);
     assert_eq!(fallbacks(&picker, "refused"), 20);
 
     eventually("records", || scorer.recorded().len() == 20).await;
@@ -228,7 +228,7 @@ async fn text_match_fallback_needs_no_second_scorer_query() {
         prompt_tokens: 200,
         prompt_extent: v1::PromptExtent::UntilMedia.into(),
         by_text: Some(seen_by_b(90)),
-        ..rows(vec![row(A, 0, 12), row(B, 0, 12)])
+        ..score_response(vec![endpoint_score(A, 0, 12), endpoint_score(B, 0, 12)])
     };
 
     for (answer, reason) in [(by_text, "not_configured"), (until_media, "media")] {
@@ -243,14 +243,14 @@ async fn text_match_fallback_needs_no_second_scorer_query() {
     }
 }
 
-/// Two hundred tokens are before a picture, of which the endpoints hold as much as their rows
+/// Two hundred tokens are before a picture, of which the endpoints hold as much as their scores
 /// say. B has seen the whole text.
-async fn picked_with_picture(rows_before: Vec<v1::EndpointScore>) -> (ScorerDouble, Picker) {
+async fn picked_with_picture(scores_before: Vec<v1::EndpointScore>) -> (ScorerDouble, Picker) {
     let until_media = v1::ScoreResponse {
         prompt_tokens: 200,
         prompt_extent: v1::PromptExtent::UntilMedia.into(),
         by_text: Some(seen_by_b(90)),
-        ..rows(rows_before)
+        ..score_response(scores_before)
     };
     let scorer = answering(until_media).await;
     let picker = precise(&scorer, &[A, B]);
@@ -264,12 +264,12 @@ fn long_chat() -> RouteRequest {
 
 #[tokio::test]
 async fn prompt_after_an_image_is_matched_by_text() {
-    let (scorer, picker) = picked_with_picture(vec![row(A, 0, 12), row(B, 0, 12)]).await;
+    let (scorer, picker) = picked_with_picture(vec![endpoint_score(A, 0, 12), endpoint_score(B, 0, 12)]).await;
     for _ in 0..10 {
         assert_eq!(picker.first(long_chat()).await, B);
     }
     let stats = picker.decider.stats();
-    assert_eq!(stats.modes[Mode::Tracking as usize].get(), 10);
+    assert_eq!(stats.modes[DecisionMode::Tracking as usize].get(), 10);
     assert_eq!(fallbacks(&picker, "media"), 10);
     // One of each kind: the next question may find either.
     eventually("records", || scorer.recorded().len() == 20).await;
@@ -278,9 +278,9 @@ async fn prompt_after_an_image_is_matched_by_text() {
 #[tokio::test]
 async fn text_match_after_an_image_counts_only_if_the_prefix_before_it_is_cached() {
     let exact = |address, blocks| {
-        let mut row = row(address, 0, blocks);
-        row.set_trust(v1::Trust::Exact);
-        row
+        let mut endpoint_score = endpoint_score(address, 0, blocks);
+        endpoint_score.set_trust(v1::Trust::Exact);
+        endpoint_score
     };
     let (_scorer, picker) = picked_with_picture(vec![exact(A, 12), exact(B, 4)]).await;
     assert_eq!(picker.first(long_chat()).await, A);
@@ -290,13 +290,13 @@ async fn text_match_after_an_image_counts_only_if_the_prefix_before_it_is_cached
 async fn scorer_with_text_before_picture() -> ScorerDouble {
     let holder = |address| v1::EndpointScore {
         score: 1.0,
-        ..row(address, 0, 250)
+        ..endpoint_score(address, 0, 250)
     };
     let until_media = v1::ScoreResponse {
         prompt_tokens: 4_000,
         prompt_extent: v1::PromptExtent::UntilMedia.into(),
         by_text: Some(seen_by_b(90)),
-        ..rows(vec![holder(A), holder(B)])
+        ..score_response(vec![holder(A), holder(B)])
     };
     answering(until_media).await
 }
@@ -310,7 +310,7 @@ fn chat_of_short_tokens(conversation: usize, before: &Value, after: &[Value]) ->
 }
 
 #[tokio::test]
-async fn media_match_counts_after_text_with_few_bytes_per_token() {
+async fn multimodal_match_counts_after_text_with_few_bytes_per_token() {
     let scorer = scorer_with_text_before_picture().await;
     let greeting = json!({"type": "text", "text": "Hi"});
     let data = format!("data:image/png;base64,{}", "A".repeat(30_000));
@@ -349,7 +349,7 @@ async fn only_the_text_behind_a_picture_is_added_to_the_counted_tokens() {
 
 #[tokio::test]
 async fn scorer_is_skipped_near_the_deadline_or_for_an_oversized_body() {
-    let scorer = answering(rows(Vec::new())).await;
+    let scorer = answering(score_response(Vec::new())).await;
     let picker = precise(&scorer, &[A]);
 
     let mut late = chat();
@@ -361,14 +361,14 @@ async fn scorer_is_skipped_near_the_deadline_or_for_an_oversized_body() {
 
     assert!(scorer.asked().is_empty());
     assert_eq!(
-        picker.decider.stats().modes[Mode::Fallback as usize].get(),
+        picker.decider.stats().modes[DecisionMode::Fallback as usize].get(),
         2
     );
 }
 
 #[tokio::test]
 async fn images_in_a_long_body_are_truncated_for_the_scorer() {
-    let scorer = answering(rows(Vec::new())).await;
+    let scorer = answering(score_response(Vec::new())).await;
     let picker = precise(&scorer, &[A]);
     let picture = "iVBORw0K".repeat(1 << 20);
     let long = format!(r#"{{"model":"m","messages":["{picture}"]}}"#);
@@ -385,7 +385,7 @@ async fn images_in_a_long_body_are_truncated_for_the_scorer() {
 #[tokio::test]
 async fn endpoint_that_leaves_during_scoring_is_not_picked() {
     let told = Arc::new(tokio::sync::Notify::new());
-    let answer = Box::new(rows(vec![row(A, 0, 60)]));
+    let answer = Box::new(score_response(vec![endpoint_score(A, 0, 60)]));
     let scorer = ScorerDouble::start(Does::Wait(Arc::clone(&told), answer)).await;
     let picker = Arc::new(precise(&scorer, &[A, B]));
 
@@ -400,7 +400,7 @@ async fn endpoint_that_leaves_during_scoring_is_not_picked() {
 
 #[tokio::test]
 async fn block_size_mismatch_with_the_policy_is_counted() {
-    let scorer = answering(rows(vec![row(A, 0, 1)])).await;
+    let scorer = answering(score_response(vec![endpoint_score(A, 0, 1)])).await;
     let mut view = pool(tracking(), &[A]);
     view.strategy = Strategy::Tracking(TrackingRouting {
         block_size: Some(64),
@@ -413,10 +413,10 @@ async fn block_size_mismatch_with_the_policy_is_counted() {
 
 #[tokio::test]
 async fn implausible_token_counts_from_a_scorer_are_capped() {
-    let mut answer = rows(vec![v1::EndpointScore {
+    let mut answer = score_response(vec![v1::EndpointScore {
         reusable_tokens: u32::MAX,
         score: f64::NAN,
-        ..row(A, 0, 1)
+        ..endpoint_score(A, 0, 1)
     }]);
     answer.prompt_tokens = u32::MAX;
     let scorer = answering(answer).await;
@@ -439,7 +439,7 @@ async fn implausible_token_counts_from_a_scorer_are_capped() {
 #[tokio::test]
 async fn speculative_route_gives_way_once_events_have_removed_its_blocks() {
     for (past_tokens, expected) in [(0, A), (960, B)] {
-        let mut answer = rows(vec![row(A, 0, 60), row(B, 0, 10)]);
+        let mut answer = score_response(vec![endpoint_score(A, 0, 60), endpoint_score(B, 0, 10)]);
         answer.endpoints[0].speculative_tokens = 960;
         answer.endpoints[0].set_trust(v1::Trust::Exact);
         answer.trace = Some(v1::PrefixTrace {
@@ -456,7 +456,7 @@ async fn speculative_route_gives_way_once_events_have_removed_its_blocks() {
 #[tokio::test]
 async fn speculative_route_outlasts_an_eviction_that_the_index_may_have_from_before_its_request() {
     for (age_ms, expected_tokens) in [(0, 0), (3_000, 960)] {
-        let mut answer = rows(vec![row(A, 0, 60)]);
+        let mut answer = score_response(vec![endpoint_score(A, 0, 60)]);
         answer.endpoints[0].speculative_tokens = 960;
         answer.endpoints[0].set_trust(v1::Trust::Exact);
         answer.age_ms = age_ms;

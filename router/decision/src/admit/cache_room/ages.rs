@@ -1,5 +1,8 @@
-//! Since when refused requests have waited. A client's next try may come to any picker, so this is a
-//! topic of the live view.
+//! Remembers how long a refused request has waited for room in the KV caches, so that its retry does not begin
+//! the wait again.
+//!
+//! For example, a request waits for 30 s and is refused. Its client retries 5 s later, and the retry counts as
+//! having waited for 35 s. A retry may reach any picker, so pickers send these waiting times to each other.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +14,7 @@ use router_cost::WAIT_MAX;
 use tokio::time::Instant;
 
 use crate::hash::RequestHash;
-use crate::updates::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
 
 /// A request that is not tried again within this time begins a new wait.
 const RETRY_WITHIN: Duration = Duration::from_secs(120);
@@ -20,30 +23,30 @@ const RETRY_WITHIN: Duration = Duration::from_secs(120);
 const REQUESTS_MAX: usize = 16_384;
 
 #[derive(Clone)]
-pub(in crate::admit) struct Ages(Arc<Mutex<State>>);
+pub(in crate::admit) struct RefusedRequestAges(Arc<Mutex<AgeTable>>);
 
-struct State {
-    by_request: Cache<RequestHash, Refusal>,
+struct AgeTable {
+    by_request: Cache<RequestHash, RefusedWait>,
     /// What the other pickers have yet to learn.
     updates: Vec<AgeNews>,
 }
 
 #[derive(Clone, Copy)]
-struct Refusal {
+struct RefusedWait {
     first_held_at: Instant,
     refused_at: Instant,
 }
 
-impl Default for Ages {
+impl Default for RefusedRequestAges {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(State {
+        Self(Arc::new(Mutex::new(AgeTable {
             by_request: Cache::new(REQUESTS_MAX),
             updates: Vec::new(),
         })))
     }
 }
 
-impl Ages {
+impl RefusedRequestAges {
     pub(in crate::admit) fn first_held_at(&self, request: RequestHash) -> Option<Instant> {
         let refusal = *self.0.lock().by_request.get(&request)?;
         (refusal.refused_at.elapsed() < RETRY_WITHIN).then_some(refusal.first_held_at)
@@ -66,9 +69,9 @@ impl Ages {
     }
 }
 
-impl State {
+impl AgeTable {
     fn remember(&mut self, request: RequestHash, first_held_at: Instant) {
-        let refusal = Refusal {
+        let refusal = RefusedWait {
             first_held_at,
             refused_at: Instant::now(),
         };
@@ -85,7 +88,7 @@ impl State {
     }
 }
 
-impl Topic for Ages {
+impl LiveViewTopic for RefusedRequestAges {
     fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         update.ages = std::mem::take(&mut self.0.lock().updates);
         Ok(())
@@ -98,7 +101,7 @@ impl Topic for Ages {
     /// A picker that joins learns of each request at its next refusal.
     fn write_whole(&mut self, _update: &mut PickerNews) {}
 
-    fn read(&mut self, update: &PickerNews, _origin: Origin) {
+    fn read(&mut self, update: &PickerNews, _origin: UpdateOrigin) {
         for age in &update.ages {
             let request = RequestHash(age.request);
             let mut state = self.0.lock();

@@ -1,5 +1,8 @@
-//! Contexts that were found evicted when their next turn came. Such a turn may wait for minutes, so the
-//! context stops counting as live at once, at all pickers.
+//! Tells all pickers that a conversation's context was evicted from the KV cache, as its next request has
+//! shown.
+//!
+//! That request may wait in the queue for minutes. So all pickers stop counting the context as cached at once,
+//! and not only when the request is sent.
 
 use std::sync::Arc;
 
@@ -8,19 +11,19 @@ use proto_api::v1::{EvictionNews, PickerNews};
 use router_cost::ConversationHash;
 
 use crate::memory::in_flight::InFlightTracker;
-use crate::updates::{ChangesLost, Origin, Topic};
+use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
 
 /// Further contexts in one update are left to fade at the other pickers.
 const UPDATES_MAX: usize = 1_024;
 
 #[derive(Clone)]
-pub(in crate::admit) struct Evictions {
+pub(in crate::admit) struct EvictedContextsTopic {
     in_flight: Arc<InFlightTracker>,
     /// What the other pickers have yet to learn.
     updates: Arc<Mutex<Vec<EvictionNews>>>,
 }
 
-impl Evictions {
+impl EvictedContextsTopic {
     pub(in crate::admit) fn new(in_flight: Arc<InFlightTracker>) -> Self {
         Self {
             in_flight,
@@ -52,7 +55,7 @@ impl Evictions {
     }
 }
 
-impl Topic for Evictions {
+impl LiveViewTopic for EvictedContextsTopic {
     fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         update.evictions = std::mem::take(&mut self.updates.lock());
         Ok(())
@@ -64,7 +67,7 @@ impl Topic for Evictions {
 
     fn write_whole(&mut self, _update: &mut PickerNews) {}
 
-    fn read(&mut self, update: &PickerNews, _origin: Origin) {
+    fn read(&mut self, update: &PickerNews, _origin: UpdateOrigin) {
         for eviction in &update.evictions {
             self.forget_context(eviction);
         }

@@ -1,24 +1,24 @@
-//! For which caches newcomers are held back, and since when.
+//! Records for which groups of engines new conversations wait for room in the KV caches, and since when.
 //!
-//! A hold begins with the first newcomer that waits for some caches. It ends when none waits for them. The rule
-//! of admission reads its age, because holding goes on more readily than it begins.
+//! A *hold* begins when the first request waits for a group, and ends when none does. The admission rule reads
+//! the hold's age for hysteresis: it continues a hold more readily than it begins one.
 
 use hashbrown::HashMap;
 use tokio::time::Instant;
 
-use crate::admit::entry::{Awaited, Entry};
+use crate::admit::entry::{WaitReason, Entry};
 use crate::hash::EnginesHash;
 
 #[derive(Default)]
-pub(in crate::admit) struct Holds(HashMap<EnginesHash, Hold>);
+pub(in crate::admit) struct AdmissionHolds(HashMap<EnginesHash, AdmissionHold>);
 
-struct Hold {
+struct AdmissionHold {
     since: Instant,
-    /// Among the newcomers that lack room. `None` if all wait for something else.
+    /// Among the new contexts that lack room. `None` if all wait for something else.
     highest_priority: Option<i32>,
 }
 
-impl Holds {
+impl AdmissionHolds {
     /// A request has begun to wait.
     pub(in crate::admit) fn add(&mut self, entry: &Entry) {
         self.add_since(entry, Instant::now());
@@ -45,12 +45,12 @@ impl Holds {
         self.add_since(entry, since);
     }
 
-    /// `None` if no newcomer waits for these caches.
+    /// `None` if no new context waits for these caches.
     pub(super) fn since(&self, caches: EnginesHash) -> Option<Instant> {
         self.0.get(&caches).map(|hold| hold.since)
     }
 
-    /// Whether a newcomer of a higher priority lacks room in these caches.
+    /// Whether a new context of a higher priority lacks room in these caches.
     pub(super) fn has_priority_above(&self, caches: EnginesHash, priority: i32) -> bool {
         let highest = self.0.get(&caches).and_then(|hold| hold.highest_priority);
         highest.is_some_and(|highest| highest > priority)
@@ -58,15 +58,15 @@ impl Holds {
 
     /// `since` counts only if the request begins a hold.
     fn add_since(&mut self, entry: &Entry, since: Instant) {
-        if entry.newcomer.is_none() {
+        if entry.new_context.is_none() {
             return;
         }
 
-        let hold = self.0.entry(entry.caches).or_insert(Hold {
+        let hold = self.0.entry(entry.caches).or_insert(AdmissionHold {
             since,
             highest_priority: None,
         });
-        if entry.awaited == Awaited::Room {
+        if entry.awaited == WaitReason::Room {
             hold.highest_priority = hold.highest_priority.max(Some(entry.flow.priority));
         }
     }

@@ -29,7 +29,7 @@ fn address(port: u16) -> Placement {
 fn in_flight_counts_follow_send_prefill_end_and_drop() {
     let tracker = tracker();
     let at = |port| tracker.lock().in_flight(address(port), None);
-    assert_eq!(at(1), InFlight::default());
+    assert_eq!(at(1), InFlightLoad::default());
 
     let mut first = tracker.lock().send(&engine(1), None, prompt(10_000_000));
     let second = tracker.lock().send(&engine(1), None, prompt(50_000_000));
@@ -45,7 +45,7 @@ fn in_flight_counts_follow_send_prefill_end_and_drop() {
         (at(1).requests, at(1).context_tokens, at(1).prefills),
         (0, 0, 0)
     );
-    assert_eq!(at(2), InFlight::default());
+    assert_eq!(at(2), InFlightLoad::default());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The table of the keys that endpoints were sent, and the order in which they make room for new ones.
+//! The bounded table of which prefix hashes were sent to which endpoints, and its eviction order.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -22,35 +22,35 @@ pub(super) const CROWDED_HASHES: usize = HASHES_MAX + HASHES_MAX / 2;
 /// The sample has this many last hashes, by which a next turn finds its engine, and as many earlier ones.
 const SAMPLED_HASHES: usize = 8;
 
-/// An [`Addition`] with fewer hashes counts as this many, for its own size.
+/// An [`AddedPrefixHashes`] with fewer hashes counts as this many, for its own size.
 const CONFIRMED_HASHES_MIN: usize = 8;
 
 /// The most confirmed prefixes that one request evicts, which bounds its latency.
 const EVICTIONS_MAX: usize = 16;
 
 /// The hashes that one prompt has added to an endpoint. A later turn adds only its new ones.
-struct Addition {
+struct AddedPrefixHashes {
     /// A hash that has been confirmed again since then is queued anew, instead of being evicted.
     queued_at: Instant,
-    /// By [`Known::key`].
+    /// By [`SentPrefixTable::key`].
     endpoint: u64,
     hashes: Box<[u64]>,
 }
 
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct SentPrefixTable {
     /// By the hash of a prefix or of a conversation.
     pub(super) recipients: HashMap<u64, Recipients>,
-    /// By [`Known::key`]: the engine, and the time of its last request.
+    /// By [`SentPrefixTable::key`]: the engine, and the time of its last request.
     pub(super) placements: HashMap<u64, (EngineId, Instant)>,
     /// Until when an engine's speculative routes are distrusted.
     pub(super) refusals: HashMap<EngineId, Instant>,
     /// Oldest first. Has each confirmed hash of an endpoint once.
-    confirmed: VecDeque<Addition>,
+    confirmed: VecDeque<AddedPrefixHashes>,
     pub(super) confirmed_hashes: usize,
 }
 
-impl Known {
+impl SentPrefixTable {
     /// A short name for a placement.
     pub(super) fn key(&self, placement: Placement) -> u64 {
         self.placements.hasher().hash_one(placement)
@@ -138,7 +138,7 @@ impl Known {
 
     fn enqueue(&mut self, endpoint: u64, hashes: &[u64], queued_at: Instant) {
         if !hashes.is_empty() {
-            let addition = Addition {
+            let addition = AddedPrefixHashes {
                 queued_at,
                 endpoint,
                 hashes: hashes.into(),
@@ -151,7 +151,7 @@ impl Known {
     /// Forgets a few confirmed prefixes that have expired or exceed the limit.
     fn evict(&mut self, now: Instant) {
         for _ in 0..EVICTIONS_MAX {
-            let is_due = |oldest: &Addition| {
+            let is_due = |oldest: &AddedPrefixHashes| {
                 self.confirmed_hashes > HASHES_MAX || now - oldest.queued_at > CONFIRMED_TTL
             };
             if !self.confirmed.front().is_some_and(is_due) {
@@ -201,7 +201,7 @@ impl Known {
     }
 }
 
-impl Addition {
+impl AddedPrefixHashes {
     /// In hashes.
     fn size(&self) -> usize {
         self.hashes.len().max(CONFIRMED_HASHES_MIN)

@@ -27,8 +27,8 @@ fn fact(engine: &Engine, hashes: &[u64], at: Instant) -> ConfirmedPrefix {
     }
 }
 
-fn recalled(memory: &PrefixMemory, engine: &Engine, hashes: &[u64], now: Instant) -> Recalled {
-    let recall = Recall {
+fn recalled(memory: &PrefixMemory, engine: &Engine, hashes: &[u64], now: Instant) -> RememberedMatch {
+    let recall = RecallTarget {
         engine,
         placement: Placement::whole(engine.id),
         computed_within: Some(5 * SECOND),
@@ -107,7 +107,7 @@ fn prompt_ages_only_from_the_end_of_its_request() {
     let (memory, engine, began) = (PrefixMemory::new(SECOND), busy_engine(2), Instant::now());
     let placement = Placement::whole(engine.id);
     let after = |seconds: u32| {
-        let recall = Recall {
+        let recall = RecallTarget {
             engine: &engine,
             placement,
             computed_within: None,

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::Subset;
-use crate::request::Parsing;
+use crate::request::BodyParseDepth;
 use router_openai::MEDIA_BYTES;
 use router_openai::{BodyDecoder, Headers};
 
@@ -26,7 +26,7 @@ async fn hashed_with(headers: &[(&str, &'static str)], path: &str, body: Value) 
         deadline: Instant::now() + Duration::from_secs(60),
     };
     let (view, decoder) = (PoolView::default(), BodyDecoder::default());
-    let request = ParsedRequest::parse(&route, &view, &decoder, Parsing::Fields).await;
+    let request = ParsedRequest::parse(&route, &view, &decoder, BodyParseDepth::Fields).await;
     PromptHashes::of(&route, &request.ok().unwrap())
 }
 

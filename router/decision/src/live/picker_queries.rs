@@ -1,8 +1,8 @@
-//! What a picker asks of the others when a client comes back to it with something that another picker has
-//! given out: the id of a stored response, or a ticket of `Pick`.
+//! Asks the other pickers about an id that one of them has given to a client: the id of a stored response, or a
+//! ticket of the Pick API.
 //!
-//! These are too many to be told to every picker in advance. And the client may come back sooner than any
-//! update, whereas the other picker has known the answer before the client.
+//! There are too many ids to broadcast. The client may also return before a broadcast arrives, whereas the
+//! picker that gave out the id always knows it before the client does.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};
@@ -20,9 +20,9 @@ use tokio::time::timeout;
 use crate::updates::UpdateNotifier;
 
 /// Answers take milliseconds. After this time the asker goes on without one.
-const INQUIRY_TIMEOUT: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The ids of all open inquiries together, and likewise their reports. It bounds the size of a message.
+/// The ids of all open queries together, and likewise their reports. It bounds the size of a message.
 const SUBJECTS_MAX: usize = PICK_REPORTS;
 
 type ObjectFinder = dyn Fn(&str) -> Option<EngineId> + Send + Sync;
@@ -31,7 +31,7 @@ type TicketTaker = dyn Fn(&v1::PickReport, bool) -> bool + Send + Sync;
 /// The other pickers of the pool, as far as the live view reaches them.
 pub struct OtherPickers {
     own_tag: u32,
-    inquiries: Mutex<Inquiries>,
+    queries: Mutex<PickerQueries>,
     ids: Semaphore,
     reports: Semaphore,
     keys: Mutex<EngineKeys>,
@@ -41,24 +41,24 @@ pub struct OtherPickers {
 }
 
 #[derive(Default)]
-struct Inquiries {
+struct PickerQueries {
     pickers: Vec<u64>,
     last_number: u64,
-    open: HashMap<u64, OpenInquiry>,
+    open: HashMap<u64, OpenPickerQuery>,
     /// By the pickers to which they go.
     unsent: BTreeMap<Vec<u64>, PickerNews>,
 }
 
-struct OpenInquiry {
+struct OpenPickerQuery {
     /// The pickers that have not answered yet.
     awaited: Vec<u64>,
     /// Dropped when nobody is awaited any more.
     reply: oneshot::Sender<v1::PickerAnswer>,
 }
 
-/// Closes an inquiry when its asker stops waiting.
-struct Asking<'a> {
-    inquiries: &'a Mutex<Inquiries>,
+/// Closes a query when its asker stops waiting.
+struct PickerQueryGuard<'a> {
+    queries: &'a Mutex<PickerQueries>,
     number: u64,
 }
 
@@ -66,7 +66,7 @@ impl OtherPickers {
     pub(super) fn new(own_id: u64, keys: EngineKeys, notifier: Arc<UpdateNotifier>) -> Arc<Self> {
         Arc::new(Self {
             own_tag: tag_of(own_id),
-            inquiries: Mutex::default(),
+            queries: Mutex::default(),
             ids: Semaphore::new(SUBJECTS_MAX),
             reports: Semaphore::new(SUBJECTS_MAX),
             keys: Mutex::new(keys),
@@ -85,7 +85,7 @@ impl OtherPickers {
     /// Whether another picker with this tag is reached.
     #[must_use]
     pub fn has_tag(&self, tag: u32) -> bool {
-        let pickers = &self.inquiries.lock().pickers;
+        let pickers = &self.queries.lock().pickers;
         pickers.iter().any(|picker| tag_of(*picker) == tag)
     }
 
@@ -139,37 +139,37 @@ impl OtherPickers {
 
         let answered = async {
             let _permit = budget.acquire_many(count.try_into().ok()?).await.ok()?;
-            let (number, answer) = self.inquiries.lock().open(is_asked, subject)?;
-            let _asking = Asking {
-                inquiries: &self.inquiries,
+            let (number, answer) = self.queries.lock().open(is_asked, subject)?;
+            let _asking = PickerQueryGuard {
+                queries: &self.queries,
                 number,
             };
 
             self.notifier.notify();
             answer.await.ok()
         };
-        timeout(INQUIRY_TIMEOUT, answered).await.ok()?
+        timeout(QUERY_TIMEOUT, answered).await.ok()?
     }
 
     /// Returns whether the pickers differ from those before.
     pub(super) fn set_pickers(&self, pickers: impl Iterator<Item = u64>) -> bool {
         let pickers: Vec<_> = pickers.collect();
-        let mut inquiries = self.inquiries.lock();
-        if inquiries.pickers == pickers {
+        let mut queries = self.queries.lock();
+        if queries.pickers == pickers {
             return false;
         }
 
-        inquiries.open.retain(|_, open| {
+        queries.open.retain(|_, open| {
             open.awaited.retain(|picker| pickers.contains(picker));
             !open.awaited.is_empty()
         });
-        inquiries.pickers = pickers;
+        queries.pickers = pickers;
         true
     }
 
-    /// Sends the inquiries and answers that have gathered.
+    /// Sends the queries and answers that have gathered.
     pub(super) fn send(&self, exchange: &Exchange) {
-        let unsent = std::mem::take(&mut self.inquiries.lock().unsent);
+        let unsent = std::mem::take(&mut self.queries.lock().unsent);
         for (pickers, update) in unsent {
             exchange.send_to(&pickers, &update.encoded());
         }
@@ -179,28 +179,28 @@ impl OtherPickers {
         let answers: Vec<_> = update
             .questions
             .iter()
-            .map(|inquiry| self.answer(inquiry))
+            .map(|query| self.answer(query))
             .collect();
 
-        let mut inquiries = self.inquiries.lock();
+        let mut queries = self.queries.lock();
         for answer in update.answers {
-            inquiries.take_answer(from, answer);
+            queries.take_answer(from, answer);
         }
 
         if !answers.is_empty() {
-            let unsent = inquiries.unsent.entry(vec![from]).or_default();
+            let unsent = queries.unsent.entry(vec![from]).or_default();
             unsent.answers.extend(answers);
             self.notifier.notify();
         }
     }
 
-    fn answer(&self, inquiry: &v1::PickerQuestion) -> v1::PickerAnswer {
+    fn answer(&self, query: &v1::PickerQuestion) -> v1::PickerAnswer {
         let mut answer = v1::PickerAnswer {
-            number: inquiry.number,
+            number: query.number,
             ..v1::PickerAnswer::default()
         };
 
-        match &inquiry.subject {
+        match &query.subject {
             Some(Subject::StoredObject(id)) => answer.engine = self.key_of_engine_with(id),
             Some(Subject::Tickets(tickets)) => {
                 if let Some(take) = self.take_report.get() {
@@ -225,7 +225,7 @@ impl OtherPickers {
     }
 }
 
-impl Inquiries {
+impl PickerQueries {
     /// `None` if there is nobody to ask.
     fn open(
         &mut self,
@@ -247,7 +247,7 @@ impl Inquiries {
         });
 
         let (reply, answer) = oneshot::channel();
-        self.open.insert(number, OpenInquiry { awaited, reply });
+        self.open.insert(number, OpenPickerQuery { awaited, reply });
         Some((number, answer))
     }
 
@@ -269,9 +269,9 @@ impl Inquiries {
     }
 }
 
-impl Drop for Asking<'_> {
+impl Drop for PickerQueryGuard<'_> {
     fn drop(&mut self) {
-        self.inquiries.lock().open.remove(&self.number);
+        self.queries.lock().open.remove(&self.number);
     }
 }
 

@@ -1,31 +1,31 @@
-//! Tells the other pickers which engines have received media with a `uuid`.
+//! Tells the other pickers which engines have received multimodal items with a `uuid`.
 
 use std::sync::Arc;
 
 use proto_api::v1::{MediaNews, PickerNews};
 use router_monitor::EngineKeys;
 
-use crate::hash::MediaHash;
-use crate::memory::media::{MediaMemory, MediaReceipt};
-use crate::updates::{ChangesLost, Origin, Topic};
+use crate::hash::MultimodalItemHash;
+use crate::memory::multimodal::{MultimodalItemLocations, MultimodalReceipt};
+use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
 
-pub(super) struct MediaTopic {
-    memory: Arc<MediaMemory>,
+pub(super) struct MultimodalTopic {
+    memory: Arc<MultimodalItemLocations>,
     keys: EngineKeys,
 }
 
-impl MediaTopic {
-    pub(super) fn new(memory: Arc<MediaMemory>, keys: EngineKeys) -> Self {
+impl MultimodalTopic {
+    pub(super) fn new(memory: Arc<MultimodalItemLocations>, keys: EngineKeys) -> Self {
         Self { memory, keys }
     }
 
-    fn write(&mut self, receipts: &[MediaReceipt], update: &mut PickerNews) {
+    fn write(&mut self, receipts: &[MultimodalReceipt], update: &mut PickerNews) {
         if receipts.is_empty() {
             return;
         }
 
         self.keys.refresh();
-        for &(MediaHash(id), engine) in receipts {
+        for &(MultimodalItemHash(id), engine) in receipts {
             if let Some(engine) = self.keys.key(engine) {
                 update.media.push(MediaNews { id, engine });
             }
@@ -33,7 +33,7 @@ impl MediaTopic {
     }
 }
 
-impl Topic for MediaTopic {
+impl LiveViewTopic for MultimodalTopic {
     fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         self.write(&self.memory.take_unsent(), update);
         Ok(())
@@ -47,7 +47,7 @@ impl Topic for MediaTopic {
         self.write(&self.memory.receipts(), update);
     }
 
-    fn read(&mut self, update: &PickerNews, origin: Origin) {
+    fn read(&mut self, update: &PickerNews, origin: UpdateOrigin) {
         if update.media.is_empty() {
             return;
         }
@@ -55,14 +55,14 @@ impl Topic for MediaTopic {
         // A whole part may be older than what this picker knows of an item.
         let mut receipts = Vec::from_iter(&update.media);
         if origin.is_whole {
-            receipts.retain(|receipt| !self.memory.contains(MediaHash(receipt.id)));
+            receipts.retain(|receipt| !self.memory.contains(MultimodalItemHash(receipt.id)));
         }
 
         self.keys.refresh();
         for receipt in receipts {
             if let Some(engine) = self.keys.engine(receipt.engine) {
                 self.memory
-                    .add((MediaHash(receipt.id), engine.candidate_id()));
+                    .add((MultimodalItemHash(receipt.id), engine.candidate_id()));
             }
         }
     }

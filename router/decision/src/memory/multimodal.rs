@@ -13,7 +13,7 @@ use router_monitor::EngineId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::RouteRequest;
-use crate::hash::MediaHash;
+use crate::hash::MultimodalItemHash;
 use crate::request::ParsedRequest;
 use crate::updates::UpdateNotifier;
 
@@ -25,12 +25,12 @@ const RECIPIENTS_MAX: usize = 4;
 
 /// Hashes of the uuids in a request. Two tenants may use one uuid for different items.
 #[derive(Default)]
-pub(crate) struct MediaIds {
-    pub(crate) with_data: Vec<MediaHash>,
-    pub(crate) omitted: Vec<MediaHash>,
+pub(crate) struct MultimodalItemIds {
+    pub(crate) with_data: Vec<MultimodalItemHash>,
+    pub(crate) omitted: Vec<MultimodalItemHash>,
 }
 
-impl MediaIds {
+impl MultimodalItemIds {
     pub(crate) fn of(route: &RouteRequest, request: &ParsedRequest<'_>) -> Self {
         let mut ids = Self::default();
         let Some((body, fields)) = request.text() else {
@@ -38,7 +38,7 @@ impl MediaIds {
         };
 
         for item in &fields.named_media {
-            let id = MediaHash(xxh3_64_with_seed(
+            let id = MultimodalItemHash(xxh3_64_with_seed(
                 &body[item.uuid.clone()],
                 route.tenant().0,
             ));
@@ -53,17 +53,17 @@ impl MediaIds {
 }
 
 /// An item's id, and the `candidate_id` of an engine that has received it.
-pub(crate) type MediaReceipt = (MediaHash, EngineId);
+pub(crate) type MultimodalReceipt = (MultimodalItemHash, EngineId);
 
-pub(crate) struct MediaMemory {
+pub(crate) struct MultimodalItemLocations {
     /// The newest first.
-    recipients: Mutex<Cache<MediaHash, Vec<EngineId>>>,
+    recipients: Mutex<Cache<MultimodalItemHash, Vec<EngineId>>>,
     /// The receipts that other pickers have yet to hear of.
-    unsent: Mutex<Vec<MediaReceipt>>,
+    unsent: Mutex<Vec<MultimodalReceipt>>,
     notifier: Arc<UpdateNotifier>,
 }
 
-impl MediaMemory {
+impl MultimodalItemLocations {
     pub(super) fn new(notifier: Arc<UpdateNotifier>) -> Arc<Self> {
         Arc::new(Self {
             recipients: Mutex::new(Cache::new(ITEMS_MAX)),
@@ -72,23 +72,23 @@ impl MediaMemory {
         })
     }
 
-    pub(crate) fn holders(&self, ids: &[MediaHash]) -> MediaHolders {
-        let recipients_of = |id: &MediaHash| self.recipients.lock().get(id).cloned();
-        MediaHolders(ids.iter().filter_map(recipients_of).collect())
+    pub(crate) fn holders(&self, ids: &[MultimodalItemHash]) -> MultimodalRecipients {
+        let recipients_of = |id: &MultimodalItemHash| self.recipients.lock().get(id).cloned();
+        MultimodalRecipients(ids.iter().filter_map(recipients_of).collect())
     }
 
     /// `None` without items.
-    pub(crate) fn pending(self: &Arc<Self>, ids: Vec<MediaHash>) -> Option<Box<PendingMedia>> {
+    pub(crate) fn pending(self: &Arc<Self>, ids: Vec<MultimodalItemHash>) -> Option<Box<PendingMultimodalItems>> {
         if ids.is_empty() {
             return None;
         }
 
         let memory = Arc::clone(self);
-        Some(Box::new(PendingMedia { memory, ids }))
+        Some(Box::new(PendingMultimodalItems { memory, ids }))
     }
 
     /// Returns whether the receipt is new. A chat repeats its items in every turn.
-    pub(crate) fn add(&self, (id, engine): MediaReceipt) -> bool {
+    pub(crate) fn add(&self, (id, engine): MultimodalReceipt) -> bool {
         let mut cache = self.recipients.lock();
         let mut recipients = cache.get(&id).cloned().unwrap_or_default();
         if recipients.first() == Some(&engine) {
@@ -102,16 +102,16 @@ impl MediaMemory {
         true
     }
 
-    pub(crate) fn contains(&self, id: MediaHash) -> bool {
+    pub(crate) fn contains(&self, id: MultimodalItemHash) -> bool {
         self.recipients.lock().peek(&id).is_some()
     }
 
-    pub(crate) fn take_unsent(&self) -> Vec<MediaReceipt> {
+    pub(crate) fn take_unsent(&self) -> Vec<MultimodalReceipt> {
         take(&mut *self.unsent.lock())
     }
 
     /// Of each item, the oldest receipt comes first.
-    pub(crate) fn receipts(&self) -> Vec<MediaReceipt> {
+    pub(crate) fn receipts(&self) -> Vec<MultimodalReceipt> {
         let cache = self.recipients.lock();
         let mut receipts = Vec::new();
         for (id, recipients) in cache.iter() {
@@ -125,12 +125,12 @@ impl MediaMemory {
 }
 
 /// Items on their way to an engine.
-pub(crate) struct PendingMedia {
-    memory: Arc<MediaMemory>,
-    ids: Vec<MediaHash>,
+pub(crate) struct PendingMultimodalItems {
+    memory: Arc<MultimodalItemLocations>,
+    ids: Vec<MultimodalItemHash>,
 }
 
-impl PendingMedia {
+impl PendingMultimodalItems {
     pub(super) fn received_by(&self, engine: EngineId) {
         for &id in &self.ids {
             if !self.memory.add((id, engine)) {
@@ -148,23 +148,23 @@ impl PendingMedia {
 
 /// The recipients of each known item that one request omits.
 #[derive(Default)]
-pub(crate) struct MediaHolders(Vec<Vec<EngineId>>);
+pub(crate) struct MultimodalRecipients(Vec<Vec<EngineId>>);
 
 /// The less, the more likely an engine has all items of a request.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct MediaDistance {
+pub(crate) struct MissingItemRisk {
     pub(crate) missing: usize,
     later_recipients: usize,
 }
 
-impl MediaHolders {
+impl MultimodalRecipients {
     /// An engine that has all items is among the first.
     pub(crate) fn engines(&self) -> impl Iterator<Item = EngineId> {
         self.0.iter().flatten().copied()
     }
 
-    pub(crate) fn distance(&self, engine: EngineId) -> MediaDistance {
-        let mut distance = MediaDistance::default();
+    pub(crate) fn distance(&self, engine: EngineId) -> MissingItemRisk {
+        let mut distance = MissingItemRisk::default();
         for recipients in &self.0 {
             match recipients.iter().position(|recipient| *recipient == engine) {
                 Some(position) => distance.later_recipients += position,

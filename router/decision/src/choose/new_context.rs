@@ -1,9 +1,10 @@
-//! Tells the next turn of a cached conversation from a request that would add one to the caches.
+//! Finds out whether a request continues a cached conversation, or needs room in the KV caches for a new
+//! context.
 
 use std::sync::Arc;
 
 use common_engine::EngineKind;
-use router_cost::{Candidate, Newcomer};
+use router_cost::{Candidate, NewContext};
 use router_monitor::Engine;
 
 use super::cached_prefix::CachedPrefixes;
@@ -19,7 +20,7 @@ pub(super) fn find(
     request: &Admitted<'_>,
     prompt: &ScoredPrompt,
     engines: &[&Arc<Engine>],
-) -> Option<Newcomer> {
+) -> Option<NewContext> {
     let conversation = request.hashes.conversation?;
 
     // A picker without scorers does not hear of the others' conversations, and would hold their turns back.
@@ -49,7 +50,7 @@ pub(super) fn find(
     prefixes.apply(&targets, &mut candidates);
 
     let cached = candidates.iter().map(|candidate| candidate.reusable_tokens);
-    let newcomer = Newcomer {
+    let new_context = NewContext {
         prompt_tokens: prompt.prompt_tokens,
         cached_tokens: cached.max()?,
         priority: request.parsed.model.priority,
@@ -57,7 +58,7 @@ pub(super) fn find(
 
     // Where scorers could not score this prompt, nothing shows that its context has been evicted.
     let is_unscored = prompt.fallback.is_some() && prompt.scoring.is_none();
-    let mut turn = newcomer;
+    let mut turn = new_context;
     if is_unscored {
         turn.cached_tokens = turn.prompt_tokens;
     }
@@ -66,10 +67,10 @@ pub(super) fn find(
     let with_load = |engine: &&Arc<Engine>| (engine.id, engine.load().map(|sample| sample.load));
     let found = records
         .ledger
-        .newcomer(engines.iter().map(with_load), conversation, turn)?;
+        .new_context(engines.iter().map(with_load), conversation, turn)?;
 
-    Some(Newcomer {
-        cached_tokens: found.cached_tokens.min(newcomer.cached_tokens),
+    Some(NewContext {
+        cached_tokens: found.cached_tokens.min(new_context.cached_tokens),
         ..found
     })
 }

@@ -37,7 +37,7 @@ async fn upload(picker: &Picker, uuid: &str) -> String {
 }
 
 #[tokio::test]
-async fn media_uuid_routes_to_the_engine_of_its_latest_upload_despite_load() {
+async fn multimodal_uuid_routes_to_the_engine_of_its_latest_upload_despite_load() {
     for count in [4, 100] {
         let picker = Picker::new(engines(count), &[]);
         let mut open = Vec::new();
@@ -66,7 +66,7 @@ async fn media_uuid_routes_to_the_engine_of_its_latest_upload_despite_load() {
 }
 
 #[tokio::test]
-async fn media_uuid_location_reaches_other_pickers_including_later_ones() {
+async fn multimodal_uuid_location_reaches_other_pickers_including_later_ones() {
     let hub = Hub::new(drop);
     let settings = PickerSettings {
         choices: 2,
