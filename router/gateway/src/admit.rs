@@ -1,5 +1,5 @@
-//! What a request must pass before an engine sees it: the checks of its path, its key, its way
-//! and its body.
+//! The checks that a request must pass before an engine sees it: its path, its API key, forwarding loops, and
+//! its body.
 
 pub(crate) mod api_keys;
 pub(crate) mod body;

@@ -1,5 +1,5 @@
-//! Carries a stream's head from the request's attempts to `respond/early.rs`, which sends it to the
-//! client.
+//! Hands a streamed response's headers to `respond/early.rs`, which sends them to the client while the request
+//! may still be retried.
 
 use std::mem::take;
 use std::net::SocketAddr;
@@ -13,10 +13,10 @@ use tokio::time::Instant;
 /// What a request's attempts have for the client before they are over. It needs no waker, because
 /// its reader is the task that polls the attempts.
 #[derive(Clone, Default)]
-pub(crate) struct EarlyHead(Arc<Mutex<Offer>>);
+pub(crate) struct EarlyHead(Arc<Mutex<OfferedHead>>);
 
 #[derive(Default)]
-struct Offer {
+struct OfferedHead {
     headers: Option<HeaderMap>,
     /// The engine of the last head.
     engine: Option<SocketAddr>,

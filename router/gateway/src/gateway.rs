@@ -23,24 +23,24 @@ use tracing::Instrument;
 use crate::access_log::{AccessLine, GatewayStats};
 use crate::admit::api_keys::{Keys, UsedKey, hash_of_sent_keys};
 use crate::admit::body::{BodyMemory, discard};
-use crate::admit::circles::{CircleGuard, VIA_HEADER};
+use crate::admit::circles::{ForwardingLoopGuard, VIA_HEADER};
 use crate::admit::key_line::{AllowedModels, KeyAttributes};
 use crate::admit::path::{Route, path_for_engine};
 use crate::admit::permits::PermitLimit;
 use crate::early_head::EarlyHead;
 use crate::own_answers::administration::ENGINES_HEADER;
-use crate::own_answers::cluster::SamplePermits;
+use crate::own_answers::cluster::KeySamplePermits;
 use crate::own_answers::{self, refusal};
-use crate::reach::{REACHED_HEADER, Reach, forbid_retry};
+use crate::reach::{REACHED_HEADER, EnginesReached, forbid_retry};
 use crate::request::{EngineRequest, REQUEST_ID};
-use crate::respond::body::{PassingBody, ResponseBody};
-use crate::respond::browsers::{Origins, relocate};
+use crate::respond::body::{ProxiedBody, ResponseBody};
+use crate::respond::browsers::{CorsPolicyCache, relocate};
 use crate::respond::early::{error_event, respond_early};
 use crate::respond::upgrade::{Upgrade, set_upgrade_headers, warn_of_unchecked_models};
 use crate::send::peers::{CLUSTER_HEADER, allowed_clusters, take_passed_models};
 use crate::send::upstream::{EngineAnswer, Upstreams};
 use crate::settings::GatewaySettings;
-use crate::subset::search::{Location, SearchQueue};
+use crate::subset::search::{ObjectLocation, SearchQueue};
 use crate::subset::stored::StoredObjects;
 
 /// Answers clients of the engines of one pool.
@@ -52,10 +52,10 @@ pub struct Gateway {
     pub(crate) bodies: BodyMemory,
     /// For the requests of keys that may use only some models.
     pub(crate) decoder: BodyDecoder,
-    pub(crate) origins: Origins,
-    circles: CircleGuard,
+    pub(crate) origins: CorsPolicyCache,
+    circles: ForwardingLoopGuard,
     pub(crate) requests: PermitLimit,
-    pub(crate) samples: SamplePermits,
+    pub(crate) samples: KeySamplePermits,
     pub(crate) ready: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) stats: Arc<GatewayStats>,
     pub(crate) stored: Arc<StoredObjects>,
@@ -101,13 +101,13 @@ impl Gateway {
             keys,
             bodies: BodyMemory::new(settings.body_bytes_max, settings.buffered_bytes_max),
             requests: PermitLimit::new(settings.requests_max),
-            circles: CircleGuard::default(),
-            samples: SamplePermits::default(),
+            circles: ForwardingLoopGuard::default(),
+            samples: KeySamplePermits::default(),
             ready: Box::new(ready),
             stats: Arc::default(),
             searches: SearchQueue::default(),
             decoder: BodyDecoder::default(),
-            origins: Origins::default(),
+            origins: CorsPolicyCache::default(),
             upgraded: TaskTracker::new(),
             settings,
         }
@@ -154,7 +154,7 @@ impl Gateway {
     ) -> Response<ResponseBody> {
         let is_from_peer = request.headers().contains_key(HOP_HEADER);
         let is_from_gateway = is_from_peer || request.headers().contains_key(VIA_HEADER);
-        let mut reach = Reach::default();
+        let mut reach = EnginesReached::default();
         let mut response = self
             .answer_anyone(client, request, early_head, &mut reach)
             .await;
@@ -179,7 +179,7 @@ impl Gateway {
         client: SocketAddr,
         mut request: Request<Incoming>,
         early_head: EarlyHead,
-        reach: &mut Reach,
+        reach: &mut EnginesReached,
     ) -> Response<ResponseBody> {
         let upgrade = Upgrade::asked_for(&mut request);
         let (mut head, body) = request.into_parts();
@@ -198,7 +198,7 @@ impl Gateway {
             route.as_ref().ok(),
             early_head,
         );
-        let origin = Origins::of(&head.headers);
+        let origin = CorsPolicyCache::of(&head.headers);
         let id_tap = self.stored.tap(&head.method, path.path(), &head.headers);
 
         let responder = match route {
@@ -236,7 +236,7 @@ impl Gateway {
                 }
 
                 let settings = &self.settings;
-                return PassingBody::response(answer, *routed, id_tap, line, permit, settings);
+                return ProxiedBody::response(answer, *routed, id_tap, line, permit, settings);
             }
             Ok(Responder::Own(response)) => (response, End::Complete),
             Err(refused) => {
@@ -288,7 +288,7 @@ impl Gateway {
         mut request: ClientRequest<'_>,
         client: SocketAddr,
         line: &mut AccessLine,
-        reach: &mut Reach,
+        reach: &mut EnginesReached,
     ) -> Result<Responder, Refused> {
         if *request.route == Route::Health {
             return Ok(Responder::Own(self.health()));
@@ -315,7 +315,7 @@ impl Gateway {
         &self,
         request: ClientRequest<'_>,
         key: Option<&KeyAttributes>,
-        reach: &mut Reach,
+        reach: &mut EnginesReached,
     ) -> Result<Responder, Refused> {
         let ClientRequest {
             mut head,
@@ -381,7 +381,7 @@ impl Gateway {
 
         // The 404 for an object that no engine has says nothing about their models.
         let location = self.locate_object(&request).await?;
-        request.may_list_models = !has_listed && location != Location::Nowhere;
+        request.may_list_models = !has_listed && location != ObjectLocation::Nowhere;
 
         let mut subset = self
             .subset(&mut request, allowed, location.engine())

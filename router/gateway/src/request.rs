@@ -23,8 +23,8 @@ use crate::early_head::EarlyHead;
 
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// These headers name the engines that help with the prompt.
-const HELPER_HEADERS: [&str; 2] = [PREFILL_HEADER, SOURCE_HEADER];
+/// These headers name the engines that supply the prompt's KV cache.
+const KV_SOURCE_HEADERS: [&str; 2] = [PREFILL_HEADER, SOURCE_HEADER];
 
 pub(crate) struct EngineRequest {
     pub(crate) method: Method,
@@ -45,22 +45,22 @@ pub(crate) struct EngineRequest {
 }
 
 /// What a decision changes in a request.
-pub(crate) struct Changes {
+pub(crate) struct RequestEdits {
     pub(crate) body: Option<Bytes>,
     pub(crate) set_headers: Vec<(&'static str, String)>,
     pub(crate) remove_headers: Vec<&'static str>,
 }
 
-impl Changes {
+impl RequestEdits {
     pub(crate) fn header(&self, wanted: &str) -> Option<&str> {
         let (_, value) = self.set_headers.iter().find(|(name, _)| *name == wanted)?;
         Some(value)
     }
 
     /// The request stops naming a prefill engine or a P2P source in its headers.
-    pub(crate) fn remove_helpers(&mut self) {
+    pub(crate) fn remove_kv_sources(&mut self) {
         self.set_headers
-            .retain(|(name, _)| !HELPER_HEADERS.contains(name));
+            .retain(|(name, _)| !KV_SOURCE_HEADERS.contains(name));
     }
 }
 
@@ -124,8 +124,8 @@ impl EngineRequest {
     /// The request with the decision's changes applied.
     pub(crate) fn build(
         &self,
-        changes: &Changes,
-        names_helpers: bool,
+        changes: &RequestEdits,
+        names_kv_sources: bool,
         names_rank: bool,
     ) -> Request<Full<Bytes>> {
         let body = changes.body.as_ref().unwrap_or(&self.body);
@@ -141,7 +141,7 @@ impl EngineRequest {
 
         for (name, value) in &changes.set_headers {
             let is_left_out = (!names_rank && RANK_HEADERS.contains(name))
-                || (!names_helpers && HELPER_HEADERS.contains(name));
+                || (!names_kv_sources && KV_SOURCE_HEADERS.contains(name));
             if is_left_out {
                 continue;
             }
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn added_header_value_may_be_non_ascii() {
-        let changes = Changes {
+        let changes = RequestEdits {
             body: None,
             set_headers: vec![("x-model", "模型-größe".to_owned())],
             remove_headers: Vec::new(),
@@ -221,7 +221,7 @@ mod tests {
             PREFILL_HEADER,
             "x-vllm-priority",
         ];
-        let changes = Changes {
+        let changes = RequestEdits {
             body: None,
             set_headers: names.map(|name| (name, "1".to_owned())).into(),
             remove_headers: Vec::new(),

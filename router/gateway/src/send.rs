@@ -1,4 +1,4 @@
-//! Sends a request to the decision's first choice, and on other paths where that helps.
+//! Sends a request to the chosen engine, and retries it at other engines where that helps.
 //!
 //! [`retry_policy`] has the rules. This file drives them: it performs each step, and reports what
 //! happened.
@@ -18,7 +18,7 @@ use std::mem::take;
 use std::sync::Arc;
 
 use router_decision::{
-    AllowedAttempt, RANK_HEADER, REWRITE_HEADER, RequestEvent, Routed, Transfers, model_away,
+    AllowedAttempt, RANK_HEADER, REWRITE_HEADER, RequestEvent, Routed, KvTransferPlan, model_away,
     no_prefill,
 };
 use router_monitor::{Attempt, Engine, EngineId, HealthTier};
@@ -26,16 +26,16 @@ use router_openai::{Refused, RefusedKind, ResponseFault};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::reach::{Reach, forbids_retry};
-use crate::request::{Changes, EngineRequest};
+use crate::reach::{EnginesReached, forbids_retry};
+use crate::request::{RequestEdits, EngineRequest};
 use crate::subset::{allows, unread_model};
 use connection::EngineError;
 use peers::origin_of;
 use retry_policy::{
-    AttemptPath, AttemptPlan, Destination, Failure, Next, REACHED_MAX, Refusal, Reply, Report,
-    RequestFacts, RetryPolicy, Side, Verdict,
+    AttemptPath, AttemptPlan, Destination, Failure, RetryAction, REACHED_MAX, Refusal, Reply, AttemptReport,
+    RequestFacts, RetryPolicy, PathSide, AttemptVerdict,
 };
-use suspects::Suspects;
+use suspects::SuspectedFailures;
 use upstream::EngineAnswer;
 
 /// Operators filter log lines by these names.
@@ -49,7 +49,7 @@ type EnginePath = AttemptPath<Arc<Engine>>;
 type EngineAttemptPlan = AttemptPlan<Arc<Engine>>;
 
 struct FinishedAttempt {
-    side: Side,
+    side: PathSide,
     answered: Answered,
     /// The request at that side, unless the observer has it.
     attempt: Option<Attempt>,
@@ -62,16 +62,16 @@ struct Sender<'a> {
     /// The engines that may serve the request. Empty if all may.
     subset: &'a [EngineId],
     routed: Routed,
-    changes: Changes,
+    changes: RequestEdits,
     retry_policy: RetryPolicy<Arc<Engine>>,
-    suspects: Suspects,
+    suspects: SuspectedFailures,
     /// The answer that the client gets unless a better one comes.
     kept: Option<EngineAnswer>,
     /// The engines that have answered that they cannot serve the model.
     refusers: Vec<Arc<Engine>>,
-    /// See [`Transfers::prefill_choices`].
+    /// See [`KvTransferPlan::prefill_choices`].
     prefill_choices: Option<Vec<Arc<Engine>>>,
-    /// The decision has given the request a helper, and no attempt has gone without one yet.
+    /// The decision has given the request a KV source, and no attempt has gone without one yet.
     has_planned_transfer: bool,
     /// Set once it is known that SGLang's pairs cannot serve the request.
     unsupported: Option<Refused>,
@@ -93,7 +93,7 @@ impl Gateway {
         &self,
         request: &EngineRequest,
         subset: &[EngineId],
-        reach: &mut Reach,
+        reach: &mut EnginesReached,
     ) -> Result<(EngineAnswer, Routed), Refused> {
         let route = request.for_decision(self.subset_of(subset), self.settings.decision_timeout);
         let arrived = route.arrived;
@@ -132,7 +132,7 @@ impl Gateway {
         request: &EngineRequest,
         subset: &[EngineId],
         mut routed: Routed,
-        reach: &mut Reach,
+        reach: &mut EnginesReached,
     ) -> Result<(EngineAnswer, Routed), Refused> {
         if request.early_head.is_sent() {
             routed.observer.on(RequestEvent::StreamOpened);
@@ -194,7 +194,7 @@ impl<'a> Sender<'a> {
         mut routed: Routed,
         reached_before: usize,
     ) -> Self {
-        let changes = Changes {
+        let changes = RequestEdits {
             body: routed.body.take(),
             set_headers: take(&mut routed.set_headers),
             remove_headers: take(&mut routed.remove_headers),
@@ -214,10 +214,10 @@ impl<'a> Sender<'a> {
             prefill_choices: routed
                 .transfers
                 .as_deref()
-                .and_then(Transfers::prefill_choices),
+                .and_then(KvTransferPlan::prefill_choices),
             routed,
             changes,
-            suspects: Suspects::default(),
+            suspects: SuspectedFailures::default(),
             kept: None,
             refusers: Vec::new(),
             has_planned_transfer: false,
@@ -235,7 +235,7 @@ impl<'a> Sender<'a> {
     async fn run(&mut self) -> Result<EngineAnswer, Refused> {
         let mut transfers = self.routed.transfers.take();
         let planned = self.planned_path(transfers.as_deref());
-        self.has_planned_transfer = planned.as_ref().is_some_and(|path| path.helper.is_some());
+        self.has_planned_transfer = planned.as_ref().is_some_and(|path| path.kv_source.is_some());
 
         let planned = planned.filter(|path| self.can_send_to(&path.engine));
         let first_path = planned.or_else(|| self.take_next_path());
@@ -272,7 +272,7 @@ impl<'a> Sender<'a> {
     async fn try_paths(
         &mut self,
         mut next_path: Option<EnginePath>,
-        transfers: &mut Option<Box<Transfers>>,
+        transfers: &mut Option<Box<KvTransferPlan>>,
     ) -> Option<EnginePath> {
         loop {
             let current = self.retry_policy.begin(next_path?);
@@ -287,17 +287,17 @@ impl<'a> Sender<'a> {
 
             let path = current.path;
             next_path = match next {
-                Next::RepeatWithoutRank => Some(path),
-                Next::RepeatWithoutHelper => Some(AttemptPath::plain(path.engine)),
-                Next::OtherPath => {
+                RetryAction::RepeatWithoutRank => Some(path),
+                RetryAction::RepeatWithoutKvSource => Some(AttemptPath::plain(path.engine)),
+                RetryAction::OtherPath => {
                     self.rank_fallbacks_if_outdated();
                     self.take_next_path()
                 }
-                Next::BetterEngine(status) => {
+                RetryAction::BetterEngine(status) => {
                     self.find_better_than(path.engine, status).await;
                     self.take_next_path()
                 }
-                Next::End => return Some(path),
+                RetryAction::End => return Some(path),
             };
         }
     }
@@ -306,14 +306,14 @@ impl<'a> Sender<'a> {
     async fn try_path(
         &mut self,
         current: &EngineAttemptPlan,
-        transfers: &mut Option<Box<Transfers>>,
-    ) -> Next {
+        transfers: &mut Option<Box<KvTransferPlan>>,
+    ) -> RetryAction {
         let path = &current.path;
         let allowed = match self.allow_attempt(path).await {
             Ok(allowed) => allowed,
             Err(refused) => {
                 self.fatal = Some(refused);
-                return Next::End;
+                return RetryAction::End;
             }
         };
 
@@ -327,8 +327,8 @@ impl<'a> Sender<'a> {
 
         let engine = path.part(side);
         let prefill = transfers.as_mut().and_then(|all| all.prefill.as_mut());
-        let prefill = prefill.filter(|_| side == Side::Helper);
-        let report = Report {
+        let prefill = prefill.filter(|_| side == PathSide::KvSource);
+        let report = AttemptReport {
             side,
             named_rank: prefill
                 .as_ref()
@@ -352,10 +352,10 @@ impl<'a> Sender<'a> {
         let step = self.retry_policy.on(path, report);
         let is_success = answered.as_ref().is_ok_and(EngineAnswer::is_success);
         let has_worked = || is_success && engine.is_up_since(sent_at);
-        if path.helper.is_none() && self.suspects.has_path_to(engine) && !has_worked() {
+        if path.kv_source.is_none() && self.suspects.has_path_to(engine) && !has_worked() {
             self.suspects.excuse_transfers_to(engine);
         }
-        if step.verdict != Verdict::Open {
+        if step.verdict != AttemptVerdict::Open {
             let at_engine = self.routed.observer.take_attempt();
             self.suspects
                 .note(step.verdict, path, engine, attempt.or(at_engine));
@@ -364,7 +364,7 @@ impl<'a> Sender<'a> {
             self.kept = answered.ok();
         }
 
-        if step.next == Next::RepeatWithoutRank {
+        if step.next == RetryAction::RepeatWithoutRank {
             match prefill {
                 Some(prefill) => prefill.omit_rank(),
                 None => self.rank_refused_at = Some(sent_at),
@@ -380,20 +380,20 @@ impl<'a> Sender<'a> {
             return Ok(None);
         };
 
-        let helper = path.helper.as_ref().map(|(_, helper)| &**helper);
-        fatal.allow(body, &path.engine, helper).await.map(Some)
+        let kv_source = path.kv_source.as_ref().map(|(_, kv_source)| &**kv_source);
+        fatal.allow(body, &path.engine, kv_source).await.map(Some)
     }
 
     async fn send_attempt(
         &mut self,
         current: &EngineAttemptPlan,
-        transfers: &mut Option<Box<Transfers>>,
+        transfers: &mut Option<Box<KvTransferPlan>>,
     ) -> FinishedAttempt {
-        if let Some((help, _helper)) = &current.path.helper
+        if let Some((source_kind, _kv_source)) = &current.path.kv_source
             && let Some(transfers) = transfers.as_mut()
         {
             // The future is boxed because it is large, and few requests need it.
-            return Box::pin(self.send_with_helper(current, *help, transfers)).await;
+            return Box::pin(self.send_with_kv_source(current, *source_kind, transfers)).await;
         }
 
         give_up_prefill(transfers);
@@ -444,7 +444,7 @@ impl<'a> Sender<'a> {
 impl FinishedAttempt {
     fn at_engine(answered: Answered) -> Self {
         Self {
-            side: Side::Engine,
+            side: PathSide::Engine,
             answered,
             attempt: None,
         }
@@ -472,16 +472,16 @@ fn has_lost_model(result: &Result<(EngineAnswer, Routed), Refused>) -> bool {
     }
 }
 
-fn give_up_prefill(transfers: &mut Option<Box<Transfers>>) {
+fn give_up_prefill(transfers: &mut Option<Box<KvTransferPlan>>) {
     if let Some(prefill) = transfers.as_mut().and_then(|all| all.prefill.take()) {
         prefill.give_up();
     }
 }
 
-fn log_failure(path: &EnginePath, side: Side, answered: &Answered) {
+fn log_failure(path: &EnginePath, side: PathSide, answered: &Answered) {
     let engine = path.part(side);
-    let helper = path.helper.as_ref().filter(|_| side != Side::Helper);
-    let from = helper.map(|(_, helper)| tracing::field::display(helper));
+    let kv_source = path.kv_source.as_ref().filter(|_| side != PathSide::KvSource);
+    let from = kv_source.map(|(_, kv_source)| tracing::field::display(kv_source));
 
     match answered {
         Err(EngineError::TransferWithdrawn(cause)) => {
@@ -491,10 +491,10 @@ fn log_failure(path: &EnginePath, side: Side, answered: &Answered) {
             let cause = std::error::Error::source(error).map(tracing::field::display);
             tracing::warn!(target: LOG_TARGET, %engine, from, %error, cause, "no response");
         }
-        Ok(answer) if answer.status >= 500 && side == Side::Helper => {
+        Ok(answer) if answer.status >= 500 && side == PathSide::KvSource => {
             tracing::warn!(target: TRANSFERS_LOG_TARGET, %engine, status = answer.status, "the prefill engine has failed");
         }
-        Ok(answer) if answer.status >= 500 && helper.is_some() => {
+        Ok(answer) if answer.status >= 500 && kv_source.is_some() => {
             tracing::warn!(target: TRANSFERS_LOG_TARGET, %engine, from, status = answer.status, "the KV transfer has failed");
         }
         Ok(_) => {}

@@ -90,7 +90,7 @@ impl Default for GatewaySettings {
             requests_max: 16_384,
             connect_timeout: Duration::from_secs(1),
             silence_timeout: Duration::from_secs(30 * 60),
-            decision_timeout: router_decision::ServeSettings::default().decision_timeout,
+            decision_timeout: router_decision::ExtProcSettings::default().decision_timeout,
             cluster: String::new(),
             keep_alive_interval: Duration::from_secs(15),
             drain_delay: Duration::from_secs(5),

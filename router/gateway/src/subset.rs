@@ -1,5 +1,6 @@
-//! Limits a request's engines by what the decision does not read: the stored object that it names,
-//! the models that its key allows, or a model named in a form, a query or an unread body.
+//! Restricts the engines that may serve a request, by facts that the routing decision does not read. These are
+//! a stored object that the request names, the models that its API key allows, and a model named in a form, a
+//! query string or an unparsed body.
 
 mod named_model;
 pub(crate) mod search;

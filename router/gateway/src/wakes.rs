@@ -15,27 +15,27 @@ use parking_lot::Mutex;
 /// After this many polls in a row, other tasks get their turn.
 const POLLS_MAX: usize = 4;
 
-/// The bits of [`Wakes::state`].
+/// The bits of [`WakeState::state`].
 const POLLING: u8 = 1;
 const WOKEN: u8 = 2;
 
 /// The waker of one operation, which nothing else may poll.
 pub(crate) struct WakeFilter {
-    wakes: Arc<Wakes>,
+    wakes: Arc<WakeState>,
     waker: Waker,
-    /// A copy of [`Wakes::task`] that is read without the lock.
+    /// A copy of [`WakeState::task`] that is read without the lock.
     task: Waker,
     is_pending: bool,
 }
 
-struct Wakes {
+struct WakeState {
     state: AtomicU8,
     task: Mutex<Waker>,
 }
 
 impl Default for WakeFilter {
     fn default() -> Self {
-        let wakes = Arc::new(Wakes {
+        let wakes = Arc::new(WakeState {
             state: AtomicU8::new(0),
             task: Mutex::new(Waker::noop().clone()),
         });
@@ -81,7 +81,7 @@ impl WakeFilter {
     }
 }
 
-impl Wake for Wakes {
+impl Wake for WakeState {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }

@@ -1,9 +1,9 @@
-//! Refuses a request that goes round in a circle of gateways. Each gateway adds itself to a header of the
-//! request, and refuses one that it finds itself in.
+//! Detects forwarding loops among gateways. Each gateway adds its id to a header of the request, and refuses a
+//! request that has this id already.
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use quick_cache::sync::Cache;
-use router_monitor::{CircleError, Engines, GatewayChain};
+use router_monitor::{GatewayLoopError, Engines, GatewayChain};
 use router_openai::{Refused, RefusedKind};
 
 /// `NUMBER;GATEWAYS`: a random number of the request, and the [`GatewayChain`] that it has passed. Clients
@@ -12,19 +12,19 @@ pub(crate) const VIA_HEADER: HeaderName = HeaderName::from_static("x-kvatlas-via
 
 const DEAD_ENDS_MAX: usize = 4_096;
 
-pub(crate) struct CircleGuard {
+pub(crate) struct ForwardingLoopGuard {
     /// The numbers of requests that have found only a circle behind this gateway. Every gateway tries several
     /// endpoints, so a request would otherwise pass the replicas of a circle in every order.
     dead_ends: Cache<u64, ()>,
 }
 
 /// A request's way so far, with this gateway.
-pub(crate) struct Via {
+pub(crate) struct VisitedGateways {
     number: u64,
     gateways: GatewayChain,
 }
 
-impl Default for CircleGuard {
+impl Default for ForwardingLoopGuard {
     fn default() -> Self {
         Self {
             dead_ends: Cache::new(DEAD_ENDS_MAX),
@@ -32,29 +32,29 @@ impl Default for CircleGuard {
     }
 }
 
-impl CircleGuard {
-    pub(crate) fn admit(&self, headers: &HeaderMap, engines: &Engines) -> Result<Via, Refused> {
+impl ForwardingLoopGuard {
+    pub(crate) fn admit(&self, headers: &HeaderMap, engines: &Engines) -> Result<VisitedGateways, Refused> {
         let (number, passed) = match read_via(headers) {
             Some((number, _)) if self.dead_ends.contains_key(&number) => {
-                return Err(refusal(CircleError::Returned));
+                return Err(refusal(GatewayLoopError::Returned));
             }
             Some(via) => via,
             None => (rand::random(), GatewayChain::default()),
         };
 
         let gateways = engines.join_chain(passed).map_err(refusal)?;
-        Ok(Via { number, gateways })
+        Ok(VisitedGateways { number, gateways })
     }
 
     /// Takes the status with which the request's attempts have ended.
-    pub(crate) fn note_answer(&self, via: &Via, status: StatusCode) {
+    pub(crate) fn note_answer(&self, via: &VisitedGateways, status: StatusCode) {
         if status == StatusCode::LOOP_DETECTED {
             self.dead_ends.insert(via.number, ());
         }
     }
 }
 
-impl Via {
+impl VisitedGateways {
     pub(crate) fn write(&self, headers: &mut HeaderMap) {
         let text = format!("{:x};{}", self.number, self.gateways);
         if let Ok(value) = HeaderValue::from_bytes(text.as_bytes()) {
@@ -69,7 +69,7 @@ fn read_via(headers: &HeaderMap) -> Option<(u64, GatewayChain)> {
     Some((number, GatewayChain::read(gateways)))
 }
 
-fn refusal(error: CircleError) -> Refused {
+fn refusal(error: GatewayLoopError) -> Refused {
     let message = format!(
         "this request {error}: gateways list each other in a circle, so remove the endpoint that leads \
          back, or make it a peer"

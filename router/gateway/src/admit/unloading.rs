@@ -1,4 +1,5 @@
-//! A request to Ollama can unload its model for all clients, which is administration.
+//! Recognizes a request that makes Ollama unload its model. That affects all clients, so it counts as
+//! administration.
 
 use router_openai::{Refused, RefusedKind, Steering};
 use tokio::time::Instant;

@@ -20,12 +20,12 @@ const SAMPLES_MAX: usize = 16;
 /// The changes of a few seconds. They pass even while stuck readers keep large samples.
 const SMALL_SAMPLE_BYTES: usize = 1 << 20;
 
-pub(crate) struct SamplePermits {
+pub(crate) struct KeySamplePermits {
     fetched: Arc<Semaphore>,
     sent: Arc<Semaphore>,
 }
 
-impl Default for SamplePermits {
+impl Default for KeySamplePermits {
     fn default() -> Self {
         Self {
             fetched: Arc::new(Semaphore::new(SAMPLES_MAX)),
@@ -35,12 +35,12 @@ impl Default for SamplePermits {
 }
 
 /// Keeps its permit until its last byte is written.
-struct HeldSample {
+struct KeySampleBody {
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,
 }
 
-impl AsRef<[u8]> for HeldSample {
+impl AsRef<[u8]> for KeySampleBody {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -112,7 +112,7 @@ impl Gateway {
         };
 
         if sample.len() > SMALL_SAMPLE_BYTES {
-            sample = Bytes::from_owner(HeldSample {
+            sample = Bytes::from_owner(KeySampleBody {
                 bytes: sample,
                 _permit: sample_permit(&self.samples.sent)?,
             });

@@ -24,7 +24,7 @@ use crate::request::remove_hop_by_hop_headers;
 use crate::send::connection::{EngineConnection, EngineError};
 use crate::send::upstream::{EngineAnswer, Upstream};
 use crate::settings::GatewaySettings;
-use crate::subset::stored::IdTap;
+use crate::subset::stored::ObjectIdScanner;
 use crate::wakes::WakeFilter;
 
 /// A cut discards what has not been written yet, so it follows the last data after this time.
@@ -34,11 +34,11 @@ pub(super) type PolledFrame = Poll<Option<Result<Frame<Bytes>, EngineError>>>;
 
 pub(crate) enum ResponseBody {
     Own(Full<Bytes>),
-    Engine(Box<PassingBody>, WakeFilter),
+    Engine(Box<ProxiedBody>, WakeFilter),
     Early(Box<EarlyBody>),
 }
 
-pub(crate) struct PassingBody {
+pub(crate) struct ProxiedBody {
     incoming: Incoming,
     /// `None` once the answer has ended.
     connection: Option<Box<EngineConnection>>,
@@ -53,7 +53,7 @@ pub(crate) struct PassingBody {
     /// `None` where the answer names the model as the client did.
     model_name: Option<ModelNameRestorer>,
     /// `None` where no id of a stored object is expected.
-    id_tap: Option<IdTap>,
+    id_tap: Option<ObjectIdScanner>,
     silence: SilenceWatch,
     /// Why the response has failed, and when it is cut. The cut tells clients that ignore error events.
     cut: Option<(EngineError, Pin<Box<Sleep>>)>,
@@ -61,11 +61,11 @@ pub(crate) struct PassingBody {
     _permit: OwnedSemaphorePermit,
 }
 
-impl PassingBody {
+impl ProxiedBody {
     pub(crate) fn response(
         answer: EngineAnswer,
         routed: Routed,
-        id_tap: Option<IdTap>,
+        id_tap: Option<ObjectIdScanner>,
         mut line: AccessLine,
         permit: OwnedSemaphorePermit,
         settings: &GatewaySettings,
@@ -285,7 +285,7 @@ impl PassingBody {
     }
 }
 
-impl Drop for PassingBody {
+impl Drop for ProxiedBody {
     fn drop(&mut self) {
         // hyper does not poll a body of known length past its last byte.
         if self.incoming.is_end_stream() {

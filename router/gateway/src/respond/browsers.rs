@@ -1,5 +1,5 @@
-//! Keeps browsers and other clients on the gateway: its own answers allow the origins that the
-//! engines allow, and an engine's redirect to itself names the gateway.
+//! CORS and redirects. The gateway's own responses allow the origins that the engines allow. An engine's
+//! redirect to itself is rewritten to point at the gateway.
 
 use std::time::Duration;
 
@@ -37,12 +37,12 @@ const ASKED_AT_ONCE: usize = 2;
 type Policy = [Option<HeaderValue>; 3];
 
 /// What engines have answered to each origin, and when.
-pub(crate) struct Origins {
+pub(crate) struct CorsPolicyCache {
     policies: Cache<Vec<u8>, (Instant, Policy)>,
     asking: Semaphore,
 }
 
-impl Default for Origins {
+impl Default for CorsPolicyCache {
     fn default() -> Self {
         Self {
             policies: Cache::new(ORIGINS_MAX),
@@ -51,7 +51,7 @@ impl Default for Origins {
     }
 }
 
-impl Origins {
+impl CorsPolicyCache {
     pub(crate) fn of(request: &HeaderMap) -> Option<HeaderValue> {
         let origin = request.get(ORIGIN);
         origin

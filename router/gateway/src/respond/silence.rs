@@ -1,4 +1,4 @@
-//! What the silence of a response calls for: a keep-alive comment, or the response's end.
+//! Decides what to do while an engine sends nothing: send the client a keep-alive comment, or end the response.
 
 use std::task::{Context, Poll, ready};
 use std::time::Duration;

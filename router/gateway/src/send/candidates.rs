@@ -1,4 +1,5 @@
-//! Finds a request's paths: those of the decision's engines, and then those of spare ones.
+//! Lists the paths on which a request may be tried. A path is an engine or a peer cluster, perhaps with a
+//! second engine that supplies the KV cache. The decision's engines come first, and then spare ones.
 
 use std::cmp::Reverse;
 use std::iter::once_with;
@@ -7,10 +8,10 @@ use std::time::Duration;
 
 use common_engine::{EngineKind, WeightsMatch};
 use http::header::AUTHORIZATION;
-use router_decision::{Routed, Transfers, can_transfer, needs_prefill};
+use router_decision::{Routed, KvTransferPlan, can_transfer, needs_prefill};
 use router_monitor::{Engine, HealthTier, Path};
 
-use super::retry_policy::{Destination, Help, Standing};
+use super::retry_policy::{Destination, KvSourceKind, PathStatus};
 use super::{EnginePath, Sender};
 use crate::subset::allows;
 
@@ -24,16 +25,16 @@ type Candidates = Vec<Arc<Engine>>;
 
 impl Sender<'_> {
     /// The path that the decision has chosen.
-    pub(super) fn planned_path(&self, transfers: Option<&Transfers>) -> Option<EnginePath> {
+    pub(super) fn planned_path(&self, transfers: Option<&KvTransferPlan>) -> Option<EnginePath> {
         let engine = Arc::clone(self.routed.endpoints.first()?);
-        let helper = transfers.and_then(|transfers| match &transfers.prefill {
-            Some(prefill) => Some((prefill_help(&engine), Arc::clone(&prefill.engine))),
+        let kv_source = transfers.and_then(|transfers| match &transfers.prefill {
+            Some(prefill) => Some((prefill_source_kind(&engine), Arc::clone(&prefill.engine))),
             None => Some((
-                Help::P2pSource,
+                KvSourceKind::P2pSource,
                 Arc::clone(&transfers.source.as_ref()?.engine),
             )),
         });
-        Some(EnginePath { engine, helper })
+        Some(EnginePath { engine, kv_source })
     }
 
     /// Takes the best path that is left.
@@ -119,13 +120,13 @@ impl Sender<'_> {
     fn has_next_attempt(&self, fits: impl Fn(&EnginePath) -> bool) -> bool {
         let mut candidates = self.candidates();
         !self.retry_policy.is_last_attempt()
-            && candidates.any(|(path, standing)| {
-                standing < Standing::Avoided && self.retry_policy.permits(&path) && fits(&path)
+            && candidates.any(|(path, path_status)| {
+                path_status < PathStatus::Avoided && self.retry_policy.permits(&path) && fits(&path)
             })
     }
 
     /// The best paths come first. The pool is searched for spares only if the caller reads that far.
-    fn candidates(&self) -> impl Iterator<Item = (EnginePath, Standing)> {
+    fn candidates(&self) -> impl Iterator<Item = (EnginePath, PathStatus)> {
         let may_have_model = |engine: &Engine| self.lists_model(engine) != Some(false);
         let spares = self
             .retry_policy
@@ -139,8 +140,8 @@ impl Sender<'_> {
             .flat_map(|engine| self.paths_to(engine))
             .filter(|path| !self.has_closer_partner(path))
             .map(|path| {
-                let standing = self.standing_of(&path);
-                (path, standing)
+                let path_status = self.status_of_path(&path);
+                (path, path_status)
             })
     }
 
@@ -167,7 +168,7 @@ impl Sender<'_> {
             let is_usable =
                 prefill.takes_requests() && !prefill.is_down() && can_transfer(&prefill, &engine);
             is_usable.then(|| EnginePath {
-                helper: Some((prefill_help(&engine), prefill)),
+                kv_source: Some((prefill_source_kind(&engine), prefill)),
                 engine: Arc::clone(&engine),
             })
         });
@@ -196,7 +197,7 @@ impl Sender<'_> {
 
     /// Whether the pair's weights may differ, while a healthy prefill engine matches the decode engine better.
     fn has_closer_partner(&self, path: &EnginePath) -> bool {
-        let Some((Help::NeededPrefill, prefill)) = &path.helper else {
+        let Some((KvSourceKind::NeededPrefill, prefill)) = &path.kv_source else {
             return false;
         };
         let decode = &path.engine;
@@ -214,7 +215,7 @@ impl Sender<'_> {
         })
     }
 
-    fn standing_of(&self, path: &EnginePath) -> Standing {
+    fn status_of_path(&self, path: &EnginePath) -> PathStatus {
         let model = &self.routed.model;
         let is_avoided = path.monitored(model).is_some_and(|path| !path.is_usable());
         let is_peer_without_engine = path.engine.peer().is_some()
@@ -223,19 +224,19 @@ impl Sender<'_> {
                 .mean_load(model)
                 .is_none_or(|load| load.ranks == 0);
         if is_avoided || is_peer_without_engine {
-            return Standing::Avoided;
+            return PathStatus::Avoided;
         }
 
-        let standing = |engine: &Arc<Engine>| match engine.health_tier() {
-            HealthTier::Healthy if engine.is_half_open() => Standing::Doubted,
-            HealthTier::Healthy if engine.has_refused_lately() => Standing::RefusedLately,
-            HealthTier::Healthy => Standing::Good,
-            HealthTier::Doubted => Standing::Doubted,
-            HealthTier::LastResort | HealthTier::Excluded => Standing::Avoided,
+        let path_status = |engine: &Arc<Engine>| match engine.health_tier() {
+            HealthTier::Healthy if engine.is_half_open() => PathStatus::Degraded,
+            HealthTier::Healthy if engine.has_refused_lately() => PathStatus::RefusedLately,
+            HealthTier::Healthy => PathStatus::Good,
+            HealthTier::Degraded => PathStatus::Degraded,
+            HealthTier::LastResort | HealthTier::Excluded => PathStatus::Avoided,
         };
         path.parts()
-            .map(standing)
-            .fold(Standing::Good, Standing::max)
+            .map(path_status)
+            .fold(PathStatus::Good, PathStatus::max)
     }
 
     /// Has the engines list their models if the refusal may mean that the model has moved. That is
@@ -260,7 +261,7 @@ impl Sender<'_> {
 
         if status != 400 || !refuser_has_model {
             let has_model = |engine: &Engine| self.lists_model(engine) == Some(true);
-            let with_model = self.untried(HealthTier::Doubted, has_model);
+            let with_model = self.untried(HealthTier::Degraded, has_model);
             if !with_model.is_empty() {
                 return with_model;
             }
@@ -278,7 +279,7 @@ impl Sender<'_> {
         let base_model = |engine: &Engine| Some(engine.models()?.base_models().next()?.id.clone());
         let tried_models = Vec::from_iter(self.refusers.iter().map(|engine| base_model(engine)));
 
-        self.untried(HealthTier::Doubted, |engine| {
+        self.untried(HealthTier::Degraded, |engine| {
             !tried_models.contains(&base_model(engine))
         })
     }
@@ -290,7 +291,7 @@ impl Sender<'_> {
             return Candidates::new();
         };
 
-        let mut longer = self.untried(HealthTier::Doubted, |engine| {
+        let mut longer = self.untried(HealthTier::Degraded, |engine| {
             engine.context(model) > Some(refused_context)
                 && self.lists_model(engine) == self.lists_model(refuser)
         });
@@ -336,10 +337,10 @@ fn healthiest<'e>(engines: impl Iterator<Item = &'e Arc<Engine>>) -> Candidates 
     engines.into_iter().take(CANDIDATES_MAX).cloned().collect()
 }
 
-fn prefill_help(decode: &Engine) -> Help {
+fn prefill_source_kind(decode: &Engine) -> KvSourceKind {
     if needs_prefill(decode) {
-        Help::NeededPrefill
+        KvSourceKind::NeededPrefill
     } else {
-        Help::Prefill
+        KvSourceKind::Prefill
     }
 }

@@ -55,7 +55,7 @@ pub(crate) struct EngineConnection {
     dispatcher: http1::Connection<TokioIo<Socket<EngineStream>>, Full<Bytes>>,
     /// The dispatcher has finished and must not be polled again.
     ended: bool,
-    silence: Silence,
+    silence: ReadIdleTimer,
 }
 
 impl EngineConnection {
@@ -66,7 +66,7 @@ impl EngineConnection {
             sender,
             dispatcher,
             ended: false,
-            silence: Silence::new(),
+            silence: ReadIdleTimer::new(),
         })
     }
 
@@ -177,12 +177,12 @@ const TIMER_MAX: Duration = Engine::SILENCE_CHECKED_AFTER;
 
 /// The time since an engine's last byte. Receiving bytes only updates `since`. The timer is reset
 /// when it fires too early.
-struct Silence {
+struct ReadIdleTimer {
     since: Instant,
     timer: Pin<Box<Sleep>>,
 }
 
-impl Silence {
+impl ReadIdleTimer {
     fn new() -> Self {
         let now = Instant::now();
         Self {

@@ -1,4 +1,4 @@
-//! What a request brings from another cluster, or takes there.
+//! Reads and writes the headers of a request that is forwarded between clusters.
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
@@ -7,7 +7,7 @@ use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, Engine, Peer};
 use router_openai::CLIENT_HEADER;
 
-use super::retry_policy::{Origin, REACHED_MAX};
+use super::retry_policy::{ReplyOrigin, REACHED_MAX};
 use super::upstream::EngineAnswer;
 use crate::admit::api_keys::API_KEY;
 use crate::admit::key_line::{AllowedModels, KeyAttributes};
@@ -49,14 +49,14 @@ pub(crate) fn allowed_clusters(
     clusters
 }
 
-pub(super) fn origin_of(engine: &Engine, answer: &EngineAnswer) -> Origin {
+pub(super) fn origin_of(engine: &Engine, answer: &EngineAnswer) -> ReplyOrigin {
     let reached = answer.reached;
     if engine.peer().is_none() {
-        reached.map_or(Origin::Engine, |reached| Origin::ChainedGateway { reached })
+        reached.map_or(ReplyOrigin::Engine, |reached| ReplyOrigin::ChainedGateway { reached })
     } else if answer.response.headers().contains_key(CLUSTER_HEADER) {
-        Origin::Peer { reached }
+        ReplyOrigin::Peer { reached }
     } else {
-        Origin::Proxy
+        ReplyOrigin::Proxy
     }
 }
 

@@ -218,7 +218,7 @@ impl Sender<'_> {
         let costs_nothing =
             engine.kind() == Some(EngineKind::Sglang) || self.request.clusters.has_crossed;
         // A link may be lost between a peer's head and its first token.
-        let is_likely = engine.has_trouble()
+        let is_likely = engine.is_likely_to_fail()
             || engine.has_refused_lately()
             || self.suspects.has_path_to(engine)
             || (current.names_rank && !engine.accepts_ranks())
@@ -233,10 +233,10 @@ impl Sender<'_> {
         lost_copies: usize,
     ) -> Request<Full<Bytes>> {
         let engine = &current.path.engine;
-        let names_helpers = current.is_first_choice || needs_prefill(engine);
+        let names_kv_sources = current.is_first_choice || needs_prefill(engine);
         let mut request = self
             .request
-            .build(&self.changes, names_helpers, current.names_rank);
+            .build(&self.changes, names_kv_sources, current.names_rank);
 
         if let (Some(peer), Some(cluster_hop)) = (engine.peer(), &self.routed.cluster_hop) {
             // The peer must leave one attempt for the fallback.

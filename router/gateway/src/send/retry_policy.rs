@@ -1,15 +1,15 @@
-//! The rules for a request's next attempt. No I/O and no clock.
+//! Decides whether a failed request is retried, and where. No I/O and no clock.
 //!
-//! An attempt takes a path: an engine or a peer, perhaps with a helper that has the prompt's KV cache. A
-//! failure rules a part of the path out, or makes its parts suspect. The next attempt takes the path with
-//! the least suspicion.
+//! An attempt takes a *path*: an engine or a peer cluster, perhaps with a *KV source*, which is a prefill
+//! engine or a P2P source that supplies the prompt's KV cache. A failure rules a part of the path out, or makes
+//! its parts suspect. The next attempt takes the least suspect path.
 //!
 //! | what happens | the part | then |
 //! |---|---|---|
 //! | no connection, no answer, 5xx, busy, 401 for the gateway's key | that engine is ruled out | another path |
 //! | a peer's gateway answers so, or refuses by its own settings | that cluster is ruled out | another path |
 //! | 5xx or no answer from SGLang's pair | both engines are suspect | another path |
-//! | a transfer to vLLM fails | the helper is left out | the same engine gets the plain body |
+//! | a transfer to vLLM fails | the KV source is left out | the same engine gets the plain body |
 //! | 400 or 422 with a rank that the decision named | the rank is left out | the same path |
 //! | 400, 404, 405 | that engine is ruled out | an engine that lists the model, or has a longer context |
 //! | silence for as long as the settings allow | | the request ends, because the engine may still compute |
@@ -22,15 +22,15 @@ use std::time::Duration;
 
 use router_monitor::{HealthTier, Outcome, PathFault};
 
-use report::Meaning;
-pub(super) use report::{Failure, Origin, Reply, Report, Side};
+use report::AttemptResultKind;
+pub(super) use report::{Failure, ReplyOrigin, Reply, AttemptReport, PathSide};
 
 /// A request that crashes engines must not reach all of them. Another gateway gets one attempt fewer if
 /// the request could go elsewhere after it.
 pub(super) const REACHED_MAX: usize = 3;
 
 /// The suspicion of an engine that has reported its pair's failure, and of a part that was only on the
-/// failed path. [`Standing`] is on the same scale.
+/// failed path. [`PathStatus`] is on the same scale.
 const REPORTER: u32 = 2;
 const BYSTANDER: u32 = 1;
 
@@ -43,11 +43,11 @@ pub(super) trait Destination: Clone + PartialEq {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct AttemptPath<E> {
     pub(super) engine: E,
-    pub(super) helper: Option<(Help, E)>,
+    pub(super) kv_source: Option<(KvSourceKind, E)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Help {
+pub(super) enum KvSourceKind {
     /// SGLang's prefill engine, without which its decode engine cannot answer.
     NeededPrefill,
     Prefill,
@@ -56,12 +56,12 @@ pub(super) enum Help {
 
 /// What other requests have shown of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Standing {
+pub(super) enum PathStatus {
     Good = 0,
     /// One of its engines has just been full, or has failed a request.
     RefusedLately = 1,
-    /// One of its engines is doubted, or due for a half-open probe.
-    Doubted = 3,
+    /// One of its engines is degraded, or due for a half-open probe.
+    Degraded = 3,
     Avoided = 6,
 }
 
@@ -84,9 +84,9 @@ pub(super) struct RequestFacts {
     pub(super) reached_elsewhere: usize,
 }
 
-/// What an attempt says about the [`Side`] that has ended it.
+/// What an attempt says about the [`PathSide`] that has ended it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum AttemptVerdict {
     /// The rest of the request's life will tell.
     Open,
     Ended(Outcome),
@@ -96,13 +96,13 @@ pub(super) enum Verdict {
     PathSuspect(PathFault),
 }
 
-const BLAMELESS: Verdict = Verdict::Ended(Outcome::Unknown);
+const BLAMELESS: AttemptVerdict = AttemptVerdict::Ended(Outcome::Unknown);
 
 /// What the driver is to do next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum RetryAction {
     RepeatWithoutRank,
-    RepeatWithoutHelper,
+    RepeatWithoutKvSource,
     OtherPath,
     /// Another path, to an engine that may serve what this one has refused with that status.
     BetterEngine(u16),
@@ -110,9 +110,9 @@ pub(super) enum Next {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Step {
-    pub(super) verdict: Verdict,
-    pub(super) next: Next,
+pub(super) struct RetryStep {
+    pub(super) verdict: AttemptVerdict,
+    pub(super) next: RetryAction,
     /// The client gets this attempt's answer, unless a better one comes.
     pub(super) keeps_answer: bool,
 }
@@ -195,7 +195,7 @@ impl<E: Destination> RetryPolicy<E> {
     }
 
     /// The same for one attempt.
-    pub(super) fn shows_harm(&self, report: Report) -> bool {
+    pub(super) fn shows_harm(&self, report: AttemptReport) -> bool {
         report.meaning(self.request.names_model).may_have_harmed()
     }
 
@@ -230,7 +230,7 @@ impl<E: Destination> RetryPolicy<E> {
     /// The first of the least suspect `candidates`. They are read only up to one without suspicion.
     pub(super) fn choose(
         &self,
-        candidates: impl Iterator<Item = (AttemptPath<E>, Standing)>,
+        candidates: impl Iterator<Item = (AttemptPath<E>, PathStatus)>,
     ) -> Option<AttemptPath<E>> {
         if self.reached >= REACHED_MAX {
             return None;
@@ -238,8 +238,8 @@ impl<E: Destination> RetryPolicy<E> {
 
         let mut best = None;
         let mut least_suspicion = u32::MAX;
-        for (path, standing) in candidates.filter(|(path, _)| self.permits(path)) {
-            let suspicion = self.suspicion_of(&path) + standing as u32;
+        for (path, path_status) in candidates.filter(|(path, _)| self.permits(path)) {
+            let suspicion = self.suspicion_of(&path) + path_status as u32;
             if suspicion == 0 {
                 return Some(path);
             }
@@ -271,24 +271,24 @@ impl<E: Destination> RetryPolicy<E> {
     }
 
     /// Judges an attempt.
-    pub(super) fn on(&mut self, path: &AttemptPath<E>, report: Report) -> Step {
+    pub(super) fn on(&mut self, path: &AttemptPath<E>, report: AttemptReport) -> RetryStep {
         let meaning = report.meaning(self.request.names_model);
         self.count(path, report, meaning);
 
-        let step = match (&path.helper, report.side) {
-            (Some((Help::Prefill | Help::P2pSource, helper)), Side::Helper) => {
-                self.optional_helper_failed(helper, report, meaning)
+        let step = match (&path.kv_source, report.side) {
+            (Some((KvSourceKind::Prefill | KvSourceKind::P2pSource, kv_source)), PathSide::KvSource) => {
+                self.optional_kv_source_failed(kv_source, report, meaning)
             }
-            (Some((Help::Prefill | Help::P2pSource, _)), _) if report.may_be_about_transfer() => {
-                step(report.verdict_on_transfer(), Next::RepeatWithoutHelper)
+            (Some((KvSourceKind::Prefill | KvSourceKind::P2pSource, _)), _) if report.may_be_about_transfer() => {
+                step(report.verdict_on_transfer(), RetryAction::RepeatWithoutKvSource)
             }
             _ if report.may_be_about_rank() => {
-                if report.side == Side::Engine {
+                if report.side == PathSide::Engine {
                     self.request.names_rank = false;
                 }
-                step(BLAMELESS, Next::RepeatWithoutRank)
+                step(BLAMELESS, RetryAction::RepeatWithoutRank)
             }
-            _ => Step {
+            _ => RetryStep {
                 keeps_answer: self.note_for_client(report, meaning),
                 ..self.judge(path, report, meaning)
             },
@@ -296,7 +296,7 @@ impl<E: Destination> RetryPolicy<E> {
 
         if !matches!(
             step.next,
-            Next::RepeatWithoutRank | Next::RepeatWithoutHelper
+            RetryAction::RepeatWithoutRank | RetryAction::RepeatWithoutKvSource
         ) {
             self.is_engine_counted = false;
         }
@@ -304,7 +304,7 @@ impl<E: Destination> RetryPolicy<E> {
     }
 
     /// Counts the engines that the attempt has reached.
-    fn count(&mut self, path: &AttemptPath<E>, report: Report, meaning: Meaning) {
+    fn count(&mut self, path: &AttemptPath<E>, report: AttemptReport, meaning: AttemptResultKind) {
         let engines = report.engines_reached(meaning).min(REACHED_MAX);
         if engines > 0 && !self.is_engine_counted {
             self.reached += engines;
@@ -315,42 +315,42 @@ impl<E: Destination> RetryPolicy<E> {
     }
 
     /// vLLM's prefill engine has not computed the prompt, and its decode engine has not been asked.
-    fn optional_helper_failed(&mut self, helper: &E, report: Report, meaning: Meaning) -> Step {
+    fn optional_kv_source_failed(&mut self, kv_source: &E, report: AttemptReport, meaning: AttemptResultKind) -> RetryStep {
         if report.may_be_about_rank() {
-            return step(BLAMELESS, Next::RepeatWithoutRank);
+            return step(BLAMELESS, RetryAction::RepeatWithoutRank);
         }
-        if matches!(meaning, Meaning::Final | Meaning::NotHere(_)) {
-            return step(BLAMELESS, Next::RepeatWithoutHelper);
+        if matches!(meaning, AttemptResultKind::Final | AttemptResultKind::NotHere(_)) {
+            return step(BLAMELESS, RetryAction::RepeatWithoutKvSource);
         }
 
         // The last engine that a request may reach is its decode engine.
-        self.ruled_out.push(helper.clone());
+        self.ruled_out.push(kv_source.clone());
         self.is_engine_counted = false;
         let next = if self.is_last_attempt() {
-            Next::RepeatWithoutHelper
+            RetryAction::RepeatWithoutKvSource
         } else {
-            Next::OtherPath
+            RetryAction::OtherPath
         };
         step(meaning.verdict_on_engine(), next)
     }
 
-    fn judge(&mut self, path: &AttemptPath<E>, report: Report, meaning: Meaning) -> Step {
+    fn judge(&mut self, path: &AttemptPath<E>, report: AttemptReport, meaning: AttemptResultKind) -> RetryStep {
         let next = match meaning {
-            Meaning::Final => return step(Verdict::Open, Next::End),
-            Meaning::NoAnswer(Failure::Silent(_)) => Next::End,
-            Meaning::NotHere(status) if report.is_refused_by_path() => Next::BetterEngine(status),
-            _ => Next::OtherPath,
+            AttemptResultKind::Final => return step(AttemptVerdict::Open, RetryAction::End),
+            AttemptResultKind::NoAnswer(Failure::Silent(_)) => RetryAction::End,
+            AttemptResultKind::NotHere(status) if report.is_refused_by_path() => RetryAction::BetterEngine(status),
+            _ => RetryAction::OtherPath,
         };
 
-        let is_pair = matches!(path.helper, Some((Help::NeededPrefill, _)));
+        let is_pair = matches!(path.kv_source, Some((KvSourceKind::NeededPrefill, _)));
         let verdict = match meaning {
-            Meaning::Failed(status) if is_pair => {
+            AttemptResultKind::Failed(status) if is_pair => {
                 self.suspect_pair(path, report.side);
-                Verdict::PathSuspect(PathFault::Status(status))
+                AttemptVerdict::PathSuspect(PathFault::Status(status))
             }
-            _ if report.side == Side::Both => {
+            _ if report.side == PathSide::Both => {
                 self.suspect_pair(path, report.side);
-                Verdict::PathSuspect(PathFault::NoAnswer)
+                AttemptVerdict::PathSuspect(PathFault::NoAnswer)
             }
             _ if report.is_from_peer() => {
                 self.answered_peers.push(path.engine.clone());
@@ -364,9 +364,9 @@ impl<E: Destination> RetryPolicy<E> {
         step(verdict, next)
     }
 
-    fn suspect_pair(&mut self, path: &AttemptPath<E>, side: Side) {
+    fn suspect_pair(&mut self, path: &AttemptPath<E>, side: PathSide) {
         for part in path.parts() {
-            let is_reporter = side != Side::Both && part == path.part(side);
+            let is_reporter = side != PathSide::Both && part == path.part(side);
             let suspicion = if is_reporter { REPORTER } else { BYSTANDER };
             self.suspicions.push((part.clone(), suspicion));
         }
@@ -399,24 +399,24 @@ impl<E: Destination> RetryPolicy<E> {
     }
 
     /// Notes what the client gets if no later attempt does better. Returns whether that is this answer.
-    fn note_for_client(&mut self, report: Report, meaning: Meaning) -> bool {
+    fn note_for_client(&mut self, report: AttemptReport, meaning: AttemptResultKind) -> bool {
         let has_answer = self.refusal.is_none();
 
         let refusal = match meaning {
-            Meaning::NoAnswer(Failure::Silent(limit)) => {
+            AttemptResultKind::NoAnswer(Failure::Silent(limit)) => {
                 self.refusal = Some(Refusal::Silent(limit));
                 return false;
             }
-            Meaning::NoAnswer(_) | Meaning::Failed(_) | Meaning::KeyRefused
-                if report.side == Side::Helper =>
+            AttemptResultKind::NoAnswer(_) | AttemptResultKind::Failed(_) | AttemptResultKind::KeyRefused
+                if report.side == PathSide::KvSource =>
             {
                 Some(Refusal::NoPrefill)
             }
-            Meaning::NoAnswer(Failure::Unreachable) => return false,
-            Meaning::NoAnswer(_) => Some(Refusal::NoAnswer),
+            AttemptResultKind::NoAnswer(Failure::Unreachable) => return false,
+            AttemptResultKind::NoAnswer(_) => Some(Refusal::NoAnswer),
             // The client's own key may be right.
-            Meaning::KeyRefused if report.went_to_peer() => Some(Refusal::PeerRefusesKey),
-            Meaning::Declined if has_answer => return false,
+            AttemptResultKind::KeyRefused if report.went_to_peer() => Some(Refusal::PeerRefusesKey),
+            AttemptResultKind::Declined if has_answer => return false,
             _ => None,
         };
         if refusal.is_some() {
@@ -428,8 +428,8 @@ impl<E: Destination> RetryPolicy<E> {
 
         self.refusal = None;
         self.spares_tier = match meaning {
-            Meaning::NotHere(_) if report.is_refused_by_path() => None,
-            _ => Some(HealthTier::Doubted),
+            AttemptResultKind::NotHere(_) if report.is_refused_by_path() => None,
+            _ => Some(HealthTier::Degraded),
         };
         true
     }
@@ -439,25 +439,25 @@ impl<E> AttemptPath<E> {
     pub(super) fn plain(engine: E) -> Self {
         Self {
             engine,
-            helper: None,
+            kv_source: None,
         }
     }
 
     pub(super) fn parts(&self) -> impl Iterator<Item = &E> {
-        let helper = self.helper.as_ref().map(|(_, helper)| helper);
-        [&self.engine].into_iter().chain(helper)
+        let kv_source = self.kv_source.as_ref().map(|(_, kv_source)| kv_source);
+        [&self.engine].into_iter().chain(kv_source)
     }
 
-    pub(super) fn part(&self, side: Side) -> &E {
-        match (&self.helper, side) {
-            (Some((_, helper)), Side::Helper) => helper,
+    pub(super) fn part(&self, side: PathSide) -> &E {
+        match (&self.kv_source, side) {
+            (Some((_, kv_source)), PathSide::KvSource) => kv_source,
             _ => &self.engine,
         }
     }
 }
 
-fn step(verdict: Verdict, next: Next) -> Step {
-    Step {
+fn step(verdict: AttemptVerdict, next: RetryAction) -> RetryStep {
+    RetryStep {
         verdict,
         next,
         keeps_answer: false,

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use router_monitor::{Attempt, Engine, Outcome, Path, PathFault};
 
 use super::EnginePath;
-use super::retry_policy::{Help, Verdict, blame};
+use super::retry_policy::{KvSourceKind, AttemptVerdict, blame};
 
 #[derive(Default)]
-pub(super) struct Suspects {
+pub(super) struct SuspectedFailures {
     engines: Vec<Attempt>,
     paths: Vec<(EnginePath, PathFault)>,
 }
 
-impl Suspects {
+impl SuspectedFailures {
     pub(super) fn has_path_to(&self, engine: &Arc<Engine>) -> bool {
         self.paths.iter().any(|(path, _)| path.engine == *engine)
     }
@@ -28,22 +28,22 @@ impl Suspects {
     /// `engine` is the part of `path` that has ended the attempt, and `attempt` is the request there.
     pub(super) fn note(
         &mut self,
-        verdict: Verdict,
+        verdict: AttemptVerdict,
         path: &EnginePath,
         engine: &Engine,
         attempt: Option<Attempt>,
     ) {
-        if !matches!(verdict, Verdict::Ended(Outcome::Unknown | Outcome::Busy)) {
+        if !matches!(verdict, AttemptVerdict::Ended(Outcome::Unknown | Outcome::Busy)) {
             engine.check_soon();
         }
 
         match (verdict, attempt) {
-            (Verdict::Ended(outcome), Some(mut attempt)) => attempt.end(outcome),
-            (Verdict::Suspect, Some(mut attempt)) => {
+            (AttemptVerdict::Ended(outcome), Some(mut attempt)) => attempt.end(outcome),
+            (AttemptVerdict::Suspect, Some(mut attempt)) => {
                 attempt.stop_timing();
                 self.engines.push(attempt);
             }
-            (Verdict::PathSuspect(fault), _) => self.paths.push((path.clone(), fault)),
+            (AttemptVerdict::PathSuspect(fault), _) => self.paths.push((path.clone(), fault)),
             _ => {}
         }
     }
@@ -53,7 +53,7 @@ impl Suspects {
         // The success comes first, because it shows a partner with which an engine works. Fetches and
         // peers are judged by the rest of the request's life.
         if let Some(path) = served_by
-            && let Some((Help::NeededPrefill | Help::Prefill, prefill)) = &path.helper
+            && let Some((KvSourceKind::NeededPrefill | KvSourceKind::Prefill, prefill)) = &path.kv_source
         {
             Path::prefill(prefill, &path.engine).worked();
         }
@@ -82,11 +82,11 @@ impl Suspects {
     }
 }
 
-impl Drop for Suspects {
+impl Drop for SuspectedFailures {
     /// The client has left during a retry, perhaps because SGLang's failing pair has taken so long.
     fn drop(&mut self) {
         for (path, fault) in &self.paths {
-            if let Some((Help::NeededPrefill, prefill)) = &path.helper {
+            if let Some((KvSourceKind::NeededPrefill, prefill)) = &path.kv_source {
                 Path::prefill(prefill, &path.engine).failed(*fault, Outcome::Abandoned);
             }
         }
@@ -96,8 +96,8 @@ impl Drop for Suspects {
 impl EnginePath {
     /// `None` for a single engine, which has only its own health.
     pub(super) fn monitored<'a>(&'a self, model: &'a str) -> Option<Path<'a>> {
-        match &self.helper {
-            Some((Help::P2pSource, source)) => Some(Path::fetch(source, &self.engine)),
+        match &self.kv_source {
+            Some((KvSourceKind::P2pSource, source)) => Some(Path::fetch(source, &self.engine)),
             Some((_, prefill)) => Some(Path::prefill(prefill, &self.engine)),
             None => Path::to_peer(&self.engine, model),
         }

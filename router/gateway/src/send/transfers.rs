@@ -18,14 +18,14 @@ use bytes::Bytes;
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use http::{HeaderValue, Request};
 use http_body_util::Full;
-use router_decision::{Prefill, RANK_HEADER, RANK_HEADERS, RequestEvent, Transfers};
+use router_decision::{Prefill, RANK_HEADER, RANK_HEADERS, RequestEvent, KvTransferPlan};
 use router_monitor::PromptSize;
 use router_openai::{PREFILL_BYTES_MAX, PrefillHalf, TransferBodies};
 use tokio::time::{Instant, timeout};
 
 use self::vllm::withdrawn;
 use super::connection::EngineError;
-use super::retry_policy::{Help, Side};
+use super::retry_policy::{KvSourceKind, PathSide};
 use super::upstream::{EngineAnswer, TRANSFER_STEP_MAX};
 use super::{Answered, EngineAttemptPlan, FinishedAttempt, Sender};
 use crate::settings::GatewaySettings;
@@ -34,13 +34,13 @@ use crate::settings::GatewaySettings;
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Sender<'_> {
-    pub(super) async fn send_with_helper(
+    pub(super) async fn send_with_kv_source(
         &mut self,
         current: &EngineAttemptPlan,
-        help: Help,
-        transfers: &mut Transfers,
+        source_kind: KvSourceKind,
+        transfers: &mut KvTransferPlan,
     ) -> FinishedAttempt {
-        let suits = |bodies: &TransferBodies| help == Help::NeededPrefill || bodies.suit_vllm();
+        let suits = |bodies: &TransferBodies| source_kind == KvSourceKind::NeededPrefill || bodies.suit_vllm();
         let Some(bodies) = transfers.bodies().await.filter(suits) else {
             return withdrawn("the request needs one engine");
         };
@@ -48,15 +48,15 @@ impl Sender<'_> {
         let path = &current.path;
         self.until_id_is_free(path).await;
         self.report_sending(current);
-        if help == Help::P2pSource {
+        if source_kind == KvSourceKind::P2pSource {
             return self.fetch_at_vllm(current, transfers, &bodies).await;
         }
 
-        let Some(prefill) = transfers.take_prefill_at(path.part(Side::Helper)) else {
+        let Some(prefill) = transfers.take_prefill_at(path.part(PathSide::KvSource)) else {
             return withdrawn("a sidecar has the prompt computed");
         };
-        self.changes.remove_helpers();
-        if help == Help::Prefill {
+        self.changes.remove_kv_sources();
+        if source_kind == KvSourceKind::Prefill {
             return self
                 .prefill_at_vllm(current, transfers, prefill, &bodies)
                 .await;
@@ -71,10 +71,10 @@ impl Sender<'_> {
         finished
     }
 
-    /// The request goes on without the helper that the decision gave it, if it had one.
+    /// The request goes on without the KV source that the decision gave it, if it had one.
     pub(super) fn drop_planned_transfer(&mut self) {
         if take(&mut self.has_planned_transfer) {
-            self.changes.remove_helpers();
+            self.changes.remove_kv_sources();
             self.routed.observer.on(RequestEvent::TransferDropped);
             self.gateway.stats.not_transferred.inc();
         }
@@ -129,11 +129,11 @@ impl Sender<'_> {
     }
 
     /// Begins to time a decode engine, which computes none of the prompt.
-    fn begin_decode_attempt(&mut self, transfers: &Transfers) {
+    fn begin_decode_attempt(&mut self, transfers: &KvTransferPlan) {
         let prompt = Some(PromptSize {
             tokens: 0,
             is_streamed: transfers.is_streamed,
-            has_media: transfers.has_media,
+            is_multimodal: transfers.is_multimodal,
         });
         self.routed.observer.on(RequestEvent::NewAttempt(prompt));
     }

@@ -1,6 +1,7 @@
-//! Keeps a request from SGLang's pairs if they cannot serve it. Another engine or a peer still may.
+//! Keeps a request away from SGLang's prefill and decode pairs if they cannot serve it. Another engine or a
+//! peer cluster still may.
 
-use router_decision::{Transfers, needs_prefill};
+use router_decision::{KvTransferPlan, needs_prefill};
 use router_monitor::Engine;
 use router_openai::sglang_refusal_of_path;
 
@@ -11,7 +12,7 @@ impl Sender<'_> {
     pub(super) async fn find_unsupported_at(
         &mut self,
         engine: &Engine,
-        transfers: Option<&Transfers>,
+        transfers: Option<&KvTransferPlan>,
     ) -> bool {
         if !needs_prefill(engine) || self.gateway.engines.current().prefill.is_empty() {
             return false;

@@ -50,7 +50,7 @@ const WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// Where a stored object is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Location {
+pub(crate) enum ObjectLocation {
     At(EngineId),
     /// Every engine and peer that the request may go to has said that it lacks the object.
     Nowhere,
@@ -60,7 +60,7 @@ pub(crate) enum Location {
     Unknown,
 }
 
-impl Location {
+impl ObjectLocation {
     pub(crate) fn engine(self) -> Option<EngineId> {
         match self {
             Self::At(engine) => Some(engine),
@@ -88,7 +88,7 @@ impl Location {
 }
 
 /// An object, and how one client may look for it.
-pub(super) struct Query {
+pub(super) struct StoredObjectQuery {
     pub(super) id: String,
     /// An engine that has the object answers a `GET` for one of these.
     pub(super) paths: Vec<String>,
@@ -104,7 +104,7 @@ pub(super) struct Query {
 }
 
 /// Leaves `via` out, which differs for every request.
-impl Hash for Query {
+impl Hash for StoredObjectQuery {
     fn hash<H: Hasher>(&self, state: &mut H) {
         (&self.id, &self.paths, &self.key, &self.clusters).hash(state);
         (self.is_poll, self.generation).hash(state);
@@ -115,13 +115,13 @@ impl Hash for Query {
 pub(crate) struct SearchQueue {
     /// Each lane has one permit, which a search holds until it starts.
     lanes: [Arc<Semaphore>; LANES],
-    sender: mpsc::Sender<Search>,
-    receiver: Mutex<mpsc::Receiver<Search>>,
+    sender: mpsc::Sender<QueuedObjectSearch>,
+    receiver: Mutex<mpsc::Receiver<QueuedObjectSearch>>,
 }
 
-struct Search {
-    query: Query,
-    result: oneshot::Sender<Location>,
+struct QueuedObjectSearch {
+    query: StoredObjectQuery,
+    result: oneshot::Sender<ObjectLocation>,
     lane: OwnedSemaphorePermit,
 }
 
@@ -138,13 +138,13 @@ impl Default for SearchQueue {
 
 impl SearchQueue {
     /// Waits for a search of the whole fleet. `client` is a hash of who asks.
-    pub(super) async fn search(&self, query: Query, client: u64) -> Result<Location, Refused> {
+    pub(super) async fn search(&self, query: StoredObjectQuery, client: u64) -> Result<ObjectLocation, Refused> {
         let searched = async {
             let lane = Arc::clone(&self.lanes[client as usize % LANES]);
             let lane = lane.acquire_owned().await.ok()?;
 
             let (result, location) = oneshot::channel();
-            let search = Search {
+            let search = QueuedObjectSearch {
                 query,
                 result,
                 lane,
@@ -166,7 +166,7 @@ impl Gateway {
     /// The background task. Dropping it ends all searches.
     pub(crate) async fn run_searches(self: Arc<Self>) {
         let mut queue = self.searches.receiver.lock().await;
-        let mut budget = Budget::new(Instant::now());
+        let mut budget = SearchRateLimit::new(Instant::now());
         let mut running = JoinSet::new();
 
         while let Some(search) = queue.recv().await {
@@ -200,23 +200,23 @@ impl Gateway {
     }
 
     /// Peers are asked only for what no engine here has.
-    async fn search_fleet(&self, query: &Query) -> Location {
+    async fn search_fleet(&self, query: &StoredObjectQuery) -> ObjectLocation {
         let snapshot = self.engines.current();
 
         let here = self.search_among(&snapshot.engines, query).await;
-        if let Location::At(_) = here {
+        if let ObjectLocation::At(_) = here {
             return here;
         }
 
         match self.search_among(&snapshot.peers, query).await {
-            Location::Nowhere => here,
+            ObjectLocation::Nowhere => here,
             at_peers => at_peers,
         }
     }
 
     /// Asks all of `engines` at once, outside the budget.
-    pub(super) async fn search_among(&self, engines: &[Arc<Engine>], query: &Query) -> Location {
-        let mut location = Location::Nowhere;
+    pub(super) async fn search_among(&self, engines: &[Arc<Engine>], query: &StoredObjectQuery) -> ObjectLocation {
+        let mut location = ObjectLocation::Nowhere;
 
         for path in &query.paths {
             let mut lookups = FuturesUnordered::new();
@@ -236,21 +236,21 @@ impl Gateway {
             let mut unanswered = HashSet::new();
             while let Some((candidate, answer)) = lookups.next().await {
                 match answer {
-                    Location::At(_) => return answer,
-                    Location::Unanswered | Location::Unknown => unanswered.insert(candidate),
-                    Location::Nowhere => answered.insert(candidate),
+                    ObjectLocation::At(_) => return answer,
+                    ObjectLocation::Unanswered | ObjectLocation::Unknown => unanswered.insert(candidate),
+                    ObjectLocation::Nowhere => answered.insert(candidate),
                 };
             }
             if !unanswered.is_subset(&answered) {
-                location = Location::Unanswered;
+                location = ObjectLocation::Unanswered;
             }
         }
         location
     }
 
-    async fn look_up(&self, engine: &Engine, path: &str, query: &Query) -> Location {
+    async fn look_up(&self, engine: &Engine, path: &str, query: &StoredObjectQuery) -> ObjectLocation {
         if engine.is_lost_peer() {
-            return Location::Unanswered;
+            return ObjectLocation::Unanswered;
         }
 
         let has_own_key = engine.peer().is_some_and(|peer| self.has_other_key(peer));
@@ -269,30 +269,30 @@ impl Gateway {
 
         let answer = client.with_long_answers().get(path, limit).await;
         match answer.map(|answer| answer.status) {
-            Ok(StatusCode::OK) => Location::At(engine.id),
-            Ok(StatusCode::TOO_MANY_REQUESTS) => Location::Unanswered,
+            Ok(StatusCode::OK) => ObjectLocation::At(engine.id),
+            Ok(StatusCode::TOO_MANY_REQUESTS) => ObjectLocation::Unanswered,
             // A peer that refuses this gateway's key has not looked.
-            Ok(StatusCode::UNAUTHORIZED) if has_own_key => Location::Unanswered,
+            Ok(StatusCode::UNAUTHORIZED) if has_own_key => ObjectLocation::Unanswered,
             // An engine without the route stores no such objects.
-            Ok(StatusCode::NOT_IMPLEMENTED) => Location::Nowhere,
-            Ok(status) if status.is_client_error() => Location::Nowhere,
+            Ok(StatusCode::NOT_IMPLEMENTED) => ObjectLocation::Nowhere,
+            Ok(status) if status.is_client_error() => ObjectLocation::Nowhere,
             // An engine that has been gone for so long has lost its objects with its process.
             Err(_) if engine.peer().is_none() && engine.unheard_for() >= GONE_AFTER => {
-                Location::Nowhere
+                ObjectLocation::Nowhere
             }
-            _ => Location::Unanswered,
+            _ => ObjectLocation::Unanswered,
         }
     }
 }
 
 /// A token bucket that may run into debt, because one search of a large fleet costs more than the
 /// bucket holds.
-struct Budget {
+struct SearchRateLimit {
     /// When the searches so far will have been paid for.
     paid_at: Instant,
 }
 
-impl Budget {
+impl SearchRateLimit {
     fn new(now: Instant) -> Self {
         Self { paid_at: now }
     }
@@ -319,7 +319,7 @@ mod tests {
         // Ten seconds and the burst pay for 22,000 lookups, and one more search runs into debt.
         for (engines, expected) in [(2, 1_101), (40, 551), (10_000, 3)] {
             let began = Instant::now();
-            let mut budget = Budget::new(began);
+            let mut budget = SearchRateLimit::new(began);
 
             // A long pause saves no more than the burst.
             let mut now = began + Duration::from_secs(100);

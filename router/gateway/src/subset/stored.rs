@@ -19,7 +19,7 @@ use router_openai::{Refused, names_model, parse_body};
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::search::{Location, Query};
+use super::search::{ObjectLocation, StoredObjectQuery};
 use crate::admit::circles::VIA_HEADER;
 use crate::gateway::Gateway;
 use crate::request::EngineRequest;
@@ -73,7 +73,7 @@ pub(crate) struct StoredObjects {
 }
 
 /// Looks for the id in an answer that passes.
-pub(crate) struct IdTap {
+pub(crate) struct ObjectIdScanner {
     objects: Arc<StoredObjects>,
     conversation: Option<u64>,
     head: Vec<u8>,
@@ -81,30 +81,30 @@ pub(crate) struct IdTap {
 
 impl Gateway {
     /// Where the object is that the request's path or body names.
-    pub(crate) async fn locate_object(&self, request: &EngineRequest) -> Result<Location, Refused> {
+    pub(crate) async fn locate_object(&self, request: &EngineRequest) -> Result<ObjectLocation, Refused> {
         let Some((id, paths)) = named_object(request).await else {
-            return Ok(Location::Unknown);
+            return Ok(ObjectLocation::Unknown);
         };
 
         let snapshot = self.engines.current();
         if let Some(engine) = self.stored.known_engine(&id, &snapshot) {
-            return Ok(Location::At(engine));
+            return Ok(ObjectLocation::At(engine));
         }
 
         // A route such as `count_tokens` must not wait for the other gateways. Ids have digits.
         if paths.is_empty() && !id.bytes().any(|byte| byte.is_ascii_digit()) {
-            return Ok(Location::Unknown);
+            return Ok(ObjectLocation::Unknown);
         }
 
         // The futures are boxed because they are large, and few requests need them.
         if let Some(engine) = Box::pin(self.ask_other_gateways(&id, &snapshot)).await {
-            return Ok(Location::At(engine));
+            return Ok(ObjectLocation::At(engine));
         }
         if paths.is_empty() {
-            return Ok(Location::Unknown);
+            return Ok(ObjectLocation::Unknown);
         }
 
-        let query = Query {
+        let query = StoredObjectQuery {
             id,
             paths,
             key: request.headers.get(AUTHORIZATION).cloned(),
@@ -124,17 +124,17 @@ impl Gateway {
 
     async fn find_object(
         &self,
-        query: Query,
+        query: StoredObjectQuery,
         request: &EngineRequest,
         snapshot: &PoolSnapshot,
-    ) -> Result<Location, Refused> {
+    ) -> Result<ObjectLocation, Refused> {
         let stored = &self.stored;
         let conversation = stored.conversation_of(&request.headers);
 
         let likely = stored.likely_engines(conversation, snapshot);
         let mut location = self.search_among(&likely, &query).await;
 
-        if let Location::At(_) = location {
+        if let ObjectLocation::At(_) = location {
             stored.remember(&query, location);
         } else if let Some(remembered) = stored.remembered(&query, snapshot) {
             location = remembered;
@@ -144,7 +144,7 @@ impl Gateway {
             location = self.searches.search(query, client).await?;
         }
 
-        if let (Some(conversation), Location::At(engine)) = (conversation, location) {
+        if let (Some(conversation), ObjectLocation::At(engine)) = (conversation, location) {
             stored.note_conversation(conversation, engine);
         }
         Ok(location)
@@ -179,7 +179,7 @@ impl StoredObjects {
         method: &Method,
         path: &str,
         headers: &HeaderMap,
-    ) -> Option<IdTap> {
+    ) -> Option<ObjectIdScanner> {
         let may_create = path.ends_with("/responses")
             || path.ends_with("/generations")
             || (path.starts_with("/v1/") && !names_model(path));
@@ -187,7 +187,7 @@ impl StoredObjects {
             return None;
         }
 
-        Some(IdTap {
+        Some(ObjectIdScanner {
             objects: Arc::clone(self),
             conversation: self.conversation_of(headers),
             head: Vec::new(),
@@ -195,23 +195,23 @@ impl StoredObjects {
     }
 
     /// The result of a query, if no engine has to be asked for it.
-    pub(super) fn remembered(&self, query: &Query, snapshot: &PoolSnapshot) -> Option<Location> {
+    pub(super) fn remembered(&self, query: &StoredObjectQuery, snapshot: &PoolSnapshot) -> Option<ObjectLocation> {
         if let Some(engine) = self.known_engine(&query.id, snapshot) {
-            return Some(Location::At(engine));
+            return Some(ObjectLocation::At(engine));
         }
 
         let missed_at = self.misses.get(&self.hasher.hash_one(query))?;
-        (missed_at.elapsed() < MISS_TTL).then_some(Location::Nowhere)
+        (missed_at.elapsed() < MISS_TTL).then_some(ObjectLocation::Nowhere)
     }
 
-    pub(super) fn remember(&self, query: &Query, location: Location) {
+    pub(super) fn remember(&self, query: &StoredObjectQuery, location: ObjectLocation) {
         match location {
-            Location::At(engine) => self.engines.insert(query.id.clone(), engine),
-            Location::Nowhere => {
+            ObjectLocation::At(engine) => self.engines.insert(query.id.clone(), engine),
+            ObjectLocation::Nowhere => {
                 let query = self.hasher.hash_one(query);
                 self.misses.insert(query, Instant::now());
             }
-            Location::Unanswered | Location::Unknown => {}
+            ObjectLocation::Unanswered | ObjectLocation::Unknown => {}
         }
     }
 
@@ -256,7 +256,7 @@ impl StoredObjects {
     }
 }
 
-impl IdTap {
+impl ObjectIdScanner {
     /// Returns whether the tap needs more data.
     pub(crate) fn feed(&mut self, data: &[u8], engine: EngineId) -> bool {
         let kept_bytes = data.len().min(HEAD_BYTES - self.head.len());

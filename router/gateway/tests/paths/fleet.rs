@@ -57,11 +57,11 @@ impl EngineSpec {
         ([127, 1, 0, self.id as u8 + 1], 8000).into()
     }
 
-    /// Whether this engine can get a prompt's KV cache from `helper`.
-    pub(crate) fn reads_from(&self, helper: &Self) -> bool {
-        let is_pair = self.role == Role::Decode && helper.role == Role::Prefill;
-        let is_fetch = helper.is_p2p_source() && helper.id != self.id;
-        self.cluster == helper.cluster && self.model == helper.model && (is_pair || is_fetch)
+    /// Whether this engine can get a prompt's KV cache from `kv_source`.
+    pub(crate) fn reads_from(&self, kv_source: &Self) -> bool {
+        let is_pair = self.role == Role::Decode && kv_source.role == Role::Prefill;
+        let is_fetch = kv_source.is_p2p_source() && kv_source.id != self.id;
+        self.cluster == kv_source.cluster && self.model == kv_source.model && (is_pair || is_fetch)
     }
 
     pub(crate) fn is_p2p_source(&self) -> bool {

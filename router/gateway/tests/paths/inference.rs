@@ -54,7 +54,7 @@ impl<'a> Inference<'a> {
         let host = hosts
             .into_iter()
             .find_map(|host| host.as_str()?.parse().ok());
-        let helper = world
+        let kv_source = world
             .scenario
             .fleet
             .engines
@@ -71,7 +71,7 @@ impl<'a> Inference<'a> {
                 .crossings
                 .iter()
                 .rposition(|crossing| crossing.cluster == engine.spec.cluster),
-            helper: helper.filter(|helper| *helper != engine.spec.id),
+            kv_source: kv_source.filter(|kv_source| *kv_source != engine.spec.id),
             transfer: transfers.into_iter().find_map(Value::as_u64),
             is_duplicate: has_clients_rid(&body, &trace.request) && rid_free_at > Some(world.now()),
         };
@@ -90,8 +90,8 @@ impl<'a> Inference<'a> {
 
     /// `None` if the connection ends.
     pub(crate) async fn serve(&self, stream: &mut DuplexStream) -> Option<()> {
-        match self.visit.helper {
-            Some(helper) => self.log(&format!("is asked, and is to read from Engine({helper})")),
+        match self.visit.kv_source {
+            Some(kv_source) => self.log(&format!("is asked, and is to read from Engine({kv_source})")),
             None => self.log("is asked"),
         }
         self.keep_rid_until(Duration::MAX);
@@ -207,7 +207,7 @@ impl<'a> Inference<'a> {
             return Err(503);
         }
 
-        let cached_tokens = match (self.visit.helper, self.visit.transfer) {
+        let cached_tokens = match (self.visit.kv_source, self.visit.transfer) {
             (None, None) => 0,
             (None, Some(room)) => return self.prefill_in_room(room).await,
             (Some(prefill), Some(room)) if engine.spec.setup.is_sglang() => {
@@ -291,7 +291,7 @@ impl<'a> Inference<'a> {
         }
     }
 
-    fn is_refused_by(&self, helper: usize) -> bool {
+    fn is_refused_by(&self, kv_source: usize) -> bool {
         let reader = self.engine.spec;
         let refusing = [
             FaultKind::Dead,
@@ -299,13 +299,13 @@ impl<'a> Inference<'a> {
             FaultKind::FetchBringsNothing,
         ];
 
-        !reader.reads_from(&self.world.scenario.fleet.engines[helper])
+        !reader.reads_from(&self.world.scenario.fleet.engines[kv_source])
             || self
                 .world
-                .has(Part::Pair(helper, reader.id), FaultKind::RefusedHandshake)
+                .has(Part::Pair(kv_source, reader.id), FaultKind::RefusedHandshake)
             || refusing
                 .into_iter()
-                .any(|kind| self.world.has(Part::Engine(helper), kind))
+                .any(|kind| self.world.has(Part::Engine(kv_source), kind))
     }
 
     fn served_body(&self, cached_tokens: u32) -> Value {

@@ -73,7 +73,7 @@ fn is_past_first_event(trace: &Trace) -> bool {
         ClientResult::FailsAfterHead | ClientResult::HangsAfterHead
     );
     let is_plain_vllm = |visit: &Visit| {
-        visit.engine.cluster == HOME && !visit.engine.setup.is_sglang() && visit.helper.is_none()
+        visit.engine.cluster == HOME && !visit.engine.setup.is_sglang() && visit.kv_source.is_none()
     };
     let has_opening = trace.request.api == Api::Responses;
     let has_event = has_head && trace.request.is_streamed && has_opening;
@@ -150,7 +150,7 @@ pub(crate) fn faults_during<'a>(
     })
 }
 
-/// A vLLM needs no helper, so it is a path by itself.
+/// A vLLM needs no KV source, so it is a path by itself.
 fn all_paths(fleet: &Fleet, model: &str) -> Vec<Path> {
     let mut paths = Vec::new();
     for engine in &fleet.engines {
@@ -160,11 +160,11 @@ fn all_paths(fleet: &Fleet, model: &str) -> Vec<Path> {
 
         for link in 0..fleet.clusters[engine.cluster].links {
             if engine.setup == Setup::SglangDisaggregated {
-                let helpers = fleet
+                let kv_sources = fleet
                     .engines
                     .iter()
-                    .filter(|helper| engine.reads_from(helper));
-                paths.extend(helpers.map(|helper| path_to(engine, Some(helper.id), link)));
+                    .filter(|kv_source| engine.reads_from(kv_source));
+                paths.extend(kv_sources.map(|kv_source| path_to(engine, Some(kv_source.id), link)));
             } else {
                 paths.push(path_to(engine, None, link));
             }
@@ -189,7 +189,7 @@ pub(crate) fn tried_paths(trace: &Trace) -> Vec<Path> {
         let link = visit
             .crossing
             .map_or(0, |position| trace.crossings[position].link);
-        paths.insert(path_to(&visit.engine, visit.helper, link));
+        paths.insert(path_to(&visit.engine, visit.kv_source, link));
     }
 
     // A crossing, a prefill and the plain body after a transfer are steps of a longer path. A fetch
@@ -197,7 +197,7 @@ pub(crate) fn tried_paths(trace: &Trace) -> Vec<Path> {
     let is_try_at_source = |path: &Path, longer: &Path| {
         let at_p2p = |visit: &&Visit| visit.engine.setup == Setup::VllmP2p;
         trace.visits.iter().filter(at_p2p).any(|reader| {
-            reader.helper.is_some_and(|source| {
+            reader.kv_source.is_some_and(|source| {
                 path.contains(&Part::Engine(source))
                     && longer.contains(&Part::Pair(source, reader.engine.id))
             })
@@ -215,11 +215,11 @@ pub(crate) fn tried_paths(trace: &Trace) -> Vec<Path> {
         .collect()
 }
 
-fn path_to(engine: &EngineSpec, helper: Option<usize>, link: usize) -> Path {
+fn path_to(engine: &EngineSpec, kv_source: Option<usize>, link: usize) -> Path {
     let mut path = path_to_cluster(engine.cluster, link);
     path.insert(Part::Engine(engine.id));
-    if let Some(helper) = helper {
-        path.extend([Part::Engine(helper), Part::Pair(helper, engine.id)]);
+    if let Some(kv_source) = kv_source {
+        path.extend([Part::Engine(kv_source), Part::Pair(kv_source, engine.id)]);
     }
     path
 }

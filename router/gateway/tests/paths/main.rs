@@ -71,7 +71,7 @@ fn without_faults_all_is_served_and_every_kind_of_path_is_taken() {
     }
 
     assert!(visits.iter().any(|visit| visit.crossing.is_some()));
-    visits.retain(|visit| visit.helper.is_some());
+    visits.retain(|visit| visit.kv_source.is_some());
     for setup in [
         Setup::VllmDisaggregated,
         Setup::VllmP2p,

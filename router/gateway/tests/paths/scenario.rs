@@ -172,15 +172,15 @@ fn faults_of_setup(engine: &EngineSpec, fleet: &Fleet) -> Vec<(FaultKind, Part)>
             .then_some(FaultKind::FetchBringsNothing),
     };
 
-    let helpers = fleet
+    let kv_sources = fleet
         .engines
         .iter()
-        .filter(|helper| engine.reads_from(helper));
-    helpers
-        .map(|helper| {
+        .filter(|kv_source| engine.reads_from(kv_source));
+    kv_sources
+        .map(|kv_source| {
             (
                 FaultKind::RefusedHandshake,
-                Part::Pair(helper.id, engine.id),
+                Part::Pair(kv_source.id, engine.id),
             )
         })
         .chain(own.map(|kind| (kind, Part::Engine(engine.id))))

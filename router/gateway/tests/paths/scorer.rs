@@ -24,7 +24,7 @@ impl FixedScorer {
         let sources = fleet
             .engines_of(cluster)
             .filter(|engine| engine.is_p2p_source());
-        let rows = sources.map(|source| v1::EndpointScore {
+        let scores = sources.map(|source| v1::EndpointScore {
             cluster: "default".to_owned(),
             address: source.address().to_string(),
             matched_blocks: HELD_TOKENS / BLOCK_TOKENS,
@@ -38,7 +38,7 @@ impl FixedScorer {
 
         let answer = v1::ScoreResponse {
             prompt_tokens: PROMPT_TOKENS,
-            endpoints: rows.collect(),
+            endpoints: scores.collect(),
             unlisted_blocks: Some(0),
             ..Default::default()
         };

@@ -31,7 +31,7 @@ pub(crate) struct Visit {
     /// The position of the crossing that led here.
     pub(crate) crossing: Option<usize>,
     /// The prefill engine or P2P source from which the engine is to read.
-    pub(crate) helper: Option<usize>,
+    pub(crate) kv_source: Option<usize>,
     /// SGLang's bootstrap room, or the block of vLLM's KV transfer.
     pub(crate) transfer: Option<u64>,
     /// SGLang still had a request with this `rid`.

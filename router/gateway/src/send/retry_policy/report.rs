@@ -1,14 +1,14 @@
-//! How an attempt has ended, and what that means whatever the other attempts did.
+//! Classifies the result of one attempt for the retry policy, without regard to the request's other attempts.
 
 use std::time::Duration;
 
 use router_monitor::{Outcome, PathFault};
 
-use super::{BLAMELESS, Verdict};
+use super::{BLAMELESS, AttemptVerdict};
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Report {
-    pub(crate) side: Side,
+pub(crate) struct AttemptReport {
+    pub(crate) side: PathSide,
     /// That side was sent a data-parallel rank.
     pub(crate) named_rank: bool,
     pub(crate) result: Result<Reply, Failure>,
@@ -16,9 +16,9 @@ pub(crate) struct Report {
 
 /// The part of a path that has ended its attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum PathSide {
     Engine,
-    Helper,
+    KvSource,
     /// The request has waited at a pair, and nothing shows for which of the two.
     Both,
 }
@@ -31,11 +31,11 @@ pub(crate) struct Reply {
     pub(crate) is_busy: bool,
     /// The engine was sent the gateway's key, and not the client's.
     pub(crate) had_gateway_key: bool,
-    pub(crate) origin: Origin,
+    pub(crate) origin: ReplyOrigin,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum ReplyOrigin {
     Engine,
     /// An endpoint that is another gateway. Release 0.2.0 answers as an engine does.
     ChainedGateway {
@@ -64,7 +64,7 @@ pub(crate) enum Failure {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Meaning {
+pub(super) enum AttemptResultKind {
     /// A success, or a refusal that every engine would give.
     Final,
     /// Another engine may have the model, the route or a longer context.
@@ -77,54 +77,54 @@ pub(super) enum Meaning {
     NoAnswer(Failure),
 }
 
-impl Report {
-    pub(super) fn meaning(self, names_model: bool) -> Meaning {
+impl AttemptReport {
+    pub(super) fn meaning(self, names_model: bool) -> AttemptResultKind {
         let reply = match self.result {
             Ok(reply) => reply,
-            Err(failure) => return Meaning::NoAnswer(failure),
+            Err(failure) => return AttemptResultKind::NoAnswer(failure),
         };
 
         match reply.status {
             401 if reply.had_gateway_key && (names_model || self.went_to_peer()) => {
-                Meaning::KeyRefused
+                AttemptResultKind::KeyRefused
             }
-            _ if reply.is_declined(names_model) => Meaning::Declined,
-            _ if reply.is_busy => Meaning::Busy,
-            status @ 500.. if names_model || status == 503 => Meaning::Failed(status),
-            status @ (400 | 404 | 405) if names_model => Meaning::NotHere(status),
-            _ => Meaning::Final,
+            _ if reply.is_declined(names_model) => AttemptResultKind::Declined,
+            _ if reply.is_busy => AttemptResultKind::Busy,
+            status @ 500.. if names_model || status == 503 => AttemptResultKind::Failed(status),
+            status @ (400 | 404 | 405) if names_model => AttemptResultKind::NotHere(status),
+            _ => AttemptResultKind::Final,
         }
     }
 
-    pub(super) fn engines_reached(self, meaning: Meaning) -> usize {
+    pub(super) fn engines_reached(self, meaning: AttemptResultKind) -> usize {
         match (meaning, self.origin()) {
             (
                 _,
-                Some(Origin::Peer {
+                Some(ReplyOrigin::Peer {
                     reached: Some(reached),
                 }),
             ) => reached,
-            (_, Some(Origin::ChainedGateway { reached })) => reached.max(1),
+            (_, Some(ReplyOrigin::ChainedGateway { reached })) => reached.max(1),
             // An older peer has used all its attempts, and at most one was kept from it.
-            (Meaning::Failed(status), Some(Origin::Peer { .. })) if status != 503 => 2,
-            (Meaning::NoAnswer(Failure::Unreachable | Failure::TransferWithdrawn), _)
-            | (Meaning::Declined, _) => 0,
+            (AttemptResultKind::Failed(status), Some(ReplyOrigin::Peer { .. })) if status != 503 => 2,
+            (AttemptResultKind::NoAnswer(Failure::Unreachable | Failure::TransferWithdrawn), _)
+            | (AttemptResultKind::Declined, _) => 0,
             _ => 1,
         }
     }
 
     pub(super) fn is_from_peer(self) -> bool {
-        matches!(self.origin(), Some(Origin::Peer { .. }))
+        matches!(self.origin(), Some(ReplyOrigin::Peer { .. }))
     }
 
     pub(super) fn went_to_peer(self) -> bool {
-        matches!(self.origin(), Some(Origin::Peer { .. } | Origin::Proxy))
+        matches!(self.origin(), Some(ReplyOrigin::Peer { .. } | ReplyOrigin::Proxy))
     }
 
-    /// Whether [`Meaning::NotHere`] holds for the whole path. Both engines of a pair answer 400 to a
+    /// Whether [`AttemptResultKind::NotHere`] holds for the whole path. Both engines of a pair answer 400 to a
     /// long prompt, whereas a model may be missing at the prefill engine alone.
     pub(super) fn is_refused_by_path(self) -> bool {
-        self.side == Side::Engine || self.status() == Ok(400)
+        self.side == PathSide::Engine || self.status() == Ok(400)
     }
 
     pub(super) fn may_be_about_rank(self) -> bool {
@@ -140,11 +140,11 @@ impl Report {
         )
     }
 
-    pub(super) fn verdict_on_transfer(self) -> Verdict {
+    pub(super) fn verdict_on_transfer(self) -> AttemptVerdict {
         match self.status() {
-            Ok(status) => Verdict::PathSuspect(PathFault::Status(status)),
+            Ok(status) => AttemptVerdict::PathSuspect(PathFault::Status(status)),
             Err(Failure::TransferWithdrawn) => BLAMELESS,
-            Err(_) => Verdict::PathSuspect(PathFault::NoAnswer),
+            Err(_) => AttemptVerdict::PathSuspect(PathFault::NoAnswer),
         }
     }
 
@@ -152,7 +152,7 @@ impl Report {
         self.result.map(|reply| reply.status)
     }
 
-    fn origin(self) -> Option<Origin> {
+    fn origin(self) -> Option<ReplyOrigin> {
         self.result.ok().map(|reply| reply.origin)
     }
 }
@@ -161,16 +161,16 @@ impl Reply {
     fn is_declined(self, names_model: bool) -> bool {
         let is_about_settings = matches!(self.status, 401 | 403 | 413 | 414 | 431);
         match self.origin {
-            Origin::Engine | Origin::ChainedGateway { .. } => false,
-            Origin::Proxy => is_about_settings || (names_model && matches!(self.status, 300..500)),
-            Origin::Peer { reached } => {
+            ReplyOrigin::Engine | ReplyOrigin::ChainedGateway { .. } => false,
+            ReplyOrigin::Proxy => is_about_settings || (names_model && matches!(self.status, 300..500)),
+            ReplyOrigin::Peer { reached } => {
                 is_about_settings || (reached == Some(0) && self.status >= 400)
             }
         }
     }
 }
 
-impl Meaning {
+impl AttemptResultKind {
     /// Whether the request may have crashed or blocked the engine. With 503, an engine has not taken it.
     pub(super) fn may_have_harmed(self) -> bool {
         match self {
@@ -180,23 +180,23 @@ impl Meaning {
         }
     }
 
-    pub(super) fn verdict_on_engine(self) -> Verdict {
+    pub(super) fn verdict_on_engine(self) -> AttemptVerdict {
         match self {
-            Self::Busy => Verdict::Ended(Outcome::Busy),
-            Self::Failed(_) | Self::KeyRefused | Self::NoAnswer(Failure::Cut) => Verdict::Suspect,
-            Self::NoAnswer(Failure::Unreachable) => Verdict::Ended(Outcome::Unreachable),
+            Self::Busy => AttemptVerdict::Ended(Outcome::Busy),
+            Self::Failed(_) | Self::KeyRefused | Self::NoAnswer(Failure::Cut) => AttemptVerdict::Suspect,
+            Self::NoAnswer(Failure::Unreachable) => AttemptVerdict::Ended(Outcome::Unreachable),
             Self::NoAnswer(Failure::TimedOut | Failure::Silent(_)) => {
-                Verdict::Ended(Outcome::Abandoned)
+                AttemptVerdict::Ended(Outcome::Abandoned)
             }
             _ => BLAMELESS,
         }
     }
 
     /// A peer's other models may work.
-    pub(super) fn verdict_on_peer(self) -> Verdict {
+    pub(super) fn verdict_on_peer(self) -> AttemptVerdict {
         match self {
-            Self::Failed(status) => Verdict::PathSuspect(PathFault::Status(status)),
-            Self::KeyRefused => Verdict::PathSuspect(PathFault::Status(401)),
+            Self::Failed(status) => AttemptVerdict::PathSuspect(PathFault::Status(status)),
+            Self::KeyRefused => AttemptVerdict::PathSuspect(PathFault::Status(401)),
             _ => BLAMELESS,
         }
     }

@@ -19,35 +19,35 @@ impl Destination for char {
 }
 
 /// `a` is an engine, `a=p` SGLang's pair, and `a<p` vLLM's. A path that ends in `!` is avoided.
-fn candidate(word: &str) -> (AttemptPath<char>, Standing) {
+fn candidate(word: &str) -> (AttemptPath<char>, PathStatus) {
     let letters = Vec::from_iter(word.chars());
-    let helper = match letters.get(1) {
-        Some('=') => Some((Help::NeededPrefill, letters[2])),
-        Some('<') => Some((Help::Prefill, letters[2])),
+    let kv_source = match letters.get(1) {
+        Some('=') => Some((KvSourceKind::NeededPrefill, letters[2])),
+        Some('<') => Some((KvSourceKind::Prefill, letters[2])),
         _ => None,
     };
-    let standing = if word.ends_with('!') {
-        Standing::Avoided
+    let path_status = if word.ends_with('!') {
+        PathStatus::Avoided
     } else {
-        Standing::Good
+        PathStatus::Good
     };
 
     let engine = letters[0];
-    (AttemptPath { engine, helper }, standing)
+    (AttemptPath { engine, kv_source }, path_status)
 }
 
-/// A result may begin with `helper:` or `both:`. A status may be followed by `key` for the gateway's
+/// A result may begin with `kv_source:` or `both:`. A status may be followed by `key` for the gateway's
 /// key, by `busy`, by `proxy`, or by `/` and the engines that a peer has reached.
-fn report(word: &str, current: &AttemptPlan<char>) -> Report {
+fn report(word: &str, current: &AttemptPlan<char>) -> AttemptReport {
     let (side, word) = match word.split_once(':') {
-        Some(("helper", rest)) => (Side::Helper, rest),
-        Some((_, rest)) => (Side::Both, rest),
-        None => (Side::Engine, word),
+        Some(("kv_source", rest)) => (PathSide::KvSource, rest),
+        Some((_, rest)) => (PathSide::Both, rest),
+        None => (PathSide::Engine, word),
     };
     let origin = match current.path.engine.cluster() {
-        None => Origin::Engine,
-        Some(_) if word.contains("proxy") => Origin::Proxy,
-        Some(_) => Origin::Peer {
+        None => ReplyOrigin::Engine,
+        Some(_) if word.contains("proxy") => ReplyOrigin::Proxy,
+        Some(_) => ReplyOrigin::Peer {
             reached: word
                 .split_once('/')
                 .map(|(_, count)| count.parse().unwrap()),
@@ -67,9 +67,9 @@ fn report(word: &str, current: &AttemptPlan<char>) -> Report {
             origin,
         }),
     };
-    Report {
+    AttemptReport {
         side,
-        named_rank: current.names_rank && side == Side::Engine,
+        named_rank: current.names_rank && side == PathSide::Engine,
         result,
     }
 }
@@ -92,17 +92,17 @@ fn play(request: RequestFacts, candidates: &str, results: &str) -> String {
             kept = word;
         }
         match step.verdict {
-            Verdict::Open | BLAMELESS => {}
-            Verdict::Ended(outcome) => seen.push(format!("{outcome:?}")),
-            Verdict::Suspect => seen.push("Suspect".to_owned()),
-            Verdict::PathSuspect(_) => seen.push("PathSuspect".to_owned()),
+            AttemptVerdict::Open | BLAMELESS => {}
+            AttemptVerdict::Ended(outcome) => seen.push(format!("{outcome:?}")),
+            AttemptVerdict::Suspect => seen.push("Suspect".to_owned()),
+            AttemptVerdict::PathSuspect(_) => seen.push("PathSuspect".to_owned()),
         }
 
         next_path = match step.next {
-            Next::RepeatWithoutRank => Some(current.path),
-            Next::RepeatWithoutHelper => Some(AttemptPath::plain(current.path.engine)),
-            Next::OtherPath | Next::BetterEngine(_) => retry_policy.choose(candidates()),
-            Next::End => None,
+            RetryAction::RepeatWithoutRank => Some(current.path),
+            RetryAction::RepeatWithoutKvSource => Some(AttemptPath::plain(current.path.engine)),
+            RetryAction::OtherPath | RetryAction::BetterEngine(_) => retry_policy.choose(candidates()),
+            RetryAction::End => None,
         };
     }
 
@@ -159,7 +159,7 @@ fn retry_rules_depend_on_the_kind_of_request_and_earlier_attempts() {
 
     check(RequestFacts { reached_elsewhere: 9, ..CHAT }, &[
         ("a b", "cut", "a Suspect -> NoAnswer"),
-        ("a<p a<q a b", "helper:500 500", "ap Suspect a Suspect -> 500"),
+        ("a<p a<q a b", "kv_source:500 500", "ap Suspect a Suspect -> 500"),
     ]);
 }
 
@@ -202,16 +202,16 @@ fn sglang_retry_replaces_the_suspect_engines_of_the_pair() {
     check(CHAT, &[
         (ALL, "500 200", "ap PathSuspect bq -> 200"),
         (ALL, "both:timeout 200", "ap PathSuspect bq -> 200"),
-        (ALL, "helper:unreachable 200", "ap Unreachable aq -> 200"),
+        (ALL, "kv_source:unreachable 200", "ap Unreachable aq -> 200"),
         (ALL, "429 200", "ap Busy bp -> 200"),
-        (ALL, "helper:500 500 200", "ap PathSuspect bq PathSuspect aq -> 200"),
-        (ALL, "500 helper:500 200", "ap PathSuspect bq PathSuspect bp -> 200"),
-        ("a=p", "helper:400", "ap -> helper:400"),
-        (ALL, "helper:404 200", "ap aq -> 200"),
+        (ALL, "kv_source:500 500 200", "ap PathSuspect bq PathSuspect aq -> 200"),
+        (ALL, "500 kv_source:500 200", "ap PathSuspect bq PathSuspect bp -> 200"),
+        ("a=p", "kv_source:400", "ap -> kv_source:400"),
+        (ALL, "kv_source:404 200", "ap aq -> 200"),
         ("a=p a=q", "500 200", "ap PathSuspect aq -> 200"),
         ("a=p a=q! b=p b=q!", "500 200", "ap PathSuspect bp -> 200"),
-        ("a=p b=p", "helper:cut", "ap Suspect -> NoPrefill"),
-        ("a=p b=p X", "helper:cut 200/1", "ap Suspect X -> 200/1"),
+        ("a=p b=p", "kv_source:cut", "ap Suspect -> NoPrefill"),
+        ("a=p b=p X", "kv_source:cut 200/1", "ap Suspect X -> 200/1"),
     ]);
 }
 
@@ -224,8 +224,8 @@ fn vllm_gets_the_plain_body_after_a_failed_transfer() {
         (ALL, "withdrawn 200", "ap a -> 200"),
         (ALL, "503 200", "ap Suspect b -> 200"),
         (ALL, "cut unreachable cut cut", "ap PathSuspect a Unreachable b Suspect c Suspect -> NoAnswer"),
-        (ALL, "helper:400 200", "ap a -> 200"),
-        (ALL, "helper:429 200", "ap Busy aq -> 200"),
-        (ALL, "helper:cut helper:cut cut", "ap Suspect aq Suspect a Suspect -> NoAnswer"),
+        (ALL, "kv_source:400 200", "ap a -> 200"),
+        (ALL, "kv_source:429 200", "ap Busy aq -> 200"),
+        (ALL, "kv_source:cut kv_source:cut cut", "ap Suspect aq Suspect a Suspect -> NoAnswer"),
     ]);
 }

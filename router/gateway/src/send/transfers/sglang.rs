@@ -5,14 +5,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use router_decision::{Prefill, RANK_HEADER, RequestEvent, Transfers};
+use router_decision::{Prefill, RANK_HEADER, RequestEvent, KvTransferPlan};
 use router_monitor::PairWait;
 use router_openai::TransferBodies;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{TRANSFER_STEP_MAX, WATCH_INTERVAL, until_first_token, with_prefill_half};
 use crate::send::connection::EngineError;
-use crate::send::retry_policy::Side;
+use crate::send::retry_policy::PathSide;
 use crate::send::upstream::EngineAnswer;
 use crate::send::{EngineAttemptPlan, EnginePath, FinishedAttempt, Sender};
 
@@ -23,7 +23,7 @@ impl Sender<'_> {
     pub(super) async fn prefill_at_sglang(
         &mut self,
         current: &EngineAttemptPlan,
-        transfers: &mut Transfers,
+        transfers: &mut KvTransferPlan,
         mut prefill: Prefill,
         bodies: &TransferBodies,
     ) -> FinishedAttempt {
@@ -55,13 +55,13 @@ impl Sender<'_> {
                 biased;
                 prefilled = &mut prefilled => match prefilled {
                     Ok(answer) => break Some(answer),
-                    Err(answered) => (Side::Helper, *answered),
+                    Err(answered) => (PathSide::KvSource, *answered),
                 },
-                decoded = &mut decoded, if early_answer.is_none() => (Side::Engine, decoded),
+                decoded = &mut decoded, if early_answer.is_none() => (PathSide::Engine, decoded),
                 side = self.until_pair_is_lost(path, &mut wait) => (side, Err(EngineError::TimedOut)),
             };
 
-            if side != Side::Engine || !answered.as_ref().is_ok_and(EngineAnswer::is_success) {
+            if side != PathSide::Engine || !answered.as_ref().is_ok_and(EngineAnswer::is_success) {
                 transfers.prefill = Some(prefill);
                 let attempt = wait.failed_at(path.part(side));
                 return FinishedAttempt {
@@ -100,7 +100,7 @@ impl Sender<'_> {
     }
 
     /// Completes when one of the two is down, or when the request has timed out and can go elsewhere.
-    async fn until_pair_is_lost(&self, path: &EnginePath, wait: &mut PairWait) -> Side {
+    async fn until_pair_is_lost(&self, path: &EnginePath, wait: &mut PairWait) -> PathSide {
         // A connection that does not open must say so itself, because then the attempt does not count.
         sleep(self.gateway.settings.connect_timeout).await;
 
@@ -108,23 +108,23 @@ impl Sender<'_> {
             sleep(WATCH_INTERVAL).await;
 
             if !path.engine.answers() {
-                return Side::Engine;
+                return PathSide::Engine;
             }
-            if path.part(Side::Helper).is_down() {
-                return Side::Helper;
+            if path.part(PathSide::KvSource).is_down() {
+                return PathSide::KvSource;
             }
 
             if let Some(stalled) = wait.stalled_engine()
                 && self.can_leave(stalled)
             {
                 return if *stalled == path.engine {
-                    Side::Engine
+                    PathSide::Engine
                 } else {
-                    Side::Helper
+                    PathSide::KvSource
                 };
             }
             if wait.is_stuck() && path.parts().any(|engine| self.can_leave(engine)) {
-                return Side::Both;
+                return PathSide::Both;
             }
         }
     }

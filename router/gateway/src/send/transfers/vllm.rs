@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use router_decision::{P2pSource, PREFILL_HEADER, Prefill, RequestEvent, Transfers};
+use router_decision::{P2pSource, PREFILL_HEADER, Prefill, RequestEvent, KvTransferPlan};
 use router_monitor::{Engine, Outcome, Path, PathFault};
 use router_openai::{End, ResponseTap, TransferBodies, TransferId};
 use tokio::time::{Instant, timeout};
@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use super::{TRANSFER_STEP_MAX, until_first_token, watched, with_prefill_half};
 use crate::send::aborted::mark_abort_as_unavailable;
 use crate::send::connection::EngineError;
-use crate::send::retry_policy::{Help, Side};
+use crate::send::retry_policy::{KvSourceKind, PathSide};
 use crate::send::{Answered, EngineAttemptPlan, FinishedAttempt, Sender};
 
 /// An unstreamed answer does not show the end of its transfer. vLLM counts the request as waiting
@@ -32,7 +32,7 @@ impl Sender<'_> {
     pub(super) async fn fetch_at_vllm(
         &mut self,
         current: &EngineAttemptPlan,
-        transfers: &mut Transfers,
+        transfers: &mut KvTransferPlan,
         bodies: &TransferBodies,
     ) -> FinishedAttempt {
         let Some(source) = transfers.source.take() else {
@@ -47,7 +47,7 @@ impl Sender<'_> {
     pub(super) async fn prefill_at_vllm(
         &mut self,
         current: &EngineAttemptPlan,
-        transfers: &mut Transfers,
+        transfers: &mut KvTransferPlan,
         mut prefill: Prefill,
         bodies: &TransferBodies,
     ) -> FinishedAttempt {
@@ -158,21 +158,21 @@ impl Sender<'_> {
             engine.missed_prefill();
         }
         Err(Box::new(FinishedAttempt {
-            side: Side::Helper,
+            side: PathSide::KvSource,
             answered,
             attempt: Some(attempt),
         }))
     }
 
-    /// Sends a body that names the path's helper, and waits for as long as the transfer can succeed.
+    /// Sends a body that names the path's KV source, and waits for as long as the transfer can succeed.
     async fn send_transfer(
         &self,
         current: &EngineAttemptPlan,
         body: Bytes,
-        transfers: &mut Transfers,
+        transfers: &mut KvTransferPlan,
     ) -> Answered {
         let engine = &current.path.engine;
-        let helper = current.path.part(Side::Helper);
+        let kv_source = current.path.part(PathSide::KvSource);
         let settings = &self.gateway.settings;
         let is_streamed = transfers.is_streamed;
         if engine.is_down() {
@@ -203,8 +203,8 @@ impl Sender<'_> {
         };
 
         // A prefill engine that leaves the pool still serves its transfers, or refuses at once.
-        let is_fetch = matches!(current.path.helper, Some((Help::P2pSource, _)));
-        let is_helper_lost = || helper.is_down() || (is_fetch && self.is_gone(helper));
+        let is_fetch = matches!(current.path.kv_source, Some((KvSourceKind::P2pSource, _)));
+        let is_kv_source_lost = || kv_source.is_down() || (is_fetch && self.is_gone(kv_source));
         let sent_at = Instant::now();
         let stands_still = || engine.time_without_work().min(sent_at.elapsed()) >= patience;
 
@@ -215,15 +215,15 @@ impl Sender<'_> {
                 // The request stops counting at the prefill engine, whose drain need not wait for it.
                 transfers.prefill = None;
             }
-            (may_be_transferring && is_helper_lost()) || engine.is_down() || stands_still()
+            (may_be_transferring && is_kv_source_lost()) || engine.is_down() || stands_still()
         };
         if let Some(answered) = watched(answered, is_lost).await {
             return answered;
         }
 
-        // An engine that computes a long step or prepares media shows no work either.
+        // An engine that computes a long step or prepares multimodal items shows no work either.
         let is_idle = engine.load().is_some_and(|sample| sample.load.running == 0);
-        if stands_still() && is_idle && !transfers.has_media {
+        if stands_still() && is_idle && !transfers.is_multimodal {
             Err(EngineError::TimedOut)
         } else {
             Err(EngineError::TransferWithdrawn(
@@ -233,8 +233,8 @@ impl Sender<'_> {
     }
 
     /// A P2P source that has left the pool is not monitored, so its end would go unnoticed.
-    fn is_gone(&self, helper: &Engine) -> bool {
-        helper.is_down() || self.gateway.engines.current().get(helper.id).is_none()
+    fn is_gone(&self, kv_source: &Engine) -> bool {
+        kv_source.is_down() || self.gateway.engines.current().get(kv_source.id).is_none()
     }
 }
 
