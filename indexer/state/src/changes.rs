@@ -15,13 +15,13 @@
 use proto_model::{Change, EngineHash, KeySpace, Medium, Message, Trust, marker_hash};
 use smallvec::SmallVec;
 
-use crate::parked::ParkedCopy;
+use crate::parked::ParkedBlockCopy;
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::routes::MEDIUM;
 use crate::table::PREFETCHED_BLOCKS;
 
 /// One publisher while the messages of one command are applied to it.
-pub(crate) struct Changes<'a, 'c> {
+pub(crate) struct ChangeApplier<'a, 'c> {
     pub(crate) state: &'a mut PublisherState,
     pub(crate) context: &'a mut ApplyContext<'c>,
     /// The command's spaces, and their indexes in the publisher's list once looked up.
@@ -33,14 +33,14 @@ pub(crate) struct Changes<'a, 'c> {
 
 /// Where copies are removed, and why.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Removal {
+pub(crate) struct RemovalTarget {
     pub(crate) medium: Medium,
     pub(crate) group: u16,
     /// False if the next change stores the same copies again.
     pub(crate) is_eviction: bool,
 }
 
-impl<'a, 'c> Changes<'a, 'c> {
+impl<'a, 'c> ChangeApplier<'a, 'c> {
     pub(crate) fn new(
         state: &'a mut PublisherState,
         context: &'a mut ApplyContext<'c>,
@@ -59,14 +59,14 @@ impl<'a, 'c> Changes<'a, 'c> {
     /// Applies a message that is next in order, and moves the cursor.
     pub(crate) fn message(&mut self, message: &Message) {
         self.state.position.advance(message);
-        self.state.healing.note_message();
+        self.state.learning.note_message();
         self.are_all_spaces_used = false;
         self.learn_layout(&message.changes);
 
         for (index, change) in message.changes.iter().enumerate() {
             self.change(change, message.changes.get(index + 1));
         }
-        self.state.advance_rounds(self.context);
+        self.state.advance_revalidations(self.context);
     }
 
     /// Begins the incarnation that the message reveals.
@@ -98,7 +98,7 @@ impl<'a, 'c> Changes<'a, 'c> {
                 medium,
                 group,
                 hashes,
-            } => self.removed(hashes, Removal::of(hashes, *medium, *group, next)),
+            } => self.removed(hashes, RemovalTarget::of(hashes, *medium, *group, next)),
             Change::Cleared { medium: None } => {
                 self.state.empty(self.context);
                 // The cache is known to be empty, so earlier losses do not matter.
@@ -115,7 +115,7 @@ impl<'a, 'c> Changes<'a, 'c> {
         }
     }
 
-    fn removed(&mut self, hashes: &[EngineHash], removal: Removal) {
+    fn removed(&mut self, hashes: &[EngineHash], removal: RemovalTarget) {
         self.context.deltas.reserve(hashes.len());
         if self.state.groups.index(removal.group).is_some() {
             return self.remove_copies(hashes, removal);
@@ -129,9 +129,9 @@ impl<'a, 'c> Changes<'a, 'c> {
         self.remove_copies(&markers, removal);
     }
 
-    fn remove_copies(&mut self, evicted: &[EngineHash], removal: Removal) {
-        let Removal { medium, group, .. } = removal;
-        let is_followed = removal.is_eviction && self.state.healing.follows_evictions();
+    fn remove_copies(&mut self, evicted: &[EngineHash], removal: RemovalTarget) {
+        let RemovalTarget { medium, group, .. } = removal;
+        let is_followed = removal.is_eviction && self.state.learning.follows_evictions();
         if is_followed {
             self.state.count_evictions(evicted, medium, group);
             if medium == Medium::Gpu && self.context.limits.sweeps_on_command() {
@@ -164,13 +164,13 @@ impl<'a, 'c> Changes<'a, 'c> {
         }
 
         if is_followed {
-            self.follow_witnesses(evicted, medium, group);
+            self.follow_proof_blocks(evicted, medium, group);
         }
     }
 
     #[inline(never)]
-    fn remove_copy(&mut self, hash: EngineHash, removal: Removal) {
-        let Removal { medium, group, .. } = removal;
+    fn remove_copy(&mut self, hash: EngineHash, removal: RemovalTarget) {
+        let RemovalTarget { medium, group, .. } = removal;
         if let Some(id) = self.entry_on(medium, hash)
             && let Some(column) = self.state.column(id, group)
             && self.state.table.copies(id, column, medium) > 0
@@ -187,7 +187,7 @@ impl<'a, 'c> Changes<'a, 'c> {
 
     pub(crate) fn cleared(&mut self, medium: Medium) {
         self.drop_parked(|copy| copy.medium == medium);
-        self.state.cancel_round(medium, self.context);
+        self.state.cancel_revalidation(medium, self.context);
         self.context.cache_ended |= medium == MEDIUM;
         if !self.state.table.has_copies_off(medium) {
             return self.state.empty_table(self.context);
@@ -215,7 +215,7 @@ impl<'a, 'c> Changes<'a, 'c> {
             return;
         };
 
-        // The eviction of a witness in this group would go unnoticed.
+        // The eviction of a proof block in this group would go unnoticed.
         if was_on_gpu {
             self.state.close_all_questions(self.context);
         }
@@ -239,12 +239,12 @@ impl<'a, 'c> Changes<'a, 'c> {
         self.state.update_all_members(&mut self.context.deltas);
     }
 
-    pub(crate) fn drop_parked(&mut self, dropped: impl Fn(&ParkedCopy) -> bool) {
+    pub(crate) fn drop_parked(&mut self, dropped: impl Fn(&ParkedBlockCopy) -> bool) {
         *self.context.parked_total -= self.state.parked.drop_where(dropped);
     }
 }
 
-impl Removal {
+impl RemovalTarget {
     /// Where an engine announces reused blocks again, ingestors put a removal before each store.
     fn of(hashes: &[EngineHash], medium: Medium, group: u16, next: Option<&Change>) -> Self {
         let place = (&medium, &group);

@@ -1,4 +1,5 @@
-//! The configuration that the log gives a state, and the state's fingerprint.
+//! Applies `Configure`, which gives all replicas the same rules and block limit through the log.
+//! Also keeps the *fingerprint*, a running hash by which replicas notice that they have diverged.
 //!
 //! Each `Configure` adds every publisher's position and counts to the fingerprint, which reveals
 //! copies that differed before. Otherwise the hash covers deltas and not tables, so a damaged table
@@ -54,18 +55,18 @@ impl State {
 
         let before = self.limits.clone();
         self.adopt(new, fingerprint.hash);
-        if before.heals() {
+        if before.supports_learning() {
             self.announce_other_phases(&before, deltas);
-        } else if self.limits.heals() {
-            self.change_all(deltas, |state| state.healing.note_loss(state.trust));
+        } else if self.limits.supports_learning() {
+            self.change_all(deltas, |state| state.learning.note_loss(state.trust));
         }
     }
 
     /// Newer rules may give the same state another phase.
     fn announce_other_phases(&self, before: &StateLimits, deltas: &mut Vec<Delta>) {
         for (publisher, state) in &self.publishers {
-            let learning = state.learning(&self.limits);
-            if learning != state.learning(before) {
+            let learning = state.learning_progress(&self.limits);
+            if learning != state.learning_progress(before) {
                 let publisher = Publisher::clone(publisher);
                 deltas.push(Delta::Learning {
                     publisher,
@@ -77,8 +78,8 @@ impl State {
 
     /// `Learning` deltas for the publishers that have a phase, and no such delta in `deltas`.
     ///
-    /// The switch to healing announces the phases that its first rounds change. But a `partial` engine
-    /// with a tier or a hybrid model is `linking` with or without a round.
+    /// The switch to learning announces the phases that its first revalidations change. But a
+    /// `partial` engine with a tier or a hybrid model is `linking` with or without a revalidation.
     pub(crate) fn phases_missing_from(&self, deltas: &[Delta]) -> Vec<Delta> {
         let announced: BTreeSet<&Publisher> = deltas
             .iter()
@@ -90,7 +91,7 @@ impl State {
 
         let mut missing = Vec::new();
         for (publisher, state) in &self.publishers {
-            let learning = state.learning(&self.limits);
+            let learning = state.learning_progress(&self.limits);
             if learning.is_some() && !announced.contains(publisher.as_ref()) {
                 missing.push(Delta::Learning {
                     publisher: Publisher::clone(publisher),
@@ -109,7 +110,7 @@ impl State {
     }
 
     /// Makes every publisher `suspect` until its engine confirms its position.
-    pub(crate) fn doubt_all(&mut self, deltas: &mut Vec<Delta>) {
+    pub(crate) fn mark_all_suspect(&mut self, deltas: &mut Vec<Delta>) {
         self.change_all(deltas, |state| state.is_unconfirmed = true);
     }
 

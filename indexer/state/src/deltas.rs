@@ -7,11 +7,11 @@ pub const KEYS_PER_DELTA: usize = 4096;
 
 /// The numbers by which readers know holders. Each is used once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct HolderNumbers {
+pub(crate) struct HolderIdAllocator {
     pub(crate) next: u32,
 }
 
-impl HolderNumbers {
+impl HolderIdAllocator {
     /// `None` once all numbers have been used.
     pub(crate) fn take(&mut self) -> Option<Holder> {
         let following = self.next.checked_add(1)?;

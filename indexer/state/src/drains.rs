@@ -1,4 +1,4 @@
-//! The drains that are in force, and the ids of those that ended last.
+//! Records which engines operators have drained, and the ids of the drains that ended last.
 //!
 //! A writer repeats a command whose outcome it does not know, and Redis' writers repeat lost
 //! batches in any order. The ids of ended drains keep such a command from draining an engine again.

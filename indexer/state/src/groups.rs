@@ -22,14 +22,14 @@ pub(crate) struct Group {
 /// The known groups and their media. A group's index in the list is the table's column for its
 /// copies. The first column is the cheapest, because a run's masks hold it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Groups {
+pub(crate) struct KnownCacheGroups {
     list: SmallVec<[Group; 1]>,
     excluded: SmallVec<[u16; 4]>,
 }
 
 /// The effect of a store in a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GroupEffect {
+pub(crate) enum GroupStoreOutcome {
     Known,
     /// From now on a member on the medium needs a copy in this group too.
     NewOnMedium,
@@ -38,7 +38,7 @@ pub(crate) enum GroupEffect {
     TooMany,
 }
 
-impl Groups {
+impl KnownCacheGroups {
     pub(crate) fn list(&self) -> &[Group] {
         &self.list
     }
@@ -82,25 +82,25 @@ impl Groups {
     }
 
     /// Notes a store in the group on the medium.
-    pub(crate) fn stored(&mut self, id: u16, medium: Medium) -> GroupEffect {
+    pub(crate) fn stored(&mut self, id: u16, medium: Medium) -> GroupStoreOutcome {
         if let Some(group) = self.list.iter_mut().find(|group| group.id == id) {
             if group.media.contains(medium) {
-                return GroupEffect::Known;
+                return GroupStoreOutcome::Known;
             }
             group.media = group.media.with(medium);
-            return GroupEffect::NewOnMedium;
+            return GroupStoreOutcome::NewOnMedium;
         }
 
         if self.is_excluded(id) {
-            return GroupEffect::Excluded;
+            return GroupStoreOutcome::Excluded;
         }
         if self.list.len() == GROUPS_MAX {
-            return GroupEffect::TooMany;
+            return GroupStoreOutcome::TooMany;
         }
 
         let media = MediumSet::EMPTY.with(medium);
         self.list.push(Group { id, media });
-        GroupEffect::NewOnMedium
+        GroupStoreOutcome::NewOnMedium
     }
 
     /// No group has copies on the medium, and each becomes known there again with its next store.

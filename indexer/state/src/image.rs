@@ -1,4 +1,4 @@
-//! The whole state in bounded pieces, for disks and Raft snapshots.
+//! Serializes the whole state as an *image*: bounded pieces, for disks and Raft snapshots.
 //!
 //! From [`Rules::THIRD`] on, an image has each table's runs, so that a restored table is as fast as
 //! the original. Runs depend on a table's past, so equal states can have different images. Their
@@ -20,12 +20,12 @@ use self::sorted::sorted_blocks;
 pub use self::sorted::{BlockImage, CopyImage};
 use crate::block_sizes::BlockSizes;
 use crate::drains::StoredDrains;
-use crate::healing_state::Healing;
-use crate::parked::ParkedCopy;
+use crate::learning_state::LearningState;
+use crate::parked::ParkedBlockCopy;
 use crate::publisher::PublisherState;
 use crate::routes::{RecordedRoutes, RouteTable};
 use crate::state::State;
-use crate::table::Doubts;
+use crate::table::UncertaintyFlags;
 
 /// Most blocks, parked copies or routed keys in one piece.
 const ITEMS_PER_PIECE: usize = 4096;
@@ -40,7 +40,7 @@ const DRAINS_PER_PIECE: usize = 128;
 ///
 /// 1. `Begin`, and `Configured` if there is a configuration.
 /// 2. `Drains`, `EndedDrains` and each `Lease`, if there are any.
-/// 3. For each publisher: `Publisher`, its `Runs` or `Blocks`, its `Parked`, `Healing`, `Doubts`,
+/// 3. For each publisher: `Publisher`, its `Runs` or `Blocks`, its `Parked`, `Learning`, `Uncertain`,
 ///    `BlockSizes` and `Unplaced`.
 /// 4. If there are tables of routes: `Routes`, and for each table `RouteTable` and its `RouteKeys`.
 /// 5. `End`.
@@ -57,7 +57,7 @@ pub enum ImagePiece {
     /// Ascending by engine hash.
     Blocks(Vec<BlockImage>),
     /// Oldest first.
-    Parked(Vec<ParkedCopy>),
+    Parked(Vec<ParkedBlockCopy>),
     End,
     Routes {
         /// At least one.
@@ -78,20 +78,20 @@ pub enum ImagePiece {
     EndedDrains(Vec<DrainId>),
     Runs(Vec<RunImage>),
     Lease(Lease),
-    Healing(Box<Healing>),
+    Learning(Box<LearningState>),
     /// Ascending by medium and engine hash.
-    Doubts(Vec<DoubtImage>),
+    Uncertain(Vec<UncertainBlockImage>),
     BlockSizes(BlockSizes),
     /// Oldest first.
-    Unplaced(Vec<ParkedCopy>),
+    Unplaced(Vec<ParkedBlockCopy>),
 }
 
 /// What is uncertain about a block's copies on a medium.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DoubtImage {
+pub struct UncertainBlockImage {
     pub hash: EngineHash,
     pub medium: Medium,
-    pub doubts: Doubts,
+    pub uncertainty: UncertaintyFlags,
 }
 
 /// A publisher without its blocks. `PublisherPosition` explains the fields from `stream` to
@@ -222,16 +222,16 @@ fn publisher_pieces(
 ) -> impl Iterator<Item = ImagePiece> {
     let image = publisher_image(publisher, state);
     let parked = state.parked.iter().copied();
-    let healing = state.healing.image(&state.parked).map(Box::new);
-    let doubts = Medium::ALL
+    let learning = state.learning.image(&state.parked).map(Box::new);
+    let uncertainty = Medium::ALL
         .into_iter()
-        .flat_map(|medium| doubts_on(state, medium));
+        .flat_map(|medium| uncertain_blocks_on(state, medium));
 
     once(ImagePiece::Publisher(Box::new(image)))
         .chain(block_pieces(state, order))
         .chain(into_pieces(parked, ImagePiece::Parked))
-        .chain(healing.map(ImagePiece::Healing))
-        .chain(into_pieces(doubts, ImagePiece::Doubts))
+        .chain(learning.map(ImagePiece::Learning))
+        .chain(into_pieces(uncertainty, ImagePiece::Uncertain))
         .chain(state.sizes.image().map(ImagePiece::BlockSizes))
         .chain(into_pieces(
             state.unplaced.iter().copied(),
@@ -239,15 +239,15 @@ fn publisher_pieces(
         ))
 }
 
-fn doubts_on(state: &PublisherState, medium: Medium) -> Vec<DoubtImage> {
+fn uncertain_blocks_on(state: &PublisherState, medium: Medium) -> Vec<UncertainBlockImage> {
     let table = &state.table;
-    let image_of = |id| DoubtImage {
+    let image_of = |id| UncertainBlockImage {
         hash: EngineHash(table.hash(id)),
         medium,
-        doubts: table.doubts(id, medium),
+        uncertainty: table.uncertainty(id, medium),
     };
 
-    let mut images: Vec<_> = table.doubted(medium, Doubts::ALL).map(image_of).collect();
+    let mut images: Vec<_> = table.uncertain_blocks(medium, UncertaintyFlags::ALL).map(image_of).collect();
     images.sort_unstable_by_key(|image| image.hash);
     images
 }

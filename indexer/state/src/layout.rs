@@ -23,7 +23,7 @@ use proto_model::{
 };
 
 use crate::block_sizes::BlockSizes;
-use crate::changes::Changes;
+use crate::changes::ChangeApplier;
 use crate::publisher::PublisherState;
 use crate::table::{GROUPS_MAX, SlotId};
 
@@ -31,7 +31,7 @@ use crate::table::{GROUPS_MAX, SlotId};
 const JOINED_TAILS_MAX: usize = 2;
 
 /// A store of full attention on the GPU.
-struct FullStore<'a> {
+struct FullAttentionEvent<'a> {
     space: u16,
     size: u32,
     group: u16,
@@ -73,11 +73,11 @@ impl PublisherState {
     }
 }
 
-impl Changes<'_, '_> {
+impl ChangeApplier<'_, '_> {
     /// Reads a whole message before it is applied, because a store's meaning depends on the other groups.
     #[inline]
     pub(crate) fn learn_layout(&mut self, changes: &[Change]) {
-        if !self.state.sizes.is_hybrid && self.context.limits.heals() && self.shows_groups(changes)
+        if !self.state.sizes.is_hybrid && self.context.limits.supports_learning() && self.shows_groups(changes)
         {
             self.state.sizes = BlockSizes::of_table(self.state);
         }
@@ -143,8 +143,8 @@ impl Changes<'_, '_> {
             return;
         }
 
-        let may_have_ghosts = self.state.layout().anchor.is_some();
-        self.state.lower_trust(if may_have_ghosts {
+        let may_have_stale_entries = self.state.layout().anchor.is_some();
+        self.state.lower_trust(if may_have_stale_entries {
             Trust::Suspect
         } else {
             Trust::Partial
@@ -165,8 +165,8 @@ impl Changes<'_, '_> {
         }
     }
 
-    fn learn_size(&mut self, store: &FullStore<'_>, changes: &[Change]) {
-        let FullStore { group, size, .. } = *store;
+    fn learn_size(&mut self, store: &FullAttentionEvent<'_>, changes: &[Change]) {
+        let FullAttentionEvent { group, size, .. } = *store;
         let known = self.state.sizes.by_group.get(&group).copied().unwrap_or(0);
         let is_tail = (size < known && store.blocks.len() <= JOINED_TAILS_MAX)
             || self.is_early_tail(store, known, changes);
@@ -188,9 +188,9 @@ impl Changes<'_, '_> {
     }
 
     /// Recognizes a tail before its group's first whole block: nothing was missed, yet its parent is unknown.
-    fn is_early_tail(&self, store: &FullStore<'_>, known_size: u32, changes: &[Change]) -> bool {
+    fn is_early_tail(&self, store: &FullAttentionEvent<'_>, known_size: u32, changes: &[Change]) -> bool {
         let state = &self.state;
-        if store.blocks.len() > 1 || store.size == state.healing.block_size {
+        if store.blocks.len() > 1 || store.size == state.learning.block_size {
             return false;
         }
         if known_size == 0 && store.size == state.sizes.tail {
@@ -202,7 +202,7 @@ impl Changes<'_, '_> {
 
         let is_listed = |hash: EngineHash| state.table.find(hash.0).is_some();
         let has_parent =
-            |other: FullStore<'_>| other.blocks.iter().any(|block| block.hash == parent);
+            |other: FullAttentionEvent<'_>| other.blocks.iter().any(|block| block.hash == parent);
         !is_listed(parent)
             && !is_listed(marker_hash(store.group, parent))
             && state.layout().has(GroupNeeds::State)
@@ -241,7 +241,7 @@ impl Changes<'_, '_> {
     }
 
     /// Profile `engine` has no inner markers, and so does not tell block sizes apart.
-    fn full_store<'m>(&self, change: &'m Change) -> Option<FullStore<'m>> {
+    fn full_store<'m>(&self, change: &'m Change) -> Option<FullAttentionEvent<'m>> {
         let Change::Stored {
             space,
             medium: Medium::Gpu,
@@ -258,7 +258,7 @@ impl Changes<'_, '_> {
             && !named.holds_markers()
             && named.block_size > 0
             && !blocks.is_empty();
-        counts.then_some(FullStore {
+        counts.then_some(FullAttentionEvent {
             space: *space,
             size: named.block_size,
             group: *group,

@@ -60,11 +60,11 @@ impl Default for StateLimits {
 
 impl StateLimits {
     /// Whether the rules let the state recover from missed events and from full lists.
-    pub(crate) fn heals(&self) -> bool {
+    pub(crate) fn supports_learning(&self) -> bool {
         self.rules >= Rules::FOURTH
     }
 
-    /// Whether a command begins a sweep. Under older rules that heal, every loss does.
+    /// Whether a command begins a sweep. Under older rules with learning, every loss does.
     pub(crate) fn sweeps_on_command(&self) -> bool {
         self.rules >= Rules::FIFTH
     }
@@ -124,7 +124,7 @@ pub struct StateStats {
 /// They rise with every change and become exact with every search. So they differ between copies, and
 /// may only rule out a search that would find nobody.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct WeightBounds {
+pub(crate) struct BlockUsageBounds {
     pub(crate) of_all: usize,
     /// Of the publishers whose blocks off the GPU can give way.
     pub(crate) with_off_gpu: usize,

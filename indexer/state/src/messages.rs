@@ -2,7 +2,7 @@
 
 use proto_model::{Change, EventsCommand, Message, Outcome, SequenceGap};
 
-use crate::changes::Changes;
+use crate::changes::ChangeApplier;
 use crate::limits::StateLimits;
 use crate::order::{OrderVerdict, PublisherPosition};
 use crate::publisher::PublisherState;
@@ -13,7 +13,7 @@ const PREFETCHED_MESSAGES: usize = 8;
 const FIRST_BLOCKS: usize = 4;
 
 /// Applies messages up to the first gap.
-pub(crate) fn apply_messages(changes: &mut Changes<'_, '_>, command: &EventsCommand) -> Outcome {
+pub(crate) fn apply_messages(changes: &mut ChangeApplier<'_, '_>, command: &EventsCommand) -> Outcome {
     let mut outcome = Outcome::default();
     let mut upcoming = command.messages.chunks(PREFETCHED_MESSAGES);
 
@@ -99,8 +99,8 @@ pub(crate) fn outcome_if_unknown(command: &EventsCommand) -> Option<Outcome> {
     Some(outcome)
 }
 
-/// Whether every index names a space, and the publisher may have all of them. Under rules that heal,
-/// a space too many costs only its own blocks.
+/// Whether every index names a space, and the publisher may have all of them. Under rules with
+/// learning, a space too many costs only its own blocks.
 pub(crate) fn spaces_fit(
     command: &EventsCommand,
     state: Option<&PublisherState>,
@@ -110,7 +110,7 @@ pub(crate) fn spaces_fit(
     let known = state.map_or(0, |state| state.spaces.len());
 
     // Counting the new spaces takes time, and matters only near the limit.
-    if !limits.heals()
+    if !limits.supports_learning()
         && known + named > limits.spaces()
         && known + new_spaces(command, state) > limits.spaces()
     {

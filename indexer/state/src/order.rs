@@ -1,4 +1,6 @@
-//! The order rules: which message is next, repeated, lost or of another incarnation.
+//! Classifies an engine's message by its sequence and timestamp: the next one, a duplicate, behind
+//! a gap, or from another incarnation (run) of the engine. [`PublisherPosition`] explains `last`,
+//! `shown` and `floor`.
 //!
 //! An unknown publisher expects sequence 0. The first row that fits decides:
 //!

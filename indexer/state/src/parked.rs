@@ -1,4 +1,5 @@
-//! Copies that wait until the key of some engine hash is known.
+//! Holds *parked* blocks: an engine has announced them, but they cannot be indexed until another
+//! block's key is known, usually their parent's.
 //!
 //! A store that is full or learning holds a million of them, whatever its memory. So they are kept
 //! compactly, in about 70 bytes each.
@@ -10,12 +11,12 @@ use proto_model::{EngineHash, LocalHash, Medium};
 use serde::{Deserialize, Serialize};
 
 use id_index::IdIndex;
-use pages::CopyPages;
+use pages::ParkedBlockPages;
 
 /// A physical copy whose key is not known yet. Images serialize this struct, so the order of its
 /// fields must never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ParkedCopy {
+pub struct ParkedBlockCopy {
     pub hash: EngineHash,
     /// The hash whose key it needs: its parent's, or its own if it was stored by hash.
     pub needs: EngineHash,
@@ -30,9 +31,9 @@ pub struct ParkedCopy {
 
 /// The parked copies of one publisher, oldest first.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Parked {
+pub(crate) struct ParkedBlockCopies {
     next_id: u64,
-    copies: CopyPages,
+    copies: ParkedBlockPages,
     by_needs: IdIndex,
     by_location: IdIndex,
     by_medium: [usize; Medium::ALL.len()],
@@ -40,7 +41,7 @@ pub(crate) struct Parked {
     searched: [u64; Medium::ALL.len()],
 }
 
-impl Parked {
+impl ParkedBlockCopies {
     pub(crate) fn len(&self) -> usize {
         self.by_medium.iter().sum()
     }
@@ -66,7 +67,7 @@ impl Parked {
         self.before(id).count() as u64
     }
 
-    fn before(&self, end: u64) -> impl Iterator<Item = (u64, &ParkedCopy)> {
+    fn before(&self, end: u64) -> impl Iterator<Item = (u64, &ParkedBlockCopy)> {
         self.copies
             .iter_from(0)
             .take_while(move |(id, _)| *id < end)
@@ -77,11 +78,11 @@ impl Parked {
     }
 
     /// Oldest first.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &ParkedCopy> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &ParkedBlockCopy> {
         self.copies.iter_from(0).map(|(_, copy)| copy)
     }
 
-    pub(crate) fn push(&mut self, copy: ParkedCopy) {
+    pub(crate) fn push(&mut self, copy: ParkedBlockCopy) {
         let id = self.next_id;
         self.next_id += 1;
 
@@ -92,12 +93,12 @@ impl Parked {
         self.copies.push(id, copy);
     }
 
-    pub(crate) fn pop_oldest(&mut self) -> Option<ParkedCopy> {
+    pub(crate) fn pop_oldest(&mut self) -> Option<ParkedBlockCopy> {
         let (id, _) = self.copies.iter_from(0).next()?;
         self.remove(id)
     }
 
-    pub(crate) fn pop_oldest_on(&mut self, medium: Medium) -> Option<ParkedCopy> {
+    pub(crate) fn pop_oldest_on(&mut self, medium: Medium) -> Option<ParkedBlockCopy> {
         let id = self
             .copies
             .iter_from(self.searched[medium as usize])
@@ -108,7 +109,7 @@ impl Parked {
         self.remove(id)
     }
 
-    pub(crate) fn remove(&mut self, id: u64) -> Option<ParkedCopy> {
+    pub(crate) fn remove(&mut self, id: u64) -> Option<ParkedBlockCopy> {
         let copy = self.copies.remove(id)?;
         self.by_needs.remove(copy.needs.0, id);
         self.by_location
@@ -123,11 +124,11 @@ impl Parked {
     }
 
     /// The copies that wait for `hash` with their ids, oldest first.
-    pub(crate) fn needing(&self, hash: EngineHash) -> Vec<(u64, ParkedCopy)> {
+    pub(crate) fn needing(&self, hash: EngineHash) -> Vec<(u64, ParkedBlockCopy)> {
         self.waiting_for(hash).collect()
     }
 
-    fn waiting_for(&self, hash: EngineHash) -> impl Iterator<Item = (u64, ParkedCopy)> {
+    fn waiting_for(&self, hash: EngineHash) -> impl Iterator<Item = (u64, ParkedBlockCopy)> {
         let ids = self.by_needs.candidates(hash.0);
         ids.filter_map(|id| Some((id, *self.copies.get(id)?)))
             .filter(move |(_, copy)| copy.needs == hash)
@@ -136,7 +137,7 @@ impl Parked {
     /// The id of the oldest copy of `hash` in this group and medium.
     pub(crate) fn oldest_copy(&self, hash: EngineHash, group: u16, medium: Medium) -> Option<u64> {
         let is_there =
-            |copy: &ParkedCopy| (copy.hash, copy.group, copy.medium) == (hash, group, medium);
+            |copy: &ParkedBlockCopy| (copy.hash, copy.group, copy.medium) == (hash, group, medium);
         self.by_location
             .candidates(location_key(hash, group, medium))
             .find(|id| self.copies.get(*id).is_some_and(is_there))
@@ -155,7 +156,7 @@ impl Parked {
     }
 
     /// Drops the copies that match, and returns their number.
-    pub(crate) fn drop_where(&mut self, is_dropped: impl Fn(&ParkedCopy) -> bool) -> usize {
+    pub(crate) fn drop_where(&mut self, is_dropped: impl Fn(&ParkedBlockCopy) -> bool) -> usize {
         self.drop_before(self.next_id, is_dropped)
     }
 
@@ -163,7 +164,7 @@ impl Parked {
     pub(crate) fn drop_before(
         &mut self,
         end: u64,
-        is_dropped: impl Fn(&ParkedCopy) -> bool,
+        is_dropped: impl Fn(&ParkedBlockCopy) -> bool,
     ) -> usize {
         let copies = self.before(end).filter(|(_, copy)| is_dropped(copy));
         let ids: Vec<u64> = copies.map(|(id, _)| id).collect();
@@ -202,10 +203,10 @@ mod tests {
     const COPIES: u64 = 100_000;
 
     /// Copy number `n` waits for number `n - 1`.
-    fn chain() -> Parked {
-        let mut parked = Parked::default();
+    fn chain() -> ParkedBlockCopies {
+        let mut parked = ParkedBlockCopies::default();
         for number in 1..=COPIES {
-            parked.push(ParkedCopy {
+            parked.push(ParkedBlockCopy {
                 hash: EngineHash(number),
                 needs: EngineHash(number - 1),
                 local: Some(LocalHash(number)),
@@ -219,12 +220,12 @@ mod tests {
 
     #[test]
     fn parked_copies_of_one_block_leave_oldest_first_on_each_medium() {
-        let mut parked = Parked::default();
+        let mut parked = ParkedBlockCopies::default();
         let mut expected = Vec::new();
 
         for number in 0..2000_u16 {
             let medium = Medium::ALL[usize::from(number % 2)];
-            let copy = ParkedCopy {
+            let copy = ParkedBlockCopy {
                 hash: EngineHash(u64::from(number % 11)),
                 needs: EngineHash(0),
                 local: None,
@@ -243,7 +244,7 @@ mod tests {
                 );
             } else if number % 3 == 0 {
                 let is_same =
-                    |other: &ParkedCopy| (other.hash, other.medium) == (copy.hash, medium);
+                    |other: &ParkedBlockCopy| (other.hash, other.medium) == (copy.hash, medium);
                 expected.remove(expected.iter().position(is_same).unwrap());
                 assert!(parked.take_copy(copy.hash, 0, medium));
             }

@@ -1,4 +1,5 @@
-//! Parks copies whose key is not known, within the limits, and adds them once it is.
+//! Parks a block whose key cannot be derived yet, as when its parent's event was missed. Adds the
+//! block to the index once the key is known.
 //!
 //! A publisher at a limit loses its own oldest copy. From
 //! [`Rules::FOURTH`](proto_model::Rules::FOURTH) on, the blocks that wait for that copy go with it,
@@ -9,18 +10,18 @@ use std::collections::VecDeque;
 
 use proto_model::{EngineHash, LocalHash, Medium, Trust};
 
-use crate::changes::Changes;
-use crate::healing_state::CopyOrigin;
-use crate::parked::ParkedCopy;
-use crate::stored::CopyTarget;
+use crate::changes::ChangeApplier;
+use crate::learning_state::BlockEvidence;
+use crate::parked::ParkedBlockCopy;
+use crate::stored::BlockDestination;
 
-impl Changes<'_, '_> {
+impl ChangeApplier<'_, '_> {
     pub(crate) fn park(
         &mut self,
         hash: EngineHash,
         needs: EngineHash,
         local: Option<LocalHash>,
-        target: CopyTarget,
+        target: BlockDestination,
     ) {
         if self.is_full() {
             return self.refuse_blocks(1, target.medium);
@@ -29,14 +30,14 @@ impl Changes<'_, '_> {
 
         if self.is_parking_full(target.medium) {
             if !self.make_room_to_park(target.medium) {
-                return self.state.healing.note_forgotten(target.medium);
+                return self.state.learning.note_forgotten(target.medium);
             }
             if local.is_some() {
                 self.check_dropped_parent(needs, hash, target);
             }
         }
 
-        self.state.parked.push(ParkedCopy {
+        self.state.parked.push(ParkedBlockCopy {
             hash,
             needs,
             local,
@@ -47,11 +48,12 @@ impl Changes<'_, '_> {
         *self.context.parked_total += 1;
     }
 
-    /// A removal takes the oldest copy. If that one were a ghost, the new one would stay in its place.
-    fn drop_copies_before_gap(&mut self, hash: EngineHash, target: CopyTarget) {
+    /// A removal takes the oldest copy. If that one were a stale entry, the new one would stay in
+    /// its place.
+    fn drop_copies_before_gap(&mut self, hash: EngineHash, target: BlockDestination) {
         let state = &mut *self.state;
         while let Some(id) = state.parked.oldest_copy(hash, target.group, target.medium)
-            && state.healing.origin_of_parked(id, target.medium) == CopyOrigin::EventBeforeGap
+            && state.learning.origin_of_parked(id, target.medium) == BlockEvidence::EventBeforeGap
         {
             state.parked.remove(id);
             *self.context.parked_total -= 1;
@@ -60,12 +62,12 @@ impl Changes<'_, '_> {
 
     fn is_parking_full(&self, medium: Medium) -> bool {
         let limits = self.context.limits;
-        let parked = if limits.heals() {
+        let parked = if limits.supports_learning() {
             self.state.parked.len_on(medium)
         } else {
             self.state.parked.len()
         };
-        let has_its_share = !limits.heals() || parked >= limits.parked / self.context.publishers;
+        let has_its_share = !limits.supports_learning() || parked >= limits.parked / self.context.publishers;
 
         parked >= limits.parked_per_publisher
             || (*self.context.parked_total >= limits.parked && has_its_share)
@@ -73,14 +75,14 @@ impl Changes<'_, '_> {
 
     /// False if the publisher has no copy to drop, so that the new one is lost.
     fn make_room_to_park(&mut self, medium: Medium) -> bool {
-        // No listed block goes, so this needs no round.
+        // No listed block goes, so this needs no revalidation.
         if !self.is_isolated(medium) {
             self.state.trust = self.state.trust.min(Trust::Partial);
         }
 
         loop {
             self.context.counters.parked_dropped += 1;
-            let oldest = if self.context.limits.heals() {
+            let oldest = if self.context.limits.supports_learning() {
                 self.state.parked.pop_oldest_on(medium)
             } else {
                 self.state.parked.pop_oldest()
@@ -89,14 +91,14 @@ impl Changes<'_, '_> {
                 return false;
             };
             *self.context.parked_total -= 1;
-            if !self.context.limits.heals() {
+            if !self.context.limits.supports_learning() {
                 return true;
             }
 
             let below = self.state.parked.drop_below(oldest.hash, oldest.medium);
             *self.context.parked_total -= below;
             self.context.counters.parked_dropped += below as u64;
-            self.state.healing.note_forgotten(oldest.medium);
+            self.state.learning.note_forgotten(oldest.medium);
             if !self.is_parking_full(medium) {
                 return true;
             }
@@ -114,12 +116,12 @@ impl Changes<'_, '_> {
                 self.state.parked.remove(id);
                 *self.context.parked_total -= 1;
 
-                let target = CopyTarget {
+                let target = BlockDestination {
                     space: copy.space,
                     medium: copy.medium,
                     group: copy.group,
                     decides_alone: false,
-                    origin: self.state.healing.origin_of_parked(id, copy.medium),
+                    origin: self.state.learning.origin_of_parked(id, copy.medium),
                 };
                 let added = self.add(copy.hash, derived, target);
                 if added.is_some_and(|added| added.is_new) {

@@ -1,4 +1,5 @@
-//! What the state knows of one publisher, and which of its blocks are members.
+//! What the state knows of one publisher: its blocks, how far they can be trusted, and which of
+//! them readers see as cached. Those are its *members*.
 //!
 //! A block is a member on a medium if every group known there has a copy, because an engine
 //! can reuse the block only then. A marker, which says that some other group has a block, is a
@@ -7,7 +8,7 @@
 //! | event | trust becomes |
 //! |---|---|
 //! | a new incarnation, a reset, `Cleared` of all media | exact |
-//! | `Gap` for an unknown publisher, or under rules that heal for one without a message | partial |
+//! | `Gap` for an unknown publisher, or under rules with learning for one without a message | partial |
 //! | any other `Gap`, an unreadable message | at most suspect |
 //! | a block or a parked copy is refused or dropped for lack of capacity | at most partial |
 //! | an excluded group gets a space while blocks are held, which earlier writers left out | at most partial |
@@ -15,7 +16,7 @@
 //! | the state is restored from a backup | at most suspect, until a message is applied or the newest is repeated |
 //! | an answer adds a block | at most partial |
 //! | a sweep begins | at most suspect |
-//! | the GPU's round after the last loss has ended, and no sweep runs (module `healing`) | at least partial |
+//! | the GPU's revalidation after the last loss has ended, and no sweep runs (module `learning`) | at least partial |
 //!
 //! `Cleared` of one medium does not make a publisher exact, because lost messages may concern another
 //! medium. A parked copy leaves the trust, because no prompt can hit it without its parent.
@@ -26,24 +27,24 @@ use proto_model::{
 };
 
 use crate::block_sizes::BlockSizes;
-use crate::deltas::{DeltaWriter, HolderNumbers};
-use crate::groups::{Groups, MARKERS};
-use crate::healing_state::Healing;
+use crate::deltas::{DeltaWriter, HolderIdAllocator};
+use crate::groups::{KnownCacheGroups, MARKERS};
+use crate::learning_state::LearningState;
 use crate::limits::{Counters, StateLimits};
 use crate::order::PublisherPosition;
-use crate::parked::Parked;
-use crate::table::{SlotId, Table};
+use crate::parked::ParkedBlockCopies;
+use crate::table::{SlotId, BlockTable};
 
 /// A key space of a publisher. Runs name it by its index in the publisher's list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct KnownSpace {
+pub(crate) struct KnownKeySpace {
     pub(crate) space: KeySpace,
     pub(crate) scope: Scope,
     /// Whether it holds a group's markers, and no blocks.
     pub(crate) is_group: bool,
 }
 
-impl KnownSpace {
+impl KnownKeySpace {
     pub(crate) fn new(space: &KeySpace) -> Self {
         Self {
             space: space.clone(),
@@ -63,14 +64,14 @@ pub(crate) struct PublisherState {
     pub(crate) is_unconfirmed: bool,
     pub(crate) lost: u64,
     pub(crate) model: String,
-    pub(crate) spaces: Vec<KnownSpace>,
-    pub(crate) groups: Groups,
-    pub(crate) table: Table,
-    pub(crate) parked: Parked,
+    pub(crate) spaces: Vec<KnownKeySpace>,
+    pub(crate) groups: KnownCacheGroups,
+    pub(crate) table: BlockTable,
+    pub(crate) parked: ParkedBlockCopies,
     /// Inner markers whose keys are not known; see `layout/unplaced.rs`.
-    pub(crate) unplaced: Parked,
+    pub(crate) unplaced: ParkedBlockCopies,
     pub(crate) sizes: BlockSizes,
-    pub(crate) healing: Healing,
+    pub(crate) learning: LearningState,
     /// Markers that are members, by medium.
     markers: [u64; Medium::ALL.len()],
 }
@@ -86,13 +87,13 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) publishers: usize,
     /// Blocks of all other publishers.
     pub(crate) blocks_elsewhere: usize,
-    pub(crate) holders: &'a mut HolderNumbers,
+    pub(crate) holders: &'a mut HolderIdAllocator,
     /// Set when the publisher's whole cache was dropped, including blocks unknown to the state.
     pub(crate) cache_ended: bool,
 }
 
 /// What has happened to a key's membership.
-enum KeyChange {
+enum MembershipChange {
     Gained,
     Lost,
 }
@@ -108,12 +109,12 @@ impl PublisherState {
             lost: 0,
             model: String::new(),
             spaces: Vec::new(),
-            groups: Groups::default(),
-            table: Table::default(),
-            parked: Parked::default(),
-            unplaced: Parked::default(),
+            groups: KnownCacheGroups::default(),
+            table: BlockTable::default(),
+            parked: ParkedBlockCopies::default(),
+            unplaced: ParkedBlockCopies::default(),
             sizes: BlockSizes::default(),
-            healing: Healing::default(),
+            learning: LearningState::default(),
             markers: [0; Medium::ALL.len()],
         }
     }
@@ -152,7 +153,7 @@ impl PublisherState {
     /// Records a loss, from which the publisher then begins to recover.
     pub(crate) fn lower_trust(&mut self, trust: Trust) {
         self.trust = self.trust.min(trust);
-        self.healing.note_loss(trust);
+        self.learning.note_loss(trust);
     }
 
     /// The members on the medium that are not markers.
@@ -194,8 +195,8 @@ impl PublisherState {
         }
         self.empty(context);
 
-        self.groups = Groups::default();
-        self.healing = Healing::default();
+        self.groups = KnownCacheGroups::default();
+        self.learning = LearningState::default();
         self.sizes = BlockSizes::default();
         self.incarnation = Incarnation(self.incarnation.0 + 1);
         self.position = position;
@@ -216,9 +217,9 @@ impl PublisherState {
     /// Drops every block and every parked copy.
     pub(crate) fn empty(&mut self, context: &mut ApplyContext<'_>) {
         *context.parked_total -= self.parked.len();
-        self.parked = Parked::default();
+        self.parked = ParkedBlockCopies::default();
         context.cache_ended = true;
-        self.stop_healing(context);
+        self.stop_learning(context);
         self.empty_table(context);
     }
 
@@ -227,7 +228,7 @@ impl PublisherState {
         if self.table.has_members() {
             self.renew_holder(context);
         }
-        self.table = Table::default();
+        self.table = BlockTable::default();
         self.markers = [0; Medium::ALL.len()];
     }
 
@@ -272,7 +273,7 @@ impl PublisherState {
     }
 
     /// The key space that the block was stored in.
-    pub(crate) fn space_of(&self, id: SlotId) -> &KnownSpace {
+    pub(crate) fn space_of(&self, id: SlotId) -> &KnownKeySpace {
         &self.spaces[usize::from(self.table.space(id))]
     }
 
@@ -326,8 +327,8 @@ impl PublisherState {
         deltas: &mut DeltaWriter<'_>,
     ) {
         match self.sync_membership(id, medium) {
-            Some(KeyChange::Gained) => deltas.stored(medium, self.table.key(id)),
-            Some(KeyChange::Lost) => deltas.removed(medium, self.table.key(id)),
+            Some(MembershipChange::Gained) => deltas.stored(medium, self.table.key(id)),
+            Some(MembershipChange::Lost) => deltas.removed(medium, self.table.key(id)),
             None => {}
         }
     }
@@ -341,8 +342,8 @@ impl PublisherState {
             let mut gained = Vec::new();
             for id in &slots {
                 match self.sync_membership(*id, medium) {
-                    Some(KeyChange::Gained) => gained.push(self.table.key(*id)),
-                    Some(KeyChange::Lost) => lost.push(self.table.key(*id)),
+                    Some(MembershipChange::Gained) => gained.push(self.table.key(*id)),
+                    Some(MembershipChange::Lost) => lost.push(self.table.key(*id)),
                     None => {}
                 }
             }
@@ -367,7 +368,7 @@ impl PublisherState {
 
     /// Updates the block's membership on `medium` from its copies. `Some` if that changed whether
     /// its *key* is a member.
-    fn sync_membership(&mut self, id: SlotId, medium: Medium) -> Option<KeyChange> {
+    fn sync_membership(&mut self, id: SlotId, medium: Medium) -> Option<MembershipChange> {
         let is_marker = self.is_marker(id);
         let has_copy = |column| self.table.copies(id, column, medium) > 0;
         let is_member = if is_marker {
@@ -386,9 +387,9 @@ impl PublisherState {
             *count = if is_member { *count + 1 } else { *count - 1 };
         }
         if is_member {
-            Some(KeyChange::Gained)
+            Some(MembershipChange::Gained)
         } else {
-            Some(KeyChange::Lost)
+            Some(MembershipChange::Lost)
         }
     }
 }

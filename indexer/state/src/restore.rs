@@ -11,8 +11,8 @@ use crate::image::{
 };
 use crate::limits::{SPACES_MAX, StateLimits};
 use crate::order::PublisherPosition;
-use crate::parked::ParkedCopy;
-use crate::publisher::{KnownSpace, PublisherState};
+use crate::parked::ParkedBlockCopy;
+use crate::publisher::{KnownKeySpace, PublisherState};
 use crate::routes::RouteTable;
 use crate::shared_publisher::SharedPublisher;
 use crate::state::State;
@@ -143,9 +143,9 @@ impl Restorer {
                     restore_parked(image, state, copy)?;
                 }
             }
-            ImagePiece::Healing(mut healing) => {
+            ImagePiece::Learning(mut learning) => {
                 let (image, state) = self.open.as_mut().ok_or_else(|| expect("Publisher"))?;
-                for space in healing.questions.spaces_mut() {
+                for space in learning.questions.spaces_mut() {
                     check_index(
                         &image.publisher,
                         "question's space",
@@ -153,7 +153,7 @@ impl Restorer {
                         image.spaces.len(),
                     )?;
                 }
-                state.healing = *healing;
+                state.learning = *learning;
             }
             ImagePiece::BlockSizes(sizes) => {
                 let (_, state) = self.open.as_mut().ok_or_else(|| expect("Publisher"))?;
@@ -163,14 +163,14 @@ impl Restorer {
                 let (image, state) = self.open.as_mut().ok_or_else(|| expect("Publisher"))?;
                 restore_unplaced(image, state, copies)?;
             }
-            ImagePiece::Doubts(blocks) => {
+            ImagePiece::Uncertain(blocks) => {
                 let (_, state) = self.open.as_mut().ok_or_else(|| expect("Publisher"))?;
                 for block in blocks {
                     let id = state
                         .table
                         .find(block.hash.0)
                         .ok_or_else(|| expect("Runs"))?;
-                    state.table.set_doubts(id, block.medium, block.doubts);
+                    state.table.set_uncertainty(id, block.medium, block.uncertainty);
                 }
             }
 
@@ -212,10 +212,10 @@ impl Restorer {
             | ImagePiece::Runs(_)
             | ImagePiece::Blocks(_)
             | ImagePiece::Parked(_)
-            | ImagePiece::Healing(_)
+            | ImagePiece::Learning(_)
             | ImagePiece::BlockSizes(_)
             | ImagePiece::Unplaced(_)
-            | ImagePiece::Doubts(_)
+            | ImagePiece::Uncertain(_)
             | ImagePiece::Routes { .. } => is_among_routes.then_some("RouteTable"),
             _ => None,
         }
@@ -337,7 +337,7 @@ fn open_publisher(image: &PublisherImage, holders: u64) -> Result<PublisherState
     state.trust = image.trust;
     state.lost = image.lost;
     state.model.clone_from(&image.model);
-    state.spaces = image.spaces.iter().map(KnownSpace::new).collect();
+    state.spaces = image.spaces.iter().map(KnownKeySpace::new).collect();
 
     let groups: Vec<Group> = image
         .groups
@@ -443,7 +443,7 @@ fn check_copies(
 fn restore_unplaced(
     image: &PublisherImage,
     state: &mut PublisherState,
-    copies: Vec<ParkedCopy>,
+    copies: Vec<ParkedBlockCopy>,
 ) -> Result<(), RestoreError> {
     for copy in copies {
         check_index(
@@ -460,7 +460,7 @@ fn restore_unplaced(
 fn restore_parked(
     image: &PublisherImage,
     state: &mut PublisherState,
-    copy: ParkedCopy,
+    copy: ParkedBlockCopy,
 ) -> Result<(), RestoreError> {
     let spaces = image.spaces.len();
     check_index(&image.publisher, "parked copy's space", copy.space, spaces)?;
@@ -549,9 +549,9 @@ fn name(piece: &ImagePiece) -> &'static str {
         ImagePiece::Drains(_) => "Drains",
         ImagePiece::EndedDrains(_) => "EndedDrains",
         ImagePiece::Lease(_) => "Lease",
-        ImagePiece::Healing(_) => "Healing",
+        ImagePiece::Learning(_) => "Learning",
         ImagePiece::BlockSizes(_) => "BlockSizes",
         ImagePiece::Unplaced(_) => "Unplaced",
-        ImagePiece::Doubts(_) => "Doubts",
+        ImagePiece::Uncertain(_) => "Uncertain",
     }
 }

@@ -33,10 +33,10 @@ use proto_model::{
     BlockKey, Delta, Medium, Publisher, Refusal, RouteKind, RouteRecorded, Timestamp,
 };
 
-use crate::deltas::{DeltaWriter, HolderNumbers, KEYS_PER_DELTA};
+use crate::deltas::{DeltaWriter, HolderIdAllocator, KEYS_PER_DELTA};
 use crate::limits::StateLimits;
 pub(crate) use table::RouteTable;
-use table::{RouteTables, RoutedOnly};
+use table::{RouteTables, RouteOnlyPublishers};
 
 /// The medium of routed keys: engines compute into their GPU's cache.
 pub(crate) const MEDIUM: Medium = Medium::Gpu;
@@ -45,7 +45,7 @@ pub(crate) const MEDIUM: Medium = Medium::Gpu;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RecordedRoutes {
     known: BTreeMap<Arc<Publisher>, Arc<RouteTables>>,
-    routed_only: RoutedOnly,
+    routed_only: RouteOnlyPublishers,
     /// Keys of all tables.
     keys: usize,
 }
@@ -90,7 +90,7 @@ impl RecordedRoutes {
         route: &RouteRecorded,
         by_events: bool,
         limits: &StateLimits,
-        holders: &mut HolderNumbers,
+        holders: &mut HolderIdAllocator,
         deltas: &mut Vec<Delta>,
     ) -> Result<(), Refusal> {
         let has_expired = |expires_at| expires_at <= route.recorded_at;

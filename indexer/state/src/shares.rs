@@ -1,21 +1,21 @@
-//! Who gives way when a command needs more capacity than the limits on blocks leave.
+//! Chooses whose blocks are evicted from the index when a command would exceed a limit on blocks.
 //!
 //! Blocks off the GPU go first, beginning with the publisher that has most. A publisher loses all
-//! of them at once: an image knows neither their age nor their place in a prompt, and a hole makes
-//! the rest of a prompt useless. Blocks on the GPU go only if their publisher holds far more than
-//! the others. If nobody gives way, new blocks are refused.
+//! of them at once: a saved image of the state has neither their age nor their place in a prompt,
+//! and a hole makes the rest of a prompt useless. Blocks on the GPU go only if their publisher
+//! holds far more than the others. If nothing can be evicted, new blocks are refused.
 //!
-//! Every choice depends on what an image holds and on nothing else, so all copies choose alike.
+//! Every choice depends on what an image holds and on nothing else, so all replicas choose alike.
 //!
 //! A publisher's *share* is the limit divided by the number of publishers. At its own limit a
-//! publisher loses its own blocks off the GPU. Under [`proto_model::Rules::FIRST`] nothing gives
-//! way, and a refused block makes its publisher `suspect`.
+//! publisher loses its own blocks off the GPU. Under [`proto_model::Rules::FIRST`] nothing is
+//! evicted, and a refused block makes its publisher `suspect`.
 
 use std::sync::Arc;
 
 use proto_model::{Change, Delta, EventsCommand, Medium, Outcome, Publisher, Rules, Trust};
 
-use crate::limits::{StateLimits, WeightBounds};
+use crate::limits::{StateLimits, BlockUsageBounds};
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::state::State;
 
@@ -28,12 +28,12 @@ const OVERSIZED: usize = 4;
 
 /// The capacity that a command's new messages may need, in blocks.
 #[derive(Default)]
-struct Demand {
+struct BlockCapacityNeeded {
     stored: usize,
     removed: usize,
 }
 
-impl WeightBounds {
+impl BlockUsageBounds {
     pub(crate) fn include(&mut self, state: &PublisherState) {
         let weight = state.table.weight();
         self.of_all = self.of_all.max(weight);
@@ -53,7 +53,7 @@ impl State {
         let Some(state) = self.publishers.get(requester) else {
             return;
         };
-        let Demand { stored, removed } = Demand::of(command, state);
+        let BlockCapacityNeeded { stored, removed } = BlockCapacityNeeded::of(command, state);
         if stored == 0 {
             return;
         }
@@ -127,7 +127,7 @@ impl State {
         &mut self,
         measure: impl Fn(&PublisherState) -> usize,
     ) -> Option<(Arc<Publisher>, usize)> {
-        self.weight_bounds = WeightBounds::default();
+        self.weight_bounds = BlockUsageBounds::default();
         let measured = self.publishers.iter().map(|(name, state)| {
             self.weight_bounds.include(state);
             (name, measure(state))
@@ -164,7 +164,7 @@ impl StateLimits {
     }
 }
 
-impl Demand {
+impl BlockCapacityNeeded {
     /// Messages that the state has already are not counted, so a repeated command drops nothing.
     fn of(command: &EventsCommand, state: &PublisherState) -> Self {
         let new_changes = command

@@ -60,7 +60,7 @@ pub(crate) struct Probe {
 
 /// Where an entry lies. Valid until that entry is removed or the table grows.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Found {
+pub(crate) struct EntryPosition {
     pub(crate) slot: u32,
     bucket: usize,
     position: usize,
@@ -150,7 +150,7 @@ impl<const FILL_MAX: usize, const GROWTH_PERCENT: usize> SlotIndex<FILL_MAX, GRO
     }
 
     #[inline(always)]
-    pub(crate) fn locate(&self, probe: Probe, matches: impl Fn(u32) -> bool) -> Option<Found> {
+    pub(crate) fn locate(&self, probe: Probe, matches: impl Fn(u32) -> bool) -> Option<EntryPosition> {
         let tag_mask = !self.slot_mask;
         let mut index = probe.home as usize;
         loop {
@@ -161,7 +161,7 @@ impl<const FILL_MAX: usize, const GROWTH_PERCENT: usize> SlotIndex<FILL_MAX, GRO
                 let position = positions.trailing_zeros() as usize;
                 let slot = bucket.words[position] & self.slot_mask;
                 if matches(slot) {
-                    return Some(Found {
+                    return Some(EntryPosition {
                         slot,
                         bucket: index,
                         position,
@@ -200,7 +200,7 @@ impl<const FILL_MAX: usize, const GROWTH_PERCENT: usize> SlotIndex<FILL_MAX, GRO
 
     /// Removes what [`Self::locate`] has found with this probe.
     #[inline(always)]
-    pub(crate) fn take(&mut self, probe: Probe, found: Found) {
+    pub(crate) fn take(&mut self, probe: Probe, found: EntryPosition) {
         self.buckets[found.bucket].words[found.position] = VACANT;
         self.len -= 1;
 

@@ -1,4 +1,5 @@
-//! A publisher's list of key spaces.
+//! Maintains a publisher's list of key spaces. Blocks of one key space share their model, LoRA
+//! adapter, block size and hashing profile, so their keys can be compared.
 //!
 //! Every adapter has a space, and an engine may serve new adapters for months. So from
 //! [`Rules::FOURTH`](proto_model::Rules::FOURTH) on, spaces without blocks leave the list as it
@@ -6,8 +7,8 @@
 
 use proto_model::{Delta, KeySpace, SpaceAnnounced, Trust};
 
-use crate::changes::Changes;
-use crate::publisher::{KnownSpace, PublisherState};
+use crate::changes::ChangeApplier;
+use crate::publisher::{KnownKeySpace, PublisherState};
 
 /// Unused spaces are sought when the list's length is a multiple of this, because that reads every run.
 const SEARCH_STEP: usize = 32;
@@ -15,7 +16,7 @@ const SEARCH_STEP: usize = 32;
 /// Adapters leave one place in so many to the base model and its groups.
 const BASE_MODEL_PART: usize = 64;
 
-impl Changes<'_, '_> {
+impl ChangeApplier<'_, '_> {
     /// The publisher's index of one of the command's spaces, which is announced if it is new. That
     /// may change the indexes of the others.
     pub(crate) fn space(&mut self, index_in_command: u16) -> Option<u16> {
@@ -38,7 +39,7 @@ impl Changes<'_, '_> {
     }
 
     fn announce(&mut self, space: &KeySpace) -> Option<u16> {
-        if self.context.limits.heals() && !self.make_room_for_space(space) {
+        if self.context.limits.supports_learning() && !self.make_room_for_space(space) {
             return None;
         }
 
@@ -52,7 +53,7 @@ impl Changes<'_, '_> {
             self.state.lower_trust(Trust::Partial);
         }
 
-        self.state.spaces.push(KnownSpace::new(space));
+        self.state.spaces.push(KnownKeySpace::new(space));
         self.context.deltas.push(Delta::Space(SpaceAnnounced {
             publisher: self.context.publisher.clone(),
             space: space.clone(),
@@ -135,6 +136,6 @@ impl PublisherState {
     /// The indexes of key spaces that are kept outside the table.
     fn waiting_spaces(&mut self) -> impl Iterator<Item = &mut u16> {
         let copies = self.parked.spaces_mut().chain(self.unplaced.spaces_mut());
-        copies.chain(self.healing.questions.spaces_mut())
+        copies.chain(self.learning.questions.spaces_mut())
     }
 }

@@ -9,11 +9,11 @@ use proto_model::{
     Outcome, Publisher, Rank, Refusal, RouteRecorded, Source, Timestamp, Trust,
 };
 
-use crate::changes::Changes;
-use crate::deltas::{DeltaWriter, HolderNumbers};
+use crate::changes::ChangeApplier;
+use crate::deltas::{DeltaWriter, HolderIdAllocator};
 use crate::drains::StoredDrains;
 use crate::leases::StoredLeases;
-use crate::limits::{Counters, StateLimits, StateStats, WeightBounds};
+use crate::limits::{Counters, StateLimits, StateStats, BlockUsageBounds};
 use crate::messages::{apply_messages, outcome_if_unknown, spaces_fit};
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::routes::RecordedRoutes;
@@ -28,10 +28,10 @@ use crate::shared_publisher::SharedPublisher;
 pub struct State {
     pub(crate) limits: StateLimits,
     pub(crate) publishers: BTreeMap<Arc<Publisher>, SharedPublisher>,
-    pub(crate) holders: HolderNumbers,
+    pub(crate) holders: HolderIdAllocator,
     pub(crate) parked_total: usize,
     pub(crate) blocks_total: usize,
-    pub(crate) weight_bounds: WeightBounds,
+    pub(crate) weight_bounds: BlockUsageBounds,
     pub(crate) routes: RecordedRoutes,
     pub(crate) drains: Arc<StoredDrains>,
     pub(crate) leases: StoredLeases,
@@ -45,10 +45,10 @@ impl State {
         Self {
             limits,
             publishers: BTreeMap::new(),
-            holders: HolderNumbers { next: 1 },
+            holders: HolderIdAllocator { next: 1 },
             parked_total: 0,
             blocks_total: 0,
-            weight_bounds: WeightBounds::default(),
+            weight_bounds: BlockUsageBounds::default(),
             routes: RecordedRoutes::default(),
             drains: Arc::default(),
             leases: StoredLeases::default(),
@@ -60,7 +60,7 @@ impl State {
     /// Applies one command and appends to `deltas` what changed for readers.
     pub fn apply(&mut self, command: &Command, deltas: &mut Vec<Delta>) -> Outcome {
         let from = deltas.len();
-        let could_heal = self.limits.heals();
+        let supported_learning = self.limits.supports_learning();
         let outcome = match command {
             Command::Events(events) => self.apply_events(events, deltas),
             Command::Gap {
@@ -91,7 +91,7 @@ impl State {
             } => {
                 self.configure(*configuration, deltas);
                 if *is_restored {
-                    self.doubt_all(deltas);
+                    self.mark_all_suspect(deltas);
                 }
                 Outcome::default()
             }
@@ -107,7 +107,7 @@ impl State {
             }
             Command::Answer(ancestry) => {
                 self.change(&ancestry.publisher, deltas, |state, context| {
-                    Changes::new(state, context, &[]).answer(ancestry);
+                    ChangeApplier::new(state, context, &[]).answer(ancestry);
                     Outcome::default()
                 });
                 Outcome::default()
@@ -127,7 +127,7 @@ impl State {
             }
         }
         // Outside the fingerprint, because 0.2.0 applies the same rules without these deltas.
-        if !could_heal && self.limits.heals() {
+        if !supported_learning && self.limits.supports_learning() {
             let phases = self.phases_missing_from(&deltas[from..]);
             deltas.extend(phases);
         }
@@ -232,7 +232,7 @@ impl State {
 
         self.free_capacity_for(command, deltas);
         self.change(&command.publisher, deltas, |state, context| {
-            let mut changes = Changes::new(state, context, &command.spaces);
+            let mut changes = ChangeApplier::new(state, context, &command.spaces);
             let outcome = apply_messages(&mut changes, command);
             if outcome.applied > 0 && state.model != command.model {
                 state.model.clone_from(&command.model);
@@ -264,7 +264,7 @@ impl State {
 
         self.change(publisher, deltas, |state, context| {
             // Before the first message nothing is listed, so no removal can have been missed.
-            let is_late_start = context.limits.heals() && state.is_untouched();
+            let is_late_start = context.limits.supports_learning() && state.is_untouched();
             let trust = if is_late_start {
                 Trust::Partial
             } else {
@@ -415,7 +415,7 @@ impl State {
             return Outcome::default();
         };
         let before = state.progress();
-        let learning_before = state.learning(&self.limits);
+        let learning_before = state.learning_progress(&self.limits);
         let from = deltas.len();
         let blocks_elsewhere = self.blocks_total.saturating_sub(state.table.weight());
 
@@ -432,7 +432,7 @@ impl State {
         };
         let mut outcome = state.change(|state| {
             let outcome = change(state, &mut context);
-            state.advance_rounds(&mut context);
+            state.advance_revalidations(&mut context);
             outcome
         });
         context.deltas.flush();
@@ -445,7 +445,7 @@ impl State {
             self.routes.follow(publisher, cache_ended, from, deltas);
         }
 
-        let learning = state.learning(&self.limits);
+        let learning = state.learning_progress(&self.limits);
         if learning != learning_before {
             let publisher = publisher.clone();
             deltas.push(Delta::Learning {

@@ -1,26 +1,27 @@
-//! Stores: parents, keys and copies.
+//! Applies `BlockStored` events: finds each block's parent, derives the block's key from the
+//! parent's, and counts the engine's copies of the block.
 
 use proto_model::{
     BlockKey, ContentChain, EngineHash, Extras, KeySpace, LocalHash, Medium, Profile, Scope,
     StoredBlock, Trust, marker_hash,
 };
 
-use crate::changes::Changes;
-use crate::groups::GroupEffect;
-use crate::healing_state::CopyOrigin;
-use crate::parked::ParkedCopy;
-use crate::publisher::KnownSpace;
-use crate::table::{Block, PREFETCHED_BLOCKS, SlotId, Stretch};
+use crate::changes::ChangeApplier;
+use crate::groups::GroupStoreOutcome;
+use crate::learning_state::BlockEvidence;
+use crate::parked::ParkedBlockCopy;
+use crate::publisher::KnownKeySpace;
+use crate::table::{Block, PREFETCHED_BLOCKS, SlotId, ChainSegment};
 
 /// Where the copies of one change go.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct CopyTarget {
+pub(crate) struct BlockDestination {
     pub(crate) space: u16,
     pub(crate) medium: Medium,
     pub(crate) group: u16,
     /// Whether one copy makes a new block a member. False is always correct, and slower.
     pub(crate) decides_alone: bool,
-    pub(crate) origin: CopyOrigin,
+    pub(crate) origin: BlockEvidence,
 }
 
 /// The point of a chain at which the next block is stored.
@@ -54,7 +55,7 @@ impl ChainEnd {
     }
 }
 
-impl Changes<'_, '_> {
+impl ChangeApplier<'_, '_> {
     /// A store of several blocks equals one store per block, each the child of the previous one.
     pub(crate) fn stored(
         &mut self,
@@ -69,7 +70,7 @@ impl Changes<'_, '_> {
         };
         self.check_parent(parent, blocks, target);
 
-        let KnownSpace { space, scope, .. } = self.space_at(target);
+        let KnownKeySpace { space, scope, .. } = self.space_at(target);
         if space.profile == Profile::Engine {
             return self.stored_engine(target, parent, blocks, |block| block.hash);
         }
@@ -106,7 +107,7 @@ impl Changes<'_, '_> {
         keyed: impl Iterator<Item = Block>,
         parent: Option<SlotId>,
         following: usize,
-        target: CopyTarget,
+        target: BlockDestination,
     ) -> usize {
         let mut buffer = [Block::default(); PREFETCHED_BLOCKS];
         let mut length = 0;
@@ -127,7 +128,7 @@ impl Changes<'_, '_> {
             return 0;
         }
 
-        let added = self.state.table.add_stretch(Stretch {
+        let added = self.state.table.add_stretch(ChainSegment {
             blocks,
             parent,
             space: target.space,
@@ -145,9 +146,9 @@ impl Changes<'_, '_> {
         &mut self,
         mut parent: Option<EngineHash>,
         blocks: &[StoredBlock],
-        target: CopyTarget,
+        target: BlockDestination,
     ) {
-        let KnownSpace { space, scope, .. } = self.space_at(target);
+        let KnownKeySpace { space, scope, .. } = self.space_at(target);
         let scope = *scope;
         let may_be_copy = target.medium != Medium::Gpu && space.extras == Extras::Hidden;
 
@@ -180,7 +181,7 @@ impl Changes<'_, '_> {
     }
 
     /// The held block that a tier's block copies. A chunk is no copy of the block that it ends with.
-    fn original_of(&self, hash: EngineHash, target: CopyTarget) -> Option<SlotId> {
+    fn original_of(&self, hash: EngineHash, target: BlockDestination) -> Option<SlotId> {
         let id = self.entry_on(target.medium, hash)?;
         let size = self.state.space_of(id).space.block_size;
         let is_same_size = size == self.space_at(target).space.block_size;
@@ -188,8 +189,8 @@ impl Changes<'_, '_> {
     }
 
     /// A block whose parent has no key is parked, unless an earlier store has given it its own.
-    fn add_orphan(&mut self, block: StoredBlock, parent: EngineHash, target: CopyTarget) {
-        if self.context.limits.heals()
+    fn add_orphan(&mut self, block: StoredBlock, parent: EngineHash, target: BlockDestination) {
+        if self.context.limits.supports_learning()
             && let Some(id) = self.entry_on(target.medium, block.hash)
             && self.state.space_of(id).scope == self.space_at(target).scope
         {
@@ -215,9 +216,9 @@ impl Changes<'_, '_> {
         if self.is_isolated(medium)
             && let Some(space) = self.marker_space(group)
         {
-            let target = CopyTarget {
+            let target = BlockDestination {
                 medium,
-                ..CopyTarget::of_marker(space, group)
+                ..BlockDestination::of_marker(space, group)
             };
             for hash in hashes {
                 self.add_marker(*hash, target);
@@ -250,12 +251,12 @@ impl Changes<'_, '_> {
             return self.state.lower_trust(Trust::Suspect);
         };
 
-        let target = CopyTarget {
+        let target = BlockDestination {
             space,
             medium,
             group,
             decides_alone: false,
-            origin: CopyOrigin::Event,
+            origin: BlockEvidence::Event,
         };
         self.context.deltas.reserve(blocks.len());
 
@@ -269,7 +270,7 @@ impl Changes<'_, '_> {
         }
     }
 
-    pub(crate) fn add_marker(&mut self, block: EngineHash, target: CopyTarget) {
+    pub(crate) fn add_marker(&mut self, block: EngineHash, target: BlockDestination) {
         let hash = marker_hash(target.group, block);
         if let Some(id) = self.state.table.find(hash.0) {
             self.add_copy(id, target);
@@ -283,7 +284,7 @@ impl Changes<'_, '_> {
     /// The key of a group's marker for a block, if the block's own key is known.
     fn marker_key(&self, block: EngineHash, group: u16) -> Option<DerivedKey> {
         let id = self.state.table.find(block.0)?;
-        let KnownSpace { space, scope, .. } = self.state.space_of(id);
+        let KnownKeySpace { space, scope, .. } = self.state.space_of(id);
         let key = BlockKey(self.state.table.key(id));
         Some(DerivedKey {
             key: space.marker_key(*scope, group, key).0,
@@ -294,7 +295,7 @@ impl Changes<'_, '_> {
     /// In profile `engine` the hash gives the key. The parent only decides where a block lies.
     fn stored_engine<B>(
         &mut self,
-        target: CopyTarget,
+        target: BlockDestination,
         mut parent: Option<EngineHash>,
         blocks: &[B],
         hash_of: fn(&B) -> EngineHash,
@@ -334,7 +335,7 @@ impl Changes<'_, '_> {
         medium: Medium,
         group: u16,
         blocks: usize,
-    ) -> Option<CopyTarget> {
+    ) -> Option<BlockDestination> {
         if blocks == 0 {
             return None;
         }
@@ -349,30 +350,30 @@ impl Changes<'_, '_> {
         };
 
         match self.state.groups.stored(group, medium) {
-            GroupEffect::Known => {}
+            GroupStoreOutcome::Known => {}
             // Blocks without a copy in the group stop being members on the medium.
-            GroupEffect::NewOnMedium if self.state.table.members(medium) > 0 => {
+            GroupStoreOutcome::NewOnMedium if self.state.table.members(medium) > 0 => {
                 self.state.update_all_members(&mut self.context.deltas);
             }
-            GroupEffect::NewOnMedium => {}
-            GroupEffect::Excluded => return None,
-            GroupEffect::TooMany => {
+            GroupStoreOutcome::NewOnMedium => {}
+            GroupStoreOutcome::Excluded => return None,
+            GroupStoreOutcome::TooMany => {
                 self.note_uncounted(blocks, medium);
                 return None;
             }
         }
 
         let is_group = self.state.spaces[usize::from(space)].is_group;
-        Some(CopyTarget {
+        Some(BlockDestination {
             space,
             medium,
             group,
             decides_alone: !is_group && self.state.groups.decides_alone(group, medium),
-            origin: CopyOrigin::Event,
+            origin: BlockEvidence::Event,
         })
     }
 
-    pub(crate) fn space_at(&self, target: CopyTarget) -> &KnownSpace {
+    pub(crate) fn space_at(&self, target: BlockDestination) -> &KnownKeySpace {
         &self.state.spaces[usize::from(target.space)]
     }
 
@@ -409,7 +410,7 @@ impl Changes<'_, '_> {
         &mut self,
         hash: EngineHash,
         derived: DerivedKey,
-        target: CopyTarget,
+        target: BlockDestination,
     ) -> Option<SlotId> {
         let added = self.add(hash, derived, target)?;
         if added.is_new && !self.state.parked.is_empty() {
@@ -424,7 +425,7 @@ impl Changes<'_, '_> {
         &mut self,
         hash: EngineHash,
         derived: DerivedKey,
-        target: CopyTarget,
+        target: BlockDestination,
     ) -> Option<AddedBlock> {
         let (hash, derived) = self.listed_as(hash, derived, target);
         let Some(id) = self.state.table.find(hash.0) else {
@@ -449,7 +450,7 @@ impl Changes<'_, '_> {
         &mut self,
         hash: EngineHash,
         derived: DerivedKey,
-        target: CopyTarget,
+        target: BlockDestination,
     ) -> Option<SlotId> {
         if self.is_full() {
             self.refuse_blocks(1, target.medium);
@@ -467,7 +468,7 @@ impl Changes<'_, '_> {
         if got_no_copy { None } else { Some(id) }
     }
 
-    pub(crate) fn add_copy(&mut self, id: SlotId, target: CopyTarget) {
+    pub(crate) fn add_copy(&mut self, id: SlotId, target: BlockDestination) {
         let Some(column) = self.state.column(id, target.group) else {
             return;
         };
@@ -485,7 +486,7 @@ impl Changes<'_, '_> {
     }
 
     /// The key of a parked copy, if the hash that it needs is known.
-    pub(crate) fn key_of(&self, copy: &ParkedCopy) -> Option<DerivedKey> {
+    pub(crate) fn key_of(&self, copy: &ParkedBlockCopy) -> Option<DerivedKey> {
         let known = &self.state.spaces[usize::from(copy.space)];
         match copy.local {
             Some(local) => {
@@ -517,7 +518,7 @@ impl Changes<'_, '_> {
 
     pub(crate) fn refuse_blocks(&mut self, count: usize, medium: Medium) {
         self.context.counters.blocks_refused += count as u64;
-        self.state.healing.note_forgotten(medium);
+        self.state.learning.note_forgotten(medium);
         self.state
             .lower_trust(self.context.limits.trust_when_full());
     }

@@ -1,6 +1,9 @@
-//! The blocks of one publisher: engine hash, key, and counts of copies.
+//! The table of one publisher's cached blocks. It maps the engine's hash of a block to our key, and
+//! counts the engine's copies of the block.
 //!
-//! Engines store and evict chains, so the table keeps blocks in *runs*, in chain order.
+//! Engines store and evict a prompt's blocks together, so the table keeps blocks in *runs* of up to
+//! 63, each block behind its parent where possible. A block that cannot be found through its parent
+//! is a *head* (module `index`).
 //!
 //! ```text
 //!  index (only the live state)      list (in pages, which are      blocks (shared with snapshots,
@@ -13,9 +16,9 @@
 //! A removal clears bits and never splits a run. A run that is half empty is packed.
 //!
 //! Where a block lies depends on the table's past, and a restored table has another layout than
-//! the one that was saved. So no delta may depend on the order of [`Table::ids`].
+//! the one that was saved. So no delta may depend on the order of [`BlockTable::ids`].
 
-mod doubts;
+mod uncertainty;
 mod index;
 mod packed;
 mod run;
@@ -28,14 +31,14 @@ use std::collections::BTreeSet;
 
 use proto_model::{BlockKey, Medium};
 
-pub use self::doubts::Doubts;
+pub use self::uncertainty::UncertaintyFlags;
 pub(crate) use self::index::TableIndex;
-pub(crate) use self::packed::{EqualCopies, PackedRun};
+pub(crate) use self::packed::{BlocksWithCopyCount, PackedRun};
 pub(crate) use self::run::Block;
-use self::run::{Run, has, positions, set};
+use self::run::{TableRun, has, positions, set};
 pub(crate) use self::run_list::SlotId;
 use self::run_list::{RunList, RunNumber, SHORT_STRETCH, position_of, run_of, slot_id};
-pub(crate) use self::stretches::{PREFETCHED_BLOCKS, Stretch};
+pub(crate) use self::stretches::{PREFETCHED_BLOCKS, ChainSegment};
 
 /// Most copies of one block on one medium in one group that are counted.
 pub(crate) const COPIES_MAX: u16 = 2047;
@@ -44,7 +47,7 @@ pub(crate) const COPIES_MAX: u16 = 2047;
 pub(crate) const GROUPS_MAX: usize = 8;
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Table {
+pub(crate) struct BlockTable {
     runs: RunList,
     /// Empty between [`Self::take_index`] and [`Self::put_index`]. The table can then be read, but
     /// neither searched nor changed.
@@ -55,7 +58,7 @@ pub(crate) struct Table {
     copies: [u64; Medium::ALL.len()],
 }
 
-impl Table {
+impl BlockTable {
     pub(crate) fn take_index(&mut self) -> TableIndex {
         std::mem::take(&mut self.index)
     }
@@ -262,7 +265,7 @@ impl Table {
             for column in 0..columns {
                 table.set_copies(new_id, column, medium, self.copies(id, column, medium));
             }
-            table.set_doubts(new_id, medium, self.doubts(id, medium));
+            table.set_uncertainty(new_id, medium, self.uncertainty(id, medium));
             previous = Some(new_id);
         }
         table
@@ -444,7 +447,7 @@ impl Table {
 
     /// Appends the blocks of `old`, which was run `from`, to run `to`. Linked blocks stay behind
     /// their parents.
-    fn move_blocks(&mut self, old: &Run, from: RunNumber, to: RunNumber) {
+    fn move_blocks(&mut self, old: &TableRun, from: RunNumber, to: RunNumber) {
         let start = self.runs[to].end();
         self.runs[to].append_run(old);
 

@@ -12,14 +12,14 @@
 
 use proto_model::{EngineHash, Medium, Profile, Trust, tier_hash};
 
-use crate::changes::Changes;
-use crate::stored::{CopyTarget, DerivedKey};
+use crate::changes::ChangeApplier;
+use crate::stored::{BlockDestination, DerivedKey};
 use crate::table::SlotId;
 
-impl Changes<'_, '_> {
+impl ChangeApplier<'_, '_> {
     #[inline]
     pub(crate) fn is_isolated(&self, medium: Medium) -> bool {
-        medium != Medium::Gpu && self.context.limits.heals()
+        medium != Medium::Gpu && self.context.limits.supports_learning()
     }
 
     /// The entry that the medium's events mean by the hash.
@@ -43,7 +43,7 @@ impl Changes<'_, '_> {
         &self,
         hash: EngineHash,
         mut derived: DerivedKey,
-        target: CopyTarget,
+        target: BlockDestination,
     ) -> (EngineHash, DerivedKey) {
         if !self.is_isolated(target.medium) {
             return (hash, derived);
@@ -59,7 +59,7 @@ impl Changes<'_, '_> {
             return (hash, derived);
         }
 
-        // The GPU may store the same key without naming the same parent; see `Table::insert`.
+        // The GPU may store the same key without naming the same parent; see `BlockTable::insert`.
         if known.space.profile == Profile::Engine {
             derived.parent = None;
         }

@@ -69,7 +69,7 @@ fn by_events(state: &PublisherState, publisher: &Publisher, limits: &StateLimits
     }
 
     deltas.extend(state.open_questions(publisher));
-    if let learning @ Some(_) = state.learning(limits) {
+    if let learning @ Some(_) = state.learning_progress(limits) {
         let publisher = publisher.clone();
         deltas.push(Delta::Learning {
             publisher,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proto_model::Medium;
 use serde::{Deserialize, Serialize};
 
-use crate::table::{Block, EqualCopies, PackedRun};
+use crate::table::{Block, BlocksWithCopyCount, PackedRun};
 
 /// The bytes of a hash, and of a key.
 const WORD: usize = size_of::<u64>();
@@ -73,7 +73,7 @@ impl RunImage {
             hash: u64::from_le_bytes(*hash),
             key: u64::from_le_bytes(*key),
         });
-        let copies = self.copies.iter().map(|copies| EqualCopies {
+        let copies = self.copies.iter().map(|copies| BlocksWithCopyCount {
             column: copies.group.into(),
             medium: copies.medium,
             count: copies.count,

@@ -1,23 +1,25 @@
-//! What follows when the size of the index's blocks becomes known, or turns out to be wrong.
+//! Re-indexes a hybrid model's blocks when its *anchor*, the smallest block size of full attention,
+//! becomes known or turns out to be wrong.
 //!
-//! An engine's first prompts may be shorter than a block. Their tails lie in the first block, where
-//! inner keys do not depend on the anchor. So an engine of which nothing was missed keeps all of them.
+//! For example, an engine's first prompts may be shorter than a block, so that their partial blocks
+//! (*tails*) are taken for whole ones. These tails lie in the first block, where their keys do not
+//! depend on the anchor. So an engine of which nothing was missed keeps all of them.
 
 use proto_model::{
     BlockKey, CacheGroup, Delta, EngineHash, GroupNeeds, KeySpace, Medium, SpaceAnnounced, Trust,
     marker_hash,
 };
 
-use crate::changes::Changes;
+use crate::changes::ChangeApplier;
 use crate::groups::MARKERS;
-use crate::publisher::KnownSpace;
-use crate::stored::CopyTarget;
+use crate::publisher::KnownKeySpace;
+use crate::stored::BlockDestination;
 
 const GPU: Medium = Medium::Gpu;
 
 /// A tail that was taken for a whole block, with its copies in one group.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct MistakenTail {
+struct MisclassifiedPartialBlock {
     hash: EngineHash,
     group: CacheGroup,
     key: BlockKey,
@@ -25,12 +27,12 @@ struct MistakenTail {
     copies: u16,
 }
 
-impl Changes<'_, '_> {
+impl ChangeApplier<'_, '_> {
     #[cold]
     pub(super) fn change_anchor(&mut self, before: u32) {
         let anchor = self.state.sizes.anchor();
         let is_exact = self.state.trust == Trust::Exact;
-        let were_tails = before == self.state.sizes.tail && before != self.state.healing.block_size;
+        let were_tails = before == self.state.sizes.tail && before != self.state.learning.block_size;
 
         let mut tails = Vec::new();
         if before > 0 {
@@ -41,7 +43,7 @@ impl Changes<'_, '_> {
                 self.state.lower_trust(Trust::Partial);
             }
             self.cleared(GPU);
-            self.state.healing.block_size = 0;
+            self.state.learning.block_size = 0;
             self.state.groups.forget_medium(GPU);
         }
 
@@ -64,7 +66,7 @@ impl Changes<'_, '_> {
     }
 
     /// Sorted, because the table's order differs between copies of the state.
-    fn mistaken_tails(&self) -> Vec<MistakenTail> {
+    fn mistaken_tails(&self) -> Vec<MisclassifiedPartialBlock> {
         let state = &self.state;
         let table = &state.table;
         let layout = state.layout();
@@ -85,7 +87,7 @@ impl Changes<'_, '_> {
             });
 
             for (number, needs, copies) in full.chain(marked).filter(|(.., copies)| *copies > 0) {
-                tails.push(MistakenTail {
+                tails.push(MisclassifiedPartialBlock {
                     hash,
                     group: CacheGroup { number, needs },
                     key: BlockKey(table.key(id)),
@@ -98,13 +100,13 @@ impl Changes<'_, '_> {
         tails
     }
 
-    fn restore_tail(&mut self, tail: &MistakenTail) {
+    fn restore_tail(&mut self, tail: &MisclassifiedPartialBlock) {
         self.intern(&tail.space.of_group(tail.group));
         let Some(space) = self.inner_space(&tail.space, tail.space.block_size) else {
             return;
         };
 
-        let target = CopyTarget::of_marker(space, tail.group.number);
+        let target = BlockDestination::of_marker(space, tail.group.number);
         for _ in 0..tail.copies {
             self.add_inner_marker(marker_hash(target.group, tail.hash), tail.key, target);
         }
@@ -122,7 +124,7 @@ impl Changes<'_, '_> {
         for known in &mut self.state.spaces {
             if known.space.anchor().is_some() {
                 let moved = known.space.inner(known.space.block_size, anchor);
-                let before = std::mem::replace(known, KnownSpace::new(&moved));
+                let before = std::mem::replace(known, KnownKeySpace::new(&moved));
                 outer_spaces.push(moved.outer());
                 self.context
                     .deltas

@@ -1,14 +1,15 @@
-//! Stores the blocks of a group as markers. `proto/model/src/keys/inner.rs` describes their keys.
+//! Indexes the blocks of a hybrid model's other KV-cache groups, such as sliding windows and Mamba
+//! states. Their entries are *markers*, whose keys `proto/model/src/keys/inner.rs` describes.
 
 use proto_model::{
     BlockKey, ContentChain, EngineHash, GroupNeeds, GroupStore, KeySpace, Medium, Placement, Trust,
     inner_marker_key, marker_hash,
 };
 
-use crate::changes::{Changes, Removal};
+use crate::changes::{ChangeApplier, RemovalTarget};
 use crate::groups::MARKERS;
-use crate::healing_state::CopyOrigin;
-use crate::stored::{CopyTarget, DerivedKey};
+use crate::learning_state::BlockEvidence;
+use crate::stored::{BlockDestination, DerivedKey};
 
 const GPU: Medium = Medium::Gpu;
 
@@ -16,23 +17,23 @@ const GPU: Medium = Medium::Gpu;
 #[derive(Clone, Copy)]
 struct MarkerTargets {
     /// For the blocks that end with one of the index's blocks.
-    whole: CopyTarget,
-    inner: CopyTarget,
+    whole: BlockDestination,
+    inner: BlockDestination,
 }
 
-impl CopyTarget {
+impl BlockDestination {
     pub(crate) fn of_marker(space: u16, group: u16) -> Self {
         Self {
             space,
             medium: GPU,
             group,
             decides_alone: false,
-            origin: CopyOrigin::Event,
+            origin: BlockEvidence::Event,
         }
     }
 }
 
-impl Changes<'_, '_> {
+impl ChangeApplier<'_, '_> {
     pub(crate) fn stored_in_group(&mut self, store: &GroupStore) {
         let group = store.group;
         if group.needs == GroupNeeds::Tail && !self.state.layout().has(GroupNeeds::State) {
@@ -53,7 +54,7 @@ impl Changes<'_, '_> {
     fn add_markers(&mut self, store: &GroupStore) -> Option<()> {
         let space = &self.spaces[usize::from(store.space)];
         let of_group = space.of_group(store.group);
-        let whole = CopyTarget::of_marker(self.intern(&of_group)?, store.group.number);
+        let whole = BlockDestination::of_marker(self.intern(&of_group)?, store.group.number);
 
         let anchor = self.state.sizes.anchor();
         let layout = self.state.layout();
@@ -71,11 +72,11 @@ impl Changes<'_, '_> {
         }
 
         // A new space may change the indexes of the others.
-        let inner = CopyTarget {
+        let inner = BlockDestination {
             space: self.inner_space(space, space.block_size)?,
             ..whole
         };
-        let whole = CopyTarget {
+        let whole = BlockDestination {
             space: self.state.space_index(&of_group)?,
             ..whole
         };
@@ -154,7 +155,7 @@ impl Changes<'_, '_> {
     pub(super) fn inner_chain_after(
         &self,
         parent: Option<EngineHash>,
-        target: CopyTarget,
+        target: BlockDestination,
     ) -> Option<ContentChain> {
         let Some(parent) = parent else {
             return Some(ContentChain::root());
@@ -177,7 +178,7 @@ impl Changes<'_, '_> {
         &mut self,
         marker: EngineHash,
         key: BlockKey,
-        target: CopyTarget,
+        target: BlockDestination,
     ) {
         if let Some(id) = self.state.table.find(marker.0) {
             return self.add_copy(id, target);
@@ -194,9 +195,9 @@ impl Changes<'_, '_> {
                 *self.context.parked_total -= 1;
                 self.add_copy(
                     id,
-                    CopyTarget {
+                    BlockDestination {
                         medium,
-                        origin: CopyOrigin::Event,
+                        origin: BlockEvidence::Event,
                         ..target
                     },
                 );
@@ -216,8 +217,8 @@ impl Changes<'_, '_> {
     }
 
     /// Removes a copy that is neither a held nor a parked block. False if the removal is unexplained.
-    pub(crate) fn remove_tail_or_unplaced(&mut self, hash: EngineHash, removal: Removal) -> bool {
-        let Removal { medium, group, .. } = removal;
+    pub(crate) fn remove_tail_or_unplaced(&mut self, hash: EngineHash, removal: RemovalTarget) -> bool {
+        let RemovalTarget { medium, group, .. } = removal;
         if !self.state.sizes.is_hybrid {
             return false;
         }

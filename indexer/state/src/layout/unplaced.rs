@@ -1,8 +1,9 @@
-//! Inner markers whose position in a prompt no event shows.
+//! Holds a hybrid model's small or partial blocks while their position in a prompt is unknown. Once
+//! placed, they are indexed as *inner markers*: entries for a position inside a whole block.
 //!
 //! vLLM never announces the parent of most tails, and a model without full attention does not say which
 //! blocks of a range it has kept. The state asks scorers for the keys of such blocks. Nothing was missed,
-//! so these copies do not count as parked, and their questions begin no round.
+//! so these copies do not count as parked, and their questions begin no revalidation.
 //!
 //! A copy has its marker's hash. If it has a local hash, it `needs` the marker of its parent.
 //! Otherwise it needs the marker that its question is about.
@@ -12,22 +13,22 @@ use proto_model::{
     marker_hash,
 };
 
-use crate::changes::Changes;
-use crate::parked::ParkedCopy;
-use crate::stored::CopyTarget;
+use crate::changes::ChangeApplier;
+use crate::parked::ParkedBlockCopy;
+use crate::stored::BlockDestination;
 
 /// The most unplaced copies of one publisher. One more drops the oldest.
 const UNPLACED_MAX: usize = 1 << 14;
 
 const GPU: Medium = Medium::Gpu;
 
-impl Changes<'_, '_> {
+impl ChangeApplier<'_, '_> {
     /// Keeps a block whose parent has no key. It needs no question if the parent waits for an answer.
     pub(super) fn await_parent(
         &mut self,
         block: StoredBlock,
         parent: Option<EngineHash>,
-        target: CopyTarget,
+        target: BlockDestination,
     ) {
         let state = &self.state;
         let is_waiting = |marker: &EngineHash| {
@@ -48,7 +49,7 @@ impl Changes<'_, '_> {
     }
 
     /// Keeps blocks that lie within `span` blocks, and asks where.
-    pub(super) fn await_answer(&mut self, blocks: &[EngineHash], span: u32, target: CopyTarget) {
+    pub(super) fn await_answer(&mut self, blocks: &[EngineHash], span: u32, target: BlockDestination) {
         let Some(last) = blocks.last() else {
             return;
         };
@@ -64,7 +65,7 @@ impl Changes<'_, '_> {
         block: EngineHash,
         needs: EngineHash,
         local: Option<LocalHash>,
-        target: CopyTarget,
+        target: BlockDestination,
     ) {
         let share = self.context.limits.parked / self.context.publishers;
         let oldest = self.state.unplaced.iter().next().copied();
@@ -74,7 +75,7 @@ impl Changes<'_, '_> {
             self.give_up_unplaced(oldest.needs);
         }
 
-        self.state.unplaced.push(ParkedCopy {
+        self.state.unplaced.push(ParkedBlockCopy {
             hash: marker_hash(target.group, block),
             needs,
             local,
@@ -106,7 +107,7 @@ impl Changes<'_, '_> {
     }
 
     /// Gives a group's unplaced copies of a block the key that an answer has for it.
-    pub(crate) fn place_answered(&mut self, block: EngineHash, key: BlockKey, target: CopyTarget) {
+    pub(crate) fn place_answered(&mut self, block: EngineHash, key: BlockKey, target: BlockDestination) {
         let marker = marker_hash(target.group, block);
         while self.state.unplaced.space_of(marker, target.group, GPU) == Some(target.space) {
             self.take_unplaced(marker, target.group);
@@ -120,31 +121,31 @@ impl Changes<'_, '_> {
     }
 
     /// Adds a copy of a block from an answer in an inner space.
-    pub(crate) fn add_answered(&mut self, block: EngineHash, key: BlockKey, target: CopyTarget) {
+    pub(crate) fn add_answered(&mut self, block: EngineHash, key: BlockKey, target: BlockDestination) {
         let marker = marker_hash(target.group, block);
         if key != AT_BLOCK_END {
             return self.place(marker, key, target);
         }
 
         if let Some(space) = self.state.space_of_group(target.group) {
-            self.add_marker(block, CopyTarget { space, ..target });
+            self.add_marker(block, BlockDestination { space, ..target });
             self.place_below(marker, block);
         }
     }
 
     /// Adds a copy of an inner marker, and then the copies that wait for it.
-    pub(super) fn place(&mut self, marker: EngineHash, key: BlockKey, target: CopyTarget) {
+    pub(super) fn place(&mut self, marker: EngineHash, key: BlockKey, target: BlockDestination) {
         self.add_inner_marker(marker, key, target);
         self.place_children(marker, key, target);
     }
 
-    fn place_children(&mut self, marker: EngineHash, key: BlockKey, target: CopyTarget) {
+    fn place_children(&mut self, marker: EngineHash, key: BlockKey, target: BlockDestination) {
         if !self.state.unplaced.is_needed(marker) {
             return;
         }
 
         let scope = self.space_at(target).scope;
-        let from_event = CopyTarget::of_marker(target.space, target.group);
+        let from_event = BlockDestination::of_marker(target.space, target.group);
         let mut placed = vec![(marker, key)];
         while let Some((marker, key)) = placed.pop() {
             for (id, copy) in self.state.unplaced.needing(marker) {
@@ -164,7 +165,7 @@ impl Changes<'_, '_> {
     /// Places the copies that wait for the marker of one of the index's blocks.
     pub(crate) fn place_below(&mut self, marker: EngineHash, block: EngineHash) {
         for (id, copy) in self.state.unplaced.needing(marker) {
-            let target = CopyTarget::of_marker(copy.space, copy.group);
+            let target = BlockDestination::of_marker(copy.space, copy.group);
             if let Some(local) = copy.local
                 && let Some(mut chain) = self.inner_chain_after(Some(block), target)
                 && self.state.unplaced.remove(id).is_some()

@@ -1,4 +1,4 @@
-//! Keys by use and by expiry.
+//! An LRU set of block keys with expiry times, for the prompts that were routed to one engine.
 //!
 //! ```text
 //!  by_key: key ──▶ slot number
@@ -25,7 +25,7 @@ const NONE: u32 = u32::MAX;
 const NEVER: u64 = u64::MAX;
 
 #[derive(Debug, Clone, Copy)]
-struct RouteSlot {
+struct RouteLruEntry {
     key: u64,
     /// The value of `uses` at the key's last use.
     used: u64,
@@ -44,8 +44,8 @@ struct RouteSlot {
 
 /// Keys, each with its expiry, in the order of their last use.
 #[derive(Debug, Clone)]
-pub(crate) struct RouteKeys {
-    slots: Vec<RouteSlot>,
+pub(crate) struct RouteKeyLru {
+    slots: Vec<RouteLruEntry>,
     by_key: SparseIndex,
     /// Keys of one route have one expiry, so there are few times.
     due: BTreeMap<u64, SmallVec<[u32; 4]>>,
@@ -59,7 +59,7 @@ pub(crate) struct RouteKeys {
     expected: u32,
 }
 
-impl Default for RouteKeys {
+impl Default for RouteKeyLru {
     fn default() -> Self {
         Self {
             slots: Vec::new(),
@@ -74,13 +74,13 @@ impl Default for RouteKeys {
     }
 }
 
-impl RouteKeys {
+impl RouteKeyLru {
     pub(crate) fn len(&self) -> usize {
         self.by_key.len()
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.slots.capacity() * size_of::<RouteSlot>()
+        self.slots.capacity() * size_of::<RouteLruEntry>()
             + self.by_key.bytes()
             + self.len() * size_of::<u32>()
     }
@@ -144,7 +144,7 @@ impl RouteKeys {
     pub(crate) fn evict(&mut self, count: usize) -> Vec<u64> {
         let mut dropped = Vec::new();
         for _ in 0..count.min(self.len()) {
-            let RouteSlot { key, announced, .. } = self.slots[self.oldest as usize];
+            let RouteLruEntry { key, announced, .. } = self.slots[self.oldest as usize];
             self.remove_slot(self.oldest);
             if announced {
                 dropped.push(key);
@@ -203,7 +203,7 @@ impl RouteKeys {
     }
 
     /// `None` for [`NONE`].
-    fn slot(&self, number: u32) -> Option<&RouteSlot> {
+    fn slot(&self, number: u32) -> Option<&RouteLruEntry> {
         self.slots.get(number as usize)
     }
 
@@ -213,7 +213,7 @@ impl RouteKeys {
     }
 
     fn insert(&mut self, key: u64, expires_at: u64) {
-        let slot = RouteSlot {
+        let slot = RouteLruEntry {
             key,
             used: 0,
             expires_at,
@@ -255,7 +255,7 @@ impl RouteKeys {
 
     /// Takes the slot out of `due`.
     fn unschedule(&mut self, number: u32) {
-        let RouteSlot {
+        let RouteLruEntry {
             due_at, due_index, ..
         } = self.slots[number as usize];
         let Entry::Occupied(mut due) = self.due.entry(due_at) else {
@@ -304,7 +304,7 @@ impl RouteKeys {
     }
 
     fn unlink(&mut self, number: u32) {
-        let RouteSlot { older, newer, .. } = self.slots[number as usize];
+        let RouteLruEntry { older, newer, .. } = self.slots[number as usize];
         match self.slots.get_mut(older as usize) {
             Some(older) => older.newer = newer,
             None => self.oldest = newer,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use proto_model::{Delta, Holder, Publisher, RouteKind, Timestamp};
 
 use super::MEDIUM;
-use super::keys::RouteKeys;
+use super::keys::RouteKeyLru;
 use crate::deltas::DeltaWriter;
 
 /// How long after its last route an empty table keeps its holder. Holder numbers are never reused,
@@ -74,7 +74,7 @@ pub(crate) struct RouteTable {
     pub(crate) holder: Holder,
     /// The newest time of a recorded route.
     pub(crate) last_used: Timestamp,
-    pub(crate) keys: RouteKeys,
+    pub(crate) keys: RouteKeyLru,
 }
 
 impl RouteTable {
@@ -82,7 +82,7 @@ impl RouteTable {
         Self {
             holder,
             last_used: Timestamp(0),
-            keys: RouteKeys::default(),
+            keys: RouteKeyLru::default(),
         }
     }
 
@@ -142,9 +142,9 @@ impl RouteTable {
 /// their own, with LRU eviction. An image carries the times, so that every copy of the state has
 /// the same order.
 #[derive(Debug, Clone, Default)]
-pub(super) struct RoutedOnly(BTreeSet<(Timestamp, Arc<Publisher>)>);
+pub(super) struct RouteOnlyPublishers(BTreeSet<(Timestamp, Arc<Publisher>)>);
 
-impl RoutedOnly {
+impl RouteOnlyPublishers {
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }

@@ -2,8 +2,8 @@
 
 use proto_model::Medium;
 
-use super::Table;
-use super::run::{Block, RUN_BLOCKS, Run, first_positions, has, positions, without_holes};
+use super::BlockTable;
+use super::run::{Block, RUN_BLOCKS, TableRun, first_positions, has, positions, without_holes};
 use super::run_list::{SlotId, slot_id};
 
 /// The blocks of one run. Bit `n` of a mask belongs to block `n`.
@@ -14,12 +14,12 @@ pub(crate) struct PackedRun {
     /// The module `index` explains heads and shared keys.
     pub(crate) heads: u64,
     pub(crate) shared: u64,
-    pub(crate) copies: Vec<EqualCopies>,
+    pub(crate) copies: Vec<BlocksWithCopyCount>,
 }
 
 /// The blocks of a run that have `count` copies in one column on one medium.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct EqualCopies {
+pub(crate) struct BlocksWithCopyCount {
     pub(crate) column: usize,
     pub(crate) medium: Medium,
     pub(crate) count: u16,
@@ -27,7 +27,7 @@ pub(crate) struct EqualCopies {
 }
 
 impl PackedRun {
-    fn of(run: &Run, columns: usize) -> Self {
+    fn of(run: &TableRun, columns: usize) -> Self {
         let blocks = positions(run.live).map(|position| run.block(position));
 
         let mut copies = Vec::new();
@@ -68,7 +68,7 @@ impl PackedRun {
     }
 }
 
-impl EqualCopies {
+impl BlocksWithCopyCount {
     /// The blocks' ids, given the id of their run's first block.
     pub(crate) fn ids(&self, first: SlotId) -> impl Iterator<Item = SlotId> + use<> {
         positions(self.blocks).map(move |position| first + position as SlotId)
@@ -76,13 +76,13 @@ impl EqualCopies {
 }
 
 /// Adds one entry for each count that blocks of the run have in this column on this medium.
-fn add_copies(run: &Run, column: usize, medium: Medium, all: &mut Vec<EqualCopies>) {
+fn add_copies(run: &TableRun, column: usize, medium: Medium, all: &mut Vec<BlocksWithCopyCount>) {
     let start = all.len();
     let mut add = |count: u16, blocks: u64| {
         let blocks = without_holes(blocks, run.live);
         match all[start..].iter_mut().find(|known| known.count == count) {
             Some(known) => known.blocks |= blocks,
-            None => all.push(EqualCopies {
+            None => all.push(BlocksWithCopyCount {
                 column,
                 medium,
                 count,
@@ -105,7 +105,7 @@ fn add_copies(run: &Run, column: usize, medium: Medium, all: &mut Vec<EqualCopie
     }
 }
 
-impl Table {
+impl BlockTable {
     /// Every run that has blocks, with its copies in the first `columns` columns.
     pub(crate) fn packed_runs(&self, columns: usize) -> impl Iterator<Item = PackedRun> {
         let in_use = self.runs.iter().filter(|(_, run)| run.live != 0);

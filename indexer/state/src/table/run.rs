@@ -25,7 +25,7 @@ pub(crate) struct Block {
 /// A clone shares the blocks. A removal only clears bits, so only an append copies shared blocks.
 #[derive(Debug, Clone, Default)]
 #[repr(C)] // `prefetch` relies on the order of the fields.
-pub(super) struct Run {
+pub(super) struct TableRun {
     /// As long as the run's capacity.
     blocks: Arc<[Block]>,
     /// The positions that hold a block.
@@ -34,7 +34,7 @@ pub(super) struct Run {
     pub(super) heads: u64,
     /// The blocks whose key is counted among the shared keys.
     pub(super) shared: u64,
-    rare: Option<Box<RareMasks>>,
+    rare: Option<Box<OptionalRunData>>,
     pub(super) media: [MediumMasks; Medium::ALL.len()],
     /// The index of the blocks' key space.
     pub(super) space: u16,
@@ -47,19 +47,19 @@ pub(super) struct MediumMasks {
     pub(super) first_copies: u64,
 }
 
-/// One mask for each kind of doubt, in the order of their bits.
-pub(super) type DoubtMasks = [u64; 3];
+/// One mask for each uncertainty flag, in the order of their bits.
+pub(super) type UncertaintyMasks = [u64; 3];
 
 /// What most runs do without.
 #[derive(Debug, Clone, Default)]
-struct RareMasks {
+struct OptionalRunData {
     /// All copies that [`MediumMasks::first_copies`] does not count.
-    further: Vec<Counts>,
-    doubts: [DoubtMasks; Medium::ALL.len()],
+    further: Vec<BlockCopyCounts>,
+    uncertainty: [UncertaintyMasks; Medium::ALL.len()],
 }
 
 #[derive(Debug, Clone)]
-struct Counts {
+struct BlockCopyCounts {
     column: usize,
     medium: Medium,
     /// The positions whose count is not 0.
@@ -67,7 +67,7 @@ struct Counts {
     counts: [u16; RUN_BLOCKS],
 }
 
-impl Run {
+impl TableRun {
     /// The position after the last live block.
     #[inline]
     pub(super) fn end(&self) -> usize {
@@ -83,7 +83,7 @@ impl Run {
     /// Bytes on the heap.
     pub(super) fn bytes(&self) -> usize {
         let rare = self.rare.as_ref().map_or(0, |rare| {
-            size_of::<RareMasks>() + rare.further.capacity() * size_of::<Counts>()
+            size_of::<OptionalRunData>() + rare.further.capacity() * size_of::<BlockCopyCounts>()
         });
         size_of_val(&*self.blocks) + 2 * size_of::<usize>() + rare
     }
@@ -172,11 +172,11 @@ impl Run {
 
         if other.rare.is_some() {
             for medium in Medium::ALL {
-                let mut masks = self.doubts(medium);
-                for (mask, other_mask) in masks.iter_mut().zip(other.doubts(medium)) {
+                let mut masks = self.uncertainty(medium);
+                for (mask, other_mask) in masks.iter_mut().zip(other.uncertainty(medium)) {
                     *mask |= moved(other_mask);
                 }
-                self.set_doubts(medium, masks);
+                self.set_uncertainty(medium, masks);
             }
         }
     }
@@ -213,32 +213,32 @@ impl Run {
 
         if further > 0 || self.rare.is_some() {
             self.set_further_copies(position, column, medium, further);
-            self.trim_doubts(medium);
+            self.trim_uncertainty(medium);
         }
     }
 
     #[inline]
-    pub(super) fn doubts(&self, medium: Medium) -> DoubtMasks {
+    pub(super) fn uncertainty(&self, medium: Medium) -> UncertaintyMasks {
         self.rare
             .as_ref()
-            .map_or([0; 3], |rare| rare.doubts[medium as usize])
+            .map_or([0; 3], |rare| rare.uncertainty[medium as usize])
     }
 
     /// Only blocks with a copy on the medium keep their bits.
-    pub(super) fn set_doubts(&mut self, medium: Medium, masks: DoubtMasks) {
+    pub(super) fn set_uncertainty(&mut self, medium: Medium, masks: UncertaintyMasks) {
         let with_copies = self.with_copies_on(medium);
         let masks = masks.map(|mask| mask & with_copies);
-        if masks != self.doubts(medium) {
-            self.rare.get_or_insert_default().doubts[medium as usize] = masks;
+        if masks != self.uncertainty(medium) {
+            self.rare.get_or_insert_default().uncertainty[medium as usize] = masks;
             self.rare.take_if(|rare| rare.is_empty());
         }
     }
 
-    /// Ends the doubts of the blocks that have lost their last copy on the medium.
+    /// Clears the flags of the blocks that have lost their last copy on the medium.
     #[inline]
-    pub(super) fn trim_doubts(&mut self, medium: Medium) {
+    pub(super) fn trim_uncertainty(&mut self, medium: Medium) {
         if self.rare.is_some() {
-            self.set_doubts(medium, self.doubts(medium));
+            self.set_uncertainty(medium, self.uncertainty(medium));
         }
     }
 
@@ -270,7 +270,7 @@ impl Run {
     }
 
     #[inline]
-    fn further_counts(&self) -> &[Counts] {
+    fn further_counts(&self) -> &[BlockCopyCounts] {
         self.rare.as_ref().map_or(&[], |rare| &rare.further)
     }
 
@@ -284,7 +284,7 @@ impl Run {
         let list = &mut self.rare.get_or_insert_default().further;
         let index = found.unwrap_or_else(|| {
             list.reserve_exact(1);
-            list.push(Counts::new(column, medium));
+            list.push(BlockCopyCounts::new(column, medium));
             list.len() - 1
         });
 
@@ -304,13 +304,13 @@ impl Run {
     }
 }
 
-impl RareMasks {
+impl OptionalRunData {
     fn is_empty(&self) -> bool {
-        self.further.is_empty() && self.doubts.as_flattened().iter().all(|mask| *mask == 0)
+        self.further.is_empty() && self.uncertainty.as_flattened().iter().all(|mask| *mask == 0)
     }
 }
 
-impl Counts {
+impl BlockCopyCounts {
     fn new(column: usize, medium: Medium) -> Self {
         Self {
             column,

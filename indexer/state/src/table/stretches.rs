@@ -1,15 +1,16 @@
-//! The usual case, for many blocks at a time: each has one copy on a medium, and a key of its own.
+//! The fast path for storing and removing a stretch of consecutive blocks. It covers the usual
+//! case, in which each block has one copy on a cache tier and a key of its own.
 //!
-//! A first pass asks for the buckets of several blocks, so that the waits for memory overlap. The
-//! masks of a run change once for all of its blocks. A stretch ends before the first unusual block,
-//! for which the caller takes the general way.
+//! A first pass prefetches the hash buckets of several blocks, so that the waits for memory
+//! overlap. The masks of a run change once for all of its blocks. A stretch ends before the first
+//! unusual block, for which the caller takes the general way.
 
 use proto_model::{EngineHash, Medium};
 use smallvec::SmallVec;
 
 use super::run::{Block, RUN_BLOCKS, has};
 use super::run_list::{RunNumber, SlotId, position_of, run_of, slot_id};
-use super::{Doubts, Table};
+use super::{UncertaintyFlags, BlockTable};
 use crate::slot_index::Probe;
 
 /// The most blocks whose buckets are prefetched together: enough to wait for memory once, and few
@@ -21,9 +22,9 @@ const SCATTERED_RUNS: usize = 3;
 
 /// At most [`PREFETCHED_BLOCKS`] blocks, each the child of the one before.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Stretch<'a> {
+pub(crate) struct ChainSegment<'a> {
     pub(crate) blocks: &'a [Block],
-    /// The first block's parent, as for [`Table::insert`].
+    /// The first block's parent, as for [`BlockTable::insert`].
     pub(crate) parent: Option<SlotId>,
     pub(crate) space: u16,
     pub(crate) medium: Medium,
@@ -42,7 +43,7 @@ struct RunRemoval {
     removed: u64,
 }
 
-impl Table {
+impl BlockTable {
     /// Begins to load the buckets of the blocks, and returns their probes in the index of hashes.
     #[inline]
     pub(crate) fn prefetch(&self, blocks: &[Block]) -> [Probe; PREFETCHED_BLOCKS] {
@@ -61,8 +62,8 @@ impl Table {
 
     /// Makes the leading blocks whose hash and key are new members, with one copy in the first
     /// column. Returns their number.
-    pub(crate) fn add_stretch(&mut self, stretch: Stretch<'_>) -> usize {
-        let Stretch {
+    pub(crate) fn add_stretch(&mut self, stretch: ChainSegment<'_>) -> usize {
+        let ChainSegment {
             blocks,
             mut parent,
             space,
@@ -240,7 +241,7 @@ impl Table {
 
         if is_selected(run.space) {
             let masks = run.media[medium as usize];
-            let uncounted = Doubts::UNCOUNTED.select(run.doubts(medium));
+            let uncounted = UncertaintyFlags::UNCOUNTED.select(run.uncertainty(medium));
             let unusual = run.shared | run.with_further_copies() | uncounted;
             removal.removable = masks.members & masks.first_copies & !unusual;
         }
@@ -262,7 +263,7 @@ impl Table {
         let masks = &mut run.media[medium as usize];
         masks.members &= !removal.removed;
         masks.first_copies &= !removal.removed;
-        run.trim_doubts(medium);
+        run.trim_uncertainty(medium);
 
         let unused = removal.removed & !removal.on_other_media;
         if unused != 0 {

@@ -11,12 +11,12 @@ fn block(number: u64) -> Block {
 }
 
 /// Stores a chain of blocks on the GPU, whose hashes are the numbers.
-fn store(table: &mut Table, mut parent: Option<u64>, numbers: std::ops::Range<u64>) {
+fn store(table: &mut BlockTable, mut parent: Option<u64>, numbers: std::ops::Range<u64>) {
     let blocks: Vec<Block> = numbers.map(block).collect();
     let mut following = blocks.len();
     for blocks in blocks.chunks(PREFETCHED_BLOCKS) {
         following -= blocks.len();
-        let added = table.add_stretch(Stretch {
+        let added = table.add_stretch(ChainSegment {
             blocks,
             parent: parent.and_then(|hash| table.find(hash)),
             space: 0,
@@ -28,19 +28,19 @@ fn store(table: &mut Table, mut parent: Option<u64>, numbers: std::ops::Range<u6
     }
 }
 
-fn remove(table: &mut Table, numbers: impl Iterator<Item = u64>) {
+fn remove(table: &mut BlockTable, numbers: impl Iterator<Item = u64>) {
     let hashes: Vec<EngineHash> = numbers.map(EngineHash).collect();
     let removed = table.remove_stretch(&hashes, Medium::Gpu, |_| true, |_| {});
     assert_eq!(removed, hashes.len());
 }
 
-fn bytes_per_block(table: &Table) -> usize {
+fn bytes_per_block(table: &BlockTable) -> usize {
     (table.bytes() + table.index.bytes()) / table.len()
 }
 
 #[test]
 fn long_block_chain_needs_one_hash_table_entry_per_63_blocks() {
-    let mut table = Table::default();
+    let mut table = BlockTable::default();
     store(&mut table, None, 0..6300);
 
     assert_eq!(table.index.by_key.len(), 100);
@@ -49,7 +49,7 @@ fn long_block_chain_needs_one_hash_table_entry_per_63_blocks() {
 
 #[test]
 fn interleaved_chains_are_stored_in_contiguous_runs() {
-    let mut table = Table::default();
+    let mut table = BlockTable::default();
     for step in 0..50 {
         for reply in 0..20 {
             let number = 1000 * reply + step;
@@ -64,7 +64,7 @@ fn interleaved_chains_are_stored_in_contiguous_runs() {
 
 #[test]
 fn block_table_stays_compact_with_many_short_chains() {
-    let mut table = Table::default();
+    let mut table = BlockTable::default();
     for first in (0..20_000).step_by(4) {
         store(&mut table, None, first..first + 1);
         store(&mut table, None, first + 1..first + 2);
@@ -76,7 +76,7 @@ fn block_table_stays_compact_with_many_short_chains() {
 
 #[test]
 fn block_table_stays_compact_when_only_the_first_block_of_each_chain_remains() {
-    let mut table = Table::default();
+    let mut table = BlockTable::default();
     for first in (0..400_000).step_by(63) {
         store(&mut table, None, first..first + 63);
         remove(&mut table, (first + 1..first + 63).rev());
@@ -88,7 +88,7 @@ fn block_table_stays_compact_when_only_the_first_block_of_each_chain_remains() {
 
 #[test]
 fn only_an_append_copies_blocks_that_a_clone_shares() {
-    let mut table = Table::default();
+    let mut table = BlockTable::default();
     store(&mut table, None, 0..1000);
     let snapshot = table.clone();
 
@@ -96,7 +96,7 @@ fn only_an_append_copies_blocks_that_a_clone_shares() {
     remove(&mut table, (100..110).chain(500..510));
 
     let is_copied =
-        |(number, run): &(RunNumber, &Run)| !run.shares_blocks_with(&table.runs[*number]);
+        |(number, run): &(RunNumber, &TableRun)| !run.shares_blocks_with(&table.runs[*number]);
     assert_eq!(snapshot.runs.iter().filter(is_copied).count(), 1);
 }
 
@@ -104,7 +104,7 @@ fn only_an_append_copies_blocks_that_a_clone_shares() {
 #[test]
 fn a_key_that_collides_with_a_linked_block_leaves_the_table_sound() {
     for first_removed in 0..4 {
-        let mut table = Table::default();
+        let mut table = BlockTable::default();
         store(&mut table, None, 0..2);
         for hash in 2..4 {
             let key = block(1).key;

@@ -1,4 +1,4 @@
-//! Limits, and that whatever goes beyond them is said.
+//! The state keeps its limits, and reports what exceeds them.
 
 use indexer_state::{ImagePiece, KEYS_PER_DELTA, RestoreError, Restorer, State, StateLimits};
 use proto_model::*;

@@ -5,7 +5,7 @@ mod chains;
 mod changes;
 mod configure;
 mod drains;
-mod healing;
+mod learning;
 mod images;
 mod naive;
 mod naive_blocks;

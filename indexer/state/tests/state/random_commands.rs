@@ -8,7 +8,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proto_model::*;
 
-use crate::healing::ancestry;
+use crate::learning::ancestry;
 use crate::naive::Naive;
 use crate::support::*;
 
@@ -359,7 +359,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn replicas_heal_identically(
+    fn replicas_learn_identically(
         steps in vec((step(), proptest::option::of((vec(hash(), 0..3), any::<bool>()))), 1..60),
         blocks in 4_usize..40,
         rules in proptest::sample::select(vec![Rules::FOURTH, Rules::FIFTH]),

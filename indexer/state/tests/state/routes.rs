@@ -1,4 +1,4 @@
-//! Routes: what is told of them, what ends them, and their limits.
+//! Recorded routes: their deltas, what ends them, and their limits.
 
 mod bounds;
 mod ended;

@@ -1,4 +1,4 @@
-//! Who gives way in a full state.
+//! Whose blocks are evicted from a full state.
 
 use std::ops::Range;
 

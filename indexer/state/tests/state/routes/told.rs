@@ -1,4 +1,4 @@
-//! What is told of routes, and for how long they count.
+//! The deltas that readers get for recorded routes, and when routes expire.
 
 use indexer_state::{Restorer, StateLimits};
 use proto_model::*;

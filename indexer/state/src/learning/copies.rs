@@ -1,50 +1,52 @@
-//! Counts of copies after missed events.
+//! Corrects how many copies of a block an engine is believed to hold, after events were missed.
 //!
 //! vLLM can hold a block twice. A missed removal leaves a count too high, and the block would stay
-//! for ever. So whatever confirms a block in a sweeping round sets its count to one. That count may be
-//! too low, as may that of a block from an answer. The eviction of a second copy then leaves a hole in
-//! a chain that is in use, and no orphan shows it. So the state asks again when such a block goes.
+//! for ever. So whatever confirms a block in a sweeping revalidation sets its count to one. That
+//! count may be too low, as may that of a block from an answer. The eviction of a second copy then
+//! leaves a hole in a chain that is in use, and no orphan shows it. So the state asks again when
+//! such a block goes.
 //!
 //! A store soon after a loss may be the second copy of a block whose first was missed. So one more
-//! round follows, whose answers show which of those blocks are in use.
+//! revalidation follows, whose answers show which of those blocks are in use.
 
 use proto_model::{EngineHash, Medium, marker_hash};
 
-use crate::changes::Removal;
+use crate::changes::RemovalTarget;
 use crate::groups::MARKERS;
-use crate::healing_state::{CopyOrigin, RoundKind};
+use crate::learning_state::{BlockEvidence, RevalidationKind};
 use crate::publisher::{ApplyContext, PublisherState};
-use crate::table::{Doubts, SlotId};
+use crate::table::{UncertaintyFlags, SlotId};
 
 impl PublisherState {
-    /// Counts one more copy, and updates the block's doubts. False if the count is at its maximum.
+    /// Counts one more copy, and updates the block's uncertainty flags. False if the count is at
+    /// its maximum.
     #[inline]
     pub(crate) fn count_copy(
         &mut self,
         id: SlotId,
         column: usize,
         medium: Medium,
-        origin: CopyOrigin,
+        origin: BlockEvidence,
     ) -> bool {
-        if self.healing.round(medium).is_none() {
+        if self.learning.revalidation(medium).is_none() {
             return self.table.add_copy(id, column, medium);
         }
 
-        let before = self.table.doubts(id, medium);
-        let is_confirmed = self.table.has_copy(id, medium) && !before.contains(Doubts::UNCONFIRMED);
-        let doubts = match origin {
-            CopyOrigin::Event if self.may_be_overcounted(id, medium) => {
+        let before = self.table.uncertainty(id, medium);
+        let is_confirmed = self.table.has_copy(id, medium) && !before.contains(UncertaintyFlags::UNCONFIRMED);
+        let uncertainty = match origin {
+            BlockEvidence::Event if self.may_be_overcounted(id, medium) => {
                 self.limit_copies(id, medium, 0);
-                Doubts::UNCOUNTED
+                UncertaintyFlags::UNCOUNTED
             }
-            CopyOrigin::Event => before.without(Doubts::OLD),
-            CopyOrigin::EventBeforeGap if is_confirmed => return true,
-            CopyOrigin::EventBeforeGap => Doubts::OLD | Doubts::UNCONFIRMED,
-            CopyOrigin::Answer => before | Doubts::OLD,
+            BlockEvidence::Event => before.without(UncertaintyFlags::OLD),
+            BlockEvidence::EventBeforeGap if is_confirmed => return true,
+            BlockEvidence::EventBeforeGap => UncertaintyFlags::OLD | UncertaintyFlags::UNCONFIRMED,
+            BlockEvidence::Answer => before | UncertaintyFlags::OLD,
         };
 
         let is_counted = self.table.add_copy(id, column, medium);
-        self.table.set_doubts(id, medium, doubts);
+        self.table.set_uncertainty(id, medium, uncertainty);
         is_counted
     }
 
@@ -55,17 +57,17 @@ impl PublisherState {
             self.limit_copies(id, medium, 1);
         }
 
-        let doubts = self.table.doubts(id, medium).without(Doubts::UNCONFIRMED);
+        let uncertainty = self.table.uncertainty(id, medium).without(UncertaintyFlags::UNCONFIRMED);
         self.table
-            .set_doubts(id, medium, doubts | Doubts::UNCOUNTED);
+            .set_uncertainty(id, medium, uncertainty | UncertaintyFlags::UNCOUNTED);
     }
 
     /// Whether the block still has its count from before a gap.
     fn may_be_overcounted(&self, id: SlotId, medium: Medium) -> bool {
-        let doubts = self.table.doubts(id, medium);
-        self.healing.sweeps(medium)
-            && doubts.contains(Doubts::OLD)
-            && !doubts.contains(Doubts::UNCOUNTED)
+        let uncertainty = self.table.uncertainty(id, medium);
+        self.learning.sweeps(medium)
+            && uncertainty.contains(UncertaintyFlags::OLD)
+            && !uncertainty.contains(UncertaintyFlags::UNCOUNTED)
     }
 
     /// Leaves the block's membership to the caller.
@@ -82,28 +84,28 @@ impl PublisherState {
         &mut self,
         id: SlotId,
         column: usize,
-        removal: Removal,
+        removal: RemovalTarget,
         context: &mut ApplyContext<'_>,
     ) {
         let medium = removal.medium;
         let hash = EngineHash(self.table.hash(id));
-        let doubts = self.table.doubts(id, medium);
+        let uncertainty = self.table.uncertainty(id, medium);
         let left = self.table.copies(id, column, medium) - 1;
         self.table.set_copies(id, column, medium, left);
 
-        // An answer without hashes may have confirmed this copy, and the others may be ghosts.
-        if self.may_be_overcounted(id, medium) && !doubts.contains(Doubts::UNCONFIRMED) {
+        // An answer without hashes may have confirmed this copy, and the others may be stale entries.
+        if self.may_be_overcounted(id, medium) && !uncertainty.contains(UncertaintyFlags::UNCONFIRMED) {
             self.table
-                .set_doubts(id, medium, doubts | Doubts::UNCONFIRMED);
+                .set_uncertainty(id, medium, uncertainty | UncertaintyFlags::UNCONFIRMED);
             if medium == Medium::Gpu {
-                self.healing.forget_answers();
+                self.learning.forget_answers();
             }
         }
 
         self.update_member(id, medium, &mut context.deltas);
         self.table.release_and_tidy(id);
 
-        let may_leave_hole = left == 0 && doubts.contains(Doubts::UNCOUNTED);
+        let may_leave_hole = left == 0 && uncertainty.contains(UncertaintyFlags::UNCOUNTED);
         if may_leave_hole && medium == Medium::Gpu && removal.is_eviction {
             self.ask_again(hash, context);
         }
@@ -111,7 +113,7 @@ impl PublisherState {
 
     /// Drops all that answers may have added.
     pub(super) fn drop_uncounted_blocks(&mut self, context: &mut ApplyContext<'_>) {
-        let uncounted: Vec<_> = self.table.doubted(Medium::Gpu, Doubts::UNCOUNTED).collect();
+        let uncounted: Vec<_> = self.table.uncertain_blocks(Medium::Gpu, UncertaintyFlags::UNCOUNTED).collect();
         for id in &uncounted {
             self.limit_copies(*id, Medium::Gpu, 0);
         }
@@ -124,7 +126,7 @@ impl PublisherState {
     #[cold]
     fn ask_again(&mut self, evicted: EngineHash, context: &mut ApplyContext<'_>) {
         self.drop_uncounted_markers(evicted, context);
-        self.require_round(Medium::Gpu, RoundKind::Mending, context);
+        self.require_revalidation(Medium::Gpu, RevalidationKind::Mending, context);
     }
 
     /// No event would remove a marker that an answer has added by mistake.
@@ -137,7 +139,7 @@ impl PublisherState {
 
         for marker in markers {
             if let Some(id) = self.table.find(marker.0)
-                && self.table.doubts(id, medium).contains(Doubts::UNCOUNTED)
+                && self.table.uncertainty(id, medium).contains(UncertaintyFlags::UNCOUNTED)
             {
                 self.table.set_copies(id, MARKERS, medium, 0);
                 self.update_member(id, medium, &mut context.deltas);

@@ -1,7 +1,9 @@
-//! What is uncertain about a block's copies on a medium. The module `healing` sets and reads it.
+//! Flags for blocks whose index entries may be wrong after missed events. The module `learning`
+//! sets and reads them.
 //!
-//! Doubts are masks of a run, so doubting a whole table takes one step for each run. A run without
-//! doubts has no masks. A block's doubts end with its last copy on the medium.
+//! The flags are bit masks of a run of blocks, so flagging a whole table takes one step for each
+//! run. A run without flags has no masks. A block loses its flags with its last copy on the cache
+//! tier.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::BitOr;
@@ -9,18 +11,18 @@ use std::ops::BitOr;
 use proto_model::{BlockKey, Medium};
 use serde::{Deserialize, Serialize};
 
-use super::Table;
-use super::run::{DoubtMasks, has, set};
+use super::BlockTable;
+use super::run::{UncertaintyMasks, has, set};
 use super::run_list::{SlotId, position_of, run_of};
 
-/// A set of doubts. Images store its bits.
+/// What is uncertain about a block's copies on one medium. Images store the bits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Doubts(u8);
+pub struct UncertaintyFlags(u8);
 
-impl Doubts {
+impl UncertaintyFlags {
     pub(crate) const NONE: Self = Self(0);
-    /// The block was not stored in this round, so its ancestors have not been asked for.
+    /// The block was not stored in this revalidation, so its ancestors have not been asked for.
     pub(crate) const OLD: Self = Self(1);
     /// Its removal may have been missed.
     pub(crate) const UNCONFIRMED: Self = Self(2);
@@ -40,15 +42,15 @@ impl Doubts {
         has(self.0.into(), bit)
     }
 
-    /// The blocks that have one of these doubts.
+    /// The blocks that have one of these flags.
     #[inline]
-    pub(super) fn select(self, masks: DoubtMasks) -> u64 {
+    pub(super) fn select(self, masks: UncertaintyMasks) -> u64 {
         let bits = (0..masks.len()).filter(|bit| self.has_bit(*bit));
         bits.fold(0, |blocks, bit| blocks | masks[bit])
     }
 }
 
-impl BitOr for Doubts {
+impl BitOr for UncertaintyFlags {
     type Output = Self;
 
     fn bitor(self, other: Self) -> Self {
@@ -56,28 +58,28 @@ impl BitOr for Doubts {
     }
 }
 
-impl Table {
+impl BlockTable {
     #[inline]
-    pub(crate) fn doubts(&self, id: SlotId, medium: Medium) -> Doubts {
-        let masks = self.runs[run_of(id)].doubts(medium);
+    pub(crate) fn uncertainty(&self, id: SlotId, medium: Medium) -> UncertaintyFlags {
+        let masks = self.runs[run_of(id)].uncertainty(medium);
         let bits = (0..masks.len()).filter(|bit| has(masks[*bit], position_of(id)));
-        Doubts(bits.fold(0, |doubts, bit| doubts | 1 << bit))
+        UncertaintyFlags(bits.fold(0, |uncertainty, bit| uncertainty | 1 << bit))
     }
 
     /// Has no effect on a block without a copy on the medium.
-    pub(crate) fn set_doubts(&mut self, id: SlotId, medium: Medium, doubts: Doubts) {
+    pub(crate) fn set_uncertainty(&mut self, id: SlotId, medium: Medium, uncertainty: UncertaintyFlags) {
         let run = &mut self.runs[run_of(id)];
-        let mut masks = run.doubts(medium);
+        let mut masks = run.uncertainty(medium);
         for (bit, mask) in masks.iter_mut().enumerate() {
-            set(mask, position_of(id), doubts.has_bit(bit));
+            set(mask, position_of(id), uncertainty.has_bit(bit));
         }
-        run.set_doubts(medium, masks);
+        run.set_uncertainty(medium, masks);
     }
 
-    /// Changes the doubts of every block that has a copy on the medium.
-    pub(crate) fn change_all_doubts(&mut self, medium: Medium, added: Doubts, removed: Doubts) {
+    /// Changes the flags of every block that has a copy on the medium.
+    pub(crate) fn change_all_uncertainty(&mut self, medium: Medium, added: UncertaintyFlags, removed: UncertaintyFlags) {
         for number in self.runs.numbers() {
-            let before = self.runs[number].doubts(medium);
+            let before = self.runs[number].uncertainty(medium);
             let mut masks = before;
             for (bit, mask) in masks.iter_mut().enumerate() {
                 if added.has_bit(bit) {
@@ -89,7 +91,7 @@ impl Table {
 
             // A write would copy a page that a snapshot shares.
             if masks != before {
-                self.runs[number].set_doubts(medium, masks);
+                self.runs[number].set_uncertainty(medium, masks);
             }
         }
     }
@@ -113,19 +115,19 @@ impl Table {
                 sought.insert(key.0, index);
             }
         }
-        found.retain(|(_, id)| self.doubts(*id, Medium::Gpu).contains(Doubts::OLD));
+        found.retain(|(_, id)| self.uncertainty(*id, Medium::Gpu).contains(UncertaintyFlags::OLD));
 
         // These keys are shared or absent, or the list is no chain. The result must not depend on
         // the table's layout even then.
         if !sought.is_empty() {
-            let old = self.doubted(Medium::Gpu, Doubts::OLD);
+            let old = self.uncertain_blocks(Medium::Gpu, UncertaintyFlags::OLD);
             found.extend(old.filter_map(|id| Some((*sought.get(&self.key(id))?, id))));
         }
         found
     }
 
-    /// The blocks that have one of these doubts, run by run.
-    pub(crate) fn doubted(&self, medium: Medium, doubts: Doubts) -> impl Iterator<Item = SlotId> {
-        self.runs.ids(move |run| doubts.select(run.doubts(medium)))
+    /// The blocks that have one of these flags, run by run.
+    pub(crate) fn uncertain_blocks(&self, medium: Medium, uncertainty: UncertaintyFlags) -> impl Iterator<Item = SlotId> {
+        self.runs.ids(move |run| uncertainty.select(run.uncertainty(medium)))
     }
 }

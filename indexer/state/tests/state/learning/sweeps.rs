@@ -40,13 +40,13 @@ fn sequence_gap_keeps_blocks_and_their_copy_counts() {
     assert_eq!(bench.trust(), Trust::Suspect);
 
     bench.turn_over(2);
-    assert_eq!(bench.trust(), Trust::Partial, "the tier has no round");
+    assert_eq!(bench.trust(), Trust::Partial, "the tier has no revalidation");
     assert_eq!(bench.matched(&[1, 2]), 2);
     assert!(bench.holds(Medium::Cpu, key(&[1])));
 }
 
 #[test]
-fn second_gap_needs_a_full_healing_round_and_drops_pending_ancestry_queries() {
+fn second_gap_needs_a_full_revalidation_and_drops_pending_ancestry_queries() {
     let mut bench = with_rules(Rules::FIFTH);
     bench.send([chain(None, &[1])]);
     bench.lose_message();

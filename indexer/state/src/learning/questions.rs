@@ -1,8 +1,9 @@
-//! The parents whose ancestors the state asks for.
+//! Opens and closes learning questions. A question asks scorers for the ancestors of a block that
+//! an event has named as its parent, because their own events may have been missed.
 //!
-//! The newest block that was stored right below a parent is the question's *witness*. An engine
-//! evicts a chain from its end, so it holds the ancestors as long as it holds the witness. A question
-//! ends with the witness's eviction, whether or not the state had room for that block.
+//! The newest block that was stored right below a parent is the question's *proof block*. An engine
+//! evicts a chain from its end, so it holds the ancestors as long as it holds the proof block. A
+//! question ends with the proof block's eviction, whether or not the state had room for that block.
 
 use std::collections::VecDeque;
 
@@ -11,20 +12,20 @@ use proto_model::{
     Question, StoredBlock, Trust, marker_hash,
 };
 
-use crate::changes::Changes;
-use crate::healing_state::{OpenQuestion, Subject};
-use crate::parked::Parked;
+use crate::changes::ChangeApplier;
+use crate::learning_state::{OpenQuestion, QuestionKind};
+use crate::parked::ParkedBlockCopies;
 use crate::publisher::{ApplyContext, PublisherState};
-use crate::stored::CopyTarget;
+use crate::stored::BlockDestination;
 
-impl Changes<'_, '_> {
+impl ChangeApplier<'_, '_> {
     /// Asks about the parent of a store, unless its ancestors are known.
     #[inline]
     pub(crate) fn check_parent(
         &mut self,
         parent: Option<EngineHash>,
         blocks: &[StoredBlock],
-        target: CopyTarget,
+        target: BlockDestination,
     ) {
         // A single block may be a tail, for which an engine must not lose the trust `exact`.
         if blocks.len() > 1 || self.state.trust < Trust::Exact {
@@ -32,19 +33,19 @@ impl Changes<'_, '_> {
         }
 
         if self.proves_ancestors(target)
-            && let Some(witness) = blocks.first().map(|block| block.hash)
+            && let Some(proof_block) = blocks.first().map(|block| block.hash)
             && let Some(parent) = parent
             && self.needs_question(parent, target.group)
         {
-            let markers_since = self.state.healing.questions.marker_evictions;
-            self.ask(parent, witness, target.space, Some(markers_since));
+            let markers_since = self.state.learning.questions.marker_evictions;
+            self.ask(parent, proof_block, target.space, Some(markers_since));
         }
 
         if self.state.trust < Trust::Exact
             && self.proves_ancestors(target)
             && let Some(last) = blocks.last()
         {
-            self.state.healing.questions.forget_hits_at(last.hash);
+            self.state.learning.questions.forget_hits_at(last.hash);
         }
     }
 
@@ -52,23 +53,23 @@ impl Changes<'_, '_> {
     pub(crate) fn check_dropped_parent(
         &mut self,
         parent: EngineHash,
-        witness: EngineHash,
-        target: CopyTarget,
+        proof_block: EngineHash,
+        target: BlockDestination,
     ) {
         if self.proves_ancestors(target)
             && !self.is_known(parent, target.group)
-            && self.state.healing.questions.witness_of(parent).is_none()
+            && self.state.learning.questions.proof_block_of(parent).is_none()
         {
-            self.ask(parent, witness, target.space, None);
+            self.ask(parent, proof_block, target.space, None);
         }
     }
 
     /// [`Self::check_parent`] for a model without full attention. Its requests continue below blocks that
-    /// were never announced, so an unknown parent is a reason to ask only during a round.
+    /// were never announced, so an unknown parent is a reason to ask only during a revalidation.
     pub(crate) fn check_window(
         &mut self,
         store: &GroupStore,
-        target: CopyTarget,
+        target: BlockDestination,
         layout: &CacheLayout,
     ) {
         let known = self.space_at(target);
@@ -84,32 +85,32 @@ impl Changes<'_, '_> {
         }
 
         if let Some(parent) = store.parent
-            && let Some(witness) = store.blocks.first()
+            && let Some(proof_block) = store.blocks.first()
             && self.is_unchecked(
                 scope.inner_name(parent),
                 marker_hash(target.group, parent),
                 target.group,
             )
         {
-            let markers_since = self.state.healing.questions.marker_evictions;
-            let witness = marker_hash(target.group, witness.hash);
+            let markers_since = self.state.learning.questions.marker_evictions;
+            let proof_block = marker_hash(target.group, proof_block.hash);
             self.ask(
                 scope.inner_name(parent),
-                witness,
+                proof_block,
                 target.space,
                 Some(markers_since),
             );
         }
         if let Some(last) = store.blocks.last() {
             self.state
-                .healing
+                .learning
                 .questions
                 .forget_hits_at(scope.inner_name(last.hash));
         }
     }
 
     /// Asks for the keys of so many blocks up to an unplaced one.
-    pub(crate) fn ask_for_position(&mut self, block: EngineHash, blocks: u32, target: CopyTarget) {
+    pub(crate) fn ask_for_position(&mut self, block: EngineHash, blocks: u32, target: BlockDestination) {
         let open = OpenQuestion {
             parent: self.space_at(target).scope.inner_name(block),
             key: None,
@@ -117,20 +118,20 @@ impl Changes<'_, '_> {
             number: 0,
             markers_since: None,
             is_branch: false,
-            subject: Subject::Position,
+            subject: QuestionKind::Position,
             blocks,
         };
-        self.open_question(position_witness(marker_hash(target.group, block)), open);
+        self.open_question(position_proof_block(marker_hash(target.group, block)), open);
     }
 
     /// Asks for the inner markers of the hit that an answered question was about.
-    pub(super) fn ask_for_inner_markers(&mut self, answered: &OpenQuestion, target: CopyTarget) {
+    pub(super) fn ask_for_inner_markers(&mut self, answered: &OpenQuestion, target: BlockDestination) {
         let known = self.space_at(target);
         let open = OpenQuestion {
             parent: known.scope.inner_name(answered.parent),
             key: None,
             space: target.space,
-            subject: Subject::Hit,
+            subject: QuestionKind::Hit,
             blocks: blocks_for_hit(&self.state.layout(), known.space.block_size),
             ..*answered
         };
@@ -141,31 +142,31 @@ impl Changes<'_, '_> {
     pub(crate) fn end_position_question(&mut self, marker: EngineHash) {
         if !self.state.unplaced.is_needed(marker) {
             self.state
-                .close_question(position_witness(marker), self.context);
+                .close_question(position_proof_block(marker), self.context);
         }
     }
 
     /// The size of a store's blocks, if it is one that may open a question.
     #[inline]
-    fn gpu_block_size(&self, target: CopyTarget) -> Option<u32> {
+    fn gpu_block_size(&self, target: BlockDestination) -> Option<u32> {
         let known = &self.state.spaces[usize::from(target.space)];
         let may_ask =
-            target.medium == Medium::Gpu && !known.is_group && self.context.limits.heals();
+            target.medium == Medium::Gpu && !known.is_group && self.context.limits.supports_learning();
         may_ask.then_some(known.space.block_size)
     }
 
     #[inline]
-    fn proves_ancestors(&self, target: CopyTarget) -> bool {
-        self.gpu_block_size(target) == Some(self.state.healing.block_size)
+    fn proves_ancestors(&self, target: BlockDestination) -> bool {
+        self.gpu_block_size(target) == Some(self.state.learning.block_size)
     }
 
     /// A larger block shows that the earlier ones were tails, whose ancestors the engine does not list.
     #[inline]
-    fn note_block_size(&mut self, target: CopyTarget) {
+    fn note_block_size(&mut self, target: BlockDestination) {
         if let Some(size) = self.gpu_block_size(target)
-            && size > self.state.healing.block_size
+            && size > self.state.learning.block_size
         {
-            let before = std::mem::replace(&mut self.state.healing.block_size, size);
+            let before = std::mem::replace(&mut self.state.learning.block_size, size);
             if before > 0 {
                 self.state.close_all_questions(self.context);
                 self.state.drop_uncounted_blocks(self.context);
@@ -186,10 +187,10 @@ impl Changes<'_, '_> {
     /// Whether a hit at a parent, which the table lists under `entry`, has yet to be checked.
     #[inline]
     fn is_unchecked(&self, parent: EngineHash, entry: EngineHash, group: u16) -> bool {
-        let healing = &self.state.healing;
-        healing.questions.lone_witnesses.contains_key(&parent)
-            || healing.round(Medium::Gpu).is_some_and(|round| {
-                !self.state.is_stored_in(round, entry, group) && !round.answered.contains(&parent)
+        let learning = &self.state.learning;
+        learning.questions.lone_proof_blocks.contains_key(&parent)
+            || learning.revalidation(Medium::Gpu).is_some_and(|revalidation| {
+                !self.state.is_stored_in(revalidation, entry, group) && !revalidation.answered.contains(&parent)
             })
     }
 
@@ -212,20 +213,20 @@ impl Changes<'_, '_> {
     fn ask(
         &mut self,
         parent: EngineHash,
-        witness: EngineHash,
+        proof_block: EngineHash,
         space: u16,
         markers_since: Option<u64>,
     ) {
-        // A question that is only about markers needs no round.
-        let lone_witness = self.state.healing.questions.lone_witnesses.remove(&parent);
-        if lone_witness.is_none() {
-            self.state.ensure_round(self.context);
+        // A question that is only about markers needs no revalidation.
+        let lone_proof_block = self.state.learning.questions.lone_proof_blocks.remove(&parent);
+        if lone_proof_block.is_none() {
+            self.state.ensure_revalidation(self.context);
         }
 
-        let questions = &self.state.healing.questions;
+        let questions = &self.state.learning.questions;
         let earlier = questions.iter().find(|(_, open)| open.parent == parent);
-        let earlier_hit = earlier.and_then(|(witness, open)| open.markers_since.and(Some(witness)));
-        let sibling = lone_witness.unwrap_or(earlier_hit);
+        let earlier_hit = earlier.and_then(|(proof_block, open)| open.markers_since.and(Some(proof_block)));
+        let sibling = lone_proof_block.unwrap_or(earlier_hit);
         let was_branch = earlier.is_some_and(|(_, open)| open.is_branch);
 
         let mut open = OpenQuestion {
@@ -234,28 +235,28 @@ impl Changes<'_, '_> {
             space,
             number: 0,
             markers_since,
-            is_branch: was_branch || sibling.is_some_and(|sibling| sibling != witness),
-            subject: Subject::Ancestors,
+            is_branch: was_branch || sibling.is_some_and(|sibling| sibling != proof_block),
+            subject: QuestionKind::Ancestors,
             blocks: 0,
         };
         let known = &self.state.spaces[usize::from(space)];
         if known.is_group {
-            open.subject = Subject::Hit;
+            open.subject = QuestionKind::Hit;
             open.blocks = blocks_for_hit(&self.state.layout(), known.space.block_size);
         }
-        self.open_question(witness, open);
+        self.open_question(proof_block, open);
     }
 
     /// Numbers the question. It replaces an earlier one about the same parent.
-    fn open_question(&mut self, witness: EngineHash, mut open: OpenQuestion) {
-        let questions = &mut self.state.healing.questions;
-        questions.witnesses += 1;
-        open.number = questions.witnesses;
+    fn open_question(&mut self, proof_block: EngineHash, mut open: OpenQuestion) {
+        let questions = &mut self.state.learning.questions;
+        questions.proof_block_count += 1;
+        open.number = questions.proof_block_count;
 
-        let earlier_witness = questions.witness_of(open.parent);
+        let earlier_proof_block = questions.proof_block_of(open.parent);
         let mut is_new = true;
         if let Some(earlier) =
-            earlier_witness.and_then(|witness| questions.by_witness.remove(&witness))
+            earlier_proof_block.and_then(|proof_block| questions.by_proof_block.remove(&proof_block))
         {
             open.key = earlier.key;
             open.space = earlier.space;
@@ -269,29 +270,29 @@ impl Changes<'_, '_> {
             }
         }
 
-        self.make_room_for(witness);
+        self.make_room_for(proof_block);
         self.state
-            .healing
+            .learning
             .questions
-            .by_witness
-            .insert(witness, open);
+            .by_proof_block
+            .insert(proof_block, open);
         if is_new {
             let asked = self.state.question_asked(&open, self.context.publisher);
             self.context.deltas.push(asked);
         }
     }
 
-    fn make_room_for(&mut self, witness: EngineHash) {
-        // A block has one parent, so only a broken engine makes it the witness of two.
-        self.end_question(witness);
+    fn make_room_for(&mut self, proof_block: EngineHash) {
+        // A block has one parent, so only a broken engine makes it the proof block of two.
+        self.end_question(proof_block);
 
-        let questions = &self.state.healing.questions;
-        if questions.by_witness.len() < Question::PER_PUBLISHER_MAX {
+        let questions = &self.state.learning.questions;
+        if questions.by_proof_block.len() < Question::PER_PUBLISHER_MAX {
             return;
         }
 
         // Every request may ask for a position, so those questions have a share of one half.
-        let is_position = |open: &OpenQuestion| open.subject == Subject::Position;
+        let is_position = |open: &OpenQuestion| open.subject == QuestionKind::Position;
         let positions = questions
             .iter()
             .filter(|(_, open)| is_position(open))
@@ -304,7 +305,7 @@ impl Changes<'_, '_> {
         if let Some((oldest, _)) = droppable.min_by_key(|(_, open)| open.number) {
             self.end_question(oldest);
             if drops_position {
-                self.give_up_unplaced(position_witness(oldest));
+                self.give_up_unplaced(position_proof_block(oldest));
             }
         }
     }
@@ -319,13 +320,14 @@ impl Changes<'_, '_> {
         Some(BlockKey(self.state.table.key(id)))
     }
 
-    /// Ends the questions whose witnesses the GPU evicts, and remembers the markers that it evicts.
-    pub(crate) fn follow_witnesses(&mut self, evicted: &[EngineHash], medium: Medium, group: u16) {
-        if medium != Medium::Gpu || self.state.healing.questions.is_empty() {
+    /// Ends the questions whose proof blocks the GPU evicts, and remembers the markers that it
+    /// evicts.
+    pub(crate) fn follow_proof_blocks(&mut self, evicted: &[EngineHash], medium: Medium, group: u16) {
+        if medium != Medium::Gpu || self.state.learning.questions.is_empty() {
             return;
         }
         if self.state.groups.index(group).is_none() {
-            self.state.healing.questions.note_evicted_markers(evicted);
+            self.state.learning.questions.note_evicted_markers(evicted);
         }
 
         for hash in evicted {
@@ -335,8 +337,8 @@ impl Changes<'_, '_> {
 
     /// Closes a question, and drops the chains that still wait for its parent. The next store below
     /// one of their blocks then has an unknown parent, and opens a question of its own.
-    pub(super) fn end_question(&mut self, witness: EngineHash) {
-        let Some(open) = self.state.close_question(witness, self.context) else {
+    pub(super) fn end_question(&mut self, proof_block: EngineHash) {
+        let Some(open) = self.state.close_question(proof_block, self.context) else {
             return;
         };
 
@@ -350,7 +352,7 @@ impl Changes<'_, '_> {
 impl PublisherState {
     /// The open questions, as readers get them.
     pub(crate) fn open_questions(&self, publisher: &Publisher) -> impl Iterator<Item = Delta> {
-        let questions = self.healing.questions.by_witness.values();
+        let questions = self.learning.questions.by_proof_block.values();
         questions.map(|open| self.question_asked(open, publisher))
     }
 
@@ -366,7 +368,7 @@ impl PublisherState {
 
     /// Tells readers the questions again, after their key spaces have changed.
     pub(crate) fn repeat_questions(&self, context: &mut ApplyContext<'_>) {
-        for open in self.healing.questions.by_witness.values() {
+        for open in self.learning.questions.by_proof_block.values() {
             context
                 .deltas
                 .push(question_closed(open, context.publisher));
@@ -378,20 +380,20 @@ impl PublisherState {
 
     /// The unplaced copies go with their questions.
     pub(crate) fn close_all_questions(&mut self, context: &mut ApplyContext<'_>) {
-        while let Some((witness, _)) = self.healing.questions.by_witness.first_key_value() {
-            self.close_question(*witness, context);
+        while let Some((proof_block, _)) = self.learning.questions.by_proof_block.first_key_value() {
+            self.close_question(*proof_block, context);
         }
-        self.healing.questions.lone_witnesses.clear();
-        self.unplaced = Parked::default();
+        self.learning.questions.lone_proof_blocks.clear();
+        self.unplaced = ParkedBlockCopies::default();
     }
 
     fn close_question(
         &mut self,
-        witness: EngineHash,
+        proof_block: EngineHash,
         context: &mut ApplyContext<'_>,
     ) -> Option<OpenQuestion> {
-        let questions = &mut self.healing.questions;
-        let open = questions.by_witness.remove(&witness)?;
+        let questions = &mut self.learning.questions;
+        let open = questions.by_proof_block.remove(&proof_block)?;
         if questions.is_empty() {
             questions.evicted_markers = VecDeque::new();
         }
@@ -404,8 +406,8 @@ impl PublisherState {
 }
 
 /// What the question for a marker's position is filed under, and the other way around. The marker
-/// itself may be the witness of a hit.
-fn position_witness(marker: EngineHash) -> EngineHash {
+/// itself may be the proof block of a hit.
+fn position_proof_block(marker: EngineHash) -> EngineHash {
     EngineHash(!marker.0)
 }
 

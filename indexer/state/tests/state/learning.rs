@@ -22,7 +22,7 @@ struct Bench {
     engine: u32,
 }
 
-fn healing_limits() -> StateLimits {
+fn learning_limits() -> StateLimits {
     StateLimits {
         rules: Rules::FOURTH,
         ..StateLimits::default()
@@ -40,7 +40,7 @@ impl Bench {
     }
 
     fn cold() -> Self {
-        Self::with(healing_limits())
+        Self::with(learning_limits())
     }
 
     fn warm() -> Self {
@@ -179,7 +179,7 @@ fn adapter(number: u64) -> KeySpace {
 }
 
 #[test]
-fn engine_followed_from_its_start_needs_no_healing() {
+fn engine_followed_from_its_start_needs_no_learning() {
     let mut bench = Bench::cold();
     bench.send([chain(None, &[1, 2]), chain(Some(2), &[3]), removed(&[3])]);
     bench.send([chain(Some(2), &[4])]);
@@ -214,7 +214,7 @@ fn ancestry_answer_links_ancestors_and_their_orphans() {
 }
 
 #[test]
-fn healing_restores_a_missed_block_after_its_duplicate_is_evicted() {
+fn learning_restores_a_missed_block_after_its_duplicate_is_evicted() {
     let mut bench = Bench::warm();
     bench.send([chain(Some(1), &[2, 3])]);
     bench.answer(&[1]);
@@ -231,7 +231,7 @@ fn healing_restores_a_missed_block_after_its_duplicate_is_evicted() {
 }
 
 #[test]
-fn hole_masked_by_a_second_copy_is_healed_again() {
+fn hole_masked_by_a_second_copy_is_filled_again() {
     let mut bench = Bench::warm();
     bench.send([chain(Some(3), &[4])]);
     bench.answer(&[1, 2, 3]);
@@ -291,7 +291,7 @@ fn tails() -> KeySpace {
 }
 
 #[test]
-fn partial_block_with_an_unknown_parent_starts_no_healing() {
+fn partial_block_with_an_unknown_parent_starts_no_learning() {
     let mut bench = Bench::cold();
     bench.send_in(vec![tails()], vec![chain(Some(6), &[7])]);
     bench.send([chain(None, &[1, 2])]);
@@ -300,7 +300,7 @@ fn partial_block_with_an_unknown_parent_starts_no_healing() {
 }
 
 #[test]
-fn partial_block_before_any_full_block_neither_prevents_linking_nor_ends_healing() {
+fn partial_block_before_any_full_block_neither_prevents_linking_nor_ends_learning() {
     let mut bench = Bench::warm();
     bench.send_in(vec![tails()], vec![chain(Some(8), &[9])]);
     let scope = tails().scope();
@@ -373,7 +373,7 @@ fn sweep_drops_stale_blocks_keeps_used_ones_and_raises_trust() {
 }
 
 #[test]
-fn gap_during_a_healing_round_needs_another_round() {
+fn gap_during_a_revalidation_needs_another_revalidation() {
     let mut bench = Bench::cold();
     bench.send([chain(None, &[1])]);
     bench.lose_message();
@@ -413,7 +413,7 @@ fn sweep_drops_an_orphan_from_before_a_gap_even_once_its_parent_is_found() {
 }
 
 #[test]
-fn healing_restores_an_ancestor_whenever_an_unknown_duplicate_is_evicted() {
+fn learning_restores_an_ancestor_whenever_an_unknown_duplicate_is_evicted() {
     let mut bench = Bench::warm();
     bench.send([chain(Some(2), &[3])]);
     bench.answer(&[1, 2]);
@@ -421,7 +421,7 @@ fn healing_restores_an_ancestor_whenever_an_unknown_duplicate_is_evicted() {
     bench.answer(&[1, 2]);
     assert_eq!(bench.matched(&[1, 2, 4]), 3);
 
-    // Prompts now branch only below a block that was stored in the round.
+    // Prompts now branch only below a block that was stored in the revalidation.
     bench.send([removed(&[1])]);
     bench.turn_over(1);
     bench.send([chain(Some(3), &[5])]);
@@ -430,7 +430,7 @@ fn healing_restores_an_ancestor_whenever_an_unknown_duplicate_is_evicted() {
 }
 
 #[test]
-fn healing_progress_ignores_a_block_removed_and_stored_in_one_message() {
+fn learning_progress_ignores_a_block_removed_and_stored_in_one_message() {
     let mut bench = Bench::cold();
     bench.send([chain(None, &[1])]);
     bench.lose_message();
@@ -467,7 +467,7 @@ fn ancestry_answer_adds_mamba_state_of_a_hit_unless_evicted() {
 }
 
 #[test]
-fn healing_finishes_only_when_every_medium_is_checked() {
+fn learning_finishes_only_when_every_medium_is_checked() {
     let mut bench = Bench::cold();
     bench.send([chain(None, &[1]), copied(Medium::Cpu, 0, 1)]);
     bench.lose_message();
@@ -489,7 +489,7 @@ fn healing_finishes_only_when_every_medium_is_checked() {
 fn state_full_of_stale_blocks_recovers() {
     let mut bench = Bench::with(StateLimits {
         blocks: 3,
-        ..healing_limits()
+        ..learning_limits()
     });
     bench.send([chain(None, &[7, 8, 9])]);
     bench.lose_message();
@@ -505,10 +505,10 @@ fn state_full_of_stale_blocks_recovers() {
 }
 
 #[test]
-fn healing_indexes_a_whole_chain_longer_than_the_orphan_limit() {
+fn learning_indexes_a_whole_chain_longer_than_the_orphan_limit() {
     let mut bench = Bench::with(StateLimits {
         parked_per_publisher: 4,
-        ..healing_limits()
+        ..learning_limits()
     });
     let prompt: Vec<u64> = (1..=12).collect();
     bench.lose_message();
@@ -523,7 +523,7 @@ fn healing_indexes_a_whole_chain_longer_than_the_orphan_limit() {
 fn orphan_block_limit_is_shared_fairly_among_publishers() {
     let mut bench = Bench::with(StateLimits {
         parked: 4,
-        ..healing_limits()
+        ..learning_limits()
     });
     bench.send([2, 3, 4, 5].map(|hash| chain(Some(1), &[hash])));
     bench.engine = 1;
@@ -552,10 +552,10 @@ fn ancestry_query_limit_evicts_the_query_with_the_oldest_orphan() {
 }
 
 #[test]
-fn healing_begins_after_upgrade_to_a_store_format_that_supports_it() {
+fn learning_begins_after_upgrade_to_a_store_format_that_supports_it() {
     let mut bench = Bench::with(StateLimits {
         rules: Rules::THIRD,
-        ..healing_limits()
+        ..learning_limits()
     });
     bench.lose_message();
     bench.send([chain(Some(1), &[2])]);
@@ -580,7 +580,7 @@ fn healing_begins_after_upgrade_to_a_store_format_that_supports_it() {
 fn tiered_engine_before_upgrade() -> (Bench, Command) {
     let mut bench = Bench::with(StateLimits {
         rules: Rules::THIRD,
-        ..healing_limits()
+        ..learning_limits()
     });
     bench.lose_message();
     bench.send([chain(None, &[1]), copied(Medium::Cpu, 0, 1)]);
@@ -597,7 +597,7 @@ fn tiered_engine_before_upgrade() -> (Bench, Command) {
 }
 
 #[test]
-fn upgrade_to_healing_tells_readers_the_phase_of_an_engine_with_a_tier() {
+fn upgrade_to_learning_tells_readers_the_phase_of_an_engine_with_a_tier() {
     let (mut bench, upgrade) = tiered_engine_before_upgrade();
 
     bench.apply(&upgrade);
@@ -606,7 +606,7 @@ fn upgrade_to_healing_tells_readers_the_phase_of_an_engine_with_a_tier() {
 }
 
 #[test]
-fn upgrade_to_healing_gives_the_released_fingerprint() {
+fn upgrade_to_learning_gives_the_released_fingerprint() {
     let (mut bench, upgrade) = tiered_engine_before_upgrade();
 
     bench.state.apply(&upgrade, &mut Vec::new());
@@ -621,7 +621,7 @@ fn upgrade_to_healing_gives_the_released_fingerprint() {
 fn empty_key_spaces_are_freed() {
     let mut bench = Bench::with(StateLimits {
         spaces_per_publisher: 4,
-        ..healing_limits()
+        ..learning_limits()
     });
     for number in 10..30 {
         bench.send_in(
@@ -640,7 +640,7 @@ fn empty_key_spaces_are_freed() {
 fn adapter_beyond_key_space_limit_loses_only_its_own_blocks() {
     let mut bench = Bench::with(StateLimits {
         spaces_per_publisher: 64,
-        ..healing_limits()
+        ..learning_limits()
     });
     for number in 100..165 {
         bench.send_in(vec![adapter(number)], vec![chain(None, &[number])]);

@@ -1,14 +1,15 @@
-//! Sweeps: rounds that end with the removal of all that nothing has confirmed.
+//! Removes the index entries of blocks whose eviction was missed. A *sweep* is a revalidation of a
+//! cache tier that ends by removing every entry that nothing has confirmed.
 //!
 //! On the GPU, stores and answers confirm a block. A tier announces nothing when it is hit, and keeps
 //! longest what is used most. But whatever is used passes the GPU. So a tier's sweep spares the blocks
-//! that the GPU has evicted during the round, and those that it holds at the end.
+//! that the GPU has evicted during the revalidation, and those that it holds at the end.
 
 use proto_model::{EngineHash, Medium, Trust, tier_hash};
 
-use crate::healing_state::{Round, RoundKind};
+use crate::learning_state::{Revalidation, RevalidationKind};
 use crate::publisher::{ApplyContext, PublisherState};
-use crate::table::Doubts;
+use crate::table::UncertaintyFlags;
 
 impl PublisherState {
     /// Does nothing unless the medium lists more than `above`, or if its sweep has begun.
@@ -18,15 +19,16 @@ impl PublisherState {
         above: u64,
         context: &mut ApplyContext<'_>,
     ) {
-        if self.table.members(medium) > above && !self.healing.sweeps(medium) {
+        if self.table.members(medium) > above && !self.learning.sweeps(medium) {
             self.trust = self.trust.min(Trust::Suspect);
-            self.begin_round(medium, RoundKind::Sweeping, context);
+            self.begin_revalidation(medium, RevalidationKind::Sweeping, context);
         }
     }
 
     /// What a loss does under [`Rules::FOURTH`](proto_model::Rules::FOURTH).
     pub(super) fn sweep_all_media(&mut self, context: &mut ApplyContext<'_>) {
-        // A tier with nothing but orphans may never evict, and its round would keep the trust low.
+        // A tier with nothing but orphans may never evict, and its revalidation would keep the
+        // trust low.
         let is_unlisted = |medium| medium != Medium::Gpu && !self.table.has_copies_on(medium);
         let unlisted =
             Medium::ALL.map(|medium| is_unlisted(medium) && self.parked.has_copies_on(medium));
@@ -38,7 +40,7 @@ impl PublisherState {
 
         for medium in Medium::ALL {
             if medium == Medium::Gpu || self.holds_any(medium) {
-                self.require_round(medium, RoundKind::Sweeping, context);
+                self.require_revalidation(medium, RevalidationKind::Sweeping, context);
             }
         }
     }
@@ -46,7 +48,7 @@ impl PublisherState {
     /// The GPU is about to evict these blocks or markers.
     pub(crate) fn spare_offloaded_copies(&mut self, hashes: &[EngineHash]) {
         for tier in Medium::ALL {
-            if tier != Medium::Gpu && self.healing.sweeps(tier) {
+            if tier != Medium::Gpu && self.learning.sweeps(tier) {
                 self.confirm_on(tier, hashes);
             }
         }
@@ -58,27 +60,27 @@ impl PublisherState {
             .flat_map(|hash| [*hash, tier_hash(tier, *hash)])
         {
             if let Some(id) = self.table.find_on(hash.0, tier) {
-                let doubts = self.table.doubts(id, tier).without(Doubts::UNCONFIRMED);
-                self.table.set_doubts(id, tier, doubts);
+                let uncertainty = self.table.uncertainty(id, tier).without(UncertaintyFlags::UNCONFIRMED);
+                self.table.set_uncertainty(id, tier, uncertainty);
             }
         }
     }
 
-    pub(super) fn sweep(&mut self, round: &Round, context: &mut ApplyContext<'_>) {
-        let medium = round.medium;
+    pub(super) fn sweep(&mut self, revalidation: &Revalidation, context: &mut ApplyContext<'_>) {
+        let medium = revalidation.medium;
         *context.parked_total -= self
             .parked
-            .drop_before(round.first_parked, |copy| copy.medium == medium);
+            .drop_before(revalidation.first_parked, |copy| copy.medium == medium);
         if medium != Medium::Gpu && context.limits.sweeps_on_command() {
             self.confirm_on(medium, &self.confirmed_on_gpu());
         }
 
-        let old: Vec<_> = self.table.doubted(medium, Doubts::OLD).collect();
+        let old: Vec<_> = self.table.uncertain_blocks(medium, UncertaintyFlags::OLD).collect();
         for id in old {
-            if self.table.doubts(id, medium).contains(Doubts::UNCONFIRMED) {
+            if self.table.uncertainty(id, medium).contains(UncertaintyFlags::UNCONFIRMED) {
                 self.limit_copies(id, medium, 0);
                 context.counters.blocks_swept += 1;
-            } else if !self.table.doubts(id, medium).contains(Doubts::UNCOUNTED) {
+            } else if !self.table.uncertainty(id, medium).contains(UncertaintyFlags::UNCOUNTED) {
                 // It was confirmed without a count. The engine has evicted any second copy by now.
                 self.limit_copies(id, medium, 1);
             }
@@ -90,7 +92,7 @@ impl PublisherState {
         let table = &self.table;
         let confirmed = table.ids().filter(|id| {
             table.has_copy(*id, Medium::Gpu)
-                && !table.doubts(*id, Medium::Gpu).contains(Doubts::UNCONFIRMED)
+                && !table.uncertainty(*id, Medium::Gpu).contains(UncertaintyFlags::UNCONFIRMED)
         });
         confirmed.map(|id| EngineHash(table.hash(id))).collect()
     }

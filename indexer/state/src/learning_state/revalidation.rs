@@ -1,4 +1,4 @@
-//! One round, and how far it has come.
+//! The progress of one revalidation, which checks a cache tier's index entries after missed events.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +8,11 @@ use serde::{Deserialize, Serialize};
 use crate::limits::StateLimits;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum RoundKind {
+pub(crate) enum RevalidationKind {
     /// A chain may have a hole.
     Mending,
-    /// A block that was stored in the last round may have an older copy that was never announced.
+    /// A block that was stored in the last revalidation may have an older copy that was never
+    /// announced.
     Recounting,
     /// Events have been missed.
     Linking,
@@ -20,11 +21,11 @@ pub(crate) enum RoundKind {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Round {
+pub(crate) struct Revalidation {
     pub(crate) medium: Medium,
-    pub(crate) kind: RoundKind,
-    /// The round that must follow, because of a loss during this one.
-    pub(crate) next: Option<RoundKind>,
+    pub(crate) kind: RevalidationKind,
+    /// The revalidation that must follow, because of a loss during this one.
+    pub(crate) next: Option<RevalidationKind>,
     /// Whether a message has come. Until then a further loss, or a repeated `Gap`, adds nothing.
     pub(crate) has_messages: bool,
     /// The blocks at its start, parked ones included.
@@ -39,18 +40,18 @@ pub(crate) struct Round {
     pub(crate) has_answers: bool,
 }
 
-impl RoundKind {
+impl RevalidationKind {
     pub(crate) fn is_check(self, limits: &StateLimits) -> bool {
         self == Self::Sweeping || (self == Self::Linking && limits.sweeps_on_command())
     }
 }
 
-impl Round {
+impl Revalidation {
     pub(crate) fn sweeps(&self) -> bool {
-        self.kind == RoundKind::Sweeping
+        self.kind == RevalidationKind::Sweeping
     }
 
-    /// Whether a `suspect` publisher waits for this round.
+    /// Whether a `suspect` publisher waits for this revalidation.
     pub(crate) fn is_check(&self, limits: &StateLimits) -> bool {
         self.kind.is_check(limits)
     }
@@ -67,13 +68,13 @@ impl Round {
     }
 
     /// Whether an answer's blocks may have more copies than are counted, even if none is missing.
-    pub(crate) fn doubts_counts(&self) -> bool {
-        self.kind > RoundKind::Mending
+    pub(crate) fn may_undercount(&self) -> bool {
+        self.kind > RevalidationKind::Mending
     }
 
-    pub(crate) fn successor(&self) -> Option<RoundKind> {
-        let recounts = self.medium == Medium::Gpu && self.kind > RoundKind::Recounting;
-        self.next.max(recounts.then_some(RoundKind::Recounting))
+    pub(crate) fn successor(&self) -> Option<RevalidationKind> {
+        let recounts = self.medium == Medium::Gpu && self.kind > RevalidationKind::Recounting;
+        self.next.max(recounts.then_some(RevalidationKind::Recounting))
     }
 
     pub(crate) fn evictions_needed(&self, has_proven_hashes: bool) -> u64 {

@@ -1,4 +1,6 @@
-//! Adds and confirms the markers that a hit needs, unless they have been evicted since.
+//! Learns the sliding-window blocks and Mamba states of a hybrid model after missed events. A cache
+//! hit proves that the engine had those that the hit needs. Their index entries, the *markers*, are
+//! added or confirmed, unless they have been evicted since.
 //!
 //! A store that continues a running request looks like a hit, though the engine may have kept no window
 //! or Mamba state at its parent. A request continues below a block only once, so a missing marker is
@@ -11,32 +13,32 @@ use proto_model::{
     Medium, Profile, marker_hash,
 };
 
-use super::answers::{Answered, inferred};
-use crate::changes::Changes;
-use crate::healing_state::{OpenQuestion, Round, Subject};
-use crate::stored::CopyTarget;
+use super::answers::{AnsweredQuestion, inferred};
+use crate::changes::ChangeApplier;
+use crate::learning_state::{OpenQuestion, Revalidation, QuestionKind};
+use crate::stored::BlockDestination;
 
 /// A cache hit that a store has shown.
 #[derive(Clone, Copy)]
-struct Hit<'a> {
+struct ObservedCacheHit<'a> {
     question: &'a OpenQuestion,
     /// Whether its markers may have more copies than are counted.
     is_uncounted: bool,
 }
 
-impl Changes<'_, '_> {
+impl ChangeApplier<'_, '_> {
     /// For a hit at the last of these blocks of `space`.
     pub(super) fn link_markers(
         &mut self,
         space: &KeySpace,
         blocks: &[EngineHash],
-        answered: &Answered,
+        answered: &AnsweredQuestion,
         is_uncounted: bool,
     ) {
         let layout = self.state.layout();
         let anchor = space.block_size.max(1);
         let length = blocks.len() * anchor as usize;
-        let hit = Hit {
+        let hit = ObservedCacheHit {
             question: &answered.question,
             is_uncounted,
         };
@@ -64,20 +66,20 @@ impl Changes<'_, '_> {
             {
                 self.ask_for_inner_markers(
                     hit.question,
-                    CopyTarget::of_marker(inner, group.number),
+                    BlockDestination::of_marker(inner, group.number),
                 );
             }
         }
 
         if !is_complete {
             self.state
-                .healing
+                .learning
                 .questions
-                .await_branch(hit.question, answered.witness);
+                .await_branch(hit.question, answered.proof_block);
         }
     }
 
-    pub(super) fn answer_in_inner_space(&mut self, ancestry: &Ancestry, answered: &[Answered]) {
+    pub(super) fn answer_in_inner_space(&mut self, ancestry: &Ancestry, answered: &[AnsweredQuestion]) {
         let Some(deepest) = answered.last() else {
             return;
         };
@@ -88,7 +90,7 @@ impl Changes<'_, '_> {
         let blocks: Vec<_> = hashes.zip(ancestry.keys.iter().copied()).collect();
 
         for group in layout.known_groups() {
-            let target = CopyTarget::of_marker(deepest.question.space, group.number);
+            let target = BlockDestination::of_marker(deepest.question.space, group.number);
             for (hash, key) in &blocks {
                 self.place_answered(*hash, *key, target);
             }
@@ -96,7 +98,7 @@ impl Changes<'_, '_> {
 
         for one in answered
             .iter()
-            .filter(|one| one.question.subject == Subject::Hit)
+            .filter(|one| one.question.subject == QuestionKind::Hit)
         {
             self.link_inner_markers(&layout, &blocks[..one.depth], one);
         }
@@ -106,7 +108,7 @@ impl Changes<'_, '_> {
         &mut self,
         layout: &CacheLayout,
         blocks: &[(EngineHash, BlockKey)],
-        answered: &Answered,
+        answered: &AnsweredQuestion,
     ) {
         let mut question = answered.question;
         let known = &self.state.spaces[usize::from(question.space)];
@@ -116,10 +118,10 @@ impl Changes<'_, '_> {
             question.parent = known.scope.inner_name(question.parent);
         }
 
-        let round = self.state.healing.round(Medium::Gpu);
-        let hit = Hit {
+        let revalidation = self.state.learning.revalidation(Medium::Gpu);
+        let hit = ObservedCacheHit {
             question: &question,
-            is_uncounted: round.is_some_and(Round::doubts_counts),
+            is_uncounted: revalidation.is_some_and(Revalidation::may_undercount),
         };
 
         let mut is_complete = true;
@@ -133,9 +135,9 @@ impl Changes<'_, '_> {
 
         if !is_complete {
             self.state
-                .healing
+                .learning
                 .questions
-                .await_branch(&question, answered.witness);
+                .await_branch(&question, answered.proof_block);
         }
     }
 
@@ -144,11 +146,11 @@ impl Changes<'_, '_> {
         &mut self,
         group: &LayoutGroup,
         needed: impl Iterator<Item = (EngineHash, BlockKey)>,
-        hit: Hit<'_>,
+        hit: ObservedCacheHit<'_>,
     ) -> bool {
         let evicted = self
             .state
-            .healing
+            .learning
             .questions
             .markers_evicted_since(hit.question);
         let is_proven = hit.question.is_branch || group.needs == GroupNeeds::Prefix;

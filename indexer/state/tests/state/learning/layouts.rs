@@ -1,4 +1,7 @@
-//! Groups with smaller blocks than full attention, and tails. Whole blocks have 16 tokens, others 4.
+//! Hybrid models: groups with smaller blocks than full attention, and partial blocks (tails).
+//!
+//! Whole blocks have 16 tokens, others 4. A two-digit hash names a small block by its position: 32
+//! is the second quarter of block 3. The last quarter has the hash of the whole block.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -138,7 +141,7 @@ fn sliding_window_keys_chain_from_the_last_full_block_and_ignore_partial_blocks(
 }
 
 #[test]
-fn partial_block_is_indexed_by_ancestry_without_a_healing_round() {
+fn partial_block_is_indexed_by_ancestry_without_a_revalidation() {
     let mut bench = Bench::cold();
     bench.publish([whole_blocks(&[1, 2]), tail(Some(31), 32)].concat());
     assert_eq!(bench.asked().len(), 1);
@@ -182,25 +185,33 @@ fn partial_blocks_stored_before_the_first_full_block_are_indexed() {
 
 #[test]
 fn sliding_window_of_a_warm_engine_is_learned_despite_a_group_exclusion() {
+    // Two prompts, `a b c` and `a branch`. `a1` is the first quarter of block `a`.
+    let [a, b, c, branch] = [1_u64, 2, 3, 4];
+    let [a1, a2, a3] = [11_u64, 12, 13];
+    let [c1, c2, c3] = [31_u64, 32, 33];
+
+    // Both prompts hit `a`, whose events were missed.
     let mut bench = Bench::warm();
     bench.publish([
-        chain(Some(1), &[2, 3]),
-        in_group(WINDOW, Some(2), &[], &[31, 32, 33, 3]),
+        chain(Some(a), &[b, c]),
+        in_group(WINDOW, Some(b), &[], &[c1, c2, c3, c]),
     ]);
     bench.publish([
         Change::GroupExcluded {
             group: WINDOW.number,
         },
-        chain(Some(1), &[4]),
+        chain(Some(a), &[branch]),
     ]);
 
-    bench.answer(&[1]);
-    bench.place(&[(13, inner_key(&[11, 12, 13])), (1, AT_BLOCK_END)]);
-    bench.place(&[(31, inner_key(&[1, 2, 31]))]);
+    // A scorer supplies `a`, the window that ends with `a`, and the position of `c1`.
+    bench.answer(&[a]);
+    bench.place(&[(a3, inner_key(&[a1, a2, a3])), (a, AT_BLOCK_END)]);
+    bench.place(&[(c1, inner_key(&[a, b, c1]))]);
 
-    assert!(bench.has_inner(WINDOW.number, &[11, 12, 13]));
-    assert!(bench.has_inner(WINDOW.number, &[1, 2, 31, 32, 33]));
-    for prompt in [&[1][..], &[1, 2, 3]] {
+    // The windows at the ends of `a` and `c` are indexed.
+    assert!(bench.has_inner(WINDOW.number, &[a1, a2, a3]));
+    assert!(bench.has_inner(WINDOW.number, &[a, b, c1, c2, c3]));
+    for prompt in [&[a][..], &[a, b, c]] {
         let marker = space(0).marker_key(space(0).scope(), WINDOW.number, key(prompt));
         assert!(bench.holds(Medium::Gpu, marker));
     }
@@ -291,7 +302,7 @@ fn block_size_detection_is_not_misled_by_one_partial_or_odd_sized_block() {
 fn sliding_window_key_spaces_of_evicted_adapters_are_freed() {
     let mut bench = Bench::with(StateLimits {
         spaces_per_publisher: 8,
-        ..healing_limits()
+        ..learning_limits()
     });
 
     for number in 0..10 {

@@ -1,29 +1,30 @@
-//! Applies a scorer's answer: the ancestors of a parent are confirmed, and missing ones are added.
+//! Applies a scorer's answer to a learning question. The answer lists the ancestors of a cached
+//! block. Those in the index are confirmed, and the missing ones are added.
 
 use std::collections::BTreeMap;
 
 use proto_model::{Ancestry, EngineHash, Medium, Profile, Trust, marker_hash};
 
-use crate::changes::Changes;
-use crate::healing_state::{CopyOrigin, OpenQuestion, Round, Subject};
-use crate::stored::{CopyTarget, DerivedKey};
-use crate::table::{Doubts, SlotId};
+use crate::changes::ChangeApplier;
+use crate::learning_state::{BlockEvidence, OpenQuestion, Revalidation, QuestionKind};
+use crate::stored::{BlockDestination, DerivedKey};
+use crate::table::{UncertaintyFlags, SlotId};
 
 const GPU: Medium = Medium::Gpu;
 
-/// The most answered parents that a round remembers. Beyond that, it asks about them again.
+/// The most answered parents that a revalidation remembers. Beyond that, it asks about them again.
 const ANSWERED_MAX: usize = 1024;
 
 /// An open question whose parent an answer has.
 #[derive(Clone, Copy)]
-pub(super) struct Answered {
-    pub(super) witness: EngineHash,
+pub(super) struct AnsweredQuestion {
+    pub(super) proof_block: EngineHash,
     pub(super) question: OpenQuestion,
     /// The number of blocks up to and including the parent.
     pub(super) depth: usize,
 }
 
-impl Changes<'_, '_> {
+impl ChangeApplier<'_, '_> {
     pub(crate) fn answer(&mut self, ancestry: &Ancestry) {
         let answered = self.answered_by(ancestry);
         let Some(deepest) = answered.last() else {
@@ -32,36 +33,36 @@ impl Changes<'_, '_> {
 
         if ancestry.hashes.is_empty() {
             self.confirm_by_keys(ancestry, &answered, deepest);
-        } else if deepest.question.subject != Subject::Ancestors {
-            self.state.healing.has_proven_hashes = true;
+        } else if deepest.question.subject != QuestionKind::Ancestors {
+            self.state.learning.has_proven_hashes = true;
             self.answer_in_inner_space(ancestry, &answered);
         } else if self.agrees_with(ancestry, deepest) {
-            self.state.healing.has_proven_hashes = true;
+            self.state.learning.has_proven_hashes = true;
             self.link(ancestry, &answered, deepest);
         } else {
             return;
         }
 
         self.context.counters.answers += 1;
-        for Answered {
-            witness, question, ..
+        for AnsweredQuestion {
+            proof_block, question, ..
         } in answered
         {
-            self.end_question(witness);
-            if question.subject != Subject::Position
-                && let Some(round) = self.state.healing.round_mut(GPU)
+            self.end_question(proof_block);
+            if question.subject != QuestionKind::Position
+                && let Some(revalidation) = self.state.learning.revalidation_mut(GPU)
             {
-                if round.answered.len() >= ANSWERED_MAX {
-                    round.answered.clear();
+                if revalidation.answered.len() >= ANSWERED_MAX {
+                    revalidation.answered.clear();
                 }
-                round.answered.insert(question.parent);
-                round.has_answers = true;
+                revalidation.answered.insert(question.parent);
+                revalidation.has_answers = true;
             }
         }
     }
 
     /// The questions about blocks of the answer, the deepest last.
-    fn answered_by(&self, ancestry: &Ancestry) -> Vec<Answered> {
+    fn answered_by(&self, ancestry: &Ancestry) -> Vec<AnsweredQuestion> {
         let has_hashes = !ancestry.hashes.is_empty();
         if has_hashes && ancestry.hashes.len() != ancestry.keys.len() {
             return Vec::new();
@@ -69,7 +70,7 @@ impl Changes<'_, '_> {
 
         // A block is named by its hash if the answer has hashes, and otherwise by its key.
         let mut open = BTreeMap::new();
-        for (witness, question) in self.state.healing.questions.iter() {
+        for (proof_block, question) in self.state.learning.questions.iter() {
             let known = &self.state.spaces[usize::from(question.space)];
             let name = if has_hashes {
                 Some(question.parent.0)
@@ -79,17 +80,17 @@ impl Changes<'_, '_> {
             if let Some(name) = name
                 && known.scope == ancestry.scope
             {
-                open.insert(name, (witness, question));
+                open.insert(name, (proof_block, question));
             }
         }
 
         let mut answered = Vec::new();
         for (index, key) in ancestry.keys.iter().enumerate() {
             let name = ancestry.hashes.get(index).map_or(key.0, |hash| hash.0);
-            if let Some((witness, question)) = open.remove(&name) {
+            if let Some((proof_block, question)) = open.remove(&name) {
                 let depth = index + 1;
-                answered.push(Answered {
-                    witness,
+                answered.push(AnsweredQuestion {
+                    proof_block,
                     question,
                     depth,
                 });
@@ -99,7 +100,7 @@ impl Changes<'_, '_> {
     }
 
     /// Whether the answer gives every hash the key that events have given it, or would give it.
-    fn agrees_with(&self, ancestry: &Ancestry, deepest: &Answered) -> bool {
+    fn agrees_with(&self, ancestry: &Ancestry, deepest: &AnsweredQuestion) -> bool {
         let table = &self.state.table;
         let known = &self.state.spaces[usize::from(deepest.question.space)];
 
@@ -111,8 +112,8 @@ impl Changes<'_, '_> {
     }
 
     /// Counts stay as they are until the sweep, because a hole in this chain could not be repaired.
-    fn confirm_by_keys(&mut self, ancestry: &Ancestry, answered: &[Answered], deepest: &Answered) {
-        if !self.state.healing.sweeps(GPU) {
+    fn confirm_by_keys(&mut self, ancestry: &Ancestry, answered: &[AnsweredQuestion], deepest: &AnsweredQuestion) {
+        if !self.state.learning.sweeps(GPU) {
             return;
         }
 
@@ -132,25 +133,25 @@ impl Changes<'_, '_> {
             let markers = needed.map(|group| marker_hash(group.number, block));
             for hash in markers.chain([block]) {
                 if let Some(id) = table.find(hash.0) {
-                    table.set_doubts(id, GPU, table.doubts(id, GPU).without(Doubts::UNCONFIRMED));
+                    table.set_uncertainty(id, GPU, table.uncertainty(id, GPU).without(UncertaintyFlags::UNCONFIRMED));
                 }
             }
         }
     }
 
-    fn link(&mut self, ancestry: &Ancestry, answered: &[Answered], deepest: &Answered) {
+    fn link(&mut self, ancestry: &Ancestry, answered: &[AnsweredQuestion], deepest: &AnsweredQuestion) {
         let linked_before = self.context.counters.blocks_linked;
         let blocks = self.link_blocks(ancestry, deepest);
 
         // Where events of a chain were missed, so may be those of second copies and of markers.
         let was_missing = self.context.counters.blocks_linked > linked_before;
-        let round = self.state.healing.round(GPU);
-        let is_uncounted = was_missing || round.is_some_and(Round::doubts_counts);
+        let revalidation = self.state.learning.revalidation(GPU);
+        let is_uncounted = was_missing || revalidation.is_some_and(Revalidation::may_undercount);
 
-        // A block above an uncounted one may have lost its doubt in a hole that a store has filled.
+        // A block above an uncounted one may have lost its flag in a hole that a store has filled.
         let table = &self.state.table;
-        let has_doubt = |id: &SlotId| table.doubts(*id, GPU).contains(Doubts::UNCOUNTED);
-        if let Some(last) = blocks.iter().rposition(|id| is_uncounted || has_doubt(id)) {
+        let is_flagged = |id: &SlotId| table.uncertainty(*id, GPU).contains(UncertaintyFlags::UNCOUNTED);
+        if let Some(last) = blocks.iter().rposition(|id| is_uncounted || is_flagged(id)) {
             for id in &blocks[..=last] {
                 self.state.confirm_uncounted(*id);
             }
@@ -158,7 +159,7 @@ impl Changes<'_, '_> {
 
         if was_missing {
             self.state.trust = self.state.trust.min(Trust::Partial);
-            self.state.ensure_round(self.context);
+            self.state.ensure_revalidation(self.context);
         }
 
         let space = self.state.spaces[usize::from(deepest.question.space)]
@@ -173,7 +174,7 @@ impl Changes<'_, '_> {
 
     /// Gives each ancestor a copy in every group of full attention. Returns the leading ancestors
     /// that are held afterwards.
-    fn link_blocks(&mut self, ancestry: &Ancestry, deepest: &Answered) -> Vec<SlotId> {
+    fn link_blocks(&mut self, ancestry: &Ancestry, deepest: &AnsweredQuestion) -> Vec<SlotId> {
         let groups = self.state.groups.list().iter();
         let targets: Vec<_> = groups
             .filter(|group| group.media.contains(GPU))
@@ -212,12 +213,12 @@ impl Changes<'_, '_> {
     }
 }
 
-pub(super) fn inferred(space: u16, group: u16) -> CopyTarget {
-    CopyTarget {
+pub(super) fn inferred(space: u16, group: u16) -> BlockDestination {
+    BlockDestination {
         space,
         medium: GPU,
         group,
         decides_alone: false,
-        origin: CopyOrigin::Answer,
+        origin: BlockEvidence::Answer,
     }
 }
