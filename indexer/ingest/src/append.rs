@@ -1,4 +1,4 @@
-//! Appending batches to the store.
+//! Appends batches to the store, and retries each until the store has accepted or refused it.
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use indexer_store::{AppendError, Appended, Backoff, IndexWriter};
 use proto_model::{Batch, Command, Cursor, EventsCommand, Publisher, Rules};
 
-use crate::metrics::ByKind;
+use crate::metrics::CountersByKind;
 use crate::random;
 
 /// Estimated bytes of one batch, which a single message may exceed. Stores accept several times as
@@ -58,7 +58,7 @@ pub(crate) async fn append_until_known(
     batch: &Batch,
     backoff: Backoff,
     health: &StoreHealth,
-    appends: &ByKind,
+    appends: &CountersByKind,
 ) -> Result<Appended, AppendError> {
     let mut failures = 0_u32;
     let mut sent = Cow::Borrowed(batch);

@@ -1,4 +1,4 @@
-//! What ingestors of 4c3813dc, and settings written for them, still need.
+//! Support for running beside ingestors of release 4c3813dc, and for settings written for them.
 
 use axum::routing::get;
 use axum::{Json, Router};

@@ -1,4 +1,4 @@
-//! Engine messages to typed KV-cache events.
+//! Decodes engines' ZeroMQ messages, whose payloads are MessagePack, into typed KV-cache events.
 //!
 //! ```text
 //!  multipart message ── parse_live ────▶ LiveFrame ──┐ payload
@@ -6,7 +6,7 @@
 //!  replay answer ────── parse_replay ──▶ ReplayFrame ┴─▶ decode_batch ──▶ Visit, Visit…
 //! ```
 //!
-//! Nothing that a socket delivers can panic here, and [`Limits`] bounds memory whatever lengths
+//! Nothing that a socket delivers can panic here, and [`DecodeLimits`] bounds memory whatever lengths
 //! a message declares. Errors name the field, what was found and what to do.
 //!
 //! The MessagePack reader is our own because decoding limits the ingest rate. Per block event,
@@ -38,15 +38,15 @@ mod tier;
 mod topic;
 mod value;
 
-pub use batch::{BatchSummary, Visit, decode_batch, payload_time};
+pub use batch::{BatchSummary, DecodedItem, decode_batch, payload_time};
 pub use error::{BatchError, EventError, EventProblem, FieldError};
-pub use event::{BlockRemoved, BlockStored, Chunk, ExtraKeys, SpecKind};
+pub use event::{BlockRemoved, BlockStored, BlockWithTokens, ExtraKeys, CacheSpecKind};
 pub(crate) use frame::replay_topic;
 pub use frame::{
     FrameError, LiveFrame, REPLAY_END, ReplayFrame, parse_live, parse_replay, replay_request,
 };
-pub use reader::Spare;
-pub use tier::TierEvent;
+pub use reader::ScratchBuffers;
+pub use tier::InvalidTierEvent;
 pub use topic::{TOPIC_PREFIX, Topic, TopicError};
 pub(crate) use topic::{unclear_port, with_brackets};
 
@@ -55,7 +55,7 @@ pub(crate) use topic::{unclear_port, with_brackets};
 /// The defaults allow for a prompt of a million tokens in blocks of one token. There is no
 /// limit on nesting: unknown values are passed over with a counter, never by recursion.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Limits {
+pub struct DecodeLimits {
     /// Bytes of one payload. A larger one is refused unread.
     pub payload_bytes: usize,
     /// Events in one batch.
@@ -74,7 +74,7 @@ pub struct Limits {
     pub decoded_bytes: usize,
 }
 
-impl Limits {
+impl DecodeLimits {
     pub const DEFAULT: Self = Self {
         payload_bytes: 64 << 20,
         events: 1 << 16,
@@ -86,7 +86,7 @@ impl Limits {
     };
 }
 
-impl Default for Limits {
+impl Default for DecodeLimits {
     fn default() -> Self {
         Self::DEFAULT
     }

@@ -1,4 +1,5 @@
-//! The one task that owns all publishers: queue in, batches out.
+//! The ingestor's main loop. This one task owns all publishers' state, takes decoded messages from
+//! the connections' queue, and appends them to the store in batches.
 //!
 //! Several appends are in flight at a time, so that a message need not wait until an earlier one is
 //! durable. A publisher is in at most one of them, and its further messages collect in its
@@ -20,13 +21,13 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::append::{BatchLimits, StoreHealth, append_until_known};
-use crate::lease::Division;
+use crate::lease::EngineAssignment;
 use crate::metrics::IngestMetrics;
-use crate::order::Work;
+use crate::order::AppendWork;
 use crate::publishers::{CursorCheck, IdleCheckResult, PublisherView, PublisherWork, Publishers};
 use crate::random;
-use crate::receive::queue::{Inbound, TimeSlice};
-use crate::replay::Replayed;
+use crate::receive::queue::{ConnectionEvent, TimeSlice};
+use crate::replay::ReplayReport;
 use crate::settings::{IngestSettings, ModelSettings};
 
 /// The driver stops reading the queue at this many estimated bytes of pending messages.
@@ -45,8 +46,8 @@ const INBOUND_AT_ONCE: usize = 32;
 /// Most checks of idle engines at a time.
 const IDLE_CHECKS: usize = 256;
 
-/// What a [`Monitor`](crate::Monitor) asks.
-pub(crate) enum MonitorRequest {
+/// What an [`IngestorHandle`](crate::IngestorHandle) asks.
+pub(crate) enum DriverRequest {
     Publishers(oneshot::Sender<Vec<PublisherView>>),
     SilentHosts(oneshot::Sender<Vec<IpAddr>>),
     Absent(oneshot::Sender<Vec<Publisher>>),
@@ -60,12 +61,12 @@ pub(crate) enum MonitorRequest {
 
 /// The channels that the driver reads.
 pub(crate) struct DriverInputs {
-    pub(crate) inbound: mpsc::Receiver<Inbound>,
-    pub(crate) replayed: mpsc::Receiver<Replayed>,
-    pub(crate) monitor: mpsc::Receiver<MonitorRequest>,
+    pub(crate) inbound: mpsc::Receiver<ConnectionEvent>,
+    pub(crate) replayed: mpsc::Receiver<ReplayReport>,
+    pub(crate) monitor: mpsc::Receiver<DriverRequest>,
 }
 
-pub(crate) struct Driver {
+pub(crate) struct IngestDriver {
     settings: Arc<IngestSettings>,
     writer: Arc<dyn IndexWriter>,
     metrics: IngestMetrics,
@@ -79,7 +80,7 @@ pub(crate) struct Driver {
     /// Whether the last renewal was in a batch that the store found too large.
     renews_alone: bool,
     idle_checks: FuturesUnordered<BoxFuture<'static, IdleCheckResult>>,
-    division: watch::Sender<Division>,
+    division: watch::Sender<EngineAssignment>,
     leaving: Option<oneshot::Sender<()>>,
 }
 
@@ -94,7 +95,7 @@ struct FinishedAppend {
     started_at: Instant,
 }
 
-impl Driver {
+impl IngestDriver {
     pub(crate) fn new(
         settings: Arc<IngestSettings>,
         writer: Arc<dyn IndexWriter>,
@@ -102,7 +103,7 @@ impl Driver {
         health: Arc<StoreHealth>,
         stop: CancellationToken,
         publishers: Publishers,
-        division: watch::Sender<Division>,
+        division: watch::Sender<EngineAssignment>,
     ) -> Self {
         Self {
             limits: BatchLimits::new(settings.batch_messages),
@@ -178,7 +179,7 @@ impl Driver {
     }
 
     /// Handles `first` and the entries that wait behind it, until they fill a batch.
-    fn handle_waiting(&mut self, first: Inbound, queue: &mut mpsc::Receiver<Inbound>) {
+    fn handle_waiting(&mut self, first: ConnectionEvent, queue: &mut mpsc::Receiver<ConnectionEvent>) {
         let mut handled = first.messages();
         self.handle_inbound(first);
 
@@ -191,14 +192,14 @@ impl Driver {
         }
     }
 
-    fn handle_inbound(&mut self, inbound: Inbound) {
+    fn handle_inbound(&mut self, inbound: ConnectionEvent) {
         match inbound {
-            Inbound::Opened {
+            ConnectionEvent::Opened {
                 connection,
                 stream,
                 time,
             } => self.publishers.opened(connection, stream.as_deref(), time),
-            Inbound::Alive {
+            ConnectionEvent::Alive {
                 connection,
                 time,
                 does_replay_work,
@@ -207,36 +208,36 @@ impl Driver {
                 let answer = self.publishers.does_replay_work(connection);
                 does_replay_work.store(answer, Ordering::Relaxed);
             }
-            Inbound::Replaced(endpoint) => self.publishers.replaced(&endpoint),
-            Inbound::Live(burst) => self.publishers.live(burst),
-            Inbound::Closed {
+            ConnectionEvent::Replaced(endpoint) => self.publishers.replaced(&endpoint),
+            ConnectionEvent::Live(burst) => self.publishers.live(burst),
+            ConnectionEvent::Closed {
                 connection,
                 is_drained,
             } => self.publishers.closed(connection, is_drained),
         }
     }
 
-    fn answer_monitor(&mut self, request: MonitorRequest) {
+    fn answer_monitor(&mut self, request: DriverRequest) {
         match request {
-            MonitorRequest::Publishers(answer) => {
+            DriverRequest::Publishers(answer) => {
                 answer.send(self.publishers.views()).ok();
             }
-            MonitorRequest::SilentHosts(answer) => {
+            DriverRequest::SilentHosts(answer) => {
                 answer.send(self.publishers.silent_hosts()).ok();
             }
-            MonitorRequest::Absent(answer) => {
+            DriverRequest::Absent(answer) => {
                 answer.send(self.publishers.absent()).ok();
             }
-            MonitorRequest::HeardIdle(answer) => {
+            DriverRequest::HeardIdle(answer) => {
                 answer.send(self.publishers.heard_idle_publishers()).ok();
             }
-            MonitorRequest::MayBeHeardElsewhere(publisher, answer) => {
+            DriverRequest::MayBeHeardElsewhere(publisher, answer) => {
                 let may_be_heard = self.publishers.may_be_heard_elsewhere(&publisher);
                 answer.send(may_be_heard).ok();
             }
-            MonitorRequest::Forget(publisher) => self.publishers.forget(&publisher),
-            MonitorRequest::SetModels(models) => self.publishers.set_models(&models),
-            MonitorRequest::Leave(answer) => {
+            DriverRequest::Forget(publisher) => self.publishers.forget(&publisher),
+            DriverRequest::SetModels(models) => self.publishers.set_models(&models),
+            DriverRequest::Leave(answer) => {
                 self.publishers.leave();
                 self.leaving = Some(answer);
             }
@@ -454,7 +455,7 @@ impl Driver {
             tracing::error!(error = source, "one message exceeds what the store takes");
             self.metrics.messages.add("too_large", 1);
             for (_, work) in &mut works {
-                if let Work::Messages(messages) = work {
+                if let AppendWork::Messages(messages) = work {
                     for message in messages {
                         message.make_unreadable();
                     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::metrics::ByKind;
+use crate::metrics::CountersByKind;
 
 /// Log lines of one kind within [`LOG_PERIOD`].
 const LOG_LINES: u32 = 128;
@@ -115,7 +115,7 @@ pub struct Finding {
 
 /// The text of a finding.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Description {
+pub struct FindingText {
     pub seen: String,
     pub expected: String,
     pub advice: String,
@@ -126,7 +126,7 @@ pub struct Description {
 pub struct Findings {
     per_kind: usize,
     by_kind: Arc<Mutex<BTreeMap<FindingKind, KindFindings>>>,
-    metric: ByKind,
+    metric: CountersByKind,
 }
 
 #[derive(Debug, Default)]
@@ -135,12 +135,12 @@ struct KindFindings {
     by_subject: BTreeMap<String, (Finding, Instant)>,
     /// One entry for all findings beyond the capacity.
     others: Option<Finding>,
-    log: LogRate,
+    log: LogRateLimit,
 }
 
 impl Findings {
     /// Lists up to `per_kind` findings of each kind one by one, and counts new ones in `metric`.
-    pub(crate) fn new(per_kind: usize, metric: ByKind) -> Self {
+    pub(crate) fn new(per_kind: usize, metric: CountersByKind) -> Self {
         Self {
             per_kind,
             by_kind: Arc::default(),
@@ -169,7 +169,7 @@ impl Findings {
     }
 
     /// Counts a finding, and logs it if it is new. `describe` is called only for a new finding.
-    pub fn add(&self, kind: FindingKind, subject: &str, describe: impl FnOnce() -> Description) {
+    pub fn add(&self, kind: FindingKind, subject: &str, describe: impl FnOnce() -> FindingText) {
         let mut by_kind = self.by_kind.lock();
         let known = by_kind.entry(kind).or_default();
         let now = Instant::now();
@@ -194,7 +194,7 @@ impl Findings {
             }
         }
 
-        let Description {
+        let FindingText {
             seen,
             expected,
             advice,
@@ -259,13 +259,13 @@ impl KindFindings {
 
 /// The rate limit on log lines of one kind.
 #[derive(Debug, Default)]
-struct LogRate {
+struct LogRateLimit {
     since: Option<Instant>,
     lines: u32,
     not_logged: u64,
 }
 
-impl LogRate {
+impl LogRateLimit {
     /// `None` if the line must be suppressed. Otherwise the number of lines that were suppressed
     /// since the last one.
     fn admit(&mut self, now: Instant) -> Option<u64> {
@@ -288,8 +288,8 @@ impl LogRate {
 mod tests {
     use super::*;
 
-    fn text(seen: &str) -> Description {
-        Description {
+    fn text(seen: &str) -> FindingText {
+        FindingText {
             seen: seen.to_owned(),
             expected: String::new(),
             advice: String::new(),
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn repeated_finding_is_listed_once_with_a_count() {
-        let metric = ByKind::default();
+        let metric = CountersByKind::default();
         let findings = Findings::new(2, metric.clone());
 
         findings.add(FindingKind::BlockSize, "a", || text("first"));
@@ -317,7 +317,7 @@ mod tests {
 
     #[test]
     fn findings_are_limited_per_kind_and_overflow_is_counted() {
-        let metric = ByKind::default();
+        let metric = CountersByKind::default();
         let findings = Findings::new(2, metric.clone());
 
         for subject in 0..100 {
@@ -336,7 +336,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stale_findings_make_room_for_new_ones() {
-        let findings = Findings::new(2, ByKind::default());
+        let findings = Findings::new(2, CountersByKind::default());
         let add = |subject| findings.add(FindingKind::TooLarge, subject, || text("large"));
         for subject in ["gone", "staying", "beyond"] {
             add(subject);
@@ -357,7 +357,7 @@ mod tests {
 
     #[test]
     fn findings_log_is_rate_limited_and_counts_suppressed_lines() {
-        let (mut log, start) = (LogRate::default(), Instant::now());
+        let (mut log, start) = (LogRateLimit::default(), Instant::now());
         let logged = (0..1000).filter(|_| log.admit(start).is_some()).count();
         assert_eq!(logged, LOG_LINES as usize);
         assert_eq!(

@@ -14,7 +14,7 @@ use proto_model::{Batch, Command, Endpoint, Publisher, Rank};
 use serde::Deserialize;
 
 use crate::append::cursors;
-use crate::monitor::Monitor;
+use crate::monitor::IngestorHandle;
 use crate::report::IngestReport;
 
 /// The number of ranks to look up in the store if the request names none.
@@ -25,20 +25,20 @@ const LISTED_MAX: usize = 20;
 type HttpError = (StatusCode, String);
 
 /// `GET /v1/ingest`, and `DELETE /v1/endpoints?endpoint=CLUSTER/ADDRESS[&rank=N]`.
-pub fn http_routes(monitor: Monitor, store: Arc<dyn IndexWriter>) -> Router {
+pub fn http_routes(monitor: IngestorHandle, store: Arc<dyn IndexWriter>) -> Router {
     Router::new()
         .route("/v1/ingest", get(report))
         .route("/v1/endpoints", delete(remove))
-        .with_state(RouteState { monitor, store })
+        .with_state(IngestHttpState { monitor, store })
 }
 
 #[derive(Clone)]
-struct RouteState {
-    monitor: Monitor,
+struct IngestHttpState {
+    monitor: IngestorHandle,
     store: Arc<dyn IndexWriter>,
 }
 
-async fn report(State(state): State<RouteState>) -> Json<IngestReport> {
+async fn report(State(state): State<IngestHttpState>) -> Json<IngestReport> {
     Json(IngestReport::of(&state.monitor).await)
 }
 
@@ -50,7 +50,7 @@ struct Removal {
 }
 
 async fn remove(
-    State(state): State<RouteState>,
+    State(state): State<IngestHttpState>,
     caller: Caller,
     Query(removal): Query<Removal>,
 ) -> Result<StatusCode, HttpError> {
@@ -70,7 +70,7 @@ async fn remove(
     removed.map(|()| StatusCode::NO_CONTENT)
 }
 
-impl RouteState {
+impl IngestHttpState {
     /// Removes the endpoint, or one rank of it, from the store.
     ///
     /// # Errors

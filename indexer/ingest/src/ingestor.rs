@@ -18,11 +18,11 @@ use tokio_util::task::TaskTracker;
 use crate::address::{AddressError, TcpAddress};
 use crate::append::StoreHealth;
 use crate::decode;
-use crate::driver::{Driver, DriverInputs};
+use crate::driver::{IngestDriver, DriverInputs};
 use crate::findings::Findings;
-use crate::lease::Division;
+use crate::lease::EngineAssignment;
 use crate::metrics::IngestMetrics;
-use crate::monitor::Monitor;
+use crate::monitor::IngestorHandle;
 use crate::pool::PoolFollower;
 use crate::publishers::{PublisherView, Publishers};
 use crate::random;
@@ -33,8 +33,8 @@ use crate::receive::{ReceiveContext, accept_engines};
 use crate::replay::Replayer;
 use crate::settings::IngestSettings;
 use crate::translate::models::hash_rules;
-use crate::translate::{OffloadedLimits, PayloadSettings, SettingsProbe, TranslateContext};
-use crate::zmtp::{Budget, MessageLimits};
+use crate::translate::{OffloadedLimits, PayloadSettings, HashSettingsProbe, TranslateContext};
+use crate::zmtp::{SharedMemoryBudget, MessageLimits};
 
 /// Capacity of the channel from monitors to the driver.
 const MONITOR_REQUESTS: usize = 16;
@@ -64,7 +64,7 @@ pub enum StartError {
 #[derive(Debug)]
 pub struct Ingestor {
     bound: Vec<SocketAddr>,
-    monitor: Monitor,
+    monitor: IngestorHandle,
     health: Arc<StoreHealth>,
     stop: CancellationToken,
     driver: JoinHandle<()>,
@@ -99,7 +99,7 @@ impl Ingestor {
                 findings: findings.clone(),
                 payloads: payloads.clone(),
                 limits: MessageLimits::new(config.message_bytes),
-                receiving: Budget::new(config.queue_budget()),
+                receiving: SharedMemoryBudget::new(config.queue_budget()),
                 stop: stop.clone(),
                 connections: AtomicU64::new(0),
                 configured: watch::Sender::default(),
@@ -114,9 +114,9 @@ impl Ingestor {
             let health = Arc::new(StoreHealth::default());
             let context = translate_context(&config, &findings, &metrics);
             let config = Arc::new(config);
-            let (division, divided) = watch::channel(Division::default());
+            let (division, divided) = watch::channel(EngineAssignment::default());
             let id = IngestorId::from_random(random::number());
-            let driver = Driver::new(
+            let driver = IngestDriver::new(
                 Arc::clone(&config),
                 writer,
                 metrics,
@@ -131,10 +131,10 @@ impl Ingestor {
                 monitor,
             }));
 
-            // The pool's follower connects to the engines that `Monitor::follow` names.
+            // The pool's follower connects to the engines that `IngestorHandle::follow` names.
             let (following, followed) = watch::channel(Arc::default());
             let (engines, pool) = watch::channel(Arc::default());
-            let monitor = Monitor {
+            let monitor = IngestorHandle {
                 findings,
                 requests,
                 engines,
@@ -173,7 +173,7 @@ impl Ingestor {
     }
 
     #[must_use]
-    pub fn monitor(&self) -> Monitor {
+    pub fn monitor(&self) -> IngestorHandle {
         self.monitor.clone()
     }
 
@@ -182,7 +182,7 @@ impl Ingestor {
         self.monitor.findings()
     }
 
-    /// As [`Monitor::publishers`].
+    /// As [`IngestorHandle::publishers`].
     pub async fn publishers(&self) -> Vec<PublisherView> {
         self.monitor.publishers().await
     }
@@ -224,7 +224,7 @@ impl Drop for Ingestor {
 
 fn payload_settings(config: &IngestSettings) -> PayloadSettings {
     PayloadSettings {
-        limits: decode::Limits {
+        limits: decode::DecodeLimits {
             payload_bytes: config.message_bytes,
             ..Default::default()
         },
@@ -237,7 +237,7 @@ fn translate_context(
     findings: &Findings,
     metrics: &IngestMetrics,
 ) -> TranslateContext {
-    let probe = SettingsProbe::new(hash_rules(&config.models));
+    let probe = HashSettingsProbe::new(hash_rules(&config.models));
     let offloaded = OffloadedLimits::new(config.medium_lifetimes, config.offloaded_budget());
     let mut context = TranslateContext::new(findings.clone(), metrics.clone(), probe, offloaded);
     context.older_readers = config.older_readers;

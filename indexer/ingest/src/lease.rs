@@ -1,17 +1,19 @@
-//! This ingestor's lease: which publishers it tells the store that it hears. Pure.
+//! Builds the renewals of this ingestor's lease, without I/O. The lease is an expiring record in
+//! the store, which tells scorers and other ingestors whose events this ingestor receives.
 //!
 //! ```text
 //!  connection ── sign of life ──▶ sequencer ── heard at ──▶ LeaseKeeper ── renewal ──▶ store
 //!                                     ▲                        │    ◀───── all leases ──
-//!                                     └──────── opinion ───────┤
+//!                                     └──────── cross-check ───┤
 //!  pool ◀───────────────── engines that others keep ───────────┘
 //! ```
 //!
-//! A publisher is *heard* while the store has everything that its engine had sent a few seconds ago.
-//! A publisher that is not heard stays in the lease, so that readers doubt it at once and it expires.
-//! It leaves when it is removed from the store, or when another ingestor has heard it since. The
-//! publishers of a lapsed lease are adopted, so that some ingestor always answers for each.
-//! `docs/contributing/architecture.md` has the whole protocol.
+//! A publisher is *heard* while the store has everything that its engine had sent a few seconds
+//! ago. A publisher that is not heard stays in the lease, so that readers treat it as suspect at
+//! once, and so that it expires. The publisher leaves the lease when it is removed from the store,
+//! or when another ingestor has heard it since. The publishers of a lapsed lease are adopted, so
+//! that some ingestor is always responsible for each. `docs/contributing/architecture.md` has the
+//! whole protocol.
 
 mod clock;
 mod others;
@@ -27,9 +29,9 @@ use proto_model::{
 use tokio::time::Instant;
 
 use self::clock::StoreClock;
-pub(crate) use self::others::Division;
+pub(crate) use self::others::EngineAssignment;
 use self::others::OtherLeases;
-use crate::order::SecondOpinion;
+use crate::order::CrossCheckResult;
 
 /// A publisher stops being heard when it was last up to date this long ago. That leaves time to
 /// connect again and read a replay.
@@ -45,8 +47,8 @@ const ENTRIES_MAX: usize = 20_000;
 /// The number of the renewal that an ingestor makes after its last append. No count gets this high.
 const FINAL_NUMBER: u64 = 1 << 52;
 
-/// How one publisher stands when the lease is renewed.
-pub(crate) struct Standing<'a> {
+/// How up to date one publisher is when the lease is renewed.
+pub(crate) struct HeardStatus<'a> {
     pub(crate) publisher: &'a Publisher,
     /// The store has everything that the engine had sent at this time.
     pub(crate) heard_at: Option<Instant>,
@@ -63,7 +65,7 @@ pub(crate) struct LeaseKeeper {
     number: u64,
     /// The number of the first renewal that says that the ingestor is stopping.
     leaving_from: Option<u64>,
-    entries: BTreeMap<Publisher, Entry>,
+    entries: BTreeMap<Publisher, LeaseEntry>,
     /// The entries as the newest renewal listed them, and that list's version.
     list: Arc<[LeasedPublisher]>,
     version: u64,
@@ -80,7 +82,7 @@ pub(crate) struct LeaseKeeper {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct LeaseEntry {
     /// `None` while the publisher is heard.
     unheard_since: Option<Timestamp>,
     /// The newest time at which it was heard, or else when it entered the lease.
@@ -139,15 +141,15 @@ impl LeaseKeeper {
         }
     }
 
-    /// The next renewal. `standings` has every publisher that the ingestor knows.
-    pub(crate) fn renewal(&mut self, standings: &[Standing<'_>], now: Instant) -> LeaseRenewal {
+    /// The next renewal. `statuses` has every publisher that the ingestor knows.
+    pub(crate) fn renewal(&mut self, statuses: &[HeardStatus<'_>], now: Instant) -> LeaseRenewal {
         let Some(clock) = self.clock else {
             return self.greeting(now);
         };
 
         self.begin_renewal(now);
-        for standing in standings {
-            self.update_entry(standing, clock, now);
+        for status in statuses {
+            self.update_entry(status, clock, now);
         }
         self.update_list();
 
@@ -203,10 +205,10 @@ impl LeaseKeeper {
     }
 
     /// What the other ingestors say of a publisher, for the time after `since`.
-    pub(crate) fn second_opinion(&self, publisher: &Publisher, since: Instant) -> SecondOpinion {
+    pub(crate) fn cross_check(&self, publisher: &Publisher, since: Instant) -> CrossCheckResult {
         match self.clock {
-            Some(clock) => self.others.second_opinion(publisher, since, clock),
-            None => SecondOpinion::Nobody,
+            Some(clock) => self.others.cross_check(publisher, since, clock),
+            None => CrossCheckResult::NobodyHears,
         }
     }
 
@@ -268,14 +270,14 @@ impl LeaseKeeper {
         self.stop_hearing(publisher, now);
     }
 
-    /// The publisher has no [`Standing`] from now on.
+    /// The publisher has no [`HeardStatus`] from now on.
     pub(crate) fn stop_hearing(&mut self, publisher: &Publisher, now: Instant) {
         if let Some(entry) = self.entries.get_mut(publisher) {
-            *entry = Entry::unheard(entry.heard_at, now);
+            *entry = LeaseEntry::unheard(entry.heard_at, now);
         }
     }
 
-    pub(crate) fn division(&self) -> Division {
+    pub(crate) fn division(&self) -> EngineAssignment {
         self.others.division()
     }
 
@@ -295,10 +297,11 @@ impl LeaseKeeper {
         self.leave();
     }
 
-    /// Whether the ingestor can stop without a break in the hearing that another could prevent. It is
-    /// asked after an answer, because a successor may have started just now.
+    /// Whether the ingestor can stop without leaving a publisher unheard that another ingestor
+    /// could take over. Call this after the store's answer, because a successor may have started
+    /// just now.
     pub(crate) fn is_handed_over(&self) -> bool {
-        let is_awaited = |(publisher, entry): (&Publisher, &Entry)| {
+        let is_awaited = |(publisher, entry): (&Publisher, &LeaseEntry)| {
             entry.is_heard() && entry.is_dialled && !self.others.successor_hears(publisher)
         };
         let has_announced_leaving = self.leaving_from.is_some_and(|first| first <= self.number);
@@ -323,18 +326,18 @@ impl LeaseKeeper {
         }
     }
 
-    fn update_entry(&mut self, standing: &Standing<'_>, clock: StoreClock, now: Instant) {
-        let publisher = standing.publisher;
+    fn update_entry(&mut self, status: &HeardStatus<'_>, clock: StoreClock, now: Instant) {
+        let publisher = status.publisher;
         if !self.entries.contains_key(publisher) {
-            let entry = Entry::unheard(clock.at_least(now), now);
+            let entry = LeaseEntry::unheard(clock.at_least(now), now);
             self.entries.insert(publisher.clone(), entry);
         }
         let Some(entry) = self.entries.get_mut(publisher) else {
             return;
         };
 
-        entry.is_dialled = standing.is_dialled;
-        entry.disconnected_at = if standing.is_connected {
+        entry.is_dialled = status.is_dialled;
+        entry.disconnected_at = if status.is_connected {
             None
         } else {
             entry.disconnected_at.or(Some(now))
@@ -342,16 +345,16 @@ impl LeaseKeeper {
 
         // The lease claims only confirmed times. But a publisher stays in it while a cursor check is
         // overdue, or every election in the store would make all idle engines unheard.
-        let is_caught_up = standing
+        let is_caught_up = status
             .caught_up_at
             .is_some_and(|time| now - time <= HEARD_WITHIN);
-        let age_max = if is_caught_up && standing.is_connected && entry.is_heard() {
+        let age_max = if is_caught_up && status.is_connected && entry.is_heard() {
             Lease::DURATION
         } else {
             HEARD_WITHIN
         };
         let is_recent = |heard_at: &Instant| now - *heard_at <= age_max;
-        if let Some(heard_at) = standing.heard_at.filter(is_recent) {
+        if let Some(heard_at) = status.heard_at.filter(is_recent) {
             if std::mem::take(&mut entry.is_loss_logged) {
                 tracing::info!(%publisher, "this ingestor receives the engine's KV events again");
             }
@@ -394,20 +397,20 @@ impl LeaseKeeper {
                 let since = listed.unheard_since.unwrap_or(lease.term.heard_at);
                 self.entries
                     .entry(listed.publisher.clone())
-                    .or_insert_with(|| Entry::unheard(since, now));
+                    .or_insert_with(|| LeaseEntry::unheard(since, now));
             }
         }
     }
 
-    /// It takes a second opinion for the time after the disconnection. Otherwise two ingestors that lose an
-    /// engine together would each leave it to the other.
+    /// Releases the publishers that another ingestor has heard after their disconnection here.
+    /// Otherwise two ingestors that lose an engine together would each leave it to the other.
     fn release_taken_over(&mut self) -> Vec<Publisher> {
         let mut released = Vec::new();
         for (publisher, entry) in &self.entries {
-            let opinion = entry
+            let result = entry
                 .disconnected_at
-                .map(|since| self.second_opinion(publisher, since));
-            if opinion == Some(SecondOpinion::Confirms) {
+                .map(|since| self.cross_check(publisher, since));
+            if result == Some(CrossCheckResult::HeardElsewhere) {
                 released.push(publisher.clone());
             }
         }
@@ -419,7 +422,7 @@ impl LeaseKeeper {
     }
 }
 
-impl Entry {
+impl LeaseEntry {
     fn unheard(since: Timestamp, now: Instant) -> Self {
         Self {
             unheard_since: Some(since),

@@ -1,7 +1,10 @@
-//! From engine sockets to appended batches.
+//! The ingestor: receives KV events from engines' ZeroMQ sockets, and appends them to the store.
 //!
-//! An ingestor has no persistent state. `docs/guides/engines/kv-events.md` is the user's page. A message passes these
-//! modules in this order:
+//! A *publisher* is one source of events: an engine, or one of its data-parallel ranks. The store
+//! keeps each publisher's *cursor*, the next message that it expects, so an ingestor has no
+//! persistent state. `docs/guides/engines/kv-events.md` is the user's page.
+//!
+//! A message passes these modules in this order:
 //!
 //! ```text
 //!  pool        which engines to connect to
@@ -12,9 +15,9 @@
 //!  driver      one task for all publishers             │
 //!  translate   events to changes of the state ◀────────┘
 //!  order       duplicates, gaps, restarts; pure        ◀── replay   what an engine sent before
-//!  append      a few batches under way, no publisher in two
+//!  append      a few batches in flight, no publisher in two
 //!     └── outcomes ──▶ order: cursor, gap, restart
-//!  lease       which publishers are heard; it is renewed in the same batches
+//!  lease       tells readers which publishers are up to date; renewed in the same batches
 //! ```
 
 mod address;
@@ -53,11 +56,11 @@ use simulation::{network, random};
 pub use address::{AddressError, TcpAddress};
 pub use append::cursors;
 pub use compat::claims_route;
-pub use expiry::{Expiry, StoredPublishers};
-pub use findings::{Description, Finding, FindingKind, Findings};
+pub use expiry::{PublisherExpiry, StoredPublishers};
+pub use findings::{FindingText, Finding, FindingKind, Findings};
 pub use http::http_routes;
 pub use ingestor::{Ingestor, StartError};
-pub use monitor::Monitor;
+pub use monitor::IngestorHandle;
 pub use pool_engine::{
     EngineCondition, EngineOutage, EventSocket, FollowedPool, PoolEngine, RankSockets,
 };

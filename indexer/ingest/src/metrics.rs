@@ -6,9 +6,9 @@ use common_server::metrics::{
 
 /// Counters by the label `kind`, whose few values are constants in this crate.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ByKind(Family<Label, Counter>);
+pub(crate) struct CountersByKind(Family<Label, Counter>);
 
-impl ByKind {
+impl CountersByKind {
     pub(crate) fn add(&self, kind: &'static str, count: u64) {
         if count > 0 {
             self.0
@@ -28,18 +28,18 @@ impl ByKind {
 pub(crate) struct IngestMetrics {
     pub(crate) received: Counter,
     pub(crate) received_bytes: Counter,
-    pub(crate) messages: ByKind,
-    pub(crate) events: ByKind,
-    pub(crate) decode_errors: ByKind,
+    pub(crate) messages: CountersByKind,
+    pub(crate) events: CountersByKind,
+    pub(crate) decode_errors: CountersByKind,
     pub(crate) unknown_fields: Counter,
-    pub(crate) gaps: ByKind,
-    pub(crate) restarts: ByKind,
-    pub(crate) replays: ByKind,
+    pub(crate) gaps: CountersByKind,
+    pub(crate) restarts: CountersByKind,
+    pub(crate) replays: CountersByKind,
     pub(crate) replay_messages: Counter,
-    pub(crate) hash_checks: ByKind,
-    pub(crate) findings: ByKind,
+    pub(crate) hash_checks: CountersByKind,
+    pub(crate) findings: CountersByKind,
     pub(crate) connections: SignedGauge,
-    pub(crate) connection_errors: ByKind,
+    pub(crate) connection_errors: CountersByKind,
     pub(crate) queue_messages: SignedGauge,
     pub(crate) queue_bytes: SignedGauge,
     pub(crate) queue_waits: Counter,
@@ -47,7 +47,7 @@ pub(crate) struct IngestMetrics {
     pub(crate) held_bytes: SignedGauge,
     pub(crate) publishers: SignedGauge,
     pub(crate) replaying: SignedGauge,
-    pub(crate) appends: ByKind,
+    pub(crate) appends: CountersByKind,
     pub(crate) append_seconds: Histogram,
     pub(crate) batch_messages: Histogram,
 }
@@ -62,13 +62,13 @@ impl IngestMetrics {
                 "Payload of live messages read from sockets",
                 Counter::default(),
             ),
-            messages: ByKind(
+            messages: CountersByKind(
                 registry.declare("kvatlas_ingest_messages", "KV event messages, by outcome"),
             ),
-            events: ByKind(
+            events: CountersByKind(
                 registry.declare("kvatlas_ingest_events", "KV events, by kind or outcome"),
             ),
-            decode_errors: ByKind(registry.declare(
+            decode_errors: CountersByKind(registry.declare(
                 "kvatlas_ingest_decode_errors",
                 "Messages and events that could not be read, by cause",
             )),
@@ -76,30 +76,30 @@ impl IngestMetrics {
                 "kvatlas_ingest_unknown_fields",
                 "Fields of events that this version does not know",
             ),
-            gaps: ByKind(registry.declare(
+            gaps: CountersByKind(registry.declare(
                 "kvatlas_ingest_gaps",
                 "Gaps in message sequences, detected or given up as lost",
             )),
-            restarts: ByKind(registry.declare(
+            restarts: CountersByKind(registry.declare(
                 "kvatlas_ingest_restarts",
                 "Engine restarts, by how they were detected",
             )),
-            replays: ByKind(registry.declare("kvatlas_ingest_replays", "Replays by result")),
+            replays: CountersByKind(registry.declare("kvatlas_ingest_replays", "Replays by result")),
             replay_messages: registry.declare(
                 "kvatlas_ingest_replay_messages",
                 "Messages recovered through replay",
             ),
-            hash_checks: ByKind(registry.declare(
+            hash_checks: CountersByKind(registry.declare(
                 "kvatlas_ingest_hash_checks",
                 "Blocks, by the result of their hash check",
             )),
-            findings: ByKind(registry.declare(
+            findings: CountersByKind(registry.declare(
                 "kvatlas_ingest_findings",
                 "Findings by kind, repetitions not counted",
             )),
             connections: registry
                 .declare("kvatlas_ingest_connections", "Open connections to engines"),
-            connection_errors: ByKind(registry.declare(
+            connection_errors: CountersByKind(registry.declare(
                 "kvatlas_ingest_connection_errors",
                 "Connections that failed or were cut off, by cause",
             )),
@@ -129,7 +129,7 @@ impl IngestMetrics {
             publishers: registry.declare("kvatlas_ingest_publishers", "Publishers known"),
             replaying: registry
                 .declare("kvatlas_ingest_replaying", "Replays pending or in progress"),
-            appends: ByKind(registry.declare("kvatlas_ingest_appends", "Appends by result")),
+            appends: CountersByKind(registry.declare("kvatlas_ingest_appends", "Appends by result")),
             append_seconds: registry.declare_with_unit(
                 "kvatlas_ingest_append_seconds",
                 "Time until the store acknowledged a batch",

@@ -1,4 +1,4 @@
-//! What other tasks can ask and tell a running ingestor.
+//! The handle through which other tasks query and control a running ingestor.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use proto_model::Publisher;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::driver::MonitorRequest;
+use crate::driver::DriverRequest;
 use crate::findings::Findings;
-use crate::lease::Division;
+use crate::lease::EngineAssignment;
 use crate::pool_engine::{FollowedPool, PoolEngine};
 use crate::publishers::PublisherView;
 use crate::settings::ModelSettings;
@@ -17,16 +17,16 @@ use crate::translate::models::hash_rules;
 
 /// A cloneable handle for querying a running ingestor.
 #[derive(Debug, Clone)]
-pub struct Monitor {
+pub struct IngestorHandle {
     pub(crate) findings: Findings,
-    pub(crate) requests: mpsc::Sender<MonitorRequest>,
+    pub(crate) requests: mpsc::Sender<DriverRequest>,
     pub(crate) engines: watch::Sender<Arc<[PoolEngine]>>,
     pub(crate) followed: watch::Receiver<Arc<FollowedPool>>,
-    pub(crate) division: watch::Receiver<Division>,
+    pub(crate) division: watch::Receiver<EngineAssignment>,
     pub(crate) keep_originals: Arc<AtomicBool>,
 }
 
-impl Monitor {
+impl IngestorHandle {
     #[must_use]
     pub fn findings(&self) -> &Findings {
         &self.findings
@@ -35,7 +35,7 @@ impl Monitor {
     /// All known publishers, sorted. Empty once the ingestor has ended.
     pub async fn publishers(&self) -> Vec<PublisherView> {
         let (answer, views) = oneshot::channel();
-        let request = MonitorRequest::Publishers(answer);
+        let request = DriverRequest::Publishers(answer);
         if self.requests.send(request).await.is_err() {
             return Vec::new();
         }
@@ -46,7 +46,7 @@ impl Monitor {
     /// publishes nothing before its first request.
     pub async fn silent_peers(&self) -> Vec<IpAddr> {
         let (answer, hosts) = oneshot::channel();
-        let request = MonitorRequest::SilentHosts(answer);
+        let request = DriverRequest::SilentHosts(answer);
         self.requests.send(request).await.ok();
         hosts.await.unwrap_or_default()
     }
@@ -55,7 +55,7 @@ impl Monitor {
     pub(crate) async fn absent(&self) -> Vec<Publisher> {
         let (answer, absent) = oneshot::channel();
         self.requests
-            .send(MonitorRequest::Absent(answer))
+            .send(DriverRequest::Absent(answer))
             .await
             .ok();
         absent.await.unwrap_or_default()
@@ -64,7 +64,7 @@ impl Monitor {
     /// Also true if the other ingestors' leases are too old to tell. False at a store without leases.
     pub(crate) async fn may_be_heard_elsewhere(&self, publisher: &Publisher) -> bool {
         let (answer, may_be_heard) = oneshot::channel();
-        let request = MonitorRequest::MayBeHeardElsewhere(publisher.clone(), answer);
+        let request = DriverRequest::MayBeHeardElsewhere(publisher.clone(), answer);
         self.requests.send(request).await.ok();
         may_be_heard.await.unwrap_or(true)
     }
@@ -72,7 +72,7 @@ impl Monitor {
     /// The publishers that are heard through connections that have not named them yet.
     pub(crate) async fn heard_idle_publishers(&self) -> Vec<Publisher> {
         let (answer, idle) = oneshot::channel();
-        let request = MonitorRequest::HeardIdle(answer);
+        let request = DriverRequest::HeardIdle(answer);
         self.requests.send(request).await.ok();
         idle.await.unwrap_or_default()
     }
@@ -80,7 +80,7 @@ impl Monitor {
     /// Returns when other ingestors hear this one's engines, or if there is none to do so.
     pub(crate) async fn hand_over(&self) {
         let (answer, handed_over) = oneshot::channel();
-        self.requests.send(MonitorRequest::Leave(answer)).await.ok();
+        self.requests.send(DriverRequest::Leave(answer)).await.ok();
         handed_over.await.ok();
     }
 
@@ -95,7 +95,7 @@ impl Monitor {
         let checks_hashes = !hash_rules(&models).is_empty();
         self.keep_originals.store(checks_hashes, Ordering::Relaxed);
         self.requests
-            .send(MonitorRequest::SetModels(models))
+            .send(DriverRequest::SetModels(models))
             .await
             .ok();
     }
@@ -113,7 +113,7 @@ impl Monitor {
     /// Forgets a publisher that has no connection any more, and its findings. The store's entries
     /// are not touched.
     pub async fn forget(&self, publisher: Publisher) {
-        let request = MonitorRequest::Forget(publisher);
+        let request = DriverRequest::Forget(publisher);
         // An ingestor that has ended has nothing to forget.
         self.requests.send(request).await.ok();
     }

@@ -1,9 +1,10 @@
-//! Orders one publisher's messages: decides what to append, what to replay and what to give up.
+//! Puts one publisher's messages in order despite duplicates, gaps and engine restarts. Decides
+//! what to append to the store, what the engine must replay, and what is lost.
 //!
-//! The sequencer is pure: messages come in, work goes out, nothing is awaited. Only the state
-//! decides whether a message is new, late or of a new incarnation, and the sequencer reacts to its
-//! outcomes. At most one command per publisher is in flight, so an outcome always describes the
-//! newest position.
+//! The sequencer does no I/O: messages come in, and work for the driver goes out. Only the store's
+//! state decides whether a message is new, late or of a new incarnation (one run of the engine).
+//! The sequencer reacts to the outcomes of its appends. At most one command per publisher is in
+//! flight, so an outcome always describes the newest position.
 //!
 //! ```text
 //!             live()                      take()            done()
@@ -58,12 +59,13 @@
 //! - An unreadable payload: `Unreadable`. The sequence is kept, the publisher is `suspect`. If the
 //!   payload's time cannot be read either, it is 0 and the sequence alone decides.
 //!
-//! A `Reset` or an empty `Gap` names the incarnation that was known when it was decided, however long
-//! it then waits. Beside other ingestors, every `Gap` and `Reset` first waits for what they have
-//! heard (`doubt`). There a `Reset` that does not blame the engine's clock is sent as
-//! `Restart`, which keeps their late messages out of the next incarnation.
+//! A `Reset` or an empty `Gap` names the incarnation that was known when it was decided, however
+//! long it then waits. If other ingestors write to the store, every `Gap` and `Reset` is first
+//! cross-checked with their leases (module `downgrade`). In that case a `Reset` that does not blame
+//! the engine's clock is sent as `Restart`, which keeps their late messages out of the next
+//! incarnation.
 
-mod doubt;
+mod downgrade;
 mod engine;
 mod hearing;
 mod live_order;
@@ -77,16 +79,16 @@ mod work;
 use proto_model::{Cursor, Incarnation, Outcome, Trust};
 
 use crate::translate::pending::PendingMessage;
-use doubt::Doubt;
-pub(crate) use doubt::SecondOpinion;
-use hearing::Confirmation;
-use live_order::{LiveOrder, LiveVerdict};
+use downgrade::PendingDowngrade;
+pub(crate) use downgrade::CrossCheckResult;
+use hearing::HeardProgress;
+use live_order::{RecentLiveMessages, LiveMessageVerdict};
 use recovery::ReplayRun;
 use stale::StaleSequenceDetector;
-use verification::Verification;
+use verification::PendingCursorRead;
 pub(crate) use verification::has_same_messages;
 use work::{AppendStep, HeldMessages, ReadyQueue};
-pub(crate) use work::{Note, Work};
+pub(crate) use work::{SequencerNote, AppendWork};
 
 /// The sequence that marks the end of a replay and numbers no message.
 const END_MARK: u64 = u64::MAX;
@@ -99,7 +101,7 @@ pub(crate) struct SequencerSettings {
     pub(crate) attempts: u32,
     /// The most live messages that are held back during a replay.
     pub(crate) held_messages: usize,
-    /// Whether no other ingestor writes to the store, so that no doubt waits for a second opinion.
+    /// Whether no other ingestor writes to the store, so that no downgrade waits for a cross-check.
     pub(crate) is_alone: bool,
 }
 
@@ -157,42 +159,53 @@ enum SequencerPhase {
 pub(crate) struct Sequencer {
     settings: SequencerSettings,
     phase: SequencerPhase,
-    order: LiveOrder,
+
+    // The work on its way to the store (module `work`).
     ready: ReadyQueue,
     held: HeldMessages,
-    /// Whether a command is in flight.
-    in_flight: bool,
+    is_command_in_flight: bool,
+
+    // What is known of the store.
     /// The cursor in the state's latest outcome. The outer `None`: no outcome yet.
     cursor: Option<Option<Cursor>>,
+    /// Whether the store knows `Restart`, and has other writers.
+    may_append_restart: bool,
+
+    // The live stream and its connections.
+    live_order: RecentLiveMessages,
+    /// The incarnation that live messages of this connection were applied to.
+    live_incarnation: Option<Incarnation>,
+    /// The connections that the publisher has had to this ingestor.
+    connections_opened: u64,
+    /// Whether the newest live message arrived on the publisher's only open connection.
+    is_only_connection: bool,
+    /// Whether a new connection, which no replay verifies, has yet to deliver its first message.
+    awaits_first_message: bool,
+
+    // Replays and resets (modules `recovery` and `stale`).
+    /// The number of the newest pause or replay.
+    newest_run: u64,
     /// The expected sequence that a replay failed to deliver, and the newest known sequence when
     /// that replay ended.
     failed_replay: Option<(u64, u64)>,
-    stale: StaleSequenceDetector,
     /// Whether the replay socket did not answer the last request.
-    unanswered: bool,
+    is_replay_unanswered: bool,
     /// Whether the latest replay came to its end mark.
     was_replay_complete: bool,
-    /// Whether a new connection, which no replay verifies, has yet to deliver its first message.
-    awaits_first_message: bool,
-    /// The connections that the publisher has had to this ingestor.
-    connections: u64,
-    /// Whether the newest live message arrived on the publisher's only open connection.
-    alone: bool,
-    /// The incarnation that live messages of this connection were applied to.
-    live_incarnation: Option<Incarnation>,
-    /// Whether the publisher was `exact` until its engine was absent.
-    doubted: bool,
-    verification: Option<Verification>,
-    confirmation: Confirmation,
-    doubt: Doubt,
-    /// Whether the store knows `Restart`, and has other writers.
-    may_restart: bool,
-    /// The number of the newest pause or replay.
-    runs: u64,
-    /// The replay and the pause that the driver has yet to start.
-    replay: Option<ReplayRequest>,
-    pause: Option<u64>,
-    notes: Vec<Note>,
+    /// Whether the publisher was `exact` until its engine was absent. The next replay then starts
+    /// at 0.
+    was_exact_before_absence: bool,
+    stale_detector: StaleSequenceDetector,
+
+    // The lease protocol (modules `hearing`, `verification` and `downgrade`).
+    confirmation: HeardProgress,
+    verification: Option<PendingCursorRead>,
+    downgrade: PendingDowngrade,
+
+    // Output that the driver has yet to take.
+    replay_to_start: Option<ReplayRequest>,
+    pause_to_start: Option<u64>,
+    notes: Vec<SequencerNote>,
 }
 
 impl Sequencer {
@@ -200,48 +213,54 @@ impl Sequencer {
         Self {
             settings,
             phase: SequencerPhase::Live,
-            order: LiveOrder::default(),
+
             ready: ReadyQueue::default(),
             held: HeldMessages::default(),
-            in_flight: false,
+            is_command_in_flight: false,
+
             cursor: None,
-            failed_replay: None,
-            stale: StaleSequenceDetector::default(),
-            unanswered: false,
-            was_replay_complete: false,
-            awaits_first_message: false,
-            connections: 0,
-            alone: true,
+            may_append_restart: false,
+
+            live_order: RecentLiveMessages::default(),
             live_incarnation: None,
-            doubted: false,
+            connections_opened: 0,
+            is_only_connection: true,
+            awaits_first_message: false,
+
+            newest_run: 0,
+            failed_replay: None,
+            is_replay_unanswered: false,
+            was_replay_complete: false,
+            was_exact_before_absence: false,
+            stale_detector: StaleSequenceDetector::default(),
+
+            confirmation: HeardProgress::default(),
             verification: None,
-            confirmation: Confirmation::default(),
-            doubt: Doubt::default(),
-            may_restart: false,
-            runs: 0,
-            replay: None,
-            pause: None,
+            downgrade: PendingDowngrade::default(),
+
+            replay_to_start: None,
+            pause_to_start: None,
             notes: Vec::new(),
         }
     }
 
     /// `Restart` came with the same format as leases.
     pub(crate) fn set_store_has_leases(&mut self, has_leases: bool) {
-        self.may_restart = has_leases && !self.settings.is_alone;
+        self.may_append_restart = has_leases && !self.settings.is_alone;
     }
 
     /// Handles a new connection to the publisher. A replay fetches missed messages and reveals an
     /// unobserved restart, even if the engine is idle. Live messages wait meanwhile.
     pub(crate) fn connected(&mut self) {
-        self.connections += 1;
+        self.connections_opened += 1;
         self.live_incarnation = None;
         self.confirmation.connected();
-        self.ask_again();
+        self.restart_cross_check();
 
         self.awaits_first_message = !self.is_replayable();
         if self.awaits_first_message {
-            // An empty publisher has nothing to continue. For any other, a second opinion holds only
-            // while the cursor stays as it was before the opinion.
+            // An empty publisher has nothing to continue. For any other, a cross-check holds only
+            // while the cursor stays as it was before the cross-check.
             self.read_cursor_again();
             return;
         }
@@ -254,7 +273,7 @@ impl Sequencer {
             return;
         }
 
-        self.replay = None;
+        self.replay_to_start = None;
         self.phase = SequencerPhase::Asking { before: None };
     }
 
@@ -263,33 +282,33 @@ impl Sequencer {
     pub(crate) fn live(&mut self, mut pending: PendingMessage, alone: bool, has_capacity: bool) {
         let message = &pending.message;
         if message.sequence == END_MARK {
-            return self.notes.push(Note::EndMark);
+            return self.notes.push(SequencerNote::EndMark);
         }
 
-        self.alone = alone;
+        self.is_only_connection = alone;
         if pending.other_engine {
-            self.order = LiveOrder::default();
+            self.live_order = RecentLiveMessages::default();
             self.awaits_first_message = false;
             self.reset();
         }
 
         match self
-            .order
+            .live_order
             .classify(message.sequence, message.timestamp, message.stream, alone)
         {
-            LiveVerdict::Duplicate => return self.notes.push(Note::LiveDuplicate),
-            LiveVerdict::ClockWentBack => {
+            LiveMessageVerdict::Duplicate => return self.notes.push(SequencerNote::LiveDuplicate),
+            LiveMessageVerdict::ClockWentBack => {
                 self.awaits_first_message = false;
-                self.stale.reset_for(message.sequence);
+                self.stale_detector.reset_for(message.sequence);
                 self.reset();
             }
-            LiveVerdict::NewIncarnation => {
+            LiveMessageVerdict::NewIncarnation => {
                 self.awaits_first_message = false;
                 drop(self.held.take());
             }
-            LiveVerdict::Pass => {
+            LiveMessageVerdict::Pass => {
                 let is_first = std::mem::take(&mut self.awaits_first_message);
-                pending.unverified = is_first && self.connections > 1 && message.sequence > 0;
+                pending.unverified = is_first && self.connections_opened > 1 && message.sequence > 0;
             }
         }
 
@@ -313,7 +332,7 @@ impl Sequencer {
     fn hold_one(&mut self, pending: PendingMessage, limit: usize, has_capacity: bool) {
         let sequence = pending.message.sequence;
         if !self.held.push(pending, limit, has_capacity) {
-            self.notes.push(Note::HeldDropped);
+            self.notes.push(SequencerNote::HeldDropped);
             self.confirmation.dropped = Some(sequence);
         }
     }
@@ -328,44 +347,44 @@ impl Sequencer {
     }
 
     /// Handles the outcome of an appended command.
-    pub(crate) fn done(&mut self, work: Work, outcome: &Outcome) {
-        self.in_flight = false;
-        self.ask_again();
-        if outcome.restarted && matches!(work, Work::Messages(_)) {
-            self.notes.push(Note::Restarted);
+    pub(crate) fn done(&mut self, work: AppendWork, outcome: &Outcome) {
+        self.is_command_in_flight = false;
+        self.restart_cross_check();
+        if outcome.restarted && matches!(work, AppendWork::Messages(_)) {
+            self.notes.push(SequencerNote::Restarted);
         }
 
         let before = self.cursor();
         self.update_cursor(outcome.cursor);
         if outcome.refused.is_some() {
-            self.notes.push(Note::Refused);
+            self.notes.push(SequencerNote::Refused);
             return self.give_up_messages();
         }
 
         let is_unexplained = match work {
-            Work::Gap { .. } => !has_same_messages(outcome.cursor, before),
-            Work::Reset { .. } | Work::Restart { .. } => self.expected() > 0,
-            Work::AskCursor | Work::Messages(_) => false,
+            AppendWork::Gap { .. } => !has_same_messages(outcome.cursor, before),
+            AppendWork::Reset { .. } | AppendWork::Restart { .. } => self.expected() > 0,
+            AppendWork::AskCursor | AppendWork::Messages(_) => false,
         };
         match work {
-            Work::AskCursor if self.rechecks_gap() => self.finish_recheck(before),
-            Work::AskCursor if matches!(self.phase, SequencerPhase::Live) => {
+            AppendWork::AskCursor if self.rechecks_gap() => self.finish_recheck(before),
+            AppendWork::AskCursor if matches!(self.phase, SequencerPhase::Live) => {
                 self.compare_cursor(before);
             }
-            Work::AskCursor => {
+            AppendWork::AskCursor => {
                 if let SequencerPhase::Asking { before } = self.phase
                     && self.ready.is_empty()
                 {
                     self.replay_or_pause(before);
                 }
             }
-            Work::Gap { next, .. } => {
+            AppendWork::Gap { next, .. } => {
                 // An empty gap leaves the expected sequence missing, so its failed replay still
                 // counts.
                 self.failed_replay.take_if(|(expected, _)| *expected < next);
             }
-            Work::Reset { .. } | Work::Restart { .. } => self.after_reset(),
-            Work::Messages(messages) => self.messages_done(messages, outcome, before),
+            AppendWork::Reset { .. } | AppendWork::Restart { .. } => self.after_reset(),
+            AppendWork::Messages(messages) => self.messages_done(messages, outcome, before),
         }
 
         if is_unexplained {
@@ -381,12 +400,12 @@ impl Sequencer {
             && old.incarnation != new.incarnation
         {
             self.failed_replay = None;
-            self.doubted = false;
+            self.was_exact_before_absence = false;
         }
 
         let was_suspect = self.cursor().is_some_and(|old| old.trust <= Trust::Suspect);
         if was_suspect && cursor.is_some_and(|new| new.trust == Trust::Partial) {
-            self.notes.push(Note::Healed);
+            self.notes.push(SequencerNote::Revalidated);
         }
         self.cursor = Some(cursor);
     }
@@ -395,7 +414,7 @@ impl Sequencer {
         self.ready.clear();
         self.held.take();
         self.phase = SequencerPhase::Live;
-        self.replay = None;
+        self.replay_to_start = None;
         self.verification = None;
         self.confirmation.dropped = Some(END_MARK);
     }
@@ -415,16 +434,16 @@ impl Sequencer {
 
     /// The replay to start now. Each is returned once.
     pub(crate) fn take_replay(&mut self) -> Option<ReplayRequest> {
-        self.replay.take()
+        self.replay_to_start.take()
     }
 
     /// The pause to start now. Each is returned once, and [`Self::paused`] ends it.
     pub(crate) fn take_pause(&mut self) -> Option<u64> {
-        self.pause.take()
+        self.pause_to_start.take()
     }
 
     /// The notes since the last call.
-    pub(crate) fn take_notes(&mut self) -> Vec<Note> {
+    pub(crate) fn take_notes(&mut self) -> Vec<SequencerNote> {
         std::mem::take(&mut self.notes)
     }
 
@@ -435,11 +454,11 @@ impl Sequencer {
 
     pub(crate) fn has_work(&self) -> bool {
         let has_step = !self.ready.is_empty() || self.asks_cursor();
-        has_step && !self.in_flight && !self.awaits_second_opinion()
+        has_step && !self.is_command_in_flight && !self.awaits_cross_check()
     }
 
     pub(crate) fn idle(&self) -> bool {
-        !self.in_flight && self.ready.is_empty() && matches!(self.phase, SequencerPhase::Live)
+        !self.is_command_in_flight && self.ready.is_empty() && matches!(self.phase, SequencerPhase::Live)
     }
 
     /// Whether a replay is pending or running.

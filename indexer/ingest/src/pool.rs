@@ -1,4 +1,5 @@
-//! Follows the engines of a pool: connects to the sockets that they name, for as long as they do.
+//! Subscribes to the KV event sockets that a pool's engines advertise, and disconnects from a
+//! socket once it is not advertised.
 
 mod plan;
 mod unheard_ranks;
@@ -13,16 +14,16 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use self::plan::{Plan, Subscription, left_to_others, names};
+use self::plan::{SubscriptionPlan, Subscription, left_to_others, names};
 use self::unheard_ranks::ranks_unheard;
-use crate::findings::{Description, FindingKind};
-use crate::lease::Division;
-use crate::monitor::Monitor;
+use crate::findings::{FindingText, FindingKind};
+use crate::lease::EngineAssignment;
+use crate::monitor::IngestorHandle;
 use crate::pool_engine::{FollowedPool, PoolEngine};
 use crate::random::{self, HashState};
 use crate::receive::ReceiveContext;
 use crate::receive::dial::Redialler;
-use crate::receive::queue::Inbound;
+use crate::receive::queue::ConnectionEvent;
 use crate::receive::resolver::PublisherResolver;
 use crate::settings::IngestSettings;
 
@@ -34,11 +35,11 @@ pub(crate) struct PoolFollower {
     settings: Arc<IngestSettings>,
     /// The ingestor's own sockets.
     bound: Vec<SocketAddr>,
-    monitor: Monitor,
+    monitor: IngestorHandle,
     engines: Arc<[PoolEngine]>,
     connections: HashMap<Subscription, Connection, HashState>,
     /// The findings that are currently reported, by their subjects.
-    reported: BTreeMap<FindingKind, BTreeMap<String, Description>>,
+    reported: BTreeMap<FindingKind, BTreeMap<String, FindingText>>,
     /// The engines that lacked ranks at the last check. Ranks connect one after the other.
     incomplete: BTreeSet<String>,
 }
@@ -64,7 +65,7 @@ impl PoolFollower {
         context: Arc<ReceiveContext>,
         settings: Arc<IngestSettings>,
         bound: Vec<SocketAddr>,
-        monitor: Monitor,
+        monitor: IngestorHandle,
     ) -> Self {
         Self {
             context,
@@ -82,7 +83,7 @@ impl PoolFollower {
     pub(crate) async fn run(
         mut self,
         mut pool: watch::Receiver<Arc<[PoolEngine]>>,
-        mut division: watch::Receiver<Division>,
+        mut division: watch::Receiver<EngineAssignment>,
         followed: watch::Sender<Arc<FollowedPool>>,
     ) {
         let mut configured = self.context.configured.subscribe();
@@ -107,7 +108,7 @@ impl PoolFollower {
             let is_taken = |socket| taken.contains(&socket) || self.is_own(socket);
             let cluster = &self.settings.cluster;
             let left_to_others = left_to_others(&engines, cluster, &division.borrow_and_update());
-            let plan = Plan::new(&engines, cluster, &left_to_others, is_taken);
+            let plan = SubscriptionPlan::new(&engines, cluster, &left_to_others, is_taken);
 
             let replayed = plan
                 .subscriptions
@@ -134,7 +135,7 @@ impl PoolFollower {
             .any(|own| own.ip() == socket.ip() || (own.ip().is_unspecified() && is_local()))
     }
 
-    async fn apply(&mut self, plan: Plan, engines: Arc<[PoolEngine]>) {
+    async fn apply(&mut self, plan: SubscriptionPlan, engines: Arc<[PoolEngine]>) {
         let mut replaced = BTreeSet::new();
         let ended: Vec<_> = self
             .connections
@@ -156,7 +157,7 @@ impl PoolFollower {
         replaced.extend(self.restarted_endpoints(&engines));
         self.engines = engines;
         for endpoint in replaced {
-            self.context.queue.send(Inbound::Replaced(endpoint)).await;
+            self.context.queue.send(ConnectionEvent::Replaced(endpoint)).await;
         }
 
         for (subscription, sockets) in plan.subscriptions {
@@ -253,7 +254,7 @@ impl PoolFollower {
     }
 
     /// Replaces the findings of one kind.
-    fn report(&mut self, kind: FindingKind, found: BTreeMap<String, Description>) {
+    fn report(&mut self, kind: FindingKind, found: BTreeMap<String, FindingText>) {
         let findings = &self.context.findings;
         let before = self.reported.remove(&kind).unwrap_or_default();
 

@@ -22,16 +22,16 @@ use tokio::time::Instant;
 
 use crate::address::TcpAddress;
 use crate::append::BatchLimits;
-use crate::findings::{Description, FindingKind};
+use crate::findings::{FindingText, FindingKind};
 use crate::lease::LeaseKeeper;
-use crate::order::{ReplayEnd, SecondOpinion, Work};
+use crate::order::{ReplayEnd, CrossCheckResult, AppendWork};
 use crate::random::HashState;
-use crate::receive::queue::{Burst, ConnectionId, StreamRun, share_bytes};
-use crate::receive::resolver::Stream;
-use crate::replay::{ReplayUpdate, Replayed, Replayer};
+use crate::receive::queue::{MessageBurst, ConnectionId, PublisherMessages, share_bytes};
+use crate::receive::resolver::PublisherStream;
+use crate::replay::{ReplayUpdate, ReplayReport, Replayer};
 use crate::settings::{IngestSettings, ModelSettings};
 use crate::translate::models::{Models, hash_rules};
-use crate::translate::{SettingsProbe, TranslateContext, Translator};
+use crate::translate::{HashSettingsProbe, TranslateContext, Translator};
 use crate::zmtp::Reservation;
 use connections::OpenConnection;
 use decode_steps::DECODE_BATCH_INTERVAL;
@@ -154,7 +154,7 @@ impl Publishers {
             .collect()
     }
 
-    pub(crate) fn live(&mut self, mut burst: Burst) {
+    pub(crate) fn live(&mut self, mut burst: MessageBurst) {
         let mut left: usize = burst.runs.iter().map(|run| run.messages.len()).sum();
         for run in burst.runs {
             // A publisher that must wait holds only its own part of a relay's share.
@@ -165,7 +165,7 @@ impl Publishers {
         drop(burst.permit);
     }
 
-    fn live_run(&mut self, connection: ConnectionId, run: StreamRun, share: Reservation) {
+    fn live_run(&mut self, connection: ConnectionId, run: PublisherMessages, share: Reservation) {
         let publisher = match self.admit(connection, &run.stream) {
             Ok(publisher) => publisher,
             Err(full) => {
@@ -213,7 +213,7 @@ impl Publishers {
         });
     }
 
-    pub(crate) fn replayed(&mut self, replayed: Replayed) {
+    pub(crate) fn replayed(&mut self, replayed: ReplayReport) {
         let run = replayed.run;
         let publisher = &replayed.publisher;
         if matches!(replayed.update, ReplayUpdate::Absent) {
@@ -331,7 +331,7 @@ impl Publishers {
     fn admit(
         &mut self,
         connection: ConnectionId,
-        stream: &Stream,
+        stream: &PublisherStream,
     ) -> Result<Arc<Publisher>, PublisherLimit> {
         let known = self.known.get_key_value(&stream.publisher);
         let has_same_model = known.is_some_and(|(_, known)| {
@@ -385,7 +385,7 @@ impl Publishers {
 
     pub(crate) fn set_models(&mut self, models: &[ModelSettings]) {
         self.models = Models::new(models);
-        self.context.probe = Arc::new(SettingsProbe::new(hash_rules(models)));
+        self.context.probe = Arc::new(HashSettingsProbe::new(hash_rules(models)));
 
         for known in self.known.values_mut() {
             let model = self.models.resolve(&known.translator.model().name);
@@ -404,7 +404,7 @@ impl Publishers {
     }
 
     /// Adds the stream's publisher. `None` if the table is full and no publisher can be evicted.
-    fn add(&mut self, stream: &Stream) -> Option<Arc<Publisher>> {
+    fn add(&mut self, stream: &PublisherStream) -> Option<Arc<Publisher>> {
         if self.known.len() >= self.settings.publishers {
             let evicted = self
                 .disconnected
@@ -459,11 +459,11 @@ impl Publishers {
     }
 
     /// Reports a full table once for all publishers, because senders choose their names.
-    fn refuse(&self, stream: &Stream, full: &PublisherLimit) {
+    fn refuse(&self, stream: &PublisherStream, full: &PublisherLimit) {
         let PublisherLimit { limit, whose, .. } = full;
         self.context.metrics.messages.add("refused", 1);
 
-        let describe = || Description {
+        let describe = || FindingText {
             seen: format!(
                 "no room for {}; {limit} publishers{whose} are known",
                 stream.publisher
@@ -496,7 +496,7 @@ impl Publishers {
         if has_lease {
             self.wants_renewal |= known.has_update_for_lease();
         } else {
-            known.sequencer.take_second_opinion(SecondOpinion::Nobody);
+            known.sequencer.apply_cross_check(CrossCheckResult::NobodyHears);
         }
 
         let ready = known.sequencer.ready_bytes();
@@ -587,4 +587,4 @@ fn start_replay_tasks(
 }
 
 /// One publisher's part of a batch.
-pub(crate) type PublisherWork = (Arc<Publisher>, Work);
+pub(crate) type PublisherWork = (Arc<Publisher>, AppendWork);

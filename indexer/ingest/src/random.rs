@@ -1,4 +1,4 @@
-//! All chance that decides what an ingestor does, or in which order.
+//! The ingestor's only source of randomness for what it does, and in which order.
 //!
 //! The crate's unit tests replace this module by `simulation::random`, so that a seed repeats a run.
 

@@ -1,5 +1,5 @@
-//! Connections to engines: accepted or dialled, then received from, decoded and queued. One task
-//! per connection.
+//! Receives KV events from engines. Each connection, accepted or dialled, has a task that reads its
+//! messages, decodes them, and queues them for the driver.
 
 pub(crate) mod dial;
 pub(crate) mod queue;
@@ -20,16 +20,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::decode::parse_live;
-use crate::findings::{Description, FindingKind, Findings};
+use crate::findings::{FindingText, FindingKind, Findings};
 use crate::metrics::IngestMetrics;
 use crate::network::{self, Socket};
 use crate::translate::{PayloadReader, PayloadSettings, ReceivedMessage};
 use crate::zmtp::{
-    Budget, Dialler, Frames, Incoming, MessageLimits, Reservation, SocketType, ZmtpConnection,
+    SharedMemoryBudget, ConnectingSide, Frames, MessageOrHeartbeat, MessageLimits, Reservation, SocketType, ZmtpConnection,
     ZmtpError,
 };
-use queue::{Burst, ConnectionId, Inbound, QueueSender, StreamRun};
-use resolver::{PublisherResolver, Stream, StreamCache};
+use queue::{MessageBurst, ConnectionId, ConnectionEvent, QueueSender, PublisherMessages};
+use resolver::{PublisherResolver, PublisherStream, LastStreamCache};
 
 /// Time allowed for the TCP connection, and again for the ZMTP handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +49,7 @@ pub(crate) struct ReceiveContext {
     pub(crate) payloads: PayloadSettings,
     pub(crate) limits: MessageLimits,
     /// The memory budget for large messages that are being received.
-    pub(crate) receiving: Budget,
+    pub(crate) receiving: SharedMemoryBudget,
     pub(crate) stop: CancellationToken,
     pub(crate) connections: AtomicU64,
     /// The engines' sockets that the settings name.
@@ -106,7 +106,7 @@ impl ReceiveContext {
             Some(Ok(connection)) => {
                 // Each message polls the token, so connections do not share one.
                 let stop = self.stop.child_token();
-                self.receive_all(connection, resolver, remote, Dialler::Engine, &stop)
+                self.receive_all(connection, resolver, remote, ConnectingSide::Engine, &stop)
                     .await;
             }
             Some(Err(error)) => {
@@ -142,7 +142,7 @@ impl ReceiveContext {
         mut connection: ZmtpConnection,
         resolver: &PublisherResolver,
         remote: SocketAddr,
-        dialler: Dialler,
+        dialler: ConnectingSide,
         stop: &CancellationToken,
     ) {
         let id = ConnectionId {
@@ -151,7 +151,7 @@ impl ReceiveContext {
             dialler,
         };
         self.metrics.connections.inc();
-        let opened = Inbound::Opened {
+        let opened = ConnectionEvent::Opened {
             connection: id,
             stream: resolver.configured(remote.ip()).map(Arc::new),
             time: tokio::time::Instant::now(),
@@ -163,12 +163,12 @@ impl ReceiveContext {
             resolver,
             id,
             share: self.queue.share(),
-            cache: StreamCache::default(),
+            cache: LastStreamCache::default(),
             payloads: PayloadReader::new(self.payloads.clone()),
         };
         let given_up = async {
             stop.cancelled().await;
-            if dialler == Dialler::Engine {
+            if dialler == ConnectingSide::Engine {
                 tokio::time::sleep(DRAIN_TIME).await;
             }
         };
@@ -185,7 +185,7 @@ impl ReceiveContext {
         self.metrics.connections.dec();
         // Findings that still apply return with the next message on another connection.
         self.findings.forget(&remote.ip().to_string());
-        let closed = Inbound::Closed {
+        let closed = ConnectionEvent::Closed {
             connection: id,
             is_drained,
         };
@@ -201,7 +201,7 @@ impl ReceiveContext {
         {
             // The subject is not the bare address, whose findings end with the connection.
             let subject = format!("engine at {}", remote.ip());
-            let describe = || Description {
+            let describe = || FindingText {
                 seen: format!("{error}; the connection was closed"),
                 expected: "messages within ingest.message_bytes".to_owned(),
                 advice: "raise ingest.message_bytes".to_owned(),
@@ -218,8 +218,8 @@ struct Receiver<'a> {
     context: &'a ReceiveContext,
     resolver: &'a PublisherResolver,
     id: ConnectionId,
-    share: Budget,
-    cache: StreamCache,
+    share: SharedMemoryBudget,
+    cache: LastStreamCache,
     payloads: PayloadReader,
 }
 
@@ -240,18 +240,18 @@ impl Receiver<'_> {
 
             let incoming = tokio::select! {
                 biased;
-                () = &mut stopped, if dialler == Dialler::Engine => break,
+                () = &mut stopped, if dialler == ConnectingSide::Engine => break,
                 incoming = connection.receive_or_sign() => incoming?,
             };
             let is_queued = match incoming {
-                Incoming::Message(first) => {
+                MessageOrHeartbeat::Message(first) => {
                     let messages = std::iter::once(first.frames).chain(connection.buffered());
                     let burst = messages.take(self.context.queue.burst_messages).collect();
                     let forwarding = self.forward(burst, first.reservation);
                     connection.keep_alive_during(forwarding).await?
                 }
-                Incoming::Alive(time) => {
-                    let sending = self.context.queue.send(Inbound::Alive {
+                MessageOrHeartbeat::Alive(time) => {
+                    let sending = self.context.queue.send(ConnectionEvent::Alive {
                         connection: self.id,
                         time,
                         does_replay_work: Arc::clone(&does_replay_work),
@@ -299,17 +299,17 @@ impl Receiver<'_> {
         // From here on the queue's permit counts the messages.
         drop(reservation);
 
-        let burst = Burst {
+        let burst = MessageBurst {
             connection: self.id,
             runs: self.decode_all(&messages),
             permit,
             share,
         };
-        queue.send(Inbound::Live(burst)).await
+        queue.send(ConnectionEvent::Live(burst)).await
     }
 
-    fn decode_all(&mut self, messages: &[Frames]) -> Vec<StreamRun> {
-        let mut runs: Vec<StreamRun> = Vec::new();
+    fn decode_all(&mut self, messages: &[Frames]) -> Vec<PublisherMessages> {
+        let mut runs: Vec<PublisherMessages> = Vec::new();
         for (stream, received) in messages.iter().filter_map(|frames| self.decode(frames)) {
             match runs.last_mut() {
                 Some(run) if Arc::ptr_eq(&run.stream, &stream) => run.messages.push(received),
@@ -317,7 +317,7 @@ impl Receiver<'_> {
                     let expected = if runs.is_empty() { messages.len() } else { 1 };
                     let mut messages = Vec::with_capacity(expected);
                     messages.push(received);
-                    runs.push(StreamRun { stream, messages });
+                    runs.push(PublisherMessages { stream, messages });
                 }
             }
         }
@@ -325,11 +325,11 @@ impl Receiver<'_> {
     }
 
     /// `None` if the message belongs to no publisher, which is reported.
-    fn decode(&mut self, frames: &[Bytes]) -> Option<(Arc<Stream>, ReceivedMessage)> {
+    fn decode(&mut self, frames: &[Bytes]) -> Option<(Arc<PublisherStream>, ReceivedMessage)> {
         let frame = match parse_live(frames) {
             Ok(frame) => frame,
             Err(error) => {
-                self.reject("frame", || Description {
+                self.reject("frame", || FindingText {
                     seen: error.to_string(),
                     expected: "3 frames: topic, sequence, payload".to_owned(),
                     advice: "point only the engines' KV event publishers at this socket".to_owned(),
@@ -348,7 +348,7 @@ impl Receiver<'_> {
         match resolved {
             Ok(stream) => Some((stream, received)),
             Err(error) => {
-                self.reject(error.label(), || Description {
+                self.reject(error.label(), || FindingText {
                     seen: format!(
                         "topic {:?}: {error}",
                         topic.chars().take(64).collect::<String>()
@@ -364,7 +364,7 @@ impl Receiver<'_> {
         }
     }
 
-    fn reject(&self, cause: &'static str, describe: impl FnOnce() -> Description) {
+    fn reject(&self, cause: &'static str, describe: impl FnOnce() -> FindingText) {
         self.context.metrics.decode_errors.add(cause, 1);
         self.context.metrics.messages.add("rejected", 1);
         let subject = self.id.remote.to_string();

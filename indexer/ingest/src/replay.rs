@@ -30,8 +30,8 @@ use crate::order::{ReplayEnd, ReplayRequest};
 use crate::random;
 use crate::settings::IngestSettings;
 use crate::translate::{PayloadReader, PayloadSettings, ReceivedMessage};
-use crate::zmtp::{Budget, MessageLimits, Reservation, SocketType, ZmtpConnection, ZmtpError};
-use fairness::{PerHostLimit, ReplayPace};
+use crate::zmtp::{SharedMemoryBudget, MessageLimits, Reservation, SocketType, ZmtpConnection, ZmtpError};
+use fairness::{PerHostLimit, ReplayWaitBudget};
 
 /// Capacity of the channel from replays to the driver.
 const REPLAY_QUEUE: usize = 1024;
@@ -50,7 +50,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a process that ends may take to close all its sockets.
 const CLOSING_TIME: Duration = Duration::from_millis(100);
 
-/// How long a running engine may be without a connection before its blocks are doubted.
+/// How long a running engine may be without a connection before its blocks are treated as suspect.
 const RECONNECT_TIME: Duration = Duration::from_secs(5);
 
 /// A request that every engine answers with nothing but the end mark.
@@ -62,7 +62,7 @@ const PROBE: ReplayRequest = ReplayRequest {
 
 /// A replay's report to the driver.
 #[derive(Debug)]
-pub(crate) struct Replayed {
+pub(crate) struct ReplayReport {
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) run: u64,
     pub(crate) update: ReplayUpdate,
@@ -123,14 +123,14 @@ pub(crate) struct Replayer {
     slots: Arc<Semaphore>,
     limits: MessageLimits,
     /// For large messages that are being received.
-    receiving: Budget,
+    receiving: SharedMemoryBudget,
     /// For messages that the driver has not taken yet.
-    queue: Budget,
+    queue: SharedMemoryBudget,
     payloads: PayloadSettings,
     timeout: Duration,
     pause: Backoff,
     backoff: Backoff,
-    updates: mpsc::Sender<Replayed>,
+    updates: mpsc::Sender<ReplayReport>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -142,7 +142,7 @@ impl Replayer {
         payloads: PayloadSettings,
         tasks: TaskTracker,
         stop: CancellationToken,
-    ) -> (Self, mpsc::Receiver<Replayed>) {
+    ) -> (Self, mpsc::Receiver<ReplayReport>) {
         let (updates, replayed) = mpsc::channel(REPLAY_QUEUE);
         let slots = settings.parallel_replays.min(Semaphore::MAX_PERMITS);
         let open = slots.saturating_mul(OPEN_PER_SLOT);
@@ -154,8 +154,8 @@ impl Replayer {
             open: Arc::new(Semaphore::new(open.min(Semaphore::MAX_PERMITS))),
             slots: Arc::new(Semaphore::new(slots)),
             limits: MessageLimits::new(settings.message_bytes),
-            receiving: Budget::new(queue_bytes),
-            queue: Budget::new(queue_bytes),
+            receiving: SharedMemoryBudget::new(queue_bytes),
+            queue: SharedMemoryBudget::new(queue_bytes),
             payloads,
             timeout: settings.replay_timeout,
             pause: Backoff {
@@ -383,7 +383,7 @@ impl Replayer {
         let frames = replay_request(request.from);
         connection.send(&[&frames[0], &frames[1]]).await?;
 
-        let mut pace = ReplayPace::new(self.timeout);
+        let mut pace = ReplayWaitBudget::new(self.timeout);
         let mut last: Option<u64> = None;
         let mut payloads = PayloadReader::new(self.payloads.clone());
         loop {
@@ -431,7 +431,7 @@ impl Replayer {
         update: ReplayUpdate,
         reservation: Option<Reservation>,
     ) -> Result<(), ReplayError> {
-        let replayed = Replayed {
+        let replayed = ReplayReport {
             publisher: Arc::clone(publisher),
             run,
             update,

@@ -1,10 +1,10 @@
-//! Three seeded simulations of the path from engines to scorers: first faults, then healing.
+//! Three seeded simulations of the path from engines to scorers: first faults, then recovery.
 //!
 //! | simulation | the ingestor is | for |
 //! |---|---|---|
 //! | `ordering` | its sequencers, in a `feed` | every interleaving of messages, replays, appends and watches |
 //! | `cluster` | whole, in virtual time on a `network` | the invariants that need a clock |
-//! | `healing` | its decoder, translator and sequencer | an index that recovers from missed events |
+//! | `learning` | its decoder, translator and sequencer | an index that recovers from missed events |
 //!
 //! All three have the same `engine`, `store` and `scorer`. In these, the state, its watches and the
 //! prefix index are the product's.
@@ -13,7 +13,7 @@ mod cluster;
 mod design;
 mod engine;
 mod feed;
-mod healing;
+mod learning;
 pub(crate) mod network;
 mod ordering;
 pub(crate) mod random;

@@ -6,8 +6,9 @@
 //!                                                 key spaces, hash check
 //! ```
 //!
-//! A KV-cache group that does not hold whole prefixes reaches the state only as markers. Only the
-//! GPU's stores are translated here, and those of offload tiers in [`tiers`].
+//! Some KV-cache groups, such as a sliding window, do not hold whole prefixes. Their blocks reach
+//! the state only as *markers*: index entries which say that the group has a block. Only the GPU's
+//! `BlockStored` events are translated here, and those of offload tiers in [`tiers`].
 
 mod compat;
 mod early;
@@ -36,11 +37,11 @@ use crate::metrics::IngestMetrics;
 use crate::settings::EngineKind;
 use crate::translate::pending::PendingMessage;
 use engine::{EngineTraits, KeySpaces};
-use groups::{GroupUse, Groups};
+use groups::{GroupEventAction, GroupClassifier};
 use hash_check::HashCheck;
-use hash_settings::FirstBlocks;
-pub(crate) use hash_settings::SettingsProbe;
-use hashed::{HashedEvent, HashedStore, StoreKind, StoredBlocks};
+use hash_settings::FirstBlockHashes;
+pub(crate) use hash_settings::HashSettingsProbe;
+use hashed::{HashedEvent, HashedStoreEvent, StoreEventAttributes, StoredBlocks};
 pub(crate) use hashed::{PayloadReader, PayloadSettings, ReceivedMessage};
 use models::ModelRules;
 use offloaded::OffloadedBlocks;
@@ -56,8 +57,8 @@ pub(crate) struct TranslateContext {
     pub(crate) metrics: IngestMetrics,
     /// Whether to leave out key spaces that the first release cannot read; see [`compat`].
     pub(crate) older_readers: bool,
-    first_blocks: Arc<Mutex<FirstBlocks>>,
-    pub(crate) probe: Arc<SettingsProbe>,
+    first_blocks: Arc<Mutex<FirstBlockHashes>>,
+    pub(crate) probe: Arc<HashSettingsProbe>,
     offloaded: OffloadedLimits,
 }
 
@@ -65,7 +66,7 @@ impl TranslateContext {
     pub(crate) fn new(
         findings: Findings,
         metrics: IngestMetrics,
-        probe: SettingsProbe,
+        probe: HashSettingsProbe,
         offloaded: OffloadedLimits,
     ) -> Self {
         Self {
@@ -92,13 +93,13 @@ pub(crate) struct Translator {
     /// The publisher's name in findings.
     subject: String,
     model: Arc<ModelRules>,
-    groups: Groups,
+    groups: GroupClassifier,
     check: Option<HashCheck>,
     spaces: KeySpaces,
-    tiers: tiers::Tiers,
+    tiers: tiers::ObservedOffloadTiers,
     engine: EngineTraits,
     offloaded: OffloadedBlocks,
-    early: early::EarlyCopies,
+    early: early::EarlyOffloadedBlocks,
     /// Whether another publisher has a different hash for the same first block.
     hashes_differ: bool,
     /// Whether a first block of the engine's current run has had the expected hash.
@@ -114,13 +115,13 @@ impl Translator {
             publisher,
 
             model,
-            groups: Groups::default(),
+            groups: GroupClassifier::default(),
             check: hasher.map(|hasher| HashCheck::new(hasher, DIGESTS)),
             spaces: KeySpaces::default(),
-            tiers: tiers::Tiers::default(),
+            tiers: tiers::ObservedOffloadTiers::default(),
             engine: EngineTraits::default(),
             offloaded: OffloadedBlocks::default(),
-            early: early::EarlyCopies::default(),
+            early: early::EarlyOffloadedBlocks::default(),
             hashes_differ: false,
             hashes_verified: false,
             unreadable: 0,
@@ -245,7 +246,7 @@ impl Translator {
         let ignored = |medium: Medium| self.model.gpu_only && medium != Medium::Gpu;
 
         match event {
-            HashedEvent::Stored(HashedStore { kind, events, .. }) if ignored(kind.medium) => {
+            HashedEvent::Stored(HashedStoreEvent { kind, events, .. }) if ignored(kind.medium) => {
                 metrics.add("dropped_medium", events);
             }
             HashedEvent::Removed { medium, events, .. } if ignored(medium) => {
@@ -288,7 +289,7 @@ impl Translator {
 
     fn translate_store(
         &mut self,
-        store: HashedStore,
+        store: HashedStoreEvent,
         pending: &mut PendingMessage,
         context: &TranslateContext,
     ) {
@@ -301,9 +302,9 @@ impl Translator {
 
         let complete = !matches!(store.blocks, StoredBlocks::Incomplete(_));
         match self.groups.stored(&store.kind.group, complete) {
-            GroupUse::Index => self.translate_blocks(store, pending, context),
-            GroupUse::Mark(needs) => self.translate_markers(store, needs, pending, context),
-            GroupUse::Exclude(needs) => {
+            GroupEventAction::Index => self.translate_blocks(store, pending, context),
+            GroupEventAction::Mark(needs) => self.translate_markers(store, needs, pending, context),
+            GroupEventAction::Exclude(needs) => {
                 metrics.add("excluded_group", 1);
                 let group = store.kind.group.number;
                 pending
@@ -318,12 +319,12 @@ impl Translator {
     /// Stores the blocks of a group that holds whole prefixes.
     fn translate_blocks(
         &mut self,
-        store: HashedStore,
+        store: HashedStoreEvent,
         pending: &mut PendingMessage,
         context: &TranslateContext,
     ) {
         let metrics = &context.metrics.events;
-        let HashedStore {
+        let HashedStoreEvent {
             mut kind,
             blocks,
             parent,
@@ -395,7 +396,7 @@ impl Translator {
 
     fn push_by_hash(
         &mut self,
-        kind: &StoreKind,
+        kind: &StoreEventAttributes,
         hashes: Vec<EngineHash>,
         pending: &mut PendingMessage,
     ) {
@@ -413,7 +414,7 @@ impl Translator {
     /// stores them. Otherwise each announcement would count as another copy.
     fn remove_previous_copies(
         &self,
-        kind: &StoreKind,
+        kind: &StoreEventAttributes,
         hashes: impl Iterator<Item = EngineHash>,
         pending: &mut PendingMessage,
     ) {

@@ -19,14 +19,14 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-pub(crate) use connection::{Received, ZmtpConnection};
+pub(crate) use connection::{ReceivedFrames, ZmtpConnection};
 pub(crate) use frame::{Decoder, Frames, Item, MessageLimits};
 #[cfg(test)]
 pub(crate) use frame::{encode_command, encode_message};
 pub(crate) use handshake::SocketType;
 #[cfg(test)]
 pub(crate) use handshake::opening;
-pub(crate) use heartbeat::{Dialler, Incoming};
+pub(crate) use heartbeat::{ConnectingSide, MessageOrHeartbeat};
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
@@ -85,7 +85,7 @@ impl ZmtpError {
 
 /// A memory budget that several tasks share, granted in KiB, first come, first served.
 #[derive(Debug, Clone)]
-pub(crate) struct Budget {
+pub(crate) struct SharedMemoryBudget {
     kib: Arc<Semaphore>,
     total: u32,
 }
@@ -106,7 +106,7 @@ impl Reservation {
     }
 }
 
-impl Budget {
+impl SharedMemoryBudget {
     pub(crate) fn new(bytes: usize) -> Self {
         let total = kib(bytes);
         Self {

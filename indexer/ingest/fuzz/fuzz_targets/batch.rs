@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use indexer_ingest::decode::Limits;
+use indexer_ingest::decode::DecodeLimits;
 use libfuzzer_sys::fuzz_target;
 
 #[path = "../../tests/decode/collect.rs"]
@@ -11,21 +11,21 @@ mod collect;
 use collect::{EngineEvent, decode_batch};
 
 fuzz_target!(|data: &[u8]| {
-    if let Ok(decoded) = decode_batch(data, &Limits::default()) {
+    if let Ok(decoded) = decode_batch(data, &DecodeLimits::default()) {
         assert!(decoded.batch.events.len() + decoded.errors.len() <= data.len());
         decoded.batch.events.iter().for_each(check);
         for error in &decoded.errors {
             assert!(!error.to_string().is_empty());
         }
     }
-    let tight = Limits {
+    let tight = DecodeLimits {
         events: 4,
         hashes: 4,
         tokens: 64,
         extra_keys: 2,
         text_bytes: 16,
         decoded_bytes: 4096,
-        ..Limits::default()
+        ..DecodeLimits::default()
     };
     if let Ok(decoded) = decode_batch(data, &tight) {
         assert!(decoded.batch.events.len() + decoded.errors.len() <= tight.events);

@@ -1,4 +1,4 @@
-//! One input, many frames.
+//! Splits one fuzz input into the frames of a multipart message.
 
 use bytes::Bytes;
 

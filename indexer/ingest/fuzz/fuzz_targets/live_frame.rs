@@ -3,7 +3,7 @@
 #![no_main]
 
 use bytes::Bytes;
-use indexer_ingest::decode::{Limits, Spare, Topic, decode_batch, parse_live};
+use indexer_ingest::decode::{DecodeLimits, ScratchBuffers, Topic, decode_batch, parse_live};
 use libfuzzer_sys::fuzz_target;
 
 #[path = "frames.rs"]
@@ -17,7 +17,7 @@ fuzz_target!(|data: &[u8]| {
         if let Ok(Topic::Endpoint { address, model }) = Topic::parse(frame.topic) {
             assert_eq!(frame.topic, format!("kv@{address}@{model}"));
         }
-        let spare = &mut Spare::default();
-        drop(decode_batch(&frame.payload, &Limits::DEFAULT, spare, |_| {}));
+        let spare = &mut ScratchBuffers::default();
+        drop(decode_batch(&frame.payload, &DecodeLimits::DEFAULT, spare, |_| {}));
     }
 });

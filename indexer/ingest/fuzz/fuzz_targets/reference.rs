@@ -1,8 +1,8 @@
-//! Payloads beside a slow decoder: the same are accepted, and say the same.
+//! Differential fuzzing: the decoder and a slow reference decoder must agree on every payload.
 
 #![no_main]
 
-use indexer_ingest::decode::Limits;
+use indexer_ingest::decode::DecodeLimits;
 use libfuzzer_sys::fuzz_target;
 
 #[path = "../../tests/decode/collect.rs"]
@@ -15,15 +15,15 @@ use reference::{Reading, read};
 
 fuzz_target!(|data: &[u8]| {
     // Tags and media are recognised before any limit, so all of them must fit.
-    let tight = Limits {
+    let tight = DecodeLimits {
         events: 3,
         hashes: 4,
         tokens: 6,
         extra_keys: 2,
         text_bytes: 16,
-        ..Limits::DEFAULT
+        ..DecodeLimits::DEFAULT
     };
-    for limits in [&Limits::DEFAULT, &tight] {
+    for limits in [&DecodeLimits::DEFAULT, &tight] {
         let decoded = decode_batch(data, limits);
         match read(data, limits) {
             Reading::TooDeep => {}

@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use indexer_ingest::decode::{Limits, REPLAY_END, ReplayFrame, Spare, decode_batch, parse_replay};
+use indexer_ingest::decode::{DecodeLimits, REPLAY_END, ReplayFrame, ScratchBuffers, decode_batch, parse_replay};
 use libfuzzer_sys::fuzz_target;
 
 #[path = "frames.rs"]
@@ -16,8 +16,8 @@ fuzz_target!(|data: &[u8]| {
         }) => {
             assert_ne!(sequence, REPLAY_END);
             assert_eq!(Some(&payload), frames.last());
-            let spare = &mut Spare::default();
-            drop(decode_batch(&payload, &Limits::DEFAULT, spare, |_| {}));
+            let spare = &mut ScratchBuffers::default();
+            drop(decode_batch(&payload, &DecodeLimits::DEFAULT, spare, |_| {}));
         }
         Ok(ReplayFrame::End) => assert!(frames.last().is_some_and(|payload| payload.is_empty())),
         Err(error) => assert!(!error.to_string().is_empty()),

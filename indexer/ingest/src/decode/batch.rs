@@ -3,12 +3,12 @@
 use proto_model::{EngineHash, Medium, Timestamp};
 use rmp::Marker;
 
-use super::error::Fault;
+use super::error::DecodeFailure;
 use super::forms::{Event, read_event};
-use super::reader::{Reader, Spare, name};
+use super::reader::{MsgpackReader, ScratchBuffers, name};
 use super::tier::read_tier;
 use super::{
-    BatchError, BlockRemoved, BlockStored, EventError, EventProblem, FieldError, Limits, value,
+    BatchError, BlockRemoved, BlockStored, EventError, EventProblem, FieldError, DecodeLimits, value,
 };
 
 /// Integer timestamps from here on are milliseconds (Mooncake's publisher). As seconds they would
@@ -32,7 +32,7 @@ pub struct BatchSummary {
 
 /// One piece of a batch, in the order of the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Visit<'a> {
+pub enum DecodedItem<'a> {
     /// A list of this many events begins. If a batch has two lists, only the later one counts.
     Begin(usize),
     Stored(&'a BlockStored),
@@ -52,9 +52,9 @@ pub enum Visit<'a> {
 /// must discard the events visited so far.
 pub fn decode_batch(
     payload: &[u8],
-    limits: &Limits,
-    spare: &mut Spare,
-    visit: impl FnMut(Visit<'_>),
+    limits: &DecodeLimits,
+    spare: &mut ScratchBuffers,
+    visit: impl FnMut(DecodedItem<'_>),
 ) -> Result<BatchSummary, BatchError> {
     if payload.is_empty() {
         return Err(BatchError::Empty);
@@ -66,7 +66,7 @@ pub fn decode_batch(
         });
     }
 
-    let mut reader = Reader::new(payload, limits, spare);
+    let mut reader = MsgpackReader::new(payload, limits, spare);
     let mut fields = BatchFields {
         visit,
         timestamp: None,
@@ -90,8 +90,8 @@ pub fn decode_batch(
 /// or the message looks like a restart.
 #[must_use]
 pub fn payload_time(payload: &[u8]) -> Option<Timestamp> {
-    let mut spare = Spare::default();
-    let mut reader = Reader::new(payload, &Limits::DEFAULT, &mut spare);
+    let mut spare = ScratchBuffers::default();
+    let mut reader = MsgpackReader::new(payload, &DecodeLimits::DEFAULT, &mut spare);
     let marker = reader.marker().ok()?;
 
     // The time is the first element of an array, or else a field of a map.
@@ -116,7 +116,7 @@ fn is_time(name: &[u8]) -> bool {
     clippy::cast_precision_loss,
     reason = "a double's precision is what engines send"
 )]
-fn read_time(reader: &mut Reader<'_>) -> Result<Timestamp, Fault> {
+fn read_time(reader: &mut MsgpackReader<'_>) -> Result<Timestamp, DecodeFailure> {
     let marker = reader.marker()?;
     let seconds = match marker {
         Marker::F64 => f64::from_bits(reader.u64()?),
@@ -135,10 +135,10 @@ fn read_time(reader: &mut Reader<'_>) -> Result<Timestamp, Fault> {
 }
 
 /// A fault outside any event concerns a field of the batch.
-fn into_batch_error(fault: Fault) -> BatchError {
+fn into_batch_error(fault: DecodeFailure) -> BatchError {
     let problem = match fault {
-        Fault::Payload(error) => return *error,
-        Fault::Event(problem) => *problem,
+        DecodeFailure::Payload(error) => return *error,
+        DecodeFailure::Event(problem) => *problem,
     };
     match problem {
         EventProblem::Field(error) => BatchError::Field(error),
@@ -159,8 +159,8 @@ struct BatchFields<V> {
     unknown_fields: u32,
 }
 
-impl<V: FnMut(Visit<'_>)> BatchFields<V> {
-    fn read(&mut self, reader: &mut Reader<'_>) -> Result<(), Fault> {
+impl<V: FnMut(DecodedItem<'_>)> BatchFields<V> {
+    fn read(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeFailure> {
         let marker = reader.marker()?;
         if let Some(length) = reader.array_length(marker)? {
             for field in 0..length {
@@ -191,17 +191,17 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
         Ok(())
     }
 
-    fn skip(&mut self, reader: &mut Reader<'_>) -> Result<(), Fault> {
+    fn skip(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeFailure> {
         self.unknown_fields = self.unknown_fields.saturating_add(1);
         reader.skip()
     }
 
-    fn read_rank(&mut self, reader: &mut Reader<'_>) -> Result<(), Fault> {
+    fn read_rank(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeFailure> {
         self.rank = value::optional_u32(reader, "data_parallel_rank")?;
         Ok(())
     }
 
-    fn read_events(&mut self, reader: &mut Reader<'_>) -> Result<(), Fault> {
+    fn read_events(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeFailure> {
         let marker = reader.marker()?;
         let Some(found) = reader.array_length(marker)? else {
             return Err(value::wrong_type("events", "array", marker).into());
@@ -213,10 +213,10 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
 
         // This charges the memory of each event without its lists.
         reader.charge(found.saturating_mul(size_of::<BlockRemoved>()))?;
-        (self.visit)(Visit::Begin(found));
+        (self.visit)(DecodedItem::Begin(found));
         self.errors.clear();
 
-        let mut eviction: Option<Eviction<'_>> = None;
+        let mut eviction: Option<RemovalTemplate<'_>> = None;
         let mut index = 0;
         while index < found {
             let start = reader.position();
@@ -224,7 +224,7 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
                 && let Some(event) = eviction.read_run(reader, found - index)?
             {
                 index += event.block_hashes.len();
-                (self.visit)(Visit::RemovedEach(&event));
+                (self.visit)(DecodedItem::RemovedEach(&event));
                 reader.spare.take_removed(event);
                 continue;
             }
@@ -232,20 +232,20 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
             let unknown_before = self.unknown_fields;
             match read_event(reader, &mut self.unknown_fields) {
                 Ok(Event::Stored(event)) => {
-                    (self.visit)(Visit::Stored(&event));
+                    (self.visit)(DecodedItem::Stored(&event));
                     reader.spare.take_stored(event);
                 }
                 Ok(Event::Removed { event, hashes_end }) => {
                     // An event with unknown fields is no template, because each must be counted.
                     if self.unknown_fields == unknown_before {
-                        eviction = Eviction::new(reader.since(start), hashes_end - start, &event);
+                        eviction = RemovalTemplate::new(reader.since(start), hashes_end - start, &event);
                     }
-                    (self.visit)(Visit::Removed(&event));
+                    (self.visit)(DecodedItem::Removed(&event));
                     reader.spare.take_removed(event);
                 }
-                Ok(Event::Cleared { medium }) => (self.visit)(Visit::Cleared { medium }),
-                Err(Fault::Payload(error)) => return Err(Fault::Payload(error)),
-                Err(Fault::Event(problem)) => {
+                Ok(Event::Cleared { medium }) => (self.visit)(DecodedItem::Cleared { medium }),
+                Err(DecodeFailure::Payload(error)) => return Err(DecodeFailure::Payload(error)),
+                Err(DecodeFailure::Event(problem)) => {
                     reader.charge(size_of::<EventError>())?;
 
                     // The reader stopped somewhere within the event.
@@ -286,14 +286,14 @@ impl<V: FnMut(Visit<'_>)> BatchFields<V> {
 
 /// The latest removal of a single block, as a template. An engine that evicts block by block sends
 /// the same bytes each time except for the hash, so only the hash of a matching event is decoded.
-struct Eviction<'a> {
+struct RemovalTemplate<'a> {
     before: &'a [u8],
     after: &'a [u8],
     /// Without its hash.
     event: BlockRemoved,
 }
 
-impl<'a> Eviction<'a> {
+impl<'a> RemovalTemplate<'a> {
     /// `bytes` are those of the event, and the last of its hashes ends at `hashes_end`.
     fn new(bytes: &'a [u8], hashes_end: usize, event: &BlockRemoved) -> Option<Self> {
         let (front, after) = bytes.split_at_checked(hashes_end)?;
@@ -317,9 +317,9 @@ impl<'a> Eviction<'a> {
     /// Reads the events that come next and differ in nothing but the hash, at most `most`.
     fn read_run(
         &self,
-        reader: &mut Reader<'_>,
+        reader: &mut MsgpackReader<'_>,
         most: usize,
-    ) -> Result<Option<BlockRemoved>, Fault> {
+    ) -> Result<Option<BlockRemoved>, DecodeFailure> {
         let length = self.before.len() + WIDE_BYTES + self.after.len();
         let events = reader.rest().chunks_exact(length).take(most);
         let mut hashes = events.map_while(|event| self.hash_of(event)).peekable();

@@ -6,7 +6,7 @@
 
 use proto_model::UnknownMedium;
 
-use super::TierEvent;
+use super::InvalidTierEvent;
 
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum BatchError {
@@ -41,7 +41,7 @@ pub struct EventError {
     pub index: usize,
     pub problem: EventProblem,
     /// `None` if the event may be the GPU's.
-    pub tier: Option<TierEvent>,
+    pub tier: Option<InvalidTierEvent>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -105,26 +105,26 @@ pub enum FieldError {
 
 /// Why reading stopped. Boxed, so that results are as small as what is read.
 #[derive(Debug)]
-pub(super) enum Fault {
+pub(super) enum DecodeFailure {
     /// The payload cannot be read any further.
     Payload(Box<BatchError>),
     /// Only the current event is invalid; decoding can continue with the next one.
     Event(Box<EventProblem>),
 }
 
-impl From<FieldError> for Fault {
+impl From<FieldError> for DecodeFailure {
     fn from(error: FieldError) -> Self {
         EventProblem::Field(error).into()
     }
 }
 
-impl From<EventProblem> for Fault {
+impl From<EventProblem> for DecodeFailure {
     fn from(problem: EventProblem) -> Self {
         Self::Event(Box::new(problem))
     }
 }
 
-impl From<BatchError> for Fault {
+impl From<BatchError> for DecodeFailure {
     fn from(error: BatchError) -> Self {
         Self::Payload(Box::new(error))
     }

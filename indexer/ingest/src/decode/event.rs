@@ -25,7 +25,7 @@ pub struct BlockStored {
     /// The KV-cache group (vLLM 0.20 and later).
     pub group_idx: Option<u16>,
     /// The group's kind of attention (vLLM 0.22 and later).
-    pub spec_kind: Option<SpecKind>,
+    pub spec_kind: Option<CacheSpecKind>,
     /// The group's window, in tokens.
     pub sliding_window: Option<u32>,
     /// How many tokens after a block the engine hashes with it; 0 unless it
@@ -39,7 +39,7 @@ pub struct BlockStored {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Chunk<'a> {
+pub struct BlockWithTokens<'a> {
     pub hash: EngineHash,
     pub tokens: &'a [TokenId],
     /// What the block depends on besides its tokens.
@@ -56,7 +56,7 @@ impl BlockStored {
     /// `block_hashes.len() * block_size` tokens. Groups that keep a window or
     /// skip blocks send more tokens than that, and placeholders none. A run
     /// with neither hashes nor tokens has no blocks.
-    pub fn chunks(&self) -> Option<impl ExactSizeIterator<Item = Chunk<'_>>> {
+    pub fn chunks(&self) -> Option<impl ExactSizeIterator<Item = BlockWithTokens<'_>>> {
         let blocks = self.block_hashes.len();
         let size = usize::try_from(self.block_size)
             .ok()
@@ -79,7 +79,7 @@ impl BlockStored {
             .iter()
             .zip(self.token_ids.chunks_exact(size))
             .enumerate();
-        Some(chunks.map(move |(index, (hash, tokens))| Chunk {
+        Some(chunks.map(move |(index, (hash, tokens))| BlockWithTokens {
             hash: *hash,
             tokens,
             extras: extras.get(index).map_or(&[][..], Vec::as_slice),
@@ -97,7 +97,7 @@ pub struct BlockRemoved {
     /// The KV-cache group (vLLM 0.20 and later).
     pub group_idx: Option<u16>,
     /// The group's kind of attention; vLLM leaves it out of removals.
-    pub spec_kind: Option<SpecKind>,
+    pub spec_kind: Option<CacheSpecKind>,
 }
 
 /// What the blocks of a run depend on besides their tokens.
@@ -115,7 +115,7 @@ pub enum ExtraKeys {
 
 /// The engine's name for the layers that a KV-cache group serves.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SpecKind {
+pub enum CacheSpecKind {
     FullAttention,
     MlaAttention,
     SinkFullAttention,
@@ -128,7 +128,7 @@ pub enum SpecKind {
     Other(String),
 }
 
-impl SpecKind {
+impl CacheSpecKind {
     /// Whether a group of this kind holds every block of a prefix, so that its
     /// blocks say how much of a prompt is cached. False for unknown kinds.
     #[must_use]

@@ -7,11 +7,11 @@
 use proto_model::{EngineHash, ExtraKey, Medium, TokenId};
 use rmp::Marker;
 
-use super::error::Fault;
+use super::error::DecodeFailure;
 use super::extra::{read_extra_keys, read_salt};
-use super::reader::Reader;
+use super::reader::MsgpackReader;
 use super::value::{bounded_array, read_tokens};
-use super::{BlockRemoved, BlockStored, ExtraKeys, FieldError, SpecKind, value};
+use super::{BlockRemoved, BlockStored, ExtraKeys, FieldError, CacheSpecKind, value};
 
 /// Everything that any event can say. `None` is absent or nil.
 #[derive(Default)]
@@ -30,9 +30,9 @@ pub(super) struct EventFields {
     /// Whether the event has a list of extra keys, even one of only nils.
     lists_extra_keys: bool,
     group_idx: Option<u16>,
-    spec_kind: Option<SpecKind>,
+    spec_kind: Option<CacheSpecKind>,
     sliding_window: Option<u32>,
-    lookahead: Option<Lookahead>,
+    lookahead: Option<LookaheadTokens>,
     /// The token after the last one, where SGLang sends tokens in pairs.
     next_token: Option<TokenId>,
     /// A salt that SGLang sends separately from the extra keys.
@@ -49,7 +49,7 @@ impl EventFields {
 
     /// Reads the value of the field `name`; false, without moving, if there is
     /// no such field.
-    pub(super) fn read(&mut self, name: &[u8], reader: &mut Reader<'_>) -> Result<bool, Fault> {
+    pub(super) fn read(&mut self, name: &[u8], reader: &mut MsgpackReader<'_>) -> Result<bool, DecodeFailure> {
         match name {
             b"block_hashes" | b"seq_hashes" => self.read_hashes(reader)?,
             b"parent_block_hash" | b"parent_hash" => {
@@ -76,7 +76,7 @@ impl EventFields {
                 // vLLM 0.22 to 0.27 say `unknown` of groups that mix kinds.
                 self.spec_kind = value::text(reader, "kv_cache_spec_kind")?
                     .filter(|kind| *kind != "unknown")
-                    .map(SpecKind::from_text);
+                    .map(CacheSpecKind::from_text);
             }
             b"kv_cache_spec_sliding_window" => {
                 self.sliding_window = value::optional_u32(reader, "kv_cache_spec_sliding_window")?;
@@ -88,9 +88,9 @@ impl EventFields {
     }
 
     /// The fields that only the map form has.
-    fn read_newer(&mut self, name: &[u8], reader: &mut Reader<'_>) -> Result<bool, Fault> {
+    fn read_newer(&mut self, name: &[u8], reader: &mut MsgpackReader<'_>) -> Result<bool, DecodeFailure> {
         match name {
-            b"lookahead_token_ids" => self.lookahead = Lookahead::read(reader)?,
+            b"lookahead_token_ids" => self.lookahead = LookaheadTokens::read(reader)?,
             b"cache_salt" => self.cache_salt = read_salt(reader)?,
             // Known fields without effect, so any type and length is accepted. The rest of
             // Mooncake's envelope repeats the publisher's configuration.
@@ -102,7 +102,7 @@ impl EventFields {
         Ok(true)
     }
 
-    fn read_medium(&mut self, reader: &mut Reader<'_>) -> Result<(), Fault> {
+    fn read_medium(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeFailure> {
         if reader.skip_exactly(b"\xa3GPU") {
             self.medium = Some(Medium::Gpu);
             return Ok(());
@@ -116,7 +116,7 @@ impl EventFields {
     }
 
     /// Mooncake sends the hashes under two names, of which either may be empty.
-    fn read_hashes(&mut self, reader: &mut Reader<'_>) -> Result<(), Fault> {
+    fn read_hashes(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeFailure> {
         let found = value::hashes(reader, "block_hashes")?;
         if self.block_hashes.as_ref().is_none_or(Vec::is_empty) {
             self.block_hashes = Some(found);
@@ -128,10 +128,10 @@ impl EventFields {
     /// SGLang's metadata map: the salt, and what this version does not know.
     pub(super) fn read_metadata(
         &mut self,
-        reader: &mut Reader<'_>,
+        reader: &mut MsgpackReader<'_>,
         pairs: usize,
         unknown_fields: &mut u32,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), DecodeFailure> {
         self.extra_keys.get_or_insert_default();
         for _ in 0..pairs {
             if value::key(reader)? == Some(b"cache_salt") {
@@ -144,14 +144,14 @@ impl EventFields {
         Ok(())
     }
 
-    pub(super) fn into_stored(mut self, reader: &mut Reader<'_>) -> Result<BlockStored, Fault> {
+    pub(super) fn into_stored(mut self, reader: &mut MsgpackReader<'_>) -> Result<BlockStored, DecodeFailure> {
         reader.charge(size_of::<BlockStored>())?;
         let block_hashes = required(self.block_hashes.take(), "block_hashes")?;
         let token_ids = required(self.token_ids.take(), "token_ids")?;
         let block_size = required(self.block_size, "block_size")?;
 
         let lookahead = match (self.lookahead.take(), self.next_token) {
-            (None, Some(next)) => Lookahead::of_run(reader, &token_ids, block_size, next)?,
+            (None, Some(next)) => LookaheadTokens::of_run(reader, &token_ids, block_size, next)?,
             (lookahead, _) => lookahead.unwrap_or_default(),
         };
         let medium = self.medium.unwrap_or(Medium::Gpu);
@@ -192,10 +192,10 @@ impl EventFields {
     /// block. Later blocks inherit it.
     fn with_salt(
         &mut self,
-        reader: &mut Reader<'_>,
+        reader: &mut MsgpackReader<'_>,
         mut keys: Vec<Vec<ExtraKey>>,
         blocks: usize,
-    ) -> Result<Vec<Vec<ExtraKey>>, Fault> {
+    ) -> Result<Vec<Vec<ExtraKey>>, DecodeFailure> {
         let Some(salt) = self.cache_salt.take() else {
             return Ok(keys);
         };
@@ -213,7 +213,7 @@ impl EventFields {
         Ok(keys)
     }
 
-    pub(super) fn into_removed(self) -> Result<BlockRemoved, Fault> {
+    pub(super) fn into_removed(self) -> Result<BlockRemoved, DecodeFailure> {
         Ok(BlockRemoved {
             block_hashes: required(self.block_hashes, "block_hashes")?,
             medium: self.medium.unwrap_or(Medium::Gpu),
@@ -230,14 +230,14 @@ fn required<T>(value: Option<T>, field: &'static str) -> Result<T, FieldError> {
 /// The tokens after each block that engines hash with it, where a drafter reads ahead (EAGLE,
 /// MTP). Each block has the same number.
 #[derive(Default)]
-struct Lookahead {
+struct LookaheadTokens {
     per_block: u8,
     token_ids: Vec<TokenId>,
 }
 
-impl Lookahead {
+impl LookaheadTokens {
     /// vLLM's form: one list for each block hash; nil if there is no lookahead.
-    fn read(reader: &mut Reader<'_>) -> Result<Option<Self>, Fault> {
+    fn read(reader: &mut MsgpackReader<'_>) -> Result<Option<Self>, DecodeFailure> {
         const FIELD: &str = "lookahead_token_ids";
         // This limit is generous, because engines look only one token ahead.
         const PER_BLOCK: usize = u8::MAX as usize;
@@ -277,11 +277,11 @@ impl Lookahead {
     /// SGLang's form: pairs of tokens, so that the run's next token is known, and
     /// within the run each block is followed by the first token of the next one.
     fn of_run(
-        reader: &mut Reader<'_>,
+        reader: &mut MsgpackReader<'_>,
         run: &[TokenId],
         block_size: u32,
         next: TokenId,
-    ) -> Result<Self, Fault> {
+    ) -> Result<Self, DecodeFailure> {
         let size = usize::try_from(block_size).unwrap_or(usize::MAX).max(1);
         reader.charge((run.len() / size + 1).saturating_mul(size_of::<TokenId>()))?;
         let firsts = run.chunks(size).skip(1).filter_map(<[_]>::first);

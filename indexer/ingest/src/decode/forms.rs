@@ -19,9 +19,9 @@
 use proto_model::Medium;
 use rmp::Marker;
 
-use super::error::Fault;
+use super::error::DecodeFailure;
 use super::fields::EventFields;
-use super::reader::{Reader, name};
+use super::reader::{MsgpackReader, name};
 use super::{BlockRemoved, BlockStored, EventProblem, value};
 
 pub(super) enum Event {
@@ -65,7 +65,7 @@ impl Tag {
         }
     }
 
-    fn read(reader: &mut Reader<'_>) -> Result<Self, Fault> {
+    fn read(reader: &mut MsgpackReader<'_>) -> Result<Self, DecodeFailure> {
         if reader.skip_exactly(b"\xacBlockRemoved") {
             return Ok(Self::Removed);
         }
@@ -78,11 +78,11 @@ impl Tag {
     }
 }
 
-/// After [`Fault::Event`] the position is somewhere within the event.
+/// After [`DecodeFailure::Event`] the position is somewhere within the event.
 pub(super) fn read_event(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     unknown_fields: &mut u32,
-) -> Result<Event, Fault> {
+) -> Result<Event, DecodeFailure> {
     enter_packed(reader);
     let marker = reader.marker()?;
     if let Some(length) = reader.array_length(marker)? {
@@ -99,7 +99,7 @@ pub(super) fn read_event(
 
 /// If a byte string comes next that holds exactly one value, moves to that value.
 #[inline]
-pub(super) fn enter_packed(reader: &mut Reader<'_>) {
+pub(super) fn enter_packed(reader: &mut MsgpackReader<'_>) {
     if matches!(
         reader.peek(),
         Ok(Marker::Bin8 | Marker::Bin16 | Marker::Bin32)
@@ -111,22 +111,22 @@ pub(super) fn enter_packed(reader: &mut Reader<'_>) {
 }
 
 #[cold]
-fn packed_position(reader: &mut Reader<'_>) -> Option<usize> {
+fn packed_position(reader: &mut MsgpackReader<'_>) -> Option<usize> {
     let marker = reader.marker().ok()?;
     let length = reader.bytes_length(marker).ok()??;
     let position = reader.position();
 
     let bytes = reader.take(length).ok()?;
-    let mut packed = Reader::new(bytes, reader.limits, reader.spare);
+    let mut packed = MsgpackReader::new(bytes, reader.limits, reader.spare);
     packed.skip().ok()?;
     (packed.remaining() == 0).then_some(position)
 }
 
 fn read_map(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     pairs: usize,
     unknown_fields: &mut u32,
-) -> Result<Event, Fault> {
+) -> Result<Event, DecodeFailure> {
     let mut tag = None;
     // In this form a field that is left out has its default: extra keys are
     // published, and there are none.
@@ -150,7 +150,7 @@ fn read_map(
     finish(reader, tag.ok_or(EventProblem::NoTag)?, fields)
 }
 
-fn finish(reader: &mut Reader<'_>, tag: Tag, fields: EventFields) -> Result<Event, Fault> {
+fn finish(reader: &mut MsgpackReader<'_>, tag: Tag, fields: EventFields) -> Result<Event, DecodeFailure> {
     Ok(match tag {
         Tag::Stored => Event::Stored(fields.into_stored(reader)?),
         Tag::Removed => Event::Removed {
@@ -185,10 +185,10 @@ const GROUP: &[&[u8]] = &[
 
 /// Fields by position. Later versions only appended, so the length tells which fields there are.
 fn read_array(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     length: usize,
     unknown_fields: &mut u32,
-) -> Result<Event, Fault> {
+) -> Result<Event, DecodeFailure> {
     if length == 0 {
         return Err(EventProblem::NoTag.into());
     }
@@ -197,7 +197,7 @@ fn read_array(
     let names = tag.fields();
 
     let mut fields = EventFields::default();
-    let mut group = GroupCursor::default();
+    let mut group = NextGroupField::default();
     for index in 0..length - 1 {
         let Some(&name) = names.get(index) else {
             // `length` includes the tag, and `index` does not.
@@ -221,10 +221,10 @@ fn read_array(
 
 /// SGLang puts a map of metadata where vLLM has the LoRA name.
 fn read_metadata(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     fields: &mut EventFields,
     unknown_fields: &mut u32,
-) -> Result<(), Fault> {
+) -> Result<(), DecodeFailure> {
     let marker = reader.marker()?;
     match reader.map_length(marker)? {
         Some(pairs) => fields.read_metadata(reader, pairs, unknown_fields),
@@ -234,23 +234,23 @@ fn read_metadata(
 
 /// Which of [`GROUP`] comes next.
 ///
-/// Some publishers put the media items of each block before these fields, and some omit the group's
-/// number. The types of the values distinguish these cases.
+/// Some publishers put the multimodal items of each block before these fields, and some omit the
+/// group's number. The types of the values distinguish these cases.
 #[derive(Default)]
-struct GroupCursor {
+struct NextGroupField {
     next: usize,
 }
 
-impl GroupCursor {
+impl NextGroupField {
     /// Reads the next value; false, without moving, if it is none of [`GROUP`].
     fn read(
         &mut self,
-        reader: &mut Reader<'_>,
+        reader: &mut MsgpackReader<'_>,
         more_follow: bool,
         fields: &mut EventFields,
-    ) -> Result<bool, Fault> {
+    ) -> Result<bool, DecodeFailure> {
         let marker = reader.peek()?;
-        if self.next == 0 && is_media_items(reader, marker, more_follow)? {
+        if self.next == 0 && is_multimodal_items(reader, marker, more_follow)? {
             reader.skip()?;
             return Ok(true);
         }
@@ -268,13 +268,13 @@ impl GroupCursor {
     }
 }
 
-/// Whether the value is the list of media items: a list, or a nil before the
+/// Whether the value is the list of multimodal items: a list, or a nil before the
 /// group's number.
-fn is_media_items(
-    reader: &mut Reader<'_>,
+fn is_multimodal_items(
+    reader: &mut MsgpackReader<'_>,
     marker: Marker,
     more_follow: bool,
-) -> Result<bool, Fault> {
+) -> Result<bool, DecodeFailure> {
     if name(marker) == "array" {
         return Ok(true);
     }

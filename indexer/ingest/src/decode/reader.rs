@@ -3,8 +3,8 @@
 use proto_model::{EngineHash, TokenId};
 use rmp::Marker;
 
-use super::error::Fault;
-use super::{BatchError, BlockRemoved, BlockStored, Limits};
+use super::error::DecodeFailure;
+use super::{BatchError, BlockRemoved, BlockStored, DecodeLimits};
 
 /// Elements that a vector may keep between events. A larger vector is freed, so that one large
 /// message does not pin its memory.
@@ -12,12 +12,12 @@ const SPARE_ELEMENTS: usize = 64 * 1024;
 
 /// Vectors that are used again, so that reading an event allocates nothing.
 #[derive(Debug, Default)]
-pub struct Spare {
+pub struct ScratchBuffers {
     hashes: Vec<EngineHash>,
     tokens: Vec<TokenId>,
 }
 
-impl Spare {
+impl ScratchBuffers {
     pub(super) fn hashes(&mut self, length: usize) -> Vec<EngineHash> {
         let mut hashes = std::mem::take(&mut self.hashes);
         hashes.reserve(length);
@@ -50,16 +50,16 @@ fn emptied<T>(mut list: Vec<T>) -> Vec<T> {
 
 /// A position in a payload, and how much memory its values may still take.
 #[derive(Debug)]
-pub(super) struct Reader<'a> {
+pub(super) struct MsgpackReader<'a> {
     bytes: &'a [u8],
     position: usize,
     budget: usize,
-    pub(super) limits: &'a Limits,
-    pub(super) spare: &'a mut Spare,
+    pub(super) limits: &'a DecodeLimits,
+    pub(super) spare: &'a mut ScratchBuffers,
 }
 
-impl<'a> Reader<'a> {
-    pub(super) fn new(bytes: &'a [u8], limits: &'a Limits, spare: &'a mut Spare) -> Self {
+impl<'a> MsgpackReader<'a> {
+    pub(super) fn new(bytes: &'a [u8], limits: &'a DecodeLimits, spare: &'a mut ScratchBuffers) -> Self {
         Self {
             bytes,
             position: 0,
@@ -74,13 +74,13 @@ impl<'a> Reader<'a> {
         self.position
     }
 
-    /// Goes back to a position that [`Reader::position`] gave.
+    /// Goes back to a position that [`MsgpackReader::position`] gave.
     #[inline]
     pub(super) fn rewind(&mut self, position: usize) {
         self.position = position;
     }
 
-    /// The bytes from a position that [`Reader::position`] gave up to here.
+    /// The bytes from a position that [`MsgpackReader::position`] gave up to here.
     #[inline]
     pub(super) fn since(&self, position: usize) -> &'a [u8] {
         &self.bytes[position..self.position]
@@ -92,7 +92,7 @@ impl<'a> Reader<'a> {
 
     /// The next value's marker, without moving.
     #[inline]
-    pub(super) fn peek(&self) -> Result<Marker, Fault> {
+    pub(super) fn peek(&self) -> Result<Marker, DecodeFailure> {
         match self.bytes.get(self.position) {
             Some(byte) => Ok(Marker::from_u8(*byte)),
             None => Err(self.truncated(1)),
@@ -100,21 +100,21 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    pub(super) fn marker(&mut self) -> Result<Marker, Fault> {
+    pub(super) fn marker(&mut self) -> Result<Marker, DecodeFailure> {
         let marker = self.peek()?;
         self.position += 1;
         Ok(marker)
     }
 
     #[inline]
-    pub(super) fn take(&mut self, count: usize) -> Result<&'a [u8], Fault> {
+    pub(super) fn take(&mut self, count: usize) -> Result<&'a [u8], DecodeFailure> {
         let rest = &self.bytes[self.position..];
         let taken = rest.get(..count).ok_or_else(|| self.truncated(count))?;
         self.position += count;
         Ok(taken)
     }
 
-    /// The bytes from here on. [`Reader::take`] skips what was read of them.
+    /// The bytes from here on. [`MsgpackReader::take`] skips what was read of them.
     #[inline]
     pub(super) fn rest(&self) -> &'a [u8] {
         &self.bytes[self.position..]
@@ -157,7 +157,7 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], Fault> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeFailure> {
         match self.rest().first_chunk() {
             Some(bytes) => {
                 self.position += N;
@@ -167,37 +167,37 @@ impl<'a> Reader<'a> {
         }
     }
 
-    pub(super) fn u8(&mut self) -> Result<u8, Fault> {
+    pub(super) fn u8(&mut self) -> Result<u8, DecodeFailure> {
         Ok(u8::from_be_bytes(self.array()?))
     }
 
-    pub(super) fn u16(&mut self) -> Result<u16, Fault> {
+    pub(super) fn u16(&mut self) -> Result<u16, DecodeFailure> {
         Ok(u16::from_be_bytes(self.array()?))
     }
 
-    pub(super) fn u32(&mut self) -> Result<u32, Fault> {
+    pub(super) fn u32(&mut self) -> Result<u32, DecodeFailure> {
         Ok(u32::from_be_bytes(self.array()?))
     }
 
-    pub(super) fn u64(&mut self) -> Result<u64, Fault> {
+    pub(super) fn u64(&mut self) -> Result<u64, DecodeFailure> {
         Ok(u64::from_be_bytes(self.array()?))
     }
 
-    fn length8(&mut self) -> Result<usize, Fault> {
+    fn length8(&mut self) -> Result<usize, DecodeFailure> {
         Ok(usize::from(self.u8()?))
     }
 
-    fn length16(&mut self) -> Result<usize, Fault> {
+    fn length16(&mut self) -> Result<usize, DecodeFailure> {
         Ok(usize::from(self.u16()?))
     }
 
-    fn length32(&mut self) -> Result<usize, Fault> {
+    fn length32(&mut self) -> Result<usize, DecodeFailure> {
         // Saturating is right: no payload has that many bytes.
         Ok(usize::try_from(self.u32()?).unwrap_or(usize::MAX))
     }
 
     /// Accounts for memory about to be taken for decoded values.
-    pub(super) fn charge(&mut self, bytes: usize) -> Result<(), Fault> {
+    pub(super) fn charge(&mut self, bytes: usize) -> Result<(), DecodeFailure> {
         match self.budget.checked_sub(bytes) {
             Some(left) => {
                 self.budget = left;
@@ -213,7 +213,7 @@ impl<'a> Reader<'a> {
     /// The length of an array whose marker has been read; `None` if the marker
     /// is not an array's. Each element takes a byte at least, so a length
     /// beyond the remaining bytes cannot be true.
-    pub(super) fn array_length(&mut self, marker: Marker) -> Result<Option<usize>, Fault> {
+    pub(super) fn array_length(&mut self, marker: Marker) -> Result<Option<usize>, DecodeFailure> {
         let length = match marker {
             Marker::FixArray(length) => usize::from(length),
             Marker::Array16 => self.length16()?,
@@ -225,7 +225,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The number of pairs of a map whose marker has been read.
-    pub(super) fn map_length(&mut self, marker: Marker) -> Result<Option<usize>, Fault> {
+    pub(super) fn map_length(&mut self, marker: Marker) -> Result<Option<usize>, DecodeFailure> {
         let length = match marker {
             Marker::FixMap(length) => usize::from(length),
             Marker::Map16 => self.length16()?,
@@ -237,7 +237,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The length of a text whose marker has been read.
-    pub(super) fn text_length(&mut self, marker: Marker) -> Result<Option<usize>, Fault> {
+    pub(super) fn text_length(&mut self, marker: Marker) -> Result<Option<usize>, DecodeFailure> {
         Ok(Some(match marker {
             Marker::FixStr(length) => usize::from(length),
             Marker::Str8 => self.length8()?,
@@ -248,7 +248,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The length of a byte string whose marker has been read.
-    pub(super) fn bytes_length(&mut self, marker: Marker) -> Result<Option<usize>, Fault> {
+    pub(super) fn bytes_length(&mut self, marker: Marker) -> Result<Option<usize>, DecodeFailure> {
         Ok(Some(match marker {
             Marker::Bin8 => self.length8()?,
             Marker::Bin16 => self.length16()?,
@@ -259,7 +259,7 @@ impl<'a> Reader<'a> {
 
     /// An integer whose marker has been read; `None` if it is something else.
     #[expect(clippy::cast_possible_wrap, reason = "as encoded")]
-    pub(super) fn integer(&mut self, marker: Marker) -> Result<Option<i128>, Fault> {
+    pub(super) fn integer(&mut self, marker: Marker) -> Result<Option<i128>, DecodeFailure> {
         Ok(Some(match marker {
             Marker::FixPos(value) => i128::from(value),
             Marker::FixNeg(value) => i128::from(value),
@@ -276,7 +276,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Skips one value, however deep, without recursion.
-    pub(super) fn skip(&mut self) -> Result<(), Fault> {
+    pub(super) fn skip(&mut self) -> Result<(), DecodeFailure> {
         let mut pending = 1_usize;
         while pending > 0 {
             self.check_remaining(pending)?;
@@ -286,7 +286,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Skips one value's own bytes; returns how many values it contains.
-    fn skip_one(&mut self) -> Result<usize, Fault> {
+    fn skip_one(&mut self) -> Result<usize, DecodeFailure> {
         let marker = self.marker()?;
         if let Some(length) = self.array_length(marker)? {
             return Ok(length);
@@ -308,7 +308,7 @@ impl<'a> Reader<'a> {
 
     /// The bytes that remain of a number, a constant or an extension whose marker has been read. An
     /// extension has a byte for its type before its data.
-    fn scalar_length(&mut self, marker: Marker) -> Result<usize, Fault> {
+    fn scalar_length(&mut self, marker: Marker) -> Result<usize, DecodeFailure> {
         Ok(match marker {
             Marker::U8 | Marker::I8 => 1,
             Marker::U16 | Marker::I16 | Marker::FixExt1 => 2,
@@ -329,7 +329,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn check_remaining(&self, count: usize) -> Result<(), Fault> {
+    fn check_remaining(&self, count: usize) -> Result<(), DecodeFailure> {
         if count > self.remaining() {
             Err(self.truncated(count))
         } else {
@@ -338,7 +338,7 @@ impl<'a> Reader<'a> {
     }
 
     #[cold]
-    fn truncated(&self, count: usize) -> Fault {
+    fn truncated(&self, count: usize) -> DecodeFailure {
         let needed = count.saturating_sub(self.remaining());
         BatchError::Truncated {
             offset: self.position,

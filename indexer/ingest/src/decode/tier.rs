@@ -3,12 +3,12 @@
 use proto_model::Medium;
 
 use super::forms::{Tag, enter_packed};
-use super::reader::Reader;
+use super::reader::MsgpackReader;
 use super::value;
 
 /// What is known of an invalid event that names another medium than the GPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TierEvent {
+pub struct InvalidTierEvent {
     /// `None` if the name is unknown.
     pub medium: Option<Medium>,
     /// Any other event may have removed blocks.
@@ -17,7 +17,7 @@ pub struct TierEvent {
 
 /// Reads only the tag and the medium. `None` if the event may be the GPU's. Afterwards the position
 /// is somewhere within the event.
-pub(super) fn read_tier(reader: &mut Reader<'_>) -> Option<TierEvent> {
+pub(super) fn read_tier(reader: &mut MsgpackReader<'_>) -> Option<InvalidTierEvent> {
     enter_packed(reader);
     let marker = reader.marker().ok()?;
     let (tag, name) = if let Some(length) = reader.array_length(marker).ok()? {
@@ -28,13 +28,13 @@ pub(super) fn read_tier(reader: &mut Reader<'_>) -> Option<TierEvent> {
     };
 
     let medium = name.parse().ok();
-    (medium != Some(Medium::Gpu)).then_some(TierEvent {
+    (medium != Some(Medium::Gpu)).then_some(InvalidTierEvent {
         medium,
         is_store: tag == Some(Tag::Stored),
     })
 }
 
-fn read_array<'a>(reader: &mut Reader<'a>, length: usize) -> Option<(Option<Tag>, &'a str)> {
+fn read_array<'a>(reader: &mut MsgpackReader<'a>, length: usize) -> Option<(Option<Tag>, &'a str)> {
     let fields = length.checked_sub(1)?;
     let tag = Tag::from_text(next_text(reader)?).ok()?;
 
@@ -47,7 +47,7 @@ fn read_array<'a>(reader: &mut Reader<'a>, length: usize) -> Option<(Option<Tag>
     None
 }
 
-fn read_map<'a>(reader: &mut Reader<'a>, pairs: usize) -> Option<(Option<Tag>, &'a str)> {
+fn read_map<'a>(reader: &mut MsgpackReader<'a>, pairs: usize) -> Option<(Option<Tag>, &'a str)> {
     let mut tag = None;
     let mut medium = None;
     for _ in 0..pairs {
@@ -63,6 +63,6 @@ fn read_map<'a>(reader: &mut Reader<'a>, pairs: usize) -> Option<(Option<Tag>, &
 }
 
 /// Moves past the next value, whatever it is.
-fn next_text<'a>(reader: &mut Reader<'a>) -> Option<&'a str> {
+fn next_text<'a>(reader: &mut MsgpackReader<'a>) -> Option<&'a str> {
     std::str::from_utf8(value::key(reader).ok()??).ok()
 }

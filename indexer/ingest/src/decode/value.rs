@@ -5,8 +5,8 @@ use proto_model::{EngineHash, FIRST_MEDIA_TOKEN, TokenId};
 use rmp::Marker;
 
 use super::FieldError;
-use super::error::Fault;
-use super::reader::{Reader, name};
+use super::error::DecodeFailure;
+use super::reader::{MsgpackReader, name};
 
 /// Markers of unsigned numbers.
 const U8: u8 = 0xcc;
@@ -35,7 +35,7 @@ pub(super) fn wrong_type(field: &'static str, expected: &'static str, found: Mar
 }
 
 /// The bytes of a map's key; `None` if the key is not a string.
-pub(super) fn key<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a [u8]>, Fault> {
+pub(super) fn key<'a>(reader: &mut MsgpackReader<'a>) -> Result<Option<&'a [u8]>, DecodeFailure> {
     if let Some(name) = reader.short_text() {
         return Ok(Some(name));
     }
@@ -53,9 +53,9 @@ pub(super) fn key<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a [u8]>, Fault
 }
 
 pub(super) fn text<'a>(
-    reader: &mut Reader<'a>,
+    reader: &mut MsgpackReader<'a>,
     field: &'static str,
-) -> Result<Option<&'a str>, Fault> {
+) -> Result<Option<&'a str>, DecodeFailure> {
     let marker = reader.marker()?;
     if marker == Marker::Null {
         return Ok(None);
@@ -66,16 +66,16 @@ pub(super) fn text<'a>(
     utf8(bytes_of(reader, field, length)?, field).map(Some)
 }
 
-pub(super) fn utf8<'a>(bytes: &'a [u8], field: &'static str) -> Result<&'a str, Fault> {
+pub(super) fn utf8<'a>(bytes: &'a [u8], field: &'static str) -> Result<&'a str, DecodeFailure> {
     std::str::from_utf8(bytes).map_err(|_| FieldError::NotUtf8 { field }.into())
 }
 
 /// A text or byte string whose length has been read.
 fn bytes_of<'a>(
-    reader: &mut Reader<'a>,
+    reader: &mut MsgpackReader<'a>,
     field: &'static str,
     length: usize,
-) -> Result<&'a [u8], Fault> {
+) -> Result<&'a [u8], DecodeFailure> {
     let bytes = reader.take(length)?;
     let limit = reader.limits.text_bytes;
     if length > limit {
@@ -90,9 +90,9 @@ fn bytes_of<'a>(
 }
 
 pub(super) fn owned_text(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<Option<String>, Fault> {
+) -> Result<Option<String>, DecodeFailure> {
     let Some(text) = text(reader, field)? else {
         return Ok(None);
     };
@@ -102,12 +102,12 @@ pub(super) fn owned_text(
 
 /// An integer whose marker has been read.
 pub(super) fn integer<T: TryFrom<i128>>(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
     expected: &'static str,
     marker: Marker,
     limit: u64,
-) -> Result<T, Fault> {
+) -> Result<T, DecodeFailure> {
     let Some(found) = reader.integer(marker)? else {
         return Err(wrong_type(field, expected, marker).into());
     };
@@ -122,10 +122,10 @@ pub(super) fn integer<T: TryFrom<i128>>(
 }
 
 fn optional<T: TryFrom<i128> + From<u8>>(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
     limit: u64,
-) -> Result<Option<T>, Fault> {
+) -> Result<Option<T>, DecodeFailure> {
     if let Some(number) = reader.small_number() {
         return Ok(Some(number.into()));
     }
@@ -137,33 +137,33 @@ fn optional<T: TryFrom<i128> + From<u8>>(
 }
 
 pub(super) fn optional_u16(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<Option<u16>, Fault> {
+) -> Result<Option<u16>, DecodeFailure> {
     optional(reader, field, u16::MAX.into())
 }
 
 pub(super) fn optional_u32(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<Option<u32>, Fault> {
+) -> Result<Option<u32>, DecodeFailure> {
     optional(reader, field, u32::MAX.into())
 }
 
 pub(super) fn optional_i64(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<Option<i64>, Fault> {
+) -> Result<Option<i64>, DecodeFailure> {
     optional(reader, field, i64::MAX.unsigned_abs())
 }
 
 /// The length of an array of at most `limit` elements.
 pub(super) fn bounded_array(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
     marker: Marker,
     limit: usize,
-) -> Result<usize, Fault> {
+) -> Result<usize, DecodeFailure> {
     match reader.array_length(marker)? {
         Some(found) if found > limit => Err(FieldError::TooMany {
             field,
@@ -177,9 +177,9 @@ pub(super) fn bounded_array(
 }
 
 pub(super) fn hashes(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<Vec<EngineHash>, Fault> {
+) -> Result<Vec<EngineHash>, DecodeFailure> {
     let marker = reader.marker()?;
     let length = bounded_array(reader, field, marker, reader.limits.hashes)?;
     reader.charge(length.saturating_mul(size_of::<EngineHash>()))?;
@@ -210,9 +210,9 @@ fn plain_hashes(bytes: &[u8], most: usize, hashes: &mut Vec<EngineHash>) -> usiz
 }
 
 pub(super) fn optional_hash(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<Option<EngineHash>, Fault> {
+) -> Result<Option<EngineHash>, DecodeFailure> {
     let marker = reader.marker()?;
     if marker == Marker::Null {
         return Ok(None);
@@ -227,10 +227,10 @@ pub(super) fn optional_hash(
     reason = "two's complement"
 )]
 fn hash_of(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
     marker: Marker,
-) -> Result<EngineHash, Fault> {
+) -> Result<EngineHash, DecodeFailure> {
     if marker == Marker::U64 {
         return Ok(EngineHash(reader.u64()?));
     }
@@ -246,9 +246,9 @@ fn hash_of(
 /// A list of token ids; nil counts as empty. With EAGLE speculative decoding, SGLang sends pairs of
 /// a token and its successor. Then the successor of the last token is returned too.
 pub(super) fn tokens(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<(Vec<TokenId>, Option<TokenId>), Fault> {
+) -> Result<(Vec<TokenId>, Option<TokenId>), DecodeFailure> {
     let marker = reader.marker()?;
     if marker == Marker::Null {
         return Ok((Vec::new(), None));
@@ -276,11 +276,11 @@ pub(super) fn tokens(
 
 /// Reads a given number of token ids and appends them.
 pub(super) fn read_tokens(
-    reader: &mut Reader<'_>,
+    reader: &mut MsgpackReader<'_>,
     field: &'static str,
     count: usize,
     tokens: &mut Vec<TokenId>,
-) -> Result<(), Fault> {
+) -> Result<(), DecodeFailure> {
     let end = tokens.len() + count;
     while tokens.len() < end {
         let missing = end - tokens.len();
@@ -374,7 +374,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::decode::{Limits, Spare};
+    use crate::decode::{DecodeLimits, ScratchBuffers};
 
     /// Ids of every width, also with bytes that look like markers, and signed ones among them.
     fn encoded_id() -> impl Strategy<Value = (TokenId, Vec<u8>)> {
@@ -400,8 +400,8 @@ mod tests {
                 rmp::encode::write_uint(&mut bytes, (*id).into()).unwrap();
             }
 
-            let mut spare = Spare::default();
-            let mut reader = Reader::new(&bytes, &Limits::DEFAULT, &mut spare);
+            let mut spare = ScratchBuffers::default();
+            let mut reader = MsgpackReader::new(&bytes, &DecodeLimits::DEFAULT, &mut spare);
             reader.take(TOKEN_BYTES).unwrap();
             let mut tokens = Vec::new();
             read_tokens(&mut reader, "token_ids", 40, &mut tokens).unwrap();
@@ -421,8 +421,8 @@ mod tests {
             let bytes = bytes.concat();
 
             let read = |bytes: &[u8]| {
-                let (mut spare, mut tokens) = (Spare::default(), Vec::new());
-                let mut reader = Reader::new(bytes, &Limits::DEFAULT, &mut spare);
+                let (mut spare, mut tokens) = (ScratchBuffers::default(), Vec::new());
+                let mut reader = MsgpackReader::new(bytes, &DecodeLimits::DEFAULT, &mut spare);
                 read_tokens(&mut reader, "token_ids", ids.len(), &mut tokens).ok()?;
                 Some((tokens, reader.position()))
             };

@@ -1,4 +1,5 @@
-//! The store's clock, as far as its answers tell it. The machines' clocks need not agree.
+//! Estimates the store's clock from the times in its responses, so that the machines' clocks need
+//! not agree.
 
 use proto_model::Timestamp;
 use tokio::time::Instant;

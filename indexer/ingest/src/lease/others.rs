@@ -1,7 +1,9 @@
-//! The other ingestors' leases, and how they divide the engines of a pool.
+//! Tracks the other ingestors' leases, and derives from them which ingestor subscribes to which
+//! engine of a pool.
 //!
-//! An ingestor leaves an engine alone for as long as one with a higher bid hears it. So an engine is
-//! given up only once another ingestor hears it, and nobody needs a list of the ingestors.
+//! Each ingestor has a priority for each engine, its *bid*. An ingestor leaves an engine alone
+//! while one with a higher bid receives that engine's events. So an engine is given up only once
+//! another ingestor has it, and nobody needs a list of the ingestors.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +14,7 @@ use tokio::time::Instant;
 
 use super::clock::StoreClock;
 use super::{FINAL_NUMBER, HEARD_WITHIN};
-use crate::order::SecondOpinion;
+use crate::order::CrossCheckResult;
 
 /// The engines of an ingestor that has not renewed its lease for this long are taken over. That is
 /// well before the lease lapses, and a needless takeover costs only a replay.
@@ -45,7 +47,7 @@ struct OtherLease {
 
 /// The leases of the running ingestors that keep their engines.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Division {
+pub(crate) struct EngineAssignment {
     own: Option<IngestorId>,
     leases: Vec<Lease>,
 }
@@ -152,12 +154,12 @@ impl OtherLeases {
     }
 
     /// A time in a lease alone proves nothing, because the store's clock may have gone back since.
-    pub(super) fn second_opinion(
+    pub(super) fn cross_check(
         &self,
         publisher: &Publisher,
         since: Instant,
         clock: StoreClock,
-    ) -> SecondOpinion {
+    ) -> CrossCheckResult {
         let confirms = |other: &OtherLease| {
             other.renewed_after >= Some(since)
                 && other.lease.term.heard_at > clock.at_most(since)
@@ -167,12 +169,12 @@ impl OtherLeases {
         let may_catch_up =
             |lease: &Lease| self.store_back_at.is_some() && lease.entry_of(publisher).is_some();
 
-        if self.with_opinions().any(confirms) {
-            SecondOpinion::Confirms
+        if self.for_cross_checks().any(confirms) {
+            CrossCheckResult::HeardElsewhere
         } else if self.hear(publisher) || self.running().any(may_catch_up) {
-            SecondOpinion::Undecided
+            CrossCheckResult::Undecided
         } else {
-            SecondOpinion::Nobody
+            CrossCheckResult::NobodyHears
         }
     }
 
@@ -185,20 +187,20 @@ impl OtherLeases {
         self.staying().any(|lease| lease.hears(publisher))
     }
 
-    pub(super) fn division(&self) -> Division {
-        Division {
+    pub(super) fn division(&self) -> EngineAssignment {
+        EngineAssignment {
             own: Some(self.own),
             leases: self.staying().cloned().collect(),
         }
     }
 
-    fn with_opinions(&self) -> impl Iterator<Item = &OtherLease> {
+    fn for_cross_checks(&self) -> impl Iterator<Item = &OtherLease> {
         let others = self.by_ingestor.values();
         others.filter(|other| !self.is_alone && !other.is_of_older_ingestors())
     }
 
     fn running(&self) -> impl Iterator<Item = &Lease> {
-        self.with_opinions()
+        self.for_cross_checks()
             .filter(|other| other.silent_for < TAKE_OVER_AFTER)
             .map(|other| &other.lease)
     }
@@ -220,7 +222,7 @@ impl OtherLease {
     }
 }
 
-impl Division {
+impl EngineAssignment {
     pub(crate) fn other_ingestors(&self) -> usize {
         self.leases.len()
     }
@@ -242,7 +244,7 @@ impl Division {
 }
 
 /// Divisions are equal if they leave the same engines to others.
-impl PartialEq for Division {
+impl PartialEq for EngineAssignment {
     fn eq(&self, other: &Self) -> bool {
         let list_of = |lease: &Lease| (lease.term.ingestor, lease.term.version);
         let own = self.leases.iter().map(list_of);

@@ -1,27 +1,28 @@
-//! Reactions to news about an engine that does not come from its messages.
+//! The sequencer's reactions to changes of an engine that its messages do not show, such as a long
+//! disconnection.
 
 use std::sync::Arc;
 
 use proto_model::Trust;
 
 use super::work::{AppendStep, ResetCause};
-use super::{Note, Sequencer, SequencerPhase};
+use super::{SequencerNote, Sequencer, SequencerPhase};
 use crate::translate::pending::PendingMessage;
 
 impl Sequencer {
     /// The publisher has got a replay socket, or another one. [`Self::connected`] must follow.
     pub(crate) fn gain_replay(&mut self) {
         self.settings.replayable = true;
-        self.unanswered = false;
+        self.is_replay_unanswered = false;
     }
 
     /// The replay socket is not the publisher's. Live messages that waited for it go on if the
     /// publisher `is_connected`; otherwise the next connection's replay brings them.
     pub(crate) fn lose_replay(&mut self, is_connected: bool) {
         self.settings.replayable = false;
-        self.unanswered = false;
-        self.replay = None;
-        self.pause = None;
+        self.is_replay_unanswered = false;
+        self.replay_to_start = None;
+        self.pause_to_start = None;
 
         if !is_connected {
             self.held.take();
@@ -32,7 +33,7 @@ impl Sequencer {
     }
 
     /// No ingestor receives the engine's events, so the engine may have dropped any block. Only a
-    /// store without leases must be told so, and it cannot take the doubt back.
+    /// store without leases must be told so, and it cannot undo the downgrade.
     pub(crate) fn absent(&mut self) {
         let cursor = self.cursor();
         let is_empty = cursor.is_none_or(|cursor| cursor.next == 0) && self.idle();
@@ -40,10 +41,10 @@ impl Sequencer {
             return;
         }
 
-        self.doubted |= cursor.is_some_and(|cursor| cursor.trust == Trust::Exact);
+        self.was_exact_before_absence |= cursor.is_some_and(|cursor| cursor.trust == Trust::Exact);
         self.ready
             .push_back(AppendStep::MarkSuspect(self.incarnation()));
-        self.raise_doubt(Note::MarkedSuspect);
+        self.propose_downgrade(SequencerNote::MarkedSuspect);
     }
 
     /// Another process has the engine's address, and none of its messages has arrived.
@@ -77,6 +78,6 @@ impl Sequencer {
 
     /// Whether the newest live message was seen before. Valid until the notes are taken.
     pub(crate) fn saw_duplicate(&self) -> bool {
-        self.notes.contains(&Note::LiveDuplicate)
+        self.notes.contains(&SequencerNote::LiveDuplicate)
     }
 }

@@ -1,25 +1,27 @@
-//! Up to which time the store has all of an engine's messages.
+//! Tracks the time up to which the store has all of an engine's messages. The lease reports that
+//! time, so that scorers can tell an idle engine from one whose events do not arrive.
 //!
-//! A connection gives a sign of life every second: all that the engine had sent by then has arrived.
-//! Only the outcome of a later append *confirms* that time. It must show that those messages are in
-//! the store, and continue the stored ones. An idle publisher gets a cursor check for that.
+//! A connection gives a sign of life every second, which means that all earlier messages have
+//! reached the ingestor. Only the outcome of a later append *confirms* that time. The outcome must
+//! show that those messages are in the store, and continue the stored ones. An idle publisher has
+//! nothing to append, so its cursor in the store is read instead.
 
 use proto_model::{Cursor, Outcome};
 use tokio::time::Instant;
 
 use super::work::AppendStep;
-use super::{Sequencer, SequencerPhase, Work, has_same_messages};
+use super::{Sequencer, SequencerPhase, AppendWork, has_same_messages};
 use crate::translate::pending::PendingMessage;
 
 #[derive(Debug, Default)]
-pub(super) struct Confirmation {
+pub(super) struct HeardProgress {
     /// The newest sign of life.
     received: Option<Instant>,
     confirmed: Option<Instant>,
     /// The newest sign of life at which nothing was left to append.
     caught_up: Option<Instant>,
     /// The command in flight, unless a connection has come since it was taken.
-    taken: Option<TakenCommand>,
+    taken: Option<InFlightCommand>,
     /// Whether the replay for this connection has failed, and no live message has come since.
     pub(super) lacks_replay: bool,
     /// The newest live message, if it was dropped.
@@ -27,14 +29,14 @@ pub(super) struct Confirmation {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct TakenCommand {
+struct InFlightCommand {
     /// The time that its success confirms; `None` if other work was left.
     confirms: Option<Instant>,
     /// Whether it has only messages that continue the stored ones.
     is_in_order: bool,
 }
 
-impl Confirmation {
+impl HeardProgress {
     pub(super) fn connected(&mut self) {
         self.taken = None;
         self.lacks_replay = false;
@@ -66,11 +68,11 @@ impl Sequencer {
         self.confirmation.withdraw();
     }
 
-    /// The newest confirmed sign of life. A publisher that waits for a second opinion has none.
+    /// The newest confirmed sign of life. A publisher that waits for a cross-check has none.
     pub(crate) fn confirmed_at(&self) -> Option<Instant> {
         self.confirmation
             .confirmed
-            .filter(|_| !self.awaits_second_opinion())
+            .filter(|_| !self.awaits_cross_check())
     }
 
     /// Returns the newest sign of life at which this or an earlier call found nothing left to append.
@@ -141,7 +143,7 @@ impl Sequencer {
             && !self.confirmation.dropped.is_some_and(is_missing)
     }
 
-    pub(super) fn note_taken(&mut self, work: &Work) {
+    pub(super) fn note_taken(&mut self, work: &AppendWork) {
         let messages = work.messages();
         let is_next = |pair: &[PendingMessage]| {
             pair[0].message.sequence.checked_add(1) == Some(pair[1].message.sequence)
@@ -152,7 +154,7 @@ impl Sequencer {
             .is_some_and(|first| self.continues_store(first));
 
         let is_last = self.ready.is_empty() && self.has_whole_stream();
-        self.confirmation.taken = Some(TakenCommand {
+        self.confirmation.taken = Some(InFlightCommand {
             confirms: self.confirmation.received.filter(|_| is_last),
             is_in_order: begins_in_order && messages.windows(2).all(is_next),
         });
@@ -169,13 +171,14 @@ impl Sequencer {
             self.awaits_first_message = false;
         }
 
-        let has_doubt = self.ready.front().is_some_and(AppendStep::is_doubt);
-        if outcome.gap.is_none() && !has_doubt && self.has_whole_stream() {
+        let has_downgrade = self.ready.front().is_some_and(AppendStep::is_downgrade);
+        if outcome.gap.is_none() && !has_downgrade && self.has_whole_stream() {
             self.confirmation.confirmed = self.confirmation.confirmed.max(taken.confirms);
         }
     }
 
-    /// Whether the state will take this message without a gap or a doubt, by its last known cursor.
+    /// Whether the state will take this message without a gap or a downgrade, by its last known
+    /// cursor.
     fn continues_store(&self, pending: &PendingMessage) -> bool {
         let message = &pending.message;
         let continues = self.cursor().is_some_and(|cursor| {

@@ -3,7 +3,7 @@
 use proto_model::{Cursor, Message, SequenceGap, Timestamp, Trust};
 
 use super::work::{AppendStep, ResetCause};
-use super::{Note, ReplayEnd, ReplayRequest, Sequencer, SequencerPhase, StoredPosition};
+use super::{SequencerNote, ReplayEnd, ReplayRequest, Sequencer, SequencerPhase, StoredPosition};
 use crate::translate::pending::PendingMessage;
 
 /// The timestamp of a payload whose time could not be read.
@@ -44,11 +44,11 @@ impl Sequencer {
     /// engine. And if several ingestors miss the same messages, only the one with the shortest
     /// pause requests them.
     fn pause(&mut self) {
-        self.runs += 1;
-        let run = self.runs;
+        self.newest_run += 1;
+        let run = self.newest_run;
         let before = self.position();
         self.phase = SequencerPhase::Pausing { run, before };
-        self.pause = Some(run);
+        self.pause_to_start = Some(run);
     }
 
     /// Pause `run` is over.
@@ -90,14 +90,14 @@ impl Sequencer {
     /// Requests everything from one message before `expected`. The timestamp of that overlap shows
     /// whether the engine restarted behind the gap.
     fn start_replay(&mut self, expected: u64) {
-        let from = if self.doubted {
+        let from = if self.was_exact_before_absence {
             0
         } else {
             expected.saturating_sub(1)
         };
-        self.runs += 1;
-        let number = self.runs;
-        let failures = self.stale.repeated();
+        self.newest_run += 1;
+        let number = self.newest_run;
+        let failures = self.stale_detector.repeated();
 
         self.phase = SequencerPhase::Replaying(ReplayRun {
             number,
@@ -107,7 +107,7 @@ impl Sequencer {
             before: None,
             last: None,
         });
-        self.replay = Some(ReplayRequest {
+        self.replay_to_start = Some(ReplayRequest {
             run: number,
             from,
             failures,
@@ -141,18 +141,18 @@ impl Sequencer {
                 .cursor()
                 .is_none_or(|cursor| has_just_joined(&cursor) || (cursor.next == 0 && is_replayed));
             let note = if is_late_start {
-                Note::JoinedLate(missing)
+                SequencerNote::JoinedLate(missing)
             } else {
-                Note::GapGivenUp(missing)
+                SequencerNote::GapGivenUp(missing)
             };
 
             self.put_messages_back(left_out);
             self.ready.push_front(AppendStep::Gap { next: gap.found });
-            return self.raise_doubt(note);
+            return self.propose_downgrade(note);
         }
 
         self.put_messages_back(left_out);
-        self.notes.push(Note::GapFound(missing));
+        self.notes.push(SequencerNote::GapFound(missing));
         if matches!(self.phase, SequencerPhase::Replaying(_)) {
             // The next replay delivers the abandoned replay's messages again.
             self.ready.clear();
@@ -187,9 +187,9 @@ impl Sequencer {
 
         self.ready.clear();
         self.ready.push_back(AppendStep::Reset(cause));
-        self.replay = None;
+        self.replay_to_start = None;
         self.phase = SequencerPhase::Resetting;
-        self.raise_doubt(Note::ResetNeeded);
+        self.propose_downgrade(SequencerNote::ResetNeeded);
     }
 
     /// Fetches the new incarnation from its beginning, unless the reset is part of a replay.
@@ -221,13 +221,13 @@ impl Sequencer {
         let is_first = current.last.is_none();
         if is_first {
             if known.is_some_and(|cursor| reveals_restart(message, &cursor)) {
-                self.stale.reset_for(sequence);
+                self.stale_detector.reset_for(sequence);
                 return self.reset();
             }
 
-            let was_doubted = std::mem::take(&mut self.doubted);
+            let was_exact = std::mem::take(&mut self.was_exact_before_absence);
             let is_known = known.is_some_and(|cursor| message.timestamp <= cursor.timestamp);
-            if was_doubted && sequence == 0 && is_known {
+            if was_exact && sequence == 0 && is_known {
                 // The engine has all its messages, and only a new incarnation is `exact`.
                 return self.reset();
             }
@@ -253,13 +253,13 @@ impl Sequencer {
             .cursor()
             .is_some_and(|cursor| cursor.trust == Trust::Partial);
 
-        if self.expected() == 0 && !self.in_flight {
+        if self.expected() == 0 && !self.is_command_in_flight {
             self.ready.clear();
         } else if is_partial && self.settings.is_alone {
             self.ready.clear();
             let cause = ResetCause::Ended(self.incarnation());
             self.ready.push_back(AppendStep::Reset(cause));
-            self.raise_doubt(Note::GapFound(skipped));
+            self.propose_downgrade(SequencerNote::GapFound(skipped));
         }
     }
 
@@ -279,15 +279,15 @@ impl Sequencer {
         }
         if end != ReplayEnd::Complete {
             if let Some(from) = current.fail(self.settings.attempts) {
-                let failures = current.failures.max(self.stale.repeated());
-                self.replay = Some(ReplayRequest {
+                let failures = current.failures.max(self.stale_detector.repeated());
+                self.replay_to_start = Some(ReplayRequest {
                     run,
                     from,
                     failures,
                 });
                 return;
             }
-            self.notes.push(Note::ReplayGivenUp);
+            self.notes.push(SequencerNote::ReplayGivenUp);
         }
 
         let ReplayRun {
@@ -302,8 +302,8 @@ impl Sequencer {
             // The engine has not reached a sequence that the state has seen, so it has restarted.
             // A `Restart` keeps the floor, so stale messages may still need a `Reset`. It does not
             // count as that reset.
-            if !self.may_restart {
-                self.stale.reset_for(0);
+            if !self.may_append_restart {
+                self.stale_detector.reset_for(0);
             }
             return self.reset_because(ResetCause::Ended(self.incarnation()));
         }
@@ -324,7 +324,7 @@ impl Sequencer {
     }
 
     pub(super) fn is_replayable(&self) -> bool {
-        self.settings.replayable && !self.unanswered
+        self.settings.replayable && !self.is_replay_unanswered
     }
 
     pub(crate) fn was_replay_complete(&self) -> bool {
@@ -338,14 +338,14 @@ impl Sequencer {
 
     /// Whether the replay socket must be probed until it answers.
     pub(crate) fn replay_unanswered(&self) -> bool {
-        self.unanswered || self.confirmation.lacks_replay
+        self.is_replay_unanswered || self.confirmation.lacks_replay
     }
 
     /// Continues with live messages, as after a new connection to an engine without a replay
     /// socket.
     fn continue_without_replay(&mut self) {
-        self.unanswered = true;
-        self.notes.push(Note::ReplayUnanswered);
+        self.is_replay_unanswered = true;
+        self.notes.push(SequencerNote::ReplayUnanswered);
         self.release_unverified();
     }
 
@@ -365,7 +365,7 @@ impl Sequencer {
 
     /// The replay socket answers again. Missed messages are fetched as after a new connection.
     pub(crate) fn replay_answers(&mut self) {
-        self.unanswered = false;
+        self.is_replay_unanswered = false;
         self.connected();
     }
 

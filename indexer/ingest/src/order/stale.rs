@@ -3,7 +3,7 @@
 use proto_model::{Cursor, Outcome};
 
 use super::work::AppendStep;
-use super::{Note, Sequencer, SequencerPhase, position};
+use super::{SequencerNote, Sequencer, SequencerPhase, position};
 use crate::translate::pending::PendingMessage;
 
 /// Tracks the resets that stale messages caused, until the publisher is past those messages.
@@ -51,7 +51,7 @@ impl Sequencer {
                 // Messages from before the newest connection belong to an ended incarnation.
                 return self.reset_and_retry(messages.split_off(joined_at.unwrap_or(0)));
             }
-            self.notes.push(Note::ClockWentBack);
+            self.notes.push(SequencerNote::ClockWentBack);
             self.finish_messages(messages, outcome);
             return self.mark_suspect();
         }
@@ -69,7 +69,7 @@ impl Sequencer {
 
     fn finish_messages(&mut self, mut messages: Vec<PendingMessage>, outcome: &Outcome) {
         if outcome.applied > 0 {
-            self.stale.advance(self.expected());
+            self.stale_detector.advance(self.expected());
             if messages.iter().any(|message| !message.replayed) {
                 self.live_incarnation = self.cursor().map(|cursor| cursor.incarnation);
             }
@@ -104,7 +104,7 @@ impl Sequencer {
     /// or if they may come from an old connection.
     fn may_reset_for(&self, messages: &[PendingMessage]) -> bool {
         let replayed = messages.iter().any(|message| message.replayed);
-        self.stale.newest.is_none() && (replayed || self.alone)
+        self.stale_detector.newest.is_none() && (replayed || self.is_only_connection)
     }
 
     /// Ends the incarnation because the engine's clock went back, which makes the state take fresh
@@ -112,8 +112,8 @@ impl Sequencer {
     /// replayed ones are requested again.
     fn reset_and_retry(&mut self, messages: Vec<PendingMessage>) {
         let sequences = messages.iter().map(|message| message.message.sequence);
-        self.stale.reset_for(sequences.max().unwrap_or(0));
-        self.notes.push(Note::ClockWentBack);
+        self.stale_detector.reset_for(sequences.max().unwrap_or(0));
+        self.notes.push(SequencerNote::ClockWentBack);
 
         let waiting = self.ready.take_messages().chain(self.held.take());
         let live: Vec<PendingMessage> = messages
@@ -128,7 +128,7 @@ impl Sequencer {
     pub(super) fn mark_suspect(&mut self) {
         self.ready
             .push_front(AppendStep::MarkSuspect(self.incarnation()));
-        self.raise_doubt(Note::MarkedSuspect);
+        self.propose_downgrade(SequencerNote::MarkedSuspect);
     }
 }
 

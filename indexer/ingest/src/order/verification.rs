@@ -1,8 +1,9 @@
-//! Reacts to a cursor that has moved without this ingestor's messages.
+//! Verifies the store again when a publisher's cursor there has moved, and this ingestor's messages
+//! do not explain the move.
 //!
 //! Another writer's batch may have come late, or the store was restored or failed over. A busy
 //! publisher's next message reveals that as a gap or a restart. An idle one has no next message, so its
-//! connection counts as new: a replay or a second opinion must show that the store is right.
+//! connection counts as new: a replay or a cross-check must show that the store is right.
 
 use proto_model::{Cursor, Trust};
 
@@ -10,7 +11,7 @@ use super::{Sequencer, SequencerPhase, position};
 
 /// The cursor is to be read, unless a live message comes first.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Verification {
+pub(super) struct PendingCursorRead {
     /// A store that stays behind this cursor has lost batches.
     acknowledged: Option<Cursor>,
 }
@@ -20,7 +21,7 @@ impl Sequencer {
     pub(crate) fn verify(&mut self) {
         let acknowledged = self.cursor();
         self.verification
-            .get_or_insert(Verification { acknowledged });
+            .get_or_insert(PendingCursorRead { acknowledged });
     }
 
     /// Like [`Self::verify`], but a cursor that has gone back is no loss.
@@ -39,7 +40,7 @@ impl Sequencer {
 
     /// Compares the cursor that was just read with the one `before`.
     pub(super) fn compare_cursor(&mut self, before: Option<Cursor>) {
-        let Some(Verification { acknowledged }) = self.verification else {
+        let Some(PendingCursorRead { acknowledged }) = self.verification else {
             return;
         };
         let stored = self.cursor();
@@ -47,7 +48,7 @@ impl Sequencer {
         if !has_same_messages(stored, before) {
             self.cursor_moved();
         } else if is_suspect(stored) && !is_suspect(before) && self.is_replayable() {
-            // A restored store doubts every publisher until a replay confirms it.
+            // A restored store marks every publisher `suspect` until a replay confirms it.
             self.connected();
         }
 

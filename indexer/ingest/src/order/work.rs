@@ -1,4 +1,4 @@
-//! The sequencer's queues, and the work and notes that it hands to the driver.
+//! The sequencer's queues and its output: commands to append, and notes for metrics and findings.
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,7 @@ use crate::translate::pending::{PendingMessage, events_command, take_changes_bac
 /// One command's worth of work. It goes back to [`Sequencer::done`] with the outcome, or to
 /// [`Sequencer::put_back`] if it was not appended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Work {
+pub(crate) enum AppendWork {
     Messages(Vec<PendingMessage>),
     /// Append no messages, only to learn the publisher's cursor.
     AskCursor,
@@ -24,13 +24,13 @@ pub(crate) enum Work {
     Reset {
         incarnation: Incarnation,
     },
-    /// The same, where the engine's clock is not in doubt.
+    /// The same, where nothing suggests that the engine's clock went back.
     Restart {
         incarnation: Incarnation,
     },
 }
 
-impl Work {
+impl AppendWork {
     /// Takes back what [`Sequencer::take_command`] has moved into the command.
     #[must_use]
     pub(crate) fn restored_from(mut self, command: Command) -> Self {
@@ -51,12 +51,12 @@ impl Work {
 impl Sequencer {
     /// The next command to append, within the limits `messages` and `bytes` but with at least one
     /// message. `None` while a command is in flight.
-    pub(crate) fn take(&mut self, messages: usize, bytes: usize) -> Option<Work> {
-        if self.in_flight || self.awaits_second_opinion() {
+    pub(crate) fn take(&mut self, messages: usize, bytes: usize) -> Option<AppendWork> {
+        if self.is_command_in_flight || self.awaits_cross_check() {
             return None;
         }
         let work = self.next_work(messages, bytes)?;
-        self.in_flight = true;
+        self.is_command_in_flight = true;
         Some(work)
     }
 
@@ -68,14 +68,14 @@ impl Sequencer {
         }
     }
 
-    fn next_work(&mut self, messages: usize, bytes: usize) -> Option<Work> {
+    fn next_work(&mut self, messages: usize, bytes: usize) -> Option<AppendWork> {
         match self.ready.front() {
             Some(AppendStep::Message(_)) => {
-                Some(Work::Messages(self.ready.next_messages(messages, bytes)))
+                Some(AppendWork::Messages(self.ready.next_messages(messages, bytes)))
             }
-            Some(AppendStep::Gap { .. }) if self.rechecks_gap() => Some(Work::AskCursor),
+            Some(AppendStep::Gap { .. }) if self.rechecks_gap() => Some(AppendWork::AskCursor),
             Some(AppendStep::Gap { next }) => {
-                let work = Work::Gap {
+                let work = AppendWork::Gap {
                     incarnation: self.incarnation(),
                     next: *next,
                 };
@@ -89,7 +89,7 @@ impl Sequencer {
             }
             // These two steps name the incarnation, so the cursor must be read first.
             Some(AppendStep::Reset(_) | AppendStep::MarkSuspect(_)) if self.cursor.is_none() => {
-                Some(Work::AskCursor)
+                Some(AppendWork::AskCursor)
             }
             Some(&AppendStep::Reset(cause)) => {
                 self.ready.pop_front();
@@ -98,10 +98,10 @@ impl Sequencer {
                     self.after_reset();
                     return self.next_work(messages, bytes);
                 };
-                if self.may_restart && !matches!(cause, ResetCause::Contradicted(_)) {
-                    return Some(Work::Restart { incarnation });
+                if self.may_append_restart && !matches!(cause, ResetCause::Contradicted(_)) {
+                    return Some(AppendWork::Restart { incarnation });
                 }
-                Some(Work::Reset { incarnation })
+                Some(AppendWork::Reset { incarnation })
             }
             Some(&AppendStep::MarkSuspect(incarnation)) => {
                 self.ready.pop_front();
@@ -109,33 +109,33 @@ impl Sequencer {
                 let Some(cursor) = self.cursor() else {
                     return self.next_work(messages, bytes);
                 };
-                Some(Work::Gap {
+                Some(AppendWork::Gap {
                     incarnation: incarnation.or(Some(cursor.incarnation)),
                     next: cursor.next,
                 })
             }
-            None => self.asks_cursor().then_some(Work::AskCursor),
+            None => self.asks_cursor().then_some(AppendWork::AskCursor),
         }
     }
 
     /// Requeues, at the front, a command that was not appended.
-    pub(crate) fn put_back(&mut self, work: Work) {
-        self.in_flight = false;
+    pub(crate) fn put_back(&mut self, work: AppendWork) {
+        self.is_command_in_flight = false;
         match work {
-            Work::Messages(messages) => self.put_messages_back(messages),
-            Work::Gap { incarnation, next } if incarnation == self.incarnation() => {
+            AppendWork::Messages(messages) => self.put_messages_back(messages),
+            AppendWork::Gap { incarnation, next } if incarnation == self.incarnation() => {
                 self.ready.push_front(AppendStep::Gap { next });
             }
-            Work::Reset { incarnation } => {
+            AppendWork::Reset { incarnation } => {
                 let cause = ResetCause::Contradicted(Some(incarnation));
                 self.ready.push_front(AppendStep::Reset(cause));
             }
-            Work::Restart { incarnation } => {
+            AppendWork::Restart { incarnation } => {
                 let cause = ResetCause::Ended(Some(incarnation));
                 self.ready.push_front(AppendStep::Reset(cause));
             }
             // That gap is about an incarnation that has ended.
-            Work::Gap { .. } | Work::AskCursor => {}
+            AppendWork::Gap { .. } | AppendWork::AskCursor => {}
         }
     }
 
@@ -149,38 +149,38 @@ impl Sequencer {
 
     /// [`Self::take`] as a command. `model` is the one that the publisher serves.
     ///
-    /// The work lacks its changes until [`Work::restored_from`], which must precede its return.
+    /// The work lacks its changes until [`AppendWork::restored_from`], which must precede its return.
     pub(crate) fn take_command(
         &mut self,
         publisher: Publisher,
         model: &str,
         messages: usize,
         bytes: usize,
-    ) -> Option<(Command, Work)> {
+    ) -> Option<(Command, AppendWork)> {
         let mut work = self.take(messages, bytes)?;
 
         let command = match &mut work {
-            Work::Messages(messages) => {
+            AppendWork::Messages(messages) => {
                 let (command, taken) = events_command(publisher, messages);
                 self.put_messages_back(messages.split_off(taken));
                 Command::Events(command)
             }
-            Work::AskCursor => Command::Events(EventsCommand {
+            AppendWork::AskCursor => Command::Events(EventsCommand {
                 publisher,
                 model: model.to_owned(),
                 spaces: Vec::new(),
                 messages: Vec::new(),
             }),
-            Work::Gap { incarnation, next } => Command::Gap {
+            AppendWork::Gap { incarnation, next } => Command::Gap {
                 publisher,
                 incarnation: *incarnation,
                 next: *next,
             },
-            Work::Restart { incarnation } => Command::Restart {
+            AppendWork::Restart { incarnation } => Command::Restart {
                 publisher,
                 incarnation: *incarnation,
             },
-            Work::Reset { incarnation } => Command::Reset {
+            AppendWork::Reset { incarnation } => Command::Reset {
                 publisher,
                 incarnation: *incarnation,
             },
@@ -193,7 +193,7 @@ impl Sequencer {
 
 /// What happened, for counters and findings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Note {
+pub(crate) enum SequencerNote {
     /// A live message was seen before.
     LiveDuplicate,
     /// A live message was dropped because too many are held back; a replay will fetch it.
@@ -204,8 +204,8 @@ pub(crate) enum Note {
     GapGivenUp(u64),
     /// The engine had sent this many messages before the first one that the index gets.
     JoinedLate(u64),
-    /// The state has dropped the blocks that it doubted, and the trust has risen.
-    Healed,
+    /// The state has revalidated its entries, and the trust has risen.
+    Revalidated,
     /// The engine restarted, and the state noticed.
     Restarted,
     /// The engine restarted in a way that only the ingestor can see.
@@ -243,7 +243,7 @@ pub(super) type KnownIncarnation = Option<Incarnation>;
 pub(super) enum ResetCause {
     /// The engine's messages do not fit the stored ones, perhaps because its clock went back.
     Contradicted(KnownIncarnation),
-    /// The stored blocks are out of date, and the engine's clock is not in doubt.
+    /// The stored blocks are out of date, and nothing suggests that the engine's clock went back.
     Ended(KnownIncarnation),
     /// The incarnation has only the placeholder that made the publisher known.
     Placeholder,
@@ -264,7 +264,7 @@ impl ResetCause {
 
 impl AppendStep {
     /// Whether the step lowers the trust or drops blocks on evidence that only this ingestor has.
-    pub(super) fn is_doubt(&self) -> bool {
+    pub(super) fn is_downgrade(&self) -> bool {
         !matches!(
             self,
             Self::Message(_) | Self::Reset(ResetCause::Placeholder)

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use proto_model::{Endpoint, Publisher, Rank};
 
 use crate::decode::Topic;
-use crate::findings::Description;
-use crate::lease::Division;
+use crate::findings::FindingText;
+use crate::lease::EngineAssignment;
 use crate::pool_engine::{PoolEngine, RankSockets};
 use crate::random::HashState;
 
@@ -30,14 +30,14 @@ pub(super) struct Subscription {
 type EnginesBySocket = BTreeMap<SocketAddr, BTreeSet<SocketAddr>>;
 
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct SubscriptionPlan {
     /// Each with the sockets at one of which its rank listens.
     pub(super) subscriptions: HashMap<Subscription, Vec<SocketAddr>, HashState>,
     /// The sockets that several engines name. Their owner is unknown, so they are not used.
     pub(super) contested: EnginesBySocket,
 }
 
-impl Plan {
+impl SubscriptionPlan {
     /// A socket that `is_taken` is left out, because the ingestor receives its events in another
     /// way. So are the engines that are `left_to_others`.
     pub(super) fn new(
@@ -138,7 +138,7 @@ fn identity<'a>(engine: &'a PoolEngine, cluster: &str) -> Option<(Endpoint, &'a 
 pub(super) fn left_to_others(
     engines: &[PoolEngine],
     cluster: &str,
-    division: &Division,
+    division: &EngineAssignment,
 ) -> BTreeSet<SocketAddr> {
     let is_left = |engine: &&PoolEngine| {
         let sockets = &engine.sockets;
@@ -154,10 +154,10 @@ pub(super) fn left_to_others(
     left.map(|engine| engine.address).collect()
 }
 
-pub(super) fn findings(contested: EnginesBySocket) -> BTreeMap<String, Description> {
+pub(super) fn findings(contested: EnginesBySocket) -> BTreeMap<String, FindingText> {
     let finding = |(socket, engines): (SocketAddr, BTreeSet<SocketAddr>)| {
         let engines: Vec<_> = engines.iter().map(ToString::to_string).collect();
-        let description = Description {
+        let description = FindingText {
             seen: format!(
                 "{} name this port, so it is used for none",
                 engines.join(" and ")

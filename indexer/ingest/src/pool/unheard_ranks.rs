@@ -1,4 +1,4 @@
-//! The finding for an engine of which some ranks are heard, and others are not.
+//! Warns the operator when KV events arrive from only some of an engine's data-parallel ranks.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use proto_model::Endpoint;
 
 use super::plan::names;
-use crate::findings::Description;
+use crate::findings::FindingText;
 use crate::pool_engine::PoolEngine;
 use crate::publishers::PublisherView;
 
@@ -21,7 +21,7 @@ pub(super) fn ranks_unheard(
     cluster: &str,
     views: &[PublisherView],
     silent: &[IpAddr],
-) -> BTreeMap<String, Description> {
+) -> BTreeMap<String, FindingText> {
     let mut connected: HashMap<&Endpoint, Vec<u32>> = HashMap::new();
     for view in views.iter().filter(|view| view.connections > 0) {
         let ranks = connected.entry(&view.publisher.endpoint).or_default();
@@ -42,7 +42,7 @@ pub(super) fn ranks_unheard(
 
         let unheard = engine.ranks.iter().filter(|rank| !heard.contains(rank));
         let listed: Vec<_> = unheard.take(LISTED_RANKS_MAX).map(u32::to_string).collect();
-        let description = Description {
+        let description = FindingText {
             seen: format!(
                 "it has {} data-parallel ranks, and {} of them publish here. No KV events from rank {}",
                 engine.ranks.len(),

@@ -1,4 +1,4 @@
-//! Two engines behind one name, or behind one replay address.
+//! Reports two engines that publish under one name, or that share one replay address.
 
 use std::sync::Arc;
 
@@ -6,14 +6,14 @@ use proto_model::Publisher;
 
 use super::Publishers;
 use super::tracked::TrackedPublisher;
-use crate::findings::{Description, FindingKind, Findings};
+use crate::findings::{FindingText, FindingKind, Findings};
 use crate::receive::queue::ConnectionId;
-use crate::receive::resolver::Stream;
+use crate::receive::resolver::PublisherStream;
 
 impl Publishers {
     /// Records that the publisher uses the stream's replay address. Returns whether another engine
     /// that is connected has the same address.
-    pub(super) fn claim_replay(&mut self, publisher: &Arc<Publisher>, stream: &Stream) -> bool {
+    pub(super) fn claim_replay(&mut self, publisher: &Arc<Publisher>, stream: &PublisherStream) -> bool {
         let Some(address) = &stream.replay else {
             return false;
         };
@@ -75,7 +75,7 @@ pub(super) fn check_replayed(
 }
 
 fn report_shared_replay(publisher: &Publisher, seen: String, findings: &Findings) {
-    let describe = || Description {
+    let describe = || FindingText {
         seen,
         expected: "a replay socket for each engine".to_owned(),
         advice: "--replay-port serves one engine per host. Give each engine an endpoint and a \
@@ -116,7 +116,7 @@ pub(super) fn check_shared_name(
             .take(8)
             .map(|(open, _)| open.remote.to_string())
             .collect();
-        Description {
+        FindingText {
             seen: format!(
                 "{} connections, from {}, publish different messages under this name",
                 known.connections.len(),

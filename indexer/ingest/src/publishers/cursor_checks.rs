@@ -1,4 +1,5 @@
-//! Reads the cursors of idle publishers, whose signs of life no other append confirms.
+//! Reads idle publishers' cursors from the store, so that the lease can confirm that the store
+//! still has all their messages. For a busy publisher, each append's outcome shows that.
 //!
 //! A check is a command without messages that is sent with a renewal. It does not count as the
 //! publisher's command in flight, so no message waits for it.
@@ -53,7 +54,7 @@ impl Publishers {
             })
         });
 
-        // The successor of a stopping ingestor may be waiting for its opinion.
+        // The successor of a stopping ingestor may be waiting to cross-check with its lease.
         let is_leaving = self.lease.is_leaving();
         let is_due = |check: &CursorCheck| {
             Some(check.alive_at) > check.confirmed_at

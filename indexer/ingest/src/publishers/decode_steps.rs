@@ -31,14 +31,14 @@ const CHAIN_ENDS_MAX: usize = 64;
 
 /// The decode steps of one publisher.
 #[derive(Default)]
-pub(crate) struct DecodeSteps {
+pub(crate) struct DecodeStepDetector {
     /// The last block of each recent store that has not been continued, oldest first.
     chain_ends: VecDeque<(EngineHash, Instant)>,
     /// The sequences of the latest messages, as far as all of them may wait.
     waiting: Option<(u64, u64)>,
 }
 
-impl DecodeSteps {
+impl DecodeStepDetector {
     /// Takes each live message, in the order of arrival.
     pub(super) fn note(&mut self, pending: &PendingMessage, now: Instant) {
         let sequence = pending.message.sequence;
@@ -164,7 +164,7 @@ mod tests {
             ("a reset", 300, 16, Change::Cleared { medium: None }, None),
         ];
 
-        let mut steps = DecodeSteps::default();
+        let mut steps = DecodeStepDetector::default();
         let mut now = Instant::now();
         for (sequence, (what, pause_ms, block_size, change, expected)) in (0..).zip(messages) {
             let mut pending = PendingMessage::placeholder("m".into());

@@ -31,11 +31,11 @@ use tokio::time::Instant;
 use super::connections::OpenConnection;
 use super::{CursorCheck, Publishers};
 use crate::append::cursors;
-use crate::lease::{HEARD_WITHIN, Standing};
+use crate::lease::{HEARD_WITHIN, HeardStatus};
 use crate::order::has_same_messages;
 use crate::receive::queue::ConnectionId;
 use crate::receive::resolver::{ip_of, replay_address};
-use crate::zmtp::Dialler;
+use crate::zmtp::ConnectingSide;
 
 /// How long a publisher waits for its next check after a failed one.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
@@ -54,11 +54,11 @@ struct IdleEngine {
     matched_at: Instant,
     /// The newest sign of life from before the cursor was last read.
     confirmed_at: Option<Instant>,
-    phase: IdlePhase,
+    phase: IdleCheckStatus,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum IdlePhase {
+enum IdleCheckStatus {
     Checking,
     /// The check has passed. `undisputed_at` is the last time that no other lease named the publisher.
     Heard {
@@ -97,7 +97,7 @@ impl Publishers {
                 confirmed_at: alive_at(&connections, &self.connections),
                 connections,
                 matched_at: now,
-                phase: IdlePhase::Checking,
+                phase: IdleCheckStatus::Checking,
             };
             self.idle.by_publisher.insert(publisher.clone(), engine);
 
@@ -120,13 +120,13 @@ impl Publishers {
         };
 
         if let Some(cursor) = check.cursor {
-            engine.phase = IdlePhase::Heard {
+            engine.phase = IdleCheckStatus::Heard {
                 undisputed_at: Instant::now(),
                 cursor,
             };
             self.want_renewal();
         } else {
-            engine.phase = IdlePhase::Failed;
+            engine.phase = IdleCheckStatus::Failed;
         }
     }
 
@@ -139,7 +139,7 @@ impl Publishers {
         if has_same_messages(stored, engine.cursor()) {
             engine.confirmed_at = engine.confirmed_at.max(Some(check.alive_at));
         } else {
-            engine.phase = IdlePhase::Failed;
+            engine.phase = IdleCheckStatus::Failed;
             engine.matched_at = Instant::now();
             self.lease.stop_hearing(&check.publisher, Instant::now());
             self.want_renewal();
@@ -148,9 +148,9 @@ impl Publishers {
 
     /// The publishers that are heard through silent connections.
     pub(crate) fn heard_idle_publishers(&self) -> Vec<Publisher> {
-        let standings = self.idle.standings(&self.connections);
-        standings
-            .map(|standing| standing.publisher.clone())
+        let statuses = self.idle.statuses(&self.connections);
+        statuses
+            .map(|status| status.publisher.clone())
             .collect()
     }
 
@@ -189,11 +189,11 @@ impl Publishers {
     fn expire_idle_matches(&mut self, now: Instant) {
         let engines = &mut self.idle.by_publisher;
         engines.retain(|_, engine| {
-            engine.phase != IdlePhase::Failed || now - engine.matched_at < RETRY_AFTER
+            engine.phase != IdleCheckStatus::Failed || now - engine.matched_at < RETRY_AFTER
         });
 
         for (publisher, engine) in engines {
-            let IdlePhase::Heard { undisputed_at, .. } = &mut engine.phase else {
+            let IdleCheckStatus::Heard { undisputed_at, .. } = &mut engine.phase else {
                 continue;
             };
 
@@ -201,7 +201,7 @@ impl Publishers {
             if !self.lease.is_named_elsewhere(publisher) {
                 *undisputed_at = now;
             } else if now - *undisputed_at > HEARD_WITHIN {
-                engine.phase = IdlePhase::Disputed;
+                engine.phase = IdleCheckStatus::Disputed;
                 self.lease.stop_hearing(publisher, now);
             }
         }
@@ -211,7 +211,7 @@ impl Publishers {
     fn idle_candidates(&self, limit: usize) -> Vec<(Publisher, Vec<ConnectionId>)> {
         let mut silent: HashMap<IpAddr, Vec<ConnectionId>> = HashMap::new();
         for (connection, open) in &self.connections {
-            if connection.dialler == Dialler::Engine && open.publishers.is_empty() {
+            if connection.dialler == ConnectingSide::Engine && open.publishers.is_empty() {
                 silent
                     .entry(connection.remote)
                     .or_default()
@@ -316,15 +316,15 @@ impl IdleEngines {
             })
     }
 
-    pub(super) fn standings<'a>(
+    pub(super) fn statuses<'a>(
         &'a self,
         open: &'a HashMap<ConnectionId, OpenConnection>,
-    ) -> impl Iterator<Item = Standing<'a>> {
+    ) -> impl Iterator<Item = HeardStatus<'a>> {
         let heard = self
             .by_publisher
             .iter()
             .filter(|(_, engine)| engine.is_heard());
-        heard.map(move |(publisher, engine)| Standing {
+        heard.map(move |(publisher, engine)| HeardStatus {
             publisher,
             heard_at: engine.confirmed_at,
             caught_up_at: alive_at(&engine.connections, open),
@@ -338,13 +338,13 @@ impl IdleEngine {
     /// The cursor at which it is heard.
     fn cursor(&self) -> Option<Cursor> {
         match self.phase {
-            IdlePhase::Heard { cursor, .. } => Some(cursor),
+            IdleCheckStatus::Heard { cursor, .. } => Some(cursor),
             _ => None,
         }
     }
 
     fn is_heard(&self) -> bool {
-        matches!(self.phase, IdlePhase::Heard { .. })
+        matches!(self.phase, IdleCheckStatus::Heard { .. })
     }
 }
 

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::tracked::TrackedPublisher;
 use super::{COMMAND_BYTES, PublisherWork, Publishers};
-use crate::lease::{Division, Standing};
+use crate::lease::{EngineAssignment, HeardStatus};
 use crate::receive::resolver::ip_of;
 
 impl Publishers {
@@ -51,7 +51,7 @@ impl Publishers {
 
         let in_batch: HashSet<_> = works.iter().map(|(publisher, _)| publisher).collect();
         let dials_all = !self.settings.connect.is_empty();
-        let mut standings = Vec::with_capacity(self.known.len());
+        let mut statuses = Vec::with_capacity(self.known.len());
         for (publisher, known) in &mut self.known {
             let sequencer = &mut known.sequencer;
             let with_batch = sequencer
@@ -60,9 +60,9 @@ impl Publishers {
             if with_batch.is_some() || sequencer.is_up_to_date() {
                 known.is_joining = false;
             }
-            sequencer.seek_second_opinion(now);
+            sequencer.begin_cross_check(now);
 
-            standings.push(Standing {
+            statuses.push(HeardStatus {
                 publisher,
                 heard_at: sequencer.confirmed_at().max(with_batch),
                 caught_up_at: sequencer.update_caught_up(),
@@ -71,12 +71,12 @@ impl Publishers {
             });
         }
 
-        standings.retain(|standing| !self.idle.hears(standing.publisher));
-        standings.extend(self.idle.standings(&self.connections));
-        self.lease.renewal(&standings, now)
+        statuses.retain(|status| !self.idle.hears(status.publisher));
+        statuses.extend(self.idle.statuses(&self.connections));
+        self.lease.renewal(&statuses, now)
     }
 
-    /// The renewal after the last append, which vouches for the publishers that have lost no message.
+    /// The renewal after the last append, which confirms the publishers that have lost no message.
     /// `None` if no engine's next ingestor needs it.
     pub(crate) fn final_renewal(&mut self) -> Option<LeaseRenewal> {
         if !self.has_drained || !self.lease.is_established() || self.settings.replay_port.is_some()
@@ -118,12 +118,12 @@ impl Publishers {
         let mut changed = Vec::new();
         for (publisher, known) in &mut self.known {
             known.is_leased = was_established && self.lease.names(publisher);
-            if known.sequencer.opinion_wanted_since().is_some() || known.sequencer.has_work() {
+            if known.sequencer.cross_check_began_at().is_some() || known.sequencer.has_work() {
                 changed.push(Arc::clone(publisher));
             }
         }
         for publisher in changed {
-            self.read_second_opinion(&publisher);
+            self.read_cross_check(&publisher);
         }
         self.release_waiting();
     }
@@ -140,7 +140,7 @@ impl Publishers {
         !self.waiting.is_empty()
     }
 
-    pub(crate) fn division(&self) -> Division {
+    pub(crate) fn division(&self) -> EngineAssignment {
         self.lease.division()
     }
 
@@ -189,14 +189,14 @@ impl Publishers {
         self.lease.is_in_use() && self.known.get(publisher).is_some_and(needs_it)
     }
 
-    fn read_second_opinion(&mut self, publisher: &Arc<Publisher>) {
+    fn read_cross_check(&mut self, publisher: &Arc<Publisher>) {
         let known = self.known.get(publisher);
-        let since = known.and_then(|known| known.sequencer.opinion_wanted_since());
-        let opinion = since.map(|since| self.lease.second_opinion(publisher, since));
+        let since = known.and_then(|known| known.sequencer.cross_check_began_at());
+        let result = since.map(|since| self.lease.cross_check(publisher, since));
 
         self.update(publisher, |known, _| {
-            if let Some(opinion) = opinion {
-                known.sequencer.take_second_opinion(opinion);
+            if let Some(result) = result {
+                known.sequencer.apply_cross_check(result);
             }
         });
     }
@@ -205,7 +205,7 @@ impl Publishers {
 impl TrackedPublisher {
     /// Whether the lease should not wait for its next regular renewal.
     pub(super) fn has_update_for_lease(&self) -> bool {
-        self.sequencer.has_new_doubt() || (self.is_joining && self.sequencer.is_up_to_date())
+        self.sequencer.has_new_downgrade() || (self.is_joining && self.sequencer.is_up_to_date())
     }
 
     /// A short replay is appended whole, once its end shows that the store is then up to date.

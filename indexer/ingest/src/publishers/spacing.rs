@@ -1,4 +1,4 @@
-//! Keeps the batches of a busy fleet apart.
+//! Delays appends briefly while many engines send, so that the store gets fewer and larger batches.
 //!
 //! A log entry costs a replicated store as much CPU time as some 80 messages, and an fsync. Waiting
 //! saves entries only while many engines send, so these messages do not wait:

@@ -8,13 +8,13 @@ use proto_model::{Cursor, Publisher};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::decode_steps::DecodeSteps;
+use super::decode_steps::DecodeStepDetector;
 use crate::address::TcpAddress;
 use crate::decode::unclear_port;
-use crate::findings::{Description, FindingKind, Findings};
-use crate::order::{Note, Sequencer, SequencerSettings};
+use crate::findings::{FindingText, FindingKind, Findings};
+use crate::order::{SequencerNote, Sequencer, SequencerSettings};
 use crate::receive::queue::ConnectionId;
-use crate::receive::resolver::Stream;
+use crate::receive::resolver::PublisherStream;
 use crate::translate::models::ModelRules;
 use crate::translate::{TranslateContext, Translator};
 use crate::zmtp::Reservation;
@@ -70,14 +70,14 @@ impl PublisherView {
 pub(crate) struct TrackedPublisher {
     pub(crate) sequencer: Sequencer,
     pub(crate) translator: Translator,
-    /// Each with its [`Stream::named_by`].
+    /// Each with its [`PublisherStream::named_by`].
     pub(crate) connections: Vec<(ConnectionId, Option<IpAddr>)>,
     /// Its messages' reservations in their connections' shares. They are released when no message
     /// waits for a batch.
     pub(crate) shares: Vec<Reservation>,
     /// Whether it waits for a batch.
     pub(crate) queued: bool,
-    pub(crate) decode_steps: DecodeSteps,
+    pub(crate) decode_steps: DecodeStepDetector,
     /// Whether the store has a lease of this ingestor that names it.
     pub(crate) is_leased: bool,
     /// Whether the lease has yet to say that its newest connection is up to date.
@@ -89,9 +89,9 @@ pub(crate) struct TrackedPublisher {
     pub(crate) replay_watch: Option<AbortHandle>,
     /// The task that waits for a publisher without a connection to be absent.
     pub(crate) absence_watch: Option<AbortHandle>,
-    /// Its newest connection's [`Stream::topic`].
+    /// Its newest connection's [`PublisherStream::topic`].
     pub(crate) topic: Option<Arc<str>>,
-    /// Its newest connection's [`Stream::is_pooled`].
+    /// Its newest connection's [`PublisherStream::is_pooled`].
     pub(crate) is_pooled: bool,
     /// Whether another engine has the same replay address.
     pub(crate) shares_replay: bool,
@@ -144,7 +144,7 @@ impl TrackedPublisher {
             connections: Vec::new(),
             shares: Vec::new(),
             queued: false,
-            decode_steps: DecodeSteps::default(),
+            decode_steps: DecodeStepDetector::default(),
             is_leased: false,
             is_joining: false,
             replay,
@@ -188,16 +188,16 @@ impl TrackedPublisher {
         }
     }
 
-    fn note(&mut self, note: Note, publisher: &Publisher, context: &TranslateContext) {
+    fn note(&mut self, note: SequencerNote, publisher: &Publisher, context: &TranslateContext) {
         let metrics = &context.metrics;
         let findings = &context.findings;
         let subject = || publisher.to_string();
 
         match note {
-            Note::LiveDuplicate => metrics.messages.add("duplicate", 1),
-            Note::HeldDropped => metrics.messages.add("held_dropped", 1),
-            Note::GapFound(count) => metrics.gaps.add("found", count.max(1)),
-            Note::GapGivenUp(count) => {
+            SequencerNote::LiveDuplicate => metrics.messages.add("duplicate", 1),
+            SequencerNote::HeldDropped => metrics.messages.add("held_dropped", 1),
+            SequencerNote::GapFound(count) => metrics.gaps.add("found", count.max(1)),
+            SequencerNote::GapGivenUp(count) => {
                 metrics.gaps.add("lost", count.max(1));
                 self.lost = self.lost.saturating_add(count);
                 // A shared name causes gaps, and has a finding of its own.
@@ -205,11 +205,11 @@ impl TrackedPublisher {
                     findings.add(FindingKind::Lost, &subject(), || self.describe_loss(count));
                 }
             }
-            Note::JoinedLate(count) => {
+            SequencerNote::JoinedLate(count) => {
                 metrics.gaps.add("before_start", count);
                 tracing::info!(%publisher, earlier_messages = count, "joined a running engine");
             }
-            Note::Healed => {
+            SequencerNote::Revalidated => {
                 for kind in [
                     FindingKind::Lost,
                     FindingKind::Unreadable,
@@ -218,31 +218,31 @@ impl TrackedPublisher {
                     findings.clear(kind, &subject());
                 }
             }
-            Note::Restarted => {
+            SequencerNote::Restarted => {
                 self.restarts += 1;
                 metrics.restarts.add("state", 1);
                 clear_findings_of_past_engine(&subject(), context);
                 findings.clear(FindingKind::ClockWentBack, &subject());
             }
-            Note::ResetNeeded => {
+            SequencerNote::ResetNeeded => {
                 self.restarts += 1;
                 metrics.restarts.add("ingestor", 1);
                 clear_findings_of_past_engine(&subject(), context);
             }
             // The messages of two processes under one name look like that too.
-            Note::ClockWentBack if self.has_shared_name() => {}
-            Note::ClockWentBack => {
+            SequencerNote::ClockWentBack if self.has_shared_name() => {}
+            SequencerNote::ClockWentBack => {
                 findings.add(FindingKind::ClockWentBack, &subject(), describe_clock);
             }
-            Note::MarkedSuspect => metrics.gaps.add("doubted", 1),
-            Note::EndMark => metrics.messages.add("rejected", 1),
-            Note::ReplayGivenUp | Note::ReplayUnanswered => {
+            SequencerNote::MarkedSuspect => metrics.gaps.add("doubted", 1),
+            SequencerNote::EndMark => metrics.messages.add("rejected", 1),
+            SequencerNote::ReplayGivenUp | SequencerNote::ReplayUnanswered => {
                 metrics.replays.add("given_up", 1);
                 findings.add(FindingKind::NoReplay, &subject(), || {
                     self.describe_missing_replay()
                 });
             }
-            Note::Refused => {
+            SequencerNote::Refused => {
                 self.refused = true;
                 metrics.messages.add("refused", 1);
                 findings.add(FindingKind::Refused, &subject(), describe_refusal);
@@ -250,7 +250,7 @@ impl TrackedPublisher {
         }
     }
 
-    fn describe_loss(&self, count: u64) -> Description {
+    fn describe_loss(&self, count: u64) -> FindingText {
         let advice = match self.replay {
             Some(_) if self.sequencer.does_replay_answer() => {
                 "the engine's replay buffer is too short for them: raise its buffer_steps"
@@ -263,16 +263,16 @@ impl TrackedPublisher {
                  --replay-port 5558, or replay=tcp://IP:5558 in --connect"
             }
         };
-        Description {
+        FindingText {
             seen: format!("{count} messages missing"),
             expected: "consecutive messages".to_owned(),
             advice: advice.to_owned(),
         }
     }
 
-    fn describe_missing_replay(&self) -> Description {
+    fn describe_missing_replay(&self) -> FindingText {
         let address = self.replay.as_ref().map(ToString::to_string);
-        Description {
+        FindingText {
             seen: format!("no replay from {}", address.unwrap_or_default()),
             expected: "a response from the engine's replay socket".to_owned(),
             advice: "check that the engine listens for replays on this port, and that no firewall \
@@ -301,16 +301,16 @@ impl TrackedPublisher {
     }
 }
 
-fn describe_clock() -> Description {
-    Description {
+fn describe_clock() -> FindingText {
+    FindingText {
         seen: "messages in order that are older than those before them".to_owned(),
         expected: "an engine clock that goes forward".to_owned(),
         advice: "let NTP adjust the engine's clock gradually instead of in steps".to_owned(),
     }
 }
 
-fn describe_refusal() -> Description {
-    Description {
+fn describe_refusal() -> FindingText {
+    FindingText {
         seen: "the store rejected the publisher's messages".to_owned(),
         expected: "fewer publishers than the store's limit".to_owned(),
         advice: "remove endpoints that are gone with `kvatlas forget`. If the engine has served \
@@ -320,14 +320,14 @@ fn describe_refusal() -> Description {
 }
 
 /// Reports an IPv6 address whose last group may be meant as a port.
-pub(crate) fn check_port(publisher: &Publisher, stream: &Stream, findings: &Findings) {
+pub(crate) fn check_port(publisher: &Publisher, stream: &PublisherStream, findings: &Findings) {
     let address = publisher.endpoint.address();
     let port = stream
         .named_by
         .and_then(|remote| unclear_port(address, remote));
     let Some(port) = port else { return };
 
-    let describe = || Description {
+    let describe = || FindingText {
         seen: format!("an IPv6 address without a port: {address}"),
         expected: "[ip]:port, if requests go to a port".to_owned(),
         advice: format!("if {port} is the port, set the engine's topic to kv@[IP]:{port}@MODEL"),

@@ -17,10 +17,10 @@ use tokio_util::task::TaskTracker;
 use super::resolver::PublisherResolver;
 use super::{HANDSHAKE_TIMEOUT, ReceiveContext};
 use crate::address::TcpAddress;
-use crate::findings::{Description, FindingKind};
+use crate::findings::{FindingText, FindingKind};
 use crate::network;
 use crate::random;
-use crate::zmtp::{Dialler, ZmtpConnection, ZmtpError};
+use crate::zmtp::{ConnectingSide, ZmtpConnection, ZmtpError};
 
 /// How often names are looked up again.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
@@ -179,7 +179,7 @@ impl Redialler {
                     failures = 1;
                     context.findings.clear(FindingKind::NotConnected, &subject);
                     context
-                        .receive_all(connection, resolver, remote, Dialler::Ingestor, stop)
+                        .receive_all(connection, resolver, remote, ConnectingSide::Ingestor, stop)
                         .await;
                 }
                 Some(Err(error)) => {
@@ -228,7 +228,7 @@ impl ReceiveContext {
         };
 
         let cause = error.source().map(|cause| format!(": {cause}"));
-        let describe = || Description {
+        let describe = || FindingText {
             seen: format!("{error}{}", cause.unwrap_or_default()),
             expected: "an engine that publishes its KV events there".to_owned(),
             advice: advice.to_owned(),
@@ -238,7 +238,7 @@ impl ReceiveContext {
     }
 
     fn report_many_addresses(&self, subject: &str, found: &[SocketAddr]) {
-        let describe = || Description {
+        let describe = || FindingText {
             seen: format!("{} addresses; only one is listened to", found.len()),
             expected: "one address, because the settings name one engine there".to_owned(),
             advice: "leave out endpoint and model there, and set each engine's topic to \

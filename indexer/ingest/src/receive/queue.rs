@@ -19,11 +19,11 @@ use common_server::metrics::SignedGauge;
 use proto_model::Endpoint;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::resolver::Stream;
+use super::resolver::PublisherStream;
 use crate::metrics::IngestMetrics;
 use crate::settings::IngestSettings;
 use crate::translate::ReceivedMessage;
-use crate::zmtp::{Budget, Dialler, Reservation};
+use crate::zmtp::{SharedMemoryBudget, ConnectingSide, Reservation};
 
 /// Bytes on the wire of one connection's messages that wait for a batch. A larger burst waits alone.
 const SHARE_BYTES: usize = 1 << 20;
@@ -44,16 +44,16 @@ pub(crate) struct ConnectionId {
     /// Unique within the ingestor.
     pub(crate) number: u64,
     pub(crate) remote: IpAddr,
-    pub(crate) dialler: Dialler,
+    pub(crate) dialler: ConnectingSide,
 }
 
 /// What connections tell the driver.
 #[derive(Debug)]
-pub(crate) enum Inbound {
+pub(crate) enum ConnectionEvent {
     Opened {
         connection: ConnectionId,
         /// `None` if only its messages tell who publishes.
-        stream: Option<Arc<Stream>>,
+        stream: Option<Arc<PublisherStream>>,
         time: tokio::time::Instant,
     },
     /// All that the engine had sent at `time` is before this in the queue.
@@ -65,7 +65,7 @@ pub(crate) enum Inbound {
     },
     /// The engine's process has restarted, or its events may have been another engine's.
     Replaced(Endpoint),
-    Live(Burst),
+    Live(MessageBurst),
     Closed {
         connection: ConnectionId,
         /// Whether the ingestor is stopping, and has read the connection to its end.
@@ -73,7 +73,7 @@ pub(crate) enum Inbound {
     },
 }
 
-impl Inbound {
+impl ConnectionEvent {
     /// Anything but a burst counts as one.
     pub(crate) fn messages(&self) -> usize {
         match self {
@@ -85,10 +85,10 @@ impl Inbound {
 
 /// Consecutive live messages of one connection.
 #[derive(Debug)]
-pub(crate) struct Burst {
+pub(crate) struct MessageBurst {
     pub(crate) connection: ConnectionId,
     /// Only one, unless the connection carries several publishers.
-    pub(crate) runs: Vec<StreamRun>,
+    pub(crate) runs: Vec<PublisherMessages>,
     pub(crate) permit: QueuePermit,
     /// Its part of the connection's share.
     pub(crate) share: Reservation,
@@ -96,8 +96,8 @@ pub(crate) struct Burst {
 
 /// Consecutive messages of one publisher.
 #[derive(Debug)]
-pub(crate) struct StreamRun {
-    pub(crate) stream: Arc<Stream>,
+pub(crate) struct PublisherMessages {
+    pub(crate) stream: Arc<PublisherStream>,
     pub(crate) messages: Vec<ReceivedMessage>,
 }
 
@@ -122,8 +122,8 @@ impl Drop for QueuePermit {
 /// socket, and then the sender's own limits apply.
 #[derive(Debug, Clone)]
 pub(crate) struct QueueSender {
-    queue: mpsc::Sender<Inbound>,
-    bytes: Budget,
+    queue: mpsc::Sender<ConnectionEvent>,
+    bytes: SharedMemoryBudget,
     messages: Arc<Semaphore>,
     share_bytes: usize,
     /// The most messages that [`Self::admit`] takes at a time.
@@ -136,11 +136,11 @@ impl QueueSender {
     pub(crate) fn new(
         settings: &IngestSettings,
         metrics: &IngestMetrics,
-    ) -> (Self, mpsc::Receiver<Inbound>) {
+    ) -> (Self, mpsc::Receiver<ConnectionEvent>) {
         let (queue, receiver) = mpsc::channel(settings.queue_messages);
         let sender = Self {
             queue,
-            bytes: Budget::new(settings.queue_budget()),
+            bytes: SharedMemoryBudget::new(settings.queue_budget()),
             messages: Arc::new(Semaphore::new(settings.queue_messages)),
             share_bytes: share_bytes(settings),
             burst_messages: BURST_MESSAGES.min(settings.queue_messages),
@@ -151,15 +151,15 @@ impl QueueSender {
     }
 
     /// The share of a new connection.
-    pub(crate) fn share(&self) -> Budget {
-        Budget::new(self.share_bytes)
+    pub(crate) fn share(&self) -> SharedMemoryBudget {
+        SharedMemoryBudget::new(self.share_bytes)
     }
 
     /// Reserves room for `messages` of `size` bytes in all, in their connection's share and in
     /// the queue.
     pub(crate) async fn admit(
         &self,
-        share: &Budget,
+        share: &SharedMemoryBudget,
         messages: usize,
         size: usize,
     ) -> Option<(Reservation, QueuePermit)> {
@@ -185,7 +185,7 @@ impl QueueSender {
         Some((share, permit))
     }
 
-    async fn reserve(&self, budget: &Budget, size: usize) -> Option<Reservation> {
+    async fn reserve(&self, budget: &SharedMemoryBudget, size: usize) -> Option<Reservation> {
         if let Some(reservation) = budget.try_take(size) {
             return Some(reservation);
         }
@@ -194,7 +194,7 @@ impl QueueSender {
     }
 
     /// False if the driver has ended.
-    pub(crate) async fn send(&self, inbound: Inbound) -> bool {
+    pub(crate) async fn send(&self, inbound: ConnectionEvent) -> bool {
         match self.queue.try_send(inbound) {
             Ok(()) => true,
             Err(mpsc::error::TrySendError::Closed(_)) => false,

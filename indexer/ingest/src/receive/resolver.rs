@@ -14,7 +14,7 @@ const RANK_MAX: u32 = 65_535;
 
 /// One publisher's stream of messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Stream {
+pub(crate) struct PublisherStream {
     pub(crate) publisher: Publisher,
     /// The model as the topic or the configuration names it.
     pub(crate) model: String,
@@ -160,7 +160,7 @@ impl PublisherResolver {
     }
 
     /// The stream that the configuration names, known before the first message.
-    pub(crate) fn configured(&self, remote: IpAddr) -> Option<Stream> {
+    pub(crate) fn configured(&self, remote: IpAddr) -> Option<PublisherStream> {
         if !self.identity_overrides {
             return None;
         }
@@ -180,7 +180,7 @@ impl PublisherResolver {
         topic: &str,
         rank: Option<u32>,
         remote: IpAddr,
-    ) -> Result<Stream, ResolveError> {
+    ) -> Result<PublisherStream, ResolveError> {
         // A pooled engine has named the rank of each socket itself.
         let rank = match rank {
             Some(rank) if !self.is_pooled => rank,
@@ -205,7 +205,7 @@ impl PublisherResolver {
                 let address = with_brackets(address, remote);
                 let endpoint = Endpoint::new(&self.cluster, &address)?.canonical();
                 self.check_remote(endpoint.address(), remote)?;
-                Ok(Stream {
+                Ok(PublisherStream {
                     named_by: Some(remote.to_canonical()),
                     topic: Some(topic.into()),
                     ..self.stream(endpoint, model.to_owned(), rank, remote)
@@ -225,7 +225,7 @@ impl PublisherResolver {
         Ok(())
     }
 
-    fn stream(&self, endpoint: Endpoint, model: String, rank: u32, remote: IpAddr) -> Stream {
+    fn stream(&self, endpoint: Endpoint, model: String, rank: u32, remote: IpAddr) -> PublisherStream {
         let replay = match &self.replay {
             ReplaySocket::Absent => None,
             ReplaySocket::Address(address) => Some(address.clone()),
@@ -235,7 +235,7 @@ impl PublisherResolver {
             }
         };
 
-        Stream {
+        PublisherStream {
             publisher: Publisher {
                 endpoint,
                 rank: Rank(rank),
@@ -287,11 +287,11 @@ fn host_of(address: &str) -> &str {
 
 /// Caches a connection's last stream, because nearly every message has the same topic.
 #[derive(Debug, Default)]
-pub(crate) struct StreamCache {
-    last: Option<(String, Option<u32>, Arc<Stream>)>,
+pub(crate) struct LastStreamCache {
+    last: Option<(String, Option<u32>, Arc<PublisherStream>)>,
 }
 
-impl StreamCache {
+impl LastStreamCache {
     /// As [`PublisherResolver::resolve`]. `rank` is `None` for an unreadable payload, which is
     /// attributed to the topic's last rank.
     pub(crate) fn resolve(
@@ -300,7 +300,7 @@ impl StreamCache {
         topic: &str,
         rank: Option<Option<u32>>,
         remote: IpAddr,
-    ) -> Result<Arc<Stream>, ResolveError> {
+    ) -> Result<Arc<PublisherStream>, ResolveError> {
         if let Some((last_topic, last_rank, stream)) = &self.last
             && last_topic == topic
             && rank.is_none_or(|rank| rank == *last_rank)

@@ -55,13 +55,13 @@ const MESSAGE_BYTES: u64 = BYTES_PER_SECOND / 100;
 /// A replay's time budget for waiting on the engine. Time spent waiting for the ingestor does not
 /// count.
 #[derive(Debug)]
-pub(super) struct ReplayPace {
+pub(super) struct ReplayWaitBudget {
     silence: Duration,
     waited: Duration,
     bytes: u64,
 }
 
-impl ReplayPace {
+impl ReplayWaitBudget {
     /// Allows at most `silence` for one message, and ten times that in total.
     pub(super) fn new(silence: Duration) -> Self {
         Self {
@@ -97,7 +97,7 @@ mod tests {
 
     /// How many messages arrive before the replay times out, at most `most`.
     fn messages(every: Duration, bytes: usize, most: usize) -> usize {
-        let mut pace = ReplayPace::new(SILENCE);
+        let mut pace = ReplayWaitBudget::new(SILENCE);
         for count in 0..most {
             if pace.next_timeout() < every {
                 return count;

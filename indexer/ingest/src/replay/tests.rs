@@ -5,7 +5,7 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::zmtp::opening;
 
-fn replayer(queue_bytes: usize, timeout: Duration) -> (Replayer, mpsc::Receiver<Replayed>) {
+fn replayer(queue_bytes: usize, timeout: Duration) -> (Replayer, mpsc::Receiver<ReplayReport>) {
     let settings = IngestSettings {
         message_bytes: 1 << 20,
         queue_bytes: Some(common_server::config::ByteSize(queue_bytes as u64)),
@@ -14,7 +14,7 @@ fn replayer(queue_bytes: usize, timeout: Duration) -> (Replayer, mpsc::Receiver<
         ..IngestSettings::default()
     };
     let payloads = PayloadSettings {
-        limits: crate::decode::Limits::default(),
+        limits: crate::decode::DecodeLimits::default(),
         keep_originals: Default::default(),
     };
     Replayer::new(

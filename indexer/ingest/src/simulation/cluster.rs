@@ -24,14 +24,14 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::checks::{TrueScores, UnbrokenHearing};
+use self::checks::{ScoreAccuracyCheck, NeedlessDowngradeCheck};
 use self::server::EngineServer;
 use self::store_link::{BatchKind, LateBatches, StoreLink};
 use super::network::{Machine, Network, address_of, events_port};
 use super::scorer::Scorer;
 use super::store::{Store, first_configuration};
 use super::{Random, publisher, random};
-use crate::expiry::Expiry;
+use crate::expiry::PublisherExpiry;
 use crate::ingestor::Ingestor;
 use crate::pool_engine::{EngineCondition, PoolEngine, RankSockets};
 use crate::settings::{ConnectSettings, IngestSettings};
@@ -57,7 +57,7 @@ const START_TIME: Duration = Duration::from_secs(2);
 enum Violation {
     UntrueScore(usize),
     Overruled(usize),
-    NotHealed(usize),
+    NotRecovered(usize),
     /// Idle ingestors have appended so often, which is more than their renewals.
     IdleAppends(u64),
 }
@@ -103,8 +103,8 @@ struct Cluster {
     scorer: Scorer,
     /// A scorer that is never cut off, and so shows what the store has.
     observer: Scorer,
-    true_scores: TrueScores,
-    unbroken: UnbrokenHearing,
+    true_scores: ScoreAccuracyCheck,
+    unbroken: NeedlessDowngradeCheck,
     /// Which engines work. The others are idle.
     is_busy: [bool; KEPT.len()],
     trace: Vec<String>,
@@ -139,8 +139,8 @@ impl Cluster {
             scorer: Scorer::caught_up(&store),
             observer: Scorer::caught_up(&store),
             late: Arc::default(),
-            true_scores: TrueScores::default(),
-            unbroken: UnbrokenHearing::default(),
+            true_scores: ScoreAccuracyCheck::default(),
+            unbroken: NeedlessDowngradeCheck::default(),
             is_busy: [false; KEPT.len()],
             trace: Vec::new(),
             store,
@@ -217,7 +217,7 @@ impl Cluster {
         let monitor = ingestor.monitor();
         let until = ended.clone();
         self.tasks.spawn(async move {
-            let mut expiry = Expiry::new(FORGET_AFTER, None);
+            let mut expiry = PublisherExpiry::new(FORGET_AFTER, None);
             while !until.is_cancelled() {
                 expiry.remove_expired(&monitor, &*link).await;
                 sleep(Duration::from_secs(1)).await;

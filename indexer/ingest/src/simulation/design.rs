@@ -4,7 +4,7 @@ use proto_model::{CacheGroup, GroupNeeds};
 
 /// All but `Sglang` are vLLM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Design {
+pub(super) enum EngineVariant {
     Vllm,
     Sglang,
     /// No scorer can compute its hashes.
@@ -22,7 +22,7 @@ pub(super) enum Design {
     ReportsReuse,
 }
 
-impl Design {
+impl EngineVariant {
     pub(super) const ALL: [Self; 8] = [
         Self::Vllm,
         Self::Sglang,

@@ -16,7 +16,7 @@ use proto_model::{BlockKey, EngineHash, Medium};
 use self::cache::{Block, Cache, UsedCopy};
 use self::hashes::BlockHasher;
 use self::wire::{Event, StoredRun, payload, translated};
-use super::design::Design;
+use super::design::EngineVariant;
 use super::request::{BLOCK_TOKENS, Request, needed_blocks};
 use crate::translate::pending::PendingMessage;
 
@@ -26,7 +26,7 @@ const RUNNING_MAX: usize = 3;
 const STEP_TIME: Duration = Duration::from_millis(100);
 
 pub(super) struct Engine {
-    pub(super) design: Design,
+    pub(super) design: EngineVariant,
     /// Messages kept for replays; 0 without a replay socket.
     pub(super) kept: usize,
     /// Counts from 1.
@@ -36,7 +36,7 @@ pub(super) struct Engine {
     hasher: BlockHasher,
     gpu: Cache,
     cpu: Cache,
-    running: Vec<Running>,
+    running: Vec<RunningEngineRequest>,
     /// The step that is under way.
     current: Step,
     published: Vec<Step>,
@@ -53,7 +53,7 @@ struct Step {
     evicted: Vec<(Medium, BlockKey)>,
 }
 
-struct Running {
+struct RunningEngineRequest {
     request: Rc<Request>,
     hashes: Vec<EngineHash>,
     /// The blocks of full attention so far.
@@ -66,11 +66,11 @@ struct Running {
 }
 
 impl Engine {
-    pub(super) fn new(design: Design, kept: usize) -> Self {
+    pub(super) fn new(design: EngineVariant, kept: usize) -> Self {
         let (gpu_blocks, cpu_blocks) = match design {
-            Design::CpuTier => (80, 240),
-            Design::SparseWindow | Design::DenseWindow => (160, 0),
-            Design::Mamba => (128, 0),
+            EngineVariant::CpuTier => (80, 240),
+            EngineVariant::SparseWindow | EngineVariant::DenseWindow => (160, 0),
+            EngineVariant::Mamba => (128, 0),
             _ => (100, 0),
         };
         Self {
@@ -217,7 +217,7 @@ impl Engine {
                 .extend(needed_blocks(group, hit).map(|block| (block, reuse(group.number, block))));
         }
 
-        let mut running = Running {
+        let mut running = RunningEngineRequest {
             hashes: self.hasher.hashes(&request),
             chain,
             markers,
@@ -225,14 +225,14 @@ impl Engine {
             computed_blocks: request.prompt_tokens / BLOCK_TOKENS,
             request,
         };
-        if self.design == Design::ReportsReuse && self.next_sequence().is_multiple_of(3) {
+        if self.design == EngineVariant::ReportsReuse && self.next_sequence().is_multiple_of(3) {
             self.announce(&running, Medium::Gpu, 0, 0..hit);
         }
         self.store(&mut running);
         self.running.push(running);
     }
 
-    fn decode(&mut self, mut running: Running) {
+    fn decode(&mut self, mut running: RunningEngineRequest) {
         if let Some(group) = self.design.group() {
             let first_needed = needed_blocks(group, running.computed_blocks).start;
             let passed = running
@@ -245,7 +245,7 @@ impl Engine {
         running.computed_blocks = running.hashes.len().min(running.computed_blocks + 1);
         let is_finished = running.computed_blocks == running.hashes.len();
         // SGLang stores a reply when it is complete.
-        if is_finished || self.design != Design::Sglang {
+        if is_finished || self.design != EngineVariant::Sglang {
             self.store(&mut running);
         }
         if !is_finished {
@@ -261,9 +261,9 @@ impl Engine {
     }
 
     /// Stores the computed blocks on the GPU. All evictions are announced before the stores.
-    fn store(&mut self, running: &mut Running) {
+    fn store(&mut self, running: &mut RunningEngineRequest) {
         // SGLang's tree has a block once. Where hits are announced, events cannot show a second copy.
-        if matches!(self.design, Design::Sglang | Design::ReportsReuse) {
+        if matches!(self.design, EngineVariant::Sglang | EngineVariant::ReportsReuse) {
             let keys = &running.request.keys[running.chain.len()..running.computed_blocks];
             running
                 .chain
@@ -289,9 +289,9 @@ impl Engine {
         self.announce(running, Medium::Gpu, group.number, new);
     }
 
-    fn keeps(&self, running: &Running, group: u16, block: usize) -> bool {
+    fn keeps(&self, running: &RunningEngineRequest, group: u16, block: usize) -> bool {
         match self.design.group() {
-            Some(sparse) if sparse.number == group && self.design != Design::DenseWindow => {
+            Some(sparse) if sparse.number == group && self.design != EngineVariant::DenseWindow => {
                 let mut checkpoints = running.checkpoints.iter();
                 checkpoints.any(|length| needed_blocks(sparse, *length).contains(&block))
             }
@@ -299,7 +299,7 @@ impl Engine {
         }
     }
 
-    fn offload(&mut self, running: &Running) {
+    fn offload(&mut self, running: &RunningEngineRequest) {
         let keys = &running.request.keys;
         let mut chain: Vec<_> = keys.iter().map_while(|key| self.cpu.reuse(*key)).collect();
 
@@ -311,7 +311,7 @@ impl Engine {
         self.cpu.release(chain.into_iter());
     }
 
-    fn insert(&mut self, running: &Running, medium: Medium, group: u16, block: usize) -> UsedCopy {
+    fn insert(&mut self, running: &RunningEngineRequest, medium: Medium, group: u16, block: usize) -> UsedCopy {
         let block = Block {
             key: running.request.key(group, block),
             hash: running.hashes[block],
@@ -331,7 +331,7 @@ impl Engine {
         copy
     }
 
-    fn announce(&mut self, running: &Running, medium: Medium, group: u16, blocks: Range<usize>) {
+    fn announce(&mut self, running: &RunningEngineRequest, medium: Medium, group: u16, blocks: Range<usize>) {
         if blocks.is_empty() {
             return;
         }

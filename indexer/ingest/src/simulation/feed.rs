@@ -1,16 +1,16 @@
-//! One engine at one ingestor: the link between them, and the order of its messages.
+//! The simulated link from one engine to one ingestor, with the real sequencer at its end.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use proto_model::{Command, Outcome, Publisher};
 
-use crate::order::{ReplayEnd, ReplayRequest, Sequencer, SequencerSettings, Work};
+use crate::order::{ReplayEnd, ReplayRequest, Sequencer, SequencerSettings, AppendWork};
 use crate::translate::pending::PendingMessage;
 
 /// What becomes of an append.
 #[derive(PartialEq, Eq)]
-pub(super) enum Delivery {
+pub(super) enum AppendDelivery {
     Acknowledged,
     /// The store did not take it.
     Refused,
@@ -18,26 +18,26 @@ pub(super) enum Delivery {
     ReplyLost,
 }
 
-pub(super) struct Feed {
+pub(super) struct EngineEventFeed {
     publisher: Publisher,
     sequencer: Sequencer,
     connected: bool,
     on_the_way: VecDeque<PendingMessage>,
     /// A command whose outcome is not known: it is sent again.
-    unacknowledged: Option<(Command, Work)>,
+    unacknowledged: Option<(Command, AppendWork)>,
     /// The pause before a replay.
     pause: Option<u64>,
     /// The replay under way, and the next message of it.
     replay: Option<(ReplayRequest, usize)>,
 }
 
-impl Feed {
+impl EngineEventFeed {
     pub(super) fn new(publisher: Publisher, replayable: bool) -> Self {
         let settings = SequencerSettings {
             replayable,
             attempts: 3,
             held_messages: 5,
-            // As at a store without leases, where no doubt waits for a second opinion.
+            // As at a store without leases, where no downgrade waits for a cross-check.
             is_alone: true,
         };
         Self {
@@ -91,7 +91,7 @@ impl Feed {
         }
     }
 
-    pub(super) fn append(&mut self, delivery: Delivery, apply: impl FnOnce(&Command) -> Outcome) {
+    pub(super) fn append(&mut self, delivery: AppendDelivery, apply: impl FnOnce(&Command) -> Outcome) {
         let next = self.unacknowledged.take().or_else(|| {
             let publisher = self.publisher.clone();
             self.sequencer.take_command(publisher, "m", 3, 1 << 20)
@@ -99,13 +99,13 @@ impl Feed {
         let Some((command, work)) = next else {
             return;
         };
-        if delivery == Delivery::Refused {
+        if delivery == AppendDelivery::Refused {
             self.unacknowledged = Some((command, work));
             return;
         }
         let outcome = apply(&command);
         match delivery {
-            Delivery::Acknowledged => self.sequencer.done(work.restored_from(command), &outcome),
+            AppendDelivery::Acknowledged => self.sequencer.done(work.restored_from(command), &outcome),
             _ => self.unacknowledged = Some((command, work)),
         }
     }

@@ -48,7 +48,7 @@ pub(super) enum Machine {
 }
 
 /// A connection that an engine has accepted.
-pub(super) struct Accepted {
+pub(super) struct AcceptedEngineConnection {
     pub(super) ingestor: usize,
     pub(super) is_replay: bool,
     pub(super) stream: DuplexStream,
@@ -62,7 +62,7 @@ pub(super) struct Network {
     mended: Notify,
     /// Ingestors and the engines whose firewalls refuse their new connections.
     pub(super) refusals: Mutex<BTreeSet<(usize, usize)>>,
-    listeners: Mutex<BTreeMap<usize, mpsc::UnboundedSender<Accepted>>>,
+    listeners: Mutex<BTreeMap<usize, mpsc::UnboundedSender<AcceptedEngineConnection>>>,
 }
 
 pub(crate) async fn connect(addresses: &[SocketAddr]) -> io::Result<(Socket, SocketAddr)> {
@@ -99,7 +99,7 @@ impl Network {
         clippy::disallowed_methods,
         reason = "the engine accepts each connection at once"
     )]
-    pub(super) fn listen(&self, engine: usize) -> mpsc::UnboundedReceiver<Accepted> {
+    pub(super) fn listen(&self, engine: usize) -> mpsc::UnboundedReceiver<AcceptedEngineConnection> {
         let (sender, receiver) = mpsc::unbounded_channel();
         self.listeners.lock().insert(engine, sender);
         receiver
@@ -154,7 +154,7 @@ impl Network {
 
         let (near, near_wire) = duplex(BUFFER_BYTES);
         let (far, far_wire) = duplex(BUFFER_BYTES);
-        let accepted = Accepted {
+        let accepted = AcceptedEngineConnection {
             ingestor,
             is_replay: offset % 2 == 1,
             stream: far,

@@ -19,8 +19,8 @@ use futures::FutureExt;
 use indexer_store::StateSettings;
 use proto_model::{Rules, Trust};
 
-use self::member::Member;
-use super::feed::{Delivery, Feed};
+use self::member::EngineWithPrompts;
+use super::feed::{AppendDelivery, EngineEventFeed};
 use super::scorer::Scorer;
 use super::store::Store;
 use super::{Random, WARM_MESSAGES, publisher};
@@ -38,9 +38,9 @@ const STEPS: usize = 300;
 
 struct World {
     random: Random,
-    engines: Vec<Member>,
+    engines: Vec<EngineWithPrompts>,
     /// By ingestor, then by engine.
-    feeds: Vec<Vec<Feed>>,
+    feeds: Vec<Vec<EngineEventFeed>>,
     store: Store,
     scorers: Vec<Scorer>,
     /// The newest incarnation that was in a score, by scorer and then by engine.
@@ -65,11 +65,11 @@ impl World {
 
         Self {
             random: Random(seed),
-            engines: (0..ENGINES).map(|index| Member::new(index, kept)).collect(),
+            engines: (0..ENGINES).map(|index| EngineWithPrompts::new(index, kept)).collect(),
             feeds: (0..INGESTORS)
                 .map(|_| {
                     (0..ENGINES)
-                        .map(|index| Feed::new(publisher(index), true))
+                        .map(|index| EngineEventFeed::new(publisher(index), true))
                         .collect()
                 })
                 .collect(),
@@ -102,9 +102,9 @@ impl World {
             }
             30..60 => {
                 let delivery = match self.random.below(10) {
-                    0 => Delivery::Refused,
-                    1 => Delivery::ReplyLost,
-                    _ => Delivery::Acknowledged,
+                    0 => AppendDelivery::Refused,
+                    1 => AppendDelivery::ReplyLost,
+                    _ => AppendDelivery::Acknowledged,
                 };
                 feed.receive(self.random.below(4));
                 feed.append(delivery, |command| self.store.append(command));
@@ -118,7 +118,7 @@ impl World {
                     .iter_mut()
                     .for_each(|feeds| feeds[engine].disconnect());
             }
-            84 => *feed = Feed::new(publisher(engine), true),
+            84 => *feed = EngineEventFeed::new(publisher(engine), true),
             85 => self.store.restart(),
             86 => {
                 self.scorers[scorer] = Scorer::new(&self.store);
@@ -152,7 +152,7 @@ impl World {
             for feeds in &mut self.feeds {
                 for (feed, engine) in feeds.iter_mut().zip(&self.engines) {
                     feed.receive(usize::MAX);
-                    feed.append(Delivery::Acknowledged, |command| self.store.append(command));
+                    feed.append(AppendDelivery::Acknowledged, |command| self.store.append(command));
                     engine.replay(feed, usize::MAX);
                     idle &= feed.is_idle();
                 }

@@ -1,4 +1,4 @@
-//! Seeded chance for the ingestors of this thread, in place of `crate::random`.
+//! Seeded randomness for the ingestors of this thread, in place of `crate::random`.
 
 use std::cell::RefCell;
 use std::hash::{BuildHasherDefault, DefaultHasher};

@@ -16,12 +16,12 @@ pub(super) type Content = BTreeSet<BlockKey>;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Replica {
     pub(super) holders: BTreeMap<Holder, Publisher>,
-    pub(super) publishers: BTreeMap<Publisher, Known>,
+    pub(super) publishers: BTreeMap<Publisher, ReplicatedPublisher>,
 }
 
 /// What the store says of a publisher.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct ReplicatedPublisher {
     pub(super) cursor: Option<Cursor>,
     listed: [Content; Medium::ALL.len()],
     pub(super) questions: BTreeMap<EngineHash, Question>,
@@ -94,20 +94,20 @@ impl Replica {
         }
     }
 
-    fn known(&mut self, publisher: &Publisher) -> &mut Known {
+    fn known(&mut self, publisher: &Publisher) -> &mut ReplicatedPublisher {
         self.publishers
             .get_mut(publisher)
             .expect("its holder has begun")
     }
 
-    fn known_by(&mut self, holder: Holder) -> &mut Known {
+    fn known_by(&mut self, holder: Holder) -> &mut ReplicatedPublisher {
         self.publishers
             .get_mut(&self.holders[&holder])
             .expect("its holder has begun")
     }
 }
 
-impl Known {
+impl ReplicatedPublisher {
     pub(super) fn predict(&self, request: &Request) -> usize {
         request.hit(self.group, |medium, key| self.listed(medium).contains(&key))
     }

@@ -13,7 +13,7 @@ use proto_model::{
 use scorer_index::{IndexLimits, PrefixIndex, Scratch};
 use tokio::time::Instant;
 
-use super::replica::{Content, Known, Replica};
+use super::replica::{Content, ReplicatedPublisher, Replica};
 use super::request::Request;
 use super::store::Store;
 
@@ -33,7 +33,7 @@ pub(super) struct Scorer {
     scratch: RefCell<Scratch>,
     pub(super) replica: Replica,
     /// What each publisher had on its GPU when a delta last said that it was `suspect`.
-    doubted: BTreeMap<Publisher, Content>,
+    listed_at_loss: BTreeMap<Publisher, Content>,
     /// Each with the time of its renewal. Snapshots add none.
     leases: BTreeMap<IngestorId, (Lease, Instant)>,
     /// The publishers that lack a required lease, as of [`Self::note_unleased`].
@@ -52,7 +52,7 @@ impl Scorer {
             index: None,
             scratch: RefCell::new(Scratch::new()),
             replica: Replica::default(),
-            doubted: BTreeMap::new(),
+            listed_at_loss: BTreeMap::new(),
             leases: BTreeMap::new(),
             unleased_since: BTreeMap::new(),
         }
@@ -113,16 +113,16 @@ impl Scorer {
         scores
     }
 
-    pub(super) fn known(&self, publisher: &Publisher) -> &Known {
-        static NOTHING: LazyLock<Known> = LazyLock::new(Known::default);
+    pub(super) fn known(&self, publisher: &Publisher) -> &ReplicatedPublisher {
+        static NOTHING: LazyLock<ReplicatedPublisher> = LazyLock::new(ReplicatedPublisher::default);
         self.replica.publishers.get(publisher).unwrap_or(&NOTHING)
     }
 
     /// The blocks on the GPU, but for those from before a loss that was noticed.
-    pub(super) fn undoubted(&self, publisher: &Publisher) -> Content {
+    pub(super) fn listed_since_loss(&self, publisher: &Publisher) -> Content {
         let listed = self.known(publisher).listed(Medium::Gpu);
-        match self.doubted.get(publisher) {
-            Some(doubted) => listed - doubted,
+        match self.listed_at_loss.get(publisher) {
+            Some(listed_at_loss) => listed - listed_at_loss,
             None => listed.clone(),
         }
     }
@@ -163,7 +163,7 @@ impl Scorer {
         (!unheard.is_empty()).then(|| LeaseRenewal::for_adoption(unheard, any_lease.term.heard_at))
     }
 
-    /// Whether the publisher needs a lease, and none vouches for it.
+    /// Whether the publisher needs a lease, and none covers it.
     pub(super) fn is_unheard(&self, publisher: &Publisher) -> bool {
         if let Some(since) = self.unleased_since.get(publisher) {
             return since.elapsed() >= Lease::DURATION;
@@ -239,9 +239,9 @@ impl Scorer {
         match delta {
             Delta::Status(status) if status.cursor.trust == Trust::Suspect => {
                 let listed = self.known(&status.publisher).listed(Medium::Gpu).clone();
-                self.doubted.insert(status.publisher.clone(), listed);
+                self.listed_at_loss.insert(status.publisher.clone(), listed);
             }
-            Delta::PublisherRemoved { publisher } => drop(self.doubted.remove(publisher)),
+            Delta::PublisherRemoved { publisher } => drop(self.listed_at_loss.remove(publisher)),
             Delta::LeaseRenewed { term, publishers } => {
                 let before = self.leases.remove(&term.ingestor);
                 let before = before.map(|(lease, _)| lease.publishers);

@@ -6,7 +6,7 @@
 use proto_model::Change;
 
 use super::{TranslateContext, Translator};
-use crate::findings::{Description, FindingKind};
+use crate::findings::{FindingText, FindingKind};
 use crate::translate::pending::PendingMessage;
 
 impl Translator {
@@ -25,7 +25,7 @@ impl Translator {
             return;
         }
 
-        self.report(FindingKind::Unreadable, context, || Description {
+        self.report(FindingKind::Unreadable, context, || FindingText {
             seen: "events of a hybrid or draft model, which are left out".to_owned(),
             expected: "events that older stores and scorers can read".to_owned(),
             advice: "remove ingest.older_readers when all processes are upgraded".to_owned(),

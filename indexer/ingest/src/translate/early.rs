@@ -1,4 +1,4 @@
-//! Copies that a new engine announces before its block size is known.
+//! Holds back offloaded blocks that a new engine announces before its block size is known.
 //!
 //! vLLM announces a fetched block on the CPU first, with neither tokens nor a size. An engine that
 //! replaces a drained one begins with such events. They wait here for its first GPU blocks.
@@ -6,24 +6,24 @@
 use proto_model::{EngineHash, Medium, MediumSet};
 
 use super::Translator;
-use super::hashed::{HashedEvent, StoreKind};
+use super::hashed::{HashedEvent, StoreEventAttributes};
 use crate::translate::pending::PendingMessage;
 
 /// The most hashes that wait on one medium.
 const HASHES_MAX: usize = 1 << 14;
 
 #[derive(Debug, Default)]
-pub(super) struct EarlyCopies {
+pub(super) struct EarlyOffloadedBlocks {
     /// The next message, while all before it were seen.
     next: u64,
     is_closed: bool,
     /// Media that have removed something.
     closed_media: MediumSet,
     hashes: [usize; Medium::ALL.len()],
-    stores: Vec<(StoreKind, Vec<EngineHash>)>,
+    stores: Vec<(StoreEventAttributes, Vec<EngineHash>)>,
 }
 
-impl EarlyCopies {
+impl EarlyOffloadedBlocks {
     /// Gives up at the first sign that a copy may be gone.
     pub(super) fn follow(&mut self, sequence: u64, events: &[HashedEvent]) {
         let clears_all =
@@ -55,7 +55,7 @@ impl EarlyCopies {
     }
 
     /// Keeps the copies if possible. Returns the outcome for the metric of events.
-    pub(super) fn keep(&mut self, kind: StoreKind, hashes: Vec<EngineHash>) -> &'static str {
+    pub(super) fn keep(&mut self, kind: StoreEventAttributes, hashes: Vec<EngineHash>) -> &'static str {
         let kept = &mut self.hashes[kind.medium as usize];
         let is_closed = self.is_closed || self.closed_media.contains(kind.medium);
         if is_closed || *kept + hashes.len() > HASHES_MAX {
@@ -70,7 +70,7 @@ impl EarlyCopies {
 
 impl Translator {
     /// Stores the waiting copies, before the first GPU blocks, which are of the kind `gpu`.
-    pub(super) fn store_early_copies(&mut self, gpu: &StoreKind, pending: &mut PendingMessage) {
+    pub(super) fn store_early_copies(&mut self, gpu: &StoreEventAttributes, pending: &mut PendingMessage) {
         self.early.is_closed = true;
         for (mut kind, hashes) in std::mem::take(&mut self.early.stores) {
             // Another group may yet turn out not to hold whole prefixes.

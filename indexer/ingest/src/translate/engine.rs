@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use proto_model::{KeySpace, Medium};
 
-use super::hashed::{HashedEvent, HashedMessage, StoreKind};
+use super::hashed::{HashedEvent, HashedMessage, StoreEventAttributes};
 use super::models::ModelRules;
 
 /// The most adapters that are kept per publisher. A full table is cleared.
@@ -79,13 +79,13 @@ fn names_gpu_kind(event: &HashedEvent) -> bool {
 /// Interns the key spaces of one publisher, so that its messages share them.
 #[derive(Debug, Default)]
 pub(super) struct KeySpaces {
-    known: Vec<(StoreKind, Arc<KeySpace>)>,
+    known: Vec<(StoreEventAttributes, Arc<KeySpace>)>,
 }
 
 impl KeySpaces {
     /// The key space of a store event. Every call must pass the same model.
-    pub(super) fn of(&mut self, model: &ModelRules, kind: &StoreKind) -> Arc<KeySpace> {
-        let same = |other: &StoreKind| {
+    pub(super) fn of(&mut self, model: &ModelRules, kind: &StoreEventAttributes) -> Arc<KeySpace> {
+        let same = |other: &StoreEventAttributes| {
             other.block_size == kind.block_size
                 && other.extras == kind.extras
                 && other.lora_id == kind.lora_id

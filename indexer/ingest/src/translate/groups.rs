@@ -6,8 +6,8 @@
 
 use proto_model::{Extras, GroupNeeds};
 
-use super::hashed::{EventGroup, StoreKind};
-use crate::decode::SpecKind;
+use super::hashed::{EventGroup, StoreEventAttributes};
+use crate::decode::CacheSpecKind;
 
 /// The most groups that are kept per publisher. No model has more.
 const GROUPS: usize = 64;
@@ -17,7 +17,7 @@ const GROUPS: usize = 64;
 const CHUNK_TOKENS: u32 = 8192;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Coverage {
+enum PrefixCoverage {
     /// Holds every block of a prefix, as its kind says.
     Complete,
     /// Keeps only a window, or state other than attention.
@@ -28,7 +28,7 @@ enum Coverage {
 
 /// What to do with an event of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum GroupUse {
+pub(super) enum GroupEventAction {
     /// Index its blocks.
     Index,
     /// The group need not hold every block: record its blocks as markers only.
@@ -49,26 +49,26 @@ struct GroupFormat {
 
 /// The groups of one publisher.
 #[derive(Debug, Default)]
-pub(super) struct Groups {
-    known: Vec<(u16, Coverage)>,
+pub(super) struct GroupClassifier {
+    known: Vec<(u16, PrefixCoverage)>,
     formats: Vec<GroupFormat>,
     /// Whether the engine's first message was seen. If not, another ingestor may have indexed
     /// blocks of incomplete groups.
     since_start: bool,
 }
 
-impl Groups {
+impl GroupClassifier {
     /// Classifies the group of a store event by its kind. Without a kind, `complete` decides:
     /// whether hashes and tokens agree in number. Only prefix-complete groups agree every time.
-    pub(super) fn stored(&mut self, group: &EventGroup, complete: bool) -> GroupUse {
+    pub(super) fn stored(&mut self, group: &EventGroup, complete: bool) -> GroupEventAction {
         let index = self.index(group.number);
         let before = index.map(|index| self.known[index].1);
         let now = match (&group.kind, before) {
-            (Some(kind), _) if kind.is_prefix_complete() => Coverage::Complete,
-            (Some(kind), _) => Coverage::Incomplete(needs(kind, group.window)),
-            (None, Some(known @ (Coverage::Complete | Coverage::Incomplete(_)))) => known,
-            (None, _) if complete => Coverage::AssumedComplete,
-            (None, _) => Coverage::Incomplete(GroupNeeds::Unknown),
+            (Some(kind), _) if kind.is_prefix_complete() => PrefixCoverage::Complete,
+            (Some(kind), _) => PrefixCoverage::Incomplete(needs(kind, group.window)),
+            (None, Some(known @ (PrefixCoverage::Complete | PrefixCoverage::Incomplete(_)))) => known,
+            (None, _) if complete => PrefixCoverage::AssumedComplete,
+            (None, _) => PrefixCoverage::Incomplete(GroupNeeds::Unknown),
         };
 
         if let Some(index) = index {
@@ -78,17 +78,17 @@ impl Groups {
         }
 
         match (before, now) {
-            (_, Coverage::Complete | Coverage::AssumedComplete) => GroupUse::Index,
-            (Some(Coverage::Complete | Coverage::AssumedComplete), Coverage::Incomplete(needs)) => {
-                GroupUse::Exclude(needs)
+            (_, PrefixCoverage::Complete | PrefixCoverage::AssumedComplete) => GroupEventAction::Index,
+            (Some(PrefixCoverage::Complete | PrefixCoverage::AssumedComplete), PrefixCoverage::Incomplete(needs)) => {
+                GroupEventAction::Exclude(needs)
             }
-            (None, Coverage::Incomplete(needs)) if !self.since_start => GroupUse::Exclude(needs),
-            (_, Coverage::Incomplete(needs)) => GroupUse::Mark(needs),
+            (None, PrefixCoverage::Incomplete(needs)) if !self.since_start => GroupEventAction::Exclude(needs),
+            (_, PrefixCoverage::Incomplete(needs)) => GroupEventAction::Mark(needs),
         }
     }
 
     /// Records the format of a store with this many blocks. A tail does not change its group's size.
-    pub(super) fn note_format(&mut self, kind: &StoreKind, blocks: usize) {
+    pub(super) fn note_format(&mut self, kind: &StoreEventAttributes, blocks: usize) {
         let mut seen = GroupFormat {
             number: kind.group.number,
             block_size: kind.block_size,
@@ -142,7 +142,7 @@ impl Groups {
     /// Whether the index may have blocks or markers of the group, so that its removals matter.
     pub(super) fn has_kept(&self, group: u16) -> bool {
         let known = self.index(group).map(|index| self.known[index].1);
-        known != Some(Coverage::Incomplete(GroupNeeds::Unknown))
+        known != Some(PrefixCoverage::Incomplete(GroupNeeds::Unknown))
     }
 
     fn index(&self, group: u16) -> Option<usize> {
@@ -151,13 +151,13 @@ impl Groups {
 }
 
 /// What the engine needs of a group that does not hold every block.
-fn needs(kind: &SpecKind, window: Option<u32>) -> GroupNeeds {
+fn needs(kind: &CacheSpecKind, window: Option<u32>) -> GroupNeeds {
     match (kind, window) {
-        (SpecKind::Mamba, _) => GroupNeeds::State,
-        (SpecKind::SlidingWindow | SpecKind::SlidingWindowMla, Some(tokens)) => {
+        (CacheSpecKind::Mamba, _) => GroupNeeds::State,
+        (CacheSpecKind::SlidingWindow | CacheSpecKind::SlidingWindowMla, Some(tokens)) => {
             GroupNeeds::Window(tokens)
         }
-        (SpecKind::ChunkedLocalAttention, _) => GroupNeeds::Chunk(CHUNK_TOKENS),
+        (CacheSpecKind::ChunkedLocalAttention, _) => GroupNeeds::Chunk(CHUNK_TOKENS),
         _ => GroupNeeds::Unknown,
     }
 }
@@ -166,7 +166,7 @@ fn needs(kind: &SpecKind, window: Option<u32>) -> GroupNeeds {
 mod tests {
     use super::*;
 
-    fn group(number: u16, kind: Option<SpecKind>) -> EventGroup {
+    fn group(number: u16, kind: Option<CacheSpecKind>) -> EventGroup {
         EventGroup {
             number,
             kind,
@@ -176,23 +176,23 @@ mod tests {
 
     #[test]
     fn cache_group_use_follows_its_attention_kind() {
-        let mut groups = Groups {
+        let mut groups = GroupClassifier {
             since_start: true,
-            ..Groups::default()
+            ..GroupClassifier::default()
         };
         let mut stored = |number, kind| groups.stored(&group(number, kind), true);
 
-        assert_eq!(stored(0, Some(SpecKind::FullAttention)), GroupUse::Index);
-        let window = GroupUse::Mark(GroupNeeds::Window(64));
-        assert_eq!(stored(1, Some(SpecKind::SlidingWindow)), window);
+        assert_eq!(stored(0, Some(CacheSpecKind::FullAttention)), GroupEventAction::Index);
+        let window = GroupEventAction::Mark(GroupNeeds::Window(64));
+        assert_eq!(stored(1, Some(CacheSpecKind::SlidingWindow)), window);
         assert_eq!(stored(1, None), window);
         assert_eq!(
-            stored(2, Some(SpecKind::Mamba)),
-            GroupUse::Mark(GroupNeeds::State)
+            stored(2, Some(CacheSpecKind::Mamba)),
+            GroupEventAction::Mark(GroupNeeds::State)
         );
-        let other = SpecKind::CrossAttention;
-        assert_eq!(stored(3, Some(other)), GroupUse::Mark(GroupNeeds::Unknown));
-        assert_eq!(groups.stored(&group(0, None), false), GroupUse::Index);
+        let other = CacheSpecKind::CrossAttention;
+        assert_eq!(stored(3, Some(other)), GroupEventAction::Mark(GroupNeeds::Unknown));
+        assert_eq!(groups.stored(&group(0, None), false), GroupEventAction::Index);
 
         let removed: Vec<_> = (0..5).map(|number| groups.has_kept(number)).collect();
         assert_eq!(removed, [true, true, true, false, true]);
@@ -200,17 +200,17 @@ mod tests {
 
     #[test]
     fn cache_group_of_unknown_kind_stays_excluded() {
-        let (mut groups, unknown) = (Groups::default(), GroupNeeds::Unknown);
-        assert_eq!(groups.stored(&group(2, None), true), GroupUse::Index);
+        let (mut groups, unknown) = (GroupClassifier::default(), GroupNeeds::Unknown);
+        assert_eq!(groups.stored(&group(2, None), true), GroupEventAction::Index);
 
         assert_eq!(
             groups.stored(&group(2, None), false),
-            GroupUse::Exclude(unknown)
+            GroupEventAction::Exclude(unknown)
         );
 
         assert_eq!(
             groups.stored(&group(2, None), true),
-            GroupUse::Mark(unknown)
+            GroupEventAction::Mark(unknown)
         );
         assert!(!groups.has_kept(2));
     }

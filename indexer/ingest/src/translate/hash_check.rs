@@ -18,7 +18,8 @@ pub(super) enum HashVerdict {
     Match,
     /// The rules give this hash instead.
     Mismatch(EngineHash),
-    /// The parent's digest, the adapter, the block's media or the tokens after it are not known.
+    /// The parent's digest, the adapter, the block's multimodal items or the tokens after it are
+    /// not known.
     Unknown,
 }
 
@@ -93,7 +94,7 @@ impl HashCheck {
         for chunk in chunks {
             let hash = chunk.hash;
             // Without the right tokens after a block, neither its hash nor a later one is known.
-            // The engine has hashed the ids of media in their full width.
+            // The engine has hashed the ids of multimodal items in their full width.
             let mut tokens = chunk.tokens.iter().chain(chunk.lookahead);
             if chunk.lookahead.len() != hasher.lookahead_tokens()
                 || tokens.any(|token| *token >= FIRST_MEDIA_TOKEN)

@@ -12,13 +12,13 @@ const FIRST_BLOCKS_MAX: usize = 4096;
 /// The hash and the publisher of each first block without extra keys. Engines with the same
 /// settings give such a block the same hash.
 #[derive(Debug, Default)]
-pub(super) struct FirstBlocks {
+pub(super) struct FirstBlockHashes {
     seen: HashMap<(u64, LocalHash), (EngineHash, Arc<Publisher>)>,
 }
 
 /// Another publisher's hash of the same block.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum OtherHash {
+pub(super) enum HashComparison {
     Same,
     Different {
         publisher: Arc<Publisher>,
@@ -26,7 +26,7 @@ pub(super) enum OtherHash {
     },
 }
 
-impl FirstBlocks {
+impl FirstBlockHashes {
     pub(super) fn forget(&mut self, publisher: &Publisher) {
         self.seen.retain(|_, (_, owner)| **owner != *publisher);
     }
@@ -39,7 +39,7 @@ impl FirstBlocks {
         local: LocalHash,
         hash: EngineHash,
         publisher: &Arc<Publisher>,
-    ) -> Option<OtherHash> {
+    ) -> Option<HashComparison> {
         if self.seen.len() >= FIRST_BLOCKS_MAX {
             self.seen.clear();
         }
@@ -49,9 +49,9 @@ impl FirstBlocks {
             .insert((scope, local), (hash, Arc::clone(publisher)));
         let (other, owner) = before.filter(|(_, owner)| owner != publisher)?;
         if other == hash {
-            return Some(OtherHash::Same);
+            return Some(HashComparison::Same);
         }
-        Some(OtherHash::Different {
+        Some(HashComparison::Different {
             publisher: owner,
             hash: other,
         })
@@ -66,12 +66,12 @@ const NUMBERED_SEEDS: u32 = 256;
 
 /// Tries the known algorithms with the usual seeds.
 #[derive(Debug, Default)]
-pub(crate) struct SettingsProbe {
+pub(crate) struct HashSettingsProbe {
     hashers: OnceLock<Vec<EngineHasher>>,
     configured: Vec<HashRules>,
 }
 
-impl SettingsProbe {
+impl HashSettingsProbe {
     /// The seeds of `configured` are also tried with every algorithm.
     pub(crate) fn new(configured: Vec<HashRules>) -> Self {
         Self {
@@ -155,15 +155,15 @@ mod tests {
             })
         };
         let (a, b) = (publisher("a"), publisher("b"));
-        let mut blocks = FirstBlocks::default();
+        let mut blocks = FirstBlockHashes::default();
         let mut note = |hash, publisher| blocks.note(1, LocalHash(7), EngineHash(hash), publisher);
 
         assert_eq!(note(10, &a), None);
-        assert_eq!(note(10, &b), Some(OtherHash::Same));
+        assert_eq!(note(10, &b), Some(HashComparison::Same));
         assert_eq!(note(11, &b), None, "a restart may change the seed");
 
         let (publisher, hash) = (Arc::clone(&b), EngineHash(11));
-        let different = OtherHash::Different { publisher, hash };
+        let different = HashComparison::Different { publisher, hash };
         assert_eq!(note(10, &a), Some(different));
     }
 }

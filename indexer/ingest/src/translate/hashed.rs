@@ -16,8 +16,8 @@ use proto_model::{
 
 use super::lmcache;
 use crate::decode::{
-    BatchError, BlockRemoved, BlockStored, Chunk, EventError, ExtraKeys, Limits, Spare, SpecKind,
-    Visit, decode_batch, payload_time,
+    BatchError, BlockRemoved, BlockStored, BlockWithTokens, EventError, ExtraKeys, DecodeLimits, ScratchBuffers, CacheSpecKind,
+    DecodedItem, decode_batch, payload_time,
 };
 
 /// A numbered message, read as far as possible.
@@ -56,7 +56,7 @@ pub(crate) struct HashedMessage {
 /// One event, or several that were joined; `events` says how many.
 #[derive(Debug)]
 pub(crate) enum HashedEvent {
-    Stored(HashedStore),
+    Stored(HashedStoreEvent),
     Removed {
         medium: Medium,
         group: EventGroup,
@@ -69,8 +69,8 @@ pub(crate) enum HashedEvent {
 }
 
 #[derive(Debug)]
-pub(crate) struct HashedStore {
-    pub(crate) kind: StoreKind,
+pub(crate) struct HashedStoreEvent {
+    pub(crate) kind: StoreEventAttributes,
     pub(crate) blocks: StoredBlocks,
     /// The block before the first.
     pub(crate) parent: Option<EngineHash>,
@@ -83,7 +83,7 @@ pub(crate) struct HashedStore {
 
 /// What stores must have in common to be joined.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct StoreKind {
+pub(crate) struct StoreEventAttributes {
     pub(crate) medium: Medium,
     pub(crate) group: EventGroup,
     pub(crate) block_size: u32,
@@ -98,7 +98,7 @@ pub(crate) struct StoreKind {
 pub(crate) struct EventGroup {
     /// 0 where the engine names none.
     pub(crate) number: u16,
-    pub(crate) kind: Option<SpecKind>,
+    pub(crate) kind: Option<CacheSpecKind>,
     /// Tokens of its sliding window, where stores name it.
     pub(crate) window: Option<u32>,
 }
@@ -134,7 +134,7 @@ impl StoredBlocks {
 
 #[derive(Debug, Clone)]
 pub(crate) struct PayloadSettings {
-    pub(crate) limits: Limits,
+    pub(crate) limits: DecodeLimits,
     /// Whether to keep stores as they came, for the hash check. It changes with the models.
     pub(crate) keep_originals: Arc<AtomicBool>,
 }
@@ -147,7 +147,7 @@ pub(crate) struct PayloadReader {
 
 thread_local! {
     /// A thread's connections share these vectors, which therefore stay in the processor's cache.
-    static SPARE: RefCell<Spare> = RefCell::default();
+    static SPARE: RefCell<ScratchBuffers> = RefCell::default();
 }
 
 impl PayloadReader {
@@ -168,7 +168,7 @@ impl PayloadReader {
         } = &self.settings;
 
         let keep_originals = keep_originals.load(Ordering::Relaxed);
-        let visit = |visit: Visit<'_>| message.visit(visit, keep_originals);
+        let visit = |visit: DecodedItem<'_>| message.visit(visit, keep_originals);
         let decoded = SPARE.with_borrow_mut(|spare| decode_batch(payload, limits, spare, visit));
         let (timestamp, content) = match decoded {
             Ok(summary) => {
@@ -190,23 +190,23 @@ impl PayloadReader {
 }
 
 impl HashedMessage {
-    pub(crate) fn visit(&mut self, visit: Visit<'_>, keep_originals: bool) {
+    pub(crate) fn visit(&mut self, visit: DecodedItem<'_>, keep_originals: bool) {
         match visit {
             // Most messages join into one removal and one store.
-            Visit::Begin(_) => self.events = Vec::with_capacity(2),
-            Visit::Stored(event) if event.medium != Medium::Gpu => self.offloaded(event),
+            DecodedItem::Begin(_) => self.events = Vec::with_capacity(2),
+            DecodedItem::Stored(event) if event.medium != Medium::Gpu => self.offloaded(event),
             // llm-d's simulator gives a prompt's first block the parent 0.
-            Visit::Stored(event) if event.parent_block_hash == Some(EngineHash(0)) => {
+            DecodedItem::Stored(event) if event.parent_block_hash == Some(EngineHash(0)) => {
                 let first = BlockStored {
                     parent_block_hash: None,
                     ..event.clone()
                 };
                 self.stored(&first, keep_originals);
             }
-            Visit::Stored(event) => self.stored(event, keep_originals),
-            Visit::Removed(event) => self.removed(event, 1),
-            Visit::RemovedEach(event) => self.removed(event, event.block_hashes.len() as u64),
-            Visit::Cleared { medium } => self.events.push(HashedEvent::Cleared { medium }),
+            DecodedItem::Stored(event) => self.stored(event, keep_originals),
+            DecodedItem::Removed(event) => self.removed(event, 1),
+            DecodedItem::RemovedEach(event) => self.removed(event, event.block_hashes.len() as u64),
+            DecodedItem::Cleared { medium } => self.events.push(HashedEvent::Cleared { medium }),
         }
     }
 
@@ -247,7 +247,7 @@ impl HashedMessage {
 
     fn stored(&mut self, event: &BlockStored, keep_originals: bool) {
         self.by_sglang |= event.by_sglang;
-        let kind = StoreKind::of(event);
+        let kind = StoreEventAttributes::of(event);
 
         let mut first_tokens = Vec::new();
         let blocks = match event.chunks() {
@@ -275,7 +275,7 @@ impl HashedMessage {
 
         let is_sparse = event.medium == Medium::Gpu
             && matches!(&blocks, StoredBlocks::Incomplete(hashes) if !hashes.is_empty());
-        self.events.push(HashedEvent::Stored(HashedStore {
+        self.events.push(HashedEvent::Stored(HashedStoreEvent {
             kind,
             blocks,
             parent: event.parent_block_hash,
@@ -315,7 +315,7 @@ impl HashedMessage {
 
 /// Hashes each block's own tokens with everything else that it depends on but the adapter.
 pub(super) fn hash_blocks<'a>(
-    chunks: impl ExactSizeIterator<Item = Chunk<'a>>,
+    chunks: impl ExactSizeIterator<Item = BlockWithTokens<'a>>,
     lora_name: Option<&str>,
 ) -> impl ExactSizeIterator<Item = StoredBlock> {
     // A block and the tokens after it, where it depends on them.
@@ -336,7 +336,7 @@ pub(super) fn hash_blocks<'a>(
 }
 
 impl EventGroup {
-    fn new(number: Option<u16>, kind: Option<&SpecKind>, window: Option<u32>) -> Self {
+    fn new(number: Option<u16>, kind: Option<&CacheSpecKind>, window: Option<u32>) -> Self {
         Self {
             number: number.unwrap_or(0),
             kind: kind.cloned(),
@@ -345,7 +345,7 @@ impl EventGroup {
     }
 }
 
-impl StoreKind {
+impl StoreEventAttributes {
     fn of(event: &BlockStored) -> Self {
         let kind = event.spec_kind.as_ref();
         Self {

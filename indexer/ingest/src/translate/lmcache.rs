@@ -1,4 +1,4 @@
-//! Repairs the stores of LMCache 0.5.7 inside vLLM's process (`LMCacheConnectorV1`).
+//! Repairs the `BlockStored` events of LMCache 0.5.7 inside vLLM's process (`LMCacheConnectorV1`).
 //!
 //! An event has one chunk, and also the next chunk's first token if there is one. The first chunk of
 //! a store that continues a prompt names the parent 0. `LMCacheMPConnector` does neither.

@@ -1,8 +1,9 @@
-//! Translates the GPU's stores in groups that need not hold every block.
+//! Translates the GPU's `BlockStored` events of KV-cache groups that keep only some blocks, such as
+//! sliding windows and Mamba states. Such blocks get their own kind of index entry, *markers*.
 
 use proto_model::{CacheGroup, Change, Extras, GroupNeeds, GroupStore, Medium, Placement, Profile};
 
-use super::hashed::{HashedEvent, HashedStore, StoreKind, StoredBlocks};
+use super::hashed::{HashedEvent, HashedStoreEvent, StoreEventAttributes, StoredBlocks};
 use super::placement::SparseEvent;
 use super::{TranslateContext, Translator};
 use crate::translate::pending::PendingMessage;
@@ -11,7 +12,7 @@ impl Translator {
     /// If the engine's needs are unknown, the change has no markers and only announces the group.
     pub(super) fn translate_markers(
         &mut self,
-        store: HashedStore,
+        store: HashedStoreEvent,
         needs: GroupNeeds,
         pending: &mut PendingMessage,
         context: &TranslateContext,
@@ -20,7 +21,7 @@ impl Translator {
             number: store.kind.group.number,
             needs,
         };
-        let mut kind = StoreKind {
+        let mut kind = StoreEventAttributes {
             extras: Extras::Group(group),
             lora_name: None,
             lora_id: None,
@@ -59,7 +60,7 @@ impl Translator {
     /// The store as runs of adjacent blocks. There are none if hashes suffice, or are all there is.
     fn runs_with_content(
         &mut self,
-        store: &HashedStore,
+        store: &HashedStoreEvent,
         group: CacheGroup,
         pending: &mut PendingMessage,
     ) -> Vec<GroupStore> {
@@ -108,9 +109,9 @@ pub(super) fn move_behind_blocks(events: &mut [HashedEvent]) {
     };
     for part in events.split_mut(clears_gpu) {
         part.sort_by_key(|event| match event {
-            HashedEvent::Stored(HashedStore {
+            HashedEvent::Stored(HashedStoreEvent {
                 kind:
-                    StoreKind {
+                    StoreEventAttributes {
                         medium: Medium::Gpu,
                         group,
                         ..
@@ -137,7 +138,7 @@ enum EventOrder {
 }
 
 fn group_with_markers(event: &HashedEvent) -> Option<u16> {
-    let HashedEvent::Stored(HashedStore { kind, .. }) = event else {
+    let HashedEvent::Stored(HashedStoreEvent { kind, .. }) = event else {
         return None;
     };
     let is_sparse = !kind.group.kind.as_ref()?.is_prefix_complete();

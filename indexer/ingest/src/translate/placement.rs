@@ -15,7 +15,7 @@ use std::ops::Range;
 use proto_model::{Change, EngineHash, GroupStore, LocalHash, Medium, Placement, StoredBlock};
 
 use super::hashed::hash_blocks;
-use crate::decode::{BlockStored, Chunk, ExtraKeys};
+use crate::decode::{BlockStored, BlockWithTokens, ExtraKeys};
 use crate::translate::pending::PendingMessage;
 
 /// The store of full attention is sought among so many of the message's last changes.
@@ -33,13 +33,13 @@ pub(super) struct SparseEvent<'a> {
 
 /// The blocks of full attention for the same range.
 #[derive(Clone, Copy)]
-struct FullStore<'a> {
+struct FullAttentionBlocks<'a> {
     size: usize,
     blocks: &'a [StoredBlock],
 }
 
 /// Kept blocks that are adjacent.
-struct KeptRun {
+struct AdjacentKeptBlocks {
     /// Indexes into the event's hashes.
     hashes: Range<usize>,
     /// The number of blocks in the range before the run.
@@ -63,7 +63,7 @@ impl<'a> SparseEvent<'a> {
         let Some(runs) = self.kept_runs(&indexes, full) else {
             return vec![self.unplaced(hashes, empty)];
         };
-        let store_of = |run: &KeptRun| {
+        let store_of = |run: &AdjacentKeptBlocks| {
             let placed = self.placed(run, full, empty);
             placed.unwrap_or_else(|| self.unplaced(&hashes[run.hashes.clone()], empty))
         };
@@ -75,7 +75,7 @@ impl<'a> SparseEvent<'a> {
         &self,
         indexes: &HashMap<EngineHash, usize>,
         pending: &'p PendingMessage,
-    ) -> Option<FullStore<'p>> {
+    ) -> Option<FullAttentionBlocks<'p>> {
         let mut best = None;
         let mut best_rank = (1, 0);
         for change in pending.message.changes.iter().rev().take(SEARCHED_CHANGES) {
@@ -94,7 +94,7 @@ impl<'a> SparseEvent<'a> {
                 let rank = (shared.count(), blocks.len());
                 if rank > best_rank {
                     let size = pending.spaces.get(usize::from(*space))?.block_size as usize;
-                    best = Some(FullStore { size, blocks });
+                    best = Some(FullAttentionBlocks { size, blocks });
                     best_rank = rank;
                 }
             }
@@ -106,8 +106,8 @@ impl<'a> SparseEvent<'a> {
     fn kept_runs(
         &self,
         indexes: &HashMap<EngineHash, usize>,
-        full: Option<FullStore<'_>>,
-    ) -> Option<Vec<KeptRun>> {
+        full: Option<FullAttentionBlocks<'_>>,
+    ) -> Option<Vec<AdjacentKeptBlocks>> {
         // Pairs of how many hashes and how many blocks of the range lie before a position.
         let mut ends = Vec::new();
         if let Some(full) = full {
@@ -119,7 +119,7 @@ impl<'a> SparseEvent<'a> {
         }
         ends.push((self.event.block_hashes.len(), self.span));
 
-        let mut runs: Vec<KeptRun> = Vec::new();
+        let mut runs: Vec<AdjacentKeptBlocks> = Vec::new();
         let mut hashes_before = 0;
         let mut blocks_before = 0;
         for (hashes, blocks) in ends {
@@ -128,7 +128,7 @@ impl<'a> SparseEvent<'a> {
             match runs.last_mut() {
                 _ if kept == 0 => {}
                 Some(last) if skipped == 0 => last.hashes.end = hashes,
-                _ => runs.push(KeptRun {
+                _ => runs.push(AdjacentKeptBlocks {
                     hashes: hashes_before..hashes,
                     start: blocks - kept,
                 }),
@@ -141,8 +141,8 @@ impl<'a> SparseEvent<'a> {
 
     fn placed(
         &self,
-        run: &KeptRun,
-        full: Option<FullStore<'_>>,
+        run: &AdjacentKeptBlocks,
+        full: Option<FullAttentionBlocks<'_>>,
         empty: &GroupStore,
     ) -> Option<GroupStore> {
         let (first, parent) = match full {
@@ -176,7 +176,7 @@ impl<'a> SparseEvent<'a> {
     fn anchor_before(
         &self,
         start: usize,
-        full: FullStore<'_>,
+        full: FullAttentionBlocks<'_>,
     ) -> Option<(usize, Option<EngineHash>)> {
         let position = (start.saturating_sub(SKIPPED_MAX)..=start)
             .rfind(|position| (position * self.size).is_multiple_of(full.size))?;
@@ -211,7 +211,7 @@ impl<'a> SparseEvent<'a> {
         Some(LocalHash::of(tokens, &[]))
     }
 
-    fn chunk(&self, index: usize, position: usize) -> Option<Chunk<'a>> {
+    fn chunk(&self, index: usize, position: usize) -> Option<BlockWithTokens<'a>> {
         let event = self.event;
         let ahead = usize::from(event.lookahead_tokens);
         let extras = match &event.extra_keys {
@@ -219,7 +219,7 @@ impl<'a> SparseEvent<'a> {
             ExtraKeys::NotPublished => None,
         };
 
-        Some(Chunk {
+        Some(BlockWithTokens {
             hash: *event.block_hashes.get(index)?,
             tokens: event.token_ids.chunks_exact(self.size).nth(position)?,
             extras: extras.map_or(&[], Vec::as_slice),

@@ -6,10 +6,10 @@ use proto_model::{
 };
 
 use super::hash_check::{HashCheck, HashVerdict};
-use super::hash_settings::OtherHash;
+use super::hash_settings::HashComparison;
 use super::{TranslateContext, Translator};
-use crate::decode::{BlockStored, Chunk, ExtraKeys};
-use crate::findings::{Description, FindingKind};
+use crate::decode::{BlockStored, BlockWithTokens, ExtraKeys};
+use crate::findings::{FindingText, FindingKind};
 
 impl Translator {
     pub(super) fn report_unreadable(
@@ -18,7 +18,7 @@ impl Translator {
         context: &TranslateContext,
     ) {
         self.unreadable += 1;
-        self.report(FindingKind::Unreadable, context, || Description {
+        self.report(FindingKind::Unreadable, context, || FindingText {
             seen: problem.to_string(),
             expected: "a msgpack batch of KV events".to_owned(),
             advice: "send nothing else to this port (vLLM's encoder-cache events need one of \
@@ -28,7 +28,7 @@ impl Translator {
     }
 
     pub(super) fn report_too_old(&self, context: &TranslateContext) {
-        self.report(FindingKind::EngineTooOld, context, || Description {
+        self.report(FindingKind::EngineTooOld, context, || FindingText {
             seen: "blocks named by their own tokens alone, as by SGLang 0.5.5 and older".to_owned(),
             expected: "hashes that cover the whole prefix".to_owned(),
             advice:
@@ -41,7 +41,7 @@ impl Translator {
     pub(super) fn report_early_expiry(&self, was_short: bool, context: &TranslateContext) {
         let kind = FindingKind::ExpiredEarly;
         match self.offloaded.exceeded_share() {
-            Some((medium, share)) => self.report(kind, context, || Description {
+            Some((medium, share)) => self.report(kind, context, || FindingText {
                 seen: format!(
                     "more than {share} blocks on {medium} and no removal; the oldest are left out"
                 ),
@@ -58,7 +58,7 @@ impl Translator {
         let Some(expected) = self.model.block_size.filter(|expected| *expected != seen) else {
             return;
         };
-        self.report(FindingKind::BlockSize, context, || Description {
+        self.report(FindingKind::BlockSize, context, || FindingText {
             seen: format!("blocks of {seen} tokens"),
             expected: format!("blocks of {expected} tokens, as configured"),
             advice: format!(
@@ -153,7 +153,7 @@ impl Translator {
             return;
         }
 
-        self.report(FindingKind::OtherHashes, context, || Description {
+        self.report(FindingKind::OtherHashes, context, || FindingText {
             seen: "block hashes that the model's settings do not give, so tokens find no block"
                 .to_owned(),
             expected: "hashes that the profile engine can reproduce".to_owned(),
@@ -168,7 +168,7 @@ impl Translator {
     fn has_other_settings(
         &self,
         event: &BlockStored,
-        chunk: Chunk<'_>,
+        chunk: BlockWithTokens<'_>,
         context: &TranslateContext,
     ) -> bool {
         let is_first =
@@ -190,7 +190,7 @@ impl Translator {
     fn report_mismatch(
         &self,
         event: &BlockStored,
-        chunk: Chunk<'_>,
+        chunk: BlockWithTokens<'_>,
         expected: EngineHash,
         context: &TranslateContext,
     ) {
@@ -198,7 +198,7 @@ impl Translator {
             self.report_other_hashes(context);
         }
 
-        let Chunk { hash, tokens, .. } = chunk;
+        let BlockWithTokens { hash, tokens, .. } = chunk;
         let rules = self.model.hasher.as_ref().map(|hasher| hasher.rules());
 
         self.report(FindingKind::HashMismatch, context, || {
@@ -227,7 +227,7 @@ impl Translator {
                     .to_owned()
             };
 
-            Description {
+            FindingText {
                 seen: format!("block hash {:#018x} of {} tokens", hash.0, tokens.len()),
                 expected: format!("{:#018x} from {configured}", expected.0),
                 advice,
@@ -247,7 +247,7 @@ impl Translator {
         }
 
         self.report_other_hashes(context);
-        self.report(FindingKind::HashMismatch, context, || Description {
+        self.report(FindingKind::HashMismatch, context, || FindingText {
             seen: format!("block hashes that cover {seen} tokens after the block"),
             expected: format!("{expected}, as configured"),
             advice: format!("set engine.lookahead_tokens to {seen} for the model"),
@@ -269,7 +269,7 @@ impl Translator {
 
         let (publisher, other) = match other {
             None => return,
-            Some(OtherHash::Same) => {
+            Some(HashComparison::Same) => {
                 if std::mem::take(&mut self.hashes_differ) {
                     context
                         .findings
@@ -277,7 +277,7 @@ impl Translator {
                 }
                 return;
             }
-            Some(OtherHash::Different { publisher, hash }) => (publisher, hash),
+            Some(HashComparison::Different { publisher, hash }) => (publisher, hash),
         };
 
         self.hashes_differ = true;
@@ -291,7 +291,7 @@ impl Translator {
                 Profile::Engine => "lookups miss one of them",
                 Profile::Content => "profile content does not depend on it",
             };
-            Description {
+            FindingText {
                 seen: format!("block hash {:#018x} for a first block", hash.0),
                 expected: format!("{:#018x}, as {publisher} names it", other.0),
                 advice: format!(
@@ -308,7 +308,7 @@ impl Translator {
         &self,
         kind: FindingKind,
         context: &TranslateContext,
-        describe: impl FnOnce() -> Description,
+        describe: impl FnOnce() -> FindingText,
     ) {
         context.findings.add(kind, &self.subject, describe);
     }

@@ -5,7 +5,7 @@ use super::hashed::HashedMessage;
 use super::models::Models;
 use super::*;
 use crate::ModelSettings;
-use crate::decode::{BlockRemoved, BlockStored, ExtraKeys, SpecKind, Visit};
+use crate::decode::{BlockRemoved, BlockStored, ExtraKeys, CacheSpecKind, DecodedItem};
 use crate::settings::MediumLifetimes;
 
 mod early;
@@ -16,10 +16,10 @@ mod placement;
 mod tiers;
 
 fn context() -> TranslateContext {
-    context_with(SettingsProbe::default())
+    context_with(HashSettingsProbe::default())
 }
 
-fn context_with(probe: SettingsProbe) -> TranslateContext {
+fn context_with(probe: HashSettingsProbe) -> TranslateContext {
     let metrics = IngestMetrics::register(&mut Registry::default());
     let findings = Findings::new(10, metrics.findings.clone());
     let offloaded = OffloadedLimits::new(MediumLifetimes::default(), 1 << 20);
@@ -60,7 +60,7 @@ fn run(
     translator: &mut Translator,
     context: &TranslateContext,
     sequence: u64,
-    events: &[Visit<'_>],
+    events: &[DecodedItem<'_>],
 ) -> PendingMessage {
     let mut message = HashedMessage::default();
     for event in events {
@@ -80,7 +80,7 @@ fn one(
     context: &TranslateContext,
     event: BlockStored,
 ) -> PendingMessage {
-    run(translator, context, 3, &[Visit::Stored(&event)])
+    run(translator, context, 3, &[DecodedItem::Stored(&event)])
 }
 
 /// One that has seen an engine's first message.
@@ -167,7 +167,7 @@ fn older_readers_get_no_key_space_that_they_cannot_read() {
     let mut translator = translator_from_start(&context);
     let (mut draft, mut hybrid) = (stored(&[1], 4), stored(&[1], 4));
     (draft.lookahead_tokens, draft.lookahead_token_ids) = (1, vec![4]);
-    (hybrid.group_idx, hybrid.spec_kind) = (Some(1), Some(SpecKind::Mamba));
+    (hybrid.group_idx, hybrid.spec_kind) = (Some(1), Some(CacheSpecKind::Mamba));
 
     for event in [draft, hybrid] {
         let entry = one(&mut translator, &context, event);
@@ -230,7 +230,7 @@ fn reports_reuse_replaces_a_block_instead_of_adding_a_copy() {
 
     let state = BlockStored {
         group_idx: Some(1),
-        spec_kind: Some(SpecKind::Mamba),
+        spec_kind: Some(CacheSpecKind::Mamba),
         ..stored(&[2], 8)
     };
     let entry = one(&mut translator, &context, state);
@@ -277,7 +277,7 @@ fn adapter_id_with_new_name_signals_another_engine() {
             &mut translator,
             &context,
             sequence,
-            &[Visit::Stored(&event)],
+            &[DecodedItem::Stored(&event)],
         )
         .other_engine
     };
@@ -361,7 +361,7 @@ fn other_cache_groups_are_stored_by_hash_in_their_own_space() {
     };
     let windowed = BlockStored {
         group_idx: Some(1),
-        spec_kind: Some(SpecKind::SlidingWindow),
+        spec_kind: Some(CacheSpecKind::SlidingWindow),
         sliding_window: Some(64),
         ..stored(&[1], 8)
     };
@@ -393,7 +393,7 @@ fn other_cache_groups_are_stored_by_hash_in_their_own_space() {
             group_idx: Some(group),
             spec_kind: None,
         };
-        let entry = run(&mut translator, &context, 3, &[Visit::Removed(&event)]);
+        let entry = run(&mut translator, &context, 3, &[DecodedItem::Removed(&event)]);
         entry.message.changes.len()
     };
     assert_eq!((removed(1), removed(2)), (1, 0));
@@ -407,7 +407,7 @@ fn other_cache_groups_are_stored_by_hash_in_their_own_space() {
 
 #[test]
 fn full_clear_covers_gpu_for_vllm_and_all_tiers_for_sglang() {
-    let clear = [Visit::Cleared { medium: None }];
+    let clear = [DecodedItem::Cleared { medium: None }];
 
     let mut vllm = translator("e", ModelSettings::new("m"));
     let entry = run(&mut vllm, &context(), 3, &clear);

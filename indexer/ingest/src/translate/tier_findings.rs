@@ -1,9 +1,9 @@
 //! Findings about events of an offload tier that are left out.
 
-use super::hashed::StoreKind;
+use super::hashed::StoreEventAttributes;
 use super::{TranslateContext, Translator};
-use crate::decode::{EventError, TierEvent};
-use crate::findings::{Description, FindingKind};
+use crate::decode::{EventError, InvalidTierEvent};
+use crate::findings::{FindingText, FindingKind};
 
 const REPORT: &str = "report the connector and its version, or set models[].gpu_only";
 
@@ -22,7 +22,7 @@ pub(super) enum TierProblem {
 impl Translator {
     pub(super) fn report_odd_store(
         &self,
-        kind: &StoreKind,
+        kind: &StoreEventAttributes,
         problem: TierProblem,
         context: &TranslateContext,
     ) {
@@ -32,7 +32,7 @@ impl Translator {
     pub(super) fn report_invalid_event(
         &self,
         error: &EventError,
-        tier: TierEvent,
+        tier: InvalidTierEvent,
         context: &TranslateContext,
     ) {
         self.report(FindingKind::OddTier, context, || {
@@ -53,7 +53,7 @@ impl Translator {
 }
 
 impl TierProblem {
-    fn describe(self, kind: &StoreKind) -> Description {
+    fn describe(self, kind: &StoreEventAttributes) -> FindingText {
         let size = kind.block_size;
         let group = kind.group.number;
 
@@ -99,8 +99,8 @@ impl TierProblem {
     }
 }
 
-fn description(seen: String, expected: &str, advice: &str) -> Description {
-    Description {
+fn description(seen: String, expected: &str, advice: &str) -> FindingText {
+    FindingText {
         seen,
         expected: expected.to_owned(),
         advice: format!("{advice}. These events are left out, and other tiers are not affected"),

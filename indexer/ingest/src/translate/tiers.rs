@@ -1,4 +1,4 @@
-//! Translates the stores of offload tiers.
+//! Translates the `BlockStored` events of KV offloading tiers, such as CPU memory and disk.
 //!
 //! Groups, block sizes, adapters and hash settings are learned from the GPU's events alone. A tier's
 //! event is read in that light, or it is left out with a finding. It never lowers the trust.
@@ -11,7 +11,7 @@
 
 use proto_model::{Change, EngineHash, Extras, GroupNeeds, Medium, MediumSet, Profile};
 
-use super::hashed::{HashedMessage, HashedStore, StoreKind, StoredBlocks};
+use super::hashed::{HashedMessage, HashedStoreEvent, StoreEventAttributes, StoredBlocks};
 use super::lmcache::UNNAMED_PARENT;
 use super::tier_findings::TierProblem;
 use super::{TranslateContext, Translator};
@@ -29,7 +29,7 @@ const UNKNOWN_MEDIUM_MESSAGES: u64 = 8;
 
 /// What one publisher's offload tiers have shown of themselves.
 #[derive(Debug, Default)]
-pub(super) struct Tiers {
+pub(super) struct ObservedOffloadTiers {
     chunk_sizes: [Vec<u32>; Medium::ALL.len()],
     /// Media whose hashes are not the GPU's, whatever their block size is.
     own_hashes: MediumSet,
@@ -39,7 +39,7 @@ pub(super) struct Tiers {
 /// The outcome for the metric of events, or why the event is left out.
 type Translated = Result<&'static str, TierProblem>;
 
-impl Tiers {
+impl ObservedOffloadTiers {
     pub(super) fn follow(&mut self, sequence: u64, message: &HashedMessage) {
         if sequence == 0 {
             *self = Self::default();
@@ -51,7 +51,7 @@ impl Tiers {
     /// so a lone chunk of a new size counts only if that size is round and the largest so far.
     fn are_whole(
         &mut self,
-        kind: &StoreKind,
+        kind: &StoreEventAttributes,
         chunks: usize,
         gpu_size: Option<u32>,
     ) -> Result<bool, TierProblem> {
@@ -89,7 +89,7 @@ impl Tiers {
 impl Translator {
     pub(super) fn translate_offloaded(
         &mut self,
-        store: HashedStore,
+        store: HashedStoreEvent,
         pending: &mut PendingMessage,
         context: &TranslateContext,
     ) {
@@ -154,7 +154,7 @@ impl Translator {
     /// Stores blocks of a group that the GPU keeps with this block size and these extras.
     fn store_beside_gpu(
         &mut self,
-        store: HashedStore,
+        store: HashedStoreEvent,
         block_size: u32,
         extras: Extras,
         pending: &mut PendingMessage,
@@ -163,7 +163,7 @@ impl Translator {
         let has_gpu_hashes =
             kind.block_size == block_size && !self.tiers.own_hashes.contains(kind.medium);
         let has_no_tokens = matches!(store.blocks, StoredBlocks::ByHash(_));
-        let mut copy = StoreKind {
+        let mut copy = StoreEventAttributes {
             block_size,
             extras,
             ..kind.clone()
@@ -199,7 +199,7 @@ impl Translator {
     }
 
     /// Stores blocks of a group that no GPU event has shown. Only the first group surely exists.
-    fn store_before_gpu(&mut self, store: HashedStore, pending: &mut PendingMessage) -> Translated {
+    fn store_before_gpu(&mut self, store: HashedStoreEvent, pending: &mut PendingMessage) -> Translated {
         if self.gpu_group(0).is_some() {
             return Err(TierProblem::UnknownGroup);
         }
@@ -210,17 +210,17 @@ impl Translator {
         match (store.blocks, self.model.block_size) {
             (StoredBlocks::ByHash(hashes), _) => self.store_unsized(store.kind, hashes, pending),
             (blocks, Some(size)) if store.kind.extras == Extras::Hidden => {
-                let store = HashedStore { blocks, ..store };
+                let store = HashedStoreEvent { blocks, ..store };
                 self.store_beside_gpu(store, size, Extras::default(), pending)
             }
-            (blocks, size) => self.store_by_tokens(HashedStore { blocks, ..store }, size, pending),
+            (blocks, size) => self.store_by_tokens(HashedStoreEvent { blocks, ..store }, size, pending),
         }
     }
 
     /// Stores copies by hash while the GPU's block size is unknown.
     fn store_unsized(
         &mut self,
-        mut kind: StoreKind,
+        mut kind: StoreEventAttributes,
         hashes: Vec<EngineHash>,
         pending: &mut PendingMessage,
     ) -> Translated {
@@ -243,7 +243,7 @@ impl Translator {
 
     fn store_by_tokens(
         &mut self,
-        store: HashedStore,
+        store: HashedStoreEvent,
         gpu_size: Option<u32>,
         pending: &mut PendingMessage,
     ) -> Translated {
@@ -272,7 +272,7 @@ impl Translator {
 }
 
 /// Whether the event says that its group need not hold every block.
-fn is_sparse(kind: &StoreKind) -> bool {
+fn is_sparse(kind: &StoreEventAttributes) -> bool {
     let named = kind.group.kind.as_ref();
     named.is_some_and(|named| !named.is_prefix_complete())
 }

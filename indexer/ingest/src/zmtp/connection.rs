@@ -14,8 +14,8 @@ use super::handshake::{
     GREETING_BYTES, SocketType, check_greeting, check_greeting_start, check_ready, has_heartbeats,
     opening,
 };
-use super::heartbeat::{Beat, Dialler, Heartbeat, Incoming, PING, PONG};
-use super::{Budget, Decoder, Frames, Item, MessageLimits, Reservation, ZmtpError};
+use super::heartbeat::{HeartbeatAction, ConnectingSide, Heartbeat, MessageOrHeartbeat, PING, PONG};
+use super::{SharedMemoryBudget, Decoder, Frames, Item, MessageLimits, Reservation, ZmtpError};
 use crate::network::Socket;
 
 /// Bytes of one read; large enough that a burst costs few calls.
@@ -35,7 +35,7 @@ pub(crate) struct ZmtpConnection<S = Socket> {
     stream: S,
     decoder: Decoder,
     buffer: BytesMut,
-    budget: Budget,
+    budget: SharedMemoryBudget,
     /// The reservation of the unfinished message, if it is large.
     reservation: Option<Reservation>,
     /// The deadline of the unfinished message.
@@ -44,7 +44,7 @@ pub(crate) struct ZmtpConnection<S = Socket> {
 }
 
 #[derive(Debug)]
-pub(crate) struct Received {
+pub(crate) struct ReceivedFrames {
     pub(crate) frames: Frames,
     /// Held until the message is counted elsewhere; small ones have none.
     pub(crate) reservation: Option<Reservation>,
@@ -56,7 +56,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         stream: S,
         kind: SocketType,
         limits: MessageLimits,
-        budget: Budget,
+        budget: SharedMemoryBudget,
         timeout: Duration,
     ) -> Result<Self, ZmtpError> {
         let mut connection = Self {
@@ -120,12 +120,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
     ///
     /// Not safe to cancel unless the connection is dropped too: the answer to a heartbeat may be
     /// half written.
-    pub(crate) async fn receive(&mut self) -> Result<Received, ZmtpError> {
+    pub(crate) async fn receive(&mut self) -> Result<ReceivedFrames, ZmtpError> {
         loop {
             match self.next_item().await? {
                 Item::Message(frames) => {
                     let reservation = self.reservation.take();
-                    return Ok(Received {
+                    return Ok(ReceivedFrames {
                         frames,
                         reservation,
                     });
@@ -136,11 +136,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
     }
 
     /// As [`Self::receive`], with a sign of life about every second.
-    pub(crate) async fn receive_or_sign(&mut self) -> Result<Incoming, ZmtpError> {
+    pub(crate) async fn receive_or_sign(&mut self) -> Result<MessageOrHeartbeat, ZmtpError> {
         loop {
             if self.is_between_messages() {
                 if let Some(time) = self.heartbeat.take_sign() {
-                    return Ok(Incoming::Alive(time));
+                    return Ok(MessageOrHeartbeat::Alive(time));
                 }
 
                 // A read between messages is safe to cancel.
@@ -162,7 +162,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
             match self.next_item().await? {
                 Item::Message(frames) => {
                     let reservation = self.reservation.take();
-                    return Ok(Incoming::Message(Received {
+                    return Ok(MessageOrHeartbeat::Message(ReceivedFrames {
                         frames,
                         reservation,
                     }));
@@ -181,7 +181,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
     }
 
     /// Decides how long a silence may last, and which side ends it.
-    pub(crate) fn set_recovery(&mut self, dialler: Dialler, can_replay: bool) {
+    pub(crate) fn set_recovery(&mut self, dialler: ConnectingSide, can_replay: bool) {
         self.heartbeat.dialler = dialler;
         self.heartbeat.can_replay = can_replay;
     }
@@ -196,7 +196,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
             tokio::select! {
                 biased;
                 done = &mut work => return Ok(done),
-                () = self.heartbeat.renewal_due() => self.act_on(Beat::Ping).await?,
+                () = self.heartbeat.renewal_due() => self.act_on(HeartbeatAction::Ping).await?,
             }
         }
     }
@@ -207,18 +207,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         self.stream.shutdown().await.ok();
     }
 
-    async fn act_on(&mut self, beat: Beat) -> Result<(), ZmtpError> {
+    async fn act_on(&mut self, beat: HeartbeatAction) -> Result<(), ZmtpError> {
         match beat {
-            Beat::Nothing => Ok(()),
+            HeartbeatAction::Nothing => Ok(()),
             // An engine that has ended may have left messages, so the end is left to the reading.
-            Beat::Ping => {
+            HeartbeatAction::Ping => {
                 let ping = self.heartbeat.ping();
                 match self.send_command(&ping).await {
                     Err(ZmtpError::Io(_)) => Ok(()),
                     sent => sent,
                 }
             }
-            Beat::GiveUp(silence) => Err(ZmtpError::Silent {
+            HeartbeatAction::GiveUp(silence) => Err(ZmtpError::Silent {
                 seconds: silence.as_secs(),
             }),
         }
@@ -310,7 +310,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
             .get_or_insert_with(|| Instant::now() + MESSAGE_TIME);
         let read = tokio::select! {
             biased;
-            () = self.heartbeat.renewal_due() => return self.act_on(Beat::Ping).await,
+            () = self.heartbeat.renewal_due() => return self.act_on(HeartbeatAction::Ping).await,
             read = timeout_at(deadline, read_into(&mut self.buffer, &mut self.stream)) => read,
         };
 

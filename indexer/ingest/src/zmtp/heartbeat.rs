@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until};
 
-use super::Received;
+use super::ReceivedFrames;
 
 /// `04 PING | TTL in tenths of a second (2) | context (at most 16)`. The answer repeats the context.
 pub(super) const PING: &[u8] = b"\x04PING";
@@ -35,20 +35,20 @@ const TTL_SECONDS_WITH_REPLAY: u16 = 15;
 
 /// Which side has made the connection, and so makes the next one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Dialler {
+pub(crate) enum ConnectingSide {
     Ingestor,
     Engine,
 }
 
 #[derive(Debug)]
-pub(crate) enum Incoming {
-    Message(Received),
+pub(crate) enum MessageOrHeartbeat {
+    Message(ReceivedFrames),
     /// All that the engine had sent at this time has been returned.
     Alive(Instant),
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Beat {
+pub(super) enum HeartbeatAction {
     Nothing,
     Ping,
     GiveUp(Duration),
@@ -58,7 +58,7 @@ pub(super) enum Beat {
 pub(super) struct Heartbeat {
     /// Whether the other side's version has heartbeats, and the connection is open for writing.
     pub(super) is_enabled: bool,
-    pub(super) dialler: Dialler,
+    pub(super) dialler: ConnectingSide,
     /// Whether a replay returns what a new connection has missed.
     pub(super) can_replay: bool,
     ticks: Interval,
@@ -78,7 +78,7 @@ impl Heartbeat {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             is_enabled: false,
-            dialler: Dialler::Ingestor,
+            dialler: ConnectingSide::Ingestor,
             can_replay: false,
             ticks,
             origin: Instant::now(),
@@ -90,30 +90,30 @@ impl Heartbeat {
     }
 
     /// Waits for the next tick. Safe to cancel.
-    pub(super) async fn beat(&mut self) -> Beat {
+    pub(super) async fn beat(&mut self) -> HeartbeatAction {
         self.ticks.tick().await;
         if !self.is_enabled {
             self.sign = Some(Instant::now());
-            return Beat::Nothing;
+            return HeartbeatAction::Nothing;
         }
 
         if self.sent_at.is_none() {
-            return Beat::Ping;
+            return HeartbeatAction::Ping;
         }
 
-        let limit = if self.can_replay && self.dialler == Dialler::Ingestor {
+        let limit = if self.can_replay && self.dialler == ConnectingSide::Ingestor {
             SILENT_BEATS_WITH_REPLAY
         } else {
             SILENT_BEATS_MAX
         };
         self.silent_beats += 1;
         if self.silent_beats >= limit {
-            return Beat::GiveUp(INTERVAL * self.silent_beats);
+            return HeartbeatAction::GiveUp(INTERVAL * self.silent_beats);
         }
 
         match self.dialler {
-            Dialler::Engine => Beat::Ping,
-            Dialler::Ingestor => Beat::Nothing,
+            ConnectingSide::Engine => HeartbeatAction::Ping,
+            ConnectingSide::Ingestor => HeartbeatAction::Nothing,
         }
     }
 
@@ -124,9 +124,9 @@ impl Heartbeat {
         self.last_sent_at = Some(now);
 
         let ttl_seconds = match self.dialler {
-            Dialler::Ingestor => 0,
-            Dialler::Engine if self.can_replay => TTL_SECONDS_WITH_REPLAY,
-            Dialler::Engine => TTL_SECONDS,
+            ConnectingSide::Ingestor => 0,
+            ConnectingSide::Engine if self.can_replay => TTL_SECONDS_WITH_REPLAY,
+            ConnectingSide::Engine => TTL_SECONDS,
         };
         let context = (now - self.origin).as_micros() as u64;
 
@@ -138,7 +138,7 @@ impl Heartbeat {
 
     /// Waits until a heartbeat must renew the TTL. Safe to cancel.
     pub(super) async fn renewal_due(&self) {
-        if !self.is_enabled || self.dialler == Dialler::Ingestor {
+        if !self.is_enabled || self.dialler == ConnectingSide::Ingestor {
             return std::future::pending().await;
         }
 

@@ -1,7 +1,7 @@
 //! Decoded batches as lists of events.
 
 use indexer_ingest::decode::{
-    self, BatchError, BatchSummary, BlockRemoved, BlockStored, EventError, Limits, Spare, Visit,
+    self, BatchError, BatchSummary, BlockRemoved, BlockStored, EventError, DecodeLimits, ScratchBuffers, DecodedItem,
 };
 use proto_model::{Medium, Timestamp};
 
@@ -26,22 +26,22 @@ pub(crate) struct Decoded {
     pub(crate) unknown_fields: u32,
 }
 
-pub(crate) fn decode_batch(payload: &[u8], limits: &Limits) -> Result<Decoded, BatchError> {
-    decode_with(payload, limits, &mut Spare::default())
+pub(crate) fn decode_batch(payload: &[u8], limits: &DecodeLimits) -> Result<Decoded, BatchError> {
+    decode_with(payload, limits, &mut ScratchBuffers::default())
 }
 
 /// Decodes through vectors that other payloads have used.
 pub(crate) fn decode_with(
     payload: &[u8],
-    limits: &Limits,
-    spare: &mut Spare,
+    limits: &DecodeLimits,
+    spare: &mut ScratchBuffers,
 ) -> Result<Decoded, BatchError> {
     let mut events = Vec::new();
     let summary = decode::decode_batch(payload, limits, spare, |visit| match visit {
-        Visit::Begin(_) => events.clear(),
-        Visit::Stored(event) => events.push(EngineEvent::BlockStored(Box::new(event.clone()))),
-        Visit::Removed(event) => events.push(EngineEvent::BlockRemoved(event.clone())),
-        Visit::RemovedEach(event) => events.extend(event.block_hashes.iter().map(|hash| {
+        DecodedItem::Begin(_) => events.clear(),
+        DecodedItem::Stored(event) => events.push(EngineEvent::BlockStored(Box::new(event.clone()))),
+        DecodedItem::Removed(event) => events.push(EngineEvent::BlockRemoved(event.clone())),
+        DecodedItem::RemovedEach(event) => events.extend(event.block_hashes.iter().map(|hash| {
             EngineEvent::BlockRemoved(BlockRemoved {
                 block_hashes: vec![*hash],
                 medium: event.medium,
@@ -49,7 +49,7 @@ pub(crate) fn decode_with(
                 spec_kind: event.spec_kind.clone(),
             })
         })),
-        Visit::Cleared { medium } => events.push(EngineEvent::AllBlocksCleared { medium }),
+        DecodedItem::Cleared { medium } => events.push(EngineEvent::AllBlocksCleared { medium }),
     })?;
     let BatchSummary {
         timestamp,

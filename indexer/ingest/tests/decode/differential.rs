@@ -6,7 +6,7 @@
 //! goes on where these end.
 
 use bytes::Bytes;
-use indexer_ingest::decode::{Limits, Spare};
+use indexer_ingest::decode::{DecodeLimits, ScratchBuffers};
 
 use crate::collect::decode_batch;
 use crate::noise::Noise;
@@ -15,13 +15,13 @@ use crate::{recordings, reuse, sglang, vllm};
 
 /// So that some payloads go beyond each limit. Tags and media are recognised by their
 /// first bytes, before any limit, so all of them must fit.
-const TIGHT: Limits = Limits {
+const TIGHT: DecodeLimits = DecodeLimits {
     events: 3,
     hashes: 4,
     tokens: 6,
     extra_keys: 2,
     text_bytes: 16,
-    ..Limits::DEFAULT
+    ..DecodeLimits::DEFAULT
 };
 
 /// What became of the payloads.
@@ -35,7 +35,7 @@ struct Tally {
 }
 
 impl Tally {
-    fn compare(&mut self, payload: &[u8], limits: &Limits, spare: &mut Spare) {
+    fn compare(&mut self, payload: &[u8], limits: &DecodeLimits, spare: &mut ScratchBuffers) {
         let decoded = decode_batch(payload, limits);
         reuse::compare(payload, limits, spare);
         match read(payload, limits) {
@@ -71,7 +71,7 @@ fn encoded() -> Vec<Bytes> {
 #[test]
 fn decoder_matches_reference_on_mixed_messages() {
     let payloads = encoded();
-    let (mut tally, mut spare) = (Tally::default(), Spare::default());
+    let (mut tally, mut spare) = (Tally::default(), ScratchBuffers::default());
 
     for seed in 0..8_000 {
         let mut noise = Noise::new(seed);
@@ -79,7 +79,7 @@ fn decoder_matches_reference_on_mixed_messages() {
         let limits = if seed % 3 == 0 {
             TIGHT
         } else {
-            Limits::DEFAULT
+            DecodeLimits::DEFAULT
         };
         tally.compare(&noise.mix(payload, other), &limits, &mut spare);
     }
@@ -98,10 +98,10 @@ fn decoder_matches_reference_on_damaged_recordings() {
         .into_iter()
         .chain(encoded)
         .collect();
-    let (mut tally, mut spare) = (Tally::default(), Spare::default());
+    let (mut tally, mut spare) = (Tally::default(), ScratchBuffers::default());
 
     for (seed, payload) in (0..).zip(&payloads) {
-        tally.compare(payload, &Limits::DEFAULT, &mut spare);
+        tally.compare(payload, &DecodeLimits::DEFAULT, &mut spare);
         if payload.len() > 4096 {
             continue;
         }
@@ -110,7 +110,7 @@ fn decoder_matches_reference_on_damaged_recordings() {
         for _ in 0..4 {
             let other = &payloads[noise.below(payloads.len())];
             let damaged = noise.damage(payload, other);
-            tally.compare(&damaged, &Limits::DEFAULT, &mut spare);
+            tally.compare(&damaged, &DecodeLimits::DEFAULT, &mut spare);
         }
     }
 
@@ -123,10 +123,10 @@ fn decoder_matches_reference_on_damaged_recordings() {
 #[test]
 fn decoder_matches_reference_on_fuzz_corpus() {
     let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/fuzz/corpus/batch");
-    let (mut tally, mut spare) = (Tally::default(), Spare::default());
+    let (mut tally, mut spare) = (Tally::default(), ScratchBuffers::default());
     for file in std::fs::read_dir(corpus).unwrap() {
         let payload = std::fs::read(file.unwrap().path()).unwrap();
-        tally.compare(&payload, &Limits::DEFAULT, &mut spare);
+        tally.compare(&payload, &DecodeLimits::DEFAULT, &mut spare);
         tally.compare(&payload, &TIGHT, &mut spare);
     }
     assert!(tally.whole > 10, "{tally:?}");
@@ -134,7 +134,7 @@ fn decoder_matches_reference_on_fuzz_corpus() {
 
 #[test]
 fn decoder_and_reference_skip_deeply_nested_values() {
-    let (mut tally, mut spare) = (Tally::default(), Spare::default());
+    let (mut tally, mut spare) = (Tally::default(), ScratchBuffers::default());
     for depth in [1_usize, 30, 400, 5_000] {
         for head in [
             &b"\x91"[..],
@@ -150,7 +150,7 @@ fn decoder_and_reference_skip_deeply_nested_values() {
                 (b"\x92\x01\x91\x82\xa4type\xb0AllBlocksCleared\xa3new", b""),
             ] {
                 let payload = [before, &deep, after].concat();
-                tally.compare(&payload, &Limits::DEFAULT, &mut spare);
+                tally.compare(&payload, &DecodeLimits::DEFAULT, &mut spare);
             }
         }
     }
@@ -160,7 +160,7 @@ fn decoder_and_reference_skip_deeply_nested_values() {
 
     let payload = Bytes::from([&b"\x94\x01\x90\xc0"[..], &[0x91; 5_000], b"\xc0"].concat());
     assert_eq!(
-        decode_batch(&payload, &Limits::DEFAULT)
+        decode_batch(&payload, &DecodeLimits::DEFAULT)
             .unwrap()
             .unknown_fields,
         1
@@ -169,7 +169,7 @@ fn decoder_and_reference_skip_deeply_nested_values() {
 
 #[test]
 fn reserved_byte_is_accepted_inside_a_value_and_refused_as_a_value() {
-    let (mut tally, mut spare) = (Tally::default(), Spare::default());
+    let (mut tally, mut spare) = (Tally::default(), ScratchBuffers::default());
     let batch_with_unknown_field = |value: &[u8]| [b"\x94\x01\x90\xc0", value].concat();
 
     let nan32: &[u8] = b"\xca\x7f\xc0\x00\xc1";
@@ -179,14 +179,14 @@ fn reserved_byte_is_accepted_inside_a_value_and_refused_as_a_value() {
     let byte_string = b"\xc4\x01\xc1";
     for value in [nan32, nan64, integer, invalid_utf8, byte_string] {
         let payload = batch_with_unknown_field(value);
-        tally.compare(&payload, &Limits::DEFAULT, &mut spare);
+        tally.compare(&payload, &DecodeLimits::DEFAULT, &mut spare);
     }
     assert_eq!(tally.whole, 5, "{tally:?}");
 
     // Alone, and in an array after a NaN.
     for value in [&b"\xc1"[..], b"\x92\xca\x7f\xc0\x00\x00\xc1"] {
         let payload = batch_with_unknown_field(value);
-        tally.compare(&payload, &Limits::DEFAULT, &mut spare);
+        tally.compare(&payload, &DecodeLimits::DEFAULT, &mut spare);
     }
     assert_eq!(tally.unreadable, 2, "{tally:?}");
 }
@@ -202,11 +202,11 @@ fn batch_with_deep_packed_event(innermost: &[u8]) -> Vec<u8> {
 
 #[test]
 fn packed_event_too_deep_for_the_reference_is_decoded_unless_damaged() {
-    let (mut tally, mut spare) = (Tally::default(), Spare::default());
+    let (mut tally, mut spare) = (Tally::default(), ScratchBuffers::default());
     let mut events_and_errors = |innermost: &[u8]| {
         let payload = batch_with_deep_packed_event(innermost);
-        tally.compare(&payload, &Limits::DEFAULT, &mut spare);
-        let decoded = decode_batch(&payload, &Limits::DEFAULT).unwrap();
+        tally.compare(&payload, &DecodeLimits::DEFAULT, &mut spare);
+        let decoded = decode_batch(&payload, &DecodeLimits::DEFAULT).unwrap();
         (decoded.batch.events.len(), decoded.errors.len())
     };
 

@@ -1,12 +1,12 @@
 //! Each way in which a payload, an event or a field can be wrong, by name.
 
-use indexer_ingest::decode::{BatchError, EventProblem, FieldError, Limits, payload_time};
+use indexer_ingest::decode::{BatchError, EventProblem, FieldError, DecodeLimits, payload_time};
 
 use crate::collect::{Decoded, EngineEvent, decode_batch};
 use crate::fabric::{Value, payload, stored_array, stored_with};
 
 fn batch_error(payload: &[u8]) -> BatchError {
-    decode_batch(payload, &Limits::default()).unwrap_err()
+    decode_batch(payload, &DecodeLimits::default()).unwrap_err()
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn sandwich(wrong: Value) -> Decoded {
     let cleared = || Value::Array(vec![Value::text("AllBlocksCleared")]);
     decode_batch(
         &payload(vec![cleared(), wrong, cleared()]),
-        &Limits::default(),
+        &DecodeLimits::default(),
     )
     .unwrap()
 }
@@ -370,7 +370,7 @@ fn invalid_utf8_field_is_refused() {
         .position(|window| window == b"@@@@")
         .unwrap();
     bytes[at] = 0xff;
-    let decoded = decode_batch(&bytes, &Limits::default()).unwrap();
+    let decoded = decode_batch(&bytes, &DecodeLimits::default()).unwrap();
     let wrong = FieldError::NotUtf8 { field: "lora_name" };
     assert_eq!(decoded.errors[0].problem, wrong.into());
 }

@@ -1,13 +1,13 @@
 //! The forms that an event can take, and what each of them means.
 
-use indexer_ingest::decode::{BlockStored, ExtraKeys, Limits, SpecKind};
+use indexer_ingest::decode::{BlockStored, ExtraKeys, DecodeLimits, CacheSpecKind};
 use proto_model::{EngineHash, ExtraKey, Medium, Timestamp};
 
 use crate::collect::{Decoded, EngineEvent, decode_batch};
 use crate::fabric::{Value, payload, stored_array, stored_with};
 
 fn decode(event: Value) -> Decoded {
-    let decoded = decode_batch(&payload(vec![event]), &Limits::default()).unwrap();
+    let decoded = decode_batch(&payload(vec![event]), &DecodeLimits::default()).unwrap();
     assert_eq!(decoded.errors, []);
     decoded
 }
@@ -93,14 +93,14 @@ fn only_full_attention_kinds_are_prefix_complete() {
     ] {
         let kind = kind(text).unwrap();
         assert!(
-            !kind.is_prefix_complete() && !matches!(kind, SpecKind::Other(_)),
+            !kind.is_prefix_complete() && !matches!(kind, CacheSpecKind::Other(_)),
             "{text}"
         );
     }
 
     assert_eq!(kind("unknown"), None);
     let other = kind("ring_attention").unwrap();
-    assert_eq!(other, SpecKind::Other("ring_attention".into()));
+    assert_eq!(other, CacheSpecKind::Other("ring_attention".into()));
     assert!(!other.is_prefix_complete());
 }
 
@@ -154,7 +154,7 @@ fn multimodal_field_before_group_idx_is_skipped_in_array_events() {
             panic!()
         };
         assert_eq!(stored.group_idx, Some(0));
-        assert_eq!(stored.spec_kind, Some(SpecKind::FullAttention));
+        assert_eq!(stored.spec_kind, Some(CacheSpecKind::FullAttention));
     }
 }
 
@@ -214,7 +214,7 @@ fn mooncake_store_event_decodes() {
     let millis = Value::Unsigned(1_763_600_000_250);
     let payload = Value::Array(vec![millis, Value::Array(vec![event]), Value::Nil]).encode();
 
-    let decoded = decode_batch(&payload, &Limits::default()).unwrap();
+    let decoded = decode_batch(&payload, &DecodeLimits::default()).unwrap();
 
     assert_eq!((decoded.errors.len(), decoded.unknown_fields), (0, 0));
     assert_eq!(decoded.batch.timestamp, Timestamp(1_763_600_000_250_000));
@@ -262,7 +262,7 @@ fn batch_decodes_as_array_or_map_with_optional_fields() {
             1,
         ),
     ] {
-        let decoded = decode_batch(&batch.encode(), &Limits::default()).unwrap();
+        let decoded = decode_batch(&batch.encode(), &DecodeLimits::default()).unwrap();
 
         assert_eq!(decoded.batch.timestamp, Timestamp(2_500_000));
         assert_eq!(decoded.batch.data_parallel_rank, rank);
@@ -276,6 +276,6 @@ fn batch_decodes_as_array_or_map_with_optional_fields() {
 
 #[test]
 fn heartbeat_is_an_empty_batch() {
-    let decoded = decode_batch(&payload(vec![]), &Limits::default()).unwrap();
+    let decoded = decode_batch(&payload(vec![]), &DecodeLimits::default()).unwrap();
     assert!(decoded.batch.events.is_empty() && decoded.errors.is_empty());
 }

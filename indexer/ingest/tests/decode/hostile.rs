@@ -1,7 +1,7 @@
 //! Limits hold, whatever a message declares.
 
 use indexer_ingest::decode::{
-    BatchError, EventError, FieldError, Limits, Topic, parse_live, parse_replay,
+    BatchError, EventError, FieldError, DecodeLimits, Topic, parse_live, parse_replay,
 };
 use proptest::prelude::*;
 
@@ -11,9 +11,9 @@ use crate::fabric::{Value, payload, stored_with};
 #[test]
 fn payload_size_limit_is_enforced() {
     let bytes = payload(vec![]);
-    let limits = |payload_bytes| Limits {
+    let limits = |payload_bytes| DecodeLimits {
         payload_bytes,
-        ..Limits::default()
+        ..DecodeLimits::default()
     };
 
     assert!(decode_batch(&bytes, &limits(bytes.len())).is_ok());
@@ -30,9 +30,9 @@ fn payload_size_limit_is_enforced() {
 
 #[test]
 fn event_count_limit_is_enforced() {
-    let limits = Limits {
+    let limits = DecodeLimits {
         events: 1,
-        ..Limits::default()
+        ..DecodeLimits::default()
     };
     let cleared = || Value::Array(vec![Value::text("AllBlocksCleared")]);
     assert!(decode_batch(&payload(vec![cleared()]), &limits).is_ok());
@@ -42,12 +42,12 @@ fn event_count_limit_is_enforced() {
 
 #[test]
 fn field_limits_are_enforced() {
-    let limits = Limits {
+    let limits = DecodeLimits {
         hashes: 2,
         tokens: 3,
         extra_keys: 1,
         text_bytes: 20,
-        ..Limits::default()
+        ..DecodeLimits::default()
     };
     let salts = Value::Array(vec![Value::Array(vec![Value::text("a"), Value::text("b")])]);
     let long = Value::text(&"x".repeat(21));
@@ -112,11 +112,11 @@ fn memory_limit_counts_sparse_extra_key_lists() {
     let mut lists = vec![Value::Nil; 100_000];
     lists.push(Value::Array(vec![Value::text("s")]));
     let bytes = payload(vec![stored_with("extra_keys", Value::Array(lists))]);
-    assert!(decode_batch(&bytes, &Limits::default()).is_ok());
+    assert!(decode_batch(&bytes, &DecodeLimits::default()).is_ok());
 
-    let limits = Limits {
+    let limits = DecodeLimits {
         decoded_bytes: 1 << 20,
-        ..Limits::default()
+        ..DecodeLimits::default()
     };
     let error = decode_batch(&bytes, &limits).unwrap_err();
     assert_eq!(error, BatchError::DecodedTooLarge { limit: 1 << 20 });
@@ -126,9 +126,9 @@ fn memory_limit_counts_sparse_extra_key_lists() {
 fn memory_limit_counts_per_event_errors() {
     let bytes = payload(vec![Value::Nil; 100]);
     let for_events = 100 * size_of::<EngineEvent>();
-    let limits = |for_errors| Limits {
+    let limits = |for_errors| DecodeLimits {
         decoded_bytes: for_events + for_errors * size_of::<EventError>(),
-        ..Limits::default()
+        ..DecodeLimits::default()
     };
 
     assert_eq!(
@@ -149,14 +149,14 @@ fn deep_nesting_does_not_overflow_the_stack() {
     let mut deep = vec![0x91; depth];
     deep.push(0xc0);
     let bytes = [&[0x94, 0x01, 0x90, 0xc0][..], &deep].concat();
-    let decoded = decode_batch(&bytes, &Limits::default()).unwrap();
+    let decoded = decode_batch(&bytes, &DecodeLimits::default()).unwrap();
     assert_eq!(decoded.unknown_fields, 1);
 }
 
 proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..512)) {
-        drop(decode_batch(&bytes, &Limits::default()));
+        drop(decode_batch(&bytes, &DecodeLimits::default()));
     }
 
     #[test]
@@ -168,8 +168,8 @@ proptest! {
         let mut bytes = payload(vec![stored_with("session_id", Value::text("s"))]);
         let length = bytes.len();
         bytes[at % length] = byte;
-        drop(decode_batch(&bytes, &Limits::default()));
-        drop(decode_batch(&bytes[..cut % length], &Limits::default()));
+        drop(decode_batch(&bytes, &DecodeLimits::default()));
+        drop(decode_batch(&bytes[..cut % length], &DecodeLimits::default()));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What engines send, and what nobody should.
+//! Tests of the event decoder, with real engines' messages and with malformed ones.
 
 mod collect;
 mod differential;

@@ -1,4 +1,4 @@
-//! What becomes of engines' messages where something is wrong with them, from a seed.
+//! Corrupts engines' messages at random, from a seed.
 
 use rmpv::Value;
 

@@ -3,7 +3,7 @@
 //! The totals were counted with Python's msgpack, not with this decoder.
 
 use bytes::Bytes;
-use indexer_ingest::decode::{ExtraKeys, Limits, ReplayFrame, Topic, parse_live, parse_replay};
+use indexer_ingest::decode::{ExtraKeys, DecodeLimits, ReplayFrame, Topic, parse_live, parse_replay};
 use serde_json::Value;
 
 use crate::collect::{Decoded, EngineEvent, decode_batch};
@@ -205,7 +205,7 @@ fn recorded_replays_have_the_totals_of_the_live_streams() {
 }
 
 fn decode_whole(payload: &[u8]) -> Decoded {
-    let decoded = decode_batch(payload, &Limits::default()).unwrap();
+    let decoded = decode_batch(payload, &DecodeLimits::default()).unwrap();
     assert_eq!(decoded.errors, []);
     assert_eq!(decoded.unknown_fields, 0);
     assert!(decoded.batch.data_parallel_rank.is_some());

@@ -12,7 +12,7 @@ mod event;
 #[path = "reference/values.rs"]
 mod values;
 
-use indexer_ingest::decode::{BatchError, EventError, FieldError, Limits};
+use indexer_ingest::decode::{BatchError, EventError, FieldError, DecodeLimits};
 use proto_model::Timestamp;
 use rmpv::ValueRef;
 use rmpv::decode::{Error, read_value_ref};
@@ -34,7 +34,7 @@ pub(crate) enum Reading {
 }
 
 /// Reads a payload.
-pub(crate) fn read(payload: &[u8], limits: &Limits) -> Reading {
+pub(crate) fn read(payload: &[u8], limits: &DecodeLimits) -> Reading {
     match tree(payload) {
         Err(Error::DepthLimitExceeded) => Reading::TooDeep,
         Err(_) | Ok(None) => Reading::Unreadable,
@@ -186,7 +186,7 @@ fn fields<'v, 'a>(
     }
 }
 
-fn batch(value: &ValueRef<'_>, limits: &Limits) -> Result<Decoded, BatchError> {
+fn batch(value: &ValueRef<'_>, limits: &DecodeLimits) -> Result<Decoded, BatchError> {
     let (mut timestamp, mut rank, mut list) = (None, None, None);
     let mut unknown_fields = 0;
     for (name, value) in fields(value)? {
@@ -232,7 +232,7 @@ type Events = (Vec<EngineEvent>, Vec<EventError>);
 
 fn events(
     value: &ValueRef<'_>,
-    limits: &Limits,
+    limits: &DecodeLimits,
     unknown_fields: &mut u32,
 ) -> Result<Events, BatchError> {
     let ValueRef::Array(values) = value else {

@@ -1,6 +1,6 @@
-//! One payload leaves nothing behind for the next one.
+//! Reusing the decoder's buffers carries no data from one payload into the next.
 
-use indexer_ingest::decode::{Limits, Spare};
+use indexer_ingest::decode::{DecodeLimits, ScratchBuffers};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -8,7 +8,7 @@ use crate::collect::{EngineEvent, decode_batch, decode_with};
 use crate::fabric::{Value, payload, stored_with};
 
 /// Vectors that other payloads have used change nothing, errors included.
-pub(crate) fn compare(bytes: &[u8], limits: &Limits, spare: &mut Spare) {
+pub(crate) fn compare(bytes: &[u8], limits: &DecodeLimits, spare: &mut ScratchBuffers) {
     match (
         decode_with(bytes, limits, spare),
         decode_batch(bytes, limits),
@@ -34,7 +34,7 @@ proptest! {
     fn token_ids_of_all_widths_round_trip(numbers in vec(number(), 0..200)) {
         let (expected, values): (Vec<u32>, Vec<Value>) = numbers.into_iter().unzip();
         let bytes = payload(vec![stored_with("token_ids", Value::Array(values))]);
-        let decoded = decode_batch(&bytes, &Limits::default()).unwrap();
+        let decoded = decode_batch(&bytes, &DecodeLimits::default()).unwrap();
         let [EngineEvent::BlockStored(stored)] = &decoded.batch.events[..] else {
             panic!("expected one store, got {:?}", decoded.batch.events);
         };
@@ -47,19 +47,19 @@ proptest! {
         cut in any::<prop::sample::Index>(),
         byte in any::<u8>(),
     ) {
-        let mut spare = Spare::default();
+        let mut spare = ScratchBuffers::default();
         for tokens in tokens {
             let ids: Vec<u64> = tokens.iter().copied().map(u64::from).collect();
             let event = || stored_with("token_ids", Value::numbers(&ids));
             let mut bytes = payload(vec![event(), event()]);
-            compare(&bytes, &Limits::DEFAULT, &mut spare);
+            compare(&bytes, &DecodeLimits::DEFAULT, &mut spare);
 
             let at = cut.index(bytes.len());
             bytes[at] = byte;
-            compare(&bytes, &Limits::DEFAULT, &mut spare);
+            compare(&bytes, &DecodeLimits::DEFAULT, &mut spare);
 
             bytes.truncate(at);
-            compare(&bytes, &Limits::DEFAULT, &mut spare);
+            compare(&bytes, &DecodeLimits::DEFAULT, &mut spare);
         }
     }
 }
@@ -73,6 +73,6 @@ fn duplicate_events_key_uses_the_last_list() {
         (Value::text("events"), Value::Array(vec![])),
     ]);
     let bytes = batch.encode();
-    let decoded = decode_batch(&bytes, &Limits::DEFAULT).unwrap();
+    let decoded = decode_batch(&bytes, &DecodeLimits::DEFAULT).unwrap();
     assert!(decoded.batch.events.is_empty());
 }

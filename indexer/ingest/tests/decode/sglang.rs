@@ -1,6 +1,6 @@
 //! What SGLang's own code encodes comes out as it was meant.
 
-use indexer_ingest::decode::{BlockStored, ExtraKeys, Limits};
+use indexer_ingest::decode::{BlockStored, ExtraKeys, DecodeLimits};
 use proto_model::engine::hash_of_tokens;
 use proto_model::{EngineHash, ExtraKey, Medium};
 
@@ -17,7 +17,7 @@ fn recorded(case: &str) -> Vec<Vec<EngineEvent>> {
     });
     let wanted = lines.filter(|(wanted, _)| *wanted);
     let events = wanted.map(|(_, payload)| {
-        let decoded = decode_batch(&payload, &Limits::default()).unwrap();
+        let decoded = decode_batch(&payload, &DecodeLimits::default()).unwrap();
         assert_eq!((decoded.errors, decoded.unknown_fields), (vec![], 0));
         decoded.batch.events
     });

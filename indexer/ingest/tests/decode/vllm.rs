@@ -1,6 +1,6 @@
 //! What vLLM's own classes encode comes out as it was meant.
 
-use indexer_ingest::decode::{BlockRemoved, BlockStored, ExtraKeys, Limits, SpecKind};
+use indexer_ingest::decode::{BlockRemoved, BlockStored, ExtraKeys, DecodeLimits, CacheSpecKind};
 use proto_model::{EngineHash, ExtraKey, Medium};
 use rmpv::Value as Packed;
 use serde_json::Value;
@@ -80,13 +80,13 @@ fn extra_keys(lists: &Value, medium: Medium) -> ExtraKeys {
     ExtraKeys::Published(lists)
 }
 
-fn kind(value: &Value) -> Option<SpecKind> {
+fn kind(value: &Value) -> Option<CacheSpecKind> {
     match value.as_str()? {
-        "full_attention" => Some(SpecKind::FullAttention),
-        "sliding_window" => Some(SpecKind::SlidingWindow),
-        "mamba" => Some(SpecKind::Mamba),
+        "full_attention" => Some(CacheSpecKind::FullAttention),
+        "sliding_window" => Some(CacheSpecKind::SlidingWindow),
+        "mamba" => Some(CacheSpecKind::Mamba),
         "unknown" => None,
-        other => Some(SpecKind::Other(other.to_owned())),
+        other => Some(CacheSpecKind::Other(other.to_owned())),
     }
 }
 
@@ -131,7 +131,7 @@ fn meant(event: &Value) -> EngineEvent {
 #[test]
 fn vllm_events_decode_to_their_recorded_values() {
     for line in lines() {
-        let decoded = decode_batch(&payload(&line), &Limits::DEFAULT).unwrap();
+        let decoded = decode_batch(&payload(&line), &DecodeLimits::DEFAULT).unwrap();
         assert_eq!((decoded.errors, decoded.unknown_fields), (vec![], 0));
         assert_eq!(decoded.batch.events, list(&line["events"], meant));
     }
@@ -180,7 +180,7 @@ fn shorter_event_arrays_of_older_vllm_decode() {
                 }
             }
 
-            let decoded = decode_batch(&shorter, &Limits::DEFAULT).unwrap();
+            let decoded = decode_batch(&shorter, &DecodeLimits::DEFAULT).unwrap();
             assert_eq!(decoded.batch.events, expected, "{length}");
         }
     }

@@ -1,4 +1,4 @@
-//! What strangers and broken publishers may send, and what must not happen.
+//! The ingestor withstands invalid input from unknown senders and broken publishers.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -18,13 +18,13 @@ fn verified(replayable: bool, found: Option<Cursor>) -> Sequencer {
 
 fn answer(sequencer: &mut Sequencer, found: Option<Cursor>) {
     assert!(sequencer.has_work());
-    assert_eq!(take(sequencer), Some(Work::AskCursor));
-    sequencer.done(Work::AskCursor, &at(found));
+    assert_eq!(take(sequencer), Some(AppendWork::AskCursor));
+    sequencer.done(AppendWork::AskCursor, &at(found));
 }
 
-fn suspect_at(next: u64) -> Work {
+fn suspect_at(next: u64) -> AppendWork {
     let incarnation = Some(Incarnation(1));
-    Work::Gap { incarnation, next }
+    AppendWork::Gap { incarnation, next }
 }
 
 #[test]

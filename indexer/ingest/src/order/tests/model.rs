@@ -1,4 +1,5 @@
-//! Any interleaving against the real state: what it says it knows is true.
+//! Property test of the sequencer with the real state: whatever the order of messages, restarts and
+//! replays, the state claims no more trust than its blocks deserve.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -112,7 +113,7 @@ impl World {
             Op::Append => self.append(),
             Op::Replay { messages, end } => self.serve_replay(messages, end),
         }
-        self.given_up |= self.sequencer.take_notes().contains(&Note::ReplayGivenUp);
+        self.given_up |= self.sequencer.take_notes().contains(&SequencerNote::ReplayGivenUp);
     }
 
     fn publish(&mut self, store: bool, delivered: bool) {

@@ -30,7 +30,7 @@ fn failed_replay_resumes_then_gives_up_the_gap() {
     let order = replay(&mut sequencer, cursor(1, 6, 15));
     assert_eq!(order.from, 5, "another gap");
     for _ in 0..2 {
-        let run = sequencer.runs;
+        let run = sequencer.newest_run;
         sequencer.replay_ended(run, ReplayEnd::Failed);
     }
 
@@ -38,7 +38,7 @@ fn failed_replay_resumes_then_gives_up_the_gap() {
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
-        Work::Gap {
+        AppendWork::Gap {
             incarnation: Some(Incarnation(1)),
             next: 9
         }
@@ -68,7 +68,7 @@ fn empty_replay_below_the_cursor_resets_the_publisher() {
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
-        Work::Reset {
+        AppendWork::Reset {
             incarnation: Incarnation(3)
         }
     );
@@ -101,7 +101,7 @@ fn replay_overlap_with_older_timestamp_resets_the_publisher() {
 
     assert_eq!(
         work,
-        Work::Reset {
+        AppendWork::Reset {
             incarnation: Incarnation(1)
         }
     );
@@ -114,13 +114,13 @@ fn clock_set_back_resets_incarnation_after_cursor_is_read() {
 
     sequencer.live(entry(0, 50), true, true);
     let work = take(&mut sequencer).unwrap();
-    assert_eq!(work, Work::AskCursor, "the state has not been heard yet");
+    assert_eq!(work, AppendWork::AskCursor, "the state has not been heard yet");
 
     sequencer.done(work, &at(cursor(7, 3, 102)));
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
-        Work::Reset {
+        AppendWork::Reset {
             incarnation: Incarnation(7)
         }
     );
@@ -138,7 +138,7 @@ fn live_messages_dropped_during_replay_are_replayed_later() {
     (0..6).for_each(|number| sequencer.live(entry(number, number), true, true));
     sequencer.live(entry(6, 6), true, false);
     let notes = sequencer.take_notes();
-    assert_eq!(notes, [Note::HeldDropped; 3]);
+    assert_eq!(notes, [SequencerNote::HeldDropped; 3]);
     assert!(sequencer.held_bytes() > 0);
 
     let order = replay(&mut sequencer, None);
@@ -167,7 +167,7 @@ fn replay_skips_messages_appended_by_another_ingestor() {
     let mut sequencer = Sequencer::new(rules(true));
     let ask = |sequencer: &mut Sequencer, next| {
         let work = take(sequencer).unwrap();
-        assert_eq!(work, Work::AskCursor);
+        assert_eq!(work, AppendWork::AskCursor);
         sequencer.done(work, &at(cursor(1, next, 10 + next)));
         assert_eq!(sequencer.take_replay(), None);
         sequencer.take_pause()
@@ -230,7 +230,7 @@ fn refused_publisher_drops_its_pending_messages() {
     );
 
     assert!(sequencer.idle());
-    assert_eq!(sequencer.take_notes(), [Note::Refused]);
+    assert_eq!(sequencer.take_notes(), [SequencerNote::Refused]);
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn live_messages_go_on_while_the_replay_socket_does_not_answer() {
     let incarnation = Some(Incarnation(3));
     assert_eq!(
         work,
-        Work::Gap {
+        AppendWork::Gap {
             incarnation,
             next: 6
         }

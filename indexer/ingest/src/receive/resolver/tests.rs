@@ -112,7 +112,7 @@ fn require_source_address_refuses_topic_of_another_host() {
 #[test]
 fn stream_cache_is_keyed_by_topic_and_rank() {
     let resolver = PublisherResolver::bound(&bind(), &settings(), 0).unwrap();
-    let mut cache = StreamCache::default();
+    let mut cache = LastStreamCache::default();
     let mut name = |topic: &str, rank| {
         cache
             .resolve(&resolver, topic, rank, REMOTE)

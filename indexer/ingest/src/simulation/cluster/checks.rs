@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::server::{EngineServer, Subscription};
 use super::{TICK, Violation};
 use crate::simulation::network::{Machine, Network};
-use crate::simulation::replica::{Content, Known};
+use crate::simulation::replica::{Content, ReplicatedPublisher};
 use crate::simulation::scorer::Scorer;
 
 /// An engine that is heard this long after a connection was made has been heard since then.
@@ -24,12 +24,12 @@ const SETTLING_TIME: Duration = Duration::from_secs(13);
 /// The state cannot reject a late batch for a publisher that has no message. So if readers believe
 /// such a publisher, its first blocks may be wrong for as long as a lease lasts.
 #[derive(Default)]
-pub(super) struct TrueScores {
+pub(super) struct ScoreAccuracyCheck {
     /// By engine: when the store last had no message of it, and no lease that made it unheard.
     believed_empty_at: BTreeMap<usize, Instant>,
 }
 
-impl TrueScores {
+impl ScoreAccuracyCheck {
     /// `store` has read everything.
     pub(super) fn check(
         &mut self,
@@ -59,8 +59,8 @@ fn was_true(scorer: &Scorer, engine: &EngineServer) -> bool {
     match scorer.live_trust(publisher) {
         Some(Trust::Exact) => content.is_empty() || recent.any(|held| held == content),
         Some(Trust::Partial) => {
-            let undoubted = scorer.undoubted(publisher);
-            recent.any(|held| held.is_superset(&undoubted))
+            let listed_since_loss = scorer.listed_since_loss(publisher);
+            recent.any(|held| held.is_superset(&listed_since_loss))
         }
         _ => true,
     }
@@ -78,15 +78,16 @@ fn held_within(engine: &EngineServer, time: Duration) -> impl Iterator<Item = &C
 }
 
 /// Whether the store has the engine as `exact`, and as it is or was a moment ago.
-fn is_right(known: &Known, engine: &EngineServer) -> bool {
+fn is_right(known: &ReplicatedPublisher, engine: &EngineServer) -> bool {
     let mut recent = held_within(engine, Duration::from_secs(1));
     known.is_exact() && recent.any(|held| held == known.listed(Medium::Gpu))
 }
 
-/// One ingestor's doubt never overrules what another has heard without a gap: an index that is right
-/// stays right while an ingestor keeps its connection to the engine and its link to the store.
+/// One ingestor's downgrade never overrules what another has heard without a gap: an index that is
+/// right stays right while an ingestor keeps its connection to the engine and its link to the
+/// store.
 #[derive(Default)]
-pub(super) struct UnbrokenHearing {
+pub(super) struct NeedlessDowngradeCheck {
     /// By engine and connection.
     connections: BTreeMap<(usize, Subscription), Connection>,
 }
@@ -98,9 +99,9 @@ struct Connection {
     right: Option<Incarnation>,
 }
 
-impl UnbrokenHearing {
-    /// Messages are delayed, or a removal or a doubt has arrived late. No ingestor can prevent that,
-    /// and [`has_healed`] checks the result.
+impl NeedlessDowngradeCheck {
+    /// Messages are delayed, or a removal or a downgrade has arrived late. No ingestor can prevent
+    /// that, and [`has_recovered`] checks the result.
     pub(super) fn begin_again(&mut self, engine: &EngineServer) {
         for subscription in engine.subscriptions() {
             if let Some(connection) = self.connections.get_mut(&(engine.number, subscription)) {
@@ -155,13 +156,13 @@ impl UnbrokenHearing {
     }
 }
 
-/// Once all has healed, an engine that keeps all its messages is `exact` and has one ingestor, even
-/// if it is idle. A stopped engine is forgotten.
-pub(super) fn has_healed(scorer: &Scorer, engine: &EngineServer) -> Result<(), Violation> {
+/// Once all faults have healed, an engine that keeps all its messages is `exact` and has one
+/// ingestor, even if it is idle. A stopped engine is forgotten.
+pub(super) fn has_recovered(scorer: &Scorer, engine: &EngineServer) -> Result<(), Violation> {
     let publisher = &engine.publisher;
     let known = scorer.known(publisher);
 
-    let has_healed = if !engine.is_running() {
+    let has_recovered = if !engine.is_running() {
         known.cursor.is_none()
     } else if engine.kept() == usize::MAX {
         let is_exact = scorer.is_live_and_exact(publisher) && is_right(known, engine);
@@ -172,7 +173,7 @@ pub(super) fn has_healed(scorer: &Scorer, engine: &EngineServer) -> Result<(), V
     } else {
         !engine.subscriptions().is_empty()
     };
-    has_healed
+    has_recovered
         .then_some(())
-        .ok_or(Violation::NotHealed(engine.number))
+        .ok_or(Violation::NotRecovered(engine.number))
 }

@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::simulation::design::Design;
+use crate::simulation::design::EngineVariant;
 use crate::simulation::engine::Engine;
-use crate::simulation::network::{Accepted, Network};
+use crate::simulation::network::{AcceptedEngineConnection, Network};
 use crate::simulation::replica::Content;
 use crate::simulation::request::Request;
 use crate::simulation::{Random, publisher};
@@ -67,7 +67,7 @@ impl EngineServer {
         Self {
             number,
             publisher: publisher(number),
-            engine: Engine::new(Design::Vllm, kept),
+            engine: Engine::new(EngineVariant::Vllm, kept),
             contents: vec![(Instant::now(), Content::new())],
             held: Vec::new(),
             stored: 0,
@@ -192,7 +192,7 @@ fn framed(sequence: u64, payload: &[u8]) -> BytesMut {
 }
 
 async fn accept(
-    mut listener: mpsc::UnboundedReceiver<Accepted>,
+    mut listener: mpsc::UnboundedReceiver<AcceptedEngineConnection>,
     sockets: Arc<Mutex<Sockets>>,
     run: usize,
 ) {
@@ -210,7 +210,7 @@ async fn accept(
     clippy::disallowed_methods,
     reason = "the simulated socket has no high-water mark"
 )]
-async fn serve(accepted: Accepted, sockets: Arc<Mutex<Sockets>>, run: usize) -> Option<()> {
+async fn serve(accepted: AcceptedEngineConnection, sockets: Arc<Mutex<Sockets>>, run: usize) -> Option<()> {
     let mut stream = accepted.stream;
     let kind = if accepted.is_replay { "ROUTER" } else { "PUB" };
     shake_hands(&mut stream, kind).await?;

@@ -22,7 +22,7 @@ pub(super) enum BatchKind {
     FirstMessage,
     Messages,
     /// With a `Gap`, a `Reset` or a `Restart`.
-    Doubt,
+    Downgrade,
     Removal,
 }
 
@@ -132,7 +132,7 @@ fn kind_of(command: &Command) -> Option<BatchKind> {
             _ => Some(BatchKind::Messages),
         },
         Command::Gap { .. } | Command::Reset { .. } | Command::Restart { .. } => {
-            Some(BatchKind::Doubt)
+            Some(BatchKind::Downgrade)
         }
         Command::EndpointRemoved { .. } => Some(BatchKind::Removal),
         _ => None,

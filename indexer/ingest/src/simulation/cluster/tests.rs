@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use proto_model::{Command, Medium, Rules};
 
-use super::checks::has_healed;
+use super::checks::has_recovered;
 use super::server::EngineServer;
 use super::store_link::BatchKind;
 use super::{Cluster, FORGET_AFTER, INGESTORS, KEPT, Machine, Step, Violation, publisher};
@@ -53,7 +53,7 @@ fn draw(random: &mut Random) -> Step {
         98..100 => Step::SetStoreClock([-3600, 3600][from]),
         100..105 => Step::Delay(BatchKind::FirstMessage, delay),
         105..107 => Step::Delay(BatchKind::Messages, delay),
-        107..109 => Step::Delay(BatchKind::Doubt, delay),
+        107..109 => Step::Delay(BatchKind::Downgrade, delay),
         _ => Step::Delay(BatchKind::Removal, delay),
     }
 }
@@ -114,7 +114,7 @@ impl Cluster {
         self.run_for(last_arrival + 3 * FORGET_AFTER).await?;
 
         for engine in &self.engines {
-            has_healed(&self.scorer, engine)?;
+            has_recovered(&self.scorer, engine)?;
         }
         assert_eq!(self.scorer.leases(), INGESTORS, "lapsed leases have ended");
 

@@ -5,7 +5,7 @@ use proto_model::engine::{EngineExtras, EngineHasher, HashAlgorithm, HashRules};
 use proto_model::linking::HashScheme;
 use proto_model::{EngineHash, ExtraRef};
 
-use crate::simulation::design::Design;
+use crate::simulation::design::EngineVariant;
 use crate::simulation::request::{BLOCK_TOKENS, Request};
 
 pub(super) enum BlockHasher {
@@ -14,8 +14,8 @@ pub(super) enum BlockHasher {
 }
 
 impl BlockHasher {
-    pub(super) fn new(design: Design) -> Self {
-        if design == Design::Sglang {
+    pub(super) fn new(design: EngineVariant) -> Self {
+        if design == EngineVariant::Sglang {
             return Self::Sglang;
         }
         let seed = (!design.is_linkable()).then(|| "2718281828".to_owned());

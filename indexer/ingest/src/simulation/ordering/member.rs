@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use proto_model::Publisher;
 
-use crate::simulation::design::Design;
+use crate::simulation::design::EngineVariant;
 use crate::simulation::engine::Engine;
-use crate::simulation::feed::Feed;
+use crate::simulation::feed::EngineEventFeed;
 use crate::simulation::request::Request;
 use crate::simulation::{Random, publisher};
 use crate::translate::pending::PendingMessage;
@@ -21,7 +21,7 @@ const SHARED: usize = 4;
 /// Prompts that only one incarnation of one engine runs.
 const OWN: usize = 2;
 
-pub(super) struct Member {
+pub(super) struct EngineWithPrompts {
     number: usize,
     pub(super) publisher: Publisher,
     engine: Engine,
@@ -30,12 +30,12 @@ pub(super) struct Member {
     pub(super) own: Vec<[Rc<Request>; OWN]>,
 }
 
-impl Member {
+impl EngineWithPrompts {
     pub(super) fn new(number: usize, kept: usize) -> Self {
         Self {
             number,
             publisher: publisher(number),
-            engine: Engine::new(Design::Vllm, kept),
+            engine: Engine::new(EngineVariant::Vllm, kept),
             shared: prompts_from(0),
             own: vec![own_prompts(number, 1)],
         }
@@ -71,7 +71,7 @@ impl Member {
     }
 
     /// Sends at most so many messages of the replay that the feed has asked for.
-    pub(super) fn replay(&self, feed: &mut Feed, messages: usize) {
+    pub(super) fn replay(&self, feed: &mut EngineEventFeed, messages: usize) {
         let read = |sequence| self.engine.translated(sequence);
         feed.replay(self.engine.replayable(), messages, read);
     }

@@ -2,11 +2,11 @@
 //!
 //! Holds at any time for each scorer, by prompts that only one incarnation of an engine runs.
 
-use super::member::Member;
+use super::member::EngineWithPrompts;
 use crate::simulation::scorer::Scorer;
 
 /// `newest` is the newest incarnation of the engine that this scorer has scored.
-pub(super) fn check(scorer: &Scorer, engine: &Member, newest: &mut usize) {
+pub(super) fn check(scorer: &Scorer, engine: &EngineWithPrompts, newest: &mut usize) {
     let publisher = &engine.publisher;
     let is_scored = |incarnation: &usize| {
         let mut prompts = engine.own[incarnation - 1].iter();

@@ -11,7 +11,7 @@ use super::{context_with, one, stored, translator};
 use crate::ModelSettings;
 use crate::decode::{BlockStored, ExtraKeys};
 use crate::findings::FindingKind;
-use crate::translate::SettingsProbe;
+use crate::translate::HashSettingsProbe;
 use crate::translate::hash_check::{HashCheck, HashVerdict};
 
 fn hasher(algorithm: HashAlgorithm, seed: &str) -> Arc<EngineHasher> {
@@ -122,7 +122,7 @@ fn hash_check_detects_wrong_seed_and_names_the_right_one() {
         [HashVerdict::Mismatch(_), HashVerdict::Unknown]
     ));
 
-    let probe = SettingsProbe::new(vec![configured]);
+    let probe = HashSettingsProbe::new(vec![configured]);
     let words = probe
         .explain(&event.token_ids[..4], &[], event.block_hashes[0])
         .unwrap();
@@ -147,7 +147,7 @@ const WITH_SEED_43: [u64; 3] = [
 fn findings_with_seed(seed: &str) -> Vec<(FindingKind, String)> {
     let version = Some(EngineVersion::new(0, 10, 1));
     let rules = HashRules::new(HashAlgorithm::Sha256Cbor64, Some(seed.to_owned()), version);
-    let context = context_with(SettingsProbe::new(vec![rules.clone()]));
+    let context = context_with(HashSettingsProbe::new(vec![rules.clone()]));
     let model = ModelSettings {
         hash: Some(rules),
         ..ModelSettings::new("m")

@@ -103,7 +103,7 @@ fn other_hashes_are_reported_only_until_a_first_block_matches() {
                 &mut translator,
                 &context,
                 sequence,
-                &[Visit::Stored(&event)],
+                &[DecodedItem::Stored(&event)],
             );
 
             let findings = context.findings.list();

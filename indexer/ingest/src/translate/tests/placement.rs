@@ -8,7 +8,7 @@ use super::*;
 fn runs_of(window: &[u64], extra_keys: Vec<Vec<ExtraKey>>) -> Vec<GroupStore> {
     let window = BlockStored {
         group_idx: Some(1),
-        spec_kind: Some(SpecKind::SlidingWindow),
+        spec_kind: Some(CacheSpecKind::SlidingWindow),
         sliding_window: Some(9),
         ..stored(window, 48)
     };
@@ -23,7 +23,7 @@ fn runs_of(window: &[u64], extra_keys: Vec<Vec<ExtraKey>>) -> Vec<GroupStore> {
         &mut translator,
         &context(),
         3,
-        &[Visit::Stored(&window), Visit::Stored(&full)],
+        &[DecodedItem::Stored(&window), DecodedItem::Stored(&full)],
     );
     let in_group = |change| match change {
         Change::StoredInGroup(store) => Some(*store),

@@ -10,7 +10,7 @@ use proto_model::{BlockKey, Command, ContentChain, Delta, KeySpace, Rules, Trust
 use rmpv::Value;
 
 use super::*;
-use crate::decode::Limits;
+use crate::decode::DecodeLimits;
 use crate::findings::{Finding, FindingKind};
 use crate::translate::pending::events_command;
 
@@ -52,7 +52,7 @@ impl Pipeline {
 
     fn send_payload(&mut self, payload: &[u8]) {
         let mut reader = PayloadReader::new(PayloadSettings {
-            limits: Limits::DEFAULT,
+            limits: DecodeLimits::DEFAULT,
             keep_originals: Default::default(),
         });
         let received = reader.read(self.sequence, None, payload);

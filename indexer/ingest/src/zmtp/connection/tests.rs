@@ -14,7 +14,7 @@ fn header(flags: u8, length: usize) -> Vec<u8> {
     bytes
 }
 
-async fn open(budget: &Budget) -> (ZmtpConnection<DuplexStream>, DuplexStream) {
+async fn open(budget: &SharedMemoryBudget) -> (ZmtpConnection<DuplexStream>, DuplexStream) {
     let (ours, mut theirs) = tokio::io::duplex(MIB * 3 / 4);
     theirs.write_all(&opening("PUB")).await.unwrap();
     let timeout = Duration::from_secs(10);
@@ -32,7 +32,7 @@ async fn oversized_ready_command_is_refused_from_its_header() {
     theirs.write_all(&header(6, 10_000)).await.unwrap();
 
     let timeout = Duration::from_secs(10);
-    let opening = ZmtpConnection::open(ours, SocketType::Sub, LIMITS, Budget::new(MIB), timeout);
+    let opening = ZmtpConnection::open(ours, SocketType::Sub, LIMITS, SharedMemoryBudget::new(MIB), timeout);
     let error = opening.await.unwrap_err();
 
     assert!(matches!(error, ZmtpError::TooLarge { limit: 8192, .. }));
@@ -40,7 +40,7 @@ async fn oversized_ready_command_is_refused_from_its_header() {
 
 #[tokio::test(start_paused = true)]
 async fn large_messages_share_one_budget() {
-    let budget = Budget::new(MIB);
+    let budget = SharedMemoryBudget::new(MIB);
     let (mut first, mut first_peer) = open(&budget).await;
     let (mut second, mut second_peer) = open(&budget).await;
     let frame = [header(2, MIB), vec![7; MIB]].concat();
@@ -75,7 +75,7 @@ async fn large_messages_share_one_budget() {
 
 #[tokio::test(start_paused = true)]
 async fn unfinished_message_times_out_and_releases_its_budget() {
-    let budget = Budget::new(MIB);
+    let budget = SharedMemoryBudget::new(MIB);
     let (mut connection, mut peer) = open(&budget).await;
     peer.write_all(&header(2, MIB)).await.unwrap();
     let drip = tokio::spawn(async move {
@@ -97,7 +97,7 @@ async fn unfinished_message_times_out_and_releases_its_budget() {
 
 #[tokio::test(start_paused = true)]
 async fn heartbeats_do_not_extend_the_message_timeout() {
-    let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
+    let (mut connection, mut peer) = open(&SharedMemoryBudget::new(MIB)).await;
     // A first frame of two, then nothing but heartbeats.
     peer.write_all(&[1, 1, 0]).await.unwrap();
     let beats = tokio::spawn(async move {
@@ -115,7 +115,7 @@ async fn heartbeats_do_not_extend_the_message_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn message_timeout_does_not_apply_between_messages() {
-    let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
+    let (mut connection, mut peer) = open(&SharedMemoryBudget::new(MIB)).await;
     peer.write_all(&[0, 1, 9, 0]).await.unwrap();
     assert_eq!(connection.receive().await.unwrap().frames[0][..], [9]);
     peer.write_all(&[1, 8]).await.unwrap();
@@ -128,7 +128,7 @@ async fn message_timeout_does_not_apply_between_messages() {
 
 #[tokio::test(start_paused = true)]
 async fn large_message_buffer_stays_within_its_budget() {
-    let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
+    let (mut connection, mut peer) = open(&SharedMemoryBudget::new(MIB)).await;
     let frame = [header(2, MIB), vec![7; MIB - 10]].concat();
     let both = async { tokio::join!(connection.receive(), peer.write_all(&frame)) };
     assert!(tokio::time::timeout(MESSAGE_TIME / 2, both).await.is_err());
@@ -155,11 +155,11 @@ async fn commands(peer: &mut DuplexStream) -> Vec<Vec<u8>> {
 #[tokio::test(start_paused = true)]
 async fn heartbeat_has_a_ttl_only_if_the_engine_dialled() {
     for (dialler, can_replay, tenths) in [
-        (Dialler::Ingestor, true, 0_u16),
-        (Dialler::Engine, true, 150),
-        (Dialler::Engine, false, 600),
+        (ConnectingSide::Ingestor, true, 0_u16),
+        (ConnectingSide::Engine, true, 150),
+        (ConnectingSide::Engine, false, 600),
     ] {
-        let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
+        let (mut connection, mut peer) = open(&SharedMemoryBudget::new(MIB)).await;
         connection.heartbeat.is_enabled = true;
         connection.set_recovery(dialler, can_replay);
 
@@ -173,11 +173,11 @@ async fn heartbeat_has_a_ttl_only_if_the_engine_dialled() {
 async fn heartbeats_continue_while_waiting_for_data_or_memory() {
     // A message, the rest of one, and memory for a large one.
     for sent in [vec![], vec![1, 1, 0], header(2, MIB)] {
-        let budget = Budget::new(MIB);
+        let budget = SharedMemoryBudget::new(MIB);
         let _taken = budget.try_take(MIB);
         let (mut connection, mut peer) = open(&budget).await;
         connection.heartbeat.is_enabled = true;
-        connection.set_recovery(Dialler::Engine, true);
+        connection.set_recovery(ConnectingSide::Engine, true);
         peer.write_all(&sent).await.unwrap();
 
         let receiving = tokio::time::timeout(Duration::from_secs(20), connection.receive_or_sign());
@@ -189,9 +189,9 @@ async fn heartbeats_continue_while_waiting_for_data_or_memory() {
 #[tokio::test(start_paused = true)]
 async fn late_pong_proves_liveness_only_at_the_time_of_its_ping() {
     let start = Instant::now();
-    let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
+    let (mut connection, mut peer) = open(&SharedMemoryBudget::new(MIB)).await;
     connection.heartbeat.is_enabled = true;
-    connection.set_recovery(Dialler::Engine, false);
+    connection.set_recovery(ConnectingSide::Engine, false);
 
     let full_queue = tokio::time::sleep(Duration::from_secs(300));
     connection.keep_alive_during(full_queue).await.unwrap();
@@ -203,7 +203,7 @@ async fn late_pong_proves_liveness_only_at_the_time_of_its_ping() {
     peer.write_all(&answer).await.unwrap();
     let sign = connection.receive_or_sign().await.unwrap();
     assert!(
-        matches!(sign, Incoming::Alive(time) if (time - start).as_secs() == 10),
+        matches!(sign, MessageOrHeartbeat::Alive(time) if (time - start).as_secs() == 10),
         "{sign:?}"
     );
 }
@@ -212,7 +212,7 @@ async fn late_pong_proves_liveness_only_at_the_time_of_its_ping() {
 async fn buffered_read_stops_at_a_command_or_an_incomplete_or_invalid_message() {
     let message = |number| vec![1, 1, 0, 0, 1, number];
     let ping = b"\x04\x07\x04PING\x00\x64".to_vec();
-    let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
+    let (mut connection, mut peer) = open(&SharedMemoryBudget::new(MIB)).await;
     let mut next_burst = async || -> Result<Vec<u8>, ZmtpError> {
         let first = connection.receive().await?.frames;
         let burst = std::iter::once(first).chain(connection.buffered());
@@ -242,7 +242,7 @@ async fn buffered_read_stops_at_a_command_or_an_incomplete_or_invalid_message() 
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_connection_holds_no_buffer() {
-    let (mut connection, mut peer) = open(&Budget::new(MIB)).await;
+    let (mut connection, mut peer) = open(&SharedMemoryBudget::new(MIB)).await;
     peer.write_all(&[0, 1, 9]).await.unwrap();
     connection.receive().await.unwrap();
 

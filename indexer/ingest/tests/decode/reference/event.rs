@@ -1,7 +1,7 @@
 //! One event of the tree, in any form.
 
 use indexer_ingest::decode::{
-    BlockRemoved, BlockStored, EventProblem, ExtraKeys, FieldError, Limits, SpecKind, TierEvent,
+    BlockRemoved, BlockStored, EventProblem, ExtraKeys, FieldError, DecodeLimits, CacheSpecKind, InvalidTierEvent,
 };
 use proto_model::{EngineHash, ExtraKey, Medium, TokenId};
 use rmpv::ValueRef;
@@ -59,7 +59,7 @@ struct Said {
     extra_keys: Option<Vec<Vec<ExtraKey>>>,
     lists_extra_keys: bool,
     group: Option<u16>,
-    kind: Option<SpecKind>,
+    kind: Option<CacheSpecKind>,
     window: Option<u32>,
     /// The tokens after each block, as one list per block.
     lookahead: Option<Vec<Vec<TokenId>>>,
@@ -70,7 +70,7 @@ struct Said {
 
 pub(super) fn event(
     value: &ValueRef<'_>,
-    limits: &Limits,
+    limits: &DecodeLimits,
     unknown: &mut u32,
 ) -> Result<EngineEvent, EventProblem> {
     match value {
@@ -81,11 +81,11 @@ pub(super) fn event(
 }
 
 /// The tier of an invalid event.
-pub(super) fn tier(value: &ValueRef<'_>) -> Option<TierEvent> {
+pub(super) fn tier(value: &ValueRef<'_>) -> Option<InvalidTierEvent> {
     let text = |value: &ValueRef<'_>| String::from_utf8(key(value)?.to_vec()).ok();
     let (found, name) = match value {
         ValueRef::Array(values) => {
-            let position = match tag(values.first()?, &Limits::DEFAULT).ok()? {
+            let position = match tag(values.first()?, &DecodeLimits::DEFAULT).ok()? {
                 "stored" => 6,
                 "removed" => 2,
                 _ => 1,
@@ -107,10 +107,10 @@ pub(super) fn tier(value: &ValueRef<'_>) -> Option<TierEvent> {
 
     let medium = name.parse().ok();
     let is_store = matches!(found.as_deref(), Some("BlockStored" | "stored"));
-    (medium != Some(Medium::Gpu)).then_some(TierEvent { medium, is_store })
+    (medium != Some(Medium::Gpu)).then_some(InvalidTierEvent { medium, is_store })
 }
 
-fn tag(value: &ValueRef<'_>, limits: &Limits) -> Result<&'static str, EventProblem> {
+fn tag(value: &ValueRef<'_>, limits: &DecodeLimits) -> Result<&'static str, EventProblem> {
     let text = text(value, "type", limits)?.ok_or(EventProblem::NoTag)?;
     match text.as_str() {
         "BlockStored" | "stored" => Ok("stored"),
@@ -124,7 +124,7 @@ fn tag(value: &ValueRef<'_>, limits: &Limits) -> Result<&'static str, EventProbl
 
 fn from_map(
     pairs: &[(ValueRef<'_>, ValueRef<'_>)],
-    limits: &Limits,
+    limits: &DecodeLimits,
     unknown: &mut u32,
 ) -> Result<EngineEvent, EventProblem> {
     let mut found = None;
@@ -148,7 +148,7 @@ fn from_map(
 
 fn from_array(
     values: &[ValueRef<'_>],
-    limits: &Limits,
+    limits: &DecodeLimits,
     unknown: &mut u32,
 ) -> Result<EngineEvent, EventProblem> {
     let [head, values @ ..] = values else {
@@ -179,11 +179,11 @@ fn from_array(
 }
 
 impl Said {
-    /// The group's fields after all others, media items before them or not.
+    /// The group's fields after all others, multimodal items before them or not.
     fn group(
         &mut self,
         values: &[ValueRef<'_>],
-        limits: &Limits,
+        limits: &DecodeLimits,
         unknown: &mut u32,
     ) -> Result<(), FieldError> {
         let mut next = 0;
@@ -228,7 +228,7 @@ impl Said {
         &mut self,
         name: &str,
         value: &ValueRef<'_>,
-        limits: &Limits,
+        limits: &DecodeLimits,
     ) -> Result<bool, FieldError> {
         match name {
             "block_hashes" | "seq_hashes" => {
@@ -343,17 +343,17 @@ impl Said {
     }
 }
 
-fn spec_kind(text: String) -> SpecKind {
+fn spec_kind(text: String) -> CacheSpecKind {
     match text.as_str() {
-        "full_attention" => SpecKind::FullAttention,
-        "mla_attention" => SpecKind::MlaAttention,
-        "sink_full_attention" => SpecKind::SinkFullAttention,
-        "sliding_window" => SpecKind::SlidingWindow,
-        "sliding_window_mla" => SpecKind::SlidingWindowMla,
-        "mamba" => SpecKind::Mamba,
-        "chunked_local_attention" => SpecKind::ChunkedLocalAttention,
-        "encoder_only_attention" => SpecKind::EncoderOnlyAttention,
-        "cross_attention" => SpecKind::CrossAttention,
-        _ => SpecKind::Other(text),
+        "full_attention" => CacheSpecKind::FullAttention,
+        "mla_attention" => CacheSpecKind::MlaAttention,
+        "sink_full_attention" => CacheSpecKind::SinkFullAttention,
+        "sliding_window" => CacheSpecKind::SlidingWindow,
+        "sliding_window_mla" => CacheSpecKind::SlidingWindowMla,
+        "mamba" => CacheSpecKind::Mamba,
+        "chunked_local_attention" => CacheSpecKind::ChunkedLocalAttention,
+        "encoder_only_attention" => CacheSpecKind::EncoderOnlyAttention,
+        "cross_attention" => CacheSpecKind::CrossAttention,
+        _ => CacheSpecKind::Other(text),
     }
 }

@@ -1,6 +1,6 @@
 //! Texts, hashes, token ids and extra keys of the tree.
 
-use indexer_ingest::decode::{FieldError, Limits};
+use indexer_ingest::decode::{FieldError, DecodeLimits};
 use proto_model::{EngineHash, ExtraKey, TokenId};
 use rmpv::ValueRef;
 
@@ -27,7 +27,7 @@ fn bounded<'v, 'a>(
 fn short<'a>(
     bytes: &'a [u8],
     field: &'static str,
-    limits: &Limits,
+    limits: &DecodeLimits,
 ) -> Result<&'a [u8], FieldError> {
     if bytes.len() > limits.text_bytes {
         return Err(FieldError::TooLong {
@@ -44,9 +44,9 @@ pub(super) fn whole_text(
     value: &ValueRef<'_>,
     field: &'static str,
 ) -> Result<Option<String>, FieldError> {
-    let no_limits = Limits {
+    let no_limits = DecodeLimits {
         text_bytes: usize::MAX,
-        ..Limits::DEFAULT
+        ..DecodeLimits::DEFAULT
     };
     text(value, field, &no_limits)
 }
@@ -55,7 +55,7 @@ pub(super) fn whole_text(
 pub(super) fn text(
     value: &ValueRef<'_>,
     field: &'static str,
-    limits: &Limits,
+    limits: &DecodeLimits,
 ) -> Result<Option<String>, FieldError> {
     let ValueRef::String(text) = value else {
         return match value {
@@ -76,7 +76,7 @@ pub(super) fn text(
 pub(super) fn hash(
     value: &ValueRef<'_>,
     field: &'static str,
-    limits: &Limits,
+    limits: &DecodeLimits,
 ) -> Result<EngineHash, FieldError> {
     if let Some(integer) = integer(value) {
         return Ok(EngineHash(integer as u64));
@@ -91,7 +91,7 @@ pub(super) fn hash(
     Ok(EngineHash(number))
 }
 
-pub(super) fn hashes(value: &ValueRef<'_>, limits: &Limits) -> Result<Vec<EngineHash>, FieldError> {
+pub(super) fn hashes(value: &ValueRef<'_>, limits: &DecodeLimits) -> Result<Vec<EngineHash>, FieldError> {
     let values = bounded(value, "block_hashes", limits.hashes)?;
     let hashes = values
         .iter()
@@ -118,7 +118,7 @@ fn token(value: &ValueRef<'_>, field: &'static str) -> Result<TokenId, FieldErro
 /// Tokens; or the first of each pair, and the second of the last one.
 pub(super) fn tokens_or_pairs(
     value: &ValueRef<'_>,
-    limits: &Limits,
+    limits: &DecodeLimits,
 ) -> Result<(Vec<TokenId>, Option<TokenId>), FieldError> {
     const FIELD: &str = "token_ids";
     if is_nil(value) {
@@ -143,7 +143,7 @@ pub(super) fn tokens_or_pairs(
 /// The tokens after each block, all lists of one length.
 pub(super) fn lookahead(
     value: &ValueRef<'_>,
-    limits: &Limits,
+    limits: &DecodeLimits,
 ) -> Result<Option<Vec<Vec<TokenId>>>, FieldError> {
     const FIELD: &str = "lookahead_token_ids";
     if is_nil(value) {
@@ -172,7 +172,7 @@ pub(super) fn lookahead(
 /// The extra keys of each block, or an empty list if no block has any.
 pub(super) fn extra_keys(
     value: &ValueRef<'_>,
-    limits: &Limits,
+    limits: &DecodeLimits,
 ) -> Result<Vec<Vec<ExtraKey>>, FieldError> {
     if is_nil(value) {
         return Ok(Vec::new());

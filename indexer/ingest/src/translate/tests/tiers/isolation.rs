@@ -94,8 +94,8 @@ fn compare(seed: u64) {
         }
         assert_eq!(noisy.trust(), quiet.trust(), "{place}");
         assert_eq!(
-            groups_and_healing(&noisy),
-            groups_and_healing(&quiet),
+            groups_and_learning(&noisy),
+            groups_and_learning(&quiet),
             "{place}"
         );
     }
@@ -110,7 +110,7 @@ fn compare(seed: u64) {
     }
 }
 
-fn groups_and_healing(pipeline: &Pipeline) -> Vec<Delta> {
+fn groups_and_learning(pipeline: &Pipeline) -> Vec<Delta> {
     let is_compared = |delta: &Delta| match delta {
         Delta::Space(announced) => announced.space.group().is_some(),
         Delta::QuestionAsked(_) | Delta::Learning { .. } => true,

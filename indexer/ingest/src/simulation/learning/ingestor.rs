@@ -1,4 +1,4 @@
-//! One engine at the ingestor: the real decoder and translator before a [`Feed`].
+//! One engine at the ingestor: the real decoder and translator before an [`EngineEventFeed`].
 
 use std::sync::Arc;
 
@@ -7,21 +7,21 @@ use proto_model::Publisher;
 
 use super::index::Index;
 use super::scenario::EngineSetup;
-use crate::decode::Limits;
+use crate::decode::DecodeLimits;
 use crate::findings::Findings;
 use crate::metrics::IngestMetrics;
 use crate::settings::{MediumLifetimes, ModelSettings};
-use crate::simulation::design::Design;
+use crate::simulation::design::EngineVariant;
 use crate::simulation::engine::Engine;
-use crate::simulation::feed::{Delivery, Feed};
+use crate::simulation::feed::{AppendDelivery, EngineEventFeed};
 use crate::translate::models::Models;
 use crate::translate::pending::PendingMessage;
 use crate::translate::{
-    OffloadedLimits, PayloadReader, PayloadSettings, SettingsProbe, TranslateContext, Translator,
+    OffloadedLimits, PayloadReader, PayloadSettings, HashSettingsProbe, TranslateContext, Translator,
 };
 
 pub(super) struct Ingestor {
-    pub(super) feed: Feed,
+    pub(super) feed: EngineEventFeed,
     translation: Translation,
 }
 
@@ -33,7 +33,7 @@ struct Translation {
 
 impl Ingestor {
     pub(super) fn connected(publisher: &Publisher, setup: EngineSetup) -> Self {
-        let mut feed = Feed::new(publisher.clone(), setup.kept > 0);
+        let mut feed = EngineEventFeed::new(publisher.clone(), setup.kept > 0);
         feed.connect();
         Self {
             feed,
@@ -50,7 +50,7 @@ impl Ingestor {
     pub(super) fn catch_up(&mut self, engine: &Engine, index: &mut Index) {
         for _ in 0..1_000 {
             self.feed
-                .append(Delivery::Acknowledged, |command| index.append(command));
+                .append(AppendDelivery::Acknowledged, |command| index.append(command));
             let read = |sequence| self.translation.read(engine, sequence);
             self.feed.replay(engine.replayable(), usize::MAX, read);
             if self.feed.is_idle() {
@@ -64,7 +64,7 @@ impl Ingestor {
 impl Translation {
     fn new(publisher: &Publisher, setup: EngineSetup) -> Self {
         let mut model = ModelSettings::new("m");
-        model.reports_reuse = setup.design == Design::ReportsReuse;
+        model.reports_reuse = setup.design == EngineVariant::ReportsReuse;
         let model = Models::new(&[model]).resolve("m");
 
         let metrics = IngestMetrics::register(&mut Registry::default());
@@ -72,11 +72,11 @@ impl Translation {
         let offloaded = OffloadedLimits::new(MediumLifetimes::default(), 1 << 20);
         Self {
             reader: PayloadReader::new(PayloadSettings {
-                limits: Limits::DEFAULT,
+                limits: DecodeLimits::DEFAULT,
                 keep_originals: Default::default(),
             }),
             translator: Translator::new(Arc::new(publisher.clone()), model),
-            context: TranslateContext::new(findings, metrics, SettingsProbe::default(), offloaded),
+            context: TranslateContext::new(findings, metrics, HashSettingsProbe::default(), offloaded),
         }
     }
 

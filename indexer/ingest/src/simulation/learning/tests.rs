@@ -1,23 +1,23 @@
-//! Random scenarios, and fixed ones which show that the checks fail under rules without healing.
+//! Random scenarios, and fixed ones which show that the checks fail under rules without learning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use proto_model::Rules;
 
-use super::checks::{Checks, Tally, Violation};
+use super::checks::{Checks, PredictionCounts, Violation};
 use super::run;
 use super::scenario::{EngineSetup, Incident, Scenario};
 use super::workload::Traffic;
-use crate::simulation::design::Design;
+use crate::simulation::design::EngineVariant;
 
 /// About one seed in 80 has a shortfall. The limit leaves room for chance in any range of 5,000.
 const SEEDS_PER_SHORTFALL: usize = 55;
 
 #[derive(Default)]
 struct Totals {
-    by_design: BTreeMap<Design, Tally>,
-    linkable: Tally,
+    by_design: BTreeMap<EngineVariant, PredictionCounts>,
+    linkable: PredictionCounts,
     failures: Vec<String>,
     /// How many of the failures are only shortfalls.
     shortfalls: usize,
@@ -55,8 +55,8 @@ fn run_seeds(seeds: Range<u64>) -> Totals {
 }
 
 #[test]
-fn healing_converges_for_each_engine_design() {
-    let totals = run_seeds(0..3 * Design::ALL.len() as u64);
+fn learning_converges_for_each_engine_design() {
+    let totals = run_seeds(0..3 * EngineVariant::ALL.len() as u64);
 
     assert!(totals.failures.is_empty(), "{}", totals.failures.join("\n"));
     assert!(totals.linkable.is_exact(99), "{}", totals.linkable);
@@ -65,13 +65,13 @@ fn healing_converges_for_each_engine_design() {
 }
 
 #[test]
-fn healing_converges_on_seeds_that_have_found_faults() {
+fn learning_converges_on_seeds_that_have_found_faults() {
     let late_sweep_of_an_unlinkable_engine = [153, 586, 665];
-    let round_that_begins_late_in_the_run = [2048];
+    let revalidation_that_begins_late_in_the_run = [2048];
 
     for seed in late_sweep_of_an_unlinkable_engine
         .into_iter()
-        .chain(round_that_begins_late_in_the_run)
+        .chain(revalidation_that_begins_late_in_the_run)
     {
         let failures = run_seeds(seed..seed + 1).failures;
         assert!(failures.is_empty(), "{}", failures.join("\n"));
@@ -83,7 +83,7 @@ fn healing_converges_on_seeds_that_have_found_faults() {
 #[ignore = "takes minutes; a command of its own"]
 #[expect(clippy::disallowed_methods, reason = "a test has no other arguments")]
 #[expect(clippy::print_stdout, reason = "the result of a command")]
-fn many_fleets_heal() {
+fn many_fleets_learn() {
     let text = std::env::var("KVATLAS_SEEDS").unwrap_or_else(|_| "0..5000".to_owned());
     let number = |text: &str| {
         text.parse::<u64>()
@@ -119,7 +119,7 @@ fn many_fleets_heal() {
     }
 }
 
-fn cold_engine(design: Design) -> EngineSetup {
+fn cold_engine(design: EngineVariant) -> EngineSetup {
     EngineSetup {
         design,
         traffic: Traffic::Chats,
@@ -130,8 +130,8 @@ fn cold_engine(design: Design) -> EngineSetup {
 }
 
 #[test]
-fn index_without_event_loss_is_exact_without_healing_queries() {
-    for design in Design::ALL {
+fn index_without_event_loss_is_exact_without_learning_queries() {
+    for design in EngineVariant::ALL {
         let found = run(&Scenario::calm(Rules::NEWEST, cold_engine(design))).remove(0);
 
         assert_eq!(found.violations, BTreeSet::new(), "{design:?}");
@@ -141,8 +141,8 @@ fn index_without_event_loss_is_exact_without_healing_queries() {
 }
 
 #[test]
-fn only_healing_learns_a_system_prompt_that_is_older_than_the_replay() {
-    for (design, kept) in [(Design::Vllm, 8), (Design::Sglang, 0)] {
+fn only_learning_learns_a_system_prompt_that_is_older_than_the_replay() {
+    for (design, kept) in [(EngineVariant::Vllm, 8), (EngineVariant::Sglang, 0)] {
         let engine = EngineSetup {
             design,
             traffic: Traffic::Documents,
@@ -155,14 +155,14 @@ fn only_healing_learns_a_system_prompt_that_is_older_than_the_replay() {
         assert!(blind.violations.contains(&Violation::Inexact));
         assert_eq!(blind.tally.exact, 0);
 
-        let healed = run(&Scenario::calm(Rules::NEWEST, engine)).remove(0);
-        assert_eq!(healed.violations, BTreeSet::new(), "{design:?}");
-        assert!(healed.tally.is_exact(100), "{}", healed.tally);
+        let with_learning = run(&Scenario::calm(Rules::NEWEST, engine)).remove(0);
+        assert_eq!(with_learning.violations, BTreeSet::new(), "{design:?}");
+        assert!(with_learning.tally.is_exact(100), "{}", with_learning.tally);
     }
 }
 
 #[test]
-fn only_healing_drops_the_blocks_whose_removal_was_missed() {
+fn only_learning_drops_the_blocks_whose_removal_was_missed() {
     let three_outages = |rules, design| {
         let mut scenario = Scenario::calm(rules, cold_engine(design));
         scenario.engines[0].traffic = Traffic::Documents;
@@ -171,22 +171,22 @@ fn only_healing_drops_the_blocks_whose_removal_was_missed() {
         run(&scenario).remove(0)
     };
 
-    let stale = three_outages(Rules::THIRD, Design::Vllm);
+    let stale = three_outages(Rules::THIRD, EngineVariant::Vllm);
     assert!(stale.violations.contains(&Violation::TooManyListed));
     assert!(stale.violations.contains(&Violation::StillSuspect));
     assert!(stale.tally.listed_ratio > 3.0, "{}", stale.tally);
 
-    for design in [Design::Vllm, Design::RandomSeed] {
-        let healed = three_outages(Rules::NEWEST, design);
-        assert_eq!(healed.violations, BTreeSet::new(), "{design:?}");
-        assert!(healed.tally.is_exact(100), "{}", healed.tally);
+    for design in [EngineVariant::Vllm, EngineVariant::RandomSeed] {
+        let with_learning = three_outages(Rules::NEWEST, design);
+        assert_eq!(with_learning.violations, BTreeSet::new(), "{design:?}");
+        assert!(with_learning.tally.is_exact(100), "{}", with_learning.tally);
     }
 }
 
 /// By how many points fewer predictions are right if the index notices its losses than if it does not.
-fn cost_of_reacting(rules: Rules, design: Design, traffic: Traffic, every: usize) -> f64 {
+fn cost_of_reacting(rules: Rules, design: EngineVariant, traffic: Traffic, every: usize) -> f64 {
     let [noticed, hidden] = [false, true].map(|is_hidden| {
-        let mut tally = Tally::default();
+        let mut tally = PredictionCounts::default();
         for seed in 0..2 {
             let mut scenario = Scenario::calm(rules, cold_engine(design));
             scenario.seed = seed;
@@ -209,12 +209,12 @@ fn cost_of_reacting(rules: Rules, design: Design, traffic: Traffic, every: usize
 
 /// I24.
 #[test]
-fn healing_after_event_loss_lowers_prediction_accuracy_by_at_most_two_points() {
+fn learning_after_event_loss_lowers_prediction_accuracy_by_at_most_two_points() {
     for (design, traffic) in [
-        (Design::Vllm, Traffic::Chats),
-        (Design::SparseWindow, Traffic::Agents),
-        (Design::CpuTier, Traffic::ManyCustomers),
-        (Design::Mamba, Traffic::LargeBlocks),
+        (EngineVariant::Vllm, Traffic::Chats),
+        (EngineVariant::SparseWindow, Traffic::Agents),
+        (EngineVariant::CpuTier, Traffic::ManyCustomers),
+        (EngineVariant::Mamba, Traffic::LargeBlocks),
     ] {
         for every in [usize::MAX, 100] {
             let cost = cost_of_reacting(Rules::NEWEST, design, traffic, every);
@@ -226,8 +226,8 @@ fn healing_after_event_loss_lowers_prediction_accuracy_by_at_most_two_points() {
 #[test]
 fn sweeping_at_every_gap_lowers_prediction_accuracy_by_more_than_two_points() {
     for (design, traffic) in [
-        (Design::CpuTier, Traffic::ManyCustomers),
-        (Design::Mamba, Traffic::LargeBlocks),
+        (EngineVariant::CpuTier, Traffic::ManyCustomers),
+        (EngineVariant::Mamba, Traffic::LargeBlocks),
     ] {
         let cost = cost_of_reacting(Rules::FOURTH, design, traffic, usize::MAX);
         assert!(cost > 2.0, "{design:?}: {cost:.1} points");

@@ -6,30 +6,32 @@
 //! - One turnover later: trust is back, and at most 1.06 times the cache is listed.
 //! - Later, learning ends where it can: the index stays complete for a turnover, without a question.
 //!
-//! `partial` allows a few ghosts, so its predictions that are too high are counted. An engine whose
-//! hashes cannot be computed need not be predicted exactly, or cease to be learnt. One run has about 50
-//! predictions, so the shares hold for the sum of all runs. They also hold for the GPUs of each design.
-//! An offloaded copy whose event was missed stays unknown while its tier keeps it.
+//! `partial` allows a few stale entries, so its predictions that are too high are counted. An
+//! engine whose hashes cannot be computed need not be predicted exactly, or cease to be learnt. One
+//! run has about 50 predictions, so the shares hold for the sum of all runs. They also hold for the
+//! GPUs of each design. An offloaded copy whose event was missed stays unknown while its tier keeps
+//! it.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use proto_model::{BlockKey, Delta, Medium};
 
-use crate::simulation::design::Design;
+use crate::simulation::design::EngineVariant;
 use crate::simulation::engine::Engine;
-use crate::simulation::replica::Known;
+use crate::simulation::replica::ReplicatedPublisher;
 use crate::simulation::request::Request;
 
 /// Turnovers after the last loss.
-const HEALED_AFTER: f64 = 2.0;
-/// Ghosts show in the size only when known blocks have replaced the missed ones, so a sweep can begin late.
+const CONVERGED_AFTER: f64 = 2.0;
+/// Stale entries show in the size only when known blocks have replaced the missed ones, so a sweep
+/// can begin late.
 const SWEPT_AFTER: f64 = 3.0;
 const WATCHED_UNTIL: f64 = 5.0;
-/// The eviction of a linked block begins one more round, however late it comes.
+/// The eviction of a linked block begins one more revalidation, however late it comes.
 const LEARNT_AFTER: f64 = 15.0;
 
-/// How often all listed blocks are looked at. A ghost stays for longer than that.
+/// How often all listed blocks are looked at. A stale entry stays for longer than that.
 const MESSAGES_PER_FULL_CHECK: usize = 5;
 
 /// The least share of exact predictions in a single run.
@@ -37,7 +39,7 @@ const EXACT_PERCENT_OF_A_RUN: usize = 90;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Violation {
-    ExactWithGhost,
+    ExactWithStaleEntry,
     ExactAndTooHigh,
     StillSuspect,
     TooManyListed,
@@ -48,8 +50,9 @@ pub(super) enum Violation {
 impl Violation {
     /// Whether the index has only missed a goal, and has claimed nothing false.
     ///
-    /// Without a reported size, a new reader takes old ghosts for a part of the cache. And a hybrid model
-    /// can store a whole chain again just as a hole in it is mended, which hides the next hole.
+    /// Without a reported size, a new reader takes old stale entries for a part of the cache. And a
+    /// hybrid model can store a whole chain again just as a hole in it is mended, which hides the
+    /// next hole.
     pub(super) fn is_shortfall(self) -> bool {
         matches!(
             self,
@@ -59,7 +62,7 @@ impl Violation {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Tally {
+pub(super) struct PredictionCounts {
     pub(super) questions: usize,
     pub(super) answers: usize,
     /// Blocks that answers have added to the index: ancestors, markers and their orphans.
@@ -84,12 +87,13 @@ pub(super) struct Tally {
 /// Compares the index of one engine with its cache.
 #[derive(Default)]
 pub(super) struct Checks {
-    pub(super) tally: Tally,
+    pub(super) tally: PredictionCounts,
     pub(super) violations: BTreeSet<Violation>,
     /// The engine's turnovers at the last loss, and when it was last being learnt.
     lost_at: f64,
     learning_at: f64,
-    /// When the engine last counted as learnt. The time for a later round runs from here, up to a limit.
+    /// When the engine last counted as learnt. The time for a later revalidation runs from here, up
+    /// to a limit.
     complete_at: f64,
 }
 
@@ -104,7 +108,7 @@ impl Checks {
     }
 
     /// `deltas` are those of one answer.
-    pub(super) fn check_links(&mut self, engine: &Engine, known: &Known, deltas: &[Delta]) {
+    pub(super) fn check_links(&mut self, engine: &Engine, known: &ReplicatedPublisher, deltas: &[Delta]) {
         self.tally.answers += 1;
         for delta in deltas {
             let Delta::Stored { medium, keys, .. } = delta else {
@@ -116,12 +120,12 @@ impl Checks {
             self.tally.links += keys.len();
             let wrong = keys.iter().filter(is_wrong).count();
             self.tally.wrong_links += wrong;
-            self.require(wrong == 0 || !known.is_exact(), Violation::ExactWithGhost);
+            self.require(wrong == 0 || !known.is_exact(), Violation::ExactWithStaleEntry);
         }
     }
 
     /// Checks the index as a request finds it, unless messages are still on their way.
-    pub(super) fn check_index(&mut self, engine: &Engine, known: &Known, request: &Request) {
+    pub(super) fn check_index(&mut self, engine: &Engine, known: &ReplicatedPublisher, request: &Request) {
         if !known.is_complete() || !known.questions.is_empty() {
             self.learning_at = engine.turnovers();
         }
@@ -143,10 +147,10 @@ impl Checks {
         self.tally.too_high += usize::from(predicted > hit && known.is_trusted());
         self.tally.too_low += usize::from(predicted < hit && known.is_complete());
 
-        if engine.turnovers() >= self.lost_at + HEALED_AFTER {
+        if engine.turnovers() >= self.lost_at + CONVERGED_AFTER {
             self.tally.predictions += 1;
             self.tally.exact += usize::from(predicted == hit);
-            if predicted < hit && engine.design == Design::CpuTier {
+            if predicted < hit && engine.design == EngineVariant::CpuTier {
                 let on_gpu = request.hit(None, |_, key| engine.holds(Medium::Gpu, key));
                 self.tally.short_off_gpu += usize::from(predicted >= on_gpu);
             }
@@ -168,7 +172,7 @@ impl Checks {
             };
             self.require(
                 !known.is_exact() || Medium::ALL.into_iter().all(all_exist),
-                Violation::ExactWithGhost,
+                Violation::ExactWithStaleEntry,
             );
         }
     }
@@ -196,7 +200,7 @@ impl Checks {
         }
     }
 
-    fn check_size(&mut self, engine: &Engine, known: &Known) {
+    fn check_size(&mut self, engine: &Engine, known: &ReplicatedPublisher) {
         for medium in [Medium::Gpu, Medium::Cpu] {
             let ratio = known.listed(medium).len() as f64 / engine.capacity(medium).max(1) as f64;
             self.tally.listed_ratio = self.tally.listed_ratio.max(ratio);
@@ -215,7 +219,7 @@ impl Checks {
     }
 }
 
-impl Tally {
+impl PredictionCounts {
     pub(super) fn add(&mut self, other: &Self) {
         self.questions += other.questions;
         self.answers += other.answers;
@@ -249,7 +253,7 @@ impl Tally {
     }
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for PredictionCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,

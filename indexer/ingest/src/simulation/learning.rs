@@ -1,4 +1,5 @@
-//! An index that joins running engines, misses events, and heals. One seed gives one run.
+//! An index that joins running engines, misses events, and learns their caches. One seed gives one
+//! run.
 //!
 //! ```text
 //!  Workload ──▶ Engine ──MessagePack──▶ Ingestor ──▶ Store: State ──▶ Scorer
@@ -7,9 +8,9 @@
 //!                                     ▲───────────── questions ──────────┘
 //! ```
 //!
-//! Real are the decoder, the translator, the sequencer, the state with its images, the search for a
-//! question's parent in a prompt, and the rule for sweeps.
-//! `scenario` lists what goes wrong, and `checks` what must hold.
+//! These parts are the product's: the decoder, the translator, the sequencer, the state with its
+//! images, the search for a question's parent in a prompt, and the rule for sweeps. `scenario`
+//! lists what goes wrong, and `checks` what must hold.
 
 mod checks;
 mod index;
@@ -30,7 +31,7 @@ use self::ingestor::Ingestor;
 use self::linker::Linker;
 use self::scenario::{EngineSetup, Incident, Scenario};
 use self::workload::Workload;
-use super::design::Design;
+use super::design::EngineVariant;
 use super::engine::Engine;
 use super::request::Request;
 use super::store::AMPLE_BLOCKS;
@@ -42,13 +43,13 @@ const FEW_BLOCKS: u64 = 50;
 struct Fleet<'a> {
     scenario: &'a Scenario,
     random: Random,
-    members: Vec<Member>,
+    members: Vec<EngineUnderTest>,
     index: Index,
     linker: Linker,
 }
 
 /// An engine, and everything that exists once for each.
-struct Member {
+struct EngineUnderTest {
     publisher: Publisher,
     setup: EngineSetup,
     workload: Workload,
@@ -58,11 +59,11 @@ struct Member {
     /// The latest message that no replay may return.
     lost: Option<usize>,
     /// What becomes of its next message, unless it is lost by chance.
-    next_message: Fate,
+    next_message: MessageDelivery,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Fate {
+enum MessageDelivery {
     #[default]
     Delivered,
     Lost,
@@ -76,7 +77,7 @@ fn run(scenario: &Scenario) -> Vec<Checks> {
         fleet.suffer(*incident);
     }
 
-    let has_seen_enough = |member: &Member| member.checks.has_seen_enough(&member.engine);
+    let has_seen_enough = |member: &EngineUnderTest| member.checks.has_seen_enough(&member.engine);
     while !fleet.members.iter().all(has_seen_enough) {
         fleet.step(0);
     }
@@ -98,7 +99,7 @@ impl<'a> Fleet<'a> {
         Self {
             scenario,
             members: setups
-                .map(|(number, setup)| Member::new(number, *setup, &mut random))
+                .map(|(number, setup)| EngineUnderTest::new(number, *setup, &mut random))
                 .collect(),
             index: Index::new(scenario),
             linker: Linker::new(scenario.has_unreliable_answers, random.fork()),
@@ -116,9 +117,9 @@ impl<'a> Fleet<'a> {
                 is_hidden,
             } => {
                 let fate = if is_hidden {
-                    Fate::LostWithoutGap
+                    MessageDelivery::LostWithoutGap
                 } else {
-                    Fate::Lost
+                    MessageDelivery::Lost
                 };
                 return self.lose_regularly(fate, every, steps);
             }
@@ -171,7 +172,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// The tally of all predictions begins anew.
-    fn lose_regularly(&mut self, fate: Fate, every: usize, steps: usize) {
+    fn lose_regularly(&mut self, fate: MessageDelivery, every: usize, steps: usize) {
         for member in &mut self.members {
             member.checks = Checks::default();
         }
@@ -243,7 +244,7 @@ impl<'a> Fleet<'a> {
 
     fn begin_sweeps(&mut self) {
         for member in &self.members {
-            let Member {
+            let EngineUnderTest {
                 publisher,
                 engine,
                 setup,
@@ -278,10 +279,10 @@ impl<'a> Fleet<'a> {
     }
 }
 
-impl Member {
+impl EngineUnderTest {
     fn new(number: usize, setup: EngineSetup, random: &mut Random) -> Self {
         let publisher = publisher(number);
-        let has_adapter = setup.design != Design::Sglang;
+        let has_adapter = setup.design != EngineVariant::Sglang;
         let mut member = Self {
             workload: Workload::new(setup.traffic, has_adapter, random.fork()),
             engine: Engine::new(setup.design, setup.kept),
@@ -289,7 +290,7 @@ impl Member {
             ingestor: Ingestor::connected(&publisher, setup),
             checks: Checks::default(),
             lost: None,
-            next_message: Fate::Delivered,
+            next_message: MessageDelivery::Delivered,
             publisher,
         };
 
@@ -317,14 +318,14 @@ impl Member {
         }
 
         let fate = std::mem::take(&mut self.next_message);
-        if is_message_lost || fate != Fate::Delivered {
+        if is_message_lost || fate != MessageDelivery::Delivered {
             self.checks.note_loss(&self.engine);
         }
-        if fate == Fate::LostWithoutGap {
+        if fate == MessageDelivery::LostWithoutGap {
             self.engine.drop_events(sequence);
         }
 
-        if is_message_lost || fate == Fate::Lost {
+        if is_message_lost || fate == MessageDelivery::Lost {
             self.lost = Some(sequence);
         } else if self.ingestor.feed.is_connected() {
             self.ingestor.receive(&self.engine, sequence);
@@ -332,7 +333,7 @@ impl Member {
     }
 }
 
-fn member_of<'a>(members: &'a mut [Member], publisher: &Publisher) -> &'a mut Member {
+fn member_of<'a>(members: &'a mut [EngineUnderTest], publisher: &Publisher) -> &'a mut EngineUnderTest {
     let member = members
         .iter_mut()
         .find(|member| member.publisher == *publisher);

@@ -1,4 +1,5 @@
-//! The part of a scorer that answers questions from its last few prompts and from later ones.
+//! Simulates how a scorer answers learning questions: it finds a block's ancestors in its last few
+//! prompts, or in later ones.
 
 use std::cell::OnceCell;
 use std::collections::VecDeque;
@@ -83,7 +84,7 @@ impl Linker {
             return self.on_the_way.push((self.step, answer));
         }
 
-        // A repeated answer may come after a gap, in another round, or to another store.
+        // A repeated answer may come after a gap, in another revalidation, or to another store.
         if self.random.chance(20) {
             let delay = self.random.below(80);
             self.on_the_way.push((self.step + delay, answer.clone()));

@@ -4,14 +4,14 @@ use proto_model::Rules;
 
 use super::workload::Traffic;
 use crate::simulation::Random;
-use crate::simulation::design::Design;
+use crate::simulation::design::EngineVariant;
 
 #[derive(Debug, Clone)]
 pub(super) struct Scenario {
     pub(super) seed: u64,
     pub(super) rules: Rules,
     pub(super) engines: Vec<EngineSetup>,
-    /// One after the other. The index has time to heal after the last one.
+    /// One after the other. The index has time to converge after the last one.
     pub(super) incidents: Vec<Incident>,
     /// Prompts that no scorer sees.
     pub(super) unseen_percent: usize,
@@ -23,7 +23,7 @@ pub(super) struct Scenario {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EngineSetup {
-    pub(super) design: Design,
+    pub(super) design: EngineVariant,
     pub(super) traffic: Traffic,
     /// Whether the engine has replaced its cache before anybody listens.
     pub(super) is_warm: bool,
@@ -88,10 +88,10 @@ impl Scenario {
         let random = &mut Random(!seed);
 
         // Consecutive seeds cover all designs.
-        let design = Design::ALL[seed as usize % Design::ALL.len()];
+        let design = EngineVariant::ALL[seed as usize % EngineVariant::ALL.len()];
         let mut engines = vec![EngineSetup::draw(design, random)];
         if random.chance(15) {
-            engines.push(EngineSetup::draw(random.pick(&Design::ALL), random));
+            engines.push(EngineSetup::draw(random.pick(&EngineVariant::ALL), random));
         }
 
         let mut incidents = Vec::new();
@@ -119,7 +119,7 @@ impl Scenario {
 }
 
 impl EngineSetup {
-    fn draw(design: Design, random: &mut Random) -> Self {
+    fn draw(design: EngineVariant, random: &mut Random) -> Self {
         Self {
             design,
             traffic: random.pick(&[
