@@ -1,4 +1,4 @@
-//! Decisions of pickers, as they are reported to scorers.
+//! Routing decisions, as gateways and endpoint pickers report them to scorers.
 
 mod completeness;
 pub(crate) mod conversation;

@@ -59,6 +59,6 @@ pub(crate) fn hexadecimal<S: Serializer>(hash: &u64, to: S) -> Result<S::Ok, S::
 
 pub(crate) fn keys<S: Serializer>(keys: &[u64], to: S) -> Result<S::Ok, S::Error> {
     #[derive(Serialize)]
-    struct Key(#[serde(serialize_with = "hexadecimal")] u64);
-    to.collect_seq(keys.iter().copied().map(Key))
+    struct JsonBlockKey(#[serde(serialize_with = "hexadecimal")] u64);
+    to.collect_seq(keys.iter().copied().map(JsonBlockKey))
 }

@@ -1,4 +1,5 @@
-//! A cluster's sample of keys, as it travels between gateways and scorers.
+//! Encodes the sample of a cluster's cached block keys, from which other clusters estimate its cache
+//! hits.
 
 use bytes::Bytes;
 use prost::Message;

@@ -1,9 +1,9 @@
-//! The wire contract: generated gRPC code, conversions to checked types, and
-//! the one place where errors become statuses.
+//! The gRPC API in Rust: generated code, conversions to validated types, and the one place where
+//! errors become status codes.
 //!
 //! Servers and clients share this crate. Input from a socket becomes a plain type ([`ScoreQuery`],
-//! the vocabulary of `proto-model`) only through a validating `TryFrom`. Answers have one form: the
-//! generated messages, which also write the JSON.
+//! the vocabulary of `proto-model`) only through a validating `TryFrom`. Responses have no such
+//! second type. They are the generated messages, which also serialize to the JSON of the HTTP API.
 
 mod decision;
 mod failure;
@@ -30,7 +30,7 @@ pub use routes::{
     DEFAULT_ROUTE_CAPACITY, InvalidRoute, RecordRoute, RemoveEndpoint, RouteClaim, RouteEndpoint,
 };
 pub use score::candidate::{Candidate, CandidateError, host_and_port};
-pub use score::encoded_answer::{EncodedAnswer, RowIdentity};
+pub use score::encoded_answer::{EncodedAnswer, EndpointScoreIdentity};
 pub use score::encoded_request::EncodedRequest;
 pub use score::encoding::json_in_utf8;
 pub use score::misplaced::MisplacedInput;

@@ -25,10 +25,10 @@ pub const REQUEST_ID_BYTES: usize = 128;
 /// A cache salt, in bytes.
 pub const SALT_BYTES: usize = 4096;
 
-/// Media items of one prompt.
+/// Multimodal items of one prompt.
 pub const ITEMS: usize = 4096;
 
-/// A media item's identifier, in bytes.
+/// A multimodal item's identifier, in bytes.
 pub const IDENTIFIER_BYTES: usize = 512;
 
 /// Candidate endpoints of one request.

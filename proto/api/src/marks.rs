@@ -1,5 +1,6 @@
-//! Prompt checkpoints, packed for the field [`Decision::marks`](crate::v1::Decision::marks). As
-//! protobuf messages they would cost a gateway one percent of its time.
+//! Packs prompt checkpoints into the field [`Decision::marks`](crate::v1::Decision::marks). They are
+//! hashes at positions in a prompt, which show where it differs from earlier prompts and so explain
+//! cache misses. As protobuf messages they would cost a gateway one percent of its time.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 

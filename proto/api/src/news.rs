@@ -1,4 +1,5 @@
-//! What pickers tell each other, as the content of the live view's envelopes.
+//! The updates that replicas of a router exchange through the scorers, such as their requests in
+//! flight. The `.proto` files call them news.
 
 use bytes::Bytes;
 use prost::Message;

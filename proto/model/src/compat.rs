@@ -1,7 +1,7 @@
 //! What is needed only while processes of older releases share a store with newer ones.
 
 use crate::{
-    Batch, Change, Command, EventsCommand, Extras, GroupNeeds, GroupStore, KeySpace, Medium, Rules,
+    Batch, Change, Command, EventsCommand, Extras, GroupNeeds, GroupBlocksStored, KeySpace, Medium, Rules,
 };
 
 impl KeySpace {
@@ -66,7 +66,7 @@ fn gpu_block_size(change: &Change, spaces: &[KeySpace]) -> Option<u32> {
 }
 
 fn by_hash(
-    store: &GroupStore,
+    store: &GroupBlocksStored,
     block_size: Option<u32>,
     spaces: &mut Vec<KeySpace>,
 ) -> Option<Change> {

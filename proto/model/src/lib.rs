@@ -1,9 +1,13 @@
-//! The vocabulary that every KVAtlas process shares, and the block keys.
+//! The core types that every KVAtlas process shares, and the hashing that turns a prompt's tokens
+//! into the keys of KV-cache blocks.
 //!
-//! Sync, no I/O, no protobuf, no clock. Every other crate may import this one; it imports none of
-//! them. An *endpoint* is one routable engine. A *publisher* is one of its event streams, and an
-//! *incarnation* one lifetime of that stream. A *membership* is one block that one publisher holds
-//! on one medium.
+//! The crate has no async code, I/O, protobuf or clock. Every other crate may import it, and it
+//! imports none of them.
+//!
+//! An *endpoint* is one engine that requests can be routed to. A *publisher* is one of its KV event
+//! streams, one for each data-parallel rank. An *incarnation* is a publisher's run between two
+//! restarts. A *medium* is a cache tier, such as GPU or CPU memory. A *membership* is an index
+//! entry: one block that one publisher holds on one medium.
 
 mod compat;
 mod endpoint;
@@ -22,17 +26,17 @@ pub use ids::{
 };
 pub use keys::content::{ContentChain, LocalHash, SEED as CONTENT_SEED, opaque_local_hash};
 pub use keys::extras::{
-    CacheSalt, ExtraKey, ExtraRef, ItemForm, Lora, MediaItem, PromptContext, PromptExtras,
+    CacheSalt, ExtraKey, ExtraKeyRef, MultimodalKeyForm, Lora, MediaItem, PromptContext, PromptExtras,
     block_extras, event_extras,
 };
 pub use keys::group::{CacheGroup, GroupNeeds, marker_hash};
-pub use keys::inner::{AT_BLOCK_END, InnerPrompt, inner_marker_key};
+pub use keys::inner::{AT_BLOCK_END, InnerMarkerInput, inner_marker_key};
 pub use keys::layout::{CacheLayout, LayoutGroup};
 pub use keys::prompt::{Coverage, UnknowableReason, content_keys, engine_keys, sglang_keys};
 pub use keys::space::{Extras, KEY_VERSION, KeySpace, Profile, Scope};
 pub use keys::text::TextSpace;
 pub use medium::{Medium, MediumSet, UnknownMedium, tier_hash};
-pub use state::cache_fill::{CacheFill, Excess, FillSample};
+pub use state::cache_fill::{CacheFillTracker, OverfullMedium, FillSample};
 pub use state::change::{
     Batch, Change, Command, Cursor, EventsCommand, Message, Outcome, Refusal, SequenceGap,
     StoredBlock,
@@ -40,9 +44,9 @@ pub use state::change::{
 pub use state::configuration::{Configuration, Fingerprint, HistoryId, Rules};
 pub use state::delta::{Delta, PublisherStatus, SpaceAnnounced};
 pub use state::drain::{DrainChange, DrainId, DrainRecord, DrainedEndpoint};
-pub use state::group_store::{GroupStore, Placement};
-pub use state::healing::{Ancestry, Learning, LearningPhase, Question, Sweep};
+pub use state::group_store::{GroupBlocksStored, Placement};
+pub use state::learning::{Ancestry, Learning, LearningPhase, Question, Sweep};
 pub use state::lease::{
-    Hearing, IngestorId, Lease, LeaseRenewal, LeaseTable, LeaseTerm, LeasedPublisher,
+    PublisherLeaseStatus, IngestorId, Lease, LeaseRenewal, LeaseTable, LeaseTerm, LeasedPublisher,
 };
 pub use state::route::{RouteKind, RouteRecorded, Source};

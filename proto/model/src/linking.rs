@@ -1,4 +1,6 @@
-//! Finds the parent that a [`Question`](crate::Question) names in a prompt, by hashing the prompt as engines do.
+//! Identifies a cached block whose KV event was missed. The store knows only the engine's hash of
+//! that block, as the parent of later ones, and asks about it in a [`Question`](crate::Question).
+//! This module hashes a prompt as engines do, and looks for that hash.
 //!
 //! A block's hash covers all blocks before it. So one equal hash proves the engine's settings and all
 //! ancestors, whichever request the tokens came with. A wrong scheme, salt or adapter matches nothing.
@@ -9,8 +11,8 @@ pub use scheme::HashScheme;
 
 use crate::engine::{EngineExtras, EngineHasher, sglang};
 use crate::{
-    Ancestry, BlockKey, CacheSalt, ContentChain, Coverage, EngineHash, Extras, InnerPrompt,
-    ItemForm, KeySpace, LocalHash, Lora, MediaItem, Profile, PromptContext, Publisher, Scope,
+    Ancestry, BlockKey, CacheSalt, ContentChain, Coverage, EngineHash, Extras, InnerMarkerInput,
+    MultimodalKeyForm, KeySpace, LocalHash, Lora, MediaItem, Profile, PromptContext, Publisher, Scope,
     TokenId, content_keys, engine_keys, opaque_local_hash,
 };
 
@@ -93,8 +95,8 @@ impl LinkPrompt<'_> {
         PromptChain::new(keys, Vec::new())
     }
 
-    /// One chain for each way in which the engine's versions hash the prompt's adapter, salt and media,
-    /// the newest way first.
+    /// One chain for each way in which the engine's versions hash the prompt's adapter, salt and
+    /// multimodal items, the newest way first.
     #[must_use]
     pub fn chains(&self, scheme: &HashScheme) -> Vec<PromptChain> {
         let block_size = self.space.block_size;
@@ -136,7 +138,7 @@ impl LinkPrompt<'_> {
                 let context = self.context(adapter.as_ref());
                 let hash = |tokens| self.vllm_hashes(hasher, hashes_per_block, tokens, &context);
 
-                // Without media, versions that agree on the first block agree on all.
+                // Without multimodal items, versions that agree on the first block agree on all.
                 let first = hash(self.tokens.get(..first_block).unwrap_or_default());
                 let is_repeated = self.items.is_empty()
                     && chains.iter().any(|chain| chain.hashes.starts_with(&first));
@@ -179,7 +181,8 @@ impl LinkPrompt<'_> {
             _ => return Vec::new(),
         };
 
-        // SGLang's events name no media. The versions that publish no salt hash none either.
+        // SGLang's events name no multimodal items. The versions that publish no salt hash none
+        // either.
         let context = PromptContext {
             salt: self.salt.filter(|_| self.space.extras != Extras::Hidden),
             ..PromptContext::default()
@@ -200,14 +203,14 @@ impl LinkPrompt<'_> {
             }
         }
 
-        let with_keys = |hashes| self.with_keys(hashes, ItemForm::default(), &context);
+        let with_keys = |hashes| self.with_keys(hashes, MultimodalKeyForm::default(), &context);
         forms.into_iter().map(with_keys).collect()
     }
 
     fn with_keys(
         &self,
         hashes: Vec<EngineHash>,
-        form: ItemForm,
+        form: MultimodalKeyForm,
         context: &PromptContext<'_>,
     ) -> PromptChain {
         let mut keys = Vec::new();
@@ -224,12 +227,12 @@ impl LinkPrompt<'_> {
         PromptChain::new(keys, hashes)
     }
 
-    fn inner_keys(&self, form: ItemForm, context: &PromptContext<'_>) -> Vec<BlockKey> {
+    fn inner_keys(&self, form: MultimodalKeyForm, context: &PromptContext<'_>) -> Vec<BlockKey> {
         let outer = self.space.outer();
         let mut block_keys = Vec::new();
         let _ = content_keys(&outer, form, None, self.tokens, context, &mut block_keys);
 
-        let prompt = InnerPrompt {
+        let prompt = InnerMarkerInput {
             tokens: self.tokens,
             context,
             form,

@@ -1,4 +1,5 @@
-//! The instructions that the path of an event needs and that the compiler does not find by itself.
+//! CPU-specific instructions that speed up the processing of KV events, and that the compiler does
+//! not emit by itself.
 
 /// Prefetches the first cache line of `target`. A table search nearly always misses the cache;
 /// prefetching overlaps the misses of the next keys with the work on the current one.

@@ -6,6 +6,6 @@ pub(crate) mod configuration;
 pub(crate) mod delta;
 pub(crate) mod drain;
 pub(crate) mod group_store;
-pub(crate) mod healing;
+pub(crate) mod learning;
 pub(crate) mod lease;
 pub(crate) mod route;

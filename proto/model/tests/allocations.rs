@@ -3,7 +3,7 @@
 use allocation_counter::measure;
 use proto_model::engine::{EngineHasher, HashAlgorithm, HashRules};
 use proto_model::{
-    BlockKey, Extras, ItemForm, KeySpace, LocalHash, Profile, PromptContext, TokenId, content_keys,
+    BlockKey, Extras, MultimodalKeyForm, KeySpace, LocalHash, Profile, PromptContext, TokenId, content_keys,
     engine_keys,
 };
 
@@ -35,7 +35,7 @@ fn content_keys_allocate_nothing_per_block() {
         let counted = |tokens: usize| {
             let (ids, mut keys) = (prompt(tokens), Vec::<BlockKey>::with_capacity(tokens));
             let info = measure(|| {
-                let form = ItemForm::default();
+                let form = MultimodalKeyForm::default();
                 let _ = content_keys(
                     &space,
                     form,

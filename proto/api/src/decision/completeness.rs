@@ -1,4 +1,5 @@
-//! How far a decision can rest on the index of one endpoint.
+//! Tells a router how far it can rely on an endpoint's score: whether the index may lack cached
+//! blocks, or list evicted ones.
 
 use crate::v1::{EndpointScore, LearningPhase, Trust, TrustReason};
 
@@ -51,7 +52,7 @@ impl EndpointScore {
 
     /// Whether the endpoint may lack blocks that the index lists.
     #[must_use]
-    pub fn has_doubtful_blocks(&self) -> bool {
+    pub fn has_suspect_blocks(&self) -> bool {
         self.trust() == Trust::Suspect && !self.is_limited_by_engine()
     }
 

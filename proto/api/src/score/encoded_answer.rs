@@ -1,7 +1,8 @@
-//! An answer whose rows are encoded in runs.
+//! Encodes a `ScoreResponse` quickly when many endpoints have the same score.
 //!
-//! A thousand engines that hold one system prompt have rows that differ only in their identity. The
-//! other fields are encoded once for such a run, and copied. Protobuf allows fields in any order.
+//! A thousand engines that hold one system prompt have scores that differ only in their identity.
+//! The other fields are encoded once for all of them, and copied. Protobuf allows fields in any
+//! order.
 
 use bytes::{Buf, BufMut};
 use prost::{DecodeError, Message};
@@ -19,11 +20,11 @@ const RANK: u32 = 3;
 const INCARNATION: u32 = 10;
 const LAST_EVENT_US: u32 = 13;
 
-const USUAL_ROW_BYTES: usize = 96;
+const USUAL_SCORE_BYTES: usize = 96;
 
 /// The fields of an [`EndpointScore`] that differ among engines with the same match.
 #[derive(Debug, Clone, Copy)]
-pub struct RowIdentity<'a> {
+pub struct EndpointScoreIdentity<'a> {
     pub cluster: &'a str,
     pub address: &'a str,
     pub rank: u32,
@@ -35,29 +36,29 @@ pub struct RowIdentity<'a> {
 #[derive(Debug, Default)]
 pub struct EncodedAnswer {
     rest: ScoreResponse,
-    rows: Vec<u8>,
-    /// Buffers for the two parts of a row.
+    endpoint_scores: Vec<u8>,
+    /// Buffers for the two parts of an endpoint's score.
     shared: Vec<u8>,
     identity: Vec<u8>,
 }
 
 impl EncodedAnswer {
-    /// Has room for so many further rows.
+    /// Has room for so many further endpoint scores.
     #[must_use]
-    pub fn with_capacity(rest: ScoreResponse, rows: usize) -> Self {
+    pub fn with_capacity(rest: ScoreResponse, endpoint_scores: usize) -> Self {
         Self {
             rest,
-            rows: Vec::with_capacity(rows * USUAL_ROW_BYTES),
-            shared: Vec::with_capacity(USUAL_ROW_BYTES),
-            identity: Vec::with_capacity(USUAL_ROW_BYTES),
+            endpoint_scores: Vec::with_capacity(endpoint_scores * USUAL_SCORE_BYTES),
+            shared: Vec::with_capacity(USUAL_SCORE_BYTES),
+            identity: Vec::with_capacity(USUAL_SCORE_BYTES),
         }
     }
 
-    /// Adds a row for each identity. `shared` has all other fields, and no identity.
+    /// Adds an endpoint score for each identity. `shared` has all other fields, and no identity.
     pub fn add_run<'a>(
         &mut self,
         shared: &EndpointScore,
-        run: impl Iterator<Item = RowIdentity<'a>>,
+        run: impl Iterator<Item = EndpointScoreIdentity<'a>>,
     ) {
         self.shared.clear();
         shared.encode_raw(&mut self.shared);
@@ -69,16 +70,16 @@ impl EncodedAnswer {
             encode_head(
                 ENDPOINTS,
                 self.identity.len() + self.shared.len(),
-                &mut self.rows,
+                &mut self.endpoint_scores,
             );
-            self.rows.extend_from_slice(&self.identity);
-            self.rows.extend_from_slice(&self.shared);
+            self.endpoint_scores.extend_from_slice(&self.identity);
+            self.endpoint_scores.extend_from_slice(&self.shared);
         }
     }
 }
 
-impl RowIdentity<'_> {
-    /// The whole row.
+impl EndpointScoreIdentity<'_> {
+    /// The endpoint's whole score.
     #[must_use]
     pub fn with(self, shared: EndpointScore) -> EndpointScore {
         EndpointScore {
@@ -133,7 +134,7 @@ impl From<ScoreResponse> for EncodedAnswer {
 impl Message for EncodedAnswer {
     fn encode_raw(&self, buf: &mut impl BufMut) {
         self.rest.encode_raw(buf);
-        buf.put_slice(&self.rows);
+        buf.put_slice(&self.endpoint_scores);
     }
 
     fn merge_field(
@@ -147,7 +148,7 @@ impl Message for EncodedAnswer {
     }
 
     fn encoded_len(&self) -> usize {
-        self.rest.encoded_len() + self.rows.len()
+        self.rest.encoded_len() + self.endpoint_scores.len()
     }
 
     fn clear(&mut self) {

@@ -1,4 +1,5 @@
-//! Finds the right field for a prompt that was refused as a request body.
+//! Improves the error for a `Score` request whose prompt is in the wrong field, by naming the field
+//! that it belongs in.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;

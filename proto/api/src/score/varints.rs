@@ -110,9 +110,9 @@ fn last_bytes(block: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use crate::prost_internals::encode_varint;
 
     use super::*;
+    use crate::prost_internals::encode_varint;
 
     fn run(numbers: &[u64]) -> Vec<u8> {
         let mut bytes = Vec::new();

@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[derive(Clone, PartialEq, Message)]
-    struct Generated {
+    struct DerivedChanges {
         #[prost(uint64, tag = "1")]
         revision: u64,
         #[prost(uint64, tag = "2")]
@@ -154,7 +154,7 @@ mod tests {
             None,
             Some(Change::LeaseEnded(3)),
         ];
-        let generated = Generated {
+        let generated = DerivedChanges {
             revision: 300,
             applied_at_ms: 5,
             deltas: changes.map(|change| Delta { change }).into(),
@@ -176,7 +176,7 @@ mod tests {
             let (front, back) = whole.split_at(position);
             assert_eq!(
                 encoded_again::<Changes>(front.chain(back)),
-                encoded_again::<Generated>(&whole[..])
+                encoded_again::<DerivedChanges>(&whole[..])
             );
 
             for bit in 0..8 {
@@ -185,7 +185,7 @@ mod tests {
                 for bytes in [&damaged[..], front] {
                     assert_eq!(
                         encoded_again::<Changes>(bytes),
-                        encoded_again::<Generated>(bytes)
+                        encoded_again::<DerivedChanges>(bytes)
                     );
                 }
             }

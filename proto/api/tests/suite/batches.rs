@@ -72,7 +72,7 @@ fn any_group_store() -> impl Strategy<Value = Change> {
             hash: *hash,
             local: LocalHash(!hash.0),
         };
-        Change::StoredInGroup(Box::new(GroupStore {
+        Change::StoredInGroup(Box::new(GroupBlocksStored {
             space: !number,
             group: CacheGroup {
                 number,

@@ -1,6 +1,6 @@
 //! Canonical CBOR (RFC 7049, section 3.9): shortest heads, definite lengths.
 
-use super::sink::{Packed, Sink, append_packed, as_u64, significant};
+use super::sink::{EncodedNumber, PythonValueSink, append_packed, as_u64, significant};
 use crate::TokenId;
 
 const UNSIGNED: u8 = 0 << 5;
@@ -12,11 +12,11 @@ const NULL: u8 = 0xf6;
 const POSITIVE_BIGNUM: u8 = 0xc2;
 
 /// Appends to a buffer that the caller reuses from block to block.
-pub(super) struct Cbor<'a> {
+pub(super) struct CborEncoder<'a> {
     pub(super) buffer: &'a mut Vec<u8>,
 }
 
-impl Cbor<'_> {
+impl CborEncoder<'_> {
     fn head(&mut self, major: u8, argument: u64) {
         let bytes = argument.to_be_bytes();
         // Fast path: nearly all heads of a block are a single byte.
@@ -42,11 +42,11 @@ impl Cbor<'_> {
 
 /// Encodes an unsigned integer: a head, then a big-endian argument of 0, 1, 2 or 4 bytes.
 #[inline]
-fn unsigned(value: TokenId) -> Packed {
+fn unsigned(value: TokenId) -> EncodedNumber {
     // Only for these values does the encoding not follow from the bit length. They are rare as
     // tokens.
     if (24..32).contains(&value) {
-        return Packed {
+        return EncodedNumber {
             bytes: 24 | u64::from(value) << 8,
             length: 2,
         };
@@ -61,7 +61,7 @@ fn unsigned(value: TokenId) -> Packed {
     // The argument loses its leading zero bytes and follows one byte for the head. A value below 24
     // is its own head and is shifted into that byte.
     let argument = u64::from(value.swap_bytes()) << 8 >> shift;
-    Packed {
+    EncodedNumber {
         bytes: argument | u64::from(head),
         length: usize::from(length),
     }
@@ -102,7 +102,7 @@ impl NumberEncoding {
     }
 }
 
-impl Sink for Cbor<'_> {
+impl PythonValueSink for CborEncoder<'_> {
     fn open(&mut self, length: usize) {
         self.head(ARRAY, length as u64);
     }
@@ -217,12 +217,12 @@ mod tests {
         let tokens: Vec<u32> = near.collect();
 
         let (mut together, mut singly) = (vec![7], vec![7]);
-        Cbor {
+        CborEncoder {
             buffer: &mut together,
         }
         .tokens(&tokens);
         for token in &tokens {
-            Cbor {
+            CborEncoder {
                 buffer: &mut singly,
             }
             .int(i64::from(*token));
@@ -235,7 +235,7 @@ mod tests {
         #[test]
         fn cbor_encoding_matches_ciborium(value in values()) {
             let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-            write(&mut Cbor { buffer: &mut ours }, &value);
+            write(&mut CborEncoder { buffer: &mut ours }, &value);
             ciborium::into_writer(&model(&value), &mut theirs).unwrap();
             prop_assert_eq!(hex::encode(ours), hex::encode(theirs));
         }

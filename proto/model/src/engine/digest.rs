@@ -1,4 +1,5 @@
-//! A block's chained value, before it is cut down to what events carry.
+//! An engine's full hash of a block, which goes into the next block's hash. KV events may carry only
+//! a part of it.
 
 use std::fmt;
 

@@ -2,22 +2,22 @@
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::cbor::Cbor;
+use super::cbor::CborEncoder;
 use super::digest::sha256;
-use super::pickle::{Memo, Pickle};
-use super::python::{HashSecret, Python};
+use super::pickle::{MemoizedText, PickleEncoder};
+use super::python::{HashSecret, PythonHasher};
 use super::sink::Value;
-use super::tuple::{Block, KeyRule, ParentRule, Text};
+use super::tuple::{BlockHashTuple, ExtraKeyEncoding, ParentHashEncoding, Text};
 use super::{EngineDigest, EngineExtras, HashAlgorithm, HashRules, HashRulesError};
 use super::{LoraKey, LoraKeyError};
-use crate::{EngineHash, ItemForm, Lora, TokenId};
+use crate::{EngineHash, MultimodalKeyForm, Lora, TokenId};
 
 /// Reproduces the block hashes of engines that share one set of [`HashRules`].
 #[derive(Debug, Clone)]
 pub struct EngineHasher {
     rules: HashRules,
-    parent_rule: ParentRule,
-    key_rule: KeyRule,
+    parent_rule: ParentHashEncoding,
+    key_rule: ExtraKeyEncoding,
     secret: HashSecret,
     none_hash: EngineDigest,
 }
@@ -40,7 +40,7 @@ impl EngineHasher {
             hasher.rules.algorithm
         };
         let text = Text(hasher.rules.root_text());
-        hasher.none_hash = hasher.digest(algorithm, &mut Scratch::default(), &text);
+        hasher.none_hash = hasher.digest(algorithm, &mut EncodingBuffers::default(), &text);
         Ok(hasher)
     }
 
@@ -55,12 +55,12 @@ impl EngineHasher {
         self.none_hash
     }
 
-    /// How the engine names media items in extra keys.
+    /// How the engine names multimodal items in extra keys.
     #[must_use]
-    pub fn item_form(&self) -> ItemForm {
+    pub fn item_form(&self) -> MultimodalKeyForm {
         match self.key_rule {
-            KeyRule::Identifier => ItemForm::Identifier,
-            KeyRule::IdentifierOffset | KeyRule::Tagged => ItemForm::IdentifierOffset,
+            ExtraKeyEncoding::Identifier => MultimodalKeyForm::Identifier,
+            ExtraKeyEncoding::IdentifierOffset | ExtraKeyEncoding::Tagged => MultimodalKeyForm::IdentifierOffset,
         }
     }
 
@@ -111,12 +111,12 @@ impl EngineHasher {
 
     pub(super) fn block(
         &self,
-        scratch: &mut Scratch,
+        scratch: &mut EncodingBuffers,
         parent: &EngineDigest,
         tokens: &[TokenId],
         extras: &EngineExtras<'_>,
     ) -> EngineDigest {
-        let block = Block {
+        let block = BlockHashTuple {
             parent_rule: self.parent_rule,
             parent,
             tokens,
@@ -131,23 +131,23 @@ impl EngineHasher {
     fn digest(
         &self,
         algorithm: HashAlgorithm,
-        scratch: &mut Scratch,
+        scratch: &mut EncodingBuffers,
         value: &impl Value,
     ) -> EngineDigest {
         match algorithm {
             HashAlgorithm::Builtin => {
-                let mut python = Python::begin(self.secret, &mut scratch.open);
+                let mut python = PythonHasher::begin(self.secret, &mut scratch.open);
                 value.write(&mut python);
                 return EngineDigest::from_u64(python.finish() as u64);
             }
             HashAlgorithm::Sha256 | HashAlgorithm::Xxhash => {
-                let mut pickle = Pickle::begin(&mut scratch.bytes, &mut scratch.texts);
+                let mut pickle = PickleEncoder::begin(&mut scratch.bytes, &mut scratch.texts);
                 value.write(&mut pickle);
                 pickle.finish();
             }
             _ => {
                 scratch.bytes.clear();
-                value.write(&mut Cbor {
+                value.write(&mut CborEncoder {
                     buffer: &mut scratch.bytes,
                 });
             }
@@ -186,14 +186,14 @@ fn secret(rules: &HashRules) -> Result<HashSecret, HashRulesError> {
 pub struct EngineChain<'h> {
     hasher: &'h EngineHasher,
     parent: EngineDigest,
-    scratch: Scratch,
+    scratch: EncodingBuffers,
 }
 
 /// Buffers of the encodings.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Scratch {
+pub(super) struct EncodingBuffers {
     pub(super) bytes: Vec<u8>,
-    pub(super) texts: Vec<Memo>,
+    pub(super) texts: Vec<MemoizedText>,
     pub(super) open: Vec<u64>,
 }
 
@@ -202,7 +202,7 @@ impl<'h> EngineChain<'h> {
         Self {
             hasher,
             parent,
-            scratch: Scratch::default(),
+            scratch: EncodingBuffers::default(),
         }
     }
 

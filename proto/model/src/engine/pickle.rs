@@ -7,7 +7,7 @@
 //! Limit: CPython splits a payload of 64 KiB or more into several frames, and this encoder does
 //! not, so the hashes differ. That takes a block of more than 13,000 tokens, or a very long salt.
 
-use super::sink::{Packed, Sink, append_packed, as_u64, significant};
+use super::sink::{EncodedNumber, PythonValueSink, append_packed, as_u64, significant};
 use crate::TokenId;
 
 const HEADER: [u8; 3] = [0x80, 0x05, 0x95];
@@ -34,22 +34,22 @@ const BINBYTES: u8 = b'B';
 
 /// A memoised text: its range in the buffer and its memo index.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Memo {
+pub(super) struct MemoizedText {
     start: usize,
     end: usize,
     index: u32,
 }
 
 /// Appends to buffers that the caller reuses from block to block.
-pub(super) struct Pickle<'a> {
+pub(super) struct PickleEncoder<'a> {
     buffer: &'a mut Vec<u8>,
-    texts: &'a mut Vec<Memo>,
+    texts: &'a mut Vec<MemoizedText>,
     memoized: u32,
 }
 
-impl<'a> Pickle<'a> {
+impl<'a> PickleEncoder<'a> {
     /// Begins a pickle; both buffers are emptied.
-    pub(super) fn begin(buffer: &'a mut Vec<u8>, texts: &'a mut Vec<Memo>) -> Self {
+    pub(super) fn begin(buffer: &'a mut Vec<u8>, texts: &'a mut Vec<MemoizedText>) -> Self {
         buffer.clear();
         texts.clear();
         buffer.extend_from_slice(&HEADER);
@@ -120,7 +120,7 @@ impl<'a> Pickle<'a> {
 
 /// `BININT1`, `BININT2` or `BININT`: one, two or four bytes, the lowest first.
 #[inline]
-fn pack_int(value: TokenId) -> Packed {
+fn pack_int(value: TokenId) -> EncodedNumber {
     // The length is arithmetic on 0 and 1, because a processor cannot predict a branch on the size
     // of a token id.
     let needs_two = u32::from(value >= 0x100);
@@ -131,13 +131,13 @@ fn pack_int(value: TokenId) -> Packed {
         _ => BININT1,
     };
 
-    Packed {
+    EncodedNumber {
         bytes: u64::from(opcode) | u64::from(value) << 8,
         length: (2 + needs_two + 2 * needs_four) as usize,
     }
 }
 
-impl Sink for Pickle<'_> {
+impl PythonValueSink for PickleEncoder<'_> {
     fn open(&mut self, length: usize) {
         if length > 3 {
             self.buffer.push(MARK);
@@ -193,7 +193,7 @@ impl Sink for Pickle<'_> {
     }
 
     fn text(&mut self, text: &str) {
-        let same = |memo: &&Memo| &self.buffer[memo.start..memo.end] == text.as_bytes();
+        let same = |memo: &&MemoizedText| &self.buffer[memo.start..memo.end] == text.as_bytes();
         if let Some(index) = self.texts.iter().find(same).map(|memo| memo.index) {
             self.memo_get(index);
             return;
@@ -202,7 +202,7 @@ impl Sink for Pickle<'_> {
         self.length_prefixed(SHORT_BINUNICODE, BINUNICODE, text.as_bytes());
         let end = self.buffer.len();
         let index = self.memoize();
-        self.texts.push(Memo {
+        self.texts.push(MemoizedText {
             start: end - text.len(),
             end,
             index,
@@ -222,7 +222,7 @@ mod tests {
 
     fn pickled(value: &Py) -> String {
         let (mut buffer, mut texts) = (vec![1], Vec::new());
-        let mut pickle = Pickle::begin(&mut buffer, &mut texts);
+        let mut pickle = PickleEncoder::begin(&mut buffer, &mut texts);
         write(&mut pickle, value);
         pickle.finish();
         hex::encode(buffer)
@@ -304,7 +304,7 @@ mod tests {
         for tokens in [small, large, Vec::new()] {
             let write = |each: bool| {
                 let (mut buffer, mut texts) = (Vec::new(), Vec::new());
-                let mut pickle = Pickle::begin(&mut buffer, &mut texts);
+                let mut pickle = PickleEncoder::begin(&mut buffer, &mut texts);
                 match each {
                     true => tokens.iter().for_each(|id| pickle.int(i64::from(*id))),
                     false => pickle.tokens(&tokens),

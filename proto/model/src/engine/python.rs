@@ -8,7 +8,7 @@ use std::hash::Hasher;
 
 use siphasher::sip::SipHasher13;
 
-use super::sink::Sink;
+use super::sink::PythonValueSink;
 use crate::{EngineHash, TokenId};
 
 pub(super) const MODULUS: u64 = (1 << 61) - 1;
@@ -27,7 +27,7 @@ const PRIME_2_INVERSE: u64 = 839_798_700_976_720_815;
 #[must_use]
 pub fn hash_of_tokens(tokens: &[TokenId]) -> EngineHash {
     let mut open = Vec::new();
-    let mut hash = Python::begin(HashSecret::from_seed(0), &mut open);
+    let mut hash = PythonHasher::begin(HashSecret::from_seed(0), &mut open);
     hash.open(tokens.len());
     hash.tokens(tokens);
     hash.close(tokens.len());
@@ -117,13 +117,13 @@ pub(super) fn int(value: i64) -> i64 {
 }
 
 /// Hashes one value. The states of open tuples are on a stack that the caller reuses.
-pub(super) struct Python<'a> {
+pub(super) struct PythonHasher<'a> {
     secret: HashSecret,
     open: &'a mut Vec<u64>,
     result: i64,
 }
 
-impl<'a> Python<'a> {
+impl<'a> PythonHasher<'a> {
     /// Begins a value; the stack is emptied.
     pub(super) fn begin(secret: HashSecret, open: &'a mut Vec<u64>) -> Self {
         open.clear();
@@ -150,7 +150,7 @@ impl<'a> Python<'a> {
     }
 }
 
-impl Sink for Python<'_> {
+impl PythonValueSink for PythonHasher<'_> {
     fn open(&mut self, _length: usize) {
         self.open.push(PRIME_5);
     }
@@ -204,7 +204,7 @@ mod tests {
 
     fn hash(seed: u32, value: &Py) -> i64 {
         let mut open = Vec::new();
-        let mut python = Python::begin(HashSecret::from_seed(seed), &mut open);
+        let mut python = PythonHasher::begin(HashSecret::from_seed(seed), &mut open);
         write(&mut python, value);
         python.finish()
     }

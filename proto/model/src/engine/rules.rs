@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::tuple::{KeyRule, ParentRule};
+use super::tuple::{ExtraKeyEncoding, ParentHashEncoding};
 use super::{EngineVersion, HashAlgorithm, LoraKey, LoraKeyError};
 use crate::Lora;
 
@@ -103,14 +103,14 @@ impl HashRules {
         self.version < EngineVersion::new(0, 10, 0)
     }
 
-    pub(super) fn parent_rule(&self) -> ParentRule {
+    pub(super) fn parent_rule(&self) -> ParentHashEncoding {
         match self.algorithm {
-            HashAlgorithm::Builtin => ParentRule::Signed,
-            HashAlgorithm::Sha256Cbor64 => ParentRule::Natural,
+            HashAlgorithm::Builtin => ParentHashEncoding::Signed,
+            HashAlgorithm::Sha256Cbor64 => ParentHashEncoding::Natural,
             HashAlgorithm::Sha256 if self.version < EngineVersion::new(0, 10, 2) => {
-                ParentRule::Natural
+                ParentHashEncoding::Natural
             }
-            _ => ParentRule::Bytes,
+            _ => ParentHashEncoding::Bytes,
         }
     }
 
@@ -126,13 +126,13 @@ impl HashRules {
         }
     }
 
-    pub(super) fn key_rule(&self) -> KeyRule {
+    pub(super) fn key_rule(&self) -> ExtraKeyEncoding {
         if self.version < EngineVersion::new(0, 19, 0) {
-            KeyRule::Identifier
+            ExtraKeyEncoding::Identifier
         } else if self.version < EngineVersion::new(0, 31, 0) {
-            KeyRule::IdentifierOffset
+            ExtraKeyEncoding::IdentifierOffset
         } else {
-            KeyRule::Tagged
+            ExtraKeyEncoding::Tagged
         }
     }
 }

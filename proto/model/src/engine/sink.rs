@@ -1,11 +1,12 @@
-//! The few kinds of Python value that a block's tuple is made of.
+//! The interface through which the Python tuple that vLLM hashes for a block is written to an
+//! encoder: CBOR, pickle, or Python's `hash()`.
 
 use crate::TokenId;
 
 /// Receives a Python value, part by part, and turns it into bytes or a hash.
 ///
 /// A tuple is `open(n)`, its `n` elements, `close(n)`.
-pub(super) trait Sink {
+pub(super) trait PythonValueSink {
     /// A tuple of `length` elements begins.
     fn open(&mut self, length: usize);
     /// The innermost open tuple, of `length` elements, ends.
@@ -22,9 +23,9 @@ pub(super) trait Sink {
     fn bytes(&mut self, bytes: &[u8]);
 }
 
-/// A Python value that can be written to a [`Sink`].
+/// A Python value that can be written to a [`PythonValueSink`].
 pub(super) trait Value {
-    fn write<S: Sink>(&self, sink: &mut S);
+    fn write<S: PythonValueSink>(&self, sink: &mut S);
 }
 
 /// The number without its leading zeros.
@@ -49,7 +50,7 @@ pub(super) fn as_u64(big_endian: &[u8]) -> Option<u64> {
 /// An encoded number: the first `length` bytes of `bytes` in little-endian order. The other bytes
 /// are ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Packed {
+pub(super) struct EncodedNumber {
     pub(super) bytes: u64,
     pub(super) length: usize,
 }
@@ -62,7 +63,7 @@ const LONGEST: usize = 5;
 pub(super) fn append_packed(
     buffer: &mut Vec<u8>,
     tokens: &[TokenId],
-    mut pack: impl FnMut(TokenId) -> Packed,
+    mut pack: impl FnMut(TokenId) -> EncodedNumber,
 ) {
     const WORD: usize = size_of::<u64>();
     let mut end = buffer.len();
@@ -71,7 +72,7 @@ pub(super) fn append_packed(
 
     let mut unwritten = &mut buffer[end..];
     for token in tokens {
-        let Packed { bytes, length } = pack(*token);
+        let EncodedNumber { bytes, length } = pack(*token);
         debug_assert!(length <= LONGEST, "{length} bytes for {token}");
 
         // A word of fixed length is a single store. The `resize` above guarantees the space.
@@ -89,7 +90,7 @@ pub(super) fn append_packed(
 /// Python values for the encodings' tests.
 #[cfg(test)]
 pub(super) mod testing {
-    use super::Sink;
+    use super::PythonValueSink;
 
     #[derive(Debug, Clone)]
     pub(in crate::engine) enum Py {
@@ -101,7 +102,7 @@ pub(super) mod testing {
         Tuple(Vec<Py>),
     }
 
-    pub(in crate::engine) fn write<S: Sink>(sink: &mut S, value: &Py) {
+    pub(in crate::engine) fn write<S: PythonValueSink>(sink: &mut S, value: &Py) {
         match value {
             Py::None => sink.none(),
             Py::Int(int) => sink.int(*int),

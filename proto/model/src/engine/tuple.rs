@@ -1,16 +1,16 @@
 //! The tuple that is hashed per block, and how versions write its extra keys.
 
 use super::digest::EngineDigest;
-use super::sink::{Sink, Value};
-use crate::{ExtraRef, TokenId};
+use super::sink::{PythonValueSink, Value};
+use crate::{ExtraKeyRef, TokenId};
 
 /// What a block's hash depends on besides its parent and its tokens.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct EngineExtras<'a> {
     /// The request's adapter; from [`EngineHasher::lora_key`](super::EngineHasher::lora_key).
     pub lora: Option<LoraKey<'a>>,
-    /// Media items, salt (first block only), prompt embeddings: in this order.
-    pub keys: &'a [ExtraRef<'a>],
+    /// Multimodal items, salt (first block only), prompt embeddings: in this order.
+    pub keys: &'a [ExtraKeyRef<'a>],
     /// The tokens after the block that the engine hashes with it; empty unless
     /// it looks ahead (speculative decoding of the EAGLE kind, vLLM 0.33).
     pub lookahead: &'a [TokenId],
@@ -37,7 +37,7 @@ pub enum LoraKeyError {
 
 /// How a version writes items, salts and embeddings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum KeyRule {
+pub(super) enum ExtraKeyEncoding {
     /// Bare, items by identifier only.
     Identifier,
     /// Bare, items as (identifier, offset).
@@ -48,7 +48,7 @@ pub(super) enum KeyRule {
 
 /// How the chained value enters the next block's tuple.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ParentRule {
+pub(super) enum ParentHashEncoding {
     Bytes,
     /// As a non-negative `int`.
     Natural,
@@ -59,22 +59,22 @@ pub(super) enum ParentRule {
 pub(super) struct Text<'a>(pub(super) &'a str);
 
 impl Value for Text<'_> {
-    fn write<S: Sink>(&self, sink: &mut S) {
+    fn write<S: PythonValueSink>(&self, sink: &mut S) {
         sink.text(self.0);
     }
 }
 
 /// `(parent, (token, ..), extra)`.
-pub(super) struct Block<'a> {
-    pub(super) parent_rule: ParentRule,
+pub(super) struct BlockHashTuple<'a> {
+    pub(super) parent_rule: ParentHashEncoding,
     pub(super) parent: &'a EngineDigest,
     pub(super) tokens: &'a [TokenId],
-    pub(super) key_rule: KeyRule,
+    pub(super) key_rule: ExtraKeyEncoding,
     pub(super) extras: &'a EngineExtras<'a>,
 }
 
-impl Value for Block<'_> {
-    fn write<S: Sink>(&self, sink: &mut S) {
+impl Value for BlockHashTuple<'_> {
+    fn write<S: PythonValueSink>(&self, sink: &mut S) {
         sink.open(3);
         write_parent(sink, self.parent_rule, self.parent);
 
@@ -96,17 +96,17 @@ impl Value for Block<'_> {
     }
 }
 
-fn write_parent<S: Sink>(sink: &mut S, rule: ParentRule, parent: &EngineDigest) {
+fn write_parent<S: PythonValueSink>(sink: &mut S, rule: ParentHashEncoding, parent: &EngineDigest) {
     let bytes = parent.as_bytes();
     match rule {
-        ParentRule::Bytes => sink.bytes(bytes),
+        ParentHashEncoding::Bytes => sink.bytes(bytes),
         // The root of vLLM 0.9 is a 256-bit number even where the chain is signed.
-        ParentRule::Signed if bytes.len() == 8 => sink.int(parent.hash().0 as i64),
-        ParentRule::Signed | ParentRule::Natural => sink.natural(bytes),
+        ParentHashEncoding::Signed if bytes.len() == 8 => sink.int(parent.hash().0 as i64),
+        ParentHashEncoding::Signed | ParentHashEncoding::Natural => sink.natural(bytes),
     }
 }
 
-fn write_extras<S: Sink>(sink: &mut S, rule: KeyRule, extras: &EngineExtras<'_>) {
+fn write_extras<S: PythonValueSink>(sink: &mut S, rule: ExtraKeyEncoding, extras: &EngineExtras<'_>) {
     let length = usize::from(extras.lora.is_some()) + extras.keys.len();
     if length == 0 {
         sink.none();
@@ -123,7 +123,7 @@ fn write_extras<S: Sink>(sink: &mut S, rule: KeyRule, extras: &EngineExtras<'_>)
     sink.close(length);
 }
 
-fn write_lora<S: Sink>(sink: &mut S, lora: LoraKey<'_>) {
+fn write_lora<S: PythonValueSink>(sink: &mut S, lora: LoraKey<'_>) {
     match lora {
         LoraKey::Id(id) => sink.int(id),
         LoraKey::Name(name) => sink.text(name),
@@ -137,16 +137,16 @@ fn write_lora<S: Sink>(sink: &mut S, lora: LoraKey<'_>) {
     }
 }
 
-fn write_key<S: Sink>(sink: &mut S, rule: KeyRule, key: ExtraRef<'_>) {
+fn write_key<S: PythonValueSink>(sink: &mut S, rule: ExtraKeyEncoding, key: ExtraKeyRef<'_>) {
     match (rule, key) {
-        (KeyRule::Identifier, ExtraRef::Item { identifier, .. }) => sink.text(identifier),
-        (KeyRule::IdentifierOffset, ExtraRef::Item { identifier, offset }) => {
+        (ExtraKeyEncoding::Identifier, ExtraKeyRef::Item { identifier, .. }) => sink.text(identifier),
+        (ExtraKeyEncoding::IdentifierOffset, ExtraKeyRef::Item { identifier, offset }) => {
             sink.open(2);
             sink.text(identifier);
             sink.int(offset);
             sink.close(2);
         }
-        (KeyRule::Tagged, ExtraRef::Item { identifier, offset }) => {
+        (ExtraKeyEncoding::Tagged, ExtraKeyRef::Item { identifier, offset }) => {
             sink.open(3);
             sink.text("mm");
             sink.text(identifier);
@@ -154,20 +154,20 @@ fn write_key<S: Sink>(sink: &mut S, rule: KeyRule, key: ExtraRef<'_>) {
             sink.close(3);
         }
 
-        (KeyRule::Tagged, ExtraRef::Text(text)) => {
+        (ExtraKeyEncoding::Tagged, ExtraKeyRef::Text(text)) => {
             sink.open(2);
             sink.text("cache_salt");
             sink.text(text);
             sink.close(2);
         }
-        (_, ExtraRef::Text(text)) => sink.text(text),
+        (_, ExtraKeyRef::Text(text)) => sink.text(text),
 
-        (KeyRule::Tagged, ExtraRef::Bytes(bytes)) => {
+        (ExtraKeyEncoding::Tagged, ExtraKeyRef::Bytes(bytes)) => {
             sink.open(2);
             sink.text("prompt_embeds");
             sink.bytes(bytes);
             sink.close(2);
         }
-        (_, ExtraRef::Bytes(bytes)) => sink.bytes(bytes),
+        (_, ExtraKeyRef::Bytes(bytes)) => sink.bytes(bytes),
     }
 }

@@ -16,7 +16,7 @@ use xxhash_rust::const_xxh3::const_custom_default_secret;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_secret, xxh3_64_with_seed};
 use zerocopy::IntoBytes;
 
-use crate::{EngineHash, ExtraKey, ExtraRef, TokenId};
+use crate::{EngineHash, ExtraKey, ExtraKeyRef, TokenId};
 
 /// Seed of every XXH3-64 in the chain; Dynamo's and Mooncake's value.
 pub const SEED: u64 = 1337;
@@ -59,7 +59,7 @@ impl LocalHash {
     #[inline]
     pub(crate) fn of_iter<'a>(
         tokens: &[TokenId],
-        extras: impl ExactSizeIterator<Item = ExtraRef<'a>>,
+        extras: impl ExactSizeIterator<Item = ExtraKeyRef<'a>>,
     ) -> Self {
         if extras.len() == 0 {
             return Self(plain(tokens));
@@ -69,7 +69,7 @@ impl LocalHash {
 
     /// Not inlined, because the hasher's large state would cost every plain block a stack frame.
     #[inline(never)]
-    fn with_extras<'a>(tokens: &[TokenId], extras: impl Iterator<Item = ExtraRef<'a>>) -> Self {
+    fn with_extras<'a>(tokens: &[TokenId], extras: impl Iterator<Item = ExtraKeyRef<'a>>) -> Self {
         let mut hasher = Xxh3::with_seed(SEED);
         hasher.update(tokens.as_bytes());
         hasher.update(&EXTRAS_SEPARATOR.to_le_bytes());
@@ -89,7 +89,7 @@ fn plain(tokens: &[TokenId]) -> u64 {
     xxh3_64_with_seed(bytes, SEED)
 }
 
-fn update_extra(hasher: &mut Xxh3, extra: ExtraRef<'_>) {
+fn update_extra(hasher: &mut Xxh3, extra: ExtraKeyRef<'_>) {
     let mut update = |tag: u8, bytes: &[u8]| {
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         hasher.update(&[tag]);
@@ -98,12 +98,12 @@ fn update_extra(hasher: &mut Xxh3, extra: ExtraRef<'_>) {
     };
 
     match extra {
-        ExtraRef::Text(text) => update(1, text.as_bytes()),
-        ExtraRef::Item { identifier, offset } => {
+        ExtraKeyRef::Text(text) => update(1, text.as_bytes()),
+        ExtraKeyRef::Item { identifier, offset } => {
             update(2, identifier.as_bytes());
             hasher.update(&offset.to_le_bytes());
         }
-        ExtraRef::Bytes(bytes) => update(3, bytes),
+        ExtraKeyRef::Bytes(bytes) => update(3, bytes),
     }
 }
 

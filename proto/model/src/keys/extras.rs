@@ -1,4 +1,4 @@
-//! What a prompt's blocks depend on besides their tokens: adapter, media items, salt and
+//! What a prompt's blocks depend on besides their tokens: adapter, multimodal items, salt and
 //! embeddings; and which of these belong to which block.
 //!
 //! Events and requests must hash a new extra key alike. In requests it is a field of
@@ -11,7 +11,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A media item's position in the prompt.
+/// A multimodal item's position in the prompt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MediaItem {
     /// The engine's identifier of the item, usually a hash of its content.
@@ -55,7 +55,7 @@ impl Lora {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PromptExtras {
     pub lora: Option<Lora>,
-    /// Media items, sorted by offset.
+    /// Multimodal items, sorted by offset.
     pub items: Vec<MediaItem>,
     pub salt: Option<CacheSalt>,
 }
@@ -82,7 +82,7 @@ impl PromptExtras {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PromptContext<'a> {
     pub lora: Option<&'a Lora>,
-    /// Media items, sorted by offset.
+    /// Multimodal items, sorted by offset.
     pub items: &'a [MediaItem],
     /// The request's salt; an empty one counts as none.
     pub salt: Option<&'a CacheSalt>,
@@ -112,9 +112,9 @@ impl<'a> PromptContext<'a> {
     }
 }
 
-/// How an engine names a media item in a block's extra keys.
+/// How an engine names a multimodal item in a block's extra keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ItemForm {
+pub enum MultimodalKeyForm {
     /// By identifier (vLLM before 0.19).
     Identifier,
     /// By identifier and by where it begins, relative to the block.
@@ -145,9 +145,9 @@ impl fmt::Debug for CacheSalt {
     }
 }
 
-/// One element of a block's extra keys, in the order in which the engine hashes
-/// them: media items, then the salt, then prompt embeddings. The LoRA adapter
-/// is not among them: it is part of the [`KeySpace`](crate::KeySpace).
+/// One element of a block's extra keys, in the order in which the engine hashes them: multimodal
+/// items, then the salt, then prompt embeddings. The LoRA adapter is not among them: it is part of
+/// the [`KeySpace`](crate::KeySpace).
 ///
 /// Events and requests are both converted to the form in events (untagged, vLLM 0.17.1 and later).
 /// In that form a salt and an old-style item identifier are both bare text.
@@ -155,8 +155,8 @@ impl fmt::Debug for CacheSalt {
 pub enum ExtraKey {
     /// A bare text: a cache salt, or (vLLM before 0.19) an item identifier.
     Text(String),
-    /// A media item that overlaps the block, with the item's first position
-    /// relative to the block's; negative if the item began before the block.
+    /// A multimodal item that overlaps the block, with the item's first position relative to the
+    /// block's; negative if the item began before the block.
     Item {
         /// The engine's identifier of the item, usually a hash of its content.
         identifier: String,
@@ -169,7 +169,7 @@ pub enum ExtraKey {
 
 /// An [`ExtraKey`] that borrows its parts, so that hashing copies nothing.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum ExtraRef<'a> {
+pub enum ExtraKeyRef<'a> {
     Text(&'a str),
     Item {
         identifier: &'a str,
@@ -181,19 +181,19 @@ pub enum ExtraRef<'a> {
 
 impl ExtraKey {
     #[must_use]
-    pub fn borrowed(&self) -> ExtraRef<'_> {
+    pub fn borrowed(&self) -> ExtraKeyRef<'_> {
         match self {
-            Self::Text(text) => ExtraRef::Text(text),
-            Self::Item { identifier, offset } => ExtraRef::Item {
+            Self::Text(text) => ExtraKeyRef::Text(text),
+            Self::Item { identifier, offset } => ExtraKeyRef::Item {
                 identifier,
                 offset: *offset,
             },
-            Self::Bytes(bytes) => ExtraRef::Bytes(bytes),
+            Self::Bytes(bytes) => ExtraKeyRef::Bytes(bytes),
         }
     }
 }
 
-impl ExtraRef<'_> {
+impl ExtraKeyRef<'_> {
     #[must_use]
     pub fn to_owned_key(self) -> ExtraKey {
         match self {
@@ -213,7 +213,7 @@ impl fmt::Debug for ExtraKey {
     }
 }
 
-impl fmt::Debug for ExtraRef<'_> {
+impl fmt::Debug for ExtraKeyRef<'_> {
     /// A text may be a salt, so texts are never shown.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -230,18 +230,19 @@ impl fmt::Debug for ExtraRef<'_> {
 
 /// Walks a prompt's blocks in order and names each block's extra keys.
 ///
-/// The walk keeps its position in the media items, so all blocks together cost one pass over them.
+/// The walk keeps its position in the multimodal items, so all blocks together cost one pass over
+/// them.
 #[derive(Debug)]
-pub(crate) struct ExtrasWalk<'a> {
+pub(crate) struct ExtraKeyWalker<'a> {
     context: PromptContext<'a>,
-    form: ItemForm,
+    form: MultimodalKeyForm,
     block_size: u64,
     block: usize,
     next_item: usize,
 }
 
-impl<'a> ExtrasWalk<'a> {
-    pub(crate) fn new(context: &PromptContext<'a>, form: ItemForm, block_size: u32) -> Self {
+impl<'a> ExtraKeyWalker<'a> {
+    pub(crate) fn new(context: &PromptContext<'a>, form: MultimodalKeyForm, block_size: u32) -> Self {
         let block_size = u64::from(block_size);
         Self {
             context: *context,
@@ -254,17 +255,17 @@ impl<'a> ExtrasWalk<'a> {
 
     /// Replaces `keys` by the next block's extra keys, in hashed order: items,
     /// salt, embeddings. `lookahead` more tokens count as part of the block.
-    pub(crate) fn next_block(&mut self, lookahead: u64, keys: &mut Vec<ExtraRef<'a>>) {
+    pub(crate) fn next_block(&mut self, lookahead: u64, keys: &mut Vec<ExtraKeyRef<'a>>) {
         keys.clear();
         let start = self.block as u64 * self.block_size;
         let end = start + self.block_size;
 
         self.push_items(start, end, lookahead, keys);
         if self.block == 0 {
-            keys.extend(self.context.effective_salt().map(ExtraRef::Text));
+            keys.extend(self.context.effective_salt().map(ExtraKeyRef::Text));
         }
         if let Some(bytes) = self.context.embeds.get(self.block) {
-            keys.push(ExtraRef::Bytes(bytes));
+            keys.push(ExtraKeyRef::Bytes(bytes));
         }
 
         self.block += 1;
@@ -273,7 +274,7 @@ impl<'a> ExtrasWalk<'a> {
     /// Mirrors vLLM's cursor over the items. The cursor passes an item at the block in which the
     /// item ends, and a block's scan stops at the first item that extends beyond the block. This
     /// differs from "all items that overlap the block" only if items overlap each other.
-    fn push_items(&mut self, start: u64, end: u64, lookahead: u64, keys: &mut Vec<ExtraRef<'a>>) {
+    fn push_items(&mut self, start: u64, end: u64, lookahead: u64, keys: &mut Vec<ExtraKeyRef<'a>>) {
         let mut cursor = self.next_item;
         while let Some(item) = self.context.items.get(cursor) {
             let item_start = u64::from(item.offset);
@@ -297,10 +298,10 @@ impl<'a> ExtrasWalk<'a> {
         }
     }
 
-    fn key(&self, item: &'a MediaItem, start: u64) -> ExtraRef<'a> {
+    fn key(&self, item: &'a MediaItem, start: u64) -> ExtraKeyRef<'a> {
         match self.form {
-            ItemForm::Identifier => ExtraRef::Text(&item.identifier),
-            ItemForm::IdentifierOffset => ExtraRef::Item {
+            MultimodalKeyForm::Identifier => ExtraKeyRef::Text(&item.identifier),
+            MultimodalKeyForm::IdentifierOffset => ExtraKeyRef::Item {
                 identifier: &item.identifier,
                 offset: i64::from(item.offset) - i64::try_from(start).unwrap_or(i64::MAX),
             },
@@ -313,11 +314,11 @@ impl<'a> ExtrasWalk<'a> {
 #[must_use]
 pub fn block_extras(
     context: &PromptContext<'_>,
-    form: ItemForm,
+    form: MultimodalKeyForm,
     block_size: u32,
     block: usize,
 ) -> Vec<ExtraKey> {
-    let mut walk = ExtrasWalk::new(context, form, block_size);
+    let mut walk = ExtraKeyWalker::new(context, form, block_size);
     let mut keys = Vec::new();
     for _ in 0..=block {
         walk.next_block(0, &mut keys);

@@ -1,4 +1,6 @@
-//! Keys for a KV-cache group's blocks that end inside one of the index's blocks.
+//! Keys for hybrid models whose KV-cache groups have different block sizes. The index is built from
+//! the blocks of full attention, and records another group's blocks as extra entries, called
+//! markers. This module covers a group's blocks that end inside one of the index's blocks.
 //!
 //! ```text
 //!  the index's blocks     |       A       |       B       |
@@ -12,11 +14,11 @@ use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::extras::ExtrasWalk;
+use super::extras::ExtraKeyWalker;
 use super::group::MARKER_SEED;
 use super::layout::lcm;
 use crate::{
-    BlockKey, CacheGroup, ContentChain, EngineHash, Extras, ItemForm, KeySpace, LocalHash,
+    BlockKey, CacheGroup, ContentChain, EngineHash, Extras, MultimodalKeyForm, KeySpace, LocalHash,
     PromptContext, Scope, TokenId,
 };
 
@@ -31,15 +33,15 @@ pub fn inner_marker_key(group: u16, key: BlockKey) -> BlockKey {
 
 /// A prompt, and its keys in the space of the index's blocks.
 #[derive(Clone, Copy)]
-pub struct InnerPrompt<'a> {
+pub struct InnerMarkerInput<'a> {
     pub tokens: &'a [TokenId],
     pub context: &'a PromptContext<'a>,
-    pub form: ItemForm,
+    pub form: MultimodalKeyForm,
     pub block_scope: Scope,
     pub block_keys: &'a [BlockKey],
 }
 
-impl InnerPrompt<'_> {
+impl InnerMarkerInput<'_> {
     /// The inner keys of `blocks` in an inner space, as far as the prompt has them. The range must
     /// begin at a multiple of [`KeySpace::chain_length`].
     #[must_use]
@@ -50,7 +52,7 @@ impl InnerPrompt<'_> {
         let chain_length = space.chain_length();
         let scope = space.scope();
 
-        let mut walk = ExtrasWalk::new(self.context, self.form, space.block_size);
+        let mut walk = ExtraKeyWalker::new(self.context, self.form, space.block_size);
         let mut extras = Vec::new();
         if !self.context.is_plain() {
             for _ in 0..blocks.start {

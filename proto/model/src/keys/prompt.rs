@@ -1,10 +1,10 @@
-//! The block keys of a prompt: the request's half of "the same tokens give the
-//! same key on both paths".
+//! Computes the block keys of a request's prompt. They must equal the keys that the same tokens get
+//! from an engine's KV events, or no lookup would match.
 
-use super::extras::ExtrasWalk;
+use super::extras::ExtraKeyWalker;
 use crate::engine::{EngineChain, EngineExtras, EngineHasher, LoraKeyError, sglang};
 use crate::{
-    BlockKey, ContentChain, EngineHash, ExtraRef, Extras, ItemForm, KeySpace, LocalHash,
+    BlockKey, ContentChain, EngineHash, ExtraKeyRef, Extras, MultimodalKeyForm, KeySpace, LocalHash,
     PromptContext, TokenId, opaque_local_hash,
 };
 
@@ -43,7 +43,7 @@ pub enum UnknowableReason {
 /// needs a hasher.
 pub fn content_keys(
     space: &KeySpace,
-    form: ItemForm,
+    form: MultimodalKeyForm,
     hidden: Option<&EngineHasher>,
     tokens: &[TokenId],
     context: &PromptContext<'_>,
@@ -61,7 +61,7 @@ pub fn content_keys(
         return hidden_keys(space, hidden, tokens, context, out);
     }
 
-    let mut walk = ExtrasWalk::new(context, form, space.block_size);
+    let mut walk = ExtraKeyWalker::new(context, form, space.block_size);
     let mut keys = Vec::new();
     for block in blocks {
         walk.next_block(u64::from(space.lookahead()), &mut keys);
@@ -81,11 +81,11 @@ fn hidden_keys(
     out: &mut Vec<BlockKey>,
 ) -> Coverage {
     let mut engine = match hasher {
-        Some(hasher) => EngineWalk::new(hasher, space, tokens, context).map_err(Into::into),
+        Some(hasher) => PromptBlockHasher::new(hasher, space, tokens, context).map_err(Into::into),
         None => Err(UnknowableReason::HiddenExtras),
     };
     // Whether a block has keys does not depend on their form.
-    let mut walk = ExtrasWalk::new(context, ItemForm::Identifier, space.block_size);
+    let mut walk = ExtraKeyWalker::new(context, MultimodalKeyForm::Identifier, space.block_size);
     let mut keys = Vec::new();
     let mut chain = ContentChain::root();
     let scope = space.scope();
@@ -127,7 +127,7 @@ pub fn engine_keys(
     // This call only prepares `out`. The walk cuts the blocks by the engine's own lookahead.
     let _ = full_blocks(space, tokens, out);
 
-    let mut walk = match EngineWalk::new(hasher, space, tokens, context) {
+    let mut walk = match PromptBlockHasher::new(hasher, space, tokens, context) {
         Ok(walk) => walk,
         Err(error) => {
             return Coverage::Unknowable {
@@ -144,7 +144,8 @@ pub fn engine_keys(
     Coverage::Complete
 }
 
-/// As [`engine_keys`], for SGLang. Its hashes have no settings, and cover media only by their token ids.
+/// As [`engine_keys`], for SGLang. Its hashes have no settings, and cover multimodal items only by
+/// their token ids.
 pub fn sglang_keys(
     space: &KeySpace,
     tokens: &[TokenId],
@@ -196,18 +197,18 @@ fn full_blocks<'a>(
 }
 
 /// Hashes a prompt's blocks in order as the engine does.
-struct EngineWalk<'a> {
+struct PromptBlockHasher<'a> {
     chain: EngineChain<'a>,
     lookahead: usize,
     base: EngineExtras<'a>,
-    extras: ExtrasWalk<'a>,
-    keys: Vec<ExtraRef<'a>>,
+    extras: ExtraKeyWalker<'a>,
+    keys: Vec<ExtraKeyRef<'a>>,
     block_size: usize,
     rest: &'a [TokenId],
     done: usize,
 }
 
-impl<'a> EngineWalk<'a> {
+impl<'a> PromptBlockHasher<'a> {
     fn new(
         hasher: &'a EngineHasher,
         space: &KeySpace,
@@ -222,7 +223,7 @@ impl<'a> EngineWalk<'a> {
                 lora,
                 ..EngineExtras::default()
             },
-            extras: ExtrasWalk::new(context, hasher.item_form(), space.block_size),
+            extras: ExtraKeyWalker::new(context, hasher.item_form(), space.block_size),
             keys: Vec::new(),
             block_size: space.block_size as usize,
             rest: tokens,

@@ -1,4 +1,5 @@
-//! Key spaces: what two blocks must share before their keys may be compared.
+//! A key space is a namespace of block keys. Two blocks can match only if they have the same model,
+//! LoRA adapter, block size and way of hashing.
 
 use std::fmt;
 

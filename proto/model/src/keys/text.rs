@@ -1,4 +1,5 @@
-//! Text keys, which identify prompts for endpoints that are known only from recorded routes.
+//! Text keys are hashes of a prompt's text. They let a router estimate the cache of an engine
+//! without KV events, from the prompts that were sent there.
 //!
 //! They need no tokenizer and no engine: the bytes of the prompt's text are cut into blocks of
 //! equal length. The chain is that of profile `content`. The scope's first byte separates text keys

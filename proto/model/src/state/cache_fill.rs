@@ -1,20 +1,24 @@
-//! When a medium is to be swept: once it lists a twentieth more than fits.
+//! Decides when to sweep stale entries out of the index. A lost eviction event leaves such an entry
+//! behind, so the index comes to list more blocks than the engine's cache tier can hold. A sweep is
+//! due at 5% more: above 10,500 entries for a cache of 10,000 blocks.
 //!
-//! A sweep cannot see hits, so it also drops blocks that are in use. That costs more than a few ghosts
-//! do. Readers of the state decide this and append a [`Sweep`](crate::Sweep), so another threshold
-//! needs no other stored format.
+//! A sweep cannot see hits, so it also drops blocks that are in use. That costs more than a few
+//! stale entries do. Readers of the state decide this and append a [`Sweep`](crate::Sweep), so
+//! another threshold needs no other stored format.
 //!
-//! What fits is the size that the engine reports. Without one, it is the most that was listed before
-//! the first loss since the last sweep. But a cache that still fills grows by itself, and what a hybrid
-//! cache lists varies with its traffic. There a loss counts only if it is about a twentieth of the cache.
+//! The capacity is the size that the engine reports. Without a report, it is the most entries that
+//! were listed before the first loss of events since the last sweep. That estimate is too low for a
+//! cache that is still filling, and for a hybrid cache, whose entries vary with its traffic. For
+//! those, a loss counts only if it is about 5% of the cache.
 //!
-//! A full GPU seems to fill too, if its first eviction was lost. So unless the model is hybrid, the loss
-//! that ends an `exact` list counts until that list has doubled. A tier is spared this rule, because the
-//! blocks that a sweep drops there are not learned again.
+//! A full GPU also seems to be filling if its first eviction was lost. So unless the model is
+//! hybrid, the loss that ends the trust `exact` counts until the entries have doubled. Offload tiers
+//! are exempt, because the blocks that a sweep drops there are not learned again.
 //!
-//! A loss among nothing but orphans counts once the engine's hashes are proven, because linking then
-//! lists the orphans whose removal was lost. Without the proof, orphans are nearly always dropped, and the
-//! list grows by new blocks. The few ghosts that a parent's second store releases are accepted.
+//! The index may hold only orphans, which are blocks with an unknown parent. A loss then counts once
+//! a scorer has reproduced the engine's hashes, because linking will also list the orphans whose
+//! removal was lost. Until then, orphans are nearly always dropped, and the index grows by new
+//! blocks. A parent that is stored again may still release a few stale entries, which is accepted.
 
 use crate::{Incarnation, Learning, LearningPhase, Medium, MediumSet, PublisherStatus, Trust};
 
@@ -26,7 +30,7 @@ const KEYS_PER_HYBRID_BLOCK: u64 = 2;
 
 /// What a reader has seen of one holder's media.
 #[derive(Debug, Clone, Default)]
-pub struct CacheFill {
+pub struct CacheFillTracker {
     media: [MediumFill; Medium::ALL.len()],
     /// `None` before the first sample.
     incarnation: Option<Incarnation>,
@@ -49,7 +53,7 @@ pub struct FillSample<'a> {
 
 /// A medium that lists too much, and is not being swept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Excess {
+pub struct OverfullMedium {
     pub listed: u64,
     pub fits: u64,
     /// Since the last sweep began. A loss of unknown size counts as one message.
@@ -80,7 +84,7 @@ struct MediumFill {
     is_sweeping: bool,
 }
 
-impl CacheFill {
+impl CacheFillTracker {
     /// Returns whether a medium has just outgrown all that it listed before a loss.
     pub fn note(&mut self, sample: FillSample<'_>) -> bool {
         if self.incarnation != Some(sample.status.cursor.incarnation) {
@@ -103,13 +107,13 @@ impl CacheFill {
             }
 
             let loss_affects_list = fill.had_blocks_at_loss || sample.can_link_orphans();
-            let is_size_frozen = loss_affects_list && fill.may_grow_by_ghosts(medium, received);
+            let is_size_frozen = loss_affects_list && fill.may_grow_by_stale_entries(medium, received);
             if !fill.is_sweeping && !is_size_frozen {
                 fill.most_listed = fill.most_listed.max(fill.listed);
             }
             fill.follow_sweep(sample.sweeping().contains(medium), received);
 
-            // An orphan whose removal was lost becomes a ghost when it is linked.
+            // An orphan whose removal was lost becomes a stale entry when it is linked.
             if fill.listed > 0 || sample.status.parked > 0 {
                 fill.counted_losses = fill.counted_losses.saturating_add(newly_lost);
                 fill.was_checked |= is_checking_loss;
@@ -122,7 +126,7 @@ impl CacheFill {
 
     /// `reported` is the medium's size in blocks, if the engine tells it.
     #[must_use]
-    pub fn excess(&self, medium: Medium, reported: Option<u64>) -> Option<Excess> {
+    pub fn excess(&self, medium: Medium, reported: Option<u64>) -> Option<OverfullMedium> {
         self.media[medium as usize].excess(reported)
     }
 
@@ -168,7 +172,7 @@ impl FillSample<'_> {
     }
 }
 
-impl Excess {
+impl OverfullMedium {
     /// The most that may be listed.
     #[must_use]
     pub fn limit(&self) -> u64 {
@@ -177,7 +181,7 @@ impl Excess {
 }
 
 impl MediumFill {
-    fn excess(&self, reported: Option<u64>) -> Option<Excess> {
+    fn excess(&self, reported: Option<u64>) -> Option<OverfullMedium> {
         let fits = match reported {
             // The metrics are wrong for this rank, which would be swept again and again.
             Some(size) if self.swept_to > with_slack(size) => self.swept_to,
@@ -192,7 +196,7 @@ impl MediumFill {
         };
 
         let limit = with_slack(fits);
-        (self.listed > limit && !self.is_sweeping).then_some(Excess {
+        (self.listed > limit && !self.is_sweeping).then_some(OverfullMedium {
             listed: self.listed,
             fits,
             lost_messages: self.lost_messages(),
@@ -200,13 +204,13 @@ impl MediumFill {
         })
     }
 
-    /// See [`Excess::lost_messages`].
+    /// See [`OverfullMedium::lost_messages`].
     fn lost_messages(&self) -> u64 {
         self.counted_losses.max(self.was_checked.into())
     }
 
-    fn may_grow_by_ghosts(&self, medium: Medium, received: u64) -> bool {
-        // A lost first eviction leaves at most as many ghosts as were listed then.
+    fn may_grow_by_stale_entries(&self, medium: Medium, received: u64) -> bool {
+        // A lost first eviction leaves at most as many stale entries as were listed then.
         let may_have_missed_first_eviction =
             medium == Medium::Gpu && self.listed <= with_slack(self.exact_listed.saturating_mul(2));
         let is_filling = self.evicted == 0 && !may_have_missed_first_eviction;
@@ -219,15 +223,16 @@ impl MediumFill {
         }
     }
 
-    /// Whether the lost messages have left more ghosts than the slack, if they were like the `received`
-    /// ones. It goes by stores, because a cache evicts only unknown blocks after a long outage.
+    /// Whether the lost messages have left more stale entries than the slack, if they were like the
+    /// `received` ones. It goes by stores, because a cache evicts only unknown blocks after a long
+    /// outage.
     fn has_lost_much(&self, received: u64) -> bool {
         let stored = self
             .listed
             .saturating_add(self.evicted)
             .saturating_sub(self.first_listed);
-        let ghosts = self.lost_messages().saturating_mul(stored) / received.max(1);
-        self.listed > with_slack(self.listed.saturating_sub(ghosts))
+        let stale_entries = self.lost_messages().saturating_mul(stored) / received.max(1);
+        self.listed > with_slack(self.listed.saturating_sub(stale_entries))
     }
 
     fn follow_sweep(&mut self, is_sweeping: bool, received: u64) {
@@ -256,9 +261,9 @@ mod tests {
     use crate::{Cursor, Endpoint, Incarnation, Publisher, Rank, Timestamp};
 
     /// One medium of an engine that publishes ten messages between two samples.
-    struct Watched {
+    struct SampledMedium {
         medium: Medium,
-        fill: CacheFill,
+        fill: CacheFillTracker,
         status: PublisherStatus,
         phase: LearningPhase,
         has_proven_hashes: bool,
@@ -266,7 +271,7 @@ mod tests {
         listed: u64,
     }
 
-    impl Watched {
+    impl SampledMedium {
         fn new(medium: Medium) -> Self {
             let status = PublisherStatus {
                 publisher: Publisher {
@@ -286,7 +291,7 @@ mod tests {
             };
             Self {
                 medium,
-                fill: CacheFill::default(),
+                fill: CacheFillTracker::default(),
                 status,
                 phase: LearningPhase::Linking,
                 has_proven_hashes: true,
@@ -351,7 +356,7 @@ mod tests {
 
     #[test]
     fn cache_of_unknown_size_is_overfull_5_percent_above_its_peak_before_a_loss() {
-        let mut gpu = Watched::new(Medium::Gpu);
+        let mut gpu = SampledMedium::new(Medium::Gpu);
         assert_eq!(
             gpu.lists(500).lists(1000).lists(990).exceeded_size(None),
             None
@@ -363,22 +368,22 @@ mod tests {
 
     #[test]
     fn reported_capacity_reveals_stale_blocks_without_event_loss() {
-        let is_without_loss = |gpu: &mut Watched| {
+        let is_without_loss = |gpu: &mut SampledMedium| {
             let excess = gpu.lists(1051).fill.excess(Medium::Gpu, Some(1000));
             excess.unwrap().is_without_loss
         };
 
-        assert!(is_without_loss(Watched::new(Medium::Gpu).lists(10)));
+        assert!(is_without_loss(SampledMedium::new(Medium::Gpu).lists(10)));
         assert!(!is_without_loss(
-            Watched::new(Medium::Gpu).lists(10).loses(1)
+            SampledMedium::new(Medium::Gpu).lists(10).loses(1)
         ));
-        assert!(!is_without_loss(&mut Watched::new(Medium::Gpu)));
+        assert!(!is_without_loss(&mut SampledMedium::new(Medium::Gpu)));
     }
 
     #[test]
     fn sweep_corrects_capacity_unless_many_events_were_lost_meanwhile() {
         for (lost_meanwhile, expected) in [(0, None), (1, None), (20, Some(100))] {
-            let mut gpu = Watched::new(Medium::Gpu);
+            let mut gpu = SampledMedium::new(Medium::Gpu);
             gpu.lists(100).loses(50).lists(901);
             assert_eq!(gpu.lists(900).exceeded_size(None), Some(100));
             assert_eq!(
@@ -390,7 +395,7 @@ mod tests {
 
     #[test]
     fn reader_joining_during_a_sweep_takes_capacity_from_its_result() {
-        let mut gpu = Watched::new(Medium::Gpu);
+        let mut gpu = SampledMedium::new(Medium::Gpu);
         gpu.listed = 2000;
         gpu.is_swept_to(1000, 0);
 
@@ -399,7 +404,7 @@ mod tests {
 
     #[test]
     fn growth_after_long_outage_is_not_mistaken_for_cache_warm_up() {
-        let mut cpu = Watched::new(Medium::Cpu);
+        let mut cpu = SampledMedium::new(Medium::Cpu);
         assert_eq!(
             cpu.lists(100).loses(50).lists(200).exceeded_size(None),
             None
@@ -409,7 +414,7 @@ mod tests {
 
     #[test]
     fn sweep_result_overrides_reported_capacity() {
-        let mut gpu = Watched::new(Medium::Gpu);
+        let mut gpu = SampledMedium::new(Medium::Gpu);
         assert_eq!(gpu.lists(600).exceeded_size(Some(500)), Some(500));
         assert_eq!(gpu.is_swept_to(1000, 0).exceeded_size(Some(500)), None);
         assert_eq!(gpu.lists(1051).exceeded_size(Some(500)), Some(1000));
@@ -417,7 +422,7 @@ mod tests {
 
     #[test]
     fn a_hybrid_model_may_list_two_keys_for_a_block() {
-        let mut gpu = Watched::new(Medium::Gpu);
+        let mut gpu = SampledMedium::new(Medium::Gpu);
         gpu.status.markers[Medium::Gpu as usize] = 1;
 
         assert_eq!(gpu.lists(2000).exceeded_size(Some(1000)), None);
@@ -427,7 +432,7 @@ mod tests {
     #[test]
     fn a_hybrid_cache_is_swept_only_if_the_loss_explains_its_growth() {
         for (lost, expected) in [(1, None), (8, None), (20, Some(1000))] {
-            let mut gpu = Watched::full_hybrid();
+            let mut gpu = SampledMedium::full_hybrid();
 
             gpu.loses(lost).grows_to(1300);
 
@@ -438,7 +443,7 @@ mod tests {
 
     #[test]
     fn sweep_of_a_hybrid_cache_begins_once_small_losses_add_up() {
-        let mut gpu = Watched::full_hybrid();
+        let mut gpu = SampledMedium::full_hybrid();
         for _ in 0..30 {
             let listed = gpu.listed;
             gpu.loses(1).lists(listed - 145).lists(listed + 5);
@@ -449,7 +454,7 @@ mod tests {
 
     #[test]
     fn sweep_of_a_hybrid_cache_needs_more_than_an_unreadable_message() {
-        let mut gpu = Watched::full_hybrid();
+        let mut gpu = SampledMedium::full_hybrid();
         gpu.phase = LearningPhase::Checking { percent: 0 };
 
         assert_eq!(gpu.grows_to(1300).exceeded_size(None), None);
@@ -457,7 +462,7 @@ mod tests {
 
     #[test]
     fn sweep_follows_a_loss_while_all_blocks_were_orphans() {
-        let mut gpu = Watched::new(Medium::Gpu);
+        let mut gpu = SampledMedium::new(Medium::Gpu);
         gpu.status.parked = 1000;
         gpu.lists(0).loses(50);
 
@@ -466,7 +471,7 @@ mod tests {
 
     #[test]
     fn loss_among_orphans_causes_a_sweep_only_once_they_can_be_linked() {
-        let mut gpu = Watched::new(Medium::Gpu);
+        let mut gpu = SampledMedium::new(Medium::Gpu);
         gpu.has_proven_hashes = false;
         gpu.status.parked = 1000;
         gpu.lists(0).loses(50);
@@ -481,7 +486,7 @@ mod tests {
     #[test]
     fn loss_among_unlinkable_orphans_counts_if_blocks_are_listed_during_its_check() {
         for (listed_during_check, is_swept) in [(0, false), (100, true)] {
-            let mut gpu = Watched::new(Medium::Gpu);
+            let mut gpu = SampledMedium::new(Medium::Gpu);
             gpu.has_proven_hashes = false;
             gpu.status.parked = 1000;
             gpu.phase = LearningPhase::Checking { percent: 0 };
@@ -496,7 +501,7 @@ mod tests {
 
     #[test]
     fn sweep_does_not_follow_a_loss_among_the_first_messages() {
-        let mut gpu = Watched::new(Medium::Gpu);
+        let mut gpu = SampledMedium::new(Medium::Gpu);
         gpu.lists(50).loses(5);
 
         assert_eq!(gpu.lists(100).exceeded_size(None), None);
@@ -505,7 +510,7 @@ mod tests {
 
     #[test]
     fn sweep_does_not_follow_a_loss_right_after_engine_restart() {
-        let mut gpu = Watched::new(Medium::Gpu);
+        let mut gpu = SampledMedium::new(Medium::Gpu);
         gpu.lists(100).loses(50);
 
         gpu.status.cursor.incarnation = Incarnation(2);
@@ -528,7 +533,7 @@ mod tests {
             (Medium::Gpu, Trust::Partial, 1200, None),
             (Medium::Cpu, Trust::Exact, 1200, None),
         ] {
-            let mut cache = Watched::new(medium);
+            let mut cache = SampledMedium::new(medium);
             cache.status.cursor.trust = trust;
             cache.grows_to(1000);
 
@@ -544,7 +549,7 @@ mod tests {
     #[test]
     fn a_cache_that_still_fills_is_not_swept() {
         for medium in [Medium::Gpu, Medium::Cpu] {
-            let mut cache = Watched::new(medium);
+            let mut cache = SampledMedium::new(medium);
             assert_eq!(
                 cache.lists(100).loses(1).lists(1000).exceeded_size(None),
                 None

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Ancestry, Configuration, DrainChange, Endpoint, EngineHash, GroupStore, Incarnation, KeySpace,
+    Ancestry, Configuration, DrainChange, Endpoint, EngineHash, GroupBlocksStored, Incarnation, KeySpace,
     LeaseRenewal, LocalHash, Medium, Publisher, Rank, RouteRecorded, Rules, StreamId, Sweep,
     Timestamp, Trust,
 };
@@ -84,7 +84,7 @@ pub enum Command {
     /// Says which publishers an ingestor hears, the commands before it included. If it is the last
     /// command of its batch, the store answers with all leases.
     RenewLease(LeaseRenewal),
-    /// As `Reset`, where the engine's clock is not in doubt. Messages of the incarnation that ends stay
+    /// As `Reset`, where the engine's clock is trusted. Messages of the incarnation that ends stay
     /// stale, however late another writer appends them.
     Restart {
         publisher: Publisher,
@@ -92,7 +92,7 @@ pub enum Command {
     },
     /// A scorer's answer to open questions. The outcome is empty, because it moves no cursor.
     Answer(Ancestry),
-    /// Begins to remove a medium's ghosts. The outcome is empty.
+    /// Begins to remove a medium's stale entries. The outcome is empty.
     Sweep(Sweep),
 }
 
@@ -207,7 +207,7 @@ pub enum Change {
     /// moves, the publisher becomes `suspect`.
     Unreadable,
     /// `BlockStored` in a group that may have another block size than full attention.
-    StoredInGroup(Box<GroupStore>),
+    StoredInGroup(Box<GroupBlocksStored>),
 }
 
 /// A block as it is stored: the engine's name for it and the hash of its content.

@@ -37,7 +37,7 @@ impl Rules {
     pub const SECOND: Self = Self(2);
     /// Adds operators' drains, ingestors' leases, and images of runs.
     pub const THIRD: Self = Self(3);
-    /// Adds healing, inner markers, shares of the parked copies, and the end of unused key spaces.
+    /// Adds learning, inner markers, shares of the parked copies, and the end of unused key spaces.
     pub const FOURTH: Self = Self(4);
     /// A gap begins no sweep, which a command does instead. Fewer engines are `done`.
     pub const FIFTH: Self = Self(5);
@@ -76,8 +76,8 @@ pub struct Configuration {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint {
     pub history: HistoryId,
-    /// A running XXH3 of all deltas, except some phases that the switch to healing announces.
-    /// It is stored, so other input needs other [`Rules`].
+    /// A running XXH3 of all deltas, except some phases that the switch to learning announces. It is
+    /// stored, so other input needs other [`Rules`].
     pub hash: u64,
 }
 

@@ -1,4 +1,5 @@
-//! A store in a KV-cache group whose blocks may end inside the index's blocks.
+//! The event that a hybrid model has cached blocks in one KV-cache group, whose block size may
+//! differ from that of full attention.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,7 +7,7 @@ use crate::{CacheGroup, EngineHash, LocalHash, StoredBlock};
 
 /// Adjacent blocks of one group on the GPU. Within a message, it follows the stores of full attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupStore {
+pub struct GroupBlocksStored {
     /// Index into the command's spaces. That space has the blocks' size, adapter and lookahead.
     pub space: u16,
     pub group: CacheGroup,

@@ -1,4 +1,6 @@
-//! Leases, by which ingestors tell a store which publishers they hear.
+//! Leases let scorers notice that an engine's index entries are not being updated. An ingestor's
+//! lease lists the publishers that it *hears*, which means that their KV events are reaching the
+//! store.
 //!
 //! An ingestor has one lease, however many engines it hears, and renews it every second. A reader
 //! believes a publisher that some lease names only while a lease that hears it has not lapsed. A
@@ -21,7 +23,7 @@ pub struct IngestorId(pub u64);
 
 impl IngestorId {
     /// All ingestors of 4c3813dc and before, which know no leases. A node holds this lease for them.
-    /// It vouches for the publishers that other leases name, and asks nothing of the rest.
+    /// It can confirm the publishers that other leases name, and asks nothing of the rest.
     pub const OLDER: Self = Self(0);
 
     /// Never [`Self::OLDER`].
@@ -190,13 +192,13 @@ impl Lease {
 
 /// What the leases that name one publisher say together, at one moment.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Hearing {
+pub struct PublisherLeaseStatus {
     needs_lease: bool,
     is_heard: bool,
     youngest: Option<Duration>,
 }
 
-impl Hearing {
+impl PublisherLeaseStatus {
     /// Adds a lease that names the publisher, and that was renewed `elapsed` ago.
     pub fn add(&mut self, term: &LeaseTerm, unheard_since: Option<Timestamp>, elapsed: Duration) {
         let heard_at = unheard_since.unwrap_or(term.heard_at);
@@ -225,7 +227,7 @@ mod tests {
     /// Each lease is its ingestor, the second since which it has not heard the publisher, and the
     /// seconds since its renewal. All were renewed at second 100, and heard at second 98.
     fn unheard_seconds(leases: &[(u64, Option<u64>, u64)]) -> Option<u64> {
-        let mut hearing = Hearing::default();
+        let mut hearing = PublisherLeaseStatus::default();
         for &(ingestor, unheard_since, elapsed) in leases {
             let term = LeaseTerm {
                 ingestor: IngestorId(ingestor),

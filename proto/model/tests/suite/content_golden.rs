@@ -5,7 +5,7 @@
 
 use proto_model::engine::{EngineHasher, HashRules};
 use proto_model::{
-    BlockKey, CacheSalt, Coverage, Extras, ItemForm, KEY_VERSION, KeySpace, LocalHash, Lora,
+    BlockKey, CacheSalt, Coverage, Extras, MultimodalKeyForm, KEY_VERSION, KeySpace, LocalHash, Lora,
     MediaItem, Profile, PromptContext, block_extras, content_keys, engine_keys,
 };
 use serde::{Deserialize, Serialize};
@@ -132,8 +132,8 @@ impl Vector {
             embeds: &embeds,
         };
         let form = match self.items_by.as_str() {
-            "identifier" => ItemForm::Identifier,
-            _ => ItemForm::IdentifierOffset,
+            "identifier" => MultimodalKeyForm::Identifier,
+            _ => MultimodalKeyForm::IdentifierOffset,
         };
         let hasher = self
             .engine
@@ -308,7 +308,7 @@ fn content_keys_match_independent_test_vector() {
     let tokens = [1, 2, 151_644, 300, 5, 6, 7, 8, 9];
     let coverage = content_keys(
         &space,
-        ItemForm::IdentifierOffset,
+        MultimodalKeyForm::IdentifierOffset,
         None,
         &tokens,
         &context,

@@ -25,7 +25,7 @@ fn content_keys_stop_at_hidden_extras_without_a_hasher() {
         embeds: vec![],
     };
     let space = prompt.space(Profile::Content, Extras::Hidden);
-    let form = ItemForm::Identifier;
+    let form = MultimodalKeyForm::Identifier;
 
     let mut keys = Vec::new();
     let coverage = content_keys(&space, form, None, &prompt.tokens, &context, &mut keys);
@@ -177,7 +177,7 @@ fn salts_are_never_printed() {
         salt: Some(&salt),
         ..PromptContext::default()
     };
-    let keys = block_extras(&context, ItemForm::Identifier, 4, 0);
+    let keys = block_extras(&context, MultimodalKeyForm::Identifier, 4, 0);
     let refs: Vec<_> = keys.iter().map(ExtraKey::borrowed).collect();
     let extras = EngineExtras {
         keys: &refs,

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use proto_model::engine::{EngineDigest, EngineExtras, EngineHasher, HashAlgorithm, HashRules};
 use proto_model::{
-    BlockKey, CacheSalt, ContentChain, Coverage, ExtraKey, Extras, ItemForm, KeySpace, LocalHash,
+    BlockKey, CacheSalt, ContentChain, Coverage, ExtraKey, Extras, MultimodalKeyForm, KeySpace, LocalHash,
     MediaItem, Profile, PromptContext, block_extras, content_keys, engine_keys, opaque_local_hash,
 };
 
@@ -53,7 +53,7 @@ pub(crate) fn hasher(algorithm: HashAlgorithm) -> EngineHasher {
 pub(crate) fn content(prompt: &Prompt, tokens: &[u32], context: &PromptContext<'_>) -> Keys {
     let mut keys = vec![BlockKey(7)];
     let space = prompt.space(Profile::Content, Extras::Published);
-    let form = ItemForm::IdentifierOffset;
+    let form = MultimodalKeyForm::IdentifierOffset;
     let coverage = content_keys(&space, form, None, tokens, context, &mut keys);
     assert_eq!(coverage, Coverage::Complete);
     keys
@@ -179,13 +179,13 @@ proptest! {
         let found = |form| block_extras(&context, form, prompt.block_size, block);
 
         let expected = expected_extras(&prompt, block);
-        prop_assert_eq!(&found(ItemForm::IdentifierOffset), &expected);
+        prop_assert_eq!(&found(MultimodalKeyForm::IdentifierOffset), &expected);
 
         let bare = expected.into_iter().map(|key| match key {
             ExtraKey::Item { identifier, .. } => ExtraKey::Text(identifier),
             other => other,
         });
-        prop_assert_eq!(found(ItemForm::Identifier), bare.collect::<Vec<_>>());
+        prop_assert_eq!(found(MultimodalKeyForm::Identifier), bare.collect::<Vec<_>>());
     }
 
     #[test]

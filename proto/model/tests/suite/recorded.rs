@@ -8,7 +8,7 @@ use proto_model::engine::{
 };
 use proto_model::linking::{HashScheme, LinkPrompt, PromptChain};
 use proto_model::{
-    BlockKey, CacheSalt, ContentChain, Coverage, EngineHash, ExtraKey, ExtraRef, Extras, KeySpace,
+    BlockKey, CacheSalt, ContentChain, Coverage, EngineHash, ExtraKey, ExtraKeyRef, Extras, KeySpace,
     LocalHash, Lora, MediaItem, Profile, PromptContext, content_keys, engine_keys, event_extras,
     opaque_local_hash,
 };
@@ -106,7 +106,7 @@ impl Recording {
                 let mut keys: Vec<_> = list.iter().map(ExtraKey::borrowed).collect();
                 if self.extras == Extras::Hidden && parent.is_none() {
                     let fits = |salt: &&&str| {
-                        let keys = [ExtraRef::Text(salt)];
+                        let keys = [ExtraKeyRef::Text(salt)];
                         let extras = EngineExtras {
                             lora,
                             keys: &keys,
@@ -114,7 +114,7 @@ impl Recording {
                         };
                         self.hasher.root().push(tokens, &extras) == published.short
                     };
-                    keys.extend(salts.iter().find(fits).map(|salt| ExtraRef::Text(salt)));
+                    keys.extend(salts.iter().find(fits).map(|salt| ExtraKeyRef::Text(salt)));
                 }
                 let extras = EngineExtras {
                     lora,

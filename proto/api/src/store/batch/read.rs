@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use proto_model::{
-    Ancestry, BlockKey, Change, Command, Endpoint, EngineHash, EventsCommand, GroupStore,
+    Ancestry, BlockKey, Change, Command, Endpoint, EngineHash, EventsCommand, GroupBlocksStored,
     Incarnation, KeySpace, LeaseRenewal, LeasedPublisher, LocalHash, Message, Placement, Publisher,
     Rank, RouteRecorded, Scope, StoredBlock, StreamId, Sweep, Timestamp,
 };
@@ -273,7 +273,7 @@ fn stored_in_group(wire: v1::StoredInGroup) -> Result<Change, InvalidBatch> {
     let group = wire
         .group
         .ok_or_else(|| InvalidBatch::of("group", MISSING))?;
-    Ok(Change::StoredInGroup(Box::new(GroupStore {
+    Ok(Change::StoredInGroup(Box::new(GroupBlocksStored {
         space: number16("space", wire.space)?,
         group: names::cache_group(group)?,
         parent: wire.parent.map(EngineHash),

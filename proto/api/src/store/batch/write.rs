@@ -1,7 +1,7 @@
 //! Commands as protobuf messages.
 
 use proto_model::{
-    Change, Command, EngineHash, EventsCommand, GroupStore, Medium, Message, Placement,
+    Change, Command, EngineHash, EventsCommand, GroupBlocksStored, Medium, Message, Placement,
     RouteRecorded,
 };
 
@@ -152,7 +152,7 @@ impl From<&Change> for v1::Change {
     }
 }
 
-fn stored_in_group(store: &GroupStore) -> v1::StoredInGroup {
+fn stored_in_group(store: &GroupBlocksStored) -> v1::StoredInGroup {
     v1::StoredInGroup {
         space: store.space.into(),
         group: Some(store.group.into()),

@@ -1,5 +1,8 @@
-//! What the state asks scorers about blocks whose events it has missed, and what they answer.
-//! `indexer/state/src/healing.rs` has the rules.
+//! The messages with which the index learns an engine's cache after KV events were missed.
+//!
+//! For example, an engine stores a block whose parent the index has never seen. The state publishes
+//! a [`Question`] about that parent. A scorer finds the parent in a request's prompt, and answers
+//! with its [`Ancestry`]. `indexer/state/src/learning.rs` has the rules.
 
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +51,8 @@ impl Ancestry {
     pub const BLOCKS_MAX: usize = 1 << 17;
 }
 
-/// Asks for a check of all that a medium lists. It does no harm if it comes late or twice.
+/// Asks the state to revalidate a cache tier's index entries, and to remove the unconfirmed ones. It
+/// does no harm if it comes late or twice.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sweep {
     pub publisher: Publisher,
