@@ -1,4 +1,5 @@
-//! The cluster's administration over gRPC: the client.
+//! The gRPC client with which operators create a Raft cluster, change its members and read its
+//! status.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +35,7 @@ const HOP_PAUSE: Duration = Duration::from_millis(250);
 
 type Stub = StoreAdminClient<InterceptedService<Channel, ExpectedStore>>;
 
-/// Administers a cluster through any of its nodes.
+/// Administers a Raft cluster through any of its nodes.
 #[derive(Debug, Clone)]
 pub struct AdminClient {
     pub(crate) address: String,
@@ -56,7 +57,7 @@ pub enum AdminError {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ClusterStatus {
-    /// The cluster id in hexadecimal; `None` before the history has begun.
+    /// The Raft cluster id in hexadecimal; `None` before the history has begun.
     pub cluster: Option<String>,
     /// The leader according to the queried node.
     pub leader_id: Option<NodeId>,
@@ -73,7 +74,7 @@ pub struct JointVoters {
 }
 
 impl ClusterStatus {
-    /// Whether a node of another cluster answers at this member's address.
+    /// Whether a node of another Raft cluster answers at this member's address.
     #[must_use]
     pub fn is_foreign(&self, member: &MemberStatus) -> bool {
         let theirs = member.node.as_ref().and_then(|node| node.cluster.as_ref());
@@ -114,8 +115,8 @@ impl AdminClient {
         }
     }
 
-    /// Creates a cluster of `members`, or of the contacted node alone if the list is empty. That
-    /// node must be a member. All members must be up and must never have been in a cluster.
+    /// Creates a Raft cluster of `members`, or of the contacted node alone if the list is empty.
+    /// That node must be a member. All members must be up and must never have been in a cluster.
     ///
     /// # Errors
     /// If the node cannot be reached or refuses.

@@ -10,11 +10,11 @@ use crate::settings::RaftSettings;
 use crate::store::RaftStore;
 use crate::tasks::enrolment::ENROLMENT_INTERVAL;
 
-/// Creates the cluster if this node has the lowest id in `store.peers`. Returns when this node has a
-/// log, and at once on the other nodes.
+/// Creates the Raft cluster if this node has the lowest id in `store.peers`. Returns when this node
+/// has a log, and at once on the other nodes.
 ///
-/// No second cluster arises among the members. A node that is in a cluster refuses, and a new node
-/// refuses while any member is unreachable or in a cluster.
+/// No second Raft cluster arises among the members. A node that is in a cluster refuses, and a new
+/// node refuses while any member is unreachable or in a cluster.
 pub fn bootstrap(node: Arc<RaftStore>, settings: RaftSettings) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let members: Vec<(u64, String)> = settings.peers.into_iter().collect();

@@ -1,4 +1,4 @@
-//! This node's view of the cluster: its members and its leader.
+//! This node's view of the Raft cluster: its members and its leader.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use crate::types::{NodeId, RaftNode, TypeConfig};
 /// Members, each with its report if it answered.
 pub(crate) type Reports = Vec<(Member, Option<StoreNode>)>;
 
-/// Clones share one cluster view.
+/// Clones share one Raft cluster view.
 #[derive(Clone)]
-pub(crate) struct Cluster {
+pub(crate) struct RaftGroupView {
     pub(crate) settings: Arc<RaftSettings>,
     pub(crate) raft: Raft<TypeConfig>,
     pub(crate) client: Arc<MemberClient>,
@@ -27,7 +27,7 @@ pub(crate) struct Cluster {
     pub(crate) peers: Arc<Mutex<BTreeMap<NodeId, String>>>,
 }
 
-impl Cluster {
+impl RaftGroupView {
     pub(crate) fn peers(&self) -> BTreeMap<NodeId, String> {
         self.peers.lock().clone()
     }
@@ -151,7 +151,7 @@ impl Cluster {
     pub(crate) async fn is_at(&self, member: &Member, address: &str) -> bool {
         let report = self.client.inspect(&Member::at(member.id, address)).await;
 
-        // A restarted node may not know its cluster id until it hears from a leader.
+        // A restarted node may not know its Raft cluster id until it hears from a leader.
         let mine = self.health.cluster().map(|cluster| cluster.0);
         report.is_ok_and(|report| {
             let known = mine.zip(report.cluster);

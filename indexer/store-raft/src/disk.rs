@@ -43,9 +43,9 @@ use tokio::sync::{Notify, watch};
 
 pub(crate) use self::database::Database;
 #[cfg(test)]
-pub(crate) use self::database::{FileParts, Records, Tree};
+pub(crate) use self::database::{FileParts, Records, SledTreeId};
 pub use self::error::{DiskError, OpenError};
-use self::head::Memory;
+use self::head::DurableLogView;
 pub use self::head::StoredSnapshot;
 pub use self::marker::FORMAT;
 pub(crate) use self::open::{copy, is_node};
@@ -98,16 +98,16 @@ pub struct DiskStats {
 /// The storage of one node: openraft's log store, and the snapshot. Clones share one database,
 /// which is closed when the last clone is dropped.
 #[derive(Debug, Clone)]
-pub struct Disk {
-    storage: Arc<Storage>,
+pub struct NodeDisk {
+    storage: Arc<SharedStorage>,
 }
 
 #[derive(Debug)]
-struct Storage {
+struct SharedStorage {
     directory: PathBuf,
     settings: DiskSettings,
     database: Arc<dyn Database>,
-    memory: Arc<Mutex<Memory>>,
+    memory: Arc<Mutex<DurableLogView>>,
     writer: Mutex<DiskWriter>,
     fsyncs: FsyncTimes,
     /// The vote that is saved, or being saved.
@@ -119,15 +119,15 @@ struct Storage {
     snapshot_saved: Notify,
 }
 
-/// Prefix of the id of a recovered node's first snapshot; the old cluster's id follows, or
+/// Prefix of the id of a recovered node's first snapshot; the old Raft cluster's id follows, or
 /// [`BACKUP`]. Ids of later snapshots end with both.
 pub(crate) const RECOVERED_FROM: &str = "recovered-from-";
 
-/// The origin of a cluster that was made from a backup or a standalone without a configuration.
+/// The origin of a Raft cluster that was made from a backup or a standalone without a configuration.
 pub(crate) const BACKUP: &str = "backup";
 
-impl Disk {
-    /// The id of the cluster that this node's cluster was recovered from.
+impl NodeDisk {
+    /// The id of the Raft cluster that this node's cluster was recovered from.
     pub(crate) fn recovered_from(&self) -> Option<String> {
         let saved = self.snapshot()?;
         let (_, cluster) = saved.meta.snapshot_id.rsplit_once(RECOVERED_FROM)?;
@@ -168,7 +168,7 @@ impl Disk {
         self.storage.memory.lock().head.identity
     }
 
-    /// The cluster that the directory belongs to, once it is known.
+    /// The Raft cluster that the directory belongs to, once it is known.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.storage.memory.lock().head.cluster
@@ -190,10 +190,10 @@ impl Disk {
         *self.storage.latest_vote.lock()
     }
 
-    /// Durably records the directory's cluster. Idempotent. Blocks.
+    /// Durably records the directory's Raft cluster. Idempotent. Blocks.
     ///
     /// # Errors
-    /// If the directory belongs to another cluster, or the disk has failed.
+    /// If the directory belongs to another Raft cluster, or the disk has failed.
     pub fn set_cluster(&self, cluster: ClusterId) -> Result<(), DiskError> {
         match self.cluster() {
             Some(mine) if mine == cluster => Ok(()),

@@ -1,8 +1,10 @@
-//! Which store an ingestor or a scorer uses, and which members that store has.
+//! Keeps an ingestor or a scorer from switching to the wrong Raft store when IP addresses are
+//! reused. It remembers the id and the members of the store in use.
 //!
-//! An unknown store at a configured address is either the successor of the known one, as after a
-//! restore, or a stranger that has got the IP address while DNS is late. A successor has a member at
-//! an address that the client knows. Any other store is followed only once DNS cannot be late.
+//! A store with another id may answer at a configured address. It is either the successor of the
+//! known store, as after a restore, or an unrelated store that a stale DNS record leads to. A
+//! successor has a member at an address that the client knows. Any other store is followed only once
+//! stale DNS records must have expired.
 
 use std::time::Duration;
 

@@ -18,14 +18,14 @@ use openraft::{
 use proto_api::v1::RaftHeader;
 use proto_model::{
     Ancestry, BlockKey, CacheGroup, Change, Command, Configuration, DrainChange, DrainId,
-    DrainRecord, DrainedEndpoint, Endpoint, EngineHash, GroupNeeds, GroupStore, HistoryId, Holder,
+    DrainRecord, DrainedEndpoint, Endpoint, EngineHash, GroupNeeds, GroupBlocksStored, HistoryId, Holder,
     Incarnation, IngestorId, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, LocalHash, Medium,
     Placement, Publisher, Rank, Revision, Rules, Scope, StoredBlock, Timestamp,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::leadership::elections::PreVote;
+use crate::leadership::elections::PreVoteAnswer;
 use crate::rpc::wire::{self, SnapshotHead};
 use crate::types::{ClusterId, DirectoryId, NodeId, Proposal, RaftNode, TypeConfig};
 
@@ -72,7 +72,7 @@ pub(crate) fn entries() -> [Entry<TypeConfig>; 4] {
     })
 }
 
-/// A snapshot's metadata and its bytes. The id must survive: `recovery` reads the origin of the
+/// A snapshot's metadata and its bytes. The id must survive: `recovery` reads the origin of the Raft
 /// cluster from it.
 pub(crate) fn snapshot_meta() -> (SnapshotMeta<NodeId, RaftNode>, Vec<u8>) {
     let id = "recovered-from-00000000000000ab";
@@ -145,10 +145,10 @@ fn vote_messages_match_golden_bytes() {
 fn pre_vote_and_leadership_transfer_match_golden_bytes() {
     assert_bytes(&Some(log_id(300)), &[1, 3, 2, 0xac, 2]);
     assert_bytes(&None::<LogId<NodeId>>, &[0]);
-    assert_bytes(&PreVote::Granted, &[0]);
-    assert_bytes(&PreVote::LeaderHeard, &[1]);
-    assert_bytes(&PreVote::LogBehind, &[2]);
-    assert_bytes(&PreVote::NoVoter, &[3]);
+    assert_bytes(&PreVoteAnswer::Granted, &[0]);
+    assert_bytes(&PreVoteAnswer::LeaderHeard, &[1]);
+    assert_bytes(&PreVoteAnswer::LogBehind, &[2]);
+    assert_bytes(&PreVoteAnswer::NoVoter, &[3]);
 }
 
 #[test]
@@ -312,7 +312,7 @@ fn sweep_command_matches_golden_bytes() {
 
 #[test]
 fn stored_in_group_change_matches_golden_bytes() {
-    let change = Change::StoredInGroup(Box::new(GroupStore {
+    let change = Change::StoredInGroup(Box::new(GroupBlocksStored {
         space: 1,
         group: CacheGroup {
             number: 2,

@@ -1,9 +1,9 @@
-//! A node's health: whether its history has begun, how current its state is, whether it accepts
-//! appends, and why it ended.
+//! A Raft node's health: whether its store is initialized, how current its state is, whether it
+//! accepts appends, and why it has stopped.
 
 use std::time::Duration;
 
-use indexer_store::Confirmations;
+use indexer_store::FreshnessConfirmations;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -16,7 +16,7 @@ use crate::types::{ClusterId, TypeConfig};
 pub(crate) struct NodeHealth {
     started: Instant,
     state: Mutex<HealthState>,
-    ended: watch::Sender<Option<NodeEnd>>,
+    ended: watch::Sender<Option<NodeStopReason>>,
 }
 
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ struct HealthState {
     /// The last index that is known to be committed.
     committed: Option<u64>,
     /// The log indexes that confirmed leaders had committed, and when.
-    confirmations: Confirmations<Option<u64>, Instant>,
+    confirmations: FreshnessConfirmations<Option<u64>, Instant>,
     /// When a leader was last heard, or confirmed by its quorum if it is this node.
     leader_heard_at: Option<Instant>,
     /// When a leader or candidate last said that it waits for its disk.
@@ -50,7 +50,7 @@ struct HealthState {
 }
 
 #[derive(Debug)]
-struct NodeEnd {
+struct NodeStopReason {
     reason: String,
     /// Whether the node ended by a failure rather than a shutdown.
     failed: bool,
@@ -256,7 +256,7 @@ impl NodeHealth {
             let first = ended.is_none();
             if first {
                 let reason = reason.to_owned();
-                *ended = Some(NodeEnd { reason, failed });
+                *ended = Some(NodeStopReason { reason, failed });
             }
             first
         })
@@ -270,7 +270,7 @@ impl NodeHealth {
     /// Waits until the node fails, and returns the reason.
     pub(crate) async fn failure(&self) -> String {
         let mut ended = self.ended.subscribe();
-        let failed = |ended: &Option<NodeEnd>| ended.as_ref().is_some_and(|ended| ended.failed);
+        let failed = |ended: &Option<NodeStopReason>| ended.as_ref().is_some_and(|ended| ended.failed);
         // The sender lives as long as `self`, so waiting cannot fail.
         let _ = ended.wait_for(failed).await;
         self.ended().unwrap_or_default()

@@ -1,14 +1,14 @@
-//! What a node takes from its machine: connections and a directory.
+//! A Raft node's access to the network and to its data directory.
 //!
 //! The crate's unit tests replace this module by `simulation::host`. A node must reach these things
-//! through this module only, or a seed does not repeat its run.
+//! through this module only, or simulations are not deterministic.
 
 use common_server::channel::Dialer;
 pub(crate) use common_server::channel::KeptChannel as Channel;
 use common_server::tls::TlsClient;
 use tonic::transport::Endpoint;
 
-use crate::disk::{Disk, DiskSettings, OpenError};
+use crate::disk::{NodeDisk, DiskSettings, OpenError};
 use crate::settings::RaftSettings;
 
 /// A connection that is made on first use. `caller` is `None` for an operator's client.
@@ -22,6 +22,6 @@ pub(crate) fn connect(
 }
 
 /// Blocks.
-pub(crate) fn open_disk(node: &RaftSettings, settings: DiskSettings) -> Result<Disk, OpenError> {
-    Disk::open(&node.data, settings, node.node_id)
+pub(crate) fn open_disk(node: &RaftSettings, settings: DiskSettings) -> Result<NodeDisk, OpenError> {
+    NodeDisk::open(&node.data, settings, node.node_id)
 }

@@ -1,8 +1,9 @@
-//! The replicated store: openraft on sled.
+//! The index store that is replicated by Raft, for high availability. It uses openraft, and keeps
+//! its log in sled.
 //!
 //! [`RaftStore`] is a node. It implements the traits of `indexer-store`: appends go to the leader,
-//! watches to any node. Nodes talk to each other over [`RaftStore::services`]; [`AdminClient`]
-//! forms and changes their cluster. Modules, from the lowest layer:
+//! watches to any node. Nodes talk to each other over [`RaftStore::services`]; [`AdminClient`] forms
+//! and changes their Raft cluster. Modules, from the lowest layer:
 //!
 //! ```text
 //!  runtime, timeouts, types                    what openraft is instantiated with
@@ -21,9 +22,10 @@
 //!  recovery                                    a new cluster from one node's data
 //! ```
 //!
-//! The first entry draws the cluster's number and the first revision. A node that needs entries which
-//! a snapshot has replaced gets the leader's current state, and drops its own log only when that
-//! state is on its disk. `docs/guides/operate/store.md` says what operators can rely on.
+//! The first log entry sets the Raft cluster's random id and the first revision. A node that is too
+//! far behind for the log gets the leader's current state as a snapshot. It drops its own log only
+//! when that snapshot is on its disk. `docs/guides/operate/store.md` says what operators can rely
+//! on.
 
 mod admin;
 mod bootstrap;
@@ -68,7 +70,7 @@ pub use member_findings::{MemberFindings, check_members, member_state};
 pub use recovery::{BackupSummary, Recovered, check_backup, recover};
 pub use remote_status::StatusClient;
 pub use rpc::client::server;
-pub use service::store_guard::StoreGuard;
+pub use service::store_guard::StoreIdCheck;
 pub use settings::{MemberPattern, RaftSettings, RaftTuning};
 #[cfg(test)]
 use simulation::{host, host as runtime};

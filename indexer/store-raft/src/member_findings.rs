@@ -1,8 +1,9 @@
-//! Findings about the members of a store. The nodes check each other. Scorers check the store that
-//! they follow, because `kvatlas doctor` asks scorers.
+//! Reports problems of a Raft store's members, such as a node that is down, to operators. The nodes
+//! check each other. Scorers check the store that they follow, because `kvatlas doctor` asks
+//! scorers.
 //!
-//! Only a node that is known to be down is said to need a start, a removal or a recovery. A node that
-//! is slow, or whose name leads to its former address, returns by itself.
+//! A finding advises a start, a removal or a recovery only if the node is known to be down. A node
+//! that is slow, or whose DNS name still has its former address, returns by itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -178,7 +179,7 @@ fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Diagnosis> {
     found
 }
 
-/// The members that take part in the cluster, with their reports.
+/// The members that take part in the Raft cluster, with their reports.
 fn present_members(status: &ClusterStatus) -> impl Iterator<Item = (&MemberStatus, &NodeStatus)> {
     let members = status.nodes.iter();
     members
@@ -229,7 +230,7 @@ fn is_empty(member: &MemberStatus) -> bool {
     })
 }
 
-/// Why a member does not take part in the cluster, if it does not.
+/// Why a member does not take part in the Raft cluster, if it does not.
 fn absence(status: &ClusterStatus, member: &MemberStatus) -> Option<String> {
     let Some(node) = &member.node else {
         let reason = member.unreachable.as_deref().unwrap_or_default();

@@ -18,12 +18,12 @@ use proto_api::v1::{StoreMember, StoreRefusal, StoreRefusalReason};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-use self::change::Change;
-pub(crate) use self::joining::Requester;
-use crate::cluster::Cluster;
+use self::change::MembershipChangeGuard;
+pub(crate) use self::joining::JoinRequester;
+use crate::cluster::RaftGroupView;
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::rpc::client::{Member, within};
-use crate::state_machine::MachineShared;
+use crate::state_machine::SharedStateMachine;
 use crate::types::{DirectoryId, NodeId, RaftNode, random_id};
 
 /// How often a node that hears no leader asks whether it is still a member.
@@ -53,15 +53,15 @@ fn refuse<T>(reason: StoreRefusalReason, message: impl Into<String>) -> Result<T
     Err(refusal(reason, message))
 }
 
-pub(crate) struct MembershipChanges {
-    pub(crate) cluster: Cluster,
+pub(crate) struct MembershipManager {
+    pub(crate) cluster: RaftGroupView,
     pub(crate) transfer: Arc<LeadershipTransfer>,
-    pub(crate) machine: Arc<MachineShared>,
+    pub(crate) machine: Arc<SharedStateMachine>,
     /// One permit, for the change under way.
     pub(crate) permit: Semaphore,
 }
 
-impl MembershipChanges {
+impl MembershipManager {
     /// Switches to a member's new address, and sends it this node's address. The module `addresses`
     /// spreads the change.
     pub(crate) async fn update(&self, member: StoreMember) -> Changed {
@@ -193,7 +193,7 @@ impl MembershipChanges {
     }
 
     /// Waits a little, because a node that has just joined has not caught up yet.
-    async fn must_be_caught_up(&self, change: &Change<'_>, id: NodeId) -> Changed {
+    async fn must_be_caught_up(&self, change: &MembershipChangeGuard<'_>, id: NodeId) -> Changed {
         use StoreRefusalReason::NotCaughtUp;
         if !change.answering.contains(&id) {
             let message = format!("node {id} does not answer; start it, then try again");

@@ -14,33 +14,33 @@ use proto_api::v1::{StoreMember, StoreNode, StoreNodeStatus, StoreRole, StoreSta
 use proto_model::Rules;
 use tokio::sync::Notify;
 
-use crate::cluster::Cluster;
+use crate::cluster::RaftGroupView;
 use crate::health::{majority_lost, millis};
 use crate::leadership::transfer::LeadershipTransfer;
-use crate::membership::MembershipChanges;
+use crate::membership::MembershipManager;
 use crate::metrics::NodeMetrics;
-use crate::node::other_stores::OtherStores;
-use crate::proposals::Proposals;
-use crate::state_machine::MachineShared;
+use crate::node::other_stores::SplitBrainDetector;
+use crate::proposals::ProposalQueue;
+use crate::state_machine::SharedStateMachine;
 use crate::types::{ClusterId, NODES_MAX, NodeId};
-use crate::watch::Watches;
+use crate::watch::WatchServer;
 
 pub(crate) struct Node {
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: RaftGroupView,
     /// Size of the directory when it was last measured.
     pub(crate) disk_bytes: AtomicU64,
     /// That size plus the free space of its volume; 0 if it is not known.
     pub(crate) space_bytes: AtomicU64,
-    pub(crate) machine: Arc<MachineShared>,
+    pub(crate) machine: Arc<SharedStateMachine>,
     pub(crate) transfer: Arc<LeadershipTransfer>,
-    pub(crate) membership: MembershipChanges,
+    pub(crate) membership: MembershipManager,
     /// Notified when another node says that this one was removed.
     pub(crate) removal_notice: Notify,
     /// Why the nodes of `peers` have not admitted this node.
     pub(crate) not_admitted: Mutex<Option<String>>,
-    pub(crate) other_stores: OtherStores,
-    pub(crate) proposals: Arc<Proposals>,
-    pub(crate) watches: Arc<Watches>,
+    pub(crate) other_stores: SplitBrainDetector,
+    pub(crate) proposals: Arc<ProposalQueue>,
+    pub(crate) watches: Arc<WatchServer>,
     pub(crate) metrics: Arc<NodeMetrics>,
 }
 
@@ -211,7 +211,7 @@ impl Node {
         self.machine.watched.close(reason);
     }
 
-    /// Records that this node was removed from the cluster.
+    /// Records that this node was removed from the Raft cluster.
     pub(crate) fn note_removed(&self) {
         if !self.cluster.health.set_removed(true) {
             tracing::warn!(
@@ -243,13 +243,13 @@ impl Node {
         wanted.take(NODES_MAX).collect()
     }
 
-    /// Whether this node's cluster was recovered from the cluster `old`.
+    /// Whether this node's Raft cluster was recovered from the cluster `old`.
     pub(crate) fn replaces(&self, old: ClusterId) -> bool {
         self.machine.disk.recovered_from() == Some(old.to_string())
             || self.other_stores.predecessor() == Some(old)
     }
 
-    /// Whether this node has never been in any cluster.
+    /// Whether this node has never been in any Raft cluster.
     pub(crate) fn is_new(&self) -> bool {
         self.cluster.health.cluster().is_none() && self.cluster.members().is_empty()
     }

@@ -1,13 +1,13 @@
-//! Appends at the leader, with group commit: all queued batches go into one log entry, and several
-//! entries are in flight at a time.
+//! Turns appended batches into Raft log entries at the leader. It uses group commit: all queued
+//! batches go into one entry, and several entries are in flight at a time.
 //!
 //! ```text
 //!  append ──▶ [bounded queue] ──▶ group ──▶ raft: flush, replicate, apply ──▶ answers
 //!                                   ▲ at most `ENTRIES_IN_FLIGHT`
 //! ```
 //!
-//! openraft 0.9 gives each entry an fsync of its own, and reads no acknowledgement while entries wait.
-//! So on a slow disk one entry is in flight, and takes the batches of all.
+//! openraft 0.9 gives each entry an fsync of its own, and reads no acknowledgement while entries
+//! wait. So on a slow disk only one entry is in flight, and it takes all waiting batches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::Cluster;
+use crate::cluster::RaftGroupView;
 use crate::compat::FirstReleaseFilter;
 use crate::health::majority_lost;
 use crate::metrics::NodeMetrics;
@@ -52,15 +52,15 @@ const QUEUE_BYTES: u32 = 32 << 20;
 const WAITING_MAX: usize = 4096;
 
 /// Accepts appends while this node leads.
-pub(crate) struct Proposals {
-    cluster: Cluster,
+pub(crate) struct ProposalQueue {
+    cluster: RaftGroupView,
     metrics: Arc<NodeMetrics>,
     queue: mpsc::Sender<QueuedProposal>,
     /// One permit per byte that may wait.
     queue_permits: Arc<Semaphore>,
     pub(crate) first_release: FirstReleaseFilter,
-    /// Cancelled after this process's first negotiation. Appends wait for it, so that a new
-    /// store's configuration precedes its first batch.
+    /// Cancelled once this process has first negotiated the store's configuration with the members.
+    /// Appends wait for that, so that a new store's configuration precedes its first batch.
     pub(crate) negotiating: CancellationToken,
 }
 
@@ -70,10 +70,10 @@ struct QueuedProposal {
     _permits: OwnedSemaphorePermit,
 }
 
-impl Proposals {
+impl ProposalQueue {
     /// The caller must run the returned future, which proposes the queued batches.
     pub(crate) fn new(
-        cluster: Cluster,
+        cluster: RaftGroupView,
         metrics: Arc<NodeMetrics>,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
@@ -230,7 +230,7 @@ async fn leadership_lost(
 
 /// Proposes queued batches in groups.
 struct Proposer {
-    cluster: Cluster,
+    cluster: RaftGroupView,
     deadline: Duration,
     metrics: Arc<NodeMetrics>,
 }

@@ -1,26 +1,26 @@
-//! Creates a cluster of one node from surviving data: a node that lost its majority, the directory
-//! of a standalone, or a backup.
+//! Creates a Raft cluster of one node from surviving data: a node that lost its majority, the
+//! directory of a standalone, or a backup.
 //!
-//! The data is copied to a new directory; the old one is only read. Cluster id and directory id
-//! are new, so abandoned nodes that return can neither join nor change the new cluster. They end as
+//! The data is copied to a new directory; the old one is only read. Cluster id and directory id are
+//! new, so abandoned nodes that return can neither join nor change the new Raft cluster. They end as
 //! soon as they reach one of its nodes, because two stores would each get a part of the events.
 //!
 //! All entries of the node's log are applied, even those not known to be committed, because the
 //! other nodes may have acknowledged them. Acknowledged entries that this node never received are
-//! lost. Revisions restart above those of the old cluster, so readers load a snapshot once.
+//! lost. Revisions restart above those of the old Raft cluster, so readers load a snapshot once.
 //! Publishers are `suspect` until their engines confirm them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use futures::future::BoxFuture;
-use indexer_store::{Offer, StateSettings, WatchedState, configuring, negotiate, read_directory};
+use indexer_store::{ConfigurationOffer, StateSettings, WatchedState, configuring, negotiate, read_directory};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{LogId, Membership, RaftLogReader, Snapshot, SnapshotMeta, StoredMembership};
 use proto_model::{HistoryId, Revision};
 use serde::Serialize;
 
-use crate::disk::{self, BACKUP, Disk, OpenError, RECOVERED_FROM};
+use crate::disk::{self, BACKUP, NodeDisk, OpenError, RECOVERED_FROM};
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::store::{StartError, open, unreadable};
@@ -32,13 +32,13 @@ const COPY: &str = "recovering";
 /// The result of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovered {
-    /// The new cluster's id in hexadecimal.
+    /// The new Raft cluster's id in hexadecimal.
     pub cluster: String,
     /// Publishers in the index.
     pub publishers: u64,
 }
 
-/// Creates a cluster of one node in the empty directory `settings.data`. `from` is the old
+/// Creates a Raft cluster of one node in the empty directory `settings.data`. `from` is the old
 /// directory of node `settings.node_id`, the directory of a standalone, or a backup. Neither
 /// directory may be in use. Afterwards start the node with the same settings.
 ///
@@ -74,7 +74,7 @@ pub fn recover<'a>(
         let cluster = ClusterId(random_id());
         let current = watched.configuration();
         // This command may have another memory limit than the nodes, so a default limit stays.
-        let offer = Offer {
+        let offer = ConfigurationOffer {
             capacity: current.map(|current| current.blocks),
             ..settings.state.offer()
         };
@@ -176,7 +176,7 @@ async fn standalone(
     Ok(watched)
 }
 
-/// The cluster and the state of a node, read from a temporary copy of its directory.
+/// The Raft cluster and the state of a node, read from a temporary copy of its directory.
 async fn stopped_node(
     from: &Path,
     settings: &RaftSettings,
@@ -262,7 +262,7 @@ async fn apply_log(machine: &mut StateMachine) -> Result<(), StartError> {
 /// A snapshot at the first entry of a log, which makes this node the only member.
 fn first_snapshot(
     settings: &RaftSettings,
-    disk: &Disk,
+    disk: &NodeDisk,
     snapshot_id: String,
 ) -> SnapshotMeta<NodeId, RaftNode> {
     let node = RaftNode {

@@ -1,4 +1,4 @@
-//! Calls to the other nodes of a cluster, whose `service` receives them.
+//! Calls to the other nodes of a Raft cluster, whose `service` receives them.
 //!
 //! ```text
 //!  openraft ─▶ network ─▶ client

@@ -1,6 +1,7 @@
 //! A node's threads and random numbers. The clock is Tokio's.
 //!
-//! The crate's unit tests replace this module as they do `host`, and the same rule holds.
+//! The crate's unit tests replace this module by `simulation::host`. A node must get threads and
+//! random numbers only from here, or simulations are not deterministic.
 
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;

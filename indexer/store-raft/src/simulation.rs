@@ -37,14 +37,14 @@ type Violation = String;
 /// How often each kind of fault happened.
 type Counts = BTreeMap<&'static str, u64>;
 
-struct Run {
+struct SimulationOutcome {
     result: Result<(), Violation>,
     counts: Counts,
     /// What happened, and when.
     trace: Vec<String>,
 }
 
-fn run(seed: u64) -> Run {
+fn run(seed: u64) -> SimulationOutcome {
     simulate(seed, async |fleet| {
         schedule::run(fleet).await?;
         healing::run(fleet).await?;
@@ -53,7 +53,7 @@ fn run(seed: u64) -> Run {
 }
 
 /// The seed draws the nodes' settings, and every delay.
-fn simulate(seed: u64, steps: impl AsyncFnOnce(&mut Fleet) -> Result<(), Violation>) -> Run {
+fn simulate(seed: u64, steps: impl AsyncFnOnce(&mut Fleet) -> Result<(), Violation>) -> SimulationOutcome {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build();
     let runtime = runtime.expect("a runtime");
@@ -68,7 +68,7 @@ fn simulate(seed: u64, steps: impl AsyncFnOnce(&mut Fleet) -> Result<(), Violati
     drop(runtime);
 
     let (counts, trace) = world.leave();
-    Run {
+    SimulationOutcome {
         result,
         counts,
         trace,

@@ -25,24 +25,24 @@ use parking_lot::Mutex;
 use proto_model::{Batch, Revision};
 use tokio::sync::{Notify, Semaphore};
 
-use crate::disk::{Disk, DiskError};
+use crate::disk::{NodeDisk, DiskError};
 use crate::health::NodeHealth;
 use crate::runtime;
 use crate::state_machine::position::LogPosition;
 use crate::types::{
-    Applied, ClusterId, NodeId, Proposal, RaftNode, SnapshotImage, TypeConfig, entry_weight,
+    AppliedEntry, ClusterId, NodeId, Proposal, RaftNode, SnapshotImage, TypeConfig, entry_weight,
 };
 
 #[derive(Clone)]
 pub(crate) struct StateMachine {
-    pub(crate) shared: Arc<MachineShared>,
+    pub(crate) shared: Arc<SharedStateMachine>,
 }
 
 /// Shared by the state machine and the node.
-pub(crate) struct MachineShared {
+pub(crate) struct SharedStateMachine {
     pub(crate) watched: WatchedState,
     pub(crate) health: Arc<NodeHealth>,
-    pub(crate) disk: Disk,
+    pub(crate) disk: NodeDisk,
     /// Changed only by the one task that applies.
     position: Mutex<LogPosition>,
     /// Set when start-up is over. Until then openraft gets the saved snapshot, because it purges
@@ -60,10 +60,10 @@ pub(crate) struct MachineShared {
 
 impl StateMachine {
     /// `watched` must hold the disk's snapshot, or be empty if there is none.
-    pub(crate) fn new(watched: WatchedState, health: Arc<NodeHealth>, disk: Disk) -> Self {
+    pub(crate) fn new(watched: WatchedState, health: Arc<NodeHealth>, disk: NodeDisk) -> Self {
         let saved = disk.snapshot().map(|saved| saved.meta);
         Self {
-            shared: Arc::new(MachineShared {
+            shared: Arc::new(SharedStateMachine {
                 watched,
                 health,
                 disk,
@@ -78,7 +78,7 @@ impl StateMachine {
     }
 }
 
-impl MachineShared {
+impl SharedStateMachine {
     /// Ends start-up. From then on openraft gets snapshots of the current state.
     pub(crate) fn run(&self) {
         self.running.store(true, Ordering::Release);
@@ -149,13 +149,13 @@ impl MachineShared {
     }
 
     /// Blocks.
-    fn apply(&self, entries: Vec<Entry<TypeConfig>>) -> Result<Vec<Applied>, AnyError> {
+    fn apply(&self, entries: Vec<Entry<TypeConfig>>) -> Result<Vec<AppliedEntry>, AnyError> {
         let mut results = Vec::with_capacity(entries.len());
         for entry in entries {
             let bytes = entry_weight(&entry) as u64;
             let log_id = entry.log_id;
 
-            let mut applied = Applied::default();
+            let mut applied = AppliedEntry::default();
             match entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Membership(membership) => {
@@ -291,7 +291,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((position.applied, position.membership))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Applied>, StorageError<NodeId>>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<AppliedEntry>, StorageError<NodeId>>
     where
         I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -352,7 +352,7 @@ fn failed(error: AnyError) -> StorageError<NodeId> {
 
 /// Writes a snapshot while entries continue to be applied.
 pub(crate) struct SnapshotBuilder {
-    disk: Disk,
+    disk: NodeDisk,
     snapshot: Snapshot<TypeConfig>,
 }
 

@@ -12,7 +12,7 @@ pub struct NodeStatus {
     pub node_id: NodeId,
     /// The address that the node advertises.
     pub address: String,
-    /// The cluster id in hexadecimal; `None` before the history has begun.
+    /// The Raft cluster id in hexadecimal; `None` before the history has begun.
     pub cluster: Option<String>,
     #[serde(serialize_with = "serialize_role")]
     pub role: Role,

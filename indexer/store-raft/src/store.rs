@@ -23,24 +23,24 @@ use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 use crate::admin::ClusterStatus;
-use crate::cluster::Cluster;
-use crate::disk::{BACKUP, Disk, DiskSettings, OpenError, RECOVERED_FROM};
+use crate::cluster::RaftGroupView;
+use crate::disk::{BACKUP, NodeDisk, DiskSettings, OpenError, RECOVERED_FROM};
 use crate::health::{NodeHealth, millis};
 use crate::leadership::elections::campaign;
 use crate::leadership::keep_alive::send_keep_alives;
 use crate::leadership::resignation::check_quorum;
 use crate::leadership::slow_leader::yield_to_faster_disks;
 use crate::leadership::transfer::LeadershipTransfer;
-use crate::membership::MembershipChanges;
+use crate::membership::MembershipManager;
 use crate::metrics::NodeMetrics;
 use crate::node::Node;
-use crate::node::other_stores::{OtherStores, watch_other_stores};
-use crate::proposals::Proposals;
+use crate::node::other_stores::{SplitBrainDetector, watch_other_stores};
+use crate::proposals::ProposalQueue;
 use crate::rpc::client::MemberClient;
-use crate::rpc::network::Links;
+use crate::rpc::network::RaftLinkFactory;
 use crate::service::admin::AdminService;
 use crate::service::admission::AdmittedService;
-use crate::service::store_guard::StoreGuard;
+use crate::service::store_guard::StoreIdCheck;
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::status::NodeStatus;
@@ -49,13 +49,13 @@ use crate::tasks::addresses::follow_addresses;
 use crate::tasks::agreement::agree;
 use crate::tasks::enrolment::enrol;
 use crate::types::{NodeId, TypeConfig};
-use crate::watch::Watches;
+use crate::watch::WatchServer;
 use crate::{host, runtime};
 
 /// A node of a replicated store.
 ///
-/// The node takes part in its cluster only while the caller serves [`services`](Self::services) at
-/// the advertised address.
+/// The node takes part in its Raft cluster only while the caller serves [`services`](Self::services)
+/// at the advertised address.
 pub struct RaftStore {
     pub(crate) node: Arc<Node>,
     /// Aborted when the store is dropped.
@@ -76,9 +76,9 @@ impl RaftStore {
 
     /// Makes `service` refuse the calls that are meant for another store.
     #[must_use]
-    pub fn guarded<S>(&self, service: S) -> StoreGuard<S> {
+    pub fn guarded<S>(&self, service: S) -> StoreIdCheck<S> {
         let health = Arc::clone(&self.node.cluster.health);
-        StoreGuard { service, health }
+        StoreIdCheck { service, health }
     }
 
     #[must_use]
@@ -232,9 +232,9 @@ pub enum StartError {
 }
 
 impl RaftStore {
-    /// Opens the directory, restores the state, and joins the cluster. Returns when the
-    /// state has everything that is known to be committed. Readers are served once a
-    /// leader has confirmed that nothing is missing.
+    /// Opens the directory, restores the state, and joins the Raft cluster. Returns when the state
+    /// has everything that is known to be committed. Readers are served once a leader has confirmed
+    /// that nothing is missing.
     ///
     /// # Errors
     /// If the directory cannot be used.
@@ -255,7 +255,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     let client = MemberClient::new(Arc::clone(&settings), disk.clone(), Arc::clone(&health));
     let client = Arc::new(client);
     let metrics = Arc::new(NodeMetrics::default());
-    let links = Links {
+    let links = RaftLinkFactory {
         client: Arc::clone(&client),
         metrics: Arc::clone(&metrics),
     };
@@ -265,26 +265,26 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
         .map_err(unreadable)?;
     shared.run();
 
-    let cluster = Cluster {
+    let cluster = RaftGroupView {
         peers: Arc::new(Mutex::new(settings.peers.clone())),
         settings,
         raft,
         client,
         health,
     };
-    let (proposals, proposer) = Proposals::new(cluster.clone(), Arc::clone(&metrics));
+    let (proposals, proposer) = ProposalQueue::new(cluster.clone(), Arc::clone(&metrics));
     let proposals = Arc::new(proposals);
     let transfer = Arc::new(LeadershipTransfer {
         cluster: cluster.clone(),
         proposals: Arc::clone(&proposals),
     });
-    let membership = MembershipChanges {
+    let membership = MembershipManager {
         cluster: cluster.clone(),
         transfer: Arc::clone(&transfer),
         machine: Arc::clone(&shared),
         permit: Semaphore::new(1),
     };
-    let watches = Arc::new(Watches {
+    let watches = Arc::new(WatchServer {
         cluster: cluster.clone(),
         watched: shared.watched.clone(),
     });
@@ -298,7 +298,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
         membership,
         removal_notice: Notify::new(),
         not_admitted: Mutex::default(),
-        other_stores: OtherStores::default(),
+        other_stores: SplitBrainDetector::default(),
         proposals,
         watches,
         metrics,
@@ -309,7 +309,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
 }
 
 /// Warns at each start of a recovered node, until its first own snapshot.
-fn warn_if_recovered(disk: &Disk) {
+fn warn_if_recovered(disk: &NodeDisk) {
     if let Some(saved) = disk.snapshot()
         && let Some(cluster) = saved.meta.snapshot_id.strip_prefix(RECOVERED_FROM)
         && cluster != BACKUP
@@ -371,7 +371,7 @@ pub(crate) async fn open(settings: &RaftSettings) -> Result<StateMachine, StartE
     };
     let watched = WatchedState::replica(state, revision, settings.state.clone());
 
-    // Without a snapshot the history has not begun, even if the head names a cluster.
+    // Without a snapshot the history has not begun, even if the head names a Raft cluster.
     let begun = if revision > Revision(0) {
         disk.cluster()
     } else {

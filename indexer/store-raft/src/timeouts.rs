@@ -14,9 +14,9 @@ use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 pub(crate) const FSYNC_ALLOWANCE: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct ExtendedTimeouts;
+pub struct ExtendedTimeoutRuntime;
 
-impl AsyncRuntime for ExtendedTimeouts {
+impl AsyncRuntime for ExtendedTimeoutRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;

@@ -11,13 +11,13 @@ use proto_model::Revision;
 use serde::{Deserialize, Serialize};
 
 use crate::runtime;
-use crate::timeouts::ExtendedTimeouts;
+use crate::timeouts::ExtendedTimeoutRuntime;
 
 /// The id of a store node, chosen by the operator. A removed node's id may be reused, because
 /// members are also distinguished by their directory ids.
 pub type NodeId = u64;
 
-/// A larger cluster is slower without being safer.
+/// A larger Raft cluster is slower without being safer.
 pub(crate) const NODES_MAX: usize = 16;
 
 /// A member's address and directory.
@@ -59,8 +59,8 @@ pub(crate) fn jitter(limit: Duration) -> Duration {
     limit.mul_f64(runtime::random() as f64 / u64::MAX as f64)
 }
 
-/// A random number that a cluster gets when its history begins. Directories, messages
-/// and snapshots carry it, so that two clusters never mix.
+/// A random number that a Raft cluster gets when its history begins. Directories, messages and
+/// snapshots carry it, so that two clusters never mix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterId(pub u64);
@@ -75,18 +75,18 @@ openraft::declare_raft_types!(
     /// One group of store nodes.
     pub TypeConfig:
         D = Proposal,
-        R = Applied,
+        R = AppliedEntry,
         NodeId = NodeId,
         Node = RaftNode,
         SnapshotData = SnapshotImage,
-        AsyncRuntime = ExtendedTimeouts,
+        AsyncRuntime = ExtendedTimeoutRuntime,
 );
 
 /// The payload of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Proposal {
-    /// Begins the history. Only the first one takes effect. It sets the cluster id and the first
-    /// revision, so that no node uses its own clock.
+    /// Begins the history. Only the first one takes effect. It sets the Raft cluster id and the
+    /// first revision, so that no node uses its own clock.
     Begin {
         cluster: ClusterId,
         revision: Revision,
@@ -97,7 +97,7 @@ pub enum Proposal {
 
 /// The result of applying an entry. Never leaves this process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Applied {
+pub struct AppliedEntry {
     /// One per batch, in order. Empty if the entry has no batches or the history has not begun.
     #[serde(skip)]
     pub batches: Vec<Appended>,

@@ -1,4 +1,5 @@
-//! Watches. Any node serves them, and a reader's revision never goes back.
+//! Serves watches, the streams of index changes that scorers follow. Any node serves them, and a
+//! reader's revision never goes back. `after` is the revision from which the reader resumes.
 //!
 //! ```text
 //!  after ≤ own revision ─────────────────────────▶ its state
@@ -18,18 +19,18 @@ use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use indexer_store::{IndexWatch, Position, WatchError, WatchItem, WatchStream, WatchedState};
 use proto_model::Revision;
 
-use crate::cluster::Cluster;
+use crate::cluster::RaftGroupView;
 use crate::rpc::client::COMMITTED_TIMEOUT;
 
 /// How long a reader that is ahead of this node waits for the node to catch up.
 const BEHIND_MAX: Duration = Duration::from_secs(10);
 
-pub(crate) struct Watches {
-    pub(crate) cluster: Cluster,
+pub(crate) struct WatchServer {
+    pub(crate) cluster: RaftGroupView,
     pub(crate) watched: WatchedState,
 }
 
-impl Watches {
+impl WatchServer {
     pub(crate) fn watch(self: &Arc<Self>, after: Option<Position>) -> WatchStream {
         let watches = Arc::clone(self);
         let begun = async move {
@@ -63,8 +64,8 @@ impl Watches {
         let committed = self.leaders_revision().await;
         let committed = committed.map_err(|reason| WatchError::Unavailable { reason })?;
         if committed.is_none_or(|committed| committed < after) {
-            // The revision is from a lost history or another cluster. The state here
-            // begins with a snapshot for such a reader.
+            // The revision is from a lost history or another Raft cluster. The state here begins
+            // with a snapshot for such a reader.
             return Ok(());
         }
 

@@ -14,8 +14,8 @@ use crate::settings::CheckpointSettings;
 /// For an empty server and its clients' buffers. A sixteenth of `maxmemory` is added.
 const RESERVED_BYTES: u64 = 4 << 20;
 
-/// A block takes 17 bytes in a checkpoint, and 11 more during a round. In a full store, all blocks may
-/// be in one.
+/// A block takes 17 bytes in a checkpoint, and 11 more during a revalidation. In a full store, all
+/// blocks may be in one.
 const CHECKPOINT_BLOCK_BYTES: u64 = 28;
 
 /// Two such checkpoints, and a short stream between them.

@@ -22,12 +22,12 @@ use tokio::time::Instant;
 
 use crate::budget::StreamLimits;
 use crate::error::LinkError;
-use crate::link::{Link, millis};
-use crate::master::Master;
+use crate::link::{MasterLink, millis};
+use crate::master::MasterTracker;
 use crate::memory::make_room;
 use crate::metrics::{RedisMetrics, set};
 use crate::settings::RedisSettings;
-use crate::stored::{Keys, PieceWriter};
+use crate::stored::{RedisKeyNames, CheckpointPieceWriter};
 
 /// How often a process asks for another's lease, within the lease's TTL.
 const TRIES_PER_LEASE: u32 = 30;
@@ -36,8 +36,8 @@ const TRIES_PER_LEASE: u32 = 30;
 pub(crate) struct Checkpointer {
     settings: Arc<RedisSettings>,
     metrics: RedisMetrics,
-    keys: Keys,
-    link: Link,
+    keys: RedisKeyNames,
+    link: MasterLink,
     /// Identifies this process in the lease.
     token: String,
     running: Option<JoinHandle<()>>,
@@ -46,10 +46,10 @@ pub(crate) struct Checkpointer {
 }
 
 impl Checkpointer {
-    pub(crate) fn new(settings: Arc<RedisSettings>, master: Master, metrics: RedisMetrics) -> Self {
+    pub(crate) fn new(settings: Arc<RedisSettings>, master: MasterTracker, metrics: RedisMetrics) -> Self {
         Self {
-            keys: Keys::new(&settings.prefix),
-            link: Link::new(Arc::clone(&settings), master, Duration::ZERO),
+            keys: RedisKeyNames::new(&settings.prefix),
+            link: MasterLink::new(Arc::clone(&settings), master, Duration::ZERO),
             token: format!("{:032x}", rand::random::<u128>()),
             running: None,
             not_before: Arc::default(),
@@ -174,8 +174,8 @@ const PIECES_AHEAD: usize = 4;
 
 /// Writes one checkpoint.
 struct CheckpointWriter {
-    keys: Keys,
-    link: Link,
+    keys: RedisKeyNames,
+    link: MasterLink,
     settings: Arc<RedisSettings>,
     token: String,
     epoch: String,
@@ -201,7 +201,7 @@ const LEASE_LOST: CheckpointOutcome = CheckpointOutcome::Abandoned {
 
 /// The keys of one checkpoint.
 #[derive(Clone, Copy)]
-struct Pieces {
+struct CheckpointPieceKeys {
     /// The checkpoint's number.
     number: u64,
     count: u64,
@@ -231,7 +231,7 @@ impl CheckpointWriter {
         &self,
         state: State,
         number: u64,
-        previous: Pieces,
+        previous: CheckpointPieceKeys,
     ) -> Result<CheckpointOutcome, LinkError> {
         let (sender, mut pieces) = mpsc::channel(PIECES_AHEAD);
         let size = self.settings.checkpoint.piece_bytes;
@@ -251,13 +251,13 @@ impl CheckpointWriter {
             .await
             .map_err(|error| LinkError::Redis(error.to_string()))??;
 
-        self.activate(Pieces { number, count }, bytes, previous)
+        self.activate(CheckpointPieceKeys { number, count }, bytes, previous)
             .await
     }
 
     /// Returns a number for the new checkpoint, and the pieces of the active one. `None` if another
     /// process has the lease.
-    async fn acquire_lease(&self) -> Result<Option<(u64, Pieces)>, LinkError> {
+    async fn acquire_lease(&self) -> Result<Option<(u64, CheckpointPieceKeys)>, LinkError> {
         let mut invocation = self.with_lease(&LEASE);
         invocation.arg(self.last_total);
         let mut reply = self.link.script(&mut invocation).await?;
@@ -266,7 +266,7 @@ impl CheckpointWriter {
             return Ok(None);
         }
 
-        let active = Pieces {
+        let active = CheckpointPieceKeys {
             number: reply.number()?,
             count: reply.number()?,
         };
@@ -333,9 +333,9 @@ impl CheckpointWriter {
 
     async fn activate(
         &self,
-        new: Pieces,
+        new: CheckpointPieceKeys,
         bytes: u64,
-        previous: Pieces,
+        previous: CheckpointPieceKeys,
     ) -> Result<CheckpointOutcome, LinkError> {
         let mut invocation = ACTIVATE.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.stream());
@@ -375,7 +375,7 @@ fn encode_pieces(
     out: &mpsc::Sender<Vec<u8>>,
 ) -> Result<(), LinkError> {
     let mut index = 0;
-    let begin = |index| PieceWriter::new(number, index, Rules::of(state.configuration()));
+    let begin = |index| CheckpointPieceWriter::new(number, index, Rules::of(state.configuration()));
     let mut writer = begin(index)?;
 
     for piece in state.image() {

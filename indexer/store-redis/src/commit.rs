@@ -1,15 +1,17 @@
-//! The append queue: collects batches into groups, each committed by one script call.
+//! Queues the batches to append, and commits them to Redis in groups, with one call of a Lua script
+//! for each group. The script refuses the group if another writer has changed its publishers'
+//! headers, which hold their positions in their event streams.
 //!
 //! ```text
-//!  append ─▶ queue ─▶ group ─▶ judge on headers ─▶ script: compare, XADD, HSET
+//!  append ─▶ queue ─▶ group ─▶ check the order ──▶ script: compare, XADD, HSET
 //!                                 ▲                  │ conflict with another writer
 //!                                 └── new headers ◀──┘
 //! ```
 //!
 //! One group is in flight at a time, so the stream has the order of the queue.
 //!
-//! Messages that are not applied are stored without their changes, so a batch that another writer
-//! has already appended costs few bytes.
+//! Messages that the state will skip, such as duplicates, are stored without their changes, so a
+//! batch that another writer has already appended costs few bytes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +22,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::epoch::Opened;
+use crate::epoch::OpenedHistory;
 use crate::follow::StreamFollower;
 use crate::group_commit::{EncodedBatch, GROUP_BATCHES, GROUP_BYTES, GroupCommitter};
-use crate::link::Link;
+use crate::link::MasterLink;
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 use crate::stored::encode_batch;
@@ -40,18 +42,18 @@ struct QueuedBatch {
 
 /// The sending end of the queue.
 #[derive(Debug)]
-pub(crate) struct Committer {
+pub(crate) struct CommitQueueSender {
     queue: mpsc::Sender<QueuedBatch>,
     timeout: Duration,
     closed: CancellationToken,
 }
 
-impl Committer {
+impl CommitQueueSender {
     /// Starts the commit task, which runs until `closed` is cancelled.
     pub(crate) fn start(
         settings: Arc<RedisSettings>,
-        opened: Opened,
-        link: Link,
+        opened: OpenedHistory,
+        link: MasterLink,
         follower: StreamFollower,
         metrics: RedisMetrics,
         closed: CancellationToken,

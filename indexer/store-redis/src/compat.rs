@@ -1,16 +1,17 @@
-//! What is needed only while processes of older releases share the prefix.
+//! Compatibility with processes of older releases that use the same Redis key prefix, as during a
+//! rolling upgrade.
 
 use std::time::Duration;
 
 use crate::error::LinkError;
-use crate::link::{Link, millis};
-use crate::stored::Keys;
+use crate::link::{MasterLink, millis};
+use crate::stored::RedisKeyNames;
 
 /// Longer than a process takes to load a checkpoint and to catch up.
 const LOADING_SECONDS: u64 = 600;
 
 /// Without this key, a checkpoint of 0.2.0 or before trims the stream that a loading process needs.
-pub(crate) async fn announce_loading(link: &Link, keys: &Keys) -> Result<(), LinkError> {
+pub(crate) async fn announce_loading(link: &MasterLink, keys: &RedisKeyNames) -> Result<(), LinkError> {
     let mut set = redis::cmd("SET");
     set.arg(keys.loading()).arg(1);
     set.arg("EX").arg(LOADING_SECONDS);
@@ -24,14 +25,14 @@ pub(crate) async fn announce_loading(link: &Link, keys: &Keys) -> Result<(), Lin
 /// `configure.lua` appends a suffix to the server's identity in `meta`. This release ignores the
 /// suffix. An older process takes it for a failover and begins an epoch, which removes the suffix.
 /// So a suffix that stays shows that no older process runs.
-pub(crate) struct Challenge {
+pub(crate) struct OldReleaseChallenge {
     /// How long the suffix must stay.
     pub(crate) duration_ms: u64,
     /// The least time from the start of one challenge to that of the next.
     pub(crate) pause_ms: u64,
 }
 
-impl Challenge {
+impl OldReleaseChallenge {
     /// An epoch makes scorers load again. So challenges begin only when no process has started for
     /// a while, and they get rarer as the youngest process ages.
     pub(crate) fn new(registration: Duration, youngest_uptime_ms: u64) -> Self {

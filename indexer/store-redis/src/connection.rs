@@ -120,8 +120,8 @@ pub(crate) async fn open_connection(
     Err(LinkError::Redis(wrong_name.unwrap_or_default()))
 }
 
-/// The addresses whose hosts the certificate at `address` may name. Sentinels and clusters name
-/// servers by IP address, while a certificate often has only the name of the service.
+/// The addresses whose hosts the certificate at `address` may name. Sentinels and Redis Clusters
+/// name servers by IP address, while a certificate often has only the name of the service.
 fn addresses_to_verify(topology: &Topology, address: &str) -> Vec<String> {
     let is_ip =
         |address: &str| split(address).is_ok_and(|(host, _)| host.parse::<IpAddr>().is_ok());

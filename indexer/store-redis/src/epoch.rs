@@ -1,4 +1,5 @@
-//! Opens the history that Redis holds.
+//! Opens the log in Redis, and detects that Redis may have lost writes. An *epoch* is the part of
+//! the log that was written to one run of one Redis server.
 //!
 //! Redis can lose data: it may restart empty or from an older file, or fail over to a lagging
 //! replica. Stream and headers roll back together. Writers append their latest batches again, and
@@ -17,15 +18,15 @@ use proto_model::Revision;
 use redis::Script;
 
 use crate::error::LinkError;
-use crate::link::{Link, ScriptReply};
-use crate::stored::Keys;
+use crate::link::{MasterLink, ScriptReply};
+use crate::stored::RedisKeyNames;
 use crate::stream::{EntryPayload, entries};
 
 static OPEN: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/open.lua")));
 
 /// The history that Redis held when it was opened.
 #[derive(Debug, Clone)]
-pub(crate) struct Opened {
+pub(crate) struct OpenedHistory {
     pub(crate) began: EpochStart,
     /// The epoch's first revision, which also identifies it.
     pub(crate) epoch: String,
@@ -37,7 +38,7 @@ pub(crate) struct Opened {
     pub(crate) origin: Revision,
     /// Bytes of all batches so far, trimmed ones included.
     pub(crate) total: u64,
-    pub(crate) checkpoint: Checkpoint,
+    pub(crate) checkpoint: ActiveCheckpoint,
 }
 
 /// What opening the history started.
@@ -53,7 +54,7 @@ pub(crate) enum EpochStart {
 
 /// The active checkpoint; number 0 means none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Checkpoint {
+pub(crate) struct ActiveCheckpoint {
     pub(crate) number: u64,
     pub(crate) revision: Revision,
     pub(crate) pieces: u64,
@@ -64,7 +65,7 @@ pub(crate) struct Checkpoint {
 
 /// Opens the history. Begins a new epoch if the server is not the one that the epoch
 /// began on, or if it is behind `seen`.
-pub(crate) async fn open(link: &Link, keys: &Keys, seen: Revision) -> Result<Opened, LinkError> {
+pub(crate) async fn open(link: &MasterLink, keys: &RedisKeyNames, seen: Revision) -> Result<OpenedHistory, LinkError> {
     // Reconnect, because the master may have changed.
     link.disconnect();
     let server = link.server().await?.identity.clone();
@@ -89,7 +90,7 @@ pub(crate) async fn open(link: &Link, keys: &Keys, seen: Revision) -> Result<Ope
 }
 
 /// Reads the reply of `open.lua`. The fields are written in the order of the reply's items.
-fn read_opened(mut reply: ScriptReply, server: String) -> Result<Opened, LinkError> {
+fn read_opened(mut reply: ScriptReply, server: String) -> Result<OpenedHistory, LinkError> {
     let began = match reply.text()?.as_str() {
         "same" => EpochStart::Nothing,
         "fresh" => EpochStart::Fresh,
@@ -100,7 +101,7 @@ fn read_opened(mut reply: ScriptReply, server: String) -> Result<Opened, LinkErr
         }
     };
 
-    Ok(Opened {
+    Ok(OpenedHistory {
         began,
         epoch: reply.text()?,
         server,
@@ -108,7 +109,7 @@ fn read_opened(mut reply: ScriptReply, server: String) -> Result<Opened, LinkErr
         publishers: reply.number()?,
         origin: Revision(reply.number()?),
         total: reply.number()?,
-        checkpoint: Checkpoint {
+        checkpoint: ActiveCheckpoint {
             number: reply.number()?,
             revision: Revision(reply.number()?),
             pieces: reply.number()?,
@@ -121,8 +122,8 @@ fn read_opened(mut reply: ScriptReply, server: String) -> Result<Opened, LinkErr
 /// Where the epoch before `epoch` ended. `None` for a new history, and after a checkpoint has
 /// trimmed the entry that says so.
 pub(crate) async fn previous_end(
-    link: &Link,
-    keys: &Keys,
+    link: &MasterLink,
+    keys: &RedisKeyNames,
     epoch: &str,
 ) -> Result<Option<Revision>, LinkError> {
     let start: u64 = epoch

@@ -1,4 +1,5 @@
-//! Ends speculative routes on time although the server's clock was set back.
+//! Expires speculative routes on time after Redis's clock was set back. Such a route is a
+//! short-lived index entry for a prompt that was just sent to an engine.
 //!
 //! All writers must use one clock, so they follow a step of the server's at once. Routes from before
 //! the step would then last longer by its size.

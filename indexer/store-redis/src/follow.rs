@@ -1,4 +1,5 @@
-//! This process's follower: applies the stream to one state, which serves all watches.
+//! Keeps this process's copy of the index up to date by reading the Redis stream. That one copy
+//! serves all watches of the process.
 //!
 //! ```text
 //!  open ─▶ load checkpoint ─▶ read the stream ─▶ WatchedState ─▶ watches
@@ -31,7 +32,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::watcher::start_watch;
-use crate::master::Master;
+use crate::master::MasterTracker;
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 
@@ -44,7 +45,7 @@ pub(crate) struct StreamFollower {
 #[derive(Debug)]
 struct FollowerState {
     settings: Arc<RedisSettings>,
-    master: Master,
+    master: MasterTracker,
     metrics: RedisMetrics,
     status: watch::Sender<FollowerStatus>,
     started: AtomicBool,
@@ -71,7 +72,7 @@ pub(crate) struct FollowerStatus {
 impl StreamFollower {
     pub(crate) fn new(
         settings: Arc<RedisSettings>,
-        master: Master,
+        master: MasterTracker,
         metrics: RedisMetrics,
         closed: CancellationToken,
     ) -> Self {

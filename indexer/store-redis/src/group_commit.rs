@@ -1,7 +1,7 @@
-//! Commits one group optimistically: read headers, judge, commit, and retry on a conflict.
+//! Commits one group optimistically: read headers, check the order, commit, and retry on a conflict.
 
 mod headers;
-mod judge;
+mod order_check;
 mod tail;
 
 use std::collections::BTreeSet;
@@ -14,20 +14,20 @@ use proto_model::{Batch, Endpoint, HistoryId, Outcome, Revision, Rules};
 use redis::{Script, Value};
 use tokio::time::Instant;
 
-use self::headers::{EndpointHeaders, EndpointWrite, HeaderCache};
-use self::judge::{Judge, endpoints};
-use self::tail::Tail;
+use self::headers::{EndpointHeaders, EndpointHeaderUpdate, HeaderCache};
+use self::order_check::{BatchOrderChecker, endpoints};
+use self::tail::FailoverResendBuffer;
 use crate::budget::StreamLimits;
 use crate::connection::COMMAND_TIMEOUT;
-use crate::epoch::{Opened, open, previous_end};
+use crate::epoch::{OpenedHistory, open, previous_end};
 use crate::error::LinkError;
 use crate::follow::StreamFollower;
-use crate::link::{HashFields, Link, ScriptReply, flat_pairs, millis};
+use crate::link::{HashFields, MasterLink, ScriptReply, flat_pairs, millis};
 use crate::memory::make_room;
 use crate::metrics::RedisMetrics;
 use crate::negotiation::rules_in_force;
 use crate::settings::RedisSettings;
-use crate::stored::{Keys, encode_batch};
+use crate::stored::{RedisKeyNames, encode_batch};
 
 /// Most batches committed together.
 pub(crate) const GROUP_BATCHES: usize = 64;
@@ -64,15 +64,15 @@ pub(crate) struct EncodedBatch {
 /// Commits groups, one at a time.
 pub(crate) struct GroupCommitter {
     pub(crate) settings: Arc<RedisSettings>,
-    keys: Keys,
-    link: Link,
+    keys: RedisKeyNames,
+    link: MasterLink,
     follower: StreamFollower,
     pub(crate) metrics: RedisMetrics,
     headers: HeaderCache,
-    /// The rules that batches are judged by. Within an epoch they never go back.
+    /// The rules that batches are checked against. Within an epoch they never go back.
     rules: Rules,
     read_rules_at: Instant,
-    tail: Tail,
+    tail: FailoverResendBuffer,
     /// Set from the sign of another epoch until it is opened, which may take more than one append.
     must_reopen: bool,
     /// The identity of the epoch's server.
@@ -87,8 +87,8 @@ pub(crate) struct GroupCommitter {
 }
 
 /// What the script is to do for a group, and the outcomes for its writers.
-struct Plan {
-    writes: Vec<EndpointWrite>,
+struct CommitPlan {
+    writes: Vec<EndpointHeaderUpdate>,
     /// Publishers added, less those removed.
     added: i64,
     /// Per batch, the reduced payload to store; `None` to store the batch's own.
@@ -99,13 +99,13 @@ struct Plan {
 impl GroupCommitter {
     pub(crate) fn new(
         settings: Arc<RedisSettings>,
-        opened: Opened,
-        link: Link,
+        opened: OpenedHistory,
+        link: MasterLink,
         follower: StreamFollower,
         metrics: RedisMetrics,
     ) -> Self {
         Self {
-            keys: Keys::new(&settings.prefix),
+            keys: RedisKeyNames::new(&settings.prefix),
             settings,
             link,
             follower,
@@ -113,7 +113,7 @@ impl GroupCommitter {
             headers: HeaderCache::default(),
             rules: Rules::FIRST,
             read_rules_at: Instant::now(),
-            tail: Tail::default(),
+            tail: FailoverResendBuffer::default(),
             must_reopen: false,
             server: opened.server,
             epoch: opened.epoch,
@@ -205,7 +205,7 @@ impl GroupCommitter {
     /// Queues the batches that were acknowledged after the end of the epoch before `new_epoch`.
     async fn find_lost_batches(&mut self, new_epoch: &str) -> Result<(), LinkError> {
         let Some(end) = previous_end(&self.link, &self.keys, new_epoch).await? else {
-            self.tail = Tail::default();
+            self.tail = FailoverResendBuffer::default();
             return Ok(());
         };
 
@@ -229,7 +229,7 @@ impl GroupCommitter {
             self.read_rules_at = Instant::now() + RULES_INTERVAL;
         }
         self.read_headers(group).await?;
-        let plan = self.judge(group)?;
+        let plan = self.plan_commit(group)?;
 
         let maxmemory = self.link.server().await?.maxmemory();
         let most = self.stream_limits(maxmemory).most;
@@ -305,22 +305,22 @@ impl GroupCommitter {
         Ok(())
     }
 
-    fn judge(&self, group: &[&EncodedBatch]) -> Result<Plan, LinkError> {
+    fn plan_commit(&self, group: &[&EncodedBatch]) -> Result<CommitPlan, LinkError> {
         let limits = StateLimits {
             rules: self.rules,
             ..self.settings.state.limits.clone()
         };
-        let mut judge = Judge::new(&self.headers, &limits, self.publishers);
+        let mut checker = BatchOrderChecker::new(&self.headers, &limits, self.publishers);
 
         let mut payloads = Vec::new();
         let mut outcomes = Vec::new();
         for encoded in group {
-            let judged = judge.batch(&encoded.batch)?;
-            outcomes.push(judged.outcomes);
-            payloads.push(judged.to_store.as_ref().map(encode_batch).transpose()?);
+            let checked = checker.batch(&encoded.batch)?;
+            outcomes.push(checked.outcomes);
+            payloads.push(checked.to_store.as_ref().map(encode_batch).transpose()?);
         }
 
-        let writes = judge.writes()?;
+        let writes = checker.writes()?;
         let mut added = 0;
         for write in &writes {
             if let Some(before) = self.headers.get(&write.endpoint) {
@@ -328,7 +328,7 @@ impl GroupCommitter {
             }
         }
 
-        Ok(Plan {
+        Ok(CommitPlan {
             added,
             writes,
             payloads,
@@ -337,7 +337,7 @@ impl GroupCommitter {
     }
 
     /// Replaces outdated headers in the cache by those that the script returned.
-    fn refresh_headers(&mut self, plan: Plan, stale: Vec<(usize, Value)>) -> Result<(), LinkError> {
+    fn refresh_headers(&mut self, plan: CommitPlan, stale: Vec<(usize, Value)>) -> Result<(), LinkError> {
         for (index, fields) in stale {
             let write = plan.writes.get(index).ok_or(LinkError::Malformed {
                 what: "the number of an endpoint",
@@ -368,7 +368,7 @@ impl GroupCommitter {
     }
 
     /// Updates this writer's view of Redis after a commit, and returns each batch's result.
-    fn record_commit(&mut self, plan: Plan, group: &[&EncodedBatch], done: &Done) -> Vec<Appended> {
+    fn record_commit(&mut self, plan: CommitPlan, group: &[&EncodedBatch], done: &CommitReceipt) -> Vec<Appended> {
         self.publishers = done.publishers;
 
         let version = done.revision.to_string();
@@ -405,10 +405,10 @@ static APPEND: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scr
 
 /// The append script's reply.
 enum AppendReply {
-    Done(Done),
+    Done(CommitReceipt),
     /// The epoch or the server has changed.
     AnotherEpoch,
-    /// Headers have changed since the batches were judged: each endpoint's index in the plan, and
+    /// Headers have changed since the batches were checked: each endpoint's index in the plan, and
     /// its current headers.
     Stale(Vec<(usize, Value)>),
     /// The new publishers would exceed the limit.
@@ -419,7 +419,7 @@ enum AppendReply {
     Capped(StreamSize),
 }
 
-struct Done {
+struct CommitReceipt {
     /// The last batch's revision.
     revision: u64,
     publishers: u64,
@@ -450,7 +450,7 @@ impl StreamSize {
 
 async fn append(
     committer: &GroupCommitter,
-    plan: &Plan,
+    plan: &CommitPlan,
     group: &[&EncodedBatch],
     stream_bytes_max: u64,
 ) -> Result<AppendReply, LinkError> {
@@ -483,7 +483,7 @@ async fn append(
 
 fn read_reply(mut reply: ScriptReply) -> Result<AppendReply, LinkError> {
     match reply.text()?.as_str() {
-        "done" => Ok(AppendReply::Done(Done {
+        "done" => Ok(AppendReply::Done(CommitReceipt {
             revision: reply.number()?,
             publishers: reply.number()?,
             stream: StreamSize::read(&mut reply)?,

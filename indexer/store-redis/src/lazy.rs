@@ -1,4 +1,4 @@
-//! A store that a process can start without.
+//! Connects to Redis in the background, so that a process can start while Redis is down.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! A copy of the leases beside the stream, from which ingestors read each other's leases.
+//! Lets ingestors read each other's leases, which say whose KV events each of them receives. For
+//! that, Redis keeps a copy of the leases beside the stream.
 //!
 //! Scorers get leases from the stream, like everything else. An ingestor does not follow the stream,
 //! so it applies each renewal to this copy too, after the commit. Each ingestor writes only its own
@@ -11,13 +12,13 @@ use indexer_state::StoredLeases;
 use proto_model::{Delta, IngestorId, Lease, LeaseRenewal, LeaseTable, LeaseTerm};
 
 use crate::error::LinkError;
-use crate::link::Link;
-use crate::stored::{Keys, decode_lease_part, encode_lease_part};
+use crate::link::MasterLink;
+use crate::stored::{RedisKeyNames, decode_lease_part, encode_lease_part};
 
 /// Applies a renewal that has the store's time, and returns all leases after it.
 pub(crate) async fn renew(
-    link: &Link,
-    keys: &Keys,
+    link: &MasterLink,
+    keys: &RedisKeyNames,
     renewal: &LeaseRenewal,
 ) -> Result<LeaseTable, LinkError> {
     let key = keys.leases();
@@ -52,7 +53,7 @@ pub(crate) async fn renew(
     })
 }
 
-async fn read(link: &Link, key: &str) -> Result<StoredLeases, LinkError> {
+async fn read(link: &MasterLink, key: &str) -> Result<StoredLeases, LinkError> {
     let fields: HashMap<String, Vec<u8>> = link.command(&redis::Cmd::hgetall(key)).await?;
 
     let mut leases = StoredLeases::default();

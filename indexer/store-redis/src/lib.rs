@@ -1,16 +1,21 @@
-//! The store on Redis or Valkey: a log of batches and checkpoints of the state.
+//! The index store on Redis or Valkey. Redis holds a log of batches and checkpoints of the state,
+//! not a searchable index.
 //!
 //! ```text
-//!  append ─▶ judge on headers ─▶ script ─▶ stream ─▶ follower ─▶ watches
+//!  append ─▶ check the order ──▶ script ─▶ stream ─▶ follower ─▶ watches
 //!                                  │                    │ when due
 //!                                  └─ headers           └─▶ checkpoint, trim
 //! ```
 //!
-//! The stream is the total order. Every watching process applies it to its own state, so nothing is
-//! looked up in Redis and the result equals that of every other store. Each publisher's header,
-//! which is all that the order rules need, is stored next to the stream, so that an append is
-//! checked and committed in one step. `stored` describes keys and formats, `docs/guides/operate/store.md`
-//! failures.
+//! The log is a Redis stream, which gives all batches one order. Every watching process applies the
+//! stream to its own copy of the state. So nothing is looked up in Redis, and the result equals that
+//! of every other store.
+//!
+//! A writer needs no copy of the state. It finds duplicates and gaps from each publisher's *header*,
+//! the position in that engine's event stream. Headers are stored next to the stream, so that an
+//! append is checked and committed in one step.
+//!
+//! `stored` describes keys and formats. `docs/guides/operate/store.md` describes failures.
 
 mod budget;
 mod checkpoint;

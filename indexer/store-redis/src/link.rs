@@ -20,19 +20,19 @@ pub(crate) use server::{ServerInfo, ServerMemory, check_commands};
 
 use crate::connection::{ResolvedName, open_connection};
 use crate::error::LinkError;
-use crate::master::Master;
+use crate::master::MasterTracker;
 use crate::settings::RedisSettings;
 
 /// A lazy connection to the current master. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Link {
+pub(crate) struct MasterLink {
     shared: Arc<LinkState>,
 }
 
 struct LinkState {
     settings: Arc<RedisSettings>,
-    master: Master,
-    current: Mutex<Option<Connected>>,
+    master: MasterTracker,
+    current: Mutex<Option<OpenMasterConnection>>,
     /// Held by the one task that connects.
     connecting: tokio::sync::Mutex<()>,
     /// How long a command may wait on the server.
@@ -42,7 +42,7 @@ struct LinkState {
 }
 
 #[derive(Clone)]
-struct Connected {
+struct OpenMasterConnection {
     number: u64,
     address: Arc<str>,
     name: ResolvedName,
@@ -50,16 +50,16 @@ struct Connected {
     server: Arc<ServerInfo>,
 }
 
-impl std::fmt::Debug for Link {
+impl std::fmt::Debug for MasterLink {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // The settings hold credentials.
-        f.debug_struct("Link").finish_non_exhaustive()
+        f.debug_struct("MasterLink").finish_non_exhaustive()
     }
 }
 
-impl Link {
+impl MasterLink {
     /// A link whose commands may wait on the server for as long as `blocking`.
-    pub(crate) fn new(settings: Arc<RedisSettings>, master: Master, blocking: Duration) -> Self {
+    pub(crate) fn new(settings: Arc<RedisSettings>, master: MasterTracker, blocking: Duration) -> Self {
         Self {
             shared: Arc::new(LinkState {
                 settings,
@@ -124,7 +124,7 @@ impl Link {
         Ok(self.connected().await?.server)
     }
 
-    async fn connected(&self) -> Result<Connected, LinkError> {
+    async fn connected(&self) -> Result<OpenMasterConnection, LinkError> {
         if let Some(connected) = self.current()
             && connected.server.is_recent()
         {
@@ -149,7 +149,7 @@ impl Link {
 
     /// Keeps the connection only if the name's new address leads to the same server, as with a
     /// service that has several proxies.
-    async fn follow_name(&self, mut connected: Connected) -> Result<Connected, LinkError> {
+    async fn follow_name(&self, mut connected: OpenMasterConnection) -> Result<OpenMasterConnection, LinkError> {
         let at_new_address = self.connect().await?;
         if !at_new_address.server.is_same(&connected.server) {
             let address = &connected.address;
@@ -163,7 +163,7 @@ impl Link {
     }
 
     /// Reads the server's `INFO` again, and drops the connection if that fails.
-    async fn with_fresh_info(&self, mut connected: Connected) -> Result<Connected, LinkError> {
+    async fn with_fresh_info(&self, mut connected: OpenMasterConnection) -> Result<OpenMasterConnection, LinkError> {
         let reading = ServerInfo::read(&mut connected.connection);
         let server = self
             .while_master(&connected.address, reading)
@@ -175,7 +175,7 @@ impl Link {
         Ok(connected)
     }
 
-    async fn connect(&self) -> Result<Connected, LinkError> {
+    async fn connect(&self) -> Result<OpenMasterConnection, LinkError> {
         let address = self.shared.master.address().await?;
         let settings = &self.shared.settings;
         let blocking = self.shared.blocking;
@@ -195,7 +195,7 @@ impl Link {
         };
         let (connection, name, server) = self.while_master(&address, opening).await.flatten()?;
 
-        Ok(Connected {
+        Ok(OpenMasterConnection {
             number: self.shared.connects.fetch_add(1, Ordering::Relaxed) + 1,
             address: address.into(),
             name,
@@ -204,7 +204,7 @@ impl Link {
         })
     }
 
-    fn current(&self) -> Option<Connected> {
+    fn current(&self) -> Option<OpenMasterConnection> {
         self.shared.current.lock().clone()
     }
 
@@ -224,7 +224,7 @@ impl Link {
     /// Waits for a reply. Drops the connection after any error but a plain refusal.
     async fn reply<T>(
         &self,
-        used: &Connected,
+        used: &OpenMasterConnection,
         request: impl Future<Output = redis::RedisResult<T>>,
     ) -> Result<T, LinkError> {
         let error = match self.while_master(&used.address, request).await {

@@ -1,15 +1,17 @@
-//! Knows which server is the master: the one given, the Sentinels' master, or the slot's owner.
+//! Tracks which Redis server is the master: the configured one, the one that the Sentinels name, or
+//! the owner of our hash slot in a Redis Cluster.
 //!
-//! An *informant* is a Sentinel or a node of the cluster. One task asks all informants twice a second,
-//! each on its own connection, so a silent one delays nothing. It does not wait for an error,
-//! because after a planned failover the old master goes on taking writes for some seconds.
+//! The Sentinels, or the nodes of the Redis Cluster, serve as seed nodes. One task asks all seed
+//! nodes twice a second, each on its own connection, so a silent one delays nothing. It does not
+//! wait for an error, because after a planned failover the old master goes on taking writes for some
+//! seconds.
 //!
-//! The informants are those of the settings, and up to eight more that these name. The answer with
-//! the newest epoch counts. Without the right to `sentinel|master` or `cluster|info` the most frequent
-//! answer counts, and without `sentinel|sentinels` only the configured Sentinels are asked.
+//! The seed nodes are those of the settings, and up to eight more that these name. The answer with
+//! the newest epoch counts. Without the right to `sentinel|master` or `cluster|info` the most
+//! frequent answer counts, and without `sentinel|sentinels` only the configured Sentinels are asked.
 
 mod ask;
-mod informants;
+mod seed_nodes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,26 +22,26 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::ask::Informant;
-use self::informants::Informants;
+use self::ask::SeedNode;
+use self::seed_nodes::SeedNodes;
 use crate::connection::COMMAND_TIMEOUT;
 use crate::error::LinkError;
 use crate::settings::{RedisSettings, Topology};
 
-/// The pause between two queries to one informant.
+/// The pause between two queries to one seed node.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
 /// Follows the master. Clones share one task, which ends with the last of them.
 #[derive(Debug, Clone)]
-pub(crate) struct Master {
+pub(crate) struct MasterTracker {
     view: watch::Receiver<MasterView>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum MasterView {
-    /// No informant has answered yet.
+    /// No seed node has answered yet.
     Searching,
-    /// Every informant has failed so far, for these reasons.
+    /// Every seed node has failed so far, for these reasons.
     NotFound(String),
     Found {
         address: String,
@@ -48,7 +50,7 @@ enum MasterView {
     },
 }
 
-impl Master {
+impl MasterTracker {
     pub(crate) fn follow(settings: &Arc<RedisSettings>) -> Self {
         let (sender, view) = watch::channel(MasterView::Searching);
         match &settings.topology {
@@ -59,8 +61,8 @@ impl Master {
                 });
             }
             Topology::Sentinel { addresses, .. } | Topology::Cluster { addresses } => {
-                let informants = Informants::new(addresses, Instant::now());
-                tokio::spawn(keep_asking(Arc::clone(settings), informants, sender));
+                let seed_nodes = SeedNodes::new(addresses, Instant::now());
+                tokio::spawn(keep_asking(Arc::clone(settings), seed_nodes, sender));
             }
         }
         Self { view }
@@ -102,34 +104,34 @@ impl Master {
 
 async fn keep_asking(
     settings: Arc<RedisSettings>,
-    mut informants: Informants,
+    mut seed_nodes: SeedNodes,
     view: watch::Sender<MasterView>,
 ) {
-    let ask = async |mut informant: Informant, pause| {
+    let ask = async |mut seed_node: SeedNode, pause| {
         sleep(pause).await;
-        let report = informant.ask(&settings).await;
-        (informant, report)
+        let report = seed_node.ask(&settings).await;
+        (seed_node, report)
     };
     let mut queries = FuturesUnordered::new();
     let mut asked = BTreeSet::new();
 
     while !view.is_closed() {
-        for address in informants.addresses() {
+        for address in seed_nodes.addresses() {
             if asked.insert(address.clone()) {
-                queries.push(ask(Informant::at(address), Duration::ZERO));
+                queries.push(ask(SeedNode::at(address), Duration::ZERO));
             }
         }
 
-        // The wait has a timeout, because reports also grow old while all informants are silent.
-        if let Ok(Some((informant, report))) = timeout(ASK_EVERY, queries.next()).await {
-            if informants.record(&informant.address, report, Instant::now()) {
-                queries.push(ask(informant, ASK_EVERY));
+        // The wait has a timeout, because reports also grow old while all seed nodes are silent.
+        if let Ok(Some((seed_node, report))) = timeout(ASK_EVERY, queries.next()).await {
+            if seed_nodes.record(&seed_node.address, report, Instant::now()) {
+                queries.push(ask(seed_node, ASK_EVERY));
             } else {
-                asked.remove(&informant.address);
+                asked.remove(&seed_node.address);
             }
         }
 
-        let next = current_view(&mut informants, &settings.topology);
+        let next = current_view(&mut seed_nodes, &settings.topology);
         view.send_if_modified(|view| {
             let has_changed = *view != next;
             *view = next;
@@ -138,19 +140,19 @@ async fn keep_asking(
     }
 }
 
-fn current_view(informants: &mut Informants, topology: &Topology) -> MasterView {
+fn current_view(seed_nodes: &mut SeedNodes, topology: &Topology) -> MasterView {
     let now = Instant::now();
-    let Some(address) = informants.choose(now) else {
-        return match informants.failures(now, COMMAND_TIMEOUT) {
+    let Some(address) = seed_nodes.choose(now) else {
+        return match seed_nodes.failures(now, COMMAND_TIMEOUT) {
             Some(reasons) => MasterView::NotFound(reasons),
             None => MasterView::Searching,
         };
     };
 
-    // An isolated master of a cluster stops serving by itself. One under Sentinel does not.
+    // An isolated master of a Redis Cluster stops serving by itself. One under Sentinel does not.
     let needs_majority = matches!(topology, Topology::Sentinel { .. });
     MasterView::Found {
         address,
-        unconfirmed: needs_majority && !informants.majority_agrees(now),
+        unconfirmed: needs_majority && !seed_nodes.majority_agrees(now),
     }
 }

@@ -16,8 +16,8 @@ use redis::Script;
 use tokio::time::Instant;
 
 use crate::error::LinkError;
-use crate::link::{Link, ServerMemory};
-use crate::stored::Keys;
+use crate::link::{MasterLink, ServerMemory};
+use crate::stored::RedisKeyNames;
 
 static MAKE_ROOM: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("scripts/make_room.lua")));
@@ -29,7 +29,7 @@ const PEAK_SHOWN: Duration = Duration::from_secs(300);
 const FULL_PERCENT: u64 = 97;
 
 /// Drops the entries that only slow readers need, and asks for a checkpoint.
-pub(crate) async fn make_room(link: &Link, keys: &Keys) -> Result<(), LinkError> {
+pub(crate) async fn make_room(link: &MasterLink, keys: &RedisKeyNames) -> Result<(), LinkError> {
     let mut invocation = MAKE_ROOM.prepare_invoke();
     invocation.key(keys.meta()).key(keys.stream());
     link.script(&mut invocation).await.map(drop)

@@ -6,7 +6,7 @@ use common_server::metrics::{
     Counter, FloatGauge, Histogram, Registry, SignedGauge, exponential_histogram,
 };
 
-use crate::epoch::{EpochStart, Opened};
+use crate::epoch::{EpochStart, OpenedHistory};
 use crate::link::ServerMemory;
 
 /// All metrics of a store on Redis. Clones share them.
@@ -116,7 +116,7 @@ impl RedisMetrics {
         }
     }
 
-    pub(crate) fn opened(&self, opened: &Opened) {
+    pub(crate) fn opened(&self, opened: &OpenedHistory) {
         if opened.began != EpochStart::Nothing {
             self.epochs.inc();
         }

@@ -1,28 +1,30 @@
-//! Agrees on the rules and the limit with the other processes of the prefix.
+//! Makes all processes that share a Redis store use one format version (`Rules`) and one limit on
+//! blocks. Otherwise their copies of the index would differ.
 //!
-//! Every process registers its offer in `{prefix}:readers`. A process that finds that the offers
-//! call for another configuration appends it to the stream. The first configuration waits for a
-//! [`Challenge`] to older releases.
+//! Every process registers its offer, the version and the limit that it supports, in
+//! `{prefix}:readers`. A process that finds that the offers call for another configuration appends
+//! it to the stream. The first configuration waits for an [`OldReleaseChallenge`], which detects
+//! processes that register nothing.
 //!
 //! Each process reads `maxmemory` itself. Only one that has the index lowers a default limit.
 
 use std::sync::{Arc, LazyLock};
 
-use indexer_store::{AgreementFindings, Occupancy, Offer, configuring, negotiate};
+use indexer_store::{AgreementFindings, StoreOccupancy, ConfigurationOffer, configuring, negotiate};
 use proto_model::{Configuration, HistoryId, Rules};
 use redis::Script;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::budget;
-use crate::compat::Challenge;
+use crate::compat::OldReleaseChallenge;
 use crate::error::LinkError;
 use crate::follow::StreamFollower;
-use crate::link::{Link, ServerInfo, millis};
+use crate::link::{MasterLink, ServerInfo, millis};
 use crate::memory::MemoryFindings;
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
-use crate::stored::{Keys, encode_batch};
+use crate::stored::{RedisKeyNames, encode_batch};
 
 static CONFIGURE: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("scripts/configure.lua")));
@@ -34,10 +36,10 @@ const POLLS_PER_REGISTRATION: u32 = 30;
 /// clock makes all registrations look expired, and the format must not switch before they are renewed.
 const GRACE_POLLS: u32 = 5;
 
-pub(crate) struct Negotiator {
+pub(crate) struct ConfigurationNegotiator {
     settings: Arc<RedisSettings>,
-    keys: Keys,
-    link: Link,
+    keys: RedisKeyNames,
+    link: MasterLink,
     follower: StreamFollower,
     metrics: RedisMetrics,
     /// This process's field in `readers`.
@@ -52,28 +54,28 @@ pub(crate) struct Negotiator {
     /// The rules that were last seen in force. Redis may have lost them since.
     rules_seen: Option<Rules>,
     /// The distinct offers that count, each with the polls since it was last in `readers`.
-    offers: Vec<(Offer, u32)>,
+    offers: Vec<(ConfigurationOffer, u32)>,
     findings: AgreementFindings,
     memory_findings: MemoryFindings,
 }
 
 /// A field of `readers`. Times are milliseconds by the server's clock.
-struct Registration {
-    offer: Offer,
+struct RegisteredOffer {
+    offer: ConfigurationOffer,
     renewed_ms: u64,
     uptime_ms: u64,
 }
 
-impl Negotiator {
+impl ConfigurationNegotiator {
     pub(crate) fn new(
         settings: Arc<RedisSettings>,
-        link: Link,
+        link: MasterLink,
         follower: StreamFollower,
         metrics: RedisMetrics,
         began_history: bool,
     ) -> Self {
         Self {
-            keys: Keys::new(&settings.prefix),
+            keys: RedisKeyNames::new(&settings.prefix),
             link,
             follower,
             metrics,
@@ -127,7 +129,7 @@ impl Negotiator {
 
         let history = HistoryId(origin);
         let current_text = current_text.unwrap_or_default();
-        let current = offer(&current_text).map(|Offer { rules, blocks, .. }| Configuration {
+        let current = offer(&current_text).map(|ConfigurationOffer { rules, blocks, .. }| Configuration {
             history,
             rules,
             blocks,
@@ -143,7 +145,7 @@ impl Negotiator {
         {
             // The processes that have yet to register may know no later rules, and may ask for the
             // limit in force. Only a lack of memory lowers it meanwhile.
-            offers.push(Offer {
+            offers.push(ConfigurationOffer {
                 rules,
                 blocks: current.map_or(0, |current| current.blocks),
                 is_default: true,
@@ -156,13 +158,13 @@ impl Negotiator {
         } else {
             self.follower.blocks()
         };
-        let Some(agreed) = negotiate(history, current, &offers, held.map(Occupancy::of_blocks))
+        let Some(agreed) = negotiate(history, current, &offers, held.map(StoreOccupancy::of_blocks))
         else {
             return Ok(());
         };
 
         let youngest_ms = registered.iter().map(|process| process.uptime_ms).min();
-        let challenge = Challenge::new(self.settings.registration, youngest_ms.unwrap_or(0));
+        let challenge = OldReleaseChallenge::new(self.settings.registration, youngest_ms.unwrap_or(0));
 
         let mut invocation = CONFIGURE.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.stream());
@@ -207,7 +209,7 @@ impl Negotiator {
         self.epoch_seen_at.elapsed() < self.settings.registration
     }
 
-    fn note_offers(&mut self, registered: &[Registration]) {
+    fn note_offers(&mut self, registered: &[RegisteredOffer]) {
         let is_epoch_new = self.is_epoch_new();
         self.offers.retain_mut(|(_, polls)| {
             *polls += 1;
@@ -237,7 +239,7 @@ impl Negotiator {
     }
 
     /// Renews this process's registration, and removes expired ones. Returns all that were there.
-    async fn register(&self, now_ms: u64) -> Result<Vec<Registration>, LinkError> {
+    async fn register(&self, now_ms: u64) -> Result<Vec<RegisteredOffer>, LinkError> {
         let key = self.keys.readers();
 
         // A kept format must come back if Redis loses its configuration.
@@ -261,7 +263,7 @@ impl Negotiator {
         for (token, value) in fields {
             let process = registration(&value);
             let has_expired =
-                |process: &Registration| process.renewed_ms.abs_diff(now_ms) >= ttl_ms;
+                |process: &RegisteredOffer| process.renewed_ms.abs_diff(now_ms) >= ttl_ms;
             if process.as_ref().is_none_or(has_expired) {
                 expired.push(token);
             }
@@ -276,7 +278,7 @@ impl Negotiator {
     }
 }
 
-pub(crate) async fn rules_in_force(link: &Link, keys: &Keys) -> Result<Rules, LinkError> {
+pub(crate) async fn rules_in_force(link: &MasterLink, keys: &RedisKeyNames) -> Result<Rules, LinkError> {
     let read = redis::Cmd::hget(keys.meta(), "configuration");
     let text: Option<String> = link.command(&read).await?;
 
@@ -285,15 +287,15 @@ pub(crate) async fn rules_in_force(link: &Link, keys: &Keys) -> Result<Rules, Li
 }
 
 /// Reads `RULES BLOCKS`, and ignores what follows.
-fn offer(text: &str) -> Option<Offer> {
+fn offer(text: &str) -> Option<ConfigurationOffer> {
     let mut numbers = text.split(' ');
     let rules = Rules(numbers.next()?.parse().ok()?);
-    Some(Offer::fixed(rules, numbers.next()?.parse().ok()?))
+    Some(ConfigurationOffer::fixed(rules, numbers.next()?.parse().ok()?))
 }
 
 /// Reads `RULES BLOCKS RENEWED UPTIME default|set`, and ignores what follows. A process of 0.3.0 lacks
 /// the last word, and would undo a limit that follows from `maxmemory`.
-fn registration(text: &str) -> Option<Registration> {
+fn registration(text: &str) -> Option<RegisteredOffer> {
     let mut words = text.split(' ').skip(2);
     let renewed_ms = words.next()?.parse().ok()?;
     let uptime_ms = words.next()?.parse().ok()?;
@@ -305,7 +307,7 @@ fn registration(text: &str) -> Option<Registration> {
         offer.capacity = Some(u64::MAX);
     }
 
-    Some(Registration {
+    Some(RegisteredOffer {
         offer,
         renewed_ms,
         uptime_ms,

@@ -13,19 +13,19 @@ use indexer_store::{
 use proto_model::{Batch, Command, Revision, Rules};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::commit::Committer;
+use crate::commit::CommitQueueSender;
 use crate::connection::check_tls;
 use crate::epoch::{EpochStart, open};
 use crate::error::ConnectError;
 use crate::expiry::ExpiryClock;
 use crate::follow::{StreamFollower, start_watch};
 use crate::leases;
-use crate::link::{Link, check_commands};
-use crate::master::Master;
+use crate::link::{MasterLink, check_commands};
+use crate::master::MasterTracker;
 use crate::metrics::RedisMetrics;
-use crate::negotiation::{Negotiator, rules_in_force};
+use crate::negotiation::{ConfigurationNegotiator, rules_in_force};
 use crate::settings::RedisSettings;
-use crate::stored::Keys;
+use crate::stored::RedisKeyNames;
 
 /// An index store on Redis or Valkey.
 ///
@@ -33,12 +33,12 @@ use crate::stored::Keys;
 /// state, which then serves all watches.
 #[derive(Debug)]
 pub struct RedisStore {
-    committer: Committer,
+    committer: CommitQueueSender,
     /// The link for the server's clock, the negotiation and the leases. It is separate from the committer's,
     /// because `WAIT` needs a link that no other task reconnects.
-    clock: Link,
+    clock: MasterLink,
     expiry: ExpiryClock,
-    keys: Keys,
+    keys: RedisKeyNames,
     follower: StreamFollower,
     metrics: RedisMetrics,
     batch_bytes_max: usize,
@@ -57,10 +57,10 @@ impl RedisStore {
         Box::pin(async move {
             check_tls(&settings).await?;
             let settings = Arc::new(settings);
-            let keys = Keys::new(&settings.prefix);
+            let keys = RedisKeyNames::new(&settings.prefix);
 
-            let master = Master::follow(&settings);
-            let new_link = || Link::new(Arc::clone(&settings), master.clone(), Duration::ZERO);
+            let master = MasterTracker::follow(&settings);
+            let new_link = || MasterLink::new(Arc::clone(&settings), master.clone(), Duration::ZERO);
             let link = new_link();
             let clock = new_link();
 
@@ -85,7 +85,7 @@ impl RedisStore {
             );
 
             let began_history = opened.began == EpochStart::Fresh;
-            let mut negotiator = Negotiator::new(
+            let mut negotiator = ConfigurationNegotiator::new(
                 Arc::clone(&settings),
                 clock.clone(),
                 follower.clone(),
@@ -95,7 +95,7 @@ impl RedisStore {
             negotiator.negotiate().await;
             tokio::spawn(negotiator.run(closed.clone()));
 
-            let committer = Committer::start(
+            let committer = CommitQueueSender::start(
                 Arc::clone(&settings),
                 opened,
                 link,

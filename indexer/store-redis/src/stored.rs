@@ -1,7 +1,7 @@
 //! What is stored in Redis: the names of the keys, and the formats of their values.
 //!
-//! All keys share one hash tag, so that a cluster keeps them on one node. A value is a
-//! format byte, then postcard.
+//! All keys share one hash tag, so that a Redis Cluster keeps them on one node. A value is a format
+//! byte, then postcard.
 //!
 //! ```text
 //!  {prefix}:meta      hash: epoch, revision, server, origin, publishers, total, cp and cp_* (the active
@@ -22,11 +22,11 @@ use crate::error::LinkError;
 
 /// Names keys under one prefix.
 #[derive(Debug, Clone)]
-pub(crate) struct Keys {
+pub(crate) struct RedisKeyNames {
     base: String,
 }
 
-impl Keys {
+impl RedisKeyNames {
     pub(crate) fn new(prefix: &str) -> Self {
         Self {
             base: format!("{{{prefix}}}:"),
@@ -78,8 +78,8 @@ impl Keys {
     }
 }
 
-/// The newest format. Format 5 lacks the command for a sweep, format 4 also healing, format 3 also drains,
-/// format 2 also a configuration, and format 1 also routes.
+/// The newest format. Format 5 lacks the command for a sweep, format 4 also learning, format 3 also
+/// drains, format 2 also a configuration, and format 1 also routes.
 pub const FORMAT: u8 = 6;
 
 /// The oldest format that has `rules`. A value is written with it, so that older releases read all
@@ -120,11 +120,11 @@ pub(crate) fn decode_lease_part<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, 
 
 /// Some pieces of an image, as one value of a checkpoint.
 #[derive(Debug)]
-pub(crate) struct PieceWriter {
+pub(crate) struct CheckpointPieceWriter {
     bytes: Vec<u8>,
 }
 
-impl PieceWriter {
+impl CheckpointPieceWriter {
     /// Begins the value `index` of checkpoint `number`.
     pub(crate) fn new(number: u64, index: u64, rules: Rules) -> Result<Self, LinkError> {
         let bytes = encode(format_of(rules), &(number, index), "a checkpoint's piece")?;
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn checkpoint_piece_decodes_only_under_its_own_number_and_index() {
-        let mut piece = PieceWriter::new(3, 7, Rules::NEWEST).expect("begins");
+        let mut piece = CheckpointPieceWriter::new(3, 7, Rules::NEWEST).expect("begins");
         piece.push(&ImagePiece::End).expect("takes one");
         piece.push(&ImagePiece::End).expect("takes another");
         let bytes = piece.finish();

@@ -1,4 +1,6 @@
-//! How the processes of a store agree on its configuration, and report copies that differ.
+//! Keeps all copies of a store's state equal. Each process offers the format version (`Rules`) and
+//! the block limit that it supports, and one configuration is chosen from the offers. Copies that
+//! differ nevertheless are reported.
 //!
 //! | store | identity of the history | offers are collected | a copy is compared with |
 //! |---|---|---|---|
@@ -27,7 +29,7 @@ pub(crate) const INCIDENT_SHOWN: Duration = Duration::from_secs(600);
 
 /// What one process can apply, and the limit that it is set to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Offer {
+pub struct ConfigurationOffer {
     pub rules: Rules,
     pub blocks: u64,
     /// Whether `blocks` is only the upper bound of a limit that follows from the store's memory.
@@ -38,7 +40,7 @@ pub struct Offer {
 
 /// What a store holds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Occupancy {
+pub struct StoreOccupancy {
     pub blocks: u64,
     /// Parked copies that take memory from the blocks.
     pub parked: u64,
@@ -46,7 +48,7 @@ pub struct Occupancy {
     pub is_full: bool,
 }
 
-impl Occupancy {
+impl StoreOccupancy {
     #[must_use]
     pub fn of_blocks(blocks: u64) -> Self {
         Self {
@@ -59,14 +61,14 @@ impl Occupancy {
 /// Reports where the configuration in force falls short of what this process could do.
 #[derive(Debug)]
 pub struct AgreementFindings {
-    own: Offer,
+    own: ConfigurationOffer,
     started: Instant,
     diagnoses: Diagnoses,
 }
 
 impl AgreementFindings {
     #[must_use]
-    pub fn new(own: Offer) -> Self {
+    pub fn new(own: ConfigurationOffer) -> Self {
         Self {
             own,
             started: Instant::now(),
@@ -84,7 +86,7 @@ impl AgreementFindings {
     }
 }
 
-impl Offer {
+impl ConfigurationOffer {
     /// The offer of a process that says nothing about memory.
     #[must_use]
     pub fn fixed(rules: Rules, blocks: u64) -> Self {
@@ -113,8 +115,8 @@ impl Offer {
 
     fn format_finding(self, in_force: Rules) -> Option<Diagnosis> {
         let missing = match in_force {
-            Rules::FIRST | Rules::SECOND => "healing, leases and shared drains are off",
-            Rules::THIRD => "healing is off",
+            Rules::FIRST | Rules::SECOND => "learning, leases and shared drains are off",
+            Rules::THIRD => "learning is off",
             Rules::FOURTH => "every lost message begins a check that drops blocks in use",
             _ => return None,
         };
@@ -171,8 +173,8 @@ impl Offer {
 pub fn negotiate(
     history: HistoryId,
     current: Option<Configuration>,
-    offers: &[Offer],
-    held: Option<Occupancy>,
+    offers: &[ConfigurationOffer],
+    held: Option<StoreOccupancy>,
 ) -> Option<Configuration> {
     let rules = offers.iter().map(|offer| offer.rules).min()?;
 
@@ -197,7 +199,7 @@ pub fn negotiate(
 /// A store at its limit drops whole tiers, so a limit falls no further than to 1.25 times the blocks
 /// held. It never rises beyond `capacity`, or it would grow with them. Only parked copies
 /// push it below `capacity`.
-fn default_limit(capacity: u64, in_force: u64, held: Option<Occupancy>) -> u64 {
+fn default_limit(capacity: u64, in_force: u64, held: Option<StoreOccupancy>) -> u64 {
     let Some(held) = held else {
         return capacity.max(in_force);
     };
@@ -267,17 +269,17 @@ mod tests {
 
     #[test]
     fn an_older_format_is_a_finding_that_names_its_cause() {
-        let finding = |rules, in_force| Offer::fixed(rules, 1).format_finding(in_force);
+        let finding = |rules, in_force| ConfigurationOffer::fixed(rules, 1).format_finding(in_force);
 
         for (offered, in_force, missing, cause) in [
             (
                 Rules::FIRST,
                 Rules::THIRD,
-                "healing is",
+                "learning is",
                 "keep_format is set",
             ),
             (Rules::FIRST, Rules::FIRST, "leases", "keep_format is set"),
-            (Rules::NEWEST, Rules::THIRD, "healing is", "another"),
+            (Rules::NEWEST, Rules::THIRD, "learning is", "another"),
             (
                 Rules::NEWEST,
                 Rules::FOURTH,
@@ -294,7 +296,7 @@ mod tests {
 
     #[test]
     fn negotiation_picks_common_rules_and_highest_block_limit() {
-        let offer = |rules, blocks| Some(Offer::fixed(Rules(rules), blocks));
+        let offer = |rules, blocks| Some(ConfigurationOffer::fixed(Rules(rules), blocks));
         let of = |(rules, blocks)| Configuration {
             history: HistoryId(1),
             rules: Rules(rules),
@@ -312,7 +314,7 @@ mod tests {
             (Some((2, 9)), [offer(2, 5), offer(2, 5)], Some((2, 5))),
         ] {
             let current = current.map(of);
-            let offers = offers.map(|offer| offer.unwrap_or_else(|| Offer::of_silent(current)));
+            let offers = offers.map(|offer| offer.unwrap_or_else(|| ConfigurationOffer::of_silent(current)));
             let agreed = negotiate(HistoryId(1), current, &offers, None);
             assert_eq!(agreed, expected.map(of), "{current:?}, {offers:?}");
         }
@@ -320,11 +322,11 @@ mod tests {
 
     const DEFAULT_MAX: u64 = 1000;
 
-    fn fitting(capacity: u64) -> Offer {
-        Offer {
+    fn fitting(capacity: u64) -> ConfigurationOffer {
+        ConfigurationOffer {
             is_default: true,
             capacity: Some(capacity),
-            ..Offer::fixed(Rules::NEWEST, DEFAULT_MAX)
+            ..ConfigurationOffer::fixed(Rules::NEWEST, DEFAULT_MAX)
         }
     }
 
@@ -336,24 +338,24 @@ mod tests {
         })
     }
 
-    fn next_limit(in_force: u64, offers: &[Offer], held: Option<u64>) -> u64 {
+    fn next_limit(in_force: u64, offers: &[ConfigurationOffer], held: Option<u64>) -> u64 {
         let agreed = negotiate(
             HistoryId(1),
             with_limit(in_force),
             offers,
-            held.map(Occupancy::of_blocks),
+            held.map(StoreOccupancy::of_blocks),
         );
         agreed.map_or(in_force, |agreed| agreed.blocks)
     }
 
     #[test]
     fn default_block_limit_follows_the_smallest_memory_once_all_processes_state_theirs() {
-        let older = |blocks| Offer::fixed(Rules::NEWEST, blocks);
-        let set = |blocks| Offer {
+        let older = |blocks| ConfigurationOffer::fixed(Rules::NEWEST, blocks);
+        let set = |blocks| ConfigurationOffer {
             capacity: Some(100),
             ..older(blocks)
         };
-        let silent = Offer::of_silent(with_limit(200));
+        let silent = ConfigurationOffer::of_silent(with_limit(200));
 
         for (offers, expected) in [
             ([fitting(100), fitting(300)], 100),
@@ -383,7 +385,7 @@ mod tests {
             (1000, false, 150, 1300),
             (1300, false, 0, 1600),
         ] {
-            let held = Occupancy {
+            let held = StoreOccupancy {
                 blocks: 1000,
                 parked,
                 is_full,

@@ -15,7 +15,7 @@ mod concurrent;
 mod drains;
 mod edges;
 mod fleet;
-mod healing;
+mod learning;
 mod ingestor;
 mod ingestors;
 mod leases;
@@ -50,9 +50,9 @@ pub use edges::{
     orphan_blocks_are_listed_once_their_parent_arrives,
     unfilled_gap_lowers_trust_and_counts_lost_messages,
 };
-pub use healing::{
+pub use learning::{
     Outage, ancestry_answer_of_maximum_length_is_accepted,
-    lora_adapter_churn_does_not_exhaust_key_spaces, missed_events_are_healed,
+    lora_adapter_churn_does_not_exhaust_key_spaces, cache_is_learned_after_missed_events,
 };
 pub use ingestors::{
     endpoints_removed_under_load_leave_the_others, gaps_given_up_by_several_ingestors_count_once,
@@ -129,7 +129,7 @@ macro_rules! conformance_suite {
                 leases_are_seen_by_writers_and_watchers,
                 an_outdated_renewal_changes_nothing,
                 late_messages_stay_out_after_a_restart,
-                missed_events_are_healed,
+                cache_is_learned_after_missed_events,
                 ancestry_answer_of_maximum_length_is_accepted,
                 lora_adapter_churn_does_not_exhaust_key_spaces,
             ],

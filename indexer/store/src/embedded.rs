@@ -1,4 +1,5 @@
-//! The store that runs in this process.
+//! The embedded store keeps the index inside this process, without Raft or Redis. With a directory,
+//! it writes each batch to a journal before applying it.
 //!
 //! ```text
 //!  append ──▶ [journal thread: write, fsync] ──▶ watched state ──▶ watchers

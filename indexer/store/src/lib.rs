@@ -1,4 +1,8 @@
-//! The traits that every index store implements, the embedded store, and the gRPC transport.
+//! The store keeps the index of which engine has cached which blocks. Ingestors append batches of KV
+//! events to it, and scorers watch the resulting changes.
+//!
+//! This crate has the traits that every store implements, the embedded store, and the gRPC
+//! transport.
 //!
 //! [`seam`] is the contract of a store. [`EmbeddedStore`] runs in this process, in memory or on
 //! disk; [`grpc`] reaches a store in other processes. [`WatchedState`] is the part that all stores
@@ -27,7 +31,7 @@ pub mod snapshot_file {
 }
 
 pub use agreement::{
-    AgreementFindings, Occupancy, Offer, STORE_FORMAT, configuring, negotiate, report_divergence,
+    AgreementFindings, StoreOccupancy, ConfigurationOffer, STORE_FORMAT, configuring, negotiate, report_divergence,
 };
 pub use backup_http::{backup_route, copy_index};
 pub use batch::{batch_weight, needs_store_time, stamped};
@@ -46,5 +50,5 @@ pub use settings::{
 };
 pub use source::{Backend, RedisMode, RedisSource, RedisUrl, StoreSource, StoreTls};
 pub use watched_state::{
-    Confirmations, STORE_FULL, WatchedState, WatchedStateStats, register_state_metrics,
+    FreshnessConfirmations, STORE_FULL, WatchedState, WatchedStateStats, register_state_metrics,
 };

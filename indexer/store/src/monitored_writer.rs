@@ -136,13 +136,13 @@ mod tests {
     use super::*;
 
     #[derive(Default)]
-    struct Switched {
+    struct SwitchableWriter {
         away: AtomicBool,
         asked: AtomicUsize,
     }
 
     #[async_trait]
-    impl IndexWriter for Switched {
+    impl IndexWriter for SwitchableWriter {
         async fn append(&self, _: &Batch) -> Result<Appended, AppendError> {
             self.asked.fetch_add(1, Ordering::Relaxed);
             if self.away.load(Ordering::Relaxed) {
@@ -160,7 +160,7 @@ mod tests {
 
     #[tokio::test]
     async fn store_is_probed_only_when_idle_or_unavailable() {
-        let store = Arc::new(Switched::default());
+        let store = Arc::new(SwitchableWriter::default());
         let writer = MonitoredWriter::new(Arc::clone(&store) as _, false);
         assert!(writer.unavailable_reason().is_some());
 
@@ -186,7 +186,7 @@ mod tests {
 
     #[tokio::test]
     async fn store_stays_unavailable_until_a_batch_as_large_as_the_failed_one_succeeds() {
-        let store = Arc::new(Switched::default());
+        let store = Arc::new(SwitchableWriter::default());
         let writer = MonitoredWriter::new(Arc::clone(&store) as _, true);
         let until = Timestamp(1);
         let large = Batch {

@@ -18,7 +18,7 @@ use proto_model::{Batch, Delta, Fingerprint, HistoryId, LeaseTable, Outcome, Pub
 /// How often a writer renews its lease.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Appends batches to the history.
+/// Appends batches to the history, the store's ordered log of changes.
 ///
 /// - **Atomic**: the commands of a batch are applied together, in order.
 /// - **Durable**: when `append` returns `Ok`, the batch survives whatever the
@@ -28,7 +28,7 @@ pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 ///   the first copy, the second changes nothing.
 /// - **Not fenced**: a copy may arrive at any later time. `EndpointRemoved` then removes a publisher
 ///   that has returned, and old messages can enter a publisher that has none. A store that was restored
-///   or failed over may also lack acknowledged batches. So a writer that vouches for a publisher keeps
+///   or failed over may also lack acknowledged batches. So a writer whose lease covers a publisher keeps
 ///   reading its cursor.
 /// - **Timed**: the store sets the timestamps that a batch leaves to it ([`crate::stamped`]) before
 ///   the batch enters the history.
@@ -105,7 +105,7 @@ impl AppendError {
     }
 }
 
-/// Follows the history.
+/// Streams the changes of the index to a reader that keeps a copy of it.
 pub trait IndexWatch: Send + Sync + 'static {
     /// Streams all changes after `after`, then live changes.
     ///

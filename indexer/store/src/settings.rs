@@ -8,7 +8,7 @@ use std::time::Duration;
 use indexer_state::StateLimits;
 use proto_model::Rules;
 
-use crate::agreement::Offer;
+use crate::agreement::ConfigurationOffer;
 use crate::capacity::MemoryCapacity;
 
 /// Limits of the state and of its watchers.
@@ -59,14 +59,14 @@ impl Default for StateSettings {
 
 impl StateSettings {
     #[must_use]
-    pub fn offer(&self) -> Offer {
+    pub fn offer(&self) -> ConfigurationOffer {
         // The rules in force never go back, so offering the first ones keeps any.
         let rules = if self.keep_format {
             Rules::FIRST
         } else {
             Rules::NEWEST
         };
-        Offer {
+        ConfigurationOffer {
             rules,
             blocks: self.limits.blocks as u64,
             is_default: self.has_default_blocks,

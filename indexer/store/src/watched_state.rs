@@ -1,4 +1,5 @@
-//! The state, its recent deltas, and its watchers.
+//! Applies batches to the index state, and streams the resulting changes (deltas) to watchers such
+//! as scorers. A ring buffer keeps recent deltas, so that a watcher can resume without a snapshot.
 //!
 //! ```text
 //!  batches, in order ──▶ the state, a ring of deltas
@@ -14,8 +15,9 @@
 //! wait for watchers. A watcher whose position is older than the ring has lagged and
 //! starts again from a snapshot. [`ring`] says how far back that is.
 //!
-//! The ring keeps a fingerprint for each revision, and every item of a watch carries one. A watcher
-//! computes none, and resumes with the last one. A revision that has left the ring is not compared.
+//! A fingerprint, the state's running hash, reveals a watcher whose copy has diverged. The ring
+//! keeps one for each revision, and every item of a watch carries one. A watcher computes none, and
+//! sends the last one back when it resumes. A revision that has left the ring is not compared.
 
 mod confirmations;
 mod core;
@@ -35,12 +37,12 @@ use proto_model::{
 };
 use tokio::sync::watch;
 
-pub use self::confirmations::Confirmations;
-use self::core::{Core, SharedState};
+pub use self::confirmations::FreshnessConfirmations;
+use self::core::{DeltaFeedState, SharedState};
 pub use self::metrics::register_state_metrics;
-use self::ring::After;
+use self::ring::RingLookup;
 pub use self::usage::STORE_FULL;
-use crate::agreement::{Occupancy, configuring, negotiate};
+use crate::agreement::{StoreOccupancy, configuring, negotiate};
 use crate::capacity::MemoryCapacity;
 use crate::clocks::{steady_ms, system_clock};
 use crate::seam::{AppendError, Appended, IndexWatch, Position, WatchStream};
@@ -72,7 +74,7 @@ impl WatchedState {
             HistoryId(rand::random()),
             None,
             &[settings.offer()],
-            Some(Occupancy::default()),
+            Some(StoreOccupancy::default()),
         );
         if let Some(configuration) = agreed {
             for command in configuring(configuration, false).commands {
@@ -87,7 +89,7 @@ impl WatchedState {
     pub fn new(state: State, revision: Revision, settings: StateSettings) -> Self {
         Self {
             shared: Arc::new(SharedState {
-                core: Mutex::new(Core::at(&state, revision, &settings)),
+                core: Mutex::new(DeltaFeedState::at(&state, revision, &settings)),
                 state: Mutex::new(state),
                 changed: watch::Sender::new(()),
                 settings,
@@ -100,7 +102,7 @@ impl WatchedState {
     #[must_use]
     pub fn replica(state: State, revision: Revision, settings: StateSettings) -> Self {
         let replica = Self::new(state, revision, settings);
-        replica.shared.core.lock().confirmations = Some(Confirmations::default());
+        replica.shared.core.lock().confirmations = Some(FreshnessConfirmations::default());
         replica
     }
 
@@ -221,10 +223,10 @@ impl WatchedState {
 
     /// Waits for a batch that is being applied.
     #[must_use]
-    pub fn occupancy(&self) -> Occupancy {
+    pub fn occupancy(&self) -> StoreOccupancy {
         let parked = self.shared.state.lock().stats().parked;
         let usage = &self.shared.core.lock().usage;
-        Occupancy {
+        StoreOccupancy {
             blocks: usage.blocks,
             parked,
             is_full: usage.is_full(),
@@ -254,8 +256,8 @@ impl WatchedState {
     pub fn agrees_with(&self, other: Position) -> Option<bool> {
         other.fingerprint?;
         match self.shared.core.lock().ring.after(other) {
-            After::Unknown => None,
-            after => Some(!matches!(after, After::Diverged)),
+            RingLookup::Unknown => None,
+            after => Some(!matches!(after, RingLookup::Diverged)),
         }
     }
 

@@ -1,5 +1,5 @@
-//! Snapshots of formats up to 4, which lie in the database. Release 4c3813dc and earlier ones know no
-//! others, so a node writes these until the third rules are in force.
+//! Snapshots of formats up to 4, which lie in the database. Release 4c3813dc and earlier ones know
+//! no others, so a node writes these until the store uses `Rules::THIRD`.
 //!
 //! ```text
 //!  image piece ──▶ length LE (4) | postcard ──▶ cut into chunks ──▶ the tree not in use
@@ -14,12 +14,12 @@ use std::error::Error;
 
 use indexer_state::{ImagePiece, Restorer, State};
 
-use super::Disk;
-use super::database::{Database, Tree};
+use super::NodeDisk;
+use super::database::{Database, SledTreeId};
 use super::error::OpenError;
 use super::head::StoredSnapshot;
 use super::record::{RECORD, checked, record};
-use super::throttle::Throttle;
+use super::throttle::SnapshotWriteThrottle;
 
 const CHUNK_SEED: u64 = 0x6b76_7261_6368_756e;
 const CHUNK_HEADER: usize = 20;
@@ -27,9 +27,9 @@ const CHUNK_HEADER: usize = 20;
 /// Bytes of a snapshot in one chunk.
 const CHUNK: usize = RECORD - CHUNK_HEADER;
 
-pub(super) fn read_chunks(disk: &Disk, stored: &StoredSnapshot) -> Result<State, OpenError> {
+pub(super) fn read_chunks(disk: &NodeDisk, stored: &StoredSnapshot) -> Result<State, OpenError> {
     let database = &disk.storage.database;
-    let tree = Tree::snapshot(stored.generation);
+    let tree = SledTreeId::snapshot(stored.generation);
     let mut restorer = Restorer::new(disk.settings().limits.clone());
     let mut unread = Vec::new();
 
@@ -66,9 +66,9 @@ pub(super) fn write_chunks(
     database: &dyn Database,
     generation: u64,
     state: &State,
-    mut throttle: Throttle,
+    mut throttle: SnapshotWriteThrottle,
 ) -> Result<(u32, u64), Box<dyn Error>> {
-    let tree = Tree::snapshot(generation);
+    let tree = SledTreeId::snapshot(generation);
     let mut chunks = 0_u32;
     let mut written = 0_u64;
     let mut write = |bytes: &[u8]| -> Result<(), Box<dyn Error>> {
@@ -103,11 +103,11 @@ pub(super) fn write_chunks(
 
 /// Frees the space of both trees, once the active snapshot is a file.
 pub(super) fn remove_all_chunks(database: &dyn Database) -> sled::Result<()> {
-    remove_chunks(database, Tree::EvenSnapshot, 0)?;
-    remove_chunks(database, Tree::OddSnapshot, 0)
+    remove_chunks(database, SledTreeId::EvenSnapshot, 0)?;
+    remove_chunks(database, SledTreeId::OddSnapshot, 0)
 }
 
-fn remove_chunks(database: &dyn Database, tree: Tree, from: u32) -> sled::Result<()> {
+fn remove_chunks(database: &dyn Database, tree: SledTreeId, from: u32) -> sled::Result<()> {
     for item in database.records(tree, &from.to_be_bytes()) {
         let (key, _) = item?;
         database.remove(tree, &key)?;

@@ -9,7 +9,7 @@ use indexer_store::snapshot_file;
 use proto_model::Rules;
 use sled::IVec;
 
-use super::marker::{Marker, sync_directory};
+use super::marker::{MarkerFile, sync_directory};
 
 /// The folder of snapshot files. In the node's directory itself, they would make that directory look
 /// like a backup.
@@ -24,14 +24,14 @@ pub(super) fn snapshot_path(directory: &Path, generation: u64) -> PathBuf {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Tree {
+pub(crate) enum SledTreeId {
     Node,
     Log,
     EvenSnapshot,
     OddSnapshot,
 }
 
-impl Tree {
+impl SledTreeId {
     /// The trees' names in sled, in the order of the variants.
     pub(super) const NAMES: [&str; 4] = ["node", "log", "snapshot-0", "snapshot-1"];
 
@@ -54,14 +54,14 @@ pub(crate) type FileParts<'a> = &'a mut dyn Iterator<Item = io::Result<Vec<u8>>>
 /// Changes of trees are visible at once. A crash keeps all changes up to the last sync, and the later ones
 /// up to an unknown point, in the order in which they were made. All methods block.
 pub(crate) trait Database: Debug + Send + Sync {
-    fn get(&self, tree: Tree, key: &[u8]) -> sled::Result<Option<IVec>>;
+    fn get(&self, tree: SledTreeId, key: &[u8]) -> sled::Result<Option<IVec>>;
 
     /// The records from the key `from` on.
-    fn records(&self, tree: Tree, from: &[u8]) -> Records;
+    fn records(&self, tree: SledTreeId, from: &[u8]) -> Records;
 
-    fn insert(&self, tree: Tree, key: &[u8], value: Vec<u8>) -> sled::Result<()>;
+    fn insert(&self, tree: SledTreeId, key: &[u8], value: Vec<u8>) -> sled::Result<()>;
 
-    fn remove(&self, tree: Tree, key: &[u8]) -> sled::Result<()>;
+    fn remove(&self, tree: SledTreeId, key: &[u8]) -> sled::Result<()>;
 
     /// Makes all changes durable, and records `write` as the number of the last durable write.
     fn sync(&self, write: u64) -> Result<(), String>;
@@ -97,29 +97,29 @@ pub(super) struct SledDatabase {
     /// The node's directory.
     pub(super) directory: PathBuf,
     pub(super) db: sled::Db,
-    /// By [`Tree`].
+    /// By [`SledTreeId`].
     pub(super) trees: Vec<sled::Tree>,
     /// The database's file, for `fdatasync`. sled's flush syncs neither the device's cache nor the
     /// file's length.
     pub(super) file: File,
     /// The last field, so that the directory stays locked until the database is closed.
-    pub(super) marker: Marker,
+    pub(super) marker: MarkerFile,
 }
 
 impl Database for SledDatabase {
-    fn get(&self, tree: Tree, key: &[u8]) -> sled::Result<Option<IVec>> {
+    fn get(&self, tree: SledTreeId, key: &[u8]) -> sled::Result<Option<IVec>> {
         self.trees[tree as usize].get(key)
     }
 
-    fn records(&self, tree: Tree, from: &[u8]) -> Records {
+    fn records(&self, tree: SledTreeId, from: &[u8]) -> Records {
         Box::new(self.trees[tree as usize].range(from..))
     }
 
-    fn insert(&self, tree: Tree, key: &[u8], value: Vec<u8>) -> sled::Result<()> {
+    fn insert(&self, tree: SledTreeId, key: &[u8], value: Vec<u8>) -> sled::Result<()> {
         self.trees[tree as usize].insert(key, value).map(drop)
     }
 
-    fn remove(&self, tree: Tree, key: &[u8]) -> sled::Result<()> {
+    fn remove(&self, tree: SledTreeId, key: &[u8]) -> sled::Result<()> {
         self.trees[tree as usize].remove(key).map(drop)
     }
 

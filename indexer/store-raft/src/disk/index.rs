@@ -11,7 +11,7 @@ use crate::types::{ENTRY_OVERHEAD, TypeConfig, entry_weight};
 pub(super) type EntrySlots = SmallVec<[u32; 2]>;
 
 #[derive(Debug)]
-pub(super) struct Indexed {
+pub(super) struct EntryLocation {
     pub(super) slots: EntrySlots,
     /// Size as stored, with a fixed overhead.
     bytes: u32,
@@ -20,16 +20,16 @@ pub(super) struct Indexed {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Index {
+pub(super) struct LogEntryIndex {
     first: u64,
-    entries: VecDeque<Indexed>,
+    entries: VecDeque<EntryLocation>,
     bytes: u64,
     /// The number and the weight of the cached entries, which are the newest ones.
     in_memory: usize,
     weight_in_memory: usize,
 }
 
-impl Index {
+impl LogEntryIndex {
     pub(super) fn len(&self) -> u64 {
         self.entries.len() as u64
     }
@@ -39,7 +39,7 @@ impl Index {
         self.bytes
     }
 
-    pub(super) fn get(&self, index: u64) -> Option<&Indexed> {
+    pub(super) fn get(&self, index: u64) -> Option<&EntryLocation> {
         let offset = usize::try_from(index.checked_sub(self.first)?).ok()?;
         self.entries.get(offset)
     }
@@ -62,7 +62,7 @@ impl Index {
 
         let bytes = u32::try_from(length + ENTRY_OVERHEAD).unwrap_or(u32::MAX);
         self.bytes += u64::from(bytes);
-        self.entries.push_back(Indexed {
+        self.entries.push_back(EntryLocation {
             slots,
             bytes,
             entry: entry.map(Box::new),
@@ -88,7 +88,7 @@ impl Index {
     }
 
     /// Subtracts removed entries from the totals, and returns their slots.
-    fn release(&mut self, removed: VecDeque<Indexed>) -> Vec<u32> {
+    fn release(&mut self, removed: VecDeque<EntryLocation>) -> Vec<u32> {
         let mut slots = Vec::new();
         for indexed in removed {
             self.bytes -= u64::from(indexed.bytes);

@@ -1,4 +1,4 @@
-//! openraft's log storage traits, implemented for [`Disk`].
+//! openraft's log storage traits, implemented for [`NodeDisk`].
 //!
 //! Recent entries stay in memory; older ones are read from the disk.
 
@@ -10,12 +10,12 @@ use openraft::{
     AnyError, Entry, LogId, OptionalSend, RaftLogReader, StorageError, StorageIOError, Vote,
 };
 
-use super::Disk;
-use super::database::{Database, Tree};
+use super::NodeDisk;
+use super::database::{Database, SledTreeId};
 use super::error::DiskError;
-use super::head::Memory;
-use super::index::Indexed;
-use super::record::{Piece, decode};
+use super::head::DurableLogView;
+use super::index::EntryLocation;
+use super::record::{LogEntryPiece, decode};
 use super::writer::DiskWriter;
 use crate::runtime;
 use crate::types::{NodeId, TypeConfig, entry_weight, next_index};
@@ -26,7 +26,7 @@ const READ_BYTES: usize = 4 << 20;
 
 type StorageResult<T> = Result<T, StorageError<NodeId>>;
 
-impl RaftLogReader<TypeConfig> for Disk {
+impl RaftLogReader<TypeConfig> for NodeDisk {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -63,7 +63,7 @@ impl RaftLogReader<TypeConfig> for Disk {
     }
 }
 
-impl RaftLogStorage<TypeConfig> for Disk {
+impl RaftLogStorage<TypeConfig> for NodeDisk {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> StorageResult<LogState<TypeConfig>> {
@@ -140,7 +140,7 @@ fn writing(error: DiskError) -> StorageError<NodeId> {
     StorageIOError::write_logs(AnyError::new(&error)).into()
 }
 
-impl Disk {
+impl NodeDisk {
     /// The id of the entry before `index`.
     async fn id_before(&self, index: u64) -> Result<Option<LogId<NodeId>>, DiskError> {
         {
@@ -166,7 +166,7 @@ impl Disk {
         bytes: usize,
     ) -> Result<Vec<Entry<TypeConfig>>, DiskError> {
         let (range, in_memory) = {
-            let Memory { head, index, .. } = &*self.storage.memory.lock();
+            let DurableLogView { head, index, .. } = &*self.storage.memory.lock();
             let range = range.start.max(head.first)..range.end.min(next_index(head.last.as_ref()));
             let first = index.get(range.start);
             let in_memory = first.is_none_or(|first| first.entry.is_some());
@@ -216,7 +216,7 @@ impl Disk {
         };
         let slots = match self.storage.memory.lock().index.get(index) {
             None => return Ok(None),
-            Some(Indexed {
+            Some(EntryLocation {
                 entry: Some(entry), ..
             }) => return Ok(Some(Entry::clone(entry))),
             Some(found) => found.slots.clone(),
@@ -241,11 +241,11 @@ pub(super) fn read_slots(
 ) -> Result<Entry<TypeConfig>, String> {
     let mut bytes = Vec::new();
     for (slot, number) in slots.iter().zip(0..) {
-        let value = database.get(Tree::Log, &slot.to_be_bytes());
+        let value = database.get(SledTreeId::Log, &slot.to_be_bytes());
         let value = value.map_err(|error| error.to_string())?;
         let value = value.ok_or_else(|| format!("slot {slot} is empty"))?;
         let piece =
-            Piece::read(&value).ok_or_else(|| format!("the check of slot {slot} is wrong"))?;
+            LogEntryPiece::read(&value).ok_or_else(|| format!("the check of slot {slot} is wrong"))?;
         if (piece.index, piece.number) != (index, number) || piece.count as usize != slots.len() {
             return Err(format!(
                 "slot {slot} holds piece {} of entry {}",

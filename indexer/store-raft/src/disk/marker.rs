@@ -28,7 +28,7 @@ use crate::types::NodeId;
 pub const FORMAT: u32 = 7;
 const FORMAT_WITHOUT_SWEEPS: u32 = 6;
 /// The first format with its snapshot in a file.
-const FORMAT_WITHOUT_HEALING: u32 = 5;
+const FORMAT_WITHOUT_LEARNING: u32 = 5;
 const FORMAT_WITHOUT_DRAINS: u32 = 4;
 const FORMAT_WITHOUT_CONFIGURATION: u32 = 3;
 /// Raised on opening, because later writes may contain routes.
@@ -48,7 +48,7 @@ pub(super) const NAME: &str = "marker";
 
 /// The open marker; holds the directory's lock.
 #[derive(Debug)]
-pub(super) struct Marker {
+pub(super) struct MarkerFile {
     file: File,
     path: PathBuf,
     node: NodeId,
@@ -56,7 +56,7 @@ pub(super) struct Marker {
     raising: Mutex<()>,
 }
 
-impl Marker {
+impl MarkerFile {
     /// Creates the marker of a directory that has no database yet.
     pub(super) fn create(directory: &Path, node: NodeId) -> Result<Self, OpenError> {
         let path = directory.join(NAME);
@@ -247,7 +247,7 @@ fn format_of(rules: Rules) -> u32 {
     match rules {
         Rules::FIRST => FORMAT_WITHOUT_CONFIGURATION,
         Rules::SECOND => FORMAT_WITHOUT_DRAINS,
-        Rules::THIRD => FORMAT_WITHOUT_HEALING,
+        Rules::THIRD => FORMAT_WITHOUT_LEARNING,
         Rules::FOURTH => FORMAT_WITHOUT_SWEEPS,
         _ => FORMAT,
     }
@@ -274,9 +274,9 @@ pub(super) fn sync_directory(directory: &Path) -> Result<(), OpenError> {
 mod tests {
     use super::*;
 
-    fn with_format(format: u32) -> (tempfile::TempDir, Marker) {
+    fn with_format(format: u32) -> (tempfile::TempDir, MarkerFile) {
         let directory = tempfile::tempdir().expect("a directory");
-        let marker = Marker::create(directory.path(), 7).expect("made");
+        let marker = MarkerFile::create(directory.path(), 7).expect("made");
         marker.finish().expect("finished");
         marker.advance(5).expect("written");
         let header = header(format, 7);
@@ -288,7 +288,7 @@ mod tests {
     fn data_directory_format_without_routes_is_upgraded_on_read() {
         let (directory, mut marker) = with_format(FORMAT_WITHOUT_ROUTES);
         assert_eq!(marker.read().expect("read"), Some(5));
-        let mut again = Marker::open(directory.path(), 7).expect("opened");
+        let mut again = MarkerFile::open(directory.path(), 7).expect("opened");
         assert_eq!(again.read().expect("read"), Some(5));
         let bytes = std::fs::read(directory.path().join(NAME)).expect("read");
         assert_eq!(bytes[..HEADER], header(FORMAT_WITHOUT_CONFIGURATION, 7));
@@ -299,7 +299,7 @@ mod tests {
         let (directory, marker) = with_format(FORMAT_WITHOUT_CONFIGURATION);
         for (rules, format) in [(1, 3), (2, 4), (3, 5), (2, 5), (4, 6), (3, 6)] {
             marker.raise_format(Rules(rules)).expect("written");
-            let mut again = Marker::open(directory.path(), 7).expect("opened");
+            let mut again = MarkerFile::open(directory.path(), 7).expect("opened");
             assert_eq!(again.read().expect("read"), Some(5));
             let bytes = std::fs::read(directory.path().join(NAME)).expect("read");
             assert_eq!(bytes[..HEADER], header(format, 7));

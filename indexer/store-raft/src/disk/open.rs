@@ -17,15 +17,15 @@ use indexer_store::fsync::FsyncTimes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::database::{Database, SNAPSHOTS, SledDatabase, Tree};
+use super::database::{Database, SNAPSHOTS, SledDatabase, SledTreeId};
 use super::error::{OpenError, io_error};
-use super::head::{self, Head, Memory, StoredSnapshot};
-use super::index::Index;
-use super::marker::{self, Marker, sync_directory};
+use super::head::{self, RootRecord, DurableLogView, StoredSnapshot};
+use super::index::LogEntryIndex;
+use super::marker::{self, MarkerFile, sync_directory};
 use super::scan::LogScan;
-use super::slots::Slots;
+use super::slots::LogSlotAllocator;
 use super::writer::DiskWriter;
-use super::{DiskSettings, Storage};
+use super::{DiskSettings, SharedStorage};
 use crate::types::NodeId;
 
 /// Size of sled's segments: four times the largest page, so that no page is moved
@@ -38,8 +38,8 @@ pub(super) fn open(
     directory: &Path,
     settings: &DiskSettings,
     node: NodeId,
-) -> Result<Storage, OpenError> {
-    let opening = Opening {
+) -> Result<SharedStorage, OpenError> {
+    let opening = DirectoryOpener {
         directory,
         database: directory.join(DATABASE),
         settings,
@@ -58,30 +58,30 @@ pub(super) fn on(
     database: Arc<dyn Database>,
     settings: &DiskSettings,
     node: NodeId,
-) -> Result<Storage, OpenError> {
-    let opening = Opening {
+) -> Result<SharedStorage, OpenError> {
+    let opening = DirectoryOpener {
         directory: Path::new(""),
         database: DATABASE.into(),
         settings,
         node,
     };
-    if matches!(database.get(Tree::Node, head::KEY), Ok(None)) {
+    if matches!(database.get(SledTreeId::Node, head::KEY), Ok(None)) {
         opening.first_head(&*database)?;
         database.sync(0).map_err(|error| opening.damaged(error))?;
     }
     opening.load(database, 0)
 }
 
-struct Opening<'a> {
+struct DirectoryOpener<'a> {
     directory: &'a Path,
     database: PathBuf,
     settings: &'a DiskSettings,
     node: NodeId,
 }
 
-impl Opening<'_> {
+impl DirectoryOpener<'_> {
     /// Opens or creates the marker, and locks the directory.
-    fn marker(&self) -> Result<(Marker, Option<u64>), OpenError> {
+    fn marker(&self) -> Result<(MarkerFile, Option<u64>), OpenError> {
         let directory = self.directory;
         fs::create_dir_all(directory).map_err(io_error("create", directory))?;
 
@@ -99,17 +99,17 @@ impl Opening<'_> {
                     found: format!("it has {name} and no {}", marker::NAME),
                 });
             }
-            drop(Marker::create(directory, self.node)?);
+            drop(MarkerFile::create(directory, self.node)?);
         }
 
-        let mut marker = Marker::open(directory, self.node)?;
+        let mut marker = MarkerFile::open(directory, self.node)?;
         marker.lock(directory, self.settings.lock_wait)?;
         let acknowledged = marker.read()?;
         Ok((marker, acknowledged))
     }
 
     /// Creates the database. Remains of an earlier attempt were never used and are removed.
-    fn fresh(&self, marker: Marker) -> Result<SledDatabase, OpenError> {
+    fn fresh(&self, marker: MarkerFile) -> Result<SledDatabase, OpenError> {
         if self.database.exists() {
             fs::remove_dir_all(&self.database).map_err(io_error("remove", &self.database))?;
         }
@@ -132,13 +132,13 @@ impl Opening<'_> {
     }
 
     fn first_head(&self, database: &dyn Database) -> Result<(), OpenError> {
-        let head = Head::of(self.node).encode();
+        let head = RootRecord::of(self.node).encode();
         let head = head.map_err(|error| self.damaged(error))?;
-        let written = database.insert(Tree::Node, head::KEY, head);
+        let written = database.insert(SledTreeId::Node, head::KEY, head);
         written.map_err(|error| self.sled_error(&error))
     }
 
-    fn existing(&self, marker: Marker) -> Result<SledDatabase, OpenError> {
+    fn existing(&self, marker: MarkerFile) -> Result<SledDatabase, OpenError> {
         for name in ["conf", "db"] {
             // sled would silently recreate a missing file.
             let length = fs::metadata(self.database.join(name)).map(|found| found.len());
@@ -149,7 +149,7 @@ impl Opening<'_> {
         self.sled(marker)
     }
 
-    fn sled(&self, marker: Marker) -> Result<SledDatabase, OpenError> {
+    fn sled(&self, marker: MarkerFile) -> Result<SledDatabase, OpenError> {
         let begin = Instant::now();
         let config = sled::Config::new()
             .path(&self.database)
@@ -158,7 +158,7 @@ impl Opening<'_> {
             .flush_every_ms(None);
         let open = || -> sled::Result<(sled::Db, Vec<sled::Tree>)> {
             let db = config.open()?;
-            let trees = Tree::NAMES.iter().map(|name| db.open_tree(name));
+            let trees = SledTreeId::NAMES.iter().map(|name| db.open_tree(name));
             let trees = trees.collect::<Result<_, _>>()?;
             Ok((db, trees))
         };
@@ -197,12 +197,12 @@ impl Opening<'_> {
             .map_err(|_| self.damaged("the database cannot be read"))
     }
 
-    fn head(&self, database: &dyn Database, acknowledged: u64) -> Result<Head, OpenError> {
-        let read = self.catching_panics(|| database.get(Tree::Node, head::KEY))?;
+    fn head(&self, database: &dyn Database, acknowledged: u64) -> Result<RootRecord, OpenError> {
+        let read = self.catching_panics(|| database.get(SledTreeId::Node, head::KEY))?;
         let bytes = read.map_err(|error| self.sled_error(&error))?;
         let bytes = bytes.ok_or_else(|| self.damaged("the head is missing"))?;
         let head =
-            Head::decode(&bytes).ok_or_else(|| self.damaged("the check of the head is wrong"))?;
+            RootRecord::decode(&bytes).ok_or_else(|| self.damaged("the check of the head is wrong"))?;
 
         if head.node != self.node {
             return Err(OpenError::Node {
@@ -234,12 +234,12 @@ impl Opening<'_> {
         Ok(head)
     }
 
-    fn log(&self, database: &dyn Database, head: &Head) -> Result<(Index, Slots), OpenError> {
+    fn log(&self, database: &dyn Database, head: &RootRecord) -> Result<(LogEntryIndex, LogSlotAllocator), OpenError> {
         let scan = self.catching_panics(|| LogScan::read(database, head))?;
         let scan = scan.map_err(|what| self.damaged(what))?;
 
         for slot in &scan.unacknowledged {
-            let removed = database.remove(Tree::Log, &slot.to_be_bytes());
+            let removed = database.remove(SledTreeId::Log, &slot.to_be_bytes());
             removed.map_err(|error| self.sled_error(&error))?;
         }
         if !scan.unacknowledged.is_empty() {
@@ -249,7 +249,7 @@ impl Opening<'_> {
             );
         }
 
-        Ok((scan.index, Slots::new(&scan.present)))
+        Ok((scan.index, LogSlotAllocator::new(&scan.present)))
     }
 
     /// Removes the files that a crash has left beside the active snapshot. If the active file is
@@ -257,7 +257,7 @@ impl Opening<'_> {
     fn remove_other_snapshots(
         &self,
         database: &dyn Database,
-        head: &Head,
+        head: &RootRecord,
     ) -> Result<(), OpenError> {
         let active_file = head.snapshot.as_ref().and_then(StoredSnapshot::file);
         if active_file.is_some_and(|generation| database.open_file(generation).is_err()) {
@@ -273,13 +273,13 @@ impl Opening<'_> {
             .map_err(io_error("clean up", &folder))
     }
 
-    fn load(self, database: Arc<dyn Database>, acknowledged: u64) -> Result<Storage, OpenError> {
+    fn load(self, database: Arc<dyn Database>, acknowledged: u64) -> Result<SharedStorage, OpenError> {
         let head = self.head(&*database, acknowledged)?;
         let (index, slots) = self.log(&*database, &head)?;
 
         self.remove_other_snapshots(&*database, &head)?;
 
-        let memory = Arc::new(Mutex::new(Memory {
+        let memory = Arc::new(Mutex::new(DurableLogView {
             head: head.clone(),
             committed: head.committed,
             index,
@@ -292,7 +292,7 @@ impl Opening<'_> {
             tail_bytes: self.settings.tail_bytes,
         };
 
-        Ok(Storage {
+        Ok(SharedStorage {
             directory: self.directory.to_owned(),
             settings: self.settings.clone(),
             database,
@@ -344,7 +344,7 @@ pub(crate) fn is_node(directory: &Path) -> bool {
 
 /// Copies a stopped node's directory, which is only read. Opening it would write to it. Blocks.
 pub(crate) fn copy(from: &Path, to: &Path, node: NodeId, wait: Duration) -> Result<(), OpenError> {
-    let mut marker = Marker::open_read_only(from, node)?;
+    let mut marker = MarkerFile::open_read_only(from, node)?;
     marker.lock(from, wait)?;
     marker.check()?;
 

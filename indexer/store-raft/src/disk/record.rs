@@ -52,7 +52,7 @@ const PIECE_HEADER: usize = 32;
 const ENTRY_MAX: usize = 1 << 30;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Piece<'a> {
+pub(super) struct LogEntryPiece<'a> {
     pub(super) write: u64,
     pub(super) index: u64,
     /// The piece's position in its entry, from 0.
@@ -61,7 +61,7 @@ pub(super) struct Piece<'a> {
     pub(super) bytes: &'a [u8],
 }
 
-impl<'a> Piece<'a> {
+impl<'a> LogEntryPiece<'a> {
     /// `None` if the bytes are damaged.
     pub(super) fn read(bytes: &'a [u8]) -> Option<Self> {
         let rest = checked(PIECE_SEED, bytes)?;
@@ -148,18 +148,18 @@ mod tests {
         let entry: Vec<u8> = (0..=255).collect();
         let piece = pieces(7, 9, &entry).next().expect("one piece");
 
-        let read = Piece::read(&piece).expect("it is whole");
+        let read = LogEntryPiece::read(&piece).expect("it is whole");
         let seen = (read.write, read.index, read.number, read.count, read.bytes);
         assert_eq!(seen, (7, 9, 0, 1, entry.as_slice()));
 
         for bit in 0..piece.len() * 8 {
             let mut damaged = piece.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Piece::read(&damaged), None, "bit {bit}");
+            assert_eq!(LogEntryPiece::read(&damaged), None, "bit {bit}");
         }
 
         for length in 0..piece.len() {
-            assert_eq!(Piece::read(&piece[..length]), None, "cut at {length}");
+            assert_eq!(LogEntryPiece::read(&piece[..length]), None, "cut at {length}");
         }
     }
 
@@ -177,7 +177,7 @@ mod tests {
             assert!(pieces.iter().all(|piece| piece.len() <= RECORD));
             let joined: Vec<u8> = pieces
                 .iter()
-                .flat_map(|piece| Piece::read(piece).expect("whole").bytes.to_vec())
+                .flat_map(|piece| LogEntryPiece::read(piece).expect("whole").bytes.to_vec())
                 .collect();
             assert_eq!(joined, entry);
         }

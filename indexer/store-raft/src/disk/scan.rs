@@ -2,27 +2,27 @@
 
 use std::collections::BTreeMap;
 
-use super::database::{Database, Tree};
-use super::head::Head;
-use super::index::{EntrySlots, Index};
+use super::database::{Database, SledTreeId};
+use super::head::RootRecord;
+use super::index::{EntrySlots, LogEntryIndex};
 use super::log::read_slots;
-use super::record::Piece;
-use super::slots::FoundSlot;
+use super::record::LogEntryPiece;
+use super::slots::OccupiedLogSlot;
 use crate::types::next_index;
 
 /// What the slots hold.
 #[derive(Debug, Default)]
 pub(super) struct LogScan {
-    pub(super) index: Index,
+    pub(super) index: LogEntryIndex,
     /// Occupied slots, except the unacknowledged ones.
-    pub(super) present: Vec<FoundSlot>,
+    pub(super) present: Vec<OccupiedLogSlot>,
     /// Slots of entries after the head's last entry.
     pub(super) unacknowledged: Vec<u32>,
 }
 
 /// The pieces of one entry, as found.
 #[derive(Default)]
-struct FoundEntry {
+struct ScannedLogEntry {
     slots: BTreeMap<u32, u32>,
     count: u32,
     write: u64,
@@ -31,16 +31,16 @@ struct FoundEntry {
 
 impl LogScan {
     /// Reads every slot, and checks that every entry from the head's first to its last is complete.
-    pub(super) fn read(database: &dyn Database, head: &Head) -> Result<Self, String> {
+    pub(super) fn read(database: &dyn Database, head: &RootRecord) -> Result<Self, String> {
         let mut scan = Self::default();
         let mut entries = BTreeMap::new();
         let end = next_index(head.last.as_ref());
 
-        for item in database.records(Tree::Log, &[]) {
+        for item in database.records(SledTreeId::Log, &[]) {
             let (key, value) = item.map_err(|error| error.to_string())?;
             let slot = key.as_ref().try_into().map(u32::from_be_bytes);
             let slot = slot.map_err(|_| format!("a slot has the key {key:?}"))?;
-            let piece = Piece::read(&value)
+            let piece = LogEntryPiece::read(&value)
                 .ok_or_else(|| format!("the check of the log's slot {slot} is wrong"))?;
 
             if piece.index >= end && !piece.is_placeholder() {
@@ -49,7 +49,7 @@ impl LogScan {
             }
 
             let is_used = (head.first..end).contains(&piece.index);
-            scan.present.push(FoundSlot {
+            scan.present.push(OccupiedLogSlot {
                 slot,
                 bytes: value.len(),
                 is_used,
@@ -57,7 +57,7 @@ impl LogScan {
             if is_used {
                 entries
                     .entry(piece.index)
-                    .or_insert_with(FoundEntry::default)
+                    .or_insert_with(ScannedLogEntry::default)
                     .add(slot, &piece)?;
             }
         }
@@ -68,8 +68,8 @@ impl LogScan {
     }
 }
 
-impl FoundEntry {
-    fn add(&mut self, slot: u32, piece: &Piece<'_>) -> Result<(), String> {
+impl ScannedLogEntry {
+    fn add(&mut self, slot: u32, piece: &LogEntryPiece<'_>) -> Result<(), String> {
         let first = self.slots.is_empty();
         let agrees = (self.count, self.write) == (piece.count, piece.write);
         let twice = self.slots.insert(piece.number, slot).is_some();
@@ -84,8 +84,8 @@ impl FoundEntry {
     }
 }
 
-fn index_of(entries: BTreeMap<u64, FoundEntry>, head: &Head) -> Result<Index, String> {
-    let mut index = Index::default();
+fn index_of(entries: BTreeMap<u64, ScannedLogEntry>, head: &RootRecord) -> Result<LogEntryIndex, String> {
+    let mut index = LogEntryIndex::default();
     let mut next = head.first;
     for (log_index, found) in entries {
         if log_index != next {
@@ -106,7 +106,7 @@ fn index_of(entries: BTreeMap<u64, FoundEntry>, head: &Head) -> Result<Index, St
 }
 
 /// Checks that the last entry has the log id that the head names.
-fn check_last(database: &dyn Database, index: &Index, head: &Head) -> Result<(), String> {
+fn check_last(database: &dyn Database, index: &LogEntryIndex, head: &RootRecord) -> Result<(), String> {
     let Some(last) = head.last else {
         return Ok(());
     };

@@ -1,4 +1,5 @@
-//! The keys of the log's pieces in the database, chosen so that sled writes each piece once.
+//! Allocates slots, the sled keys under which the pieces of Raft log entries are stored. Their order
+//! keeps write amplification low, because sled then writes each piece only once.
 //!
 //! sled appends a change of a page to its file. It writes the whole page again when the page splits,
 //! at the page's tenth change, and when half of the data around the page has died. Ascending keys
@@ -21,7 +22,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use super::database::{Database, Tree};
+use super::database::{Database, SledTreeId};
 use super::record::placeholder;
 
 const GROUP_SLOTS: u32 = 9;
@@ -51,7 +52,7 @@ type GroupNumber = u32;
 
 /// An occupied slot, as the start finds it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct FoundSlot {
+pub(super) struct OccupiedLogSlot {
     pub(super) slot: u32,
     pub(super) bytes: usize,
     /// Whether its entry is in the log.
@@ -59,16 +60,16 @@ pub(super) struct FoundSlot {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Group {
+struct SlotGroup {
     /// Slots that are used, or will be.
     needed: u32,
     bytes: usize,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Slots {
+pub(super) struct LogSlotAllocator {
     /// All groups that have keys in the database.
-    groups: BTreeMap<GroupNumber, Group>,
+    groups: BTreeMap<GroupNumber, SlotGroup>,
     last_prepared: GroupNumber,
     prepared: VecDeque<GroupNumber>,
     /// The slots that the current group has left.
@@ -84,8 +85,8 @@ pub(super) struct Slots {
     most_groups: usize,
 }
 
-impl Slots {
-    pub(super) fn new(found: &[FoundSlot]) -> Self {
+impl LogSlotAllocator {
+    pub(super) fn new(found: &[OccupiedLogSlot]) -> Self {
         let mut slots = Self::default();
         for found in found {
             let group = slots.groups.entry(found.slot / GROUP_SLOTS).or_default();
@@ -109,7 +110,7 @@ impl Slots {
         self.open.start += 1;
 
         self.group(slot / GROUP_SLOTS).bytes += piece.len();
-        database.insert(Tree::Log, &slot.to_be_bytes(), piece)?;
+        database.insert(SledTreeId::Log, &slot.to_be_bytes(), piece)?;
         Ok(slot)
     }
 
@@ -146,7 +147,7 @@ impl Slots {
         self.groups.len() - self.emptied.len()
     }
 
-    fn group(&mut self, number: GroupNumber) -> &mut Group {
+    fn group(&mut self, number: GroupNumber) -> &mut SlotGroup {
         self.groups.entry(number).or_default()
     }
 
@@ -171,7 +172,7 @@ impl Slots {
         }
 
         for slot in slots_of(number, 0..GROUP_SLOTS) {
-            database.insert(Tree::Log, &slot.to_be_bytes(), placeholder())?;
+            database.insert(SledTreeId::Log, &slot.to_be_bytes(), placeholder())?;
         }
 
         self.group(number).needed = GROUP_PIECES;
@@ -220,7 +221,7 @@ fn slots_of(group: GroupNumber, positions: Range<u32>) -> Range<u32> {
 
 fn remove(database: &dyn Database, slots: Range<u32>) -> sled::Result<()> {
     for slot in slots {
-        database.remove(Tree::Log, &slot.to_be_bytes())?;
+        database.remove(SledTreeId::Log, &slot.to_be_bytes())?;
     }
     Ok(())
 }

@@ -19,12 +19,12 @@ use proto_model::Rules;
 use super::database::snapshot_path;
 use super::error::{DiskError, OpenError, io_error};
 use super::head::StoredSnapshot;
-use super::throttle::Throttle;
-use super::{Disk, DiskSettings, compat};
+use super::throttle::SnapshotWriteThrottle;
+use super::{NodeDisk, DiskSettings, compat};
 use crate::runtime;
 use crate::types::{NodeId, SnapshotImage, TypeConfig};
 
-impl Disk {
+impl NodeDisk {
     /// The active snapshot's metadata.
     #[must_use]
     pub fn snapshot(&self) -> Option<StoredSnapshot> {
@@ -116,7 +116,7 @@ impl Disk {
     /// activates it. A snapshot older than the active one is skipped.
     ///
     /// # Errors
-    /// If the disk has failed, or the image is of another cluster.
+    /// If the disk has failed, or the image is of another Raft cluster.
     pub async fn save_snapshot(&self, snapshot: Snapshot<TypeConfig>) -> Result<(), DiskError> {
         let disk = self.clone();
         let saved = runtime::spawn_blocking(async move { disk.write_snapshot(snapshot) }).await;
@@ -178,7 +178,7 @@ impl Disk {
     /// Returns the number of chunks, which is 0 for a file, and the size in bytes.
     fn write_image(&self, generation: u64, image: &SnapshotImage) -> Result<(u32, u64), DiskError> {
         let database = &*self.storage.database;
-        let mut throttle = Throttle::new(self.settings().snapshot_bytes_per_second);
+        let mut throttle = SnapshotWriteThrottle::new(self.settings().snapshot_bytes_per_second);
 
         if Rules::of(image.state.configuration()) < Rules::THIRD {
             let written = compat::write_chunks(database, generation, &image.state, throttle);

@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 /// Limits the rate at which a snapshot is written, because appends share the disk with it.
-pub(super) struct Throttle {
+pub(super) struct SnapshotWriteThrottle {
     began: Instant,
     bytes_per_second: u64,
     written: u64,
 }
 
-impl Throttle {
+impl SnapshotWriteThrottle {
     pub(super) fn new(bytes_per_second: u64) -> Self {
         Self {
             began: Instant::now(),

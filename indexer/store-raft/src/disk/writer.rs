@@ -28,26 +28,26 @@ use std::sync::Arc;
 use openraft::{Entry, LogId};
 use parking_lot::Mutex;
 
-use super::Disk;
-use super::database::{Database, Tree};
+use super::NodeDisk;
+use super::database::{Database, SledTreeId};
 use super::error::DiskError;
-use super::head::{self, Head, Memory};
+use super::head::{self, RootRecord, DurableLogView};
 use super::index::EntrySlots;
 use super::record::{encode, pieces};
-use super::slots::Slots;
+use super::slots::LogSlotAllocator;
 use crate::runtime;
 use crate::types::{NodeId, TypeConfig, next_index};
 
 #[derive(Debug)]
 pub(super) struct DiskWriter {
     pub(super) database: Arc<dyn Database>,
-    pub(super) head: Head,
-    pub(super) slots: Slots,
-    pub(super) memory: Arc<Mutex<Memory>>,
+    pub(super) head: RootRecord,
+    pub(super) slots: LogSlotAllocator,
+    pub(super) memory: Arc<Mutex<DurableLogView>>,
     pub(super) tail_bytes: usize,
 }
 
-impl Disk {
+impl NodeDisk {
     /// As [`write_now`](Self::write_now), on a blocking thread. These are openraft's writes, which
     /// come one at a time.
     pub(super) async fn write(
@@ -182,7 +182,7 @@ impl DiskWriter {
 
     fn remove(&self, slots: &[u32]) -> Result<(), String> {
         for slot in slots {
-            let removed = self.database.remove(Tree::Log, &slot.to_be_bytes());
+            let removed = self.database.remove(SledTreeId::Log, &slot.to_be_bytes());
             removed.map_err(|error| error.to_string())?;
         }
         Ok(())
@@ -190,7 +190,7 @@ impl DiskWriter {
 
     fn write_head(&self) -> Result<(), String> {
         let bytes = self.head.encode().map_err(|error| error.to_string())?;
-        let written = self.database.insert(Tree::Node, head::KEY, bytes);
+        let written = self.database.insert(SledTreeId::Node, head::KEY, bytes);
         written.map_err(|error| error.to_string())
     }
 }

@@ -27,14 +27,14 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::keep_alive::{leader_alive_at, waited_for_disk_at};
-use crate::cluster::Cluster;
+use crate::cluster::RaftGroupView;
 use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
 use crate::types::{NodeId, jitter};
 
 /// The answer to a pre-vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum PreVote {
+pub(crate) enum PreVoteAnswer {
     Granted,
     LeaderHeard,
     /// The candidate's log is shorter than the voter's, or the voter waits for its disk, and so may
@@ -46,7 +46,7 @@ pub(crate) enum PreVote {
 }
 
 /// Campaigns whenever no leader is heard, until the node stops.
-pub(crate) async fn campaign(cluster: Cluster) {
+pub(crate) async fn campaign(cluster: RaftGroupView) {
     let settings = &cluster.settings.tuning;
     let spread = settings.election_timeout_max - settings.election_timeout_min;
     // The start counts as a leader's message, so that a restart triggers no election.
@@ -85,14 +85,14 @@ pub(crate) async fn campaign(cluster: Cluster) {
 }
 
 /// The latest of a leader's last message, this node's last long write, and the timer's start.
-fn silent_since(cluster: &Cluster, timer_started_at: Instant) -> Instant {
+fn silent_since(cluster: &RaftGroupView, timer_started_at: Instant) -> Instant {
     match leader_alive_at(cluster).max(waited_for_disk_at(cluster)) {
         Some(heard_at) => heard_at.max(timer_started_at),
         None => timer_started_at,
     }
 }
 
-fn can_campaign(cluster: &Cluster) -> bool {
+fn can_campaign(cluster: &RaftGroupView) -> bool {
     !cluster.leads()
         && !cluster.health.appends_paused()
         && !cluster.health.removed()
@@ -103,23 +103,23 @@ fn can_campaign(cluster: &Cluster) -> bool {
 
 /// The answer to a candidate whose log ends at `last`. The membership plays no part, as in
 /// openraft's votes: this node may have missed the change that made the candidate a voter.
-pub(crate) fn reply_to_pre_vote(cluster: &Cluster, last: Option<LogId<NodeId>>) -> PreVote {
+pub(crate) fn reply_to_pre_vote(cluster: &RaftGroupView, last: Option<LogId<NodeId>>) -> PreVoteAnswer {
     let lease = cluster.settings.tuning.election_timeout_min;
     let is_recent = |time: Instant| time.elapsed() < lease;
     let waits_for_disk =
         waited_for_disk_at(cluster).is_some_and(is_recent) || cluster.fsyncs().hung_for().is_some();
 
     if leader_alive_at(cluster).is_some_and(is_recent) {
-        PreVote::LeaderHeard
+        PreVoteAnswer::LeaderHeard
     } else if waits_for_disk || last < cluster.last_log() {
-        PreVote::LogBehind
+        PreVoteAnswer::LogBehind
     } else {
-        PreVote::Granted
+        PreVoteAnswer::Granted
     }
 }
 
 /// Whether a majority would vote for this node.
-async fn pre_vote(cluster: &Cluster) -> bool {
+async fn pre_vote(cluster: &RaftGroupView) -> bool {
     let last = cluster.last_log();
     let limit = cluster.settings.tuning.election_timeout_min / 2;
 
@@ -135,17 +135,17 @@ async fn pre_vote(cluster: &Cluster) -> bool {
         }
 
         match asked.next().await {
-            Some((id, Ok(PreVote::Granted))) => {
+            Some((id, Ok(PreVoteAnswer::Granted))) => {
                 granted.insert(id);
             }
-            Some((_, Ok(PreVote::LeaderHeard))) | None => return false,
-            Some((_, Ok(PreVote::LogBehind | PreVote::NoVoter) | Err(_))) => {}
+            Some((_, Ok(PreVoteAnswer::LeaderHeard))) | None => return false,
+            Some((_, Ok(PreVoteAnswer::LogBehind | PreVoteAnswer::NoVoter) | Err(_))) => {}
         }
     }
 }
 
 /// The members that answer, this node included.
-pub(crate) async fn answering(cluster: &Cluster) -> BTreeSet<NodeId> {
+pub(crate) async fn answering(cluster: &RaftGroupView) -> BTreeSet<NodeId> {
     let limit = cluster.settings.tuning.election_timeout_max * 2;
     let asked = cluster
         .others()
@@ -158,17 +158,17 @@ pub(crate) async fn answering(cluster: &Cluster) -> BTreeSet<NodeId> {
 
 /// Whether the member answers from the directory that it was added with. A pre-vote for an empty log
 /// checks that, changes nothing, and is known to every release.
-pub(super) async fn answers(cluster: &Cluster, member: &Member, limit: Duration) -> bool {
+pub(super) async fn answers(cluster: &RaftGroupView, member: &Member, limit: Duration) -> bool {
     ask(cluster, member, None, limit).await.is_ok()
 }
 
 /// Sends one pre-vote request. `Canvass` is the released name of that call.
 async fn ask(
-    cluster: &Cluster,
+    cluster: &RaftGroupView,
     voter: &Member,
     last: Option<LogId<NodeId>>,
     limit: Duration,
-) -> Result<PreVote, Status> {
+) -> Result<PreVoteAnswer, Status> {
     let (mut stub, call) = cluster.client.call(voter, wire::encode(&last))?;
     let reply = within(limit, stub.canvass(call)).await;
     let reply = reply.inspect_err(|status| cluster.client.end_if_replaced(status))?;
@@ -178,7 +178,7 @@ async fn ask(
 /// The receiving side of a leadership transfer: campaigns as soon as this node's log is as long as
 /// the leader's.
 pub(crate) async fn take_over(
-    cluster: &Cluster,
+    cluster: &RaftGroupView,
     from: NodeId,
     last: Option<LogId<NodeId>>,
 ) -> Result<(), Status> {

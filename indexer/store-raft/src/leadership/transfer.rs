@@ -15,8 +15,8 @@ use std::time::Duration;
 use openraft::ServerState;
 use tonic::Status;
 
-use crate::cluster::Cluster;
-use crate::proposals::Proposals;
+use crate::cluster::RaftGroupView;
+use crate::proposals::ProposalQueue;
 use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
 use crate::types::NodeId;
@@ -25,8 +25,8 @@ use crate::types::NodeId;
 const ELECTION_WRITES: u32 = 6;
 
 pub(crate) struct LeadershipTransfer {
-    pub(crate) cluster: Cluster,
-    pub(crate) proposals: Arc<Proposals>,
+    pub(crate) cluster: RaftGroupView,
+    pub(crate) proposals: Arc<ProposalQueue>,
 }
 
 impl LeadershipTransfer {
@@ -127,7 +127,7 @@ impl LeadershipTransfer {
 }
 
 /// Pauses appends during a transfer. Dropping it resumes appends and heartbeats.
-struct TransferGuard<'a>(&'a Cluster);
+struct TransferGuard<'a>(&'a RaftGroupView);
 
 impl<'a> TransferGuard<'a> {
     fn begin(transfer: &'a LeadershipTransfer) -> Self {

@@ -9,7 +9,7 @@ use proto_api::v1::{StoreRefusal, StoreRefusalReason};
 use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 
-use super::{Changed, MembershipChanges, refusal, refuse};
+use super::{Changed, MembershipManager, refusal, refuse};
 use crate::leadership::elections::answering;
 use crate::rpc::client::Member;
 use crate::types::{DirectoryId, NodeId, RaftNode};
@@ -21,13 +21,13 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A change under way.
-pub(crate) struct Change<'a> {
+pub(crate) struct MembershipChangeGuard<'a> {
     _permit: SemaphorePermit<'a>,
     /// The members that answered when the change began.
     pub(super) answering: BTreeSet<NodeId>,
 }
 
-impl Change<'_> {
+impl MembershipChangeGuard<'_> {
     pub(super) fn require_majority(&self, voters: &BTreeSet<NodeId>, when: &str) -> Changed {
         let silent = voters - &self.answering;
         if silent.len() * 2 < voters.len() {
@@ -43,10 +43,10 @@ impl Change<'_> {
     }
 }
 
-impl MembershipChanges {
+impl MembershipManager {
     /// Waits for earlier changes, checks that a majority answers, and completes a joint
     /// configuration. Afterwards the membership is committed and has one set of voters.
-    pub(crate) async fn begin(&self) -> Result<Change<'_>, StoreRefusal> {
+    pub(crate) async fn begin(&self) -> Result<MembershipChangeGuard<'_>, StoreRefusal> {
         let in_progress = || {
             let message = "another change of the members is under way; try again";
             refusal(StoreRefusalReason::InProgress, message)
@@ -54,7 +54,7 @@ impl MembershipChanges {
 
         self.must_lead()?;
         let permit = timeout(WAIT_TIMEOUT, self.permit.acquire()).await;
-        let change = Change {
+        let change = MembershipChangeGuard {
             _permit: permit.ok().and_then(Result::ok).ok_or_else(in_progress)?,
             answering: answering(&self.cluster).await,
         };

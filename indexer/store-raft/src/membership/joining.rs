@@ -1,4 +1,4 @@
-//! The first members of a cluster, and nodes that join it or replace a member.
+//! The first members of a Raft cluster, and nodes that join it or replace a member.
 //!
 //! A replacement takes three changes, because openraft keeps a member's progress until its id
 //! leaves the membership. If the leader is lost between two, the next join goes on from there.
@@ -14,7 +14,7 @@ use openraft::error::{InitializeError, RaftError};
 use proto_api::v1::{StoreMember, StoreRefusal, StoreRefusalReason};
 use tokio::time::{sleep, timeout};
 
-use super::{Changed, MembershipChanges, REMOVAL_CHECK_INTERVAL, check_member, refusal, refuse};
+use super::{Changed, MembershipManager, REMOVAL_CHECK_INTERVAL, check_member, refusal, refuse};
 use crate::rpc::client::Member;
 use crate::types::{ClusterId, DirectoryId, NODES_MAX, NodeId, RaftNode};
 
@@ -23,13 +23,13 @@ const NOTICE_TIMEOUT: Duration = REMOVAL_CHECK_INTERVAL.saturating_mul(3);
 
 /// Who asks for a join.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Requester {
+pub(crate) enum JoinRequester {
     Operator,
     Node,
 }
 
-impl MembershipChanges {
-    /// Creates a cluster of this node and `members`, none of which may have been in a cluster.
+impl MembershipManager {
+    /// Creates a Raft cluster of this node and `members`, none of which may have been in a cluster.
     pub(crate) async fn initialise(&self, members: Vec<StoreMember>) -> Changed {
         const IN_A_CLUSTER: &str = "this node is in a cluster already; add others with join";
         use StoreRefusalReason::{AlreadyInitialised, Invalid};
@@ -111,13 +111,13 @@ impl MembershipChanges {
     }
 
     /// Adds a node as a learner, in the place of a member with its id that does not answer.
-    pub(crate) async fn join(&self, member: StoreMember, requester: Requester) -> Changed {
+    pub(crate) async fn join(&self, member: StoreMember, requester: JoinRequester) -> Changed {
         use StoreRefusalReason::{Invalid, Taken};
         check_member(&member)?;
 
         // An unwanted node asks every second, and must not delay other changes. The check is
         // repeated, because the node may be removed while `begin` waits.
-        let asks_itself = requester == Requester::Node;
+        let asks_itself = requester == JoinRequester::Node;
         self.must_lead()?;
         if asks_itself {
             self.must_be_wanted(&member).await?;
@@ -197,7 +197,7 @@ impl MembershipChanges {
     }
 
     /// Checks that a node may become a member, and returns its directory id. `advice` completes the
-    /// error for a node of another cluster.
+    /// error for a node of another Raft cluster.
     async fn check_new_member(
         &self,
         id: NodeId,

@@ -1,5 +1,5 @@
-//! Which nodes the leader admits when they ask by themselves. An admitted node gets a vote, so the
-//! word of the node is never enough. An operator's `join` skips these checks.
+//! Decides whether the leader admits a node that asks to join without an operator. An admitted node
+//! gets a vote, so its request alone is never enough. An operator's `join` skips these checks.
 //!
 //! | the node's id is | it is admitted if |
 //! |---|---|
@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use proto_api::v1::{StoreMember, StoreRefusalReason};
 
-use super::{Changed, MembershipChanges, refuse};
+use super::{Changed, MembershipManager, refuse};
 use crate::rpc::client::Member;
 use crate::types::{DirectoryId, NodeId};
 
 /// A member that has been silent for less may only be restarting.
 const RESTART_GRACE: Duration = Duration::from_secs(20);
 
-impl MembershipChanges {
+impl MembershipManager {
     /// Refuses a new or removed id that the leader's settings do not ask for.
     pub(super) async fn must_be_wanted(&self, member: &StoreMember) -> Changed {
         let id = member.node_id;

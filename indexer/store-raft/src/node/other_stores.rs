@@ -1,4 +1,5 @@
-//! Two stores that meet. Each would get a part of the events, so only one of them goes on.
+//! Detects a split brain: two separate Raft stores in one deployment. Each would get only a part of
+//! the KV events, so only one of them may go on serving.
 //!
 //! Two stores meet when the membership or the `peers` of one name a node of the other, by its id and
 //! its advertised address. The naming node sees that in the other node's report. The named node
@@ -23,7 +24,7 @@ use parking_lot::Mutex;
 use proto_api::v1::{RaftHeader, StoreNode};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::Cluster;
+use crate::cluster::RaftGroupView;
 use crate::node::Node;
 use crate::rpc::client::Member;
 use crate::types::{ClusterId, NODES_MAX};
@@ -36,7 +37,7 @@ const YIELD_FOR: Duration = Duration::from_secs(30);
 
 /// What a node knows of other stores.
 #[derive(Default)]
-pub(crate) struct OtherStores {
+pub(crate) struct SplitBrainDetector {
     /// The addresses of other stores' nodes that have called this node since the last search.
     callers: Mutex<BTreeSet<String>>,
     /// The address of an older store's node that this node met itself in the last search. Passing on
@@ -47,9 +48,9 @@ pub(crate) struct OtherStores {
     predecessor: Mutex<Option<ClusterId>>,
 }
 
-impl OtherStores {
+impl SplitBrainDetector {
     /// Remembers the sender if it is of another store, and asks for this node by its id.
-    pub(crate) fn note_caller(&self, cluster: &Cluster, header: &RaftHeader) {
+    pub(crate) fn note_caller(&self, cluster: &RaftGroupView, header: &RaftHeader) {
         let is_for_this_node = header.to == cluster.settings.node_id;
         if !is_for_this_node || !is_other_store(cluster, header.cluster) {
             return;
@@ -145,7 +146,7 @@ async fn ask_named_nodes(node: &Node) -> (Vec<StoreNode>, Vec<StoreNode>) {
 
 /// The reports of the nodes at these addresses that are of another store. The calls name no node id,
 /// so that they cause no calls in return.
-async fn ask_other_stores(cluster: &Cluster, addresses: BTreeSet<String>) -> Vec<StoreNode> {
+async fn ask_other_stores(cluster: &RaftGroupView, addresses: BTreeSet<String>) -> Vec<StoreNode> {
     let asked = addresses.into_iter().map(|address| async move {
         let report = cluster.client.inspect(&Member::at(0, &address)).await;
         report.ok()
@@ -157,13 +158,13 @@ async fn ask_other_stores(cluster: &Cluster, addresses: BTreeSet<String>) -> Vec
         .collect()
 }
 
-fn is_other_store(cluster: &Cluster, theirs: Option<u64>) -> bool {
+fn is_other_store(cluster: &RaftGroupView, theirs: Option<u64>) -> bool {
     let both = cluster.health.cluster().zip(theirs);
     both.is_some_and(|(own, theirs)| own.0 != theirs)
 }
 
 /// A caller may also have asked because of a mistyped `join`, which must not stop a store.
-fn names_this_node(cluster: &Cluster, report: &StoreNode) -> bool {
+fn names_this_node(cluster: &RaftGroupView, report: &StoreNode) -> bool {
     let settings = &cluster.settings;
     [&report.addresses, &report.peers]
         .iter()

@@ -1,8 +1,9 @@
 //! Sends openraft's messages to other nodes.
 //!
-//! A message has at most 4 MiB and 256 entries; a single entry may be larger. No heartbeat passes a
-//! message, so a narrow link gets messages that travel within a heartbeat, down to 64 KiB. The time at
-//! the receiver does not count, because a slow disk needs large messages.
+//! A message has at most 4 MiB and 256 entries; a single entry may be larger. A heartbeat cannot
+//! overtake a message. So on a slow link, messages shrink until one travels within a heartbeat
+//! interval, down to 64 KiB. The receiver's processing time does not count, because a slow disk
+//! needs large messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use crate::metrics::NodeMetrics;
-use crate::rpc::client::{Lane, Member, MemberClient, within};
+use crate::rpc::client::{ConnectionPurpose, Member, MemberClient, within};
 use crate::rpc::wire::{self, SnapshotHead};
 use crate::runtime;
 use crate::timeouts::FSYNC_ALLOWANCE;
@@ -43,13 +44,13 @@ type RpcError = RPCError<NodeId, RaftNode, RaftError<NodeId>>;
 
 /// What all links of a node share.
 #[derive(Clone)]
-pub(crate) struct Links {
+pub(crate) struct RaftLinkFactory {
     pub(crate) client: Arc<MemberClient>,
     pub(crate) metrics: Arc<NodeMetrics>,
 }
 
-pub(crate) struct Link {
-    links: Links,
+pub(crate) struct RaftMemberLink {
+    links: RaftLinkFactory,
     target: Member,
     /// The current limit on the bytes of entries in one message.
     bytes: usize,
@@ -57,11 +58,11 @@ pub(crate) struct Link {
     warned: bool,
 }
 
-impl RaftNetworkFactory<TypeConfig> for Links {
-    type Network = Link;
+impl RaftNetworkFactory<TypeConfig> for RaftLinkFactory {
+    type Network = RaftMemberLink;
 
-    async fn new_client(&mut self, target: NodeId, node: &RaftNode) -> Link {
-        Link {
+    async fn new_client(&mut self, target: NodeId, node: &RaftNode) -> RaftMemberLink {
+        RaftMemberLink {
             links: self.clone(),
             target: Member::new(target, node),
             bytes: BYTES_MIN,
@@ -82,14 +83,14 @@ fn next_limit(limit: usize, sent_bytes: usize, travel: Duration, travel_max: Dur
     next.clamp(BYTES_MIN, wire::APPEND_BYTES)
 }
 
-impl Link {
+impl RaftMemberLink {
     fn failed(&mut self, rpc: &'static str, status: &Status) -> RpcError {
         self.links.metrics.rpc_failed(rpc);
         self.links.client.end_if_replaced(status);
 
         if status.code() == Code::FailedPrecondition && !self.warned {
             self.warned = true;
-            // Wrong cluster, node or version: an operator must act, unless DNS is only late.
+            // Wrong Raft cluster, node or version: an operator must act, unless DNS is only late.
             tracing::warn!(
                 target_node = self.target.id,
                 address = %self.target.address,
@@ -105,7 +106,7 @@ impl Link {
     }
 }
 
-impl RaftNetwork<TypeConfig> for Link {
+impl RaftNetwork<TypeConfig> for RaftMemberLink {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
@@ -125,7 +126,7 @@ impl RaftNetwork<TypeConfig> for Link {
         let mut stub = self
             .links
             .client
-            .stub(&self.target, Lane::Log)
+            .stub(&self.target, ConnectionPurpose::Log)
             .map_err(|status| self.failed("Append", &status))?;
         // Time out before openraft does, so that the link can shrink its messages.
         let travel_max = option.hard_ttl() * 9 / 10;
@@ -208,7 +209,7 @@ impl RaftNetwork<TypeConfig> for Link {
 /// Pieces ahead of the connection, or of the restorer. A piece has a few hundred kilobytes.
 const PIECES_AHEAD: usize = 4;
 
-impl Link {
+impl RaftMemberLink {
     /// Sends the snapshot and waits until it is installed. There is no time limit; keep-alives
     /// detect a dead receiver.
     async fn send_snapshot(
@@ -230,7 +231,7 @@ impl Link {
             }),
         };
 
-        let mut stub = self.links.client.stub(&self.target, Lane::Snapshot)?;
+        let mut stub = self.links.client.stub(&self.target, ConnectionPurpose::Snapshot)?;
         let pieces = send_state(head, image.state);
         let reply = stub.install_snapshot(self.links.client.addressed(pieces, &self.target));
         wire::decode(&reply.await?.into_inner().payload)

@@ -11,7 +11,7 @@ use proto_api::v1::{
 use tonic::{Request, Response, Status};
 
 use crate::admin::RefusalReason;
-use crate::membership::{Changed, Requester};
+use crate::membership::{Changed, JoinRequester};
 use crate::node::Node;
 
 pub(crate) struct AdminService {
@@ -59,7 +59,7 @@ impl StoreAdmin for AdminService {
         let caller = Caller::of(request.extensions());
         let member = request.into_inner().member.unwrap_or_default();
         let change = format!("store: join node {} at {}", member.node_id, member.address);
-        let changed = self.node.membership.join(member, Requester::Operator).await;
+        let changed = self.node.membership.join(member, JoinRequester::Operator).await;
         Ok(audited(&caller, &change, changed))
     }
 
@@ -105,7 +105,7 @@ impl StoreAdmin for AdminService {
         let change = format!("store: admit node {} at {}", member.node_id, member.address);
 
         let before = self.node.cluster.membership();
-        let changed = self.node.membership.join(member, Requester::Node).await;
+        let changed = self.node.membership.join(member, JoinRequester::Node).await;
         // Only changes are audited: a node asks every second until it has joined.
         if changed.is_ok() && self.node.cluster.membership() != before {
             caller.audit(&change, true);

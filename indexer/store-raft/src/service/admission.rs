@@ -46,16 +46,16 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct AdmittedService {
     node: Arc<Node>,
     /// Appends and snapshots.
-    large: CallClass,
+    large: LimitedService,
     /// Other calls of members.
-    small: CallClass,
+    small: LimitedService,
     /// Calls that need no directory id.
-    public: CallClass,
+    public: LimitedService,
 }
 
 /// Calls that share a size limit and permits.
 #[derive(Clone)]
-struct CallClass {
+struct LimitedService {
     service: StoreRaftServer<RaftService>,
     permits: Arc<Semaphore>,
 }
@@ -63,7 +63,7 @@ struct CallClass {
 impl AdmittedService {
     pub(crate) fn new(node: &Arc<Node>) -> Self {
         let service = Arc::new(RaftService::new(Arc::clone(node)));
-        let class = |bytes, calls| CallClass {
+        let class = |bytes, calls| LimitedService {
             service: StoreRaftServer::from_arc(Arc::clone(&service))
                 .max_decoding_message_size(bytes)
                 .max_encoding_message_size(bytes),
@@ -78,7 +78,7 @@ impl AdmittedService {
     }
 
     /// Whether the caller knows this node's directory id. A new node admits every caller, because
-    /// that is how it learns that the cluster knows it under another directory.
+    /// that is how it learns that the Raft cluster knows it under another directory.
     fn admits(&self, request: &http::Request<Body>) -> bool {
         let named = hex_header(request, DIRECTORY);
         named == Some(self.node.machine.disk.identity().0) || self.node.is_new()

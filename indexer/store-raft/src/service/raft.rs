@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::cluster::Cluster;
+use crate::cluster::RaftGroupView;
 use crate::health::millis;
 use crate::leadership::elections::{reply_to_pre_vote, take_over};
 use crate::leadership::keep_alive::reply_to_keep_alive;
@@ -114,7 +114,7 @@ impl RaftService {
         Status::failed_precondition(reason)
     }
 
-    /// Refuses a vote that is not the sender's own, and terms that no cluster reaches by
+    /// Refuses a vote that is not the sender's own, and terms that no Raft cluster reaches by
     /// elections: no later vote could exceed such a term.
     fn check_vote(&self, from: NodeId, vote: &Vote<NodeId>) -> Result<(), Status> {
         let leader = vote.leader_id();
@@ -140,7 +140,7 @@ impl RaftService {
         self.check_vote(from, vote)
     }
 
-    /// Records the leader's cluster before its first entry, so that a node with a part of a log
+    /// Records the leader's Raft cluster before its first entry, so that a node with a part of a log
     /// says which cluster it may join.
     async fn record_cluster(&self, header: &RaftHeader) -> Result<(), Status> {
         let disk = self.node.machine.disk.clone();
@@ -384,7 +384,7 @@ impl RaftService {
         head: SnapshotHead,
         pieces: Streaming<RaftSnapshotPiece>,
     ) -> Result<SnapshotResponse<NodeId>, Status> {
-        let Cluster { raft, health, .. } = &self.node.cluster;
+        let RaftGroupView { raft, health, .. } = &self.node.cluster;
         let vote = raft.server_metrics().borrow().vote;
         if vote > head.vote {
             // The sender no longer leads.

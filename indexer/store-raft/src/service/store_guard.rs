@@ -18,16 +18,16 @@ use crate::health::NodeHealth;
 
 /// A service that checks each call's [`ExpectedStore`], and names its own store in each response.
 #[derive(Debug, Clone)]
-pub struct StoreGuard<S> {
+pub struct StoreIdCheck<S> {
     pub(crate) service: S,
     pub(crate) health: Arc<NodeHealth>,
 }
 
-impl<S: NamedService> NamedService for StoreGuard<S> {
+impl<S: NamedService> NamedService for StoreIdCheck<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<Request<Body>> for StoreGuard<S>
+impl<S> Service<Request<Body>> for StoreIdCheck<S>
 where
     S: Service<Request<Body>, Response = Response<Body>>,
     S::Error: Send + 'static,

@@ -19,7 +19,7 @@ use crate::store::RaftStore;
 use crate::types::{DirectoryId, NodeId};
 
 #[derive(Default)]
-pub(super) struct Checks {
+pub(super) struct InvariantChecker {
     /// The newest membership that any node has applied.
     pub(super) committed: Members,
     /// The directories that have applied a membership with themselves in it.
@@ -37,7 +37,7 @@ pub(super) struct Checks {
     pub(super) corrupted: Option<NodeId>,
 }
 
-impl Checks {
+impl InvariantChecker {
     pub(super) fn note_members(&mut self, store: &RaftStore) {
         let applied = store.node.machine.membership();
         let own = Some(store.node.machine.disk.identity());

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::host::world;
-use crate::disk::{Database, FileParts, Records, Tree};
+use crate::disk::{Database, FileParts, Records, SledTreeId};
 
 /// The text of every error that a simulated disk returns.
 pub(super) const DISK_ERROR: &str = "simulated disk error";
@@ -20,7 +20,7 @@ pub(super) const DISK_ERROR: &str = "simulated disk error";
 /// The time of an fsync that ends only when the disk is given another time.
 pub(super) const HANGS: Duration = Duration::MAX;
 
-type Key = (Tree, IVec);
+type Key = (SledTreeId, IVec);
 
 /// What a disk holds. It outlives processes.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ impl Volume {
 
 /// A fault that waits for a write or a sync.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Trap {
+pub(super) struct PendingDiskFault {
     /// The writes and syncs that still succeed.
     pub(super) after: u64,
     /// Whether the count begins only with the next snapshot. Snapshots are a small share of all
@@ -56,18 +56,18 @@ pub(super) struct Trap {
 
 /// A volume as one process has it open. The process lives as long as its mount.
 #[derive(Debug)]
-pub(super) struct Mount {
+pub(super) struct MountedVolume {
     /// The machine's index in the fleet.
     pub(super) machine: usize,
     volume: Arc<Mutex<Volume>>,
-    pub(super) trap: Mutex<Option<Trap>>,
+    pub(super) trap: Mutex<Option<PendingDiskFault>>,
     /// Cancelled at the crash. Tasks of the process may still run then, but reach neither disk nor
     /// network.
     pub(super) dead: CancellationToken,
 }
 
-impl Mount {
-    pub(super) fn new(machine: usize, volume: Arc<Mutex<Volume>>, trap: Option<Trap>) -> Self {
+impl MountedVolume {
+    pub(super) fn new(machine: usize, volume: Arc<Mutex<Volume>>, trap: Option<PendingDiskFault>) -> Self {
         Self {
             machine,
             volume,
@@ -96,14 +96,14 @@ impl Mount {
 
     /// Fails if the process is dead, or if this operation springs the trap. `tree` is `None` for a
     /// sync.
-    fn step(&self, tree: Option<Tree>) -> sled::Result<()> {
+    fn step(&self, tree: Option<SledTreeId>) -> sled::Result<()> {
         self.check_alive()?;
         let mut armed = self.trap.lock();
         let Some(trap) = armed.as_mut() else {
             return Ok(());
         };
 
-        let snapshot = matches!(tree, Some(Tree::EvenSnapshot | Tree::OddSnapshot));
+        let snapshot = matches!(tree, Some(SledTreeId::EvenSnapshot | SledTreeId::OddSnapshot));
         if snapshot {
             trap.in_snapshot = false;
         }
@@ -136,7 +136,7 @@ impl Mount {
         Ok(())
     }
 
-    fn change(&self, tree: Tree, key: &[u8], value: Option<IVec>) -> sled::Result<()> {
+    fn change(&self, tree: SledTreeId, key: &[u8], value: Option<IVec>) -> sled::Result<()> {
         self.step(Some(tree))?;
 
         let mut volume = self.volume.lock();
@@ -147,13 +147,13 @@ impl Mount {
     }
 }
 
-impl Database for Mount {
-    fn get(&self, tree: Tree, key: &[u8]) -> sled::Result<Option<IVec>> {
+impl Database for MountedVolume {
+    fn get(&self, tree: SledTreeId, key: &[u8]) -> sled::Result<Option<IVec>> {
         self.check_alive()?;
         Ok(self.volume.lock().records.get(&(tree, key.into())).cloned())
     }
 
-    fn records(&self, tree: Tree, from: &[u8]) -> Records {
+    fn records(&self, tree: SledTreeId, from: &[u8]) -> Records {
         let volume = self.volume.lock();
         let records = volume.records.range((tree, from.into())..);
         let records = records.take_while(|((record_tree, _), _)| *record_tree == tree);
@@ -161,18 +161,18 @@ impl Database for Mount {
         Box::new(records.collect::<Vec<_>>().into_iter())
     }
 
-    fn insert(&self, tree: Tree, key: &[u8], value: Vec<u8>) -> sled::Result<()> {
+    fn insert(&self, tree: SledTreeId, key: &[u8], value: Vec<u8>) -> sled::Result<()> {
         self.change(tree, key, Some(value.into()))
     }
 
-    fn remove(&self, tree: Tree, key: &[u8]) -> sled::Result<()> {
+    fn remove(&self, tree: SledTreeId, key: &[u8]) -> sled::Result<()> {
         self.change(tree, key, None)
     }
 
     fn write_file(&self, generation: u64, parts: FileParts<'_>) -> io::Result<u64> {
         let mut bytes = Vec::new();
         for part in parts {
-            self.step(Some(Tree::EvenSnapshot))?;
+            self.step(Some(SledTreeId::EvenSnapshot))?;
             bytes.extend(part?);
         }
 

@@ -14,8 +14,8 @@ use rand::{Rng, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::Violation;
-use super::checks::Checks;
-use super::disk::{DISK_ERROR, Mount, Trap, Volume};
+use super::checks::InvariantChecker;
+use super::disk::{DISK_ERROR, MountedVolume, PendingDiskFault, Volume};
 use super::host::world;
 use super::operator::Operator;
 use super::writer::{Writer, write};
@@ -38,7 +38,7 @@ pub(super) struct Fleet {
     pub(super) with_peers: bool,
     pub(super) operator: Operator,
     pub(super) writer: Arc<Mutex<Writer>>,
-    pub(super) checks: Checks,
+    pub(super) checks: InvariantChecker,
     /// What all nodes have in common.
     pub(super) settings: RaftSettings,
     addresses_used: u64,
@@ -54,7 +54,7 @@ pub(super) struct Machine {
     /// `None` keeps a machine without a process down.
     pub(super) starts_at: Option<Instant>,
     /// The trap of the next process.
-    pub(super) trap: Option<Trap>,
+    pub(super) trap: Option<PendingDiskFault>,
     /// Whether the machine was given up, and another one has its node id.
     pub(super) abandoned: bool,
 }
@@ -69,7 +69,7 @@ impl Machine {
 
 pub(super) struct Process {
     pub(super) store: Arc<RaftStore>,
-    pub(super) mount: Arc<Mount>,
+    pub(super) mount: Arc<MountedVolume>,
 }
 
 impl Fleet {
@@ -98,7 +98,7 @@ impl Fleet {
             machines: Vec::new(),
             operator: Operator::default(),
             writer,
-            checks: Checks::default(),
+            checks: InvariantChecker::default(),
             settings,
             addresses_used: 0,
         }
@@ -238,7 +238,7 @@ impl Fleet {
         let machine = &mut self.machines[index];
         let volume = Arc::clone(&machine.volume);
         let trap = machine.trap.take();
-        let mount = Arc::new(Mount::new(index, volume, trap));
+        let mount = Arc::new(MountedVolume::new(index, volume, trap));
         let mut settings = RaftSettings {
             node_id: machine.id,
             peers,

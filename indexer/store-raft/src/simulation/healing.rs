@@ -15,7 +15,7 @@ use rand::seq::SliceRandom;
 use super::Violation;
 use super::fleet::{Fleet, Members};
 use super::host::world;
-use super::operator::{Command, Removal};
+use super::operator::{Command, NodeRemovalStatus};
 use super::schedule::calm;
 use crate::admin::AdminClient;
 use crate::types::NodeId;
@@ -212,7 +212,7 @@ fn healed(fleet: &Fleet) -> Result<(), Violation> {
     for id in fleet.current().into_keys() {
         let member = members.membership().get_node(&id).is_some();
         match removals.get(&id) {
-            Some(Removal::Done) if member => return Err(format!("removed node {id} is back")),
+            Some(NodeRemovalStatus::Done) if member => return Err(format!("removed node {id} is back")),
             None if fleet.with_peers && !voters.contains(&id) => {
                 return Err(format!("node {id} of the peers does not vote"));
             }

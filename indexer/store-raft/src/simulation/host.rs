@@ -19,10 +19,10 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
 use super::Counts;
-use super::disk::Mount;
+use super::disk::MountedVolume;
 pub(crate) use super::network::Channel;
 use super::network::Network;
-use crate::disk::{Disk, DiskSettings, OpenError};
+use crate::disk::{NodeDisk, DiskSettings, OpenError};
 use crate::settings::RaftSettings;
 
 /// Runs the work after a random delay, which stands for the time that it takes.
@@ -56,8 +56,8 @@ pub(crate) fn connect(
     }
 }
 
-pub(crate) fn open_disk(node: &RaftSettings, settings: DiskSettings) -> Result<Disk, OpenError> {
-    Disk::on(world().mount(node), &settings, node.node_id)
+pub(crate) fn open_disk(node: &RaftSettings, settings: DiskSettings) -> Result<NodeDisk, OpenError> {
+    NodeDisk::on(world().mount(node), &settings, node.node_id)
 }
 
 thread_local! {
@@ -77,7 +77,7 @@ pub(super) struct World {
     /// The time of an fsync, by machine. Other machines take none.
     pub(super) fsyncs: Mutex<BTreeMap<usize, Duration>>,
     /// The disk of every process ever started, by the path in its settings.
-    mounts: Mutex<BTreeMap<String, Arc<Mount>>>,
+    mounts: Mutex<BTreeMap<String, Arc<MountedVolume>>>,
     /// The first panic of any task.
     pub(super) panic: Mutex<Option<String>>,
     counts: Mutex<Counts>,
@@ -119,14 +119,14 @@ impl World {
     }
 
     /// Returns the path at which a process finds this disk.
-    pub(super) fn add_mount(&self, mount: Arc<Mount>) -> String {
+    pub(super) fn add_mount(&self, mount: Arc<MountedVolume>) -> String {
         let mut mounts = self.mounts.lock();
         let path = format!("mount-{}", mounts.len());
         mounts.insert(path.clone(), mount);
         path
     }
 
-    fn mount(&self, process: &RaftSettings) -> Arc<Mount> {
+    fn mount(&self, process: &RaftSettings) -> Arc<MountedVolume> {
         Arc::clone(&self.mounts.lock()[&*process.data.to_string_lossy()])
     }
 

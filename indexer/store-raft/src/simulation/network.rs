@@ -14,7 +14,7 @@ use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::service::Routes;
 
-use super::disk::Mount;
+use super::disk::MountedVolume;
 use super::host::world;
 
 /// The time after which keep-alives end a call over a dead link.
@@ -23,7 +23,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(super) struct Network {
     /// The last process that listened at each address.
-    pub(super) listeners: BTreeMap<String, (Arc<Mount>, Routes)>,
+    pub(super) listeners: BTreeMap<String, (Arc<MountedVolume>, Routes)>,
     /// Pairs of machines. Nothing gets from the first to the second.
     pub(super) cuts: BTreeSet<(usize, usize)>,
     /// The share of messages that are lost. As many again are late, so that others overtake them.
@@ -46,7 +46,7 @@ pub(super) fn cut_links(
 #[derive(Debug, Clone)]
 pub(crate) struct Channel {
     /// `None` for an operator, whom no partition keeps from a node.
-    pub(super) caller: Option<Arc<Mount>>,
+    pub(super) caller: Option<Arc<MountedVolume>>,
     pub(super) address: String,
 }
 

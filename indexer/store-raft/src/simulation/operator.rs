@@ -28,7 +28,7 @@ pub(super) enum Command {
 
 /// Whether the commands so far have removed a node id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Removal {
+pub(super) enum NodeRemovalStatus {
     Done,
     /// A command may or may not have taken effect.
     Unknown,
@@ -38,7 +38,7 @@ pub(super) enum Removal {
 pub(super) struct Operator {
     script: Option<JoinHandle<()>>,
     /// Has no entry for an id that was never to be removed.
-    pub(super) removals: Arc<Mutex<BTreeMap<NodeId, Removal>>>,
+    pub(super) removals: Arc<Mutex<BTreeMap<NodeId, NodeRemovalStatus>>>,
 }
 
 impl Operator {
@@ -68,17 +68,17 @@ impl Operator {
 async fn give(
     nodes: &[(NodeId, String)],
     command: &Command,
-    removals: &Mutex<BTreeMap<NodeId, Removal>>,
+    removals: &Mutex<BTreeMap<NodeId, NodeRemovalStatus>>,
 ) -> bool {
     match command {
         Command::Remove(id) => {
-            removals.lock().entry(*id).or_insert(Removal::Unknown);
+            removals.lock().entry(*id).or_insert(NodeRemovalStatus::Unknown);
         }
         Command::Join(id, _) => {
             let mut removals = removals.lock();
             removals
                 .entry(*id)
-                .and_modify(|removal| *removal = Removal::Unknown);
+                .and_modify(|removal| *removal = NodeRemovalStatus::Unknown);
         }
         _ => {}
     }
@@ -113,7 +113,7 @@ async fn give(
         Err(reason) => world().record(failed, format_args!("{command:?}: {reason}")),
     }
     if let (Command::Remove(id), Ok(())) = (command, &answer) {
-        removals.lock().insert(*id, Removal::Done);
+        removals.lock().insert(*id, NodeRemovalStatus::Done);
     }
     answer.is_ok()
 }

@@ -8,7 +8,7 @@ use rand::seq::{IndexedRandom, IteratorRandom};
 use tokio::time::Instant;
 
 use super::Violation;
-use super::disk::{HANGS, Trap};
+use super::disk::{HANGS, PendingDiskFault};
 use super::fleet::Fleet;
 use super::host::world;
 use super::network::cut_links;
@@ -224,7 +224,7 @@ fn command(fleet: &mut Fleet, script: Vec<Command>) {
 fn set_trap(fleet: &mut Fleet, index: usize) {
     let in_snapshot = fleet.random.random_bool(0.5);
     let steps_max = if in_snapshot { 3 } else { 40 };
-    let trap = Some(Trap {
+    let trap = Some(PendingDiskFault {
         after: fleet.random.random_range(0..=steps_max),
         in_snapshot,
         crashes: fleet.random.random_ratio(4, 5),

@@ -1,4 +1,5 @@
-//! Fixed schedules. Node `n` runs on machine `n - 1`.
+//! Simulations with a fixed sequence of faults, for cases that random ones seldom reach. Node `n`
+//! runs on machine `n - 1`.
 
 mod admission;
 mod partitions;

@@ -12,7 +12,7 @@ use proto_model::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::disk::Mount;
+use super::disk::MountedVolume;
 use super::host::world;
 use crate::store::RaftStore;
 
@@ -22,7 +22,7 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct Writer {
     /// The processes that it may append at.
-    pub(super) nodes: Vec<(Arc<RaftStore>, Arc<Mount>)>,
+    pub(super) nodes: Vec<(Arc<RaftStore>, Arc<MountedVolume>)>,
     /// The revision at which each message was acknowledged.
     pub(super) acknowledged: Vec<Revision>,
     /// The number of messages after which it waits.

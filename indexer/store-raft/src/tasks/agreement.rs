@@ -1,5 +1,6 @@
-//! The leader puts the rules and the limit that all members accept into the log, and all nodes
-//! compare their states.
+//! Keeps the nodes' copies of the index equal. The leader logs the newest format version (`Rules`)
+//! and the block limit that all members accept. All nodes compare hashes of their states, to detect
+//! divergence.
 //!
 //! A node reports its revision and fingerprint. The node that asked looks that revision up among
 //! its own recent ones. The leader's state is the reference, unless a majority of the voters has
@@ -15,7 +16,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use indexer_store::{
-    AgreementFindings, Offer, Position, configuring, negotiate, report_divergence,
+    AgreementFindings, ConfigurationOffer, Position, configuring, negotiate, report_divergence,
 };
 use proto_api::v1::StoreNode;
 use proto_model::{HistoryId, Revision, Rules};
@@ -42,7 +43,7 @@ pub(crate) async fn agree(node: Arc<Node>) {
     let mut changes = cluster.raft.server_metrics();
 
     watched.reached(Revision(1)).await;
-    // The cluster's number is made durable a moment after the history has begun.
+    // The Raft cluster's number is made durable a moment after the history has begun.
     while cluster.health.cluster().is_none() {
         sleep(Duration::from_millis(5)).await;
     }
@@ -85,7 +86,7 @@ pub(crate) async fn agree(node: Arc<Node>) {
     }
 }
 
-/// Asks each member for its report. A report of another node or cluster counts as no answer.
+/// Asks each member for its report. A report of another node or Raft cluster counts as no answer.
 async fn ask(node: &Node, members: Vec<Member>) -> Reports {
     let own = node.cluster.health.cluster().map(|cluster| cluster.0);
     let asked = members.into_iter().map(|member| async move {
@@ -111,7 +112,7 @@ async fn configure(node: &Node, reports: &Reports) {
     for (member, report) in reports {
         let mut offer = report
             .as_ref()
-            .map_or_else(|| Offer::of_silent(current), offer_of);
+            .map_or_else(|| ConfigurationOffer::of_silent(current), offer_of);
         if !voters.contains(&member.id) {
             // The store does not depend on a learner's memory.
             offer.capacity = Some(u64::MAX);
@@ -145,8 +146,8 @@ async fn configure(node: &Node, reports: &Reports) {
     }
 }
 
-fn offer_of(report: &StoreNode) -> Offer {
-    Offer {
+fn offer_of(report: &StoreNode) -> ConfigurationOffer {
+    ConfigurationOffer {
         rules: Rules(report.rules_offered).max(Rules::FIRST),
         blocks: report.blocks_offered,
         is_default: report.has_default_blocks,

@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::admin::{AdminClient, AdminError, RefusalReason};
 use crate::node::Node;
 
-/// The pause between a node's attempts to join or create the cluster of its `peers`.
+/// The pause between a node's attempts to join or create the Raft cluster of its `peers`.
 pub(crate) const ENROLMENT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn enrol(node: Arc<Node>) {

@@ -9,7 +9,7 @@ use proto_model::Revision;
 use tonic::Status;
 
 use crate::node::Node;
-use crate::rpc::client::{Lane, Member};
+use crate::rpc::client::{ConnectionPurpose, Member};
 use crate::rpc::network::receive_state;
 use crate::rpc::wire;
 
@@ -19,7 +19,7 @@ pub(crate) async fn repair(node: &Node, leader: &Member) -> Result<(), Status> {
     let _paused = machine.applying.acquire().await;
 
     let (_, call) = client.call(leader, bytes::Bytes::new())?;
-    let mut stub = client.stub(leader, Lane::Snapshot)?;
+    let mut stub = client.stub(leader, ConnectionPurpose::Snapshot)?;
     let mut pieces = stub.fetch_state(call).await?.into_inner();
 
     let head = pieces.message().await?;

@@ -13,11 +13,11 @@ pub(super) struct StreamPosition {
     pub(super) total: u64,
     /// The epoch that the revision belongs to, once it is known.
     pub(super) epoch: Option<String>,
-    replica: Replica,
+    replica: FollowerReplica,
 }
 
 #[derive(Debug)]
-enum Replica {
+enum FollowerReplica {
     /// A state that is not served until it reaches `until`.
     Loading { state: Box<State>, until: Revision },
     /// The state that watches are served from.
@@ -38,7 +38,7 @@ impl StreamPosition {
             revision,
             total,
             epoch: None,
-            replica: Replica::Loading {
+            replica: FollowerReplica::Loading {
                 state: Box::new(state),
                 until,
             },
@@ -47,21 +47,21 @@ impl StreamPosition {
 
     pub(super) fn served(&self) -> Option<&WatchedState> {
         match &self.replica {
-            Replica::Served(watched) => Some(watched),
-            Replica::Loading { .. } => None,
+            FollowerReplica::Served(watched) => Some(watched),
+            FollowerReplica::Loading { .. } => None,
         }
     }
 
     pub(super) fn blocks(&self) -> u64 {
         match &self.replica {
-            Replica::Loading { state, .. } => state.blocks_and_limit().0 as u64,
-            Replica::Served(watched) => watched.blocks(),
+            FollowerReplica::Loading { state, .. } => state.blocks_and_limit().0 as u64,
+            FollowerReplica::Served(watched) => watched.blocks(),
         }
     }
 
     /// Raises the revision that a loading state must reach.
     pub(super) fn must_reach(&mut self, revision: Revision) {
-        if let Replica::Loading { until, .. } = &mut self.replica {
+        if let FollowerReplica::Loading { until, .. } = &mut self.replica {
             *until = (*until).max(revision);
         }
     }
@@ -79,7 +79,7 @@ impl StreamPosition {
             }
             EntryPayload::Epoch { after } if *after == self.revision => {
                 self.epoch = Some(entry.revision.0.to_string());
-                if let Replica::Served(watched) = &self.replica {
+                if let FollowerReplica::Served(watched) = &self.replica {
                     // The state is unchanged, but continues at the epoch's revision.
                     watched.continue_at(entry.revision);
                 }
@@ -107,7 +107,7 @@ impl StreamPosition {
         epoch: &str,
         settings: &StateSettings,
     ) -> Option<WatchedState> {
-        let Replica::Loading { state, until } = &mut self.replica else {
+        let FollowerReplica::Loading { state, until } = &mut self.replica else {
             return None;
         };
         if self.revision < *until {
@@ -125,19 +125,19 @@ impl StreamPosition {
         };
 
         self.epoch = Some(epoch.to_owned());
-        self.replica = Replica::Served(watched.clone());
+        self.replica = FollowerReplica::Served(watched.clone());
         Some(watched)
     }
 
     fn apply(&mut self, batch: &Batch) -> Result<(), AppendError> {
         match &mut self.replica {
-            Replica::Loading { state, .. } => {
+            FollowerReplica::Loading { state, .. } => {
                 for command in &batch.commands {
                     state.apply(command, &mut Vec::new());
                 }
                 Ok(())
             }
-            Replica::Served(watched) => watched.apply(batch).map(drop),
+            FollowerReplica::Served(watched) => watched.apply(batch).map(drop),
         }
     }
 }

@@ -6,11 +6,11 @@ use indexer_state::{Restorer, State};
 use proto_model::Revision;
 
 use crate::compat::announce_loading;
-use crate::epoch::Opened;
+use crate::epoch::OpenedHistory;
 use crate::error::LinkError;
-use crate::link::Link;
+use crate::link::MasterLink;
 use crate::settings::RedisSettings;
-use crate::stored::{Keys, decode_piece};
+use crate::stored::{RedisKeyNames, decode_piece};
 
 /// Pieces per `MGET`.
 const PIECES_AT_ONCE: u64 = 16;
@@ -25,9 +25,9 @@ pub(super) struct LoadedState {
 
 /// Loads the checkpoint that was active when the history was opened, or an empty state.
 pub(super) async fn load(
-    link: &Link,
-    keys: &Keys,
-    opened: &Opened,
+    link: &MasterLink,
+    keys: &RedisKeyNames,
+    opened: &OpenedHistory,
     settings: &RedisSettings,
 ) -> Result<LoadedState, LinkError> {
     let checkpoint = &opened.checkpoint;

@@ -13,12 +13,12 @@ use super::read::load;
 use super::{FollowerState, FollowerStatus, StreamFollower};
 use crate::budget::StreamLimits;
 use crate::checkpoint::Checkpointer;
-use crate::epoch::{Opened, open};
+use crate::epoch::{OpenedHistory, open};
 use crate::error::LinkError;
-use crate::link::{Link, ScriptReply, ServerInfo, millis};
+use crate::link::{MasterLink, ScriptReply, ServerInfo, millis};
 use crate::memory::make_room;
 use crate::metrics::set;
-use crate::stored::Keys;
+use crate::stored::RedisKeyNames;
 use crate::stream::{self, EntryPayload, StreamEntry};
 
 static POLL: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../scripts/poll.lua")));
@@ -52,8 +52,8 @@ const TOO_LARGE_PAUSE: Duration = Duration::from_secs(600);
 
 pub(super) struct FollowerTask {
     shared: Arc<FollowerState>,
-    keys: Keys,
-    link: Link,
+    keys: RedisKeyNames,
+    link: MasterLink,
     checkpointer: Checkpointer,
     position: Option<StreamPosition>,
     /// Entries that the next read asks for.
@@ -105,7 +105,7 @@ impl PollReply {
 }
 
 /// Why reading the stream ended.
-enum ReadEnd {
+enum ReadStopReason {
     /// The server may have changed or lost data.
     OpenAgain,
     /// The next entry does not follow the position, or the state differs from the checkpoint.
@@ -119,8 +119,8 @@ impl FollowerTask {
         let shared = Arc::clone(&follower.shared);
         let settings = Arc::clone(&shared.settings);
         Self {
-            keys: Keys::new(&settings.prefix),
-            link: Link::new(Arc::clone(&settings), shared.master.clone(), settings.poll),
+            keys: RedisKeyNames::new(&settings.prefix),
+            link: MasterLink::new(Arc::clone(&settings), shared.master.clone(), settings.poll),
             checkpointer: Checkpointer::new(
                 settings,
                 shared.master.clone(),
@@ -154,9 +154,9 @@ impl FollowerTask {
         loop {
             let before = self.shared.status.borrow().confirmed;
             match self.follow().await {
-                Ok(ReadEnd::OpenAgain) => {}
-                Ok(ReadEnd::Gap) => self.position = None,
-                Ok(ReadEnd::TooLarge) => self.drop_index_and_pause().await,
+                Ok(ReadStopReason::OpenAgain) => {}
+                Ok(ReadStopReason::Gap) => self.position = None,
+                Ok(ReadStopReason::TooLarge) => self.drop_index_and_pause().await,
                 Err(error) => {
                     self.link.disconnect();
                     self.entries_per_read = 1;
@@ -201,7 +201,7 @@ impl FollowerTask {
     }
 
     /// Opens the history, and reads the stream until it must be reopened or reloaded.
-    async fn follow(&mut self) -> Result<ReadEnd, LinkError> {
+    async fn follow(&mut self) -> Result<ReadStopReason, LinkError> {
         // The epoch must continue above every revision already served.
         let watched = self.shared.status.borrow().watched.clone();
         let served = watched.map_or(Revision(0), |watched| watched.revision());
@@ -210,7 +210,7 @@ impl FollowerTask {
 
         if self.position.is_none() {
             if self.is_too_large(opened.checkpoint.bytes / BLOCK_BYTES_MIN) {
-                return Ok(ReadEnd::TooLarge);
+                return Ok(ReadStopReason::TooLarge);
             }
             self.position = Some(self.load_checkpoint(&opened).await?);
         }
@@ -226,7 +226,7 @@ impl FollowerTask {
         }
     }
 
-    async fn load_checkpoint(&self, opened: &Opened) -> Result<StreamPosition, LinkError> {
+    async fn load_checkpoint(&self, opened: &OpenedHistory) -> Result<StreamPosition, LinkError> {
         let settings = &self.shared.settings;
         let loading = load(&self.link, &self.keys, opened, settings);
         let loaded = Box::pin(loading).await?;
@@ -241,12 +241,12 @@ impl FollowerTask {
     }
 
     /// Reads once, and asks Redis for its revision if there was nothing.
-    async fn read(&mut self, opened: &Opened) -> Result<Option<ReadEnd>, LinkError> {
+    async fn read(&mut self, opened: &OpenedHistory) -> Result<Option<ReadStopReason>, LinkError> {
         let Some(position) = &self.position else {
-            return Ok(Some(ReadEnd::Gap));
+            return Ok(Some(ReadStopReason::Gap));
         };
         if self.is_too_large(position.blocks()) {
-            return Ok(Some(ReadEnd::TooLarge));
+            return Ok(Some(ReadStopReason::TooLarge));
         }
 
         let mut command = redis::cmd("XREAD");
@@ -260,7 +260,7 @@ impl FollowerTask {
         let found_nothing = entries.is_empty();
         if found_nothing && position.revision < self.polled_revision {
             // A checkpoint has trimmed the missing entries, and no later entry shows the gap.
-            return Ok(Some(ReadEnd::Gap));
+            return Ok(Some(ReadStopReason::Gap));
         }
         let reached_end = entries.len() < self.entries_per_read;
         if reached_end && let Some(last) = entries.last() {
@@ -290,7 +290,7 @@ impl FollowerTask {
 
     /// Starts serving a loaded state once it has reached the revision at opening. Returns whether it
     /// has done so now.
-    fn serve_if_ready(&mut self, opened: &Opened) -> bool {
+    fn serve_if_ready(&mut self, opened: &OpenedHistory) -> bool {
         let Some(position) = &mut self.position else {
             return false;
         };
@@ -307,9 +307,9 @@ impl FollowerTask {
     }
 
     /// Applies the entries of one read.
-    async fn apply(&mut self, entries: Vec<StreamEntry>) -> Option<ReadEnd> {
+    async fn apply(&mut self, entries: Vec<StreamEntry>) -> Option<ReadStopReason> {
         let Some(mut position) = self.position.take() else {
-            return Some(ReadEnd::Gap);
+            return Some(ReadStopReason::Gap);
         };
         let bytes: usize = entries.iter().map(batch_bytes).sum();
         let count = entries.len();
@@ -324,7 +324,7 @@ impl FollowerTask {
             tokio::task::spawn_blocking(apply).await
         };
         let Ok((ended, position)) = applied else {
-            return Some(ReadEnd::Gap);
+            return Some(ReadStopReason::Gap);
         };
         let position = self.position.insert(position);
         if ended.is_some() {
@@ -339,13 +339,13 @@ impl FollowerTask {
     }
 
     /// Asks Redis for its revision, and starts a checkpoint if one is due.
-    async fn poll_revision(&mut self) -> Result<Option<ReadEnd>, LinkError> {
+    async fn poll_revision(&mut self) -> Result<Option<ReadStopReason>, LinkError> {
         self.polled_at = Instant::now();
         let mut invocation = POLL.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.probe());
         let sent = Instant::now();
         let Some(reply) = PollReply::read(self.link.script(&mut invocation).await?)? else {
-            return Ok(Some(ReadEnd::OpenAgain));
+            return Ok(Some(ReadStopReason::OpenAgain));
         };
 
         self.polled_revision = reply.revision;
@@ -365,10 +365,10 @@ impl FollowerTask {
         }
 
         let Some(position) = &self.position else {
-            return Ok(Some(ReadEnd::Gap));
+            return Ok(Some(ReadStopReason::Gap));
         };
         if reply.revision < position.revision {
-            return Ok(Some(ReadEnd::OpenAgain));
+            return Ok(Some(ReadStopReason::OpenAgain));
         }
 
         if let Some(watched) = position.served()
@@ -376,7 +376,7 @@ impl FollowerTask {
         {
             if differs(watched, reply.reference_revision, reply.reference_hash) {
                 report_divergence("the store on Redis", reply.reference_revision);
-                return Ok(Some(ReadEnd::Gap));
+                return Ok(Some(ReadStopReason::Gap));
             }
 
             let settings = &self.shared.settings.checkpoint;
@@ -492,7 +492,7 @@ fn batch_bytes(entry: &StreamEntry) -> usize {
     }
 }
 
-fn apply_entries(position: &mut StreamPosition, entries: &[StreamEntry]) -> Option<ReadEnd> {
+fn apply_entries(position: &mut StreamPosition, entries: &[StreamEntry]) -> Option<ReadStopReason> {
     for entry in entries {
         match position.take(entry) {
             Ok(EntryOutcome::Taken) => {}
@@ -502,10 +502,10 @@ fn apply_entries(position: &mut StreamPosition, entries: &[StreamEntry]) -> Opti
                     found = entry.revision.0,
                     "the stream does not go on from here; loading"
                 );
-                return Some(ReadEnd::Gap);
+                return Some(ReadStopReason::Gap);
             }
             // The state is closed only when the store is.
-            Err(_) => return Some(ReadEnd::OpenAgain),
+            Err(_) => return Some(ReadStopReason::OpenAgain),
         }
     }
     None

@@ -1,4 +1,5 @@
-//! One watch: the follower's watched state, served only while Redis confirms it.
+//! Streams index changes from this process's copy to one reader, as long as Redis confirms that the
+//! copy is current.
 
 use futures::stream::{self, StreamExt};
 use indexer_store::{IndexWatch, Position, WatchError, WatchItem, WatchStream, WatchedState};

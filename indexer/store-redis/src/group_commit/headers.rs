@@ -103,9 +103,9 @@ impl HeaderCache {
 
 /// What a commit does to one endpoint's key.
 #[derive(Debug)]
-pub(crate) struct EndpointWrite {
+pub(crate) struct EndpointHeaderUpdate {
     pub(crate) endpoint: Endpoint,
-    /// The version that the batches were judged on.
+    /// The version that the batches were checked against.
     pub(crate) version: String,
     pub(crate) removed: bool,
     /// Ranks and their new headers; `None` where the rank was removed.
@@ -113,7 +113,7 @@ pub(crate) struct EndpointWrite {
     pub(crate) after: BTreeMap<u32, PublisherImage>,
 }
 
-impl EndpointWrite {
+impl EndpointHeaderUpdate {
     /// The change from the stored headers to `after`.
     pub(crate) fn new(
         endpoint: Endpoint,

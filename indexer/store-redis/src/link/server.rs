@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use crate::connection::info_field;
 use crate::error::LinkError;
-use crate::link::Link;
-use crate::stored::Keys;
+use crate::link::MasterLink;
+use crate::stored::RedisKeyNames;
 
 /// The oldest version that is known to work.
 const VERSION_MIN: u64 = 7;
@@ -158,7 +158,7 @@ static PROBE: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("../scripts/probe.lua")));
 
 /// Tries the commands that appends, watches and checkpoints need later.
-pub(crate) async fn check_commands(link: &Link, keys: &Keys) -> Result<(), LinkError> {
+pub(crate) async fn check_commands(link: &MasterLink, keys: &RedisKeyNames) -> Result<(), LinkError> {
     let mut invocation = PROBE.prepare_invoke();
     invocation.key(keys.probe());
     let refused = link.script(&mut invocation).await?.text()?;

@@ -1,4 +1,4 @@
-//! Asks one Sentinel, or one node of a cluster, for the master.
+//! Asks one Sentinel, or one node of a Redis Cluster, for the master.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,24 +10,24 @@ use redis::{Cmd, FromRedisValue, Value};
 use crate::connection::{ResolvedName, info_field, open_connection, unbracketed};
 use crate::error::LinkError;
 use crate::settings::{RedisSettings, Topology};
-use crate::stored::Keys;
+use crate::stored::RedisKeyNames;
 
-/// What one informant says.
+/// What one seed node says.
 #[derive(Debug, Clone)]
-pub(super) struct Report {
+pub(super) struct MasterReport {
     pub(super) master: String,
     /// Rises with every failover; 0 if this user may not ask for it.
     pub(super) epoch: u64,
-    /// Other informants, the most useful first.
-    pub(super) other_informants: Vec<String>,
+    /// Other seed nodes, the most useful first.
+    pub(super) other_seed_nodes: Vec<String>,
 }
 
-pub(super) struct Informant {
+pub(super) struct SeedNode {
     pub(super) address: String,
-    session: Option<Session>,
+    session: Option<SeedNodeConnection>,
 }
 
-struct Session {
+struct SeedNodeConnection {
     connection: MultiplexedConnection,
     name: ResolvedName,
     /// Optional commands that were refused on this connection, by their second word.
@@ -36,7 +36,7 @@ struct Session {
 
 type Fields = BTreeMap<String, String>;
 
-impl Informant {
+impl SeedNode {
     pub(super) fn at(address: String) -> Self {
         Self {
             address,
@@ -45,7 +45,7 @@ impl Informant {
     }
 
     /// Keeps the connection unless there is an error, or the host name has moved.
-    pub(super) async fn ask(&mut self, settings: &RedisSettings) -> Result<Report, LinkError> {
+    pub(super) async fn ask(&mut self, settings: &RedisSettings) -> Result<MasterReport, LinkError> {
         let login = match &settings.topology {
             Topology::Sentinel { .. } => &settings.sentinel_login,
             _ => &settings.login,
@@ -55,7 +55,7 @@ impl Informant {
             _ => {
                 let opening = open_connection(settings, &self.address, login, 0, Duration::ZERO);
                 let (connection, name) = Box::pin(opening).await?;
-                Session {
+                SeedNodeConnection {
                     connection,
                     name,
                     refused: Vec::new(),
@@ -73,8 +73,8 @@ impl Informant {
     }
 }
 
-impl Session {
-    async fn ask_sentinel(&mut self, name: &str) -> Result<Report, LinkError> {
+impl SeedNodeConnection {
+    async fn ask_sentinel(&mut self, name: &str) -> Result<MasterReport, LinkError> {
         // The epoch comes first, so that the address is at least as new. The address in this
         // answer is not used: it stays the old one until all replicas are reconfigured.
         let known: Fields = self.optional("SENTINEL", "MASTER", Some(name)).await?;
@@ -93,18 +93,18 @@ impl Session {
         };
         sentinels.sort_by_key(is_down);
 
-        Ok(Report {
+        Ok(MasterReport {
             master: joined(&host, port),
             epoch: epoch.unwrap_or(0),
-            other_informants: sentinels.iter().filter_map(sentinel_address).collect(),
+            other_seed_nodes: sentinels.iter().filter_map(sentinel_address).collect(),
         })
     }
 
-    async fn ask_node(&mut self, prefix: &str, own_address: &str) -> Result<Report, LinkError> {
+    async fn ask_node(&mut self, prefix: &str, own_address: &str) -> Result<MasterReport, LinkError> {
         let info: String = self.optional("CLUSTER", "INFO", None).await?;
         let epoch = info_field(&info, "cluster_current_epoch").and_then(|text| text.parse().ok());
 
-        let slot: i64 = command("CLUSTER", "KEYSLOT", Some(&Keys::new(prefix).meta()))
+        let slot: i64 = command("CLUSTER", "KEYSLOT", Some(&RedisKeyNames::new(prefix).meta()))
             .query_async(&mut self.connection)
             .await?;
         let mut ranges: Vec<Vec<Value>> = command("CLUSTER", "SLOTS", None)
@@ -130,10 +130,10 @@ impl Session {
             })?;
         let nodes = ranges.iter().flat_map(|range| range.iter().skip(2));
 
-        Ok(Report {
+        Ok(MasterReport {
             master,
             epoch: epoch.unwrap_or(0),
-            other_informants: nodes.filter_map(address).collect(),
+            other_seed_nodes: nodes.filter_map(address).collect(),
         })
     }
 

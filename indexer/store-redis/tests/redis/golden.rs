@@ -64,8 +64,8 @@ async fn a_checkpoint_and_a_stream_of_each_format_are_read() {
     }
 }
 
-/// Both the checkpoint and the stream get drains and leases. Drain 1 has ended, and stays so.
-/// The checkpoint has a round with an open question, which the stream answers and ends.
+/// Both the checkpoint and the stream get drains and leases. Drain 1 has ended, and stays so. The
+/// checkpoint has a revalidation with an open question, which the stream answers and ends.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "writes testdata; for a format that has not been released"]
 async fn write_newest_format() {

@@ -136,7 +136,7 @@ async fn writers_resend_exactly_the_batches_lost_in_a_redis_rollback() {
 /// The writer appends the gap and the events again. The answer is left to the scorers, which see its
 /// question open again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn healing_round_lost_by_redis_is_repeated() {
+async fn revalidation_lost_by_redis_is_repeated() {
     let mut server = Server::start().await;
     let store = server.store().await;
     let mut reader = Reader::new(&store);

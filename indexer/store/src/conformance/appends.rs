@@ -1,4 +1,4 @@
-//! Cases about writing.
+//! Conformance tests of appending batches.
 
 use proto_model::{Command, Incarnation, SequenceGap, Trust};
 

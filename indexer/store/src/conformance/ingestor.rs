@@ -31,7 +31,7 @@ struct Position {
 }
 
 /// What one command of a batch was made from.
-struct Sent {
+struct SentCommand {
     stream: usize,
     /// Where to continue if the whole command is accepted; `None` for a repetition.
     then: Option<Position>,
@@ -71,7 +71,7 @@ impl<'a> Ingestor<'a> {
     }
 
     /// A few runs of messages, each from another stream, so that their outcomes are independent.
-    fn next_batch(&mut self) -> Option<(Batch, Vec<Sent>)> {
+    fn next_batch(&mut self) -> Option<(Batch, Vec<SentCommand>)> {
         let open = |at: &usize| {
             self.positions[*at].incarnation < self.fleet.streams[*at].incarnations.len()
         };
@@ -84,7 +84,7 @@ impl<'a> Ingestor<'a> {
             let stream = open.swap_remove(self.random.index(open.len()));
             let (command, then) = self.next_run(stream);
             commands.push(command);
-            all.push(Sent { stream, then });
+            all.push(SentCommand { stream, then });
         }
         (!commands.is_empty()).then_some((Batch { commands }, all))
     }

@@ -34,13 +34,13 @@ pub async fn gaps_given_up_by_several_ingestors_count_once(store: impl IndexWrit
 
 /// Totals over all ingestors.
 #[derive(Default)]
-struct Totals {
+struct DeliveryTotals {
     gaps: usize,
     duplicates: u32,
     stale: u32,
 }
 
-async fn deliver(store: impl IndexWriter + IndexWatch, fleet: Fleet) -> Totals {
+async fn deliver(store: impl IndexWriter + IndexWatch, fleet: Fleet) -> DeliveryTotals {
     let (store, fleet) = (Arc::new(store), Arc::new(fleet));
     let (reference, expected) = fleet.reference();
     let (expected, end) = (Arc::new(expected), Arc::new(OnceLock::new()));
@@ -54,7 +54,7 @@ async fn deliver(store: impl IndexWriter + IndexWatch, fleet: Fleet) -> Totals {
         tokio::spawn(async move {
             let mut ingestor = Ingestor::new(seed, &fleet);
             ingestor.run(&*store).await;
-            Totals {
+            DeliveryTotals {
                 gaps: ingestor.gaps,
                 duplicates: ingestor.duplicates,
                 stale: ingestor.stale,
@@ -62,7 +62,7 @@ async fn deliver(store: impl IndexWriter + IndexWatch, fleet: Fleet) -> Totals {
         })
     };
     let writers: Vec<_> = [43, 47, 53].map(writing).into_iter().collect();
-    let mut totals = Totals::default();
+    let mut totals = DeliveryTotals::default();
     for writer in writers {
         let one = writer.await.expect("an ingestor finishes");
         totals.gaps += one.gaps;

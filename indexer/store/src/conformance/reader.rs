@@ -1,4 +1,4 @@
-//! Follows a watch and checks its shape.
+//! A reader for tests, which follows a watch and checks that its items come in a valid order.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Cases about reading.
+//! Conformance tests of watching a store's changes.
 
 use futures::StreamExt;
 use proto_model::{Fingerprint, HistoryId, Revision};

@@ -16,8 +16,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{OpenError, files, io_error};
 
-/// The newest format. Format 5 lacks the command for a sweep, format 4 also healing, format 3 also drains
-/// and images of runs, format 2 also a configuration, and format 1 also routes.
+/// The newest format. Format 5 lacks the command for a sweep, format 4 also learning, format 3 also
+/// drains and images of runs, format 2 also a configuration, and format 1 also routes.
 pub const FORMAT: u32 = 6;
 
 /// The format of a new file: the oldest that has the rules in force, so that older releases read it.

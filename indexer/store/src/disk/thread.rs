@@ -34,12 +34,12 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct JournalHandle {
     pub(crate) fsyncs: Arc<FsyncTimes>,
-    jobs: mpsc::Sender<Job>,
+    jobs: mpsc::Sender<JournalJob>,
     thread: Arc<Mutex<Option<JoinHandle<()>>>>,
 }
 
 #[derive(Debug)]
-enum Job {
+enum JournalJob {
     Append {
         batch: Batch,
         encoded: Vec<u8>,
@@ -96,7 +96,7 @@ impl JournalHandle {
             reason: format!("cannot encode: {error}"),
         })?;
         let (answer, answered) = oneshot::channel();
-        let job = Job::Append {
+        let job = JournalJob::Append {
             batch: batch.clone(),
             encoded,
             answer,
@@ -112,7 +112,7 @@ impl JournalHandle {
     /// Waits until all queued appends are done and the directory is unlocked.
     pub(crate) async fn close(&self) {
         // An error means that the thread has already ended.
-        let _ = self.jobs.send(Job::Close).await;
+        let _ = self.jobs.send(JournalJob::Close).await;
         let thread = Arc::clone(&self.thread);
         let join = move || thread.lock().take().map(JoinHandle::join);
         if let Ok(Some(Err(_))) = tokio::task::spawn_blocking(join).await {
@@ -154,7 +154,7 @@ struct CommitGroup {
 }
 
 impl JournalWriter {
-    fn run(&mut self, mut queue: mpsc::Receiver<Job>) {
+    fn run(&mut self, mut queue: mpsc::Receiver<JournalJob>) {
         loop {
             let group = CommitGroup::take_from(&mut queue);
             let is_last = group.is_last;
@@ -250,18 +250,18 @@ fn refuse(answers: Vec<oneshot::Sender<Result<Appended, AppendError>>>, error: &
 
 impl CommitGroup {
     /// Waits for a job, and takes those that are queued behind it.
-    fn take_from(queue: &mut mpsc::Receiver<Job>) -> Self {
+    fn take_from(queue: &mut mpsc::Receiver<JournalJob>) -> Self {
         let mut group = Self::default();
         let mut next = queue.blocking_recv();
 
         while let Some(job) = next {
             match job {
-                Job::Append {
+                JournalJob::Append {
                     batch,
                     encoded,
                     answer,
                 } => group.push(batch, encoded, answer),
-                Job::Close => group.is_last = true,
+                JournalJob::Close => group.is_last = true,
             }
             if group.is_last || group.bytes >= GROUP_BYTES {
                 break;

@@ -19,7 +19,7 @@ use common_server::channel::{ChannelPool, KeptChannel};
 use common_server::metrics::Registry;
 use proto_model::Batch;
 
-use self::diagnosis::Warnings;
+use self::diagnosis::ConnectionWarnings;
 pub use self::diagnosis::call_failure;
 use self::nodes::Nodes;
 pub use self::settings::RemoteSettings;
@@ -58,7 +58,7 @@ struct ClientState {
     append_channels: ChannelPool<KeptChannel>,
     slow_link: SlowLink,
     metrics: ClientMetrics,
-    warnings: Warnings,
+    warnings: ConnectionWarnings,
 }
 
 impl RemoteStore {
@@ -72,7 +72,7 @@ impl RemoteStore {
             slow_link: SlowLink::default(),
             settings,
             metrics: ClientMetrics::default(),
-            warnings: Warnings::default(),
+            warnings: ConnectionWarnings::default(),
         };
         Ok(Self {
             shared: Arc::new(shared),

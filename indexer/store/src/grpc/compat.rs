@@ -1,4 +1,5 @@
-//! Holds a lease for the ingestors of 4c3813dc and before, which know no leases.
+//! Holds a lease on behalf of ingestors of release 4c3813dc and before, which know no leases. A
+//! lease tells scorers that an engine's KV events are still being received.
 //!
 //! A publisher that a newer ingestor has named once needs a lease from then on. Without this one it
 //! would be `suspect` for good when only an older ingestor hears it. An older ingestor appends at
@@ -22,11 +23,11 @@ use crate::seam::{IndexWriter, RENEWAL_INTERVAL};
 
 #[derive(Debug, Default)]
 pub(super) struct OlderIngestors {
-    state: Mutex<Written>,
+    state: Mutex<OlderIngestorLease>,
 }
 
 #[derive(Debug, Default)]
-struct Written {
+struct OlderIngestorLease {
     /// The publishers that older ingestors have written to.
     publishers: BTreeSet<Publisher>,
     weight: usize,
@@ -70,7 +71,7 @@ impl OlderIngestors {
     }
 }
 
-impl Written {
+impl OlderIngestorLease {
     fn note(&mut self, batch: &Batch) -> Option<LeaseRenewal> {
         // Scorers write routes, which say nothing about ingestors.
         let mut is_from_ingestor = batch.commands.is_empty();

@@ -1,5 +1,5 @@
-//! Keeps kinds of deltas from readers that do not know them. Such a reader would end its watch at
-//! the first one.
+//! Filters newer kinds of deltas out of the watches of older releases, which would end their watch
+//! at the first unknown kind.
 
 use std::sync::Arc;
 

@@ -10,13 +10,13 @@ const PENDING_MAX: usize = 4096;
 
 /// Confirmations of positions `P`, such as revisions or log indexes, at times `T`.
 #[derive(Debug)]
-pub struct Confirmations<P, T> {
+pub struct FreshnessConfirmations<P, T> {
     newest_reached: Option<T>,
     /// Those whose positions are not applied yet, oldest first.
     pending: VecDeque<(P, T)>,
 }
 
-impl<P, T> Default for Confirmations<P, T> {
+impl<P, T> Default for FreshnessConfirmations<P, T> {
     fn default() -> Self {
         Self {
             newest_reached: None,
@@ -25,7 +25,7 @@ impl<P, T> Default for Confirmations<P, T> {
     }
 }
 
-impl<P: Copy + Ord, T: Copy + Ord> Confirmations<P, T> {
+impl<P: Copy + Ord, T: Copy + Ord> FreshnessConfirmations<P, T> {
     /// The store had committed nothing beyond `position` at `time`. The copy stands at `applied`.
     pub fn add(&mut self, position: P, time: T, applied: P) {
         if position <= applied {

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use proto_model::{Configuration, Delta, Revision};
 use tokio::sync::watch;
 
-use super::confirmations::Confirmations;
-use super::ring::Ring;
+use super::confirmations::FreshnessConfirmations;
+use super::ring::DeltaRing;
 use super::snapshot::PinnedSnapshot;
 use super::usage::{BlockUsage, GAVE_WAY_MS};
 use crate::clocks::steady_ms;
@@ -21,17 +21,17 @@ pub(crate) struct SharedState {
     /// Held while a batch is applied, so watchers that read deltas do without it. Taken before
     /// `core`. Its holder sees the state at the ring's head.
     pub(crate) state: Mutex<State>,
-    pub(crate) core: Mutex<Core>,
+    pub(crate) core: Mutex<DeltaFeedState>,
     /// Wakes watchers after every change.
     pub(crate) changed: watch::Sender<()>,
     pub(crate) settings: StateSettings,
 }
 
 #[derive(Debug)]
-pub(crate) struct Core {
-    pub(crate) ring: Ring,
+pub(crate) struct DeltaFeedState {
+    pub(crate) ring: DeltaRing,
     /// `None` if batches are committed by being applied here.
-    pub(crate) confirmations: Option<Confirmations<Revision, u64>>,
+    pub(crate) confirmations: Option<FreshnessConfirmations<Revision, u64>>,
     /// The state's, for those who must not wait for a batch.
     pub(crate) configuration: Option<Configuration>,
     /// The snapshot that watchers are reading, if any.
@@ -52,10 +52,10 @@ pub(crate) struct Core {
     spaces_full: Option<(Diagnoses, u64)>,
 }
 
-impl Core {
+impl DeltaFeedState {
     pub(crate) fn at(state: &State, revision: Revision, settings: &StateSettings) -> Self {
         Self {
-            ring: Ring::new(revision, state.fingerprint(), settings),
+            ring: DeltaRing::new(revision, state.fingerprint(), settings),
             confirmations: None,
             configuration: state.configuration(),
             pinned: None,

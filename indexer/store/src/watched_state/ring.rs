@@ -1,4 +1,4 @@
-//! Recent deltas by revision.
+//! A ring buffer of the index's recent changes, from which watchers catch up without a snapshot.
 //!
 //! The ring always keeps `ring_bytes`. Beyond that it keeps the deltas that an open watch has yet to
 //! read, and those of the last `ring_time` for readers that come back. It does so only while they
@@ -29,7 +29,7 @@ const MEASURE_DIVISOR: usize = 32;
 
 /// What one batch changed.
 #[derive(Debug, Clone)]
-pub(crate) struct Applied {
+pub(crate) struct RevisionDeltas {
     pub(crate) revision: Revision,
     pub(crate) applied_at_ms: u64,
     pub(crate) deltas: Arc<[Delta]>,
@@ -40,8 +40,8 @@ pub(crate) struct Applied {
 
 /// Items with consecutive revisions: `floor + 1 ..= head`.
 #[derive(Debug)]
-pub(crate) struct Ring {
-    items: VecDeque<Applied>,
+pub(crate) struct DeltaRing {
+    items: VecDeque<RevisionDeltas>,
     floor: Revision,
     floor_fingerprint: Option<Fingerprint>,
     bytes: usize,
@@ -58,8 +58,8 @@ pub(crate) struct Ring {
 
 /// What comes after a position in the ring.
 #[derive(Debug)]
-pub(crate) enum After {
-    Next(Applied),
+pub(crate) enum RingLookup {
+    Next(RevisionDeltas),
     /// Nothing follows yet.
     AtHead,
     /// The position is older than the ring, or ahead of it.
@@ -68,7 +68,7 @@ pub(crate) enum After {
     Diverged,
 }
 
-impl Ring {
+impl DeltaRing {
     pub(crate) fn new(
         at: Revision,
         fingerprint: Option<Fingerprint>,
@@ -136,9 +136,9 @@ impl Ring {
     ) -> Revision {
         let revision = Revision(self.head().0 + 1);
         let weigh = |delta| size_of::<Delta>() + delta_weight(delta);
-        let bytes = size_of::<Applied>() + deltas.iter().map(weigh).sum::<usize>();
+        let bytes = size_of::<RevisionDeltas>() + deltas.iter().map(weigh).sum::<usize>();
 
-        self.items.push_back(Applied {
+        self.items.push_back(RevisionDeltas {
             revision,
             applied_at_ms,
             deltas: deltas.into(),
@@ -178,7 +178,7 @@ impl Ring {
     }
 
     fn is_oldest_wanted(&self) -> bool {
-        let is_young = |oldest: &Applied| Instant::now() < oldest.kept_until;
+        let is_young = |oldest: &RevisionDeltas| Instant::now() < oldest.kept_until;
         self.holds.contains_key(&self.floor) || self.items.front().is_some_and(is_young)
     }
 
@@ -206,18 +206,18 @@ impl Ring {
         self.floor_fingerprint = fingerprint;
     }
 
-    pub(crate) fn after(&self, position: Position) -> After {
+    pub(crate) fn after(&self, position: Position) -> RingLookup {
         if position.revision < self.floor || position.revision > self.head() {
-            return After::Unknown;
+            return RingLookup::Unknown;
         }
 
         let index = (position.revision.0 - self.floor.0) as usize;
         if position.fingerprint.is_some() && position.fingerprint != self.fingerprint_after(index) {
-            return After::Diverged;
+            return RingLookup::Diverged;
         }
 
         let next = self.items.get(index).cloned();
-        next.map_or(After::AtHead, After::Next)
+        next.map_or(RingLookup::AtHead, RingLookup::Next)
     }
 }
 
@@ -234,32 +234,32 @@ mod tests {
 
     #[test]
     fn ring_evicts_oldest_revision_and_raises_its_floor() {
-        let item = size_of::<Applied>();
-        let mut ring = Ring::new(Revision(10), None, &of_size(2 * item));
-        assert!(matches!(ring.after(Revision(10).into()), After::AtHead));
+        let item = size_of::<RevisionDeltas>();
+        let mut ring = DeltaRing::new(Revision(10), None, &of_size(2 * item));
+        assert!(matches!(ring.after(Revision(10).into()), RingLookup::AtHead));
 
         for revision in 11..=13 {
             assert_eq!(ring.push(revision, Vec::new(), None), Revision(revision));
         }
 
         assert_eq!((ring.floor(), ring.head()), (Revision(11), Revision(13)));
-        assert!(matches!(ring.after(Revision(10).into()), After::Unknown));
-        let After::Next(next) = ring.after(Revision(11).into()) else {
+        assert!(matches!(ring.after(Revision(10).into()), RingLookup::Unknown));
+        let RingLookup::Next(next) = ring.after(Revision(11).into()) else {
             panic!("12 is there")
         };
         assert_eq!(next.revision, Revision(12));
-        assert!(matches!(ring.after(Revision(13).into()), After::AtHead));
-        assert!(matches!(ring.after(Revision(14).into()), After::Unknown));
+        assert!(matches!(ring.after(Revision(13).into()), RingLookup::AtHead));
+        assert!(matches!(ring.after(Revision(14).into()), RingLookup::Unknown));
     }
 
     #[test]
     fn slow_reader_holds_no_more_deltas_than_the_memory_allows() {
-        let item = size_of::<Applied>();
+        let item = size_of::<RevisionDeltas>();
         let settings = StateSettings {
             ring_bytes_max: 3 * item,
             ..of_size(item)
         };
-        let mut ring = Ring::new(Revision(0), None, &settings);
+        let mut ring = DeltaRing::new(Revision(0), None, &settings);
         ring.extra_bytes_max = 100 * item;
         ring.hold(Revision(0));
 
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn oversized_item_empties_the_ring() {
-        let mut ring = Ring::new(Revision(0), None, &of_size(1));
+        let mut ring = DeltaRing::new(Revision(0), None, &of_size(1));
         ring.push(1, Vec::new(), None);
         assert_eq!(
             (ring.floor(), ring.head(), ring.bytes()),

@@ -23,7 +23,7 @@ pub(crate) struct PinnedSnapshot {
 
 /// Some pieces of a snapshot, and where the next ones begin.
 #[derive(Debug)]
-pub(crate) struct Pieces {
+pub(crate) struct SnapshotPieces {
     pub(crate) pieces: Vec<Arc<[Delta]>>,
     /// The last publisher in them; `None` if the snapshot is complete.
     pub(crate) last: Option<Publisher>,
@@ -32,7 +32,7 @@ pub(crate) struct Pieces {
 impl PinnedSnapshot {
     /// The pieces that follow `after`: those of one large publisher, or one piece
     /// with many small ones. Drains and leases come before the first publisher.
-    pub(crate) fn pieces(&self, after: Option<&Publisher>) -> Pieces {
+    pub(crate) fn pieces(&self, after: Option<&Publisher>) -> SnapshotPieces {
         let mut piece = PieceBuilder::default();
         if after.is_none() {
             for delta in self.state.view_of_drains_and_leases() {
@@ -44,7 +44,7 @@ impl PinnedSnapshot {
         let mut last = after;
         while piece.done.is_empty() || last.is_none() {
             let Some(publisher) = self.state.next_publisher(last) else {
-                return Pieces {
+                return SnapshotPieces {
                     pieces: piece.finish(),
                     last: None,
                 };
@@ -54,7 +54,7 @@ impl PinnedSnapshot {
             }
             last = Some(publisher);
         }
-        Pieces {
+        SnapshotPieces {
             pieces: piece.finish(),
             last: last.cloned(),
         }

@@ -1,4 +1,4 @@
-//! How full a state is, and the findings before and at its limit on blocks.
+//! Tracks how full the index is, and warns operators when it nears or reaches its limit on blocks.
 
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use indexer_state::{Counters, State};
@@ -25,13 +25,13 @@ pub(super) struct BlockUsage {
     default_max: Option<u64>,
     /// Until when it is reported that blocks have given way.
     gave_way_until_ms: u64,
-    reported: Thresholds,
+    reported: ReachedThresholds,
     diagnoses: Diagnoses,
 }
 
 /// Which thresholds the blocks have reached.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct Thresholds {
+struct ReachedThresholds {
     is_full: bool,
     is_near_limit: bool,
     is_near_capacity: bool,
@@ -73,7 +73,7 @@ impl BlockUsage {
         self.limit = limit;
 
         let before = self.reported;
-        self.reported = Thresholds {
+        self.reported = ReachedThresholds {
             is_full: now_ms < self.gave_way_until_ms
                 || self.has_reached(100, limit, before.is_full),
             is_near_limit: self.has_reached(WARNING_PERCENT, limit, before.is_near_limit),

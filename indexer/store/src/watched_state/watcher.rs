@@ -1,4 +1,5 @@
-//! One watch: a snapshot if needed, then the ring, at the reader's pace.
+//! Streams the index to one reader at its own pace: a snapshot if needed, then each revision's
+//! changes.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -7,8 +8,8 @@ use futures::stream;
 use proto_model::{Delta, Publisher, Revision};
 use tokio::sync::watch;
 
-use super::core::{Core, SharedState};
-use super::ring::After;
+use super::core::{DeltaFeedState, SharedState};
+use super::ring::RingLookup;
 use super::snapshot::PinnedSnapshot;
 use crate::seam::{Position, WatchError, WatchItem, WatchStream};
 
@@ -66,7 +67,7 @@ struct WatchGuard {
 }
 
 impl WatchGuard {
-    fn new(shared: &Arc<SharedState>, core: &mut Core) -> Self {
+    fn new(shared: &Arc<SharedState>, core: &mut DeltaFeedState) -> Self {
         let held_after = core.ring.head();
         core.ring.hold(held_after);
         core.watchers += 1;
@@ -77,7 +78,7 @@ impl WatchGuard {
         }
     }
 
-    fn hold_after(&mut self, revision: Revision, core: &mut Core) {
+    fn hold_after(&mut self, revision: Revision, core: &mut DeltaFeedState) {
         core.ring.hold(revision);
         core.ring
             .release(std::mem::replace(&mut self.held_after, revision));
@@ -143,7 +144,7 @@ impl StateWatcher {
         let guard = self.guard.insert(WatchGuard::new(&self.shared, &mut core));
 
         if let Some(position) = after
-            && !matches!(core.ring.after(position), After::Unknown)
+            && !matches!(core.ring.after(position), RingLookup::Unknown)
         {
             guard.hold_after(position.revision, &mut core);
             self.phase = WatchPhase::Live {
@@ -276,7 +277,7 @@ fn read_ring(shared: &SharedState, at: Position) -> RingRead {
     }
 
     match core.ring.after(at) {
-        After::Next(applied) => {
+        RingLookup::Next(applied) => {
             let position = Position {
                 revision: applied.revision,
                 fingerprint: applied.fingerprint,
@@ -289,9 +290,9 @@ fn read_ring(shared: &SharedState, at: Position) -> RingRead {
             };
             RingRead::Applied(item, position)
         }
-        After::Unknown => RingRead::Lagged,
-        After::Diverged => RingRead::Diverged,
-        After::AtHead => match &core.closed {
+        RingLookup::Unknown => RingRead::Lagged,
+        RingLookup::Diverged => RingRead::Diverged,
+        RingLookup::AtHead => match &core.closed {
             Some(reason) => RingRead::Closed(reason.clone()),
             None => RingRead::UpToDate(WatchItem::Heartbeat {
                 revision: at.revision,

@@ -9,7 +9,7 @@ mod delays;
 mod drains;
 mod failover;
 mod flood;
-mod healing;
+mod learning;
 mod hostile;
 mod leases;
 mod never_back;

@@ -1,4 +1,4 @@
-//! A second store beside the fleet's.
+//! Simulations of a split brain, in which a second Raft store runs beside the first.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use indexer_store_raft::disk::{Disk, DiskSettings, OpenError};
+use indexer_store_raft::disk::{NodeDisk, DiskSettings, OpenError};
 use openraft::storage::RaftLogStorage;
 use openraft::{RaftLogReader, Vote};
 use proto_model::Rules;
@@ -32,12 +32,12 @@ async fn written(directory: &Path, rules: Rules) {
     append(&disk, 2, 40..LAST + 1).await.expect("appended");
 }
 
-fn try_open(directory: &Path) -> Result<Disk, OpenError> {
+fn try_open(directory: &Path) -> Result<NodeDisk, OpenError> {
     let options = DiskSettings {
         lock_wait: Duration::from_secs(60),
         ..DiskSettings::default()
     };
-    Disk::open(directory, options, NODE)
+    NodeDisk::open(directory, options, NODE)
 }
 
 /// Whether everything is refused; if it is not, everything must be there.
@@ -58,7 +58,7 @@ async fn refused(directory: &Path, what: &str) -> bool {
     }
 }
 
-async fn check(disk: &Disk, what: &str) {
+async fn check(disk: &NodeDisk, what: &str) {
     let vote = disk.clone().read_vote().await.expect("read");
     assert_eq!(vote, Some(Vote::new(2, 1)), "{what}");
     let found = disk.clone().try_get_log_entries(..).await.expect("read");

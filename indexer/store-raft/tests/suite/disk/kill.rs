@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use indexer_store_raft::disk::Disk;
+use indexer_store_raft::disk::NodeDisk;
 use openraft::storage::RaftLogStorage;
 use openraft::{RaftLogReader, Vote};
 use proto_model::Rules;
@@ -20,7 +20,7 @@ const UPGRADE_INDEX: u64 = 250;
 
 /// Where the log and the vote stand.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Standing {
+struct LogStatus {
     last: u64,
     term: u64,
     purged: u64,
@@ -32,23 +32,23 @@ struct Standing {
 #[ignore = "started by killed_processes_keep_what_they_acknowledged"]
 async fn killed_process() {
     let disk = open(Path::new("store"));
-    let mut standing = standing(&disk).await;
+    let mut log_status = log_status(&disk).await;
 
     for step in 0_u64.. {
         match step % 10 {
             3 => {
-                standing.term += 1;
-                let vote = Vote::new(standing.term, 1);
+                log_status.term += 1;
+                let vote = Vote::new(log_status.term, 1);
                 disk.clone().save_vote(&vote).await.expect("saved");
             }
-            5 if standing.last > standing.purged + 4 => {
-                standing.last -= 3;
-                say("lowering", standing);
-                let from = id(standing.term, standing.last + 1);
+            5 if log_status.last > log_status.purged + 4 => {
+                log_status.last -= 3;
+                say("lowering", log_status);
+                let from = id(log_status.term, log_status.last + 1);
                 disk.clone().truncate(from).await.expect("truncated");
             }
-            7 if standing.last > standing.purged + 60 => {
-                let upto = standing.last - 20;
+            7 if log_status.last > log_status.purged + 60 => {
+                let upto = log_status.last - 20;
                 let entries = disk.clone().try_get_log_entries(upto..=upto).await;
                 let upto = entries.expect("read")[0].log_id;
                 let is_upgraded = upto.index >= UPGRADE_INDEX;
@@ -60,28 +60,28 @@ async fn killed_process() {
                 let state = state_under(rules, 300 + step);
                 save(&disk, upto, state).await.expect("saved");
                 disk.clone().purge(upto).await.expect("purged");
-                standing.purged = upto.index;
+                log_status.purged = upto.index;
             }
             _ => {
-                let next = standing.last + 1;
+                let next = log_status.last + 1;
                 let count = 1 + step % 8;
-                append(&disk, standing.term, next..next + count)
+                append(&disk, log_status.term, next..next + count)
                     .await
                     .expect("appended");
-                standing.last += count;
+                log_status.last += count;
             }
         }
 
-        say("acknowledged", standing);
+        say("acknowledged", log_status);
     }
 }
 
-fn say(what: &str, standing: Standing) {
-    let Standing { last, term, purged } = standing;
+fn say(what: &str, log_status: LogStatus) {
+    let LogStatus { last, term, purged } = log_status;
     writeln!(std::io::stdout(), "{what} {last} {term} {purged}").expect("written");
 }
 
-fn heard(line: &str) -> Option<Standing> {
+fn heard(line: &str) -> Option<LogStatus> {
     let words: Vec<&str> = line.split(' ').collect();
     let [.., what, last, term, purged] = words[..] else {
         return None;
@@ -89,7 +89,7 @@ fn heard(line: &str) -> Option<Standing> {
     if !what.ends_with("acknowledged") && !what.ends_with("lowering") {
         return None;
     }
-    Some(Standing {
+    Some(LogStatus {
         last: last.parse().ok()?,
         term: term.parse().ok()?,
         purged: purged.parse().ok()?,
@@ -97,7 +97,7 @@ fn heard(line: &str) -> Option<Standing> {
 }
 
 /// Where the disk stands; everything in its log must be as it was written.
-async fn standing(disk: &Disk) -> Standing {
+async fn log_status(disk: &NodeDisk) -> LogStatus {
     let mut log = disk.clone();
     let state = log.get_log_state().await.expect("read");
     let purged = state.last_purged_log_id.map_or(0, |id| id.index);
@@ -129,7 +129,7 @@ async fn standing(disk: &Disk) -> Standing {
         "it is there when it is needed"
     );
     let vote = log.read_vote().await.expect("read");
-    Standing {
+    LogStatus {
         last,
         term: vote.map_or(0, |vote| vote.leader_id().term),
         purged,
@@ -144,16 +144,16 @@ async fn killed_processes_keep_what_they_acknowledged() {
     append(&disk, 0, 1..2).await.expect("appended");
     drop(disk);
 
-    let mut before = Standing::default();
+    let mut before = LogStatus::default();
     for life in 0..LIVES {
         let mut process = Process::start("disk::kill::killed_process", directory.path(), &[]);
         let more = 3 + (life * 37) % 101;
         let lines = process.lines();
-        let said: Vec<Standing> = lines.filter_map(|line| heard(&line)).take(more).collect();
+        let said: Vec<LogStatus> = lines.filter_map(|line| heard(&line)).take(more).collect();
         process.kill();
         let acknowledged = *said.last().expect("it said something");
 
-        let found = standing(&open(&path)).await;
+        let found = log_status(&open(&path)).await;
         // The child may have removed three entries after its last output.
         let gone_on = found.term > acknowledged.term || found.last + 3 >= acknowledged.last;
         assert!(

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-use indexer_store_raft::disk::Disk;
+use indexer_store_raft::disk::NodeDisk;
 use openraft::RaftLogReader;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use proto_model::Rules;
@@ -36,7 +36,7 @@ fn kill_soon(mut process: Process, life: u64) -> u64 {
     number.expect("it said something")
 }
 
-async fn last(disk: &Disk) -> u64 {
+async fn last(disk: &NodeDisk) -> u64 {
     let state = disk.clone().get_log_state().await.expect("read");
     state.last_log_id.map_or(0, |id| id.index)
 }

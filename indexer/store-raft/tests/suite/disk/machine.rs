@@ -1,8 +1,8 @@
 //! A state machine that counts, with its snapshots on the disk under test.
 
 use indexer_state::{State, StateLimits};
-use indexer_store_raft::disk::Disk;
-use indexer_store_raft::types::{Applied, NodeId, RaftNode, SnapshotImage, TypeConfig};
+use indexer_store_raft::disk::NodeDisk;
+use indexer_store_raft::types::{AppliedEntry, NodeId, RaftNode, SnapshotImage, TypeConfig};
 use openraft::storage::RaftStateMachine;
 use openraft::{
     AnyError, Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot,
@@ -11,14 +11,14 @@ use openraft::{
 use proto_model::Revision;
 
 pub(crate) struct CountingMachine {
-    disk: Disk,
+    disk: NodeDisk,
     applied: Option<LogId<NodeId>>,
     membership: StoredMembership<NodeId, RaftNode>,
     revision: u64,
 }
 
 impl CountingMachine {
-    pub(crate) fn new(disk: Disk) -> Self {
+    pub(crate) fn new(disk: NodeDisk) -> Self {
         Self {
             disk,
             applied: None,
@@ -54,7 +54,7 @@ impl RaftStateMachine<TypeConfig> for CountingMachine {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Applied>, StorageError<NodeId>>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<AppliedEntry>, StorageError<NodeId>>
     where
         I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -66,7 +66,7 @@ impl RaftStateMachine<TypeConfig> for CountingMachine {
             if let EntryPayload::Membership(membership) = entry.payload {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
             }
-            results.push(Applied::default());
+            results.push(AppliedEntry::default());
         }
         Ok(results)
     }

@@ -3,15 +3,15 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use indexer_store_raft::disk::{Disk, DiskSettings};
+use indexer_store_raft::disk::{NodeDisk, DiskSettings};
 use indexer_store_raft::types::{NodeId, Proposal, TypeConfig};
 use openraft::storage::RaftLogStorageExt;
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, StorageError};
 
 pub(crate) const NODE: NodeId = 3;
 
-pub(crate) fn open(directory: &Path) -> Disk {
-    Disk::open(directory, DiskSettings::default(), NODE).expect("the disk opens")
+pub(crate) fn open(directory: &Path) -> NodeDisk {
+    NodeDisk::open(directory, DiskSettings::default(), NODE).expect("the disk opens")
 }
 
 pub(crate) fn id(term: u64, index: u64) -> LogId<NodeId> {
@@ -53,7 +53,7 @@ pub(crate) fn length(index: u64) -> usize {
 
 /// Appends entries of `range` and returns when they are durable.
 pub(crate) async fn append(
-    disk: &Disk,
+    disk: &NodeDisk,
     term: u64,
     range: std::ops::Range<u64>,
 ) -> Result<(), StorageError<NodeId>> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use indexer_store_raft::disk::{Disk, DiskError, DiskSettings, OpenError};
+use indexer_store_raft::disk::{NodeDisk, DiskError, DiskSettings, OpenError};
 use indexer_store_raft::types::ClusterId;
 use openraft::storage::RaftLogStorage;
 use openraft::{RaftLogReader, Vote};
@@ -11,7 +11,7 @@ use crate::disk::make::{NODE, append, entry, id, length, open};
 use crate::disk::snapshot::{save, state};
 
 /// Everything in the log, read from the disk.
-async fn log_of(disk: &Disk) -> Vec<openraft::Entry<indexer_store_raft::types::TypeConfig>> {
+async fn log_of(disk: &NodeDisk) -> Vec<openraft::Entry<indexer_store_raft::types::TypeConfig>> {
     disk.clone()
         .try_get_log_entries(..)
         .await
@@ -123,14 +123,14 @@ fn open_refuses_locked_foreign_or_other_nodes_directory() {
     };
 
     let disk = open(directory.path());
-    let refused = Disk::open(directory.path(), options.clone(), NODE);
+    let refused = NodeDisk::open(directory.path(), options.clone(), NODE);
     assert!(
         matches!(refused, Err(OpenError::Locked { .. })),
         "{refused:?}"
     );
     drop(disk);
 
-    let refused = Disk::open(directory.path(), DiskSettings::default(), NODE + 1);
+    let refused = NodeDisk::open(directory.path(), DiskSettings::default(), NODE + 1);
     let expected = "belongs to node 3, this is node 4";
     assert!(
         refused.is_err_and(|error| error.to_string().contains(expected)),
@@ -139,7 +139,7 @@ fn open_refuses_locked_foreign_or_other_nodes_directory() {
 
     let foreign = tempfile::tempdir().expect("a directory");
     std::fs::write(foreign.path().join("letters.txt"), "dear").expect("written");
-    let refused = Disk::open(foreign.path(), options.clone(), NODE);
+    let refused = NodeDisk::open(foreign.path(), options.clone(), NODE);
     assert!(
         matches!(refused, Err(OpenError::Foreign { .. })),
         "{refused:?}"
@@ -150,7 +150,7 @@ fn open_refuses_locked_foreign_or_other_nodes_directory() {
     );
 
     std::fs::write(foreign.path().join("marker"), "made by something else").expect("written");
-    let refused = Disk::open(foreign.path(), options, NODE);
+    let refused = NodeDisk::open(foreign.path(), options, NODE);
     assert!(
         matches!(refused, Err(OpenError::Foreign { .. })),
         "{refused:?}"
@@ -165,7 +165,7 @@ async fn log_reads_are_complete_during_cache_eviction() {
         tail_bytes: 40_000,
         ..DiskSettings::default()
     };
-    let disk = Disk::open(directory.path(), options, NODE).expect("opens");
+    let disk = NodeDisk::open(directory.path(), options, NODE).expect("opens");
     append(&disk, 1, 0..20).await.expect("appended");
 
     let writing = tokio::spawn({

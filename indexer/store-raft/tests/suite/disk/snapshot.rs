@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use indexer_state::{State, StateLimits};
-use indexer_store_raft::disk::{Disk, DiskError, OpenError};
+use indexer_store_raft::disk::{NodeDisk, DiskError, OpenError};
 use indexer_store_raft::types::{ClusterId, NodeId, RaftNode, SnapshotImage};
 use openraft::storage::RaftLogStorage;
 use openraft::{LogId, Snapshot, SnapshotMeta, StoredMembership};
@@ -80,7 +80,7 @@ pub(crate) fn state_under(rules: Rules, blocks: u64) -> State {
     state
 }
 
-pub(crate) async fn save(disk: &Disk, upto: LogId<NodeId>, state: State) -> Result<(), DiskError> {
+pub(crate) async fn save(disk: &NodeDisk, upto: LogId<NodeId>, state: State) -> Result<(), DiskError> {
     let snapshot = Box::new(SnapshotImage {
         cluster: Some(CLUSTER),
         revision: Revision(upto.index),
@@ -91,7 +91,7 @@ pub(crate) async fn save(disk: &Disk, upto: LogId<NodeId>, state: State) -> Resu
 }
 
 /// The blocks in the snapshot, and where it stands.
-pub(crate) fn loaded(disk: &Disk) -> Option<(u64, SnapshotMeta<NodeId, RaftNode>)> {
+pub(crate) fn loaded(disk: &NodeDisk) -> Option<(u64, SnapshotMeta<NodeId, RaftNode>)> {
     let loaded = disk.load_snapshot().expect("it is whole");
     loaded.map(|loaded| {
         let (meta, image) = (loaded.meta, loaded.snapshot);
@@ -228,7 +228,7 @@ async fn appends_continue_while_snapshot_is_saved() {
         snapshot_bytes_per_second: 1 << 20,
         ..Default::default()
     };
-    let disk = Disk::open(directory.path(), options, crate::disk::make::NODE).expect("opens");
+    let disk = NodeDisk::open(directory.path(), options, crate::disk::make::NODE).expect("opens");
     append(&disk, 1, 0..10).await.expect("appended");
 
     let saving = tokio::spawn({

@@ -4,7 +4,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use indexer_store_raft::disk::Disk;
+use indexer_store_raft::disk::NodeDisk;
 use openraft::RaftLogReader;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 
@@ -18,7 +18,7 @@ const MIB: u64 = 1 << 20;
 const ENTRY_BYTES: u64 = MIB / 16;
 
 /// Appends a log of this size, takes a snapshot, and purges all but the last entry.
-async fn grow_and_purge(disk: &Disk, mebibytes: u64) {
+async fn grow_and_purge(disk: &NodeDisk, mebibytes: u64) {
     let mut log = disk.clone();
     let last = log.get_log_state().await.expect("read").last_log_id;
     let mut next = last.map_or(0, |id| id.index + 1);

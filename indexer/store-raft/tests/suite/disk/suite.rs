@@ -1,6 +1,6 @@
 //! openraft's suite for storages.
 
-use indexer_store_raft::disk::{Disk, DiskSettings};
+use indexer_store_raft::disk::{NodeDisk, DiskSettings};
 use indexer_store_raft::types::{NodeId, TypeConfig};
 use openraft::StorageError;
 use openraft::testing::{StoreBuilder, Suite};
@@ -12,14 +12,14 @@ struct Builder {
     options: DiskSettings,
 }
 
-impl StoreBuilder<TypeConfig, Disk, CountingMachine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, Disk, CountingMachine), StorageError<NodeId>> {
+impl StoreBuilder<TypeConfig, NodeDisk, CountingMachine, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, NodeDisk, CountingMachine), StorageError<NodeId>> {
         let directory = tempfile::tempdir().expect("a directory");
         let options = DiskSettings {
             purge_waits: false,
             ..self.options.clone()
         };
-        let disk = Disk::open(directory.path(), options, 0).expect("it opens");
+        let disk = NodeDisk::open(directory.path(), options, 0).expect("it opens");
         let machine = CountingMachine::new(disk.clone());
         Ok((directory, disk, machine))
     }

@@ -72,7 +72,7 @@ struct AppendAttempts<'a> {
 }
 
 /// What to do after an attempt that failed.
-enum Next {
+enum AppendRetryAction {
     /// Try this node at once.
     Hint(String),
     /// Try the next node, after a pause if all were tried.
@@ -109,19 +109,19 @@ impl AppendAttempts<'_> {
             }
 
             let pause = match self.next_step(&failure) {
-                Next::GiveUp(error) => return Err(error),
-                Next::Hint(address) => {
+                AppendRetryAction::GiveUp(error) => return Err(error),
+                AppendRetryAction::Hint(address) => {
                     self.client.metrics.redirects.inc();
                     self.hints += 1;
                     self.switch_to(address);
                     false
                 }
-                Next::OtherNode => {
+                AppendRetryAction::OtherNode => {
                     self.switch_to(nodes.after(&self.target));
                     self.tried += 1;
                     self.tried >= nodes.len()
                 }
-                Next::SameNode => true,
+                AppendRetryAction::SameNode => true,
             };
             if pause {
                 self.tried = 0;
@@ -212,23 +212,23 @@ impl AppendAttempts<'_> {
         }
     }
 
-    fn next_step(&self, failure: &StoreFailure) -> Next {
+    fn next_step(&self, failure: &StoreFailure) -> AppendRetryAction {
         match failure {
             StoreFailure::NotLeader {
                 leader: Some(leader),
-            } if *leader != self.target && self.hints < HINTS_MAX => Next::Hint(leader.clone()),
-            StoreFailure::TooLarge { bytes, limit } => Next::GiveUp(self.too_large(*bytes, *limit)),
+            } if *leader != self.target && self.hints < HINTS_MAX => AppendRetryAction::Hint(leader.clone()),
+            StoreFailure::TooLarge { bytes, limit } => AppendRetryAction::GiveUp(self.too_large(*bytes, *limit)),
             StoreFailure::Invalid { message, .. } | StoreFailure::Refused { message } => {
-                Next::GiveUp(AppendError::Closed {
+                AppendRetryAction::GiveUp(AppendError::Closed {
                     reason: format!("the batch was rejected: {message}"),
                 })
             }
-            StoreFailure::Busy { .. } => Next::SameNode,
+            StoreFailure::Busy { .. } => AppendRetryAction::SameNode,
             StoreFailure::NotLeader { .. }
             | StoreFailure::Unavailable { .. }
             | StoreFailure::Closed { .. }
             | StoreFailure::Diverged { .. }
-            | StoreFailure::Lagged { .. } => Next::OtherNode,
+            | StoreFailure::Lagged { .. } => AppendRetryAction::OtherNode,
         }
     }
 

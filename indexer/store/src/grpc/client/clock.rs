@@ -8,10 +8,10 @@ use crate::seam::WatchItem;
 /// Two clocks may drift apart by one millisecond in this many. That is NTP's limit.
 const DRIFT_PERIOD_MS: u64 = 2_000;
 
-/// The estimate is in doubt when all messages have taken longer than the first of these, for as long
-/// as the second.
+/// The estimate is unreliable when all messages have taken longer than the first of these, for as
+/// long as the second.
 const SLOW_MS: i64 = 2_000;
-const DOUBT_AFTER_MS: u64 = 5 * 60_000;
+const UNRELIABLE_AFTER_MS: u64 = 5 * 60_000;
 
 /// Estimates one node's clock from the messages of one watch.
 ///
@@ -63,8 +63,8 @@ impl NodeClock {
 
     /// Either the connection's buffers are full, or a clock was corrected faster than by drift. Only a
     /// new connection tells which.
-    pub(super) fn is_in_doubt(&self, now_ms: u64) -> bool {
-        now_ms - self.fast_ms > DOUBT_AFTER_MS
+    pub(super) fn is_unreliable(&self, now_ms: u64) -> bool {
+        now_ms - self.fast_ms > UNRELIABLE_AFTER_MS
     }
 
     /// Rewrites the time of an item whose messages were observed.
@@ -148,13 +148,13 @@ mod tests {
             sent_at_ms,
         };
 
-        for (transit_ms, is_in_doubt) in [(500, false), (9_000, true)] {
+        for (transit_ms, is_unreliable) in [(500, false), (9_000, true)] {
             let mut clock = NodeClock::new(&sent_at(NODE_MS), LOCAL_MS);
             let now_ms = LOCAL_MS + 400_000 + transit_ms;
 
             clock.observe(&sent_at(NODE_MS + 400_000), now_ms);
 
-            assert_eq!(clock.is_in_doubt(now_ms), is_in_doubt);
+            assert_eq!(clock.is_unreliable(now_ms), is_unreliable);
         }
     }
 

@@ -29,12 +29,12 @@ const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
 };
 
 #[derive(Debug, Default)]
-pub(super) struct Warnings {
+pub(super) struct ConnectionWarnings {
     last: Mutex<Option<Instant>>,
     leader_finding: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
-impl Warnings {
+impl ConnectionWarnings {
     pub(super) fn warn(&self, node: &str, failure: &impl Display) {
         let now = Instant::now();
         let mut last = self.last.lock();
@@ -103,7 +103,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn client_warnings_are_rate_limited() {
-        let warnings = Warnings::default();
+        let warnings = ConnectionWarnings::default();
         let last = || *warnings.last.lock();
 
         warnings.warn("a:1", &"gone");

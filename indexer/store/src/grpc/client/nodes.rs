@@ -17,14 +17,14 @@ const AVOIDED_FOR: Duration = Duration::from_secs(5);
 pub(super) struct Nodes {
     configured: Vec<String>,
     learnt: Mutex<Vec<String>>,
-    health: Mutex<Health>,
+    health: Mutex<NodeCallHistory>,
     /// Where appends go first.
     leader: Mutex<String>,
     store: Mutex<ExpectedStore>,
 }
 
 #[derive(Debug, Default)]
-struct Health {
+struct NodeCallHistory {
     served_last: Option<String>,
     failed: HashMap<String, Instant>,
 }
@@ -134,7 +134,7 @@ impl Nodes {
     }
 }
 
-impl Health {
+impl NodeCallHistory {
     fn failed_recently(&self, address: &str) -> bool {
         let failed = self.failed.get(address);
         failed.is_some_and(|since| since.elapsed() < AVOIDED_FOR)

@@ -1,4 +1,5 @@
-//! A reader's position, and which messages may be delivered next.
+//! Tracks the revision that a watch has reached, so that no change is delivered twice or out of
+//! order after a failover.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A batch as one of the two calls that append.
+//! Chooses the gRPC call that carries a batch: `Append`, or `ChangeDrains`.
 
 use common_server::channel::KeptChannel;
 use proto_api::v1::store_client::StoreClient;

@@ -32,10 +32,10 @@ struct RemoteWatcher {
     position: ResumePosition,
     node: Option<NodeWatch>,
     /// Set while nodes accept the watch and fail before they deliver anything.
-    failing: Option<Failing>,
+    failing: Option<WatchFailureStreak>,
 }
 
-struct Failing {
+struct WatchFailureStreak {
     since: Instant,
     attempts: u32,
 }
@@ -54,7 +54,7 @@ impl RemoteWatcher {
                     let item = node.clock.translate(item);
                     let can_resume =
                         matches!(item, WatchItem::Deltas { .. } | WatchItem::Heartbeat { .. });
-                    let reconnects = can_resume && node.clock.is_in_doubt(steady_ms());
+                    let reconnects = can_resume && node.clock.is_unreliable(steady_ms());
                     self.node = (!reconnects).then_some(node);
                     self.failing = None;
                     return Ok(item);
@@ -126,7 +126,7 @@ impl RemoteWatcher {
     /// longer than `watch_patience`.
     async fn back_off(&mut self, fault: &NodeFault) -> Result<(), WatchError> {
         let settings = &self.client.settings;
-        let failing = self.failing.get_or_insert_with(|| Failing {
+        let failing = self.failing.get_or_insert_with(|| WatchFailureStreak {
             since: Instant::now(),
             attempts: 0,
         });

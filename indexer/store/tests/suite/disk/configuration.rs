@@ -134,7 +134,7 @@ async fn kept_format_5_accepts_ancestry_but_no_sweep() {
 }
 
 #[tokio::test]
-async fn healing_round_survives_restart_and_is_counted() {
+async fn revalidation_survives_restart_and_is_counted() {
     let directory = tempfile::tempdir().expect("a directory");
     let outage = Outage::default();
     let store = open_with(directory.path(), 1).expect("opens");

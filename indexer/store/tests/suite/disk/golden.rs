@@ -37,7 +37,7 @@ async fn format_4_with_drains_is_read() {
 }
 
 #[tokio::test]
-async fn format_5_with_a_healing_round_is_read() {
+async fn format_5_with_a_revalidation_is_read() {
     is_read(5).await;
 }
 

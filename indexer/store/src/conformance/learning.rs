@@ -11,8 +11,8 @@ use super::make::{batch, events, keys, message, publisher, removed, space, store
 use super::reader::Reader;
 use crate::seam::{IndexWatch, IndexWriter};
 
-/// The batches of one outage and its healing, in order. In the lost messages, the engine has removed
-/// blocks 11 and 12, and has stored 3, 21 and 22.
+/// The batches of one outage and of the learning after it, in order. In the lost messages, the
+/// engine has removed blocks 11 and 12, and has stored 3, 21 and 22.
 #[derive(Debug)]
 pub struct Outage {
     pub publisher: Publisher,
@@ -20,7 +20,7 @@ pub struct Outage {
     pub gap: Batch,
     /// The first adds blocks 3 and 4, and the second 21 to 23.
     pub answers: [Batch; 2],
-    /// Ends the round, which drops blocks 11 and 12.
+    /// Ends the revalidation, which drops blocks 11 and 12.
     pub turnover: Batch,
 }
 
@@ -97,7 +97,7 @@ async fn live_reader(store: &(impl IndexWriter + IndexWatch)) -> Reader {
 
 /// Questions, answers and the sweep reach live and late readers alike. A repeated answer changes
 /// nothing.
-pub async fn missed_events_are_healed(store: impl IndexWriter + IndexWatch) {
+pub async fn cache_is_learned_after_missed_events(store: impl IndexWriter + IndexWatch) {
     let outage = Outage::default();
     let engine = &outage.publisher;
     let mut live = live_reader(&store).await;

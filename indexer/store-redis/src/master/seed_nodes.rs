@@ -1,4 +1,4 @@
-//! Chooses the master from the informants' reports, which differ during a failover or a partition.
+//! Chooses the master from the seed nodes' reports, which differ during a failover or a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,25 +6,25 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::ASK_EVERY;
-use super::ask::Report;
+use super::ask::MasterReport;
 use crate::error::LinkError;
 
 /// How long a report counts.
 const REPORT_TTL: Duration = ASK_EVERY.saturating_mul(4);
 
-/// How long the first choice waits for all configured informants. The quickest may be outdated.
+/// How long the first choice waits for all configured seed nodes. The quickest may be outdated.
 const FIRST_WAIT: Duration = Duration::from_millis(500);
 
-/// Most informants that are asked besides the configured ones.
+/// Most seed nodes that are asked besides the configured ones.
 const LEARNT_MAX: usize = 8;
 
-pub(super) struct Informants {
+pub(super) struct SeedNodes {
     configured: BTreeSet<String>,
-    /// Addresses that other informants have named.
+    /// Addresses that other seed nodes have named.
     learnt: BTreeSet<String>,
-    /// The last report of each informant that has ever answered.
+    /// The last report of each seed node that has ever answered.
     reports: BTreeMap<String, ReceivedReport>,
-    /// The informants whose last query failed.
+    /// The seed nodes whose last query failed.
     errors: BTreeMap<String, String>,
     /// The master, and the epoch in which it was last named.
     chosen: Option<(String, u64)>,
@@ -32,7 +32,7 @@ pub(super) struct Informants {
 }
 
 struct ReceivedReport {
-    report: Report,
+    report: MasterReport,
     received_at: Instant,
 }
 
@@ -42,7 +42,7 @@ impl ReceivedReport {
     }
 }
 
-impl Informants {
+impl SeedNodes {
     pub(super) fn new(configured: &[String], now: Instant) -> Self {
         Self {
             configured: configured.iter().cloned().collect(),
@@ -58,11 +58,11 @@ impl Informants {
         self.configured.union(&self.learnt).cloned().collect()
     }
 
-    /// Returns whether the informant is to be asked again.
+    /// Returns whether the seed node is to be asked again.
     pub(super) fn record(
         &mut self,
         address: &str,
-        report: Result<Report, LinkError>,
+        report: Result<MasterReport, LinkError>,
         now: Instant,
     ) -> bool {
         match report {
@@ -86,17 +86,17 @@ impl Informants {
             }
         }
 
-        let is_wanted = |informant: &str| {
-            self.configured.contains(informant) || self.learnt.contains(informant)
+        let is_wanted = |seed_node: &str| {
+            self.configured.contains(seed_node) || self.learnt.contains(seed_node)
         };
-        self.reports.retain(|informant, _| is_wanted(informant));
-        self.errors.retain(|informant, _| is_wanted(informant));
+        self.reports.retain(|seed_node, _| is_wanted(seed_node));
+        self.errors.retain(|seed_node, _| is_wanted(seed_node));
         is_wanted(address)
     }
 
-    /// Whether a learnt address leads to another deployment of Redis, whose epochs mean nothing here.
-    /// Only a configured informant that answers can show that.
-    fn is_stranger(&self, address: &str, report: &Report, now: Instant) -> bool {
+    /// Whether a learnt address leads to another deployment of Redis, whose epochs mean nothing
+    /// here. Only a configured seed node that answers can show that.
+    fn is_stranger(&self, address: &str, report: &MasterReport, now: Instant) -> bool {
         let configured = self
             .configured
             .iter()
@@ -112,19 +112,19 @@ impl Informants {
             return false;
         }
 
-        let named = own.iter().flat_map(|own| &own.other_informants);
+        let named = own.iter().flat_map(|own| &own.other_seed_nodes);
         let mut known: BTreeSet<_> = named.chain(&self.configured).map(String::as_str).collect();
         // Sentinels go on naming an address that a stranger has got, so being named is not enough.
         let is_named = known.remove(address);
         let names_a_known_one = report
-            .other_informants
+            .other_seed_nodes
             .iter()
             .any(|other| known.contains(other.as_str()));
         !(is_named && names_a_known_one)
     }
 
     fn learn(&mut self, now: Instant) {
-        let named = self.recent(now).flat_map(|report| &report.other_informants);
+        let named = self.recent(now).flat_map(|report| &report.other_seed_nodes);
         // A Sentinel does not name itself, and those that named it may have gone silent.
         let answering = self
             .reports
@@ -141,12 +141,12 @@ impl Informants {
         self.learnt = learnt;
     }
 
-    /// The master of the newest epoch; within an epoch, the one that most informants name. An older
+    /// The master of the newest epoch; within an epoch, the one that most seed nodes name. An older
     /// epoch than the chosen one needs a majority: Sentinels that are set up anew count from 0.
     pub(super) fn choose(&mut self, now: Instant) -> Option<String> {
         let current = self.chosen.as_ref().map(|(address, _)| address);
-        let has_responded = |informant: &String| {
-            self.reports.contains_key(informant) || self.errors.contains_key(informant)
+        let has_responded = |seed_node: &String| {
+            self.reports.contains_key(seed_node) || self.errors.contains_key(seed_node)
         };
         let is_too_early =
             now < self.started + FIRST_WAIT && !self.configured.iter().all(has_responded);
@@ -176,7 +176,8 @@ impl Informants {
         chosen.is_some_and(|(address, _)| self.has_majority(address, now))
     }
 
-    /// Why no master is known, once every configured informant has failed or been silent for `limit`.
+    /// Why no master is known, once every configured seed node has failed or been silent for
+    /// `limit`.
     pub(super) fn failures(&self, now: Instant, limit: Duration) -> Option<String> {
         let mut reasons = Vec::new();
         for address in &self.configured {
@@ -204,7 +205,7 @@ impl Informants {
             .count()
     }
 
-    fn recent(&self, now: Instant) -> impl Iterator<Item = &Report> {
+    fn recent(&self, now: Instant) -> impl Iterator<Item = &MasterReport> {
         self.reports
             .values()
             .filter(move |received| received.is_recent(now))
@@ -217,7 +218,7 @@ mod tests {
     use super::*;
 
     struct Bench {
-        informants: Informants,
+        seed_nodes: SeedNodes,
         now: Instant,
     }
 
@@ -225,22 +226,22 @@ mod tests {
         fn of(configured: &[&str]) -> Self {
             let configured: Vec<_> = configured.iter().map(|it| (*it).to_owned()).collect();
             let now = Instant::now();
-            let informants = Informants::new(&configured, now);
-            Self { informants, now }
+            let seed_nodes = SeedNodes::new(&configured, now);
+            Self { seed_nodes, now }
         }
 
         /// Each of `a`, `b` and `c` names the other two. Returns the choice.
-        fn says(&mut self, informant: &str, master: &str, epoch: u64) -> String {
+        fn says(&mut self, seed_node: &str, master: &str, epoch: u64) -> String {
             let others = ["a", "b", "c"]
                 .into_iter()
-                .filter(|other| *other != informant);
-            let report = Report {
+                .filter(|other| *other != seed_node);
+            let report = MasterReport {
                 master: master.to_owned(),
                 epoch,
-                other_informants: others.map(str::to_owned).collect(),
+                other_seed_nodes: others.map(str::to_owned).collect(),
             };
-            self.informants.record(informant, Ok(report), self.now);
-            self.informants.choose(self.now).unwrap_or_default()
+            self.seed_nodes.record(seed_node, Ok(report), self.now);
+            self.seed_nodes.choose(self.now).unwrap_or_default()
         }
     }
 
@@ -252,16 +253,16 @@ mod tests {
         assert_eq!(bench.says("c", "new", 1), "new");
         bench.now += REPORT_TTL;
         assert_eq!(bench.says("a", "old", 0), "new");
-        assert!(!bench.informants.majority_agrees(bench.now));
+        assert!(!bench.seed_nodes.majority_agrees(bench.now));
         assert_eq!(bench.says("b", "old", 0), "old");
-        assert!(bench.informants.majority_agrees(bench.now));
+        assert!(bench.seed_nodes.majority_agrees(bench.now));
     }
 
     #[test]
     fn master_discovery_without_epochs_follows_most_responding_nodes() {
         let mut bench = Bench::of(&["a"]);
         assert_eq!(bench.says("a", "old", 0), "old");
-        assert_eq!(bench.informants.addresses(), ["a", "b", "c"]);
+        assert_eq!(bench.seed_nodes.addresses(), ["a", "b", "c"]);
         assert_eq!(bench.says("b", "new", 0), "old", "a tie changes nothing");
         assert_eq!(bench.says("c", "new", 0), "new");
         bench.now += REPORT_TTL;
@@ -274,7 +275,7 @@ mod tests {
         bench.says("a", "old", 0);
         bench.now += REPORT_TTL;
         bench.says("b", "old", 0);
-        assert_eq!(bench.informants.addresses(), ["a", "b", "c"]);
+        assert_eq!(bench.seed_nodes.addresses(), ["a", "b", "c"]);
         assert_eq!(bench.says("b", "new", 1), "new");
     }
 
@@ -283,13 +284,13 @@ mod tests {
         let mut bench = Bench::of(&["a"]);
         // A stranger has got the address of `c`.
         let strangers_speak = |bench: &mut Bench| {
-            for (informant, other) in [("c", "x"), ("x", "c")] {
-                let report = Report {
+            for (seed_node, other) in [("c", "x"), ("x", "c")] {
+                let report = MasterReport {
                     master: "foreign".to_owned(),
                     epoch: 9,
-                    other_informants: vec![other.to_owned()],
+                    other_seed_nodes: vec![other.to_owned()],
                 };
-                bench.informants.record(informant, Ok(report), bench.now);
+                bench.seed_nodes.record(seed_node, Ok(report), bench.now);
             }
         };
         bench.says("a", "own", 1);
@@ -300,18 +301,18 @@ mod tests {
         strangers_speak(&mut bench);
 
         assert_eq!(bench.says("b", "own", 1), "own");
-        assert_eq!(bench.informants.addresses(), ["a", "b", "c"]);
+        assert_eq!(bench.seed_nodes.addresses(), ["a", "b", "c"]);
     }
 
     #[test]
     fn master_discovery_fails_when_every_address_fails_or_times_out() {
         let Bench {
-            mut informants,
+            mut seed_nodes,
             now,
         } = Bench::of(&["a", "b"]);
-        informants.record("a", Err(LinkError::Redis("refused".to_owned())), now);
-        assert_eq!(informants.failures(now, REPORT_TTL), None);
-        let reasons = informants.failures(now + REPORT_TTL, REPORT_TTL);
+        seed_nodes.record("a", Err(LinkError::Redis("refused".to_owned())), now);
+        assert_eq!(seed_nodes.failures(now, REPORT_TTL), None);
+        let reasons = seed_nodes.failures(now + REPORT_TTL, REPORT_TTL);
         assert_eq!(reasons.as_deref(), Some("a: refused; b: no response"));
     }
 }

@@ -1,10 +1,12 @@
-//! Judges batches before their commit: applies the order rules to headers alone, to find each
-//! command's outcome and which messages are new.
+//! Finds duplicates, gaps and restarts in batches before they are committed to Redis. This gives
+//! each command's outcome without a copy of the index. It needs only the publishers' headers, which
+//! hold their positions in their event streams.
 //!
 //! There is no second implementation of the rules: each publisher's header is restored into a real
 //! state, and the real commands are applied to it without their blocks. This misses effects that
-//! depend on blocks (dropped parked copies, full tables, conflicts, the end of a round), so the trust
-//! in an outcome may be higher or lower than what readers see. Nothing that is stored depends on it.
+//! depend on blocks (dropped parked copies, full tables, conflicts, the end of a revalidation), so
+//! the trust in an outcome may be higher or lower than what readers see. Nothing that is stored
+//! depends on it.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +16,11 @@ use proto_model::{
     Outcome, Publisher, Rank, StoredBlock,
 };
 
-use super::headers::{EndpointHeaders, EndpointWrite, HeaderCache, header_of, state_of};
+use super::headers::{EndpointHeaders, EndpointHeaderUpdate, HeaderCache, header_of, state_of};
 use crate::error::LinkError;
 
-/// Judges the batches of one group, in order.
-pub(crate) struct Judge<'a> {
+/// Checks the batches of one group, in order.
+pub(crate) struct BatchOrderChecker<'a> {
     headers: &'a HeaderCache,
     limits: &'a StateLimits,
     /// Publishers that may still be added.
@@ -28,15 +30,15 @@ pub(crate) struct Judge<'a> {
 }
 
 #[derive(Debug)]
-pub(crate) struct Judged {
+pub(crate) struct CheckedBatch {
     /// One per command.
     pub(crate) outcomes: Vec<Outcome>,
     /// The batch to store, if parts of the original can be left out.
     pub(crate) to_store: Option<Batch>,
 }
 
-/// The endpoints whose headers a batch is judged on. Routes and answers need no header, and are
-/// stored unchanged.
+/// The endpoints whose headers a batch is checked against. Routes and answers need no header, and
+/// are stored unchanged.
 pub(crate) fn endpoints(batch: &Batch) -> impl Iterator<Item = &Endpoint> {
     batch.commands.iter().filter_map(|command| match command {
         Command::Events(events) => Some(&events.publisher.endpoint),
@@ -54,7 +56,7 @@ pub(crate) fn endpoints(batch: &Batch) -> impl Iterator<Item = &Endpoint> {
     })
 }
 
-impl<'a> Judge<'a> {
+impl<'a> BatchOrderChecker<'a> {
     /// `headers` must have the endpoints of all batches. `publishers` is the store's current count.
     pub(crate) fn new(headers: &'a HeaderCache, limits: &'a StateLimits, publishers: u64) -> Self {
         let capacity = i64::try_from(limits.publishers).unwrap_or(i64::MAX);
@@ -67,7 +69,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    pub(crate) fn batch(&mut self, batch: &Batch) -> Result<Judged, LinkError> {
+    pub(crate) fn batch(&mut self, batch: &Batch) -> Result<CheckedBatch, LinkError> {
         let mut outcomes = Vec::with_capacity(batch.commands.len());
         let mut to_store: Option<Vec<Command>> = None;
 
@@ -85,11 +87,11 @@ impl<'a> Judge<'a> {
         }
 
         let to_store = to_store.map(|commands| Batch { commands });
-        Ok(Judged { outcomes, to_store })
+        Ok(CheckedBatch { outcomes, to_store })
     }
 
     /// What is to be written to the keys of the endpoints named.
-    pub(crate) fn writes(self) -> Result<Vec<EndpointWrite>, LinkError> {
+    pub(crate) fn writes(self) -> Result<Vec<EndpointHeaderUpdate>, LinkError> {
         let mut by_endpoint: BTreeMap<&Endpoint, BTreeMap<u32, PublisherImage>> = BTreeMap::new();
         for (publisher, state) in &self.states {
             let known = || self.before(&publisher.endpoint).ranks;
@@ -101,7 +103,7 @@ impl<'a> Judge<'a> {
         }
 
         let write = |(endpoint, after): (&Endpoint, _)| {
-            EndpointWrite::new(endpoint.clone(), &self.before(endpoint), after)
+            EndpointHeaderUpdate::new(endpoint.clone(), &self.before(endpoint), after)
         };
         by_endpoint.into_iter().map(write).collect()
     }

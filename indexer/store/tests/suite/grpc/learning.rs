@@ -1,4 +1,4 @@
-//! Healing on the wire: which stores take answers, and which readers see questions.
+//! Learning on the wire: which stores take answers, and which readers see questions.
 
 use futures::StreamExt;
 use indexer_store::conformance::Outage;
@@ -17,7 +17,7 @@ async fn older_format_permanently_refuses_ancestry_answers() {
 }
 
 #[tokio::test]
-async fn older_reader_gets_linked_blocks_but_no_healing_deltas() {
+async fn older_reader_gets_linked_blocks_but_no_learning_deltas() {
     for rules in [Rules::THIRD, Rules::FOURTH] {
         let outage = Outage::default();
         let address = serve_store(false);
