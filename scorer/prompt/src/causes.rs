@@ -1,4 +1,4 @@
-//! Errors as text.
+//! Formats an error and its chain of causes as one text.
 
 /// The error and its chain of causes in one line, for logs and statuses.
 pub fn with_causes(error: &dyn std::error::Error) -> String {

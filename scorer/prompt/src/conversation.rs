@@ -22,11 +22,11 @@ pub(crate) struct Conversation {
     pub(crate) tools: Option<Vec<serde_json::Value>>,
     /// All other template variables.
     pub(crate) variables: serde_json::Map<String, serde_json::Value>,
-    pub(crate) ending: Ending,
+    pub(crate) ending: PromptEnding,
 }
 
 /// How a prompt ends.
-pub(crate) enum Ending {
+pub(crate) enum PromptEnding {
     Template,
     /// At the end of the last message, which [`CONTINUE_TAG`] marks. Holds that message's text, if
     /// it has any.
@@ -51,23 +51,23 @@ pub(crate) struct ChatRules<'a> {
     pub(crate) format: ContentFormat,
     /// Whether the template mentions the role `developer`.
     pub(crate) knows_developer: bool,
-    pub(crate) media: Media,
+    pub(crate) multimodal: MultimodalMode,
     /// Whether the template accepts system messages after other messages.
     pub(crate) late_system: bool,
 }
 
-/// How media parts are passed to a template. A chat with media is rendered both ways, and the first
-/// difference shows where the first media part begins.
+/// How multimodal parts are passed to a template. A chat with multimodal items is rendered both
+/// ways, and the first difference shows where the first multimodal part begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Media {
+pub(crate) enum MultimodalMode {
     /// As the engine gives them.
     Given,
     /// As a text that no template prints.
     Marked,
 }
 
-impl Media {
-    /// The placeholder for media in a text.
+impl MultimodalMode {
+    /// The placeholder for multimodal items in a text.
     fn text(self) -> String {
         match self {
             Self::Given => "media".to_owned(),
@@ -75,7 +75,7 @@ impl Media {
         }
     }
 
-    /// A media part as templates expect it. Prompt embeddings become a text part.
+    /// A multimodal part as templates expect it. Prompt embeddings become a text part.
     fn part(self, kind: &'static str) -> Value {
         if self == Self::Given && kind != "prompt_embeds" {
             Value::from_pairs([("type", kind)])

@@ -8,7 +8,7 @@ use serde_json::{Map, Value as Json, json};
 
 use crate::conversation::with_joined_system;
 use crate::read::{ChatInterface, ChatParts, Message, ToolChoice};
-use crate::render::{RenderError, Rendered, Template};
+use crate::render::{RenderError, RenderedChat, Template};
 use crate::serving::ServingSettings;
 use crate::values::from_json;
 
@@ -18,12 +18,12 @@ pub(crate) const TEMPLATE: &str = include_str!("harmony.jinja");
 /// followed by `.` it stands for itself.
 const ESCAPE: char = '\u{fdd0}';
 
-/// The prompt of a chat. Media parts are left out.
+/// The prompt of a chat. Multimodal parts are left out.
 pub(crate) fn render(
     template: &Template,
     parts: ChatParts,
     options: &ServingSettings,
-) -> Result<Rendered, RenderError> {
+) -> Result<RenderedChat, RenderError> {
     // The `openai-harmony` package of vLLM 0.28 and later names the recipient after the channel.
     // From 0.31 on, vLLM moves a call's recipient back before the channel.
     let result_channel_first = options.engine.since(0, 28, 0);
@@ -101,7 +101,7 @@ fn turn(message: Message, names_by_call_id: &mut Map<String, Json>) -> Json {
 }
 
 /// Resolves each [`ESCAPE`] in the template's output to a cut or to the character itself.
-fn unescape(escaped: &str) -> Rendered {
+fn unescape(escaped: &str) -> RenderedChat {
     let mut pieces = escaped.split(ESCAPE);
     let mut text = pieces.next().unwrap_or_default().to_owned();
     let mut cuts = Vec::new();
@@ -115,9 +115,9 @@ fn unescape(escaped: &str) -> Rendered {
         }
     }
 
-    Rendered {
+    RenderedChat {
         text,
-        until_media: false,
+        until_multimodal: false,
         cuts,
     }
 }

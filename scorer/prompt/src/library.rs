@@ -22,17 +22,17 @@ use crate::model::{HybridLayers, LoadError, Model, read_model_config};
 use crate::serving::ServingSettings;
 use crate::token_cache::{MODEL_BYTES, TokenCache, TokenCacheStats};
 use layers::LayersByModel;
-use location::Described;
+use location::DescribedModel;
 use slot::ModelSlot;
 
 pub use progress::{LOAD_MAX, LoadStall};
-pub use reload::SourceChanges;
+pub use reload::ModelReloadReport;
 
 #[derive(Clone)]
 pub struct LibrarySettings {
     pub models: BTreeMap<String, ModelSource>,
     /// What to do with names that are not in `models`.
-    pub unlisted: Unlisted,
+    pub unlisted: UnlistedModelPolicy,
     pub hub: HubSettings,
     /// The most models in memory, at least 1. The least recently used one is evicted.
     pub capacity: usize,
@@ -48,7 +48,7 @@ impl Default for LibrarySettings {
     fn default() -> Self {
         Self {
             models: BTreeMap::new(),
-            unlisted: Unlisted::FromCache,
+            unlisted: UnlistedModelPolicy::FromCache,
             hub: HubSettings::default(),
             capacity: 16,
             token_cache_bytes: None,
@@ -71,7 +71,7 @@ impl fmt::Debug for LibrarySettings {
 /// How a model name that is not configured is resolved. Names come from requests, so by default
 /// they reach neither the network nor any directory but the cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Unlisted {
+pub enum UnlistedModelPolicy {
     /// The name is refused.
     Refuse,
     /// As a hub model in the local cache.
@@ -127,14 +127,14 @@ pub struct ModelLibrary {
     /// Without its models, which are in `sources`.
     config: LibrarySettings,
     sources: RwLock<BTreeMap<String, ModelSource>>,
-    slots: Mutex<Slots>,
+    slots: Mutex<ModelLru>,
     layers: LayersByModel,
     token_cache: Arc<TokenCache>,
-    described: Mutex<HashMap<String, Described>>,
+    described: Mutex<HashMap<String, DescribedModel>>,
 }
 
 #[derive(Debug, Default)]
-struct Slots {
+struct ModelLru {
     by_name: HashMap<String, LibraryEntry>,
     /// A logical clock for finding the least recently used entry.
     uses: u64,
@@ -359,7 +359,7 @@ impl ModelLibrary {
         slot: &ModelSlot,
         model: &HubModel,
     ) -> Result<PathBuf, LibraryError> {
-        let may_download = self.is_listed(name) || self.config.unlisted == Unlisted::Download;
+        let may_download = self.is_listed(name) || self.config.unlisted == UnlistedModelPolicy::Download;
         let found = if may_download {
             let note_progress = || slot.set_hub_heard_at(Some((self.config.now)()));
             let fetched = self.config.hub.fetch_with_progress(model, &note_progress);
@@ -407,7 +407,7 @@ fn load_directory(
     model.map_err(|error| LibraryError::Load(Arc::new(error)))
 }
 
-impl Slots {
+impl ModelLru {
     /// The slot of this name, marked as the most recently used.
     fn touch(&mut self, name: &str) -> Option<Arc<ModelSlot>> {
         self.uses += 1;

@@ -4,7 +4,6 @@ mod family;
 mod files;
 mod hybrid_layers;
 mod kimi;
-mod lookahead;
 mod prompt_text;
 mod ranks;
 mod tekken;
@@ -36,7 +35,7 @@ use crate::read::{
     BodyError, ChatBody, ChatInterface, ChatRequest, CompletionPrompt, CompletionRequest,
     TokenizeOptions, Truncate,
 };
-use crate::render::{Rendered, Template, TemplateError};
+use crate::render::{RenderedChat, Template, TemplateError};
 use crate::serving::{ModelFamily, ModelTraits, ServingSettings};
 use crate::token_cache::{MODEL_BYTES, TokenCache};
 use templates::Templates;
@@ -219,7 +218,7 @@ impl Model {
         self.read(&mut prompt, usize::MAX)?;
 
         Ok(TokenizedPrompt {
-            until_media: prompt.until_media(),
+            until_multimodal: prompt.until_multimodal(),
             token_ids: prompt.into_ids(),
             salt,
             model: model.unwrap_or_else(|| self.name.clone()),
@@ -236,16 +235,17 @@ impl Model {
             if let Some(ids) = request.parts.sglang.input_ids.take() {
                 return Ok(PromptText::of_ids(ids));
             }
-            // The engine salts such a prompt with its media, so no other request shares its start.
+            // The engine salts such a prompt with its multimodal items, so no other request shares
+            // its start.
             if request.parts.sglang.has_session
-                && request.has_media()
+                && request.is_multimodal()
                 && self.engine().since(1, 0, 0)
             {
-                return Ok(PromptText::of_ids(Vec::new()).before_media());
+                return Ok(PromptText::of_ids(Vec::new()).before_multimodal());
             }
         } else if let Some(ids) = request.forwarded_ids.take()
             && self.engine().since(0, 27, 0)
-            && !request.has_media()
+            && !request.is_multimodal()
         {
             return Ok(PromptText::of_ids(ids));
         }
@@ -257,16 +257,16 @@ impl Model {
         }
 
         let rendered = self.prompt_text(request)?;
-        let until_media = rendered.until_media;
-        if until_media && options.truncate.is_some() {
-            return Err(PromptError::TruncatedMedia);
+        let until_multimodal = rendered.until_multimodal;
+        if until_multimodal && options.truncate.is_some() {
+            return Err(PromptError::TruncatedMultimodal);
         }
 
         let prompt = self
             .begin(rendered.text, options, salt)?
             .cut_at(rendered.cuts);
-        Ok(if until_media {
-            prompt.before_media()
+        Ok(if until_multimodal {
+            prompt.before_multimodal()
         } else {
             prompt
         })
@@ -310,7 +310,7 @@ impl Model {
         Some(least)
     }
 
-    fn prompt_text(&self, request: ChatRequest) -> Result<Rendered, PromptError> {
+    fn prompt_text(&self, request: ChatRequest) -> Result<RenderedChat, PromptError> {
         let ChatRequest {
             mut parts,
             template,
@@ -435,7 +435,7 @@ impl Model {
             };
             Ok(TokenizedPrompt {
                 token_ids,
-                until_media: false,
+                until_multimodal: false,
                 salt: salt.clone(),
                 model: model.clone(),
             })

@@ -11,9 +11,9 @@ use crate::render::{RenderError, TemplateError};
 pub struct TokenizedPrompt {
     /// The prompt's token ids, exactly the engine's.
     pub token_ids: Vec<u32>,
-    /// Whether the ids end before the first media part. Only the engine knows how many tokens an
+    /// Whether the ids end before the first multimodal part. Only the engine knows how many tokens an
     /// image, audio or video takes.
-    pub until_media: bool,
+    pub until_multimodal: bool,
     /// The salt of the first block.
     pub salt: Option<CacheSalt>,
     /// The model or LoRA adapter that the request names; without one, the model
@@ -49,7 +49,7 @@ pub enum PromptError {
         "truncate_prompt_tokens: which tokens are kept depends on those of an image, audio or \
          video, whose number only the engine knows"
     )]
-    TruncatedMedia,
+    TruncatedMultimodal,
     #[error(
         "truncate_prompt_tokens: -1 needs the context length of model {model:?}; configure its max_model_len, or send the number"
     )]

@@ -3,9 +3,9 @@
 //! The other fields (sampling, streaming, tracing) do not change the prompt's tokens, and are not
 //! read.
 //!
-//! Some bodies that an engine refuses are accepted here: a user's message with null content, parts of
-//! other APIs in a chat, no messages, media for a text model, an empty prompt, and a `suffix` for
-//! other models than DeepSeek V4.
+//! Some bodies that an engine refuses are accepted here: a user's message with null content, parts
+//! of other APIs in a chat, no messages, multimodal items for a text model, an empty prompt, and a
+//! `suffix` for other models than DeepSeek V4.
 
 mod body;
 mod chat;
@@ -73,7 +73,7 @@ pub enum Truncate {
 
 /// The fields that chat and completion bodies share.
 #[derive(Debug, Clone)]
-pub(crate) struct Common {
+pub(crate) struct CommonRequestFields {
     pub(crate) model: Option<String>,
     pub(crate) salt: Option<CacheSalt>,
     pub(crate) tokenize: TokenizeOptions,

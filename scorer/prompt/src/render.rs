@@ -1,15 +1,12 @@
 //! Chat templates: Jinja configured as in `transformers`, which engines render with.
 
 mod bounds;
-mod content_format;
 mod environment;
 mod error;
 mod filters;
 mod methods;
-mod operators;
 mod python;
-mod shape;
-mod source;
+mod syntax;
 mod tojson;
 
 pub use error::{RenderError, TemplateError};
@@ -20,7 +17,8 @@ use std::sync::OnceLock;
 use minijinja::{Environment, Value};
 use serde_json::Value as Json;
 
-use crate::conversation::{CONTINUE_TAG, ChatRules, Conversation, Ending, Media};
+use self::syntax::{operators, shape, source};
+use crate::conversation::{CONTINUE_TAG, ChatRules, Conversation, PromptEnding, MultimodalMode};
 use crate::engine::Engine;
 use crate::limits::RenderLimits;
 use crate::long_texts;
@@ -32,10 +30,10 @@ use crate::values::from_json;
 const NAME: &str = "chat_template";
 
 #[derive(Debug)]
-pub(crate) struct Rendered {
+pub(crate) struct RenderedChat {
     pub(crate) text: String,
     /// Whether the text ends before the first part that is not text.
-    pub(crate) until_media: bool,
+    pub(crate) until_multimodal: bool,
     /// Byte offsets that no token may span.
     pub(crate) cuts: Vec<usize>,
 }
@@ -127,25 +125,25 @@ impl Template {
         parts: ChatParts,
         model: &ModelTraits,
         options: &ServingSettings,
-    ) -> Result<Rendered, RenderError> {
-        let render = |parts, media| self.render_with(parts, model, options, media);
+    ) -> Result<RenderedChat, RenderError> {
+        let render = |parts, multimodal| self.render_with(parts, model, options, multimodal);
 
-        // The text ends where it begins to depend on how media parts are passed.
-        let until_media = parts.has_media();
-        let marked = if until_media {
-            Some(render(parts.clone(), Media::Marked)?)
+        // The text ends where it begins to depend on how multimodal parts are passed.
+        let until_multimodal = parts.is_multimodal();
+        let marked = if until_multimodal {
+            Some(render(parts.clone(), MultimodalMode::Marked)?)
         } else {
             None
         };
-        let (mut text, cut) = render(parts, Media::Given)?;
+        let (mut text, cut) = render(parts, MultimodalMode::Given)?;
         if let Some((marked, _)) = marked {
             text.truncate(common_length(&text, &marked));
         }
 
         let cuts = cut.filter(|cut| *cut < text.len()).into_iter().collect();
-        Ok(Rendered {
+        Ok(RenderedChat {
             text,
-            until_media,
+            until_multimodal,
             cuts,
         })
     }
@@ -156,7 +154,7 @@ impl Template {
         parts: ChatParts,
         model: &ModelTraits,
         options: &ServingSettings,
-        media: Media,
+        multimodal: MultimodalMode,
     ) -> Result<(String, Option<usize>), RenderError> {
         let rules = ChatRules {
             options,
@@ -164,7 +162,7 @@ impl Template {
             efforts: self.reasoning.efforts,
             format: self.format,
             knows_developer: self.knows_developer,
-            media,
+            multimodal,
             late_system: parts.interface != ChatInterface::Messages
                 || self.takes_late_system(options.engine),
         };
@@ -196,11 +194,11 @@ impl Template {
         )?;
 
         match conversation.ending {
-            Ending::Template => Ok((rendered, None)),
-            Ending::LastMessage(text) => {
+            PromptEnding::Template => Ok((rendered, None)),
+            PromptEnding::LastMessage(text) => {
                 cut_at_tag(rendered, &text.unwrap_or_default()).map(|text| (text, None))
             }
-            Ending::Text(text) => {
+            PromptEnding::Text(text) => {
                 let cut = rendered.len();
                 Ok((rendered + &text, Some(cut)))
             }
@@ -209,7 +207,7 @@ impl Template {
 
     /// Refuses a request to continue the last message where `transformers` refuses it.
     fn check_continuation(&self, conversation: &Conversation) -> Result<(), RenderError> {
-        let Ending::LastMessage(text) = &conversation.ending else {
+        let PromptEnding::LastMessage(text) = &conversation.ending else {
             return Ok(());
         };
 
@@ -295,7 +293,7 @@ impl Template {
         parts: ChatParts,
         model: &ModelTraits,
         options: &ServingSettings,
-    ) -> Result<Rendered, RenderError> {
+    ) -> Result<RenderedChat, RenderError> {
         shape::with_stack(shape::RENDER, || self.render(parts, model, options))
             .map_err(|reason| RenderError::Failed { line: 0, reason })?
     }

@@ -31,9 +31,9 @@ const PROTECTED_SHARE: f64 = 0.5;
 
 #[derive(Debug)]
 pub(crate) struct TokenCache {
-    segments: Cache<SegmentKey, Arc<[u32]>, ByteWeighter, DefaultHashBuilder, EvictedSegments>,
+    segments: Cache<SegmentKey, Arc<[u32]>, ByteWeighter, DefaultHashBuilder, SegmentEvictionCounter>,
     segment_bytes_max: u64,
-    evictions: EvictedSegments,
+    evictions: SegmentEvictionCounter,
     hits: AtomicU64,
     misses: AtomicU64,
     bypassed: AtomicU64,
@@ -67,7 +67,7 @@ impl TokenCache {
             .build()
             .expect("both capacities are set");
 
-        let evictions = EvictedSegments::default();
+        let evictions = SegmentEvictionCounter::default();
         let hasher = DefaultHashBuilder::default();
         Self {
             segments: Cache::with_options(options, ByteWeighter, hasher, evictions.clone()),
@@ -119,7 +119,7 @@ impl TokenCache {
 ///
 /// A key is a hash of the request's cache salt and of all text up to the segment's end. Response times thus
 /// reveal nothing about texts with another salt.
-pub(crate) struct SegmentKeys {
+pub(crate) struct SegmentHasher {
     /// Random, which keeps tokenizers apart, and clients from constructing collisions.
     seed: u64,
 }
@@ -128,7 +128,7 @@ pub(crate) struct SegmentKeys {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct SegmentKey(u128);
 
-impl SegmentKeys {
+impl SegmentHasher {
     pub(crate) fn new() -> Self {
         Self {
             seed: RandomState::new().hash_one(()),
@@ -169,9 +169,9 @@ impl Weighter<SegmentKey, Arc<[u32]>> for ByteWeighter {
 }
 
 #[derive(Debug, Clone, Default)]
-struct EvictedSegments(Arc<AtomicU64>);
+struct SegmentEvictionCounter(Arc<AtomicU64>);
 
-impl Lifecycle<SegmentKey, Arc<[u32]>> for EvictedSegments {
+impl Lifecycle<SegmentKey, Arc<[u32]>> for SegmentEvictionCounter {
     /// Freed when the cache's lock has been released.
     type RequestState = Vec<Arc<[u32]>>;
 

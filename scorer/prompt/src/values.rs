@@ -1,4 +1,4 @@
-//! JSON as a template's value.
+//! Converts JSON to the values that a Jinja template reads.
 
 use minijinja::Value;
 use serde_json::Value as Json;

@@ -1,4 +1,4 @@
-//! What SGLang gives to a template, since 0.5.
+//! Converts a chat to the chat template's input, as SGLang does since 0.5.
 //!
 //! SGLang 1.0 keeps some chats with pictures under a salt of its own, which is predicted only for
 //! chats with a `session_id`.
@@ -6,7 +6,7 @@
 use serde_json::{Map, Value as Json, json};
 
 use super::{
-    ChatRules, Conversation, Ending, Turn, TurnContent, field, sglang_models, text_part,
+    ChatRules, Conversation, PromptEnding, Turn, TurnContent, field, sglang_models, text_part,
     tool_reference_part,
 };
 use crate::engine::Engine;
@@ -121,7 +121,7 @@ fn effort_and_thinking(parts: &ChatParts, engine: Engine) -> (Option<Json>, Opti
 /// Handles a final text message of the assistant. The message is removed if the prompt is to
 /// continue it, and otherwise becomes a user message. From 1.0 on, a message with reasoning stays
 /// as it is.
-fn ending(turns: &mut Vec<Turn>, continue_final_message: bool, engine: Engine) -> Ending {
+fn ending(turns: &mut Vec<Turn>, continue_final_message: bool, engine: Engine) -> PromptEnding {
     let is_final_text = |turn: &mut Turn| {
         let has_reasoning = turn
             .fields
@@ -132,18 +132,18 @@ fn ending(turns: &mut Vec<Turn>, continue_final_message: bool, engine: Engine) -
             && (continue_final_message || !has_reasoning || !engine.since(1, 0, 0))
     };
     let Some(last) = turns.pop_if(is_final_text) else {
-        return Ending::Template;
+        return PromptEnding::Template;
     };
 
     match last.content {
-        TurnContent::Text(text) if continue_final_message => Ending::Text(text),
+        TurnContent::Text(text) if continue_final_message => PromptEnding::Text(text),
         content => {
             turns.push(Turn {
                 role: "user".to_owned(),
                 content,
                 fields: Vec::new(),
             });
-            Ending::Template
+            PromptEnding::Template
         }
     }
 }
@@ -210,9 +210,9 @@ fn content(content: Content, role: &str, rules: ChatRules<'_>) -> TurnContent {
         && rules.family != ModelFamily::Gigachat4
         && rules.options.engine.since(0, 5, 11);
     if rules.format == ContentFormat::String || is_tool_text {
-        let has_media = parts.iter().any(|part| matches!(part, Part::Media(_)));
-        let mut texts = if has_media {
-            vec![rules.media.text()]
+        let is_multimodal = parts.iter().any(|part| matches!(part, Part::Multimodal(_)));
+        let mut texts = if is_multimodal {
+            vec![rules.multimodal.text()]
         } else {
             Vec::new()
         };
@@ -227,7 +227,7 @@ fn content(content: Content, role: &str, rules: ChatRules<'_>) -> TurnContent {
         Part::Text(text) => Some(text_part(text)),
         Part::ThinkingOrRefusal(_) => None,
         Part::ToolReference(name) => Some(tool_reference_part(name)),
-        Part::Media(kind) => Some(rules.media.part(kind)),
+        Part::Multimodal(kind) => Some(rules.multimodal.part(kind)),
     });
     TurnContent::Parts(parts.collect())
 }

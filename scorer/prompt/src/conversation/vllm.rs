@@ -1,4 +1,5 @@
-//! What vLLM gives to a template, in all versions that publish events.
+//! Converts a chat to the chat template's input, as vLLM does in all versions that publish KV
+//! events.
 //!
 //! The rules are those of the Python front end. The Rust one (`VLLM_USE_RUST_FRONTEND=1`) keeps
 //! Claude Code's billing line in chats, places late developer messages elsewhere, and drops a tool's
@@ -7,7 +8,7 @@
 use serde_json::{Map, Value as Json, json};
 
 use super::{
-    CONTINUE_TAG, ChatRules, Conversation, Ending, Media, Turn, TurnContent, field, text_part,
+    CONTINUE_TAG, ChatRules, Conversation, PromptEnding, MultimodalMode, Turn, TurnContent, field, text_part,
     tool_reference_part, with_joined_system,
 };
 use crate::engine::Engine;
@@ -23,9 +24,9 @@ pub(super) fn conversation(mut parts: ChatParts, rules: ChatRules<'_>) -> Conver
 
     let mut turns = turns(parts.messages, parts.interface, rules);
     let ending = if parts.continue_final_message {
-        Ending::LastMessage(turns.last_mut().and_then(tag_last_text))
+        PromptEnding::LastMessage(turns.last_mut().and_then(tag_last_text))
     } else {
-        Ending::Template
+        PromptEnding::Template
     };
 
     Conversation {
@@ -180,7 +181,7 @@ fn strip_billing_line(part: Part) -> Option<Part> {
 fn content(parts: Vec<Part>, role: &str, rules: ChatRules<'_>) -> TurnContent {
     let is_text = |part: &Part| matches!(part, Part::Text(_) | Part::ThinkingOrRefusal(_));
     match rules.format {
-        ContentFormat::String => TurnContent::Text(joined(parts, rules.media)),
+        ContentFormat::String => TurnContent::Text(joined(parts, rules.multimodal)),
         // Most templates cannot handle a list in a tool message.
         ContentFormat::Parts
             if role == "tool"
@@ -194,24 +195,24 @@ fn content(parts: Vec<Part>, role: &str, rules: ChatRules<'_>) -> TurnContent {
             let parts = parts.into_iter().map(|part| match part {
                 Part::Text(text) | Part::ThinkingOrRefusal(text) => text_part(text),
                 Part::ToolReference(name) => tool_reference_part(name),
-                Part::Media(kind) => rules.media.part(kind),
+                Part::Multimodal(kind) => rules.multimodal.part(kind),
             });
             TurnContent::Parts(parts.collect())
         }
     }
 }
 
-/// Joins the non-empty texts with newlines, after a placeholder if there are media. A single text
-/// is moved, not copied.
-fn joined(parts: Vec<Part>, media: Media) -> String {
-    let has_media = parts.iter().any(|part| matches!(part, Part::Media(_)));
+/// Joins the non-empty texts with newlines, after a placeholder if there are multimodal items. A
+/// single text is moved, not copied.
+fn joined(parts: Vec<Part>, multimodal: MultimodalMode) -> String {
+    let is_multimodal = parts.iter().any(|part| matches!(part, Part::Multimodal(_)));
     let mut texts: Vec<_> = parts
         .into_iter()
         .filter_map(text)
         .filter(|text| !text.is_empty())
         .collect();
-    if has_media {
-        texts.insert(0, media.text());
+    if is_multimodal {
+        texts.insert(0, multimodal.text());
     }
 
     match texts.len() {
@@ -223,7 +224,7 @@ fn joined(parts: Vec<Part>, media: Media) -> String {
 fn text(part: Part) -> Option<String> {
     match part {
         Part::Text(text) | Part::ThinkingOrRefusal(text) | Part::ToolReference(text) => Some(text),
-        Part::Media(_) => None,
+        Part::Multimodal(_) => None,
     }
 }
 

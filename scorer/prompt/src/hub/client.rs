@@ -31,7 +31,7 @@ pub(super) struct Client<'a> {
     note_progress: &'a dyn Fn(),
 }
 
-pub(super) struct Fetched {
+pub(super) struct FetchedFile {
     pub(super) content: Vec<u8>,
     /// The SHA-256 of a large file in hex, if the hub announces it.
     pub(super) sha256: Option<String>,
@@ -91,7 +91,7 @@ impl<'a> Client<'a> {
     }
 
     /// The file at `path` below the endpoint; `None` on 404.
-    pub(super) fn get(&self, path: &str, limit: u64) -> Result<Option<Fetched>, HubError> {
+    pub(super) fn get(&self, path: &str, limit: u64) -> Result<Option<FetchedFile>, HubError> {
         let reply = self.request(&Method::GET, path, self.timeout)?;
         match reply.response.status().as_u16() {
             200 => reply.read(limit, self.note_progress).map(Some),
@@ -287,7 +287,7 @@ fn same_origin(a: &Uri, b: &Uri) -> bool {
 }
 
 impl HubResponse {
-    fn read(self, limit: u64, note_progress: &dyn Fn()) -> Result<Fetched, HubError> {
+    fn read(self, limit: u64, note_progress: &dyn Fn()) -> Result<FetchedFile, HubError> {
         let url = redacted(&self.url);
         let length = header(self.response.headers(), "content-length")
             .and_then(|length| length.parse::<u64>().ok());
@@ -297,7 +297,7 @@ impl HubResponse {
 
         let body = self.response.into_body().into_with_config().limit(limit);
         match read_in_pieces(body.reader(), note_progress) {
-            Ok(content) => Ok(Fetched {
+            Ok(content) => Ok(FetchedFile {
                 content,
                 sha256: self.sha256,
             }),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 
 use super::cache::{self, Snapshot};
-use super::client::{Client, Fetched};
+use super::client::{Client, FetchedFile};
 use super::{HubError, HubModel, HubSettings};
 use crate::causes::with_causes;
 use crate::model::{
@@ -130,7 +130,7 @@ fn add_missing_files(
     model: &HubModel,
     revision: &str,
     snapshot: &Snapshot,
-    mut downloaded: Option<(&str, Fetched)>,
+    mut downloaded: Option<(&str, FetchedFile)>,
 ) -> Result<usize, HubError> {
     let mut added = 0;
     let mut absent = Vec::new();
@@ -168,7 +168,7 @@ fn file_url(model: &HubModel, revision: &str, file: &str) -> String {
     format!("/{}/resolve/{revision}/{file}", model.name())
 }
 
-fn add(snapshot: &Snapshot, url: &str, file: &str, fetched: &Fetched) -> Result<(), HubError> {
+fn add(snapshot: &Snapshot, url: &str, file: &str, fetched: &FetchedFile) -> Result<(), HubError> {
     let identity = sha256(&fetched.content);
     let announced = fetched.sha256.as_ref();
     if announced.is_some_and(|announced| *announced != identity) {

@@ -13,7 +13,7 @@ const MODELS_MAX: usize = 4096;
 
 #[derive(Debug)]
 pub(super) struct LayersByModel {
-    unusual: Cache<String, Layers>,
+    unusual: Cache<String, ModelLayerFacts>,
     /// Keeps queries off the cache's locks while all models are plain.
     has_unusual: AtomicBool,
 }
@@ -26,16 +26,16 @@ impl LayersByModel {
         }
     }
 
-    pub(super) fn get(&self, model: &str) -> Layers {
+    pub(super) fn get(&self, model: &str) -> ModelLayerFacts {
         if !self.has_unusual.load(Ordering::Relaxed) {
-            return Layers::default();
+            return ModelLayerFacts::default();
         }
         self.unusual.get(model).unwrap_or_default()
     }
 
     pub(super) fn note(&self, model: &str, config: &Value) {
-        let layers = Layers::of_config(config);
-        if layers == Layers::default() {
+        let layers = ModelLayerFacts::of_config(config);
+        if layers == ModelLayerFacts::default() {
             self.unusual.remove(model);
         } else {
             self.unusual.insert(model.to_owned(), layers);
@@ -45,13 +45,13 @@ impl LayersByModel {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Layers {
+pub(super) struct ModelLayerFacts {
     pub(super) hybrid: HybridLayers,
     pub(super) attention_chunk_size: Option<u32>,
     pub(super) replayed_window: Option<u32>,
 }
 
-impl Layers {
+impl ModelLayerFacts {
     fn of_config(config: &Value) -> Self {
         let tokens = |field: &str| {
             let mut sections = [&config["text_config"], config].into_iter();

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{LibraryError, ModelLibrary, ModelLocation, Unlisted};
+use super::{LibraryError, ModelLibrary, ModelLocation, UnlistedModelPolicy};
 use crate::engine::Engine;
 use crate::hub::HubModel;
 use crate::model::{CONFIG_FILE, has_vocabulary};
@@ -15,7 +15,7 @@ const DESCRIBED_MAX: usize = 16_384;
 
 /// A model as its engines and traffic policies describe it.
 #[derive(Debug, Default)]
-pub(super) struct Described {
+pub(super) struct DescribedModel {
     /// The directory or hub name from which an engine loaded the model.
     root: Option<String>,
     /// `None` if the root is not on this machine.
@@ -77,7 +77,7 @@ impl ModelLibrary {
 
     /// Whether an operator has named the model's source.
     pub(super) fn is_listed(&self, name: &str) -> bool {
-        let is_assigned = |described: &Described| described.assigned.is_some();
+        let is_assigned = |described: &DescribedModel| described.assigned.is_some();
         self.is_configured(name) || self.described.lock().get(name).is_some_and(is_assigned)
     }
 
@@ -138,7 +138,7 @@ impl ModelLibrary {
             return Ok(location);
         }
 
-        if self.config.unlisted != Unlisted::Refuse
+        if self.config.unlisted != UnlistedModelPolicy::Refuse
             && let Ok(model) = HubModel::named(name)
         {
             return Ok(ModelLocation::Hub(model));

@@ -1,4 +1,5 @@
-//! Tells a load that takes its time from one that is stuck.
+//! Detects that the loading of a model's tokenizer is stuck and not merely slow, so that callers
+//! stop waiting for it.
 
 use std::time::{Duration, Instant};
 

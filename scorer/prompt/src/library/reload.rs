@@ -8,7 +8,7 @@ use super::{LibraryError, ModelLibrary, ModelSource};
 use crate::serving::ServingSettings;
 
 #[derive(Debug, Default)]
-pub struct SourceChanges {
+pub struct ModelReloadReport {
     pub applied: BTreeSet<String>,
     /// These models keep their previous source, which is loaded.
     pub failed: Vec<(String, LibraryError)>,
@@ -17,7 +17,7 @@ pub struct SourceChanges {
 impl ModelLibrary {
     /// Blocks while the successors of loaded models load, which keep answering until then. Other models load in
     /// the background.
-    pub fn set_sources(self: &Arc<Self>, sources: &BTreeMap<String, ModelSource>) -> SourceChanges {
+    pub fn set_sources(self: &Arc<Self>, sources: &BTreeMap<String, ModelSource>) -> ModelReloadReport {
         let before = std::mem::replace(&mut *self.sources.write(), sources.clone());
 
         let mut changed: BTreeSet<_> = before.keys().chain(sources.keys()).cloned().collect();
@@ -26,7 +26,7 @@ impl ModelLibrary {
             _ => true,
         });
 
-        let mut changes = SourceChanges::default();
+        let mut changes = ModelReloadReport::default();
         for name in changed {
             let is_configured = sources.contains_key(&name);
             match self.loaded(&name).map(|_| self.replace_loaded(&name)) {

@@ -31,9 +31,9 @@ enum LoadState {
 }
 
 /// The right to load a slot's model in the background, until it is dropped.
-pub(super) struct Claim(Arc<ModelSlot>);
+pub(super) struct ModelLoadPermit(Arc<ModelSlot>);
 
-impl Drop for Claim {
+impl Drop for ModelLoadPermit {
     fn drop(&mut self) {
         self.0.claimed.store(false, Ordering::Release);
     }
@@ -41,9 +41,9 @@ impl Drop for Claim {
 
 impl ModelSlot {
     /// `None` if the slot is claimed already.
-    pub(super) fn claim(self: Arc<Self>) -> Option<Claim> {
+    pub(super) fn claim(self: Arc<Self>) -> Option<ModelLoadPermit> {
         let taken = self.claimed.swap(true, Ordering::Acquire);
-        (!taken).then(|| Claim(self))
+        (!taken).then(|| ModelLoadPermit(self))
     }
 
     /// The model, or a failure younger than `failure_ttl`. Otherwise calls `load` with the previous

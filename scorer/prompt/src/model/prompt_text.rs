@@ -36,8 +36,8 @@ pub struct PromptText {
     after: Vec<u32>,
     truncation: Option<Truncation>,
     is_truncated: bool,
-    /// Whether a media item follows the text.
-    until_media: bool,
+    /// Whether a multimodal item follows the text.
+    until_multimodal: bool,
     complete: bool,
 }
 
@@ -80,7 +80,7 @@ impl PromptText {
             after: Vec::new(),
             truncation: None,
             is_truncated: false,
-            until_media: false,
+            until_multimodal: false,
             complete: true,
         }
     }
@@ -101,13 +101,13 @@ impl PromptText {
     }
 
     /// Whether the ids end before the prompt's first part that is not text.
-    pub fn until_media(&self) -> bool {
-        self.until_media
+    pub fn until_multimodal(&self) -> bool {
+        self.until_multimodal
     }
 
-    /// Marks the text as followed by a media item.
-    pub(super) fn before_media(mut self) -> Self {
-        self.until_media = true;
+    /// Marks the text as followed by a multimodal item.
+    pub(super) fn before_multimodal(mut self) -> Self {
+        self.until_multimodal = true;
         self.after.clear();
         self
     }
@@ -118,9 +118,9 @@ impl PromptText {
         self
     }
 
-    /// Whether a media item follows the current segment.
-    fn is_before_media(&self) -> bool {
-        self.until_media && self.segment.end == self.text.len()
+    /// Whether a multimodal item follows the current segment.
+    fn is_before_multimodal(&self) -> bool {
+        self.until_multimodal && self.segment.end == self.text.len()
     }
 
     /// Whether `truncate_prompt_tokens` has cut the prompt's beginning off.
@@ -214,7 +214,7 @@ impl Model {
             after,
             truncation,
             is_truncated: false,
-            until_media: false,
+            until_multimodal: false,
             complete: false,
         };
         Ok(prompt.cut_at(cuts))
@@ -242,19 +242,19 @@ impl Model {
                 return Ok(());
             }
 
-            let before_media = prompt.is_before_media();
+            let before_multimodal = prompt.is_before_multimodal();
             let bytes = missing.saturating_mul(BYTES_PER_TOKEN).max(SEGMENT_BYTES);
             let text = &prompt.text[prompt.read..prompt.segment.end];
             let read = self
                 .tokenizer
-                .encode_start(text, bytes, before_media, &mut prompt.ids);
+                .encode_start(text, bytes, before_multimodal, &mut prompt.ids);
             prompt.read += read.map_err(|reason| PromptError::Tokenizer {
                 model: self.name.clone(),
                 reason,
             })?;
 
-            // The ids of a segment before a media item are incomplete, and so are not cached.
-            if prompt.read == prompt.segment.end && !before_media {
+            // The ids of a segment before a multimodal item are incomplete, and so are not cached.
+            if prompt.read == prompt.segment.end && !before_multimodal {
                 let Segment { key, first, .. } = prompt.segment;
                 self.token_cache.insert(key, &prompt.ids[first..]);
             }
@@ -278,7 +278,7 @@ impl Model {
             end,
             first: prompt.ids.len(),
         };
-        if prompt.is_before_media() {
+        if prompt.is_before_multimodal() {
             return false;
         }
 

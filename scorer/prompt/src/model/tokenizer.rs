@@ -1,32 +1,36 @@
 //! Text to token ids, with the tokenizer configured as in `transformers`.
+//!
+//! Only this module uses the crate `tokenizers`. It needs items that the crate's documentation
+//! hides, so the crate's version is pinned.
 
 use std::collections::HashSet;
 use std::fmt;
 
+use bitcannon::regexes::{CL100K, DEEPSEEK, GPT2, KIMI_K2, O200K, QWEN35, TEKKEN};
 use serde_json::{Value, json};
 use tokenizers::piece_normalizers::PrependScheme;
 use tokenizers::pipeline::{
-    Normalizer, PatternMatcher, PieceNormalizer, PreTokenize, PreTokenizerScratch, normalize_all,
+    Normalizer, PatternMatcher, PieceNormalizer, PreTokenize, PreTokenizer, PreTokenizerScratch, normalize_all,
 };
-use tokenizers::{EncodeOptions, Tokenizer};
+use tokenizers::pre_tokenizers::SplitPattern;
+use tokenizers::{EncodeOptions, SplitDelimiterBehavior, Tokenizer};
 
-use super::lookahead::has_short_lookahead;
 use super::tokenizer_config::Token;
 use super::{LoadError, ModelFiles, SpecialTokens, TokenizerConfig};
 use crate::engine::Engine;
-use crate::token_cache::SegmentKeys;
+use crate::token_cache::SegmentHasher;
 
 /// Classes that prepend the `bos_token` by default.
 const CLASSES_WITH_BOS: [&str; 3] = ["LlamaTokenizer", "CodeLlamaTokenizer", "GemmaTokenizer"];
 
 pub(super) struct ModelTokenizer {
     inner: Tokenizer,
-    cuts: Cuts,
+    cuts: SafeTextSplits,
     /// The ids before and after a text with `add_special_tokens`.
     around: [Vec<u32>; 2],
     /// The same as `tokenizer_config.json` has them, which `transformers` 5 ignores.
     configured_around: Option<[Vec<u32>; 2]>,
-    pub(super) segment_keys: SegmentKeys,
+    pub(super) segment_keys: SegmentHasher,
 }
 
 impl fmt::Debug for ModelTokenizer {
@@ -80,11 +84,11 @@ impl ModelTokenizer {
         let around =
             [&single.prefix, &single.suffix].map(|run| run.iter().map(|(id, _)| id.id()).collect());
         Ok(Self {
-            cuts: Cuts::of(&inner),
+            cuts: SafeTextSplits::of(&inner),
             inner,
             around,
             configured_around: None,
-            segment_keys: SegmentKeys::new(),
+            segment_keys: SegmentHasher::new(),
         })
     }
 
@@ -108,7 +112,7 @@ impl ModelTokenizer {
     /// The next offset at which the text can be cut without changing its ids: the first added token
     /// at least `least` bytes after `from`, or the end of the text.
     pub(super) fn next_cut(&self, text: &str, from: usize, least: usize) -> usize {
-        if self.cuts == Cuts::None {
+        if self.cuts == SafeTextSplits::None {
             return text.len();
         }
 
@@ -139,16 +143,16 @@ impl ModelTokenizer {
     /// Appends the ids of a prefix of `text`, and returns the prefix's length.
     ///
     /// The prefix has `bytes` or slightly fewer. It is longer if that would be only two pre-tokens,
-    /// and is the whole text if the tokenizer allows no such cut. With `before_media`, only ids
-    /// that the following media item cannot change are appended.
+    /// and is the whole text if the tokenizer allows no such cut. With `before_multimodal`, only ids
+    /// that the following multimodal item cannot change are appended.
     pub(super) fn encode_start(
         &self,
         text: &str,
         mut bytes: usize,
-        before_media: bool,
+        before_multimodal: bool,
         ids: &mut Vec<u32>,
     ) -> Result<usize, String> {
-        while self.cuts == Cuts::Anywhere && (bytes < text.len() || before_media) {
+        while self.cuts == SafeTextSplits::Anywhere && (bytes < text.len() || before_multimodal) {
             if let Some((last, end)) = self.last_pre_tokens(text, bytes)? {
                 ids.extend(self.encode(&text[..end])?);
                 let last_ids = self.encode(&text[last..end])?.len();
@@ -161,8 +165,8 @@ impl ModelTokenizer {
             bytes *= 2;
         }
 
-        if before_media {
-            // A media placeholder begins with a special token, punctuation or a word. Only the ids
+        if before_multimodal {
+            // A multimodal placeholder begins with a special token, punctuation or a word. Only the ids
             // that are the same before a `<` and before a letter are certain.
             let before_sign = self.encode(&format!("{text}<"))?;
             let before_letter = self.encode(&format!("{text}a"))?;
@@ -266,7 +270,7 @@ fn boundary(text: &str, limit: usize) -> usize {
 
 /// Where a text can be cut without changing an id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Cuts {
+enum SafeTextSplits {
     None,
     /// Where an added token begins.
     AtTokens,
@@ -274,7 +278,7 @@ enum Cuts {
     Anywhere,
 }
 
-impl Cuts {
+impl SafeTextSplits {
     fn of(tokenizer: &Tokenizer) -> Self {
         let added = || tokenizer.get_added_vocabulary().get_added_tokens_decoder();
         let normalizers = tokenizer.get_normalizers();
@@ -410,4 +414,81 @@ fn older_added_tokens(
         }
     });
     Ok(tokens.collect())
+}
+
+/// Models vary GPT-4's pattern in the digits of one pre-token. The first rule is GPT-4's own.
+const DIGIT_RULES: [&str; 4] = [r"\p{N}{1,3}", r"\p{N}{1,2}", r"\p{N}", r"\p{N}+"];
+
+/// Whether further text changes only the last two pre-tokens. That is so with
+/// the patterns of GPT-2, GPT-4 (Llama 3, Qwen), Qwen3.5, GPT-4o, Tekken, Kimi and DeepSeek.
+fn has_short_lookahead(pre_tokenizer: &PreTokenizer) -> bool {
+    match patterns(pre_tokenizer).as_deref() {
+        Some([only]) => is_known_pattern(only),
+        Some(several) => several == DEEPSEEK,
+        None => false,
+    }
+}
+
+fn is_known_pattern(pattern: &str) -> bool {
+    let is_variant_of_gpt_4 = DIGIT_RULES
+        .iter()
+        .any(|digits| pattern == CL100K.replace(DIGIT_RULES[0], digits));
+    is_variant_of_gpt_4 || [GPT2, QWEN35, O200K, TEKKEN, KIMI_K2].contains(&pattern)
+}
+
+/// The regular expressions whose matches become pre-tokens, in the order of their use. `None` if
+/// anything else splits the text too.
+fn patterns(pre_tokenizer: &PreTokenizer) -> Option<Vec<String>> {
+    match pre_tokenizer {
+        PreTokenizer::None => Some(Vec::new()),
+        PreTokenizer::Sequence(sequence) => {
+            let steps = sequence.pre_tokenizers().iter().map(patterns);
+            Some(steps.collect::<Option<Vec<_>>>()?.concat())
+        }
+        PreTokenizer::Split(split) if split.behavior == SplitDelimiterBehavior::Isolated => {
+            let SplitPattern::Regex(regex) = &split.pattern else {
+                return None;
+            };
+            // DeepSeek's files have raw line breaks in their pattern.
+            let escaped = regex.pattern.replace("\r\n", r"\r\n");
+            Some(vec![escaped])
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokenizers::pre_tokenizers::{Sequence, Split};
+
+    use super::*;
+
+    fn is_short(patterns: &[&str]) -> bool {
+        let splits = patterns.iter().map(|pattern| {
+            let regex = SplitPattern::Regex((*pattern).into());
+            let split = Split::native(regex, SplitDelimiterBehavior::Isolated, false);
+            PreTokenizer::Split(split.unwrap())
+        });
+        let steps = splits.chain([PreTokenizer::None]).collect();
+        has_short_lookahead(&PreTokenizer::Sequence(Sequence::new(steps)))
+    }
+
+    #[test]
+    fn known_pre_tokenizer_patterns_have_short_lookahead() {
+        let qwen = CL100K.replace("{1,3}", "");
+        for pattern in [GPT2, CL100K, &qwen, QWEN35, O200K, TEKKEN, KIMI_K2] {
+            assert!(is_short(&[pattern]), "{pattern}");
+        }
+
+        let with_raw_breaks = DEEPSEEK[2].replace(r"\r\n", "\r\n");
+        assert!(is_short(&[DEEPSEEK[0], DEEPSEEK[1], &with_raw_breaks]));
+    }
+
+    #[test]
+    fn unknown_pre_tokenizer_patterns_may_have_long_lookahead() {
+        let thousands = r"\d{1,3}(?=(?:\d{3})*\b)";
+        assert!(!is_short(&[thousands]));
+        assert!(!is_short(&[thousands, O200K]));
+        assert!(!is_short(&[]));
+    }
 }

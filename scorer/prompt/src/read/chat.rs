@@ -6,13 +6,13 @@ use super::body::BodyPaths;
 use super::fields::{ObjectFields, Path, bad_value, wrong_type};
 use super::message::Message;
 use super::tools::{self, Tool, ToolChoice};
-use super::{BodyError, ChatInterface, Common, PromptLogprobs};
+use super::{BodyError, ChatInterface, CommonRequestFields, PromptLogprobs};
 use crate::limits::RequestLimits;
 
 /// A `/v1/chat/completions` body, as far as it decides the prompt.
 #[derive(Debug, Clone)]
 pub struct ChatRequest {
-    pub(crate) common: Common,
+    pub(crate) common: CommonRequestFields,
     pub(crate) parts: ChatParts,
     /// The request's own template, or the error to report if the engine would use it.
     pub(crate) template: Option<Result<String, BodyError>>,
@@ -60,10 +60,10 @@ impl SglangFields {
 }
 
 impl ChatParts {
-    pub(crate) fn has_media(&self) -> bool {
+    pub(crate) fn is_multimodal(&self) -> bool {
         self.messages
             .iter()
-            .any(|message| message.content.has_media())
+            .any(|message| message.content.is_multimodal())
     }
 }
 
@@ -109,8 +109,8 @@ impl ChatRequest {
         self.common.prompt_logprobs
     }
 
-    pub fn has_media(&self) -> bool {
-        self.parts.has_media()
+    pub fn is_multimodal(&self) -> bool {
+        self.parts.is_multimodal()
     }
 }
 

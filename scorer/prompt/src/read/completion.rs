@@ -4,13 +4,13 @@ use proto_model::CacheSalt;
 use serde_json::Value;
 
 use super::fields::{ObjectFields, Path, bad_number, within, wrong_type};
-use super::{Body, BodyError, Common, PromptLogprobs, TokenizeOptions};
+use super::{Body, BodyError, CommonRequestFields, PromptLogprobs, TokenizeOptions};
 use crate::limits::RequestLimits;
 
 /// A `/v1/completions` body, as far as it decides the prompts.
 #[derive(Debug, Clone)]
 pub struct CompletionRequest {
-    pub(crate) common: Common,
+    pub(crate) common: CommonRequestFields,
     pub(crate) prompts: Vec<CompletionPrompt>,
     pub(crate) suffix: Option<String>,
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use proto_model::CacheSalt;
 use serde_json::{Map, Value};
 
-use super::{Body, BodyError, Common, PromptLogprobs, TokenizeOptions, Truncate};
+use super::{Body, BodyError, CommonRequestFields, PromptLogprobs, TokenizeOptions, Truncate};
 use crate::json;
 use crate::limits::RequestLimits;
 
@@ -122,8 +122,8 @@ impl<'a> ObjectFields<'a> {
     }
 
     /// The fields that chat and completion bodies share. Their defaults differ.
-    pub(super) fn common(&mut self, is_completion: bool) -> Result<Common, BodyError> {
-        Ok(Common {
+    pub(super) fn common(&mut self, is_completion: bool) -> Result<CommonRequestFields, BodyError> {
+        Ok(CommonRequestFields {
             model: self.string("model")?,
             salt: self.salt()?,
             lora_path: self.lora_path().map(str::to_owned),
@@ -137,8 +137,8 @@ impl<'a> ObjectFields<'a> {
     }
 
     /// A chat's `kv_transfer_params.prompt_token_ids`, which vLLM uses in place of messages without
-    /// media. From 0.36 on it needs a KV connector or a flag for that, which the sender is taken to
-    /// know. Other engines ignore the field, so malformed ids are not refused.
+    /// multimodal items. From 0.36 on it needs a KV connector or a flag for that, which the sender
+    /// is taken to know. Other engines ignore the field, so malformed ids are not refused.
     ///
     /// Call this before [`common`](Self::common), which takes `echo`.
     pub(super) fn forwarded_ids(

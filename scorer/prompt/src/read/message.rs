@@ -45,7 +45,7 @@ pub(crate) enum Part {
     ToolReference(String),
     /// An image, audio, video, file or embeddings, by the name that templates use for it. Only the
     /// engine knows how many tokens it takes.
-    Media(&'static str),
+    Multimodal(&'static str),
 }
 
 /// A text without the billing line that Claude Code puts first, which differs in every request.
@@ -76,11 +76,11 @@ impl Content {
             .collect()
     }
 
-    pub(crate) fn has_media(&self) -> bool {
+    pub(crate) fn is_multimodal(&self) -> bool {
         let Self::Parts(parts) = self else {
             return false;
         };
-        parts.iter().any(|part| matches!(part, Part::Media(_)))
+        parts.iter().any(|part| matches!(part, Part::Multimodal(_)))
     }
 }
 
@@ -161,7 +161,7 @@ const TEXT_PARTS: [&str; 3] = ["text", "input_text", "output_text"];
 
 /// Part types that become a number of tokens only the engine knows, and what
 /// templates call them.
-const MEDIA_PARTS: [(&str, &str); 16] = [
+const MULTIMODAL_PARTS: [(&str, &str); 16] = [
     ("image_url", "image"),
     ("input_image", "image"),
     ("image_pil", "image"),
@@ -188,8 +188,8 @@ fn parse_part(part: Value, path: Path<'_>) -> Result<Option<Part>, BodyError> {
     let mut fields = ObjectFields::of(part, path)?;
     let kind = match fields.string("type")? {
         Some(kind) => kind,
-        // A media part may omit its type, which then follows from its field.
-        None => match MEDIA_PARTS.iter().find(|(name, _)| fields.has(name)) {
+        // A multimodal part may omit its type, which then follows from its field.
+        None => match MULTIMODAL_PARTS.iter().find(|(name, _)| fields.has(name)) {
             Some((kind, _)) => (*kind).to_owned(),
             None => return Err(fields.missing("type", "\"text\" or another part type")),
         },
@@ -213,8 +213,8 @@ fn parse_part(part: Value, path: Path<'_>) -> Result<Option<Part>, BodyError> {
     if kind == "tool_reference" {
         return Ok(fields.string("name")?.map(Part::ToolReference));
     }
-    if let Some((_, medium)) = MEDIA_PARTS.iter().find(|(name, _)| *name == kind) {
-        return Ok(Some(Part::Media(medium)));
+    if let Some((_, modality)) = MULTIMODAL_PARTS.iter().find(|(name, _)| *name == kind) {
+        return Ok(Some(Part::Multimodal(modality)));
     }
 
     Err(BodyError::UnknownPart {

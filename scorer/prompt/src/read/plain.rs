@@ -3,7 +3,7 @@
 //! ```text
 //! chat        tool FD tool FD … FF   message FF message FF …
 //! message     role FE part FD part … (FA tag value)…
-//! part        text, or FB kind FE its JSON, or the name of a medium for 4,096 bytes
+//! part        text, or FB kind FE its JSON, or a multimodal item's name for 4,096 bytes
 //! completion  the prompt, or its token ids as u32 each, little-endian
 //! ```
 //! The bytes FA to FF never occur in UTF-8, so no text can contain a separator. Every message has a
@@ -36,8 +36,8 @@ const FIELD: u8 = 0xfa;
 /// Longer names (such as data URLs) and longer JSON are replaced by their SHA-256.
 const NAME_BYTES: usize = 256;
 
-/// The bytes that a media item counts as, whatever its size: about 1,024 tokens.
-const MEDIUM_BYTES: usize = 4096;
+/// The bytes that a multimodal item counts as, whatever its size: about 1,024 tokens.
+const MULTIMODAL_ITEM_BYTES: usize = 4096;
 
 /// The other fields of a message that templates print, each with its tag.
 const FIELDS: [(&str, u8); 3] = [("name", b'n'), ("tool_calls", b'c'), ("tool_call_id", b'i')];
@@ -176,7 +176,7 @@ fn push_message(
     Ok(())
 }
 
-/// Writes text as it is, a media item as its name, and any other part as JSON, because its
+/// Writes text as it is, a multimodal item as its name, and any other part as JSON, because its
 /// rendering by the engine is unknown.
 fn push_part(bytes: &mut Vec<u8>, part: &Value) {
     let text = |name| part.get(name).and_then(Value::as_str);
@@ -193,16 +193,16 @@ fn push_part(bytes: &mut Vec<u8>, part: &Value) {
     match text("uuid").or_else(|| locator(part.get(kind)?)) {
         Some(name) => {
             let name = shortened(name.as_bytes());
-            bytes.extend(name.iter().cycle().take(MEDIUM_BYTES));
+            bytes.extend(name.iter().cycle().take(MULTIMODAL_ITEM_BYTES));
         }
         None => bytes.extend_from_slice(&shortened(part.to_string().as_bytes())),
     }
 }
 
-/// The URL or data of a media item: `{"url": …}`, a bare URL, or `{"data": …}` for audio.
-fn locator(media: &Value) -> Option<&str> {
-    let field = |name| media.get(name).and_then(Value::as_str);
-    media
+/// The URL or data of a multimodal item: `{"url": …}`, a bare URL, or `{"data": …}` for audio.
+fn locator(item: &Value) -> Option<&str> {
+    let field = |name| item.get(name).and_then(Value::as_str);
+    item
         .as_str()
         .or_else(|| field("url"))
         .or_else(|| field("data"))

@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 use minijinja::syntax::SyntaxConfig;
 use minijinja::{AutoEscape, Environment, Error, UndefinedBehavior, Value};
 
-use super::error::{Raised, invalid};
+use super::error::{TemplateException, invalid};
 use super::{filters, methods, python};
 use crate::limits::RenderLimits;
 use crate::serving::Clock;
@@ -57,5 +57,5 @@ fn strftime(format: &str, seconds: i64) -> Result<String, Error> {
 
 fn raise_exception(message: &Value) -> Result<Value, Error> {
     let message = python::str_of(message)?.chars().take(512).collect();
-    Err(invalid("raise_exception").with_source(Raised(message)))
+    Err(invalid("raise_exception").with_source(TemplateException(message)))
 }

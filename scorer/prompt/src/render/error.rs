@@ -50,13 +50,13 @@ pub(super) fn invalid(reason: impl Into<Cow<'static, str>>) -> minijinja::Error 
 /// The cause that `raise_exception` leaves in the error chain.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Raised(pub(super) String);
+pub(super) struct TemplateException(pub(super) String);
 
 impl RenderError {
     pub(super) fn from_jinja(error: &minijinja::Error, fuel: u64) -> Self {
         let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
         while let Some(current) = cause {
-            if let Some(Raised(message)) = current.downcast_ref() {
+            if let Some(TemplateException(message)) = current.downcast_ref() {
                 return Self::Refused {
                     message: message.clone(),
                 };

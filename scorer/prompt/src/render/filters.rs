@@ -5,7 +5,8 @@ use minijinja::{Environment, Error, Value, filters};
 
 use super::error::invalid;
 use super::python::{self, argument};
-use super::{bounds, operators, tojson};
+use super::syntax::operators;
+use super::{bounds, tojson};
 
 pub(super) fn install(environment: &mut Environment<'static>) {
     environment.add_filter("tojson", tojson::tojson);

@@ -10,7 +10,7 @@ use super::error::invalid;
 use super::python::{check_growth, write_float};
 
 /// `json.dumps`' settings.
-struct Style {
+struct JsonDumpsOptions {
     ascii: bool,
     indent: Option<String>,
     item_separator: String,
@@ -40,7 +40,7 @@ pub(super) fn tojson(
     let sorted = argument(3, "sort_keys")?.is_true();
     named.assert_all_used()?;
 
-    let style = Style {
+    let style = JsonDumpsOptions {
         ascii,
         indent,
         item_separator,
@@ -86,7 +86,7 @@ fn separators(value: &Value, indented: bool) -> Result<(String, String), Error> 
     }
 }
 
-fn write_value(out: &mut String, value: &Value, style: &Style, depth: usize) -> Result<(), Error> {
+fn write_value(out: &mut String, value: &Value, style: &JsonDumpsOptions, depth: usize) -> Result<(), Error> {
     check_growth(out, depth)?;
     match value.kind() {
         ValueKind::None => out.push_str("null"),
@@ -109,7 +109,7 @@ fn push_display(out: &mut String, value: &Value) {
     let _ = write!(out, "{value}");
 }
 
-fn write_list(out: &mut String, value: &Value, style: &Style, depth: usize) -> Result<(), Error> {
+fn write_list(out: &mut String, value: &Value, style: &JsonDumpsOptions, depth: usize) -> Result<(), Error> {
     let mut first = true;
     out.push('[');
     for item in value.try_iter()? {
@@ -120,7 +120,7 @@ fn write_list(out: &mut String, value: &Value, style: &Style, depth: usize) -> R
     Ok(())
 }
 
-fn write_map(out: &mut String, value: &Value, style: &Style, depth: usize) -> Result<(), Error> {
+fn write_map(out: &mut String, value: &Value, style: &JsonDumpsOptions, depth: usize) -> Result<(), Error> {
     let mut keys: Vec<Value> = value.try_iter()?.collect();
     if style.sorted {
         keys.sort();
@@ -146,7 +146,7 @@ fn write_map(out: &mut String, value: &Value, style: &Style, depth: usize) -> Re
     Ok(())
 }
 
-fn separate(out: &mut String, first: &mut bool, style: &Style, depth: usize) {
+fn separate(out: &mut String, first: &mut bool, style: &JsonDumpsOptions, depth: usize) {
     if !*first {
         out.push_str(&style.item_separator);
     }
@@ -154,14 +154,14 @@ fn separate(out: &mut String, first: &mut bool, style: &Style, depth: usize) {
     new_line(out, style, depth);
 }
 
-fn close(out: &mut String, empty: bool, style: &Style, depth: usize, bracket: char) {
+fn close(out: &mut String, empty: bool, style: &JsonDumpsOptions, depth: usize, bracket: char) {
     if !empty {
         new_line(out, style, depth);
     }
     out.push(bracket);
 }
 
-fn new_line(out: &mut String, style: &Style, depth: usize) {
+fn new_line(out: &mut String, style: &JsonDumpsOptions, depth: usize) {
     if let Some(indent) = &style.indent {
         out.push('\n');
         for _ in 0..depth {

@@ -83,7 +83,7 @@ fn lora_path_names_the_adapter_of_chats_and_completions() {
 }
 
 #[test]
-fn sglang_1_session_with_media_has_no_shareable_prefix() {
+fn sglang_1_session_with_multimodal_items_has_no_shareable_prefix() {
     let picture = json!([{"type": "image_url", "image_url": {"url": "x"}}]);
     let session = json!({"session_id": "s"});
 
@@ -100,7 +100,7 @@ fn sglang_1_session_with_media_has_no_shareable_prefix() {
         );
         let prompt = model.chat(chat(body.clone(), content.clone())).unwrap();
 
-        assert_eq!(prompt.until_media, content.is_array());
+        assert_eq!(prompt.until_multimodal, content.is_array());
         assert_eq!(
             !prompt.token_ids.is_empty(),
             is_shared,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use scorer_prompt::{
     HubError, HubModel, HubSettings, LibraryError, LibrarySettings, ModelLibrary, ModelLocation,
-    ModelSource, Proxies, ServingSettings, Unlisted,
+    ModelSource, Proxies, ServingSettings, UnlistedModelPolicy,
 };
 use tempfile::TempDir;
 
@@ -436,7 +436,7 @@ fn library_downloads_unlisted_models_only_if_enabled() {
     };
 
     let cache = TempDir::new().unwrap();
-    let cautious = library(&cache, Unlisted::FromCache);
+    let cautious = library(&cache, UnlistedModelPolicy::FromCache);
     let uncached = cautious.get("org/model");
     assert!(matches!(uncached, Err(LibraryError::Hub(_))));
     let path = cautious.get("../etc");
@@ -444,10 +444,10 @@ fn library_downloads_unlisted_models_only_if_enabled() {
     assert!(hub.asked().is_empty());
     assert_eq!(cautious.get("served").unwrap().name(), "served");
 
-    let refused = library(&cache, Unlisted::Refuse).get("org/model");
+    let refused = library(&cache, UnlistedModelPolicy::Refuse).get("org/model");
     assert!(matches!(refused, Err(LibraryError::Unknown { .. })));
 
     let empty = TempDir::new().unwrap();
-    let downloaded = library(&empty, Unlisted::Download).get("org/model");
+    let downloaded = library(&empty, UnlistedModelPolicy::Download).get("org/model");
     assert!(downloaded.is_ok());
 }

@@ -7,7 +7,7 @@ mod golden;
 mod hostile;
 mod hub;
 mod library;
-mod media;
+mod multimodal;
 mod models;
 mod plain;
 mod recorded;

@@ -45,9 +45,9 @@ fn plain_prompt_encodes_a_conversation_as_documented() {
     assert_eq!(plain.model(), Some("m"));
     assert_eq!(plain.cache_salt().map(|salt| salt.expose()), Some("s"));
 
-    // A medium counts as 4,096 bytes of text.
-    let medium = |name: &[u8]| -> Vec<u8> { name.iter().copied().cycle().take(4096).collect() };
-    let (picture, sound) = (medium(b"http://x/y"), medium(b"u7"));
+    // A multimodal item counts as 4,096 bytes of text.
+    let item_bytes = |name: &[u8]| -> Vec<u8> { name.iter().copied().cycle().take(4096).collect() };
+    let (picture, sound) = (item_bytes(b"http://x/y"), item_bytes(b"u7"));
     let expected: [&[u8]; 9] = [
         b"{\"type\":\"function\",\"function\":{\"name\":\"f\"}}\xfd\xff",
         b"user\xfeHi\xff",

@@ -7,17 +7,17 @@ use minijinja::{Environment, Error, Value};
 use serde_json::Value as Json;
 
 use super::content_format::tagged;
-use super::error::invalid;
-use super::{environment, filters, python};
+use crate::render::error::invalid;
+use crate::render::{environment, filters, python};
 
-pub(super) fn install(environment: &mut Environment<'static>) {
+pub(in crate::render) fn install(environment: &mut Environment<'static>) {
     environment.add_filter("joined_with", joined_with);
     environment.add_filter("added_to", added_to);
 }
 
 /// Rewrites `a ~ b`, and `a + b` if the template can mark texts as safe. A source that does not
 /// parse is left to the compiler.
-pub(super) fn rewrite(source: &str) -> String {
+pub(in crate::render) fn rewrite(source: &str) -> String {
     rewritten(source).unwrap_or_else(|| source.to_owned())
 }
 

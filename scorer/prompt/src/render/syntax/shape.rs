@@ -6,7 +6,7 @@ use std::thread;
 
 use minijinja::machinery::{Token, tokenize};
 
-use super::{TemplateError, environment};
+use crate::render::{TemplateError, environment};
 
 /// The deepest nesting of brackets.
 const BRACKETS: usize = 64;
@@ -18,8 +18,8 @@ const BRANCHES: usize = 512;
 
 /// Refuses sources that nest too deep to compile. Lexer errors are left to the compiler, whose
 /// messages are better.
-pub(super) fn check(source: &str) -> Result<(), TemplateError> {
-    let mut block = Block::default();
+pub(in crate::render) fn check(source: &str) -> Result<(), TemplateError> {
+    let mut block = ExpressionDepth::default();
     let mut branches = 0;
     let mut after_block_start = false;
 
@@ -57,7 +57,7 @@ pub(super) fn check(source: &str) -> Result<(), TemplateError> {
 
 /// The expression that is being read.
 #[derive(Default)]
-struct Block {
+struct ExpressionDepth {
     /// Tokens since the last comma, outermost bracket first.
     chains: Vec<usize>,
     /// The sum of `chains` and `outside`.
@@ -66,7 +66,7 @@ struct Block {
     outside: usize,
 }
 
-impl Block {
+impl ExpressionDepth {
     fn push(&mut self, token: &Token<'_>) {
         match token {
             Token::TemplateData(_)
@@ -96,13 +96,13 @@ impl Block {
 }
 
 /// Stack bytes for compiling any template that passes [`check`].
-pub(super) const COMPILE: usize = 64 << 20;
+pub(in crate::render) const COMPILE: usize = 64 << 20;
 /// Stack bytes for comparing and dropping the deepest value that a request's template can build,
 /// one level per unit of fuel. No stack is enough to compare a namespace that contains itself.
-pub(super) const RENDER: usize = 512 << 20;
+pub(in crate::render) const RENDER: usize = 512 << 20;
 
 /// Runs `work` with a stack of that many bytes; only those in use take memory.
-pub(super) fn with_stack<T: Send>(
+pub(in crate::render) fn with_stack<T: Send>(
     bytes: usize,
     work: impl FnOnce() -> T + Send,
 ) -> Result<T, String> {

@@ -39,7 +39,7 @@ fn with_content(content: Value) -> Value {
 }
 
 #[test]
-fn token_ids_end_at_the_first_media_part() {
+fn token_ids_end_at_the_first_multimodal_part() {
     let text = |text: &str| json!({"type": "text", "text": text});
 
     for part in [
@@ -51,7 +51,7 @@ fn token_ids_end_at_the_first_media_part() {
     ] {
         let content = json!([text("Which tree is this? "), part, text("Be brief.")]);
         let seen = chat(PARTS, &with_content(content.clone())).unwrap();
-        assert!(seen.until_media, "{part}");
+        assert!(seen.until_multimodal, "{part}");
 
         let before = "Which tree is this? ";
         let whole = chat(
@@ -59,17 +59,17 @@ fn token_ids_end_at_the_first_media_part() {
             &with_content(json!([text(before), text("<|endoftext|>")])),
         );
         let whole = whole.unwrap();
-        assert!(!whole.until_media);
+        assert!(!whole.until_multimodal);
 
         // The blank at the end may belong to the next word, so it is left out.
         assert!(whole.token_ids.starts_with(&seen.token_ids));
-        let medium = whole.token_ids.iter().position(|id| *id == 4093).unwrap();
+        let item_start = whole.token_ids.iter().position(|id| *id == 4093).unwrap();
         assert!(
-            (medium - 2..=medium).contains(&seen.token_ids.len()),
+            (item_start - 2..=item_start).contains(&seen.token_ids.len()),
             "{part}"
         );
 
-        // A template that wants text gets the medium before the message's text.
+        // A template that wants text gets the image before the message's text.
         let seen = chat(TEXT, &with_content(content)).unwrap();
         let empty = chat(TEXT, &with_content(json!(""))).unwrap();
         let roles = empty.token_ids.iter().enumerate();
@@ -79,7 +79,7 @@ fn token_ids_end_at_the_first_media_part() {
 }
 
 #[test]
-fn token_ids_end_where_media_first_change_the_rendered_text() {
+fn token_ids_end_where_multimodal_items_first_change_the_rendered_text() {
     let ahead = "{%- set ns = namespace(seen=false) %}{%- for m in messages %}\
         {%- if m.content is not string %}{%- for part in m.content %}\
         {%- if part.type == 'image' %}{%- set ns.seen = true %}{% endif %}{%- endfor %}{% endif %}\
@@ -87,13 +87,13 @@ fn token_ids_end_where_media_first_change_the_rendered_text() {
     let content = json!([{"type": "image_url", "image_url": {"url": "x"}}]);
     let seen = chat(ahead, &with_content(content)).unwrap();
     let whole = chat(ahead, &with_content(json!("text"))).unwrap();
-    assert!(seen.until_media && seen.token_ids.len() < whole.token_ids.len());
+    assert!(seen.until_multimodal && seen.token_ids.len() < whole.token_ids.len());
     assert!(whole.token_ids.starts_with(&seen.token_ids));
 }
 
 #[test]
-fn a_prompt_with_media_cannot_be_truncated() {
+fn a_multimodal_prompt_cannot_be_truncated() {
     let mut body = with_content(json!([{"type": "image_url", "image_url": {"url": "x"}}]));
     body["truncate_prompt_tokens"] = json!(8);
-    assert_eq!(chat(PARTS, &body), Err(PromptError::TruncatedMedia));
+    assert_eq!(chat(PARTS, &body), Err(PromptError::TruncatedMultimodal));
 }

@@ -4,14 +4,14 @@
 use minijinja::machinery::parse;
 use serde_json::Value as Json;
 
-use super::environment;
+use crate::render::environment;
 use crate::engine::Engine;
 use crate::serving::ContentFormat;
 
 impl ContentFormat {
     /// A template wants parts if it loops over the content of a message. A source that
     /// does not parse counts as wanting text.
-    pub(super) fn detect(source: &str, engine: Engine) -> Self {
+    pub(in crate::render) fn detect(source: &str, engine: Engine) -> Self {
         if matches!(engine, Engine::Sglang(_))
             && ["image", "audio", "video", "vision"]
                 .iter()
@@ -24,7 +24,7 @@ impl ContentFormat {
         let Some(root) = root.and_then(|root| serde_json::to_value(&root).ok()) else {
             return Self::String;
         };
-        let syntax = Syntax {
+        let syntax = TemplateAst {
             root: &root,
             engine,
         };
@@ -42,16 +42,16 @@ impl ContentFormat {
 }
 
 /// A target is not a plain name. vLLM's detection fails there and falls back to text.
-struct NotAName;
+struct UnsupportedAssignTarget;
 
 /// A template's syntax tree as JSON, and the engine whose detection rules apply.
 #[derive(Clone, Copy)]
-struct Syntax<'a> {
+struct TemplateAst<'a> {
     root: &'a Json,
     engine: Engine,
 }
 
-impl<'a> Syntax<'a> {
+impl<'a> TemplateAst<'a> {
     /// SGLang's rule: whether there is a loop over the content of a variable that has one of the
     /// usual names for a message.
     fn loops_over_content_by_name(self) -> bool {
@@ -64,7 +64,7 @@ impl<'a> Syntax<'a> {
 
     /// vLLM's rule: whether there is a loop over the content of a message, where a message is the
     /// variable of a loop over the messages.
-    fn loops_over_content(self) -> Result<bool, NotAName> {
+    fn loops_over_content(self) -> Result<bool, UnsupportedAssignTarget> {
         let conversations = self.names_for_messages()?;
         let mut messages = Vec::new();
         for (target, iterated) in self.loops() {
@@ -142,7 +142,7 @@ impl<'a> Syntax<'a> {
 
     /// `messages` and every variable set from one of these names; since 0.33 also
     /// fields of namespaces, as `namespace.field`.
-    fn names_for_messages(self) -> Result<Vec<String>, NotAName> {
+    fn names_for_messages(self) -> Result<Vec<String>, UnsupportedAssignTarget> {
         // The list grows while it is searched, until no assignment adds a name.
         let mut names = vec!["messages".to_owned()];
         let mut next = 0;
@@ -160,7 +160,7 @@ impl<'a> Syntax<'a> {
     }
 
     /// The names that a `set` statement gives to the variable `name`.
-    fn aliases(self, assignment: &Json, name: &str) -> Result<Vec<String>, NotAName> {
+    fn aliases(self, assignment: &Json, name: &str) -> Result<Vec<String>, UnsupportedAssignTarget> {
         let follows_namespaces = self.engine.since(0, 33, 0);
         let target = &assignment["target"];
         let value = &assignment["expr"];
@@ -171,7 +171,7 @@ impl<'a> Syntax<'a> {
             match variable(target) {
                 Some(alias) => aliases.push(alias.to_owned()),
                 None if follows_namespaces => aliases.extend(dotted(target)),
-                None => return Err(NotAName),
+                None => return Err(UnsupportedAssignTarget),
             }
         }
 
@@ -258,8 +258,8 @@ fn variable(expr: &Json) -> Option<&str> {
     inner(expr, "Var")?["id"].as_str()
 }
 
-fn name_of(target: &Json) -> Result<&str, NotAName> {
-    variable(target).ok_or(NotAName)
+fn name_of(target: &Json) -> Result<&str, UnsupportedAssignTarget> {
+    variable(target).ok_or(UnsupportedAssignTarget)
 }
 
 /// `namespace.field`.

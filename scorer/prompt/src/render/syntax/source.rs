@@ -3,12 +3,12 @@
 
 use minijinja::machinery::{Token, tokenize};
 
-use super::environment;
+use crate::render::environment;
 
 /// Normalises line ends. Replaces `{% generation %}` blocks, which only mark the assistant's text
 /// for training, by blocks with the same scope and no effect. Doubles a line end after `{% raw %}`,
 /// because minijinja trims one there and Python does not.
-pub(super) fn prepare(source: &str) -> String {
+pub(in crate::render) fn prepare(source: &str) -> String {
     let source = source.replace("\r\n", "\n").replace('\r', "\n");
 
     let mut prepared = String::with_capacity(source.len());
@@ -65,10 +65,10 @@ fn split_control_sign(inner: &str) -> (&str, &str) {
 
 /// Rewrites `{{ 'a' + b }}` to print each operand separately, because every `+` copies all text
 /// before it. An operand that is not text still fails the rendering, as it does in Python.
-pub(super) fn split_sums(source: &str) -> String {
+pub(in crate::render) fn split_sums(source: &str) -> String {
     let mut split = String::with_capacity(source.len());
     let mut copied = 0;
-    let mut sum = Sum::default();
+    let mut sum = PlusExpression::default();
 
     for item in tokenize(source, false, environment::syntax()) {
         let Ok((token, span)) = item else {
@@ -76,7 +76,7 @@ pub(super) fn split_sums(source: &str) -> String {
         };
         let end = span.end_offset as usize;
         match token {
-            Token::VariableStart => sum = Sum::default(),
+            Token::VariableStart => sum = PlusExpression::default(),
             Token::VariableEnd if sum.is_text() => {
                 let last = sum.summands.len() - 1;
                 for (index, summand) in sum.summands.drain(..).enumerate() {
@@ -99,15 +99,15 @@ pub(super) fn split_sums(source: &str) -> String {
 
 /// The expression that is being read, as far as it is a sum.
 #[derive(Default)]
-struct Sum {
-    summands: Vec<Summand>,
+struct PlusExpression {
+    summands: Vec<PlusOperand>,
     open_brackets: usize,
     /// Whether there are operators that bind no tighter than `+`.
     has_others: bool,
 }
 
 #[derive(Default)]
-struct Summand {
+struct PlusOperand {
     tokens: usize,
     /// How many of the tokens are string literals.
     texts: usize,
@@ -117,13 +117,13 @@ struct Summand {
     next: usize,
 }
 
-impl Summand {
+impl PlusOperand {
     fn is_literal(&self) -> bool {
         self.tokens == 1 && self.texts == 1
     }
 }
 
-impl Sum {
+impl PlusExpression {
     fn push(&mut self, token: &Token<'_>, end: usize) {
         match token {
             Token::BracketOpen | Token::ParenOpen | Token::BraceOpen => self.open_brackets += 1,
@@ -135,7 +135,7 @@ impl Sum {
                 if let Some(summand) = self.summands.last_mut() {
                     summand.next = end;
                 }
-                return self.summands.push(Summand::default());
+                return self.summands.push(PlusOperand::default());
             }
             Token::Ident("if" | "else" | "and" | "or" | "not" | "in" | "is") => {
                 self.has_others = true;
@@ -145,7 +145,7 @@ impl Sum {
         }
 
         if self.summands.is_empty() {
-            self.summands.push(Summand::default());
+            self.summands.push(PlusOperand::default());
         }
         if let Some(summand) = self.summands.last_mut() {
             summand.tokens += 1;
@@ -163,7 +163,7 @@ impl Sum {
         self.summands.len() > 1
             && !self.has_others
             && self.summands.iter().all(|summand| summand.tokens > 0)
-            && self.summands.iter().any(Summand::is_literal)
+            && self.summands.iter().any(PlusOperand::is_literal)
     }
 }
 

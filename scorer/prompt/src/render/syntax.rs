@@ -1,0 +1,9 @@
+//! Checks and rewrites a chat template's source before it is compiled.
+//!
+//! Only these modules use minijinja's lexer and parser (`minijinja::machinery`). That API is
+//! unstable, so minijinja's version is pinned.
+
+mod content_format;
+pub(super) mod operators;
+pub(super) mod shape;
+pub(super) mod source;
