@@ -20,7 +20,7 @@ const EDGE_PARTS: u64 = 200;
 
 /// What the counters of one engine have gained between two readings.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct CounterGain {
+pub struct EngineCounterIncrease {
     pub address: String,
     /// The engine's base model. Empty if it lists none.
     pub model: String,
@@ -31,16 +31,16 @@ pub struct CounterGain {
     pub requests: u64,
     /// The sum of their TTFTs.
     pub first_token_seconds: f64,
-    pub tokens: Tokens,
+    pub tokens: PromptTokenCounts,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Tokens {
+pub struct PromptTokenCounts {
     pub prompt: u64,
     pub cached: u64,
 }
 
-impl AddAssign for Tokens {
+impl AddAssign for PromptTokenCounts {
     fn add_assign(&mut self, other: Self) {
         self.prompt += other.prompt;
         self.cached += other.cached;
@@ -49,11 +49,11 @@ impl AddAssign for Tokens {
 
 /// The addresses of the engines whose counters show their cache hits.
 #[derive(Debug, Default)]
-pub(crate) struct CountedEngines(HashSet<String>);
+pub(crate) struct EnginesWithHitCounters(HashSet<String>);
 
-impl CountedEngines {
+impl EnginesWithHitCounters {
     /// `gains` has an entry for every engine whose counters are read, also for an idle one.
-    pub(crate) fn of(gains: &[CounterGain]) -> Self {
+    pub(crate) fn of(gains: &[EngineCounterIncrease]) -> Self {
         let counted = gains.iter().filter(|gain| gain.counts_hits);
         Self(counted.map(|gain| gain.address.clone()).collect())
     }
@@ -66,22 +66,22 @@ impl CountedEngines {
     }
 }
 
-/// The counters of the [`CountedEngines`], and the requests that were routed to these engines, in one
+/// The counters of the [`EnginesWithHitCounters`], and the requests that were routed to these engines, in one
 /// span of time.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct CounterSums {
     pub(crate) counted_requests: u64,
-    pub(crate) counted: Tokens,
+    pub(crate) counted: PromptTokenCounts,
     pub(crate) routed_requests: u64,
     /// Of the routed requests whose hits were reported or predicted.
-    pub(crate) known: Tokens,
-    pub(crate) estimated: Tokens,
+    pub(crate) known: PromptTokenCounts,
+    pub(crate) estimated: PromptTokenCounts,
 }
 
 /// What the counters say of the requests whose hits were estimated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Correction {
-    pub(crate) estimated: Tokens,
+pub(crate) struct HitEstimateCorrection {
+    pub(crate) estimated: PromptTokenCounts,
     /// Takes the place of `estimated.cached`.
     pub(crate) cached: u64,
     /// The estimated hits that the engines cannot have had, even if all of their hits were these requests'.
@@ -91,7 +91,7 @@ pub(crate) struct Correction {
 }
 
 impl CounterSums {
-    pub(crate) fn of_gain(gain: &CounterGain) -> Self {
+    pub(crate) fn of_gain(gain: &EngineCounterIncrease) -> Self {
         Self {
             counted_requests: gain.requests,
             counted: gain.tokens,
@@ -103,7 +103,7 @@ impl CounterSums {
         let Some(cached) = request.cached else {
             return Self::default();
         };
-        let tokens = Tokens {
+        let tokens = PromptTokenCounts {
             prompt: request.prompt.into(),
             cached: cached.into(),
         };
@@ -150,8 +150,8 @@ impl CounterSums {
     }
 
     /// `None` if hardly any hits were estimated, or if the counters lack nearly all of these requests.
-    pub(crate) fn correction(&self) -> Option<Correction> {
-        let rest = Tokens {
+    pub(crate) fn correction(&self) -> Option<HitEstimateCorrection> {
+        let rest = PromptTokenCounts {
             prompt: self.counted.prompt.saturating_sub(self.known.prompt),
             cached: self.counted.cached.saturating_sub(self.known.cached),
         };
@@ -171,7 +171,7 @@ impl CounterSums {
         let lacks_requests = missing_requests > self.routed_requests / TOLERANCE_PARTS
             && rest.prompt < estimated.prompt - estimated.prompt / TOLERANCE_PARTS;
 
-        Some(Correction {
+        Some(HitEstimateCorrection {
             estimated,
             cached,
             not_reused: estimated.cached.saturating_sub(cached_max.max(cached)),
@@ -196,7 +196,7 @@ mod tests {
 
     /// Each request has 100 tokens. The arguments are requests and cached tokens.
     fn sums(counted: (u64, u64), known: (u64, u64), estimated: (u64, u64)) -> CounterSums {
-        let tokens = |(requests, cached): (u64, u64)| Tokens {
+        let tokens = |(requests, cached): (u64, u64)| PromptTokenCounts {
             prompt: 100 * requests,
             cached,
         };

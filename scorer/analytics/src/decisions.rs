@@ -14,8 +14,8 @@ use proto_api::DecisionCounter;
 use proto_api::v1::Decision;
 
 use crate::compat;
-use crate::counters::{CountedEngines, CounterGain};
-use crate::savings::{RoutedRequests, SentPrompts, Tally};
+use crate::counters::{EnginesWithHitCounters, EngineCounterIncrease};
+use crate::savings::{RoutedRequests, SentPrompts, SavingsTally};
 use ring::DecisionRing;
 
 pub use filter::DecisionFilter;
@@ -29,15 +29,15 @@ const RATE_WINDOW_MS: u64 = 10_000;
 /// The decisions of all pickers, and the causes of the tokens that their requests computed.
 #[derive(Debug)]
 pub struct Decisions {
-    state: Mutex<State>,
-    pub(crate) tally: Arc<Tally>,
+    state: Mutex<DecisionsState>,
+    pub(crate) tally: Arc<SavingsTally>,
 }
 
 #[derive(Debug)]
-struct State {
+struct DecisionsState {
     ring: DecisionRing,
     prompts: SentPrompts,
-    counted_engines: CountedEngines,
+    counted_engines: EnginesWithHitCounters,
 }
 
 impl Default for Decisions {
@@ -48,11 +48,11 @@ impl Default for Decisions {
 
 impl Decisions {
     /// The causes of requests that have ended are added to `tally`.
-    pub fn new(tally: Arc<Tally>) -> Self {
-        let state = State {
+    pub fn new(tally: Arc<SavingsTally>) -> Self {
+        let state = DecisionsState {
             ring: DecisionRing::new(CAPACITY),
             prompts: SentPrompts::default(),
-            counted_engines: CountedEngines::default(),
+            counted_engines: EnginesWithHitCounters::default(),
         };
         Self {
             state: Mutex::new(state),
@@ -77,7 +77,7 @@ impl Decisions {
     /// Stores reported decisions, with the tokens and causes of those that have ended. A known
     /// number replaces the earlier report. Causes are summed by the base models that `bases` gives.
     pub fn keep(&self, reported: Vec<Decision>, bases: &BTreeMap<String, String>) {
-        let State {
+        let DecisionsState {
             ring,
             prompts,
             counted_engines,
@@ -106,8 +106,8 @@ impl Decisions {
     }
 
     /// Adds what the engines' counters have gained. `gains` also has the engines that were idle.
-    pub fn add_gains(&self, gains: &[CounterGain]) {
-        self.state.lock().counted_engines = CountedEngines::of(gains);
+    pub fn add_gains(&self, gains: &[EngineCounterIncrease]) {
+        self.state.lock().counted_engines = EnginesWithHitCounters::of(gains);
         self.tally.add_gains(gains, Instant::now());
     }
 

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, VecDeque};
 use proto_api::v1::Decision;
 use serde::Serialize;
 
-use self::traffic::Traffic;
-use crate::counters::{CountedEngines, CounterGain, CounterSums};
+use self::traffic::TrafficSums;
+use crate::counters::{EnginesWithHitCounters, EngineCounterIncrease, CounterSums};
 
 /// How often engines' states are noted, in seconds.
 pub const SAMPLE_S: u64 = Resolution::FINE.step_s;
@@ -34,9 +34,9 @@ const IDLE_S: u64 = 60;
 /// The name of a model or an engine is cut to this length.
 const NAME_BYTES_MAX: usize = 256;
 
-/// Whose figures are meant.
+/// The part of the fleet that a time series covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Subject<'a> {
+pub enum SeriesScope<'a> {
     Fleet,
     Model(&'a str),
     /// By its address.
@@ -66,7 +66,7 @@ impl Resolution {
     };
 }
 
-impl Subject<'_> {
+impl SeriesScope<'_> {
     /// The resolutions in which the subject's figures are kept, the finest first.
     pub fn resolutions(self) -> &'static [Resolution] {
         match self {
@@ -79,27 +79,27 @@ impl Subject<'_> {
 /// Times are seconds since the start of the process.
 #[derive(Debug)]
 pub struct History {
-    fleet: Series,
-    models: BTreeMap<String, Series>,
-    engines: BTreeMap<String, Series>,
+    fleet: TimeSeries,
+    models: BTreeMap<String, TimeSeries>,
+    engines: BTreeMap<String, TimeSeries>,
     last_decision: Option<u64>,
     /// The last decision that was no refusal.
     last_routed: Option<u64>,
-    counted_engines: CountedEngines,
+    counted_engines: EnginesWithHitCounters,
 }
 
 /// The steps of each resolution, oldest first. A step in which nothing was noted is missing.
 #[derive(Debug)]
-struct Series(Vec<(Resolution, VecDeque<Step>)>);
+struct TimeSeries(Vec<(Resolution, VecDeque<TimeBucket>)>);
 
 #[derive(Debug, Default)]
-struct Step {
+struct TimeBucket {
     start: u64,
     /// The moment with the most engines missing.
     engines: Option<EngineCount>,
     /// The moment with the most requests waiting.
     under_way: Option<RequestCount>,
-    traffic: Traffic,
+    traffic: TrafficSums,
 }
 
 /// The requests at pickers and in engines at one moment.
@@ -117,23 +117,23 @@ pub struct EngineCount {
 
 /// A span of time, as the dashboard gets it.
 #[derive(Debug, Serialize)]
-pub struct Figures {
+pub struct DashboardDataPoint {
     seconds: f64,
     engines: Option<EngineCount>,
     under_way: Option<RequestCount>,
     #[serde(flatten)]
-    traffic: Traffic,
+    traffic: TrafficSums,
 }
 
 impl Default for History {
     fn default() -> Self {
         Self {
-            fleet: Series::of(Subject::Fleet),
+            fleet: TimeSeries::of(SeriesScope::Fleet),
             models: BTreeMap::new(),
             engines: BTreeMap::new(),
             last_decision: None,
             last_routed: None,
-            counted_engines: CountedEngines::default(),
+            counted_engines: EnginesWithHitCounters::default(),
         }
     }
 }
@@ -147,14 +147,14 @@ impl History {
         }
 
         let is_counted = self.counted_engines.have_computed(decision);
-        let count = |step: &mut Step| step.traffic.count(decision, is_new, is_counted);
-        self.change(Subject::Fleet, now, count);
+        let count = |step: &mut TimeBucket| step.traffic.count(decision, is_new, is_counted);
+        self.change(SeriesScope::Fleet, now, count);
 
         // Clients make up names, so only a success makes a model known.
         let status = decision.result.as_ref().and_then(|result| result.status);
         let is_known = status == Some(200) || self.models.contains_key(&decision.model);
         if is_known {
-            self.change(Subject::Model(&decision.model), now, count);
+            self.change(SeriesScope::Model(&decision.model), now, count);
         }
 
         if let Some(result) = &decision.result {
@@ -175,7 +175,7 @@ impl History {
             .as_deref()
             .filter(|prefill| *prefill != served_by);
         for engine in prefill.into_iter().chain([served_by]) {
-            self.change(Subject::Engine(engine), now, |step| {
+            self.change(SeriesScope::Engine(engine), now, |step| {
                 step.traffic.requests += 1;
                 step.traffic.count_result(decision, is_counted);
             });
@@ -184,7 +184,7 @@ impl History {
         if let Some(chosen) = decision.endpoints.first()
             && chosen.address != served_by
         {
-            self.change(Subject::Engine(&chosen.address), now, |step| {
+            self.change(SeriesScope::Engine(&chosen.address), now, |step| {
                 step.traffic.requests += 1;
                 step.traffic.retried += 1;
             });
@@ -198,35 +198,35 @@ impl History {
 
     /// Adds what the engines' counters have gained. `gains` also has the engines that were idle.
     /// `prefill_rate` is in tokens per second.
-    pub fn add_gains(&mut self, now: u64, gains: &[CounterGain], prefill_rate: f64) {
-        self.counted_engines = CountedEngines::of(gains);
+    pub fn add_gains(&mut self, now: u64, gains: &[EngineCounterIncrease], prefill_rate: f64) {
+        self.counted_engines = EnginesWithHitCounters::of(gains);
 
         // The counters also have the requests that pickers route, which must not count twice.
         let is_routing = self.last_routed.is_some_and(|last| now < last + HOUR_S);
 
         for gain in gains {
             let traffic = match (is_routing, gain.counts_hits) {
-                (false, _) => Traffic::of_gain(gain, prefill_rate),
-                (true, true) => Traffic::of_counters(CounterSums::of_gain(gain)),
+                (false, _) => TrafficSums::of_gain(gain, prefill_rate),
+                (true, true) => TrafficSums::of_counters(CounterSums::of_gain(gain)),
                 (true, false) => continue,
             };
             for subject in [
-                Subject::Fleet,
-                Subject::Model(&gain.model),
-                Subject::Engine(&gain.address),
+                SeriesScope::Fleet,
+                SeriesScope::Model(&gain.model),
+                SeriesScope::Engine(&gain.address),
             ] {
                 self.change(subject, now, |step| step.traffic.add(&traffic));
             }
         }
     }
 
-    pub fn note_engines(&mut self, now: u64, subject: Subject<'_>, count: EngineCount) {
+    pub fn note_engines(&mut self, now: u64, subject: SeriesScope<'_>, count: EngineCount) {
         self.change(subject, now, |step| {
             step.engines = worse(step.engines, Some(count))
         });
     }
 
-    pub fn note_requests(&mut self, now: u64, subject: Subject<'_>, count: RequestCount) {
+    pub fn note_requests(&mut self, now: u64, subject: SeriesScope<'_>, count: RequestCount) {
         self.change(subject, now, |step| {
             step.under_way = step.under_way.max(Some(count))
         });
@@ -251,19 +251,19 @@ impl History {
     }
 
     /// The sum of the steps that begin in `from..to`. `resolution` is one of the subject's.
-    pub fn sum(&self, subject: Subject<'_>, resolution: Resolution, from: u64, to: f64) -> Figures {
+    pub fn sum(&self, subject: SeriesScope<'_>, resolution: Resolution, from: u64, to: f64) -> DashboardDataPoint {
         let from = from - from % resolution.step_s;
-        let mut figures = Figures {
+        let mut figures = DashboardDataPoint {
             seconds: (to - from as f64).max(0.0),
             engines: None,
             under_way: None,
-            traffic: Traffic::default(),
+            traffic: TrafficSums::default(),
         };
 
         let series = match subject {
-            Subject::Fleet => Some(&self.fleet),
-            Subject::Model(name) => self.models.get(name),
-            Subject::Engine(address) => self.engines.get(address),
+            SeriesScope::Fleet => Some(&self.fleet),
+            SeriesScope::Model(name) => self.models.get(name),
+            SeriesScope::Engine(address) => self.engines.get(address),
         };
         let Some(steps) = series.and_then(|series| series.steps(resolution)) else {
             return figures;
@@ -292,15 +292,15 @@ impl History {
     }
 
     /// Changes the subject's steps that contain `time`. Its series is created if the limit allows it.
-    fn change(&mut self, subject: Subject<'_>, time: u64, change: impl Fn(&mut Step)) {
+    fn change(&mut self, subject: SeriesScope<'_>, time: u64, change: impl Fn(&mut TimeBucket)) {
         let (named, name, limit) = match subject {
-            Subject::Fleet => return self.fleet.change(time, change),
-            Subject::Model(name) => (&mut self.models, truncated(name), MODELS_MAX),
-            Subject::Engine(address) => (&mut self.engines, truncated(address), ENGINES_MAX),
+            SeriesScope::Fleet => return self.fleet.change(time, change),
+            SeriesScope::Model(name) => (&mut self.models, truncated(name), MODELS_MAX),
+            SeriesScope::Engine(address) => (&mut self.engines, truncated(address), ENGINES_MAX),
         };
 
         if !name.is_empty() && named.len() < limit && !named.contains_key(name) {
-            named.insert(name.to_owned(), Series::of(subject));
+            named.insert(name.to_owned(), TimeSeries::of(subject));
         }
         if let Some(series) = named.get_mut(name) {
             series.change(time, change);
@@ -309,7 +309,7 @@ impl History {
 }
 
 /// Frees at most an eighth of the table, because an idle series still has figures to show.
-fn remove_longest_idle(named: &mut BTreeMap<String, Series>, now: u64) {
+fn remove_longest_idle(named: &mut BTreeMap<String, TimeSeries>, now: u64) {
     let mut idle: Vec<_> = named
         .iter()
         .filter(|(_, series)| series.last_noted() + IDLE_S <= now)
@@ -334,8 +334,8 @@ fn worse(one: Option<EngineCount>, other: Option<EngineCount>) -> Option<EngineC
     counts.max_by_key(|count| count.all - count.up)
 }
 
-impl Series {
-    fn of(subject: Subject<'_>) -> Self {
+impl TimeSeries {
+    fn of(subject: SeriesScope<'_>) -> Self {
         let resolutions = subject.resolutions().iter();
         Self(
             resolutions
@@ -344,7 +344,7 @@ impl Series {
         )
     }
 
-    fn steps(&self, wanted: Resolution) -> Option<&VecDeque<Step>> {
+    fn steps(&self, wanted: Resolution) -> Option<&VecDeque<TimeBucket>> {
         let (_, steps) = self
             .0
             .iter()
@@ -366,13 +366,13 @@ impl Series {
         })
     }
 
-    fn change(&mut self, time: u64, change: impl Fn(&mut Step)) {
+    fn change(&mut self, time: u64, change: impl Fn(&mut TimeBucket)) {
         for (resolution, steps) in &mut self.0 {
             let start = time - time % resolution.step_s;
             let position = steps.partition_point(|step| step.start < start);
             if steps.get(position).is_none_or(|step| step.start != start) {
-                let step = Step::default();
-                steps.insert(position, Step { start, ..step });
+                let step = TimeBucket::default();
+                steps.insert(position, TimeBucket { start, ..step });
             }
 
             change(&mut steps[position]);

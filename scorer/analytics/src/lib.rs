@@ -1,4 +1,5 @@
-//! Explains where requests went, and what the engines' caches saved. A query reads only [`SeenBlocks`].
+//! Explains where requests were routed, and how many tokens the engines' prefix caches saved. Of
+//! all this, a `Score` call reads only [`SeenBlocks`].
 //!
 //! | module | reads | serves |
 //! |---|---|---|
@@ -15,12 +16,12 @@ mod observed_index;
 mod savings;
 mod seen_blocks;
 
-pub use counters::{CounterGain, Tokens};
+pub use counters::{EngineCounterIncrease, PromptTokenCounts};
 pub use decisions::{DecisionFilter, Decisions};
 pub use observed_index::{IndexView, ObservedIndex};
 pub use savings::{
     Basis, Cause, EngineMetrics, EventSums, Hits, ModelSavings, MoreCache, ReasonShare,
-    RequesterShare, RoutedRequests, Savings, StoredBlocks, Tally, causes_in_words,
+    RequesterShare, RoutedRequests, Savings, ComputedBlockCounter, SavingsTally, causes_in_words,
     register_savings, span,
 };
-pub use seen_blocks::{PastBlocks, SeenBlocks};
+pub use seen_blocks::{SeenPrefixLengths, SeenBlocks};

@@ -1,8 +1,8 @@
-//! What this crate needs of a scorer's replica.
+//! The traits through which this crate reads and updates a scorer's copy of the index.
 
 use proto_model::{BlockKey, Delta, Holder, KeySpace, Medium, MediumSet};
 
-/// The index of one store. [`StoredBlocks`](crate::StoredBlocks) applies the deltas itself, because
+/// The index of one store. [`ComputedBlockCounter`](crate::ComputedBlockCounter) applies the deltas itself, because
 /// it compares each delta with the index as it was just before.
 pub trait ObservedIndex {
     /// The view must be dropped before the next [`apply`](Self::apply), which may wait for it.

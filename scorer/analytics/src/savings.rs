@@ -1,4 +1,5 @@
-//! What caches save, why tokens were computed all the same, and what would help.
+//! The savings report: how many prompt tokens came from caches, why the others had to be computed,
+//! and what would raise the hit rate.
 //!
 //! ```text
 //!  decisions of all pickers ─▶ sent_prompts, causes ───▶ tally ─┐
@@ -30,8 +31,8 @@ pub use metrics::register_savings;
 pub use more_cache::MoreCache;
 pub use reasons::{causes_in_words, span};
 pub(crate) use sent_prompts::SentPrompts;
-pub use stored_blocks::StoredBlocks;
-pub use tally::Tally;
+pub use stored_blocks::ComputedBlockCounter;
+pub use tally::SavingsTally;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,11 +40,11 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use more_cache::Outlook;
-use reasons::{CauseKind, Reason};
-use requesters::Attribute;
+use more_cache::MoreCacheVerdict;
+use reasons::{CauseKind, CacheMissReason};
+use requesters::RequesterKind;
 use shares::{REQUESTS_MIN, is_routed_here, share};
-use tally::{Sum, Sums};
+use tally::{SumKind, SavingsSums};
 
 /// The keys, tenants or conversations that a cause lists.
 const LISTED_MAX: usize = 5;
@@ -174,7 +175,7 @@ pub struct EventSums {
 /// What a report reads of the pickers' decisions.
 #[derive(Debug, Clone, Copy)]
 pub struct RoutedRequests<'a> {
-    pub(crate) tally: &'a Tally,
+    pub(crate) tally: &'a SavingsTally,
     /// How far back prompts are known.
     pub(crate) remembered: Duration,
 }
@@ -184,7 +185,7 @@ impl Savings {
     /// the base model, so `base_model` resolves each name that it knows.
     pub fn of<'a>(
         requests: RoutedRequests<'_>,
-        stores: impl Iterator<Item = &'a StoredBlocks>,
+        stores: impl Iterator<Item = &'a ComputedBlockCounter>,
         period: Duration,
         base_model: impl Fn(&str) -> Option<String>,
         models_with_events: &BTreeSet<String>,
@@ -200,15 +201,15 @@ impl Savings {
         }
         named_sums.extend(requests.last(period, now));
 
-        let mut fleet = Sums::default();
-        let mut models = BTreeMap::<_, Sums>::new();
+        let mut fleet = SavingsSums::default();
+        let mut models = BTreeMap::<_, SavingsSums>::new();
         for (name, sums) in named_sums {
             let base = base_model(&name).unwrap_or(name);
             models.entry(base).or_default().merge(&sums);
             fleet.merge(&sums);
         }
 
-        let of_model = |(name, sums): (String, Sums)| {
+        let of_model = |(name, sums): (String, SavingsSums)| {
             let has_events = models_with_events.contains(&name);
             ModelSavings::new(Some(name), &sums, remembered, has_events)
         };
@@ -221,26 +222,26 @@ impl Savings {
 }
 
 impl ModelSavings {
-    fn new(model: Option<String>, raw: &Sums, remembered: Duration, has_events: bool) -> Self {
+    fn new(model: Option<String>, raw: &SavingsSums, remembered: Duration, has_events: bool) -> Self {
         let sums = &raw.corrected();
         let engine_metrics = EngineMetrics::of(sums);
         let counted_hit_rate = engine_metrics.as_ref().map(|metrics| metrics.hit_rate);
 
-        let has_events = has_events || sums[Sum::Stored] > 0;
+        let has_events = has_events || sums[SumKind::Stored] > 0;
         let more_cache_note = if has_events {
-            Outlook::of(sums).note().map(str::to_owned)
+            MoreCacheVerdict::of(sums).note().map(str::to_owned)
         } else {
             Some(without_events::more_cache_note(sums))
         };
 
         Self {
             model,
-            requests: sums[Sum::Requests],
-            prompt_tokens: sums[Sum::Prompt],
-            cached_tokens: sums[Sum::Cached],
-            unreported_tokens: sums[Sum::Prompt] - sums[Sum::ReportedPrompt],
+            requests: sums[SumKind::Requests],
+            prompt_tokens: sums[SumKind::Prompt],
+            cached_tokens: sums[SumKind::Cached],
+            unreported_tokens: sums[SumKind::Prompt] - sums[SumKind::ReportedPrompt],
             unexplained_tokens: sums.of_cause(CauseKind::Unexplained),
-            hit_rate: share(sums[Sum::Cached], sums[Sum::Prompt]).or(counted_hit_rate),
+            hit_rate: share(sums[SumKind::Cached], sums[SumKind::Prompt]).or(counted_hit_rate),
             hits: Hits::all(sums),
             caveats: caveats(sums),
             causes: Cause::all(sums, raw, remembered),
@@ -255,7 +256,7 @@ impl ModelSavings {
 
 impl Cause {
     /// The causes that have tokens, the largest first. `raw` has the sums before their correction.
-    fn all(sums: &Sums, raw: &Sums, remembered: Duration) -> Vec<Self> {
+    fn all(sums: &SavingsSums, raw: &SavingsSums, remembered: Duration) -> Vec<Self> {
         let mut causes: Vec<_> = CauseKind::ALL
             .into_iter()
             .filter_map(|kind| Self::of(kind, sums, raw, remembered))
@@ -264,7 +265,7 @@ impl Cause {
         causes
     }
 
-    fn of(kind: CauseKind, sums: &Sums, raw: &Sums, remembered: Duration) -> Option<Self> {
+    fn of(kind: CauseKind, sums: &SavingsSums, raw: &SavingsSums, remembered: Duration) -> Option<Self> {
         let mut reasons: Vec<_> = kind.reasons().filter(|reason| sums[*reason] > 0).collect();
         reasons.sort_by_key(|reason| Reverse(sums[*reason]));
         let largest = *reasons.first()?;
@@ -274,10 +275,10 @@ impl Cause {
 
         // The counters do not say whose tokens they count.
         let requesters = |attribute| match largest {
-            Reason::NotReused | Reason::AmongOthers => Vec::new(),
+            CacheMissReason::NotReused | CacheMissReason::AmongOthers => Vec::new(),
             _ => RequesterShare::largest(raw, kind, attribute),
         };
-        let with_tokens = |reason: Reason| ReasonShare {
+        let with_tokens = |reason: CacheMissReason| ReasonShare {
             reason: reason.text().name.to_owned(),
             tokens: sums[reason],
             remedy: remedy(reason, sums).to_owned(),
@@ -292,15 +293,15 @@ impl Cause {
             detail: detail(largest, sums, remembered),
             remedy: remedy(largest, sums).to_owned(),
             example: (!example.is_empty()).then(|| example.clone()),
-            keys: requesters(Attribute::Key),
-            tenants: requesters(Attribute::Tenant),
-            conversations: requesters(Attribute::Conversation),
+            keys: requesters(RequesterKind::Key),
+            tenants: requesters(RequesterKind::Tenant),
+            conversations: requesters(RequesterKind::Conversation),
         })
     }
 }
 
 impl RequesterShare {
-    fn largest(sums: &Sums, cause: CauseKind, attribute: Attribute) -> Vec<Self> {
+    fn largest(sums: &SavingsSums, cause: CauseKind, attribute: RequesterKind) -> Vec<Self> {
         let largest = sums.requesters.largest(cause, attribute, LISTED_MAX);
 
         let with_share = |(name, tokens): (&str, u64)| Self {
@@ -314,9 +315,9 @@ impl RequesterShare {
 
 impl EventSums {
     /// `None` without events.
-    fn of(sums: &Sums) -> Option<Self> {
-        let elsewhere = sums[Sum::StoredElsewhere];
-        let evicted = sums[Sum::Within8];
+    fn of(sums: &SavingsSums) -> Option<Self> {
+        let elsewhere = sums[SumKind::StoredElsewhere];
+        let evicted = sums[SumKind::Within8];
         let has_other_router = sums.compared() == 0 || !is_routed_here(sums);
         let remedy = if elsewhere > 0 && has_other_router {
             Some(FOR_OTHER_ROUTER)
@@ -325,63 +326,63 @@ impl EventSums {
         };
 
         Some(Self {
-            computed_tokens: sums[Sum::Stored],
+            computed_tokens: sums[SumKind::Stored],
             held_elsewhere_tokens: elsewhere,
-            share: share(elsewhere, sums[Sum::Stored])?,
+            share: share(elsewhere, sums[SumKind::Stored])?,
             evicted_tokens: evicted,
-            evicted_seconds_before: sums[Sum::EvictedTokenSeconds].checked_div(evicted),
+            evicted_seconds_before: sums[SumKind::EvictedTokenSeconds].checked_div(evicted),
             remedy: remedy.map(str::to_owned),
         })
     }
 }
 
-fn caveats(sums: &Sums) -> Vec<String> {
+fn caveats(sums: &SavingsSums) -> Vec<String> {
     let mut caveats = Vec::new();
     if hits::rest_on_estimates(sums) {
         caveats.push(HITS_ARE_ESTIMATED.to_owned());
     }
-    if (1..REQUESTS_MIN).contains(&sums[Sum::Requests]) {
+    if (1..REQUESTS_MIN).contains(&sums[SumKind::Requests]) {
         caveats.push(TOO_FEW_REQUESTS.to_owned());
     }
     caveats
 }
 
 /// What else is known of the cause whose largest reason this is.
-fn detail(reason: Reason, sums: &Sums, remembered: Duration) -> Option<String> {
+fn detail(reason: CacheMissReason, sums: &SavingsSums, remembered: Duration) -> Option<String> {
     let text = reason.text();
     Some(match reason {
-        Reason::New => format!("not seen in the last {}", span(remembered)),
-        Reason::Removed => {
+        CacheMissReason::New => format!("not seen in the last {}", span(remembered)),
+        CacheMissReason::Removed => {
             let mean = span(Duration::from_secs(mean_unused_seconds(sums)?));
             format!("last used {mean} before, on average")
         }
-        Reason::Tools | Reason::SystemText | Reason::Messages => format!("most {}", text.detail?),
+        CacheMissReason::Tools | CacheMissReason::SystemText | CacheMissReason::Messages => format!("most {}", text.detail?),
         _ if sums[reason] == sums.of_cause(text.cause) => text.detail?.to_owned(),
         _ => format!("{} of them {}", sums[reason], text.detail?),
     })
 }
 
 /// The advice about evictions follows what the report says of larger caches.
-fn remedy(reason: Reason, sums: &Sums) -> &'static str {
-    let is_from_counters = matches!(reason, Reason::NotReused | Reason::AmongOthers);
+fn remedy(reason: CacheMissReason, sums: &SavingsSums) -> &'static str {
+    let is_from_counters = matches!(reason, CacheMissReason::NotReused | CacheMissReason::AmongOthers);
     if is_from_counters && without_events::is_little_not_reused(sums) {
         return FOR_FEW_NOT_REUSED;
     }
-    if reason != Reason::Removed {
+    if reason != CacheMissReason::Removed {
         return reason.text().remedy;
     }
 
-    match (Outlook::of(sums), mean_unused_seconds(sums)) {
-        (Outlook::TooFewSamples, _) => FOR_FEW_EVICTIONS,
-        (Outlook::LittleGain, _) => FOR_LITTLE_GAIN,
-        (Outlook::OutOfReach, _) => FOR_OUT_OF_REACH,
+    match (MoreCacheVerdict::of(sums), mean_unused_seconds(sums)) {
+        (MoreCacheVerdict::TooFewSamples, _) => FOR_FEW_EVICTIONS,
+        (MoreCacheVerdict::LittleGain, _) => FOR_LITTLE_GAIN,
+        (MoreCacheVerdict::OutOfReach, _) => FOR_OUT_OF_REACH,
         (_, Some(1..=PAUSE_SECONDS_MAX)) => FOR_THRASHING,
         _ => reason.text().remedy,
     }
 }
 
-fn mean_unused_seconds(sums: &Sums) -> Option<u64> {
-    sums[Sum::UnusedTokenSeconds].checked_div(sums[Sum::UnusedTokens])
+fn mean_unused_seconds(sums: &SavingsSums) -> Option<u64> {
+    sums[SumKind::UnusedTokenSeconds].checked_div(sums[SumKind::UnusedTokens])
 }
 
 #[cfg(test)]

@@ -47,24 +47,24 @@ const GAPS_MAX: usize = 8;
 /// A search ends at this many unknown blocks in a row, of which the second sample would have had 8.
 const UNKNOWN_MAX: usize = 2048;
 
-/// A [`Mark`] has the high bits of a key, and these two. An empty slot is 0.
+/// A [`BlockFingerprint`] has the high bits of a key, and these two. An empty slot is 0.
 const IS_USED: u32 = 2;
 const IS_REMOVED: u32 = 1;
 
 #[derive(Debug)]
-pub struct SeenBlocks(RwLock<State>);
+pub struct SeenBlocks(RwLock<SeenBlockTables>);
 
 #[derive(Debug)]
-struct State {
-    recent: Table<RecentBlock>,
-    samples: [Table<Mark>; 2],
+struct SeenBlockTables {
+    recent: FingerprintTable<RecentBlock>,
+    samples: [FingerprintTable<BlockFingerprint>; 2],
     began: Instant,
     /// When blocks last left the index without a removal of their own.
     lost_at: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Table<T> {
+struct FingerprintTable<T> {
     slots: Vec<T>,
     slots_max: usize,
     window_began: Instant,
@@ -76,18 +76,18 @@ struct Table<T> {
 
 /// A block's fingerprint, and whether its latest event is its removal.
 #[derive(Debug, Clone, Copy, Default)]
-struct Mark(u32);
+struct BlockFingerprint(u32);
 
 #[derive(Debug, Clone, Copy, Default)]
 struct RecentBlock {
-    mark: Mark,
+    mark: BlockFingerprint,
     /// The second of its latest removal, counted from 1, or 0.
     removed_at: u32,
 }
 
 /// The leading blocks of a list that engines have had.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PastBlocks {
+pub struct SeenPrefixLengths {
     pub stored: usize,
     /// Up to the last block whose latest event is its removal.
     pub removed: usize,
@@ -96,9 +96,9 @@ pub struct PastBlocks {
 impl Default for SeenBlocks {
     fn default() -> Self {
         let now = Instant::now();
-        Self(RwLock::new(State {
-            recent: Table::new(RECENT_SLOTS_MAX, now),
-            samples: std::array::from_fn(|_| Table::new(SAMPLE_SLOTS_MAX, now)),
+        Self(RwLock::new(SeenBlockTables {
+            recent: FingerprintTable::new(RECENT_SLOTS_MAX, now),
+            samples: std::array::from_fn(|_| FingerprintTable::new(SAMPLE_SLOTS_MAX, now)),
             began: now,
             lost_at: None,
         }))
@@ -107,9 +107,9 @@ impl Default for SeenBlocks {
 
 impl SeenBlocks {
     /// `keys` are consecutive blocks of one prompt.
-    pub fn find(&self, keys: &[BlockKey]) -> PastBlocks {
+    pub fn find(&self, keys: &[BlockKey]) -> SeenPrefixLengths {
         let state = self.0.read();
-        let mut past = PastBlocks::default();
+        let mut past = SeenPrefixLengths::default();
         for (key, blocks) in keys.iter().zip(1..) {
             if let Some(mark) = state.mark(*key) {
                 past.stored = blocks;
@@ -180,7 +180,7 @@ impl SeenBlocks {
 
     pub(crate) fn note_stored(&self, keys: &[BlockKey], now: Instant) {
         let mut state = self.0.write();
-        state.note_in_samples(keys, Mark::stored, now);
+        state.note_in_samples(keys, BlockFingerprint::stored, now);
 
         // A stored block is in the index, so its slot matters only if its engine ends. A flooded
         // table has forgotten it by then.
@@ -193,7 +193,7 @@ impl SeenBlocks {
             state.recent.prefetch(keys);
             for &key in keys {
                 state.recent[key] = RecentBlock {
-                    mark: Mark::stored(key),
+                    mark: BlockFingerprint::stored(key),
                     removed_at: state.removed_at(key),
                 };
             }
@@ -203,13 +203,13 @@ impl SeenBlocks {
 
     pub(crate) fn note_removed(&self, keys: &[BlockKey], now: Instant) {
         let mut state = self.0.write();
-        state.note_in_samples(keys, Mark::removed, now);
+        state.note_in_samples(keys, BlockFingerprint::removed, now);
 
         let removed_at = state.second(now);
         for keys in keys.chunks(PREFETCH_KEYS) {
             state.recent.prefetch(keys);
             for &key in keys {
-                let mark = Mark::removed(key);
+                let mark = BlockFingerprint::removed(key);
                 state.recent[key] = RecentBlock { mark, removed_at };
             }
             state.recent.count_writes(keys.len(), now);
@@ -221,14 +221,14 @@ impl SeenBlocks {
     }
 }
 
-impl State {
+impl SeenBlockTables {
     fn second(&self, now: Instant) -> u32 {
         (now - self.began).as_secs() as u32 + 1
     }
 
     /// A sample goes first, because it has seen every event of its keys.
-    fn mark(&self, key: BlockKey) -> Option<Mark> {
-        let is_own = |mark: &Mark| mark.is_of(key);
+    fn mark(&self, key: BlockKey) -> Option<BlockFingerprint> {
+        let is_own = |mark: &BlockFingerprint| mark.is_of(key);
         let sampled = sample_of(key).map(|sample| self.samples[sample][key]);
         let recent = Some(self.recent[key].mark).filter(is_own);
         sampled.filter(is_own).or(recent)
@@ -246,7 +246,7 @@ impl State {
     fn note_in_samples(
         &mut self,
         keys: &[BlockKey],
-        mark: impl Fn(BlockKey) -> Mark,
+        mark: impl Fn(BlockKey) -> BlockFingerprint,
         now: Instant,
     ) {
         for &key in keys {
@@ -261,7 +261,7 @@ impl State {
     }
 }
 
-impl<T: Copy + Default> Table<T> {
+impl<T: Copy + Default> FingerprintTable<T> {
     fn new(slots_max: usize, now: Instant) -> Self {
         Self {
             slots: vec![T::default(); SLOTS_MIN],
@@ -307,7 +307,7 @@ impl<T: Copy + Default> Table<T> {
     }
 }
 
-impl<T> Index<BlockKey> for Table<T> {
+impl<T> Index<BlockKey> for FingerprintTable<T> {
     type Output = T;
 
     fn index(&self, key: BlockKey) -> &T {
@@ -315,14 +315,14 @@ impl<T> Index<BlockKey> for Table<T> {
     }
 }
 
-impl<T> IndexMut<BlockKey> for Table<T> {
+impl<T> IndexMut<BlockKey> for FingerprintTable<T> {
     fn index_mut(&mut self, key: BlockKey) -> &mut T {
         let slot = slot_of(key, self.slots.len());
         &mut self.slots[slot]
     }
 }
 
-impl Mark {
+impl BlockFingerprint {
     fn stored(key: BlockKey) -> Self {
         Self(((key.0 >> 32) as u32 | IS_USED) & !IS_REMOVED)
     }

@@ -4,26 +4,26 @@ use hashbrown::HashMap;
 
 use crate::intern;
 use crate::lanes;
-use crate::lanes::{SetId, SetView};
+use crate::lanes::{HolderSetId, DecodedHolderSet};
 use crate::page::PAGE;
-use crate::shared::Core;
+use crate::shared::IndexRoot;
 
 /// Checks all slots and the table. Returns the number of blocks, and the memberships of live
 /// holders by slot.
-pub(crate) fn audit(core: &Core) -> (usize, HashMap<u32, u64>) {
+pub(crate) fn audit(root: &IndexRoot) -> (usize, HashMap<u32, u64>) {
     let mut blocks = 0;
     let mut references = HashMap::new();
-    for (number, page) in core.pages.iter().enumerate() {
+    for (number, page) in root.pages.iter().enumerate() {
         let Some(page) = page.get() else { continue };
-        page.audit(&core.checksum);
+        page.audit(&root.checksum);
         for offset in 0..PAGE {
             let set = page.set(offset);
-            if set == SetId::EMPTY {
+            if set == HolderSetId::EMPTY {
                 continue;
             }
 
             blocks += 1;
-            let found = core
+            let found = root
                 .find(page.key(offset))
                 .expect("whole")
                 .expect("in the table");
@@ -37,23 +37,23 @@ pub(crate) fn audit(core: &Core) -> (usize, HashMap<u32, u64>) {
 
     let mut memberships = HashMap::new();
     for (set, count) in &references {
-        if let SetView::Record(record) = set.view() {
-            let references = intern::references(core, record);
+        if let DecodedHolderSet::Record(record) = set.view() {
+            let references = intern::references(root, record);
             assert_eq!(references, *count, "references to {record}");
         }
 
         let mut lanes = Vec::new();
-        core.read_set(*set, &mut lanes).expect("exists");
+        root.read_set(*set, &mut lanes).expect("exists");
         assert!(lanes.is_sorted_by(|a, b| lanes::head(*a) < lanes::head(*b)));
         assert!(lanes.iter().all(|lane| lane & lanes::SLOTS != 0));
         for slot in lanes.into_iter().flat_map(lanes::members) {
-            if core.holder(slot).is_some() {
+            if root.holder(slot).is_some() {
                 *memberships.entry(slot).or_default() += count;
             }
         }
     }
 
-    let entries: usize = core.table.iter().map(|table| table.taken().count()).sum();
+    let entries: usize = root.table.iter().map(|table| table.taken().count()).sum();
     assert_eq!(entries, blocks, "every entry has a block");
     (blocks, memberships)
 }

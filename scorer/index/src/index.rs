@@ -7,12 +7,12 @@ use hashbrown::HashSet;
 use proto_model::{BlockKey, Delta, Holder, Medium, MediumSet};
 
 use crate::lookup::lookup;
-use crate::shared::{Core, SharedIndex, TornRead};
+use crate::shared::{IndexRoot, SharedIndex, TornRead};
 use crate::sharing::{MAX_SETS, sharing};
 use crate::sync::{Mutex, fence};
 use crate::table::SUB_TABLES;
 use crate::writer::Writer;
-use crate::{Match, Matches, Scratch, Sharing, TiedHolders};
+use crate::{Match, Matches, Scratch, BlockSharingReport, TiedHolders};
 
 /// Lock-free attempts of a lookup before it takes the writer's lock.
 const LOCK_FREE_ATTEMPTS: usize = 16;
@@ -76,11 +76,11 @@ impl PrefixIndex {
     /// Removes a holder from `tied`. `None` if there is none at this position, or it has ended. If it
     /// has ended since the lookup, this may be a newer holder, so look its match up again.
     pub fn take_tied(&self, tied: &mut TiedHolders, position: usize) -> Option<Holder> {
-        tied.take(position, &self.shared.core.load())
+        tied.take(position, &self.shared.root.load())
     }
 
     fn collect(&self, keys: &[BlockKey], scratch: &mut Scratch, candidates: Option<&HolderFilter>) {
-        let result = self.read(|core| lookup(core, keys, scratch, candidates));
+        let result = self.read(|root| lookup(root, keys, scratch, candidates));
         if result.is_err() {
             scratch.collector.clear();
         }
@@ -88,14 +88,14 @@ impl PrefixIndex {
 
     /// The holders of one block, with their media.
     pub fn holders(&self, key: BlockKey) -> Vec<(Holder, MediumSet)> {
-        self.read(|core| core.holders(key.0)).unwrap_or_default()
+        self.read(|root| root.holders(key.0)).unwrap_or_default()
     }
 
     /// Begins to load what [`holders`](Self::holders) reads of these blocks, so that the waits for
     /// memory overlap. A few hundred blocks stay in the processor's cache.
     pub fn prefetch(&self, keys: &[BlockKey]) {
         if !keys.is_empty() {
-            self.shared.core.load().prefetch_keys(keys);
+            self.shared.root.load().prefetch_keys(keys);
         }
     }
 
@@ -108,11 +108,11 @@ impl PrefixIndex {
     ) -> Vec<BlockKey> {
         let mut writer = self.writer.lock();
         writer.remove_stale_of(shard);
-        let core = writer.core();
-        let table = &core.table[shard];
+        let root = writer.root();
+        let table = &root.table[shard];
         table
             .taken()
-            .filter_map(|position| core.page(table.slot(position)).ok())
+            .filter_map(|position| root.page(table.slot(position)).ok())
             .map(|(page, offset)| BlockKey(page.key(offset)))
             .filter(|key| is_wanted(*key))
             .collect()
@@ -135,11 +135,11 @@ impl PrefixIndex {
 
     /// The blocks that the holders accepted by `counts` have in common. The writer waits only while
     /// the holder sets are listed.
-    pub fn sharing(&self, counts: &dyn Fn(Holder) -> bool) -> Sharing {
+    pub fn sharing(&self, counts: &dyn Fn(Holder) -> bool) -> BlockSharingReport {
         let records = self.writer.lock().set_records(MAX_SETS);
-        Sharing {
+        BlockSharingReport {
             is_partial: records.len() == MAX_SETS,
-            ..sharing(&self.shared.core.load(), &records, counts)
+            ..sharing(&self.shared.root.load(), &records, counts)
         }
     }
 
@@ -160,29 +160,29 @@ impl PrefixIndex {
     }
 
     #[cfg(test)]
-    pub(crate) fn inspect(&self, look: impl FnOnce(&Core)) {
+    pub(crate) fn inspect(&self, look: impl FnOnce(&IndexRoot)) {
         let mut writer = self.writer.lock();
         writer.remove_stale();
-        look(writer.core());
+        look(writer.root());
     }
 
     /// Runs `attempt` until the epoch stays the same during a run, as with a seqlock. The last
     /// resort is a run under the writer's lock.
     pub(crate) fn read<T>(
         &self,
-        mut attempt: impl FnMut(&Core) -> Result<T, TornRead>,
+        mut attempt: impl FnMut(&IndexRoot) -> Result<T, TornRead>,
     ) -> Result<T, TornRead> {
         for _ in 0..LOCK_FREE_ATTEMPTS {
             let epoch = self.shared.epoch.load(Ordering::Acquire);
-            let result = attempt(&self.shared.core.load());
+            let result = attempt(&self.shared.root.load());
             fence(Ordering::Acquire);
             if result.is_ok() && self.shared.epoch.load(Ordering::Relaxed) == epoch {
                 return result;
             }
         }
 
-        let result = attempt(self.writer.lock().core());
-        debug_assert!(result.is_ok(), "the writer's own core is complete");
+        let result = attempt(self.writer.lock().root());
+        debug_assert!(result.is_ok(), "the writer's own root is complete");
         result
     }
 }

@@ -15,13 +15,13 @@ use hashbrown::hash_table::Entry;
 use proto_model::MediumSet;
 
 use crate::lanes;
-use crate::lanes::{SetId, SetView};
-use crate::shared::{Core, SET_PAGE, SetPage};
+use crate::lanes::{HolderSetId, DecodedHolderSet};
+use crate::shared::{IndexRoot, SET_PAGE, HolderSetPage};
 use crate::sync::{AtomicU64, spare_word};
 use edits::EditCache;
-use space::Space;
+use space::SetRecordAllocator;
 
-pub(crate) use edits::Edit;
+pub(crate) use edits::HolderSetEdit;
 
 /// One reference in a record's header.
 const REFERENCE: u64 = 1 << 16;
@@ -31,9 +31,9 @@ const REFERENCE: u64 = 1 << 16;
 pub(crate) struct SetsFull;
 
 #[derive(Debug, Default)]
-pub(crate) struct Interner {
+pub(crate) struct HolderSetInterner {
     by_content: HashTable<u32>,
-    space: Space,
+    space: SetRecordAllocator,
     /// Records that may have no reference.
     retired: Vec<u32>,
     edits: EditCache,
@@ -43,7 +43,7 @@ pub(crate) struct Interner {
     pub(crate) budget: usize,
 }
 
-impl Interner {
+impl HolderSetInterner {
     /// Bytes of the metadata and the pages.
     pub(crate) fn bytes(&self) -> usize {
         self.by_content.allocation_size()
@@ -74,20 +74,20 @@ impl Interner {
 
     /// The set after an edit. A record that is new has no reference yet.
     #[inline]
-    pub(crate) fn edit(&mut self, core: &Core, set: SetId, edit: Edit) -> Result<SetId, SetsFull> {
+    pub(crate) fn edit(&mut self, root: &IndexRoot, set: HolderSetId, edit: HolderSetEdit) -> Result<HolderSetId, SetsFull> {
         // A set of at most one holder is encoded in its id, so these edits need no record.
         match (set.view(), edit) {
-            (SetView::Empty, Edit::Add { slot, medium }) => {
-                return Ok(SetId::one(slot, MediumSet::EMPTY.with(medium)));
+            (DecodedHolderSet::Empty, HolderSetEdit::Add { slot, medium }) => {
+                return Ok(HolderSetId::one(slot, MediumSet::EMPTY.with(medium)));
             }
-            (SetView::One { slot: only, media }, Edit::Add { slot, medium }) if only == slot => {
-                return Ok(SetId::one(slot, media.with(medium)));
+            (DecodedHolderSet::One { slot: only, media }, HolderSetEdit::Add { slot, medium }) if only == slot => {
+                return Ok(HolderSetId::one(slot, media.with(medium)));
             }
-            (SetView::One { slot: only, media }, Edit::Remove { slot, medium }) => {
+            (DecodedHolderSet::One { slot: only, media }, HolderSetEdit::Remove { slot, medium }) => {
                 if only != slot {
                     return Ok(set);
                 }
-                return Ok(SetId::one(slot, media.without(medium)));
+                return Ok(HolderSetId::one(slot, media.without(medium)));
             }
             _ => {}
         }
@@ -96,11 +96,11 @@ impl Interner {
             return Ok(cached);
         }
 
-        self.load(core, set);
+        self.load(root, set);
         // Interning an unchanged set from a condemned page would give it a new id, and the edit
         // would seem to have changed something.
         let after = if edit.apply(&mut self.building) {
-            self.intern(core)?
+            self.intern(root)?
         } else {
             set
         };
@@ -112,49 +112,49 @@ impl Interner {
     /// copied to another page.
     pub(crate) fn clean(
         &mut self,
-        core: &Core,
-        set: SetId,
+        root: &IndexRoot,
+        set: HolderSetId,
         ended: &[u64],
-    ) -> Result<SetId, SetsFull> {
+    ) -> Result<HolderSetId, SetsFull> {
         let ended_in = |span: u32| ended.get(span as usize).copied().unwrap_or(0);
         match set.view() {
-            SetView::Empty => return Ok(set),
-            SetView::One { slot, .. } => {
+            DecodedHolderSet::Empty => return Ok(set),
+            DecodedHolderSet::One { slot, .. } => {
                 let (span, bit) = lanes::locate(slot);
                 let has_ended = ended_in(span) & bit != 0;
-                return Ok(if has_ended { SetId::EMPTY } else { set });
+                return Ok(if has_ended { HolderSetId::EMPTY } else { set });
             }
-            SetView::Record(_) => {}
+            DecodedHolderSet::Record(_) => {}
         }
 
-        if let Some(cached) = self.edits.get(set, Edit::Clean) {
+        if let Some(cached) = self.edits.get(set, HolderSetEdit::Clean) {
             return Ok(cached);
         }
 
-        self.load(core, set);
+        self.load(root, set);
         for lane in &mut self.building {
             *lane &= !ended_in(lanes::span(*lane));
         }
         self.building.retain(|lane| lane & lanes::SLOTS != 0);
 
-        let after = self.intern(core)?;
-        self.edits.put(set, Edit::Clean, after);
+        let after = self.intern(root)?;
+        self.edits.put(set, HolderSetEdit::Clean, after);
         Ok(after)
     }
 
     /// Notes that `count` more blocks refer to the set.
-    pub(crate) fn refer(&mut self, core: &Core, set: SetId, count: u32) {
-        if let SetView::Record(record) = set.view() {
-            let header = word(core, record);
+    pub(crate) fn refer(&mut self, root: &IndexRoot, set: HolderSetId, count: u32) {
+        if let DecodedHolderSet::Record(record) = set.view() {
+            let header = word(root, record);
             let updated = header.load(Ordering::Relaxed) + REFERENCE * u64::from(count);
             header.store(updated, Ordering::Relaxed);
         }
     }
 
     /// Notes that `count` fewer blocks refer to the set.
-    pub(crate) fn release(&mut self, core: &Core, set: SetId, count: u32) {
-        if let SetView::Record(record) = set.view() {
-            let header = word(core, record);
+    pub(crate) fn release(&mut self, root: &IndexRoot, set: HolderSetId, count: u32) {
+        if let DecodedHolderSet::Record(record) = set.view() {
+            let header = word(root, record);
             let updated = header.load(Ordering::Relaxed) - REFERENCE * u64::from(count);
             header.store(updated, Ordering::Relaxed);
             if updated < REFERENCE {
@@ -165,11 +165,11 @@ impl Interner {
 
     /// Frees the retired records that have no references. The epoch must have advanced since they
     /// were retired.
-    pub(crate) fn reclaim(&mut self, core: &Core) {
+    pub(crate) fn reclaim(&mut self, root: &IndexRoot) {
         let mut retired = std::mem::take(&mut self.retired);
         let mut freed = false;
         for record in retired.drain(..) {
-            let header = word(core, record);
+            let header = word(root, record);
             // Without references, the header is just the number of lanes. A record may be listed
             // twice, and its header is 0 the second time.
             let lane_count = header.load(Ordering::Relaxed);
@@ -177,7 +177,7 @@ impl Interner {
                 continue;
             }
 
-            let hash = content_hash(core, record);
+            let hash = content_hash(root, record);
             if let Ok(entry) = self.by_content.find_entry(hash, |other| *other == record) {
                 entry.remove();
             }
@@ -189,7 +189,7 @@ impl Interner {
 
         if freed {
             self.edits.clear();
-            self.shrink(core);
+            self.shrink(root);
         }
     }
 
@@ -199,7 +199,7 @@ impl Interner {
     }
 
     /// Condemns all set pages if they are sparse. Their records leave the lookup by content, so
-    /// [`Interner::clean`] moves them all once the edit cache is cleared.
+    /// [`HolderSetInterner::clean`] moves them all once the edit cache is cleared.
     pub(crate) fn condemn_if_sparse(&mut self) -> bool {
         let sparse = self.space.condemn_if_sparse();
         if sparse {
@@ -209,7 +209,7 @@ impl Interner {
         sparse
     }
 
-    /// Clears the edit cache, because the meaning of [`Edit::Clean`] is about to change.
+    /// Clears the edit cache, because the meaning of [`HolderSetEdit::Clean`] is about to change.
     pub(crate) fn forget_edits(&mut self) {
         self.edits.clear();
     }
@@ -219,28 +219,28 @@ impl Interner {
         self.space.take_condemned()
     }
 
-    fn shrink(&mut self, core: &Core) {
+    fn shrink(&mut self, root: &IndexRoot) {
         if self.by_content.capacity() > 1024
             && self.by_content.len() < self.by_content.capacity() / 8
         {
             self.by_content
-                .shrink_to(0, |record| content_hash(core, *record));
+                .shrink_to(0, |record| content_hash(root, *record));
         }
     }
 
     /// Puts the set's lanes into `building`.
-    fn load(&mut self, core: &Core, set: SetId) {
-        // Cannot fail: the writer's core has all sets.
-        let _infallible = core.read_set(set, &mut self.building);
+    fn load(&mut self, root: &IndexRoot, set: HolderSetId) {
+        // Cannot fail: the writer's root has all sets.
+        let _infallible = root.read_set(set, &mut self.building);
     }
 
     /// The id of the set in `building`.
-    fn intern(&mut self, core: &Core) -> Result<SetId, SetsFull> {
+    fn intern(&mut self, root: &IndexRoot) -> Result<HolderSetId, SetsFull> {
         if self.building.is_empty() {
-            return Ok(SetId::EMPTY);
+            return Ok(HolderSetId::EMPTY);
         }
         if let Some((slot, media)) = lanes::as_singleton(&self.building) {
-            return Ok(SetId::one(slot, media));
+            return Ok(HolderSetId::one(slot, media));
         }
 
         // A full table doubles in `entry`, so its growth is charged beforehand.
@@ -251,67 +251,67 @@ impl Interner {
 
         let building = &self.building;
         let entry = self.by_content.entry(
-            hash_lanes(building.iter().copied(), core.seed),
-            |record| has_lanes(core, *record, building),
-            |record| content_hash(core, *record),
+            hash_lanes(building.iter().copied(), root.seed),
+            |record| has_lanes(root, *record, building),
+            |record| content_hash(root, *record),
         );
         let vacant = match entry {
-            Entry::Occupied(occupied) => return Ok(SetId(*occupied.get())),
+            Entry::Occupied(occupied) => return Ok(HolderSetId(*occupied.get())),
             Entry::Vacant(vacant) => vacant,
         };
 
         let words = building.len() + 1;
         let record = self
             .space
-            .take(words, &mut self.budget, |page| add_set_page(core, page))
+            .take(words, &mut self.budget, |page| add_set_page(root, page))
             .ok_or(SetsFull)?;
-        write(core, record, building);
+        write(root, record, building);
         vacant.insert(record);
 
         // No block refers to the record yet, and perhaps none ever will.
         self.retired.push(record);
-        Ok(SetId(record))
+        Ok(HolderSetId(record))
     }
 }
 
 /// Allocates the set page with this number. Returns false if the directory has no vacant entry
 /// for the page.
-fn add_set_page(core: &Core, page: u32) -> bool {
-    let Some(entry) = core.set_pages.get(page as usize) else {
+fn add_set_page(root: &IndexRoot, page: u32) -> bool {
+    let Some(entry) = root.set_pages.get(page as usize) else {
         return false;
     };
-    entry.set(Arc::new(SetPage::new())).is_ok()
+    entry.set(Arc::new(HolderSetPage::new())).is_ok()
 }
 
 /// A word of the set pages, if its page exists.
-fn find_word(core: &Core, offset: u32) -> Option<&AtomicU64> {
-    let page = core.set_pages.get(offset as usize / SET_PAGE)?.get()?;
+fn find_word(root: &IndexRoot, offset: u32) -> Option<&AtomicU64> {
+    let page = root.set_pages.get(offset as usize / SET_PAGE)?.get()?;
     Some(&page.0[offset as usize % SET_PAGE])
 }
 
-/// Like [`find_word`] for the writer, whose core has all pages.
-fn word(core: &Core, offset: u32) -> &AtomicU64 {
-    let word = find_word(core, offset);
+/// Like [`find_word`] for the writer, whose root has all pages.
+fn word(root: &IndexRoot, offset: u32) -> &AtomicU64 {
+    let word = find_word(root, offset);
     debug_assert!(word.is_some(), "set record {offset} lies in no page");
     word.unwrap_or_else(spare_word)
 }
 
 /// The number of blocks that refer to a record; 0 if its page has been dropped.
-pub(crate) fn references(core: &Core, record: u32) -> u64 {
-    let header = find_word(core, record);
+pub(crate) fn references(root: &IndexRoot, record: u32) -> u64 {
+    let header = find_word(root, record);
     header.map_or(0, |header| header.load(Ordering::Relaxed) / REFERENCE)
 }
 
-fn write(core: &Core, record: u32, lanes: &[u64]) {
+fn write(root: &IndexRoot, record: u32, lanes: &[u64]) {
     for (offset, lane) in (record + 1..).zip(lanes) {
-        word(core, offset).store(*lane, Ordering::Relaxed);
+        word(root, offset).store(*lane, Ordering::Relaxed);
     }
     // The block that refers to this record is stored later, with release ordering.
-    word(core, record).store(lanes.len() as u64, Ordering::Release);
+    word(root, record).store(lanes.len() as u64, Ordering::Release);
 }
 
-fn has_lanes(core: &Core, record: u32, expected: &[u64]) -> bool {
-    let lanes = core.lanes(record).unwrap_or_default();
+fn has_lanes(root: &IndexRoot, record: u32, expected: &[u64]) -> bool {
+    let lanes = root.lanes(record).unwrap_or_default();
     lanes.len() == expected.len()
         && lanes
             .iter()
@@ -319,11 +319,11 @@ fn has_lanes(core: &Core, record: u32, expected: &[u64]) -> bool {
             .all(|(lane, expected)| lane.load(Ordering::Relaxed) == *expected)
 }
 
-fn content_hash(core: &Core, record: u32) -> u64 {
-    let lanes = core.lanes(record).unwrap_or_default();
+fn content_hash(root: &IndexRoot, record: u32) -> u64 {
+    let lanes = root.lanes(record).unwrap_or_default();
     hash_lanes(
         lanes.iter().map(|lane| lane.load(Ordering::Relaxed)),
-        core.seed,
+        root.seed,
     )
 }
 

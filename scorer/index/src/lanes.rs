@@ -99,20 +99,20 @@ pub(crate) fn as_singleton(set: &[u64]) -> Option<(u32, MediumSet)> {
 /// itself holds one slot and its media. Any other id is the offset of the set's record in the set
 /// pages, in words.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct SetId(pub(crate) u32);
+pub(crate) struct HolderSetId(pub(crate) u32);
 
-/// A decoded [`SetId`].
+/// A decoded [`HolderSetId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SetView {
+pub(crate) enum DecodedHolderSet {
     Empty,
     One { slot: u32, media: MediumSet },
     Record(u32),
 }
 
-/// Marks a [`SetId`] that holds its only slot itself.
+/// Marks a [`HolderSetId`] that holds its only slot itself.
 const ONE: u32 = 1 << 31;
 
-impl SetId {
+impl HolderSetId {
     pub(crate) const EMPTY: Self = Self(0);
 
     /// The set of one slot; empty if `media` is.
@@ -126,17 +126,17 @@ impl SetId {
     }
 
     #[inline]
-    pub(crate) fn view(self) -> SetView {
+    pub(crate) fn view(self) -> DecodedHolderSet {
         if self.0 & ONE != 0 {
             let media = MediumSet::from_bits(self.0 as u8 & 15);
-            SetView::One {
+            DecodedHolderSet::One {
                 slot: (self.0 & !ONE) >> 4,
                 media,
             }
         } else if self.0 == 0 {
-            SetView::Empty
+            DecodedHolderSet::Empty
         } else {
-            SetView::Record(self.0)
+            DecodedHolderSet::Record(self.0)
         }
     }
 }

@@ -1,4 +1,7 @@
-//! The scorer's in-memory prefix index: which holder holds how much of a prompt.
+//! The scorer's in-memory prefix index, which says how much of a prompt each engine has cached.
+//!
+//! The index knows an engine's cache only by a number, its *holder*. A *medium* is a cache tier,
+//! such as GPU or CPU memory.
 //!
 //! Sync, no I/O, no protobuf. A [`PrefixIndex`] is fed with the state's deltas. Given a prompt's
 //! block keys, it returns the length of the prefix that each holder has, and on which media.
@@ -39,4 +42,4 @@ mod writer;
 
 pub use index::{HolderFilter, IndexLimits, IndexStats, PrefixIndex};
 pub use lookup::{Match, Matches, Scratch, TiedHolders};
-pub use sharing::{SharedBlocks, Sharing};
+pub use sharing::{SharedBlocks, BlockSharingReport};

@@ -1,4 +1,5 @@
-//! One walk along a prompt's keys.
+//! The longest-prefix lookup: walks along a prompt's block keys, and finds how many leading blocks
+//! each holder has.
 //!
 //! Blocks that were stored together are adjacent in memory. Most steps therefore compare eight keys
 //! with eight blocks that have the same set as the previous ones, without a table search or a set
@@ -17,10 +18,10 @@ use std::ops::Range;
 use proto_model::BlockKey;
 
 use crate::HolderFilter;
-use crate::lanes::SetId;
+use crate::lanes::HolderSetId;
 use crate::page::{GROUP, PAGE, Page};
-use crate::shared::{Core, Found, TornRead};
-use survivors::Step;
+use crate::shared::{IndexRoot, LocatedBlock, TornRead};
+use survivors::WalkPosition;
 
 /// After a run shorter than this, the next blocks are assumed to be scattered in memory.
 const SCATTERED: usize = 4;
@@ -30,7 +31,7 @@ const PREFETCH_BATCH: usize = 16;
 
 /// Fills `scratch.collector`, whose content is invalid after an error.
 pub(crate) fn lookup(
-    core: &Core,
+    root: &IndexRoot,
     keys: &[BlockKey],
     scratch: &mut Scratch,
     candidates: Option<&HolderFilter>,
@@ -41,10 +42,10 @@ pub(crate) fn lookup(
     } = scratch;
     collector.clear();
 
-    let Some(mut walk) = Walk::begin(core, keys)? else {
+    let Some(mut walk) = PrefixWalk::begin(root, keys)? else {
         return Ok(());
     };
-    survivors.begin(core, walk.current.set, candidates)?;
+    survivors.begin(root, walk.current.set, candidates)?;
 
     // The walk stays one run ahead, so that a set's record is loaded while its keys are compared.
     walk.skip_same_set();
@@ -56,25 +57,25 @@ pub(crate) fn lookup(
         }
 
         let set = walk.current.set;
-        core.prefetch_set(set);
+        root.prefetch_set(set);
         walk.skip_same_set();
         if set != previous_set {
-            survivors.intersect(set, &mut Step::new(core, position, collector))?;
+            survivors.intersect(set, &mut WalkPosition::new(root, position, collector))?;
         }
     }
 
-    survivors.finish(&mut Step::new(core, walk.done, collector));
+    survivors.finish(&mut WalkPosition::new(root, walk.done, collector));
     Ok(())
 }
 
 /// Calls `visit` with the lanes and the positions of each run of blocks that have the same set,
 /// until `visit` returns false.
 pub(crate) fn visit_runs(
-    core: &Core,
+    root: &IndexRoot,
     keys: &[BlockKey],
     mut visit: impl FnMut(&[u64], Range<u32>) -> bool,
 ) -> Result<(), TornRead> {
-    let Some(mut walk) = Walk::begin(core, keys)? else {
+    let Some(mut walk) = PrefixWalk::begin(root, keys)? else {
         return Ok(());
     };
 
@@ -89,7 +90,7 @@ pub(crate) fn visit_runs(
             continue;
         }
 
-        core.read_set(set, &mut lanes)?;
+        root.read_set(set, &mut lanes)?;
         if !visit(&lanes, start..end) || !has_next {
             return Ok(());
         }
@@ -98,29 +99,29 @@ pub(crate) fn visit_runs(
 }
 
 /// A matching block or group: its last block and its length.
-type Run<'a> = (Found<'a>, usize);
+type Run<'a> = (LocatedBlock<'a>, usize);
 
 /// The position of a lookup.
-struct Walk<'a> {
-    core: &'a Core,
+struct PrefixWalk<'a> {
+    root: &'a IndexRoot,
     keys: &'a [BlockKey],
     /// Keys whose blocks have been found.
     done: usize,
     /// The last block found.
-    current: Found<'a>,
+    current: LocatedBlock<'a>,
     /// The index of the key that began the current run of adjacent blocks.
     run_start: usize,
     /// Keys before this index have been prefetched.
     prefetched: usize,
 }
 
-impl<'a> Walk<'a> {
-    fn begin(core: &'a Core, keys: &'a [BlockKey]) -> Result<Option<Self>, TornRead> {
+impl<'a> PrefixWalk<'a> {
+    fn begin(root: &'a IndexRoot, keys: &'a [BlockKey]) -> Result<Option<Self>, TornRead> {
         if keys.is_empty() {
             return Ok(None);
         }
-        Ok(find_run(core, keys)?.map(|(_, (current, blocks))| Self {
-            core,
+        Ok(find_run(root, keys)?.map(|(_, (current, blocks))| Self {
+            root,
             keys,
             done: blocks,
             current,
@@ -133,7 +134,7 @@ impl<'a> Walk<'a> {
     /// at the beginning of the group in which they end.
     #[inline]
     fn skip_same_set(&mut self) {
-        let Found { page, set, .. } = self.current;
+        let LocatedBlock { page, set, .. } = self.current;
         while !(self.current.offset + 1).is_multiple_of(GROUP) {
             let key = self.keys.get(self.done);
             if key.and_then(|key| page.set_of(self.current.offset + 1, key.0)) != Some(set) {
@@ -149,7 +150,7 @@ impl<'a> Walk<'a> {
         let expected = page.blocks_with_common_set(next, set, keys.len());
         self.prefetch_run_end(next + expected, self.done + expected);
 
-        let blocks = page.matching_blocks(next, &keys[..expected], self.core.checksum);
+        let blocks = page.matching_blocks(next, &keys[..expected], self.root.checksum);
         if blocks < expected {
             self.prefetch_run_end(next + blocks, self.done + blocks);
         }
@@ -166,13 +167,13 @@ impl<'a> Walk<'a> {
         };
         let page = self.current.page;
         if let Some(slot) = page.shortcut(offset - 1, *key)
-            && let Ok((next_page, next_offset)) = self.core.page(slot)
+            && let Ok((next_page, next_offset)) = self.root.page(slot)
         {
             return next_page.prefetch_groups(next_offset);
         }
 
-        self.core.prefetch_entry(key.0);
-        if offset < PAGE && page.common_set(offset) == SetId::EMPTY {
+        self.root.prefetch_entry(key.0);
+        if offset < PAGE && page.common_set(offset) == HolderSetId::EMPTY {
             page.prefetch(offset);
         }
     }
@@ -206,7 +207,7 @@ impl<'a> Walk<'a> {
     fn next_by_shortcut(&self) -> Option<Run<'a>> {
         let keys = &self.keys[self.done..];
         let slot = self.current.page.shortcut(self.current.offset, keys[0])?;
-        run_at(self.core, slot, keys)
+        run_at(self.root, slot, keys)
     }
 
     /// The next block or group, if it is next in memory too.
@@ -221,28 +222,28 @@ impl<'a> Walk<'a> {
         let page = self.current.page;
         if next.is_multiple_of(GROUP)
             && keys.len() >= GROUP
-            && page.common_set(next) != SetId::EMPTY
+            && page.common_set(next) != HolderSetId::EMPTY
         {
             // A group with other keys nearly always belongs to another prompt.
-            return group_at(self.core, page, next, keys);
+            return group_at(self.root, page, next, keys);
         }
         block_at(page, next, keys[0])
     }
 
-    /// Like [`Walk::next_adjacent`], but searches the table.
+    /// Like [`PrefixWalk::next_adjacent`], but searches the table.
     fn next_by_table(&mut self) -> Result<Option<Run<'a>>, TornRead> {
         if self.done - self.run_start < SCATTERED && self.done >= self.prefetched {
             self.prefetched = self.keys.len().min(self.done + PREFETCH_BATCH);
-            self.core
+            self.root
                 .prefetch_keys(&self.keys[self.done..self.prefetched]);
         }
 
         let keys = &self.keys[self.done..];
-        let Some((slot, run)) = find_run(self.core, keys)? else {
+        let Some((slot, run)) = find_run(self.root, keys)? else {
             return Ok(None);
         };
         if self.done - self.run_start >= GROUP {
-            let Found { page, offset, .. } = self.current;
+            let LocatedBlock { page, offset, .. } = self.current;
             page.put_shortcut(offset, keys[0], slot);
         }
         Ok(Some(run))
@@ -251,28 +252,28 @@ impl<'a> Walk<'a> {
 
 /// Searches the table for the first of `keys`. Returns its likely slot too.
 #[inline]
-fn find_run<'a>(core: &'a Core, keys: &[BlockKey]) -> Result<Option<(u32, Run<'a>)>, TornRead> {
-    let hash = core.hash(keys[0].0);
-    let Some(slot) = core.table[hash.sub].likely_slot(hash.tag) else {
+fn find_run<'a>(root: &'a IndexRoot, keys: &[BlockKey]) -> Result<Option<(u32, Run<'a>)>, TornRead> {
+    let hash = root.hash(keys[0].0);
+    let Some(slot) = root.table[hash.sub].likely_slot(hash.tag) else {
         return Ok(None);
     };
-    if let Some(run) = run_at(core, slot, keys) {
+    if let Some(run) = run_at(root, slot, keys) {
         return Ok(Some((slot, run)));
     }
 
     // Another key has the same tag, or the block has just moved.
-    Ok(core.find(keys[0].0)?.map(|block| (slot, (block, 1))))
+    Ok(root.find(keys[0].0)?.map(|block| (slot, (block, 1))))
 }
 
 /// The group or else the block that `keys` begin with, if it is at this slot.
 #[inline]
-fn run_at<'a>(core: &'a Core, slot: u32, keys: &[BlockKey]) -> Option<Run<'a>> {
-    let (page, offset) = core.page(slot).ok()?;
+fn run_at<'a>(root: &'a IndexRoot, slot: u32, keys: &[BlockKey]) -> Option<Run<'a>> {
+    let (page, offset) = root.page(slot).ok()?;
     page.prefetch_groups(offset);
 
     // A group is known by its summary, which saves the cache misses for its keys and sets.
     if offset.is_multiple_of(GROUP)
-        && let Some(group) = group_at(core, page, offset, keys)
+        && let Some(group) = group_at(root, page, offset, keys)
     {
         return Some(group);
     }
@@ -281,15 +282,15 @@ fn run_at<'a>(core: &'a Core, slot: u32, keys: &[BlockKey]) -> Option<Run<'a>> {
 }
 
 #[inline]
-fn group_at<'a>(core: &Core, page: &'a Page, first: usize, keys: &[BlockKey]) -> Option<Run<'a>> {
+fn group_at<'a>(root: &IndexRoot, page: &'a Page, first: usize, keys: &[BlockKey]) -> Option<Run<'a>> {
     let keys = keys.first_chunk()?;
-    let set = page.group_set(first, || core.checksum.sum(keys))?;
+    let set = page.group_set(first, || root.checksum.sum(keys))?;
     let offset = first + GROUP - 1;
-    Some((Found { page, offset, set }, GROUP))
+    Some((LocatedBlock { page, offset, set }, GROUP))
 }
 
 #[inline]
 fn block_at(page: &Page, offset: usize, key: BlockKey) -> Option<Run<'_>> {
     let set = page.set_of(offset, key.0)?;
-    Some((Found { page, offset, set }, 1))
+    Some((LocatedBlock { page, offset, set }, 1))
 }

@@ -91,7 +91,7 @@ impl Model {
         answer
     }
 
-    /// As [`Sharing::shared`](crate::Sharing::shared).
+    /// As [`BlockSharingReport::shared`](crate::BlockSharingReport::shared).
     fn shared(&self) -> BTreeMap<Holder, u64> {
         let mut shared = BTreeMap::new();
         for holders in self.blocks.values().filter(|holders| holders.len() > 1) {
@@ -291,8 +291,8 @@ fn check(index: &PrefixIndex, model: &Model) {
         assert_eq!(index.held_by(*holder), model.held_by(*holder));
     }
     assert_eq!(index.sharing(&|_| true).shared, model.shared());
-    index.inspect(|core| {
-        let (blocks, memberships) = audit(core);
+    index.inspect(|root| {
+        let (blocks, memberships) = audit(root);
         assert_eq!(blocks, stats.blocks);
         assert_eq!(memberships.values().sum::<u64>(), stats.memberships);
     });
@@ -358,8 +358,8 @@ proptest! {
 
         let stats = index.stats();
         prop_assert!(stats.bytes <= limits.max_bytes + SMALL_BOOKS, "{}", stats.bytes);
-        index.inspect(|core| {
-            let (blocks, memberships) = audit(core);
+        index.inspect(|root| {
+            let (blocks, memberships) = audit(root);
             assert_eq!((blocks, memberships.values().sum()), (stats.blocks, stats.memberships));
         });
     }

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use proto_model::BlockKey;
 use proto_model::processor::prefetch;
 
-use crate::lanes::SetId;
+use crate::lanes::HolderSetId;
 use crate::sync::{AtomicU32, AtomicU64, IS_LOOM};
 
 pub(crate) const PAGE: usize = if IS_LOOM { 64 } else { 1024 };
@@ -61,8 +61,8 @@ impl Page {
     }
 
     #[inline]
-    pub(crate) fn set(&self, offset: usize) -> SetId {
-        SetId(self.sets[offset].load(Ordering::Acquire))
+    pub(crate) fn set(&self, offset: usize) -> HolderSetId {
+        HolderSetId(self.sets[offset].load(Ordering::Acquire))
     }
 
     #[inline]
@@ -72,10 +72,10 @@ impl Page {
 
     /// The set of a slot, if the slot is occupied and has this key.
     #[inline]
-    pub(crate) fn set_of(&self, offset: usize, key: u64) -> Option<SetId> {
+    pub(crate) fn set_of(&self, offset: usize, key: u64) -> Option<HolderSetId> {
         // Read the set first, or the key could be that of the slot's previous block.
         let set = self.set(offset);
-        (set != SetId::EMPTY && self.key(offset) == key).then_some(set)
+        (set != HolderSetId::EMPTY && self.key(offset) == key).then_some(set)
     }
 
     #[inline]
@@ -125,22 +125,22 @@ impl Page {
 
     /// The common set of the group at `offset`; empty if it has none.
     #[inline]
-    pub(crate) fn common_set(&self, offset: usize) -> SetId {
-        SetId(self.common[offset / GROUP].load(Ordering::Acquire))
+    pub(crate) fn common_set(&self, offset: usize) -> HolderSetId {
+        HolderSetId(self.common[offset / GROUP].load(Ordering::Acquire))
     }
 
     /// The common set of the group at `offset`, if it has one and its checksum is `sum`.
     #[inline]
-    pub(crate) fn group_set(&self, offset: usize, sum: impl FnOnce() -> u64) -> Option<SetId> {
+    pub(crate) fn group_set(&self, offset: usize, sum: impl FnOnce() -> u64) -> Option<HolderSetId> {
         let set = self.common_set(offset);
         let is_same = || self.sums[offset / GROUP].load(Ordering::Relaxed) == sum();
-        (set != SetId::EMPTY && is_same()).then_some(set)
+        (set != HolderSetId::EMPTY && is_same()).then_some(set)
     }
 
     /// How many of the `limit` slots from `offset` on are in whole groups with the common set `set`.
     /// Prefetches the checksums of these groups.
     #[inline]
-    pub(crate) fn blocks_with_common_set(&self, offset: usize, set: SetId, limit: usize) -> usize {
+    pub(crate) fn blocks_with_common_set(&self, offset: usize, set: HolderSetId, limit: usize) -> usize {
         let begin = offset / GROUP;
         let commons = &self.common[begin..GROUPS.min(begin + limit / GROUP)];
         let differs = |common: &AtomicU32| common.load(Ordering::Acquire) != set.0;
@@ -180,7 +180,7 @@ impl Page {
 
     /// Replaces a slot's set. Call [`Page::update_common`] after the last change to its group.
     #[inline]
-    pub(crate) fn put_set(&self, offset: usize, set: SetId) {
+    pub(crate) fn put_set(&self, offset: usize, set: HolderSetId) {
         let common = &self.common[offset / GROUP];
         if common.load(Ordering::Relaxed) != 0 {
             common.store(0, Ordering::Release);
@@ -190,7 +190,7 @@ impl Page {
 
     /// Gives all blocks of the group at `offset` the same set.
     #[inline]
-    pub(crate) fn put_group(&self, offset: usize, set: SetId) {
+    pub(crate) fn put_group(&self, offset: usize, set: HolderSetId) {
         let common = &self.common[offset / GROUP];
         common.store(0, Ordering::Release);
         for block in &self.sets[offset..][..GROUP] {
@@ -201,7 +201,7 @@ impl Page {
 
     /// Puts a block into a free slot, the key before the set.
     #[inline]
-    pub(crate) fn put(&self, offset: usize, key: u64, set: SetId, checksum: &GroupChecksum) {
+    pub(crate) fn put(&self, offset: usize, key: u64, set: HolderSetId, checksum: &GroupChecksum) {
         let sum = &self.sums[offset / GROUP];
         let stale_term = checksum.term_at(offset, self.keys[offset].load(Ordering::Relaxed));
         let other_terms = sum.load(Ordering::Relaxed).wrapping_sub(stale_term);
@@ -251,9 +251,9 @@ impl Page {
             let sum = checksum.sum(&keys);
             assert_eq!(self.sums[group].load(Ordering::Relaxed), sum, "{group}");
 
-            let common = SetId(self.common[group].load(Ordering::Relaxed));
+            let common = HolderSetId(self.common[group].load(Ordering::Relaxed));
             let agree = (first..first + GROUP).all(|offset| self.set(offset) == self.set(first));
-            let expected = if agree { self.set(first) } else { SetId::EMPTY };
+            let expected = if agree { self.set(first) } else { HolderSetId::EMPTY };
             assert_eq!(common, expected, "settled: {group}");
         }
     }

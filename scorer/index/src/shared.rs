@@ -1,5 +1,5 @@
 //! The structures that readers see. One writer changes them while any number of readers read them,
-//! through atomics only, except for [`Core::slots`]. Readers write nothing but the pages' shortcuts.
+//! through atomics only, except for [`IndexRoot::slots`]. Readers write nothing but the pages' shortcuts.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,7 +9,7 @@ use proto_model::processor::prefetch;
 use proto_model::{BlockKey, Holder, Medium, MediumSet};
 
 use crate::lanes;
-use crate::lanes::{SetId, SetView};
+use crate::lanes::{HolderSetId, DecodedHolderSet};
 use crate::page::GroupChecksum;
 use crate::page::{PAGE, Page};
 use crate::sync::{ArcSwap, AtomicU32, AtomicU64, IS_LOOM, OnceLock, RwLock, fence};
@@ -27,25 +27,25 @@ const LIVE: u64 = 1 << 32;
 /// All that readers and the writer share.
 #[derive(Debug)]
 pub(crate) struct SharedIndex {
-    pub(crate) core: ArcSwap<Core>,
+    pub(crate) root: ArcSwap<IndexRoot>,
     /// Advances before a block slot, set record or holder slot is reused, and after each new
-    /// `core`. A lookup that saw no change of the epoch has seen no reused slot or record.
+    /// `root`. A lookup that saw no change of the epoch has seen no reused slot or record.
     pub(crate) epoch: AtomicU64,
     /// Memberships refused or dropped because of the memory limit.
     pub(crate) overflowed: AtomicU64,
 }
 
 impl SharedIndex {
-    pub(crate) fn new(core: Arc<Core>) -> Self {
+    pub(crate) fn new(root: Arc<IndexRoot>) -> Self {
         Self {
-            core: ArcSwap::new(core),
+            root: ArcSwap::new(root),
             epoch: AtomicU64::new(0),
             overflowed: AtomicU64::new(0),
         }
     }
 
-    pub(crate) fn publish(&self, core: &Arc<Core>) {
-        self.core.store(Arc::clone(core));
+    pub(crate) fn publish(&self, root: &Arc<IndexRoot>) {
+        self.root.store(Arc::clone(root));
         self.bump();
     }
 
@@ -57,7 +57,7 @@ impl SharedIndex {
     }
 }
 
-/// Pages by number. An entry is set once; only a new directory in a later core removes it.
+/// Pages by number. An entry is set once; only a new directory in a later root removes it.
 pub(crate) type Directory<T> = Arc<[OnceLock<Arc<T>>]>;
 
 /// A directory of `len` entries, with those pages of `old` for which `keep` is true.
@@ -81,27 +81,27 @@ pub(crate) fn directory<T>(
 /// Records of holder sets: a header, then the lanes. The header has the number of lanes in its low
 /// 16 bits and the writer's reference count above them.
 #[derive(Debug)]
-pub(crate) struct SetPage(pub(crate) Box<[AtomicU64]>);
+pub(crate) struct HolderSetPage(pub(crate) Box<[AtomicU64]>);
 
-impl SetPage {
+impl HolderSetPage {
     pub(crate) fn new() -> Self {
         Self((0..SET_PAGE).map(|_| AtomicU64::new(0)).collect())
     }
 }
 
-/// A lookup followed a reference that is not valid in its core, and must restart.
+/// A lookup followed a reference that is not valid in its root, and must restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TornRead;
 
 /// The root of the shared structures. It is copied on write when a part is reallocated; the old and
-/// the new core share all other parts.
+/// the new root share all other parts.
 #[derive(Debug, Clone)]
-pub(crate) struct Core {
+pub(crate) struct IndexRoot {
     pub(crate) seed: u64,
     pub(crate) checksum: GroupChecksum,
     pub(crate) table: [SubTable; SUB_TABLES],
     pub(crate) pages: Directory<Page>,
-    pub(crate) set_pages: Directory<SetPage>,
+    pub(crate) set_pages: Directory<HolderSetPage>,
     /// Holder slot to holder.
     pub(crate) holder_slots: Arc<[AtomicU64]>,
     /// Holder to holder slot, for lookups among candidates. The writer locks it only when a holder
@@ -111,13 +111,13 @@ pub(crate) struct Core {
 
 /// A block's position, and the set that the block had when it was found.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Found<'a> {
+pub(crate) struct LocatedBlock<'a> {
     pub(crate) page: &'a Page,
     pub(crate) offset: usize,
-    pub(crate) set: SetId,
+    pub(crate) set: HolderSetId,
 }
 
-impl Core {
+impl IndexRoot {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             seed,
@@ -147,7 +147,7 @@ impl Core {
     }
 
     #[inline]
-    pub(crate) fn find(&self, key: u64) -> Result<Option<Found<'_>>, TornRead> {
+    pub(crate) fn find(&self, key: u64) -> Result<Option<LocatedBlock<'_>>, TornRead> {
         let hash = self.hash(key);
         let mut result = Ok(None);
         self.table[hash.sub].find_entry(hash.tag, |entry| {
@@ -159,7 +159,7 @@ impl Core {
 
     /// The block that a table entry points to, if it has this key.
     #[inline]
-    fn follow(&self, entry: &AtomicU32, key: u64) -> Result<Option<Found<'_>>, TornRead> {
+    fn follow(&self, entry: &AtomicU32, key: u64) -> Result<Option<LocatedBlock<'_>>, TornRead> {
         loop {
             let slot = entry.load(Ordering::Acquire);
             let found = self.block_at(slot, key)?;
@@ -172,12 +172,12 @@ impl Core {
 
     /// The block in a slot, if the slot is occupied and has this key.
     #[inline]
-    fn block_at(&self, slot: u32, key: u64) -> Result<Option<Found<'_>>, TornRead> {
+    fn block_at(&self, slot: u32, key: u64) -> Result<Option<LocatedBlock<'_>>, TornRead> {
         let (page, offset) = self.page(slot)?;
         page.prefetch(offset);
         Ok(page
             .set_of(offset, key)
-            .map(|set| Found { page, offset, set }))
+            .map(|set| LocatedBlock { page, offset, set }))
     }
 
     /// Prefetches the table entries and then the blocks of the keys, so that their cache misses
@@ -227,8 +227,8 @@ impl Core {
 
     /// Prefetches the beginning of a set's record, if it has one.
     #[inline]
-    pub(crate) fn prefetch_set(&self, set: SetId) {
-        if let SetView::Record(record) = set.view()
+    pub(crate) fn prefetch_set(&self, set: HolderSetId) {
+        if let DecodedHolderSet::Record(record) = set.view()
             && let Ok(words) = self.words_from(record)
         {
             words.iter().step_by(8).take(3).for_each(prefetch);
@@ -253,12 +253,12 @@ impl Core {
 
     /// Replaces `into` by the lanes of a set.
     #[inline]
-    pub(crate) fn read_set(&self, set: SetId, into: &mut Vec<u64>) -> Result<(), TornRead> {
+    pub(crate) fn read_set(&self, set: HolderSetId, into: &mut Vec<u64>) -> Result<(), TornRead> {
         into.clear();
         match set.view() {
-            SetView::Empty => {}
-            SetView::One { slot, media } => into.extend(lanes::singleton(slot, media)),
-            SetView::Record(record) => {
+            DecodedHolderSet::Empty => {}
+            DecodedHolderSet::One { slot, media } => into.extend(lanes::singleton(slot, media)),
+            DecodedHolderSet::Record(record) => {
                 let lanes = self.lanes(record)?.iter();
                 into.extend(lanes.map(|lane| lane.load(Ordering::Relaxed)));
             }
@@ -271,7 +271,7 @@ impl Core {
         let Some(found) = self.find(key)? else {
             return Ok(Vec::new());
         };
-        if let SetView::One { slot, media } = found.set.view() {
+        if let DecodedHolderSet::One { slot, media } = found.set.view() {
             let holder = self.holder(slot);
             return Ok(Vec::from_iter(holder.map(|holder| (holder, media))));
         }

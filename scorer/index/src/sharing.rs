@@ -1,5 +1,5 @@
-//! What holders have in common, for operators. The counts are approximate, because the index
-//! changes while they are taken.
+//! Counts the blocks that several engines have cached, for operators. The counts are approximate,
+//! because the index changes while they are taken.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -8,7 +8,7 @@ use proto_model::Holder;
 
 use crate::intern::references;
 use crate::lanes;
-use crate::shared::Core;
+use crate::shared::IndexRoot;
 
 /// The most sets that are examined, to bound the time taken.
 pub(crate) const MAX_SETS: usize = 1 << 18;
@@ -17,7 +17,7 @@ pub(crate) const MAX_SETS: usize = 1 << 18;
 const MAX_GROUPS: usize = 20;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Sharing {
+pub struct BlockSharingReport {
     /// By holder, the (medium, block) pairs whose block another holder has too.
     pub shared: BTreeMap<Holder, u64>,
     /// Blocks that several holders have, the most copies first.
@@ -41,21 +41,21 @@ struct RankedGroup {
 }
 
 /// Counts the sets of these records, as if they had only the holders that `counts` accepts.
-pub(crate) fn sharing(core: &Core, records: &[u32], counts: &dyn Fn(Holder) -> bool) -> Sharing {
-    let mut shared_by_slot = vec![0; core.holder_slots.len()];
+pub(crate) fn sharing(root: &IndexRoot, records: &[u32], counts: &dyn Fn(Holder) -> bool) -> BlockSharingReport {
+    let mut shared_by_slot = vec![0; root.holder_slots.len()];
     let mut ranking: Vec<RankedGroup> = Vec::new();
     let mut slots = Vec::new();
 
     for record in records {
-        let blocks = references(core, *record);
-        let set = core.lanes(*record).unwrap_or_default();
+        let blocks = references(root, *record);
+        let set = root.lanes(*record).unwrap_or_default();
 
         // Ended holders stay in sets until the purge removes them.
         slots.clear();
         slots.extend(
             set.iter()
                 .flat_map(|lane| lanes::members(lane.load(Ordering::Relaxed)))
-                .filter(|slot| core.holder(*slot).is_some_and(counts)),
+                .filter(|slot| root.holder(*slot).is_some_and(counts)),
         );
 
         // A single holder that has the blocks on several media shares nothing.
@@ -70,7 +70,7 @@ pub(crate) fn sharing(core: &Core, records: &[u32], counts: &dyn Fn(Holder) -> b
         if ranking.partition_point(|ranked| ranked.copies >= copies) < MAX_GROUPS {
             slots.sort_unstable();
             slots.dedup();
-            let holders = slots.iter().filter_map(|slot| core.holder(*slot)).collect();
+            let holders = slots.iter().filter_map(|slot| root.holder(*slot)).collect();
             add_to_ranking(&mut ranking, copies, SharedBlocks { blocks, holders });
         }
     }
@@ -78,9 +78,9 @@ pub(crate) fn sharing(core: &Core, records: &[u32], counts: &dyn Fn(Holder) -> b
     let shared = (0_u32..)
         .zip(shared_by_slot)
         .filter(|(_, copies)| *copies > 0)
-        .filter_map(|(slot, copies)| Some((core.holder(slot)?, copies)))
+        .filter_map(|(slot, copies)| Some((root.holder(slot)?, copies)))
         .collect();
-    Sharing {
+    BlockSharingReport {
         shared,
         groups: ranking.into_iter().map(|ranked| ranked.group).collect(),
         is_partial: false,

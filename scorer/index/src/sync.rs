@@ -43,7 +43,7 @@ mod modelled {
     pub(crate) type RandomState = BuildHasherDefault<DefaultHasher>;
 
     pub(crate) fn spare_word<'a>() -> &'a AtomicU64 {
-        panic!("the writer's core lacks a set page")
+        panic!("the writer's root lacks a set page")
     }
 
     /// Orders by release and acquire alone, which is weaker than the real one.

@@ -1,4 +1,8 @@
-//! The single writer: applies deltas with atomic stores that readers may see at any time.
+//! Applies the store's deltas to the prefix index. There is one writer, and readers take no lock,
+//! so they may see each of its atomic stores at any time.
+//!
+//! Below, a block's *set* lists the holders that have the block. A *group* is eight adjacent
+//! blocks, with a checksum of their keys (its *sum*) and, if their sets are equal, a *common set*.
 //!
 //! These rules make lock-free reads correct, and `loom_tests` checks them:
 //!
@@ -9,7 +13,7 @@
 //!    they never pair a set with the wrong key.
 //! 2. A freed block slot, set record or holder slot is *retired*, and *reclaimed* only after the
 //!    epoch has advanced. A lookup restarts if the epoch changed while it ran.
-//! 3. A sub-table or directory that changes size is rebuilt and published in a new core. A moved
+//! 3. A sub-table or directory that changes size is rebuilt and published in a new root. A moved
 //!    block is written to its new slot before its old slot is cleared. A reader that finds the old
 //!    slot empty sees that the table entry has changed.
 //!
@@ -37,17 +41,17 @@ use std::sync::atomic::Ordering;
 
 use proto_model::{Delta, Holder};
 
-use crate::intern::Interner;
+use crate::intern::HolderSetInterner;
 use crate::lanes::MEDIA;
 use crate::page::{PAGE, Page};
-use crate::shared::{Core, SharedIndex, directory};
+use crate::shared::{IndexRoot, SharedIndex, directory};
 use crate::sync::RandomState;
 use crate::table::{SUB_TABLES, SubTable};
 use crate::{IndexLimits, IndexStats};
 use arena::Arena;
 use holder_slots::HolderSlots;
-use purge::Pass;
-use stale::StaleEntry;
+use purge::PurgePass;
+use stale::DroppedBlockEntry;
 
 /// Keys handled between two calls of [`Writer::maintain`].
 const CHUNK: usize = 64;
@@ -69,16 +73,16 @@ const SPARE_SET_PAGES: usize = 512;
 pub(crate) struct Writer {
     pub(crate) limits: IndexLimits,
     pub(crate) shared: Arc<SharedIndex>,
-    core: Arc<Core>,
+    root: Arc<IndexRoot>,
     /// The number of entries in each sub-table, including the stale ones.
     counts: [u32; SUB_TABLES],
-    stale: [Vec<StaleEntry>; SUB_TABLES],
+    stale: [Vec<DroppedBlockEntry>; SUB_TABLES],
     table_bytes: usize,
     arena: Arena,
-    sets: Interner,
+    sets: HolderSetInterner,
     holder_slots: HolderSlots,
     /// The purge's current pass.
-    pass: Option<Pass>,
+    pass: Option<PurgePass>,
     /// The page being emptied, and the next offset in it.
     victim: Option<(u32, usize)>,
     /// The first slot of the group whose common set has yet to be recomputed.
@@ -91,16 +95,16 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(limits: IndexLimits) -> Self {
-        let core = Arc::new(Core::new(RandomState::default().build_hasher().finish()));
+        let root = Arc::new(IndexRoot::new(RandomState::default().build_hasher().finish()));
         let mut writer = Self {
             limits,
-            shared: Arc::new(SharedIndex::new(Arc::clone(&core))),
-            table_bytes: core.table.iter().map(SubTable::bytes).sum(),
-            core,
+            shared: Arc::new(SharedIndex::new(Arc::clone(&root))),
+            table_bytes: root.table.iter().map(SubTable::bytes).sum(),
+            root,
             counts: [0; SUB_TABLES],
             stale: [const { Vec::new() }; SUB_TABLES],
             arena: Arena::default(),
-            sets: Interner::default(),
+            sets: HolderSetInterner::default(),
             holder_slots: HolderSlots::default(),
             pass: None,
             victim: None,
@@ -113,8 +117,8 @@ impl Writer {
         writer
     }
 
-    pub(crate) fn core(&self) -> &Core {
-        &self.core
+    pub(crate) fn root(&self) -> &IndexRoot {
+        &self.root
     }
 
     pub(crate) fn apply(&mut self, delta: &Delta) {
@@ -208,27 +212,27 @@ impl Writer {
             return;
         };
 
-        if slot as usize >= self.core.holder_slots.len() {
+        if slot as usize >= self.root.holder_slots.len() {
             self.double_holder_slots();
         }
-        self.core.put_holder(slot, Some(holder));
+        self.root.put_holder(slot, Some(holder));
     }
 
     fn double_holder_slots(&mut self) {
-        let mut core = (*self.core).clone();
-        let existing = core
+        let mut root = (*self.root).clone();
+        let existing = root
             .holder_slots
             .iter()
             .map(|word| word.load(Ordering::Relaxed));
-        let vacant = std::iter::repeat_n(0, core.holder_slots.len());
-        core.holder_slots = existing.chain(vacant).map(Into::into).collect();
-        self.publish(core);
+        let vacant = std::iter::repeat_n(0, root.holder_slots.len());
+        root.holder_slots = existing.chain(vacant).map(Into::into).collect();
+        self.publish(root);
     }
 
     /// Hides the holder from lookups at once. The purge removes its memberships later.
     fn end(&mut self, holder: Holder) {
         if let Some((slot, memberships)) = self.holder_slots.end(holder) {
-            self.core.put_holder(slot, None);
+            self.root.put_holder(slot, None);
             self.memberships = self.memberships.saturating_sub(memberships);
             self.ended_memberships += memberships;
         }
@@ -236,7 +240,7 @@ impl Writer {
 
     /// Does the share of deferred work that is due for storing `keys` keys.
     fn maintain_for_store(&mut self, keys: usize) {
-        let unpurged = self.ended_memberships + self.pass.as_ref().map_or(0, Pass::memberships);
+        let unpurged = self.ended_memberships + self.pass.as_ref().map_or(0, PurgePass::memberships);
         let quarters = 4 * unpurged / (self.blocks as u64).max(1);
         let extra_slots = usize::try_from(quarters).unwrap_or(usize::MAX);
         let slots_per_key = extra_slots.saturating_add(1).min(PURGE_PER_STORE);
@@ -263,7 +267,7 @@ impl Writer {
     fn reclaim(&mut self) {
         self.shared.bump();
         self.arena.reclaim();
-        self.sets.reclaim(&self.core);
+        self.sets.reclaim(&self.root);
         self.holder_slots.reclaim();
         self.drop_empty_pages(false);
     }
@@ -281,8 +285,8 @@ impl Writer {
 
     /// Doubles each directory that lacks spare entries for the next chunk of work.
     fn widen_directories(&mut self) {
-        let pages = self.core.pages.len();
-        let set_pages = self.core.set_pages.len();
+        let pages = self.root.pages.len();
+        let set_pages = self.root.set_pages.len();
         let needs_pages = self.arena.high_water_mark() + SPARE_PAGES > pages;
         let needs_set_pages = self.sets.high_water_mark() + SPARE_SET_PAGES > set_pages;
         if !needs_pages && !needs_set_pages {
@@ -293,10 +297,10 @@ impl Writer {
         let pages = doubled_if(needs_pages, pages);
         let set_pages = doubled_if(needs_set_pages, set_pages);
 
-        let mut core = (*self.core).clone();
-        core.pages = directory(&core.pages, pages, |_| true);
-        core.set_pages = directory(&core.set_pages, set_pages, |_| true);
-        self.publish(core);
+        let mut root = (*self.root).clone();
+        root.pages = directory(&root.pages, pages, |_| true);
+        root.set_pages = directory(&root.set_pages, set_pages, |_| true);
+        self.publish(root);
     }
 
     fn drop_empty_pages(&mut self, idle: bool) {
@@ -304,17 +308,17 @@ impl Writer {
             // A reader takes an entry without a page for a torn read.
             self.remove_stale();
 
-            let mut core = (*self.core).clone();
+            let mut root = (*self.root).clone();
             let keep =
                 |page: usize| page < self.arena.high_water_mark() && self.arena.is_present(page);
-            core.pages = directory(&core.pages, core.pages.len(), keep);
-            self.publish(core);
+            root.pages = directory(&root.pages, root.pages.len(), keep);
+            self.publish(root);
         }
     }
 
-    fn publish(&mut self, core: Core) {
-        self.core = Arc::new(core);
-        self.shared.publish(&self.core);
+    fn publish(&mut self, root: IndexRoot) {
+        self.root = Arc::new(root);
+        self.shared.publish(&self.root);
     }
 
     /// Counts memberships that the index could not keep.
@@ -336,10 +340,10 @@ impl Writer {
             + self.arena.present() * (size_of::<Page>() + 16)
             + self.arena.bytes()
             + self.sets.bytes()
-            + (self.core.pages.len() + self.core.set_pages.len()) * 16
-            + self.core.holder_slots.len() * 8
+            + (self.root.pages.len() + self.root.set_pages.len()) * 16
+            + self.root.holder_slots.len() * 8
             + self.holder_slots.bytes()
-            + self.pass.as_ref().map_or(0, Pass::bytes)
+            + self.pass.as_ref().map_or(0, PurgePass::bytes)
     }
 
     fn bytes_left(&self) -> usize {

@@ -1,4 +1,5 @@
-//! The index and its directory, and the only way to change them.
+//! The data of a replica: the prefix index and the directory of publishers. All changes to them go
+//! through this module.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,10 +16,10 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::directory::Directory;
+use crate::directory::PublisherDirectory;
 use crate::drains::ReplicatedDrains;
 use crate::leases::DeltaTime;
-use crate::questions::Questions;
+use crate::questions::LearningQuestions;
 
 /// The store's revision is lower than one that the replica has already served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -32,7 +33,7 @@ pub struct RevisionWentBack {
 
 /// How much is known only from routing decisions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Routed {
+pub struct RouteOnlyCounts {
     /// Speculative and estimated holders that have, or recently had, blocks.
     pub holders: usize,
     /// Blocks that engines have not confirmed yet.
@@ -47,10 +48,10 @@ pub trait DeltaObserver: fmt::Debug + Send {
 
 /// The index and directory as of one revision, or slightly later.
 #[derive(Debug)]
-pub struct Content {
+pub struct ReplicaContent {
     index: PrefixIndex,
-    directory: RwLock<Directory>,
-    questions: Mutex<Questions>,
+    directory: RwLock<PublisherDirectory>,
+    questions: Mutex<LearningQuestions>,
     drains: Mutex<ReplicatedDrains>,
     delta_time: Mutex<DeltaTime>,
     revision: AtomicU64,
@@ -62,11 +63,11 @@ pub struct Content {
     pub outgrown: Notify,
 }
 
-impl Content {
+impl ReplicaContent {
     pub(crate) fn new(limits: IndexLimits, label: Option<String>) -> Self {
         Self {
             index: PrefixIndex::new(limits),
-            directory: RwLock::new(Directory::new(label)),
+            directory: RwLock::new(PublisherDirectory::new(label)),
             questions: Mutex::default(),
             drains: Mutex::default(),
             delta_time: Mutex::new(DeltaTime::Snapshot(Instant::now())),
@@ -98,12 +99,12 @@ impl Content {
 
     /// Hold the lock briefly: the follower waits for it.
     #[inline]
-    pub fn directory(&self) -> RwLockReadGuard<'_, Directory> {
+    pub fn directory(&self) -> RwLockReadGuard<'_, PublisherDirectory> {
         self.directory.read()
     }
 
     /// Hold the lock briefly, and take no other lock meanwhile.
-    pub fn questions(&self) -> MutexGuard<'_, Questions> {
+    pub fn questions(&self) -> MutexGuard<'_, LearningQuestions> {
         self.questions.lock()
     }
 
@@ -150,9 +151,9 @@ impl Content {
         self.replaced.clone()
     }
 
-    pub fn routed(&self) -> Routed {
+    pub fn routed(&self) -> RouteOnlyCounts {
         let directory = self.directory();
-        let mut routed = Routed::default();
+        let mut routed = RouteOnlyCounts::default();
         for known in directory.publishers() {
             let holders = [known.speculative, known.estimated];
             routed.holders += holders.iter().flatten().count();
@@ -194,7 +195,7 @@ impl Content {
                     self.directory.write().apply(delta);
                     self.index.apply(delta);
                     if *source == Source::Confirmed {
-                        self.change_questions(publisher, Questions::forget_scheme);
+                        self.change_questions(publisher, LearningQuestions::forget_scheme);
                     }
                 }
                 Delta::HolderEnded { .. } => {
@@ -205,7 +206,7 @@ impl Content {
                 Delta::Learning { publisher, .. } => self.apply_progress(delta, publisher),
                 Delta::Space(_) | Delta::SpaceEnded(_) => self.directory.write().apply(delta),
                 Delta::PublisherRemoved { publisher } => {
-                    self.change_questions(publisher, Questions::remove_publisher);
+                    self.change_questions(publisher, LearningQuestions::remove_publisher);
                     self.directory.write().apply(delta);
                 }
                 Delta::QuestionAsked(question) => {
@@ -256,7 +257,7 @@ impl Content {
         }
     }
 
-    fn change_questions(&self, publisher: &Publisher, change: impl FnOnce(&mut Questions, usize)) {
+    fn change_questions(&self, publisher: &Publisher, change: impl FnOnce(&mut LearningQuestions, usize)) {
         let slot = self.directory().slot_of(publisher);
         if let Some(slot) = slot {
             change(&mut self.questions(), slot);

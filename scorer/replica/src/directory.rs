@@ -1,4 +1,6 @@
-//! Publishers, their holders and leases, and the key spaces of every model.
+//! The replica's directory of publishers, which are the engines or ranks that send KV events. It
+//! has each publisher's leases and its numbers in the index (its holders), and the key spaces of
+//! every model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -14,8 +16,8 @@ use slab::Slab;
 use tokio::time::Instant;
 
 use crate::groups::AnnouncedGroups;
-use crate::hosts::Hosts;
-use crate::leases::{DeltaTime, NamingLeases, ReplicatedLeases, differing};
+use crate::hosts::PublishersByAddress;
+use crate::leases::{DeltaTime, PublisherLeases, ReplicatedLeases, differing};
 
 /// One publisher, as known from deltas.
 #[derive(Debug, Clone)]
@@ -46,7 +48,7 @@ pub struct KnownPublisher {
     advanced_to: u64,
     /// Its place in the directory.
     pub slot: usize,
-    leases: NamingLeases,
+    leases: PublisherLeases,
 }
 
 impl KnownPublisher {
@@ -114,7 +116,7 @@ type Key = (Publisher, Option<String>);
 /// All publishers and key spaces. Its size depends on the fleet, not on the caches, so it is small
 /// compared with the index.
 #[derive(Debug, Default)]
-pub struct Directory {
+pub struct PublisherDirectory {
     label: Option<String>,
     publishers: Slab<KnownPublisher>,
     /// Slots in `publishers`, as are the numbers in `holders`.
@@ -123,7 +125,7 @@ pub struct Directory {
     name_order: OnceLock<Vec<u32>>,
     /// By the publishers' names in the store. Every message of an engine needs its slot.
     slots: HashMap<Publisher, usize>,
-    hosts: Hosts,
+    hosts: PublishersByAddress,
     /// Base models that a publisher serves or has stored blocks of.
     models: BTreeMap<String, KnownModel>,
     /// The number of publishers in each original cluster that the label replaces.
@@ -140,7 +142,7 @@ struct KnownModel {
     layouts: BTreeMap<Arc<CacheLayout>, usize>,
 }
 
-impl Directory {
+impl PublisherDirectory {
     /// An empty directory that lists publishers under `label`, if there is one.
     pub(crate) fn new(label: Option<String>) -> Self {
         Self {

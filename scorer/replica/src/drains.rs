@@ -1,4 +1,4 @@
-//! A replica's copy of the store's drains.
+//! A replica's copy of the store's list of drained engines.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The follower: one watch after another, each from where the last one ended.
+//! Keeps a replica current: watches the store, and applies the snapshots and deltas that arrive.
+//! When a watch ends, the next one resumes at the replica's revision.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,9 +16,9 @@ use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::content::{Content, RevisionWentBack};
+use crate::content::{ReplicaContent, RevisionWentBack};
 use crate::lag_log::LagLog;
-use crate::overflow::OverflowWatch;
+use crate::overflow::OverflowReloadTrigger;
 use crate::replica::{Replica, WENT_BACK_THRESHOLD};
 
 /// Steps of clearing the blocks of ended holders and of compacting the index, per watch item.
@@ -55,7 +56,7 @@ enum WatchEnd {
 
 /// The effect of one watch item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ItemEffect {
+enum WatchItemEffect {
     /// The replica has advanced, or is confirmed to be up to date.
     Progress,
     /// The item arrived during a snapshot that is not complete yet.
@@ -84,7 +85,7 @@ async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &CancellationTo
     let store = replica.name();
     let mut failures = 0_u32;
     let mut resume = replica.resume_from().map(Position::from);
-    let mut overflow = OverflowWatch::default();
+    let mut overflow = OverflowReloadTrigger::default();
     loop {
         let mut progressed = false;
         let end = tokio::select! {
@@ -147,7 +148,7 @@ async fn follow_watch(
     watch: &dyn IndexWatch,
     progressed: &mut bool,
     resume: &mut Option<Position>,
-    overflow: &mut OverflowWatch,
+    overflow: &mut OverflowReloadTrigger,
 ) -> WatchEnd {
     let timeout = replica.settings.silent_after;
     let mut items = watch.watch_from(*resume);
@@ -177,23 +178,23 @@ async fn follow_watch(
 
         if item == WatchItem::SnapshotBegin {
             *resume = None;
-            *overflow = OverflowWatch::default();
+            *overflow = OverflowReloadTrigger::default();
         } else if resume.is_none() && staged.is_none() {
             return WatchEnd::Unexpected("no snapshot at its beginning");
         }
 
         let position = item.position();
         match apply_item(replica, &mut staged, item) {
-            Ok(ItemEffect::Progress) => {
+            Ok(WatchItemEffect::Progress) => {
                 *progressed = true;
                 *resume = position;
             }
-            Ok(ItemEffect::Staged) => replica.freshness.received(),
-            Ok(ItemEffect::Behind(seen)) if Instant::now() >= deadline => {
+            Ok(WatchItemEffect::Staged) => replica.freshness.received(),
+            Ok(WatchItemEffect::Behind(seen)) if Instant::now() >= deadline => {
                 let own = replica.content().revision();
                 return WatchEnd::Behind { seen, own, timeout };
             }
-            Ok(ItemEffect::Behind(_)) => continue,
+            Ok(WatchItemEffect::Behind(_)) => continue,
             Err(end) => return end,
         }
 
@@ -213,7 +214,7 @@ async fn follow_watch(
     }
 }
 
-fn has_room_again(content: &Content, overflow: &mut OverflowWatch, now: Instant) -> bool {
+fn has_room_again(content: &ReplicaContent, overflow: &mut OverflowReloadTrigger, now: Instant) -> bool {
     if !content.has_overflowed() {
         return false;
     }
@@ -237,12 +238,12 @@ async fn next_item(
 /// Applies one item. `staged` is the snapshot that is being received.
 fn apply_item(
     replica: &Replica,
-    staged: &mut Option<Content>,
+    staged: &mut Option<ReplicaContent>,
     item: WatchItem,
-) -> Result<ItemEffect, WatchEnd> {
+) -> Result<WatchItemEffect, WatchEnd> {
     if item == WatchItem::SnapshotBegin {
         *staged = Some(replica.empty_content());
-        return Ok(ItemEffect::Staged);
+        return Ok(WatchItemEffect::Staged);
     }
     let Some(snapshot) = staged.take() else {
         return apply_change(replica, item);
@@ -260,17 +261,17 @@ fn apply_item(
         } => {
             snapshot.set_history(fingerprint);
             install_snapshot(replica, snapshot, revision, at_ms)?;
-            return Ok(ItemEffect::Progress);
+            return Ok(WatchItemEffect::Progress);
         }
         WatchItem::Deltas { .. } => return Err(WatchEnd::Unexpected("a change inside a snapshot")),
         WatchItem::Heartbeat { .. } | WatchItem::SnapshotBegin => {}
     }
     *staged = Some(snapshot);
-    Ok(ItemEffect::Staged)
+    Ok(WatchItemEffect::Staged)
 }
 
 /// Applies an item that arrives outside a snapshot.
-fn apply_change(replica: &Replica, item: WatchItem) -> Result<ItemEffect, WatchEnd> {
+fn apply_change(replica: &Replica, item: WatchItem) -> Result<WatchItemEffect, WatchEnd> {
     Ok(match item {
         WatchItem::Deltas {
             revision,
@@ -281,7 +282,7 @@ fn apply_change(replica: &Replica, item: WatchItem) -> Result<ItemEffect, WatchE
             content.set_delay(replica.freshness.age_after(applied_at_ms, steady_ms()));
             content.set_history(fingerprint);
 
-            // The count of stored blocks applies each delta after it has looked at it.
+            // The block counter applies each delta itself, after comparing it with the index.
             replica
                 .stored_blocks
                 .observe(content, &deltas, applied_at_ms);
@@ -301,7 +302,7 @@ fn apply_change(replica: &Replica, item: WatchItem) -> Result<ItemEffect, WatchE
 
 fn install_snapshot(
     replica: &Replica,
-    content: Content,
+    content: ReplicaContent,
     revision: Revision,
     at_ms: u64,
 ) -> Result<(), RevisionWentBack> {
@@ -336,16 +337,16 @@ fn advance(
     replica: &Replica,
     revision: Revision,
     at_ms: u64,
-    apply: impl FnOnce(&Content),
-) -> ItemEffect {
+    apply: impl FnOnce(&ReplicaContent),
+) -> WatchItemEffect {
     let content = replica.content();
     let current = content.revision();
     if revision < current {
-        return ItemEffect::Behind(revision);
+        return WatchItemEffect::Behind(revision);
     }
     if revision == current {
         replica.freshness.up_to_date(at_ms);
-        return ItemEffect::Progress;
+        return WatchItemEffect::Progress;
     }
 
     replica.memory.within(content.index(), || apply(&content));
@@ -357,5 +358,5 @@ fn advance(
     if content.questions().take_updates() {
         replica.asked.notify_one();
     }
-    ItemEffect::Progress
+    WatchItemEffect::Progress
 }

@@ -99,7 +99,7 @@ impl Freshness {
     }
 
     /// Why the store counts as lost; `None` while its items arrive, even if they are late.
-    pub(crate) fn trouble(&self, now_ms: u64) -> Option<String> {
+    pub(crate) fn store_failure(&self, now_ms: u64) -> Option<String> {
         if let Some(error) = self.last_error.lock().clone() {
             return Some(error);
         }
@@ -159,7 +159,7 @@ mod tests {
             freshness.up_to_date(steady_ms() - late_ms);
 
             let received_ms = freshness.received_ms.load(Ordering::Relaxed);
-            freshness.trouble(received_ms + silent_ms).is_some()
+            freshness.store_failure(received_ms + silent_ms).is_some()
         };
 
         assert!(!is_lost(0, 1_000));

@@ -7,10 +7,10 @@ use hashbrown::HashMap;
 use proto_api::host_and_port;
 use smallvec::SmallVec;
 
-/// Slots in the directory, by a keyed hash of host and [`Port`]. A query visits dozens of publishers
+/// Slots in the directory, by a keyed hash of host and [`PortFilter`]. A query visits dozens of publishers
 /// that are in no CPU cache, so every pointer on the way to one costs a cache miss.
 #[derive(Debug, Default)]
-pub(crate) struct Hosts {
+pub(crate) struct PublishersByAddress {
     hasher: RandomState,
     slots: HashMap<AddressHash, SmallVec<[usize; 2]>>,
 }
@@ -19,12 +19,12 @@ pub(crate) struct Hosts {
 struct AddressHash(u64);
 
 #[derive(Hash)]
-enum Port<'a> {
+enum PortFilter<'a> {
     Any,
     Exactly(Option<&'a str>),
 }
 
-impl Hosts {
+impl PublishersByAddress {
     pub(crate) fn add(&mut self, address: &str, slot: usize) {
         for hash in self.hashes(address) {
             self.slots.entry(hash).or_default().push(slot);
@@ -45,22 +45,22 @@ impl Hosts {
     #[inline]
     pub(crate) fn at(&self, address: &str) -> impl Iterator<Item = usize> {
         let (host, port) = host_and_port(address);
-        let slots = |port: Port<'_>| self.slots.get(&self.hash(host, port));
+        let slots = |port: PortFilter<'_>| self.slots.get(&self.hash(host, port));
         let lists = match port {
-            Some(_) => [slots(Port::Exactly(None)), slots(Port::Exactly(port))],
-            None => [slots(Port::Any), None],
+            Some(_) => [slots(PortFilter::Exactly(None)), slots(PortFilter::Exactly(port))],
+            None => [slots(PortFilter::Any), None],
         };
         lists.into_iter().flatten().flatten().copied()
     }
 
     #[inline]
-    fn hash(&self, host: &str, port: Port<'_>) -> AddressHash {
+    fn hash(&self, host: &str, port: PortFilter<'_>) -> AddressHash {
         AddressHash(self.hasher.hash_one((host, port)))
     }
 
     fn hashes(&self, address: &str) -> [AddressHash; 2] {
         let (host, port) = host_and_port(address);
-        [Port::Any, Port::Exactly(port)].map(|port| self.hash(host, port))
+        [PortFilter::Any, PortFilter::Exactly(port)].map(|port| self.hash(host, port))
     }
 }
 
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn host_lookup_matches_host_and_port_and_treats_a_missing_port_as_any() {
-        let mut hosts = Hosts::default();
+        let mut hosts = PublishersByAddress::default();
         let few = ["10.0.0.1", "10.0.0.1:80", "10.0.0.1:80", "[::1]:80", "::1"];
         for (slot, address) in few.into_iter().enumerate() {
             hosts.add(address, slot);

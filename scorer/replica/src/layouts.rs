@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use proto_model::{CacheLayout, GroupNeeds};
 
-use crate::directory::{Directory, KnownPublisher};
+use crate::directory::{PublisherDirectory, KnownPublisher};
 
 /// A scorer that has seen the prompt answers a question well within this time.
 const PLACED_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LayoutGap {
+pub enum InexactLayoutReason {
     /// What a hit needs of one of its groups is not known, so matches may be too long.
     UnknownGroup,
     /// It has not announced a group that other publishers of the model have.
@@ -28,26 +28,26 @@ impl KnownPublisher {
         (own_model == model).then_some(layout)
     }
 
-    /// `expected` are the model's [`Directory::expected_groups`].
+    /// `expected` are the model's [`PublisherDirectory::expected_groups`].
     #[inline]
-    pub fn layout_gap(&self, model: &str, expected: &[u16]) -> Option<LayoutGap> {
+    pub fn layout_gap(&self, model: &str, expected: &[u16]) -> Option<InexactLayoutReason> {
         let own = self.layout(model);
         if own.is_some_and(|layout| layout.has(GroupNeeds::Unknown)) {
-            return Some(LayoutGap::UnknownGroup);
+            return Some(InexactLayoutReason::UnknownGroup);
         }
 
         let has_group = |number| {
             own.is_some_and(|layout| layout.groups.iter().any(|group| group.number == number))
         };
         if !expected.iter().copied().all(has_group) {
-            return Some(LayoutGap::MissingGroup);
+            return Some(InexactLayoutReason::MissingGroup);
         }
 
         if own.is_some_and(|layout| self.has_unlisted_tails(layout)) {
-            return Some(LayoutGap::WholeBlocksOnly);
+            return Some(InexactLayoutReason::WholeBlocksOnly);
         }
         let (_, asked_at) = self.groups.questions.front()?;
-        (asked_at.elapsed() >= PLACED_WITHIN).then_some(LayoutGap::WholeBlocksOnly)
+        (asked_at.elapsed() >= PLACED_WITHIN).then_some(InexactLayoutReason::WholeBlocksOnly)
     }
 
     /// Whether hits end at tails inside its blocks, which a store of an older format does not keep.
@@ -63,7 +63,7 @@ impl KnownPublisher {
     }
 }
 
-impl Directory {
+impl PublisherDirectory {
     /// Whether any publisher of the model has announced a group with markers.
     pub fn is_hybrid(&self, model: &str) -> bool {
         self.layouts(model).next().is_some()

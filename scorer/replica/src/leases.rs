@@ -1,7 +1,8 @@
-//! A replica's copy of the ingestors' leases.
+//! A replica's copy of the ingestors' leases. A lease confirms that an ingestor is receiving an
+//! engine's KV events, so that the engine's index entries can be trusted.
 //!
-//! A dead ingestor says nothing, so a lease lapses by this process's clock at the moment of a
-//! query.
+//! A dead ingestor cannot end its lease. So each query checks by this process's clock whether a
+//! lease has expired.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,14 +32,14 @@ impl DeltaTime {
 
 /// The leases that name one publisher.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct NamingLeases {
+pub(crate) struct PublisherLeases {
     /// Each with its `unheard_since`.
     entries: Arc<[(IngestorId, Option<Timestamp>)]>,
     /// Since when the store has had the publisher's events and no such lease.
     unleased_since: Option<Instant>,
 }
 
-impl NamingLeases {
+impl PublisherLeases {
     /// The store has events of the publisher at `time`.
     pub(crate) fn note_events(&mut self, time: DeltaTime) {
         if self.entries.is_empty() {
@@ -47,7 +48,7 @@ impl NamingLeases {
     }
 }
 
-impl PartialEq for NamingLeases {
+impl PartialEq for PublisherLeases {
     #[inline]
     fn eq(&self, other: &Self) -> bool {
         (Arc::ptr_eq(&self.entries, &other.entries) || self.entries == other.entries)
@@ -58,8 +59,8 @@ impl PartialEq for NamingLeases {
 #[derive(Debug, Default)]
 pub(crate) struct ReplicatedLeases {
     by_ingestor: BTreeMap<IngestorId, RenewedLease>,
-    /// Most publishers have the same leases. One copy of them saves a query a cache miss for each row.
-    last_naming: NamingLeases,
+    /// Most publishers have the same leases. One copy of them saves a query a cache miss per endpoint.
+    last_naming: PublisherLeases,
     /// Since when [`Lease::are_required`] has been true.
     required_since: Option<Instant>,
 }
@@ -151,19 +152,19 @@ impl ReplicatedLeases {
         leases.map(|renewed| renewed.lease.term.renewed_at).max()
     }
 
-    pub(crate) fn naming(&mut self, publisher: &Publisher) -> NamingLeases {
+    pub(crate) fn naming(&mut self, publisher: &Publisher) -> PublisherLeases {
         let entries = self.by_ingestor.iter().filter_map(|(ingestor, renewed)| {
             let entry = renewed.lease.entry_of(publisher)?;
             Some((*ingestor, entry.unheard_since))
         });
-        let naming = NamingLeases {
+        let naming = PublisherLeases {
             entries: entries.collect(),
             unleased_since: None,
         };
 
         // A new publisher has no lease yet, and must not end the sharing.
         if naming.entries.is_empty() {
-            return NamingLeases::default();
+            return PublisherLeases::default();
         }
         if naming != self.last_naming {
             self.last_naming = naming;
@@ -173,14 +174,14 @@ impl ReplicatedLeases {
 
     /// How long the publisher has lacked a required lease; `None` up to [`Lease::DURATION`].
     #[inline]
-    pub(crate) fn unleased_for(&self, naming: &NamingLeases, now: Instant) -> Option<Duration> {
+    pub(crate) fn unleased_for(&self, naming: &PublisherLeases, now: Instant) -> Option<Duration> {
         let since = naming.unleased_since?.max(self.required_since?);
         Some(now.saturating_duration_since(since)).filter(|age| *age > Lease::DURATION)
     }
 
     /// As [`Hearing::unheard_for`], or else [`Self::unleased_for`].
     #[inline]
-    pub(crate) fn unheard_for(&self, naming: &NamingLeases, now: Instant) -> Option<Duration> {
+    pub(crate) fn unheard_for(&self, naming: &PublisherLeases, now: Instant) -> Option<Duration> {
         let mut hearing = Hearing::default();
         for (ingestor, unheard_since) in &*naming.entries {
             if let Some(renewed) = self.by_ingestor.get(ingestor) {

@@ -1,15 +1,16 @@
 //! A scorer's copy of the index, kept current from a store's watch.
 //!
 //! ```text
-//!  watch ──▶ follow ──apply──▶ Content { index, directory, revision } ◀── lookups
-//!               └─ snapshot ──▶ a new Content, swapped in when complete
+//!  watch ──▶ follow ──apply──▶ ReplicaContent { index, directory, revision } ◀── lookups
+//!               └─ snapshot ──▶ a new ReplicaContent, swapped in when complete
 //! ```
 //!
-//! An answer takes one [`Content`], reads its revision, and only then looks up. The follower
+//! An answer takes one [`ReplicaContent`], reads its revision, and only then looks up. The follower
 //! advances the revision only after it has applied everything up to it. So an answer may be newer
 //! than the revision that it reports, but never older.
 //!
-//! The content also has the store's open questions about blocks' ancestors, which the scorer answers.
+//! The content also has the store's learning questions: requests for the ancestors of blocks whose
+//! parents' events were missed. The scorer answers them from prompts.
 
 mod content;
 mod directory;
@@ -29,11 +30,11 @@ mod replica;
 mod replicas;
 mod settings;
 
-pub use content::{Content, DeltaObserver, RevisionWentBack, Routed};
-pub use directory::{Directory, KnownPublisher};
-pub use layouts::LayoutGap;
+pub use content::{ReplicaContent, DeltaObserver, RevisionWentBack, RouteOnlyCounts};
+pub use directory::{PublisherDirectory, KnownPublisher};
+pub use layouts::InexactLayoutReason;
 pub use questions::{
-    AskedSpace, LinkAttempts, QuestionUpdates, Questions, QuestionsVersion, Unlinked,
+    SpaceQuestionSummary, LinkAttempts, QuestionUpdates, LearningQuestions, QuestionsVersion, UnlinkedPublisher,
 };
 pub use replica::Replica;
 pub use replicas::{Replicas, ReplicasError, StoreFreshness};

@@ -6,10 +6,10 @@ use parking_lot::RwLockReadGuard;
 use proto_model::{BlockKey, Delta, Holder, KeySpace, Medium, MediumSet, Source};
 use scorer_analytics::{IndexView, ObservedIndex};
 
-use crate::content::Content;
-use crate::directory::Directory;
+use crate::content::ReplicaContent;
+use crate::directory::PublisherDirectory;
 
-impl ObservedIndex for Content {
+impl ObservedIndex for ReplicaContent {
     fn view(&self) -> impl IndexView {
         ContentView {
             content: self,
@@ -18,18 +18,18 @@ impl ObservedIndex for Content {
     }
 
     fn apply(&self, delta: &Delta) {
-        Content::apply(self, std::slice::from_ref(delta));
+        ReplicaContent::apply(self, std::slice::from_ref(delta));
     }
 }
 
 struct ContentView<'a> {
-    content: &'a Content,
+    content: &'a ReplicaContent,
     /// Most deltas do not need the lock.
-    directory: OnceCell<RwLockReadGuard<'a, Directory>>,
+    directory: OnceCell<RwLockReadGuard<'a, PublisherDirectory>>,
 }
 
 impl ContentView<'_> {
-    fn directory(&self) -> &Directory {
+    fn directory(&self) -> &PublisherDirectory {
         self.directory.get_or_init(|| self.content.directory())
     }
 }

@@ -9,14 +9,14 @@ use tokio::time::Instant;
 const QUIET: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
-pub(crate) struct OverflowWatch {
+pub(crate) struct OverflowReloadTrigger {
     dropped: u64,
     dropped_at: Option<Instant>,
     /// The most memberships that were seen while the index was full.
     capacity: u64,
 }
 
-impl OverflowWatch {
+impl OverflowReloadTrigger {
     /// Takes the index's counts, and returns whether a snapshot is likely to fit.
     pub(crate) fn has_room(&mut self, dropped: u64, memberships: u64, now: Instant) -> bool {
         if dropped != self.dropped {
@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn overflowed_index_reloads_only_when_quiet_and_shrunk() {
-        let mut watch = OverflowWatch::default();
+        let mut watch = OverflowReloadTrigger::default();
         let start = Instant::now();
         assert!(!watch.has_room(5, 1000, start));
         assert!(!watch.has_room(5, 500, start + QUIET / 2));

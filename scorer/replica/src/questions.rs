@@ -1,4 +1,6 @@
-//! A store's open questions, and what this scorer has tried on them.
+//! Tracks a store's open learning questions, and this scorer's attempts to answer them. After
+//! missed KV events, the store uses such a question to ask for a block's ancestors or position.
+//! Scorers find the answers in prompts.
 //!
 //! Questions are found by key space, and then by hash or key. So a prompt costs one probe for each of
 //! its blocks, however many publishers ask.
@@ -29,16 +31,16 @@ const MISMATCH_TTL: Duration = Duration::from_secs(600);
 type QuestionId = (usize, EngineHash);
 
 #[derive(Debug, Default)]
-pub struct Questions {
+pub struct LearningQuestions {
     /// By slot. An entry outlasts its questions, and ends with the publisher.
-    publishers: HashMap<usize, AskedPublisher>,
+    publishers: HashMap<usize, PublisherLinkState>,
     /// Only those with open questions.
     spaces: BTreeMap<Arc<KeySpace>, SpaceQuestions>,
     has_updates: bool,
 }
 
 #[derive(Debug)]
-struct AskedPublisher {
+struct PublisherLinkState {
     /// Its name in the store, whatever label it is listed under.
     name: Arc<Publisher>,
     open: HashMap<EngineHash, OpenQuestion>,
@@ -106,7 +108,7 @@ pub struct QuestionUpdates {
 
 /// What a search needs to know of a key space's questions.
 #[derive(Debug)]
-pub struct AskedSpace {
+pub struct SpaceQuestionSummary {
     pub space: Arc<KeySpace>,
     pub updates: QuestionUpdates,
     /// The schemes of the publishers that have questions here.
@@ -117,7 +119,7 @@ pub struct AskedSpace {
 
 /// A publisher with parked blocks in a key space.
 #[derive(Debug)]
-pub struct Unlinked {
+pub struct UnlinkedPublisher {
     pub slot: usize,
     pub space: Arc<KeySpace>,
     pub attempts: LinkAttempts,
@@ -127,7 +129,7 @@ pub struct Unlinked {
 }
 
 /// Following the store.
-impl Questions {
+impl LearningQuestions {
     pub(crate) fn ask(&mut self, slot: usize, question: &Question) {
         let Question { parent, key, .. } = *question;
         self.close(slot, parent);
@@ -146,7 +148,7 @@ impl Questions {
         let publisher = self
             .publishers
             .entry(slot)
-            .or_insert_with(|| AskedPublisher {
+            .or_insert_with(|| PublisherLinkState {
                 name: Arc::new(question.publisher.clone()),
                 open: HashMap::new(),
                 scheme: None,
@@ -225,9 +227,9 @@ impl Questions {
 }
 
 /// Answering.
-impl Questions {
+impl LearningQuestions {
     /// The key spaces of a model and adapter that have open questions.
-    pub fn spaces_of(&self, model: &str, lora: Option<&str>) -> Vec<AskedSpace> {
+    pub fn spaces_of(&self, model: &str, lora: Option<&str>) -> Vec<SpaceQuestionSummary> {
         let mut found = Vec::new();
         for profile in [Profile::Content, Profile::Engine] {
             let first = KeySpace {
@@ -248,8 +250,8 @@ impl Questions {
         found
     }
 
-    fn describe(&self, space: &Arc<KeySpace>, of_space: &SpaceQuestions) -> AskedSpace {
-        let mut asked = AskedSpace {
+    fn describe(&self, space: &Arc<KeySpace>, of_space: &SpaceQuestions) -> SpaceQuestionSummary {
+        let mut asked = SpaceQuestionSummary {
             space: Arc::clone(space),
             updates: of_space.updates.clone(),
             proven: Vec::new(),
@@ -270,7 +272,7 @@ impl Questions {
     /// `scheme` is the one that gave the chain's hashes, if it has any.
     pub fn answer(
         &mut self,
-        asked: &AskedSpace,
+        asked: &SpaceQuestionSummary,
         chain: &PromptChain,
         scheme: Option<&HashScheme>,
     ) -> Vec<(Arc<Publisher>, Range<usize>)> {
@@ -322,7 +324,7 @@ impl Questions {
     }
 
     /// Notes that all schemes were tried on the first `depth` blocks of a chain of keys.
-    pub fn note_mismatches(&mut self, asked: &AskedSpace, keys: &PromptChain, depth: usize) {
+    pub fn note_mismatches(&mut self, asked: &SpaceQuestionSummary, keys: &PromptChain, depth: usize) {
         let Some(of_space) = self.spaces.get(&asked.space) else {
             return;
         };
@@ -381,13 +383,13 @@ impl Questions {
         open.any(|question| question.answers >= times)
     }
 
-    pub fn unlinked(&self) -> Vec<Unlinked> {
+    pub fn unlinked(&self) -> Vec<UnlinkedPublisher> {
         let mut found = Vec::new();
         for (space, of_space) in &self.spaces {
             for (slot, attempts) in &of_space.attempts {
                 let publisher = &self.publishers[slot];
                 if attempts.keyless > 0 && space.anchor().is_none() {
-                    found.push(Unlinked {
+                    found.push(UnlinkedPublisher {
                         slot: *slot,
                         space: Arc::clone(space),
                         attempts: *attempts,
@@ -401,7 +403,7 @@ impl Questions {
     }
 }
 
-impl AskedPublisher {
+impl PublisherLinkState {
     fn scheme_in(&self, space: &KeySpace) -> Option<HashScheme> {
         Some(self.scheme.as_ref()?.with_unit(self.unit, space.block_size))
     }
@@ -591,7 +593,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn missing_parent_lookup_returns_the_longest_prefix_per_publisher_with_backoff() {
-        let mut questions = Questions::default();
+        let mut questions = LearningQuestions::default();
         for slot in 0..1000 {
             for parent in [1, 2, 100 + slot as u64] {
                 questions.ask(slot, &question(slot, parent));

@@ -7,11 +7,11 @@ use indexer_store::steady_ms;
 use parking_lot::RwLock;
 use proto_api::ReplicaState;
 use proto_model::Revision;
-use scorer_analytics::StoredBlocks;
+use scorer_analytics::ComputedBlockCounter;
 use scorer_index::IndexLimits;
 use tokio::sync::Notify;
 
-use crate::content::{Content, RevisionWentBack};
+use crate::content::{ReplicaContent, RevisionWentBack};
 use crate::freshness::Freshness;
 use crate::memory::MemoryShare;
 use crate::settings::FollowSettings;
@@ -27,13 +27,13 @@ pub struct Replica {
     /// Replaces the cluster in the names of the store's endpoints. With one store per cluster,
     /// engines then need not know their cluster.
     label: Option<String>,
-    content: RwLock<Arc<Content>>,
+    content: RwLock<Arc<ReplicaContent>>,
     pub(crate) freshness: Freshness,
     /// Each running follower holds a clone.
     pub(crate) followers: Arc<()>,
     pub(crate) settings: FollowSettings,
     pub(crate) memory: MemoryShare,
-    pub stored_blocks: StoredBlocks,
+    pub stored_blocks: ComputedBlockCounter,
     /// Notified when the content may have new questions.
     pub asked: Notify,
 }
@@ -56,13 +56,13 @@ impl Replica {
         let name = label.clone().unwrap_or_else(|| format!("store-{number}"));
         Arc::new(Self {
             name,
-            content: RwLock::new(Arc::new(Content::new(memory.limits(), label.clone()))),
+            content: RwLock::new(Arc::new(ReplicaContent::new(memory.limits(), label.clone()))),
             label,
             freshness: Freshness::new(),
             followers: Arc::default(),
             settings,
             memory,
-            stored_blocks: StoredBlocks::default(),
+            stored_blocks: ComputedBlockCounter::default(),
             asked: Notify::new(),
         })
     }
@@ -90,7 +90,7 @@ impl Replica {
     /// The current content. Keep it for one answer, not longer: a snapshot
     /// replaces it.
     #[inline]
-    pub fn content(&self) -> Arc<Content> {
+    pub fn content(&self) -> Arc<ReplicaContent> {
         Arc::clone(&self.content.read())
     }
 
@@ -117,9 +117,9 @@ impl Replica {
         self.freshness.wait_for(revision).await;
     }
 
-    /// Why the store counts as lost. A stale replica without a trouble is behind a store that works.
-    pub fn trouble(&self) -> Option<String> {
-        self.freshness.trouble(steady_ms())
+    /// Why the store counts as lost. `None` for a stale replica means that it lags a working store.
+    pub fn store_failure(&self) -> Option<String> {
+        self.freshness.store_failure(steady_ms())
     }
 
     pub fn resets(&self) -> u64 {
@@ -147,16 +147,16 @@ impl Replica {
         self.freshness.complete().then(|| self.content().revision())
     }
 
-    pub(crate) fn empty_content(&self) -> Content {
-        Content::new(self.memory.limits(), self.label.clone())
+    pub(crate) fn empty_content(&self) -> ReplicaContent {
+        ReplicaContent::new(self.memory.limits(), self.label.clone())
     }
 
     /// Swaps in a complete snapshot. Returns the old content, because dropping it is slow.
     pub(crate) fn install(
         &self,
-        content: Content,
+        content: ReplicaContent,
         at_ms: u64,
-    ) -> Result<Arc<Content>, RevisionWentBack> {
+    ) -> Result<Arc<ReplicaContent>, RevisionWentBack> {
         let content = Arc::new(content);
         let mut current = self.content.write();
         let from = current.revision();

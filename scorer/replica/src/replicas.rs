@@ -9,11 +9,11 @@ use indexer_store::IndexWatch;
 use proto_api::v1::StoreStanding;
 use proto_api::{ReplicaState, limits};
 use proto_model::{Endpoint, EndpointError, Revision};
-use scorer_analytics::{SeenBlocks, StoredBlocks};
+use scorer_analytics::{SeenBlocks, ComputedBlockCounter};
 use scorer_index::IndexLimits;
 use tokio::time::{Instant, timeout};
 
-use crate::content::Content;
+use crate::content::ReplicaContent;
 use crate::memory::MemoryShare;
 use crate::replica::Replica;
 use crate::settings::FollowSettings;
@@ -105,7 +105,7 @@ impl Replicas {
         self.all.iter()
     }
 
-    pub fn stored_blocks(&self) -> impl Iterator<Item = &StoredBlocks> {
+    pub fn stored_blocks(&self) -> impl Iterator<Item = &ComputedBlockCounter> {
         self.iter().map(|replica| &replica.stored_blocks)
     }
 
@@ -171,13 +171,13 @@ impl Replicas {
 
     fn is_any_loading(&self, watches: &[Arc<dyn IndexWatch>]) -> bool {
         self.iter().zip(watches).any(|(replica, watch)| {
-            !replica.is_complete() && (replica.trouble().is_none() || watch.is_loading())
+            !replica.is_complete() && (replica.store_failure().is_none() || watch.is_loading())
         })
     }
 
     /// The contents in the order of the stores, and their combined freshness. Each age is read before
     /// its content, because a newer snapshot may replace that in between.
-    pub fn read(&self) -> (Vec<Arc<Content>>, StoreFreshness) {
+    pub fn read(&self) -> (Vec<Arc<ReplicaContent>>, StoreFreshness) {
         if !self.are_several() {
             let age_ms = self.first().age_ms();
             let state = self.first().state();

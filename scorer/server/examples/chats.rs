@@ -28,7 +28,7 @@ use scorer_prompt::{
     ServingSettings,
 };
 use scorer_server::{
-    FollowSettings, InstanceNames, ModelCatalog, ModelSettings, ModelsSettings, Prompts, Replica,
+    FollowSettings, InstanceNames, ModelCatalog, ModelSettings, ModelsSettings, PromptTokenizers, Replica,
     Scorer, ScorerMetrics, ScorerSettings, Scoring, Weights, http_routes,
 };
 use serde_json::{Value, json};
@@ -263,7 +263,7 @@ async fn start(directory: &Path) -> (Fleet, Client) {
         }],
     };
     let library = ModelLibrary::new(models.with_sources(LibrarySettings::default()));
-    let prompts = Prompts::new(Arc::new(library), RequestLimits::default());
+    let prompts = PromptTokenizers::new(Arc::new(library), RequestLimits::default());
     let catalog = Arc::new(ModelCatalog::new(models));
     let scoring = Scoring::new(Arc::clone(&replica), catalog, prompts, Weights::default());
     let scorer = Scorer::new(scoring, ScorerSettings::default(), ScorerMetrics::default());

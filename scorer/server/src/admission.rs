@@ -27,15 +27,15 @@ use axum::extract::Request;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use crate::error::Overloaded;
+use crate::error::OverloadCause;
 use crate::metrics::ScorerMetrics;
 use crate::settings::ScorerSettings;
-pub(crate) use body::Framing;
+pub(crate) use body::BodyFraming;
 use body::ReadBody;
 use bytes::ByteLimit;
 pub(crate) use bytes::Reservation;
-pub(crate) use queue::Arrival;
-use queue::{Queue, Slot, Waiting};
+pub(crate) use queue::QueryArrival;
+use queue::{FairQueryQueue, ThreadPermit, PendingPermit};
 
 /// A longer text is a large prompt. This is about 50,000 tokens, or a few milliseconds of tokenizing.
 pub(crate) const INLINE_BYTES: usize = 256 << 10;
@@ -53,8 +53,8 @@ thread_local! {
 
 #[derive(Debug)]
 pub(crate) struct Admission {
-    queries: Arc<Queue>,
-    large_prompts: Arc<Queue>,
+    queries: Arc<FairQueryQueue>,
+    large_prompts: Arc<FairQueryQueue>,
     read_ahead: Arc<ByteLimit>,
     message_bytes_max: usize,
 }
@@ -66,7 +66,7 @@ impl Admission {
             given => given,
         };
         let bytes_max = QUEUE_BYTES_MAX.min(common_server::memory::share(8));
-        let queue = |slots| Queue::new(slots, bytes_max, metrics.queue_wait.clone());
+        let queue = |slots| FairQueryQueue::new(slots, bytes_max, metrics.queue_wait.clone());
 
         Self {
             queries: queue(settings.cores),
@@ -77,20 +77,20 @@ impl Admission {
     }
 
     /// Reads a request with one query, and calls `handler` when the query has a slot. The handler
-    /// finds the query's [`Arrival`] in the request's extensions.
+    /// finds the query's [`QueryArrival`] in the request's extensions.
     pub(crate) async fn handle<F: Future>(
         &self,
         request: Request,
-        framing: Framing,
+        framing: BodyFraming,
         timeout: Option<Duration>,
         handler: impl FnOnce(Request) -> F,
-    ) -> Result<F::Output, Overloaded> {
+    ) -> Result<F::Output, OverloadCause> {
         let (mut head, body) = request.into_parts();
         let read = body::read(body, framing, self.message_bytes_max, &self.queries.bytes);
         let ReadBody { body, reservation } = read.await?;
 
         // The clock starts here, because a slow upload is no sign of overload.
-        let arrival = Arrival::now(timeout);
+        let arrival = QueryArrival::now(timeout);
         let queued = self.enqueue_reserved(reservation, arrival)?;
 
         head.extensions.insert(arrival);
@@ -103,20 +103,20 @@ impl Admission {
     }
 
     /// Queues a query whose message has been read.
-    pub(crate) fn enqueue(&self, bytes: usize, arrival: Arrival) -> Result<Queued, Overloaded> {
+    pub(crate) fn enqueue(&self, bytes: usize, arrival: QueryArrival) -> Result<QueuedQuery, OverloadCause> {
         self.enqueue_reserved(self.queries.bytes.reserve(bytes)?, arrival)
     }
 
     fn enqueue_reserved(
         &self,
         reservation: Reservation,
-        arrival: Arrival,
-    ) -> Result<Queued, Overloaded> {
+        arrival: QueryArrival,
+    ) -> Result<QueuedQuery, OverloadCause> {
         // Such a message nearly always has a large prompt, and need not be parsed to be refused.
         if reservation.bytes() > INLINE_BYTES {
             self.large_prompts.refuse_if_full(reservation.class())?;
         }
-        self.queries.join(reservation, arrival).map(Queued)
+        self.queries.join(reservation, arrival).map(QueuedQuery)
     }
 
     /// Waits for a slot to score a large prompt on a blocking thread.
@@ -124,11 +124,11 @@ impl Admission {
         &self,
         bytes: usize,
         timeout: Option<Duration>,
-    ) -> Result<Slot, Overloaded> {
+    ) -> Result<ThreadPermit, OverloadCause> {
         let reservation = self.large_prompts.bytes.reserve(bytes)?;
         let waiting = self
             .large_prompts
-            .join(reservation, Arrival::now(timeout))?;
+            .join(reservation, QueryArrival::now(timeout))?;
         let slot = waiting.into_slot().await?;
 
         // Reading the sockets goes first, because the blocking thread competes for the same cores.
@@ -138,12 +138,12 @@ impl Admission {
 }
 
 /// A query in the queue. It must be run or dropped promptly, because it may hold a slot.
-pub(crate) struct Queued(Waiting);
+pub(crate) struct QueuedQuery(PendingPermit);
 
-impl Queued {
+impl QueuedQuery {
     /// Begins `work` when the query has a slot. The slot is freed as soon as the work ends or waits,
     /// so a query that waits for an engine holds up no other.
-    pub(crate) async fn run<F: Future>(self, work: F) -> Result<F::Output, Overloaded> {
+    pub(crate) async fn run<F: Future>(self, work: F) -> Result<F::Output, OverloadCause> {
         let slot = self.0.into_slot().await?;
         if USED_OF_SLICE.get() >= TIME_SLICE {
             // Tokio resumes this task after it has run all other tasks and polled the sockets.

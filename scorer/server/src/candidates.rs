@@ -1,13 +1,14 @@
-//! Finds the publishers that a query's candidates name.
+//! Matches a query's candidates, the engine addresses that the caller asks about, to the KV event
+//! publishers in the index.
 
 use std::collections::BTreeSet;
 
 use hashbrown::{HashMap, HashSet};
 use proto_api::{Candidate, host_and_port};
 use proto_model::Publisher;
-use scorer_replica::{Directory, KnownPublisher};
+use scorer_replica::{PublisherDirectory, KnownPublisher};
 
-use crate::view::Directories;
+use crate::view::DirectoryReadGuards;
 
 /// Up to this many publishers per candidate, scanning all publishers is faster than looking up each
 /// candidate.
@@ -64,7 +65,7 @@ impl<'a> CandidateSet<'a> {
 
     /// The publishers that match a candidate, each once; all publishers if there are no candidates.
     /// With candidates, the time is proportional to their number.
-    pub(crate) fn known<'d>(&self, directory: &'d Directory) -> Vec<&'d KnownPublisher> {
+    pub(crate) fn known<'d>(&self, directory: &'d PublisherDirectory) -> Vec<&'d KnownPublisher> {
         if self.is_all() {
             return directory.publishers().collect();
         }
@@ -113,7 +114,7 @@ impl<'a> CandidateSet<'a> {
 
 /// The sizes in which the candidates at some addresses store the blocks of a model.
 pub(crate) fn block_sizes(
-    directories: &Directories<'_>,
+    directories: &DirectoryReadGuards<'_>,
     candidates: &CandidateSet<'_>,
     model: &str,
     is_included: impl Fn(&str) -> bool,

@@ -16,7 +16,7 @@ use crate::engines::Engines;
 use crate::peers::PeerSamples;
 use crate::scoring::KeyCacheStats;
 use crate::trust::EngineTrust;
-use crate::view::View;
+use crate::view::IndexReadView;
 
 pub(crate) fn read_replicas(scrape: &mut Scrape, replicas: &Replicas) {
     let samples = ReplicaSamples(replicas.iter().map(ReplicaSample::of).collect());
@@ -367,7 +367,7 @@ pub(crate) fn read_trust(scrape: &mut Scrape, engines: &Engines) {
 }
 
 fn count_publishers(engines: &Engines) -> BTreeMap<(Trust, TrustReason), u64> {
-    let view = View::of(&engines.replicas);
+    let view = IndexReadView::of(&engines.replicas);
     let directories = view.directories();
 
     let mut counts = BTreeMap::from([((Trust::Exact, TrustReason::Unspecified), 0)]);

@@ -1,4 +1,4 @@
-//! What only older releases need. Each module says which.
+//! Code that is needed only to work with older releases. Each module names its release.
 
 mod older_pickers;
 mod readings;

@@ -1,6 +1,8 @@
-//! Writes operators' drains to the stores, and reads them from the replicas.
+//! Writes operators' commands to drain engines to the stores, and reads the drains from the
+//! replicas.
 //!
-//! A change does not wait in the queue of routes, because it needs another right at the store.
+//! A drain is not batched with recorded routes, because it needs a different permission at the
+//! store.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Gets from engines the tokens that the scorer cannot make, and compares a sample of those that it can.
+//! Asks engines to tokenize the prompts that the scorer cannot tokenize itself. For a sample of the
+//! other prompts, it checks the scorer's token ids against an engine's.
 
 mod asking;
 mod budget;
@@ -6,6 +7,6 @@ mod compare;
 mod publishers;
 mod selection;
 
-pub(crate) use asking::{EngineQuery, EngineTokenizer, TokenNeed};
+pub(crate) use asking::{EngineQuery, EngineTokenizer, EngineTokenizeReason};
 pub(crate) use budget::EngineBudget;
 pub(crate) use compare::compare_tokens;

@@ -63,7 +63,7 @@ pub enum ScoreError {
     #[error("{limit} {what} are in flight, which is the limit; try again, or ask another scorer")]
     Busy { what: &'static str, limit: usize },
     #[error(transparent)]
-    Overloaded(#[from] Overloaded),
+    Overloaded(#[from] OverloadCause),
     #[error("the caller's deadline passed before the response was ready")]
     DeadlineExceeded,
     #[error(
@@ -78,7 +78,7 @@ pub enum ScoreError {
 
 /// What an overloaded scorer lacks for a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Overloaded {
+pub enum OverloadCause {
     #[error("the scorer is short of CPU time; ask another scorer, or add scorers")]
     Cpu,
     #[error(
@@ -89,8 +89,8 @@ pub enum Overloaded {
     Memory,
 }
 
-impl From<Overloaded> for Failure {
-    fn from(refusal: Overloaded) -> Self {
+impl From<OverloadCause> for Failure {
+    fn from(refusal: OverloadCause) -> Self {
         ScoreError::from(refusal).into()
     }
 }

@@ -48,9 +48,9 @@ use crate::panics::panicked;
 use crate::routes::{LONG_WAITS_MAX, Routes};
 use crate::scorer::Scorer;
 use failures::timed_out;
-use health::{Condition, PortHealth};
+use health::{ReadinessLevel, PortHealth};
 use port::GrpcPort;
-use queued::QueueQueries;
+use queued::AdmissionLayer;
 use service::GrpcService;
 use sgl_router::SglRouterService;
 
@@ -170,17 +170,17 @@ fn condition(
     scorer: Arc<Scorer>,
     is_loaded: Arc<AtomicBool>,
     readiness: Readiness,
-) -> impl Fn() -> Condition {
+) -> impl Fn() -> ReadinessLevel {
     move || {
         if !is_loaded.load(Ordering::Relaxed) || scorer.is_draining() || !readiness.report().ready {
-            return Condition::NotReady;
+            return ReadinessLevel::NotReady;
         }
 
         let mut replicas = scorer.scoring().replicas().iter();
         if replicas.all(|replica| replica.state() == ReplicaState::Live) {
-            Condition::Live
+            ReadinessLevel::Live
         } else {
-            Condition::Ready
+            ReadinessLevel::Ready
         }
     }
 }
@@ -200,7 +200,7 @@ fn add_services(
         limit: settings.deadline.saturating_add(arrival),
         refusal: |limit| failed(timed_out(limit)),
     };
-    let queue = QueueQueries(Arc::clone(&service.scorer));
+    let queue = AdmissionLayer(Arc::clone(&service.scorer));
     let queued = ServiceBuilder::new().layer(timeout).layer(queue);
 
     // The other calls are limited in number, which bounds the memory of their messages.
@@ -241,7 +241,7 @@ fn add_sgl_router(
         limit: scorer.settings().deadline.saturating_add(arrival),
         refusal: |limit| failed(timed_out(limit)),
     };
-    let queue = QueueQueries(Arc::clone(scorer));
+    let queue = AdmissionLayer(Arc::clone(scorer));
     let queued = ServiceBuilder::new().layer(timeout).layer(queue);
 
     let server = KvIndexerServer::new(SglRouterService::new(Arc::clone(scorer)))

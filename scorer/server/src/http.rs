@@ -30,10 +30,10 @@ use proto_api::{Failure, FailureKind};
 use tower::ServiceBuilder;
 use tower::limit::GlobalConcurrencyLimitLayer;
 
-use crate::admission::Framing;
+use crate::admission::BodyFraming;
 use crate::panics::panicked;
 use crate::scorer::Scorer;
-use state::Http;
+use state::ScorerHttpState;
 
 /// All routes except `/metrics`, `/healthz` and `/readyz`, which the process merges in.
 pub fn routes(scorer: Arc<Scorer>, instances: InstanceNames) -> Router {
@@ -47,7 +47,7 @@ pub fn routes(scorer: Arc<Scorer>, instances: InstanceNames) -> Router {
         .layer(DefaultBodyLimit::max(scorer.settings().message_bytes()))
         .layer(catch_panics(move || failed(panicked(&metrics))));
 
-    let state = Http {
+    let state = ScorerHttpState {
         scorer,
         instances: Arc::new(instances),
     };
@@ -76,7 +76,7 @@ async fn queue_query(State(scorer): State<Arc<Scorer>>, request: Request, next: 
     let handler = |request| next.run(request);
     let handled = scorer
         .admission()
-        .handle(request, Framing::Http, None, handler);
+        .handle(request, BodyFraming::Http, None, handler);
     handled
         .await
         .unwrap_or_else(|refusal| failed(refusal.into()))

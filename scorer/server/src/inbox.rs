@@ -1,4 +1,5 @@
-//! The last prompts that were scored. A query moves its prompt here, and copies no token.
+//! Hands recently scored prompts to `linking`, which searches them for blocks whose KV events were
+//! missed. A query moves its prompt here, and copies no token.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -13,8 +14,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::engines::Rendering;
-use crate::models::Prepared;
-use crate::resolve::Target;
+use crate::models::PreparedPrompt;
+use crate::resolve::ResolvedModelNames;
 
 /// How long a prompt is kept. Its request may wait in an engine's queue before any block is stored.
 pub(crate) const PROMPT_TTL: Duration = Duration::from_secs(120);
@@ -32,18 +33,18 @@ const IDLE_BYTES_MAX: usize = 2 << 20;
     reason = "the large variant is the usual one"
 )]
 pub(crate) enum SeenPrompt {
-    Read(ReadPrompt),
-    Unread(Box<UnreadPrompt>),
+    Read(ResolvedPrompt),
+    Unread(Box<UnresolvedPrompt>),
 }
 
 /// A prompt of a known model. Its text may be tokenised only in part.
-pub(crate) struct ReadPrompt {
-    pub(crate) target: Target,
-    pub(crate) prepared: Prepared,
+pub(crate) struct ResolvedPrompt {
+    pub(crate) target: ResolvedModelNames,
+    pub(crate) prepared: PreparedPrompt,
 }
 
 /// A query whose model or tokenizer was not known. The engine's first event may change that.
-pub(crate) struct UnreadPrompt {
+pub(crate) struct UnresolvedPrompt {
     pub(crate) query: ScoreQuery,
     pub(crate) rendering: Option<Rendering>,
 }
@@ -65,7 +66,7 @@ impl SeenPrompt {
             held_prefix_only: true,
             ..ScoreQuery::new(&*query.model, input)
         };
-        Self::Unread(Box::new(UnreadPrompt {
+        Self::Unread(Box::new(UnresolvedPrompt {
             query,
             rendering: rendering.cloned(),
         }))
@@ -81,7 +82,7 @@ impl SeenPrompt {
     }
 }
 
-impl UnreadPrompt {
+impl UnresolvedPrompt {
     pub(crate) fn bytes(&self) -> usize {
         let input = match &self.query.input {
             Input::Tokens(ids) => ids.capacity() * size_of::<u32>(),
@@ -93,10 +94,10 @@ impl UnreadPrompt {
     }
 }
 
-pub(crate) fn prepared_bytes(prepared: &Prepared) -> usize {
+pub(crate) fn prepared_bytes(prepared: &PreparedPrompt) -> usize {
     match prepared {
-        Prepared::Tokens(prompt) => prompt.text.bytes() + extras_bytes(&prompt.extras),
-        Prepared::Keys(keys) => keys.values.capacity() * size_of::<u64>(),
+        PreparedPrompt::Tokens(prompt) => prompt.text.bytes() + extras_bytes(&prompt.extras),
+        PreparedPrompt::Keys(keys) => keys.values.capacity() * size_of::<u64>(),
     }
 }
 
@@ -111,9 +112,9 @@ fn lora_bytes(lora: Option<&Lora>) -> usize {
     lora.map_or(0, |lora| lora.name.capacity())
 }
 
-/// Whether a question will need the prompts.
+/// How likely it is that the prompts will be needed to answer a store's learning question.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Demand {
+pub(crate) enum LearningPromptNeed {
     /// Nothing links blocks in this process.
     #[default]
     Never,
@@ -124,7 +125,7 @@ pub(crate) enum Demand {
 }
 
 #[derive(Default)]
-pub(crate) struct Inbox {
+pub(crate) struct ScoredPromptInbox {
     queue: Mutex<PromptQueue>,
     filled: Notify,
     /// Prompts that made room for others before their time, while a question was open.
@@ -133,13 +134,13 @@ pub(crate) struct Inbox {
 
 #[derive(Default)]
 struct PromptQueue {
-    demand: Demand,
+    demand: LearningPromptNeed,
     /// Oldest first, each with the time of its query.
     prompts: VecDeque<(Instant, SeenPrompt)>,
     bytes: usize,
 }
 
-impl Inbox {
+impl ScoredPromptInbox {
     pub(crate) fn register(&self, registry: &mut Registry) {
         registry.declare_as(
             "kvatlas_scorer_linking_dropped_prompts",
@@ -155,11 +156,11 @@ impl Inbox {
         let mut queue = self.queue.lock();
         let demand = queue.demand;
         let (prompts_max, bytes_max) = match demand {
-            Demand::Never => return,
-            Demand::Unlikely => (IDLE_PROMPTS_MAX, IDLE_BYTES_MAX),
-            Demand::Expected | Demand::Open => (PROMPTS_MAX, BYTES_MAX),
+            LearningPromptNeed::Never => return,
+            LearningPromptNeed::Unlikely => (IDLE_PROMPTS_MAX, IDLE_BYTES_MAX),
+            LearningPromptNeed::Expected | LearningPromptNeed::Open => (PROMPTS_MAX, BYTES_MAX),
         };
-        let count_dropped = || self.dropped_early.inc_by((demand == Demand::Open).into());
+        let count_dropped = || self.dropped_early.inc_by((demand == LearningPromptNeed::Open).into());
         if bytes > bytes_max {
             count_dropped();
             return;
@@ -176,12 +177,12 @@ impl Inbox {
         drop(queue);
         drop(evicted);
 
-        if demand == Demand::Open {
+        if demand == LearningPromptNeed::Open {
             self.filled.notify_one();
         }
     }
 
-    pub(crate) fn set_demand(&self, demand: Demand) {
+    pub(crate) fn set_demand(&self, demand: LearningPromptNeed) {
         self.queue.lock().demand = demand;
     }
 
@@ -216,10 +217,10 @@ impl PromptQueue {
     }
 }
 
-impl fmt::Debug for Inbox {
+impl fmt::Debug for ScoredPromptInbox {
     /// The prompts are the users'.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Inbox").finish_non_exhaustive()
+        f.debug_struct("ScoredPromptInbox").finish_non_exhaustive()
     }
 }
 
@@ -227,7 +228,7 @@ impl fmt::Debug for Inbox {
 mod tests {
     use super::*;
 
-    fn fill(inbox: &Inbox, count: usize, bytes: usize) {
+    fn fill(inbox: &ScoredPromptInbox, count: usize, bytes: usize) {
         let query = ScoreQuery::new("m", Input::Tokens(Vec::new()));
         for _ in 0..count {
             inbox.push(SeenPrompt::unread(
@@ -261,13 +262,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn inbox_limits_prompts_by_count_size_and_age() {
-        let inbox = Inbox::default();
+        let inbox = ScoredPromptInbox::default();
         for (demand, count, bytes, kept) in [
-            (Demand::Never, 1, 4, 0),
-            (Demand::Unlikely, 1000, 4, IDLE_PROMPTS_MAX),
-            (Demand::Unlikely, 5, IDLE_BYTES_MAX / 2, 2),
-            (Demand::Unlikely, 1, IDLE_BYTES_MAX * 2, 0),
-            (Demand::Expected, 1000, 4, PROMPTS_MAX),
+            (LearningPromptNeed::Never, 1, 4, 0),
+            (LearningPromptNeed::Unlikely, 1000, 4, IDLE_PROMPTS_MAX),
+            (LearningPromptNeed::Unlikely, 5, IDLE_BYTES_MAX / 2, 2),
+            (LearningPromptNeed::Unlikely, 1, IDLE_BYTES_MAX * 2, 0),
+            (LearningPromptNeed::Expected, 1000, 4, PROMPTS_MAX),
         ] {
             inbox.set_demand(demand);
             fill(&inbox, count, bytes);
@@ -275,7 +276,7 @@ mod tests {
         }
 
         assert_eq!(inbox.dropped_early.get(), 0);
-        inbox.set_demand(Demand::Open);
+        inbox.set_demand(LearningPromptNeed::Open);
         fill(&inbox, PROMPTS_MAX + 7, 4);
         assert_eq!(inbox.dropped_early.get(), 7);
 

@@ -1,4 +1,5 @@
-//! The scorer as a service.
+//! The scorer service: takes a prompt over gRPC or HTTP, and answers how much of it each engine has
+//! cached.
 //!
 //! A module imports only those in earlier rows, and those before it in its own row. The architecture
 //! test checks this order, and those inside the modules' folders.
@@ -31,8 +32,9 @@
 //!
 //! A query waits for the network only if `engine_tokens` asks an engine for token ids.
 //!
-//! A link begins where a query ends: `scoring` leaves the prompt in the `inbox`. `linking` searches it
-//! for the blocks that the replicas' questions name, and `routes` appends the answer to the store.
+//! Queries also repair the index after missed KV events. `scoring` leaves each prompt in the `inbox`,
+//! `linking` searches it for the parent blocks that a store asks for, and `routes` appends what was
+//! found to that store.
 
 mod admission;
 mod candidates;
@@ -71,30 +73,30 @@ mod view;
 pub use engines::{
     AdapterPaths, Engines, OTHER_HITS, PoolMembership, Probe, TokenizeError, adapter_paths,
 };
-pub use error::{Overloaded, ScoreError};
+pub use error::{OverloadCause, ScoreError};
 pub use grpc::{ExtraServices, GrpcError, GrpcSettings, serve as serve_grpc, serve_sgl_router};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};
 pub use linking::link_blocks;
 pub use listing::{index_listing, stats as index_stats};
 pub use metrics::{Rpc, ScorerMetrics};
-pub use models::{ModelCatalog, ModelSettings, Models, ModelsSettings, Prompts, PromptsError};
+pub use models::{ModelCatalog, ModelSettings, Models, ModelsSettings, PromptTokenizers, PromptsError};
 pub use peers::{
-    Density, GatewaySource, KeySampler, PeerGateways, PeerSample, PeerSamples, PoolFacts,
+    SampleDensity, GatewaySource, KeySampler, PeerGateways, PeerSample, PeerSamples, SilentAndDepartedEngines,
     SampleFailure, SampleSource, ScorerSource, follow_peer,
 };
 pub use query_totals::QueryTotals;
-pub use routes::{RouteWriting, Routes};
+pub use routes::{RouteWriterTask, Routes};
 pub use runtime::ScoringRuntime;
 pub use scorer::Scorer;
 pub use scorer_replica::{
-    Content, Directory, FollowSettings, KnownPublisher, Replica, Replicas, ReplicasError,
+    ReplicaContent, PublisherDirectory, FollowSettings, KnownPublisher, Replica, Replicas, ReplicasError,
     RevisionWentBack,
 };
-pub use scoring::{KeyCache, KeyCacheStats, Outcome, Row, Scoring};
+pub use scoring::{KeyCache, KeyCacheStats, ScoreOutcome, ScoredEndpoint, Scoring};
 pub use settings::{
     EngineSettings, PeerScorerSettings, ScorerSettings, SglRouterSettings, SharedTierSettings,
     Weights,
 };
 pub use silence::{CacheCounters, CacheReading, SilenceCheck};
-pub use sweeping::sweep_ghosts;
+pub use sweeping::sweep_stale_entries;
 pub use unleased::report_unleased;

@@ -1,8 +1,12 @@
-//! Answers the stores' questions from the prompts that this scorer sees, and so links the blocks whose
-//! parents the index has missed.
+//! Repairs the index after missed KV events, from the prompts that this scorer sees.
+//!
+//! Suppose an engine cached a system prompt before the index began. Its later events name a parent
+//! block that the store does not know, so the store publishes a learning question with that
+//! parent's hash. The scorer finds the hash in a recent prompt, and answers with the prompt's
+//! blocks up to there. The store can then link the orphans into the index.
 //!
 //! ```text
-//!  Score ──▶ inbox ──▶ recent prompts ──▶ search ──▶ Answer ──▶ the store's queue of routes
+//!  Score ──▶ inbox ──▶ recent prompts ──▶ search ──▶ answer ──▶ the store's queue of routes
 //!                                           ▲
 //!  watch ──▶ the replica's questions ───────┘
 //! ```
@@ -25,12 +29,12 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
-use crate::inbox::{Demand, Inbox};
+use crate::inbox::{LearningPromptNeed, ScoredPromptInbox};
 use crate::metrics::ScorerMetrics;
-use crate::resolve::Resolver;
+use crate::resolve::ModelNameResolver;
 use crate::routes::Routes;
 use crate::scorer::Scorer;
-use search::{Answer, Search};
+use search::{FoundAncestors, AncestorSearch};
 
 /// How often old prompts are dropped, lost answers are noticed, and findings are renewed.
 const TICK: Duration = Duration::from_secs(1);
@@ -45,11 +49,11 @@ const ANSWER_KIB_MIN: usize = 2;
 /// Links blocks until the future is dropped.
 pub fn link_blocks(scorer: &Scorer, routes: Arc<Routes>) -> BoxFuture<'static, ()> {
     let inbox = Arc::clone(&scorer.scoring().inbox);
-    inbox.set_demand(Demand::Unlikely);
+    inbox.set_demand(LearningPromptNeed::Unlikely);
 
     let replicas = scorer.scoring().replicas().iter();
-    let linker = Linker {
-        outboxes: replicas.map(|_| Outbox::new()).collect(),
+    let linker = OrphanBlockLinker {
+        outboxes: replicas.map(|_| LinkAnswerOutbox::new()).collect(),
         resolver: Arc::clone(&scorer.scoring().resolver),
         inbox,
         metrics: scorer.metrics().clone(),
@@ -61,27 +65,27 @@ pub fn link_blocks(scorer: &Scorer, routes: Arc<Routes>) -> BoxFuture<'static, (
     Box::pin(linker.run())
 }
 
-struct Linker {
-    resolver: Arc<Resolver>,
-    inbox: Arc<Inbox>,
+struct OrphanBlockLinker {
+    resolver: Arc<ModelNameResolver>,
+    inbox: Arc<ScoredPromptInbox>,
     metrics: ScorerMetrics,
     routes: Arc<Routes>,
     /// In the order of the stores.
-    outboxes: Vec<Outbox>,
-    search: Arc<Mutex<Search>>,
+    outboxes: Vec<LinkAnswerOutbox>,
+    search: Arc<Mutex<AncestorSearch>>,
     /// When a question was last open.
     asked_at: Option<Instant>,
     findings: Diagnoses,
 }
 
 /// The answers on their way to one store.
-struct Outbox {
+struct LinkAnswerOutbox {
     free_kib: Arc<Semaphore>,
     /// Why the last answer was not appended.
     failure: Arc<Mutex<Option<String>>>,
 }
 
-impl Outbox {
+impl LinkAnswerOutbox {
     fn new() -> Self {
         Self {
             free_kib: Arc::new(Semaphore::new(IN_FLIGHT_KIB)),
@@ -90,7 +94,7 @@ impl Outbox {
     }
 }
 
-impl Linker {
+impl OrphanBlockLinker {
     async fn run(mut self) {
         let mut tick_at = Instant::now() + TICK;
         loop {
@@ -101,7 +105,7 @@ impl Linker {
 
             let demand = self.demand();
             self.inbox.set_demand(demand);
-            if demand == Demand::Open {
+            if demand == LearningPromptNeed::Open {
                 // New prompts and questions must not wake a search that has no time left.
                 let pause = self.search.lock().pause();
                 if !pause.is_zero() {
@@ -131,15 +135,15 @@ impl Linker {
             .set(findings::examine(&self.resolver.engines, failures));
     }
 
-    fn demand(&mut self) -> Demand {
+    fn demand(&mut self) -> LearningPromptNeed {
         let mut replicas = self.resolver.replicas.iter();
         if replicas.any(|replica| !replica.content().questions().is_empty()) {
             self.asked_at = Some(Instant::now());
-            Demand::Open
+            LearningPromptNeed::Open
         } else if self.asked_at.is_some_and(|at| at.elapsed() < EXPECTED_FOR) {
-            Demand::Expected
+            LearningPromptNeed::Expected
         } else {
-            Demand::Unlikely
+            LearningPromptNeed::Unlikely
         }
     }
 
@@ -155,7 +159,7 @@ impl Linker {
                     self.metrics.panicked();
                 }
                 // The same prompt would cause the panic again.
-                *self.search.lock() = Search::default();
+                *self.search.lock() = AncestorSearch::default();
                 return false;
             }
         };
@@ -168,7 +172,7 @@ impl Linker {
     }
 
     /// Appends in the background. If that fails, the question stays open and is answered again.
-    async fn send(&self, answer: Answer) {
+    async fn send(&self, answer: FoundAncestors) {
         let outbox = &self.outboxes[answer.store];
         let kib = (ANSWER_KIB_MIN + answer.bytes() / 1024) as u32;
 

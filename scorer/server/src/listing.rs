@@ -13,13 +13,13 @@ use proto_api::v1::{
 use proto_api::{Candidate, Failure, FailureKind, limits};
 use proto_model::{LearningPhase, Publisher};
 use scorer_prompt::{HubError, LibraryError, LoadError, Model, with_causes};
-use scorer_replica::{Content, KnownPublisher};
+use scorer_replica::{ReplicaContent, KnownPublisher};
 use serde::Deserialize;
 
 use crate::candidates::{CandidateSet, block_sizes};
 use crate::engines::{Engines, Rendering};
 use crate::trust::EngineTrust;
-use crate::view::{Directories, View};
+use crate::view::{DirectoryReadGuards, IndexReadView};
 
 /// Separates the parts of a page token. No name contains it.
 const SEPARATOR: char = '|';
@@ -55,7 +55,7 @@ pub(crate) fn endpoints(
         size => size.min(limits::PAGE),
     };
 
-    let view = View::of(&engines.replicas);
+    let view = IndexReadView::of(&engines.replicas);
     let directories = view.directories();
     let mut listed = listed_after(engines, &directories, filter, after.as_ref());
     let has_more = listed.len() > size;
@@ -101,7 +101,7 @@ pub fn index_listing(engines: &Engines) -> Result<(Vec<EndpointInfo>, StatsRespo
 /// The publishers that pass the filter, each with its store's index, in the order of the list.
 fn listed_after<'a>(
     engines: &Engines,
-    directories: &'a Directories<'_>,
+    directories: &'a DirectoryReadGuards<'_>,
     filter: &EndpointFilter,
     after: Option<&ListCursor>,
 ) -> Vec<(usize, &'a KnownPublisher)> {
@@ -167,7 +167,7 @@ impl ListCursor {
     }
 }
 
-fn endpoint_info(content: &Content, known: &KnownPublisher, trust: EngineTrust) -> EndpointInfo {
+fn endpoint_info(content: &ReplicaContent, known: &KnownPublisher, trust: EngineTrust) -> EndpointInfo {
     let status = known.status.as_ref();
     let cursor = status.map(|status| status.cursor);
 
@@ -215,7 +215,7 @@ fn endpoint_info(content: &Content, known: &KnownPublisher, trust: EngineTrust) 
     }
 }
 
-fn learning_info(content: &Content, known: &KnownPublisher) -> Option<LearningInfo> {
+fn learning_info(content: &ReplicaContent, known: &KnownPublisher) -> Option<LearningInfo> {
     let learning = known.learning?;
     let checked_percent = match learning.phase {
         LearningPhase::Checking { percent } => percent.into(),
@@ -231,7 +231,7 @@ fn learning_info(content: &Content, known: &KnownPublisher) -> Option<LearningIn
 
 pub fn stats(engines: &Engines) -> StatsResponse {
     let replicas = &engines.replicas;
-    let view = View::of(replicas);
+    let view = IndexReadView::of(replicas);
     let models = models(engines, &view.directories());
     let resets = replicas.iter().map(|replica| replica.resets()).sum();
     let sizes: Vec<_> = view
@@ -247,14 +247,14 @@ pub fn stats(engines: &Engines) -> StatsResponse {
         .into_iter()
         .zip(&sizes)
         .zip(replicas.iter())
-        .map(|((standing, (publishers, index)), replica)| StoreStats {
-            standing: Some(standing),
+        .map(|((status, (publishers, index)), replica)| StoreStats {
+            standing: Some(status),
             publishers: *publishers,
             memberships: index.memberships,
             blocks: index.blocks as u64,
             bytes: index.bytes as u64,
             resets: replica.resets(),
-            trouble: replica.trouble().unwrap_or_default(),
+            trouble: replica.store_failure().unwrap_or_default(),
         });
 
     StatsResponse {
@@ -265,7 +265,7 @@ pub fn stats(engines: &Engines) -> StatsResponse {
         state: freshness.state.into(),
         stores: stores.collect(),
         left_out: sizes.iter().map(|(_, index)| index.overflowed).sum(),
-        trouble: replicas.first().trouble().unwrap_or_default(),
+        trouble: replicas.first().store_failure().unwrap_or_default(),
         publishers: sizes.iter().map(|(publishers, _)| publishers).sum(),
         memberships: sizes.iter().map(|(_, index)| index.memberships).sum(),
         blocks: sizes.iter().map(|(_, index)| index.blocks as u64).sum(),
@@ -277,7 +277,7 @@ pub fn stats(engines: &Engines) -> StatsResponse {
 }
 
 /// Every model that endpoints serve or the configuration names.
-fn models(engines: &Engines, directories: &Directories<'_>) -> Vec<ModelInfo> {
+fn models(engines: &Engines, directories: &DirectoryReadGuards<'_>) -> Vec<ModelInfo> {
     let mut publishers: BTreeMap<&str, u64> = BTreeMap::new();
     for known in directories
         .iter()
@@ -315,7 +315,7 @@ fn models(engines: &Engines, directories: &Directories<'_>) -> Vec<ModelInfo> {
 
 fn model_info(
     engines: &Engines,
-    directories: &Directories<'_>,
+    directories: &DirectoryReadGuards<'_>,
     stored: &str,
     publishers: u64,
 ) -> ModelInfo {
@@ -400,7 +400,7 @@ fn chat_problem(engines: &Engines, name: &str, model: &Arc<Model>) -> Option<Str
 
 fn renderings(
     engines: &Engines,
-    directories: &Directories<'_>,
+    directories: &DirectoryReadGuards<'_>,
     name: &str,
     stored: &str,
 ) -> Vec<ModelRendering> {

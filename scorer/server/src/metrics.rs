@@ -9,7 +9,7 @@ use common_server::failed_calls::{CallKind, FailedCalls, note_counted};
 use common_server::http::error_code;
 use common_server::metrics::{Counter, Counters, Family, Gauge, Histogram, Labels, Registry};
 use parking_lot::Mutex;
-use scorer_analytics::Tally;
+use scorer_analytics::SavingsTally;
 
 use crate::query_totals::QueryTotals;
 
@@ -96,7 +96,7 @@ pub struct ScorerMetrics {
     pub(crate) routes: RouteMetrics,
     pub(crate) links: LinkMetrics,
     /// The sums of the requests that pickers have reported.
-    pub(crate) causes: Arc<Tally>,
+    pub(crate) causes: Arc<SavingsTally>,
     pub(crate) registry: Arc<Registry>,
 }
 

@@ -1,20 +1,20 @@
-//! Notes in an ended request's decision what the index knows about a hit that did not come. The causes of
-//! computed tokens rest on these notes.
+//! When a request ends without the cache hit that was expected, adds to its routing decision what
+//! the index knows about the miss. The savings report derives its causes from these notes.
 
 use std::time::{Duration, Instant};
 
 use proto_api::v1::Decision;
 use proto_model::{BlockKey, Source};
-use scorer_replica::{Directory, KnownPublisher};
+use scorer_replica::{PublisherDirectory, KnownPublisher};
 
-use crate::resolve::{Resolver, Target};
-use crate::upper_bound::UpperBounds;
-use crate::view::View;
+use crate::resolve::{ModelNameResolver, ResolvedModelNames};
+use crate::upper_bound::UpperBoundEngines;
+use crate::view::IndexReadView;
 
 /// A picker reports a request's end within this time.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 
-pub(crate) fn note_missed_hit(resolver: &Resolver, decision: &mut Decision) {
+pub(crate) fn note_missed_hit(resolver: &ModelNameResolver, decision: &mut Decision) {
     let Some(result) = &decision.result else {
         return;
     };
@@ -34,12 +34,12 @@ pub(crate) fn note_missed_hit(resolver: &Resolver, decision: &mut Decision) {
     decision.held_prefix_removed =
         seen_by_store.any(|seen_blocks| seen_blocks.was_removed_within(key, period, now));
 
-    let view = View::of(&resolver.replicas);
+    let view = IndexReadView::of(&resolver.replicas);
     let computing = decision.prefill.as_ref().unwrap_or(&result.served_by);
     decision.holders_ended =
         !decision.held_prefix_removed && have_holders_ended(&view, key, computing);
 
-    let target = Target::of_body(
+    let target = ResolvedModelNames::of_body(
         resolver,
         &view.directories(),
         &decision.model,
@@ -50,13 +50,13 @@ pub(crate) fn note_missed_hit(resolver: &Resolver, decision: &mut Decision) {
     let bounds = target
         .ok()
         .map(|target| target.model_at(&resolver.engines, computing))
-        .and_then(|model| UpperBounds::of(&resolver.engines, &model));
+        .and_then(|model| UpperBoundEngines::of(&resolver.engines, &model));
     decision.upper_bound = bounds.is_some_and(|bounds| bounds.applies_to(computing));
 }
 
 /// Whether other engines have this block, and no ingestor hears any of them. That proves nothing if none
 /// hears the engine that has just computed the prompt either.
-fn have_holders_ended(view: &View, key: BlockKey, computing: &str) -> bool {
+fn have_holders_ended(view: &IndexReadView, key: BlockKey, computing: &str) -> bool {
     let mut has_unheard_holder = false;
 
     for content in view.contents() {
@@ -84,7 +84,7 @@ fn have_holders_ended(view: &View, key: BlockKey, computing: &str) -> bool {
     has_unheard_holder
 }
 
-fn is_unheard(directory: &Directory, known: &KnownPublisher) -> bool {
+fn is_unheard(directory: &PublisherDirectory, known: &KnownPublisher) -> bool {
     directory
         .unheard_for(known.slot, tokio::time::Instant::now())
         .is_some()

@@ -4,24 +4,24 @@ mod catalog;
 mod tokenize;
 
 pub use catalog::{ModelCatalog, ModelSettings, ModelsSettings};
-pub use tokenize::{Prompts, PromptsError};
+pub use tokenize::{PromptTokenizers, PromptsError};
 
-pub(crate) use tokenize::{Parsed, Prepared, TokenPrompt};
+pub(crate) use tokenize::{ParsedInput, PreparedPrompt, TokenPrompt};
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use arc_swap::{ArcSwap, Guard};
-use scorer_prompt::{LibrarySettings, ModelLibrary, SourceChanges};
+use scorer_prompt::{LibrarySettings, ModelLibrary, ModelReloadReport};
 
 #[derive(Debug)]
 pub struct Models {
     catalog: ArcSwap<ModelCatalog>,
-    prompts: Prompts,
+    prompts: PromptTokenizers,
 }
 
 impl Models {
-    pub(crate) fn new(catalog: Arc<ModelCatalog>, prompts: Prompts) -> Self {
+    pub(crate) fn new(catalog: Arc<ModelCatalog>, prompts: PromptTokenizers) -> Self {
         Self {
             catalog: ArcSwap::new(catalog),
             prompts,
@@ -32,7 +32,7 @@ impl Models {
         self.catalog.load()
     }
 
-    pub(crate) fn prompts(&self) -> &Prompts {
+    pub(crate) fn prompts(&self) -> &PromptTokenizers {
         &self.prompts
     }
 
@@ -49,7 +49,7 @@ impl Models {
     }
 
     /// Blocks while changed tokenizers load.
-    pub(crate) fn replace(&self, models: ModelsSettings) -> SourceChanges {
+    pub(crate) fn replace(&self, models: ModelsSettings) -> ModelReloadReport {
         let sources = models.with_sources(LibrarySettings::default()).models;
         self.catalog.store(Arc::new(ModelCatalog::new(models)));
         self.library().set_sources(&sources)

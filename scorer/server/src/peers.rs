@@ -16,8 +16,8 @@ mod sampler;
 mod samples;
 mod sync;
 
-pub use density::Density;
-pub use sampler::{KeySampler, PoolFacts};
+pub use density::SampleDensity;
+pub use sampler::{KeySampler, SilentAndDepartedEngines};
 pub use samples::{PeerSample, PeerSamples};
 pub use sync::{
     GatewaySource, PeerGateways, SampleFailure, SampleSource, ScorerSource, follow_peer,

@@ -1,4 +1,5 @@
-//! From a query's input to a prompt that can be keyed.
+//! Prepares a query's input for computing block keys: parses it, resolves the model, renders the
+//! chat template and tokenizes.
 
 use proto_api::{Input, ScoreQuery};
 use proto_model::PromptExtras;
@@ -6,20 +7,20 @@ use scorer_prompt::Engine;
 
 use crate::engines::Rendering;
 use crate::error::ScoreError;
-use crate::inbox::{ReadPrompt, UnreadPrompt};
-use crate::models::{Parsed, Prepared};
-use crate::resolve::{Resolver, Target};
-use crate::view::View;
+use crate::inbox::{ResolvedPrompt, UnresolvedPrompt};
+use crate::models::{ParsedInput, PreparedPrompt};
+use crate::resolve::{ModelNameResolver, ResolvedModelNames};
+use crate::view::IndexReadView;
 
 /// Reads the input, resolves its model and rules, and sets the prompt up for tokenising. After an
 /// error, `unread` has the input if it is worth another try.
 pub(crate) fn prepare(
-    resolver: &Resolver,
+    resolver: &ModelNameResolver,
     input: Input,
     query: &ScoreQuery,
     rendering: Option<&Rendering>,
     unread: &mut Option<Input>,
-) -> Result<(Target, Engine, Prepared), ScoreError> {
+) -> Result<(ResolvedModelNames, Engine, PreparedPrompt), ScoreError> {
     *unread = input.is_body().then(|| input.clone());
     let has_fallback = query.fallback.is_some() || query.text_keys.is_some();
     if has_fallback && input.is_body() {
@@ -28,14 +29,14 @@ pub(crate) fn prepare(
 
     let selects_adapter = !matches!(input, Input::Responses(_));
     let parsed = resolver.models.prompts().parse(input, &query.document)?;
-    let target = match Target::of_query(resolver, query, rendering, &parsed, selects_adapter) {
+    let target = match ResolvedModelNames::of_query(resolver, query, rendering, &parsed, selects_adapter) {
         Ok(target) => target,
         Err(error) => {
             *unread = unread.take().or_else(|| parsed.into_plain_input());
             return Err(error);
         }
     };
-    if let Parsed::Text(text) = &parsed
+    if let ParsedInput::Text(text) = &parsed
         && !resolver.models.is_loaded(&target.model)
     {
         *unread = Some(Input::Text(text.clone()));
@@ -43,7 +44,7 @@ pub(crate) fn prepare(
 
     let rules = match parsed {
         // No rules apply to these, so they need not wait for the library's lock.
-        Parsed::Tokens(_) | Parsed::Keys(_) => Engine::default(),
+        ParsedInput::Tokens(_) | ParsedInput::Keys(_) => Engine::default(),
         _ => resolver.engines.rules_for(&target.model, rendering),
     };
 
@@ -70,17 +71,17 @@ pub(crate) fn prepare(
         })?;
 
     let needs_all_tokens = !query.held_prefix_only || query.include_token_ids;
-    if needs_all_tokens && let Prepared::Tokens(prompt) = &mut prepared {
+    if needs_all_tokens && let PreparedPrompt::Tokens(prompt) = &mut prepared {
         prompt.tokenize(usize::MAX)?;
     }
     Ok((target, rules, prepared))
 }
 
 pub(crate) fn read_again(
-    resolver: &Resolver,
-    prompt: &UnreadPrompt,
-) -> Result<ReadPrompt, ScoreError> {
-    let UnreadPrompt { query, rendering } = prompt;
+    resolver: &ModelNameResolver,
+    prompt: &UnresolvedPrompt,
+) -> Result<ResolvedPrompt, ScoreError> {
+    let UnresolvedPrompt { query, rendering } = prompt;
     let (target, _, prepared) = prepare(
         resolver,
         query.input.clone(),
@@ -88,12 +89,12 @@ pub(crate) fn read_again(
         rendering.as_ref(),
         &mut None,
     )?;
-    Ok(ReadPrompt { target, prepared })
+    Ok(ResolvedPrompt { target, prepared })
 }
 
 /// Fails before the body is parsed, so that the fallback by text is the only one to parse it.
 fn fail_early_without_tokenizer(
-    resolver: &Resolver,
+    resolver: &ModelNameResolver,
     input: &Input,
     model: &str,
     rendering: Option<&Rendering>,
@@ -102,9 +103,9 @@ fn fail_early_without_tokenizer(
         return Ok(());
     }
 
-    let view = View::of(&resolver.replicas);
+    let view = IndexReadView::of(&resolver.replicas);
     let rules = rendering.map(|rendering| rendering.rules);
-    let target = Target::of_body(resolver, &view.directories(), model, None, false, rules)?;
+    let target = ResolvedModelNames::of_body(resolver, &view.directories(), model, None, false, rules)?;
     let target = target.within(resolver, rendering);
     // A completion may bring its token ids.
     if !matches!(input, Input::Completion(_)) {

@@ -1,4 +1,5 @@
-//! Compares the cache hits that engines report with those that their events had announced.
+//! Detects wrong tokenization by comparing the cache hits that engines report with the hits that
+//! the index predicted.
 //!
 //! A hit beyond the prediction is a race if events then confirm the next block: the scorer's tokens
 //! were right. A hit below the prediction may be an eviction, unless the engine was idle. A difference
@@ -17,9 +18,9 @@ use proto_model::BlockKey;
 use scorer_replica::Replicas;
 
 use crate::engines::{APIS, HitDifference, RenderingId};
-use crate::resolve::{Resolver, Target};
-use crate::upper_bound::UpperBounds;
-use crate::view::View;
+use crate::resolve::{ModelNameResolver, ResolvedModelNames};
+use crate::upper_bound::UpperBoundEngines;
+use crate::view::IndexReadView;
 
 /// How long events may take after a request has ended.
 const EVENTS_WAIT: Duration = Duration::from_secs(1);
@@ -31,21 +32,21 @@ const WAITS_MAX: usize = 10;
 const WAITING_MAX: usize = 32;
 
 /// An ended request with a hit, predicted or reported.
-struct Hit {
+struct HitComparison {
     model: String,
     /// That of the engine that answered.
     rendering: RenderingId,
     /// An index of [`APIS`].
     api: usize,
     counts: HitDifference,
-    verdict: Verdict,
+    verdict: HitVersusPrediction,
     decided_at_us: u64,
     /// Whether all known harmless causes of a difference are ruled out.
     is_conclusive: bool,
 }
 
 #[derive(Clone, Copy)]
-enum Verdict {
+enum HitVersusPrediction {
     Same,
     Shorter,
     /// With the key of the first block beyond the prediction.
@@ -53,11 +54,11 @@ enum Verdict {
 }
 
 /// Counts the hits that agree at once, and judges the others in the background.
-pub(crate) fn check_hits(resolver: &Arc<Resolver>, decisions: &[Decision]) {
+pub(crate) fn check_hits(resolver: &Arc<ModelNameResolver>, decisions: &[Decision]) {
     let mut waiting = Vec::new();
     for hit in decisions
         .iter()
-        .filter_map(|decision| Hit::of(resolver, decision))
+        .filter_map(|decision| HitComparison::of(resolver, decision))
     {
         if hit.agrees(&resolver.replicas) {
             resolver
@@ -74,17 +75,17 @@ pub(crate) fn check_hits(resolver: &Arc<Resolver>, decisions: &[Decision]) {
     }
 }
 
-async fn judge_after_events(resolver: Arc<Resolver>, mut waiting: Vec<Hit>) {
+async fn judge_after_events(resolver: Arc<ModelNameResolver>, mut waiting: Vec<HitComparison>) {
     for _ in 0..WAITS_MAX {
         tokio::time::sleep(EVENTS_WAIT).await;
-        if !View::of(&resolver.replicas).is_live() {
+        if !IndexReadView::of(&resolver.replicas).is_live() {
             return;
         }
 
         waiting.retain(|hit| {
             if !hit.is_indexed(&resolver.replicas) {
                 // An index that lags has missed evictions too, which would explain a shorter hit.
-                return !matches!(hit.verdict, Verdict::Shorter);
+                return !matches!(hit.verdict, HitVersusPrediction::Shorter);
             }
             let difference = (!hit.agrees(&resolver.replicas)).then_some(&hit.counts);
             let agreement = &resolver.engines.agreement;
@@ -97,7 +98,7 @@ async fn judge_after_events(resolver: Arc<Resolver>, mut waiting: Vec<Hit>) {
     }
 }
 
-impl Verdict {
+impl HitVersusPrediction {
     /// `None` if the request says nothing about the scorer's tokens.
     fn of(prediction: &Prediction, reported: u64) -> Option<Self> {
         let predicted = u64::from(prediction.confirmed_tokens);
@@ -116,8 +117,8 @@ impl Verdict {
     }
 }
 
-impl Hit {
-    fn of(resolver: &Resolver, decision: &Decision) -> Option<Self> {
+impl HitComparison {
+    fn of(resolver: &ModelNameResolver, decision: &Decision) -> Option<Self> {
         let prediction = decision.prediction.as_ref()?;
         let result = decision.result.as_ref()?;
         let chosen = decision.endpoints.first()?;
@@ -125,11 +126,11 @@ impl Hit {
             return None;
         }
         let reported = result.cached_tokens?;
-        let verdict = Verdict::of(prediction, reported)?;
+        let verdict = HitVersusPrediction::of(prediction, reported)?;
 
         let api = APIS.iter().position(|api| *api == prediction.api)?;
-        let view = View::of(&resolver.replicas);
-        let target = Target::resolve(resolver, &view.directories(), &decision.model, None).ok()?;
+        let view = IndexReadView::of(&resolver.replicas);
+        let target = ResolvedModelNames::resolve(resolver, &view.directories(), &decision.model, None).ok()?;
         let model = target.model_at(&resolver.engines, &chosen.address);
         let rendering = resolver.engines.rendering_at(&model, &chosen.address);
 
@@ -138,16 +139,16 @@ impl Hit {
         let is_undisturbed = is_idle && !prediction.several_ranks;
         // While the scorer itself lowers trust, that says nothing about the engine's events.
         let agreement = &resolver.engines.agreement;
-        let is_doubted = agreement.is_doubted(&model, rendering, APIS[api]);
-        let has_events = !decision.learning && (prediction.exact || is_doubted);
+        let is_suspect = agreement.is_suspect(&model, rendering, APIS[api]);
+        let has_events = !decision.learning && (prediction.exact || is_suspect);
 
         let is_conclusive = match verdict {
-            Verdict::Same => true,
-            Verdict::Shorter => {
-                let bounds = UpperBounds::of(&resolver.engines, &model);
+            HitVersusPrediction::Same => true,
+            HitVersusPrediction::Shorter => {
+                let bounds = UpperBoundEngines::of(&resolver.engines, &model);
                 is_undisturbed && !bounds.is_some_and(|bounds| bounds.applies_to(&chosen.address))
             }
-            Verdict::Longer(_) => {
+            HitVersusPrediction::Longer(_) => {
                 let new_tokens = result.prompt_tokens.unwrap_or(0).saturating_sub(reported);
                 new_tokens >= prediction.block_size.into()
                     || !has_missed_events(&view, &chosen.address)
@@ -171,7 +172,7 @@ impl Hit {
 
     /// Whether the index has an event that the engine made after the decision. Events come in order.
     fn is_indexed(&self, replicas: &Replicas) -> bool {
-        let view = View::of(replicas);
+        let view = IndexReadView::of(replicas);
         let directories = view.directories();
         directories
             .iter()
@@ -182,20 +183,20 @@ impl Hit {
 
     fn agrees(&self, replicas: &Replicas) -> bool {
         let key = match self.verdict {
-            Verdict::Same => return true,
-            Verdict::Shorter => return false,
-            Verdict::Longer(key) => key,
+            HitVersusPrediction::Same => return true,
+            HitVersusPrediction::Shorter => return false,
+            HitVersusPrediction::Longer(key) => key,
         };
 
         // A longer hit agrees if any engine has confirmed the block after the predicted ones.
-        let view = View::of(replicas);
+        let view = IndexReadView::of(replicas);
         view.contents()
             .iter()
             .any(|content| content.has_confirmed(key))
     }
 }
 
-fn has_missed_events(view: &View, engine: &str) -> bool {
+fn has_missed_events(view: &IndexReadView, engine: &str) -> bool {
     view.directories()
         .iter()
         .flat_map(|directory| directory.at_address(engine))

@@ -9,26 +9,26 @@ use scorer_prompt::Engine;
 use scorer_replica::Replicas;
 use serde::Deserialize;
 
-use crate::engines::{Engines, ModelPart, Rendering};
+use crate::engines::{Engines, ModelEngineGroup, Rendering};
 use crate::error::ScoreError;
-use crate::models::{ModelCatalog, ModelSettings, Models, Parsed};
+use crate::models::{ModelCatalog, ModelSettings, Models, ParsedInput};
 use crate::peers::PeerSamples;
 use crate::settings::EngineSettings;
-use crate::view::{Directories, View, Warnings};
+use crate::view::{DirectoryReadGuards, IndexReadView, Warnings};
 
 /// The beginning of a warning.
 pub(crate) const NO_BLOCKS: &str = "no endpoint has stored blocks of model";
 
 /// The four sources of models' names.
 #[derive(Debug)]
-pub(crate) struct Resolver {
+pub(crate) struct ModelNameResolver {
     pub(crate) models: Arc<Models>,
     pub(crate) replicas: Replicas,
     pub(crate) engines: Arc<Engines>,
     pub(crate) peers: Arc<PeerSamples>,
 }
 
-impl Resolver {
+impl ModelNameResolver {
     pub(crate) fn new(models: Arc<Models>, replicas: Replicas, settings: EngineSettings) -> Self {
         let engines = Engines::new(settings, Arc::clone(&models), replicas.clone());
         Self {
@@ -42,7 +42,7 @@ impl Resolver {
 
 /// `engines::names` explains the three names.
 #[derive(Debug, Clone)]
-pub(crate) struct Target {
+pub(crate) struct ResolvedModelNames {
     /// For an adapter, a name of its base model.
     pub(crate) queried: String,
     /// The base name.
@@ -53,11 +53,11 @@ pub(crate) struct Target {
     pub(crate) configured: Option<Arc<ModelSettings>>,
 }
 
-impl Target {
+impl ResolvedModelNames {
     pub(crate) fn new(
-        resolver: &Resolver,
+        resolver: &ModelNameResolver,
         queried: String,
-        part: &ModelPart,
+        part: &ModelEngineGroup,
         lora: Option<Lora>,
     ) -> Self {
         // Ingestors go by the stored name's settings.
@@ -87,7 +87,7 @@ impl Target {
     }
 
     /// The same name for the engines of `rendering`. A resolved target is that of the largest part.
-    pub(crate) fn within(self, resolver: &Resolver, rendering: Option<&Rendering>) -> Self {
+    pub(crate) fn within(self, resolver: &ModelNameResolver, rendering: Option<&Rendering>) -> Self {
         match rendering.and_then(|rendering| rendering.part.as_ref()) {
             Some(part) => Self::new(resolver, self.queried, part, self.lora),
             None => self,
@@ -109,10 +109,10 @@ impl Target {
 
     /// The model and the adapter that the query names, or else its body.
     pub(crate) fn of_query(
-        resolver: &Resolver,
+        resolver: &ModelNameResolver,
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
-        parsed: &Parsed,
+        parsed: &ParsedInput,
         selects_adapter: bool,
     ) -> Result<Self, ScoreError> {
         let model = match query.model.as_str() {
@@ -120,9 +120,9 @@ impl Target {
             model => model,
         };
         let lora = query.extras.lora_name();
-        let is_body = matches!(parsed, Parsed::Chat(..) | Parsed::Completion(_));
+        let is_body = matches!(parsed, ParsedInput::Chat(..) | ParsedInput::Completion(_));
 
-        let view = View::of(&resolver.replicas);
+        let view = IndexReadView::of(&resolver.replicas);
         let directories = view.directories();
         let target = if is_body && lora.is_none() {
             let lora_path = parsed.lora_path();
@@ -145,8 +145,8 @@ impl Target {
     /// then by the engines' lists, then by the peers' samples. An empty name means the only known
     /// model.
     pub(crate) fn resolve(
-        resolver: &Resolver,
-        directories: &Directories<'_>,
+        resolver: &ModelNameResolver,
+        directories: &DirectoryReadGuards<'_>,
         model: &str,
         lora: Option<&str>,
     ) -> Result<Self, ScoreError> {
@@ -190,8 +190,8 @@ impl Target {
     /// select an adapter, and any other name gets the base model. Without `selects_adapter`,
     /// nothing selects one. `rules` default to those of most of the model's engines.
     pub(crate) fn of_body(
-        resolver: &Resolver,
-        directories: &Directories<'_>,
+        resolver: &ModelNameResolver,
+        directories: &DirectoryReadGuards<'_>,
         model: &str,
         lora_path: Option<&str>,
         selects_adapter: bool,
@@ -224,7 +224,7 @@ impl Target {
     }
 
     /// The spaces in which the query's blocks can have keys.
-    pub(crate) fn spaces(&self, directories: &Directories<'_>) -> Vec<Arc<KeySpace>> {
+    pub(crate) fn spaces(&self, directories: &DirectoryReadGuards<'_>) -> Vec<Arc<KeySpace>> {
         directories
             .spaces(&self.stored)
             .into_iter()
@@ -283,8 +283,8 @@ impl Target {
 
 /// The part of a name that no engine here lists. Unless the name is configured, it takes the tokenizer of
 /// another name that a peer's engines list beside it.
-fn unlisted_part(resolver: &Resolver, catalog: &ModelCatalog, name: &str) -> ModelPart {
-    let mut part = ModelPart::unlisted(name);
+fn unlisted_part(resolver: &ModelNameResolver, catalog: &ModelCatalog, name: &str) -> ModelEngineGroup {
+    let mut part = ModelEngineGroup::unlisted(name);
     if catalog.find(name).is_none() {
         let mut with_tokenizer = catalog.models().filter(|model| model.source.is_some());
         if let Some(model) =
@@ -298,8 +298,8 @@ fn unlisted_part(resolver: &Resolver, catalog: &ModelCatalog, name: &str) -> Mod
 
 /// Resolves a name that is not configured to an announced base model or adapter.
 fn announced(
-    resolver: &Resolver,
-    directories: &Directories<'_>,
+    resolver: &ModelNameResolver,
+    directories: &DirectoryReadGuards<'_>,
     name: &str,
 ) -> Result<Option<(String, Option<Lora>)>, ScoreError> {
     let served = resolver.engines.served();
@@ -331,8 +331,8 @@ fn announced(
 
 /// Resolves a name that engines list. A model without events or a tokenizer stays unknown.
 fn listed(
-    resolver: &Resolver,
-    directories: &Directories<'_>,
+    resolver: &ModelNameResolver,
+    directories: &DirectoryReadGuards<'_>,
     name: &str,
 ) -> Option<(String, Option<Lora>)> {
     let served = resolver.engines.served();
@@ -350,7 +350,7 @@ fn listed(
     is_known.then(|| (model.to_owned(), is_adapter.then(|| Lora::named(name))))
 }
 
-fn ambiguous(directories: &Directories<'_>, lora: &str) -> ScoreError {
+fn ambiguous(directories: &DirectoryReadGuards<'_>, lora: &str) -> ScoreError {
     let models = directories.models_with_adapter(lora).into_iter();
     ScoreError::AmbiguousAdapter {
         lora: lora.to_owned(),
@@ -358,7 +358,7 @@ fn ambiguous(directories: &Directories<'_>, lora: &str) -> ScoreError {
     }
 }
 
-fn unknown(catalog: &ModelCatalog, directories: &Directories<'_>, model: &str) -> ScoreError {
+fn unknown(catalog: &ModelCatalog, directories: &DirectoryReadGuards<'_>, model: &str) -> ScoreError {
     let known = known(catalog, directories).into_iter();
     ScoreError::UnknownModel {
         model: model.chars().take(128).collect(),
@@ -366,7 +366,7 @@ fn unknown(catalog: &ModelCatalog, directories: &Directories<'_>, model: &str) -
     }
 }
 
-fn known<'a>(catalog: &'a ModelCatalog, directories: &'a Directories<'_>) -> BTreeSet<&'a str> {
+fn known<'a>(catalog: &'a ModelCatalog, directories: &'a DirectoryReadGuards<'_>) -> BTreeSet<&'a str> {
     let configured = catalog.models().map(|model| model.name.as_str());
     directories.models().into_iter().chain(configured).collect()
 }

@@ -1,4 +1,6 @@
-//! Records the routes that pickers report. The scorer's answers and sweeps take the same way to a store.
+//! Writes routes to the stores. A route records that a picker has sent a prompt to an engine, so
+//! that the prompt counts as cached there. The commands of `linking` and `sweeping` use the same
+//! queue.
 //!
 //! ```text
 //!  Record ─▶ names ─▶ queue of the store ─▶ batches, two in flight ─▶ append
@@ -31,7 +33,7 @@ use crate::metrics::{REMOVAL, RouteMetrics, UNKNOWN_ROUTE};
 use crate::scorer::Scorer;
 use error::RouteError;
 use names::NamedEndpoint;
-use queue::{Queue, QueueWorker};
+use queue::{FairQueryQueue, QueueWorker};
 
 /// Records routes. Shared by all front ends.
 #[derive(Debug)]
@@ -40,7 +42,7 @@ pub struct Routes {
     /// The cluster of requests that name none.
     cluster: String,
     /// In the order of the replicas; empty if routes are refused.
-    queues: Vec<Queue>,
+    queues: Vec<FairQueryQueue>,
     /// Likewise.
     writers: StoreWriters,
     deadline: Duration,
@@ -59,7 +61,7 @@ impl std::fmt::Debug for StoreWriters {
 }
 
 /// The background work of [`Routes`]. Nothing is appended unless it runs.
-pub struct RouteWriting {
+pub struct RouteWriterTask {
     replicas: Replicas,
     stores: Vec<(Arc<dyn IndexWriter>, QueueWorker)>,
     metrics: RouteMetrics,
@@ -80,7 +82,7 @@ impl Routes {
         scorer: &Scorer,
         cluster: String,
         writers: Vec<Arc<dyn IndexWriter>>,
-    ) -> (Arc<Self>, RouteWriting) {
+    ) -> (Arc<Self>, RouteWriterTask) {
         let metrics = scorer.metrics().routes.clone();
         let replicas = scorer.scoring().replicas().clone();
         let (queues, work): (Vec<_>, Vec<_>) = writers
@@ -102,7 +104,7 @@ impl Routes {
             estimated_lifetime: scorer.settings().estimated_lifetime,
             metrics: metrics.clone(),
         };
-        let writing = RouteWriting {
+        let writing = RouteWriterTask {
             replicas,
             stores: writers.into_iter().zip(work).collect(),
             metrics,
@@ -277,7 +279,7 @@ impl Routes {
     }
 
     /// The replica and the queue of the store at this position.
-    fn store(&self, store: usize) -> Result<(&Replica, &Queue), RouteError> {
+    fn store(&self, store: usize) -> Result<(&Replica, &FairQueryQueue), RouteError> {
         let mut stores = self.replicas.iter().zip(&self.queues);
         let (replica, queue) = stores.nth(store).ok_or(RouteError::Refusing)?;
         Ok((replica, queue))
@@ -288,7 +290,7 @@ impl Routes {
     }
 }
 
-impl RouteWriting {
+impl RouteWriterTask {
     /// Appends queued routes and expires old ones until `stop`. Routes that were queued before
     /// `stop` are appended before this returns.
     pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, ()> {

@@ -16,27 +16,27 @@ use proto_api::{
     DecisionCounter, Failure, FailureKind, Input, InvalidQuery, PromptExtent, ReplicaState,
     ScoreQuery,
 };
-use scorer_analytics::{CounterGain, Decisions, Savings, register_savings};
+use scorer_analytics::{EngineCounterIncrease, Decisions, Savings, register_savings};
 use scorer_prompt::LibraryError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
-use crate::admission::{Admission, Arrival, INLINE_BYTES};
+use crate::admission::{Admission, QueryArrival, INLINE_BYTES};
 use crate::collectors;
 use crate::compat::ReadingRelay;
-use crate::engine_tokens::{EngineBudget, EngineQuery, EngineTokenizer, TokenNeed, compare_tokens};
+use crate::engine_tokens::{EngineBudget, EngineQuery, EngineTokenizer, EngineTokenizeReason, compare_tokens};
 use crate::engines::{Engines, Rendering, follow_engines};
-use crate::error::{Overloaded, ScoreError};
+use crate::error::{OverloadCause, ScoreError};
 use crate::metrics::{Rpc, ScorerMetrics};
 use crate::missed_hits::note_missed_hit;
 use crate::models::{Models, PromptsError};
-use crate::peers::{Density, KEYS_MAX, KeySampler};
+use crate::peers::{SampleDensity, KEYS_MAX, KeySampler};
 use crate::reported_hits::check_hits;
-use crate::resolve::Target;
-use crate::scoring::{Outcome, Row, Scoring, merge_renderings, renderings_for};
+use crate::resolve::ResolvedModelNames;
+use crate::scoring::{ScoreOutcome, ScoredEndpoint, Scoring, merge_renderings, renderings_for};
 use crate::settings::ScorerSettings;
-use crate::view::View;
+use crate::view::IndexReadView;
 
 /// The longest list of tokens or keys that is scored on the caller's thread: about a millisecond of
 /// hashing.
@@ -73,7 +73,7 @@ pub struct Scorer {
 #[derive(Clone, Copy)]
 struct WaitLimits<'a> {
     timeout: Duration,
-    arrival: Arrival,
+    arrival: QueryArrival,
     stream_waits: Option<&'a LongWaits>,
 }
 
@@ -104,8 +104,8 @@ impl Scorer {
         );
 
         let sampler = |density| KeySampler::new(scoring.replicas().clone(), density, KEYS_MAX);
-        let dense_sampler = sampler(Density::DENSE);
-        let sparse_sampler = sampler(Density::SPARSE);
+        let dense_sampler = sampler(SampleDensity::DENSE);
+        let sparse_sampler = sampler(SampleDensity::SPARSE);
 
         Arc::new_cyclic(|scorer: &Weak<Self>| Self {
             hub: hub_of(Weak::clone(scorer)),
@@ -181,9 +181,9 @@ impl Scorer {
         })
     }
 
-    fn count_answer(&self, rpc: Rpc, outcome: &Outcome, elapsed: Duration) {
+    fn count_answer(&self, rpc: Rpc, outcome: &ScoreOutcome, elapsed: Duration) {
         let answer = &outcome.answer;
-        let own = outcome.rows.iter().map(Row::reusable_tokens).max();
+        let own = outcome.scored_endpoints.iter().map(ScoredEndpoint::reusable_tokens).max();
         let own = own.unwrap_or(0);
         self.scoring.peers().count_best_match(&answer.peers, own);
 
@@ -196,9 +196,9 @@ impl Scorer {
     /// What caches have saved in the last `period`.
     pub(crate) fn savings(&self, period: Duration) -> Savings {
         let replicas = self.scoring.replicas();
-        let view = View::of(replicas);
+        let view = IndexReadView::of(replicas);
         let base_model = |name: &str| {
-            let target = Target::resolve(&self.scoring.resolver, &view.directories(), name, None);
+            let target = ResolvedModelNames::resolve(&self.scoring.resolver, &view.directories(), name, None);
             Some(target.ok()?.stored)
         };
 
@@ -221,7 +221,7 @@ impl Scorer {
     }
 
     /// Adds what the engines' counters have gained. `gains` also has the engines that were idle.
-    pub fn add_counter_gains(&self, gains: &[CounterGain]) {
+    pub fn add_counter_gains(&self, gains: &[EngineCounterIncrease]) {
         self.decisions.add_gains(gains);
     }
 
@@ -288,9 +288,9 @@ impl Scorer {
             .map(|decision| &decision.model)
             .collect();
 
-        let view = View::of(self.scoring.replicas());
+        let view = IndexReadView::of(self.scoring.replicas());
         let with_base = |name: &String| {
-            let target = Target::of_body(
+            let target = ResolvedModelNames::of_body(
                 &self.scoring.resolver,
                 &view.directories(),
                 name,
@@ -333,8 +333,8 @@ impl Scorer {
         rpc: Rpc,
         query: Result<ScoreQuery, ScoreError>,
         timeout: Option<Duration>,
-    ) -> BoxFuture<'_, Result<Outcome, Failure>> {
-        self.score_arrived(rpc, query, Arrival::now(timeout), None)
+    ) -> BoxFuture<'_, Result<ScoreOutcome, Failure>> {
+        self.score_arrived(rpc, query, QueryArrival::now(timeout), None)
     }
 
     /// As [`score`](Self::score), for a query that has waited for admission. `stream_waits` limits
@@ -343,9 +343,9 @@ impl Scorer {
         &'a self,
         rpc: Rpc,
         query: Result<ScoreQuery, ScoreError>,
-        arrival: Arrival,
+        arrival: QueryArrival,
         stream_waits: Option<&'a LongWaits>,
-    ) -> BoxFuture<'a, Result<Outcome, Failure>> {
+    ) -> BoxFuture<'a, Result<ScoreOutcome, Failure>> {
         Box::pin(async move {
             let start = arrival.time;
             let max_timeout = self.settings.deadline;
@@ -396,7 +396,7 @@ impl Scorer {
         &self,
         mut query: ScoreQuery,
         limits: WaitLimits<'_>,
-    ) -> Result<Outcome, ScoreError> {
+    ) -> Result<ScoreOutcome, ScoreError> {
         self.check_size(&query.input)?;
         let busy = |_| ScoreError::Busy {
             what: "queries",
@@ -460,8 +460,8 @@ impl Scorer {
     fn with_text_keys(
         &self,
         query: &ScoreQuery,
-        by_tokens: Result<Outcome, ScoreError>,
-    ) -> Result<Outcome, ScoreError> {
+        by_tokens: Result<ScoreOutcome, ScoreError>,
+    ) -> Result<ScoreOutcome, ScoreError> {
         let Some(keys) = &query.text_keys else {
             return by_tokens;
         };
@@ -471,9 +471,9 @@ impl Scorer {
             keys.first()
                 .is_some_and(|key| self.scoring.has_route_from(*key))
         };
-        let may_lack_events = |outcome: &Outcome| {
+        let may_lack_events = |outcome: &ScoreOutcome| {
             !outcome.answer.unknown_candidates.is_empty()
-                || outcome.rows.iter().any(Row::is_routed_only)
+                || outcome.scored_endpoints.iter().any(ScoredEndpoint::is_routed_only)
                 || (query.best_holders > 0 && has_route())
         };
 
@@ -507,7 +507,7 @@ impl Scorer {
         limits: WaitLimits<'_>,
         is_compared: bool,
         wants_token_ids: bool,
-    ) -> Result<Outcome, ScoreError> {
+    ) -> Result<ScoreOutcome, ScoreError> {
         // A text whose tokenizer is loaded and right needs no second try, and so no copy.
         if matches!(input, Input::Text(_))
             && self.models().is_loaded(&query.model)
@@ -540,7 +540,7 @@ impl Scorer {
             }
         }
 
-        let need = TokenNeed::of(self.engines(), query, rendering, input.kind(), &result);
+        let need = EngineTokenizeReason::of(self.engines(), query, rendering, input.kind(), &result);
         let engine_query = need.and_then(|need| {
             EngineQuery::new(&self.engine_tokenizer, query, rendering, &input, need)
         });
@@ -570,7 +570,7 @@ impl Scorer {
         input: Input,
         engine_query: Arc<EngineQuery>,
         max_wait: Duration,
-    ) -> Option<Result<Outcome, ScoreError>> {
+    ) -> Option<Result<ScoreOutcome, ScoreError>> {
         let api = input.kind();
         let large_bytes = large_bytes(&input);
         let prompt = engine_query
@@ -593,7 +593,7 @@ impl Scorer {
     /// model was not loading, or too many queries wait.
     async fn wait_for_model(
         &self,
-        result: &Result<Outcome, ScoreError>,
+        result: &Result<ScoreOutcome, ScoreError>,
         limits: WaitLimits<'_>,
     ) -> bool {
         let Err(ScoreError::Prompt(PromptsError::NoTokenizer { model, error })) = result else {
@@ -622,7 +622,7 @@ impl Scorer {
         rendering: Option<&Rendering>,
         input: Input,
         limits: WaitLimits<'_>,
-    ) -> Result<Outcome, ScoreError> {
+    ) -> Result<ScoreOutcome, ScoreError> {
         let scored = self.run(
             query,
             rendering,
@@ -641,9 +641,9 @@ impl Scorer {
         large_bytes: Option<usize>,
         timeout: Option<Duration>,
         score: F,
-    ) -> Result<Outcome, ScoreError>
+    ) -> Result<ScoreOutcome, ScoreError>
     where
-        F: FnOnce(&Scoring, &ScoreQuery, Option<&Rendering>) -> Result<Outcome, ScoreError>
+        F: FnOnce(&Scoring, &ScoreQuery, Option<&Rendering>) -> Result<ScoreOutcome, ScoreError>
             + Send
             + 'static,
     {
@@ -657,7 +657,7 @@ impl Scorer {
 
         let kept_for_small_prompts = self.settings.in_flight / 8;
         if self.in_flight.available_permits() < kept_for_small_prompts {
-            return Err(Overloaded::Cpu.into());
+            return Err(OverloadCause::Cpu.into());
         }
         let slot = self.admission.admit_large_prompt(bytes, timeout).await?;
 
@@ -681,13 +681,13 @@ impl Scorer {
     }
 }
 
-/// Whether the prompt's tokens are unknown, wholly or from its first media item on, and another try
-/// would not help. An incomplete index needs the estimate too.
-fn needs_estimate(result: &Result<Outcome, ScoreError>) -> bool {
+/// Whether the prompt's tokens are unknown, wholly or from its first multimodal item on, and
+/// another try would not help. An incomplete index needs the estimate too.
+fn needs_estimate(result: &Result<ScoreOutcome, ScoreError>) -> bool {
     match result {
         Ok(outcome) => {
             outcome.answer.prompt_extent() == PromptExtent::UntilMedia
-                || outcome.rows.iter().any(Row::has_incomplete_events)
+                || outcome.scored_endpoints.iter().any(ScoredEndpoint::has_incomplete_events)
                 || has_no_events(outcome)
         }
         Err(error) => !Failure::from(error).retryable(),
@@ -695,17 +695,17 @@ fn needs_estimate(result: &Result<Outcome, ScoreError>) -> bool {
 }
 
 /// Whether the answer is about endpoints, and none of them has published an event.
-fn has_no_events(outcome: &Outcome) -> bool {
-    let has_endpoints = !outcome.rows.is_empty() || !outcome.answer.unknown_candidates.is_empty();
-    has_endpoints && outcome.rows.iter().all(Row::is_routed_only)
+fn has_no_events(outcome: &ScoreOutcome) -> bool {
+    let has_endpoints = !outcome.scored_endpoints.is_empty() || !outcome.answer.unknown_candidates.is_empty();
+    has_endpoints && outcome.scored_endpoints.iter().all(ScoredEndpoint::is_routed_only)
 }
 
 /// Adds the estimate by text to an answer by tokens. If there is no such answer, the estimate takes
 /// its place and says why.
 fn with_fallback(
-    by_tokens: Result<Outcome, ScoreError>,
-    by_text: Result<Outcome, ScoreError>,
-) -> Result<Outcome, ScoreError> {
+    by_tokens: Result<ScoreOutcome, ScoreError>,
+    by_text: Result<ScoreOutcome, ScoreError>,
+) -> Result<ScoreOutcome, ScoreError> {
     match by_tokens {
         Ok(mut outcome) => {
             if let Ok(by_text) = by_text {

@@ -1,4 +1,8 @@
-//! From a query to an outcome. No network, no clock, no locks across a wait.
+//! Computes the answer to one `Score` query: how much of the prompt each engine has cached. It uses
+//! no network and no clock, and holds no lock across a wait.
+//!
+//! Block keys are comparable only within a *key space*: one model, adapter, block size and hashing
+//! profile. For example, a fleet with blocks of 16 and of 64 tokens needs two lookups.
 //!
 //! ```text
 //!  query ─ read ─ resolve ─ tokenize ─┬─ key space 1: keys ─ lookup ─┐
@@ -15,7 +19,7 @@ mod mixed_pool;
 mod peers;
 mod tiers;
 
-pub use answer::{Outcome, Row};
+pub use answer::{ScoreOutcome, ScoredEndpoint};
 pub use keys::{KeyCache, KeyCacheStats};
 
 pub(crate) use answer::SharedAddresses;
@@ -31,20 +35,20 @@ use scorer_prompt::LibraryError;
 use scorer_replica::{KnownPublisher, Replicas};
 
 use crate::candidates::CandidateSet;
-use crate::engines::{Engines, ModelPart, Rendering, RenderingId};
+use crate::engines::{Engines, ModelEngineGroup, Rendering, RenderingId};
 use crate::error::ScoreError;
-use crate::inbox::{Inbox, ReadPrompt, SeenPrompt};
-use crate::models::{ModelCatalog, Models, ModelsSettings, Prepared, Prompts};
+use crate::inbox::{ScoredPromptInbox, ResolvedPrompt, SeenPrompt};
+use crate::models::{ModelCatalog, Models, ModelsSettings, PreparedPrompt, PromptTokenizers};
 use crate::peers::PeerSamples;
 use crate::prepare::prepare;
-use crate::resolve::{Resolver, Target};
+use crate::resolve::{ModelNameResolver, ResolvedModelNames};
 use crate::settings::{EngineSettings, SharedTierSettings, Weights};
-use crate::trust::TrustBasis;
-use crate::view::{View, Warnings};
-use answer::{BlockFormat, Listing, ScoreBasis, matched_rows};
+use crate::trust::TrustInputs;
+use crate::view::{IndexReadView, Warnings};
+use answer::{BlockFormat, ScoreListBuilder, ScoreBasis, score_matches};
 use estimate::Estimator;
-use keys::{KeyPlan, KeySource, RouteKeyLists};
-use lookup::{BestHolders, HolderMatch, IndexQuery, Tracer};
+use keys::{KeyPlan, BlockKeyInputs, RouteKeyLists};
+use lookup::{BestHolders, HolderMatch, IndexQuery, CacheMissTracer};
 use peers::PeerLookup;
 use tiers::{SharedTier, TierLookup};
 
@@ -57,9 +61,9 @@ const NEXT_TOKENS: usize = 1024;
 
 #[derive(Debug)]
 pub struct Scoring {
-    pub(crate) resolver: Arc<Resolver>,
+    pub(crate) resolver: Arc<ModelNameResolver>,
     /// Gets every prompt, for linking.
-    pub(crate) inbox: Arc<Inbox>,
+    pub(crate) inbox: Arc<ScoredPromptInbox>,
     key_cache: KeyCache,
     weights: Weights,
     shared_tiers: Vec<SharedTier>,
@@ -69,11 +73,11 @@ impl Scoring {
     pub fn new(
         replicas: impl Into<Replicas>,
         catalog: Arc<ModelCatalog>,
-        prompts: Prompts,
+        prompts: PromptTokenizers,
         weights: Weights,
     ) -> Self {
         let models = Arc::new(Models::new(catalog, prompts));
-        let resolver = Resolver::new(models, replicas.into(), EngineSettings::default());
+        let resolver = ModelNameResolver::new(models, replicas.into(), EngineSettings::default());
 
         Self {
             resolver: Arc::new(resolver),
@@ -97,7 +101,7 @@ impl Scoring {
 
     pub fn with_engines(mut self, settings: EngineSettings) -> Self {
         let models = Arc::clone(&self.resolver.models);
-        self.resolver = Arc::new(Resolver::new(models, self.replicas().clone(), settings));
+        self.resolver = Arc::new(ModelNameResolver::new(models, self.replicas().clone(), settings));
         self
     }
 
@@ -143,7 +147,7 @@ impl Scoring {
     }
 
     /// Scores `input`, which replaces the query's own input. Does no I/O, but may compute for long.
-    pub fn score(&self, query: &ScoreQuery, input: Input) -> Result<Outcome, ScoreError> {
+    pub fn score(&self, query: &ScoreQuery, input: Input) -> Result<ScoreOutcome, ScoreError> {
         let renderings = renderings_for(&self.resolver, query, &input);
         if renderings.is_empty() {
             return self.score_within(query, None, input);
@@ -164,7 +168,7 @@ impl Scoring {
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
         input: Input,
-    ) -> Result<Outcome, ScoreError> {
+    ) -> Result<ScoreOutcome, ScoreError> {
         if !self.replicas().any_complete() {
             return Err(ScoreError::NotReady);
         }
@@ -183,14 +187,14 @@ impl Scoring {
         }
 
         let (target, rules, prepared) = result?;
-        let is_doubted = is_rendered && {
+        let is_suspect = is_rendered && {
             let template = self.engines().template(&target.model, rendering);
             let id = RenderingId { rules, template };
             self.engines()
                 .agreement
-                .doubts_own_tokens(&target.model, id, api)
+                .are_own_tokens_suspect(&target.model, id, api)
         };
-        self.score_prepared(query, rendering, target, prepared, is_doubted)
+        self.score_prepared(query, rendering, target, prepared, is_suspect)
     }
 
     /// Looks the caller's own keys up among the estimated routes. The prompt is not read.
@@ -198,7 +202,7 @@ impl Scoring {
         &self,
         query: &ScoreQuery,
         keys: &[BlockKey],
-    ) -> Result<Outcome, ScoreError> {
+    ) -> Result<ScoreOutcome, ScoreError> {
         if !self.replicas().any_complete() {
             return Err(ScoreError::NotReady);
         }
@@ -226,13 +230,13 @@ impl Scoring {
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
         api: &str,
-        prompt: ReadPrompt,
-    ) -> Result<Outcome, ScoreError> {
-        let ReadPrompt { target, prepared } = prompt;
+        prompt: ResolvedPrompt,
+    ) -> Result<ScoreOutcome, ScoreError> {
+        let ResolvedPrompt { target, prepared } = prompt;
         let id = self.engines().rendering_for(&target.model, rendering);
-        let is_doubted = self.engines().agreement.is_doubted(&target.model, id, api);
+        let is_suspect = self.engines().agreement.is_suspect(&target.model, id, api);
 
-        self.score_prepared(query, rendering, target, prepared, is_doubted)
+        self.score_prepared(query, rendering, target, prepared, is_suspect)
     }
 
     /// Looks the prompt up, and keeps it for linking.
@@ -240,13 +244,13 @@ impl Scoring {
         &self,
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
-        target: Target,
-        mut prepared: Prepared,
-        is_doubted: bool,
-    ) -> Result<Outcome, ScoreError> {
-        let mut outcome = self.look_up(query, rendering, &target, &mut prepared, is_doubted)?;
+        target: ResolvedModelNames,
+        mut prepared: PreparedPrompt,
+        is_suspect: bool,
+    ) -> Result<ScoreOutcome, ScoreError> {
+        let mut outcome = self.look_up(query, rendering, &target, &mut prepared, is_suspect)?;
 
-        if is_doubted {
+        if is_suspect {
             let text = "engines disagree about such prompts of this model; see kvatlas doctor";
             outcome.answer.warnings.push(text.to_owned());
         }
@@ -254,7 +258,7 @@ impl Scoring {
         // Nothing proves that a caller's hashes belong to one prompt, so they must not reach the store.
         if !keys::are_engine_hashes(&prepared) {
             self.inbox
-                .push(SeenPrompt::Read(ReadPrompt { target, prepared }));
+                .push(SeenPrompt::Read(ResolvedPrompt { target, prepared }));
         }
         Ok(outcome)
     }
@@ -263,11 +267,11 @@ impl Scoring {
         &self,
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
-        target: &Target,
-        prepared: &mut Prepared,
+        target: &ResolvedModelNames,
+        prepared: &mut PreparedPrompt,
         has_other_tokens: bool,
-    ) -> Result<Outcome, ScoreError> {
-        let view = View::of(self.replicas());
+    ) -> Result<ScoreOutcome, ScoreError> {
+        let view = IndexReadView::of(self.replicas());
         let mut warnings = Warnings::default();
         view.warn(&mut warnings);
 
@@ -291,7 +295,7 @@ impl Scoring {
             mixed_pool::keep_own_block_sizes(&mut plans, rendering, &view, &candidates, target);
         }
         let mut tracer =
-            (query.include_trace && view.is_live()).then(|| Tracer::new(self.replicas()));
+            (query.include_trace && view.is_live()).then(|| CacheMissTracer::new(self.replicas()));
         self.tokenize_held_prefix(target, &queries, &plans, &peers, tracer.as_ref(), prepared)?;
         if rendering.is_some() {
             mixed_pool::tokenize_short_rest(prepared)?;
@@ -320,19 +324,19 @@ impl Scoring {
             &mut warnings,
         );
 
-        let mut trust = TrustBasis::new(
+        let mut trust = TrustInputs::new(
             self.engines(),
             &target.model,
             &target.stored,
             has_other_tokens,
         );
-        if matches!(source.prepared, Prepared::Keys(_)) {
+        if matches!(source.prepared, PreparedPrompt::Keys(_)) {
             trust.ignore_other_hashes();
         }
         trust.warn(&mut warnings);
 
-        let mut listing = Listing::new(&candidates, Some(&trust), query, warnings);
-        let rows = StoreRows {
+        let mut listing = ScoreListBuilder::new(&candidates, Some(&trust), query, warnings);
+        let scored_endpoints = StoreScoreBuilder {
             scoring: self,
             part: rendering.and_then(|rendering| rendering.part.as_deref()),
             query,
@@ -341,7 +345,7 @@ impl Scoring {
             source: &source,
         };
         for (store, matches) in queries.iter().zip(matches) {
-            rows.add(store, &matches, &mut listing);
+            scored_endpoints.add(store, &matches, &mut listing);
         }
 
         if let Some(rendering) = rendering {
@@ -350,8 +354,8 @@ impl Scoring {
 
         let mut outcome = listing.into_outcome(self.replicas(), query, view);
         let answer = &mut outcome.answer;
-        answer.peers = peers.scores(&source, &outcome.rows);
-        answer.peer_states = peers.into_standings();
+        answer.peers = peers.scores(&source, &outcome.scored_endpoints);
+        answer.peer_states = peers.into_statuses();
         answer.unlisted_blocks = best.as_ref().map(|best| best.unlisted_blocks);
         answer.route_keys = route_keys.into_lists();
         answer.trace = tracer.map(|tracer| tracer.into_trace(prepared));
@@ -359,8 +363,8 @@ impl Scoring {
         Ok(outcome)
     }
 
-    fn key_source<'a>(&'a self, target: &'a Target, prepared: &'a Prepared) -> KeySource<'a> {
-        KeySource {
+    fn key_source<'a>(&'a self, target: &'a ResolvedModelNames, prepared: &'a PreparedPrompt) -> BlockKeyInputs<'a> {
+        BlockKeyInputs {
             target,
             prepared,
             cache: &self.key_cache,
@@ -372,12 +376,12 @@ impl Scoring {
     /// to any match.
     fn tokenize_held_prefix(
         &self,
-        target: &Target,
+        target: &ResolvedModelNames,
         queries: &[IndexQuery<'_>],
         plans: &[KeyPlan],
         peers: &PeerLookup,
-        tracer: Option<&Tracer<'_>>,
-        prepared: &mut Prepared,
+        tracer: Option<&CacheMissTracer<'_>>,
+        prepared: &mut PreparedPrompt,
     ) -> Result<(), ScoreError> {
         // Any engine may have written the next block into a shared tier, and a trace is about all engines.
         let unfiltered: Vec<_>;
@@ -389,7 +393,7 @@ impl Scoring {
         };
 
         let mut step = NEXT_TOKENS;
-        if let Prepared::Tokens(prompt) = prepared {
+        if let PreparedPrompt::Tokens(prompt) = prepared {
             // This only takes the tokens of a cached prefix.
             prompt.tokenize(0)?;
             if prompt.text.ids().is_empty() {
@@ -399,7 +403,7 @@ impl Scoring {
         let block_sizes = plans.iter().map(|plan| plan.space.block_size as usize);
         step = step.max(4 * block_sizes.max().unwrap_or(0));
 
-        while let Prepared::Tokens(prompt) = prepared
+        while let PreparedPrompt::Tokens(prompt) = prepared
             && !prompt.text.is_complete()
         {
             prompt.tokenize(prompt.text.ids().len() + step)?;
@@ -430,9 +434,9 @@ fn holders_of_model(known: &KnownPublisher, model: &str) -> [Option<Holder>; 2] 
 
 /// The ways in which this cluster's endpoints may have keyed the prompt.
 fn key_plans(
-    view: &View,
-    target: &Target,
-    prepared: &Prepared,
+    view: &IndexReadView,
+    target: &ResolvedModelNames,
+    prepared: &PreparedPrompt,
     peers: &PeerLookup,
     warnings: &mut Warnings,
 ) -> Result<Vec<KeyPlan>, ScoreError> {
@@ -453,7 +457,7 @@ fn key_plans(
     }
 
     // Routes can be recorded before the first event.
-    if spaces.is_empty() && matches!(prepared, Prepared::Tokens(_)) {
+    if spaces.is_empty() && matches!(prepared, PreparedPrompt::Tokens(_)) {
         spaces.extend(target.configured_space());
     }
 
@@ -466,25 +470,25 @@ fn key_plans(
     }
 }
 
-/// Turns the matches in one store into rows of the answer.
-struct StoreRows<'a> {
+/// Turns the matches in one store into the answer's endpoint scores.
+struct StoreScoreBuilder<'a> {
     scoring: &'a Scoring,
-    part: Option<&'a ModelPart>,
+    part: Option<&'a ModelEngineGroup>,
     query: &'a ScoreQuery,
     candidates: &'a CandidateSet<'a>,
     plans: &'a [KeyPlan],
-    source: &'a KeySource<'a>,
+    source: &'a BlockKeyInputs<'a>,
 }
 
-impl StoreRows<'_> {
-    fn add(&self, store: &IndexQuery<'_>, matches: &[HolderMatch<'_>], listing: &mut Listing<'_>) {
+impl StoreScoreBuilder<'_> {
+    fn add(&self, store: &IndexQuery<'_>, matches: &[HolderMatch<'_>], listing: &mut ScoreListBuilder<'_>) {
         let directory = store.content.directory();
         let basis = ScoreBasis {
             weights: &self.scoring.weights.overridden(&self.query.weights),
             prompt_tokens: self.source.prepared.prompt_tokens(),
             keys: self.source.prepared.keys(),
         };
-        let mut rows = matched_rows(&directory, matches, &basis);
+        let mut scored_endpoints = score_matches(&directory, matches, &basis);
 
         let shared_tiers = &self.scoring.shared_tiers;
         if self.query.include_servable || !shared_tiers.is_empty() {
@@ -503,7 +507,7 @@ impl StoreRows<'_> {
                 named,
             };
             for plan in self.plans {
-                tiers.add(plan, shared_tiers, self.query.include_servable, &mut rows);
+                tiers.add(plan, shared_tiers, self.query.include_servable, &mut scored_endpoints);
             }
         }
 
@@ -513,14 +517,14 @@ impl StoreRows<'_> {
         let on_gpu = spaces.filter(|space| gpu_size.is_none_or(|size| size == space.block_size));
         let common_format = BlockFormat::of_all(on_gpu.map(|space| &**space));
         let model = &self.source.target.stored;
-        listing.add(store.content, &directory, rows, |known| {
+        listing.add(store.content, &directory, scored_endpoints, |known| {
             let space = known.spaces.iter().find(|space| space.model == *model);
             let format = space.map(|space| (&**space).into()).or(common_format);
             let is_covered = known.serves(model)
                 && self
                     .part
                     .is_none_or(|part| part.covers(known.name.endpoint.address()));
-            is_covered.then(|| Row::unmatched(known, format))
+            is_covered.then(|| ScoredEndpoint::unmatched(known, format))
         });
     }
 }
@@ -528,8 +532,8 @@ impl StoreRows<'_> {
 /// Sets the answer's fields about the model and the prompt.
 fn describe_prompt(
     answer: &mut ScoreResponse,
-    target: &Target,
-    prepared: &Prepared,
+    target: &ResolvedModelNames,
+    prepared: &PreparedPrompt,
     include_token_ids: bool,
 ) {
     answer.model.clone_from(&target.model);
@@ -538,7 +542,7 @@ fn describe_prompt(
     answer.prompt_tokens = prepared.prompt_tokens().unwrap_or(0);
     answer.prompt_tokens_estimated = !prepared.is_complete();
     answer.set_prompt_extent(prepared.extent());
-    if include_token_ids && let Prepared::Tokens(prompt) = prepared {
+    if include_token_ids && let PreparedPrompt::Tokens(prompt) = prepared {
         answer.token_ids = prompt.text.ids().to_vec();
     }
 }

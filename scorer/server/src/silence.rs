@@ -1,5 +1,5 @@
-//! Checks an engine's silence against its own counters. An open event socket proves nothing: SGLang has
-//! shipped caches that publish no event.
+//! Detects engines that cache blocks but publish no KV events, by reading their own metrics. An
+//! open event socket proves nothing: SGLang has shipped caches that publish no event.
 //!
 //! | the index lists | evidence of unreported blocks, while no rank of the engine sends a message |
 //! |---|---|
@@ -18,9 +18,9 @@ use proto_model::{Cursor, Lease, Publisher, Trust};
 use scorer_replica::KnownPublisher;
 use tokio::time::Instant;
 
-use crate::engines::{Engines, UnreportedBlocks};
-use crate::upper_bound::UpperBounds;
-use crate::view::View;
+use crate::engines::{Engines, SilentPublishers};
+use crate::upper_bound::UpperBoundEngines;
+use crate::view::IndexReadView;
 
 /// An engine computes the last block of a cached prompt again, and with speculative decoding one more.
 const RECOMPUTED_BLOCKS: u64 = 2;
@@ -58,20 +58,20 @@ pub struct CacheCounters {
 #[derive(Debug, Default)]
 pub struct SilenceCheck {
     /// By the engine's first rank.
-    silences: HashMap<Arc<Publisher>, Silence>,
+    silences: HashMap<Arc<Publisher>, SilentPeriod>,
     /// For each rank of an engine with unreported blocks.
-    verdicts: HashMap<Arc<Publisher>, Verdict>,
+    verdicts: HashMap<Arc<Publisher>, UnreportedBlocksVerdict>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Verdict {
+struct UnreportedBlocksVerdict {
     silent_at: Cursor,
-    evidence: Evidence,
+    evidence: UnreportedBlocksEvidence,
 }
 
 /// The first reading that has shown unreported blocks.
 #[derive(Debug, Clone, Copy)]
-struct Evidence {
+struct UnreportedBlocksEvidence {
     read_at: Instant,
     prompts: u64,
 }
@@ -87,18 +87,18 @@ struct IndexedEngine {
 
 /// A time in which an engine sends no message.
 #[derive(Debug)]
-struct Silence {
+struct SilentPeriod {
     engine: IndexedEngine,
     began_at: Instant,
     read_at: Instant,
     baseline: Option<CacheCounters>,
-    evidence: Option<Evidence>,
+    evidence: Option<UnreportedBlocksEvidence>,
 }
 
 impl SilenceCheck {
     /// Must be called every few seconds, with the newest readings of all processes.
     pub fn update(&mut self, engines: &Engines, readings: &[CacheReading]) {
-        let view = View::of(&engines.replicas);
+        let view = IndexReadView::of(&engines.replicas);
         self.silences
             .retain(|_, silence| silence.read_at.elapsed() < READING_GAP_MAX);
 
@@ -107,7 +107,7 @@ impl SilenceCheck {
                 .silences
                 .remove(&name)
                 .filter(|silence| silence.engine == engine);
-            let mut silence = ongoing.unwrap_or_else(|| Silence::begin(engine));
+            let mut silence = ongoing.unwrap_or_else(|| SilentPeriod::begin(engine));
             silence.note(reading);
 
             self.judge(&silence, reading);
@@ -120,10 +120,10 @@ impl SilenceCheck {
             .verdicts
             .iter()
             .map(|(name, verdict)| (Arc::clone(name), verdict.silent_at));
-        engines.set_unreported_blocks(UnreportedBlocks(cursors.collect()));
+        engines.set_unreported_blocks(SilentPublishers(cursors.collect()));
     }
 
-    fn judge(&mut self, silence: &Silence, reading: &CacheReading) {
+    fn judge(&mut self, silence: &SilentPeriod, reading: &CacheReading) {
         // The reading's age is added, because it may be of a process that has ended since.
         let proven = silence
             .evidence
@@ -139,7 +139,7 @@ impl SilenceCheck {
                         "the engine's counters show caching that no KV event has reported"
                     );
                 }
-                let verdict = Verdict {
+                let verdict = UnreportedBlocksVerdict {
                     silent_at: *cursor,
                     evidence,
                 };
@@ -152,13 +152,13 @@ impl SilenceCheck {
     }
 }
 
-impl Evidence {
+impl UnreportedBlocksEvidence {
     fn predates_restart(&self, reading: &CacheReading) -> bool {
         reading.counters.prompts < self.prompts
     }
 }
 
-impl Silence {
+impl SilentPeriod {
     fn begin(engine: IndexedEngine) -> Self {
         let is_from_start = engine.ranks.iter().all(|(_, cursor)| cursor.next == 0);
         Self {
@@ -197,7 +197,7 @@ impl Silence {
         self.evidence
             .take_if(|evidence| evidence.predates_restart(reading));
         if shows_blocks && self.evidence.is_none() {
-            self.evidence = Some(Evidence {
+            self.evidence = Some(UnreportedBlocksEvidence {
                 read_at: self.read_at,
                 prompts: counters.prompts,
             });
@@ -209,7 +209,7 @@ impl IndexedEngine {
     /// `None` unless the reading is of exactly one engine, all of whose ranks are heard.
     fn find(
         engines: &Engines,
-        view: &View,
+        view: &IndexReadView,
         reading: &CacheReading,
         is_alone_on_host: bool,
     ) -> Option<Self> {
@@ -247,7 +247,7 @@ impl IndexedEngine {
             engine.has_blocks |= held.any(|blocks| blocks > 0);
         }
 
-        if UpperBounds::of(engines, &model).is_some_and(|bounds| bounds.applies_to(&address)) {
+        if UpperBoundEngines::of(engines, &model).is_some_and(|bounds| bounds.applies_to(&address)) {
             engine.block_size = None;
         }
 
@@ -276,7 +276,7 @@ impl IndexedEngine {
 /// One for each engine that can be checked, by its first rank.
 fn newest_readings<'a>(
     engines: &Engines,
-    view: &View,
+    view: &IndexReadView,
     readings: &'a [CacheReading],
 ) -> HashMap<Arc<Publisher>, (IndexedEngine, &'a CacheReading)> {
     // Events may name an engine without its port.
@@ -306,7 +306,7 @@ fn is_in_cluster(known: &KnownPublisher, reading: &CacheReading) -> bool {
     cluster.is_none_or(|cluster| cluster == known.name.endpoint.cluster())
 }
 
-fn is_same_incarnation(view: &View, name: &Publisher, cursor: &Cursor) -> bool {
+fn is_same_incarnation(view: &IndexReadView, name: &Publisher, cursor: &Cursor) -> bool {
     view.directories().iter().any(|directory| {
         let known = directory.publishers_from(Some(name)).next();
         let status = known

@@ -1,5 +1,8 @@
-//! Has the stores sweep the caches that list more than fits. [`CacheFill`](proto_model::CacheFill) has the
-//! rule. Every scorer does this, and a store begins each sweep once.
+//! Starts the removal of stale index entries, which remain when an eviction event is missed.
+//!
+//! If the index lists more blocks for an engine than fit into its cache, the scorer asks the store
+//! for a sweep. [`CacheFill`](proto_model::CacheFill) has the exact rule. Every scorer asks, and a
+//! store begins each sweep only once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +12,7 @@ use common_engine::{CacheSize, tokens_in_blocks};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::future::{BoxFuture, select_all};
 use proto_model::{Command, Excess, LearningPhase, Medium, Publisher, Sweep};
-use scorer_replica::{Content, KnownPublisher, Replicas};
+use scorer_replica::{ReplicaContent, KnownPublisher, Replicas};
 use tokio::time::{Instant, sleep};
 
 use crate::engines::Engines;
@@ -22,15 +25,15 @@ const TICK: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(20);
 /// A store that has refused is likely to go on, as during an upgrade.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// How long ghosts without a loss stay a finding.
+/// How long stale entries stay a finding if no known loss of events explains them.
 const REPORTED_FOR: Duration = Duration::from_secs(3600);
 const SWEEPS_AT_ONCE_MAX: usize = 1024;
 
 /// Runs until the future is dropped.
-pub fn sweep_ghosts(scorer: &Scorer, routes: Arc<Routes>) -> BoxFuture<'static, ()> {
+pub fn sweep_stale_entries(scorer: &Scorer, routes: Arc<Routes>) -> BoxFuture<'static, ()> {
     let engines = Arc::clone(scorer.scoring().engines());
     let stores = engines.replicas.iter().len();
-    let mut sweeper = Sweeper {
+    let mut sweeper = StaleEntrySweeper {
         routes,
         failures: vec![None; stores],
         logged: vec![BTreeSet::new(); stores],
@@ -51,7 +54,7 @@ pub fn sweep_ghosts(scorer: &Scorer, routes: Arc<Routes>) -> BoxFuture<'static, 
     })
 }
 
-struct Sweeper {
+struct StaleEntrySweeper {
     routes: Arc<Routes>,
     /// For each store, when and why its last append has failed.
     failures: Vec<Option<(Instant, String)>>,
@@ -61,7 +64,7 @@ struct Sweeper {
     without_loss: BTreeMap<String, (Instant, Excess)>,
 }
 
-struct Overfull {
+struct OverfullCache {
     sweep: Sweep,
     excess: Excess,
     reported_size: Option<u64>,
@@ -69,7 +72,7 @@ struct Overfull {
     is_checking: bool,
 }
 
-impl Sweeper {
+impl StaleEntrySweeper {
     /// Returns the findings.
     async fn sweep_stores(&mut self, engines: &Engines) -> Vec<Diagnosis> {
         let mut found = Vec::new();
@@ -94,11 +97,11 @@ impl Sweeper {
 
         self.without_loss
             .retain(|_, (seen_at, _)| seen_at.elapsed() < REPORTED_FOR);
-        found.extend(self.ghosts_without_loss());
+        found.extend(self.stale_entries_without_loss());
         found
     }
 
-    async fn append(&mut self, store: usize, overfull: &[Overfull]) {
+    async fn append(&mut self, store: usize, overfull: &[OverfullCache]) {
         let failure = &mut self.failures[store];
         if overfull.is_empty()
             || failure
@@ -117,8 +120,8 @@ impl Sweeper {
     }
 
     /// A scorer that lags asks for one sweep many times.
-    fn log_new_sweeps(&mut self, store: usize, overfull: &[Overfull]) {
-        let name = |one: &Overfull| (one.sweep.publisher.clone(), one.sweep.medium);
+    fn log_new_sweeps(&mut self, store: usize, overfull: &[OverfullCache]) {
+        let name = |one: &OverfullCache| (one.sweep.publisher.clone(), one.sweep.medium);
         let logged =
             std::mem::replace(&mut self.logged[store], overfull.iter().map(name).collect());
 
@@ -135,7 +138,7 @@ impl Sweeper {
         }
     }
 
-    fn ghosts_without_loss(&self) -> Option<Diagnosis> {
+    fn stale_entries_without_loss(&self) -> Option<Diagnosis> {
         let (address, (_, excess)) = self.without_loss.first_key_value()?;
         let others = match self.without_loss.len() - 1 {
             0 => String::new(),
@@ -159,7 +162,7 @@ impl Sweeper {
     }
 }
 
-fn cannot_sweep(overfull: &Overfull, failure: &str) -> Diagnosis {
+fn cannot_sweep(overfull: &OverfullCache, failure: &str) -> Diagnosis {
     Diagnosis {
         level: Level::Warning,
         subject: "evicted blocks".to_owned(),
@@ -185,7 +188,7 @@ async fn wait_for_growth(replicas: &Replicas) {
     let _ = tokio::time::timeout(TICK, select_all(outgrown)).await;
 }
 
-fn find_overfull(engines: &Engines, content: &Content) -> Vec<Overfull> {
+fn find_overfull(engines: &Engines, content: &ReplicaContent) -> Vec<OverfullCache> {
     let served = engines.served();
     let directory = content.directory();
 
@@ -205,7 +208,7 @@ fn find_overfull(engines: &Engines, content: &Content) -> Vec<Overfull> {
                 continue;
             };
 
-            found.push(Overfull {
+            found.push(OverfullCache {
                 sweep: Sweep {
                     publisher: known.name_in_store(),
                     medium,

@@ -1,6 +1,7 @@
-//! How far an engine's index entries predict its cache hits, and why no further.
+//! Decides an engine's trust level, which says how reliably its index entries predict cache hits,
+//! and gives the reason for a lowered level.
 //!
-//! [`StoreTrust::of`] decides that for `Score`, for the listing and for the metrics. The commands
+//! [`TrustEvaluator::of`] decides that for `Score`, for the listing and for the metrics. The commands
 //! and the dashboard only show the result.
 
 use std::sync::Arc;
@@ -8,12 +9,12 @@ use std::sync::Arc;
 use proto_api::ReplicaState;
 use proto_api::v1::{Trust, TrustReason};
 use proto_model::LearningPhase;
-use scorer_replica::{Content, Directory, KnownPublisher, LayoutGap};
+use scorer_replica::{ReplicaContent, PublisherDirectory, KnownPublisher, InexactLayoutReason};
 use tokio::time::Instant;
 
-use crate::engines::{APIS, Engines, OtherHashes, UnreportedBlocks};
-use crate::upper_bound::UpperBounds;
-use crate::view::{Directories, View, Warnings};
+use crate::engines::{APIS, Engines, EnginesWithUnknownHashes, SilentPublishers};
+use crate::upper_bound::UpperBoundEngines;
+use crate::view::{DirectoryReadGuards, IndexReadView, Warnings};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EngineTrust {
@@ -24,29 +25,29 @@ pub(crate) struct EngineTrust {
 }
 
 /// The facts about a model's engines that the index does not have.
-pub(crate) struct TrustBasis<'a> {
+pub(crate) struct TrustInputs<'a> {
     engines: &'a Engines,
     /// The stored name.
     model: &'a str,
     has_other_tokens: bool,
-    upper_bounds: Option<UpperBounds>,
-    unreported: Arc<UnreportedBlocks>,
-    other_hashes: Option<Arc<OtherHashes>>,
+    upper_bounds: Option<UpperBoundEngines>,
+    unreported: Arc<SilentPublishers>,
+    other_hashes: Option<Arc<EnginesWithUnknownHashes>>,
     now: Instant,
 }
 
 /// Judges the publishers of one store, and looks up only once what they have in common.
-pub(crate) struct StoreTrust<'a> {
-    basis: &'a TrustBasis<'a>,
-    content: &'a Content,
-    directory: &'a Directory,
+pub(crate) struct TrustEvaluator<'a> {
+    basis: &'a TrustInputs<'a>,
+    content: &'a ReplicaContent,
+    directory: &'a PublisherDirectory,
     has_overflowed: bool,
     expected_groups: Vec<u16>,
     /// The last publisher whose leases were read, with its `unheard_ms`.
     last_heard: Option<(&'a KnownPublisher, u64)>,
 }
 
-impl<'a> TrustBasis<'a> {
+impl<'a> TrustInputs<'a> {
     /// `has_other_tokens`: the engines disagree with the scorer about the prompts that are scored.
     pub(crate) fn new(
         engines: &'a Engines,
@@ -58,7 +59,7 @@ impl<'a> TrustBasis<'a> {
             engines,
             model,
             has_other_tokens,
-            upper_bounds: UpperBounds::of(engines, base),
+            upper_bounds: UpperBoundEngines::of(engines, base),
             unreported: engines.unreported_blocks(),
             other_hashes: engines.other_hashes(model),
             now: Instant::now(),
@@ -70,7 +71,7 @@ impl<'a> TrustBasis<'a> {
         self.other_hashes = None;
     }
 
-    /// An engine with other hashes matches nothing, so most answers have no row for its trust.
+    /// An engine with other hashes matches nothing, so most answers have no score to show its trust.
     pub(crate) fn warn(&self, warnings: &mut Warnings) {
         if self.other_hashes.is_some() {
             warnings.push(
@@ -88,10 +89,10 @@ impl<'a> TrustBasis<'a> {
 
     pub(crate) fn in_store(
         &'a self,
-        content: &'a Content,
-        directory: &'a Directory,
-    ) -> StoreTrust<'a> {
-        StoreTrust {
+        content: &'a ReplicaContent,
+        directory: &'a PublisherDirectory,
+    ) -> TrustEvaluator<'a> {
+        TrustEvaluator {
             basis: self,
             content,
             directory,
@@ -102,7 +103,7 @@ impl<'a> TrustBasis<'a> {
     }
 }
 
-impl<'a> StoreTrust<'a> {
+impl<'a> TrustEvaluator<'a> {
     pub(crate) fn of(&mut self, known: &'a KnownPublisher) -> EngineTrust {
         let Some(status) = &known.status else {
             return EngineTrust::NO_EVENTS;
@@ -136,13 +137,13 @@ impl<'a> StoreTrust<'a> {
             (Trust::Suspect, TrustReason::IndexFull,    self.has_overflowed),
             (Trust::Suspect, TrustReason::OtherHashes,  self.basis.has_other_hashes(known)),
             (Trust::Suspect, TrustReason::OtherTokens,  self.basis.has_other_tokens),
-            (Trust::Suspect, TrustReason::UnknownGroup, layout_gap == Some(LayoutGap::UnknownGroup)),
-            (Trust::Suspect, TrustReason::MissingGroup, layout_gap == Some(LayoutGap::MissingGroup)),
+            (Trust::Suspect, TrustReason::UnknownGroup, layout_gap == Some(InexactLayoutReason::UnknownGroup)),
+            (Trust::Suspect, TrustReason::MissingGroup, layout_gap == Some(InexactLayoutReason::MissingGroup)),
             (Trust::Partial, TrustReason::MissedEvents, is_partial && phase.is_none()),
             (Trust::Suspect, TrustReason::UpperBound,   is_upper_bound),
             (Trust::Partial, TrustReason::UnreportedBlocks, unreported.exist_at(known)),
             (Trust::Partial, TrustReason::Learning,     is_partial && phase != Some(LearningPhase::Done)),
-            (Trust::Partial, TrustReason::WholeBlocks,  layout_gap == Some(LayoutGap::WholeBlocksOnly)),
+            (Trust::Partial, TrustReason::WholeBlocks,  layout_gap == Some(InexactLayoutReason::WholeBlocksOnly)),
             (Trust::Partial, TrustReason::Learned,      is_partial),
         ];
 
@@ -190,8 +191,8 @@ impl EngineTrust {
     /// The lowest trust that `Score` gives a publisher of the `store`, whatever the request.
     pub(crate) fn of_listed(
         engines: &Engines,
-        view: &View,
-        directories: &Directories<'_>,
+        view: &IndexReadView,
+        directories: &DirectoryReadGuards<'_>,
         store: usize,
         known: &KnownPublisher,
     ) -> Self {
@@ -204,9 +205,9 @@ impl EngineTrust {
         let agreement = &engines.agreement;
         let has_other_tokens = APIS
             .iter()
-            .any(|api| agreement.is_doubted(base, rendering, api));
+            .any(|api| agreement.is_suspect(base, rendering, api));
 
-        let basis = TrustBasis::new(engines, base, model, has_other_tokens);
+        let basis = TrustInputs::new(engines, base, model, has_other_tokens);
         let mut trust = basis
             .in_store(&view.contents()[store], &directories[store])
             .of(known);

@@ -1,4 +1,5 @@
-//! Has ingestors adopt the publishers that no lease names, so that those of stopped engines expire.
+//! Finds publishers (sources of KV events) that are in no ingestor's lease, and makes an ingestor
+//! adopt them. Otherwise the index entries of such an engine would not expire after it has stopped.
 //!
 //! A batch that arrives late can leave such a publisher behind. Only scorers can see it, because an
 //! ingestor has no copy of the index.

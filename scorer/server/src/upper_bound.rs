@@ -6,7 +6,7 @@ use scorer_prompt::{Engine, HybridLayers};
 
 use crate::engines::{Engines, HybridCaches, Renderings};
 
-pub(crate) struct UpperBounds {
+pub(crate) struct UpperBoundEngines {
     layers: HybridLayers,
     reported: Option<Arc<HybridCaches>>,
     renderings: Arc<Renderings>,
@@ -14,7 +14,7 @@ pub(crate) struct UpperBounds {
     configured: Engine,
 }
 
-impl UpperBounds {
+impl UpperBoundEngines {
     /// `None` for a plain model, whose engines then cost no lookups.
     pub(crate) fn of(engines: &Engines, model: &str) -> Option<Self> {
         let layers = engines.models.library().hybrid_layers(model);

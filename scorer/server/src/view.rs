@@ -6,31 +6,31 @@ use std::sync::Arc;
 use parking_lot::RwLockReadGuard;
 use proto_api::{ReplicaState, limits};
 use proto_model::{KeySpace, Publisher};
-use scorer_replica::{Content, Directory, Replicas, StoreFreshness};
+use scorer_replica::{ReplicaContent, PublisherDirectory, Replicas, StoreFreshness};
 
 /// The contents in the order of the stores, and their freshness before the first lookup. An answer
 /// may be newer than it reports, never older.
 #[derive(Debug)]
-pub(crate) struct View {
-    contents: Vec<Arc<Content>>,
+pub(crate) struct IndexReadView {
+    contents: Vec<Arc<ReplicaContent>>,
     freshness: StoreFreshness,
 }
 
 /// Read locks on the directories of all stores. Hold them briefly: followers wait for them.
-pub(crate) struct Directories<'a> {
-    each: Vec<RwLockReadGuard<'a, Directory>>,
+pub(crate) struct DirectoryReadGuards<'a> {
+    each: Vec<RwLockReadGuard<'a, PublisherDirectory>>,
 }
 
-impl std::ops::Index<usize> for Directories<'_> {
-    type Output = Directory;
+impl std::ops::Index<usize> for DirectoryReadGuards<'_> {
+    type Output = PublisherDirectory;
 
     /// By the position of the store.
-    fn index(&self, store: usize) -> &Directory {
+    fn index(&self, store: usize) -> &PublisherDirectory {
         &self.each[store]
     }
 }
 
-impl View {
+impl IndexReadView {
     pub(crate) fn of(replicas: &Replicas) -> Self {
         let (contents, freshness) = replicas.read();
         Self {
@@ -39,13 +39,13 @@ impl View {
         }
     }
 
-    pub(crate) fn contents(&self) -> &[Arc<Content>] {
+    pub(crate) fn contents(&self) -> &[Arc<ReplicaContent>] {
         &self.contents
     }
 
-    pub(crate) fn directories(&self) -> Directories<'_> {
+    pub(crate) fn directories(&self) -> DirectoryReadGuards<'_> {
         let each = self.contents.iter().map(|content| content.directory());
-        Directories {
+        DirectoryReadGuards {
             each: each.collect(),
         }
     }
@@ -93,18 +93,18 @@ pub(crate) struct NameCount {
     pub(crate) by_events: usize,
 }
 
-impl Directories<'_> {
+impl DirectoryReadGuards<'_> {
     /// One per store, in order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Directory> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &PublisherDirectory> {
         self.each.iter().map(|directory| &**directory)
     }
 
-    /// See [`Directory::models`].
+    /// See [`PublisherDirectory::models`].
     pub(crate) fn models(&self) -> BTreeSet<&str> {
-        self.iter().flat_map(Directory::models).collect()
+        self.iter().flat_map(PublisherDirectory::models).collect()
     }
 
-    /// See [`Directory::knows_model`].
+    /// See [`PublisherDirectory::knows_model`].
     pub(crate) fn know_model(&self, model: &str) -> bool {
         self.iter().any(|directory| directory.knows_model(model))
     }
@@ -116,7 +116,7 @@ impl Directories<'_> {
             .collect()
     }
 
-    /// See [`Directory::models_with_adapter`].
+    /// See [`PublisherDirectory::models_with_adapter`].
     pub(crate) fn models_with_adapter(&self, lora: &str) -> BTreeSet<&str> {
         self.iter()
             .flat_map(|directory| directory.models_with_adapter(lora))

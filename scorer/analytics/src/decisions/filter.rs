@@ -1,4 +1,4 @@
-//! Which decisions an operator asks for.
+//! The filter with which an operator searches the log of routing decisions.
 
 use proto_api::v1::Decision;
 
@@ -22,8 +22,8 @@ impl<'a> DecisionFilter<'a> {
         }
     }
 
-    pub(super) fn names(&self) -> Names<&'a str> {
-        Names {
+    pub(super) fn names(&self) -> DecisionSearchKeys<&'a str> {
+        DecisionSearchKeys {
             request: [self.request_id, self.key, self.tenant, self.conversation],
             engines: [self.engine, None, None],
         }
@@ -32,14 +32,14 @@ impl<'a> DecisionFilter<'a> {
 
 /// The names by which a decision is found, or their hashes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Names<T> {
+pub(super) struct DecisionSearchKeys<T> {
     /// The request's id, the API key's name, the tenant and the conversation's label.
     request: [Option<T>; 4],
     /// In no particular order.
     engines: [Option<T>; 3],
 }
 
-impl<'a> Names<&'a str> {
+impl<'a> DecisionSearchKeys<&'a str> {
     pub(super) fn of(decision: &'a Decision) -> Self {
         Self {
             request: [
@@ -57,9 +57,9 @@ impl<'a> Names<&'a str> {
     }
 }
 
-impl<T: PartialEq> Names<T> {
-    pub(super) fn map<U>(self, convert: impl Fn(T) -> U) -> Names<U> {
-        Names {
+impl<T: PartialEq> DecisionSearchKeys<T> {
+    pub(super) fn map<U>(self, convert: impl Fn(T) -> U) -> DecisionSearchKeys<U> {
+        DecisionSearchKeys {
             request: self.request.map(|name| name.map(&convert)),
             engines: self.engines.map(|name| name.map(&convert)),
         }

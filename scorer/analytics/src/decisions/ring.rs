@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use proto_api::v1::{Causes, Decision};
 
-use super::filter::{DecisionFilter, Names};
+use super::filter::{DecisionFilter, DecisionSearchKeys};
 
 /// How long a decision is kept after it was shortened.
 const TTL: Duration = Duration::from_secs(10 * 60);
@@ -25,18 +25,18 @@ const BYTES_MAX: usize = 128 << 20;
 /// Counts entries from the first one ever.
 type Position = u64;
 
-/// The hashes of a decision's [`Names`], so that a search decodes only the likely entries.
-type NameHashes = Names<NonZeroU32>;
+/// The hashes of a decision's [`DecisionSearchKeys`], so that a search decodes only the likely entries.
+type NameHashes = DecisionSearchKeys<NonZeroU32>;
 
 #[derive(Debug)]
 pub(super) struct DecisionRing {
     /// A map and no queue, because the end of a long request removes an entry from the middle.
-    entries: BTreeMap<Position, Entry>,
+    entries: BTreeMap<Position, EncodedDecision>,
     /// The entries from here on are whole, and their positions have no gaps.
     first_whole: Position,
     whole_max: usize,
     /// One for each whole entry, by its decision's number.
-    summaries: HashMap<u64, Summary>,
+    summaries: HashMap<u64, DecisionSummary>,
     /// The shortened entries without a result, by their decisions' numbers.
     running: HashMap<u64, Position>,
     shortened_bytes: usize,
@@ -45,7 +45,7 @@ pub(super) struct DecisionRing {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct EncodedDecision {
     names: NameHashes,
     number: u64,
     /// `None` while the entry is whole.
@@ -55,7 +55,7 @@ struct Entry {
 
 /// The fields of a whole decision that are needed without decoding it.
 #[derive(Debug)]
-pub(super) struct Summary {
+pub(super) struct DecisionSummary {
     position: Position,
     names: NameHashes,
     pub(super) decided_at_ms: u64,
@@ -66,8 +66,8 @@ pub(super) struct Summary {
 }
 
 /// Copies of the entries that a search has found.
-pub(super) struct Found<'a> {
-    wanted: Names<&'a str>,
+pub(super) struct FoundDecisions<'a> {
+    wanted: DecisionSearchKeys<&'a str>,
     /// Of two entries with one number, the later report comes first.
     encoded: Vec<Box<[u8]>>,
     limit: usize,
@@ -88,12 +88,12 @@ impl DecisionRing {
     }
 
     /// `None` unless the decision is whole.
-    pub(super) fn summary(&self, number: u64) -> Option<&Summary> {
+    pub(super) fn summary(&self, number: u64) -> Option<&DecisionSummary> {
         self.summaries.get(&number)
     }
 
     /// The summaries of all whole decisions, in no particular order.
-    pub(super) fn summaries(&self) -> impl ExactSizeIterator<Item = &Summary> {
+    pub(super) fn summaries(&self) -> impl ExactSizeIterator<Item = &DecisionSummary> {
         self.summaries.values()
     }
 
@@ -109,15 +109,15 @@ impl DecisionRing {
             Some(earlier) => earlier.position,
             None => self.first_whole + self.summaries.len() as Position,
         };
-        let names = self.hashes(Names::of(&decision));
-        let entry = Entry {
+        let names = self.hashes(DecisionSearchKeys::of(&decision));
+        let entry = EncodedDecision {
             names,
             number,
             shortened_at: None,
             encoded: encode(&decision),
         };
         let chosen = decision.endpoints.into_iter().next();
-        let summary = Summary {
+        let summary = DecisionSummary {
             position,
             names,
             decided_at_ms: decision.decided_at_ms,
@@ -136,7 +136,7 @@ impl DecisionRing {
 
     /// The newest `limit` decisions that match. Only a filter that names something also finds
     /// shortened ones.
-    pub(super) fn find<'a>(&self, filter: &DecisionFilter<'a>, limit: usize) -> Found<'a> {
+    pub(super) fn find<'a>(&self, filter: &DecisionFilter<'a>, limit: usize) -> FoundDecisions<'a> {
         let wanted = filter.names();
         let hashes = self.hashes(wanted);
 
@@ -159,14 +159,14 @@ impl DecisionRing {
                 .take(limit.saturating_mul(2));
             encoded.extend(matching.map(|(_, entry)| entry.encoded.clone()));
         }
-        Found {
+        FoundDecisions {
             wanted,
             encoded,
             limit,
         }
     }
 
-    fn hashes(&self, names: Names<&str>) -> NameHashes {
+    fn hashes(&self, names: DecisionSearchKeys<&str>) -> NameHashes {
         names.map(|name| NonZeroU32::MIN | self.hasher.hash_one(name) as u32)
     }
 
@@ -212,13 +212,13 @@ impl DecisionRing {
     }
 }
 
-impl Entry {
+impl EncodedDecision {
     fn bytes(&self) -> usize {
         size_of::<Self>() + self.encoded.len()
     }
 }
 
-impl Found<'_> {
+impl FoundDecisions<'_> {
     /// Each decision as it was last reported, newest first.
     pub(super) fn decode(self) -> Vec<Decision> {
         let mut numbers = HashSet::new();
@@ -226,7 +226,7 @@ impl Found<'_> {
             .encoded
             .iter()
             .filter_map(|encoded| Decision::decoded(encoded))
-            .filter(|decision| Names::of(decision).include(&self.wanted))
+            .filter(|decision| DecisionSearchKeys::of(decision).include(&self.wanted))
             .filter(|decision| numbers.insert(decision.number))
             .collect();
 
@@ -423,7 +423,7 @@ mod tests {
         assert_eq!((ring.entries.len(), ring.running.len()), (3, 0));
         assert_eq!(
             ring.shortened_bytes,
-            ring.entries.values().map(Entry::bytes).sum::<usize>()
+            ring.entries.values().map(EncodedDecision::bytes).sum::<usize>()
         );
         for number in 0..3_u64 {
             let found = of_request(&ring, number).unwrap();

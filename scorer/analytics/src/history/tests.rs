@@ -2,9 +2,9 @@
 
 use proto_api::v1::DecisionResult;
 
-use super::Subject::{Engine, Fleet, Model};
+use super::SeriesScope::{Engine, Fleet, Model};
 use super::*;
-use crate::Tokens;
+use crate::PromptTokenCounts;
 
 fn ended(model: &str, status: u32, first_token_ms: u64) -> Decision {
     Decision {
@@ -24,14 +24,14 @@ fn ended(model: &str, status: u32, first_token_ms: u64) -> Decision {
     }
 }
 
-fn hour(history: &History, subject: Subject<'_>, now: u64) -> Traffic {
+fn hour(history: &History, subject: SeriesScope<'_>, now: u64) -> TrafficSums {
     let from = now.saturating_sub(HOUR_S);
     history
         .sum(subject, Resolution::COARSE, from, now as f64)
         .traffic
 }
 
-fn of_engine(history: &History, address: &str) -> Traffic {
+fn of_engine(history: &History, address: &str) -> TrafficSums {
     history
         .sum(Engine(address), Resolution::ENGINE, 0, 600.0)
         .traffic
@@ -126,7 +126,7 @@ fn requests_are_counted_once_by_outcome() {
         history.count(41, &ended(model, status, 0), true);
     }
 
-    let counts = |it: Traffic| (it.requests, it.failed, it.rejected);
+    let counts = |it: TrafficSums| (it.requests, it.failed, it.rejected);
     assert_eq!(counts(hour(&history, Fleet, 50)), (5, 2, 1));
     assert_eq!(counts(hour(&history, Model("a"), 50)), (4, 2, 0));
     assert!(history.models().eq(["a"]));
@@ -169,14 +169,14 @@ fn ttft_quantiles_are_within_four_percent() {
 }
 
 /// What engine `e` has counted of requests of 1,000 tokens.
-fn gain(requests: u64, cached: u64) -> CounterGain {
-    CounterGain {
+fn gain(requests: u64, cached: u64) -> EngineCounterIncrease {
+    EngineCounterIncrease {
         address: "e".to_owned(),
         model: "a".to_owned(),
         counts_hits: true,
         requests,
         first_token_seconds: 0.0,
-        tokens: Tokens {
+        tokens: PromptTokenCounts {
             prompt: 1000 * requests,
             cached,
         },

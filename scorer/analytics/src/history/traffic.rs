@@ -3,10 +3,10 @@
 use proto_api::v1::{Decision, DecisionResult};
 use serde::Serialize;
 
-use crate::counters::{CounterGain, CounterSums};
+use crate::counters::{EngineCounterIncrease, CounterSums};
 
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Traffic {
+pub(super) struct TrafficSums {
     pub(super) requests: u64,
     /// Status 429 or 5xx, or an answer that its engine broke off.
     pub(super) failed: u64,
@@ -23,9 +23,9 @@ pub(super) struct Traffic {
     /// The part of `unreported_tokens` whose cached tokens are from the engines' counters.
     pub(super) from_metrics_tokens: u64,
     pub(super) saved_seconds: f64,
-    pub(super) first_token: Latency,
+    pub(super) first_token: LatencyBuckets,
     /// Whole answers that were not streamed.
-    pub(super) answer: Latency,
+    pub(super) answer: LatencyBuckets,
     /// Requests with a TTFT objective whose outcome is known, and those of them that met it.
     pub(super) objective_requests: u64,
     pub(super) objective_met: u64,
@@ -40,15 +40,15 @@ pub(super) struct Traffic {
     estimated_saved_seconds: f64,
 }
 
-impl Traffic {
+impl TrafficSums {
     /// The requests of another router. `prefill_rate` is in tokens per second.
-    pub(super) fn of_gain(gain: &CounterGain, prefill_rate: f64) -> Self {
+    pub(super) fn of_gain(gain: &EngineCounterIncrease, prefill_rate: f64) -> Self {
         Self {
             requests: gain.requests,
             prompt_tokens: gain.tokens.prompt,
             cached_tokens: gain.tokens.cached,
             saved_seconds: gain.tokens.cached as f64 / prefill_rate,
-            first_token: Latency {
+            first_token: LatencyBuckets {
                 count: gain.requests,
                 seconds: gain.first_token_seconds,
                 buckets: Vec::new(),
@@ -176,7 +176,7 @@ impl Traffic {
 
 /// A histogram of durations.
 #[derive(Debug, Default)]
-pub(super) struct Latency {
+pub(super) struct LatencyBuckets {
     count: u64,
     /// The sum of all durations.
     seconds: f64,
@@ -184,7 +184,7 @@ pub(super) struct Latency {
     buckets: Vec<u32>,
 }
 
-impl Latency {
+impl LatencyBuckets {
     const SHORTEST_S: f64 = 0.004;
     /// The last one begins at 221 s.
     const BUCKETS: usize = 64;
@@ -226,16 +226,16 @@ impl Latency {
     }
 }
 
-impl Serialize for Latency {
+impl Serialize for LatencyBuckets {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         #[derive(Serialize)]
-        struct Seconds {
+        struct LatencyStats {
             mean: f32,
             p50: Option<f32>,
             p95: Option<f32>,
         }
 
-        let seconds = (self.count > 0).then(|| Seconds {
+        let seconds = (self.count > 0).then(|| LatencyStats {
             mean: (self.seconds / self.count as f64) as f32,
             p50: self.quantile(0.5),
             p95: self.quantile(0.95),

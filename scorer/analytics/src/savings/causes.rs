@@ -1,4 +1,4 @@
-//! Gives each computed token of a request its cause.
+//! Explains a request's cache miss: assigns a cause to each prompt token that the engine computed.
 //!
 //! ```text
 //!  | cached | held elsewhere | evicted | rewritten, not cacheable, unexplained | changed, new |
@@ -17,9 +17,9 @@ use proto_api::v1::{
 };
 
 use super::hits::Basis;
-use super::reasons::{CauseKind, Reason};
-use super::sent_prompts::{Comparison, SentPrompts, Use};
-use super::tally::{Sum, Sums, Tally};
+use super::reasons::{CauseKind, CacheMissReason};
+use super::sent_prompts::{SentPrefixMatch, SentPrompts, PrefixUsage};
+use super::tally::{SumKind, SavingsSums, SavingsTally};
 use crate::counters::CounterSums;
 
 /// The block size that is assumed where the engines' is unknown.
@@ -29,7 +29,7 @@ const BLOCK_TOKENS: u32 = 64;
 const FORGOTTEN_GAPS: u32 = 3;
 
 /// A request that an engine has answered. The numbers are tokens from the start of the prompt.
-struct Answered<'a> {
+struct AnsweredRequest<'a> {
     decision: &'a Decision,
     result: &'a DecisionResult,
     serving: &'a ConsideredEndpoint,
@@ -39,8 +39,8 @@ struct Answered<'a> {
 }
 
 /// The computed tokens of one request, which get their reasons from the first to the last.
-struct Explanation {
-    by_reason: [u32; Reason::ALL.len()],
+struct ComputedTokenReasons {
+    by_reason: [u32; CacheMissReason::ALL.len()],
     /// The tokens before this position are cached, or have their reason.
     end: u32,
     prompt: u32,
@@ -57,16 +57,16 @@ impl SentPrompts {
         checkpoints: &[u8],
         model: &str,
         is_counted: bool,
-        tally: &Tally,
+        tally: &SavingsTally,
         now: Instant,
     ) -> Option<Causes> {
-        let request = Answered::of(decision)?;
+        let request = AnsweredRequest::of(decision)?;
         let tokens = request.tokens;
         let cached = tokens.cached?;
-        let mut explanation = Explanation::new(cached, tokens.prompt);
+        let mut explanation = ComputedTokenReasons::new(cached, tokens.prompt);
 
         let checkpoints = PromptCheckpoint::unpack(checkpoints);
-        let own_use = Use::of_request(decision, request.result, tokens, request.trace.obstacle());
+        let own_use = PrefixUsage::of_request(decision, request.result, tokens, request.trace.obstacle());
         match self.compare(&checkpoints, own_use) {
             Some(comparison) => {
                 request.explain_by_index(&mut explanation);
@@ -74,12 +74,12 @@ impl SentPrompts {
                 self.explain_rest(&comparison, request.block_size(), &mut explanation);
                 self.remember(&comparison, now);
             }
-            None => explanation.up_to(tokens.prompt, Reason::NotCompared),
+            None => explanation.up_to(tokens.prompt, CacheMissReason::NotCompared),
         }
 
         let causes = explanation.causes();
         tally.add(model, now, |sums| {
-            sums[Sum::Requests] += 1;
+            sums[SumKind::Requests] += 1;
             Basis::of(tokens).count(sums, tokens.prompt, cached);
             if is_counted {
                 sums.add_counters(CounterSums::of_request(tokens));
@@ -93,15 +93,15 @@ impl SentPrompts {
     /// After the prefix that was sent before, known text is changed and all other text is new.
     fn explain_rest(
         &self,
-        comparison: &Comparison<'_>,
+        comparison: &SentPrefixMatch<'_>,
         block_size: u32,
-        explanation: &mut Explanation,
+        explanation: &mut ComputedTokenReasons,
     ) {
         let changed = self.repeated(comparison, explanation.end);
         if changed >= block_size {
             explanation.up_to(explanation.end + changed, comparison.changed_part());
         }
-        explanation.up_to(explanation.prompt, Reason::New);
+        explanation.up_to(explanation.prompt, CacheMissReason::New);
 
         if explanation.tokens_of(CauseKind::Changed) > 0 {
             explanation.changed_at = comparison.describe_change();
@@ -112,7 +112,7 @@ impl SentPrompts {
     }
 }
 
-impl<'a> Answered<'a> {
+impl<'a> AnsweredRequest<'a> {
     /// `None` also for a request that a peer has answered.
     fn of(decision: &'a Decision) -> Option<Self> {
         let serving = decision.serving_endpoint();
@@ -126,7 +126,7 @@ impl<'a> Answered<'a> {
     }
 
     /// Explains the tokens that an engine held when the request was routed, or had held before.
-    fn explain_by_index(&self, explanation: &mut Explanation) {
+    fn explain_by_index(&self, explanation: &mut ComputedTokenReasons) {
         let trace = &self.trace;
         if trace.obstacle() == Obstacle::PromptLogprobs {
             return;
@@ -136,15 +136,15 @@ impl<'a> Answered<'a> {
         // What is left of the held prefix was on the engine that has computed it.
         if self.tokens.reported {
             let reason = if self.decision.held_prefix_removed {
-                Reason::Removed
+                CacheMissReason::Removed
             } else if self.decision.upper_bound {
-                Reason::HybridState
+                CacheMissReason::HybridState
             } else if self.decision.learning {
-                Reason::Learning
+                CacheMissReason::Learning
             } else if self.has_waited_at_exact_engine() {
-                Reason::Removed
+                CacheMissReason::Removed
             } else {
-                Reason::MissedHit
+                CacheMissReason::MissedHit
             };
             explanation.up_to(trace.held_tokens, reason);
         }
@@ -159,14 +159,14 @@ impl<'a> Answered<'a> {
     }
 
     /// Explains the tokens that other engines or ranks held.
-    fn explain_copies(&self, explanation: &mut Explanation) {
+    fn explain_copies(&self, explanation: &mut ComputedTokenReasons) {
         let decision = self.decision;
         let held_anywhere = self.trace.held_tokens;
 
         // The index lists the blocks of an engine that has ended until that engine is forgotten.
         let unless_ended = |reason| {
             if decision.holders_ended {
-                Reason::EngineEnded
+                CacheMissReason::EngineEnded
             } else {
                 reason
             }
@@ -174,7 +174,7 @@ impl<'a> Answered<'a> {
 
         if decision.prefill.is_some() {
             if held_anywhere > self.result.predicted_tokens.unwrap_or(0) {
-                explanation.up_to(held_anywhere, unless_ended(Reason::OtherPrefill));
+                explanation.up_to(held_anywhere, unless_ended(CacheMissReason::OtherPrefill));
             }
             return;
         }
@@ -182,31 +182,31 @@ impl<'a> Answered<'a> {
         let expected = self.held_by(self.serving);
         if decision.fetched_tokens > 0 {
             let with_fetched = expected.saturating_add(decision.fetched_tokens);
-            explanation.up_to(with_fetched, Reason::NotFetched);
+            explanation.up_to(with_fetched, CacheMissReason::NotFetched);
         }
 
         let prediction = decision.prediction.as_ref();
         if let Some(prediction) = prediction.filter(|prediction| prediction.several_ranks) {
-            explanation.up_to(prediction.confirmed_tokens, Reason::OtherRank);
+            explanation.up_to(prediction.confirmed_tokens, CacheMissReason::OtherRank);
         }
 
         let at_other_candidate = self.held_by_other_candidate();
         let is_retry = decision.endpoints[0].address != self.result.served_by;
         let confirmed = prediction.map_or(self.serving.cached_tokens, |it| it.confirmed_tokens);
         if is_retry {
-            explanation.up_to(held_anywhere, unless_ended(Reason::IneligibleHolder));
+            explanation.up_to(held_anywhere, unless_ended(CacheMissReason::IneligibleHolder));
         } else if held_anywhere > confirmed {
-            explanation.up_to(at_other_candidate.min(held_anywhere), Reason::BusyHolder);
-            explanation.up_to(held_anywhere, unless_ended(Reason::IneligibleHolder));
+            explanation.up_to(at_other_candidate.min(held_anywhere), CacheMissReason::BusyHolder);
+            explanation.up_to(held_anywhere, unless_ended(CacheMissReason::IneligibleHolder));
         }
 
         if at_other_candidate > expected {
-            explanation.up_to(at_other_candidate, Reason::SentElsewhere);
+            explanation.up_to(at_other_candidate, CacheMissReason::SentElsewhere);
         }
     }
 
     /// Explains the tokens whose text was sent before, but whose blocks the index does not know.
-    fn explain_sent_text(&self, comparison: &Comparison<'_>, explanation: &mut Explanation) {
+    fn explain_sent_text(&self, comparison: &SentPrefixMatch<'_>, explanation: &mut ComputedTokenReasons) {
         let start = explanation.end;
         let is_start_exact = self.decision.has_exact_events
             || (self.tokens.reported && Some(start) == self.tokens.cached);
@@ -217,7 +217,7 @@ impl<'a> Answered<'a> {
 
         let reason = self.reason_of_sent_text(comparison, start, sent);
         let end = match reason {
-            Reason::Template | Reason::Truncated | Reason::PromptLogprobs => {
+            CacheMissReason::Template | CacheMissReason::Truncated | CacheMissReason::PromptLogprobs => {
                 comparison.end_of_known_text(start)
             }
             _ => sent,
@@ -225,21 +225,21 @@ impl<'a> Answered<'a> {
         explanation.up_to(end, reason);
     }
 
-    fn reason_of_sent_text(&self, comparison: &Comparison<'_>, start: u32, sent: u32) -> Reason {
+    fn reason_of_sent_text(&self, comparison: &SentPrefixMatch<'_>, start: u32, sent: u32) -> CacheMissReason {
         let trace = &self.trace;
         match trace.obstacle() {
-            Obstacle::PromptLogprobs => return Reason::PromptLogprobs,
-            Obstacle::Truncated => return Reason::Truncated,
-            Obstacle::SeveralPrompts => return Reason::SeveralPrompts,
+            Obstacle::PromptLogprobs => return CacheMissReason::PromptLogprobs,
+            Obstacle::Truncated => return CacheMissReason::Truncated,
+            Obstacle::SeveralPrompts => return CacheMissReason::SeveralPrompts,
             Obstacle::Unspecified => {}
         }
 
         // Tools are hashed first, but many templates put them after the system text.
         if comparison.differs_after_tools() {
-            return Reason::SystemText;
+            return CacheMissReason::SystemText;
         }
         if comparison.is_running_elsewhere() {
-            return Reason::SentElsewhere;
+            return CacheMissReason::SentElsewhere;
         }
 
         // The scorer may have forgotten the last blocks of an evicted prefix.
@@ -253,7 +253,7 @@ impl<'a> Answered<'a> {
             return self.reason_while_learning(comparison);
         }
         if trace.block_size == 0 || !self.decision.is_by_tokens() || !comparison.was_indexed() {
-            return Reason::NoEvents;
+            return CacheMissReason::NoEvents;
         }
 
         // An engine has announced the blocks of this text, and the index never had this prompt's.
@@ -261,30 +261,30 @@ impl<'a> Answered<'a> {
             && age_ms <= trace.intact_ms
             && trace.unseen_tokens.min(sent - start) > forgotten;
         if has_other_tokens && comparison.is_chat() {
-            Reason::Template
+            CacheMissReason::Template
         } else {
-            Reason::NoEvidence
+            CacheMissReason::NoEvidence
         }
     }
 
     /// The index is to blame only if it was asked, knew of no longer prefix than the hit, and the
     /// request then went to another engine than before.
-    fn reason_while_learning(&self, comparison: &Comparison<'_>) -> Reason {
+    fn reason_while_learning(&self, comparison: &SentPrefixMatch<'_>) -> CacheMissReason {
         let known = self.trace.held_tokens.max(self.trace.past_tokens);
         let was_unknown = self.decision.is_by_tokens() && known <= self.tokens.cached.unwrap_or(0);
 
         if was_unknown && comparison.was_sent_elsewhere() {
-            Reason::NotIndexed
+            CacheMissReason::NotIndexed
         } else {
-            Reason::Learning
+            CacheMissReason::Learning
         }
     }
 
-    fn reason_of_eviction(&self) -> Reason {
+    fn reason_of_eviction(&self) -> CacheMissReason {
         if self.trace.engine_ended {
-            Reason::EngineEnded
+            CacheMissReason::EngineEnded
         } else {
-            Reason::Removed
+            CacheMissReason::Removed
         }
     }
 
@@ -322,10 +322,10 @@ impl<'a> Answered<'a> {
     }
 }
 
-impl Explanation {
+impl ComputedTokenReasons {
     fn new(cached: u32, prompt: u32) -> Self {
         Self {
-            by_reason: [0; Reason::ALL.len()],
+            by_reason: [0; CacheMissReason::ALL.len()],
             end: cached,
             prompt,
             unused_ms: None,
@@ -334,14 +334,14 @@ impl Explanation {
     }
 
     /// Gives the tokens before `end` that have no reason yet this one.
-    fn up_to(&mut self, end: u32, reason: Reason) {
+    fn up_to(&mut self, end: u32, reason: CacheMissReason) {
         let end = end.clamp(self.end, self.prompt);
         self.by_reason[reason as usize] += end - self.end;
         self.end = end;
     }
 
-    fn reasons(&self) -> impl Iterator<Item = (Reason, u32)> {
-        let all = Reason::ALL.into_iter();
+    fn reasons(&self) -> impl Iterator<Item = (CacheMissReason, u32)> {
+        let all = CacheMissReason::ALL.into_iter();
         all.map(|reason| (reason, self.by_reason[reason as usize]))
             .filter(|(_, tokens)| *tokens > 0)
     }
@@ -376,7 +376,7 @@ impl Explanation {
     }
 
     /// Adds the tokens, and makes the request the example of its largest reason.
-    fn count(&self, sums: &mut Sums, request_id: &str) {
+    fn count(&self, sums: &mut SavingsSums, request_id: &str) {
         let largest = self.by_reason.into_iter().max();
         for (reason, tokens) in self.reasons() {
             sums[reason] += u64::from(tokens);
@@ -386,9 +386,9 @@ impl Explanation {
         }
 
         if let Some(unused_ms) = self.unused_ms {
-            let removed = u64::from(self.by_reason[Reason::Removed as usize]);
-            sums[Sum::UnusedTokens] += removed;
-            sums[Sum::UnusedTokenSeconds] += removed * u64::from(unused_ms) / 1000;
+            let removed = u64::from(self.by_reason[CacheMissReason::Removed as usize]);
+            sums[SumKind::UnusedTokens] += removed;
+            sums[SumKind::UnusedTokenSeconds] += removed * u64::from(unused_ms) / 1000;
         }
     }
 }

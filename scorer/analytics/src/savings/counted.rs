@@ -1,26 +1,26 @@
-//! What the engines' own counters add to a report.
+//! The part of the savings report that comes from the token counters in the engines' own metrics.
 
 use serde::{Deserialize, Serialize};
 
-use super::reasons::Reason;
+use super::reasons::CacheMissReason;
 use super::shares::share;
-use super::tally::{Sum, Sums};
-use crate::counters::{CounterSums, Tokens};
+use super::tally::{SumKind, SavingsSums};
+use crate::counters::{CounterSums, PromptTokenCounts};
 
 /// The sums that hold a [`CounterSums`].
-const STORED: [Sum; 8] = [
-    Sum::CounterRequests,
-    Sum::CounterPrompt,
-    Sum::CounterCached,
-    Sum::CoveredRequests,
-    Sum::CoveredKnownPrompt,
-    Sum::CoveredKnownCached,
-    Sum::CoveredEstimatedPrompt,
-    Sum::CoveredEstimatedCached,
+const STORED: [SumKind; 8] = [
+    SumKind::CounterRequests,
+    SumKind::CounterPrompt,
+    SumKind::CounterCached,
+    SumKind::CoveredRequests,
+    SumKind::CoveredKnownPrompt,
+    SumKind::CoveredKnownCached,
+    SumKind::CoveredEstimatedPrompt,
+    SumKind::CoveredEstimatedCached,
 ];
 
 /// Where hits that no picker expected most likely were. All other reasons follow.
-const UNEXPECTED_HITS: [Reason; 3] = [Reason::NoEvents, Reason::SentElsewhere, Reason::New];
+const UNEXPECTED_HITS: [CacheMissReason; 3] = [CacheMissReason::NoEvents, CacheMissReason::SentElsewhere, CacheMissReason::New];
 
 /// What the engines' metrics tell, whoever routes.
 #[derive(Debug, Serialize, Deserialize)]
@@ -35,9 +35,9 @@ pub struct EngineMetrics {
 
 impl EngineMetrics {
     /// `None` if no engine has counted a prompt.
-    pub(super) fn of(sums: &Sums) -> Option<Self> {
+    pub(super) fn of(sums: &SavingsSums) -> Option<Self> {
         let counters = sums.counters();
-        let Tokens { prompt, cached } = counters.counted;
+        let PromptTokenCounts { prompt, cached } = counters.counted;
         Some(Self {
             requests: counters.counted_requests,
             prompt_tokens: prompt,
@@ -48,7 +48,7 @@ impl EngineMetrics {
     }
 }
 
-impl Sums {
+impl SavingsSums {
     pub(super) fn add_counters(&mut self, counters: CounterSums) {
         let values = [
             counters.counted_requests,
@@ -66,16 +66,16 @@ impl Sums {
     }
 
     pub(super) fn counters(&self) -> CounterSums {
-        let tokens = |prompt: Sum, cached: Sum| Tokens {
+        let tokens = |prompt: SumKind, cached: SumKind| PromptTokenCounts {
             prompt: self[prompt],
             cached: self[cached],
         };
         CounterSums {
-            counted_requests: self[Sum::CounterRequests],
-            counted: tokens(Sum::CounterPrompt, Sum::CounterCached),
-            routed_requests: self[Sum::CoveredRequests],
-            known: tokens(Sum::CoveredKnownPrompt, Sum::CoveredKnownCached),
-            estimated: tokens(Sum::CoveredEstimatedPrompt, Sum::CoveredEstimatedCached),
+            counted_requests: self[SumKind::CounterRequests],
+            counted: tokens(SumKind::CounterPrompt, SumKind::CounterCached),
+            routed_requests: self[SumKind::CoveredRequests],
+            known: tokens(SumKind::CoveredKnownPrompt, SumKind::CoveredKnownCached),
+            estimated: tokens(SumKind::CoveredEstimatedPrompt, SumKind::CoveredEstimatedCached),
         }
     }
 
@@ -88,26 +88,26 @@ impl Sums {
         let missed = self
             .counters()
             .missed_hits()
-            .min(sums[Sum::PredictedCached]);
-        sums[Sum::PredictedCached] -= missed;
-        sums[Sum::Cached] -= missed;
-        sums[Reason::MissedHit] += missed;
+            .min(sums[SumKind::PredictedCached]);
+        sums[SumKind::PredictedCached] -= missed;
+        sums[SumKind::Cached] -= missed;
+        sums[CacheMissReason::MissedHit] += missed;
 
         let Some(correction) = self.counters().correction() else {
             return sums;
         };
         let estimated = correction.estimated;
 
-        sums[Sum::EstimatedPrompt] -= estimated.prompt;
-        sums[Sum::EstimatedCached] -= estimated.cached;
-        sums[Sum::Cached] = sums[Sum::Cached] - estimated.cached + correction.cached;
+        sums[SumKind::EstimatedPrompt] -= estimated.prompt;
+        sums[SumKind::EstimatedCached] -= estimated.cached;
+        sums[SumKind::Cached] = sums[SumKind::Cached] - estimated.cached + correction.cached;
 
         let overestimated = estimated.cached.saturating_sub(correction.cached);
-        sums[Reason::NotReused] = correction.not_reused;
-        sums[Reason::AmongOthers] = overestimated - correction.not_reused;
+        sums[CacheMissReason::NotReused] = correction.not_reused;
+        sums[CacheMissReason::AmongOthers] = overestimated - correction.not_reused;
 
         let mut unexpected = correction.cached.saturating_sub(estimated.cached);
-        for reason in UNEXPECTED_HITS.into_iter().chain(Reason::ALL) {
+        for reason in UNEXPECTED_HITS.into_iter().chain(CacheMissReason::ALL) {
             let taken = unexpected.min(sums[reason]);
             sums[reason] -= taken;
             unexpected -= taken;
@@ -129,11 +129,11 @@ mod tests {
             ("late counters", 500, 200, 600),
             ("other clients", 2_000, 700, 600),
         ] {
-            let mut sums = Sums::default();
+            let mut sums = SavingsSums::default();
             Basis::Predicted.count(&mut sums, 1_000, 600);
             sums.add_counters(CounterSums {
-                counted: Tokens { prompt, cached },
-                known: Tokens {
+                counted: PromptTokenCounts { prompt, cached },
+                known: PromptTokenCounts {
                     prompt: 1_000,
                     cached: 600,
                 },
@@ -142,8 +142,8 @@ mod tests {
 
             let corrected = sums.corrected();
 
-            assert_eq!(corrected[Sum::Cached], expected, "{case}");
-            assert_eq!(corrected[Reason::MissedHit], 600 - expected, "{case}");
+            assert_eq!(corrected[SumKind::Cached], expected, "{case}");
+            assert_eq!(corrected[CacheMissReason::MissedHit], 600 - expected, "{case}");
         }
     }
 }

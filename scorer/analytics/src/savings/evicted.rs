@@ -1,4 +1,4 @@
-//! The blocks that larger caches would still hold.
+//! Remembers evicted blocks, to estimate how many more hits larger KV caches would give.
 //!
 //! Engines evict the least recently used block. So a cache of k times the size would hold today's
 //! blocks and the last k − 1 capacities of evicted ones. A block's position among those is its reuse

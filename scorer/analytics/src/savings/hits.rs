@@ -1,10 +1,11 @@
-//! The hit rate's parts, by how their cached tokens are known.
+//! Splits the cache hit rate by its source: hits that engines reported, hits predicted from KV
+//! events, and estimated hits.
 
 use proto_api::v1::RequestTokens;
 use serde::{Deserialize, Serialize};
 
-use super::tally::{Sum, Sums};
-use crate::counters::Correction;
+use super::tally::{SumKind, SavingsSums};
+use crate::counters::HitEstimateCorrection;
 
 /// How the cached tokens of a request are known, from the most reliable to the least.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,18 +41,18 @@ impl Basis {
         }
     }
 
-    pub(super) fn count(self, sums: &mut Sums, prompt: u32, cached: u32) {
-        for (prompt_sum, cached_sum) in [self.sums(), (Sum::Prompt, Sum::Cached)] {
+    pub(super) fn count(self, sums: &mut SavingsSums, prompt: u32, cached: u32) {
+        for (prompt_sum, cached_sum) in [self.sums(), (SumKind::Prompt, SumKind::Cached)] {
             sums[prompt_sum] += u64::from(prompt);
             sums[cached_sum] += u64::from(cached);
         }
     }
 
-    fn sums(self) -> (Sum, Sum) {
+    fn sums(self) -> (SumKind, SumKind) {
         match self {
-            Self::Reported => (Sum::ReportedPrompt, Sum::ReportedCached),
-            Self::Predicted => (Sum::PredictedPrompt, Sum::PredictedCached),
-            Self::Estimated => (Sum::EstimatedPrompt, Sum::EstimatedCached),
+            Self::Reported => (SumKind::ReportedPrompt, SumKind::ReportedCached),
+            Self::Predicted => (SumKind::PredictedPrompt, SumKind::PredictedCached),
+            Self::Estimated => (SumKind::EstimatedPrompt, SumKind::EstimatedCached),
         }
     }
 
@@ -65,8 +66,8 @@ impl Basis {
 }
 
 impl Hits {
-    /// The parts of [corrected](Sums::corrected) sums that have tokens.
-    pub(super) fn all(sums: &Sums) -> Vec<Self> {
+    /// The parts of [corrected](SavingsSums::corrected) sums that have tokens.
+    pub(super) fn all(sums: &SavingsSums) -> Vec<Self> {
         let of_basis = |basis: Basis| {
             let (prompt, cached) = basis.sums();
             (sums[prompt] > 0).then(|| Self {
@@ -83,7 +84,7 @@ impl Hits {
         of_counters.into_iter().chain(of_requests).collect()
     }
 
-    fn of_counters(correction: Correction) -> Self {
+    fn of_counters(correction: HitEstimateCorrection) -> Self {
         let (basis, label) = if correction.is_exact {
             (Basis::Reported, "as the engines' metrics report")
         } else {
@@ -103,6 +104,6 @@ impl Hits {
 }
 
 /// Whether estimates can make the hit rate wrong by more than one percentage point.
-pub(super) fn rest_on_estimates(sums: &Sums) -> bool {
-    sums[Sum::EstimatedCached] > sums[Sum::Prompt] / 100
+pub(super) fn rest_on_estimates(sums: &SavingsSums) -> bool {
+    sums[SumKind::EstimatedCached] > sums[SumKind::Prompt] / 100
 }

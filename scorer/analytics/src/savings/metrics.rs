@@ -1,4 +1,4 @@
-//! The fleet's sums since the start, as metrics.
+//! Exports the savings report's fleet-wide sums since the process started, as Prometheus metrics.
 
 use std::sync::Arc;
 
@@ -6,20 +6,20 @@ use common_server::metrics::{Registry, Scrape};
 
 use super::more_cache::TIMES;
 use super::reasons::CauseKind;
-use super::stored_blocks::StoredBlocks;
-use super::tally::{Sum, Sums, Tally};
+use super::stored_blocks::ComputedBlockCounter;
+use super::tally::{SumKind, SavingsSums, SavingsTally};
 
 /// `requests` is the tally that [`Decisions::new`](crate::Decisions::new) gets.
 pub fn register_savings<'a>(
     registry: &mut Registry,
-    requests: Arc<Tally>,
-    stores: impl Iterator<Item = &'a StoredBlocks>,
+    requests: Arc<SavingsTally>,
+    stores: impl Iterator<Item = &'a ComputedBlockCounter>,
 ) {
     let of_stores = stores.map(|store| Arc::clone(&store.tally));
     let tallies: Vec<_> = of_stores.chain([requests]).collect();
 
     registry.collect(move |scrape| {
-        let mut sums = Sums::default();
+        let mut sums = SavingsSums::default();
         for tally in &tallies {
             sums.merge(&tally.total());
         }
@@ -27,7 +27,7 @@ pub fn register_savings<'a>(
     });
 }
 
-fn read_sums(scrape: &mut Scrape, sums: &Sums) {
+fn read_sums(scrape: &mut Scrape, sums: &SavingsSums) {
     let computed = scrape.counters(
         "kvatlas_scorer_computed_tokens",
         "Prompt tokens of routed requests that no cache saved, by cause",
@@ -40,16 +40,16 @@ fn read_sums(scrape: &mut Scrape, sums: &Sums) {
         "kvatlas_scorer_engine_tokens",
         "Prompt tokens, and the cached ones among them, by the engines' own counters",
     );
-    counted.add(&[("type", "prompt")], sums[Sum::CounterPrompt]);
-    counted.add(&[("type", "cached")], sums[Sum::CounterCached]);
+    counted.add(&[("type", "prompt")], sums[SumKind::CounterPrompt]);
+    counted.add(&[("type", "cached")], sums[SumKind::CounterCached]);
 
     let stored = scrape.counters(
         "kvatlas_scorer_stored_tokens",
         "Tokens that engines computed, by their events, and by where they were held already",
     );
-    let elsewhere = sums[Sum::StoredElsewhere];
+    let elsewhere = sums[SumKind::StoredElsewhere];
     stored.add(&[("held", "elsewhere")], elsewhere);
-    stored.add(&[("held", "nowhere")], sums[Sum::Stored] - elsewhere);
+    stored.add(&[("held", "nowhere")], sums[SumKind::Stored] - elsewhere);
 
     let avoidable = scrape.counters(
         "kvatlas_scorer_avoidable_tokens",

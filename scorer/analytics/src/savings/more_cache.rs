@@ -1,14 +1,15 @@
-//! What larger caches would give, and whether the sample of evicted blocks can tell.
+//! Estimates the hit rate that larger KV caches would give, and judges whether the sample of
+//! evicted blocks is large enough for that estimate.
 
 use serde::{Deserialize, Serialize};
 
 use super::hits;
-use super::reasons::Reason;
+use super::reasons::CacheMissReason;
 use super::shares::{is_routed_here, share};
-use super::tally::{Sum, Sums};
+use super::tally::{SumKind, SavingsSums};
 
 /// The multiples of today's caches that are estimated.
-pub(super) const TIMES: [(u32, Sum); 3] = [(2, Sum::Within2), (4, Sum::Within4), (8, Sum::Within8)];
+pub(super) const TIMES: [(u32, SumKind); 3] = [(2, SumKind::Within2), (4, SumKind::Within4), (8, SumKind::Within8)];
 
 /// The blocks of one prompt share their fate, so an estimate needs many prompts.
 const RECOMPUTATIONS_MIN: u64 = 10;
@@ -26,7 +27,7 @@ pub struct MoreCache {
 
 /// The one judgement on which all of a report's sentences about more cache rest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outlook {
+pub(super) enum MoreCacheVerdict {
     /// No event has stored a block.
     NothingStored,
     TooFewSamples,
@@ -37,13 +38,13 @@ pub(super) enum Outlook {
     Gain,
 }
 
-impl Outlook {
-    pub(super) fn of(sums: &Sums) -> Self {
-        let stored = sums[Sum::Stored];
-        let saved = sums[Sum::Within8];
-        let evicted = sums[Reason::Removed];
-        let is_sample_large = sums[Sum::SampledBlocks] >= SAMPLED_ENOUGH;
-        let is_sample_whole = sums[Sum::UnsampledBlocks] == 0;
+impl MoreCacheVerdict {
+    pub(super) fn of(sums: &SavingsSums) -> Self {
+        let stored = sums[SumKind::Stored];
+        let saved = sums[SumKind::Within8];
+        let evicted = sums[CacheMissReason::Removed];
+        let is_sample_large = sums[SumKind::SampledBlocks] >= SAMPLED_ENOUGH;
+        let is_sample_whole = sums[SumKind::UnsampledBlocks] == 0;
 
         if stored == 0 {
             Self::NothingStored
@@ -55,7 +56,7 @@ impl Outlook {
             } else {
                 Self::LittleGain
             }
-        } else if sums[Sum::Recomputations] >= RECOMPUTATIONS_MIN {
+        } else if sums[SumKind::Recomputations] >= RECOMPUTATIONS_MIN {
             Self::Gain
         } else {
             Self::TooFewSamples
@@ -84,15 +85,15 @@ impl Outlook {
 
 impl MoreCache {
     /// Empty without events.
-    pub(super) fn all(sums: &Sums) -> Vec<Self> {
-        if sums[Sum::Stored] == 0 {
+    pub(super) fn all(sums: &SavingsSums) -> Vec<Self> {
+        if sums[SumKind::Stored] == 0 {
             return Vec::new();
         }
 
-        let prompt = sums[Sum::Prompt];
+        let prompt = sums[SumKind::Prompt];
         let has_hit_rate = is_routed_here(sums) && !hits::rest_on_estimates(sums);
-        let estimate = |(times, sum): (u32, Sum)| {
-            let cached = (sums[Sum::Cached] + sums[sum]).min(prompt);
+        let estimate = |(times, sum): (u32, SumKind)| {
+            let cached = (sums[SumKind::Cached] + sums[sum]).min(prompt);
             Self {
                 times,
                 saved_tokens: sums[sum],

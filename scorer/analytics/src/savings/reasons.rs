@@ -19,7 +19,7 @@ pub(super) enum CauseKind {
 
 /// A part of a cause that has a remedy of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reason {
+pub(super) enum CacheMissReason {
     New,
     BusyHolder,
     IneligibleHolder,
@@ -107,13 +107,13 @@ impl CauseKind {
         }
     }
 
-    pub(super) fn reasons(self) -> impl Iterator<Item = Reason> {
-        let all = Reason::ALL.into_iter();
+    pub(super) fn reasons(self) -> impl Iterator<Item = CacheMissReason> {
+        let all = CacheMissReason::ALL.into_iter();
         all.filter(move |reason| reason.text().cause == self)
     }
 }
 
-impl Reason {
+impl CacheMissReason {
     pub(super) const ALL: [Self; 25] = [
         Self::New,
         Self::BusyHolder,
@@ -364,7 +364,7 @@ fn details_of(kind: CauseKind, causes: &Causes) -> Vec<String> {
 
     let mut details: Vec<_> = kind
         .reasons()
-        .map(Reason::text)
+        .map(CacheMissReason::text)
         .filter(|text| causes.reasons.iter().any(|name| name == text.name))
         .filter_map(|text| text.detail.map(str::to_owned))
         .collect();

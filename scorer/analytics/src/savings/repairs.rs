@@ -1,7 +1,9 @@
-//! Tells what an engine has done from what the store has repaired in its entries.
+//! Keeps repairs of the index out of the savings report.
 //!
-//! Both come as stored and removed blocks. A linked block was computed long ago, and a swept block was
-//! evicted at an unknown time, so neither says anything about the present.
+//! After missed KV events, the store adds blocks whose parents it has learned (a link), and removes
+//! stale entries (a sweep). These deltas look like an engine's own stores and evictions. But a
+//! linked block was computed long ago, and a swept block was evicted at an unknown time, so neither
+//! says anything about the present.
 
 use hashbrown::HashMap;
 use proto_model::{Delta, LearningPhase, Publisher, PublisherStatus};
@@ -9,11 +11,11 @@ use proto_model::{Delta, LearningPhase, Publisher, PublisherStatus};
 /// Follows the publishers whose events the store has missed.
 #[derive(Debug, Default)]
 pub(super) struct RepairDetector {
-    publishers: HashMap<Publisher, Progress>,
+    publishers: HashMap<Publisher, PublisherRepairProgress>,
 }
 
 #[derive(Debug, Default)]
-struct Progress {
+struct PublisherRepairProgress {
     /// The sequence number of the next message.
     next: Option<u64>,
     /// `None` outside a check.
@@ -22,7 +24,7 @@ struct Progress {
 
 /// What a run of deltas is.
 #[derive(Debug, Default, Clone, Copy)]
-pub(super) struct Repair {
+pub(super) struct IndexRepairFlags {
     /// The stored blocks come from a scorer's answer.
     pub(super) is_link: bool,
     /// The removed blocks include those that a check has not confirmed.
@@ -34,8 +36,8 @@ pub(super) struct Repair {
 impl RepairDetector {
     /// Call it once for each run of deltas up to a `status`, which is usually one command. A wrong
     /// verdict, as for the first closed question after a snapshot, affects only the count of that run.
-    pub(super) fn judge(&mut self, deltas: &[Delta], status: Option<&PublisherStatus>) -> Repair {
-        let mut repair = Repair::default();
+    pub(super) fn judge(&mut self, deltas: &[Delta], status: Option<&PublisherStatus>) -> IndexRepairFlags {
+        let mut repair = IndexRepairFlags::default();
         let mut closes_question = false;
 
         for delta in deltas {
@@ -68,12 +70,12 @@ impl RepairDetector {
         repair
     }
 
-    fn progress_of(&mut self, publisher: &Publisher) -> &mut Progress {
+    fn progress_of(&mut self, publisher: &Publisher) -> &mut PublisherRepairProgress {
         self.publishers.entry(publisher.clone()).or_default()
     }
 }
 
-impl Progress {
+impl PublisherRepairProgress {
     /// Returns whether a check has ended. The next one may have begun at once.
     fn advance(&mut self, phase: LearningPhase) -> bool {
         let before = self.checked_percent;

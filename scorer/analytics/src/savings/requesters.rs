@@ -16,7 +16,7 @@ use super::reasons::CauseKind;
 const NAMES_MAX: usize = 256;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Attribute {
+pub(super) enum RequesterKind {
     Key,
     Tenant,
     Conversation,
@@ -28,9 +28,9 @@ type TokensByName = HashMap<Box<str>, u64>;
 
 /// Has a table for each cause and attribute.
 #[derive(Debug, Default)]
-pub(super) struct Requesters([TokensByName; CauseKind::ALL.len() * ATTRIBUTES]);
+pub(super) struct TokensByRequester([TokensByName; CauseKind::ALL.len() * ATTRIBUTES]);
 
-/// One entry of [`Requesters`], in the compact form in which the last hour is stored.
+/// One entry of [`TokensByRequester`], in the compact form in which the last hour is stored.
 #[derive(Debug)]
 pub(super) struct StoredRequester {
     table: usize,
@@ -38,12 +38,12 @@ pub(super) struct StoredRequester {
     tokens: u64,
 }
 
-impl Requesters {
+impl TokensByRequester {
     pub(super) fn add_request(&mut self, decision: &Decision, causes: &Causes) {
         let names = [
-            (Attribute::Key, &decision.key),
-            (Attribute::Tenant, &decision.tenant),
-            (Attribute::Conversation, &decision.conversation),
+            (RequesterKind::Key, &decision.key),
+            (RequesterKind::Tenant, &decision.tenant),
+            (RequesterKind::Conversation, &decision.conversation),
         ];
 
         for cause in CauseKind::ALL {
@@ -94,14 +94,14 @@ impl Requesters {
     pub(super) fn largest(
         &self,
         cause: CauseKind,
-        attribute: Attribute,
+        attribute: RequesterKind,
         count: usize,
     ) -> Vec<(&str, u64)> {
         largest(&self.0[table_index(cause, attribute)], count)
     }
 }
 
-fn table_index(cause: CauseKind, attribute: Attribute) -> usize {
+fn table_index(cause: CauseKind, attribute: RequesterKind) -> usize {
     cause as usize * ATTRIBUTES + attribute as usize
 }
 
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn tenant_name_flood_is_bounded_and_does_not_hide_a_large_tenant() {
-        let mut requesters = Requesters::default();
+        let mut requesters = TokensByRequester::default();
         let causes = Causes {
             new: 10,
             ..Causes::default()
@@ -154,7 +154,7 @@ mod tests {
             }
         }
 
-        let tenants = requesters.largest(CauseKind::New, Attribute::Tenant, usize::MAX);
+        let tenants = requesters.largest(CauseKind::New, RequesterKind::Tenant, usize::MAX);
         assert!(tenants.len() <= NAMES_MAX);
         assert_eq!(tenants[0], ("large", 100 * NAMES_MAX as u64));
         assert_eq!(requesters.into_stored(4).len(), 4);

@@ -1,5 +1,8 @@
-//! Compares a prompt's checkpoints with those of earlier prompts: how much of its text was sent
-//! before, and where it first differs. Between checkpoints, tokens are estimated from bytes.
+//! Finds how much of a prompt's text was sent before, and where it first differs from earlier
+//! prompts. This helps to explain a cache miss.
+//!
+//! Prompts are compared by their checkpoints, which are hashes at certain places in the text.
+//! Between checkpoints, tokens are estimated from bytes.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::mem;
@@ -10,7 +13,7 @@ use proto_api::v1::prefix_trace::Obstacle;
 use proto_api::v1::{Decision, DecisionResult, RequestTokens};
 use proto_api::{PromptCheckpoint, PromptPart};
 
-use super::reasons::Reason;
+use super::reasons::CacheMissReason;
 
 /// The checkpoints of one generation. Both generations together take at most 44 MB.
 const CHECKPOINTS_MAX: usize = 450_000;
@@ -22,13 +25,13 @@ const EVENTS_DELAY_MS: u32 = 2_000;
 #[derive(Debug, Default)]
 pub(crate) struct SentPrompts {
     /// The newer one first.
-    generations: [Generation; 2],
+    generations: [CheckpointGeneration; 2],
 }
 
 #[derive(Debug, Default)]
-struct Generation {
+struct CheckpointGeneration {
     began: Option<Instant>,
-    prefixes: HashMap<u64, Use>,
+    prefixes: HashMap<u64, PrefixUsage>,
     /// When each text was first sent.
     texts: HashMap<u32, Time>,
 }
@@ -43,7 +46,7 @@ fn since(earlier: Time, now: Time) -> Option<u32> {
 
 /// The requests with one prefix.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Use {
+pub(super) struct PrefixUsage {
     first: Time,
     /// Of the last request.
     began: Time,
@@ -56,26 +59,26 @@ pub(super) struct Use {
     reply_tokens: u16,
     /// A hash of the address of the engine that computed the prompt.
     engine: u16,
-    coverage: Coverage,
+    coverage: IndexCoverage,
     /// The engine has computed the whole prompt, which was neither truncated nor abandoned.
     is_computed: bool,
 }
 
 /// What the index knew of the cache of the engine that computed a prompt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Coverage {
+enum IndexCoverage {
     Complete,
     Learning,
     Unknown,
 }
 
 /// One prompt beside the longest prefix of it that was sent before.
-pub(super) struct Comparison<'a> {
+pub(super) struct SentPrefixMatch<'a> {
     /// What the request leaves at its last checkpoint.
-    own: Use,
+    own: PrefixUsage,
     begins_with_tools: bool,
     /// The last checkpoint of the known prefix.
-    known: Option<(&'a PromptCheckpoint, Use)>,
+    known: Option<(&'a PromptCheckpoint, PrefixUsage)>,
     /// The checkpoints after that prefix.
     checkpoints: &'a [PromptCheckpoint],
     /// The tokens up to the known prefix's end, then up to each checkpoint.
@@ -92,7 +95,7 @@ impl SentPrompts {
 
     /// The last checkpoint whose prefix an earlier request had, as its index and its use. Searches
     /// from the end, so that a long conversation costs no more than its new turn.
-    fn longest_known(&self, checkpoints: &[PromptCheckpoint], began: Time) -> Option<(usize, Use)> {
+    fn longest_known(&self, checkpoints: &[PromptCheckpoint], began: Time) -> Option<(usize, PrefixUsage)> {
         for (index, checkpoint) in checkpoints.iter().enumerate().rev() {
             let mut generations = self.generations.iter();
             let used = generations.find_map(|known| known.prefixes.get(&checkpoint.prefix));
@@ -109,8 +112,8 @@ impl SentPrompts {
     pub(super) fn compare<'a>(
         &self,
         all: &'a [PromptCheckpoint],
-        own: Use,
-    ) -> Option<Comparison<'a>> {
+        own: PrefixUsage,
+    ) -> Option<SentPrefixMatch<'a>> {
         if all.is_empty() || !all.is_sorted_by_key(|checkpoint| checkpoint.end) {
             return None;
         }
@@ -133,7 +136,7 @@ impl SentPrompts {
         let estimated = checkpoints.iter().map(|checkpoint| {
             known_tokens + scaled(rest_tokens, checkpoint.end - known_bytes, rest_bytes)
         });
-        Some(Comparison {
+        Some(SentPrefixMatch {
             own,
             begins_with_tools: all[0].part == PromptPart::Tool,
             known,
@@ -144,7 +147,7 @@ impl SentPrompts {
 
     /// The tokens after `sent` whose text earlier prompts had. Two of three neighbouring checkpoints
     /// must be known, because unrelated prompts often share a closing sentence.
-    pub(super) fn repeated(&self, prompt: &Comparison<'_>, sent: u32) -> u32 {
+    pub(super) fn repeated(&self, prompt: &SentPrefixMatch<'_>, sent: u32) -> u32 {
         // A client that continues a whole prompt has only appended, whatever the new turn quotes.
         let has_appended = prompt.known.is_some_and(|(_, used)| used.is_open);
         if has_appended || prompt.checkpoints.len() < 2 {
@@ -169,10 +172,10 @@ impl SentPrompts {
         tokens
     }
 
-    pub(super) fn remember(&mut self, prompt: &Comparison<'_>, now: Instant) {
+    pub(super) fn remember(&mut self, prompt: &SentPrefixMatch<'_>, now: Instant) {
         let generation = self.writable_generation(now);
         let whole_prompt = prompt.own;
-        let inner = Use {
+        let inner = PrefixUsage {
             is_counted: false,
             is_open: false,
             ..whole_prompt
@@ -180,12 +183,12 @@ impl SentPrompts {
 
         if let Some((checkpoint, earlier)) = prompt.known {
             let used = if prompt.checkpoints.is_empty() {
-                Use {
+                PrefixUsage {
                     first: earlier.first,
                     ..whole_prompt
                 }
             } else {
-                Use {
+                PrefixUsage {
                     first: earlier.first,
                     tokens: earlier.tokens,
                     is_counted: earlier.is_counted,
@@ -200,7 +203,7 @@ impl SentPrompts {
                 whole_prompt
             } else {
                 let tokens = prompt.tokens[number];
-                Use { tokens, ..inner }
+                PrefixUsage { tokens, ..inner }
             };
             generation.prefixes.insert(checkpoint.prefix, used);
             let first_sent = generation.texts.entry(checkpoint.text);
@@ -209,7 +212,7 @@ impl SentPrompts {
     }
 
     /// The newer generation. When it is full, it becomes the older one.
-    fn writable_generation(&mut self, now: Instant) -> &mut Generation {
+    fn writable_generation(&mut self, now: Instant) -> &mut CheckpointGeneration {
         let [newer, older] = &mut self.generations;
         if newer.prefixes.len().max(newer.texts.len()) >= CHECKPOINTS_MAX {
             mem::swap(newer, older);
@@ -223,7 +226,7 @@ impl SentPrompts {
     }
 }
 
-impl Use {
+impl PrefixUsage {
     pub(super) fn of_request(
         decision: &Decision,
         result: &DecisionResult,
@@ -237,11 +240,11 @@ impl Use {
         let engine = decision.prefill.as_ref().unwrap_or(&result.served_by);
         let has_answered = result.complete || result.first_token_us.is_some();
         let coverage = if decision.learning {
-            Coverage::Learning
+            IndexCoverage::Learning
         } else if decision.has_exact_events {
-            Coverage::Complete
+            IndexCoverage::Complete
         } else {
-            Coverage::Unknown
+            IndexCoverage::Unknown
         };
 
         Self {
@@ -259,7 +262,7 @@ impl Use {
     }
 }
 
-impl Comparison<'_> {
+impl SentPrefixMatch<'_> {
     /// The time since the last request with the known prefix began.
     pub(super) fn age_ms(&self) -> u32 {
         let age = self
@@ -286,7 +289,7 @@ impl Comparison<'_> {
     /// Whether the known prefix was computed by an engine whose cache the index had not learned yet.
     pub(super) fn was_computed_while_learning(&self) -> bool {
         self.earlier()
-            .is_some_and(|earlier| earlier.is_computed && earlier.coverage == Coverage::Learning)
+            .is_some_and(|earlier| earlier.is_computed && earlier.coverage == IndexCoverage::Learning)
     }
 
     /// Whether an engine with exact events has computed the known prefix. An engine's events are
@@ -294,8 +297,8 @@ impl Comparison<'_> {
     pub(super) fn was_indexed(&self) -> bool {
         self.earlier().is_some_and(|earlier| {
             let is_known_since =
-                earlier.engine == self.own.engine && self.own.coverage == Coverage::Complete;
-            earlier.is_computed && (earlier.coverage == Coverage::Complete || is_known_since)
+                earlier.engine == self.own.engine && self.own.coverage == IndexCoverage::Complete;
+            earlier.is_computed && (earlier.coverage == IndexCoverage::Complete || is_known_since)
         })
     }
 
@@ -315,7 +318,7 @@ impl Comparison<'_> {
 
     /// Whether the tools are known, and the system text differs in any place.
     pub(super) fn differs_after_tools(&self) -> bool {
-        self.begins_with_tools && self.changed_part() == Reason::SystemText
+        self.begins_with_tools && self.changed_part() == CacheMissReason::SystemText
     }
 
     /// The whole blocks that an engine has had; `held` where the difference is within the error.
@@ -384,11 +387,11 @@ impl Comparison<'_> {
     }
 
     /// The part in which the prompt leaves the known prefix.
-    pub(super) fn changed_part(&self) -> Reason {
+    pub(super) fn changed_part(&self) -> CacheMissReason {
         match self.checkpoints.first().map(|checkpoint| checkpoint.part) {
-            Some(PromptPart::Tool) => Reason::Tools,
-            Some(PromptPart::System) => Reason::SystemText,
-            _ => Reason::Messages,
+            Some(PromptPart::Tool) => CacheMissReason::Tools,
+            Some(PromptPart::System) => CacheMissReason::SystemText,
+            _ => CacheMissReason::Messages,
         }
     }
 
@@ -416,7 +419,7 @@ impl Comparison<'_> {
         })
     }
 
-    fn earlier(&self) -> Option<Use> {
+    fn earlier(&self) -> Option<PrefixUsage> {
         self.known.map(|(_, earlier)| earlier)
     }
 }

@@ -1,14 +1,15 @@
-//! Shares of sums, and when they say enough.
+//! Computes the ratios in the savings report, and says when a sum is large enough to draw
+//! conclusions from.
 
-use super::tally::{Sum, Sums};
+use super::tally::{SumKind, SavingsSums};
 
 /// With fewer requests, a few conversations decide every share.
 pub(super) const REQUESTS_MIN: u64 = 30;
 
 /// Whether the reported requests can account for the avoidable tokens that events show. The sample
 /// may err a little, so only twice as many tokens prove another router.
-pub(super) fn is_routed_here(sums: &Sums) -> bool {
-    let avoidable = sums[Sum::Within8] + sums[Sum::StoredElsewhere];
+pub(super) fn is_routed_here(sums: &SavingsSums) -> bool {
+    let avoidable = sums[SumKind::Within8] + sums[SumKind::StoredElsewhere];
     avoidable / 2 <= sums.compared()
 }
 

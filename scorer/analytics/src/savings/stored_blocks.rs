@@ -1,5 +1,6 @@
-//! Counts, from one store's deltas alone, the tokens that engines computed although another engine
-//! held them or a larger cache would have.
+//! Measures avoidable prefill from KV events alone. It reads one store's deltas, and counts the
+//! tokens that an engine computed although another engine had them cached, or a larger cache would
+//! have kept them.
 //!
 //! A block counts as computed when it appears on a GPU. Left out are snapshots, replays, repairs of
 //! the index, blocks that come from another tier or a P2P source, and all blocks of decode engines in
@@ -18,9 +19,9 @@ use proto_model::{BlockKey, Delta, Holder, Medium, MediumSet, PublisherStatus, S
 use super::decode_engines::DecodeEngines;
 use super::evicted::{EvictedBlocks, EvictedByModel, ModelSlot};
 use super::more_cache::TIMES;
-use super::repairs::{Repair, RepairDetector};
+use super::repairs::{IndexRepairFlags, RepairDetector};
 use super::replay::ReplayDetector;
-use super::tally::{PendingSums, Sum, Tally};
+use super::tally::{PendingSums, SumKind, SavingsTally};
 use crate::observed_index::{IndexView, ObservedIndex};
 use crate::seen_blocks::SeenBlocks;
 
@@ -33,17 +34,17 @@ const STRETCH: usize = 16;
 const PREFETCH_DELTAS: usize = 48;
 const PREFETCH_BLOCKS: usize = 4;
 
-/// The count for one store.
+/// Counts the blocks that one store's engines compute, and how many of them were avoidable.
 #[derive(Debug, Default)]
-pub struct StoredBlocks {
-    pub(super) tally: Arc<Tally>,
+pub struct ComputedBlockCounter {
+    pub(super) tally: Arc<SavingsTally>,
     pub seen_blocks: SeenBlocks,
-    state: Mutex<State>,
+    state: Mutex<BlockCounterState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    streams: HashMap<Holder, Stream>,
+struct BlockCounterState {
+    streams: HashMap<Holder, HolderEventStream>,
     evicted: EvictedByModel,
     decode_engines: DecodeEngines,
     repairs: RepairDetector,
@@ -52,7 +53,7 @@ struct State {
 
 /// The events of one holder.
 #[derive(Debug, Default)]
-struct Stream {
+struct HolderEventStream {
     /// `None` until the publisher has announced a key space.
     model: Option<StreamModel>,
     /// The most blocks that the engine held at an eviction.
@@ -72,14 +73,14 @@ struct StreamModel {
 }
 
 /// The deltas of one batch of a publisher's messages.
-struct Batch<'a> {
+struct PublisherDeltaBatch<'a> {
     /// The batch's last delta. Routes have none.
     status: Option<&'a PublisherStatus>,
     applied_at_ms: u64,
     now: Instant,
     /// Whether the batch is no replay. It is judged once, at the first stored block.
     is_live: Option<bool>,
-    repair: Repair,
+    repair: IndexRepairFlags,
 }
 
 /// Blocks that are about to be added to a holder's GPU.
@@ -92,7 +93,7 @@ struct NewBlocks<'a> {
 
 /// Where a block on a GPU came from.
 #[derive(Clone, Copy, PartialEq)]
-enum Origin {
+enum GpuBlockOrigin {
     Computed,
     /// It was computed although another engine held it.
     HeldElsewhere,
@@ -102,7 +103,7 @@ enum Origin {
 
 /// Stored blocks that had been evicted, estimated from the sample.
 #[derive(Default)]
-struct Recomputed {
+struct RecomputedBlocks {
     /// The stored blocks that are in the sample.
     sampled: u64,
     /// The blocks that each of the [`TIMES`] larger caches would have kept.
@@ -111,7 +112,7 @@ struct Recomputed {
     seconds: f64,
 }
 
-impl StoredBlocks {
+impl ComputedBlockCounter {
     /// Looks at each delta, and then applies it to `index`. `applied_at_ms` is the store's time of
     /// the deltas, or 0.
     pub fn observe(&self, index: &impl ObservedIndex, deltas: &[Delta], applied_at_ms: u64) {
@@ -129,7 +130,7 @@ impl StoredBlocks {
                 Some(Delta::Status(status)) => Some(status),
                 _ => None,
             };
-            let mut batch = Batch {
+            let mut batch = PublisherDeltaBatch {
                 status,
                 applied_at_ms,
                 now,
@@ -149,7 +150,7 @@ impl StoredBlocks {
         state.pending.flush(&self.tally, now);
     }
 
-    fn prefetch(&self, state: &State, index: &impl ObservedIndex, deltas: &[Delta]) {
+    fn prefetch(&self, state: &BlockCounterState, index: &impl ObservedIndex, deltas: &[Delta]) {
         let mut first_keys = Vec::with_capacity(deltas.len() * PREFETCH_BLOCKS);
         for delta in deltas {
             if let Delta::Stored { holder, keys, .. } | Delta::Removed { holder, keys, .. } = delta
@@ -170,11 +171,11 @@ impl StoredBlocks {
     /// block after it. A block that is just being stored then never looks lost.
     fn apply(
         &self,
-        state: &mut State,
+        state: &mut BlockCounterState,
         index: &impl ObservedIndex,
         delta: &Delta,
         next: Option<&Delta>,
-        batch: &mut Batch<'_>,
+        batch: &mut PublisherDeltaBatch<'_>,
     ) {
         let view = index.view();
         let mut stored = None;
@@ -255,17 +256,17 @@ impl StoredBlocks {
     }
 }
 
-impl State {
+impl BlockCounterState {
     /// The stream of a holder, with its model if that is known. `None` for routes.
-    fn stream_of(&mut self, holder: Holder, view: &impl IndexView) -> Option<&mut Stream> {
+    fn stream_of(&mut self, holder: Holder, view: &impl IndexView) -> Option<&mut HolderEventStream> {
         let stream = match self.streams.entry(holder) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(_) if !view.is_confirmed(holder) => return None,
             Entry::Vacant(of_snapshot) => {
                 let held = view.held_by(holder);
-                of_snapshot.insert(Stream {
+                of_snapshot.insert(HolderEventStream {
                     has_slower_tiers: held.iter().sum::<u64>() > held[Medium::Gpu as usize],
-                    ..Stream::default()
+                    ..HolderEventStream::default()
                 })
             }
         };
@@ -299,9 +300,9 @@ impl State {
         holder: Holder,
         medium: Medium,
         keys: &[BlockKey],
-        batch: &Batch<'_>,
+        batch: &PublisherDeltaBatch<'_>,
     ) {
-        let Some(Stream {
+        let Some(HolderEventStream {
             model: Some(model),
             capacity,
             is_capacity_sure,
@@ -322,7 +323,7 @@ impl State {
             if !evicted.samples(*key) {
                 continue;
             }
-            let copies = Copies::of(view, holder, *key);
+            let copies = BlockLocations::of(view, holder, *key);
             if !copies.own.without(medium).is_empty() {
                 continue;
             }
@@ -344,11 +345,11 @@ impl State {
         &mut self,
         view: &impl IndexView,
         blocks: &NewBlocks<'_>,
-        batch: &mut Batch<'_>,
-        tally: &Tally,
+        batch: &mut PublisherDeltaBatch<'_>,
+        tally: &SavingsTally,
     ) {
         let Some(status) = batch.status else { return };
-        let Some(Stream {
+        let Some(HolderEventStream {
             model: Some(model),
             replay,
             ..
@@ -375,12 +376,12 @@ impl State {
         let tokens = |blocks: f64| (blocks * share * f64::from(model.block_size) + 0.5) as u64;
         let [computed, elsewhere, _loaded] = blocks.count_by_origin(view);
         let sums = self.pending.of(&model.name, tally, batch.now);
-        sums[Sum::Stored] += tokens((computed + elsewhere) as f64);
-        sums[Sum::StoredElsewhere] += tokens(elsewhere as f64);
-        sums[Sum::SampledBlocks] += recomputed.sampled;
-        sums[Sum::UnsampledBlocks] += blocks.keys.len() as u64 - recomputed.sampled;
-        sums[Sum::Recomputations] += u64::from(recomputed.within != [0; _]);
-        sums[Sum::EvictedTokenSeconds] += tokens(recomputed.seconds);
+        sums[SumKind::Stored] += tokens((computed + elsewhere) as f64);
+        sums[SumKind::StoredElsewhere] += tokens(elsewhere as f64);
+        sums[SumKind::SampledBlocks] += recomputed.sampled;
+        sums[SumKind::UnsampledBlocks] += blocks.keys.len() as u64 - recomputed.sampled;
+        sums[SumKind::Recomputations] += u64::from(recomputed.within != [0; _]);
+        sums[SumKind::EvictedTokenSeconds] += tokens(recomputed.seconds);
         for ((_, sum), blocks) in TIMES.iter().zip(recomputed.within) {
             sums[*sum] += tokens(blocks as f64);
         }
@@ -400,7 +401,7 @@ fn last_copies<'a>(
     }
 
     let is_last = |key: &BlockKey| {
-        Copies::of(view, holder, *key)
+        BlockLocations::of(view, holder, *key)
             .own
             .without(medium)
             .is_empty()
@@ -445,8 +446,8 @@ impl NewBlocks<'_> {
     }
 
     /// Removes the blocks from the evicted ones.
-    fn take_from(&self, evicted: &mut EvictedBlocks, now: Instant) -> Recomputed {
-        let mut recomputed = Recomputed::default();
+    fn take_from(&self, evicted: &mut EvictedBlocks, now: Instant) -> RecomputedBlocks {
+        let mut recomputed = RecomputedBlocks::default();
         for key in self.keys {
             if !evicted.samples(*key) {
                 continue;
@@ -463,9 +464,9 @@ impl NewBlocks<'_> {
         recomputed
     }
 
-    /// The number of blocks of each [`Origin`].
+    /// The number of blocks of each [`GpuBlockOrigin`].
     fn count_by_origin(&self, view: &impl IndexView) -> [usize; 3] {
-        let origin = |key: BlockKey| Copies::of(view, self.holder, key).origin();
+        let origin = |key: BlockKey| BlockLocations::of(view, self.holder, key).origin();
         let mut blocks = [0; 3];
         let mut previous = None;
 
@@ -488,12 +489,12 @@ impl NewBlocks<'_> {
 }
 
 /// The media on which one holder has a block, and those on which other engines have it.
-struct Copies {
+struct BlockLocations {
     own: MediumSet,
     elsewhere: MediumSet,
 }
 
-impl Copies {
+impl BlockLocations {
     fn of(view: &impl IndexView, holder: Holder, key: BlockKey) -> Self {
         let mut own = MediumSet::EMPTY;
         let mut elsewhere = 0;
@@ -511,13 +512,13 @@ impl Copies {
     }
 
     /// Where the block comes from if the holder's GPU gets it now.
-    fn origin(&self) -> Origin {
+    fn origin(&self) -> GpuBlockOrigin {
         if !self.own.is_empty() || self.elsewhere.contains(Medium::Remote) {
-            Origin::Loaded
+            GpuBlockOrigin::Loaded
         } else if self.elsewhere.is_empty() {
-            Origin::Computed
+            GpuBlockOrigin::Computed
         } else {
-            Origin::HeldElsewhere
+            GpuBlockOrigin::HeldElsewhere
         }
     }
 }

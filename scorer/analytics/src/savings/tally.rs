@@ -8,9 +8,9 @@ use std::{array, mem};
 
 use parking_lot::Mutex;
 
-use super::reasons::{CauseKind, Reason};
-use super::requesters::{Requesters, StoredRequester};
-use crate::counters::{CounterGain, CounterSums, Tokens};
+use super::reasons::{CauseKind, CacheMissReason};
+use super::requesters::{TokensByRequester, StoredRequester};
+use crate::counters::{EngineCounterIncrease, CounterSums, PromptTokenCounts};
 
 /// The most models with sums of their own in one hour. Further models are summed under [`OTHERS`].
 pub(super) const MODELS_MAX: usize = 64;
@@ -29,7 +29,7 @@ const STORED_NAMES: usize = 64;
 const STORED_NAMES_OF_MODEL_MIN: usize = 2;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Sum {
+pub(super) enum SumKind {
     Requests,
     Prompt,
     Cached,
@@ -69,65 +69,65 @@ pub(super) enum Sum {
     EvictedTokenSeconds,
 }
 
-const SUMS: usize = Sum::EvictedTokenSeconds as usize + 1;
+const SUMS: usize = SumKind::EvictedTokenSeconds as usize + 1;
 
-/// Each [`Sum`], and then the computed tokens of each [`Reason`].
-type Values = [u64; SUMS + Reason::ALL.len()];
+/// Each [`SumKind`], and then the computed tokens of each [`CacheMissReason`].
+type Values = [u64; SUMS + CacheMissReason::ALL.len()];
 
 #[derive(Debug)]
-pub(super) struct Sums {
+pub(super) struct SavingsSums {
     values: Values,
-    /// The id of a recent request, by its largest [`Reason`]. Empty where there is none.
-    pub(super) examples: [String; Reason::ALL.len()],
-    pub(super) requesters: Requesters,
+    /// The id of a recent request, by its largest [`CacheMissReason`]. Empty where there is none.
+    pub(super) examples: [String; CacheMissReason::ALL.len()],
+    pub(super) requesters: TokensByRequester,
 }
 
-impl Default for Sums {
+impl Default for SavingsSums {
     fn default() -> Self {
         Self {
             values: [0; _],
             examples: Default::default(),
-            requesters: Requesters::default(),
+            requesters: TokensByRequester::default(),
         }
     }
 }
 
-impl Index<Sum> for Sums {
+impl Index<SumKind> for SavingsSums {
     type Output = u64;
 
-    fn index(&self, sum: Sum) -> &u64 {
+    fn index(&self, sum: SumKind) -> &u64 {
         &self.values[sum as usize]
     }
 }
 
-impl IndexMut<Sum> for Sums {
-    fn index_mut(&mut self, sum: Sum) -> &mut u64 {
+impl IndexMut<SumKind> for SavingsSums {
+    fn index_mut(&mut self, sum: SumKind) -> &mut u64 {
         &mut self.values[sum as usize]
     }
 }
 
-impl Index<Reason> for Sums {
+impl Index<CacheMissReason> for SavingsSums {
     type Output = u64;
 
-    fn index(&self, reason: Reason) -> &u64 {
+    fn index(&self, reason: CacheMissReason) -> &u64 {
         &self.values[SUMS + reason as usize]
     }
 }
 
-impl IndexMut<Reason> for Sums {
-    fn index_mut(&mut self, reason: Reason) -> &mut u64 {
+impl IndexMut<CacheMissReason> for SavingsSums {
+    fn index_mut(&mut self, reason: CacheMissReason) -> &mut u64 {
         &mut self.values[SUMS + reason as usize]
     }
 }
 
-impl Sums {
+impl SavingsSums {
     pub(super) fn computed(&self) -> u64 {
-        self[Sum::Prompt] - self[Sum::Cached]
+        self[SumKind::Prompt] - self[SumKind::Cached]
     }
 
     /// The computed tokens of the requests that were routed by their prefix.
     pub(super) fn compared(&self) -> u64 {
-        self.computed() - self[Reason::NotCompared]
+        self.computed() - self[CacheMissReason::NotCompared]
     }
 
     pub(super) fn of_cause(&self, kind: CauseKind) -> u64 {
@@ -153,28 +153,28 @@ impl Sums {
 
 /// The sums of requests, or those of one store's events.
 #[derive(Debug)]
-pub struct Tally {
+pub struct SavingsTally {
     began: Instant,
-    models: Mutex<Models>,
+    models: Mutex<TalliesByModel>,
 }
 
 #[derive(Debug, Default)]
-struct Models {
+struct TalliesByModel {
     by_name: BTreeMap<String, ModelTally>,
     /// The totals of the models that were removed. The metrics are counters, and must not fall.
-    removed: Sums,
+    removed: SavingsSums,
 }
 
 #[derive(Debug, Default)]
 struct ModelTally {
     /// Its requesters are only those of the latest step.
-    total: Sums,
+    total: SavingsSums,
     /// The steps in which something was added.
-    steps: VecDeque<Step>,
+    steps: VecDeque<TallyTimeBucket>,
 }
 
 #[derive(Debug)]
-struct Step {
+struct TallyTimeBucket {
     began: Instant,
     totals_before: Values,
     /// Empty until the next step begins.
@@ -183,11 +183,11 @@ struct Step {
 
 /// A model's sums of a period, before the requesters of its finished steps are merged into them.
 struct UnmergedSums {
-    sums: Sums,
+    sums: SavingsSums,
     finished_steps: Vec<Arc<[StoredRequester]>>,
 }
 
-impl Default for Tally {
+impl Default for SavingsTally {
     fn default() -> Self {
         Self {
             began: Instant::now(),
@@ -196,8 +196,8 @@ impl Default for Tally {
     }
 }
 
-impl Tally {
-    pub(super) fn add(&self, model: &str, now: Instant, add: impl FnOnce(&mut Sums)) {
+impl SavingsTally {
+    pub(super) fn add(&self, model: &str, now: Instant, add: impl FnOnce(&mut SavingsSums)) {
         let mut models = self.models.lock();
         let share_of_names = STORED_NAMES / models.by_name.len().max(1);
         let tally = match models.by_name.get_mut(model) {
@@ -210,9 +210,9 @@ impl Tally {
     }
 
     /// Adds the gains of the engines that show their cache hits, each to its model.
-    pub(crate) fn add_gains(&self, gains: &[CounterGain], now: Instant) {
+    pub(crate) fn add_gains(&self, gains: &[EngineCounterIncrease], now: Instant) {
         for gain in gains {
-            if gain.counts_hits && gain.tokens != Tokens::default() {
+            if gain.counts_hits && gain.tokens != PromptTokenCounts::default() {
                 let counters = CounterSums::of_gain(gain);
                 self.add(&gain.model, now, |sums| sums.add_counters(counters));
             }
@@ -220,7 +220,7 @@ impl Tally {
     }
 
     /// The sums of each model that has any in `period`, or up to a step before it.
-    pub(super) fn last(&self, period: Duration, now: Instant) -> Vec<(String, Sums)> {
+    pub(super) fn last(&self, period: Duration, now: Instant) -> Vec<(String, SavingsSums)> {
         // Merging up to a million names must not hold the lock, which events and decisions need.
         let unmerged = self.models.lock().last(period, now);
         unmerged
@@ -230,9 +230,9 @@ impl Tally {
     }
 
     /// The sums of all models since the start.
-    pub(super) fn total(&self) -> Sums {
+    pub(super) fn total(&self) -> SavingsSums {
         let models = self.models.lock();
-        let mut total = Sums::default();
+        let mut total = SavingsSums::default();
         total.add_values(&models.removed);
         for tally in models.by_name.values() {
             total.add_values(&tally.total);
@@ -245,7 +245,7 @@ impl Tally {
     }
 }
 
-impl Models {
+impl TalliesByModel {
     fn last(&self, period: Duration, now: Instant) -> Vec<(String, UnmergedSums)> {
         self.by_name
             .iter()
@@ -292,7 +292,7 @@ impl ModelTally {
         if self.steps.len() == STEPS {
             self.steps.pop_front();
         }
-        self.steps.push_back(Step {
+        self.steps.push_back(TallyTimeBucket {
             began: now,
             totals_before: self.total.values,
             requesters: Arc::default(),
@@ -300,16 +300,16 @@ impl ModelTally {
     }
 
     fn last(&self, period: Duration, now: Instant) -> Option<UnmergedSums> {
-        let is_within = |step: &Step| now - step.began < period + STEP;
+        let is_within = |step: &TallyTimeBucket| now - step.began < period + STEP;
         let first = self.steps.iter().position(is_within)?;
         let before = &self.steps[first].totals_before;
 
-        let mut requesters = Requesters::default();
+        let mut requesters = TokensByRequester::default();
         requesters.merge(&self.total.requesters);
         let steps = self.steps.range(first..);
 
         Some(UnmergedSums {
-            sums: Sums {
+            sums: SavingsSums {
                 requesters,
                 values: array::from_fn(|sum| self.total.values[sum] - before[sum]),
                 examples: self.total.examples.clone(),
@@ -320,7 +320,7 @@ impl ModelTally {
 }
 
 impl UnmergedSums {
-    fn merged(mut self) -> Sums {
+    fn merged(mut self) -> SavingsSums {
         for requesters in &self.finished_steps {
             self.sums.requesters.merge_stored(requesters);
         }
@@ -332,13 +332,13 @@ impl UnmergedSums {
 #[derive(Debug, Default)]
 pub(super) struct PendingSums {
     model: Option<Arc<str>>,
-    sums: Sums,
+    sums: SavingsSums,
 }
 
 impl PendingSums {
     /// The sums to add a message's values to. Those of another model go to `tally` first.
     #[inline]
-    pub(super) fn of(&mut self, model: &Arc<str>, tally: &Tally, now: Instant) -> &mut Sums {
+    pub(super) fn of(&mut self, model: &Arc<str>, tally: &SavingsTally, now: Instant) -> &mut SavingsSums {
         if !self
             .model
             .as_ref()
@@ -350,7 +350,7 @@ impl PendingSums {
         &mut self.sums
     }
 
-    pub(super) fn flush(&mut self, tally: &Tally, now: Instant) {
+    pub(super) fn flush(&mut self, tally: &SavingsTally, now: Instant) {
         if let Some(model) = self.model.take() {
             tally.add(&model, now, |sums| sums.add_values(&self.sums));
             self.sums.values = [0; _];

@@ -16,7 +16,7 @@ use scorer_index::PrefixIndex;
 use super::evicted::EvictedBlocks;
 use super::more_cache::TIMES;
 use super::*;
-use crate::{CounterGain, DecisionFilter, Decisions, IndexView, ObservedIndex, Tokens};
+use crate::{EngineCounterIncrease, DecisionFilter, Decisions, IndexView, ObservedIndex, PromptTokenCounts};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -361,14 +361,14 @@ fn hits_are_split_into_reported_predicted_and_estimated() {
 }
 
 /// What engine `a` has counted of requests of 1,024 tokens.
-fn gain(requests: u64, cached: u64) -> CounterGain {
-    CounterGain {
+fn gain(requests: u64, cached: u64) -> EngineCounterIncrease {
+    EngineCounterIncrease {
         address: "a".to_owned(),
         model: "m".to_owned(),
         counts_hits: true,
         requests,
         first_token_seconds: 0.0,
-        tokens: Tokens {
+        tokens: PromptTokenCounts {
             prompt: 1024 * requests,
             cached,
         },
@@ -376,7 +376,7 @@ fn gain(requests: u64, cached: u64) -> CounterGain {
 }
 
 /// The report on 40 requests at `engine`, of whose 1,024 tokens the picker expected half to be cached.
-fn savings_without_events(engine: &str, counted: CounterGain) -> ModelSavings {
+fn savings_without_events(engine: &str, counted: EngineCounterIncrease) -> ModelSavings {
     let estimated = |number: u64| {
         let mut request = decision(&format!("s1 u1 a{number} v{number}"), number * 1000, [2, 0]);
         request.model = "m".to_owned();
@@ -495,35 +495,35 @@ fn savings_without_routed_requests_use_counters_and_note_missing_events() {
 fn eviction_remedy_agrees_with_the_outlook_for_more_cache() {
     // Blocks: in the sample, outside of it, computed again within it, and called evicted.
     let table = [
-        ([50, 0, 0, 0], Outlook::NoGain, None),
-        ([9_000, 0, 3, 3], Outlook::LittleGain, Some(FOR_LITTLE_GAIN)),
-        ([50, 750, 0, 0], Outlook::TooFewSamples, None),
+        ([50, 0, 0, 0], MoreCacheVerdict::NoGain, None),
+        ([9_000, 0, 3, 3], MoreCacheVerdict::LittleGain, Some(FOR_LITTLE_GAIN)),
+        ([50, 750, 0, 0], MoreCacheVerdict::TooFewSamples, None),
         (
             [50, 750, 0, 7],
-            Outlook::TooFewSamples,
+            MoreCacheVerdict::TooFewSamples,
             Some(FOR_FEW_EVICTIONS),
         ),
         (
             [9_000, 0, 30, 900],
-            Outlook::OutOfReach,
+            MoreCacheVerdict::OutOfReach,
             Some(FOR_OUT_OF_REACH),
         ),
         (
             [9_000, 0, 900, 900],
-            Outlook::Gain,
-            Some(Reason::Removed.text().remedy),
+            MoreCacheVerdict::Gain,
+            Some(CacheMissReason::Removed.text().remedy),
         ),
     ];
 
     for ([sampled, unsampled, recomputed, evicted], outlook, remedy) in table {
-        let mut sums = Sums::default();
-        sums[Sum::Stored] = 16 * (sampled + unsampled);
-        sums[Sum::Prompt] = sums[Sum::Stored];
-        sums[Sum::SampledBlocks] = sampled;
-        sums[Sum::UnsampledBlocks] = unsampled;
-        sums[Sum::Recomputations] = recomputed;
-        sums[Sum::Within8] = 16 * recomputed;
-        sums[Reason::Removed] = 16 * evicted;
+        let mut sums = SavingsSums::default();
+        sums[SumKind::Stored] = 16 * (sampled + unsampled);
+        sums[SumKind::Prompt] = sums[SumKind::Stored];
+        sums[SumKind::SampledBlocks] = sampled;
+        sums[SumKind::UnsampledBlocks] = unsampled;
+        sums[SumKind::Recomputations] = recomputed;
+        sums[SumKind::Within8] = 16 * recomputed;
+        sums[CacheMissReason::Removed] = 16 * evicted;
 
         let savings = ModelSavings::new(None, &sums, HOUR, false);
         assert_eq!(savings.more_cache_note.as_deref(), outlook.note());
@@ -546,7 +546,7 @@ fn reply_counts_as_resent_only_if_the_next_turn_contains_it() {
 
 #[test]
 fn random_decisions_count_once_and_miss_causes_sum_to_computed_tokens() {
-    let (mut random, tally) = (SmallRng::seed_from_u64(1), Arc::<Tally>::default());
+    let (mut random, tally) = (SmallRng::seed_from_u64(1), Arc::<SavingsTally>::default());
     let decisions = Decisions::new(Arc::clone(&tally));
 
     for number in 0..2_000 {
@@ -583,7 +583,7 @@ fn random_decisions_count_once_and_miss_causes_sum_to_computed_tokens() {
         decisions.keep(vec![begun, report.clone(), report], &BTreeMap::new());
     }
 
-    let (models, mut sums) = (tally.last(HOUR, Instant::now()), Sums::default());
+    let (models, mut sums) = (tally.last(HOUR, Instant::now()), SavingsSums::default());
     assert_eq!(models.len(), tally::MODELS_MAX + 1);
     models.iter().for_each(|(_, model)| sums.merge(model));
 
@@ -603,7 +603,7 @@ fn random_decisions_count_once_and_miss_causes_sum_to_computed_tokens() {
 #[test]
 fn miss_causes_are_split_by_key_tenant_and_conversation_per_period() {
     let mut seen_blocks = SentPrompts::default();
-    let tally = Tally::default();
+    let tally = SavingsTally::default();
     let began = Instant::now();
     for (minute, words, key, conversation) in [
         (0, "s1 u1 a1", "ann", "id-1"),
@@ -665,17 +665,17 @@ fn a_request_without_checkpoints_counts_once_and_is_unexplained() {
 
 #[test]
 fn savings_tally_covers_only_the_requested_period() {
-    let (tally, began) = (Tally::default(), Instant::now());
+    let (tally, began) = (SavingsTally::default(), Instant::now());
     let minute = |number: u32| began + HOUR / 60 * number;
     for number in 0..500 {
-        tally.add("m", minute(number), |sums| sums[Sum::Requests] += 1);
+        tally.add("m", minute(number), |sums| sums[SumKind::Requests] += 1);
     }
 
     let requests = |period, now| {
         tally
             .last(period, minute(now))
             .first()
-            .map(|it| it.1[Sum::Requests])
+            .map(|it| it.1[SumKind::Requests])
     };
     assert_eq!(requests(HOUR, 500), Some(60));
     assert_eq!(requests(HOUR / 12, 500), Some(5));
@@ -684,9 +684,9 @@ fn savings_tally_covers_only_the_requested_period() {
 
 #[test]
 fn idle_model_frees_its_tally_slot_and_stays_in_the_totals() {
-    let tally = Tally::default();
+    let tally = SavingsTally::default();
     let began = Instant::now();
-    let count = |model: &str, now| tally.add(model, now, |sums| sums[Sum::Requests] += 1);
+    let count = |model: &str, now| tally.add(model, now, |sums| sums[SumKind::Requests] += 1);
     let names = |now| Vec::from_iter(tally.last(HOUR, now).into_iter().map(|(name, _)| name));
     for model in 0..tally::MODELS_MAX {
         count(&model.to_string(), began);
@@ -706,7 +706,7 @@ fn idle_model_frees_its_tally_slot_and_stays_in_the_totals() {
     assert!(names(later).contains(&"new".to_owned()));
     assert!(!names(later).contains(&"newer".to_owned()));
     let requests = 2 * tally::MODELS_MAX as u64 + 2;
-    assert_eq!(tally.total()[Sum::Requests], requests);
+    assert_eq!(tally.total()[SumKind::Requests], requests);
 }
 
 #[test]
@@ -815,7 +815,7 @@ impl IndexView for (&PrefixIndex, std::cell::Ref<'_, Directory>) {
 }
 
 /// Three engines with blocks of 16 tokens, and routes to the first as holder 9.
-struct Engines(Replica, StoredBlocks);
+struct Engines(Replica, ComputedBlockCounter);
 
 fn publisher(engine: u32) -> Publisher {
     let endpoint = format!("10.0.0.{engine}:80").parse().unwrap();
@@ -855,7 +855,7 @@ impl Engines {
             index: PrefixIndex::new(Default::default()),
             directory: RefCell::default(),
         };
-        let engines = Self(replica, StoredBlocks::default());
+        let engines = Self(replica, ComputedBlockCounter::default());
         for engine in 1..=3 {
             engines.start(engine, "m");
         }
@@ -881,11 +881,11 @@ impl Engines {
     /// The fleet's blocks so far: computed, held elsewhere, and within twice the cache.
     fn observe(&self, deltas: &[Delta]) -> [u64; 3] {
         self.1.observe(&self.0, deltas, NOW_MS);
-        let mut sums = Sums::default();
+        let mut sums = SavingsSums::default();
         for (_, model) in self.1.tally.last(HOUR, Instant::now()) {
             sums.merge(&model);
         }
-        [Sum::Stored, Sum::StoredElsewhere, Sum::Within2].map(|sum| sums[sum] / 16)
+        [SumKind::Stored, SumKind::StoredElsewhere, SumKind::Within2].map(|sum| sums[sum] / 16)
     }
 
     /// Messages up to `next`, the last of them `age_ms` old.

@@ -1,9 +1,9 @@
 //! Tells operators whose engines publish no KV events whether more cache, or events, could help them.
 
 use super::hits;
-use super::reasons::Reason;
+use super::reasons::CacheMissReason;
 use super::shares::{REQUESTS_MIN, share};
-use super::tally::{Sum, Sums};
+use super::tally::{SumKind, SavingsSums};
 
 /// Less than one in so many prompt tokens is within the error of an estimate from the text.
 const NOTABLE_PARTS: u64 = 50;
@@ -29,7 +29,7 @@ const EVENTS_ARE_PARTIAL: &str = "The figures from KV events leave out the engin
     none. `kvatlas endpoints` lists those with the trust `estimated`.";
 
 /// What a larger cache could give, as far as the requests alone show it.
-pub(super) fn more_cache_note(sums: &Sums) -> String {
+pub(super) fn more_cache_note(sums: &SavingsSums) -> String {
     if !are_misses_known(sums) {
         return GAIN_UNKNOWN.to_owned();
     }
@@ -39,11 +39,11 @@ pub(super) fn more_cache_note(sums: &Sums) -> String {
     }
 
     // Other clients may have had all of these misses.
-    if !is_notable(missed - sums[Reason::AmongOthers], sums) {
+    if !is_notable(missed - sums[CacheMissReason::AmongOthers], sums) {
         return GAIN_UNKNOWN.to_owned();
     }
 
-    let best = share(sums[Sum::Cached] + missed, sums[Sum::Prompt]).unwrap_or(0.0);
+    let best = share(sums[SumKind::Cached] + missed, sums[SumKind::Prompt]).unwrap_or(0.0);
     format!(
         "More cache could raise the hit rate to about {:.0}% at best, if the engines then reused \
          all {missed} tokens that they had been sent before.",
@@ -52,13 +52,13 @@ pub(super) fn more_cache_note(sums: &Sums) -> String {
 }
 
 /// What KV events would add. `has_events` says whether any engine publishes them.
-pub(super) fn events_note(sums: &Sums, has_events: bool) -> Option<&'static str> {
+pub(super) fn events_note(sums: &SavingsSums, has_events: bool) -> Option<&'static str> {
     if has_events {
-        return is_notable(sums[Reason::NotReused], sums).then_some(EVENTS_ARE_PARTIAL);
+        return is_notable(sums[CacheMissReason::NotReused], sums).then_some(EVENTS_ARE_PARTIAL);
     }
 
     let counters = sums.counters();
-    if sums[Sum::Requests] == 0 {
+    if sums[SumKind::Requests] == 0 {
         Some(EVENTS_FOR_OBSERVER)
     } else if !are_misses_known(sums) {
         None
@@ -72,23 +72,23 @@ pub(super) fn events_note(sums: &Sums, has_events: bool) -> Option<&'static str>
 }
 
 /// Whether there are enough requests whose true hits are known, and whose prompts were compared.
-fn are_misses_known(sums: &Sums) -> bool {
-    sums[Sum::Requests] >= REQUESTS_MIN
+fn are_misses_known(sums: &SavingsSums) -> bool {
+    sums[SumKind::Requests] >= REQUESTS_MIN
         && !hits::rest_on_estimates(sums)
-        && sums[Reason::NotCompared] <= sums[Sum::Prompt] / NOTABLE_PARTS
+        && sums[CacheMissReason::NotCompared] <= sums[SumKind::Prompt] / NOTABLE_PARTS
 }
 
 /// The computed tokens that had been sent before, and for which no other cause is known.
-fn sent_and_missed(sums: &Sums) -> u64 {
-    sums[Reason::NotReused] + sums[Reason::AmongOthers] + sums[Reason::NoEvents]
+fn sent_and_missed(sums: &SavingsSums) -> u64 {
+    sums[CacheMissReason::NotReused] + sums[CacheMissReason::AmongOthers] + sums[CacheMissReason::NoEvents]
 }
 
-fn is_notable(tokens: u64, sums: &Sums) -> bool {
-    let error = (sums[Sum::Prompt] / NOTABLE_PARTS).max(PARTIAL_BLOCK_TOKENS * sums[Sum::Requests]);
+fn is_notable(tokens: u64, sums: &SavingsSums) -> bool {
+    let error = (sums[SumKind::Prompt] / NOTABLE_PARTS).max(PARTIAL_BLOCK_TOKENS * sums[SumKind::Requests]);
     tokens > error
 }
 
 /// Whether the tokens that engines have not reused are too few to act on.
-pub(super) fn is_little_not_reused(sums: &Sums) -> bool {
+pub(super) fn is_little_not_reused(sums: &SavingsSums) -> bool {
     !is_notable(sent_and_missed(sums), sums)
 }

@@ -3,14 +3,14 @@
 use proto_model::Medium;
 
 use crate::lanes;
-use crate::lanes::SetId;
+use crate::lanes::HolderSetId;
 
 /// Entries of the cache; a power of two.
 const CACHE: usize = 2048;
 
 /// One change to a set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Edit {
+pub(crate) enum HolderSetEdit {
     /// Adds the slot's copy on this medium.
     Add { slot: u32, medium: Medium },
     /// Removes the slot's copy on this medium.
@@ -19,7 +19,7 @@ pub(crate) enum Edit {
     Clean,
 }
 
-impl Edit {
+impl HolderSetEdit {
     /// Returns whether the set changed.
     pub(super) fn apply(self, set: &mut Vec<u64>) -> bool {
         match self {
@@ -71,7 +71,7 @@ fn find(set: &[u64], lane: u64) -> Result<usize, usize> {
 #[derive(Debug)]
 pub(super) struct EditCache {
     /// The set before, the edit's code, and the set after.
-    entries: Box<[(SetId, u32, SetId)]>,
+    entries: Box<[(HolderSetId, u32, HolderSetId)]>,
     /// Whether an entry was written since the cache was last cleared.
     used: bool,
 }
@@ -79,7 +79,7 @@ pub(super) struct EditCache {
 impl Default for EditCache {
     fn default() -> Self {
         Self {
-            entries: vec![(SetId::EMPTY, 0, SetId::EMPTY); CACHE].into(),
+            entries: vec![(HolderSetId::EMPTY, 0, HolderSetId::EMPTY); CACHE].into(),
             used: false,
         }
     }
@@ -87,16 +87,16 @@ impl Default for EditCache {
 
 impl EditCache {
     pub(super) fn bytes(&self) -> usize {
-        self.entries.len() * size_of::<(SetId, u32, SetId)>()
+        self.entries.len() * size_of::<(HolderSetId, u32, HolderSetId)>()
     }
 
     /// Must not be called with the empty set, which marks unused entries.
-    pub(super) fn get(&self, set: SetId, edit: Edit) -> Option<SetId> {
+    pub(super) fn get(&self, set: HolderSetId, edit: HolderSetEdit) -> Option<HolderSetId> {
         let (before, code, after) = self.entries[cache_index(set, edit.code())];
         (before == set && code == edit.code()).then_some(after)
     }
 
-    pub(super) fn put(&mut self, set: SetId, edit: Edit, after: SetId) {
+    pub(super) fn put(&mut self, set: HolderSetId, edit: HolderSetEdit, after: HolderSetId) {
         self.entries[cache_index(set, edit.code())] = (set, edit.code(), after);
         self.used = true;
     }
@@ -104,12 +104,12 @@ impl EditCache {
     /// Call before set ids are reused.
     pub(super) fn clear(&mut self) {
         if std::mem::take(&mut self.used) {
-            self.entries.fill((SetId::EMPTY, 0, SetId::EMPTY));
+            self.entries.fill((HolderSetId::EMPTY, 0, HolderSetId::EMPTY));
         }
     }
 }
 
-fn cache_index(set: SetId, code: u32) -> usize {
+fn cache_index(set: HolderSetId, code: u32) -> usize {
     let hash = (u64::from(set.0) << 32 | u64::from(code)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (hash >> 53) as usize % CACHE
 }

@@ -2,10 +2,10 @@
 
 use proto_model::{Holder, Medium};
 
-use super::survivors::Survivors;
+use super::survivors::StillMatchingHolders;
 use super::tied::TiedHolders;
 use crate::lanes::SPAN;
-use crate::shared::{Core, live_holder};
+use crate::shared::{IndexRoot, live_holder};
 
 /// How much of the prompt one holder holds, from the first block on, without a
 /// hole. At least one block.
@@ -153,7 +153,7 @@ impl MatchCollector {
     #[inline]
     pub(crate) fn push_uniform(
         &mut self,
-        core: &Core,
+        root: &IndexRoot,
         span: u32,
         mut slots: u64,
         blocks: u32,
@@ -164,7 +164,7 @@ impl MatchCollector {
             return self.ties.push((Match::uniform(blocks, fastest), holders));
         }
 
-        let holder_slots = core.holder_slots_from(span * SPAN);
+        let holder_slots = root.holder_slots_from(span * SPAN);
         let mut added = 0;
         let spare = self.spare_capacity();
         while slots != 0 {
@@ -238,7 +238,7 @@ impl MatchCollector {
 #[derive(Debug, Default)]
 pub struct Scratch {
     pub(crate) collector: MatchCollector,
-    pub(crate) survivors: Survivors,
+    pub(crate) survivors: StillMatchingHolders,
 }
 
 impl Scratch {

@@ -1,4 +1,4 @@
-//! A prompt's blocks on one medium, whether or not a faster one has them too.
+//! Looks up a prompt's blocks in one cache tier, whether or not a faster tier has them too.
 
 use std::ops::Range;
 
@@ -16,10 +16,10 @@ impl PrefixIndex {
         medium: Medium,
         candidates: Option<&HolderFilter>,
     ) -> Vec<(Holder, u32)> {
-        let read = self.read(|core| {
+        let read = self.read(|root| {
             let mut prefixes = Vec::new();
             let mut report = |lane: u64, blocks: u32| {
-                for holder in lanes::members(lane).filter_map(|slot| core.holder(slot)) {
+                for holder in lanes::members(lane).filter_map(|slot| root.holder(slot)) {
                     if candidates.is_none_or(|candidates| candidates.contains(&holder)) {
                         prefixes.push((holder, blocks));
                     }
@@ -29,7 +29,7 @@ impl PrefixIndex {
             // The lanes of the holders that have every block so far.
             let mut survivors = Vec::<u64>::new();
             let mut end = 0;
-            visit_runs(core, keys, |set, blocks| {
+            visit_runs(root, keys, |set, blocks| {
                 if blocks.start == 0 {
                     survivors.extend(lanes_on(medium, set));
                 }
@@ -62,12 +62,12 @@ impl PrefixIndex {
         medium: Medium,
         counts: impl Fn(Holder) -> bool,
     ) -> Vec<Range<u32>> {
-        let read = self.read(|core| {
+        let read = self.read(|root| {
             let mut ranges = Vec::<Range<u32>>::new();
-            visit_runs(core, keys, |set, blocks| {
+            visit_runs(root, keys, |set, blocks| {
                 let is_held = lanes_on(medium, set)
                     .flat_map(lanes::members)
-                    .filter_map(|slot| core.holder(slot))
+                    .filter_map(|slot| root.holder(slot))
                     .any(&counts);
                 if is_held {
                     match ranges.last_mut() {

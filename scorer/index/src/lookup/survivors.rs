@@ -1,4 +1,4 @@
-//! The holders that hold every block so far.
+//! Tracks, during a prefix lookup, the holders that have had every block of the prompt so far.
 //!
 //! No work is done per holder until it drops out or its fastest medium changes. Each new set costs
 //! one operation per 48 holders.
@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering;
 use proto_model::{Holder, Medium};
 
 use super::matching::MatchCollector;
-use crate::lanes::{SetId, SetView};
-use crate::shared::{Core, TornRead};
+use crate::lanes::{HolderSetId, DecodedHolderSet};
+use crate::shared::{IndexRoot, TornRead};
 use crate::sync::AtomicU64;
 use crate::{HolderFilter, Match, lanes};
 
@@ -26,36 +26,36 @@ const NO_LANE: u64 = u64::MAX;
 type Fastest = [u64; lanes::MEDIA];
 
 #[derive(Debug, Default)]
-pub(crate) struct Survivors {
+pub(crate) struct StillMatchingHolders {
     /// Lanes as in a set's record, but each holder appears only in the lane of its fastest medium.
     lanes: Vec<u64>,
     /// Whether any lane is of a medium other than the GPU.
     is_mixed: bool,
-    changes: Changes,
+    changes: MixedTierMatches,
     /// By span, the slots of the candidates.
     allowed: Vec<u64>,
 }
 
 /// The position of a walk, and the collector of its results.
 #[derive(Debug)]
-pub(crate) struct Step<'a> {
-    core: &'a Core,
+pub(crate) struct WalkPosition<'a> {
+    root: &'a IndexRoot,
     /// The number of blocks before the current one.
     position: u32,
     collector: &'a mut MatchCollector,
 }
 
-impl<'a> Step<'a> {
-    pub(crate) fn new(core: &'a Core, position: usize, collector: &'a mut MatchCollector) -> Self {
+impl<'a> WalkPosition<'a> {
+    pub(crate) fn new(root: &'a IndexRoot, position: usize, collector: &'a mut MatchCollector) -> Self {
         Self {
-            core,
+            root,
             position: position as u32,
             collector,
         }
     }
 }
 
-impl Survivors {
+impl StillMatchingHolders {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.lanes.is_empty()
@@ -64,12 +64,12 @@ impl Survivors {
     /// Begins with the allowed holders of the first block's set.
     pub(crate) fn begin(
         &mut self,
-        core: &Core,
-        set: SetId,
+        root: &IndexRoot,
+        set: HolderSetId,
         candidates: Option<&HolderFilter>,
     ) -> Result<(), TornRead> {
         self.changes.slots.clear();
-        core.read_set(set, &mut self.lanes)?;
+        root.read_set(set, &mut self.lanes)?;
 
         let media = self.lanes.iter().fold(0, |media, lane| media | lane);
         self.is_mixed = media & SLOWER != 0;
@@ -78,18 +78,18 @@ impl Survivors {
         }
 
         if let Some(candidates) = candidates {
-            self.restrict(core, candidates);
+            self.restrict(root, candidates);
         }
         Ok(())
     }
 
     /// Removes the holders that are not candidates, without a visit to each.
-    fn restrict(&mut self, core: &Core, candidates: &HolderFilter) {
+    fn restrict(&mut self, root: &IndexRoot, candidates: &HolderFilter) {
         let spans = self.lanes.last().map_or(0, |last| lanes::span(*last) + 1);
         self.allowed.clear();
         self.allowed.resize(spans as usize, 0);
 
-        let slots = core.slots.read();
+        let slots = root.slots.read();
         for slot in candidates.iter().filter_map(|holder| slots.get(holder)) {
             let (span, bit) = lanes::locate(*slot);
             if let Some(allowed) = self.allowed.get_mut(span as usize) {
@@ -122,15 +122,15 @@ impl Survivors {
 
     /// Continues with a block whose set differs. Holders that are not in the set are reported and
     /// drop out.
-    pub(crate) fn intersect(&mut self, set: SetId, step: &mut Step<'_>) -> Result<(), TornRead> {
+    pub(crate) fn intersect(&mut self, set: HolderSetId, step: &mut WalkPosition<'_>) -> Result<(), TornRead> {
         match set.view() {
-            SetView::Empty => self.finish(step),
-            SetView::One { slot, media } => {
+            DecodedHolderSet::Empty => self.finish(step),
+            DecodedHolderSet::One { slot, media } => {
                 let fastest = lanes::singleton(slot, media).next().unwrap_or(NO_LANE);
                 self.intersect_lanes(&[AtomicU64::new(fastest)], step);
             }
-            SetView::Record(record) => {
-                let block_lanes = step.core.lanes(record)?;
+            DecodedHolderSet::Record(record) => {
+                let block_lanes = step.root.lanes(record)?;
                 self.intersect_lanes(block_lanes, step);
             }
         }
@@ -139,7 +139,7 @@ impl Survivors {
 
     /// Merges two sorted lists of lanes. The survivors' lanes are rewritten in place: `read` is the
     /// next lane to examine, and `kept` lanes have been written.
-    fn intersect_lanes(&mut self, mut block_lanes: &[AtomicU64], step: &mut Step<'_>) {
+    fn intersect_lanes(&mut self, mut block_lanes: &[AtomicU64], step: &mut WalkPosition<'_>) {
         let was_mixed = self.is_mixed;
         let mut read = 0;
         let mut kept = 0;
@@ -196,7 +196,7 @@ impl Survivors {
         span: u32,
         surviving: Fastest,
         holding: Fastest,
-        step: &mut Step<'_>,
+        step: &mut WalkPosition<'_>,
     ) -> Fastest {
         let on_any_medium = |slots: Fastest| slots.iter().fold(0, |all, slots| all | slots);
         let held = on_any_medium(holding);
@@ -236,7 +236,7 @@ impl Survivors {
     }
 
     /// Reports all remaining holders as matching up to the step's position.
-    pub(crate) fn finish(&mut self, step: &mut Step<'_>) {
+    pub(crate) fn finish(&mut self, step: &mut WalkPosition<'_>) {
         for &lane in &self.lanes {
             let medium = Medium::ALL[lanes::medium(lane)];
             self.report(lanes::span(lane), lane & lanes::SLOTS, medium, step);
@@ -246,10 +246,10 @@ impl Survivors {
 
     /// Reports holders that drop out. `medium` is the fastest one of their last block.
     #[inline]
-    fn report(&self, span: u32, slots: u64, medium: Medium, step: &mut Step<'_>) {
+    fn report(&self, span: u32, slots: u64, medium: Medium, step: &mut WalkPosition<'_>) {
         let changed = slots & self.changes.slots(span);
         step.collector
-            .push_uniform(step.core, span, slots & !changed, step.position, medium);
+            .push_uniform(step.root, span, slots & !changed, step.position, medium);
         if changed != 0 {
             self.report_changed(span, changed, medium, step);
         }
@@ -257,9 +257,9 @@ impl Survivors {
 
     /// Like `report`, for holders whose fastest medium has changed earlier in the walk.
     #[cold]
-    fn report_changed(&self, span: u32, slots: u64, medium: Medium, step: &mut Step<'_>) {
+    fn report_changed(&self, span: u32, slots: u64, medium: Medium, step: &mut WalkPosition<'_>) {
         for slot in lanes::slots(span, slots) {
-            if let Some(holder) = step.core.holder(slot) {
+            if let Some(holder) = step.root.holder(slot) {
                 let mut matched = self.changes.matches[slot as usize].with_holder(holder);
                 matched.extend(medium, step.position);
                 step.collector.push_mixed(matched);
@@ -270,14 +270,14 @@ impl Survivors {
 
 /// The partial matches of holders whose fastest medium has changed. Empty in most lookups.
 #[derive(Debug, Default)]
-struct Changes {
+struct MixedTierMatches {
     /// By span, the slots that have changed.
     slots: Vec<u64>,
     /// By slot, the match up to the last change. Valid only for changed slots.
     matches: Vec<Match>,
 }
 
-impl Changes {
+impl MixedTierMatches {
     /// Which slots of a span have changed.
     #[inline]
     fn slots(&self, span: u32) -> u64 {

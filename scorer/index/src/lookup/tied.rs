@@ -1,35 +1,36 @@
-//! Holders with equal matches, for a caller that draws only a few of thousands.
+//! Groups the holders that match a prompt equally well, so that a caller can draw a few of
+//! thousands without listing them all.
 
 use proto_model::Holder;
 
 use crate::lanes;
-use crate::shared::Core;
+use crate::shared::IndexRoot;
 
 /// Up to 48 holders, which are looked up only when they are drawn.
 #[derive(Debug, Clone, Copy)]
-pub struct TiedHolders(Members);
+pub struct TiedHolders(TiedHolderSlots);
 
 #[derive(Debug, Clone, Copy)]
-enum Members {
+enum TiedHolderSlots {
     One(Option<Holder>),
     Slots { span: u32, bits: u64 },
 }
 
 impl TiedHolders {
     pub fn one(holder: Holder) -> Self {
-        Self(Members::One(Some(holder)))
+        Self(TiedHolderSlots::One(Some(holder)))
     }
 
     pub(crate) fn in_slots(span: u32, bits: u64) -> Self {
-        Self(Members::Slots { span, bits })
+        Self(TiedHolderSlots::Slots { span, bits })
     }
 
     /// Includes holders that have ended.
     #[inline]
     pub fn len(&self) -> usize {
         match self.0 {
-            Members::One(holder) => usize::from(holder.is_some()),
-            Members::Slots { bits, .. } => bits.count_ones() as usize,
+            TiedHolderSlots::One(holder) => usize::from(holder.is_some()),
+            TiedHolderSlots::Slots { bits, .. } => bits.count_ones() as usize,
         }
     }
 
@@ -37,14 +38,14 @@ impl TiedHolders {
         self.len() == 0
     }
 
-    pub(crate) fn take(&mut self, position: usize, core: &Core) -> Option<Holder> {
+    pub(crate) fn take(&mut self, position: usize, root: &IndexRoot) -> Option<Holder> {
         match &mut self.0 {
-            Members::One(holder) => holder.take_if(|_| position == 0),
-            Members::Slots { span, bits } => {
+            TiedHolderSlots::One(holder) => holder.take_if(|_| position == 0),
+            TiedHolderSlots::Slots { span, bits } => {
                 let slot = lanes::slots(*span, *bits).nth(position)?;
                 let (_, bit) = lanes::locate(slot);
                 *bits &= !bit;
-                core.holder(slot)
+                root.holder(slot)
             }
         }
     }

@@ -5,12 +5,12 @@
 
 use proto_model::{BlockKey, Medium};
 
-use super::arena::Seek;
+use super::arena::PageSearchMode;
 use super::groups::BlockRun;
 use super::prefetch::Prefetcher;
 use super::{CHUNK, Writer};
-use crate::intern::{Edit, SetsFull};
-use crate::lanes::SetId;
+use crate::intern::{HolderSetEdit, SetsFull};
+use crate::lanes::HolderSetId;
 use crate::page::GROUP;
 
 /// A run of this many new blocks starts at a group boundary, even if that leaves slots unused.
@@ -20,14 +20,14 @@ const LONG_RUN: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct SetChange {
     /// The set before the change, and the set after it.
-    known: Option<(SetId, SetId)>,
+    known: Option<(HolderSetId, HolderSetId)>,
     /// The changed blocks, whose references are still counted at the set before.
     pub(super) blocks: u32,
 }
 
 impl Writer {
     pub(super) fn store(&mut self, slot: u32, medium: Medium, keys: &[BlockKey]) {
-        let edit = Edit::Add { slot, medium };
+        let edit = HolderSetEdit::Add { slot, medium };
         let mut prefetcher = Prefetcher::new(keys);
         let mut last_slot = None;
         let mut last_was_new = false;
@@ -58,7 +58,7 @@ impl Writer {
                 let mut found = group.or_else(|| self.adjacent(key, last_slot));
                 last_was_new = false;
                 if found.is_none() {
-                    let hash = prefetcher.hash(self.core(), index);
+                    let hash = prefetcher.hash(self.root(), index);
                     found = self.find(key, hash);
                     last_was_new = found.is_none();
                     if last_was_new {
@@ -71,7 +71,7 @@ impl Writer {
                         }
                         index += 1;
                     } else {
-                        prefetcher.expect_block(self.core(), index);
+                        prefetcher.expect_block(self.root(), index);
                     }
                 }
 
@@ -90,7 +90,7 @@ impl Writer {
     }
 
     pub(super) fn remove(&mut self, slot: u32, medium: Medium, keys: &[BlockKey]) {
-        let edit = Edit::Remove { slot, medium };
+        let edit = HolderSetEdit::Remove { slot, medium };
         let mut prefetcher = Prefetcher::new(keys);
         let mut last_slot = None;
         let mut index = 0;
@@ -106,8 +106,8 @@ impl Writer {
                     .adjacent_group(&keys[index..], last_slot)
                     .or_else(|| self.adjacent(keys[index], last_slot));
                 let found = adjacent.or_else(|| {
-                    prefetcher.expect_block(self.core(), index);
-                    self.find(keys[index], self.core.hash(keys[index].0))
+                    prefetcher.expect_block(self.root(), index);
+                    self.find(keys[index], self.root.hash(keys[index].0))
                 });
                 let Some(run) = found else {
                     index += 1;
@@ -128,7 +128,7 @@ impl Writer {
 
     /// Adds the membership to existing blocks. Returns how many did not have it yet.
     #[inline]
-    fn join(&mut self, run: BlockRun, edit: Edit, change: &mut SetChange) -> i64 {
+    fn join(&mut self, run: BlockRun, edit: HolderSetEdit, change: &mut SetChange) -> i64 {
         let before = self.set_at(run.first);
         let Ok(after) = self.edited(before, edit, change) else {
             self.refuse(run.blocks.into());
@@ -149,7 +149,7 @@ impl Writer {
     fn leave(
         &mut self,
         run: BlockRun,
-        edit: Edit,
+        edit: HolderSetEdit,
         change: &mut SetChange,
         keys: &[BlockKey],
     ) -> i64 {
@@ -166,7 +166,7 @@ impl Writer {
         }
 
         change.blocks += run.blocks;
-        if after == SetId::EMPTY {
+        if after == HolderSetId::EMPTY {
             self.drop_run(run, keys);
         } else {
             self.put_sets(run, after);
@@ -178,10 +178,10 @@ impl Writer {
     #[inline]
     pub(super) fn edited(
         &mut self,
-        before: SetId,
-        edit: Edit,
+        before: HolderSetId,
+        edit: HolderSetEdit,
         change: &mut SetChange,
-    ) -> Result<SetId, SetsFull> {
+    ) -> Result<HolderSetId, SetsFull> {
         if let Some((known_before, after)) = change.known
             && known_before == before
         {
@@ -189,7 +189,7 @@ impl Writer {
         }
 
         self.move_references(change);
-        let after = self.sets.edit(&self.core, before, edit)?;
+        let after = self.sets.edit(&self.root, before, edit)?;
         change.known = Some((before, after));
         Ok(after)
     }
@@ -200,8 +200,8 @@ impl Writer {
         if let Some((before, after)) = change.known.take()
             && blocks > 0
         {
-            self.sets.refer(&self.core, after, blocks);
-            self.sets.release(&self.core, before, blocks);
+            self.sets.refer(&self.root, after, blocks);
+            self.sets.release(&self.root, before, blocks);
         }
     }
 
@@ -212,10 +212,10 @@ impl Writer {
 }
 
 /// Where a new run of this many keys may begin.
-fn seek(keys: usize) -> Seek {
+fn seek(keys: usize) -> PageSearchMode {
     if keys < LONG_RUN {
-        Seek::Sparse
+        PageSearchMode::Sparse
     } else {
-        Seek::Aligned
+        PageSearchMode::Aligned
     }
 }

@@ -2,10 +2,10 @@
 
 use proto_model::BlockKey;
 
-use super::arena::Seek;
+use super::arena::PageSearchMode;
 use super::groups::BlockRun;
 use super::{CHUNK, Writer};
-use crate::lanes::SetId;
+use crate::lanes::HolderSetId;
 use crate::page::{GROUP, PAGE};
 use crate::table::KeyHash;
 
@@ -50,11 +50,11 @@ impl Writer {
             let (_, run) = self.run_at(first, end - offset);
             self.clean_before_move(run);
 
-            if let Ok((page, _)) = self.core.page(first)
-                && page.set(offset) != SetId::EMPTY
+            if let Ok((page, _)) = self.root.page(first)
+                && page.set(offset) != HolderSetId::EMPTY
             {
                 for block in offset..offset + run.blocks as usize {
-                    hashes[block - begin] = self.core.prefetch_entry(page.key(block));
+                    hashes[block - begin] = self.root.prefetch_entry(page.key(block));
                 }
                 runs[run_count] = run;
                 run_count += 1;
@@ -86,7 +86,7 @@ impl Writer {
     }
 
     fn begins_long_run(&self, first: u32) -> bool {
-        self.core.page(first).is_ok_and(|(page, offset)| {
+        self.root.page(first).is_ok_and(|(page, offset)| {
             page.blocks_with_common_set(offset, page.set(offset), ALIGNED_RUN) == ALIGNED_RUN
         })
     }
@@ -99,27 +99,27 @@ impl Writer {
         hashes: &[KeyHash; GROUP],
         after: Option<u32>,
     ) -> Option<u32> {
-        let to = self.arena.next_group(after, Seek::Packed)?;
+        let to = self.arena.next_group(after, PageSearchMode::Packed)?;
         let entries = hashes.iter().zip(from..);
         let mut positions = [0; GROUP];
         for (position, (hash, slot)) in positions.iter_mut().zip(entries) {
-            *position = self.core.table[hash.sub].find(hash.tag, |other| other == slot)?;
+            *position = self.root.table[hash.sub].find(hash.tag, |other| other == slot)?;
         }
 
         // The order of the stores is that of `move_block`.
-        let (page, offset) = self.core.page(from).ok()?;
+        let (page, offset) = self.root.page(from).ok()?;
         let keys = std::array::from_fn(|index| BlockKey(page.key(offset + index)));
         let set = page.set(offset);
-        let (target, target_offset) = self.core.page(to).ok()?;
-        target.put_keys(target_offset, &keys, &self.core.checksum);
+        let (target, target_offset) = self.root.page(to).ok()?;
+        target.put_keys(target_offset, &keys, &self.root.checksum);
         target.put_group(target_offset, set);
-        self.arena.take_group(to, Seek::Packed);
+        self.arena.take_group(to, PageSearchMode::Packed);
 
         for ((hash, position), slot) in hashes.iter().zip(positions).zip(to..) {
-            self.core.table[hash.sub].set_slot(position, slot);
+            self.root.table[hash.sub].set_slot(position, slot);
         }
 
-        page.put_group(offset, SetId::EMPTY);
+        page.put_group(offset, HolderSetId::EMPTY);
         self.arena.retire(from, GROUP as u32);
         Some(to + GROUP as u32 - 1)
     }
@@ -138,17 +138,17 @@ impl Writer {
     /// of the old slot sees either the block or an empty slot. In the second case the reader finds
     /// that the table entry has changed, and follows it.
     fn move_block(&mut self, from: u32, hash: KeyHash, after: Option<u32>) -> Option<u32> {
-        let (page, offset) = self.core.page(from).ok()?;
+        let (page, offset) = self.root.page(from).ok()?;
         let key = page.key(offset);
         let set = page.set(offset);
-        let position = self.core.table[hash.sub].find(hash.tag, |other| other == from)?;
+        let position = self.root.table[hash.sub].find(hash.tag, |other| other == from)?;
 
-        let to = self.take_slot(after, Seek::Packed)?;
+        let to = self.take_slot(after, PageSearchMode::Packed)?;
         self.put(to, key, set);
-        self.core.table[hash.sub].set_slot(position, to);
+        self.root.table[hash.sub].set_slot(position, to);
 
-        if let Ok((page, offset)) = self.core.page(from) {
-            page.put_set(offset, SetId::EMPTY);
+        if let Ok((page, offset)) = self.root.page(from) {
+            page.put_set(offset, HolderSetId::EMPTY);
         }
         self.arena.retire(from, 1);
         Some(to)

@@ -3,10 +3,10 @@
 use proto_model::BlockKey;
 
 use super::Writer;
-use super::arena::Seek;
+use super::arena::PageSearchMode;
 use super::prefetch::Prefetcher;
-use crate::intern::Edit;
-use crate::lanes::SetId;
+use crate::intern::HolderSetEdit;
+use crate::lanes::HolderSetId;
 use crate::page::{GROUP, PAGE};
 
 /// The last offset in a group.
@@ -74,8 +74,8 @@ impl Writer {
             _ => return None,
         };
 
-        let (page, offset) = self.core.page(first).ok()?;
-        let checksum = &self.core.checksum;
+        let (page, offset) = self.root.page(first).ok()?;
+        let checksum = &self.root.checksum;
         page.group_set(offset, || {
             if backwards {
                 checksum.sum_reversed(keys)
@@ -101,7 +101,7 @@ impl Writer {
     pub(super) fn adjacent(&self, key: BlockKey, last: Option<u32>) -> Option<BlockRun> {
         let last = last?;
         let has_key = |slot: &u32| {
-            self.core
+            self.root
                 .page(*slot)
                 .is_ok_and(|(page, offset)| page.set_of(offset, key.0).is_some())
         };
@@ -112,10 +112,10 @@ impl Writer {
     }
 
     #[inline]
-    pub(super) fn put_sets(&mut self, run: BlockRun, set: SetId) {
+    pub(super) fn put_sets(&mut self, run: BlockRun, set: HolderSetId) {
         if run.blocks == 1 {
             self.put_set(run.first, set);
-        } else if let Ok((page, offset)) = self.core.page(run.first) {
+        } else if let Ok((page, offset)) = self.root.page(run.first) {
             page.put_group(offset, set);
         }
     }
@@ -129,24 +129,24 @@ impl Writer {
         prefetcher: &mut Prefetcher<'_>,
         keys: &[BlockKey],
         start: usize,
-        edit: Edit,
+        edit: HolderSetEdit,
         last: Option<u32>,
     ) -> Option<u32> {
         let keys = keys.get(start..)?.first_chunk()?;
-        let first = self.arena.next_group(Some(last?), Seek::Aligned)?;
-        let set = self.sets.edit(&self.core, SetId::EMPTY, edit).ok()?;
-        let core = &*self.core;
-        let (page, offset) = core.page(first).ok()?;
+        let first = self.arena.next_group(Some(last?), PageSearchMode::Aligned)?;
+        let set = self.sets.edit(&self.root, HolderSetId::EMPTY, edit).ok()?;
+        let root = &*self.root;
+        let (page, offset) = root.page(first).ok()?;
 
         page.prefetch((offset + SETS_AHEAD).min(PAGE - 1));
 
         // With the keys in place, a search also finds a key that the group has twice.
-        page.put_keys(offset, keys, &core.checksum);
+        page.put_keys(offset, keys, &root.checksum);
         for (index, key) in keys.iter().enumerate() {
-            let hash = prefetcher.hash(core, start + index);
-            let table = &core.table[hash.sub];
+            let hash = prefetcher.hash(root, start + index);
+            let table = &root.table[hash.sub];
             let has_key = |slot: u32| {
-                core.page(slot)
+                root.page(slot)
                     .is_ok_and(|(page, offset)| page.key(offset) == key.0)
             };
             if table.grow_to(self.counts[hash.sub]).is_some()
@@ -160,7 +160,7 @@ impl Writer {
         }
 
         page.put_group(offset, set);
-        self.arena.take_group(first, Seek::Aligned);
+        self.arena.take_group(first, PageSearchMode::Aligned);
         self.blocks += GROUP;
         Some(first + LAST as u32)
     }
@@ -168,22 +168,22 @@ impl Writer {
     #[cold]
     fn undo_entries(&mut self, first: u32, keys: &[BlockKey]) {
         for (slot, key) in (first..).zip(keys) {
-            self.remove_entry(slot, self.core.hash(key.0));
+            self.remove_entry(slot, self.root.hash(key.0));
         }
     }
 
     /// Drops blocks whose set has become empty. `keys` begins with their keys.
     #[inline]
     pub(super) fn drop_run(&mut self, run: BlockRun, keys: &[BlockKey]) {
-        if let Ok((page, offset)) = self.core.page(run.first) {
+        if let Ok((page, offset)) = self.root.page(run.first) {
             match run.blocks {
-                1 => page.put_set(offset, SetId::EMPTY),
-                _ => page.put_group(offset, SetId::EMPTY),
+                1 => page.put_set(offset, HolderSetId::EMPTY),
+                _ => page.put_group(offset, HolderSetId::EMPTY),
             }
         }
 
         for (index, key) in (0..run.blocks).zip(keys) {
-            self.remove_entry_later(run.slot(index), self.core.hash(key.0));
+            self.remove_entry_later(run.slot(index), self.root.hash(key.0));
         }
 
         self.arena.retire(run.first, run.blocks);
@@ -193,7 +193,7 @@ impl Writer {
     /// Like [`Writer::drop_run`], but reads the keys from their slots.
     pub(super) fn drop_slots(&mut self, run: BlockRun) {
         let mut keys = [BlockKey(0); GROUP];
-        if let Ok((page, first)) = self.core.page(run.first) {
+        if let Ok((page, first)) = self.root.page(run.first) {
             for (key, offset) in keys.iter_mut().zip(first..first + run.blocks as usize) {
                 *key = BlockKey(page.key(offset));
             }

@@ -23,7 +23,7 @@ pub(crate) struct HolderSlots {
 
 impl HolderSlots {
     pub(crate) fn bytes(&self) -> usize {
-        // Readers have a copy of `by_holder` in `Core::slots`.
+        // Readers have a copy of `by_holder` in `IndexRoot::slots`.
         2 * self.by_holder.allocation_size()
             + self.counts.capacity() * size_of::<[u64; MEDIA]>()
             + (self.free.capacity() + self.ended.capacity() + self.retired.capacity()) * 4

@@ -315,11 +315,11 @@ fn move_first_page(writer: &mut Writer) {
 
 /// Stores other keys until the key's sub-table is rebuilt.
 fn grow_sub_table_of(writer: &mut Writer, key: u32) {
-    let old = Arc::clone(&writer.core);
+    let old = Arc::clone(&writer.root);
     let sub = old.hash(key.into()).sub;
     let mut neighbours = (100..).filter(|other| old.hash(u64::from(*other)).sub == sub);
 
-    while writer.core.table[sub].len() == old.table[sub].len() {
+    while writer.root.table[sub].len() == old.table[sub].len() {
         store(writer, A, neighbours.next());
     }
 }
@@ -330,7 +330,7 @@ fn holder_slot(writer: &Writer, holder: Holder) -> u32 {
 
 fn slot_of(writer: &Writer, key: u32) -> u32 {
     let key = BlockKey(key.into());
-    writer.find(key, writer.core.hash(key.0)).unwrap().first
+    writer.find(key, writer.root.hash(key.0)).unwrap().first
 }
 
 fn block_keys(keys: impl IntoIterator<Item = u32>) -> Vec<BlockKey> {

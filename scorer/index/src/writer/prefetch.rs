@@ -6,7 +6,7 @@
 
 use proto_model::BlockKey;
 
-use crate::shared::Core;
+use crate::shared::IndexRoot;
 use crate::table::KeyHash;
 
 pub(super) const BURST: usize = 8;
@@ -47,25 +47,25 @@ impl<'a> Prefetcher<'a> {
     /// The hash of the key at `index`. The index may go back only within keys that were all hashed,
     /// and by at most a group.
     #[inline(always)]
-    pub(super) fn hash(&mut self, core: &Core, index: usize) -> KeyHash {
+    pub(super) fn hash(&mut self, root: &IndexRoot, index: usize) -> KeyHash {
         if self.entries < index + DISTANCE {
-            self.advance(core, index);
+            self.advance(root, index);
         }
         self.known_hash(index)
     }
 
     /// The block at `index` is not adjacent to the last one. If the last such block was close, the
     /// next ones are probably scattered too.
-    pub(super) fn expect_block(&mut self, core: &Core, index: usize) {
+    pub(super) fn expect_block(&mut self, root: &IndexRoot, index: usize) {
         let last = self.last_searched.replace(index);
         let is_scattered = last.is_some_and(|last| index - last <= SCATTERED);
         if !is_scattered || index < self.blocks {
             return;
         }
 
-        self.hash(core, index);
+        self.hash(root, index);
         self.blocks = self.keys.len().min(index + DISTANCE);
-        core.prefetch_blocks(&self.keys[index..self.blocks]);
+        root.prefetch_blocks(&self.keys[index..self.blocks]);
     }
 
     #[inline(always)]
@@ -74,23 +74,23 @@ impl<'a> Prefetcher<'a> {
     }
 
     #[inline(never)]
-    fn advance(&mut self, core: &Core, index: usize) {
+    fn advance(&mut self, root: &IndexRoot, index: usize) {
         let begin = self.entries.max(index);
         self.entries = index + DISTANCE + BURST - 1;
         let end = self.entries.min(self.keys.len());
 
         for ahead in begin..end {
-            self.hashes[ahead % RING] = core.hash(self.keys[ahead].0).pack();
+            self.hashes[ahead % RING] = root.hash(self.keys[ahead].0).pack();
         }
         for ahead in begin..end {
             let hash = self.known_hash(ahead);
-            core.table[hash.sub].prefetch(hash.tag);
+            root.table[hash.sub].prefetch(hash.tag);
         }
 
         // The home buckets of the burst before have arrived, and tell which keys need a second one.
         for ahead in begin.saturating_sub(BURST).max(index)..begin.min(end) {
             let hash = self.known_hash(ahead);
-            core.table[hash.sub].prefetch_overflow(hash.tag);
+            root.table[hash.sub].prefetch_overflow(hash.tag);
         }
     }
 }

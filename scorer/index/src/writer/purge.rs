@@ -8,12 +8,12 @@
 use super::Writer;
 use super::groups::BlockRun;
 use crate::lanes;
-use crate::lanes::SetId;
+use crate::lanes::HolderSetId;
 use crate::page::{GROUP, PAGE};
 use crate::shared::directory;
 
 #[derive(Debug)]
-pub(super) struct Pass {
+pub(super) struct PurgePass {
     /// The holder slots to remove, one word per span.
     ended: Vec<u64>,
     /// The same slots as a list.
@@ -27,7 +27,7 @@ pub(super) struct Pass {
     repack: bool,
 }
 
-impl Pass {
+impl PurgePass {
     pub(super) fn bytes(&self) -> usize {
         self.ended.capacity() * 8 + self.slots.capacity() * 4
     }
@@ -106,7 +106,7 @@ impl Writer {
         }
 
         self.sets.forget_edits();
-        self.pass = Some(Pass {
+        self.pass = Some(PurgePass {
             ended,
             slots,
             memberships: std::mem::take(&mut self.ended_memberships),
@@ -116,21 +116,21 @@ impl Writer {
         });
     }
 
-    fn end_pass(&mut self, pass: Pass) {
+    fn end_pass(&mut self, pass: PurgePass) {
         self.sets.forget_edits();
         self.holder_slots.retire(&pass.slots);
         self.reclaim();
 
         if pass.repack {
             let emptied = self.sets.take_emptied();
-            let mut core = (*self.core).clone();
+            let mut root = (*self.root).clone();
             let keep = |page: usize| !emptied.contains(&(page as u32));
-            core.set_pages = directory(&core.set_pages, core.set_pages.len(), keep);
-            self.publish(core);
+            root.set_pages = directory(&root.set_pages, root.set_pages.len(), keep);
+            self.publish(root);
         }
     }
 
-    fn clean_page(&mut self, pass: &Pass, end: usize) {
+    fn clean_page(&mut self, pass: &PurgePass, end: usize) {
         let mut offset = pass.offset;
         while offset < end {
             let first = (pass.page * PAGE + offset) as u32;
@@ -145,14 +145,14 @@ impl Writer {
     /// The set of a slot, and the run from there that is known to share it: a whole group if
     /// `limit` allows, otherwise one block.
     #[inline]
-    pub(super) fn run_at(&self, first: u32, limit: usize) -> (SetId, BlockRun) {
-        let Ok((page, offset)) = self.core.page(first) else {
-            return (SetId::EMPTY, BlockRun::one(first));
+    pub(super) fn run_at(&self, first: u32, limit: usize) -> (HolderSetId, BlockRun) {
+        let Ok((page, offset)) = self.root.page(first) else {
+            return (HolderSetId::EMPTY, BlockRun::one(first));
         };
 
         if offset.is_multiple_of(GROUP) && limit >= GROUP {
             let set = page.common_set(offset);
-            if set != SetId::EMPTY {
+            if set != HolderSetId::EMPTY {
                 return (set, BlockRun::group(first));
             }
         }
@@ -170,12 +170,12 @@ impl Writer {
 
     /// Removes the pass's holders from a run. A run without other holders is dropped.
     #[inline]
-    fn clean_blocks(&mut self, pass: &Pass, run: BlockRun, before: SetId) {
-        if before == SetId::EMPTY {
+    fn clean_blocks(&mut self, pass: &PurgePass, run: BlockRun, before: HolderSetId) {
+        if before == HolderSetId::EMPTY {
             return;
         }
 
-        let Ok(after) = self.sets.clean(&self.core, before, &pass.ended) else {
+        let Ok(after) = self.sets.clean(&self.root, before, &pass.ended) else {
             for slot in run.first..run.first + run.blocks {
                 self.forget_block(slot, before);
             }
@@ -185,9 +185,9 @@ impl Writer {
             return;
         }
 
-        self.sets.refer(&self.core, after, run.blocks);
-        self.sets.release(&self.core, before, run.blocks);
-        if after == SetId::EMPTY {
+        self.sets.refer(&self.root, after, run.blocks);
+        self.sets.release(&self.root, before, run.blocks);
+        if after == HolderSetId::EMPTY {
             self.drop_slots(run);
         } else {
             self.put_sets(run, after);

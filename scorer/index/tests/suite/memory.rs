@@ -129,7 +129,7 @@ fn scattered_evictions_release_memory() {
     }
 }
 
-/// A block that is moved while a round is under way must not escape the round:
+/// A block that is moved during a purge pass must not escape that pass:
 /// the ended holder's slot would still be in its set when the next holder gets it.
 #[test]
 fn blocks_that_move_during_a_purge_are_purged() {
@@ -154,10 +154,10 @@ fn blocks_that_move_during_a_purge_are_purged() {
     index.apply(&Delta::HolderEnded { holder: Holder(7) });
     while index.purge(500) {}
 
-    for newcomer in 8..12 {
-        index.apply(&began(newcomer));
+    for new_holder in 8..12 {
+        index.apply(&began(new_holder));
         for key in some() {
-            assert_eq!(blocks_of(&index, newcomer, key..key + 1), 0, "block {key}");
+            assert_eq!(blocks_of(&index, new_holder, key..key + 1), 0, "block {key}");
         }
     }
     assert!(some().all(|key| blocks_of(&index, 3, key..key + 1) == 1));
@@ -181,7 +181,7 @@ fn purge_releases_the_memory_of_many_distinct_holder_sets() {
         });
     }
     while index.purge(10_000) {}
-    // The sets of the last ten are in pages that the first round left sparse.
+    // The sets of the last ten are in pages that the first purge pass left sparse.
     index.apply(&stored(999, 0..1));
     while index.purge(10_000) {}
 

@@ -6,14 +6,14 @@ use axum::body::{Body, BodyDataStream, Bytes, HttpBody};
 use futures::{StreamExt, stream};
 
 use super::bytes::{ByteLimit, Reservation};
-use crate::error::Overloaded;
+use crate::error::OverloadCause;
 
 /// A gRPC message follows a flag for compression and four bytes of length.
 const GRPC_PREFIX_BYTES: usize = 5;
 
 /// Says where a request announces the size of its body.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Framing {
+pub(crate) enum BodyFraming {
     Grpc,
     Http,
 }
@@ -27,14 +27,14 @@ pub(super) struct ReadBody {
 /// Stops early at a body that fails or is too large. The handler reports that.
 pub(super) async fn read(
     body: Body,
-    framing: Framing,
+    framing: BodyFraming,
     message_bytes_max: usize,
     limit: &Arc<ByteLimit>,
-) -> Result<ReadBody, Overloaded> {
+) -> Result<ReadBody, OverloadCause> {
     let bytes_max = message_bytes_max.saturating_add(GRPC_PREFIX_BYTES);
     let content_length = body.size_hint().lower() as usize;
     let mut chunks = body.into_data_stream();
-    let mut buffer = Buffer::Shared(Bytes::new());
+    let mut buffer = BodyBuffer::Shared(Bytes::new());
     let mut reservation: Option<Reservation> = None;
 
     let body = loop {
@@ -48,9 +48,9 @@ pub(super) async fn read(
 
         let read = buffer.as_slice();
         let announced = match framing {
-            Framing::Grpc => grpc_length(read),
+            BodyFraming::Grpc => grpc_length(read),
             // The handler reads up to its limit before it refuses, and those bytes must count.
-            Framing::Http => content_length.min(bytes_max),
+            BodyFraming::Http => content_length.min(bytes_max),
         };
         let size = announced.max(read.len());
         if size > bytes_max {
@@ -62,7 +62,7 @@ pub(super) async fn read(
             let Ok(reserved) = limit.reserve(size) else {
                 drop(buffer);
                 discard(chunks, bytes_max).await;
-                return Err(Overloaded::Memory);
+                return Err(OverloadCause::Memory);
             };
             reservation = Some(reserved);
         }
@@ -91,12 +91,12 @@ async fn discard(mut chunks: BodyDataStream, bytes_max: usize) {
 }
 
 /// Most bodies come in one chunk, which is not copied.
-enum Buffer {
+enum BodyBuffer {
     Shared(Bytes),
     Copied(Vec<u8>),
 }
 
-impl Buffer {
+impl BodyBuffer {
     fn push(&mut self, chunk: Bytes, expected_bytes: usize) {
         match self {
             _ if chunk.is_empty() => {}
@@ -151,7 +151,7 @@ mod tests {
 
         for chunk_bytes in [3, 7000, 20_000] {
             let body = Body::from_stream(in_chunks(&sent, chunk_bytes));
-            let read = read(body, Framing::Http, MESSAGE_BYTES_MAX, &limit);
+            let read = read(body, BodyFraming::Http, MESSAGE_BYTES_MAX, &limit);
             let ReadBody { body, reservation } = read.await.unwrap();
 
             assert_eq!(reservation.bytes(), sent.len());
@@ -164,7 +164,7 @@ mod tests {
         let limit = ByteLimit::new(4 << 20);
         let prefix = [0, 0, 0x20, 0, 0];
         let stalled = Body::from_stream(in_chunks(&prefix, 2).chain(stream::pending()));
-        let mut first = Box::pin(read(stalled, Framing::Grpc, MESSAGE_BYTES_MAX, &limit));
+        let mut first = Box::pin(read(stalled, BodyFraming::Grpc, MESSAGE_BYTES_MAX, &limit));
         assert!(futures::poll!(&mut first).is_pending());
 
         let taken = Arc::new(AtomicUsize::new(0));
@@ -173,9 +173,9 @@ mod tests {
         let second = Body::from_stream(chunks.inspect(move |_| {
             counter.fetch_add(1, Ordering::Relaxed);
         }));
-        let refused = read(second, Framing::Grpc, MESSAGE_BYTES_MAX, &limit).await;
+        let refused = read(second, BodyFraming::Grpc, MESSAGE_BYTES_MAX, &limit).await;
 
-        assert_eq!(refused.err(), Some(Overloaded::Memory));
+        assert_eq!(refused.err(), Some(OverloadCause::Memory));
         assert_eq!(taken.load(Ordering::Relaxed), 3);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use proto_api::{SIZE_CLASSES, size_class};
 
-use crate::error::Overloaded;
+use crate::error::OverloadCause;
 
 /// A smaller query counts as this large, for its headers and its task.
 const QUERY_BYTES_MIN: usize = 8 << 10;
@@ -31,14 +31,14 @@ impl ByteLimit {
 
     /// A size class may hold as much as is still free, so it always leaves room for the others. Its
     /// first query fits whatever its size.
-    pub(super) fn reserve(self: &Arc<Self>, bytes: usize) -> Result<Reservation, Overloaded> {
+    pub(super) fn reserve(self: &Arc<Self>, bytes: usize) -> Result<Reservation, OverloadCause> {
         let bytes = bytes.max(QUERY_BYTES_MIN);
         let mut reserved = self.reserved.lock();
         let free = self.limit.saturating_sub(reserved.iter().sum());
 
         let of_class = &mut reserved[size_class(bytes)];
         if *of_class > 0 && *of_class + bytes > free {
-            return Err(Overloaded::Memory);
+            return Err(OverloadCause::Memory);
         }
 
         *of_class += bytes;

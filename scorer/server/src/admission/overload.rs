@@ -1,4 +1,4 @@
-//! Tells a lasting overload from a burst.
+//! Detects a lasting overload of the scorer, as opposed to a short burst of queries.
 //!
 //! A scorer is behind while its queries wait too long. A short wait does not prove the opposite,
 //! because refusals and callers that leave shorten the queue too. So the scorer is also behind until
@@ -16,14 +16,14 @@ const BURST_MAX: Duration = Duration::from_secs(1);
 const LOST_WORK_MAX: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Load {
+pub(super) struct OverloadDetector {
     behind_since: Option<Instant>,
     is_overload: bool,
     /// The time that the lost queries would have taken, less the idle time since.
     lost_work: Duration,
 }
 
-impl Load {
+impl OverloadDetector {
     pub(super) fn is_overload(self) -> bool {
         self.is_overload
     }

@@ -17,8 +17,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::bytes::{ByteLimit, Reservation};
-use super::overload::Load;
-use crate::error::Overloaded;
+use super::overload::OverloadDetector;
+use crate::error::OverloadCause;
 
 /// A longer wait is too long. In an overload, a query that would wait longer is refused on arrival.
 const WAIT_TARGET: Duration = Duration::from_millis(30);
@@ -35,12 +35,12 @@ const MEAN_QUERIES: u32 = 16;
 
 /// When a query arrived, and how long its caller waits from then on.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Arrival {
+pub(crate) struct QueryArrival {
     pub(crate) time: Instant,
     pub(crate) timeout: Option<Duration>,
 }
 
-impl Arrival {
+impl QueryArrival {
     pub(crate) fn now(timeout: Option<Duration>) -> Self {
         let time = Instant::now();
         Self { time, timeout }
@@ -61,22 +61,22 @@ impl Arrival {
 }
 
 #[derive(Debug)]
-pub(super) struct Queue {
+pub(super) struct FairQueryQueue {
     pub(super) bytes: Arc<ByteLimit>,
-    state: Mutex<State>,
+    state: Mutex<FairQueueState>,
     waits: Histogram,
 }
 
-impl Queue {
+impl FairQueryQueue {
     pub(super) fn new(slots: usize, bytes_max: usize, waits: Histogram) -> Arc<Self> {
-        let state = State {
+        let state = FairQueueState {
             slots,
             free_slots: slots,
             idle_since: Instant::now(),
             classes: Default::default(),
             virtual_time: 0,
             last_id: 0,
-            load: Load::default(),
+            load: OverloadDetector::default(),
         };
         Arc::new(Self {
             bytes: ByteLimit::new(bytes_max),
@@ -86,7 +86,7 @@ impl Queue {
     }
 
     /// Refuses if [`join`](Self::join) would refuse a new query of this size class.
-    pub(super) fn refuse_if_full(&self, class: usize) -> Result<(), Overloaded> {
+    pub(super) fn refuse_if_full(&self, class: usize) -> Result<(), OverloadCause> {
         self.state.lock().refuse_if_full(class, Duration::ZERO)
     }
 
@@ -94,8 +94,8 @@ impl Queue {
     pub(super) fn join(
         self: &Arc<Self>,
         reservation: Reservation,
-        arrival: Arrival,
-    ) -> Result<Waiting, Overloaded> {
+        arrival: QueryArrival,
+    ) -> Result<PendingPermit, OverloadCause> {
         let class = reservation.class();
         let now = Instant::now();
         let (sender, verdict) = oneshot::channel();
@@ -110,7 +110,7 @@ impl Queue {
         });
         state.grant_free_slot(now);
 
-        Ok(Waiting {
+        Ok(PendingPermit {
             queue: Arc::clone(self),
             class,
             id,
@@ -122,11 +122,11 @@ impl Queue {
 }
 
 /// When the query got its slot, or why it gets none.
-type Verdict = Result<Instant, Overloaded>;
+type Verdict = Result<Instant, OverloadCause>;
 
 /// A place in the queue, which is given up when this is dropped.
-pub(super) struct Waiting {
-    queue: Arc<Queue>,
+pub(super) struct PendingPermit {
+    queue: Arc<FairQueryQueue>,
     class: usize,
     id: u64,
     arrived: Instant,
@@ -134,19 +134,19 @@ pub(super) struct Waiting {
     verdict: oneshot::Receiver<Verdict>,
 }
 
-impl Waiting {
-    pub(super) async fn into_slot(mut self) -> Result<Slot, Overloaded> {
+impl PendingPermit {
+    pub(super) async fn into_slot(mut self) -> Result<ThreadPermit, OverloadCause> {
         let verdict = match self.latest_start {
             Some(latest) => timeout_at(latest, &mut self.verdict)
                 .await
-                .map_err(|_| Overloaded::Deadline)?,
+                .map_err(|_| OverloadCause::Deadline)?,
             None => (&mut self.verdict).await,
         };
-        let granted = verdict.unwrap_or(Err(Overloaded::Cpu))?;
+        let granted = verdict.unwrap_or(Err(OverloadCause::Cpu))?;
 
         let wait = granted - self.arrived;
         self.queue.waits.observe(wait.as_secs_f64());
-        Ok(Slot {
+        Ok(ThreadPermit {
             queue: Arc::clone(&self.queue),
             class: self.class,
             granted,
@@ -154,7 +154,7 @@ impl Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for PendingPermit {
     fn drop(&mut self) {
         if self.verdict.is_terminated() {
             return;
@@ -175,13 +175,13 @@ impl Drop for Waiting {
 
 /// Permission to use a thread. It passes to the next query when this is dropped.
 #[derive(Debug)]
-pub(crate) struct Slot {
-    queue: Arc<Queue>,
+pub(crate) struct ThreadPermit {
+    queue: Arc<FairQueryQueue>,
     class: usize,
     granted: Instant,
 }
 
-impl Drop for Slot {
+impl Drop for ThreadPermit {
     fn drop(&mut self) {
         let now = Instant::now();
         let mut state = self.queue.state.lock();
@@ -192,20 +192,20 @@ impl Drop for Slot {
 
 /// No query waits while a slot is free.
 #[derive(Debug)]
-struct State {
+struct FairQueueState {
     slots: usize,
     free_slots: usize,
     /// While a slot is free, the start of the idle time that `load` has not been told of.
     idle_since: Instant,
-    classes: [ClassQueue; SIZE_CLASSES],
+    classes: [SizeClassQueue; SIZE_CLASSES],
     /// The `served_bytes` at which the newest slot was granted.
     virtual_time: u64,
     last_id: u64,
-    load: Load,
+    load: OverloadDetector,
 }
 
 #[derive(Debug, Default)]
-struct ClassQueue {
+struct SizeClassQueue {
     /// By id, which is the order of joining.
     waiters: BTreeMap<u64, Waiter>,
     /// The class with the lowest value is next.
@@ -221,11 +221,11 @@ struct Waiter {
     verdict: oneshot::Sender<Verdict>,
 }
 
-impl State {
+impl FairQueueState {
     /// Notes whether the wait is too long, and in an overload refuses those who have waited longest.
     fn review_waits(&mut self, now: Instant) {
         let slots = self.slots;
-        let is_too_long = |class: &ClassQueue| class.excess_wait(slots, now) > WAIT_TARGET;
+        let is_too_long = |class: &SizeClassQueue| class.excess_wait(slots, now) > WAIT_TARGET;
         self.load
             .note_wait(self.classes.iter().any(is_too_long), now);
         if !self.load.is_overload() {
@@ -237,13 +237,13 @@ impl State {
                 && let Some((_, waiter)) = class.waiters.pop_first()
             {
                 self.load.note_lost(class.time_per_query(slots));
-                let _ = waiter.verdict.send(Err(Overloaded::Cpu));
+                let _ = waiter.verdict.send(Err(OverloadCause::Cpu));
             }
         }
     }
 
     /// In an overload, refuses a query that has `waited` already if its whole wait would be too long.
-    fn refuse_if_full(&mut self, class: usize, waited: Duration) -> Result<(), Overloaded> {
+    fn refuse_if_full(&mut self, class: usize, waited: Duration) -> Result<(), OverloadCause> {
         let class = &self.classes[class];
         let ahead = class.waiters.len();
         if !self.load.is_overload() || ahead < self.slots {
@@ -258,7 +258,7 @@ impl State {
         }
 
         self.load.note_lost(time_per_query);
-        Err(Overloaded::Cpu)
+        Err(OverloadCause::Cpu)
     }
 
     /// Returns the waiter's id.
@@ -312,7 +312,7 @@ impl State {
         {
             self.virtual_time = class.served_bytes;
             class.served_bytes += waiter.reservation.bytes() as u64;
-            // The receiver exists, because a `Waiting` removes its waiter before it goes.
+            // The receiver exists, because a `PendingPermit` removes its waiter before it goes.
             let _ = waiter.verdict.send(Ok(now));
             return true;
         }
@@ -320,7 +320,7 @@ impl State {
     }
 }
 
-impl ClassQueue {
+impl SizeClassQueue {
     fn has_waiters(&self) -> bool {
         !self.waiters.is_empty()
     }

@@ -17,25 +17,25 @@ const ANSWER_BYTES_MAX: usize = 4 << 20;
 const BATCH_BYTES: usize = 128;
 
 #[derive(Debug, Default)]
-pub(crate) struct ReadingRelay(Mutex<Batches>);
+pub(crate) struct ReadingRelay(Mutex<RelayedBatches>);
 
 #[derive(Debug, Default)]
-struct Batches {
+struct RelayedBatches {
     /// Oldest first.
-    kept: VecDeque<Batch>,
+    kept: VecDeque<MetricsSampleBatch>,
     bytes: usize,
     last_number: u64,
 }
 
 #[derive(Debug)]
-struct Batch {
+struct MetricsSampleBatch {
     number: u64,
     group: u64,
     arrived: Instant,
     shared: SharedReadings,
 }
 
-impl Batch {
+impl MetricsSampleBatch {
     fn bytes(&self) -> usize {
         BATCH_BYTES + self.shared.readings.len()
     }
@@ -64,10 +64,10 @@ impl ReadingRelay {
     }
 }
 
-impl Batches {
+impl RelayedBatches {
     fn push(&mut self, group: u64, shared: SharedReadings, now: Instant) {
         self.last_number += 1;
-        let batch = Batch {
+        let batch = MetricsSampleBatch {
             number: self.last_number,
             group,
             arrived: now,

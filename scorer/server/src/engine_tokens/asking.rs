@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  need ─ select engines ─ permit ─ read the body ─ cache, or engines ─┬─ in time: the query
-//!                                                                      └─ late: the healing
+//!                                                                      └─ late: learning
 //! ```
 //! A prompt whose tokens are expected late is not sent, unless a cache is being learned.
 
@@ -25,15 +25,15 @@ use super::budget::EngineBudget;
 use super::publishers::PublisherClients;
 use super::selection::EngineSelection;
 use crate::engines::{
-    EngineAnswers, EngineTokens, Engines, NoAnswer, PromptClass, RenderRequest, Rendering,
-    RenderingId, RequestHash, TokenClient, TokenizeError,
+    TokenizeHealth, EngineTokens, Engines, TokenizeFailure, PromptSizeClass, RenderRequest, Rendering,
+    RenderingId, RequestHash, TokenizeClient, TokenizeError,
 };
 use crate::error::ScoreError;
-use crate::inbox::{Inbox, ReadPrompt, SeenPrompt};
-use crate::models::Prepared;
-use crate::resolve::{Resolver, Target, model_in_body};
-use crate::scoring::Outcome;
-use crate::view::View;
+use crate::inbox::{ScoredPromptInbox, ResolvedPrompt, SeenPrompt};
+use crate::models::PreparedPrompt;
+use crate::resolve::{ModelNameResolver, ResolvedModelNames, model_in_body};
+use crate::scoring::ScoreOutcome;
+use crate::view::IndexReadView;
 
 /// The answer cache's memory limit and its initial number of entries.
 const CACHE_BYTES: u64 = 64 << 20;
@@ -41,21 +41,21 @@ const CACHE_ENTRIES: usize = 1024;
 
 /// Why an engine is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TokenNeed {
+pub(crate) enum EngineTokenizeReason {
     /// The scorer has no tokens of the prompt, or probes have found its tokens wrong.
     Prompt,
-    Media,
+    Multimodal,
     Comparison,
 }
 
-impl TokenNeed {
+impl EngineTokenizeReason {
     /// `None` if the scorer's own `result` for an input of this `api` stands.
     pub(crate) fn of(
         engines: &Engines,
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
         api: &str,
-        result: &Result<Outcome, ScoreError>,
+        result: &Result<ScoreOutcome, ScoreError>,
     ) -> Option<Self> {
         if query.estimation.is_some() {
             return None;
@@ -63,7 +63,7 @@ impl TokenNeed {
 
         let is_needed = match result {
             Ok(outcome) if outcome.answer.prompt_extent() == PromptExtent::UntilMedia => {
-                return engines.settings.media.then_some(Self::Media);
+                return engines.settings.media.then_some(Self::Multimodal);
             }
             Ok(outcome) => engines
                 .template(&outcome.answer.model, rendering)
@@ -80,9 +80,9 @@ impl TokenNeed {
 /// What all prompts that are sent to engines share.
 #[derive(Debug)]
 pub(crate) struct EngineTokenizer {
-    resolver: Arc<Resolver>,
+    resolver: Arc<ModelNameResolver>,
     /// Gets the tokens that come too late for their query.
-    inbox: Arc<Inbox>,
+    inbox: Arc<ScoredPromptInbox>,
     publishers: Arc<PublisherClients>,
     /// Counts the prompts, for the round-robin.
     rotation: AtomicUsize,
@@ -101,7 +101,7 @@ impl Weighter<RequestHash, Arc<EngineTokens>> for ByteWeighter {
 }
 
 impl EngineTokenizer {
-    pub(crate) fn new(resolver: Arc<Resolver>, inbox: Arc<Inbox>, results: Counters<1>) -> Self {
+    pub(crate) fn new(resolver: Arc<ModelNameResolver>, inbox: Arc<ScoredPromptInbox>, results: Counters<1>) -> Self {
         Self {
             publishers: Arc::new(PublisherClients::new(Arc::clone(&resolver.engines))),
             resolver,
@@ -133,10 +133,10 @@ pub(crate) struct EngineQuery {
     query: Arc<ScoreQuery>,
     rendering: Option<Rendering>,
     rendering_id: RenderingId,
-    need: TokenNeed,
-    target: Target,
+    need: EngineTokenizeReason,
+    target: ResolvedModelNames,
     /// Never empty.
-    clients: Vec<Arc<TokenClient>>,
+    clients: Vec<Arc<TokenizeClient>>,
 }
 
 /// A prompt as it is sent to engines, and the other inputs of its block keys.
@@ -145,7 +145,7 @@ pub(super) struct EnginePrompt {
     lora: Option<Lora>,
     salt: Option<CacheSalt>,
     hash: RequestHash,
-    class: PromptClass,
+    class: PromptSizeClass,
 }
 
 enum NoTokens {
@@ -161,7 +161,7 @@ impl EngineQuery {
         query: &Arc<ScoreQuery>,
         rendering: Option<&Rendering>,
         input: &Input,
-        need: TokenNeed,
+        need: EngineTokenizeReason,
     ) -> Option<Arc<Self>> {
         let engines = tokenizer.engines();
         let target = target_of(&tokenizer.resolver, query, rendering, input)?;
@@ -175,11 +175,11 @@ impl EngineQuery {
             target: &target,
             query,
             rendering,
-            includes_publishers: need != TokenNeed::Prompt
+            includes_publishers: need != EngineTokenizeReason::Prompt
                 || engines.settings.prompts == Some(true),
         };
         let clients = selection.clients().unwrap_or_else(|error| {
-            let failure = NoAnswer::of_query(&error);
+            let failure = TokenizeFailure::of_query(&error);
             engines
                 .agreement
                 .answers(model, rendering_id)
@@ -207,7 +207,7 @@ impl EngineQuery {
         input: Input,
         budget: &EngineBudget,
         max_wait: Duration,
-    ) -> Option<ReadPrompt> {
+    ) -> Option<ResolvedPrompt> {
         let deadline = Instant::now() + max_wait;
         let tokenizer = &self.tokenizer;
         tokenizer.learn_version(&self.target.model);
@@ -249,7 +249,7 @@ impl EngineQuery {
     fn note_busy(&self) {
         self.tokenizer.count("busy");
 
-        let failure = NoAnswer::of_query(&TokenizeError::Busy);
+        let failure = TokenizeFailure::of_query(&TokenizeError::Busy);
         self.answers().note(&self.target.model, Err(failure));
     }
 
@@ -258,7 +258,7 @@ impl EngineQuery {
         self: &Arc<Self>,
         input: Input,
         deadline: Instant,
-    ) -> Result<ReadPrompt, NoTokens> {
+    ) -> Result<ResolvedPrompt, NoTokens> {
         let prompt = self.read(input).await.ok_or(NoTokens::Failed)?;
 
         let ask = async {
@@ -277,9 +277,9 @@ impl EngineQuery {
             salt: prompt.salt,
         };
         let prepared =
-            Prepared::of_engine(tokens.ids.clone(), extras, prompt.request.bypasses_cache);
-        Ok(ReadPrompt {
-            target: Target {
+            PreparedPrompt::of_engine(tokens.ids.clone(), extras, prompt.request.bypasses_cache);
+        Ok(ResolvedPrompt {
+            target: ResolvedModelNames {
                 lora: prompt.lora,
                 ..self.target.clone()
             },
@@ -297,7 +297,7 @@ impl EngineQuery {
             return Ok(());
         }
 
-        self.note(Err(NoAnswer::of_query(&TokenizeError::ExpectedLate(
+        self.note(Err(TokenizeFailure::of_query(&TokenizeError::ExpectedLate(
             expected,
         ))));
         Err(NoTokens::Skipped)
@@ -319,9 +319,9 @@ impl EngineQuery {
         })
     }
 
-    fn note(&self, answer: Result<(), NoAnswer>) {
+    fn note(&self, answer: Result<(), TokenizeFailure>) {
         // Only answers in the scorer's place show that a model is left to its engines.
-        if self.need == TokenNeed::Prompt {
+        if self.need == EngineTokenizeReason::Prompt {
             self.answers().note(&self.target.model, answer);
         } else if let Err(failure) = answer {
             self.answers().log(&self.target.model, &failure);
@@ -329,7 +329,7 @@ impl EngineQuery {
     }
 
     /// Holds the lock of all models.
-    fn answers(&self) -> MappedRwLockWriteGuard<'_, EngineAnswers> {
+    fn answers(&self) -> MappedRwLockWriteGuard<'_, TokenizeHealth> {
         let agreement = &self.tokenizer.engines().agreement;
         agreement.answers(&self.target.model, self.rendering_id)
     }
@@ -351,7 +351,7 @@ impl EngineQuery {
 
         let selects_adapter = !matches!(input, Input::Responses(_));
         let rendering = self.rendering.as_ref();
-        let target = Target::of_query(
+        let target = ResolvedModelNames::of_query(
             &self.tokenizer.resolver,
             &self.query,
             rendering,
@@ -382,10 +382,10 @@ impl EngineQuery {
         let RenderingId { rules, template } = self.rendering_id;
         let adapter = lora.as_ref().map(|lora| lora.name.as_str());
         let mut request = RenderRequest::of(prompts, rules, input, parsed, &name, adapter)?;
-        if request.has_media && !engines.settings.media {
+        if request.is_multimodal && !engines.settings.media {
             return None;
         }
-        if self.need == TokenNeed::Comparison || template.has_other_conversion(api) {
+        if self.need == EngineTokenizeReason::Comparison || template.has_other_conversion(api) {
             request.require_exact();
         }
 
@@ -397,7 +397,7 @@ impl EngineQuery {
         );
         let hash = request.hash(scope, &self.tokenizer.seeds);
         Some(EnginePrompt {
-            class: PromptClass::new(bytes, request.has_media),
+            class: PromptSizeClass::new(bytes, request.is_multimodal),
             request,
             lora,
             salt,
@@ -410,7 +410,7 @@ impl EngineQuery {
         &self,
         prompt: &EnginePrompt,
         deadline: Instant,
-    ) -> Option<(Arc<TokenClient>, EngineTokens)> {
+    ) -> Option<(Arc<TokenizeClient>, EngineTokens)> {
         // An engine that hangs keeps its request in flight, and so gets no more while others are free.
         let mut clients = self.clients.clone();
         clients.retain(|client| !client.is_paused());
@@ -427,7 +427,7 @@ impl EngineQuery {
             match answer {
                 Ok(tokens) if is_late => {
                     let error = TokenizeError::Late(began.elapsed());
-                    self.note(Err(NoAnswer::of_engine(&client, &error, began)));
+                    self.note(Err(TokenizeFailure::of_engine(&client, &error, began)));
                     return Some((client, tokens));
                 }
                 Ok(tokens) => {
@@ -435,7 +435,7 @@ impl EngineQuery {
                     return Some((client, tokens));
                 }
                 Err(error) => {
-                    self.note(Err(NoAnswer::of_engine(&client, &error, began)));
+                    self.note(Err(TokenizeFailure::of_engine(&client, &error, began)));
                     // Other engines would refuse the request too.
                     if is_late || error.is_refusal() {
                         break;
@@ -449,19 +449,19 @@ impl EngineQuery {
 
 /// The base model and adapter of the query's model name, also if only the engines' lists have it.
 fn target_of(
-    resolver: &Resolver,
+    resolver: &ModelNameResolver,
     query: &ScoreQuery,
     rendering: Option<&Rendering>,
     input: &Input,
-) -> Option<Target> {
+) -> Option<ResolvedModelNames> {
     let name = match query.model.as_str() {
         "" => model_in_body(input).unwrap_or_default(),
         name => name.to_owned(),
     };
 
-    let view = View::of(&resolver.replicas);
+    let view = IndexReadView::of(&resolver.replicas);
     let rules = rendering.map(|rendering| rendering.rules);
-    if let Ok(target) = Target::of_body(resolver, &view.directories(), &name, None, false, rules) {
+    if let Ok(target) = ResolvedModelNames::of_body(resolver, &view.directories(), &name, None, false, rules) {
         return Some(target.within(resolver, rendering));
     }
 
@@ -469,5 +469,5 @@ fn target_of(
     let (base, _, is_adapter) = served.find(&name)?;
     let part = served.names.expected_part(base)?;
     let lora = is_adapter.then(|| Lora::named(&name));
-    Some(Target::new(resolver, base.to_owned(), part, lora))
+    Some(ResolvedModelNames::new(resolver, base.to_owned(), part, lora))
 }

@@ -14,14 +14,14 @@ const IN_FLIGHT_PER_MODEL: usize = 32;
 
 #[derive(Debug)]
 pub(crate) struct EngineBudget {
-    pub(super) prompts: SharedLimit,
-    queries: SharedLimit,
+    pub(super) prompts: PerModelLimit,
+    queries: PerModelLimit,
     /// Apart from `queries`, so that a silent hub takes nothing from working engines.
-    loading: SharedLimit,
+    loading: PerModelLimit,
 }
 
 #[derive(Debug)]
-pub(super) struct SharedLimit {
+pub(super) struct PerModelLimit {
     all: Arc<Semaphore>,
     by_model: Mutex<BTreeMap<String, Arc<Semaphore>>>,
     per_model: usize,
@@ -31,9 +31,9 @@ impl EngineBudget {
     /// A quarter of the scorer's `queries_max` stay free for queries that wait for nothing.
     pub(crate) fn new(queries_max: usize) -> Self {
         Self {
-            prompts: SharedLimit::new(IN_FLIGHT, IN_FLIGHT_PER_MODEL),
-            queries: SharedLimit::new(queries_max.div_ceil(2), queries_max.div_ceil(4)),
-            loading: SharedLimit::new(queries_max.div_ceil(4), queries_max.div_ceil(4)),
+            prompts: PerModelLimit::new(IN_FLIGHT, IN_FLIGHT_PER_MODEL),
+            queries: PerModelLimit::new(queries_max.div_ceil(2), queries_max.div_ceil(4)),
+            loading: PerModelLimit::new(queries_max.div_ceil(4), queries_max.div_ceil(4)),
         }
     }
 
@@ -48,7 +48,7 @@ impl EngineBudget {
     }
 }
 
-impl SharedLimit {
+impl PerModelLimit {
     fn new(all: usize, per_model: usize) -> Self {
         Self {
             all: Arc::new(Semaphore::new(all)),

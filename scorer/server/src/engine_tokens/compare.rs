@@ -7,9 +7,9 @@ use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::TokenId;
 use tokio::time::Instant;
 
-use super::asking::{EngineQuery, EngineTokenizer, TokenNeed};
-use crate::engines::{Difference, IdentifiedEngine, Rendering, template_of};
-use crate::scoring::Outcome;
+use super::asking::{EngineQuery, EngineTokenizer, EngineTokenizeReason};
+use crate::engines::{TokenMismatch, IdentifiedEngine, Rendering, template_of};
+use crate::scoring::ScoreOutcome;
 
 /// How long a comparison goes on to further engines.
 const TRY_TIME: Duration = Duration::from_secs(15);
@@ -20,7 +20,7 @@ pub(crate) fn compare_tokens(
     query: &Arc<ScoreQuery>,
     rendering: Option<&Rendering>,
     input: Input,
-    outcome: &Outcome,
+    outcome: &ScoreOutcome,
     ours: Vec<TokenId>,
 ) {
     let engines = tokenizer.engines();
@@ -29,7 +29,7 @@ pub(crate) fn compare_tokens(
         return;
     };
     let Some(engine_query) =
-        EngineQuery::new(tokenizer, query, rendering, &input, TokenNeed::Comparison)
+        EngineQuery::new(tokenizer, query, rendering, &input, EngineTokenizeReason::Comparison)
     else {
         return engines.comparisons.count("unanswered");
     };
@@ -57,13 +57,13 @@ pub(crate) fn compare_tokens(
             return;
         }
         if extent == PromptExtent::UntilMedia {
-            // Only the engine knows the tokens from the first media item on.
+            // Only the engine knows the tokens from the first multimodal item on.
             theirs.ids.truncate(ours.len());
         }
 
         let identified = IdentifiedEngine::new(client.address(), version);
         let template = template_of(&engines.models, &model, &loaded);
-        match Difference::first(&ours, &theirs.ids, identified, template) {
+        match TokenMismatch::first(&ours, &theirs.ids, identified, template) {
             None => comparisons.count("same"),
             Some(difference) => {
                 let agreement = &engines.agreement;

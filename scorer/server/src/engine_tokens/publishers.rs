@@ -1,5 +1,6 @@
-//! Engines that only their events name. They are called only if a setting of `scorer.engines` allows
-//! it, because anybody who can publish an event chooses the address.
+//! Clients for tokenizing at engines that are in no pool, and are known only from their KV events.
+//! Such an engine is called only if a setting of `scorer.engines` allows it, because anybody who
+//! can publish an event chooses the address.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -13,9 +14,9 @@ use tokio::time::Instant;
 
 use crate::candidates::CandidateSet;
 use crate::engines::{
-    Engines, RECHECK_INTERVAL, Rendering, TokenClient, TokenizeError, model_entry,
+    Engines, RECHECK_INTERVAL, Rendering, TokenizeClient, TokenizeError, model_entry,
 };
-use crate::view::View;
+use crate::view::IndexReadView;
 
 /// How often the engine version that serves a model is checked, and at how many engines at most.
 const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -25,7 +26,7 @@ const VERSION_CHECK_ENGINES: usize = 3;
 pub(super) struct PublisherClients {
     engines: Arc<Engines>,
     /// Each with the time of its making.
-    clients: Mutex<HashMap<SocketAddr, (Arc<TokenClient>, Instant)>>,
+    clients: Mutex<HashMap<SocketAddr, (Arc<TokenizeClient>, Instant)>>,
     /// When each model's engine version is checked next.
     version_checks: Mutex<BTreeMap<String, Instant>>,
 }
@@ -39,7 +40,7 @@ impl PublisherClients {
         }
     }
 
-    pub(super) fn client(&self, address: SocketAddr) -> Arc<TokenClient> {
+    pub(super) fn client(&self, address: SocketAddr) -> Arc<TokenizeClient> {
         let mut clients = self.clients.lock();
         if let Some((client, made_at)) = clients.get(&address)
             && made_at.elapsed() < RECHECK_INTERVAL
@@ -55,7 +56,7 @@ impl PublisherClients {
         location.url.scheme = settings.scheme.into();
         location.server_name.clone_from(&settings.server_name);
 
-        let client = Arc::new(TokenClient::new(location, self.engines.key.clone(), None));
+        let client = Arc::new(TokenizeClient::new(location, self.engines.key.clone(), None));
         clients.insert(address, (Arc::clone(&client), Instant::now()));
         client
     }
@@ -107,7 +108,7 @@ pub(super) fn addresses(
     candidates: &[Candidate],
     rendering: Option<&Rendering>,
 ) -> Result<Vec<SocketAddr>, TokenizeError> {
-    let view = View::of(&engines.replicas);
+    let view = IndexReadView::of(&engines.replicas);
     let directories = view.directories();
     let candidates = CandidateSet::new(candidates);
     let named = directories

@@ -17,9 +17,9 @@ use std::sync::Arc;
 use proto_api::{Candidate, ScoreQuery};
 
 use super::publishers::{self, PublisherClients};
-use crate::engines::{BaseModel, Engines, ModelEngine, Rendering, TokenClient, TokenizeError};
-use crate::resolve::Target;
-use crate::view::View;
+use crate::engines::{BaseModel, Engines, ModelEngine, Rendering, TokenizeClient, TokenizeError};
+use crate::resolve::ResolvedModelNames;
+use crate::view::IndexReadView;
 
 /// The most engines among which one prompt's engine is chosen.
 const CHOICES_MAX: usize = 4;
@@ -29,7 +29,7 @@ pub(super) struct EngineSelection<'a> {
     pub(super) publishers: &'a PublisherClients,
     /// The position of the round-robin.
     pub(super) rotation: usize,
-    pub(super) target: &'a Target,
+    pub(super) target: &'a ResolvedModelNames,
     pub(super) query: &'a ScoreQuery,
     pub(super) rendering: Option<&'a Rendering>,
     /// Whether a setting allows the addresses that events name.
@@ -38,7 +38,7 @@ pub(super) struct EngineSelection<'a> {
 
 impl EngineSelection<'_> {
     /// The next engines of a round-robin that are not paused. An error says why none may be asked.
-    pub(super) fn clients(&self) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
+    pub(super) fn clients(&self) -> Result<Vec<Arc<TokenizeClient>>, TokenizeError> {
         let served = self.engines.served();
         let base = served.find(&self.target.model).map(|(_, base, _)| base);
 
@@ -54,7 +54,7 @@ impl EngineSelection<'_> {
         self.of_publishers(base)
     }
 
-    fn of_pools(&self, base: &BaseModel) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
+    fn of_pools(&self, base: &BaseModel) -> Result<Vec<Arc<TokenizeClient>>, TokenizeError> {
         let is_of_picker = self.query.fallback.is_some();
         if is_of_picker && self.engines.older_pickers.exist() {
             return Err(TokenizeError::OlderPickers);
@@ -77,7 +77,7 @@ impl EngineSelection<'_> {
         ))
     }
 
-    fn among_clusters(&self, base: &BaseModel) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
+    fn among_clusters(&self, base: &BaseModel) -> Result<Vec<Arc<TokenizeClient>>, TokenizeError> {
         let candidates = &self.query.candidates;
         let named = rotated(candidates, self.rotation).flat_map(|candidate| {
             let is_own = self.is_in_own_cluster(candidate);
@@ -105,7 +105,7 @@ impl EngineSelection<'_> {
             return false;
         }
 
-        let view = View::of(replicas);
+        let view = IndexReadView::of(replicas);
         let directories = view.directories();
         let mut clusters: BTreeSet<_> = directories
             .iter()
@@ -120,7 +120,7 @@ impl EngineSelection<'_> {
     fn first_usable<'e>(
         &self,
         engines: impl Iterator<Item = &'e Arc<ModelEngine>>,
-    ) -> Vec<Arc<TokenClient>> {
+    ) -> Vec<Arc<TokenizeClient>> {
         let mut usable: Vec<_> = engines
             .filter(|engine| {
                 self.rendering
@@ -143,7 +143,7 @@ impl EngineSelection<'_> {
 
     fn knows_one_cluster(&self) -> bool {
         let replicas = &self.engines.replicas;
-        let view = View::of(replicas);
+        let view = IndexReadView::of(replicas);
         let directories = view.directories();
 
         !replicas.are_several()
@@ -155,7 +155,7 @@ impl EngineSelection<'_> {
     /// The address of another cluster's engine may lead to any pod of this one.
     fn is_in_own_cluster(&self, candidate: &Candidate) -> bool {
         let own_cluster = self.engines.settings.cluster.as_str();
-        let view = View::of(&self.engines.replicas);
+        let view = IndexReadView::of(&self.engines.replicas);
         let directories = view.directories();
 
         let mut publishers = directories
@@ -170,7 +170,7 @@ impl EngineSelection<'_> {
     fn of_publishers(
         &self,
         base: Option<&BaseModel>,
-    ) -> Result<Vec<Arc<TokenClient>>, TokenizeError> {
+    ) -> Result<Vec<Arc<TokenizeClient>>, TokenizeError> {
         let candidates = &self.query.candidates;
         let addresses = publishers::addresses(
             self.engines,

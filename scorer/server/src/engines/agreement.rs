@@ -1,4 +1,5 @@
-//! Whether engines agree with the scorer about each model's prompts, by rendering and API.
+//! Tracks whether the scorer tokenizes prompts as the engines do, by model, API and rendering (an
+//! engine's rules and chat template). Where they disagree, matches are treated as suspect.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use parking_lot::{MappedRwLockWriteGuard, RwLock, RwLockWriteGuard};
 use tokio::time::Instant;
 
-use super::answers::EngineAnswers;
+use super::answers::TokenizeHealth;
 use super::renderings::RenderingId;
 use super::template::APIS;
 
@@ -37,19 +38,19 @@ pub(crate) fn model_entry<'a, T>(
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Agreement(RwLock<BTreeMap<String, BTreeMap<RenderingId, RenderingAgreement>>>);
+pub(crate) struct TokenizationAgreement(RwLock<BTreeMap<String, BTreeMap<RenderingId, RenderingAgreement>>>);
 
 #[derive(Debug, Default)]
 struct RenderingAgreement {
-    answers: EngineAnswers,
+    answers: TokenizeHealth,
     /// In the order of [`APIS`].
-    hits: [Hits; APIS.len()],
+    hits: [RecentHitComparisons; APIS.len()],
     /// When a sampled request of each API last had other tokens at an engine.
     sample_differed_at: BTreeMap<&'static str, Instant>,
 }
 
 #[derive(Debug, Default)]
-struct Hits {
+struct RecentHitComparisons {
     /// Whether each of the latest differed, oldest first.
     latest: VecDeque<bool>,
     finding: Option<String>,
@@ -63,14 +64,14 @@ pub(crate) struct HitDifference {
     pub(crate) reported: u64,
 }
 
-impl Hits {
+impl RecentHitComparisons {
     fn agree(&self) -> bool {
         self.latest.len() == WINDOW && !self.latest.contains(&true)
     }
 }
 
 impl RenderingAgreement {
-    fn hits_of(&self, input: &str) -> Option<&Hits> {
+    fn hits_of(&self, input: &str) -> Option<&RecentHitComparisons> {
         self.hits.get(APIS.iter().position(|api| *api == input)?)
     }
 
@@ -85,24 +86,24 @@ impl RenderingAgreement {
     }
 }
 
-impl Agreement {
-    /// Whether matches of this rendering and kind of input are in doubt. A probe that differs is no
+impl TokenizationAgreement {
+    /// Whether matches of this rendering and kind of input are suspect. A probe that differs is no
     /// reason while the engines give the tokens.
-    pub(crate) fn is_doubted(&self, model: &str, id: RenderingId, input: &str) -> bool {
-        self.doubts(model, id, input, EngineAnswers::are_working)
+    pub(crate) fn is_suspect(&self, model: &str, id: RenderingId, input: &str) -> bool {
+        self.is_suspect_with(model, id, input, TokenizeHealth::are_working)
     }
 
     /// The same for a prompt that the scorer has tokenised itself.
-    pub(crate) fn doubts_own_tokens(&self, model: &str, id: RenderingId, input: &str) -> bool {
-        self.doubts(model, id, input, |_| false)
+    pub(crate) fn are_own_tokens_suspect(&self, model: &str, id: RenderingId, input: &str) -> bool {
+        self.is_suspect_with(model, id, input, |_| false)
     }
 
-    fn doubts(
+    fn is_suspect_with(
         &self,
         model: &str,
         id: RenderingId,
         input: &str,
-        has_engine_tokens: fn(&EngineAnswers) -> bool,
+        has_engine_tokens: fn(&TokenizeHealth) -> bool,
     ) -> bool {
         let probe_differs = id.template.differs_for(input);
         let models = self.0.read();
@@ -117,7 +118,7 @@ impl Agreement {
             return true;
         }
 
-        // Hits that agree clear neither doubt: the next prompt may have the text that differs.
+        // Hits that agree clear neither suspicion: the next prompt may have the text that differs.
         if probe_differs {
             return !has_engine_tokens(&rendering.answers);
         }
@@ -144,7 +145,7 @@ impl Agreement {
     }
 
     /// The model's renderings whose hits differ, or whose engines give no tokens.
-    pub(crate) fn in_doubt(&self, model: &str) -> Vec<RenderingId> {
+    pub(crate) fn suspect_renderings(&self, model: &str) -> Vec<RenderingId> {
         let models = self.0.read();
         let renderings = models.get(model).into_iter().flatten();
         renderings
@@ -181,7 +182,7 @@ impl Agreement {
         &self,
         model: &str,
         id: RenderingId,
-    ) -> MappedRwLockWriteGuard<'_, EngineAnswers> {
+    ) -> MappedRwLockWriteGuard<'_, TokenizeHealth> {
         RwLockWriteGuard::map(self.0.write(), |models| {
             let renderings = model_entry(models, model, BTreeMap::new);
             &mut renderings.entry(id).or_default().answers
@@ -238,14 +239,14 @@ mod tests {
         let mut id = RenderingId::default();
         id.template.add(&Probe::all("m")[0], Some(&[1]), &[2]);
 
-        let agreement = Agreement::default();
+        let agreement = TokenizationAgreement::default();
         (0..WINDOW).for_each(|_| agreement.count("m", id, 0, None));
-        assert!(agreement.doubts_own_tokens("m", id, "chat"));
+        assert!(agreement.are_own_tokens_suspect("m", id, "chat"));
     }
 
     #[test]
     fn token_agreement_tracks_a_bounded_number_of_models() {
-        let agreement = Agreement::default();
+        let agreement = TokenizationAgreement::default();
         for model in 0..2 * MODELS_MAX {
             agreement.count(&model.to_string(), RenderingId::default(), 0, None);
         }

@@ -7,7 +7,7 @@ use common_server::config::host_port;
 use proto_api::{Candidate, InvalidQuery, limits};
 
 use super::described::{DescribedEngines, PoolMembership};
-use crate::view::Directories;
+use crate::view::DirectoryReadGuards;
 
 /// The addresses of each name, and of each URL without its scheme.
 #[derive(Debug, Default)]
@@ -66,7 +66,7 @@ impl EngineAliases {
     /// Replaces each name that the index does not have by the addresses that it stands for.
     pub(super) fn resolve(
         &self,
-        directories: &Directories<'_>,
+        directories: &DirectoryReadGuards<'_>,
         candidates: &mut Vec<Candidate>,
     ) -> Result<(), InvalidQuery> {
         let is_indexed = |candidate: &Candidate| {

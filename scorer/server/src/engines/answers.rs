@@ -1,4 +1,5 @@
-//! Whether the engines of a rendering give tokens, for `kvatlas doctor` and the log.
+//! Tracks whether engines answer the scorer's tokenize requests, for `kvatlas doctor` and the log.
+//! Engines that render prompts alike share one record.
 
 use std::time::Duration;
 
@@ -6,8 +7,8 @@ use scorer_prompt::with_causes;
 use tokio::time::Instant;
 
 use super::call::TokenizeError;
-use super::clients::TokenClient;
-use super::latency::TokenLatency;
+use super::clients::TokenizeClient;
+use super::latency::TokenizeLatency;
 
 /// Engines that have given tokens before are reported after this many requests in a row without any.
 const MISSES_MIN: u32 = 3;
@@ -19,14 +20,14 @@ const MISSES_TTL: Duration = Duration::from_secs(60);
 
 /// Why a prompt got no tokens from an engine.
 #[derive(Debug)]
-pub(crate) struct NoAnswer {
+pub(crate) struct TokenizeFailure {
     reason: String,
-    fault: FaultOf,
+    fault: PartyAtFault,
     asked_at: Instant,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum FaultOf {
+enum PartyAtFault {
     /// The engine would refuse the request itself too.
     Client,
     /// The next query may well get tokens.
@@ -34,26 +35,26 @@ enum FaultOf {
     Engine,
 }
 
-impl NoAnswer {
+impl TokenizeFailure {
     pub(crate) fn of_query(error: &TokenizeError) -> Self {
         Self {
             reason: with_causes(error),
-            fault: FaultOf::Query,
+            fault: PartyAtFault::Query,
             asked_at: Instant::now(),
         }
     }
 
     pub(crate) fn of_engine(
-        client: &TokenClient,
+        client: &TokenizeClient,
         error: &TokenizeError,
         asked_at: Instant,
     ) -> Self {
         let fault = if client.is_paused() {
-            FaultOf::Engine
+            PartyAtFault::Engine
         } else if matches!(error, TokenizeError::Status(status) if status.is_client_error()) {
-            FaultOf::Client
+            PartyAtFault::Client
         } else {
-            FaultOf::Query
+            PartyAtFault::Query
         };
         Self {
             reason: format!("engine {}: {}", client.address(), with_causes(error)),
@@ -64,18 +65,18 @@ impl NoAnswer {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct EngineAnswers {
+pub(crate) struct TokenizeHealth {
     pub(super) has_answered: bool,
-    pub(crate) latency: TokenLatency,
+    pub(crate) latency: TokenizeLatency,
     /// Ends with the next answer.
-    failure: Option<NoAnswer>,
+    failure: Option<TokenizeFailure>,
     misses: u32,
     /// When a client's prompt last got tokens.
     answered_at: Option<Instant>,
     logged_at: Option<Instant>,
 }
 
-impl EngineAnswers {
+impl TokenizeHealth {
     pub(super) fn are_working(&self) -> bool {
         self.has_answered && self.failure().is_none()
     }
@@ -83,12 +84,12 @@ impl EngineAnswers {
     pub(super) fn failure(&self) -> Option<&str> {
         let failure = self.failure.as_ref()?;
         let is_over = self.has_answered
-            && failure.fault != FaultOf::Engine
+            && failure.fault != PartyAtFault::Engine
             && failure.asked_at.elapsed() >= MISSES_TTL;
         (!is_over).then_some(failure.reason.as_str())
     }
 
-    pub(crate) fn note(&mut self, model: &str, answer: Result<(), NoAnswer>) {
+    pub(crate) fn note(&mut self, model: &str, answer: Result<(), TokenizeFailure>) {
         let Err(failure) = answer else {
             self.has_answered = true;
             self.failure = None;
@@ -98,13 +99,13 @@ impl EngineAnswers {
         };
 
         let is_reported = match failure.fault {
-            FaultOf::Client => false,
-            FaultOf::Query => {
+            PartyAtFault::Client => false,
+            PartyAtFault::Query => {
                 self.misses = self.misses.saturating_add(1);
                 self.misses >= MISSES_MIN
             }
             // Other engines may have answered while this one was awaited.
-            FaultOf::Engine => self.answered_at.is_none_or(|at| at <= failure.asked_at),
+            PartyAtFault::Engine => self.answered_at.is_none_or(|at| at <= failure.asked_at),
         };
         if is_reported || !self.has_answered {
             self.log(model, &failure);
@@ -112,7 +113,7 @@ impl EngineAnswers {
         }
     }
 
-    pub(crate) fn log(&mut self, model: &str, failure: &NoAnswer) {
+    pub(crate) fn log(&mut self, model: &str, failure: &TokenizeFailure) {
         if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             self.logged_at = Some(Instant::now());
             tracing::warn!(
@@ -124,11 +125,11 @@ impl EngineAnswers {
     }
 
     /// Probes are short and go to every engine, so they do not overrule what clients' prompts have shown.
-    pub(crate) fn note_probes(&mut self, model: &str, answer: Result<(), NoAnswer>) {
+    pub(crate) fn note_probes(&mut self, model: &str, answer: Result<(), TokenizeFailure>) {
         if answer.is_ok() {
             self.has_answered = true;
             self.failure
-                .take_if(|failure| failure.fault != FaultOf::Query);
+                .take_if(|failure| failure.fault != PartyAtFault::Query);
         } else if !self.has_answered {
             self.note(model, answer);
         }

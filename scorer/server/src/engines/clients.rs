@@ -30,22 +30,22 @@ const REGIONS_HEADER: &str = "x-kvatlas-regions";
 const NO_REGION: &str = "no-region.invalid";
 
 #[derive(Debug)]
-pub(crate) struct TokenClient {
+pub(crate) struct TokenizeClient {
     pub(crate) http: EngineClient,
     version: OnceLock<Engine>,
     in_flight: AtomicUsize,
-    state: Mutex<RouteState>,
+    state: Mutex<TokenizeApiState>,
 }
 
 #[derive(Debug, Default)]
-struct RouteState {
-    render: RenderRoutes,
+struct TokenizeApiState {
+    render: RenderApiSupport,
     paused_until: Option<Instant>,
 }
 
 /// Only vLLM has render routes, since 0.30 only with `--enable-scale-out`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum RenderRoutes {
+pub(crate) enum RenderApiSupport {
     #[default]
     Open,
     Missing,
@@ -53,7 +53,7 @@ pub(crate) enum RenderRoutes {
     NeedKey,
 }
 
-impl RenderRoutes {
+impl RenderApiSupport {
     /// What an error at one render route says about all of them.
     pub(crate) fn after(error: &TokenizeError) -> Self {
         match error {
@@ -71,7 +71,7 @@ impl RenderRoutes {
     }
 }
 
-impl TokenClient {
+impl TokenizeClient {
     /// Without a `version`, the engine is asked for it before its first prompt.
     pub(crate) fn new(location: EngineLocation, key: EngineKey, version: Option<Engine>) -> Self {
         Self {
@@ -108,9 +108,9 @@ impl TokenClient {
     pub(crate) fn resume(
         &self,
         version: Engine,
-        render: RenderRoutes,
+        render: RenderApiSupport,
     ) -> Result<(), TokenizeError> {
-        *self.state.lock() = RouteState {
+        *self.state.lock() = TokenizeApiState {
             render,
             paused_until: None,
         };
@@ -157,14 +157,14 @@ impl TokenClient {
         };
 
         let mut render = self.state.lock().render;
-        if render == RenderRoutes::Open && request.suits_render(version) {
+        if render == RenderApiSupport::Open && request.suits_render(version) {
             let error = match send(request.render).await {
                 Ok(tokens) => return Ok(tokens),
                 Err(error) => error,
             };
 
-            render = RenderRoutes::after(&error);
-            if render == RenderRoutes::Open {
+            render = RenderApiSupport::after(&error);
+            if render == RenderApiSupport::Open {
                 return Err(fail(error));
             }
             // The routes of the other APIs came with later versions.
@@ -185,7 +185,7 @@ impl TokenClient {
         let render = self.state.lock().render;
         let error = match version {
             Engine::Vllm(_) if !version.since(0, 18, 0) => TokenizeError::TooOld(version),
-            Engine::Vllm(_) if !version.since(0, 33, 0) && render != RenderRoutes::Open => {
+            Engine::Vllm(_) if !version.since(0, 33, 0) && render != RenderApiSupport::Open => {
                 render.error(version)
             }
             _ => return Ok(()),

@@ -42,7 +42,7 @@ pub(crate) fn template_of(models: &Models, model: &str, loaded: &LoadedModel) ->
 /// The first position where a request's token ids differ from the engine's. Reveals nothing of the
 /// prompt except the two tokens at that position.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Difference {
+pub(crate) struct TokenMismatch {
     identified: IdentifiedEngine,
     template: String,
     /// The length of the common prefix.
@@ -52,7 +52,7 @@ pub(crate) struct Difference {
     theirs: Option<TokenId>,
 }
 
-impl Difference {
+impl TokenMismatch {
     /// `None` if the ids are equal.
     pub(crate) fn first(
         ours: &[TokenId],
@@ -73,7 +73,7 @@ impl Difference {
     }
 }
 
-impl fmt::Display for Difference {
+impl fmt::Display for TokenMismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let token = |token: Option<TokenId>| {
             token.map_or_else(|| "its end".to_owned(), |id| id.to_string())
@@ -92,30 +92,30 @@ impl fmt::Display for Difference {
 }
 
 #[derive(Debug)]
-struct SeenDifference {
-    difference: Difference,
+struct SeenTokenMismatch {
+    difference: TokenMismatch,
     seen_at: Instant,
 }
 
-impl SeenDifference {
-    fn if_recent(&self) -> Option<&Difference> {
+impl SeenTokenMismatch {
+    fn if_recent(&self) -> Option<&TokenMismatch> {
         (self.seen_at.elapsed() < DIFFERENCE_TTL).then_some(&self.difference)
     }
 }
 
 /// Samples requests for comparison and records the results.
 #[derive(Debug)]
-pub(crate) struct Comparisons {
+pub(crate) struct TokenComparisons {
     share: f64,
     requests: AtomicU64,
     /// One comparison at a time.
     comparing: Semaphore,
     /// The last difference of each model.
-    differences: Mutex<BTreeMap<String, SeenDifference>>,
+    differences: Mutex<BTreeMap<String, SeenTokenMismatch>>,
     compared: Counters<1>,
 }
 
-impl Comparisons {
+impl TokenComparisons {
     pub(crate) fn new(share: f64) -> Self {
         Self {
             share,
@@ -150,22 +150,22 @@ impl Comparisons {
         self.comparing.try_acquire().ok()
     }
 
-    pub(crate) fn record_difference(&self, model: &str, difference: Difference) {
+    pub(crate) fn record_difference(&self, model: &str, difference: TokenMismatch) {
         self.count("different");
 
         let mut differences = self.differences.lock();
-        let is_logged = |before: &Difference| {
+        let is_logged = |before: &TokenMismatch| {
             before.identified.version == difference.identified.version
                 && before.template == difference.template
         };
-        let before = differences.get(model).and_then(SeenDifference::if_recent);
+        let before = differences.get(model).and_then(SeenTokenMismatch::if_recent);
         if !before.is_some_and(is_logged) {
             tracing::warn!(model, %difference, "the engine tokenizes a request differently from \
                                                 KVAtlas, so cached prefixes are missed");
         }
 
         differences.remove(model);
-        model_entry(&mut differences, model, || SeenDifference {
+        model_entry(&mut differences, model, || SeenTokenMismatch {
             difference,
             seen_at: Instant::now(),
         });
@@ -174,7 +174,7 @@ impl Comparisons {
     pub(crate) fn difference(&self, model: &str) -> Option<String> {
         let differences = self.differences.lock();
         let seen = differences.get(model)?;
-        seen.if_recent().map(Difference::to_string)
+        seen.if_recent().map(TokenMismatch::to_string)
     }
 
     pub(crate) fn count(&self, result: &'static str) {
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn comparison_sampling_matches_the_configured_share() {
         for (share, drawn) in [(0.0, 0), (0.01, 10), (0.5, 500), (1.0, 1000)] {
-            let comparisons = Comparisons::new(share);
+            let comparisons = TokenComparisons::new(share);
             assert_eq!(
                 (0..1000).filter(|_| comparisons.sample()).count(),
                 drawn,
@@ -201,9 +201,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn token_difference_expires_unless_it_recurs() {
         let identified = IdentifiedEngine::new("127.0.0.1:1".parse().unwrap(), Engine::default());
-        let comparisons = Comparisons::new(1.0);
+        let comparisons = TokenComparisons::new(1.0);
         for _ in 0..2 {
-            let difference = Difference::first(&[1], &[2], identified, String::new()).unwrap();
+            let difference = TokenMismatch::first(&[1], &[2], identified, String::new()).unwrap();
             comparisons.record_difference("m", difference);
             tokio::time::advance(DIFFERENCE_TTL / 2).await;
             assert!(comparisons.difference("m").is_some());
@@ -217,7 +217,7 @@ mod tests {
     fn the_first_different_token_is_found() {
         let identified = IdentifiedEngine::new("127.0.0.1:1".parse().unwrap(), Engine::default());
         let first = |ours: &[TokenId], theirs: &[TokenId]| {
-            let found = Difference::first(ours, theirs, identified, String::new())?;
+            let found = TokenMismatch::first(ours, theirs, identified, String::new())?;
             Some((found.same, found.ours, found.theirs))
         };
         assert_eq!(first(&[1, 2], &[1, 2]), None);

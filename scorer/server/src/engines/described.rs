@@ -1,4 +1,5 @@
-//! The engines that pools describe.
+//! The engine descriptions that the scorer has from its own pool and from other processes' pools,
+//! and which of them it trusts.
 
 use std::collections::HashSet;
 use std::iter::repeat;

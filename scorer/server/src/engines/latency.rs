@@ -16,21 +16,21 @@ const SMALL_BYTES: usize = 4096;
 
 /// Prompts that take about equally long. Their sizes differ by at most a factor of √2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PromptClass {
+pub(crate) struct PromptSizeClass {
     size: u32,
-    has_media: bool,
+    is_multimodal: bool,
 }
 
-impl PromptClass {
-    pub(crate) fn new(bytes: usize, has_media: bool) -> Self {
+impl PromptSizeClass {
+    pub(crate) fn new(bytes: usize, is_multimodal: bool) -> Self {
         let size = bytes.max(SMALL_BYTES).saturating_pow(2).ilog2();
-        Self { size, has_media }
+        Self { size, is_multimodal }
     }
 }
 
 /// Keeps durations and not verdicts, because callers have different timeouts.
 #[derive(Debug, Default)]
-pub(crate) struct TokenLatency(BTreeMap<PromptClass, ClassLatency>);
+pub(crate) struct TokenizeLatency(BTreeMap<PromptSizeClass, ClassLatency>);
 
 #[derive(Debug, Default)]
 struct ClassLatency {
@@ -39,8 +39,8 @@ struct ClassLatency {
     tried_at: Option<Instant>,
 }
 
-impl TokenLatency {
-    pub(crate) fn record(&mut self, class: PromptClass, took: Duration) {
+impl TokenizeLatency {
+    pub(crate) fn record(&mut self, class: PromptSizeClass, took: Duration) {
         let latest = &mut self.0.entry(class).or_default().latest;
         latest.rotate_right(1);
         latest[0] = took;
@@ -48,7 +48,7 @@ impl TokenLatency {
 
     /// Admits a prompt whose tokens may come by `deadline`, or that is due as a trial. The error is
     /// the least time that such prompts have taken lately.
-    pub(crate) fn admit(&mut self, class: PromptClass, deadline: Instant) -> Result<(), Duration> {
+    pub(crate) fn admit(&mut self, class: PromptSizeClass, deadline: Instant) -> Result<(), Duration> {
         let now = Instant::now();
         let known = self.0.entry(class).or_default();
         let fastest = known.latest.into_iter().min().unwrap_or_default();

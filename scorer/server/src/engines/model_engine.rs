@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use scorer_prompt::Engine;
 use tokio::time::Instant;
 
-use super::clients::TokenClient;
+use super::clients::TokenizeClient;
 use super::described::PoolMembership;
 use super::probe_record::ProbeRecord;
 use super::renderings::{RENDERINGS_MAX, RenderingId, rules_of};
@@ -28,13 +28,13 @@ pub(crate) struct ModelEngine {
     pub(crate) version: Engine,
     membership: PoolMembership,
     pub(crate) joined_at: Instant,
-    pub(crate) client: Arc<TokenClient>,
+    pub(crate) client: Arc<TokenizeClient>,
     pub(crate) probes: Mutex<ProbeRecord>,
 }
 
 /// The engines' API key, and who is sent it.
 #[derive(Clone, Copy)]
-pub(super) struct KeyPolicy<'a> {
+pub(super) struct ApiKeyPolicy<'a> {
     pub(crate) key: &'a EngineKey,
     pub(super) includes_untrusted: bool,
 }
@@ -47,7 +47,7 @@ impl ModelEngine {
         membership: PoolMembership,
         model: &str,
         listed_name: &str,
-        key_policy: KeyPolicy<'_>,
+        key_policy: ApiKeyPolicy<'_>,
     ) -> Option<Arc<Self>> {
         let revision = &description.revision;
         let mut probes = ProbeRecord::default();
@@ -77,7 +77,7 @@ impl ModelEngine {
             version,
             membership,
             joined_at: Instant::now(),
-            client: Arc::new(TokenClient::new(location.clone(), key, Some(version))),
+            client: Arc::new(TokenizeClient::new(location.clone(), key, Some(version))),
             probes: Mutex::new(probes),
         }))
     }

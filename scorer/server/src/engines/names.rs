@@ -18,7 +18,7 @@ use std::sync::Arc;
 use common_engine::{EngineDescription, names_in_events};
 use hashbrown::{HashMap, HashSet};
 
-use crate::view::Directories;
+use crate::view::DirectoryReadGuards;
 
 /// Only so many of an engine's names are tried as its stored name, besides the queried one.
 const STORED_NAMES_MAX: usize = 16;
@@ -35,7 +35,7 @@ pub(super) struct ListedNames {
 
 /// Engines with the same [`ListedNames`].
 #[derive(Debug, Default)]
-struct NamedEngines {
+struct EnginesWithSameNames {
     count: usize,
     /// Whatever their events may call them.
     addresses: HashSet<String>,
@@ -43,18 +43,18 @@ struct NamedEngines {
 
 /// The engines of a queried name that have one base name, as far as they have one stored name.
 #[derive(Debug, Default)]
-pub(crate) struct ModelPart {
+pub(crate) struct ModelEngineGroup {
     pub(crate) base: String,
     pub(crate) stored: String,
-    engines: Vec<Arc<NamedEngines>>,
+    engines: Vec<Arc<EnginesWithSameNames>>,
     /// If it is set, the part has every publisher of the stored name but these, and so also those that
     /// no pool describes.
-    excluded: Option<Vec<Arc<NamedEngines>>>,
+    excluded: Option<Vec<Arc<EnginesWithSameNames>>>,
     /// The stored name's position in an engine's list; `None` for a root.
     position: Option<usize>,
 }
 
-impl ModelPart {
+impl ModelEngineGroup {
     /// All publishers of a name that no engine lists.
     pub(crate) fn unlisted(name: &str) -> Self {
         Self {
@@ -84,14 +84,14 @@ impl ModelPart {
     }
 }
 
-fn has_address(groups: &[Arc<NamedEngines>], address: &str) -> bool {
+fn has_address(groups: &[Arc<EnginesWithSameNames>], address: &str) -> bool {
     groups.iter().any(|group| group.addresses.contains(address))
 }
 
 /// Collects the engines' lists for a [`NameTable`].
 #[derive(Default)]
 pub(super) struct NameTableBuilder {
-    groups: BTreeMap<ListedNames, NamedEngines>,
+    groups: BTreeMap<ListedNames, EnginesWithSameNames>,
     parents: HashMap<String, BTreeSet<String>>,
 }
 
@@ -138,21 +138,21 @@ impl NameTableBuilder {
 }
 
 /// For each name, the groups of engines that list it.
-type Listings<'a> = HashMap<&'a str, Vec<(&'a ListedNames, &'a Arc<NamedEngines>)>>;
+type Listings<'a> = HashMap<&'a str, Vec<(&'a ListedNames, &'a Arc<EnginesWithSameNames>)>>;
 
 /// One part for each stored name that the engines of a base name may have. The largest come first.
-fn possible_parts(name: &str, listings: &Listings<'_>) -> Vec<Arc<ModelPart>> {
-    let mut by_stored = BTreeMap::<&str, BTreeMap<&str, ModelPart>>::new();
+fn possible_parts(name: &str, listings: &Listings<'_>) -> Vec<Arc<ModelEngineGroup>> {
+    let mut by_stored = BTreeMap::<&str, BTreeMap<&str, ModelEngineGroup>>::new();
     let mut groups_with_both = HashMap::<&str, usize>::new();
     for (listed, engines) in &listings[name] {
         for (stored, position) in listed.possible_stored_names(name) {
             *groups_with_both.entry(stored).or_default() += usize::from(position.is_some());
 
-            let new_part = || ModelPart {
+            let new_part = || ModelEngineGroup {
                 base: listed.base.clone(),
                 stored: stored.to_owned(),
                 position,
-                ..ModelPart::default()
+                ..ModelEngineGroup::default()
             };
             let by_base = by_stored.entry(stored).or_default();
             let part = by_base.entry(&listed.base).or_insert_with(new_part);
@@ -191,7 +191,7 @@ fn possible_parts(name: &str, listings: &Listings<'_>) -> Vec<Arc<ModelPart>> {
 }
 
 impl ListedNames {
-    /// Each with its [`ModelPart::position`].
+    /// Each with its [`ModelEngineGroup::position`].
     fn possible_stored_names<'a>(&'a self, queried: &'a str) -> BTreeMap<&'a str, Option<usize>> {
         let first_names = self.names.iter().take(STORED_NAMES_MAX).map(String::as_str);
 
@@ -210,7 +210,7 @@ impl ListedNames {
 #[derive(Debug, Default)]
 pub(crate) struct NameTable {
     /// The [`possible_parts`] of each base model's name. None is empty.
-    parts: HashMap<String, Vec<Arc<ModelPart>>>,
+    parts: HashMap<String, Vec<Arc<ModelEngineGroup>>>,
     /// The base models of each adapter.
     parents: HashMap<String, BTreeSet<String>>,
 }
@@ -225,8 +225,8 @@ impl NameTable {
     pub(crate) fn indexed_parts(
         &self,
         name: &str,
-        directories: &Directories<'_>,
-    ) -> Vec<Arc<ModelPart>> {
+        directories: &DirectoryReadGuards<'_>,
+    ) -> Vec<Arc<ModelEngineGroup>> {
         let mut parts: Vec<_> = self
             .possible(name)
             .iter()
@@ -242,7 +242,7 @@ impl NameTable {
     }
 
     /// The part that the name's first events will most likely be in.
-    pub(crate) fn expected_part(&self, name: &str) -> Option<&Arc<ModelPart>> {
+    pub(crate) fn expected_part(&self, name: &str) -> Option<&Arc<ModelEngineGroup>> {
         self.possible(name).first()
     }
 
@@ -285,7 +285,7 @@ impl NameTable {
             .find(is_common)
     }
 
-    fn possible(&self, name: &str) -> &[Arc<ModelPart>] {
+    fn possible(&self, name: &str) -> &[Arc<ModelEngineGroup>] {
         self.parts.get(name).map_or(&[], Vec::as_slice)
     }
 }

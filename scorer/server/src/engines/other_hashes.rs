@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use proto_model::Publisher;
 
-use crate::view::Directories;
+use crate::view::DirectoryReadGuards;
 
 #[derive(Debug, Default)]
-pub(crate) struct OtherHashes {
+pub(crate) struct EnginesWithUnknownHashes {
     pub(crate) publishers: HashSet<Arc<Publisher>>,
     /// The stored names of the publishers' models.
     pub(crate) models: HashSet<String>,
 }
 
-impl OtherHashes {
-    pub(super) fn new(names_in_store: &HashSet<String>, directories: &Directories<'_>) -> Self {
+impl EnginesWithUnknownHashes {
+    pub(super) fn new(names_in_store: &HashSet<String>, directories: &DirectoryReadGuards<'_>) -> Self {
         let mut found = Self::default();
         if names_in_store.is_empty() {
             return found;

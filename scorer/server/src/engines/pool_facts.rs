@@ -1,4 +1,5 @@
-//! Finds the engines that the sample for peer clusters must count differently than their leases say.
+//! Finds the engines that have left their pool or publish no KV events. The key sample for peer
+//! clusters must count them differently, and the ingestors' leases do not show them.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -8,16 +9,16 @@ use common_engine::EngineDescription;
 
 use super::described::PoolMembership;
 use super::registry::Engines;
-use crate::peers::PoolFacts;
-use crate::view::View;
+use crate::peers::SilentAndDepartedEngines;
+use crate::view::IndexReadView;
 
 impl Engines {
-    pub(crate) fn pool_facts(&self) -> PoolFacts {
+    pub(crate) fn pool_facts(&self) -> SilentAndDepartedEngines {
         let departed = self.departed_addresses();
         let unreported = self.unreported_blocks();
-        let mut facts = PoolFacts::default();
+        let mut facts = SilentAndDepartedEngines::default();
 
-        for content in View::of(&self.replicas).contents() {
+        for content in IndexReadView::of(&self.replicas).contents() {
             let directory = content.directory();
             for known in directory.publishers() {
                 if unreported.is_still_silent(known) {

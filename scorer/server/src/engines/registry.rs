@@ -13,21 +13,21 @@ use scorer_prompt::{Engine, LibraryError};
 use scorer_replica::{KnownPublisher, Replicas};
 
 use super::adapters::{AdapterPaths, KnownAdapters, adapter_paths};
-use super::agreement::Agreement;
-use super::comparisons::Comparisons;
+use super::agreement::TokenizationAgreement;
+use super::comparisons::TokenComparisons;
 use super::described::{DescribedEngines, PoolMembership};
-use super::model_engine::KeyPolicy;
-use super::names::ModelPart;
-use super::other_hashes::OtherHashes;
+use super::model_engine::ApiKeyPolicy;
+use super::names::ModelEngineGroup;
+use super::other_hashes::EnginesWithUnknownHashes;
 use super::renderings::{Rendering, RenderingId, Renderings};
 use super::served::ServedModels;
 use super::template::ProbedTemplate;
-use super::unreported::UnreportedBlocks;
+use super::unreported::SilentPublishers;
 use crate::compat::OlderPickers;
 use crate::models::{ModelCatalog, ModelSettings, Models};
 use crate::peers::PeerSamples;
 use crate::settings::EngineSettings;
-use crate::view::{Directories, View};
+use crate::view::{DirectoryReadGuards, IndexReadView};
 
 #[derive(Debug)]
 pub struct Engines {
@@ -43,12 +43,12 @@ pub struct Engines {
     /// Until then, a scorer without descriptions expects some.
     descriptions_due: Mutex<Option<Instant>>,
     served: RwLock<Arc<ServedModels>>,
-    unreported_blocks: RwLock<Arc<UnreportedBlocks>>,
-    other_hashes: RwLock<Arc<OtherHashes>>,
+    unreported_blocks: RwLock<Arc<SilentPublishers>>,
+    other_hashes: RwLock<Arc<EnginesWithUnknownHashes>>,
     adapters: RwLock<KnownAdapters>,
     pub(crate) older_pickers: OlderPickers,
-    pub(crate) agreement: Agreement,
-    pub(crate) comparisons: Comparisons,
+    pub(crate) agreement: TokenizationAgreement,
+    pub(crate) comparisons: TokenComparisons,
 }
 
 impl Engines {
@@ -63,8 +63,8 @@ impl Engines {
             adapters: RwLock::default(),
             peers: Arc::default(),
             older_pickers: OlderPickers::default(),
-            agreement: Agreement::default(),
-            comparisons: Comparisons::new(settings.compared),
+            agreement: TokenizationAgreement::default(),
+            comparisons: TokenComparisons::new(settings.compared),
             settings,
             models,
             replicas,
@@ -91,16 +91,16 @@ impl Engines {
         Arc::clone(&self.served.read())
     }
 
-    pub(crate) fn unreported_blocks(&self) -> Arc<UnreportedBlocks> {
+    pub(crate) fn unreported_blocks(&self) -> Arc<SilentPublishers> {
         Arc::clone(&self.unreported_blocks.read())
     }
 
-    pub(crate) fn set_unreported_blocks(&self, found: UnreportedBlocks) {
+    pub(crate) fn set_unreported_blocks(&self, found: SilentPublishers) {
         *self.unreported_blocks.write() = Arc::new(found);
     }
 
     /// `None` unless an engine of the model with this `stored` name is among them.
-    pub(crate) fn other_hashes(&self, stored: &str) -> Option<Arc<OtherHashes>> {
+    pub(crate) fn other_hashes(&self, stored: &str) -> Option<Arc<EnginesWithUnknownHashes>> {
         let found = self.other_hashes.read();
         found.models.contains(stored).then(|| Arc::clone(&found))
     }
@@ -108,8 +108,8 @@ impl Engines {
     /// Takes the subjects of the ingestors' findings `other_hashes`. Those that the index does not
     /// list yet need another call.
     pub fn set_other_hashes(&self, publishers: &HashSet<String>) {
-        let view = View::of(&self.replicas);
-        let found = OtherHashes::new(publishers, &view.directories());
+        let view = IndexReadView::of(&self.replicas);
+        let found = EnginesWithUnknownHashes::new(publishers, &view.directories());
         *self.other_hashes.write() = Arc::new(found);
     }
 
@@ -128,7 +128,7 @@ impl Engines {
         }
 
         let served = self.served();
-        let view = View::of(&self.replicas);
+        let view = IndexReadView::of(&self.replicas);
         served.aliases.resolve(&view.directories(), candidates)
     }
 
@@ -186,13 +186,13 @@ impl Engines {
     pub(crate) fn covered_by(
         &self,
         name: &str,
-        directories: &Directories<'_>,
+        directories: &DirectoryReadGuards<'_>,
     ) -> impl Fn(&KnownPublisher) -> bool + use<> {
         let catalog = self.models.catalog();
         let name = catalog.own_name(name);
         let mut parts = self.served().names.indexed_parts(name, directories);
         if parts.is_empty() {
-            parts.push(Arc::new(ModelPart::unlisted(name)));
+            parts.push(Arc::new(ModelEngineGroup::unlisted(name)));
         }
 
         move |known| {
@@ -237,7 +237,7 @@ impl Engines {
     pub(crate) fn other_names(&self) -> Vec<ModelNames> {
         let catalog = self.models.catalog();
         let served = self.served();
-        let view = View::of(&self.replicas);
+        let view = IndexReadView::of(&self.replicas);
         let directories = view.directories();
 
         let mut by_stored = BTreeMap::<String, BTreeSet<String>>::new();
@@ -330,7 +330,7 @@ impl Engines {
             return;
         }
 
-        let view = View::of(&self.replicas);
+        let view = IndexReadView::of(&self.replicas);
         let directories = view.directories();
         described.former.retain(|engine| {
             let address = engine.location.address.to_string();
@@ -361,7 +361,7 @@ impl Engines {
     }
 
     fn take_descriptions(&self, engines: &DescribedEngines) {
-        let key_policy = KeyPolicy {
+        let key_policy = ApiKeyPolicy {
             key: &self.key,
             includes_untrusted: self.settings.calls_publishers(),
         };

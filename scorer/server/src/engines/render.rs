@@ -10,7 +10,7 @@ use scorer_prompt::{ChatBody, ChatInterface, Engine, RequestLimits};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::models::{Parsed, Prompts};
+use crate::models::{ParsedInput, PromptTokenizers};
 
 pub(super) const TOKENIZE: &str = "/tokenize";
 const RESPONSES: &str = "/v1/responses/render";
@@ -38,7 +38,7 @@ pub(crate) struct RenderRequest {
     limits: RequestLimits,
     /// Whether the body names a model, which an engine may not know.
     pub(super) names_model: bool,
-    pub(crate) has_media: bool,
+    pub(crate) is_multimodal: bool,
     /// Whether the engine computes the whole prompt, whatever its cache holds.
     pub(crate) bypasses_cache: bool,
     /// Whether `/tokenize` ignores a field that the prompt depends on.
@@ -57,10 +57,10 @@ impl RenderRequest {
     /// `None` for inputs that engines are not asked about. `parsed` is the parsed `input`. `model`
     /// is the engines' name for the model, and is sent only where the API requires one.
     pub(crate) fn of(
-        prompts: &Prompts,
+        prompts: &PromptTokenizers,
         rules: Engine,
         input: Input,
-        parsed: Parsed,
+        parsed: ParsedInput,
         model: &str,
         adapter: Option<&str>,
     ) -> Option<Self> {
@@ -70,7 +70,7 @@ impl RenderRequest {
             Input::Chat(_) | Input::Text(_) => None,
             Input::Tokens(_) | Input::Keys(_) => return None,
         };
-        let mut bypasses_cache = matches!(&parsed, Parsed::Completion(request)
+        let mut bypasses_cache = matches!(&parsed, ParsedInput::Completion(request)
             if request.prompt_logprobs().bypass_cache_of(rules));
 
         let vllm = match rules {
@@ -79,10 +79,10 @@ impl RenderRequest {
         };
         let mut original = original.and_then(|body| serde_json::from_slice(&body).ok());
         let mut fields = match parsed {
-            Parsed::Chat(_, chat) => chat.into_completions_body(vllm).ok()?,
-            Parsed::Text(text) => Map::from_iter([("prompt".to_owned(), text.into())]),
-            Parsed::Completion(_) => one_prompt(original.take()?)?,
-            Parsed::Tokens(_) | Parsed::Keys(_) => return None,
+            ParsedInput::Chat(_, chat) => chat.into_completions_body(vllm).ok()?,
+            ParsedInput::Text(text) => Map::from_iter([("prompt".to_owned(), text.into())]),
+            ParsedInput::Completion(_) => one_prompt(original.take()?)?,
+            ParsedInput::Tokens(_) | ParsedInput::Keys(_) => return None,
         };
 
         let has = |name: &str| fields.get(name).is_some_and(|value| !value.is_null());
@@ -96,13 +96,13 @@ impl RenderRequest {
 
         fields.shift_remove("model");
         let plain = body(fields, adapter)?;
-        // A chat that cannot be read here may have media.
-        let mut has_media = render != render_route("completion");
-        if let Ok(Parsed::Chat(_, chat)) =
+        // A chat that cannot be read here may be multimodal.
+        let mut is_multimodal = render != render_route("completion");
+        if let Ok(ParsedInput::Chat(_, chat)) =
             prompts.parse(Input::Chat(plain.clone()), &Default::default())
             && let Ok(chat) = chat.into_chat()
         {
-            has_media = chat.has_media();
+            is_multimodal = chat.is_multimodal();
             bypasses_cache |= chat.prompt_logprobs().bypass_cache_of(rules);
         }
 
@@ -115,7 +115,7 @@ impl RenderRequest {
             },
             plain,
             limits: prompts.limits(),
-            has_media,
+            is_multimodal,
             bypasses_cache,
             needs_render,
             needs_new_tokenize,
@@ -185,7 +185,7 @@ impl RenderRequest {
     /// Whether the engine's `/tokenize` returns the request's real ids. Before 0.33, vLLM's does
     /// not know the format of gpt-oss.
     pub(super) fn suits_tokenize(&self, engine: Engine) -> bool {
-        if self.needs_render || self.has_media {
+        if self.needs_render || self.is_multimodal {
             return false;
         }
         let reads_all_fields = matches!(engine, Engine::Sglang(_)) || engine.since(0, 35, 0);
@@ -198,7 +198,7 @@ impl RenderRequest {
         let Engine::Vllm(_) = engine else {
             return false;
         };
-        engine.since(0, if self.has_media { 32 } else { 18 }, 0)
+        engine.since(0, if self.is_multimodal { 32 } else { 18 }, 0)
     }
 
     /// The cache key, which covers the request and its `scope`. Its 128 bits come from secret seeds, so
@@ -267,7 +267,7 @@ fn body(mut fields: Map<String, Value>, model: Option<&str>) -> Option<Bytes> {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct EngineTokens {
     pub(crate) ids: Vec<TokenId>,
-    /// Media items, ordered by offset.
+    /// Multimodal items, ordered by offset.
     pub(crate) items: Vec<MediaItem>,
 }
 

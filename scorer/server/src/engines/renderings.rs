@@ -1,4 +1,4 @@
-//! By whose rules each engine of a model renders prompts.
+//! Groups a model's engines by how they turn a request into tokens.
 //!
 //! The kinds and versions of engines make different tokens of some requests, and so do their chat
 //! templates. A *rendering* is one set of rules and one template, with the engines that have both. A
@@ -13,7 +13,7 @@ use common_engine::{EngineKind, names_in_events};
 use hashbrown::HashMap;
 use scorer_prompt::Engine;
 
-use super::names::ModelPart;
+use super::names::ModelEngineGroup;
 use super::template::ProbedTemplate;
 
 /// Bounds the work for one prompt. Engines of rarer versions get the most common rules of their kind.
@@ -41,7 +41,7 @@ pub(crate) struct Rendering {
     pub(crate) rules: Engine,
     pub(crate) template: ProbedTemplate,
     all: Arc<Renderings>,
-    pub(crate) part: Option<Arc<ModelPart>>,
+    pub(crate) part: Option<Arc<ModelEngineGroup>>,
 }
 
 impl From<Engine> for RenderingId {

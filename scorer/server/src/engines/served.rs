@@ -10,7 +10,7 @@ use super::aliases::EngineAliases;
 use super::cache_sizes::ReportedSizes;
 use super::described::{DescribedEngines, PoolMembership};
 use super::hybrid_caches::HybridCaches;
-use super::model_engine::{KeyPolicy, ModelEngine, differences_of, renderings_of};
+use super::model_engine::{ApiKeyPolicy, ModelEngine, differences_of, renderings_of};
 use super::names::{ListedNames, NameTable, NameTableBuilder};
 use super::renderings::Renderings;
 use super::urls::EngineUrls;
@@ -83,7 +83,7 @@ impl ServedModels {
         engines: &DescribedEngines,
         before: &Self,
         models: &Models,
-        key_policy: KeyPolicy<'_>,
+        key_policy: ApiKeyPolicy<'_>,
     ) -> Self {
         let mut served = Self {
             aliases: EngineAliases::new(engines),
@@ -136,7 +136,7 @@ impl ServedModels {
         name: &str,
         group: &[&ServedModel],
         before: &Self,
-        key_policy: KeyPolicy<'_>,
+        key_policy: ApiKeyPolicy<'_>,
     ) {
         let base = self.bases.entry(name.to_owned()).or_default();
         if base.root.is_none() {

@@ -1,4 +1,4 @@
-//! The engines that have cached blocks without an event. `silence.rs` finds them.
+//! The engines that have cached blocks without publishing a KV event. `silence.rs` finds them.
 
 use std::sync::Arc;
 
@@ -8,9 +8,9 @@ use scorer_replica::KnownPublisher;
 
 /// Each publisher's cursor during its silence.
 #[derive(Debug, Default)]
-pub(crate) struct UnreportedBlocks(pub(crate) HashMap<Arc<Publisher>, Cursor>);
+pub(crate) struct SilentPublishers(pub(crate) HashMap<Arc<Publisher>, Cursor>);
 
-impl UnreportedBlocks {
+impl SilentPublishers {
     /// Whether the index lacks some blocks that the engine has cached since its start.
     #[inline]
     pub(crate) fn exist_at(&self, known: &KnownPublisher) -> bool {

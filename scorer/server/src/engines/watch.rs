@@ -1,4 +1,5 @@
-//! Follows what engines say about themselves: their names, their tokenizers and their rules.
+//! Background tasks that keep the scorer's records of engines current: their model names,
+//! tokenizers and rules for rendering prompts.
 
 mod probe_series;
 mod probing;

@@ -1,4 +1,4 @@
-//! The layer that shows a port's calls to [`FailedCalls`].
+//! A tower layer that passes a gRPC port's calls to [`FailedCalls`], which counts the failures.
 
 use std::task::{Context, Poll};
 
@@ -13,9 +13,9 @@ use tower::{Layer, Service};
 use super::headers;
 
 #[derive(Clone)]
-pub(super) struct CountFailures(pub(super) FailedCalls);
+pub(super) struct FailureCountLayer(pub(super) FailedCalls);
 
-impl<S> Layer<S> for CountFailures {
+impl<S> Layer<S> for FailureCountLayer {
     type Service = CountedService<S>;
 
     fn layer(&self, inner: S) -> CountedService<S> {

@@ -14,7 +14,7 @@ use proto_api::{Failure, FailureKind};
 use tokio_util::sync::CancellationToken;
 
 use super::failures::GrpcError;
-use super::health::{Condition, PortHealth};
+use super::health::{ReadinessLevel, PortHealth};
 use super::port::GrpcPort;
 use super::settings::GrpcSettings;
 
@@ -41,9 +41,9 @@ impl ExtraServices {
         let readiness = self.readiness;
         let health_condition = move || {
             if readiness.report().ready {
-                Condition::Ready
+                ReadinessLevel::Ready
             } else {
-                Condition::NotReady
+                ReadinessLevel::NotReady
             }
         };
         let on_panic = || {

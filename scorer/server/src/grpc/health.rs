@@ -19,7 +19,7 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// A later condition includes the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Condition {
+pub(super) enum ReadinessLevel {
     NotReady,
     Ready,
     Live,
@@ -28,21 +28,21 @@ pub(super) enum Condition {
 pub(super) struct PortHealth {
     /// Besides the empty name, which is the whole port.
     names: Vec<&'static str>,
-    condition: Box<dyn Fn() -> Condition + Send + Sync>,
-    watched: watch::Sender<Condition>,
+    condition: Box<dyn Fn() -> ReadinessLevel + Send + Sync>,
+    watched: watch::Sender<ReadinessLevel>,
     stop: CancellationToken,
 }
 
 impl PortHealth {
     pub(super) fn new(
         names: Vec<&'static str>,
-        condition: impl Fn() -> Condition + Send + Sync + 'static,
+        condition: impl Fn() -> ReadinessLevel + Send + Sync + 'static,
         stop: CancellationToken,
     ) -> Arc<Self> {
         Arc::new(Self {
             names,
             condition: Box::new(condition),
-            watched: watch::Sender::new(Condition::NotReady),
+            watched: watch::Sender::new(ReadinessLevel::NotReady),
             stop,
         })
     }
@@ -54,10 +54,10 @@ impl PortHealth {
         }
     }
 
-    fn refresh(&self) -> Condition {
+    fn refresh(&self) -> ReadinessLevel {
         let mut current = (self.condition)();
         if self.stop.is_cancelled() {
-            current = Condition::NotReady;
+            current = ReadinessLevel::NotReady;
         }
 
         self.watched
@@ -65,7 +65,7 @@ impl PortHealth {
         current
     }
 
-    fn needed_for(&self, name: &str) -> Result<Condition, Status> {
+    fn needed_for(&self, name: &str) -> Result<ReadinessLevel, Status> {
         if !name.is_empty() && !self.names.contains(&name) {
             let known = self.names.join(", ");
             return Err(Status::not_found(format!(
@@ -73,9 +73,9 @@ impl PortHealth {
             )));
         }
         Ok(if name == LIVE {
-            Condition::Live
+            ReadinessLevel::Live
         } else {
-            Condition::Ready
+            ReadinessLevel::Ready
         })
     }
 }
@@ -113,8 +113,8 @@ impl health_server::Health for PortHealth {
 }
 
 struct Watcher {
-    needed: Condition,
-    conditions: watch::Receiver<Condition>,
+    needed: ReadinessLevel,
+    conditions: watch::Receiver<ReadinessLevel>,
     was_serving: Option<bool>,
     stop: CancellationToken,
 }

@@ -14,9 +14,9 @@ use super::queued::arrival_of;
 use super::service::GrpcService;
 use crate::candidates::CandidateSet;
 use crate::metrics::Rpc;
-use crate::scoring::{Outcome, Row, SharedAddresses};
+use crate::scoring::{ScoreOutcome, ScoredEndpoint, SharedAddresses};
 use crate::settings::Weights;
-use crate::view::View;
+use crate::view::IndexReadView;
 
 #[tonic::async_trait]
 impl IndexerService for GrpcService {
@@ -48,8 +48,8 @@ impl IndexerService for GrpcService {
             .score_arrived(Rpc::GetPodScores, query, arrival, None)
             .await?;
 
-        let listed = outcome.rows.iter().map(|row| &row.publisher.endpoint);
-        let view = View::of(scoring.replicas());
+        let listed = outcome.scored_endpoints.iter().map(|scored| &scored.publisher.endpoint);
+        let view = IndexReadView::of(scoring.replicas());
         let shared = SharedAddresses::among(&view.directories(), listed);
         let scores = pod_scores(&outcome, &candidates, scoring.weights(), &shared);
         Ok(Response::new(GetPodScoresResponse { scores }))
@@ -61,7 +61,7 @@ impl IndexerService for GrpcService {
 /// with the cluster if several clusters have that address. A pod with several ranks gets the best
 /// rank's score.
 fn pod_scores(
-    outcome: &Outcome,
+    outcome: &ScoreOutcome,
     candidates: &[Candidate],
     weights: &Weights,
     shared: &SharedAddresses,
@@ -73,12 +73,12 @@ fn pod_scores(
         *best = best.max(score);
     };
 
-    for row in outcome.rows.iter().filter(|row| row.held.matched > 0) {
-        let score = weighted_blocks(row, weights);
+    for scored in outcome.scored_endpoints.iter().filter(|scored| scored.held.matched > 0) {
+        let score = weighted_blocks(scored, weights);
         if set.is_all() {
-            add(shared.name(&row.publisher.endpoint).into_owned(), score);
+            add(shared.name(&scored.publisher.endpoint).into_owned(), score);
         }
-        for index in set.matching(&row.publisher) {
+        for index in set.matching(&scored.publisher) {
             add(candidates[index].to_string(), score);
         }
     }
@@ -89,7 +89,7 @@ fn pod_scores(
         .collect()
 }
 
-fn weighted_blocks(row: &Row, weights: &Weights) -> f64 {
-    let weighted = |medium| weights.get(medium) * f64::from(row.held.on[medium as usize]);
+fn weighted_blocks(scored: &ScoredEndpoint, weights: &Weights) -> f64 {
+    let weighted = |medium| weights.get(medium) * f64::from(scored.held.on[medium as usize]);
     Medium::ALL.into_iter().map(weighted).sum()
 }

@@ -34,7 +34,7 @@ use tonic_health::pb::health_server::HealthServer;
 use tonic_reflection::server::Builder;
 use tower::ServiceBuilder;
 
-use super::counting::CountFailures;
+use super::counting::FailureCountLayer;
 use super::failures::{GrpcError, failed, timed_out};
 use super::headers;
 use super::health::PortHealth;
@@ -172,7 +172,7 @@ impl GrpcPort {
         let served = http2
             .grpc_server()
             .layer(ServiceBuilder::new().map_request(note_client))
-            .layer(CountFailures(self.failed_calls.clone()))
+            .layer(FailureCountLayer(self.failed_calls.clone()))
             .layer(TraceRequests)
             .layer(access)
             .layer(ServiceBuilder::new().map_response(headers::map_unary_status))

@@ -11,13 +11,13 @@ use tower::{Layer, Service, ServiceExt};
 
 use super::failures::failed;
 use super::headers;
-use crate::admission::{Arrival, Framing};
+use crate::admission::{QueryArrival, BodyFraming};
 use crate::scorer::Scorer;
 
 #[derive(Clone)]
-pub(super) struct QueueQueries(pub(super) Arc<Scorer>);
+pub(super) struct AdmissionLayer(pub(super) Arc<Scorer>);
 
-impl<S> Layer<S> for QueueQueries {
+impl<S> Layer<S> for AdmissionLayer {
     type Service = QueuedService<S>;
 
     fn layer(&self, inner: S) -> QueuedService<S> {
@@ -61,7 +61,7 @@ where
             let handler = |request| inner.oneshot(request);
             let handled = scorer
                 .admission()
-                .handle(request, Framing::Grpc, timeout, handler);
+                .handle(request, BodyFraming::Grpc, timeout, handler);
             handled
                 .await
                 .unwrap_or_else(|refusal| Ok(failed(refusal.into())))
@@ -69,8 +69,8 @@ where
     }
 }
 
-/// The arrival of a request that has passed [`QueueQueries`].
-pub(super) fn arrival_of<T>(request: &tonic::Request<T>) -> Arrival {
+/// The arrival of a request that has passed [`AdmissionLayer`].
+pub(super) fn arrival_of<T>(request: &tonic::Request<T>) -> QueryArrival {
     let arrival = request.extensions().get().copied();
-    arrival.unwrap_or_else(|| Arrival::now(None))
+    arrival.unwrap_or_else(|| QueryArrival::now(None))
 }

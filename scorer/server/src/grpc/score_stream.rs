@@ -20,7 +20,7 @@ use tonic::Status;
 use tracing::{Instrument, Span};
 
 use super::headers;
-use crate::admission::{Arrival, Queued, Reservation};
+use crate::admission::{QueryArrival, QueuedQuery, Reservation};
 use crate::error::ScoreError;
 use crate::metrics::Rpc;
 use crate::panics::isolate_panic;
@@ -30,11 +30,11 @@ use crate::scorer::Scorer;
 const READ_AHEAD_BYTES: usize = 32 << 20;
 const READ_AHEAD_REQUESTS: usize = 2048;
 
-pub(super) struct Answers {
+pub(super) struct ScoreResponseStream {
     scorer: Arc<Scorer>,
     /// `None` after the last request, or after one that cannot be read.
     requests: Option<BoxStream<'static, Result<EncodedRequest, Status>>>,
-    read_ahead: VecDeque<ReadRequest>,
+    read_ahead: VecDeque<ReadAheadRequest>,
     read_ahead_bytes: usize,
     /// Each query has a task, because this stream is not polled while its client reads nothing. A
     /// query that is not polled would keep its slot.
@@ -46,14 +46,14 @@ pub(super) struct Answers {
     _permit: OwnedSemaphorePermit,
 }
 
-struct ReadRequest {
+struct ReadAheadRequest {
     request: EncodedRequest,
-    arrival: Arrival,
+    arrival: QueryArrival,
     /// Without one, nothing more is read until this request has started.
     reservation: Option<Reservation>,
 }
 
-impl Answers {
+impl ScoreResponseStream {
     pub(super) fn open(
         scorer: Arc<Scorer>,
         requests: BoxStream<'static, Result<EncodedRequest, Status>>,
@@ -81,9 +81,9 @@ impl Answers {
             match request {
                 Some(Ok(request)) => {
                     self.read_ahead_bytes += request.bytes();
-                    self.read_ahead.push_back(ReadRequest {
+                    self.read_ahead.push_back(ReadAheadRequest {
                         reservation: self.scorer.admission().reserve_read_ahead(request.bytes()),
-                        arrival: Arrival::now(None),
+                        arrival: QueryArrival::now(None),
                         request,
                     });
                 }
@@ -103,7 +103,7 @@ impl Answers {
             && newest.is_none_or(|read| read.reservation.is_some())
     }
 
-    fn next_to_start(&mut self) -> Option<(EncodedRequest, Arrival)> {
+    fn next_to_start(&mut self) -> Option<(EncodedRequest, QueryArrival)> {
         if self.running.len() >= self.scorer.settings().per_stream {
             return None;
         }
@@ -117,7 +117,7 @@ impl Answers {
     fn start(
         &mut self,
         request: EncodedRequest,
-        arrival: Arrival,
+        arrival: QueryArrival,
     ) -> Result<Option<EncodedAnswer>, Failure> {
         let query = StreamQuery {
             scorer: Arc::clone(&self.scorer),
@@ -137,7 +137,7 @@ impl Answers {
     }
 
     fn end_with_failure(&mut self, failure: Failure) {
-        count_failure(&self.scorer, &failure, Arrival::now(None));
+        count_failure(&self.scorer, &failure, QueryArrival::now(None));
         self.end_with(failure.into());
     }
 
@@ -147,7 +147,7 @@ impl Answers {
     }
 }
 
-impl Stream for Answers {
+impl Stream for ScoreResponseStream {
     type Item = Result<EncodedAnswer, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -180,14 +180,14 @@ struct StreamQuery {
     scorer: Arc<Scorer>,
     waits: Arc<LongWaits>,
     request_id: String,
-    arrival: Arrival,
+    arrival: QueryArrival,
 }
 
 impl StreamQuery {
     /// A failed query becomes a response. Only a message that cannot be decoded ends the stream.
     async fn answer(
         self,
-        queued: Queued,
+        queued: QueuedQuery,
         request: EncodedRequest,
     ) -> Result<EncodedAnswer, Failure> {
         let work = async { Ok(self.score(request.into_decoded()?).await) };
@@ -224,7 +224,7 @@ impl StreamQuery {
     }
 }
 
-fn count_failure(scorer: &Scorer, failure: &Failure, arrival: Arrival) {
+fn count_failure(scorer: &Scorer, failure: &Failure, arrival: QueryArrival) {
     let status = failure.kind.http_status();
     let elapsed = arrival.time.elapsed();
     scorer.metrics().failed(Rpc::ScoreStream, status, elapsed);

@@ -8,7 +8,7 @@ use proto_api::{EncodedAnswer, EncodedRequest, ScoreQuery};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::queued::arrival_of;
-use super::score_stream::Answers;
+use super::score_stream::ScoreResponseStream;
 use super::service::GrpcService;
 use crate::metrics::Rpc;
 
@@ -27,17 +27,17 @@ impl ScorerRpc for GrpcService {
         Ok(Response::new(scored.await?.into_encoded(request_id)))
     }
 
-    type ScoreStreamStream = Answers;
+    type ScoreStreamStream = ScoreResponseStream;
 
     async fn score_stream(
         &self,
         requests: Request<Streaming<EncodedRequest>>,
-    ) -> Result<Response<Answers>, Status> {
+    ) -> Result<Response<ScoreResponseStream>, Status> {
         // On shutdown no more requests are read, but those already read are answered.
         let stopped = self.stop.clone().cancelled_owned();
         let requests = requests.into_inner().take_until(stopped);
 
-        let answers = Answers::open(Arc::clone(&self.scorer), requests.boxed())?;
+        let answers = ScoreResponseStream::open(Arc::clone(&self.scorer), requests.boxed())?;
         Ok(Response::new(answers))
     }
 }

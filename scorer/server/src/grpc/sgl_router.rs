@@ -18,8 +18,8 @@ use crate::error::ScoreError;
 use crate::metrics::Rpc;
 use crate::resolve::only;
 use crate::scorer::Scorer;
-use crate::scoring::Row;
-use crate::view::{Directories, View};
+use crate::scoring::ScoredEndpoint;
+use crate::view::{DirectoryReadGuards, IndexReadView};
 
 /// Has neither routes nor a store, so it cannot write to the index.
 pub(super) struct SglRouterService {
@@ -40,14 +40,14 @@ impl KvIndexer for SglRouterService {
         let query = self
             .model()
             .map(|model| ScoreQuery::new(model, Input::Keys(keys)));
-        let scored = self
+        let result = self
             .scorer
             .score_arrived(Rpc::SglRouter, query, arrival, None);
-        let outcome = scored
+        let outcome = result
             .await
             .map_err(|failure| self.make_retryable(failure))?;
 
-        let matches = self.matches(outcome.rows);
+        let matches = self.matches(outcome.scored_endpoints);
         Ok(Response::new(MatchExternalKvPrefixResponse {
             best_prefix_blocks: matches.first().map_or(0, |best| best.matched_prefix_blocks),
             matches,
@@ -92,16 +92,16 @@ impl SglRouterService {
     }
 
     /// One match for each engine, the longest first.
-    fn matches(&self, mut rows: Vec<Row>) -> Vec<ExternalKvPrefixMatch> {
-        rows.sort_by(|a, b| a.publisher.cmp(&b.publisher));
+    fn matches(&self, mut scored_endpoints: Vec<ScoredEndpoint>) -> Vec<ExternalKvPrefixMatch> {
+        scored_endpoints.sort_by(|a, b| a.publisher.cmp(&b.publisher));
 
         let engines = self.scorer.engines();
         let served = engines.served();
-        let view = View::of(&engines.replicas);
+        let view = IndexReadView::of(&engines.replicas);
         let directories = view.directories();
 
         let mut matches = Vec::new();
-        for ranks in rows.chunk_by(|a, b| a.publisher.endpoint == b.publisher.endpoint) {
+        for ranks in scored_endpoints.chunk_by(|a, b| a.publisher.endpoint == b.publisher.endpoint) {
             let endpoint = &ranks[0].publisher.endpoint;
             let blocks = blocks_at_every_rank(ranks, &directories);
             if blocks > 0 {
@@ -134,24 +134,24 @@ fn key_list(request: MatchExternalKvPrefixRequest) -> KeyList {
     }
 }
 
-/// A match names no rank, so the request may reach any. `ranks` are the rows of one engine.
+/// A match names no rank, so the request may reach any. `ranks` are the scores of one engine.
 ///
 /// A match names no medium either. As in SGLang's own indexer, only GPU and host memory count.
-fn blocks_at_every_rank(ranks: &[Row], directories: &Directories<'_>) -> u32 {
+fn blocks_at_every_rank(ranks: &[ScoredEndpoint], directories: &DirectoryReadGuards<'_>) -> u32 {
     let endpoint = &ranks[0].publisher.endpoint;
-    let has_rank_without_row = directories
+    let has_unscored_rank = directories
         .iter()
         .flat_map(|directory| directory.at_address(endpoint.address()))
         .filter(|known| known.name.endpoint == *endpoint && !known.is_routed_only())
         .any(|known| {
             ranks
                 .iter()
-                .all(|row| row.publisher.rank != known.name.rank)
+                .all(|scored| scored.publisher.rank != known.name.rank)
         });
-    if has_rank_without_row {
+    if has_unscored_rank {
         return 0;
     }
 
-    let in_memory = |row: &Row| row.held.within[Medium::Cpu as usize];
+    let in_memory = |scored: &ScoredEndpoint| scored.held.within[Medium::Cpu as usize];
     ranks.iter().map(in_memory).min().unwrap_or(0)
 }

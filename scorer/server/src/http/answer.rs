@@ -1,19 +1,19 @@
-//! The JSON of a `ScoreResponse`. As in [`proto_api::EncodedAnswer`], what a run of rows shares is
-//! serialised once.
+//! Writes a `ScoreResponse` as JSON. As in [`proto_api::EncodedAnswer`], the fields that
+//! consecutive endpoints share are serialised once.
 
 use proto_api::v1::EndpointScore;
 use serde::ser::Error as _;
 use serde_json::{Error, Result, to_string, to_writer};
 
-use crate::scoring::{Outcome, Row};
+use crate::scoring::{ScoreOutcome, ScoredEndpoint};
 
-const USUAL_ROW_BYTES: usize = 384;
+const USUAL_ENDPOINT_BYTES: usize = 384;
 
-pub(super) fn to_json(mut outcome: Outcome, request_id: String) -> Result<Vec<u8>> {
+pub(super) fn to_json(mut outcome: ScoreOutcome, request_id: String) -> Result<Vec<u8>> {
     let answer = to_string(&outcome.take_answer(request_id))?;
     let mut rest = answer.as_str();
 
-    let mut json = Vec::with_capacity(answer.len() + outcome.rows.len() * USUAL_ROW_BYTES);
+    let mut json = Vec::with_capacity(answer.len() + outcome.scored_endpoints.len() * USUAL_ENDPOINT_BYTES);
     json.extend(cut_after(&mut rest, r#""endpoints":["#, "")?);
     for (shared, run) in outcome.runs() {
         write_run(&mut json, shared, run)?;
@@ -23,8 +23,8 @@ pub(super) fn to_json(mut outcome: Outcome, request_id: String) -> Result<Vec<u8
     Ok(json)
 }
 
-/// Each row ends with a comma.
-fn write_run(json: &mut Vec<u8>, shared: EndpointScore, run: &[Row]) -> Result<()> {
+/// Each endpoint's object ends with a comma.
+fn write_run(json: &mut Vec<u8>, shared: EndpointScore, run: &[ScoredEndpoint]) -> Result<()> {
     if let [only] = run {
         to_writer(&mut *json, &only.identity().with(shared))?;
         json.push(b',');
@@ -40,17 +40,17 @@ fn write_run(json: &mut Vec<u8>, shared: EndpointScore, run: &[Row]) -> Result<(
     let before_last_event = cut_after(&mut rest, r#""last_event_us":"#, "0")?;
 
     // An endpoint's name has no character that needs escaping.
-    for row in run.iter().map(Row::identity) {
+    for scored in run.iter().map(ScoredEndpoint::identity) {
         json.extend(before_cluster);
-        json.extend(row.cluster.as_bytes());
+        json.extend(scored.cluster.as_bytes());
         json.extend(before_address);
-        json.extend(row.address.as_bytes());
+        json.extend(scored.address.as_bytes());
         json.extend(before_rank);
-        to_writer(&mut *json, &row.rank)?;
+        to_writer(&mut *json, &scored.rank)?;
         json.extend(before_incarnation);
-        to_writer(&mut *json, &row.incarnation)?;
+        to_writer(&mut *json, &scored.incarnation)?;
         json.extend(before_last_event);
-        to_writer(&mut *json, &row.last_event_us)?;
+        to_writer(&mut *json, &scored.last_event_us)?;
         json.extend(rest.as_bytes());
     }
     Ok(())

@@ -15,22 +15,22 @@ use axum::extract::{Extension, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use proto_api::{Failure, FailureKind, ScoreQuery};
-use scorer_replica::Directory;
+use scorer_replica::PublisherDirectory;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::json::{self, HttpFailure, ReceivedBody};
-use super::state::Http;
-use crate::admission::Arrival;
+use super::state::ScorerHttpState;
+use crate::admission::QueryArrival;
 use crate::metrics::Rpc;
-use crate::scoring::{Row, SharedAddresses};
-use crate::view::View;
-use query::{DEFAULT_GROUP, Dialect, DialectJson, Selection};
+use crate::scoring::{ScoredEndpoint, SharedAddresses};
+use crate::view::IndexReadView;
+use query::{DEFAULT_GROUP, Dialect, DialectJson, EndpointSelection};
 use replies::InstanceMatches;
 
 pub(super) async fn query(
-    State(http): State<Http>,
-    Extension(arrival): Extension<Arrival>,
+    State(http): State<ScorerHttpState>,
+    Extension(arrival): Extension<QueryArrival>,
     body: ReceivedBody,
 ) -> Result<Response, HttpFailure> {
     let query = json::read(body, "token_ids", DialectJson::read)?.into_query()?;
@@ -38,8 +38,8 @@ pub(super) async fn query(
 }
 
 pub(super) async fn query_by_hash(
-    State(http): State<Http>,
-    Extension(arrival): Extension<Arrival>,
+    State(http): State<ScorerHttpState>,
+    Extension(arrival): Extension<QueryArrival>,
     body: ReceivedBody,
 ) -> Result<Response, HttpFailure> {
     let query = json::read(body, "token_ids", DialectJson::read)?.into_query_by_hash()?;
@@ -47,43 +47,43 @@ pub(super) async fn query_by_hash(
 }
 
 async fn answer(
-    http: &Http,
+    http: &ScorerHttpState,
     rpc: Rpc,
-    arrival: Arrival,
-    (selection, query): (Selection, ScoreQuery),
+    arrival: QueryArrival,
+    (selection, query): (EndpointSelection, ScoreQuery),
 ) -> Result<Response, HttpFailure> {
     let outcome = http
         .scorer
         .score_arrived(rpc, Ok(query), arrival, None)
         .await;
     match outcome.and_then(|outcome| selection.check(outcome)) {
-        Ok(outcome) => reply(http, &selection, &outcome.rows),
+        Ok(outcome) => reply(http, &selection, &outcome.scored_endpoints),
         Err(failure) if selection.is_empty_result(&failure) => reply(http, &selection, &[]),
         Err(failure) => Err(failure.into()),
     }
 }
 
-fn reply(http: &Http, selection: &Selection, rows: &[Row]) -> Result<Response, HttpFailure> {
-    let mut rows: Vec<_> = rows
+fn reply(http: &ScorerHttpState, selection: &EndpointSelection, scored_endpoints: &[ScoredEndpoint]) -> Result<Response, HttpFailure> {
+    let mut scored_endpoints: Vec<_> = scored_endpoints
         .iter()
-        .filter(|row| selection.wants(row, &http.instances))
+        .filter(|scored| selection.wants(scored, &http.instances))
         .collect();
     if selection.dialect == Dialect::Dynamo {
-        if rows.is_empty()
+        if scored_endpoints.is_empty()
             && let Some(failure) = selection.unknown_group()
         {
             return Err(failure.into());
         }
-        rows.retain(|row| row.held.matched > 0);
+        scored_endpoints.retain(|scored| scored.held.matched > 0);
     }
 
-    let listed = rows.iter().map(|row| &row.publisher.endpoint);
-    let view = View::of(http.scorer.scoring().replicas());
+    let listed = scored_endpoints.iter().map(|scored| &scored.publisher.endpoint);
+    let view = IndexReadView::of(http.scorer.scoring().replicas());
     let shared = SharedAddresses::among(&view.directories(), listed);
-    let counts = InstanceMatches::of(&rows, |endpoint| http.instances.id(endpoint, &shared));
+    let counts = InstanceMatches::of(&scored_endpoints, |endpoint| http.instances.id(endpoint, &shared));
 
     match selection.dialect {
-        Dialect::Dynamo => json::ok_response(&replies::dynamo(&rows, &counts)),
+        Dialect::Dynamo => json::ok_response(&replies::dynamo(&scored_endpoints, &counts)),
         Dialect::Mooncake => json::ok_response(&replies::mooncake(&selection.group, &counts)),
     }
 }
@@ -96,7 +96,7 @@ pub(super) struct WorkerParameters {
 
 /// Dynamo's `GET /workers`: every endpoint with its ranks.
 pub(super) async fn workers(
-    State(http): State<Http>,
+    State(http): State<ScorerHttpState>,
     parameters: Result<Query<WorkerParameters>, QueryRejection>,
 ) -> Result<Response, HttpFailure> {
     let parameters = json::parameters(parameters)?;
@@ -104,10 +104,10 @@ pub(super) async fn workers(
 }
 
 /// A routing group is a cluster here. Every rank that the index knows is listed as active.
-fn list_workers(http: &Http, parameters: &WorkerParameters) -> Vec<Value> {
-    let view = View::of(http.scorer.scoring().replicas());
+fn list_workers(http: &ScorerHttpState, parameters: &WorkerParameters) -> Vec<Value> {
+    let view = IndexReadView::of(http.scorer.scoring().replicas());
     let directories = view.directories();
-    let all = || directories.iter().flat_map(Directory::publishers);
+    let all = || directories.iter().flat_map(PublisherDirectory::publishers);
     let shared = SharedAddresses::among(&directories, all().map(|known| &known.name.endpoint));
     let model = parameters.model_name.as_deref();
     let is_covered = model.map(|name| http.scorer.engines().covered_by(name, &directories));
@@ -168,13 +168,13 @@ impl WorkerJson {
 /// Dynamo's clients register a worker before they query. The ingestor finds engines by itself, so a
 /// registration only gives the host's endpoints the client's id.
 pub(super) async fn register(
-    State(http): State<Http>,
+    State(http): State<ScorerHttpState>,
     body: ReceivedBody,
 ) -> Result<(StatusCode, Json<Value>), HttpFailure> {
     let worker = WorkerJson::read(body)?;
     let id = worker.instance_id.to_string();
 
-    let view = View::of(http.scorer.scoring().replicas());
+    let view = IndexReadView::of(http.scorer.scoring().replicas());
     let directories = view.directories();
     http.instances.make_room(|host| {
         directories
@@ -187,7 +187,7 @@ pub(super) async fn register(
 }
 
 pub(super) async fn unregister(
-    State(http): State<Http>,
+    State(http): State<ScorerHttpState>,
     body: ReceivedBody,
 ) -> Result<Json<Value>, HttpFailure> {
     let id = WorkerJson::read(body)?.instance_id.to_string();

@@ -9,14 +9,14 @@ use axum::response::Response;
 use proto_api::{Failure, FailureKind, conversation_label};
 use scorer_analytics::DecisionFilter;
 use scorer_index::SharedBlocks;
-use scorer_replica::{Directory, Replicas};
+use scorer_replica::{PublisherDirectory, Replicas};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::json::{self, HttpFailure};
-use super::state::Http;
+use super::state::ScorerHttpState;
 use crate::listing::{self, EndpointFilter};
-use crate::view::View;
+use crate::view::IndexReadView;
 
 /// The most endpoints that are named for a group that shares blocks.
 const GROUP_NAMES_MAX: usize = 8;
@@ -26,18 +26,18 @@ const DECISIONS_DEFAULT: usize = 100;
 const DECISIONS_MAX: usize = 1000;
 
 pub(super) async fn endpoints(
-    State(http): State<Http>,
+    State(http): State<ScorerHttpState>,
     filter: Result<Query<EndpointFilter>, QueryRejection>,
 ) -> Result<Response, HttpFailure> {
     let filter = json::parameters(filter)?;
     json::ok_response(&listing::endpoints(http.scorer.engines(), &filter)?)
 }
 
-pub(super) async fn stats(State(http): State<Http>) -> Result<Response, HttpFailure> {
+pub(super) async fn stats(State(http): State<ScorerHttpState>) -> Result<Response, HttpFailure> {
     json::ok_response(&listing::stats(http.scorer.engines()))
 }
 
-pub(super) async fn sharing(State(http): State<Http>) -> Result<Response, HttpFailure> {
+pub(super) async fn sharing(State(http): State<ScorerHttpState>) -> Result<Response, HttpFailure> {
     // On a blocking thread, so that requests do not wait while a large index is counted.
     let count = tokio::task::spawn_blocking(move || sharing_json(http.scorer.scoring().replicas()));
     let failed = |_| Failure::new(FailureKind::Internal, "the count failed; the log says why");
@@ -45,7 +45,7 @@ pub(super) async fn sharing(State(http): State<Http>) -> Result<Response, HttpFa
 }
 
 fn sharing_json(replicas: &Replicas) -> Value {
-    let view = View::of(replicas);
+    let view = IndexReadView::of(replicas);
     let mut endpoints = Vec::new();
     let mut groups = Vec::new();
 
@@ -79,7 +79,7 @@ fn sharing_json(replicas: &Replicas) -> Value {
     json!({ "endpoints": endpoints, "groups": groups })
 }
 
-fn group_json(group: &SharedBlocks, directory: &Directory) -> Value {
+fn group_json(group: &SharedBlocks, directory: &PublisherDirectory) -> Value {
     let named: Vec<_> = group
         .holders
         .iter()
@@ -103,7 +103,7 @@ pub(super) struct DecisionParameters {
 }
 
 pub(super) async fn decisions(
-    State(http): State<Http>,
+    State(http): State<ScorerHttpState>,
     parameters: Result<Query<DecisionParameters>, QueryRejection>,
 ) -> Result<Response, HttpFailure> {
     let wanted = json::parameters(parameters)?;
@@ -134,7 +134,7 @@ pub(super) struct SavingsParameters {
 }
 
 pub(super) async fn savings(
-    State(http): State<Http>,
+    State(http): State<ScorerHttpState>,
     parameters: Result<Query<SavingsParameters>, QueryRejection>,
 ) -> Result<Response, HttpFailure> {
     let minutes = json::parameters(parameters)?.minutes.unwrap_or(60);

@@ -12,13 +12,13 @@ use serde_json::value::RawValue;
 
 use super::answer;
 use super::json::{self, Base64, HashNumber, HttpFailure, ReceivedBody};
-use super::state::Http;
-use crate::admission::Arrival;
+use super::state::ScorerHttpState;
+use crate::admission::QueryArrival;
 use crate::metrics::Rpc;
 
 pub(super) async fn score(
-    State(http): State<Http>,
-    Extension(arrival): Extension<Arrival>,
+    State(http): State<ScorerHttpState>,
+    Extension(arrival): Extension<QueryArrival>,
     body: ReceivedBody,
 ) -> Result<Response, HttpFailure> {
     let request = json::read(body, "tokens", ScoreJson::read)?;

@@ -6,7 +6,7 @@ use super::instances::InstanceNames;
 use crate::scorer::Scorer;
 
 #[derive(Debug, Clone)]
-pub(super) struct Http {
+pub(super) struct ScorerHttpState {
     pub(super) scorer: Arc<Scorer>,
     pub(super) instances: Arc<InstanceNames>,
 }

@@ -1,6 +1,8 @@
-//! Why parked blocks cannot be linked.
+//! Tells operators why blocks with an unknown parent (parked blocks) cannot be linked into the
+//! index, for example because the engine's hash seed is unknown.
 //!
-//! An open question alone is no finding: its prompt may have reached the engine past all scorers.
+//! An open learning question alone is not reported: its prompt may have reached the engine without
+//! passing any scorer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,7 +10,7 @@ use std::time::Duration;
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_model::linking::HashScheme;
 use proto_model::{KeySpace, Lora, Medium};
-use scorer_replica::{Content, KnownPublisher, Unlinked};
+use scorer_replica::{ReplicaContent, KnownPublisher, UnlinkedPublisher};
 
 use crate::engines::Engines;
 
@@ -74,9 +76,9 @@ pub(super) fn examine(
 
 fn cause_of(
     engines: &Engines,
-    content: &Content,
+    content: &ReplicaContent,
     known: &KnownPublisher,
-    unlinked: &Unlinked,
+    unlinked: &UnlinkedPublisher,
 ) -> Option<UnlinkedCause> {
     let attempts = unlinked.attempts;
     if attempts.keyless_since?.elapsed() < PARKED_MIN || known.statuses_while_parked < TRIES_MIN {

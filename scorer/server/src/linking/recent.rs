@@ -1,4 +1,5 @@
-//! The prompts that are searched, by model and adapter, with the chains that were computed of them.
+//! The recent prompts in which unknown parent blocks are searched for, by model and adapter. Each
+//! prompt keeps the block hashes that were already computed from it.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -13,11 +14,11 @@ use tokio::time::Instant;
 
 use crate::error::ScoreError;
 use crate::inbox::{
-    BYTES_MAX, Inbox, PROMPT_TTL, PROMPTS_MAX, ReadPrompt, SeenPrompt, UnreadPrompt, prepared_bytes,
+    BYTES_MAX, ScoredPromptInbox, PROMPT_TTL, PROMPTS_MAX, ResolvedPrompt, SeenPrompt, UnresolvedPrompt, prepared_bytes,
 };
-use crate::models::{Prepared, PromptsError};
+use crate::models::{PreparedPrompt, PromptsError};
 use crate::prepare::read_again;
-use crate::resolve::Resolver;
+use crate::resolve::ModelNameResolver;
 
 /// Queries for unknown models may never become readable, and must not crowd the others out.
 const UNREAD_MAX: usize = 16;
@@ -46,12 +47,12 @@ pub(super) struct PromptGroup {
 
 pub(super) struct RecentPrompt {
     seen_at: Instant,
-    pub(super) prepared: Prepared,
-    pub(super) spaces: Vec<PromptInSpace>,
+    pub(super) prepared: PreparedPrompt,
+    pub(super) spaces: Vec<PromptSearchProgress>,
 }
 
 /// The work that was done on a prompt for one key space of one store.
-pub(super) struct PromptInSpace {
+pub(super) struct PromptSearchProgress {
     pub(super) store: usize,
     pub(super) space: Arc<KeySpace>,
     /// The questions that each stage of the search has seen.
@@ -65,12 +66,12 @@ pub(super) struct PromptInSpace {
 struct WaitingPrompt {
     seen_at: Instant,
     read_at: Instant,
-    prompt: Box<UnreadPrompt>,
+    prompt: Box<UnresolvedPrompt>,
 }
 
 impl RecentPrompts {
     /// Adds the prompts of the inbox.
-    pub(super) fn receive(&mut self, inbox: &Inbox, replicas: &Replicas) {
+    pub(super) fn receive(&mut self, inbox: &ScoredPromptInbox, replicas: &Replicas) {
         for (seen_at, prompt) in inbox.take() {
             match prompt {
                 SeenPrompt::Read(prompt) => self.add(replicas, seen_at, prompt),
@@ -91,7 +92,7 @@ impl RecentPrompts {
     }
 
     /// Reads the prompts whose model or tokenizer may have become known.
-    pub(super) fn read_waiting(&mut self, resolver: &Resolver) {
+    pub(super) fn read_waiting(&mut self, resolver: &ModelNameResolver) {
         let replicas = &resolver.replicas;
         let now = Instant::now();
         for mut waiting in std::mem::take(&mut self.unread) {
@@ -116,11 +117,11 @@ impl RecentPrompts {
         }
     }
 
-    fn add(&mut self, replicas: &Replicas, seen_at: Instant, prompt: ReadPrompt) {
-        let ReadPrompt { target, prepared } = prompt;
+    fn add(&mut self, replicas: &Replicas, seen_at: Instant, prompt: ResolvedPrompt) {
+        let ResolvedPrompt { target, prepared } = prompt;
         let model = target.stored;
         let lora = target.lora;
-        if matches!(prepared, Prepared::Keys(_)) {
+        if matches!(prepared, PreparedPrompt::Keys(_)) {
             note_without_tokens(replicas, &model);
         }
 
@@ -202,9 +203,9 @@ fn note_without_tokens(replicas: &Replicas, model: &str) {
 impl RecentPrompt {
     /// The index of a key space in `spaces`, where it is added if it is new.
     pub(super) fn space_index(&mut self, store: usize, space: &Arc<KeySpace>) -> usize {
-        let is_same = |known: &PromptInSpace| known.store == store && known.space == *space;
+        let is_same = |known: &PromptSearchProgress| known.store == store && known.space == *space;
         self.spaces.iter().position(is_same).unwrap_or_else(|| {
-            self.spaces.push(PromptInSpace {
+            self.spaces.push(PromptSearchProgress {
                 store,
                 space: Arc::clone(space),
                 searched: Default::default(),
@@ -237,7 +238,7 @@ mod tests {
     fn group(model: &str, prompts: usize, bytes_each: usize) -> PromptGroup {
         let prompt = |_| RecentPrompt {
             seen_at: Instant::now(),
-            prepared: Prepared::Keys(KeyList {
+            prepared: PreparedPrompt::Keys(KeyList {
                 values: vec![0; bytes_each / size_of::<u64>()],
                 block_size: None,
                 prompt_tokens: None,

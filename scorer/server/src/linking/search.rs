@@ -1,6 +1,7 @@
-//! Looks for the parents that questions name in the recent prompts, newest prompt first.
+//! Searches the recent prompts, newest first, for the parent blocks whose KV events a store has
+//! missed.
 //!
-//! Each [`Stage`] has a budget of its own. Engines whose hashes cannot be computed use up only the two
+//! Each [`HashSchemeStage`] has a budget of its own. Engines whose hashes cannot be computed use up only the two
 //! small ones, so they neither delay the answers for other engines nor are ever given up.
 
 use std::cell::OnceCell;
@@ -12,14 +13,14 @@ use proto_api::KeyForm;
 use proto_model::engine::EngineHasher;
 use proto_model::linking::{HashScheme, LinkPrompt, PromptChain};
 use proto_model::{Ancestry, Lora, Profile, Publisher, Scope};
-use scorer_replica::{AskedSpace, Content, QuestionsVersion};
+use scorer_replica::{SpaceQuestionSummary, ReplicaContent, QuestionsVersion};
 
 use super::budget::CpuBudget;
-use super::recent::{PromptGroup, PromptInSpace, RecentPrompt, RecentPrompts};
+use super::recent::{PromptGroup, PromptSearchProgress, RecentPrompt, RecentPrompts};
 use crate::engines::Engines;
-use crate::inbox::Inbox;
-use crate::models::{ModelCatalog, Prepared, TokenPrompt};
-use crate::resolve::Resolver;
+use crate::inbox::ScoredPromptInbox;
+use crate::models::{ModelCatalog, PreparedPrompt, TokenPrompt};
+use crate::resolve::ModelNameResolver;
 use crate::scoring::fill_from_keys;
 
 /// After this long, a stage makes way for newer prompts and questions.
@@ -33,7 +34,7 @@ const HASHES_AT_ONCE_MAX: usize = 8192;
 const FOUND_SCHEMES_MAX: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum HashSchemeStage {
     /// The schemes that are proven for the publishers that ask, and then keys alone.
     Proven,
     /// For other publishers: the configured scheme, the engines' defaults, and the fleet's schemes.
@@ -42,7 +43,7 @@ enum Stage {
     Unusual,
 }
 
-impl Stage {
+impl HashSchemeStage {
     const ALL: [Self; 3] = [Self::Proven, Self::Likely, Self::Unusual];
 
     fn budget(self) -> CpuBudget {
@@ -55,7 +56,7 @@ impl Stage {
 }
 
 /// The blocks of a chain that answer a publisher's questions.
-pub(super) struct Answer {
+pub(super) struct FoundAncestors {
     pub(super) store: usize,
     publisher: Arc<Publisher>,
     scope: Scope,
@@ -64,7 +65,7 @@ pub(super) struct Answer {
     blocks: Range<usize>,
 }
 
-impl Answer {
+impl FoundAncestors {
     pub(super) fn bytes(&self) -> usize {
         self.blocks.len() * 2 * size_of::<u64>()
     }
@@ -82,15 +83,15 @@ impl Answer {
 
 /// The result of one time slice.
 #[derive(Default)]
-pub(super) struct Slice {
-    pub(super) answers: Vec<Answer>,
+pub(super) struct TimeSliceResult {
+    pub(super) answers: Vec<FoundAncestors>,
     pub(super) is_unfinished: bool,
     pub(super) took: Duration,
     /// The schemes that gave the answers' hashes.
     schemes: Vec<HashScheme>,
 }
 
-pub(super) struct Search {
+pub(super) struct AncestorSearch {
     recent: RecentPrompts,
     /// By stage.
     budgets: [CpuBudget; 3],
@@ -99,21 +100,21 @@ pub(super) struct Search {
     found_schemes: Vec<HashScheme>,
 }
 
-impl Default for Search {
+impl Default for AncestorSearch {
     fn default() -> Self {
         Self {
             recent: RecentPrompts::default(),
-            budgets: Stage::ALL.map(Stage::budget),
+            budgets: HashSchemeStage::ALL.map(HashSchemeStage::budget),
             next_groups: [0; 3],
             found_schemes: Vec::new(),
         }
     }
 }
 
-impl Search {
+impl AncestorSearch {
     /// How long until [`Self::run`] may be called.
     pub(super) fn pause(&self) -> Duration {
-        self.budgets[Stage::Proven as usize].pause()
+        self.budgets[HashSchemeStage::Proven as usize].pause()
     }
 
     pub(super) fn drop_old(&mut self) {
@@ -121,18 +122,18 @@ impl Search {
     }
 
     /// Gives each stage a time slice, and returns at the first answers. Blocks the thread.
-    pub(super) fn run(&mut self, inbox: &Inbox, resolver: &Resolver) -> Slice {
-        let mut slice = Slice::default();
-        for stage in Stage::ALL {
+    pub(super) fn run(&mut self, inbox: &ScoredPromptInbox, resolver: &ModelNameResolver) -> TimeSliceResult {
+        let mut slice = TimeSliceResult::default();
+        for stage in HashSchemeStage::ALL {
             if !self.budgets[stage as usize].pause().is_zero() {
                 continue;
             }
 
             let began = Instant::now();
             match stage {
-                Stage::Proven => self.recent.receive(inbox, &resolver.replicas),
-                Stage::Likely => slice.is_unfinished |= self.read_waiting(resolver),
-                Stage::Unusual => {}
+                HashSchemeStage::Proven => self.recent.receive(inbox, &resolver.replicas),
+                HashSchemeStage::Likely => slice.is_unfinished |= self.read_waiting(resolver),
+                HashSchemeStage::Unusual => {}
             }
             let flow = self.run_stage(&resolver.engines, stage, &mut slice);
             slice.is_unfinished |= flow.is_break();
@@ -141,7 +142,7 @@ impl Search {
             self.budgets[stage as usize].spend(took);
             slice.took += took;
             // Unusual schemes are slow, and wait while a likely one may still fit.
-            if !slice.answers.is_empty() || (stage == Stage::Likely && flow.is_break()) {
+            if !slice.answers.is_empty() || (stage == HashSchemeStage::Likely && flow.is_break()) {
                 break;
             }
         }
@@ -151,13 +152,13 @@ impl Search {
     }
 
     /// Returns whether the first stage has new prompts to search.
-    fn read_waiting(&mut self, resolver: &Resolver) -> bool {
+    fn read_waiting(&mut self, resolver: &ModelNameResolver) -> bool {
         let before = self.recent.count();
         self.recent.read_waiting(resolver);
         self.recent.count() > before
     }
 
-    fn run_stage(&mut self, engines: &Engines, stage: Stage, slice: &mut Slice) -> ControlFlow<()> {
+    fn run_stage(&mut self, engines: &Engines, stage: HashSchemeStage, slice: &mut TimeSliceResult) -> ControlFlow<()> {
         let until = Instant::now() + TIME_SLICE;
         let catalog = engines.models.catalog();
         let groups = &mut self.recent.groups;
@@ -167,7 +168,7 @@ impl Search {
             *next_group = (*next_group + 1) % groups.len();
             let group = &mut groups[*next_group];
             let spaces =
-                SpaceSearch::all(engines, &catalog, group, stage, &self.found_schemes, until);
+                KeySpaceSearch::all(engines, &catalog, group, stage, &self.found_schemes, until);
 
             for prompt in group.prompts.iter_mut().rev() {
                 let mut has_searched = false;
@@ -192,11 +193,11 @@ impl Search {
 }
 
 /// One stage's search in one key space of one store.
-struct SpaceSearch<'a> {
-    stage: Stage,
+struct KeySpaceSearch<'a> {
+    stage: HashSchemeStage,
     store: usize,
-    content: Arc<Content>,
-    asked: AskedSpace,
+    content: Arc<ReplicaContent>,
+    asked: SpaceQuestionSummary,
     adapters: Vec<Lora>,
     configured: Option<&'a EngineHasher>,
     found_schemes: &'a [HashScheme],
@@ -206,13 +207,13 @@ struct SpaceSearch<'a> {
     until: Instant,
 }
 
-impl<'a> SpaceSearch<'a> {
+impl<'a> KeySpaceSearch<'a> {
     /// The searches that a group's prompts may succeed in.
     fn all(
         engines: &Engines,
         catalog: &'a ModelCatalog,
         group: &PromptGroup,
-        stage: Stage,
+        stage: HashSchemeStage,
         found_schemes: &'a [HashScheme],
         until: Instant,
     ) -> Vec<Self> {
@@ -231,7 +232,7 @@ impl<'a> SpaceSearch<'a> {
             let content = replica.content();
             for name in &names {
                 let mut spaces = content.questions().spaces_of(&group.model, name.as_deref());
-                spaces.retain(|asked| stage == Stage::Proven || asked.has_unproven);
+                spaces.retain(|asked| stage == HashSchemeStage::Proven || asked.has_unproven);
 
                 let lora = group.lora.as_ref().filter(|_| name.is_some());
                 searches.extend(spaces.into_iter().map(|asked| Self {
@@ -255,7 +256,7 @@ impl<'a> SpaceSearch<'a> {
         &self,
         prompt: &mut RecentPrompt,
         next_scheme: &mut usize,
-        slice: &mut Slice,
+        slice: &mut TimeSliceResult,
     ) -> bool {
         let index = prompt.space_index(self.store, &self.asked.space);
         let work = &mut prompt.spaces[index];
@@ -265,12 +266,12 @@ impl<'a> SpaceSearch<'a> {
         }
 
         let mut searched = version;
-        if let Prepared::Tokens(tokens) = &mut prompt.prepared
+        if let PreparedPrompt::Tokens(tokens) = &mut prompt.prepared
             && !self.schemes().is_empty()
         {
             self.begin_hashing(tokens, work);
             let tokens = self.link_prompt(tokens);
-            if self.stage == Stage::Unusual {
+            if self.stage == HashSchemeStage::Unusual {
                 searched = self.continue_unusual(&tokens, work, next_scheme, slice);
             } else {
                 for scheme in self.schemes() {
@@ -278,7 +279,7 @@ impl<'a> SpaceSearch<'a> {
                 }
             }
         }
-        if self.stage == Stage::Proven && self.asked.has_keys {
+        if self.stage == HashSchemeStage::Proven && self.asked.has_keys {
             self.search_by_keys(&prompt.prepared, work, slice);
         }
         work.searched[self.stage as usize] = searched;
@@ -286,7 +287,7 @@ impl<'a> SpaceSearch<'a> {
     }
 
     /// Tokenises the rest of the prompt, and counts a new prompt for the findings.
-    fn begin_hashing(&self, prompt: &mut TokenPrompt, work: &mut PromptInSpace) {
+    fn begin_hashing(&self, prompt: &mut TokenPrompt, work: &mut PromptSearchProgress) {
         let space = &self.asked.space;
         if !prompt.text.is_complete() {
             // After a failure, the tokens before it are searched.
@@ -296,10 +297,10 @@ impl<'a> SpaceSearch<'a> {
 
         let is_new = work.searched[self.stage as usize] == QuestionsVersion::default()
             && work.unusual.is_none();
-        if is_new && self.stage != Stage::Likely {
+        if is_new && self.stage != HashSchemeStage::Likely {
             self.content
                 .questions()
-                .note_hashed(space, self.stage == Stage::Proven);
+                .note_hashed(space, self.stage == HashSchemeStage::Proven);
         }
     }
 
@@ -310,9 +311,9 @@ impl<'a> SpaceSearch<'a> {
     fn continue_unusual(
         &self,
         prompt: &LinkPrompt<'_>,
-        work: &mut PromptInSpace,
+        work: &mut PromptSearchProgress,
         next_scheme: &mut usize,
-        slice: &mut Slice,
+        slice: &mut TimeSliceResult,
     ) -> QuestionsVersion {
         let schemes = self.schemes();
         let (version, mut remaining) = work.unusual.take().unwrap_or_else(|| {
@@ -340,8 +341,8 @@ impl<'a> SpaceSearch<'a> {
         &self,
         prompt: &LinkPrompt<'_>,
         scheme: &HashScheme,
-        work: &mut PromptInSpace,
-        slice: &mut Slice,
+        work: &mut PromptSearchProgress,
+        slice: &mut TimeSliceResult,
     ) {
         let searched = work.searched[self.stage as usize];
         for chain in self.chains(prompt, scheme, work) {
@@ -357,9 +358,9 @@ impl<'a> SpaceSearch<'a> {
 
     fn list_schemes(&self) -> Vec<HashScheme> {
         let mut schemes = match self.stage {
-            Stage::Proven => return self.asked.proven.clone(),
-            Stage::Likely => self.likely_schemes(),
-            Stage::Unusual => self.unusual_schemes(),
+            HashSchemeStage::Proven => return self.asked.proven.clone(),
+            HashSchemeStage::Likely => self.likely_schemes(),
+            HashSchemeStage::Unusual => self.unusual_schemes(),
         };
         schemes.retain(|scheme| !self.asked.proven.contains(scheme));
         schemes
@@ -396,20 +397,20 @@ impl<'a> SpaceSearch<'a> {
         &self,
         prompt: &LinkPrompt<'_>,
         scheme: &HashScheme,
-        work: &mut PromptInSpace,
+        work: &mut PromptSearchProgress,
     ) -> Vec<Arc<PromptChain>> {
         if let Some((_, chains)) = work.hashed.iter().find(|(known, _)| known == scheme) {
             return chains.clone();
         }
 
         let chains: Vec<_> = prompt.chains(scheme).into_iter().map(Arc::new).collect();
-        if self.stage != Stage::Unusual {
+        if self.stage != HashSchemeStage::Unusual {
             work.hashed.push((scheme.clone(), chains.clone()));
         }
         chains
     }
 
-    fn search_by_keys(&self, prepared: &Prepared, work: &mut PromptInSpace, slice: &mut Slice) {
+    fn search_by_keys(&self, prepared: &PreparedPrompt, work: &mut PromptSearchProgress, slice: &mut TimeSliceResult) {
         let keys = work
             .keys
             .get_or_insert_with(|| Arc::new(self.keys_of(prepared)));
@@ -421,7 +422,7 @@ impl<'a> SpaceSearch<'a> {
             return;
         }
 
-        if let Prepared::Tokens(prompt) = prepared {
+        if let PreparedPrompt::Tokens(prompt) = prepared {
             self.answer_with_hashes(self.link_prompt(prompt), keys, slice);
         }
         self.answer(keys, None, slice);
@@ -433,7 +434,7 @@ impl<'a> SpaceSearch<'a> {
         &self,
         mut prompt: LinkPrompt<'_>,
         keys: &PromptChain,
-        slice: &mut Slice,
+        slice: &mut TimeSliceResult,
     ) {
         let space = &self.asked.space;
         let unproven_depth = || self.content.questions().unproven_depth(space, keys);
@@ -458,13 +459,13 @@ impl<'a> SpaceSearch<'a> {
             .note_mismatches(&self.asked, keys, depth);
     }
 
-    fn keys_of(&self, prepared: &Prepared) -> PromptChain {
+    fn keys_of(&self, prepared: &PreparedPrompt) -> PromptChain {
         let space = &self.asked.space;
         match prepared {
-            Prepared::Tokens(prompt) => self.link_prompt(prompt).keys_only(),
+            PreparedPrompt::Tokens(prompt) => self.link_prompt(prompt).keys_only(),
             // An answer by keys confirms all of them. A caller's keys need not be one prompt's, unless
             // this scorer chains them itself.
-            Prepared::Keys(list) => {
+            PreparedPrompt::Keys(list) => {
                 let mut keys = Vec::new();
                 if space.profile == Profile::Content && list.form == KeyForm::Local {
                     fill_from_keys(space, list, &mut keys);
@@ -485,7 +486,7 @@ impl<'a> SpaceSearch<'a> {
         }
     }
 
-    fn answer(&self, chain: &Arc<PromptChain>, scheme: Option<&HashScheme>, slice: &mut Slice) {
+    fn answer(&self, chain: &Arc<PromptChain>, scheme: Option<&HashScheme>, slice: &mut TimeSliceResult) {
         let found = self.content.questions().answer(&self.asked, chain, scheme);
         if found.is_empty() {
             return;
@@ -495,7 +496,7 @@ impl<'a> SpaceSearch<'a> {
         slice.schemes.extend(scheme.cloned());
         slice
             .answers
-            .extend(found.into_iter().map(|(publisher, blocks)| Answer {
+            .extend(found.into_iter().map(|(publisher, blocks)| FoundAncestors {
                 store: self.store,
                 publisher,
                 scope,

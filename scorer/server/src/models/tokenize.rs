@@ -15,7 +15,7 @@ use scorer_prompt::{
 
 /// The models' tokenizers and templates, and the limits on their input.
 #[derive(Debug)]
-pub struct Prompts {
+pub struct PromptTokenizers {
     library: Arc<ModelLibrary>,
     limits: RequestLimits,
     /// Whether prompts are expected, or a prompt has come whose model had no tokenizer.
@@ -23,7 +23,7 @@ pub struct Prompts {
 }
 
 /// An input, parsed as far as possible without its model.
-pub(crate) enum Parsed {
+pub(crate) enum ParsedInput {
     Text(String),
     /// A chat of any interface, with the input's field name for errors.
     Chat(&'static str, Box<ChatBody>),
@@ -34,7 +34,7 @@ pub(crate) enum Parsed {
 
 /// A prompt from which keys can be computed.
 #[derive(Debug)]
-pub(crate) enum Prepared {
+pub(crate) enum PreparedPrompt {
     Tokens(TokenPrompt),
     /// Hashes or keys that the caller computed.
     Keys(KeyList),
@@ -82,7 +82,7 @@ impl TokenPrompt {
     }
 }
 
-impl Prepared {
+impl PreparedPrompt {
     /// A whole prompt as an engine has tokenised it.
     pub(crate) fn of_engine(
         ids: Vec<TokenId>,
@@ -140,7 +140,7 @@ impl Prepared {
     }
 }
 
-impl Parsed {
+impl ParsedInput {
     /// The input that this was made of, unless it was a body.
     pub(crate) fn into_plain_input(self) -> Option<Input> {
         match self {
@@ -176,7 +176,7 @@ impl Parsed {
     }
 }
 
-impl Prompts {
+impl PromptTokenizers {
     /// Token ids are bounded by `limits` and by the API's own limit.
     pub fn new(library: Arc<ModelLibrary>, limits: RequestLimits) -> Self {
         let limits = RequestLimits {
@@ -199,12 +199,12 @@ impl Prompts {
     }
 
     /// Uses up `document`, which is the parsed body of `input` or empty.
-    pub(crate) fn parse(&self, input: Input, document: &Document) -> Result<Parsed, PromptsError> {
+    pub(crate) fn parse(&self, input: Input, document: &Document) -> Result<ParsedInput, PromptsError> {
         let field = input.kind();
         let (interface, bytes) = match input {
-            Input::Text(text) => return Ok(Parsed::Text(text)),
-            Input::Tokens(ids) => return Ok(Parsed::Tokens(ids)),
-            Input::Keys(keys) => return Ok(Parsed::Keys(keys)),
+            Input::Text(text) => return Ok(ParsedInput::Text(text)),
+            Input::Tokens(ids) => return Ok(ParsedInput::Tokens(ids)),
+            Input::Keys(keys) => return Ok(ParsedInput::Keys(keys)),
             Input::Completion(bytes) => (None, bytes),
             Input::Chat(bytes) => (Some(ChatInterface::Completions), bytes),
             Input::Responses(bytes) => (Some(ChatInterface::Responses), bytes),
@@ -217,9 +217,9 @@ impl Prompts {
         };
         let parsed = match interface {
             Some(interface) => ChatBody::of_body(interface, body, &self.limits)
-                .map(|chat| Parsed::Chat(field, Box::new(chat))),
+                .map(|chat| ParsedInput::Chat(field, Box::new(chat))),
             None => CompletionRequest::of_body(body, &self.limits)
-                .map(|request| Parsed::Completion(Box::new(request))),
+                .map(|request| ParsedInput::Completion(Box::new(request))),
         };
         parsed.map_err(|error| PromptsError::Body { field, error }.or_misplaced(&bytes))
     }
@@ -235,22 +235,22 @@ impl Prompts {
         let kind = input.kind();
         let parsed = self.parse(input, document)?;
 
-        let has_token_ids = matches!(&parsed, Parsed::Completion(request)
+        let has_token_ids = matches!(&parsed, ParsedInput::Completion(request)
             if matches!(request.prompts().first(), Some(CompletionPrompt::Tokens(_))));
         if !has_token_ids {
             self.needs_tokenizers.store(true, Ordering::Relaxed);
         }
 
         let plain = match parsed {
-            Parsed::Text(text) => PlainPrompt::of_text(text, max_bytes),
-            Parsed::Chat(field, body) => body
+            ParsedInput::Text(text) => PlainPrompt::of_text(text, max_bytes),
+            ParsedInput::Chat(field, body) => body
                 .into_plain(max_bytes)
                 .map_err(|error| PromptsError::Body { field, error })?,
-            Parsed::Completion(request) => {
+            ParsedInput::Completion(request) => {
                 let extent = extent_of(&request);
                 return Ok((PlainPrompt::of_completion(*request, max_bytes), extent));
             }
-            Parsed::Tokens(_) | Parsed::Keys(_) => return Err(PromptsError::NoText(kind)),
+            ParsedInput::Tokens(_) | ParsedInput::Keys(_) => return Err(PromptsError::NoText(kind)),
         };
         Ok((plain, PromptExtent::Whole))
     }
@@ -261,23 +261,23 @@ impl Prompts {
         &self,
         model: &str,
         rules: Engine,
-        parsed: Parsed,
+        parsed: ParsedInput,
         extras: PromptExtras,
-    ) -> Result<Prepared, PromptsError> {
+    ) -> Result<PreparedPrompt, PromptsError> {
         let prompt = match parsed {
-            Parsed::Keys(keys) => return Ok(Prepared::Keys(keys)),
-            Parsed::Tokens(ids) => TokenPrompt::new(PromptText::of_ids(ids), None, extras),
+            ParsedInput::Keys(keys) => return Ok(PreparedPrompt::Keys(keys)),
+            ParsedInput::Tokens(ids) => TokenPrompt::new(PromptText::of_ids(ids), None, extras),
             // Needs no tokenizer, and an engine would give no tokens for it.
-            Parsed::Text(text) if text.is_empty() => {
+            ParsedInput::Text(text) if text.is_empty() => {
                 TokenPrompt::new(PromptText::of_ids(Vec::new()), None, extras)
             }
-            Parsed::Text(text) => self.prepare_text(model, rules, text, extras)?,
-            Parsed::Chat(field, body) => self.prepare_chat(model, rules, field, *body, extras)?,
-            Parsed::Completion(request) => {
+            ParsedInput::Text(text) => self.prepare_text(model, rules, text, extras)?,
+            ParsedInput::Chat(field, body) => self.prepare_chat(model, rules, field, *body, extras)?,
+            ParsedInput::Completion(request) => {
                 self.prepare_completion(model, rules, *request, extras)?
             }
         };
-        Ok(Prepared::Tokens(prompt))
+        Ok(PreparedPrompt::Tokens(prompt))
     }
 
     fn prepare_text(
@@ -325,7 +325,7 @@ impl Prompts {
 
         let mut prompt = TokenPrompt::new(text, Some((model, field)), extras);
         prompt.bypasses_cache = bypasses_cache;
-        if prompt.text.until_media() {
+        if prompt.text.until_multimodal() {
             prompt.extent = PromptExtent::UntilMedia;
         }
         Ok(prompt)
@@ -488,7 +488,7 @@ impl From<&PromptsError> for Failure {
                     PromptError::Body(_)
                     | PromptError::Template(_)
                     | PromptError::Render(_)
-                    | PromptError::TruncatedMedia
+                    | PromptError::TruncatedMultimodal
                     | PromptError::ContextTooSmall { .. } => Kind::InvalidArgument,
                 };
                 Self::of_field(kind, field, text)

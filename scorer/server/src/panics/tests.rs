@@ -32,13 +32,13 @@ fn panic_count(metrics: &ScorerMetrics) -> String {
 }
 
 /// Panics for the model "panic", and waits for the model "wait".
-struct Faulty {
+struct PanickingService {
     asked: Arc<Notify>,
     go_on: Arc<Notify>,
 }
 
 #[tonic::async_trait]
-impl Scorer for Faulty {
+impl Scorer for PanickingService {
     async fn score(
         &self,
         request: tonic::Request<ScoreRequest>,
@@ -77,7 +77,7 @@ async fn ask(channel: &Channel, model: &str) -> Result<(), Status> {
 async fn grpc_panic_returns_internal_and_spares_other_calls() {
     let metrics = ScorerMetrics::default();
     let (asked, go_on) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let faulty = Faulty {
+    let faulty = PanickingService {
         asked: Arc::clone(&asked),
         go_on: Arc::clone(&go_on),
     };

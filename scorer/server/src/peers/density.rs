@@ -1,14 +1,15 @@
-//! Which keys a sample has. `KeySample` in `index.proto` states the rule for other readers.
+//! Selects the block keys that go into the sample for peer clusters. `KeySample` in `index.proto`
+//! states the rule for other readers.
 
 use proto_model::BlockKey;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Density {
+pub struct SampleDensity {
     /// 0 for [`Self::SPARSE`].
     pub(super) tokens_per_key: u32,
 }
 
-impl Density {
+impl SampleDensity {
     /// One key in 64, whatever the block size. Version 0.3.0 knows no other density.
     pub const SPARSE: Self = Self { tokens_per_key: 0 };
 
@@ -61,14 +62,14 @@ mod tests {
 
     #[test]
     fn dense_sample_has_a_key_in_256_tokens_and_sparse_sample_one_in_64_blocks() {
-        let one_in = |density: Density, block_size| {
+        let one_in = |density: SampleDensity, block_size| {
             let filter = density.filter(block_size);
             (1..1024).find(|key| filter.sampled(BlockKey(*key)).is_some())
         };
 
         for (block_size, dense) in [(1, 256), (16, 16), (48, 4), (64, 4), (256, 1), (528, 1)] {
-            assert_eq!(one_in(Density::DENSE, block_size), Some(dense));
-            assert_eq!(one_in(Density::SPARSE, block_size), Some(64));
+            assert_eq!(one_in(SampleDensity::DENSE, block_size), Some(dense));
+            assert_eq!(one_in(SampleDensity::SPARSE, block_size), Some(64));
         }
     }
 }

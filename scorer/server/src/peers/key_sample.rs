@@ -11,9 +11,9 @@ use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 use proto_api::v1;
 use proto_model::{BlockKey, Delta, Holder, KeySpace, Medium, MediumSet, Source};
-use scorer_replica::Directory;
+use scorer_replica::PublisherDirectory;
 
-use super::density::{Density, KeyFilter};
+use super::density::{SampleDensity, KeyFilter};
 
 /// The most keys of a sample: 24 MiB on the wire, for 1.6 billion tokens at the full density.
 pub(crate) const KEYS_MAX: usize = 6 << 20;
@@ -27,8 +27,8 @@ const CHANGES_MAX: usize = 1 << 22;
 type StoreHolder = (usize, Holder);
 
 #[derive(Debug)]
-pub(super) struct Sample {
-    density: Density,
+pub(super) struct LocalKeySample {
+    density: SampleDensity,
     keys_max: usize,
     /// A key was left out because of `keys_max`.
     has_overflowed: bool,
@@ -62,8 +62,8 @@ struct ListedKeys {
     position: u64,
 }
 
-impl Sample {
-    pub(super) fn new(density: Density, keys_max: usize, stores: usize) -> Self {
+impl LocalKeySample {
+    pub(super) fn new(density: SampleDensity, keys_max: usize, stores: usize) -> Self {
         let position = (RandomState::new().hash_one(0) >> 2) | (1 << 61);
         Self {
             density,
@@ -82,11 +82,11 @@ impl Sample {
         }
     }
 
-    pub(super) fn reset(&mut self, density: Density) {
+    pub(super) fn reset(&mut self, density: SampleDensity) {
         *self = Self::new(density, self.keys_max, self.is_copied.len());
     }
 
-    pub(super) fn density(&self) -> Density {
+    pub(super) fn density(&self) -> SampleDensity {
         self.density
     }
 
@@ -100,7 +100,7 @@ impl Sample {
     }
 
     /// The density at which the sample should be collected again, if any.
-    pub(super) fn better_density(&self) -> Option<Density> {
+    pub(super) fn better_density(&self) -> Option<SampleDensity> {
         if self.is_too_large() {
             return self.density.thinner();
         }
@@ -156,7 +156,7 @@ impl Sample {
         self.is_copied[store] = true;
     }
 
-    pub(super) fn add_publishers(&mut self, store: usize, directory: &Directory) {
+    pub(super) fn add_publishers(&mut self, store: usize, directory: &PublisherDirectory) {
         for holder in directory.publishers().filter_map(|known| known.holder) {
             self.holders.entry((store, holder)).or_default();
         }
@@ -353,12 +353,12 @@ mod tests {
 
     use super::*;
 
-    fn empty(density: Density) -> Sample {
-        Sample::new(density, KEYS_MAX, 1)
+    fn empty(density: SampleDensity) -> LocalKeySample {
+        LocalKeySample::new(density, KEYS_MAX, 1)
     }
 
     /// All blocks have 16 tokens.
-    fn apply(sample: &mut Sample, deltas: &[Delta]) {
+    fn apply(sample: &mut LocalKeySample, deltas: &[Delta]) {
         sample.apply(0, deltas, |_, _| 16);
     }
 
@@ -376,7 +376,7 @@ mod tests {
     #[test]
     fn key_sample_changes_reproduce_the_sampled_confirmed_keys_of_heard_engines() {
         let mut random = SmallRng::seed_from_u64(1);
-        let mut sample = empty(Density::SPARSE);
+        let mut sample = empty(SampleDensity::SPARSE);
         let (mut held, mut read, mut after) = (BTreeSet::new(), BTreeSet::new(), 0);
         let mut unheard = BTreeSet::new();
         // Holder 0 has routes. The others are the last three that began.
@@ -438,7 +438,7 @@ mod tests {
             }
         }
 
-        assert!(!read.is_empty() && empty(Density::SPARSE).since(after).whole);
+        assert!(!read.is_empty() && empty(SampleDensity::SPARSE).since(after).whole);
         for holder in sample.begin_copy(0) {
             sample.end(holder);
         }
@@ -447,18 +447,18 @@ mod tests {
 
     #[test]
     fn sparse_sample_of_a_large_cluster_needs_under_200_kbit_per_second() {
-        let bits = bits_of_turnover(Density::SPARSE, 175_000);
+        let bits = bits_of_turnover(SampleDensity::SPARSE, 175_000);
         assert!((160_000..190_000).contains(&bits), "{bits}");
     }
 
     #[test]
     fn dense_sample_of_the_reference_cluster_needs_under_1500_kbit_per_second() {
-        let bits = bits_of_turnover(Density::DENSE, 350_000);
+        let bits = bits_of_turnover(SampleDensity::DENSE, 350_000);
         assert!((1_300_000..1_500_000).contains(&bits), "{bits}");
     }
 
     /// The size of the changes after so many blocks were stored, and as many evicted.
-    fn bits_of_turnover(density: Density, blocks: usize) -> usize {
+    fn bits_of_turnover(density: SampleDensity, blocks: usize) -> usize {
         let mut random = SmallRng::seed_from_u64(1);
         let mut keys = || Vec::from_iter((0..blocks).map(|_| BlockKey(random.random())));
         let (old, new, holder, medium) = (keys(), keys(), Holder(1), Medium::Gpu);

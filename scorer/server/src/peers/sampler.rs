@@ -14,13 +14,13 @@ use parking_lot::Mutex;
 use proto_api::v1;
 use proto_model::{Delta, Extras, Holder, LearningPhase, Medium, Publisher};
 use scorer_index::PrefixIndex;
-use scorer_replica::{Content, DeltaObserver, KnownPublisher, Replica, Replicas};
+use scorer_replica::{ReplicaContent, DeltaObserver, KnownPublisher, Replica, Replicas};
 use tokio::sync::Notify;
 use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::density::Density;
-use super::key_sample::Sample;
+use super::density::SampleDensity;
+use super::key_sample::LocalKeySample;
 
 /// Operators filter log lines by this name.
 const LOG_TARGET: &str = "scorer_server::key_sample";
@@ -32,21 +32,21 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What pools know of the engines, and the index does not.
 #[derive(Debug, Default)]
-pub struct PoolFacts {
+pub struct SilentAndDepartedEngines {
     /// These cache without sending events, and count as unheard.
     pub silent: HashSet<Arc<Publisher>>,
     /// A rollout or a scale-in has removed these, so no match is missing if they are unheard.
     pub departed: HashSet<Arc<Publisher>>,
 }
 
-type ReadFacts = Arc<dyn Fn() -> PoolFacts + Send + Sync>;
+type ReadFacts = Arc<dyn Fn() -> SilentAndDepartedEngines + Send + Sync>;
 
 #[derive(Debug)]
 pub struct KeySampler {
     replicas: Replicas,
     /// Among the replicas' observers, and in the log.
     name: &'static str,
-    sample: Arc<Mutex<Sample>>,
+    sample: Arc<Mutex<LocalKeySample>>,
     asked: Notify,
 }
 
@@ -54,17 +54,17 @@ pub struct KeySampler {
 #[derive(Debug, Clone)]
 struct StoreSample {
     store: usize,
-    content: Weak<Content>,
-    sample: Arc<Mutex<Sample>>,
+    content: Weak<ReplicaContent>,
+    sample: Arc<Mutex<LocalKeySample>>,
 }
 
 impl KeySampler {
     /// Beyond `keys_max`, a dense sample is thinned, and a sparse one leaves keys out.
-    pub fn new(replicas: Replicas, density: Density, keys_max: usize) -> Self {
-        let sample = Sample::new(density, keys_max, replicas.iter().count());
+    pub fn new(replicas: Replicas, density: SampleDensity, keys_max: usize) -> Self {
+        let sample = LocalKeySample::new(density, keys_max, replicas.iter().count());
         Self {
             replicas,
-            name: if density == Density::SPARSE {
+            name: if density == SampleDensity::SPARSE {
                 "sparse"
             } else {
                 "dense"
@@ -91,7 +91,7 @@ impl KeySampler {
     }
 
     /// Collects the sample whenever it is asked for. Never returns.
-    pub async fn run(&self, read_facts: impl Fn() -> PoolFacts + Send + Sync + 'static) {
+    pub async fn run(&self, read_facts: impl Fn() -> SilentAndDepartedEngines + Send + Sync + 'static) {
         let read_facts: ReadFacts = Arc::new(read_facts);
 
         loop {
@@ -164,7 +164,7 @@ impl KeySampler {
         .await;
     }
 
-    async fn review_until_density_changes(&self, read_facts: &ReadFacts) -> Density {
+    async fn review_until_density_changes(&self, read_facts: &ReadFacts) -> SampleDensity {
         loop {
             sleep(REVIEW_INTERVAL).await;
             self.review(read_facts).await;
@@ -244,7 +244,7 @@ async fn run_blocking(work: impl FnOnce() + Send + 'static) {
 }
 
 /// A key does not tell its block size. The largest that is possible samples every key that readers look for.
-fn largest_block(content: &Content, holder: Holder, medium: Medium) -> u32 {
+fn largest_block(content: &ReplicaContent, holder: Holder, medium: Medium) -> u32 {
     let directory = content.directory();
     let Some((known, _)) = directory.holder(holder) else {
         return 1;
@@ -262,7 +262,7 @@ fn largest_block(content: &Content, holder: Holder, medium: Medium) -> u32 {
         .unwrap_or(1)
 }
 
-fn review_spaces(replicas: &Replicas, sample: &Mutex<Sample>) {
+fn review_spaces(replicas: &Replicas, sample: &Mutex<LocalKeySample>) {
     let mut sample = sample.lock();
     let mut in_use = BTreeSet::new();
     for replica in replicas.iter() {
@@ -272,12 +272,12 @@ fn review_spaces(replicas: &Replicas, sample: &Mutex<Sample>) {
 }
 
 /// Leaves the unheard engines out of the sample, and counts the engines.
-fn review_engines(replicas: &Replicas, sample: &Mutex<Sample>, facts: &PoolFacts) {
+fn review_engines(replicas: &Replicas, sample: &Mutex<LocalKeySample>, facts: &SilentAndDepartedEngines) {
     let mut counts = v1::PeerEngines::default();
 
     for (store, replica) in replicas.iter().enumerate() {
         let content = replica.content();
-        for engine in ReviewedEngine::all_of(&content, facts) {
+        for engine in EngineSamplingStatus::all_of(&content, facts) {
             let is_missed = !engine.is_heard && !engine.has_departed;
             counts.total += u32::from(engine.is_heard || is_missed);
             counts.unheard += u32::from(is_missed);
@@ -291,7 +291,7 @@ fn review_engines(replicas: &Replicas, sample: &Mutex<Sample>, facts: &PoolFacts
 }
 
 /// A copy from the directory, whose lock must not be held while the sample or the index is waited for.
-struct ReviewedEngine {
+struct EngineSamplingStatus {
     holder: Holder,
     is_heard: bool,
     has_departed: bool,
@@ -300,8 +300,8 @@ struct ReviewedEngine {
     is_hybrid: bool,
 }
 
-impl ReviewedEngine {
-    fn all_of(content: &Content, facts: &PoolFacts) -> Vec<Self> {
+impl EngineSamplingStatus {
+    fn all_of(content: &ReplicaContent, facts: &SilentAndDepartedEngines) -> Vec<Self> {
         let directory = content.directory();
         let now = Instant::now();
         let review = |known: &KnownPublisher| {

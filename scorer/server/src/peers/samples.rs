@@ -12,7 +12,7 @@ use proto_api::v1;
 use proto_model::{BlockKey, KeySpace};
 use tokio::time::Instant;
 
-use super::density::Density;
+use super::density::SampleDensity;
 use super::key_sample::{KEYS_MAX, SPACES_MAX};
 use super::key_set::KeySet;
 
@@ -51,7 +51,7 @@ pub struct PeerSample {
 #[derive(Debug, Default)]
 struct SampleCopy {
     keys: KeySet,
-    density: Density,
+    density: SampleDensity,
     engines: Option<v1::PeerEngines>,
     is_unheard: bool,
     /// By base model.
@@ -178,7 +178,7 @@ impl PeerSample {
 
         let mut copy = self.copy.write();
         std::mem::swap(&mut copy.keys, &mut keys);
-        copy.density = Density {
+        copy.density = SampleDensity {
             tokens_per_key: sample.tokens_per_key,
         };
     }
@@ -218,7 +218,7 @@ impl PeerSample {
         self.copy.read().is_unheard
     }
 
-    pub(crate) fn standing(&self, names: &WantedModel<'_>) -> v1::PeerStanding {
+    pub(crate) fn status(&self, names: &WantedModel<'_>) -> v1::PeerStanding {
         let is_lost = self.is_lost();
         let copy = self.copy.read();
         let state = match copy.read_at {
@@ -238,12 +238,12 @@ impl PeerSample {
     }
 
     pub(crate) fn stats(&self) -> v1::PeerStats {
-        let standing = self.standing(&WantedModel::default());
+        let status = self.status(&WantedModel::default());
         let copy = self.copy.read();
         v1::PeerStats {
-            cluster: standing.cluster,
-            state: standing.state,
-            age_ms: standing.age_ms,
+            cluster: status.cluster,
+            state: status.state,
+            age_ms: status.age_ms,
             url: self.url.clone(),
             keys: copy.keys.len() as u64,
             models: copy.spaces.keys().cloned().collect(),
@@ -333,7 +333,7 @@ impl PeerSamples {
             stored_here: None,
         };
         let peers = self.0.load();
-        peers.iter().any(|peer| peer.standing(&wanted).has_model)
+        peers.iter().any(|peer| peer.status(&wanted).has_model)
     }
 
     /// Whether both names reach the same blocks at any peer.
@@ -346,10 +346,10 @@ impl PeerSamples {
     }
 
     /// Counts an answer for the peer whose match is longer than `own_tokens` and than any other
-    /// peer's. `rows` are the answer's, best first.
-    pub(crate) fn count_best_match(&self, rows: &[v1::EndpointScore], own_tokens: u32) {
-        let Some(best) = rows.first() else { return };
-        let second_tokens = rows.get(1).map_or(0, |row| row.reusable_tokens);
+    /// peer's. `scored_endpoints` are the answer's, best first.
+    pub(crate) fn count_best_match(&self, scored_endpoints: &[v1::EndpointScore], own_tokens: u32) {
+        let Some(best) = scored_endpoints.first() else { return };
+        let second_tokens = scored_endpoints.get(1).map_or(0, |scored| scored.reusable_tokens);
         if best.reusable_tokens <= own_tokens.max(second_tokens) {
             return;
         }

@@ -10,14 +10,14 @@ use std::collections::BTreeSet;
 
 use proto_api::{ReplicaState, RouteEndpoint};
 use proto_model::{Endpoint, EndpointError, Publisher, Rank};
-use scorer_replica::{Directory, KnownPublisher, Replica, Replicas};
+use scorer_replica::{PublisherDirectory, KnownPublisher, Replica, Replicas};
 use tokio::time::Instant;
 
 use super::error::RouteError;
 
 /// How a store lists an address. A later one is the better sign that the engine is in that store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Presence {
+enum PresenceInStore {
     Absent,
     RoutesOnly,
     Unheard,
@@ -25,7 +25,7 @@ enum Presence {
 }
 
 /// The position of the store that takes a route. Without a cluster, that is the store with the best
-/// [`Presence`]. Among equals it is the scorer's own, or else the first.
+/// [`PresenceInStore`]. Among equals it is the scorer's own, or else the first.
 pub(super) fn store_of_route(
     replicas: &Replicas,
     own: &str,
@@ -37,9 +37,9 @@ pub(super) fn store_of_route(
     }
 
     let presences = presences(replicas, endpoint);
-    let best = presences.iter().copied().max().unwrap_or(Presence::Absent);
+    let best = presences.iter().copied().max().unwrap_or(PresenceInStore::Absent);
     match by_cluster {
-        Ok(own) if presences[own] >= best.min(Presence::Unheard) => Ok(own),
+        Ok(own) if presences[own] >= best.min(PresenceInStore::Unheard) => Ok(own),
         Err(error) if is_ambiguous(&presences) => Err(error),
         _ => Ok(presences.iter().position(|one| *one == best).unwrap_or(0)),
     }
@@ -67,12 +67,12 @@ pub(super) fn stores_of_removal(
     for (store, replica) in replicas.iter().enumerate() {
         // A stale replica hears no engine, alive or not.
         let has_departed =
-            presences[store] == Presence::Unheard && replica.state() == ReplicaState::Live;
+            presences[store] == PresenceInStore::Unheard && replica.state() == ReplicaState::Live;
 
         let is_removed = match own {
-            None => presences[store] != Presence::Absent,
+            None => presences[store] != PresenceInStore::Absent,
             // Another cluster's living engine may just share the address.
-            Some(own) => store == own || (has_departed && presences[own] < Presence::Unheard),
+            Some(own) => store == own || (has_departed && presences[own] < PresenceInStore::Unheard),
         };
         if is_removed {
             stores.push(store);
@@ -82,30 +82,30 @@ pub(super) fn stores_of_removal(
 }
 
 /// In the order of the stores.
-fn presences(replicas: &Replicas, endpoint: &RouteEndpoint) -> Vec<Presence> {
+fn presences(replicas: &Replicas, endpoint: &RouteEndpoint) -> Vec<PresenceInStore> {
     let now = Instant::now();
     let each = replicas.iter().map(|replica| {
         let content = replica.content();
         let directory = content.directory();
         let of_publisher = |known: &KnownPublisher| match directory.unheard_for(known.slot, now) {
-            _ if known.is_routed_only() => Presence::RoutesOnly,
-            Some(_) => Presence::Unheard,
-            None => Presence::Heard,
+            _ if known.is_routed_only() => PresenceInStore::RoutesOnly,
+            Some(_) => PresenceInStore::Unheard,
+            None => PresenceInStore::Heard,
         };
 
         let best = directory
             .at_address(endpoint.address())
             .map(of_publisher)
             .max();
-        best.unwrap_or(Presence::Absent)
+        best.unwrap_or(PresenceInStore::Absent)
     });
     each.collect()
 }
 
-fn is_ambiguous(presences: &[Presence]) -> bool {
+fn is_ambiguous(presences: &[PresenceInStore]) -> bool {
     presences
         .iter()
-        .filter(|one| **one == Presence::Heard)
+        .filter(|one| **one == PresenceInStore::Heard)
         .count()
         > 1
 }
@@ -162,7 +162,7 @@ fn unknown(replicas: &Replicas, cluster: &str) -> RouteError {
 
 /// An endpoint as a request names it, and the directory of its store.
 pub(super) struct NamedEndpoint<'a> {
-    directory: &'a Directory,
+    directory: &'a PublisherDirectory,
     /// The name as answers would list it.
     listed: Endpoint,
     /// The name as the store would know it.
@@ -171,7 +171,7 @@ pub(super) struct NamedEndpoint<'a> {
 
 impl<'a> NamedEndpoint<'a> {
     pub(super) fn new(
-        directory: &'a Directory,
+        directory: &'a PublisherDirectory,
         replica: &Replica,
         own: &str,
         endpoint: &RouteEndpoint,
@@ -257,7 +257,7 @@ impl<'a> NamedEndpoint<'a> {
 }
 
 fn publishers_at(
-    directory: &Directory,
+    directory: &PublisherDirectory,
     endpoint: Endpoint,
     rank: Option<Rank>,
 ) -> impl Iterator<Item = &KnownPublisher> {

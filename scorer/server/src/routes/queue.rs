@@ -37,19 +37,19 @@ const BATCHES_IN_FLIGHT: usize = 2;
 const COMMAND_BYTES: usize = 256;
 
 #[derive(Debug)]
-pub(super) struct Queue {
-    jobs: mpsc::Sender<Job>,
+pub(super) struct StoreCommandQueue {
+    jobs: mpsc::Sender<QueuedCommand>,
     bytes: Arc<Semaphore>,
     callers: LongWaits,
     metrics: RouteMetrics,
 }
 
 pub(super) struct QueueWorker {
-    jobs: mpsc::Receiver<Job>,
+    jobs: mpsc::Receiver<QueuedCommand>,
     metrics: RouteMetrics,
 }
 
-struct Job {
+struct QueuedCommand {
     command: Command,
     weight: usize,
     waiting: WaitingCall,
@@ -63,9 +63,9 @@ struct WaitingCall {
     _reservation: (OwnedSemaphorePermit, GaugeGuard),
 }
 
-pub(super) fn queue(long_waits_max: usize, metrics: RouteMetrics) -> (Queue, QueueWorker) {
+pub(super) fn queue(long_waits_max: usize, metrics: RouteMetrics) -> (StoreCommandQueue, QueueWorker) {
     let (sender, receiver) = mpsc::channel(QUEUED_MAX);
-    let queue = Queue {
+    let queue = StoreCommandQueue {
         jobs: sender,
         bytes: Arc::new(Semaphore::new(BYTES_MAX)),
         callers: LongWaits::new(long_waits_max),
@@ -78,7 +78,7 @@ pub(super) fn queue(long_waits_max: usize, metrics: RouteMetrics) -> (Queue, Que
     (queue, work)
 }
 
-impl Queue {
+impl StoreCommandQueue {
     /// As [`append`](Self::append), for a call that holds a connection or a stream while it waits.
     pub(super) async fn append_for_caller(
         &self,
@@ -102,7 +102,7 @@ impl Queue {
             .map_err(|_| RouteError::Full { what: "8 MiB" })?;
 
         let (done, answer) = oneshot::channel();
-        let job = Job {
+        let job = QueuedCommand {
             command,
             weight,
             waiting: WaitingCall {
@@ -168,7 +168,7 @@ impl QueueWorker {
     }
 
     /// Collects a batch: `first` and the commands that arrive within [`GATHER`].
-    async fn gather(&mut self, first: Job) -> Vec<Job> {
+    async fn gather(&mut self, first: QueuedCommand) -> Vec<QueuedCommand> {
         let until = Instant::now() + GATHER;
         let mut bytes = first.weight;
         let mut jobs = vec![first];
@@ -193,7 +193,7 @@ const TRY_TIME_MIN: Duration = Duration::from_millis(10);
 
 /// Appends the batch, and retries while the error is retryable and some caller's deadline has not
 /// passed. Retrying the same batch is safe, because its commands are idempotent.
-async fn append(writer: &dyn IndexWriter, jobs: Vec<Job>, metrics: &RouteMetrics) {
+async fn append(writer: &dyn IndexWriter, jobs: Vec<QueuedCommand>, metrics: &RouteMetrics) {
     // A call that has had its reply becomes `None`, so that the others keep their commands' indexes.
     let (commands, mut waiting): (Vec<_>, Vec<_>) = jobs
         .into_iter()

@@ -1,12 +1,12 @@
 //! The answer: endpoints with their names and scores, best first.
 
 mod matched;
-mod row;
+mod scored_endpoint;
 mod shared_names;
 
-pub use row::Row;
+pub use scored_endpoint::ScoredEndpoint;
 
-pub(crate) use row::BlockFormat;
+pub(crate) use scored_endpoint::BlockFormat;
 pub(crate) use shared_names::SharedAddresses;
 
 use std::cmp::Ordering;
@@ -16,51 +16,51 @@ use hashbrown::HashSet;
 use proto_api::v1::{EndpointScore, ScoreResponse};
 use proto_api::{Candidate, EncodedAnswer, PromptExtent, ScoreQuery, limits};
 use proto_model::{Medium, Publisher};
-use scorer_replica::{Content, Directory, KnownPublisher, Replicas};
+use scorer_replica::{ReplicaContent, PublisherDirectory, KnownPublisher, Replicas};
 
 use super::lookup::HolderMatch;
 use crate::candidates::CandidateSet;
 use crate::engines::Rendering;
 use crate::settings::Weights;
-use crate::trust::TrustBasis;
-use crate::view::{View, Warnings};
+use crate::trust::TrustInputs;
+use crate::view::{IndexReadView, Warnings};
 use matched::{EndpointMatch, MatchedBlocks};
 
 #[derive(Debug)]
-pub struct Outcome {
+pub struct ScoreOutcome {
     /// Best first.
-    pub rows: Vec<Row>,
-    /// The rest of the answer. Its `endpoints` are empty until they are made from `rows`.
+    pub scored_endpoints: Vec<ScoredEndpoint>,
+    /// The rest of the answer. Its `endpoints` are empty until they are made from `scored_endpoints`.
     pub answer: ScoreResponse,
     /// The query's candidates that the answer repeats.
     pub(crate) aliases: Vec<Candidate>,
 }
 
-impl Outcome {
+impl ScoreOutcome {
     /// `request_id` is the request's.
     pub fn into_response(mut self, request_id: String) -> ScoreResponse {
         let mut answer = self.take_answer(request_id);
-        answer.endpoints.reserve(self.rows.len());
+        answer.endpoints.reserve(self.scored_endpoints.len());
         for (shared, run) in self.runs() {
-            let rows = run.iter().map(|row| row.identity().with(shared.clone()));
-            answer.endpoints.extend(rows);
+            let scored_endpoints = run.iter().map(|scored| scored.identity().with(shared.clone()));
+            answer.endpoints.extend(scored_endpoints);
         }
         answer
     }
 
     pub(crate) fn into_encoded(mut self, request_id: String) -> EncodedAnswer {
         let mut answer =
-            EncodedAnswer::with_capacity(self.take_answer(request_id), self.rows.len());
+            EncodedAnswer::with_capacity(self.take_answer(request_id), self.scored_endpoints.len());
         for (shared, run) in self.runs() {
-            answer.add_run(&shared, run.iter().map(Row::identity));
+            answer.add_run(&shared, run.iter().map(ScoredEndpoint::identity));
         }
         answer
     }
 
     /// The answer without its `endpoints`.
     pub(crate) fn take_answer(&mut self, request_id: String) -> ScoreResponse {
-        let first_size = self.rows.first().map_or(0, Row::block_size);
-        let is_common = self.rows.iter().all(|row| row.block_size() == first_size);
+        let first_size = self.scored_endpoints.first().map_or(0, ScoredEndpoint::block_size);
+        let is_common = self.scored_endpoints.iter().all(|scored| scored.block_size() == first_size);
         ScoreResponse {
             request_id,
             block_size: if is_common { first_size } else { 0 },
@@ -68,11 +68,11 @@ impl Outcome {
         }
     }
 
-    /// The rows in runs that differ only in their identity, each with the fields that its rows share.
-    pub(crate) fn runs(&self) -> impl Iterator<Item = (EndpointScore, &[Row])> {
+    /// Runs of endpoints that differ only in their identity, each with the fields that they share.
+    pub(crate) fn runs(&self) -> impl Iterator<Item = (EndpointScore, &[ScoredEndpoint])> {
         let aliases = (!self.aliases.is_empty()).then(|| CandidateSet::new(&self.aliases));
         let runs = self
-            .rows
+            .scored_endpoints
             .chunk_by(|a, b| self.aliases.is_empty() && a.is_like(b));
 
         runs.map(move |run| {
@@ -113,44 +113,44 @@ impl ScoreBasis<'_> {
     }
 }
 
-/// One row per publisher that matched, in the order of their names.
+/// One score per publisher that matched, in the order of their names.
 ///
 /// Estimated holders are left out. So are holders that the directory does not know, which have
 /// ended since the lookup.
-pub(crate) fn matched_rows(
-    directory: &Directory,
+pub(crate) fn score_matches(
+    directory: &PublisherDirectory,
     found: &[HolderMatch<'_>],
     basis: &ScoreBasis<'_>,
-) -> Vec<Row> {
-    let row = |best: &EndpointMatch<'_>| {
+) -> Vec<ScoredEndpoint> {
+    let scored = |best: &EndpointMatch<'_>| {
         let format = BlockFormat::from(best.space);
-        Row {
+        ScoredEndpoint {
             held: best.held,
             score: basis.score(&best.held, format.block_size),
-            ..Row::unmatched(best.known, Some(format))
+            ..ScoredEndpoint::unmatched(best.known, Some(format))
         }
     };
-    matched::best_of_each(directory, found, row)
+    matched::best_of_each(directory, found, scored)
 }
 
 /// The endpoints of all stores that an answer lists.
-pub(crate) struct Listing<'a> {
+pub(crate) struct ScoreListBuilder<'a> {
     candidates: &'a CandidateSet<'a>,
     /// `None` for estimates, which rest on no events.
-    trust: Option<&'a TrustBasis<'a>>,
+    trust: Option<&'a TrustInputs<'a>>,
     /// Whether endpoints that hold nothing are listed, too.
     lists_unmatched: bool,
     /// For each of the query's own candidates, whether any store knows it. The best holders follow
     /// these in `candidates`, and are never called unknown.
     seen: Vec<bool>,
-    rows: Vec<Row>,
+    scored_endpoints: Vec<ScoredEndpoint>,
     pub(crate) warnings: Warnings,
 }
 
-impl<'a> Listing<'a> {
+impl<'a> ScoreListBuilder<'a> {
     pub(crate) fn new(
         candidates: &'a CandidateSet<'a>,
-        trust: Option<&'a TrustBasis<'a>>,
+        trust: Option<&'a TrustInputs<'a>>,
         query: &ScoreQuery,
         warnings: Warnings,
     ) -> Self {
@@ -160,22 +160,22 @@ impl<'a> Listing<'a> {
             lists_unmatched: (query.include_unmatched && query.best_holders == 0)
                 || !candidates.is_all(),
             seen: vec![false; query.candidates.len()],
-            rows: Vec::new(),
+            scored_endpoints: Vec::new(),
             warnings,
         }
     }
 
-    /// Adds one store's rows. `unmatched` makes the row of an endpoint that holds nothing, or
+    /// Adds one store's scores. `unmatched` makes the score of an endpoint that holds nothing, or
     /// returns `None` if the query is not about that endpoint.
     pub(crate) fn add(
         &mut self,
-        content: &Content,
-        directory: &Directory,
-        mut rows: Vec<Row>,
-        unmatched: impl Fn(&KnownPublisher) -> Option<Row>,
+        content: &ReplicaContent,
+        directory: &PublisherDirectory,
+        mut scored_endpoints: Vec<ScoredEndpoint>,
+        unmatched: impl Fn(&KnownPublisher) -> Option<ScoredEndpoint>,
     ) {
         if self.lists_unmatched {
-            self.add_unmatched(directory, &mut rows, unmatched);
+            self.add_unmatched(directory, &mut scored_endpoints, unmatched);
         }
 
         if content.has_overflowed() {
@@ -185,45 +185,45 @@ impl<'a> Listing<'a> {
 
         if let Some(basis) = self.trust {
             let mut trust = basis.in_store(content, directory);
-            for row in &mut rows {
-                if let Some(known) = row.slot.and_then(|slot| directory.in_slot(slot)) {
-                    row.trust = trust.of(known);
+            for scored in &mut scored_endpoints {
+                if let Some(known) = scored.slot.and_then(|slot| directory.in_slot(slot)) {
+                    scored.trust = trust.of(known);
                 }
             }
         }
 
-        if self.rows.is_empty() {
-            self.rows = rows;
+        if self.scored_endpoints.is_empty() {
+            self.scored_endpoints = scored_endpoints;
         } else {
-            self.rows.append(&mut rows);
+            self.scored_endpoints.append(&mut scored_endpoints);
         }
     }
 
     fn add_unmatched(
         &mut self,
-        directory: &Directory,
-        rows: &mut Vec<Row>,
-        unmatched: impl Fn(&KnownPublisher) -> Option<Row>,
+        directory: &PublisherDirectory,
+        scored_endpoints: &mut Vec<ScoredEndpoint>,
+        unmatched: impl Fn(&KnownPublisher) -> Option<ScoredEndpoint>,
     ) {
         // An endpoint that matched by a route only may not be known to serve the model.
-        for row in rows.iter().filter(|row| row.cursor.is_none()) {
-            self.set_seen(&row.publisher);
+        for scored in scored_endpoints.iter().filter(|scored| scored.cursor.is_none()) {
+            self.set_seen(&scored.publisher);
         }
 
-        let listed: HashSet<_> = rows.iter().map(|row| Arc::as_ptr(&row.publisher)).collect();
-        rows.reserve(self.candidates.len().saturating_sub(rows.len()));
+        let listed: HashSet<_> = scored_endpoints.iter().map(|scored| Arc::as_ptr(&scored.publisher)).collect();
+        scored_endpoints.reserve(self.candidates.len().saturating_sub(scored_endpoints.len()));
         for known in self.candidates.known(directory) {
             let is_listed = listed.contains(&Arc::as_ptr(&known.name));
             if is_listed && self.seen.is_empty() {
                 continue;
             }
 
-            let Some(row) = unmatched(known).filter(|_| !known.name.endpoint.is_storage()) else {
+            let Some(scored) = unmatched(known).filter(|_| !known.name.endpoint.is_storage()) else {
                 continue;
             };
             self.set_seen(&known.name);
             if !is_listed {
-                rows.push(row);
+                scored_endpoints.push(scored);
             }
         }
     }
@@ -237,8 +237,8 @@ impl<'a> Listing<'a> {
     }
 
     pub(crate) fn keep_within(&mut self, rendering: &Rendering) {
-        self.rows
-            .retain(|row| rendering.covers(row.publisher.endpoint.address()));
+        self.scored_endpoints
+            .retain(|scored| rendering.covers(scored.publisher.endpoint.address()));
     }
 
     /// The outcome, without the fields about the model and the prompt.
@@ -246,18 +246,18 @@ impl<'a> Listing<'a> {
         mut self,
         replicas: &Replicas,
         query: &ScoreQuery,
-        view: View,
-    ) -> Outcome {
+        view: IndexReadView,
+    ) -> ScoreOutcome {
         if replicas.may_share_names() {
-            shared_names::deduplicate(&view.directories(), &mut self.rows, &mut self.warnings);
+            shared_names::deduplicate(&view.directories(), &mut self.scored_endpoints, &mut self.warnings);
         }
-        sort_and_limit(&mut self.rows, query);
+        sort_and_limit(&mut self.scored_endpoints, query);
 
         let freshness = view.into_freshness();
         let aliases = query.candidates.iter().filter(|name| name.is_alias());
-        Outcome {
+        ScoreOutcome {
             aliases: aliases.cloned().collect(),
-            rows: self.rows,
+            scored_endpoints: self.scored_endpoints,
             answer: ScoreResponse {
                 revision: freshness.revision.0,
                 age_ms: freshness.age_ms,
@@ -272,19 +272,20 @@ impl<'a> Listing<'a> {
     }
 }
 
-pub(super) fn sort_and_limit(rows: &mut Vec<Row>, query: &ScoreQuery) {
-    sort(rows);
+pub(super) fn sort_and_limit(scored_endpoints: &mut Vec<ScoredEndpoint>, query: &ScoreQuery) {
+    sort(scored_endpoints);
     let limit = query.limit.unwrap_or(limits::ENDPOINTS);
-    rows.truncate(limit.min(limits::ENDPOINTS));
+    scored_endpoints.truncate(limit.min(limits::ENDPOINTS));
 }
 
 /// Best first. Ties are ordered by name, so that answers are deterministic.
-pub(crate) fn sort(rows: &mut [Row]) {
-    // Names are costly to compare, but each store's rows come in their order, which this sort exploits.
-    rows.sort_by(|a, b| a.publisher.cmp(&b.publisher));
+pub(crate) fn sort(scored_endpoints: &mut [ScoredEndpoint]) {
+    // Names are costly to compare, but each store's scores come in their order, which this sort
+    // exploits.
+    scored_endpoints.sort_by(|a, b| a.publisher.cmp(&b.publisher));
 
-    let tokens = |row: &Row| u64::from(row.held.matched) * u64::from(row.block_size());
-    rows.sort_by(|a, b| {
+    let tokens = |scored: &ScoredEndpoint| u64::from(scored.held.matched) * u64::from(scored.block_size());
+    scored_endpoints.sort_by(|a, b| {
         let score = b.score.partial_cmp(&a.score).unwrap_or(Ordering::Equal);
         score.then_with(|| tokens(b).cmp(&tokens(a)))
     });

@@ -1,7 +1,8 @@
-//! Estimates from recorded routes alone: no tokens, no template, no events.
+//! Estimates cache hits from the records of where earlier prompts were sent (routes). It needs no
+//! tokenizer, chat template or KV events.
 //!
 //! ```text
-//!  body ─▶ plain bytes ─▶ text keys ─▶ lookup among estimated holders ─▶ rows
+//!  body ─▶ plain bytes ─▶ text keys ─▶ lookup among estimated holders ─▶ scores
 //! ```
 //! All scorers must compute the same keys for a prompt. A model's name is therefore resolved by the
 //! configuration alone: the names that endpoints have announced change over time.
@@ -13,7 +14,7 @@ use proto_api::{Estimation, Input, ScoreQuery, limits};
 use proto_model::{BlockKey, PromptExtras, Source, TextSpace};
 use scorer_replica::{KnownPublisher, Replicas};
 
-use super::answer::{BlockFormat, Listing, Outcome, Row};
+use super::answer::{BlockFormat, ScoreListBuilder, ScoreOutcome, ScoredEndpoint};
 use super::keys::RouteKeyLists;
 use super::lookup::{self, BestHolders, IndexQuery};
 use crate::candidates::CandidateSet;
@@ -21,7 +22,7 @@ use crate::error::ScoreError;
 use crate::models::{ModelCatalog, Models};
 use crate::resolve::only;
 use crate::settings::Weights;
-use crate::view::{View, Warnings};
+use crate::view::{IndexReadView, Warnings};
 
 pub(super) struct Estimator<'a> {
     pub(super) models: &'a Models,
@@ -35,7 +36,7 @@ impl Estimator<'_> {
         input: Input,
         query: &ScoreQuery,
         estimation: Estimation,
-    ) -> Result<Outcome, ScoreError> {
+    ) -> Result<ScoreOutcome, ScoreError> {
         let max_bytes = u64::from(estimation.block_bytes) * u64::from(estimation.max_blocks);
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
         let (plain, extent) = self
@@ -79,8 +80,8 @@ impl Estimator<'_> {
         query: &ScoreQuery,
         block_bytes: u32,
         keys: &[BlockKey],
-    ) -> Outcome {
-        let view = View::of(self.replicas);
+    ) -> ScoreOutcome {
+        let view = IndexReadView::of(self.replicas);
         let mut warnings = Warnings::default();
         view.warn(&mut warnings);
 
@@ -98,24 +99,24 @@ impl Estimator<'_> {
             block_size: block_bytes,
         };
         let prompt_blocks = u32::try_from(keys.len()).unwrap_or(u32::MAX);
-        let mut listing = Listing::new(&candidates, None, query, warnings);
+        let mut listing = ScoreListBuilder::new(&candidates, None, query, warnings);
         for (content, found) in view.contents().iter().zip(found) {
             let directory = content.directory();
-            let row =
-                |known: &KnownPublisher, blocks| Row::of_text(known, format, blocks, prompt_blocks);
+            let scored =
+                |known: &KnownPublisher, blocks| ScoredEndpoint::of_text(known, format, blocks, prompt_blocks);
             let matched = found.iter().filter_map(|found| {
                 let (known, source) = directory.holder(found.holder)?;
-                (source == Source::Estimated).then(|| row(known, found.blocks))
+                (source == Source::Estimated).then(|| scored(known, found.blocks))
             });
             listing.add(content, &directory, matched.collect(), |known| {
-                known.estimated.map(|_| row(known, 0))
+                known.estimated.map(|_| scored(known, 0))
             });
         }
 
         let mut outcome = listing.into_outcome(self.replicas, query, view);
         if keys.is_empty() {
             // The prompt is shorter than a block, so nothing can match.
-            outcome.rows.clear();
+            outcome.scored_endpoints.clear();
         }
         if query.include_route_keys && query.text_keys.is_none() {
             let mut lists = RouteKeyLists::default();

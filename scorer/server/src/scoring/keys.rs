@@ -17,8 +17,8 @@ use proto_model::{
 use scorer_prompt::ModelLibrary;
 
 use crate::error::ScoreError;
-use crate::models::{Prepared, TokenPrompt};
-use crate::resolve::Target;
+use crate::models::{PreparedPrompt, TokenPrompt};
+use crate::resolve::ResolvedModelNames;
 use crate::view::Warnings;
 
 /// One way to compute the prompt's keys.
@@ -30,23 +30,23 @@ pub(crate) struct KeyPlan {
 
 /// All ways in which endpoints may have keyed the prompt.
 pub(crate) fn plans(
-    target: &Target,
+    target: &ResolvedModelNames,
     spaces: &[Arc<KeySpace>],
-    prepared: &Prepared,
+    prepared: &PreparedPrompt,
 ) -> Result<Vec<KeyPlan>, ScoreError> {
     match prepared {
-        Prepared::Tokens(prompt) => token_plans(target, spaces, prompt),
-        Prepared::Keys(_) if are_engine_hashes(prepared) => engine_hash_plans(target, spaces),
-        Prepared::Keys(keys) => key_list_plans(target, spaces, keys),
+        PreparedPrompt::Tokens(prompt) => token_plans(target, spaces, prompt),
+        PreparedPrompt::Keys(_) if are_engine_hashes(prepared) => engine_hash_plans(target, spaces),
+        PreparedPrompt::Keys(keys) => key_list_plans(target, spaces, keys),
     }
 }
 
-pub(super) fn are_engine_hashes(prepared: &Prepared) -> bool {
-    matches!(prepared, Prepared::Keys(keys) if keys.form == KeyForm::EngineHash)
+pub(super) fn are_engine_hashes(prepared: &PreparedPrompt) -> bool {
+    matches!(prepared, PreparedPrompt::Keys(keys) if keys.form == KeyForm::EngineHash)
 }
 
 fn token_plans(
-    target: &Target,
+    target: &ResolvedModelNames,
     spaces: &[Arc<KeySpace>],
     prompt: &TokenPrompt,
 ) -> Result<Vec<KeyPlan>, ScoreError> {
@@ -100,7 +100,7 @@ fn token_plans(
 
 /// One plan for each block size. A hash of another size matches nothing.
 fn engine_hash_plans(
-    target: &Target,
+    target: &ResolvedModelNames,
     spaces: &[Arc<KeySpace>],
 ) -> Result<Vec<KeyPlan>, ScoreError> {
     let mut scopes = BTreeSet::new();
@@ -123,7 +123,7 @@ fn engine_hash_plans(
 }
 
 fn key_list_plans(
-    target: &Target,
+    target: &ResolvedModelNames,
     spaces: &[Arc<KeySpace>],
     keys: &KeyList,
 ) -> Result<Vec<KeyPlan>, ScoreError> {
@@ -189,19 +189,19 @@ fn block_size_of_keys(
 }
 
 /// What a prompt's keys are made from.
-pub(crate) struct KeySource<'a> {
-    pub(crate) target: &'a Target,
-    pub(crate) prepared: &'a Prepared,
+pub(crate) struct BlockKeyInputs<'a> {
+    pub(crate) target: &'a ResolvedModelNames,
+    pub(crate) prepared: &'a PreparedPrompt,
     pub(crate) cache: &'a KeyCache,
     pub(crate) library: &'a ModelLibrary,
 }
 
-impl KeySource<'_> {
+impl BlockKeyInputs<'_> {
     /// Replaces `out` by the prompt's keys under the plan.
     pub(crate) fn fill(&self, plan: &KeyPlan, warnings: &mut Warnings, out: &mut Vec<BlockKey>) {
         match self.prepared {
-            Prepared::Tokens(prompt) => self.fill_from_tokens(plan, prompt, warnings, out),
-            Prepared::Keys(keys) => fill_from_keys(&plan.space, keys, out),
+            PreparedPrompt::Tokens(prompt) => self.fill_from_tokens(plan, prompt, warnings, out),
+            PreparedPrompt::Keys(keys) => fill_from_keys(&plan.space, keys, out),
         }
     }
 

@@ -1,4 +1,4 @@
-//! From a prepared prompt to the best match of every holder.
+//! Looks a tokenized prompt up in the index, and finds each holder's best prefix match.
 
 mod best_holders;
 mod index_query;
@@ -11,20 +11,20 @@ mod trace;
 pub(crate) use best_holders::{BestHolders, tie_seed};
 pub(crate) use index_query::{HolderMatch, IndexQuery};
 pub(crate) use reuse::ReuseLimits;
-pub(crate) use trace::Tracer;
+pub(crate) use trace::CacheMissTracer;
 
 use std::cell::RefCell;
 
 use proto_model::BlockKey;
 use scorer_index::Match;
 
-use super::keys::{KeyPlan, KeySource, RouteKeyLists};
-use crate::view::{View, Warnings};
-use matches::{Workspace, add_matches};
-use trace::Traced;
+use super::keys::{KeyPlan, BlockKeyInputs, RouteKeyLists};
+use crate::view::{IndexReadView, Warnings};
+use matches::{LookupBuffers, add_matches};
+use trace::TraceInputs;
 
 thread_local! {
-    static WORKSPACE: RefCell<Workspace> = RefCell::default();
+    static WORKSPACE: RefCell<LookupBuffers> = RefCell::default();
 }
 
 /// The matches of the prompt under every plan, as one list per query. A holder occurs once for each
@@ -33,9 +33,9 @@ thread_local! {
 pub(crate) fn lookup<'plan>(
     queries: &[IndexQuery<'_>],
     plans: &'plan [KeyPlan],
-    source: &KeySource<'_>,
+    source: &BlockKeyInputs<'_>,
     mut route_keys: Option<&mut RouteKeyLists>,
-    mut tracer: Option<&mut Tracer<'_>>,
+    mut tracer: Option<&mut CacheMissTracer<'_>>,
     warnings: &mut Warnings,
 ) -> Vec<Vec<HolderMatch<'plan>>> {
     WORKSPACE.with_borrow_mut(|workspace| {
@@ -53,7 +53,7 @@ pub(crate) fn lookup<'plan>(
                 add_matches(query, plan, source, workspace, found);
 
                 if let Some(tracer) = &mut tracer {
-                    let traced = Traced {
+                    let traced = TraceInputs {
                         store,
                         query,
                         plan,
@@ -76,10 +76,10 @@ pub(crate) fn lookup<'plan>(
 pub(crate) fn knows_last(
     queries: &[IndexQuery<'_>],
     plans: &[KeyPlan],
-    source: &KeySource<'_>,
-    tracer: Option<&Tracer<'_>>,
+    source: &BlockKeyInputs<'_>,
+    tracer: Option<&CacheMissTracer<'_>>,
 ) -> bool {
-    WORKSPACE.with_borrow_mut(|Workspace { keys, scratch }| {
+    WORKSPACE.with_borrow_mut(|LookupBuffers { keys, scratch }| {
         plans.iter().any(|plan| {
             source.fill(plan, &mut Warnings::default(), keys);
             // A key stands for all blocks up to its own.
@@ -97,9 +97,9 @@ impl BestHolders<'_> {
     /// Looks the prompt up among all holders, under every plan.
     pub(super) fn look_up(
         mut self,
-        view: &View,
+        view: &IndexReadView,
         plans: &[KeyPlan],
-        source: &KeySource<'_>,
+        source: &BlockKeyInputs<'_>,
     ) -> Self {
         let stores = self.named(view);
         WORKSPACE.with_borrow_mut(|workspace| {
@@ -115,7 +115,7 @@ impl BestHolders<'_> {
                         add_matches(&store.among_all(), plan, source, workspace, &mut found);
                         self.add_matches(store, &found);
                     } else {
-                        let Workspace { keys, scratch } = workspace;
+                        let LookupBuffers { keys, scratch } = workspace;
                         self.add(store, keys, plan.space.block_size, scratch);
                     }
                 }
@@ -125,8 +125,8 @@ impl BestHolders<'_> {
     }
 
     /// Looks ready-made keys up among all holders.
-    pub(super) fn look_up_keys(mut self, view: &View, keys: &[BlockKey]) -> Self {
-        WORKSPACE.with_borrow_mut(|Workspace { scratch, .. }| {
+    pub(super) fn look_up_keys(mut self, view: &IndexReadView, keys: &[BlockKey]) -> Self {
+        WORKSPACE.with_borrow_mut(|LookupBuffers { scratch, .. }| {
             for store in &self.named(view) {
                 self.add(store, keys, 1, scratch);
             }

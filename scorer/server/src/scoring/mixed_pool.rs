@@ -1,8 +1,8 @@
 //! Queries about a model whose engines render prompts differently, or differ in their names.
 //!
 //! ```text
-//!  query ─┬─ as vLLM 0.32 renders it ── rows of those engines ─┬─ one answer
-//!         └─ as SGLang 1.0 renders it ─ rows of those engines ─┘
+//!  query ─┬─ as vLLM 0.32 renders it ── those engines' scores ─┬─ one answer
+//!         └─ as SGLang 1.0 renders it ─ those engines' scores ─┘
 //! ```
 //!
 //! If a rendering fails for a prompt, its engines are routed by text. If the most common one fails,
@@ -20,15 +20,15 @@ use proto_api::v1::{PrefixTrace, PromptRendering, RouteKeys, ScoreResponse};
 use proto_api::{Candidate, Failure, Input, PromptExtent, ScoreQuery, limits};
 use scorer_prompt::Engine;
 
-use super::answer::{Outcome, Row, sort_and_limit};
+use super::answer::{ScoreOutcome, ScoredEndpoint, sort_and_limit};
 use super::keys::KeyPlan;
 use super::lookup::tie_seed;
 use crate::candidates::{CandidateSet, block_sizes};
-use crate::engines::{Engines, ModelPart, Rendering};
+use crate::engines::{Engines, ModelEngineGroup, Rendering};
 use crate::error::ScoreError;
-use crate::models::Prepared;
-use crate::resolve::{NO_BLOCKS, Resolver, Target, model_in_body};
-use crate::view::{View, Warnings};
+use crate::models::PreparedPrompt;
+use crate::resolve::{NO_BLOCKS, ModelNameResolver, ResolvedModelNames, model_in_body};
+use crate::view::{IndexReadView, Warnings};
 
 /// See [`tokenize_short_rest`].
 const SHORT_REST_TOKENS: usize = 4096;
@@ -41,7 +41,7 @@ const CHECKED_NAMES_MAX: usize = 16;
 
 /// The renderings of the engines that a query is about. Empty if one pass without a filter answers it.
 pub(crate) fn renderings_for(
-    resolver: &Resolver,
+    resolver: &ModelNameResolver,
     query: &ScoreQuery,
     input: &Input,
 ) -> Vec<Rendering> {
@@ -52,13 +52,13 @@ pub(crate) fn renderings_for(
         return Vec::new();
     }
 
-    let view = View::of(&resolver.replicas);
+    let view = IndexReadView::of(&resolver.replicas);
     let parts_of = |name: &str| names.indexed_parts(name, &view.directories());
     let is_rendered = input.text_bytes().is_some();
     let is_mixed = is_rendered && engines.are_mixed();
 
     let checks_all_names = query.model.is_empty() && names.names().len() <= CHECKED_NAMES_MAX;
-    let needs_filter = |name| ModelPart::need_filter(&parts_of(name));
+    let needs_filter = |name| ModelEngineGroup::need_filter(&parts_of(name));
     if checks_all_names && !is_mixed && !names.names().any(needs_filter) {
         return Vec::new();
     }
@@ -69,13 +69,13 @@ pub(crate) fn renderings_for(
     };
     // SGLang takes every name that vLLM takes.
     let rules = Some(Engine::Sglang(None));
-    let Ok(target) = Target::of_body(resolver, &view.directories(), &name, None, false, rules)
+    let Ok(target) = ResolvedModelNames::of_body(resolver, &view.directories(), &name, None, false, rules)
     else {
         return Vec::new();
     };
 
     let parts = parts_of(&target.queried);
-    let mut renderings = if ModelPart::need_filter(&parts) {
+    let mut renderings = if ModelEngineGroup::need_filter(&parts) {
         let each = parts
             .iter()
             .flat_map(|part| renderings_of_part(engines, part, is_rendered));
@@ -109,7 +109,7 @@ pub(crate) fn renderings_for(
 
 fn renderings_of_part(
     engines: &Engines,
-    part: &Arc<ModelPart>,
+    part: &Arc<ModelEngineGroup>,
     is_rendered: bool,
 ) -> Vec<Rendering> {
     let all = if is_rendered {
@@ -133,8 +133,8 @@ fn renderings_of_part(
 
 /// Counts the tokens after the held prefix, unless they are many. An estimate of the prompt's length
 /// errs by more than its renderings differ.
-pub(super) fn tokenize_short_rest(prepared: &mut Prepared) -> Result<(), ScoreError> {
-    if let Prepared::Tokens(prompt) = prepared
+pub(super) fn tokenize_short_rest(prepared: &mut PreparedPrompt) -> Result<(), ScoreError> {
+    if let PreparedPrompt::Tokens(prompt) = prepared
         && prompt.text.tokens() <= prompt.text.ids().len() + SHORT_REST_TOKENS
     {
         prompt.tokenize(usize::MAX)?;
@@ -147,9 +147,9 @@ pub(super) fn tokenize_short_rest(prepared: &mut Prepared) -> Result<(), ScoreEr
 pub(super) fn keep_own_block_sizes(
     plans: &mut Vec<KeyPlan>,
     rendering: &Rendering,
-    view: &View,
+    view: &IndexReadView,
     candidates: &CandidateSet<'_>,
-    target: &Target,
+    target: &ResolvedModelNames,
 ) {
     if !rendering.is_one_of_several() {
         return;
@@ -173,14 +173,14 @@ pub(super) fn keep_own_block_sizes(
 /// query with a fallback fails instead, so that its engines are compared by text.
 pub(crate) fn merge_renderings<'a>(
     query: &ScoreQuery,
-    results: impl Iterator<Item = (&'a Rendering, Result<Outcome, ScoreError>)>,
-) -> Result<Outcome, ScoreError> {
+    results: impl Iterator<Item = (&'a Rendering, Result<ScoreOutcome, ScoreError>)>,
+) -> Result<ScoreOutcome, ScoreError> {
     let has_candidate = |rendering: &Rendering| {
         let mut addresses = query.candidates.iter().map(Candidate::address);
         query.candidates.is_empty() || addresses.any(|address| rendering.has_engine_at(address))
     };
 
-    let mut outcomes: Vec<(&Rendering, Outcome)> = Vec::new();
+    let mut outcomes: Vec<(&Rendering, ScoreOutcome)> = Vec::new();
     let mut warnings = Warnings::default();
     let mut first_error = None;
     for (rendering, result) in results {
@@ -236,9 +236,9 @@ pub(crate) fn merge_renderings<'a>(
         return Err(first_error.unwrap_or(ScoreError::ModelMissing));
     };
     if has_parts {
-        keep_best_row_of_each(&mut merged.rows);
+        keep_best_score_of_each(&mut merged.scored_endpoints);
     }
-    sort_and_limit(&mut merged.rows, query);
+    sort_and_limit(&mut merged.scored_endpoints, query);
     if query.best_holders > 0 {
         keep_best_holders(&mut merged, query);
     }
@@ -253,7 +253,7 @@ pub(crate) fn merge_renderings<'a>(
 /// cover a candidate, and the one whose outcome knows it counts.
 fn assign_candidates<'q>(
     query: &'q ScoreQuery,
-    outcomes: &[(&Rendering, Outcome)],
+    outcomes: &[(&Rendering, ScoreOutcome)],
 ) -> Vec<BTreeSet<&'q str>> {
     let unknown: Vec<HashSet<&str>> = outcomes
         .iter()
@@ -282,11 +282,11 @@ fn assign_candidates<'q>(
 }
 
 /// Finished keys and routes can match in the pass for another stored name too.
-fn keep_best_row_of_each(rows: &mut Vec<Row>) {
-    rows.sort_by(|one, other| other.score.total_cmp(&one.score));
+fn keep_best_score_of_each(scored_endpoints: &mut Vec<ScoredEndpoint>) {
+    scored_endpoints.sort_by(|one, other| other.score.total_cmp(&one.score));
 
-    let mut listed = HashSet::with_capacity(rows.len());
-    rows.retain(|row| listed.insert(Arc::clone(&row.publisher)));
+    let mut listed = HashSet::with_capacity(scored_endpoints.len());
+    scored_endpoints.retain(|scored| listed.insert(Arc::clone(&scored.publisher)));
 }
 
 /// Moves the first list of each format to `shared`, where callers that know no renderings find it.
@@ -307,14 +307,14 @@ fn share_route_keys(lists: Vec<RouteKeys>, shared: &mut Vec<RouteKeys>) -> Vec<R
 
 fn describe(
     rendering: &Rendering,
-    outcome: &Outcome,
+    outcome: &ScoreOutcome,
     named: BTreeSet<&str>,
     route_keys: Vec<RouteKeys>,
 ) -> PromptRendering {
     let listed = outcome
-        .rows
+        .scored_endpoints
         .iter()
-        .map(|row| row.publisher.endpoint.address());
+        .map(|scored| scored.publisher.endpoint.address());
     let addresses: BTreeSet<_> = named.into_iter().chain(listed).collect();
 
     PromptRendering {
@@ -329,14 +329,14 @@ fn describe(
 
 /// The model and the prompt stay those of `first`.
 fn combine(
-    mut first: Outcome,
-    Outcome {
-        rows,
+    mut first: ScoreOutcome,
+    ScoreOutcome {
+        scored_endpoints,
         answer: other,
         ..
-    }: Outcome,
-) -> Outcome {
-    first.rows.extend(rows);
+    }: ScoreOutcome,
+) -> ScoreOutcome {
+    first.scored_endpoints.extend(scored_endpoints);
 
     let answer = &mut first.answer;
     keep_older_freshness(answer, &other);
@@ -399,19 +399,19 @@ fn keep_older_freshness(answer: &mut ScoreResponse, other: &ScoreResponse) {
 
 /// Each rendering has brought as many best holders as were asked for. Ties go to named candidates, and
 /// then by the query's seed, as within one rendering.
-fn keep_best_holders(Outcome { rows, answer, .. }: &mut Outcome, query: &ScoreQuery) {
+fn keep_best_holders(ScoreOutcome { scored_endpoints, answer, .. }: &mut ScoreOutcome, query: &ScoreQuery) {
     let candidates = CandidateSet::new(&query.candidates);
-    let is_named = |row: &Row| candidates.matching(&row.publisher).next().is_some();
+    let is_named = |scored: &ScoredEndpoint| candidates.matching(&scored.publisher).next().is_some();
     let hasher = BuildHasherDefault::<DefaultHasher>::new();
     let seed = tie_seed(query);
-    let tie = |row: &Row| {
+    let tie = |scored: &ScoredEndpoint| {
         (
-            !is_named(row),
-            hasher.hash_one((seed, &row.publisher.endpoint)),
+            !is_named(scored),
+            hasher.hash_one((seed, &scored.publisher.endpoint)),
         )
     };
 
-    let mut ranked: Vec<_> = rows.iter().map(|row| (row, tie(row))).collect();
+    let mut ranked: Vec<_> = scored_endpoints.iter().map(|scored| (scored, tie(scored))).collect();
     ranked.sort_by(|(one, one_tie), (other, other_tie)| {
         other
             .score
@@ -420,16 +420,16 @@ fn keep_best_holders(Outcome { rows, answer, .. }: &mut Outcome, query: &ScoreQu
     });
 
     let mut best = HashSet::new();
-    for (row, _) in ranked {
+    for (scored, _) in ranked {
         if best.len() < query.best_holders {
-            best.insert(row.publisher.endpoint.clone());
+            best.insert(scored.publisher.endpoint.clone());
         }
     }
 
-    rows.retain(|row| {
-        let is_kept = best.contains(&row.publisher.endpoint) || is_named(row);
+    scored_endpoints.retain(|scored| {
+        let is_kept = best.contains(&scored.publisher.endpoint) || is_named(scored);
         if !is_kept {
-            answer.unlisted_blocks = answer.unlisted_blocks.max(Some(row.held.matched));
+            answer.unlisted_blocks = answer.unlisted_blocks.max(Some(scored.held.matched));
         }
         is_kept
     });

@@ -7,12 +7,12 @@ use std::time::Duration;
 use proto_api::v1;
 use proto_model::{BlockKey, KeySpace};
 
-use super::answer::Row;
-use super::keys::{KeyPlan, KeySource, plans};
+use super::answer::ScoredEndpoint;
+use super::keys::{KeyPlan, BlockKeyInputs, plans};
 use crate::error::ScoreError;
-use crate::models::Prepared;
+use crate::models::PreparedPrompt;
 use crate::peers::{CURRENT_AGE_MAX, MatchBounds, PeerSample, PeerSamples, WantedModel};
-use crate::resolve::Target;
+use crate::resolve::ResolvedModelNames;
 use crate::view::Warnings;
 
 /// The most ways in which a prompt is hashed for peers.
@@ -21,7 +21,7 @@ const PLANS_MAX: usize = 16;
 pub(super) struct PeerLookup {
     peers: Arc<Vec<Arc<PeerSample>>>,
     /// In the order of `peers`.
-    standings: Vec<v1::PeerStanding>,
+    statuses: Vec<v1::PeerStanding>,
     /// For each peer, its key spaces that fit the query.
     spaces: Vec<Vec<Arc<KeySpace>>>,
     /// The ways in which peers may have keyed the prompt.
@@ -32,13 +32,13 @@ impl PeerLookup {
     /// Warns of the peers that the answer cannot speak for.
     pub(super) fn new(
         samples: &PeerSamples,
-        target: &Target,
-        prepared: &Prepared,
+        target: &ResolvedModelNames,
+        prepared: &PreparedPrompt,
         warnings: &mut Warnings,
     ) -> Self {
         let mut lookup = Self {
             peers: samples.all(),
-            standings: Vec::new(),
+            statuses: Vec::new(),
             spaces: Vec::new(),
             plans: Vec::new(),
         };
@@ -60,13 +60,13 @@ impl PeerLookup {
             stored_here: Some(&target.stored),
         };
 
-        lookup.standings = lookup
+        lookup.statuses = lookup
             .peers
             .iter()
-            .map(|peer| peer.standing(&names))
+            .map(|peer| peer.status(&names))
             .collect();
-        warn_of_lost(&lookup.standings, warnings);
-        warn_of_incomplete(&lookup.standings, warnings);
+        warn_of_lost(&lookup.statuses, warnings);
+        warn_of_incomplete(&lookup.statuses, warnings);
 
         if !prepared.bypasses_cache() {
             lookup.spaces = lookup
@@ -85,12 +85,12 @@ impl PeerLookup {
         !self.plans.is_empty()
     }
 
-    pub(super) fn into_standings(self) -> Vec<v1::PeerStanding> {
-        self.standings
+    pub(super) fn into_statuses(self) -> Vec<v1::PeerStanding> {
+        self.statuses
     }
 
     /// Whether any peer has all the sampled keys of the part that has been tokenised.
-    pub(super) fn may_hold_more(&self, source: &KeySource<'_>) -> bool {
+    pub(super) fn may_hold_more(&self, source: &BlockKeyInputs<'_>) -> bool {
         self.plans.iter().any(|plan| {
             let prompt = prompt_keys(plan, source);
             let size = plan.space.block_size;
@@ -103,47 +103,47 @@ impl PeerLookup {
         &self,
         size: u32,
     ) -> impl Iterator<Item = (&Arc<PeerSample>, &v1::PeerStanding)> {
-        let peers = self.peers.iter().zip(&self.standings).zip(&self.spaces);
+        let peers = self.peers.iter().zip(&self.statuses).zip(&self.spaces);
         peers
             .filter(move |(_, spaces)| spaces.iter().any(|space| space.block_size == size))
             .map(|(peer, _)| peer)
     }
 
-    /// A row for each peer with a match, best first. `own` are the rows of this cluster.
-    pub(super) fn scores(&self, source: &KeySource<'_>, own: &[Row]) -> Vec<v1::EndpointScore> {
+    /// A score for each peer with a match, best first. `own` are the scores of this cluster.
+    pub(super) fn scores(&self, source: &BlockKeyInputs<'_>, own: &[ScoredEndpoint]) -> Vec<v1::EndpointScore> {
         if self.plans.is_empty() {
             return Vec::new();
         }
 
-        let own_tokens = own.iter().map(Row::reusable_tokens).max().unwrap_or(0);
-        let mut rows = Vec::new();
+        let own_tokens = own.iter().map(ScoredEndpoint::reusable_tokens).max().unwrap_or(0);
+        let mut scored_endpoints = Vec::new();
         for plan in &self.plans {
             let prompt = prompt_keys(plan, source);
-            for (peer, standing) in self.with_block_size(plan.space.block_size) {
-                let Some(mut row) =
+            for (peer, status) in self.with_block_size(plan.space.block_size) {
+                let Some(mut scored) =
                     score_of(peer, &prompt, &plan.space, source.prepared, own_tokens)
                 else {
                     continue;
                 };
-                if standing.state() == v1::PeerState::Lost {
-                    row.unheard_ms = standing.age_ms;
+                if status.state() == v1::PeerState::Lost {
+                    scored.unheard_ms = status.age_ms;
                 }
-                rows.push(row);
+                scored_endpoints.push(scored);
             }
         }
 
         // A peer that matches under several plans is listed with its longest match.
-        rows.sort_by_key(|row| std::cmp::Reverse(row.matched_tokens));
+        scored_endpoints.sort_by_key(|scored| std::cmp::Reverse(scored.matched_tokens));
         if self.plans.len() > 1 {
             let mut listed = BTreeSet::new();
-            rows.retain(|row| listed.insert(row.cluster.clone()));
+            scored_endpoints.retain(|scored| listed.insert(scored.cluster.clone()));
         }
-        rows
+        scored_endpoints
     }
 }
 
-fn warn_of_lost(standings: &[v1::PeerStanding], warnings: &mut Warnings) {
-    let lost: Vec<_> = standings
+fn warn_of_lost(statuses: &[v1::PeerStanding], warnings: &mut Warnings) {
+    let lost: Vec<_> = statuses
         .iter()
         .filter(|peer| peer.state() == v1::PeerState::Lost)
         .map(|peer| peer.cluster.as_str())
@@ -156,8 +156,8 @@ fn warn_of_lost(standings: &[v1::PeerStanding], warnings: &mut Warnings) {
     }
 }
 
-fn warn_of_incomplete(standings: &[v1::PeerStanding], warnings: &mut Warnings) {
-    let incomplete: Vec<_> = standings
+fn warn_of_incomplete(statuses: &[v1::PeerStanding], warnings: &mut Warnings) {
+    let incomplete: Vec<_> = statuses
         .iter()
         .filter(|peer| peer.state() != v1::PeerState::Lost)
         .filter_map(|peer| Some(format!("{} ({})", peer.cluster, caveat_of(peer)?)))
@@ -180,9 +180,9 @@ fn caveat_of(peer: &v1::PeerStanding) -> Option<String> {
 
 /// Plans each block size alone, so that a peer whose blocks do not fit the query hides no other peer.
 fn peer_plans(
-    target: &Target,
+    target: &ResolvedModelNames,
     spaces: BTreeSet<Arc<KeySpace>>,
-    prepared: &Prepared,
+    prepared: &PreparedPrompt,
     warnings: &mut Warnings,
 ) -> Vec<KeyPlan> {
     let mut by_size: BTreeMap<u32, Vec<_>> = BTreeMap::new();
@@ -215,7 +215,7 @@ fn score_of(
     peer: &PeerSample,
     prompt: &[BlockKey],
     space: &KeySpace,
-    prepared: &Prepared,
+    prepared: &PreparedPrompt,
     own_tokens: u32,
 ) -> Option<v1::EndpointScore> {
     let block_size = space.block_size;
@@ -257,7 +257,7 @@ fn score_of(
     })
 }
 
-fn prompt_keys(plan: &KeyPlan, source: &KeySource<'_>) -> Vec<BlockKey> {
+fn prompt_keys(plan: &KeyPlan, source: &BlockKeyInputs<'_>) -> Vec<BlockKey> {
     let mut keys = Vec::new();
     source.fill(plan, &mut Warnings::default(), &mut keys);
     keys

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use proto_api::Candidate;
 use proto_model::{BlockKey, Endpoint, Medium, Publisher, Rank};
-use scorer_replica::{Directory, KnownPublisher};
+use scorer_replica::{PublisherDirectory, KnownPublisher};
 
-use super::answer::{BlockFormat, Row, ScoreBasis};
-use super::keys::{KeyPlan, KeySource};
+use super::answer::{BlockFormat, ScoredEndpoint, ScoreBasis};
+use super::keys::{KeyPlan, BlockKeyInputs};
 use super::lookup::{IndexQuery, ReuseLimits};
 use crate::candidates::CandidateSet;
 use crate::settings::SharedTierSettings;
@@ -39,11 +39,11 @@ impl SharedTier {
     }
 }
 
-/// Adds what the tiers hold to the rows of one store.
+/// Adds what the tiers hold to the scores of one store.
 pub(crate) struct TierLookup<'a> {
     pub(crate) query: &'a IndexQuery<'a>,
-    pub(crate) directory: &'a Directory,
-    pub(crate) source: &'a KeySource<'a>,
+    pub(crate) directory: &'a PublisherDirectory,
+    pub(crate) source: &'a BlockKeyInputs<'a>,
     pub(crate) basis: &'a ScoreBasis<'a>,
     pub(crate) candidates: &'a CandidateSet<'a>,
     /// Candidates that count as readers even if the store does not know them. An engine sends no
@@ -57,12 +57,12 @@ impl TierLookup<'_> {
         plan: &KeyPlan,
         shared: &[SharedTier],
         wants_servable: bool,
-        rows: &mut Vec<Row>,
+        scored_endpoints: &mut Vec<ScoredEndpoint>,
     ) {
         let mut keys = Vec::new();
         self.source.fill(plan, &mut Warnings::default(), &mut keys);
         if wants_servable {
-            self.set_servable(plan, &keys, rows);
+            self.set_servable(plan, &keys, scored_endpoints);
         }
 
         // A hybrid model also needs the states of its other groups.
@@ -70,7 +70,7 @@ impl TierLookup<'_> {
             return;
         }
         for tier in shared {
-            self.extend_by_tier(plan, tier, &keys, rows);
+            self.extend_by_tier(plan, tier, &keys, scored_endpoints);
         }
     }
 
@@ -80,7 +80,7 @@ impl TierLookup<'_> {
         plan: &KeyPlan,
         tier: &SharedTier,
         keys: &[BlockKey],
-        rows: &mut Vec<Row>,
+        scored_endpoints: &mut Vec<ScoredEndpoint>,
     ) {
         let is_writer = |holder| {
             let writer = self.directory.holder(holder);
@@ -92,27 +92,27 @@ impl TierLookup<'_> {
 
         // With the first block in the tier, even an engine that holds nothing has a match.
         if ranges.first().is_some_and(|first| first.start == 0) {
-            self.add_readers(plan, tier, rows);
+            self.add_readers(plan, tier, scored_endpoints);
         }
 
         let reuse = ReuseLimits::of(self.source, plan, keys);
         let format = BlockFormat::from(&*plan.space);
-        for row in rows {
-            if row.format != Some(format) || !tier.has(&row.publisher) {
+        for scored in scored_endpoints {
+            if scored.format != Some(format) || !tier.has(&scored.publisher) {
                 continue;
             }
             let continues =
-                |range: &&Range<u32>| (range.start..=range.end).contains(&row.held.matched);
+                |range: &&Range<u32>| (range.start..=range.end).contains(&scored.held.matched);
             if let Some(range) = ranges.iter().find(continues) {
-                row.held
+                scored.held
                     .extend(tier.medium, range.end, reuse.of_offloaded(range.end));
-                row.score = self.basis.score(&row.held, format.block_size);
+                scored.score = self.basis.score(&scored.held, format.block_size);
             }
         }
     }
 
     /// Sets how many blocks each endpoint could serve as a P2P source.
-    fn set_servable(&self, plan: &KeyPlan, keys: &[BlockKey], rows: &mut [Row]) {
+    fn set_servable(&self, plan: &KeyPlan, keys: &[BlockKey], scored_endpoints: &mut [ScoredEndpoint]) {
         let index = self.query.content.index();
         let prefixes: HashMap<_, u32> = index
             .prefixes_on(keys, Medium::Cpu, self.query.filter.as_ref())
@@ -124,24 +124,24 @@ impl TierLookup<'_> {
             .collect();
 
         let format = Some(BlockFormat::from(&*plan.space));
-        for row in rows.iter_mut().filter(|row| row.format == format) {
-            let blocks = prefixes.get(&row.publisher).copied().unwrap_or(0);
-            row.held.servable = row.held.servable.max(blocks.min(row.held.reusable));
+        for scored in scored_endpoints.iter_mut().filter(|scored| scored.format == format) {
+            let blocks = prefixes.get(&scored.publisher).copied().unwrap_or(0);
+            scored.held.servable = scored.held.servable.max(blocks.min(scored.held.reusable));
         }
     }
 
-    /// Adds an empty row for each reader of the tier that has none.
-    fn add_readers(&self, plan: &KeyPlan, tier: &SharedTier, rows: &mut Vec<Row>) {
+    /// Adds an empty score for each reader of the tier that has none.
+    fn add_readers(&self, plan: &KeyPlan, tier: &SharedTier, scored_endpoints: &mut Vec<ScoredEndpoint>) {
         let model = &plan.space.model;
         let format = BlockFormat::from(&*plan.space);
-        let listed: HashSet<_> = rows.iter().map(|row| Arc::clone(&row.publisher)).collect();
+        let listed: HashSet<_> = scored_endpoints.iter().map(|scored| Arc::clone(&scored.publisher)).collect();
         let is_new_reader = |name: &Publisher| {
             tier.has(name) && !name.endpoint.is_storage() && !listed.contains(name)
         };
 
         for known in self.candidates.known(self.directory) {
             if may_read(known, model, format) && is_new_reader(&known.name) {
-                rows.push(Row::unmatched(known, Some(format)));
+                scored_endpoints.push(ScoredEndpoint::unmatched(known, Some(format)));
             }
         }
 
@@ -156,7 +156,7 @@ impl TierLookup<'_> {
             .filter_map(|candidate| self.name_if_unknown(candidate, member.name.endpoint.cluster()))
             .filter(is_new_reader)
             .collect();
-        rows.extend(unknown.into_iter().map(|name| Row {
+        scored_endpoints.extend(unknown.into_iter().map(|name| ScoredEndpoint {
             publisher: Arc::new(name),
             held: Default::default(),
             cursor: None,

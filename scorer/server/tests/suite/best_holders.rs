@@ -76,7 +76,7 @@ async fn best_holders_break_ties_by_seed_and_keep_the_response_small() {
         let answer = best(&world, 16, seed, &named[..4]).await;
         assert_eq!(answer.endpoints[0].address, address(150));
         assert_eq!(answer.endpoints.len(), 16);
-        seen.extend(answer.endpoints.into_iter().map(|row| row.address));
+        seen.extend(answer.endpoints.into_iter().map(|scored| scored.address));
     }
     assert_eq!(seen.len(), 200);
     let (one, same) = (

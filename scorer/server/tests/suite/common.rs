@@ -23,10 +23,10 @@ use proto_model::{
 use scorer_index::IndexLimits;
 use scorer_prompt::{
     LibrarySettings, ModelLibrary, ModelLocation, ModelSource, RequestLimits, ServingSettings,
-    Unlisted,
+    UnlistedModelPolicy,
 };
 use scorer_server::{
-    EngineSettings, FollowSettings, ModelCatalog, ModelSettings, ModelsSettings, Prompts, Replica,
+    EngineSettings, FollowSettings, ModelCatalog, ModelSettings, ModelsSettings, PromptTokenizers, Replica,
     Rpc, Scorer, ScorerMetrics, ScorerSettings, Scoring, Weights,
 };
 use tokio_util::sync::CancellationToken;
@@ -146,7 +146,7 @@ impl World {
         engines: EngineSettings,
     ) -> Self {
         let library = LibrarySettings {
-            unlisted: Unlisted::Refuse,
+            unlisted: UnlistedModelPolicy::Refuse,
             ..LibrarySettings::default()
         };
         Self::with_library(config, limits, index, engines, library)
@@ -164,7 +164,7 @@ impl World {
         let replica = Replica::new(index, FollowSettings::default());
         let library = Arc::new(ModelLibrary::new(config.with_sources(library)));
         let catalog = Arc::new(ModelCatalog::new(config));
-        let prompts = Prompts::new(library, RequestLimits::default());
+        let prompts = PromptTokenizers::new(library, RequestLimits::default());
         let scoring = Scoring::new(replica, catalog, prompts, Weights::default());
         let scoring = scoring.with_shared_tiers(&limits.shared_tiers);
         Self {
@@ -285,11 +285,11 @@ pub(crate) fn reusable(answer: &ScoreResponse) -> Vec<(String, u32)> {
         .collect()
 }
 
-pub(crate) fn name_of(row: &proto_api::v1::EndpointScore) -> Publisher {
-    publisher(&format!("{}/{}", row.cluster, row.address), row.rank)
+pub(crate) fn name_of(scored: &proto_api::v1::EndpointScore) -> Publisher {
+    publisher(&format!("{}/{}", scored.cluster, scored.address), scored.rank)
 }
 
-pub(crate) fn by_medium(row: &proto_api::v1::EndpointScore) -> [u32; 4] {
-    let on = row.by_medium.expect("always set");
+pub(crate) fn by_medium(scored: &proto_api::v1::EndpointScore) -> [u32; 4] {
+    let on = scored.by_medium.expect("always set");
     [on.gpu, on.cpu, on.disk, on.remote]
 }

@@ -157,8 +157,8 @@ async fn text_keys_find_their_routes_in_one_call_with_any_input() {
             by_text = *by_text.by_text.expect(case);
         }
 
-        let row = &by_text.endpoints[0];
-        assert_eq!((row.matched_blocks, row.block_size), (2, 0), "{case}");
+        let scored = &by_text.endpoints[0];
+        assert_eq!((scored.matched_blocks, scored.block_size), (2, 0), "{case}");
     }
 }
 

@@ -15,7 +15,7 @@ use proto_model::{
     LearningPhase, LeaseTerm, LeasedPublisher, Medium, MediumSet, PublisherStatus, Revision,
     Source, SpaceAnnounced, Timestamp, Trust,
 };
-use scorer_server::{Density, KeySampler, ModelsSettings, PoolFacts, Replica, ScorerSettings};
+use scorer_server::{SampleDensity, KeySampler, ModelsSettings, SilentAndDepartedEngines, Replica, ScorerSettings};
 
 use crate::common::{World, publisher, space};
 
@@ -42,10 +42,10 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
-        Self::with(Density::SPARSE, usize::MAX)
+        Self::with(SampleDensity::SPARSE, usize::MAX)
     }
 
-    fn with(density: Density, keys_max: usize) -> Self {
+    fn with(density: SampleDensity, keys_max: usize) -> Self {
         let world = World::unfollowed(ModelsSettings::default(), ScorerSettings::default());
         let (items, receiver) = channel(16);
         let watch = Arc::new(OneWatch(Mutex::new(Some(receiver))));
@@ -56,9 +56,9 @@ impl Cluster {
         let replicas = scorer.scoring().replicas().clone();
         let sampler = Arc::new(KeySampler::new(replicas, density, keys_max));
         let running = Arc::clone(&sampler);
-        let facts = || PoolFacts {
+        let facts = || SilentAndDepartedEngines {
             silent: [Arc::new(publisher(&format!("10.0.0.{SILENT}"), 0))].into(),
-            ..PoolFacts::default()
+            ..SilentAndDepartedEngines::default()
         };
         tokio::spawn(async move { running.run(facts).await });
         Self {
@@ -382,7 +382,7 @@ async fn dense_sample_follows_the_block_size_of_each_engine_and_tier() {
     ];
 
     for (copied, followed) in [(deltas.clone(), Vec::new()), (Vec::new(), deltas)] {
-        let mut cluster = Cluster::with(Density::DENSE, usize::MAX);
+        let mut cluster = Cluster::with(SampleDensity::DENSE, usize::MAX);
         cluster.snapshot(copied).await;
         cluster.sample_until(|sample| !sample.incomplete).await;
         cluster.apply(followed).await;
@@ -399,7 +399,7 @@ async fn dense_sample_follows_the_block_size_of_each_engine_and_tier() {
 
 #[tokio::test(start_paused = true)]
 async fn dense_sample_is_thinned_by_halves_beyond_its_limit_until_it_fits_again() {
-    let mut cluster = Cluster::with(Density::DENSE, 30);
+    let mut cluster = Cluster::with(SampleDensity::DENSE, 30);
     let first = vec![
         began(1, Source::Confirmed),
         announced(1, "m"),
@@ -463,7 +463,7 @@ fn heard(holder: u32, second: u64) -> Delta {
 
 #[tokio::test(start_paused = true)]
 async fn key_sample_leaves_an_engine_out_while_its_lease_has_lapsed() {
-    for density in [Density::SPARSE, Density::DENSE] {
+    for density in [SampleDensity::SPARSE, SampleDensity::DENSE] {
         let mut cluster = Cluster::with(density, usize::MAX);
         cluster.snapshot(Vec::new()).await;
         for (holder, names) in [(1, 1..6), (2, 4..9)] {

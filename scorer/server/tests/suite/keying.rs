@@ -74,7 +74,7 @@ async fn token_ids_and_all_key_forms_score_the_same() {
 }
 
 #[tokio::test]
-async fn cache_salts_and_media_items_separate_equal_tokens() {
+async fn cache_salts_and_multimodal_items_separate_equal_tokens() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let prompt = tokens(1, 13);
     let salted = |index| {

@@ -48,18 +48,18 @@ pub(crate) fn renewal(ingestor: u64, number: u64, listed: &[(usize, bool)]) -> L
 /// Which engines are `exact`. An answer and the listing must agree on it.
 async fn exact(world: &World) -> Vec<bool> {
     let answer = world.score_tokens("m", tokens(1, 9)).await;
-    let rows = answer.endpoints.iter();
-    let scored: Vec<_> = rows.map(|row| (row.trust(), row.unheard_ms > 0)).collect();
+    let scored_endpoints = answer.endpoints.iter();
+    let answered: Vec<_> = scored_endpoints.map(|scored| (scored.trust(), scored.unheard_ms > 0)).collect();
 
-    let (rows, _) = index_listing(world.scorer.engines()).expect("listed");
-    let listed = rows.iter().map(|row| (row.trust(), row.unheard_ms > 0));
-    assert!(listed.eq(scored.iter().copied()));
+    let (scored_endpoints, _) = index_listing(world.scorer.engines()).expect("listed");
+    let listed = scored_endpoints.iter().map(|scored| (scored.trust(), scored.unheard_ms > 0));
+    assert!(listed.eq(answered.iter().copied()));
 
     let is_exact = |(trust, is_unheard)| {
         assert_eq!(trust == Trust::Suspect, is_unheard);
         trust == Trust::Exact
     };
-    scored.into_iter().map(is_exact).collect()
+    answered.into_iter().map(is_exact).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -212,8 +212,8 @@ async fn miss_is_blamed_on_engine_exit_only_if_other_engines_are_reachable() {
 async fn engine_with_an_expired_lease_is_listed_as_behind_only_while_its_events_arrive() {
     let world = World::new().await;
     let behind = || {
-        let (rows, _) = index_listing(world.scorer.engines()).expect("listed");
-        rows.iter().map(|row| row.behind).collect::<Vec<_>>()
+        let (scored_endpoints, _) = index_listing(world.scorer.engines()).expect("listed");
+        scored_endpoints.iter().map(|scored| scored.behind).collect::<Vec<_>>()
     };
     let heard = renewal(1, 1, &[(0, true), (1, true)]);
     let of_older_ingestors = renewal(IngestorId::OLDER.0, 1, &[(2, true)]);

@@ -169,9 +169,9 @@ impl<'a> WarmEngine<'a> {
         let answer = self.world.score_tokens(model, tokens.to_vec()).await;
         sleep(SOON).await;
 
-        let mut rows = answer.endpoints.iter();
-        rows.find(|row| row.address == self.name.endpoint.address())
-            .map_or(0, |row| row.reusable_tokens)
+        let mut scored_endpoints = answer.endpoints.iter();
+        scored_endpoints.find(|scored| scored.address == self.name.endpoint.address())
+            .map_or(0, |scored| scored.reusable_tokens)
     }
 }
 

@@ -18,7 +18,7 @@ mod key_sample;
 mod keying;
 mod leases;
 mod linking;
-mod many_rows;
+mod large_answers;
 mod overload;
 mod peers;
 mod reports;

@@ -70,7 +70,7 @@ fn holders(answer: &ScoreResponse) -> String {
     let mut names: Vec<_> = answer
         .peers
         .iter()
-        .map(|row| row.cluster.as_str())
+        .map(|scored| scored.cluster.as_str())
         .collect();
     names.sort_unstable();
     names.join(" ")
@@ -137,7 +137,7 @@ async fn silent_peer_is_reported_as_lost_until_it_responds() {
             answer
                 .peers
                 .iter()
-                .all(|row| (row.unheard_ms > 0) == is_lost)
+                .all(|scored| (scored.unheard_ms > 0) == is_lost)
         );
     }
 }
@@ -250,7 +250,7 @@ async fn peer_is_named_for_95_percent_of_chats_with_1000_own_tokens_and_for_no_u
             if answer
                 .peers
                 .iter()
-                .any(|row| row.reusable_tokens > SYSTEM_TOKENS)
+                .any(|scored| scored.reusable_tokens > SYSTEM_TOKENS)
             {
                 named.push(number);
             }
@@ -281,7 +281,7 @@ async fn peer_of_0_3_0_is_matched_by_its_sparse_sample_beside_a_dense_one() {
     let answer = world.score_tokens("m", prompt()).await;
 
     assert_eq!(holders(&answer), "p0 p1");
-    assert!(answer.peers.iter().all(|row| row.reusable_tokens > 6_000));
+    assert!(answer.peers.iter().all(|scored| scored.reusable_tokens > 6_000));
     assert_eq!(answer.peer_states[0].state(), PeerState::Live);
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::common::grpc::{serve, serve_with};
-use crate::common::routes::{ROUND_1, ROUND_2, chat};
+use crate::common::routes::{TURN_1, TURN_2, chat};
 use crate::common::{World, publisher, reusable, space, stored, tokens};
 use indexer_store::IndexWatch;
 use proto_api::v1::routes_client::RoutesClient;
@@ -266,7 +266,7 @@ async fn grpc_estimation_matches_a_second_turn_to_the_recorded_endpoint() {
         ..Default::default()
     };
 
-    let first = score(&channel, estimating(chat(ROUND_1))).await;
+    let first = score(&channel, estimating(chat(TURN_1))).await;
     assert_eq!(told(&first), []);
 
     let recorded = RecordRouteRequest {
@@ -284,7 +284,7 @@ async fn grpc_estimation_matches_a_second_turn_to_the_recorded_endpoint() {
     let replica = world.scorer.scoring().replicas().first();
     replica.reached(Revision(revision)).await;
 
-    let second = score(&channel, estimating(chat(ROUND_2))).await;
+    let second = score(&channel, estimating(chat(TURN_2))).await;
     let best = &second.endpoints[0];
     assert_eq!(
         (&best.address[..], best.trust()),

@@ -1,6 +1,6 @@
 //! What recorded routes mean in answers.
 
-use crate::common::routes::{ROUND_1, ROUND_2, Route, chat};
+use crate::common::routes::{TURN_1, TURN_2, Route, chat};
 use crate::common::{World, name_of, publisher, reusable, space, stored, tokens};
 use proto_api::v1::Trust;
 use proto_api::{Estimation, FailureKind, Input, ScoreQuery, v1::ScoreResponse};
@@ -23,15 +23,15 @@ async fn route_keys(world: &World, query: ScoreQuery) -> Vec<u64> {
     list.keys.clone()
 }
 
-/// The endpoint's row.
-fn row(answer: &ScoreResponse, publisher: &Publisher) -> proto_api::v1::EndpointScore {
-    let mut rows = answer
+/// The endpoint's score.
+fn scored(answer: &ScoreResponse, publisher: &Publisher) -> proto_api::v1::EndpointScore {
+    let mut scored_endpoints = answer
         .endpoints
         .iter()
-        .filter(|row| name_of(row) == *publisher);
-    let row = rows.next().expect("it is listed").clone();
-    assert_eq!(rows.next(), None, "listed once");
-    row
+        .filter(|scored| name_of(scored) == *publisher);
+    let scored = scored_endpoints.next().expect("it is listed").clone();
+    assert_eq!(scored_endpoints.next(), None, "listed once");
+    scored
 }
 
 #[tokio::test]
@@ -45,7 +45,7 @@ async fn speculative_blocks_extend_the_confirmed_match() {
     world.record(&engine, Route::speculative(keys)).await;
 
     let answer = world.score_tokens("m", prompt.clone()).await;
-    let told = row(&answer, &engine);
+    let told = scored(&answer, &engine);
     assert_eq!((told.matched_blocks, told.reusable_tokens), (4, 16));
     assert_eq!(
         (told.speculative_tokens, crate::common::by_medium(&told)),
@@ -58,7 +58,7 @@ async fn speculative_blocks_extend_the_confirmed_match() {
     // The engine confirms three blocks: only the last is still an expectation.
     let more = vec![stored(&space, &prompt[..12], Medium::Gpu)];
     world.publish(&engine, &space, more).await;
-    let told = row(&world.score_tokens("m", prompt).await, &engine);
+    let told = scored(&world.score_tokens("m", prompt).await, &engine);
     assert_eq!((told.reusable_tokens, told.speculative_tokens), (16, 4));
 }
 
@@ -70,7 +70,7 @@ async fn speculative_match_never_reuses_the_last_prompt_token() {
     world.publish(&engine, &space, other).await;
     let keys = route_keys(&world, with_keys("m", prompt.clone())).await;
     world.record(&engine, Route::speculative(keys)).await;
-    let told = row(&world.score_tokens("m", prompt).await, &engine);
+    let told = scored(&world.score_tokens("m", prompt).await, &engine);
     assert_eq!((told.matched_blocks, told.reusable_tokens), (4, 12));
     assert_eq!(told.speculative_tokens, 12);
 }
@@ -99,7 +99,7 @@ async fn endpoint_known_only_by_routes_is_scored_with_estimated_trust() {
             ("10.0.0.1:8000#0".to_owned(), 0)
         ]
     );
-    let told = row(&answer, &new);
+    let told = scored(&answer, &new);
     assert_eq!((told.trust(), told.incarnation), (Trust::Estimated, 0));
     assert_eq!((told.speculative_tokens, told.block_size), (12, 4));
     assert_eq!(answer.unknown_candidates, ["10.0.0.3"]);
@@ -162,7 +162,7 @@ async fn configured_block_size_gives_route_keys_before_any_event() {
     world
         .record(&engine, Route::speculative(keys.clone()))
         .await;
-    let told = row(&world.score_tokens("m", prompt.clone()).await, &engine);
+    let told = scored(&world.score_tokens("m", prompt.clone()).await, &engine);
     assert_eq!((told.reusable_tokens, told.speculative_tokens), (12, 12));
 
     // What the engine says later has the same keys.
@@ -173,7 +173,7 @@ async fn configured_block_size_gives_route_keys_before_any_event() {
         route_keys(&world, with_keys("m", prompt.clone())).await,
         keys
     );
-    let told = row(&world.score_tokens("m", prompt.clone()).await, &engine);
+    let told = scored(&world.score_tokens("m", prompt.clone()).await, &engine);
     assert_eq!((told.reusable_tokens, told.speculative_tokens), (12, 0));
 
     let answer = world
@@ -211,7 +211,7 @@ async fn endpoint_without_blocks_assumes_the_fleets_block_size() {
         .publish(&publisher("10.0.0.2", 0), &space, changes)
         .await;
     let answer = world.score(asked()).await.expect("an answer");
-    let sizes: Vec<_> = answer.endpoints.iter().map(|row| row.block_size).collect();
+    let sizes: Vec<_> = answer.endpoints.iter().map(|scored| scored.block_size).collect();
     assert_eq!((sizes, answer.route_keys[0].block_size), (vec![4, 4], 4));
 }
 
@@ -248,7 +248,7 @@ async fn route_keys_are_listed_once_per_block_size_and_only_on_request() {
     let engine = publisher("10.0.0.2", 0);
     let keys = answer.route_keys[1].keys.clone();
     world.record(&engine, Route::speculative(keys)).await;
-    let told = row(&world.score_tokens("m", tokens(1, 17)).await, &engine);
+    let told = scored(&world.score_tokens("m", tokens(1, 17)).await, &engine);
     assert_eq!((told.reusable_tokens, told.speculative_tokens), (16, 8));
     assert_eq!(
         (told.block_size, crate::common::by_medium(&told)),
@@ -269,7 +269,7 @@ fn estimating(body: &str) -> ScoreQuery {
 async fn estimation_scores_a_second_turn_above_the_threshold_on_the_same_endpoint() {
     let world = World::new().await;
     let first = world
-        .score(estimating(&chat(ROUND_1)))
+        .score(estimating(&chat(TURN_1)))
         .await
         .expect("an answer");
     assert_eq!((first.endpoints.len(), first.prompt_tokens), (0, 0));
@@ -288,14 +288,14 @@ async fn estimation_scores_a_second_turn_above_the_threshold_on_the_same_endpoin
         .await;
     world.record(&other, Route::estimated(vec![1])).await;
 
-    let mut query = estimating(&chat(ROUND_2));
+    let mut query = estimating(&chat(TURN_2));
     let names = ["10.0.0.1:8000", "10.0.0.2:8000", "10.0.0.3:8000"];
     query.candidates = names
         .iter()
         .map(|name| name.parse().expect("a name"))
         .collect();
     let second = world.score(query).await.expect("an answer");
-    let told = row(&second, &one);
+    let told = scored(&second, &one);
     assert_eq!(told.matched_blocks, first.prompt_blocks);
     let ratio = f64::from(first.prompt_blocks) / f64::from(second.prompt_blocks);
     assert!((told.score - ratio).abs() < 1e-9);
@@ -305,7 +305,7 @@ async fn estimation_scores_a_second_turn_above_the_threshold_on_the_same_endpoin
         (told.trust(), told.profile()),
         (Trust::Estimated, proto_api::v1::Profile::Text)
     );
-    assert_eq!(row(&second, &other).score, 0.0);
+    assert_eq!(scored(&second, &other).score, 0.0);
     assert_eq!(name_of(&second.endpoints[0]), one, "best first");
     assert_eq!(second.unknown_candidates, ["10.0.0.3:8000"]);
 }

@@ -132,7 +132,7 @@ async fn removed_blocks_and_endpoints_are_not_scored() {
 }
 
 #[tokio::test]
-async fn candidates_filter_the_rows_and_unknown_ones_are_reported() {
+async fn candidates_filter_the_endpoints_and_unknown_ones_are_reported() {
     let (world, space) = (World::new().await, space("m", None, 4));
     let prompt = tokens(1, 13);
     for (address, rank) in [

@@ -297,8 +297,8 @@ async fn other_hashes_lower_the_trust_and_warn_unless_the_query_has_keys() {
 
     let reported = HashSet::from([publisher("a:1", 0).to_string()]);
     world.scorer.engines().set_other_hashes(&reported);
-    let without_rows = world.score_tokens("m", vec![1; 8]).await;
-    assert!(without_rows.warnings[0].contains("block hashes"));
+    let without_endpoints = world.score_tokens("m", vec![1; 8]).await;
+    assert!(without_endpoints.warnings[0].contains("block hashes"));
     let answer = ask(Input::Tokens(vec![1; 8])).await.unwrap();
     assert_eq!(
         agreed_trust(&world.scorer, &answer),

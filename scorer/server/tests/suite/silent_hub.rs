@@ -9,7 +9,7 @@ use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ScoreRequest, TokenIds};
 use proto_api::{ScoreQuery, limits};
 use proto_model::Medium;
-use scorer_prompt::{HubSettings, LibrarySettings, Unlisted};
+use scorer_prompt::{HubSettings, LibrarySettings, UnlistedModelPolicy};
 use scorer_server::{Rpc, ScorerSettings};
 use tempfile::TempDir;
 use tonic::{Code, Request};
@@ -23,7 +23,7 @@ async fn world() -> (World, TcpListener, TempDir) {
     let hub = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let cache = tempfile::tempdir().expect("a folder");
     let library = LibrarySettings {
-        unlisted: Unlisted::Download,
+        unlisted: UnlistedModelPolicy::Download,
         hub: HubSettings {
             endpoint: format!("http://{}", hub.local_addr().expect("bound")),
             cache: cache.path().to_owned(),

@@ -14,8 +14,8 @@ use proto_api::{FailureKind, Input, ReplicaState, ScoreQuery};
 use proto_model::Revision;
 
 fn all(text: &[(&str, u32)]) -> Vec<(String, u32)> {
-    let rows = text.iter();
-    rows.map(|(name, tokens)| ((*name).to_owned(), *tokens))
+    let scored_endpoints = text.iter();
+    scored_endpoints.map(|(name, tokens)| ((*name).to_owned(), *tokens))
         .collect()
 }
 
@@ -149,7 +149,7 @@ async fn endpoint_name_in_two_stores_gets_the_shorter_match_and_suspect_trust() 
         answer.warnings
     );
 
-    // One of them holds nothing of this prompt, and so has no row of its own.
+    // One of them holds nothing of this prompt, and so has no score of its own.
     let other = tokens(2, 9);
     several.publish(0, &same, &other).await;
     let answer = several.score(&other, &[]).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use common_engine::{CacheSize, EngineDescription, EngineKind};
 use proto_api::v1::TrustReason;
 use proto_model::{Change, Command, Incarnation, Medium};
-use scorer_server::{Routes, index_listing, sweep_ghosts};
+use scorer_server::{Routes, index_listing, sweep_stale_entries};
 use serde_json::json;
 use tokio::time::sleep;
 use tracing::field::Field;
@@ -23,7 +23,7 @@ async fn sweeping(size: CacheSize, may_write: bool) -> World {
     let world = World::new().await;
     let writers = Vec::from_iter(may_write.then(|| Arc::clone(&world.store) as _));
     let (routes, _) = Routes::new(&world.scorer, "default".to_owned(), writers);
-    let sweeper = sweep_ghosts(&world.scorer, routes);
+    let sweeper = sweep_stale_entries(&world.scorer, routes);
     tokio::spawn(world.stop.clone().run_until_cancelled_owned(sweeper));
 
     let models = json!([{"id": "m"}]);

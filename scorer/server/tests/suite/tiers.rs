@@ -43,10 +43,10 @@ async fn sharing_on(medium: &str, endpoints: &[&str]) -> World {
 }
 
 async fn predicted(world: &World, query: ScoreQuery) -> String {
-    let mut rows = reusable(&world.score(query).await.expect("an answer"));
-    rows.sort();
-    let rows = rows.iter().map(|(name, tokens)| format!("{name}={tokens}"));
-    Vec::from_iter(rows).join(" ").replace("#0", "")
+    let mut scored_endpoints = reusable(&world.score(query).await.expect("an answer"));
+    scored_endpoints.sort();
+    let scored_endpoints = scored_endpoints.iter().map(|(name, tokens)| format!("{name}={tokens}"));
+    Vec::from_iter(scored_endpoints).join(" ").replace("#0", "")
 }
 
 #[tokio::test]
@@ -65,9 +65,9 @@ async fn servable_tokens_are_the_unbroken_prefix_in_host_memory() {
             include_servable,
             ..query(41, &[])
         };
-        let mut rows = world.score(query).await.expect("an answer").endpoints;
-        rows.sort_by(|a, b| a.address.cmp(&b.address));
-        let servable = rows.iter().map(|row| row.servable_tokens);
+        let mut scored_endpoints = world.score(query).await.expect("an answer").endpoints;
+        scored_endpoints.sort_by(|a, b| a.address.cmp(&b.address));
+        let servable = scored_endpoints.iter().map(|scored| scored.servable_tokens);
         assert_eq!(Vec::from_iter(servable), expected);
     }
 }

@@ -8,7 +8,7 @@ use crate::{HolderFilter, IndexLimits, PrefixIndex};
 
 /// How a block is spread over the fleet.
 #[derive(Debug, Clone, Copy)]
-enum Spread {
+enum BlockPlacement {
     /// All holders have it on one medium.
     All(Medium),
     /// Most have it on the GPU, the others not at all.
@@ -21,29 +21,29 @@ enum Spread {
     One(u32),
 }
 
-fn spread() -> impl Strategy<Value = Spread> {
-    let all = (0..Medium::ALL.len()).prop_map(|medium| Spread::All(Medium::ALL[medium]));
+fn spread() -> impl Strategy<Value = BlockPlacement> {
+    let all = (0..Medium::ALL.len()).prop_map(|medium| BlockPlacement::All(Medium::ALL[medium]));
     prop_oneof![
         2 => all,
-        4 => Just(Spread::Most),
-        4 => Just(Spread::Moved),
-        3 => Just(Spread::Any),
-        1 => (0_u32..150).prop_map(Spread::One),
+        4 => Just(BlockPlacement::Most),
+        4 => Just(BlockPlacement::Moved),
+        3 => Just(BlockPlacement::Any),
+        1 => (0_u32..150).prop_map(BlockPlacement::One),
     ]
 }
 
 /// A holder's media for a block. `dice` is random for each holder and block.
-fn media(spread: Spread, holder: u32, dice: u32) -> MediumSet {
+fn media(spread: BlockPlacement, holder: u32, dice: u32) -> MediumSet {
     let gpu = MediumSet::EMPTY.with(Medium::Gpu);
     let any = MediumSet::from_bits((dice >> 8) as u8 & 15);
     match spread {
-        Spread::All(medium) => MediumSet::EMPTY.with(medium),
-        Spread::Most if dice.is_multiple_of(16) => MediumSet::EMPTY,
-        Spread::Moved if dice.is_multiple_of(16) => any.without(Medium::Gpu).with(Medium::Disk),
-        Spread::Most | Spread::Moved => gpu,
-        Spread::Any => any,
-        Spread::One(only) if only == holder => any.with(Medium::Remote),
-        Spread::One(_) => MediumSet::EMPTY,
+        BlockPlacement::All(medium) => MediumSet::EMPTY.with(medium),
+        BlockPlacement::Most if dice.is_multiple_of(16) => MediumSet::EMPTY,
+        BlockPlacement::Moved if dice.is_multiple_of(16) => any.without(Medium::Gpu).with(Medium::Disk),
+        BlockPlacement::Most | BlockPlacement::Moved => gpu,
+        BlockPlacement::Any => any,
+        BlockPlacement::One(only) if only == holder => any.with(Medium::Remote),
+        BlockPlacement::One(_) => MediumSet::EMPTY,
     }
 }
 

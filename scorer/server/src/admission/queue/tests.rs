@@ -22,21 +22,21 @@ const CHAT: Query = Query {
     timeout: None,
 };
 
-struct Ended {
-    result: Result<(), Overloaded>,
+struct FinishedQuery {
+    result: Result<(), OverloadCause>,
     latency: Duration,
 }
 
-fn one_slot() -> Arc<Queue> {
-    Queue::new(1, 1 << 30, Histogram::new([1.0]))
+fn one_slot() -> Arc<FairQueryQueue> {
+    FairQueryQueue::new(1, 1 << 30, Histogram::new([1.0]))
 }
 
-fn join(queue: &Arc<Queue>, query: Query) -> Result<Waiting, Overloaded> {
+fn join(queue: &Arc<FairQueryQueue>, query: Query) -> Result<PendingPermit, OverloadCause> {
     let reservation = queue.bytes.reserve(query.bytes)?;
-    queue.join(reservation, Arrival::now(query.timeout))
+    queue.join(reservation, QueryArrival::now(query.timeout))
 }
 
-fn call(queue: &Arc<Queue>, query: Query) -> JoinHandle<Ended> {
+fn call(queue: &Arc<FairQueryQueue>, query: Query) -> JoinHandle<FinishedQuery> {
     let began = Instant::now();
     let waiting = join(queue, query);
     let work = async move {
@@ -48,17 +48,17 @@ fn call(queue: &Arc<Queue>, query: Query) -> JoinHandle<Ended> {
     tokio::spawn(async move {
         let result = work.await;
         let latency = began.elapsed();
-        Ended { result, latency }
+        FinishedQuery { result, latency }
     })
 }
 
 /// Calls at random times, whatever the answers.
 async fn offer(
-    queue: &Arc<Queue>,
+    queue: &Arc<FairQueryQueue>,
     query: Query,
     rate: f64,
     seconds: f64,
-) -> Vec<JoinHandle<Ended>> {
+) -> Vec<JoinHandle<FinishedQuery>> {
     let mut random = SmallRng::seed_from_u64(query.bytes as u64);
     let began = Instant::now();
     let mut calls = Vec::new();
@@ -72,12 +72,12 @@ async fn offer(
     calls
 }
 
-async fn ends(calls: impl IntoIterator<Item = JoinHandle<Ended>>) -> Vec<Ended> {
+async fn ends(calls: impl IntoIterator<Item = JoinHandle<FinishedQuery>>) -> Vec<FinishedQuery> {
     let ended = join_all(calls).await;
     ended.into_iter().map(Result::unwrap).collect()
 }
 
-fn answered_within(ended: &[Ended], millis: u64) -> usize {
+fn answered_within(ended: &[FinishedQuery], millis: u64) -> usize {
     let answered = ended.iter().filter(|call| call.result.is_ok());
     answered
         .filter(|call| call.latency <= Duration::from_millis(millis))
@@ -155,7 +155,7 @@ async fn query_that_would_miss_its_deadline_is_refused_before_it() {
 
     let ended = call(&queue, hasty).await.unwrap();
 
-    assert_eq!(ended.result, Err(Overloaded::Deadline));
+    assert_eq!(ended.result, Err(OverloadCause::Deadline));
     assert!(ended.latency <= Duration::from_millis(76));
     assert_eq!(answered_within(&ends(patient).await, 1000), 100);
 }

@@ -7,13 +7,13 @@ use scorer_prompt::{Engine, LoadedModel};
 use tokio::task::spawn_blocking;
 
 use crate::engines::call::TokenizeError;
-use crate::engines::clients::RenderRoutes;
-use crate::engines::comparisons::{Difference, IdentifiedEngine, template_of};
+use crate::engines::clients::RenderApiSupport;
+use crate::engines::comparisons::{TokenMismatch, IdentifiedEngine, template_of};
 use crate::engines::model_engine::ModelEngine;
 use crate::engines::probe_record::ProbeResult;
 use crate::engines::probes::Probe;
 use crate::engines::registry::Engines;
-use crate::models::Prepared;
+use crate::models::PreparedPrompt;
 
 pub(super) struct ProbeSeries<'a> {
     engines: &'a Arc<Engines>,
@@ -21,7 +21,7 @@ pub(super) struct ProbeSeries<'a> {
     /// The rules by which the scorer renders its side. Settings can make them another version's.
     rules: Engine,
     loaded: Option<LoadedModel>,
-    pub(super) render: RenderRoutes,
+    pub(super) render: RenderApiSupport,
     /// Whether the scorer has failed to tokenise a probe.
     pub(super) has_untokenized: bool,
 }
@@ -29,8 +29,8 @@ pub(super) struct ProbeSeries<'a> {
 impl<'a> ProbeSeries<'a> {
     pub(super) fn new(engines: &'a Arc<Engines>, engine: &'a ModelEngine, rules: Engine) -> Self {
         let render = match engine.version {
-            Engine::Vllm(_) if engine.version.since(0, 18, 0) => RenderRoutes::Open,
-            _ => RenderRoutes::Missing,
+            Engine::Vllm(_) if engine.version.since(0, 18, 0) => RenderApiSupport::Open,
+            _ => RenderApiSupport::Missing,
         };
         Self {
             engines,
@@ -92,7 +92,7 @@ impl<'a> ProbeSeries<'a> {
             let identified =
                 IdentifiedEngine::new(self.engine.client.address(), self.engine.version);
             let template = template_of(&self.engines.models, &self.engine.model, loaded);
-            result.difference = Difference::first(ours, theirs, identified, template)
+            result.difference = TokenMismatch::first(ours, theirs, identified, template)
                 .map(|difference| format!("{difference}, in the probe \"{}\"", probe.name));
         }
     }
@@ -103,13 +103,13 @@ impl<'a> ProbeSeries<'a> {
         probe: &Probe,
     ) -> Result<Option<Vec<TokenId>>, TokenizeError> {
         let http = &self.engine.client.http;
-        if self.render == RenderRoutes::Open {
+        if self.render == RenderApiSupport::Open {
             let error = match probe.render(http).await {
                 Ok(tokens) => return Ok(Some(tokens)),
                 Err(error) => error,
             };
-            match RenderRoutes::after(&error) {
-                RenderRoutes::Open => return Err(error),
+            match RenderApiSupport::after(&error) {
+                RenderApiSupport::Open => return Err(error),
                 closed if probe.api == "chat" => self.render = closed,
                 // The routes of the other APIs came with later versions.
                 _ => {}
@@ -146,7 +146,7 @@ impl<'a> ProbeSeries<'a> {
             let prompts = engines.models.prompts();
             let parsed = prompts.parse(input, &Default::default()).ok()?;
             let prepared = prompts.prepare(&model, rules, parsed, Default::default());
-            let Ok(Prepared::Tokens(mut prompt)) = prepared else {
+            let Ok(PreparedPrompt::Tokens(mut prompt)) = prepared else {
                 return None;
             };
             prompt.tokenize(usize::MAX).ok()?;

@@ -11,7 +11,7 @@ use scorer_prompt::with_causes;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::probe_series::ProbeSeries;
-use crate::engines::answers::NoAnswer;
+use crate::engines::answers::TokenizeFailure;
 use crate::engines::clients::RECHECK_INTERVAL;
 use crate::engines::model_engine::ModelEngine;
 use crate::engines::probe_record::ProbeRecord;
@@ -19,7 +19,7 @@ use crate::engines::registry::Engines;
 use crate::engines::renderings::RenderingId;
 use crate::engines::served::BaseModel;
 use crate::engines::template::ProbedTemplate;
-use crate::view::View;
+use crate::view::IndexReadView;
 
 /// Operators filter log lines by this name.
 const LOG_TARGET: &str = "scorer_server::engine_watch::probing";
@@ -34,8 +34,8 @@ const SERIES_IN_FLIGHT: usize = 8;
 /// The time between two repeated series, among all engines.
 const REPEAT_GAP: Duration = Duration::from_secs(1);
 
-/// For the engines of a rendering that is in doubt.
-const INTERVAL_IN_DOUBT: Duration = Duration::from_secs(30);
+/// For the engines of a suspect rendering.
+const INTERVAL_WHILE_SUSPECT: Duration = Duration::from_secs(30);
 
 /// After a series without an answer. It doubles up to [`RECHECK_INTERVAL`].
 const FIRST_RETRY: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ const URGENT_RETRIES: u32 = 3;
 
 /// The most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Urgency {
+enum ProbePriority {
     /// The engine's result will stand for all engines of its revision that await their probes.
     FirstOfRevision,
     /// The newest first, so that a joining engine does not wait for the fleet of a new scorer.
@@ -82,7 +82,7 @@ pub(super) async fn probe_engines(engines: &Arc<Engines>) {
 
         let budget = SERIES_PER_TICK.min(SERIES_IN_FLIGHT - running.len());
         for (urgency, engine) in due_engines(engines).into_iter().take(budget) {
-            if let Urgency::Repeat(_) = urgency {
+            if let ProbePriority::Repeat(_) = urgency {
                 if Instant::now() < next_repeat {
                     break;
                 }
@@ -97,7 +97,7 @@ pub(super) async fn probe_engines(engines: &Arc<Engines>) {
 impl Engines {
     /// Waits until each engine has been probed once, and the results apply.
     pub async fn first_probes(&self) {
-        let is_first = |(urgency, _): &(Urgency, _)| *urgency < Urgency::Retry;
+        let is_first = |(urgency, _): &(ProbePriority, _)| *urgency < ProbePriority::Retry;
         let is_first_running = |engine: &Arc<ModelEngine>| {
             let record = engine.probes.lock();
             record.is_running && record.ended_at.is_none()
@@ -116,7 +116,7 @@ impl Engines {
 }
 
 /// The most urgent first.
-fn due_engines(engines: &Engines) -> Vec<(Urgency, Arc<ModelEngine>)> {
+fn due_engines(engines: &Engines) -> Vec<(ProbePriority, Arc<ModelEngine>)> {
     let served = engines.served();
     let now = Instant::now();
 
@@ -126,7 +126,7 @@ fn due_engines(engines: &Engines) -> Vec<(Urgency, Arc<ModelEngine>)> {
         if !has_tokenizer && !is_left_to_engines(engines, model, base) {
             continue;
         }
-        let doubted = engines.agreement.in_doubt(model);
+        let suspect = engines.agreement.suspect_renderings(model);
 
         let mut revisions = HashSet::new();
         for engine in base.engines.iter().filter(|engine| engine.is_in_pool()) {
@@ -137,23 +137,23 @@ fn due_engines(engines: &Engines) -> Vec<(Urgency, Arc<ModelEngine>)> {
                 continue;
             }
 
-            let is_in_doubt = || {
+            let is_suspect = || {
                 let id = base.renderings.id_at(&engine.address);
-                id.is_some_and(|id| doubted.contains(&id))
+                id.is_some_and(|id| suspect.contains(&id))
             };
             let urgency = match record.ended_at {
                 Some(ended_at) if record.had_tokenizer || !has_tokenizer => {
-                    let due_at = ended_at + time_to_next(&record, is_in_doubt);
+                    let due_at = ended_at + time_to_next(&record, is_suspect);
                     if due_at <= now && (1..=URGENT_RETRIES).contains(&record.failures) {
-                        Urgency::Retry
+                        ProbePriority::Retry
                     } else {
-                        Urgency::Repeat(due_at)
+                        ProbePriority::Repeat(due_at)
                     }
                 }
-                _ if is_first_of_revision => Urgency::FirstOfRevision,
-                _ => Urgency::Joined(Reverse(engine.joined_at)),
+                _ if is_first_of_revision => ProbePriority::FirstOfRevision,
+                _ => ProbePriority::Joined(Reverse(engine.joined_at)),
             };
-            if urgency <= Urgency::Repeat(now) {
+            if urgency <= ProbePriority::Repeat(now) {
                 due.push((urgency, Arc::clone(engine)));
             }
         }
@@ -163,10 +163,10 @@ fn due_engines(engines: &Engines) -> Vec<(Urgency, Arc<ModelEngine>)> {
     due
 }
 
-fn time_to_next(record: &ProbeRecord, is_in_doubt: impl FnOnce() -> bool) -> Duration {
+fn time_to_next(record: &ProbeRecord, is_suspect: impl FnOnce() -> bool) -> Duration {
     match record.failures.checked_sub(1) {
         Some(retries) => (FIRST_RETRY * 2_u32.saturating_pow(retries)).min(RECHECK_INTERVAL),
-        None if is_in_doubt() => INTERVAL_IN_DOUBT,
+        None if is_suspect() => INTERVAL_WHILE_SUSPECT,
         None => RECHECK_INTERVAL,
     }
 }
@@ -181,7 +181,7 @@ fn is_left_to_engines(engines: &Engines, model: &str, base: &BaseModel) -> bool 
         return true;
     }
 
-    let view = View::of(&engines.replicas);
+    let view = IndexReadView::of(&engines.replicas);
     let directories = view.directories();
     base.names.iter().any(|name| directories.know_model(name))
 }
@@ -237,7 +237,7 @@ async fn probe(engines: &Arc<Engines>, engine: Arc<ModelEngine>) -> bool {
 
     let needs_engines = series.has_untokenized || template.differs();
     if needs_engines && engines.settings.asks_about_prompts() {
-        let answer = readiness.map_err(|error| NoAnswer::of_engine(&engine.client, &error, began));
+        let answer = readiness.map_err(|error| TokenizeFailure::of_engine(&engine.client, &error, began));
         let id = RenderingId { rules, template };
         engines
             .agreement

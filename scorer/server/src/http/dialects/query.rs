@@ -1,4 +1,4 @@
-//! The bodies of both dialects as queries.
+//! Converts the request bodies of Dynamo's and Mooncake's indexer APIs to score queries.
 
 use axum::body::Bytes;
 use proto_api::{Failure, FailureKind, Input, InvalidQuery, KeyForm, KeyList, ScoreQuery, limits};
@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::http::instances::InstanceNames;
 use crate::http::json::{self, HashNumber};
-use crate::scoring::{Outcome, Row};
+use crate::scoring::{ScoreOutcome, ScoredEndpoint};
 
 /// The default tenant of Mooncake and routing group of Dynamo. It stands for all clusters.
 pub(super) const DEFAULT_GROUP: &str = "default";
@@ -41,7 +41,7 @@ pub(super) enum Dialect {
 
 /// Which endpoints of the answer a request asks about, and in which dialect.
 #[derive(Debug)]
-pub(super) struct Selection {
+pub(super) struct EndpointSelection {
     pub(super) dialect: Dialect,
     pub(super) group: String,
     instance: Option<String>,
@@ -58,7 +58,7 @@ impl DialectJson {
         Ok(read)
     }
 
-    pub(super) fn into_query(mut self) -> Result<(Selection, ScoreQuery), Failure> {
+    pub(super) fn into_query(mut self) -> Result<(EndpointSelection, ScoreQuery), Failure> {
         let ids = self
             .token_ids
             .take()
@@ -80,7 +80,7 @@ impl DialectJson {
     }
 
     /// `/query_by_hash`: local hashes (Dynamo) or rolling ones (Mooncake).
-    pub(super) fn into_query_by_hash(mut self) -> Result<(Selection, ScoreQuery), Failure> {
+    pub(super) fn into_query_by_hash(mut self) -> Result<(EndpointSelection, ScoreQuery), Failure> {
         self.refuse_salt()?;
         let dialect = self.dialect()?;
         let (field, values, form) = match dialect {
@@ -106,7 +106,7 @@ impl DialectJson {
         Ok((selection, query))
     }
 
-    fn into_parts(self, input: Input) -> Result<(Selection, ScoreQuery), Failure> {
+    fn into_parts(self, input: Input) -> Result<(EndpointSelection, ScoreQuery), Failure> {
         let dialect = self.dialect()?;
         let lora = self.lora()?;
         let (model, group, block_size) = match dialect {
@@ -127,7 +127,7 @@ impl DialectJson {
         // Dynamo's reply omits unmatched endpoints, but they show whether a group exists.
         query.include_unmatched = dialect == Dialect::Mooncake || group.is_some();
 
-        let selection = Selection {
+        let selection = EndpointSelection {
             dialect,
             group: group.unwrap_or_else(|| DEFAULT_GROUP.to_owned()),
             instance: self.instance_id,
@@ -191,9 +191,9 @@ impl DialectJson {
     }
 }
 
-impl Selection {
+impl EndpointSelection {
     /// Refuses an outcome for an adapter if the hashes are valid for the base model only.
-    pub(super) fn check(&self, outcome: Outcome) -> Result<Outcome, Failure> {
+    pub(super) fn check(&self, outcome: ScoreOutcome) -> Result<ScoreOutcome, Failure> {
         if self.base_model_only && outcome.answer.lora.is_some() {
             return Err(invalid(
                 "model_name",
@@ -220,11 +220,11 @@ impl Selection {
         })
     }
 
-    /// Whether the request asks about this row.
-    pub(super) fn wants(&self, row: &Row, instances: &InstanceNames) -> bool {
-        let endpoint = &row.publisher.endpoint;
+    /// Whether the request asks about this endpoint.
+    pub(super) fn wants(&self, scored: &ScoredEndpoint, instances: &InstanceNames) -> bool {
+        let endpoint = &scored.publisher.endpoint;
         (self.group == DEFAULT_GROUP || self.group == endpoint.cluster())
-            && self.block_size.is_none_or(|size| size == row.block_size())
+            && self.block_size.is_none_or(|size| size == scored.block_size())
             && self
                 .instance
                 .as_ref()

@@ -1,5 +1,5 @@
-//! The replies of both dialects. They are serialised without an intermediate document, because they
-//! may list a whole fleet.
+//! Writes replies in the formats of Dynamo's and Mooncake's indexer APIs. They are serialised
+//! without an intermediate document, because they may list a whole fleet.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use proto_model::{Endpoint, Medium};
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
-use crate::scoring::Row;
+use crate::scoring::ScoredEndpoint;
 
 /// For each medium, the tokens of the prefix that lies on that medium or on faster ones. The counts
 /// never decrease, so the last is the longest match.
@@ -26,11 +26,11 @@ struct RankTokens<'a> {
 pub(super) struct InstanceMatches<'a>(Vec<RankTokens<'a>>);
 
 impl<'a> InstanceMatches<'a> {
-    pub(super) fn of(rows: &[&'a Row], id: impl Fn(&'a Endpoint) -> Cow<'a, str>) -> Self {
-        let counted = rows.iter().map(|row| RankTokens {
-            id: id(&row.publisher.endpoint),
-            rank: row.publisher.rank.0,
-            tokens: tokens(row),
+    pub(super) fn of(scored_endpoints: &[&'a ScoredEndpoint], id: impl Fn(&'a Endpoint) -> Cow<'a, str>) -> Self {
+        let counted = scored_endpoints.iter().map(|scored| RankTokens {
+            id: id(&scored.publisher.endpoint),
+            rank: scored.publisher.rank.0,
+            tokens: tokens(scored),
         });
         let mut ranks: Vec<_> = counted.collect();
         ranks.sort_unstable_by(|a, b| a.id.cmp(&b.id).then(a.rank.cmp(&b.rank)));
@@ -53,9 +53,9 @@ impl<'a> InstanceMatches<'a> {
     }
 }
 
-fn tokens(row: &Row) -> Tokens {
-    let size = u64::from(row.block_size());
-    row.held.within.map(|blocks| u64::from(blocks) * size)
+fn tokens(scored: &ScoredEndpoint) -> Tokens {
+    let size = u64::from(scored.block_size());
+    scored.held.within.map(|blocks| u64::from(blocks) * size)
 }
 
 fn max_per_medium(one: Tokens, other: Tokens) -> Tokens {
@@ -64,19 +64,19 @@ fn max_per_medium(one: Tokens, other: Tokens) -> Tokens {
 
 #[derive(Serialize)]
 struct DynamoReply<'a> {
-    scores: Scores<'a>,
+    scores: GpuTokensByInstance<'a>,
     /// For every block, how many ranks have it and all before it on the GPU.
     frequencies: Vec<u64>,
     instances: Instances<'a>,
 }
 
 pub(super) fn dynamo<'a>(
-    rows: &[&Row],
+    scored_endpoints: &[&ScoredEndpoint],
     counts: &'a InstanceMatches<'_>,
 ) -> impl Serialize + use<'a> {
     DynamoReply {
-        scores: Scores(counts),
-        frequencies: frequencies(rows),
+        scores: GpuTokensByInstance(counts),
+        frequencies: frequencies(scored_endpoints),
         instances: Instances {
             counts,
             names: &["longest_matched", "gpu", "dp", "cpu", "disk"],
@@ -94,10 +94,10 @@ pub(super) fn mooncake<'a>(
 }
 
 /// GPU tokens by instance and rank.
-struct Scores<'a>(&'a InstanceMatches<'a>);
+struct GpuTokensByInstance<'a>(&'a InstanceMatches<'a>);
 
 /// GPU tokens by rank.
-struct GpuByRank<'a>(&'a [RankTokens<'a>]);
+struct GpuTokensByRank<'a>(&'a [RankTokens<'a>]);
 
 struct Instances<'a> {
     counts: &'a InstanceMatches<'a>,
@@ -107,14 +107,14 @@ struct Instances<'a> {
 
 struct Instance<'a>(&'a [RankTokens<'a>], &'static [&'static str; 5]);
 
-impl Serialize for Scores<'_> {
+impl Serialize for GpuTokensByInstance<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let instances = self.0.instances();
-        serializer.collect_map(instances.map(|(id, ranks)| (id, GpuByRank(ranks))))
+        serializer.collect_map(instances.map(|(id, ranks)| (id, GpuTokensByRank(ranks))))
     }
 }
 
-impl Serialize for GpuByRank<'_> {
+impl Serialize for GpuTokensByRank<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let ranks = self.0.iter();
         serializer.collect_map(ranks.map(|rank| (rank.rank, rank.tokens[Medium::Gpu as usize])))
@@ -138,22 +138,22 @@ impl Serialize for Instance<'_> {
         let mut map = serializer.serialize_map(Some(5))?;
         map.serialize_entry(longest, &all)?;
         map.serialize_entry(gpu, &on_gpu)?;
-        map.serialize_entry(dp, &GpuByRank(ranks))?;
+        map.serialize_entry(dp, &GpuTokensByRank(ranks))?;
         map.serialize_entry(cpu, &on_cpu)?;
         map.serialize_entry(disk, &on_disk)?;
         map.end()
     }
 }
 
-/// For every block, how many rows reach it on the GPU. Takes one pass over the rows and one over the
+/// For every block, how many ranks reach it on the GPU. Takes one pass over the ranks and one over the
 /// blocks.
-fn frequencies(rows: &[&Row]) -> Vec<u64> {
+fn frequencies(scored_endpoints: &[&ScoredEndpoint]) -> Vec<u64> {
     let depths = || {
-        rows.iter()
-            .map(|row| row.held.within[Medium::Gpu as usize] as usize)
+        scored_endpoints.iter()
+            .map(|scored| scored.held.within[Medium::Gpu as usize] as usize)
     };
 
-    // First the rows that end at each block, and then the sums from the last block backwards.
+    // First the matches that end at each block, and then the sums from the last block backwards.
     let mut ends = vec![0_u64; depths().max().unwrap_or(0)];
     for depth in depths().filter(|depth| *depth > 0) {
         ends[depth - 1] += 1;

@@ -6,7 +6,7 @@
 
 use proto_model::{KeySpace, Medium, Source};
 use scorer_index::Match;
-use scorer_replica::{Directory, KnownPublisher};
+use scorer_replica::{PublisherDirectory, KnownPublisher};
 
 use crate::scoring::lookup::HolderMatch;
 
@@ -116,7 +116,7 @@ pub(crate) struct EndpointMatch<'a> {
 
 impl<'a> EndpointMatch<'a> {
     /// Combines the matches of one endpoint in one space; the longest counts.
-    fn in_space(same: &[KnownMatch<'a>]) -> Self {
+    fn in_space(same: &[PublisherMatch<'a>]) -> Self {
         let longest = |source: Source| {
             let matches = same.iter().filter(|one| one.source == source);
             matches
@@ -171,7 +171,7 @@ impl<'a> EndpointMatch<'a> {
 
 /// A match with its publisher and the source of its holder.
 #[derive(Clone, Copy)]
-struct KnownMatch<'a> {
+struct PublisherMatch<'a> {
     found: &'a HolderMatch<'a>,
     known: &'a KnownPublisher,
     source: Source,
@@ -180,7 +180,7 @@ struct KnownMatch<'a> {
 
 /// Makes something of the best match of each endpoint, in the order of their names.
 pub(crate) fn best_of_each<'a, T>(
-    directory: &'a Directory,
+    directory: &'a PublisherDirectory,
     found: &'a [HolderMatch<'a>],
     make: impl Fn(&EndpointMatch<'a>) -> T,
 ) -> Vec<T> {
@@ -189,7 +189,7 @@ pub(crate) fn best_of_each<'a, T>(
 
     let mut made = Vec::with_capacity(matches.len());
     for of_endpoint in matches.chunk_by_mut(|a, b| a.name_order == b.name_order) {
-        let space = |one: &KnownMatch<'a>| std::ptr::from_ref(one.found.space);
+        let space = |one: &PublisherMatch<'a>| std::ptr::from_ref(one.found.space);
         of_endpoint.sort_by_key(space);
 
         let by_space = of_endpoint.chunk_by(|a, b| space(a) == space(b));
@@ -204,9 +204,9 @@ pub(crate) fn best_of_each<'a, T>(
 }
 
 fn known_matches<'a>(
-    directory: &'a Directory,
+    directory: &'a PublisherDirectory,
     found: &'a [HolderMatch<'a>],
-) -> Vec<KnownMatch<'a>> {
+) -> Vec<PublisherMatch<'a>> {
     let name_order = directory.name_order();
     let mut matches = Vec::with_capacity(found.len());
     for found in found {
@@ -220,7 +220,7 @@ fn known_matches<'a>(
             Source::Estimated => false,
         };
         if counts {
-            matches.push(KnownMatch {
+            matches.push(PublisherMatch {
                 found,
                 known,
                 source,

@@ -15,36 +15,36 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use proto_model::{Endpoint, Publisher};
-use scorer_replica::Directory;
+use scorer_replica::PublisherDirectory;
 
-use super::row::Row;
-use crate::view::{Directories, NameCount, Warnings};
+use super::scored_endpoint::ScoredEndpoint;
+use crate::view::{DirectoryReadGuards, NameCount, Warnings};
 
-/// Leaves one row per name.
+/// Leaves one score per name.
 pub(crate) fn deduplicate(
-    directories: &Directories<'_>,
-    rows: &mut Vec<Row>,
+    directories: &DirectoryReadGuards<'_>,
+    scored_endpoints: &mut Vec<ScoredEndpoint>,
     warnings: &mut Warnings,
 ) {
-    let shared = shared_names(directories, rows);
+    let shared = shared_names(directories, scored_endpoints);
     if shared.is_empty() {
         return;
     }
 
-    let mut of_shared: Vec<_> = rows
-        .extract_if(.., |row| shared.contains_key(&row.publisher))
+    let mut of_shared: Vec<_> = scored_endpoints
+        .extract_if(.., |scored| shared.contains_key(&scored.publisher))
         .collect();
     of_shared.sort_by(|a, b| a.publisher.cmp(&b.publisher));
     for same in of_shared.chunk_by(|a, b| a.publisher == b.publisher) {
-        rows.extend(match shared[&same[0].publisher].by_events {
+        scored_endpoints.extend(match shared[&same[0].publisher].by_events {
             0 | 1 => best(same),
             by_events => worst(same, by_events),
         });
     }
 
-    let mut doubtful = shared.iter().filter(|(_, count)| count.by_events > 1);
-    if let Some((first, _)) = doubtful.next() {
-        let names = match doubtful.count() {
+    let mut ambiguous = shared.iter().filter(|(_, count)| count.by_events > 1);
+    if let Some((first, _)) = ambiguous.next() {
+        let names = match ambiguous.count() {
             0 => format!("{first} is"),
             more => format!("{first} and {more} more are"),
         };
@@ -55,49 +55,49 @@ pub(crate) fn deduplicate(
     }
 }
 
-/// The names in `rows` that several publishers have.
+/// The names in `scored_endpoints` that several publishers have.
 fn shared_names(
-    directories: &Directories<'_>,
-    rows: &[Row],
+    directories: &DirectoryReadGuards<'_>,
+    scored_endpoints: &[ScoredEndpoint],
 ) -> BTreeMap<Arc<Publisher>, NameCount> {
     let mut shared = BTreeMap::new();
-    for row in rows {
-        if shared.contains_key(&row.publisher) {
+    for scored in scored_endpoints {
+        if shared.contains_key(&scored.publisher) {
             continue;
         }
-        let count = directories.count_named(&row.publisher);
+        let count = directories.count_named(&scored.publisher);
         if count.all > 1 {
-            shared.insert(Arc::clone(&row.publisher), count);
+            shared.insert(Arc::clone(&scored.publisher), count);
         }
     }
     shared
 }
 
-fn by_score(a: &&Row, b: &&Row) -> Ordering {
-    let key = |row: &Row| (row.score, row.reusable_tokens(), row.held.matched);
+fn by_score(a: &&ScoredEndpoint, b: &&ScoredEndpoint) -> Ordering {
+    let key = |scored: &ScoredEndpoint| (scored.score, scored.reusable_tokens(), scored.held.matched);
     key(a).partial_cmp(&key(b)).unwrap_or(Ordering::Equal)
 }
 
-/// The best of one engine's rows, with the cursor of its events if it has one.
-fn best(same: &[Row]) -> Option<Row> {
-    let mut row = same.iter().max_by(by_score)?.clone();
-    if let Some(by_events) = same.iter().find(|row| row.cursor.is_some()) {
-        row.cursor = by_events.cursor;
-        row.learning = by_events.learning;
-        row.trust = by_events.trust;
+/// The best of one engine's scores, with the cursor of its events if it has one.
+fn best(same: &[ScoredEndpoint]) -> Option<ScoredEndpoint> {
+    let mut scored = same.iter().max_by(by_score)?.clone();
+    if let Some(by_events) = same.iter().find(|scored| scored.cursor.is_some()) {
+        scored.cursor = by_events.cursor;
+        scored.learning = by_events.learning;
+        scored.trust = by_events.trust;
     }
-    Some(row)
+    Some(scored)
 }
 
-/// The worst of the rows of a name that `listed` publishers share. A publisher without a row holds
+/// The worst of the scores of a name that `listed` publishers share. A publisher without a score holds
 /// nothing.
-fn worst(same: &[Row], listed: usize) -> Option<Row> {
-    let mut row = same.iter().min_by(by_score)?.clone();
+fn worst(same: &[ScoredEndpoint], listed: usize) -> Option<ScoredEndpoint> {
+    let mut scored = same.iter().min_by(by_score)?.clone();
     if same.len() < listed {
-        row.clear_match();
+        scored.clear_match();
     }
-    row.trust.note_shared_name();
-    Some(row)
+    scored.trust.note_shared_name();
+    Some(scored)
 }
 
 /// Addresses that occur in several clusters. Replies that name endpoints by address add the cluster
@@ -107,7 +107,7 @@ pub(crate) struct SharedAddresses(BTreeSet<String>);
 
 impl SharedAddresses {
     pub(crate) fn among<'a>(
-        directories: &Directories<'_>,
+        directories: &DirectoryReadGuards<'_>,
         endpoints: impl Iterator<Item = &'a Endpoint>,
     ) -> Self {
         if in_one_cluster(directories) {
@@ -140,9 +140,9 @@ impl SharedAddresses {
 }
 
 /// Whether all known endpoints are in one cluster, which is the usual case.
-fn in_one_cluster(directories: &Directories<'_>) -> bool {
+fn in_one_cluster(directories: &DirectoryReadGuards<'_>) -> bool {
     let filled = directories.iter().filter(|directory| !directory.is_empty());
-    let mut clusters = filled.map(Directory::only_cluster);
+    let mut clusters = filled.map(PublisherDirectory::only_cluster);
     match clusters.next() {
         Some(first) => first.is_some() && clusters.all(|cluster| cluster == first),
         None => true,

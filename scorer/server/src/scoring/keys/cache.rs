@@ -3,7 +3,7 @@
 //! An engine's block hash is a digest of the parent's digest and the block's tokens, which is slow
 //! to compute. A conversation's next turn repeats the same blocks, so hashes are cached in chunks
 //! of several blocks. A hit compares the preceding digest and *all* tokens of the chunk, so it
-//! always equals the computed result. Prompts with a salt, an adapter or media items bypass the
+//! always equals the computed result. Prompts with a salt, an adapter or multimodal items bypass the
 //! cache, as do engines that look ahead.
 //!
 //! Keys of profile `content` are not cached: comparing and copying takes about as long as computing
@@ -31,8 +31,8 @@ const CHUNK_OVERHEAD_BYTES: usize = 256;
 /// A bounded cache of the engine hashes of prompt chunks. Shared by all threads.
 #[derive(Debug)]
 pub struct KeyCache {
-    chunks: Cache<ChunkHash, Arc<HashedChunk>, ChunkWeight, DefaultHashBuilder, Evictions>,
-    evictions: Evictions,
+    chunks: Cache<ChunkHash, Arc<HashedChunk>, ChunkWeight, DefaultHashBuilder, ChunkEvictionCounter>,
+    evictions: ChunkEvictionCounter,
     capacity_bytes: u64,
     hits: AtomicU64,
     misses: AtomicU64,
@@ -83,9 +83,9 @@ impl Weighter<ChunkHash, Arc<HashedChunk>> for ChunkWeight {
 
 /// Counts the chunks that were evicted from the full cache.
 #[derive(Debug, Clone, Default)]
-struct Evictions(Arc<AtomicU64>);
+struct ChunkEvictionCounter(Arc<AtomicU64>);
 
-impl Lifecycle<ChunkHash, Arc<HashedChunk>> for Evictions {
+impl Lifecycle<ChunkHash, Arc<HashedChunk>> for ChunkEvictionCounter {
     /// Freed when the cache's lock has been released.
     type RequestState = Vec<Arc<HashedChunk>>;
 
@@ -98,7 +98,7 @@ impl Lifecycle<ChunkHash, Arc<HashedChunk>> for Evictions {
 impl KeyCache {
     /// A capacity of 0 disables the cache.
     pub fn new(capacity_bytes: usize) -> Self {
-        let evictions = Evictions::default();
+        let evictions = ChunkEvictionCounter::default();
         Self {
             chunks: Cache::with(
                 capacity_bytes / CHUNK_BYTES,

@@ -1,5 +1,5 @@
 //! The endpoints that hold the most of a prompt, for a query with `best_holders`. They are chosen
-//! before any row is made, and then count as candidates. Among equals the query's own candidates come
+//! before any score is made, and then count as candidates. Among equals the query's own candidates come
 //! first, because every further endpoint costs scorer and caller time.
 
 use hashbrown::HashSet;
@@ -8,13 +8,13 @@ use proto_model::{BlockKey, Endpoint, Holder, Medium};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use scorer_index::{Match, PrefixIndex, Scratch, TiedHolders};
-use scorer_replica::Content;
+use scorer_replica::ReplicaContent;
 
 use super::index_query::{HolderMatch, IndexQuery};
 use crate::candidates::CandidateSet;
 use crate::engines::Rendering;
 use crate::settings::Weights;
-use crate::view::View;
+use crate::view::IndexReadView;
 
 pub(crate) struct BestHolders<'a> {
     query: &'a ScoreQuery,
@@ -23,10 +23,10 @@ pub(crate) struct BestHolders<'a> {
     weights: Weights,
     ties: SmallRng,
     /// From each lookup, one endpoint more than was asked for.
-    found: Vec<Holding>,
+    found: Vec<RankedHolder>,
 }
 
-struct Holding {
+struct RankedHolder {
     /// Matched tokens, weighted by medium.
     worth: f64,
     /// Whether it belongs to the query's own candidates, which come first among equal matches.
@@ -39,7 +39,7 @@ struct Holding {
 
 /// What holders with equal matches have in common.
 #[derive(Clone, Copy, PartialEq)]
-struct Rating {
+struct MatchRating {
     worth: f64,
     blocks: u32,
     /// Whether the holders belong to the query's own candidates.
@@ -79,7 +79,7 @@ impl<'a> BestHolders<'a> {
     }
 
     /// For each store, the holders of the query's own candidates.
-    pub(crate) fn named<'v>(&self, view: &'v View) -> Vec<IndexQuery<'v>> {
+    pub(crate) fn named<'v>(&self, view: &'v IndexReadView) -> Vec<IndexQuery<'v>> {
         let named = CandidateSet::new(&self.query.candidates);
         IndexQuery::of_all(view, &named, |known| {
             [known.holder, known.speculative, known.estimated]
@@ -127,10 +127,10 @@ impl<'a> BestHolders<'a> {
         self.draw(runs, named.content);
     }
 
-    fn rate(&self, found: &Match, block_size: u32, is_named: bool) -> Rating {
+    fn rate(&self, found: &Match, block_size: u32, is_named: bool) -> MatchRating {
         let weighted = |medium| self.weights.get(medium) * f64::from(found.fastest_on(medium));
         let weighted_blocks: f64 = Medium::ALL.into_iter().map(weighted).sum();
-        Rating {
+        MatchRating {
             worth: weighted_blocks * f64::from(block_size),
             blocks: found.blocks,
             is_named,
@@ -139,7 +139,7 @@ impl<'a> BestHolders<'a> {
 
     /// Takes endpoints from the best runs of holders, at random among equals, until there is one more
     /// than was asked for.
-    fn draw(&mut self, mut runs: Vec<(Rating, TiedHolders)>, content: &Content) {
+    fn draw(&mut self, mut runs: Vec<(MatchRating, TiedHolders)>, content: &ReplicaContent) {
         // The sort is stable, so the named ones stay first among equals.
         runs.sort_by(|(a, _), (b, _)| b.worth.total_cmp(&a.worth).then(b.blocks.cmp(&a.blocks)));
 
@@ -147,7 +147,7 @@ impl<'a> BestHolders<'a> {
         let mut listed = HashSet::with_capacity(self.query.best_holders.min(directory.len()) + 1);
         for equal in runs.chunk_by(|(a, _), (b, _)| a == b) {
             let (rating, _) = equal[0];
-            let mut tied = Ties::new(equal.iter().map(|(_, holders)| *holders));
+            let mut tied = EquallyRatedHolders::new(equal.iter().map(|(_, holders)| *holders));
 
             while let Some(holder) = tied.draw(content.index(), &mut self.ties) {
                 if listed.len() > self.query.best_holders {
@@ -160,7 +160,7 @@ impl<'a> BestHolders<'a> {
                     && !known.name.endpoint.is_storage()
                     && listed.insert(&known.name.endpoint)
                 {
-                    self.found.push(Holding {
+                    self.found.push(RankedHolder {
                         worth: rating.worth,
                         is_named: rating.is_named,
                         tie: self.ties.random(),
@@ -204,12 +204,12 @@ impl<'a> BestHolders<'a> {
 }
 
 /// All holders with one rating that have not been drawn yet.
-struct Ties {
+struct EquallyRatedHolders {
     groups: Vec<TiedHolders>,
     largest_group: usize,
 }
 
-impl Ties {
+impl EquallyRatedHolders {
     fn new(groups: impl Iterator<Item = TiedHolders>) -> Self {
         let groups: Vec<_> = groups.collect();
         let largest_group = groups.iter().map(TiedHolders::len).fold(1, usize::max);

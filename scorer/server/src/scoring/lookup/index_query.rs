@@ -4,33 +4,33 @@ use std::sync::Arc;
 
 use proto_model::{Holder, KeySpace};
 use scorer_index::{HolderFilter, Match};
-use scorer_replica::{Content, KnownPublisher};
+use scorer_replica::{ReplicaContent, KnownPublisher};
 
 use crate::candidates::CandidateSet;
-use crate::view::View;
+use crate::view::IndexReadView;
 
 /// A lookup in one store's index, among the holders in `filter`; `None` means all.
 #[derive(Debug)]
 pub(crate) struct IndexQuery<'a> {
-    pub(crate) content: &'a Content,
+    pub(crate) content: &'a ReplicaContent,
     pub(crate) filter: Option<HolderFilter>,
 }
 
 impl<'a> IndexQuery<'a> {
     /// One query per store. `holders` selects which holders of each candidate are looked up.
     pub(crate) fn of_all<I: IntoIterator<Item = Option<Holder>>>(
-        view: &'a View,
+        view: &'a IndexReadView,
         candidates: &CandidateSet<'_>,
         holders: impl Fn(&KnownPublisher) -> I,
     ) -> Vec<Self> {
-        let named = |content: &Content| {
+        let named = |content: &ReplicaContent| {
             let directory = content.directory();
             let known = candidates.known(&directory);
             let mut filter = HolderFilter::with_capacity(known.len());
             filter.extend(known.into_iter().flat_map(&holders).flatten());
             filter
         };
-        let query = |content: &'a Arc<Content>| Self {
+        let query = |content: &'a Arc<ReplicaContent>| Self {
             content,
             filter: (!candidates.is_all()).then(|| named(content)),
         };

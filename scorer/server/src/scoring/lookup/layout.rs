@@ -11,13 +11,13 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use proto_model::{BlockKey, CacheLayout, GroupNeeds, Holder, LayoutGroup, Medium, Source, Trust};
 use scorer_index::{Match, Scratch};
-use scorer_replica::{Directory, KnownPublisher};
+use scorer_replica::{PublisherDirectory, KnownPublisher};
 
 use super::index_query::{HolderMatch, IndexQuery};
 use super::markers::{KeyedPrompt, PromptMarkers};
 use super::reuse::ReuseLimits;
-use crate::models::Prepared;
-use crate::scoring::keys::{KeyPlan, KeySource};
+use crate::models::PreparedPrompt;
+use crate::scoring::keys::{KeyPlan, BlockKeyInputs};
 
 /// Holders by the length that is to be tried next.
 type ByLength = BTreeMap<usize, Vec<Holder>>;
@@ -29,7 +29,7 @@ type ByLayout = BTreeMap<(Arc<CacheLayout>, bool), Vec<(Holder, usize)>>;
 pub(super) struct LayoutLookup<'a, 'plan> {
     pub(super) query: &'a IndexQuery<'a>,
     pub(super) plan: &'plan KeyPlan,
-    pub(super) source: &'a KeySource<'a>,
+    pub(super) source: &'a BlockKeyInputs<'a>,
     pub(super) keys: &'a [BlockKey],
     pub(super) reuse: ReuseLimits,
 }
@@ -164,7 +164,7 @@ impl<'plan> LayoutLookup<'_, 'plan> {
     }
 
     /// Empty matches for the holders without the first block, if the model has hits without it.
-    fn unmatched(&self, directory: &Directory, found: &[HolderMatch<'_>]) -> Vec<Match> {
+    fn unmatched(&self, directory: &PublisherDirectory, found: &[HolderMatch<'_>]) -> Vec<Match> {
         let needs_no_block =
             |layout: &Arc<CacheLayout>| layout.anchor == Some(0) || layout.has(GroupNeeds::Tail);
         if !directory
@@ -218,12 +218,12 @@ impl<'plan> LayoutLookup<'_, 'plan> {
         let space = &self.plan.space;
         let keyed = match self.source.prepared {
             _ if self.reuse.bypasses_cache => 0,
-            Prepared::Tokens(prompt) => prompt
+            PreparedPrompt::Tokens(prompt) => prompt
                 .text
                 .ids()
                 .len()
                 .saturating_sub(space.lookahead().into()),
-            Prepared::Keys(_) => usize::MAX,
+            PreparedPrompt::Keys(_) => usize::MAX,
         };
 
         let reusable = self.source.prepared.reusable_tokens().unwrap_or(u32::MAX);

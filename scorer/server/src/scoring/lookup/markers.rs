@@ -1,4 +1,5 @@
-//! Looks up the markers of a prompt's blocks in KV-cache groups. Positions are in tokens.
+//! Looks a prompt up in the further KV-cache groups of a hybrid model, such as sliding-window
+//! layers. The index entry for a block of such a group is called a marker. Positions are in tokens.
 
 use std::ops::Range;
 
@@ -7,8 +8,8 @@ use proto_model::{BlockKey, Holder, InnerPrompt, KeySpace, LayoutGroup, Scope, i
 use scorer_index::Scratch;
 
 use super::index_query::IndexQuery;
-use crate::models::Prepared;
-use crate::scoring::keys::{KeyPlan, KeySource};
+use crate::models::PreparedPrompt;
+use crate::scoring::keys::{KeyPlan, BlockKeyInputs};
 
 type ByHolder = HashMap<Holder, usize>;
 
@@ -17,7 +18,7 @@ type ByHolder = HashMap<Holder, usize>;
 pub(super) struct KeyedPrompt<'a> {
     pub(super) query: &'a IndexQuery<'a>,
     pub(super) plan: &'a KeyPlan,
-    pub(super) source: &'a KeySource<'a>,
+    pub(super) source: &'a BlockKeyInputs<'a>,
     pub(super) keys: &'a [BlockKey],
 }
 
@@ -180,7 +181,7 @@ impl<'a> PromptMarkers<'a> {
         let KeyedPrompt {
             plan, source, keys, ..
         } = self.keyed;
-        let Prepared::Tokens(prompt) = source.prepared else {
+        let PreparedPrompt::Tokens(prompt) = source.prepared else {
             return None;
         };
         let prompt = InnerPrompt {

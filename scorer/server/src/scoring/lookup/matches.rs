@@ -1,4 +1,4 @@
-//! The matches of one plan's keys in one store.
+//! Finds a prompt's prefix matches in one store's index, for one way of computing its block keys.
 
 use hashbrown::HashMap;
 use proto_model::{BlockKey, Holder};
@@ -7,19 +7,19 @@ use scorer_index::{Match, Scratch};
 use super::index_query::{HolderMatch, IndexQuery};
 use super::layout::LayoutLookup;
 use super::reuse::ReuseLimits;
-use crate::scoring::keys::{KeyPlan, KeySource};
+use crate::scoring::keys::{KeyPlan, BlockKeyInputs};
 
 /// The largest key buffer that a thread keeps between queries.
 const KEPT_KEYS: usize = 64 * 1024;
 
 /// Working memory of one thread, so that a query allocates little.
 #[derive(Default)]
-pub(super) struct Workspace {
+pub(super) struct LookupBuffers {
     pub(super) keys: Vec<BlockKey>,
     pub(super) scratch: Scratch,
 }
 
-impl Workspace {
+impl LookupBuffers {
     pub(super) fn shrink(&mut self) {
         if self.keys.capacity() > KEPT_KEYS {
             self.keys = Vec::new();
@@ -31,13 +31,13 @@ impl Workspace {
 pub(super) fn add_matches<'plan>(
     query: &IndexQuery<'_>,
     plan: &'plan KeyPlan,
-    source: &KeySource<'_>,
-    workspace: &mut Workspace,
+    source: &BlockKeyInputs<'_>,
+    workspace: &mut LookupBuffers,
     found: &mut Vec<HolderMatch<'plan>>,
 ) {
     let index = query.content.index();
     let filter = query.filter.as_ref();
-    let Workspace { keys, scratch } = workspace;
+    let LookupBuffers { keys, scratch } = workspace;
 
     let first = found.len();
     let matches = index.lookup(keys, scratch, filter).iter();

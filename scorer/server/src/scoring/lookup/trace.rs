@@ -1,6 +1,6 @@
-//! Follows a prompt beyond its candidates' matches: to other engines that hold more of it, and to
-//! blocks that engines had before. A picker puts the trace into its decision, and the causes of
-//! computed tokens rest on it.
+//! Collects the facts that explain a cache miss: whether engines other than the query's candidates
+//! hold more of the prompt, and whether engines held more of it earlier. A picker puts this trace
+//! into its decision, and the savings report derives its causes from it.
 
 use std::time::{Duration, Instant};
 
@@ -8,31 +8,31 @@ use proto_api::v1::prefix_trace::Obstacle;
 use proto_api::v1::{PrefixTrace, PromptExtent};
 use proto_model::{BlockKey, Source};
 use scorer_analytics::SeenBlocks;
-use scorer_replica::{Content, Replicas};
+use scorer_replica::{ReplicaContent, Replicas};
 
 use super::index_query::{HolderMatch, IndexQuery};
-use super::matches::{Workspace, add_matches};
+use super::matches::{LookupBuffers, add_matches};
 use super::reuse::ReuseLimits;
-use crate::models::Prepared;
-use crate::scoring::keys::{KeyPlan, KeySource};
+use crate::models::PreparedPrompt;
+use crate::scoring::keys::{KeyPlan, BlockKeyInputs};
 
 /// So many of the last tokenised blocks decide whether tokenising goes on.
 const TAIL_BLOCKS: usize = 256;
 
 /// Gathers the trace of one prompt from all stores and key plans.
-pub(crate) struct Tracer<'a> {
+pub(crate) struct CacheMissTracer<'a> {
     /// In the order of the stores.
     seen_by_store: Vec<&'a SeenBlocks>,
     /// The longest prefix that an engine holds, and the key of its last block.
     held_tokens: u32,
     last_held_key: Option<BlockKey>,
     /// Of the store and the plan that know the most of the prompt.
-    furthest: Option<Reach>,
+    furthest: Option<KnownPrefixLengths>,
 }
 
 /// How far one store knows the prompt under one plan. The numbers are blocks.
 #[derive(Clone, Copy)]
-struct Reach {
+struct KnownPrefixLengths {
     store: usize,
     block_size: u32,
     held: usize,
@@ -43,16 +43,16 @@ struct Reach {
 }
 
 /// The prompt's keys under one plan, and what one store's candidates hold of them.
-pub(super) struct Traced<'a> {
+pub(super) struct TraceInputs<'a> {
     pub(super) store: usize,
     pub(super) query: &'a IndexQuery<'a>,
     pub(super) plan: &'a KeyPlan,
-    pub(super) source: &'a KeySource<'a>,
+    pub(super) source: &'a BlockKeyInputs<'a>,
     pub(super) reuse: &'a ReuseLimits,
     pub(super) matches: &'a [HolderMatch<'a>],
 }
 
-impl<'a> Tracer<'a> {
+impl<'a> CacheMissTracer<'a> {
     pub(crate) fn new(replicas: &'a Replicas) -> Self {
         Self {
             seen_by_store: replicas.seen_blocks().collect(),
@@ -71,7 +71,7 @@ impl<'a> Tracer<'a> {
             .any(|seen_blocks| seen_blocks.may_continue(tail))
     }
 
-    pub(super) fn add(&mut self, traced: &Traced<'_>, workspace: &mut Workspace) {
+    pub(super) fn add(&mut self, traced: &TraceInputs<'_>, workspace: &mut LookupBuffers) {
         let content = traced.query.content;
         let block_size = traced.plan.space.block_size;
 
@@ -106,7 +106,7 @@ impl<'a> Tracer<'a> {
     }
 
     /// `missing` are the keys after the `held` blocks.
-    fn reach(&self, traced: &Traced<'_>, held: usize, missing: &[BlockKey]) -> Reach {
+    fn reach(&self, traced: &TraceInputs<'_>, held: usize, missing: &[BlockKey]) -> KnownPrefixLengths {
         let seen_blocks = self.seen_by_store[traced.store];
         let found = seen_blocks.find(missing);
 
@@ -121,7 +121,7 @@ impl<'a> Tracer<'a> {
             (0, 0)
         };
 
-        Reach {
+        KnownPrefixLengths {
             store: traced.store,
             block_size: traced.plan.space.block_size,
             held,
@@ -131,7 +131,7 @@ impl<'a> Tracer<'a> {
         }
     }
 
-    pub(crate) fn into_trace(self, prepared: &Prepared) -> PrefixTrace {
+    pub(crate) fn into_trace(self, prepared: &PreparedPrompt) -> PrefixTrace {
         let obstacle = obstacle_of(prepared).into();
         let Some(reach) = self.furthest else {
             return PrefixTrace {
@@ -160,16 +160,16 @@ impl<'a> Tracer<'a> {
     }
 }
 
-impl Reach {
+impl KnownPrefixLengths {
     fn tokens(&self) -> u32 {
         tokens(self.held + self.past, self.block_size)
     }
 }
 
-fn obstacle_of(prepared: &Prepared) -> Obstacle {
+fn obstacle_of(prepared: &PreparedPrompt) -> Obstacle {
     if prepared.bypasses_cache() {
         Obstacle::PromptLogprobs
-    } else if matches!(prepared, Prepared::Tokens(prompt) if prompt.text.is_truncated()) {
+    } else if matches!(prepared, PreparedPrompt::Tokens(prompt) if prompt.text.is_truncated()) {
         Obstacle::Truncated
     } else if prepared.extent() == PromptExtent::FirstPrompt {
         Obstacle::SeveralPrompts
@@ -179,7 +179,7 @@ fn obstacle_of(prepared: &Prepared) -> Obstacle {
 }
 
 /// The most matched and the most reusable blocks that engines have confirmed.
-fn longest_confirmed(content: &Content, matches: &[HolderMatch<'_>]) -> (usize, usize) {
+fn longest_confirmed(content: &ReplicaContent, matches: &[HolderMatch<'_>]) -> (usize, usize) {
     let directory = content.directory();
     let mut matched = 0;
     let mut reusable = 0;
@@ -193,7 +193,7 @@ fn longest_confirmed(content: &Content, matches: &[HolderMatch<'_>]) -> (usize, 
     (matched as usize, reusable as usize)
 }
 
-fn is_held(content: &Content, key: Option<&BlockKey>) -> bool {
+fn is_held(content: &ReplicaContent, key: Option<&BlockKey>) -> bool {
     key.is_some_and(|key| content.has_confirmed(*key))
 }
 

@@ -50,9 +50,9 @@ pub(crate) type Said<'a> = (&'a str, &'a str);
 
 const FIRST: &str = "Hi, here's some system prompt: hi hi hi hi hi hi hi hi hi hi.For user 3, here are some other context: hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi hi.I would like to test your intelligence. for this purpose I would like you to play zork. you can interact with the game by typing in commands. I will forward these commands to the game and type in any response. are you ready?";
 
-pub(crate) const ROUND_1: &[Said<'static>] = &[("user", FIRST)];
+pub(crate) const TURN_1: &[Said<'static>] = &[("user", FIRST)];
 
-pub(crate) const ROUND_2: &[Said<'static>] = &[
+pub(crate) const TURN_2: &[Said<'static>] = &[
     ("user", FIRST),
     (
         "assistant",

@@ -6,9 +6,9 @@ use indexer_store::IndexWatch;
 use proto_api::{Failure, Input, ScoreQuery, v1::ScoreResponse};
 use proto_model::{Medium, Publisher};
 use scorer_index::IndexLimits;
-use scorer_prompt::{LibrarySettings, ModelLibrary, RequestLimits, Unlisted};
+use scorer_prompt::{LibrarySettings, ModelLibrary, RequestLimits, UnlistedModelPolicy};
 use scorer_server::{
-    FollowSettings, ModelCatalog, Prompts, Replicas, Rpc, Scorer, ScorerMetrics, ScorerSettings,
+    FollowSettings, ModelCatalog, PromptTokenizers, Replicas, Rpc, Scorer, ScorerMetrics, ScorerSettings,
     Scoring, Weights,
 };
 use tokio_util::sync::CancellationToken;
@@ -44,10 +44,10 @@ impl Several {
         let limits = IndexLimits::default();
         let replicas = Replicas::new(&labels, limits, FollowSettings::default()).expect("valid");
         let library = Arc::new(ModelLibrary::new(LibrarySettings {
-            unlisted: Unlisted::Refuse,
+            unlisted: UnlistedModelPolicy::Refuse,
             ..LibrarySettings::default()
         }));
-        let prompts = Prompts::new(library, RequestLimits::default());
+        let prompts = PromptTokenizers::new(library, RequestLimits::default());
         let catalog = Arc::new(ModelCatalog::default());
         let scoring = Scoring::new(replicas.clone(), catalog, prompts, Weights::default());
         Self {

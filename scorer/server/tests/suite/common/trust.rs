@@ -20,13 +20,13 @@ pub(crate) fn agreed_trust(scorer: &Scorer, answer: &ScoreResponse) -> Vec<Strin
     let metrics = registry.encode().expect("encoded");
 
     let mut agreed = Vec::new();
-    for row in &answer.endpoints {
-        let listed = listing.iter().find(|listed| listed.address == row.address);
+    for scored in &answer.endpoints {
+        let listed = listing.iter().find(|listed| listed.address == scored.address);
         let listed = listed.map(|listed| (listed.trust(), listed.trust_reason()));
-        assert_eq!(listed, Some((row.trust(), row.trust_reason())));
+        assert_eq!(listed, Some((scored.trust(), scored.trust_reason())));
 
-        let trust = row.trust().as_str();
-        let reason = match row.trust_reason().as_str() {
+        let trust = scored.trust().as_str();
+        let reason = match scored.trust_reason().as_str() {
             "unknown" => "none",
             reason => reason,
         };
@@ -44,7 +44,7 @@ pub(crate) async fn reason_of_miss(world: &World, prompt: Vec<TokenId>, engine: 
         ..ScoreQuery::new("m", Input::Tokens(prompt))
     };
     let answer = world.score(query).await.expect("an answer");
-    let own = answer.endpoints.iter().find(|row| row.address == engine);
+    let own = answer.endpoints.iter().find(|scored| scored.address == engine);
 
     world.scorer.report(vec![v1::Decision {
         number: answer.revision,
@@ -54,7 +54,7 @@ pub(crate) async fn reason_of_miss(world: &World, prompt: Vec<TokenId>, engine: 
         prompt_tokens: answer.prompt_tokens,
         endpoints: vec![v1::ConsideredEndpoint {
             address: engine.to_owned(),
-            cached_tokens: own.map_or(0, |row| row.reusable_tokens),
+            cached_tokens: own.map_or(0, |scored| scored.reusable_tokens),
             ..Default::default()
         }],
         marks: PromptCheckpoint::pack([PromptCheckpoint::default()].into_iter()),

@@ -90,9 +90,9 @@ fn among(engines: usize, query: ScoreQuery) -> ScoreQuery {
     }
 }
 
-fn rows(answer: &ScoreResponse) -> Vec<(String, u32)> {
-    let rows = answer.endpoints.iter();
-    rows.map(|row| (row.address.clone(), row.reusable_tokens))
+fn scored_endpoints(answer: &ScoreResponse) -> Vec<(String, u32)> {
+    let scored_endpoints = answer.endpoints.iter();
+    scored_endpoints.map(|scored| (scored.address.clone(), scored.reusable_tokens))
         .collect()
 }
 
@@ -157,7 +157,7 @@ async fn model_name_matches_exactly_the_engines_that_list_it() {
             ] {
                 let answer = world.score(query).await.unwrap();
                 assert_eq!(
-                    rows(&answer),
+                    scored_endpoints(&answer),
                     expected[..listed],
                     "seed {seed}: {name} in {lists:?}"
                 );
@@ -194,7 +194,7 @@ async fn second_model_name_needs_one_lookup_and_outlasts_engine_descriptions() {
         .describe_remote(Vec::new(), Vec::new());
     for name in ["chat", "v1", ""] {
         let answer = world.score(query(name)).await.unwrap();
-        assert_eq!(rows(&answer), [(address(0), 8)], "{name}");
+        assert_eq!(scored_endpoints(&answer), [(address(0), 8)], "{name}");
         assert_eq!(answer.renderings, []);
     }
 }
@@ -209,7 +209,7 @@ async fn second_model_name_outlasts_its_pool_only_if_the_index_lists_the_engine(
     engines.describe_remote(described[..1].to_vec(), Vec::new());
 
     let answer = world.score(query("chat")).await.unwrap();
-    assert_eq!(rows(&answer), [(address(1), 8)]);
+    assert_eq!(scored_endpoints(&answer), [(address(1), 8)]);
     assert_eq!(
         engines.descriptions(PoolMembership::Trusted),
         described[..1]
@@ -251,7 +251,7 @@ async fn event_topic_may_name_the_model_root() {
 
     let answer = world.score(query("code")).await.unwrap();
 
-    assert_eq!(rows(&answer), [(address(1), 8)]);
+    assert_eq!(scored_endpoints(&answer), [(address(1), 8)]);
 }
 
 #[tokio::test]
@@ -281,7 +281,7 @@ async fn rollout_renders_a_chat_with_the_template_of_each_version() {
 
     let answer = world.score(chat("chat")).await.unwrap();
 
-    assert_eq!(rows(&answer), [(address(0), 16), (address(1), 16)]);
+    assert_eq!(scored_endpoints(&answer), [(address(0), 16), (address(1), 16)]);
     assert_ne!(
         answer.renderings[0].token_ids,
         answer.renderings[1].token_ids
@@ -306,7 +306,7 @@ async fn rollout_gives_an_adapter_both_versions_and_each_engine_its_own_route_ke
     let after = world.score(query).await.unwrap();
 
     assert_eq!(of_new.addresses, [address(1)]);
-    assert_eq!(rows(&after), [(address(1), 40), (address(0), 8)]);
+    assert_eq!(scored_endpoints(&after), [(address(1), 40), (address(0), 8)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -359,7 +359,7 @@ async fn adapter_is_found_while_the_index_still_has_a_departed_version() {
 
     let answer = world.score(query("sql")).await.unwrap();
 
-    assert_eq!(rows(&answer), [(address(0), 8)]);
+    assert_eq!(scored_endpoints(&answer), [(address(0), 8)]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -20,7 +20,7 @@ use crate::common::{World, publisher, space, stored, tokens};
 /// Only clients' prompts have this text.
 const SECRET: &str = "a secret";
 
-/// One probe of each round has this text.
+/// One probe of each series has this text.
 const PROBE: &str = "who are you?";
 
 const FROZEN: Duration = Duration::from_secs(3600);
@@ -195,11 +195,11 @@ async fn each_template_of_a_rollout_is_matched_with_its_own_tokens() {
         deploy(&world, &engines).await;
 
         let answer = world.score(chat(0)).await.unwrap();
-        let rows = answer
+        let scored_endpoints = answer
             .endpoints
             .iter()
-            .map(|row| (row.reusable_tokens, row.trust()));
-        assert_eq!(rows.collect::<Vec<_>>(), [(32, Trust::Exact); 3]);
+            .map(|scored| (scored.reusable_tokens, scored.trust()));
+        assert_eq!(scored_endpoints.collect::<Vec<_>>(), [(32, Trust::Exact); 3]);
         assert_eq!(
             engines[0].requests_with(SECRET),
             usize::from(!has_tokenizer)
@@ -420,7 +420,7 @@ async fn missing_tokenization_route_does_not_disable_other_apis() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_chat_with_an_unknown_part_counts_as_one_with_media() {
+async fn a_chat_with_an_unknown_part_counts_as_multimodal() {
     let engines = start_fleet::<1>().await;
     let world = left_to(&engines).await;
 

@@ -74,13 +74,13 @@ async fn holding(engines: [&Engine; 2], block_sizes: [u32; 2]) -> World {
     world
 }
 
-fn row<'a>(answer: &'a ScoreResponse, engine: &Engine) -> &'a EndpointScore {
+fn scored<'a>(answer: &'a ScoreResponse, engine: &Engine) -> &'a EndpointScore {
     let address = engine.address.to_string();
     answer
         .endpoints
         .iter()
-        .find(|row| row.address == address)
-        .expect("a row")
+        .find(|scored| scored.address == address)
+        .expect("a score")
 }
 
 #[tokio::test]
@@ -96,7 +96,7 @@ async fn each_engine_is_matched_by_its_own_rendering_and_block_size() {
         for (engine, block_size) in [(&vllm, 16), (&other, block_size)] {
             let length = engine.ids.len() as u32;
             assert_eq!(
-                row(&answer, engine).reusable_tokens,
+                scored(&answer, engine).reusable_tokens,
                 (length - 1) / block_size * block_size
             );
 
@@ -175,8 +175,8 @@ async fn hit_mismatches_lower_trust_only_for_their_rendering() {
     until(|| !difference(&world).is_empty()).await;
 
     let answer = world.score(query()).await.unwrap();
-    assert_eq!(row(&answer, &vllm).trust(), Trust::Exact);
-    assert_eq!(row(&answer, &sglang).trust(), Trust::Suspect);
+    assert_eq!(scored(&answer, &vllm).trust(), Trust::Exact);
+    assert_eq!(scored(&answer, &sglang).trust(), Trust::Suspect);
 }
 
 #[tokio::test]
@@ -202,8 +202,8 @@ async fn probe_mismatch_lowers_trust_only_for_its_rendering() {
     until(|| !difference(&world).is_empty()).await;
 
     let answer = world.score(query()).await.unwrap();
-    assert_eq!(row(&answer, &unprobed).trust(), Trust::Exact);
-    assert_eq!(row(&answer, &wrong).trust(), Trust::Suspect);
+    assert_eq!(scored(&answer, &unprobed).trust(), Trust::Exact);
+    assert_eq!(scored(&answer, &wrong).trust(), Trust::Suspect);
 }
 
 #[tokio::test]
@@ -220,8 +220,8 @@ async fn engine_tokenization_asks_one_engine_per_rendering() {
     }
 
     let answer = world.score(query()).await.unwrap();
-    assert_eq!(row(&answer, &vllm).reusable_tokens, 32);
-    assert_eq!(row(&answer, &sglang).reusable_tokens, 48);
+    assert_eq!(scored(&answer, &vllm).reusable_tokens, 32);
+    assert_eq!(scored(&answer, &sglang).reusable_tokens, 48);
     assert_eq!(answer.endpoints.len(), 2);
     assert!(
         answer.warnings[0].contains("vllm 0.17.0 are left out"),
@@ -252,5 +252,5 @@ async fn engine_tokenization_asks_one_engine_per_rendering() {
         })
         .await
         .unwrap();
-    assert_eq!(row(&answer, &vllm).reusable_tokens, 32);
+    assert_eq!(scored(&answer, &vllm).reusable_tokens, 32);
 }

@@ -1,4 +1,4 @@
-//! Answers whose rows are written in runs.
+//! Large answers, in which the fields that consecutive endpoints share are encoded once.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ async fn holds(world: &World, name: &str, rank: u32, blocks: u32) {
 }
 
 #[tokio::test]
-async fn score_rows_are_equal_over_grpc_http_and_in_process() {
+async fn endpoint_scores_are_equal_over_grpc_http_and_in_process() {
     let world = World::new().await;
     let long_name = format!("east/{}", "x".repeat(200));
     for name in ["west/[fd00::1]:80", "east/b", &long_name, "east/a"] {
@@ -53,7 +53,7 @@ async fn score_rows_are_equal_over_grpc_http_and_in_process() {
 }
 
 #[tokio::test]
-async fn rows_with_the_same_match_are_ordered_by_name_and_keep_their_own_trust() {
+async fn endpoints_with_the_same_match_are_ordered_by_name_and_keep_their_own_trust() {
     let world = World::new().await;
     for name in ["c", "a", "b"] {
         holds(&world, name, 0, 2).await;
@@ -66,9 +66,9 @@ async fn rows_with_the_same_match_are_ordered_by_name_and_keep_their_own_trust()
     };
     world.append(gap).await;
 
-    let rows = world.score_tokens("m", tokens(1, 17)).await.endpoints;
+    let scored_endpoints = world.score_tokens("m", tokens(1, 17)).await.endpoints;
 
-    let listed = Vec::from_iter(rows.iter().map(|row| (row.address.as_str(), row.trust())));
+    let listed = Vec::from_iter(scored_endpoints.iter().map(|scored| (scored.address.as_str(), scored.trust())));
     assert_eq!(
         listed,
         [

@@ -1,4 +1,4 @@
-//! One endpoint and rank of an answer.
+//! The score of one endpoint and rank in the answer to a `Score` query.
 
 use std::sync::Arc;
 
@@ -12,16 +12,16 @@ use crate::trust::EngineTrust;
 
 /// One endpoint and rank of an outcome.
 #[derive(Debug, Clone)]
-pub struct Row {
+pub struct ScoredEndpoint {
     pub publisher: Arc<Publisher>,
     pub(crate) held: MatchedBlocks,
     /// The publisher's position in its events. `None` until the store has reported it, and in
     /// estimates.
     pub(crate) cursor: Option<Cursor>,
-    /// The publisher's place in its directory, if the row is about its events.
+    /// The publisher's place in its directory, if the score is about its events.
     pub(crate) slot: Option<usize>,
     pub(crate) learning: Option<LearningPhase>,
-    /// Set when the row is added to a `Listing`.
+    /// Set when the score is added to a `ScoreListBuilder`.
     pub(crate) trust: EngineTrust,
     /// The endpoint's block format; that of its match, if there is one.
     pub(crate) format: Option<BlockFormat>,
@@ -54,7 +54,7 @@ impl BlockFormat {
     }
 }
 
-impl Row {
+impl ScoredEndpoint {
     /// Tokens per block. 0 if the endpoint has never stored a block of this model and the other
     /// endpoints do not agree on a size.
     pub fn block_size(&self) -> u32 {
@@ -70,19 +70,19 @@ impl Row {
     /// Whether the endpoint publishes events, and may hold more or less of the prompt than they say.
     pub(crate) fn has_incomplete_events(&self) -> bool {
         let identity = self.identity();
-        let row = EndpointScore {
+        let scored = EndpointScore {
             incarnation: identity.incarnation,
             last_event_us: identity.last_event_us,
             ..self.trust_only()
         };
-        row.has_incomplete_events()
+        scored.has_incomplete_events()
     }
 
     pub(crate) fn is_routed_only(&self) -> bool {
         self.trust_only().trust() == v1::Trust::Estimated
     }
 
-    /// The fields that say how far the row can be believed.
+    /// The fields that say how far the score can be believed.
     fn trust_only(&self) -> EndpointScore {
         let learning = self.learning.map(v1::LearningPhase::from);
         EndpointScore {
@@ -176,7 +176,7 @@ impl Row {
         }
     }
 
-    /// A row estimated from the prompt's text.
+    /// A score estimated from the prompt's text.
     pub(crate) fn of_text(
         known: &KnownPublisher,
         format: BlockFormat,
