@@ -32,7 +32,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The API key that engines want.
 #[derive(Debug, Clone, Default)]
-pub enum EngineKey {
+pub enum EngineApiKey {
     #[default]
     None,
     File(Arc<TokenFile>),
@@ -40,7 +40,7 @@ pub enum EngineKey {
     Header(HeaderValue),
 }
 
-impl EngineKey {
+impl EngineApiKey {
     /// `setting` names the file in findings.
     #[must_use]
     pub fn from_file(setting: &'static str, path: Option<PathBuf>) -> Self {
@@ -63,7 +63,7 @@ impl EngineKey {
 
 /// A whole answer, of any status. Redirects are not followed.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct EngineResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Bytes,
@@ -71,7 +71,7 @@ pub struct Answer {
 
 /// Why an engine gave no whole answer. Never contains a request's text.
 #[derive(Debug, thiserror::Error)]
-pub enum CallError {
+pub enum EngineCallError {
     #[error("its URL and the path form no valid request")]
     Address,
     #[error("no connection to the engine")]
@@ -97,7 +97,7 @@ type Shorten = fn(&[u8]) -> Vec<u8>;
 #[derive(Debug, Clone)]
 pub struct EngineClient {
     location: Arc<EngineLocation>,
-    key: EngineKey,
+    key: EngineApiKey,
     headers: Vec<(HeaderName, HeaderValue)>,
     get_bytes_max: usize,
     shorten: Option<Shorten>,
@@ -106,7 +106,7 @@ pub struct EngineClient {
 
 impl EngineClient {
     #[must_use]
-    pub fn new(location: EngineLocation, key: EngineKey) -> Self {
+    pub fn new(location: EngineLocation, key: EngineApiKey) -> Self {
         Self {
             location: Arc::new(location),
             key,
@@ -119,7 +119,7 @@ impl EngineClient {
 
     /// The same client with another key.
     #[must_use]
-    pub fn with_key(&self, key: EngineKey) -> Self {
+    pub fn with_key(&self, key: EngineApiKey) -> Self {
         Self {
             key,
             ..self.clone()
@@ -159,7 +159,7 @@ impl EngineClient {
     }
 
     /// `timeout` includes connecting.
-    pub async fn get(&self, path: &str, timeout: Duration) -> Result<Answer, CallError> {
+    pub async fn get(&self, path: &str, timeout: Duration) -> Result<EngineResponse, EngineCallError> {
         self.call(path, None, timeout).await
     }
 
@@ -168,7 +168,7 @@ impl EngineClient {
         path: &str,
         json: Bytes,
         timeout: Duration,
-    ) -> Result<Answer, CallError> {
+    ) -> Result<EngineResponse, EngineCallError> {
         self.call(path, Some(json), timeout).await
     }
 
@@ -178,15 +178,15 @@ impl EngineClient {
         &self,
         request: Request<Bytes>,
         after: Duration,
-    ) -> BoxFuture<'_, Result<Answer, CallError>> {
+    ) -> BoxFuture<'_, Result<EngineResponse, EngineCallError>> {
         Box::pin(async move {
             let (mut head, body) = request.into_parts();
             let url = &self.location.url;
             let path = format!("{}{}", url.path_prefix, head.uri);
-            head.uri = path.parse().map_err(|_| CallError::Address)?;
+            head.uri = path.parse().map_err(|_| EngineCallError::Address)?;
 
             let host =
-                HeaderValue::from_str(url.authority.as_str()).map_err(|_| CallError::Address)?;
+                HeaderValue::from_str(url.authority.as_str()).map_err(|_| EngineCallError::Address)?;
             head.headers.insert(HOST, host);
             if let Some(key) = self.key.header() {
                 head.headers.entry(AUTHORIZATION).or_insert(key);
@@ -195,13 +195,13 @@ impl EngineClient {
             let call = async {
                 let mut connection = match timeout(CONNECT_TIMEOUT, self.connect()).await {
                     Ok(connected) => connected?,
-                    Err(elapsed) => return Err(CallError::Connect(elapsed.into())),
+                    Err(elapsed) => return Err(EngineCallError::Connect(elapsed.into())),
                 };
                 let request = Request::from_parts(head, Full::new(body));
                 answer_to(request, &mut connection, GET_BYTES_MAX, None).await
             };
             let answered = timeout(after, call).await;
-            answered.unwrap_or(Err(CallError::TimedOut { after }))
+            answered.unwrap_or(Err(EngineCallError::TimedOut { after }))
         })
     }
 
@@ -210,18 +210,18 @@ impl EngineClient {
         path: &'a str,
         json: Option<Bytes>,
         after: Duration,
-    ) -> BoxFuture<'a, Result<Answer, CallError>> {
+    ) -> BoxFuture<'a, Result<EngineResponse, EngineCallError>> {
         Box::pin(async move {
             self.idle.close_expired();
             let call = send_or_reconnect(
                 self.idle.take(|connection| !connection.is_closed()),
                 |connection| self.exchange(connection, path, json.as_ref()),
-                |error| matches!(error, CallError::Head(_)),
+                |error| matches!(error, EngineCallError::Head(_)),
                 |_| self.connect(),
             );
 
             let answered = timeout(after, call).await;
-            answered.unwrap_or(Err(CallError::TimedOut { after }))
+            answered.unwrap_or(Err(EngineCallError::TimedOut { after }))
         })
     }
 
@@ -231,7 +231,7 @@ impl EngineClient {
         mut connection: Connection,
         path: &str,
         json: Option<&Bytes>,
-    ) -> Result<Answer, CallError> {
+    ) -> Result<EngineResponse, EngineCallError> {
         let url = &self.location.url;
         let mut request =
             Request::get(format!("{}{path}", url.path_prefix)).header(HOST, url.authority.as_str());
@@ -251,20 +251,20 @@ impl EngineClient {
         }
 
         let body = Full::new(json.cloned().unwrap_or_default());
-        let request = request.body(body).map_err(|_| CallError::Address)?;
+        let request = request.body(body).map_err(|_| EngineCallError::Address)?;
         let answer = answer_to(request, &mut connection, limit_bytes, self.shorten).await?;
 
         self.idle.keep(connection);
         Ok(answer)
     }
 
-    async fn connect(&self) -> Result<Connection, CallError> {
-        let stream = self.location.connect().await.map_err(CallError::Connect)?;
+    async fn connect(&self) -> Result<Connection, EngineCallError> {
+        let stream = self.location.connect().await.map_err(EngineCallError::Connect)?;
         let (requests, connection) = http1::Builder::new()
             .max_buf_size(BUFFER_BYTES)
             .handshake(TokioIo::new(stream))
             .await
-            .map_err(CallError::Head)?;
+            .map_err(EngineCallError::Head)?;
 
         // The task ends when `requests` is dropped.
         tokio::spawn(connection);
@@ -277,12 +277,12 @@ async fn answer_to(
     connection: &mut Connection,
     limit_bytes: usize,
     shorten: Option<Shorten>,
-) -> Result<Answer, CallError> {
-    connection.ready().await.map_err(CallError::Head)?;
+) -> Result<EngineResponse, EngineCallError> {
+    connection.ready().await.map_err(EngineCallError::Head)?;
     let response = connection.send_request(request).await;
-    let (head, body) = response.map_err(CallError::Head)?.into_parts();
+    let (head, body) = response.map_err(EngineCallError::Head)?.into_parts();
 
-    Ok(Answer {
+    Ok(EngineResponse {
         status: head.status,
         headers: head.headers,
         body: read_body(body, limit_bytes, shorten).await?,
@@ -293,12 +293,12 @@ async fn read_body(
     mut body: Incoming,
     limit_bytes: usize,
     shorten: Option<Shorten>,
-) -> Result<Bytes, CallError> {
+) -> Result<Bytes, EngineCallError> {
     let announced_bytes = body.size_hint().lower().min(GET_BYTES_MAX as u64);
     let mut text = Vec::with_capacity(announced_bytes as usize);
 
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| CallError::Body(error.into()))?;
+        let frame = frame.map_err(|error| EngineCallError::Body(error.into()))?;
         let Some(data) = frame.data_ref() else {
             continue;
         };
@@ -308,7 +308,7 @@ async fn read_body(
             let shorter = shorten.map(|shorten| shorten(&text));
             text = shorter
                 .filter(|shorter| shorter.len() <= limit_bytes / 4 * 3)
-                .ok_or(CallError::TooLong { limit_bytes })?;
+                .ok_or(EngineCallError::TooLong { limit_bytes })?;
         }
         text.extend_from_slice(data);
     }

@@ -10,7 +10,7 @@ use hyper::StatusCode;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::{CallError, EngineClient};
+use crate::{EngineCallError, EngineClient};
 
 /// vLLM has this route only with `VLLM_SERVER_DEV_MODE=1`.
 const CONFIG_PATH: &str = "/server_info?config_format=json";
@@ -145,7 +145,7 @@ impl ConnectorMetrics {
 impl EngineClient {
     /// The connector in a vLLM's configuration. `None` if the engine does not show its configuration.
     /// An error means that asking again may tell more.
-    pub async fn configured_connector(&self) -> Result<Option<KvConnector>, CallError> {
+    pub async fn configured_connector(&self) -> Result<Option<KvConnector>, EngineCallError> {
         let answer = self.get(CONFIG_PATH, CONFIG_TIMEOUT).await?;
         if answer.status != StatusCode::OK {
             return Ok(None);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::{CacheSize, EngineLocation, EngineRevision, EventSource, ModelList};
+use crate::{CacheSize, EngineLocation, EngineRevision, KvEventSockets, ModelList};
 
 /// The engines of a pool that have been polled at least once. The channel signals a change only if
 /// a description differs.
@@ -25,7 +25,7 @@ pub struct EngineDescription {
     /// The engine's other nodes, as far as the pool lists them.
     pub nodes: Vec<IpAddr>,
     /// `None`: the engine does not say.
-    pub event_sources: Option<Vec<EventSource>>,
+    pub event_sources: Option<Vec<KvEventSockets>>,
     /// Grows with each restart of the engine's process that is seen.
     pub run: u64,
     /// Whether the engine has the label `decode`, and there are prefill engines to compute its prompts.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::hybrid_cache::has_hybrid_cache;
-use crate::{CallError, EngineClient, EngineKind};
+use crate::{EngineCallError, EngineClient, EngineKind};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The most ranks that are taken from one engine.
@@ -19,14 +19,14 @@ const VERSION_CHARS_MAX: usize = 64;
 const TOPIC_BYTES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Identity {
+pub struct EngineIdentity {
     pub kind: EngineKind,
     pub version: Option<String>,
     /// The data-parallel ranks that take the requests to this address. SGLang's metrics have those of
     /// one node instead. Empty if the engine has only one rank, or does not say.
     pub ranks: Range<u32>,
     /// `None`: the engine does not say.
-    pub event_sources: Option<Vec<EventSource>>,
+    pub event_sources: Option<Vec<KvEventSockets>>,
     /// `None`: the engine does not say.
     pub role: Option<TransferRole>,
     /// The port at which SGLang meets decode engines while its role is prefill.
@@ -47,7 +47,7 @@ pub enum TransferRole {
 
 /// The sockets of one rank.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EventSource {
+pub struct KvEventSockets {
     pub rank: u32,
     /// The engine may listen there, or connect to there. `None`: it listens on every address of the
     /// rank's node.
@@ -60,7 +60,7 @@ pub struct EventSource {
 impl EngineClient {
     /// Asks the routes of `kind`. Without a kind, it tries vLLM's and then SGLang's, and takes the
     /// first kind that reports a version. An error means that asking again may tell more.
-    pub async fn identify(&self, kind: Option<EngineKind>) -> Result<Identity, CallError> {
+    pub async fn identify(&self, kind: Option<EngineKind>) -> Result<EngineIdentity, EngineCallError> {
         let candidates = match kind {
             Some(kind) => vec![kind],
             None => vec![EngineKind::Vllm, EngineKind::Sglang],
@@ -74,7 +74,7 @@ impl EngineClient {
                 continue;
             }
 
-            return Ok(Identity {
+            return Ok(EngineIdentity {
                 kind: candidate,
                 version: version.map(printable_version),
                 ranks: sglang_ranks(&server_info),
@@ -85,11 +85,11 @@ impl EngineClient {
             });
         }
 
-        Ok(Identity::default())
+        Ok(EngineIdentity::default())
     }
 
     /// SGLang's `server_info` has the role at its start. `/model_info` has the role after a switch.
-    async fn role(&self, server_info: &Value) -> Result<Option<TransferRole>, CallError> {
+    async fn role(&self, server_info: &Value) -> Result<Option<TransferRole>, EngineCallError> {
         let role = |info: &Value| match info["disaggregation_mode"].as_str()? {
             "prefill" => Some(TransferRole::Prefill),
             "decode" => Some(TransferRole::Decode),
@@ -108,7 +108,7 @@ impl EngineClient {
         &self,
         kind: EngineKind,
         server_info: &Value,
-    ) -> Result<Option<Vec<EventSource>>, CallError> {
+    ) -> Result<Option<Vec<KvEventSockets>>, EngineCallError> {
         match kind {
             EngineKind::Vllm => {
                 let by_rank = self.json("/kv_event_sources").await?;
@@ -123,7 +123,7 @@ impl EngineClient {
     }
 
     /// The answer of the first route that responds with JSON.
-    async fn first_json(&self, paths: &[&str]) -> Result<Option<Value>, CallError> {
+    async fn first_json(&self, paths: &[&str]) -> Result<Option<Value>, EngineCallError> {
         for path in paths {
             if let Some(answer) = self.json(path).await? {
                 return Ok(Some(answer));
@@ -132,7 +132,7 @@ impl EngineClient {
         Ok(None)
     }
 
-    async fn json(&self, path: &str) -> Result<Option<Value>, CallError> {
+    async fn json(&self, path: &str) -> Result<Option<Value>, EngineCallError> {
         let answer = self.get(path, TIMEOUT).await?;
         if answer.status != StatusCode::OK {
             return Ok(None);
@@ -140,7 +140,7 @@ impl EngineClient {
         Ok(serde_json::from_slice(&answer.body).ok())
     }
 
-    /// The value of [`EventSource::host`]. Fails for the name of another host, which is one that the
+    /// The value of [`KvEventSockets::host`]. Fails for the name of another host, which is one that the
     /// engine connects to. With `tcp://*:0`, vLLM names the address that it has bound.
     fn socket_host(&self, host: &str) -> Result<Option<IpAddr>, AddrParseError> {
         let own = self.location();
@@ -152,7 +152,7 @@ impl EngineClient {
     }
 
     /// vLLM lists its settings by rank.
-    fn vllm_sources(&self, by_rank: &Value) -> Option<Vec<EventSource>> {
+    fn vllm_sources(&self, by_rank: &Value) -> Option<Vec<KvEventSockets>> {
         let sources = by_rank
             .as_object()?
             .iter()
@@ -161,13 +161,13 @@ impl EngineClient {
         Some(sources.collect())
     }
 
-    fn vllm_source(&self, rank: &str, settings: &Value) -> Option<EventSource> {
+    fn vllm_source(&self, rank: &str, settings: &Value) -> Option<KvEventSockets> {
         let (host, port) = tcp_host_and_port(&settings["endpoint"])?;
         if settings["enable_kv_cache_events"] == false {
             return None;
         }
 
-        Some(EventSource {
+        Some(KvEventSockets {
             rank: rank.parse().ok()?,
             host: self.socket_host(host).ok()?,
             port,
@@ -177,7 +177,7 @@ impl EngineClient {
     }
 
     /// SGLang names the ports of rank 0; each further rank has the next ones.
-    fn sglang_sources(&self, server_info: &Value) -> Vec<EventSource> {
+    fn sglang_sources(&self, server_info: &Value) -> Vec<KvEventSockets> {
         let events = &server_info["kv_events"];
         let host = events["endpoint_host"].as_str().unwrap_or("*");
         let source = |rank: u32| {
@@ -185,7 +185,7 @@ impl EngineClient {
                 let port = events[field].as_u64()?.checked_add(rank.into())?;
                 u16::try_from(port).ok()
             };
-            Some(EventSource {
+            Some(KvEventSockets {
                 rank,
                 host: self.socket_host(host).ok()?,
                 port: port("endpoint_port_base")?,
@@ -200,7 +200,7 @@ impl EngineClient {
     }
 }
 
-/// See [`Identity::ranks`]. SGLang's Rust front end has a port for each rank, and each of them
+/// See [`EngineIdentity::ranks`]. SGLang's Rust front end has a port for each rank, and each of them
 /// describes the whole engine too.
 fn sglang_ranks(server_info: &Value) -> Range<u32> {
     let size = |field: &str| server_info[field].as_u64().unwrap_or(1);
@@ -248,14 +248,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{EngineKey, EngineLocation};
+    use crate::{EngineApiKey, EngineLocation};
 
     fn client() -> EngineClient {
         let location = EngineLocation::of("10.0.0.1:8000".parse().unwrap());
-        EngineClient::new(location, EngineKey::None)
+        EngineClient::new(location, EngineApiKey::None)
     }
 
-    fn ports(sources: &[EventSource]) -> Vec<(u32, u16, Option<u16>)> {
+    fn ports(sources: &[KvEventSockets]) -> Vec<(u32, u16, Option<u16>)> {
         let ports = sources.iter().map(|at| (at.rank, at.port, at.replay_port));
         ports.collect()
     }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{RankHeaderSince, RankRoute, Release};
+use crate::{RankHeaderSince, RankHeaderRoute, EngineRelease};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -20,7 +20,7 @@ pub enum EngineKind {
 }
 
 #[derive(Debug)]
-pub struct KindTraits {
+pub struct EngineCapabilities {
     pub name: &'static str,
     /// `owned_by` in its list of models.
     pub owner: Option<&'static str>,
@@ -36,7 +36,7 @@ pub struct KindTraits {
     /// Routes that tell the version, newest first, and the field that has it.
     pub version: (&'static [&'static str], &'static str),
     pub metrics: Option<MetricNames>,
-    pub priority: Option<PrioritySense>,
+    pub priority: Option<PriorityConvention>,
     /// `None`: no release is known to ignore `x-data-parallel-rank`.
     pub rank_header: Option<RankHeaderSince>,
     /// Whether it has a key for administration beside its API key.
@@ -53,7 +53,7 @@ pub struct KindTraits {
 
 /// How a request states its priority: in a header, or in the field `priority` of its body.
 #[derive(Debug)]
-pub struct PrioritySense {
+pub struct PriorityConvention {
     /// 1 if a higher number is earlier, -1 if a lower one is.
     pub earlier: i64,
     /// Takes precedence over the field on the routes that read this header.
@@ -83,7 +83,7 @@ pub struct MetricNames {
     pub counts_tokens: bool,
 }
 
-const UNKNOWN: KindTraits = KindTraits {
+const UNKNOWN: EngineCapabilities = EngineCapabilities {
     name: "unknown",
     owner: None,
     health: Some("/health"),
@@ -100,19 +100,19 @@ const UNKNOWN: KindTraits = KindTraits {
     below_api: &[],
 };
 
-const VLLM: KindTraits = KindTraits {
+const VLLM: EngineCapabilities = EngineCapabilities {
     name: "vllm",
     owner: Some("vllm"),
     generation_check: Some("/health_generate"),
     paused: Some("/is_paused"),
-    priority: Some(PrioritySense {
+    priority: Some(PriorityConvention {
         earlier: -1,
         header: "x-vllm-priority",
         generation_reads_header: true,
     }),
     rank_header: Some(RankHeaderSince {
-        responses: Release(0, 33, 0),
-        other: Release(0, 11, 1),
+        responses: EngineRelease(0, 33, 0),
+        other: EngineRelease(0, 11, 1),
     }),
     administration: &[
         "abort_requests",
@@ -141,20 +141,20 @@ const VLLM: KindTraits = KindTraits {
 };
 
 /// SGLang's `/health` generates a token, so `/ready` is asked instead.
-const SGLANG: KindTraits = KindTraits {
+const SGLANG: EngineCapabilities = EngineCapabilities {
     name: "sglang",
     owner: Some("sglang"),
     health: Some("/ready"),
     unhealthy_is_paused: true,
     generation_check: Some("/health_generate"),
-    priority: Some(PrioritySense {
+    priority: Some(PriorityConvention {
         earlier: 1,
         header: "x-override-priority",
         generation_reads_header: false,
     }),
     rank_header: Some(RankHeaderSince {
-        responses: Release(0, 5, 20),
-        other: Release(0, 5, 10),
+        responses: EngineRelease(0, 5, 20),
+        other: EngineRelease(0, 5, 10),
     }),
     has_admin_key: true,
     paused: None,
@@ -184,7 +184,7 @@ const SGLANG: KindTraits = KindTraits {
     }),
 };
 
-const TENSORRT_LLM: KindTraits = KindTraits {
+const TENSORRT_LLM: EngineCapabilities = EngineCapabilities {
     name: "tensorrt-llm",
     owner: Some("tensorrt_llm"),
     administration: &["data_transceiver_state"],
@@ -204,7 +204,7 @@ const TENSORRT_LLM: KindTraits = KindTraits {
     ..UNKNOWN
 };
 
-const LLAMA_SERVER: KindTraits = KindTraits {
+const LLAMA_SERVER: EngineCapabilities = EngineCapabilities {
     name: "llama-server",
     owner: Some("llamacpp"),
     // These replay, end or steer the reply to another request, whoever has sent it.
@@ -225,7 +225,7 @@ const LLAMA_SERVER: KindTraits = KindTraits {
     ..UNKNOWN
 };
 
-const OLLAMA: KindTraits = KindTraits {
+const OLLAMA: EngineCapabilities = EngineCapabilities {
     name: "ollama",
     owner: Some("library"),
     health: None,
@@ -253,7 +253,7 @@ impl EngineKind {
     ];
 
     #[must_use]
-    pub fn traits(self) -> &'static KindTraits {
+    pub fn traits(self) -> &'static EngineCapabilities {
         match self {
             Self::Vllm => &VLLM,
             Self::Sglang => &SGLANG,
@@ -272,13 +272,13 @@ impl EngineKind {
 
     /// The first release that obeys the header on `route`, if `version` is known to be older.
     #[must_use]
-    pub fn upgrade_for_ranks(self, version: &str, route: RankRoute) -> Option<Release> {
+    pub fn upgrade_for_ranks(self, version: &str, route: RankHeaderRoute) -> Option<EngineRelease> {
         let since = self.traits().rank_header.as_ref()?;
         let first = match route {
-            RankRoute::Responses => since.responses,
-            RankRoute::Other => since.other,
+            RankHeaderRoute::Responses => since.responses,
+            RankHeaderRoute::Other => since.other,
         };
-        (Release::of(version)? < first).then_some(first)
+        (EngineRelease::of(version)? < first).then_some(first)
     }
 }
 

@@ -3,11 +3,11 @@
 use std::fmt;
 
 /// A build from a checkout without tags calls itself 0.0 or 0.1, however new it is.
-const FIRST_TAGGED: Release = Release(0, 2, 0);
+const FIRST_TAGGED: EngineRelease = EngineRelease(0, 2, 0);
 
 /// The routes that began to read the header together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RankRoute {
+pub enum RankHeaderRoute {
     /// `/v1/responses`.
     Responses,
     /// Chats, completions and all other routes.
@@ -17,15 +17,15 @@ pub enum RankRoute {
 /// The first releases of a kind that read the header.
 #[derive(Debug)]
 pub struct RankHeaderSince {
-    pub responses: Release,
-    pub other: Release,
+    pub responses: EngineRelease,
+    pub other: EngineRelease,
 }
 
 /// Major, minor and patch version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Release(pub u32, pub u32, pub u32);
+pub struct EngineRelease(pub u32, pub u32, pub u32);
 
-impl Release {
+impl EngineRelease {
     /// Ignores what follows the numbers, such as `rc1` or `+cpu`. `None` if `version` names no release.
     pub(crate) fn of(version: &str) -> Option<Self> {
         let version = version.trim_start_matches('v');
@@ -39,7 +39,7 @@ impl Release {
     }
 }
 
-impl fmt::Display for Release {
+impl fmt::Display for EngineRelease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{}", self.0, self.1, self.2)
     }
@@ -47,7 +47,7 @@ impl fmt::Display for Release {
 
 #[cfg(test)]
 mod tests {
-    use super::RankRoute::{Other, Responses};
+    use super::RankHeaderRoute::{Other, Responses};
     use crate::EngineKind::{Ollama, Sglang, Vllm};
 
     #[test]

@@ -17,14 +17,14 @@ use tokio_rustls::TlsConnector;
 /// How long a connection waits for the files before it uses their last contents.
 const READ_TIMEOUT: Duration = Duration::from_millis(100);
 
-struct Authorities {
+struct CachedTlsConnector {
     connector: TlsConnector,
     /// `None` during a read, so that files that hang keep only one thread.
     read_at: Option<Instant>,
 }
 
-static AUTHORITIES: LazyLock<Mutex<Authorities>> = LazyLock::new(|| {
-    Mutex::new(Authorities {
+static AUTHORITIES: LazyLock<Mutex<CachedTlsConnector>> = LazyLock::new(|| {
+    Mutex::new(CachedTlsConnector {
         connector: connector(read_system_authorities()),
         read_at: Some(Instant::now()),
     })

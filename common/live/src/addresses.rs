@@ -47,14 +47,14 @@ pub struct ScorerAddresses {
     /// Made for the first address with TLS.
     tls_client: OnceLock<TlsClient>,
     token: Option<Arc<TokenFile>>,
-    cluster: WhichCluster,
+    cluster: OwnOrPeerCluster,
     is_scorer_missing: Notify,
     is_looked_up: watch::Sender<bool>,
 }
 
 /// Where scorers run.
 #[derive(Debug)]
-pub enum WhichCluster {
+pub enum OwnOrPeerCluster {
     Own,
     /// `server_name` replaces the hosts in the check of certificates.
     Peer {
@@ -73,7 +73,7 @@ pub struct ScorerChannel {
 }
 
 /// A configured name, and what is known of it.
-struct Name {
+struct ResolvedScorerName {
     text: String,
     /// A name keeps its last addresses while its lookup fails.
     addresses: Vec<SocketAddr>,
@@ -90,12 +90,12 @@ impl ScorerAddresses {
         stop: CancellationToken,
     ) -> Arc<Self> {
         let token = token_file.map(|path| TokenFile::new("access.token_file", path));
-        Self::follow_in(WhichCluster::Own, names, tls, token, stop)
+        Self::follow_in(OwnOrPeerCluster::Own, names, tls, token, stop)
     }
 
     /// As [`follow`](Self::follow), for any cluster.
     pub fn follow_in(
-        cluster: WhichCluster,
+        cluster: OwnOrPeerCluster,
         names: &[String],
         tls: ClientTls,
         token: Option<TokenFile>,
@@ -112,7 +112,7 @@ impl ScorerAddresses {
             is_looked_up: watch::Sender::default(),
         });
 
-        let names: Vec<_> = names.iter().map(|text| Name::new(text)).collect();
+        let names: Vec<_> = names.iter().map(|text| ResolvedScorerName::new(text)).collect();
         addresses.replace(&names);
 
         let resolving = Arc::clone(&addresses).resolve(names);
@@ -148,10 +148,10 @@ impl ScorerAddresses {
         self.is_scorer_missing.notify_one();
     }
 
-    async fn resolve(self: Arc<Self>, mut names: Vec<Name>) {
+    async fn resolve(self: Arc<Self>, mut names: Vec<ResolvedScorerName>) {
         loop {
             let began = Instant::now();
-            join_all(names.iter_mut().map(Name::look_up)).await;
+            join_all(names.iter_mut().map(ResolvedScorerName::look_up)).await;
             self.replace(&names);
             if began.elapsed() < LOOKUP_TIMEOUT {
                 self.is_looked_up.send_replace(true);
@@ -163,8 +163,8 @@ impl ScorerAddresses {
         }
     }
 
-    fn replace(&self, names: &[Name]) {
-        let listed = |name: &Name| (name.text.clone(), name.addresses.clone());
+    fn replace(&self, names: &[ResolvedScorerName]) {
+        let listed = |name: &ResolvedScorerName| (name.text.clone(), name.addresses.clone());
         *self.by_name.lock() = names.iter().map(listed).collect();
 
         let mut addresses = Addresses::new();
@@ -205,7 +205,7 @@ impl ScorerAddresses {
             .keep_alive_while_idle(true);
 
         let mut certificate_name = tls_host;
-        if let WhichCluster::Peer { server_name } = &self.cluster {
+        if let OwnOrPeerCluster::Peer { server_name } = &self.cluster {
             certificate_name = tls_host.map(|host| server_name.as_deref().unwrap_or(host));
             endpoint = endpoint.connect_timeout(PEER_CONNECT_TIMEOUT);
 
@@ -255,7 +255,7 @@ impl ScorerChannel {
     }
 }
 
-impl Name {
+impl ResolvedScorerName {
     fn new(text: &str) -> Self {
         let (address, _) = split(text);
         Self {

@@ -23,7 +23,7 @@ use tonic::Status;
 use self::drains::DrainRelay;
 pub use self::drains::DrainStore;
 use self::outbox::Outbox;
-use self::uptime::Uptime;
+use self::uptime::UnbrokenUptime;
 use crate::{SILENCE_MAX, ScorerStream, StatusSections};
 
 const PROCESSES_MAX: usize = 1_024;
@@ -49,9 +49,9 @@ const PAUSE_PER_PICKER: Duration = Duration::from_micros(500);
 
 type DecisionSink = dyn Fn(Vec<v1::Decision>) + Send + Sync;
 
-pub struct Hub {
+pub struct LiveViewHub {
     pub(crate) id: u64,
-    uptime: Mutex<Uptime>,
+    uptime: Mutex<UnbrokenUptime>,
     state: Mutex<HubState>,
     pub(crate) drains: DrainRelay,
     take_decisions: Box<DecisionSink>,
@@ -67,14 +67,14 @@ pub struct KnownProcess {
     pub host: String,
     /// Who has opened its stream.
     pub caller: Caller,
-    /// The latest [`Member::set_status`](crate::Member::set_status). Empty before the first.
+    /// The latest [`LiveViewMember::set_status`](crate::LiveViewMember::set_status). Empty before the first.
     pub status: StatusSections,
-    pub departure: Option<Departure>,
+    pub departure: Option<ProcessDeparture>,
 }
 
 /// The end of a process's stream. A process that joins again has none.
 #[derive(Debug, Clone, Copy)]
-pub struct Departure {
+pub struct ProcessDeparture {
     pub at: Instant,
     /// The process has said that it leaves. Otherwise it has died, or is cut off.
     pub is_orderly: bool,
@@ -94,11 +94,11 @@ pub struct HubTraffic {
 
 #[derive(Default)]
 struct HubState {
-    processes: BTreeMap<u64, Entry>,
+    processes: BTreeMap<u64, ProcessEntry>,
     last_epoch: u64,
 }
 
-struct Entry {
+struct ProcessEntry {
     process: KnownProcess,
     /// `None` once the stream has ended.
     outbox: Option<Arc<Outbox>>,
@@ -108,18 +108,18 @@ struct Entry {
     drain_report: Option<v1::DrainReport>,
 }
 
-impl std::fmt::Debug for Hub {
+impl std::fmt::Debug for LiveViewHub {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Hub").field(&self.id).finish()
+        f.debug_tuple("LiveViewHub").field(&self.id).finish()
     }
 }
 
-impl Hub {
+impl LiveViewHub {
     /// `take_decisions` gets the decisions that pickers report.
     pub fn new(take_decisions: impl Fn(Vec<v1::Decision>) + Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self {
             id: rand::random(),
-            uptime: Mutex::new(Uptime::new()),
+            uptime: Mutex::new(UnbrokenUptime::new()),
             state: Mutex::default(),
             drains: DrainRelay::default(),
             take_decisions: Box::new(take_decisions),
@@ -202,7 +202,7 @@ impl Hub {
         }
 
         if let Some(id) = sender {
-            let departure = Departure {
+            let departure = ProcessDeparture {
                 at: Instant::now(),
                 is_orderly: is_leaving,
                 goes_on_routing,
@@ -314,7 +314,7 @@ impl HubState {
             return Err(Status::resource_exhausted(text));
         }
 
-        let entry = Entry {
+        let entry = ProcessEntry {
             process: KnownProcess {
                 id,
                 host,
@@ -338,7 +338,7 @@ impl HubState {
     }
 
     /// The process's entry, unless a newer stream has replaced the one with this outbox.
-    fn entry_of(&mut self, id: u64, outbox: &Arc<Outbox>) -> Option<&mut Entry> {
+    fn entry_of(&mut self, id: u64, outbox: &Arc<Outbox>) -> Option<&mut ProcessEntry> {
         let entry = self.processes.get_mut(&id)?;
         Arc::ptr_eq(entry.outbox.as_ref()?, outbox).then_some(entry)
     }
@@ -401,7 +401,7 @@ impl HubState {
         self.announce_pickers();
     }
 
-    fn depart(&mut self, id: u64, outbox: &Arc<Outbox>, departure: Departure) {
+    fn depart(&mut self, id: u64, outbox: &Arc<Outbox>, departure: ProcessDeparture) {
         let Some(entry) = self.entry_of(id, outbox) else {
             return;
         };
@@ -413,7 +413,7 @@ impl HubState {
         }
     }
 
-    fn pickers(&self) -> impl Iterator<Item = &Entry> {
+    fn pickers(&self) -> impl Iterator<Item = &ProcessEntry> {
         let entries = self.processes.values();
         entries.filter(|entry| entry.picker.is_some())
     }
@@ -437,7 +437,7 @@ impl HubState {
 
     /// The time and the id of each departure, the earliest first.
     fn departed(&self) -> Vec<(Instant, u64)> {
-        let departure = |(id, entry): (&u64, &Entry)| Some((entry.process.departure?.at, *id));
+        let departure = |(id, entry): (&u64, &ProcessEntry)| Some((entry.process.departure?.at, *id));
         let mut departed: Vec<_> = self.processes.iter().filter_map(departure).collect();
         departed.sort_unstable();
         departed
@@ -473,7 +473,7 @@ mod tests {
             };
             if id < 3 {
                 process.status.insert("pools".to_owned(), large.clone());
-                process.departure = have_departed.then(|| Departure {
+                process.departure = have_departed.then(|| ProcessDeparture {
                     at: Instant::now() + Duration::from_secs(id),
                     is_orderly: false,
                     goes_on_routing: false,
@@ -481,7 +481,7 @@ mod tests {
                 });
             }
 
-            let entry = Entry {
+            let entry = ProcessEntry {
                 process,
                 outbox: None,
                 picker: None,

@@ -8,9 +8,9 @@
 //!
 //! | type | in | duty |
 //! |---|---|---|
-//! | [`Member`] | every process | keeps a stream to each scorer, and publishes the process's status |
-//! | [`Hub`] | every scorer | keeps the statuses, and passes envelopes from picker to picker |
-//! | [`Exchange`] | every picker | gives each other picker its part, whole at first and then in numbered changes |
+//! | [`LiveViewMember`] | every process | keeps a stream to each scorer, and publishes the process's status |
+//! | [`LiveViewHub`] | every scorer | keeps the statuses, and passes envelopes from picker to picker |
+//! | [`PickerExchange`] | every picker | gives each other picker its part, whole at first and then in numbered changes |
 //!
 //! A scorer also passes the store's drains on, together with each picker's report about them.
 //!
@@ -29,9 +29,9 @@ use futures::stream::BoxStream;
 use proto_api::v1;
 use tonic::Status;
 
-pub use addresses::{ScorerAddresses, ScorerChannel, WhichCluster};
-pub use hub::{DEPARTED_TTL, Departure, DrainStore, Hub, HubTraffic, KnownProcess};
-pub use member::{DrainUpdatesByScorer, Exchange, LinkState, Member, Received, Update};
+pub use addresses::{ScorerAddresses, ScorerChannel, OwnOrPeerCluster};
+pub use hub::{DEPARTED_TTL, ProcessDeparture, DrainStore, LiveViewHub, HubTraffic, KnownProcess};
+pub use member::{DrainUpdatesByScorer, PickerExchange, ScorerLinkState, LiveViewMember, ExchangeEvent, ReceivedUpdate};
 
 /// The largest message of a stream, in either direction.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;

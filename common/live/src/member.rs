@@ -14,19 +14,19 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::drains::DrainLinks;
+use self::drains::DrainChannels;
 pub use self::drains::DrainUpdatesByScorer;
-pub use self::exchange::{Exchange, Received, Update};
-use self::link::{Link, LinkEvent, Target};
-use crate::{Hub, ScorerAddresses, ScorerChannel, StatusSections};
+pub use self::exchange::{PickerExchange, ExchangeEvent, ReceivedUpdate};
+use self::link::{StreamToScorer, LinkEvent, ScorerTarget};
+use crate::{LiveViewHub, ScorerAddresses, ScorerChannel, StatusSections};
 
-/// Messages of all scorers that wait for the [`Exchange`]. Beyond this the streams are not read.
+/// Messages of all scorers that wait for the [`PickerExchange`]. Beyond this the streams are not read.
 const EVENTS_MAX: usize = 256;
 
 /// One process in the live view. It leaves when it is dropped.
 #[derive(Debug)]
-pub struct Member {
-    shared: Arc<Shared>,
+pub struct LiveViewMember {
+    shared: Arc<SharedMemberState>,
     events: Mutex<Option<mpsc::Receiver<LinkEvent>>>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -34,7 +34,7 @@ pub struct Member {
 
 /// The stream to one scorer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LinkState {
+pub enum ScorerLinkState {
     Joining,
     Joined,
     /// The address leads to a scorer that is joined by another way.
@@ -47,15 +47,15 @@ pub enum LinkState {
 
 /// What the tasks of all links share.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct SharedMemberState {
     pub(crate) identity: v1::ProcessIdentity,
     status: watch::Sender<StatusSections>,
     /// `None` unless the process is a picker.
     pub(crate) group: watch::Sender<Option<u64>>,
-    drains: DrainLinks,
+    drains: DrainChannels,
     events: mpsc::Sender<LinkEvent>,
     /// By the scorer's name.
-    links: Mutex<BTreeMap<String, LinkSlot>>,
+    links: Mutex<BTreeMap<String, ScorerLinkEntry>>,
     /// The ids of the scorers that have a link.
     joined: watch::Sender<BTreeSet<u64>>,
     addresses: Option<Arc<ScorerAddresses>>,
@@ -64,13 +64,13 @@ pub(crate) struct Shared {
 }
 
 #[derive(Debug)]
-struct LinkSlot {
-    state: LinkState,
+struct ScorerLinkEntry {
+    state: ScorerLinkState,
     /// Set while the scorer is joined.
-    link: Option<Arc<Link>>,
+    link: Option<Arc<StreamToScorer>>,
 }
 
-impl Member {
+impl LiveViewMember {
     /// The name of the scorer in the member's own process.
     pub const OWN_SCORER: &str = "in this process";
 
@@ -78,19 +78,19 @@ impl Member {
     #[must_use]
     pub fn start(
         host: String,
-        own_hub: Option<Arc<Hub>>,
+        own_hub: Option<Arc<LiveViewHub>>,
         addresses: Option<Arc<ScorerAddresses>>,
     ) -> Self {
         let (events, waiting_events) = mpsc::channel(EVENTS_MAX);
         let stop = CancellationToken::new();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedMemberState {
             identity: v1::ProcessIdentity {
                 id: rand::random(),
                 host,
             },
             status: watch::Sender::default(),
             group: watch::Sender::default(),
-            drains: DrainLinks::new(own_hub.clone()),
+            drains: DrainChannels::new(own_hub.clone()),
             events,
             links: Mutex::default(),
             // No address may lead to the own scorer.
@@ -101,7 +101,7 @@ impl Member {
 
         let tasks = TaskTracker::new();
         if let Some(hub) = own_hub {
-            let target = Target::Own(hub);
+            let target = ScorerTarget::Own(hub);
             tasks.spawn(link::keep(Arc::clone(&shared), target, stop.clone()));
         }
         if let Some(addresses) = &shared.addresses {
@@ -148,7 +148,7 @@ impl Member {
 
     /// Each scorer's address, or [`Self::OWN_SCORER`], with the state of the stream to it.
     #[must_use]
-    pub fn links(&self) -> Vec<(String, LinkState)> {
+    pub fn links(&self) -> Vec<(String, ScorerLinkState)> {
         let links = self.shared.links.lock();
         links
             .iter()
@@ -171,7 +171,7 @@ impl Member {
             return false;
         };
         let Some(link) = &slot.link else {
-            return slot.state == LinkState::Duplicate;
+            return slot.state == ScorerLinkState::Duplicate;
         };
 
         link.send(v1::ProcessMessage {
@@ -182,9 +182,9 @@ impl Member {
     }
 
     /// Makes the process a picker of `group`. Only the first call returns the exchange.
-    pub fn exchange(&self, group: u64) -> Option<Exchange> {
+    pub fn exchange(&self, group: u64) -> Option<PickerExchange> {
         let events = self.events.lock().take()?;
-        Some(Exchange::new(Arc::clone(&self.shared), events, group))
+        Some(PickerExchange::new(Arc::clone(&self.shared), events, group))
     }
 
     /// Tells the scorers that the process leaves on purpose, and waits briefly until they have all that was
@@ -196,7 +196,7 @@ impl Member {
     }
 }
 
-impl Drop for Member {
+impl Drop for LiveViewMember {
     fn drop(&mut self) {
         self.stop.cancel();
     }
@@ -204,7 +204,7 @@ impl Drop for Member {
 
 /// Keeps one task for each of the channels.
 async fn follow(
-    shared: Arc<Shared>,
+    shared: Arc<SharedMemberState>,
     mut channels: watch::Receiver<Vec<Arc<ScorerChannel>>>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -217,7 +217,7 @@ async fn follow(
         for channel in current {
             running.entry(channel.address).or_insert_with(|| {
                 let stop = stop.child_token();
-                let target = Target::Remote(channel);
+                let target = ScorerTarget::Remote(channel);
                 tasks.spawn(link::keep(Arc::clone(&shared), target, stop.clone()));
                 stop.drop_guard()
             });

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use common_live::{
-    Exchange, Hub, LinkState, Member, Received, ScorerAddresses, ScorerStream, StatusSections,
+    PickerExchange, LiveViewHub, ScorerLinkState, LiveViewMember, ExchangeEvent, ScorerAddresses, ScorerStream, StatusSections,
 };
 use common_server::tls::ClientTls;
 use futures::{StreamExt, stream};
@@ -27,7 +27,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 struct Scorer {
-    hub: Arc<Hub>,
+    hub: Arc<LiveViewHub>,
     address: SocketAddr,
     stop: CancellationToken,
 }
@@ -46,7 +46,7 @@ impl LiveView for Scorer {
     }
 }
 
-fn serve(hub: Arc<Hub>) -> Scorer {
+fn serve(hub: Arc<LiveViewHub>) -> Scorer {
     let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
     let scorer = Scorer {
         hub,
@@ -61,17 +61,17 @@ fn serve(hub: Arc<Hub>) -> Scorer {
 }
 
 fn scorer() -> Scorer {
-    serve(Hub::new(drop))
+    serve(LiveViewHub::new(drop))
 }
 
-fn member(host: &str, scorers: &[&Scorer]) -> Member {
+fn member(host: &str, scorers: &[&Scorer]) -> LiveViewMember {
     let names: Vec<_> = scorers
         .iter()
         .map(|scorer| scorer.address.to_string())
         .collect();
     let stop = CancellationToken::new();
     let addresses = ScorerAddresses::follow(&names, ClientTls::default(), None, stop);
-    Member::start(host.to_owned(), None, Some(addresses))
+    LiveViewMember::start(host.to_owned(), None, Some(addresses))
 }
 
 async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
@@ -87,7 +87,7 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 
 /// A picker whose part is a counter, which it raises all the time.
 struct Counter {
-    _member: Member,
+    _member: LiveViewMember,
     /// The other picker's counter, while its part is known.
     other: Arc<Mutex<Option<u64>>>,
     /// How often its part has ended.
@@ -96,7 +96,7 @@ struct Counter {
 }
 
 impl Counter {
-    fn start(member: Member, group: u64) -> Self {
+    fn start(member: LiveViewMember, group: u64) -> Self {
         let exchange = member.exchange(group).unwrap();
         let other = Arc::default();
         let ends = Arc::default();
@@ -108,7 +108,7 @@ impl Counter {
         }
     }
 
-    async fn run(mut exchange: Exchange, other: Arc<Mutex<Option<u64>>>, ends: Arc<AtomicUsize>) {
+    async fn run(mut exchange: PickerExchange, other: Arc<Mutex<Option<u64>>>, ends: Arc<AtomicUsize>) {
         let number = |content: Bytes| u64::from_le_bytes(content[..].try_into().unwrap());
         let mut tick = tokio::time::interval(Duration::from_millis(2));
         let mut count = 0u64;
@@ -118,14 +118,14 @@ impl Counter {
                 received = exchange.receive() => for received in received {
                     let mut other = other.lock();
                     *other = match received {
-                        Received::Whole(update) => Some(number(update.content)),
-                        Received::Changes(update) => {
+                        ExchangeEvent::Whole(update) => Some(number(update.content)),
+                        ExchangeEvent::Changes(update) => {
                             let next = number(update.content);
                             assert_eq!(*other, Some(next - 1), "changes have no gap");
                             Some(next)
                         }
-                        Received::Direct(_) => panic!("nothing is sent directly"),
-                        Received::Ended(_) => {
+                        ExchangeEvent::Direct(_) => panic!("nothing is sent directly"),
+                        ExchangeEvent::Ended(_) => {
                             ends.fetch_add(1, Relaxed);
                             None
                         }
@@ -186,13 +186,13 @@ async fn picker_relay_needs_one_shared_scorer_and_isolates_groups() {
 async fn two_addresses_of_one_scorer_get_one_stream_and_one_report() {
     let reported = Arc::new(Mutex::new(Vec::new()));
     let sink = Arc::clone(&reported);
-    let hub = Hub::new(move |decisions| sink.lock().extend(decisions));
+    let hub = LiveViewHub::new(move |decisions| sink.lock().extend(decisions));
     let ways = [serve(Arc::clone(&hub)), serve(hub)];
 
     let member = member("picker", &[&ways[0], &ways[1]]);
     let has = |wanted| member.links().iter().any(|(_, state)| *state == wanted);
     eventually("streams", || {
-        has(LinkState::Joined) && has(LinkState::Duplicate)
+        has(ScorerLinkState::Joined) && has(ScorerLinkState::Duplicate)
     })
     .await;
 
@@ -248,8 +248,8 @@ async fn hub_keeps_latest_status_and_records_orderly_departure() {
 
 #[tokio::test(start_paused = true)]
 async fn hub_times_out_silent_process_but_not_idle_one() {
-    let hub = Hub::new(drop);
-    let idle = Member::start("idle".to_owned(), Some(Arc::clone(&hub)), None);
+    let hub = LiveViewHub::new(drop);
+    let idle = LiveViewMember::start("idle".to_owned(), Some(Arc::clone(&hub)), None);
 
     let greeting = v1::ProcessMessage {
         identity: Some(v1::ProcessIdentity::default()),
@@ -269,7 +269,7 @@ async fn hub_times_out_silent_process_but_not_idle_one() {
 
 #[tokio::test(start_paused = true)]
 async fn hub_refuses_a_stream_that_sends_no_identity_or_does_not_read() {
-    let hub = Hub::new(drop);
+    let hub = LiveViewHub::new(drop);
     let stop = CancellationToken::new();
     let join = |messages: Vec<v1::ProcessMessage>| {
         let messages = stream::iter(messages).map(Ok).chain(stream::pending());
@@ -350,7 +350,7 @@ async fn queued_envelope_does_not_retain_receive_buffer() {
         ..v1::ProcessMessage::default()
     };
 
-    let hub = Hub::new(drop);
+    let hub = LiveViewHub::new(drop);
     let messages = stream::iter([Ok(message)]).chain(stream::pending());
     let _unread = hub.join(messages, &CancellationToken::new());
 

@@ -30,16 +30,16 @@ use futures::future::BoxFuture;
 use parking_lot::RwLock;
 
 pub(crate) use self::boundary::is_local;
-pub use self::boundary::{Boundary, is_from_other_site, is_loopback};
+pub use self::boundary::{RequestOriginCheck, is_from_other_site, is_loopback};
 pub use self::caller::Caller;
 pub(crate) use self::clients::Client;
 use self::clients::Clients;
 pub use self::clients::check_clients;
 pub use self::jwt::service_account_of;
-pub use self::layer::GuardedService;
-pub use self::operators::{OperatorCalls, check_operator};
+pub use self::layer::AccessControlService;
+pub use self::operators::{OperatorOnlyCalls, check_operator};
 pub use self::reviews::{AccountOfToken, TokenReviews};
-pub use self::revocable::GuardedBody;
+pub use self::revocable::RefusableBody;
 pub use self::token::{TokenFile, bearer_header, bearer_token, digest, read_keys};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use crate::http::error_code;
@@ -168,8 +168,8 @@ impl Denied {
 #[derive(Clone, Default)]
 pub struct AllowedClients {
     list: Option<Arc<AccessState>>,
-    boundary: Option<Boundary>,
-    operator_calls: Option<OperatorCalls>,
+    boundary: Option<RequestOriginCheck>,
+    operator_calls: Option<OperatorOnlyCalls>,
 }
 
 struct AccessState {
@@ -205,20 +205,20 @@ impl AllowedClients {
 
     /// The same clients, with a boundary that is checked before their rights.
     #[must_use]
-    pub fn within(mut self, boundary: Boundary) -> Self {
+    pub fn within(mut self, boundary: RequestOriginCheck) -> Self {
         self.boundary = Some(boundary);
         self
     }
 
     /// The same clients. Without a list of clients, only operators may make `calls`.
     #[must_use]
-    pub fn with_operator_calls(mut self, calls: OperatorCalls) -> Self {
+    pub fn with_operator_calls(mut self, calls: OperatorOnlyCalls) -> Self {
         self.operator_calls = Some(calls);
         self
     }
 
     /// Makes the checks that need no list of clients. `None` if the request needs no further check.
-    fn claim<B>(&self, request: &Request<B>) -> Result<Option<Arc<Claim>>, Denied> {
+    fn claim<B>(&self, request: &Request<B>) -> Result<Option<Arc<RequestCredentials>>, Denied> {
         if let Some(boundary) = &self.boundary {
             boundary.check(request)?;
         }
@@ -233,7 +233,7 @@ impl AllowedClients {
             return Ok(None);
         };
 
-        Ok(Some(Arc::new(Claim {
+        Ok(Some(Arc::new(RequestCredentials {
             state: Arc::clone(state),
             token: bearer_token(request.headers()).map(Box::from),
             connection: request.extensions().get().cloned(),
@@ -243,14 +243,14 @@ impl AllowedClients {
 }
 
 /// A request's credentials, and the right that it needs for as long as it is open.
-struct Claim {
+struct RequestCredentials {
     state: Arc<AccessState>,
     token: Option<Box<[u8]>>,
     connection: Option<ClientInfo>,
     needed: Right,
 }
 
-impl Claim {
+impl RequestCredentials {
     /// Checks the credentials against the current list.
     async fn check(&self) -> Result<Client, Denied> {
         let client = self.identify().await?;

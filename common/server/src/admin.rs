@@ -96,12 +96,12 @@ fn accepts_openmetrics(headers: &HeaderMap) -> bool {
 #[derive(Clone, Debug, Default)]
 pub struct Readiness {
     /// In the order of registration.
-    gates: Arc<Mutex<Vec<Arc<Gate>>>>,
+    gates: Arc<Mutex<Vec<Arc<ReadinessCondition>>>>,
     draining: CancellationToken,
 }
 
 #[derive(Debug)]
-struct Gate {
+struct ReadinessCondition {
     name: String,
     /// `None` while the condition holds.
     waiting_for: Mutex<Option<String>>,
@@ -110,7 +110,7 @@ struct Gate {
 /// One readiness condition, initially unmet. Dropping the gate leaves it unmet for good, because
 /// its owner has stopped.
 #[derive(Debug)]
-pub struct ReadyGate(Arc<Gate>);
+pub struct ReadyGate(Arc<ReadinessCondition>);
 
 /// The answer of `/readyz`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,7 +141,7 @@ impl Readiness {
     /// Registers a condition that does not hold yet.
     #[must_use]
     pub fn gate(&self, name: impl Into<String>) -> ReadyGate {
-        let gate = Arc::new(Gate {
+        let gate = Arc::new(ReadinessCondition {
             name: name.into(),
             waiting_for: Mutex::new(Some("starting".to_owned())),
         });
@@ -167,7 +167,7 @@ impl Readiness {
     }
 }
 
-impl Gate {
+impl ReadinessCondition {
     fn not_ready(&self) -> Option<NotReady> {
         let reason = self.waiting_for.lock().clone()?;
         let name = self.name.clone();

@@ -6,7 +6,7 @@
 //! | When | Then | Where |
 //! |---|---|---|
 //! | its host name leads elsewhere | it is closed, with its calls and streams | [`Dialer`] |
-//! | the other end refuses a call | later calls get a new connection | [`KeptChannel`] |
+//! | the other end refuses a call | later calls get a new connection | [`ReconnectingChannel`] |
 //!
 //! The first rule also covers a wrong process that accepts the calls. The second also covers an
 //! address that a proxy forwards. Neither gives a connection up while DNS is away.
@@ -91,7 +91,7 @@ impl Dialer {
             let dialer = Arc::clone(&dialer);
             async move {
                 let tcp = dialer.tcp.clone().oneshot(url.clone()).await?;
-                let tcp = NamedStream::new(tcp.into_inner(), url)?;
+                let tcp = DnsWatchedStream::new(tcp.into_inner(), url)?;
                 let stream = match &dialer.tls {
                     None => Either::Left(tcp),
                     Some(tls) => Either::Right(tls.handshake(&dialer.certificate_name, tcp).await?),
@@ -110,22 +110,22 @@ fn host(url: &Uri) -> &str {
 /// A channel that replaces its connection after a refused call. Calls in flight finish on the old
 /// connection. Clones share the connection.
 #[derive(Debug, Clone)]
-pub struct KeptChannel {
-    shared: Arc<KeptState>,
+pub struct ReconnectingChannel {
+    shared: Arc<ReconnectState>,
 }
 
 #[derive(Debug)]
-struct KeptState {
+struct ReconnectState {
     dialer: Dialer,
     current: Mutex<Channel>,
     /// One permit, held during a replacement and the pause after it.
     replacing: Arc<Semaphore>,
 }
 
-impl KeptChannel {
+impl ReconnectingChannel {
     #[must_use]
     pub fn new(dialer: Dialer) -> Self {
-        let shared = Arc::new(KeptState {
+        let shared = Arc::new(ReconnectState {
             current: Mutex::new(dialer.connect_lazy()),
             dialer,
             replacing: Arc::new(Semaphore::new(1)),
@@ -134,7 +134,7 @@ impl KeptChannel {
     }
 }
 
-impl KeptState {
+impl ReconnectState {
     fn replace_connection(self: Arc<Self>) {
         let Ok(permit) = Arc::clone(&self.replacing).try_acquire_owned() else {
             return;
@@ -151,7 +151,7 @@ impl KeptState {
     }
 }
 
-impl Service<Request<Body>> for KeptChannel {
+impl Service<Request<Body>> for ReconnectingChannel {
     type Response = Response<Body>;
     type Error = tonic::transport::Error;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
@@ -186,7 +186,7 @@ fn may_be_from_wrong_process(response: &Response<Body>) -> bool {
     )
 }
 
-/// A client's channels by address. `C` is a [`KeptChannel`], or several of them.
+/// A client's channels by address. `C` is a [`ReconnectingChannel`], or several of them.
 #[derive(Debug)]
 pub struct ChannelPool<C> {
     channels: Mutex<HashMap<String, C>>,
@@ -227,12 +227,12 @@ impl<C: Clone> ChannelPool<C> {
 }
 
 /// A connection whose reads fail once its host name leads elsewhere. HTTP/2 is always reading.
-struct NamedStream {
+struct DnsWatchedStream {
     tcp: TcpStream,
     moved: Fuse<BoxFuture<'static, ()>>,
 }
 
-impl NamedStream {
+impl DnsWatchedStream {
     fn new(tcp: TcpStream, url: Uri) -> io::Result<Self> {
         let peer = tcp.peer_addr()?.ip();
         let moved = async move { name_moved(host(&url), &[peer]).await };
@@ -243,7 +243,7 @@ impl NamedStream {
     }
 }
 
-impl AsyncRead for NamedStream {
+impl AsyncRead for DnsWatchedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -256,7 +256,7 @@ impl AsyncRead for NamedStream {
     }
 }
 
-impl AsyncWrite for NamedStream {
+impl AsyncWrite for DnsWatchedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -301,7 +301,7 @@ mod tests {
             let listener = TcpListener::bind(peer).await.unwrap();
             let tcp = TcpStream::connect(listener.local_addr().unwrap()).await;
             let url = Uri::from_static("http://localhost");
-            let mut stream = NamedStream::new(tcp.unwrap(), url).unwrap();
+            let mut stream = DnsWatchedStream::new(tcp.unwrap(), url).unwrap();
 
             let read = timeout(Duration::from_secs(60), stream.read_u8()).await;
 

@@ -18,24 +18,24 @@ use tokio_util::sync::CancellationToken;
 pub type RoleError = Box<dyn Error + Send + Sync>;
 
 /// The output of a role: `()`, or a `Result` if the role can fail.
-pub trait RoleEnd: Send + 'static {
+pub trait IntoRoleResult: Send + 'static {
     fn into_result(self) -> Result<(), RoleError>;
 }
 
-impl RoleEnd for () {
+impl IntoRoleResult for () {
     fn into_result(self) -> Result<(), RoleError> {
         Ok(())
     }
 }
 
-impl<E: Into<RoleError> + Send + 'static> RoleEnd for Result<(), E> {
+impl<E: Into<RoleError> + Send + 'static> IntoRoleResult for Result<(), E> {
     fn into_result(self) -> Result<(), RoleError> {
         self.map_err(Into::into)
     }
 }
 
 #[derive(Debug)]
-pub struct Roles {
+pub struct RoleTasks {
     stop: CancellationToken,
     tasks: JoinSet<Result<(), RoleError>>,
     names: BTreeMap<Id, String>,
@@ -70,7 +70,7 @@ impl ServeError {
     }
 }
 
-impl Roles {
+impl RoleTasks {
     /// Cancelling `stop` asks all roles to end.
     #[must_use]
     pub fn new(stop: CancellationToken) -> Self {
@@ -86,12 +86,12 @@ impl Roles {
         self.stop.clone()
     }
 
-    /// Starts a role. The role must run until the token of [`Roles::stop`] is cancelled, and then
+    /// Starts a role. The role must run until the token of [`RoleTasks::stop`] is cancelled, and then
     /// return.
     pub fn spawn(
         &mut self,
         name: impl Into<String>,
-        role: impl Future<Output: RoleEnd> + Send + 'static,
+        role: impl Future<Output: IntoRoleResult> + Send + 'static,
     ) {
         self.spawn_boxed(
             name.into(),
@@ -217,8 +217,8 @@ mod tests {
 
     const GRACE: Duration = Duration::from_secs(30);
 
-    fn roles() -> Roles {
-        Roles::new(CancellationToken::new())
+    fn roles() -> RoleTasks {
+        RoleTasks::new(CancellationToken::new())
     }
 
     async fn obedient(stop: CancellationToken) -> io::Result<()> {

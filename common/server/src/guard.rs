@@ -50,21 +50,21 @@ pub struct RequestTimeout<R> {
 }
 
 impl<S, R: Clone> Layer<S> for RequestTimeout<R> {
-    type Service = TimedService<S, R>;
+    type Service = TimeoutService<S, R>;
 
-    fn layer(&self, inner: S) -> TimedService<S, R> {
+    fn layer(&self, inner: S) -> TimeoutService<S, R> {
         let timeout = self.clone();
-        TimedService { inner, timeout }
+        TimeoutService { inner, timeout }
     }
 }
 
 #[derive(Clone)]
-pub struct TimedService<S, R> {
+pub struct TimeoutService<S, R> {
     inner: S,
     timeout: RequestTimeout<R>,
 }
 
-impl<S, R, Request> Service<Request> for TimedService<S, R>
+impl<S, R, Request> Service<Request> for TimeoutService<S, R>
 where
     S: Service<Request, Error: Send, Future: Send, Response: Send> + Clone + Send + 'static,
     R: Fn(Duration) -> S::Response + Clone + Send + 'static,

@@ -23,8 +23,8 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use crate::tls::Certificates;
-use backlog::Backlog;
-use connection::OpeningRules;
+use backlog::AcceptBacklog;
+use connection::ConnectionDeadlines;
 pub use connection::{ClientInfo, Connection};
 pub(crate) use permits::ConnectionPermit;
 use permits::ConnectionPermits;
@@ -85,7 +85,7 @@ async fn bind_every_interface(port: u16) -> io::Result<TcpListener> {
 pub struct Listener {
     tcp: TcpListener,
     /// Used only by [`Self::http`].
-    backlog: Backlog,
+    backlog: AcceptBacklog,
     acceptor: Option<TlsAcceptor>,
     /// The acceptor after each reload of the certificate. Connections do not wait for a reload.
     reloads: BoxStream<'static, TlsAcceptor>,
@@ -100,7 +100,7 @@ impl Listener {
     pub fn new(tcp: TcpListener, settings: ListenerSettings, stop: CancellationToken) -> Self {
         Self {
             tcp,
-            backlog: Backlog::new(settings.connections_max),
+            backlog: AcceptBacklog::new(settings.connections_max),
             acceptor: None,
             reloads: stream::pending().boxed(),
             permits: ConnectionPermits::new(settings.connections_max),
@@ -141,7 +141,7 @@ impl Listener {
         preface_bytes: usize,
         close_after: Duration,
     ) -> impl Stream<Item = io::Result<Connection>> + Send {
-        let rules = OpeningRules {
+        let rules = ConnectionDeadlines {
             timeout: self.settings.opening_timeout,
             preface_bytes,
             stop: self.stop.clone(),
@@ -176,7 +176,7 @@ impl Listener {
         };
         let permit = stop.run_until_cancelled(self.permits.take()).await?;
 
-        let rules = OpeningRules {
+        let rules = ConnectionDeadlines {
             timeout: self.settings.opening_timeout,
             preface_bytes: 0,
             stop,
@@ -191,7 +191,7 @@ impl Listener {
         &self.stop
     }
 
-    fn open(&self, tcp: TcpStream, permit: ConnectionPermit, rules: OpeningRules) -> Connection {
+    fn open(&self, tcp: TcpStream, permit: ConnectionPermit, rules: ConnectionDeadlines) -> Connection {
         if let Err(error) = prepare(&tcp) {
             tracing::debug!(%error, "a connection keeps the system's settings");
         }

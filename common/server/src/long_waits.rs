@@ -14,9 +14,9 @@ use tokio::time::timeout;
 pub const LONG_WAIT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
-pub struct LongWaits(Semaphore);
+pub struct LongWaitLimiter(Semaphore);
 
-impl LongWaits {
+impl LongWaitLimiter {
     #[must_use]
     pub fn new(limit: usize) -> Self {
         Self(Semaphore::new(limit.max(1)))

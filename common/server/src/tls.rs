@@ -18,7 +18,7 @@ use rustls::{RootCertStore, ServerConfig};
 use tokio_rustls::TlsAcceptor;
 
 pub use self::advice::TlsSettingNames;
-use self::checks::{CertificateChecks, Usage};
+use self::checks::{CertificateChecks, CertificateUsage};
 pub use self::client::{ClientTls, TlsClient, read_system_authorities, system_authorities};
 pub use self::provider::crypto_provider;
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
@@ -115,7 +115,7 @@ pub struct Certificates {
 struct WatchedFiles {
     files: CertificateFiles,
     /// The contents behind the certificate in use.
-    contents: Contents,
+    contents: PemContents,
     /// Set while the files on disk are unusable.
     unusable: Diagnoses,
     checks: CertificateChecks,
@@ -124,7 +124,7 @@ struct WatchedFiles {
 }
 
 #[derive(PartialEq, Eq)]
-struct Contents {
+struct PemContents {
     certificate: Vec<u8>,
     key: Vec<u8>,
     client_authority: Option<Vec<u8>>,
@@ -261,8 +261,8 @@ impl WatchedFiles {
 }
 
 impl CertificateFiles {
-    async fn read(&self) -> Result<Contents, TlsError> {
-        Ok(Contents {
+    async fn read(&self) -> Result<PemContents, TlsError> {
+        Ok(PemContents {
             certificate: read(&self.certificate).await?,
             key: read(&self.key).await?,
             client_authority: match &self.client_authority {
@@ -272,7 +272,7 @@ impl CertificateFiles {
         })
     }
 
-    fn parse(&self, contents: &Contents) -> Result<(ServerConfig, CertificateChecks), TlsError> {
+    fn parse(&self, contents: &PemContents) -> Result<(ServerConfig, CertificateChecks), TlsError> {
         let chain = certificates(&self.certificate, &contents.certificate)?;
         let key = private_key(&self.key, &contents.key)?;
         let authority = match (&self.client_authority, &contents.client_authority) {
@@ -281,9 +281,9 @@ impl CertificateFiles {
         };
 
         let usage = if self.anonymous_clients {
-            Usage::Server
+            CertificateUsage::Server
         } else {
-            Usage::MutualServer
+            CertificateUsage::MutualServer
         };
         let checks = CertificateChecks::new(
             usage,

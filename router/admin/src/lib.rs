@@ -11,7 +11,7 @@ mod pool;
 
 pub use drains::{DrainFollower, drain_routes};
 pub use listing::{
-    DrainAnswer, DrainProgress, EndpointListing, ListedCause, ListedLoad, ListedPeer, PoolListing,
+    DrainAnswer, DrainProgress, EndpointListing, EndpointProblem, ListedLoad, ListedPeer, PoolListing,
 };
 pub use metrics::register_metrics;
-pub use pool::{Administration, PoolAdmin};
+pub use pool::{EngineActionRequest, PoolAdmin};

@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 pub struct PoolListing {
     pub endpoints: Vec<EndpointListing>,
     /// The problems of the pool's source and of host name lookups.
-    pub troubles: Vec<String>,
+    #[serde(rename = "troubles")]
+    pub problems: Vec<String>,
 }
 
 impl PoolListing {
@@ -72,12 +73,12 @@ pub struct EndpointListing {
     pub kv_tokens: Option<u32>,
     /// Why there is no load, unless the engine's metrics may simply be switched off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub no_load: Option<ListedCause>,
+    pub no_load: Option<EndpointProblem>,
     /// `up`, or another state of the engine monitor. Empty from a process that has no monitor.
     #[serde(default)]
     pub state: String,
     /// Why the engine is not up.
-    pub cause: Option<ListedCause>,
+    pub cause: Option<EndpointProblem>,
     #[serde(default)]
     pub kind: EngineKind,
     pub version: Option<String>,
@@ -142,7 +143,7 @@ pub struct ListedPeer {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct ListedCause {
+pub struct EndpointProblem {
     pub level: Level,
     pub seen: String,
     pub advice: String,

@@ -17,11 +17,11 @@ use router_decision::Decider;
 use router_discovery::{ListedEndpoint, PoolControl, PoolControlError};
 use router_monitor::{Engine, Engines, PoolSnapshot};
 
-pub use self::administer::Administration;
+pub use self::administer::EngineActionRequest;
 use self::administer::administer;
 use crate::drains::DrainFollower;
 use crate::listing::{
-    DrainAnswer, EndpointListing, ListedCause, ListedLoad, ListedPeer, PoolListing,
+    DrainAnswer, EndpointListing, EndpointProblem, ListedLoad, ListedPeer, PoolListing,
 };
 use crate::operators::{HttpError, PoolEdit, authorize};
 
@@ -51,12 +51,12 @@ impl PoolAdmin {
     /// What `GET /v1/pool` answers.
     #[must_use]
     pub fn listing(&self) -> PoolListing {
-        let mut troubles = self.control.troubles();
-        troubles.extend(self.decider.shared_p2p_port());
+        let mut problems = self.control.problems();
+        problems.extend(self.decider.shared_p2p_port());
 
         PoolListing {
             endpoints: self.describe_all(&self.control.list()),
-            troubles,
+            problems,
         }
     }
 
@@ -71,7 +71,7 @@ impl PoolAdmin {
     fn remove(&self, id: &str) -> Result<PoolListing, PoolControlError> {
         Ok(PoolListing {
             endpoints: self.describe_all(&self.control.remove(id)?),
-            troubles: Vec::new(),
+            problems: Vec::new(),
         })
     }
 
@@ -151,18 +151,18 @@ fn listed_load(engine: &Engine) -> Option<ListedLoad> {
     })
 }
 
-fn listed_scrape_fault(engine: &Engine) -> Option<ListedCause> {
+fn listed_scrape_fault(engine: &Engine) -> Option<EndpointProblem> {
     let (seen, advice) = engine.scrape_fault()?.explain();
-    engine.load().is_none().then(|| ListedCause {
+    engine.load().is_none().then(|| EndpointProblem {
         level: Level::Warning,
         seen: seen.to_owned(),
         advice: advice.to_owned(),
     })
 }
 
-fn listed_cause(engine: &Engine) -> Option<ListedCause> {
+fn listed_cause(engine: &Engine) -> Option<EndpointProblem> {
     let explanation = engine.cause()?.explain();
-    Some(ListedCause {
+    Some(EndpointProblem {
         level: explanation.level,
         seen: engine.seen(&explanation),
         advice: explanation.advice.to_owned(),

@@ -13,7 +13,7 @@ use std::time::Instant;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use ipnet::IpNet;
 
-use self::remembered::Remembered;
+use self::remembered::RememberedEngines;
 use crate::PoolControl;
 
 /// A publisher of events that is connected to this process.
@@ -41,7 +41,7 @@ pub struct RefusedAnnouncement {
 pub struct AnnouncedEngines {
     pool: PoolControl,
     trusted: Vec<IpNet>,
-    remembered: Remembered,
+    remembered: RememberedEngines,
     /// The publishers that the previous update refused.
     refused: BTreeSet<String>,
     diagnoses: Diagnoses,
@@ -51,7 +51,7 @@ impl AnnouncedEngines {
     /// The engines are remembered in `file` across restarts.
     pub async fn load(pool: PoolControl, trusted: Vec<IpNet>, file: Option<PathBuf>) -> Self {
         Self {
-            remembered: Remembered::load(file, &trusted).await,
+            remembered: RememberedEngines::load(file, &trusted).await,
             pool,
             trusted,
             refused: BTreeSet::new(),

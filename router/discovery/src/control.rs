@@ -26,13 +26,13 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use self::candidate_hosts::CandidateHosts;
-pub use self::candidates::UnknownCandidates;
+use self::candidate_hosts::CandidateDnsCache;
+pub use self::candidates::UnknownCandidatePolicy;
 pub use self::drain_target::DrainTarget;
 use self::drains::Drains;
-pub use self::drains::{SightedDrain, Sighting};
+pub use self::drains::{DrainObservation, DrainedEnginePresence};
 pub use self::list_file::{EndpointLists, ListError};
-use self::named::OperatorEntry;
+use self::named::OperatorAddedEndpoint;
 use crate::endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver};
 use crate::rewrites::Rewrites;
 use crate::source::{Discovery, SourceStatus, replace};
@@ -107,7 +107,7 @@ pub enum PoolControlError {
 
 struct SharedControl {
     resolver: Arc<dyn Resolver>,
-    candidate_hosts: CandidateHosts,
+    candidate_hosts: CandidateDnsCache,
     state: Mutex<EndpointSources>,
     views: watch::Sender<Arc<PoolView>>,
     source_status: watch::Receiver<Arc<SourceStatus>>,
@@ -120,7 +120,7 @@ struct EndpointSources {
     /// The pool from manifests or Kubernetes.
     pool: Arc<PoolView>,
     /// The endpoints that operators added, by URL.
-    named: BTreeMap<String, OperatorEntry>,
+    named: BTreeMap<String, OperatorAddedEndpoint>,
     /// What the settings name, and the URLs that files of endpoints name. An entry of `named` stays while
     /// either has it.
     configured: BTreeMap<String, NamedEndpoint>,
@@ -145,10 +145,10 @@ impl PoolControl {
             let view = Arc::clone(&views.borrow_and_update());
             let named = named.into_iter().map(|endpoint| {
                 let url = endpoint.url().to_string();
-                (url, OperatorEntry::new(endpoint, Vec::new()))
+                (url, OperatorAddedEndpoint::new(endpoint, Vec::new()))
             });
             let shared = Arc::new(SharedControl {
-                candidate_hosts: CandidateHosts::new(Arc::clone(&resolver)),
+                candidate_hosts: CandidateDnsCache::new(Arc::clone(&resolver)),
                 resolver,
                 source_status: pool.status(),
                 status: watch::Sender::default(),
@@ -198,14 +198,14 @@ impl PoolControl {
 
     /// The problems of the source and of host name lookups, one line each.
     #[must_use]
-    pub fn troubles(&self) -> Vec<String> {
-        let mut troubles = self.shared.source_status.borrow().problems();
+    pub fn problems(&self) -> Vec<String> {
+        let mut problems = self.shared.source_status.borrow().problems();
         for (url, named) in &self.shared.state().named {
             if let Some(failure) = &named.failure {
-                troubles.push(format!("{url} cannot be looked up: {}", failure.reason));
+                problems.push(format!("{url} cannot be looked up: {}", failure.reason));
             }
         }
-        troubles
+        problems
     }
 
     /// Adds an endpoint, or ends this picker's drain of it. Returns none for a drained pod that is not ready.
@@ -227,7 +227,7 @@ impl PoolControl {
             if state.named.len() >= ENDPOINTS_MAX {
                 return Err(PoolControlError::Full);
             }
-            let named = OperatorEntry::new(endpoint, found);
+            let named = OperatorAddedEndpoint::new(endpoint, found);
             state.named.insert(url.clone(), named);
             Ok(state.undrain(&url))
         })
@@ -373,7 +373,7 @@ impl EndpointSources {
             .all_endpoints()
             .chain(&self.pool.drained)
             .map(|endpoint| (endpoint, ListedBy::Pool));
-        let named = self.named.values().flat_map(OperatorEntry::listed);
+        let named = self.named.values().flat_map(OperatorAddedEndpoint::listed);
         let announced = self
             .announced
             .values()

@@ -33,11 +33,11 @@ pub struct Departure {
 pub(crate) struct DepartureTracker {
     grace: Duration,
     present: BTreeMap<SocketAddr, String>,
-    absent: BTreeMap<SocketAddr, Absent>,
+    absent: BTreeMap<SocketAddr, AbsentEndpoint>,
 }
 
 #[derive(Debug)]
-struct Absent {
+struct AbsentEndpoint {
     name: String,
     due: Instant,
     /// The number of waiting periods so far, for the backoff.
@@ -83,7 +83,7 @@ impl DepartureTracker {
                 tracing::warn!(%address, "too many endpoints are gone; this one is not told");
                 continue;
             }
-            let absent = Absent {
+            let absent = AbsentEndpoint {
                 name,
                 due: now + self.grace,
                 waits: 1,

@@ -13,8 +13,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use crate::departures::{Departure, DepartureTracker, QUEUE_CAPACITY};
-use crate::manifest::{ManifestError, ManifestErrors, Resolved};
-use crate::source::{Discovery, Publisher, SourceError};
+use crate::manifest::{ManifestError, ManifestErrors, ResolvedPool};
+use crate::source::{Discovery, PoolViewSender, SourceError};
 use crate::view::Strategy;
 use load::{LoadedPool, load};
 use missing::{MissingFiles, MissingTracker};
@@ -87,7 +87,7 @@ pub fn follow_files(
             "manifests read"
         );
 
-        let publisher = Publisher::new(resolved.view(true, &settings.strategy));
+        let publisher = PoolViewSender::new(resolved.view(true, &settings.strategy));
         let mut discovery = publisher.discovery();
         let (queue, departures) = mpsc::channel(QUEUE_CAPACITY);
         let mut follower = FileFollower {
@@ -115,8 +115,8 @@ struct FileFollower {
     /// The files behind the current view.
     applied: Vec<FileContent>,
     /// The pool that the files describe. `None` while they are invalid.
-    resolved: Option<Resolved>,
-    publisher: Publisher,
+    resolved: Option<ResolvedPool>,
+    publisher: PoolViewSender,
     tracker: DepartureTracker,
     queue: mpsc::Sender<Departure>,
 }

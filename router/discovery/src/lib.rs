@@ -25,7 +25,7 @@ mod view;
 pub use announced::{AnnouncedEngines, Announcement, RefusedAnnouncement};
 pub use control::{
     DrainTarget, ENDPOINTS_MAX, EndpointLists, ListError, ListedBy, ListedEndpoint, PoolControl,
-    PoolControlError, SightedDrain, Sighting, UnknownCandidates,
+    PoolControlError, DrainObservation, DrainedEnginePresence, UnknownCandidatePolicy,
 };
 pub use departures::Departure;
 pub use endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver, SystemResolver};
@@ -42,6 +42,6 @@ pub use rewrites::Rewrites;
 pub use several_pools::follow_several;
 pub use source::{Discovery, SourceError, SourceStatus};
 pub use view::{
-    Criticality, EstimatedRouting, ModelRule, PoolMemberKey, PoolView, Strategy, TargetModel,
-    TrackingRouting,
+    Criticality, EstimatedRouting, ModelRule, UniqueEndpointKey, PoolView, Strategy, TargetModel,
+    PreciseRoutingPolicy,
 };

@@ -33,5 +33,5 @@ pub(crate) use name::ResourceName;
 pub use picker_config::{PickerConfig, PickerConfigError};
 pub use pool::PoolGroup;
 pub(crate) use pool::{InferencePool, PoolChoice};
-pub(crate) use resolve::{PoolRules, Resolved, endpoints_of, resolve, rules_of};
-pub(crate) use resource::{Kind, Read, Resource, Spec, is_about_routing, read_object};
+pub(crate) use resolve::{PoolRules, ResolvedPool, endpoints_of, resolve, rules_of};
+pub(crate) use resource::{Kind, ParsedDocument, Resource, Spec, is_about_routing, read_object};

@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use common_engine::{EngineClient, EngineKey, EngineLocation};
+use common_engine::{EngineClient, EngineApiKey, EngineLocation};
 use common_server::config::ValidationErrors;
 use http::{HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
@@ -94,8 +94,8 @@ impl PeerSettings {
         Ok(found.iter().map(client).collect())
     }
 
-    pub fn key(&self) -> EngineKey {
-        EngineKey::from_file("epp.peers[].key_file", self.key_file.clone())
+    pub fn key(&self) -> EngineApiKey {
+        EngineApiKey::from_file("epp.peers[].key_file", self.key_file.clone())
     }
 }
 
@@ -106,7 +106,7 @@ fn check_name(key: String, name: &str, errors: &mut ValidationErrors) {
 }
 
 /// The peer answers this client's queries for its own cluster only.
-pub fn peer_client(location: EngineLocation, key: EngineKey) -> EngineClient {
+pub fn peer_client(location: EngineLocation, key: EngineApiKey) -> EngineClient {
     let hop = HeaderName::from_static(HOP_HEADER);
     EngineClient::new(location, key).with_header(hop, HeaderValue::from_static("0"))
 }

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::departures::{Departure, QUEUE_CAPACITY};
-use crate::source::{Discovery, Publisher, SourceStatus};
+use crate::source::{Discovery, PoolViewSender, SourceStatus};
 use crate::view::PoolView;
 
 /// How long a pool that cannot be read keeps the others from being served.
@@ -27,7 +27,7 @@ pub fn follow_several(
     }
     let (mut sources, departures_by_pool): (Vec<_>, Vec<_>) = pools.into_iter().unzip();
 
-    let publisher = Publisher::new(PoolView::default());
+    let publisher = PoolViewSender::new(PoolView::default());
     publish(&publisher, &mut sources, false);
     let mut discovery = publisher.discovery();
     discovery.tasks.spawn(follow_sources(publisher, sources));
@@ -47,7 +47,7 @@ async fn forward(mut departures: mpsc::Receiver<Departure>, queue: mpsc::Sender<
     }
 }
 
-async fn follow_sources(publisher: Publisher, mut sources: Vec<Discovery>) {
+async fn follow_sources(publisher: PoolViewSender, mut sources: Vec<Discovery>) {
     let mut sync_timeout = pin!(sleep(SYNC_TIMEOUT));
     let mut has_waited = false;
     loop {
@@ -69,7 +69,7 @@ async fn changed(source: &mut Discovery) {
     }
 }
 
-fn publish(publisher: &Publisher, sources: &mut [Discovery], has_waited: bool) {
+fn publish(publisher: &PoolViewSender, sources: &mut [Discovery], has_waited: bool) {
     let mut pools = Vec::new();
     let mut all = SourceStatus::default();
     for source in sources {
@@ -124,10 +124,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn pools_share_engines_and_one_that_is_missing_only_delays_the_others() {
         let views = [pool("a", &[1, 2]), pool("b", &[2, 3]), pool("c", &[])];
-        let sources = views.map(Publisher::new);
+        let sources = views.map(PoolViewSender::new);
         let (leaves, left) = mpsc::channel(1);
         let departed = [mpsc::channel(1).1, left, mpsc::channel(1).1];
-        let pools = sources.iter().map(Publisher::discovery).zip(departed);
+        let pools = sources.iter().map(PoolViewSender::discovery).zip(departed);
         let (all, mut departures) = follow_several(pools.collect());
         let named = vec!["10.0.0.9:80=9".parse().unwrap()];
         let (all, control) = PoolControl::start(all, named, Arc::new(SystemResolver)).await;

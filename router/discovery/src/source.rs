@@ -23,7 +23,7 @@ impl Discovery {
     /// A pool that never changes by itself.
     #[must_use]
     pub fn fixed(view: PoolView) -> Self {
-        Publisher::new(view).discovery()
+        PoolViewSender::new(view).discovery()
     }
 
     /// The current pool. A view is replaced as a whole, and only by a different one.
@@ -90,12 +90,12 @@ impl SourceStatus {
 }
 
 /// The source's end of a [`Discovery`].
-pub(crate) struct Publisher {
+pub(crate) struct PoolViewSender {
     views: watch::Sender<Arc<PoolView>>,
     status: watch::Sender<Arc<SourceStatus>>,
 }
 
-impl Publisher {
+impl PoolViewSender {
     pub(crate) fn new(view: PoolView) -> Self {
         let status = SourceStatus {
             synced: view.synced,

@@ -114,7 +114,7 @@ impl PoolView {
     }
 
     /// The keys of the endpoints of all roles, and of the drained ones.
-    pub fn member_keys(&self) -> impl Iterator<Item = PoolMemberKey> {
+    pub fn member_keys(&self) -> impl Iterator<Item = UniqueEndpointKey> {
         let members = self.all_endpoints().chain(&self.drained);
         members.map(|endpoint| endpoint.member_key())
     }
@@ -123,15 +123,15 @@ impl PoolView {
 /// Identifies an endpoint across several pools. Its address is not enough, because a new pod of
 /// another pool may already have the address of a terminating one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct PoolMemberKey {
+pub struct UniqueEndpointKey {
     address: SocketAddr,
     is_terminating: bool,
 }
 
 impl PoolEndpoint {
     #[must_use]
-    pub fn member_key(&self) -> PoolMemberKey {
-        PoolMemberKey {
+    pub fn member_key(&self) -> UniqueEndpointKey {
+        UniqueEndpointKey {
             address: self.address,
             is_terminating: self.is_terminating,
         }
@@ -161,7 +161,7 @@ pub enum Strategy {
     #[default]
     LoadOnly,
     /// Precise: by the engines' events.
-    Tracking(TrackingRouting),
+    Tracking(PreciseRoutingPolicy),
     /// Estimated: by where requests went before.
     Estimated(EstimatedRouting),
 }
@@ -169,7 +169,7 @@ pub enum Strategy {
 /// What an InferenceTrafficPolicy says of precise routing. The picker only
 /// compares it with what the scorer answers; hashing is the scorer's.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TrackingRouting {
+pub struct PreciseRoutingPolicy {
     /// `blockSize`: tokens per block.
     pub block_size: Option<u32>,
     /// `hashSeed`: the engines' `PYTHONHASHSEED`.

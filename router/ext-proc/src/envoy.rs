@@ -35,12 +35,12 @@ pub(crate) struct ProcessingRequest {
     #[prost(bytes = "bytes", repeated, tag = "9")]
     pub(crate) attributes: Vec<Bytes>,
     #[prost(message, optional, tag = "11")]
-    pub(crate) protocol: Option<Protocol>,
+    pub(crate) protocol: Option<BodySendModes>,
 }
 
 /// `ProtocolConfiguration`: the filter's `BodySendMode` in each direction.
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(crate) struct Protocol {
+pub(crate) struct BodySendModes {
     #[prost(int32, tag = "1")]
     pub(crate) request_body: i32,
     #[prost(int32, tag = "2")]
@@ -99,13 +99,13 @@ pub(crate) struct AttributesEntry {
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ProcessingResponse {
     #[prost(message, optional, tag = "1")]
-    pub(crate) request_headers: Option<PartResponse>,
+    pub(crate) request_headers: Option<HeadersOrBodyResponse>,
     #[prost(message, optional, tag = "2")]
-    pub(crate) response_headers: Option<PartResponse>,
+    pub(crate) response_headers: Option<HeadersOrBodyResponse>,
     #[prost(message, optional, tag = "3")]
-    pub(crate) request_body: Option<PartResponse>,
+    pub(crate) request_body: Option<HeadersOrBodyResponse>,
     #[prost(message, optional, tag = "4")]
-    pub(crate) response_body: Option<PartResponse>,
+    pub(crate) response_body: Option<HeadersOrBodyResponse>,
     #[prost(message, optional, tag = "5")]
     pub(crate) request_trailers: Option<()>,
     #[prost(message, optional, tag = "6")]
@@ -118,7 +118,7 @@ pub(crate) struct ProcessingResponse {
 
 /// `HeadersResponse` and `BodyResponse`.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct PartResponse {
+pub(crate) struct HeadersOrBodyResponse {
     #[prost(message, optional, tag = "1")]
     pub(crate) response: Option<CommonResponse>,
 }

@@ -18,14 +18,14 @@ pub(crate) struct EnvoyObserver {
     observer: Box<dyn ResponseObserver>,
     /// The first choice and its fallbacks, until Envoy says which endpoint serves the request.
     endpoints: Vec<Arc<Engine>>,
-    progress: Progress,
+    progress: ResponseStage,
     output_at: Instant,
     /// Kept across the parts of a response, so that a token sets no timer.
     silence_check: Option<Pin<Box<Sleep>>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Progress {
+enum ResponseStage {
     NoResponse,
     Responded(u16),
     Finished,
@@ -36,7 +36,7 @@ impl EnvoyObserver {
         Self {
             observer,
             endpoints,
-            progress: Progress::NoResponse,
+            progress: ResponseStage::NoResponse,
             output_at: Instant::now(),
             silence_check: None,
         }
@@ -52,7 +52,7 @@ impl EnvoyObserver {
         }
 
         self.output_at = Instant::now();
-        self.progress = Progress::Responded(status);
+        self.progress = ResponseStage::Responded(status);
         self.observer.on(RequestEvent::Responded(status));
 
         // A gateway would find the cause by another try, without the rank or at another engine.
@@ -101,7 +101,7 @@ impl EnvoyObserver {
         }
         self.guess_what_was_hidden();
 
-        self.progress = Progress::Finished;
+        self.progress = ResponseStage::Finished;
         self.observer.on(RequestEvent::Finished(end, usage));
     }
 
@@ -110,7 +110,7 @@ impl EnvoyObserver {
         if self.observer.has_never_seen_response() {
             self.observer.on(RequestEvent::PrefixAssumed);
         }
-        if self.progress == Progress::Responded(200) {
+        if self.progress == ResponseStage::Responded(200) {
             self.observer.on(RequestEvent::BodyHidden);
         }
     }
@@ -128,13 +128,13 @@ impl EnvoyObserver {
 impl Drop for EnvoyObserver {
     fn drop(&mut self) {
         let end = match self.progress {
-            Progress::Finished => return,
+            ResponseStage::Finished => return,
             // Envoy closes its stream without a word when a client leaves before the response.
-            Progress::NoResponse => RequestEvent::Unobserved(Outcome::Abandoned),
+            ResponseStage::NoResponse => RequestEvent::Unobserved(Outcome::Abandoned),
             // The response may well go on, where Envoy shows no body.
-            Progress::Responded(..400) => RequestEvent::Unobserved(Outcome::Unknown),
+            ResponseStage::Responded(..400) => RequestEvent::Unobserved(Outcome::Unknown),
             // The status of an error is its whole result.
-            Progress::Responded(400..) => RequestEvent::Abandoned,
+            ResponseStage::Responded(400..) => RequestEvent::Abandoned,
         };
 
         self.guess_what_was_hidden();

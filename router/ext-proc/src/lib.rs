@@ -6,4 +6,4 @@ mod server;
 mod stream;
 mod wire;
 
-pub use server::{Lifecycle, Listeners, ServeError, Settings, StreamStats, serve};
+pub use server::{ReadinessAndShutdown, Listeners, ServeError, Settings, StreamStats, serve};

@@ -30,8 +30,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Router;
 
 use health::Health;
-use limits::StreamContext;
-use service::Processor;
+use limits::SharedServerState;
+use service::ExtProcService;
 
 pub use router_decision::ServeSettings as Settings;
 pub use stats::StreamStats;
@@ -59,7 +59,7 @@ pub struct Listeners {
 }
 
 #[derive(Debug, Clone)]
-pub struct Lifecycle {
+pub struct ReadinessAndShutdown {
     /// Whether requests can be routed, as readiness probes see it. The last value stays when the
     /// sender is dropped.
     pub readiness: watch::Receiver<bool>,
@@ -69,7 +69,7 @@ pub struct Lifecycle {
 
 /// Serves until the shutdown is over.
 ///
-/// From [`Lifecycle::shutdown`] on, health checks report `NOT_SERVING`. Serving continues for
+/// From [`ReadinessAndShutdown::shutdown`] on, health checks report `NOT_SERVING`. Serving continues for
 /// [`Settings::drain_delay`], so that gateways notice. After that, new connections and streams are
 /// refused, and open streams have the rest of [`Settings::drain_timeout`] to end. Then pending
 /// requests get an immediate 503, and responses end with `UNAVAILABLE`.
@@ -81,10 +81,10 @@ pub fn serve(
     decide: Arc<dyn Decide>,
     settings: Settings,
     stats: Arc<StreamStats>,
-    lifecycle: Lifecycle,
+    lifecycle: ReadinessAndShutdown,
 ) -> BoxFuture<'static, Result<(), ServeError>> {
     Box::pin(async move {
-        let Lifecycle {
+        let ReadinessAndShutdown {
             readiness,
             shutdown,
         } = lifecycle;
@@ -110,7 +110,7 @@ pub fn serve(
                 .grpc(settings.drain_timeout + CLOSE_GRACE);
 
             let context =
-                StreamContext::new(decide, settings.clone(), Arc::clone(&stats), stop.clone());
+                SharedServerState::new(decide, settings.clone(), Arc::clone(&stats), stop.clone());
             let router = ext_proc_router(Arc::new(context), &settings, &health);
             let closed = closing.clone().cancelled_owned();
             ports.push(router.serve_with_incoming_shutdown(incoming, closed));
@@ -163,7 +163,7 @@ async fn drain(
     sleep(CLOSE_GRACE).await;
 }
 
-fn ext_proc_router(context: Arc<StreamContext>, settings: &Settings, health: &Health) -> Router {
+fn ext_proc_router(context: Arc<SharedServerState>, settings: &Settings, health: &Health) -> Router {
     // Many streams may wait unread. Each fills only its own small window, so the others continue.
     let http2 = Http2Settings {
         stream_window_bytes: 256 << 10,
@@ -174,6 +174,6 @@ fn ext_proc_router(context: Arc<StreamContext>, settings: &Settings, health: &He
     let health = settings.health_on_ext_proc.then(|| health.service());
     http2
         .grpc_server()
-        .add_service(Processor::new(context))
+        .add_service(ExtProcService::new(context))
         .add_optional_service(health)
 }

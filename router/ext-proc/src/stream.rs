@@ -31,15 +31,15 @@ use bytes::Bytes;
 use router_decision::{End, ServeSettings};
 use router_openai::{ModelNameRestorer, Refused, RefusedKind};
 
-use crate::envoy::{BodyChunk, Protocol};
+use crate::envoy::{BodyChunk, BodySendModes};
 pub(crate) use event::{
-    Action, BufferedRequest, Event, Mutation, PickerMessage, RequestHead, ResponseHead, Route,
-    Violation,
+    Action, BufferedRequest, Event, HeaderChanges, MessageToEnvoy, RequestHead, ResponseHead, Route,
+    ProtocolViolation,
 };
 pub(crate) use response::served_address;
 
-use request::Request;
-use response::Response;
+use request::RequestPhase;
+use response::ResponsePhase;
 
 /// Envoy's `BodySendMode`.
 const MODE_NONE: i32 = 0;
@@ -47,14 +47,14 @@ const MODE_FULL_DUPLEX_STREAMED: i32 = 4;
 
 /// What all streams have in common.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StreamRules {
+pub(crate) struct StreamSettings {
     pub(crate) body_bytes_max: usize,
     pub(crate) destinations_max: usize,
     /// Obey the conformance tests' header.
     pub(crate) test_selection: bool,
 }
 
-impl StreamRules {
+impl StreamSettings {
     pub(crate) fn of(settings: &ServeSettings) -> Self {
         Self {
             body_bytes_max: settings.body_bytes_max,
@@ -77,11 +77,11 @@ pub(crate) enum WaitsFor {
 
 /// The state machine of one stream.
 pub(crate) struct Stream {
-    rules: StreamRules,
+    rules: StreamSettings,
     /// Becomes the request's id if the request has none.
     fallback_id: u128,
-    request: Request,
-    response: Response,
+    request: RequestPhase,
+    response: ResponsePhase,
     /// Set where the response names another model than the request did.
     model_name: Option<ModelNameRestorer>,
     /// A response observer exists and has not been told the end.
@@ -94,12 +94,12 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    pub(crate) fn new(rules: StreamRules, fallback_id: u128) -> Self {
+    pub(crate) fn new(rules: StreamSettings, fallback_id: u128) -> Self {
         Self {
             rules,
             fallback_id,
-            request: Request::Awaited,
-            response: Response::Awaited,
+            request: RequestPhase::Awaited,
+            response: ResponsePhase::Awaited,
             model_name: None,
             observed: false,
             half_closed: false,
@@ -110,9 +110,9 @@ impl Stream {
 
     pub(crate) fn waits_for(&self) -> WaitsFor {
         match self.request {
-            Request::Awaited | Request::Gathering(_) => WaitsFor::Request,
-            Request::Deciding(_) => WaitsFor::Decision,
-            Request::Over => WaitsFor::Response,
+            RequestPhase::Awaited | RequestPhase::Gathering(_) => WaitsFor::Request,
+            RequestPhase::Deciding(_) => WaitsFor::Decision,
+            RequestPhase::Over => WaitsFor::Response,
         }
     }
 
@@ -144,12 +144,12 @@ impl Stream {
         out
     }
 
-    fn configured(&mut self, protocol: Protocol, out: &mut Vec<Action>) {
+    fn configured(&mut self, protocol: BodySendModes, out: &mut Vec<Action>) {
         let accepted = [MODE_NONE, MODE_FULL_DUPLEX_STREAMED];
         if protocol.request_body != MODE_FULL_DUPLEX_STREAMED {
-            self.fail(Violation::RequestBodyMode(protocol.request_body), out);
+            self.fail(ProtocolViolation::RequestBodyMode(protocol.request_body), out);
         } else if !accepted.contains(&protocol.response_body) {
-            self.fail(Violation::ResponseBodyMode(protocol.response_body), out);
+            self.fail(ProtocolViolation::ResponseBodyMode(protocol.response_body), out);
         } else {
             self.headers_only = protocol.response_body == MODE_NONE;
         }
@@ -158,7 +158,7 @@ impl Stream {
     /// An orderly end. A pending decision is answered first.
     fn half_closed(&mut self, out: &mut Vec<Action>) {
         self.half_closed = true;
-        if !matches!(self.request, Request::Deciding(_)) {
+        if !matches!(self.request, RequestPhase::Deciding(_)) {
             self.leave(out);
         }
     }
@@ -166,10 +166,10 @@ impl Stream {
     /// Ends a stream after the gateway's last message.
     fn leave(&mut self, out: &mut Vec<Action>) {
         match self.response {
-            Response::Awaited if self.observed => out.push(Action::Forget),
-            Response::Awaited => {}
-            Response::Passing(_) if self.headers_only => self.finish(End::Complete, out),
-            Response::Passing(_) => self.finish(End::Cancelled, out),
+            ResponsePhase::Awaited if self.observed => out.push(Action::Forget),
+            ResponsePhase::Awaited => {}
+            ResponsePhase::Passing(_) if self.headers_only => self.finish(End::Complete, out),
+            ResponsePhase::Passing(_) => self.finish(End::Cancelled, out),
         }
         self.close(out);
     }
@@ -186,9 +186,9 @@ impl Stream {
 
     /// A pending request is refused. A response can only be aborted.
     fn stopped(&mut self, out: &mut Vec<Action>) {
-        if matches!(self.request, Request::Over) {
+        if matches!(self.request, RequestPhase::Over) {
             self.finish(End::Cancelled, out);
-            self.fail(Violation::Stopped, out);
+            self.fail(ProtocolViolation::Stopped, out);
         } else {
             let message = "this endpoint picker is stopping: send the request again";
             self.refuse(Refused::new(RefusedKind::Unavailable, message), out);
@@ -197,8 +197,8 @@ impl Stream {
 
     /// Answers in place of an engine, if it is not too late for that.
     fn refuse(&mut self, refused: Refused, out: &mut Vec<Action>) {
-        if !matches!(self.request, Request::Over) {
-            out.push(Action::Send(PickerMessage::Immediate(refused)));
+        if !matches!(self.request, RequestPhase::Over) {
+            out.push(Action::Send(MessageToEnvoy::Immediate(refused)));
             self.close(out);
         }
     }
@@ -212,16 +212,16 @@ impl Stream {
         }
     }
 
-    fn fail(&mut self, violation: Violation, out: &mut Vec<Action>) {
+    fn fail(&mut self, violation: ProtocolViolation, out: &mut Vec<Action>) {
         self.finish(End::Cancelled, out);
         self.closed = true;
-        self.request = Request::Over;
+        self.request = RequestPhase::Over;
         out.push(Action::Fail(violation));
     }
 
     fn close(&mut self, out: &mut Vec<Action>) {
         self.closed = true;
-        self.request = Request::Over;
+        self.request = RequestPhase::Over;
         out.push(Action::Close);
     }
 }
@@ -235,7 +235,7 @@ fn body_answers(mut body: Bytes, end_of_stream: bool, out: &mut Vec<Action>) {
     loop {
         let part = body.split_to(body.len().min(CHUNK_BYTES));
         let last = body.is_empty();
-        out.push(Action::Send(PickerMessage::RequestBody {
+        out.push(Action::Send(MessageToEnvoy::RequestBody {
             bytes: part,
             end_of_stream: last && end_of_stream,
         }));

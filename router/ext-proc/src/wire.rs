@@ -7,14 +7,14 @@ use bytes::{BufMut, Bytes};
 use prost::{DecodeError, Message};
 use prost_types::value::Kind;
 use prost_types::{Struct, Value};
-use router_openai::{Headers, Immediate, Refused};
+use router_openai::{Headers, RefusalResponse, Refused};
 
 use crate::envoy::{
     AttributesEntry, BodyChunk, BodyMutation, CommonResponse, HeaderMutation, HeaderValue,
     HeaderValueOption, HttpHeaders, HttpStatus, ImmediateResponse, Metadata, OVERWRITE,
-    PartResponse, ProcessingRequest, ProcessingResponse,
+    HeadersOrBodyResponse, ProcessingRequest, ProcessingResponse,
 };
-use crate::stream::{Event, Mutation, PickerMessage, RequestHead, ResponseHead, served_address};
+use crate::stream::{Event, HeaderChanges, MessageToEnvoy, RequestHead, ResponseHead, served_address};
 
 /// Where gateways look for the picked endpoint: a header, and a key of dynamic
 /// metadata, with the same value.
@@ -145,24 +145,24 @@ fn address_in(fields: &Struct, key: &str) -> Option<SocketAddr> {
 }
 
 /// An answer as a gRPC message, with its prefix.
-pub(crate) fn write(answer: PickerMessage) -> Bytes {
+pub(crate) fn write(answer: MessageToEnvoy) -> Bytes {
     let mut response = ProcessingResponse::default();
     match answer {
-        PickerMessage::RequestHeaders(mutation) => response = request_headers(mutation),
-        PickerMessage::RequestBody {
+        MessageToEnvoy::RequestHeaders(mutation) => response = request_headers(mutation),
+        MessageToEnvoy::RequestBody {
             bytes,
             end_of_stream,
         } => response.request_body = Some(body(bytes, end_of_stream)),
-        PickerMessage::ResponseBody {
+        MessageToEnvoy::ResponseBody {
             bytes,
             end_of_stream,
         } => response.response_body = Some(body(bytes, end_of_stream)),
-        PickerMessage::RequestTrailers => response.request_trailers = Some(()),
-        PickerMessage::ResponseTrailers => response.response_trailers = Some(()),
-        PickerMessage::ResponseHeaders { served, is_resized } => {
+        MessageToEnvoy::RequestTrailers => response.request_trailers = Some(()),
+        MessageToEnvoy::ResponseTrailers => response.response_trailers = Some(()),
+        MessageToEnvoy::ResponseHeaders { served, is_resized } => {
             response.response_headers = Some(response_headers(served, is_resized));
         }
-        PickerMessage::Immediate(refused) => response.immediate = Some(immediate(&refused)),
+        MessageToEnvoy::Immediate(refused) => response.immediate = Some(immediate(&refused)),
     }
     framed(&response)
 }
@@ -181,7 +181,7 @@ fn framed(message: &impl Message) -> Bytes {
 }
 
 fn immediate(refused: &Refused) -> ImmediateResponse {
-    let sent = Immediate::from(refused);
+    let sent = RefusalResponse::from(refused);
     ImmediateResponse {
         status: Some(HttpStatus {
             code: i32::from(sent.status),
@@ -194,8 +194,8 @@ fn immediate(refused: &Refused) -> ImmediateResponse {
 
 /// The picked endpoint is set in a header and in metadata: gateways read one or the other, and they
 /// must not differ.
-fn request_headers(change: Mutation) -> ProcessingResponse {
-    let Mutation {
+fn request_headers(change: HeaderChanges) -> ProcessingResponse {
+    let HeaderChanges {
         destination,
         set,
         remove,
@@ -204,7 +204,7 @@ fn request_headers(change: Mutation) -> ProcessingResponse {
 
     let set = set.into_iter().chain([(DESTINATION, destination)]);
     let remove = remove.into_iter().map(str::to_owned).collect();
-    let response = PartResponse {
+    let response = HeadersOrBodyResponse {
         response: Some(CommonResponse {
             clear_route_cache: true,
             header_mutation: Some(mutation(set, remove)),
@@ -219,9 +219,9 @@ fn request_headers(change: Mutation) -> ProcessingResponse {
     }
 }
 
-fn response_headers(served: Option<SocketAddr>, is_resized: bool) -> PartResponse {
+fn response_headers(served: Option<SocketAddr>, is_resized: bool) -> HeadersOrBodyResponse {
     if served.is_none() && !is_resized {
-        return PartResponse { response: None };
+        return HeadersOrBodyResponse { response: None };
     }
 
     let set = served.map(|address| (TEST_SERVED, address.to_string()));
@@ -230,7 +230,7 @@ fn response_headers(served: Option<SocketAddr>, is_resized: bool) -> PartRespons
         remove.push("content-length".to_owned());
     }
 
-    PartResponse {
+    HeadersOrBodyResponse {
         response: Some(CommonResponse {
             header_mutation: Some(mutation(set, remove)),
             ..CommonResponse::default()
@@ -238,12 +238,12 @@ fn response_headers(served: Option<SocketAddr>, is_resized: bool) -> PartRespons
     }
 }
 
-fn body(bytes: Bytes, end_of_stream: bool) -> PartResponse {
+fn body(bytes: Bytes, end_of_stream: bool) -> HeadersOrBodyResponse {
     let part = BodyChunk {
         bytes,
         end_of_stream,
     };
-    PartResponse {
+    HeadersOrBodyResponse {
         response: Some(CommonResponse {
             body_mutation: Some(BodyMutation {
                 streamed_response: Some(part),

@@ -150,12 +150,12 @@ impl Coding {
 
 /// A streaming decompressor.
 pub(crate) enum Inflater {
-    Gzip(MultiGzDecoder<Output>),
-    Zstd(Decoder<'static, Output>),
+    Gzip(MultiGzDecoder<InflatedBuffer>),
+    Zstd(Decoder<'static, InflatedBuffer>),
 }
 
 /// Output that has not been taken yet.
-pub(crate) struct Output {
+pub(crate) struct InflatedBuffer {
     bytes: Vec<u8>,
     bytes_max: usize,
 }
@@ -167,7 +167,7 @@ impl Inflater {
     /// If there is no memory.
     pub(crate) fn new(coding: Coding, bytes_max: usize) -> io::Result<Self> {
         let bytes = Vec::new();
-        let output = Output { bytes, bytes_max };
+        let output = InflatedBuffer { bytes, bytes_max };
         Ok(match coding {
             Coding::Gzip => Self::Gzip(MultiGzDecoder::new(output)),
             Coding::Zstd => {
@@ -199,7 +199,7 @@ impl Inflater {
     }
 }
 
-impl Write for Output {
+impl Write for InflatedBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.bytes.len() + bytes.len() > self.bytes_max {
             return Err(io::Error::other("more comes out than is allowed"));

@@ -7,12 +7,12 @@
 //! |---|---|---|
 //! | classify the path, keep the headers | [`ApiPath`], [`Headers`] | `request`, `headers` |
 //! | decompress the body | [`BodyDecoder`] | `encoding` |
-//! | check what the client tells an engine | [`Steering`] | `request` |
+//! | check what the client tells an engine | [`SteeringFields`] | `request` |
 //! | read the fields for the decision | [`BodyFields`] | `request` |
-//! | refuse the request | [`Refused`], [`Immediate`] | `refusal` |
+//! | refuse the request | [`Refused`], [`RefusalResponse`] | `refusal` |
 //! | rewrite the body for a KV transfer | [`TransferBodies`] | `transfer_bodies` |
-//! | add the prefill engine's part to the response | [`PrefillHalf`], [`AnswerJoiner`] | `response` |
-//! | follow the response | [`ResponseTap`], [`Progress`], [`ModelNameRestorer`] | `response` |
+//! | add the prefill engine's part to the response | [`PrefillResponseFields`], [`PrefillDecodeMerger`] | `response` |
+//! | follow the response | [`ResponseTap`], [`GenerationProgress`], [`ModelNameRestorer`] | `response` |
 //! | judge its end | [`End`] | `response` |
 
 mod encoding;
@@ -25,17 +25,17 @@ mod transfer_bodies;
 
 pub use encoding::{BodyDecoder, BodyText, is_encoded, parse_body};
 pub use headers::{CLIENT_HEADER, Headers};
-pub use refusal::{Immediate, RESERVE, Refused, RefusedKind};
-pub use request::body::{BodyError, BodyFields, Member, Turn};
-pub use request::multimodal::{MEDIA_BYTES, NamedMedia, text_bytes, with_hashed_media};
+pub use refusal::{RefusalResponse, RESERVE, Refused, RefusedKind};
+pub use request::body::{BodyError, BodyFields, BodyMember, MessagePosition};
+pub use request::multimodal::{MULTIMODAL_ITEM_BYTES, NamedMultimodalItem, text_bytes, with_hashed_multimodal_data};
 pub use request::path::{ApiPath, names_model, plain_path};
-pub use request::steering::{CLAIM_HEADERS, Steering, control_headers, is_steering, steering_in};
+pub use request::steering::{CLAIM_HEADERS, SteeringFields, control_headers, is_steering, steering_in};
 pub use response::end::{End, ResponseFault};
-pub use response::first_events::{Progress, is_abort_without_output};
-pub use response::halves::{AnswerJoiner, PREFILL_BYTES_MAX, PrefillHalf, TooLongToJoin};
+pub use response::first_events::{GenerationProgress, is_abort_without_output};
+pub use response::halves::{PrefillDecodeMerger, PREFILL_BYTES_MAX, PrefillResponseFields, TooLongToJoin};
 pub use response::model_name::ModelNameRestorer;
 pub use response::sse::has_only_comments;
 pub use response::tap::ResponseTap;
 pub use response::usage::Usage;
 pub use text::{truncated, truncated_to};
-pub use transfer_bodies::{Bootstrap, TransferBodies, TransferId, sglang_refusal_of_path};
+pub use transfer_bodies::{SglangBootstrapAddress, TransferBodies, TransferId, sglang_refusal_of_path};

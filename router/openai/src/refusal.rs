@@ -183,7 +183,7 @@ impl RefusedKind {
 }
 
 /// An immediate response, ready to be put on the wire.
-pub struct Immediate {
+pub struct RefusalResponse {
     pub status: u16,
     pub headers: Vec<(&'static str, String)>,
     /// JSON, or empty for a reservation.
@@ -193,13 +193,13 @@ pub struct Immediate {
 }
 
 /// In OpenAI's form.
-impl From<&Refused> for Immediate {
+impl From<&Refused> for RefusalResponse {
     fn from(refused: &Refused) -> Self {
         Self::new(refused, "")
     }
 }
 
-impl Immediate {
+impl RefusalResponse {
     /// In the form of the API that the path belongs to.
     pub fn new(refused: &Refused, path: &str) -> Self {
         let (status, label, _, drop_reason) = refused.kind.codes();
@@ -272,8 +272,8 @@ impl From<Refused> for Failure {
 mod tests {
     use super::*;
 
-    fn immediate(kind: RefusedKind) -> Immediate {
-        Immediate::from(&Refused::new(kind, "say \"why\""))
+    fn immediate(kind: RefusedKind) -> RefusalResponse {
+        RefusalResponse::from(&Refused::new(kind, "say \"why\""))
     }
 
     #[test]
@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn refusal_on_the_messages_api_is_an_anthropic_error() {
         let refused = Refused::new(RefusedKind::UnknownModel, "no engine has it");
-        let sent = Immediate::new(&refused, "/v1/messages/count_tokens");
+        let sent = RefusalResponse::new(&refused, "/v1/messages/count_tokens");
         let body: Value = serde_json::from_slice(&sent.body).unwrap();
         let error = json!({"type": "not_found_error", "message": "no engine has it"});
         assert_eq!(body, json!({"type": "error", "error": error}));

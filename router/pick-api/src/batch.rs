@@ -14,10 +14,10 @@ use proto_api::{Failure, FailureKind, limits, v1};
 use router_decision::{Subset, allowed};
 use tokio::time::{Instant, timeout_at};
 
-use crate::candidates::Resolved;
-use crate::place::Placed;
+use crate::candidates::ResolvedCandidates;
+use crate::place::PlacedRequest;
 use crate::prompt::Prompt;
-use crate::{PickRights, Picks, at_most};
+use crate::{PickRights, PickHandler, at_most};
 
 /// So many equal prompts of a batch stay together, however many engines are idle.
 const RUN_MIN: usize = 16;
@@ -30,10 +30,10 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 struct BatchItem {
     prompt: Arc<Prompt>,
-    candidates: Arc<Resolved>,
+    candidates: Arc<ResolvedCandidates>,
 }
 
-impl Picks {
+impl PickHandler {
     /// An invalid request fails the call. A request that cannot be placed fails alone.
     pub fn pick_batch(
         &self,
@@ -80,7 +80,7 @@ impl Picks {
     async fn read_item(
         &self,
         mut request: v1::PickRequest,
-        shared: &Arc<Resolved>,
+        shared: &Arc<ResolvedCandidates>,
         rights: PickRights,
         deadline: Instant,
     ) -> Result<BatchItem, Failure> {
@@ -122,7 +122,7 @@ impl Picks {
     async fn place_all(
         &self,
         items: &[BatchItem],
-        results: &mut [Option<Result<Placed, Failure>>],
+        results: &mut [Option<Result<PlacedRequest, Failure>>],
     ) {
         for run in self.runs(items) {
             let mut leader = None;

@@ -8,7 +8,7 @@ use common_server::dns::LOOKUP_INTERVAL;
 use hashbrown::HashMap;
 use proto_api::{Candidate, Failure, limits};
 use router_decision::{Subset, SubsetEntry};
-use router_discovery::{PoolControl, PoolView, UnknownCandidates};
+use router_discovery::{PoolControl, PoolView, UnknownCandidatePolicy};
 use router_monitor::{Cause, Engine, Engines};
 use tokio::time::{Instant, timeout};
 
@@ -21,7 +21,7 @@ const FIRST_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 const UNKNOWN_LISTED: usize = 16;
 
 /// Finds the engines that callers name as their candidates.
-pub(crate) struct NamedCandidates {
+pub(crate) struct CandidateResolver {
     pool: PoolControl,
     engines: Arc<Engines>,
     /// `epp.cluster`.
@@ -34,11 +34,11 @@ struct AddressCache {
     view: Arc<PoolView>,
     since: Instant,
     /// By candidate: its addresses, and how much was tried to find them.
-    addresses: HashMap<String, (Vec<SocketAddr>, UnknownCandidates)>,
+    addresses: HashMap<String, (Vec<SocketAddr>, UnknownCandidatePolicy)>,
 }
 
 /// The candidates of one request, as far as the pool has them.
-pub(crate) struct Resolved {
+pub(crate) struct ResolvedCandidates {
     pub(crate) subset: Subset,
     /// The first candidates that are not in the pool.
     pub(crate) unknown: Vec<String>,
@@ -47,7 +47,7 @@ pub(crate) struct Resolved {
     addresses: Vec<(SocketAddr, usize)>,
 }
 
-impl NamedCandidates {
+impl CandidateResolver {
     pub(crate) fn new(pool: PoolControl, engines: Arc<Engines>, cluster: Option<String>) -> Self {
         let cache = Mutex::new(AddressCache {
             view: Arc::default(),
@@ -65,8 +65,8 @@ impl NamedCandidates {
     pub(crate) async fn resolve(
         &self,
         candidates: Vec<String>,
-        strangers: UnknownCandidates,
-    ) -> Result<Resolved, Failure> {
+        strangers: UnknownCandidatePolicy,
+    ) -> Result<ResolvedCandidates, Failure> {
         at_most("candidates", candidates.len(), limits::CANDIDATES)?;
         let longest = candidates.iter().map(String::len).max();
         at_most("candidates", longest.unwrap_or(0), limits::NAME_BYTES)?;
@@ -99,14 +99,14 @@ impl NamedCandidates {
             }
         }
 
-        Ok(Resolved::new(candidates, addresses))
+        Ok(ResolvedCandidates::new(candidates, addresses))
     }
 
     /// The addresses of each candidate. Waits briefly for the first check of new engines among them.
     async fn find(
         &self,
         candidates: &[&str],
-        strangers: UnknownCandidates,
+        strangers: UnknownCandidatePolicy,
     ) -> Vec<Vec<SocketAddr>> {
         let mut found = self.pool.find(candidates, strangers).await;
         self.find_by_index_names(candidates, &mut found).await;
@@ -146,7 +146,7 @@ impl NamedCandidates {
         }
 
         let texts: Vec<_> = missing.iter().map(|(name, _)| name.address()).collect();
-        let in_pool = self.pool.find(&texts, UnknownCandidates::Ignore).await;
+        let in_pool = self.pool.find(&texts, UnknownCandidatePolicy::Ignore).await;
         for ((_, addresses), in_pool) in missing.into_iter().zip(in_pool) {
             *addresses = in_pool;
         }
@@ -166,7 +166,7 @@ impl NamedCandidates {
     }
 }
 
-impl Resolved {
+impl ResolvedCandidates {
     fn new(candidates: Vec<String>, mut addresses: Vec<(SocketAddr, usize)>) -> Self {
         let mut is_known = vec![false; candidates.len()];
         for (_, index) in &addresses {

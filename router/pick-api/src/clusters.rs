@@ -7,7 +7,7 @@ use router_discovery::is_region;
 use router_monitor::AllowedClusters;
 use router_openai::truncated;
 
-use crate::{Picks, at_most, invalid};
+use crate::{PickHandler, at_most, invalid};
 
 const REGIONS_MAX: usize = 64;
 
@@ -29,7 +29,7 @@ pub(crate) fn clusters_in(regions: &[String]) -> Result<AllowedClusters, Failure
     Ok(clusters)
 }
 
-impl Picks {
+impl PickHandler {
     /// Fails unless this cluster is in each of `lists`, which are the values of [`REGIONS_HEADER`].
     pub fn check_regions_header<'a>(
         &self,

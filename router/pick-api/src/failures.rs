@@ -7,7 +7,7 @@ use proto_api::Failure;
 use router_decision::Decide;
 use router_openai::RefusedKind;
 
-use crate::Picks;
+use crate::PickHandler;
 
 const PATHS: [&str; 4] = [
     "/kvatlas.v1.Picker/Pick",
@@ -16,7 +16,7 @@ const PATHS: [&str; 4] = [
     "/v1/pick/batch",
 ];
 
-impl Picks {
+impl PickHandler {
     pub fn count_failures_of(&self, calls: &FailedCalls) {
         for path in PATHS {
             let decider = Arc::clone(&self.decider);

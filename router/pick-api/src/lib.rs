@@ -23,10 +23,10 @@ use common_server::metrics::Registry;
 use futures::future::BoxFuture;
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::Decider;
-use router_discovery::{PoolControl, UnknownCandidates};
+use router_discovery::{PoolControl, UnknownCandidatePolicy};
 use tokio::sync::Semaphore;
 
-use crate::candidates::{NamedCandidates, Resolved};
+use crate::candidates::{CandidateResolver, ResolvedCandidates};
 use crate::prompt::Prompt;
 pub use crate::service::PickService;
 use crate::tickets::Tickets;
@@ -45,16 +45,16 @@ pub struct PickRights {
 }
 
 /// Picks for schedulers, and follows their requests by tickets.
-pub struct Picks {
+pub struct PickHandler {
     decider: Arc<Decider>,
-    named: NamedCandidates,
+    named: CandidateResolver,
     tickets: Arc<Tickets>,
     takes_candidates: bool,
     /// Picks that may wait for room in the caches. The remaining calls are for the turns that need none.
     hold_permits: Semaphore,
 }
 
-impl Picks {
+impl PickHandler {
     #[must_use]
     pub fn new(decider: Arc<Decider>, pool: PoolControl) -> Self {
         let others = decider.others();
@@ -68,7 +68,7 @@ impl Picks {
         });
 
         Self {
-            named: NamedCandidates::new(
+            named: CandidateResolver::new(
                 pool,
                 Arc::clone(decider.engines()),
                 decider.settings().cluster.clone(),
@@ -117,13 +117,13 @@ impl Picks {
         &self,
         candidates: Vec<String>,
         rights: PickRights,
-    ) -> Result<Resolved, Failure> {
+    ) -> Result<ResolvedCandidates, Failure> {
         let strangers = if rights.adds && self.takes_candidates {
-            UnknownCandidates::Add
+            UnknownCandidatePolicy::Add
         } else if rights.writes {
-            UnknownCandidates::LookUp
+            UnknownCandidatePolicy::LookUp
         } else {
-            UnknownCandidates::Ignore
+            UnknownCandidatePolicy::Ignore
         };
 
         let resolved = self.named.resolve(candidates, strangers).await?;
@@ -135,9 +135,9 @@ impl Picks {
         Ok(resolved)
     }
 
-    fn none_in_pool(&self, first: &str, strangers: UnknownCandidates) -> Failure {
+    fn none_in_pool(&self, first: &str, strangers: UnknownCandidatePolicy) -> Failure {
         let advice = match strangers {
-            UnknownCandidates::Add => "name engines as ip:port, host:port or by their URL",
+            UnknownCandidatePolicy::Add => "name engines as ip:port, host:port or by their URL",
             _ if self.takes_candidates => {
                 "only callers with the `write` permission add engines: see access.clients, or \
                  epp.operator_networks if that is unset"

@@ -10,38 +10,38 @@ use router_monitor::Engine;
 use router_openai::RefusedKind;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::candidates::Resolved;
+use crate::candidates::ResolvedCandidates;
 use crate::prompt::Prompt;
 use crate::tickets::{Ticket, TicketEndpoint};
-use crate::{PICK_CHOICES, Picks};
+use crate::{PICK_CHOICES, PickHandler};
 
 /// Some JSON parsers round larger numbers.
 const BOOTSTRAP_ROOM_LIMIT: u64 = 1 << 53;
 
 /// A request that counts as in flight, but whose ticket has not been issued.
-pub(crate) struct Placed {
+pub(crate) struct PlacedRequest {
     answer: v1::PickResponse,
     pub(crate) ticket: Ticket,
 }
 
 /// A decision, and how it came about.
-struct Decided<'a> {
+struct PickDecision<'a> {
     request_id: String,
     routed: Routed,
     /// If the request follows the leader of its run: that leader's fallbacks.
     leaders_fallbacks: Option<&'a [TicketEndpoint]>,
 }
 
-impl Picks {
+impl PickHandler {
     /// A request with a `leader` goes to the leader's first endpoint, if that still takes it. One that finds
     /// no room in the caches is refused, unless it `may_be_held`.
     pub(crate) async fn place(
         &self,
         prompt: &Prompt,
-        candidates: &Resolved,
+        candidates: &ResolvedCandidates,
         leader: Option<&[TicketEndpoint]>,
         may_be_held: bool,
-    ) -> Result<Placed, Failure> {
+    ) -> Result<PlacedRequest, Failure> {
         let counted = |failure| self.counted(failure);
         self.check_regions(&prompt.clusters).map_err(counted)?;
         let permit = self.tickets.permit(prompt.is_trusted).map_err(counted)?;
@@ -51,7 +51,7 @@ impl Picks {
             && let subset = self.followers_subset(&first.engine, candidates)
             && let Ok(routed) = self.decide(prompt, &request_id, subset, false).await
         {
-            let decided = Decided {
+            let decided = PickDecision {
                 request_id,
                 routed,
                 leaders_fallbacks: Some(fallbacks),
@@ -62,7 +62,7 @@ impl Picks {
         let routed = self
             .decide(prompt, &request_id, candidates.subset.clone(), may_be_held)
             .await?;
-        let decided = Decided {
+        let decided = PickDecision {
             request_id,
             routed,
             leaders_fallbacks: None,
@@ -71,7 +71,7 @@ impl Picks {
     }
 
     /// Opens the ticket, whose TTL begins now.
-    pub(crate) fn issue(&self, Placed { answer, ticket }: Placed) -> v1::PickResponse {
+    pub(crate) fn issue(&self, PlacedRequest { answer, ticket }: PlacedRequest) -> v1::PickResponse {
         let ticket = self.tickets.issue(ticket);
         v1::PickResponse { ticket, ..answer }
     }
@@ -111,7 +111,7 @@ impl Picks {
     }
 
     /// The leader's engine, and the prefill engines among the candidates if it cannot do without them.
-    fn followers_subset(&self, leaders_engine: &Engine, candidates: &Resolved) -> Subset {
+    fn followers_subset(&self, leaders_engine: &Engine, candidates: &ResolvedCandidates) -> Subset {
         let mut entries = vec![subset_entry(leaders_engine)];
         if needs_prefill(leaders_engine) {
             let snapshot = self.decider.engines().current();
@@ -125,13 +125,13 @@ impl Picks {
     }
 }
 
-impl Decided<'_> {
+impl PickDecision<'_> {
     fn into_placed(
         self,
         prompt: &Prompt,
-        candidates: &Resolved,
+        candidates: &ResolvedCandidates,
         permit: OwnedSemaphorePermit,
-    ) -> Placed {
+    ) -> PlacedRequest {
         let mut routed = self.routed;
         let explanation = routed.observer.explanation();
         let prefill = take_needed_prefill(&mut routed);
@@ -182,7 +182,7 @@ impl Decided<'_> {
             ..Default::default()
         };
         let ticket = Ticket::new(routed.observer, endpoints, prefill, prompt.ttl, permit);
-        Placed { answer, ticket }
+        PlacedRequest { answer, ticket }
     }
 }
 

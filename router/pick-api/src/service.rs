@@ -18,16 +18,16 @@ use tonic::{Request, Response, Status};
 use tower::limit::{ConcurrencyLimit, GlobalConcurrencyLimitLayer};
 use tower::{Layer, Service, ServiceBuilder, service_fn};
 
-use crate::{PickRights, Picks};
+use crate::{PickRights, PickHandler};
 
 /// The time for a gRPC message to arrive and for a batch to be placed. The wait in flow control is
 /// added to it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Serves [`Picks`] to remote callers.
+/// Serves [`PickHandler`] to remote callers.
 #[derive(Clone)]
 pub struct PickService {
-    picks: Arc<Picks>,
+    picks: Arc<PickHandler>,
     operators: Arc<[IpNet]>,
     /// Only half of the gRPC calls may be picks, so that reports never wait behind flow control.
     grpc_picks: Arc<Semaphore>,
@@ -39,7 +39,7 @@ impl PickService {
     pub const CALLS_MAX: usize = 1024;
 
     #[must_use]
-    pub fn new(picks: Arc<Picks>, settings: &PickerSettings) -> Self {
+    pub fn new(picks: Arc<PickHandler>, settings: &PickerSettings) -> Self {
         Self {
             picks,
             operators: settings.operator_networks.as_slice().into(),
@@ -48,7 +48,7 @@ impl PickService {
     }
 
     #[must_use]
-    pub fn picks(&self) -> &Picks {
+    pub fn picks(&self) -> &PickHandler {
         &self.picks
     }
 

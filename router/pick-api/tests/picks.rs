@@ -13,7 +13,7 @@ use router_discovery::{
     Discovery, PeerSettings, PoolControl, PoolEndpoint, PoolView, Strategy, SystemResolver,
 };
 use router_monitor::{Engines, MonitorSettings};
-use router_pick_api::{PICK_CHOICES, PickRights, Picks};
+use router_pick_api::{PICK_CHOICES, PickRights, PickHandler};
 use tokio::time::sleep;
 
 const ENGINES: [&str; 4] = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3", "127.0.0.1:4"];
@@ -45,7 +45,7 @@ fn pool(addresses: &[&str]) -> PoolView {
 }
 
 struct World {
-    picks: Arc<Picks>,
+    picks: Arc<PickHandler>,
     decider: Arc<Decider>,
     engines: Arc<Engines>,
     _discovery: Discovery,
@@ -75,7 +75,7 @@ impl World {
         change(&mut settings);
         let scorers = Arc::new(Scorers::start(PickerSettings::default()));
         let decider = Arc::new(Decider::new(Arc::clone(&engines), scorers, settings));
-        let picks = Arc::new(Picks::new(Arc::clone(&decider), control));
+        let picks = Arc::new(PickHandler::new(Arc::clone(&decider), control));
         let expiring = Arc::clone(&picks);
         tokio::spawn(async move { expiring.expire_tickets().await });
         Self {

@@ -15,7 +15,7 @@ use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand}
 use clap_complete::Shell;
 use services_config::{ConfigArgs, Role};
 
-pub use self::client::AskArgs;
+pub use self::client::ConnectionArgs;
 pub(crate) use self::client::{
     DoctorArgs, ForgetArgs, PoolAction, PoolArgs, ReportArgs, ScoreArgs, ScoreInput, WhyArgs,
 };
@@ -188,7 +188,7 @@ pub enum ClientCommand {
     /// Show how many tokens of a prompt each engine has cached.
     Score(ScoreArgs),
     /// List the engines in the cache index, with their block counts and trust.
-    Endpoints(AskArgs),
+    Endpoints(ConnectionArgs),
     /// List, add, drain, remove or administer the engines that requests are routed to.
     #[command(
         after_help = "Without a subcommand, this lists the engines. A drained engine finishes its in-flight \

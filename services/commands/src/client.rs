@@ -21,8 +21,8 @@ use tonic::{Request, Status};
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
 use crate::addresses::{first_listening, is_listening, scorer_url, url_with_port};
-use crate::cli::AskArgs;
-use crate::progress::Progress;
+use crate::cli::ConnectionArgs;
+use crate::progress::ProgressLine;
 use crate::table::escaped;
 
 /// The largest accepted response, sized for the endpoint list of a whole fleet.
@@ -38,12 +38,12 @@ const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
 };
 
 /// A gRPC channel that adds the token to each call.
-pub type AuthorizedChannel = InterceptedService<Channel, AddToken>;
+pub type AuthorizedChannel = InterceptedService<Channel, BearerTokenInterceptor>;
 
 #[derive(Clone)]
-pub struct AddToken(Option<AsciiMetadataValue>);
+pub struct BearerTokenInterceptor(Option<AsciiMetadataValue>);
 
-impl Interceptor for AddToken {
+impl Interceptor for BearerTokenInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(token) = &self.0 {
             request
@@ -62,7 +62,7 @@ struct PortsAnswer {
     scorers: Vec<String>,
 }
 
-impl AskArgs {
+impl ConnectionArgs {
     pub(crate) fn http_url(&self) -> String {
         let usual = || url_with_port(None, Config::default().scorer.http.port());
         self.http.clone().unwrap_or_else(usual)
@@ -150,7 +150,7 @@ impl AskArgs {
         url: &str,
         body: Option<String>,
     ) -> Result<(u16, String)> {
-        let _progress = Progress::of(format!("asking {url}"));
+        let _progress = ProgressLine::of(format!("asking {url}"));
         let authorization = self.bearer()?;
         let (status, text) = self
             .exchange(timeout, authorization, method, url, body)
@@ -236,13 +236,13 @@ impl AskArgs {
             .transpose()
             .context("--token-file")?;
 
-        let _progress = Progress::of(format!("connecting to {url}"));
+        let _progress = ProgressLine::of(format!("connecting to {url}"));
         let channel = endpoint.connect().await.map_err(|error| {
             let otherwise =
                 "is a gateway, standalone or scorer running there? --config FILE, --http or --server names another address";
             not_reached(url, &with_causes(&error), otherwise)
         })?;
-        Ok(InterceptedService::new(channel, AddToken(token)))
+        Ok(InterceptedService::new(channel, BearerTokenInterceptor(token)))
     }
 
     /// The value of `Authorization`.

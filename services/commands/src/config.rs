@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use services_config::{Config, ConfigArgs, Role};
 
 use crate::cli::{Cli, ConfigAction};
-use crate::progress::Progress;
+use crate::progress::ProgressLine;
 
 /// Checks or prints. A wrong configuration fails with all its validation errors.
 #[expect(
@@ -293,7 +293,7 @@ fn check_models(config: &Config) -> Result<Vec<String>> {
     let mut unusable = Vec::new();
     for model in config.models.iter().filter(|model| model.source.is_some()) {
         let name = &model.name;
-        let _progress = Progress::of(format!("loading the tokenizer of {name}"));
+        let _progress = ProgressLine::of(format!("loading the tokenizer of {name}"));
         match library.get(name) {
             Err(LibraryError::Hub(error))
                 if !offline && matches!(*error, HubError::NotCached { .. }) =>

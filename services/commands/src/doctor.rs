@@ -13,13 +13,13 @@ use anyhow::Result;
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::v1::{EndpointInfo, StatsRequest, StatsResponse};
 use services_overview::{
-    Coverage, Evidence, FindingsAnswer, FleetLearning, IndexSummary, ListedProcess, SILENT_AFTER_S,
-    Scope, TrustSummary, examine, examine_scorer,
+    IndexCoverage, FindingInputs, FindingsAnswer, FleetLearning, IndexSummary, ListedProcess, SILENT_AFTER_S,
+    AnswerScope, TrustSummary, examine, examine_scorer,
 };
 
-use crate::cli::{AskArgs, DoctorArgs};
+use crate::cli::{ConnectionArgs, DoctorArgs};
 use crate::client::{index_client, list_endpoints, status_error};
-use crate::progress::Progress;
+use crate::progress::ProgressLine;
 use crate::table::escaped;
 
 /// The publishers whose progress in learning gets a line of its own.
@@ -49,7 +49,7 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
         let scorer_url = args.ask.grpc_url().await?;
         let connection = args.ask.connect(&scorer_url).await?;
 
-        let _progress = Progress::of(format!("comparing tokens with {url}"));
+        let _progress = ProgressLine::of(format!("comparing tokens with {url}"));
         let found = engine::compare(engine, args.model.as_deref(), connection, &scorer_url).await?;
         answer.findings.extend(found);
     }
@@ -92,9 +92,9 @@ async fn fetch_answer(args: &DoctorArgs) -> Option<FindingsAnswer> {
 
 /// Examines the index and the named processes, and adds what the asked process has answered.
 async fn collect(args: &DoctorArgs, answer: Option<FindingsAnswer>) -> Result<FindingsAnswer> {
-    let mut evidence = Evidence {
+    let mut evidence = FindingInputs {
         silent_after_s: args.silent_after.unwrap_or(SILENT_AFTER_S),
-        ..Evidence::default()
+        ..FindingInputs::default()
     };
     evidence.index = match fetch_index(&args.ask).await {
         Ok(index) => Some(index),
@@ -117,7 +117,7 @@ async fn collect(args: &DoctorArgs, answer: Option<FindingsAnswer>) -> Result<Fi
         }
         None => {
             processes::add_asked(args, &mut evidence).await;
-            (Vec::new(), None, Scope::default())
+            (Vec::new(), None, AnswerScope::default())
         }
     };
     processes::add_ingestors(args, &mut evidence).await;
@@ -125,7 +125,7 @@ async fn collect(args: &DoctorArgs, answer: Option<FindingsAnswer>) -> Result<Fi
 
     if let Some((endpoints, _)) = &evidence.index {
         let pool = args.ask.fetch_pool().await;
-        evidence.coverage = Coverage::of(endpoints, &evidence.ingestors, pool.as_ref());
+        evidence.coverage = IndexCoverage::of(endpoints, &evidence.ingestors, pool.as_ref());
     }
 
     // Without any ingestor's report, an idle engine cannot be told from one that has gone.
@@ -143,11 +143,11 @@ async fn collect(args: &DoctorArgs, answer: Option<FindingsAnswer>) -> Result<Fi
     })
 }
 
-async fn fetch_index(ask: &AskArgs) -> Result<(Vec<EndpointInfo>, StatsResponse)> {
+async fn fetch_index(ask: &ConnectionArgs) -> Result<(Vec<EndpointInfo>, StatsResponse)> {
     let url = ask.grpc_url().await?;
     let mut index = index_client(ask.connect(&url).await?);
 
-    let _progress = Progress::of("reading the lists of endpoints and models");
+    let _progress = ProgressLine::of("reading the lists of endpoints and models");
     let endpoints = list_endpoints(&mut index, &url).await?;
     let stats = index
         .stats(StatsRequest {})

@@ -7,17 +7,17 @@ use anyhow::Result;
 use proto_api::v1::EndpointInfo;
 use services_overview::{CacheSizes, learning_progress};
 
-use crate::cli::AskArgs;
+use crate::cli::ConnectionArgs;
 use crate::client::{index_client, list_endpoints};
-use crate::progress::Progress;
+use crate::progress::ProgressLine;
 use crate::table::{Table, ago, reason_cell, reason_heading};
 
 #[expect(clippy::print_stdout, reason = "the list is this command's output")]
-pub(crate) async fn run(args: AskArgs) -> Result<()> {
+pub(crate) async fn run(args: ConnectionArgs) -> Result<()> {
     let server = args.grpc_url().await?;
     let connection = args.connect(&server).await?;
 
-    let progress = Progress::of("reading the list");
+    let progress = ProgressLine::of("reading the list");
     let endpoints = list_endpoints(&mut index_client(connection), &server).await?;
     drop(progress);
 
@@ -32,7 +32,7 @@ pub(crate) async fn run(args: AskArgs) -> Result<()> {
     Ok(())
 }
 
-async fn fetch_cache_sizes(args: &AskArgs, endpoints: &[EndpointInfo]) -> CacheSizes {
+async fn fetch_cache_sizes(args: &ConnectionArgs, endpoints: &[EndpointInfo]) -> CacheSizes {
     if has_learning(endpoints) && args.knows_http_url() {
         CacheSizes::of(args.fetch_pool().await.as_ref())
     } else {

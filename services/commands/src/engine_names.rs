@@ -5,14 +5,14 @@ use std::collections::HashMap;
 use proto_api::v1::Decision;
 use router_admin::PoolListing;
 
-use crate::cli::AskArgs;
+use crate::cli::ConnectionArgs;
 
 /// By address.
 pub(crate) struct EngineNames(HashMap<String, String>);
 
 impl EngineNames {
     /// The names in the pools of all pickers. `None` if the process does not list them.
-    pub(crate) async fn fetch(ask: &AskArgs) -> Option<Self> {
+    pub(crate) async fn fetch(ask: &ConnectionArgs) -> Option<Self> {
         let url = format!("{}/v1/pools", ask.http_url());
         let (_status, text) = ask.get(&url).await.ok()?;
         let pools: PoolListing = serde_json::from_str(&text).ok()?;
@@ -46,10 +46,10 @@ impl EngineNames {
             .endpoints
             .iter_mut()
             .map(|endpoint| &mut endpoint.address);
-        let helpers = decision.prefill.iter_mut().chain(&mut decision.source);
+        let kv_sources = decision.prefill.iter_mut().chain(&mut decision.source);
         let served_by = decision.result.as_mut().map(|result| &mut result.served_by);
 
-        for address in candidates.chain(helpers).chain(served_by) {
+        for address in candidates.chain(kv_sources).chain(served_by) {
             if let Some(name) = self.0.get(address) {
                 address.clone_from(name);
             }

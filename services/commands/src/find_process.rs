@@ -8,7 +8,7 @@ use router_admin::DrainAnswer;
 use services_config::{Config, ConfigArgs, Role};
 
 use crate::addresses::{configured_urls, first_listening, is_listening, url_with_port};
-use crate::cli::{AskArgs, ClientCommand, PoolAction};
+use crate::cli::{ConnectionArgs, ClientCommand, PoolAction};
 use crate::why::percent_encoded;
 
 /// The manual's `gateway.admin_http` for a gateway that shares its host with a scorer.
@@ -92,7 +92,7 @@ pub(crate) async fn fill_in_address(command: &mut ClientCommand) -> Result<()> {
     Ok(())
 }
 
-fn load_config(ask: &AskArgs) -> Result<Config> {
+fn load_config(ask: &ConnectionArgs) -> Result<Config> {
     let source = ConfigArgs {
         config: ask.config.clone(),
         overrides: Vec::new(),
@@ -114,7 +114,7 @@ async fn url_from_config(config: &Config, role: Role) -> Result<String> {
 /// `None` stands for the command's default address.
 async fn url_on_this_machine(
     action: Option<&PoolAction>,
-    ask: &AskArgs,
+    ask: &ConnectionArgs,
     uses_grpc: bool,
 ) -> Option<String> {
     let defaults = Config::default();
@@ -135,7 +135,7 @@ async fn url_on_this_machine(
 /// `None` stands for the `usual` URL.
 async fn url_for(
     action: Option<&PoolAction>,
-    ask: &AskArgs,
+    ask: &ConnectionArgs,
     usual: &str,
     others: &[String],
 ) -> Option<String> {
@@ -153,7 +153,7 @@ async fn url_for(
     url
 }
 
-async fn is_drained(endpoint: &str, ask: &AskArgs, process: &str) -> bool {
+async fn is_drained(endpoint: &str, ask: &ConnectionArgs, process: &str) -> bool {
     let endpoint: String = endpoint.bytes().map(percent_encoded).collect();
     let url = format!("{process}/v1/pool/drains?endpoint={endpoint}");
     let Ok((200, text)) = ask.get(&url).await else {
@@ -193,7 +193,7 @@ async fn probe(process: &str) -> PortOwner {
     }
 
     // The port may be another program's, as 9090 is for Prometheus, so it gets no token.
-    let anonymous = AskArgs::default();
+    let anonymous = ConnectionArgs::default();
     let url = format!("{process}{PROBE_PATH}");
     match anonymous
         .http_within(PROBE_TIMEOUT, "GET", &url, None)
@@ -244,7 +244,7 @@ mod tests {
         let add = PoolAction::Add {
             endpoint: "new:8000".to_owned(),
         };
-        let ask = AskArgs::default();
+        let ask = ConnectionArgs::default();
         assert_eq!(
             url_for(Some(&add), &ask, &scorer, &others).await,
             Some(picker)

@@ -8,9 +8,9 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use router_admin::{EndpointListing, ListedPeer, PoolListing};
-use services_overview::Scope;
+use services_overview::AnswerScope;
 
-use crate::cli::{AskArgs, PoolAction, PoolArgs};
+use crate::cli::{ConnectionArgs, PoolAction, PoolArgs};
 use crate::compat;
 use crate::table::{Table, escaped};
 
@@ -47,7 +47,7 @@ pub(crate) async fn run(PoolArgs { ask, action }: PoolArgs) -> Result<ExitCode> 
 }
 
 struct PoolClient<'a> {
-    ask: &'a AskArgs,
+    ask: &'a ConnectionArgs,
     url: String,
 }
 
@@ -67,7 +67,7 @@ impl PoolClient<'_> {
             return self.list().await;
         }
 
-        let scope: Scope = serde_json::from_str(&text).unwrap_or_default();
+        let scope: AnswerScope = serde_json::from_str(&text).unwrap_or_default();
         if let Some(note) = scope.note() {
             eprintln!("kvatlas: {}", escaped(&note));
         }
@@ -201,7 +201,7 @@ fn notes(pool: PoolListing, is_whole_pool: bool) -> Vec<String> {
     if is_whole_pool {
         lines.extend(least_loss(&pool));
     }
-    lines.extend(pool.troubles);
+    lines.extend(pool.problems);
     lines
 }
 

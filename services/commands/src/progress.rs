@@ -12,12 +12,12 @@ const TICK: Duration = Duration::from_secs(1);
 const ERASE_LINE: &str = "\r\x1b[K";
 
 /// Shown until it is dropped. Drop it before anything else is printed.
-pub struct Progress {
+pub struct ProgressLine {
     /// The thread that prints the line. It ends when the sender is dropped.
     printer: Option<(SyncSender<()>, JoinHandle<()>)>,
 }
 
-impl Progress {
+impl ProgressLine {
     /// `what` describes the step, such as `asking http://127.0.0.1:8090`. On a terminal the elapsed
     /// time is shown too.
     pub fn of(what: impl Into<String>) -> Self {
@@ -55,7 +55,7 @@ fn print_until(ended: &Receiver<()>, what: &str) {
     eprint!("{ERASE_LINE}");
 }
 
-impl Drop for Progress {
+impl Drop for ProgressLine {
     fn drop(&mut self) {
         if let Some((end, thread)) = self.printer.take() {
             drop(end);

@@ -9,7 +9,7 @@ use proto_api::v1::{EndpointScore, PromptExtent, ScoreRequest, ScoreResponse, To
 
 use crate::cli::{ScoreArgs, ScoreInput};
 use crate::client::{scorer_client, status_error};
-use crate::progress::Progress;
+use crate::progress::ProgressLine;
 use crate::table::{Table, escaped, reason_cell, reason_heading};
 
 /// The largest request body that is read from a file.
@@ -27,7 +27,7 @@ pub(crate) async fn run(args: ScoreArgs) -> Result<()> {
 
     let server = &args.ask.grpc_url().await?;
     let connection = args.ask.connect(server).await?;
-    let progress = Progress::of("waiting for the scorer, which may be loading the model");
+    let progress = ProgressLine::of("waiting for the scorer, which may be loading the model");
     let answer = scorer_client(connection)
         .score(request)
         .await

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use services_config::{ConfigArgs, Role};
 
 use crate::cli::{AdminArgs, StoreAction};
-use crate::progress::Progress;
+use crate::progress::ProgressLine;
 use crate::table::{Table, or_dash};
 
 pub(crate) async fn run(action: StoreAction, flags: Vec<(String, String)>) -> Result<ExitCode> {
@@ -89,7 +89,7 @@ async fn verify(
     let config = services_config::load(source, flags, None)?;
     let settings = services_config::state_settings(&config.store.source());
 
-    let progress = Progress::of(format!("reading {}", backup.display()));
+    let progress = ProgressLine::of(format!("reading {}", backup.display()));
     let summary = indexer_store_raft::check_backup(backup, &settings).await?;
     drop(progress);
 
@@ -110,7 +110,7 @@ async fn recover(
     let config = services_config::load(source, flags, Some(Role::Store))?;
     let settings = services_config::raft_settings(&config)?;
 
-    let progress = Progress::of(format!("reading {}", from.display()));
+    let progress = ProgressLine::of(format!("reading {}", from.display()));
     let recovered = indexer_store_raft::recover(from, &settings)
         .await
         .with_context(|| format!("--from {}", from.display()))?;
@@ -178,7 +178,7 @@ async fn ask<T>(
     let mut last_error = None;
     for address in addresses.iter().flat_map(|text| host_port::split(text)) {
         let address = &host_port::plain(address);
-        let _progress = Progress::of(format!("asking node {address}"));
+        let _progress = ProgressLine::of(format!("asking node {address}"));
         match request(AdminClient::new(address, tls.clone())).await {
             Err(error @ AdminError::Unreachable { .. }) => last_error = Some(error),
             answered => return Ok(answered?),

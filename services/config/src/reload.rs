@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use self::rules::{Reader, differences};
+use self::rules::{SettingsConsumer, differences};
 use crate::models::is_directory;
 use crate::{Config, ConfigArgs, Role, add_policy_model, load, models_settings};
 
@@ -44,13 +44,13 @@ pub struct ConfigFile {
     accepted: String,
     /// The inode that had this text.
     inode: Option<u64>,
-    shortened: Option<Shortened>,
+    shortened: Option<TruncatedFile>,
     /// What the file said at the start, without variables and flags.
     written: Option<Config>,
 }
 
 /// The file has only the first `bytes` of the accepted text.
-struct Shortened {
+struct TruncatedFile {
     bytes: usize,
     since: Instant,
 }
@@ -143,7 +143,7 @@ impl ConfigFile {
                 Some(earlier) if earlier.bytes == bytes => earlier.since,
                 _ => Instant::now(),
             };
-            self.shortened = Some(Shortened { bytes, since });
+            self.shortened = Some(TruncatedFile { bytes, since });
             ensure!(
                 since.elapsed() >= SHORTENED_TIME,
                 "the file has lost its end, so it may be half-written; it counts if it stays so"
@@ -209,7 +209,7 @@ impl Reloader {
     }
 
     fn apply(&mut self, edited: Config) -> Result<()> {
-        let readers = Reader::all_of(self.file.role, &self.started);
+        let readers = SettingsConsumer::all_of(self.file.role, &self.started);
         let mut running = self.running.clone();
         rules::take_reloadable(&mut running, &edited, &self.started, readers);
 
@@ -219,7 +219,7 @@ impl Reloader {
                 "the traffic policy counts as it was at the start; restart if it has changed",
             )?;
         }
-        if readers.contains(&Reader::Scorer) {
+        if readers.contains(&SettingsConsumer::Scorer) {
             self.check_model_files(&running)?;
         }
 

@@ -23,9 +23,9 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, ensure};
 use common_server::config::ListenAddress;
 use common_server::drain::ServeError;
-use services_commands::{DemoArgs, Progress};
+use services_commands::{DemoArgs, ProgressLine};
 use services_config::Config;
-use services_overview::Comparison;
+use services_overview::RoundRobinComparison;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -34,7 +34,7 @@ use self::recording::Recording;
 pub(crate) use self::replicated::end_with_demo;
 use self::report::DemoReport;
 use crate::roles::Process;
-use crate::roles::standalone::{Addresses, FrontEnd, Standalone};
+use crate::roles::standalone::{BoundAddresses, FrontEnd, Standalone};
 
 /// The model that the simulated engines serve.
 const MODEL: &str = "demo";
@@ -80,7 +80,7 @@ async fn compare(args: &DemoArgs, scenarios: &[Scenario], folder: &Path) -> Resu
     for (number, scenario) in (1..).zip(scenarios) {
         let mut player = Player::start(addresses, scenario).await?;
         let tag = &scenario.recording.tag;
-        let progress = Progress::of(format!("playing {tag}, {number} of {}", scenarios.len()));
+        let progress = ProgressLine::of(format!("playing {tag}, {number} of {}", scenarios.len()));
         let rows = player.play().await?;
         drop(progress);
         report.add_recording(scenario, &rows);
@@ -117,7 +117,7 @@ async fn free_address(flag: &'static str, text: &str) -> Result<ListenAddress> {
 
 /// The standalone in this process.
 struct RunningStandalone {
-    addresses: Addresses,
+    addresses: BoundAddresses,
     draining: CancellationToken,
     roles: JoinHandle<Result<(), ServeError>>,
 }
@@ -127,7 +127,7 @@ impl RunningStandalone {
         config: &Config,
         mut process: Process,
         standalone: Standalone,
-        comparison: Option<Arc<Comparison>>,
+        comparison: Option<Arc<RoundRobinComparison>>,
     ) -> Self {
         let addresses = Box::pin(standalone.spawn(&mut process, comparison)).await;
         Self {

@@ -15,26 +15,26 @@ const SPAN_S: u64 = 120;
 /// A chart has a point for each second, which covers this many seconds. One second has too few requests.
 const SMOOTHING_S: u64 = 5;
 
-pub struct Comparison {
+pub struct RoundRobinComparison {
     started_at: Mutex<Instant>,
     /// A shell command that sends a request through the demo's gateway.
     curl: String,
     /// `None` where the request failed.
-    requests: Mutex<Timeline<Pair<Option<Measurement>>>>,
+    requests: Mutex<Timeline<PerRouter<Option<RequestMeasurement>>>>,
     /// Each with its letter in the charts.
     incidents: Mutex<Timeline<(char, String)>>,
 }
 
 /// A value for each of the two routers.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct Pair<T> {
+pub struct PerRouter<T> {
     pub kvatlas: T,
     pub round_robin: T,
 }
 
 /// What a client has seen of one request.
 #[derive(Debug, Clone, Copy)]
-pub struct Measurement {
+pub struct RequestMeasurement {
     pub prompt_tokens: u64,
     pub cached_tokens: u64,
     pub ttft: Duration,
@@ -43,9 +43,9 @@ pub struct Measurement {
 #[derive(Debug, Serialize)]
 pub(crate) struct ComparisonFigures {
     curl: String,
-    now: Pair<RouterFigures>,
+    now: PerRouter<RouterFigures>,
     /// One for each second, oldest first.
-    steps: Vec<Pair<RouterFigures>>,
+    steps: Vec<PerRouter<RouterFigures>>,
     incidents: Vec<PastIncident>,
 }
 
@@ -65,7 +65,7 @@ struct PastIncident {
     age_seconds: u64,
 }
 
-impl Comparison {
+impl RoundRobinComparison {
     pub fn new(curl: String) -> Self {
         Self {
             started_at: Mutex::new(Instant::now()),
@@ -80,7 +80,7 @@ impl Comparison {
         *self.started_at.lock() = Instant::now();
     }
 
-    pub fn add_request(&self, request: Pair<Option<Measurement>>) {
+    pub fn add_request(&self, request: PerRouter<Option<RequestMeasurement>>) {
         self.requests.lock().add(self.second(), request);
     }
 
@@ -103,7 +103,7 @@ impl Comparison {
         let requests = self.requests.lock();
         let sum = |last, seconds| {
             let window = || requests.window(last, seconds).map(|(_, request)| request);
-            Pair {
+            PerRouter {
                 kvatlas: RouterFigures::of(window().map(|request| request.kvatlas)),
                 round_robin: RouterFigures::of(window().map(|request| request.round_robin)),
             }
@@ -124,7 +124,7 @@ impl Comparison {
 }
 
 impl RouterFigures {
-    fn of(requests: impl Iterator<Item = Option<Measurement>>) -> Self {
+    fn of(requests: impl Iterator<Item = Option<RequestMeasurement>>) -> Self {
         let requests: Vec<_> = requests.collect();
         let measured = || requests.iter().flatten();
 
@@ -170,14 +170,14 @@ mod tests {
 
     use super::*;
 
-    fn request(cached_tokens: u64, ttft_s: u64) -> Pair<Option<Measurement>> {
-        let miss = Measurement {
+    fn request(cached_tokens: u64, ttft_s: u64) -> PerRouter<Option<RequestMeasurement>> {
+        let miss = RequestMeasurement {
             prompt_tokens: 100,
             cached_tokens: 0,
             ttft: Duration::from_secs(ttft_s),
         };
-        Pair {
-            kvatlas: Some(Measurement {
+        PerRouter {
+            kvatlas: Some(RequestMeasurement {
                 cached_tokens,
                 ..miss
             }),
@@ -187,12 +187,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn router_comparison_figures_appear_at_once_and_expire() {
-        let comparison = Comparison::new(String::new());
+        let comparison = RoundRobinComparison::new(String::new());
         comparison.add_incident('A', "engine-1 crashed".to_owned());
         for (cached_tokens, ttft_s) in [(0, 9), (90, 1), (60, 2)] {
             comparison.add_request(request(cached_tokens, ttft_s));
         }
-        comparison.add_request(Pair {
+        comparison.add_request(PerRouter {
             kvatlas: None,
             round_robin: None,
         });

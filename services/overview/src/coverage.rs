@@ -23,14 +23,14 @@ pub(crate) use self::cause::START_WITH_EVENTS;
 pub(crate) use self::gauge::MissingEnginesGauge;
 use self::pooled::{EndpointSet, PooledEngine, pooled_engines};
 use crate::names::{address_of, some_names};
-use crate::onsets::Onsets;
+use crate::onsets::ProblemStartTimes;
 
 /// An engine gets this long to open its ports, and to be found and asked by an ingestor.
 const INDEXING_GRACE: Duration = Duration::from_secs(20);
 
 /// The engines of the pools that the index does not follow.
 #[derive(Debug, Default)]
-pub struct Coverage {
+pub struct EngineCoverage {
     pub(crate) unindexed: Vec<UnindexedEngine>,
     /// Whether the index has the KV events of any engine.
     has_events: bool,
@@ -44,13 +44,13 @@ pub(crate) struct UnindexedEngine {
     /// Whether a picker lists the engine.
     pub(crate) has_picker: bool,
     cluster: Option<String>,
-    absence: Absence,
+    absence: UnindexedReason,
     /// The absence is shorter than [`INDEXING_GRACE`].
     is_recent: bool,
 }
 
 #[derive(Debug)]
-enum Absence {
+enum UnindexedReason {
     /// An ingestor has a connection. An engine publishes nothing before it caches a block.
     Idle,
     /// Pickers estimate the engine's cache, and nothing suggests that it is meant to have events.
@@ -64,7 +64,7 @@ type EngineKey = (Option<String>, SocketAddr);
 /// With whether the engine is expected in the index, so that an idle one that restarts gets its grace.
 pub(crate) type AbsenceKey = (EngineKey, bool);
 
-impl Coverage {
+impl EngineCoverage {
     /// Empty without `reports`, because only an ingestor can tell an idle engine from a missing one.
     pub fn of(
         index: &[EndpointInfo],
@@ -76,7 +76,7 @@ impl Coverage {
         }
 
         let engines = pooled_engines(reports, pool);
-        let heard = HeardEngines::of(index, reports);
+        let heard = EnginesWithEvents::of(index, reports);
         let clusters: BTreeSet<_> = engines.iter().filter_map(|engine| engine.cluster).collect();
         let unindexed = engines.iter().filter_map(|engine| {
             Some(UnindexedEngine {
@@ -113,11 +113,11 @@ impl Coverage {
     }
 
     /// Must be called regularly.
-    pub(crate) fn note(&self, onsets: &Onsets<AbsenceKey>) {
+    pub(crate) fn note(&self, onsets: &ProblemStartTimes<AbsenceKey>) {
         onsets.note(self.unindexed.iter().map(UnindexedEngine::absence_key));
     }
 
-    pub(crate) fn excuse_recent(&mut self, onsets: &Onsets<AbsenceKey>) {
+    pub(crate) fn excuse_recent(&mut self, onsets: &ProblemStartTimes<AbsenceKey>) {
         for engine in &mut self.unindexed {
             engine.is_recent = !onsets.has_lasted(&engine.absence_key(), INDEXING_GRACE);
         }
@@ -140,11 +140,11 @@ impl Coverage {
         let mut awaited = 0;
         for engine in &self.unindexed {
             match &engine.absence {
-                Absence::Estimated(MissingCause::Down(_) | MissingCause::Unsupported) => {}
-                Absence::Estimated(_) => estimated.push(engine.name.as_str()),
-                Absence::Idle if !engine.is_recent => idle.push(engine.name.as_str()),
-                Absence::Missing(_) if engine.is_recent => awaited += 1,
-                Absence::Idle | Absence::Missing(_) => {}
+                UnindexedReason::Estimated(MissingCause::Down(_) | MissingCause::Unsupported) => {}
+                UnindexedReason::Estimated(_) => estimated.push(engine.name.as_str()),
+                UnindexedReason::Idle if !engine.is_recent => idle.push(engine.name.as_str()),
+                UnindexedReason::Missing(_) if engine.is_recent => awaited += 1,
+                UnindexedReason::Idle | UnindexedReason::Missing(_) => {}
             }
         }
 
@@ -183,10 +183,10 @@ impl UnindexedEngine {
     /// For the dashboard, where no picker has a state for the engine.
     pub(crate) fn state(&self) -> &'static str {
         match self.absence {
-            Absence::Idle => "idle",
+            UnindexedReason::Idle => "idle",
             _ if self.is_recent => "starting",
-            Absence::Missing(MissingCause::Down(_)) => "down",
-            Absence::Missing(_) | Absence::Estimated(_) => "without events",
+            UnindexedReason::Missing(MissingCause::Down(_)) => "down",
+            UnindexedReason::Missing(_) | UnindexedReason::Estimated(_) => "without events",
         }
     }
 
@@ -199,12 +199,12 @@ impl UnindexedEngine {
     }
 
     fn is_expected(&self) -> bool {
-        matches!(self.absence, Absence::Missing(_))
+        matches!(self.absence, UnindexedReason::Missing(_))
     }
 
     fn fault(&self) -> Option<&MissingCause> {
         match &self.absence {
-            Absence::Missing(cause) if !self.is_recent => Some(cause),
+            UnindexedReason::Missing(cause) if !self.is_recent => Some(cause),
             _ => None,
         }
     }
@@ -216,7 +216,7 @@ impl UnindexedEngine {
 
 /// What the index and the ingestors have of engines' events.
 #[derive(Default)]
-struct HeardEngines<'a> {
+struct EnginesWithEvents<'a> {
     indexed: EndpointSet<'a>,
     /// The models of `indexed`.
     models: BTreeSet<&'a str>,
@@ -229,7 +229,7 @@ struct HeardEngines<'a> {
     stored_elsewhere: EndpointSet<'a>,
 }
 
-impl<'a> HeardEngines<'a> {
+impl<'a> EnginesWithEvents<'a> {
     fn of(index: &'a [EndpointInfo], reports: &'a [Arc<IngestReport>]) -> Self {
         let mut heard = Self::default();
 
@@ -258,7 +258,7 @@ impl<'a> HeardEngines<'a> {
     }
 
     /// `None` if the index follows the engine.
-    fn absence_of(&self, engine: &PooledEngine<'_>) -> Option<Absence> {
+    fn absence_of(&self, engine: &PooledEngine<'_>) -> Option<UnindexedReason> {
         let is_connected = engine.is_left_to_other || self.connected.contains(engine);
         if self.indexed.contains(engine) && (is_connected || !self.disconnected.contains(engine)) {
             return None;
@@ -266,13 +266,13 @@ impl<'a> HeardEngines<'a> {
 
         let cause = MissingCause::of(engine);
         Some(if is_connected && self.stored_elsewhere.contains(engine) {
-            Absence::Missing(MissingCause::OtherStore)
+            UnindexedReason::Missing(MissingCause::OtherStore)
         } else if is_connected {
-            Absence::Idle
+            UnindexedReason::Idle
         } else if self.expects_events(engine, &cause) {
-            Absence::Missing(cause)
+            UnindexedReason::Missing(cause)
         } else {
-            Absence::Estimated(cause)
+            UnindexedReason::Estimated(cause)
         })
     }
 
@@ -321,7 +321,7 @@ fn mark_idle(
 
     let mut by_origin: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for engine in unindexed {
-        let (Absence::Missing(cause) | Absence::Estimated(cause)) = &engine.absence else {
+        let (UnindexedReason::Missing(cause) | UnindexedReason::Estimated(cause)) = &engine.absence else {
             continue;
         };
         let host = Some(engine.address.ip());
@@ -342,7 +342,7 @@ fn mark_idle(
             .is_some_and(|count| *count >= expected)
         {
             for engine in unheard {
-                engine.absence = Absence::Idle;
+                engine.absence = UnindexedReason::Idle;
             }
         }
     }

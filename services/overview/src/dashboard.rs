@@ -10,14 +10,14 @@ use axum::Router;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::response::IntoResponse;
 use axum::routing::get;
-use common_live::Member;
+use common_live::LiveViewMember;
 use futures::future::join;
 use ipnet::IpNet;
 use router_admin::drain_routes;
 use tokio_util::sync::CancellationToken;
 
 pub use self::answers::{
-    FindingsAnswer, IndexSummary, ListedProcess, ModelSummary, PeerSummary, Scope,
+    FindingsAnswer, IndexSummary, ListedProcess, ModelSummary, PeerSummary, AnswerScope,
 };
 use crate::overview::Overview;
 
@@ -98,7 +98,7 @@ pub fn dashboard_routes(
 
 /// How a process without a picker reaches the store's drains: through its own scorer and those that it knows,
 /// because pickers may not have found its own. A picker has routes of its own.
-fn member_for_drains(overview: &Overview, host: String) -> Option<Arc<Member>> {
+fn member_for_drains(overview: &Overview, host: String) -> Option<Arc<LiveViewMember>> {
     if overview.parts.pool.is_some() {
         return None;
     }
@@ -109,7 +109,7 @@ fn member_for_drains(overview: &Overview, host: String) -> Option<Arc<Member>> {
     let hub = Arc::clone(scorer.hub());
     let member = overview.parts.member.as_ref();
     let addresses = member.and_then(|member| member.addresses()).cloned();
-    Some(Arc::new(Member::start(host, Some(hub), addresses)))
+    Some(Arc::new(LiveViewMember::start(host, Some(hub), addresses)))
 }
 
 pub fn is_dashboard_file(path: &str) -> bool {

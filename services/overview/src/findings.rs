@@ -31,12 +31,12 @@ use router_admin::PoolListing;
 use scorer_server::SharedTierSettings;
 
 pub(crate) use self::overload::OverloadCheck;
-pub use self::pool::{examine_pool_troubles, refuses_all_requests};
+pub use self::pool::{examine_pool_problems, refuses_all_requests};
 pub(crate) use self::processes::{of_processes, reaches_no_scorer, unreached_scorers};
 pub use self::shared_store::SharedStoreCheck;
 pub(crate) use self::unreported_stores::{NamedStore, unreported_stores};
 use crate::cluster::{Backlog, PickerPools};
-use crate::coverage::Coverage;
+use crate::coverage::EngineCoverage;
 use crate::learning::{FleetLearning, waits_for_prompts};
 
 /// Seconds after which a silent publisher is worth a finding.
@@ -59,7 +59,7 @@ const INCOMPLETE_PEERS: &str = "Matches at a peer cluster may be missing while i
 
 /// What findings are made from.
 #[derive(Default)]
-pub struct Evidence {
+pub struct FindingInputs {
     /// `None` without a scorer.
     pub index: Option<(Vec<EndpointInfo>, StatsResponse)>,
     pub ingestors: Vec<Arc<IngestReport>>,
@@ -68,13 +68,13 @@ pub struct Evidence {
     pub pool: Option<PoolListing>,
     /// The pool is empty, and callers of `Pick` are to bring its engines.
     pub awaits_candidates: bool,
-    pub coverage: Coverage,
+    pub coverage: EngineCoverage,
     pub shared_tiers: Vec<SharedTierSettings>,
     pub backlog: Backlog,
     pub silent_after_s: u64,
 }
 
-impl Evidence {
+impl FindingInputs {
     /// `None` if the index is unknown, or has nothing to learn.
     pub fn learning(&self) -> Option<FleetLearning> {
         let (endpoints, _) = self.index.as_ref()?;
@@ -120,7 +120,7 @@ impl Evidence {
     }
 }
 
-pub fn examine(evidence: &Evidence) -> Vec<Diagnosis> {
+pub fn examine(evidence: &FindingInputs) -> Vec<Diagnosis> {
     let mut found = Vec::new();
     if let Some((endpoints, stats)) = &evidence.index {
         found.extend(examine_publishers(evidence, endpoints, stats));
@@ -155,7 +155,7 @@ pub fn examine_scorer(stats: &StatsResponse) -> Vec<Diagnosis> {
 /// What is wrong with the pools as wholes. The findings about their endpoints are the cluster's.
 pub(crate) fn of_pools(picker: &PickerPools) -> Vec<Diagnosis> {
     let pools = &picker.pools;
-    let mut found = examine_pool_troubles(&picker.troubles);
+    let mut found = examine_pool_problems(&picker.problems);
 
     for pool in pools {
         if let Some(mut finding) = refuses_all_requests(&pool.endpoints) {
@@ -169,7 +169,7 @@ pub(crate) fn of_pools(picker: &PickerPools) -> Vec<Diagnosis> {
 }
 
 fn examine_publishers(
-    evidence: &Evidence,
+    evidence: &FindingInputs,
     endpoints: &[EndpointInfo],
     stats: &StatsResponse,
 ) -> Vec<Diagnosis> {
@@ -271,10 +271,10 @@ mod tests {
 
     #[test]
     fn a_picker_that_awaits_candidates_has_a_hint_and_no_finding() {
-        let evidence = Evidence {
+        let evidence = FindingInputs {
             index: Some(Default::default()),
             awaits_candidates: true,
-            ..Evidence::default()
+            ..FindingInputs::default()
         };
         assert_eq!(examine(&evidence), []);
         assert!(evidence.hint().unwrap().contains("Pick"));
@@ -296,9 +296,9 @@ mod tests {
                 }),
                 ..Default::default()
             };
-            let evidence = Evidence {
+            let evidence = FindingInputs {
                 index: Some((vec![endpoint], StatsResponse::default())),
-                ..Evidence::default()
+                ..FindingInputs::default()
             };
             evidence.hint()
         };
@@ -321,10 +321,10 @@ mod tests {
                 ..Default::default()
             };
             let pool = json!({ "endpoints": endpoints, "troubles": [] });
-            examine(&Evidence {
+            examine(&FindingInputs {
                 index: Some((Vec::new(), stats)),
                 pool: Some(serde_json::from_value(pool).unwrap()),
-                ..Evidence::default()
+                ..FindingInputs::default()
             })
         };
 

@@ -9,13 +9,13 @@ use router_admin::EndpointListing;
 use scorer_analytics::history::{EngineCount, History, RequestCount, Subject};
 use serde::Serialize;
 
-use crate::cluster::RequestFigures;
-use crate::findings::Evidence;
+use crate::cluster::InFlightFigures;
+use crate::findings::FindingInputs;
 use crate::names::address_of;
 
 /// An engine, a peer or a store's node, as the page shows it.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Component {
+pub(crate) struct ComponentStatus {
     name: String,
     address: String,
     state: String,
@@ -28,7 +28,7 @@ pub(crate) struct Component {
     pub(crate) cluster: Option<String>,
 }
 
-impl Component {
+impl ComponentStatus {
     pub(crate) fn new(address: &str, state: &str) -> Self {
         Self {
             name: address.to_owned(),
@@ -58,15 +58,15 @@ impl Component {
 }
 
 pub(crate) struct Fleet<'a> {
-    pub(crate) engines: Vec<Component>,
-    pub(crate) peers: Vec<Component>,
-    evidence: &'a Evidence,
+    pub(crate) engines: Vec<ComponentStatus>,
+    pub(crate) peers: Vec<ComponentStatus>,
+    evidence: &'a FindingInputs,
     /// The pools' engines, each once.
     pooled: Vec<&'a EndpointListing>,
 }
 
 impl<'a> Fleet<'a> {
-    pub(crate) fn of(evidence: &'a Evidence) -> Self {
+    pub(crate) fn of(evidence: &'a FindingInputs) -> Self {
         let endpoints = evidence
             .pool
             .iter()
@@ -75,7 +75,7 @@ impl<'a> Fleet<'a> {
             .filter(|endpoint| endpoint.state != "removed" && !endpoint.is_worker())
             .partition(|endpoint| endpoint.peer.is_none());
 
-        let mut engines: Vec<_> = pooled.iter().copied().map(Component::of).collect();
+        let mut engines: Vec<_> = pooled.iter().copied().map(ComponentStatus::of).collect();
         engines.extend(indexed_engines(evidence, &pooled));
         add_unindexed_engines(evidence, &mut engines);
 
@@ -85,7 +85,7 @@ impl<'a> Fleet<'a> {
             engines,
             peers: peers
                 .into_iter()
-                .map(Component::of)
+                .map(ComponentStatus::of)
                 .chain(sampled)
                 .collect(),
             evidence,
@@ -94,7 +94,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// The requests under way. Only pickers know them.
-    pub(crate) fn requests(&self, subject: Subject<'_>) -> Option<RequestFigures> {
+    pub(crate) fn requests(&self, subject: Subject<'_>) -> Option<InFlightFigures> {
         let pool = self.evidence.pool.as_ref()?;
         let backlog = &self.evidence.backlog;
 
@@ -115,7 +115,7 @@ impl<'a> Fleet<'a> {
     /// Notes the engines and the requests under way, for every subject.
     pub(crate) fn note(&self, second: u64, history: &Mutex<History>) {
         // Requests take the history's lock too, so it is not held while figures are added up.
-        let note_requests = |subject: Subject<'_>, figures: Option<RequestFigures>| {
+        let note_requests = |subject: Subject<'_>, figures: Option<InFlightFigures>| {
             if let Some(figures) = figures {
                 let count = RequestCount {
                     waiting: figures.waiting_at_pickers + figures.waiting_in_engines,
@@ -158,29 +158,29 @@ impl<'a> Fleet<'a> {
 }
 
 /// The peers that only scorers know. They get no requests, and so have no address.
-fn sampled_peers(evidence: &Evidence, pooled: &[&EndpointListing]) -> Vec<Component> {
+fn sampled_peers(evidence: &FindingInputs, pooled: &[&EndpointListing]) -> Vec<ComponentStatus> {
     evidence
         .peers()
         .iter()
         .filter(|peer| pooled.iter().all(|known| known.name != peer.cluster))
-        .map(|peer| Component {
+        .map(|peer| ComponentStatus {
             name: peer.cluster.clone(),
             models: peer.models.clone(),
-            ..Component::new("", peer.state().as_str())
+            ..ComponentStatus::new("", peer.state().as_str())
         })
         .collect()
 }
 
-fn requests_in(engine: &EndpointListing) -> Option<RequestFigures> {
-    engine.load.as_ref().map(|load| RequestFigures {
+fn requests_in(engine: &EndpointListing) -> Option<InFlightFigures> {
+    engine.load.as_ref().map(|load| InFlightFigures {
         waiting_in_engines: load.waiting.into(),
         running: load.running.into(),
-        ..RequestFigures::default()
+        ..InFlightFigures::default()
     })
 }
 
 /// The index's endpoints that no picker speaks for. Nobody probes them, so none is `up`.
-fn indexed_engines(evidence: &Evidence, pooled: &[&EndpointListing]) -> Vec<Component> {
+fn indexed_engines(evidence: &FindingInputs, pooled: &[&EndpointListing]) -> Vec<ComponentStatus> {
     let Some((endpoints, stats)) = &evidence.index else {
         return Vec::new();
     };
@@ -204,7 +204,7 @@ fn indexed_engines(evidence: &Evidence, pooled: &[&EndpointListing]) -> Vec<Comp
         } else {
             "indexed"
         };
-        let mut engine = Component::new(&endpoint.address, state);
+        let mut engine = ComponentStatus::new(&endpoint.address, state);
         if !endpoint.model.is_empty() {
             engine.models.push(endpoint.model.clone());
         }
@@ -216,15 +216,15 @@ fn indexed_engines(evidence: &Evidence, pooled: &[&EndpointListing]) -> Vec<Comp
 }
 
 /// Adds the engines that only ingestors list, and that the index does not follow.
-fn add_unindexed_engines(evidence: &Evidence, engines: &mut Vec<Component>) {
+fn add_unindexed_engines(evidence: &FindingInputs, engines: &mut Vec<ComponentStatus>) {
     let unindexed = evidence.coverage.unindexed.iter();
 
     for engine in unindexed.filter(|engine| !engine.has_picker) {
         let address = engine.address.to_string();
-        let component = Component {
+        let component = ComponentStatus {
             name: engine.name.clone(),
             models: Vec::from_iter(engine.model.clone()),
-            ..Component::new(&address, engine.state())
+            ..ComponentStatus::new(&address, engine.state())
         };
 
         // The index keeps an engine for a while after its last connection, and one that routes name.
@@ -260,7 +260,7 @@ fn clusters_with_picker<'a>(
 }
 
 /// The engines that were connected to an ingestor, and are to none.
-fn disconnected_addresses(evidence: &Evidence) -> BTreeSet<&str> {
+fn disconnected_addresses(evidence: &FindingInputs) -> BTreeSet<&str> {
     let publishers = evidence.disconnected_publishers().into_iter();
     publishers.map(address_of).collect()
 }
@@ -295,10 +295,10 @@ mod tests {
             indexed("east", "10.0.0.1"),
             indexed("west", "10.1.0.1:8000"),
         ];
-        let evidence = Evidence {
+        let evidence = FindingInputs {
             index: Some((endpoints, stats)),
             pool: Some(serde_json::from_value(pool).unwrap()),
-            ..Evidence::default()
+            ..FindingInputs::default()
         };
 
         let fleet = Fleet::of(&evidence);

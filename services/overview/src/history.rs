@@ -15,13 +15,13 @@ pub(crate) const RECENT_S: u64 = 30;
 
 /// Counts decisions into the history, whose times are seconds since `started_at`.
 #[derive(Debug)]
-pub struct HistoryCounter {
+pub struct HistoryRecorder {
     pub(crate) started_at: Instant,
     pub(crate) history: Mutex<History>,
     pub(crate) engine_counters: Mutex<CounterTracker>,
 }
 
-impl HistoryCounter {
+impl HistoryRecorder {
     /// The process's uptime counts from this call too.
     pub fn start() -> Arc<Self> {
         Arc::new(Self {
@@ -32,7 +32,7 @@ impl HistoryCounter {
     }
 }
 
-impl DecisionCounter for HistoryCounter {
+impl DecisionCounter for HistoryRecorder {
     fn count(&self, decision: &Decision, is_new: bool) {
         let now = self.started_at.elapsed().as_secs();
         self.history.lock().count(now, decision, is_new);

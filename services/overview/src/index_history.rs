@@ -11,7 +11,7 @@ use scorer_analytics::history::{Resolution, SAMPLE_S};
 use scorer_server::QueryTotals;
 use serde::Serialize;
 
-use crate::cluster::{Identity, Processes, ScorerStatus};
+use crate::cluster::{ProcessDescription, Processes, ScorerStatus};
 use crate::history::RECENT_S;
 use crate::names::publisher_name;
 
@@ -41,15 +41,15 @@ struct Sample {
 /// The figures of one range, in the form of the requests' figures.
 #[derive(Debug, Serialize)]
 pub(crate) struct IndexSeries {
-    now: IndexSpan,
-    total: IndexSpan,
+    now: IndexIntervalStats,
+    total: IndexIntervalStats,
     /// Oldest first. The last one ended `age_seconds` ago.
-    steps: Vec<IndexSpan>,
+    steps: Vec<IndexIntervalStats>,
     age_seconds: f64,
 }
 
 #[derive(Debug, Default, Serialize)]
-struct IndexSpan {
+struct IndexIntervalStats {
     seconds: u64,
     calls: u64,
     failed: u64,
@@ -103,9 +103,9 @@ impl IndexHistory {
         let steps = in_range.chunk_by(|one, other| step_of(one) == step_of(other));
 
         IndexSeries {
-            now: IndexSpan::of(&self.latest(RECENT_S)),
-            total: IndexSpan::of(&in_range),
-            steps: steps.map(IndexSpan::of).collect(),
+            now: IndexIntervalStats::of(&self.latest(RECENT_S)),
+            total: IndexIntervalStats::of(&in_range),
+            steps: steps.map(IndexIntervalStats::of).collect(),
             age_seconds: uptime.as_secs_f64() - self.end() as f64,
         }
     }
@@ -158,12 +158,12 @@ impl IndexHistory {
     }
 }
 
-fn is_new(scorer: &Identity) -> bool {
+fn is_new(scorer: &ProcessDescription) -> bool {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     now.saturating_sub(Duration::from_millis(scorer.started_at_ms)) < NEW_SCORER_AGE
 }
 
-impl IndexSpan {
+impl IndexIntervalStats {
     fn of(samples: &[&Sample]) -> Self {
         let (Some(first), Some(last)) = (samples.first(), samples.last()) else {
             return Self::default();
@@ -199,7 +199,7 @@ mod tests {
     use proto_api::FailureKind;
 
     use super::*;
-    use crate::cluster::{ClusterProcess, Phase, ProcessStatus, Status};
+    use crate::cluster::{ClusterProcess, LifecyclePhase, ProcessStatus, Status};
 
     const LONG_AGO: u64 = 0;
     /// A start time that no slow test makes old.
@@ -216,12 +216,12 @@ mod tests {
 
     fn scorer(name: &str, started_at_ms: u64, queries: QueryTotals) -> ClusterProcess {
         let mut status = Status::of(ProcessStatus {
-            identity: Identity {
+            identity: ProcessDescription {
                 name: name.to_owned(),
                 started_at_ms,
-                ..Identity::default()
+                ..ProcessDescription::default()
             },
-            phase: Phase::Ready,
+            phase: LifecyclePhase::Ready,
             findings: Vec::new(),
         });
         status.scorer = Some(Arc::new(ScorerStatus {

@@ -23,22 +23,22 @@ mod relay;
 mod store_nodes;
 mod trust;
 
-pub use cluster::{Backlog, Identity, PoolParts, RemoteEngines};
-pub use comparison::{Comparison, Measurement, Pair};
-pub use coverage::Coverage;
+pub use cluster::{Backlog, ProcessDescription, PickerStatusSources, EngineListReceiver};
+pub use comparison::{RoundRobinComparison, RequestMeasurement, PerRouter};
+pub use coverage::EngineCoverage;
 pub use dashboard::{
     DashboardSettings, FindingsAnswer, IndexSummary, ListedProcess, ModelSummary, PeerSummary,
-    Scope, dashboard_routes, is_dashboard_file,
+    AnswerScope, dashboard_routes, is_dashboard_file,
 };
 pub use findings::{
-    Evidence, SILENT_AFTER_S, SharedStoreCheck, examine, examine_pool_troubles, examine_scorer,
+    FindingInputs, SILENT_AFTER_S, SharedStoreCheck, examine, examine_pool_problems, examine_scorer,
     not_ready, refuses_all_requests,
 };
-pub use history::HistoryCounter;
+pub use history::HistoryRecorder;
 pub use learning::{CacheSizes, FleetLearning, PublisherLearning, learning_progress};
 pub use names::FIXED_POOL;
 pub use overview::{Overview, OverviewParts};
 pub use publish::{publish_pool, publish_status};
-pub use relay::{RelayAdmission, add_relay_service};
+pub use relay::{RelayAccessRules, add_relay_service};
 pub use store_nodes::StoreNodes;
 pub use trust::TrustSummary;

@@ -7,30 +7,30 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// When each current trouble was first noted.
-pub(crate) struct Onsets<K>(Mutex<BTreeMap<K, Instant>>);
+pub(crate) struct ProblemStartTimes<K>(Mutex<BTreeMap<K, Instant>>);
 
-impl<K> Default for Onsets<K> {
+impl<K> Default for ProblemStartTimes<K> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<K: Ord> Onsets<K> {
+impl<K: Ord> ProblemStartTimes<K> {
     /// Takes all current troubles, and forgets the others.
-    pub(crate) fn note(&self, troubles: impl Iterator<Item = K>) {
+    pub(crate) fn note(&self, problems: impl Iterator<Item = K>) {
         let now = Instant::now();
         let mut onsets = self.0.lock();
 
-        *onsets = troubles
-            .map(|trouble| {
-                let began_at = onsets.get(&trouble).copied().unwrap_or(now);
-                (trouble, began_at)
+        *onsets = problems
+            .map(|problem| {
+                let began_at = onsets.get(&problem).copied().unwrap_or(now);
+                (problem, began_at)
             })
             .collect();
     }
 
-    pub(crate) fn has_lasted(&self, trouble: &K, duration: Duration) -> bool {
-        let began_at = self.0.lock().get(trouble).copied();
+    pub(crate) fn has_lasted(&self, problem: &K, duration: Duration) -> bool {
+        let began_at = self.0.lock().get(problem).copied();
         began_at.is_some_and(|began_at| began_at.elapsed() >= duration)
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use common_live::Member;
+use common_live::LiveViewMember;
 use common_server::admin::Readiness;
 use common_server::diagnosis::{self, Diagnosis};
 use common_server::metrics::Metrics;
@@ -19,19 +19,19 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{
-    AskingProcess, Backlog, ClusterProcess, Disagreements, Identity, ListedPools, OtherProcesses,
-    Phase, PoolParts, ProcessStatus, Processes, Readings, STATUS_INTERVAL, ScorerStatus, Status,
+    AskingProcess, Backlog, ClusterProcess, PickerDisagreements, ProcessDescription, ListedPools, OtherProcesses,
+    LifecyclePhase, PickerStatusSources, ProcessStatus, Processes, ScrapedCounters, STATUS_INTERVAL, ScorerStatus, Status,
     check_silences, follow_other_hashes, merge_pools,
 };
-use crate::comparison::Comparison;
-use crate::coverage::{AbsenceKey, Coverage, MissingEnginesGauge};
+use crate::comparison::RoundRobinComparison;
+use crate::coverage::{AbsenceKey, EngineCoverage, MissingEnginesGauge};
 use crate::findings::{
-    self, Evidence, NamedStore, OverloadCheck, SILENT_AFTER_S, SharedStoreCheck, examine, not_ready,
+    self, FindingInputs, NamedStore, OverloadCheck, SILENT_AFTER_S, SharedStoreCheck, examine, not_ready,
 };
 use crate::fleet::Fleet;
-use crate::history::HistoryCounter;
+use crate::history::HistoryRecorder;
 use crate::index_history::IndexHistory;
-use crate::onsets::Onsets;
+use crate::onsets::ProblemStartTimes;
 use crate::store_nodes::StoreNodes;
 
 /// A process that has never been ready counts as starting for this long, and then as not ready.
@@ -42,13 +42,13 @@ const JOIN_GRACE: Duration = Duration::from_secs(5);
 
 /// What a process consists of.
 pub struct OverviewParts {
-    pub identity: Identity,
+    pub identity: ProcessDescription,
     pub metrics: Metrics,
     pub readiness: Readiness,
     pub draining: CancellationToken,
-    pub counter: Arc<HistoryCounter>,
+    pub counter: Arc<HistoryRecorder>,
     /// Set if `epp.scorers` names any.
-    pub member: Option<Arc<Member>>,
+    pub member: Option<Arc<LiveViewMember>>,
 
     pub scorer: Option<Arc<Scorer>>,
     /// Whether the scorers of `member` know the same cluster as `scorer`, and so can answer for it.
@@ -58,10 +58,10 @@ pub struct OverviewParts {
     /// Each medium is `cpu`, `disk` or `remote`.
     pub shared_tiers: Vec<SharedTierSettings>,
     pub ingestor: Option<Monitor>,
-    pub pool: Option<PoolParts>,
+    pub pool: Option<PickerStatusSources>,
     pub store_nodes: Arc<StoreNodes>,
     /// Set by `kvatlas demo --serve`.
-    pub comparison: Option<Arc<Comparison>>,
+    pub comparison: Option<Arc<RoundRobinComparison>>,
 }
 
 pub struct Overview {
@@ -69,10 +69,10 @@ pub struct Overview {
     pub(crate) index_history: Mutex<IndexHistory>,
     was_ready: AtomicBool,
     others: OtherProcesses,
-    disagreements: Disagreements,
-    unreached_scorers: Onsets<String>,
-    unreported_stores: Onsets<NamedStore>,
-    unindexed_engines: Onsets<AbsenceKey>,
+    disagreements: PickerDisagreements,
+    unreached_scorers: ProblemStartTimes<String>,
+    unreported_stores: ProblemStartTimes<NamedStore>,
+    unindexed_engines: ProblemStartTimes<AbsenceKey>,
     /// Set in a process with a scorer.
     missing_engines: Option<MissingEnginesGauge>,
 }
@@ -87,10 +87,10 @@ impl Overview {
             index_history: Mutex::default(),
             was_ready: AtomicBool::new(false),
             others: OtherProcesses::default(),
-            disagreements: Disagreements::default(),
-            unreached_scorers: Onsets::default(),
-            unreported_stores: Onsets::default(),
-            unindexed_engines: Onsets::default(),
+            disagreements: PickerDisagreements::default(),
+            unreached_scorers: ProblemStartTimes::default(),
+            unreported_stores: ProblemStartTimes::default(),
+            unindexed_engines: ProblemStartTimes::default(),
             missing_engines,
         })
     }
@@ -106,7 +106,7 @@ impl Overview {
 
     /// What this process says of itself at this moment.
     pub(crate) async fn own_status(&self) -> Status {
-        let pools = self.parts.pool.as_ref().map(PoolParts::list);
+        let pools = self.parts.pool.as_ref().map(PickerStatusSources::list);
         self.own_status_with(pools.as_ref()).await
     }
 
@@ -167,16 +167,16 @@ impl Overview {
         findings::unreached_scorers(&names.unwrap_or_default(), &links, &self.unreached_scorers)
     }
 
-    fn phase(&self, is_ready: bool) -> Phase {
+    fn phase(&self, is_ready: bool) -> LifecyclePhase {
         let was_ready = self.was_ready.fetch_or(is_ready, Ordering::Relaxed);
         if self.parts.draining.is_cancelled() {
-            Phase::Stopping
+            LifecyclePhase::Stopping
         } else if is_ready {
-            Phase::Ready
+            LifecyclePhase::Ready
         } else if was_ready || self.parts.counter.started_at.elapsed() > START_MAX {
-            Phase::NotReady
+            LifecyclePhase::NotReady
         } else {
-            Phase::Starting
+            LifecyclePhase::Starting
         }
     }
 
@@ -218,7 +218,7 @@ impl Overview {
         &self,
         processes: &Processes,
         asking: Option<&AskingProcess>,
-    ) -> Result<Evidence, Failure> {
+    ) -> Result<FindingInputs, Failure> {
         let index = self
             .parts
             .scorer
@@ -267,8 +267,8 @@ impl Overview {
             endpoints.is_empty() && pickers.any(|picker| picker.takes_candidates);
 
         let mut coverage = match &index {
-            Some((indexed, _)) => Coverage::of(indexed, &ingestors, pool.as_ref()),
-            None => Coverage::default(),
+            Some((indexed, _)) => EngineCoverage::of(indexed, &ingestors, pool.as_ref()),
+            None => EngineCoverage::default(),
         };
         if let Some((_, stats)) = &index {
             coverage.excuse_stores(&findings::stores_in_state(stats, ReplicaState::Starting));
@@ -278,7 +278,7 @@ impl Overview {
         }
         coverage.excuse_recent(&self.unindexed_engines);
 
-        Ok(Evidence {
+        Ok(FindingInputs {
             index,
             ingestors,
             of_processes,
@@ -353,10 +353,10 @@ impl Overview {
 
         loop {
             tick.tick().await;
-            let own = self.parts.pool.as_ref().map(Readings::of);
+            let own = self.parts.pool.as_ref().map(ScrapedCounters::of);
             let mut readings = Vec::from_iter(own.map(|own| (None, own)));
             if let Some(scorer) = &self.parts.scorer {
-                readings.extend(Readings::at(scorer.hub()));
+                readings.extend(ScrapedCounters::at(scorer.hub()));
             }
 
             let counter = &self.parts.counter;

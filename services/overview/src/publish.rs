@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
-use common_live::Member;
-use common_server::drain::Roles;
+use common_live::LiveViewMember;
+use common_server::drain::RoleTasks;
 use futures::future::join;
 use router_monitor::Engines;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::cluster::{
-    Pacer, PoolParts, STATUS_INTERVAL, publish_counters, publish_engines, publish_ingestor_counters,
+    StatusRateLimiter, PickerStatusSources, STATUS_INTERVAL, publish_counters, publish_engines, publish_ingestor_counters,
 };
 use crate::overview::Overview;
 
 /// Keeps the scorers informed of this process and its engines until `tasks` stop, and then leaves the
 /// live view. Does nothing in a process that is no member of it.
-pub fn publish_status(overview: Arc<Overview>, tasks: &mut Roles) {
+pub fn publish_status(overview: Arc<Overview>, tasks: &mut RoleTasks) {
     let Some(member) = overview.parts.member.clone() else {
         return;
     };
@@ -55,19 +55,19 @@ pub async fn publish_pool(overview: &Overview, engines: &Engines, cluster: &str)
 }
 
 /// Never returns.
-async fn publish(overview: &Overview, member: &Member) {
+async fn publish(overview: &Overview, member: &LiveViewMember) {
     let mut tick = interval(STATUS_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    let mut pacer = Pacer::default();
+    let mut rate_limiter = StatusRateLimiter::default();
     let mut pools = None;
     for second in 0.. {
         tick.tick().await;
-        if pacer.are_pools_due(second) {
-            pools = overview.parts.pool.as_ref().map(PoolParts::list);
+        if rate_limiter.are_pools_due(second) {
+            pools = overview.parts.pool.as_ref().map(PickerStatusSources::list);
         }
 
         let status = overview.own_status_with(pools.as_ref()).await;
-        member.set_status(pacer.next(status, second));
+        member.set_status(rate_limiter.next(status, second));
     }
 }

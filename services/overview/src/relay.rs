@@ -3,8 +3,8 @@
 mod client;
 mod service;
 
-pub(crate) use self::client::{NoScorer, ask_scorer, ask_scorer_while_not_ready};
-pub use self::service::{RelayAdmission, add_relay_service};
+pub(crate) use self::client::{RelayFailure, ask_scorer, ask_scorer_while_not_ready};
+pub use self::service::{RelayAccessRules, add_relay_service};
 
 /// The routes whose answers are made of the processes' statuses.
 const STATUS_ROUTES: [&str; 3] = ["/v1/overview", "/v1/findings", "/v1/pools"];

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use crate::fleet::Component;
+use crate::fleet::ComponentStatus;
 
 /// How often a store's members are checked while the operators' page is open.
 const WATCHED_INTERVAL: Duration = Duration::from_secs(1);
@@ -17,7 +17,7 @@ const WATCHED_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub struct StoreNodes {
     /// The key is a store's configured addresses.
-    by_store: Mutex<BTreeMap<Vec<String>, Vec<Component>>>,
+    by_store: Mutex<BTreeMap<Vec<String>, Vec<ComponentStatus>>>,
     /// Notified when somebody looks at the page, so that stores are checked more often.
     pub(crate) looked_at: Notify,
 }
@@ -49,7 +49,7 @@ impl StoreNodes {
         });
     }
 
-    pub(crate) fn list(&self) -> Vec<Vec<Component>> {
+    pub(crate) fn list(&self) -> Vec<Vec<ComponentStatus>> {
         self.by_store.lock().values().cloned().collect()
     }
 
@@ -59,11 +59,11 @@ impl StoreNodes {
             Some(status) => status
                 .nodes
                 .iter()
-                .map(|member| Component::new(&member.address, &member_state(status, member)))
+                .map(|member| ComponentStatus::new(&member.address, &member_state(status, member)))
                 .collect(),
             None => addresses
                 .iter()
-                .map(|address| Component::new(address, "silent"))
+                .map(|address| ComponentStatus::new(address, "silent"))
                 .collect(),
         };
         for node in &mut nodes {

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use super::{Departure, Hub, PROCESSES_MAX};
+use super::{ProcessDeparture, LiveViewHub, PROCESSES_MAX};
 
 /// How often the store's drains are looked at.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -59,7 +59,7 @@ pub(crate) struct DrainRelay {
     older_pickers: Mutex<BTreeMap<u64, Instant>>,
 }
 
-impl Hub {
+impl LiveViewHub {
     /// Never returns. Without it, the processes of this hub hear of no drain.
     pub fn relay_drains(
         self: &Arc<Self>,
@@ -163,7 +163,7 @@ fn is_same(update: &v1::DrainNews, other: &v1::DrainNews) -> bool {
 }
 
 /// `None` once the picker is not listed any more.
-fn presence(departure: Option<Departure>) -> Option<PickerPresence> {
+fn presence(departure: Option<ProcessDeparture>) -> Option<PickerPresence> {
     let Some(departure) = departure else {
         return Some(PickerPresence::Joined);
     };
@@ -208,7 +208,7 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::Member;
+    use crate::LiveViewMember;
 
     struct UnloadedStore;
 
@@ -227,10 +227,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn drain_status_of_a_new_scorer_is_provisional_until_pickers_had_time_to_connect() {
-        let hub = Hub::new(drop);
+        let hub = LiveViewHub::new(drop);
         tokio::spawn(hub.relay_drains(Arc::new(UnloadedStore)));
-        let member = Member::start("host".to_owned(), Some(hub), None);
-        let is_settled = || member.drain_updates().borrow()[Member::OWN_SCORER].is_settled;
+        let member = LiveViewMember::start("host".to_owned(), Some(hub), None);
+        let is_settled = || member.drain_updates().borrow()[LiveViewMember::OWN_SCORER].is_settled;
 
         sleep(2 * SETTLED_AFTER).await;
         member.set_drain_report(v1::DrainReport::default());
@@ -243,7 +243,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn picker_that_disconnects_but_keeps_routing_is_missing_for_drains_but_not_crashed() {
-        let hub = Hub::new(drop);
+        let hub = LiveViewHub::new(drop);
         let last_message = v1::ProcessMessage {
             identity: Some(v1::ProcessIdentity::default()),
             leaving: true,
@@ -261,8 +261,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stopped_picker_is_reported_as_left() {
-        let hub = Hub::new(drop);
-        let member = Member::start("host".to_owned(), Some(Arc::clone(&hub)), None);
+        let hub = LiveViewHub::new(drop);
+        let member = LiveViewMember::start("host".to_owned(), Some(Arc::clone(&hub)), None);
         member.set_drain_report(v1::DrainReport::default());
         sleep(INTERVAL).await;
 
@@ -277,7 +277,7 @@ mod tests {
         let departed_at = Instant::now();
         let presences = || {
             [(true, false), (false, false), (false, true)].map(|(is_orderly, is_silent)| {
-                presence(Some(Departure {
+                presence(Some(ProcessDeparture {
                     at: departed_at,
                     is_orderly,
                     goes_on_routing: false,

@@ -24,14 +24,14 @@ const BATCH_BYTES: usize = 1 << 20;
 const ENVELOPE_BYTES: usize = 128;
 
 pub(super) struct Outbox {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<UnsentMessages>,
     notifier: Notify,
     /// Ends both directions of the stream.
     pub(super) closed: CancellationToken,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct UnsentMessages {
     pickers: Option<v1::PickerList>,
     /// The latest update, which stays when it has been sent.
     drains: Option<Arc<v1::DrainNews>>,
@@ -86,7 +86,7 @@ impl Outbox {
             return;
         }
 
-        *waiting = Waiting::default();
+        *waiting = UnsentMessages::default();
         drop(waiting);
         self.refuse(Status::resource_exhausted(
             "the picker reads its stream too slowly",
@@ -127,7 +127,7 @@ impl Outbox {
     }
 }
 
-impl Waiting {
+impl UnsentMessages {
     fn is_empty(&self) -> bool {
         self.pickers.is_none() && self.envelopes.is_empty() && !self.has_unsent_drains
     }

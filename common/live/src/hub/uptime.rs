@@ -7,14 +7,14 @@ use tokio::time::Instant;
 
 use crate::SILENCE_MAX;
 
-pub(super) struct Uptime {
+pub(super) struct UnbrokenUptime {
     /// Unix time.
     unbroken_since_ms: u64,
     /// `None` until the first [`note_running`](Self::note_running).
     ran_at: Option<Instant>,
 }
 
-impl Uptime {
+impl UnbrokenUptime {
     pub(super) fn new() -> Self {
         Self {
             unbroken_since_ms: unix_ms(),
@@ -46,7 +46,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn uptime_restarts_after_process_freeze() {
-        let mut uptime = Uptime {
+        let mut uptime = UnbrokenUptime {
             unbroken_since_ms: 1,
             ran_at: Some(Instant::now()),
         };

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::{LinkState, Member};
-use crate::{Hub, MESSAGE_BYTES_MAX, ScorerChannel};
+use super::{ScorerLinkState, LiveViewMember};
+use crate::{LiveViewHub, MESSAGE_BYTES_MAX, ScorerChannel};
 
 /// For all scorers together. It is longer than a scorer waits for its store, and shorter than a command
 /// waits for its process.
@@ -21,14 +21,14 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
 pub type DrainUpdatesByScorer = BTreeMap<String, Arc<v1::DrainNews>>;
 
 #[derive(Debug)]
-pub(super) struct DrainLinks {
+pub(super) struct DrainChannels {
     pub(super) report: watch::Sender<Option<v1::DrainReport>>,
     updates: watch::Sender<DrainUpdatesByScorer>,
-    own_hub: Option<Arc<Hub>>,
+    own_hub: Option<Arc<LiveViewHub>>,
 }
 
-impl DrainLinks {
-    pub(super) fn new(own_hub: Option<Arc<Hub>>) -> Self {
+impl DrainChannels {
+    pub(super) fn new(own_hub: Option<Arc<LiveViewHub>>) -> Self {
         Self {
             report: watch::Sender::default(),
             updates: watch::Sender::default(),
@@ -48,7 +48,7 @@ impl DrainLinks {
     }
 }
 
-impl Member {
+impl LiveViewMember {
     /// Sends the report to every scorer, unless it is equal to the last one.
     pub fn set_drain_report(&self, report: v1::DrainReport) {
         self.shared.drains.report.send_if_modified(|known| {
@@ -109,11 +109,11 @@ impl Member {
     }
 
     /// Those that are joined, and then those that are being joined.
-    fn answering_scorers(&self, links: &[(String, LinkState)]) -> Vec<Arc<ScorerChannel>> {
+    fn answering_scorers(&self, links: &[(String, ScorerLinkState)]) -> Vec<Arc<ScorerChannel>> {
         let channels = self.addresses().map(|addresses| addresses.channels());
 
         let mut scorers = Vec::new();
-        for state in [LinkState::Joined, LinkState::Joining] {
+        for state in [ScorerLinkState::Joined, ScorerLinkState::Joining] {
             for scorer in channels.iter().flatten() {
                 if links.contains(&(scorer.address.to_string(), state.clone())) {
                     scorers.push(Arc::clone(scorer));
@@ -145,12 +145,12 @@ async fn change_at(
     })
 }
 
-fn why_no_scorer(links: &[(String, LinkState)]) -> String {
+fn why_no_scorer(links: &[(String, ScorerLinkState)]) -> String {
     let failed = links.iter().find_map(|(scorer, state)| match state {
-        LinkState::Failed(reason) => Some(format!("no scorer is reached ({scorer}: {reason})")),
+        ScorerLinkState::Failed(reason) => Some(format!("no scorer is reached ({scorer}: {reason})")),
         _ => None,
     });
-    let is_older = links.iter().any(|(_, state)| *state == LinkState::Older);
+    let is_older = links.iter().any(|(_, state)| *state == ScorerLinkState::Older);
 
     match failed {
         Some(reason) => reason,

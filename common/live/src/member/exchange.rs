@@ -14,52 +14,52 @@ use bytes::Bytes;
 use proto_api::v1::{self, EnvelopeKind};
 use tokio::sync::mpsc;
 
-use super::Shared;
-use super::link::{Link, LinkEvent};
+use super::SharedMemberState;
+use super::link::{StreamToScorer, LinkEvent};
 
-pub struct Exchange {
-    member: Arc<Shared>,
+pub struct PickerExchange {
+    member: Arc<SharedMemberState>,
     events: mpsc::Receiver<LinkEvent>,
     group: u64,
     /// The pickers at each joined scorer.
-    lists: Vec<(Arc<Link>, Vec<v1::JoinedPicker>)>,
+    lists: Vec<(Arc<StreamToScorer>, Vec<v1::JoinedPicker>)>,
     /// By the id of each other picker of the group.
-    paths: BTreeMap<u64, Path>,
+    paths: BTreeMap<u64, RelayPath>,
     /// The number of this picker's last changes.
     sequence: u64,
     /// The number of the last changes that were received, for each picker whose part is known.
     received: BTreeMap<u64, u64>,
 }
 
-struct Path {
-    link: Arc<Link>,
+struct RelayPath {
+    link: Arc<StreamToScorer>,
     /// The epochs of this picker and of the other one at that scorer.
     epochs: (u64, u64),
     needs_whole: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Received {
+pub enum ExchangeEvent {
     /// Replaces all that is known of the sender's part.
-    Whole(Update),
+    Whole(ReceivedUpdate),
     /// Follows the sender's whole part or its last changes, without a gap.
-    Changes(Update),
-    /// See [`Exchange::send_to`].
-    Direct(Update),
+    Changes(ReceivedUpdate),
+    /// See [`PickerExchange::send_to`].
+    Direct(ReceivedUpdate),
     /// No scorer has the picker with this id any more, and its part has ended.
     Ended(u64),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Update {
+pub struct ReceivedUpdate {
     pub from: u64,
     pub content: Bytes,
     /// By this process's clock. It is late by the time on the network.
     pub sent_at: Instant,
 }
 
-impl Exchange {
-    pub(crate) fn new(member: Arc<Shared>, events: mpsc::Receiver<LinkEvent>, group: u64) -> Self {
+impl PickerExchange {
+    pub(crate) fn new(member: Arc<SharedMemberState>, events: mpsc::Receiver<LinkEvent>, group: u64) -> Self {
         member.group.send_replace(Some(group));
         Self {
             member,
@@ -93,7 +93,7 @@ impl Exchange {
 
     /// Waits for the next message of any scorer. [`others`](Self::others) may have changed even if the
     /// result is empty. Cancel-safe.
-    pub async fn receive(&mut self) -> Vec<Received> {
+    pub async fn receive(&mut self) -> Vec<ExchangeEvent> {
         // The member's shared state has a sender, so the channel never closes.
         let Some(event) = self.events.recv().await else {
             return std::future::pending().await;
@@ -123,7 +123,7 @@ impl Exchange {
         self.received.retain(|picker, _| {
             let is_reached = self.paths.contains_key(picker);
             if !is_reached {
-                received.push(Received::Ended(*picker));
+                received.push(ExchangeEvent::Ended(*picker));
             }
             is_reached
         });
@@ -174,7 +174,7 @@ impl Exchange {
         kind: EnvelopeKind,
         content: &Bytes,
         urgent: bool,
-        is_recipient: impl Fn(u64, &Path) -> bool,
+        is_recipient: impl Fn(u64, &RelayPath) -> bool,
     ) {
         for (link, _) in &self.lists {
             let to: Vec<_> = self
@@ -202,9 +202,9 @@ impl Exchange {
         }
     }
 
-    fn accept(&mut self, envelope: v1::Envelope, received_at: Instant) -> Option<Received> {
+    fn accept(&mut self, envelope: v1::Envelope, received_at: Instant) -> Option<ExchangeEvent> {
         let kind = EnvelopeKind::try_from(envelope.kind).ok()?;
-        let update = Update {
+        let update = ReceivedUpdate {
             from: envelope.from,
             content: envelope.content,
             sent_at: received_at.checked_sub(Duration::from_micros(envelope.age_us))?,
@@ -213,14 +213,14 @@ impl Exchange {
         let sequence = envelope.sequence;
         let last = self.received.get(&update.from).copied();
         match kind {
-            EnvelopeKind::Direct => Some(Received::Direct(update)),
+            EnvelopeKind::Direct => Some(ExchangeEvent::Direct(update)),
             EnvelopeKind::Whole if last.is_none_or(|last| sequence >= last) => {
                 self.received.insert(update.from, sequence);
-                Some(Received::Whole(update))
+                Some(ExchangeEvent::Whole(update))
             }
             EnvelopeKind::Changes if last.is_some() && last == sequence.checked_sub(1) => {
                 self.received.insert(update.from, sequence);
-                Some(Received::Changes(update))
+                Some(ExchangeEvent::Changes(update))
             }
             EnvelopeKind::Whole | EnvelopeKind::Changes => None,
         }
@@ -247,9 +247,9 @@ impl Exchange {
                 }
 
                 let epochs = (own.epoch, picker.epoch);
-                let is_same = |old: &&Path| Arc::ptr_eq(&old.link, link) && old.epochs == epochs;
+                let is_same = |old: &&RelayPath| Arc::ptr_eq(&old.link, link) && old.epochs == epochs;
                 let unchanged = self.paths.get(&picker.id).filter(is_same);
-                paths.entry(picker.id).or_insert_with(|| Path {
+                paths.entry(picker.id).or_insert_with(|| RelayPath {
                     link: Arc::clone(link),
                     epochs,
                     needs_whole: unchanged.is_none_or(|old| old.needs_whole),

@@ -14,9 +14,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::{LinkSlot, LinkState, Member, Shared};
+use super::{ScorerLinkEntry, ScorerLinkState, LiveViewMember, SharedMemberState};
 use crate::{
-    HEARTBEAT, Hub, MESSAGE_BYTES_MAX, SILENCE_MAX, ScorerChannel, ScorerStream, StatusSections,
+    HEARTBEAT, LiveViewHub, MESSAGE_BYTES_MAX, SILENCE_MAX, ScorerChannel, ScorerStream, StatusSections,
 };
 
 /// A stream with this many unsent messages counts as broken.
@@ -36,14 +36,14 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(5);
 /// How long a process that leaves waits for the scorer to end the stream.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) enum Target {
-    Own(Arc<Hub>),
+pub(super) enum ScorerTarget {
+    Own(Arc<LiveViewHub>),
     Remote(Arc<ScorerChannel>),
 }
 
 /// One stream. After a break there is a new link.
 #[derive(Debug)]
-pub(crate) struct Link {
+pub(crate) struct StreamToScorer {
     /// The scorer's random id.
     pub(crate) scorer: u64,
     /// Unix time, by the scorer's clock.
@@ -54,18 +54,18 @@ pub(crate) struct Link {
     overflowed: CancellationToken,
 }
 
-/// What a picker's [`Exchange`](crate::Exchange) learns from its links.
+/// What a picker's [`PickerExchange`](crate::PickerExchange) learns from its links.
 #[derive(Debug)]
 pub(crate) enum LinkEvent {
     Received {
-        link: Arc<Link>,
+        link: Arc<StreamToScorer>,
         message: v1::ScorerMessage,
         received_at: std::time::Instant,
     },
-    Ended(Arc<Link>),
+    Ended(Arc<StreamToScorer>),
 }
 
-impl Link {
+impl StreamToScorer {
     /// Never waits. A message that does not fit breaks the link, because later changes build on it.
     pub(crate) fn send(&self, message: v1::ProcessMessage) {
         self.has_sent.store(true, Relaxed);
@@ -76,17 +76,17 @@ impl Link {
 }
 
 /// Joins the scorer again and again, until `stop`.
-pub(super) async fn keep(shared: Arc<Shared>, target: Target, stop: CancellationToken) {
-    let keeper = Keeper {
+pub(super) async fn keep(shared: Arc<SharedMemberState>, target: ScorerTarget, stop: CancellationToken) {
+    let keeper = ScorerLinkTask {
         name: match &target {
-            Target::Own(_) => Member::OWN_SCORER.to_owned(),
-            Target::Remote(scorer) => scorer.address.to_string(),
+            ScorerTarget::Own(_) => LiveViewMember::OWN_SCORER.to_owned(),
+            ScorerTarget::Remote(scorer) => scorer.address.to_string(),
         },
         shared,
         target,
         stop,
     };
-    keeper.set_state(LinkState::Joining, None);
+    keeper.set_state(ScorerLinkState::Joining, None);
 
     let mut failures = 0;
     loop {
@@ -113,14 +113,14 @@ pub(super) async fn keep(shared: Arc<Shared>, target: Target, stop: Cancellation
     keeper.shared.links.lock().remove(&keeper.name);
 }
 
-struct Keeper {
+struct ScorerLinkTask {
     name: String,
-    shared: Arc<Shared>,
-    target: Target,
+    shared: Arc<SharedMemberState>,
+    target: ScorerTarget,
     stop: CancellationToken,
 }
 
-impl Keeper {
+impl ScorerLinkTask {
     /// Returns `Ok` only after `stop`.
     async fn join_once(&self) -> Result<(), Status> {
         let (link, mut incoming) = loop {
@@ -140,7 +140,7 @@ impl Keeper {
 
         let outcome = self.run(&link, &mut incoming).await;
         self.shared.drains.forget(&self.name);
-        self.set_state(LinkState::Joining, None);
+        self.set_state(ScorerLinkState::Joining, None);
         if self.shared.group.borrow().is_some() {
             let ended = self.shared.events.send(LinkEvent::Ended(Arc::clone(&link)));
             self.stop.run_until_cancelled(ended).await;
@@ -154,13 +154,13 @@ impl Keeper {
     }
 
     /// Opens a stream, and waits for the scorer's greeting.
-    async fn open(&self) -> Result<(Link, ScorerStream), Status> {
+    async fn open(&self) -> Result<(StreamToScorer, ScorerStream), Status> {
         let (unsent, mut waiting) = mpsc::channel(UNSENT_MAX);
         let outgoing = stream::poll_fn(move |context| waiting.poll_recv(context));
 
         let mut incoming = match &self.target {
-            Target::Own(hub) => hub.join(outgoing.map(Ok), &CancellationToken::new()),
-            Target::Remote(scorer) => {
+            ScorerTarget::Own(hub) => hub.join(outgoing.map(Ok), &CancellationToken::new()),
+            ScorerTarget::Remote(scorer) => {
                 let mut client = LiveViewClient::new(scorer.channel.clone())
                     .max_decoding_message_size(2 * MESSAGE_BYTES_MAX);
                 let response = client.join(scorer.request(outgoing)).await?;
@@ -169,7 +169,7 @@ impl Keeper {
         };
 
         let greeting = incoming.next().await.ok_or_else(ended)??;
-        let link = Link {
+        let link = StreamToScorer {
             scorer: greeting.scorer,
             scorer_started_at_ms: greeting.started_at_ms,
             unsent,
@@ -180,7 +180,7 @@ impl Keeper {
     }
 
     /// Returns `Ok` only after `stop`.
-    async fn run(&self, link: &Arc<Link>, incoming: &mut ScorerStream) -> Result<(), Status> {
+    async fn run(&self, link: &Arc<StreamToScorer>, incoming: &mut ScorerStream) -> Result<(), Status> {
         let mut status = self.shared.status.subscribe();
         let mut group = self.shared.group.subscribe();
         let mut drains = self.shared.drains.report.subscribe();
@@ -192,7 +192,7 @@ impl Keeper {
             drains: drains.borrow_and_update().clone(),
             ..v1::ProcessMessage::default()
         });
-        self.set_state(LinkState::Joined, Some(Arc::clone(link)));
+        self.set_state(ScorerLinkState::Joined, Some(Arc::clone(link)));
         tracing::debug!(scorer = %self.name, "joined the live view");
 
         let mut tick = interval_at(Instant::now() + HEARTBEAT / 2, HEARTBEAT / 2);
@@ -225,7 +225,7 @@ impl Keeper {
     }
 
     /// Passes messages to the exchange until the stream fails.
-    async fn listen(&self, link: &Arc<Link>, incoming: &mut ScorerStream) -> Status {
+    async fn listen(&self, link: &Arc<StreamToScorer>, incoming: &mut ScorerStream) -> Status {
         loop {
             let mut message = match timeout(SILENCE_MAX, incoming.next()).await {
                 Ok(Some(Ok(message))) => message,
@@ -254,8 +254,8 @@ impl Keeper {
     /// Returns false if another link has the scorer, as when a name has an IPv4 and an IPv6 address.
     fn claim(&self, scorer: u64) -> bool {
         match self.target {
-            Target::Own(_) => true,
-            Target::Remote(_) => {
+            ScorerTarget::Own(_) => true,
+            ScorerTarget::Remote(_) => {
                 let joined = &self.shared.joined;
                 joined.send_if_modified(|joined| joined.insert(scorer))
             }
@@ -263,14 +263,14 @@ impl Keeper {
     }
 
     fn release(&self, scorer: u64) {
-        if let Target::Remote(_) = self.target {
+        if let ScorerTarget::Remote(_) = self.target {
             let joined = &self.shared.joined;
             joined.send_if_modified(|joined| joined.remove(&scorer));
         }
     }
 
     async fn wait_as_duplicate(&self, scorer: u64) {
-        self.set_state(LinkState::Duplicate, None);
+        self.set_state(ScorerLinkState::Duplicate, None);
 
         let mut joined = self.shared.joined.subscribe();
         let released = joined.wait_for(|joined| !joined.contains(&scorer));
@@ -280,12 +280,12 @@ impl Keeper {
     /// Returns the pause until the next try.
     fn note_failure(&self, failure: &Status, failures: u32) -> Duration {
         if compat::is_from_older_scorer(failure) {
-            self.set_state(LinkState::Older, None);
+            self.set_state(ScorerLinkState::Older, None);
             return REFUSED_PAUSE;
         }
 
         let reason = failure.message();
-        self.set_state(LinkState::Failed(reason.to_owned()), None);
+        self.set_state(ScorerLinkState::Failed(reason.to_owned()), None);
 
         if matches!(
             failure.code(),
@@ -313,9 +313,9 @@ impl Keeper {
         REJOIN.delay(failures)
     }
 
-    fn set_state(&self, state: LinkState, link: Option<Arc<Link>>) {
+    fn set_state(&self, state: ScorerLinkState, link: Option<Arc<StreamToScorer>>) {
         let mut links = self.shared.links.lock();
-        links.insert(self.name.clone(), LinkSlot { state, link });
+        links.insert(self.name.clone(), ScorerLinkEntry { state, link });
     }
 }
 
@@ -331,7 +331,7 @@ fn changes(
 
 /// The scorer ends the stream when it has read the last message. A picker that leaves only this scorer
 /// repeats its report about drains in that message, which tells the scorer that it goes on routing.
-async fn leave(shared: &Shared, link: &Link, incoming: ScorerStream) {
+async fn leave(shared: &SharedMemberState, link: &StreamToScorer, incoming: ScorerStream) {
     let report = shared.drains.report.borrow().clone();
     link.send(v1::ProcessMessage {
         leaving: true,

@@ -23,9 +23,9 @@ const SIDECAR: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 6);
 /// Marks a request that comes over loopback, but names another host. The handlers of gRPC do not see
 /// the `:authority` themselves.
 #[derive(Clone, Copy)]
-pub(super) struct NamesOtherHost;
+pub(super) struct ForeignHostMarker;
 
-impl NamesOtherHost {
+impl ForeignHostMarker {
     pub(super) fn mark<B>(request: &mut Request<B>) {
         let remote_address = request.extensions().get().and_then(ClientInfo::address);
         if is_over_loopback(remote_address) && !is_local_request(request) {
@@ -35,14 +35,14 @@ impl NamesOtherHost {
 }
 
 #[derive(Clone, Copy)]
-pub struct Boundary {
+pub struct RequestOriginCheck {
     /// A request that needs more than [`Right::Ask`] is a change.
     pub needed: NeededRight,
     /// Whether other machines get only probes and metrics.
     pub is_private: bool,
 }
 
-impl Boundary {
+impl RequestOriginCheck {
     pub(super) fn check<B>(&self, request: &Request<B>) -> Result<(), Denied> {
         let path = request.uri().path();
         let headers = request.headers();
@@ -150,7 +150,7 @@ mod tests {
             Method::GET => Some(Right::Ask),
             _ => Some(Right::Write),
         };
-        match (Boundary { needed, is_private }).check(&request.body(()).unwrap()) {
+        match (RequestOriginCheck { needed, is_private }).check(&request.body(()).unwrap()) {
             Ok(()) => "",
             Err(Denied::NotLocal) => "not local",
             Err(_) => "other site",
@@ -219,7 +219,7 @@ mod tests {
             let client = ClientInfo::new(Some(SocketAddr::new(peer.parse().unwrap(), 1)));
             let mut request = Request::post(&uri).extension(client).body(()).unwrap();
 
-            NamesOtherHost::mark(&mut request);
+            ForeignHostMarker::mark(&mut request);
 
             let passes = refusal(true, peer, &format!("POST {uri}"), "", "").is_empty();
             assert_eq!(passes, is_local, "{peer} {authority}");

@@ -7,7 +7,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderMap};
 
-use super::boundary::NamesOtherHost;
+use super::boundary::ForeignHostMarker;
 use super::{Client, Right, is_local};
 use crate::audit::AUDIT;
 use crate::listener::ClientInfo;
@@ -28,7 +28,7 @@ impl Caller {
         let connection: ClientInfo = extensions.get().cloned().unwrap_or_default();
         Self {
             is_local: is_local(connection.address(), &HeaderMap::new())
-                && extensions.get::<NamesOtherHost>().is_none(),
+                && extensions.get::<ForeignHostMarker>().is_none(),
             connection,
             client: extensions.get().cloned(),
         }

@@ -12,33 +12,33 @@ use hyper::body::{Body, Frame};
 use tonic::Status;
 use tower::{Layer, Service};
 
-use super::boundary::NamesOtherHost;
-use super::revocable::{GuardedBody, Revocable};
+use super::boundary::ForeignHostMarker;
+use super::revocable::{RefusableBody, RevocableBody};
 use super::{AllowedClients, Denied};
 use crate::http::error_response;
 
 /// HTTP refuses with status 401 or 403, and gRPC with `UNAUTHENTICATED` or `PERMISSION_DENIED`. A
 /// client that loses its right also loses its open requests.
 impl<S> Layer<S> for AllowedClients {
-    type Service = GuardedService<S>;
+    type Service = AccessControlService<S>;
 
-    fn layer(&self, inner: S) -> GuardedService<S> {
+    fn layer(&self, inner: S) -> AccessControlService<S> {
         let clients = self.clone();
-        GuardedService { inner, clients }
+        AccessControlService { inner, clients }
     }
 }
 
 #[derive(Clone)]
-pub struct GuardedService<S> {
+pub struct AccessControlService<S> {
     inner: S,
     clients: AllowedClients,
 }
 
-impl<S, B> Service<Request<B>> for GuardedService<S>
+impl<S, B> Service<Request<B>> for AccessControlService<S>
 where
     S: Service<Request<B>, Response = Response<B>, Error: Send, Future: Send>,
     S: Clone + Send + 'static,
-    B: GuardedBody,
+    B: RefusableBody,
 {
     type Response = Response<B>;
     type Error = S::Error;
@@ -52,7 +52,7 @@ where
         // Only `self.inner` has been polled ready, so use it and leave the clone behind.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
-        NamesOtherHost::mark(&mut request);
+        ForeignHostMarker::mark(&mut request);
         let claim = self.clients.claim(&request);
 
         Box::pin(async move {
@@ -68,14 +68,14 @@ where
             request.extensions_mut().insert(client);
 
             // Both directions end, because a client that does not read could go on writing.
-            let request = request.map(|body| Revocable::request(body, Arc::clone(&claim)));
+            let request = request.map(|body| RevocableBody::request(body, Arc::clone(&claim)));
             let response = inner.call(request).await?;
-            Ok(response.map(|body| Revocable::response(body, claim)))
+            Ok(response.map(|body| RevocableBody::response(body, claim)))
         })
     }
 }
 
-impl GuardedBody for axum::body::Body {
+impl RefusableBody for axum::body::Body {
     fn boxed(body: impl Body<Data = Bytes, Error = axum::Error> + Send + 'static) -> Self {
         Self::new(body)
     }
@@ -95,7 +95,7 @@ impl GuardedBody for axum::body::Body {
     }
 }
 
-impl GuardedBody for tonic::body::Body {
+impl RefusableBody for tonic::body::Body {
     fn boxed(body: impl Body<Data = Bytes, Error = Status> + Send + 'static) -> Self {
         Self::new(body)
     }

@@ -11,12 +11,12 @@ use super::{Caller, Denied};
 
 /// The gRPC calls of a port that change a pool, and the networks that may make them.
 #[derive(Clone)]
-pub struct OperatorCalls {
+pub struct OperatorOnlyCalls {
     pub paths: &'static [&'static str],
     pub networks: Arc<[IpNet]>,
 }
 
-impl OperatorCalls {
+impl OperatorOnlyCalls {
     pub(super) fn check<B>(&self, request: &Request<B>) -> Result<(), Denied> {
         if !self.paths.contains(&request.uri().path()) {
             return Ok(());
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn operator_calls_require_operator_network_or_loopback() {
-        let calls = OperatorCalls {
+        let calls = OperatorOnlyCalls {
             paths: &["/change"],
             networks: Arc::new(["10.0.0.0/8".parse().unwrap()]),
         };

@@ -18,7 +18,7 @@ use super::clients::{Client, Clients};
 use super::jwt::JwtClaims;
 use super::{Denied, digest};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level};
-use crate::long_waits::LongWaits;
+use crate::long_waits::LongWaitLimiter;
 
 /// Finds the service account that a token belongs to, as `NAMESPACE/NAME`; `None` if there is none.
 /// An error says why Kubernetes gave no verdict.
@@ -64,7 +64,7 @@ pub struct TokenReviews {
 struct ReviewQueue {
     tokens: Arc<Semaphore>,
     reviews: Semaphore,
-    calls: LongWaits,
+    calls: LongWaitLimiter,
 }
 
 struct TokenEntry {
@@ -99,7 +99,7 @@ impl TokenReviews {
         let queue = || ReviewQueue {
             tokens: Arc::new(Semaphore::new(QUEUED_TOKENS_MAX)),
             reviews: Semaphore::new(CONCURRENT_REVIEWS_MAX),
-            calls: LongWaits::new(LONG_WAITS_MAX),
+            calls: LongWaitLimiter::new(LONG_WAITS_MAX),
         };
 
         Arc::new(Self {

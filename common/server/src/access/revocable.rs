@@ -9,10 +9,10 @@ use axum::http::Response;
 use futures::future::BoxFuture;
 use hyper::body::{Body, Frame, SizeHint};
 
-use super::{Claim, Denied};
+use super::{RequestCredentials, Denied};
 
 /// The body of a protocol, which knows how that protocol refuses a client.
-pub trait GuardedBody: Body<Data = Bytes> + Unpin + Send + Sized + 'static {
+pub trait RefusableBody: Body<Data = Bytes> + Unpin + Send + Sized + 'static {
     fn boxed(body: impl Body<Data = Bytes, Error = Self::Error> + Send + 'static) -> Self;
 
     fn refusal(denied: Denied) -> Response<Self>;
@@ -23,15 +23,15 @@ pub trait GuardedBody: Body<Data = Bytes> + Unpin + Send + Sized + 'static {
     fn last_frame(denied: Denied) -> Result<Frame<Bytes>, Self::Error>;
 }
 
-pub(super) struct Revocable<B> {
+pub(super) struct RevocableBody<B> {
     /// `None` after the revocation, which frees all that the stream has held.
     body: Option<B>,
     revoked: BoxFuture<'static, Denied>,
     is_response: bool,
 }
 
-impl<B: GuardedBody> Revocable<B> {
-    pub(super) fn request(body: B, claim: Arc<Claim>) -> B {
+impl<B: RefusableBody> RevocableBody<B> {
+    pub(super) fn request(body: B, claim: Arc<RequestCredentials>) -> B {
         B::boxed(Self {
             body: Some(body),
             revoked: Box::pin(claim.revoked()),
@@ -39,7 +39,7 @@ impl<B: GuardedBody> Revocable<B> {
         })
     }
 
-    pub(super) fn response(body: B, claim: Arc<Claim>) -> B {
+    pub(super) fn response(body: B, claim: Arc<RequestCredentials>) -> B {
         B::boxed(Self {
             body: Some(body),
             revoked: Box::pin(claim.revoked()),
@@ -48,7 +48,7 @@ impl<B: GuardedBody> Revocable<B> {
     }
 }
 
-impl<B: GuardedBody> Body for Revocable<B> {
+impl<B: RefusableBody> Body for RevocableBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 

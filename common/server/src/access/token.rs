@@ -64,12 +64,12 @@ pub struct TokenFile {
     /// The setting or flag that names the file.
     setting: &'static str,
     path: PathBuf,
-    last: Mutex<LastToken>,
+    last: Mutex<CachedToken>,
     unreadable: Diagnoses,
 }
 
 #[derive(Debug, Default)]
-struct LastToken {
+struct CachedToken {
     read_at: Option<Instant>,
     header: Option<HeaderValue>,
     /// A read that has taken longer than [`READ_WAIT`].
@@ -115,7 +115,7 @@ impl TokenFile {
     }
 
     /// Fails with `WouldBlock` if the read is slow. The next call then takes its result.
-    fn read_on_thread(&self, last: &mut LastToken) -> io::Result<HeaderValue> {
+    fn read_on_thread(&self, last: &mut CachedToken) -> io::Result<HeaderValue> {
         if let Some(slow_read) = &last.slow_read {
             let hangs = |_| io::Error::other("reading the file does not end");
             let read = slow_read.try_recv().map_err(hangs)?;

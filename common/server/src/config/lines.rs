@@ -15,7 +15,7 @@ const FOUND_MESSAGE: &str = "(the wanted key)";
 /// The 1-based line of the key at `path`.
 pub(super) fn line_of(text: &str, path: &KeyPath) -> Option<usize> {
     let parser = serde_yaml_ng::Deserializer::from_str(text);
-    let error = Seek(path.keys()).deserialize(parser).err()?;
+    let error = KeyPathVisitor(path.keys()).deserialize(parser).err()?;
     if !error.to_string().contains(FOUND_MESSAGE) {
         return None;
     }
@@ -29,9 +29,9 @@ pub(super) fn nearest_line_of(text: &str, path: &KeyPath) -> Option<usize> {
 }
 
 /// Descends along the keys and fails at the value that they lead to.
-struct Seek<'a>(&'a [String]);
+struct KeyPathVisitor<'a>(&'a [String]);
 
-impl<'de> DeserializeSeed<'de> for Seek<'_> {
+impl<'de> DeserializeSeed<'de> for KeyPathVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -42,7 +42,7 @@ impl<'de> DeserializeSeed<'de> for Seek<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Seek<'_> {
+impl<'de> Visitor<'de> for KeyPathVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -50,9 +50,9 @@ impl<'de> Visitor<'de> for Seek<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut section: A) -> Result<(), A::Error> {
-        while let Some(found) = section.next_key_seed(SeekKey(self.0))? {
+        while let Some(found) = section.next_key_seed(KeyMatchVisitor(self.0))? {
             if found {
-                section.next_value_seed(Seek(&self.0[1..]))?;
+                section.next_value_seed(KeyPathVisitor(&self.0[1..]))?;
             } else {
                 section.next_value::<IgnoredAny>()?;
             }
@@ -67,14 +67,14 @@ impl<'de> Visitor<'de> for Seek<'_> {
                 return Ok(());
             }
         }
-        list.next_element_seed(Seek(&self.0[1..])).map(|_| ())
+        list.next_element_seed(KeyPathVisitor(&self.0[1..])).map(|_| ())
     }
 }
 
 /// Reads a key and returns whether it is the next one on the path. Fails at the path's last key.
-struct SeekKey<'a>(&'a [String]);
+struct KeyMatchVisitor<'a>(&'a [String]);
 
-impl<'de> DeserializeSeed<'de> for SeekKey<'_> {
+impl<'de> DeserializeSeed<'de> for KeyMatchVisitor<'_> {
     type Value = bool;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<bool, D::Error> {
@@ -82,7 +82,7 @@ impl<'de> DeserializeSeed<'de> for SeekKey<'_> {
     }
 }
 
-impl Visitor<'_> for SeekKey<'_> {
+impl Visitor<'_> for KeyMatchVisitor<'_> {
     type Value = bool;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

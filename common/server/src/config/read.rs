@@ -28,7 +28,7 @@ pub(super) fn read_all<T: DeserializeOwned>(
     errors: &mut ValidationErrors,
 ) -> Option<T> {
     expand_homes(&mut tree);
-    let mut remaining = Remaining {
+    let mut remaining = PrunedSettingsTree {
         tree,
         removed: BTreeSet::new(),
     };
@@ -66,7 +66,7 @@ fn expectation(message: &str) -> Option<&str> {
 }
 
 /// The tree without the wrong values found so far.
-struct Remaining {
+struct PrunedSettingsTree {
     tree: Value,
     removed: BTreeSet<KeyPath>,
 }
@@ -78,7 +78,7 @@ struct SettingPath {
     original: KeyPath,
 }
 
-impl Remaining {
+impl PrunedSettingsTree {
     fn locate(&self, path: &Path) -> SettingPath {
         let mut setting = SettingPath {
             current: Vec::new(),

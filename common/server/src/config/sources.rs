@@ -25,13 +25,13 @@ const ENV_PREFIX: &str = "KVATLAS__";
 pub struct Sources {
     file: Option<PathBuf>,
     path_settings: &'static [&'static str],
-    environment: Vec<Setting>,
-    overrides: Vec<Setting>,
+    environment: Vec<SettingOverride>,
+    overrides: Vec<SettingOverride>,
 }
 
 /// One setting that does not come from the file.
 #[derive(Clone, Debug)]
-struct Setting {
+struct SettingOverride {
     path: Result<KeyPath, &'static str>,
     text: String,
     origin: Origin,
@@ -46,7 +46,7 @@ impl Sources {
     /// A file, if any, and `section.key`, `value` pairs of the command line.
     #[must_use]
     pub fn new(yaml_path: Option<&Path>, overrides: Vec<(String, String)>) -> Self {
-        let setting = |(path, text): (String, String)| Setting {
+        let setting = |(path, text): (String, String)| SettingOverride {
             path: path.parse(),
             text,
             origin: Origin::Override(path),
@@ -88,7 +88,7 @@ impl Sources {
         for (name, text) in variables {
             if let Some(keys) = name.strip_prefix(ENV_PREFIX) {
                 let keys = keys.to_lowercase().split("__").map(str::to_owned).collect();
-                self.environment.push(Setting {
+                self.environment.push(SettingOverride {
                     path: KeyPath::checked(keys),
                     text,
                     origin: Origin::Environment(name),
@@ -280,7 +280,7 @@ fn normalise(tree: Value, defaults: &Value) -> Value {
 
 /// Writes a setting into the tree and returns its path. Records an error if the setting does not
 /// fit.
-fn apply(tree: &mut Value, setting: &Setting, errors: &mut ValidationErrors) -> Option<KeyPath> {
+fn apply(tree: &mut Value, setting: &SettingOverride, errors: &mut ValidationErrors) -> Option<KeyPath> {
     let mut wrong = |path: &str, saw: &str, want: &str| {
         errors.push_from(path, saw, want, setting.origin.clone());
         None

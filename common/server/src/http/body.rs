@@ -15,13 +15,13 @@ use super::{BoxError, HttpSettings};
 use crate::listener::ConnectionPermit;
 
 /// Reports the state of one request and its response to the connection's permit.
-pub(super) struct Exchange {
+pub(super) struct RequestActivity {
     permit: Arc<ConnectionPermit>,
     /// Whether the server has to act, not the client.
     busy: AtomicBool,
 }
 
-impl Exchange {
+impl RequestActivity {
     pub(super) fn new(permit: Arc<ConnectionPermit>) -> Self {
         Self {
             permit,
@@ -38,7 +38,7 @@ impl Exchange {
     }
 }
 
-impl Drop for Exchange {
+impl Drop for RequestActivity {
     fn drop(&mut self) {
         self.set_busy(false);
     }
@@ -47,7 +47,7 @@ impl Drop for Exchange {
 /// A request body that fails when the whole body, or its next chunk, is late.
 pub(super) struct RequestBody {
     inner: Incoming,
-    exchange: Arc<Exchange>,
+    exchange: Arc<RequestActivity>,
     body_timeout: Duration,
     piece_timeout: Duration,
     deadline: Instant,
@@ -56,7 +56,7 @@ pub(super) struct RequestBody {
 
 impl RequestBody {
     /// Call when the request head has arrived: the timeouts start here.
-    pub(super) fn new(inner: Incoming, exchange: Arc<Exchange>, settings: &HttpSettings) -> Self {
+    pub(super) fn new(inner: Incoming, exchange: Arc<RequestActivity>, settings: &HttpSettings) -> Self {
         exchange.set_busy(inner.is_end_stream());
 
         let HttpSettings {
@@ -134,11 +134,11 @@ impl Body for RequestBody {
 /// connection is waiting for the client to read.
 pub(super) struct ResponseBody<B> {
     inner: B,
-    exchange: Arc<Exchange>,
+    exchange: Arc<RequestActivity>,
 }
 
 impl<B> ResponseBody<B> {
-    pub(super) fn new(inner: B, exchange: Arc<Exchange>) -> Self {
+    pub(super) fn new(inner: B, exchange: Arc<RequestActivity>) -> Self {
         exchange.set_busy(false);
         Self { inner, exchange }
     }

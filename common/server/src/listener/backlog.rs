@@ -24,7 +24,7 @@ const HANDSHAKES_AT_ONCE: usize = 1;
 /// for a whole overload.
 const LONG_WAIT: Duration = Duration::from_millis(300);
 
-pub(super) struct Backlog {
+pub(super) struct AcceptBacklog {
     /// Accepted and not opened yet, oldest first.
     waiting: VecDeque<(TcpStream, Instant)>,
     /// Further connections stay in the system's queue, where they need no file descriptor.
@@ -32,7 +32,7 @@ pub(super) struct Backlog {
     opened_in_a_row: usize,
 }
 
-impl Backlog {
+impl AcceptBacklog {
     pub(super) fn new(waiting_max: usize) -> Self {
         Self {
             waiting: VecDeque::new(),
@@ -111,7 +111,7 @@ mod tests {
         let addresses = Vec::from_iter(clients.iter().map(|tcp| tcp.local_addr().unwrap()));
         clients.drain(..4);
 
-        let mut backlog = Backlog::new(100);
+        let mut backlog = AcceptBacklog::new(100);
         let mut order = Vec::new();
         while let Some(tcp) = backlog.take(&listener, false).await {
             order.extend(

@@ -27,7 +27,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 
 /// What a client has to do before its connection counts as open, and how long an open one lasts.
 #[derive(Clone)]
-pub(super) struct OpeningRules {
+pub(super) struct ConnectionDeadlines {
     pub(super) timeout: Duration,
     /// Bytes to send after the TLS handshake.
     pub(super) preface_bytes: usize,
@@ -40,7 +40,7 @@ pub(super) struct OpeningRules {
 /// A TCP connection, with or without TLS. The handshake runs in the first read or write, so that it
 /// delays no other connection.
 pub struct Connection {
-    io: Io,
+    io: ConnectionIo,
     client: ClientInfo,
     permit: Arc<ConnectionPermit>,
     preface_bytes_missing: usize,
@@ -52,7 +52,7 @@ pub struct Connection {
     on_close: Option<DropGuard>,
 }
 
-enum Io {
+enum ConnectionIo {
     Handshake(Box<Accept<TcpStream>>),
     Open(OpenIo),
 }
@@ -64,7 +64,7 @@ impl Connection {
         tcp: TcpStream,
         acceptor: Option<TlsAcceptor>,
         permit: ConnectionPermit,
-        mut rules: OpeningRules,
+        mut rules: ConnectionDeadlines,
     ) -> Self {
         // Every pending read polls the token. A child token avoids contention on its lock.
         rules.stop = rules.stop.child_token();
@@ -82,8 +82,8 @@ impl Connection {
         let mut connection = Self {
             client: ClientInfo::new(tcp.peer_addr().ok()),
             io: match acceptor {
-                Some(acceptor) => Io::Handshake(Box::new(acceptor.accept(tcp))),
-                None => Io::Open(Either::Left(tcp)),
+                Some(acceptor) => ConnectionIo::Handshake(Box::new(acceptor.accept(tcp))),
+                None => ConnectionIo::Open(Either::Left(tcp)),
             },
             permit: Arc::new(permit),
             preface_bytes_missing: rules.preface_bytes,
@@ -113,7 +113,7 @@ impl Connection {
 
     /// After the handshake and the preface, only a shutdown or an eviction closes the connection.
     fn opened_if_complete(&mut self) {
-        if self.preface_bytes_missing > 0 || matches!(self.io, Io::Handshake(_)) {
+        if self.preface_bytes_missing > 0 || matches!(self.io, ConnectionIo::Handshake(_)) {
             return;
         }
 
@@ -172,7 +172,7 @@ impl Connection {
     }
 
     fn poll_handshake(&mut self, context: &mut Context<'_>) -> Poll<io::Result<&mut OpenIo>> {
-        if let Io::Handshake(accept) = &mut self.io {
+        if let ConnectionIo::Handshake(accept) = &mut self.io {
             let tls = ready!(Pin::new(accept).poll(context)).inspect_err(|error| {
                 count_failed_handshake(error);
                 if error.kind() == io::ErrorKind::InvalidData {
@@ -186,13 +186,13 @@ impl Connection {
                 self.client.set_certificate(certificate);
             }
 
-            self.io = Io::Open(Either::Right(Box::new(tls)));
+            self.io = ConnectionIo::Open(Either::Right(Box::new(tls)));
             self.opened_if_complete();
         }
 
         match &mut self.io {
-            Io::Open(io) => Poll::Ready(Ok(io)),
-            Io::Handshake(_) => Poll::Pending,
+            ConnectionIo::Open(io) => Poll::Ready(Ok(io)),
+            ConnectionIo::Handshake(_) => Poll::Pending,
         }
     }
 }

@@ -25,12 +25,12 @@ pub(super) struct ConnectionPermits {
 pub(crate) struct ConnectionPermit {
     permits: Arc<ConnectionPermits>,
     evicted: CancellationToken,
-    activity: Mutex<Activity>,
+    activity: Mutex<ConnectionActivity>,
     _permit: OwnedSemaphorePermit,
 }
 
 #[derive(Default)]
-struct Activity {
+struct ConnectionActivity {
     /// Requests that the server works on.
     busy_requests: usize,
     idle_period: Option<u64>,

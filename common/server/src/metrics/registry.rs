@@ -13,12 +13,12 @@ use super::types::{Counter, Counters};
 
 #[derive(Clone, Default)]
 pub struct Registry {
-    entries: Vec<Entry>,
+    entries: Vec<RegisteredMetric>,
     labels: Vec<(Cow<'static, str>, Cow<'static, str>)>,
 }
 
 #[derive(Clone)]
-enum Entry {
+enum RegisteredMetric {
     Declared {
         /// Without the unit, which the encoder appends.
         name: &'static str,
@@ -79,7 +79,7 @@ impl Registry {
 
     /// Calls `read` at each scrape, for values that are kept elsewhere.
     pub fn collect(&mut self, read: impl Fn(&mut Scrape) + Send + Sync + 'static) {
-        self.entries.push(Entry::Collected(Arc::new(read)));
+        self.entries.push(RegisteredMetric::Collected(Arc::new(read)));
     }
 
     /// Also shows the metrics that `part` has so far, with the labels of this registry.
@@ -112,7 +112,7 @@ impl Registry {
         help: &'static str,
         metric: Arc<dyn Metric>,
     ) {
-        self.entries.push(Entry::Declared {
+        self.entries.push(RegisteredMetric::Declared {
             name,
             unit,
             help,
@@ -125,8 +125,8 @@ impl Collector for Registry {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         for entry in &self.entries {
             match entry {
-                Entry::Declared { metric, .. } if metric.is_empty() => {}
-                Entry::Declared {
+                RegisteredMetric::Declared { metric, .. } if metric.is_empty() => {}
+                RegisteredMetric::Declared {
                     name,
                     unit,
                     help,
@@ -141,7 +141,7 @@ impl Collector for Registry {
                         kind,
                     )?)?;
                 }
-                Entry::Collected(read) => {
+                RegisteredMetric::Collected(read) => {
                     let mut scrape = Scrape::default();
                     read(&mut scrape);
                     scrape.encode(&mut encoder)?;

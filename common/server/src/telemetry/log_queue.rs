@@ -39,11 +39,11 @@ const FINDING_TTL: Duration = Duration::from_secs(60);
 
 /// Clones share the queue.
 #[derive(Clone, Debug, Default)]
-pub(super) struct LogQueue(Arc<Shared>);
+pub(super) struct LogQueue(Arc<SharedLogQueue>);
 
 #[derive(Debug, Default)]
-struct Shared {
-    state: Mutex<State>,
+struct SharedLogQueue {
+    state: Mutex<LogQueueState>,
     queued: Condvar,
     written: Condvar,
     dropped_lines: Counter,
@@ -51,8 +51,8 @@ struct Shared {
 }
 
 #[derive(Debug, Default)]
-struct State {
-    next: Batch,
+struct LogQueueState {
+    next: LogLineBatch,
     /// When the writer took the batch that it is writing.
     writing_since: Option<Instant>,
     /// Why the latest write failed.
@@ -61,7 +61,7 @@ struct State {
 
 /// Whole lines, and the number of those that found no room after them.
 #[derive(Debug, Default)]
-struct Batch {
+struct LogLineBatch {
     text: Vec<u8>,
     dropped_lines: u64,
     dropped_audit_lines: u64,
@@ -123,7 +123,7 @@ impl LogQueue {
 
     /// Waits until all lines are written, for at most `timeout`.
     pub(super) fn flush(&self, timeout: Duration) {
-        let is_busy = |state: &mut State| {
+        let is_busy = |state: &mut LogQueueState| {
             let has_lines = state.writing_since.is_some() || !state.next.text.is_empty();
             has_lines && state.error != Some(io::ErrorKind::BrokenPipe)
         };
@@ -225,7 +225,7 @@ impl LogQueue {
         self.0.written.notify_all();
     }
 
-    fn take_batch(&self) -> Batch {
+    fn take_batch(&self) -> LogLineBatch {
         let mut state = self.0.state.lock();
         while state.next.text.is_empty() {
             self.0.queued.wait(&mut state);
@@ -236,7 +236,7 @@ impl LogQueue {
     }
 }
 
-impl Batch {
+impl LogLineBatch {
     fn mark_gap(&self) {
         if self.dropped_lines > 0 {
             tracing::event!(

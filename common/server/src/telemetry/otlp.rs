@@ -54,7 +54,7 @@ pub(super) fn provider(
         return Ok(None);
     };
 
-    let exporter = DiagnosedExporter {
+    let exporter = FailureReportingExporter {
         exporter: exporter(endpoint)?,
         findings: Diagnoses::default(),
     };
@@ -85,12 +85,12 @@ fn exporter(endpoint: String) -> Result<SpanExporter, TelemetryError> {
 
 /// Keeps a finding from an export that fails until one succeeds.
 #[derive(Debug)]
-struct DiagnosedExporter<E> {
+struct FailureReportingExporter<E> {
     exporter: E,
     findings: Diagnoses,
 }
 
-impl<E: trace::SpanExporter> trace::SpanExporter for DiagnosedExporter<E> {
+impl<E: trace::SpanExporter> trace::SpanExporter for FailureReportingExporter<E> {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let exported = self.exporter.export(batch).await;
 
@@ -211,7 +211,7 @@ mod tests {
                 .iter()
                 .any(|found| found.subject == "traces")
         };
-        let mut diagnosed = DiagnosedExporter {
+        let mut diagnosed = FailureReportingExporter {
             exporter: Collector { is_up: false },
             findings: Diagnoses::default(),
         };

@@ -36,7 +36,7 @@ pub(super) fn register(registry: &mut Registry) {
 
 /// The side of a handshake on which a certificate is presented.
 #[derive(Clone, Copy)]
-pub(super) enum Usage {
+pub(super) enum CertificateUsage {
     Server,
     Client,
     /// A server whose clients verify it by the same authority as it verifies them.
@@ -64,7 +64,7 @@ struct Expiry {
 impl CertificateChecks {
     /// Also sets the metric of each file.
     pub(super) fn new(
-        usage: Usage,
+        usage: CertificateUsage,
         own: Option<PemFile<'_>>,
         authority: Option<PemFile<'_>>,
     ) -> Self {
@@ -89,7 +89,7 @@ impl CertificateChecks {
             checks.faults.extend(lacking);
 
             if let Some((authority, _)) = authority
-                && matches!(usage, Usage::MutualServer)
+                && matches!(usage, CertificateUsage::MutualServer)
                 && issuer.is_none()
             {
                 checks.faults.push(unknown_issuer(file, authority));
@@ -178,12 +178,12 @@ impl Expiry {
 fn missing_usage(
     file: &Path,
     certificate: &X509Certificate<'_>,
-    usage: Usage,
+    usage: CertificateUsage,
 ) -> Option<Diagnosis> {
     let allowed = certificate.extended_key_usage().ok()??.value;
     let (is_allowed, side) = match usage {
-        Usage::Server | Usage::MutualServer => (allowed.server_auth, "server"),
-        Usage::Client => (allowed.client_auth, "client"),
+        CertificateUsage::Server | CertificateUsage::MutualServer => (allowed.server_auth, "server"),
+        CertificateUsage::Client => (allowed.client_auth, "client"),
     };
 
     (!is_allowed).then(|| Diagnosis {
@@ -283,7 +283,7 @@ mod tests {
         params
     }
 
-    fn checks_of(params: &CertificateParams, usage: Usage) -> CertificateChecks {
+    fn checks_of(params: &CertificateParams, usage: CertificateUsage) -> CertificateChecks {
         let chain = [params
             .self_signed(&KeyPair::generate().unwrap())
             .unwrap()
@@ -305,7 +305,7 @@ mod tests {
 
     #[test]
     fn certificate_expiry_is_reported_two_weeks_ahead() {
-        let checks = checks_of(&ending_in(2001), Usage::Server);
+        let checks = checks_of(&ending_in(2001), CertificateUsage::Server);
 
         let level = |days_left: i64| Some(checks.findings_at(END - days_left * DAY).first()?.level);
 
@@ -323,7 +323,7 @@ mod tests {
                         authorities: &[CertificateDer<'static>]| {
             let own = Some((Path::new("tls.crt"), chain));
             let checks = CertificateChecks::new(
-                Usage::Server,
+                CertificateUsage::Server,
                 own,
                 Some((Path::new("ca.crt"), authorities)),
             );
@@ -341,7 +341,7 @@ mod tests {
     fn certificate_that_is_not_valid_yet_is_reported_until_it_is() {
         let mut params = ending_in(2040);
         params.not_before = date_time_ymd(2001, 9, 9);
-        let checks = checks_of(&params, Usage::Server);
+        let checks = checks_of(&params, CertificateUsage::Server);
 
         assert!(
             checks.findings_at(END - 1)[0]
@@ -372,14 +372,14 @@ mod tests {
         let chain = [leaf.unwrap().into(), intermediate.into(), unused];
 
         for (usage, length, expected) in [
-            (Usage::MutualServer, 3, None),
+            (CertificateUsage::MutualServer, 3, None),
             (
-                Usage::MutualServer,
+                CertificateUsage::MutualServer,
                 1,
                 Some("issuer of certificate tls.crt"),
             ),
-            (Usage::Server, 1, None),
-            (Usage::Client, 2, Some("client certificate tls.crt")),
+            (CertificateUsage::Server, 1, None),
+            (CertificateUsage::Client, 2, Some("client certificate tls.crt")),
         ] {
             let own = Some((Path::new("tls.crt"), &chain[..length]));
             let checks = CertificateChecks::new(usage, own, Some((Path::new("ca.crt"), &roots)));
@@ -401,7 +401,7 @@ mod tests {
 
             let count = |usage| checks_of(&params, usage).findings_at(END).len();
             assert_eq!(
-                [Usage::Server, Usage::Client].map(count),
+                [CertificateUsage::Server, CertificateUsage::Client].map(count),
                 findings_as_server_and_client,
                 "{usages:?}"
             );

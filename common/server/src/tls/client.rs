@@ -14,7 +14,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 use tower::BoxError;
 
-use super::checks::{CertificateChecks, Usage};
+use super::checks::{CertificateChecks, CertificateUsage};
 use super::{TlsError, certificates, private_key, read};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use crate::reload::CERTIFICATE_INTERVAL;
@@ -106,7 +106,7 @@ impl ClientTls {
 
         let own = own_file.zip(chain.as_deref());
         CertificateChecks::new(
-            Usage::Client,
+            CertificateUsage::Client,
             own,
             authority_file.zip(authorities.as_deref()),
         )

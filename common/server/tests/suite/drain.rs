@@ -6,7 +6,7 @@ use std::io::{self, BufRead, BufReader};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use common_server::drain::{FORCED_EXIT_CODE, Roles, cancel_on_signal};
+use common_server::drain::{FORCED_EXIT_CODE, RoleTasks, cancel_on_signal};
 use tokio_util::sync::CancellationToken;
 
 /// Tells the child which of the two behaviours to show.
@@ -22,7 +22,7 @@ async fn child() {
 
     let stop = CancellationToken::new();
     cancel_on_signal(stop.clone()).unwrap();
-    let mut roles = Roles::new(stop.clone());
+    let mut roles = RoleTasks::new(stop.clone());
     roles.spawn("role", async move {
         say("started");
         stop.cancelled().await;

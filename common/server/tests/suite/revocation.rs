@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::body::{Body as HttpBody, Bytes};
 use axum::http::{Request, Response};
-use common_server::access::{AccountOfToken, AllowedClients, GuardedBody, Right, TokenReviews};
+use common_server::access::{AccountOfToken, AllowedClients, RefusableBody, Right, TokenReviews};
 use futures::FutureExt;
 use hyper::body::Frame;
 use tempfile::NamedTempFile;
@@ -28,7 +28,7 @@ struct OpenCall<B> {
     response: B,
 }
 
-async fn open<B: GuardedBody>(list: &str, silent: fn() -> B) -> OpenCall<B> {
+async fn open<B: RefusableBody>(list: &str, silent: fn() -> B) -> OpenCall<B> {
     let clients = NamedTempFile::new().unwrap();
     std::fs::write(&clients, list).unwrap();
     let account: AccountOfToken =
@@ -65,7 +65,7 @@ fn silent_grpc() -> GrpcBody {
 }
 
 /// `None` if the body stays open and silent.
-async fn next_frame<B: GuardedBody>(body: &mut B) -> Option<Result<Frame<Bytes>, B::Error>> {
+async fn next_frame<B: RefusableBody>(body: &mut B) -> Option<Result<Frame<Bytes>, B::Error>> {
     let frame = poll_fn(|context| Pin::new(&mut *body).poll_frame(context));
     let frame = timeout(Duration::from_secs(5), frame).await.ok()?;
     Some(frame.expect("a reason for the end"))

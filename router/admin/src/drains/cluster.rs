@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_live::{DrainUpdatesByScorer, LinkState, Member};
+use common_live::{DrainUpdatesByScorer, ScorerLinkState, LiveViewMember};
 use parking_lot::Mutex;
 use proto_api::v1::{self, PickerPresence};
 use proto_model::{DrainChange, DrainId, DrainRecord, RouteRecorded};
 use router_discovery::DrainTarget;
 use tokio::time::{Instant, timeout};
 
-use super::known_set::KnownSet;
-use super::pickers::Pickers;
+use super::known_set::LatestDrainSet;
+use super::pickers::PickerDrainReports;
 use super::{PoolDrain, PoolName};
 use crate::listing::{DrainAnswer, DrainProgress, EndpointListing, PoolListing};
 
@@ -20,13 +20,13 @@ use crate::listing::{DrainAnswer, DrainProgress, EndpointListing, PoolListing};
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct ClusterDrains {
-    pub(super) member: Arc<Member>,
+    pub(super) member: Arc<LiveViewMember>,
     /// By cluster.
-    known: Mutex<BTreeMap<String, KnownSet>>,
+    known: Mutex<BTreeMap<String, LatestDrainSet>>,
 }
 
 impl ClusterDrains {
-    pub(super) fn new(member: Arc<Member>) -> Self {
+    pub(super) fn new(member: Arc<LiveViewMember>) -> Self {
         Self {
             member,
             known: Mutex::default(),
@@ -118,9 +118,9 @@ impl ClusterDrains {
         drains: &[PoolDrain],
     ) -> DrainAnswer {
         let updates = self.updates();
-        let pickers = Pickers::of(&updates);
+        let pickers = PickerDrainReports::of(&updates);
         let mut awaited = BTreeSet::new();
-        let mut troubles = BTreeSet::new();
+        let mut problems = BTreeSet::new();
 
         for picker in drains.iter().flat_map(|drain| pickers.of_drain(drain)) {
             if !picker.may_use_engine() {
@@ -131,13 +131,13 @@ impl ClusterDrains {
             match picker.presence {
                 PickerPresence::Missing => awaited.insert(format!("{name}, which is connected to no scorer")),
                 PickerPresence::Vanished if pickers.has_joined_beside(&picker) => {
-                    troubles.insert(format!(
+                    problems.insert(format!(
                         "an earlier picker on {} has vanished, and another one runs there. If that \
                          was a restart, nothing is wrong; otherwise the earlier one may use the engine",
                         picker.host
                     ))
                 }
-                PickerPresence::Vanished => troubles.insert(format!(
+                PickerPresence::Vanished => problems.insert(format!(
                     "{name} has vanished without confirming the drain; if it still runs, it may use \
                      the engine"
                 )),
@@ -149,15 +149,15 @@ impl ClusterDrains {
             awaited.insert("a scorer that knows all pickers".to_owned());
         }
         if pickers.older > 0 {
-            troubles.insert(format!(
+            problems.insert(format!(
                 "pickers of an older release ({}) ignore this drain, and --wait does not wait for \
                  them: drain the engine at each one that serves this pool",
                 pickers.older
             ));
         }
         let links = self.member.links();
-        if links.iter().any(|(_, state)| *state == LinkState::Older) {
-            troubles.insert(
+        if links.iter().any(|(_, state)| *state == ScorerLinkState::Older) {
+            problems.insert(
                 "a scorer is of an older release, so pickers of that release may be unseen. They \
                  ignore this drain: drain the engine at each one that serves this pool"
                     .to_owned(),
@@ -167,7 +167,7 @@ impl ClusterDrains {
         DrainAnswer {
             pool: PoolListing {
                 endpoints,
-                troubles: troubles.into_iter().collect(),
+                problems: problems.into_iter().collect(),
             },
             drain: Some(DrainProgress {
                 is_shared: true,
@@ -180,7 +180,7 @@ impl ClusterDrains {
     /// The names of the other pickers that are joined and serve any of these pools.
     pub(crate) fn other_pickers(&self, wanted: &[(PoolName, DrainTarget)]) -> BTreeSet<String> {
         let updates = self.updates();
-        let pickers = Pickers::of(&updates);
+        let pickers = PickerDrainReports::of(&updates);
 
         let all = wanted
             .iter()
@@ -212,7 +212,7 @@ impl ClusterDrains {
     async fn await_pickers(&self, drains: &[PoolDrain], are_applied: bool) {
         let mut updates = self.member.drain_updates();
         let obeyed = updates.wait_for(|updates| {
-            let pickers = Pickers::of(updates);
+            let pickers = PickerDrainReports::of(updates);
             let mut all = drains.iter().flat_map(|drain| pickers.of_drain(drain));
             all.all(|picker| !picker.is_joined() || picker.applied.is_some() == are_applied)
         });

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use router_discovery::Sighting;
+use router_discovery::DrainedEnginePresence;
 use tokio::time::Instant;
 
 /// How long a picker that has never listed the engine waits before it takes the engine for gone. The
@@ -24,7 +24,7 @@ const SEEN_BY_ALL_WITHIN: Duration = Duration::from_secs(10);
 
 /// What the other pickers of the pool say of one drain.
 #[derive(Debug, Default)]
-pub(super) struct OtherPickers {
+pub(super) struct OtherPickerReports {
     /// For each picker that is heard and has applied the drain, whether it holds the drain.
     pub(super) holds: BTreeMap<u64, bool>,
     /// Some picker may list the engine without being in `holds`.
@@ -33,18 +33,18 @@ pub(super) struct OtherPickers {
 
 /// What one picker has seen of a drained engine.
 #[derive(Debug, Default)]
-pub(super) struct DrainEnding {
+pub(super) struct DrainEndTracker {
     was_present: bool,
     has_left: bool,
     /// The last sighting, and since when it has been that.
-    sighted: Option<(Sighting, Instant)>,
+    sighted: Option<(DrainedEnginePresence, Instant)>,
     /// When each other picker was last heard to hold the drain, while this one did not list the engine.
     holders: BTreeMap<u64, Instant>,
     is_due: bool,
 }
 
-impl DrainEnding {
-    pub(super) fn observe(&mut self, sighting: Sighting, others: &OtherPickers, now: Instant) {
+impl DrainEndTracker {
+    pub(super) fn observe(&mut self, sighting: DrainedEnginePresence, others: &OtherPickerReports, now: Instant) {
         // The engine's successor may have requests by now, so the drain must not come back.
         if self.is_due {
             return;
@@ -59,21 +59,21 @@ impl DrainEnding {
 
         let is_held_by_other = others.holds.values().any(|holds| *holds);
         self.has_left = match sighting {
-            Sighting::Present => {
+            DrainedEnginePresence::Present => {
                 self.was_present = true;
                 self.has_left && !(is_held_by_other && lasted >= SEEN_BY_ALL_WITHIN)
             }
-            Sighting::LeftOut => self.has_left || self.was_present || lasted >= LEFT_OUT_FOR,
-            Sighting::Unlisted => self.has_left || self.was_present || lasted >= UNLISTED_FOR,
-            Sighting::EmptyPool => self.has_left || self.was_present,
-            Sighting::Unknown => self.has_left,
+            DrainedEnginePresence::LeftOut => self.has_left || self.was_present || lasted >= LEFT_OUT_FOR,
+            DrainedEnginePresence::Unlisted => self.has_left || self.was_present || lasted >= UNLISTED_FOR,
+            DrainedEnginePresence::EmptyPool => self.has_left || self.was_present,
+            DrainedEnginePresence::Unknown => self.has_left,
         };
 
         self.note_holders(others, now);
         self.is_due = self.has_left && self.holders.is_empty() && !others.are_uncertain;
     }
 
-    fn note_holders(&mut self, others: &OtherPickers, now: Instant) {
+    fn note_holders(&mut self, others: &OtherPickerReports, now: Instant) {
         if self.was_present && !self.has_left {
             self.holders.clear();
             return;
@@ -92,7 +92,7 @@ impl DrainEnding {
 
     /// A picker that has not read its pool may list the engine, so it holds the drain too.
     pub(super) fn is_held(&self) -> bool {
-        let is_unknown = matches!(self.sighted, Some((Sighting::Unknown, _)));
+        let is_unknown = matches!(self.sighted, Some((DrainedEnginePresence::Unknown, _)));
         (self.was_present || is_unknown) && !self.has_left
     }
 
@@ -104,7 +104,7 @@ impl DrainEnding {
 
 #[cfg(test)]
 mod tests {
-    use Sighting::{EmptyPool, LeftOut, Present, Unknown, Unlisted};
+    use DrainedEnginePresence::{EmptyPool, LeftOut, Present, Unknown, Unlisted};
 
     use super::*;
 
@@ -119,12 +119,12 @@ mod tests {
 
     /// The second of the first step after which the drain is due. A step has its second, this picker's
     /// sighting, and what the one other picker says.
-    fn due_at(steps: &[(u64, Sighting, Other)]) -> Option<u64> {
+    fn due_at(steps: &[(u64, DrainedEnginePresence, Other)]) -> Option<u64> {
         let start = Instant::now();
-        let mut ending = DrainEnding::default();
+        let mut ending = DrainEndTracker::default();
 
         for &(second, sighting, other) in steps {
-            let mut others = OtherPickers::default();
+            let mut others = OtherPickerReports::default();
             match other {
                 Holds | Lacks => others.holds = [(1, matches!(other, Holds))].into(),
                 Unheard => others.are_uncertain = true,
@@ -195,25 +195,25 @@ mod tests {
     #[test]
     fn ended_drain_does_not_apply_to_a_successor_engine() {
         let start = Instant::now();
-        let mut ending = DrainEnding::default();
-        ending.observe(Present, &OtherPickers::default(), start);
-        ending.observe(LeftOut, &OtherPickers::default(), start);
+        let mut ending = DrainEndTracker::default();
+        ending.observe(Present, &OtherPickerReports::default(), start);
+        ending.observe(LeftOut, &OtherPickerReports::default(), start);
 
-        let newcomers = OtherPickers {
+        let new_pickers = OtherPickerReports {
             holds: [(1, true)].into(),
             are_uncertain: true,
         };
         for second in [1, 60] {
-            ending.observe(Present, &newcomers, start + Duration::from_secs(second));
+            ending.observe(Present, &new_pickers, start + Duration::from_secs(second));
             assert!(ending.is_due() && !ending.is_held(), "{second}");
         }
     }
 
     #[test]
     fn drain_is_kept_until_the_picker_has_read_its_pool() {
-        let mut ending = DrainEnding::default();
+        let mut ending = DrainEndTracker::default();
         let held = [Unknown, LeftOut].map(|sighting| {
-            ending.observe(sighting, &OtherPickers::default(), Instant::now());
+            ending.observe(sighting, &OtherPickerReports::default(), Instant::now());
             ending.is_held()
         });
         assert_eq!(held, [true, false]);

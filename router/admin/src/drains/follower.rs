@@ -6,21 +6,21 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use common_live::{LinkState, Member};
+use common_live::{ScorerLinkState, LiveViewMember};
 use common_server::audit::AUDIT;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proto_api::v1::{self, PickerPresence};
 use proto_model::DrainId;
 use router_decision::Decider;
-use router_discovery::{ListedEndpoint, PoolControl, SightedDrain};
+use router_discovery::{ListedEndpoint, PoolControl, DrainObservation};
 use router_monitor::{Engine, Engines, PoolSnapshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::ClusterDrains;
-use super::ending::{DrainEnding, OtherPickers};
-use super::memory::DrainMemory;
-use super::pickers::Pickers;
+use super::ending::{DrainEndTracker, OtherPickerReports};
+use super::memory::RememberedDrains;
+use super::pickers::PickerDrainReports;
 use super::{PoolDrain, PoolName};
 
 /// How often the drained engines are looked at, besides when the pool or the scorers' updates change.
@@ -44,7 +44,7 @@ pub struct DrainFollower {
     /// `epp.cluster`, or empty.
     pub(crate) cluster_name: String,
     has_scorers: bool,
-    memory: Mutex<DrainMemory>,
+    memory: Mutex<RememberedDrains>,
     /// `None` until any scorer has been heard.
     followed: Mutex<Option<BTreeMap<DrainId, FollowedDrain>>>,
 }
@@ -61,13 +61,13 @@ struct FollowedDrain {
     /// The engine is in no list, and may still answer requests of some picker. The store keeps the drain
     /// meanwhile, because `pool drain --wait` learns of those requests only through it.
     is_finishing: bool,
-    ending: DrainEnding,
+    ending: DrainEndTracker,
 }
 
 impl DrainFollower {
     #[must_use]
     pub fn new(
-        member: Arc<Member>,
+        member: Arc<LiveViewMember>,
         control: PoolControl,
         engines: Arc<Engines>,
         decider: Arc<Decider>,
@@ -121,7 +121,7 @@ impl DrainFollower {
         }
 
         let mut states = links.iter().map(|(_, state)| state);
-        states.any(|state| matches!(state, LinkState::Joining | LinkState::Joined))
+        states.any(|state| matches!(state, ScorerLinkState::Joining | ScorerLinkState::Joined))
     }
 
     async fn follow(&self) {
@@ -150,7 +150,7 @@ impl DrainFollower {
     /// picker has scorers, and none of them knows all pickers.
     pub(crate) fn pickers_of(&self, pool: &str) -> Option<(u64, Vec<u64>)> {
         let updates = self.cluster.updates();
-        let pickers = Pickers::of(&updates);
+        let pickers = PickerDrainReports::of(&updates);
         if self.has_scorers && !pickers.is_complete {
             return None;
         }
@@ -228,7 +228,7 @@ impl DrainFollower {
 
         let now = Instant::now();
         let updates = self.cluster.updates();
-        let pickers = Pickers::of(&updates);
+        let pickers = PickerDrainReports::of(&updates);
         let snapshot = self.engines.current();
         let targets = followed.values().map(|known| &known.drain.target);
         let sighted = self.control.sight(targets);
@@ -260,7 +260,7 @@ impl DrainFollower {
 
     /// Returns whether this picker has requests at an address of the engine that is not listed any more,
     /// as that of a pod that is not ready.
-    fn track_unlisted_requests(&self, known: &mut FollowedDrain, sighted: &SightedDrain) -> bool {
+    fn track_unlisted_requests(&self, known: &mut FollowedDrain, sighted: &DrainObservation) -> bool {
         let endpoints = sighted.endpoints.iter();
         let listed: BTreeSet<_> = endpoints.map(|listed| listed.endpoint.address).collect();
 
@@ -271,7 +271,7 @@ impl DrainFollower {
     }
 
     /// Whether stopping a listed endpoint could break a request or a KV transfer of this picker.
-    fn uses(&self, sighted: &SightedDrain, snapshot: &PoolSnapshot) -> bool {
+    fn uses(&self, sighted: &DrainObservation, snapshot: &PoolSnapshot) -> bool {
         sighted.endpoints.iter().any(|listed| {
             let Some(engine) = snapshot.of(&listed.endpoint) else {
                 return !listed.drained;
@@ -356,7 +356,7 @@ fn replace_drains(
             is_lifted: false,
             busy_addresses: BTreeSet::new(),
             is_finishing: false,
-            ending: DrainEnding::default(),
+            ending: DrainEndTracker::default(),
         });
         followed.insert(known.drain.id, known);
     }
@@ -370,15 +370,15 @@ fn replace_drains(
     }
 }
 
-fn is_used_by_other(pickers: &Pickers<'_>, drain: &PoolDrain, own_id: u64) -> bool {
+fn is_used_by_other(pickers: &PickerDrainReports<'_>, drain: &PoolDrain, own_id: u64) -> bool {
     let mut others = pickers.of_drain(drain).filter(|picker| picker.id != own_id);
     others.any(|picker| picker.presence != PickerPresence::Vanished && picker.may_use_engine())
 }
 
-fn others_of(pickers: &Pickers<'_>, drain: &PoolDrain, own_id: u64) -> OtherPickers {
-    let mut others = OtherPickers {
+fn others_of(pickers: &PickerDrainReports<'_>, drain: &PoolDrain, own_id: u64) -> OtherPickerReports {
+    let mut others = OtherPickerReports {
         are_uncertain: !pickers.is_complete,
-        ..OtherPickers::default()
+        ..OtherPickerReports::default()
     };
 
     for picker in pickers.of_drain(drain) {

@@ -13,7 +13,7 @@ const WENT_BACK_AFTER: Duration = Duration::from_secs(10);
 
 /// The drains of one cluster.
 #[derive(Debug, Default)]
-pub(super) struct KnownSet {
+pub(super) struct LatestDrainSet {
     set: Option<v1::DrainSet>,
     /// Since when the newest live scorer has had an older revision, or other drains at the same one.
     differs_since: Option<Instant>,
@@ -21,7 +21,7 @@ pub(super) struct KnownSet {
     pub(super) restores: u64,
 }
 
-impl KnownSet {
+impl LatestDrainSet {
     /// `None` until any scorer has been heard.
     pub(super) fn drains(&self) -> Option<&[v1::DrainRecord]> {
         self.set.as_ref().map(|set| &set.drains[..])
@@ -77,7 +77,7 @@ mod tests {
     /// The number of known drains after each step, which has a second and the scorers' sets.
     fn counts<const N: usize>(steps: [(u64, &[v1::DrainSet]); N]) -> [usize; N] {
         let start = Instant::now();
-        let mut known = KnownSet::default();
+        let mut known = LatestDrainSet::default();
         steps.map(|(second, sets)| {
             known.hear(sets.iter(), start + Duration::from_secs(second));
             known.drains().unwrap().len()
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn store_restore_is_detected_by_a_changed_history_not_a_missing_one() {
-        let mut known = KnownSet::default();
+        let mut known = LatestDrainSet::default();
         let steps = [
             (1, Some(0)),
             (2, Some(7)),

@@ -20,16 +20,16 @@ const ENDED_MAX: usize = 4096;
 const CORRECTION_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
-pub(super) struct DrainMemory {
+pub(super) struct RememberedDrains {
     in_force: Vec<PoolDrain>,
     /// Oldest first.
     ended: VecDeque<DrainId>,
     restores: u64,
-    correction: Option<Correction>,
+    correction: Option<CorrectionAfterRestore>,
 }
 
 #[derive(Debug)]
-struct Correction {
+struct CorrectionAfterRestore {
     /// Drains that began after the backup.
     missing: Vec<PoolDrain>,
     /// Drains that ended after the backup.
@@ -37,7 +37,7 @@ struct Correction {
     since: Instant,
 }
 
-impl DrainMemory {
+impl RememberedDrains {
     /// Takes the store's drains and its number of restores, and returns the drains to obey.
     pub(super) fn correct(
         &mut self,
@@ -50,7 +50,7 @@ impl DrainMemory {
                 "the store was restored or has lost its data, and has other drains than this picker \
                  knew: check `kvatlas pool`"
             );
-            self.correction = Some(Correction {
+            self.correction = Some(CorrectionAfterRestore {
                 missing: self.in_force.clone(),
                 revived: self.ended.iter().copied().collect(),
                 since: now,
@@ -104,7 +104,7 @@ impl DrainMemory {
     }
 }
 
-impl Correction {
+impl CorrectionAfterRestore {
     /// Drops the part that the store agrees with, and applies the rest to the store's drains.
     fn apply(&mut self, drains: &mut Vec<PoolDrain>) {
         let stored = ids(drains);
@@ -141,15 +141,15 @@ mod tests {
         PoolDrain::from_record(record).expect("readable")
     }
 
-    fn obeyed(memory: &mut DrainMemory, stored: &[u64], restores: u64, now: Instant) -> Vec<u64> {
+    fn obeyed(memory: &mut RememberedDrains, stored: &[u64], restores: u64, now: Instant) -> Vec<u64> {
         let stored = stored.iter().copied().map(drain).collect();
         let drains = memory.correct(stored, restores, now);
         ids(&drains).iter().map(|id| id.0).collect()
     }
 
     /// Drain 1 has ended after the backup, and drain 2 has begun.
-    fn restored(now: Instant) -> DrainMemory {
-        let mut memory = DrainMemory::default();
+    fn restored(now: Instant) -> RememberedDrains {
+        let mut memory = RememberedDrains::default();
         obeyed(&mut memory, &[1], 0, now);
         obeyed(&mut memory, &[2], 0, now);
         assert_eq!(memory.unwritten(), None);
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn a_drain_that_returns_without_a_restore_has_not_ended() {
         let now = Instant::now();
-        let mut memory = DrainMemory::default();
+        let mut memory = RememberedDrains::default();
         for stored in [&[1][..], &[], &[1]] {
             assert_eq!(obeyed(&mut memory, stored, 0, now), stored);
         }

@@ -9,7 +9,7 @@ use proto_model::DrainId;
 
 use super::{PoolDrain, PoolName};
 
-pub(super) struct Pickers<'a> {
+pub(super) struct PickerDrainReports<'a> {
     by_id: BTreeMap<u64, &'a ReportingPicker>,
     /// Some scorer is reached that every picker has had the time to join.
     pub(super) is_complete: bool,
@@ -18,7 +18,7 @@ pub(super) struct Pickers<'a> {
 }
 
 /// One picker of a drain's pool.
-pub(super) struct PickerOfDrain<'a> {
+pub(super) struct PickerDrainStatus<'a> {
     pub(super) id: u64,
     pub(super) host: &'a str,
     pub(super) presence: PickerPresence,
@@ -26,7 +26,7 @@ pub(super) struct PickerOfDrain<'a> {
     pub(super) applied: Option<&'a AppliedDrain>,
 }
 
-impl<'a> Pickers<'a> {
+impl<'a> PickerDrainReports<'a> {
     pub(super) fn of(updates: &'a DrainUpdatesByScorer) -> Self {
         let mut by_id = BTreeMap::new();
         for picker in updates.values().flat_map(|update| &update.pickers) {
@@ -44,13 +44,13 @@ impl<'a> Pickers<'a> {
     }
 
     /// Whether a joined picker has the same host. It may be the same service after a restart.
-    pub(super) fn has_joined_beside(&self, picker: &PickerOfDrain<'_>) -> bool {
+    pub(super) fn has_joined_beside(&self, picker: &PickerDrainStatus<'_>) -> bool {
         let mut all = self.by_id.values();
         all.any(|other| other.host == picker.host && other.presence() == PickerPresence::Joined)
     }
 
     /// Without those that have left on purpose.
-    pub(super) fn of_drain(&self, drain: &PoolDrain) -> impl Iterator<Item = PickerOfDrain<'a>> {
+    pub(super) fn of_drain(&self, drain: &PoolDrain) -> impl Iterator<Item = PickerDrainStatus<'a>> {
         self.of_pool(&drain.pool, Some(drain.id))
     }
 
@@ -59,7 +59,7 @@ impl<'a> Pickers<'a> {
         &self,
         pool: &PoolName,
         drain: Option<DrainId>,
-    ) -> impl Iterator<Item = PickerOfDrain<'a>> {
+    ) -> impl Iterator<Item = PickerDrainStatus<'a>> {
         self.by_id.values().copied().filter_map(move |picker| {
             let report = picker.report.as_ref()?;
             let is_of_pool = report.cluster == pool.cluster && report.pools.contains(&pool.name);
@@ -68,7 +68,7 @@ impl<'a> Pickers<'a> {
             }
 
             let mut applied = report.drains.iter();
-            Some(PickerOfDrain {
+            Some(PickerDrainStatus {
                 id: picker.id,
                 host: &picker.host,
                 presence: picker.presence(),
@@ -78,7 +78,7 @@ impl<'a> Pickers<'a> {
     }
 }
 
-impl PickerOfDrain<'_> {
+impl PickerDrainStatus<'_> {
     pub(super) fn is_joined(&self) -> bool {
         self.presence == PickerPresence::Joined
     }

@@ -10,7 +10,7 @@ use axum::extract::{Path, Query, Request, State};
 use axum::http::{Extensions, StatusCode, Uri};
 use axum::response::Json;
 use axum::routing::{get, post};
-use common_live::Member;
+use common_live::LiveViewMember;
 use common_server::access::Caller;
 use ipnet::IpNet;
 use proto_model::DrainedEndpoint;
@@ -25,22 +25,22 @@ use crate::operators::{HttpError, PoolEdit, authorize};
 const ONLY_AT_PICKER: &str = "this process has no pool of its own. It drains an endpoint for all \
     pickers, and ends that drain; for anything else ask a gateway or a picker\n";
 
-struct WithoutPicker {
+struct DrainHandler {
     cluster: ClusterDrains,
     operators: Vec<IpNet>,
     pools: Router,
 }
 
 /// An endpoint of one pool that an operator has selected.
-struct Selected {
+struct SelectedEndpoint {
     listing: EndpointListing,
     target: DrainTarget,
 }
 
 /// The routes that change drains or tell their progress. `pools` answers `GET /v1/pools`, and `operators`
 /// are the networks from which a pool may be changed.
-pub fn drain_routes(member: Arc<Member>, operators: Vec<IpNet>, pools: Router) -> Router {
-    let process = WithoutPicker {
+pub fn drain_routes(member: Arc<LiveViewMember>, operators: Vec<IpNet>, pools: Router) -> Router {
+    let process = DrainHandler {
         cluster: ClusterDrains::new(member),
         operators,
         pools,
@@ -60,7 +60,7 @@ async fn administer() -> HttpError {
 }
 
 async fn progress(
-    State(process): State<Arc<WithoutPicker>>,
+    State(process): State<Arc<DrainHandler>>,
     Query(edit): Query<PoolEdit>,
     extensions: Extensions,
 ) -> Result<Json<DrainAnswer>, HttpError> {
@@ -73,7 +73,7 @@ async fn progress(
 }
 
 async fn change(
-    State(process): State<Arc<WithoutPicker>>,
+    State(process): State<Arc<DrainHandler>>,
     Path(change): Path<String>,
     caller: Caller,
     extensions: Extensions,
@@ -97,19 +97,19 @@ async fn change(
     let mut answer = process.answer(id, selected);
     if change == "add" {
         answer.drain = None;
-        answer.pool.troubles.clear();
+        answer.pool.problems.clear();
 
         let mut endpoints = answer.pool.endpoints.iter();
         if endpoints.any(|endpoint| endpoint.is_terminating) {
-            answer.pool.troubles.push(stays_drained(id));
+            answer.pool.problems.push(stays_drained(id));
         }
     }
     Ok(Json(answer))
 }
 
-impl WithoutPicker {
+impl DrainHandler {
     /// The endpoints of all pools that match `id`. `extensions` identify the caller.
-    async fn select(&self, id: &str, extensions: Extensions) -> Result<Vec<Selected>, HttpError> {
+    async fn select(&self, id: &str, extensions: Extensions) -> Result<Vec<SelectedEndpoint>, HttpError> {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = Uri::from_static("/v1/pools");
         *request.extensions_mut() = extensions;
@@ -124,13 +124,13 @@ impl WithoutPicker {
 
         let pools: PoolListing =
             serde_json::from_slice(&body).map_err(|error| unreadable_pools(&error))?;
-        let all = pools.endpoints.into_iter().filter_map(Selected::of);
+        let all = pools.endpoints.into_iter().filter_map(SelectedEndpoint::of);
         Ok(all
             .filter(|endpoint| endpoint.target.matches_id(id))
             .collect())
     }
 
-    async fn begin(&self, id: &str, selected: &[Selected]) -> Result<(), HttpError> {
+    async fn begin(&self, id: &str, selected: &[SelectedEndpoint]) -> Result<(), HttpError> {
         if selected.is_empty() {
             let reason = format!("no picker has an endpoint {id:?}; `kvatlas pool` lists them\n");
             return Err((StatusCode::NOT_FOUND, reason));
@@ -147,10 +147,10 @@ impl WithoutPicker {
         })
     }
 
-    async fn end(&self, id: &str, selected: &[Selected]) -> Result<(), HttpError> {
+    async fn end(&self, id: &str, selected: &[SelectedEndpoint]) -> Result<(), HttpError> {
         let drains = self.stored_drains(id, selected);
         let is_drained_at_pickers =
-            |endpoint: &Selected| endpoint.listing.drained && !endpoint.listing.is_terminating;
+            |endpoint: &SelectedEndpoint| endpoint.listing.drained && !endpoint.listing.is_terminating;
         if drains.is_empty() && selected.iter().all(is_drained_at_pickers) {
             return Err((StatusCode::CONFLICT, ONLY_AT_PICKER.to_owned()));
         }
@@ -161,7 +161,7 @@ impl WithoutPicker {
         })
     }
 
-    fn stored_drains(&self, id: &str, selected: &[Selected]) -> Vec<PoolDrain> {
+    fn stored_drains(&self, id: &str, selected: &[SelectedEndpoint]) -> Vec<PoolDrain> {
         let updates = self.cluster.updates();
         let clusters: BTreeSet<_> = updates
             .values()
@@ -181,7 +181,7 @@ impl WithoutPicker {
     }
 
     /// The pickers publish their pools up to a second later, so the store's drains say what is drained.
-    fn answer(&self, id: &str, selected: Vec<Selected>) -> DrainAnswer {
+    fn answer(&self, id: &str, selected: Vec<SelectedEndpoint>) -> DrainAnswer {
         let drains = self.stored_drains(id, &selected);
 
         let mut endpoints = Vec::new();
@@ -205,7 +205,7 @@ impl WithoutPicker {
     }
 }
 
-impl Selected {
+impl SelectedEndpoint {
     fn of(listing: EndpointListing) -> Option<Self> {
         let target = DrainTarget::from_record(&DrainedEndpoint {
             name: listing.name.clone(),

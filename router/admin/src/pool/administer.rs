@@ -19,17 +19,18 @@ use crate::operators::{HttpError, authorize};
 
 /// The body of `POST /v1/pool/administer`.
 #[derive(Serialize, Deserialize)]
-pub struct Administration {
+#[serde(expecting = "struct Administration")]
+pub struct EngineActionRequest {
     /// `all`, `model=NAME` or one engine.
     pub engines: String,
     /// How long an engine may take.
-    #[serde(default = "Administration::default_timeout_s")]
+    #[serde(default = "EngineActionRequest::default_timeout_s")]
     pub timeout_s: u32,
     #[serde(flatten)]
     pub action: Action,
 }
 
-impl Administration {
+impl EngineActionRequest {
     #[must_use]
     pub const fn default_timeout_s() -> u32 {
         600
@@ -40,7 +41,7 @@ impl Administration {
 pub(crate) async fn administer(
     State(admin): State<Arc<PoolAdmin>>,
     caller: Caller,
-    Json(request): Json<Administration>,
+    Json(request): Json<EngineActionRequest>,
 ) -> Result<Json<Administered>, HttpError> {
     authorize(&caller, &admin.operators)?;
 

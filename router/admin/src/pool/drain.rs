@@ -42,8 +42,8 @@ impl PoolAdmin {
             others.extend(self.drains.cluster.other_pickers(&wanted));
 
             let mut answer = self.own_progress(id);
-            let trouble = format!("only this picker obeys the drain, because {reason}");
-            answer.pool.troubles.push(trouble);
+            let problem = format!("only this picker obeys the drain, because {reason}");
+            answer.pool.problems.push(problem);
             if !compat::is_older_format(&reason) {
                 answer.drain.get_or_insert_default().unreached = others.into_iter().collect();
             }
@@ -70,9 +70,9 @@ impl PoolAdmin {
             }
         };
 
-        let mut troubles = Vec::new();
+        let mut problems = Vec::new();
         if added.is_empty() {
-            troubles.push(format!(
+            problems.push(format!(
                 "{id} is not listed at present, so no endpoint is added and only its drain ends"
             ));
         }
@@ -83,20 +83,20 @@ impl PoolAdmin {
                 .all(|known| known.endpoint.address != listed.endpoint.address)
         };
         if !self.has_ingestor && added.iter().any(is_new) {
-            troubles.push(ADDED_ONLY_HERE.to_owned());
+            problems.push(ADDED_ONLY_HERE.to_owned());
         }
 
         if added.iter().any(|listed| listed.endpoint.is_terminating) {
-            troubles.push(stays_drained(id));
+            problems.push(stays_drained(id));
         }
 
         let drains = self.stored_drains(id, &added);
         if let Err(reason) = self.drains.cluster.end(&drains).await {
-            troubles.push(format!(
+            problems.push(format!(
                 "the drain has ended only at this picker, because {reason}; repeat the command later"
             ));
         } else if drains.is_empty() && self.drains.misses_store() {
-            troubles.push(STORE_UNHEARD.to_owned());
+            problems.push(STORE_UNHEARD.to_owned());
         }
         self.drains.lift(&drains);
         self.drains.step();
@@ -105,7 +105,7 @@ impl PoolAdmin {
         endpoints.retain(|listed| added.iter().any(|other| other.endpoint == listed.endpoint));
         Ok(PoolListing {
             endpoints: self.describe_all(&endpoints),
-            troubles,
+            problems,
         })
     }
 
@@ -148,7 +148,7 @@ impl PoolAdmin {
         DrainAnswer {
             pool: PoolListing {
                 endpoints,
-                troubles: Vec::new(),
+                problems: Vec::new(),
             },
             drain: Some(progress),
         }

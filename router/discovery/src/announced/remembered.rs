@@ -21,7 +21,7 @@ const REWRITE_INTERVAL: Duration = Duration::from_secs(60);
 const ENGINES_MAX: usize = 4096;
 
 #[derive(Default)]
-pub(super) struct Remembered {
+pub(super) struct RememberedEngines {
     engines: BTreeMap<SocketAddr, LastConnection>,
     file: Option<PathBuf>,
     /// The file's text, and when it was written.
@@ -33,7 +33,7 @@ struct LastConnection {
     seen_at: Instant,
 }
 
-impl Remembered {
+impl RememberedEngines {
     /// The file has a line `ADDRESS HOST` for each engine. Each line is checked again, because the
     /// trusted networks may have changed.
     pub(super) async fn load(file: Option<PathBuf>, trusted: &[IpNet]) -> Self {
@@ -148,23 +148,23 @@ mod tests {
         let [own, named]: [SocketAddr; 2] =
             ["10.0.0.1:80", "10.0.0.2:80"].map(|text| text.parse().unwrap());
         let (host, now) = (own.ip(), Instant::now());
-        let mut before = Remembered::load(file.clone(), &trusted).await;
+        let mut before = RememberedEngines::load(file.clone(), &trusted).await;
         before.remember(own, &[Some(host)], &trusted, now);
         before.remember(named, &[Some(host)], &trusted, now);
         before.save().await;
 
-        let mut after = Remembered::load(file.clone(), &trusted).await;
+        let mut after = RememberedEngines::load(file.clone(), &trusted).await;
         assert_eq!(after.engines_behind(&[named.ip()], now), []);
         assert_eq!(after.engines_behind(&[host], now), [own, named]);
         after.engines_behind(&[], now + TTL);
         assert!(!after.has_host(host));
-        let mut stricter = Remembered::load(file, &[]).await;
+        let mut stricter = RememberedEngines::load(file, &[]).await;
         assert_eq!(stricter.engines_behind(&[host], now), [own]);
     }
 
     #[test]
     fn engines_that_have_left_make_room_for_a_new_one() {
-        let mut remembered = Remembered::default();
+        let mut remembered = RememberedEngines::default();
         let began = Instant::now();
         let old_host = IpAddr::from([10, 0, 0, 2]);
         for port in 0..ENGINES_MAX as u16 {

@@ -20,7 +20,7 @@ pub(super) const LOOKUPS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long calls wait for newer addresses of a name that has some.
 const REFRESH_WAIT: Duration = Duration::from_millis(50);
 
-pub(super) struct CandidateHosts {
+pub(super) struct CandidateDnsCache {
     resolver: Arc<dyn Resolver>,
     lookups: Mutex<HashMap<(String, u16), HostLookup>>,
 }
@@ -38,7 +38,7 @@ impl HostLookup {
     }
 }
 
-impl CandidateHosts {
+impl CandidateDnsCache {
     pub(super) fn new(resolver: Arc<dyn Resolver>) -> Self {
         let lookups = Mutex::default();
         Self { resolver, lookups }
@@ -82,7 +82,7 @@ impl CandidateHosts {
     }
 }
 
-impl Resolver for CandidateHosts {
+impl Resolver for CandidateDnsCache {
     fn look_up(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
         let lookup = self.lookup_of(host, port);
         Box::pin(async move {
@@ -120,7 +120,7 @@ mod tests {
             err(io::Error::other("DNS is away")).boxed(),
             pending().boxed(),
         ];
-        let hosts = CandidateHosts::new(Arc::new(Scripted(Mutex::new(answers))));
+        let hosts = CandidateDnsCache::new(Arc::new(Scripted(Mutex::new(answers))));
         let began = Instant::now();
 
         for expected in [&old, &Vec::new(), &new, &new, &new, &new] {

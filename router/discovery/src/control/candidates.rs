@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::candidate_hosts::LOOKUPS_TIMEOUT;
 use super::{
-    CONCURRENT_LOOKUPS, ENDPOINTS_MAX, EndpointSources, ListedEndpoint, OperatorEntry, PoolControl,
+    CONCURRENT_LOOKUPS, ENDPOINTS_MAX, EndpointSources, ListedEndpoint, OperatorAddedEndpoint, PoolControl,
 };
 use crate::endpoint::{NamedEndpoint, PoolEndpoint};
 
@@ -20,7 +20,7 @@ const LEASE: Duration = Duration::from_secs(10 * 60);
 
 /// What is done about a candidate that is no name, address or URL of the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum UnknownCandidates {
+pub enum UnknownCandidatePolicy {
     Ignore,
     /// Its host name may lead to an endpoint of the pool.
     LookUp,
@@ -29,7 +29,7 @@ pub enum UnknownCandidates {
 }
 
 /// A candidate that the pool does not have under this name.
-struct Missing {
+struct MissingCandidate {
     /// Its position among the candidates.
     index: usize,
     endpoint: NamedEndpoint,
@@ -41,7 +41,7 @@ impl PoolControl {
     pub async fn find(
         &self,
         candidates: &[&str],
-        strangers: UnknownCandidates,
+        strangers: UnknownCandidatePolicy,
     ) -> Vec<Vec<SocketAddr>> {
         let mut known = self.shared.state().addresses_by_id();
         let mut found = vec![Vec::new(); candidates.len()];
@@ -52,9 +52,9 @@ impl PoolControl {
             if let Some(addresses) = known.get(*candidate).or_else(by_url) {
                 found[index].clone_from(addresses);
             } else if let Some(endpoint) = endpoint
-                && strangers >= UnknownCandidates::LookUp
+                && strangers >= UnknownCandidatePolicy::LookUp
             {
-                missing.push(Missing { index, endpoint });
+                missing.push(MissingCandidate { index, endpoint });
             }
         }
 
@@ -62,14 +62,14 @@ impl PoolControl {
         for (candidate, endpoints) in self.look_up(missing).await {
             let mut addresses: Vec<_> = endpoints.iter().map(|endpoint| endpoint.address).collect();
             let is_known = |address: &SocketAddr| known.contains_key(&address.to_string());
-            if strangers == UnknownCandidates::Add && !addresses.iter().any(is_known) {
+            if strangers == UnknownCandidatePolicy::Add && !addresses.iter().any(is_known) {
                 // A later candidate may be another name of the same engine.
                 for address in &addresses {
                     known.insert(address.to_string(), vec![*address]);
                 }
                 joining.push((
                     candidate.index,
-                    OperatorEntry::new(candidate.endpoint, endpoints),
+                    OperatorAddedEndpoint::new(candidate.endpoint, endpoints),
                 ));
             } else {
                 addresses.retain(is_known);
@@ -86,7 +86,7 @@ impl PoolControl {
                 }
             });
         }
-        if strangers == UnknownCandidates::Add {
+        if strangers == UnknownCandidatePolicy::Add {
             let addresses = found.iter().flatten().copied().collect();
             self.shared.state().renew_leases(&addresses);
         }
@@ -94,9 +94,9 @@ impl PoolControl {
     }
 
     /// Leaves out the hosts that have no address in time.
-    async fn look_up(&self, missing: Vec<Missing>) -> Vec<(Missing, Vec<Arc<PoolEndpoint>>)> {
+    async fn look_up(&self, missing: Vec<MissingCandidate>) -> Vec<(MissingCandidate, Vec<Arc<PoolEndpoint>>)> {
         let deadline = Instant::now() + LOOKUPS_TIMEOUT;
-        let look_up = |candidate: Missing| async move {
+        let look_up = |candidate: MissingCandidate| async move {
             let lookup = candidate.endpoint.look_up(&self.shared.candidate_hosts);
             let endpoints = timeout_at(deadline, lookup).await.ok()?.ok()?;
             Some((candidate, endpoints))
@@ -142,7 +142,7 @@ impl EndpointSources {
     }
 
     /// Adds a candidate for the time of a lease. Returns false if the pool is full.
-    fn lease(&mut self, mut entry: OperatorEntry) -> bool {
+    fn lease(&mut self, mut entry: OperatorAddedEndpoint) -> bool {
         if self.named.len() >= ENDPOINTS_MAX {
             return false;
         }

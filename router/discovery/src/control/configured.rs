@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::future::BoxFuture;
 
-use super::named::OperatorEntry;
+use super::named::OperatorAddedEndpoint;
 use super::{EndpointSources, PoolControl};
 use crate::NamedEndpoint;
 
@@ -28,7 +28,7 @@ impl PoolControl {
 
                 for (endpoint, found) in lookups {
                     let url = endpoint.url().to_string();
-                    let mut entry = OperatorEntry::new(endpoint, Vec::new());
+                    let mut entry = OperatorAddedEndpoint::new(endpoint, Vec::new());
                     entry.record_lookup(found);
                     state.named.insert(url, entry);
                 }

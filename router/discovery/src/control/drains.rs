@@ -23,7 +23,7 @@ struct DrainList(BTreeMap<Option<SocketAddr>, Vec<DrainTarget>>);
 
 /// What one picker's sources say of a drained engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sighting {
+pub enum DrainedEnginePresence {
     /// It is listed, ready or not.
     Present,
     /// The source that listed it lists only other engines.
@@ -37,8 +37,8 @@ pub enum Sighting {
 }
 
 #[derive(Debug)]
-pub struct SightedDrain {
-    pub sighting: Sighting,
+pub struct DrainObservation {
+    pub sighting: DrainedEnginePresence,
     /// The endpoints through which this picker reaches the engine. One that is not drained has another
     /// name, so either it or the drain is out of date.
     pub endpoints: Vec<ListedEndpoint>,
@@ -60,13 +60,13 @@ impl PoolControl {
     }
 
     /// One for each target, in order.
-    pub fn sight<'a>(&self, targets: impl Iterator<Item = &'a DrainTarget>) -> Vec<SightedDrain> {
+    pub fn sight<'a>(&self, targets: impl Iterator<Item = &'a DrainTarget>) -> Vec<DrainObservation> {
         let status = Arc::clone(&self.shared.status.borrow());
         let is_current = status.stale.is_none() && status.last_error.is_none();
 
         let state = self.shared.state();
         let all = state.list();
-        let sighted = targets.map(|target| SightedDrain {
+        let sighted = targets.map(|target| DrainObservation {
             sighting: state.sighting(target, &all, is_current),
             endpoints: reaching(target, &all).cloned().collect(),
         });
@@ -115,9 +115,9 @@ impl EndpointSources {
             || is_peer()
     }
 
-    fn sighting(&self, target: &DrainTarget, all: &[ListedEndpoint], is_current: bool) -> Sighting {
+    fn sighting(&self, target: &DrainTarget, all: &[ListedEndpoint], is_current: bool) -> DrainedEnginePresence {
         if self.has(target, all) {
-            return Sighting::Present;
+            return DrainedEnginePresence::Present;
         }
 
         let pools = &self.pool.pools;
@@ -132,13 +132,13 @@ impl EndpointSources {
         };
 
         if !is_current || !is_synced {
-            Sighting::Unknown
+            DrainedEnginePresence::Unknown
         } else if source_has_others {
-            Sighting::LeftOut
+            DrainedEnginePresence::LeftOut
         } else if all.is_empty() {
-            Sighting::EmptyPool
+            DrainedEnginePresence::EmptyPool
         } else {
-            Sighting::Unlisted
+            DrainedEnginePresence::Unlisted
         }
     }
 }
@@ -211,7 +211,7 @@ mod tests {
     use std::sync::Arc;
 
     use crate::control::EndpointSources;
-    use crate::{DrainTarget, PoolEndpoint, PoolView, Sighting};
+    use crate::{DrainTarget, PoolEndpoint, PoolView, DrainedEnginePresence};
 
     const ADDRESS: &str = "10.0.0.1:80";
     const SPELLINGS: [&str; 7] = [
@@ -339,11 +339,11 @@ mod tests {
         let successor = [("default/new", ADDRESS)];
         assert_eq!(
             sighting(&[("default/pod", ADDRESS)], false),
-            Sighting::Present
+            DrainedEnginePresence::Present
         );
-        assert_eq!(sighting(&successor, true), Sighting::LeftOut);
-        assert_eq!(sighting(&successor, false), Sighting::Unknown);
-        assert_eq!(sighting(&[], true), Sighting::EmptyPool);
+        assert_eq!(sighting(&successor, true), DrainedEnginePresence::LeftOut);
+        assert_eq!(sighting(&successor, false), DrainedEnginePresence::Unknown);
+        assert_eq!(sighting(&[], true), DrainedEnginePresence::EmptyPool);
     }
 
     #[test]

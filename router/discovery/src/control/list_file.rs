@@ -62,12 +62,12 @@ impl EndpointLists {
                 continue;
             }
 
-            let troubles = match content {
+            let problems = match content {
                 Some(Ok(listed)) => self.apply(listed, &control).await,
                 Some(Err(error)) => vec![error.0],
                 None => continue,
             };
-            findings.set(Vec::from_iter(diagnose(&troubles)));
+            findings.set(Vec::from_iter(diagnose(&problems)));
         }
     }
 
@@ -100,14 +100,14 @@ impl EndpointLists {
     }
 }
 
-fn diagnose(troubles: &[String]) -> Option<Diagnosis> {
-    if troubles.is_empty() {
+fn diagnose(problems: &[String]) -> Option<Diagnosis> {
+    if problems.is_empty() {
         return None;
     }
     Some(Diagnosis {
         level: Level::Error,
         subject: "epp.manifests".to_owned(),
-        seen: troubles.join("; "),
+        seen: problems.join("; "),
         expected: "an endpoint on each line".to_owned(),
         advice: "fix the file; it is reloaded automatically".to_owned(),
     })

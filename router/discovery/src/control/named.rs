@@ -9,7 +9,7 @@ use super::ListedBy;
 use crate::endpoint::{NamedEndpoint, PoolEndpoint};
 use crate::source::SourceError;
 
-pub(super) struct OperatorEntry {
+pub(super) struct OperatorAddedEndpoint {
     pub(super) endpoint: NamedEndpoint,
     /// The resolver's last answer.
     pub(super) found: Vec<Arc<PoolEndpoint>>,
@@ -20,7 +20,7 @@ pub(super) struct OperatorEntry {
     pub(super) lease: Option<Instant>,
 }
 
-impl OperatorEntry {
+impl OperatorAddedEndpoint {
     pub(super) fn new(endpoint: NamedEndpoint, found: Vec<Arc<PoolEndpoint>>) -> Self {
         endpoint.warn_of_worker_in_name();
         Self {

@@ -9,14 +9,14 @@ use super::FileSettings;
 use super::missing::MissingFiles;
 use super::read::FileContent;
 use crate::manifest::{
-    Document, ManifestError, ManifestErrors, ManifestOrigin, PoolChoice, Read, Resolved, documents,
+    Document, ManifestError, ManifestErrors, ManifestOrigin, PoolChoice, ParsedDocument, ResolvedPool, documents,
     is_about_routing, read_object, resolve,
 };
 
 const DEFAULT_NAMESPACE: &str = "default";
 
 pub(super) struct LoadedPool {
-    pub(super) resolved: Resolved,
+    pub(super) resolved: ResolvedPool,
     /// The files that `resolved` was built from.
     pub(super) files: Vec<FileContent>,
     /// The number of missing files whose last content is still in use.
@@ -130,11 +130,11 @@ fn log_skipped(count_by_kind: BTreeMap<String, usize>) {
 }
 
 /// Reads each document of a file.
-fn read_file(file: &FileContent, namespace: &str) -> Vec<Read> {
-    let unreadable = |document, reason| Read {
+fn read_file(file: &FileContent, namespace: &str) -> Vec<ParsedDocument> {
+    let unreadable = |document, reason| ParsedDocument {
         errors: vec![file.error(document, reason)],
         pool_unread: true,
-        ..Read::default()
+        ..ParsedDocument::default()
     };
     let text = match decode_text(&file.bytes) {
         Ok(text) => text,

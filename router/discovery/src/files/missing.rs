@@ -75,7 +75,7 @@ impl MissingTracker {
 
 #[cfg(test)]
 mod tests {
-    use super::super::read::Stamp;
+    use super::super::read::FileVersionStamp;
     use super::*;
 
     const GRACE: Duration = Duration::from_secs(30);
@@ -84,7 +84,7 @@ mod tests {
         FileContent {
             path: PathBuf::from(path),
             bytes: path.as_bytes().into(),
-            stamp: Stamp {
+            stamp: FileVersionStamp {
                 file: 1,
                 modified: None,
             },

@@ -22,7 +22,7 @@ pub(super) type FilesRead = Result<Vec<FileContent>, Vec<ManifestError>>;
 pub(super) struct FileContent {
     pub(super) path: PathBuf,
     pub(super) bytes: Arc<[u8]>,
-    pub(super) stamp: Stamp,
+    pub(super) stamp: FileVersionStamp,
 }
 
 impl FileContent {
@@ -34,7 +34,7 @@ impl FileContent {
 
 /// The identity and modification time of a file. Changes with every write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stamp {
+pub(super) struct FileVersionStamp {
     /// The inode number.
     pub(super) file: u64,
     /// `None` where the file system does not know.
@@ -135,7 +135,7 @@ fn is_manifest(path: &Path) -> bool {
     matches!(extension, Some("yaml" | "yml" | "json"))
 }
 
-fn read_file(path: &Path) -> Result<(Vec<u8>, Stamp), String> {
+fn read_file(path: &Path) -> Result<(Vec<u8>, FileVersionStamp), String> {
     let metadata = fs::metadata(path).map_err(|error| format!("cannot be read: {error}"))?;
     if !metadata.is_file() {
         // A pipe would block for ever.
@@ -159,8 +159,8 @@ fn read_file(path: &Path) -> Result<(Vec<u8>, Stamp), String> {
     Ok((bytes, stamp))
 }
 
-fn stamp_of(metadata: &fs::Metadata) -> Stamp {
-    Stamp {
+fn stamp_of(metadata: &fs::Metadata) -> FileVersionStamp {
+    FileVersionStamp {
         file: metadata.ino(),
         modified: metadata.modified().ok(),
     }

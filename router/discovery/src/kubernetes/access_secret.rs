@@ -59,8 +59,8 @@ fn filled(mut installed: Entries, seed: Entries) -> Entries {
         return seed;
     }
 
-    let mut clients = ClientLines::of(&installed).others;
-    let seed_clients = ClientLines::of(&seed);
+    let mut clients = ClientLinesByOrigin::of(&installed).others;
+    let seed_clients = ClientLinesByOrigin::of(&seed);
     for entry in FLEET_TOKENS {
         if let Some(token) = seed.get(entry)
             && !installed.contains_key(entry)
@@ -78,12 +78,12 @@ fn filled(mut installed: Entries, seed: Entries) -> Entries {
 
 /// A list of clients, split by where its lines come from.
 #[derive(Default)]
-struct ClientLines {
+struct ClientLinesByOrigin {
     from_values: String,
     others: String,
 }
 
-impl ClientLines {
+impl ClientLinesByOrigin {
     fn of(entries: &Entries) -> Self {
         let mut lines = Self::default();
         let Some(ByteString(list)) = entries.get(CLIENTS) else {

@@ -5,19 +5,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::KubernetesSettings;
-use super::follow::Object;
+use super::follow::WatchedObject;
 use crate::manifest::{
-    InferencePool, Kind, ManifestError, ManifestErrors, PoolGroup, PoolRules, Readiness, Resolved,
+    InferencePool, Kind, ManifestError, ManifestErrors, PoolGroup, PoolRules, Readiness, ResolvedPool,
     ResolvedEndpoint, Resource, ResourceName, Spec, add_workers, endpoints_of, rules_of,
 };
 
 /// The objects of the cluster that concern one pool.
-pub(super) struct Cluster {
+pub(super) struct KubernetesObjectCache {
     pool: ResourceName,
     /// The pool, if settings describe it.
     configured: Option<InferencePool>,
     /// Has an entry for each followed kind.
-    objects: BTreeMap<Kind, Objects>,
+    objects: BTreeMap<Kind, ObjectsOfKind>,
     /// The last valid rules.
     rules: PoolRules,
     /// Set once every kind has settled and the pool exists. Never reset.
@@ -26,7 +26,7 @@ pub(super) struct Cluster {
 
 /// Objects of one kind.
 #[derive(Default)]
-struct Objects {
+struct ObjectsOfKind {
     /// The kind was listed, is absent, or is not waited for.
     settled: bool,
     /// The API server knows the kind.
@@ -39,8 +39,8 @@ struct Objects {
     others: Vec<String>,
 }
 
-impl Objects {
-    fn apply(&mut self, object: Object) {
+impl ObjectsOfKind {
+    fn apply(&mut self, object: WatchedObject) {
         match object.read {
             Ok(resource) => {
                 self.invalid.remove(&object.name);
@@ -53,7 +53,7 @@ impl Objects {
     }
 }
 
-impl Cluster {
+impl KubernetesObjectCache {
     pub(super) fn new(pool: ResourceName, settings: &KubernetesSettings) -> Self {
         let configured = |(selector, ports)| InferencePool {
             name: pool.clone(),
@@ -73,7 +73,7 @@ impl Cluster {
     }
 
     /// The objects of a kind. Marks the kind as followed.
-    fn objects_of(&mut self, kind: Kind) -> &mut Objects {
+    fn objects_of(&mut self, kind: Kind) -> &mut ObjectsOfKind {
         self.objects.entry(kind).or_default()
     }
 
@@ -86,7 +86,7 @@ impl Cluster {
     }
 
     /// Replaces all objects of the kind.
-    pub(super) fn listed(&mut self, kind: Kind, listed: Vec<Object>) {
+    pub(super) fn listed(&mut self, kind: Kind, listed: Vec<WatchedObject>) {
         let names: BTreeSet<String> = listed.iter().map(|object| object.name.clone()).collect();
         let objects = self.objects_of(kind);
         objects.settled = true;
@@ -104,7 +104,7 @@ impl Cluster {
     }
 
     /// An invalid object leaves its last valid version in use.
-    pub(super) fn applied(&mut self, kind: Kind, object: Object) {
+    pub(super) fn applied(&mut self, kind: Kind, object: WatchedObject) {
         self.objects_of(kind).apply(object);
     }
 
@@ -116,9 +116,9 @@ impl Cluster {
 
     /// The API server does not know the kind.
     pub(super) fn absent(&mut self, kind: Kind) {
-        *self.objects_of(kind) = Objects {
+        *self.objects_of(kind) = ObjectsOfKind {
             settled: true,
-            ..Objects::default()
+            ..ObjectsOfKind::default()
         };
     }
 
@@ -150,14 +150,14 @@ impl Cluster {
     }
 
     /// The InferencePools of each followed group.
-    fn pool_groups(&self) -> impl Iterator<Item = &Objects> {
+    fn pool_groups(&self) -> impl Iterator<Item = &ObjectsOfKind> {
         let groups = PoolGroup::ALL.into_iter();
         groups.filter_map(|group| self.objects.get(&Kind::Pool(group)))
     }
 
     /// The message for a missing pool, once every followed group has been read.
     pub(super) fn missing_pool(&self) -> Option<String> {
-        let may_have_it = |pools: &Objects| {
+        let may_have_it = |pools: &ObjectsOfKind| {
             !pools.settled || !pools.valid.is_empty() || !pools.invalid.is_empty()
         };
         if self.configured.is_some()
@@ -185,7 +185,7 @@ impl Cluster {
     }
 
     /// The current pool and its errors.
-    pub(super) fn resolve(&mut self) -> (Resolved, Option<ManifestErrors>) {
+    pub(super) fn resolve(&mut self) -> (ResolvedPool, Option<ManifestErrors>) {
         let mut errors: Vec<ManifestError> = self
             .pool_objects()
             .flat_map(|objects| objects.invalid.values())
@@ -207,7 +207,7 @@ impl Cluster {
         let settled = self.pool_objects().all(|objects| objects.settled);
         self.synced |= settled && self.pool().is_some();
 
-        let resolved = Resolved {
+        let resolved = ResolvedPool {
             pool: self.pool.to_string(),
             rules: self.rules.clone(),
             endpoints,
@@ -262,7 +262,7 @@ impl Cluster {
     }
 
     /// Without the pods of groups, which are no endpoints and which the pool does not wait for.
-    fn pool_objects(&self) -> impl Iterator<Item = &Objects> {
+    fn pool_objects(&self) -> impl Iterator<Item = &ObjectsOfKind> {
         let of_pool = self
             .objects
             .iter()

@@ -15,7 +15,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::follow::{Fault, with_timeout};
+use super::follow::{WatchFailure, with_timeout};
 use crate::manifest::{DELETION_COST, ResourceName};
 use crate::source::SourceError;
 
@@ -187,12 +187,12 @@ async fn send(pods: Api<DynamicObject>, patches: Vec<PodPatch>) -> Result<(), Fa
 
         let reason = match with_timeout(PATCH_TIMEOUT, pods.patch(&pod, &params, &patch)).await {
             // The pod may have been deleted meanwhile.
-            Ok(_) | Err(Fault::Absent | Fault::Gone) => continue,
-            Err(Fault::Forbidden(message)) => format!(
+            Ok(_) | Err(WatchFailure::Absent | WatchFailure::Gone) => continue,
+            Err(WatchFailure::Forbidden(message)) => format!(
                 "{message}; grant patch on pods, as the chart's modelServers.deletionCost does, or \
                  turn epp.pool.deletion_cost off"
             ),
-            Err(Fault::Other(message)) => format!("the patch of {pod} has failed: {message}"),
+            Err(WatchFailure::Other(message)) => format!("the patch of {pod} has failed: {message}"),
         };
         return Err(FailedPatch { pod, reason });
     }

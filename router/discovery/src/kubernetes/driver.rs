@@ -12,13 +12,13 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::KubernetesSettings;
-use super::cluster::Cluster;
+use super::cluster::KubernetesObjectCache;
 use super::deletion_costs::{CostEvent, CostWriter};
-use super::follow::{KindChange, KindFollower, Progress};
+use super::follow::{ResourceChange, ResourceWatcher, WatchProgress};
 use super::pod_checks::{CONCURRENT_CHECKS_MAX, PodChecks, PodVerdict};
 use crate::departures::{Departure, DepartureTracker, QUEUE_CAPACITY};
-use crate::manifest::{Kind, ManifestErrors, Resolved, ResourceName, selector_of_sets};
-use crate::source::{Discovery, Publisher, SourceError};
+use crate::manifest::{Kind, ManifestErrors, ResolvedPool, ResourceName, selector_of_sets};
+use crate::source::{Discovery, PoolViewSender, SourceError};
 use crate::view::PoolView;
 
 const INBOX_CAPACITY: usize = 256;
@@ -34,7 +34,7 @@ pub(super) fn start(
     client: Client,
     pool: ResourceName,
 ) -> (Discovery, mpsc::Receiver<Departure>) {
-    let publisher = Publisher::new(PoolView {
+    let publisher = PoolViewSender::new(PoolView {
         pool: pool.to_string(),
         ..PoolView::default()
     });
@@ -42,9 +42,9 @@ pub(super) fn start(
     let (queue, departures) = mpsc::channel(QUEUE_CAPACITY);
     let (changes, inbox) = mpsc::channel(INBOX_CAPACITY);
 
-    let mut driver = ClusterDriver {
-        cluster: Cluster::new(pool.clone(), &settings),
-        resolved: Resolved::default(),
+    let mut driver = KubernetesDriver {
+        cluster: KubernetesObjectCache::new(pool.clone(), &settings),
+        resolved: ResolvedPool::default(),
         tracker: DepartureTracker::new(settings.departure_grace),
         costs: CostWriter::new(settings.deletion_costs.clone()),
         settings,
@@ -55,7 +55,7 @@ pub(super) fn start(
         changes,
         followers: BTreeMap::new(),
         started: 0,
-        errors: KindErrors::default(),
+        errors: WatchErrorsByKind::default(),
         manifest_errors: None,
         checks: PodChecks::default(),
     };
@@ -83,35 +83,35 @@ fn is_followed_from_start(kind: Kind, settings: &KubernetesSettings) -> bool {
     }
 }
 
-struct ClusterDriver {
+struct KubernetesDriver {
     settings: KubernetesSettings,
     client: Client,
     pool: ResourceName,
-    cluster: Cluster,
+    cluster: KubernetesObjectCache,
     /// The pool behind the last view.
-    resolved: Resolved,
+    resolved: ResolvedPool,
     /// The errors at the time of the last view.
     manifest_errors: Option<Arc<ManifestErrors>>,
-    publisher: Publisher,
+    publisher: PoolViewSender,
     tracker: DepartureTracker,
     queue: mpsc::Sender<Departure>,
-    changes: mpsc::Sender<(u64, Kind, KindChange)>,
-    followers: BTreeMap<Kind, RunningFollower>,
+    changes: mpsc::Sender<(u64, Kind, ResourceChange)>,
+    followers: BTreeMap<Kind, WatcherTask>,
     /// Counts started followers. The number identifies changes from a replaced follower.
     started: u64,
-    errors: KindErrors,
+    errors: WatchErrorsByKind,
     checks: PodChecks,
     costs: CostWriter,
 }
 
-struct RunningFollower {
+struct WatcherTask {
     number: u64,
     labels: Option<String>,
     _task: AbortOnDropHandle<()>,
 }
 
-impl ClusterDriver {
-    async fn run(mut self, mut inbox: mpsc::Receiver<(u64, Kind, KindChange)>) {
+impl KubernetesDriver {
+    async fn run(mut self, mut inbox: mpsc::Receiver<(u64, Kind, ResourceChange)>) {
         let tick = DEPARTURE_TICK.min(self.settings.departure_grace / 4);
         let mut ticks = interval(tick.max(Duration::from_millis(20)));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -156,7 +156,7 @@ impl ClusterDriver {
         self.started += 1;
         self.cluster.follow(kind);
 
-        let follower = KindFollower {
+        let follower = ResourceWatcher {
             api: self.api(kind),
             kind,
             pool: self.pool.clone(),
@@ -164,10 +164,10 @@ impl ClusterDriver {
             settings: self.settings.clone(),
             changes: self.changes.clone(),
             number: self.started,
-            progress: Progress::default(),
+            progress: WatchProgress::default(),
             unknown_fields: BTreeSet::new(),
         };
-        let running = RunningFollower {
+        let running = WatcherTask {
             number: self.started,
             labels,
             _task: AbortOnDropHandle::new(tokio::spawn(follower.run())),
@@ -201,36 +201,36 @@ impl ClusterDriver {
         }
     }
 
-    fn apply(&mut self, (follower, kind, change): (u64, Kind, KindChange)) {
+    fn apply(&mut self, (follower, kind, change): (u64, Kind, ResourceChange)) {
         let current = self.followers.get(&kind).map(|current| current.number);
         if current != Some(follower) {
             return;
         }
 
         match change {
-            KindChange::Applied(object) => self.cluster.applied(kind, *object),
-            KindChange::Deleted(name) => self.cluster.deleted(kind, &name),
-            KindChange::OtherPools(names) => self.cluster.other_pools(kind, names),
-            KindChange::Lost(reason) => self.errors.unreadable(kind, reason),
-            KindChange::Forbidden(reason) => {
+            ResourceChange::Applied(object) => self.cluster.applied(kind, *object),
+            ResourceChange::Deleted(name) => self.cluster.deleted(kind, &name),
+            ResourceChange::OtherPools(names) => self.cluster.other_pools(kind, names),
+            ResourceChange::Lost(reason) => self.errors.unreadable(kind, reason),
+            ResourceChange::Forbidden(reason) => {
                 if !kind.decides_endpoints() {
                     self.cluster.unreadable(kind);
                 }
                 self.errors.forbidden(kind, &reason);
             }
-            KindChange::Absent if kind == Kind::Pod => {
+            ResourceChange::Absent if kind == Kind::Pod => {
                 let reason = "the API server does not know pods".to_owned();
                 self.errors.unreadable(kind, reason);
             }
-            KindChange::Absent => {
+            ResourceChange::Absent => {
                 self.cluster.absent(kind);
                 self.errors.readable(kind);
             }
-            KindChange::Listed(objects) => {
+            ResourceChange::Listed(objects) => {
                 self.cluster.listed(kind, objects);
                 self.errors.readable(kind);
             }
-            KindChange::Connected => self.errors.readable(kind),
+            ResourceChange::Connected => self.errors.readable(kind),
         }
     }
 
@@ -350,7 +350,7 @@ fn set_pool_error(known: &mut Option<SourceError>, reason: Option<String>) {
 
 /// The kinds that cannot be read now.
 #[derive(Default)]
-struct KindErrors {
+struct WatchErrorsByKind {
     by_kind: BTreeMap<Kind, SourceError>,
     /// Set if the API server does not know the kind InferencePool.
     no_pools: Option<SourceError>,
@@ -358,7 +358,7 @@ struct KindErrors {
     missing_pool: Option<SourceError>,
 }
 
-impl KindErrors {
+impl WatchErrorsByKind {
     fn readable(&mut self, kind: Kind) {
         if self.by_kind.remove(&kind).is_some() {
             tracing::info!(%kind, "can be read again");

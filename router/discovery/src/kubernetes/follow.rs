@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::KubernetesSettings;
 use crate::manifest::{
-    Kind, ManifestError, ManifestOrigin, PoolGroup, Read, Resource, ResourceName, read_object,
+    Kind, ManifestError, ManifestOrigin, PoolGroup, ParsedDocument, Resource, ResourceName, read_object,
 };
 
 const PAGE_SIZE: u32 = 500;
@@ -46,13 +46,13 @@ const BACKOFF_RATIO: u32 = 50;
 
 /// A change to the objects of one kind that concern the pool.
 #[derive(Debug)]
-pub(super) enum KindChange {
+pub(super) enum ResourceChange {
     /// The complete list.
-    Listed(Vec<Object>),
+    Listed(Vec<WatchedObject>),
     /// The names of other pools, sent if the followed one is missing.
     OtherPools(Vec<String>),
     /// Added or modified.
-    Applied(Box<Object>),
+    Applied(Box<WatchedObject>),
     /// Gone, no longer selected, or about another pool.
     Deleted(String),
     /// The watch is established, and resumes after the last change.
@@ -66,13 +66,13 @@ pub(super) enum KindChange {
 }
 
 #[derive(Debug)]
-pub(super) struct Object {
+pub(super) struct WatchedObject {
     pub(super) name: String,
     pub(super) read: Result<Resource, Vec<ManifestError>>,
 }
 
 /// Why a list or a watch failed.
-pub(super) enum Fault {
+pub(super) enum WatchFailure {
     /// 404: the API server does not know the kind.
     Absent,
     /// 410: the resource version is too old to watch from.
@@ -81,7 +81,7 @@ pub(super) enum Fault {
     Other(String),
 }
 
-pub(super) struct KindFollower {
+pub(super) struct ResourceWatcher {
     pub(super) api: Api<DynamicObject>,
     pub(super) kind: Kind,
     pub(super) pool: ResourceName,
@@ -89,15 +89,15 @@ pub(super) struct KindFollower {
     pub(super) labels: Option<String>,
     pub(super) settings: KubernetesSettings,
     /// Each change carries the follower's `number`.
-    pub(super) changes: mpsc::Sender<(u64, Kind, KindChange)>,
+    pub(super) changes: mpsc::Sender<(u64, Kind, ResourceChange)>,
     pub(super) number: u64,
-    pub(super) progress: Progress,
+    pub(super) progress: WatchProgress,
     /// The unknown fields that have been logged.
     pub(super) unknown_fields: BTreeSet<String>,
 }
 
 #[derive(Default)]
-pub(super) struct Progress {
+pub(super) struct WatchProgress {
     /// The resource version at which the watch resumes. `None` means that a list is needed first.
     version: Option<String>,
     /// Consecutive failures.
@@ -107,7 +107,7 @@ pub(super) struct Progress {
     known: bool,
 }
 
-impl KindFollower {
+impl ResourceWatcher {
     /// Runs until it is dropped.
     pub(super) async fn run(mut self) {
         loop {
@@ -121,42 +121,42 @@ impl KindFollower {
         }
     }
 
-    async fn send(&self, change: KindChange) {
+    async fn send(&self, change: ResourceChange) {
         // The driver ends its followers before it stops reading.
         let _ = self.changes.send((self.number, self.kind, change)).await;
     }
 
     /// Tells the driver of a failure, and waits until the next attempt is due.
-    async fn report(&mut self, fault: Fault) {
+    async fn report(&mut self, fault: WatchFailure) {
         let fault = match fault {
-            Fault::Forbidden(reason) if self.forbidden_means_absent(&reason).await => Fault::Absent,
+            WatchFailure::Forbidden(reason) if self.forbidden_means_absent(&reason).await => WatchFailure::Absent,
             fault => fault,
         };
 
         match fault {
-            Fault::Gone => {
+            WatchFailure::Gone => {
                 tracing::debug!(kind = %self.kind, "the watch is too old; listing anew");
                 self.progress.version = None;
             }
-            Fault::Absent => {
+            WatchFailure::Absent => {
                 self.progress.version = None;
                 let since = *self.progress.unknown_since.get_or_insert_with(Instant::now);
                 let retry_interval = self.settings.absent_retry;
                 // An API server that is just starting may not know it yet.
                 if !self.progress.known || since.elapsed() >= retry_interval {
-                    self.send(KindChange::Absent).await;
+                    self.send(ResourceChange::Absent).await;
                     return sleep(retry_interval).await;
                 }
                 let reason = "the API server does not know this kind any more";
-                self.send(KindChange::Lost(reason.to_owned())).await;
+                self.send(ResourceChange::Lost(reason.to_owned())).await;
             }
-            Fault::Forbidden(reason) => {
-                self.send(KindChange::Forbidden(reason)).await;
+            WatchFailure::Forbidden(reason) => {
+                self.send(ResourceChange::Forbidden(reason)).await;
                 if !self.kind.decides_endpoints() && !self.progress.known {
                     return sleep(self.settings.absent_retry).await;
                 }
             }
-            Fault::Other(reason) => self.send(KindChange::Lost(reason)).await,
+            WatchFailure::Other(reason) => self.send(ResourceChange::Lost(reason)).await,
         }
         self.back_off().await;
     }
@@ -193,7 +193,7 @@ impl KindFollower {
                 .resources
                 .iter()
                 .all(|resource| resource.name != self.kind.plural()),
-            Err(fault) => matches!(fault, Fault::Absent),
+            Err(fault) => matches!(fault, WatchFailure::Absent),
         }
     }
 
@@ -209,12 +209,12 @@ impl KindFollower {
         matches!(self.kind, Kind::Pool(_)).then(|| format!("metadata.name={}", self.pool.name))
     }
 
-    async fn list(&mut self) -> Result<(), Fault> {
+    async fn list(&mut self) -> Result<(), WatchFailure> {
         let (objects, version) = self.list_pages().await?;
         if version.is_empty() {
-            return Err(Fault::Other("the list has no resourceVersion".to_owned()));
+            return Err(WatchFailure::Other("the list has no resourceVersion".to_owned()));
         }
-        self.progress = Progress {
+        self.progress = WatchProgress {
             version: Some(version),
             failures: self.progress.failures,
             unknown_since: None,
@@ -223,14 +223,14 @@ impl KindFollower {
 
         if objects.is_empty() && matches!(self.kind, Kind::Pool(_)) {
             let others = self.other_pools().await;
-            self.send(KindChange::OtherPools(others)).await;
+            self.send(ResourceChange::OtherPools(others)).await;
         }
-        self.send(KindChange::Listed(objects)).await;
+        self.send(ResourceChange::Listed(objects)).await;
         Ok(())
     }
 
     /// The objects that concern the pool, and the resource version of the list.
-    async fn list_pages(&mut self) -> Result<(Vec<Object>, String), Fault> {
+    async fn list_pages(&mut self) -> Result<(Vec<WatchedObject>, String), WatchFailure> {
         let mut params = ListParams {
             label_selector: self.labels.clone(),
             field_selector: self.field_selector(),
@@ -244,7 +244,7 @@ impl KindFollower {
             count += page.items.len();
             if count > OBJECTS_MAX {
                 let reason = format!("more than {OBJECTS_MAX} objects; accepted: fewer");
-                return Err(Fault::Other(reason));
+                return Err(WatchFailure::Other(reason));
             }
             for object in &page.items {
                 objects.extend(self.read(object));
@@ -267,7 +267,7 @@ impl KindFollower {
     }
 
     /// Watches from a version on, until the watch ends.
-    async fn watch(&mut self, version: &str) -> Result<(), Fault> {
+    async fn watch(&mut self, version: &str) -> Result<(), WatchFailure> {
         let begun = Instant::now();
         let params = WatchParams {
             label_selector: self.labels.clone(),
@@ -278,7 +278,7 @@ impl KindFollower {
         let api = self.api.clone();
         let starting = api.watch(&params, version);
         let mut events = pin!(with_timeout(self.settings.answer_timeout, starting).await?);
-        self.send(KindChange::Connected).await;
+        self.send(ResourceChange::Connected).await;
 
         // The server ends the watch after its timeout. Longer silence means a dead connection.
         let longest_silence = self.settings.watch_timeout + WATCH_MARGIN;
@@ -297,7 +297,7 @@ impl KindFollower {
         Ok(())
     }
 
-    async fn on_event(&mut self, event: WatchEvent<DynamicObject>) -> Result<(), Fault> {
+    async fn on_event(&mut self, event: WatchEvent<DynamicObject>) -> Result<(), WatchFailure> {
         let (object, exists) = match event {
             WatchEvent::Added(object) | WatchEvent::Modified(object) => (object, true),
             WatchEvent::Deleted(object) => (object, false),
@@ -317,15 +317,15 @@ impl KindFollower {
         self.progress.failures = 0;
 
         let change = match self.read(&object) {
-            Some(read) if exists => KindChange::Applied(Box::new(read)),
-            _ => KindChange::Deleted(object.metadata.name.unwrap_or_default()),
+            Some(read) if exists => ResourceChange::Applied(Box::new(read)),
+            _ => ResourceChange::Deleted(object.metadata.name.unwrap_or_default()),
         };
         self.send(change).await;
         Ok(())
     }
 
     /// `None` for an object of another pool. That pool's pickers report its errors.
-    fn read(&mut self, object: &DynamicObject) -> Option<Object> {
+    fn read(&mut self, object: &DynamicObject) -> Option<WatchedObject> {
         let name = object.metadata.name.clone().unwrap_or_default();
         let pool = match self.kind {
             Kind::Pool(_) => Some(name.as_str()),
@@ -347,7 +347,7 @@ impl KindFollower {
             }
         }
 
-        Some(Object {
+        Some(WatchedObject {
             read: read.resources.pop().ok_or(read.errors),
             name,
         })
@@ -355,7 +355,7 @@ impl KindFollower {
 }
 
 /// Reads an object as a manifest.
-pub(super) fn read(kind: Kind, namespace: &str, object: &DynamicObject) -> Read {
+pub(super) fn read(kind: Kind, namespace: &str, object: &DynamicObject) -> ParsedDocument {
     let mut value = serde_json::to_value(object).unwrap_or_default();
     // Items of lists may lack their kind.
     value["apiVersion"] = kind.api_version().into();
@@ -372,22 +372,22 @@ pub(super) fn read(kind: Kind, namespace: &str, object: &DynamicObject) -> Read 
 pub(super) async fn with_timeout<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, kube::Error>>,
-) -> Result<T, Fault> {
+) -> Result<T, WatchFailure> {
     match timeout(limit, call).await {
         Ok(answer) => answer.map_err(|error| fault(&error)),
-        Err(_) => Err(Fault::Other(format!("no response within {limit:?}"))),
+        Err(_) => Err(WatchFailure::Other(format!("no response within {limit:?}"))),
     }
 }
 
-fn fault(error: &kube::Error) -> Fault {
+fn fault(error: &kube::Error) -> WatchFailure {
     let truncate = |text: &str| text.chars().take(ERROR_CHARS_MAX).collect();
     match error {
         kube::Error::Api(status) => match status.code {
-            404 => Fault::Absent,
-            410 => Fault::Gone,
-            401 | 403 => Fault::Forbidden(truncate(&status.message)),
-            code => Fault::Other(truncate(&format!("{code} {}", status.message))),
+            404 => WatchFailure::Absent,
+            410 => WatchFailure::Gone,
+            401 | 403 => WatchFailure::Forbidden(truncate(&status.message)),
+            code => WatchFailure::Other(truncate(&format!("{code} {}", status.message))),
         },
-        other => Fault::Other(truncate(&super::errors::root_cause(other))),
+        other => WatchFailure::Other(truncate(&super::errors::root_cause(other))),
     }
 }

@@ -83,17 +83,17 @@ fn yaml_documents(text: &str) -> Vec<Document> {
 }
 
 fn read_within_budget<'de, D: Deserializer<'de>>(document: D) -> Result<Value, D::Error> {
-    let budget = &Budget::default();
-    Bounded { budget }.deserialize(document)
+    let budget = &ExpansionBudget::default();
+    BoundedValueVisitor { budget }.deserialize(document)
 }
 
 /// The values and bytes that a document may still add.
-struct Budget {
+struct ExpansionBudget {
     nodes: Cell<usize>,
     bytes: Cell<usize>,
 }
 
-impl Default for Budget {
+impl Default for ExpansionBudget {
     fn default() -> Self {
         Self {
             nodes: Cell::new(DOCUMENT_NODES_MAX),
@@ -102,7 +102,7 @@ impl Default for Budget {
     }
 }
 
-impl Budget {
+impl ExpansionBudget {
     fn spend<E: Error>(&self, bytes: usize) -> Result<(), E> {
         if self.nodes.get() == 0 || self.bytes.get() < bytes {
             return Err(E::custom(format_args!(
@@ -119,11 +119,11 @@ impl Budget {
 
 /// Reads one value within the budget, refusing a key that comes twice.
 #[derive(Clone, Copy)]
-struct Bounded<'b> {
-    budget: &'b Budget,
+struct BoundedValueVisitor<'b> {
+    budget: &'b ExpansionBudget,
 }
 
-impl<'de> DeserializeSeed<'de> for Bounded<'_> {
+impl<'de> DeserializeSeed<'de> for BoundedValueVisitor<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
@@ -131,7 +131,7 @@ impl<'de> DeserializeSeed<'de> for Bounded<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Bounded<'_> {
+impl<'de> Visitor<'de> for BoundedValueVisitor<'_> {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

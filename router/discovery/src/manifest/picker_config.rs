@@ -205,9 +205,9 @@ fn chooses_answering_endpoints(config: &Value, plugin: &str) -> bool {
         let mut plugins = items(&profile["plugins"]);
         plugins.any(|used| used["pluginRef"] == plugin)
     };
-    let is_helper = |profile: &Value| matches!(text_of(&profile["name"]), "prefill" | "encode");
+    let is_auxiliary = |profile: &Value| matches!(text_of(&profile["name"]), "prefill" | "encode");
     let mut profiles = items(&config["schedulingProfiles"]).peekable();
-    profiles.peek().is_none() || profiles.any(|profile| !is_helper(profile) && uses(profile))
+    profiles.peek().is_none() || profiles.any(|profile| !is_auxiliary(profile) && uses(profile))
 }
 
 fn items(list: &Value) -> std::slice::Iter<'_, Value> {

@@ -15,18 +15,18 @@ pub(crate) struct PoolReferences {
     /// Each with its group; `None` stands for any group.
     named: Vec<(String, Option<PoolGroup>)>,
     /// A selected pool meets all requirements. An empty list selects no pool.
-    selector: Vec<Requirement>,
+    selector: Vec<LabelRequirement>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Requirement {
+struct LabelRequirement {
     label: String,
     /// `None`: any value.
     values: Option<Vec<String>>,
     is_negated: bool,
 }
 
-impl Requirement {
+impl LabelRequirement {
     fn is_met_by(&self, pool: &InferencePool) -> bool {
         let is_accepted = |value| {
             self.values
@@ -68,7 +68,7 @@ impl PoolReferences {
         let is_named = self.named.iter().any(|(name, group)| {
             *name == pool.name.name && group.is_none_or(|group| group == pool.group)
         });
-        let is_met = |requirement: &Requirement| requirement.is_met_by(pool);
+        let is_met = |requirement: &LabelRequirement| requirement.is_met_by(pool);
         is_named || (self.selects() && self.selector.iter().all(is_met))
     }
 
@@ -87,10 +87,10 @@ fn reference(node: &ManifestNode<'_>) -> (String, Option<PoolGroup>) {
     })
 }
 
-fn selector(fields: &mut ManifestFields<'_>) -> Vec<Requirement> {
+fn selector(fields: &mut ManifestFields<'_>) -> Vec<LabelRequirement> {
     let mut requirements = Vec::new();
     for (label, value) in fields.optional("matchLabels").labels() {
-        requirements.push(Requirement {
+        requirements.push(LabelRequirement {
             label,
             values: Some(vec![value]),
             is_negated: false,
@@ -102,7 +102,7 @@ fn selector(fields: &mut ManifestFields<'_>) -> Vec<Requirement> {
     requirements
 }
 
-fn expression(fields: &mut ManifestFields<'_>) -> Requirement {
+fn expression(fields: &mut ManifestFields<'_>) -> LabelRequirement {
     let (has_values, is_negated) = fields.required("operator").choice(&[
         ("In", (true, false)),
         ("NotIn", (true, true)),
@@ -110,7 +110,7 @@ fn expression(fields: &mut ManifestFields<'_>) -> Requirement {
         ("DoesNotExist", (false, true)),
     ]);
     let values = fields.optional("values").items(ITEMS_MAX);
-    Requirement {
+    LabelRequirement {
         label: fields.required("key").text().to_owned(),
         values: has_values.then(|| values.iter().map(|value| value.text().to_owned()).collect()),
         is_negated,

@@ -8,7 +8,7 @@ use super::endpoints::{Readiness, ResolvedEndpoint};
 use super::error::ManifestError;
 use super::groups::add_workers;
 use super::pool::{InferencePool, PoolChoice};
-use super::resource::{Kind, Resource, RouterGroup, Spec};
+use super::resource::{Kind, Resource, RoutingApiGroup, Spec};
 use super::routing::RewriteRule;
 use crate::endpoint::PoolEndpoint;
 use crate::view::{ModelRule, PoolView, Strategy, TargetModel};
@@ -37,13 +37,13 @@ pub(crate) struct FoundEndpoint<'r> {
 
 /// One pool, as far as it is known.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Resolved {
+pub(crate) struct ResolvedPool {
     pub(crate) pool: String,
     pub(crate) rules: PoolRules,
     pub(crate) endpoints: BTreeMap<SocketAddr, ResolvedEndpoint>,
 }
 
-impl Resolved {
+impl ResolvedPool {
     /// `strategy` applies if the pool's manifests set none.
     pub(crate) fn view(&self, synced: bool, strategy: &Strategy) -> PoolView {
         let with = |readiness: Readiness| {
@@ -121,7 +121,7 @@ pub(crate) fn rules_of<'r>(
                 rewrites.push((resource.kind, created, rules.as_slice()));
             }
             Spec::Objective(priority) => {
-                let has_precedence = resource.kind != Kind::Objective(RouterGroup::Experimental);
+                let has_precedence = resource.kind != Kind::Objective(RoutingApiGroup::Experimental);
                 if has_precedence || !rules.objectives.contains_key(&name.name) {
                     rules.objectives.insert(name.name.clone(), *priority);
                 }
@@ -199,7 +199,7 @@ pub(crate) fn resolve(
     all_pools_read: bool,
     choice: &PoolChoice,
     errors: &mut Vec<ManifestError>,
-) -> Option<Resolved> {
+) -> Option<ResolvedPool> {
     let mut pools = Vec::new();
     for resource in resources {
         if let Spec::Pool(pool) = &resource.spec {
@@ -230,7 +230,7 @@ pub(crate) fn resolve(
     let (_, rules) = rules_by_pool
         .into_iter()
         .find(|(pool, _)| *pool == chosen)?;
-    Some(Resolved {
+    Some(ResolvedPool {
         pool: chosen.name.to_string(),
         rules,
         endpoints,

@@ -71,8 +71,8 @@ pub(crate) enum Kind {
     Pool(PoolGroup),
     Policy,
     Model,
-    Rewrite(RouterGroup),
-    Objective(RouterGroup),
+    Rewrite(RoutingApiGroup),
+    Objective(RoutingApiGroup),
     Endpoints,
     Pod,
     /// The pods of the LeaderWorkerSets in a pool, which its selector may leave out. They are watched
@@ -82,7 +82,7 @@ pub(crate) enum Kind {
 
 /// The API group of InferenceObjective and InferenceModelRewrite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum RouterGroup {
+pub(crate) enum RoutingApiGroup {
     /// `llm-d.ai`, since llm-d-router 0.9. Takes precedence over the other group.
     LlmD,
     /// The same objectives in version `v1`.
@@ -115,11 +115,11 @@ impl Kind {
         Self::Pool(PoolGroup::Experimental),
         Self::Policy,
         Self::Model,
-        Self::Rewrite(RouterGroup::LlmD),
-        Self::Rewrite(RouterGroup::Experimental),
-        Self::Objective(RouterGroup::LlmD),
-        Self::Objective(RouterGroup::LlmDV1),
-        Self::Objective(RouterGroup::Experimental),
+        Self::Rewrite(RoutingApiGroup::LlmD),
+        Self::Rewrite(RoutingApiGroup::Experimental),
+        Self::Objective(RoutingApiGroup::LlmD),
+        Self::Objective(RoutingApiGroup::LlmDV1),
+        Self::Objective(RoutingApiGroup::Experimental),
         Self::Endpoints,
         Self::Pod,
     ];
@@ -128,9 +128,9 @@ impl Kind {
     fn described(self) -> (&'static str, &'static str, &'static str) {
         let experimental = "inference.networking.x-k8s.io/v1alpha2";
         let of_router = |group| match group {
-            RouterGroup::LlmD => "llm-d.ai/v1alpha2",
-            RouterGroup::LlmDV1 => "llm-d.ai/v1",
-            RouterGroup::Experimental => experimental,
+            RoutingApiGroup::LlmD => "llm-d.ai/v1alpha2",
+            RoutingApiGroup::LlmDV1 => "llm-d.ai/v1",
+            RoutingApiGroup::Experimental => experimental,
         };
 
         match self {
@@ -236,7 +236,7 @@ impl fmt::Display for Kind {
 
 /// The result of reading one document.
 #[derive(Debug, Default)]
-pub(crate) struct Read {
+pub(crate) struct ParsedDocument {
     pub(crate) resources: Vec<Resource>,
     /// Kinds in the document that the picker does not use.
     pub(crate) skipped: Vec<String>,
@@ -249,7 +249,7 @@ pub(crate) struct Read {
 
 /// Reads one manifest, or a list of them. Resources without a namespace get
 /// `namespace`.
-pub(crate) fn read_object(value: &Value, origin: ManifestOrigin, namespace: &str) -> Read {
+pub(crate) fn read_object(value: &Value, origin: ManifestOrigin, namespace: &str) -> ParsedDocument {
     let report = DocumentErrors {
         origin,
         errors: RefCell::default(),
@@ -257,7 +257,7 @@ pub(crate) fn read_object(value: &Value, origin: ManifestOrigin, namespace: &str
     };
     let root = ManifestNode::root(value, &report);
 
-    let mut read = Read::default();
+    let mut read = ParsedDocument::default();
     read_node(&root, namespace, LIST_DEPTH_MAX, &mut read);
     read.errors = report.errors.into_inner();
     read.ignored = report.ignored.into_inner();
@@ -265,7 +265,7 @@ pub(crate) fn read_object(value: &Value, origin: ManifestOrigin, namespace: &str
 }
 
 /// `depth` is the number of lists that may still be nested.
-fn read_node(node: &ManifestNode<'_>, namespace: &str, depth: usize, read: &mut Read) {
+fn read_node(node: &ManifestNode<'_>, namespace: &str, depth: usize, read: &mut ParsedDocument) {
     let error_count = || node.report().errors.borrow().len();
     let errors_before = error_count();
 
@@ -298,7 +298,7 @@ fn read_node(node: &ManifestNode<'_>, namespace: &str, depth: usize, read: &mut 
     }
 }
 
-fn read_list(items: &ManifestNode<'_>, namespace: &str, depth: usize, read: &mut Read) {
+fn read_list(items: &ManifestNode<'_>, namespace: &str, depth: usize, read: &mut ParsedDocument) {
     if depth == 0 {
         items.wrong("lists within lists within lists; write the items one by one");
         return;

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::node::{ManifestFields, ManifestNode};
 use crate::view::{
-    Criticality, EstimatedRouting, ModelRule, Strategy, TargetModel, TrackingRouting,
+    Criticality, EstimatedRouting, ModelRule, Strategy, TargetModel, PreciseRoutingPolicy,
 };
 
 /// The largest plausible block size, in tokens.
@@ -66,11 +66,11 @@ fn prefix_cache(fields: &mut ManifestFields<'_>) -> Strategy {
     Strategy::Tracking(tracking)
 }
 
-fn token_processor(config: &mut ManifestFields<'_>) -> TrackingRouting {
+fn token_processor(config: &mut ManifestFields<'_>) -> PreciseRoutingPolicy {
     let block_size = config.optional("blockSize").present();
     let hash_seed = config.optional("hashSeed").present();
     let model = config.optional("model").present();
-    TrackingRouting {
+    PreciseRoutingPolicy {
         block_size: block_size.map(|node| node.number(1..=BLOCK_TOKENS_MAX)),
         hash_seed: hash_seed.map(|node| self::hash_seed(&node)),
         model: model.map(|node| node.text().to_owned()),

@@ -66,9 +66,9 @@ async fn a_host_name_is_followed_to_its_new_addresses() {
     let engine = Arc::clone(&discovery.views().borrow().endpoints[1]);
     assert_eq!(engine.name, "e");
     assert_eq!(engine.url.to_string(), "https://engine:81/a");
-    let troubles = control.troubles();
-    assert_eq!(troubles.len(), 1, "{troubles:?}");
-    assert!(troubles[0].contains("later:80") && troubles[0].contains("no address"));
+    let problems = control.problems();
+    assert_eq!(problems.len(), 1, "{problems:?}");
+    assert!(problems[0].contains("later:80") && problems[0].contains("no address"));
 
     let mut views = discovery.views();
     views.mark_unchanged();
@@ -76,14 +76,14 @@ async fn a_host_name_is_followed_to_its_new_addresses() {
     views.changed().await.expect("names are looked up again");
     let moved = ["10.0.0.1:80", "10.0.0.3:81", "10.0.0.4:80"];
     assert_eq!(addresses(&discovery), moved);
-    assert!(control.troubles().is_empty());
+    assert!(control.problems().is_empty());
 
     let is_stale = || discovery.status().borrow().stale.is_some();
     assert!(!is_stale());
     hosts.write(&[]);
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(addresses(&discovery), moved);
-    assert_eq!(control.troubles().len(), 2);
+    assert_eq!(control.problems().len(), 2);
     assert!(is_stale());
 
     // The resolver works, and one name does not exist.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use folder::{Folder, manifest};
 use router_discovery::{
     Criticality, EstimatedRouting, FileSettings, ModelRule, PoolEndpoint, PoolView, Strategy,
-    TargetModel, TrackingRouting, follow_files,
+    TargetModel, PreciseRoutingPolicy, follow_files,
 };
 
 async fn view_of(settings: FileSettings) -> PoolView {
@@ -37,7 +37,7 @@ async fn tracking_mode_manifests_are_read() {
 
     let view = view_of(folder.settings()).await;
 
-    let tracking = TrackingRouting {
+    let tracking = PreciseRoutingPolicy {
         block_size: Some(64),
         hash_seed: Some(42),
         model: Some("Qwen/Qwen3-32B".to_owned()),
@@ -169,7 +169,7 @@ async fn llm_d_objectives_rewrites_roles_and_active_ports_are_read() {
 async fn the_configured_strategy_holds_where_no_manifest_says_otherwise() {
     let folder = Folder::new();
     let stable = manifest("stable.yaml");
-    let tracking = Strategy::Tracking(TrackingRouting::default());
+    let tracking = Strategy::Tracking(PreciseRoutingPolicy::default());
     let settings = || FileSettings {
         strategy: tracking.clone(),
         ..folder.settings()

@@ -4,19 +4,19 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::limits::BufferedBytes;
+use super::limits::BufferReservation;
 
-pub(super) type Answers = mpsc::Sender<WaitingAnswer>;
+pub(super) type Answers = mpsc::Sender<QueuedResponse>;
 
 /// An answer that the gateway has not taken yet.
-pub(super) struct WaitingAnswer {
+pub(super) struct QueuedResponse {
     /// A gRPC message, or how the stream ends.
     pub(super) message: Result<Bytes, Status>,
     /// Released when the gateway reads the answer.
-    pub(super) held: Option<BufferedBytes>,
+    pub(super) held: Option<BufferReservation>,
 }
 
-impl From<Status> for WaitingAnswer {
+impl From<Status> for QueuedResponse {
     fn from(status: Status) -> Self {
         Self {
             message: Err(status),

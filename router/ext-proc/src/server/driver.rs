@@ -14,13 +14,13 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::{Code, Status};
 
-use super::answers::{Answers, WaitingAnswer};
-use super::limits::{BufferedBytes, StreamContext, StreamPermit};
-use super::messages::{HEADERS_BYTES_MAX, MessageError, Messages};
+use super::answers::{Answers, QueuedResponse};
+use super::limits::{BufferReservation, SharedServerState, StreamPermit};
+use super::messages::{HEADERS_BYTES_MAX, MessageError, GrpcMessageReader};
 use crate::envoy::ProcessingRequest;
 use crate::guesses::EnvoyObserver;
 use crate::stream::{
-    Action, BufferedRequest, Event, PickerMessage, Route, Stream, StreamRules, Violation, WaitsFor,
+    Action, BufferedRequest, Event, MessageToEnvoy, Route, Stream, StreamSettings, ProtocolViolation, WaitsFor,
 };
 use crate::wire;
 
@@ -29,14 +29,14 @@ use crate::wire;
 const DECISION_GRACE: Duration = Duration::from_millis(250);
 
 pub(super) struct StreamDriver {
-    context: Arc<StreamContext>,
+    context: Arc<SharedServerState>,
     permit: StreamPermit,
     answers: Answers,
     stream: Stream,
     observer: Option<EnvoyObserver>,
     decision: Option<BoxFuture<'static, Result<Routed, Refused>>>,
     /// Accounts for the response chunk that is being sent back.
-    response_bytes: Option<BufferedBytes>,
+    response_bytes: Option<BufferReservation>,
     arrived: Instant,
     last_message_at: Instant,
     decide_by: Instant,
@@ -56,8 +56,8 @@ enum StreamInput {
 }
 
 impl StreamDriver {
-    pub(super) fn new(context: Arc<StreamContext>, permit: StreamPermit, answers: Answers) -> Self {
-        let stream = Stream::new(StreamRules::of(&context.settings), rand::random());
+    pub(super) fn new(context: Arc<SharedServerState>, permit: StreamPermit, answers: Answers) -> Self {
+        let stream = Stream::new(StreamSettings::of(&context.settings), rand::random());
         let now = Instant::now();
         Self {
             context,
@@ -75,7 +75,7 @@ impl StreamDriver {
     }
 
     /// Runs until the stream has ended.
-    pub(super) async fn run(mut self, incoming: &mut Messages) {
+    pub(super) async fn run(mut self, incoming: &mut GrpcMessageReader) {
         // A child token: all streams would contend for the lock of a shared one.
         let stop = self.context.stop.child_token();
         let mut stop = Box::pin(stop.cancelled_owned());
@@ -95,7 +95,7 @@ impl StreamDriver {
 
     async fn next_input(
         &mut self,
-        incoming: &mut Messages,
+        incoming: &mut GrpcMessageReader,
         stop: &mut std::pin::Pin<Box<WaitForCancellationFutureOwned>>,
     ) -> StreamInput {
         let deadline = self.deadline();
@@ -193,7 +193,7 @@ impl StreamDriver {
                 return MessageError::Crowded.during_request();
             }
             Event::ResponseBody(chunk) => {
-                let mut held = BufferedBytes::new(&self.context);
+                let mut held = BufferReservation::new(&self.context);
                 if !held.hold_small(chunk.bytes.len()) {
                     return MessageError::Crowded.during_response();
                 }
@@ -337,18 +337,18 @@ impl StreamDriver {
 
     /// Waits while the gateway does not read: up to the idle timeout for parts of a request, and
     /// without a limit for parts of a response.
-    async fn send(&mut self, answer: PickerMessage) -> ControlFlow<()> {
-        if let PickerMessage::Immediate(refused) = &answer {
+    async fn send(&mut self, answer: MessageToEnvoy) -> ControlFlow<()> {
+        if let MessageToEnvoy::Immediate(refused) = &answer {
             self.context.stats.refused(refused.kind).inc();
             tracing::info!(kind = ?refused.kind, reason = %refused, "Request refused");
         }
 
         let has_timeout = answer.is_request_part();
         let held = match &answer {
-            PickerMessage::ResponseBody { .. } => self.response_bytes.take(),
+            MessageToEnvoy::ResponseBody { .. } => self.response_bytes.take(),
             _ => None,
         };
-        let waiting = WaitingAnswer {
+        let waiting = QueuedResponse {
             message: Ok(wire::write(answer)),
             held,
         };
@@ -373,14 +373,14 @@ impl StreamDriver {
         }
     }
 
-    async fn fail(&mut self, violation: Violation) {
+    async fn fail(&mut self, violation: ProtocolViolation) {
         let code = match violation {
-            Violation::RequestBodyMode(_) | Violation::ResponseBodyMode(_) => {
+            ProtocolViolation::RequestBodyMode(_) | ProtocolViolation::ResponseBodyMode(_) => {
                 Code::FailedPrecondition
             }
-            Violation::NoHeaders | Violation::HeadersTwice => Code::InvalidArgument,
-            Violation::TooLong => Code::ResourceExhausted,
-            Violation::Stopped | Violation::Crowded => Code::Unavailable,
+            ProtocolViolation::NoHeaders | ProtocolViolation::HeadersTwice => Code::InvalidArgument,
+            ProtocolViolation::TooLong => Code::ResourceExhausted,
+            ProtocolViolation::Stopped | ProtocolViolation::Crowded => Code::Unavailable,
         };
 
         // `Unavailable` is the picker's own doing. The other codes show a misconfigured gateway.
@@ -398,7 +398,7 @@ impl StreamDriver {
 }
 
 /// A panic in the decision refuses only this request.
-async fn decide(context: Arc<StreamContext>, route: RouteRequest) -> Result<Routed, Refused> {
+async fn decide(context: Arc<SharedServerState>, route: RouteRequest) -> Result<Routed, Refused> {
     let decision = AssertUnwindSafe(async {
         let mut routed = context.decide.decide(route).await?;
         routed.fix_source().await;

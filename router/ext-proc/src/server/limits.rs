@@ -9,7 +9,7 @@ use super::Settings;
 use super::stats::{StreamStats, add_within};
 use router_decision::Decide;
 
-pub(super) struct StreamContext {
+pub(super) struct SharedServerState {
     pub(super) decide: Arc<dyn Decide>,
     pub(super) settings: Settings,
     pub(super) stats: Arc<StreamStats>,
@@ -18,7 +18,7 @@ pub(super) struct StreamContext {
     violation_logged: AtomicBool,
 }
 
-impl StreamContext {
+impl SharedServerState {
     pub(super) fn new(
         decide: Arc<dyn Decide>,
         settings: Settings,
@@ -41,17 +41,17 @@ impl StreamContext {
 }
 
 /// A share of the server's byte budget, released on drop.
-pub(super) struct BufferedBytes {
-    context: Arc<StreamContext>,
+pub(super) struct BufferReservation {
+    context: Arc<SharedServerState>,
     bytes: u64,
 }
 
-impl BufferedBytes {
+impl BufferReservation {
     /// Each stream may hold this much even when the budget is exhausted, so that token streams
     /// continue.
     const GUARANTEED_BYTES: u64 = 64 << 10;
 
-    pub(super) fn new(context: &Arc<StreamContext>) -> Self {
+    pub(super) fn new(context: &Arc<SharedServerState>) -> Self {
         Self {
             context: Arc::clone(context),
             bytes: 0,
@@ -88,7 +88,7 @@ impl BufferedBytes {
     }
 }
 
-impl Drop for BufferedBytes {
+impl Drop for BufferReservation {
     fn drop(&mut self) {
         self.release();
     }
@@ -96,13 +96,13 @@ impl Drop for BufferedBytes {
 
 /// Counts one open stream and the bytes of its request, until it is dropped.
 pub(super) struct StreamPermit {
-    context: Arc<StreamContext>,
-    pub(super) held: BufferedBytes,
+    context: Arc<SharedServerState>,
+    pub(super) held: BufferReservation,
 }
 
 impl StreamPermit {
     /// `None` at the limit of streams.
-    pub(super) fn take(context: &Arc<StreamContext>) -> Option<Self> {
+    pub(super) fn take(context: &Arc<SharedServerState>) -> Option<Self> {
         let limit = context.settings.streams_max;
         if !add_within(&context.stats.streams_open, 1, limit as u64) {
             context.stats.streams_over_limit.inc();
@@ -112,7 +112,7 @@ impl StreamPermit {
         context.stats.streams.inc();
         Some(Self {
             context: Arc::clone(context),
-            held: BufferedBytes::new(context),
+            held: BufferReservation::new(context),
         })
     }
 }

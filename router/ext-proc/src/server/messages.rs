@@ -14,9 +14,9 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Body as _;
 
-use super::limits::{BufferedBytes, StreamContext};
+use super::limits::{BufferReservation, SharedServerState};
 use crate::envoy::ProcessingRequest;
-use crate::stream::{Event, Violation};
+use crate::stream::{Event, ProtocolViolation};
 use router_openai::{Refused, RefusedKind};
 
 /// Compression flag and length, before every message (gRPC over HTTP/2).
@@ -86,32 +86,32 @@ impl MessageError {
     pub(super) fn during_response(self) -> Event {
         match self {
             Self::Disconnected => Event::Reset,
-            Self::Crowded => Event::Overrun(Violation::Crowded),
-            Self::Message(_) | Self::Headers | Self::Metadata => Event::Overrun(Violation::TooLong),
+            Self::Crowded => Event::Overrun(ProtocolViolation::Crowded),
+            Self::Message(_) | Self::Headers | Self::Metadata => Event::Overrun(ProtocolViolation::TooLong),
         }
     }
 }
 
-pub(super) struct Messages {
+pub(super) struct GrpcMessageReader {
     body: Body,
-    context: Arc<StreamContext>,
+    context: Arc<SharedServerState>,
     /// Received bytes that are not parsed yet.
     part: Bytes,
     /// The beginning of a message, with its prefix.
     partial: Vec<u8>,
-    held: BufferedBytes,
+    held: BufferReservation,
     /// No message has come yet.
     is_first: bool,
 }
 
-impl Messages {
-    pub(super) fn new(body: Body, context: &Arc<StreamContext>) -> Self {
+impl GrpcMessageReader {
+    pub(super) fn new(body: Body, context: &Arc<SharedServerState>) -> Self {
         Self {
             body,
             context: Arc::clone(context),
             part: Bytes::new(),
             partial: Vec::new(),
-            held: BufferedBytes::new(context),
+            held: BufferReservation::new(context),
             is_first: true,
         }
     }
@@ -258,14 +258,14 @@ mod tests {
         }
     }
 
-    fn context(buffered_bytes_max: usize) -> Arc<StreamContext> {
+    fn context(buffered_bytes_max: usize) -> Arc<SharedServerState> {
         let settings = Settings {
             buffered_bytes_max,
             ..Settings::default()
         };
         let stats = Arc::new(StreamStats::default());
         let stop = CancellationToken::new();
-        Arc::new(StreamContext::new(
+        Arc::new(SharedServerState::new(
             Arc::new(NeverDecides),
             settings,
             stats,
@@ -292,16 +292,16 @@ mod tests {
     }
 
     /// Messages that come in parts of so many bytes.
-    fn messages(bytes: &[u8], part: usize, context: &Arc<StreamContext>) -> Messages {
+    fn messages(bytes: &[u8], part: usize, context: &Arc<SharedServerState>) -> GrpcMessageReader {
         let parts = bytes.chunks(part).map(Bytes::copy_from_slice);
         let frames: Vec<_> = parts
             .map(|part| Ok::<_, Infallible>(Frame::data(part)))
             .collect();
         let body = StreamBody::new(futures::stream::iter(frames));
-        Messages::new(Body::new(body), context)
+        GrpcMessageReader::new(Body::new(body), context)
     }
 
-    async fn body_bytes(messages: &mut Messages) -> Result<Option<usize>, MessageError> {
+    async fn body_bytes(messages: &mut GrpcMessageReader) -> Result<Option<usize>, MessageError> {
         let message = messages.next().await?;
         Ok(message.map(|message| message.request_body.map_or(0, |body| body.bytes.len())))
     }

@@ -22,11 +22,11 @@ use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::server::NamedService;
 
-use super::answers::{Answers, WaitingAnswer};
+use super::answers::{Answers, QueuedResponse};
 use super::driver::StreamDriver;
-use super::limits::{StreamContext, StreamPermit};
-use super::messages::Messages;
-use crate::stream::PickerMessage;
+use super::limits::{SharedServerState, StreamPermit};
+use super::messages::GrpcMessageReader;
+use crate::stream::MessageToEnvoy;
 use crate::wire;
 
 /// Answers that may be queued for the gateway. Their bytes count against the budget.
@@ -37,21 +37,21 @@ const ANSWERS_QUEUED_MAX: usize = 4;
 const LINGER: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
-pub(super) struct Processor {
-    context: Arc<StreamContext>,
+pub(super) struct ExtProcService {
+    context: Arc<SharedServerState>,
 }
 
-impl Processor {
-    pub(super) fn new(context: Arc<StreamContext>) -> Self {
+impl ExtProcService {
+    pub(super) fn new(context: Arc<SharedServerState>) -> Self {
         Self { context }
     }
 }
 
-impl NamedService for Processor {
+impl NamedService for ExtProcService {
     const NAME: &'static str = "envoy.service.ext_proc.v3.ExternalProcessor";
 }
 
-impl Service<Request<Body>> for Processor {
+impl Service<Request<Body>> for ExtProcService {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = Ready<Result<Response<Body>, Infallible>>;
@@ -74,9 +74,9 @@ impl Service<Request<Body>> for Processor {
             }
             None => {
                 self.context.decide.refused("", None, RefusedKind::Crowded);
-                let refusal = wire::write(PickerMessage::Immediate(crowded(&self.context)));
+                let refusal = wire::write(MessageToEnvoy::Immediate(crowded(&self.context)));
                 // The channel is new, so it cannot be full.
-                let _ = answers.try_send(WaitingAnswer {
+                let _ = answers.try_send(QueuedResponse {
                     message: Ok(refusal),
                     held: None,
                 });
@@ -88,8 +88,8 @@ impl Service<Request<Body>> for Processor {
 }
 
 /// The response ends with the first status, or with OK after the last message.
-fn response(answers: mpsc::Receiver<WaitingAnswer>) -> Response<Body> {
-    let messages = ReceiverStream::new(answers).map(|WaitingAnswer { message, held }| {
+fn response(answers: mpsc::Receiver<QueuedResponse>) -> Response<Body> {
+    let messages = ReceiverStream::new(answers).map(|QueuedResponse { message, held }| {
         drop(held);
         message.map_or_else(|status| trailers(&status), Frame::data)
     });
@@ -109,8 +109,8 @@ fn trailers(status: &Status) -> Frame<Bytes> {
     Frame::trailers(headers)
 }
 
-async fn drive(context: Arc<StreamContext>, permit: StreamPermit, body: Body, answers: Answers) {
-    let mut incoming = Messages::new(body, &context);
+async fn drive(context: Arc<SharedServerState>, permit: StreamPermit, body: Body, answers: Answers) {
+    let mut incoming = GrpcMessageReader::new(body, &context);
     let driver = StreamDriver::new(context, permit, answers.clone());
     let driven = AssertUnwindSafe(driver.run(&mut incoming)).catch_unwind();
     if Box::pin(driven).await.is_err() {
@@ -125,7 +125,7 @@ async fn drive(context: Arc<StreamContext>, permit: StreamPermit, body: Body, an
     let _ = timeout(LINGER, incoming.drain()).await;
 }
 
-fn crowded(context: &StreamContext) -> Refused {
+fn crowded(context: &SharedServerState) -> Refused {
     let most = context.settings.streams_max;
     let message =
         format!("this endpoint picker serves {most} requests already, which is its limit");

@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
-use crate::envoy::{BodyChunk, Protocol};
+use crate::envoy::{BodyChunk, BodySendModes};
 use router_decision::{End, Subset};
 use router_openai::{Headers, ModelNameRestorer, Refused, Usage};
 
 /// What happened on a stream.
 pub(crate) enum Event {
     /// How the gateway is configured; comes before the first message.
-    Protocol(Protocol),
+    Protocol(BodySendModes),
     RequestHeaders(RequestHead),
     RequestBody(BodyChunk),
     RequestTrailers,
@@ -23,7 +23,7 @@ pub(crate) enum Event {
     /// The request ran into a limit that only the driver can see.
     Refused(Refused),
     /// The stream ran into a limit after its request was over.
-    Overrun(Violation),
+    Overrun(ProtocolViolation),
     /// No more of the response will come from its engine.
     EngineLost,
     /// The gateway has nothing more to send.
@@ -41,7 +41,7 @@ pub(crate) enum Action {
     /// only while the stream [waits for it](super::WaitsFor::Decision).
     Decide(BufferedRequest),
     /// Tell the gateway.
-    Send(PickerMessage),
+    Send(MessageToEnvoy),
     /// Tell the observer that the response has begun.
     Responded(u16, Option<SocketAddr>),
     /// Tell the observer that a part of the body has passed.
@@ -53,7 +53,7 @@ pub(crate) enum Action {
     /// End the stream with OK.
     Close,
     /// End the stream with a gRPC status.
-    Fail(Violation),
+    Fail(ProtocolViolation),
 }
 
 /// A request's first message.
@@ -113,8 +113,8 @@ pub(crate) struct Route {
 
 /// One message to the gateway.
 #[derive(PartialEq)]
-pub(crate) enum PickerMessage {
-    RequestHeaders(Mutation),
+pub(crate) enum MessageToEnvoy {
+    RequestHeaders(HeaderChanges),
     RequestBody {
         bytes: Bytes,
         end_of_stream: bool,
@@ -133,7 +133,7 @@ pub(crate) enum PickerMessage {
     Immediate(Refused),
 }
 
-impl PickerMessage {
+impl MessageToEnvoy {
     /// Whether the message belongs to the request, whose parts are sent with a timeout.
     pub(crate) fn is_request_part(&self) -> bool {
         matches!(
@@ -146,7 +146,7 @@ impl PickerMessage {
     }
 }
 
-impl std::fmt::Debug for PickerMessage {
+impl std::fmt::Debug for MessageToEnvoy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::RequestHeaders(mutation) => write!(f, "RequestHeaders({mutation:?})"),
@@ -162,7 +162,7 @@ impl std::fmt::Debug for PickerMessage {
 
 /// Changes to a request's headers.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Mutation {
+pub(crate) struct HeaderChanges {
     /// `ip:port`, the first choice first, separated by commas.
     pub(crate) destination: String,
     pub(crate) set: Vec<(&'static str, String)>,
@@ -172,7 +172,7 @@ pub(crate) struct Mutation {
 /// What ends a stream with a gRPC status. A client's mistakes never do: they are answered with
 /// an immediate response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Violation {
+pub(crate) enum ProtocolViolation {
     #[error(
         "the gateway's processing_mode.request_body_mode is {0}, but it must be \
          FULL_DUPLEX_STREAMED (4): otherwise no request can be routed by its prompt"

@@ -7,7 +7,7 @@ use super::*;
 
 const LIMIT: usize = 150_000;
 
-const RULES: StreamRules = StreamRules {
+const RULES: StreamSettings = StreamSettings {
     body_bytes_max: LIMIT,
     destinations_max: 1,
     test_selection: false,
@@ -64,7 +64,7 @@ fn event(step: &Step) -> Event {
 
 /// What a stream has done, summed up.
 #[derive(Default)]
-struct Seen {
+struct ObservedActions {
     decisions: usize,
     ends: usize,
     observers_told: usize,
@@ -74,7 +74,7 @@ struct Seen {
     after_the_end: bool,
 }
 
-impl Seen {
+impl ObservedActions {
     fn note(&mut self, action: &Action) -> Result<(), TestCaseError> {
         prop_assert_eq!(self.ends, 0, "nothing follows the end");
         match action {
@@ -95,15 +95,15 @@ impl Seen {
         Ok(())
     }
 
-    fn answer(&mut self, answer: &PickerMessage) -> Result<(), TestCaseError> {
+    fn answer(&mut self, answer: &MessageToEnvoy) -> Result<(), TestCaseError> {
         let rank = match answer {
-            PickerMessage::RequestHeaders(_) => 1,
-            PickerMessage::RequestBody { bytes, .. } => {
+            MessageToEnvoy::RequestHeaders(_) => 1,
+            MessageToEnvoy::RequestBody { bytes, .. } => {
                 prop_assert!(bytes.len() <= 62_000);
                 2
             }
-            PickerMessage::RequestTrailers => 3,
-            PickerMessage::Immediate(_) => {
+            MessageToEnvoy::RequestTrailers => 3,
+            MessageToEnvoy::Immediate(_) => {
                 prop_assert!(!self.routed);
                 return Ok(());
             }
@@ -113,7 +113,7 @@ impl Seen {
         prop_assert!(!self.after_the_end);
         self.after_the_end = matches!(
             answer,
-            PickerMessage::RequestBody {
+            MessageToEnvoy::RequestBody {
                 end_of_stream: true,
                 ..
             }
@@ -131,7 +131,7 @@ proptest! {
     #[test]
     fn stream_ends_exactly_once_for_any_event_order(steps in proptest::collection::vec(step(), 0..40)) {
         let mut stream = Stream::new(RULES, 0);
-        let mut seen = Seen::default();
+        let mut seen = ObservedActions::default();
 
         for step in &steps {
             // A decision comes only where one was asked for.
@@ -182,7 +182,7 @@ proptest! {
         let mut out = Vec::new();
         let mut ends = Vec::new();
         for action in &actions {
-            if let Action::Send(PickerMessage::RequestBody { bytes, end_of_stream }) = action {
+            if let Action::Send(MessageToEnvoy::RequestBody { bytes, end_of_stream }) = action {
                 out.extend_from_slice(bytes);
                 ends.push(*end_of_stream);
             }
@@ -215,7 +215,7 @@ proptest! {
             prop_assert_eq!(sent.len(), 1);
             let same = matches!(
                 sent[0],
-                Action::Send(PickerMessage::ResponseBody { bytes: sent, end_of_stream })
+                Action::Send(MessageToEnvoy::ResponseBody { bytes: sent, end_of_stream })
                     if sent.len() == *bytes && *end_of_stream == last
             );
             prop_assert!(same);

@@ -7,8 +7,8 @@ use router_decision::Subset;
 use router_openai::{Headers, Refused, RefusedKind, control_headers};
 
 use super::{
-    Action, BodyChunk, BufferedRequest, Mutation, PickerMessage, RequestHead, Route, Stream,
-    Violation, body_answers, subset,
+    Action, BodyChunk, BufferedRequest, HeaderChanges, MessageToEnvoy, RequestHead, Route, Stream,
+    ProtocolViolation, body_answers, subset,
 };
 
 const REQUEST_ID: &str = "x-request-id";
@@ -18,13 +18,13 @@ const CONTENT_LENGTH: &str = "content-length";
 const TEST_SELECTION: &str = "test-epp-endpoint-selection";
 
 /// How far the request has come.
-pub(super) enum Request {
+pub(super) enum RequestPhase {
     /// Nothing yet.
     Awaited,
     /// Its body is coming.
     Gathering(Box<Gathering>),
     /// The decision is in progress.
-    Deciding(Box<Pending>),
+    Deciding(Box<PendingForward>),
     /// Sent on, refused, or answered by the gateway itself.
     Over,
 }
@@ -36,7 +36,7 @@ pub(super) struct Gathering {
 }
 
 /// What is needed to forward the request after the decision.
-pub(super) struct Pending {
+pub(super) struct PendingForward {
     body: Option<Bytes>,
     ended_by: EndedBy,
     /// Set where the request came without one.
@@ -52,8 +52,8 @@ enum EndedBy {
 
 impl Stream {
     pub(super) fn request_headers(&mut self, head: RequestHead, out: &mut Vec<Action>) {
-        if !matches!(self.request, Request::Awaited) {
-            return self.fail(Violation::HeadersTwice, out);
+        if !matches!(self.request, RequestPhase::Awaited) {
+            return self.fail(ProtocolViolation::HeadersTwice, out);
         }
         if head.end_of_stream {
             return self.decide(head, None, EndedBy::EndOfStream, out);
@@ -66,16 +66,16 @@ impl Stream {
             return self.refuse(too_large(self.rules.body_bytes_max), out);
         }
 
-        self.request = Request::Gathering(Box::new(Gathering { head, body: None }));
+        self.request = RequestPhase::Gathering(Box::new(Gathering { head, body: None }));
     }
 
     pub(super) fn request_body(&mut self, chunk: BodyChunk, out: &mut Vec<Action>) {
         let limit = self.rules.body_bytes_max;
         let gathering = match &mut self.request {
-            Request::Awaited => return self.fail(Violation::NoHeaders, out),
-            Request::Gathering(gathering) => gathering,
+            RequestPhase::Awaited => return self.fail(ProtocolViolation::NoHeaders, out),
+            RequestPhase::Gathering(gathering) => gathering,
             // The end has been seen: whatever follows is a repetition.
-            Request::Deciding(_) | Request::Over => return,
+            RequestPhase::Deciding(_) | RequestPhase::Over => return,
         };
         if gathering.bytes() + chunk.bytes.len() > limit {
             return self.refuse(too_large(limit), out);
@@ -90,14 +90,14 @@ impl Stream {
 
     pub(super) fn request_trailers(&mut self, out: &mut Vec<Action>) {
         match self.request {
-            Request::Awaited => self.fail(Violation::NoHeaders, out),
-            Request::Gathering(_) => self.gathered(EndedBy::Trailers, out),
-            Request::Deciding(_) | Request::Over => {}
+            RequestPhase::Awaited => self.fail(ProtocolViolation::NoHeaders, out),
+            RequestPhase::Gathering(_) => self.gathered(EndedBy::Trailers, out),
+            RequestPhase::Deciding(_) | RequestPhase::Over => {}
         }
     }
 
     fn gathered(&mut self, ended_by: EndedBy, out: &mut Vec<Action>) {
-        if let Request::Gathering(gathering) = std::mem::replace(&mut self.request, Request::Over) {
+        if let RequestPhase::Gathering(gathering) = std::mem::replace(&mut self.request, RequestPhase::Over) {
             let Gathering { head, body } = *gathering;
             self.decide(head, body, ended_by, out);
         }
@@ -118,7 +118,7 @@ impl Stream {
         let request_id = known_id.map_or_else(|| uuid_text(self.fallback_id), str::to_owned);
         let has_id = headers.get_all(REQUEST_ID).any(|id| !id.is_empty());
 
-        self.request = Request::Deciding(Box::new(Pending {
+        self.request = RequestPhase::Deciding(Box::new(PendingForward {
             body: body.clone(),
             ended_by,
             new_request_id: (!has_id).then(|| request_id.clone()),
@@ -150,8 +150,8 @@ impl Stream {
 
     /// Forwards the request: headers, body, trailers, in this order.
     pub(super) fn routed(&mut self, route: Route, out: &mut Vec<Action>) {
-        let pending = match std::mem::replace(&mut self.request, Request::Over) {
-            Request::Deciding(pending) => *pending,
+        let pending = match std::mem::replace(&mut self.request, RequestPhase::Over) {
+            RequestPhase::Deciding(pending) => *pending,
             other => {
                 self.request = other;
                 return;
@@ -175,19 +175,19 @@ impl Stream {
         }
 
         set.retain(|(_, value)| !value.bytes().any(|byte| byte.is_ascii_control()));
-        let mutation = Mutation {
+        let mutation = HeaderChanges {
             destination: destination(&route.endpoints, self.rules.destinations_max),
             remove: headers_to_remove(pending.remove, route.remove_headers, &set),
             set,
         };
-        out.push(Action::Send(PickerMessage::RequestHeaders(mutation)));
+        out.push(Action::Send(MessageToEnvoy::RequestHeaders(mutation)));
 
         let has_trailers = pending.ended_by == EndedBy::Trailers;
         if let Some(body) = body {
             body_answers(body, !has_trailers, out);
         }
         if has_trailers {
-            out.push(Action::Send(PickerMessage::RequestTrailers));
+            out.push(Action::Send(MessageToEnvoy::RequestTrailers));
         }
 
         if self.half_closed {

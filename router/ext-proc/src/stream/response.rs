@@ -3,18 +3,18 @@
 use std::net::SocketAddr;
 
 use router_decision::End;
-use router_openai::{Progress, Refused, RefusedKind, ResponseFault, ResponseTap, Usage};
+use router_openai::{GenerationProgress, Refused, RefusedKind, ResponseFault, ResponseTap, Usage};
 
-use super::request::Request;
-use super::{Action, BodyChunk, PickerMessage, ResponseHead, Stream};
+use super::request::RequestPhase;
+use super::{Action, BodyChunk, MessageToEnvoy, ResponseHead, Stream};
 
 /// How far the response has come. Its end is the stream's end.
-pub(super) enum Response {
+pub(super) enum ResponsePhase {
     Awaited,
     Passing(ResponseTap),
 }
 
-impl Response {
+impl ResponsePhase {
     /// See [`ResponseTap::finish`].
     pub(super) fn finish(&mut self, seen: End) -> (End, Option<Usage>) {
         match self {
@@ -39,7 +39,7 @@ impl Stream {
             _ => None,
         };
 
-        let answer = PickerMessage::ResponseHeaders {
+        let answer = MessageToEnvoy::ResponseHeaders {
             served: if self.rules.test_selection {
                 head.served
             } else {
@@ -59,13 +59,13 @@ impl Stream {
 
         if self.observed && !bytes.is_empty() {
             let progress = match &mut self.response {
-                Response::Passing(tap) => tap.feed(&bytes),
-                Response::Awaited => Progress::Token,
+                ResponsePhase::Passing(tap) => tap.feed(&bytes),
+                ResponsePhase::Awaited => GenerationProgress::Token,
             };
             match progress {
-                Progress::None => {}
-                Progress::Token => out.push(Action::Progressed),
-                Progress::Error(status) => out.push(Action::Responded(status, None)),
+                GenerationProgress::None => {}
+                GenerationProgress::Token => out.push(Action::Progressed),
+                GenerationProgress::Error(status) => out.push(Action::Responded(status, None)),
             }
         }
 
@@ -73,7 +73,7 @@ impl Stream {
             Some(restorer) => restorer.restore(&bytes, end_of_stream),
             None => bytes,
         };
-        let answer = PickerMessage::ResponseBody {
+        let answer = MessageToEnvoy::ResponseBody {
             bytes,
             end_of_stream,
         };
@@ -86,23 +86,23 @@ impl Stream {
         if let Some(restorer) = &mut self.model_name
             && restorer.is_holding()
         {
-            out.push(Action::Send(PickerMessage::ResponseBody {
+            out.push(Action::Send(MessageToEnvoy::ResponseBody {
                 bytes: restorer.finish(),
                 end_of_stream: false,
             }));
         }
-        self.pass(PickerMessage::ResponseTrailers, true, out);
+        self.pass(MessageToEnvoy::ResponseTrailers, true, out);
     }
 
     /// Whether the gateway has begun a response whose body it shows.
     pub(crate) fn awaits_response_body(&self) -> bool {
-        matches!(self.response, Response::Passing(_)) && !self.headers_only
+        matches!(self.response, ResponsePhase::Passing(_)) && !self.headers_only
     }
 
     /// Ends the response with an error event. Envoy takes a part of the body only after it has sent
     /// one, so a response without events is cut.
     pub(super) fn engine_lost(&mut self, out: &mut Vec<Action>) {
-        let Response::Passing(tap) = &self.response else {
+        let ResponsePhase::Passing(tap) = &self.response else {
             return;
         };
 
@@ -113,11 +113,11 @@ impl Stream {
             tap.error_event(&refused, None)
         };
         let answer = match rest {
-            Some(rest) => PickerMessage::ResponseBody {
+            Some(rest) => MessageToEnvoy::ResponseBody {
                 bytes: rest.into(),
                 end_of_stream: true,
             },
-            None => PickerMessage::Immediate(refused),
+            None => MessageToEnvoy::Immediate(refused),
         };
 
         self.finish(End::Failed(ResponseFault::Silent), out);
@@ -127,7 +127,7 @@ impl Stream {
 
     /// Notifies the observer before the last answer, because the gateway closes the stream as soon
     /// as it has that answer.
-    fn pass(&mut self, answer: PickerMessage, last: bool, out: &mut Vec<Action>) {
+    fn pass(&mut self, answer: MessageToEnvoy, last: bool, out: &mut Vec<Action>) {
         if last {
             self.finish(End::Complete, out);
         }
@@ -139,7 +139,7 @@ impl Stream {
 
     /// A gateway may be set up not to show a response's headers.
     fn response_began_without_headers(&mut self) {
-        if matches!(self.response, Response::Awaited) {
+        if matches!(self.response, ResponsePhase::Awaited) {
             self.model_name = None;
             self.response_began(ResponseTap::off());
         }
@@ -148,8 +148,8 @@ impl Stream {
     /// A response that begins before the request was forwarded is the gateway's own, so the
     /// decision is abandoned.
     fn response_began(&mut self, tap: ResponseTap) {
-        self.response = Response::Passing(tap);
-        self.request = Request::Over;
+        self.response = ResponsePhase::Passing(tap);
+        self.request = RequestPhase::Over;
     }
 }
 

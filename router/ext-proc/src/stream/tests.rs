@@ -9,7 +9,7 @@ use super::*;
 use router_decision::Subset;
 use router_openai::Headers;
 
-const RULES: StreamRules = StreamRules {
+const RULES: StreamSettings = StreamSettings {
     body_bytes_max: 200_000,
     destinations_max: 1,
     test_selection: false,
@@ -93,9 +93,9 @@ fn to_decide(actions: Vec<Action>) -> BufferedRequest {
     }
 }
 
-fn mutation(actions: Vec<Action>) -> Mutation {
+fn mutation(actions: Vec<Action>) -> HeaderChanges {
     match actions.into_iter().next() {
-        Some(Action::Send(PickerMessage::RequestHeaders(mutation))) => mutation,
+        Some(Action::Send(MessageToEnvoy::RequestHeaders(mutation))) => mutation,
         other => panic!("not the headers: {other:?}"),
     }
 }

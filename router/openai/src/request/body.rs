@@ -12,9 +12,9 @@ use serde::de::{Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use crate::NamedMedia;
+use crate::NamedMultimodalItem;
 
-pub use scan::Turn;
+pub use scan::MessagePosition;
 pub(super) use scan::{string_end, value_after_key};
 
 /// The deepest nesting of objects and arrays that most JSON parsers allow.
@@ -27,7 +27,7 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 10;
 
 /// The top-level members that a decision reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Member {
+pub enum BodyMember {
     Model,
     Stream,
     Priority,
@@ -58,7 +58,7 @@ pub enum Member {
     CacheKey,
 }
 
-impl Member {
+impl BodyMember {
     fn named(name: &str) -> Option<Self> {
         Some(match name {
             "model" => Self::Model,
@@ -94,9 +94,9 @@ struct ValueSpan {
     is_given: bool,
 }
 
-/// The value of each [`Member`]. Of a name that stands twice the last counts, as in engines. The
+/// The value of each [`BodyMember`]. Of a name that stands twice the last counts, as in engines. The
 /// length must name the enum's last variant.
-type Values = [Option<ValueSpan>; Member::CacheKey as usize + 1];
+type Values = [Option<ValueSpan>; BodyMember::CacheKey as usize + 1];
 
 /// What one pass over a JSON body has found. All ranges and positions are byte offsets in that body.
 pub struct BodyFields {
@@ -106,17 +106,17 @@ pub struct BodyFields {
     /// The position behind the opening brace.
     members_start: usize,
     /// Strings that are [media](crate::request::multimodal), without their quotes.
-    pub media: Vec<Range<usize>>,
+    pub multimodal_data: Vec<Range<usize>>,
     /// The body seems to have a picture, a sound or a video, also one that a URL names.
-    pub has_media_parts: bool,
+    pub has_multimodal_parts: bool,
     /// Where the first such content parts have their `type`.
-    pub media_types: Vec<usize>,
-    pub named_media: Vec<NamedMedia>,
+    pub multimodal_types: Vec<usize>,
+    pub named_multimodal_items: Vec<NamedMultimodalItem>,
     /// The bytes that comparisons of prompts skip, in order: all but the end of each media string,
     /// and text that clients change in every turn without effect on the tokens.
     pub ignored: Vec<Range<usize>>,
     /// The first turns of the conversation.
-    pub turns: Vec<Turn>,
+    pub turns: Vec<MessagePosition>,
     /// Where the objects and lists within the members end, such as tools and messages.
     pub item_ends: Vec<usize>,
     /// The parsed body, for a scorer of this process. Empty if it was not asked for or is too long.
@@ -146,14 +146,14 @@ pub enum BodyError {
 
 /// Where the values of the relevant top-level members are in `text`.
 #[derive(Default)]
-struct Members<'a> {
+struct MemberSpans<'a> {
     text: &'a str,
     models: usize,
     values: Values,
     document: Option<Map<String, Value>>,
 }
 
-impl<'a> Members<'a> {
+impl<'a> MemberSpans<'a> {
     fn of(text: &'a str, keeps_document: bool) -> serde_json::Result<Self> {
         let mut json = serde_json::Deserializer::from_str(text);
         let members = json.deserialize_map(Self {
@@ -166,7 +166,7 @@ impl<'a> Members<'a> {
     }
 }
 
-impl<'de> Visitor<'de> for Members<'de> {
+impl<'de> Visitor<'de> for MemberSpans<'de> {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -184,11 +184,11 @@ impl<'de> Visitor<'de> for Members<'de> {
 
             // The next key shows where this value ends.
             next = members.next_key()?;
-            if let Some(member) = Member::named(&name) {
+            if let Some(member) = BodyMember::named(&name) {
                 let range = value_between(self.text, key, next);
                 let is_given = !matches!(&self.text[range.clone()], "null" | "\"\"" | "[]");
                 self.values[member as usize] = Some(ValueSpan { range, is_given });
-                if member == Member::Model {
+                if member == BodyMember::Model {
                     self.models += 1;
                 }
             }
@@ -228,16 +228,16 @@ impl BodyFields {
         let scanned = scan::scan(bytes)?;
         let members = if keeps_document && text.len() <= DOCUMENT_BYTES_MAX {
             // A lone surrogate is valid JSON, but fits no document.
-            Members::of(text, true).or_else(|_| Members::of(text, false))
+            MemberSpans::of(text, true).or_else(|_| MemberSpans::of(text, false))
         } else {
-            Members::of(text, false)
+            MemberSpans::of(text, false)
         };
         let members = members.map_err(|error| BodyError::NotJson(error.to_string()))?;
 
         if members.models > 1 {
             return Err(BodyError::ModelTwice);
         }
-        let model = match &members.values[Member::Model as usize] {
+        let model = match &members.values[BodyMember::Model as usize] {
             Some(value) => model_name(&text[value.range.clone()])?,
             None => None,
         };
@@ -246,10 +246,10 @@ impl BodyFields {
             model,
             values: members.values,
             members_start: before_object + 1,
-            media: scanned.media,
-            has_media_parts: scanned.has_media_parts,
-            media_types: scanned.media_types,
-            named_media: scanned.named_media,
+            multimodal_data: scanned.multimodal_data,
+            has_multimodal_parts: scanned.has_multimodal_parts,
+            multimodal_types: scanned.multimodal_types,
+            named_multimodal_items: scanned.named_multimodal_items,
             ignored: scanned.ignored,
             turns: scanned.turns,
             item_ends: scanned.item_ends,
@@ -258,13 +258,13 @@ impl BodyFields {
     }
 
     /// Where a member's value is; `None` if it is missing, null or empty.
-    pub fn at(&self, member: Member) -> Option<Range<usize>> {
+    pub fn at(&self, member: BodyMember) -> Option<Range<usize>> {
         let value = self.values[member as usize].clone()?;
         value.is_given.then_some(value.range)
     }
 
     /// The body with these members set, and every other byte as it was. `bytes` must be the body
-    /// that was read. Only the name of a [`Member`] replaces an old value; any other is inserted.
+    /// that was read. Only the name of a [`BodyMember`] replaces an old value; any other is inserted.
     pub fn with(&self, bytes: &[u8], members: Vec<(&str, Value)>) -> Vec<u8> {
         let mut edits: Vec<_> = members
             .into_iter()
@@ -293,7 +293,7 @@ impl BodyFields {
 
     /// Unlike [`at`](Self::at), also finds a value that is null or empty.
     fn range_of(&self, name: &str) -> Option<Range<usize>> {
-        let value = self.values[Member::named(name)? as usize].as_ref()?;
+        let value = self.values[BodyMember::named(name)? as usize].as_ref()?;
         Some(value.range.clone())
     }
 }

@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 
 /// A longer string may be media, and then counts as this many bytes of text: 1,024 tokens, about
 /// the cost of an image.
-pub const MEDIA_BYTES: usize = 4096;
+pub const MULTIMODAL_ITEM_BYTES: usize = 4096;
 
 /// The bytes of a long string that are checked for base64.
 const HEAD_BYTES: usize = 1024;
@@ -17,13 +17,13 @@ const HEAD_BYTES: usize = 1024;
 const DESCRIPTIONS: [&str; 4] = ["type", "uuid", "detail", "format"];
 
 /// A content part with vLLM's `uuid`, by which a later request can name it without its data.
-pub struct NamedMedia {
+pub struct NamedMultimodalItem {
     /// Where the uuid is in the body, without its quotes.
     pub uuid: Range<usize>,
     pub has_data: bool,
 }
 
-impl NamedMedia {
+impl NamedMultimodalItem {
     /// `part` is the JSON of the whole content part.
     pub(crate) fn new(uuid: Range<usize>, part: &[u8]) -> Self {
         let has_data = part.len() > uuid.len() + HEAD_BYTES
@@ -46,26 +46,26 @@ fn holds_data(value: &Value) -> bool {
 /// Whether a JSON string, as it stands between its quotes, is a `data:` URL or
 /// base64 alone. Text has a blank, a line end or punctuation long before
 /// [`HEAD_BYTES`].
-pub(crate) fn is_media(text: &[u8]) -> bool {
+pub(crate) fn is_multimodal_data(text: &[u8]) -> bool {
     // Some encoders write `/` as `\/`.
     let is_base64 = |index: usize| match text[index] {
         b'\\' => text[index + 1] == b'/',
         byte => byte.is_ascii_alphanumeric() || b"+/=-_".contains(&byte),
     };
-    text.len() > MEDIA_BYTES && (text.starts_with(b"data:") || (0..HEAD_BYTES).all(is_base64))
+    text.len() > MULTIMODAL_ITEM_BYTES && (text.starts_with(b"data:") || (0..HEAD_BYTES).all(is_base64))
 }
 
 /// Bytes of a body that count as text.
-pub fn text_bytes(body: &[u8], media: &[Range<usize>]) -> usize {
-    let beyond: usize = media.iter().map(|range| range.len() - MEDIA_BYTES).sum();
+pub fn text_bytes(body: &[u8], multimodal_data: &[Range<usize>]) -> usize {
+    let beyond: usize = multimodal_data.iter().map(|range| range.len() - MULTIMODAL_ITEM_BYTES).sum();
     body.len() - beyond
 }
 
 /// The body with each media string replaced by its SHA-256, by which scorers compare media.
-pub fn with_hashed_media(body: &[u8], media: &[Range<usize>]) -> Vec<u8> {
-    let mut short = Vec::with_capacity(text_bytes(body, media));
+pub fn with_hashed_multimodal_data(body: &[u8], multimodal_data: &[Range<usize>]) -> Vec<u8> {
+    let mut short = Vec::with_capacity(text_bytes(body, multimodal_data));
     let mut copied_to = 0;
-    for range in media {
+    for range in multimodal_data {
         short.extend_from_slice(&body[copied_to..range.start]);
         for byte in Sha256::digest(&body[range.clone()]) {
             short.extend_from_slice(format!("{byte:02x}").as_bytes());
@@ -82,9 +82,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn media_data_is_distinguished_from_text() {
-        let base64 = "iVBORw0K".repeat(MEDIA_BYTES / 8);
-        let prose = "Never delete a file. ".repeat(MEDIA_BYTES / 8);
+    fn multimodal_data_is_distinguished_from_text() {
+        let base64 = "iVBORw0K".repeat(MULTIMODAL_ITEM_BYTES / 8);
+        let prose = "Never delete a file. ".repeat(MULTIMODAL_ITEM_BYTES / 8);
 
         for (text, expected) in [
             (format!("{base64}AAAA"), true),
@@ -92,23 +92,23 @@ mod tests {
             (format!("data:image/svg+xml,<svg {prose}"), true),
             (format!("iVBOR\\/{base64}"), true),
             (prose, false),
-            ("\u{5317}".repeat(MEDIA_BYTES), false),
-            (format!("{}\\n", "x".repeat(76)).repeat(MEDIA_BYTES), false),
+            ("\u{5317}".repeat(MULTIMODAL_ITEM_BYTES), false),
+            (format!("{}\\n", "x".repeat(76)).repeat(MULTIMODAL_ITEM_BYTES), false),
         ] {
-            assert_eq!(is_media(text.as_bytes()), expected, "{text:.30}");
+            assert_eq!(is_multimodal_data(text.as_bytes()), expected, "{text:.30}");
         }
     }
 
     #[test]
-    fn media_data_is_replaced_by_its_hash() {
+    fn multimodal_data_is_replaced_by_its_hash() {
         let picture = "A".repeat(10_000);
         let body = format!(r#"{{"a":"{picture}","b":"{picture}"}}"#);
         let second = 6 + 10_000 + 7;
-        let media = [6..10_006, second..second + 10_000];
-        assert_eq!(&body[media[1].clone()], picture);
-        assert_eq!(text_bytes(body.as_bytes(), &media), body.len() - 2 * 5_904);
+        let multimodal_data = [6..10_006, second..second + 10_000];
+        assert_eq!(&body[multimodal_data[1].clone()], picture);
+        assert_eq!(text_bytes(body.as_bytes(), &multimodal_data), body.len() - 2 * 5_904);
         let hash = "85757d9ef5868bb53472a6be8d81d1e3c398546b69b107141ad336053c40cb54";
-        let short = String::from_utf8(with_hashed_media(body.as_bytes(), &media)).unwrap();
+        let short = String::from_utf8(with_hashed_multimodal_data(body.as_bytes(), &multimodal_data)).unwrap();
         assert_eq!(short, format!(r#"{{"a":"{hash}","b":"{hash}"}}"#));
     }
 }

@@ -5,42 +5,42 @@
 
 use memchr::memmem;
 
-use crate::{ApiPath, BodyFields, Headers, Member};
+use crate::{ApiPath, BodyFields, Headers, BodyMember};
 
 impl ApiPath {
     /// `fields` must have been read from `body`.
     pub fn of_body(body: &[u8], fields: &BodyFields, headers: &Headers) -> Self {
         let has = |member| fields.at(member).is_some();
-        if has(Member::EmbeddingOption) {
+        if has(BodyMember::EmbeddingOption) {
             return Self::Named;
         }
 
-        if has(Member::Messages) {
+        if has(BodyMember::Messages) {
             // Anthropic requires `max_tokens`, except for counting tokens.
-            return match (is_anthropic(body, fields, headers), has(Member::MaxTokens)) {
+            return match (is_anthropic(body, fields, headers), has(BodyMember::MaxTokens)) {
                 (true, true) => Self::Messages,
                 (true, false) => Self::Named,
                 (false, _) => Self::Chat,
             };
         }
 
-        match fields.at(Member::Input).map(|range| &body[range]) {
+        match fields.at(BodyMember::Input).map(|range| &body[range]) {
             Some(input) if is_batch(input) => Self::Named,
             Some(_) => Self::Responses,
-            None if has(Member::Prompt) => Self::Completion,
-            None if has(Member::Text) || has(Member::TokenIds) => Self::Generate,
-            None if has(Member::Model) => Self::Named,
+            None if has(BodyMember::Prompt) => Self::Completion,
+            None if has(BodyMember::Text) || has(BodyMember::TokenIds) => Self::Generate,
+            None if has(BodyMember::Model) => Self::Named,
             None => Self::Unknown,
         }
     }
 }
 
 fn is_anthropic(body: &[u8], fields: &BodyFields, headers: &Headers) -> bool {
-    let tools = &body[fields.at(Member::Tools).unwrap_or_default()];
+    let tools = &body[fields.at(BodyMember::Tools).unwrap_or_default()];
     let tools_have = |key: &str| memmem::find(tools, key.as_bytes()).is_some();
 
     headers.get("anthropic-version").is_some()
-        || fields.at(Member::System).is_some()
+        || fields.at(BodyMember::System).is_some()
         || (!tools_have(r#""function""#) && tools_have(r#""input_schema""#))
 }
 

@@ -23,7 +23,7 @@ const STATUS_BY_MESSAGE: [(&str, u16); 5] = [
 
 /// What a piece of a response's body says about the engine's work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Progress {
+pub enum GenerationProgress {
     /// Only comments, events that also precede a failure, or an unfinished event.
     None,
     /// The engine has generated something.
@@ -62,9 +62,9 @@ struct ChunkChoice {
 }
 
 /// `name` is from the event's line `event:`, and empty without one.
-pub(super) fn progress_of(name: &str, data: &[u8]) -> Progress {
+pub(super) fn progress_of(name: &str, data: &[u8]) -> GenerationProgress {
     if data.is_empty() || OPENING_EVENTS.contains(&name) {
-        return Progress::None;
+        return GenerationProgress::None;
     }
 
     let event: EventData = serde_json::from_slice(data).unwrap_or_default();
@@ -92,9 +92,9 @@ pub(super) fn progress_of(name: &str, data: &[u8]) -> Progress {
     let choices = event.choices.unwrap_or_default();
     let has_only_roles = !choices.is_empty() && choices.iter().all(ChunkChoice::has_only_role);
     if has_only_roles || OPENING_EVENTS.contains(&kind) {
-        Progress::None
+        GenerationProgress::None
     } else {
-        Progress::Token
+        GenerationProgress::Token
     }
 }
 
@@ -136,12 +136,12 @@ impl ChunkChoice {
     }
 }
 
-fn failure(error: &Value) -> Progress {
+fn failure(error: &Value) -> GenerationProgress {
     let status = ["code", "status_code", "type"]
         .into_iter()
         .find_map(|name| status_in(&error[name]))
         .or_else(|| status_in_message(error["message"].as_str()?));
-    Progress::Error(status.unwrap_or(500))
+    GenerationProgress::Error(status.unwrap_or(500))
 }
 
 /// Reads a number, or a name that OpenAI or Anthropic has for a status.
@@ -174,22 +174,22 @@ fn status_in_message(message: &str) -> Option<u16> {
 mod tests {
     use super::*;
     use crate::response::recorded;
-    use crate::response::sse::Opening;
+    use crate::response::sse::FirstEventBuffer;
 
     /// The first verdict, which must depend neither on the cuts nor on the kind of line end.
-    fn verdict(stream: &str) -> Progress {
-        let whole = Progress::of_opening(stream.as_bytes());
-        let is_verdict = |progress: &Progress| *progress != Progress::None;
+    fn verdict(stream: &str) -> GenerationProgress {
+        let whole = GenerationProgress::of_opening(stream.as_bytes());
+        let is_verdict = |progress: &GenerationProgress| *progress != GenerationProgress::None;
 
         for stream in [stream.to_owned(), stream.replace('\n', "\r\n")] {
             let stream = stream.as_bytes();
-            let mut growing = (0..=stream.len()).map(|end| Progress::of_opening(&stream[..end]));
-            assert_eq!(growing.find(is_verdict).unwrap_or(Progress::None), whole);
+            let mut growing = (0..=stream.len()).map(|end| GenerationProgress::of_opening(&stream[..end]));
+            assert_eq!(growing.find(is_verdict).unwrap_or(GenerationProgress::None), whole);
 
             for length in [1, 7, 300] {
-                let mut opening = Opening::default();
+                let mut opening = FirstEventBuffer::default();
                 let mut fed = stream.chunks(length).map(|piece| opening.feed(piece));
-                assert_eq!(fed.find(is_verdict).unwrap_or(Progress::None), whole);
+                assert_eq!(fed.find(is_verdict).unwrap_or(GenerationProgress::None), whole);
             }
         }
         whole
@@ -220,7 +220,7 @@ mod tests {
             for (other, status) in [(cause, 500), (full, 503), (invalid, 400)] {
                 assert_eq!(
                     verdict(&stream.replace(cause, other)),
-                    Progress::Error(status),
+                    GenerationProgress::Error(status),
                     "{api}"
                 );
             }
@@ -233,18 +233,18 @@ mod tests {
         for api in ["chat", "messages"] {
             for status in [500, 503, 429, 400] {
                 let stream = stream(api).replace(": 500", &format!(": {status}"));
-                assert_eq!(verdict(&stream), Progress::Error(status), "{api}");
+                assert_eq!(verdict(&stream), GenerationProgress::Error(status), "{api}");
             }
         }
 
         // Only the broken connection shows this failure.
-        assert_eq!(verdict(&stream("responses")), Progress::None);
+        assert_eq!(verdict(&stream("responses")), GenerationProgress::None);
     }
 
     #[test]
     fn output_and_regular_ends_are_no_failure() {
         for name in ["v1.0.1-whole-echo.sse", "v1.0.1-whole-generate.sse"] {
-            assert_eq!(verdict(&recorded("sglang", name)), Progress::Token);
+            assert_eq!(verdict(&recorded("sglang", name)), GenerationProgress::Token);
         }
 
         for data in [
@@ -257,7 +257,7 @@ mod tests {
             "[DONE]",
         ] {
             let stream = format!("event: ping\ndata: {{}}\n\ndata: {data}\n\n");
-            assert_eq!(verdict(&stream), Progress::Token, "{data}");
+            assert_eq!(verdict(&stream), GenerationProgress::Token, "{data}");
         }
     }
 
@@ -289,7 +289,7 @@ mod tests {
             (r#"data: {"error":"out of memory"}"#, 500),
             ("event: error\ndata: no JSON", 500),
         ] {
-            assert_eq!(verdict(&format!("{event}\n\n")), Progress::Error(status));
+            assert_eq!(verdict(&format!("{event}\n\n")), GenerationProgress::Error(status));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Makes one answer of the two halves of disaggregated prefill.
 //!
-//! The client gets the decode engine's answer, with its ids. [`PrefillHalf`] has what only the prefill
-//! engine knows, and [`AnswerJoiner`] writes that into the answer while it passes.
+//! The client gets the decode engine's answer, with its ids. [`PrefillResponseFields`] has what only the prefill
+//! engine knows, and [`PrefillDecodeMerger`] writes that into the answer while it passes.
 
 mod cached_tokens;
 mod echo;
@@ -12,28 +12,28 @@ mod raw_json;
 use bytes::Bytes;
 
 use self::cached_tokens::CachedTokens;
-use self::echo::EchoedPrompts;
-use self::generate::GeneratePrompts;
+use self::echo::EchoedPromptLogprobs;
+use self::generate::PromptMetaInfos;
 use self::raw_json::{RawObject, elements};
 use crate::{ApiPath, Refused, RefusedKind, TransferBodies, parse_body};
 
-pub use joiner::{AnswerJoiner, TooLongToJoin};
+pub use joiner::{PrefillDecodeMerger, TooLongToJoin};
 
 /// The most that is read of a prefill engine's answer.
 pub const PREFILL_BYTES_MAX: usize = 16 << 20;
 
 /// The prefill engine's part of the client's answer.
 #[derive(Default)]
-pub struct PrefillHalf {
+pub struct PrefillResponseFields {
     cached_tokens: Option<CachedTokens>,
-    echoed: Option<EchoedPrompts>,
-    generate: Option<GeneratePrompts>,
+    echoed: Option<EchoedPromptLogprobs>,
+    generate: Option<PromptMetaInfos>,
     /// The client has asked for log probabilities, so an answer without this half is wrong.
     has_logprobs: bool,
     refusal: Option<Refused>,
 }
 
-impl PrefillHalf {
+impl PrefillResponseFields {
     /// `answer` is the prefill engine's body, cut at [`PREFILL_BYTES_MAX`]. `None` if it adds nothing.
     pub async fn read(request: &TransferBodies, answer: Bytes) -> Option<Box<Self>> {
         let path = request.path();
@@ -63,7 +63,7 @@ impl PrefillHalf {
         };
 
         if matches!(path, ApiPath::Generate | ApiPath::Vertex) {
-            half.generate = GeneratePrompts::read(answer);
+            half.generate = PromptMetaInfos::read(answer);
             if half.generate.is_some() {
                 return Some(half);
             }
@@ -72,7 +72,7 @@ impl PrefillHalf {
         let answer = RawObject::parse(answer)?;
         half.cached_tokens = CachedTokens::read(&answer);
         if has_logprobs && path == ApiPath::Completion {
-            half.echoed = Some(EchoedPrompts::read(&elements(answer.get("choices")?)?)?);
+            half.echoed = Some(EchoedPromptLogprobs::read(&elements(answer.get("choices")?)?)?);
         }
 
         let adds_something = half.cached_tokens.is_some() || half.echoed.is_some();

@@ -6,7 +6,7 @@ use memchr::memmem::Finder;
 use serde_json::json;
 
 use super::end::{End, ResponseFault};
-use super::first_events::{Progress, progress_of};
+use super::first_events::{GenerationProgress, progress_of};
 use crate::{ApiPath, Refused};
 
 /// The last events of messages and responses. The other APIs end with `[DONE]`.
@@ -24,7 +24,7 @@ static FINISH_REASON: LazyLock<Finder<'static>> =
     LazyLock::new(|| Finder::new(b"\"finish_reason\":"));
 
 /// What the events so far say about a stream's end.
-pub(super) struct LastEvents {
+pub(super) struct StreamEndTracker {
     /// The API whose form the events have. `None` before the first event.
     api: Option<ApiPath>,
     events: u64,
@@ -37,7 +37,7 @@ pub(super) struct LastEvents {
     last_bytes: [u8; 4],
 }
 
-impl LastEvents {
+impl StreamEndTracker {
     pub(super) fn new() -> Self {
         Self {
             api: None,
@@ -77,7 +77,7 @@ impl LastEvents {
         let may_be_failure = SIGNS_OF_FAILURE
             .iter()
             .any(|sign| sign.find(data).is_some());
-        if may_be_failure && let Progress::Error(status) = progress_of("", data) {
+        if may_be_failure && let GenerationProgress::Error(status) = progress_of("", data) {
             self.error_status.get_or_insert(status);
         }
 
@@ -268,8 +268,8 @@ mod tests {
     #[test]
     fn a_comment_is_no_token() {
         let mut tap = tap_after(TOKEN, usize::MAX);
-        assert_eq!(tap.feed(b": keep-alive\n\n"), Progress::None);
-        assert_eq!(tap.feed(b":\n\ndata: {\"text\""), Progress::Token);
-        assert_eq!(tap.feed(b":\"a\"}\n\n"), Progress::Token);
+        assert_eq!(tap.feed(b": keep-alive\n\n"), GenerationProgress::None);
+        assert_eq!(tap.feed(b":\n\ndata: {\"text\""), GenerationProgress::Token);
+        assert_eq!(tap.feed(b":\"a\"}\n\n"), GenerationProgress::Token);
     }
 }

@@ -3,9 +3,9 @@
 use memchr::{memchr2, memmem};
 use serde::de::IgnoredAny;
 
-use super::first_events::{Progress, progress_of};
+use super::first_events::{GenerationProgress, progress_of};
 
-impl Progress {
+impl GenerationProgress {
     /// Judges a stream that has had no token yet. `opening` begins between two events, and may end
     /// anywhere.
     pub fn of_opening(opening: &[u8]) -> Self {
@@ -63,16 +63,16 @@ fn may_be_field(line: &[u8]) -> bool {
 /// The unfinished event of a stream that has had no token yet. `response.created` repeats the
 /// request's instructions and tools, so it often comes in several pieces.
 #[derive(Default)]
-pub(super) struct Opening(Vec<u8>);
+pub(super) struct FirstEventBuffer(Vec<u8>);
 
-impl Opening {
-    pub(super) fn feed(&mut self, piece: &[u8]) -> Progress {
+impl FirstEventBuffer {
+    pub(super) fn feed(&mut self, piece: &[u8]) -> GenerationProgress {
         if self.0.len() > LINE_BYTES_MAX {
-            return Progress::Token;
+            return GenerationProgress::Token;
         }
 
         self.0.extend_from_slice(piece);
-        let progress = Progress::of_opening(&self.0);
+        let progress = GenerationProgress::of_opening(&self.0);
 
         // Only the unfinished event is kept, and not the capacity that earlier events took.
         let ends = ["\n\n", "\n\r\n"].map(|end| memmem::rfind(&self.0, end.as_bytes()));
@@ -90,13 +90,13 @@ const LINE_BYTES_MAX: usize = 256 * 1024;
 /// Puts lines together that are split across messages. Which lines come out does
 /// not depend on where the pieces were cut.
 #[derive(Default)]
-pub(super) struct Lines {
+pub(super) struct LineAssembler {
     unfinished: Vec<u8>,
     /// The unfinished line is too long already.
     skipping: bool,
 }
 
-impl Lines {
+impl LineAssembler {
     /// Calls `on_line` with every line that ends in `bytes`. A line ends with CR
     /// or LF; of CR LF, the second ends an empty line.
     pub(super) fn feed(&mut self, bytes: &[u8], mut on_line: impl FnMut(&[u8])) {
@@ -141,33 +141,33 @@ impl Lines {
 mod tests {
     #[test]
     fn only_a_token_is_progress() {
-        use super::Progress;
+        use super::GenerationProgress;
 
         for (piece, expected) in [
-            (": ping\n\n", Progress::None),
+            (": ping\n\n", GenerationProgress::None),
             (
                 "event: response.created\ndata: {\"response\":{\"error\":null}}\n\n",
-                Progress::None,
+                GenerationProgress::None,
             ),
             (
                 "data: {\"type\":\"response.in_progress\"}\n\n",
-                Progress::None,
+                GenerationProgress::None,
             ),
             (
                 "event: response.created\ndata: {}\n\nevent: delta\ndata: {}\n\n",
-                Progress::Token,
+                GenerationProgress::Token,
             ),
-            ("data: {\"text\":\"error\"}\r\n\r\n", Progress::Token),
+            ("data: {\"text\":\"error\"}\r\n\r\n", GenerationProgress::Token),
             (
                 "data: {\"error\": {\"code\": 400}}\n\ndata: [DONE]\n\n",
-                Progress::Error(400),
+                GenerationProgress::Error(400),
             ),
             (
                 "event: error\ndata: {\"type\":\"error\",\"error\":{}}\n\n",
-                Progress::Error(500),
+                GenerationProgress::Error(500),
             ),
         ] {
-            assert_eq!(Progress::of_opening(piece.as_bytes()), expected, "{piece}");
+            assert_eq!(GenerationProgress::of_opening(piece.as_bytes()), expected, "{piece}");
         }
     }
 
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn an_opening_event_in_several_pieces_is_no_token() {
-        let mut opening = Opening::default();
+        let mut opening = FirstEventBuffer::default();
 
         for piece in [
             "event: response.created\n",
@@ -185,21 +185,21 @@ mod tests {
             " brief\"}}\n\nevent: response.in_progress\r\ndata: {",
             "}\r\n\r\n",
         ] {
-            assert_eq!(opening.feed(piece.as_bytes()), Progress::None, "{piece}");
+            assert_eq!(opening.feed(piece.as_bytes()), GenerationProgress::None, "{piece}");
         }
 
         assert!(opening.0.len() < 4);
-        assert_eq!(opening.feed(b"event: delta\ndata: {}\n\n"), Progress::Token);
+        assert_eq!(opening.feed(b"event: delta\ndata: {}\n\n"), GenerationProgress::Token);
     }
 
     #[test]
     fn long_events_leave_no_memory_behind() {
         let event = format!("event: response.created\ndata: {}\n\n", "x".repeat(200_000));
-        let mut opening = Opening::default();
-        let mut lines = Lines::default();
+        let mut opening = FirstEventBuffer::default();
+        let mut lines = LineAssembler::default();
 
         for piece in event.as_bytes().chunks(16_000) {
-            assert_eq!(opening.feed(piece), Progress::None);
+            assert_eq!(opening.feed(piece), GenerationProgress::None);
             lines.feed(piece, |_| {});
         }
 
@@ -208,7 +208,7 @@ mod tests {
     }
 
     fn lines(pieces: &[&[u8]]) -> Vec<Vec<u8>> {
-        let (mut lines, mut seen) = (Lines::default(), Vec::new());
+        let (mut lines, mut seen) = (LineAssembler::default(), Vec::new());
         for piece in pieces {
             lines.feed(piece, |line| seen.push(line.to_vec()));
         }
@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn a_line_that_is_too_long_is_skipped_and_not_kept() {
-        let mut lines = Lines::default();
+        let mut lines = LineAssembler::default();
         let mut seen = Vec::new();
         for _ in 0..1_000 {
             lines.feed(&[b'x'; 4_096], |line| seen.push(line.to_vec()));

@@ -1,10 +1,10 @@
 //! Follows a response's body while it streams through: its first token, its usage, and its end.
 
 use super::end::{End, ResponseFault};
-use super::first_events::Progress;
-use super::last_events::LastEvents;
-use super::sse::{Lines, Opening, has_only_comments};
-use super::usage::{Tail, Usage, in_line, media_type};
+use super::first_events::GenerationProgress;
+use super::last_events::StreamEndTracker;
+use super::sse::{LineAssembler, FirstEventBuffer, has_only_comments};
+use super::usage::{BodyTail, Usage, in_line, media_type};
 use crate::encoding::{Coding, Inflater};
 use crate::{ApiPath, Refused};
 
@@ -18,14 +18,14 @@ pub struct ResponseTap {
     has_length: bool,
     found: Option<Usage>,
     /// `None` after the first token.
-    opening: Option<Opening>,
+    opening: Option<FirstEventBuffer>,
 }
 
 enum AnswerFormat {
     /// An unknown content type or encoding.
     Off,
-    Sse(Lines, LastEvents),
-    Json(Tail),
+    Sse(LineAssembler, StreamEndTracker),
+    Json(BodyTail),
 }
 
 impl ResponseTap {
@@ -36,7 +36,7 @@ impl ResponseTap {
             compressed: None,
             has_length: false,
             found: None,
-            opening: Some(Opening::default()),
+            opening: Some(FirstEventBuffer::default()),
         }
     }
 
@@ -50,9 +50,9 @@ impl ResponseTap {
 
         let kind = media_type(header("content-type"));
         let format = if kind.eq_ignore_ascii_case("text/event-stream") {
-            AnswerFormat::Sse(Lines::default(), LastEvents::new())
+            AnswerFormat::Sse(LineAssembler::default(), StreamEndTracker::new())
         } else if kind.eq_ignore_ascii_case("application/json") {
-            AnswerFormat::Json(Tail::default())
+            AnswerFormat::Json(BodyTail::default())
         } else {
             AnswerFormat::Off
         };
@@ -64,12 +64,12 @@ impl ResponseTap {
                 .map(Box::new),
             has_length: header("content-length").is_some(),
             found: None,
-            opening: Some(Opening::default()),
+            opening: Some(FirstEventBuffer::default()),
         }
     }
 
     /// Reads the next piece of the body, and says whether the engine has begun to generate.
-    pub fn feed(&mut self, bytes: &[u8]) -> Progress {
+    pub fn feed(&mut self, bytes: &[u8]) -> GenerationProgress {
         let progress = self.progress(bytes);
 
         match &mut self.compressed {
@@ -84,19 +84,19 @@ impl ResponseTap {
 
     /// Whether a comment or an event may be added at this point of the body.
     pub fn may_insert(&self) -> bool {
-        let is_open = |events: &LastEvents| events.is_between_events() && events.end().is_none();
+        let is_open = |events: &StreamEndTracker| events.is_between_events() && events.end().is_none();
         !self.has_length && self.plain_events().is_some_and(is_open)
     }
 
     /// Whether an event has ended the stream, regularly or with an error.
     pub fn has_ended(&self) -> bool {
-        self.plain_events().and_then(LastEvents::end).is_some()
+        self.plain_events().and_then(StreamEndTracker::end).is_some()
     }
 
     /// Whether a body that ends here is known to be incomplete.
     pub fn lacks_last_event(&self) -> bool {
         self.plain_events()
-            .is_some_and(LastEvents::lacks_last_event)
+            .is_some_and(StreamEndTracker::lacks_last_event)
     }
 
     /// The event that tells a client why its stream ends here, if one may be added. Without `api`, the
@@ -130,19 +130,19 @@ impl ResponseTap {
     }
 
     /// Only a plain event stream can show that a piece is no token.
-    fn progress(&mut self, bytes: &[u8]) -> Progress {
+    fn progress(&mut self, bytes: &[u8]) -> GenerationProgress {
         let Some(events) = self.plain_events() else {
-            return Progress::Token;
+            return GenerationProgress::Token;
         };
         if has_only_comments(bytes) && events.is_between_events() {
-            return Progress::None;
+            return GenerationProgress::None;
         }
         let Some(opening) = &mut self.opening else {
-            return Progress::Token;
+            return GenerationProgress::Token;
         };
 
         let progress = opening.feed(bytes);
-        if progress != Progress::None {
+        if progress != GenerationProgress::None {
             self.opening = None;
         }
         progress
@@ -163,7 +163,7 @@ impl ResponseTap {
         }
     }
 
-    fn plain_events(&self) -> Option<&LastEvents> {
+    fn plain_events(&self) -> Option<&StreamEndTracker> {
         match &self.format {
             AnswerFormat::Sse(_, events) if self.compressed.is_none() => Some(events),
             _ => None,

@@ -32,13 +32,13 @@ pub(super) fn media_type(kind: Option<&str>) -> &str {
 
 /// The end of a body.
 #[derive(Default)]
-pub(super) struct Tail {
+pub(super) struct BodyTail {
     bytes: Vec<u8>,
     /// The start of the body was dropped.
     is_truncated: bool,
 }
 
-impl Tail {
+impl BodyTail {
     pub(super) fn feed(&mut self, bytes: &[u8]) {
         let kept = &bytes[bytes.len().saturating_sub(TAIL_BYTES)..];
         let total = self.bytes.len() + kept.len();
@@ -117,19 +117,19 @@ fn may_have_usage(mut data: &[u8]) -> bool {
 /// From a chat completion, a completion, an embedding, a response of the Responses
 /// API, a message of Anthropic's, or the event of one.
 fn in_json(text: &[u8]) -> Option<TokenCounts> {
-    let body: Body = serde_json::from_slice(text).ok()?;
+    let body: BodyWithUsage = serde_json::from_slice(text).ok()?;
     body.usage.or_else(|| body.response?.usage)
 }
 
 #[derive(Deserialize)]
-struct Body {
+struct BodyWithUsage {
     usage: Option<TokenCounts>,
     #[serde(alias = "message")]
-    response: Option<Nested>,
+    response: Option<NestedUsage>,
 }
 
 #[derive(Deserialize)]
-struct Nested {
+struct NestedUsage {
     usage: Option<TokenCounts>,
 }
 
@@ -137,18 +137,18 @@ struct Nested {
 struct TokenCounts {
     prompt_tokens: Option<u64>,
     completion_tokens: Option<u64>,
-    prompt_tokens_details: Option<Details>,
+    prompt_tokens_details: Option<PromptTokenDetails>,
     // The Responses API's names.
     input_tokens: Option<u64>,
     output_tokens: Option<u64>,
-    input_tokens_details: Option<Details>,
+    input_tokens_details: Option<PromptTokenDetails>,
     // Anthropic's, which `input_tokens` does not include.
     cache_read_input_tokens: Option<u64>,
     cache_creation_input_tokens: Option<u64>,
 }
 
 #[derive(Deserialize)]
-struct Details {
+struct PromptTokenDetails {
     cached_tokens: Option<u64>,
 }
 
@@ -269,7 +269,7 @@ mod tests {
             assert_eq!(usage_of("application/json", &body, piece), Some(EXPECTED));
         }
 
-        let mut tail = Tail::default();
+        let mut tail = BodyTail::default();
         for _ in 0..10_000 {
             tail.feed(&[b'x'; 1_000]);
             assert!(tail.bytes.capacity() <= 4 * TAIL_BYTES);

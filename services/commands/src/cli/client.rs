@@ -14,7 +14,7 @@ const CONNECTION: &str = "Connection";
 
 /// What every command takes that asks a running process.
 #[derive(Debug, Clone, Default, Args)]
-pub struct AskArgs {
+pub struct ConnectionArgs {
     /// The HTTP address of a running KVAtlas process. Default: port 8090 of this machine, and then
     /// the default ports of the other roles.
     #[arg(long, global = true, env = "KVATLAS_HTTP", value_name = "URL", value_parser = url)]
@@ -46,7 +46,7 @@ pub struct AskArgs {
 #[derive(Debug, Args)]
 pub struct ScoreArgs {
     #[command(flatten)]
-    pub(crate) ask: AskArgs,
+    pub(crate) ask: ConnectionArgs,
     /// The name of the model or LoRA adapter. Default: the model in the request body.
     #[arg(long, required_unless_present_any = ["chat", "responses", "messages"])]
     pub(crate) model: Option<String>,
@@ -83,7 +83,7 @@ pub(crate) struct ScoreInput {
 #[derive(Debug, Args)]
 pub struct PoolArgs {
     #[command(flatten)]
-    pub(crate) ask: AskArgs,
+    pub(crate) ask: ConnectionArgs,
     #[command(subcommand)]
     pub(crate) action: Option<PoolAction>,
 }
@@ -119,7 +119,7 @@ pub(crate) enum PoolAction {
 #[derive(Debug, Args)]
 pub struct WhyArgs {
     #[command(flatten)]
-    pub(crate) ask: AskArgs,
+    pub(crate) ask: ConnectionArgs,
     /// The request ID, or its beginning. If omitted, the latest requests are listed.
     pub(crate) request_id: Option<String>,
     /// List only requests whose API key has this name.
@@ -137,7 +137,7 @@ pub struct WhyArgs {
 #[derive(Debug, Args)]
 pub struct ReportArgs {
     #[command(flatten)]
-    pub(crate) ask: AskArgs,
+    pub(crate) ask: ConnectionArgs,
     /// The number of minutes that the report covers, from 1 to 60.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u8).range(1..=60))]
     pub(crate) minutes: u8,
@@ -146,7 +146,7 @@ pub struct ReportArgs {
 #[derive(Debug, Args)]
 pub struct ForgetArgs {
     #[command(flatten)]
-    pub(crate) ask: AskArgs,
+    pub(crate) ask: ConnectionArgs,
     /// The endpoint, as CLUSTER/IP:PORT (see `kvatlas endpoints`) or as a URL.
     #[arg(value_parser = endpoint)]
     pub(crate) endpoint: String,
@@ -158,7 +158,7 @@ pub struct ForgetArgs {
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
     #[command(flatten)]
-    pub(crate) ask: AskArgs,
+    pub(crate) ask: ConnectionArgs,
     /// The HTTP address of an ingestor. Needed once for each ingestor if the ingestors do not
     /// report to the scorers.
     #[arg(

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use common_engine::Action;
-use router_admin::Administration;
+use router_admin::EngineActionRequest;
 use serde_json::Value;
 
 #[derive(Debug, Subcommand)]
@@ -14,28 +14,28 @@ pub(crate) enum EngineAction {
         /// The path from which the engines read the adapter.
         path: String,
         #[command(flatten)]
-        target: Target,
+        target: EngineSelectionArgs,
     },
     /// Unload a LoRA adapter from the engines.
     UnloadAdapter {
         /// The adapter's name.
         name: String,
         #[command(flatten)]
-        target: Target,
+        target: EngineSelectionArgs,
     },
     /// Pause the engines and abort their running requests.
-    Pause(Target),
+    Pause(EngineSelectionArgs),
     /// Load new model weights on the engines.
     LoadWeights {
         /// The path from which the engines read the weights.
         path: String,
         #[command(flatten)]
-        target: Target,
+        target: EngineSelectionArgs,
     },
     /// Resume paused engines.
-    Resume(Target),
+    Resume(EngineSelectionArgs),
     /// Clear the engines' prefix caches.
-    Reset(Target),
+    Reset(EngineSelectionArgs),
     /// Send a POST request to any path of the engines.
     Post {
         /// The URL path, such as '/pause?mode=keep'.
@@ -44,12 +44,12 @@ pub(crate) enum EngineAction {
         #[arg(value_parser = |text: &str| text.parse::<Value>())]
         body: Option<Value>,
         #[command(flatten)]
-        target: Target,
+        target: EngineSelectionArgs,
     },
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Target {
+pub(crate) struct EngineSelectionArgs {
     /// Select only the engines that serve this model. Default: all engines.
     #[arg(long, conflicts_with = "engine")]
     model: Option<String>,
@@ -57,11 +57,11 @@ pub(crate) struct Target {
     #[arg(long, value_name = "ENDPOINT")]
     engine: Option<String>,
     /// How long to wait for each engine, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value_t = Administration::default_timeout_s())]
+    #[arg(long, value_name = "SECONDS", default_value_t = EngineActionRequest::default_timeout_s())]
     timeout: u32,
 }
 
-impl From<EngineAction> for Administration {
+impl From<EngineAction> for EngineActionRequest {
     fn from(command: EngineAction) -> Self {
         let (action, target) = match command {
             EngineAction::LoadAdapter { name, path, target } => {

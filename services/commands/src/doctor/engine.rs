@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use axum::http::{HeaderValue, StatusCode, Uri};
-use common_engine::{BaseUrl, CallError, EngineClient, EngineKey, EngineLocation, TlsFault};
+use common_engine::{BaseUrl, EngineCallError, EngineClient, EngineApiKey, EngineLocation, TlsFault};
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::v1::ScoreRequest;
 use proto_api::v1::score_request::Input;
@@ -23,10 +23,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Engine {
     url: String,
     server_name: Option<String>,
-    key: EngineKey,
+    key: EngineApiKey,
 }
 
-struct ProbeAnswer {
+struct TokenizedProbe {
     probe: Probe,
     address: SocketAddr,
     tokens: Vec<u32>,
@@ -40,7 +40,7 @@ impl Engine {
         server_name: Option<String>,
         key_file: Option<PathBuf>,
     ) -> Result<Self> {
-        let mut key = EngineKey::from_file("--engine-key-file", key_file.clone());
+        let mut key = EngineApiKey::from_file("--engine-key-file", key_file.clone());
         let variable = std::env::var(KEY_VARIABLE).unwrap_or_default();
 
         if let Some(path) = key_file {
@@ -54,7 +54,7 @@ impl Engine {
             let bearer = format!("Bearer {}", variable.trim());
             let mut header = HeaderValue::from_bytes(bearer.as_bytes()).context(KEY_VARIABLE)?;
             header.set_sensitive(true);
-            key = EngineKey::Header(header);
+            key = EngineApiKey::Header(header);
         }
 
         Ok(Self {
@@ -95,7 +95,7 @@ impl Engine {
     }
 
     /// The engine's tokens of each probe that it accepts. An address without a connection is skipped.
-    async fn tokens(&self, model: &str) -> Result<Vec<ProbeAnswer>> {
+    async fn tokens(&self, model: &str) -> Result<Vec<TokenizedProbe>> {
         let mut clients = self.clients().await?.into_iter().peekable();
         let mut probes = Probe::all(model).into_iter().peekable();
         let mut answers = Vec::new();
@@ -103,7 +103,7 @@ impl Engine {
 
         while let (Some((address, client)), Some(probe)) = (clients.peek(), probes.peek()) {
             match probe.ask(client).await {
-                Ok(tokens) => answers.extend(probes.next().map(|probe| ProbeAnswer {
+                Ok(tokens) => answers.extend(probes.next().map(|probe| TokenizedProbe {
                     probe,
                     address: *address,
                     tokens,
@@ -114,7 +114,7 @@ impl Engine {
                          variable {KEY_VARIABLE}"
                     )
                 }
-                Err(error @ TokenizeError::Call(CallError::Connect(_))) => {
+                Err(error @ TokenizeError::Call(EngineCallError::Connect(_))) => {
                     failure = Some(error);
                     clients.next();
                 }
@@ -153,7 +153,7 @@ pub(super) async fn compare(
 
     let mut scorer = scorer_client(connection);
     let mut found = Vec::new();
-    for ProbeAnswer {
+    for TokenizedProbe {
         probe,
         address,
         tokens: theirs,

@@ -6,9 +6,9 @@ use anyhow::{Context, Result, ensure};
 use common_server::admin::{ProcessReport, ReadinessReport};
 use common_server::diagnosis::{Diagnosis, Level};
 use indexer_ingest::IngestReport;
-use services_overview::{Evidence, examine_pool_troubles, not_ready, refuses_all_requests};
+use services_overview::{FindingInputs, examine_pool_problems, not_ready, refuses_all_requests};
 
-use crate::cli::{AskArgs, DoctorArgs};
+use crate::cli::{ConnectionArgs, DoctorArgs};
 use crate::compat;
 
 /// Adds the findings of the processes of `--process`.
@@ -19,7 +19,7 @@ pub(super) async fn add_named(args: &DoctorArgs, found: &mut Vec<Diagnosis>) {
 }
 
 /// Adds the findings and the reports of the processes of `--ingestor`.
-pub(super) async fn add_ingestors(args: &DoctorArgs, evidence: &mut Evidence) {
+pub(super) async fn add_ingestors(args: &DoctorArgs, evidence: &mut FindingInputs) {
     for url in &args.ingestor {
         if add_findings(&args.ask, url, &mut evidence.of_processes).await {
             add_ingest_report(&args.ask, url, evidence).await;
@@ -28,7 +28,7 @@ pub(super) async fn add_ingestors(args: &DoctorArgs, evidence: &mut Evidence) {
 }
 
 /// Adds all that the process of `--http` has, route by route.
-pub(super) async fn add_asked(args: &DoctorArgs, evidence: &mut Evidence) {
+pub(super) async fn add_asked(args: &DoctorArgs, evidence: &mut FindingInputs) {
     let url = args.ask.http_url();
     if !add_findings(&args.ask, &url, &mut evidence.of_processes).await {
         return;
@@ -43,12 +43,12 @@ pub(super) async fn add_asked(args: &DoctorArgs, evidence: &mut Evidence) {
     if let Some(pool) = &evidence.pool {
         let found = &mut evidence.of_processes;
         found.extend(refuses_all_requests(&pool.endpoints));
-        found.extend(examine_pool_troubles(&pool.troubles));
+        found.extend(examine_pool_problems(&pool.problems));
     }
 }
 
 /// Returns false if the process does not answer, which is a finding too.
-async fn add_findings(ask: &AskArgs, url: &str, found: &mut Vec<Diagnosis>) -> bool {
+async fn add_findings(ask: &ConnectionArgs, url: &str, found: &mut Vec<Diagnosis>) -> bool {
     let of_process = match fetch_findings(ask, url).await {
         Ok(of_process) => of_process,
         Err(error) => {
@@ -74,7 +74,7 @@ async fn add_findings(ask: &AskArgs, url: &str, found: &mut Vec<Diagnosis>) -> b
     true
 }
 
-async fn add_ingest_report(ask: &AskArgs, url: &str, evidence: &mut Evidence) {
+async fn add_ingest_report(ask: &ConnectionArgs, url: &str, evidence: &mut FindingInputs) {
     match fetch_ingest_report(ask, url).await {
         Ok(report) => evidence.ingestors.push(Arc::new(report)),
         Err(error) => evidence.of_processes.push(silent_ingestor(url, &error)),
@@ -82,7 +82,7 @@ async fn add_ingest_report(ask: &AskArgs, url: &str, evidence: &mut Evidence) {
 }
 
 /// A process's unmet readiness conditions and its own findings.
-async fn fetch_findings(ask: &AskArgs, url: &str) -> Result<Vec<Diagnosis>> {
+async fn fetch_findings(ask: &ConnectionArgs, url: &str) -> Result<Vec<Diagnosis>> {
     let mut found = Vec::new();
 
     // The status is ignored, because a 503 has a report too.
@@ -102,7 +102,7 @@ async fn fetch_findings(ask: &AskArgs, url: &str) -> Result<Vec<Diagnosis>> {
     Ok(found)
 }
 
-async fn fetch_ingest_report(ask: &AskArgs, url: &str) -> Result<IngestReport> {
+async fn fetch_ingest_report(ask: &ConnectionArgs, url: &str) -> Result<IngestReport> {
     let (status, text) = ask.get(&format!("{url}/v1/ingest")).await?;
     // The address may be that of a scorer, picker or gateway without an ingestor.
     ensure!(status != 404, "no ingestor runs in that process");

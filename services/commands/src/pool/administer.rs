@@ -4,11 +4,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use router_admin::Administration;
+use router_admin::EngineActionRequest;
 use router_monitor::{Administered, EngineOutcome};
 use serde_json::Value;
 
-use crate::cli::{AskArgs, EngineAction};
+use crate::cli::{ConnectionArgs, EngineAction};
 use crate::table::Table;
 
 /// The time that the process may take beyond the timeout of its engines.
@@ -22,9 +22,9 @@ const ANSWER_CHARS: usize = 200;
     clippy::print_stdout,
     reason = "the outcomes are this command's output"
 )]
-pub(super) async fn run(ask: &AskArgs, action: EngineAction) -> Result<ExitCode> {
+pub(super) async fn run(ask: &ConnectionArgs, action: EngineAction) -> Result<ExitCode> {
     let url = format!("{}/v1/pool/administer", ask.http_url());
-    let request = Administration::from(action);
+    let request = EngineActionRequest::from(action);
     let timeout = Duration::from_secs(request.timeout_s.into()) + MARGIN;
     let body = serde_json::to_string(&request)?;
 

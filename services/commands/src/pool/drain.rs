@@ -7,7 +7,7 @@ use router_admin::{DrainAnswer, EndpointListing};
 
 use super::{PoolAnswer, PoolClient};
 use crate::compat;
-use crate::progress::Progress;
+use crate::progress::ProgressLine;
 use crate::table::escaped;
 use crate::why::percent_encoded;
 
@@ -22,8 +22,8 @@ impl PoolClient<'_> {
     ) -> Result<PoolAnswer> {
         let mut answer = self.begin_drain(endpoint, this_picker).await?;
         if answer.drain.is_none() && !this_picker {
-            let trouble = compat::DRAINS_ONLY_ITSELF.to_owned();
-            answer.pool.troubles.push(trouble);
+            let problem = compat::DRAINS_ONLY_ITSELF.to_owned();
+            answer.pool.problems.push(problem);
         }
         if wait {
             check_reaches_all(&answer)?;
@@ -57,12 +57,12 @@ impl PoolClient<'_> {
         check_drained(&selected)?;
 
         let mut answer = drained;
-        let mut progress: Option<(String, Progress)> = None;
+        let mut progress: Option<(String, ProgressLine)> = None;
 
         while let Some(awaited) = awaited(&answer) {
             if progress.as_ref().is_none_or(|(shown, _)| *shown != awaited) {
                 drop(progress.take());
-                progress = Some((awaited.clone(), Progress::of(escaped(&awaited))));
+                progress = Some((awaited.clone(), ProgressLine::of(escaped(&awaited))));
             }
             tokio::time::sleep(WAIT_INTERVAL).await;
 
@@ -76,7 +76,7 @@ impl PoolClient<'_> {
 
             // Only the first answer says why a drain is not shared.
             if is_shared != Some(true) {
-                pool.troubles = before.troubles;
+                pool.problems = before.problems;
             }
         }
         Ok(answer)
@@ -109,7 +109,7 @@ fn check_reaches_all(answer: &DrainAnswer) -> Result<()> {
         bail!(
             "{}. Other pickers go on using the engine ({}), so do not stop it. Remove the cause \
              and repeat the command, or run it with --this-picker at each picker",
-            escaped(&answer.pool.troubles.join("; ")),
+            escaped(&answer.pool.problems.join("; ")),
             escaped(&drain.unreached.join("; "))
         );
     }

@@ -11,7 +11,7 @@ use crate::{Config, Role};
 
 /// A part of a process that reads settings. One file may serve all roles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reader {
+pub(super) enum SettingsConsumer {
     Process,
     Store,
     StoreClient,
@@ -21,9 +21,9 @@ pub(super) enum Reader {
     Gateway,
 }
 
-impl Reader {
+impl SettingsConsumer {
     pub(super) fn all_of(role: Role, config: &Config) -> &'static [Self] {
-        use Reader::{Gateway, Ingestor, Picker, Process, Scorer, Store, StoreClient};
+        use SettingsConsumer::{Gateway, Ingestor, Picker, Process, Scorer, Store, StoreClient};
 
         match role {
             Role::Store => &[Process, Store],
@@ -95,7 +95,7 @@ pub(super) fn take_reloadable(
     running: &mut Config,
     edited: &Config,
     started: &Config,
-    readers: &[Reader],
+    readers: &[SettingsConsumer],
 ) {
     running.models.clone_from(&edited.models);
     running.store.peers.clone_from(&edited.store.peers);
@@ -117,7 +117,7 @@ pub(super) fn take_reloadable(
     if started.cluster == edited.cluster {
         running.scorer.peers.clone_from(&edited.scorer.peers);
     }
-    let is_picker = readers.contains(&Reader::Picker);
+    let is_picker = readers.contains(&SettingsConsumer::Picker);
     let fits_picker = started.epp.is_used() && started.epp.region == edited.epp.region;
     if started.cluster == edited.cluster && (fits_picker || !is_picker) {
         epp.peers.clone_from(&edited.epp.peers);
@@ -133,7 +133,7 @@ pub(super) fn take_reloadable(
 
 /// The lists of endpoints also decide which tasks a process starts. Endpoints that move to another source must
 /// stay until a restart opens that source. New engines may need the new key, kind or TLS.
-fn is_same_kind_of_pool(started: &Config, edited: &Config, readers: &[Reader]) -> bool {
+fn is_same_kind_of_pool(started: &Config, edited: &Config, readers: &[SettingsConsumer]) -> bool {
     let old = &started.epp;
     let new = &edited.epp;
 
@@ -142,7 +142,7 @@ fn is_same_kind_of_pool(started: &Config, edited: &Config, readers: &[Reader]) -
         && old.is_in_kubernetes() == new.is_in_kubernetes()
         && old.is_announced() == new.is_announced()
         && old.takes_candidates() == new.takes_candidates();
-    let has_same_transfers = !readers.contains(&Reader::Gateway)
+    let has_same_transfers = !readers.contains(&SettingsConsumer::Gateway)
         || started.gateway.hand_over
         || old.prefill_endpoints.is_empty() == new.prefill_endpoints.is_empty();
     let has_same_access = old.engine_kind == new.engine_kind
@@ -157,7 +157,7 @@ fn is_same_kind_of_pool(started: &Config, edited: &Config, readers: &[Reader]) -
 pub(super) fn needing_restart(
     running: &Config,
     edited: &Config,
-    readers: &[Reader],
+    readers: &[SettingsConsumer],
 ) -> Vec<String> {
     let mut settings = differences(running, edited);
     settings.retain(|setting| {

@@ -156,7 +156,7 @@ fn only_the_roles_that_read_a_setting_need_a_restart() {
             Role::Epp,
             Role::Gateway,
         ] {
-            let readers = Reader::all_of(role, &started);
+            let readers = SettingsConsumer::all_of(role, &started);
             let mut running = started.clone();
             take_reloadable(&mut running, &edited, &started, readers);
             if !needing_restart(&running, &edited, readers).is_empty() {
@@ -174,15 +174,15 @@ fn helm_chart_restart_rules_match_the_reload_rules() {
     let chart: Value = serde_json::from_str(chart).unwrap();
     let started = config_with(&[]);
 
-    let readers = Reader::all_of(Role::Gateway, &started);
-    for reader in readers.iter().chain([&Reader::StoreClient]) {
+    let readers = SettingsConsumer::all_of(Role::Gateway, &started);
+    for reader in readers.iter().chain([&SettingsConsumer::StoreClient]) {
         assert_eq!(
             chart["readBy"][format!("{reader:?}")],
             json!(reader.settings())
         );
     }
     for section in json!(started).as_object().unwrap().keys() {
-        let is_read = |reader: &Reader| reader.settings().contains(&section.as_str());
+        let is_read = |reader: &SettingsConsumer| reader.settings().contains(&section.as_str());
         assert!(
             readers.iter().any(is_read) || section == "models",
             "{section} has no reader"
@@ -204,7 +204,7 @@ fn helm_chart_restart_rules_match_the_reload_rules() {
         "store.peers={1: 's:1'}",
     ]);
     let mut running = started.clone();
-    take_reloadable(&mut running, &edited, &started, &[Reader::Picker]);
+    take_reloadable(&mut running, &edited, &started, &[SettingsConsumer::Picker]);
 
     let reloaded = differences(&started, &running);
     let listed = chart["reloaded"].as_array().unwrap();

@@ -8,7 +8,7 @@ use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::future::BoxFuture;
 use proto_model::Profile;
 use proto_model::engine::HashAlgorithm;
-use router_discovery::{PoolView, Strategy, TrackingRouting};
+use router_discovery::{PoolView, Strategy, PreciseRoutingPolicy};
 use scorer_prompt::{Engine, ModelLibrary};
 use tokio::sync::watch;
 
@@ -161,7 +161,7 @@ fn names(source: &str, short: &str, view: &PoolView) -> BTreeSet<String> {
 fn complete(
     model: &mut ModelSection,
     source: &str,
-    routing: &TrackingRouting,
+    routing: &PreciseRoutingPolicy,
 ) -> Result<(), PolicyConflict> {
     if let Some(configured) = model.block_size
         && let Some(policy) = routing.block_size
@@ -231,7 +231,7 @@ mod tests {
 
     fn view(hash_seed: Option<u64>) -> PoolView {
         PoolView {
-            strategy: Strategy::Tracking(TrackingRouting {
+            strategy: Strategy::Tracking(PreciseRoutingPolicy {
                 block_size: Some(64),
                 hash_seed,
                 model: Some("Qwen/Qwen3-32B".to_owned()),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use router_decision::{PickerSettings, StrategyKind};
 use router_discovery::{
-    EstimatedRouting, FileSettings, KubernetesSettings, NamedEndpoint, Strategy, TrackingRouting,
+    EstimatedRouting, FileSettings, KubernetesSettings, NamedEndpoint, Strategy, PreciseRoutingPolicy,
 };
 
 use crate::Config;
@@ -50,7 +50,7 @@ pub fn manifest_pools(section: &PickerSettings, paths: &[PathBuf]) -> Vec<FileSe
 
 pub fn pool_strategy(kind: StrategyKind) -> Strategy {
     match kind {
-        StrategyKind::Tracking => Strategy::Tracking(TrackingRouting::default()),
+        StrategyKind::Tracking => Strategy::Tracking(PreciseRoutingPolicy::default()),
         StrategyKind::Estimated => Strategy::Estimated(EstimatedRouting::default()),
         StrategyKind::Load => Strategy::LoadOnly,
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
-use services_overview::Measurement;
+use services_overview::RequestMeasurement;
 use tokio::task::spawn_blocking;
 use ureq::Agent;
 
@@ -17,7 +17,7 @@ pub(super) struct ChatClient(Agent);
 
 pub(super) struct ChatReply {
     pub(super) text: String,
-    pub(super) measurement: Measurement,
+    pub(super) measurement: RequestMeasurement,
 }
 
 impl ChatClient {
@@ -85,7 +85,7 @@ fn stream(agent: &Agent, url: &str, body: &str) -> Result<ChatReply> {
         usage = chunk["usage"].take();
     }
 
-    let measurement = Measurement {
+    let measurement = RequestMeasurement {
         prompt_tokens: usage["prompt_tokens"]
             .as_u64()
             .context("the stream broke off")?,

@@ -9,14 +9,14 @@ use proto_api::v1::score_request::Input;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ScoreRequest, TokenIds};
 use services_commands::{
-    AskArgs, AuthorizedChannel, index_client, list_endpoints, scorer_client, status_error,
+    ConnectionArgs, AuthorizedChannel, index_client, list_endpoints, scorer_client, status_error,
 };
 use zeromq::{Socket, SocketRecv, SocketSend, XPubSocket, ZmqMessage};
 
 use super::Scenario;
-use super::recording::{ADAPTER, Published};
+use super::recording::{ADAPTER, RecordedMessage};
 use super::request::{RecordedRequest, RequestKind};
-use crate::roles::standalone::Addresses;
+use crate::roles::standalone::BoundAddresses;
 
 /// How long a subscriber may take to subscribe.
 const SUBSCRIBE_LIMIT: Duration = Duration::from_secs(10);
@@ -53,10 +53,10 @@ pub(super) struct Player<'a> {
 }
 
 impl<'a> Player<'a> {
-    pub(super) async fn start(standalone: &Addresses, scenario: &'a Scenario) -> Result<Self> {
+    pub(super) async fn start(standalone: &BoundAddresses, scenario: &'a Scenario) -> Result<Self> {
         let topic = format!("kv@{}@{}", scenario.address, scenario.model);
         let engine = RecordedEngine::connect(&standalone.events, &topic).await?;
-        let connection = AskArgs::default().connect(&standalone.grpc_url).await?;
+        let connection = ConnectionArgs::default().connect(&standalone.grpc_url).await?;
         Ok(Self {
             scenario,
             engine,
@@ -126,7 +126,7 @@ impl<'a> Player<'a> {
             lora: (request.model() == ADAPTER).then(|| ADAPTER.to_owned()),
             input: Some(input(request)?),
             cache_salt: request.cache_salt().map(str::to_owned),
-            items: request.media_items(),
+            items: request.multimodal_items(),
             candidates: vec![self.scenario.address.clone()],
             ..Default::default()
         };
@@ -232,7 +232,7 @@ impl RecordedEngine {
         })
     }
 
-    async fn publish(&mut self, message: &Published) -> Result<()> {
+    async fn publish(&mut self, message: &RecordedMessage) -> Result<()> {
         let mut frames = ZmqMessage::from(self.topic.clone());
         frames.push_back(message.sequence_frame.clone());
         frames.push_back(message.payload.clone());

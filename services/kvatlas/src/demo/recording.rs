@@ -27,7 +27,7 @@ pub(super) struct Recording {
     /// The file name without its endings, such as `v0.32.0-sha256_cbor`.
     pub(super) tag: String,
     pub(super) meta: EngineMeta,
-    pub(super) published: Vec<Published>,
+    pub(super) published: Vec<RecordedMessage>,
     pub(super) requests: Vec<RecordedRequest>,
 }
 
@@ -65,7 +65,7 @@ impl EngineMeta {
     }
 }
 
-pub(super) struct Published {
+pub(super) struct RecordedMessage {
     /// The timestamp in the payload, in seconds since the Unix epoch. The time of receipt is some
     /// milliseconds later, possibly after the next request was sent.
     pub(super) made_at: f64,
@@ -112,10 +112,10 @@ fn unreadable(path: &Path) -> String {
     )
 }
 
-fn published(path: &Path) -> Result<Vec<Published>> {
-    let message = |raw: &RawPublished| -> Result<Published> {
+fn published(path: &Path) -> Result<Vec<RecordedMessage>> {
+    let message = |raw: &RecordedMessageJson| -> Result<RecordedMessage> {
         let payload = STANDARD.decode(&raw.payload_b64).context("payload_b64")?;
-        Ok(Published {
+        Ok(RecordedMessage {
             made_at: made_at(&payload).context("no batch that begins with its time")?,
             sequence: raw.seq,
             sequence_frame: STANDARD.decode(&raw.seq_b64).context("seq_b64")?.into(),
@@ -123,7 +123,7 @@ fn published(path: &Path) -> Result<Vec<Published>> {
         })
     };
 
-    let raw: Vec<RawPublished> = parse_lines(path)?;
+    let raw: Vec<RecordedMessageJson> = parse_lines(path)?;
     raw.iter()
         .map(|raw| message(raw).with_context(|| format!("{}, message {}", path.display(), raw.seq)))
         .collect()
@@ -154,7 +154,7 @@ fn parse_lines<T: for<'de> Deserialize<'de>>(path: &Path) -> Result<Vec<T>> {
 }
 
 #[derive(Deserialize)]
-struct RawPublished {
+struct RecordedMessageJson {
     seq: u64,
     seq_b64: String,
     payload_b64: String,

@@ -18,7 +18,7 @@ use common_server::config::ListenAddress;
 use common_server::drain::cancel_on_signal;
 use proto_api::v1::ScoreResponse;
 use proto_api::v1::score_request::Input;
-use services_commands::{DemoArgs, Progress, Table};
+use services_commands::{DemoArgs, ProgressLine, Table};
 use services_config::Config;
 use simulator::process::free_port;
 use tokio::time::{Instant, sleep};
@@ -96,7 +96,7 @@ async fn with_known_port(address: ListenAddress) -> Result<ListenAddress> {
 
 #[expect(clippy::print_stdout, reason = "the steps are this command's output")]
 async fn show_failover(cluster: &mut Cluster, engines: &Engines) -> Result<()> {
-    let progress = Progress::of("starting the processes");
+    let progress = ProgressLine::of("starting the processes");
     let cached = engines.cache_prompt().await?;
     cluster.start().await?;
     wait_for_answer(cluster, FIRST_SCORER, PROMPT, &cached).await?;

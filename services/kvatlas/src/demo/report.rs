@@ -13,7 +13,7 @@ const DIFFERENT: &str = "DIFFERENT";
 
 /// Counts of one recording, or of all.
 #[derive(Default, Clone, Copy)]
-struct DemoCounts {
+struct PredictionTally {
     equal: usize,
     differing: usize,
     left_out: usize,
@@ -24,7 +24,7 @@ pub(super) struct DemoReport {
     all_rows: bool,
     /// Collects the JSON output. `None` when tables are printed.
     recordings: Option<Vec<Value>>,
-    all: DemoCounts,
+    all: PredictionTally,
 }
 
 impl DemoReport {
@@ -32,12 +32,12 @@ impl DemoReport {
         Self {
             all_rows: args.all_rows,
             recordings: args.json.then(Vec::new),
-            all: DemoCounts::default(),
+            all: PredictionTally::default(),
         }
     }
 
     pub(super) fn add_recording(&mut self, scenario: &Scenario, rows: &[Prediction]) {
-        let mut counts = DemoCounts::default();
+        let mut counts = PredictionTally::default();
         let mut shown = Vec::new();
         for (index, row) in rows.iter().enumerate() {
             let verdict = counts.add(row);
@@ -81,7 +81,7 @@ impl DemoReport {
 }
 
 /// `shown` are rows with their verdicts.
-fn recording_json(scenario: &Scenario, shown: &[(&Prediction, &str)], counts: DemoCounts) -> Value {
+fn recording_json(scenario: &Scenario, shown: &[(&Prediction, &str)], counts: PredictionTally) -> Value {
     let rows = shown.iter().map(|(row, verdict)| {
         json!({
             "prompt": row.prompt,
@@ -104,7 +104,7 @@ fn recording_json(scenario: &Scenario, shown: &[(&Prediction, &str)], counts: De
 }
 
 #[expect(clippy::print_stdout, reason = "the table is this command's output")]
-fn print_recording(scenario: &Scenario, shown: &[(&Prediction, &str)], counts: DemoCounts) {
+fn print_recording(scenario: &Scenario, shown: &[(&Prediction, &str)], counts: PredictionTally) {
     let meta = &scenario.recording.meta;
     println!(
         "{}: vLLM {}, {}, {} tokens per block, {} messages, endpoint {}, model {}",
@@ -140,7 +140,7 @@ fn print_recording(scenario: &Scenario, shown: &[(&Prediction, &str)], counts: D
     println!();
 }
 
-impl DemoCounts {
+impl PredictionTally {
     /// Counts the row, and returns its verdict.
     fn add(&mut self, row: &Prediction) -> &'static str {
         if let Some(reason) = row.left_out {

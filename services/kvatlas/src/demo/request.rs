@@ -48,10 +48,10 @@ impl RecordedRequest {
         self.body["model"].as_str().unwrap_or_default()
     }
 
-    pub(super) fn media_items(&self) -> Vec<MediaItem> {
-        media_spans(&self.token_ids)
+    pub(super) fn multimodal_items(&self) -> Vec<MediaItem> {
+        image_spans(&self.token_ids)
             .into_iter()
-            .zip(media_identifiers(&self.note))
+            .zip(image_identifiers(&self.note))
             .map(|((offset, length), identifier)| MediaItem {
                 identifier: (*identifier).to_owned(),
                 offset,
@@ -71,7 +71,7 @@ const LATER: &str = "c71058b4065cafcfd8d7f109ba2be8cfaa863887fedc05ebc996b324cc2
 
 /// The identifiers of a recorded prompt's images, in order, from the recording's
 /// note. Requests as recorded do not carry them; the events do.
-fn media_identifiers(note: &str) -> &'static [&'static str] {
+fn image_identifiers(note: &str) -> &'static [&'static str] {
     match note {
         "one red image first" | "same again" => &[RED],
         "blue image, same text" => &[BLUE],
@@ -87,7 +87,7 @@ fn media_identifiers(note: &str) -> &'static [&'static str] {
 ///
 /// The engine counts an image from its first patch token on, without the marker
 /// tokens around it.
-fn media_spans(token_ids: &[u32]) -> Vec<(u32, u32)> {
+fn image_spans(token_ids: &[u32]) -> Vec<(u32, u32)> {
     let mut spans: Vec<(u32, u32)> = Vec::new();
     for (position, id) in (0..).zip(token_ids) {
         if *id != IMAGE_PATCH {
@@ -106,8 +106,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_run_of_image_tokens_is_a_separate_media_span() {
-        let spans = media_spans(&[1, 4098, 4098, 4097, 4096, 4098, 2]);
+    fn each_run_of_image_tokens_is_a_separate_span() {
+        let spans = image_spans(&[1, 4098, 4098, 4097, 4096, 4098, 2]);
         assert_eq!(spans, [(1, 2), (5, 1)]);
     }
 }

@@ -20,9 +20,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use common_server::config::ListenAddress;
 use common_server::drain::cancel_on_signal;
-use services_commands::{DemoArgs, Progress};
+use services_commands::{DemoArgs, ProgressLine};
 use services_config::{Config, ModelSection, Role};
-use services_overview::Comparison;
+use services_overview::RoundRobinComparison;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -48,7 +48,7 @@ pub(super) async fn run(args: &DemoArgs, address: &str) -> Result<()> {
     let model_files = recordings.path().join("model");
     let mut config = gateway_config(args, address, &model_files).await?;
 
-    let progress = Progress::of("starting the simulated engines".to_owned());
+    let progress = ProgressLine::of("starting the simulated engines".to_owned());
     let fleets = Fleets::start(&model_files).await?;
     let users = Users::with_cached_histories(&fleets).await?;
     config.epp.endpoints = fleets.gateway_endpoints();
@@ -61,7 +61,7 @@ pub(super) async fn run(args: &DemoArgs, address: &str) -> Result<()> {
     let pool = built.pool_admin().context("the demo has no pool")?;
 
     let curl = curl_command(&base_url);
-    let comparison = Arc::new(Comparison::new(curl.clone()));
+    let comparison = Arc::new(RoundRobinComparison::new(curl.clone()));
     let starting = RunningStandalone::start(&config, process, built, Some(Arc::clone(&comparison)));
     let gateway = Box::pin(starting).await;
 

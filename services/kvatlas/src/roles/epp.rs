@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use router_decision::Scorers;
-use router_ext_proc::{Lifecycle, Listeners, Settings, StreamStats};
+use router_ext_proc::{ReadinessAndShutdown, Listeners, Settings, StreamStats};
 use services_config::{Config, Role};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -108,7 +108,7 @@ impl EppRole {
                         .collect(),
                     health: Some(self.health),
                 };
-                let lifecycle = Lifecycle {
+                let lifecycle = ReadinessAndShutdown {
                     readiness: match is_warm {
                         Some(is_warm) => once_warm(readiness, is_warm),
                         None => readiness,

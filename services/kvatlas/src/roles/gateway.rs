@@ -25,9 +25,9 @@ use tokio_util::task::AbortOnDropHandle;
 use super::overview::{self, RoleParts};
 use super::picker::{Picker, Pool, picker_settings};
 use super::process::ports::{bind_admin, bound_url};
-use super::scorer::Tokenizers;
+use super::scorer::TokenizerWaiter;
 use super::warm_up::{WarmUp, wait_briefly};
-use super::{Process, Reloads, open_files};
+use super::{Process, ConfigReloads, open_files};
 
 /// The most engines that are tried for one request.
 const CHOICES: usize = 16;
@@ -78,7 +78,7 @@ impl GatewayRole {
         config: &Config,
         pool: Pool,
         scorers: Scorers,
-        tokenizers: Option<Tokenizers>,
+        tokenizers: Option<TokenizerWaiter>,
         process: &Process,
     ) -> Result<Self> {
         anyhow::ensure!(
@@ -162,7 +162,7 @@ impl GatewayRole {
     }
 }
 
-async fn follow_limits(gateway: Arc<Gateway>, mut reloads: Reloads) {
+async fn follow_limits(gateway: Arc<Gateway>, mut reloads: ConfigReloads) {
     loop {
         let config = reloads.next().await;
         gateway.reload(&within_open_files(&config.gateway));

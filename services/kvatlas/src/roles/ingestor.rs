@@ -21,7 +21,7 @@ use super::open_store::OpenStore;
 use super::overview::{self, RoleParts};
 use super::process::READINESS_TICK;
 use super::process::ports::{bind_http, bound_url};
-use super::{Process, Reloads, open_files};
+use super::{Process, ConfigReloads, open_files};
 
 /// How often absent publishers are expired and a quiet store is probed.
 const UPKEEP_TICK: Duration = Duration::from_secs(1);
@@ -189,7 +189,7 @@ impl IngestorRole {
     }
 }
 
-async fn follow_models(monitor: Monitor, mut reloads: Reloads) {
+async fn follow_models(monitor: Monitor, mut reloads: ConfigReloads) {
     loop {
         let config = reloads.next().await;
         match services_config::ingest_settings(&config) {

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use axum::Router;
-use common_live::{Member, ScorerAddresses};
+use common_live::{LiveViewMember, ScorerAddresses};
 use indexer_ingest::Monitor;
 use indexer_store::Backend;
 use proto_model::Medium;
 use scorer_server::{Scorer, SharedTierSettings};
 use services_config::{Config, Role};
 use services_overview::{
-    Comparison, DashboardSettings, Identity, Overview, OverviewParts, SharedStoreCheck, StoreNodes,
+    RoundRobinComparison, DashboardSettings, ProcessDescription, Overview, OverviewParts, SharedStoreCheck, StoreNodes,
     dashboard_routes, publish_status,
 };
 
@@ -24,7 +24,7 @@ pub(super) struct RoleParts<'a> {
     pub(super) ingestor: Option<Monitor>,
     pub(super) picker: Option<&'a Picker>,
     pub(super) store_nodes: Arc<StoreNodes>,
-    pub(super) comparison: Option<Arc<Comparison>>,
+    pub(super) comparison: Option<Arc<RoundRobinComparison>>,
 }
 
 /// Names the process, and makes it known to the scorers of `epp.scorers`.
@@ -35,7 +35,7 @@ pub(super) fn join(
     http_port: u16,
     parts: RoleParts<'_>,
 ) -> Arc<Overview> {
-    let identity = Identity {
+    let identity = ProcessDescription {
         name: format!("{}:{http_port}", host_name()),
         role: role.name(),
         version: concat!(env!("CARGO_PKG_VERSION"), " (", env!("KVATLAS_COMMIT"), ")").to_owned(),
@@ -103,7 +103,7 @@ fn shared_store_check(config: &Config, role: Role) -> Option<SharedStoreCheck> {
 }
 
 /// The process's streams to the scorers of `epp.scorers`. A picker has opened them already.
-fn member(config: &Config, process: &Process, picker: Option<&Picker>) -> Option<Arc<Member>> {
+fn member(config: &Config, process: &Process, picker: Option<&Picker>) -> Option<Arc<LiveViewMember>> {
     if config.epp.scorers.is_empty() {
         return None;
     }
@@ -117,5 +117,5 @@ fn member(config: &Config, process: &Process, picker: Option<&Picker>) -> Option
         config.access.token_file.clone(),
         process.roles.stop(),
     );
-    Some(Arc::new(Member::start(host_name(), None, Some(addresses))))
+    Some(Arc::new(LiveViewMember::start(host_name(), None, Some(addresses))))
 }

@@ -9,32 +9,32 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use axum::Router;
-use common_live::Member;
+use common_live::LiveViewMember;
 use common_server::admin::ReadyGate;
-use common_server::drain::RoleEnd;
+use common_server::drain::IntoRoleResult;
 use indexer_ingest::Monitor;
 use proto_api::v1::picker_server;
 use router_admin::{DrainFollower, PoolAdmin};
 use router_decision::{Decider, DepartureRemover, PickerSettings, Scorers};
 use router_discovery::{Departure, PoolControl};
 use router_ext_proc::StreamStats;
-use router_pick_api::{PICK_CHOICES, PickService, Picks};
+use router_pick_api::{PICK_CHOICES, PickService, PickHandler};
 use scorer_server::{ExtraServices, GrpcSettings};
 use services_config::Config;
-use services_overview::PoolParts;
+use services_overview::PickerStatusSources;
 use tokio::sync::{mpsc, watch};
 
 pub(super) use self::pick_http::routes_without_picker;
 pub(crate) use self::pool::{Pool, reload_pool};
 use super::process::ports::{bind_grpc, bound_url};
-use super::{Process, Reloads};
+use super::{Process, ConfigReloads};
 
 pub(super) struct Picker {
     pool: Pool,
     scorers: Arc<Scorers>,
     decider: Arc<Decider>,
     admin: Arc<PoolAdmin>,
-    picks: Arc<Picks>,
+    picks: Arc<PickHandler>,
     pick_service: PickService,
     pool_gate: ReadyGate,
     takes_candidates: bool,
@@ -70,7 +70,7 @@ impl Picker {
             decider_settings,
         );
         let decider = Arc::new(decider);
-        let picks = Arc::new(Picks::new(Arc::clone(&decider), pool.control.clone()));
+        let picks = Arc::new(PickHandler::new(Arc::clone(&decider), pool.control.clone()));
 
         let drains = DrainFollower::new(
             Arc::clone(scorers.member()),
@@ -120,15 +120,15 @@ impl Picker {
         })
     }
 
-    pub(super) fn pool_parts(&self) -> PoolParts {
-        PoolParts {
+    pub(super) fn pool_parts(&self) -> PickerStatusSources {
+        PickerStatusSources {
             admin: Arc::clone(&self.admin),
             prefill_rate: self.prefill_rate,
             takes_candidates: self.takes_candidates,
         }
     }
 
-    pub(super) fn member(&self) -> Arc<Member> {
+    pub(super) fn member(&self) -> Arc<LiveViewMember> {
         Arc::clone(self.scorers.member())
     }
 
@@ -177,7 +177,7 @@ impl Picker {
         front_end: &'static str,
         serve: impl FnOnce(Arc<Decider>, watch::Receiver<bool>) -> F,
     ) where
-        F: Future<Output: RoleEnd> + Send + 'static,
+        F: Future<Output: IntoRoleResult> + Send + 'static,
     {
         // The process ends when the front end has ended, or when a part fails.
         process.stop_after_drain(std::future::pending());
@@ -252,7 +252,7 @@ impl Picker {
     }
 }
 
-async fn follow_settings(decider: Arc<Decider>, control: PoolControl, mut reloads: Reloads) {
+async fn follow_settings(decider: Arc<Decider>, control: PoolControl, mut reloads: ConfigReloads) {
     loop {
         let config = reloads.next().await;
         decider.reload(&config.picker());

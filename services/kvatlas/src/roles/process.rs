@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use axum::routing::get;
 use axum::{Json, Router};
 use common_server::admin::{self, Readiness, ReadyGate};
-use common_server::drain::{Roles, ServeError, cancel_on_signal};
+use common_server::drain::{RoleTasks, ServeError, cancel_on_signal};
 use common_server::failed_calls::FailedCalls;
 use common_server::metrics::Metrics;
 use common_server::port::BoundPort;
@@ -24,7 +24,7 @@ use router_discovery::PoolView;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use services_commands::{Cli, RoleFlags};
 use services_config::{Config, ConfigArgs, ConfigFile, Role};
-use services_overview::HistoryCounter;
+use services_overview::HistoryRecorder;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -157,9 +157,9 @@ pub(crate) struct Process {
     pub(crate) failed_calls: FailedCalls,
     pub(crate) readiness: Readiness,
     /// Counts the decisions of the picker or the scorer for the dashboard.
-    pub(crate) counter: Arc<HistoryCounter>,
+    pub(crate) counter: Arc<HistoryRecorder>,
     /// The running roles, and the token that stops them.
-    pub(crate) roles: Roles,
+    pub(crate) roles: RoleTasks,
     /// The pool as it was at the start, if its traffic policy adds to the configured models.
     pub(super) policy: Option<Arc<PoolView>>,
     /// Its first value is never read.
@@ -167,9 +167,9 @@ pub(crate) struct Process {
 }
 
 /// The settings in effect after each reload of the configuration file.
-pub(crate) struct Reloads(watch::Receiver<Arc<Config>>);
+pub(crate) struct ConfigReloads(watch::Receiver<Arc<Config>>);
 
-impl Reloads {
+impl ConfigReloads {
     /// Skips all but the newest. Never completes in a process without a file.
     pub(crate) async fn next(&mut self) -> Arc<Config> {
         if self.0.changed().await.is_err() {
@@ -186,9 +186,9 @@ impl Process {
         Self {
             metrics: Metrics::default(),
             failed_calls: FailedCalls::default(),
-            counter: HistoryCounter::start(),
+            counter: HistoryRecorder::start(),
             readiness,
-            roles: Roles::new(CancellationToken::new()),
+            roles: RoleTasks::new(CancellationToken::new()),
             draining,
             policy: None,
             reloaded: watch::Sender::default(),
@@ -196,8 +196,8 @@ impl Process {
     }
 
     /// Call this while the roles start, so that no reload is missed.
-    pub(crate) fn reloads(&self) -> Reloads {
-        Reloads(self.reloaded.subscribe())
+    pub(crate) fn reloads(&self) -> ConfigReloads {
+        ConfigReloads(self.reloaded.subscribe())
     }
 
     /// Metrics, probes, and the description of all routes.

@@ -25,11 +25,11 @@ use scorer_server::{
     RouteWriting, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
 };
 use services_config::{Config, Role};
-use services_overview::{RelayAdmission, RemoteEngines, add_relay_service};
+use services_overview::{RelayAccessRules, EngineListReceiver, add_relay_service};
 
-use self::in_process::InProcess;
+use self::in_process::InProcessScorer;
 use self::models::wait_for_tokenizers;
-use self::other_scorers::OtherScorers;
+use self::other_scorers::ScorerCatchUp;
 use self::peers::FollowedPeer;
 use super::Process;
 use super::open_store::{OpenStore, watch_members};
@@ -65,7 +65,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let scorer = role.scorer();
 
     if let Some(addresses) = overview.scorer_addresses() {
-        let other_scorers = OtherScorers {
+        let other_scorers = ScorerCatchUp {
             scorer: role.scorer(),
             engines: Arc::clone(&role.remote_engines),
             addresses,
@@ -117,8 +117,8 @@ pub(crate) struct ScorerRole {
     routes: Arc<Routes>,
     /// Appends routes to the stores; `None` if routes are refused.
     route_writing: Option<RouteWriting>,
-    admission: RelayAdmission,
-    remote_engines: Arc<RemoteEngines>,
+    admission: RelayAccessRules,
+    remote_engines: Arc<EngineListReceiver>,
     grpc: BoundPort,
     http: BoundPort,
     sgl_router: Option<BoundPort>,
@@ -166,13 +166,13 @@ impl ScorerRole {
         };
 
         let is_on_loopback = http.address()?.ip().to_canonical().is_loopback();
-        let admission = RelayAdmission {
+        let admission = RelayAccessRules {
             has_clients: config.access.clients.is_some(),
             is_private: config.access.is_private() || is_on_loopback,
         };
 
         Ok(Self {
-            remote_engines: RemoteEngines::new(
+            remote_engines: EngineListReceiver::new(
                 Arc::clone(&scorer),
                 config.epp.operator_networks.clone(),
             ),
@@ -215,9 +215,9 @@ impl ScorerRole {
     }
 
     /// Takes names, rules and tokenizers from what a pool's engines say about themselves.
-    pub(crate) fn follow(&mut self, descriptions: Descriptions) -> Tokenizers {
+    pub(crate) fn follow(&mut self, descriptions: Descriptions) -> TokenizerWaiter {
         self.descriptions = Some(descriptions.clone());
-        Tokenizers {
+        TokenizerWaiter {
             scorer: Arc::clone(&self.scorer),
             descriptions,
         }
@@ -226,7 +226,7 @@ impl ScorerRole {
     /// The scorer's interface for a picker in this process. Unless the index is only in memory, it may
     /// have the routes of other pickers and of earlier processes.
     pub(crate) fn in_process(&self, is_index_in_memory: bool) -> Arc<dyn ScorerApi> {
-        Arc::new(InProcess {
+        Arc::new(InProcessScorer {
             is_index_in_memory,
             scorer: Arc::clone(&self.scorer),
             routes: Arc::clone(&self.routes),
@@ -405,12 +405,12 @@ async fn load_models(gate: ReadyGate, scorer: Arc<Scorer>, descriptions: Option<
 
 /// Lets a front end wait for the tokenizers of its engines' models, so that its first requests are
 /// not compared as text.
-pub(crate) struct Tokenizers {
+pub(crate) struct TokenizerWaiter {
     scorer: Arc<Scorer>,
     descriptions: Descriptions,
 }
 
-impl Tokenizers {
+impl TokenizerWaiter {
     /// Waits until each model that is listed by now has loaded, failed or stalled.
     pub(crate) async fn load(self) {
         self.scorer.engines().describe(&self.descriptions.borrow());

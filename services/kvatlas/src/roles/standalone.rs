@@ -23,7 +23,7 @@ use router_admin::PoolAdmin;
 use router_decision::Scorers;
 use scorer_server::{ExtraServices, Replica};
 use services_config::{Config, Role};
-use services_overview::{Comparison, StoreNodes};
+use services_overview::{RoundRobinComparison, StoreNodes};
 
 use self::prompts_file::prompts_file;
 use super::Process;
@@ -34,14 +34,14 @@ use super::open_store::{OpenStore, watch_members};
 use super::overview::{self, RoleParts};
 use super::picker::{Picker, Pool, picker_settings, routes_without_picker};
 use super::process::ports::bind_admin;
-use super::scorer::{ScorerRole, Tokenizers};
+use super::scorer::{ScorerRole, TokenizerWaiter};
 use super::warm_up::{WarmUp, wait_briefly};
 
 /// How long startup waits for the pool's source to sync.
 const POOL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The addresses that the process has bound.
-pub(crate) struct Addresses {
+pub(crate) struct BoundAddresses {
     /// Where engines connect, as `tcp://ip:port`; empty if nothing is bound.
     pub(crate) events: String,
     pub(crate) grpc_url: String,
@@ -103,7 +103,7 @@ pub(super) async fn start_gateway(config: &Config, process: &mut Process) -> Res
 
 /// All roles, with their ports bound.
 pub(crate) struct Standalone {
-    pub(crate) addresses: Addresses,
+    pub(crate) addresses: BoundAddresses,
     /// With the model of the pool's policy.
     config: Config,
     role: Role,
@@ -169,7 +169,7 @@ impl Standalone {
         }
 
         Ok(Self {
-            addresses: Addresses::of(&ingestor, &scorer, picker.as_ref())?,
+            addresses: BoundAddresses::of(&ingestor, &scorer, picker.as_ref())?,
             config: config.clone(),
             role: front_end.role(),
             http_port,
@@ -191,8 +191,8 @@ impl Standalone {
     pub(crate) async fn spawn(
         self,
         process: &mut Process,
-        comparison: Option<Arc<Comparison>>,
-    ) -> Addresses {
+        comparison: Option<Arc<RoundRobinComparison>>,
+    ) -> BoundAddresses {
         let config = &self.config;
         let monitor = self.ingestor.monitor();
         let replica = Arc::clone(self.scorer.replicas().first());
@@ -343,7 +343,7 @@ impl PickerRole {
         config: &Config,
         pool: Pool,
         scorer: &ScorerRole,
-        tokenizers: Tokenizers,
+        tokenizers: TokenizerWaiter,
         process: &Process,
     ) -> Result<Self> {
         let settings = picker_settings(config);
@@ -375,7 +375,7 @@ impl PickerRole {
     }
 }
 
-impl Addresses {
+impl BoundAddresses {
     fn of(
         ingestor: &IngestorRole,
         scorer: &ScorerRole,

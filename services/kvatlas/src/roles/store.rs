@@ -25,7 +25,7 @@ use tonic::service::LayerExt;
 use super::overview::{self, RoleParts};
 use super::process::READINESS_TICK;
 use super::process::ports::{allowed_clients, bind_http, bound_url};
-use super::{Process, Reloads};
+use super::{Process, ConfigReloads};
 
 /// Connections that are still open this long after the stop are closed.
 const CLOSE_AFTER: Duration = Duration::from_secs(3);
@@ -120,7 +120,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     Ok(())
 }
 
-async fn follow_peers(node: Arc<RaftStore>, mut reloads: Reloads) {
+async fn follow_peers(node: Arc<RaftStore>, mut reloads: ConfigReloads) {
     loop {
         let config = reloads.next().await;
         if node.set_peers(config.store.members().collect()) {

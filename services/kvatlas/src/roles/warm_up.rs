@@ -11,20 +11,20 @@ use tokio::time::timeout;
 
 use super::Process;
 use super::picker::Pool;
-use super::scorer::Tokenizers;
+use super::scorer::TokenizerWaiter;
 
 /// How long callers that do not wait for readiness are held back.
 const BRIEF_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) struct WarmUp {
     engines: Arc<Engines>,
-    tokenizers: Option<Tokenizers>,
+    tokenizers: Option<TokenizerWaiter>,
     gate: ReadyGate,
 }
 
 impl WarmUp {
     /// There are `tokenizers` if the scorer is in this process.
-    pub(super) fn new(pool: &Pool, tokenizers: Option<Tokenizers>, process: &Process) -> Self {
+    pub(super) fn new(pool: &Pool, tokenizers: Option<TokenizerWaiter>, process: &Process) -> Self {
         Self {
             engines: Arc::clone(&pool.engines),
             tokenizers,

@@ -4,7 +4,7 @@ mod cluster;
 mod described;
 mod drains;
 mod findings;
-mod healing;
+mod learning;
 mod membership;
 mod mistakes;
 mod one_view;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use common_engine::Descriptions;
-use common_live::{Member, StatusSections};
+use common_live::{LiveViewMember, StatusSections};
 use scorer_server::{AdapterPaths, adapter_paths};
 use tokio::time::sleep;
 
@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const SENT_BYTES_PER_S: f64 = 16_384.0;
 
 /// A picker's side. Returns when the pool is dropped.
-pub(super) async fn publish(mut descriptions: Descriptions, member: Arc<Member>) {
+pub(super) async fn publish(mut descriptions: Descriptions, member: Arc<LiveViewMember>) {
     let mut sent = encode(AdapterPaths::new());
     descriptions.mark_changed();
     while descriptions.changed().await.is_ok() {

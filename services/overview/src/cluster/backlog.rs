@@ -22,7 +22,7 @@ pub struct Backlog {
 
 /// The requests under way, for the page.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct RequestFigures {
+pub(crate) struct InFlightFigures {
     pub(crate) waiting_at_pickers: u64,
     /// How long the oldest of these has waited.
     pub(crate) longest_wait_seconds: u64,
@@ -69,9 +69,9 @@ impl Backlog {
         &self,
         engines: &[&EndpointListing],
         model: Option<&str>,
-    ) -> RequestFigures {
+    ) -> InFlightFigures {
         let is_wanted = |name: &String| model.is_none_or(|model| model == name);
-        let mut figures = RequestFigures::default();
+        let mut figures = InFlightFigures::default();
 
         for queued in self
             .waiting

@@ -10,17 +10,17 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use common_live::{Hub, Member, StatusSections};
+use common_live::{LiveViewHub, LiveViewMember, StatusSections};
 use router_monitor::{Engine, Engines};
 use scorer_analytics::{CounterGain, Tokens};
 use scorer_server::{CacheCounters, CacheReading, Scorer, SilenceCheck};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::pacer::STATUS_INTERVAL;
-use super::picker::PoolParts;
+use super::rate_limiter::STATUS_INTERVAL;
+use super::picker::PickerStatusSources;
 
-/// The sections of a process's status. Each is a [`Readings`].
+/// The sections of a process's status. Each is a [`ScrapedCounters`].
 const PICKER_SECTION: &str = "counters";
 const INGESTOR_SECTION: &str = "ingestor_counters";
 
@@ -48,19 +48,19 @@ const GAIN_MAX: u64 = 100_000_000;
 
 /// The counters that one process has scraped itself.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Readings {
+pub(crate) struct ScrapedCounters {
     /// `epp.policy.prefill_rate`; 0 from an ingestor.
     pub(crate) prefill_rate: u32,
     cluster: Option<String>,
     /// The pause until the process sends its next readings.
     #[serde(skip)]
     pause: Duration,
-    engines: Vec<Reading>,
+    engines: Vec<EngineCounterSample>,
 }
 
 /// The names are short, because a large pool repeats them a thousand times.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Reading {
+struct EngineCounterSample {
     #[serde(rename = "a")]
     address: SocketAddr,
     #[serde(rename = "m")]
@@ -80,8 +80,8 @@ type Counters = [u64; 4];
 /// The picker that has made some readings: `None` for this process, or else its id in the live view.
 pub(crate) type Reader = Option<u64>;
 
-impl Readings {
-    pub(crate) fn of(pool: &PoolParts) -> Self {
+impl ScrapedCounters {
+    pub(crate) fn of(pool: &PickerStatusSources) -> Self {
         let cluster = pool.admin.decider.settings().cluster.clone();
         Self {
             prefill_rate: pool.prefill_rate,
@@ -101,7 +101,7 @@ impl Readings {
         let snapshot = pool.current();
         let mut engines: Vec<_> = snapshot
             .all()
-            .filter_map(|engine| Reading::of(engine, decode_engines.contains(&engine.id.address)))
+            .filter_map(|engine| EngineCounterSample::of(engine, decode_engines.contains(&engine.id.address)))
             .collect();
         engines.sort_by_key(|reading| reading.address);
 
@@ -114,11 +114,11 @@ impl Readings {
     }
 
     /// The readings of the pickers that report to a scorer.
-    pub(crate) fn at(hub: &Hub) -> Vec<(Reader, Self)> {
+    pub(crate) fn at(hub: &LiveViewHub) -> Vec<(Reader, Self)> {
         Self::in_section(hub, PICKER_SECTION)
     }
 
-    fn in_section(hub: &Hub, section: &str) -> Vec<(Reader, Self)> {
+    fn in_section(hub: &LiveViewHub, section: &str) -> Vec<(Reader, Self)> {
         let processes = hub.processes().into_iter();
         processes
             .filter(|process| process.departure.is_none())
@@ -150,7 +150,7 @@ impl Readings {
     }
 }
 
-impl Reading {
+impl EngineCounterSample {
     fn of(engine: &Engine, only_decodes: bool) -> Option<Self> {
         if engine.peer().is_some() || engine.is_several_engines() {
             return None;
@@ -188,17 +188,17 @@ impl Reading {
 }
 
 /// A picker's side. Never returns.
-pub(crate) async fn publish_counters(pool: &PoolParts, member: &Member) {
-    publish(member, PICKER_SECTION, || Readings::of(pool)).await;
+pub(crate) async fn publish_counters(pool: &PickerStatusSources, member: &LiveViewMember) {
+    publish(member, PICKER_SECTION, || ScrapedCounters::of(pool)).await;
 }
 
 /// An ingestor's side. Never returns.
-pub(crate) async fn publish_ingestor_counters(pool: &Engines, cluster: &str, member: &Member) {
-    let read = || Readings::of_engines(pool, Some(cluster.to_owned()));
+pub(crate) async fn publish_ingestor_counters(pool: &Engines, cluster: &str, member: &LiveViewMember) {
+    let read = || ScrapedCounters::of_engines(pool, Some(cluster.to_owned()));
     publish(member, INGESTOR_SECTION, read).await;
 }
 
-async fn publish(member: &Member, section: &str, read: impl Fn() -> Readings) {
+async fn publish(member: &LiveViewMember, section: &str, read: impl Fn() -> ScrapedCounters) {
     loop {
         let encoded = serde_json::to_vec(&read()).unwrap_or_default();
         let pause = pause_after(&encoded);
@@ -213,17 +213,17 @@ fn pause_after(encoded: &[u8]) -> Duration {
 }
 
 /// Has a scorer compare the counters from all processes with its index. Never returns.
-pub(crate) async fn check_silences(scorer: &Scorer, own_pool: Option<&PoolParts>) {
+pub(crate) async fn check_silences(scorer: &Scorer, own_pool: Option<&PickerStatusSources>) {
     let mut check = SilenceCheck::default();
     loop {
         sleep(SILENCE_CHECK_INTERVAL).await;
 
         let mut of_caches = Vec::new();
         if let Some(pool) = own_pool {
-            of_caches.extend(Readings::of(pool).of_caches());
+            of_caches.extend(ScrapedCounters::of(pool).of_caches());
         }
         for section in [PICKER_SECTION, INGESTOR_SECTION] {
-            for (_, readings) in Readings::in_section(scorer.hub(), section) {
+            for (_, readings) in ScrapedCounters::in_section(scorer.hub(), section) {
                 of_caches.extend(readings.of_caches());
             }
         }
@@ -241,7 +241,7 @@ pub(crate) struct CounterTracker {
 #[derive(Debug)]
 struct TrackedEngine {
     /// The last reading that was accepted.
-    reading: Reading,
+    reading: EngineCounterSample,
     reader: Reader,
     accepted_at: u64,
     /// When the engine last got a prompt by KV transfer.
@@ -251,7 +251,7 @@ struct TrackedEngine {
 impl CounterTracker {
     /// Has an entry for every engine that is known, also if it has gained nothing. An engine's first
     /// reading is only a baseline, because the engine may have run for weeks.
-    pub(crate) fn gains(&mut self, now: u64, readings: &[(Reader, Readings)]) -> Vec<CounterGain> {
+    pub(crate) fn gains(&mut self, now: u64, readings: &[(Reader, ScrapedCounters)]) -> Vec<CounterGain> {
         self.engines
             .retain(|_, engine| now < engine.accepted_at + READING_TTL_S);
 
@@ -287,8 +287,8 @@ impl CounterTracker {
     /// Stays with an engine's reader, because only the readings of one picker are in order.
     fn one_for_each_engine<'a>(
         &self,
-        readings: &'a [(Reader, Readings)],
-    ) -> BTreeMap<SocketAddr, (Reader, &'a Reading)> {
+        readings: &'a [(Reader, ScrapedCounters)],
+    ) -> BTreeMap<SocketAddr, (Reader, &'a EngineCounterSample)> {
         let mut chosen = BTreeMap::new();
         for (reader, readings) in readings {
             for reading in &readings.engines {
@@ -305,7 +305,7 @@ impl CounterTracker {
 
 impl TrackedEngine {
     /// Takes a reading, and returns what the counters have gained.
-    fn advance(&mut self, now: u64, reader: Reader, reading: &Reading) -> Counters {
+    fn advance(&mut self, now: u64, reader: Reader, reading: &EngineCounterSample) -> Counters {
         let before = self.reading.counters;
         let after = reading.counters;
         let has_fallen = after
@@ -357,16 +357,16 @@ mod tests {
     const ENGINE: &str = "10.0.0.1:8000";
 
     /// The readings of one engine, each as its reader and its prompt tokens.
-    fn readings(of_pickers: &[(u64, u64)]) -> Vec<(Reader, Readings)> {
+    fn readings(of_pickers: &[(u64, u64)]) -> Vec<(Reader, ScrapedCounters)> {
         let of_picker = |&(reader, prompt_tokens): &(u64, u64)| {
-            let reading = Reading {
+            let reading = EngineCounterSample {
                 address: ENGINE.parse().unwrap(),
                 model: "q".to_owned(),
                 counts_hits: true,
                 counters: [0, 0, prompt_tokens, 0],
                 caching: None,
             };
-            let readings = Readings {
+            let readings = ScrapedCounters {
                 prefill_rate: 1,
                 cluster: None,
                 pause: Duration::ZERO,
@@ -391,7 +391,7 @@ mod tests {
     fn readings_of_an_older_picker_count_and_check_no_silence() {
         let older = r#"{"prefill_rate":1,"engines":[{"a":"10.0.0.1:80","m":"q","h":true,"c":[3,0,90,50]}]}"#;
         let of_caches = |text: &str| {
-            let readings: Readings = serde_json::from_str(text).unwrap();
+            let readings: ScrapedCounters = serde_json::from_str(text).unwrap();
             Vec::from_iter(readings.of_caches().map(|reading| reading.counters))
         };
         let expected = CacheCounters {

@@ -12,7 +12,7 @@ use common_engine::{
     BaseUrl, CacheSize, Descriptions, EngineDescription, EngineKind, EngineLocation,
     EngineRevision, ModelList, WeightsRevision,
 };
-use common_live::{Hub, KnownProcess, Member, StatusSections};
+use common_live::{LiveViewHub, KnownProcess, LiveViewMember, StatusSections};
 use common_server::access::check_operator;
 use ipnet::IpNet;
 use parking_lot::Mutex;
@@ -48,12 +48,12 @@ const ENGINES_MAX: usize = 16_384;
 #[derive(Serialize, Deserialize)]
 struct EngineGroup {
     #[serde(flatten)]
-    traits: EngineTraits,
+    traits: SharedEngineProperties,
     engines: Vec<ListedLocation>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct EngineTraits {
+struct SharedEngineProperties {
     /// A name, because a later release may know more kinds.
     kind: String,
     version: Option<String>,
@@ -92,7 +92,7 @@ struct ListedLocation {
 }
 
 /// The side of a process with a pool. Never returns.
-pub(crate) async fn publish_engines(descriptions: Descriptions, member: Arc<Member>) {
+pub(crate) async fn publish_engines(descriptions: Descriptions, member: Arc<LiveViewMember>) {
     let section = (KEEPS_REGIONS.to_owned(), Bytes::from_static(b"true"));
     member.set_status(StatusSections::from([section]));
 
@@ -101,7 +101,7 @@ pub(crate) async fn publish_engines(descriptions: Descriptions, member: Arc<Memb
     std::future::pending::<()>().await;
 }
 
-async fn publish(mut descriptions: Descriptions, member: Arc<Member>) {
+async fn publish(mut descriptions: Descriptions, member: Arc<LiveViewMember>) {
     descriptions.mark_changed();
     while descriptions.changed().await.is_ok() {
         let list = encode(&descriptions.borrow_and_update());
@@ -113,15 +113,15 @@ async fn publish(mut descriptions: Descriptions, member: Arc<Member>) {
 }
 
 /// A scorer's side.
-pub struct RemoteEngines {
+pub struct EngineListReceiver {
     scorer: Arc<Scorer>,
     operators: Vec<IpNet>,
     started_at: Instant,
-    lists: Mutex<KnownLists>,
+    lists: Mutex<ReceivedEngineLists>,
 }
 
 #[derive(Default)]
-struct KnownLists {
+struct ReceivedEngineLists {
     /// From another scorer, while the processes may not find this one.
     copy: Option<RelayEnginesResponse>,
     /// What the scorer was last given: the trusted lists, and the others.
@@ -129,7 +129,7 @@ struct KnownLists {
     adapters: Vec<Bytes>,
 }
 
-impl RemoteEngines {
+impl EngineListReceiver {
     /// `operators` is `epp.operator_networks`.
     pub fn new(scorer: Arc<Scorer>, operators: Vec<IpNet>) -> Arc<Self> {
         Arc::new(Self {
@@ -246,7 +246,7 @@ fn is_older_picker(process: &KnownProcess) -> bool {
 }
 
 /// The present ones first, in the same order at every scorer.
-fn recent_processes(hub: &Hub) -> Vec<KnownProcess> {
+fn recent_processes(hub: &LiveViewHub) -> Vec<KnownProcess> {
     let mut processes = hub.processes();
     processes.retain(|process| {
         process
@@ -285,7 +285,7 @@ fn encode(engines: &[Arc<EngineDescription>]) -> Bytes {
             id: model.id.clone(),
             root: model.root.clone(),
         });
-        let traits = EngineTraits {
+        let traits = SharedEngineProperties {
             kind: engine.revision.kind.to_string(),
             version: engine.revision.version.clone(),
             models: models.collect(),

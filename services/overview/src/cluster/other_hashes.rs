@@ -7,7 +7,7 @@ use indexer_ingest::{FindingKind, IngestReport, Monitor};
 use scorer_server::Scorer;
 use tokio::time::sleep;
 
-use super::pacer::STATUS_INTERVAL;
+use super::rate_limiter::STATUS_INTERVAL;
 use super::status::INGEST_FINDINGS;
 
 /// Never returns.

@@ -10,7 +10,7 @@ use super::status::{
     EndpointLoad, PickerPool, PickerPools, PickerQueue, SaturatedModel, Status, ThrashingModel,
 };
 
-pub struct PoolParts {
+pub struct PickerStatusSources {
     pub admin: Arc<PoolAdmin>,
     /// `epp.policy.prefill_rate`.
     pub prefill_rate: u32,
@@ -24,7 +24,7 @@ pub(crate) struct ListedPools {
     loads: Arc<Vec<EndpointLoad>>,
 }
 
-impl PoolParts {
+impl PickerStatusSources {
     /// Takes the lock of the in-flight requests for each endpoint.
     pub(crate) fn list(&self) -> ListedPools {
         let snapshot = self.admin.engines.current();
@@ -38,7 +38,7 @@ impl PoolParts {
             pools: Arc::new(PickerPools {
                 cluster: self.admin.decider.settings().cluster.clone(),
                 pools,
-                troubles: listing.troubles,
+                problems: listing.problems,
                 takes_candidates: self.takes_candidates,
             }),
             loads: Arc::new(loads),

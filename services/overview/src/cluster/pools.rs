@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use router_admin::{EndpointListing, PoolListing};
 
-use super::pacer::{STATUS_INTERVAL, pools_pause_max};
+use super::rate_limiter::{STATUS_INTERVAL, pools_pause_max};
 use super::processes::{ProcessState, Processes};
 use super::status::{EndpointLoad, PickerPool};
 use crate::names::{FIXED_POOL, some_names};
-use crate::onsets::Onsets;
+use crate::onsets::ProblemStartTimes;
 
 /// Pickers notice a change at different moments, and publish it up to a second later. A disagreement that
 /// is shorter than this is not reported. The pause between the lists of a large pool is added.
@@ -30,7 +30,7 @@ struct PoolAtPicker<'a> {
 }
 
 /// What one picker says of one endpoint.
-struct Opinion<'a> {
+struct PickerEndpointReport<'a> {
     /// An index of the [`PoolAtPicker`].
     source: usize,
     endpoint: &'a EndpointListing,
@@ -44,7 +44,7 @@ pub(crate) fn merge_pools(processes: &Processes) -> Option<PoolListing> {
         return None;
     }
 
-    let mut merger = Merger {
+    let mut merger = PoolMerger {
         sources: &sources,
         picker_counts: picker_counts(&sources),
         shares_pool: HashMap::new(),
@@ -52,21 +52,21 @@ pub(crate) fn merge_pools(processes: &Processes) -> Option<PoolListing> {
     let by_endpoint = opinions_by_endpoint(&sources).into_iter();
     let endpoints = by_endpoint.filter_map(|opinions| merger.merge(&opinions));
 
-    let mut troubles = Vec::new();
+    let mut problems = Vec::new();
     for pools in processes
         .present()
         .flat_map(|process| &process.status.pools)
     {
-        for trouble in &pools.troubles {
-            if !troubles.contains(trouble) {
-                troubles.push(trouble.clone());
+        for problem in &pools.problems {
+            if !problems.contains(problem) {
+                problems.push(problem.clone());
             }
         }
     }
 
     Some(PoolListing {
         endpoints: endpoints.collect(),
-        troubles,
+        problems,
     })
 }
 
@@ -110,8 +110,8 @@ fn picker_counts(sources: &[PoolAtPicker<'_>]) -> Vec<usize> {
 }
 
 /// In the order in which the endpoints are first listed.
-fn opinions_by_endpoint<'a>(sources: &[PoolAtPicker<'a>]) -> Vec<Vec<Opinion<'a>>> {
-    let mut by_endpoint: Vec<Vec<Opinion<'_>>> = Vec::new();
+fn opinions_by_endpoint<'a>(sources: &[PoolAtPicker<'a>]) -> Vec<Vec<PickerEndpointReport<'a>>> {
+    let mut by_endpoint: Vec<Vec<PickerEndpointReport<'_>>> = Vec::new();
     let mut positions = HashMap::new();
 
     for (index, source) in sources.iter().enumerate() {
@@ -122,7 +122,7 @@ fn opinions_by_endpoint<'a>(sources: &[PoolAtPicker<'a>]) -> Vec<Vec<Opinion<'a>
                 by_endpoint.len() - 1
             });
 
-            by_endpoint[merged_position].push(Opinion {
+            by_endpoint[merged_position].push(PickerEndpointReport {
                 source: index,
                 endpoint,
                 load: source.loads.get(position).copied().unwrap_or_default(),
@@ -141,7 +141,7 @@ fn identity(endpoint: &EndpointListing) -> (Option<SocketAddr>, &str) {
     }
 }
 
-struct Merger<'a> {
+struct PoolMerger<'a> {
     sources: &'a [PoolAtPicker<'a>],
     /// In the order of `sources`.
     picker_counts: Vec<usize>,
@@ -149,8 +149,8 @@ struct Merger<'a> {
     shares_pool: HashMap<(usize, usize), bool>,
 }
 
-impl Merger<'_> {
-    fn merge(&mut self, opinions: &[Opinion<'_>]) -> Option<EndpointListing> {
+impl PoolMerger<'_> {
+    fn merge(&mut self, opinions: &[PickerEndpointReport<'_>]) -> Option<EndpointListing> {
         let shown = opinions.iter().min_by_key(|opinion| {
             let lacks_metrics = opinion.load.metrics.is_none();
             (precedence(&opinion.endpoint.state), lacks_metrics)
@@ -178,7 +178,7 @@ impl Merger<'_> {
     }
 
     /// Each state with the pickers that see it, if there is more than one.
-    fn disagreement(&mut self, opinions: &[Opinion<'_>]) -> Option<String> {
+    fn disagreement(&mut self, opinions: &[PickerEndpointReport<'_>]) -> Option<String> {
         let sources = self.sources;
         let first = opinions
             .iter()
@@ -186,7 +186,7 @@ impl Merger<'_> {
 
         // Nearly always, every picker of the pool lists the endpoint, and in the same state.
         let by_picker = opinions.chunk_by(|one, other| one.source == other.source);
-        let agrees = |opinion: &Opinion<'_>| opinion.endpoint.state == first.endpoint.state;
+        let agrees = |opinion: &PickerEndpointReport<'_>| opinion.endpoint.state == first.endpoint.state;
         if by_picker.count() == self.picker_counts[first.source] && opinions.iter().all(agrees) {
             return None;
         }
@@ -218,7 +218,7 @@ impl Merger<'_> {
     }
 
     /// Whether the source at `index` should have an endpoint that another picker lists.
-    fn is_expected_at(&mut self, index: usize, listed: &Opinion<'_>) -> bool {
+    fn is_expected_at(&mut self, index: usize, listed: &PickerEndpointReport<'_>) -> bool {
         let source = &self.sources[index];
         let other = &self.sources[listed.source];
 
@@ -256,8 +256,8 @@ fn precedence(state: &str) -> u8 {
 
 /// Since when pickers have disagreed about each endpoint.
 #[derive(Default)]
-pub(crate) struct Disagreements {
-    onsets: Onsets<EndpointKey>,
+pub(crate) struct PickerDisagreements {
+    onsets: ProblemStartTimes<EndpointKey>,
 }
 
 /// Cluster, pool and name.
@@ -268,7 +268,7 @@ fn key(endpoint: &EndpointListing) -> EndpointKey {
     (endpoint.cluster.clone(), endpoint.pool.clone(), name)
 }
 
-impl Disagreements {
+impl PickerDisagreements {
     pub(crate) fn note(&self, endpoints: &[EndpointListing]) {
         let disputed = endpoints
             .iter()
@@ -328,7 +328,7 @@ mod tests {
                 name: pool.to_owned(),
                 endpoints: engines.iter().map(listing).collect(),
             }],
-            troubles: Vec::new(),
+            problems: Vec::new(),
         }));
         ClusterProcess::present(status)
     }
@@ -416,7 +416,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn picker_disagreement_is_reported_only_if_it_persists() {
-        let noted = Disagreements::default();
+        let noted = PickerDisagreements::default();
         let is_reported = |state| {
             let mut endpoints = merged(vec![
                 picker("a", "n/p", &[(1, "up")]),

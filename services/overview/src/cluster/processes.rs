@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
-use common_live::{DEPARTED_TTL, Hub, StatusSections};
+use common_live::{DEPARTED_TTL, LiveViewHub, StatusSections};
 use parking_lot::Mutex;
 
-use super::status::{Identity, Phase, Status};
+use super::status::{ProcessDescription, LifecyclePhase, Status};
 
 /// A process whose stream has broken gets this long to join again before it counts as vanished.
 const REJOIN_GRACE: Duration = Duration::from_secs(3);
@@ -72,7 +72,7 @@ pub(crate) struct OtherProcesses {
 
 impl OtherProcesses {
     /// The hub's processes, except those with these `ids`.
-    pub(crate) fn except(&self, hub: &Hub, ids: &[u64]) -> Vec<ClusterProcess> {
+    pub(crate) fn except(&self, hub: &LiveViewHub, ids: &[u64]) -> Vec<ClusterProcess> {
         let known = hub.processes();
         let known_ids: BTreeSet<_> = known.iter().map(|process| process.id).collect();
 
@@ -101,10 +101,10 @@ impl OtherProcesses {
 impl ClusterProcess {
     pub(crate) fn present(status: Status) -> Self {
         let state = match status.process.phase {
-            Phase::Starting => ProcessState::Starting,
-            Phase::Ready => ProcessState::Ready,
-            Phase::NotReady => ProcessState::NotReady,
-            Phase::Stopping => ProcessState::Stopping,
+            LifecyclePhase::Starting => ProcessState::Starting,
+            LifecyclePhase::Ready => ProcessState::Ready,
+            LifecyclePhase::NotReady => ProcessState::NotReady,
+            LifecyclePhase::Stopping => ProcessState::Stopping,
         };
         Self {
             status,
@@ -115,7 +115,7 @@ impl ClusterProcess {
 
     fn gone(status: Status, gone_for: Duration, is_orderly: bool) -> Self {
         // A process that takes too long to stop is killed, but somebody has wanted it to end.
-        let state = if is_orderly || status.process.phase == Phase::Stopping {
+        let state = if is_orderly || status.process.phase == LifecyclePhase::Stopping {
             ProcessState::Left
         } else if gone_for < REJOIN_GRACE {
             ProcessState::Reconnecting
@@ -129,13 +129,13 @@ impl ClusterProcess {
         }
     }
 
-    pub(crate) fn identity(&self) -> &Identity {
+    pub(crate) fn identity(&self) -> &ProcessDescription {
         &self.status.process.identity
     }
 
     /// Whether this process can have been started in place of one that has vanished at the Unix time
     /// `vanished_at_ms`. A restart under the same name may come before the scorer notices the loss.
-    fn succeeds(&self, vanished: &Identity, vanished_at_ms: u64) -> bool {
+    fn succeeds(&self, vanished: &ProcessDescription, vanished_at_ms: u64) -> bool {
         let own = self.identity();
         own.role == vanished.role
             && own.started_at_ms > vanished.started_at_ms

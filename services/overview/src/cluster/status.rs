@@ -47,14 +47,14 @@ pub(crate) struct Status {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ProcessStatus {
-    pub(crate) identity: Identity,
-    pub(crate) phase: Phase,
+    pub(crate) identity: ProcessDescription,
+    pub(crate) phase: LifecyclePhase,
     /// What is wrong with the process itself, or is known only to it.
     pub(crate) findings: Vec<Diagnosis>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Identity {
+pub struct ProcessDescription {
     /// The host name and the HTTP port.
     pub name: String,
     /// The subcommand that it runs.
@@ -66,7 +66,7 @@ pub struct Identity {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Phase {
+pub(crate) enum LifecyclePhase {
     /// The process is young, and has not been ready yet.
     Starting,
     Ready,
@@ -89,7 +89,8 @@ pub(crate) struct PickerPools {
     /// `epp.cluster`.
     pub(crate) cluster: Option<String>,
     pub(crate) pools: Vec<PickerPool>,
-    pub(crate) troubles: Vec<String>,
+    #[serde(rename = "troubles")]
+    pub(crate) problems: Vec<String>,
     /// Callers of `Pick` bring the engines.
     #[serde(default)]
     pub(crate) takes_candidates: bool,
@@ -255,13 +256,13 @@ pub(super) mod tests {
     /// A ready process without findings.
     pub(in crate::cluster) fn status(role: &str, name: &str, started_at_ms: u64) -> Status {
         Status::of(ProcessStatus {
-            identity: Identity {
+            identity: ProcessDescription {
                 name: name.to_owned(),
                 role: role.to_owned(),
                 version: "1".to_owned(),
                 started_at_ms,
             },
-            phase: Phase::Ready,
+            phase: LifecyclePhase::Ready,
             findings: Vec::new(),
         })
     }
@@ -278,7 +279,7 @@ pub(super) mod tests {
 
         let status = Status::decode(&sections, None).unwrap();
         assert_eq!(status.process.identity.name, "a:1");
-        assert_eq!(status.process.phase, Phase::NotReady);
+        assert_eq!(status.process.phase, LifecyclePhase::NotReady);
         assert!(status.pools.is_none());
         assert!(Status::decode(&StatusSections::new(), None).is_none());
     }

@@ -6,7 +6,7 @@ use common_server::diagnosis::Diagnosis;
 use common_server::metrics::{Gauge, Metrics, Registry};
 use parking_lot::Mutex;
 
-use super::{Coverage, EngineKey};
+use super::{EngineCoverage, EngineKey};
 
 pub(crate) struct MissingEnginesGauge {
     gauge: Gauge,
@@ -29,7 +29,7 @@ impl MissingEnginesGauge {
     }
 
     /// Logs an engine when it goes missing, when the cause changes, and when that ends.
-    pub(crate) fn set(&self, coverage: &Coverage) {
+    pub(crate) fn set(&self, coverage: &EngineCoverage) {
         let missing: BTreeMap<_, _> = coverage
             .missing()
             .filter_map(|engine| Some((engine.key(), engine.finding()?)))

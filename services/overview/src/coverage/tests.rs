@@ -50,7 +50,7 @@ fn picker(changes: &Value) -> PoolListing {
     serde_json::from_value(json!({"endpoints": [with(endpoint, changes)], "troubles": []})).unwrap()
 }
 
-fn seen(coverage: &Coverage) -> String {
+fn seen(coverage: &EngineCoverage) -> String {
     coverage.findings().map(|finding| finding.seen).collect()
 }
 
@@ -69,7 +69,7 @@ fn coverage_names_each_cause_of_missing_events_even_with_an_empty_index() {
         (socket("of a later release"), "another release"),
         (json!({"condition": {}}), "another release"),
     ] {
-        let coverage = Coverage::of(&[], &[ingestor(&engine, &json!({}))], None);
+        let coverage = EngineCoverage::of(&[], &[ingestor(&engine, &json!({}))], None);
         assert!(seen(&coverage).contains(cause), "{coverage:?}");
         assert_eq!(coverage.hint(), None);
     }
@@ -79,12 +79,12 @@ fn coverage_names_each_cause_of_missing_events_even_with_an_empty_index() {
 fn gateway_reports_missing_events_only_if_other_engines_send_some() {
     let pool = picker(&json!({}));
 
-    let alone = Coverage::of(&[], &without_events(), Some(&pool));
+    let alone = EngineCoverage::of(&[], &without_events(), Some(&pool));
     assert_eq!(seen(&alone), "");
     assert!(alone.hint().unwrap().starts_with("No engine has sent"));
     assert!(alone.hint().unwrap().contains("--scorer"));
 
-    let mixed = Coverage::of(&[indexed("c", HEARD)], &without_events(), Some(&pool));
+    let mixed = EngineCoverage::of(&[indexed("c", HEARD)], &without_events(), Some(&pool));
     assert_eq!(mixed.missing().count(), 1);
 }
 
@@ -92,7 +92,7 @@ fn gateway_reports_missing_events_only_if_other_engines_send_some() {
 fn coverage_skips_endpoints_that_need_no_events() {
     let missing = |changes: &Value| {
         let pool = picker(changes);
-        seen(&Coverage::of(
+        seen(&EngineCoverage::of(
             &[indexed("c", HEARD)],
             &[Arc::default()],
             Some(&pool),
@@ -121,7 +121,7 @@ fn event_coverage_gives_only_a_hint_for_a_possibly_idle_engine() {
         json!({"silent_peers": ["::ffff:10.0.0.2"]}),
         json!({"silent_peers": ["10.9.9.9"]}),
     ] {
-        let coverage = Coverage::of(&[], &[ingestor(&json!({}), &report)], None);
+        let coverage = EngineCoverage::of(&[], &[ingestor(&json!({}), &report)], None);
         assert_eq!(seen(&coverage), "");
         assert!(coverage.hint().unwrap().contains(OTHER));
     }
@@ -133,9 +133,9 @@ fn coverage_reports_events_written_to_another_store() {
     report["publishers"][0]["is_stored"] = true.into();
     let reports = [ingestor(&json!({}), &report)];
 
-    assert!(seen(&Coverage::of(&[], &reports, None)).contains("store lacks them"));
+    assert!(seen(&EngineCoverage::of(&[], &reports, None)).contains("store lacks them"));
     let labelled = [indexed("west", OTHER)];
-    assert_eq!(seen(&Coverage::of(&labelled, &reports, None)), "");
+    assert_eq!(seen(&EngineCoverage::of(&labelled, &reports, None)), "");
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn one_silent_connection_does_not_cover_two_missing_engines() {
             ingestor(&json!({}), &json!({"silent_peers": [host]})),
             ingestor(&json!({"address": "10.0.0.2:8001"}), &json!({})),
         ];
-        assert_eq!(Coverage::of(&[], &reports, None).missing().count(), 2);
+        assert_eq!(EngineCoverage::of(&[], &reports, None).missing().count(), 2);
     }
 }
 
@@ -159,7 +159,7 @@ fn coverage_skips_an_engine_that_is_loading_its_model() {
     let pool = picker(&json!({"cause": loading}));
 
     assert_eq!(
-        seen(&Coverage::of(&[indexed("c", HEARD)], &reports, Some(&pool))),
+        seen(&EngineCoverage::of(&[indexed("c", HEARD)], &reports, Some(&pool))),
         ""
     );
 }
@@ -168,7 +168,7 @@ fn coverage_skips_an_engine_that_is_loading_its_model() {
 fn index_entry_covers_only_its_own_engine_while_connected() {
     let is_missing = |cluster: &str, address: &str, report: Value| {
         let reports = [ingestor(&json!({}), &report)];
-        !seen(&Coverage::of(&[indexed(cluster, address)], &reports, None)).is_empty()
+        !seen(&EngineCoverage::of(&[indexed(cluster, address)], &reports, None)).is_empty()
     };
 
     assert!(!is_missing("c", OTHER, with_connections(1)));
@@ -181,7 +181,7 @@ fn index_entry_covers_only_its_own_engine_while_connected() {
 #[test]
 fn coverage_takes_the_cause_from_the_ingestor_that_reaches_the_engine() {
     let reports = [down(), json!({}), down()].map(|engine| ingestor(&engine, &json!({})));
-    let coverage = Coverage::of(&[], &reports, None);
+    let coverage = EngineCoverage::of(&[], &reports, None);
 
     assert_eq!(coverage.missing().count(), 1);
     assert!(seen(&coverage).contains("listens on no port"));
@@ -189,16 +189,16 @@ fn coverage_takes_the_cause_from_the_ingestor_that_reaches_the_engine() {
 
 #[tokio::test(start_paused = true)]
 async fn coverage_grace_period_restarts_whenever_an_engine_goes_missing() {
-    let onsets = Onsets::default();
+    let onsets = ProblemStartTimes::default();
     let look = |index: &[EndpointInfo]| {
-        let mut coverage = Coverage::of(index, &without_events(), None);
+        let mut coverage = EngineCoverage::of(index, &without_events(), None);
         coverage.note(&onsets);
         coverage.excuse_recent(&onsets);
         coverage
     };
 
     let idle = [ingestor(&json!({}), &with_connections(1))];
-    Coverage::of(&[], &idle, None).note(&onsets);
+    EngineCoverage::of(&[], &idle, None).note(&onsets);
     tokio::time::advance(INDEXING_GRACE).await;
 
     for _ in 0..2 {
@@ -215,7 +215,7 @@ async fn coverage_grace_period_restarts_whenever_an_engine_goes_missing() {
 fn dead_engine_is_named_with_its_cluster_unless_its_store_is_not_loaded() {
     let reports = ["east", "west"].map(|cluster| ingestor(&down(), &json!({"cluster": cluster})));
 
-    let mut coverage = Coverage::of(&[], &reports, None);
+    let mut coverage = EngineCoverage::of(&[], &reports, None);
     coverage.excuse_stores(&["east"].into());
 
     let subjects: Vec<_> = coverage.findings().map(|found| found.subject).collect();

@@ -7,20 +7,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ClusterProcess, Processes};
 use crate::learning::FleetLearning;
-use crate::relay::NoScorer;
+use crate::relay::RelayFailure;
 use crate::trust::TrustSummary;
 
 /// Whether an answer covers the cluster.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Scope {
+pub struct AnswerScope {
     /// Why the answer has only the part of the process that was asked. `None` if it has the cluster.
     pub own_part_only: Option<String>,
 }
 
-impl Scope {
-    pub(super) fn of(no_scorer: Option<&NoScorer>) -> Self {
+impl AnswerScope {
+    pub(super) fn of(no_scorer: Option<&RelayFailure>) -> Self {
         Self {
-            own_part_only: no_scorer.map(NoScorer::to_string),
+            own_part_only: no_scorer.map(RelayFailure::to_string),
         }
     }
 
@@ -44,7 +44,7 @@ pub struct FindingsAnswer {
     /// Advice that is no finding.
     pub hint: Option<String>,
     #[serde(flatten)]
-    pub scope: Scope,
+    pub scope: AnswerScope,
 }
 
 /// The answer of `GET /v1/pools`.
@@ -53,7 +53,7 @@ pub(super) struct PoolsAnswer {
     #[serde(flatten)]
     pub(super) pools: PoolListing,
     #[serde(flatten)]
-    pub(super) scope: Scope,
+    pub(super) scope: AnswerScope,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -15,18 +15,18 @@ use scorer_analytics::history::{Figures, History, Resolution, SAMPLE_S, Subject}
 use serde::{Deserialize, Serialize};
 
 use super::answers::{
-    FindingsAnswer, IndexSummary, ListedProcess, PeerSummary, PoolsAnswer, Scope,
+    FindingsAnswer, IndexSummary, ListedProcess, PeerSummary, PoolsAnswer, AnswerScope,
 };
-use crate::cluster::{AskingProcess, RequestFigures, SaturatedModel};
+use crate::cluster::{AskingProcess, InFlightFigures, SaturatedModel};
 use crate::comparison::ComparisonFigures;
-use crate::coverage::Coverage;
+use crate::coverage::EngineCoverage;
 use crate::findings::examine;
-use crate::fleet::{Component, Fleet};
+use crate::fleet::{ComponentStatus, Fleet};
 use crate::history::RECENT_S;
 use crate::index_history::IndexSeries;
 use crate::learning::FleetLearning;
 use crate::overview::Overview;
-use crate::relay::{NoScorer, SCORER_ROUTES, ask_scorer, ask_scorer_while_not_ready};
+use crate::relay::{RelayFailure, SCORER_ROUTES, ask_scorer, ask_scorer_while_not_ready};
 
 type HttpError = (StatusCode, String);
 
@@ -40,7 +40,7 @@ pub(super) fn routes(overview: Arc<Overview>) -> Router {
         router = router.route("/v1/pool", get(get_pools));
     }
     if overview.parts.scorer.is_none() {
-        let refuse = async |Extension(no_scorer): Extension<NoScorer>| no_scorer.refusal();
+        let refuse = async |Extension(no_scorer): Extension<RelayFailure>| no_scorer.refusal();
         for path in SCORER_ROUTES {
             router = router.route(path, get(refuse));
         }
@@ -61,13 +61,13 @@ struct FindingsParameters {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Parameters {
+struct OverviewParameters {
     model: Option<String>,
     engine: Option<String>,
-    range: Option<Range>,
+    range: Option<ChartTimeRange>,
 }
 
-impl Parameters {
+impl OverviewParameters {
     fn subject(&self) -> Result<Subject<'_>, HttpError> {
         match (&self.model, &self.engine) {
             (None, None) => Ok(Subject::Fleet),
@@ -82,14 +82,14 @@ impl Parameters {
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-enum Range {
+enum ChartTimeRange {
     #[serde(rename = "10m")]
     TenMinutes,
     #[serde(rename = "1h")]
     Hour,
 }
 
-impl Range {
+impl ChartTimeRange {
     fn resolution(self, subject: Subject<'_>) -> Resolution {
         match self {
             Self::TenMinutes => subject.resolutions()[0],
@@ -101,27 +101,27 @@ impl Range {
 #[derive(Serialize)]
 struct OverviewAnswer {
     findings: Vec<Diagnosis>,
-    engines: Vec<Component>,
+    engines: Vec<ComponentStatus>,
     /// A picker is known, and the engines are those of pools. Otherwise they are the index's and the ingestors'.
     has_pool: bool,
     /// How many engines' KV events should reach the index, and do not.
     missing_engines: usize,
-    peers: Vec<Component>,
+    peers: Vec<ComponentStatus>,
     /// The nodes of each Raft store.
-    stores: Vec<Vec<Component>>,
+    stores: Vec<Vec<ComponentStatus>>,
     index: Option<IndexFigures>,
     learning: Option<FleetLearning>,
     hint: Option<String>,
     awaits_candidates: bool,
     processes: Vec<ListedProcess>,
-    under_way: Option<RequestFigures>,
+    under_way: Option<InFlightFigures>,
     saturated: Vec<SaturatedModel>,
     /// The process that was asked has passed the request on to a scorer.
     is_relayed: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     demo: Option<ComparisonFigures>,
     #[serde(flatten)]
-    scope: Scope,
+    scope: AnswerScope,
     #[serde(flatten)]
     traffic: TrafficFigures,
 }
@@ -139,7 +139,7 @@ struct IndexFigures {
 struct TrafficFigures {
     /// `decisions`, or `engines` while their counters stand in.
     source: &'static str,
-    range: Range,
+    range: ChartTimeRange,
     now: Figures,
     total: Figures,
     /// Oldest first. The last one ended `age_seconds` ago.
@@ -159,7 +159,7 @@ async fn get_findings(
     State(overview): State<Arc<Overview>>,
     Query(parameters): Query<FindingsParameters>,
     asking: Option<Extension<AskingProcess>>,
-    no_scorer: Option<Extension<NoScorer>>,
+    no_scorer: Option<Extension<RelayFailure>>,
 ) -> Result<Json<FindingsAnswer>, HttpError> {
     let asking = asking.as_deref();
     let processes = overview.processes(asking).await;
@@ -176,7 +176,7 @@ async fn get_findings(
     if parameters.publishers == Some(false) {
         evidence.index = None;
         evidence.ingestors.clear();
-        evidence.coverage = Coverage::default();
+        evidence.coverage = EngineCoverage::default();
     }
 
     Ok(Json(FindingsAnswer {
@@ -185,14 +185,14 @@ async fn get_findings(
         index,
         learning,
         hint,
-        scope: Scope::of(no_scorer.as_deref()),
+        scope: AnswerScope::of(no_scorer.as_deref()),
     }))
 }
 
 async fn get_pools(
     State(overview): State<Arc<Overview>>,
     asking: Option<Extension<AskingProcess>>,
-    no_scorer: Option<Extension<NoScorer>>,
+    no_scorer: Option<Extension<RelayFailure>>,
 ) -> Result<Json<PoolsAnswer>, HttpError> {
     let asking = asking.as_deref();
     let processes = overview.processes(asking).await;
@@ -200,7 +200,7 @@ async fn get_pools(
     match (overview.pools(&processes, asking), no_scorer.as_deref()) {
         (Some(pools), no_scorer) => Ok(Json(PoolsAnswer {
             pools,
-            scope: Scope::of(no_scorer),
+            scope: AnswerScope::of(no_scorer),
         })),
         (None, Some(no_scorer)) => Err(no_scorer.refusal()),
         (None, None) => {
@@ -212,9 +212,9 @@ async fn get_pools(
 
 async fn get_overview(
     State(overview): State<Arc<Overview>>,
-    Query(parameters): Query<Parameters>,
+    Query(parameters): Query<OverviewParameters>,
     asking: Option<Extension<AskingProcess>>,
-    no_scorer: Option<Extension<NoScorer>>,
+    no_scorer: Option<Extension<RelayFailure>>,
 ) -> Result<Json<OverviewAnswer>, HttpError> {
     let subject = parameters.subject()?;
     overview.parts.store_nodes.looked_at.notify_one();
@@ -268,7 +268,7 @@ async fn get_overview(
             .comparison
             .as_ref()
             .map(|comparison| comparison.figures()),
-        scope: Scope::of(no_scorer.as_deref()),
+        scope: AnswerScope::of(no_scorer.as_deref()),
         traffic,
     }))
 }
@@ -277,7 +277,7 @@ fn traffic_figures(
     history: &History,
     uptime: Duration,
     subject: Subject<'_>,
-    range: Option<Range>,
+    range: Option<ChartTimeRange>,
 ) -> TrafficFigures {
     let now = uptime.as_secs();
 
@@ -289,10 +289,10 @@ fn traffic_figures(
     };
 
     let range = match range {
-        _ if !subject.resolutions().contains(&Resolution::COARSE) => Range::TenMinutes,
+        _ if !subject.resolutions().contains(&Resolution::COARSE) => ChartTimeRange::TenMinutes,
         Some(range) => range,
-        None if now > Resolution::FINE.span_s => Range::Hour,
-        None => Range::TenMinutes,
+        None if now > Resolution::FINE.span_s => ChartTimeRange::Hour,
+        None => ChartTimeRange::TenMinutes,
     };
     let resolution = range.resolution(subject);
     let step_s = resolution.step_s;
@@ -309,7 +309,7 @@ fn traffic_figures(
     }
 
     let recent = |subject| {
-        let finest = Range::TenMinutes.resolution(subject);
+        let finest = ChartTimeRange::TenMinutes.resolution(subject);
         history.sum(subject, finest, now.saturating_sub(RECENT_S), end)
     };
     let total = |subject| history.sum(subject, range.resolution(subject), from, end);

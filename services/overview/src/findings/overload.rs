@@ -39,7 +39,7 @@ impl OverloadCheck {
     }
 
     fn examine_scorer(&mut self, totals: &QueryTotals) -> Option<Diagnosis> {
-        let percent = self.queries.excessive_percent(Counts {
+        let percent = self.queries.excessive_percent(RefusalCounts {
             all: totals.calls,
             refused: totals.refused,
         })?;
@@ -57,7 +57,7 @@ impl OverloadCheck {
     }
 
     fn examine_picker(&mut self, stats: &DecisionStats) -> Option<Diagnosis> {
-        let percent = self.decisions.excessive_percent(Counts {
+        let percent = self.decisions.excessive_percent(RefusalCounts {
             all: stats.modes.iter().map(|mode| mode.get()).sum(),
             refused: stats.fallbacks[FallbackReason::ScorerBusy as usize].get(),
         })?;
@@ -77,23 +77,23 @@ impl OverloadCheck {
 
 /// Since the start of the process.
 #[derive(Clone, Copy, Default)]
-struct Counts {
+struct RefusalCounts {
     all: u64,
     refused: u64,
 }
 
 /// The samples of the last [`WINDOW_S`] seconds, oldest first.
 #[derive(Default)]
-struct RefusalWindow(VecDeque<Counts>);
+struct RefusalWindow(VecDeque<RefusalCounts>);
 
 impl RefusalWindow {
     /// Adds a sample, and returns the window's percentage of refusals if that is worth a finding.
-    fn excessive_percent(&mut self, latest: Counts) -> Option<f64> {
+    fn excessive_percent(&mut self, latest: RefusalCounts) -> Option<f64> {
         self.0.push_back(latest);
         let before = if self.0.len() as u64 > WINDOW_S / SAMPLE_S {
             self.0.pop_front()?
         } else {
-            Counts::default()
+            RefusalCounts::default()
         };
 
         let refused = latest.refused - before.refused;

@@ -51,15 +51,15 @@ fn bypassed_prefill_engines(pool: &PoolListing) -> Option<Diagnosis> {
 }
 
 /// The problems of a pool's source and of host name lookups.
-pub fn examine_pool_troubles(troubles: &[String]) -> Vec<Diagnosis> {
-    let finding = |trouble: &String| Diagnosis {
+pub fn examine_pool_problems(problems: &[String]) -> Vec<Diagnosis> {
+    let finding = |problem: &String| Diagnosis {
         level: Level::Warning,
         subject: "pool".to_owned(),
-        seen: trouble.clone(),
+        seen: problem.clone(),
         expected: "a pool definition that can be read and is valid".to_owned(),
         advice: "fix the reported problem; the pool is reloaded automatically".to_owned(),
     };
-    troubles.iter().map(finding).collect()
+    problems.iter().map(finding).collect()
 }
 
 fn disagreement(endpoint: &EndpointListing) -> Option<Diagnosis> {

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use common_live::LinkState;
+use common_live::ScorerLinkState;
 use common_server::diagnosis::{Diagnosis, Level};
 
 use crate::cluster::{ClusterProcess, ProcessState, Processes};
 use crate::names::some_names;
-use crate::onsets::Onsets;
+use crate::onsets::ProblemStartTimes;
 
 /// A scorer gets this long to start or to restart.
 const SCORER_GRACE: Duration = Duration::from_secs(20);
@@ -117,10 +117,10 @@ fn has_vanished(process: &ClusterProcess) -> Diagnosis {
 }
 
 /// The finding of a process whose streams to all scorers have failed.
-pub(crate) fn reaches_no_scorer(links: &[(String, LinkState)]) -> Option<Diagnosis> {
+pub(crate) fn reaches_no_scorer(links: &[(String, ScorerLinkState)]) -> Option<Diagnosis> {
     let mut seen = "no name in epp.scorers has an address".to_owned();
     for (scorer, state) in links {
-        let LinkState::Failed(reason) = state else {
+        let ScorerLinkState::Failed(reason) = state else {
             return None;
         };
         seen = format!("no scorer takes this process's status; {scorer}: {reason}");
@@ -143,8 +143,8 @@ pub(crate) fn reaches_no_scorer(links: &[(String, LinkState)]) -> Option<Diagnos
 /// because DNS may still list a pod that has ended, or an IP family on which the scorer does not listen.
 pub(crate) fn unreached_scorers(
     names: &[(String, Vec<SocketAddr>)],
-    links: &[(String, LinkState)],
-    onsets: &Onsets<String>,
+    links: &[(String, ScorerLinkState)],
+    onsets: &ProblemStartTimes<String>,
 ) -> Vec<Diagnosis> {
     let mut unreached: Vec<_> = names
         .iter()
@@ -167,15 +167,15 @@ pub(crate) fn unreached_scorers(
 
 fn why_unreached<'a>(
     addresses: &[SocketAddr],
-    links: &'a [(String, LinkState)],
+    links: &'a [(String, ScorerLinkState)],
 ) -> Option<&'a str> {
     let mut reason = "its name has no address";
     for address in addresses.iter().map(SocketAddr::to_string) {
         let (_, state) = links.iter().find(|(scorer, _)| *scorer == address)?;
         reason = match state {
-            LinkState::Failed(reason) => reason,
-            LinkState::Joining => "it does not answer",
-            LinkState::Joined | LinkState::Duplicate | LinkState::Older => return None,
+            ScorerLinkState::Failed(reason) => reason,
+            ScorerLinkState::Joining => "it does not answer",
+            ScorerLinkState::Joined | ScorerLinkState::Duplicate | ScorerLinkState::Older => return None,
         };
     }
     Some(reason)
@@ -184,9 +184,9 @@ fn why_unreached<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{Identity, Phase, ProcessStatus, Status};
+    use crate::cluster::{ProcessDescription, LifecyclePhase, ProcessStatus, Status};
 
-    fn process(name: &str, phase: Phase, seen: &[&str]) -> ClusterProcess {
+    fn process(name: &str, phase: LifecyclePhase, seen: &[&str]) -> ClusterProcess {
         let finding = |seen: &&str| Diagnosis {
             level: Level::Error,
             subject: "replica".to_owned(),
@@ -195,9 +195,9 @@ mod tests {
             advice: String::new(),
         };
         ClusterProcess::present(Status::of(ProcessStatus {
-            identity: Identity {
+            identity: ProcessDescription {
                 name: name.to_owned(),
-                ..Identity::default()
+                ..ProcessDescription::default()
             },
             phase,
             findings: seen.iter().map(finding).collect(),
@@ -217,11 +217,11 @@ mod tests {
     fn missing_ingestor_is_reported_if_the_index_is_empty_or_one_has_left() {
         let of_role = |role: &str| {
             let mut status = Status::of(ProcessStatus {
-                identity: Identity {
+                identity: ProcessDescription {
                     role: role.to_owned(),
-                    ..Identity::default()
+                    ..ProcessDescription::default()
                 },
-                phase: Phase::Ready,
+                phase: LifecyclePhase::Ready,
                 findings: Vec::new(),
             });
             if role == "ingestor" {
@@ -251,8 +251,8 @@ mod tests {
         let [up, down]: [SocketAddr; 2] =
             ["10.0.0.1:1", "10.0.0.2:1"].map(|text| text.parse().unwrap());
         let links = [
-            (up.to_string(), LinkState::Joined),
-            (down.to_string(), LinkState::Failed("refused".to_owned())),
+            (up.to_string(), ScorerLinkState::Joined),
+            (down.to_string(), ScorerLinkState::Failed("refused".to_owned())),
         ];
         let names = [
             ("both", vec![down, up]),
@@ -261,7 +261,7 @@ mod tests {
         ];
         let names = names.map(|(name, addresses)| (name.to_owned(), addresses));
 
-        let onsets = Onsets::default();
+        let onsets = ProblemStartTimes::default();
         assert_eq!(unreached_scorers(&names, &links, &onsets), []);
 
         tokio::time::advance(SCORER_GRACE).await;
@@ -274,17 +274,17 @@ mod tests {
     #[test]
     fn duplicate_process_findings_are_listed_once() {
         let processes = vec![
-            process("a", Phase::Ready, &["heard 9 s ago"]),
-            process("b", Phase::NotReady, &["heard 10 s ago", "full"]),
+            process("a", LifecyclePhase::Ready, &["heard 9 s ago"]),
+            process("b", LifecyclePhase::NotReady, &["heard 10 s ago", "full"]),
         ];
         assert_eq!(subjects(processes), ["replica (a, b)", "replica (b)"]);
     }
 
     #[test]
     fn a_rollout_is_no_finding_while_a_process_of_the_role_is_ready() {
-        let starting = || process("a", Phase::Starting, &["not ready"]);
-        let stopping = || process("b", Phase::Stopping, &["not ready"]);
-        let ready = process("c", Phase::Ready, &[]);
+        let starting = || process("a", LifecyclePhase::Starting, &["not ready"]);
+        let stopping = || process("b", LifecyclePhase::Stopping, &["not ready"]);
+        let ready = process("c", LifecyclePhase::Ready, &[]);
 
         assert!(subjects(vec![starting(), stopping(), ready]).is_empty());
         assert_eq!(subjects(vec![starting(), stopping()]), ["replica (a)"]);

@@ -52,13 +52,13 @@ pub(super) fn index(stats: &StatsResponse) -> Vec<Diagnosis> {
     found
 }
 
-fn not_followed(subject: String, state: i32, age_ms: u64, trouble: &str) -> Option<Diagnosis> {
+fn not_followed(subject: String, state: i32, age_ms: u64, problem: &str) -> Option<Diagnosis> {
     let state = ReplicaState::try_from(state).unwrap_or(ReplicaState::Unspecified);
     if state == ReplicaState::Live && age_ms <= AGE_LIMIT_MS {
         return None;
     }
 
-    if trouble.is_empty() {
+    if problem.is_empty() {
         return Some(behind(subject, state, age_ms));
     }
 
@@ -74,7 +74,7 @@ fn not_followed(subject: String, state: i32, age_ms: u64, trouble: &str) -> Opti
     Some(Diagnosis {
         level: Level::Error,
         subject,
-        seen: format!("not up to date for {} s: {trouble}", age_ms / 1000),
+        seen: format!("not up to date for {} s: {problem}", age_ms / 1000),
         expected: "changes, or a heartbeat each second".to_owned(),
         advice,
     })
@@ -300,13 +300,13 @@ mod tests {
 
     #[test]
     fn a_lost_store_is_named_with_the_reason() {
-        let store = |cluster: &str, state: ReplicaState, trouble: &str| StoreStats {
+        let store = |cluster: &str, state: ReplicaState, problem: &str| StoreStats {
             standing: Some(StoreStanding {
                 cluster: cluster.to_owned(),
                 state: state.into(),
                 ..Default::default()
             }),
-            trouble: trouble.to_owned(),
+            trouble: problem.to_owned(),
             ..Default::default()
         };
         let stats = StatsResponse {

@@ -119,7 +119,7 @@ mod tests {
     use indexer_ingest::ReportedEngine;
 
     use super::*;
-    use crate::cluster::{ClusterProcess, Identity, Phase, ProcessStatus, Status};
+    use crate::cluster::{ClusterProcess, ProcessDescription, LifecyclePhase, ProcessStatus, Status};
 
     const OWN: &str = "10.0.0.1:8000";
     const FOREIGN: &str = "10.0.0.2:8000";
@@ -131,8 +131,8 @@ mod tests {
     fn ingestors(reporting: usize, with_lease: usize) -> Processes {
         let ingestor = |_| {
             let mut status = Status::of(ProcessStatus {
-                identity: Identity::default(),
-                phase: Phase::Ready,
+                identity: ProcessDescription::default(),
+                phase: LifecyclePhase::Ready,
                 findings: Vec::new(),
             });
             status.set_ingestor(IngestReport {

@@ -242,7 +242,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::findings::{Evidence, examine};
+    use crate::findings::{FindingInputs, examine};
 
     fn lossy(trust: Trust, phase: Option<LearningPhase>) -> EndpointInfo {
         EndpointInfo {
@@ -283,10 +283,10 @@ mod tests {
         }
 
         let report = json!({"publishers": publishers, "findings": findings});
-        examine(&Evidence {
+        examine(&FindingInputs {
             index: Some((endpoints, StatsResponse::default())),
             ingestors: vec![Arc::new(serde_json::from_value(report).unwrap())],
-            ..Evidence::default()
+            ..FindingInputs::default()
         })
     }
 

@@ -10,7 +10,7 @@ use common_server::diagnosis::{Diagnosis, Level};
 use indexer_ingest::IngestReport;
 use scorer_server::Replicas;
 
-use crate::onsets::Onsets;
+use crate::onsets::ProblemStartTimes;
 
 /// Ingestors find a new scorer by DNS, which keeps an answer for 30 s.
 const REPORT_GRACE: Duration = Duration::from_secs(40);
@@ -75,7 +75,7 @@ impl NamedStore {
 pub(crate) fn unreported_stores(
     mut stores: Vec<NamedStore>,
     reports: &[Arc<IngestReport>],
-    onsets: &Onsets<NamedStore>,
+    onsets: &ProblemStartTimes<NamedStore>,
 ) -> Vec<Diagnosis> {
     let reporting: BTreeSet<_> = reports
         .iter()
@@ -113,7 +113,7 @@ mod tests {
                 ..IngestReport::default()
             })
         });
-        let onsets = Onsets::default();
+        let onsets = ProblemStartTimes::default();
 
         assert_eq!(unreported_stores(stores.to_vec(), &reports, &onsets), []);
         tokio::time::advance(REPORT_GRACE).await;

@@ -10,7 +10,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{Method, StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use common_live::{LinkState, Member, ScorerChannel};
+use common_live::{ScorerLinkState, LiveViewMember, ScorerChannel};
 use common_server::access::Caller;
 use common_server::diagnosis::with_causes;
 use futures::StreamExt;
@@ -32,7 +32,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Why a process cannot answer for the cluster. It is an extension of the request.
 #[derive(Debug, Clone, thiserror::Error)]
-pub(crate) enum NoScorer {
+pub(crate) enum RelayFailure {
     #[error("this process has no scorer (name one with --scorer or epp.scorers)")]
     NotConfigured,
     #[error("no name in epp.scorers has an address")]
@@ -47,7 +47,7 @@ pub(crate) enum NoScorer {
     Refused(String),
 }
 
-impl NoScorer {
+impl RelayFailure {
     fn of(scorer: SocketAddr, status: &Status) -> Self {
         // Only the transport's own failures have a source.
         let seen = status
@@ -73,7 +73,7 @@ impl NoScorer {
     }
 }
 
-/// Answers with a scorer's answer. If there is none, the route's own handler runs, and finds [`NoScorer`].
+/// Answers with a scorer's answer. If there is none, the route's own handler runs, and finds [`RelayFailure`].
 pub(crate) async fn ask_scorer(
     State(overview): State<Arc<Overview>>,
     caller: Caller,
@@ -110,12 +110,12 @@ pub(crate) async fn ask_scorer_while_not_ready(
     ask_scorer(State(overview), caller, request, next).await
 }
 
-async fn relay(overview: &Overview, caller: &Caller, uri: &Uri) -> Result<RelayResponse, NoScorer> {
+async fn relay(overview: &Overview, caller: &Caller, uri: &Uri) -> Result<RelayResponse, RelayFailure> {
     let member = overview
         .parts
         .member
         .as_ref()
-        .ok_or(NoScorer::NotConfigured)?;
+        .ok_or(RelayFailure::NotConfigured)?;
 
     // A process without a picker has no pool of its own, and lists those of the cluster.
     let path = match uri.path() {
@@ -136,21 +136,21 @@ async fn relay(overview: &Overview, caller: &Caller, uri: &Uri) -> Result<RelayR
     let asking = ask_one_by_one(member, &relayed);
     timeout(ANSWER_TIMEOUT, asking)
         .await
-        .or(Err(NoScorer::Late))?
+        .or(Err(RelayFailure::Late))?
 }
 
 /// A command should see a change that was just made. The page polls the overview all the time, and the
 /// published status is new enough for it.
-fn needs_status(path: &str, links: &[(String, LinkState)]) -> bool {
+fn needs_status(path: &str, links: &[(String, ScorerLinkState)]) -> bool {
     if path == "/v1/overview" {
-        return !links.iter().any(|(_, state)| *state == LinkState::Joined);
+        return !links.iter().any(|(_, state)| *state == ScorerLinkState::Joined);
     }
     STATUS_ROUTES.contains(&path)
 }
 
 /// The order in which scorers are asked. It is the same at all processes, which so get the same answer.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Preference {
+enum ScorerPreference {
     /// The oldest scorer has the longest history.
     Joined {
         started_at_ms: u64,
@@ -160,20 +160,20 @@ enum Preference {
     Failed,
 }
 
-impl Preference {
-    fn of(state: Option<&LinkState>, started_at_ms: Option<u64>) -> Self {
+impl ScorerPreference {
+    fn of(state: Option<&ScorerLinkState>, started_at_ms: Option<u64>) -> Self {
         match (state, started_at_ms) {
             (_, Some(started_at_ms)) => Self::Joined { started_at_ms },
-            (Some(LinkState::Failed(_)), None) => Self::Failed,
+            (Some(ScorerLinkState::Failed(_)), None) => Self::Failed,
             _ => Self::NotJoined,
         }
     }
 }
 
 async fn ask_one_by_one(
-    member: &Member,
+    member: &LiveViewMember,
     relayed: &RelayRequest,
-) -> Result<RelayResponse, NoScorer> {
+) -> Result<RelayResponse, RelayFailure> {
     let mut scorers = member
         .addresses()
         .map(|known| known.channels())
@@ -185,16 +185,16 @@ async fn ask_one_by_one(
         let link = links.iter().find(|(linked, _)| *linked == name);
         link.map(|(_, state)| state)
     };
-    scorers.retain(|scorer| state_of(scorer) != Some(&LinkState::Older));
+    scorers.retain(|scorer| state_of(scorer) != Some(&ScorerLinkState::Older));
     scorers.sort_by_cached_key(|scorer| {
         let started_at_ms = member.scorer_started_at_ms(&scorer.address.to_string());
-        Preference::of(state_of(scorer), started_at_ms)
+        ScorerPreference::of(state_of(scorer), started_at_ms)
     });
 
-    let mut reason = if links.iter().any(|(_, state)| *state == LinkState::Older) {
-        NoScorer::Older
+    let mut reason = if links.iter().any(|(_, state)| *state == ScorerLinkState::Older) {
+        RelayFailure::Older
     } else {
-        NoScorer::NoAddress
+        RelayFailure::NoAddress
     };
     let mut untried = scorers.into_iter();
     let mut calls = FuturesUnordered::new();
@@ -205,7 +205,7 @@ async fn ask_one_by_one(
             Ok(Some(Ok(answer))) => return Ok(answer),
             Ok(Some(Err(failure))) => {
                 // A refusal tells the caller more than the failure of another scorer.
-                if !matches!(reason, NoScorer::Refused(_)) {
+                if !matches!(reason, RelayFailure::Refused(_)) {
                     reason = failure;
                 }
             }
@@ -215,13 +215,13 @@ async fn ask_one_by_one(
     }
 }
 
-async fn ask(scorer: Arc<ScorerChannel>, relayed: RelayRequest) -> Result<RelayResponse, NoScorer> {
+async fn ask(scorer: Arc<ScorerChannel>, relayed: RelayRequest) -> Result<RelayResponse, RelayFailure> {
     let mut client =
         OperatorsClient::new(scorer.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
 
     match client.relay(scorer.request(relayed)).await {
         Ok(answer) => Ok(answer.into_inner()),
-        Err(status) => Err(NoScorer::of(scorer.address, &status)),
+        Err(status) => Err(RelayFailure::of(scorer.address, &status)),
     }
 }
 
@@ -247,7 +247,7 @@ mod tests {
     #[test]
     fn relay_maps_scorer_refusal_to_403_and_failure_to_503() {
         let scorer = SocketAddr::from(([127, 0, 0, 1], 1));
-        let answer = |code| NoScorer::of(scorer, &Status::new(code, "why")).refusal();
+        let answer = |code| RelayFailure::of(scorer, &Status::new(code, "why")).refusal();
 
         let text = "the scorer rejects the query (127.0.0.1:1: why)";
         for code in [Code::PermissionDenied, Code::Unauthenticated] {
@@ -259,10 +259,10 @@ mod tests {
     #[test]
     fn the_oldest_joined_scorer_is_asked_first_and_a_failed_one_last() {
         let in_order = [
-            Preference::of(Some(&LinkState::Joined), Some(1)),
-            Preference::of(Some(&LinkState::Joined), Some(2)),
-            Preference::of(Some(&LinkState::Joining), None),
-            Preference::of(Some(&LinkState::Failed(String::new())), None),
+            ScorerPreference::of(Some(&ScorerLinkState::Joined), Some(1)),
+            ScorerPreference::of(Some(&ScorerLinkState::Joined), Some(2)),
+            ScorerPreference::of(Some(&ScorerLinkState::Joining), None),
+            ScorerPreference::of(Some(&ScorerLinkState::Failed(String::new())), None),
         ];
         assert!(in_order.is_sorted_by(|one, next| one < next));
     }
@@ -271,9 +271,9 @@ mod tests {
     fn relay_attaches_process_status_to_the_overview_only_until_joined() {
         let needs = |path, state| needs_status(path, &[(String::new(), state)]);
 
-        assert!(!needs("/v1/overview", LinkState::Joined));
-        assert!(needs("/v1/overview", LinkState::Joining));
-        assert!(needs("/v1/pools", LinkState::Joined));
-        assert!(!needs("/v1/decisions", LinkState::Joining));
+        assert!(!needs("/v1/overview", ScorerLinkState::Joined));
+        assert!(needs("/v1/overview", ScorerLinkState::Joining));
+        assert!(needs("/v1/pools", ScorerLinkState::Joined));
+        assert!(!needs("/v1/decisions", ScorerLinkState::Joining));
     }
 }

@@ -18,7 +18,7 @@ use tower::limit::GlobalConcurrencyLimitLayer;
 use tower::{ServiceBuilder, ServiceExt};
 
 use super::{ANSWER_BYTES_MAX, SCORER_ROUTES, STATUS_ROUTES};
-use crate::cluster::{self, AskingProcess, RemoteEngines};
+use crate::cluster::{self, AskingProcess, EngineListReceiver};
 
 /// Further calls wait unread, so that operators cannot take the scorer's memory or threads from requests.
 const CALLS_MAX: usize = 16;
@@ -28,20 +28,20 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 struct RelayService {
     /// The scorer's HTTP routes.
     routes: Router,
-    admission: RelayAdmission,
+    admission: RelayAccessRules,
     copy_engines: Box<dyn Fn() -> RelayEnginesResponse + Send + Sync>,
 }
 
 /// What the scorer's own HTTP port demands of a caller. The relay demands the same, so that a process with
 /// an open port cannot lend its own rights to its callers.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct RelayAdmission {
+pub struct RelayAccessRules {
     pub has_clients: bool,
     /// The port serves only its own machine, by `access.private` or because it is bound to loopback.
     pub is_private: bool,
 }
 
-impl RelayAdmission {
+impl RelayAccessRules {
     fn check(self, relayed: &RelayRequest) -> Result<(), Status> {
         if self.has_clients && !relayed.is_identified {
             return Err(Status::permission_denied(
@@ -62,8 +62,8 @@ impl RelayAdmission {
 pub fn add_relay_service(
     services: &mut ExtraServices,
     routes: Router,
-    admission: RelayAdmission,
-    engines: Arc<RemoteEngines>,
+    admission: RelayAccessRules,
+    engines: Arc<EngineListReceiver>,
 ) {
     let service = RelayService {
         routes,
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     /// `caller` has the words `identified` and `local` as they apply.
-    async fn relay(target: &str, caller: &str, admission: RelayAdmission) -> Result<u32, Code> {
+    async fn relay(target: &str, caller: &str, admission: RelayAccessRules) -> Result<u32, Code> {
         let service = RelayService {
             routes: Router::new().fallback(get(async || "an answer")),
             admission,
@@ -158,7 +158,7 @@ mod tests {
 
     #[tokio::test]
     async fn relay_serves_only_operator_routes() {
-        let open = RelayAdmission::default();
+        let open = RelayAccessRules::default();
         assert_eq!(relay("/v1/decisions?limit=1", "", open).await, Ok(200));
 
         for target in [
@@ -185,7 +185,7 @@ mod tests {
             (false, true, &["local", "identified local"][..]),
             (true, true, &["identified local"][..]),
         ] {
-            let admission = RelayAdmission {
+            let admission = RelayAccessRules {
                 has_clients,
                 is_private,
             };

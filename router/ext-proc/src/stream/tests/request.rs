@@ -21,7 +21,7 @@ fn an_empty_body_is_a_body_and_is_sent_back() {
     let sent = stream.on(decided(None));
     assert!(matches!(
         &sent[1],
-        Action::Send(PickerMessage::RequestBody { bytes, end_of_stream: true }) if bytes.is_empty()
+        Action::Send(MessageToEnvoy::RequestBody { bytes, end_of_stream: true }) if bytes.is_empty()
     ));
     assert_eq!(sent.len(), 2);
 }
@@ -39,11 +39,11 @@ fn trailers_end_the_body_and_come_last() {
     assert!(matches!(
         &sent[1..],
         [
-            Action::Send(PickerMessage::RequestBody {
+            Action::Send(MessageToEnvoy::RequestBody {
                 end_of_stream: false,
                 ..
             }),
-            Action::Send(PickerMessage::RequestTrailers)
+            Action::Send(MessageToEnvoy::RequestTrailers)
         ]
     ));
 }
@@ -57,7 +57,7 @@ fn trailers_without_a_body_have_no_body_sent_back() {
     assert_eq!(sent.len(), 2);
     assert!(matches!(
         sent[1],
-        Action::Send(PickerMessage::RequestTrailers)
+        Action::Send(MessageToEnvoy::RequestTrailers)
     ));
 }
 
@@ -80,7 +80,7 @@ fn a_body_over_the_limit_is_413_and_the_rest_is_not_read() {
 
     assert!(matches!(
         &sent[..],
-        [Action::Send(PickerMessage::Immediate(refused)), Action::Close]
+        [Action::Send(MessageToEnvoy::Immediate(refused)), Action::Close]
             if refused.kind == RefusedKind::TooLarge
     ));
     assert!(stream.on(request_body(b"x", true)).is_empty());
@@ -125,7 +125,7 @@ fn a_changed_body_gets_its_length() {
     assert!(shape(&sent).contains(r#"("content-length", "9")"#));
     assert!(matches!(
         &sent[1],
-        Action::Send(PickerMessage::RequestBody { bytes, end_of_stream: true }) if bytes == "a new one"
+        Action::Send(MessageToEnvoy::RequestBody { bytes, end_of_stream: true }) if bytes == "a new one"
     ));
 }
 
@@ -158,7 +158,7 @@ fn empty_or_invalid_subset_hint_allows_nothing() {
 fn the_conformance_header_counts_only_where_it_is_switched_on() {
     let event = || head_with(&[("test-epp-endpoint-selection", "10.0.0.9")], None, true);
     assert_eq!(to_decide(stream().on(event())).subset, Subset::Whole);
-    let rules = StreamRules {
+    let rules = StreamSettings {
         test_selection: true,
         ..RULES
     };
@@ -170,7 +170,7 @@ fn the_conformance_header_counts_only_where_it_is_switched_on() {
 fn wrong_body_mode_or_message_order_fails_the_stream() {
     let protocol = |request_body, response_body| {
         let mut stream = stream();
-        stream.on(Event::Protocol(Protocol {
+        stream.on(Event::Protocol(BodySendModes {
             request_body,
             response_body,
         }))
@@ -187,5 +187,5 @@ fn wrong_body_mode_or_message_order_fails_the_stream() {
     let early = stream().on(request_body(b"x", true));
     assert!(shape(&early).contains("Fail(NoHeaders)"));
     let twice = deciding(b"x").on(head(true));
-    assert!(matches!(twice[..], [Action::Fail(Violation::HeadersTwice)]));
+    assert!(matches!(twice[..], [Action::Fail(ProtocolViolation::HeadersTwice)]));
 }

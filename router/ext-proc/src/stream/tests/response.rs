@@ -11,7 +11,7 @@ fn observer_is_notified_before_the_last_message_is_sent() {
         stream.on(response_head(false))[..],
         [
             Action::Responded(200, None),
-            Action::Send(PickerMessage::ResponseHeaders {
+            Action::Send(MessageToEnvoy::ResponseHeaders {
                 served: None,
                 is_resized: false
             })
@@ -22,7 +22,7 @@ fn observer_is_notified_before_the_last_message_is_sent() {
         stream.on(response_body(usage, false))[..],
         [
             Action::Progressed,
-            Action::Send(PickerMessage::ResponseBody { .. })
+            Action::Send(MessageToEnvoy::ResponseBody { .. })
         ]
     ));
 
@@ -30,7 +30,7 @@ fn observer_is_notified_before_the_last_message_is_sent() {
         stream.on(response_body(b"", true))[..],
         [
             Action::Finished(End::Complete, Some(_)),
-            Action::Send(PickerMessage::ResponseBody { .. }),
+            Action::Send(MessageToEnvoy::ResponseBody { .. }),
             Action::Close
         ]
     ));
@@ -59,7 +59,7 @@ fn a_response_ends_at_its_headers_or_trailers_too() {
         at_trailers[..],
         [
             Action::Finished(End::Complete, None),
-            Action::Send(PickerMessage::ResponseTrailers),
+            Action::Send(MessageToEnvoy::ResponseTrailers),
             Action::Close
         ]
     ));
@@ -81,7 +81,7 @@ fn a_reset_before_the_last_message_is_a_cancel() {
 fn response_completes_at_its_headers_if_envoy_sends_no_bodies() {
     for leave in [Event::Reset, Event::HalfClosed] {
         let mut stream = stream();
-        stream.on(Event::Protocol(Protocol {
+        stream.on(Event::Protocol(BodySendModes {
             request_body: 4,
             response_body: 0,
         }));
@@ -96,7 +96,7 @@ fn response_completes_at_its_headers_if_envoy_sends_no_bodies() {
 #[test]
 fn early_reset_has_no_outcome_if_envoy_sends_no_response_bodies() {
     let mut stream = stream();
-    stream.on(Event::Protocol(Protocol {
+    stream.on(Event::Protocol(BodySendModes {
         request_body: 4,
         response_body: 0,
     }));
@@ -121,12 +121,12 @@ fn a_response_of_the_gateway_itself_passes_without_a_request() {
     let mut lone = stream();
     assert!(matches!(
         lone.on(response_head(false))[..],
-        [Action::Send(PickerMessage::ResponseHeaders { .. })]
+        [Action::Send(MessageToEnvoy::ResponseHeaders { .. })]
     ));
     assert!(matches!(
         lone.on(response_body(b"no healthy upstream", true))[..],
         [
-            Action::Send(PickerMessage::ResponseBody { .. }),
+            Action::Send(MessageToEnvoy::ResponseBody { .. }),
             Action::Close
         ]
     ));
@@ -160,7 +160,7 @@ fn shutdown_refuses_pending_requests_and_aborts_responses() {
         cut[..],
         [
             Action::Finished(End::Cancelled, None),
-            Action::Fail(Violation::Stopped)
+            Action::Fail(ProtocolViolation::Stopped)
         ]
     ));
 }
@@ -179,7 +179,7 @@ fn the_answer_names_the_model_as_the_client_did() {
         headers[..],
         [
             _,
-            Action::Send(PickerMessage::ResponseHeaders {
+            Action::Send(MessageToEnvoy::ResponseHeaders {
                 is_resized: true,
                 ..
             })
@@ -189,7 +189,7 @@ fn the_answer_names_the_model_as_the_client_did() {
     let mut body = Vec::new();
     for (part, last) in [(&br#"data: {"mod"#[..], false), (br#"el":"q-next"}"#, true)] {
         for action in stream.on(response_body(part, last)) {
-            if let Action::Send(PickerMessage::ResponseBody { bytes, .. }) = action {
+            if let Action::Send(MessageToEnvoy::ResponseBody { bytes, .. }) = action {
                 body.extend_from_slice(&bytes);
             }
         }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use memchr::{memchr, memchr2, memmem};
 
 use super::{BodyError, DEPTH_MAX};
-use crate::request::multimodal::{MEDIA_BYTES, NamedMedia, is_media};
+use crate::request::multimodal::{MULTIMODAL_ITEM_BYTES, NamedMultimodalItem, is_multimodal_data};
 
 const NUMBER_BYTES_MAX: usize = 512;
 
@@ -17,7 +17,7 @@ const MESSAGE_DEPTH: usize = 3;
 const PART_DEPTH: usize = MESSAGE_DEPTH + 2;
 
 /// The uuids and positions of later content parts are not kept.
-const MEDIA_PARTS_MAX: usize = 256;
+const MULTIMODAL_PARTS_MAX: usize = 256;
 
 /// Later turns are no part of a conversation's opening.
 const TURNS_MAX: usize = 16;
@@ -32,18 +32,18 @@ const BILLING: &[u8] = b"x-anthropic-billing-header";
 const CACHE_CONTROL_BYTES: usize = 128;
 
 #[derive(Default)]
-pub(super) struct Scanned {
-    pub(super) media: Vec<Range<usize>>,
-    pub(super) has_media_parts: bool,
-    pub(super) media_types: Vec<usize>,
-    pub(super) named_media: Vec<NamedMedia>,
+pub(super) struct BodyScanResult {
+    pub(super) multimodal_data: Vec<Range<usize>>,
+    pub(super) has_multimodal_parts: bool,
+    pub(super) multimodal_types: Vec<usize>,
+    pub(super) named_multimodal_items: Vec<NamedMultimodalItem>,
     pub(super) ignored: Vec<Range<usize>>,
-    pub(super) turns: Vec<Turn>,
+    pub(super) turns: Vec<MessagePosition>,
     pub(super) item_ends: Vec<usize>,
 }
 
 /// A message of the user or the model.
-pub struct Turn {
+pub struct MessagePosition {
     /// The message's object in the body, with its braces.
     pub at: Range<usize>,
     /// The message is the user's, not the model's.
@@ -52,15 +52,15 @@ pub struct Turn {
 
 /// The object or list that is open at [`MESSAGE_DEPTH`], such as a message or a tool.
 #[derive(Default)]
-struct Item {
+struct OpenJsonItem {
     start: usize,
     /// `None` until a string has shown whose message it is.
     is_from_user: Option<bool>,
 }
 
-pub(super) fn scan(json: &[u8]) -> Result<Scanned, BodyError> {
-    let mut found = Scanned::default();
-    let mut item = Item::default();
+pub(super) fn scan(json: &[u8]) -> Result<BodyScanResult, BodyError> {
+    let mut found = BodyScanResult::default();
+    let mut item = OpenJsonItem::default();
     let mut part_start = 0;
     let mut part_uuid = None;
     let mut depth = 0_usize;
@@ -84,7 +84,7 @@ pub(super) fn scan(json: &[u8]) -> Result<Scanned, BodyError> {
                     // The types of content parts, and the fields of SGLang's and Ollama's own routes.
                     b"image" | b"images" | b"image_url" | b"image_data" | b"input_image"
                     | b"audio_url" | b"audio_data" | b"input_audio" | b"video_url"
-                    | b"video_data" | b"input_video" => found.note_media_part(json, string.start),
+                    | b"video_data" | b"input_video" => found.note_multimodal_part(json, string.start),
                     b"uuid" if depth == PART_DEPTH => {
                         part_uuid = string_after_key(json, string.end).or(part_uuid);
                     }
@@ -94,7 +94,7 @@ pub(super) fn scan(json: &[u8]) -> Result<Scanned, BodyError> {
             b'{' | b'[' => {
                 depth += 1;
                 if depth == MESSAGE_DEPTH {
-                    item = Item {
+                    item = OpenJsonItem {
                         start: position,
                         is_from_user: None,
                     };
@@ -109,10 +109,10 @@ pub(super) fn scan(json: &[u8]) -> Result<Scanned, BodyError> {
                     found.note_item(&item, position + 1);
                 } else if depth == PART_DEPTH
                     && let Some(uuid) = part_uuid.take()
-                    && found.named_media.len() < MEDIA_PARTS_MAX
+                    && found.named_multimodal_items.len() < MULTIMODAL_PARTS_MAX
                 {
                     let part = &json[part_start..=position];
-                    found.named_media.push(NamedMedia::new(uuid, part));
+                    found.named_multimodal_items.push(NamedMultimodalItem::new(uuid, part));
                 }
                 depth = depth.saturating_sub(1);
             }
@@ -130,12 +130,12 @@ pub(super) fn scan(json: &[u8]) -> Result<Scanned, BodyError> {
     Ok(found)
 }
 
-impl Scanned {
-    fn note_item(&mut self, item: &Item, end: usize) {
+impl BodyScanResult {
+    fn note_item(&mut self, item: &OpenJsonItem, end: usize) {
         if let Some(is_from_user) = item.is_from_user
             && self.turns.len() < TURNS_MAX
         {
-            self.turns.push(Turn {
+            self.turns.push(MessagePosition {
                 at: item.start..end,
                 is_from_user,
             });
@@ -146,13 +146,13 @@ impl Scanned {
     }
 
     /// The string at `start` may also be a tool's argument or a message, so only a type has its position kept.
-    fn note_media_part(&mut self, json: &[u8], start: usize) {
-        self.has_media_parts = true;
+    fn note_multimodal_part(&mut self, json: &[u8], start: usize) {
+        self.has_multimodal_parts = true;
 
         let before_colon = json[..start - 1].trim_ascii_end().strip_suffix(b":");
         let is_type = before_colon.is_some_and(|key| key.trim_ascii_end().ends_with(br#""type""#));
-        if is_type && self.media_types.len() < MEDIA_PARTS_MAX {
-            self.media_types.push(start);
+        if is_type && self.multimodal_types.len() < MULTIMODAL_PARTS_MAX {
+            self.multimodal_types.push(start);
         }
     }
 
@@ -167,9 +167,9 @@ impl Scanned {
         } else if text == b"cache_control" && value().is_some_and(|value| value.starts_with(b"{")) {
             // Clients move this member to the newest message.
             self.ignored.extend(cache_control_member(json, string));
-        } else if is_media(text) && value().is_none() {
-            self.ignored.push(string.start..string.end - MEDIA_BYTES);
-            self.media.push(string);
+        } else if is_multimodal_data(text) && value().is_none() {
+            self.ignored.push(string.start..string.end - MULTIMODAL_ITEM_BYTES);
+            self.multimodal_data.push(string);
         }
     }
 }

@@ -23,10 +23,10 @@ fn body_with_a_lone_surrogate_yields_fields_but_no_document() {
     let body = br#"{ "prompt" : { "a" : "\ud800" } , "stream" : true } "#;
     let fields = BodyFields::read(body, true).unwrap();
     assert_eq!(
-        &body[fields.at(Member::Prompt).unwrap()],
+        &body[fields.at(BodyMember::Prompt).unwrap()],
         br#"{ "a" : "\ud800" }"#
     );
-    assert_eq!(&body[fields.at(Member::Stream).unwrap()], b"true");
+    assert_eq!(&body[fields.at(BodyMember::Stream).unwrap()], b"true");
     assert!(fields.document.take().is_none());
 }
 
@@ -74,11 +74,11 @@ fn several_members_are_set_at_once() {
 }
 
 #[test]
-fn media_are_found_in_nested_values_but_not_in_keys() {
+fn multimodal_data_is_found_in_nested_values_but_not_in_keys() {
     let picture = "iVBORw0K".repeat(1_000);
     let body = format!(r#"{{"a":[{{"{picture}":"{picture}"}},"{picture}"],"model":"m"}}"#);
-    let media = BodyFields::read(body.as_bytes(), false).unwrap().media;
-    let seen: Vec<_> = media.into_iter().map(|at| &body[at]).collect();
+    let multimodal_data = BodyFields::read(body.as_bytes(), false).unwrap().multimodal_data;
+    let seen: Vec<_> = multimodal_data.into_iter().map(|at| &body[at]).collect();
     assert_eq!(seen, [&picture, &picture], "names are none");
 }
 
@@ -225,7 +225,7 @@ fn random_documents_are_read_as_serde_json_reads_them() {
             let model = theirs.get("model").and_then(Value::as_str);
             let model = model.filter(|model| !model.is_empty());
             assert_eq!(model, named.model.as_deref(), "{shown}");
-            let prompt = named.at(Member::Messages).unwrap_or_default();
+            let prompt = named.at(BodyMember::Messages).unwrap_or_default();
             let prompt = serde_json::from_slice(&text[prompt]).ok();
             assert_eq!(prompt.as_ref(), theirs.get("messages"), "{shown}");
             let document = named.document.take().map(Value::Object);

@@ -6,9 +6,9 @@ use super::raw_json::{RawObject, edit_list, elements, list_of};
 
 /// The prefill engine's `logprobs` by the index of their choice. A stream has a prompt only in the
 /// first event of its choice, so each is removed when it is used.
-pub(super) struct EchoedPrompts(BTreeMap<usize, String>);
+pub(super) struct EchoedPromptLogprobs(BTreeMap<usize, String>);
 
-impl EchoedPrompts {
+impl EchoedPromptLogprobs {
     pub(super) fn read(choices: &[&str]) -> Option<Self> {
         let mut prompts = BTreeMap::new();
         for choice in choices {

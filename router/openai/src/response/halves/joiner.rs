@@ -5,7 +5,7 @@ use std::mem::take;
 use bytes::Bytes;
 use memchr::memchr2;
 
-use super::PrefillHalf;
+use super::PrefillResponseFields;
 use crate::response::usage::media_type;
 
 /// The longest body or line that is held back to be joined.
@@ -15,9 +15,9 @@ pub(super) const HELD_BYTES_MAX: usize = 32 << 20;
 /// log probabilities, so one piece of the engine can become a thousand times longer.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Writes a [`PrefillHalf`] into the decode engine's answer.
-pub struct AnswerJoiner {
-    half: Box<PrefillHalf>,
+/// Writes a [`PrefillResponseFields`] into the decode engine's answer.
+pub struct PrefillDecodeMerger {
+    half: Box<PrefillResponseFields>,
     is_stream: bool,
     unread: Bytes,
     /// The start of the current document.
@@ -31,10 +31,10 @@ pub struct AnswerJoiner {
 #[error("the response is too long to add the prompt's log probabilities to it")]
 pub struct TooLongToJoin;
 
-impl AnswerJoiner {
+impl PrefillDecodeMerger {
     /// `None` if the body is compressed. `header` gives a header of the response by its name.
     pub fn for_response<'h>(
-        half: Box<PrefillHalf>,
+        half: Box<PrefillResponseFields>,
         header: impl Fn(&str) -> Option<&'h str>,
     ) -> Option<Self> {
         let encoding = header("content-encoding").unwrap_or("identity");

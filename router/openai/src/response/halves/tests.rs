@@ -14,14 +14,14 @@ fn sglang(name: &str) -> String {
     recorded("sglang", &format!("v1.0.1-{name}"))
 }
 
-async fn half((path, body): (ApiPath, &str), prefill: &str) -> Option<Box<PrefillHalf>> {
+async fn half((path, body): (ApiPath, &str), prefill: &str) -> Option<Box<PrefillResponseFields>> {
     let request = TransferBodies::read(body.as_bytes(), path).unwrap();
-    PrefillHalf::read(&request, prefill.to_owned().into()).await
+    PrefillResponseFields::read(&request, prefill.to_owned().into()).await
 }
 
-async fn joiner(request: (ApiPath, &str), prefill: &str, kind: &str) -> AnswerJoiner {
+async fn joiner(request: (ApiPath, &str), prefill: &str, kind: &str) -> PrefillDecodeMerger {
     let half = half(request, prefill).await.unwrap();
-    AnswerJoiner::for_response(half, |name| (name == "content-type").then_some(kind)).unwrap()
+    PrefillDecodeMerger::for_response(half, |name| (name == "content-type").then_some(kind)).unwrap()
 }
 
 /// The client's answer, which must not depend on how the decode engine's is cut.

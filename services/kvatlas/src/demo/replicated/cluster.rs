@@ -37,10 +37,10 @@ pub(super) struct Cluster {
     nodes: Vec<String>,
     /// The gRPC addresses of the scorers.
     scorers: Vec<String>,
-    members: Vec<Member>,
+    members: Vec<DemoProcess>,
 }
 
-struct Member {
+struct DemoProcess {
     program: Program,
     /// Its gRPC address, or the HTTP address of an ingestor.
     address: String,
@@ -219,7 +219,7 @@ impl Cluster {
             }});
             let program = self.program(&name, "store", settings)?;
             self.members
-                .push(Member::new(program, address.clone(), Some(http)));
+                .push(DemoProcess::new(program, address.clone(), Some(http)));
         }
         Ok(())
     }
@@ -233,7 +233,7 @@ impl Cluster {
             });
             let program = self.program(&format!("ingestor-{number}"), "ingestor", settings)?;
             self.members
-                .push(Member::new(program, http.to_string(), Some(http.port())));
+                .push(DemoProcess::new(program, http.to_string(), Some(http.port())));
         }
         Ok(())
     }
@@ -248,7 +248,7 @@ impl Cluster {
         let is_on_loopback = reachable(&ports.http).starts_with("127.0.0.1:");
         let probe_port = is_on_loopback.then_some(ports.http.port());
         self.members
-            .push(Member::new(program, reachable(&ports.grpc), probe_port));
+            .push(DemoProcess::new(program, reachable(&ports.grpc), probe_port));
         Ok(())
     }
 
@@ -263,7 +263,7 @@ impl Cluster {
     }
 }
 
-impl Member {
+impl DemoProcess {
     fn new(program: Program, address: String, probe_port: Option<u16>) -> Self {
         Self {
             program,

@@ -8,7 +8,7 @@ use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ScoreRequest, ScoreResponse};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
-use services_commands::{AskArgs, AuthorizedChannel, scorer_client, status_error};
+use services_commands::{ConnectionArgs, AuthorizedChannel, scorer_client, status_error};
 use tokio::time::sleep;
 
 use super::engines::{self, Engines};
@@ -30,7 +30,7 @@ pub(super) struct ScoreClient {
 impl ScoreClient {
     pub(super) async fn connect(address: &str) -> Result<Self> {
         let url = format!("http://{address}");
-        let client = scorer_client(AskArgs::default().connect(&url).await?);
+        let client = scorer_client(ConnectionArgs::default().connect(&url).await?);
         Ok(Self { url, client })
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use parking_lot::Mutex;
-use services_overview::Pair;
+use services_overview::PerRouter;
 use simulator::engine::{EngineConfig, Generation};
 use simulator::{EngineSim, EventsEndpoint, SimConfig, Tokenizer};
 
@@ -19,7 +19,7 @@ pub(super) const ENGINES: usize = 6;
 const CACHE_TOKENS: usize = 20_000;
 
 pub(super) struct Fleets {
-    engines: Vec<Pair<EngineSim>>,
+    engines: Vec<PerRouter<EngineSim>>,
     round_robin: Mutex<RoundRobin>,
 }
 
@@ -44,7 +44,7 @@ impl Fleets {
                 replay_steps: 1_000,
                 ..without_events.clone()
             };
-            engines.push(Pair {
+            engines.push(PerRouter {
                 kvatlas: EngineSim::start(with_events).await?,
                 round_robin: EngineSim::start(without_events).await?,
             });

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use router_admin::PoolAdmin;
-use services_overview::Comparison;
+use services_overview::RoundRobinComparison;
 use simulator::{Core, Faults};
 use tokio::time::sleep;
 
@@ -35,7 +35,7 @@ enum Incident {
 
 /// Never returns.
 #[expect(clippy::print_stdout, reason = "incidents are this command's output")]
-pub(super) async fn repeat(fleets: &Fleets, pool: &PoolAdmin, comparison: &Comparison) {
+pub(super) async fn repeat(fleets: &Fleets, pool: &PoolAdmin, comparison: &RoundRobinComparison) {
     loop {
         for (letter, (pause_s, incident)) in ('A'..).zip(SCRIPT) {
             sleep(Duration::from_secs(pause_s)).await;

@@ -7,7 +7,7 @@ use anyhow::Result;
 use futures::future::{join_all, try_join_all};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
-use services_overview::{Comparison, Pair};
+use services_overview::{RoundRobinComparison, PerRouter};
 use simulator::EngineSim;
 use tokio::time::sleep;
 
@@ -38,7 +38,7 @@ impl Users {
     }
 
     /// Never returns.
-    pub(super) async fn chat(self, gateway_url: &str, fleets: &Fleets, comparison: &Comparison) {
+    pub(super) async fn chat(self, gateway_url: &str, fleets: &Fleets, comparison: &RoundRobinComparison) {
         let users = self.0.into_iter();
         join_all(users.map(|user| user.chat(gateway_url, fleets, comparison))).await;
     }
@@ -65,7 +65,7 @@ impl User {
     }
 
     /// Each turn waits for both replies, so that both fleets get exactly the same traffic.
-    async fn chat(mut self, gateway_url: &str, fleets: &Fleets, comparison: &Comparison) {
+    async fn chat(mut self, gateway_url: &str, fleets: &Fleets, comparison: &RoundRobinComparison) {
         loop {
             sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
 
@@ -76,7 +76,7 @@ impl User {
                 self.client.send(&engine_url, &request),
             );
 
-            comparison.add_request(Pair {
+            comparison.add_request(PerRouter {
                 kvatlas: kvatlas.as_ref().ok().map(|reply| reply.measurement),
                 round_robin: round_robin.as_ref().ok().map(|reply| reply.measurement),
             });

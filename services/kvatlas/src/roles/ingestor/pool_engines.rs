@@ -12,10 +12,10 @@ use indexer_ingest::{
 use router_discovery::PoolControl;
 use router_monitor::{Engine, EngineState, Engines, MonitorSettings, PoolSnapshot};
 use services_config::Config;
-use services_overview::{Overview, examine_pool_troubles, publish_pool};
+use services_overview::{Overview, examine_pool_problems, publish_pool};
 use tokio::time::{sleep, timeout};
 
-use crate::roles::Reloads;
+use crate::roles::ConfigReloads;
 use crate::roles::picker::{Pool, reload_pool};
 
 /// How often the engines' health and the pool's troubles are looked at.
@@ -28,7 +28,7 @@ pub(super) async fn follow_pool(
     mut config: Config,
     monitor: Monitor,
     overview: Arc<Overview>,
-    reloads: Reloads,
+    reloads: ConfigReloads,
 ) {
     // An ingestor needs no other clusters, no admin key and no load, only restarts, ranks and counters.
     config.gateway.engine_admin_key = None;
@@ -50,7 +50,7 @@ pub(super) async fn follow_pool(
     };
     tokio::join!(
         follow_engines(Arc::clone(&pool.engines), monitor),
-        report_troubles(&pool.control),
+        report_problems(&pool.control),
         publish_pool(&overview, &pool.engines, &config.cluster),
         follow_endpoints(&pool.control, reloads),
         discard_departures
@@ -84,23 +84,23 @@ async fn open_pool(config: &Config) -> Pool {
 }
 
 /// A host name without an address yields no engine, so no other finding names it. Never returns.
-async fn report_troubles(control: &PoolControl) {
+async fn report_problems(control: &PoolControl) {
     let findings = Diagnoses::default();
 
     loop {
         sleep(CHECK_INTERVAL).await;
 
         // A process has one finding for each subject.
-        let troubles = control.troubles().join("; ");
-        if troubles.is_empty() {
+        let problems = control.problems().join("; ");
+        if problems.is_empty() {
             findings.clear();
         } else {
-            findings.set(examine_pool_troubles(&[troubles]));
+            findings.set(examine_pool_problems(&[problems]));
         }
     }
 }
 
-async fn follow_endpoints(control: &PoolControl, mut reloads: Reloads) {
+async fn follow_endpoints(control: &PoolControl, mut reloads: ConfigReloads) {
     loop {
         let mut config = reloads.next().await;
         Arc::make_mut(&mut config).epp.peers.clear();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use common_engine::{Descriptions, EngineKey};
+use common_engine::{Descriptions, EngineApiKey};
 use indexer_ingest::Monitor;
 use router_decision::PickerSettings;
 use router_discovery::{
@@ -65,7 +65,7 @@ impl Pool {
 
         let mut settings = section.monitor(config.gateway.engine_key.clone());
         let admin_key_file = config.gateway.engine_admin_key.clone();
-        settings.admin_key = EngineKey::from_file("gateway.engine_admin_key", admin_key_file);
+        settings.admin_key = EngineApiKey::from_file("gateway.engine_admin_key", admin_key_file);
         let engines = Arc::new(Engines::new(settings, discovery.views()).context("epp.scrape")?);
         Ok(Self {
             monitor: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&engines).run())),

@@ -8,7 +8,7 @@ use axum::Router;
 use axum::http::Method;
 use axum::middleware::{from_fn_with_state, map_response};
 use common_server::access::{
-    AccountOfToken, AllowedClients, Boundary, OperatorCalls, Right, TokenReviews,
+    AccountOfToken, AllowedClients, RequestOriginCheck, OperatorOnlyCalls, Right, TokenReviews,
 };
 use common_server::config::ListenAddress;
 use common_server::diagnosis::with_causes;
@@ -90,11 +90,11 @@ pub(crate) async fn allowed_clients(config: &Config) -> Result<AllowedClients> {
             .context("access.clients")?,
     };
 
-    let clients = clients.with_operator_calls(OperatorCalls {
+    let clients = clients.with_operator_calls(OperatorOnlyCalls {
         paths: &DRAIN_CALLS,
         networks: config.epp.operator_networks.as_slice().into(),
     });
-    Ok(clients.within(Boundary {
+    Ok(clients.within(RequestOriginCheck {
         needed: needed_right,
         is_private: config.access.is_private(),
     }))

@@ -48,7 +48,7 @@ struct Utilization {
 pub(super) async fn monitor(metrics: Metrics, data: Option<PathBuf>) {
     let latest = register(&metrics);
     let findings = Diagnoses::default();
-    let mut sampler = Sampler {
+    let mut sampler = ResourceSampler {
         data,
         last_cpu_seconds: None,
     };
@@ -115,12 +115,12 @@ fn shortages(sample: &[Utilization], short_before: &[Utilization]) -> Vec<Utiliz
     sample.iter().copied().filter(is_short).collect()
 }
 
-struct Sampler {
+struct ResourceSampler {
     data: Option<PathBuf>,
     last_cpu_seconds: Option<(Instant, f64)>,
 }
 
-impl Sampler {
+impl ResourceSampler {
     /// Leaves out a resource that has no limit, or whose use cannot be read.
     fn sample(&mut self) -> Vec<Utilization> {
         let usage = ProcessUsage::read();

@@ -4,19 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use common_live::Hub;
+use common_live::LiveViewHub;
 use proto_api::{Failure, ScoreQuery, v1};
 use router_decision::{ScorerApi, ScorerRequest};
 use scorer_server::{Routes, Rpc, Scorer};
 
-pub(super) struct InProcess {
+pub(super) struct InProcessScorer {
     pub(super) is_index_in_memory: bool,
     pub(super) scorer: Arc<Scorer>,
     pub(super) routes: Arc<Routes>,
 }
 
 #[async_trait]
-impl ScorerApi for InProcess {
+impl ScorerApi for InProcessScorer {
     async fn score(
         &self,
         request: &ScorerRequest,
@@ -69,7 +69,7 @@ impl ScorerApi for InProcess {
         self.scorer.sample_keys(request)
     }
 
-    fn hub(&self) -> Option<Arc<Hub>> {
+    fn hub(&self) -> Option<Arc<LiveViewHub>> {
         Some(Arc::clone(self.scorer.hub()))
     }
 

@@ -18,7 +18,7 @@ use proto_api::v1::score_request::Input;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{RelayEnginesRequest, RelayEnginesResponse, ScoreRequest};
 use scorer_server::{Rpc, Scorer};
-use services_overview::RemoteEngines;
+use services_overview::EngineListReceiver;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
@@ -46,16 +46,16 @@ const PROBING_MAX: Duration = Duration::from_secs(5);
 /// All processes find a scorer in DNS within this time after it has become ready.
 const FOUND_WITHIN: Duration = Duration::from_secs(60);
 
-pub(super) struct OtherScorers {
+pub(super) struct ScorerCatchUp {
     pub(super) scorer: Arc<Scorer>,
-    pub(super) engines: Arc<RemoteEngines>,
+    pub(super) engines: Arc<EngineListReceiver>,
     /// Of `epp.scorers`, which may include this scorer.
     pub(super) addresses: Arc<ScorerAddresses>,
     pub(super) gate: ReadyGate,
     pub(super) readiness: Readiness,
 }
 
-impl OtherScorers {
+impl ScorerCatchUp {
     /// Never returns, because a dropped gate is not ready.
     pub(super) async fn run(self) {
         self.gate

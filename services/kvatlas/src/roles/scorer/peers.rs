@@ -12,7 +12,7 @@ use scorer_server::{
 use services_config::Config;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::roles::{Process, Reloads};
+use crate::roles::{Process, ConfigReloads};
 
 /// Another cluster, by the way in which its sample is read.
 #[derive(Clone, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub(super) fn spawn(process: &mut Process, scorer: Arc<Scorer>, peers: Vec<Follo
 }
 
 /// Keeps one task for each configured peer.
-async fn follow_peers(scorer: &Scorer, mut peers: Vec<FollowedPeer>, mut reloads: Reloads) {
+async fn follow_peers(scorer: &Scorer, mut peers: Vec<FollowedPeer>, mut reloads: ConfigReloads) {
     let samples = scorer.scoring().peers();
     let mut tasks: Vec<(FollowedPeer, AbortOnDropHandle<()>)> = Vec::new();
 

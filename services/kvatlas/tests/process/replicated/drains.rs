@@ -192,8 +192,8 @@ fn drain_waits_for_a_frozen_picker_but_only_reports_a_dead_one() {
     dead.kill();
     pool(&asked, &["drain", &drained.address]);
     wait_for("the dead picker to be given up", || {
-        let troubles = progress(&asked, &drained)["troubles"].to_string();
-        troubles.contains("has vanished").then_some(())
+        let problems = progress(&asked, &drained)["troubles"].to_string();
+        problems.contains("has vanished").then_some(())
     });
     let names = awaited(&asked, &drained).join("; ");
     assert!(names.contains("which is connected to no scorer"), "{names}");

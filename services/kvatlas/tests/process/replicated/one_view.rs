@@ -183,9 +183,9 @@ fn every_process_answers_the_commands_for_the_whole_cluster() {
     run(&["pool", "add", &dead, "--http", &knowing.http()]);
     assert!(printed(&["pool"], &knowing.http()).contains(&dead));
 
-    let trouble = format!("error: endpoint {dead}");
+    let problem = format!("error: endpoint {dead}");
     let not_listed = format!("{}; starting at ", name_end(unaware));
-    let wanted = [&trouble, "pickers disagree: not listed at ", &not_listed];
+    let wanted = [&problem, "pickers disagree: not listed at ", &not_listed];
     deployment.all_print(&["doctor"], &wanted);
 
     let scorer = deployment.scorers[0].http();

@@ -27,14 +27,14 @@ pub(super) fn pools_pause_max(endpoints: usize) -> Duration {
 /// Holds back changes of the large sections, the longer the larger they are. Its seconds are ticks of the
 /// [`STATUS_INTERVAL`], so that a tick which comes a little early is not lost.
 #[derive(Default)]
-pub(crate) struct Pacer {
+pub(crate) struct StatusRateLimiter {
     published: StatusSections,
     /// Pools and loads are a pair, because loads are matched to endpoints by their positions.
     pools_due_at: usize,
     findings_due_at: usize,
 }
 
-impl Pacer {
+impl StatusRateLimiter {
     pub(crate) fn are_pools_due(&self, second: usize) -> bool {
         second >= self.pools_due_at
     }
@@ -79,7 +79,7 @@ mod tests {
     /// The seconds in which new loads are published, if they change every second. The list changes
     /// as often if `is_flapping`.
     fn sent_at(endpoints: usize, is_flapping: bool) -> Vec<usize> {
-        let mut pacer = Pacer::default();
+        let mut rate_limiter = StatusRateLimiter::default();
 
         let is_sent = |second: &usize| {
             let load = EndpointLoad {
@@ -92,11 +92,11 @@ mod tests {
                 takes_candidates: false,
                 cluster: None,
                 pools: Vec::new(),
-                troubles: Vec::from_iter(is_flapping.then(|| second.to_string())),
+                problems: Vec::from_iter(is_flapping.then(|| second.to_string())),
             }));
 
             let current = status.encode();
-            let published = pacer.next(status, *second);
+            let published = rate_limiter.next(status, *second);
             assert_eq!(published.len(), current.len());
 
             // New loads never go without their list, nor a new list without its loads.
