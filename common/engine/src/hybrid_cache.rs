@@ -1,5 +1,6 @@
-//! Whether an SGLang keeps Mamba states or sliding windows in pools of their own. A hit needs them, and
-//! its KV events do not name them. The rules follow the source of SGLang 1.0.1.
+//! Detects whether an SGLang engine has a hybrid cache, with separate memory pools for Mamba states or
+//! sliding windows. A cache hit needs those too, but SGLang's KV events do not report them. The rules
+//! follow the source of SGLang 1.0.1.
 
 use serde_json::Value;
 

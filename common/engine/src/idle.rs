@@ -1,4 +1,5 @@
-//! Keeps unused connections to an engine, and repeats a request that meets a closing one.
+//! Pools idle HTTP connections to an engine. A request is retried if the engine closes the reused
+//! connection at that moment.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! What every part that talks to an inference engine shares: where the engine is, one HTTP client,
-//! the table of kinds, and what an engine says about itself.
+//! Shared code for talking to inference engines such as vLLM and SGLang: their addresses, an HTTP
+//! client, the capabilities of each kind of engine, and parsers for the versions and models that
+//! engines report.
 
 mod action;
 mod cache_size;

@@ -1,4 +1,5 @@
-//! In what engines of one model name can differ.
+//! Tells apart engines that serve the same model name, by their kind, version and weights. The weights
+//! decide which engines may share KV cache.
 
 use crate::{EngineKind, ModelList};
 

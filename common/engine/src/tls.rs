@@ -1,5 +1,5 @@
-//! Whom connections to engines trust: the system's authorities, or those of `SSL_CERT_FILE` and
-//! `SSL_CERT_DIR`. The files are read again, because KServe replaces its authority whenever a pod joins.
+//! The CA certificates for TLS connections to engines: the system's, or those of `SSL_CERT_FILE` and
+//! `SSL_CERT_DIR`. The files are reloaded, because KServe replaces its CA whenever a pod joins.
 
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};

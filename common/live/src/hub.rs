@@ -1,5 +1,6 @@
-//! A scorer's end of the streams. It keeps each process's status, tells pickers of each other, and passes
-//! their envelopes on.
+//! The server side of the live view, which runs in every scorer. It keeps each process's latest status,
+//! tells each picker which other pickers are connected, and relays messages (envelopes) between
+//! pickers.
 
 mod drains;
 mod outbox;

@@ -1,4 +1,9 @@
-//! Carries the live view: what the processes of a cluster know of the present, and can say again.
+//! Shares short-lived state between KVAtlas processes, over gRPC streams to the scorers. This state is
+//! called the *live view*.
+//!
+//! Every process publishes a *status* for the dashboard and `kvatlas doctor`. Every picker also
+//! publishes its routing state, such as its in-flight requests, so that several replicas route like
+//! one. That state is the picker's *part* of the live view.
 //!
 //! ```text
 //!  ingestor, store node ── status ─────────────────────▶ ┌────────┐

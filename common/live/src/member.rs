@@ -1,4 +1,5 @@
-//! A process's end of the streams: one task for each scorer, which joins it and joins again after a break.
+//! The client side of the live view, which runs in every process. One task for each scorer keeps a
+//! stream to that scorer open, and reconnects when the stream breaks.
 
 mod drains;
 mod exchange;

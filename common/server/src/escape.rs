@@ -1,4 +1,5 @@
-//! Keeps the names that engines and clients choose from acting on a terminal.
+//! Escapes control characters in names from engines and clients, so that printing or logging a name
+//! cannot inject terminal commands.
 
 use std::fmt;
 

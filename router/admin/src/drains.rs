@@ -1,4 +1,5 @@
-//! Drains that hold for all pickers of a pool.
+//! Drains an engine at all pickers of its pool, so that it gets no new requests and can be shut down.
+//! The store keeps the drains, and the scorers distribute them.
 //!
 //! ```text
 //!  pool drain ─▶ any process ─▶ one scorer ─▶ store ─▶ every scorer ─▶ every picker

@@ -1,6 +1,6 @@
-//! What operators see and change of a picker: the routes below `/v1/pool`, the metrics that are read
-//! from the pool at each scrape, and the deletion costs of pods. No request of a client passes through
-//! this crate.
+//! A picker's admin API: the HTTP routes below `/v1/pool` that list, add and drain engines, the metrics
+//! that are read from the pool at each scrape, and the deletion costs of pods. No inference request
+//! passes through this crate.
 
 mod deletion_costs;
 mod drains;

@@ -120,7 +120,7 @@ impl EndpointListing {
         self.requests > 0 || self.is_p2p_source
     }
 
-    /// False if the engine only computes prompts or media for other engines.
+    /// False if the engine only computes prompts or multimodal items for other engines.
     #[must_use]
     pub fn decodes(&self) -> bool {
         let role = self.role.as_deref();
@@ -152,7 +152,7 @@ pub struct EndpointProblem {
 /// The answer of `POST /v1/pool/drain` and `GET /v1/pool/drains`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DrainAnswer {
-    /// The selected endpoints. The troubles name the pickers that may not obey.
+    /// The selected endpoints. The problems name the pickers that may not obey.
     #[serde(flatten)]
     pub pool: PoolListing,
     /// `None` from a picker of an older release.

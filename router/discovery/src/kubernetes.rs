@@ -1,7 +1,7 @@
 //! A pool as a Kubernetes API server describes it.
 //!
 //! ```text
-//!  API server ══list, watch══▶ Follower (one per kind) ──Change──▶ Driver ─▶ Cluster ─▶ PoolView
+//!  API server ══list, watch══▶ watcher (one per kind) ───change──▶ driver ─▶ objects ─▶ PoolView
 //!             ◀── get pod ──── departures: is it really gone? ◀──────┤
 //!             ◀── patch pod ── deletion costs ◀───────────────────┘
 //! ```

@@ -1,4 +1,5 @@
-//! What must be guessed about a request that Envoy sends.
+//! Infers the progress and the outcome of a routed request from the incomplete information that Envoy
+//! gives.
 //!
 //! Envoy may be set up to show no response, or no body. It may send the request to a fallback, it
 //! cannot repeat a request with other headers, and it closes its stream without a reason. This file

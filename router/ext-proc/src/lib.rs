@@ -1,4 +1,5 @@
-//! Envoy's external processing: its protocol, and the server that speaks it.
+//! The gRPC server for Envoy's external processing filter (`ext_proc`). Envoy streams each request
+//! here, and the picker answers with the engine to which Envoy should send it.
 
 mod envoy;
 mod guesses;

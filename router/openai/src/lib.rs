@@ -1,5 +1,6 @@
-//! What clients and engines say to each other over HTTP: OpenAI's API, and its relatives of
-//! Anthropic, Ollama, vLLM and SGLang. The crate knows nothing of endpoints or decisions.
+//! Parses and rewrites the HTTP requests and responses of inference APIs: OpenAI's, and the similar
+//! ones of Anthropic, Ollama, vLLM and SGLang. The crate knows nothing of endpoints or routing
+//! decisions.
 //!
 //! In the order in which a request meets them:
 //!

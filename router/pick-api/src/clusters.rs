@@ -1,5 +1,5 @@
-//! A caller sends its request itself and has no key for a peer, so `Pick` names only this cluster's
-//! engines. It refuses the requests that only another cluster may serve.
+//! Refuses a `Pick` whose request only another cluster may serve. The caller sends the request itself
+//! and has no API key for a peer cluster, so `Pick` returns only this cluster's engines.
 
 use proto_api::{Failure, FailureKind};
 use router_decision::{REGIONS_HEADER, Routed};

@@ -1,4 +1,4 @@
-//! A checked `PickRequest`, as the request that an engine would get.
+//! Validates a `PickRequest`, and converts it to the HTTP request that an engine would get.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;

@@ -1,5 +1,5 @@
-//! The requests that callers have been given an endpoint for, until they report the end or the ticket
-//! expires.
+//! Tracks the in-flight requests that `Pick` has placed. The caller gets a ticket for each request,
+//! which stays open until the caller reports the request's end or the ticket expires.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

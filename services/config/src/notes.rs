@@ -1,5 +1,4 @@
-//! Notes on settings and variables that a process starts with, but that were probably meant
-//! otherwise.
+//! Warnings about settings and environment variables that are valid, but probably mistakes.
 
 use common_server::access::check_clients;
 use futures::future::BoxFuture;

@@ -1,4 +1,5 @@
-//! What operators see of a cluster: its processes and pools, the findings about them, and the dashboard.
+//! Monitoring for operators: the status of a cluster's processes and pools, the problems found in them
+//! (*findings*), and the dashboard.
 //!
 //! ```text
 //!  every process ── its status, when it changes ──▶ every scorer: the sum of all statuses

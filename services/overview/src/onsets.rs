@@ -1,4 +1,5 @@
-//! Tells lasting troubles from those that every start and every rollout has for a moment.
+//! Records when each problem began, to tell lasting problems from the brief ones of every start and
+//! rollout.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// When each current trouble was first noted.
+/// When each current problem was first noted.
 pub(crate) struct ProblemStartTimes<K>(Mutex<BTreeMap<K, Instant>>);
 
 impl<K> Default for ProblemStartTimes<K> {
@@ -16,7 +17,7 @@ impl<K> Default for ProblemStartTimes<K> {
 }
 
 impl<K: Ord> ProblemStartTimes<K> {
-    /// Takes all current troubles, and forgets the others.
+    /// Takes all current problems, and forgets the others.
     pub(crate) fn note(&self, problems: impl Iterator<Item = K>) {
         let now = Instant::now();
         let mut onsets = self.0.lock();

@@ -1,4 +1,5 @@
-//! What one process knows. A process with a scorer knows the whole cluster, and any other only itself.
+//! Collects the data behind the dashboard and `kvatlas doctor`. A process with a scorer has the status
+//! of the whole cluster, and any other process only its own.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,5 @@
-//! The words for the trust that a scorer has given each engine.
+//! Explains to operators how reliable each engine's index entries are (`exact`, `partial`, `suspect` or
+//! `estimated`), and why.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Tells every process the store's drains, and what each picker does about them.
+//! Broadcasts the store's list of drained engines to every connected process, together with each
+//! picker's progress in draining them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};

@@ -1,4 +1,5 @@
-//! What waits to be sent to one process. All that has gathered during a pause goes in one message.
+//! A scorer's send queue for one connected process. Everything that was queued since the last send is
+//! batched into one message.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Since when a scorer has run without a break. Pickers do not report to a scorer that is frozen, so its
-//! record of requests is whole only from its last freeze on.
+//! Tracks how long a scorer has run without being frozen. Pickers do not report to a frozen scorer, so
+//! its record of requests is complete only since its last freeze.
 
 use std::time::UNIX_EPOCH;
 

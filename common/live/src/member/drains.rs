@@ -1,4 +1,5 @@
-//! A process's part in drains: it reports, hears the scorers' updates, and writes through any scorer.
+//! The client side of draining engines. A process reports its progress to the scorers, receives the
+//! current drains from them, and begins or ends a drain through any one scorer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

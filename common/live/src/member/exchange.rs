@@ -1,9 +1,10 @@
-//! Gives each other picker of the group this picker's part, and receives theirs.
+//! Replicates this picker's routing state (its *part*) to the other pickers of its group, and receives
+//! theirs. Scorers relay the messages.
 //!
-//! A picker has a stream to every scorer, but sends to each other picker through only one: the first, in
-//! an order of the sender's own, that both have joined. So pickers hear each other for as long
-//! as they reach one scorer in common. Whenever the path to a picker changes, it gets the part whole, and
-//! numbered changes follow. The numbers let it ignore what still arrives on the old path.
+//! A picker has a stream to every scorer, but uses only one scorer for each receiver: the first, in the
+//! sender's own order, to which both are connected. So two pickers stay in sync while they share one
+//! scorer. When the relaying scorer changes, the receiver gets the whole part again, followed by
+//! numbered changes. The numbers let the receiver ignore late messages from the old path.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};

@@ -1,4 +1,4 @@
-//! A body that ends when its client loses the right to the call.
+//! Ends a streaming request or response when the client's authorization is revoked during the call.
 
 use std::pin::Pin;
 use std::sync::Arc;

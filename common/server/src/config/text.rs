@@ -1,4 +1,4 @@
-//! Text files as people and their editors save them.
+//! Decodes configuration and key files as text, allowing for the ways in which editors save them.
 
 use std::fs::File;
 use std::io::{self, Read};

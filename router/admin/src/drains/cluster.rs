@@ -1,4 +1,5 @@
-//! What any process does with the store's drains: it begins and ends them, and tells how far they have got.
+//! Begins and ends drains in the store, and reports their progress across all pickers. Any process can
+//! do this.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

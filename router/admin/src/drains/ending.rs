@@ -1,8 +1,9 @@
-//! When a drain ends because its engine has left the pool.
+//! Decides when to end a drain automatically, because the drained engine has left the pool.
 //!
-//! A picker *holds* a drain while it lists the engine. A picker for which the engine has left ends the
-//! drain in the store, but only when no other picker holds it. So one picker with a stale or empty view
-//! ends nothing. An engine that comes to the same address after all pickers saw it leave is another one.
+//! A picker *holds* a drain while its pool still lists the engine. A picker that sees the engine leave
+//! ends the drain in the store, but only if no other picker holds it. So one picker with a stale or
+//! empty view cannot end a drain. Once all pickers have seen the engine leave, an engine at the same
+//! address counts as a new one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! Which scorer's drains to believe. A scorer that lags or is stale must not undo a newer change, and
-//! the drains stay as they are while no scorer is reached.
+//! Chooses the current list of drained engines from the copies that several scorers send. A lagging or
+//! stale scorer must not undo a newer change. While no scorer is reachable, the last list stays in
+//! force.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! A restored store has the drains of its backup, and an emptied one has none. A running picker knows
-//! the later changes, so it goes on obeying them and writes them to the store again.
+//! Repairs the list of drained engines after the store was restored from a backup or emptied. A running
+//! picker remembers the changes that the store has lost, keeps obeying them, and writes them to the
+//! store again.
 //!
 //! A drain keeps its id, and the store never begins a drain that it has ended. So all pickers may write
 //! their corrections at once, and none undoes what an operator has done since the restore.

@@ -1,4 +1,5 @@
-//! `POST /v1/pool/administer`: an action at all engines, or at some.
+//! `POST /v1/pool/administer`: sends an administrative action, such as loading a LoRA adapter, to all
+//! engines or to selected ones.
 
 use std::sync::Arc;
 use std::time::Duration;

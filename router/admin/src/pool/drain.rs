@@ -1,6 +1,7 @@
-//! A picker's answers to `pool drain` and `pool add`.
+//! Handles `kvatlas pool drain` and `kvatlas pool add` at a picker.
 //!
-//! Both take effect at this picker whatever becomes of the store, and say so if they reach no other.
+//! Both take effect at this picker even if the store is unavailable. The response warns if the change
+//! does not reach the other pickers.
 
 use std::net::SocketAddr;
 

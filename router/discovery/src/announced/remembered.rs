@@ -1,7 +1,8 @@
-//! Engines that have announced themselves before.
+//! Remembers the engines that joined the pool by publishing KV events, so that they can rejoin after a
+//! restart of the engine or of this process.
 //!
-//! An engine publishes only when it gets a request, and gets a request only when it has published.
-//! So after a restart of either side, a silent connection from the engine's host brings it back.
+//! An engine publishes only when it gets a request, and gets requests only after it has published. To
+//! break that deadlock, a remembered engine rejoins as soon as its host connects, before any event.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

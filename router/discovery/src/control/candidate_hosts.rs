@@ -1,5 +1,6 @@
-//! Looks up the host names of candidates, for which a `Pick` waits. A name keeps its last addresses
-//! while DNS is slow or away, and concurrent calls share one lookup.
+//! A DNS cache for the host names that callers of `Pick` give as candidates. The call waits for the
+//! lookup, so a name keeps its last addresses while DNS is slow or down, and concurrent calls share one
+//! lookup.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! Which engine a drain means, however the operator spelled it and whichever picker looks.
+//! Identifies a drained engine, so that every picker finds the same one whether the operator gave its
+//! name, URL or address.
 
 use std::net::{IpAddr, SocketAddr};
 

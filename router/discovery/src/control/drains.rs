@@ -2,7 +2,7 @@
 //!
 //! A drain of this picker ends when its engine leaves the pool. So a new pod never inherits it through an
 //! address or a name, and the number of drains is bounded by the size of the pool. A pod that is not ready
-//! has not left. A drain of the whole pool ends in the store, by what all pickers have sighted.
+//! has not left. A drain of the whole pool ends in the store, by what all pickers have observed.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -70,7 +70,7 @@ impl PoolControl {
             sighting: state.sighting(target, &all, is_current),
             endpoints: reaching(target, &all).cloned().collect(),
         });
-        sighted.collect()
+        observed.collect()
     }
 }
 

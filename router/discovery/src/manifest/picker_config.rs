@@ -199,7 +199,7 @@ fn has_weights(config: &Value) -> bool {
 }
 
 /// Whether a plugin helps to choose the endpoint that answers the client. The `prefill` and
-/// `encode` profiles only choose helpers. Without profiles, every plugin is used.
+/// `encode` profiles choose no decode engine. Without profiles, every plugin is used.
 fn chooses_answering_endpoints(config: &Value, plugin: &str) -> bool {
     let uses = |profile: &Value| {
         let mut plugins = items(&profile["plugins"]);

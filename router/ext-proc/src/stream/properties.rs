@@ -1,4 +1,5 @@
-//! What holds for every order of messages and every cut of the bodies.
+//! Property tests of the stream's state machine, over arbitrary orders of messages and splits of
+//! bodies.
 
 use proptest::prelude::*;
 

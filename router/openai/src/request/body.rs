@@ -1,5 +1,5 @@
-//! The fields of a body that the decision needs. The same pass builds the document, if a scorer of
-//! this process will read it.
+//! Extracts the fields that routing needs, such as `model` and `stream`, from a JSON request body. If
+//! the scorer runs in this process, the same pass also builds the parsed document for it.
 
 mod scan;
 
@@ -105,14 +105,14 @@ pub struct BodyFields {
     values: Values,
     /// The position behind the opening brace.
     members_start: usize,
-    /// Strings that are [media](crate::request::multimodal), without their quotes.
+    /// Strings that are [multimodal data](crate::request::multimodal), without their quotes.
     pub multimodal_data: Vec<Range<usize>>,
     /// The body seems to have a picture, a sound or a video, also one that a URL names.
     pub has_multimodal_parts: bool,
     /// Where the first such content parts have their `type`.
     pub multimodal_types: Vec<usize>,
     pub named_multimodal_items: Vec<NamedMultimodalItem>,
-    /// The bytes that comparisons of prompts skip, in order: all but the end of each media string,
+    /// The bytes that comparisons of prompts skip, in order: all but the end of each multimodal string,
     /// and text that clients change in every turn without effect on the tokens.
     pub ignored: Vec<Range<usize>>,
     /// The first turns of the conversation.

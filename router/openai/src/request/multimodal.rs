@@ -1,12 +1,12 @@
-//! Media: images, audio and ciphertext in long base64 strings. Models do not read them as text, so
-//! their size says nothing about their cost.
+//! Recognizes multimodal data in a request: images, audio and also ciphertext, in long base64 strings.
+//! Models do not read these strings as text, so their size says nothing about their cost.
 
 use std::ops::Range;
 
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-/// A longer string may be media, and then counts as this many bytes of text: 1,024 tokens, about
+/// A longer string may be multimodal data, and then counts as this many bytes of text: 1,024 tokens, about
 /// the cost of an image.
 pub const MULTIMODAL_ITEM_BYTES: usize = 4096;
 
@@ -61,7 +61,7 @@ pub fn text_bytes(body: &[u8], multimodal_data: &[Range<usize>]) -> usize {
     body.len() - beyond
 }
 
-/// The body with each media string replaced by its SHA-256, by which scorers compare media.
+/// The body with each multimodal item replaced by its SHA-256, by which scorers compare items.
 pub fn with_hashed_multimodal_data(body: &[u8], multimodal_data: &[Range<usize>]) -> Vec<u8> {
     let mut short = Vec::with_capacity(text_bytes(body, multimodal_data));
     let mut copied_to = 0;

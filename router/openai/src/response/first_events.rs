@@ -1,4 +1,5 @@
-//! Judges one event of a stream that has had no token yet, on every API of vLLM and SGLang.
+//! Detects the first token of a streamed response. Each server-sent event until then is classified as a
+//! token, an error or neither, on every API of vLLM and SGLang.
 
 use serde::Deserialize;
 use serde_json::{Map, Value};

@@ -1,4 +1,4 @@
-//! Makes one answer of the two halves of disaggregated prefill.
+//! Merges the responses of the prefill engine and the decode engine in disaggregated prefill.
 //!
 //! The client gets the decode engine's answer, with its ids. [`PrefillResponseFields`] has what only the prefill
 //! engine knows, and [`PrefillDecodeMerger`] writes that into the answer while it passes.

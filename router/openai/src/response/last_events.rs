@@ -1,4 +1,5 @@
-//! Finds the event that ends a stream, and writes one for a stream that its engine cannot end.
+//! Detects the final event of a streamed response, and writes one for the client if the engine cannot
+//! finish the stream.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,5 @@
-//! Compares our tokens with a running engine's: template and tokenizer at once.
+//! Checks the chat template and the tokenizer for `kvatlas doctor`, by comparing KVAtlas's tokens for a
+//! test prompt with those of a running engine.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

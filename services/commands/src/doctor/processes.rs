@@ -1,4 +1,4 @@
-//! Fetches the reports of single processes, for those that no scorer speaks for.
+//! Fetches reports for `kvatlas doctor` directly from the processes whose status no scorer has.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Which settings a running process takes, and which processes a change of the others must restart.
+//! Lists the settings that can be reloaded at run time, and the roles that must restart when any other
+//! setting changes.
 //!
 //! The chart has the same lists in `deploy/chart/files/restarts.json`, and a test compares them.
 

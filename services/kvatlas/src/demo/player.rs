@@ -172,7 +172,7 @@ impl<'a> Player<'a> {
     }
 }
 
-/// Chats and completions go as the bodies that vLLM was sent, media as token ids.
+/// Chats and completions go as the bodies that vLLM was sent, multimodal prompts as token ids.
 fn input(request: &RecordedRequest) -> Result<Input> {
     Ok(match request.kind {
         RequestKind::Chat => Input::Chat(serde_json::to_vec(&request.body)?.into()),

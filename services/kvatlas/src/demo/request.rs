@@ -61,7 +61,7 @@ impl RecordedRequest {
     }
 }
 
-/// The token that stands for one image patch in the recorded media prompts.
+/// The token that stands for one image patch in the recorded multimodal prompts.
 const IMAGE_PATCH: u32 = 4098;
 
 /// The images of the recorded prompts, as the engine identified them.

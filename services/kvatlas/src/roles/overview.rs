@@ -1,4 +1,5 @@
-//! Makes a process's overview of the parts that its roles return.
+//! Builds the process's `Overview`, the source of the dashboard and `kvatlas doctor`, from the
+//! components of its roles.
 
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;

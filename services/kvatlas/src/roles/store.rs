@@ -173,7 +173,7 @@ async fn supervise(node: Arc<RaftStore>, stop: CancellationToken) -> Result<(), 
     Ok(())
 }
 
-/// Reports readiness: a node is ready when it has caught up with the cluster and knows the leader.
+/// Reports readiness: a node is ready when it has caught up with its Raft group and knows the leader.
 /// Logs changes of the leader. Never returns.
 async fn report_readiness(gate: ReadyGate, node: Arc<RaftStore>) {
     let mut tick = tokio::time::interval(READINESS_TICK);

@@ -1,5 +1,5 @@
-//! Pickers and ingestors tell scorers what the engines of their pools are, so that a separate scorer
-//! renders prompts as a scorer beside the pool would.
+//! Sends the engines' kinds, versions and models from pickers and ingestors to the scorers. A scorer in
+//! a separate process needs them to tokenize prompts as the engines do.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -242,7 +242,7 @@ impl PoolMerger<'_> {
     }
 }
 
-/// Where pickers disagree, the state with the lowest number is shown. Trouble that one picker sees costs
+/// Where pickers disagree, the state with the lowest number is shown. A fault that one picker sees costs
 /// requests. An engine that one picker uses is neither starting nor drained.
 fn precedence(state: &str) -> u8 {
     match state {

@@ -1,4 +1,5 @@
-//! Limits how often the large sections of a status are sent.
+//! Limits how often a process sends the large sections of its status, such as its pools and findings,
+//! to the scorers.
 
 use std::time::Duration;
 

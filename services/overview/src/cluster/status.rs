@@ -1,4 +1,4 @@
-//! What a process says of itself.
+//! The status that each process reports to the scorers, for the dashboard and `kvatlas doctor`.
 //!
 //! A status travels as named sections of JSON, and only a section that has changed is sent. So the long
 //! lists, which rarely change, are kept apart from the counts. A later release may add sections, and

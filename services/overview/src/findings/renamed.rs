@@ -8,7 +8,7 @@ use proto_api::v1::{EndpointInfo, TrustReason};
 use super::publisher_context::warning;
 use crate::names::some_names;
 
-/// Returns a finding for each earlier name. Removes the endpoints whose trouble these findings explain.
+/// Returns a finding for each earlier name. Removes the endpoints whose problems these findings explain.
 pub(super) fn extract(endpoints: &mut Vec<&EndpointInfo>) -> Vec<Diagnosis> {
     let mut heard_addresses = BTreeSet::new();
     let mut heard_clusters = BTreeSet::new();

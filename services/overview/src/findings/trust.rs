@@ -25,7 +25,7 @@ const SWITCH_FORMAT: &str = "KVAtlas cannot learn this cache, because the store'
     switched, or the scorer is of an older release. Upgrade all processes, and \
     run them without store.keep_format";
 
-/// One event often hits a whole fleet, so many publishers with the same trouble share one finding.
+/// One event often hits a whole fleet, so many publishers with the same problem share one finding.
 pub(super) fn diagnose(heard: &[&EndpointInfo], context: &PublisherContext<'_>) -> Vec<Diagnosis> {
     let mut found = Vec::new();
     for endpoint in heard.iter().filter(|endpoint| endpoint.unheard_ms == 0) {

@@ -1,4 +1,5 @@
-//! The entries of `scorer.stores` whose ingestors do not report to this scorer under the entry's name.
+//! Reports each store in `scorer.stores` whose ingestors do not send their status to this scorer under
+//! the store's configured name.
 //!
 //! A store has only blocks. Its engines' kinds, names and health come from its ingestors.
 

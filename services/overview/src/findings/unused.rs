@@ -1,4 +1,4 @@
-//! Configured models and shared tiers of which the index has no sign.
+//! Reports the configured models and shared cache tiers that do not appear in the index.
 
 use std::net::SocketAddr;
 

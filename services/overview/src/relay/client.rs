@@ -1,4 +1,5 @@
-//! The asking side of the relay.
+//! Forwards a request of the dashboard or a command to a scorer, which can answer for the whole
+//! cluster.
 
 use std::error::Error as _;
 use std::net::SocketAddr;

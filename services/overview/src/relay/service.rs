@@ -1,4 +1,5 @@
-//! The scorer's side of the relay.
+//! The scorer's gRPC service that answers the requests of the dashboard and the commands when other
+//! processes forward them.
 
 use std::sync::Arc;
 use std::time::Duration;

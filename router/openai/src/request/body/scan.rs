@@ -1,5 +1,5 @@
-//! One pass over a body's bytes, which assumes valid JSON: finds media and the first turns, and
-//! rejects nesting and numbers that JSON allows but engines' parsers do not.
+//! Scans the bytes of a valid JSON body once, to find multimodal items and the first chat messages. It
+//! also rejects nesting and numbers that JSON allows but engines' parsers do not.
 
 use std::ops::Range;
 

@@ -1,4 +1,5 @@
-//! Tells the ingestor what the engines of a pool say about their events, and the scorers what they are.
+//! Connects an ingestor to a pool of engines. The ingestor gets what the engines report about their KV
+//! events, and the scorers get the engines' kinds, versions and models.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use crate::roles::ConfigReloads;
 use crate::roles::picker::{Pool, reload_pool};
 
-/// How often the engines' health and the pool's troubles are looked at.
+/// How often the engines' health and the pool's problems are looked at.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 const REOPEN_INTERVAL: Duration = Duration::from_secs(5);

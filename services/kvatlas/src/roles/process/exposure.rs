@@ -1,4 +1,5 @@
-//! Warns at the start of what inference clients and engines can get beyond inference.
+//! Warns at startup if the configuration gives inference clients or engines more access than inference
+//! needs.
 //!
 //! These are no findings, because each is harmless on a trusted network. Released configurations
 //! rely on them, so they cannot be closed by default.

@@ -1,4 +1,5 @@
-//! Makes a scorer answer as the others do, also while it is not in DNS.
+//! Lets a starting or terminating scorer catch up with the other scorers' engine descriptions and
+//! tokenizers, so that all scorers give the same answers.
 //!
 //! Ingestors and pickers describe their engines to the scorers that they find in DNS. Kubernetes
 //! lists neither a new pod nor a terminating one, so these copy the descriptions from a listed scorer.
