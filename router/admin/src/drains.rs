@@ -29,7 +29,7 @@ use proto_model::{DrainId, DrainRecord, Timestamp};
 use router_discovery::DrainTarget;
 
 pub use self::follower::DrainFollower;
-pub use self::without_picker::drain_routes;
+pub use self::without_picker::{PoolLister, drain_routes};
 
 /// A pool as its pickers name it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

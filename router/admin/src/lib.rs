@@ -9,7 +9,7 @@ mod metrics;
 mod operators;
 mod pool;
 
-pub use drains::{DrainFollower, drain_routes};
+pub use drains::{DrainFollower, PoolLister, drain_routes};
 pub use listing::{
     DrainAnswer, DrainProgress, EndpointListing, EndpointProblem, ListedLoad, ListedPeer, PoolListing,
 };

@@ -82,7 +82,8 @@ pub fn dashboard_routes(
 
     let mut router = api::routes(Arc::clone(overview));
     if let Some(member) = member_for_drains(overview, settings.host) {
-        router = drain_routes(member, settings.operators, router.clone()).merge(router);
+        let pools = Arc::clone(overview);
+        router = drain_routes(member, settings.operators, pools).merge(router);
     }
 
     if settings.serves_page {

@@ -5,17 +5,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::body::{Body, to_bytes};
-use axum::extract::{Path, Query, Request, State};
-use axum::http::{Extensions, StatusCode, Uri};
+use axum::extract::{Path, Query, State};
+use axum::http::{Extensions, StatusCode};
 use axum::response::Json;
 use axum::routing::{get, post};
 use common_live::LiveViewMember;
 use common_server::access::Caller;
+use futures::future::BoxFuture;
 use ipnet::IpNet;
 use proto_model::DrainedEndpoint;
 use router_discovery::DrainTarget;
-use tower::ServiceExt;
 
 use super::cluster::ClusterDrains;
 use super::{PoolDrain, PoolName, stays_drained};
@@ -25,10 +24,19 @@ use crate::operators::{HttpError, PoolEdit, authorize};
 const ONLY_AT_PICKER: &str = "this process has no pool of its own. It drains an endpoint for all \
     pickers, and ends that drain; for anything else ask a gateway or a picker\n";
 
+/// Lists the endpoints in the pools of all pickers.
+pub trait PoolLister: Send + Sync {
+    /// An error is the status and the text of the response to `caller`.
+    fn list_pools<'a>(
+        &'a self,
+        caller: &'a Caller,
+    ) -> BoxFuture<'a, Result<PoolListing, (StatusCode, String)>>;
+}
+
 struct DrainHandler {
     cluster: ClusterDrains,
     operators: Vec<IpNet>,
-    pools: Router,
+    pools: Arc<dyn PoolLister>,
 }
 
 /// An endpoint of one pool that an operator has selected.
@@ -37,9 +45,9 @@ struct SelectedEndpoint {
     target: DrainTarget,
 }
 
-/// The routes that change drains or tell their progress. `pools` answers `GET /v1/pools`, and `operators`
-/// are the networks from which a pool may be changed.
-pub fn drain_routes(member: Arc<LiveViewMember>, operators: Vec<IpNet>, pools: Router) -> Router {
+/// The routes that change drains or tell their progress. `operators` are the networks from which a pool
+/// may be changed.
+pub fn drain_routes(member: Arc<LiveViewMember>, operators: Vec<IpNet>, pools: Arc<dyn PoolLister>) -> Router {
     let process = DrainHandler {
         cluster: ClusterDrains::new(member),
         operators,
@@ -110,20 +118,9 @@ async fn change(
 impl DrainHandler {
     /// The endpoints of all pools that match `id`. `extensions` identify the caller.
     async fn select(&self, id: &str, extensions: Extensions) -> Result<Vec<SelectedEndpoint>, HttpError> {
-        let mut request = Request::new(Body::empty());
-        *request.uri_mut() = Uri::from_static("/v1/pools");
-        *request.extensions_mut() = extensions;
+        let caller = Caller::of(&extensions);
+        let pools = self.pools.list_pools(&caller).await?;
 
-        let Ok(response) = self.pools.clone().oneshot(request).await;
-        let status = response.status();
-        let body = to_bytes(response.into_body(), usize::MAX).await;
-        let body = body.map_err(|error| unreadable_pools(&error))?;
-        if status != StatusCode::OK {
-            return Err((status, String::from_utf8_lossy(&body).into_owned()));
-        }
-
-        let pools: PoolListing =
-            serde_json::from_slice(&body).map_err(|error| unreadable_pools(&error))?;
         let all = pools.endpoints.into_iter().filter_map(SelectedEndpoint::of);
         Ok(all
             .filter(|endpoint| endpoint.target.matches_id(id))
@@ -228,9 +225,4 @@ impl SelectedEndpoint {
         let is_peer = self.listing.peer.is_some();
         (self.pool(), self.target.clone().as_meant_by(id, is_peer))
     }
-}
-
-fn unreadable_pools(error: &dyn std::error::Error) -> HttpError {
-    let reason = format!("the list of the pools cannot be read: {error}\n");
-    (StatusCode::BAD_GATEWAY, reason)
 }

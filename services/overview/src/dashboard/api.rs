@@ -9,8 +9,11 @@ use axum::middleware::from_fn_with_state;
 use axum::response::Json;
 use axum::routing::get;
 use axum::{Extension, Router};
+use common_server::access::Caller;
 use common_server::diagnosis::Diagnosis;
+use futures::future::BoxFuture;
 use proto_api::Failure;
+use router_admin::{PoolLister, PoolListing};
 use scorer_analytics::history::{Figures, History, Resolution, SAMPLE_S, Subject};
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +29,7 @@ use crate::history::RECENT_S;
 use crate::index_history::IndexSeries;
 use crate::learning::FleetLearning;
 use crate::overview::Overview;
-use crate::relay::{RelayFailure, SCORER_ROUTES, ask_scorer, ask_scorer_while_not_ready};
+use crate::relay::{RelayFailure, SCORER_ROUTES, ask_scorer, ask_scorer_for_pools, ask_scorer_while_not_ready};
 
 type HttpError = (StatusCode, String);
 
@@ -194,19 +197,49 @@ async fn get_pools(
     asking: Option<Extension<AskingProcess>>,
     no_scorer: Option<Extension<RelayFailure>>,
 ) -> Result<Json<PoolsAnswer>, HttpError> {
-    let asking = asking.as_deref();
+    let no_scorer = no_scorer.as_deref();
+    Ok(Json(PoolsAnswer {
+        pools: known_pools(&overview, asking.as_deref(), no_scorer).await?,
+        scope: AnswerScope::of(no_scorer),
+    }))
+}
+
+/// The pools that this process knows without asking another.
+async fn known_pools(
+    overview: &Overview,
+    asking: Option<&AskingProcess>,
+    no_scorer: Option<&RelayFailure>,
+) -> Result<PoolListing, HttpError> {
     let processes = overview.processes(asking).await;
 
-    match (overview.pools(&processes, asking), no_scorer.as_deref()) {
-        (Some(pools), no_scorer) => Ok(Json(PoolsAnswer {
-            pools,
-            scope: AnswerScope::of(no_scorer),
-        })),
+    match (overview.pools(&processes, asking), no_scorer) {
+        (Some(pools), _) => Ok(pools),
         (None, Some(no_scorer)) => Err(no_scorer.refusal()),
         (None, None) => {
             let message = "no picker or gateway reports to this scorer";
             Err((StatusCode::NOT_FOUND, message.to_owned()))
         }
+    }
+}
+
+/// Gives the list of `GET /v1/pools`, and asks a scorer in the same cases as that route.
+impl PoolLister for Overview {
+    fn list_pools<'a>(
+        &'a self,
+        caller: &'a Caller,
+    ) -> BoxFuture<'a, Result<PoolListing, HttpError>> {
+        Box::pin(async move {
+            let needs_relay = self.parts.scorer.is_none()
+                || (self.parts.is_one_of_several_scorers && !self.is_ready());
+            if !needs_relay {
+                return known_pools(self, None, None).await;
+            }
+
+            match ask_scorer_for_pools(self, caller).await {
+                Ok(answer) => answer,
+                Err(failure) => known_pools(self, None, Some(&failure)).await,
+            }
+        })
     }
 }
 

@@ -18,6 +18,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use proto_api::v1::operators_client::OperatorsClient;
 use proto_api::v1::{RelayRequest, RelayResponse};
+use router_admin::PoolListing;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
@@ -109,6 +110,27 @@ pub(crate) async fn ask_scorer_while_not_ready(
         return next.run(request).await;
     }
     ask_scorer(State(overview), caller, request, next).await
+}
+
+/// The outer error means that no scorer has answered. The inner one is an answer without pools.
+pub(crate) async fn ask_scorer_for_pools(
+    overview: &Overview,
+    caller: &Caller,
+) -> Result<Result<PoolListing, (StatusCode, String)>, RelayFailure> {
+    let answer = relay(overview, caller, &Uri::from_static("/v1/pools")).await?;
+    Ok(read_pools(&answer))
+}
+
+fn read_pools(answer: &RelayResponse) -> Result<PoolListing, (StatusCode, String)> {
+    let status = http_status(answer);
+    if status != StatusCode::OK {
+        return Err((status, String::from_utf8_lossy(&answer.body).into_owned()));
+    }
+
+    serde_json::from_slice(&answer.body).map_err(|error| {
+        let reason = format!("the list of the pools cannot be read: {error}\n");
+        (StatusCode::BAD_GATEWAY, reason)
+    })
 }
 
 async fn relay(overview: &Overview, caller: &Caller, uri: &Uri) -> Result<RelayResponse, RelayFailure> {
@@ -226,11 +248,15 @@ async fn ask(scorer: Arc<ScorerChannel>, relayed: RelayRequest) -> Result<RelayR
     }
 }
 
-fn into_response(answer: RelayResponse) -> Response {
-    let status = u16::try_from(answer.status)
+fn http_status(answer: &RelayResponse) -> StatusCode {
+    u16::try_from(answer.status)
         .ok()
         .and_then(|status| StatusCode::from_u16(status).ok())
-        .unwrap_or(StatusCode::BAD_GATEWAY);
+        .unwrap_or(StatusCode::BAD_GATEWAY)
+}
+
+fn into_response(answer: RelayResponse) -> Response {
+    let status = http_status(&answer);
 
     // The port also serves the page, so a scorer's answer must never be taken for markup.
     let content_type = if answer.is_json {
