@@ -215,7 +215,7 @@ impl ScorerAddresses {
             }
         }
 
-        // No `KeptChannel`: the channel ends when no name has its address, and a refused call must
+        // No `ReconnectingChannel`: the channel ends when no name has its address, and a refused call must
         // not cost the next `Score` a handshake.
         let dialer = match certificate_name {
             None => Dialer::new(endpoint, None),
