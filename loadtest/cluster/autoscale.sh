@@ -18,7 +18,7 @@ set -euo pipefail
 image="$1" engine_image="$2" steps=("${@:3}")
 ((${#steps[@]})) || steps=(schemas cost signal)
 
-cd "$(dirname "${BASH_SOURCE[0]}")/../chart"
+cd "$(dirname "${BASH_SOURCE[0]}")/../../deploy/chart"
 readonly model=Qwen/Qwen3-32B engines=vllm-qwen3-32b space="kvatlas-test-$RANDOM"
 readonly cost_annotation=controller.kubernetes.io/pod-deletion-cost
 # An engine's cache holds about four of the users' conversations.
