@@ -270,7 +270,7 @@ prepare_tools() {
 # Prints the files with this ending, except for those in lint/unchecked.txt.
 scripts() {
   find . -type d \( -name target -o -name '.?*' -o -exec test -e '{}/CACHEDIR.TAG' -o -e '{}/pyvenv.cfg' \; \) -prune \
-    -o -name "*.$1" -print | cut -c3- | { grep -vxFf lint/unchecked.txt || true; } | sort
+    -o -name "*.$1" -print | cut -c3- | { grep -vxFf <(grep -v '^#' lint/unchecked.txt) || true; } | sort
 }
 
 lint_scripts() {
