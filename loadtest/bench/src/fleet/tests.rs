@@ -286,31 +286,50 @@ fn invalid_trace_or_setup_is_refused_with_the_reason() {
 }
 
 #[test]
-fn mean_ttft_of_agents_near_saturation_is_at_most_10_percent_above_other_policies() {
-    let trace = agents(40, 15, 512, Timing::Sessions);
-    let setup = setup(EngineModel::Base, 160_000, 14.0);
-    let short = Setup {
-        requests_max: Some(60),
-        ..setup.clone()
-    };
-    assert_eq!(ours(&trace, &short, &[1]), ours(&trace, &short, &[1]));
+fn replay_with_the_same_seed_gives_the_same_figures() {
+    let (trace, mut setup) = agents_near_saturation();
+    setup.requests_max = Some(60);
 
+    assert_eq!(ours(&trace, &setup, &[1]), ours(&trace, &setup, &[1]));
+}
+
+#[test]
+fn mean_ttft_of_agents_near_saturation_is_at_most_10_percent_above_other_policies() {
+    let (trace, setup) = agents_near_saturation();
     let ours = ours(&trace, &setup, &[1, 2]);
-    let of = |rival: &Rival| (*rival, theirs(*rival, &trace, &setup, &[1, 2]));
-    let mut rivals = Rival::SETTINGS.to_vec();
-    rivals.dedup_by_key(|rival| rival.name());
-    for (rival, theirs) in rivals.iter().map(of) {
+
+    for rival in one_rival_per_policy() {
+        let theirs = theirs(rival, &trace, &setup, &[1, 2]);
         assert!(
             ours.ttft_mean < 1.1 * theirs.ttft_mean,
             "{rival:?} {theirs:?} {ours:?}"
         );
-        // Every policy but round robin looks at the caches.
+    }
+}
+
+#[test]
+fn hit_rate_of_every_rival_but_round_robin_is_above_30_percent() {
+    let (trace, setup) = agents_near_saturation();
+
+    for rival in one_rival_per_policy() {
+        let theirs = theirs(rival, &trace, &setup, &[1, 2]);
         assert_eq!(
             theirs.hit_rate > 0.3,
             rival != Rival::RoundRobin,
             "{rival:?} {theirs:?}"
         );
     }
+}
+
+fn agents_near_saturation() -> (Trace, Setup) {
+    let trace = agents(40, 15, 512, Timing::Sessions);
+    (trace, setup(EngineModel::Base, 160_000, 14.0))
+}
+
+fn one_rival_per_policy() -> Vec<Rival> {
+    let mut rivals = Rival::SETTINGS.to_vec();
+    rivals.dedup_by_key(|rival| rival.name());
+    rivals
 }
 
 /// 50,000 tokens a second go over its network.
