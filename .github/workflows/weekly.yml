@@ -5,7 +5,7 @@ on:
     - cron: "23 4 * * 1"
   workflow_dispatch:
 
-# The jobs run the newest Python packages and Go modules, so they get no secrets and save no cache.
+# The jobs run the newest Python packages, Go modules and crates, so they get no secrets and save no cache.
 permissions:
   contents: read
 
@@ -23,6 +23,34 @@ jobs:
           go mod tidy -diff
           go get -u -t ./...
           go test ./...
+
+  # Cargo.toml pins these crates, because KVAtlas depends on their internals.
+  newest-pinned-crates:
+    # Has Rust.
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { crates: sled, used-by: indexer-store-raft }
+          - { crates: prost prost-types, used-by: proto-api }
+          - { crates: tokenizers bitcannon, used-by: scorer-prompt }
+          - { crates: minijinja minijinja-contrib, used-by: scorer-prompt }
+    env:
+      CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS: allow
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - name: Update to the newest releases
+        run: |
+          for crate in ${{ matrix.crates }}; do
+            sed -Ei "/^$crate = /s/\"=?([0-9])/\">=\1/" Cargo.toml
+            grep "^$crate = .*\">=" Cargo.toml
+          done
+          cargo update --recursive ${{ matrix.crates }}
+      - run: cargo test -p ${{ matrix.used-by }}
 
   engines-and-advisories:
     # Has Rust, and the Python 3.12 that the engines need.
