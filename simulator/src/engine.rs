@@ -17,9 +17,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use config::{ConfigError, EngineConfig, Generation};
+pub use config::{ConfigError, EngineConfig, VllmVersion};
 pub use cpu_tier::{CachedTokens, Medium, SecondaryTier};
-pub use hash::{Extras, Hasher, Link, Lora};
+pub use hash::{Extras, Hasher, ChainedBlockHash, Lora};
 pub use sequence::{RequestId, Submission};
 pub use timing::Calibration;
 
@@ -84,7 +84,7 @@ impl Engine {
         &mut self,
         now: Duration,
         submission: Submission,
-    ) -> Result<Vec<Link>, SubmitError> {
+    ) -> Result<Vec<ChainedBlockHash>, SubmitError> {
         self.check(&submission)?;
         let mut sequence = Sequence::new(submission, now);
         let missing = self.scheduler.cache.missing(&mut sequence);
@@ -93,7 +93,7 @@ impl Engine {
     }
 
     /// Puts the blocks that have arrived for a request into the CPU tier, and lets the request go on.
-    pub fn fetched(&mut self, now: Duration, id: RequestId, blocks: Vec<(Link, SecondaryTier)>) {
+    pub fn fetched(&mut self, now: Duration, id: RequestId, blocks: Vec<(ChainedBlockHash, SecondaryTier)>) {
         if let Some(mut sequence) = self.fetching.remove(&id) {
             let links = blocks.iter().map(|(link, _)| *link);
             self.scheduler.cache.cpu.promote(links);
@@ -108,7 +108,7 @@ impl Engine {
     }
 
     /// Whether a block is in the CPU tier, from which other engines can fetch it.
-    pub fn can_serve(&self, link: &Link) -> bool {
+    pub fn can_serve(&self, link: &ChainedBlockHash) -> bool {
         self.scheduler.cache.cpu.holds(link)
     }
 
@@ -209,7 +209,7 @@ impl Engine {
 pub struct StepOutcome {
     pub duration: Duration,
     /// At most one per request.
-    pub tokens: Vec<Generated>,
+    pub tokens: Vec<GeneratedToken>,
     /// What changed in the cache, in order.
     pub events: Vec<CacheEvent>,
     /// The load during the step.
@@ -217,17 +217,17 @@ pub struct StepOutcome {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Generated {
+pub struct GeneratedToken {
     pub id: RequestId,
     pub token: u32,
     /// Set on a request's first token.
-    pub first: Option<First>,
+    pub first: Option<FirstTokenStats>,
     pub last: bool,
 }
 
 /// What is known of a request when it has its first token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct First {
+pub struct FirstTokenStats {
     /// Prompt tokens found in the cache.
     pub cached_tokens: usize,
     /// The same by their origin.
@@ -269,23 +269,23 @@ pub struct Totals {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CacheEvent {
     /// A run of blocks became full.
-    Stored(Stored),
+    Stored(StoredBlockRun),
     /// A block was evicted.
-    Removed(Link),
+    Removed(ChainedBlockHash),
     /// Nothing is cached on the GPU any more.
     Cleared,
     /// Blocks were copied to a medium. Only their hashes are published.
-    Offloaded(Medium, Vec<Link>),
-    RemovedFromCpu(Vec<Link>),
+    Offloaded(Medium, Vec<ChainedBlockHash>),
+    RemovedFromCpu(Vec<ChainedBlockHash>),
 }
 
 /// A run of blocks of one prompt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredBlockRun {
     /// One per block, in order.
-    pub links: Vec<Link>,
+    pub links: Vec<ChainedBlockHash>,
     /// The block before the run; none at a prompt's start.
-    pub parent: Option<Link>,
+    pub parent: Option<ChainedBlockHash>,
     /// The tokens of the whole run.
     pub tokens: Vec<u32>,
     /// What was hashed beside the tokens.

@@ -4,7 +4,7 @@
 use anyhow::Result;
 use serde::Serialize;
 
-use crate::engine::{CacheEvent, Generation, Link, Medium, Stored};
+use crate::engine::{CacheEvent, VllmVersion, ChainedBlockHash, Medium, StoredBlockRun};
 
 /// vLLM 0.10 sends arrays.
 #[derive(Serialize)]
@@ -61,7 +61,7 @@ enum MapEvent<'a> {
 
 /// The MessagePack payload of one message. `timestamp` is in seconds since the Unix epoch.
 pub fn event_batch(
-    generation: Generation,
+    generation: VllmVersion,
     timestamp: f64,
     rank: usize,
     block_size: usize,
@@ -69,13 +69,13 @@ pub fn event_batch(
 ) -> Result<Vec<u8>> {
     let events = events.iter();
     Ok(match generation {
-        Generation::V0_10 => {
+        VllmVersion::V0_10 => {
             let events: Vec<_> = events
                 .filter_map(|event| array(event, block_size))
                 .collect();
             rmp_serde::to_vec(&(timestamp, events, rank))?
         }
-        Generation::V0_32 => {
+        VllmVersion::V0_32 => {
             let events: Vec<_> = events.flat_map(|event| maps(event, block_size)).collect();
             rmp_serde::to_vec_named(&(timestamp, events, rank))?
         }
@@ -85,8 +85,8 @@ pub fn event_batch(
 fn array(event: &CacheEvent, block_size: usize) -> Option<ArrayEvent<'_>> {
     Some(match event {
         CacheEvent::Stored(stored) => ArrayEvent::BlockStored {
-            block_hashes: stored.links.iter().map(Link::published).collect(),
-            parent_block_hash: stored.parent.as_ref().map(Link::published),
+            block_hashes: stored.links.iter().map(ChainedBlockHash::published).collect(),
+            parent_block_hash: stored.parent.as_ref().map(ChainedBlockHash::published),
             token_ids: &stored.tokens,
             block_size,
             lora_id: stored.extras.lora.as_ref().map(|lora| lora.id),
@@ -102,8 +102,8 @@ fn array(event: &CacheEvent, block_size: usize) -> Option<ArrayEvent<'_>> {
 fn maps(event: &CacheEvent, block_size: usize) -> Vec<MapEvent<'_>> {
     vec![match event {
         CacheEvent::Stored(stored) => MapEvent::BlockStored {
-            block_hashes: stored.links.iter().map(Link::published).collect(),
-            parent_block_hash: stored.parent.as_ref().map(Link::published),
+            block_hashes: stored.links.iter().map(ChainedBlockHash::published).collect(),
+            parent_block_hash: stored.parent.as_ref().map(ChainedBlockHash::published),
             token_ids: &stored.tokens,
             block_size,
             lora_id: stored.extras.lora.as_ref().map(|lora| lora.id),
@@ -123,14 +123,14 @@ fn maps(event: &CacheEvent, block_size: usize) -> Vec<MapEvent<'_>> {
             return links.iter().map(|link| offloaded(*medium, link)).collect();
         }
         CacheEvent::RemovedFromCpu(links) => MapEvent::BlockRemoved {
-            block_hashes: links.iter().map(Link::published).collect(),
+            block_hashes: links.iter().map(ChainedBlockHash::published).collect(),
             medium: "CPU",
             group_idx: 0,
         },
     }]
 }
 
-fn offloaded(medium: Medium, link: &Link) -> MapEvent<'static> {
+fn offloaded(medium: Medium, link: &ChainedBlockHash) -> MapEvent<'static> {
     MapEvent::BlockOffloaded {
         block_hashes: [link.published()],
         parent_block_hash: (),
@@ -147,7 +147,7 @@ fn offloaded(medium: Medium, link: &Link) -> MapEvent<'static> {
 }
 
 /// For each block the adapter's name, then on a prompt's first block the salt.
-fn extra_keys(stored: &Stored) -> Vec<Option<Vec<&str>>> {
+fn extra_keys(stored: &StoredBlockRun) -> Vec<Option<Vec<&str>>> {
     let lora = stored.extras.lora.as_ref().map(|lora| lora.name.as_str());
     let keys = |block: usize| {
         let is_first = block == 0 && stored.parent.is_none();

@@ -36,6 +36,6 @@ mod server;
 pub use kv_events::event_batch;
 pub use publisher::EventsEndpoint;
 pub use server::{
-    Apart, Core, EngineSim, Faults, MEDIA_DELAY_HEADER, SimConfig, Stats, StepObserver, Tiers,
-    Tokenizer, Truth, port_above, start_worker, unix_time,
+    DisaggregationMode, EngineCoreState, EngineSim, Faults, MEDIA_DELAY_HEADER, SimConfig, Stats, StepObserver, SecondaryTiersConfig,
+    Tokenizer, ActualCacheHit, port_above, start_worker, unix_time,
 };

@@ -32,18 +32,18 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 pub use answer::MEDIA_DELAY_HEADER;
-pub use apart::Apart;
+pub use apart::DisaggregationMode;
 pub use clock::unix_time;
-pub use shared::{Core, Faults, Stats, Truth};
-pub use tiers::Tiers;
+pub use shared::{EngineCoreState, Faults, Stats, ActualCacheHit};
+pub use tiers::SecondaryTiersConfig;
 pub use tokens::Tokenizer;
 
-use crate::engine::{Engine, EngineConfig, Generation, Lora};
+use crate::engine::{Engine, EngineConfig, VllmVersion, Lora};
 use crate::publisher::{EventsEndpoint, Publisher, PublisherConfig};
 use driver::Driver;
 pub use nodes::start_worker;
 use rank::Rank;
-use shared::Shared;
+use shared::SharedEngineState;
 
 /// Capacity of the driver's queue. Further requests wait in their connections.
 const COMMANDS: usize = 1_024;
@@ -60,8 +60,8 @@ pub struct SimConfig {
     pub loras: Vec<Lora>,
     /// The cache and scheduler of each rank.
     pub engine: EngineConfig,
-    pub tiers: Tiers,
-    pub apart: Option<Apart>,
+    pub tiers: SecondaryTiersConfig,
+    pub apart: Option<DisaggregationMode>,
     /// `--data-parallel-size`. Each rank binds the ports for events and replays plus its number.
     pub ranks: u16,
     /// So many of the last ranks are heard only at a [worker](start_worker).
@@ -102,7 +102,7 @@ impl Default for SimConfig {
             models: vec!["Qwen3-32B".to_owned()],
             loras: Vec::new(),
             engine: EngineConfig::default(),
-            tiers: Tiers::default(),
+            tiers: SecondaryTiersConfig::default(),
             apart: None,
             ranks: 1,
             worker_ranks: 0,
@@ -125,7 +125,7 @@ impl Default for SimConfig {
 
 /// A running engine. It stops when it is dropped; connections are cut.
 pub struct EngineSim {
-    shared: Arc<Shared>,
+    shared: Arc<SharedEngineState>,
     tasks: JoinSet<()>,
 }
 
@@ -142,7 +142,7 @@ impl EngineSim {
             let listener = listener.with_context(|| format!("listen on {}", config.listen))?;
             config.listen = listener.local_addr()?;
             let mut bootstrap = None;
-            if let Some(Apart::SglangPrefill { bootstrap_port }) = &mut config.apart {
+            if let Some(DisaggregationMode::SglangPrefill { bootstrap_port }) = &mut config.apart {
                 let bound = TcpListener::bind((config.listen.ip(), *bootstrap_port)).await;
                 let bound = bound.with_context(|| format!("listen on port {bootstrap_port}"))?;
                 *bootstrap_port = bootstrap.insert(bound).local_addr()?.port();
@@ -162,7 +162,7 @@ impl EngineSim {
                 ranks.push(Rank::new(commands, publisher.as_ref(), p2p));
                 cores.push((queue, engine, publisher, peers));
             }
-            let shared = Arc::new(Shared::new(config, ranks));
+            let shared = Arc::new(SharedEngineState::new(config, ranks));
             let mut tasks = JoinSet::new();
             for listener in bootstrap.into_iter().chain([listener]) {
                 tasks.spawn(routes::serve(listener, Arc::clone(&shared)));
@@ -201,7 +201,7 @@ impl EngineSim {
 
     pub fn bootstrap_port(&self) -> Option<u16> {
         match self.shared.config.apart? {
-            Apart::SglangPrefill { bootstrap_port } => Some(bootstrap_port),
+            DisaggregationMode::SglangPrefill { bootstrap_port } => Some(bootstrap_port),
             _ => None,
         }
     }
@@ -229,7 +229,7 @@ impl EngineSim {
     }
 
     /// What requests with this id really found in the cache.
-    pub fn truth(&self, request_id: &str) -> Vec<Truth> {
+    pub fn truth(&self, request_id: &str) -> Vec<ActualCacheHit> {
         self.shared.truth(Some(request_id))
     }
 
@@ -259,7 +259,7 @@ fn publisher_config(config: &SimConfig, rank: u16) -> Result<Option<PublisherCon
             .transpose()?,
         replay_steps: config.replay_steps,
         topic: topic.unwrap_or_default().into(),
-        topic_in_replays: config.engine.generation == Generation::V0_32,
+        topic_in_replays: config.engine.generation == VllmVersion::V0_32,
     }))
 }
 

@@ -11,18 +11,18 @@ use anyhow::Result;
 use loadtest_testbed::{Server, Testbed, free_port, loopback};
 use serde::{Deserialize, Serialize};
 
-/// Has the address and the [`Baseline`] as JSON. Unlike arguments, it also reaches a test program.
+/// Has the address and the [`BaselineServer`] as JSON. Unlike arguments, it also reaches a test program.
 const VARIABLE: &str = "LOADTEST_BASELINE";
 
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Baseline {
+pub(crate) enum BaselineServer {
     /// Answers `Score` with this many endpoints.
     ScoreEcho(usize),
     /// An endpoint picker that names these endpoints in turn.
     PickInTurn(Vec<SocketAddr>),
 }
 
-impl Baseline {
+impl BaselineServer {
     pub(crate) async fn start(self, bed: &Testbed) -> Result<Server> {
         let address = loopback(free_port().await?);
         let mut server = bed.program("baseline", &std::env::current_exe()?, address);
@@ -38,7 +38,7 @@ impl Baseline {
     }
 }
 
-/// Serves until the process is ended. Returns at once unless [`Baseline::start`] has started it.
+/// Serves until the process is ended. Returns at once unless [`BaselineServer::start`] has started it.
 pub(crate) async fn serve() -> Result<()> {
     let Some(json) = std::env::var_os(VARIABLE) else {
         return Ok(());
@@ -46,8 +46,8 @@ pub(crate) async fn serve() -> Result<()> {
 
     let (address, baseline) = serde_json::from_slice(json.as_encoded_bytes())?;
     match baseline {
-        Baseline::ScoreEcho(endpoints) => score_echo::serve(address, endpoints).await,
-        Baseline::PickInTurn(endpoints) => pick_in_turn::serve(address, endpoints).await,
+        BaselineServer::ScoreEcho(endpoints) => score_echo::serve(address, endpoints).await,
+        BaselineServer::PickInTurn(endpoints) => pick_in_turn::serve(address, endpoints).await,
     }
 }
 

@@ -30,7 +30,7 @@ use loadtest_testbed::LIMIT;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use self::round::{Costs, Round};
+use self::round::{OldAndNewCosts, ComparisonRound};
 use self::scorer_events::PromptShape;
 use self::workload::Workload;
 use crate::Report;
@@ -70,9 +70,9 @@ pub(crate) struct Args {
 }
 
 /// The rounds of one workload.
-struct Measured {
+struct WorkloadCosts {
     workload: Workload,
-    rounds: Vec<Costs>,
+    rounds: Vec<OldAndNewCosts>,
 }
 
 pub(crate) fn run(args: &Args) -> Result<Vec<Report>> {
@@ -88,7 +88,7 @@ async fn compare(args: &Args) -> Result<Vec<Report>> {
     let mut results = Vec::new();
     for &workload in &args.workloads {
         prepared.push(workload.prepare(args).await?);
-        results.push(Measured {
+        results.push(WorkloadCosts {
             workload,
             rounds: Vec::new(),
         });
@@ -97,14 +97,14 @@ async fn compare(args: &Args) -> Result<Vec<Report>> {
     // Workloads alternate too, so that a busy minute does not spoil all rounds of one.
     for number in 1..=args.rounds {
         eprintln!("round {number} of {}", args.rounds);
-        let round = Round {
+        let round = ComparisonRound {
             old: &old,
             new: &new,
             is_new_first: number.is_multiple_of(2),
             duration: args.seconds,
         };
 
-        for (prepared, Measured { workload, rounds }) in prepared.iter().zip(&mut results) {
+        for (prepared, WorkloadCosts { workload, rounds }) in prepared.iter().zip(&mut results) {
             let costs = Box::pin(prepared.measure(&round)).await;
             rounds.push(costs.with_context(|| name_of(workload))?);
         }

@@ -23,19 +23,19 @@ mod steady;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub(crate) use client::full;
-pub use client::{Answer, Body, Client, Failure, Feeder, get, post, post_bytes, with_header};
+pub use client::{CompleteResponse, Body, Client, Failure, RequestBodySender, get, post, post_bytes, with_header};
 pub use clusters::{Cluster, Clusters};
 pub(crate) use deployment::start_gateway;
-pub use deployment::{Gateway, GatewaySetup};
+pub use deployment::{EnvoyWithPicker, GatewaySetup};
 pub(crate) use echo::serve;
-pub use echo::{EchoEngine, Seen};
-pub use envoy::{Envoy, Pool};
+pub use echo::{EchoEngine, RequestAtEngine};
+pub use envoy::{Envoy, EnvoyClusterKind};
 pub use index::{Fleet, start_index};
 pub(crate) use index::{TOKENIZER, caught_up, start_discoverable_engines, start_engines};
-pub use manifests::{Manifests, Mode, Model};
+pub use manifests::{Manifests, PickingMode, InferenceModelManifest};
 pub use programs::Programs;
-pub use stack::{FrontEnd, Outage, Stack};
-pub use steady::{MakeRequest, Observed, Steady};
+pub use stack::{FrontEnd, InjectedOutage, FrontEndStack};
+pub use steady::{MakeRequest, ObservedResponse, ClosedLoopLoad};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -12,8 +12,8 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use simulator::Faults;
 
-use self::fleet::{Events, Fleet};
-use self::traffic::{Served, Traffic};
+use self::fleet::{KvEventsMode, WarmFleet};
+use self::traffic::{ServedTurn, Traffic};
 use crate::Report;
 
 const PHASES: [&str; 4] = ["late start", "1 % lost", "outages", "two turnovers"];
@@ -63,10 +63,10 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     ];
     let mut index = Report::new("Two turnovers of every cache after the last loss", &columns);
 
-    let baseline = Box::pin(play(args, kvatlas, Events::Off)).await?;
+    let baseline = Box::pin(play(args, kvatlas, KvEventsMode::Off)).await?;
     for (name, events) in [
-        ("default hashes", Events::DefaultHashes),
-        ("random seeds", Events::RandomSeeds),
+        ("default hashes", KvEventsMode::DefaultHashes),
+        ("random seeds", KvEventsMode::RandomSeeds),
     ] {
         let outcome = Box::pin(play(args, kvatlas, events)).await?;
 
@@ -82,7 +82,7 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
         let exact = outcome
             .exact_decisions_percent
             .min(outcome.exact_scores_percent);
-        index.check(events == Events::RandomSeeds || exact >= 99.0, || {
+        index.check(events == KvEventsMode::RandomSeeds || exact >= 99.0, || {
             format!("{name}: fewer than 99 % of the predictions are exact")
         });
         index.check(outcome.listed <= 1.06, || {
@@ -99,10 +99,10 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     Ok(vec![hits, index])
 }
 
-async fn play(args: &Args, kvatlas: &Path, events: Events) -> Result<Outcome> {
+async fn play(args: &Args, kvatlas: &Path, events: KvEventsMode) -> Result<Outcome> {
     let requests = args.requests as usize;
     let mut traffic = Traffic::new(args.seed);
-    let fleet = Fleet::start(kvatlas, events, &traffic.system_prompts).await?;
+    let fleet = WarmFleet::start(kvatlas, events, &traffic.system_prompts).await?;
     let late_start = traffic.send(&fleet, requests, CONCURRENCY).await?;
 
     fleet.set_faults(&Faults {
@@ -142,7 +142,7 @@ async fn play(args: &Args, kvatlas: &Path, events: Events) -> Result<Outcome> {
         listed: 0.0,
         trust: String::new(),
     };
-    if events != Events::Off {
+    if events != KvEventsMode::Off {
         fleet.caught_up().await?;
         (outcome.listed, outcome.trust) = fleet.listed_and_trust().await?;
         (
@@ -156,7 +156,7 @@ async fn play(args: &Args, kvatlas: &Path, events: Events) -> Result<Outcome> {
 /// Of the gateways' decisions, and of `Score`, which has no estimates. Requests go one at a time, because
 /// no index can know what a concurrent request will evict.
 async fn exact_percent(
-    fleet: &Fleet,
+    fleet: &WarmFleet,
     traffic: &mut Traffic,
     requests: usize,
 ) -> Result<(f64, f64)> {
@@ -179,12 +179,12 @@ async fn exact_percent(
 }
 
 impl HitRate {
-    fn of(served: &[Served]) -> Self {
+    fn of(served: &[ServedTurn]) -> Self {
         let prompts: f64 = served.iter().map(|it| it.prompt_tokens as f64).sum();
         let cached: f64 = served.iter().map(|it| it.cached_tokens as f64).sum();
         let rate = cached / prompts;
 
-        let residual = |it: &Served| it.cached_tokens as f64 - rate * it.prompt_tokens as f64;
+        let residual = |it: &ServedTurn| it.cached_tokens as f64 - rate * it.prompt_tokens as f64;
         let squares: f64 = served.iter().map(|it| residual(it).powi(2)).sum();
         Self {
             mean: 100.0 * rate,

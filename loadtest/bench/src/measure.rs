@@ -14,7 +14,7 @@ use crate::usage::processor_seconds;
 const WARM_UP_SHARE: f64 = 0.2;
 
 /// Processes, with the engines and clients that give them work.
-pub(crate) trait Subject {
+pub(crate) trait BenchmarkSubject {
     /// No other subject of the same measurement may use these processes.
     fn process_ids(&self) -> Result<Vec<u32>>;
 
@@ -33,14 +33,14 @@ pub(crate) trait Subject {
 }
 
 /// A subject with its name in errors and tables.
-pub(crate) struct Side<S> {
+pub(crate) struct NamedSubject<S> {
     pub(crate) name: String,
     pub(crate) subject: S,
 }
 
 #[derive(Default)]
-pub(crate) struct Cost {
-    /// Per operation, in the order of [`Subject::process_ids`].
+pub(crate) struct MeasuredCost {
+    /// Per operation, in the order of [`BenchmarkSubject::process_ids`].
     pub(crate) cpu_seconds_by_process: Vec<f64>,
     /// During the subject's own slices.
     pub(crate) operations_per_second: f64,
@@ -49,7 +49,7 @@ pub(crate) struct Cost {
     pub(crate) latency_seconds: Quantiles,
 }
 
-impl<S> Side<S> {
+impl<S> NamedSubject<S> {
     pub(crate) async fn start(name: &str, start: impl Future<Output = Result<S>>) -> Result<Self> {
         let name = name.to_owned();
         let subject = start.await.with_context(|| name.clone())?;
@@ -57,7 +57,7 @@ impl<S> Side<S> {
     }
 }
 
-impl Cost {
+impl MeasuredCost {
     pub(crate) fn cpu_seconds_per_operation(&self) -> f64 {
         self.cpu_seconds_by_process.iter().sum()
     }
@@ -65,14 +65,14 @@ impl Cost {
 
 /// Warms the sides up, measures them for `duration` in all, and verifies their work. Returns a cost for
 /// each side.
-pub(crate) async fn measure<S: Subject>(
-    sides: &mut [Side<S>],
+pub(crate) async fn measure<S: BenchmarkSubject>(
+    sides: &mut [NamedSubject<S>],
     duration: Duration,
-) -> Result<Vec<Cost>> {
+) -> Result<Vec<MeasuredCost>> {
     alternate(sides, duration.mul_f64(WARM_UP_SHARE)).await?;
     let costs = alternate(sides, duration).await?;
 
-    for Side { name, subject } in sides {
+    for NamedSubject { name, subject } in sides {
         subject.verify().await.with_context(|| name.clone())?;
     }
     Ok(costs)
@@ -84,29 +84,29 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration> {
 }
 
 /// Runs slices forwards and backwards, as in A B B A, which cancels a steady drift of the machine's speed.
-async fn alternate<S: Subject>(sides: &mut [Side<S>], duration: Duration) -> Result<Vec<Cost>> {
+async fn alternate<S: BenchmarkSubject>(sides: &mut [NamedSubject<S>], duration: Duration) -> Result<Vec<MeasuredCost>> {
     let started = Instant::now();
     let mut meters = Vec::new();
     for side in &*sides {
-        meters.push(Meter::start(side.subject.process_ids()?)?);
+        meters.push(ResourceMeter::start(side.subject.process_ids()?)?);
     }
 
     loop {
         for index in (0..sides.len()).chain((0..sides.len()).rev()) {
-            let Side { name, subject } = &mut sides[index];
+            let NamedSubject { name, subject } = &mut sides[index];
             let slice = meters[index].run_slice(subject);
             slice.await.with_context(|| name.clone())?;
         }
 
         if started.elapsed() >= duration {
-            return meters.into_iter().map(Meter::cost).collect();
+            return meters.into_iter().map(ResourceMeter::cost).collect();
         }
     }
 }
 
 /// Also counts the CPU time between a subject's slices. Deferred work would otherwise be free.
 #[derive(Default)]
-struct Meter {
+struct ResourceMeter {
     processes: Vec<u32>,
     cpu_seconds_before: Vec<f64>,
     slices: u64,
@@ -116,7 +116,7 @@ struct Meter {
     latencies: Vec<Duration>,
 }
 
-impl Meter {
+impl ResourceMeter {
     fn start(processes: Vec<u32>) -> Result<Self> {
         let cpu_seconds = processes.iter().copied().map(processor_seconds);
         Ok(Self {
@@ -126,7 +126,7 @@ impl Meter {
         })
     }
 
-    async fn run_slice(&mut self, subject: &mut impl Subject) -> Result<()> {
+    async fn run_slice(&mut self, subject: &mut impl BenchmarkSubject) -> Result<()> {
         let started = Instant::now();
         self.operations += subject.run_slice().await?;
         self.time_in_slices += started.elapsed();
@@ -139,7 +139,7 @@ impl Meter {
         Ok(())
     }
 
-    fn cost(self) -> Result<Cost> {
+    fn cost(self) -> Result<MeasuredCost> {
         let operations = self.operations as f64;
         let mut cpu_seconds_by_process = Vec::new();
         for (&process, before) in self.processes.iter().zip(self.cpu_seconds_before) {
@@ -151,7 +151,7 @@ impl Meter {
         );
 
         let latencies = self.latencies.iter().map(Duration::as_secs_f64);
-        Ok(Cost {
+        Ok(MeasuredCost {
             cpu_seconds_by_process,
             operations_per_second: operations / self.time_in_slices.as_secs_f64(),
             resident_bytes: self.resident_bytes_sum as f64 / self.slices as f64,
@@ -167,9 +167,9 @@ mod tests {
     use super::*;
 
     /// A slice's latency is its number among the slices of all subjects, in seconds.
-    struct Letter<'a>(&'a str, &'a RefCell<String>);
+    struct OrderRecordingSubject<'a>(&'a str, &'a RefCell<String>);
 
-    impl Subject for Letter<'_> {
+    impl BenchmarkSubject for OrderRecordingSubject<'_> {
         fn process_ids(&self) -> Result<Vec<u32>> {
             Ok(vec![std::process::id()])
         }
@@ -189,9 +189,9 @@ mod tests {
     #[tokio::test]
     async fn measurement_alternates_the_order_of_sides_and_skips_the_warm_up() {
         let order = RefCell::default();
-        let mut sides = ["A", "B", "C"].map(|name| Side {
+        let mut sides = ["A", "B", "C"].map(|name| NamedSubject {
             name: name.to_owned(),
-            subject: Letter(name, &order),
+            subject: OrderRecordingSubject(name, &order),
         });
 
         let costs = measure(&mut sides, Duration::ZERO).await.unwrap();

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use anyhow::{Context as _, Result};
 use loadtest_engines::BLOCK_SIZE;
 
-use crate::publishers::{MessageMix, PROMPT_BLOCKS, Unsent, messages_of_prompt, numbered_prompt};
+use crate::publishers::{MessageMix, PROMPT_BLOCKS, UnsentMessage, messages_of_prompt, numbered_prompt};
 
 /// Enough that a CPU cannot learn the sizes of all tokens, which would make decoding too cheap.
 const TEMPLATES: usize = 61;
@@ -19,20 +19,20 @@ const UINT64: u8 = 0xcf;
 /// The least token that is encoded as [`UINT32`].
 const WIDE_TOKEN_MIN: u32 = 1 << 16;
 
-pub(crate) struct PromptTemplates {
+pub(crate) struct PromptEventTemplates {
     /// By template, then by message.
-    filling: Vec<Vec<Template>>,
-    full: Vec<Vec<Template>>,
+    filling: Vec<Vec<EventMessageTemplate>>,
+    full: Vec<Vec<EventMessageTemplate>>,
 }
 
-struct Template {
-    message: Unsent,
+struct EventMessageTemplate {
+    message: UnsentMessage,
     /// With their offsets in the payload.
-    fields: Vec<(usize, Field)>,
+    fields: Vec<(usize, OverwrittenField)>,
 }
 
 #[derive(Clone, Copy)]
-enum Field {
+enum OverwrittenField {
     StoredHash {
         block: usize,
     },
@@ -43,7 +43,7 @@ enum Field {
     Token,
 }
 
-impl PromptTemplates {
+impl PromptEventTemplates {
     pub(crate) fn new(mix: MessageMix) -> Result<Self> {
         let all = |oldest| -> Result<_> {
             (0..TEMPLATES)
@@ -57,7 +57,7 @@ impl PromptTemplates {
     }
 
     /// Like [`messages_of_prompt`], with other hashes and tokens.
-    pub(crate) fn messages(&self, new: usize, oldest: Option<usize>) -> Vec<Unsent> {
+    pub(crate) fn messages(&self, new: usize, oldest: Option<usize>) -> Vec<UnsentMessage> {
         let templates = &oldest.map_or(&self.filling, |_| &self.full)[new % TEMPLATES];
         templates
             .iter()
@@ -66,9 +66,9 @@ impl PromptTemplates {
     }
 }
 
-impl Template {
+impl EventMessageTemplate {
     /// `encoded` has the fields by their bytes, without the marker.
-    fn new(message: Unsent, encoded: &HashMap<Vec<u8>, Field>) -> Self {
+    fn new(message: UnsentMessage, encoded: &HashMap<Vec<u8>, OverwrittenField>) -> Self {
         let payload = &message.payload;
         let fields = (1..payload.len()).filter_map(|offset| {
             let length = match payload[offset - 1] {
@@ -85,15 +85,15 @@ impl Template {
         }
     }
 
-    fn fill_in(&self, new: usize, oldest: usize) -> Unsent {
+    fn fill_in(&self, new: usize, oldest: usize) -> UnsentMessage {
         let mut message = self.message.clone();
         for (offset, field) in &self.fields {
             let mut put =
                 |bytes: &[u8]| message.payload[*offset..][..bytes.len()].copy_from_slice(bytes);
             match *field {
-                Field::StoredHash { block } => put(&block_hash(new, block).to_be_bytes()),
-                Field::RemovedHash { block } => put(&block_hash(oldest, block).to_be_bytes()),
-                Field::Token => put(&(WIDE_TOKEN_MIN + new as u32).to_be_bytes()),
+                OverwrittenField::StoredHash { block } => put(&block_hash(new, block).to_be_bytes()),
+                OverwrittenField::RemovedHash { block } => put(&block_hash(oldest, block).to_be_bytes()),
+                OverwrittenField::Token => put(&(WIDE_TOKEN_MIN + new as u32).to_be_bytes()),
             }
         }
         message
@@ -104,26 +104,26 @@ fn templates_of_prompt(
     new: usize,
     oldest: Option<usize>,
     mix: MessageMix,
-) -> Result<Vec<Template>> {
+) -> Result<Vec<EventMessageTemplate>> {
     let mut encoded = HashMap::new();
     for (block, hash) in numbered_prompt(new).hashes().into_iter().enumerate() {
-        encoded.insert(hash.to_be_bytes().to_vec(), Field::StoredHash { block });
+        encoded.insert(hash.to_be_bytes().to_vec(), OverwrittenField::StoredHash { block });
     }
     let removed = oldest
         .into_iter()
         .flat_map(|oldest| numbered_prompt(oldest).hashes());
     for (block, hash) in removed.enumerate() {
-        encoded.insert(hash.to_be_bytes().to_vec(), Field::RemovedHash { block });
+        encoded.insert(hash.to_be_bytes().to_vec(), OverwrittenField::RemovedHash { block });
     }
     for block in numbered_prompt(new).tokens().chunks(BLOCK_SIZE) {
         let token = block.iter().find(|token| **token >= WIDE_TOKEN_MIN);
         let token = token.context("a block has only small tokens")?;
-        encoded.insert(token.to_be_bytes().to_vec(), Field::Token);
+        encoded.insert(token.to_be_bytes().to_vec(), OverwrittenField::Token);
     }
 
     let messages = messages_of_prompt(new, oldest, mix)?.into_iter();
     Ok(messages
-        .map(|message| Template::new(message, &encoded))
+        .map(|message| EventMessageTemplate::new(message, &encoded))
         .collect())
 }
 

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use loadtest_engines::{Engine, Feed, FeedConnection, Prompt, payload, stamp};
+use loadtest_engines::{Engine, LosslessPublisher, LosslessConnection, Prompt, payload, stamp};
 use simulator::engine::CacheEvent;
 use simulator::unix_time;
 
-use crate::prompt_templates::PromptTemplates;
+use crate::prompt_templates::PromptEventTemplates;
 
 pub(crate) const MODEL: &str = "bench";
 
@@ -51,26 +51,26 @@ impl MessageMix {
 }
 
 /// Engines that are connected to one subscriber.
-pub(crate) struct Fleet {
+pub(crate) struct PublisherFleet {
     /// Prompts that one engine's cache holds.
     prompts_held: usize,
     /// Applies once a cache is full. Whole prompts fill it sooner.
     mix: MessageMix,
-    prompts: Prompts,
-    engines: Vec<Connected>,
+    prompts: PromptEventSource,
+    engines: Vec<ConnectedPublisher>,
     /// Consecutive engines share one.
-    connections: Vec<FeedConnection>,
+    connections: Vec<LosslessConnection>,
     /// The engine that sends next.
     next: usize,
 }
 
-enum Prompts {
+enum PromptEventSource {
     /// By group, then by prompt.
     Repeated(Arc<[Vec<PromptMessages>]>),
-    New(PromptTemplates),
+    New(PromptEventTemplates),
 }
 
-struct Connected {
+struct ConnectedPublisher {
     address: String,
     topic: String,
     /// The sequence of the next message.
@@ -80,12 +80,12 @@ struct Connected {
     timestamp_us: u64,
     prompts_begun: usize,
     /// The remaining messages of the last prompt.
-    unsent: VecDeque<Unsent>,
+    unsent: VecDeque<UnsentMessage>,
 }
 
 /// A message without a time.
 #[derive(Clone)]
-pub(crate) struct Unsent {
+pub(crate) struct UnsentMessage {
     pub(crate) payload: Vec<u8>,
     block_events: u64,
 }
@@ -93,12 +93,12 @@ pub(crate) struct Unsent {
 /// The messages that store one prompt.
 struct PromptMessages {
     /// While the cache has room.
-    filling: Vec<Unsent>,
+    filling: Vec<UnsentMessage>,
     /// With the removal of the oldest prompt.
-    full: Vec<Unsent>,
+    full: Vec<UnsentMessage>,
 }
 
-/// The messages of [`Fleet::connect`], built once for any number of subscribers.
+/// The messages of [`PublisherFleet::connect`], built once for any number of subscribers.
 pub(crate) struct PreparedFleet {
     engines: Range<usize>,
     prompts_held: usize,
@@ -119,14 +119,14 @@ impl PreparedFleet {
         })
     }
 
-    pub(crate) async fn connect(&self, subscriber: &str) -> Result<Fleet> {
+    pub(crate) async fn connect(&self, subscriber: &str) -> Result<PublisherFleet> {
         let engines = self.engines.clone();
-        let prompts = Prompts::Repeated(Arc::clone(&self.messages));
-        Fleet::new(subscriber, engines, 1, self.prompts_held, self.mix, prompts).await
+        let prompts = PromptEventSource::Repeated(Arc::clone(&self.messages));
+        PublisherFleet::new(subscriber, engines, 1, self.prompts_held, self.mix, prompts).await
     }
 }
 
-impl Fleet {
+impl PublisherFleet {
     /// Engines that repeat their prompts. The messages are built beforehand, so that sending is
     /// cheap.
     pub(crate) async fn connect(
@@ -147,7 +147,7 @@ impl Fleet {
         prompts_held: usize,
         mix: MessageMix,
     ) -> Result<Self> {
-        let prompts = Prompts::New(PromptTemplates::new(mix)?);
+        let prompts = PromptEventSource::New(PromptEventTemplates::new(mix)?);
         Self::new(
             subscriber,
             engines,
@@ -165,17 +165,17 @@ impl Fleet {
         engines_per_connection: usize,
         prompts_held: usize,
         mix: MessageMix,
-        prompts: Prompts,
+        prompts: PromptEventSource,
     ) -> Result<Self> {
         let mut connections = Vec::new();
         for _ in 0..engines.len().div_ceil(engines_per_connection) {
-            connections.push(FeedConnection::open(subscriber).await?);
+            connections.push(LosslessConnection::open(subscriber).await?);
         }
 
         let mut connected = Vec::new();
         for (index, address) in engines.map(Engine::address_of).enumerate() {
-            connected.push(Connected {
-                topic: Feed::topic(&address, MODEL),
+            connected.push(ConnectedPublisher {
+                topic: LosslessPublisher::topic(&address, MODEL),
                 address,
                 sequence: 0,
                 connection: index / engines_per_connection,
@@ -321,12 +321,12 @@ impl Fleet {
         Ok(message.block_events)
     }
 
-    fn next_prompt(&self, engine: usize) -> Vec<Unsent> {
+    fn next_prompt(&self, engine: usize) -> Vec<UnsentMessage> {
         let step = self.engines[engine].prompts_begun;
         let oldest = step.checked_sub(self.prompts_held);
         let group = match &self.prompts {
-            Prompts::Repeated(groups) => &groups[engine % groups.len()],
-            Prompts::New(templates) => {
+            PromptEventSource::Repeated(groups) => &groups[engine % groups.len()],
+            PromptEventSource::New(templates) => {
                 let number = |step| step * self.engines.len() + engine;
                 return templates.messages(number(step), oldest.map(number));
             }
@@ -363,7 +363,7 @@ pub(crate) fn messages_of_prompt(
     new: usize,
     oldest: Option<usize>,
     mix: MessageMix,
-) -> Result<Vec<Unsent>> {
+) -> Result<Vec<UnsentMessage>> {
     let new = numbered_prompt(new);
     let hashes = new.hashes();
 
@@ -380,7 +380,7 @@ pub(crate) fn messages_of_prompt(
         let block_events = (events.len() + blocks.len()) as u64;
 
         events.push(new.stored(&hashes, blocks));
-        Ok(Unsent {
+        Ok(UnsentMessage {
             payload: payload(0.0, &events)?,
             block_events,
         })

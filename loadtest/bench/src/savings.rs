@@ -15,11 +15,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use anyhow::{Context as _, Result, ensure};
 use loadtest_testbed::{Port, Role, Server, Testbed, eventually, loopback, raft_store, start_all};
 use serde_json::{Value, json};
-use simulator::engine::{CacheEvent, Generation};
+use simulator::engine::{CacheEvent, VllmVersion};
 use simulator::{EngineSim, EventsEndpoint};
 use tokio::task::JoinSet;
 use traffic::Traffic;
-use truth::{CAUSES, Truth};
+use truth::{CAUSES, MissCauseOracle};
 
 use crate::Report;
 use crate::fleet::Trace;
@@ -69,15 +69,15 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
 }
 
 /// Engines, and the test bed of the processes around them.
-struct Setup {
+struct SavingsTestbed {
     engines: Vec<EngineSim>,
-    truth: Arc<Mutex<Truth>>,
+    truth: Arc<Mutex<MissCauseOracle>>,
     bed: Testbed,
 }
 
-impl Setup {
+impl SavingsTestbed {
     async fn new(kvatlas: &Path, engines: usize, tokens: usize, speed: f64) -> Result<Self> {
-        let truth = Arc::<Mutex<Truth>>::default();
+        let truth = Arc::<Mutex<MissCauseOracle>>::default();
         let engines = start_engines(engines, MODEL, |config| {
             let truth = Arc::clone(&truth);
             let follow = move |engine: &str, events: &[CacheEvent]| {
@@ -89,7 +89,7 @@ impl Setup {
                 config.on_step = Some(Arc::new(follow));
             }
             let engine = &mut config.engine;
-            (engine.generation, engine.block_size) = (Generation::V0_32, BLOCK_TOKENS);
+            (engine.generation, engine.block_size) = (VllmVersion::V0_32, BLOCK_TOKENS);
             (engine.kv_tokens, engine.max_model_len) = (tokens, tokens - BLOCK_TOKENS);
             config.events = Some(EventsEndpoint::Bind(loopback(0)));
             (config.replay, config.has_topic, config.speed) = (Some(loopback(0)), false, speed);
@@ -183,7 +183,7 @@ fn number(value: &Value) -> f64 {
 }
 
 async fn causes(args: &Args, kvatlas: &Path) -> Result<Report> {
-    let setup = Setup::new(kvatlas, ENGINES, CACHE_TOKENS, 4.0).await?;
+    let setup = SavingsTestbed::new(kvatlas, ENGINES, CACHE_TOKENS, 4.0).await?;
     let store = setup.start_store().await?;
     let first = &setup
         .start("first", Role::StandaloneWithPicker, raft_store(&store))
@@ -260,7 +260,7 @@ async fn causes(args: &Args, kvatlas: &Path) -> Result<Report> {
 }
 
 async fn round_robin(args: &Args, kvatlas: &Path) -> Result<Report> {
-    let setup = Setup::new(kvatlas, ENGINES, CACHE_TOKENS, 0.0).await?;
+    let setup = SavingsTestbed::new(kvatlas, ENGINES, CACHE_TOKENS, 0.0).await?;
     let store = setup.start_store().await?;
     let listener = &setup
         .start("listener", Role::StandaloneWithPicker, raft_store(&store))
@@ -350,7 +350,7 @@ async fn more_cache(kvatlas: &Path, trace: Arc<Trace>, multiples: &[usize]) -> R
 /// Returns the engines' own hit rate in percent, and the gateway's sums.
 async fn replay(kvatlas: &Path, trace: &Arc<Trace>, times: usize) -> Result<(f64, Value)> {
     const CLIENTS: usize = 8;
-    let setup = Setup::new(kvatlas, TRACE_ENGINES, times * TRACE_CACHE_TOKENS, 0.0).await?;
+    let setup = SavingsTestbed::new(kvatlas, TRACE_ENGINES, times * TRACE_CACHE_TOKENS, 0.0).await?;
     let gateway = &setup.start("gateway", Role::Gateway, json!({})).await?;
     setup.until_counted(gateway).await?;
     let (mut prompts, mut cached) = (0, 0);

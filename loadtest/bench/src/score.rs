@@ -23,18 +23,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow};
 use loadtest_testbed::{Port, Server, Testbed};
 
-use self::calls::{Api, Calls};
+use self::calls::{Api, ClosedLoopCallers};
 use self::client::{dense, queries, verify};
 use crate::Report;
-use crate::baseline::Baseline;
-use crate::measure::{Side, measure, parse_seconds};
-use crate::publishers::Fleet;
+use crate::baseline::BaselineServer;
+use crate::measure::{NamedSubject, measure, parse_seconds};
+use crate::publishers::PublisherFleet;
 use crate::quantiles::Quantiles;
-use crate::store::{Deployment, Store};
+use crate::store::{Deployment, StoreUnderTest};
 use crate::usage::machine;
 
 pub(crate) use self::client::{Caller, Requests, matched_tokens, tokens};
-pub(crate) use self::prompts::{Placement, TestPrompt};
+pub(crate) use self::prompts::{ContextPlacement, TestPrompt};
 
 /// The pause after a round, in which the index applies what was sent.
 const DRAIN: Duration = Duration::from_secs(1);
@@ -65,22 +65,22 @@ pub(crate) struct Args {
     rate: f64,
 }
 
-struct World {
+struct ScoreDeployment {
     kvatlas: Deployment,
     echo: Server,
-    fleet: Fleet,
+    fleet: PublisherFleet,
     prompts: Vec<TestPrompt>,
 }
 
 pub(crate) async fn run(args: &Args, program: &Path) -> Result<Vec<Report>> {
     let kvatlas = Deployment::standalone(program).await?;
-    let placement = Placement::new(args.engines, args.memberships, args.tokens);
+    let placement = ContextPlacement::new(args.engines, args.memberships, args.tokens);
     let fleet = placement.publish(&kvatlas.events).await?;
     let prompts = placement.asked();
     verify(&kvatlas, &prompts).await?;
-    let echo = Baseline::ScoreEcho(placement.sharing());
+    let echo = BaselineServer::ScoreEcho(placement.sharing());
     let echo = echo.start(&Testbed::new(program)?).await?;
-    let mut world = World {
+    let mut world = ScoreDeployment {
         kvatlas,
         echo,
         fleet,
@@ -97,14 +97,14 @@ pub(crate) async fn run(args: &Args, program: &Path) -> Result<Vec<Report>> {
 
 /// What the engines publish during a round.
 #[derive(Debug, Clone, Copy)]
-enum Events {
+enum BackgroundEventLoad {
     None,
     AtRate,
     AsFastAsTaken,
 }
 
 /// One call at a time, alternating between Score and the echo.
-async fn latencies(args: &Args, world: &mut World) -> Result<Report> {
+async fn latencies(args: &Args, world: &mut ScoreDeployment) -> Result<Report> {
     let title = format!(
         "One call at a time, prompts of {} tokens, {} engines ({})",
         args.tokens,
@@ -120,7 +120,7 @@ async fn latencies(args: &Args, world: &mut World) -> Result<Report> {
         "echo p99 us",
     ];
     let mut report = Report::new(title, &columns);
-    let rows = [Events::None, Events::AtRate, Events::AsFastAsTaken];
+    let rows = [BackgroundEventLoad::None, BackgroundEventLoad::AtRate, BackgroundEventLoad::AsFastAsTaken];
     let mut sums = rows.map(|_| (0, 0.0, Times::default()));
     for _ in 0..args.turns {
         for (events, (sent, seconds, times)) in rows.iter().zip(&mut sums) {
@@ -136,9 +136,9 @@ async fn latencies(args: &Args, world: &mut World) -> Result<Report> {
         let (score, echo) = (Quantiles::of(times.0), Quantiles::of(times.1));
         let figures = [score.at(0.5), score.at(0.99), echo.at(0.5), echo.at(0.99)];
         let name = match events {
-            Events::None => "none",
-            Events::AtRate => "at a rate",
-            Events::AsFastAsTaken => "as fast as taken",
+            BackgroundEventLoad::None => "none",
+            BackgroundEventLoad::AtRate => "at a rate",
+            BackgroundEventLoad::AsFastAsTaken => "as fast as taken",
         };
         let rate = format!("{:.0}", sent as f64 / seconds);
         let figures = figures.map(|micros| format!("{micros:.0}"));
@@ -151,7 +151,7 @@ async fn latencies(args: &Args, world: &mut World) -> Result<Report> {
 type Times = (Vec<f64>, Vec<f64>);
 
 /// Returns the block events sent, the seconds taken, and the times of the calls.
-async fn round(args: &Args, world: &mut World, events: Events) -> Result<(u64, f64, Times)> {
+async fn round(args: &Args, world: &mut ScoreDeployment, events: BackgroundEventLoad) -> Result<(u64, f64, Times)> {
     let time = args.seconds;
     let stop = Arc::new(AtomicBool::new(false));
     let requests = tokens(&world.prompts);
@@ -164,12 +164,12 @@ async fn round(args: &Args, world: &mut World, events: Events) -> Result<(u64, f
     });
     let started = Instant::now();
     let sent = match events {
-        Events::None => {
+        BackgroundEventLoad::None => {
             tokio::time::sleep(time).await;
             0
         }
-        Events::AtRate => world.fleet.send_paced(args.rate, time, |_, _| {}).await?,
-        Events::AsFastAsTaken => world.fleet.send_while(|_| started.elapsed() < time).await?,
+        BackgroundEventLoad::AtRate => world.fleet.send_paced(args.rate, time, |_, _| {}).await?,
+        BackgroundEventLoad::AsFastAsTaken => world.fleet.send_while(|_| started.elapsed() < time).await?,
     };
     let seconds = started.elapsed().as_secs_f64();
     stop.store(true, Ordering::Relaxed);
@@ -200,7 +200,7 @@ async fn call_alternately(
 }
 
 /// Several callers at a time, with each form of a request.
-async fn forms(args: &Args, world: &World) -> Result<Report> {
+async fn forms(args: &Args, world: &ScoreDeployment) -> Result<Report> {
     let title = format!("{} callers, as much as is answered", args.callers);
     let mut report = Report::new(title, COST_COLUMNS);
     let scorer = world.kvatlas.scorer();
@@ -218,17 +218,17 @@ async fn forms(args: &Args, world: &World) -> Result<Report> {
             queries(&world.prompts),
         ),
     ] {
-        let calls = Calls::connect(scorer, api, None, &requests, args.callers);
-        let mut sides = vec![Side::start(&format!("scorer, {form}"), calls).await?];
+        let calls = ClosedLoopCallers::connect(scorer, api, None, &requests, args.callers);
+        let mut sides = vec![NamedSubject::start(&format!("scorer, {form}"), calls).await?];
         if matches!(api, Api::Score(_)) {
-            let calls = Calls::connect(
+            let calls = ClosedLoopCallers::connect(
                 &world.echo,
                 Api::Score(Port::Listen),
                 None,
                 &requests,
                 args.callers,
             );
-            sides.push(Side::start(&format!("echo, {form}"), calls).await?);
+            sides.push(NamedSubject::start(&format!("echo, {form}"), calls).await?);
         }
         add_costs(&mut report, args, &mut sides).await?;
     }
@@ -237,24 +237,24 @@ async fn forms(args: &Args, world: &World) -> Result<Report> {
 
 /// A scorer that has followed all events of a Raft store, beside one that started from a snapshot, and
 /// beside one with TLS. An index is fast only where the blocks of a chain arrived in their order.
-async fn replicated(args: &Args, program: &Path, placement: &Placement) -> Result<[Report; 2]> {
+async fn replicated(args: &Args, program: &Path, placement: &ContextPlacement) -> Result<[Report; 2]> {
     let prompts = placement.asked();
     let side = async |name: &str, kvatlas: &Deployment, requests: Requests, callers: usize| {
         verify(kvatlas, &prompts).await?;
         let credentials = kvatlas.credentials.as_ref();
-        let calls = Calls::connect(
+        let calls = ClosedLoopCallers::connect(
             kvatlas.scorer(),
             Api::Score(Port::Grpc),
             credentials,
             &requests,
             callers,
         );
-        Side::start(name, calls).await
+        NamedSubject::start(name, calls).await
     };
 
-    let mut plain = Deployment::start(Store::Raft, Testbed::new(program)?).await?;
+    let mut plain = Deployment::start(StoreUnderTest::Raft, Testbed::new(program)?).await?;
     let _fleet = placement.publish(&plain.events).await?;
-    let protected = Deployment::start(Store::RaftTls, Testbed::new(program)?).await?;
+    let protected = Deployment::start(StoreUnderTest::RaftTls, Testbed::new(program)?).await?;
     let protected_fleet = placement.publish(&protected.events).await?;
 
     let mut sides = [
@@ -296,7 +296,7 @@ const COST_COLUMNS: &[&str] = &[
 ];
 
 /// Callers share the cores with the server, so a rate is per second of the server's own CPU time.
-async fn add_costs(report: &mut Report, args: &Args, sides: &mut [Side<Calls>]) -> Result<()> {
+async fn add_costs(report: &mut Report, args: &Args, sides: &mut [NamedSubject<ClosedLoopCallers>]) -> Result<()> {
     let time = args.seconds * u32::try_from(args.turns * sides.len())?;
     let costs = measure(sides, time).await?;
 

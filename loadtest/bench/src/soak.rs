@@ -14,15 +14,15 @@ use anyhow::{Context as _, Result, ensure};
 use loadtest_testbed::{Port, Testbed};
 use serde_json::json;
 
-use self::ages::{Disturbances, caught_up_after, sample_ages};
+use self::ages::{SnapshotTimes, caught_up_after, sample_ages};
 use self::chats::{ChatArgs, ChatCallers};
-use self::cut_off::{CutOff, history_bytes};
-use self::load::Load;
+use self::cut_off::{ScorerPartition, history_bytes};
+use self::load::AchievedLoad;
 use crate::Report;
-use crate::publishers::{Fleet, MODEL, MessageMix, PROMPT_BLOCKS};
+use crate::publishers::{PublisherFleet, MODEL, MessageMix, PROMPT_BLOCKS};
 use crate::report::name_of;
-use crate::store::{Deployment, ScorerView, Store};
-use crate::usage::{Usage, machine, processor_seconds};
+use crate::store::{Deployment, ScorerView, StoreUnderTest};
+use crate::usage::{ProcessResourceUsage, machine, processor_seconds};
 
 const SAMPLE_PAUSE: Duration = Duration::from_millis(500);
 
@@ -44,8 +44,8 @@ const GROWTH_SLACK_BYTES: f64 = (16 << 20) as f64;
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Its files are in the folder for temporary files, which TMPDIR sets.
-    #[arg(long, value_enum, default_value_t = Store::Raft)]
-    store: Store,
+    #[arg(long, value_enum, default_value_t = StoreUnderTest::Raft)]
+    store: StoreUnderTest,
     /// Minutes of churn, after the caches are full.
     #[arg(long, default_value_t = 60.0)]
     minutes: f64,
@@ -79,10 +79,10 @@ pub(crate) struct Args {
 
 /// One process during the churn.
 #[derive(Default)]
-struct Series {
+struct ProcessUsageSeries {
     name: String,
-    first: Usage,
-    last: Usage,
+    first: ProcessResourceUsage,
+    last: ProcessResourceUsage,
     /// The most bytes in each quarter of the run.
     memory: [u64; 4],
     disk: [u64; 4],
@@ -91,10 +91,10 @@ struct Series {
 /// What was seen during the churn.
 #[derive(Default)]
 struct Observations {
-    processes: Vec<Series>,
+    processes: Vec<ProcessUsageSeries>,
     /// The most memory of all processes together, in one sample.
     total_memory: u64,
-    disturbances: Disturbances,
+    disturbances: SnapshotTimes,
     late: Option<LateScorer>,
     /// In the last quarter: how many more CPU seconds the first scorer has used than the late one.
     scorers_difference: Vec<(Instant, f64)>,
@@ -120,7 +120,7 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     let time = Duration::try_from_secs_f64(args.minutes * 60.0).context("--minutes")?;
     let cut_length = args.cut_off.map(Duration::from_secs);
     ensure!(
-        cut_length.is_none_or(|length| args.store == Store::RaftSingle && length < time),
+        cut_length.is_none_or(|length| args.store == StoreUnderTest::RaftSingle && length < time),
         "--cut-off needs --store raft-single, and must be shorter than --minutes"
     );
 
@@ -139,7 +139,7 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
 
     let callers = ChatCallers::start(&args.chats, &deployment, addresses.len(), time).await?;
     let cut_off = match cut_length {
-        Some(length) => Some(CutOff::schedule(&deployment, length, time).await?),
+        Some(length) => Some(ScorerPartition::schedule(&deployment, length, time).await?),
         None => None,
     };
     let messages_before = fleet.messages_sent();
@@ -154,7 +154,7 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     let history_bytes = history_bytes(&deployment).await;
 
     let (ages, failures) = sampling.await?;
-    let mut load = Load {
+    let mut load = AchievedLoad {
         block_events: sent,
         messages: fleet.messages_sent() - messages_before,
         chats: 0,
@@ -186,13 +186,13 @@ async fn full_fleet(
     args: &Args,
     deployment: &Deployment,
     scorer: &mut ScorerView,
-) -> Result<Fleet> {
+) -> Result<PublisherFleet> {
     let engines = usize::from(args.engines);
     let prompts_for = |blocks: usize| blocks.div_ceil(engines * PROMPT_BLOCKS).max(1);
     let prompts = prompts_for(args.memberships);
     let sharing = args.engines_per_connection.into();
     let mut fleet =
-        Fleet::with_new_prompts(&deployment.events, 0..engines, sharing, prompts, args.mix).await?;
+        PublisherFleet::with_new_prompts(&deployment.events, 0..engines, sharing, prompts, args.mix).await?;
 
     for part in (0..prompts).step_by(prompts_for(FILL_STEP_BLOCKS)) {
         fleet.fill_to(part).await?;
@@ -232,7 +232,7 @@ fn peaks_report(args: &Args, seen: &Observations, held: u64, time: Duration) -> 
 async fn scorers_report(
     deployment: &Deployment,
     late: Option<LateScorer>,
-    fleet: &Fleet,
+    fleet: &PublisherFleet,
 ) -> Report {
     let mut scorers = Report::new("Scorers", &["scorer", "ready after s"]);
     if let Err(error) = compare(deployment, deployment.grpc, fleet).await {
@@ -295,10 +295,10 @@ impl Observations {
         let mut total_memory = 0;
         for (index, (name, usage)) in deployment.usage()?.into_iter().enumerate() {
             if index == self.processes.len() {
-                self.processes.push(Series {
+                self.processes.push(ProcessUsageSeries {
                     name,
                     first: usage,
-                    ..Series::default()
+                    ..ProcessUsageSeries::default()
                 });
             }
             self.processes[index].record(usage, quarter);
@@ -331,7 +331,7 @@ impl Observations {
 
     /// Each process's last memory and disk.
     fn sizes(&self) -> String {
-        let each = self.processes.iter().map(|Series { name, last, .. }| {
+        let each = self.processes.iter().map(|ProcessUsageSeries { name, last, .. }| {
             format!(
                 "{name} {}/{}",
                 mib(last.resident_bytes),
@@ -355,7 +355,7 @@ impl Observations {
     }
 }
 
-async fn compare(deployment: &Deployment, grpc: SocketAddr, fleet: &Fleet) -> Result<()> {
+async fn compare(deployment: &Deployment, grpc: SocketAddr, fleet: &PublisherFleet) -> Result<()> {
     let mut scorer = ScorerView::connect(grpc, deployment.credentials.as_ref()).await?;
     scorer.caught_up(fleet).await?;
     scorer.check(fleet).await
@@ -377,7 +377,7 @@ impl LateScorer {
     }
 
     /// A run may be shorter than the start of a process, so the scorer has [`START_LIMIT`] at least.
-    async fn compare(&mut self, deployment: &Deployment, fleet: &Fleet) -> Result<()> {
+    async fn compare(&mut self, deployment: &Deployment, fleet: &PublisherFleet) -> Result<()> {
         while self.ready_after.is_none() {
             let waited = self.started.elapsed();
             ensure!(waited < START_LIMIT, "not ready after {waited:.0?}");
@@ -388,8 +388,8 @@ impl LateScorer {
     }
 }
 
-impl Series {
-    fn record(&mut self, usage: Usage, quarter: usize) {
+impl ProcessUsageSeries {
+    fn record(&mut self, usage: ProcessResourceUsage, quarter: usize) {
         self.memory[quarter] = self.memory[quarter].max(usage.resident_bytes);
         self.disk[quarter] = self.disk[quarter].max(usage.disk_bytes);
         self.last = usage;

@@ -14,12 +14,12 @@ use loadtest_testbed::Testbed;
 use tokio::task::JoinSet;
 
 use crate::Report;
-use crate::publishers::{Fleet, MessageMix, now_micros};
+use crate::publishers::{PublisherFleet, MessageMix, now_micros};
 use crate::quantiles::Quantiles;
 use crate::report::name_of;
-use crate::usage::{Usage, machine};
+use crate::usage::{ProcessResourceUsage, machine};
 
-pub(crate) use self::deployment::{Deployment, Store};
+pub(crate) use self::deployment::{Deployment, StoreUnderTest};
 pub(crate) use self::scorer::ScorerView;
 
 /// Prompts that each engine's cache holds: 8,192 blocks.
@@ -39,8 +39,8 @@ const POLL_PAUSE: Duration = Duration::from_millis(1);
 pub(crate) struct Args {
     /// The stores, measured one after another.
     #[arg(long, value_delimiter = ',', value_enum,
-          default_values_t = [Store::Embedded, Store::Raft, Store::Redis])]
-    stores: Vec<Store>,
+          default_values_t = [StoreUnderTest::Embedded, StoreUnderTest::Raft, StoreUnderTest::Redis])]
+    stores: Vec<StoreUnderTest>,
     /// Simulated engines; each number is measured.
     #[arg(long, value_delimiter = ',', default_values_t = [32])]
     engines: Vec<usize>,
@@ -94,7 +94,7 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
 async fn measure(
     args: &Args,
     kvatlas: &Path,
-    store: Store,
+    store: StoreUnderTest,
     engines: usize,
 ) -> Result<[String; 12]> {
     let mut bed = Testbed::new(kvatlas)?;
@@ -102,7 +102,7 @@ async fn measure(
     bed.cores = args.cores;
 
     let mut deployment = Deployment::start(store, bed).await?;
-    let mut fleet = Fleet::connect(&deployment.events, 0..engines, PROMPTS_HELD, args.mix).await?;
+    let mut fleet = PublisherFleet::connect(&deployment.events, 0..engines, PROMPTS_HELD, args.mix).await?;
     let mut scorer = deployment.view().await?;
     fleet.fill().await?;
     scorer.caught_up(&fleet).await.context("fill the caches")?;
@@ -150,7 +150,7 @@ async fn measure(
 }
 
 /// Each process's processor seconds for a million block events, and its bytes written for one.
-fn costs(before: &[(String, Usage)], after: &[(String, Usage)], events: u64) -> [String; 2] {
+fn costs(before: &[(String, ProcessResourceUsage)], after: &[(String, ProcessResourceUsage)], events: u64) -> [String; 2] {
     let mut processor = Vec::new();
     let mut written = Vec::new();
 
@@ -170,7 +170,7 @@ fn costs(before: &[(String, Usage)], after: &[(String, Usage)], events: u64) -> 
 /// are numbered from `first`.
 async fn beside_flood(deployment: &Deployment, first: usize, time: Duration) -> Result<Vec<f64>> {
     let mix = MessageMix::PREFILL_ONLY;
-    let engine = |number| Fleet::connect(&deployment.events, number..number + 1, PROMPTS_HELD, mix);
+    let engine = |number| PublisherFleet::connect(&deployment.events, number..number + 1, PROMPTS_HELD, mix);
     let (mut quiet, mut flood) = (engine(first).await?, engine(first + 1).await?);
     let scorer = deployment.view().await?;
     let mut flooding = JoinSet::new();
@@ -184,7 +184,7 @@ async fn beside_flood(deployment: &Deployment, first: usize, time: Duration) -> 
 /// Returns the rate reached, which is below `rate` on a busy machine, and the delays. A delay is
 /// the microseconds from sending a message of the first engine until the scorer counts it.
 async fn delays(
-    fleet: &mut Fleet,
+    fleet: &mut PublisherFleet,
     scorer: &ScorerView,
     rate: f64,
     time: Duration,

@@ -9,7 +9,7 @@ use loadtest_testbed::ResidentMemory;
 
 /// What a process uses at one moment.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Usage {
+pub(crate) struct ProcessResourceUsage {
     pub(crate) resident_bytes: u64,
     /// The most since its start, as the kernel saw it.
     pub(crate) peak_resident_bytes: u64,
@@ -19,7 +19,7 @@ pub(crate) struct Usage {
     pub(crate) processor_seconds: f64,
 }
 
-impl Usage {
+impl ProcessResourceUsage {
     /// `data` is the folder of its files, which need not exist.
     pub(crate) fn of(process: u32, data: &Path) -> Result<Self> {
         let resident = ResidentMemory::of(process)?;

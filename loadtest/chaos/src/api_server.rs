@@ -17,7 +17,7 @@ use simulator::unix_time;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::links::{Links, Who};
+use crate::links::{Links, NetworkParty};
 
 const USER: &str = "system:serviceaccount:default:scheduler";
 const ROLES_TOKEN: &str = "the-token-of-the-ingestors-and-scorers";
@@ -41,7 +41,7 @@ pub(crate) static TOKEN: LazyLock<String> = LazyLock::new(|| {
     .join(".")
 });
 
-/// Serves until it is dropped. Its faults are those of the links to [`Who::ApiServer`].
+/// Serves until it is dropped. Its faults are those of the links to [`NetworkParty::ApiServer`].
 pub(crate) struct ApiServer {
     kubeconfig: PathBuf,
     clients: PathBuf,
@@ -55,7 +55,7 @@ impl ApiServer {
     pub(crate) async fn start(folder: &Path, links: &Links) -> Result<Self> {
         let listener = TcpListener::bind(loopback(0)).await?;
         let port = listener.local_addr()?.port();
-        let proxy = links.proxy(port, Who::ApiServer).await?;
+        let proxy = links.proxy(port, NetworkParty::ApiServer).await?;
         let routes =
             Router::new().route("/apis/authentication.k8s.io/v1/tokenreviews", post(review));
 

@@ -33,7 +33,7 @@ pub(crate) const BLOCKS: u32 = 2;
 
 /// An `AppendRequest`, to be encoded as any other client would.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Batch {
+struct RawAppendRequest {
     #[prost(message, repeated, tag = "1")]
     commands: Vec<Command>,
 }
@@ -172,7 +172,7 @@ impl AppendedChains {
             }],
             messages: vec![message],
         };
-        let batch = Batch {
+        let batch = RawAppendRequest {
             commands: vec![Command {
                 command: Some(CommandKind::Events(events)),
             }],

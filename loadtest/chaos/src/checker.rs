@@ -15,7 +15,7 @@ use crate::chains::{self, AppendedChains};
 use crate::client::{Client, is_transport_error, matched};
 use crate::findings::Findings;
 use crate::fleet::{self, POPULATION, UNIQUE_PROMPTS, unique};
-use crate::incarnations::{Incarnations, ProcessIncarnations};
+use crate::incarnations::{ObservedIncarnations, ProcessIncarnations};
 use crate::uptime::Uptime;
 
 /// Between two queries.
@@ -24,21 +24,21 @@ const PAUSE: Duration = Duration::from_millis(4);
 /// How many incarnations before the current one are queried.
 const EARLIER_INCARNATIONS: u32 = 4;
 
-pub(crate) struct Checker {
+pub(crate) struct ScorerInvariantChecker {
     pub(crate) name: String,
     pub(crate) client: Client,
     /// How often the scorer has been started.
     pub(crate) starts: Arc<AtomicU64>,
     pub(crate) uptime: Uptime,
     pub(crate) engine_incarnations: Arc<[AtomicU32]>,
-    pub(crate) incarnations: Incarnations,
+    pub(crate) incarnations: ObservedIncarnations,
     pub(crate) chains: Vec<AppendedChains>,
     pub(crate) findings: Findings,
     pub(crate) random: SmallRng,
 }
 
 /// What one process of the scorer has reported so far.
-struct Seen {
+struct LastScorerReport {
     starts: u64,
     revision: u64,
     incarnations: ProcessIncarnations,
@@ -46,7 +46,7 @@ struct Seen {
     positions: HashMap<String, (u64, u64)>,
 }
 
-impl Checker {
+impl ScorerInvariantChecker {
     /// Runs until aborted.
     pub(crate) async fn run(mut self) {
         let mut seen = self.new_process();
@@ -76,8 +76,8 @@ impl Checker {
         }
     }
 
-    fn new_process(&self) -> Seen {
-        Seen {
+    fn new_process(&self) -> LastScorerReport {
+        LastScorerReport {
             starts: self.starts.load(Ordering::SeqCst),
             revision: 0,
             incarnations: self.incarnations.process(),
@@ -93,7 +93,7 @@ impl Checker {
     /// False if the scorer restarted during the call. Otherwise checks the first half of I4: the
     /// revision does not go back. A scorer would follow a whole store that runs on older copies of its
     /// disks, but no fault here causes that.
-    fn same_process(&self, seen: &mut Seen, revision: u64) -> bool {
+    fn same_process(&self, seen: &mut LastScorerReport, revision: u64) -> bool {
         if self.starts.load(Ordering::SeqCst) != seen.starts {
             return false;
         }
@@ -106,7 +106,7 @@ impl Checker {
         true
     }
 
-    async fn check_prompt(&mut self, seen: &mut Seen) -> Result<(), Status> {
+    async fn check_prompt(&mut self, seen: &mut LastScorerReport) -> Result<(), Status> {
         let prompt = POPULATION.draw(&mut self.random);
         let answer = self.client.score_tokens(fleet::MODEL, &prompt).await?;
         if !self.same_process(seen, answer.revision) {
@@ -128,7 +128,7 @@ impl Checker {
         Ok(())
     }
 
-    async fn check_incarnation(&mut self, seen: &mut Seen) -> Result<(), Status> {
+    async fn check_incarnation(&mut self, seen: &mut LastScorerReport) -> Result<(), Status> {
         let engine = self.random.random_range(0..self.engine_incarnations.len());
         let current = self.engine_incarnations[engine].load(Ordering::Acquire);
         let back = self.random.random_range(0..=EARLIER_INCARNATIONS);
@@ -152,7 +152,7 @@ impl Checker {
         Ok(())
     }
 
-    async fn check_chain(&mut self, seen: &mut Seen) -> Result<(), Status> {
+    async fn check_chain(&mut self, seen: &mut LastScorerReport) -> Result<(), Status> {
         if self.chains.is_empty() {
             return self.check_prompt(seen).await;
         }
@@ -183,7 +183,7 @@ impl Checker {
         Ok(())
     }
 
-    async fn check_list(&mut self, seen: &mut Seen) -> Result<(), Status> {
+    async fn check_list(&mut self, seen: &mut LastScorerReport) -> Result<(), Status> {
         let (endpoints, revision) = self.client.endpoints().await?;
         if !self.same_process(seen, revision) {
             return Ok(());

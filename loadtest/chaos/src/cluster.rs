@@ -19,8 +19,8 @@ pub(crate) use self::nodes::{StoreNode, Tmpfs};
 use self::replicated_redis::RedisProcess;
 use crate::api_server::ApiServer;
 use crate::fleet::{ENGINES, Fleet, MODEL};
-use crate::links::{Links, Who};
-use crate::member::{CLOCK_VARIABLE, Member};
+use crate::links::{Links, NetworkParty};
+use crate::member::{CLOCK_VARIABLE, ProcessUnderTest};
 use crate::scenario::Scenario;
 use crate::warm::{self, WarmEngine};
 use crate::{Backend, Settings};
@@ -34,11 +34,11 @@ const DRAIN_DELAY: &str = "600ms";
 
 /// A scorer, or a standalone.
 pub(crate) struct Scorer {
-    pub(crate) member: Member,
+    pub(crate) member: ProcessUnderTest,
     pub(crate) grpc: u16,
 }
 
-pub(crate) struct Cluster {
+pub(crate) struct SystemUnderTest {
     pub(crate) settings: Settings,
     pub(crate) bed: Testbed,
     pub(crate) links: Links,
@@ -46,7 +46,7 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<StoreNode>,
     /// Redis under Sentinel or as a cluster, the first master first.
     pub(crate) redis: Vec<RedisProcess>,
-    pub(crate) ingestors: Vec<Member>,
+    pub(crate) ingestors: Vec<ProcessUnderTest>,
     pub(crate) scorers: Vec<Scorer>,
     /// Set if the store's port is under TLS.
     pub(crate) certificates: Option<Certificates>,
@@ -56,7 +56,7 @@ pub(crate) struct Cluster {
     _disk: Option<Tmpfs>,
 }
 
-impl Cluster {
+impl SystemUnderTest {
     /// Nothing is started yet.
     pub(crate) async fn prepare(
         settings: &Settings,
@@ -127,19 +127,19 @@ impl Cluster {
     }
 
     /// Ingestors and scorers.
-    fn roles(&mut self) -> impl Iterator<Item = &mut Member> {
+    fn roles(&mut self) -> impl Iterator<Item = &mut ProcessUnderTest> {
         let scorers = self.scorers.iter_mut().map(|scorer| &mut scorer.member);
         self.ingestors.iter_mut().chain(scorers)
     }
 
-    pub(crate) fn members(&mut self) -> impl Iterator<Item = &mut Member> {
+    pub(crate) fn members(&mut self) -> impl Iterator<Item = &mut ProcessUnderTest> {
         let nodes = self.nodes.iter_mut().map(|node| &mut node.member);
         let scorers = self.scorers.iter_mut().map(|scorer| &mut scorer.member);
         let nodes = nodes.chain(self.redis.iter_mut().map(|process| &mut process.member));
         nodes.chain(self.ingestors.iter_mut()).chain(scorers)
     }
 
-    pub(crate) fn member(&mut self, who: Who) -> Result<&mut Member> {
+    pub(crate) fn member(&mut self, who: NetworkParty) -> Result<&mut ProcessUnderTest> {
         let found = self.members().find(|member| member.who == who);
         found.with_context(|| format!("no {who}"))
     }
@@ -156,7 +156,7 @@ impl Cluster {
             let (mut events, mut replay) = (ports.events, ports.replay);
             if self.settings.scenario == Scenario::SilentEngines {
                 for port in [&mut events, &mut replay] {
-                    let proxy = self.links.proxy(*port, Who::Engine(number)).await?;
+                    let proxy = self.links.proxy(*port, NetworkParty::Engine(number)).await?;
                     *port = proxy.address().port();
                     self.engine_proxies.push(proxy);
                 }
@@ -188,7 +188,7 @@ impl Cluster {
             if self.settings.injects(Scenario::StoreFull) {
                 ingestor.set_address(Port::Events, loopback(free_port().await?));
             }
-            let member = Member::new(Who::Ingestor(index), ingestor, &self.links);
+            let member = ProcessUnderTest::new(NetworkParty::Ingestor(index), ingestor, &self.links);
             self.ingestors.push(member);
         }
 
@@ -234,7 +234,7 @@ impl Cluster {
         server.set(json!({"models": [{"name": MODEL, "source": TOKENIZER}]}));
 
         let grpc = server.address(Port::Grpc).port();
-        let member = Member::new(Who::Scorer(self.scorers.len()), server, &self.links);
+        let member = ProcessUnderTest::new(NetworkParty::Scorer(self.scorers.len()), server, &self.links);
         self.scorers.push(Scorer { member, grpc });
     }
 

@@ -21,7 +21,7 @@ use crate::world::World;
 const ORACLE: &str = "I2/I7 oracle";
 
 /// What one engine, or one publisher of chains, holds.
-struct Truth {
+struct ExpectedCache {
     address: String,
     next_sequence: u64,
     blocks: u64,
@@ -58,18 +58,18 @@ pub(crate) async fn compare(world: &World, name: &str, mut client: Client) {
     }
 }
 
-async fn truths(world: &World) -> Vec<Truth> {
+async fn truths(world: &World) -> Vec<ExpectedCache> {
     let mut truths = Vec::new();
     for number in 0..=ENGINES {
         let engine = world.fleet.engine(number).await;
-        truths.push(Truth {
+        truths.push(ExpectedCache {
             address: engine.address.clone(),
             next_sequence: engine.sequence(),
             blocks: engine.cache.len() as u64,
             has_lease: true,
         });
     }
-    truths.extend(world.chains.iter().map(|chains| Truth {
+    truths.extend(world.chains.iter().map(|chains| ExpectedCache {
         address: chains.address(),
         next_sequence: chains.len(),
         blocks: chains.held().len() as u64 * u64::from(chains::BLOCKS),
@@ -79,7 +79,7 @@ async fn truths(world: &World) -> Vec<Truth> {
 }
 
 /// The error is the first difference. With `exact`, every endpoint's trust must be exact.
-async fn compare_totals(truths: &[Truth], exact: bool, client: &mut Client) -> Result<()> {
+async fn compare_totals(truths: &[ExpectedCache], exact: bool, client: &mut Client) -> Result<()> {
     let stats = client.stats().await?;
     let state = stats.state();
     ensure!(state == ReplicaState::Live, "state {state:?}");
@@ -107,7 +107,7 @@ async fn compare_totals(truths: &[Truth], exact: bool, client: &mut Client) -> R
     Ok(())
 }
 
-fn compare_endpoint(truth: &Truth, endpoint: &EndpointInfo, exact: bool) -> Result<()> {
+fn compare_endpoint(truth: &ExpectedCache, endpoint: &EndpointInfo, exact: bool) -> Result<()> {
     let address = &truth.address;
     let (seen, sent) = (endpoint.next_sequence, truth.next_sequence);
     ensure!(seen == sent, "{address} is at {seen}, the engine at {sent}");

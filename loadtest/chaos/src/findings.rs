@@ -12,11 +12,11 @@ const VIOLATIONS_SHOWN: usize = 4;
 /// Clones write into the same run.
 #[derive(Clone)]
 pub(crate) struct Findings {
-    run: Arc<Mutex<Run>>,
+    run: Arc<Mutex<RunRecord>>,
     verbose: bool,
 }
 
-pub(crate) struct Run {
+pub(crate) struct RunRecord {
     pub(crate) began: Instant,
     step: String,
     history_lost: bool,
@@ -29,7 +29,7 @@ pub(crate) struct Run {
     pub(crate) longest: BTreeMap<&'static str, Duration>,
 }
 
-impl Run {
+impl RunRecord {
     fn new() -> Self {
         Self {
             began: Instant::now(),
@@ -51,13 +51,13 @@ impl Run {
 
 impl Findings {
     pub(crate) fn new(verbose: bool) -> Self {
-        let run = Arc::new(Mutex::new(Run::new()));
+        let run = Arc::new(Mutex::new(RunRecord::new()));
         Self { run, verbose }
     }
 
     /// Ends the run and begins the next one.
-    pub(crate) fn take(&self) -> Run {
-        std::mem::replace(&mut *self.run.lock(), Run::new())
+    pub(crate) fn take(&self) -> RunRecord {
+        std::mem::replace(&mut *self.run.lock(), RunRecord::new())
     }
 
     /// Names the step of the schedule that begins now.

@@ -87,8 +87,8 @@ impl Fleet {
                 fleet.working.subscribe(),
             );
             let pace = match settings.events_per_second {
-                Some(all) => Pace::EventsPerSecond(all as f64 / ENGINES as f64),
-                None => Pace::MeanPause(PAUSE * settings.pause_factor),
+                Some(all) => EngineWorkRate::EventsPerSecond(all as f64 / ENGINES as f64),
+                None => EngineWorkRate::MeanPause(PAUSE * settings.pause_factor),
             };
             let driver = drive(engine, number, seed, pace, working, findings.clone());
             fleet.drivers.spawn(driver);
@@ -136,7 +136,7 @@ impl Fleet {
 
 /// How fast one engine works.
 #[derive(Clone, Copy)]
-enum Pace {
+enum EngineWorkRate {
     EventsPerSecond(f64),
     MeanPause(Duration),
 }
@@ -146,7 +146,7 @@ async fn drive(
     engine: Arc<Mutex<Engine>>,
     number: usize,
     seed: u64,
-    pace: Pace,
+    pace: EngineWorkRate,
     mut working: watch::Receiver<bool>,
     findings: Findings,
 ) {
@@ -166,10 +166,10 @@ async fn drive(
         findings.count("block_events", events);
         let now = Instant::now();
         due = match pace {
-            Pace::EventsPerSecond(rate) => {
+            EngineWorkRate::EventsPerSecond(rate) => {
                 due.max(now - BACKLOG) + Duration::from_secs_f64(events as f64 / rate)
             }
-            Pace::MeanPause(pause) => now + pause.mul_f64(random.random_range(0.2..1.8)),
+            EngineWorkRate::MeanPause(pause) => now + pause.mul_f64(random.random_range(0.2..1.8)),
         };
         // A timer takes a millisecond even if it is due.
         match due > now {

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 /// The incarnations that any scorer has shown. Clones share the data.
 #[derive(Clone)]
-pub(crate) struct Incarnations {
+pub(crate) struct ObservedIncarnations {
     /// Per engine.
     shown: Arc<Mutex<Vec<Shown>>>,
 }
@@ -20,12 +20,12 @@ type Shown = Vec<(u64, u32)>;
 
 /// What one scorer process has shown.
 pub(crate) struct ProcessIncarnations {
-    all: Incarnations,
+    all: ObservedIncarnations,
     /// Per engine: the newest incarnation, and the revision of that answer.
     newest: Vec<(u32, u64)>,
 }
 
-impl Incarnations {
+impl ObservedIncarnations {
     pub(crate) fn new(engines: usize) -> Self {
         Self {
             shown: Arc::new(Mutex::new(vec![Vec::new(); engines])),
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn score_from_an_earlier_engine_incarnation_is_a_violation() {
-        let mut process = Incarnations::new(1).process();
+        let mut process = ObservedIncarnations::new(1).process();
         assert_eq!(process.scored(0, 1, 10), None);
         assert_eq!(process.scored(0, 2, 10), None);
         assert!(process.scored(0, 1, 10).is_some());
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn incarnations_are_compared_across_scorers_by_revision() {
-        let incarnations = Incarnations::new(1);
+        let incarnations = ObservedIncarnations::new(1);
         let (mut ahead, mut behind) = (incarnations.process(), incarnations.process());
         assert_eq!(ahead.scored(0, 2, 10), None);
         ahead.reported(10);

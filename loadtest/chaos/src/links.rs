@@ -9,7 +9,7 @@ use std::fs;
 use std::sync::Arc;
 
 use anyhow::Result;
-use loadtest_engines::{Proxy, Quality};
+use loadtest_engines::{Proxy, LinkQuality};
 use loadtest_testbed::{free_port, loopback};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -17,7 +17,7 @@ use tokio::task::block_in_place;
 
 /// A process of the system under test, or the suite itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Who {
+pub(crate) enum NetworkParty {
     /// A store node, by its number.
     Node(u64),
     /// A Redis Sentinel, by its machine.
@@ -30,7 +30,7 @@ pub(crate) enum Who {
     Suite,
 }
 
-impl std::fmt::Display for Who {
+impl std::fmt::Display for NetworkParty {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Node(id) => write!(f, "node {id}"),
@@ -47,17 +47,17 @@ impl std::fmt::Display for Who {
 /// Clones share the same network.
 #[derive(Clone, Default)]
 pub(crate) struct Links {
-    inner: Arc<Mutex<Inner>>,
+    inner: Arc<Mutex<NetworkState>>,
 }
 
 #[derive(Default)]
-struct Inner {
+struct NetworkState {
     /// The latest process of each member, by process id.
-    running: HashMap<u32, Who>,
+    running: HashMap<u32, NetworkParty>,
     /// By target, and then by source. Every other link is open.
-    qualities: HashMap<Who, HashMap<Who, Quality>>,
+    qualities: HashMap<NetworkParty, HashMap<NetworkParty, LinkQuality>>,
     /// The port that new connections reach instead, by source and target.
-    stale_dns: HashMap<(Who, Who), u16>,
+    stale_dns: HashMap<(NetworkParty, NetworkParty), u16>,
     connections: Vec<Connection>,
 }
 
@@ -69,37 +69,37 @@ struct Connection {
     client_port: u16,
     proxy_port: u16,
     /// Looking this up is slow, so it waits until a link to the target has a fault.
-    from: Option<Who>,
-    to: Who,
-    quality: watch::Sender<Quality>,
+    from: Option<NetworkParty>,
+    to: NetworkParty,
+    quality: watch::Sender<LinkQuality>,
 }
 
 impl Links {
-    pub(crate) fn started(&self, process: u32, who: Who) {
+    pub(crate) fn started(&self, process: u32, who: NetworkParty) {
         let running = &mut self.inner.lock().running;
         running.retain(|_, earlier| *earlier != who);
         running.insert(process, who);
     }
 
     /// Sets the quality of connections that `from` makes to `to`.
-    pub(crate) fn set(&self, from: Who, to: Who, quality: Quality) {
+    pub(crate) fn set(&self, from: NetworkParty, to: NetworkParty, quality: LinkQuality) {
         let mut inner = self.inner.lock();
         inner.qualities.entry(to).or_default().insert(from, quality);
         inner.update_connections();
     }
 
     /// Each of two nodes connects to the other, so there are two links.
-    pub(crate) fn set_both(&self, one: Who, other: Who, quality: Quality) {
+    pub(crate) fn set_both(&self, one: NetworkParty, other: NetworkParty, quality: LinkQuality) {
         self.set(one, other, quality);
         self.set(other, one, quality);
     }
 
     /// Leads the connections that `from` makes to `to` from now on to `port`.
-    pub(crate) fn set_stale_dns(&self, from: Who, to: Who, port: u16) {
+    pub(crate) fn set_stale_dns(&self, from: NetworkParty, to: NetworkParty, port: u16) {
         self.inner.lock().stale_dns.insert((from, to), port);
     }
 
-    pub(crate) fn refresh_dns(&self, of: Who) {
+    pub(crate) fn refresh_dns(&self, of: NetworkParty) {
         self.inner
             .lock()
             .stale_dns
@@ -110,16 +110,16 @@ impl Links {
         let mut inner = self.inner.lock();
         inner.qualities.clear();
         for connection in &inner.connections {
-            connection.quality.send_replace(Quality::Open);
+            connection.quality.send_replace(LinkQuality::Open);
         }
     }
 
     /// Starts a proxy in front of `to`. Other processes get only the proxy's address.
-    pub(crate) async fn proxy(&self, target: u16, to: Who) -> Result<Proxy> {
+    pub(crate) async fn proxy(&self, target: u16, to: NetworkParty) -> Result<Proxy> {
         let port = free_port().await?;
         let links = self.clone();
         Proxy::start_routing(port, move |client_port| {
-            let (quality, receiver) = watch::channel(Quality::Open);
+            let (quality, receiver) = watch::channel(LinkQuality::Open);
             let from = links.source_during_fault(client_port, port, to);
 
             let mut inner = links.inner.lock();
@@ -139,7 +139,7 @@ impl Links {
     }
 
     /// Who has made a new connection. `None` while no link to `to` has a fault.
-    fn source_during_fault(&self, client_port: u16, proxy_port: u16, to: Who) -> Option<Who> {
+    fn source_during_fault(&self, client_port: u16, proxy_port: u16, to: NetworkParty) -> Option<NetworkParty> {
         let inner = self.inner.lock();
         let is_stale = inner.stale_dns.keys().any(|(_, target)| *target == to);
         if !is_stale && !inner.qualities.contains_key(&to) {
@@ -160,7 +160,7 @@ impl Links {
     }
 }
 
-impl Inner {
+impl NetworkState {
     fn update_connections(&mut self) {
         self.connections.retain(|known| !known.quality.is_closed());
         let sockets = SocketTable::new(read_sockets);
@@ -176,16 +176,16 @@ impl Inner {
 }
 
 impl Connection {
-    fn source(&mut self, sockets: &SocketTable, running: &HashMap<u32, Who>) -> Who {
+    fn source(&mut self, sockets: &SocketTable, running: &HashMap<u32, NetworkParty>) -> NetworkParty {
         *self.from.get_or_insert_with(|| {
             who_is_behind(sockets, self.client_port, self.proxy_port, running)
         })
     }
 }
 
-fn who_is_behind(table: &str, peer: u16, local: u16, running: &HashMap<u32, Who>) -> Who {
+fn who_is_behind(table: &str, peer: u16, local: u16, running: &HashMap<u32, NetworkParty>) -> NetworkParty {
     let process = process_behind(table, peer, local, running.keys().copied());
-    process.map_or(Who::Suite, |process| running[&process])
+    process.map_or(NetworkParty::Suite, |process| running[&process])
 }
 
 fn read_sockets() -> String {

@@ -7,14 +7,14 @@ use anyhow::{Context, Result};
 use loadtest_testbed::{Cgroup, Server, Signal};
 use tokio::time::Instant;
 
-use crate::links::{Links, Who};
+use crate::links::{Links, NetworkParty};
 use crate::uptime::Uptime;
 
 /// Names the file from which libfaketime reads a process's clock offset.
 pub(crate) const CLOCK_VARIABLE: &str = "FAKETIME_TIMESTAMP_FILE";
 
-pub(crate) struct Member {
-    pub(crate) who: Who,
+pub(crate) struct ProcessUnderTest {
+    pub(crate) who: NetworkParty,
     pub(crate) server: Server,
     /// Counts the starts, so that checkers can tell one process from the next.
     pub(crate) starts: Arc<AtomicU64>,
@@ -22,8 +22,8 @@ pub(crate) struct Member {
     links: Links,
 }
 
-impl Member {
-    pub(crate) fn new(who: Who, server: Server, links: &Links) -> Self {
+impl ProcessUnderTest {
+    pub(crate) fn new(who: NetworkParty, server: Server, links: &Links) -> Self {
         Self {
             who,
             server,

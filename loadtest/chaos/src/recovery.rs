@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use loadtest_testbed::{Server, retry};
 
 use crate::client::Client;
-use crate::cluster::Cluster;
+use crate::cluster::SystemUnderTest;
 use crate::scheduler::{route_to_best, score};
 use crate::world::World;
 
@@ -32,7 +32,7 @@ pub(crate) async fn wait(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-async fn wait_for_writes(cluster: &Cluster, appends_before: Vec<f64>) -> Result<()> {
+async fn wait_for_writes(cluster: &SystemUnderTest, appends_before: Vec<f64>) -> Result<()> {
     let limit = cluster.settings.settle_limit;
 
     // Ingestors renew their leases, so they append even if the engines are idle.

@@ -8,9 +8,9 @@ use tokio::time::Instant;
 
 /// The first sightings of ever higher revisions. Clones share the list.
 #[derive(Clone, Default)]
-pub(crate) struct Revisions(Arc<Mutex<Vec<(u64, Instant)>>>);
+pub(crate) struct RevisionTimeline(Arc<Mutex<Vec<(u64, Instant)>>>);
 
-impl Revisions {
+impl RevisionTimeline {
     /// An acknowledgement or an answer has shown that the store has this revision.
     pub(crate) fn seen(&self, revision: u64, now: Instant) {
         let mut sightings = self.0.lock();
@@ -38,7 +38,7 @@ mod tests {
     #[test]
     fn lag_counts_from_the_first_sighting_of_a_higher_revision() {
         let start = Instant::now();
-        let revisions = Revisions::default();
+        let revisions = RevisionTimeline::default();
         for (revision, second) in [(10, 0), (20, 2), (15, 3), (20, 4), (30, 9)] {
             revisions.seen(revision, start + Duration::from_secs(second));
         }

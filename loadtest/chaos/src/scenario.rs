@@ -181,7 +181,7 @@ impl Scenario {
 
     /// Injects the faults, heals, and compares.
     pub(crate) async fn run(self, world: &mut World, seed: u64) -> Result<()> {
-        let dice = &mut Dice(SmallRng::seed_from_u64(seed));
+        let dice = &mut ScenarioRng(SmallRng::seed_from_u64(seed));
         world.step("work");
         world.resume();
         dice.wait(150..400).await;
@@ -197,7 +197,7 @@ impl Scenario {
         Ok(())
     }
 
-    async fn inject(self, world: &mut World, dice: &mut Dice) -> Result<()> {
+    async fn inject(self, world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
         match self {
             Self::LeaderKill => nodes::leader_kill(world, dice).await?,
             Self::PowerLoss => nodes::power_loss(world, dice).await?,
@@ -237,9 +237,9 @@ impl Scenario {
 }
 
 /// The source of all random choices of a schedule.
-struct Dice(SmallRng);
+struct ScenarioRng(SmallRng);
 
-impl Dice {
+impl ScenarioRng {
     fn below(&mut self, count: usize) -> usize {
         self.0.random_range(0..count)
     }

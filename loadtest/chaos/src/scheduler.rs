@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 use crate::client::{Client, is_transport_error};
 use crate::findings::Findings;
 use crate::fleet::{ANCHOR_BLOCKS, MODEL, anchor};
-use crate::revisions::Revisions;
+use crate::revisions::RevisionTimeline;
 use crate::uptime::Uptime;
 
 /// Between two requests, before `--pause-factor`.
@@ -26,18 +26,18 @@ pub(crate) const PAUSE: Duration = Duration::from_millis(20);
 const PEAK_BURST: u32 = 40;
 const PEAK_PAUSE: Duration = Duration::from_millis(200);
 
-/// See [`Scheduler::wait_for_deadline`].
+/// See [`SchedulerClient::wait_for_deadline`].
 const DEADLINE_STEPS: u32 = 20;
 
 /// Short, because the final comparison waits for the end of all routes.
 const ROUTE_LIFETIME_MS: u32 = 200;
 
-pub(crate) struct Scheduler {
+pub(crate) struct SchedulerClient {
     /// The scorer's name.
     pub(crate) name: String,
     pub(crate) client: Client,
     pub(crate) uptime: Uptime,
-    pub(crate) revisions: Revisions,
+    pub(crate) revisions: RevisionTimeline,
     /// The deadline of `Score`, and the tolerance for an answer's age.
     pub(crate) deadline: Duration,
     /// False for a standalone, whose index may end with its process.
@@ -49,7 +49,7 @@ pub(crate) struct Scheduler {
     pub(crate) findings: Findings,
 }
 
-impl Scheduler {
+impl SchedulerClient {
     /// Runs until aborted. A burst waits for the scores of the one before, but never for its routes.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut requests = 0;

@@ -43,15 +43,15 @@ pub(crate) async fn serve_names(tasks: &mut JoinSet<()>) -> Result<SocketAddr> {
 
 /// The parts of a scorer's answers that do not change with the load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Answers {
+struct LoadIndependentAnswers {
     anchor_blocks: u32,
     text_tokens: u32,
 }
 
-async fn ask(client: &mut Client) -> Result<Answers, Status> {
+async fn ask(client: &mut Client) -> Result<LoadIndependentAnswers, Status> {
     let by_tokens = client.score_tokens(SECOND_NAME, &anchor()).await?;
     let by_text = client.score(SECOND_NAME, Input::Text(TEXT.into())).await?;
-    Ok(Answers {
+    Ok(LoadIndependentAnswers {
         anchor_blocks: longest_match(&by_tokens),
         text_tokens: by_text.prompt_tokens,
     })
@@ -62,7 +62,7 @@ pub(crate) struct ComparedScorer {
     client: Client,
     uptime: Uptime,
     /// The latest answers that had the anchor's blocks, and when they were asked for.
-    complete: (Answers, Instant),
+    complete: (LoadIndependentAnswers, Instant),
     /// `None` from an answer without the anchor's blocks until the next complete one.
     complete_since: Option<Instant>,
 }

@@ -11,7 +11,7 @@ use loadtest_testbed::Cgroup;
 use tokio::time::timeout;
 
 use crate::cluster::{Tmpfs, slow_disk};
-use crate::findings::{Findings, Run};
+use crate::findings::{Findings, RunRecord};
 use crate::scenario::Scenario;
 use crate::world::World;
 use crate::{Settings, name};
@@ -63,14 +63,14 @@ pub(crate) async fn run(settings: &Settings) -> Result<bool> {
             let run = findings.take();
             print_run(settings, seed, &run);
             runs.push(run);
-            if runs.last().is_some_and(Run::is_violated) {
+            if runs.last().is_some_and(RunRecord::is_violated) {
                 println!("  logs and data are kept in {}", dir.keep().display());
                 break 'series;
             }
         }
     }
     print_summary(settings, &runs);
-    Ok(!runs.iter().any(Run::is_violated))
+    Ok(!runs.iter().any(RunRecord::is_violated))
 }
 
 /// An error or a timeout is a violation.
@@ -87,7 +87,7 @@ async fn run_one(settings: &Settings, world: &mut World, seed: u64) {
     }
 }
 
-fn print_run(settings: &Settings, seed: u64, run: &Run) {
+fn print_run(settings: &Settings, seed: u64, run: &RunRecord) {
     let verdict = if run.is_violated() { "VIOLATED" } else { "ok" };
     let (scenario, took) = (name(&settings.scenario), run.began.elapsed().as_secs_f64());
     print!("{scenario:<16} seed {seed:<6} {verdict:<8} {took:>6.1} s");
@@ -103,7 +103,7 @@ fn print_run(settings: &Settings, seed: u64, run: &Run) {
     }
 }
 
-fn print_summary(settings: &Settings, runs: &[Run]) {
+fn print_summary(settings: &Settings, runs: &[RunRecord]) {
     let (scenario, backend) = (name(&settings.scenario), name(&settings.backend));
     let count = runs.len();
     let violated = runs.iter().filter(|run| run.is_violated()).count();

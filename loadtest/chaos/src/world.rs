@@ -13,19 +13,19 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::chains::AppendedChains;
-use crate::checker::Checker;
+use crate::checker::ScorerInvariantChecker;
 use crate::client::Client;
-use crate::cluster::Cluster;
+use crate::cluster::SystemUnderTest;
 use crate::compare::compare;
 use crate::findings::Findings;
 use crate::fleet::{ANCHOR_BLOCKS, Fleet};
-use crate::incarnations::Incarnations;
-use crate::revisions::Revisions;
+use crate::incarnations::ObservedIncarnations;
+use crate::revisions::RevisionTimeline;
 use crate::scenario::Scenario;
-use crate::scheduler::{self, Scheduler};
+use crate::scheduler::{self, SchedulerClient};
 use crate::second_name::{self, ComparedScorer};
 use crate::warm::WarmEngine;
-use crate::writer::{LastAck, Writer};
+use crate::writer::{SharedAckTracker, ChainAppender};
 use crate::{Backend, Settings, recovery};
 
 /// Concurrent writers, each with a publisher of its own.
@@ -34,14 +34,14 @@ const WRITERS: u32 = 4;
 pub(crate) struct World {
     /// Comes first, so that the callers are dropped before the processes.
     tasks: JoinSet<()>,
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: SystemUnderTest,
     pub(crate) fleet: Fleet,
     pub(crate) findings: Findings,
-    pub(crate) last_ack: LastAck,
+    pub(crate) last_ack: SharedAckTracker,
     pub(crate) chains: Vec<AppendedChains>,
     /// Whether the schedulers have their peak of requests.
     pub(crate) at_peak: watch::Sender<bool>,
-    revisions: Revisions,
+    revisions: RevisionTimeline,
     warm: Arc<Mutex<WarmEngine>>,
     writing: watch::Sender<bool>,
     in_flight: Arc<RwLock<()>>,
@@ -57,7 +57,7 @@ impl World {
     ) -> Result<Self> {
         let fleet = Fleet::start(seed, settings, findings).await?;
         let mut warm = WarmEngine::start(seed).await?;
-        let mut cluster = Cluster::prepare(settings, dir, &fleet, warm.ports).await?;
+        let mut cluster = SystemUnderTest::prepare(settings, dir, &fleet, warm.ports).await?;
         cluster.start().await?;
         for scorer in &cluster.scorers {
             warm.scorers.push(Client::new(scorer.grpc)?);
@@ -67,10 +67,10 @@ impl World {
             cluster,
             fleet,
             findings: findings.clone(),
-            last_ack: LastAck::default(),
+            last_ack: SharedAckTracker::default(),
             chains: Vec::new(),
             at_peak: watch::Sender::new(false),
-            revisions: Revisions::default(),
+            revisions: RevisionTimeline::default(),
             warm: Arc::new(Mutex::new(warm)),
             writing: watch::channel(false).0,
             in_flight: Arc::default(),
@@ -110,7 +110,7 @@ impl World {
         for publisher in 0..WRITERS {
             let chains = AppendedChains::new(publisher);
             self.chains.push(chains.clone());
-            let writer = Writer {
+            let writer = ChainAppender {
                 chains,
                 addresses: self.cluster.addresses(),
                 certificates: self.cluster.certificates.clone(),
@@ -126,9 +126,9 @@ impl World {
     }
 
     fn start_checkers(&mut self, seed: u64) -> Result<()> {
-        let incarnations = Incarnations::new(self.fleet.incarnations.len());
+        let incarnations = ObservedIncarnations::new(self.fleet.incarnations.len());
         for (index, scorer) in self.cluster.scorers.iter().enumerate() {
-            let checker = Checker {
+            let checker = ScorerInvariantChecker {
                 name: format!("scorer {index}"),
                 client: Client::new(scorer.grpc)?,
                 starts: Arc::clone(&scorer.member.starts),
@@ -146,7 +146,7 @@ impl World {
 
     fn start_schedulers(&mut self) -> Result<()> {
         for scorer in &self.cluster.scorers {
-            let scheduler = Scheduler {
+            let scheduler = SchedulerClient {
                 name: scorer.member.who.to_string(),
                 client: Client::new(scorer.grpc)?,
                 uptime: scorer.member.uptime.clone(),

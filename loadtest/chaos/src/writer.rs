@@ -20,7 +20,7 @@ use tonic::{Code, Request, Status};
 
 use crate::chains::AppendedChains;
 use crate::findings::Findings;
-use crate::revisions::Revisions;
+use crate::revisions::RevisionTimeline;
 
 /// One attempt at one node.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ const LEADER_HINT: &str = "kvatlas-leader";
 
 /// The acknowledgements of all writers.
 #[derive(Clone, Default)]
-pub(crate) struct LastAck {
+pub(crate) struct SharedAckTracker {
     inner: Arc<Mutex<Acks>>,
 }
 
@@ -48,7 +48,7 @@ struct Acks {
     longest_gap: Duration,
 }
 
-impl LastAck {
+impl SharedAckTracker {
     fn record(&self, sent: Instant) {
         let now = Instant::now();
         let mut acks = self.inner.lock();
@@ -88,7 +88,7 @@ impl LastAck {
 }
 
 /// Writes one publisher's chains.
-pub(crate) struct Writer {
+pub(crate) struct ChainAppender {
     pub(crate) chains: AppendedChains,
     /// `host:port` of every node.
     pub(crate) addresses: Vec<String>,
@@ -96,8 +96,8 @@ pub(crate) struct Writer {
     pub(crate) working: watch::Receiver<bool>,
     /// Held for reading while an append is in flight.
     pub(crate) in_flight: Arc<RwLock<()>>,
-    pub(crate) last: LastAck,
-    pub(crate) revisions: Revisions,
+    pub(crate) last: SharedAckTracker,
+    pub(crate) revisions: RevisionTimeline,
     pub(crate) findings: Findings,
     pub(crate) pause_factor: u32,
 }
@@ -110,7 +110,7 @@ struct Connections {
     round_robin: usize,
 }
 
-impl Writer {
+impl ChainAppender {
     /// Writes until aborted.
     pub(crate) async fn run(mut self) {
         let mut connections = Connections::default();

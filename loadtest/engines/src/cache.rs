@@ -2,7 +2,7 @@
 //! oracle.
 
 use simulator::engine::pool::{BlockId, Pool};
-use simulator::engine::{CacheEvent, Link};
+use simulator::engine::{CacheEvent, ChainedBlockHash};
 
 use crate::prompts::Prompt;
 
@@ -44,7 +44,7 @@ impl Cache {
     }
 
     fn find(&self, hashes: &[u64]) -> impl Iterator<Item = BlockId> {
-        let links = hashes.iter().map(|hash| Link::from(*hash));
+        let links = hashes.iter().map(|hash| ChainedBlockHash::from(*hash));
         links.map_while(move |link| self.pool.find(&link))
     }
 
@@ -61,7 +61,7 @@ impl Cache {
         for hash in &hashes[hit..] {
             let (block, evicted) = self.pool.take().expect("more blocks than any prompt has");
             events.extend(evicted.map(CacheEvent::Removed));
-            self.pool.register(block, Link::from(*hash));
+            self.pool.register(block, ChainedBlockHash::from(*hash));
             blocks.push(block);
         }
         if hit < hashes.len() {

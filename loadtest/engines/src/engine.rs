@@ -9,7 +9,7 @@ use simulator::publisher::{Publisher, PublisherConfig};
 use simulator::{EventsEndpoint, unix_time};
 
 use crate::cache::Cache;
-use crate::feed::Feed;
+use crate::feed::LosslessPublisher;
 use crate::payload::payload;
 use crate::prompts::Prompt;
 
@@ -21,8 +21,8 @@ pub struct Ports {
     pub replay: u16,
 }
 
-enum Outlet {
-    Connected(Feed),
+enum EventOutput {
+    Connected(LosslessPublisher),
     Bound(Box<Publisher>),
 }
 
@@ -36,7 +36,7 @@ pub struct Engine {
     pub clock_offset: f64,
     /// While it is set, the messages of an engine that binds are lost for good.
     pub loses_messages: bool,
-    outlet: Outlet,
+    outlet: EventOutput,
 }
 
 impl Engine {
@@ -47,8 +47,8 @@ impl Engine {
         model: &str,
         capacity: usize,
     ) -> Result<Self> {
-        let feed = Feed::connect(subscriber, number, model).await?;
-        Ok(Self::new(Outlet::Connected(feed), number, capacity))
+        let feed = LosslessPublisher::connect(subscriber, number, model).await?;
+        Ok(Self::new(EventOutput::Connected(feed), number, capacity))
     }
 
     /// Binds the sockets. The last `replay_steps` messages are kept for replays.
@@ -66,7 +66,7 @@ impl Engine {
             topic: format!("kv@{}@{model}", Self::address_of(number)).into(),
             topic_in_replays: false,
         };
-        let outlet = Outlet::Bound(Box::new(Publisher::open(config).await?));
+        let outlet = EventOutput::Bound(Box::new(Publisher::open(config).await?));
         Ok(Self::new(outlet, number, capacity))
     }
 
@@ -75,7 +75,7 @@ impl Engine {
         format!("10.{high}.{middle}.{low}:8000")
     }
 
-    fn new(outlet: Outlet, number: usize, capacity: usize) -> Self {
+    fn new(outlet: EventOutput, number: usize, capacity: usize) -> Self {
         Self {
             address: Self::address_of(number),
             cache: Cache::new(capacity),
@@ -89,8 +89,8 @@ impl Engine {
     /// The sequence number of the next message.
     pub fn sequence(&self) -> u64 {
         match &self.outlet {
-            Outlet::Connected(feed) => feed.sequence,
-            Outlet::Bound(publisher) => publisher.sequence,
+            EventOutput::Connected(feed) => feed.sequence,
+            EventOutput::Bound(publisher) => publisher.sequence,
         }
     }
 
@@ -125,8 +125,8 @@ impl Engine {
         self.cache.clear();
         self.incarnation += 1;
         match &mut self.outlet {
-            Outlet::Connected(feed) => feed.sequence = 0,
-            Outlet::Bound(publisher) => {
+            EventOutput::Connected(feed) => feed.sequence = 0,
+            EventOutput::Bound(publisher) => {
                 publisher.close().await;
                 tokio::time::sleep(downtime).await;
                 publisher.open_sockets().await?;
@@ -138,12 +138,12 @@ impl Engine {
     async fn publish(&mut self, events: &[CacheEvent]) -> Result<()> {
         let payload = payload(unix_time().as_secs_f64() + self.clock_offset, events)?.into();
         match &mut self.outlet {
-            Outlet::Connected(feed) => feed.publish(payload).await,
-            Outlet::Bound(publisher) if self.loses_messages => {
+            EventOutput::Connected(feed) => feed.publish(payload).await,
+            EventOutput::Bound(publisher) if self.loses_messages => {
                 publisher.lose();
                 Ok(())
             }
-            Outlet::Bound(publisher) => publisher.publish(payload, true).await,
+            EventOutput::Bound(publisher) => publisher.publish(payload, true).await,
         }
     }
 }

@@ -1,14 +1,14 @@
 //! The payloads of the KV-event messages that load tests send.
 
 use anyhow::Result;
-use simulator::engine::{CacheEvent, Generation};
+use simulator::engine::{CacheEvent, VllmVersion};
 use simulator::event_batch;
 
 use crate::prompts::BLOCK_SIZE;
 
 /// The payload of a message of an [`Engine`](crate::Engine): vLLM 0.32, [`BLOCK_SIZE`].
 pub fn payload(timestamp: f64, events: &[CacheEvent]) -> Result<Vec<u8>> {
-    event_batch(Generation::V0_32, timestamp, 0, BLOCK_SIZE, events)
+    event_batch(VllmVersion::V0_32, timestamp, 0, BLOCK_SIZE, events)
 }
 
 /// Overwrites a payload's timestamp, in seconds since the Unix epoch.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rand::Rng;
 use rand::rngs::SmallRng;
-use simulator::engine::{CacheEvent, Extras, Generation, Hasher, Link, Stored};
+use simulator::engine::{CacheEvent, Extras, VllmVersion, Hasher, ChainedBlockHash, StoredBlockRun};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Tokens per block of the simulated engines.
@@ -105,8 +105,8 @@ impl Prompt {
 
     /// The engine hashes of vLLM with its defaults, which cost much more than [`Self::hashes`].
     pub fn vllm_hashes(&self) -> Vec<u64> {
-        let hasher = Hasher::of(Generation::V0_32);
-        let mut parent: Option<Link> = None;
+        let hasher = Hasher::of(VllmVersion::V0_32);
+        let mut parent: Option<ChainedBlockHash> = None;
         let hash = |block| {
             let link = hasher.link(parent.as_ref(), &self.block(block), &Extras::default());
             parent.insert(link).published()
@@ -133,8 +133,8 @@ impl Prompt {
     pub fn stored(&self, hashes: &[u64], blocks: Range<usize>) -> CacheEvent {
         let links = hashes[blocks.clone()].iter();
         let before = blocks.start.checked_sub(1);
-        CacheEvent::Stored(Stored {
-            links: links.map(|hash| Link::from(*hash)).collect(),
+        CacheEvent::Stored(StoredBlockRun {
+            links: links.map(|hash| ChainedBlockHash::from(*hash)).collect(),
             parent: before.map(|before| hashes[before].into()),
             tokens: blocks.flat_map(|block| self.block(block)).collect(),
             extras: Arc::default(),

@@ -22,7 +22,7 @@ const IN_FLIGHT: usize = 64;
 
 /// How well a connection works.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Quality {
+pub enum LinkQuality {
     Open,
     /// Every byte is delayed by this time.
     Delayed(Duration),
@@ -42,24 +42,24 @@ pub enum Quality {
 #[derive(Debug)]
 pub struct Proxy {
     address: SocketAddr,
-    lanes: Arc<[Lane; 2]>,
+    lanes: Arc<[DirectionTraffic; 2]>,
     _accepting: JoinSet<()>,
 }
 
 /// One direction of all connections.
 #[derive(Debug, Default)]
-struct Lane {
+struct DirectionTraffic {
     bytes: AtomicU64,
     busy_until: Mutex<Option<Instant>>,
 }
 
-impl Lane {
+impl DirectionTraffic {
     /// When a chunk is at the other end; `None`: at once.
-    fn pass(&self, arrived: Instant, bytes: usize, quality: Quality) -> Option<Instant> {
+    fn pass(&self, arrived: Instant, bytes: usize, quality: LinkQuality) -> Option<Instant> {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         match quality {
-            Quality::Delayed(delay) => Some(arrived + delay),
-            Quality::Narrow { delay, megabits } => {
+            LinkQuality::Delayed(delay) => Some(arrived + delay),
+            LinkQuality::Narrow { delay, megabits } => {
                 let mut busy = self
                     .busy_until
                     .lock()
@@ -79,7 +79,7 @@ impl Proxy {
     pub async fn start(
         port: u16,
         target: SocketAddr,
-        link: impl Fn(u16) -> watch::Receiver<Quality> + Send + Sync + 'static,
+        link: impl Fn(u16) -> watch::Receiver<LinkQuality> + Send + Sync + 'static,
     ) -> Result<Self> {
         Self::start_routing(port, move |client_port| (target, link(client_port))).await
     }
@@ -87,12 +87,12 @@ impl Proxy {
     /// As [`Self::start`], but `route` also chooses the target of each connection.
     pub async fn start_routing(
         port: u16,
-        route: impl Fn(u16) -> (SocketAddr, watch::Receiver<Quality>) + Send + Sync + 'static,
+        route: impl Fn(u16) -> (SocketAddr, watch::Receiver<LinkQuality>) + Send + Sync + 'static,
     ) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
         let listener = listener.with_context(|| format!("proxy port {port}"))?;
         let address = listener.local_addr()?;
-        let lanes = Arc::<[Lane; 2]>::default();
+        let lanes = Arc::<[DirectionTraffic; 2]>::default();
         let shared = Arc::clone(&lanes);
         let accepting = async move {
             while let Ok((client, peer)) = listener.accept().await {
@@ -122,12 +122,12 @@ impl Proxy {
 async fn serve(
     client: TcpStream,
     target: SocketAddr,
-    mut quality: watch::Receiver<Quality>,
-    lanes: Arc<[Lane; 2]>,
+    mut quality: watch::Receiver<LinkQuality>,
+    lanes: Arc<[DirectionTraffic; 2]>,
 ) {
     if passing(&mut quality)
         .await
-        .is_none_or(|it| it == Quality::Cut)
+        .is_none_or(|it| it == LinkQuality::Cut)
     {
         return;
     }
@@ -140,7 +140,7 @@ async fn serve(
     let mut cut = quality.clone();
     let cut = async {
         if cut
-            .wait_for(|quality| *quality == Quality::Cut)
+            .wait_for(|quality| *quality == LinkQuality::Cut)
             .await
             .is_err()
         {
@@ -159,8 +159,8 @@ async fn serve(
 async fn forward(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
-    mut quality: watch::Receiver<Quality>,
-    lane: &Lane,
+    mut quality: watch::Receiver<LinkQuality>,
+    lane: &DirectionTraffic,
 ) {
     let (sender, mut receiver) = mpsc::channel::<(Instant, Bytes)>(IN_FLIGHT);
     let read = async move {
@@ -190,8 +190,8 @@ async fn forward(
 }
 
 /// Waits while the link is held. `None` if its sender was dropped meanwhile.
-async fn passing(quality: &mut watch::Receiver<Quality>) -> Option<Quality> {
-    let passing = quality.wait_for(|quality| *quality != Quality::Held);
+async fn passing(quality: &mut watch::Receiver<LinkQuality>) -> Option<LinkQuality> {
+    let passing = quality.wait_for(|quality| *quality != LinkQuality::Held);
     Some(*passing.await.ok()?)
 }
 
@@ -204,7 +204,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     /// A connection through a proxy to an echo, and what changes its link.
-    async fn through() -> (Proxy, TcpStream, watch::Sender<Quality>) {
+    async fn through() -> (Proxy, TcpStream, watch::Sender<LinkQuality>) {
         let echo = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let target = echo.local_addr().unwrap();
         tokio::spawn(async move {
@@ -213,7 +213,7 @@ mod tests {
                 tokio::spawn(async move { tokio::io::copy(&mut read, &mut write).await });
             }
         });
-        let (link, quality) = watch::channel(Quality::Open);
+        let (link, quality) = watch::channel(LinkQuality::Open);
         let proxy = Proxy::start(0, target, move |_| quality.clone()).await;
         let proxy = proxy.unwrap();
         let mut stream = TcpStream::connect(proxy.address()).await.unwrap();
@@ -236,23 +236,23 @@ mod tests {
     #[tokio::test]
     async fn held_link_delivers_its_data_after_healing() {
         let (_proxy, mut stream, link) = through().await;
-        link.send_replace(Quality::Held);
+        link.send_replace(LinkQuality::Held);
         say(&mut stream).await;
         let mut byte = [0];
         let nothing = timeout(Duration::from_millis(200), stream.peek(&mut byte)).await;
         assert!(nothing.is_err(), "{nothing:?}");
-        link.send_replace(Quality::Open);
+        link.send_replace(LinkQuality::Open);
         hear(&mut stream).await;
     }
 
     #[test]
     fn chunks_queue_on_a_narrow_link() {
-        let (lane, now, delay) = (Lane::default(), Instant::now(), Duration::from_millis(20));
+        let (lane, now, delay) = (DirectionTraffic::default(), Instant::now(), Duration::from_millis(20));
         let pass = || {
             lane.pass(
                 now,
                 12_500,
-                Quality::Narrow {
+                LinkQuality::Narrow {
                     delay,
                     megabits: 100,
                 },
@@ -266,7 +266,7 @@ mod tests {
     #[tokio::test]
     async fn a_cut_link_ends_its_connections() {
         let (_proxy, mut stream, link) = through().await;
-        link.send_replace(Quality::Cut);
+        link.send_replace(LinkQuality::Cut);
         let end = timeout(LONG, stream.read(&mut [0])).await.unwrap();
         assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
     }
@@ -274,7 +274,7 @@ mod tests {
     #[tokio::test]
     async fn slow_link_delays_both_directions() {
         let (_proxy, mut stream, link) = through().await;
-        link.send_replace(Quality::Delayed(Duration::from_millis(60)));
+        link.send_replace(LinkQuality::Delayed(Duration::from_millis(60)));
         let began = Instant::now();
         say(&mut stream).await;
         hear(&mut stream).await;

@@ -9,18 +9,18 @@ use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
 use mimalloc::MiMalloc;
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-struct Counting;
+struct CountingAllocator;
 
 /// Threads share this many counters, so that counting costs them no common
 /// cache line.
 const COUNTERS: usize = 32;
 
 #[repr(align(128))]
-struct Counter(AtomicIsize);
+struct AllocatedBytes(AtomicIsize);
 
-static LIVE: [Counter; COUNTERS] = [const { Counter(AtomicIsize::new(0)) }; COUNTERS];
+static LIVE: [AllocatedBytes; COUNTERS] = [const { AllocatedBytes(AtomicIsize::new(0)) }; COUNTERS];
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
@@ -53,7 +53,7 @@ fn signed(bytes: usize) -> isize {
 }
 
 // SAFETY: hands every call on to mimalloc, unchanged, and adds up sizes.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(signed(layout.size()));
         // SAFETY: as the caller promised.

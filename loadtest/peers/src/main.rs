@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
 
 use measure::measure;
-use structures::{Chain, ConcurrentRadix, Ours, SmgRadix};
+use structures::{KvIndexAdapter, ConcurrentRadix, KvatlasIndex, SmgRadix};
 use workload::{Scenario, generate};
 
 /// Compares prefix indexes: lookup times, apply rates, memory, exactness.
@@ -23,17 +23,17 @@ use workload::{Scenario, generate};
 struct Args {
     /// Measured in this order; one that is named twice is measured twice.
     #[arg(long, value_enum, value_delimiter = ',',
-          default_values_t = [Structure::Kvatlas, Structure::KvIndex, Structure::Dynamo, Structure::SmgRadix])]
-    structures: Vec<Structure>,
+          default_values_t = [IndexImplementation::Kvatlas, IndexImplementation::KvIndex, IndexImplementation::Dynamo, IndexImplementation::SmgRadix])]
+    structures: Vec<IndexImplementation>,
     #[command(flatten)]
     scenario: Scenario,
     /// Measures one structure in this process; the program starts itself with it.
     #[arg(long, hide = true, value_enum)]
-    child: Option<Structure>,
+    child: Option<IndexImplementation>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Structure {
+enum IndexImplementation {
     /// `scorer-index`: `PrefixIndex`.
     Kvatlas,
     /// `kv-index`: `ShardedChainIndex`.
@@ -72,16 +72,16 @@ fn main() -> Result<ExitCode> {
 }
 
 /// Fails if our answers are not exact. Peers may differ: what they answer is in the table.
-fn child(structure: Structure, scenario: &Scenario) -> Result<ExitCode> {
+fn child(structure: IndexImplementation, scenario: &Scenario) -> Result<ExitCode> {
     let trace = generate(scenario);
     let figures = match structure {
-        Structure::Kvatlas => measure::<Ours>(&trace),
-        Structure::KvIndex => measure::<Chain>(&trace),
-        Structure::Dynamo => measure::<ConcurrentRadix>(&trace),
-        Structure::SmgRadix => measure::<SmgRadix>(&trace),
+        IndexImplementation::Kvatlas => measure::<KvatlasIndex>(&trace),
+        IndexImplementation::KvIndex => measure::<KvIndexAdapter>(&trace),
+        IndexImplementation::Dynamo => measure::<ConcurrentRadix>(&trace),
+        IndexImplementation::SmgRadix => measure::<SmgRadix>(&trace),
     };
     println!("| {structure:?} | {figures} |");
-    Ok(if structure == Structure::Kvatlas && !figures.is_exact() {
+    Ok(if structure == IndexImplementation::Kvatlas && !figures.is_exact() {
         ExitCode::FAILURE
     } else {
         ExitCode::SUCCESS

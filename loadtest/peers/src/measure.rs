@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::allocator::live_bytes;
-use crate::structures::Subject;
+use crate::structures::BenchmarkedIndex;
 use crate::trace::{Event, Trace};
 
 /// Events that are made ready at once; they are gone again before memory is counted.
@@ -53,7 +53,7 @@ impl fmt::Display for Figures {
 }
 
 /// Replays the trace to a new structure.
-pub(crate) fn measure<S: Subject>(trace: &Trace) -> Figures {
+pub(crate) fn measure<S: BenchmarkedIndex>(trace: &Trace) -> Figures {
     let before = live_bytes();
     let mut subject = S::new(trace);
     let stores = replay(&mut subject, trace, &trace.load);
@@ -94,7 +94,7 @@ pub(crate) fn measure<S: Subject>(trace: &Trace) -> Figures {
     }
 }
 
-fn convert<S: Subject>(subject: &mut S, trace: &Trace, events: &[Event]) -> Vec<S::Event> {
+fn convert<S: BenchmarkedIndex>(subject: &mut S, trace: &Trace, events: &[Event]) -> Vec<S::Event> {
     let mut converted = Vec::with_capacity(events.len());
     for event in events {
         subject.convert(trace, event, &mut converted);
@@ -103,7 +103,7 @@ fn convert<S: Subject>(subject: &mut S, trace: &Trace, events: &[Event]) -> Vec<
 }
 
 /// Block events per CPU second, conversion left out.
-fn replay<S: Subject>(subject: &mut S, trace: &Trace, events: &[Event]) -> f64 {
+fn replay<S: BenchmarkedIndex>(subject: &mut S, trace: &Trace, events: &[Event]) -> f64 {
     let mut spent = Duration::ZERO;
     for chunk in events.chunks(CHUNK) {
         let converted = convert(subject, trace, chunk);
@@ -129,7 +129,7 @@ fn cpu_time() -> Duration {
 }
 
 /// Median and p99 of lookups, one after the other, while this holds of their number.
-fn lookups<S: Subject>(subject: &S, trace: &Trace, more: impl Fn(usize) -> bool) -> [f64; 2] {
+fn lookups<S: BenchmarkedIndex>(subject: &S, trace: &Trace, more: impl Fn(usize) -> bool) -> [f64; 2] {
     let mut reader = S::Reader::default();
     let mut times = Vec::new();
     for question in trace.questions.iter().cycle() {
@@ -146,7 +146,7 @@ fn lookups<S: Subject>(subject: &S, trace: &Trace, more: impl Fn(usize) -> bool)
 }
 
 /// Lookups while another thread writes at a fixed rate. All events are applied at the end.
-fn beside<S: Subject>(subject: &mut S, trace: &Trace) -> [f64; 2] {
+fn beside<S: BenchmarkedIndex>(subject: &mut S, trace: &Trace) -> [f64; 2] {
     let steps = trace.beside.chunks(STEP).map(|step| {
         let blocks: u64 = step.iter().map(|event| event.act.blocks()).sum();
         (convert(subject, trace, step), blocks)
@@ -176,7 +176,7 @@ fn beside<S: Subject>(subject: &mut S, trace: &Trace) -> [f64; 2] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::structures::{Chain, ConcurrentRadix, Ours};
+    use crate::structures::{KvIndexAdapter, ConcurrentRadix, KvatlasIndex};
     use crate::workload::{Scenario, generate};
 
     #[test]
@@ -189,11 +189,11 @@ mod tests {
             seed: 3,
         });
 
-        let shared = |question: &&crate::trace::Question| question.answer.len() > 3;
+        let shared = |question: &&crate::trace::LookupCase| question.answer.len() > 3;
         assert!(trace.questions.iter().filter(shared).count() > 10);
 
-        assert!(measure::<Ours>(&trace).is_exact());
-        assert!(measure::<Chain>(&trace).is_exact());
+        assert!(measure::<KvatlasIndex>(&trace).is_exact());
+        assert!(measure::<KvIndexAdapter>(&trace).is_exact());
         assert!(measure::<ConcurrentRadix>(&trace).is_exact());
     }
 }

@@ -15,11 +15,11 @@ use proto_model::{BlockKey, Delta, Endpoint, Holder, Medium, Publisher, Rank, So
 use radix_tree::{Config, HolderId, Overlap, OverlapScratch, RadixTree};
 use scorer_index::{IndexLimits, PrefixIndex, Scratch};
 
-use crate::trace::{Act, Block, Event, Trace};
+use crate::trace::{BlockEventKind, Block, Event, Trace};
 
 /// `convert` and `ask` prepare what the structure takes, outside the measured time; `apply`
 /// and `look` are measured.
-pub(crate) trait Subject: Sync {
+pub(crate) trait BenchmarkedIndex: Sync {
     /// An event in the structure's own form.
     type Event: Send;
     /// What a reading thread keeps between lookups, its question included.
@@ -42,13 +42,13 @@ pub(crate) trait Subject: Sync {
 }
 
 /// KVAtlas: one writer, any number of readers.
-pub(crate) struct Ours {
+pub(crate) struct KvatlasIndex {
     index: PrefixIndex,
     /// How often each endpoint has begun.
     begun: Vec<u32>,
 }
 
-impl Ours {
+impl KvatlasIndex {
     fn holder(&self, endpoint: u32) -> Holder {
         Holder(self.begun[endpoint as usize] * self.begun.len() as u32 + endpoint)
     }
@@ -67,7 +67,7 @@ impl Ours {
     }
 }
 
-impl Subject for Ours {
+impl BenchmarkedIndex for KvatlasIndex {
     type Event = Delta;
     type Reader = (Vec<BlockKey>, Scratch);
 
@@ -86,17 +86,17 @@ impl Subject for Ours {
         let (holder, medium) = (self.holder(event.endpoint), Medium::Gpu);
         let key = |block: &Block| BlockKey(block.chained);
         match event.act {
-            Act::Stored { part, from, to } => out.push(Delta::Stored {
+            BlockEventKind::Stored { part, from, to } => out.push(Delta::Stored {
                 holder,
                 medium,
                 keys: trace.blocks(part, from, to).iter().map(key).collect(),
             }),
-            Act::Removed { part, from, to } => out.push(Delta::Removed {
+            BlockEventKind::Removed { part, from, to } => out.push(Delta::Removed {
                 holder,
                 medium,
                 keys: trace.blocks(part, from, to).iter().rev().map(key).collect(),
             }),
-            Act::Restarted => {
+            BlockEventKind::Restarted => {
                 out.push(Delta::HolderEnded { holder });
                 self.begun[event.endpoint as usize] += 1;
                 out.push(self.began(event.endpoint));
@@ -131,7 +131,7 @@ impl Subject for Ours {
 }
 
 /// `kv-index`: runs of blocks, with a map per endpoint that its writer owns.
-pub(crate) struct Chain {
+pub(crate) struct KvIndexAdapter {
     index: ShardedChainIndex,
     /// The crate's number of every endpoint, and back.
     numbers: Vec<u32>,
@@ -140,15 +140,15 @@ pub(crate) struct Chain {
 }
 
 /// An endpoint and what it did.
-pub(crate) type ChainEvent = (usize, ChainAct);
+pub(crate) type ChainEvent = (usize, KvIndexEvent);
 
-pub(crate) enum ChainAct {
+pub(crate) enum KvIndexEvent {
     Stored(Vec<StoredBlock>, Option<SequenceHash>),
     Removed(Vec<SequenceHash>),
     Cleared,
 }
 
-impl Subject for Chain {
+impl BenchmarkedIndex for KvIndexAdapter {
     type Event = ChainEvent;
     type Reader = (Vec<ContentHash>, Vec<(u32, u32)>);
 
@@ -174,15 +174,15 @@ impl Subject for Chain {
             content_hash: ContentHash(block.local),
         };
         let act = match event.act {
-            Act::Stored { part, from, to } => ChainAct::Stored(
+            BlockEventKind::Stored { part, from, to } => KvIndexEvent::Stored(
                 trace.blocks(part, from, to).iter().map(stored).collect(),
                 trace.before(part, from).map(SequenceHash),
             ),
-            Act::Removed { part, from, to } => {
+            BlockEventKind::Removed { part, from, to } => {
                 let blocks = trace.blocks(part, from, to).iter().rev();
-                ChainAct::Removed(blocks.map(|block| SequenceHash(block.chained)).collect())
+                KvIndexEvent::Removed(blocks.map(|block| SequenceHash(block.chained)).collect())
             }
-            Act::Restarted => ChainAct::Cleared,
+            BlockEventKind::Restarted => KvIndexEvent::Cleared,
         };
         out.push((event.endpoint as usize, act));
     }
@@ -192,12 +192,12 @@ impl Subject for Chain {
         for (endpoint, act) in events {
             let (number, map) = (self.numbers[endpoint], &mut maps[endpoint]);
             match act {
-                ChainAct::Stored(blocks, parent) => self
+                KvIndexEvent::Stored(blocks, parent) => self
                     .index
                     .apply_stored(number, &blocks, parent, map)
                     .expect("an engine stores after what it holds"),
-                ChainAct::Removed(hashes) => self.index.apply_removed(number, &hashes, map),
-                ChainAct::Cleared => self.index.apply_cleared(number, map),
+                KvIndexEvent::Removed(hashes) => self.index.apply_removed(number, &hashes, map),
+                KvIndexEvent::Cleared => self.index.apply_cleared(number, map),
             }
         }
     }
@@ -230,7 +230,7 @@ pub(crate) struct ConcurrentRadix {
     events: u64,
 }
 
-impl Subject for ConcurrentRadix {
+impl BenchmarkedIndex for ConcurrentRadix {
     type Event = RouterEvent;
     type Reader = Vec<LocalBlockHash>;
 
@@ -249,19 +249,19 @@ impl Subject for ConcurrentRadix {
             mm_extra_info: None,
         };
         let data = match event.act {
-            Act::Stored { part, from, to } => KvCacheEventData::Stored(KvCacheStoreData {
+            BlockEventKind::Stored { part, from, to } => KvCacheEventData::Stored(KvCacheStoreData {
                 parent_hash: trace.before(part, from).map(ExternalSequenceBlockHash),
                 start_position: None,
                 blocks: trace.blocks(part, from, to).iter().map(stored).collect(),
             }),
-            Act::Removed { part, from, to } => {
+            BlockEventKind::Removed { part, from, to } => {
                 let blocks = trace.blocks(part, from, to).iter().rev();
                 let hash = |block: &Block| ExternalSequenceBlockHash(block.chained);
                 KvCacheEventData::Removed(KvCacheRemoveData {
                     block_hashes: blocks.map(hash).collect(),
                 })
             }
-            Act::Restarted => KvCacheEventData::Cleared,
+            BlockEventKind::Restarted => KvCacheEventData::Cleared,
         };
         self.events += 1;
         let event_id = self.events;
@@ -308,14 +308,14 @@ pub(crate) struct SmgRadix {
     holders: Vec<HolderId>,
 }
 
-pub(crate) enum SmgAct {
+pub(crate) enum SmgEvent {
     Stored(Vec<(u64, u64)>, Option<u64>),
     Removed(Vec<u64>),
     Cleared,
 }
 
-impl Subject for SmgRadix {
-    type Event = (HolderId, SmgAct);
+impl BenchmarkedIndex for SmgRadix {
+    type Event = (HolderId, SmgEvent);
     type Reader = (Vec<u64>, OverlapScratch, Vec<Overlap>);
 
     fn new(trace: &Trace) -> Self {
@@ -330,16 +330,16 @@ impl Subject for SmgRadix {
 
     fn convert(&mut self, trace: &Trace, event: &Event, out: &mut Vec<Self::Event>) {
         let act = match event.act {
-            Act::Stored { part, from, to } => {
+            BlockEventKind::Stored { part, from, to } => {
                 let blocks = trace.blocks(part, from, to).iter();
                 let blocks = blocks.map(|block| (block.chained, block.local));
-                SmgAct::Stored(blocks.collect(), trace.before(part, from))
+                SmgEvent::Stored(blocks.collect(), trace.before(part, from))
             }
-            Act::Removed { part, from, to } => {
+            BlockEventKind::Removed { part, from, to } => {
                 let blocks = trace.blocks(part, from, to).iter().rev();
-                SmgAct::Removed(blocks.map(|block| block.chained).collect())
+                SmgEvent::Removed(blocks.map(|block| block.chained).collect())
             }
-            Act::Restarted => SmgAct::Cleared,
+            BlockEventKind::Restarted => SmgEvent::Cleared,
         };
         out.push((self.holders[event.endpoint as usize], act));
     }
@@ -348,14 +348,14 @@ impl Subject for SmgRadix {
         for (holder, act) in events {
             let mut tree = self.tree.write().expect("no writer panicked");
             match act {
-                SmgAct::Stored(blocks, parent) => {
+                SmgEvent::Stored(blocks, parent) => {
                     tree.store(holder, parent, &blocks)
                         .expect("an engine stores after what it holds");
                 }
-                SmgAct::Removed(keys) => {
+                SmgEvent::Removed(keys) => {
                     tree.remove(holder, &keys);
                 }
-                SmgAct::Cleared => tree.clear(holder),
+                SmgEvent::Cleared => tree.clear(holder),
             }
         }
     }

@@ -11,7 +11,7 @@ pub(crate) struct Block {
 
 /// A context, or a user's own part after a context.
 #[derive(Debug)]
-pub(crate) struct Part {
+pub(crate) struct ContextOrUserBlocks {
     pub(crate) context: Option<usize>,
     pub(crate) blocks: Vec<Block>,
 }
@@ -19,12 +19,12 @@ pub(crate) struct Part {
 #[derive(Debug)]
 pub(crate) struct Event {
     pub(crate) endpoint: u32,
-    pub(crate) act: Act,
+    pub(crate) act: BlockEventKind,
 }
 
 /// Blocks `from..to` of a part.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Act {
+pub(crate) enum BlockEventKind {
     Stored {
         part: usize,
         from: u32,
@@ -40,7 +40,7 @@ pub(crate) enum Act {
     Restarted,
 }
 
-impl Act {
+impl BlockEventKind {
     /// Blocks named.
     pub(crate) fn blocks(self) -> u64 {
         match self {
@@ -52,7 +52,7 @@ impl Act {
 
 /// A prompt, and which endpoints hold how many blocks of it, by endpoint.
 #[derive(Debug)]
-pub(crate) struct Question {
+pub(crate) struct LookupCase {
     pub(crate) part: usize,
     pub(crate) own_blocks: u32,
     pub(crate) answer: Vec<(u32, u32)>,
@@ -62,12 +62,12 @@ pub(crate) struct Question {
 pub(crate) struct Trace {
     pub(crate) endpoints: u32,
     pub(crate) block_size: u32,
-    pub(crate) parts: Vec<Part>,
+    pub(crate) parts: Vec<ContextOrUserBlocks>,
     /// Stores only, until the caches are full.
     pub(crate) load: Vec<Event>,
     /// Stores, evictions, restarts.
     pub(crate) churn: Vec<Event>,
-    pub(crate) questions: Vec<Question>,
+    pub(crate) questions: Vec<LookupCase>,
     /// (endpoint, block) pairs after the churn.
     pub(crate) memberships: u64,
     /// More of the same, for the writer beside the lookups.
@@ -92,7 +92,7 @@ impl Trace {
     }
 
     /// All blocks of a question's prompt.
-    pub(crate) fn prompt(&self, question: &Question) -> impl Iterator<Item = &Block> {
+    pub(crate) fn prompt(&self, question: &LookupCase) -> impl Iterator<Item = &Block> {
         let own = &self.parts[question.part];
         let context = own.context.map_or(&[][..], |at| &self.parts[at].blocks);
         context

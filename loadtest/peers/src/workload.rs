@@ -10,7 +10,7 @@ use dynamo_kv_router::protocols::{LocalBlockHash, compute_next_seq_hash};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::trace::{Act, Block, Event, Part, Question, Trace};
+use crate::trace::{BlockEventKind, Block, Event, ContextOrUserBlocks, LookupCase, Trace};
 
 /// Share of requests that come from somebody new.
 const NEW_USERS: f64 = 0.3;
@@ -69,7 +69,7 @@ impl Cache {
     }
 
     /// Serves a prompt: evicts what must go, then stores what is missing.
-    fn serve(&mut self, prompt: [(usize, u32); 2], now: u64, capacity: u64) -> Vec<Act> {
+    fn serve(&mut self, prompt: [(usize, u32); 2], now: u64, capacity: u64) -> Vec<BlockEventKind> {
         let mut stored = Vec::new();
         for (rank, (part, to)) in [2, 1].into_iter().zip(prompt) {
             let at = (now, rank);
@@ -78,7 +78,7 @@ impl Cache {
             self.order.insert(at, part);
             if from < to {
                 self.used += u64::from(to - from);
-                stored.push(Act::Stored { part, from, to });
+                stored.push(BlockEventKind::Stored { part, from, to });
             } else {
                 self.held.insert(part, (from, at));
             }
@@ -92,7 +92,7 @@ impl Cache {
             let evicted = u64::from(to).min(self.used - capacity) as u32;
             let from = to - evicted;
             self.used -= u64::from(evicted);
-            acts.push(Act::Removed { part, from, to });
+            acts.push(BlockEventKind::Removed { part, from, to });
             if from == 0 {
                 self.order.remove(&at);
                 self.held.remove(&part);
@@ -138,7 +138,7 @@ impl Zipf {
 struct Fleet<'a> {
     scenario: &'a Scenario,
     random: SmallRng,
-    parts: Vec<Part>,
+    parts: Vec<ContextOrUserBlocks>,
     caches: Vec<Cache>,
     /// Those who may come back.
     users: Vec<User>,
@@ -175,7 +175,7 @@ pub(crate) fn generate(scenario: &Scenario) -> Trace {
     let beside = fleet.churn(block_events.min(BESIDE));
     let restarts = (0..scenario.endpoints.min(16)).map(|endpoint| Event {
         endpoint,
-        act: Act::Restarted,
+        act: BlockEventKind::Restarted,
     });
     Trace {
         endpoints: scenario.endpoints,
@@ -204,7 +204,7 @@ impl Fleet<'_> {
             block
         });
         let blocks = blocks.collect();
-        self.parts.push(Part { context, blocks });
+        self.parts.push(ContextOrUserBlocks { context, blocks });
         self.parts.len() - 1
     }
 
@@ -238,7 +238,7 @@ impl Fleet<'_> {
             if self.random.random_bool(restarts.min(1.0)) {
                 self.caches[user.home] = Cache::default();
                 let endpoint = user.home as u32;
-                let act = Act::Restarted;
+                let act = BlockEventKind::Restarted;
                 events.push(Event { endpoint, act });
             }
             self.serve(user, &mut events);
@@ -316,7 +316,7 @@ impl Fleet<'_> {
     }
 
     /// What somebody asks now. The caches are the truth.
-    fn question(&mut self) -> Question {
+    fn question(&mut self) -> LookupCase {
         let at = self.by_user.draw(&mut self.random) % self.users.len();
         let user = if self.random.random_bool(NEW_USERS) {
             self.new_user()
@@ -332,7 +332,7 @@ impl Fleet<'_> {
                 some => some,
             });
         let answer = (0..).zip(held).filter(|(_, blocks)| *blocks > 0);
-        Question {
+        LookupCase {
             part: user.part,
             own_blocks: user.own_blocks,
             answer: answer.collect(),

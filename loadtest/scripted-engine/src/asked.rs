@@ -17,7 +17,7 @@ pub trait Connection: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Connection for T {}
 
 /// A request as an engine reads it. Dropping it closes the connection.
-pub struct Asked {
+pub struct ReceivedRequest {
     pub head: String,
     pub body: String,
     /// The engine's own address.
@@ -25,7 +25,7 @@ pub struct Asked {
     pub stream: Box<dyn Connection>,
 }
 
-impl Asked {
+impl ReceivedRequest {
     pub(crate) async fn read(mut stream: Box<dyn Connection>, address: SocketAddr) -> Option<Self> {
         let mut bytes = Vec::with_capacity(1024);
         loop {

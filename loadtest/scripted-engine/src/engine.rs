@@ -10,7 +10,7 @@ use tokio::io::DuplexStream;
 
 use crate::asked::path_in;
 use crate::serve::{METRICS, Server};
-use crate::{Asked, wire};
+use crate::{ReceivedRequest, wire};
 
 /// A handle. The engine runs until it is killed, or its runtime ends.
 #[derive(Clone)]
@@ -52,7 +52,7 @@ pub enum ProcessState {
 impl TestEngine {
     /// Lists one model, and answers the monitor's other queries with 404. Without a model's name,
     /// `script` gets these queries too.
-    pub async fn start<F>(model: &str, script: impl Fn(Asked) -> F + Send + Sync + 'static) -> Self
+    pub async fn start<F>(model: &str, script: impl Fn(ReceivedRequest) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -63,7 +63,7 @@ impl TestEngine {
     }
 
     /// As [`start`](Self::start), for a test without a runtime.
-    pub fn on_thread<F>(model: &str, script: impl Fn(Asked) -> F + Send + Sync + 'static) -> Self
+    pub fn on_thread<F>(model: &str, script: impl Fn(ReceivedRequest) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -79,7 +79,7 @@ impl TestEngine {
     pub fn in_memory<F>(
         address: SocketAddr,
         model: &str,
-        script: impl Fn(Asked) -> F + Send + Sync + 'static,
+        script: impl Fn(ReceivedRequest) -> F + Send + Sync + 'static,
     ) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
@@ -103,7 +103,7 @@ impl TestEngine {
 
     /// An engine for a monitor alone. It answers other paths with 404.
     pub async fn with_metrics(metrics: Answer) -> Self {
-        let engine = Self::start("", |mut asked: Asked| async move {
+        let engine = Self::start("", |mut asked: ReceivedRequest| async move {
             asked.answer(405, "", "").await
         })
         .await;

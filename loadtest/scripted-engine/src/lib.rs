@@ -11,5 +11,5 @@ mod engine;
 mod serve;
 pub mod wire;
 
-pub use asked::{Asked, Connection, PATIENCE};
+pub use asked::{ReceivedRequest, Connection, PATIENCE};
 pub use engine::{Answer, ProcessState, TestEngine};

@@ -12,11 +12,11 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::{Answer, Asked, Connection, ProcessState};
+use crate::{Answer, ReceivedRequest, Connection, ProcessState};
 
 pub(crate) const METRICS: &str = "/metrics";
 
-type Script = Box<dyn Fn(Asked) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
+type Script = Box<dyn Fn(ReceivedRequest) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
 
 pub(crate) struct Server {
     address: SocketAddr,
@@ -70,8 +70,8 @@ impl Server {
     }
 
     /// Returns the connection's first request without a route.
-    async fn answer_routes(&self, stream: Box<dyn Connection>) -> Option<Asked> {
-        let mut asked = Asked::read(stream, self.address).await?;
+    async fn answer_routes(&self, stream: Box<dyn Connection>) -> Option<ReceivedRequest> {
+        let mut asked = ReceivedRequest::read(stream, self.address).await?;
         while let Some(answer) = self.answer_for(&asked) {
             self.routed_heads.lock().unwrap().push(asked.head.clone());
 
@@ -86,7 +86,7 @@ impl Server {
         Some(asked)
     }
 
-    fn answer_for(&self, asked: &Asked) -> Option<Answer> {
+    fn answer_for(&self, asked: &ReceivedRequest) -> Option<Answer> {
         let routes = self.routes.lock().unwrap();
         let (_, answer) = routes
             .iter()
@@ -120,7 +120,7 @@ impl Server {
 }
 
 /// `None` if the connection ends.
-async fn send(answer: Answer, asked: &mut Asked) -> Option<()> {
+async fn send(answer: Answer, asked: &mut ReceivedRequest) -> Option<()> {
     match answer {
         Answer::Text(text) => asked.answer(200, "", &text).await,
         Answer::Status(status, text) => asked.answer(status, "", &text).await,

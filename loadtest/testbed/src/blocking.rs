@@ -83,7 +83,7 @@ pub fn post(url: &str, json: &str) -> (u16, String) {
 ///
 /// Its addresses are those that it has logged, so its command line may also name port 0.
 #[derive(Debug)]
-pub struct Running {
+pub struct RunningKvatlas {
     pub server: Server,
     /// The log line in which the process says that it is up.
     up: Value,
@@ -91,7 +91,7 @@ pub struct Running {
     log_start: usize,
 }
 
-impl Running {
+impl RunningKvatlas {
     pub fn start(mut server: Server) -> Self {
         server.args(["--set=telemetry.log_format=json"]);
 

@@ -35,7 +35,7 @@ pub struct Server {
     pub cores: Option<usize>,
     /// The process starts in this group. A change of the group's limits takes effect at once.
     pub cgroup: Option<Cgroup>,
-    kind: Kind,
+    kind: ProgramKind,
     addresses: Vec<(Port, SocketAddr)>,
     process: Option<Process>,
     limit: Duration,
@@ -43,7 +43,7 @@ pub struct Server {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Kind {
+pub(crate) enum ProgramKind {
     Kvatlas,
     Other,
 }
@@ -61,7 +61,7 @@ pub async fn start_all(servers: &mut [Server]) -> Result<()> {
 
 /// The configuration.
 impl Server {
-    pub(crate) fn new(kind: Kind, program: Program, folder: Arc<Folder>, limit: Duration) -> Self {
+    pub(crate) fn new(kind: ProgramKind, program: Program, folder: Arc<Folder>, limit: Duration) -> Self {
         Self {
             program,
             settings: json!({}),
@@ -165,7 +165,7 @@ impl Server {
     /// Writes the configuration file, and returns the whole command line.
     fn prepare_program(&self) -> Result<Program> {
         let mut program = self.program.clone();
-        if matches!(self.kind, Kind::Kvatlas) {
+        if matches!(self.kind, ProgramKind::Kvatlas) {
             self.add_ports_and_settings(&mut program)?;
         }
 
@@ -236,8 +236,8 @@ impl Server {
     /// Checks once whether the server is ready.
     pub async fn probe(&self) -> Result<()> {
         match self.kind {
-            Kind::Kvatlas => drop(self.get("/readyz").await?),
-            Kind::Other => drop(TcpStream::connect(self.address(Port::Listen)).await?),
+            ProgramKind::Kvatlas => drop(self.get("/readyz").await?),
+            ProgramKind::Other => drop(TcpStream::connect(self.address(Port::Listen)).await?),
         }
         Ok(())
     }

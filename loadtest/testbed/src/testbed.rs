@@ -11,7 +11,7 @@ use simulator::process::{Program, free_port, loopback};
 
 use crate::folder::Folder;
 use crate::role::{Port, Role};
-use crate::server::{Kind, Server};
+use crate::server::{ProgramKind, Server};
 use crate::wait::LIMIT;
 
 /// Prepares the servers of a deployment. A change of a field holds for the servers prepared after it.
@@ -78,7 +78,7 @@ impl Testbed {
     pub fn command(&self, name: &str, args: &[&str]) -> Server {
         let args = args.iter().map(|&arg| arg.to_owned());
         let program = Program::new(&self.kvatlas, self.folder(), name, args);
-        let mut server = Server::new(Kind::Kvatlas, program, Arc::clone(&self.folder), self.limit);
+        let mut server = Server::new(ProgramKind::Kvatlas, program, Arc::clone(&self.folder), self.limit);
         server.cores = self.cores;
         server.set(self.settings.clone());
 
@@ -90,7 +90,7 @@ impl Testbed {
     /// Prepares another program, such as Envoy. It counts as ready when it listens at `address`.
     pub fn program(&self, name: &str, binary: &Path, address: SocketAddr) -> Server {
         let program = Program::new(binary, self.folder(), name, []);
-        let mut server = Server::new(Kind::Other, program, Arc::clone(&self.folder), self.limit);
+        let mut server = Server::new(ProgramKind::Other, program, Arc::clone(&self.folder), self.limit);
         server.set_address(Port::Listen, address);
         server
     }

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::config::{EngineConfig, Generation};
+use super::config::{EngineConfig, VllmVersion};
 use super::cpu_tier::{CachedTokens, CpuTier, SecondaryTier};
-use super::hash::{Hasher, Link};
+use super::hash::{Hasher, ChainedBlockHash};
 use super::pool::{BlockId, Pool};
 use super::sequence::Sequence;
-use super::{CacheEvent, Stored};
+use super::{CacheEvent, StoredBlockRun};
 
 #[derive(Debug)]
 pub(crate) struct Cache {
@@ -21,7 +21,7 @@ pub(crate) struct Cache {
 impl Cache {
     pub(crate) fn new(config: &EngineConfig) -> Self {
         Self {
-            pool: Pool::new(config.blocks(), config.generation == Generation::V0_32),
+            pool: Pool::new(config.blocks(), config.generation == VllmVersion::V0_32),
             cpu: CpuTier::new(config.cpu_tokens / config.block_size),
             hasher: Hasher::new(config),
             block_size: config.block_size,
@@ -39,7 +39,7 @@ impl Cache {
     }
 
     /// The blocks after those on the GPU that the CPU tier lacks.
-    pub(crate) fn missing(&self, sequence: &mut Sequence) -> Vec<Link> {
+    pub(crate) fn missing(&self, sequence: &mut Sequence) -> Vec<ChainedBlockHash> {
         let found = self.find(sequence).len();
         let later = sequence.links[found..].iter().copied();
         later.filter(|link| !self.cpu.holds(link)).collect()
@@ -178,7 +178,7 @@ impl Cache {
                 .register(sequence.blocks[block], sequence.links[block]);
         }
         sequence.registered = full;
-        self.events.push(CacheEvent::Stored(Stored {
+        self.events.push(CacheEvent::Stored(StoredBlockRun {
             links: sequence.links[first..full].to_vec(),
             parent: first.checked_sub(1).map(|before| sequence.links[before]),
             tokens: sequence.tokens[first * self.block_size..full * self.block_size].to_vec(),

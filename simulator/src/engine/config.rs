@@ -5,7 +5,7 @@ use super::timing::Calibration;
 /// Which vLLM an engine is like, where versions differ. Both were compared with
 /// recordings of real ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Generation {
+pub enum VllmVersion {
     /// vLLM 0.10 with `--prefix-caching-hash-algo sha256_cbor_64bit`: a block's hash is the
     /// low 64 bits of SHA-256; events are arrays without extra keys; all freed blocks go to
     /// the end of the queue.
@@ -18,7 +18,7 @@ pub enum Generation {
     V0_32,
 }
 
-impl Generation {
+impl VllmVersion {
     /// The answer of `/version`.
     pub fn version(self) -> &'static str {
         match self {
@@ -47,7 +47,7 @@ pub struct EngineConfig {
     pub max_num_batched_tokens: usize,
     /// Requests that may wait. vLLM has no such limit; a simulation needs one.
     pub max_waiting: usize,
-    pub generation: Generation,
+    pub generation: VllmVersion,
     /// `PYTHONHASHSEED`. Without it vLLM 0.32 has its fixed default, and 0.10 has 42.
     pub hash_seed: Option<String>,
     /// Whether vLLM 0.32 hashes with `sha256_cbor` instead of its default, `sha256`.
@@ -66,7 +66,7 @@ impl Default for EngineConfig {
             max_loras: 0,
             max_num_batched_tokens: 8_192,
             max_waiting: 65_536,
-            generation: Generation::V0_10,
+            generation: VllmVersion::V0_10,
             hash_seed: None,
             hashes_cbor: false,
             calibration: Calibration::PUBLISHED,

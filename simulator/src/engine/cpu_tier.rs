@@ -6,7 +6,7 @@ use std::ops::AddAssign;
 use serde::Serialize;
 
 use super::CacheEvent;
-use super::hash::Link;
+use super::hash::ChainedBlockHash;
 
 /// A place for blocks outside of the GPU, as events name it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,8 +63,8 @@ impl AddAssign for CachedTokens {
 pub(crate) struct CpuTier {
     /// In blocks; 0: the engine has no such tier.
     capacity: usize,
-    last_use: HashMap<Link, u64>,
-    by_last_use: BTreeMap<u64, Link>,
+    last_use: HashMap<ChainedBlockHash, u64>,
+    by_last_use: BTreeMap<u64, ChainedBlockHash>,
     uses: u64,
     pub(super) events: Vec<CacheEvent>,
 }
@@ -77,25 +77,25 @@ impl CpuTier {
         }
     }
 
-    pub(crate) fn holds(&self, link: &Link) -> bool {
+    pub(crate) fn holds(&self, link: &ChainedBlockHash) -> bool {
         self.last_use.contains_key(link)
     }
 
     /// Copies blocks from the GPU. False, and nothing changes, if they are more than the tier holds.
-    pub(crate) fn store(&mut self, links: &[Link]) -> bool {
+    pub(crate) fn store(&mut self, links: &[ChainedBlockHash]) -> bool {
         if links.len() > self.capacity {
             return false;
         }
-        let new: Vec<Link> = links.iter().copied().filter(|it| !self.holds(it)).collect();
+        let new: Vec<ChainedBlockHash> = links.iter().copied().filter(|it| !self.holds(it)).collect();
         self.insert(&new, &links.iter().copied().collect());
         self.announce(new);
         true
     }
 
     /// Takes blocks from a secondary tier. vLLM makes room for one block at a time.
-    pub(crate) fn promote(&mut self, links: impl Iterator<Item = Link>) {
+    pub(crate) fn promote(&mut self, links: impl Iterator<Item = ChainedBlockHash>) {
         let new = links.filter(|link| !self.holds(link));
-        let new: Vec<Link> = new.take(self.capacity).collect();
+        let new: Vec<ChainedBlockHash> = new.take(self.capacity).collect();
         for link in &new {
             self.insert(&[*link], &HashSet::new());
         }
@@ -103,7 +103,7 @@ impl CpuTier {
     }
 
     /// Notes the use of a prompt's blocks, so that its end is evicted before its beginning.
-    pub(crate) fn touch(&mut self, links: &[Link]) {
+    pub(crate) fn touch(&mut self, links: &[ChainedBlockHash]) {
         for link in links.iter().rev() {
             if self.forget(link) {
                 self.note_use(*link);
@@ -111,13 +111,13 @@ impl CpuTier {
         }
     }
 
-    fn insert(&mut self, new: &[Link], protected: &HashSet<Link>) {
+    fn insert(&mut self, new: &[ChainedBlockHash], protected: &HashSet<ChainedBlockHash>) {
         let excess = (self.last_use.len() + new.len()).saturating_sub(self.capacity);
         let oldest = self
             .by_last_use
             .values()
             .filter(|it| !protected.contains(*it));
-        let evicted: Vec<Link> = oldest.take(excess).copied().collect();
+        let evicted: Vec<ChainedBlockHash> = oldest.take(excess).copied().collect();
         for link in &evicted {
             self.forget(link);
         }
@@ -130,18 +130,18 @@ impl CpuTier {
     }
 
     /// False if the tier does not hold the block.
-    fn forget(&mut self, link: &Link) -> bool {
+    fn forget(&mut self, link: &ChainedBlockHash) -> bool {
         let used = self.last_use.remove(link);
         used.is_some_and(|used| self.by_last_use.remove(&used).is_some())
     }
 
-    fn note_use(&mut self, link: Link) {
+    fn note_use(&mut self, link: ChainedBlockHash) {
         self.uses += 1;
         self.last_use.insert(link, self.uses);
         self.by_last_use.insert(self.uses, link);
     }
 
-    fn announce(&mut self, links: Vec<Link>) {
+    fn announce(&mut self, links: Vec<ChainedBlockHash>) {
         if !links.is_empty() {
             self.events.push(CacheEvent::Offloaded(Medium::Cpu, links));
         }

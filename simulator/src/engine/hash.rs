@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::config::{EngineConfig, Generation};
+use super::config::{EngineConfig, VllmVersion};
 use super::pickle;
 
 /// What is hashed beside the tokens.
@@ -30,9 +30,9 @@ pub struct Lora {
 
 /// A block hash. A 64-bit hash occupies the last eight bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Link([u8; 32]);
+pub struct ChainedBlockHash([u8; 32]);
 
-impl Link {
+impl ChainedBlockHash {
     /// The hash as events carry it.
     pub fn published(&self) -> u64 {
         let [.., a, b, c, d, e, f, g, h] = self.0;
@@ -40,7 +40,7 @@ impl Link {
     }
 }
 
-impl From<u64> for Link {
+impl From<u64> for ChainedBlockHash {
     fn from(hash: u64) -> Self {
         let mut link = [0; 32];
         link[24..].copy_from_slice(&hash.to_be_bytes());
@@ -50,18 +50,18 @@ impl From<u64> for Link {
 
 #[derive(Debug, Clone)]
 pub struct Hasher {
-    generation: Generation,
+    generation: VllmVersion,
     is_pickled: bool,
-    root: Link,
+    root: ChainedBlockHash,
 }
 
 impl Hasher {
     pub fn new(config: &EngineConfig) -> Self {
         let generation = config.generation;
-        let is_pickled = generation == Generation::V0_32 && !config.hashes_cbor;
+        let is_pickled = generation == VllmVersion::V0_32 && !config.hashes_cbor;
         let seed = config.hash_seed.as_deref().unwrap_or(match generation {
-            Generation::V0_10 => "42",
-            Generation::V0_32 => "vllm-none-hash",
+            VllmVersion::V0_10 => "42",
+            VllmVersion::V0_32 => "vllm-none-hash",
         });
 
         let mut encoded = Vec::new();
@@ -79,7 +79,7 @@ impl Hasher {
     }
 
     /// The hasher of this vLLM with the defaults of [`EngineConfig`].
-    pub fn of(generation: Generation) -> Self {
+    pub fn of(generation: VllmVersion) -> Self {
         Self::new(&EngineConfig {
             generation,
             ..EngineConfig::default()
@@ -88,7 +88,7 @@ impl Hasher {
 
     /// The link of a full block. `parent` is the link of the block before it, none
     /// for a prompt's first block, which is also the one that a salt belongs to.
-    pub fn link(&self, parent: Option<&Link>, tokens: &[u32], extras: &Extras) -> Link {
+    pub fn link(&self, parent: Option<&ChainedBlockHash>, tokens: &[u32], extras: &Extras) -> ChainedBlockHash {
         if self.is_pickled {
             let salt = extras.salt.as_deref().filter(|_| parent.is_none());
             let parent = parent.unwrap_or(&self.root);
@@ -107,10 +107,10 @@ impl Hasher {
         digest(self.generation, &cbor)
     }
 
-    fn parent(&self, out: &mut Vec<u8>, parent: &Link) {
+    fn parent(&self, out: &mut Vec<u8>, parent: &ChainedBlockHash) {
         match self.generation {
-            Generation::V0_10 => head(out, UNSIGNED, parent.published()),
-            Generation::V0_32 => {
+            VllmVersion::V0_10 => head(out, UNSIGNED, parent.published()),
+            VllmVersion::V0_32 => {
                 head(out, BYTES, 32);
                 out.extend_from_slice(&parent.0);
             }
@@ -125,7 +125,7 @@ impl Hasher {
             return;
         }
         head(out, ARRAY, count as u64);
-        let tagged = self.generation == Generation::V0_32;
+        let tagged = self.generation == VllmVersion::V0_32;
         if let Some(lora) = &extras.lora {
             if tagged {
                 head(out, ARRAY, 3);
@@ -152,12 +152,12 @@ const TEXT: u8 = 3;
 const ARRAY: u8 = 4;
 const NULL: u8 = 0xf6;
 
-fn digest(generation: Generation, encoded: &[u8]) -> Link {
+fn digest(generation: VllmVersion, encoded: &[u8]) -> ChainedBlockHash {
     let mut digest: [u8; 32] = Sha256::digest(encoded).into();
-    if generation == Generation::V0_10 {
+    if generation == VllmVersion::V0_10 {
         digest[..24].fill(0);
     }
-    Link(digest)
+    ChainedBlockHash(digest)
 }
 
 fn text(out: &mut Vec<u8>, text: &str) {
@@ -203,7 +203,7 @@ mod tests {
             salt: Some("s".to_owned()),
         };
 
-        let link = Hasher::of(Generation::V0_32).link(None, &[1, 2, 151_644, 300], &extras);
+        let link = Hasher::of(VllmVersion::V0_32).link(None, &[1, 2, 151_644, 300], &extras);
         assert_eq!(link.published(), 16_254_322_399_539_703_872);
     }
 
@@ -214,7 +214,7 @@ mod tests {
         let none = Extras::default();
 
         let wide = Hasher::new(&EngineConfig {
-            generation: Generation::V0_32,
+            generation: VllmVersion::V0_32,
             hash_seed: Some("42".to_owned()),
             hashes_cbor: true,
             ..EngineConfig::default()
@@ -224,7 +224,7 @@ mod tests {
             0xd26c_f27b_247d_7dad
         );
 
-        let narrow = Hasher::of(Generation::V0_10);
+        let narrow = Hasher::of(VllmVersion::V0_10);
         assert_eq!(narrow.root.published(), 12_056_132_650_316_601_216);
         assert_eq!(
             narrow.link(None, &tokens, &none).published(),

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use smallvec::SmallVec;
 
-use super::hash::Link;
+use super::hash::ChainedBlockHash;
 
 /// A physical block's number.
 pub type BlockId = u32;
@@ -24,13 +24,13 @@ pub struct Pool {
     /// Blocks that hold no prefix go to the front of the queue, not to its end.
     takes_empty_first: bool,
     /// Several blocks may hold the same prefix. Lookups return the oldest.
-    cached: HashMap<Link, SmallVec<[BlockId; 2]>>,
+    cached: HashMap<ChainedBlockHash, SmallVec<[BlockId; 2]>>,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Block {
     users: u32,
-    link: Option<Link>,
+    link: Option<ChainedBlockHash>,
     before: BlockId,
     after: BlockId,
 }
@@ -66,7 +66,7 @@ impl Pool {
         self.cached.len()
     }
 
-    pub fn find(&self, link: &Link) -> Option<BlockId> {
+    pub fn find(&self, link: &ChainedBlockHash) -> Option<BlockId> {
         self.cached.get(link).map(|copies| copies[0])
     }
 
@@ -83,7 +83,7 @@ impl Pool {
     }
 
     /// Takes the front of the free queue. Also returns the hash that this evicts.
-    pub fn take(&mut self) -> Option<(BlockId, Option<Link>)> {
+    pub fn take(&mut self) -> Option<(BlockId, Option<ChainedBlockHash>)> {
         let id = self.block(END).after;
         if id == END {
             return None;
@@ -99,7 +99,7 @@ impl Pool {
     }
 
     /// Makes a block findable by this hash.
-    pub fn register(&mut self, id: BlockId, link: Link) {
+    pub fn register(&mut self, id: BlockId, link: ChainedBlockHash) {
         self.block_mut(id).link = Some(link);
         self.cached.entry(link).or_default().push(id);
     }
@@ -131,7 +131,7 @@ impl Pool {
         true
     }
 
-    fn unregister(&mut self, id: BlockId, link: &Link) {
+    fn unregister(&mut self, id: BlockId, link: &ChainedBlockHash) {
         if let Some(copies) = self.cached.get_mut(link) {
             copies.retain(|copy| *copy != id);
             if copies.is_empty() {

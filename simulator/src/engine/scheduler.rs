@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::cache::Cache;
 use super::config::EngineConfig;
 use super::sequence::{RequestId, Sequence};
-use super::timing::{Calibration, Work};
-use super::{First, Generated, Load, StepOutcome, Totals};
+use super::timing::{Calibration, StepWork};
+use super::{FirstTokenStats, GeneratedToken, Load, StepOutcome, Totals};
 
 /// First come, first served; running requests before waiting ones.
 #[derive(Debug)]
@@ -23,8 +23,8 @@ pub(crate) struct Scheduler {
 
 /// The step that is being put together.
 #[derive(Default)]
-struct Plan {
-    work: Work,
+struct StepPlan {
+    work: StepWork,
     budget: usize,
     /// Tokens to compute, by index into the running sequences.
     scheduled: Vec<usize>,
@@ -69,9 +69,9 @@ impl Scheduler {
         if self.running.is_empty() && self.waiting.is_empty() {
             return None;
         }
-        let mut plan = Plan {
+        let mut plan = StepPlan {
             budget: self.max_num_batched_tokens,
-            ..Plan::default()
+            ..StepPlan::default()
         };
         self.schedule_running(&mut plan);
         if !plan.preempted {
@@ -88,7 +88,7 @@ impl Scheduler {
         })
     }
 
-    fn schedule_running(&mut self, plan: &mut Plan) {
+    fn schedule_running(&mut self, plan: &mut StepPlan) {
         while plan.scheduled.len() < self.running.len() && plan.budget > 0 {
             let index = plan.scheduled.len();
             let sequence = &self.running[index];
@@ -102,7 +102,7 @@ impl Scheduler {
 
     /// Allocates blocks for a running sequence, and preempts the newest sequences until enough are
     /// free. False if the sequence itself was preempted.
-    fn make_room(&mut self, index: usize, tokens: usize, plan: &mut Plan) -> bool {
+    fn make_room(&mut self, index: usize, tokens: usize, plan: &mut StepPlan) -> bool {
         while !self.cache.allocate(&mut self.running[index], &[], tokens) {
             let mut last = self.running.pop().expect("the one at this index");
             self.cache.free(&mut last);
@@ -116,7 +116,7 @@ impl Scheduler {
         true
     }
 
-    fn schedule_waiting(&mut self, now: Duration, plan: &mut Plan) {
+    fn schedule_waiting(&mut self, now: Duration, plan: &mut StepPlan) {
         let mut without_slot = VecDeque::new();
         while plan.budget > 0
             && self.running.len() < self.max_num_seqs
@@ -155,7 +155,7 @@ impl Scheduler {
 
     /// Completes the step. Fully computed sequences generate a token, and finished ones are
     /// removed.
-    fn finish(&mut self, scheduled: &[usize], end: Duration) -> Vec<Generated> {
+    fn finish(&mut self, scheduled: &[usize], end: Duration) -> Vec<GeneratedToken> {
         let mut generated = Vec::new();
         for (sequence, tokens) in self.running.iter_mut().zip(scheduled) {
             sequence.computed += tokens;
@@ -164,7 +164,7 @@ impl Scheduler {
                 continue;
             }
             let cached = sequence.cached.unwrap_or_default();
-            let first = (sequence.generated() == 0).then(|| First {
+            let first = (sequence.generated() == 0).then(|| FirstTokenStats {
                 cached_tokens: cached.total(),
                 cached,
                 after: end.saturating_sub(sequence.submitted),
@@ -176,7 +176,7 @@ impl Scheduler {
             }
             self.totals.generated_tokens += 1;
             let (token, last) = sequence.generate();
-            generated.push(Generated {
+            generated.push(GeneratedToken {
                 id: sequence.id,
                 token,
                 first,
@@ -187,7 +187,7 @@ impl Scheduler {
         generated
     }
 
-    fn remove_finished(&mut self, generated: &[Generated]) {
+    fn remove_finished(&mut self, generated: &[GeneratedToken]) {
         let mut finished = generated.iter().filter(|token| token.last).peekable();
         if finished.peek().is_none() {
             return;
@@ -204,7 +204,7 @@ impl Scheduler {
     }
 }
 
-impl Plan {
+impl StepPlan {
     fn add(&mut self, sequence: &Sequence, tokens: usize) {
         let context = sequence.computed;
         if sequence.generated() > 0 && tokens == 1 {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::cpu_tier::{CachedTokens, SecondaryTier};
-use super::hash::{Extras, Hasher, Link};
+use super::hash::{Extras, Hasher, ChainedBlockHash};
 use super::pool::BlockId;
 
 /// Chosen by the caller, and unique among the requests in flight.
@@ -32,7 +32,7 @@ pub(crate) struct Sequence {
     reply: Vec<u32>,
     pub(crate) extras: Arc<Extras>,
     /// One per full block of `tokens`.
-    pub(crate) links: Vec<Link>,
+    pub(crate) links: Vec<ChainedBlockHash>,
     pub(crate) blocks: Vec<BlockId>,
     /// How many of `blocks` are in the prefix cache.
     pub(crate) registered: usize,
@@ -43,7 +43,7 @@ pub(crate) struct Sequence {
     /// Prompt tokens that are still to come from a prefill engine.
     pub(crate) transferred_tokens: usize,
     /// The blocks that were brought into the CPU tier for it.
-    pub(crate) fetched: HashMap<Link, SecondaryTier>,
+    pub(crate) fetched: HashMap<ChainedBlockHash, SecondaryTier>,
     /// The blocks that it has loaded from the CPU tier or offered to it.
     pub(crate) offloaded: Range<usize>,
     pub(crate) submitted: Duration,

@@ -54,7 +54,7 @@ impl Calibration {
         seconds(self.request + self.request_per_token * prompt_tokens as f64)
     }
 
-    pub(crate) fn step(&self, work: &Work) -> Duration {
+    pub(crate) fn step(&self, work: &StepWork) -> Duration {
         seconds(
             self.step
                 + self.prefill * work.prefill as f64
@@ -67,7 +67,7 @@ impl Calibration {
 
 /// What one step computes.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(crate) struct Work {
+pub(crate) struct StepWork {
     prefill: usize,
     /// Pairs of a token and one before it.
     prefill_attention: f64,
@@ -75,7 +75,7 @@ pub(crate) struct Work {
     decode_context: usize,
 }
 
-impl Work {
+impl StepWork {
     /// Adds `tokens` of a prompt that follow `context` computed ones.
     pub(crate) fn prefill(&mut self, tokens: usize, context: usize) {
         self.prefill += tokens;

@@ -9,7 +9,7 @@ use axum::routing::post;
 use axum::{Json, Router};
 use serde::Deserialize;
 
-use super::shared::Shared;
+use super::shared::SharedEngineState;
 use crate::engine::Lora;
 
 #[derive(Deserialize)]
@@ -19,13 +19,13 @@ struct Adapter {
     lora_path: String,
 }
 
-pub(crate) fn routes() -> Router<Arc<Shared>> {
+pub(crate) fn routes() -> Router<Arc<SharedEngineState>> {
     Router::new()
         .route("/v1/load_lora_adapter", post(load))
         .route("/v1/unload_lora_adapter", post(unload))
 }
 
-async fn load(State(shared): State<Arc<Shared>>, Json(it): Json<Adapter>) -> (StatusCode, String) {
+async fn load(State(shared): State<Arc<SharedEngineState>>, Json(it): Json<Adapter>) -> (StatusCode, String) {
     let (name, path) = (it.lora_name, it.lora_path);
     let mut answer = (StatusCode::BAD_REQUEST, format!("'{name}' is loaded."));
     shared.loras.send_modify(|loras| {
@@ -38,7 +38,7 @@ async fn load(State(shared): State<Arc<Shared>>, Json(it): Json<Adapter>) -> (St
     answer
 }
 
-async fn unload(State(shared): State<Arc<Shared>>, Json(it): Json<Adapter>) -> StatusCode {
+async fn unload(State(shared): State<Arc<SharedEngineState>>, Json(it): Json<Adapter>) -> StatusCode {
     let was_loaded = shared.loras.send_if_modified(|loras| {
         let before = loras.len();
         loras.retain(|lora| lora.name != it.lora_name);

@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 use super::apart;
 use super::body::{self, Api, Params, Prompt};
 use super::driver::Command;
-use super::ongoing::{Broken, Ongoing, Outbox};
+use super::ongoing::{InterruptionCause, OngoingRequest, TokenOutbox};
 use super::render;
-use super::shared::Shared;
+use super::shared::SharedEngineState;
 use super::tiers::named_source;
 use super::tokens::Reply;
 use crate::engine::{Extras, Submission};
@@ -29,7 +29,7 @@ const FLUSH: Duration = Duration::from_millis(5);
 /// shows the request meanwhile, and its response has not begun.
 pub const MEDIA_DELAY_HEADER: &str = "x-sim-media-ms";
 
-pub(crate) struct Refused {
+pub(crate) struct ErrorReply {
     status: StatusCode,
     kind: &'static str,
     message: String,
@@ -38,7 +38,7 @@ pub(crate) struct Refused {
 }
 
 pub(crate) async fn answer(
-    shared: Arc<Shared>,
+    shared: Arc<SharedEngineState>,
     api: Api,
     headers: &HeaderMap,
     body: Bytes,
@@ -51,11 +51,11 @@ pub(crate) async fn answer(
 }
 
 async fn begin(
-    shared: Arc<Shared>,
+    shared: Arc<SharedEngineState>,
     api: Api,
     headers: &HeaderMap,
     body: Bytes,
-) -> Result<Ongoing, Refused> {
+) -> Result<OngoingRequest, ErrorReply> {
     let began = Instant::now();
     let number = shared.next_request();
     check_faults(&shared, &body)?;
@@ -78,9 +78,9 @@ async fn begin(
         Api::Messages => format!("msg_{number}"),
         Api::Responses => format!("resp_{number}"),
     };
-    let outbox = Arc::new(Outbox::default());
+    let outbox = Arc::new(TokenOutbox::default());
     shared.ranks[rank].in_flight.fetch_add(1, Ordering::Relaxed);
-    let ongoing = Ongoing {
+    let ongoing = OngoingRequest {
         rank,
         request_id: header("x-request-id").unwrap_or_else(|| id.clone()),
         id,
@@ -108,17 +108,17 @@ async fn begin(
         outbox,
     };
     let sent = ongoing.shared.ranks[rank].commands.send(command).await;
-    sent.map_err(|_| Refused::unavailable("the engine has stopped"))?;
+    sent.map_err(|_| ErrorReply::unavailable("the engine has stopped"))?;
     Ok(ongoing)
 }
 
 /// Runs on a blocking thread: parsing and tokenising a long body would stall other connections.
 async fn read(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedEngineState>,
     api: Api,
     coding: Option<String>,
     body: Bytes,
-) -> Result<(Params, Vec<u32>), Refused> {
+) -> Result<(Params, Vec<u32>), ErrorReply> {
     let tokenizer = Arc::clone(&shared.config.tokenizer);
     let limit = shared.config.body_bytes as u64;
     let read = tokio::task::spawn_blocking(move || {
@@ -134,56 +134,56 @@ async fn read(
         anyhow::Ok((params, ids))
     });
     let read = read.await.map_err(anyhow::Error::from).flatten();
-    read.map_err(|error| Refused::bad_request(format!("{error:#}")))
+    read.map_err(|error| ErrorReply::bad_request(format!("{error:#}")))
 }
 
-fn check_faults(shared: &Shared, body: &[u8]) -> Result<(), Refused> {
+fn check_faults(shared: &SharedEngineState, body: &[u8]) -> Result<(), ErrorReply> {
     if shared.is_core_dead() {
-        return Err(Refused::dead_core());
+        return Err(ErrorReply::dead_core());
     }
     match &shared.faults.borrow().fail_containing {
         Some(text) if String::from_utf8_lossy(body).contains(text) => {
-            Err(Refused::internal("the request could not be handled"))
+            Err(ErrorReply::internal("the request could not be handled"))
         }
         _ => Ok(()),
     }
 }
 
 /// A header that is not a number is ignored, as in vLLM.
-fn choose_rank(shared: &Shared, params: &Params, named: Option<String>) -> Result<usize, Refused> {
+fn choose_rank(shared: &SharedEngineState, params: &Params, named: Option<String>) -> Result<usize, ErrorReply> {
     let Some(named) = named.and_then(|named| named.parse::<i64>().ok()) else {
         return Ok(shared.least_loaded_rank());
     };
     let count = shared.ranks.len();
     let rank = usize::try_from(named).ok().filter(|rank| *rank < count);
-    rank.ok_or_else(|| Refused {
+    rank.ok_or_else(|| ErrorReply {
         is_in_stream: params.stream == Some(true),
-        ..Refused::bad_request(format!(
+        ..ErrorReply::bad_request(format!(
             "data_parallel_rank {named} is out of range [0, {count})."
         ))
     })
 }
 
-fn check(shared: &Shared, rank: usize, params: &Params, prompt: &[u32]) -> Result<Extras, Refused> {
+fn check(shared: &SharedEngineState, rank: usize, params: &Params, prompt: &[u32]) -> Result<Extras, ErrorReply> {
     let config = &shared.config;
     let model = params.model.as_deref().unwrap_or_default();
     let loras = shared.loras.borrow();
     let lora = loras.iter().find(|lora| lora.name == model);
     if lora.is_none() && !model.is_empty() && !config.models.iter().any(|known| known == model) {
         let message = format!("The model `{model}` does not exist.");
-        return Err(Refused::new(
+        return Err(ErrorReply::new(
             StatusCode::NOT_FOUND,
             "NotFoundError",
             message,
         ));
     }
     if prompt.is_empty() {
-        return Err(Refused::bad_request("prompt: is empty".to_owned()));
+        return Err(ErrorReply::bad_request("prompt: is empty".to_owned()));
     }
     let longest = config.engine.max_model_len;
     let wanted = prompt.len() + params.max_tokens().unwrap_or(1);
     if wanted > longest {
-        return Err(Refused::bad_request(format!(
+        return Err(ErrorReply::bad_request(format!(
             "This model's maximum context length is {longest} tokens. However, you requested \
              {wanted} tokens ({} in the prompt). Please reduce the length of the messages or \
              completion.",
@@ -191,7 +191,7 @@ fn check(shared: &Shared, rank: usize, params: &Params, prompt: &[u32]) -> Resul
         )));
     }
     if shared.ranks[rank].state().load.waiting >= config.engine.max_waiting {
-        return Err(Refused::unavailable("too many requests wait"));
+        return Err(ErrorReply::unavailable("too many requests wait"));
     }
     Ok(Extras {
         lora: lora.cloned(),
@@ -199,13 +199,13 @@ fn check(shared: &Shared, rank: usize, params: &Params, prompt: &[u32]) -> Resul
     })
 }
 
-async fn whole(ongoing: Ongoing) -> Response {
+async fn whole(ongoing: OngoingRequest) -> Response {
     let mut ready = 0;
     while ready < ongoing.reply.length() {
         match ongoing.wait_beyond(ready).await {
             Ok(more) => ready = more,
-            Err(Broken::Cut) => return truncated(&ongoing, ready),
-            Err(Broken::DeadCore) => return Refused::dead_core().into_response(),
+            Err(InterruptionCause::Cut) => return truncated(&ongoing, ready),
+            Err(InterruptionCause::DeadCore) => return ErrorReply::dead_core().into_response(),
         }
     }
     let mut answer = render::whole(&ongoing);
@@ -216,7 +216,7 @@ async fn whole(ongoing: Ongoing) -> Response {
 }
 
 /// The beginning of a response, after which the connection is cut.
-fn truncated(ongoing: &Ongoing, ready: usize) -> Response {
+fn truncated(ongoing: &OngoingRequest, ready: usize) -> Response {
     let text = ongoing.reply.text(0..ready);
     let begun = format!("{{\"id\":\"{}\",\"text\":\"{text}", ongoing.id);
     let begun = stream::iter([Ok(begun.into_bytes())]);
@@ -225,7 +225,7 @@ fn truncated(ongoing: &Ongoing, ready: usize) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-fn streamed(ongoing: Ongoing) -> Response {
+fn streamed(ongoing: OngoingRequest) -> Response {
     let opening = render::opening(&ongoing).map(|events| Ok(Bytes::from(events)));
     let events = stream::try_unfold(Some((ongoing, 0)), |state| async move {
         let Some((ongoing, sent)) = state else {
@@ -233,8 +233,8 @@ fn streamed(ongoing: Ongoing) -> Response {
         };
         let ready = match ongoing.wait_beyond(sent).await {
             Ok(ready) => ready,
-            Err(Broken::Cut) => return Err(cut().await),
-            Err(Broken::DeadCore) => return Ok(Some((Refused::dead_core().events(), None))),
+            Err(InterruptionCause::Cut) => return Err(cut().await),
+            Err(InterruptionCause::DeadCore) => return Ok(Some((ErrorReply::dead_core().events(), None))),
         };
         let chunk = render::chunks(&ongoing, sent..ready);
         let state = (ready < ongoing.reply.length()).then_some((ongoing, ready));
@@ -254,7 +254,7 @@ async fn cut() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionAborted, "the engine died")
 }
 
-impl Refused {
+impl ErrorReply {
     pub(crate) fn bad_request(message: String) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "BadRequestError", message)
     }
@@ -300,7 +300,7 @@ impl Refused {
     }
 }
 
-impl IntoResponse for Refused {
+impl IntoResponse for ErrorReply {
     fn into_response(self) -> Response {
         if self.is_in_stream {
             return event_stream(self.events().into());

@@ -14,13 +14,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use super::answer::Refused;
+use super::answer::ErrorReply;
 use super::body::Params;
-use super::ongoing::Ongoing;
-use super::shared::{Activity, Shared};
+use super::ongoing::OngoingRequest;
+use super::shared::{SleepState, SharedEngineState};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Apart {
+pub enum DisaggregationMode {
     /// Either side of vLLM. Blocks that are read twice or after `lease` are another prompt's, and the
     /// decode engine keeps them until it restarts. The lease is in real time at any speed.
     Nixl {
@@ -34,15 +34,15 @@ pub enum Apart {
 }
 
 #[derive(Default)]
-pub(crate) struct Handovers {
+pub(crate) struct PendingKvTransfers {
     /// By the request's id or room.
-    held: watch::Sender<HashMap<String, (Blocks, Instant)>>,
+    held: watch::Sender<HashMap<String, (TransferredBlocks, Instant)>>,
     /// The incarnations and prompts whose cached blocks are wrong.
     spoilt: Mutex<HashSet<(u64, u64)>>,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(crate) struct Blocks {
+pub(crate) struct TransferredBlocks {
     prompt: u64,
     cached_tokens: usize,
     incarnation: u64,
@@ -50,7 +50,7 @@ pub(crate) struct Blocks {
 
 /// What a request has of another engine.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Received {
+pub(crate) struct ReceivedKvCache {
     prompt: u64,
     /// The prefill engine's, if the prompt has come from one.
     pub(crate) cached_tokens: Option<usize>,
@@ -59,29 +59,29 @@ pub(crate) struct Received {
 
 /// Reads the blocks that the request names.
 pub(crate) async fn receive(
-    shared: &Shared,
+    shared: &SharedEngineState,
     params: &mut Params,
     prompt: &[u32],
-) -> Result<Received, Refused> {
+) -> Result<ReceivedKvCache, ErrorReply> {
     let Some(apart) = shared.config.apart else {
-        return Ok(Received::default());
+        return Ok(ReceivedKvCache::default());
     };
     let handed = params.kv_transfer_params.clone().unwrap_or_default();
     let (host, port, id) = match (apart, params.bootstrap_room) {
-        (Apart::Nixl { .. }, _) => (
+        (DisaggregationMode::Nixl { .. }, _) => (
             handed["remote_host"].as_str(),
             handed["remote_port"].as_u64(),
             handed["remote_request_id"].as_str().map(str::to_owned),
         ),
         (_, None) => {
             let message = "Disaggregated request received without bootstrap room id.";
-            return Err(Refused::bad_request(message.to_owned()));
+            return Err(ErrorReply::bad_request(message.to_owned()));
         }
-        (Apart::SglangPrefill { .. }, _) => {
+        (DisaggregationMode::SglangPrefill { .. }, _) => {
             (params.max_completion_tokens, params.stream) = (Some(1), None);
             (None, None, None)
         }
-        (Apart::SglangDecode, Some(room)) => (
+        (DisaggregationMode::SglangDecode, Some(room)) => (
             params.bootstrap_host.as_deref(),
             params.bootstrap_port.or(Some(8998)),
             Some(room.to_string()),
@@ -93,26 +93,26 @@ pub(crate) async fn receive(
     if let (Some(host), Some(port), Some(id)) = (host, port, id) {
         // The scheduler reads them, and renews the lease only while it works.
         let mut activity = shared.activity.subscribe();
-        drop(activity.wait_for(|now| *now == Activity::Awake).await);
+        drop(activity.wait_for(|now| *now == SleepState::Awake).await);
         shared.core_responds().await;
-        let is_named = |it: &Blocks| {
-            apart == Apart::SglangDecode || handed["remote_engine_id"] == it.incarnation
+        let is_named = |it: &TransferredBlocks| {
+            apart == DisaggregationMode::SglangDecode || handed["remote_engine_id"] == it.incarnation
         };
         let blocks = read(host, port, &id).await.filter(is_named);
-        let blocks = blocks.ok_or_else(|| Refused::failed_transfer(params))?;
+        let blocks = blocks.ok_or_else(|| ErrorReply::failed_transfer(params))?;
         cached_tokens = Some(blocks.cached_tokens);
         if blocks.prompt != prompt {
             shared.handovers.spoilt().insert(own);
         }
     }
-    Ok(Received {
+    Ok(ReceivedKvCache {
         prompt,
         cached_tokens,
         is_wrong: shared.handovers.spoilt().contains(&own),
     })
 }
 
-async fn read(host: &str, port: u64, id: &str) -> Option<Blocks> {
+async fn read(host: &str, port: u64, id: &str) -> Option<TransferredBlocks> {
     let mut stream = TcpStream::connect((host, port.try_into().ok()?))
         .await
         .ok()?;
@@ -124,20 +124,20 @@ async fn read(host: &str, port: u64, id: &str) -> Option<Blocks> {
 }
 
 /// Holds the blocks of a computed prompt for a decode engine. Returns vLLM's `kv_transfer_params`.
-pub(crate) async fn hand_over(ongoing: &Ongoing) -> Option<Value> {
+pub(crate) async fn hand_over(ongoing: &OngoingRequest) -> Option<Value> {
     let (shared, params) = (&ongoing.shared, &ongoing.params);
     let (id, lease) = match shared.config.apart? {
-        Apart::Nixl { lease }
+        DisaggregationMode::Nixl { lease }
             if params.kv_transfer_params.as_ref()?["do_remote_decode"] == true =>
         {
             (ongoing.id.clone(), lease)
         }
-        Apart::SglangPrefill { .. } => {
+        DisaggregationMode::SglangPrefill { .. } => {
             (params.bootstrap_room?.to_string(), Duration::from_secs(300))
         }
         _ => return None,
     };
-    let blocks = Blocks {
+    let blocks = TransferredBlocks {
         prompt: ongoing.received.prompt,
         cached_tokens: ongoing.cached_tokens(),
         incarnation: shared.incarnation.borrow().number,
@@ -147,7 +147,7 @@ pub(crate) async fn hand_over(ongoing: &Ongoing) -> Option<Value> {
         held.retain(|_, (_, until)| *until > now);
         held.insert(id.clone(), (blocks, now + lease));
     });
-    if let Some(Apart::SglangPrefill { .. }) = shared.config.apart {
+    if let Some(DisaggregationMode::SglangPrefill { .. }) = shared.config.apart {
         drop(held.subscribe().wait_for(|it| !it.contains_key(&id)).await);
         return None;
     }
@@ -161,23 +161,23 @@ pub(crate) async fn hand_over(ongoing: &Ongoing) -> Option<Value> {
 
 /// `GET /blocks/{id}`, which stands for the side channel.
 pub(crate) async fn serve(
-    State(shared): State<Arc<Shared>>,
+    State(shared): State<Arc<SharedEngineState>>,
     Path(id): Path<String>,
-) -> Json<Blocks> {
+) -> Json<TransferredBlocks> {
     let held = &shared.handovers.held;
-    if let Some(Apart::SglangPrefill { .. }) = shared.config.apart {
+    if let Some(DisaggregationMode::SglangPrefill { .. }) = shared.config.apart {
         drop(held.subscribe().wait_for(|it| it.contains_key(&id)).await);
     }
     let mut taken = None;
     held.send_modify(|held| taken = held.remove(&id));
     let taken = taken.filter(|(_, until)| *until > Instant::now());
-    Json(Blocks {
+    Json(TransferredBlocks {
         incarnation: shared.incarnation.borrow().number,
         ..taken.map(|(blocks, _)| blocks).unwrap_or_default()
     })
 }
 
-impl Handovers {
+impl PendingKvTransfers {
     fn spoilt(&self) -> MutexGuard<'_, HashSet<(u64, u64)>> {
         self.spoilt.lock().expect("nothing panics with it")
     }

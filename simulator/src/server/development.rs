@@ -12,11 +12,11 @@ use axum::{Json, Router};
 use serde_json::{Value, json};
 
 use super::driver::Command;
-use super::shared::{Activity, Shared};
+use super::shared::{SleepState, SharedEngineState};
 
-type Engine = State<Arc<Shared>>;
+type Engine = State<Arc<SharedEngineState>>;
 
-pub(crate) fn routes() -> Router<Arc<Shared>> {
+pub(crate) fn routes() -> Router<Arc<SharedEngineState>> {
     let is_halted = |field| get(move |State(shared): Engine| is_halted(shared, field));
     Router::new()
         .route("/pause", post(pause))
@@ -28,7 +28,7 @@ pub(crate) fn routes() -> Router<Arc<Shared>> {
 }
 
 async fn pause(State(shared): Engine, Query(query): Query<HashMap<String, String>>) -> Json<Value> {
-    shared.activity.send_replace(Activity::Paused);
+    shared.activity.send_replace(SleepState::Paused);
     if query
         .get("clear_cache")
         .is_none_or(|clear| clear != "false")
@@ -44,17 +44,17 @@ async fn resume(engine: Engine) -> Json<Value> {
 }
 
 async fn sleep(State(shared): Engine) {
-    shared.activity.send_replace(Activity::Asleep);
+    shared.activity.send_replace(SleepState::Asleep);
     shared.reset_prefix_caches().await;
 }
 
 async fn wake_up(State(shared): Engine) {
-    shared.activity.send_replace(Activity::Awake);
+    shared.activity.send_replace(SleepState::Awake);
 }
 
 /// The core answers this question, so the answer waits for a long step and for a stalled core.
-async fn is_halted(shared: Arc<Shared>, field: &str) -> Json<Value> {
+async fn is_halted(shared: Arc<SharedEngineState>, field: &str) -> Json<Value> {
     shared.core_responds().await;
     shared.ranks[0].call(Command::Ping).await;
-    Json(json!({field: *shared.activity.borrow() != Activity::Awake}))
+    Json(json!({field: *shared.activity.borrow() != SleepState::Awake}))
 }

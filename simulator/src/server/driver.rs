@@ -11,11 +11,11 @@ use tokio::time::timeout_at;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::clock::Clock;
-use super::ongoing::{End, Outbox};
-use super::shared::{Activity, Shared};
+use super::ongoing::{GenerationEnd, TokenOutbox};
+use super::shared::{SleepState, SharedEngineState};
 use super::tiers;
 use crate::engine::{
-    CacheEvent, Engine, Generation, Link, Load, Medium, RequestId, SecondaryTier, StepOutcome,
+    CacheEvent, Engine, VllmVersion, ChainedBlockHash, Load, Medium, RequestId, SecondaryTier, StepOutcome,
     Submission, SubmitError,
 };
 use crate::publisher::Publisher;
@@ -27,12 +27,12 @@ pub(crate) enum Command {
         /// The engine from which its prefix is to be fetched.
         source: Option<String>,
         received: Instant,
-        outbox: Arc<Outbox>,
+        outbox: Arc<TokenOutbox>,
     },
     /// The secondary tiers have supplied these blocks for a request.
-    Fetched(RequestId, Vec<(Link, SecondaryTier)>),
+    Fetched(RequestId, Vec<(ChainedBlockHash, SecondaryTier)>),
     /// Another engine asks which of these blocks the CPU tier holds.
-    Holds(Vec<Link>, oneshot::Sender<Vec<bool>>),
+    Holds(Vec<ChainedBlockHash>, oneshot::Sender<Vec<bool>>),
     /// Clears the prefix cache. Answers false if blocks are in use.
     Reset(oneshot::Sender<bool>),
     Ping(oneshot::Sender<()>),
@@ -41,19 +41,19 @@ pub(crate) enum Command {
 }
 
 pub(crate) struct Driver {
-    shared: Arc<Shared>,
+    shared: Arc<SharedEngineState>,
     rank: usize,
     commands: mpsc::Receiver<Command>,
     engine: Engine,
     clock: Clock,
     publisher: Option<Publisher>,
-    outboxes: HashMap<RequestId, Arc<Outbox>>,
+    outboxes: HashMap<RequestId, Arc<TokenOutbox>>,
     fetches: JoinSet<()>,
 }
 
 impl Driver {
     pub(crate) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<SharedEngineState>,
         rank: usize,
         commands: mpsc::Receiver<Command>,
         engine: Engine,
@@ -79,7 +79,7 @@ impl Driver {
             }
             self.shared.core_responds().await;
             self.abort_cancelled();
-            if *self.shared.activity.borrow() != Activity::Awake {
+            if *self.shared.activity.borrow() != SleepState::Awake {
                 self.rest().await;
                 continue;
             }
@@ -94,7 +94,7 @@ impl Driver {
     /// Waits for a command, or for the end of a pause or of sleep.
     async fn rest(&mut self) {
         let mut activity = self.shared.activity.subscribe();
-        let awake = async { drop(activity.wait_for(|now| *now == Activity::Awake).await) };
+        let awake = async { drop(activity.wait_for(|now| *now == SleepState::Awake).await) };
         let command = tokio::select! {
             command = self.commands.recv() => command,
             () = awake => None,
@@ -139,7 +139,7 @@ impl Driver {
         if let Some(observe) = &self.shared.config.on_step {
             observe(&self.shared.config.name, &outcome.events);
         }
-        let early = self.shared.config.engine.generation == Generation::V0_10;
+        let early = self.shared.config.engine.generation == VllmVersion::V0_10;
         if early {
             self.publish(&outcome.events).await;
         }
@@ -226,7 +226,7 @@ impl Driver {
                     Ok(()) => {
                         self.outboxes.insert(id, outbox);
                     }
-                    Err(_) => outbox.end(End::Refused),
+                    Err(_) => outbox.end(GenerationEnd::Refused),
                 }
             }
             Command::Fetched(id, blocks) => {
@@ -261,7 +261,7 @@ impl Driver {
         now: Duration,
         submission: Submission,
         source: Option<String>,
-        outbox: &Arc<Outbox>,
+        outbox: &Arc<TokenOutbox>,
     ) -> Result<(), SubmitError> {
         let tiers = &self.shared.config.tiers;
         if tiers.folder.is_none() && (tiers.p2p_port.is_none() || source.is_none()) {
@@ -285,7 +285,7 @@ impl Driver {
 
     async fn restart(&mut self) -> Result<()> {
         for (_, outbox) in self.outboxes.drain() {
-            outbox.end(End::Cut);
+            outbox.end(GenerationEnd::Cut);
         }
         self.engine = Engine::new(&self.shared.config.engine)?;
         if let Some(publisher) = &mut self.publisher {
@@ -323,7 +323,7 @@ impl Driver {
 impl Drop for Driver {
     fn drop(&mut self) {
         for outbox in self.outboxes.values() {
-            outbox.end(End::Cut);
+            outbox.end(GenerationEnd::Cut);
         }
     }
 }

@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::chat::{Chat, Message, text};
-use super::ongoing::Ongoing;
+use super::ongoing::OngoingRequest;
 
 /// Claude Code's billing line differs between requests, so vLLM drops it.
 const BILLING: &str = "x-anthropic-billing-header";
@@ -89,7 +89,7 @@ fn add_turn(messages: &mut Vec<Message>, turn: &Value) {
     }
 }
 
-pub(super) fn whole(ongoing: &Ongoing) -> Value {
+pub(super) fn whole(ongoing: &OngoingRequest) -> Value {
     let text = ongoing.reply.text(0..ongoing.reply.length());
     json!({
         "id": ongoing.id, "type": "message", "role": "assistant", "model": ongoing.model(),
@@ -99,7 +99,7 @@ pub(super) fn whole(ongoing: &Ongoing) -> Value {
 }
 
 /// What comes before a stream's first token.
-pub(super) fn first(ongoing: &Ongoing) -> Vec<Value> {
+pub(super) fn first(ongoing: &OngoingRequest) -> Vec<Value> {
     let message = json!({
         "id": ongoing.id, "type": "message", "role": "assistant", "model": ongoing.model(),
         "content": [], "stop_reason": null, "stop_sequence": null, "usage": usage(ongoing, 0),
@@ -116,7 +116,7 @@ pub(super) fn delta(text: &str) -> Value {
 }
 
 /// What follows a stream's last token.
-pub(super) fn last(ongoing: &Ongoing) -> Vec<Value> {
+pub(super) fn last(ongoing: &OngoingRequest) -> Vec<Value> {
     let delta = json!({"stop_reason": stop_reason(ongoing), "stop_sequence": null});
     let usage = usage(ongoing, ongoing.reply.length());
     vec![
@@ -126,7 +126,7 @@ pub(super) fn last(ongoing: &Ongoing) -> Vec<Value> {
     ]
 }
 
-fn stop_reason(ongoing: &Ongoing) -> &'static str {
+fn stop_reason(ongoing: &OngoingRequest) -> &'static str {
     if ongoing.reply.stops {
         "end_turn"
     } else {
@@ -135,7 +135,7 @@ fn stop_reason(ongoing: &Ongoing) -> &'static str {
 }
 
 /// `input_tokens` excludes cached tokens.
-fn usage(ongoing: &Ongoing, generated: usize) -> Value {
+fn usage(ongoing: &OngoingRequest, generated: usize) -> Value {
     let cached = ongoing.cached_tokens();
     json!({
         "input_tokens": ongoing.prompt_tokens - cached, "output_tokens": generated,

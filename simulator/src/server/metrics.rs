@@ -10,11 +10,11 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use super::Apart;
-use super::ongoing::End;
+use super::DisaggregationMode;
+use super::ongoing::GenerationEnd;
 use super::rank::Rank;
-use super::shared::{Activity, Shared};
-use crate::engine::{First, Generation, Load, Totals};
+use super::shared::{SleepState, SharedEngineState};
+use crate::engine::{FirstTokenStats, VllmVersion, Load, Totals};
 
 /// Upper bounds in seconds.
 const FIRST_TOKEN: [f64; 22] = [
@@ -63,17 +63,17 @@ impl RequestMetrics {
         metrics
     }
 
-    pub(crate) fn ended(&self, end: Option<End>, by_stop: bool) {
+    pub(crate) fn ended(&self, end: Option<GenerationEnd>, by_stop: bool) {
         match end {
-            Some(End::Complete) if by_stop => self.count("stop", 1),
-            Some(End::Complete) => self.count("length", 1),
-            Some(End::Refused) => {}
-            Some(End::Cut) | None => self.count("abort", 1),
+            Some(GenerationEnd::Complete) if by_stop => self.count("stop", 1),
+            Some(GenerationEnd::Complete) => self.count("length", 1),
+            Some(GenerationEnd::Refused) => {}
+            Some(GenerationEnd::Cut) | None => self.count("abort", 1),
         }
     }
 
     /// The time is by the machine's clock, because routers predict real waits from it.
-    pub(crate) fn prefilled(&self, first: First, prompt_tokens: usize, speed: f64) {
+    pub(crate) fn prefilled(&self, first: FirstTokenStats, prompt_tokens: usize, speed: f64) {
         let seconds = first.prefill.as_secs_f64();
         let computed_tokens = prompt_tokens.saturating_sub(first.cached_tokens);
 
@@ -90,7 +90,7 @@ impl RequestMetrics {
 }
 
 /// The exposition text.
-pub(crate) fn render(shared: &Shared) -> String {
+pub(crate) fn render(shared: &SharedEngineState) -> String {
     let mut registry = Registry::default();
     let started_at = shared.incarnation.borrow().started_at.as_secs_f64();
     registry.register(
@@ -121,9 +121,9 @@ pub(crate) fn render(shared: &Shared) -> String {
         .collect()
 }
 
-fn register(registry: &mut Registry, shared: &Shared, rank: &Rank) {
+fn register(registry: &mut Registry, shared: &SharedEngineState, rank: &Rank) {
     let config = &shared.config;
-    if let Some(Apart::Nixl { .. }) = config.apart {
+    if let Some(DisaggregationMode::Nixl { .. }) = config.apart {
         // Routers tell the connector by the names of its metrics.
         registry.register(
             "vllm:nixl_num_failed_transfers",
@@ -161,10 +161,10 @@ fn register(registry: &mut Registry, shared: &Shared, rank: &Rank) {
     ] {
         registry.register(format!("vllm:{name}"), "", histogram.clone());
     }
-    if config.engine.generation == Generation::V0_32 {
+    if config.engine.generation == VllmVersion::V0_32 {
         register_capacity(registry, load, requests);
         register_sources(registry, &totals, config.engine.cpu_tokens > 0);
-        let is_asleep = *shared.activity.borrow() == Activity::Asleep;
+        let is_asleep = *shared.activity.borrow() == SleepState::Asleep;
         let states = [
             ("awake", !is_asleep),
             ("weights_offloaded", is_asleep),

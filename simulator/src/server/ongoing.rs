@@ -6,60 +6,60 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use super::apart::Received;
+use super::apart::ReceivedKvCache;
 use super::body::{Api, Params};
-use super::shared::{Core, Faults, Shared, Truth};
+use super::shared::{EngineCoreState, Faults, SharedEngineState, ActualCacheHit};
 use super::tiers::named_source;
 use super::tokens::Reply;
-use crate::engine::{First, Generated};
+use crate::engine::{FirstTokenStats, GeneratedToken};
 
 /// Dropping it cancels the request and records its metrics.
-pub(crate) struct Ongoing {
-    pub(crate) shared: Arc<Shared>,
+pub(crate) struct OngoingRequest {
+    pub(crate) shared: Arc<SharedEngineState>,
     pub(crate) rank: usize,
     pub(crate) api: Api,
     pub(crate) params: Params,
     pub(crate) reply: Reply,
-    pub(crate) received: Received,
+    pub(crate) received: ReceivedKvCache,
     /// The response's id, as `chatcmpl-1`.
     pub(crate) id: String,
     pub(crate) request_id: String,
     /// Set if the request has `return_token_ids`.
     pub(crate) prompt_ids: Option<Vec<u32>>,
     pub(crate) prompt_tokens: usize,
-    pub(crate) outbox: Arc<Outbox>,
+    pub(crate) outbox: Arc<TokenOutbox>,
     pub(crate) began: Instant,
 }
 
 /// Why a response ends before its last token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Broken {
+pub(crate) enum InterruptionCause {
     /// The connection is to be cut.
     Cut,
     /// The server lives, and reports the error.
     DeadCore,
 }
 
-impl Ongoing {
+impl OngoingRequest {
     /// Waits for more than `sent` tokens, subject to the injected faults. Returns how many tokens
     /// may be sent in all.
-    pub(crate) async fn wait_beyond(&self, sent: usize) -> Result<usize, Broken> {
+    pub(crate) async fn wait_beyond(&self, sent: usize) -> Result<usize, InterruptionCause> {
         let faults = self.shared.faults.borrow().clone();
         if faults.die_after_tokens.is_some_and(|limit| sent >= limit) {
-            return Err(Broken::Cut);
+            return Err(InterruptionCause::Cut);
         }
         let is_released = |now: &Faults| now.hold_after_tokens.is_none_or(|limit| sent < limit);
         self.shared.until(is_released).await;
         let progress = tokio::select! {
             progress = self.outbox.wait_beyond(sent) => progress,
-            () = self.shared.until(|now| now.core == Core::Dead) => return Err(Broken::DeadCore),
+            () = self.shared.until(|now| now.core == EngineCoreState::Dead) => return Err(InterruptionCause::DeadCore),
         };
         if sent == 0 {
             tokio::time::sleep(Duration::from_millis(faults.first_token_delay_ms)).await;
         }
         self.shared.thawed().await;
-        if matches!(progress.end, Some(End::Cut | End::Refused)) {
-            return Err(Broken::Cut);
+        if matches!(progress.end, Some(GenerationEnd::Cut | GenerationEnd::Refused)) {
+            return Err(InterruptionCause::Cut);
         }
         let faults = self.shared.faults.borrow();
         let limits = [faults.die_after_tokens, faults.hold_after_tokens];
@@ -81,7 +81,7 @@ impl Ongoing {
     }
 }
 
-impl Drop for Ongoing {
+impl Drop for OngoingRequest {
     fn drop(&mut self) {
         self.outbox.cancelled.store(true, Ordering::Relaxed);
         let progress = self.outbox.progress();
@@ -99,7 +99,7 @@ impl Drop for Ongoing {
             let gap = took.saturating_sub(first.after).as_secs_f64() / later as f64;
             (0..later).for_each(|_| metrics.between_tokens.observe(gap));
             metrics.prefilled(first, self.prompt_tokens, self.shared.config.speed);
-            self.shared.remember(Truth {
+            self.shared.remember(ActualCacheHit {
                 request_id: std::mem::take(&mut self.request_id),
                 engine: self.shared.config.name.clone(),
                 rank: self.rank,
@@ -108,7 +108,7 @@ impl Drop for Ongoing {
                 cached: first.cached,
                 source: named_source(self.params.kv_transfer_params.as_ref()),
                 generated_tokens: progress.generated,
-                complete: progress.end == Some(End::Complete),
+                complete: progress.end == Some(GenerationEnd::Complete),
             });
         }
     }
@@ -117,7 +117,7 @@ impl Drop for Ongoing {
 /// The progress of one request. Unsent tokens are counted, not queued, so a slow client does not
 /// block the engine.
 #[derive(Debug, Default)]
-pub(crate) struct Outbox {
+pub(crate) struct TokenOutbox {
     progress: Mutex<Progress>,
     changed: Notify,
     cancelled: AtomicBool,
@@ -127,30 +127,30 @@ pub(crate) struct Outbox {
 pub(crate) struct Progress {
     pub(crate) generated: usize,
     /// Known from the first token on.
-    pub(crate) first: Option<First>,
-    pub(crate) end: Option<End>,
+    pub(crate) first: Option<FirstTokenStats>,
+    pub(crate) end: Option<GenerationEnd>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum GenerationEnd {
     Complete,
     Refused,
     /// The engine stopped or restarted.
     Cut,
 }
 
-impl Outbox {
-    pub(crate) fn add(&self, token: &Generated) {
+impl TokenOutbox {
+    pub(crate) fn add(&self, token: &GeneratedToken) {
         self.update(|progress| {
             progress.generated += 1;
             progress.first = progress.first.or(token.first);
             if token.last {
-                progress.end = Some(End::Complete);
+                progress.end = Some(GenerationEnd::Complete);
             }
         });
     }
 
-    pub(crate) fn end(&self, end: End) {
+    pub(crate) fn end(&self, end: GenerationEnd) {
         self.update(|progress| progress.end = progress.end.or(Some(end)));
     }
 

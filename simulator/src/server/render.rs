@@ -5,12 +5,12 @@ use std::ops::Range;
 use serde_json::{Value, json};
 
 use super::body::Api;
-use super::ongoing::Ongoing;
+use super::ongoing::OngoingRequest;
 use super::{messages, responses};
 use crate::unix_time;
 
 /// A response in one piece.
-pub(crate) fn whole(ongoing: &Ongoing) -> Value {
+pub(crate) fn whole(ongoing: &OngoingRequest) -> Value {
     match ongoing.api {
         Api::Chat | Api::Completion => whole_choice(ongoing),
         Api::Messages => messages::whole(ongoing),
@@ -19,13 +19,13 @@ pub(crate) fn whole(ongoing: &Ongoing) -> Value {
 }
 
 /// The events that are sent before the prompt is computed.
-pub(crate) fn opening(ongoing: &Ongoing) -> Option<String> {
+pub(crate) fn opening(ongoing: &OngoingRequest) -> Option<String> {
     (ongoing.api == Api::Responses).then(|| named(&responses::opening(ongoing)))
 }
 
 /// One server-sent event per token, plus the events that come with the first and the last one.
-pub(crate) fn chunks(ongoing: &Ongoing, tokens: Range<usize>) -> String {
-    type Events = fn(&Ongoing) -> Vec<Value>;
+pub(crate) fn chunks(ongoing: &OngoingRequest, tokens: Range<usize>) -> String {
+    type Events = fn(&OngoingRequest) -> Vec<Value>;
     let (first, delta, last): (Events, fn(&str) -> Value, Events) = match ongoing.api {
         Api::Chat | Api::Completion => return choices(ongoing, tokens),
         Api::Messages => (messages::first, messages::delta, messages::last),
@@ -53,7 +53,7 @@ fn named(events: &[Value]) -> String {
     out
 }
 
-fn whole_choice(ongoing: &Ongoing) -> Value {
+fn whole_choice(ongoing: &OngoingRequest) -> Value {
     let all = 0..ongoing.reply.length();
     let text = ongoing.reply.text(all.clone());
     let mut choice = match ongoing.api {
@@ -79,7 +79,7 @@ fn whole_choice(ongoing: &Ongoing) -> Value {
 }
 
 /// Events of OpenAI's older interfaces.
-fn choices(ongoing: &Ongoing, tokens: Range<usize>) -> String {
+fn choices(ongoing: &OngoingRequest, tokens: Range<usize>) -> String {
     let mut out = String::new();
     if tokens.start == 0 && ongoing.api == Api::Chat {
         event(&mut out, &first_chunk(ongoing));
@@ -102,7 +102,7 @@ fn choices(ongoing: &Ongoing, tokens: Range<usize>) -> String {
     out
 }
 
-fn first_chunk(ongoing: &Ongoing) -> Value {
+fn first_chunk(ongoing: &OngoingRequest) -> Value {
     let choice = json!({
         "index": 0, "delta": {"role": "assistant", "content": ""}, "logprobs": null,
         "finish_reason": null,
@@ -114,7 +114,7 @@ fn first_chunk(ongoing: &Ongoing) -> Value {
     first
 }
 
-fn chunk(ongoing: &Ongoing, index: usize) -> Value {
+fn chunk(ongoing: &OngoingRequest, index: usize) -> Value {
     let text = ongoing.reply.text(index..index + 1);
     let mut choice = match ongoing.api {
         Api::Chat => json!({"index": 0, "delta": {"content": text}, "logprobs": null}),
@@ -128,7 +128,7 @@ fn chunk(ongoing: &Ongoing, index: usize) -> Value {
     envelope(ongoing, chunk_object(ongoing), json!([choice]))
 }
 
-fn chunk_object(ongoing: &Ongoing) -> &'static str {
+fn chunk_object(ongoing: &OngoingRequest) -> &'static str {
     match ongoing.api {
         Api::Chat => "chat.completion.chunk",
         _ => "text_completion",
@@ -136,7 +136,7 @@ fn chunk_object(ongoing: &Ongoing) -> &'static str {
 }
 
 /// The fields of every response and event. The fingerprint is the engine's name.
-fn envelope(ongoing: &Ongoing, object: &str, choices: Value) -> Value {
+fn envelope(ongoing: &OngoingRequest, object: &str, choices: Value) -> Value {
     let mut value = json!({
         "id": ongoing.id, "object": object, "created": unix_time().as_secs(),
         "model": ongoing.model(), "system_fingerprint": ongoing.shared.config.name,
@@ -145,7 +145,7 @@ fn envelope(ongoing: &Ongoing, object: &str, choices: Value) -> Value {
     value
 }
 
-fn usage(ongoing: &Ongoing) -> Value {
+fn usage(ongoing: &OngoingRequest) -> Value {
     let (prompt, reply) = (ongoing.prompt_tokens, ongoing.reply.length());
     json!({
         "prompt_tokens": prompt, "total_tokens": prompt + reply, "completion_tokens": reply,

@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::chat::{Chat, Message, text};
-use super::ongoing::Ongoing;
+use super::ongoing::OngoingRequest;
 use crate::unix_time;
 
 #[derive(Deserialize)]
@@ -78,7 +78,7 @@ fn add_item(messages: &mut Vec<Message>, item: &Value) {
     messages.push(message);
 }
 
-pub(super) fn whole(ongoing: &Ongoing) -> Value {
+pub(super) fn whole(ongoing: &OngoingRequest) -> Value {
     let text = ongoing.reply.text(0..ongoing.reply.length());
     let content = json!([{"type": "output_text", "text": text, "annotations": []}]);
     let (prompt, reply) = (ongoing.prompt_tokens, ongoing.reply.length());
@@ -95,7 +95,7 @@ pub(super) fn whole(ongoing: &Ongoing) -> Value {
     response
 }
 
-fn envelope(ongoing: &Ongoing, status: &str) -> Value {
+fn envelope(ongoing: &OngoingRequest, status: &str) -> Value {
     json!({
         "id": ongoing.id, "object": "response", "created_at": unix_time().as_secs(), "status": status,
         "model": ongoing.model(), "output": [], "usage": null,
@@ -103,7 +103,7 @@ fn envelope(ongoing: &Ongoing, status: &str) -> Value {
 }
 
 /// What a stream begins with, before the prompt is computed.
-pub(super) fn opening(ongoing: &Ongoing) -> [Value; 2] {
+pub(super) fn opening(ongoing: &OngoingRequest) -> [Value; 2] {
     let response = envelope(ongoing, "in_progress");
     ["response.created", "response.in_progress"]
         .map(|kind| json!({"type": kind, "response": response}))
@@ -116,7 +116,7 @@ pub(super) fn delta(text: &str) -> Value {
 }
 
 /// What follows a stream's last token.
-pub(super) fn last(ongoing: &Ongoing) -> Vec<Value> {
+pub(super) fn last(ongoing: &OngoingRequest) -> Vec<Value> {
     vec![json!({"type": "response.completed", "response": whole(ongoing)})]
 }
 

@@ -21,18 +21,18 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::answer::Refused;
+use super::answer::ErrorReply;
 use super::body::Api;
-use super::shared::{Faults, Incarnation, Shared};
+use super::shared::{Faults, Incarnation, SharedEngineState};
 use super::{answer, development, metrics};
-use crate::engine::Generation;
+use crate::engine::VllmVersion;
 use crate::publisher::EventsEndpoint;
 use crate::unix_time;
 
-type Engine = State<Arc<Shared>>;
+type Engine = State<Arc<SharedEngineState>>;
 
 /// Serves until it is dropped; all its connections end with it.
-pub(crate) async fn serve(listener: TcpListener, shared: Arc<Shared>) {
+pub(crate) async fn serve(listener: TcpListener, shared: Arc<SharedEngineState>) {
     let router = router(&shared);
     let mut connections = JoinSet::new();
     loop {
@@ -81,7 +81,7 @@ async fn connection(
     }
 }
 
-fn router(shared: &Arc<Shared>) -> Router {
+fn router(shared: &Arc<SharedEngineState>) -> Router {
     let generate = |api: Api| {
         let handler = move |State(shared): Engine, headers: HeaderMap, body: Bytes| async move {
             answer::answer(shared, api, &headers, body).await
@@ -89,7 +89,7 @@ fn router(shared: &Arc<Shared>) -> Router {
         post(handler)
     };
     let mut newer = Router::new();
-    if shared.config.engine.generation == Generation::V0_32 {
+    if shared.config.engine.generation == VllmVersion::V0_32 {
         newer = newer.route("/kv_event_sources", get(kv_event_sources));
         if shared.config.development {
             newer = newer.merge(development::routes());
@@ -197,13 +197,13 @@ async fn faults(State(shared): Engine) -> Response {
 async fn set_faults(State(shared): Engine, body: Bytes) -> Response {
     match serde_json::from_slice::<Faults>(&body) {
         Ok(faults) if matches!(faults.refuse_status.map(StatusCode::from_u16), Some(Err(_))) => {
-            Refused::bad_request("refuse_status: is no HTTP status".to_owned()).into_response()
+            ErrorReply::bad_request("refuse_status: is no HTTP status".to_owned()).into_response()
         }
         Ok(faults) => {
             shared.faults.send_replace(faults);
             StatusCode::NO_CONTENT.into_response()
         }
-        Err(error) => Refused::bad_request(format!("body: {error}")).into_response(),
+        Err(error) => ErrorReply::bad_request(format!("body: {error}")).into_response(),
     }
 }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::SimConfig;
-use super::apart::Handovers;
+use super::apart::PendingKvTransfers;
 use super::driver::Command;
 use super::rank::{Rank, State};
 use crate::engine::{CachedTokens, Lora};
@@ -40,13 +40,13 @@ pub struct Faults {
     /// Requests whose body contains this text get 500, while `/health` stays 200. The empty text
     /// fails all requests.
     pub fail_containing: Option<String>,
-    pub core: Core,
+    pub core: EngineCoreState,
 }
 
 /// The process behind the HTTP server, which schedules and computes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Core {
+pub enum EngineCoreState {
     #[default]
     Working,
     /// `/health` answers 503, and requests fail with 500.
@@ -56,7 +56,7 @@ pub enum Core {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Activity {
+pub(crate) enum SleepState {
     Awake,
     Paused,
     Asleep,
@@ -87,7 +87,7 @@ pub struct Stats {
 
 /// What a request really found in the cache, which predictions are compared with.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Truth {
+pub struct ActualCacheHit {
     /// Its `x-request-id`, or the engine's own if it had none.
     pub request_id: String,
     pub engine: String,
@@ -102,19 +102,19 @@ pub struct Truth {
     pub complete: bool,
 }
 
-pub(crate) struct Shared {
+pub(crate) struct SharedEngineState {
     pub(crate) config: SimConfig,
     /// Those of `config`, and those loaded since.
     pub(crate) loras: watch::Sender<Vec<Lora>>,
     /// At least one.
     pub(crate) ranks: Vec<Rank>,
     pub(crate) faults: watch::Sender<Faults>,
-    pub(crate) activity: watch::Sender<Activity>,
+    pub(crate) activity: watch::Sender<SleepState>,
     /// A change closes the connections.
     pub(crate) incarnation: watch::Sender<Incarnation>,
-    pub(crate) handovers: Handovers,
+    pub(crate) handovers: PendingKvTransfers,
     /// The last requests that had a first token, oldest first.
-    history: Mutex<VecDeque<Truth>>,
+    history: Mutex<VecDeque<ActualCacheHit>>,
     requests: AtomicU64,
     balanced: AtomicUsize,
 }
@@ -127,19 +127,19 @@ pub(crate) struct Incarnation {
     pub(crate) started_at: Duration,
 }
 
-impl Shared {
+impl SharedEngineState {
     pub(crate) fn new(config: SimConfig, ranks: Vec<Rank>) -> Self {
         Self {
             loras: watch::Sender::new(config.loras.clone()),
             config,
             ranks,
             faults: watch::Sender::new(Faults::default()),
-            activity: watch::Sender::new(Activity::Awake),
+            activity: watch::Sender::new(SleepState::Awake),
             incarnation: watch::Sender::new(Incarnation {
                 number: 1,
                 started_at: unix_time(),
             }),
-            handovers: Handovers::default(),
+            handovers: PendingKvTransfers::default(),
             history: Mutex::default(),
             requests: AtomicU64::new(0),
             balanced: AtomicUsize::new(0),
@@ -177,8 +177,8 @@ impl Shared {
             incarnation.started_at = unix_time();
         });
         self.faults
-            .send_modify(|faults| faults.core = Core::Working);
-        self.activity.send_replace(Activity::Awake);
+            .send_modify(|faults| faults.core = EngineCoreState::Working);
+        self.activity.send_replace(SleepState::Awake);
         for rank in &self.ranks {
             let restarted = rank.call(Command::Restart).await;
             restarted.context("the engine has stopped")??;
@@ -207,7 +207,7 @@ impl Shared {
         }
     }
 
-    pub(crate) fn remember(&self, truth: Truth) {
+    pub(crate) fn remember(&self, truth: ActualCacheHit) {
         let mut history = self.history();
         if history.len() == HISTORY {
             history.pop_front();
@@ -216,13 +216,13 @@ impl Shared {
     }
 
     /// What the last requests found in the cache: all, or those with this request id.
-    pub(crate) fn truth(&self, id: Option<&str>) -> Vec<Truth> {
-        let wanted = |truth: &&Truth| id.is_none_or(|id| truth.request_id == id);
+    pub(crate) fn truth(&self, id: Option<&str>) -> Vec<ActualCacheHit> {
+        let wanted = |truth: &&ActualCacheHit| id.is_none_or(|id| truth.request_id == id);
         self.history().iter().filter(wanted).cloned().collect()
     }
 
     pub(crate) fn is_core_dead(&self) -> bool {
-        self.faults.borrow().core == Core::Dead
+        self.faults.borrow().core == EngineCoreState::Dead
     }
 
     /// Returns when the engine is not frozen.
@@ -232,7 +232,7 @@ impl Shared {
 
     /// Returns when the engine is neither frozen nor stalled.
     pub(crate) async fn core_responds(&self) {
-        self.until(|faults| !faults.frozen && faults.core != Core::Stalled)
+        self.until(|faults| !faults.frozen && faults.core != EngineCoreState::Stalled)
             .await;
     }
 
@@ -241,7 +241,7 @@ impl Shared {
         let _ = self.faults.subscribe().wait_for(condition).await;
     }
 
-    fn history(&self) -> MutexGuard<'_, VecDeque<Truth>> {
+    fn history(&self) -> MutexGuard<'_, VecDeque<ActualCacheHit>> {
         self.history.lock().expect("nothing panics with it")
     }
 }

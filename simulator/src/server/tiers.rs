@@ -18,9 +18,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::driver::Command;
-use super::shared::Shared;
+use super::shared::SharedEngineState;
 use super::{SimConfig, port_above};
-use crate::engine::{Generation, Link, SecondaryTier};
+use crate::engine::{VllmVersion, ChainedBlockHash, SecondaryTier};
 
 /// 256 KiB of KV cache at 100 Gbit/s.
 const TRANSFER_PER_TOKEN: Duration = Duration::from_micros(21);
@@ -33,7 +33,7 @@ const QUESTION_BYTES: u64 = 16 << 20;
 
 /// Both tiers need [`cpu_tokens`](crate::engine::EngineConfig::cpu_tokens).
 #[derive(Debug, Clone)]
-pub struct Tiers {
+pub struct SecondaryTiersConfig {
     /// Where the `p2p` tier listens, on the engine's host. Each rank adds its number. 0 takes any.
     pub p2p_port: Option<u16>,
     /// The `fs` tier.
@@ -42,7 +42,7 @@ pub struct Tiers {
     pub peer_timeout: Duration,
 }
 
-impl Default for Tiers {
+impl Default for SecondaryTiersConfig {
     fn default() -> Self {
         Self {
             p2p_port: None,
@@ -64,7 +64,7 @@ pub(crate) struct P2p {
 pub(crate) async fn open(config: &SimConfig, rank: u16) -> Result<Option<(P2p, TcpListener)>> {
     let (tiers, engine) = (&config.tiers, &config.engine);
     ensure!(
-        engine.cpu_tokens == 0 || engine.generation == Generation::V0_32,
+        engine.cpu_tokens == 0 || engine.generation == VllmVersion::V0_32,
         "vLLM 0.10 has no CPU tier; give --like v0.32"
     );
     ensure!(
@@ -100,13 +100,13 @@ pub(crate) fn named_source(params: Option<&Value>) -> Option<String> {
 
 /// The blocks that the tiers supply, up to the first that none of them has.
 pub(crate) async fn fetch(
-    shared: &Shared,
+    shared: &SharedEngineState,
     rank: usize,
     source: Option<&str>,
-    missing: Vec<Link>,
-) -> Vec<(Link, SecondaryTier)> {
+    missing: Vec<ChainedBlockHash>,
+) -> Vec<(ChainedBlockHash, SecondaryTier)> {
     let tiers = &shared.config.tiers;
-    let has_file = |link: &Link| {
+    let has_file = |link: &ChainedBlockHash| {
         tiers
             .folder
             .as_deref()
@@ -123,7 +123,7 @@ pub(crate) async fn fetch(
         }
     }
     // The folder answers sooner than a source.
-    let tier = |(at, link): (usize, Link)| match has_file(&link) {
+    let tier = |(at, link): (usize, ChainedBlockHash)| match has_file(&link) {
         true => Some((link, SecondaryTier::Fs)),
         false => (at_source.get(at) == Some(&1)).then_some((link, SecondaryTier::P2p)),
     };
@@ -131,20 +131,20 @@ pub(crate) async fn fetch(
 }
 
 /// Writes blocks to the `fs` tier. Nothing is ever removed from it.
-pub(crate) fn write(folder: &Path, links: &[Link]) -> io::Result<()> {
+pub(crate) fn write(folder: &Path, links: &[ChainedBlockHash]) -> io::Result<()> {
     links
         .iter()
         .try_for_each(|link| std::fs::write(file(folder, link), []))
 }
 
-fn file(folder: &Path, link: &Link) -> PathBuf {
+fn file(folder: &Path, link: &ChainedBlockHash) -> PathBuf {
     folder.join(format!("{:016x}.bin", link.published()))
 }
 
 impl P2p {
     /// 1 for each block that the source holds. vLLM notices the end of a session at once, but waits in
     /// vain for a new session with a dead engine or with itself. That gives `None`.
-    async fn ask(&self, source: &str, links: &[Link], patience: Duration) -> Option<Vec<u8>> {
+    async fn ask(&self, source: &str, links: &[ChainedBlockHash], patience: Duration) -> Option<Vec<u8>> {
         let sessions = || self.sessions.lock().expect("nothing panics with it");
         let stream = TcpStream::connect(source).await.ok();
         let stream = stream.filter(|it| it.peer_addr().ok() != Some(self.address));
@@ -164,7 +164,7 @@ impl P2p {
     }
 }
 
-async fn exchange(mut stream: TcpStream, links: &[Link]) -> Result<Vec<u8>> {
+async fn exchange(mut stream: TcpStream, links: &[ChainedBlockHash]) -> Result<Vec<u8>> {
     stream.write_all(&rmp_serde::to_vec(links)?).await?;
     stream.shutdown().await?;
     let mut answer = vec![0; links.len()];
@@ -173,7 +173,7 @@ async fn exchange(mut stream: TcpStream, links: &[Link]) -> Result<Vec<u8>> {
 }
 
 /// Serves a rank's CPU tier until it is dropped. Serving publishes nothing.
-pub(crate) async fn serve(listener: TcpListener, shared: Arc<Shared>, rank: usize) {
+pub(crate) async fn serve(listener: TcpListener, shared: Arc<SharedEngineState>, rank: usize) {
     let mut peers = JoinSet::new();
     loop {
         tokio::select! {
@@ -188,7 +188,7 @@ pub(crate) async fn serve(listener: TcpListener, shared: Arc<Shared>, rank: usiz
 }
 
 /// The core answers between two steps, and also while the engine is paused.
-async fn answer(mut stream: TcpStream, shared: Arc<Shared>, rank: usize) -> Result<()> {
+async fn answer(mut stream: TcpStream, shared: Arc<SharedEngineState>, rank: usize) -> Result<()> {
     let mut question = Vec::new();
     (&mut stream)
         .take(QUESTION_BYTES)

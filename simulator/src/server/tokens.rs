@@ -21,14 +21,14 @@ pub struct Tokenizer {
     pub(super) template: ChatTemplate,
     model: Option<tokenizers::Tokenizer>,
     /// The replies' vocabulary. Never empty.
-    words: Vec<Word>,
+    words: Vec<ReplyToken>,
     /// The stop token. It has no text.
-    end: Option<Word>,
+    end: Option<ReplyToken>,
 }
 
 /// A token that a reply can hold.
 #[derive(Debug, Clone)]
-struct Word {
+struct ReplyToken {
     id: u32,
     text: Arc<str>,
 }
@@ -58,7 +58,7 @@ impl Tokenizer {
             template,
             model: Some(model),
             words,
-            end: end.map(|id| Word { id, text }),
+            end: end.map(|id| ReplyToken { id, text }),
         })
     }
 
@@ -66,7 +66,7 @@ impl Tokenizer {
     /// tokenises the same way.
     pub fn plain() -> Self {
         let text = |number: usize| format!(" w{number:02}");
-        let word = |number| Word {
+        let word = |number| ReplyToken {
             id: plain_id(text(number).as_bytes()),
             text: text(number).into(),
         };
@@ -101,13 +101,13 @@ fn encode(model: &tokenizers::Tokenizer, text: &str) -> Result<Vec<u32>> {
 }
 
 /// The first words among a vocabulary's common tokens.
-fn words(model: &tokenizers::Tokenizer) -> Vec<Word> {
+fn words(model: &tokenizers::Tokenizer) -> Vec<ReplyToken> {
     let candidates = (0..1 << 16).filter_map(|id| {
         let text = model.decode(&[id], &DecodeOptions::default()).ok()?;
         let letters = text.strip_prefix(' ')?;
         let plain = letters.len() > 1 && letters.bytes().all(|byte| byte.is_ascii_lowercase());
         let one_token = plain && encode(model, &text).ok()? == [id];
-        one_token.then(|| Word {
+        one_token.then(|| ReplyToken {
             id,
             text: text.into(),
         })
@@ -118,7 +118,7 @@ fn words(model: &tokenizers::Tokenizer) -> Vec<Word> {
 /// A reply, chosen in full before the first token is generated.
 pub(crate) struct Reply {
     /// One per token. The token that ends the reply has no text.
-    words: Vec<Word>,
+    words: Vec<ReplyToken>,
     /// Whether a stop token ends the reply.
     pub(crate) stops: bool,
 }
@@ -136,7 +136,7 @@ impl Reply {
         let mut random = SmallRng::seed_from_u64(hasher.finish());
         let known = &config.tokenizer.words;
         let word = |_| known[random.random_range(0..known.len())].clone();
-        let mut words: Vec<Word> = (0..length).map(word).collect();
+        let mut words: Vec<ReplyToken> = (0..length).map(word).collect();
         let end = natural.and(config.tokenizer.end.as_ref());
         if let Some(end) = end {
             words[length - 1] = end.clone();

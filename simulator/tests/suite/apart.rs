@@ -5,16 +5,16 @@ use std::time::Duration;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 use simulator::process::{free_port, loopback};
-use simulator::{Apart, EngineSim, SimConfig};
+use simulator::{DisaggregationMode, EngineSim, SimConfig};
 
 use crate::client::{cached, chat, get, newest, post};
 
 const PATH: &str = "/v1/chat/completions";
-const LONG: Apart = Apart::Nixl {
+const LONG: DisaggregationMode = DisaggregationMode::Nixl {
     lease: Duration::from_secs(3_600),
 };
 
-async fn start(apart: Apart) -> EngineSim {
+async fn start(apart: DisaggregationMode) -> EngineSim {
     let config = SimConfig {
         listen: loopback(free_port().await.unwrap()),
         apart: Some(apart),
@@ -56,7 +56,7 @@ async fn the_decode_engine_computes_nothing_and_reports_the_prefill_engines_hit(
 #[tokio::test]
 async fn expired_or_reused_kv_transfer_corrupts_output_and_cache() {
     let lease = Duration::ZERO;
-    for apart in [Apart::Nixl { lease }, LONG] {
+    for apart in [DisaggregationMode::Nixl { lease }, LONG] {
         let (prefill, decode) = (start(apart).await, start(apart).await);
         let (body, right) = (prefilled(&prefill).await, reply(&prefill, &plain()).await);
         if apart == LONG {
@@ -78,8 +78,8 @@ async fn kv_transfer_from_dead_prefill_engine_fails_but_plain_request_works() {
 
 #[tokio::test]
 async fn sglang_disaggregation_needs_a_shared_bootstrap_room() {
-    let prefill = start(Apart::SglangPrefill { bootstrap_port: 0 }).await;
-    let (decode, alone) = (start(Apart::SglangDecode).await, start(LONG).await);
+    let prefill = start(DisaggregationMode::SglangPrefill { bootstrap_port: 0 }).await;
+    let (decode, alone) = (start(DisaggregationMode::SglangDecode).await, start(LONG).await);
     assert_eq!(post(decode.address(), PATH, &plain()).await.0, 400);
     let mut body = plain();
     (body["bootstrap_host"], body["bootstrap_room"]) = ("127.0.0.1".into(), 7.into());

@@ -12,7 +12,7 @@ use hyper::client::conn::http1;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
-use simulator::engine::{EngineConfig, Generation};
+use simulator::engine::{EngineConfig, VllmVersion};
 use simulator::{EngineSim, SimConfig, Tokenizer};
 use tokio::net::TcpStream;
 
@@ -43,7 +43,7 @@ pub(crate) fn config() -> SimConfig {
 /// Like vLLM 0.32 in development mode.
 pub(crate) fn newest() -> SimConfig {
     let mut config = config();
-    config.engine.generation = Generation::V0_32;
+    config.engine.generation = VllmVersion::V0_32;
     config.development = true;
     config
 }

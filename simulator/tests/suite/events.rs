@@ -8,7 +8,7 @@ use serde_json::json;
 use zeromq::{DealerSocket, Endpoint, Socket, SocketRecv, SocketSend, SubSocket, ZmqMessage};
 
 use crate::client::{LIMIT, cached, chat, config, newest, post, put_faults, send};
-use simulator::engine::Generation;
+use simulator::engine::VllmVersion;
 use simulator::process::free_port;
 use simulator::{EngineSim, EventsEndpoint, SimConfig};
 
@@ -114,7 +114,7 @@ async fn a_silent_engine_leaves_a_gap_that_a_replay_fills() {
 async fn restart_resets_sequence_and_keeps_ports() {
     let bind = EventsEndpoint::Bind(SocketAddr::from(([127, 0, 0, 1], 0)));
     let mut newest = config();
-    newest.engine.generation = Generation::V0_32;
+    newest.engine.generation = VllmVersion::V0_32;
     let config = SimConfig {
         events: Some(bind),
         replay: Some(SocketAddr::from(([127, 0, 0, 1], 0))),

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use simulator::engine::{
-    Engine, EngineConfig, Extras, Generated, Generation, Hasher, Link, Lora, Submission,
+    Engine, EngineConfig, Extras, GeneratedToken, VllmVersion, Hasher, ChainedBlockHash, Lora, Submission,
 };
 use simulator::event_batch;
 
@@ -76,14 +76,14 @@ const NEVER_FOUND: u32 = u32::MAX;
 /// One engine, asked what a recorded one was asked.
 struct Replica {
     engine: Engine,
-    generation: Generation,
+    generation: VllmVersion,
     block_size: usize,
     now: Duration,
     messages: Vec<Vec<u8>>,
 }
 
 impl Replica {
-    fn of(recording: &Recording, generation: Generation) -> Self {
+    fn of(recording: &Recording, generation: VllmVersion) -> Self {
         let meta = &recording.meta;
         let block_size = meta.block_size;
         let kv_tokens = meta.blocks * block_size;
@@ -126,7 +126,7 @@ impl Replica {
                     event_batch(self.generation, 0.0, 0, self.block_size, &outcome.events);
                 self.messages.push(payload.unwrap());
             }
-            let [Generated { first, last, .. }] = outcome.tokens[..] else {
+            let [GeneratedToken { first, last, .. }] = outcome.tokens[..] else {
                 continue;
             };
             cached = cached.or_else(|| first.map(|first| first.cached_tokens as u64));
@@ -193,7 +193,7 @@ fn published_reply(recording: &Recording, runs: &[Run], request: &Request) -> Ve
         for block in tokens.chunks(block_size) {
             link = Some(hasher.link(link.as_ref(), block, &extras(request)));
         }
-        let parent = link.map(|link: Link| link.published());
+        let parent = link.map(|link: ChainedBlockHash| link.published());
         let rest = prompt.get(tokens.len()..).unwrap_or_default();
         let next = |run: &&Run| run.parent == parent && run.tokens.starts_with(rest);
         match runs.iter().find(next) {
@@ -207,12 +207,12 @@ fn published_reply(recording: &Recording, runs: &[Run], request: &Request) -> Ve
 
 /// Compares a recording up to the first request that overlaps others. Returns how
 /// many requests and messages were equal.
-fn compare(tag: &str, generation: Generation) -> (usize, usize) {
+fn compare(tag: &str, generation: VllmVersion) -> (usize, usize) {
     let recording = Recording::load(tag);
     let mut replica = Replica::of(&recording, generation);
     let runs = match generation {
-        Generation::V0_10 => runs(&recording),
-        Generation::V0_32 => Vec::new(),
+        VllmVersion::V0_10 => runs(&recording),
+        VllmVersion::V0_32 => Vec::new(),
     };
     let mut published = recording.published.iter().map(|payload| timeless(payload));
     let (mut requests, mut messages) = (0, 0);
@@ -226,8 +226,8 @@ fn compare(tag: &str, generation: Generation) -> (usize, usize) {
             continue;
         }
         let reply = match generation {
-            Generation::V0_10 => published_reply(&recording, &runs, request),
-            Generation::V0_32 => request.output_token_ids.clone().unwrap_or_default(),
+            VllmVersion::V0_10 => published_reply(&recording, &runs, request),
+            VllmVersion::V0_32 => request.output_token_ids.clone().unwrap_or_default(),
         };
         let cached = replica.run(request, &reply);
         assert_eq!(cached, request.cached_tokens.unwrap_or(0), "{tag}: {note}");
@@ -263,25 +263,25 @@ fn without_session(payload: Vec<u8>) -> Vec<u8> {
 
 #[test]
 fn cache_hits_and_kv_events_match_the_vllm_0_32_recording() {
-    let (requests, messages) = compare("v0.32.0-sha256_cbor", Generation::V0_32);
+    let (requests, messages) = compare("v0.32.0-sha256_cbor", VllmVersion::V0_32);
     assert_eq!((requests, messages), (39, 66));
 }
 
 #[test]
 fn default_block_hashes_match_the_vllm_0_32_recording() {
-    let (requests, messages) = compare("v0.32.0-sha256", Generation::V0_32);
+    let (requests, messages) = compare("v0.32.0-sha256", VllmVersion::V0_32);
     assert_eq!((requests, messages), (36, 58));
 }
 
 #[test]
 fn interleaved_conversations_match_the_vllm_0_32_recording() {
-    let (requests, messages) = compare("v0.32.0-sha256_cbor-mix", Generation::V0_32);
+    let (requests, messages) = compare("v0.32.0-sha256_cbor-mix", VllmVersion::V0_32);
     assert_eq!((requests, messages), (360, 693));
 }
 
 #[test]
 fn cache_hits_and_kv_events_match_the_vllm_0_10_recording() {
     let tag = "v0.10.1.1-sha256_cbor_64bit";
-    let (requests, messages) = compare(tag, Generation::V0_10);
+    let (requests, messages) = compare(tag, VllmVersion::V0_10);
     assert_eq!((requests, messages), (35, 102));
 }

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use simulator::{EngineSim, EventsEndpoint, SimConfig, Tiers};
+use simulator::{EngineSim, EventsEndpoint, SimConfig, SecondaryTiersConfig};
 
 use crate::client::{cached, get, newest, post, send, until};
 use crate::events::replay;
@@ -42,7 +42,7 @@ async fn start(folder: Option<&Path>, peer_timeout: Duration) -> EngineSim {
         listen: any,
         events: Some(EventsEndpoint::Bind(any)),
         replay: Some(any),
-        tiers: Tiers {
+        tiers: SecondaryTiersConfig {
             p2p_port: Some(0),
             folder: folder.map(Path::to_owned),
             peer_timeout,

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-use simulator::engine::{Engine, EngineConfig, Extras, First, StepOutcome, Submission};
+use simulator::engine::{Engine, EngineConfig, Extras, FirstTokenStats, StepOutcome, Submission};
 
 /// What happens next.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +21,7 @@ struct Simulation {
     engines: Vec<Engine>,
     /// The step that each engine is in.
     steps: Vec<Option<StepOutcome>>,
-    firsts: Vec<First>,
+    firsts: Vec<FirstTokenStats>,
     finished: usize,
     blocks_told: usize,
 }

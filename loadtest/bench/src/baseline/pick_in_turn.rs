@@ -29,7 +29,7 @@ use tonic::{Request, Response, Status, Streaming};
 const DESTINATION: &str = "x-gateway-destination-endpoint";
 
 #[derive(Clone)]
-struct Picker {
+struct RoundRobinPicker {
     endpoints: Arc<Vec<SocketAddr>>,
     next: Arc<AtomicUsize>,
 }
@@ -41,13 +41,13 @@ pub(super) async fn serve(address: SocketAddr, endpoints: Vec<SocketAddr>) -> Re
     let certificate = rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?;
     let identity = Identity::from_pem(certificate.pem(), key.serialize_pem());
 
-    let picker = ExternalProcessorServer::new(Picker {
+    let picker = ExternalProcessorServer::new(RoundRobinPicker {
         endpoints: Arc::new(endpoints),
         next: Arc::default(),
     });
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter
-        .set_serving::<ExternalProcessorServer<Picker>>()
+        .set_serving::<ExternalProcessorServer<RoundRobinPicker>>()
         .await;
     Server::builder()
         .tls_config(ServerTlsConfig::new().identity(identity))?
@@ -60,7 +60,7 @@ pub(super) async fn serve(address: SocketAddr, endpoints: Vec<SocketAddr>) -> Re
 }
 
 #[tonic::async_trait]
-impl ExternalProcessor for Picker {
+impl ExternalProcessor for RoundRobinPicker {
     type ProcessStream = Pin<Box<dyn Stream<Item = Result<ProcessingResponse, Status>> + Send>>;
 
     async fn process(
@@ -78,7 +78,7 @@ impl ExternalProcessor for Picker {
     }
 }
 
-impl Picker {
+impl RoundRobinPicker {
     fn answer(&self, part: Part) -> ProcessingResponse {
         let answer = match part {
             Part::RequestHeaders(_) => return self.pick_next(),

@@ -12,10 +12,10 @@ use serde_json::Value;
 use simulator::EngineSim;
 
 use super::routers::{start_measured_gateway, start_smg};
-use super::traffic::{Prompts, Traffic};
+use super::traffic::{PromptPattern, ChatTrafficShape};
 use crate::gateway::command::world::{CHAT, HOST, MODEL};
 use crate::gateway::{Client, post, start_discoverable_engines};
-use crate::measure::Subject;
+use crate::measure::BenchmarkSubject;
 
 const ENGINES: usize = 4;
 
@@ -37,17 +37,17 @@ const HIT_RATE_MIN: f64 = 0.8;
 const JUDGED_REQUESTS_MIN: u64 = 128;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Router {
+pub(super) enum RouterUnderTest {
     Gateway,
     GatewayWithoutEvents,
     Smg,
 }
 
-pub(super) struct Chats {
-    router: Router,
+pub(super) struct ChatWorkload {
+    router: RouterUnderTest,
     server: Server,
     clients: Vec<Client>,
-    traffic: Traffic,
+    traffic: ChatTrafficShape,
     engines: Vec<EngineSim>,
     /// Empty for smg.
     metrics_before: Metrics,
@@ -55,15 +55,15 @@ pub(super) struct Chats {
     prompt_tokens: u64,
 }
 
-impl Chats {
+impl ChatWorkload {
     /// Starts the router before simulated engines of its own.
-    pub(super) async fn start(router: Router, binary: &Path, traffic: Traffic) -> Result<Self> {
+    pub(super) async fn start(router: RouterUnderTest, binary: &Path, traffic: ChatTrafficShape) -> Result<Self> {
         let cache_tokens = CACHE_TOKENS.max(CACHE_TOKENS_PER_WORD * traffic.words);
         let engines = start_discoverable_engines(ENGINES, MODEL, |config| {
             config.engine.block_size = BLOCK_SIZE;
             config.engine.kv_tokens = cache_tokens;
             config.engine.max_model_len = cache_tokens / 2;
-            if router != Router::Gateway {
+            if router != RouterUnderTest::Gateway {
                 config.events = None;
                 config.replay = None;
             }
@@ -72,19 +72,19 @@ impl Chats {
 
         let pool: Vec<_> = engines.iter().map(EngineSim::address).collect();
         let server = match router {
-            Router::Smg => start_smg(binary, "cache_aware", &pool).await?,
+            RouterUnderTest::Smg => start_smg(binary, "cache_aware", &pool).await?,
             _ => start_measured_gateway(binary, &pool).await?,
         };
 
         // Each engine caches the conversations' system prompt, which shows that its events arrive.
-        let first_turn = Traffic::one_at_a_time(Prompts::NextTurns, traffic.words).body(0, 0);
+        let first_turn = ChatTrafficShape::one_at_a_time(PromptPattern::NextTurns, traffic.words).body(0, 0);
         for engine in pool {
             chat(&mut Client::connect(engine).await?, &first_turn).await?;
         }
 
-        if router == Router::GatewayWithoutEvents {
+        if router == RouterUnderTest::GatewayWithoutEvents {
             let mut client = Client::connect(server.address(Port::Listen)).await?;
-            let one_word = Traffic::one_at_a_time(Prompts::New, 1);
+            let one_word = ChatTrafficShape::one_at_a_time(PromptPattern::New, 1);
             for number in 0..REQUESTS_UNTIL_ESTIMATES {
                 chat(&mut client, &one_word.body(0, number)).await?;
             }
@@ -94,24 +94,24 @@ impl Chats {
 
     pub(super) async fn with_large_pool(
         binary: &Path,
-        traffic: Traffic,
+        traffic: ChatTrafficShape,
         pool: &[SocketAddr],
     ) -> Result<Self> {
         let gateway = start_measured_gateway(binary, pool).await?;
-        Self::connect(Router::Gateway, gateway, traffic, Vec::new()).await
+        Self::connect(RouterUnderTest::Gateway, gateway, traffic, Vec::new()).await
     }
 
     async fn connect(
-        router: Router,
+        router: RouterUnderTest,
         server: Server,
-        traffic: Traffic,
+        traffic: ChatTrafficShape,
         engines: Vec<EngineSim>,
     ) -> Result<Self> {
-        if router == Router::Gateway {
+        if router == RouterUnderTest::Gateway {
             wait_for_events(&server, &engines).await?;
         }
         let metrics_before = match router {
-            Router::Smg => Metrics::default(),
+            RouterUnderTest::Smg => Metrics::default(),
             _ => server.metrics().await?,
         };
 
@@ -158,7 +158,7 @@ impl Chats {
     }
 }
 
-impl Subject for Chats {
+impl BenchmarkSubject for ChatWorkload {
     fn process_ids(&self) -> Result<Vec<u32>> {
         Ok(vec![self.server.id()?])
     }
@@ -186,13 +186,13 @@ impl Subject for Chats {
 
     async fn verify(&mut self) -> Result<()> {
         let mode = match self.router {
-            Router::Gateway => {
+            RouterUnderTest::Gateway => {
                 wait_for_events(&self.server, &self.engines).await?;
                 "tracking"
             }
-            Router::GatewayWithoutEvents => "estimated",
+            RouterUnderTest::GatewayWithoutEvents => "estimated",
             // The slices have checked that every request was served.
-            Router::Smg => return Ok(()),
+            RouterUnderTest::Smg => return Ok(()),
         };
 
         let metrics = self.server.metrics().await?;
@@ -211,7 +211,7 @@ impl Subject for Chats {
         let not_up = metrics.sum("kvatlas_epp_engines_not_up", &[]);
         ensure!(not_up == 0.0, "{not_up} engines are not up");
 
-        if self.router == Router::Gateway && self.traffic.prompts == Prompts::NextTurns {
+        if self.router == RouterUnderTest::Gateway && self.traffic.prompts == PromptPattern::NextTurns {
             self.verify_hits().await?;
         }
         Ok(())
@@ -246,9 +246,9 @@ mod tests {
 
     #[tokio::test]
     async fn streamed_chats_have_the_tokens_that_were_asked_for() {
-        for prompts in [Prompts::New, Prompts::NextTurns] {
-            let traffic = Traffic::streamed(prompts, 1_000, 2);
-            let start = Chats::start(Router::GatewayWithoutEvents, &KVATLAS, traffic);
+        for prompts in [PromptPattern::New, PromptPattern::NextTurns] {
+            let traffic = ChatTrafficShape::streamed(prompts, 1_000, 2);
+            let start = ChatWorkload::start(RouterUnderTest::GatewayWithoutEvents, &KVATLAS, traffic);
             let mut chats = Box::pin(start).await.unwrap();
 
             // A whole conversation on each connection.

@@ -14,8 +14,8 @@ use tokio::time::timeout;
 
 use super::routers::start_measured_gateway;
 use crate::gateway::command::world::{CHAT, HOST, said};
-use crate::gateway::{Answer, Client, EchoEngine, post, with_header};
-use crate::measure::Subject;
+use crate::gateway::{CompleteResponse, Client, EchoEngine, post, with_header};
+use crate::measure::BenchmarkSubject;
 
 /// A slice is one response of this many chunks.
 const SLICE_CHUNKS: u64 = 256;
@@ -25,7 +25,7 @@ const CLOSING_PARTS: usize = 2;
 
 const STREAM_NAME: &str = "chunks";
 
-pub(super) struct Chunks {
+pub(super) struct StreamChunkWorkload {
     gateway: Server,
     engine: EchoEngine,
     client: Client,
@@ -33,7 +33,7 @@ pub(super) struct Chunks {
     completion_tokens: f64,
 }
 
-impl Chunks {
+impl StreamChunkWorkload {
     pub(super) async fn start(binary: &Path) -> Result<Self> {
         let engine = EchoEngine::forgetful("engine", loopback(0)).await?;
         let gateway = start_measured_gateway(binary, &[engine.address()]).await?;
@@ -62,7 +62,7 @@ impl Chunks {
     }
 }
 
-impl Subject for Chunks {
+impl BenchmarkSubject for StreamChunkWorkload {
     fn process_ids(&self) -> Result<Vec<u32>> {
         Ok(vec![self.gateway.id()?])
     }
@@ -82,7 +82,7 @@ impl Subject for Chunks {
         passed.context("a chunk did not arrive")??;
 
         self.engine.allow(STREAM_NAME, CLOSING_PARTS);
-        let end = Answer::read(response).await?;
+        let end = CompleteResponse::read(response).await?;
         let usage = end.usage().context("a stream ended without usage")?;
 
         self.completion_tokens += usage["completion_tokens"].as_f64().context("no tokens")?;

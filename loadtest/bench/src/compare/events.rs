@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result};
 use loadtest_testbed::{LIMIT, Signal};
 use tokio::time::timeout;
 
-use crate::measure::Subject;
-use crate::publishers::{Fleet, MessageMix, PROMPT_BLOCKS, PreparedFleet};
+use crate::measure::BenchmarkSubject;
+use crate::publishers::{PublisherFleet, MessageMix, PROMPT_BLOCKS, PreparedFleet};
 use crate::store::{Deployment, ScorerView};
 
 const ENGINES: usize = 32;
@@ -15,13 +15,13 @@ const ENGINES: usize = 32;
 /// Four prompts of each engine. Their messages must fit into the sockets' buffers.
 const SLICE_BLOCK_EVENTS: u64 = 16_384;
 
-pub(super) struct Events {
+pub(super) struct KvEventWorkload {
     kvatlas: Deployment,
-    fleet: Fleet,
+    fleet: PublisherFleet,
     scorer: ScorerView,
 }
 
-impl Events {
+impl KvEventWorkload {
     pub(super) fn prepare(memberships: usize) -> Result<PreparedFleet> {
         let prompts_held = memberships.div_ceil(ENGINES * PROMPT_BLOCKS);
         PreparedFleet::new(0..ENGINES, prompts_held, MessageMix::DEFAULT)
@@ -42,7 +42,7 @@ impl Events {
     }
 }
 
-impl Subject for Events {
+impl BenchmarkSubject for KvEventWorkload {
     fn process_ids(&self) -> Result<Vec<u32>> {
         Ok(vec![self.kvatlas.scorer().id()?])
     }

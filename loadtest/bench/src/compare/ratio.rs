@@ -15,7 +15,7 @@ const SAME_WITHIN: f64 = 0.1;
 
 /// NEW divided by OLD, with the bounds of its 99% confidence interval.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Ratio {
+pub(super) struct RatioWithInterval {
     pub(super) mean: f64,
     pub(super) low: f64,
     pub(super) high: f64,
@@ -30,7 +30,7 @@ pub(super) enum RatioVerdict {
     Unclear,
 }
 
-impl Ratio {
+impl RatioWithInterval {
     /// Takes the ratios of independent rounds. The interval of a single round is unbounded.
     pub(super) fn of(rounds: &[f64]) -> Self {
         let mean = geometric_mean(rounds);
@@ -68,7 +68,7 @@ impl Ratio {
     }
 }
 
-impl fmt::Display for Ratio {
+impl fmt::Display for RatioWithInterval {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:.2} ({:.2} to {:.2})", self.mean, self.low, self.high)
     }
@@ -102,20 +102,20 @@ mod tests {
     use super::*;
 
     /// 2,000 comparisons whose rounds have a standard deviation of 3%.
-    fn simulate(truth: f64, rounds: usize) -> Vec<Ratio> {
+    fn simulate(truth: f64, rounds: usize) -> Vec<RatioWithInterval> {
         let mut random = SmallRng::seed_from_u64(1);
         let mut round = || {
             let normal: f64 = (0..12).map(|_| random.random_range(-0.5..0.5_f64)).sum();
             truth * (0.03 * normal).exp()
         };
 
-        let comparison = |_| Ratio::of(&Vec::from_iter((0..rounds).map(|_| round())));
+        let comparison = |_| RatioWithInterval::of(&Vec::from_iter((0..rounds).map(|_| round())));
         (0..2_000).map(comparison).collect()
     }
 
     #[test]
     fn confidence_interval_is_students_t_on_logarithms() {
-        let ratio = Ratio::of(&[0.09, 0.1, 0.11].map(f64::exp));
+        let ratio = RatioWithInterval::of(&[0.09, 0.1, 0.11].map(f64::exp));
 
         let logarithms = [ratio.low, ratio.mean, ratio.high].map(f64::ln);
         assert_eq!(format!("{logarithms:.4?}"), "[0.0427, 0.1000, 0.1573]");
@@ -141,14 +141,14 @@ mod tests {
 
     #[test]
     fn verdict_counts_a_difference_only_beyond_the_threshold() {
-        let ratio = Ratio::of(&[1.15; 4]);
+        let ratio = RatioWithInterval::of(&[1.15; 4]);
         assert_eq!(ratio.verdict(0.1), Worse);
         assert_eq!(ratio.verdict(0.2), Same);
     }
 
     #[test]
     fn verdict_is_unclear_with_too_few_or_scattered_rounds() {
-        assert_eq!(Ratio::of(&[2.0]).verdict(0.02), Unclear);
-        assert_eq!(Ratio::of(&[0.8, 1.0, 1.25]).verdict(0.02), Unclear);
+        assert_eq!(RatioWithInterval::of(&[2.0]).verdict(0.02), Unclear);
+        assert_eq!(RatioWithInterval::of(&[0.8, 1.0, 1.25]).verdict(0.02), Unclear);
     }
 }

@@ -9,13 +9,13 @@ use std::time::Duration;
 use anyhow::Result;
 use futures::future::try_join_all;
 
-use self::streams::{Proxy, Streams};
+use self::streams::{ProxyUnderTest, OpenStreamsWorkload};
 use super::affinity;
-use super::ratio::{Ratio, geometric_mean};
+use super::ratio::{RatioWithInterval, geometric_mean};
 use super::round::measure_in_turn;
 use super::workload::raise_file_limit;
 use crate::Report;
-use crate::measure::{Side, parse_seconds};
+use crate::measure::{NamedSubject, parse_seconds};
 use crate::usage::machine;
 
 #[derive(Debug, clap::Args)]
@@ -55,14 +55,14 @@ pub(crate) fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
 #[expect(clippy::print_stderr, reason = "the progress of a run of minutes")]
 async fn compare(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     let named = [
-        ("kvatlas", Proxy::Gateway, Some(kvatlas)),
-        ("smg", Proxy::Smg, args.smg.as_deref()),
+        ("kvatlas", ProxyUnderTest::Gateway, Some(kvatlas)),
+        ("smg", ProxyUnderTest::Smg, args.smg.as_deref()),
         (
             "vllm-router",
-            Proxy::VllmRouter,
+            ProxyUnderTest::VllmRouter,
             args.vllm_router.as_deref(),
         ),
-        ("haproxy", Proxy::Haproxy, args.haproxy.as_deref()),
+        ("haproxy", ProxyUnderTest::Haproxy, args.haproxy.as_deref()),
     ];
     let routers = Vec::from_iter(
         named
@@ -75,9 +75,9 @@ async fn compare(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     for number in 1..=args.rounds {
         eprintln!("round {number} of {}", args.rounds);
         let starts = routers.iter().map(|&(name, proxy, program)| {
-            Side::start(
+            NamedSubject::start(
                 name,
-                Box::pin(Streams::start(
+                Box::pin(OpenStreamsWorkload::start(
                     proxy,
                     program,
                     args.streams,
@@ -106,7 +106,7 @@ async fn compare(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
             name.to_owned(),
             format!("{:.1}", seconds * 1e6),
             format!("{:.1}", seconds * 1e3 * f64::from(args.reply_tokens)),
-            Ratio::between(&chunk_seconds[0], rounds).to_string(),
+            RatioWithInterval::between(&chunk_seconds[0], rounds).to_string(),
         ]);
     }
     report.note("a ratio is followed by its 99% confidence interval");

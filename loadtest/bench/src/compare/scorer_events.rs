@@ -17,7 +17,7 @@ use serde_json::json;
 
 use self::deltas::DeltaSource;
 use self::store::ScriptedStore;
-use crate::measure::Subject;
+use crate::measure::BenchmarkSubject;
 
 pub(super) use self::deltas::PromptShape;
 
@@ -25,14 +25,14 @@ pub(super) use self::deltas::PromptShape;
 const SLICE_BLOCK_EVENTS: u64 = 400_000;
 const POLL_PAUSE: Duration = Duration::from_millis(50);
 
-pub(super) struct ScorerEvents {
+pub(super) struct ScorerEventWorkload {
     scorer: Server,
     index: IndexClient<GrpcChannel>,
     store: ScriptedStore,
     source: DeltaSource,
 }
 
-impl ScorerEvents {
+impl ScorerEventWorkload {
     pub(super) async fn start(
         binary: &Path,
         memberships: usize,
@@ -82,7 +82,7 @@ impl ScorerEvents {
     }
 }
 
-impl Subject for ScorerEvents {
+impl BenchmarkSubject for ScorerEventWorkload {
     fn process_ids(&self) -> Result<Vec<u32>> {
         Ok(vec![self.scorer.id()?])
     }

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use loadtest_engines::Feed;
+use loadtest_engines::LosslessPublisher;
 use loadtest_testbed::eventually;
 
-use crate::measure::Subject;
+use crate::measure::BenchmarkSubject;
 use crate::publishers::MODEL;
-use crate::score::{Caller, Placement, Requests, TestPrompt, matched_tokens, tokens};
+use crate::score::{Caller, ContextPlacement, Requests, TestPrompt, matched_tokens, tokens};
 use crate::store::Deployment;
 
 const ENGINES: usize = 64;
@@ -24,7 +24,7 @@ pub(super) struct ScoreInputs {
 
 impl ScoreInputs {
     pub(super) fn new(memberships: usize) -> Result<Self> {
-        let placement = Placement::new(ENGINES, memberships, PROMPT_TOKENS);
+        let placement = ContextPlacement::new(ENGINES, memberships, PROMPT_TOKENS);
         let prompts = placement.asked();
 
         Ok(Self {
@@ -35,21 +35,21 @@ impl ScoreInputs {
     }
 }
 
-pub(super) struct Scores<'a> {
+pub(super) struct ScoreCallWorkload<'a> {
     kvatlas: Deployment,
     caller: Caller,
     inputs: &'a ScoreInputs,
     right_answers: usize,
-    _feeds: Vec<Feed>,
+    _feeds: Vec<LosslessPublisher>,
 }
 
-impl<'a> Scores<'a> {
+impl<'a> ScoreCallWorkload<'a> {
     pub(super) async fn start(binary: &Path, inputs: &'a ScoreInputs) -> Result<Self> {
         let kvatlas = Deployment::standalone(binary).await?;
 
         let mut feeds = Vec::new();
         for engine in 0..ENGINES {
-            feeds.push(Feed::connect(&kvatlas.events, engine, MODEL).await?);
+            feeds.push(LosslessPublisher::connect(&kvatlas.events, engine, MODEL).await?);
         }
         for (engine, message) in &inputs.messages {
             feeds[*engine].publish(message.clone()).await?;
@@ -83,7 +83,7 @@ impl<'a> Scores<'a> {
     }
 }
 
-impl Subject for Scores<'_> {
+impl BenchmarkSubject for ScoreCallWorkload<'_> {
     fn process_ids(&self) -> Result<Vec<u32>> {
         Ok(vec![self.kvatlas.scorer().id()?])
     }

@@ -7,12 +7,12 @@ use anyhow::{Context as _, Result};
 use futures::future::try_join_all;
 
 use super::affinity;
-use super::chats::{Chats, Router};
-use super::ratio::{Ratio, geometric_mean};
+use super::chats::{ChatWorkload, RouterUnderTest};
+use super::ratio::{RatioWithInterval, geometric_mean};
 use super::round::measure_in_turn;
-use super::traffic::{Prompts, Traffic};
+use super::traffic::{PromptPattern, ChatTrafficShape};
 use crate::Report;
-use crate::measure::{Side, parse_seconds};
+use crate::measure::{NamedSubject, parse_seconds};
 use crate::usage::machine;
 
 #[derive(Debug, clap::Args)]
@@ -47,9 +47,9 @@ const COLUMNS: &[&str] = &[
     "without events/smg",
 ];
 
-struct Row {
+struct RouterRatesRow {
     name: &'static str,
-    traffic: Traffic,
+    traffic: ChatTrafficShape,
     mean_prompt_tokens: u64,
     /// Each round's requests per CPU second: with events, without events, and of smg.
     rates: [Vec<f64>; 3],
@@ -63,12 +63,12 @@ pub(crate) fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
 async fn compare(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     let mut rows = Vec::new();
     for (name, prompts) in [
-        ("new prompt", Prompts::New),
-        ("next turn", Prompts::NextTurns),
+        ("new prompt", PromptPattern::New),
+        ("next turn", PromptPattern::NextTurns),
     ] {
-        rows.extend(args.prompt_tokens.iter().map(|&tokens| Row {
+        rows.extend(args.prompt_tokens.iter().map(|&tokens| RouterRatesRow {
             name,
-            traffic: Traffic::streamed(prompts, tokens as usize, args.connections),
+            traffic: ChatTrafficShape::streamed(prompts, tokens as usize, args.connections),
             mean_prompt_tokens: 0,
             rates: Default::default(),
         }));
@@ -96,15 +96,15 @@ async fn compare(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     Ok(vec![report])
 }
 
-impl Row {
+impl RouterRatesRow {
     async fn add_round(&mut self, args: &Args, kvatlas: &Path, number: u16) -> Result<()> {
         let routers = [
-            ("with events", Router::Gateway, kvatlas),
-            ("without events", Router::GatewayWithoutEvents, kvatlas),
-            ("smg", Router::Smg, &args.smg),
+            ("with events", RouterUnderTest::Gateway, kvatlas),
+            ("without events", RouterUnderTest::GatewayWithoutEvents, kvatlas),
+            ("smg", RouterUnderTest::Smg, &args.smg),
         ];
         let starts = routers.map(|(name, router, binary)| {
-            Side::start(name, Box::pin(Chats::start(router, binary, self.traffic)))
+            NamedSubject::start(name, Box::pin(ChatWorkload::start(router, binary, self.traffic)))
         });
         let mut sides = try_join_all(starts).await?;
 
@@ -124,7 +124,7 @@ impl Row {
 
         let [gateways @ .., smg] = &self.rates;
         for gateway in gateways {
-            cells.push(Ratio::between(gateway, smg).to_string());
+            cells.push(RatioWithInterval::between(gateway, smg).to_string());
         }
         cells
     }

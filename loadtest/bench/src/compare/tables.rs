@@ -1,9 +1,9 @@
 //! The two tables of a comparison. A row in which NEW is worse is a finding.
 
-use super::Measured;
-use super::ratio::{Ratio, RatioVerdict, geometric_mean};
+use super::WorkloadCosts;
+use super::ratio::{RatioWithInterval, RatioVerdict, geometric_mean};
 use crate::Report;
-use crate::measure::Cost;
+use crate::measure::MeasuredCost;
 use crate::report::name_of;
 use crate::usage::machine;
 
@@ -11,28 +11,28 @@ const COLUMNS: &[&str] = &[
     "workload", "old", "new", "new/old", "99% low", "99% high", "verdict",
 ];
 
-struct Quantity {
+struct ComparedMetric {
     title: &'static str,
-    value: fn(&Cost) -> f64,
+    value: fn(&MeasuredCost) -> f64,
     better: &'static str,
     worse: &'static str,
 }
 
-const CPU_TIME: Quantity = Quantity {
+const CPU_TIME: ComparedMetric = ComparedMetric {
     title: "CPU time per operation, in microseconds",
     value: |cost| cost.cpu_seconds_per_operation() * 1e6,
     better: "faster",
     worse: "slower",
 };
 
-const MEMORY: Quantity = Quantity {
+const MEMORY: ComparedMetric = ComparedMetric {
     title: "Resident memory, in MiB",
     value: |cost| cost.resident_bytes / f64::from(1 << 20),
     better: "smaller",
     worse: "larger",
 };
 
-pub(super) fn reports(results: &[Measured], threshold: f64) -> Vec<Report> {
+pub(super) fn reports(results: &[WorkloadCosts], threshold: f64) -> Vec<Report> {
     let reports = [CPU_TIME, MEMORY].map(|quantity| {
         let mut report = Report::new(format!("{} ({})", quantity.title, machine()), COLUMNS);
         for measured in results {
@@ -43,12 +43,12 @@ pub(super) fn reports(results: &[Measured], threshold: f64) -> Vec<Report> {
     reports.into()
 }
 
-impl Quantity {
-    fn add_row(&self, report: &mut Report, measured: &Measured, threshold: f64) {
+impl ComparedMetric {
+    fn add_row(&self, report: &mut Report, measured: &WorkloadCosts, threshold: f64) {
         let rounds = &measured.rounds;
         let old = Vec::from_iter(rounds.iter().map(|costs| (self.value)(&costs.old)));
         let new = Vec::from_iter(rounds.iter().map(|costs| (self.value)(&costs.new)));
-        let ratio = Ratio::between(&new, &old);
+        let ratio = RatioWithInterval::between(&new, &old);
 
         let name = name_of(&measured.workload);
         let verdict = match ratio.verdict(threshold) {
@@ -87,21 +87,21 @@ fn three_digits(value: f64) -> String {
 mod tests {
     use super::*;
     use crate::compare::Workload;
-    use crate::compare::round::Costs;
+    use crate::compare::round::OldAndNewCosts;
 
     #[test]
     fn comparison_reports_only_regressions_as_findings() {
-        let cost = |cpu_seconds, resident_bytes| Cost {
+        let cost = |cpu_seconds, resident_bytes| MeasuredCost {
             cpu_seconds_by_process: vec![cpu_seconds],
             resident_bytes,
-            ..Cost::default()
+            ..MeasuredCost::default()
         };
         // The machine's speed changes far more than the binaries differ.
-        let rounds = [1e-4, 2e-4, 4e-4].map(|seconds| Costs {
+        let rounds = [1e-4, 2e-4, 4e-4].map(|seconds| OldAndNewCosts {
             old: cost(seconds, 2e8),
             new: cost(1.15 * seconds, 1e8),
         });
-        let measured = Measured {
+        let measured = WorkloadCosts {
             workload: Workload::Score,
             rounds: rounds.into(),
         };

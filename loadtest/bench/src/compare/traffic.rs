@@ -14,22 +14,22 @@ const TOKENS_PER_WORD: f64 = 1.06;
 const MEAN_TOKENS_OF_TURNS: usize = 530;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Prompts {
+pub(super) enum PromptPattern {
     New,
     NextTurns,
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Traffic {
-    pub(super) prompts: Prompts,
+pub(super) struct ChatTrafficShape {
+    pub(super) prompts: PromptPattern,
     /// Words of a new prompt, or of the system prompt that all conversations share.
     pub(super) words: usize,
     pub(super) connections: u16,
     is_streamed: bool,
 }
 
-impl Traffic {
-    pub(super) fn one_at_a_time(prompts: Prompts, words: usize) -> Self {
+impl ChatTrafficShape {
+    pub(super) fn one_at_a_time(prompts: PromptPattern, words: usize) -> Self {
         Self {
             prompts,
             words,
@@ -39,10 +39,10 @@ impl Traffic {
     }
 
     /// The prompts have about `tokens` tokens on average.
-    pub(super) fn streamed(prompts: Prompts, tokens: usize, connections: u16) -> Self {
+    pub(super) fn streamed(prompts: PromptPattern, tokens: usize, connections: u16) -> Self {
         let first_message_tokens = match prompts {
-            Prompts::New => tokens,
-            Prompts::NextTurns => tokens.saturating_sub(MEAN_TOKENS_OF_TURNS),
+            PromptPattern::New => tokens,
+            PromptPattern::NextTurns => tokens.saturating_sub(MEAN_TOKENS_OF_TURNS),
         };
         let words = (first_message_tokens as f64 / TOKENS_PER_WORD) as usize;
         Self {
@@ -68,7 +68,7 @@ impl Traffic {
 
     fn messages(self, number: u64) -> Vec<Value> {
         let message = |role, words, seed| json!({"role": role, "content": text(words, seed)});
-        if self.prompts == Prompts::New {
+        if self.prompts == PromptPattern::New {
             return vec![message("user", self.words, number)];
         }
 

@@ -5,13 +5,13 @@ use clap::ValueEnum;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use super::Args;
-use super::chats::{Chats, Router};
-use super::chunks::Chunks;
-use super::events::Events;
-use super::round::{Costs, Round};
-use super::scorer_events::{PromptShape, ScorerEvents};
-use super::scores::{ScoreInputs, Scores};
-use super::traffic::{Prompts, Traffic};
+use super::chats::{ChatWorkload, RouterUnderTest};
+use super::chunks::StreamChunkWorkload;
+use super::events::KvEventWorkload;
+use super::round::{OldAndNewCosts, ComparisonRound};
+use super::scorer_events::{PromptShape, ScorerEventWorkload};
+use super::scores::{ScoreInputs, ScoreCallWorkload};
+use super::traffic::{PromptPattern, ChatTrafficShape};
 use crate::gateway::EchoEngine;
 use crate::gateway::command::world::echoes;
 use crate::publishers::PreparedFleet;
@@ -41,7 +41,7 @@ pub(super) enum PreparedWorkload {
     Events(PreparedFleet),
     ScorerEvents(usize, PromptShape),
     Scores(ScoreInputs),
-    Chats(Traffic),
+    Chats(ChatTrafficShape),
     Chunks,
     LargePool(Vec<EchoEngine>),
 }
@@ -52,14 +52,14 @@ impl Workload {
         let endpoints = args.endpoints.get();
 
         Ok(match self {
-            Self::Event => PreparedWorkload::Events(Events::prepare(memberships)?),
+            Self::Event => PreparedWorkload::Events(KvEventWorkload::prepare(memberships)?),
             Self::ScorerEvent => PreparedWorkload::ScorerEvents(memberships, args.shape),
             Self::Score => PreparedWorkload::Scores(ScoreInputs::new(memberships)?),
             Self::NewPrompt => {
-                PreparedWorkload::Chats(Traffic::one_at_a_time(Prompts::New, PROMPT_WORDS))
+                PreparedWorkload::Chats(ChatTrafficShape::one_at_a_time(PromptPattern::New, PROMPT_WORDS))
             }
             Self::NextTurn => {
-                PreparedWorkload::Chats(Traffic::one_at_a_time(Prompts::NextTurns, PROMPT_WORDS))
+                PreparedWorkload::Chats(ChatTrafficShape::one_at_a_time(PromptPattern::NextTurns, PROMPT_WORDS))
             }
             Self::Chunk => PreparedWorkload::Chunks,
             Self::LargePool => {
@@ -72,23 +72,23 @@ impl Workload {
 }
 
 impl PreparedWorkload {
-    pub(super) async fn measure(&self, round: &Round<'_>) -> Result<Costs> {
+    pub(super) async fn measure(&self, round: &ComparisonRound<'_>) -> Result<OldAndNewCosts> {
         match self {
-            Self::Events(fleet) => round.run(|binary| Events::start(binary, fleet)).await,
+            Self::Events(fleet) => round.run(|binary| KvEventWorkload::start(binary, fleet)).await,
             Self::ScorerEvents(memberships, shape) => {
-                let start = |binary| ScorerEvents::start(binary, *memberships, *shape);
+                let start = |binary| ScorerEventWorkload::start(binary, *memberships, *shape);
                 round.run(start).await
             }
-            Self::Scores(inputs) => round.run(|binary| Scores::start(binary, inputs)).await,
+            Self::Scores(inputs) => round.run(|binary| ScoreCallWorkload::start(binary, inputs)).await,
             Self::Chats(traffic) => {
-                let start = |binary| Chats::start(Router::Gateway, binary, *traffic);
+                let start = |binary| ChatWorkload::start(RouterUnderTest::Gateway, binary, *traffic);
                 round.run(start).await
             }
-            Self::Chunks => round.run(Chunks::start).await,
+            Self::Chunks => round.run(StreamChunkWorkload::start).await,
             Self::LargePool(engines) => {
                 let pool: Vec<_> = engines.iter().map(EchoEngine::address).collect();
-                let traffic = Traffic::one_at_a_time(Prompts::New, SHORT_PROMPT_WORDS);
-                let start = |binary| Chats::with_large_pool(binary, traffic, &pool);
+                let traffic = ChatTrafficShape::one_at_a_time(PromptPattern::New, SHORT_PROMPT_WORDS);
+                let start = |binary| ChatWorkload::with_large_pool(binary, traffic, &pool);
                 round.run(start).await
             }
         }

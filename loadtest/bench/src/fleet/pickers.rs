@@ -27,13 +27,13 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::pool::Pool;
-use self::request::{Answer, InFlight};
+use self::request::{DecidedRequest, InFlight};
 use self::scorer::{Call, SimulatedScorer};
 
 pub(super) use self::pool::MODEL;
 pub(super) use self::relay::RelayOptions;
-pub(super) use self::request::{BYTES_PER_TOKEN, Decision, Destination, Prompt, text_of};
-pub(super) use self::scorer::{Held, Index, Lookup, Query};
+pub(super) use self::request::{BYTES_PER_TOKEN, Decision, Destination, SimulatedRequest, text_of};
+pub(super) use self::scorer::{CachedPrefixBlocks, Index, PrefixLookupResult, Query};
 
 /// Each pair of pickers has a relay of its own.
 pub(super) const PICKERS_MAX: usize = 64;
@@ -75,7 +75,7 @@ pub(super) struct Pickers {
     /// By cluster.
     pools: Vec<Pool>,
     deciders: Arc<[Arc<Decider>]>,
-    requests: Requests,
+    requests: RequestsAtPickers,
     /// The simulation's time 0, and how far the pickers have run since.
     start: Instant,
     now: Duration,
@@ -83,9 +83,9 @@ pub(super) struct Pickers {
 }
 
 /// The requests that the pickers have, by their numbers.
-struct Requests {
+struct RequestsAtPickers {
     calls: mpsc::Receiver<Call>,
-    deciding: JoinSet<Answer>,
+    deciding: JoinSet<DecidedRequest>,
     undecided: HashMap<usize, AbortHandle>,
     decisions: VecDeque<(usize, Decision)>,
     in_flight: HashMap<usize, InFlight>,
@@ -137,7 +137,7 @@ impl Pickers {
         let start = Instant::now();
         drop(context);
 
-        let requests = Requests {
+        let requests = RequestsAtPickers {
             calls,
             deciding: JoinSet::new(),
             undecided: HashMap::new(),
@@ -165,7 +165,7 @@ impl Pickers {
     }
 
     /// Hands a request to a picker. Unless the request has to wait, [`Self::next_decision`] then has it.
-    pub(super) fn submit(&mut self, picker: usize, prompt: Prompt, index: &mut dyn Index) {
+    pub(super) fn submit(&mut self, picker: usize, prompt: SimulatedRequest, index: &mut dyn Index) {
         let number = prompt.number;
         let deciders = Arc::clone(&self.deciders);
         let deciding = request::decide(deciders, picker, self.topology.pickers, prompt);
@@ -276,8 +276,8 @@ impl Pickers {
     }
 }
 
-impl Requests {
-    fn take(&mut self, answer: Result<Answer, JoinError>) {
+impl RequestsAtPickers {
+    fn take(&mut self, answer: Result<DecidedRequest, JoinError>) {
         let answer = match answer {
             Ok(answer) => answer,
             Err(error) if error.is_cancelled() => return,

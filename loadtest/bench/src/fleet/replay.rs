@@ -4,12 +4,12 @@ pub(crate) mod clients;
 pub(crate) mod conditions;
 pub(crate) mod setup;
 
-use self::clients::{Clients, Due};
-use self::setup::Setup;
-use crate::fleet::engines::engine::{Engine, Output, OutputKind, Role};
-use crate::fleet::engines::transfers::{Hardware, Transfers};
+use self::clients::{Clients, DueClientEvent};
+use self::setup::ReplaySetup;
+use crate::fleet::engines::engine::{Engine, ResponseEvent, ResponseEventKind, Role};
+use crate::fleet::engines::transfers::{TransferHardware, Transfers};
 use crate::fleet::pickers::{Decision, Destination};
-use crate::fleet::results::figures::{Figures, Record};
+use crate::fleet::results::figures::{Figures, ReplayedRequestResult};
 use crate::fleet::routers::router::{Arrival, EngineView, Router};
 use crate::fleet::traffic::trace::{Request, Trace};
 
@@ -27,12 +27,12 @@ const RETRY_SECONDS: f64 = 1.0;
 
 pub(crate) fn replay<'a>(
     trace: &'a Trace,
-    setup: &'a Setup,
+    setup: &'a ReplaySetup,
     router: &mut dyn Router<'a>,
 ) -> Figures {
     let transfers = match setup.engine.cpu_tokens {
         0 => Transfers::default(),
-        tokens => Transfers::new(Hardware::with_tiers(tokens), setup.engines),
+        tokens => Transfers::new(TransferHardware::with_tiers(tokens), setup.engines),
     };
     let mut replay = Replay::new(trace, setup, transfers);
     replay.run_until(f64::INFINITY, router);
@@ -41,13 +41,13 @@ pub(crate) fn replay<'a>(
 
 pub(crate) struct Replay<'a> {
     trace: &'a Trace,
-    setup: &'a Setup,
+    setup: &'a ReplaySetup,
     clients: Clients<'a>,
     pub(crate) transfers: Transfers,
 
     /// These three are by engine.
     engines: Vec<Engine<'a>>,
-    members: Vec<Member>,
+    members: Vec<InFlightBlockCounts>,
     views: Vec<EngineView>,
     scraped_at: f64,
     /// When the router last got the engines' metrics.
@@ -55,8 +55,8 @@ pub(crate) struct Replay<'a> {
     now: f64,
 
     /// These two are by request.
-    records: Vec<Record>,
-    places: Vec<Place>,
+    records: Vec<ReplayedRequestResult>,
+    places: Vec<RequestLocation>,
     /// The requests in the order of their first tries.
     sent: Vec<usize>,
     unfinished: usize,
@@ -66,7 +66,7 @@ pub(crate) struct Replay<'a> {
 
 /// Where a request is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum RequestLocation {
     Client,
     Router,
     /// A prefill engine has it, and this engine will answer.
@@ -77,13 +77,13 @@ enum Place {
 }
 
 /// What is known of an engine outside of it.
-struct Member {
+struct InFlightBlockCounts {
     /// By block: the requests in flight that have it.
     in_flight: Vec<u32>,
 }
 
 impl<'a> Replay<'a> {
-    pub(crate) fn new(trace: &'a Trace, setup: &'a Setup, transfers: Transfers) -> Self {
+    pub(crate) fn new(trace: &'a Trace, setup: &'a ReplaySetup, transfers: Transfers) -> Self {
         let engine = |number| setup.start_engine(number, trace);
         let mut engines: Vec<_> = (0..setup.engines).map(engine).collect();
         let tiers = transfers.hardware.map(|it| it.tiers(trace, setup));
@@ -97,13 +97,13 @@ impl<'a> Replay<'a> {
             clients: Clients::new(trace, setup),
             transfers,
             engines,
-            members: (0..setup.engines).map(|_| Member::new(trace)).collect(),
+            members: (0..setup.engines).map(|_| InFlightBlockCounts::new(trace)).collect(),
             views: vec![EngineView::default(); setup.engines],
             scraped_at: -SCRAPE_SECONDS,
             reported_at: f64::NEG_INFINITY,
             now: 0.0,
-            records: vec![Record::default(); trace.requests.len()],
-            places: vec![Place::Client; trace.requests.len()],
+            records: vec![ReplayedRequestResult::default(); trace.requests.len()],
+            places: vec![RequestLocation::Client; trace.requests.len()],
             sent: Vec::new(),
             unfinished: 0,
             at_engines: 0,
@@ -139,8 +139,8 @@ impl<'a> Replay<'a> {
 
             if now == self.clients.next_at() {
                 match self.clients.take() {
-                    Due::Attempt(number) => self.arrive(number, now, router),
-                    Due::Timeout { request, attempt } => {
+                    DueClientEvent::Attempt(number) => self.arrive(number, now, router),
+                    DueClientEvent::Timeout { request, attempt } => {
                         self.give_up(request, attempt, now, router)
                     }
                 }
@@ -150,7 +150,7 @@ impl<'a> Replay<'a> {
     }
 
     /// The requests in the order of their first tries.
-    pub(crate) fn records(&self) -> Vec<(&'a Request, Record)> {
+    pub(crate) fn records(&self) -> Vec<(&'a Request, ReplayedRequestResult)> {
         let with_record = |at: &usize| (&self.trace.requests[*at], self.records[*at]);
         self.sent.iter().map(with_record).collect()
     }
@@ -212,9 +212,9 @@ impl<'a> Replay<'a> {
         router.advance(now, &self.engines);
     }
 
-    fn receive(&mut self, engine: usize, output: Output, router: &mut dyn Router<'a>) {
+    fn receive(&mut self, engine: usize, output: ResponseEvent, router: &mut dyn Router<'a>) {
         let number = output.request;
-        if let Place::Prefill(decode) = self.places[number] {
+        if let RequestLocation::Prefill(decode) = self.places[number] {
             return self.receive_prefill(output, decode);
         }
 
@@ -225,20 +225,20 @@ impl<'a> Replay<'a> {
 
         let record = &mut self.records[number];
         match output.kind {
-            OutputKind::FirstToken { cached_tokens } => {
+            ResponseEventKind::FirstToken { cached_tokens } => {
                 record.first_token = output.seconds;
                 if self.engines[engine].role != Role::Decode {
                     record.cached_tokens = cached_tokens;
                 }
-                self.places[number] = Place::Answering;
+                self.places[number] = RequestLocation::Answering;
                 return;
             }
-            OutputKind::LastToken => {
+            ResponseEventKind::LastToken => {
                 record.last_token = output.seconds;
                 self.unfinished -= 1;
                 self.clients.answered(number, output.seconds);
             }
-            OutputKind::Aborted => {}
+            ResponseEventKind::Aborted => {}
         }
 
         self.at_engines -= 1;
@@ -247,16 +247,16 @@ impl<'a> Replay<'a> {
     }
 
     /// The router sees nothing of a prefill engine's answer.
-    fn receive_prefill(&mut self, output: Output, decode: usize) {
+    fn receive_prefill(&mut self, output: ResponseEvent, decode: usize) {
         let number = output.request;
-        if let OutputKind::FirstToken { cached_tokens } = output.kind {
+        if let ResponseEventKind::FirstToken { cached_tokens } = output.kind {
             self.records[number].cached_tokens = cached_tokens;
             return;
         }
 
         let request = &self.trace.requests[number];
         let transfer = TRANSFER_SECONDS_PER_TOKEN * f64::from(request.prompt_tokens);
-        self.places[number] = Place::Engine(decode);
+        self.places[number] = RequestLocation::Engine(decode);
         self.engines[decode].submit(output.seconds + transfer, number, request);
     }
 
@@ -297,7 +297,7 @@ impl<'a> Replay<'a> {
         }
 
         self.compare(number);
-        self.places[number] = Place::Router;
+        self.places[number] = RequestLocation::Router;
         router.submit(&self.arrival(number, now), &self.engines);
         self.follow_decisions(now, router);
     }
@@ -317,13 +317,13 @@ impl<'a> Replay<'a> {
         let request = &self.trace.requests[number];
         let engine = destination.engine;
 
-        self.places[number] = Place::Engine(engine);
+        self.places[number] = RequestLocation::Engine(engine);
         self.at_engines += 1;
         let blocks = self.members[engine].enter(request);
         self.views[engine].distinct_tokens += blocks * self.trace.block_tokens;
         match (destination.prefill, destination.source) {
             (Some(prefill), _) => {
-                self.places[number] = Place::Prefill(engine);
+                self.places[number] = RequestLocation::Prefill(engine);
                 self.engines[prefill].submit(now, number, request);
             }
             (None, Some(source)) => self.transfers.begin(now, number, source, engine),
@@ -337,12 +337,12 @@ impl<'a> Replay<'a> {
         }
 
         match self.places[number] {
-            Place::Router => router.withdraw(number),
-            Place::Engine(at) if self.engines[at].abort(number) => {
-                let output = Output {
+            RequestLocation::Router => router.withdraw(number),
+            RequestLocation::Engine(at) if self.engines[at].abort(number) => {
+                let output = ResponseEvent {
                     seconds: now,
                     request: number,
-                    kind: OutputKind::Aborted,
+                    kind: ResponseEventKind::Aborted,
                 };
                 self.receive(at, output, router);
             }
@@ -354,7 +354,7 @@ impl<'a> Replay<'a> {
 
     /// The client tries again after `pause` seconds. After the last try, a user goes on with the next turn.
     fn fail(&mut self, number: usize, now: f64, pause: f64) {
-        self.places[number] = Place::Client;
+        self.places[number] = RequestLocation::Client;
         let record = &mut self.records[number];
         record.failed_tries += 1;
 
@@ -386,7 +386,7 @@ impl<'a> Replay<'a> {
     }
 }
 
-impl Member {
+impl InFlightBlockCounts {
     fn new(trace: &Trace) -> Self {
         Self {
             in_flight: vec![0; trace.blocks],

@@ -11,20 +11,20 @@ use serde_json::json;
 use simulator::engine::{self as sim, EngineConfig};
 
 use self::formats::read;
-use crate::fleet::engines::engine::{Engine, Output, OutputKind};
+use crate::fleet::engines::engine::{Engine, ResponseEvent, ResponseEventKind};
 use crate::fleet::engines::models::EngineModel;
-use crate::fleet::engines::transfers::{Hardware, Transfers};
+use crate::fleet::engines::transfers::{TransferHardware, Transfers};
 use crate::fleet::pickers::{Decision, Destination, RelayOptions};
 use crate::fleet::replay::Replay;
-use crate::fleet::replay::setup::Setup;
+use crate::fleet::replay::setup::ReplaySetup;
 use crate::fleet::results::compare::{ours, theirs};
 use crate::fleet::routers::rivals::Rival;
 use crate::fleet::routers::router::{Arrival, Router};
 use crate::fleet::studies::own_trace::own_load;
-use crate::fleet::traffic::trace::{Request, Timing, Trace, TraceBuilder};
+use crate::fleet::traffic::trace::{Request, ArrivalTiming, Trace, TraceBuilder};
 
 /// Conversations that share their first block, grow with each turn, and pause for some seconds.
-pub(crate) fn agents(sessions: u64, turns: u32, block_tokens: u32, timing: Timing) -> Trace {
+pub(crate) fn agents(sessions: u64, turns: u32, block_tokens: u32, timing: ArrivalTiming) -> Trace {
     let mut random = SmallRng::seed_from_u64(7);
     let mut builder = TraceBuilder::new(block_tokens);
     for turn in 0..turns {
@@ -43,12 +43,12 @@ pub(crate) fn agents(sessions: u64, turns: u32, block_tokens: u32, timing: Timin
     builder.finish(timing)
 }
 
-pub(crate) fn setup(model: EngineModel, kv_tokens: usize, load: f64) -> Setup {
+pub(crate) fn setup(model: EngineModel, kv_tokens: usize, load: f64) -> ReplaySetup {
     let engine = EngineConfig {
         kv_tokens,
         ..model.config()
     };
-    Setup::new(engine, 4, load)
+    ReplaySetup::new(engine, 4, load)
 }
 
 /// New prompts at these milliseconds.
@@ -141,7 +141,7 @@ fn ttft_rises_if_updates_between_pickers_are_late_or_lost() {
 
 #[test]
 fn admission_by_cache_preserves_throughput_with_too_many_agents() {
-    let trace = agents(24, 40, 384, Timing::Sessions);
+    let trace = agents(24, 40, 384, ArrivalTiming::Sessions);
     let figures = |users, pickers, admit_by_cache| {
         let mut setup = setup(EngineModel::Base, 96_000, users);
         setup.engines = 2;
@@ -189,7 +189,7 @@ fn p90_ttft_of_short_prompts_is_at_most_10_percent_above_round_robin() {
         };
         builder.add(request, std::iter::empty());
     }
-    let trace = builder.finish(Timing::Poisson);
+    let trace = builder.finish(ArrivalTiming::Poisson);
 
     let setup = setup(EngineModel::Base, 307_328, 36.0);
     let ours = ours(&trace, &setup, &[1]);
@@ -203,7 +203,7 @@ fn p90_ttft_of_short_prompts_is_at_most_10_percent_above_round_robin() {
 #[test]
 fn block_level_engine_matches_the_token_level_simulator() {
     const BLOCK: u32 = 16;
-    let trace = agents(7, 8, BLOCK, Timing::Poisson);
+    let trace = agents(7, 8, BLOCK, ArrivalTiming::Poisson);
     let config = EngineConfig {
         block_size: BLOCK as usize,
         kv_tokens: 4_000,
@@ -259,8 +259,8 @@ fn block_level_engine_matches_the_token_level_simulator() {
     fast.run_until(1e6);
     while let Some(output) = fast.next_output(1e6) {
         let cached = match output.kind {
-            OutputKind::FirstToken { cached_tokens } => Some(cached_tokens),
-            OutputKind::LastToken | OutputKind::Aborted => None,
+            ResponseEventKind::FirstToken { cached_tokens } => Some(cached_tokens),
+            ResponseEventKind::LastToken | ResponseEventKind::Aborted => None,
         };
         let time = expected.remove(&(output.request as u64, cached));
         let is_same = |time: Duration| (time.as_secs_f64() - output.seconds).abs() < 1e-4;
@@ -274,11 +274,11 @@ fn invalid_trace_or_setup_is_refused_with_the_reason() {
     let refusal = |lines: &[_]| format!("{:#}", read(lines).unwrap_err());
     assert!(refusal(&[]).ends_with("has no requests"));
     assert!(refusal(&[json!({"input_length": 5})]).contains("missing field `output_length`"));
-    let trace = agents(1, 1, 512, Timing::Poisson);
+    let trace = agents(1, 1, 512, ArrivalTiming::Poisson);
     let small = setup(EngineModel::Base, 4_000, 1.0).validate(&trace);
     assert!(small.unwrap_err().to_string().contains("give --kv-tokens"));
 
-    let empty = Setup::new(EngineModel::Base.config(), 0, 1.0).validate(&trace);
+    let empty = ReplaySetup::new(EngineModel::Base.config(), 0, 1.0).validate(&trace);
     assert_eq!(
         empty.unwrap_err().to_string(),
         "engines is 0; give 1 to 1000"
@@ -321,8 +321,8 @@ fn hit_rate_of_every_rival_but_round_robin_is_above_30_percent() {
     }
 }
 
-fn agents_near_saturation() -> (Trace, Setup) {
-    let trace = agents(40, 15, 512, Timing::Sessions);
+fn agents_near_saturation() -> (Trace, ReplaySetup) {
+    let trace = agents(40, 15, 512, ArrivalTiming::Sessions);
     (trace, setup(EngineModel::Base, 160_000, 14.0))
 }
 
@@ -333,7 +333,7 @@ fn one_rival_per_policy() -> Vec<Rival> {
 }
 
 /// 50,000 tokens a second go over its network.
-pub(crate) const HARDWARE: Hardware = Hardware {
+pub(crate) const HARDWARE: TransferHardware = TransferHardware {
     tier_tokens: 640_000,
     bytes_per_token: 250e3,
     bits_per_second: 100e9,
@@ -357,7 +357,7 @@ impl Router<'_> for FanOut {
         Some((number, Decision::Send(destination)))
     }
 
-    fn observe(&mut self, _: usize, _: Output) {}
+    fn observe(&mut self, _: usize, _: ResponseEvent) {}
 }
 
 #[test]
@@ -371,7 +371,7 @@ fn kv_fetches_from_one_source_queue_on_its_network() {
         };
         builder.add(request, 0..);
     }
-    let trace = builder.finish(Timing::Timestamps { tick_seconds: 0.0 });
+    let trace = builder.finish(ArrivalTiming::Timestamps { tick_seconds: 0.0 });
 
     let setup = setup(EngineModel::Base, 160_000, 0.001);
     let mut replay = Replay::new(&trace, &setup, Transfers::new(HARDWARE, setup.engines));

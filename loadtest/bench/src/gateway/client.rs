@@ -25,7 +25,7 @@ pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 pub type Body = BoxBody<Bytes, Failure>;
 
-/// Frames that a [`Feeder`] may be ahead of the body's reader.
+/// Frames that a [`RequestBodySender`] may be ahead of the body's reader.
 const BUFFERED_FRAMES: usize = 16;
 
 /// A connection; closed when dropped.
@@ -43,7 +43,7 @@ enum Sender {
 
 /// A complete response.
 #[derive(Debug)]
-pub struct Answer {
+pub struct CompleteResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Bytes,
@@ -94,12 +94,12 @@ impl Client {
     }
 
     /// Sends a request and reads the response to its end.
-    pub async fn ask(&mut self, request: Request<Body>) -> Result<Answer> {
-        Answer::read(self.send(request).await?).await
+    pub async fn ask(&mut self, request: Request<Body>) -> Result<CompleteResponse> {
+        CompleteResponse::read(self.send(request).await?).await
     }
 
     /// Sends one request over a new connection.
-    pub async fn once(address: SocketAddr, request: Request<Body>) -> Result<Answer> {
+    pub async fn once(address: SocketAddr, request: Request<Body>) -> Result<CompleteResponse> {
         let mut client = Self::connect(address).await?;
         client.ask(request).await
     }
@@ -112,7 +112,7 @@ async fn connect_tcp(address: SocketAddr) -> Result<TcpStream> {
     Ok(stream)
 }
 
-impl Answer {
+impl CompleteResponse {
     pub async fn read(response: Response<Incoming>) -> Result<Self> {
         let (head, mut body) = response.into_parts();
         let (mut bytes, mut trailers, mut first) = (BytesMut::new(), None, None);
@@ -239,9 +239,9 @@ pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
 
 /// The sending end of a streamed body. Dropping it ends the body.
 #[derive(Debug)]
-pub struct Feeder(mpsc::Sender<Result<Frame<Bytes>, Failure>>);
+pub struct RequestBodySender(mpsc::Sender<Result<Frame<Bytes>, Failure>>);
 
-impl Feeder {
+impl RequestBodySender {
     pub fn body() -> (Self, Body) {
         let (sender, receiver) = mpsc::channel(BUFFERED_FRAMES);
         let body = StreamBody::new(ReceiverStream::new(receiver));

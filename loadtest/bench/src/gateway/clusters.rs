@@ -8,10 +8,10 @@ use anyhow::{Context, Result, ensure};
 use http::Request;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use loadtest_engines::{Proxy, Quality};
+use loadtest_engines::{Proxy, LinkQuality};
 use loadtest_testbed::{LIMIT, Port, Role, Server, Testbed, eventually, free_ports, loopback};
 use serde_json::{Value, json};
-use simulator::engine::Generation;
+use simulator::engine::VllmVersion;
 use simulator::{EngineSim, EventsEndpoint};
 use tokio::sync::watch;
 
@@ -32,7 +32,7 @@ const RUNNING_MAX: usize = 8;
 pub struct Clusters {
     pub each: Vec<Cluster>,
     /// From which cluster to which.
-    links: Vec<([usize; 2], Proxy, watch::Sender<Quality>)>,
+    links: Vec<([usize; 2], Proxy, watch::Sender<LinkQuality>)>,
 }
 
 pub struct Cluster {
@@ -45,7 +45,7 @@ pub struct Cluster {
 impl Clusters {
     /// Engines compute `speed` times as fast as real ones. Returns when all gateways have their
     /// peers' loads and samples.
-    pub async fn start(programs: &Programs, link: Quality, speed: f64) -> Result<Self> {
+    pub async fn start(programs: &Programs, link: LinkQuality, speed: f64) -> Result<Self> {
         let bed = Testbed::new(&programs.kvatlas)?;
         std::fs::write(bed.folder().join("keys"), KEYS)?;
         std::fs::write(bed.folder().join("peer-key"), "between")?;
@@ -73,7 +73,7 @@ impl Clusters {
     }
 
     /// Changes the links from and to a cluster.
-    pub fn set_links(&self, cluster: usize, quality: Quality) {
+    pub fn set_links(&self, cluster: usize, quality: LinkQuality) {
         let links = self.links.iter();
         for (_, _, link) in links.filter(|(ends, ..)| ends.contains(&cluster)) {
             link.send_replace(quality);
@@ -124,7 +124,7 @@ impl Cluster {
         let engines = start_engines(ENGINES, MODEL, |config| {
             config.name = format!("{name}-{}", config.name);
             config.events = Some(EventsEndpoint::Connect(gateway.url(Port::Events)));
-            (config.speed, config.engine.generation) = (speed, Generation::V0_32);
+            (config.speed, config.engine.generation) = (speed, VllmVersion::V0_32);
             (config.engine.block_size, config.engine.max_num_seqs) = (16, RUNNING_MAX);
         });
         let engines = engines.await?;

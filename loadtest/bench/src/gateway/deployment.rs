@@ -9,12 +9,12 @@ use loadtest_testbed::{Port, Role, Server, Testbed};
 use serde_json::{Value, json};
 
 use crate::gateway::programs::wait_for_ok;
-use crate::gateway::{Answer, Body, Client, Envoy, Manifests, Pool, Programs, post};
+use crate::gateway::{CompleteResponse, Body, Client, Envoy, Manifests, EnvoyClusterKind, Programs, post};
 
 /// What a gateway is started with.
 #[derive(Debug, Clone)]
 pub struct GatewaySetup {
-    pub pool: Pool,
+    pub pool: EnvoyClusterKind,
     pub manifests: Manifests,
     pub scorers: Vec<SocketAddr>,
     /// The subset hint of the virtual host `subset.test`.
@@ -30,7 +30,7 @@ pub struct GatewaySetup {
 
 /// Envoy and picker; killed when dropped.
 #[derive(Debug)]
-pub struct Gateway {
+pub struct EnvoyWithPicker {
     pub envoy: Envoy,
     pub picker: Server,
     manifests: PathBuf,
@@ -39,7 +39,7 @@ pub struct Gateway {
 
 impl GatewaySetup {
     /// The defaults, without a scorer.
-    pub fn new(pool: Pool, manifests: Manifests) -> Self {
+    pub fn new(pool: EnvoyClusterKind, manifests: Manifests) -> Self {
         Self {
             pool,
             subset: manifests.endpoints.clone(),
@@ -81,7 +81,7 @@ impl GatewaySetup {
     }
 }
 
-impl Gateway {
+impl EnvoyWithPicker {
     /// Returns when Envoy considers the picker healthy.
     pub async fn start(programs: &Programs, setup: &GatewaySetup) -> Result<Self> {
         let bed = Testbed::new(&programs.kvatlas)?;
@@ -100,7 +100,7 @@ impl Gateway {
     }
 
     /// Sends a request to the listener with the picker, over a new connection.
-    pub async fn ask(&self, request: Request<Body>) -> Result<Answer> {
+    pub async fn ask(&self, request: Request<Body>) -> Result<CompleteResponse> {
         Client::once(self.envoy.inference, request).await
     }
 

@@ -31,7 +31,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::gateway::client::full;
-use crate::gateway::{Body, Failure, Feeder, lock};
+use crate::gateway::{Body, Failure, RequestBodySender, lock};
 
 /// Requests that one engine remembers.
 const REMEMBERED: usize = 1024;
@@ -49,7 +49,7 @@ pub struct EchoEngine {
 
 /// A request as it arrived.
 #[derive(Debug, Clone)]
-pub struct Seen {
+pub struct RequestAtEngine {
     pub method: Method,
     /// Its path with the query.
     pub path: String,
@@ -62,7 +62,7 @@ pub struct Seen {
 struct State {
     name: String,
     remembers: bool,
-    seen: Mutex<VecDeque<Seen>>,
+    seen: Mutex<VecDeque<RequestAtEngine>>,
     /// The allowed steps of each answer, by the request's header `x-test`.
     steps: Mutex<HashMap<String, Arc<Semaphore>>>,
     left: AtomicU64,
@@ -156,14 +156,14 @@ impl EchoEngine {
     }
 
     /// The request whose header `x-test` has this value, if it arrived here.
-    pub fn seen(&self, test: &str) -> Option<Seen> {
+    pub fn seen(&self, test: &str) -> Option<RequestAtEngine> {
         let seen = lock(&self.state.seen);
         let mut latest = seen.iter().rev();
         latest.find(|seen| seen.header("x-test") == test).cloned()
     }
 }
 
-impl Seen {
+impl RequestAtEngine {
     /// A header's text; empty if there is none.
     pub fn header(&self, name: &str) -> &str {
         let value = self.headers.get(name);
@@ -199,7 +199,7 @@ async fn answer(request: Request<Incoming>, state: Arc<State>) -> Result<Respons
     }
     let (head, body) = request.into_parts();
     let body = body.collect().await?;
-    let seen = Seen {
+    let seen = RequestAtEngine {
         method: head.method,
         path: head.uri.to_string(),
         trailers: body.trailers().cloned(),
@@ -235,7 +235,7 @@ async fn answer(request: Request<Incoming>, state: Arc<State>) -> Result<Respons
 }
 
 impl State {
-    fn remember(&self, request: Seen) {
+    fn remember(&self, request: RequestAtEngine) {
         let mut seen = lock(&self.seen);
         if seen.len() == REMEMBERED {
             seen.pop_front();
@@ -273,7 +273,7 @@ impl State {
     }
 
     async fn with_trailers(&self) -> Result<Response<Body>> {
-        let (feeder, body) = Feeder::body();
+        let (feeder, body) = RequestBodySender::body();
         feeder.send("{}").await?;
         let mut trailers = HeaderMap::new();
         trailers.insert("x-engine-trailer", HeaderValue::from_static("last"));
@@ -291,7 +291,7 @@ impl State {
         model: Value,
         kind: StreamKind,
     ) -> Response<Body> {
-        let (feeder, body) = Feeder::body();
+        let (feeder, body) = RequestBodySender::body();
         let steps = self.steps(test);
         let response = self.response("text/event-stream", body);
         tokio::spawn(async move {
@@ -325,7 +325,7 @@ fn usage() -> Value {
 }
 
 async fn stream(
-    feeder: &Feeder,
+    feeder: &RequestBodySender,
     steps: &Semaphore,
     count: u16,
     model: &Value,
@@ -351,7 +351,7 @@ async fn stream(
 }
 
 /// Sends a part when a step is allowed. Fails if the reader leaves first.
-async fn part(feeder: &Feeder, steps: &Semaphore, part: String) -> Result<()> {
+async fn part(feeder: &RequestBodySender, steps: &Semaphore, part: String) -> Result<()> {
     tokio::select! {
         () = step(steps) => feeder.send(part).await,
         () = feeder.closed() => anyhow::bail!("the reader has left"),

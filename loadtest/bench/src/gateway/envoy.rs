@@ -18,7 +18,7 @@ pub(crate) const PLAIN_PICKER: &str = "epp.serve.tls=false";
 
 /// How Envoy finds the endpoint that the picker named.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pool {
+pub enum EnvoyClusterKind {
     /// By the header alone; Envoy knows no endpoints.
     OriginalDst,
     /// Among the endpoints that Envoy knows; a list is tried in order.
@@ -109,8 +109,8 @@ fn configuration(
         format!("validation_context: {{trusted_ca: {{filename: {file:?}}}}}")
     });
     let pool = match setup.pool {
-        Pool::OriginalDst => ORIGINAL_DST,
-        Pool::OverrideHost => OVERRIDE_HOST,
+        EnvoyClusterKind::OriginalDst => ORIGINAL_DST,
+        EnvoyClusterKind::OverrideHost => OVERRIDE_HOST,
     };
     let values = [
         ("POOL", pool.trim_end().to_owned()),
@@ -166,14 +166,14 @@ fn filled(template: &str, values: &[(&str, String)]) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gateway::{Manifests, Mode};
+    use crate::gateway::{Manifests, PickingMode};
 
     #[test]
     fn envoy_template_has_every_placeholder_filled() {
         let engines = ["127.0.0.1:1", "[::1]:2"].map(|address| address.parse().unwrap());
         let ports = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        for pool in [Pool::OriginalDst, Pool::OverrideHost] {
-            let setup = GatewaySetup::new(pool, Manifests::new(&engines, Mode::Load));
+        for pool in [EnvoyClusterKind::OriginalDst, EnvoyClusterKind::OverrideHost] {
+            let setup = GatewaySetup::new(pool, Manifests::new(&engines, PickingMode::Load));
             let text = configuration(&setup, 9002, ports, Path::new("/a")).unwrap();
             assert!(text.contains("port_value: 9002"), "{text}");
             assert!(text.contains("address: \"::1\""), "{text}");
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn envoy_uses_tls_unless_the_picker_is_plaintext() {
         let ports = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let mut setup = GatewaySetup::new(Pool::OriginalDst, Manifests::new(&[], Mode::Load));
+        let mut setup = GatewaySetup::new(EnvoyClusterKind::OriginalDst, Manifests::new(&[], PickingMode::Load));
         for (settings, tls) in [(vec![], 1), (vec![PLAIN_PICKER.to_owned()], 0)] {
             setup.settings = settings;
             let text = configuration(&setup, 9002, ports, Path::new("/a")).unwrap();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use loadtest_testbed::{Port, Role, Server, Testbed, eventually, loopback};
 use serde_json::json;
-use simulator::engine::Generation;
+use simulator::engine::VllmVersion;
 use simulator::{EngineSim, EventsEndpoint, SimConfig, Tokenizer};
 
 use crate::gateway::Programs;
@@ -86,7 +86,7 @@ pub(crate) async fn start_discoverable_engines(
     change: impl Fn(&mut SimConfig),
 ) -> Result<Vec<EngineSim>> {
     start_engines(count, model, |config| {
-        config.engine.generation = Generation::V0_32;
+        config.engine.generation = VllmVersion::V0_32;
         config.events = Some(EventsEndpoint::Bind(loopback(0)));
         config.replay = Some(loopback(0));
         config.has_topic = false;

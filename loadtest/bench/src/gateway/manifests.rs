@@ -11,13 +11,13 @@ const POOL: &str = "qwen-inference-pool";
 pub struct Manifests {
     /// Ready endpoints.
     pub endpoints: Vec<SocketAddr>,
-    pub mode: Mode,
-    pub models: Vec<Model>,
+    pub mode: PickingMode,
+    pub models: Vec<InferenceModelManifest>,
 }
 
 /// How endpoints are picked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
+pub enum PickingMode {
     /// An InferenceTrafficPolicy asks for `tracking`.
     Tracking,
     /// An annotation of the pool asks for `PREFIX_CACHE`.
@@ -28,7 +28,7 @@ pub enum Mode {
 
 /// An InferenceModel.
 #[derive(Debug, Clone)]
-pub struct Model {
+pub struct InferenceModelManifest {
     /// `modelName`.
     pub name: &'static str,
     pub criticality: &'static str,
@@ -37,7 +37,7 @@ pub struct Model {
 }
 
 impl Manifests {
-    pub fn new(endpoints: &[SocketAddr], mode: Mode) -> Self {
+    pub fn new(endpoints: &[SocketAddr], mode: PickingMode) -> Self {
         Self {
             endpoints: endpoints.to_vec(),
             mode,
@@ -48,7 +48,7 @@ impl Manifests {
     /// As one YAML file.
     pub fn yaml(&self) -> String {
         let mut text = self.pool();
-        if self.mode == Mode::Tracking {
+        if self.mode == PickingMode::Tracking {
             text.push_str(POLICY);
         }
         for model in &self.models {
@@ -71,10 +71,10 @@ impl Manifests {
 
     fn pool(&self) -> String {
         let annotation = match self.mode {
-            Mode::Estimation => {
+            PickingMode::Estimation => {
                 "\n  annotations: {inference.networking.x-k8s.io/routing-strategy: \"PREFIX_CACHE\"}"
             }
-            Mode::Tracking | Mode::Load => "",
+            PickingMode::Tracking | PickingMode::Load => "",
         };
         format!(
             "apiVersion: inference.networking.x-k8s.io/v1alpha2\n\
@@ -85,7 +85,7 @@ impl Manifests {
     }
 }
 
-impl Model {
+impl InferenceModelManifest {
     fn yaml(&self) -> String {
         let (name, criticality) = (self.name, self.criticality);
         let target = self.target.unwrap_or(name);

@@ -6,13 +6,13 @@ use anyhow::{Context, Result, ensure};
 use http::Request;
 use loadtest_testbed::{Port, Role, Server, Testbed};
 use serde_json::{Value, json};
-use simulator::{Core, EngineSim, Faults, SimConfig};
+use simulator::{EngineCoreState, EngineSim, Faults, SimConfig};
 
 use crate::gateway::command::world::{CHAT, HOST, MODEL};
 use crate::gateway::index::{TOKENIZER, start_discoverable_engines};
 use crate::gateway::programs::wait_for_ok;
 use crate::gateway::{
-    Body, Client, Envoy, GatewaySetup, Manifests, Mode, Pool, Programs, post, post_bytes,
+    Body, Client, Envoy, GatewaySetup, Manifests, PickingMode, EnvoyClusterKind, Programs, post, post_bytes,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -25,7 +25,7 @@ pub enum FrontEnd {
 
 /// A way in which an engine stops serving while its HTTP server answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Outage {
+pub enum InjectedOutage {
     /// `/health` answers 503, and requests get 500.
     DeadCore,
     /// `/health` answers 200, and requests get 500.
@@ -37,7 +37,7 @@ pub enum Outage {
 }
 
 /// Everything ends when it is dropped.
-pub struct Stack {
+pub struct FrontEndStack {
     pub engines: Vec<EngineSim>,
     /// Where clients connect.
     pub address: SocketAddr,
@@ -45,7 +45,7 @@ pub struct Stack {
     _envoy: Option<Envoy>,
 }
 
-impl Stack {
+impl FrontEndStack {
     /// The engines are like vLLM 0.32, publish without a topic on free ports, and answer without
     /// delay unless `change` sets a speed. Returns when a request has been answered.
     pub async fn start(
@@ -72,8 +72,8 @@ impl Stack {
         let listen = kvatlas.address(port);
         let mut envoy = None;
         if front_end == FrontEnd::Envoy {
-            let manifests = Manifests::new(&addresses, Mode::Tracking);
-            let setup = GatewaySetup::new(Pool::OriginalDst, manifests);
+            let manifests = Manifests::new(&addresses, PickingMode::Tracking);
+            let setup = GatewaySetup::new(EnvoyClusterKind::OriginalDst, manifests);
             envoy = Some(Envoy::start(programs, &setup, listen.port(), &bed).await?);
         }
 
@@ -106,7 +106,7 @@ impl Stack {
     }
 }
 
-impl Outage {
+impl InjectedOutage {
     /// Whether the engine needs [`SimConfig::development`].
     pub fn needs_development(self) -> bool {
         matches!(self, Self::Asleep | Self::Paused)
@@ -120,8 +120,8 @@ impl Outage {
     pub async fn begin(self, engine: &EngineSim) -> Result<()> {
         let mut faults = Faults::default();
         match self {
-            Self::DeadCore => faults.core = Core::Dead,
-            Self::Stalled => faults.core = Core::Stalled,
+            Self::DeadCore => faults.core = EngineCoreState::Dead,
+            Self::Stalled => faults.core = EngineCoreState::Stalled,
             Self::Failing => faults.fail_containing = Some(String::new()),
             Self::Asleep => administer(engine, "/sleep").await?,
             Self::Paused => administer(engine, "/pause").await?,

@@ -9,14 +9,14 @@ use anyhow::Result;
 use http::Request;
 use tokio::task::JoinSet;
 
-use crate::gateway::{Answer, Body, Client, lock};
+use crate::gateway::{CompleteResponse, Body, Client, lock};
 
 /// Answers beyond this many are not recorded until the others are taken.
 const OBSERVED_MAX: usize = 1 << 20;
 
 /// The outcome of one request.
 #[derive(Debug, Clone)]
-pub struct Observed {
+pub struct ObservedResponse {
     /// When it was sent.
     pub began: Instant,
     /// Until its answer's last byte.
@@ -35,20 +35,20 @@ pub type MakeRequest = Arc<dyn Fn(usize) -> (Request<Body>, Option<String>) + Se
 
 /// Connections that send one request after the other; they end when this is dropped.
 #[derive(Debug)]
-pub struct Steady {
-    observed: Arc<Mutex<Vec<Observed>>>,
+pub struct ClosedLoopLoad {
+    observed: Arc<Mutex<Vec<ObservedResponse>>>,
     stop: Arc<AtomicBool>,
     loops: JoinSet<()>,
 }
 
-impl Steady {
+impl ClosedLoopLoad {
     /// Sends requests without a pause for `time`, then waits for the last answers.
     pub async fn run(
         address: SocketAddr,
         connections: usize,
         time: Duration,
         make: &MakeRequest,
-    ) -> Vec<Observed> {
+    ) -> Vec<ObservedResponse> {
         let steady = Self::start(address, connections, Duration::ZERO, make);
         tokio::time::sleep(time).await;
         steady.end().await
@@ -92,19 +92,19 @@ impl Steady {
     }
 
     /// The answers since the last call.
-    pub fn take(&self) -> Vec<Observed> {
+    pub fn take(&self) -> Vec<ObservedResponse> {
         std::mem::take(&mut *lock(&self.observed))
     }
 
     /// Stops, waits for the requests in flight, and returns the remaining answers.
-    pub async fn end(mut self) -> Vec<Observed> {
+    pub async fn end(mut self) -> Vec<ObservedResponse> {
         self.stop.store(true, Ordering::Relaxed);
         while self.loops.join_next().await.is_some() {}
         self.take()
     }
 }
 
-fn keep(observed: &Mutex<Vec<Observed>>, seen: Observed) {
+fn keep(observed: &Mutex<Vec<ObservedResponse>>, seen: ObservedResponse) {
     let mut observed = lock(observed);
     if observed.len() < OBSERVED_MAX {
         observed.push(seen);
@@ -116,10 +116,10 @@ async fn observe(
     client: &mut Option<Client>,
     request: Request<Body>,
     hint: Option<String>,
-) -> Observed {
+) -> ObservedResponse {
     let began = Instant::now();
     let answer = connect_and_ask(address, client, request).await;
-    let mut seen = Observed {
+    let mut seen = ObservedResponse {
         began,
         took: began.elapsed(),
         status: 0,
@@ -148,7 +148,7 @@ async fn connect_and_ask(
     address: SocketAddr,
     client: &mut Option<Client>,
     request: Request<Body>,
-) -> Result<Answer> {
+) -> Result<CompleteResponse> {
     let client = match client {
         Some(client) => client,
         None => client.insert(Client::connect(address).await?),
@@ -170,7 +170,7 @@ mod tests {
             (request, None)
         });
         let time = Duration::from_millis(300);
-        let answers = Steady::run(engine.address(), 3, time, &make).await;
+        let answers = ClosedLoopLoad::run(engine.address(), 3, time, &make).await;
         assert!(answers.len() >= 3);
         assert!(answers.iter().all(|answer| answer.status == 200));
         assert_eq!(engine.served(), answers.len() as u64);

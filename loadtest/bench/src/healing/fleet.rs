@@ -25,25 +25,25 @@ const CACHE_BLOCKS: usize = 1_024;
 const REPLAY_STEPS: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Events {
+pub(super) enum KvEventsMode {
     Off,
     DefaultHashes,
     RandomSeeds,
 }
 
 /// Everything ends when it is dropped.
-pub(super) struct Fleet {
+pub(super) struct WarmFleet {
     gateways: [Server; 2],
     engines: Vec<EngineSim>,
     /// The evicted blocks of each engine.
     evictions: Vec<Arc<AtomicUsize>>,
 }
 
-impl Fleet {
+impl WarmFleet {
     /// Every second engine has no replay.
     pub(super) async fn start(
         kvatlas: &Path,
-        events: Events,
+        events: KvEventsMode,
         system_prompts: &[String],
     ) -> Result<Self> {
         let mut engines = Vec::new();
@@ -160,7 +160,7 @@ impl Fleet {
     }
 }
 
-fn configure(config: &mut SimConfig, events: Events, evicted: Arc<AtomicUsize>) {
+fn configure(config: &mut SimConfig, events: KvEventsMode, evicted: Arc<AtomicUsize>) {
     config.speed = 1.0;
     config.replay_steps = REPLAY_STEPS;
     config.engine.block_size = BLOCK_TOKENS;
@@ -169,9 +169,9 @@ fn configure(config: &mut SimConfig, events: Events, evicted: Arc<AtomicUsize>) 
     config.engine.kv_tokens = (CACHE_BLOCKS + 1) * BLOCK_TOKENS;
 
     match events {
-        Events::Off => config.events = None,
-        Events::DefaultHashes => {}
-        Events::RandomSeeds => {
+        KvEventsMode::Off => config.events = None,
+        KvEventsMode::DefaultHashes => {}
+        KvEventsMode::RandomSeeds => {
             config.engine.hash_seed = Some(format!("{:?}", simulator::unix_time()))
         }
     }

@@ -9,7 +9,7 @@ use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::fleet::Fleet;
+use super::fleet::WarmFleet;
 use crate::gateway::command::world::{CHAT, HOST, MODEL};
 use crate::gateway::{Client, post, with_header};
 use crate::savings::traffic::{message, text};
@@ -39,7 +39,7 @@ pub(super) struct Turn {
     conversation: Conversation,
 }
 
-pub(super) struct Served {
+pub(super) struct ServedTurn {
     pub(super) number: usize,
     pub(super) prompt_tokens: u64,
     pub(super) cached_tokens: u64,
@@ -58,10 +58,10 @@ impl Traffic {
 
     pub(super) async fn send(
         &mut self,
-        fleet: &Fleet,
+        fleet: &WarmFleet,
         requests: usize,
         concurrency: usize,
-    ) -> Result<Vec<Served>> {
+    ) -> Result<Vec<ServedTurn>> {
         let mut served = Vec::new();
         let mut running = JoinSet::new();
         while served.len() < requests {
@@ -104,7 +104,7 @@ impl Traffic {
     }
 
     /// Adds the reply to its conversation.
-    pub(super) fn finish(&mut self, (mut turn, answer): (Turn, Value)) -> Result<Served> {
+    pub(super) fn finish(&mut self, (mut turn, answer): (Turn, Value)) -> Result<ServedTurn> {
         if turn.conversation.turns_left > 0 {
             let reply = answer["choices"][0]["message"]["content"].as_str();
             turn.conversation
@@ -119,7 +119,7 @@ impl Traffic {
                 .as_u64()
                 .with_context(|| format!("no usage in {answer}"))
         };
-        Ok(Served {
+        Ok(ServedTurn {
             number: turn.number,
             prompt_tokens: count(&usage["prompt_tokens"])?,
             cached_tokens: count(&usage["prompt_tokens_details"]["cached_tokens"])?,

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::Args;
-use super::truth::{Causes, Truth};
+use super::truth::{Causes, MissCauseOracle};
 use crate::gateway::command::world::{CHAT, HOST, MODEL};
 use crate::gateway::{Client, post, with_header};
 
@@ -25,7 +25,7 @@ pub(super) struct Traffic {
     /// They get requests in turn.
     targets: Vec<SocketAddr>,
     sent: AtomicUsize,
-    truth: Arc<Mutex<Truth>>,
+    truth: Arc<Mutex<MissCauseOracle>>,
     /// Held for each request unless users are concurrent.
     turn: Option<tokio::sync::Mutex<()>>,
 }
@@ -45,7 +45,7 @@ impl Traffic {
     /// Returns each request's id and its true causes.
     pub(super) async fn run(
         targets: Vec<SocketAddr>,
-        truth: &Arc<Mutex<Truth>>,
+        truth: &Arc<Mutex<MissCauseOracle>>,
         args: &Args,
         is_concurrent: bool,
     ) -> Result<Vec<(String, Causes)>> {

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::time::Instant;
 
 use serde_json::Value;
-use simulator::engine::{CacheEvent, Extras, Generation, Hasher, Link};
+use simulator::engine::{CacheEvent, Extras, VllmVersion, Hasher, ChainedBlockHash};
 
 use super::BLOCK_TOKENS;
 
@@ -18,22 +18,22 @@ pub(super) type Causes = [usize; CAUSES.len()];
 const RUN_TOKENS: usize = 24;
 
 #[derive(Default)]
-pub(super) struct Truth {
+pub(super) struct MissCauseOracle {
     hasher: RandomState,
     caches: HashMap<String, Cache>,
     runs: HashSet<u64>,
 }
 
 /// When each block got a copy (1) or lost one (-1).
-type Cache = HashMap<Link, Vec<(Instant, i32)>>;
+type Cache = HashMap<ChainedBlockHash, Vec<(Instant, i32)>>;
 
-impl Truth {
+impl MissCauseOracle {
     pub(super) fn follow(&mut self, engine: &str, events: &[CacheEvent]) {
         let (cache, now) = (
             self.caches.entry(engine.to_owned()).or_default(),
             Instant::now(),
         );
-        let mut note = |link: &Link, copies| cache.entry(*link).or_default().push((now, copies));
+        let mut note = |link: &ChainedBlockHash, copies| cache.entry(*link).or_default().push((now, copies));
         for event in events {
             match event {
                 CacheEvent::Stored(run) => run.links.iter().for_each(|link| note(link, 1)),
@@ -56,7 +56,7 @@ impl Truth {
         tokens.extend(ids(&answer["choices"][0]["token_ids"])?);
         let cached = answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64()? as usize;
         let engine = answer["system_fingerprint"].as_str()?;
-        let hasher = Hasher::of(Generation::V0_32);
+        let hasher = Hasher::of(VllmVersion::V0_32);
         let extras = Extras {
             lora: None,
             salt: salt.map(str::to_owned),
@@ -68,7 +68,7 @@ impl Truth {
         let (mut held, mut had) = (cached, cached);
         for (name, cache) in &self.caches {
             // `None` for a block that the engine had never had.
-            let copies = |link: &Link| {
+            let copies = |link: &ChainedBlockHash| {
                 let before = cache.get(link)?.iter().filter(|(at, _)| *at < sent);
                 before
                     .map(|(_, copies)| *copies)

@@ -10,12 +10,12 @@ use loadtest_testbed::{Credentials, Port, Server};
 
 use super::client::{Caller, Requests, query};
 use crate::gateway::Client;
-use crate::measure::Subject;
+use crate::measure::BenchmarkSubject;
 
 /// Calls of each caller.
 const SLICE_CALLS: usize = 16;
 
-pub(super) struct Calls {
+pub(super) struct ClosedLoopCallers {
     process: u32,
     connections: Vec<Connection>,
     requests: Requests,
@@ -35,7 +35,7 @@ enum Connection {
     Http(Client, &'static str),
 }
 
-impl Calls {
+impl ClosedLoopCallers {
     /// Each caller has its own connection.
     pub(super) async fn connect(
         server: &Server,
@@ -66,7 +66,7 @@ impl Calls {
     }
 }
 
-impl Subject for Calls {
+impl BenchmarkSubject for ClosedLoopCallers {
     fn process_ids(&self) -> Result<Vec<u32>> {
         Ok(vec![self.process])
     }

@@ -22,7 +22,7 @@ use tonic::{Request, Status};
 use tonic_prost::{ProstCodec, ProstDecoder};
 
 use super::prompts::TestPrompt;
-use crate::gateway::{Answer, Client, post_bytes};
+use crate::gateway::{CompleteResponse, Client, post_bytes};
 use crate::publishers::MODEL;
 use crate::store::Deployment;
 
@@ -86,15 +86,15 @@ impl Caller {
     pub(crate) async fn score(&mut self, request: Bytes) -> Result<ScoreResponse> {
         self.0.ready().await?;
         let path = PathAndQuery::from_static("/kvatlas.v1.Scorer/Score");
-        let answer = self.0.unary(Request::new(request), path, Encoded).await;
+        let answer = self.0.unary(Request::new(request), path, PreEncodedCodec).await;
         Ok(answer?.into_inner())
     }
 }
 
 /// Sends bytes as they are, and decodes what comes back.
-struct Encoded;
+struct PreEncodedCodec;
 
-impl Codec for Encoded {
+impl Codec for PreEncodedCodec {
     type Encode = Bytes;
     type Decode = ScoreResponse;
     type Encoder = Self;
@@ -109,7 +109,7 @@ impl Codec for Encoded {
     }
 }
 
-impl Encoder for Encoded {
+impl Encoder for PreEncodedCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -119,7 +119,7 @@ impl Encoder for Encoded {
     }
 }
 
-pub(super) async fn query(client: &mut Client, path: &str, encoded: &Bytes) -> Result<Answer> {
+pub(super) async fn query(client: &mut Client, path: &str, encoded: &Bytes) -> Result<CompleteResponse> {
     let request = post_bytes("localhost", path, encoded.clone());
     let answer = client.ask(request).await?;
     ensure!(answer.status == 200, "{}: {}", answer.status, answer.text());

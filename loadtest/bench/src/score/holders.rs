@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use loadtest_engines::{BLOCK_SIZE, Engine, Feed, FeedConnection, local_hashes};
+use loadtest_engines::{BLOCK_SIZE, Engine, LosslessPublisher, LosslessConnection, local_hashes};
 use loadtest_testbed::{eventually, loopback};
 use serde_json::json;
-use simulator::engine::{CacheEvent, Generation, Link, Stored};
+use simulator::engine::{CacheEvent, VllmVersion, ChainedBlockHash, StoredBlockRun};
 use simulator::{event_batch, unix_time};
 use tokio::net::TcpListener;
 
@@ -19,7 +19,7 @@ use crate::publishers::MODEL;
 /// The upkeep of a connection is work of an ingestor, which the measured process should hardly have.
 const HOLDERS_PER_CONNECTION: usize = 500;
 
-pub(super) struct Holders<'a> {
+pub(super) struct SharedPrefixFleet<'a> {
     engines: usize,
     ranks: u16,
     /// The tokens of each chat.
@@ -27,7 +27,7 @@ pub(super) struct Holders<'a> {
     system_prompt: &'a [u32],
 }
 
-impl<'a> Holders<'a> {
+impl<'a> SharedPrefixFleet<'a> {
     /// Holders beyond `engines_max` are further ranks of the engines.
     pub(super) fn new(count: usize, engines_max: usize, chats: &'a [Vec<u32>]) -> Result<Self> {
         let engines = count.min(engines_max);
@@ -53,14 +53,14 @@ impl<'a> Holders<'a> {
         &self,
         events: &str,
         http: SocketAddr,
-    ) -> Result<Vec<FeedConnection>> {
+    ) -> Result<Vec<LosslessConnection>> {
         let mut connections = Vec::new();
         let holders =
             (0..self.engines).flat_map(|engine| (0..self.ranks).map(move |rank| (engine, rank)));
         for of_connection in Vec::from_iter(holders).chunks(HOLDERS_PER_CONNECTION) {
-            let mut connection = FeedConnection::open(events).await?;
+            let mut connection = LosslessConnection::open(events).await?;
             for &(engine, rank) in of_connection {
-                let topic = Feed::topic(&Engine::address_of(engine), MODEL);
+                let topic = LosslessPublisher::topic(&Engine::address_of(engine), MODEL);
                 connection.queue(&topic, 0, &self.message(engine, rank)?);
             }
             connection.flush().await?;
@@ -71,7 +71,7 @@ impl<'a> Holders<'a> {
         Ok(connections)
     }
 
-    pub(super) async fn publish_to_dynamo(&self, http: SocketAddr) -> Result<Vec<FeedConnection>> {
+    pub(super) async fn publish_to_dynamo(&self, http: SocketAddr) -> Result<Vec<LosslessConnection>> {
         let listener = TcpListener::bind(loopback(0)).await?;
         let endpoint = format!("tcp://{}", listener.local_addr()?);
 
@@ -86,7 +86,7 @@ impl<'a> Holders<'a> {
             let answer = Client::once(http, post("localhost", "/register", &worker)).await?;
             ensure!(answer.status == 201, "/register: {}", answer.text());
 
-            let mut connection = FeedConnection::accept(&listener).await?;
+            let mut connection = LosslessConnection::accept(&listener).await?;
             for rank in 0..self.ranks {
                 connection.queue("", rank.into(), &self.message(engine, rank)?);
             }
@@ -153,17 +153,17 @@ impl<'a> Holders<'a> {
         let mut chained = 0_u64;
         let links = local_hashes(held).into_iter().map(|local| {
             chained = chained.rotate_left(1).wrapping_add(local);
-            Link::from(chained)
+            ChainedBlockHash::from(chained)
         });
 
-        let stored = CacheEvent::Stored(Stored {
+        let stored = CacheEvent::Stored(StoredBlockRun {
             links: links.collect(),
             parent: None,
             tokens: held[..held.len() / BLOCK_SIZE * BLOCK_SIZE].to_vec(),
             extras: Arc::default(),
         });
         event_batch(
-            Generation::V0_32,
+            VllmVersion::V0_32,
             unix_time().as_secs_f64(),
             rank.into(),
             BLOCK_SIZE,

@@ -15,10 +15,10 @@ use loadtest_testbed::{Certificates, Cgroup, Port, Role, Server, Testbed, raft_s
 use serde_json::json;
 
 use self::callers::{Callers, Target};
-use self::load::{Generator, Tally, Window};
+use self::load::{Generator, CallOutcomeCounts, MeasurementWindow};
 use self::requests::{PromptKind, RequestSource, Transport};
-use super::holders::Holders;
-use super::rate::{Chats, prepare_dynamo, testbed_with_model};
+use super::holders::SharedPrefixFleet;
+use super::rate::{PreparedChats, prepare_dynamo, testbed_with_model};
 use crate::Report;
 use crate::compare::affinity::block_on;
 use crate::gateway::TOKENIZER;
@@ -137,11 +137,11 @@ async fn measure_all(args: &Args, program: &Path) -> Result<Vec<Report>> {
     let mut scorer = bed.server("kvatlas", Role::Scorer).await?;
     args.confine(&mut scorer)?;
 
-    let mut chats = Chats::new(&args.tokenizer, args.chat_bytes, program).await?;
+    let mut chats = PreparedChats::new(&args.tokenizer, args.chat_bytes, program).await?;
     for tokens in &mut chats.tokens {
         tokens.truncate(args.tokens);
     }
-    let holders = Holders::new(args.holders, args.holders, &chats.tokens)?;
+    let holders = SharedPrefixFleet::new(args.holders, args.holders, &chats.tokens)?;
 
     let mut nodes = bed.raft_nodes(1).await?;
     start_all(&mut nodes).await?;
@@ -203,13 +203,13 @@ async fn add_rows(
     args: &Args,
     server: &Server,
     target: &Target,
-    chats: &Chats,
+    chats: &PreparedChats,
 ) -> Result<()> {
     for &prompt in &args.prompts {
         let Some(requests) = RequestSource::new(target.transport, prompt, chats) else {
             continue;
         };
-        let series = Series {
+        let series = OfferedLoadSeries {
             args,
             server,
             target,
@@ -238,14 +238,14 @@ async fn add_rows(
 }
 
 /// The rows of one server, transport and kind of prompt.
-struct Series<'a> {
+struct OfferedLoadSeries<'a> {
     args: &'a Args,
     server: &'a Server,
     target: &'a Target,
     requests: Arc<RequestSource>,
 }
 
-impl Series<'_> {
+impl OfferedLoadSeries<'_> {
     /// With new connections, once the server has worked off the calls of the last ones.
     async fn generator(&self) -> Result<Generator> {
         let callers = Callers::new(self.target.clone(), Arc::clone(&self.requests));
@@ -254,7 +254,7 @@ impl Series<'_> {
 
     /// The CPU seconds of an answer. A machine's speed drifts, so each row measures them again.
     async fn answer_cost(&self, generator: &Generator) -> Result<f64> {
-        let window = Window {
+        let window = MeasurementWindow {
             warm_up: self.args.warm_up / 4,
             counted: self.args.seconds / 2,
         };
@@ -274,7 +274,7 @@ impl Series<'_> {
         let generator = self.generator().await?;
         let answer_cost = self.answer_cost(&generator).await?;
 
-        let window = Window {
+        let window = MeasurementWindow {
             warm_up: self.args.warm_up,
             counted: self.args.seconds / 2,
         };
@@ -295,7 +295,7 @@ impl Series<'_> {
         let answer_cost = self.answer_cost(&generator).await?;
         let capacity = self.args.cores() / answer_cost;
 
-        let window = Window {
+        let window = MeasurementWindow {
             warm_up: self.args.warm_up,
             counted: self.args.seconds,
         };
@@ -303,9 +303,9 @@ impl Series<'_> {
             .open_loop(capacity * load, deadline, window)
             .await?;
 
-        let mut after: Option<Tally> = None;
+        let mut after: Option<CallOutcomeCounts> = None;
         if load > 1.0 {
-            let window = Window {
+            let window = MeasurementWindow {
                 counted: window.counted / 4,
                 ..window
             };

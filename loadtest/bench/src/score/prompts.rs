@@ -6,7 +6,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use loadtest_engines::{BLOCK_SIZE, Population, Prompt, payload};
 
-use crate::publishers::{Fleet, MessageMix};
+use crate::publishers::{PublisherFleet, MessageMix};
 
 /// Engines that hold one customer's context.
 const SHARING: usize = 8;
@@ -22,7 +22,7 @@ const CHURN_PROMPTS: usize = 8;
 
 /// Which customer's context is on which engines: every customer is served by [`SHARING`]
 /// engines, every engine by as many customers.
-pub(crate) struct Placement {
+pub(crate) struct ContextPlacement {
     engines: usize,
     context_blocks: usize,
     /// By customer, the longest prompts of its users. The tails of the first users are
@@ -37,7 +37,7 @@ pub(crate) struct TestPrompt {
     pub(crate) held: BTreeMap<String, u32>,
 }
 
-impl Placement {
+impl ContextPlacement {
     /// About `memberships` in all. Five sixths of a prompt's `tokens` are the customer's context.
     pub(crate) fn new(engines: usize, memberships: usize, tokens: usize) -> Self {
         let sharing = SHARING.min(engines);
@@ -71,9 +71,9 @@ impl Placement {
     }
 
     /// Connects the engines, and sends what they hold.
-    pub(crate) async fn publish(&self, subscriber: &str) -> Result<Fleet> {
+    pub(crate) async fn publish(&self, subscriber: &str) -> Result<PublisherFleet> {
         let mix = MessageMix::PREFILL_ONLY;
-        let mut fleet = Fleet::connect(subscriber, 0..self.engines, CHURN_PROMPTS, mix).await?;
+        let mut fleet = PublisherFleet::connect(subscriber, 0..self.engines, CHURN_PROMPTS, mix).await?;
         for (engine, message) in self.messages()? {
             fleet.publish(engine, message).await?;
         }

@@ -19,16 +19,16 @@ use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use serde_json::{Value, json};
 
-use super::calls::{Api, Calls};
+use super::calls::{Api, ClosedLoopCallers};
 use super::client::{Caller, Requests, by_hashes, by_tokens};
-use super::holders::Holders;
+use super::holders::SharedPrefixFleet;
 use crate::Report;
-use crate::baseline::Baseline;
+use crate::baseline::BaselineServer;
 use crate::chat_texts::ChatTexts;
 use crate::gateway::TOKENIZER;
-use crate::measure::{Side, measure, parse_seconds};
+use crate::measure::{NamedSubject, measure, parse_seconds};
 use crate::publishers::MODEL;
-use crate::store::{Deployment, Store};
+use crate::store::{Deployment, StoreUnderTest};
 use crate::usage::machine;
 
 const CHATS: usize = 8;
@@ -71,7 +71,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Clone, Copy)]
-enum Form {
+enum ScoreCallFormat {
     Keys,
     Tokens,
     Chat,
@@ -80,29 +80,29 @@ enum Form {
     Query,
 }
 
-const FORMS: [(&str, Form); 6] = [
-    ("gRPC keys", Form::Keys),
-    ("gRPC tokens", Form::Tokens),
-    ("gRPC chat", Form::Chat),
-    ("/v1/score tokens", Form::Json),
-    ("/query_by_hash", Form::QueryByHash),
-    ("/query", Form::Query),
+const FORMS: [(&str, ScoreCallFormat); 6] = [
+    ("gRPC keys", ScoreCallFormat::Keys),
+    ("gRPC tokens", ScoreCallFormat::Tokens),
+    ("gRPC chat", ScoreCallFormat::Chat),
+    ("/v1/score tokens", ScoreCallFormat::Json),
+    ("/query_by_hash", ScoreCallFormat::QueryByHash),
+    ("/query", ScoreCallFormat::Query),
 ];
 
-pub(super) struct Chats {
+pub(super) struct PreparedChats {
     pub(super) bodies: Vec<Bytes>,
     pub(super) tokens: Vec<Vec<u32>>,
 }
 
 /// Each side has a process of its own.
-struct Servers {
+struct ComparedServers {
     kvatlas: Vec<(&'static str, Deployment)>,
     dynamo: Option<Server>,
     echo: Server,
 }
 
 pub(crate) async fn run(args: &Args, program: &Path) -> Result<Vec<Report>> {
-    let chats = Chats::new(&args.tokenizer, args.chat_bytes, program).await?;
+    let chats = PreparedChats::new(&args.tokenizer, args.chat_bytes, program).await?;
     let title = format!(
         "Calls per CPU second, prompts of {} tokens ({})",
         chats.tokens[0].len(),
@@ -111,8 +111,8 @@ pub(crate) async fn run(args: &Args, program: &Path) -> Result<Vec<Report>> {
     let mut report = Report::new(title, &[&["holders", "request"][..], &SIDES].concat());
 
     for &count in &args.holders {
-        let holders = Holders::new(count, args.engines, &chats.tokens)?;
-        let servers = Servers::start(args, program).await?;
+        let holders = SharedPrefixFleet::new(count, args.engines, &chats.tokens)?;
+        let servers = ComparedServers::start(args, program).await?;
 
         let mut connections = Vec::new();
         for (name, kvatlas) in &servers.kvatlas {
@@ -149,7 +149,7 @@ pub(crate) async fn run(args: &Args, program: &Path) -> Result<Vec<Report>> {
     Ok(vec![report])
 }
 
-impl Servers {
+impl ComparedServers {
     async fn start(args: &Args, program: &Path) -> Result<Self> {
         let mut kvatlas = Vec::new();
         let other = args
@@ -172,7 +172,7 @@ impl Servers {
                 .await?;
         }
 
-        let echo = Baseline::ScoreEcho(0).start(&bed).await?;
+        let echo = BaselineServer::ScoreEcho(0).start(&bed).await?;
         Ok(Self {
             kvatlas,
             dynamo,
@@ -181,7 +181,7 @@ impl Servers {
     }
 
     /// A cell for each of [`SIDES`], which is empty if the side lacks this form.
-    async fn rates(&self, args: &Args, chats: &Chats, form: Form) -> Result<[String; SIDES.len()]> {
+    async fn rates(&self, args: &Args, chats: &PreparedChats, form: ScoreCallFormat) -> Result<[String; SIDES.len()]> {
         let api = form.api();
         let mut called = Vec::new();
         for (name, kvatlas) in &self.kvatlas {
@@ -207,9 +207,9 @@ impl Servers {
             for (name, server, api) in group {
                 let requests = chats.requests(form, if name == BEST { BEST_HOLDERS } else { 0 });
                 sides.push(
-                    Side::start(
+                    NamedSubject::start(
                         name,
-                        Calls::connect(server, api, None, &requests, args.callers),
+                        ClosedLoopCallers::connect(server, api, None, &requests, args.callers),
                     )
                     .await?,
                 );
@@ -235,7 +235,7 @@ pub(super) async fn prepare_dynamo(bed: &Testbed, python: &Path) -> Result<Serve
 }
 
 async fn start_kvatlas(tokenizer: &Path, program: &Path) -> Result<Deployment> {
-    Deployment::start(Store::Embedded, testbed_with_model(tokenizer, program)?).await
+    Deployment::start(StoreUnderTest::Embedded, testbed_with_model(tokenizer, program)?).await
 }
 
 pub(super) fn testbed_with_model(tokenizer: &Path, program: &Path) -> Result<Testbed> {
@@ -245,7 +245,7 @@ pub(super) fn testbed_with_model(tokenizer: &Path, program: &Path) -> Result<Tes
     Ok(bed)
 }
 
-impl Form {
+impl ScoreCallFormat {
     fn api(self) -> Api {
         match self {
             Self::Keys | Self::Tokens | Self::Chat => Api::Score(Port::Grpc),
@@ -260,7 +260,7 @@ impl Form {
     }
 }
 
-impl Chats {
+impl PreparedChats {
     /// A scorer makes the tokens.
     pub(super) async fn new(tokenizer: &Path, bytes: usize, program: &Path) -> Result<Self> {
         let texts = ChatTexts::read(bytes)?;
@@ -290,32 +290,32 @@ impl Chats {
         Ok(chats)
     }
 
-    fn requests(&self, form: Form, best_holders: u32) -> Requests {
+    fn requests(&self, form: ScoreCallFormat, best_holders: u32) -> Requests {
         let grpc = |input| Bytes::from(request_of(input, best_holders).encode_to_vec());
         let http = |body: Value| Bytes::from(body.to_string());
 
         let request = |(body, tokens): (&Bytes, &Vec<u32>)| match form {
-            Form::Keys => grpc(Input::Keys(BlockKeys {
+            ScoreCallFormat::Keys => grpc(Input::Keys(BlockKeys {
                 values: local_hashes(tokens),
                 block_size: BLOCK_SIZE as u32,
                 form: block_keys::Form::Local.into(),
                 prompt_tokens: tokens.len() as u32,
             })),
-            Form::Tokens => grpc(Input::Tokens(TokenIds {
+            ScoreCallFormat::Tokens => grpc(Input::Tokens(TokenIds {
                 ids: tokens.clone(),
             })),
-            Form::Chat => grpc(Input::Chat(body.clone())),
-            Form::Json => {
+            ScoreCallFormat::Chat => grpc(Input::Chat(body.clone())),
+            ScoreCallFormat::Json => {
                 http(json!({ "model": MODEL, "tokens": tokens, "best_holders": best_holders }))
             }
-            Form::QueryByHash => http(by_hashes(tokens)),
-            Form::Query => http(by_tokens(tokens)),
+            ScoreCallFormat::QueryByHash => http(by_hashes(tokens)),
+            ScoreCallFormat::Query => http(by_tokens(tokens)),
         };
         Arc::new(self.bodies.iter().zip(&self.tokens).map(request).collect())
     }
 
     /// Checks the default answers over gRPC.
-    async fn verify(&self, kvatlas: &Deployment, holders: &Holders<'_>) -> Result<()> {
+    async fn verify(&self, kvatlas: &Deployment, holders: &SharedPrefixFleet<'_>) -> Result<()> {
         let mut caller = Caller::connect(kvatlas.grpc, None).await?;
         for (name, form) in FORMS
             .into_iter()

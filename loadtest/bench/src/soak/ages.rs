@@ -20,7 +20,7 @@ const CAUGHT_UP_SECONDS: f64 = 1.0;
 
 /// The age of the newest event in one answer.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Age {
+pub(super) struct AnswerAgeSample {
     answered: Instant,
     seconds: f64,
     /// The same for the engine that is furthest behind, including the pause between its messages.
@@ -32,7 +32,7 @@ pub(super) async fn sample_ages(
     mut scorer: ScorerView,
     engines: Vec<String>,
     time: Duration,
-) -> (Vec<Age>, Vec<anyhow::Error>) {
+) -> (Vec<AnswerAgeSample>, Vec<anyhow::Error>) {
     let started = Instant::now();
     let mut ages = Vec::new();
     let mut failures = Vec::new();
@@ -46,7 +46,7 @@ pub(super) async fn sample_ages(
                     .map(|address| newest.get(address).copied().unwrap_or(0));
                 let age =
                     |time: Option<u64>| now_micros().saturating_sub(time.unwrap_or(0)) as f64 / 1e6;
-                ages.push(Age {
+                ages.push(AnswerAgeSample {
                     answered: Instant::now(),
                     seconds: age(times.clone().max()),
                     slowest_seconds: age(times.min()),
@@ -58,21 +58,21 @@ pub(super) async fn sample_ages(
     (ages, failures)
 }
 
-pub(super) fn caught_up_after(ages: &[Age], time: Instant) -> Option<Instant> {
-    let is_current = |age: &&Age| age.answered >= time && age.seconds < CAUGHT_UP_SECONDS;
+pub(super) fn caught_up_after(ages: &[AnswerAgeSample], time: Instant) -> Option<Instant> {
+    let is_current = |age: &&AnswerAgeSample| age.answered >= time && age.seconds < CAUGHT_UP_SECONDS;
     Some(ages.iter().find(is_current)?.answered)
 }
 
 /// When snapshots were seen, in ascending order. Only snapshots in files can be seen, which leaves
 /// out those of Redis and of a Raft store of older rules.
 #[derive(Debug, Default)]
-pub(super) struct Disturbances {
+pub(super) struct SnapshotTimes {
     files: Option<Vec<PathBuf>>,
     store_snapshot: Vec<Instant>,
     scorer_start: Vec<Instant>,
 }
 
-impl Disturbances {
+impl SnapshotTimes {
     pub(super) fn record(&mut self, snapshot_files: Vec<PathBuf>, is_scorer_starting: bool) {
         let is_unfinished = |file: &PathBuf| file.extension() == Some("tmp".as_ref());
         let has_changed = self
@@ -90,7 +90,7 @@ impl Disturbances {
     }
 
     /// A row for each situation that has occurred.
-    pub(super) fn report(&self, ages: &[Age], cut_off: Option<&Range<Instant>>) -> Report {
+    pub(super) fn report(&self, ages: &[AnswerAgeSample], cut_off: Option<&Range<Instant>>) -> Report {
         let count_before = |time| ages.partition_point(|age| age.answered < time);
         let [cut, restored, caught_up] = [
             cut_off.map(|time| time.start),
@@ -117,9 +117,9 @@ impl Disturbances {
             }
         }
 
-        let quantiles = |ages: &[Age]| Quantiles::of(ages.iter().map(|age| age.seconds).collect());
+        let quantiles = |ages: &[AnswerAgeSample]| Quantiles::of(ages.iter().map(|age| age.seconds).collect());
         let usual = (!undisturbed.is_empty()).then(|| quantiles(&undisturbed).at(0.5));
-        let situations: [(_, &[Age]); _] = [
+        let situations: [(_, &[AnswerAgeSample]); _] = [
             ("no snapshot", &undisturbed),
             ("a store's snapshot", &in_snapshot),
             ("a scorer's start", &in_start),
@@ -167,8 +167,8 @@ fn is_near(moments: &[Instant], time: Instant) -> bool {
 mod tests {
     use super::*;
 
-    fn ages(start: Instant, samples: &[(u64, f64)]) -> Vec<Age> {
-        let ages = samples.iter().map(|&(second, seconds)| Age {
+    fn ages(start: Instant, samples: &[(u64, f64)]) -> Vec<AnswerAgeSample> {
+        let ages = samples.iter().map(|&(second, seconds)| AnswerAgeSample {
             answered: start + Duration::from_secs(second),
             seconds,
             slowest_seconds: seconds,
@@ -185,7 +185,7 @@ mod tests {
             &[(9, 0.1), (29, 19.5), (31, 12.5), (33, 0.5), (40, 2.5)],
         );
 
-        let report = Disturbances::default().report(&ages, Some(&cut)).json();
+        let report = SnapshotTimes::default().report(&ages, Some(&cut)).json();
 
         let expected = [
             (1, "all of the above", 2.5),
@@ -201,9 +201,9 @@ mod tests {
     #[test]
     fn soak_reports_lag_near_a_snapshot_relative_to_the_median_lag() {
         let start = Instant::now();
-        let disturbances = Disturbances {
+        let disturbances = SnapshotTimes {
             store_snapshot: vec![start + Duration::from_secs(10)],
-            ..Disturbances::default()
+            ..SnapshotTimes::default()
         };
         let samples = [(1, 0.1), (8, 0.1), (9, 0.4), (11, 0.6), (12, 0.2)];
 
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn store_snapshot_is_detected_by_a_temporary_or_new_file() {
-        let mut disturbances = Disturbances::default();
+        let mut disturbances = SnapshotTimes::default();
         let samples: [(&[&str], usize); 4] = [
             (&["1.kva"], 0),
             (&["2.kva"], 1),

@@ -10,17 +10,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use loadtest_engines::{BLOCK_SIZE, Feed, payload};
+use loadtest_engines::{BLOCK_SIZE, LosslessPublisher, payload};
 use loadtest_testbed::eventually;
 use prost::Message as _;
 use proto_api::v1::ScoreRequest;
 use proto_api::v1::score_request::Input;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use simulator::engine::{CacheEvent, Link, Stored};
+use simulator::engine::{CacheEvent, ChainedBlockHash, StoredBlockRun};
 use tokio::task::JoinSet;
 
-use super::load::Load;
+use super::load::AchievedLoad;
 use crate::Report;
 use crate::chat_texts::ChatTexts;
 use crate::gateway::TOKENIZER;
@@ -91,7 +91,7 @@ impl ChatCallers {
             callers.push(ChatCaller {
                 scorer: Caller::connect(deployment.grpc, deployment.credentials.as_ref()).await?,
                 engine: ChatEngine {
-                    feed: Feed::connect(&deployment.events, number, MODEL).await?,
+                    feed: LosslessPublisher::connect(&deployment.events, number, MODEL).await?,
                     users: HashMap::new(),
                     timestamp_us: 0,
                     block_events: 0,
@@ -99,7 +99,7 @@ impl ChatCallers {
                 texts: Arc::clone(&texts),
                 random: SmallRng::seed_from_u64(number as u64),
                 calls: Vec::new(),
-                load: Load::default(),
+                load: AchievedLoad::default(),
             });
         }
 
@@ -110,7 +110,7 @@ impl ChatCallers {
     }
 
     /// On return, the index has no block of any chat. Adds the callers' part to `load`.
-    pub(super) async fn finish(self, load: &mut Load) -> Result<ChatCalls> {
+    pub(super) async fn finish(self, load: &mut AchievedLoad) -> Result<ChatCalls> {
         let scorer = self.scorer;
         let mut calls = Vec::new();
 
@@ -208,7 +208,7 @@ struct ChatCaller {
     texts: Arc<ChatTexts>,
     random: SmallRng,
     calls: Vec<ChatCall>,
-    load: Load,
+    load: AchievedLoad,
 }
 
 #[derive(Default)]
@@ -295,7 +295,7 @@ impl ChatCaller {
 }
 
 struct ChatEngine {
-    feed: Feed,
+    feed: LosslessPublisher,
     /// For each cached block, the number of open chats that have it.
     users: HashMap<u64, u32>,
     timestamp_us: u64,
@@ -313,9 +313,9 @@ impl ChatEngine {
         let held = self.held_blocks(new);
         if held < new.len() {
             self.block_events += (new.len() - held) as u64;
-            events.push(CacheEvent::Stored(Stored {
-                links: new[held..].iter().copied().map(Link::from).collect(),
-                parent: new[..held].last().copied().map(Link::from),
+            events.push(CacheEvent::Stored(StoredBlockRun {
+                links: new[held..].iter().copied().map(ChainedBlockHash::from).collect(),
+                parent: new[..held].last().copied().map(ChainedBlockHash::from),
                 tokens: tokens[held * BLOCK_SIZE..new.len() * BLOCK_SIZE].to_vec(),
                 extras: Arc::default(),
             }));

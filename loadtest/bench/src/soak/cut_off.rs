@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use loadtest_engines::Quality;
+use loadtest_engines::LinkQuality;
 
 use super::mib;
 use crate::Report;
@@ -13,12 +13,12 @@ use crate::store::Deployment;
 const SNAPSHOTS: &str = "kvatlas_store_client_watch_snapshots_total";
 const HISTORY_BYTES: &str = "kvatlas_store_history_bytes";
 
-pub(super) struct CutOff {
+pub(super) struct ScorerPartition {
     pub(super) time: Range<Instant>,
     snapshots_before: f64,
 }
 
-impl CutOff {
+impl ScorerPartition {
     /// Silences the scorer's link for `length`, in the middle of a run that begins now.
     pub(super) async fn schedule(
         deployment: &Deployment,
@@ -32,7 +32,7 @@ impl CutOff {
         let end = start + length;
         let link = link.quality.clone();
         tokio::spawn(async move {
-            for (time, quality) in [(start, Quality::Held), (end, Quality::Open)] {
+            for (time, quality) in [(start, LinkQuality::Held), (end, LinkQuality::Open)] {
                 tokio::time::sleep_until(time.into()).await;
                 link.send_replace(quality);
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::Report;
 
 #[derive(Default)]
-pub(super) struct Load {
+pub(super) struct AchievedLoad {
     pub(super) block_events: u64,
     pub(super) messages: u64,
     /// Answered `Score` calls with chats.
@@ -14,7 +14,7 @@ pub(super) struct Load {
     pub(super) failures: Vec<anyhow::Error>,
 }
 
-impl Load {
+impl AchievedLoad {
     pub(super) fn add(&mut self, other: Self) {
         self.block_events += other.block_events;
         self.messages += other.messages;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
-use loadtest_engines::{Proxy, Quality};
+use loadtest_engines::{Proxy, LinkQuality};
 use loadtest_testbed::{
     Credentials, Port, Role, Server, Testbed, bootstrap, raft_store, redis_store, retry_promptly,
     start_all,
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::scorer::ScorerView;
-use crate::usage::Usage;
+use crate::usage::ProcessResourceUsage;
 
 /// How long a process may take to become ready or to exit.
 const START_LIMIT: Duration = Duration::from_secs(300);
@@ -26,7 +26,7 @@ const NODES: u64 = 3;
 
 /// A store to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Store {
+pub(crate) enum StoreUnderTest {
     /// `kvatlas standalone`, in memory.
     Embedded,
     /// `kvatlas standalone` with `store.data`.
@@ -49,19 +49,19 @@ pub(crate) struct Deployment {
     pub(crate) grpc: SocketAddr,
     /// If set, all ports have TLS and allow known clients only.
     pub(crate) credentials: Option<Credentials>,
-    store: Store,
+    store: StoreUnderTest,
     /// The last one is a scorer or a standalone.
     servers: Vec<Server>,
     /// The settings that name the store to an ingestor or a scorer. `None` with a standalone.
     source: Option<Value>,
-    /// Only with [`Store::RaftSingle`].
+    /// Only with [`StoreUnderTest::RaftSingle`].
     pub(crate) scorer_link: Option<ScorerLink>,
     bed: Testbed,
 }
 
 /// The first scorer's only way to the store.
 pub(crate) struct ScorerLink {
-    pub(crate) quality: watch::Sender<Quality>,
+    pub(crate) quality: watch::Sender<LinkQuality>,
     proxy: Proxy,
     /// Clients also try the address that a node advertises, so that address closes every connection.
     _advertised: Proxy,
@@ -70,16 +70,16 @@ pub(crate) struct ScorerLink {
 impl ScorerLink {
     async fn start_with(node: &mut Server) -> Result<Self> {
         let target = node.address(Port::Listen);
-        let (advertised_quality, current) = watch::channel(Quality::Open);
+        let (advertised_quality, current) = watch::channel(LinkQuality::Open);
         let advertised = Proxy::start(0, target, move |_| current.clone()).await?;
         node.set(json!({ "store": { "advertise": advertised.address() } }));
         let peers = bootstrap([&*node]);
 
         // The node asks all its peers, itself included, before it makes a new store.
         node.set(peers).start().await?;
-        advertised_quality.send_replace(Quality::Cut);
+        advertised_quality.send_replace(LinkQuality::Cut);
 
-        let (quality, current) = watch::channel(Quality::Open);
+        let (quality, current) = watch::channel(LinkQuality::Open);
         Ok(Self {
             quality,
             proxy: Proxy::start(0, target, move |_| current.clone()).await?,
@@ -90,11 +90,11 @@ impl ScorerLink {
 
 impl Deployment {
     /// Starts everything. On return all processes are ready.
-    pub(crate) async fn start(store: Store, mut bed: Testbed) -> Result<Self> {
+    pub(crate) async fn start(store: StoreUnderTest, mut bed: Testbed) -> Result<Self> {
         bed.limit = START_LIMIT;
         bed.settings["telemetry"] = json!({ "log_level": "warn" });
         let mut credentials = None;
-        if store == Store::RaftTls {
+        if store == StoreUnderTest::RaftTls {
             credentials
                 .insert(Credentials::make(bed.folder())?)
                 .protect(&mut bed.settings);
@@ -102,7 +102,7 @@ impl Deployment {
 
         let (mut servers, source) = prepare_store(store, &bed).await?;
         let mut scorer_link = None;
-        if store == Store::RaftSingle {
+        if store == StoreUnderTest::RaftSingle {
             scorer_link = Some(ScorerLink::start_with(&mut servers[0]).await?);
         }
         start_all(&mut servers).await?;
@@ -135,7 +135,7 @@ impl Deployment {
 
     /// `kvatlas standalone` in memory.
     pub(crate) async fn standalone(kvatlas: &Path) -> Result<Self> {
-        Self::start(Store::Embedded, Testbed::new(kvatlas)?).await
+        Self::start(StoreUnderTest::Embedded, Testbed::new(kvatlas)?).await
     }
 
     /// The scorer that was started last.
@@ -154,10 +154,10 @@ impl Deployment {
     }
 
     /// What each process uses, with its name.
-    pub(crate) fn usage(&mut self) -> Result<Vec<(String, Usage)>> {
+    pub(crate) fn usage(&mut self) -> Result<Vec<(String, ProcessResourceUsage)>> {
         let usage_of = |server: &mut Server| {
             server.ensure_running()?;
-            let usage = Usage::of(server.id()?, &server.data())?;
+            let usage = ProcessResourceUsage::of(server.id()?, &server.data())?;
             Ok((server.name().to_owned(), usage))
         };
         self.servers.iter_mut().map(usage_of).collect()
@@ -195,7 +195,7 @@ impl Deployment {
     /// Restarts the scorer and returns its time to readiness. `None` if the store would be lost
     /// with the process.
     pub(crate) async fn restart_scorer(&mut self) -> Result<Option<Duration>> {
-        if self.store == Store::Embedded {
+        if self.store == StoreUnderTest::Embedded {
             return Ok(None);
         }
         let scorer = self.servers.last_mut().context("nothing was started")?;
@@ -210,22 +210,22 @@ impl Deployment {
 }
 
 /// Returns the store's processes, and [`Deployment::source`].
-async fn prepare_store(store: Store, bed: &Testbed) -> Result<(Vec<Server>, Option<Value>)> {
+async fn prepare_store(store: StoreUnderTest, bed: &Testbed) -> Result<(Vec<Server>, Option<Value>)> {
     Ok(match store {
-        Store::Embedded | Store::EmbeddedDisk => {
+        StoreUnderTest::Embedded | StoreUnderTest::EmbeddedDisk => {
             let mut standalone = bed.server("standalone", Role::Standalone).await?;
-            if store == Store::EmbeddedDisk {
+            if store == StoreUnderTest::EmbeddedDisk {
                 standalone.set(json!({ "store": { "data": standalone.data() } }));
             }
             (vec![standalone], None)
         }
-        Store::Raft | Store::RaftTls | Store::RaftSingle => {
-            let count = if store == Store::RaftSingle { 1 } else { NODES };
+        StoreUnderTest::Raft | StoreUnderTest::RaftTls | StoreUnderTest::RaftSingle => {
+            let count = if store == StoreUnderTest::RaftSingle { 1 } else { NODES };
             let nodes = bed.raft_nodes(count).await?;
             let source = raft_store(&nodes);
             (nodes, Some(source))
         }
-        Store::Redis => {
+        StoreUnderTest::Redis => {
             let durability = ["appendonly yes", "appendfsync everysec"];
             let redis = bed.redis("redis-server", &durability).await?;
             let source = redis_store(redis.address(Port::Listen));

@@ -16,7 +16,7 @@ use proto_api::v1::{
     BlockKeys, EndpointInfo, ListEndpointsRequest, ScoreRequest, StatsRequest, Trust,
 };
 
-use crate::publishers::{Fleet, MODEL};
+use crate::publishers::{PublisherFleet, MODEL};
 
 /// How long a scorer that is behind may make no progress.
 const STUCK_LIMIT: Duration = Duration::from_secs(60);
@@ -65,7 +65,7 @@ impl ScorerView {
     }
 
     /// Waits until the last message of every engine is counted.
-    pub(crate) async fn caught_up(&mut self, fleet: &Fleet) -> Result<()> {
+    pub(crate) async fn caught_up(&mut self, fleet: &PublisherFleet) -> Result<()> {
         let (mut best, mut since) = (0, Instant::now());
         loop {
             // Before the first message the model is not known, which is an error.
@@ -91,7 +91,7 @@ impl ScorerView {
     }
 
     /// Fails unless the index holds exactly what the engines hold, and no message was lost.
-    pub(crate) async fn check(&mut self, fleet: &Fleet) -> Result<()> {
+    pub(crate) async fn check(&mut self, fleet: &PublisherFleet) -> Result<()> {
         let listed = self.heard_endpoints(fleet).await?;
         for (address, sequence, _) in fleet.positions() {
             let Some(endpoint) = listed.get(address) else {
@@ -115,7 +115,7 @@ impl ScorerView {
 
     /// An engine whose messages have queued for seconds is not heard. It is heard again with the next
     /// heartbeat and renewal after the queue has emptied, which this waits for.
-    async fn heard_endpoints(&mut self, fleet: &Fleet) -> Result<HashMap<String, EndpointInfo>> {
+    async fn heard_endpoints(&mut self, fleet: &PublisherFleet) -> Result<HashMap<String, EndpointInfo>> {
         let deadline = Instant::now() + STUCK_LIMIT;
         loop {
             let listed = self.endpoints().await?;

@@ -9,10 +9,10 @@ use loadtest_testbed::{LIMIT, Port, Server, bootstrap, retry};
 use serde_json::json;
 use tokio::process::Command;
 
-use super::{Cluster, slow_disk};
+use super::{SystemUnderTest, slow_disk};
 use crate::Backend;
-use crate::links::Who;
-use crate::member::Member;
+use crate::links::NetworkParty;
+use crate::member::ProcessUnderTest;
 use crate::scenario::Scenario;
 
 const NODES: u64 = 3;
@@ -26,7 +26,7 @@ pub(super) const DISK_MIB: u32 = 64;
 /// One node and the proxy in front of it.
 pub(crate) struct StoreNode {
     pub(crate) id: u64,
-    pub(crate) member: Member,
+    pub(crate) member: ProcessUnderTest,
     pub(crate) proxy: Proxy,
     pub(crate) data: PathBuf,
     /// The file system that the data is on, if it has its own.
@@ -40,7 +40,7 @@ impl StoreNode {
     }
 }
 
-impl Cluster {
+impl SystemUnderTest {
     pub(super) async fn prepare_raft(&mut self) -> Result<()> {
         for id in 1..=NODES {
             let node = self.raft_node(id).await?;
@@ -69,7 +69,7 @@ impl Cluster {
     pub(crate) async fn relocate(&mut self, id: u64) -> Result<()> {
         let links = self.links.clone();
         let node = self.node(id)?;
-        node.proxy = links.proxy(node.port(), Who::Node(id)).await?;
+        node.proxy = links.proxy(node.port(), NetworkParty::Node(id)).await?;
 
         let store = &mut node.member.server.settings["store"];
         store["advertise"] = json!(node.proxy.address());
@@ -133,12 +133,12 @@ impl Cluster {
     }
 
     async fn behind_proxy(&self, id: u64, server: Server, data: PathBuf) -> Result<StoreNode> {
-        let who = Who::Node(id);
+        let who = NetworkParty::Node(id);
         let port = server.address(Port::Listen).port();
 
         Ok(StoreNode {
             id,
-            member: Member::new(who, server, &self.links),
+            member: ProcessUnderTest::new(who, server, &self.links),
             proxy: self.links.proxy(port, who).await?,
             data,
             _disk: None,

@@ -13,17 +13,17 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::{Cluster, StoreNode};
+use super::{SystemUnderTest, StoreNode};
 use crate::Backend;
-use crate::links::Who;
-use crate::member::Member;
+use crate::links::NetworkParty;
+use crate::member::ProcessUnderTest;
 
 /// How long Redis waits for a silent master before it fails over.
 const DOWN_AFTER_MS: u32 = 3000;
 
 /// One Redis server or Sentinel.
 pub(crate) struct RedisProcess {
-    pub(crate) member: Member,
+    pub(crate) member: ProcessUnderTest,
     pub(crate) machine: u64,
     port: u16,
     /// The port of a cluster's bus.
@@ -32,7 +32,7 @@ pub(crate) struct RedisProcess {
 
 impl RedisProcess {
     pub(crate) fn is_sentinel(&self) -> bool {
-        matches!(self.member.who, Who::Sentinel(_))
+        matches!(self.member.who, NetworkParty::Sentinel(_))
     }
 
     /// The answer to one command, as it is on the wire. It must contain `expected`.
@@ -63,7 +63,7 @@ async fn ask_redis(port: u16, command: &str) -> Result<String> {
     Ok(answer)
 }
 
-impl Cluster {
+impl SystemUnderTest {
     /// From the first server that has the index.
     pub(super) async fn rules_in_redis(&self) -> Option<u32> {
         let alone = self.nodes.iter().map(StoreNode::port);
@@ -79,10 +79,10 @@ impl Cluster {
     }
 
     pub(super) async fn prepare_sentinel(&mut self) -> Result<()> {
-        let master = self.add_redis(Who::Node(1), 1, "").await?;
+        let master = self.add_redis(NetworkParty::Node(1), 1, "").await?;
         for machine in 2..=3 {
             let replica = format!("replicaof 127.0.0.1 {master}");
-            self.add_redis(Who::Node(machine), machine, &replica)
+            self.add_redis(NetworkParty::Node(machine), machine, &replica)
                 .await?;
         }
         let sentinel = format!(
@@ -91,7 +91,7 @@ impl Cluster {
              sentinel failover-timeout main 10000"
         );
         for machine in 1..=3 {
-            self.add_redis(Who::Sentinel(machine), machine, &sentinel)
+            self.add_redis(NetworkParty::Sentinel(machine), machine, &sentinel)
                 .await?;
         }
         Ok(())
@@ -100,13 +100,13 @@ impl Cluster {
     pub(super) async fn prepare_redis_cluster(&mut self) -> Result<()> {
         let node = format!("cluster-enabled yes\ncluster-node-timeout {DOWN_AFTER_MS}");
         for machine in 1..=4 {
-            self.add_redis(Who::Node(machine), machine, &node).await?;
+            self.add_redis(NetworkParty::Node(machine), machine, &node).await?;
         }
         Ok(())
     }
 
     /// Writes the configuration, which ends with `lines`. Returns the port.
-    async fn add_redis(&mut self, who: Who, machine: u64, lines: &str) -> Result<u16> {
+    async fn add_redis(&mut self, who: NetworkParty, machine: u64, lines: &str) -> Result<u16> {
         let bus = free_port().await?;
         let name = who.to_string().replace(' ', "-");
         let lines = [
@@ -115,12 +115,12 @@ impl Cluster {
             lines,
         ];
         let mut server = self.bed.redis(&name, &lines).await?;
-        if matches!(who, Who::Sentinel(_)) {
+        if matches!(who, NetworkParty::Sentinel(_)) {
             server.args(["--sentinel"]);
         }
 
         let port = server.address(Port::Listen).port();
-        let member = Member::new(who, server, &self.links);
+        let member = ProcessUnderTest::new(who, server, &self.links);
         self.redis.push(RedisProcess {
             member,
             machine,

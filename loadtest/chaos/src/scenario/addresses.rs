@@ -4,12 +4,12 @@ use anyhow::Result;
 use loadtest_testbed::{free_port, loopback};
 use tokio::net::TcpListener;
 
-use super::Dice;
-use crate::links::Who;
+use super::ScenarioRng;
+use crate::links::NetworkParty;
 use crate::world::World;
 
 /// Two or three nodes take each other's addresses. One of the old addresses may stay unused.
-pub(super) async fn reused_addresses(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn reused_addresses(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let mut moved = world.cluster.node_ids();
     dice.shuffle(&mut moved);
     moved.truncate(2 + dice.below(2));
@@ -29,7 +29,7 @@ pub(super) async fn reused_addresses(world: &mut World, dice: &mut Dice) -> Resu
 }
 
 /// All nodes, or the Redis, get addresses that nobody had. The old ones are silent for good.
-pub(super) async fn late_dns(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn late_dns(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let silent = TcpListener::bind(loopback(0)).await?;
     let port = silent.local_addr()?.port();
 
@@ -43,21 +43,21 @@ pub(super) async fn late_dns(world: &mut World, dice: &mut Dice) -> Result<()> {
 /// of its own, and these expire one by one.
 async fn restart_with_stale_dns(
     world: &mut World,
-    dice: &mut Dice,
+    dice: &mut ScenarioRng,
     records: &[(u64, u16)],
 ) -> Result<()> {
     let links = world.cluster.links.clone();
     let mut late: Vec<_> = world.cluster.members().map(|member| member.who).collect();
     if dice.coin() {
         // The store is then healthy, and only its clients are misled.
-        late.retain(|who| !matches!(who, Who::Node(_)));
+        late.retain(|who| !matches!(who, NetworkParty::Node(_)));
     }
     dice.shuffle(&mut late);
 
     for &(id, port) in records {
         world.cluster.node(id)?.member.kill().await?;
         for &who in &late {
-            links.set_stale_dns(who, Who::Node(id), port);
+            links.set_stale_dns(who, NetworkParty::Node(id), port);
         }
     }
     for node in &mut world.cluster.nodes {

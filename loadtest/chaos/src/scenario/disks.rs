@@ -10,7 +10,7 @@ use loadtest_testbed::retry;
 use tokio::time::{Instant, sleep};
 
 use super::outages::BEYOND_LEASE;
-use super::{Dice, SHORTAGE_RULE};
+use super::{ScenarioRng, SHORTAGE_RULE};
 use crate::Backend;
 use crate::cluster::slow_disk;
 use crate::recovery::appends;
@@ -29,7 +29,7 @@ const RATE_MIN: f64 = 0.95;
 const SLOW_DISK_ELECTIONS_MAX: u64 = 2;
 
 /// All disks are slow. The store must keep its leader, and go on committing.
-pub(super) async fn slow_disks(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn slow_disks(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     world.recover().await?;
     let delay = dice.milliseconds(200..500);
     world.step(format!("delay every fsync by {delay:?}"));
@@ -66,7 +66,7 @@ fn set_disk_delay(world: &World, delay: Duration) -> Result<()> {
 
 /// Each node in turn returns with an empty disk, as soon as the one before is ready. No command is
 /// given.
-pub(super) async fn lost_disks(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn lost_disks(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let settings = world.cluster.settings.clone();
     let entries = settings.log_entries.unwrap_or(0);
     world.step(format!("wait for a log of {entries} entries"));
@@ -120,7 +120,7 @@ pub(super) async fn lost_disks(world: &mut World, dice: &mut Dice) -> Result<()>
 
 /// Fills the disk of one node or of all, then frees it. No acknowledged append may be lost. A
 /// standalone keeps answering and recovers without a restart.
-pub(super) async fn disk_full(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn disk_full(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let cluster = &mut world.cluster;
     let victims = match dice.below(9) {
         _ if cluster.settings.backend == Backend::Standalone => Vec::new(),
@@ -169,7 +169,7 @@ fn fill(path: &Path) -> Result<()> {
 
 /// Damages a stopped node's files. The node must refuse to start. Then a new node replaces it, with
 /// its own id and folder.
-pub(super) async fn damaged_disk(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn damaged_disk(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let victim = if dice.coin() {
         world.cluster.leader().await?
     } else {
@@ -208,7 +208,7 @@ pub(super) async fn damaged_disk(world: &mut World, dice: &mut Dice) -> Result<(
 }
 
 /// Truncates the largest file or flips bytes in it. Returns a description.
-fn damage(data: &Path, dice: &mut Dice) -> Result<String> {
+fn damage(data: &Path, dice: &mut ScenarioRng) -> Result<String> {
     let mut files = files(data)?;
     files.sort_by_key(|(path, length)| (std::cmp::Reverse(*length), path.clone()));
     let (path, length) = files.first().context("no files")?;

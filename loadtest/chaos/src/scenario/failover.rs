@@ -5,13 +5,13 @@ use loadtest_engines::Engine;
 use loadtest_testbed::retry_promptly;
 use tokio::time::Instant;
 
-use super::Dice;
+use super::ScenarioRng;
 use crate::Backend;
 use crate::client::Client;
 use crate::world::World;
 
 /// The master's machine goes silent, and stays so until the scorers have been compared.
-pub(super) async fn silent_master(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn silent_master(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     world.findings.set_tail_lost();
     world.step("silence the master's machine");
     for process in world.cluster.redis.iter().filter(|it| it.machine == 1) {
@@ -25,7 +25,7 @@ pub(super) async fn silent_master(world: &mut World, dice: &mut Dice) -> Result<
 }
 
 /// An operator moves the master. Under Sentinel the old one goes on taking writes.
-pub(super) async fn planned_failover(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn planned_failover(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     world.findings.set_tail_lost();
     world.step("order a failover");
     let command = match world.backend() {

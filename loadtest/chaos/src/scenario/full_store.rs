@@ -8,16 +8,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use loadtest_engines::Feed;
+use loadtest_engines::LosslessPublisher;
 use loadtest_testbed::Port;
-use simulator::engine::{CacheEvent, Generation, Link, Stored};
+use simulator::engine::{CacheEvent, VllmVersion, ChainedBlockHash, StoredBlockRun};
 use simulator::{event_batch, unix_time};
 use tokio::time::{Instant, sleep};
 
 use super::processes::restart_each;
-use super::{Dice, SHORTAGE_RULE};
+use super::{ScenarioRng, SHORTAGE_RULE};
 use crate::client::Client;
-use crate::links::Who;
+use crate::links::NetworkParty;
 use crate::world::World;
 
 const MODEL: &str = "chaos-large";
@@ -35,7 +35,7 @@ const MESSAGES_IN_FLIGHT: u64 = 10;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(super) async fn run(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn run(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     world.recover().await?;
     restart_store(world, dice, true).await?;
 
@@ -51,7 +51,7 @@ pub(super) async fn run(world: &mut World, dice: &mut Dice) -> Result<()> {
 }
 
 /// As on Kubernetes, another limit comes with a restart.
-async fn restart_store(world: &mut World, dice: &mut Dice, is_limited: bool) -> Result<()> {
+async fn restart_store(world: &mut World, dice: &mut ScenarioRng, is_limited: bool) -> Result<()> {
     world.step(if is_limited {
         "limit the store's memory"
     } else {
@@ -74,7 +74,7 @@ async fn restart_store(world: &mut World, dice: &mut Dice, is_limited: bool) -> 
         } else {
             node.cgroup()?
                 .limit_memory(is_limited.then_some(NODE_MEMORY_BYTES))?;
-            restart_each(world, dice, &[Who::Node(id)], None).await?;
+            restart_each(world, dice, &[NetworkParty::Node(id)], None).await?;
         }
     }
     world.recover().await
@@ -82,7 +82,7 @@ async fn restart_store(world: &mut World, dice: &mut Dice, is_limited: bool) -> 
 
 /// Its blocks have one token, which makes them cheap to send.
 struct LargeEngine {
-    feed: Feed,
+    feed: LosslessPublisher,
     scorer: Client,
 }
 
@@ -94,7 +94,7 @@ impl LargeEngine {
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
         let ingestor = world.cluster.ingestors[0].server.url(Port::Events);
         Ok(Self {
-            feed: Feed::connect(&ingestor, number, MODEL).await?,
+            feed: LosslessPublisher::connect(&ingestor, number, MODEL).await?,
             scorer: Client::new(world.cluster.scorers[0].grpc)?,
         })
     }
@@ -104,8 +104,8 @@ impl LargeEngine {
         for first in (1..BLOCKS).step_by(MESSAGE_BLOCKS as usize) {
             let hashes = (first..first + MESSAGE_BLOCKS)
                 .map(|block| block.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-            let stored = Stored {
-                links: hashes.clone().map(Link::from).collect(),
+            let stored = StoredBlockRun {
+                links: hashes.clone().map(ChainedBlockHash::from).collect(),
                 parent: None,
                 tokens: hashes.map(|hash| (hash >> 40) as u32).collect(),
                 extras: Arc::default(),
@@ -124,7 +124,7 @@ impl LargeEngine {
     }
 
     async fn publish(&mut self, event: CacheEvent) -> Result<()> {
-        let message = event_batch(Generation::V0_32, unix_time().as_secs_f64(), 0, 1, &[event])?;
+        let message = event_batch(VllmVersion::V0_32, unix_time().as_secs_f64(), 0, 1, &[event])?;
         self.feed.publish(message.into()).await
     }
 

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use super::{Dice, Scenario};
+use super::{ScenarioRng, Scenario};
 use crate::Backend;
 use crate::world::World;
 
@@ -29,7 +29,7 @@ pub(super) const FAULTS: [Scenario; 17] = [
 ];
 
 /// Before one fault in four, a process is killed and left down.
-pub(super) async fn run(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn run(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let mut faults = Scenario::Mixed.faults(world.backend());
     dice.shuffle(&mut faults);
 
@@ -50,7 +50,7 @@ pub(super) async fn run(world: &mut World, dice: &mut Dice) -> Result<()> {
     Ok(())
 }
 
-async fn kill_any(world: &mut World, dice: &mut Dice) -> Result<()> {
+async fn kill_any(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let chosen = super::processes::any_member(world, dice)?;
     world.step(format!("kill {chosen}, for now"));
     world.cluster.member(chosen)?.kill().await?;

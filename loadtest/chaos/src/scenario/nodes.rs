@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use loadtest_engines::Quality;
+use loadtest_engines::LinkQuality;
 use tokio::time::Instant;
 
-use super::Dice;
+use super::ScenarioRng;
 use crate::Backend;
-use crate::links::Who;
+use crate::links::NetworkParty;
 use crate::world::World;
 
 /// The delay of a slow link: an eighth of the shortest election timeout.
 const SLOW: Duration = Duration::from_millis(100);
 
 /// SIGKILL of the leader. Appends must resume at another node before it is restarted.
-pub(super) async fn leader_kill(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn leader_kill(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     if world.backend() != Backend::Raft {
         return power_loss(world, dice).await;
     }
@@ -30,7 +30,7 @@ pub(super) async fn leader_kill(world: &mut World, dice: &mut Dice) -> Result<()
 }
 
 /// SIGKILL of all nodes at once.
-pub(super) async fn power_loss(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn power_loss(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     world.step("kill all nodes");
     let killed = Instant::now();
     for node in &mut world.cluster.nodes {
@@ -47,7 +47,7 @@ pub(super) async fn power_loss(world: &mut World, dice: &mut Dice) -> Result<()>
 }
 
 /// Cuts a node off for a while, in one of five ways.
-pub(super) async fn partition(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn partition(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let leader = world.cluster.leader().await?;
     let victim = if dice.coin() {
         leader
@@ -55,9 +55,9 @@ pub(super) async fn partition(world: &mut World, dice: &mut Dice) -> Result<()> 
         world.cluster.follower(dice.below(2)).await?
     };
     let quality = if dice.coin() {
-        Quality::Held
+        LinkQuality::Held
     } else {
-        Quality::Cut
+        LinkQuality::Cut
     };
     let began = Instant::now();
     let kind = dice.below(5);
@@ -76,20 +76,20 @@ pub(super) async fn partition(world: &mut World, dice: &mut Dice) -> Result<()> 
 
 /// A follower falls behind and then becomes the only node that scorers reach. Scorers must not go
 /// back to its older state.
-async fn lagging(world: &mut World, dice: &mut Dice, leader: u64) -> Result<()> {
+async fn lagging(world: &mut World, dice: &mut ScenarioRng, leader: u64) -> Result<()> {
     let behind = world.cluster.follower(dice.below(2)).await?;
     let links = world.cluster.links.clone();
     let others = other_nodes(world, behind);
     let step = format!("node {behind} falls behind; the leader is node {leader}");
     world.step(step);
     for other in &others {
-        links.set_both(Who::Node(behind), *other, Quality::Held);
+        links.set_both(NetworkParty::Node(behind), *other, LinkQuality::Held);
     }
     dice.wait(500..1000).await;
     world.step(format!("scorers reach node {behind} only"));
     for scorer in 0..world.cluster.scorers.len() {
         for other in &others {
-            links.set(Who::Scorer(scorer), *other, Quality::Cut);
+            links.set(NetworkParty::Scorer(scorer), *other, LinkQuality::Cut);
         }
     }
     dice.wait(1000..2500).await;
@@ -98,9 +98,9 @@ async fn lagging(world: &mut World, dice: &mut Dice, leader: u64) -> Result<()> 
     Ok(())
 }
 
-fn cut_off(world: &World, victim: u64, kind: usize, quality: Quality) {
+fn cut_off(world: &World, victim: u64, kind: usize, quality: LinkQuality) {
     let links = &world.cluster.links;
-    let node = Who::Node(victim);
+    let node = NetworkParty::Node(victim);
     let (how, both_ways, quality) = match kind {
         // Clients still reach the node.
         0 => ("from the nodes", true, quality),
@@ -108,7 +108,7 @@ fn cut_off(world: &World, victim: u64, kind: usize, quality: Quality) {
         1 => ("from everybody", true, quality),
         // Only the node's outgoing connections fail.
         2 => ("in what it says", false, quality),
-        _ => ("by delay", true, Quality::Delayed(SLOW)),
+        _ => ("by delay", true, LinkQuality::Delayed(SLOW)),
     };
     for other in other_nodes(world, victim) {
         links.set(node, other, quality);
@@ -117,16 +117,16 @@ fn cut_off(world: &World, victim: u64, kind: usize, quality: Quality) {
         }
     }
     if kind == 1 {
-        let ingestors = (0..world.cluster.ingestors.len()).map(Who::Ingestor);
-        let scorers = (0..world.cluster.scorers.len()).map(Who::Scorer);
-        for client in ingestors.chain(scorers).chain([Who::Suite]) {
+        let ingestors = (0..world.cluster.ingestors.len()).map(NetworkParty::Ingestor);
+        let scorers = (0..world.cluster.scorers.len()).map(NetworkParty::Scorer);
+        for client in ingestors.chain(scorers).chain([NetworkParty::Suite]) {
             links.set(client, node, quality);
         }
     }
     world.step(format!("cut node {victim} off {how} ({quality:?})"));
 }
 
-fn other_nodes(world: &World, except: u64) -> Vec<Who> {
+fn other_nodes(world: &World, except: u64) -> Vec<NetworkParty> {
     let ids = world.cluster.node_ids().into_iter();
-    ids.filter(|id| *id != except).map(Who::Node).collect()
+    ids.filter(|id| *id != except).map(NetworkParty::Node).collect()
 }

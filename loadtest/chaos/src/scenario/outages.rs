@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use loadtest_engines::{Prompt, Quality};
+use loadtest_engines::{Prompt, LinkQuality};
 use tokio::time::{Instant, sleep_until};
 
-use super::Dice;
-use crate::links::Who;
+use super::ScenarioRng;
+use crate::links::NetworkParty;
 use crate::world::World;
 
 /// Longer than a token's review takes to be renewed and to time out, and a call's deadline.
@@ -17,7 +17,7 @@ const BEYOND_REVIEW: Duration = Duration::from_secs(66);
 pub(super) const BEYOND_LEASE: Duration = Duration::from_secs(12);
 
 /// A link on which a scorer takes seconds to catch up.
-const NARROW: Quality = Quality::Narrow {
+const NARROW: LinkQuality = LinkQuality::Narrow {
     delay: Duration::from_millis(20),
     megabits: 1,
 };
@@ -30,23 +30,23 @@ const BACKLOG_PROMPT_BLOCKS: u32 = 180;
 const FIRST_BACKLOG_PROMPT: u32 = 3_000_000_000;
 
 /// The API server closes connections, is silent, or answers after the scheduler's deadline.
-pub(super) async fn api_server(world: &mut World, dice: &mut Dice) -> Result<()> {
-    let slow = Quality::Delayed(world.cluster.settings.deadline);
-    let quality = [Quality::Cut, Quality::Held, slow][dice.below(3)];
+pub(super) async fn api_server(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
+    let slow = LinkQuality::Delayed(world.cluster.settings.deadline);
+    let quality = [LinkQuality::Cut, LinkQuality::Held, slow][dice.below(3)];
 
     world.step(format!("the API server fails ({quality:?})"));
     for scorer in &world.cluster.scorers {
         world
             .cluster
             .links
-            .set(scorer.member.who, Who::ApiServer, quality);
+            .set(scorer.member.who, NetworkParty::ApiServer, quality);
     }
     world.hold_fault(BEYOND_REVIEW).await;
     world.recover().await
 }
 
 /// The whole store is down or frozen, while the scheduler has its peak of requests.
-pub(super) async fn store_outage(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn store_outage(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     if dice.coin() {
         world.step("the store is down");
         for node in &mut world.cluster.nodes {
@@ -66,12 +66,12 @@ pub(super) async fn store_outage(world: &mut World, dice: &mut Dice) -> Result<(
 }
 
 /// A scorer loses the store, and then reads its backlog over a narrow link.
-pub(super) async fn lagging_scorer(world: &mut World, dice: &mut Dice) -> Result<()> {
-    let scorer = Who::Scorer(dice.below(world.cluster.scorers.len()));
+pub(super) async fn lagging_scorer(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
+    let scorer = NetworkParty::Scorer(dice.below(world.cluster.scorers.len()));
     let outage = if dice.coin() {
-        Quality::Cut
+        LinkQuality::Cut
     } else {
-        Quality::Held
+        LinkQuality::Held
     };
 
     world.step(format!("{scorer} loses the store ({outage:?})"));
@@ -84,9 +84,9 @@ pub(super) async fn lagging_scorer(world: &mut World, dice: &mut Dice) -> Result
     world.recover().await
 }
 
-fn set_links_to_store(world: &World, from: Who, quality: Quality) {
+fn set_links_to_store(world: &World, from: NetworkParty, quality: LinkQuality) {
     for id in world.cluster.node_ids() {
-        world.cluster.links.set(from, Who::Node(id), quality);
+        world.cluster.links.set(from, NetworkParty::Node(id), quality);
     }
 }
 

@@ -12,10 +12,10 @@ use tonic::{Code, Status};
 
 use super::outages::BEYOND_LEASE;
 use super::processes::any_member;
-use super::{Dice, SHORTAGE_RULE};
+use super::{ScenarioRng, SHORTAGE_RULE};
 use crate::client::Client;
 use crate::fleet::MODEL;
-use crate::member::Member;
+use crate::member::ProcessUnderTest;
 use crate::world::World;
 
 /// So little that the suite can overload the scorer from the same machine.
@@ -39,7 +39,7 @@ const OVERLOAD_TIME: Duration = Duration::from_secs(8);
 /// From the end of a shortage until a scorer owes every answer again.
 const RECOVERY_TIME: Duration = Duration::from_secs(2);
 
-pub(super) async fn cpu_limit(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn cpu_limit(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let chosen = any_member(world, dice)?;
     let cores = (1 + dice.below(3)) as f64 / 100.0;
     let member = world.cluster.member(chosen)?;
@@ -51,12 +51,12 @@ pub(super) async fn cpu_limit(world: &mut World, dice: &mut Dice) -> Result<()> 
     lift_limit(world.cluster.member(chosen)?).await
 }
 
-fn limit(member: &Member, cores: f64) -> Result<()> {
+fn limit(member: &ProcessUnderTest, cores: f64) -> Result<()> {
     member.uptime.freeze();
     member.cgroup()?.limit_cpu(Some(cores))
 }
 
-async fn lift_limit(member: &Member) -> Result<()> {
+async fn lift_limit(member: &ProcessUnderTest) -> Result<()> {
     member.cgroup()?.limit_cpu(None)?;
     sleep(RECOVERY_TIME).await;
     member.uptime.run(Instant::now());
@@ -64,7 +64,7 @@ async fn lift_limit(member: &Member) -> Result<()> {
 }
 
 /// The scorer must answer a part in time, refuse most of the rest, and stay ready.
-pub(super) async fn overloaded_scorer(world: &mut World, dice: &mut Dice) -> Result<()> {
+pub(super) async fn overloaded_scorer(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     // A scorer that catches up has less capacity than it will have later.
     world.recover().await?;
     let scorer = &world.cluster.scorers[dice.below(world.cluster.scorers.len())];
@@ -130,7 +130,7 @@ struct TextCaller {
 }
 
 impl TextCaller {
-    fn new(client: Client, dice: &mut Dice) -> Self {
+    fn new(client: Client, dice: &mut ScenarioRng) -> Self {
         let letters = b"etaoinshrdlu  ";
         let text: String = (0..TEXT_BYTES)
             .map(|_| char::from(letters[dice.below(letters.len())]))

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
-use simulator::engine::{EngineConfig, Generation, Lora};
+use simulator::engine::{EngineConfig, VllmVersion, Lora};
 use simulator::{
-    Apart, EngineSim, EventsEndpoint, Faults, SimConfig, Tiers, Tokenizer, port_above, start_worker,
+    DisaggregationMode, EngineSim, EventsEndpoint, Faults, SimConfig, SecondaryTiersConfig, Tokenizer, port_above, start_worker,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
@@ -104,7 +104,7 @@ struct Args {
     tokenizer: Option<PathBuf>,
     /// Which vLLM they are like: hashes, events, order of eviction.
     #[arg(long, value_enum, default_value = "v0.10")]
-    like: Generation,
+    like: VllmVersion,
     /// Tokens per block.
     #[arg(long, default_value_t = 64)]
     block_size: usize,
@@ -238,26 +238,26 @@ impl Args {
         }
     }
 
-    fn tiers(&self, listen: SocketAddr, earlier: &[SocketAddr]) -> Result<Tiers> {
+    fn tiers(&self, listen: SocketAddr, earlier: &[SocketAddr]) -> Result<SecondaryTiersConfig> {
         let on_host = earlier.iter().filter(|other| other.ip() == listen.ip());
         let step = u16::try_from(on_host.count() * usize::from(self.ranks))?;
         let p2p = self
             .p2p_port
             .map(|first| port_above((listen.ip(), first).into(), step));
-        Ok(Tiers {
+        Ok(SecondaryTiersConfig {
             p2p_port: p2p.transpose()?.map(|address| address.port()),
             folder: self.fs_folder.clone(),
-            ..Tiers::default()
+            ..SecondaryTiersConfig::default()
         })
     }
 
-    fn apart(&self, listen: SocketAddr, number: u16) -> Result<Option<Apart>> {
+    fn apart(&self, listen: SocketAddr, number: u16) -> Result<Option<DisaggregationMode>> {
         let bootstrap_port = port_above((listen.ip(), self.bootstrap_port).into(), number)?.port();
         let lease = Duration::from_secs(self.lease_seconds);
         Ok(self.apart.as_deref().map(|form| match form {
-            "nixl" => Apart::Nixl { lease },
-            "sglang-prefill" => Apart::SglangPrefill { bootstrap_port },
-            _ => Apart::SglangDecode,
+            "nixl" => DisaggregationMode::Nixl { lease },
+            "sglang-prefill" => DisaggregationMode::SglangPrefill { bootstrap_port },
+            _ => DisaggregationMode::SglangDecode,
         }))
     }
 

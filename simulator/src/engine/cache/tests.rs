@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::super::config::{EngineConfig, Generation};
-use super::super::hash::{Extras, Hasher, Link};
+use super::super::config::{EngineConfig, VllmVersion};
+use super::super::hash::{Extras, Hasher, ChainedBlockHash};
 use super::super::sequence::{Sequence, Submission};
-use super::super::{CacheEvent, Stored};
+use super::super::{CacheEvent, StoredBlockRun};
 use super::Cache;
 
 const BLOCK: usize = 2;
@@ -133,19 +133,19 @@ fn action() -> impl Strategy<Value = Action> {
 }
 
 /// Both at once, step by step.
-struct Pair {
+struct CacheAndModel {
     hasher: Hasher,
     cache: Cache,
     naive: Naive,
     running: Vec<(Sequence, NaiveSequence)>,
 }
 
-impl Pair {
-    fn new(blocks: usize, generation: Generation) -> Self {
+impl CacheAndModel {
+    fn new(blocks: usize, generation: VllmVersion) -> Self {
         Self {
             hasher: Hasher::of(generation),
             cache: cache(blocks, generation),
-            naive: Naive::new(blocks, generation == Generation::V0_32),
+            naive: Naive::new(blocks, generation == VllmVersion::V0_32),
             running: Vec::new(),
         }
     }
@@ -219,8 +219,8 @@ proptest! {
         newest in any::<bool>(),
         actions in prop::collection::vec(action(), 1..120),
     ) {
-        let generation = if newest { Generation::V0_32 } else { Generation::V0_10 };
-        let mut pair = Pair::new(blocks, generation);
+        let generation = if newest { VllmVersion::V0_32 } else { VllmVersion::V0_10 };
+        let mut pair = CacheAndModel::new(blocks, generation);
 
         for action in actions {
             pair.apply(action);
@@ -238,7 +238,7 @@ proptest! {
 
 #[test]
 fn cache_reset_is_refused_while_blocks_are_in_use() {
-    let mut cache = cache(4, Generation::V0_32);
+    let mut cache = cache(4, VllmVersion::V0_32);
     let mut sequence = sequence(vec![1, 2, 3]);
     assert!(cache.allocate(&mut sequence, &[], 3));
     assert!(!cache.reset());
@@ -248,7 +248,7 @@ fn cache_reset_is_refused_while_blocks_are_in_use() {
     assert_eq!(cache.pool.cached(), 0);
 }
 
-fn cache(blocks: usize, generation: Generation) -> Cache {
+fn cache(blocks: usize, generation: VllmVersion) -> Cache {
     Cache::new(&EngineConfig {
         block_size: BLOCK,
         kv_tokens: blocks * BLOCK,
@@ -268,8 +268,8 @@ fn sequence(prompt: Vec<u32>) -> Sequence {
     Sequence::new(submission, Duration::ZERO)
 }
 
-fn links(hasher: &Hasher, prefix: &[u32]) -> Vec<Link> {
-    let mut links: Vec<Link> = Vec::new();
+fn links(hasher: &Hasher, prefix: &[u32]) -> Vec<ChainedBlockHash> {
+    let mut links: Vec<ChainedBlockHash> = Vec::new();
     for block in prefix.chunks_exact(BLOCK) {
         links.push(hasher.link(links.last(), block, &Extras::default()));
     }
@@ -283,7 +283,7 @@ fn told(hasher: &Hasher, event: NaiveEvent) -> CacheEvent {
         }
         NaiveEvent::Stored(prefix, first) => {
             let all = links(hasher, &prefix);
-            CacheEvent::Stored(Stored {
+            CacheEvent::Stored(StoredBlockRun {
                 links: all[first..].to_vec(),
                 parent: first.checked_sub(1).map(|before| all[before]),
                 tokens: prefix[first * BLOCK..].to_vec(),

@@ -14,7 +14,7 @@ use tokio::sync::mpsc::Sender;
 use tokio::task::JoinSet;
 
 use crate::gateway::command::world::{CHAT, MODEL};
-use crate::gateway::{Body, Failure, Feeder, full, serve};
+use crate::gateway::{Body, Failure, RequestBodySender, full, serve};
 
 const METRICS: &str =
     "vllm:num_requests_waiting 0\nvllm:num_requests_running 0\nvllm:kv_cache_usage_perc 0\n";
@@ -34,7 +34,7 @@ pub(super) const LAST_EVENTS: &str = concat!(
 );
 
 /// The engine hands each new stream to `opened`, and ends with `tasks`.
-pub(super) async fn start(opened: Sender<Feeder>, tasks: &mut JoinSet<()>) -> Result<SocketAddr> {
+pub(super) async fn start(opened: Sender<RequestBodySender>, tasks: &mut JoinSet<()>) -> Result<SocketAddr> {
     let listener = TcpListener::bind(loopback(0)).await?;
     let address = listener.local_addr()?;
     tasks.spawn(serve(listener, move |request| {
@@ -45,7 +45,7 @@ pub(super) async fn start(opened: Sender<Feeder>, tasks: &mut JoinSet<()>) -> Re
 
 async fn answer(
     request: Request<Incoming>,
-    opened: Sender<Feeder>,
+    opened: Sender<RequestBodySender>,
 ) -> Result<Response<Body>, Failure> {
     let (head, body) = request.into_parts();
     let body: Value = serde_json::from_slice(&body.collect().await?.to_bytes()).unwrap_or_default();
@@ -53,7 +53,7 @@ async fn answer(
 
     let json = match head.uri.path() {
         CHAT if body["stream"] == true => {
-            let (feeder, events) = Feeder::body();
+            let (feeder, events) = RequestBodySender::body();
             opened.send(feeder).await?;
             return Ok(response
                 .header(CONTENT_TYPE, "text/event-stream")

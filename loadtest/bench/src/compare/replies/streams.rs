@@ -17,10 +17,10 @@ use super::engine::{self, LAST_EVENTS, TOKEN_EVENT};
 use crate::compare::routers::{
     start_haproxy, start_measured_gateway, start_smg, start_vllm_router,
 };
-use crate::compare::traffic::{Prompts, Traffic};
+use crate::compare::traffic::{PromptPattern, ChatTrafficShape};
 use crate::gateway::command::world::{CHAT, HOST};
-use crate::gateway::{Client, Feeder, post};
-use crate::measure::Subject;
+use crate::gateway::{Client, RequestBodySender, post};
+use crate::measure::BenchmarkSubject;
 
 const ENGINES: usize = 16;
 const PROMPT_TOKENS: usize = 2_000;
@@ -29,34 +29,34 @@ const PROMPT_TOKENS: usize = 2_000;
 const STEP_STREAMS: usize = 32;
 
 #[derive(Clone, Copy)]
-pub(super) enum Proxy {
+pub(super) enum ProxyUnderTest {
     Gateway,
     Smg,
     VllmRouter,
     Haproxy,
 }
 
-pub(super) struct Streams {
+pub(super) struct OpenStreamsWorkload {
     router: Server,
-    opened_at_engines: Receiver<Feeder>,
-    replies: Vec<Reply>,
+    opened_at_engines: Receiver<RequestBodySender>,
+    replies: Vec<OpenReplyStream>,
     count: usize,
     reply_tokens: usize,
     requests: u64,
     _engines: JoinSet<()>,
 }
 
-struct Reply {
+struct OpenReplyStream {
     client: Client,
     at_client: Incoming,
-    at_engine: Feeder,
+    at_engine: RequestBodySender,
     /// Before the last token.
     tokens_left: usize,
 }
 
-impl Streams {
+impl OpenStreamsWorkload {
     pub(super) async fn start(
-        proxy: Proxy,
+        proxy: ProxyUnderTest,
         program: &Path,
         count: u16,
         reply_tokens: u16,
@@ -69,10 +69,10 @@ impl Streams {
         }
 
         let router = match proxy {
-            Proxy::Gateway => start_measured_gateway(program, &pool).await?,
-            Proxy::Smg => start_smg(program, "round_robin", &pool).await?,
-            Proxy::VllmRouter => start_vllm_router(program, &pool).await?,
-            Proxy::Haproxy => start_haproxy(program, &pool).await?,
+            ProxyUnderTest::Gateway => start_measured_gateway(program, &pool).await?,
+            ProxyUnderTest::Smg => start_smg(program, "round_robin", &pool).await?,
+            ProxyUnderTest::VllmRouter => start_vllm_router(program, &pool).await?,
+            ProxyUnderTest::Haproxy => start_haproxy(program, &pool).await?,
         };
         Ok(Self {
             router,
@@ -116,7 +116,7 @@ impl Streams {
     /// Sends a request, and passes its first token.
     async fn open(&mut self, mut client: Client, tokens_left: usize) -> Result<()> {
         self.requests += 1;
-        let mut body = Traffic::streamed(Prompts::New, PROMPT_TOKENS, 1).body(0, self.requests);
+        let mut body = ChatTrafficShape::streamed(PromptPattern::New, PROMPT_TOKENS, 1).body(0, self.requests);
         body["max_tokens"] = self.reply_tokens.into();
 
         let at_client = async {
@@ -132,7 +132,7 @@ impl Streams {
         let (mut at_client, at_engine) = tokio::try_join!(at_client, at_engine)?;
 
         read_token(&mut at_client).await?;
-        self.replies.push(Reply {
+        self.replies.push(OpenReplyStream {
             client,
             at_client,
             at_engine,
@@ -142,7 +142,7 @@ impl Streams {
     }
 }
 
-impl Subject for Streams {
+impl BenchmarkSubject for OpenStreamsWorkload {
     fn process_ids(&self) -> Result<Vec<u32>> {
         Ok(vec![self.router.id()?])
     }
@@ -154,7 +154,7 @@ impl Subject for Streams {
     }
 }
 
-impl Reply {
+impl OpenReplyStream {
     /// Passes the last token.
     async fn finish(self) -> Result<Client> {
         self.at_engine.send(LAST_EVENTS).await?;

@@ -38,7 +38,7 @@ impl ScriptedStore {
         let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
 
         let (changes, receiver) = mpsc::channel(QUEUED_REVISIONS);
-        let service = StoreServer::new(SingleWatch(Mutex::new(Some(receiver))));
+        let service = StoreServer::new(SingleWatchService(Mutex::new(Some(receiver))));
         let router = Server::builder().add_service(service);
         let mut server = JoinSet::new();
         server.spawn(router.serve_with_incoming(incoming));
@@ -65,10 +65,10 @@ impl ScriptedStore {
     }
 }
 
-struct SingleWatch(Mutex<Option<mpsc::Receiver<v1::Changes>>>);
+struct SingleWatchService(Mutex<Option<mpsc::Receiver<v1::Changes>>>);
 
 #[tonic::async_trait]
-impl Store for SingleWatch {
+impl Store for SingleWatchService {
     type WatchStream = BoxStream<v1::WatchResponse>;
 
     async fn watch(

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 /// The blocks that one sequence has freed, in the reverse order of their eviction.
-struct Freed<'a> {
+struct FreedBlocks<'a> {
     /// Compared with `Cache::freed_by`: a block that was used again has left this list.
     number: u32,
     named: &'a [u32],
@@ -37,7 +37,7 @@ pub(crate) struct Cache<'a> {
     users: Vec<u16>,
     /// By block: the list in which it was last freed; 0 if it was evicted or never freed.
     freed_by: Vec<u32>,
-    freed: VecDeque<Freed<'a>>,
+    freed: VecDeque<FreedBlocks<'a>>,
     lists: u32,
     /// With a hybrid model, by block: whether the state of the Mamba layers at its end is cached.
     states: Option<Vec<bool>>,
@@ -185,7 +185,7 @@ impl<'a> Cache<'a> {
             self.freed_by[*block as usize] = self.lists;
         }
         self.in_use -= unnamed;
-        self.freed.push_back(Freed {
+        self.freed.push_back(FreedBlocks {
             number: self.lists,
             named: &prompt[..named],
             unnamed,

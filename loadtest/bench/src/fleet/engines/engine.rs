@@ -7,20 +7,20 @@ use std::collections::VecDeque;
 use simulator::engine::{Calibration, EngineConfig};
 
 use super::cache::{Allocation, Cache};
-use super::transfers::Tier;
+use super::transfers::HostMemoryTier;
 use crate::fleet::engines::metrics::Metrics;
 use crate::fleet::traffic::trace::{Request, Trace};
 
 /// What a request's client sees, and when.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Output {
+pub(crate) struct ResponseEvent {
     pub(crate) seconds: f64,
     pub(crate) request: usize,
-    pub(crate) kind: OutputKind,
+    pub(crate) kind: ResponseEventKind,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OutputKind {
+pub(crate) enum ResponseEventKind {
     FirstToken {
         cached_tokens: u32,
     },
@@ -69,7 +69,7 @@ pub(crate) struct Engine<'a> {
     adapter_slots: u32,
     pub(crate) role: Role,
     pub(crate) cache: Cache<'a>,
-    pub(crate) tier: Option<Tier<'a>>,
+    pub(crate) tier: Option<HostMemoryTier<'a>>,
     /// Prefixes are loaded from the tier one after the other.
     loads_until: f64,
     /// With the time at which each reaches the scheduler, in that order.
@@ -80,7 +80,7 @@ pub(crate) struct Engine<'a> {
     busy_until: f64,
     /// The metrics before the current step, and after it.
     metrics: [Metrics; 2],
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<ResponseEvent>,
 }
 
 impl<'a> Engine<'a> {
@@ -197,7 +197,7 @@ impl<'a> Engine<'a> {
         (waiting as u32, self.cache.usage())
     }
 
-    pub(crate) fn next_output(&mut self, now: f64) -> Option<Output> {
+    pub(crate) fn next_output(&mut self, now: f64) -> Option<ResponseEvent> {
         self.outputs.front().filter(|next| next.seconds <= now)?;
         self.outputs.pop_front()
     }
@@ -366,7 +366,7 @@ impl<'a> Engine<'a> {
                 if let Some(tier) = &self.tier {
                     tier.store(&request.blocks);
                 }
-                self.outputs.push_back(Output {
+                self.outputs.push_back(ResponseEvent {
                     seconds: now,
                     request: sequence.number,
                     kind,
@@ -388,7 +388,7 @@ impl<'a> Engine<'a> {
 
                 sequence.first_token_at = now;
                 metrics.prompts += 1;
-                output(OutputKind::FirstToken { cached_tokens });
+                output(ResponseEventKind::FirstToken { cached_tokens });
             } else {
                 metrics.tokens += 1;
                 metrics.token_seconds += now - sequence.last_token_at;
@@ -398,7 +398,7 @@ impl<'a> Engine<'a> {
             if sequence.remaining_tokens() > 0 {
                 return true;
             }
-            output(OutputKind::LastToken);
+            output(ResponseEventKind::LastToken);
             let prefill_seconds = sequence.first_token_at - sequence.first_step_at;
             metrics.count_reply(prefill_seconds, request.prompt_tokens, cached_tokens);
             self.cache

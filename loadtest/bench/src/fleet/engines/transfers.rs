@@ -9,7 +9,7 @@ use std::rc::Rc;
 use super::cache::Cache;
 use super::engine::Engine;
 use super::models::EngineModel;
-use crate::fleet::replay::setup::Setup;
+use crate::fleet::replay::setup::ReplaySetup;
 use crate::fleet::traffic::trace::Trace;
 
 /// From host memory to the GPU: PCIe 5 with 16 lanes.
@@ -19,7 +19,7 @@ const LOAD_BYTES_PER_SECOND: f64 = 50e9;
 const MESSAGE_SECONDS: f64 = 0.5e-3;
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Hardware {
+pub(crate) struct TransferHardware {
     /// Of each engine's CPU tier.
     pub(crate) tier_tokens: usize,
     /// Of the KV cache.
@@ -31,7 +31,7 @@ pub(crate) struct Hardware {
     pub(crate) is_pooled: bool,
 }
 
-impl Hardware {
+impl TransferHardware {
     /// A CPU tier at each engine, for Qwen3-32B, in a network of 100 Gbit/s.
     pub(crate) fn with_tiers(tier_tokens: usize) -> Self {
         Self {
@@ -50,8 +50,8 @@ impl Hardware {
         self.bits_per_second / 8.0 / self.bytes_per_token
     }
 
-    pub(crate) fn tiers<'a>(&self, trace: &Trace, setup: &Setup) -> Vec<Tier<'a>> {
-        let tier = |tokens: usize| Tier {
+    pub(crate) fn tiers<'a>(&self, trace: &Trace, setup: &ReplaySetup) -> Vec<HostMemoryTier<'a>> {
+        let tier = |tokens: usize| HostMemoryTier {
             blocks: Rc::new(RefCell::new(Cache::new(
                 (tokens / trace.block_tokens as usize) as u32,
                 trace.blocks,
@@ -70,12 +70,12 @@ impl Hardware {
 
 /// Copies of prompts in host memory. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Tier<'a> {
+pub(crate) struct HostMemoryTier<'a> {
     blocks: Rc<RefCell<Cache<'a>>>,
     pub(crate) load_seconds_per_token: f64,
 }
 
-impl<'a> Tier<'a> {
+impl<'a> HostMemoryTier<'a> {
     pub(crate) fn find(&self, prompt: &[u32]) -> usize {
         self.blocks.borrow().find(prompt)
     }
@@ -87,7 +87,7 @@ impl<'a> Tier<'a> {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Stage {
+enum FetchStage {
     /// Until the current step of the source has ended.
     AwaitSource,
     AwaitFetcher,
@@ -96,8 +96,8 @@ enum Stage {
 
 /// The source answers the lookup, the fetcher asks for the blocks, the source begins to send them, and
 /// it reports the end.
-const STAGES: [Stage; 5] = {
-    use Stage::{AwaitFetcher, AwaitSource, Transfer};
+const STAGES: [FetchStage; 5] = {
+    use FetchStage::{AwaitFetcher, AwaitSource, Transfer};
     [
         AwaitSource,
         AwaitFetcher,
@@ -107,11 +107,11 @@ const STAGES: [Stage; 5] = {
     ]
 };
 
-struct Fetch {
+struct PrefixFetch {
     request: usize,
     source: usize,
     fetcher: usize,
-    stages: &'static [Stage],
+    stages: &'static [FetchStage],
     /// When the next stage begins.
     due: f64,
     /// The length of the prefix that the source has sent.
@@ -121,15 +121,15 @@ struct Fetch {
 /// The fetches that are under way.
 #[derive(Default)]
 pub(crate) struct Transfers {
-    pub(crate) hardware: Option<Hardware>,
-    fetches: Vec<Fetch>,
+    pub(crate) hardware: Option<TransferHardware>,
+    fetches: Vec<PrefixFetch>,
     /// By engine: until when it sends, and until when it receives.
     links: Vec<[f64; 2]>,
     pub(crate) fetched_tokens: f64,
 }
 
 impl Transfers {
-    pub(crate) fn new(hardware: Hardware, engines: usize) -> Self {
+    pub(crate) fn new(hardware: TransferHardware, engines: usize) -> Self {
         Self {
             hardware: Some(hardware),
             links: vec![[0.0; 2]; engines],
@@ -139,11 +139,11 @@ impl Transfers {
 
     pub(crate) fn begin(&mut self, now: f64, request: usize, source: usize, fetcher: usize) {
         let waits = self.hardware.is_some_and(|it| !it.is_free());
-        self.fetches.push(Fetch {
+        self.fetches.push(PrefixFetch {
             request,
             source,
             fetcher,
-            stages: if waits { &STAGES } else { &[Stage::Transfer] },
+            stages: if waits { &STAGES } else { &[FetchStage::Transfer] },
             due: now,
             blocks: 0,
         });
@@ -180,9 +180,9 @@ impl Transfers {
             };
             let (source, fetcher) = (&engines[fetch.source], &engines[fetch.fetcher]);
             let end = match stage {
-                Stage::AwaitSource => source.busy_until(),
-                Stage::AwaitFetcher => fetcher.busy_until(),
-                Stage::Transfer => {
+                FetchStage::AwaitSource => source.busy_until(),
+                FetchStage::AwaitFetcher => fetcher.busy_until(),
+                FetchStage::Transfer => {
                     fetch.blocks = source.tier_blocks(request);
                     let held = fetcher
                         .cached_blocks(request)

@@ -49,7 +49,7 @@ pub(super) struct RelayEnd {
 }
 
 /// One direction of a relay.
-struct Direction {
+struct OneWayRelay {
     from: ScorerStream,
     to: mpsc::Sender<v1::ProcessMessage>,
     recipient: u64,
@@ -109,7 +109,7 @@ async fn relay(
     loop {
         let (to_one, from_one) = one.join_as(other.picker, group);
         let (to_other, from_other) = other.join_as(one.picker, group);
-        let mut direction = |from, to, recipient| Direction {
+        let mut direction = |from, to, recipient| OneWayRelay {
             from,
             to,
             recipient,
@@ -150,7 +150,7 @@ impl RelayEnd {
     }
 }
 
-impl Direction {
+impl OneWayRelay {
     /// Returns when the stream breaks.
     async fn run(mut self, options: RelayOptions) -> Option<()> {
         let delay = Duration::from_secs_f64(options.delay_ms / 1e3);

@@ -19,7 +19,7 @@ pub(crate) const BYTES_PER_TOKEN: usize = 4;
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// A request for a completion, or for a chat completion.
-pub(crate) struct Prompt {
+pub(crate) struct SimulatedRequest {
     /// Unique among the requests that the pickers have.
     pub(crate) number: usize,
     pub(crate) model: String,
@@ -49,7 +49,7 @@ pub(crate) struct Destination {
     pub(crate) source: Option<usize>,
 }
 
-pub(super) struct Answer {
+pub(super) struct DecidedRequest {
     pub(super) number: usize,
     pub(super) decision: Decision,
     pub(super) in_flight: Option<InFlight>,
@@ -101,8 +101,8 @@ pub(super) async fn decide(
     deciders: Arc<[Arc<Decider>]>,
     mut picker: usize,
     pickers: usize,
-    prompt: Prompt,
-) -> Answer {
+    prompt: SimulatedRequest,
+) -> DecidedRequest {
     let number = prompt.number;
     let mut in_flight = InFlight::new(&prompt);
     let mut headers = Vec::from_iter(prompt.session_id.map(|id| ("x-session-id", id.to_string())));
@@ -123,7 +123,7 @@ pub(super) async fn decide(
 
             let decision = Decision::Send(Destination::of(&routed));
             in_flight.observers.push(routed.observer);
-            return Answer {
+            return DecidedRequest {
                 number,
                 decision,
                 in_flight: Some(in_flight),
@@ -136,8 +136,8 @@ pub(super) async fn decide(
     }
 }
 
-fn path_and_body(prompt: Prompt) -> (&'static str, Bytes) {
-    let Prompt {
+fn path_and_body(prompt: SimulatedRequest) -> (&'static str, Bytes) {
+    let SimulatedRequest {
         model,
         text,
         message_ends,
@@ -186,7 +186,7 @@ fn route_request(
 }
 
 /// A picker that has passed the request on sees the peer's status.
-fn refusal(number: usize, refused: &Refused, in_flight: InFlight) -> Answer {
+fn refusal(number: usize, refused: &Refused, in_flight: InFlight) -> DecidedRequest {
     let response = Immediate::from(refused);
     for mut observer in in_flight.observers {
         observer.on(RequestEvent::Responded(response.status));
@@ -200,7 +200,7 @@ fn refusal(number: usize, refused: &Refused, in_flight: InFlight) -> Answer {
     };
 
     let retry_after = Duration::from_secs(seconds);
-    Answer {
+    DecidedRequest {
         number,
         decision: Decision::Refuse { retry_after },
         in_flight: None,
@@ -208,7 +208,7 @@ fn refusal(number: usize, refused: &Refused, in_flight: InFlight) -> Answer {
 }
 
 impl InFlight {
-    fn new(prompt: &Prompt) -> Self {
+    fn new(prompt: &SimulatedRequest) -> Self {
         Self {
             observers: Vec::new(),
             is_streamed: prompt.is_streamed,

@@ -17,7 +17,7 @@ const CPU_WEIGHT: f64 = 0.8;
 
 /// What a simulation knows of the engines' caches.
 pub(crate) trait Index {
-    fn lookup(&mut self, now: Duration, query: &Query) -> Lookup;
+    fn lookup(&mut self, now: Duration, query: &Query) -> PrefixLookupResult;
 
     /// Takes a picker's route to an engine.
     fn record(&mut self, now: Duration, engine: usize, route: v1::RecordRouteRequest);
@@ -31,7 +31,7 @@ pub(crate) struct Query {
     pub(crate) text_keys: Option<Vec<u64>>,
 }
 
-pub(crate) struct Lookup {
+pub(crate) struct PrefixLookupResult {
     pub(crate) prompt_tokens: u32,
     /// 0 for text keys.
     pub(crate) block_tokens: u32,
@@ -40,14 +40,14 @@ pub(crate) struct Lookup {
     /// What a route for this prompt is to have.
     pub(crate) keys: Vec<u64>,
     /// By engine.
-    pub(crate) held: Vec<Held>,
+    pub(crate) held: Vec<CachedPrefixBlocks>,
     /// By cluster: the tokens that its sample of keys promises. Empty without peers.
     pub(crate) at_peers: Vec<u32>,
 }
 
 /// The leading blocks of a prompt at one engine.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Held {
+pub(crate) struct CachedPrefixBlocks {
     pub(crate) on_gpu: u32,
     pub(crate) in_tier: u32,
     /// By recorded routes.
@@ -69,14 +69,14 @@ pub(super) enum Call {
     Score {
         query: Query,
         /// `None` asks about all engines.
-        best_holders: Option<BestHolders>,
+        best_holders: Option<BestHoldersQuery>,
         response: oneshot::Sender<v1::ScoreResponse>,
     },
     Record(v1::RecordRouteRequest),
 }
 
 /// Asks about the `named` engines, and about the `count` engines with the longest prefixes.
-pub(super) struct BestHolders {
+pub(super) struct BestHoldersQuery {
     named: Vec<usize>,
     count: usize,
     seed: u64,
@@ -99,7 +99,7 @@ impl ScorerApi for SimulatedScorer {
 
         let named = asked.candidates.iter();
         let is_partial = self.names_best_holders && request.best_holders > 0;
-        let best_holders = is_partial.then(|| BestHolders {
+        let best_holders = is_partial.then(|| BestHoldersQuery {
             named: named.map(|engine| number_in(&engine.to_string())).collect(),
             count: request.best_holders as usize,
             seed: request.seed,
@@ -182,15 +182,15 @@ impl Call {
     }
 }
 
-impl Held {
+impl CachedPrefixBlocks {
     pub(crate) fn blocks(self) -> u32 {
         self.on_gpu.max(self.in_tier).max(self.routed)
     }
 }
 
-impl BestHolders {
+impl BestHoldersQuery {
     /// Keeps the engines that are asked about, and returns the most blocks of any other.
-    fn select(&self, engines: &mut Vec<usize>, held: &[Held]) -> u32 {
+    fn select(&self, engines: &mut Vec<usize>, held: &[CachedPrefixBlocks]) -> u32 {
         let is_named = |engine: &usize| self.named.contains(engine);
         engines.retain(|engine| held[*engine].blocks() > 0);
         engines.sort_by_cached_key(|engine| {
@@ -211,14 +211,14 @@ impl BestHolders {
     }
 }
 
-impl Lookup {
+impl PrefixLookupResult {
     /// The tokens that cached blocks save. An engine computes at least the last token.
     pub(crate) fn tokens(&self, blocks: u32) -> u32 {
         blocks.min(self.prompt_tokens.saturating_sub(1) / self.block_tokens.max(1))
             * self.block_tokens
     }
 
-    fn into_response(self, pool: &Pool, best_holders: Option<BestHolders>) -> v1::ScoreResponse {
+    fn into_response(self, pool: &Pool, best_holders: Option<BestHoldersQuery>) -> v1::ScoreResponse {
         let mut engines = pool.present();
         let unlisted_blocks = best_holders.map(|best| best.select(&mut engines, &self.held));
 
@@ -244,7 +244,7 @@ impl Lookup {
         }
     }
 
-    fn row(&self, address: &str, held: Held) -> v1::EndpointScore {
+    fn row(&self, address: &str, held: CachedPrefixBlocks) -> v1::EndpointScore {
         let reusable_tokens = self.tokens(held.blocks());
         let gpu = self.tokens(held.on_gpu.max(held.routed));
         let cpu = reusable_tokens - gpu;

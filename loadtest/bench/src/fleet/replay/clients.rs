@@ -9,9 +9,9 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::setup::Setup;
+use super::setup::ReplaySetup;
 use super::{RELEASE_SECONDS, SCRAPE_SECONDS};
-use crate::fleet::traffic::trace::{Timing, Trace};
+use crate::fleet::traffic::trace::{ArrivalTiming, Trace};
 
 /// Users begin within this many seconds.
 const RAMP_SECONDS: f64 = 120.0;
@@ -23,7 +23,7 @@ const PAUSE_JITTER_SECONDS: f64 = 0.5;
 pub(crate) const WAVE_HEIGHT: f64 = 4.0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Due {
+pub(crate) enum DueClientEvent {
     Attempt(usize),
     /// The client's patience with a try ends. `attempt` counts the tries before it.
     Timeout {
@@ -34,12 +34,12 @@ pub(crate) enum Due {
 
 pub(crate) struct Clients<'a> {
     trace: &'a Trace,
-    setup: &'a Setup,
+    setup: &'a ReplaySetup,
     /// New requests, of which only `remaining` are sent.
-    new: Schedule<usize>,
+    new: TimerQueue<usize>,
     remaining: usize,
     /// Timeouts and further tries of requests that have been sent.
-    later: Schedule<Due>,
+    later: TimerQueue<DueClientEvent>,
     /// By request: how often its client has given up.
     timeouts: HashMap<usize, i32>,
 
@@ -50,16 +50,16 @@ pub(crate) struct Clients<'a> {
     random: SmallRng,
 }
 
-struct Schedule<T>(BinaryHeap<Reverse<(Duration, T)>>);
+struct TimerQueue<T>(BinaryHeap<Reverse<(Duration, T)>>);
 
 impl<'a> Clients<'a> {
-    pub(crate) fn new(trace: &'a Trace, setup: &'a Setup) -> Self {
+    pub(crate) fn new(trace: &'a Trace, setup: &'a ReplaySetup) -> Self {
         let mut clients = Self {
             trace,
             setup,
-            new: Schedule(BinaryHeap::new()),
+            new: TimerQueue(BinaryHeap::new()),
             remaining: setup.requests(trace),
-            later: Schedule(BinaryHeap::new()),
+            later: TimerQueue(BinaryHeap::new()),
             timeouts: HashMap::new(),
             sessions: Vec::new(),
             leaves_at: HashMap::new(),
@@ -67,8 +67,8 @@ impl<'a> Clients<'a> {
         };
 
         match (trace.timing, setup.wave_seconds) {
-            (Timing::Sessions, _) => clients.begin_users(),
-            (Timing::Timestamps { tick_seconds }, None) => clients.stretch(tick_seconds),
+            (ArrivalTiming::Sessions, _) => clients.begin_users(),
+            (ArrivalTiming::Timestamps { tick_seconds }, None) => clients.stretch(tick_seconds),
             _ => clients.draw(),
         }
         clients
@@ -80,19 +80,19 @@ impl<'a> Clients<'a> {
     }
 
     /// What is due next. There must be something.
-    pub(crate) fn take(&mut self) -> Due {
+    pub(crate) fn take(&mut self) -> DueClientEvent {
         if self.later.next_at() < self.next_new_at() {
             return self.later.take();
         }
         self.remaining -= 1;
-        Due::Attempt(self.new.take())
+        DueClientEvent::Attempt(self.new.take())
     }
 
     /// A try has begun.
     pub(crate) fn wait_for(&mut self, request: usize, attempt: u32, now: f64) {
         if let Some(patience) = self.setup.clients.patience {
             let timeouts = self.timeouts.get(&request).copied().unwrap_or(0);
-            let timeout = Due::Timeout { request, attempt };
+            let timeout = DueClientEvent::Timeout { request, attempt };
             self.later
                 .add(now + patience * 2f64.powi(timeouts), timeout);
         }
@@ -103,7 +103,7 @@ impl<'a> Clients<'a> {
     }
 
     pub(crate) fn try_again(&mut self, request: usize, time: f64) {
-        self.later.add(time, Due::Attempt(request));
+        self.later.add(time, DueClientEvent::Attempt(request));
     }
 
     /// A user goes on with the session, or begins another. A pause lasts at least until the next scrape,
@@ -180,7 +180,7 @@ impl<'a> Clients<'a> {
         self.sessions = firsts.collect();
         self.sessions.shuffle(&mut self.random);
 
-        let Setup {
+        let ReplaySetup {
             load, wave_seconds, ..
         } = *self.setup;
         let users = load * wave_seconds.map_or(1.0, |_| WAVE_HEIGHT);
@@ -212,7 +212,7 @@ fn wave_phase(height: f64) -> f64 {
     (1.0 - 2.0 * risen).acos() / TAU
 }
 
-impl<T: Ord> Schedule<T> {
+impl<T: Ord> TimerQueue<T> {
     fn add(&mut self, seconds: f64, item: T) {
         self.0
             .push(Reverse((Duration::from_secs_f64(seconds), item)));

@@ -5,7 +5,7 @@ use std::ops::Range;
 use simulator::engine::EngineConfig;
 
 use super::SCRAPE_SECONDS;
-use super::setup::Setup;
+use super::setup::ReplaySetup;
 use crate::fleet::engines::engine::{Engine, Role};
 use crate::fleet::engines::models::{slowed, with_prefill};
 use crate::fleet::traffic::trace::{Request, Trace, hash_of, uniform};
@@ -14,7 +14,7 @@ use crate::fleet::traffic::trace::{Request, Trace, hash_of, uniform};
 const SLOWNESS: f64 = 2.5;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Conditions {
+pub(crate) struct FleetConditions {
     /// These three count engines from the first on.
     pub(crate) slow_engines: usize,
     pub(crate) engines_without_metrics: usize,
@@ -27,15 +27,15 @@ pub(crate) struct Conditions {
     pub(crate) scrape_seconds: f64,
     /// From an engine's step to the index.
     pub(crate) event_seconds: f64,
-    pub(crate) absences: Vec<Absence>,
-    pub(crate) bypass: Option<Bypass>,
+    pub(crate) absences: Vec<EngineDowntime>,
+    pub(crate) bypass: Option<BypassTraffic>,
     /// With this many requests under way, a proxy refuses the next.
     pub(crate) requests_under_way_max: usize,
 }
 
 /// A time out of the pool. The engine finishes its requests, and returns as a new pod with an empty cache.
 #[derive(Debug, Clone)]
-pub(crate) struct Absence {
+pub(crate) struct EngineDowntime {
     pub(crate) engine: usize,
     /// As shares of all requests that have been sent.
     pub(crate) during: Range<f64>,
@@ -43,14 +43,14 @@ pub(crate) struct Absence {
 
 /// Traffic that reaches the engines without passing the router.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Bypass {
+pub(crate) enum BypassTraffic {
     /// This share of the requests is spread over the engines by chance.
     SecondScheduler(f64),
     /// This share of the conversations calls one engine each.
     DirectClients(f64),
 }
 
-impl Default for Conditions {
+impl Default for FleetConditions {
     fn default() -> Self {
         Self {
             slow_engines: 0,
@@ -66,10 +66,10 @@ impl Default for Conditions {
     }
 }
 
-impl Conditions {
+impl FleetConditions {
     /// Takes engines out of the pool for the same time.
     pub(crate) fn take_out(&mut self, engines: Range<usize>, during: Range<f64>) {
-        self.absences.extend(engines.map(|engine| Absence {
+        self.absences.extend(engines.map(|engine| EngineDowntime {
             engine,
             during: during.clone(),
         }));
@@ -90,7 +90,7 @@ impl Conditions {
     }
 }
 
-impl Setup {
+impl ReplaySetup {
     pub(crate) fn engine_config(&self, engine: usize) -> EngineConfig {
         let mut config = self.engine.clone();
         if engine < self.conditions.slow_engines {
@@ -117,8 +117,8 @@ impl Setup {
     /// The engine of a request that does not pass the router.
     pub(crate) fn bypassed_to(&self, number: usize, request: &Request) -> Option<usize> {
         let (share, sender) = match self.conditions.bypass? {
-            Bypass::SecondScheduler(share) => (share, number as u64),
-            Bypass::DirectClients(share) => (share, request.conversation),
+            BypassTraffic::SecondScheduler(share) => (share, number as u64),
+            BypassTraffic::DirectClients(share) => (share, request.conversation),
         };
         let bypasses = uniform((self.seed, "bypass", sender)) < share;
         bypasses.then(|| hash_of((self.seed, "engine", sender)) as usize % self.engines)

@@ -7,9 +7,9 @@ use router_discovery::Strategy;
 use simulator::engine::EngineConfig;
 
 use super::SCRAPE_SECONDS;
-use super::conditions::Conditions;
+use super::conditions::FleetConditions;
 use crate::fleet::pickers::{PICKERS_MAX, RelayOptions, Topology};
-use crate::fleet::traffic::trace::{Request, Timing, Trace, hash_of};
+use crate::fleet::traffic::trace::{Request, ArrivalTiming, Trace, hash_of};
 
 /// Requests of one replay of sessions, unless a number is given.
 const SESSION_REQUESTS: usize = 6_000;
@@ -18,7 +18,7 @@ const SESSION_REQUESTS: usize = 6_000;
 pub(crate) const PAUSE_MAX: f64 = 60.0;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Setup {
+pub(crate) struct ReplaySetup {
     pub(crate) engine: EngineConfig,
     pub(crate) engines: usize,
     /// Users if the trace consists of sessions, and otherwise requests per second.
@@ -31,7 +31,7 @@ pub(crate) struct Setup {
     pub(crate) wave_seconds: Option<f64>,
     /// No new request is sent after this time.
     pub(crate) end_seconds: f64,
-    pub(crate) conditions: Conditions,
+    pub(crate) conditions: FleetConditions,
     pub(crate) clients: ClientOptions,
     pub(crate) pickers: PickerOptions,
     pub(crate) seed: u64,
@@ -110,7 +110,7 @@ impl Default for PickerOptions {
     }
 }
 
-impl Setup {
+impl ReplaySetup {
     pub(crate) fn new(engine: EngineConfig, engines: usize, load: f64) -> Self {
         Self {
             engine,
@@ -120,7 +120,7 @@ impl Setup {
             requests_max: None,
             wave_seconds: None,
             end_seconds: f64::INFINITY,
-            conditions: Conditions::default(),
+            conditions: FleetConditions::default(),
             clients: ClientOptions::default(),
             pickers: PickerOptions::default(),
             seed: 0,
@@ -156,7 +156,7 @@ impl Setup {
     }
 
     pub(crate) fn requests(&self, trace: &Trace) -> usize {
-        let usual = (trace.timing == Timing::Sessions).then_some(SESSION_REQUESTS);
+        let usual = (trace.timing == ArrivalTiming::Sessions).then_some(SESSION_REQUESTS);
         let limit = self.requests_max.or(usual).unwrap_or(usize::MAX);
         limit.clamp(1, trace.requests.len())
     }

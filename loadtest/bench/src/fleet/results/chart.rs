@@ -2,8 +2,8 @@
 
 use std::fmt::{self, Formatter};
 
-use super::figures::Latency;
-use super::summary::{Baseline, Group};
+use super::figures::LatencyMetric;
+use super::summary::{Baseline, ComparisonGroup};
 
 const TITLE: &str = "Mean time to first token, as a multiple of KVAtlas's";
 const SUBTITLE: &str = "Shorter is better. Simulated engines, generated traffic.";
@@ -45,12 +45,12 @@ const GROUP_PITCH: usize = 52;
 const UNIT_WIDTH: f64 = 120.0;
 
 /// Displays as an SVG document. The groups' names must be free of XML's special characters.
-pub(crate) struct Chart<'a>(pub(crate) &'a [Group]);
+pub(crate) struct Chart<'a>(pub(crate) &'a [ComparisonGroup]);
 
 impl fmt::Display for Chart<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let Self(groups) = self;
-        let all = Group::union(groups);
+        let all = ComparisonGroup::union(groups);
         let height = HEADER_HEIGHT + GROUP_PITCH * (groups.len() + 1);
 
         writeln!(
@@ -91,14 +91,14 @@ fn write_header(f: &mut Formatter<'_>) -> fmt::Result {
     Ok(())
 }
 
-fn write_group(f: &mut Formatter<'_>, group: &Group, group_top: usize) -> fmt::Result {
+fn write_group(f: &mut Formatter<'_>, group: &ComparisonGroup, group_top: usize) -> fmt::Result {
     let middle = group_top + BAR_PITCH + BAR_HEIGHT / 2;
     write_text(f, "label", MARGIN, middle, group.name)?;
 
     let multiples = [
         Some(1.0),
-        group.multiple(Baseline::BestRival, Latency::TtftMean),
-        group.multiple(Baseline::round_robin(), Latency::TtftMean),
+        group.multiple(Baseline::BestRival, LatencyMetric::TtftMean),
+        group.multiple(Baseline::round_robin(), LatencyMetric::TtftMean),
     ];
     for (position, ((class, _), multiple)) in SERIES.into_iter().zip(multiples).enumerate() {
         let Some(multiple) = multiple else { continue };
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn bars_are_to_scale_unless_they_are_marked_as_cut() {
-        let groups = [Group {
+        let groups = [ComparisonGroup {
             name: "chats",
             rows: vec![row(2.0, 1.0, 20.0)],
         }];

@@ -6,10 +6,10 @@ use anyhow::Result;
 use clap::ValueEnum as _;
 use rayon::prelude::*;
 
-use super::figures::{self, Figures, Latency};
+use super::figures::{self, Figures, LatencyMetric};
 use crate::Report;
 use crate::fleet::replay::replay;
-use crate::fleet::replay::setup::{ClientOptions, PickerOptions, Setup};
+use crate::fleet::replay::setup::{ClientOptions, PickerOptions, ReplaySetup};
 use crate::fleet::routers::rivals::{Rival, RivalRouter};
 use crate::fleet::routers::shipped::ShippedRouter;
 use crate::fleet::traffic::trace::Trace;
@@ -33,7 +33,7 @@ pub(crate) fn report(title: String, pickers: &PickerOptions) -> Report {
 
 /// The options of every study that compares policies.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Contest {
+pub(crate) struct ComparisonOptions {
     /// With a trace: the requests that an engine runs at the same time, as vLLM's flag. Default: 256.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=4_096))]
     max_num_seqs: Option<u16>,
@@ -46,25 +46,25 @@ pub(crate) struct Contest {
     no_rivals: bool,
     /// With a trace: also measures KVAtlas with these changes, one at a time. Without a value, with all.
     #[arg(long, value_enum, value_delimiter = ',', num_args = 0.., require_equals = true)]
-    variants: Option<Vec<Variant>>,
+    variants: Option<Vec<KvatlasVariant>>,
 }
 
-impl Contest {
-    pub(crate) fn apply(&self, mut setup: Setup) -> Setup {
+impl ComparisonOptions {
+    pub(crate) fn apply(&self, mut setup: ReplaySetup) -> ReplaySetup {
         if let Some(sequences) = self.max_num_seqs {
             setup.engine.max_num_seqs = sequences.into();
         }
-        Setup {
+        ReplaySetup {
             pickers: self.pickers,
             clients: self.clients,
             ..setup
         }
     }
 
-    fn variants(&self) -> &[Variant] {
+    fn variants(&self) -> &[KvatlasVariant] {
         match self.variants.as_deref() {
             None => &[],
-            Some([]) => Variant::value_variants(),
+            Some([]) => KvatlasVariant::value_variants(),
             Some(named) => named,
         }
     }
@@ -72,7 +72,7 @@ impl Contest {
 
 /// One change to KVAtlas or its engines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Variant {
+pub(crate) enum KvatlasVariant {
     /// The engines publish no KV events.
     NoEvents,
     /// Two pickers get the requests in turn.
@@ -85,7 +85,7 @@ pub(crate) enum Variant {
     AllCandidates,
 }
 
-impl Variant {
+impl KvatlasVariant {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::NoEvents => "no events",
@@ -97,7 +97,7 @@ impl Variant {
     }
 
     /// `None` if the variant would change nothing.
-    pub(crate) fn apply(self, setup: &Setup) -> Option<Setup> {
+    pub(crate) fn apply(self, setup: &ReplaySetup) -> Option<ReplaySetup> {
         let mut changed = setup.clone();
         let pickers = &mut changed.pickers;
         match self {
@@ -127,9 +127,9 @@ pub(crate) struct Comparison {
 impl Comparison {
     pub(crate) fn measure(
         trace: &Trace,
-        setup: &Setup,
+        setup: &ReplaySetup,
         seeds: &[u64],
-        contest: &Contest,
+        contest: &ComparisonOptions,
     ) -> Result<Self> {
         setup.validate(trace)?;
 
@@ -157,7 +157,7 @@ impl Comparison {
         Ok(Self {
             ours: ours(trace, setup, seeds),
             setting: match setup.pickers.no_events {
-                true => Variant::NoEvents.name(),
+                true => KvatlasVariant::NoEvents.name(),
                 false => "defaults",
             },
             variants,
@@ -185,7 +185,7 @@ impl Comparison {
     pub(crate) fn check_against(
         &self,
         name: &str,
-        latency: Latency,
+        latency: LatencyMetric,
         report: &mut Report,
         row_name: &str,
     ) {
@@ -224,25 +224,25 @@ impl Comparison {
             add(rival.name(), &format!("{rival:?}"), figures);
         }
 
-        let estimates = Variant::NoEvents.name();
-        self.check_against(estimates, Latency::TtftMean, report, row_name);
+        let estimates = KvatlasVariant::NoEvents.name();
+        self.check_against(estimates, LatencyMetric::TtftMean, report, row_name);
     }
 }
 
-pub(crate) fn ours(trace: &Trace, setup: &Setup, seeds: &[u64]) -> Figures {
+pub(crate) fn ours(trace: &Trace, setup: &ReplaySetup, seeds: &[u64]) -> Figures {
     mean_of(setup, seeds, |setup| {
         replay(trace, setup, &mut ShippedRouter::new(trace, setup))
     })
 }
 
-pub(crate) fn theirs(rival: Rival, trace: &Trace, setup: &Setup, seeds: &[u64]) -> Figures {
+pub(crate) fn theirs(rival: Rival, trace: &Trace, setup: &ReplaySetup, seeds: &[u64]) -> Figures {
     mean_of(setup, seeds, |setup| {
         replay(trace, setup, &mut RivalRouter::new(rival, trace, setup))
     })
 }
 
 /// Each rival in its best setting, the best rival first.
-fn tuned_rivals(trace: &Trace, setup: &Setup, seeds: &[u64]) -> Vec<(Rival, Figures)> {
+fn tuned_rivals(trace: &Trace, setup: &ReplaySetup, seeds: &[u64]) -> Vec<(Rival, Figures)> {
     let lateness = |figures: &Figures| figures.ttft_mean * figures.ttft_p90;
     let best_of = |settings: Vec<Rival>| {
         if let [only] = settings[..] {
@@ -270,7 +270,7 @@ fn tuned_rivals(trace: &Trace, setup: &Setup, seeds: &[u64]) -> Vec<(Rival, Figu
     tuned
 }
 
-fn mean_of(setup: &Setup, seeds: &[u64], replay: impl Fn(&Setup) -> Figures + Sync) -> Figures {
+fn mean_of(setup: &ReplaySetup, seeds: &[u64], replay: impl Fn(&ReplaySetup) -> Figures + Sync) -> Figures {
     let run = |seed: &u64| replay(&setup.with_seed(*seed));
     Figures::mean(&seeds.par_iter().map(run).collect::<Vec<_>>())
 }
@@ -291,7 +291,7 @@ mod tests {
         let is_clean = |with_events, without| {
             let mut comparison = row(1.0, 1.0, 1.0);
             comparison.ours = of_seeds(with_events);
-            comparison.variants = vec![(Variant::NoEvents.name(), of_seeds(without))];
+            comparison.variants = vec![(KvatlasVariant::NoEvents.name(), of_seeds(without))];
 
             let mut report = Report::default();
             comparison.add_to(&mut report, "row");

@@ -24,13 +24,13 @@ pub(crate) const OBJECTIVE_COLUMNS: [&str; 2] = ["met %", "unanswered %"];
 
 /// A time by which policies are compared. Less is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Latency {
+pub(crate) enum LatencyMetric {
     TtftMean,
     TtftP90,
     Response,
 }
 
-impl Latency {
+impl LatencyMetric {
     pub(crate) const ALL: [Self; 3] = [Self::TtftMean, Self::TtftP90, Self::Response];
 
     pub(crate) fn name(self) -> &'static str {
@@ -57,7 +57,7 @@ impl Latency {
 
 /// What became of one request.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Record {
+pub(crate) struct ReplayedRequestResult {
     pub(crate) sent: f64,
     pub(crate) first_token: f64,
     pub(crate) last_token: f64,
@@ -89,8 +89,8 @@ pub(crate) struct Figures {
     pub(crate) unanswered: f64,
     /// The share of the requests whose first token has come within the objective, if there is one.
     pub(crate) met: Option<f64>,
-    /// See [`Latency::spread`].
-    pub(crate) spreads: [f64; Latency::ALL.len()],
+    /// See [`LatencyMetric::spread`].
+    pub(crate) spreads: [f64; LatencyMetric::ALL.len()],
 }
 
 /// The requests after the warm-up.
@@ -98,7 +98,7 @@ pub(crate) fn measured<T>(sent: &[T]) -> &[T] {
     &sent[(sent.len() as f64 * WARM_UP) as usize..]
 }
 
-impl Record {
+impl ReplayedRequestResult {
     pub(crate) fn begins_within(&self, seconds: f64) -> bool {
         !self.is_unanswered && self.first_token - self.sent <= seconds
     }
@@ -106,28 +106,28 @@ impl Record {
 
 impl Figures {
     /// `sent` are all requests, in the order of their first tries.
-    pub(crate) fn of(sent: &[(&Request, Record)]) -> Self {
+    pub(crate) fn of(sent: &[(&Request, ReplayedRequestResult)]) -> Self {
         Self::with_objective(sent, None)
     }
 
-    pub(crate) fn with_objective(sent: &[(&Request, Record)], objective: Option<f64>) -> Self {
+    pub(crate) fn with_objective(sent: &[(&Request, ReplayedRequestResult)], objective: Option<f64>) -> Self {
         Self::of_part(sent, measured(sent), objective)
     }
 
     /// Measures `all`, which is a part of `sent`.
     pub(crate) fn of_part(
-        sent: &[(&Request, Record)],
-        all: &[(&Request, Record)],
+        sent: &[(&Request, ReplayedRequestResult)],
+        all: &[(&Request, ReplayedRequestResult)],
         objective: Option<f64>,
     ) -> Self {
-        let share = |counts: &dyn Fn(&Record) -> bool| {
+        let share = |counts: &dyn Fn(&ReplayedRequestResult) -> bool| {
             all.iter().filter(|(_, record)| counts(record)).count() as f64 / all.len() as f64
         };
 
         let mut answered = all.to_vec();
         answered.retain(|(_, record)| !record.is_unanswered);
         let count = answered.len().max(1) as f64;
-        let sum = |of: fn(&Request, &Record) -> f64| -> f64 {
+        let sum = |of: fn(&Request, &ReplayedRequestResult) -> f64| -> f64 {
             let values = answered.iter().map(|(request, record)| of(request, record));
             values.sum()
         };
@@ -161,13 +161,13 @@ impl Figures {
     /// The mean of each figure, but the longest wait of any run.
     pub(crate) fn mean(runs: &[Self]) -> Self {
         let mean = |of: fn(&Self) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
-        let spread = |latency: Latency| {
+        let spread = |latency: LatencyMetric| {
             let values = Quantiles::of(runs.iter().map(|run| latency.of(run)).collect());
             (values.at(1.0) - values.at(0.0)) / 2.0
         };
 
         Self {
-            spreads: Latency::ALL.map(spread),
+            spreads: LatencyMetric::ALL.map(spread),
             ttft_mean: mean(|run| run.ttft_mean),
             ttft_p90: mean(|run| run.ttft_p90),
             ttft_p99: mean(|run| run.ttft_p99),
@@ -195,7 +195,7 @@ impl Figures {
     pub(crate) fn columns(&self) -> [String; COLUMNS.len()] {
         [
             format!("{:.3}", self.ttft_mean),
-            format!("{:.3}", Latency::TtftMean.spread(self)),
+            format!("{:.3}", LatencyMetric::TtftMean.spread(self)),
             format!("{:.3}", self.ttft_p90),
             format!("{:.1}", self.ttft_p99),
             format!("{:.0}", self.ttft_max),

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use super::compare::{Comparison, Variant};
-use super::figures::Latency;
+use super::compare::{Comparison, KvatlasVariant};
+use super::figures::LatencyMetric;
 use crate::Report;
 use crate::fleet::routers::rivals::Rival;
 
@@ -31,7 +31,7 @@ impl Baseline {
         }
     }
 
-    fn seconds(self, row: &Comparison, latency: Latency) -> Option<f64> {
+    fn seconds(self, row: &Comparison, latency: LatencyMetric) -> Option<f64> {
         match self {
             Self::BestRival => {
                 let seconds = row.rivals.iter().map(|(_, figures)| latency.of(figures));
@@ -43,12 +43,12 @@ impl Baseline {
 }
 
 /// The rows of one trace or of one family.
-pub(crate) struct Group {
+pub(crate) struct ComparisonGroup {
     pub(crate) name: &'static str,
     pub(crate) rows: Vec<Comparison>,
 }
 
-impl Group {
+impl ComparisonGroup {
     pub(crate) fn union(groups: &[Self]) -> Self {
         let rows = groups.iter().flat_map(|group| &group.rows);
         Self {
@@ -58,7 +58,7 @@ impl Group {
     }
 
     /// Above 1, KVAtlas is faster than the baseline. `None` if the baseline was not measured.
-    pub(crate) fn multiple(&self, baseline: Baseline, latency: Latency) -> Option<f64> {
+    pub(crate) fn multiple(&self, baseline: Baseline, latency: LatencyMetric) -> Option<f64> {
         let mut logarithms = 0.0;
         for row in &self.rows {
             logarithms += (baseline.seconds(row, latency)? / latency.of(&row.ours)).ln();
@@ -68,7 +68,7 @@ impl Group {
 
     fn add_to(&self, report: &mut Report, baseline: Baseline) {
         let mut cells = vec![self.name.to_owned(), baseline.name().to_owned()];
-        for latency in Latency::ALL {
+        for latency in LatencyMetric::ALL {
             let Some(multiple) = self.multiple(baseline, latency) else {
                 return;
             };
@@ -80,8 +80,8 @@ impl Group {
 
 /// KVAtlas without events, the best rival and round robin in each group, and then every policy in all rows.
 /// `None` if KVAtlas was measured alone.
-pub(crate) fn report(groups: &[Group]) -> Option<Report> {
-    let all = Group::union(groups);
+pub(crate) fn report(groups: &[ComparisonGroup]) -> Option<Report> {
+    let all = ComparisonGroup::union(groups);
     let policies = all.rows.iter().flat_map(Comparison::others);
     let names: BTreeSet<_> = policies.map(|(name, _)| name).collect();
     if names.is_empty() {
@@ -90,7 +90,7 @@ pub(crate) fn report(groups: &[Group]) -> Option<Report> {
 
     let mut report = Report::new("Times as multiples of KVAtlas's, geometric means", &COLUMNS);
     for group in groups {
-        group.add_to(&mut report, Baseline::Policy(Variant::NoEvents.name()));
+        group.add_to(&mut report, Baseline::Policy(KvatlasVariant::NoEvents.name()));
         group.add_to(&mut report, Baseline::BestRival);
         group.add_to(&mut report, Baseline::round_robin());
     }
@@ -126,12 +126,12 @@ pub(crate) mod tests {
 
     #[test]
     fn summary_compares_each_row_with_its_best_baseline_policy() {
-        let group = Group {
+        let group = ComparisonGroup {
             name: "chats",
             rows: vec![row(1.0, 2.0, 8.0), row(10.0, 45.0, 5.0)],
         };
         let percent = |baseline| {
-            let multiple = group.multiple(baseline, Latency::TtftMean)?;
+            let multiple = group.multiple(baseline, LatencyMetric::TtftMean)?;
             Some((100.0 * multiple).round() as u32)
         };
 

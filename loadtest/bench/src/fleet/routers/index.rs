@@ -7,8 +7,8 @@ use std::time::Duration;
 use proto_api::v1;
 
 use crate::fleet::engines::engine::Engine;
-use crate::fleet::pickers::{Held, Index, Lookup, Query};
-use crate::fleet::replay::setup::Setup;
+use crate::fleet::pickers::{CachedPrefixBlocks, Index, PrefixLookupResult, Query};
+use crate::fleet::replay::setup::ReplaySetup;
 use crate::fleet::traffic::trace::{Trace, uniform};
 
 /// The mean distance between two keys of a peer's sparse sample: 64 blocks of 16 tokens.
@@ -61,13 +61,13 @@ struct Route {
     expires_at: Duration,
 }
 
-pub(crate) struct IndexOfEngines<'i, 'a> {
+pub(crate) struct IndexWithCaches<'i, 'a> {
     index: &'i mut TraceIndex<'a>,
     engines: &'i [Engine<'a>],
 }
 
 impl<'a> TraceIndex<'a> {
-    pub(crate) fn new(trace: &'a Trace, setup: &Setup, peer_engines: Option<usize>) -> Self {
+    pub(crate) fn new(trace: &'a Trace, setup: &ReplaySetup, peer_engines: Option<usize>) -> Self {
         Self {
             trace,
             seed: setup.seed,
@@ -84,20 +84,20 @@ impl<'a> TraceIndex<'a> {
         self.texts.remove(&engine);
     }
 
-    pub(crate) fn of<'i>(&'i mut self, engines: &'i [Engine<'a>]) -> IndexOfEngines<'i, 'a> {
-        IndexOfEngines {
+    pub(crate) fn of<'i>(&'i mut self, engines: &'i [Engine<'a>]) -> IndexWithCaches<'i, 'a> {
+        IndexWithCaches {
             index: self,
             engines,
         }
     }
 
-    fn lookup_text(&self, now: Duration, number: usize, keys: &[u64], engines: usize) -> Lookup {
-        let mut held = vec![Held::default(); engines];
+    fn lookup_text(&self, now: Duration, number: usize, keys: &[u64], engines: usize) -> PrefixLookupResult {
+        let mut held = vec![CachedPrefixBlocks::default(); engines];
         for (engine, routes) in &self.texts {
             held[*engine].routed = routes.matched(keys, now) as u32;
         }
 
-        Lookup {
+        PrefixLookupResult {
             prompt_tokens: self.trace.requests[number].prompt_tokens,
             block_tokens: 0,
             blocks: keys.len() as u32,
@@ -108,11 +108,11 @@ impl<'a> TraceIndex<'a> {
     }
 
     /// What a scorer estimates from each cluster's sample, whose keys lie at random and have no delay.
-    fn at_peers(&self, query: &Query, lookup: &Lookup) -> Vec<u32> {
+    fn at_peers(&self, query: &Query, lookup: &PrefixLookupResult) -> Vec<u32> {
         let Some(engines) = self.peer_engines else {
             return Vec::new();
         };
-        let longest = |cluster: &[Held]| {
+        let longest = |cluster: &[CachedPrefixBlocks]| {
             let blocks = cluster.iter().map(|held| held.on_gpu).max();
             lookup.tokens(blocks.unwrap_or(0))
         };
@@ -132,8 +132,8 @@ impl<'a> TraceIndex<'a> {
     }
 }
 
-impl Index for IndexOfEngines<'_, '_> {
-    fn lookup(&mut self, now: Duration, query: &Query) -> Lookup {
+impl Index for IndexWithCaches<'_, '_> {
+    fn lookup(&mut self, now: Duration, query: &Query) -> PrefixLookupResult {
         if let Some(keys) = &query.text_keys {
             let engines = self.engines.len();
             return self.index.lookup_text(now, query.request, keys, engines);
@@ -150,7 +150,7 @@ impl Index for IndexOfEngines<'_, '_> {
             if engine.has_free_tier() {
                 on_gpu = on_gpu.max(in_tier);
             }
-            Held {
+            CachedPrefixBlocks {
                 on_gpu,
                 in_tier,
                 routed: 0,
@@ -167,7 +167,7 @@ impl Index for IndexOfEngines<'_, '_> {
             *routed += further.take_while(|(own, other)| own == other).count() as u32;
         }
 
-        let mut lookup = Lookup {
+        let mut lookup = PrefixLookupResult {
             prompt_tokens: request.prompt_tokens,
             block_tokens: trace.block_tokens,
             blocks: keys.len() as u32,

@@ -9,9 +9,9 @@ use router_cost::Load;
 use simulator::engine::Calibration;
 
 use super::router::{Arrival, EngineView, Router};
-use crate::fleet::engines::engine::{Engine, Output, OutputKind, prefill_seconds};
+use crate::fleet::engines::engine::{Engine, ResponseEvent, ResponseEventKind, prefill_seconds};
 use crate::fleet::pickers::{Decision, Destination};
-use crate::fleet::replay::setup::Setup;
+use crate::fleet::replay::setup::ReplaySetup;
 use crate::fleet::traffic::trace::{Request, Trace, uniform};
 
 /// A policy with its settings. *Backlog* is the uncached part of the prompts without a first token.
@@ -125,7 +125,7 @@ impl Rival {
 
 /// The requests in flight at one engine.
 #[derive(Debug, Clone, Default)]
-struct Outstanding {
+struct OutstandingLoad {
     requests: f64,
     context_tokens: f64,
     backlog_tokens: f64,
@@ -136,11 +136,11 @@ struct Outstanding {
 }
 
 /// One engine as a policy sees it for one request.
-struct Choice<'a> {
+struct RivalCandidate<'a> {
     engine: usize,
     speed: &'a Calibration,
     view: &'a EngineView,
-    sent: &'a Outstanding,
+    sent: &'a OutstandingLoad,
     cached: f64,
     uncached: f64,
     own_seconds: f64,
@@ -153,7 +153,7 @@ pub(crate) struct RivalRouter<'a> {
     trace: &'a Trace,
     /// These two are by engine.
     speeds: Vec<Calibration>,
-    sent: Vec<Outstanding>,
+    sent: Vec<OutstandingLoad>,
     /// By request: the tokens that were thought to be cached.
     cached_tokens: Vec<u32>,
     routed: usize,
@@ -162,14 +162,14 @@ pub(crate) struct RivalRouter<'a> {
 }
 
 impl<'a> RivalRouter<'a> {
-    pub(crate) fn new(rival: Rival, trace: &'a Trace, setup: &Setup) -> Self {
+    pub(crate) fn new(rival: Rival, trace: &'a Trace, setup: &ReplaySetup) -> Self {
         Self {
             rival,
             trace,
             speeds: (0..setup.engines)
                 .map(|engine| setup.engine_config(engine).calibration)
                 .collect(),
-            sent: vec![Outstanding::default(); setup.engines],
+            sent: vec![OutstandingLoad::default(); setup.engines],
             cached_tokens: vec![0; trace.requests.len()],
             routed: 0,
             decision: None,
@@ -178,9 +178,9 @@ impl<'a> RivalRouter<'a> {
     }
 
     /// The cost of each choice; infinite for those that the policy rules out.
-    fn costs(&self, request: &Request, all: &[Choice<'_>]) -> Vec<f64> {
+    fn costs(&self, request: &Request, all: &[RivalCandidate<'_>]) -> Vec<f64> {
         let prompt = f64::from(request.prompt_tokens);
-        let each = |cost: &dyn Fn(&Choice<'_>) -> f64| all.iter().map(cost).collect::<Vec<_>>();
+        let each = |cost: &dyn Fn(&RivalCandidate<'_>) -> f64| all.iter().map(cost).collect::<Vec<_>>();
         let longest = range(&each(&|at| at.cached)).1;
         let by_match = || each(&|at| only(at.cached == longest, at.sent.requests));
         match self.rival {
@@ -262,7 +262,7 @@ impl<'a> RivalRouter<'a> {
             let speed = &self.speeds[engine];
             let sent = &self.sent[engine];
             let own_seconds = prefill_seconds(speed, view.cached_tokens, request.prompt_tokens);
-            Choice {
+            RivalCandidate {
                 engine,
                 speed,
                 view,
@@ -278,7 +278,7 @@ impl<'a> RivalRouter<'a> {
         let least = range(&costs).0;
         let best: Vec<_> = (0..costs.len()).filter(|at| costs[*at] == least).collect();
         let at = best[self.random.random_range(0..best.len())];
-        let Choice {
+        let RivalCandidate {
             engine,
             speed,
             view,
@@ -317,14 +317,14 @@ impl Router<'_> for RivalRouter<'_> {
         self.decision.take()
     }
 
-    fn observe(&mut self, engine: usize, output: Output) {
+    fn observe(&mut self, engine: usize, output: ResponseEvent) {
         let prompt = self.trace.requests[output.request].prompt_tokens;
         let (sent, cached) = (&mut self.sent[engine], self.cached_tokens[output.request]);
-        if matches!(output.kind, OutputKind::LastToken | OutputKind::Aborted) {
+        if matches!(output.kind, ResponseEventKind::LastToken | ResponseEventKind::Aborted) {
             sent.requests -= 1.0;
             sent.context_tokens -= f64::from(prompt);
         }
-        if output.kind == OutputKind::LastToken {
+        if output.kind == ResponseEventKind::LastToken {
             return;
         }
         sent.backlog_tokens -= f64::from(prompt - cached);
@@ -337,14 +337,14 @@ impl Router<'_> for RivalRouter<'_> {
 }
 
 /// 0 for the choices that llm-d's affinity filter keeps.
-fn affinity(all: &[Choice<'_>], tokens: f64, behind: f64) -> Vec<f64> {
+fn affinity(all: &[RivalCandidate<'_>], tokens: f64, behind: f64) -> Vec<f64> {
     let earliest = |is_warm: bool| {
         let choices = all.iter().filter(|at| (at.cached >= tokens) == is_warm);
         let backlogs = choices.map(|at| at.sent.backlog_tokens * at.speed.prefill);
         backlogs.fold(f64::INFINITY, f64::min)
     };
     let keeps_all = earliest(true).is_infinite() || earliest(true) - earliest(false) > behind;
-    let kept = |at: &Choice<'_>| only(keeps_all || at.cached >= tokens, 0.0);
+    let kept = |at: &RivalCandidate<'_>| only(keeps_all || at.cached >= tokens, 0.0);
     all.iter().map(kept).collect()
 }
 

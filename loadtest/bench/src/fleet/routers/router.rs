@@ -1,6 +1,6 @@
 //! What a routing policy sees of the fleet, and what it decides.
 
-use crate::fleet::engines::engine::{Engine, Output};
+use crate::fleet::engines::engine::{Engine, ResponseEvent};
 use crate::fleet::engines::metrics::Metrics;
 use crate::fleet::pickers::Decision;
 use crate::fleet::traffic::trace::Request;
@@ -37,7 +37,7 @@ pub(crate) trait Router<'a> {
 
     fn next_decision(&mut self) -> Option<(usize, Decision)>;
 
-    fn observe(&mut self, engine: usize, output: Output);
+    fn observe(&mut self, engine: usize, output: ResponseEvent);
 
     /// Comes before all other calls of the time `now`.
     fn advance(&mut self, _now: f64, _engines: &[Engine<'a>]) {}

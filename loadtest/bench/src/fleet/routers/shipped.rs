@@ -6,10 +6,10 @@ use router_cost::{AdapterId, Adapters};
 
 use super::index::TraceIndex;
 use super::router::{Arrival, Router};
-use crate::fleet::engines::engine::{Engine, Output, OutputKind};
+use crate::fleet::engines::engine::{Engine, ResponseEvent, ResponseEventKind};
 use crate::fleet::engines::metrics::{Metrics, MetricsReader};
-use crate::fleet::pickers::{BYTES_PER_TOKEN, Decision, MODEL, Pickers, Prompt, Topology, text_of};
-use crate::fleet::replay::setup::{ClientOptions, RequestForm, Setup};
+use crate::fleet::pickers::{BYTES_PER_TOKEN, Decision, MODEL, Pickers, SimulatedRequest, Topology, text_of};
+use crate::fleet::replay::setup::{ClientOptions, RequestForm, ReplaySetup};
 use crate::fleet::traffic::trace::{Trace, hash_of};
 
 pub(crate) struct ShippedRouter<'a> {
@@ -28,11 +28,11 @@ pub(crate) struct ShippedRouter<'a> {
 }
 
 impl<'a> ShippedRouter<'a> {
-    pub(crate) fn new(trace: &'a Trace, setup: &Setup) -> Self {
+    pub(crate) fn new(trace: &'a Trace, setup: &ReplaySetup) -> Self {
         Self::with_topology(trace, setup, setup.topology())
     }
 
-    pub(crate) fn with_topology(trace: &'a Trace, setup: &Setup, mut topology: Topology) -> Self {
+    pub(crate) fn with_topology(trace: &'a Trace, setup: &ReplaySetup, mut topology: Topology) -> Self {
         let adapters = trace.requests.iter().filter_map(|request| request.adapter);
         if let Some(last) = adapters.max() {
             topology.adapters = (0..=last).map(adapter_name).collect();
@@ -65,7 +65,7 @@ impl<'a> ShippedRouter<'a> {
         self.tries += 1;
 
         let request = arrival.request;
-        let prompt = Prompt {
+        let prompt = SimulatedRequest {
             number: arrival.number,
             model: request
                 .adapter
@@ -122,17 +122,17 @@ impl<'a> Router<'a> for ShippedRouter<'a> {
         self.pickers.next_decision()
     }
 
-    fn observe(&mut self, _engine: usize, output: Output) {
+    fn observe(&mut self, _engine: usize, output: ResponseEvent) {
         let number = output.request;
         match output.kind {
-            OutputKind::FirstToken { cached_tokens } => {
+            ResponseEventKind::FirstToken { cached_tokens } => {
                 self.pickers.first_token(number, cached_tokens)
             }
-            OutputKind::LastToken => {
+            ResponseEventKind::LastToken => {
                 let reply_tokens = self.trace.requests[number].reply_tokens;
                 self.pickers.last_token(number, reply_tokens);
             }
-            OutputKind::Aborted => self.pickers.abandon(number),
+            ResponseEventKind::Aborted => self.pickers.abandon(number),
         }
     }
 

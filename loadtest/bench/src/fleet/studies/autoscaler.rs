@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use crate::fleet::engines::transfers::Transfers;
 use crate::fleet::pickers::Pickers;
 use crate::fleet::replay::Replay;
-use crate::fleet::replay::setup::Setup;
-use crate::fleet::results::figures::Record;
+use crate::fleet::replay::setup::ReplaySetup;
+use crate::fleet::results::figures::ReplayedRequestResult;
 use crate::fleet::routers::router::{EngineView, Router as _};
 use crate::fleet::routers::shipped::ShippedRouter;
 use crate::fleet::traffic::trace::{Request, Trace};
@@ -42,7 +42,7 @@ pub(crate) enum Signal {
 }
 
 /// The engines of one run. They are numbered in the order in which they were started.
-pub(crate) struct Deployment {
+pub(crate) struct AutoscaledEngines {
     start_seconds: f64,
     /// When each engine that is paid for is ready, the earliest first.
     ready_at: Vec<f64>,
@@ -53,7 +53,7 @@ pub(crate) struct Deployment {
 }
 
 /// The time between two decisions of an autoscaler.
-pub(crate) struct Period {
+pub(crate) struct AutoscalerInterval {
     pub(crate) end: f64,
     /// The engines that were paid for.
     pub(crate) engines: usize,
@@ -66,9 +66,9 @@ impl Autoscaler {
     pub(crate) fn run<'a>(
         self,
         trace: &'a Trace,
-        setup: &'a Setup,
-        mut deployment: Deployment,
-    ) -> (Vec<Period>, Vec<(&'a Request, Record)>) {
+        setup: &'a ReplaySetup,
+        mut deployment: AutoscaledEngines,
+    ) -> (Vec<AutoscalerInterval>, Vec<(&'a Request, ReplayedRequestResult)>) {
         let mut router = ShippedRouter::new(trace, setup);
         let mut replay = Replay::new(trace, setup, Transfers::default());
         for engine in deployment.serving..setup.engines {
@@ -84,7 +84,7 @@ impl Autoscaler {
             readings.push_front(self.signal.read(replay.views(), &router.pickers));
             readings.truncate(AVERAGED_PERIODS);
             let signal = readings.iter().sum::<f64>() / readings.len() as f64;
-            periods.push(Period {
+            periods.push(AutoscalerInterval {
                 end: now,
                 engines: deployment.ready_at.len(),
                 signal,
@@ -110,7 +110,7 @@ impl Signal {
     }
 }
 
-impl Deployment {
+impl AutoscaledEngines {
     pub(crate) fn new(engines: usize, start_seconds: f64) -> Self {
         Self {
             start_seconds,
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn an_autoscaler_grows_at_once_and_shrinks_after_five_minutes() {
-        let mut deployment = Deployment::new(4, 0.0);
+        let mut deployment = AutoscaledEngines::new(4, 0.0);
         assert_eq!(deployment.decide(4.3, 15.0), 4);
         assert_eq!(deployment.decide(50.0, 30.0), 8);
 

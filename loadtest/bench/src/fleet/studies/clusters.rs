@@ -12,12 +12,12 @@ use anyhow::Result;
 use rayon::prelude::*;
 
 use crate::Report;
-use crate::fleet::engines::engine::{Engine, Output, OutputKind};
+use crate::fleet::engines::engine::{Engine, ResponseEvent, ResponseEventKind};
 use crate::fleet::engines::metrics::Metrics;
 use crate::fleet::engines::models::EngineModel;
 use crate::fleet::pickers::{Decision, Topology};
 use crate::fleet::replay::replay;
-use crate::fleet::replay::setup::Setup;
+use crate::fleet::replay::setup::ReplaySetup;
 use crate::fleet::results::figures::WARM_UP;
 use crate::fleet::routers::router::{Arrival, EngineView, Router};
 use crate::fleet::routers::shipped::ShippedRouter;
@@ -47,22 +47,22 @@ const READ_EVERY_SECONDS: f64 = 0.5;
 const SWING: f64 = 0.8;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Choice {
+enum ClusterPolicy {
     Peers,
     AlwaysLocal,
     LeastLoaded,
     HashOfConversation,
 }
 
-const CHOICES: [(Choice, &str); 4] = [
-    (Choice::Peers, "KVAtlas"),
-    (Choice::AlwaysLocal, "always local"),
-    (Choice::LeastLoaded, "least loaded cluster"),
-    (Choice::HashOfConversation, "hash of the conversation"),
+const CHOICES: [(ClusterPolicy, &str); 4] = [
+    (ClusterPolicy::Peers, "KVAtlas"),
+    (ClusterPolicy::AlwaysLocal, "always local"),
+    (ClusterPolicy::LeastLoaded, "least loaded cluster"),
+    (ClusterPolicy::HashOfConversation, "hash of the conversation"),
 ];
 
-struct Clusters<'a> {
-    choice: Choice,
+struct MultiClusterRouter<'a> {
+    choice: ClusterPolicy,
     engines: usize,
     seed: u64,
     day_seconds: f64,
@@ -77,13 +77,13 @@ struct Clusters<'a> {
     waits: Vec<(f64, bool)>,
 }
 
-impl<'a> Clusters<'a> {
-    fn new(choice: Choice, trace: &'a Trace, setup: &Setup) -> Self {
+impl<'a> MultiClusterRouter<'a> {
+    fn new(choice: ClusterPolicy, trace: &'a Trace, setup: &ReplaySetup) -> Self {
         let engines = setup.engines / CLUSTERS;
         let topology = Topology {
             clusters: CLUSTERS,
             engines,
-            peer_round_trip: (choice == Choice::Peers).then_some(ROUND_TRIP),
+            peer_round_trip: (choice == ClusterPolicy::Peers).then_some(ROUND_TRIP),
             ..setup.topology()
         };
         Self {
@@ -128,7 +128,7 @@ impl<'a> Clusters<'a> {
     }
 }
 
-impl<'a> Router<'a> for Clusters<'a> {
+impl<'a> Router<'a> for MultiClusterRouter<'a> {
     fn submit(&mut self, arrival: &Arrival<'_>, engines: &[Engine<'a>]) {
         self.read_loads(arrival);
         let home = self.home(arrival);
@@ -137,13 +137,13 @@ impl<'a> Router<'a> for Clusters<'a> {
             .or_insert((home, arrival.now));
 
         let cluster = match self.choice {
-            Choice::Peers | Choice::AlwaysLocal => home,
-            Choice::LeastLoaded => {
+            ClusterPolicy::Peers | ClusterPolicy::AlwaysLocal => home,
+            ClusterPolicy::LeastLoaded => {
                 let from_home = (home..home + CLUSTERS).map(|cluster| cluster % CLUSTERS);
                 let least = from_home.min_by_key(|cluster| self.requests[*cluster]);
                 least.unwrap_or(home)
             }
-            Choice::HashOfConversation => {
+            ClusterPolicy::HashOfConversation => {
                 hash_of((self.seed, arrival.request.conversation)) as usize % CLUSTERS
             }
         };
@@ -163,12 +163,12 @@ impl<'a> Router<'a> for Clusters<'a> {
         self.router.scraped(engine, metrics);
     }
 
-    fn observe(&mut self, engine: usize, output: Output) {
+    fn observe(&mut self, engine: usize, output: ResponseEvent) {
         self.router.observe(engine, output);
 
         let (home, sent) = self.entered[&output.request];
         let has_crossed = engine / self.engines != home;
-        if let OutputKind::FirstToken { .. } = output.kind {
+        if let ResponseEventKind::FirstToken { .. } = output.kind {
             let way = ROUND_TRIP.as_secs_f64() * f64::from(u8::from(has_crossed));
             self.waits.push((output.seconds - sent + way, has_crossed));
         }
@@ -176,8 +176,8 @@ impl<'a> Router<'a> for Clusters<'a> {
 }
 
 /// The mean and the P90 to the first token, and the percentages of hits and of crossings.
-fn measure(choice: Choice, trace: &Trace, setup: &Setup) -> [f64; 4] {
-    let mut clusters = Clusters::new(choice, trace, setup);
+fn measure(choice: ClusterPolicy, trace: &Trace, setup: &ReplaySetup) -> [f64; 4] {
+    let mut clusters = MultiClusterRouter::new(choice, trace, setup);
     let hit_rate = replay(trace, setup, &mut clusters).hit_rate;
     let measured = &clusters.waits[(clusters.waits.len() as f64 * WARM_UP) as usize..];
     let waits: Vec<_> = measured.iter().map(|(wait, _)| *wait).collect();
@@ -202,7 +202,7 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
     ];
     let mut report = Report::new(title, &columns);
     for load in &args.load {
-        let setup = Setup::new(EngineModel::Base.config(), CLUSTERS * engines, *load);
+        let setup = ReplaySetup::new(EngineModel::Base.config(), CLUSTERS * engines, *load);
         setup.validate(&trace)?;
         let mut ours = None;
         for (choice, name) in CHOICES {
@@ -227,7 +227,7 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::traffic::trace::{Request, Timing, TraceBuilder};
+    use crate::fleet::traffic::trace::{Request, ArrivalTiming, TraceBuilder};
 
     #[test]
     fn peer_clusters_cut_ttft_at_peak_load_and_get_few_requests_otherwise() {
@@ -241,11 +241,11 @@ mod tests {
             };
             builder.add(request, std::iter::empty());
         }
-        let trace = builder.finish(Timing::Poisson);
-        let setup = Setup::new(EngineModel::Base.config(), CLUSTERS, 8.0).with_seed(1);
+        let trace = builder.finish(ArrivalTiming::Poisson);
+        let setup = ReplaySetup::new(EngineModel::Base.config(), CLUSTERS, 8.0).with_seed(1);
 
-        let [mean, p90, _, crossed] = measure(Choice::Peers, &trace, &setup);
-        let local = measure(Choice::AlwaysLocal, &trace, &setup);
+        let [mean, p90, _, crossed] = measure(ClusterPolicy::Peers, &trace, &setup);
+        let local = measure(ClusterPolicy::AlwaysLocal, &trace, &setup);
 
         assert!(mean < local[0] && p90 < local[1], "{mean} {p90} {local:?}");
         // A request crosses if it finds its cluster's one engine computing another prompt.
@@ -254,12 +254,12 @@ mod tests {
             "{crossed}"
         );
 
-        let quiet = Setup {
+        let quiet = ReplaySetup {
             load: 1.0,
             requests_max: Some(60),
             ..setup
         };
-        let [.., crossed] = measure(Choice::Peers, &trace, &quiet);
+        let [.., crossed] = measure(ClusterPolicy::Peers, &trace, &quiet);
         assert!(crossed < 15.0, "{crossed}");
     }
 }

@@ -11,12 +11,12 @@ use rayon::prelude::*;
 use crate::Report;
 use crate::fleet::engines::models::EngineModel::{Base, Fast, Large, Moe, Slow};
 use crate::fleet::replay::clients::WAVE_HEIGHT;
-use crate::fleet::replay::setup::{RequestForm, Setup};
-use crate::fleet::results::compare::{Variant, ours, theirs};
-use crate::fleet::results::figures::{Figures, Latency};
+use crate::fleet::replay::setup::{RequestForm, ReplaySetup};
+use crate::fleet::results::compare::{KvatlasVariant, ours, theirs};
+use crate::fleet::results::figures::{Figures, LatencyMetric};
 use crate::fleet::routers::rivals::Rival;
-use crate::fleet::traffic::generator::{Details, Shape, load_of_engine};
-use crate::fleet::traffic::trace::{Timing, Trace, hash_of};
+use crate::fleet::traffic::generator::{TrafficShapeOptions, TrafficShape, load_of_engine};
+use crate::fleet::traffic::trace::{ArrivalTiming, Trace, hash_of};
 
 const COLUMNS: [&str; 6] = [
     "fleet",
@@ -50,21 +50,21 @@ pub(crate) struct Args {
     seed: Vec<u64>,
 }
 
-struct Fleet {
+struct RandomFleet {
     trace: Trace,
-    setup: Setup,
+    setup: ReplaySetup,
     description: String,
 }
 
 /// What changes during a run.
 #[derive(Debug, Clone, Copy)]
-enum Course {
+enum MidRunChange {
     Steady,
     LoadGrows,
     EnginesJoin,
 }
 
-struct Outcome {
+struct FiguresByPolicy {
     ours: Figures,
     by_load: Figures,
     hashing: Figures,
@@ -75,7 +75,7 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
         .take(args.fleets as usize)
         .collect();
     let measure = |number: &u64| {
-        let fleet = Fleet::draw(*number);
+        let fleet = RandomFleet::draw(*number);
         fleet.setup.validate(&fleet.trace)?;
 
         let mut outcome = fleet.measure(&args.seed[..1]);
@@ -96,7 +96,7 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
     for ((number, outcome), description) in numbers.iter().zip(&outcomes).zip(descriptions) {
         outcome.add_to(&mut report, *number, description);
     }
-    report.note(summary(Variant::ByLoad.name(), &outcomes, |outcome| {
+    report.note(summary(KvatlasVariant::ByLoad.name(), &outcomes, |outcome| {
         &outcome.by_load
     }));
     report.note(summary(Rival::Hashing.name(), &outcomes, |outcome| {
@@ -105,7 +105,7 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
     Ok(report)
 }
 
-fn summary(policy: &str, outcomes: &[Outcome], other: fn(&Outcome) -> &Figures) -> String {
+fn summary(policy: &str, outcomes: &[FiguresByPolicy], other: fn(&FiguresByPolicy) -> &Figures) -> String {
     let ratios = outcomes.iter().map(|outcome| outcome.ratio(other(outcome)));
     let mean = (ratios.clone().map(f64::ln).sum::<f64>() / outcomes.len() as f64).exp();
     let worst = ratios.fold(0.0, f64::max);
@@ -119,7 +119,7 @@ fn summary(policy: &str, outcomes: &[Outcome], other: fn(&Outcome) -> &Figures) 
     )
 }
 
-impl Fleet {
+impl RandomFleet {
     fn draw(number: u64) -> Self {
         let random = &mut SmallRng::seed_from_u64(hash_of(("fleet", number)));
         let shape = draw_shape(random);
@@ -128,10 +128,10 @@ impl Fleet {
         let busy = between(0.05, 0.9, random);
         let course = one_of(
             &[
-                Course::Steady,
-                Course::Steady,
-                Course::LoadGrows,
-                Course::EnginesJoin,
+                MidRunChange::Steady,
+                MidRunChange::Steady,
+                MidRunChange::LoadGrows,
+                MidRunChange::EnginesJoin,
             ],
             random,
         );
@@ -139,7 +139,7 @@ impl Fleet {
         let engine = model.config();
         let trace = shape.generate(3 * REQUESTS, 160_000, random);
         let mut load = engines as f64 * load_of_engine(&trace, &engine, busy, 1.0);
-        if trace.timing == Timing::Sessions {
+        if trace.timing == ArrivalTiming::Sessions {
             let sessions = trace
                 .requests
                 .iter()
@@ -150,7 +150,7 @@ impl Fleet {
                 .min((REQUESTS / REQUESTS_OF_USER_MIN).min(sessions / 2) as f64);
         }
 
-        let mut setup = Setup::new(engine, engines, load);
+        let mut setup = ReplaySetup::new(engine, engines, load);
         setup.requests_max = Some(REQUESTS);
         setup.pickers.count = one_of(&[1, 1, 1, 2, 3], random);
         setup.pickers.no_events = random.random_bool(0.4);
@@ -163,7 +163,7 @@ impl Fleet {
             ],
             random,
         );
-        if shape.pause_seconds == 0.0 && trace.timing == Timing::Sessions {
+        if shape.pause_seconds == 0.0 && trace.timing == ArrivalTiming::Sessions {
             setup.pause_max = 0.0;
         }
         course.apply(&mut setup, &shape);
@@ -180,11 +180,11 @@ impl Fleet {
         }
     }
 
-    fn measure(&self, seeds: &[u64]) -> Outcome {
-        let by_load = Variant::ByLoad
+    fn measure(&self, seeds: &[u64]) -> FiguresByPolicy {
+        let by_load = KvatlasVariant::ByLoad
             .apply(&self.setup)
             .expect("fleets route by cache");
-        Outcome {
+        FiguresByPolicy {
             ours: ours(&self.trace, &self.setup, seeds),
             by_load: ours(&self.trace, &by_load, seeds),
             hashing: theirs(Rival::Hashing, &self.trace, &self.setup, seeds),
@@ -192,8 +192,8 @@ impl Fleet {
     }
 }
 
-impl Course {
-    fn apply(self, setup: &mut Setup, shape: &Shape) {
+impl MidRunChange {
+    fn apply(self, setup: &mut ReplaySetup, shape: &TrafficShape) {
         // The time of a run is needed only roughly.
         let mut seconds = REQUESTS as f64 / setup.load;
         if shape.turns > 1.0 {
@@ -222,15 +222,15 @@ impl Course {
     }
 }
 
-impl Outcome {
+impl FiguresByPolicy {
     fn ratio(&self, other: &Figures) -> f64 {
         self.ours.answer_mean / other.answer_mean
     }
 
     fn is_behind(&self, other: &Figures) -> bool {
-        let spread = Latency::Response
+        let spread = LatencyMetric::Response
             .spread(&self.ours)
-            .max(Latency::Response.spread(other));
+            .max(LatencyMetric::Response.spread(other));
         self.ours.answer_mean > TOLERANCE * other.answer_mean + spread
     }
 
@@ -251,9 +251,9 @@ impl Outcome {
     }
 }
 
-fn draw_shape(random: &mut SmallRng) -> Shape {
+fn draw_shape(random: &mut SmallRng) -> TrafficShape {
     let has_pauses = random.random_bool(0.75);
-    Shape {
+    TrafficShape {
         prefixes: one_of(&[1.0, 1.0, 2.0, 5.0, 30.0], random),
         prefix_tokens: between(500.0, 40_000.0, random),
         opening_tokens: between(200.0, 15_000.0, random),
@@ -266,16 +266,16 @@ fn draw_shape(random: &mut SmallRng) -> Shape {
         } else {
             0.0
         },
-        details: Details {
+        details: TrafficShapeOptions {
             reply_spread: 0.4,
             block_tokens: Some(128),
-            ..Details::USUAL
+            ..TrafficShapeOptions::USUAL
         },
     }
 }
 
-fn describe(shape: &Shape, setup: &Setup) -> String {
-    let Shape {
+fn describe(shape: &TrafficShape, setup: &ReplaySetup) -> String {
+    let TrafficShape {
         prefixes,
         prefix_tokens,
         opening_tokens,

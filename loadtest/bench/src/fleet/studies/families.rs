@@ -1,6 +1,6 @@
 //! Families of generated traffic, in four sets.
 //!
-//! A family is a range for each number of a [`Shape`], and the conditions of its fleet. Each of its rows
+//! A family is a range for each number of a [`TrafficShape`], and the conditions of its fleet. Each of its rows
 //! draws the numbers, the engines and the load from a seed.
 
 mod blind;
@@ -18,14 +18,14 @@ use rand::seq::IndexedRandom as _;
 use super::{drawn, published};
 use crate::Report;
 use crate::fleet::engines::models::EngineModel;
-use crate::fleet::replay::setup::Setup;
+use crate::fleet::replay::setup::ReplaySetup;
 use crate::fleet::results::chart::Chart;
-use crate::fleet::results::compare::{self, Comparison, Contest, Variant};
-use crate::fleet::results::figures::Latency;
-use crate::fleet::results::summary::{self, Group};
+use crate::fleet::results::compare::{self, Comparison, ComparisonOptions, KvatlasVariant};
+use crate::fleet::results::figures::LatencyMetric;
+use crate::fleet::results::summary::{self, ComparisonGroup};
 use crate::fleet::routers::rivals::Rival;
-use crate::fleet::traffic::generator::{Details, Shape, load_of_engine};
-use crate::fleet::traffic::trace::{Timing, Trace, hash_of};
+use crate::fleet::traffic::generator::{TrafficShapeOptions, TrafficShape, load_of_engine};
+use crate::fleet::traffic::trace::{ArrivalTiming, Trace, hash_of};
 
 /// Sessions take this many requests of each user to fill the caches.
 const REQUESTS_OF_USER: f64 = 40.0;
@@ -33,7 +33,7 @@ const REQUESTS_OF_USER: f64 = 40.0;
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[arg(long, value_enum, default_value = "reported")]
-    set: Set,
+    set: FamilySet,
     /// Rows of each family.
     #[arg(long, default_value_t = 4)]
     rows: u64,
@@ -53,11 +53,11 @@ pub(crate) struct Args {
     #[arg(long, value_name = "FILE", conflicts_with = "no_rivals")]
     chart: Option<PathBuf>,
     #[command(flatten)]
-    contest: Contest,
+    contest: ComparisonOptions,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Set {
+enum FamilySet {
     /// The families on which the cost is tuned.
     Tuning,
     /// The families that are only reported. Never tune on them.
@@ -68,8 +68,8 @@ enum Set {
     Situations,
 }
 
-impl Set {
-    fn families(self) -> &'static [Family] {
+impl FamilySet {
+    fn families(self) -> &'static [TrafficFamily] {
         match self {
             Self::Tuning => usual::TUNING,
             Self::Reported => usual::REPORTED,
@@ -82,7 +82,7 @@ impl Set {
 /// The least and the most of a number, whose logarithm is drawn evenly.
 type Range = (f64, f64);
 
-struct Family {
+struct TrafficFamily {
     name: &'static str,
     models: &'static [EngineModel],
     prefixes: Range,
@@ -96,30 +96,30 @@ struct Family {
     /// See [`load_of_engine`].
     busy: Range,
     filled: Range,
-    details: Details,
+    details: TrafficShapeOptions,
     /// Fewer are taken, down to the first number, if their users would need more requests than a row has.
     engines: &'static [usize],
     /// A row has at least the first number. Sessions take up to the second.
     requests: (usize, usize),
-    conditions: fn(&mut Setup),
+    conditions: fn(&mut ReplaySetup),
 }
 
 /// One draw from a family.
-struct Row {
+struct FamilySample {
     name: String,
     trace: Trace,
-    setup: Setup,
-    conditions: fn(&mut Setup),
+    setup: ReplaySetup,
+    conditions: fn(&mut ReplaySetup),
 }
 
-impl Family {
-    fn row(&self, number: u64, load_factor: f64) -> Row {
+impl TrafficFamily {
+    fn row(&self, number: u64, load_factor: f64) -> FamilySample {
         let mut random = SmallRng::seed_from_u64(hash_of((self.name, number)));
         let model = *self.models.choose(&mut random).expect("it has models");
         let engines = *self.engines.choose(&mut random).expect("there are sizes");
 
         let mut draw = |(least, most): Range| drawn::between(least, most, &mut random);
-        let shape = Shape {
+        let shape = TrafficShape {
             prefixes: draw(self.prefixes),
             prefix_tokens: draw(self.prefix_tokens),
             opening_tokens: draw(self.opening_tokens),
@@ -146,7 +146,7 @@ impl Family {
 
         let load_of_engine = load_factor * load_of_engine(&trace, &engine, busy, filled);
         let (engines, load) = match trace.timing {
-            Timing::Sessions => {
+            ArrivalTiming::Sessions => {
                 let most = requests_max as f64 / REQUESTS_OF_USER / load_of_engine;
                 let engines = engines.min(most as usize).max(self.engines[0]);
                 (engines, (engines as f64 * load_of_engine).ceil())
@@ -158,11 +158,11 @@ impl Family {
         };
         let requests = ((load * REQUESTS_OF_USER) as usize).clamp(requests_min, requests_max);
 
-        Row {
+        FamilySample {
             name: format!("{} {number}, {engines} {model}", self.name),
-            setup: Setup {
+            setup: ReplaySetup {
                 requests_max: Some(requests),
-                ..Setup::new(engine, engines, load)
+                ..ReplaySetup::new(engine, engines, load)
             },
             trace,
             conditions: self.conditions,
@@ -170,7 +170,7 @@ impl Family {
     }
 }
 
-impl Row {
+impl FamilySample {
     fn published(number: u64, load_factor: f64) -> Self {
         let (trace, mut setup) = published::traffic(number);
         setup.load *= load_factor;
@@ -190,9 +190,9 @@ impl Row {
         let name = format!("{}, {:.1}", self.name, setup.load);
         comparison.add_to(report, &name);
 
-        if args.set == Set::Situations {
-            for simpler in [Variant::ByLoad.name(), Rival::RoundRobin.name()] {
-                for latency in Latency::ALL {
+        if args.set == FamilySet::Situations {
+            for simpler in [KvatlasVariant::ByLoad.name(), Rival::RoundRobin.name()] {
+                for latency in LatencyMetric::ALL {
                     comparison.check_against(simpler, latency, report, &name);
                 }
             }
@@ -211,12 +211,12 @@ pub(crate) fn run(args: &Args) -> Result<Vec<Report>> {
     let title = format!("Generated traffic, means of {} seeds", args.seed.len());
     let mut report = compare::report(title, &args.contest.pickers);
     let mut groups = Vec::new();
-    let mut add_group = |name: &'static str, row_of: &dyn Fn(u64) -> Row| -> Result<()> {
+    let mut add_group = |name: &'static str, row_of: &dyn Fn(u64) -> FamilySample| -> Result<()> {
         if name.contains(&args.only) {
             let numbers = (args.first_row..).take(args.rows as usize);
             let rows = numbers.map(|number| row_of(number).measure(args, &mut report));
             let rows = rows.collect::<Result<_>>()?;
-            groups.push(Group { name, rows });
+            groups.push(ComparisonGroup { name, rows });
         }
         Ok(())
     };
@@ -224,9 +224,9 @@ pub(crate) fn run(args: &Args) -> Result<Vec<Report>> {
     for family in args.set.families() {
         add_group(family.name, &|number| family.row(number, load_factor))?;
     }
-    if args.set == Set::Situations {
+    if args.set == FamilySet::Situations {
         add_group(published::NAME, &|number| {
-            Row::published(number, load_factor)
+            FamilySample::published(number, load_factor)
         })?;
     }
     ensure!(
@@ -267,11 +267,11 @@ mod tests {
 
     #[test]
     fn situation_and_blind_workloads_have_valid_setups() {
-        for family in [Set::Situations, Set::Blind]
+        for family in [FamilySet::Situations, FamilySet::Blind]
             .into_iter()
-            .flat_map(Set::families)
+            .flat_map(FamilySet::families)
         {
-            let short = Family {
+            let short = TrafficFamily {
                 requests: (50, 50),
                 ..*family
             };

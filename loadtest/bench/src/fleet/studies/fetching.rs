@@ -3,13 +3,13 @@
 use anyhow::{Result, ensure};
 use rayon::prelude::*;
 
-use super::rows::Row;
+use super::rows::PublicTraceCase;
 use super::traces;
 use crate::Report;
 use crate::fleet::engines::models::EngineModel;
-use crate::fleet::engines::transfers::{Hardware, Transfers};
+use crate::fleet::engines::transfers::{TransferHardware, Transfers};
 use crate::fleet::replay::Replay;
-use crate::fleet::replay::setup::Setup;
+use crate::fleet::replay::setup::ReplaySetup;
 use crate::fleet::results::figures::{self, Figures, measured};
 use crate::fleet::routers::shipped::ShippedRouter;
 use crate::fleet::traffic::trace::Trace;
@@ -25,7 +25,7 @@ const KEPT_MIN: f64 = 0.9;
 pub(crate) struct FetchingArgs {
     /// Compares KVAtlas with and without fetching instead, on engines with a CPU tier.
     #[arg(long, value_enum)]
-    pub(crate) fetching: Option<Table>,
+    pub(crate) fetching: Option<FetchingTableKind>,
     /// The size of the CPU tier, as a multiple of the KV cache.
     #[arg(
         long,
@@ -40,7 +40,7 @@ pub(crate) struct FetchingArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Table {
+pub(crate) enum FetchingTableKind {
     /// The rows of the table of traces.
     Rows,
     /// The most users of agents with which 90 % of the requests have their first token within 5 s,
@@ -49,9 +49,9 @@ pub(crate) enum Table {
 }
 
 #[derive(Debug, Clone)]
-struct Variant {
+struct FetchingVariant {
     name: &'static str,
-    hardware: Hardware,
+    hardware: TransferHardware,
     fetches: bool,
 }
 
@@ -65,7 +65,7 @@ struct Outcome {
     fetched: f64,
 }
 
-pub(crate) fn run(table: &traces::Args, mut rows: Vec<Row>) -> Result<Report> {
+pub(crate) fn run(table: &traces::Args, mut rows: Vec<PublicTraceCase>) -> Result<Report> {
     let (args, seeds) = (&table.fetching, &table.seed[..]);
     ensure!(
         args.gbits > 0.0,
@@ -74,7 +74,7 @@ pub(crate) fn run(table: &traces::Args, mut rows: Vec<Row>) -> Result<Report> {
     );
     let is_sensible = args.tier.iter().all(|it| (0.0..=1e3).contains(it));
     ensure!(is_sensible, "--tier is {:?}; give 0 to 1000", args.tier);
-    let counts_users = args.fetching == Some(Table::Users);
+    let counts_users = args.fetching == Some(FetchingTableKind::Users);
     if counts_users {
         // The limits are those of these engines.
         rows.retain(|row| row.model == EngineModel::Moe);
@@ -101,7 +101,7 @@ pub(crate) fn run(table: &traces::Args, mut rows: Vec<Row>) -> Result<Report> {
             let mut setup = table.contest.apply(row.setup());
             setup.validate(&trace)?;
             setup.engine.cpu_tokens = (setup.engine.kv_tokens as f64 * tier) as usize;
-            let hardware = Hardware {
+            let hardware = TransferHardware {
                 tier_tokens: setup.engine.cpu_tokens,
                 bytes_per_token: row.model.bytes_per_token(),
                 bits_per_second: args.gbits * 1e9,
@@ -117,7 +117,7 @@ pub(crate) fn run(table: &traces::Args, mut rows: Vec<Row>) -> Result<Report> {
                     kept,
                     fetched,
                 } = measure(&trace, &setup, &variant, seeds);
-                let name = Row {
+                let name = PublicTraceCase {
                     load: setup.load,
                     ..*row
                 }
@@ -131,12 +131,12 @@ pub(crate) fn run(table: &traces::Args, mut rows: Vec<Row>) -> Result<Report> {
     Ok(report)
 }
 
-fn variants(hardware: Hardware) -> [Variant; 4] {
-    let free = Hardware {
+fn variants(hardware: TransferHardware) -> [FetchingVariant; 4] {
+    let free = TransferHardware {
         bits_per_second: f64::INFINITY,
         ..hardware
     };
-    let pooled = Hardware {
+    let pooled = TransferHardware {
         is_pooled: true,
         ..free
     };
@@ -146,7 +146,7 @@ fn variants(hardware: Hardware) -> [Variant; 4] {
         ("free transfers", free, true),
         ("one cache, free transfers", pooled, false),
     ]
-    .map(|(name, hardware, fetches)| Variant {
+    .map(|(name, hardware, fetches)| FetchingVariant {
         name,
         hardware,
         fetches,
@@ -154,7 +154,7 @@ fn variants(hardware: Hardware) -> [Variant; 4] {
 }
 
 /// Bisects, beginning with the setup's load.
-fn most_users(trace: &Trace, mut setup: Setup, variant: &Variant, seeds: &[u64]) -> f64 {
+fn most_users(trace: &Trace, mut setup: ReplaySetup, variant: &FetchingVariant, seeds: &[u64]) -> f64 {
     let sessions = trace.requests.iter().filter(|it| !it.is_later_turn).count();
     let (mut carried, mut too_many) = (0.0, sessions as f64 + 1.0);
     while too_many - carried > 1.0 {
@@ -167,7 +167,7 @@ fn most_users(trace: &Trace, mut setup: Setup, variant: &Variant, seeds: &[u64])
     carried.max(1.0)
 }
 
-fn measure(trace: &Trace, setup: &Setup, variant: &Variant, seeds: &[u64]) -> Outcome {
+fn measure(trace: &Trace, setup: &ReplaySetup, variant: &FetchingVariant, seeds: &[u64]) -> Outcome {
     let run = |seed: &u64| {
         let setup = setup.with_seed(*seed);
         let mut topology = setup.topology();
@@ -205,11 +205,11 @@ fn measure(trace: &Trace, setup: &Setup, variant: &Variant, seeds: &[u64]) -> Ou
 mod tests {
     use super::*;
     use crate::fleet::tests::{HARDWARE, agents, setup};
-    use crate::fleet::traffic::trace::Timing;
+    use crate::fleet::traffic::trace::ArrivalTiming;
 
     #[test]
     fn kv_fetching_cuts_ttft_and_free_transfers_cut_it_most() {
-        let trace = agents(20, 8, 512, Timing::Sessions);
+        let trace = agents(20, 8, 512, ArrivalTiming::Sessions);
         let setup = setup(EngineModel::Base, 80_000, 20.0);
         let outcomes = variants(HARDWARE).map(|variant| measure(&trace, &setup, &variant, &[1]));
         let [without, with, _, bound] =
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn capacity_search_finds_the_most_users_within_the_latency_limits() {
-        let trace = agents(14, 6, 512, Timing::Sessions);
+        let trace = agents(14, 6, 512, ArrivalTiming::Sessions);
         let mut setup = setup(EngineModel::Base, 60_000, 4.0);
         setup.engines = 1;
         let [variant, ..] = variants(HARDWARE);

@@ -7,10 +7,10 @@ use simulator::engine::EngineConfig;
 
 use crate::Report;
 use crate::fleet::engines::models::EngineModel;
-use crate::fleet::replay::setup::{PAUSE_MAX, Setup};
-use crate::fleet::results::compare::{self, Comparison, Contest};
+use crate::fleet::replay::setup::{PAUSE_MAX, ReplaySetup};
+use crate::fleet::results::compare::{self, Comparison, ComparisonOptions};
 use crate::fleet::traffic::generator;
-use crate::fleet::traffic::trace::{Timing, Trace};
+use crate::fleet::traffic::trace::{ArrivalTiming, Trace};
 
 pub(super) const SEEDS: [u64; 6] = [3, 4, 5, 6, 7, 8];
 
@@ -41,7 +41,7 @@ pub(crate) struct Options {
     #[arg(long, requires = "trace")]
     requests: Option<usize>,
     #[command(flatten)]
-    contest: Contest,
+    contest: ComparisonOptions,
 }
 
 pub(crate) fn run(path: &Path, args: &Options, seeds: &[u64]) -> Result<Report> {
@@ -54,10 +54,10 @@ pub(crate) fn run(path: &Path, args: &Options, seeds: &[u64]) -> Result<Report> 
         Some(load) => load,
         None => own_load(&trace, path, &engine, engines)?,
     };
-    let setup = args.contest.apply(Setup {
+    let setup = args.contest.apply(ReplaySetup {
         pause_max: f64::from(args.pause_max),
         requests_max: args.requests,
-        ..Setup::new(engine, engines, load)
+        ..ReplaySetup::new(engine, engines, load)
     });
 
     let seeds = if seeds.is_empty() { &SEEDS } else { seeds };
@@ -66,7 +66,7 @@ pub(crate) fn run(path: &Path, args: &Options, seeds: &[u64]) -> Result<Report> 
     trace.notes.iter().for_each(|note| report.note(note));
 
     let sessions = trace.requests.iter().filter(|it| !it.is_later_turn).count();
-    if trace.timing == Timing::Sessions && load > sessions as f64 {
+    if trace.timing == ArrivalTiming::Sessions && load > sessions as f64 {
         report.note(format!(
             "the trace has only {sessions} sessions, so there are no more users than that"
         ));
@@ -85,7 +85,7 @@ pub(crate) fn own_load(
     engine: &EngineConfig,
     engines: usize,
 ) -> Result<f64> {
-    if trace.timing == Timing::Sessions {
+    if trace.timing == ArrivalTiming::Sessions {
         return Ok(4.0 * engines as f64);
     }
 
@@ -93,7 +93,7 @@ pub(crate) fn own_load(
     let requests = trace.requests.len();
     let span = trace.requests[requests - 1].seconds - trace.requests[0].seconds;
     ensure!(
-        trace.timing != Timing::Poisson && span > 0.0,
+        trace.timing != ArrivalTiming::Poisson && span > 0.0,
         "{path} has no usable timestamps: give requests per second with --load"
     );
 

@@ -12,14 +12,14 @@ use crate::Report;
 use crate::fleet::engines::models::EngineModel;
 use crate::fleet::engines::transfers::Transfers;
 use crate::fleet::replay::Replay;
-use crate::fleet::replay::setup::Setup;
-use crate::fleet::results::compare::Variant;
-use crate::fleet::results::figures::{Figures, Record};
+use crate::fleet::replay::setup::ReplaySetup;
+use crate::fleet::results::compare::KvatlasVariant;
+use crate::fleet::results::figures::{Figures, ReplayedRequestResult};
 use crate::fleet::routers::rivals::{Rival, RivalRouter};
 use crate::fleet::routers::router::Router;
 use crate::fleet::routers::shipped::ShippedRouter;
 use crate::fleet::traffic::generator::log_normal;
-use crate::fleet::traffic::trace::{Request, Timing, Trace, TraceBuilder, hash_of};
+use crate::fleet::traffic::trace::{Request, ArrivalTiming, Trace, TraceBuilder, hash_of};
 
 pub(super) const NAME: &str = "llm-d's benchmark";
 
@@ -74,25 +74,25 @@ const COLUMNS: [&str; 7] = [
 ];
 
 #[derive(Debug, Clone, Copy)]
-enum Routing {
+enum RoutingVariant {
     Events,
-    Changed(Variant),
+    Changed(KvatlasVariant),
     Random,
 }
 
 /// Each routing with llm-d's own output tokens per second, mean and P90 of TTFT, and ITL (workload
 /// "X-70R-6kSys"). Its client counted the blank line after each token as a token, so its ITL is doubled.
-const ROUTINGS: [(Routing, [&str; 4]); 4] = [
-    (Routing::Events, ["8730", "0.298", "0.542", "51"]),
+const ROUTINGS: [(RoutingVariant, [&str; 4]); 4] = [
+    (RoutingVariant::Events, ["8730", "0.298", "0.542", "51"]),
     (
-        Routing::Changed(Variant::NoEvents),
+        RoutingVariant::Changed(KvatlasVariant::NoEvents),
         ["6944", "13.316", "31.083", "49"],
     ),
     (
-        Routing::Changed(Variant::ByLoad),
+        RoutingVariant::Changed(KvatlasVariant::ByLoad),
         ["4266", "46.987", "94.865", "49"],
     ),
-    (Routing::Random, ["4429", "45.281", "92.551", "49"]),
+    (RoutingVariant::Random, ["4429", "45.281", "92.551", "49"]),
 ];
 
 pub(crate) fn run(seeds: &[u64]) -> Report {
@@ -116,7 +116,7 @@ pub(crate) fn run(seeds: &[u64]) -> Report {
 }
 
 /// The benchmark's requests and its fleet. `seed` draws the order of the users and the arrivals.
-pub(super) fn traffic(seed: u64) -> (Trace, Setup) {
+pub(super) fn traffic(seed: u64) -> (Trace, ReplaySetup) {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut users: Vec<u64> = (0..CUSTOMERS * USERS_OF_CUSTOMER).collect();
     users.shuffle(&mut random);
@@ -144,22 +144,22 @@ pub(super) fn traffic(seed: u64) -> (Trace, Setup) {
 
     // Each replay draws the moments within a second anew. At this load, the times are not stretched.
     let tick_seconds = 1.0;
-    let trace = builder.finish(Timing::Timestamps { tick_seconds });
+    let trace = builder.finish(ArrivalTiming::Timestamps { tick_seconds });
     let span = now - trace.requests[0].seconds + tick_seconds;
     let load = trace.requests.len() as f64 / span;
 
-    let mut setup = Setup::new(EngineModel::Base.config(), ENGINES, load);
+    let mut setup = ReplaySetup::new(EngineModel::Base.config(), ENGINES, load);
     add_proxy(&mut setup);
     (trace, setup)
 }
 
 /// The benchmark's proxy refuses requests beyond its limit, and the clients do not try again.
-pub(super) fn add_proxy(setup: &mut Setup) {
+pub(super) fn add_proxy(setup: &mut ReplaySetup) {
     setup.conditions.requests_under_way_max = REQUESTS_UNDER_WAY_MAX;
     setup.clients.retries = Some(0);
 }
 
-impl Routing {
+impl RoutingVariant {
     fn name(self) -> &'static str {
         match self {
             Self::Events => "KV events",
@@ -194,7 +194,7 @@ impl Routing {
 
 /// The published throughput is the plain mean of the stages. The other figures weigh each stage by its
 /// answers.
-fn as_published(mut records: &[(&Request, Record)]) -> [String; 5] {
+fn as_published(mut records: &[(&Request, ReplayedRequestResult)]) -> [String; 5] {
     let mut throughput = 0.0;
     let mut stages = Vec::new();
     for (number, (rate, seconds)) in STAGES.into_iter().enumerate() {

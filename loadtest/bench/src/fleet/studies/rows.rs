@@ -1,7 +1,7 @@
 //! The traces, engines and loads of the table of public traces.
 
 use crate::fleet::engines::models::EngineModel;
-use crate::fleet::replay::setup::{PAUSE_MAX, Setup};
+use crate::fleet::replay::setup::{PAUSE_MAX, ReplaySetup};
 
 /// A public trace: its name, and its path below the folder of the checkouts.
 pub(crate) type Source = (&'static str, &'static str);
@@ -18,7 +18,7 @@ const DOCS: Source = (
 );
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Row {
+pub(crate) struct PublicTraceCase {
     pub(crate) source: Source,
     pub(crate) model: EngineModel,
     pub(crate) engines: usize,
@@ -26,8 +26,8 @@ pub(crate) struct Row {
     pub(crate) pause_max: f64,
 }
 
-const fn row(source: Source, model: EngineModel, engines: usize, load: f64) -> Row {
-    Row {
+const fn row(source: Source, model: EngineModel, engines: usize, load: f64) -> PublicTraceCase {
+    PublicTraceCase {
         source,
         model,
         engines,
@@ -37,7 +37,7 @@ const fn row(source: Source, model: EngineModel, engines: usize, load: f64) -> R
 }
 
 /// Each trace at a light load, near saturation and beyond it, and then on other engines.
-pub(crate) const ROWS: [Row; 22] = {
+pub(crate) const ROWS: [PublicTraceCase; 22] = {
     use EngineModel::{Base, Fast, Large, Moe, Slow, Small};
     [
         row(AGENTS, Moe, 8, 32.0),
@@ -47,7 +47,7 @@ pub(crate) const ROWS: [Row; 22] = {
         row(AGENTS, Large, 8, 110.0),
         row(AGENTS, Fast, 8, 32.0),
         row(AGENTS, Moe, 16, 104.0),
-        Row {
+        PublicTraceCase {
             pause_max: 600.0,
             ..row(AGENTS, Moe, 8, 72.0)
         },
@@ -68,11 +68,11 @@ pub(crate) const ROWS: [Row; 22] = {
     ]
 };
 
-impl Row {
-    pub(crate) fn setup(&self) -> Setup {
-        Setup {
+impl PublicTraceCase {
+    pub(crate) fn setup(&self) -> ReplaySetup {
+        ReplaySetup {
             pause_max: self.pause_max,
-            ..Setup::new(self.model.config(), self.engines, self.load)
+            ..ReplaySetup::new(self.model.config(), self.engines, self.load)
         }
     }
 

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use rayon::prelude::*;
 
-use super::autoscaler::{Autoscaler, Deployment, PERIOD_SECONDS, Signal};
+use super::autoscaler::{Autoscaler, AutoscaledEngines, PERIOD_SECONDS, Signal};
 use crate::Report;
 use crate::fleet::engines::models::EngineModel;
-use crate::fleet::replay::setup::{PickerOptions, Setup};
+use crate::fleet::replay::setup::{PickerOptions, ReplaySetup};
 use crate::fleet::results::figures::{self, Figures};
-use crate::fleet::traffic::trace::{Request, Timing, Trace};
+use crate::fleet::traffic::trace::{Request, ArrivalTiming, Trace};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -70,11 +70,11 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
     let trace = Trace::read(&args.trace, args.block_tokens)?;
     let mut engine = args.engine.config();
     engine.kv_tokens = args.kv_tokens.unwrap_or(engine.kv_tokens);
-    let setup = Setup {
+    let setup = ReplaySetup {
         wave_seconds: Some(60.0 * f64::from(args.minutes)),
         requests_max: Some(usize::MAX),
         pickers: args.pickers,
-        ..Setup::new(engine, most, args.load)
+        ..ReplaySetup::new(engine, most, args.load)
     };
     setup.validate(&trace)?;
 
@@ -85,7 +85,7 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
 
     for (name, autoscaler) in autoscalers(&args.only)? {
         let run = |seed: &u64| {
-            let deployment = Deployment::new(first, args.start_seconds.into());
+            let deployment = AutoscaledEngines::new(first, args.start_seconds.into());
             measure(&trace, &setup.with_seed(*seed), deployment, autoscaler)
         };
         let runs: Vec<_> = args.seed.par_iter().map(run).collect::<Result<_>>()?;
@@ -124,8 +124,8 @@ fn autoscalers(only: &[String]) -> Result<Vec<(&'static str, Autoscaler)>> {
 /// Returns the engine hours too.
 fn measure(
     trace: &Trace,
-    setup: &Setup,
-    deployment: Deployment,
+    setup: &ReplaySetup,
+    deployment: AutoscaledEngines,
     autoscaler: Autoscaler,
 ) -> Result<(Figures, f64)> {
     let (periods, records) = autoscaler.run(trace, setup, deployment);
@@ -137,7 +137,7 @@ fn measure(
         "no request is sent: give a higher --load, or more --minutes"
     );
     let has_lasted = match trace.timing {
-        Timing::Sessions => {
+        ArrivalTiming::Sessions => {
             let is_first = |request: &&Request| !request.is_later_turn;
             let begun = records.iter().map(|(request, _)| *request).filter(is_first);
             begun.count() < trace.requests.iter().filter(is_first).count()
@@ -158,13 +158,13 @@ mod tests {
 
     #[test]
     fn autoscaling_costs_engine_hours_and_cuts_ttft() {
-        let trace = agents(60, 10, 512, Timing::Sessions);
+        let trace = agents(60, 10, 512, ArrivalTiming::Sessions);
         let mut setup = setup(EngineModel::Base, 160_000, 3.0);
         setup.wave_seconds = Some(600.0);
 
         let with_target = |target| {
             let signal = Signal::KvUsage;
-            let deployment = Deployment::new(1, 15.0);
+            let deployment = AutoscaledEngines::new(1, 15.0);
             measure(&trace, &setup, deployment, Autoscaler { signal, target }).unwrap()
         };
         let [(fixed, fixed_hours), (scaled, scaled_hours)] = [10.0, 0.2].map(with_target);

@@ -9,13 +9,13 @@ use rand::{Rng as _, SeedableRng as _};
 use rayon::prelude::*;
 use simulator::engine::EngineConfig;
 
-use super::autoscaler::{Autoscaler, Deployment, Period, Signal};
+use super::autoscaler::{Autoscaler, AutoscaledEngines, AutoscalerInterval, Signal};
 use crate::Report;
 use crate::fleet::engines::models::EngineModel;
-use crate::fleet::replay::setup::{PickerOptions, Setup};
+use crate::fleet::replay::setup::{PickerOptions, ReplaySetup};
 use crate::fleet::results::figures::Figures;
-use crate::fleet::traffic::generator::{Details, Shape, load_of_engine};
-use crate::fleet::traffic::trace::{Timing, Trace, hash_of};
+use crate::fleet::traffic::generator::{TrafficShapeOptions, TrafficShape, load_of_engine};
+use crate::fleet::traffic::trace::{ArrivalTiming, Trace, hash_of};
 
 const COLUMNS: [&str; 8] = [
     "row",
@@ -66,14 +66,14 @@ pub(crate) struct Args {
 
 /// What keeps an engine from serving more.
 #[derive(Debug, Clone, Copy)]
-enum Limit {
+enum EngineBottleneck {
     Batch,
     Cache,
     Prefill,
 }
 
-struct Row {
-    limit: Limit,
+struct SteadyLoadCase {
+    limit: EngineBottleneck,
     /// A fixed number of users, who each wait for their answer. Otherwise the rate is fixed.
     has_users: bool,
     is_streamed: bool,
@@ -82,7 +82,7 @@ struct Row {
 
 /// The whole course of a run, and the figures of its second half.
 struct Outcome {
-    periods: Vec<Period>,
+    periods: Vec<AutoscalerInterval>,
     figures: Figures,
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
     );
     ensure!(args.engines > 0, "--engines is 0; give at least 1");
 
-    let mut rows: Vec<_> = args.seed.iter().copied().flat_map(Row::all).collect();
+    let mut rows: Vec<_> = args.seed.iter().copied().flat_map(SteadyLoadCase::all).collect();
     rows.retain(|row| row.name().contains(&args.only));
     ensure!(!rows.is_empty(), "no row's name contains {:?}", args.only);
 
@@ -109,10 +109,10 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
     Ok(report)
 }
 
-impl Row {
+impl SteadyLoadCase {
     fn all(seed: u64) -> Vec<Self> {
         let mut rows = Vec::new();
-        for limit in [Limit::Batch, Limit::Cache, Limit::Prefill] {
+        for limit in [EngineBottleneck::Batch, EngineBottleneck::Cache, EngineBottleneck::Prefill] {
             for has_users in [false, true] {
                 rows.extend([true, false].map(|is_streamed| Self {
                     limit,
@@ -152,7 +152,7 @@ impl Row {
             signal: Signal::EnginesNeeded,
             target: 1.0,
         };
-        let deployment = Deployment::new(args.engines, args.start_seconds.into());
+        let deployment = AutoscaledEngines::new(args.engines, args.start_seconds.into());
         let (mut periods, mut records) = autoscaler.run(&trace, &setup, deployment);
 
         periods.retain(|period| period.end <= seconds);
@@ -165,7 +165,7 @@ impl Row {
         Ok(Outcome { periods, figures })
     }
 
-    fn traffic(&self, args: &Args, seconds: f64) -> (Trace, Setup) {
+    fn traffic(&self, args: &Args, seconds: f64) -> (Trace, ReplaySetup) {
         let mut random = SmallRng::seed_from_u64(hash_of((self.limit as u8, self.seed)));
         let (shape, engine) = self.limit.draw(&mut random);
         let context_max = (engine.kv_tokens / 2) as u32;
@@ -176,7 +176,7 @@ impl Row {
         let mut trace = shape.generate((4.0 * rate * seconds) as usize, context_max, &mut random);
 
         let load = if self.has_users {
-            trace.timing = Timing::Sessions;
+            trace.timing = ArrivalTiming::Sessions;
             let users = load_of_engine(&trace, &engine, BUSY_WITH_USERS, 1.0);
             (users * args.load / BUSY_WITH_USERS).ceil()
         } else {
@@ -186,21 +186,21 @@ impl Row {
         let engines = args
             .engines
             .max((ENGINES_PER_LOAD_MAX * args.load) as usize);
-        let mut setup = Setup {
+        let mut setup = ReplaySetup {
             requests_max: Some(usize::MAX),
             end_seconds: seconds,
             pickers: args.pickers,
             seed: self.seed,
-            ..Setup::new(engine, engines, load)
+            ..ReplaySetup::new(engine, engines, load)
         };
         setup.clients.unstreamed = if self.is_streamed { 0.0 } else { 1.0 };
         (trace, setup)
     }
 }
 
-impl Limit {
+impl EngineBottleneck {
     /// New prompts, and an engine on which they meet this limit first.
-    fn draw(self, random: &mut SmallRng) -> (Shape, EngineConfig) {
+    fn draw(self, random: &mut SmallRng) -> (TrafficShape, EngineConfig) {
         let mut engine = EngineModel::Base.config();
         let (prompt_tokens, reply_tokens) = match self {
             Self::Batch => {
@@ -215,7 +215,7 @@ impl Limit {
             Self::Prefill => (8_000.0..14_000.0, 4.0..16.0),
         };
 
-        let shape = Shape {
+        let shape = TrafficShape {
             prefixes: 1.0,
             prefix_tokens: 1.0,
             opening_tokens: random.random_range(prompt_tokens),
@@ -224,7 +224,7 @@ impl Limit {
             added_tokens: 1.0,
             reply_tokens: random.random_range(reply_tokens),
             pause_seconds: 1.0,
-            details: Details::USUAL,
+            details: TrafficShapeOptions::USUAL,
         };
         (shape, engine)
     }
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn steady_report_requires_the_engine_count_to_settle_in_range() {
         let is_clean = |course: [usize; 4]| {
-            let period = |engines| Period {
+            let period = |engines| AutoscalerInterval {
                 end: 0.0,
                 engines,
                 signal: 0.0,

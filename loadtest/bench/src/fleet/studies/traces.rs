@@ -8,8 +8,8 @@ use super::fetching;
 use super::own_trace::SEEDS;
 use super::rows::ROWS;
 use crate::Report;
-use crate::fleet::results::compare::{self, Comparison, Contest};
-use crate::fleet::results::summary::{self, Group};
+use crate::fleet::results::compare::{self, Comparison, ComparisonOptions};
+use crate::fleet::results::summary::{self, ComparisonGroup};
 use crate::fleet::traffic::trace::Trace;
 
 #[derive(Debug, clap::Args)]
@@ -23,7 +23,7 @@ pub(crate) struct Args {
     #[arg(long, default_value = "")]
     only: String,
     #[command(flatten)]
-    pub(super) contest: Contest,
+    pub(super) contest: ComparisonOptions,
     #[command(flatten)]
     pub(super) fetching: fetching::FetchingArgs,
 }
@@ -51,7 +51,7 @@ pub(crate) fn run(args: &Args) -> Result<Vec<Report>> {
             comparison.add_to(&mut report, &row.name());
             comparisons.push(comparison);
         }
-        groups.push(Group {
+        groups.push(ComparisonGroup {
             name,
             rows: comparisons,
         });

@@ -5,25 +5,25 @@ use rand::rngs::SmallRng;
 
 use super::{agents, at_times, setup};
 use crate::fleet::engines::models::EngineModel;
-use crate::fleet::replay::conditions::Bypass;
+use crate::fleet::replay::conditions::BypassTraffic;
 use crate::fleet::replay::replay;
-use crate::fleet::replay::setup::{RequestForm, Setup};
-use crate::fleet::results::compare::{Variant, ours, theirs};
+use crate::fleet::replay::setup::{RequestForm, ReplaySetup};
+use crate::fleet::results::compare::{KvatlasVariant, ours, theirs};
 use crate::fleet::results::figures::Figures;
 use crate::fleet::routers::rivals::Rival;
 use crate::fleet::routers::shipped::ShippedRouter;
-use crate::fleet::traffic::generator::{Details, Shape};
-use crate::fleet::traffic::trace::{Request, Timing, Trace, TraceBuilder, hash_of};
+use crate::fleet::traffic::generator::{TrafficShapeOptions, TrafficShape};
+use crate::fleet::traffic::trace::{Request, ArrivalTiming, Trace, TraceBuilder, hash_of};
 
 /// Ten users of agents, whose contexts fit into the caches.
-fn roomy() -> (Trace, Setup) {
-    let trace = agents(20, 12, 64, Timing::Sessions);
+fn roomy() -> (Trace, ReplaySetup) {
+    let trace = agents(20, 12, 64, ArrivalTiming::Sessions);
     let mut setup = setup(EngineModel::Base, 160_000, 10.0);
     setup.pause_max = 2.0;
     (trace, setup)
 }
 
-fn with(variant: Variant, trace: &Trace, setup: &Setup) -> Figures {
+fn with(variant: KvatlasVariant, trace: &Trace, setup: &ReplaySetup) -> Figures {
     let changed = variant.apply(setup).expect("it is a change");
     ours(trace, &changed, &[1])
 }
@@ -44,27 +44,27 @@ fn questions(count: u64, documents: u64) -> Trace {
         };
         builder.add(request, (0..).map(content));
     }
-    builder.finish(Timing::Poisson)
+    builder.finish(ArrivalTiming::Poisson)
 }
 
 #[test]
 fn estimates_match_the_hit_rate_of_kv_events_if_no_request_bypasses_routing() {
     let (trace, mut setup) = roomy();
     let events = ours(&trace, &setup, &[1]).hit_rate;
-    let by_load = with(Variant::ByLoad, &trace, &setup).hit_rate;
+    let by_load = with(KvatlasVariant::ByLoad, &trace, &setup).hit_rate;
     assert!(by_load < events - 0.05, "{by_load} {events}");
 
     // Several pickers depend on each other's estimated routes.
     for pickers in [1, 3] {
         setup.pickers.count = pickers;
-        let estimates = with(Variant::NoEvents, &trace, &setup).hit_rate;
+        let estimates = with(KvatlasVariant::NoEvents, &trace, &setup).hit_rate;
         assert!((events - estimates).abs() < 0.02, "{events} {estimates}");
     }
 }
 
 #[test]
 fn estimates_keep_a_conversation_over_a_pause_of_half_an_hour() {
-    let mut trace = agents(60, 2, 64, Timing::Sessions);
+    let mut trace = agents(60, 2, 64, ArrivalTiming::Sessions);
     for request in trace.requests.iter_mut().filter(|it| it.is_later_turn) {
         request.seconds = 1_800.0;
     }
@@ -73,7 +73,7 @@ fn estimates_keep_a_conversation_over_a_pause_of_half_an_hour() {
     setup.conditions.scrape_seconds = 5.0;
 
     let events = ours(&trace, &setup, &[1]).hit_rate;
-    let estimates = with(Variant::NoEvents, &trace, &setup).hit_rate;
+    let estimates = with(KvatlasVariant::NoEvents, &trace, &setup).hit_rate;
     assert!(estimates > 0.95 * events, "{estimates} {events}");
 }
 
@@ -83,9 +83,9 @@ fn kv_events_beat_estimates_in_hit_rate_beside_a_second_scheduler() {
     let mut setup = setup(EngineModel::Base, 160_000, 5.0);
     let alone = ours(&trace, &setup, &[1]).hit_rate;
 
-    setup.conditions.bypass = Some(Bypass::SecondScheduler(0.5));
+    setup.conditions.bypass = Some(BypassTraffic::SecondScheduler(0.5));
     let events = ours(&trace, &setup, &[1]).hit_rate;
-    let estimates = with(Variant::NoEvents, &trace, &setup).hit_rate;
+    let estimates = with(KvatlasVariant::NoEvents, &trace, &setup).hit_rate;
     assert!(events < alone - 0.05, "{events} {alone}");
     assert!(estimates < events - 0.05, "{estimates} {events}");
 }
@@ -95,7 +95,7 @@ fn direct_clients_keep_their_conversations_at_one_engine() {
     let (trace, mut setup) = roomy();
     let routed = ours(&trace, &setup, &[1]).hit_rate;
 
-    setup.conditions.bypass = Some(Bypass::DirectClients(1.0));
+    setup.conditions.bypass = Some(BypassTraffic::DirectClients(1.0));
     let direct = theirs(Rival::RoundRobin, &trace, &setup, &[1]).hit_rate;
     assert!((direct - routed).abs() < 0.02, "{direct} {routed}");
 }
@@ -127,7 +127,7 @@ fn a_hybrid_model_reuses_a_shared_prefix_from_its_third_prompt_on() {
 
 #[test]
 fn dropped_reasoning_rewrites_prompt_blocks_while_the_request_text_only_grows() {
-    let shape = Shape {
+    let shape = TrafficShape {
         prefixes: 1.0,
         prefix_tokens: 640.0,
         opening_tokens: 500.0,
@@ -136,9 +136,9 @@ fn dropped_reasoning_rewrites_prompt_blocks_while_the_request_text_only_grows() 
         added_tokens: 100.0,
         reply_tokens: 500.0,
         pause_seconds: 1.0,
-        details: Details {
+        details: TrafficShapeOptions {
             task_turns: Some(4.0),
-            ..Details::USUAL
+            ..TrafficShapeOptions::USUAL
         },
     };
     let trace = shape.generate(1, 20_000, &mut SmallRng::seed_from_u64(1));
@@ -254,7 +254,7 @@ fn proxy_concurrency_limit_refuses_excess_requests() {
 
 #[test]
 fn predictions_are_exact_under_eviction_if_requests_come_one_by_one() {
-    let mut trace = agents(16, 12, 64, Timing::Timestamps { tick_seconds: 0.0 });
+    let mut trace = agents(16, 12, 64, ArrivalTiming::Timestamps { tick_seconds: 0.0 });
     for (number, request) in trace.requests.iter_mut().enumerate() {
         request.seconds = number as f64;
         request.reply_tokens = 1;
@@ -271,7 +271,7 @@ fn predictions_are_exact_under_eviction_if_requests_come_one_by_one() {
 
 #[test]
 fn agent_latency_after_scale_up_is_at_most_10_percent_above_load_only_routing() {
-    let shape = Shape {
+    let shape = TrafficShape {
         prefixes: 1.0,
         prefix_tokens: 20_000.0,
         opening_tokens: 400.0,
@@ -280,14 +280,14 @@ fn agent_latency_after_scale_up_is_at_most_10_percent_above_load_only_routing() 
         added_tokens: 100.0,
         reply_tokens: 100.0,
         pause_seconds: 1.0,
-        details: Details::USUAL,
+        details: TrafficShapeOptions::USUAL,
     };
     let trace = shape.generate(800, 100_000, &mut SmallRng::seed_from_u64(1));
     let mut setup = setup(EngineModel::Base, 307_328, 24.0);
     setup.requests_max = Some(400);
     setup.clients.form = RequestForm::Chat;
     setup.conditions.take_out(0..3, 0.0..0.1);
-    let by_load = with(Variant::ByLoad, &trace, &setup).answer_mean;
+    let by_load = with(KvatlasVariant::ByLoad, &trace, &setup).answer_mean;
 
     for (pickers, no_events) in [(1, false), (2, true)] {
         setup.pickers.count = pickers;

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use serde_json::json;
 
-use crate::fleet::traffic::trace::{Request, Timing, Trace};
+use crate::fleet::traffic::trace::{Request, ArrivalTiming, Trace};
 
 fn text_of(lines: &[serde_json::Value]) -> String {
     let lines: Vec<_> = lines.iter().map(ToString::to_string).collect();
@@ -95,7 +95,7 @@ fn mooncake_trace_is_sorted_by_time_and_later_turns_are_detected() {
         trace.requests.iter().map(seen).collect::<Vec<_>>(),
         expected
     );
-    assert_eq!(trace.timing, Timing::Timestamps { tick_seconds: 0.0 });
+    assert_eq!(trace.timing, ArrivalTiming::Timestamps { tick_seconds: 0.0 });
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn a_sessions_requests_follow_each_other_with_their_pauses() {
         seen.collect::<Vec<_>>(),
         [(0.0, false), (8.0, true), (0.0, false)]
     );
-    assert_eq!(trace.timing, Timing::Sessions);
+    assert_eq!(trace.timing, ArrivalTiming::Sessions);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::mooncake;
-use super::trace::{Request, Timing, Trace, TraceBuilder, hash_of};
+use super::trace::{Request, ArrivalTiming, Trace, TraceBuilder, hash_of};
 
 /// An agent's session ends before its first longer prompt.
 const CONTEXT_TOKENS_MAX: u32 = 200_000;
@@ -135,7 +135,7 @@ fn kv_cache_tester(folder: &Path) -> Result<Trace> {
             builder.add(request, blocks.map(content));
         }
     }
-    Ok(builder.finish(Timing::Sessions))
+    Ok(builder.finish(ArrivalTiming::Sessions))
 }
 
 #[derive(Deserialize)]
@@ -196,5 +196,5 @@ fn ragpulse(folder: &Path) -> Result<Trace> {
         };
         builder.add(request, tokens.chunks(BLOCK_TOKENS as usize).map(hash_of));
     }
-    Ok(builder.finish(Timing::Poisson))
+    Ok(builder.finish(ArrivalTiming::Poisson))
 }

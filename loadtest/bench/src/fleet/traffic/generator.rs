@@ -7,7 +7,7 @@ use rand::Rng as _;
 use rand::rngs::SmallRng;
 use simulator::engine::EngineConfig;
 
-use super::trace::{Request, Timing, Trace, TraceBuilder, hash_of};
+use super::trace::{Request, ArrivalTiming, Trace, TraceBuilder, hash_of};
 use crate::fleet::engines::engine::prefill_seconds;
 
 /// The share of a KV cache that running requests can use without being preempted.
@@ -19,7 +19,7 @@ const REASONING_SHARE: f64 = 0.7;
 /// Conversations that begin with one of some shared prefixes, and grow with each turn. Lengths are medians,
 /// in tokens.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Shape {
+pub(crate) struct TrafficShape {
     /// The prefix of rank `r` is chosen about `1 / r` times as often as the first.
     pub(crate) prefixes: f64,
     pub(crate) prefix_tokens: f64,
@@ -33,12 +33,12 @@ pub(crate) struct Shape {
     pub(crate) added_tokens: f64,
     pub(crate) reply_tokens: f64,
     pub(crate) pause_seconds: f64,
-    pub(crate) details: Details,
+    pub(crate) details: TrafficShapeOptions,
 }
 
 /// What only some kinds of traffic change.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Details {
+pub(crate) struct TrafficShapeOptions {
     /// These two are deviations of the logarithm.
     pub(crate) reply_spread: f64,
     pub(crate) pause_spread: f64,
@@ -53,7 +53,7 @@ pub(crate) struct Details {
     pub(crate) block_tokens: Option<u32>,
 }
 
-impl Details {
+impl TrafficShapeOptions {
     pub(crate) const USUAL: Self = Self {
         reply_spread: 0.8,
         pause_spread: 0.8,
@@ -79,7 +79,7 @@ struct Conversation {
     rewritten_from: Vec<u64>,
 }
 
-impl Shape {
+impl TrafficShape {
     /// No request is longer than `context_max`. Requests without later turns arrive at random times.
     pub(crate) fn generate(
         &self,
@@ -135,8 +135,8 @@ impl Shape {
         }
 
         builder.finish(match self.turns > 1.0 {
-            true => Timing::Sessions,
-            false => Timing::Poisson,
+            true => ArrivalTiming::Sessions,
+            false => ArrivalTiming::Poisson,
         })
     }
 
@@ -225,7 +225,7 @@ pub(crate) fn load_of_engine(trace: &Trace, engine: &EngineConfig, busy: f64, fi
     let batch = (USABLE_KV * kv_tokens / running_tokens).min(engine.max_num_seqs as f64);
     let steps = reply_tokens * speed.step;
     let rate = busy / (prefill + decode + steps / batch);
-    if trace.timing != Timing::Sessions {
+    if trace.timing != ArrivalTiming::Sessions {
         return rate;
     }
 

@@ -11,7 +11,7 @@ use jiff::tz::TimeZone;
 use serde_json::{Map, Value};
 
 use super::formats::{BLOCK_TOKENS, json_lines};
-use super::trace::{Request, Timing, Trace, TraceBuilder, hash_of};
+use super::trace::{Request, ArrivalTiming, Trace, TraceBuilder, hash_of};
 
 /// A longer prompt is a mistake in the file.
 const TOKENS_MAX: f64 = (1 << 24) as f64;
@@ -64,7 +64,7 @@ pub(crate) fn read(path: &Path, block_tokens: Option<u32>) -> Result<Trace> {
     let mut builder = TraceBuilder::new(block_tokens);
     for (number, line) in lines.iter().enumerate() {
         let seconds = match timing {
-            Timing::Sessions => line.delay,
+            ArrivalTiming::Sessions => line.delay,
             _ => line.timestamp,
         };
         let by_opening = || {
@@ -240,7 +240,7 @@ fn fit_block_tokens(lines: &[Line], given: Option<u32>, notes: &mut Vec<String>)
 }
 
 /// A trace with any `delay` consists of sessions, and keeps its order.
-fn sort_by_time(lines: &mut [Line], path: &Path, notes: &mut Vec<String>) -> Result<Timing> {
+fn sort_by_time(lines: &mut [Line], path: &Path, notes: &mut Vec<String>) -> Result<ArrivalTiming> {
     if lines.iter().any(|line| line.delay.is_some()) {
         let delays = lines.iter().filter_map(|line| line.delay);
         let longest = delays.fold(0.0, f64::max);
@@ -250,7 +250,7 @@ fn sort_by_time(lines: &mut [Line], path: &Path, notes: &mut Vec<String>) -> Res
                 longest * 1e3
             ));
         }
-        return Ok(Timing::Sessions);
+        return Ok(ArrivalTiming::Sessions);
     }
 
     let Some(untimed) = lines.iter().position(|line| line.timestamp.is_none()) else {
@@ -264,7 +264,7 @@ fn sort_by_time(lines: &mut [Line], path: &Path, notes: &mut Vec<String>) -> Res
                  their step; give the requests of a real burst timestamps of their own"
             ));
         }
-        return Ok(Timing::Timestamps { tick_seconds });
+        return Ok(ArrivalTiming::Timestamps { tick_seconds });
     };
 
     ensure!(
@@ -273,7 +273,7 @@ fn sort_by_time(lines: &mut [Line], path: &Path, notes: &mut Vec<String>) -> Res
         untimed + 1,
         path.display()
     );
-    Ok(Timing::Poisson)
+    Ok(ArrivalTiming::Poisson)
 }
 
 /// The resolution of the clock that gave these sorted times; 0 if it is finer than the traffic. A clock is

@@ -8,7 +8,7 @@ pub(crate) struct Trace {
     pub(crate) block_tokens: u32,
     /// The number of distinct blocks.
     pub(crate) blocks: usize,
-    pub(crate) timing: Timing,
+    pub(crate) timing: ArrivalTiming,
     pub(crate) requests: Vec<Request>,
     /// What was assumed in reading it.
     pub(crate) notes: Vec<String>,
@@ -16,7 +16,7 @@ pub(crate) struct Trace {
 
 /// When a trace's requests are sent.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Timing {
+pub(crate) enum ArrivalTiming {
     /// At their timestamps, stretched to a rate.
     Timestamps {
         /// The resolution of the trace's clock; 0 if timestamps are exact.
@@ -44,12 +44,12 @@ pub(crate) struct Request {
     /// The number of its LoRA adapter, below 64.
     pub(crate) adapter: Option<u8>,
     /// Set if the chat template leaves out some of what the client sends.
-    pub(crate) text: Option<Text>,
+    pub(crate) text: Option<ClientPromptBlocks>,
 }
 
 /// What a client sends, in tokens.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Text {
+pub(crate) struct ClientPromptBlocks {
     pub(crate) tokens: u32,
     pub(crate) blocks: Vec<u32>,
 }
@@ -87,7 +87,7 @@ impl TraceBuilder {
     pub(crate) fn set_text(&mut self, tokens: u32, contents: impl Iterator<Item = u64>) {
         let blocks = self.number(tokens, contents);
         if let Some(request) = self.requests.last_mut() {
-            request.text = Some(Text { tokens, blocks });
+            request.text = Some(ClientPromptBlocks { tokens, blocks });
         }
     }
 
@@ -101,14 +101,14 @@ impl TraceBuilder {
         blocks
     }
 
-    pub(crate) fn finish(mut self, timing: Timing) -> Trace {
+    pub(crate) fn finish(mut self, timing: ArrivalTiming) -> Trace {
         let mut begun = HashMap::new();
         for request in &mut self.requests {
             request.is_later_turn = begun.contains_key(&request.conversation);
             let order = begun.len();
             begun.entry(request.conversation).or_insert(order);
         }
-        if timing == Timing::Sessions {
+        if timing == ArrivalTiming::Sessions {
             let order = |request: &Request| begun[&request.conversation];
             self.requests.sort_by_key(order);
         }

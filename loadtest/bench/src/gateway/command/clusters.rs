@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use loadtest_engines::Quality;
+use loadtest_engines::LinkQuality;
 use simulator::Faults;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -39,13 +39,13 @@ const OUTAGE: Duration = Duration::from_secs(6);
 
 /// Requests that each cluster began to answer, and those that failed before that.
 #[derive(Default)]
-struct Tally {
+struct RequestsByCluster {
     served: [u64; 3],
     failed: u64,
     slowest: Duration,
 }
 
-impl Tally {
+impl RequestsByCluster {
     async fn count(&mut self, asked: impl Future<Output = Result<usize>>) -> Option<usize> {
         let began = Instant::now();
         let served = asked.await.ok();
@@ -70,7 +70,7 @@ impl Tally {
 }
 
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
-    let link = Quality::Narrow {
+    let link = LinkQuality::Narrow {
         delay: Duration::from_millis(args.round_trip_ms) / 2,
         megabits: args.megabits,
     };
@@ -90,7 +90,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     confine_retries(&clusters, count, &mut report).await?;
     let _paris_is_full = clusters.each[0].fill().await?;
     avoid_full_and_far(&clusters, count, &mut report).await?;
-    for (step, outage) in [("silent", Quality::Held), ("reset", Quality::Cut)] {
+    for (step, outage) in [("silent", LinkQuality::Held), ("reset", LinkQuality::Cut)] {
         let tally = cut_off(&clusters, outage).await;
         let step = format!("paris is full, and the links to frankfurt go {step}");
         tally.write(&mut report, &step, tally.failed == 0 && tally.served[1] > 0);
@@ -115,7 +115,7 @@ async fn find_prefixes(clusters: &Clusters, count: u64, report: &mut Report) -> 
             .await?;
     }
     sleep(SAMPLE_DELAY).await;
-    let (mut tally, mut found) = (Tally::default(), 0);
+    let (mut tally, mut found) = (RequestsByCluster::default(), 0);
     for seed in 0..count {
         let asked = ask(clusters, "anywhere", PREFIX_TOKENS + 100, seed);
         found += u64::from(tally.count(asked).await == Some(holder(seed)));
@@ -128,7 +128,7 @@ async fn find_prefixes(clusters: &Clusters, count: u64, report: &mut Report) -> 
 /// As many requests at a time as paris has engines, each to its end.
 async fn stay_near(clusters: &Clusters, count: u64, report: &mut Report) {
     let client = async |first: u64| {
-        let mut tally = Tally::default();
+        let mut tally = RequestsByCluster::default();
         for seed in first..first + count {
             let question = Clusters::question("anywhere", NEW_TOKENS, seed, 1);
             let asked = Clusters::served_by(clusters.each[0].address, question);
@@ -157,7 +157,7 @@ async fn confine_retries(clusters: &Clusters, count: u64, report: &mut Report) -
         engines.map(|engine| engine.stats().requests).sum::<u64>()
     };
     set(Some(String::new()));
-    let (mut tally, before) = (Tally::default(), arrived());
+    let (mut tally, before) = (RequestsByCluster::default(), arrived());
     for seed in (3 << 20..).take(count as usize) {
         tally.count(ask(clusters, "in-eu", NEW_TOKENS, seed)).await;
     }
@@ -183,7 +183,7 @@ async fn avoid_full_and_far(clusters: &Clusters, count: u64, report: &mut Report
         tokio::try_join!(far, clusters.each[1].warm(PREFIX_TOKENS, full))?;
     }
     sleep(SAMPLE_DELAY).await;
-    let mut tally = Tally::default();
+    let mut tally = RequestsByCluster::default();
     for seed in seeds(4) {
         let question = |key| Clusters::question(key, PREFIX_TOKENS, seed, 1);
         let question = match seed % 2 {
@@ -196,7 +196,7 @@ async fn avoid_full_and_far(clusters: &Clusters, count: u64, report: &mut Report
     let step = "confined to eu by key or header; paris is full, and ohio holds the prefix";
     tally.write(report, step, tally.served[1] == count);
     let frankfurt_is_full = clusters.each[1].fill().await?;
-    let mut tally = Tally::default();
+    let mut tally = RequestsByCluster::default();
     for seed in seeds(5) {
         tally
             .count(ask(clusters, "anywhere", PREFIX_TOKENS, seed))
@@ -208,13 +208,13 @@ async fn avoid_full_and_far(clusters: &Clusters, count: u64, report: &mut Report
     clusters.each[1].has_queue(0.0).await
 }
 
-async fn cut_off(clusters: &Clusters, outage: Quality) -> Tally {
+async fn cut_off(clusters: &Clusters, outage: LinkQuality) -> RequestsByCluster {
     let (address, end) = (
         clusters.each[0].address,
         Instant::now() + BEFORE_OUTAGE + OUTAGE,
     );
     let client = |_| async move {
-        let mut tally = Tally::default();
+        let mut tally = RequestsByCluster::default();
         while Instant::now() < end {
             let question = Clusters::question("anywhere", NEW_TOKENS, rand::random(), 16);
             tally.count(Clusters::served_by(address, question)).await;
@@ -225,5 +225,5 @@ async fn cut_off(clusters: &Clusters, outage: Quality) -> Tally {
     sleep(BEFORE_OUTAGE).await;
     clusters.set_links(1, outage);
     let tallies = clients.join_all().await.into_iter();
-    tallies.fold(Tally::default(), Tally::add)
+    tallies.fold(RequestsByCluster::default(), RequestsByCluster::add)
 }

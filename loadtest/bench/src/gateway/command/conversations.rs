@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text, tracking};
-use crate::gateway::{Client, Fleet, Gateway, Programs, post, start_index, with_header};
+use crate::gateway::{Client, Fleet, EnvoyWithPicker, Programs, post, start_index, with_header};
 
 /// How it is run.
 #[derive(Debug, Clone, clap::Args)]
@@ -71,7 +71,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
 }
 
 /// Runs all conversations.
-async fn converse(args: &Args, gateway: &Gateway) -> Result<Vec<Usage>> {
+async fn converse(args: &Args, gateway: &EnvoyWithPicker) -> Result<Vec<Usage>> {
     let address = gateway.envoy.inference;
     let next = Arc::new(AtomicUsize::new(0));
     let mut talking = JoinSet::new();
@@ -151,7 +151,7 @@ impl Conversation {
 }
 
 #[expect(clippy::print_stderr, reason = "shows what differs")]
-async fn compare(args: &Args, gateway: &Gateway, usages: &[Usage]) -> Result<Report> {
+async fn compare(args: &Args, gateway: &EnvoyWithPicker, usages: &[Usage]) -> Result<Report> {
     let decisions = decisions(&gateway.picker.log(), usages).await?;
     let title = format!(
         "{} conversations of {} turns, {} at once, {} engines of {} tokens",

@@ -14,17 +14,17 @@ use loadtest_testbed::{Credentials, Port, Role, Server, Testbed};
 use serde_json::json;
 
 use crate::Report;
-use crate::baseline::Baseline;
+use crate::baseline::BaselineServer;
 use crate::gateway::command::world::{
     CHAT, HOST, MODEL, decides_by, echoes, fallbacks, text, tracking,
 };
 use crate::gateway::envoy::PLAIN_PICKER;
 use crate::gateway::index::{TOKENIZER, start_index_on};
 use crate::gateway::{
-    EchoEngine, Envoy, Gateway, GatewaySetup, MakeRequest, Manifests, Mode, Pool, Programs, Steady,
+    EchoEngine, Envoy, EnvoyWithPicker, GatewaySetup, MakeRequest, Manifests, PickingMode, EnvoyClusterKind, Programs, ClosedLoopLoad,
     post, start_gateway, start_index,
 };
-use crate::measure::{Side, Subject, measure, parse_seconds};
+use crate::measure::{NamedSubject, BenchmarkSubject, measure, parse_seconds};
 use crate::report::name_of;
 use crate::usage::machine;
 
@@ -33,8 +33,8 @@ use crate::usage::machine;
 pub(crate) struct Args {
     /// The ways, measured in alternating slices.
     #[arg(long, value_enum, value_delimiter = ',',
-          default_values_t = [Way::Floor, Way::Envoy, Way::Load, Way::Standalone, Way::Tracking, Way::Gateway])]
-    ways: Vec<Way>,
+          default_values_t = [ProxySetup::Floor, ProxySetup::Envoy, ProxySetup::Load, ProxySetup::Standalone, ProxySetup::Tracking, ProxySetup::Gateway])]
+    ways: Vec<ProxySetup>,
     /// Tokens of a prompt, of the test model.
     #[arg(long, value_delimiter = ',', default_values_t = [1_000, 8_000])]
     prompt_tokens: Vec<usize>,
@@ -48,7 +48,7 @@ pub(crate) struct Args {
 
 /// What is between the client and the engines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Way {
+enum ProxySetup {
     /// Envoy with a picker that only names an endpoint.
     Floor,
     /// The same Envoy without a picker, engines in turn.
@@ -91,7 +91,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     let pool: Vec<_> = engines.iter().map(EchoEngine::address).collect();
     let mut routes = Vec::new();
     for &way in &args.ways {
-        routes.push(Box::pin(Route::start(way, programs, &pool)).await?);
+        routes.push(Box::pin(RunningProxySetup::start(way, programs, &pool)).await?);
     }
 
     let title = format!("Ways to an engine, {:?} each ({})", args.seconds, machine());
@@ -116,13 +116,13 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
 async fn add_rows(
     report: &mut Report,
     args: &Args,
-    routes: &[Route],
+    routes: &[RunningProxySetup],
     tokens: usize,
     connections: usize,
 ) -> Result<()> {
-    let side = |(way, route)| Side {
+    let side = |(way, route)| NamedSubject {
         name: name_of(way),
-        subject: Load {
+        subject: ClientLoad {
             route,
             prompts: prompts(tokens),
             connections,
@@ -133,7 +133,7 @@ async fn add_rows(
     let mut sides = Vec::from_iter(args.ways.iter().zip(routes).map(side));
     let costs = measure(&mut sides, args.seconds * u32::try_from(routes.len())?).await?;
 
-    let floor = args.ways.iter().position(|&way| way == Way::Floor);
+    let floor = args.ways.iter().position(|&way| way == ProxySetup::Floor);
     let floor = floor.map(|position| costs[position].cpu_seconds_per_operation());
     for (side, cost) in sides.into_iter().zip(costs) {
         let all = cost.cpu_seconds_per_operation();
@@ -161,15 +161,15 @@ async fn add_rows(
 }
 
 /// The clients of one row.
-struct Load<'a> {
-    route: &'a Route,
+struct ClientLoad<'a> {
+    route: &'a RunningProxySetup,
     prompts: MakeRequest,
     connections: usize,
     slice: Duration,
     latencies: Vec<Duration>,
 }
 
-impl Subject for Load<'_> {
+impl BenchmarkSubject for ClientLoad<'_> {
     fn process_ids(&self) -> Result<Vec<u32>> {
         let envoy = self.route.envoy.iter().map(|envoy| &envoy.server);
         envoy.chain(&self.route.others).map(Server::id).collect()
@@ -177,7 +177,7 @@ impl Subject for Load<'_> {
 
     async fn run_slice(&mut self) -> Result<u64> {
         let address = self.route.address;
-        for answer in Steady::run(address, self.connections, self.slice, &self.prompts).await {
+        for answer in ClosedLoopLoad::run(address, self.connections, self.slice, &self.prompts).await {
             ensure!(answer.status == 200, "a request has failed: {answer:?}");
             self.latencies.push(answer.took);
         }
@@ -210,8 +210,8 @@ fn prompts(tokens: usize) -> MakeRequest {
     })
 }
 
-/// The running processes of a [`Way`].
-struct Route {
+/// The running processes of a [`ProxySetup`].
+struct RunningProxySetup {
     address: SocketAddr,
     envoy: Option<Envoy>,
     others: Vec<Server>,
@@ -219,29 +219,29 @@ struct Route {
     fallbacks: Option<(SocketAddr, f64)>,
 }
 
-impl Route {
-    async fn start(way: Way, programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
+impl RunningProxySetup {
+    async fn start(way: ProxySetup, programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
         match way {
-            Way::Envoy | Way::Floor | Way::Standalone => {
+            ProxySetup::Envoy | ProxySetup::Floor | ProxySetup::Standalone => {
                 Self::without_epp(way, programs, engines).await
             }
-            Way::Load => {
-                let manifests = Manifests::new(engines, Mode::Load);
-                let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests);
+            ProxySetup::Load => {
+                let manifests = Manifests::new(engines, PickingMode::Load);
+                let mut setup = GatewaySetup::new(EnvoyClusterKind::OriginalDst, manifests);
                 setup.settings.push("epp.strategy=load".to_owned());
-                let gateway = Gateway::start(programs, &setup).await?;
+                let gateway = EnvoyWithPicker::start(programs, &setup).await?;
                 decides_by(&gateway, "load").await?;
                 Ok(Self::behind(gateway.envoy, vec![gateway.picker]))
             }
-            Way::Tracking => {
+            ProxySetup::Tracking => {
                 let index = start_index(programs, MODEL).await?;
                 let gateway = tracking(programs, engines, index.address(Port::Grpc)).await?;
                 Self::with_scorer(gateway, index).await
             }
-            Way::TrackingPlain | Way::TrackingTls => {
+            ProxySetup::TrackingPlain | ProxySetup::TrackingTls => {
                 Self::with_access(way, programs, engines).await
             }
-            Way::Gateway => {
+            ProxySetup::Gateway => {
                 let index = start_index(programs, MODEL).await?;
                 let scorers = [index.address(Port::Grpc)];
                 let gateway = start_gateway(&programs.kvatlas, engines, &scorers, &[]).await?;
@@ -256,9 +256,9 @@ impl Route {
     }
 
     /// Envoy, with a standalone or with the picker that only names endpoints.
-    async fn without_epp(way: Way, programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
+    async fn without_epp(way: ProxySetup, programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
         let bed = Testbed::new(&programs.kvatlas)?;
-        let (picker, port) = if way == Way::Standalone {
+        let (picker, port) = if way == ProxySetup::Standalone {
             let mut picker = bed.server("standalone", Role::StandaloneWithPicker).await?;
             picker.set(json!({
                 "epp": {"endpoints": engines, "serve": {"health_checking": true}},
@@ -267,29 +267,29 @@ impl Route {
             picker.start().await?;
             (picker, Port::ExtProc)
         } else {
-            let picker = Baseline::PickInTurn(engines.to_vec());
+            let picker = BaselineServer::PickInTurn(engines.to_vec());
             (picker.start(&bed).await?, Port::Listen)
         };
 
-        let setup = GatewaySetup::new(Pool::OriginalDst, Manifests::new(engines, Mode::Load));
+        let setup = GatewaySetup::new(EnvoyClusterKind::OriginalDst, Manifests::new(engines, PickingMode::Load));
         let envoy = Envoy::start(programs, &setup, picker.address(port).port(), &bed).await?;
         envoy.picker_is_healthy().await?;
 
         Ok(Self {
-            address: if way == Way::Envoy {
+            address: if way == ProxySetup::Envoy {
                 envoy.plain
             } else {
                 envoy.inference
             },
-            fallbacks: (way == Way::Standalone).then(|| (picker.address(Port::Http), 0.0)),
+            fallbacks: (way == ProxySetup::Standalone).then(|| (picker.address(Port::Http), 0.0)),
             ..Self::behind(envoy, vec![picker])
         })
     }
 
     /// A picker and a scorer, either both with TLS or both without.
-    async fn with_access(way: Way, programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
+    async fn with_access(way: ProxySetup, programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
         let mut bed = Testbed::new(&programs.kvatlas)?;
-        let access = if way == Way::TrackingTls {
+        let access = if way == ProxySetup::TrackingTls {
             let credentials = Credentials::make(bed.folder())?;
             credentials.protect(&mut bed.settings);
             format!("access={}", credentials.of_caller())
@@ -298,17 +298,17 @@ impl Route {
         };
         let index = start_index_on(&bed, MODEL).await?;
 
-        let manifests = Manifests::new(engines, Mode::Tracking);
-        let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests).patient();
+        let manifests = Manifests::new(engines, PickingMode::Tracking);
+        let mut setup = GatewaySetup::new(EnvoyClusterKind::OriginalDst, manifests).patient();
         let scorers = format!("epp.scorers={}", json!([index.url(Port::Grpc)]));
         setup.settings.extend([scorers, access]);
 
-        let gateway = Gateway::start(programs, &setup).await?;
+        let gateway = EnvoyWithPicker::start(programs, &setup).await?;
         decides_by(&gateway, "tracking").await?;
         Self::with_scorer(gateway, index).await
     }
 
-    async fn with_scorer(gateway: Gateway, index: Server) -> Result<Self> {
+    async fn with_scorer(gateway: EnvoyWithPicker, index: Server) -> Result<Self> {
         let picker = gateway.picker.address(Port::Http);
         Ok(Self {
             fallbacks: Some((picker, fallbacks(picker).await?)),

@@ -20,24 +20,24 @@ use tokio::time::{sleep, timeout};
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, raw, text};
-use crate::gateway::{Client, FrontEnd, Outage, Programs, Stack, post, with_header};
+use crate::gateway::{Client, FrontEnd, InjectedOutage, Programs, FrontEndStack, post, with_header};
 use crate::report::name_of;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The outages of one engine, each in a run of its own. Without a value: none.
-    #[arg(long, value_delimiter = ',', num_args = 0.., value_enum, default_values_t = Outage::value_variants().to_vec())]
-    outages: Vec<Outage>,
+    #[arg(long, value_delimiter = ',', num_args = 0.., value_enum, default_values_t = InjectedOutage::value_variants().to_vec())]
+    outages: Vec<InjectedOutage>,
     /// Trouble that must take no engine out, each in a run of its own. Without a value: none.
-    #[arg(long, value_delimiter = ',', num_args = 0.., value_enum, default_values_t = Trouble::value_variants().to_vec())]
-    troubles: Vec<Trouble>,
+    #[arg(long, value_delimiter = ',', num_args = 0.., value_enum, default_values_t = FalseAlarmTraffic::value_variants().to_vec())]
+    troubles: Vec<FalseAlarmTraffic>,
     /// What outages and troubles are tried with.
     #[arg(long, value_delimiter = ',', value_enum, default_values_t = [FrontEnd::Gateway, FrontEnd::Envoy])]
     front_ends: Vec<FrontEnd>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Trouble {
+enum FalseAlarmTraffic {
     /// A client sends only requests that engines refuse with 400 or 404.
     BadRequests,
     /// A client sends only requests that every engine fails with 500.
@@ -107,13 +107,13 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
 async fn measure_outage(
     programs: &Programs,
     front_end: FrontEnd,
-    outage: Outage,
+    outage: InjectedOutage,
     report: &mut Report,
 ) -> Result<()> {
     let (stack, load) = under_load(programs, front_end, outage.needs_development()).await?;
     let busiest = stack.engines.iter().max_by_key(|engine| requests(engine));
     let engine = busiest.unwrap_or(&stack.engines[0]);
-    let limit = Duration::from_secs(if outage == Outage::Stalled { 20 } else { 5 });
+    let limit = Duration::from_secs(if outage == InjectedOutage::Stalled { 20 } else { 5 });
 
     outage.begin(engine).await?;
     let began = Instant::now();
@@ -177,7 +177,7 @@ async fn measure_outage(
 async fn measure_trouble(
     programs: &Programs,
     front_end: FrontEnd,
-    trouble: Trouble,
+    trouble: FalseAlarmTraffic,
     report: &mut Report,
 ) -> Result<()> {
     let (stack, load) = under_load(programs, front_end, false).await?;
@@ -219,9 +219,9 @@ async fn measure_trouble(
     Ok(())
 }
 
-async fn cause(trouble: Trouble, address: SocketAddr) -> Result<()> {
-    if trouble == Trouble::LongPrompt {
-        let request = Stack::question(&text(LONG_PROMPT_TOKENS, 0));
+async fn cause(trouble: FalseAlarmTraffic, address: SocketAddr) -> Result<()> {
+    if trouble == FalseAlarmTraffic::LongPrompt {
+        let request = FrontEndStack::question(&text(LONG_PROMPT_TOKENS, 0));
         let answer = Client::once(address, request).await?;
         ensure!(
             answer.status == 200,
@@ -237,7 +237,7 @@ async fn cause(trouble: Trouble, address: SocketAddr) -> Result<()> {
         number += 1;
         let messages = json!([{"role": "user", "content": text(20, number)}]);
         let request = match (trouble, number % 4) {
-            (Trouble::FailingRequests, _) => Stack::question(&format!("{number} {POISON}")),
+            (FalseAlarmTraffic::FailingRequests, _) => FrontEndStack::question(&format!("{number} {POISON}")),
             (_, 0) => raw("{\"messages\": ["),
             (_, 1) => post(
                 HOST,
@@ -249,7 +249,7 @@ async fn cause(trouble: Trouble, address: SocketAddr) -> Result<()> {
                 CHAT,
                 &json!({"model": MODEL, "messages": messages, "max_tokens": 1 << 30}),
             ),
-            _ => with_header(Stack::question("Hi"), "x-data-parallel-rank", "9"),
+            _ => with_header(FrontEndStack::question("Hi"), "x-data-parallel-rank", "9"),
         };
         let answer = Client::once(address, request).await?;
         ensure!(answer.status != 200, "bad request {number} was served");
@@ -263,8 +263,8 @@ async fn under_load(
     programs: &Programs,
     front_end: FrontEnd,
     development: bool,
-) -> Result<(Stack, Load)> {
-    let stack = Stack::start(programs, front_end, ENGINES, |config| {
+) -> Result<(FrontEndStack, BackgroundClients)> {
+    let stack = FrontEndStack::start(programs, front_end, ENGINES, |config| {
         config.speed = 1.0;
         config.development = development;
     });
@@ -273,20 +273,20 @@ async fn under_load(
         let is_up = async || Ok((stack.state(engine).await? == "up").then_some(()));
         eventually("an engine that is up", is_up).await?;
     }
-    let load = Load::start(stack.address);
+    let load = BackgroundClients::start(stack.address);
     let is_warm = async || Ok((load.counts()[0] >= 5 * CONNECTIONS).then_some(()));
     eventually("the first answers", is_warm).await?;
     Ok((stack, load))
 }
 
 /// Clients that ask a question of their own conversation and a new one by turns, until dropped.
-struct Load {
+struct BackgroundClients {
     /// Answered, failed, given up.
     counts: Arc<[AtomicU64; 3]>,
     _clients: JoinSet<()>,
 }
 
-impl Load {
+impl BackgroundClients {
     fn start(address: SocketAddr) -> Self {
         let counts = Arc::<[AtomicU64; 3]>::default();
         let client = |connection| keep_asking(address, connection, Arc::clone(&counts));
@@ -317,7 +317,7 @@ async fn keep_asking(address: SocketAddr, connection: u64, counts: Arc<[AtomicU6
                 None => Client::connect(address).await?,
             };
             let answer = client
-                .ask(Stack::question(&format!("{context} {number}")))
+                .ask(FrontEndStack::question(&format!("{context} {number}")))
                 .await?;
             kept = Some(client);
             anyhow::Ok(answer.status == 200)

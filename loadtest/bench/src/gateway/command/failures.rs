@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use loadtest_engines::{Proxy, Quality};
+use loadtest_engines::{Proxy, LinkQuality};
 use loadtest_testbed::{Port, eventually};
 use tokio::sync::watch;
 
 use crate::Report;
-use crate::gateway::command::world::{CHAT, HOST, MODEL, World, decides_by, said, text};
+use crate::gateway::command::world::{CHAT, HOST, MODEL, EchoDeployment, decides_by, said, text};
 use crate::gateway::{
-    EchoEngine, MakeRequest, Manifests, Mode, Observed, Programs, Steady, get, post, start_index,
+    EchoEngine, MakeRequest, Manifests, PickingMode, ObservedResponse, Programs, ClosedLoopLoad, get, post, start_index,
     with_header,
 };
 
@@ -47,12 +47,12 @@ const CHANGING: &[u16] = &[200, 503];
 
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
     let index = start_index(programs, MODEL).await?;
-    let (link, quality) = watch::channel(Quality::Open);
+    let (link, quality) = watch::channel(LinkQuality::Open);
     let proxy = Proxy::start(0, index.address(Port::Grpc), move |_| quality.clone()).await?;
-    let world = World::start(programs, ALL.len(), index, proxy.address()).await?;
+    let world = EchoDeployment::start(programs, ALL.len(), index, proxy.address()).await?;
     let make = requests(&world.engines);
-    let mut phases = Phases {
-        steady: Steady::start(
+    let mut phases = FaultPhaseRunner {
+        steady: ClosedLoopLoad::start(
             world.gateway.envoy.inference,
             args.connections,
             PAUSE,
@@ -71,7 +71,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     phases.picker().await?;
     phases.hold("calm at the end", &[200], ALL).await;
     let observed = phases.steady.end().await;
-    let expected = Expected {
+    let expected = AllowedOutcomes {
         name: "the last",
         statuses: &[200],
         engines: ALL,
@@ -81,17 +81,17 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     Ok(vec![phases.report])
 }
 
-struct Phases {
-    world: World,
+struct FaultPhaseRunner {
+    world: EchoDeployment,
     /// Sets the quality of the proxy between picker and scorer.
-    link: watch::Sender<Quality>,
-    steady: Steady,
+    link: watch::Sender<LinkQuality>,
+    steady: ClosedLoopLoad,
     report: Report,
     hold: Duration,
     bound: Duration,
 }
 
-impl Phases {
+impl FaultPhaseRunner {
     /// The index is frozen, slow, killed, and empty.
     async fn scorer(&mut self) -> Result<()> {
         self.world.index.freeze().await?;
@@ -102,10 +102,10 @@ impl Phases {
 
         for (name, delay) in [("scorer 50 ms away", 50), ("scorer 2 s away", 2_000)] {
             let delay = Duration::from_millis(delay);
-            self.link.send_replace(Quality::Delayed(delay));
+            self.link.send_replace(LinkQuality::Delayed(delay));
             self.hold(name, &[200], ALL).await;
         }
-        self.link.send_replace(Quality::Open);
+        self.link.send_replace(LinkQuality::Open);
         decides_by(&self.world.gateway, "tracking").await?;
         self.hold("scorer near again", &[200], ALL).await;
 
@@ -180,7 +180,7 @@ impl Phases {
     #[expect(clippy::print_stderr, reason = "shows progress")]
     async fn hold(&mut self, name: &'static str, statuses: &'static [u16], engines: &[usize]) {
         let before = self.steady.take();
-        let expected = Expected {
+        let expected = AllowedOutcomes {
             name,
             statuses,
             engines,
@@ -199,7 +199,7 @@ impl Phases {
         let addresses = engines
             .iter()
             .map(|index| self.world.engines[*index].address());
-        let manifests = Manifests::new(&addresses.collect::<Vec<_>>(), Mode::Tracking);
+        let manifests = Manifests::new(&addresses.collect::<Vec<_>>(), PickingMode::Tracking);
         self.world.gateway.rewrite_manifests(&manifests.yaml())
     }
 
@@ -248,7 +248,7 @@ fn requests(engines: &[EchoEngine]) -> MakeRequest {
 }
 
 /// The allowed outcomes of one phase.
-struct Expected<'a> {
+struct AllowedOutcomes<'a> {
     name: &'static str,
     statuses: &'static [u16],
     /// Numbers of the engines that may serve.
@@ -257,10 +257,10 @@ struct Expected<'a> {
     bound: Duration,
 }
 
-impl Expected<'_> {
+impl AllowedOutcomes<'_> {
     /// Adds a row, and a finding for every broken rule. Requests sent before `since` are checked
     /// against the bound only.
-    fn judge(&self, observed: &[Observed], since: Instant, report: &mut Report) {
+    fn judge(&self, observed: &[ObservedResponse], since: Instant, report: &mut Report) {
         let mut statuses: BTreeMap<u16, u64> = BTreeMap::new();
         let mut longest = Duration::ZERO;
         let (mut wrong, mut undocumented, mut hanging) = (0_u64, 0_u64, 0_u64);
@@ -305,7 +305,7 @@ impl Expected<'_> {
         ]);
     }
 
-    fn may_serve(&self, seen: &Observed) -> bool {
+    fn may_serve(&self, seen: &ObservedResponse) -> bool {
         let hinted = seen.hint.as_ref().is_none_or(|hint| *hint == seen.engine);
         seen.engine.is_empty() || (hinted && is_one_of(&seen.engine, self.engines))
     }
@@ -323,7 +323,7 @@ mod tests {
 
     fn findings(status: u16, engine: &str, hint: Option<&str>, took: u64) -> bool {
         let began = Instant::now();
-        let seen = Observed {
+        let seen = ObservedResponse {
             began,
             took: Duration::from_secs(took),
             status,
@@ -331,7 +331,7 @@ mod tests {
             hint: hint.map(str::to_owned),
             error: None,
         };
-        let expected = Expected {
+        let expected = AllowedOutcomes {
             name: "test",
             statuses: &[200, 503],
             engines: &[0, 1],

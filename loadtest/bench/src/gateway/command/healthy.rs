@@ -14,7 +14,7 @@ use rand::rngs::SmallRng;
 use tokio::time::sleep;
 
 use self::deployment::Deployment;
-use self::traffic::{Phase, Tally};
+use self::traffic::{TrafficPattern, TrafficTotals};
 use crate::Report;
 use crate::gateway::Programs;
 use crate::usage::machine;
@@ -106,12 +106,12 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
 }
 
 /// Each phase begins when all requests of the one before have ended.
-async fn send_traffic(args: &Args, deployment: &Deployment) -> BTreeMap<Phase, Tally> {
+async fn send_traffic(args: &Args, deployment: &Deployment) -> BTreeMap<TrafficPattern, TrafficTotals> {
     let began = Instant::now();
     let mut random = SmallRng::seed_from_u64(args.seed);
-    let mut tallies = BTreeMap::<Phase, Tally>::new();
+    let mut tallies = BTreeMap::<TrafficPattern, TrafficTotals>::new();
 
-    for phase in Phase::ALL.into_iter().cycle() {
+    for phase in TrafficPattern::ALL.into_iter().cycle() {
         if began.elapsed().as_secs_f64() >= args.minutes * 60.0 {
             break;
         }

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use loadtest_testbed::{Port, ResidentMemory, eventually};
 
-use self::streams::Streams;
+use self::streams::BackgroundStreams;
 use crate::Report;
-use crate::gateway::command::world::{MODEL, World, raw, said};
+use crate::gateway::command::world::{MODEL, EchoDeployment, raw, said};
 use crate::gateway::{Programs, start_index};
 use crate::usage::open_files;
 
@@ -54,15 +54,15 @@ pub(crate) type Statuses = BTreeMap<u16, usize>;
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
     let index = start_index(programs, MODEL).await?;
     let scorer = index.address(Port::Grpc);
-    let world = World::start(programs, 3, index, scorer).await?;
+    let world = EchoDeployment::start(programs, 3, index, scorer).await?;
     for _ in 0..200 {
         world.gateway.ask(raw(said("warm").to_string())).await?;
     }
-    let before = Standing::of(&world).await?;
+    let before = PickerResourceUsage::of(&world).await?;
     let title = "Hostile requests beside streams that go on";
     let report = Report::new(title, &["case", "answers", "took ms"]);
-    let streams = Streams::start(&world, args.streams).await?;
-    let mut cases = Cases { report, streams };
+    let streams = BackgroundStreams::start(&world, args.streams).await?;
+    let mut cases = HostileCaseRunner { report, streams };
     for case in bodies::all() {
         cases
             .run(case.name, case.allowed, case.send(&world))
@@ -91,12 +91,12 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
 }
 
 /// Runs the cases one after the other, while the streams go on.
-struct Cases {
+struct HostileCaseRunner {
     report: Report,
-    streams: Streams,
+    streams: BackgroundStreams,
 }
 
-impl Cases {
+impl HostileCaseRunner {
     async fn run(
         &mut self,
         name: &str,
@@ -114,7 +114,7 @@ impl Cases {
     }
 
     /// The cases in which a connection misbehaves, not a body.
-    async fn clients(&mut self, args: &Args, world: &World) -> Result<()> {
+    async fn clients(&mut self, args: &Args, world: &EchoDeployment) -> Result<()> {
         let address = world.gateway.envoy.inference;
         let slow = clients::slow(address, args.slow);
         self.run("bytes now and then, then gone", &[0], slow)
@@ -149,15 +149,15 @@ fn judge(report: &mut Report, name: &str, statuses: &Statuses, allowed: &[u16], 
 
 /// The picker's resource usage.
 #[derive(Debug, Clone, Copy)]
-struct Standing {
+struct PickerResourceUsage {
     memory: u64,
     files: usize,
     streams: f64,
     buffered: f64,
 }
 
-impl Standing {
-    async fn of(world: &World) -> Result<Self> {
+impl PickerResourceUsage {
+    async fn of(world: &EchoDeployment) -> Result<Self> {
         let picker = &world.gateway.picker;
         let metrics = picker.metrics().await?;
         Ok(Self {
@@ -170,10 +170,10 @@ impl Standing {
 }
 
 /// Waits until the picker's resource usage is back at `before`; a finding if it never is.
-async fn check_released(world: &World, before: Standing, report: &mut Report) -> Result<()> {
+async fn check_released(world: &EchoDeployment, before: PickerResourceUsage, report: &mut Report) -> Result<()> {
     let mut last = before;
     let back = eventually("the picker's own again", async || {
-        last = Standing::of(world).await?;
+        last = PickerResourceUsage::of(world).await?;
         let files = last.files <= before.files + FILES_KEPT;
         let idle = last.streams == 0.0 && last.buffered == 0.0;
         let memory = last.memory <= before.memory + MEMORY_KEPT;

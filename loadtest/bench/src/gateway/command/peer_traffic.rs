@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use loadtest_engines::{Proxy, Quality};
+use loadtest_engines::{Proxy, LinkQuality};
 use loadtest_testbed::{Port, Role, Server, Testbed, eventually};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use crate::Report;
 use crate::gateway::Programs;
 use crate::gateway::index::start_engines;
-use crate::publishers::{Fleet, MessageMix};
+use crate::publishers::{PublisherFleet, MessageMix};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -32,7 +32,7 @@ pub(crate) struct Args {
 /// A key then outlives several reads, as in a real cache.
 const PROMPTS_HELD: usize = 16;
 
-const LINK: Quality = Quality::Narrow {
+const LINK: LinkQuality = LinkQuality::Narrow {
     delay: Duration::from_millis(20),
     megabits: 100,
 };
@@ -83,7 +83,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     .await?;
 
     let events = large.url(Port::Events);
-    let fleet = Fleet::with_new_prompts(
+    let fleet = PublisherFleet::with_new_prompts(
         &events,
         0..args.endpoints,
         1,

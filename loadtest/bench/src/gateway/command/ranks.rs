@@ -9,12 +9,12 @@ use anyhow::{Result, ensure};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
-use simulator::Truth;
+use simulator::ActualCacheHit;
 use tokio::task::JoinSet;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text};
-use crate::gateway::{Client, FrontEnd, Programs, Stack, post, with_header};
+use crate::gateway::{Client, FrontEnd, Programs, FrontEndStack, post, with_header};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -70,7 +70,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
         ("ranks", 1, args.count, true),
         ("ranks, without KVAtlas", 1, args.count, false),
     ] {
-        let stack = Stack::start(programs, args.front_end, engines.into(), |config| {
+        let stack = FrontEndStack::start(programs, args.front_end, engines.into(), |config| {
             (config.speed, config.ranks) = (1.0, ranks);
         });
         let stack = stack.await?;
@@ -113,13 +113,13 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
 
 /// The requests of each rank that got any, the busiest rank's share of them, and the share of prompt
 /// tokens that were cached.
-fn usage(truths: &[Truth]) -> (Vec<usize>, f64, f64) {
+fn usage(truths: &[ActualCacheHit]) -> (Vec<usize>, f64, f64) {
     let mut counts = BTreeMap::<_, usize>::new();
     for truth in truths {
         *counts.entry((&truth.engine, truth.rank)).or_default() += 1;
     }
     let most = counts.values().max().copied().unwrap_or(0);
-    let sum = |tokens: fn(&Truth) -> usize| truths.iter().map(tokens).sum::<usize>() as f64;
+    let sum = |tokens: fn(&ActualCacheHit) -> usize| truths.iter().map(tokens).sum::<usize>() as f64;
     let hits = sum(|truth| truth.cached_tokens) / sum(|truth| truth.prompt_tokens);
     (
         counts.into_values().collect(),

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text};
-use crate::gateway::{Fleet, MakeRequest, Programs, Steady, post, start_gateway, start_index};
+use crate::gateway::{Fleet, MakeRequest, Programs, ClosedLoopLoad, post, start_gateway, start_index};
 use crate::usage::machine;
 
 const GATEWAYS: usize = 4;
@@ -24,7 +24,7 @@ const FOLLOWS_WITHIN: Duration = Duration::from_secs(2);
 /// Scorers stay away for so long that the pauses between tries to join them are at their longest.
 const OUTAGE: Duration = Duration::from_secs(6);
 
-struct Watch {
+struct SurvivingGatewayCheck {
     /// The HTTP port of a gateway that survives everything.
     survivor: SocketAddr,
     report: Report,
@@ -46,7 +46,7 @@ pub(crate) async fn run(programs: &Programs) -> Result<Vec<Report>> {
     for _ in 0..GATEWAYS {
         let engines = fleet.addresses();
         let gateway = start_gateway(&programs.kvatlas, &engines, &addresses, &[]).await?;
-        loads.push(Steady::start(
+        loads.push(ClosedLoopLoad::start(
             gateway.address(Port::Listen),
             CLIENTS,
             Duration::ZERO,
@@ -59,7 +59,7 @@ pub(crate) async fn run(programs: &Programs) -> Result<Vec<Report>> {
         "{GATEWAYS} gateways with {CLIENTS} streams each, 2 scorers ({})",
         machine()
     );
-    let mut watch = Watch {
+    let mut watch = SurvivingGatewayCheck {
         survivor: gateways[0].address(Port::Http),
         report: Report::new(title, &["event", "the view has followed after s"]),
     };
@@ -108,7 +108,7 @@ fn long_answers() -> MakeRequest {
     })
 }
 
-impl Watch {
+impl SurvivingGatewayCheck {
     /// Whether the survivor counts the requests of so many other gateways. A client may be between two.
     async fn counts(&self, gateways: usize) -> Result<bool> {
         let metrics = Metrics::read(self.survivor).await?;

@@ -72,7 +72,7 @@ const COLUMNS: &[&str] = &[
 ];
 
 /// Counters that rise during a run.
-struct Counters {
+struct LiveViewCostCounters {
     time: Instant,
     gateway_seconds: f64,
     scorer_seconds: f64,
@@ -136,16 +136,16 @@ async fn run_once(
     }
     sleep(SETTLING).await;
 
-    let before = Counters::read(&index, &gateways).await?;
+    let before = LiveViewCostCounters::read(&index, &gateways).await?;
     let addresses: Vec<_> = gateways
         .iter()
         .map(|gateway| gateway.address(Port::Listen))
         .collect();
     let served = traffic.send(&addresses).await?;
-    let after = Counters::read(&index, &gateways).await?;
+    let after = LiveViewCostCounters::read(&index, &gateways).await?;
 
     let seconds = (after.time - before.time).as_secs_f64();
-    let per_second = |counter: fn(&Counters) -> f64| (counter(&after) - counter(&before)) / seconds;
+    let per_second = |counter: fn(&LiveViewCostCounters) -> f64| (counter(&after) - counter(&before)) / seconds;
     let gateway_seconds = after.gateway_seconds - before.gateway_seconds;
 
     let measured = traffic::after_warm_up(&served);
@@ -180,7 +180,7 @@ async fn run_once(
     ])
 }
 
-impl Counters {
+impl LiveViewCostCounters {
     async fn read(index: &Server, gateways: &[Server]) -> Result<Self> {
         let metrics = index.metrics().await?;
         let gateways: Vec<_> = gateways.iter().map(Server::id).collect::<Result<_>>()?;

@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::gateway::{
-    Body, EchoEngine, Gateway, GatewaySetup, Manifests, Mode, Pool, Programs, post, post_bytes,
+    Body, EchoEngine, EnvoyWithPicker, GatewaySetup, Manifests, PickingMode, EnvoyClusterKind, Programs, post, post_bytes,
     with_header,
 };
 use crate::usage::processor_seconds;
@@ -23,13 +23,13 @@ pub(crate) const CHAT: &str = "/v1/chat/completions";
 pub(crate) const HOST: &str = "gateway.test";
 
 /// Engines, an index and a gateway in tracking mode.
-pub(crate) struct World {
+pub(crate) struct EchoDeployment {
     pub(crate) engines: Vec<EchoEngine>,
     pub(crate) index: Server,
-    pub(crate) gateway: Gateway,
+    pub(crate) gateway: EnvoyWithPicker,
 }
 
-impl World {
+impl EchoDeployment {
     /// The gateway reaches the index at `scorer`, which may be a proxy.
     pub(crate) async fn start(
         programs: &Programs,
@@ -53,13 +53,13 @@ pub(crate) async fn tracking(
     programs: &Programs,
     engines: &[SocketAddr],
     scorer: SocketAddr,
-) -> Result<Gateway> {
-    let manifests = Manifests::new(engines, Mode::Tracking);
-    let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests);
+) -> Result<EnvoyWithPicker> {
+    let manifests = Manifests::new(engines, PickingMode::Tracking);
+    let mut setup = GatewaySetup::new(EnvoyClusterKind::OriginalDst, manifests);
     setup.scorers = vec![scorer];
     // As by default: the tests' level costs a second line per request.
     setup.settings.push("telemetry.log_level=info".to_owned());
-    let gateway = Gateway::start(programs, &setup).await?;
+    let gateway = EnvoyWithPicker::start(programs, &setup).await?;
     decides_by(&gateway, "tracking").await?;
     Ok(gateway)
 }
@@ -74,7 +74,7 @@ pub(crate) async fn echoes(count: usize) -> Result<Vec<EchoEngine>> {
 }
 
 /// Returns when the picker's line of a new request names this mode.
-pub(crate) async fn decides_by(gateway: &Gateway, mode: &str) -> Result<()> {
+pub(crate) async fn decides_by(gateway: &EnvoyWithPicker, mode: &str) -> Result<()> {
     let mut number = 0;
     eventually(&format!("decisions by {mode}"), async || {
         number += 1;
@@ -102,7 +102,7 @@ pub(crate) fn total_processor_seconds(processes: &[u32]) -> Result<f64> {
 
 /// [`EchoEngine::stepper`] of the engine that sends `response`.
 pub(crate) fn stepper<B>(
-    world: &World,
+    world: &EchoDeployment,
     response: &http::Response<B>,
     test: &str,
 ) -> Result<impl Fn() + Send + Sync + 'static> {

@@ -31,7 +31,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tonic::Code;
 
 use super::requests::{GRPC_PREFIX_BYTES, RequestSource, Transport};
-use crate::gateway::{Body, Feeder, full};
+use crate::gateway::{Body, RequestBodySender, full};
 
 /// Calls take turns on these. Each has at most one `ScoreStream`.
 const GRPC_CONNECTIONS: usize = 4;
@@ -43,7 +43,7 @@ const HTTP_CONNECTIONS_MAX: usize = 512;
 const CANCELLED_CALLS_MAX: usize = 100_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reply {
+pub(super) enum CallOutcome {
     Answer,
     Refusal,
     Expired,
@@ -132,7 +132,7 @@ impl Callers {
     }
 
     /// Only a unary call can tell the server its deadline.
-    pub(super) async fn call(&self, deadline: Duration) -> Result<Reply> {
+    pub(super) async fn call(&self, deadline: Duration) -> Result<CallOutcome> {
         if self.target.transport.port() == Port::Http {
             return self.call_http().await;
         }
@@ -149,9 +149,9 @@ impl Callers {
         };
 
         match code {
-            Code::Ok => Ok(Reply::Answer),
-            Code::ResourceExhausted => Ok(Reply::Refusal),
-            Code::DeadlineExceeded | Code::Cancelled => Ok(Reply::Expired),
+            Code::Ok => Ok(CallOutcome::Answer),
+            Code::ResourceExhausted => Ok(CallOutcome::Refusal),
+            Code::DeadlineExceeded | Code::Cancelled => Ok(CallOutcome::Expired),
             code => bail!("the gRPC status is {code:?}"),
         }
     }
@@ -171,7 +171,7 @@ impl Callers {
         Ok(Arc::clone(slot.insert(connection)))
     }
 
-    async fn call_http(&self) -> Result<Reply> {
+    async fn call_http(&self) -> Result<CallOutcome> {
         let _permit = self.http_permits.acquire().await?;
         let mut connection = self.http_connection().await?;
 
@@ -184,9 +184,9 @@ impl Callers {
         self.idle_http.lock().await.push(connection);
 
         match head.status {
-            StatusCode::OK => Ok(Reply::Answer),
-            StatusCode::TOO_MANY_REQUESTS => Ok(Reply::Refusal),
-            StatusCode::GATEWAY_TIMEOUT => Ok(Reply::Expired),
+            StatusCode::OK => Ok(CallOutcome::Answer),
+            StatusCode::TOO_MANY_REQUESTS => Ok(CallOutcome::Refusal),
+            StatusCode::GATEWAY_TIMEOUT => Ok(CallOutcome::Expired),
             status => bail!("{status}: {:?}", body.to_bytes()),
         }
     }
@@ -260,7 +260,7 @@ impl GrpcConnection {
 type OpenCalls = Arc<Mutex<HashMap<String, oneshot::Sender<Code>>>>;
 
 struct ScoreStream {
-    requests: Feeder,
+    requests: RequestBodySender,
     open_calls: OpenCalls,
     _reader: JoinSet<Result<()>>,
 }
@@ -276,7 +276,7 @@ struct StreamReply {
 
 impl ScoreStream {
     fn open(target: &Target, sender: http2::SendRequest<Body>) -> Result<Self> {
-        let (requests, body) = Feeder::body();
+        let (requests, body) = RequestBodySender::body();
         let open_calls = OpenCalls::default();
         let reader = read_replies(
             sender,

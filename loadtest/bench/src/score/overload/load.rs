@@ -11,19 +11,19 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::callers::{Callers, Reply};
+use super::callers::{Callers, CallOutcome};
 use crate::quantiles::Quantiles;
 use crate::usage::processor_seconds;
 
 #[derive(Clone, Copy)]
-pub(super) struct Window {
+pub(super) struct MeasurementWindow {
     pub(super) warm_up: Duration,
     pub(super) counted: Duration,
 }
 
 /// The calls that ended within a window, and the server's CPU time in that window.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Tally {
+pub(super) struct CallOutcomeCounts {
     pub(super) in_time: f64,
     pub(super) refused: f64,
     /// Neither answered nor refused within the deadline.
@@ -33,7 +33,7 @@ pub(super) struct Tally {
     pub(super) cpu_seconds: f64,
 }
 
-impl Tally {
+impl CallOutcomeCounts {
     pub(super) fn calls(&self) -> f64 {
         self.in_time + self.refused + self.late + self.failed
     }
@@ -50,14 +50,14 @@ pub(super) struct Generator {
 struct CallCounter {
     callers: Callers,
     server_process: u32,
-    tally: watch::Sender<Tally>,
+    tally: watch::Sender<CallOutcomeCounts>,
 }
 
 impl Generator {
     pub(super) async fn when_answered(callers: Callers, server_process: u32) -> Result<Self> {
         retry(LIMIT, async || {
             let reply = timeout(LIMIT, callers.call(LIMIT)).await??;
-            ensure!(reply == Reply::Answer, "a single call gets {reply:?}");
+            ensure!(reply == CallOutcome::Answer, "a single call gets {reply:?}");
             Ok(())
         })
         .await?;
@@ -74,7 +74,7 @@ impl Generator {
     }
 
     /// Each caller calls again as soon as it has a reply. On return no call is open.
-    pub(super) async fn closed_loop(&self, callers: usize, window: Window) -> Result<Tally> {
+    pub(super) async fn closed_loop(&self, callers: usize, window: MeasurementWindow) -> Result<CallOutcomeCounts> {
         let (stop, is_stopped) = watch::channel(false);
         let mut tasks = JoinSet::new();
         for _ in 0..callers {
@@ -99,8 +99,8 @@ impl Generator {
         &mut self,
         rate: f64,
         deadline: Duration,
-        window: Window,
-    ) -> Result<(Tally, Quantiles)> {
+        window: MeasurementWindow,
+    ) -> Result<(CallOutcomeCounts, Quantiles)> {
         let mut counting = std::pin::pin!(self.counter.count(window));
         let mut lags = Vec::new();
         let mut due = Instant::now();
@@ -138,17 +138,17 @@ impl CallCounter {
 
         self.tally.send_modify(|tally| match reply {
             _ if sent.elapsed() > deadline => tally.late += 1.0,
-            Ok(Ok(Reply::Answer)) => tally.in_time += 1.0,
-            Ok(Ok(Reply::Refusal)) => tally.refused += 1.0,
-            Ok(Ok(Reply::Expired)) | Err(_) => tally.late += 1.0,
+            Ok(Ok(CallOutcome::Answer)) => tally.in_time += 1.0,
+            Ok(Ok(CallOutcome::Refusal)) => tally.refused += 1.0,
+            Ok(Ok(CallOutcome::Expired)) | Err(_) => tally.late += 1.0,
             Ok(Err(_)) => tally.failed += 1.0,
         });
     }
 
     /// The window lasts until at least one call has ended.
-    async fn count(&self, window: Window) -> Result<Tally> {
+    async fn count(&self, window: MeasurementWindow) -> Result<CallOutcomeCounts> {
         sleep(window.warm_up).await;
-        self.tally.send_replace(Tally::default());
+        self.tally.send_replace(CallOutcomeCounts::default());
         let began = Instant::now();
         let cpu_before = processor_seconds(self.server_process)?;
 
@@ -158,7 +158,7 @@ impl CallCounter {
             .subscribe()
             .wait_for(|tally| tally.calls() > 0.0)
             .await?;
-        Ok(Tally {
+        Ok(CallOutcomeCounts {
             seconds: began.elapsed().as_secs_f64(),
             cpu_seconds: processor_seconds(self.server_process)? - cpu_before,
             ..calls

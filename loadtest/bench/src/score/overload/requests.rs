@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::publishers::MODEL;
 use crate::score::client::by_tokens;
-use crate::score::rate::{Chats, request_of};
+use crate::score::rate::{PreparedChats, request_of};
 
 /// A flag for compression, and the message's length.
 pub(super) const GRPC_PREFIX_BYTES: usize = 5;
@@ -66,7 +66,7 @@ struct Template {
 
 impl RequestSource {
     /// `None` if the transport does not take such prompts.
-    pub(super) fn new(transport: Transport, prompt: PromptKind, chats: &Chats) -> Option<Self> {
+    pub(super) fn new(transport: Transport, prompt: PromptKind, chats: &PreparedChats) -> Option<Self> {
         let mut templates = Vec::new();
         for (chat, ids) in chats.bodies.iter().zip(&chats.tokens) {
             // The user's message begins with the call's ID, so no cache has its tokens.
@@ -135,7 +135,7 @@ mod tests {
         ChatTexts::read(200)
             .unwrap()
             .add_turn(&mut messages, &mut SmallRng::seed_from_u64(1));
-        let chats = Chats {
+        let chats = PreparedChats {
             bodies: vec![messages.join(",").into()],
             tokens: vec![Vec::new()],
         };

@@ -17,7 +17,7 @@ use crate::gateway::{Client, post_bytes, with_header};
 
 /// The interface that an agent uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Interface {
+pub(crate) enum AgentApi {
     /// `/v1/chat/completions`
     Chat,
     /// `/v1/completions`, the conversation as one text.
@@ -28,7 +28,7 @@ pub(crate) enum Interface {
     Responses,
 }
 
-impl Interface {
+impl AgentApi {
     /// All of them.
     pub(crate) const ALL: [Self; 4] = [
         Self::Chat,
@@ -50,7 +50,7 @@ impl Interface {
 
 /// How an agent compresses its requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Coding {
+pub(crate) enum RequestCompression {
     Gzip,
     /// `zstd`, as Codex.
     Zstd,
@@ -60,9 +60,9 @@ pub(crate) enum Coding {
 #[derive(Debug)]
 pub(crate) struct Agent {
     /// The interface that it uses.
-    pub(crate) interface: Interface,
+    pub(crate) interface: AgentApi,
     /// How its requests are compressed, if they are.
-    pub(crate) coding: Option<Coding>,
+    pub(crate) coding: Option<RequestCompression>,
     model: String,
     /// Tells its texts from all others'.
     task: String,
@@ -82,7 +82,7 @@ const PICTURE_CHARS: usize = 30_000;
 impl Agent {
     /// An agent that has said nothing yet. The number makes its task another one than
     /// other agents have; system prompt and tools are the same for all.
-    pub(crate) fn new(interface: Interface, model: &str, number: u64, with_picture: bool) -> Self {
+    pub(crate) fn new(interface: AgentApi, model: &str, number: u64, with_picture: bool) -> Self {
         let picture = || {
             // Base64 of some picture.
             Alphanumeric.sample_string(&mut SmallRng::seed_from_u64(number), PICTURE_CHARS)
@@ -144,7 +144,7 @@ impl Agent {
             let about = format!("<cwd>/home/dev/{task}</cwd>\n").repeat(8);
             let text = format!("{about}Work on {task}. See what is wrong and mend it.");
             self.transcript = format!("{}\nUser: {text}\n", *RULES);
-            if self.interface == Interface::Responses {
+            if self.interface == AgentApi::Responses {
                 let sandbox = json!([{"type": "input_text", "text": "sandbox: workspace-write"}]);
                 self.history
                     .push(json!({"type": "message", "role": "developer", "content": sandbox}));
@@ -155,15 +155,15 @@ impl Agent {
         let output = format!("{task}, file {turns}: 1 passed, {turns} failed\n").repeat(12);
         self.transcript += &format!("Tool: {output}\n");
         self.history.push(match self.interface {
-            Interface::Messages => json!({"role": "user", "content": [
+            AgentApi::Messages => json!({"role": "user", "content": [
                 {"type": "tool_result", "tool_use_id": call, "content": output, "is_error": false},
             ]}),
-            Interface::Responses => {
+            AgentApi::Responses => {
                 json!({"type": "function_call_output", "call_id": call, "output": output})
             }
             _ => json!({"role": "tool", "tool_call_id": call, "content": output}),
         });
-        if self.interface == Interface::Messages {
+        if self.interface == AgentApi::Messages {
             let left = format!(
                 "<total_tokens>{} tokens left</total_tokens>",
                 200_000 - *turns
@@ -177,11 +177,11 @@ impl Agent {
         let data = self.picture.as_deref().unwrap_or_default();
         let url = format!("data:image/png;base64,{data}");
         let (kind, picture) = match self.interface {
-            Interface::Messages => {
+            AgentApi::Messages => {
                 let source = json!({"type": "base64", "media_type": "image/png", "data": data});
                 ("text", json!({"type": "image", "source": source}))
             }
-            Interface::Responses => (
+            AgentApi::Responses => (
                 "input_text",
                 json!({"type": "input_image", "image_url": url}),
             ),
@@ -193,7 +193,7 @@ impl Agent {
         let mut content = vec![json!({"type": kind, "text": text})];
         content.extend(self.picture.is_some().then_some(picture));
         let mut message = json!({"role": "user", "content": content});
-        if self.interface == Interface::Responses {
+        if self.interface == AgentApi::Responses {
             message["type"] = json!("message");
         }
         message
@@ -205,12 +205,12 @@ impl Agent {
         let input = json!({"command": "cargo test"});
         self.transcript += &format!("Agent: {said}\n");
         match self.interface {
-            Interface::Messages => self.history.push(json!({"role": "assistant", "content": [
+            AgentApi::Messages => self.history.push(json!({"role": "assistant", "content": [
                 {"type": "thinking", "thinking": "The tests come first.", "signature": "EqQB"},
                 {"type": "text", "text": said},
                 {"type": "tool_use", "id": call, "name": "Bash", "input": input},
             ]})),
-            Interface::Responses => self.history.extend([
+            AgentApi::Responses => self.history.extend([
                 json!({"type": "reasoning", "summary": [], "encrypted_content": "gAAAAABo".repeat(40)}),
                 json!({"type": "message", "role": "assistant", "content": [
                     {"type": "output_text", "text": said},
@@ -237,10 +237,10 @@ impl Agent {
         });
         let about = "Runs a command in the user's shell.";
         match self.interface {
-            Interface::Completions => json!({
+            AgentApi::Completions => json!({
                 "model": model, "prompt": [self.transcript], "max_tokens": 24, "stream": true,
             }),
-            Interface::Chat => {
+            AgentApi::Chat => {
                 let mut messages = vec![json!({"role": "system", "content": *RULES})];
                 messages.extend(history.iter().cloned());
                 let function =
@@ -251,7 +251,7 @@ impl Agent {
                     "tools": [{"type": "function", "function": function}],
                 })
             }
-            Interface::Messages => {
+            AgentApi::Messages => {
                 let mark = json!({"type": "ephemeral"});
                 // Differs in every request.
                 let bill = format!(
@@ -275,7 +275,7 @@ impl Agent {
                     "thinking": {"type": "adaptive"}, "metadata": {"user_id": self.task},
                 })
             }
-            Interface::Responses => json!({
+            AgentApi::Responses => json!({
                 "model": model, "instructions": *RULES, "input": history, "stream": true,
                 "tools": [{
                     "type": "function", "name": "Bash", "description": about, "strict": false,
@@ -290,7 +290,7 @@ impl Agent {
     }
 }
 
-impl Coding {
+impl RequestCompression {
     /// The header's value, and the body.
     fn pack(self, json: &str) -> std::io::Result<(&'static str, Vec<u8>)> {
         let body = json.as_bytes();

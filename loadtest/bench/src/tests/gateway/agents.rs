@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use futures::future::try_join_all;
 use loadtest_testbed::{Port, Role, Server, Testbed, eventually};
 use serde_json::json;
-use simulator::engine::Generation;
+use simulator::engine::VllmVersion;
 
 use crate::gateway::{
-    Fleet, Gateway, GatewaySetup, Manifests, Mode, Pool, TOKENIZER, caught_up, post,
+    Fleet, EnvoyWithPicker, GatewaySetup, Manifests, PickingMode, EnvoyClusterKind, TOKENIZER, caught_up, post,
 };
-use crate::tests::gateway::agent::{Agent, Coding, Interface};
+use crate::tests::gateway::agent::{Agent, RequestCompression, AgentApi};
 use crate::tests::gateway::bench::{CHAT, HOST, programs};
 use crate::tests::gateway::rounds::MODEL;
 
@@ -24,16 +24,16 @@ async fn index() -> Server {
 }
 
 /// Before three engines, of which each is so much faster than a real one; 0: at once.
-async fn gateway(index: &Server, speed: f64) -> (Gateway, Fleet) {
+async fn gateway(index: &Server, speed: f64) -> (EnvoyWithPicker, Fleet) {
     let fleet = Fleet::start(3, MODEL, index, |config| {
         config.speed = speed;
         // The scorer would render messages and responses for vLLM 0.10, which the simulator cannot.
-        config.engine.generation = Generation::V0_32;
+        config.engine.generation = VllmVersion::V0_32;
     });
     let fleet = fleet.await.unwrap();
 
-    let manifests = Manifests::new(&fleet.addresses(), Mode::Tracking);
-    let mut setup = GatewaySetup::new(Pool::OriginalDst, manifests).patient();
+    let manifests = Manifests::new(&fleet.addresses(), PickingMode::Tracking);
+    let mut setup = GatewaySetup::new(EnvoyClusterKind::OriginalDst, manifests).patient();
     setup.scorers = vec![index.address(Port::Grpc)];
 
     // A sample would show such an engine as busy long after its request has ended.
@@ -42,17 +42,17 @@ async fn gateway(index: &Server, speed: f64) -> (Gateway, Fleet) {
         setup.settings.extend(rarely.map(str::to_owned));
     }
 
-    (Gateway::start(programs(), &setup).await.unwrap(), fleet)
+    (EnvoyWithPicker::start(programs(), &setup).await.unwrap(), fleet)
 }
 
 /// Two agents for each interface, of which the second has a screenshot.
 fn agents() -> Vec<Agent> {
-    let interfaces = Interface::ALL.into_iter().cycle().take(8);
+    let interfaces = AgentApi::ALL.into_iter().cycle().take(8);
     let agent = |(number, interface)| {
         let mut agent = Agent::new(interface, MODEL, number, number >= 4);
         agent.coding = match (interface, number) {
-            (Interface::Messages, 0..4) => Some(Coding::Gzip),
-            (Interface::Responses, _) => Some(Coding::Zstd),
+            (AgentApi::Messages, 0..4) => Some(RequestCompression::Gzip),
+            (AgentApi::Responses, _) => Some(RequestCompression::Zstd),
             _ => None,
         };
         agent

@@ -9,7 +9,7 @@ use loadtest_testbed::{Role, Server, Testbed, free_port, loopback};
 use serde_json::{Value, json};
 
 use crate::gateway::{
-    Answer, Body, EchoEngine, Gateway, GatewaySetup, Manifests, Mode, Pool, Programs, Seen, post,
+    CompleteResponse, Body, EchoEngine, EnvoyWithPicker, GatewaySetup, Manifests, PickingMode, EnvoyClusterKind, Programs, RequestAtEngine, post,
 };
 use crate::tests::KVATLAS;
 
@@ -45,20 +45,20 @@ pub(crate) async fn gateway_by_load(bed: &Testbed) -> Server {
 }
 
 /// Engines, picker and Envoy of one test.
-pub(crate) struct Bench {
+pub(crate) struct EnvoyFixture {
     pub(crate) engines: Vec<EchoEngine>,
-    pub(crate) gateway: Gateway,
+    pub(crate) gateway: EnvoyWithPicker,
 }
 
-impl Bench {
+impl EnvoyFixture {
     /// Two engines on 127.0.0.1, picked by load.
-    pub(crate) async fn start(pool: Pool) -> Self {
+    pub(crate) async fn start(pool: EnvoyClusterKind) -> Self {
         Self::with(pool, 2, |_| {}).await
     }
 
     /// So many engines; the rest as the change says.
     pub(crate) async fn with(
-        pool: Pool,
+        pool: EnvoyClusterKind,
         engines: usize,
         change: impl FnOnce(&mut GatewaySetup),
     ) -> Self {
@@ -69,13 +69,13 @@ impl Bench {
     /// These engines.
     pub(crate) async fn before(
         engines: Vec<EchoEngine>,
-        pool: Pool,
+        pool: EnvoyClusterKind,
         change: impl FnOnce(&mut GatewaySetup),
     ) -> Self {
-        let manifests = Manifests::new(&addresses(&engines), Mode::Load);
+        let manifests = Manifests::new(&addresses(&engines), PickingMode::Load);
         let mut setup = GatewaySetup::new(pool, manifests);
         change(&mut setup);
-        let gateway = Gateway::start(programs(), &setup).await.unwrap();
+        let gateway = EnvoyWithPicker::start(programs(), &setup).await.unwrap();
         Self { engines, gateway }
     }
 
@@ -83,7 +83,7 @@ impl Bench {
         addresses(&self.engines)
     }
 
-    pub(crate) async fn ask(&self, request: Request<Body>) -> Answer {
+    pub(crate) async fn ask(&self, request: Request<Body>) -> CompleteResponse {
         self.gateway.ask(request).await.unwrap()
     }
 
@@ -94,13 +94,13 @@ impl Bench {
     }
 
     /// What the engine that answered was sent.
-    pub(crate) fn seen(&self, answer: &Answer, test: &str) -> Seen {
+    pub(crate) fn seen(&self, answer: &CompleteResponse, test: &str) -> RequestAtEngine {
         let engine = self.engine_of(answer.header("x-engine"));
         engine.seen(test).expect("the engine saw the request")
     }
 
     /// The request went to one engine of these, and is what it was told of.
-    pub(crate) fn assert_served(&self, answer: &Answer, test: &str) -> Seen {
+    pub(crate) fn assert_served(&self, answer: &CompleteResponse, test: &str) -> RequestAtEngine {
         assert_eq!(answer.status, 200, "{test}: {}", answer.text());
         let seen = self.seen(answer, test);
         let told: Vec<_> = seen

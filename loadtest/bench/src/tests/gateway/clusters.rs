@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use loadtest_engines::{Proxy, Quality};
+use loadtest_engines::{Proxy, LinkQuality};
 use loadtest_testbed::{Port, Role, Server, eventually};
 use serde_json::{Value, json};
 use simulator::{EngineSim, SimConfig};
 use tokio::sync::watch;
 
 use crate::gateway::{
-    Answer, Client, Clusters, EchoEngine, Gateway, GatewaySetup, Manifests, Mode, Pool, get, post,
+    CompleteResponse, Client, Clusters, EchoEngine, EnvoyWithPicker, GatewaySetup, Manifests, PickingMode, EnvoyClusterKind, get, post,
 };
 use crate::tests::gateway::bench::{CHAT, HOST, echoes, programs, said, testbed, with_header};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn request_follows_its_prefix_to_a_peer_cluster_if_allowed_and_reachable() {
-    let clusters = Clusters::start(programs(), Quality::Open, 0.0)
+    let clusters = Clusters::start(programs(), LinkQuality::Open, 0.0)
         .await
         .unwrap();
     let (paris, ohio) = (&clusters.each[0], &clusters.each[2]);
@@ -78,20 +78,20 @@ async fn request_follows_its_prefix_to_a_peer_cluster_if_allowed_and_reachable()
         (&json!("us"), &json!(2))
     );
 
-    clusters.set_links(2, Quality::Held);
+    clusters.set_links(2, LinkQuality::Held);
     assert_ne!(ask("anywhere", 3).await, 2);
 }
 
 /// Envoy and a picker in `eu` before a very busy engine, with a peer in `us` behind a link.
 struct BehindEnvoy {
-    gateway: Gateway,
+    gateway: EnvoyWithPicker,
     engine: EchoEngine,
-    link: watch::Sender<Quality>,
+    link: watch::Sender<LinkQuality>,
     _kept: (EngineSim, Proxy, Server),
 }
 
 impl BehindEnvoy {
-    async fn start(pool: Pool, choices: usize) -> Self {
+    async fn start(pool: EnvoyClusterKind, choices: usize) -> Self {
         let engine = echoes(&["127.0.0.1:0"]).await.remove(0);
         let peer = EngineSim::start(SimConfig {
             models: vec!["m".to_owned()],
@@ -112,19 +112,19 @@ impl BehindEnvoy {
         }));
         ohio.variable("HF_HUB_OFFLINE", 1).spawn().unwrap();
 
-        let (link, quality) = watch::channel(Quality::Open);
+        let (link, quality) = watch::channel(LinkQuality::Open);
         let proxy = Proxy::start(0, ohio.address(Port::Listen), move |_| quality.clone())
             .await
             .unwrap();
         let peers = json!([{"name": "ohio", "url": proxy.address(), "key_file": key}]);
-        let mut setup = GatewaySetup::new(pool, Manifests::new(&[engine.address()], Mode::Load));
+        let mut setup = GatewaySetup::new(pool, Manifests::new(&[engine.address()], PickingMode::Load));
         setup.peers = vec![proxy.address()];
         setup.settings = vec![
             format!("epp.peers={peers}"),
             format!("epp.choices={choices}"),
             "epp.region=eu".to_owned(),
         ];
-        let gateway = Gateway::start(programs(), &setup.patient()).await.unwrap();
+        let gateway = EnvoyWithPicker::start(programs(), &setup.patient()).await.unwrap();
         let started = Self {
             gateway,
             engine,
@@ -143,7 +143,7 @@ impl BehindEnvoy {
         started
     }
 
-    async fn ask(&self, host: &str, test: &str, regions: Option<&str>) -> Answer {
+    async fn ask(&self, host: &str, test: &str, regions: Option<&str>) -> CompleteResponse {
         let mut request = with_header(post(host, CHAT, &said("Hi")), "x-test", test);
         request = with_header(request, "x-api-key", "the client's");
         if let Some(regions) = regions {
@@ -155,7 +155,7 @@ impl BehindEnvoy {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn envoy_routes_to_a_peer_gateway_only_within_allowed_regions() {
-    let envoy = BehindEnvoy::start(Pool::OriginalDst, 1).await;
+    let envoy = BehindEnvoy::start(EnvoyClusterKind::OriginalDst, 1).await;
     assert_eq!(envoy.ask(HOST, "near", Some("eu")).await.status, 200);
     assert!(envoy.engine.seen("near").is_some());
     for regions in ["us", "asia"] {
@@ -165,14 +165,14 @@ async fn envoy_routes_to_a_peer_gateway_only_within_allowed_regions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn envoy_retries_after_peer_loss_and_enforces_regions_after_picker_loss() {
-    let mut envoy = BehindEnvoy::start(Pool::OverrideHost, 2).await;
+    let mut envoy = BehindEnvoy::start(EnvoyClusterKind::OverrideHost, 2).await;
     let link = &envoy.link;
     // The picker must still name the peer, and may notice the loss first.
     let seen = eventually("a retry", async || {
         let test = format!("lost-{}", envoy.engine.served());
-        link.send_replace(Quality::Cut);
+        link.send_replace(LinkQuality::Cut);
         assert_eq!(envoy.ask("failopen.test", &test, None).await.status, 200);
-        link.send_replace(Quality::Open);
+        link.send_replace(LinkQuality::Open);
         let seen = envoy.engine.seen(&test);
         let seen = seen.filter(|seen| seen.headers.contains_key("x-kvatlas-hop"));
         tokio::time::sleep(Duration::from_millis(seen.as_ref().map_or(1_000, |_| 0))).await;

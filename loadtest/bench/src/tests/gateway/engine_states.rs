@@ -5,18 +5,18 @@ use std::time::Duration;
 use loadtest_testbed::eventually;
 use simulator::EngineSim;
 
-use crate::gateway::{Client, FrontEnd, Outage, Stack};
+use crate::gateway::{Client, FrontEnd, InjectedOutage, FrontEndStack};
 use crate::tests::gateway::bench::programs;
 
 /// Sends a new question. Returns whether it was answered before the client gave up.
-async fn ask(stack: &Stack, patience: Duration) -> bool {
-    let request = Stack::question(&rand::random::<u64>().to_string());
+async fn ask(stack: &FrontEndStack, patience: Duration) -> bool {
+    let request = FrontEndStack::question(&rand::random::<u64>().to_string());
     let answer = tokio::time::timeout(patience, Client::once(stack.address, request)).await;
     answer.is_ok_and(|answer| answer.unwrap().status == 200)
 }
 
 /// Sends questions until the engine is up, or until it is not.
-async fn until_up(stack: &Stack, engine: &EngineSim, is_up: bool) {
+async fn until_up(stack: &FrontEndStack, engine: &EngineSim, is_up: bool) {
     let reached = async || {
         ask(stack, Duration::from_secs(3)).await;
         Ok(((stack.state(engine).await? == "up") == is_up).then_some(()))
@@ -24,9 +24,9 @@ async fn until_up(stack: &Stack, engine: &EngineSim, is_up: bool) {
     eventually(&format!("up: {is_up}"), reached).await.unwrap();
 }
 
-async fn is_left_out_until_it_is_back(front_end: FrontEnd, outages: &[Outage]) {
+async fn is_left_out_until_it_is_back(front_end: FrontEnd, outages: &[InjectedOutage]) {
     let development = outages.iter().any(|outage| outage.needs_development());
-    let stack = Stack::start(programs(), front_end, 2, |config| {
+    let stack = FrontEndStack::start(programs(), front_end, 2, |config| {
         config.development = development
     });
     let stack = stack.await.unwrap();
@@ -57,11 +57,11 @@ async fn is_left_out_until_it_is_back(front_end: FrontEnd, outages: &[Outage]) {
     }
 }
 
-const QUICKLY_NOTICED: [Outage; 4] = [
-    Outage::DeadCore,
-    Outage::Asleep,
-    Outage::Paused,
-    Outage::Failing,
+const QUICKLY_NOTICED: [InjectedOutage; 4] = [
+    InjectedOutage::DeadCore,
+    InjectedOutage::Asleep,
+    InjectedOutage::Paused,
+    InjectedOutage::Failing,
 ];
 
 #[tokio::test]
@@ -76,5 +76,5 @@ async fn envoy_leaves_out_a_broken_or_halted_engine() {
 
 #[tokio::test]
 async fn envoy_leaves_out_a_stalled_engine() {
-    is_left_out_until_it_is_back(FrontEnd::Envoy, &[Outage::Stalled]).await;
+    is_left_out_until_it_is_back(FrontEnd::Envoy, &[InjectedOutage::Stalled]).await;
 }

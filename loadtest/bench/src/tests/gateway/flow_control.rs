@@ -7,8 +7,8 @@ use std::time::Duration;
 use loadtest_testbed::{Metrics, Port, eventually};
 use serde_json::json;
 
-use crate::gateway::{Answer, Client, EchoEngine, Pool};
-use crate::tests::gateway::bench::{Bench, chat, echoes, gateway_by_load, testbed};
+use crate::gateway::{CompleteResponse, Client, EchoEngine, EnvoyClusterKind};
+use crate::tests::gateway::bench::{EnvoyFixture, chat, echoes, gateway_by_load, testbed};
 
 async fn saturated() -> Vec<EchoEngine> {
     let engines = echoes(&["127.0.0.1:0"]).await;
@@ -17,7 +17,7 @@ async fn saturated() -> Vec<EchoEngine> {
 }
 
 /// `asked` is answered, but not before the engine has room. Metrics are at `http`.
-async fn waits(engine: &EchoEngine, http: SocketAddr, asked: impl Future<Output = Answer>) {
+async fn waits(engine: &EchoEngine, http: SocketAddr, asked: impl Future<Output = CompleteResponse>) {
     let is_one = async |name: &str| {
         let metrics = Metrics::read(http).await?;
         anyhow::Ok((metrics.sum(name, &[]) == 1.0).then_some(()))
@@ -40,7 +40,7 @@ async fn waits(engine: &EchoEngine, http: SocketAddr, asked: impl Future<Output 
 
 #[tokio::test]
 async fn flow_control_queues_requests_behind_envoy() {
-    let bench = Bench::before(saturated().await, Pool::OriginalDst, |setup| {
+    let bench = EnvoyFixture::before(saturated().await, EnvoyClusterKind::OriginalDst, |setup| {
         let queue = "epp.flow_control.enabled=true";
         setup.settings.push(queue.to_owned());
     });

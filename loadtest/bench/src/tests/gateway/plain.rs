@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 
 use loadtest_testbed::free_port;
 
-use crate::gateway::{Client, EchoEngine, Envoy, GatewaySetup, Manifests, Mode, Pool};
+use crate::gateway::{Client, EchoEngine, Envoy, GatewaySetup, Manifests, PickingMode, EnvoyClusterKind};
 use crate::tests::gateway::bench::{CHAT, HOST, addresses, chat, echoes, programs, said, testbed};
 
 async fn alone() -> (Vec<EchoEngine>, Envoy) {
     let engines = echoes(&["127.0.0.1:0", "127.0.0.1:0"]).await;
     let bed = testbed();
     let picker = free_port().await.unwrap();
-    let manifests = Manifests::new(&addresses(&engines), Mode::Load);
-    let setup = GatewaySetup::new(Pool::OriginalDst, manifests);
+    let manifests = Manifests::new(&addresses(&engines), PickingMode::Load);
+    let setup = GatewaySetup::new(EnvoyClusterKind::OriginalDst, manifests);
     let envoy = Envoy::start(programs(), &setup, picker, &bed);
     let envoy = envoy.await.unwrap();
     (engines, envoy)

@@ -4,14 +4,14 @@
 use loadtest_testbed::eventually;
 use serde_json::json;
 
-use crate::gateway::{Answer, GatewaySetup, Model, Pool, post};
-use crate::tests::gateway::bench::{Bench, CHAT, HOST, chat, marked, said};
+use crate::gateway::{CompleteResponse, GatewaySetup, InferenceModelManifest, EnvoyClusterKind, post};
+use crate::tests::gateway::bench::{EnvoyFixture, CHAT, HOST, chat, marked, said};
 use crate::tests::gateway::requests::whole;
 
 const SECRET: &str = "my-secret-prompt";
 
 /// A refusal in OpenAI's form, without the prompt.
-fn assert_refused(answer: &Answer, status: u16) {
+fn assert_refused(answer: &CompleteResponse, status: u16) {
     assert_eq!(answer.status, status, "{}", answer.text());
     assert_eq!(answer.header("content-type"), "application/json");
     let body = answer.json().unwrap();
@@ -24,7 +24,7 @@ fn assert_refused(answer: &Answer, status: u16) {
 
 #[tokio::test]
 async fn malformed_bodies_get_400_and_are_not_logged() {
-    let bench = Bench::start(Pool::OriginalDst).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
     let deep = "[".repeat(100_000);
     let bodies = [
         format!("{{\"model\": \"m\", \"messages\": \"{SECRET}\""),
@@ -61,7 +61,7 @@ async fn malformed_bodies_get_400_and_are_not_logged() {
 
 #[tokio::test]
 async fn a_body_beyond_the_limit_is_413() {
-    let bench = Bench::start(Pool::OriginalDst).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
     let body = said(&"x".repeat(17 << 20)).to_string();
     let answer = bench.ask(chat("long").map(|_| whole(body))).await;
     assert_refused(&answer, 413);
@@ -70,7 +70,7 @@ async fn a_body_beyond_the_limit_is_413() {
 
 #[tokio::test]
 async fn without_endpoints_the_answer_is_503() {
-    let bench = Bench::with(Pool::OriginalDst, 1, |setup| {
+    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 1, |setup| {
         setup.manifests.endpoints.clear();
     });
     let bench = bench.await;
@@ -82,7 +82,7 @@ async fn without_endpoints_the_answer_is_503() {
 
 fn two_models(setup: &mut GatewaySetup) {
     for (name, criticality) in [("batch", "Sheddable"), ("m", "Critical")] {
-        setup.manifests.models.push(Model {
+        setup.manifests.models.push(InferenceModelManifest {
             name,
             criticality,
             target: None,
@@ -92,7 +92,7 @@ fn two_models(setup: &mut GatewaySetup) {
 
 #[tokio::test]
 async fn when_all_are_saturated_sheddable_requests_are_429_and_critical_ones_pass() {
-    let bench = Bench::with(Pool::OriginalDst, 2, two_models).await;
+    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 2, two_models).await;
     let sheddable = || {
         let body = json!({"model": "batch", "messages": []});
         marked(post(HOST, CHAT, &body), "sheddable")
@@ -124,7 +124,7 @@ async fn when_all_are_saturated_sheddable_requests_are_429_and_critical_ones_pas
 
 #[tokio::test]
 async fn envoy_access_log_has_the_reason_of_a_refusal() {
-    let bench = Bench::start(Pool::OriginalDst).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
     let request = chat("why").map(|_| whole("no json"));
     assert_eq!(bench.ask(request).await.status, 400);
     let line = bench.gateway.accessed("why").await.unwrap();

@@ -6,12 +6,12 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 
-use crate::gateway::{Answer, Body, Feeder, Mode, Pool, get, post};
-use crate::tests::gateway::bench::{Bench, CHAT, HOST, chat, echoes, marked, said, with_header};
+use crate::gateway::{CompleteResponse, Body, RequestBodySender, PickingMode, EnvoyClusterKind, get, post};
+use crate::tests::gateway::bench::{EnvoyFixture, CHAT, HOST, chat, echoes, marked, said, with_header};
 
 #[tokio::test]
 async fn a_post_goes_where_the_picker_says_by_header() {
-    let bench = Bench::start(Pool::OriginalDst).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
     let answer = bench.ask(chat("post")).await;
     let seen = bench.assert_served(&answer, "post");
     assert_eq!(seen.body, said("hello").to_string());
@@ -21,7 +21,7 @@ async fn a_post_goes_where_the_picker_says_by_header() {
 
 #[tokio::test]
 async fn a_post_goes_where_the_picker_says_by_metadata() {
-    let bench = Bench::start(Pool::OverrideHost).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OverrideHost).await;
     let answer = bench.ask(chat("post")).await;
     let seen = bench.assert_served(&answer, "post");
     assert_eq!(seen.body, said("hello").to_string());
@@ -34,7 +34,7 @@ async fn a_post_goes_where_the_picker_says_by_metadata() {
 
 #[tokio::test]
 async fn a_get_goes_to_a_ready_endpoint() {
-    let bench = Bench::start(Pool::OriginalDst).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
     let request = marked(get(HOST, "/v1/models?x=1"), "get");
     let answer = bench.ask(request).await;
     let seen = bench.assert_served(&answer, "get");
@@ -44,7 +44,7 @@ async fn a_get_goes_to_a_ready_endpoint() {
 
 #[tokio::test]
 async fn a_post_without_a_body_goes_to_a_ready_endpoint() {
-    let bench = Bench::start(Pool::OriginalDst).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
     let mut request = get(HOST, "/v1/load_lora_adapter");
     *request.method_mut() = Method::POST;
     let request = with_header(marked(request, "empty"), "content-length", "0");
@@ -56,7 +56,7 @@ async fn a_post_without_a_body_goes_to_a_ready_endpoint() {
 
 /// A body that is sent part by part, with trailers.
 fn with_trailers(test: &'static str, parts: Vec<String>) -> Request<Body> {
-    let (feeder, body) = Feeder::body();
+    let (feeder, body) = RequestBodySender::body();
     tokio::spawn(async move {
         for part in parts {
             feeder.send(part).await.unwrap();
@@ -73,7 +73,7 @@ fn with_trailers(test: &'static str, parts: Vec<String>) -> Request<Body> {
 
 #[tokio::test]
 async fn trailers_end_the_body_and_arrive() {
-    let bench = Bench::start(Pool::OriginalDst).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
     let body = said("with trailers").to_string();
     let (first, second) = body.split_at(20);
     let parts = vec![first.to_owned(), second.to_owned()];
@@ -90,7 +90,7 @@ pub(crate) fn large(mebibytes: usize) -> String {
 }
 
 async fn a_large_body_arrives_whole(mebibytes: usize) {
-    let bench = Bench::start(Pool::OriginalDst).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
     let body = large(mebibytes);
     let request = chat("large").map(|_| whole(body.clone()));
     let answer = bench.ask(request).await;
@@ -122,7 +122,7 @@ async fn body_of_eight_megabytes_arrives_whole() {
 
 #[tokio::test]
 async fn concurrent_large_bodies_arrive_whole_over_http2() {
-    let bench = Bench::start(Pool::OriginalDst).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
     let body = large(1) + &" ".repeat(500_000);
     let stream = TcpStream::connect(bench.gateway.envoy.inference).await;
     let io = TokioIo::new(stream.unwrap());
@@ -135,7 +135,7 @@ async fn concurrent_large_bodies_arrive_whole_over_http2() {
         let request = chat("http2").map(|_| whole(body.clone()));
         asking.spawn(async move {
             let response = client.send_request(request).await.unwrap();
-            Answer::read(response).await.unwrap()
+            CompleteResponse::read(response).await.unwrap()
         });
     }
     let answers = asking.join_all().await;
@@ -149,9 +149,9 @@ async fn concurrent_large_bodies_arrive_whole_over_http2() {
 
 #[tokio::test]
 async fn endpoints_may_have_ipv6_addresses() {
-    for pool in [Pool::OriginalDst, Pool::OverrideHost] {
+    for pool in [EnvoyClusterKind::OriginalDst, EnvoyClusterKind::OverrideHost] {
         let engines = echoes(&["[::1]:0", "[::1]:0"]).await;
-        let bench = Bench::before(engines, pool, |_| {}).await;
+        let bench = EnvoyFixture::before(engines, pool, |_| {}).await;
         let answer = bench.ask(chat("ipv6")).await;
         let seen = bench.assert_served(&answer, "ipv6");
         let told = seen.header("x-gateway-destination-endpoint");
@@ -161,7 +161,7 @@ async fn endpoints_may_have_ipv6_addresses() {
 
 #[tokio::test]
 async fn a_request_without_an_id_gets_one_and_the_clients_own_is_kept() {
-    let bench = Bench::with(Pool::OriginalDst, 1, |setup| {
+    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 1, |setup| {
         setup.makes_request_ids = false;
     });
     let bench = bench.await;
@@ -180,7 +180,7 @@ async fn a_request_without_an_id_gets_one_and_the_clients_own_is_kept() {
 
 #[tokio::test]
 async fn picker_logs_the_request_id_that_envoy_generates() {
-    let bench = Bench::start(Pool::OriginalDst).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
     let answer = bench.ask(chat("id")).await;
     let seen = bench.assert_served(&answer, "id");
     let handled = bench.gateway.handled(seen.header("x-request-id")).await;
@@ -189,7 +189,7 @@ async fn picker_logs_the_request_id_that_envoy_generates() {
 
 #[tokio::test]
 async fn a_client_cannot_choose_the_endpoint() {
-    let bench = Bench::start(Pool::OriginalDst).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
     let outside = echoes(&["127.0.0.1:0"]).await;
     let elsewhere = outside[0].address().to_string();
     let request = with_header(chat("chosen"), "x-gateway-destination-endpoint", &elsewhere);
@@ -200,8 +200,8 @@ async fn a_client_cannot_choose_the_endpoint() {
 
 #[tokio::test]
 async fn control_headers_do_not_reach_the_engine() {
-    let bench = Bench::with(Pool::OriginalDst, 1, |setup| {
-        setup.manifests.mode = Mode::Load;
+    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 1, |setup| {
+        setup.manifests.mode = PickingMode::Load;
     });
     let bench = bench.await;
     let request = with_header(chat("control"), "x-gateway-inference-fairness-id", "tenant");

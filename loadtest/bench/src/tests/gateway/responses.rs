@@ -8,8 +8,8 @@ use hyper::body::Incoming;
 use loadtest_testbed::eventually;
 use serde_json::json;
 
-use crate::gateway::{Answer, Client, Pool, post};
-use crate::tests::gateway::bench::{Bench, CHAT, HOST, chat, marked, with_header};
+use crate::gateway::{CompleteResponse, Client, EnvoyClusterKind, post};
+use crate::tests::gateway::bench::{EnvoyFixture, CHAT, HOST, chat, marked, with_header};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -31,8 +31,8 @@ async fn next(response: &mut Response<Incoming>) -> String {
 }
 
 /// Events are allowed one by one: a part that is held back anywhere hangs.
-async fn every_part_passes_at_once(pool: Pool, test: &'static str) {
-    let bench = Bench::start(pool).await;
+async fn every_part_passes_at_once(pool: EnvoyClusterKind, test: &'static str) {
+    let bench = EnvoyFixture::start(pool).await;
     let mut client = Client::connect(bench.gateway.envoy.inference)
         .await
         .unwrap();
@@ -53,7 +53,7 @@ async fn every_part_passes_at_once(pool: Pool, test: &'static str) {
     }
     assert!(!heard.ends_with("\n\n"), "{heard:?}");
     engine.allow(test, 2);
-    let rest = Answer::read(response).await.unwrap();
+    let rest = CompleteResponse::read(response).await.unwrap();
     heard += &rest.text();
     assert!(heard.ends_with("data: [DONE]\n\n"), "{heard:?}");
     let id = engine.seen(test).unwrap();
@@ -64,17 +64,17 @@ async fn every_part_passes_at_once(pool: Pool, test: &'static str) {
 
 #[tokio::test]
 async fn sse_events_pass_unbuffered_and_split_usage_is_read() {
-    every_part_passes_at_once(Pool::OriginalDst, "sse").await;
+    every_part_passes_at_once(EnvoyClusterKind::OriginalDst, "sse").await;
 }
 
 #[tokio::test]
 async fn sse_events_pass_unbuffered_with_override_host() {
-    every_part_passes_at_once(Pool::OverrideHost, "sse").await;
+    every_part_passes_at_once(EnvoyClusterKind::OverrideHost, "sse").await;
 }
 
 #[tokio::test]
 async fn the_response_keeps_its_headers_and_trailers() {
-    let bench = Bench::start(Pool::OriginalDst).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
     let request = with_header(chat("trailers"), "x-echo", "trailers");
     let request = with_header(request, "te", "trailers");
     let answer = bench.ask(request).await;
@@ -87,7 +87,7 @@ async fn the_response_keeps_its_headers_and_trailers() {
 
 #[tokio::test]
 async fn client_disconnect_is_noticed_by_engine_and_picker() {
-    let bench = Bench::start(Pool::OriginalDst).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
     let mut client = Client::connect(bench.gateway.envoy.inference)
         .await
         .unwrap();
@@ -109,7 +109,7 @@ async fn client_disconnect_is_noticed_by_engine_and_picker() {
 
 #[tokio::test]
 async fn engine_failure_in_mid_response_aborts_only_that_stream() {
-    let bench = Bench::with(Pool::OriginalDst, 1, |_| {}).await;
+    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 1, |_| {}).await;
     let engine = &bench.engines[0];
     let envoy = bench.gateway.envoy.inference;
     let mut other = Client::connect(envoy).await.unwrap();
@@ -130,15 +130,15 @@ async fn engine_failure_in_mid_response_aborts_only_that_stream() {
     let died = died.expect("the answer of a dead engine does not hang");
     assert!(died.is_err(), "a cut answer looks whole");
     engine.allow("beside", 4);
-    let rest = Answer::read(beside).await.unwrap();
+    let rest = CompleteResponse::read(beside).await.unwrap();
     heard += &rest.text();
     assert!(heard.ends_with("data: [DONE]\n\n"), "{heard:?}");
 }
 
 #[tokio::test]
 async fn picker_logs_the_serving_endpoint_status_and_cached_tokens() {
-    for pool in [Pool::OriginalDst, Pool::OverrideHost] {
-        let bench = Bench::start(pool).await;
+    for pool in [EnvoyClusterKind::OriginalDst, EnvoyClusterKind::OverrideHost] {
+        let bench = EnvoyFixture::start(pool).await;
         let answer = bench.ask(chat("served")).await;
         let seen = bench.assert_served(&answer, "served");
         let id = seen.header("x-request-id");
@@ -153,7 +153,7 @@ async fn picker_logs_the_serving_endpoint_status_and_cached_tokens() {
 /// Gateways may keep the response, or its body, to themselves.
 #[tokio::test]
 async fn responses_pass_when_envoy_does_not_send_them_to_the_picker() {
-    let bench = Bench::start(Pool::OriginalDst).await;
+    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
     for (host, test) in [("headers.test", "headers"), ("requests.test", "requests")] {
         let body = json!({"model": "m", "messages": []});
         let answer = bench.ask(marked(post(host, CHAT, &body), test)).await;

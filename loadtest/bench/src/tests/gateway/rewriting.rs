@@ -2,21 +2,21 @@
 
 use serde_json::{Value, json};
 
-use crate::gateway::{GatewaySetup, Model, Pool, post};
-use crate::tests::gateway::bench::{Bench, CHAT, HOST, marked};
+use crate::gateway::{GatewaySetup, InferenceModelManifest, EnvoyClusterKind, post};
+use crate::tests::gateway::bench::{EnvoyFixture, CHAT, HOST, marked};
 
-const MODELS: [Model; 3] = [
-    Model {
+const MODELS: [InferenceModelManifest; 3] = [
+    InferenceModelManifest {
         name: "short",
         criticality: "Standard",
         target: Some("a-name-that-is-much-longer"),
     },
-    Model {
+    InferenceModelManifest {
         name: "a-name-that-is-to-be-shortened",
         criticality: "Critical",
         target: Some("s"),
     },
-    Model {
+    InferenceModelManifest {
         name: "as-it-is",
         criticality: "Sheddable",
         target: None,
@@ -35,8 +35,8 @@ fn body(model: &str) -> String {
     )
 }
 
-async fn rewritten(pool: Pool, host: &'static str) {
-    let bench = Bench::with(pool, 1, with_models).await;
+async fn rewritten(pool: EnvoyClusterKind, host: &'static str) {
+    let bench = EnvoyFixture::with(pool, 1, with_models).await;
     for model in &MODELS {
         let request = post(host, CHAT, &Value::Null);
         let sent = body(model.name);
@@ -62,22 +62,22 @@ async fn rewritten(pool: Pool, host: &'static str) {
 
 #[tokio::test]
 async fn model_rewrite_handles_longer_and_shorter_names() {
-    rewritten(Pool::OriginalDst, HOST).await;
+    rewritten(EnvoyClusterKind::OriginalDst, HOST).await;
 }
 
 #[tokio::test]
 async fn model_rewrite_handles_longer_and_shorter_names_with_override_host() {
-    rewritten(Pool::OverrideHost, HOST).await;
+    rewritten(EnvoyClusterKind::OverrideHost, HOST).await;
 }
 
 #[tokio::test]
 async fn model_rewrite_updates_a_content_length_that_envoy_keeps() {
-    rewritten(Pool::OriginalDst, "length.test").await;
+    rewritten(EnvoyClusterKind::OriginalDst, "length.test").await;
 }
 
 #[tokio::test]
 async fn model_rewrite_keeps_content_lengths_right_on_a_reused_connection() {
-    let bench = Bench::with(Pool::OriginalDst, 1, with_models).await;
+    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 1, with_models).await;
     let address = bench.gateway.envoy.inference;
     let mut client = crate::gateway::Client::connect(address).await.unwrap();
 

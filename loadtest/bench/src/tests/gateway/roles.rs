@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use loadtest_testbed::{LIMIT, Metrics, Port, Server, eventually, free_ports, loopback};
 use serde_json::json;
-use simulator::engine::Generation;
-use simulator::{Apart, EngineSim, SimConfig};
+use simulator::engine::VllmVersion;
+use simulator::{DisaggregationMode, EngineSim, SimConfig};
 
 use crate::gateway::{Client, EchoEngine, post};
 use crate::tests::gateway::bench::{
@@ -93,11 +93,11 @@ async fn an_unknown_role_is_warned_of() {
 
 #[tokio::test]
 async fn with_prefill_endpoints_the_decode_engine_computes_no_prompt() {
-    let nixl = Apart::Nixl { lease: LIMIT };
-    let sglang = Apart::SglangPrefill { bootstrap_port: 0 };
+    let nixl = DisaggregationMode::Nixl { lease: LIMIT };
+    let sglang = DisaggregationMode::SglangPrefill { bootstrap_port: 0 };
     for (kind, forms) in [
         ("vllm", [nixl, nixl]),
-        ("sglang", [sglang, Apart::SglangDecode]),
+        ("sglang", [sglang, DisaggregationMode::SglangDecode]),
     ] {
         let start = |apart| {
             let mut config = SimConfig {
@@ -106,7 +106,7 @@ async fn with_prefill_endpoints_the_decode_engine_computes_no_prompt() {
                 speed: 0.0,
                 ..SimConfig::default()
             };
-            config.engine.generation = Generation::V0_32;
+            config.engine.generation = VllmVersion::V0_32;
             EngineSim::start(config)
         };
         let (prefill, decode) = tokio::try_join!(start(forms[0]), start(forms[1])).unwrap();

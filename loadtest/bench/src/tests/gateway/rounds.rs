@@ -6,8 +6,8 @@ use std::cell::Cell;
 use loadtest_testbed::{Port, Server, eventually};
 use serde_json::{Value, json};
 
-use crate::gateway::{Fleet, Gateway, GatewaySetup, Manifests, Mode, Pool, post, start_index};
-use crate::tests::gateway::bench::{Bench, CHAT, HOST, echoes, marked, programs, with_header};
+use crate::gateway::{Fleet, EnvoyWithPicker, GatewaySetup, Manifests, PickingMode, EnvoyClusterKind, post, start_index};
+use crate::tests::gateway::bench::{EnvoyFixture, CHAT, HOST, echoes, marked, programs, with_header};
 
 pub(crate) const MODEL: &str = "Qwen3-32B";
 
@@ -16,7 +16,7 @@ pub(crate) async fn index() -> Server {
 }
 
 /// Sends one round; which engine answered, and the picker's line.
-async fn round(bench: &Bench, body: &Value, id: &str) -> (String, Value) {
+async fn round(bench: &EnvoyFixture, body: &Value, id: &str) -> (String, Value) {
     let request = marked(post(HOST, CHAT, body), "round");
     let request = with_header(request, "x-request-id", id);
     let answer = bench.ask(request).await;
@@ -29,8 +29,8 @@ async fn round(bench: &Bench, body: &Value, id: &str) -> (String, Value) {
 async fn estimation_mode_routes_the_second_turn_to_the_engine_of_the_first() {
     let index = index().await;
     let engines = echoes(&["127.0.0.1:0", "127.0.0.1:0", "127.0.0.1:0"]).await;
-    let bench = Bench::before(engines, Pool::OriginalDst, |setup| {
-        setup.manifests.mode = Mode::Estimation;
+    let bench = EnvoyFixture::before(engines, EnvoyClusterKind::OriginalDst, |setup| {
+        setup.manifests.mode = PickingMode::Estimation;
         setup.scorers = vec![index.address(Port::Grpc)];
     });
     let bench = bench.await;
@@ -63,10 +63,10 @@ async fn estimation_mode_routes_the_second_turn_to_the_engine_of_the_first() {
 async fn tracking_mode_routes_the_second_turn_to_the_engine_that_cached_the_first() {
     let index = index().await;
     let fleet = Fleet::start(3, MODEL, &index, |_| {}).await.unwrap();
-    let manifests = Manifests::new(&fleet.addresses(), Mode::Tracking);
-    let mut setup = GatewaySetup::new(Pool::OverrideHost, manifests).patient();
+    let manifests = Manifests::new(&fleet.addresses(), PickingMode::Tracking);
+    let mut setup = GatewaySetup::new(EnvoyClusterKind::OverrideHost, manifests).patient();
     setup.scorers = vec![index.address(Port::Grpc)];
-    let gateway = Gateway::start(programs(), &setup).await.unwrap();
+    let gateway = EnvoyWithPicker::start(programs(), &setup).await.unwrap();
 
     for user in 0..10 {
         let first = tracked(&gateway, &round_one(MODEL, user), &format!("one-{user}")).await;
@@ -88,18 +88,18 @@ async fn tracking_mode_routes_the_second_turn_to_the_engine_that_cached_the_firs
 }
 
 /// One round before simulated engines.
-struct Tracked {
+struct TrackedRound {
     engine: String,
     cached: u64,
     handled: Value,
 }
 
-async fn tracked(gateway: &Gateway, body: &Value, id: &str) -> Tracked {
+async fn tracked(gateway: &EnvoyWithPicker, body: &Value, id: &str) -> TrackedRound {
     let request = with_header(post(HOST, CHAT, body), "x-request-id", id);
     let answer = gateway.ask(request).await.unwrap();
     assert_eq!(answer.status, 200, "{}", answer.text());
     let usage = answer.usage().unwrap();
-    Tracked {
+    TrackedRound {
         engine: answer.header("x-engine").to_owned(),
         cached: usage["prompt_tokens_details"]["cached_tokens"]
             .as_u64()
@@ -109,7 +109,7 @@ async fn tracked(gateway: &Gateway, body: &Value, id: &str) -> Tracked {
 }
 
 /// Returns when so many routes have been recorded.
-async fn recorded(bench: &Bench, routes: u32) {
+async fn recorded(bench: &EnvoyFixture, routes: u32) {
     let recorded = async || {
         let metrics = bench.gateway.picker.metrics().await?;
         let records = metrics.sum("kvatlas_epp_routes_recorded_total", &[]);

@@ -3,12 +3,12 @@
 //! Both sets have many short requests, small agents in full caches, prompts of mixed sizes in small caches,
 //! and slow prefill.
 
-use super::Family;
+use super::TrafficFamily;
 use crate::fleet::engines::models::EngineModel::{Base, Fast, Large, Moe, Slow, Small};
-use crate::fleet::traffic::generator::Details;
+use crate::fleet::traffic::generator::TrafficShapeOptions;
 
 /// Requests without later turns or shared prefixes.
-pub(super) const SINGLE: Family = Family {
+pub(super) const SINGLE: TrafficFamily = TrafficFamily {
     name: "",
     models: &[Base, Base, Moe, Large],
     prefixes: (1.0, 1.0),
@@ -21,14 +21,14 @@ pub(super) const SINGLE: Family = Family {
     pause_seconds: (1.0, 1.0),
     busy: (0.6, 1.0),
     filled: (1.0, 1.0),
-    details: Details::USUAL,
+    details: TrafficShapeOptions::USUAL,
     engines: &[4, 4, 8, 12],
     requests: (6_000, 16_000),
     conditions: |_| {},
 };
 
 /// Agents with a common prefix, which call tools between their turns.
-pub(super) const AGENTS: Family = Family {
+pub(super) const AGENTS: TrafficFamily = TrafficFamily {
     models: &[Base, Base, Small, Moe],
     prefixes: (1.0, 4.0),
     prefix_tokens: (500.0, 4_000.0),
@@ -43,12 +43,12 @@ pub(super) const AGENTS: Family = Family {
 };
 
 /// The cost is tuned on these.
-pub(super) const TUNING: &[Family] = &[
-    Family {
+pub(super) const TUNING: &[TrafficFamily] = &[
+    TrafficFamily {
         name: "short chats",
         ..SINGLE
     },
-    Family {
+    TrafficFamily {
         name: "tenants",
         prefixes: (20.0, 300.0),
         prefix_tokens: (500.0, 4_000.0),
@@ -57,17 +57,17 @@ pub(super) const TUNING: &[Family] = &[
         busy: (0.4, 0.8),
         ..SINGLE
     },
-    Family {
+    TrafficFamily {
         name: "long replies",
         opening_tokens: (200.0, 1_500.0),
         reply_tokens: (600.0, 2_000.0),
         ..SINGLE
     },
-    Family {
+    TrafficFamily {
         name: "small agents",
         ..AGENTS
     },
-    Family {
+    TrafficFamily {
         name: "teams",
         models: &[Small, Small, Base],
         prefixes: (4.0, 30.0),
@@ -76,14 +76,14 @@ pub(super) const TUNING: &[Family] = &[
         turns: (2.0, 8.0),
         ..AGENTS
     },
-    Family {
+    TrafficFamily {
         name: "slow agents",
         models: &[Slow],
         busy: (0.4, 0.8),
         filled: (0.4, 0.9),
         ..AGENTS
     },
-    Family {
+    TrafficFamily {
         name: "assistants",
         models: &[Base, Fast, Small, Large],
         prefix_tokens: (100.0, 1_500.0),
@@ -98,8 +98,8 @@ pub(super) const TUNING: &[Family] = &[
 ];
 
 /// Never tune on these.
-pub(super) const REPORTED: &[Family] = &[
-    Family {
+pub(super) const REPORTED: &[TrafficFamily] = &[
+    TrafficFamily {
         name: "completions",
         opening_tokens: (500.0, 4_000.0),
         spread: (0.02, 0.4),
@@ -107,7 +107,7 @@ pub(super) const REPORTED: &[Family] = &[
         busy: (0.7, 1.0),
         ..SINGLE
     },
-    Family {
+    TrafficFamily {
         name: "reasoning",
         prefix_tokens: (100.0, 1_000.0),
         opening_tokens: (100.0, 3_000.0),
@@ -115,7 +115,7 @@ pub(super) const REPORTED: &[Family] = &[
         reply_tokens: (1_000.0, 4_000.0),
         ..SINGLE
     },
-    Family {
+    TrafficFamily {
         name: "documents",
         models: &[Base, Moe, Large, Fast],
         prefixes: (10.0, 100.0),
@@ -125,7 +125,7 @@ pub(super) const REPORTED: &[Family] = &[
         busy: (0.3, 0.7),
         ..SINGLE
     },
-    Family {
+    TrafficFamily {
         name: "tool loops",
         prefix_tokens: (200.0, 8_000.0),
         opening_tokens: (300.0, 5_000.0),
@@ -136,7 +136,7 @@ pub(super) const REPORTED: &[Family] = &[
         filled: (0.8, 1.1),
         ..AGENTS
     },
-    Family {
+    TrafficFamily {
         name: "swarms",
         models: &[Small],
         prefixes: (2.0, 60.0),
@@ -148,7 +148,7 @@ pub(super) const REPORTED: &[Family] = &[
         pause_seconds: (0.5, 8.0),
         ..AGENTS
     },
-    Family {
+    TrafficFamily {
         name: "slow coders",
         models: &[Slow],
         prefix_tokens: (2_000.0, 10_000.0),
@@ -160,7 +160,7 @@ pub(super) const REPORTED: &[Family] = &[
         filled: (0.3, 0.9),
         ..AGENTS
     },
-    Family {
+    TrafficFamily {
         name: "rollouts",
         models: &[Base, Moe, Fast],
         prefixes: (10.0, 100.0),

@@ -13,8 +13,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use loadtest_testbed::{Port, Role, Server, Testbed, eventually};
 use serde_json::{Value, json};
-use simulator::engine::Generation;
-use simulator::{Apart, EngineSim, EventsEndpoint};
+use simulator::engine::VllmVersion;
+use simulator::{DisaggregationMode, EngineSim, EventsEndpoint};
 
 use super::traffic::PREFILL_THRESHOLD;
 use crate::gateway::command::world::{MODEL, total_processor_seconds};
@@ -49,7 +49,7 @@ impl Deployment {
         let mut first = bed.server("first", Role::Gateway).await?;
         let mut second = bed.server("second", Role::GatewayWithoutIndex).await?;
 
-        let nixl = Apart::Nixl { lease: KV_LEASE };
+        let nixl = DisaggregationMode::Nixl { lease: KV_LEASE };
         let own_engines = slow_engines(3, &first, Some(nixl)).await?;
         let peer_engines = slow_engines(1, &peer, None).await?;
 
@@ -164,13 +164,13 @@ async fn has_all_up(gateway: &Server) -> Result<Option<()>> {
 async fn slow_engines(
     count: usize,
     gateway: &Server,
-    apart: Option<Apart>,
+    apart: Option<DisaggregationMode>,
 ) -> Result<Vec<EngineSim>> {
     start_engines(count, MODEL, |config| {
         config.events = Some(EventsEndpoint::Connect(gateway.url(Port::Events)));
         config.apart = apart;
         config.speed = 1.0;
-        config.engine.generation = Generation::V0_32;
+        config.engine.generation = VllmVersion::V0_32;
         config.engine.max_num_seqs = 8;
         config.engine.calibration.prefill = 1e-3;
         config.engine.calibration.step = 0.1;

@@ -27,7 +27,7 @@ const BURST_REQUESTS: usize = 36;
 const MEDIA_DELAY_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Phase {
+pub(super) enum TrafficPattern {
     /// Prompts at once, which queue for tens of seconds.
     Burst,
     /// A few prompts show how fast the engines are without a queue. Then come only requests with media,
@@ -39,7 +39,7 @@ pub(super) enum Phase {
 }
 
 #[derive(Default)]
-pub(super) struct Tally {
+pub(super) struct TrafficTotals {
     pub(super) rounds: usize,
     pub(super) requests: usize,
     pub(super) failures: Vec<String>,
@@ -47,7 +47,7 @@ pub(super) struct Tally {
 }
 
 #[derive(Debug)]
-struct Chat {
+struct PlannedChat {
     /// From the beginning of the phase.
     sent_after: Duration,
     prompt_tokens: usize,
@@ -58,7 +58,7 @@ struct Chat {
     seed: u64,
 }
 
-impl Phase {
+impl TrafficPattern {
     pub(super) const ALL: [Self; 4] = [Self::Burst, Self::Media, Self::Long, Self::Mixed];
 
     pub(super) fn name(self) -> &'static str {
@@ -75,7 +75,7 @@ impl Phase {
         self,
         gateways: [SocketAddr; 2],
         random: &mut SmallRng,
-        tally: &mut Tally,
+        tally: &mut TrafficTotals,
     ) {
         let mut sending = JoinSet::new();
         for chat in self.chats(random) {
@@ -97,38 +97,38 @@ impl Phase {
         }
     }
 
-    fn chats(self, random: &mut SmallRng) -> Vec<Chat> {
+    fn chats(self, random: &mut SmallRng) -> Vec<PlannedChat> {
         let mut chats = Vec::new();
         match self {
             Self::Burst => {
-                chats.extend((0..BURST_REQUESTS).map(|_| Chat::new(MEDIUM_TOKENS, 1, random)));
+                chats.extend((0..BURST_REQUESTS).map(|_| PlannedChat::new(MEDIUM_TOKENS, 1, random)));
             }
             Self::Media => {
                 let count = random.random_range(6..=16);
-                chats.extend((0..count).map(|_| Chat::with_media(2, random)));
+                chats.extend((0..count).map(|_| PlannedChat::with_media(2, random)));
                 for chat in &mut chats {
                     chat.sent_after += Duration::from_secs(6);
                 }
                 chats[0].media_delay = Some(MEDIA_DELAY_MAX);
 
-                chats.extend((0..6).map(|number| Chat {
+                chats.extend((0..6).map(|number| PlannedChat {
                     sent_after: Duration::from_millis(600) * number,
                     is_streamed: true,
-                    ..Chat::new(MEASURED_TOKENS, 1, random)
+                    ..PlannedChat::new(MEASURED_TOKENS, 1, random)
                 }));
             }
-            Self::Long => chats.extend((0..2).map(|_| Chat::new(LONG_TOKENS, 2, random))),
+            Self::Long => chats.extend((0..2).map(|_| PlannedChat::new(LONG_TOKENS, 2, random))),
             Self::Mixed => {
-                chats.push(Chat::new(LONG_TOKENS, 5, random));
-                chats.extend((0..3).map(|_| Chat::with_media(5, random)));
-                chats.extend((0..12).map(|_| Chat::new(SHORT_TOKENS, 25, random)));
+                chats.push(PlannedChat::new(LONG_TOKENS, 5, random));
+                chats.extend((0..3).map(|_| PlannedChat::with_media(5, random)));
+                chats.extend((0..12).map(|_| PlannedChat::new(SHORT_TOKENS, 25, random)));
             }
         }
         chats
     }
 }
 
-impl Chat {
+impl PlannedChat {
     fn new(prompt_tokens: Range<usize>, within_seconds: u64, random: &mut SmallRng) -> Self {
         Self {
             sent_after: Duration::from_millis(random.random_range(0..within_seconds * 1_000)),

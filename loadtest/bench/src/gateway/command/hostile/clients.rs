@@ -13,8 +13,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::{BOUND, Statuses};
-use crate::gateway::command::world::{CHAT, World, raw, said, stepper, text};
-use crate::gateway::{Client, Feeder, with_header};
+use crate::gateway::command::world::{CHAT, EchoDeployment, raw, said, stepper, text};
+use crate::gateway::{Client, RequestBodySender, with_header};
 
 /// Concurrent requests of [`aborted`].
 const AT_ONCE: usize = 64;
@@ -88,7 +88,7 @@ pub(crate) async fn half_closed(address: SocketAddr, count: usize) -> Result<Sta
 }
 
 /// The engine sends two events and cuts its connection.
-pub(crate) async fn dying(world: &World, count: usize) -> Result<Statuses> {
+pub(crate) async fn dying(world: &EchoDeployment, count: usize) -> Result<Statuses> {
     let mut statuses = Statuses::new();
     for number in 0..count {
         let test = format!("dying-{number}");
@@ -121,7 +121,7 @@ pub(crate) async fn dying(world: &World, count: usize) -> Result<Statuses> {
 pub(crate) async fn tiny_chunks(address: SocketAddr, count: usize) -> Result<Statuses> {
     let mut statuses = Statuses::new();
     for _ in 0..count {
-        let (feeder, body) = Feeder::body();
+        let (feeder, body) = RequestBodySender::body();
         let request = raw("").map(|_| body);
         let bytes = said(&text(2_000, 3)).to_string();
         let feeding = tokio::spawn(async move {

@@ -9,7 +9,7 @@ use http_body_util::BodyExt;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::gateway::command::world::{World, raw, said, stepper};
+use crate::gateway::command::world::{EchoDeployment, raw, said, stepper};
 use crate::gateway::{Client, with_header};
 
 const EVENT_INTERVAL: Duration = Duration::from_millis(100);
@@ -21,14 +21,14 @@ const HELD_UP: Duration = Duration::from_secs(30);
 const EVENTS: u16 = u16::MAX;
 
 /// Clients that read events; dropping it ends them.
-pub(crate) struct Streams {
+pub(crate) struct BackgroundStreams {
     began: Instant,
     stop: Arc<AtomicBool>,
     reading: JoinSet<Result<usize>>,
 }
 
-impl Streams {
-    pub(crate) async fn start(world: &World, count: usize) -> Result<Self> {
+impl BackgroundStreams {
+    pub(crate) async fn start(world: &EchoDeployment, count: usize) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let mut reading = JoinSet::new();
         for number in 0..count {

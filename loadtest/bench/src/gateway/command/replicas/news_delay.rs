@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::traffic::Served;
+use super::traffic::ServedCompletion;
 use crate::gateway::lock;
 use crate::quantiles::Quantiles;
 
@@ -63,9 +63,9 @@ impl UpdateListener {
 
     /// Seconds from a client's sending to the news. They include the gateway's whole decision. Requests
     /// are recognised by their lengths, which without a trace repeat only after a hundred others.
-    pub(super) fn delays(&self, served: &[Served]) -> Quantiles {
+    pub(super) fn delays(&self, served: &[ServedCompletion]) -> Quantiles {
         let heard = lock(&self.heard);
-        let delay = |request: &Served| {
+        let delay = |request: &ServedCompletion| {
             let times = heard.get(&request.prompt_tokens)?;
             let heard_at = times.get(times.partition_point(|time| *time < request.sent_at))?;
             Some((*heard_at - request.sent_at).as_secs_f64())

@@ -24,10 +24,10 @@ const TOKEN_IDS: std::ops::Range<u32> = 10..250;
 
 pub(super) struct Traffic {
     block_tokens: u32,
-    requests: Vec<Planned>,
+    requests: Vec<PlannedRequest>,
 }
 
-struct Planned {
+struct PlannedRequest {
     /// Since the start of the run.
     time: Duration,
     prompt_tokens: u32,
@@ -36,7 +36,7 @@ struct Planned {
     blocks: Vec<u32>,
 }
 
-pub(super) struct Served {
+pub(super) struct ServedCompletion {
     pub(super) sent_at: Instant,
     pub(super) prompt_tokens: u32,
     pub(super) cached_tokens: f64,
@@ -59,7 +59,7 @@ impl Traffic {
         let mut requests = Vec::new();
         let mut seconds = 0.0;
         while seconds < args.seconds {
-            let mut request = Planned {
+            let mut request = PlannedRequest {
                 time: Duration::from_secs_f64(seconds),
                 // Different lengths let the news of a request be told from that of its neighbours.
                 prompt_tokens: args.prompt_tokens + requests.len() as u32 % 100,
@@ -86,7 +86,7 @@ impl Traffic {
     }
 
     /// Sends the requests to the gateways in turn. Returns them in the order in which they were sent.
-    pub(super) async fn send(&self, gateways: &[SocketAddr]) -> Result<Vec<Served>> {
+    pub(super) async fn send(&self, gateways: &[SocketAddr]) -> Result<Vec<ServedCompletion>> {
         let idle: Vec<IdleClients> = gateways.iter().map(|_| Arc::default()).collect();
         let start = Instant::now();
 
@@ -106,7 +106,7 @@ impl Traffic {
         Ok(served)
     }
 
-    fn body(&self, number: usize, request: &Planned) -> Value {
+    fn body(&self, number: usize, request: &PlannedRequest) -> Value {
         let tokens = |seed: u64| {
             let mut random = SmallRng::seed_from_u64(seed);
             std::iter::repeat_with(move || random.random_range(TOKEN_IDS))
@@ -131,7 +131,7 @@ async fn ask(
     idle: IdleClients,
     body: Value,
     prompt_tokens: u32,
-) -> Result<Served> {
+) -> Result<ServedCompletion> {
     let unused = lock(&idle).pop();
     let mut client = match unused {
         Some(client) => client,
@@ -146,7 +146,7 @@ async fn ask(
 
     let usage = answer.usage().context("an answer without usage")?;
     let cached_tokens = usage["prompt_tokens_details"]["cached_tokens"].as_f64();
-    Ok(Served {
+    Ok(ServedCompletion {
         sent_at,
         prompt_tokens,
         cached_tokens: cached_tokens.unwrap_or(0.0),
@@ -154,6 +154,6 @@ async fn ask(
     })
 }
 
-pub(super) fn after_warm_up(served: &[Served]) -> &[Served] {
+pub(super) fn after_warm_up(served: &[ServedCompletion]) -> &[ServedCompletion] {
     &served[(served.len() as f64 * WARM_UP) as usize..]
 }
