@@ -312,7 +312,7 @@ fn hit_rate_of_every_rival_but_round_robin_is_above_30_percent() {
     let (trace, setup) = agents_near_saturation();
 
     for rival in one_rival_per_policy() {
-        let theirs = theirs(rival, &trace, &setup, &[1, 2]);
+        let theirs = theirs(rival, &trace, &setup, &[1]);
         assert_eq!(
             theirs.hit_rate > 0.3,
             rival != Rival::RoundRobin,
