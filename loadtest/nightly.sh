@@ -4,7 +4,7 @@
 #   loadtest/nightly.sh [PART...]
 #
 #   raft, ingestors, paths   that simulation, for KVATLAS_MINUTES (default 60)
-#   healing                  the simulation of healing, with 5,000 seeds
+#   learning                 the simulation of learning, with 5,000 seeds
 #   properties               ./test.sh --quick with one property seed after another, for KVATLAS_MINUTES
 #   fuzz                     each fuzz target for KVATLAS_FUZZ_SECONDS (default 600); needs cargo-fuzz
 #   oldest-rust              checks all targets and runs ./test.sh --quick with the oldest supported Rust,
@@ -15,7 +15,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-all_parts=(raft ingestors healing paths properties fuzz oldest-rust)
+all_parts=(raft ingestors learning paths properties fuzz oldest-rust)
 fuzz_crates=(indexer/ingest/fuzz scorer/prompt/fuzz)
 seeds_per_day=100000
 
@@ -97,7 +97,7 @@ run_part() {
   case "$1" in
     raft) simulate "$first_seed.." -p indexer-store-raft --lib many_seeds ;;
     ingestors) simulate "$first_seed.." -p indexer-ingest --lib many_seeds ;;
-    healing) simulate "$first_seed..$((first_seed + 5000))" -p indexer-ingest --lib many_fleets_heal ;;
+    learning) simulate "$first_seed..$((first_seed + 5000))" -p indexer-ingest --lib many_fleets_learn ;;
     paths) simulate "$first_seed.." --release -p router-gateway --test paths many_seeds ;;
     properties) try_property_seeds ;;
     fuzz) fuzz ;;

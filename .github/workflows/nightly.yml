@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [raft, ingestors, healing, paths, properties, fuzz, oldest-rust]
+        part: [raft, ingestors, learning, paths, properties, fuzz, oldest-rust]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:

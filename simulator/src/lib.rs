@@ -5,7 +5,7 @@
 //! were compared with. The crate shares no code with the rest of KVAtlas, so that tests can hold the
 //! two against each other.
 //!
-//! These habits were seen with running engines of vLLM 0.32:
+//! The simulator copies these behaviours of running engines of vLLM 0.32:
 //!
 //! - Metrics change only when a step ends, so an engine looks idle in a long prompt's first step.
 //! - `x-data-parallel-rank` names a rank; otherwise the least loaded one is taken. A rank that does
@@ -13,9 +13,10 @@
 //!   the header.
 //! - `response.created` is sent before the prompt is computed.
 //!
-//! A request's [`MEDIA_DELAY_HEADER`] stands for the time in which vLLM's front end prepares its media.
+//! A request's [`MULTIMODAL_DELAY_HEADER`] simulates the time in which vLLM's front end prepares
+//! pictures or audio.
 //!
-//! `/sleep` follows vLLM's source, because vLLM cannot sleep on processors. Unlike vLLM's, the server
+//! `/sleep` follows vLLM's source, because vLLM cannot sleep on CPUs. Unlike vLLM's, the server
 //! of a dead core stays. `n` above 1, several prompts and sounds are refused. 65,536 requests may wait,
 //! and further ones get 503. Messages are lost while there is no subscriber, and beyond 100,000 queued.
 //!
@@ -36,6 +37,6 @@ mod server;
 pub use kv_events::event_batch;
 pub use publisher::EventsEndpoint;
 pub use server::{
-    DisaggregationMode, EngineCoreState, EngineSim, Faults, MEDIA_DELAY_HEADER, SimConfig, Stats, StepObserver, SecondaryTiersConfig,
+    DisaggregationMode, EngineCoreState, EngineSim, Faults, MULTIMODAL_DELAY_HEADER, SimConfig, Stats, StepObserver, SecondaryTiersConfig,
     Tokenizer, ActualCacheHit, port_above, start_worker, unix_time,
 };

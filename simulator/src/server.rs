@@ -2,7 +2,7 @@
 
 mod adapters;
 mod answer;
-mod apart;
+mod disaggregation;
 mod body;
 mod chat;
 mod clock;
@@ -31,8 +31,8 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-pub use answer::MEDIA_DELAY_HEADER;
-pub use apart::DisaggregationMode;
+pub use answer::MULTIMODAL_DELAY_HEADER;
+pub use disaggregation::DisaggregationMode;
 pub use clock::unix_time;
 pub use shared::{EngineCoreState, Faults, Stats, ActualCacheHit};
 pub use tiers::SecondaryTiersConfig;
@@ -61,7 +61,7 @@ pub struct SimConfig {
     /// The cache and scheduler of each rank.
     pub engine: EngineConfig,
     pub tiers: SecondaryTiersConfig,
-    pub apart: Option<DisaggregationMode>,
+    pub disaggregation: Option<DisaggregationMode>,
     /// `--data-parallel-size`. Each rank binds the ports for events and replays plus its number.
     pub ranks: u16,
     /// So many of the last ranks are heard only at a [worker](start_worker).
@@ -103,7 +103,7 @@ impl Default for SimConfig {
             loras: Vec::new(),
             engine: EngineConfig::default(),
             tiers: SecondaryTiersConfig::default(),
-            apart: None,
+            disaggregation: None,
             ranks: 1,
             worker_ranks: 0,
             development: false,
@@ -142,7 +142,7 @@ impl EngineSim {
             let listener = listener.with_context(|| format!("listen on {}", config.listen))?;
             config.listen = listener.local_addr()?;
             let mut bootstrap = None;
-            if let Some(DisaggregationMode::SglangPrefill { bootstrap_port }) = &mut config.apart {
+            if let Some(DisaggregationMode::SglangPrefill { bootstrap_port }) = &mut config.disaggregation {
                 let bound = TcpListener::bind((config.listen.ip(), *bootstrap_port)).await;
                 let bound = bound.with_context(|| format!("listen on port {bootstrap_port}"))?;
                 *bootstrap_port = bootstrap.insert(bound).local_addr()?.port();
@@ -200,7 +200,7 @@ impl EngineSim {
     }
 
     pub fn bootstrap_port(&self) -> Option<u16> {
-        match self.shared.config.apart? {
+        match self.shared.config.disaggregation? {
             DisaggregationMode::SglangPrefill { bootstrap_port } => Some(bootstrap_port),
             _ => None,
         }

@@ -9,7 +9,7 @@ mod chat_texts;
 mod compare;
 mod fleet;
 pub mod gateway;
-mod healing;
+mod learning;
 mod measure;
 mod page;
 mod prompt_templates;
@@ -79,7 +79,8 @@ enum Benchmark {
     /// The causes of misses, and the hit rates with more cache, beside the truth.
     Savings(savings::Args),
     /// Warm engines that lose events: predictions, listed blocks, and hits beside a fleet without events.
-    Healing(healing::Args),
+    #[command(alias = "healing")]
+    Learning(learning::Args),
     /// Routing strategies on a simulated fleet, in virtual time.
     Fleet(Box<fleet::Args>),
     /// A server that does no work; started by `score` and `gateway cost`.
@@ -129,7 +130,7 @@ async fn run_on_all_cores(benchmark: &Benchmark, kvatlas: Option<&Path>) -> Resu
         Benchmark::Score(args) => Box::pin(score::run(args, &binary(kvatlas)?)).await,
         Benchmark::ScoreRate(args) => Box::pin(score::rate::run(args, &binary(kvatlas)?)).await,
         Benchmark::Savings(args) => Box::pin(savings::run(args, &binary(kvatlas)?)).await,
-        Benchmark::Healing(args) => Box::pin(healing::run(args, &binary(kvatlas)?)).await,
+        Benchmark::Learning(args) => Box::pin(learning::run(args, &binary(kvatlas)?)).await,
         Benchmark::Page(args) => page::run(args, &binary(kvatlas)?).await,
         Benchmark::Gateway(args) => gateway::command::run(args, kvatlas).await,
         Benchmark::Baseline => baseline::serve().await.map(|()| Vec::new()),

@@ -119,7 +119,7 @@ impl ScorerInvariantChecker {
                 self.violation("answer", &what);
             }
         }
-        let mut names: Vec<_> = answer.endpoints.iter().map(|row| &row.address).collect();
+        let mut names: Vec<_> = answer.endpoints.iter().map(|endpoint| &endpoint.address).collect();
         names.sort();
         names.dedup();
         if names.len() != answer.endpoints.len() {
@@ -140,9 +140,9 @@ impl ScorerInvariantChecker {
         if !self.same_process(seen, revision) {
             return Ok(());
         }
-        for row in answer.endpoints.iter().filter(|row| row.matched_blocks > 0) {
-            if row.address != owner {
-                let what = format!("scores {} for a prompt that only {owner} ran", row.address);
+        for endpoint in answer.endpoints.iter().filter(|endpoint| endpoint.matched_blocks > 0) {
+            if endpoint.address != owner {
+                let what = format!("scores {} for a prompt that only {owner} ran", endpoint.address);
                 self.violation("I9", &what);
             } else if let Some(wrong) = seen.incarnations.scored(engine, incarnation, revision) {
                 let what = format!("{}: {wrong}", self.name);

@@ -44,7 +44,7 @@ pub(crate) struct SystemUnderTest {
     pub(crate) links: Links,
     /// The Raft nodes, or the one Redis server.
     pub(crate) nodes: Vec<StoreNode>,
-    /// Redis under Sentinel or as a cluster, the first master first.
+    /// Redis under Sentinel or as a Redis Cluster, the first master first.
     pub(crate) redis: Vec<RedisProcess>,
     pub(crate) ingestors: Vec<ProcessUnderTest>,
     pub(crate) scorers: Vec<Scorer>,

@@ -93,7 +93,7 @@ async fn compare_totals(truths: &[ExpectedCache], exact: bool, client: &mut Clie
         }
     }
 
-    // The warm engine is compared once it has healed.
+    // The warm engine is compared once the index has learned its cache.
     let warm = listed
         .iter()
         .find(|row| row.address == WarmEngine::address());

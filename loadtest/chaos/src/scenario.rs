@@ -193,7 +193,7 @@ impl Scenario {
         tokio::time::sleep(2 * fleet::PAUSE * world.cluster.settings.pause_factor).await;
 
         world.compare().await?;
-        world.heal().await;
+        world.await_convergence().await;
         Ok(())
     }
 

@@ -101,10 +101,11 @@ impl WarmEngine {
 
     /// Serves prompts until every scorer has exactly the engine's cache.
     ///
-    /// Ghosts stay until there are enough for a sweep. So once all predictions are right, an outage adds more.
-    pub(crate) async fn heal(&mut self, limit: Duration, findings: &Findings) {
+    /// Stale entries stay until there are enough for a sweep. So once all predictions are right,
+    /// an outage adds more.
+    pub(crate) async fn await_convergence(&mut self, limit: Duration, findings: &Findings) {
         let began = Instant::now();
-        let healed = retry_promptly(limit, async || {
+        let converged = retry_promptly(limit, async || {
             for _ in 0..TURNOVER_PROMPTS {
                 self.serve(0.0).await?;
                 sleep(PAUSE).await;
@@ -112,18 +113,18 @@ impl WarmEngine {
             findings.count("turnovers_to_heal", 1);
 
             for mut scorer in self.scorers.clone() {
-                let ghosts = self.compare(&mut scorer, limit).await?;
-                if ghosts > 0 {
+                let stale_entries = self.compare(&mut scorer, limit).await?;
+                if stale_entries > 0 {
                     for _ in 0..TURNOVER_PROMPTS {
                         self.serve(1.0).await?;
                     }
-                    bail!("the index lists {ghosts} blocks more than the engine has");
+                    bail!("the index lists {stale_entries} blocks more than the engine has");
                 }
             }
             Ok(())
         });
 
-        match healed.await {
+        match converged.await {
             Ok(()) => findings.measure("healed after", began.elapsed()),
             Err(error) => findings.violation("I21", format!("{}: {error:#}", Self::address())),
         }
@@ -144,7 +145,7 @@ impl WarmEngine {
         self.engine.run(&prompt).await.map(drop)
     }
 
-    /// Returns the number of ghosts. The error is a difference that may still heal.
+    /// Returns the number of stale entries. The error is a difference that learning may still remove.
     async fn compare(&self, scorer: &mut Client, limit: Duration) -> Result<u64> {
         let sent = self.engine.sequence();
         let listed = retry(limit, async || {

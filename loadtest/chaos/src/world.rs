@@ -239,10 +239,10 @@ impl World {
     }
 
     /// Gives only the warm engine prompts, until the index has its cache.
-    pub(crate) async fn heal(&self) {
-        self.step("heal the warm engine's index");
+    pub(crate) async fn await_convergence(&self) {
+        self.step("learn the warm engine's cache");
         let limit = self.cluster.settings.settle_limit;
-        self.warm.lock().await.heal(limit, &self.findings).await;
+        self.warm.lock().await.await_convergence(limit, &self.findings).await;
     }
 
     /// A process that has exited by itself is a violation.

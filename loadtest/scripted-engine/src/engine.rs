@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::io::DuplexStream;
 
-use crate::asked::path_in;
+use crate::request::path_in;
 use crate::serve::{METRICS, Server};
 use crate::{ReceivedRequest, wire};
 

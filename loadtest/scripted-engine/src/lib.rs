@@ -2,14 +2,14 @@
 //!
 //! ```text
 //!  request ─▶ a GET with a route? ─ yes ─▶ the route's Answer
-//!                    └──────────── no ──▶ the test's script, which gets it as Asked
+//!                    └──────────── no ──▶ the test's script, which gets it as a ReceivedRequest
 //! ```
 //! A test that needs a cache, a scheduler or KV events takes the crate `simulator` instead.
 
-mod asked;
+mod request;
 mod engine;
 mod serve;
 pub mod wire;
 
-pub use asked::{ReceivedRequest, Connection, PATIENCE};
+pub use request::{ReceivedRequest, Connection, PATIENCE};
 pub use engine::{Answer, ProcessState, TestEngine};

@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
 
-use super::apart;
+use super::disaggregation;
 use super::body::{self, Api, Params, Prompt};
 use super::driver::Command;
 use super::ongoing::{InterruptionCause, OngoingRequest, TokenOutbox};
@@ -25,9 +25,9 @@ use crate::engine::{Extras, Submission};
 /// The time that written bytes get to leave before a connection is cut.
 const FLUSH: Duration = Duration::from_millis(5);
 
-/// Says how many real milliseconds a request's media take to prepare. As in vLLM's front end, no metric
+/// The real milliseconds in which a request's multimodal items are prepared. As in vLLM's front end, no metric
 /// shows the request meanwhile, and its response has not begun.
-pub const MEDIA_DELAY_HEADER: &str = "x-sim-media-ms";
+pub const MULTIMODAL_DELAY_HEADER: &str = "x-sim-media-ms";
 
 pub(crate) struct ErrorReply {
     status: StatusCode,
@@ -61,7 +61,7 @@ async fn begin(
     check_faults(&shared, &body)?;
     let header = |name| headers.get(name)?.to_str().ok().map(str::to_owned);
     let (mut params, prompt) = read(&shared, api, header("content-encoding"), body).await?;
-    if let Some(delay) = header(MEDIA_DELAY_HEADER).and_then(|delay| delay.parse().ok()) {
+    if let Some(delay) = header(MULTIMODAL_DELAY_HEADER).and_then(|delay| delay.parse().ok()) {
         tokio::time::sleep(Duration::from_millis(delay)).await;
     }
 
@@ -69,7 +69,7 @@ async fn begin(
     let named_rank = header("x-data-parallel-rank").filter(|_| !matches!(api, Api::Responses));
     let rank = choose_rank(&shared, &params, named_rank)?;
     let extras = check(&shared, rank, &params, &prompt)?;
-    let received = apart::receive(&shared, &mut params, &prompt).await?;
+    let received = disaggregation::receive(&shared, &mut params, &prompt).await?;
     let other = received.is_wrong.then(|| vec![0; prompt.len()]);
     let reply = Reply::new(&shared.config, &params, other.as_ref().unwrap_or(&prompt));
     let id = match api {
@@ -209,7 +209,7 @@ async fn whole(ongoing: OngoingRequest) -> Response {
         }
     }
     let mut answer = render::whole(&ongoing);
-    if let Some(handed) = apart::hand_over(&ongoing).await {
+    if let Some(handed) = disaggregation::hand_over(&ongoing).await {
         answer["kv_transfer_params"] = handed;
     }
     Json(answer).into_response()

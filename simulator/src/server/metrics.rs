@@ -123,7 +123,7 @@ pub(crate) fn render(shared: &SharedEngineState) -> String {
 
 fn register(registry: &mut Registry, shared: &SharedEngineState, rank: &Rank) {
     let config = &shared.config;
-    if let Some(DisaggregationMode::Nixl { .. }) = config.apart {
+    if let Some(DisaggregationMode::Nixl { .. }) = config.disaggregation {
         // Routers tell the connector by the names of its metrics.
         registry.register(
             "vllm:nixl_num_failed_transfers",

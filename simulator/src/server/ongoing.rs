@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use super::apart::ReceivedKvCache;
+use super::disaggregation::ReceivedKvCache;
 use super::body::{Api, Params};
 use super::shared::{EngineCoreState, Faults, SharedEngineState, ActualCacheHit};
 use super::tiers::named_source;

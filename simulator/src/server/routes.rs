@@ -109,7 +109,7 @@ fn router(shared: &Arc<SharedEngineState>) -> Router {
         .layer(middleware::from_fn_with_state(Arc::clone(shared), refuse));
     let open = openai
         .route("/metrics", get(exposition))
-        .route("/blocks/{id}", get(super::apart::serve))
+        .route("/blocks/{id}", get(super::disaggregation::serve))
         .layer(middleware::from_fn_with_state(Arc::clone(shared), freeze));
     open.route("/debug/faults", get(faults).put(set_faults))
         .route("/debug/restart", post(restart))

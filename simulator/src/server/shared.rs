@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::SimConfig;
-use super::apart::PendingKvTransfers;
+use super::disaggregation::PendingKvTransfers;
 use super::driver::Command;
 use super::rank::{Rank, State};
 use crate::engine::{CachedTokens, Lora};

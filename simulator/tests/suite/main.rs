@@ -1,6 +1,6 @@
 //! The simulated engine: by itself, and from outside over real sockets.
 
-mod apart;
+mod disaggregation;
 mod client;
 mod events;
 mod faults;

@@ -128,9 +128,9 @@ pub(super) async fn query(client: &mut Client, path: &str, encoded: &Bytes) -> R
 
 /// An answer in the form of [`TestPrompt::held`].
 pub(crate) fn matched_tokens(answer: ScoreResponse) -> BTreeMap<String, u32> {
-    let rows = answer.endpoints.into_iter();
-    let held = rows.filter(|row| row.matched_tokens > 0);
-    held.map(|row| (row.address, row.matched_tokens)).collect()
+    let endpoints = answer.endpoints.into_iter();
+    let held = endpoints.filter(|endpoint| endpoint.matched_tokens > 0);
+    held.map(|endpoint| (endpoint.address, endpoint.matched_tokens)).collect()
 }
 
 /// Waits until the newest scorer answers every prompt, in every form, with what the engines hold.

@@ -271,11 +271,11 @@ impl ChatCaller {
         let latency = sent_at.elapsed();
 
         let hashes = block_hashes(&answer.token_ids);
-        let own_row = answer
+        let own_score = answer
             .endpoints
             .iter()
             .find(|row| row.address == self.engine.feed.address);
-        let matched_tokens = own_row.map_or(0, |row| row.matched_tokens as usize);
+        let matched_tokens = own_score.map_or(0, |row| row.matched_tokens as usize);
         let held_tokens = self.engine.held_blocks(&hashes) * BLOCK_SIZE;
         self.calls.push(ChatCall {
             is_first_turn,

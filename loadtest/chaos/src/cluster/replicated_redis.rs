@@ -1,7 +1,7 @@
-//! Redis with replicas, under Sentinel or as a cluster. Its processes announce their own ports to
+//! Redis with replicas, under Sentinel or as a Redis Cluster. Its processes announce their own ports to
 //! each other and to clients, so they have no proxies.
 //!
-//! | machine | Sentinel | cluster |
+//! | machine | Sentinel | Redis Cluster |
 //! |---|---|---|
 //! | 1 | the master, a Sentinel | the master of the index's slot |
 //! | 2, 3 | a replica, a Sentinel | other masters |
@@ -26,7 +26,7 @@ pub(crate) struct RedisProcess {
     pub(crate) member: ProcessUnderTest,
     pub(crate) machine: u64,
     port: u16,
-    /// The port of a cluster's bus.
+    /// The port of the Redis Cluster bus.
     bus: u16,
 }
 

@@ -1,4 +1,4 @@
-//! Failovers of Redis under Sentinel and in a cluster.
+//! Failovers of Redis under Sentinel and in a Redis Cluster.
 
 use anyhow::{Context, Result, bail, ensure};
 use loadtest_engines::Engine;
@@ -51,7 +51,7 @@ async fn events_resume(world: &World) -> Result<()> {
     let master = retry_promptly(limit, async || {
         for process in &world.cluster.redis {
             let candidate = process.machine != 1 && !process.is_sentinel();
-            // The other masters of a cluster have no keys.
+            // The other masters of a Redis Cluster have no keys.
             if candidate
                 && let Ok(info) = process
                     .ask("INFO replication keyspace", "role:master")

@@ -198,7 +198,7 @@ impl Args {
                 loras: loras.clone(),
                 engine: self.engine(),
                 tiers: self.tiers(listen, &listeners[..number])?,
-                apart: self.apart(listen, u16::try_from(number)?)?,
+                disaggregation: self.disaggregation(listen, u16::try_from(number)?)?,
                 ranks: self.ranks,
                 worker_ranks: self.worker_ranks,
                 development: self.development,
@@ -251,7 +251,7 @@ impl Args {
         })
     }
 
-    fn apart(&self, listen: SocketAddr, number: u16) -> Result<Option<DisaggregationMode>> {
+    fn disaggregation(&self, listen: SocketAddr, number: u16) -> Result<Option<DisaggregationMode>> {
         let bootstrap_port = port_above((listen.ip(), self.bootstrap_port).into(), number)?.port();
         let lease = Duration::from_secs(self.lease_seconds);
         Ok(self.apart.as_deref().map(|form| match form {

@@ -164,7 +164,7 @@ async fn confine_retries(clusters: &Clusters, count: u64, report: &mut Report) -
     let step = "confined to eu, where every engine fails";
     tally.write(report, step, arrived() == before);
     set(None);
-    // A success at each engine ends the doubts about it.
+    // An engine stays degraded until a request succeeds there.
     for cluster in &clusters.each[..2] {
         for seed in 0..8 {
             sleep(SAMPLE_DELAY / 8).await;

@@ -28,10 +28,10 @@ pub(crate) struct Args {
     /// The outages of one engine, each in a run of its own. Without a value: none.
     #[arg(long, value_delimiter = ',', num_args = 0.., value_enum, default_values_t = InjectedOutage::value_variants().to_vec())]
     outages: Vec<InjectedOutage>,
-    /// Trouble that must take no engine out, each in a run of its own. Without a value: none.
-    #[arg(long, value_delimiter = ',', num_args = 0.., value_enum, default_values_t = FalseAlarmTraffic::value_variants().to_vec())]
-    troubles: Vec<FalseAlarmTraffic>,
-    /// What outages and troubles are tried with.
+    /// Traffic that must take no engine out, each in a run of its own. Without a value: none.
+    #[arg(long, alias = "troubles", value_delimiter = ',', num_args = 0.., value_enum, default_values_t = FalseAlarmTraffic::value_variants().to_vec())]
+    false_alarms: Vec<FalseAlarmTraffic>,
+    /// What outages and false alarms are tried with.
     #[arg(long, value_delimiter = ',', value_enum, default_values_t = [FrontEnd::Gateway, FrontEnd::Envoy])]
     front_ends: Vec<FrontEnd>,
 }
@@ -92,16 +92,16 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
         "failed",
         "given up",
     ];
-    let mut troubles = Report::new("No engine is out", &columns);
+    let mut false_alarms = Report::new("No engine is out", &columns);
     for front_end in &args.front_ends {
         for outage in &args.outages {
             measure_outage(programs, *front_end, *outage, &mut outages).await?;
         }
-        for trouble in &args.troubles {
-            measure_trouble(programs, *front_end, *trouble, &mut troubles).await?;
+        for false_alarm in &args.false_alarms {
+            measure_false_alarm(programs, *front_end, *false_alarm, &mut false_alarms).await?;
         }
     }
-    Ok(vec![outages, troubles])
+    Ok(vec![outages, false_alarms])
 }
 
 async fn measure_outage(
@@ -174,10 +174,10 @@ async fn measure_outage(
     Ok(())
 }
 
-async fn measure_trouble(
+async fn measure_false_alarm(
     programs: &Programs,
     front_end: FrontEnd,
-    trouble: FalseAlarmTraffic,
+    false_alarm: FalseAlarmTraffic,
     report: &mut Report,
 ) -> Result<()> {
     let (stack, load) = under_load(programs, front_end, false).await?;
@@ -190,7 +190,7 @@ async fn measure_trouble(
 
     let began = Instant::now();
     let mut states = BTreeSet::new();
-    let mut causing = JoinSet::from_iter([cause(trouble, stack.address)]);
+    let mut causing = JoinSet::from_iter([cause(false_alarm, stack.address)]);
     let caused = loop {
         for engine in &stack.engines {
             states.insert(stack.state(engine).await?);
@@ -201,7 +201,7 @@ async fn measure_trouble(
     };
 
     let counts @ [_, failed, _] = load.counts();
-    let names = [name_of(&front_end), name_of(&trouble)];
+    let names = [name_of(&front_end), name_of(&false_alarm)];
     let run = names.join(", ");
     let states = Vec::from_iter(states).join(" ");
 
@@ -219,8 +219,8 @@ async fn measure_trouble(
     Ok(())
 }
 
-async fn cause(trouble: FalseAlarmTraffic, address: SocketAddr) -> Result<()> {
-    if trouble == FalseAlarmTraffic::LongPrompt {
+async fn cause(false_alarm: FalseAlarmTraffic, address: SocketAddr) -> Result<()> {
+    if false_alarm == FalseAlarmTraffic::LongPrompt {
         let request = FrontEndStack::question(&text(LONG_PROMPT_TOKENS, 0));
         let answer = Client::once(address, request).await?;
         ensure!(
@@ -236,7 +236,7 @@ async fn cause(trouble: FalseAlarmTraffic, address: SocketAddr) -> Result<()> {
     while began.elapsed() < WATCHED {
         number += 1;
         let messages = json!([{"role": "user", "content": text(20, number)}]);
-        let request = match (trouble, number % 4) {
+        let request = match (false_alarm, number % 4) {
             (FalseAlarmTraffic::FailingRequests, _) => FrontEndStack::question(&format!("{number} {POISON}")),
             (_, 0) => raw("{\"messages\": ["),
             (_, 1) => post(

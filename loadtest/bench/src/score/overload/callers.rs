@@ -1,6 +1,6 @@
 //! One call over each transport, without retries.
 //!
-//! gRPC is spoken directly over HTTP/2, and the rows of an answer are not decoded, because one thread
+//! gRPC is spoken directly over HTTP/2, and the endpoints' scores are not decoded, because one thread
 //! must offer ten times what a server can answer. Dropping a call does what stock clients do at a
 //! deadline: it resets the HTTP/2 stream, or closes the HTTP/1.1 connection.
 

@@ -99,10 +99,10 @@ async fn with_prefill_endpoints_the_decode_engine_computes_no_prompt() {
         ("vllm", [nixl, nixl]),
         ("sglang", [sglang, DisaggregationMode::SglangDecode]),
     ] {
-        let start = |apart| {
+        let start = |disaggregation| {
             let mut config = SimConfig {
                 models: vec!["m".to_owned()],
-                apart: Some(apart),
+                disaggregation: Some(disaggregation),
                 speed: 0.0,
                 ..SimConfig::default()
             };

@@ -164,11 +164,11 @@ async fn has_all_up(gateway: &Server) -> Result<Option<()>> {
 async fn slow_engines(
     count: usize,
     gateway: &Server,
-    apart: Option<DisaggregationMode>,
+    disaggregation: Option<DisaggregationMode>,
 ) -> Result<Vec<EngineSim>> {
     start_engines(count, MODEL, |config| {
         config.events = Some(EventsEndpoint::Connect(gateway.url(Port::Events)));
-        config.apart = apart;
+        config.disaggregation = disaggregation;
         config.speed = 1.0;
         config.engine.generation = VllmVersion::V0_32;
         config.engine.max_num_seqs = 8;

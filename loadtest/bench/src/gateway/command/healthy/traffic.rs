@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use rand::Rng;
 use rand::rngs::SmallRng;
 use serde_json::json;
-use simulator::MEDIA_DELAY_HEADER;
+use simulator::MULTIMODAL_DELAY_HEADER;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -24,17 +24,17 @@ pub(super) const PREFILL_THRESHOLD: usize = 4_000;
 
 const REPLY_TOKENS: Range<usize> = 4..24;
 const BURST_REQUESTS: usize = 36;
-const MEDIA_DELAY_MAX: Duration = Duration::from_secs(30);
+const MULTIMODAL_DELAY_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TrafficPattern {
     /// Prompts at once, which queue for tens of seconds.
     Burst,
-    /// A few prompts show how fast the engines are without a queue. Then come only requests with media,
+    /// A few prompts show how fast the engines are without a queue. Then come only multimodal requests,
     /// so that the engines' metrics show no work.
-    Media,
+    Multimodal,
     Long,
-    /// Short prompts, among them one long prompt and some with media.
+    /// Short prompts, among them one long prompt and some multimodal ones.
     Mixed,
 }
 
@@ -54,17 +54,17 @@ struct PlannedChat {
     reply_tokens: usize,
     is_streamed: bool,
     /// How long the engine prepares its picture, if it has one.
-    media_delay: Option<Duration>,
+    multimodal_delay: Option<Duration>,
     seed: u64,
 }
 
 impl TrafficPattern {
-    pub(super) const ALL: [Self; 4] = [Self::Burst, Self::Media, Self::Long, Self::Mixed];
+    pub(super) const ALL: [Self; 4] = [Self::Burst, Self::Multimodal, Self::Long, Self::Mixed];
 
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Burst => "burst",
-            Self::Media => "media",
+            Self::Multimodal => "media",
             Self::Long => "long prompts",
             Self::Mixed => "mixed",
         }
@@ -103,13 +103,13 @@ impl TrafficPattern {
             Self::Burst => {
                 chats.extend((0..BURST_REQUESTS).map(|_| PlannedChat::new(MEDIUM_TOKENS, 1, random)));
             }
-            Self::Media => {
+            Self::Multimodal => {
                 let count = random.random_range(6..=16);
-                chats.extend((0..count).map(|_| PlannedChat::with_media(2, random)));
+                chats.extend((0..count).map(|_| PlannedChat::multimodal(2, random)));
                 for chat in &mut chats {
                     chat.sent_after += Duration::from_secs(6);
                 }
-                chats[0].media_delay = Some(MEDIA_DELAY_MAX);
+                chats[0].multimodal_delay = Some(MULTIMODAL_DELAY_MAX);
 
                 chats.extend((0..6).map(|number| PlannedChat {
                     sent_after: Duration::from_millis(600) * number,
@@ -120,7 +120,7 @@ impl TrafficPattern {
             Self::Long => chats.extend((0..2).map(|_| PlannedChat::new(LONG_TOKENS, 2, random))),
             Self::Mixed => {
                 chats.push(PlannedChat::new(LONG_TOKENS, 5, random));
-                chats.extend((0..3).map(|_| PlannedChat::with_media(5, random)));
+                chats.extend((0..3).map(|_| PlannedChat::multimodal(5, random)));
                 chats.extend((0..12).map(|_| PlannedChat::new(SHORT_TOKENS, 25, random)));
             }
         }
@@ -135,21 +135,21 @@ impl PlannedChat {
             prompt_tokens: random.random_range(prompt_tokens),
             reply_tokens: random.random_range(REPLY_TOKENS),
             is_streamed: random.random(),
-            media_delay: None,
+            multimodal_delay: None,
             seed: random.random(),
         }
     }
 
-    fn with_media(within_seconds: u64, random: &mut SmallRng) -> Self {
+    fn multimodal(within_seconds: u64, random: &mut SmallRng) -> Self {
         Self {
-            media_delay: Some(MEDIA_DELAY_MAX.mul_f64(random.random_range(0.5..1.0))),
+            multimodal_delay: Some(MULTIMODAL_DELAY_MAX.mul_f64(random.random_range(0.5..1.0))),
             ..Self::new(SHORT_TOKENS, within_seconds, random)
         }
     }
 
     async fn send(&self, gateway: SocketAddr) -> Result<()> {
         let words = text(self.prompt_tokens, self.seed);
-        let content = if self.media_delay.is_some() {
+        let content = if self.multimodal_delay.is_some() {
             let url = format!("data:image/png;base64,{:016x}", self.seed);
             json!([{"type": "image_url", "image_url": {"url": url}}, {"type": "text", "text": words}])
         } else {
@@ -161,8 +161,8 @@ impl PlannedChat {
         });
 
         let mut request = post(HOST, CHAT, &body);
-        if let Some(delay) = self.media_delay {
-            request = with_header(request, MEDIA_DELAY_HEADER, &delay.as_millis().to_string());
+        if let Some(delay) = self.multimodal_delay {
+            request = with_header(request, MULTIMODAL_DELAY_HEADER, &delay.as_millis().to_string());
         }
         let answer = Client::once(gateway, request).await?;
         ensure!(answer.status == 200, "{}: {}", answer.status, answer.text());

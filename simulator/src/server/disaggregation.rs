@@ -63,11 +63,11 @@ pub(crate) async fn receive(
     params: &mut Params,
     prompt: &[u32],
 ) -> Result<ReceivedKvCache, ErrorReply> {
-    let Some(apart) = shared.config.apart else {
+    let Some(disaggregation) = shared.config.disaggregation else {
         return Ok(ReceivedKvCache::default());
     };
     let handed = params.kv_transfer_params.clone().unwrap_or_default();
-    let (host, port, id) = match (apart, params.bootstrap_room) {
+    let (host, port, id) = match (disaggregation, params.bootstrap_room) {
         (DisaggregationMode::Nixl { .. }, _) => (
             handed["remote_host"].as_str(),
             handed["remote_port"].as_u64(),
@@ -96,7 +96,7 @@ pub(crate) async fn receive(
         drop(activity.wait_for(|now| *now == SleepState::Awake).await);
         shared.core_responds().await;
         let is_named = |it: &TransferredBlocks| {
-            apart == DisaggregationMode::SglangDecode || handed["remote_engine_id"] == it.incarnation
+            disaggregation == DisaggregationMode::SglangDecode || handed["remote_engine_id"] == it.incarnation
         };
         let blocks = read(host, port, &id).await.filter(is_named);
         let blocks = blocks.ok_or_else(|| ErrorReply::failed_transfer(params))?;
@@ -126,7 +126,7 @@ async fn read(host: &str, port: u64, id: &str) -> Option<TransferredBlocks> {
 /// Holds the blocks of a computed prompt for a decode engine. Returns vLLM's `kv_transfer_params`.
 pub(crate) async fn hand_over(ongoing: &OngoingRequest) -> Option<Value> {
     let (shared, params) = (&ongoing.shared, &ongoing.params);
-    let (id, lease) = match shared.config.apart? {
+    let (id, lease) = match shared.config.disaggregation? {
         DisaggregationMode::Nixl { lease }
             if params.kv_transfer_params.as_ref()?["do_remote_decode"] == true =>
         {
@@ -147,7 +147,7 @@ pub(crate) async fn hand_over(ongoing: &OngoingRequest) -> Option<Value> {
         held.retain(|_, (_, until)| *until > now);
         held.insert(id.clone(), (blocks, now + lease));
     });
-    if let Some(DisaggregationMode::SglangPrefill { .. }) = shared.config.apart {
+    if let Some(DisaggregationMode::SglangPrefill { .. }) = shared.config.disaggregation {
         drop(held.subscribe().wait_for(|it| !it.contains_key(&id)).await);
         return None;
     }
@@ -165,7 +165,7 @@ pub(crate) async fn serve(
     Path(id): Path<String>,
 ) -> Json<TransferredBlocks> {
     let held = &shared.handovers.held;
-    if let Some(DisaggregationMode::SglangPrefill { .. }) = shared.config.apart {
+    if let Some(DisaggregationMode::SglangPrefill { .. }) = shared.config.disaggregation {
         drop(held.subscribe().wait_for(|it| it.contains_key(&id)).await);
     }
     let mut taken = None;

@@ -14,10 +14,10 @@ const LONG: DisaggregationMode = DisaggregationMode::Nixl {
     lease: Duration::from_secs(3_600),
 };
 
-async fn start(apart: DisaggregationMode) -> EngineSim {
+async fn start(disaggregation: DisaggregationMode) -> EngineSim {
     let config = SimConfig {
         listen: loopback(free_port().await.unwrap()),
-        apart: Some(apart),
+        disaggregation: Some(disaggregation),
         ..newest()
     };
     EngineSim::start(config).await.unwrap()
@@ -56,10 +56,10 @@ async fn the_decode_engine_computes_nothing_and_reports_the_prefill_engines_hit(
 #[tokio::test]
 async fn expired_or_reused_kv_transfer_corrupts_output_and_cache() {
     let lease = Duration::ZERO;
-    for apart in [DisaggregationMode::Nixl { lease }, LONG] {
-        let (prefill, decode) = (start(apart).await, start(apart).await);
+    for disaggregation in [DisaggregationMode::Nixl { lease }, LONG] {
+        let (prefill, decode) = (start(disaggregation).await, start(disaggregation).await);
         let (body, right) = (prefilled(&prefill).await, reply(&prefill, &plain()).await);
-        if apart == LONG {
+        if disaggregation == LONG {
             assert_eq!(reply(&decode, &body).await, right);
         }
         assert_ne!(reply(&decode, &body).await, right);

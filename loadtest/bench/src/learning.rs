@@ -23,7 +23,7 @@ const OUTAGES: usize = 3;
 const CONCURRENCY: usize = 16;
 
 /// Many times what two turnovers of evenly used caches take.
-const HEALING_REQUESTS_MAX: usize = 20_000;
+const LEARNING_REQUESTS_MAX: usize = 20_000;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -126,17 +126,17 @@ async fn play(args: &Args, kvatlas: &Path, events: KvEventsMode) -> Result<Outco
 
     fleet.set_faults(&Faults::default());
     fleet.begin_counting_turnovers();
-    let mut healing = Vec::new();
+    let mut learning = Vec::new();
     while fleet.fewest_turnovers() < 2 {
         ensure!(
-            healing.len() < HEALING_REQUESTS_MAX,
-            "{events:?}: an engine has not replaced its cache twice in {HEALING_REQUESTS_MAX} requests"
+            learning.len() < LEARNING_REQUESTS_MAX,
+            "{events:?}: an engine has not replaced its cache twice in {LEARNING_REQUESTS_MAX} requests"
         );
-        healing.extend(traffic.send(&fleet, 4 * CONCURRENCY, CONCURRENCY).await?);
+        learning.extend(traffic.send(&fleet, 4 * CONCURRENCY, CONCURRENCY).await?);
     }
 
     let mut outcome = Outcome {
-        hits: [late_start, losses, outages, healing].map(|served| HitRate::of(&served)),
+        hits: [late_start, losses, outages, learning].map(|served| HitRate::of(&served)),
         exact_decisions_percent: 0.0,
         exact_scores_percent: 0.0,
         listed: 0.0,
