@@ -1,4 +1,5 @@
-//! The messages of ever new prompts, made by overwriting the hashes and some tokens of encoded ones.
+//! Generates KV-event messages for an endless series of new prompts, by overwriting the hashes and some
+//! tokens in pre-encoded messages.
 //!
 //! Encoding each message would take CPU time from the measured processes.
 

@@ -1,4 +1,5 @@
-//! Holds `kvatlas report` and the causes of `kvatlas why` against what simulated engines did.
+//! Checks the figures of `kvatlas report` and the cache-miss causes of `kvatlas why` against what
+//! simulated engines really did.
 //!
 //! | table | processes | truth |
 //! |---|---|---|

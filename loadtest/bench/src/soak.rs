@@ -1,5 +1,7 @@
-//! Steady churn of a large index: memory and disk of every process over time, a scorer that starts
-//! or is cut off meanwhile, the age of answers, and `Score` calls of chats beside it all.
+//! The soak test: a large index under a steady stream of stored and evicted blocks.
+//!
+//! It measures every process's memory and disk use over time, the age of answers, and concurrent
+//! `Score` calls of chats. Meanwhile a scorer starts late or is cut off from the store.
 
 mod ages;
 mod chats;

@@ -1,5 +1,7 @@
-//! Engines' events through a store into a scorer: throughput, the delay until an answer counts an
-//! event, also beside one engine's flood, and a scorer's cold start.
+//! Benchmarks the path of KV events from engines through a store into a scorer.
+//!
+//! It measures throughput, a scorer's cold start, and the delay until an answer reflects an event, also
+//! while one engine sends a flood of events.
 
 mod deployment;
 mod scorer;

@@ -1,4 +1,5 @@
-//! Faults injected into real processes, and an oracle that compares.
+//! The failure suite: injects faults into real processes, and checks the index against the engines'
+//! caches.
 //!
 //! Simulated engines with real caches publish to real `kvatlas` processes while a seeded schedule
 //! injects faults. Every scorer is queried all the time, and its answers are checked against the

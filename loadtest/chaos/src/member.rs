@@ -1,4 +1,5 @@
-//! One process of the system under test, whose starts the network and the checkers follow.
+//! One process of the system under test. Its starts are reported to the simulated network and the
+//! checkers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

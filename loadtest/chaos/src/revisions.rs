@@ -1,4 +1,5 @@
-//! When the store had which revision, and so how old an answer is at least (I4).
+//! Records when each store revision was first seen. That gives a lower bound for the age that a scorer
+//! must report with an answer (I4).
 
 use std::sync::Arc;
 use std::time::Duration;

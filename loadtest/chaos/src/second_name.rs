@@ -1,4 +1,5 @@
-//! A ready scorer answers as the others do (I26), also for text and for a model's second name.
+//! Checks that a ready scorer answers as the others do (I26), also for text prompts and for a model's
+//! alias (its second served name).
 //!
 //! Events carry only an engine's first name. A scorer learns the second from an ingestor that has
 //! asked the engine, or from another scorer, so a new scorer can lack it although it has the index.

@@ -1,4 +1,5 @@
-//! When a scorer owes its callers an answer (I26).
+//! Tracks since when a scorer has been running, has had its index, and has been ready. The checkers use
+//! this to decide whether a failed call violates availability (I26).
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Our prefix index beside published ones: the same events and the same questions, each
-//! structure in a process of its own. `docs/benchmarks/performance.md#index` has the figures.
+//! Benchmarks our prefix index against published ones. Each index gets the same events and lookups, in
+//! a process of its own. `docs/benchmarks/performance.md#index` has the figures.
 
 #![expect(clippy::print_stdout, reason = "the table is the output")]
 

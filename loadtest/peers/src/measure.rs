@@ -1,4 +1,4 @@
-//! One structure, one trace, one process.
+//! Measures the speed and memory of one index implementation on one trace, in this process.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! Block events and questions, as every structure gets them.
+//! The block events and lookups of the benchmark, in a form common to all index implementations.
 
 /// One block, by both names that indexes know it by.
 #[derive(Debug, Clone, Copy)]

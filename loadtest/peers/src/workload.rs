@@ -1,4 +1,4 @@
-//! What happens to every structure: a fleet's block events, and questions with their answers.
+//! Generates the benchmark's input: a fleet's block events, and lookups with their expected results.
 //!
 //! Half of a prompt is a context that users share, half is a user's own and grows over four
 //! turns. Endpoints evict the least recently used blocks, ends of prompts first, so that what

@@ -1,4 +1,5 @@
-//! An engine for tests, which answers as its test says. It runs on a socket, or in virtual time.
+//! A mock HTTP inference engine whose responses each test scripts. It runs on a socket, or in virtual
+//! time.
 //!
 //! ```text
 //!  request ─▶ a GET with a route? ─ yes ─▶ the route's Answer

@@ -1,4 +1,4 @@
-//! From real time to the engine's and back.
+//! Converts between real time and the engine's simulated time, which can run faster.
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
 

@@ -1,5 +1,5 @@
-//! Prefill and decode apart, as vLLM 0.32 with `NixlConnector` and SGLang 1.0 do it. The decode engine
-//! reads a hash of the prompt in place of its KV cache.
+//! Simulates disaggregated prefill, as in vLLM 0.32 with `NixlConnector` and in SGLang 1.0. The decode
+//! engine fetches a hash of the prompt in place of its KV cache.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};

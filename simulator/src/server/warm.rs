@@ -1,4 +1,5 @@
-//! The past of an engine that has run for long before anybody listens.
+//! Fills an engine's cache at its start, as if it had served chats long before anybody subscribed to
+//! its KV events.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Prefill and decode apart.
+//! Tests of disaggregated prefill.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What can be made to go wrong.
+//! Tests of the simulator's fault injection.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The two tables of a comparison. A row in which NEW is worse is a finding.
+//! Formats the comparison of two binaries as two tables. A row in which the new binary is worse is also
+//! reported as a finding.
 
 use super::WorkloadCosts;
 use super::ratio::{RatioWithInterval, RatioVerdict, geometric_mean};

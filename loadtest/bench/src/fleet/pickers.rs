@@ -1,4 +1,4 @@
-//! The shipped router on a paused clock, behind calls that a simulation can make one after the other.
+//! Runs KVAtlas's real routing code inside a simulation, on a paused clock and one call at a time.
 //!
 //! ```text
 //!  simulation ── prompt ─▶ Decider ── query, route ─▶ scorer ─▶ the simulation's Index

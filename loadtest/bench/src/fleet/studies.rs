@@ -1,4 +1,4 @@
-//! The commands. Each chooses traffic and fleets, and prints a table.
+//! The routing studies, one subcommand each. A study chooses traffic and fleets, and prints a table.
 
 mod autoscaler;
 pub(crate) mod clusters;

@@ -1,4 +1,4 @@
-//! The gateway suite's long form: each command's module says what must hold.
+//! The long-running gateway tests, one subcommand each. Each module says what must hold.
 
 mod burst;
 mod clusters;

@@ -1,4 +1,5 @@
-//! Simulated engines behind a front end that is given their addresses and the tokenizer only.
+//! Starts simulated engines behind the gateway or Envoy. KVAtlas is configured only with their
+//! addresses and the tokenizer.
 
 use std::net::SocketAddr;
 

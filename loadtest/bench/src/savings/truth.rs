@@ -1,4 +1,5 @@
-//! The true causes of a request, from all its token ids and every change of the engines' caches.
+//! The oracle for cache misses: finds why a request's tokens were computed, from all its token ids and
+//! every change of the engines' caches.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};

@@ -1,4 +1,5 @@
-//! A fleet whose every rank holds one system prompt, and a few of them a chat behind it.
+//! A benchmark fleet in which every rank has cached the same system prompt. A few ranks have also
+//! cached a chat that continues it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

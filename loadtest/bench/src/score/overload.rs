@@ -1,4 +1,5 @@
-//! Answers in time against the offered load, for one scorer that is short of CPU time.
+//! Measures how many calls an overloaded scorer answers within their deadline, as the offered load
+//! rises.
 //!
 //! `docs/benchmarks/performance.md` describes the method.
 

@@ -1,4 +1,5 @@
-//! Calls per CPU second by the number of holders, beside Dynamo's indexer and a server that does no work.
+//! Measures `Score` calls per CPU second, by how many engines or ranks have the prefix cached. The
+//! baselines are Dynamo's indexer and a server that does no work.
 //!
 //! All indexes get the same events. Their answers are compared with what the engines hold before
 //! anything is timed.

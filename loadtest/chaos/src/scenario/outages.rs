@@ -1,4 +1,5 @@
-//! What a scorer depends on is away or slow, for longer than the caches and timers involved.
+//! Scenarios in which a scorer's dependencies are down or slow, for longer than its caches and timeouts
+//! last.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! An engine that leaves its streams' events to the benchmark. It reads no header, because routers drop them.
+//! A mock engine that opens response streams and lets the benchmark write their events. It takes no
+//! instructions from headers, because routers drop them.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,5 @@
-//! The deltas that a store makes of the messages of a fleet like the reference cluster.
+//! Generates the index changes that a store would send to a scorer, for a fleet like the benchmarks'
+//! reference cluster.
 
 use anyhow::{Result, ensure};
 use proto_model::{

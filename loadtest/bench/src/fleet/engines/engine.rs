@@ -1,6 +1,9 @@
-//! The scheduler and timing of `simulator::engine` for traces. That engine hashes every
-//! token and takes every step, which is a hundred times too slow for hours of agents' prompts. This
-//! one works on numbered blocks, and takes steps that only decode together. A test compares the two.
+//! A fast simulated engine for replaying long traces, with the scheduler and timing of
+//! `simulator::engine`.
+//!
+//! `simulator::engine` hashes every token and runs every step, which is a hundred times too slow for
+//! hours of agents' prompts. This engine works on numbered blocks, and merges consecutive decode-only
+//! steps. A test compares the two.
 
 use std::collections::VecDeque;
 

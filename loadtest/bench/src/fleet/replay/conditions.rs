@@ -1,4 +1,5 @@
-//! How a fleet differs from equal engines that one router has to itself.
+//! Optional complications of a simulated fleet, such as slow engines, missing metrics, or traffic that
+//! bypasses the router.
 
 use std::ops::Range;
 

@@ -1,5 +1,7 @@
-//! The scorer's view of a trace's engines: their caches and the pickers' speculative routes, or without
-//! KV events the pickers' estimated routes.
+//! The simulated cache index from which the scorer answers during a replay.
+//!
+//! With KV events, it has the engines' caches and the prompts that pickers have just routed. Without
+//! them, it only estimates the caches from where prompts were routed.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;

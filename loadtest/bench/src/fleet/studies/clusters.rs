@@ -1,4 +1,5 @@
-//! Ten clusters whose demand moves with the hour: peers beside simpler ways to choose a cluster.
+//! Compares KVAtlas's multi-cluster routing with simpler policies, on ten clusters whose demand follows
+//! the time of day.
 //!
 //! Each cluster has the shipped router, which has peers only under the policy *KVAtlas*. A day is
 //! compressed into one replay.

@@ -1,4 +1,4 @@
-//! Families of generated traffic, in four sets.
+//! Compares routing policies on families of generated traffic, which are grouped into four sets.
 //!
 //! A family is a range for each number of a [`TrafficShape`], and the conditions of its fleet. Each of its rows
 //! draws the numbers, the engines and the load from a seed.

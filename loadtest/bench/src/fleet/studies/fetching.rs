@@ -1,4 +1,5 @@
-//! What fetching prefixes gains: the same engines and CPU tiers with it and without, beside two bounds.
+//! Measures the gain from engines fetching cached prefixes from each other. The same engines and CPU
+//! tiers run with and without fetching, and are compared with two bounds.
 
 use anyhow::{Result, ensure};
 use rayon::prelude::*;

@@ -1,4 +1,4 @@
-//! One trace of the user's choice.
+//! Compares routing policies on a trace file that the user provides.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! Each condition of a fleet has its effect, and KV events help where estimates are blind.
+//! Tests that each simulated fleet condition has its effect, and that KV events help where a router
+//! cannot infer the caches from its own decisions.
 
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;

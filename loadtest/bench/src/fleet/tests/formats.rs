@@ -1,4 +1,4 @@
-//! Traces are read as people have them.
+//! Tests of reading trace files, in the formats in which users have them.
 
 use anyhow::Result;
 use serde_json::json;

@@ -1,4 +1,5 @@
-//! Three clusters behind slow links: where requests go that enter at the first.
+//! Measures which of three clusters serves the requests that enter at the first, when the links between
+//! them are slow.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,4 @@
-//! What a request costs on each way to an engine: processor time of everything between the
-//! client and the engine, and delay.
+//! Measures the CPU time and latency that each proxy setup adds between the client and the engine.
 //!
 //! Engines answer at once, so that only the way to them is measured. Nine tenths of a prompt are
 //! one of seven system messages. The last tenth is new each time, like a conversation's next turn.

@@ -1,8 +1,10 @@
-//! Engines whose HTTP server keeps answering, behind both front ends: outages that must be noticed,
-//! and trouble that must not be taken for an outage.
+//! Tests outage detection for engines whose HTTP server keeps answering, behind the gateway and Envoy.
 //!
-//! An engine that is out gets only trials after 5 s (stalled: 20 s), and is used again afterwards.
-//! Behind the gateway at most three requests may get an error. In trouble, all engines must stay up.
+//! In a real outage, an engine must get only trial requests after 5 s (stalled: 20 s), and must be used
+//! again once it recovers. Behind the gateway at most three requests may get an error.
+//!
+//! Under traffic that only looks like an outage, such as one client's bad requests, all engines must
+//! stay up.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

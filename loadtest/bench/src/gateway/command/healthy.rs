@@ -1,5 +1,7 @@
-//! Healthy engines under bursts, long prompts and slow media. No engine or peer may leave the state `up` at
-//! any gateway, `kvatlas doctor` may find nothing but the saturation in a burst, and no request may fail.
+//! Tests that bursts, long prompts and slow multimodal requests cause no false alarms.
+//!
+//! No engine or peer may leave the state `up` at any gateway, `kvatlas doctor` may find nothing but the
+//! saturation in a burst, and no request may fail.
 
 mod deployment;
 mod traffic;

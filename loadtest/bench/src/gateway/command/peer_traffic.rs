@@ -1,5 +1,5 @@
-//! The bytes that follow one large cluster: TLS records in both directions of a link, without the
-//! headers of TCP and IP.
+//! Measures the bandwidth that a peer needs to follow one large cluster's cached prefixes. It counts
+//! TLS records in both directions, without TCP and IP headers.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

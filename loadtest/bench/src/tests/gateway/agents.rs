@@ -1,4 +1,4 @@
-//! Coding agents, whose conversations are worth most where they were before.
+//! Tests that a coding agent's turns go to the engine that has its conversation cached.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! What the picker answers itself: statuses, headers, and words without any of
-//! the prompt.
+//! Tests of the picker's own error responses: statuses, headers, and messages that never quote the
+//! prompt.
 
 use loadtest_testbed::eventually;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! Requests on their way to the engine: whole, whatever their shape.
+//! Tests that requests of any shape reach the engine intact.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request};

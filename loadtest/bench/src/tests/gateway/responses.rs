@@ -1,4 +1,5 @@
-//! Responses on their way to the client: every part at once, and counted.
+//! Tests that each part of a response reaches the client without buffering, and that responses are
+//! counted.
 
 use std::time::Duration;
 

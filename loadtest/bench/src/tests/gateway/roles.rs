@@ -1,4 +1,4 @@
-//! Endpoints with roles behind the gateway.
+//! Tests of prefill and decode engines behind the gateway.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! The causes of computed tokens, from a client's body to the operator's sums.
+//! Tests that the causes of a request's cache misses reach the totals that operators see.
 
 use loadtest_testbed::eventually;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! The gateway's subset hint binds the picker: as text, as a list, as nothing.
+//! Tests that the picker obeys Envoy's endpoint subset hint, whether it is a string, a list or empty.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Fleets in which the prompts that a router has sent do not tell what the engines hold.
+//! Test cases in which a router cannot infer the engines' caches from its own decisions, for example
+//! because some clients call the engines directly.
 
 use super::TrafficFamily;
 use super::usual::AGENTS;

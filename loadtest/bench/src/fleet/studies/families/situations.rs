@@ -1,5 +1,5 @@
-//! What fleets go through, beyond the ranges of the drawn fleets. Each situation changes one thing about the
-//! same chats, and KVAtlas must not be behind routing by load or round robin in any.
+//! Test cases for operating conditions that the random fleets do not cover. Each case changes one thing
+//! about the same chats. KVAtlas must not be slower than routing by load or round robin in any.
 
 use super::TrafficFamily;
 use super::usual::SINGLE;

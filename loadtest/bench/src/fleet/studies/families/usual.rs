@@ -1,4 +1,4 @@
-//! Kinds of traffic on equal engines that one router has to itself.
+//! The traffic families for tuning and for reporting. All run on identical engines behind one router.
 //!
 //! Both sets have many short requests, small agents in full caches, prompts of mixed sizes in small caches,
 //! and slow prefill.

@@ -1,4 +1,4 @@
-//! Streams of events that go on beside everything else.
+//! Well-behaved streaming requests that must go on while the hostile clients run.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,5 @@
-//! A picker that only listens, and notes when it first hears of each request.
+//! Measures how long gateway replicas take to learn of each other's requests. A listen-only picker
+//! records when the first update about each request arrives.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! Streamed completions of token ids, which are sent at their times whatever became of earlier ones.
+//! Open-loop load: streamed completions of token ids, sent on schedule without waiting for earlier
+//! ones.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
