@@ -19,7 +19,7 @@ use std::time::Duration;
 
 pub use config::{ConfigError, EngineConfig, VllmVersion};
 pub use cpu_tier::{CachedTokens, Medium, SecondaryTier};
-pub use hash::{Extras, Hasher, ChainedBlockHash, Lora};
+pub use hash::{ChainedBlockHash, Extras, Hasher, Lora};
 pub use sequence::{RequestId, Submission};
 pub use timing::Calibration;
 
@@ -93,7 +93,12 @@ impl Engine {
     }
 
     /// Puts the blocks that have arrived for a request into the CPU tier, and lets the request go on.
-    pub fn fetched(&mut self, now: Duration, id: RequestId, blocks: Vec<(ChainedBlockHash, SecondaryTier)>) {
+    pub fn fetched(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        blocks: Vec<(ChainedBlockHash, SecondaryTier)>,
+    ) {
         if let Some(mut sequence) = self.fetching.remove(&id) {
             let links = blocks.iter().map(|(link, _)| *link);
             self.scheduler.cache.cpu.promote(links);

@@ -4,7 +4,7 @@
 use anyhow::Result;
 use serde::Serialize;
 
-use crate::engine::{CacheEvent, VllmVersion, ChainedBlockHash, Medium, StoredBlockRun};
+use crate::engine::{CacheEvent, ChainedBlockHash, Medium, StoredBlockRun, VllmVersion};
 
 /// vLLM 0.10 sends arrays.
 #[derive(Serialize)]
@@ -85,7 +85,11 @@ pub fn event_batch(
 fn array(event: &CacheEvent, block_size: usize) -> Option<ArrayEvent<'_>> {
     Some(match event {
         CacheEvent::Stored(stored) => ArrayEvent::BlockStored {
-            block_hashes: stored.links.iter().map(ChainedBlockHash::published).collect(),
+            block_hashes: stored
+                .links
+                .iter()
+                .map(ChainedBlockHash::published)
+                .collect(),
             parent_block_hash: stored.parent.as_ref().map(ChainedBlockHash::published),
             token_ids: &stored.tokens,
             block_size,
@@ -102,7 +106,11 @@ fn array(event: &CacheEvent, block_size: usize) -> Option<ArrayEvent<'_>> {
 fn maps(event: &CacheEvent, block_size: usize) -> Vec<MapEvent<'_>> {
     vec![match event {
         CacheEvent::Stored(stored) => MapEvent::BlockStored {
-            block_hashes: stored.links.iter().map(ChainedBlockHash::published).collect(),
+            block_hashes: stored
+                .links
+                .iter()
+                .map(ChainedBlockHash::published)
+                .collect(),
             parent_block_hash: stored.parent.as_ref().map(ChainedBlockHash::published),
             token_ids: &stored.tokens,
             block_size,

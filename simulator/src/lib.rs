@@ -37,6 +37,7 @@ mod server;
 pub use kv_events::event_batch;
 pub use publisher::EventsEndpoint;
 pub use server::{
-    DisaggregationMode, EngineCoreState, EngineSim, Faults, MULTIMODAL_DELAY_HEADER, SimConfig, Stats, StepObserver, SecondaryTiersConfig,
-    Tokenizer, ActualCacheHit, port_above, start_worker, unix_time,
+    ActualCacheHit, DisaggregationMode, EngineCoreState, EngineSim, Faults,
+    MULTIMODAL_DELAY_HEADER, SecondaryTiersConfig, SimConfig, Stats, StepObserver, Tokenizer,
+    port_above, start_worker, unix_time,
 };

@@ -2,11 +2,11 @@
 
 mod adapters;
 mod answer;
-mod disaggregation;
 mod body;
 mod chat;
 mod clock;
 mod development;
+mod disaggregation;
 mod driver;
 mod messages;
 mod metrics;
@@ -32,13 +32,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 pub use answer::MULTIMODAL_DELAY_HEADER;
-pub use disaggregation::DisaggregationMode;
 pub use clock::unix_time;
-pub use shared::{EngineCoreState, Faults, Stats, ActualCacheHit};
+pub use disaggregation::DisaggregationMode;
+pub use shared::{ActualCacheHit, EngineCoreState, Faults, Stats};
 pub use tiers::SecondaryTiersConfig;
 pub use tokens::Tokenizer;
 
-use crate::engine::{Engine, EngineConfig, VllmVersion, Lora};
+use crate::engine::{Engine, EngineConfig, Lora, VllmVersion};
 use crate::publisher::{EventsEndpoint, Publisher, PublisherConfig};
 use driver::Driver;
 pub use nodes::start_worker;
@@ -142,7 +142,9 @@ impl EngineSim {
             let listener = listener.with_context(|| format!("listen on {}", config.listen))?;
             config.listen = listener.local_addr()?;
             let mut bootstrap = None;
-            if let Some(DisaggregationMode::SglangPrefill { bootstrap_port }) = &mut config.disaggregation {
+            if let Some(DisaggregationMode::SglangPrefill { bootstrap_port }) =
+                &mut config.disaggregation
+            {
                 let bound = TcpListener::bind((config.listen.ip(), *bootstrap_port)).await;
                 let bound = bound.with_context(|| format!("listen on port {bootstrap_port}"))?;
                 *bootstrap_port = bootstrap.insert(bound).local_addr()?.port();

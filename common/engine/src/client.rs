@@ -159,7 +159,11 @@ impl EngineClient {
     }
 
     /// `timeout` includes connecting.
-    pub async fn get(&self, path: &str, timeout: Duration) -> Result<EngineResponse, EngineCallError> {
+    pub async fn get(
+        &self,
+        path: &str,
+        timeout: Duration,
+    ) -> Result<EngineResponse, EngineCallError> {
         self.call(path, None, timeout).await
     }
 
@@ -185,8 +189,8 @@ impl EngineClient {
             let path = format!("{}{}", url.path_prefix, head.uri);
             head.uri = path.parse().map_err(|_| EngineCallError::Address)?;
 
-            let host =
-                HeaderValue::from_str(url.authority.as_str()).map_err(|_| EngineCallError::Address)?;
+            let host = HeaderValue::from_str(url.authority.as_str())
+                .map_err(|_| EngineCallError::Address)?;
             head.headers.insert(HOST, host);
             if let Some(key) = self.key.header() {
                 head.headers.entry(AUTHORIZATION).or_insert(key);
@@ -259,7 +263,11 @@ impl EngineClient {
     }
 
     async fn connect(&self) -> Result<Connection, EngineCallError> {
-        let stream = self.location.connect().await.map_err(EngineCallError::Connect)?;
+        let stream = self
+            .location
+            .connect()
+            .await
+            .map_err(EngineCallError::Connect)?;
         let (requests, connection) = http1::Builder::new()
             .max_buf_size(BUFFER_BYTES)
             .handshake(TokioIo::new(stream))

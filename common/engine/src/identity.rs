@@ -60,7 +60,10 @@ pub struct KvEventSockets {
 impl EngineClient {
     /// Asks the routes of `kind`. Without a kind, it tries vLLM's and then SGLang's, and takes the
     /// first kind that reports a version. An error means that asking again may tell more.
-    pub async fn identify(&self, kind: Option<EngineKind>) -> Result<EngineIdentity, EngineCallError> {
+    pub async fn identify(
+        &self,
+        kind: Option<EngineKind>,
+    ) -> Result<EngineIdentity, EngineCallError> {
         let candidates = match kind {
             Some(kind) => vec![kind],
             None => vec![EngineKind::Vllm, EngineKind::Sglang],

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{RankHeaderSince, RankHeaderRoute, EngineRelease};
+use crate::{EngineRelease, RankHeaderRoute, RankHeaderSince};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -24,20 +24,20 @@ mod tls_failure;
 
 pub use action::Action;
 pub use cache_size::{CacheSize, tokens_in_blocks};
-pub use client::{EngineResponse, EngineCallError, EngineClient, EngineApiKey};
+pub use client::{EngineApiKey, EngineCallError, EngineClient, EngineResponse};
 pub use connector::{ConnectorMetrics, KvConnector};
 pub use description::{Descriptions, EngineDescription};
 pub use event_names::names_in_events;
 pub use hybrid_cache::is_hybrid_cache_metric;
 pub use hyper::body::Bytes;
-pub use identity::{KvEventSockets, EngineIdentity, RANKS_MAX, TransferRole};
+pub use identity::{EngineIdentity, KvEventSockets, RANKS_MAX, TransferRole};
 pub use idle::{IdleConnections, send_or_reconnect};
 #[cfg(feature = "in-memory")]
 pub use in_memory::connect_in_memory;
-pub use kind::{EngineKind, EngineCapabilities, MetricNames, PriorityConvention};
+pub use kind::{EngineCapabilities, EngineKind, MetricNames, PriorityConvention};
 pub use location::{BaseUrl, EngineLocation, EngineScheme, EngineStream};
 pub use model_list::{ModelList, ServedModel};
-pub use rank_header::{RankHeaderSince, RankHeaderRoute, EngineRelease};
+pub use rank_header::{EngineRelease, RankHeaderRoute, RankHeaderSince};
 pub use revision::{EngineRevision, WeightsMatch, WeightsRevision};
 pub use tls::is_server_name;
 pub use tls_failure::{TlsFailure, TlsFault};

@@ -112,7 +112,10 @@ impl ScorerAddresses {
             is_looked_up: watch::Sender::default(),
         });
 
-        let names: Vec<_> = names.iter().map(|text| ResolvedScorerName::new(text)).collect();
+        let names: Vec<_> = names
+            .iter()
+            .map(|text| ResolvedScorerName::new(text))
+            .collect();
         addresses.replace(&names);
 
         let resolving = Arc::clone(&addresses).resolve(names);

@@ -438,7 +438,8 @@ impl HubState {
 
     /// The time and the id of each departure, the earliest first.
     fn departed(&self) -> Vec<(Instant, u64)> {
-        let departure = |(id, entry): (&u64, &ProcessEntry)| Some((entry.process.departure?.at, *id));
+        let departure =
+            |(id, entry): (&u64, &ProcessEntry)| Some((entry.process.departure?.at, *id));
         let mut departed: Vec<_> = self.processes.iter().filter_map(departure).collect();
         departed.sort_unstable();
         departed

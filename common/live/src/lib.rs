@@ -34,9 +34,12 @@ use futures::stream::BoxStream;
 use proto_api::v1;
 use tonic::Status;
 
-pub use addresses::{ScorerAddresses, ScorerChannel, OwnOrPeerCluster};
-pub use hub::{DEPARTED_TTL, ProcessDeparture, DrainStore, LiveViewHub, HubTraffic, KnownProcess};
-pub use member::{DrainUpdatesByScorer, PickerExchange, ScorerLinkState, LiveViewMember, ExchangeEvent, ReceivedUpdate};
+pub use addresses::{OwnOrPeerCluster, ScorerAddresses, ScorerChannel};
+pub use hub::{DEPARTED_TTL, DrainStore, HubTraffic, KnownProcess, LiveViewHub, ProcessDeparture};
+pub use member::{
+    DrainUpdatesByScorer, ExchangeEvent, LiveViewMember, PickerExchange, ReceivedUpdate,
+    ScorerLinkState,
+};
 
 /// The largest message of a stream, in either direction.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;

@@ -17,8 +17,8 @@ use tokio_util::task::TaskTracker;
 
 use self::drains::DrainChannels;
 pub use self::drains::DrainUpdatesByScorer;
-pub use self::exchange::{PickerExchange, ExchangeEvent, ReceivedUpdate};
-use self::link::{StreamToScorer, LinkEvent, ScorerTarget};
+pub use self::exchange::{ExchangeEvent, PickerExchange, ReceivedUpdate};
+use self::link::{LinkEvent, ScorerTarget, StreamToScorer};
 use crate::{LiveViewHub, ScorerAddresses, ScorerChannel, StatusSections};
 
 /// Messages of all scorers that wait for the [`PickerExchange`]. Beyond this the streams are not read.

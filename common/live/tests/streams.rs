@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use common_live::{
-    PickerExchange, LiveViewHub, ScorerLinkState, LiveViewMember, ExchangeEvent, ScorerAddresses, ScorerStream, StatusSections,
+    ExchangeEvent, LiveViewHub, LiveViewMember, PickerExchange, ScorerAddresses, ScorerLinkState,
+    ScorerStream, StatusSections,
 };
 use common_server::tls::ClientTls;
 use futures::{StreamExt, stream};
@@ -108,7 +109,11 @@ impl Counter {
         }
     }
 
-    async fn run(mut exchange: PickerExchange, other: Arc<Mutex<Option<u64>>>, ends: Arc<AtomicUsize>) {
+    async fn run(
+        mut exchange: PickerExchange,
+        other: Arc<Mutex<Option<u64>>>,
+        ends: Arc<AtomicUsize>,
+    ) {
         let number = |content: Bytes| u64::from_le_bytes(content[..].try_into().unwrap());
         let mut tick = tokio::time::interval(Duration::from_millis(2));
         let mut count = 0u64;

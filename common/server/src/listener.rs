@@ -191,7 +191,12 @@ impl Listener {
         &self.stop
     }
 
-    fn open(&self, tcp: TcpStream, permit: ConnectionPermit, rules: ConnectionDeadlines) -> Connection {
+    fn open(
+        &self,
+        tcp: TcpStream,
+        permit: ConnectionPermit,
+        rules: ConnectionDeadlines,
+    ) -> Connection {
         if let Err(error) = prepare(&tcp) {
             tracing::debug!(%error, "a connection keeps the system's settings");
         }

@@ -40,7 +40,7 @@ mod value;
 
 pub use batch::{BatchSummary, DecodedItem, decode_batch, payload_time};
 pub use error::{BatchError, EventError, EventProblem, FieldError};
-pub use event::{BlockRemoved, BlockStored, BlockWithTokens, ExtraKeys, CacheSpecKind};
+pub use event::{BlockRemoved, BlockStored, BlockWithTokens, CacheSpecKind, ExtraKeys};
 pub(crate) use frame::replay_topic;
 pub use frame::{
     FrameError, LiveFrame, REPLAY_END, ReplayFrame, parse_live, parse_replay, replay_request,

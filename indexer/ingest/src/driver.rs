@@ -179,7 +179,11 @@ impl IngestDriver {
     }
 
     /// Handles `first` and the entries that wait behind it, until they fill a batch.
-    fn handle_waiting(&mut self, first: ConnectionEvent, queue: &mut mpsc::Receiver<ConnectionEvent>) {
+    fn handle_waiting(
+        &mut self,
+        first: ConnectionEvent,
+        queue: &mut mpsc::Receiver<ConnectionEvent>,
+    ) {
         let mut handled = first.messages();
         self.handle_inbound(first);
 

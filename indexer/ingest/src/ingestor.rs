@@ -18,7 +18,7 @@ use tokio_util::task::TaskTracker;
 use crate::address::{AddressError, TcpAddress};
 use crate::append::StoreHealth;
 use crate::decode;
-use crate::driver::{IngestDriver, DriverInputs};
+use crate::driver::{DriverInputs, IngestDriver};
 use crate::findings::Findings;
 use crate::lease::EngineAssignment;
 use crate::metrics::IngestMetrics;
@@ -33,8 +33,8 @@ use crate::receive::{ReceiveContext, accept_engines};
 use crate::replay::Replayer;
 use crate::settings::IngestSettings;
 use crate::translate::models::hash_rules;
-use crate::translate::{OffloadedLimits, PayloadSettings, HashSettingsProbe, TranslateContext};
-use crate::zmtp::{SharedMemoryBudget, MessageLimits};
+use crate::translate::{HashSettingsProbe, OffloadedLimits, PayloadSettings, TranslateContext};
+use crate::zmtp::{MessageLimits, SharedMemoryBudget};
 
 /// Capacity of the channel from monitors to the driver.
 const MONITOR_REQUESTS: usize = 16;

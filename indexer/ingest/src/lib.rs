@@ -57,7 +57,7 @@ pub use address::{AddressError, TcpAddress};
 pub use append::cursors;
 pub use compat::claims_route;
 pub use expiry::{PublisherExpiry, StoredPublishers};
-pub use findings::{FindingText, Finding, FindingKind, Findings};
+pub use findings::{Finding, FindingKind, FindingText, Findings};
 pub use http::http_routes;
 pub use ingestor::{Ingestor, StartError};
 pub use monitor::IngestorHandle;

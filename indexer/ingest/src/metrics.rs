@@ -84,7 +84,9 @@ impl IngestMetrics {
                 "kvatlas_ingest_restarts",
                 "Engine restarts, by how they were detected",
             )),
-            replays: CountersByKind(registry.declare("kvatlas_ingest_replays", "Replays by result")),
+            replays: CountersByKind(
+                registry.declare("kvatlas_ingest_replays", "Replays by result"),
+            ),
             replay_messages: registry.declare(
                 "kvatlas_ingest_replay_messages",
                 "Messages recovered through replay",
@@ -129,7 +131,9 @@ impl IngestMetrics {
             publishers: registry.declare("kvatlas_ingest_publishers", "Publishers known"),
             replaying: registry
                 .declare("kvatlas_ingest_replaying", "Replays pending or in progress"),
-            appends: CountersByKind(registry.declare("kvatlas_ingest_appends", "Appends by result")),
+            appends: CountersByKind(
+                registry.declare("kvatlas_ingest_appends", "Appends by result"),
+            ),
             append_seconds: registry.declare_with_unit(
                 "kvatlas_ingest_append_seconds",
                 "Time until the store acknowledged a batch",

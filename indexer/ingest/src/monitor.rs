@@ -54,10 +54,7 @@ impl IngestorHandle {
     /// The publishers that this ingestor has seen or adopted, and that no ingestor hears now.
     pub(crate) async fn absent(&self) -> Vec<Publisher> {
         let (answer, absent) = oneshot::channel();
-        self.requests
-            .send(DriverRequest::Absent(answer))
-            .await
-            .ok();
+        self.requests.send(DriverRequest::Absent(answer)).await.ok();
         absent.await.unwrap_or_default()
     }
 

@@ -79,16 +79,16 @@ mod work;
 use proto_model::{Cursor, Incarnation, Outcome, Trust};
 
 use crate::translate::pending::PendingMessage;
-use downgrade::PendingDowngrade;
 pub(crate) use downgrade::CrossCheckResult;
+use downgrade::PendingDowngrade;
 use hearing::HeardProgress;
-use live_order::{RecentLiveMessages, LiveMessageVerdict};
+use live_order::{LiveMessageVerdict, RecentLiveMessages};
 use recovery::ReplayRun;
 use stale::StaleSequenceDetector;
 use verification::PendingCursorRead;
 pub(crate) use verification::has_same_messages;
 use work::{AppendStep, HeldMessages, ReadyQueue};
-pub(crate) use work::{SequencerNote, AppendWork};
+pub(crate) use work::{AppendWork, SequencerNote};
 
 /// The sequence that marks the end of a replay and numbers no message.
 const END_MARK: u64 = u64::MAX;
@@ -308,7 +308,8 @@ impl Sequencer {
             }
             LiveMessageVerdict::Pass => {
                 let is_first = std::mem::take(&mut self.awaits_first_message);
-                pending.unverified = is_first && self.connections_opened > 1 && message.sequence > 0;
+                pending.unverified =
+                    is_first && self.connections_opened > 1 && message.sequence > 0;
             }
         }
 
@@ -458,7 +459,9 @@ impl Sequencer {
     }
 
     pub(crate) fn idle(&self) -> bool {
-        !self.is_command_in_flight && self.ready.is_empty() && matches!(self.phase, SequencerPhase::Live)
+        !self.is_command_in_flight
+            && self.ready.is_empty()
+            && matches!(self.phase, SequencerPhase::Live)
     }
 
     /// Whether a replay is pending or running.

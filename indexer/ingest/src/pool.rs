@@ -14,9 +14,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use self::plan::{SubscriptionPlan, Subscription, left_to_others, names};
+use self::plan::{Subscription, SubscriptionPlan, left_to_others, names};
 use self::unheard_ranks::ranks_unheard;
-use crate::findings::{FindingText, FindingKind};
+use crate::findings::{FindingKind, FindingText};
 use crate::lease::EngineAssignment;
 use crate::monitor::IngestorHandle;
 use crate::pool_engine::{FollowedPool, PoolEngine};
@@ -157,7 +157,10 @@ impl PoolFollower {
         replaced.extend(self.restarted_endpoints(&engines));
         self.engines = engines;
         for endpoint in replaced {
-            self.context.queue.send(ConnectionEvent::Replaced(endpoint)).await;
+            self.context
+                .queue
+                .send(ConnectionEvent::Replaced(endpoint))
+                .await;
         }
 
         for (subscription, sockets) in plan.subscriptions {

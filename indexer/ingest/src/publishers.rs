@@ -22,13 +22,13 @@ use tokio::time::Instant;
 
 use crate::address::TcpAddress;
 use crate::append::BatchLimits;
-use crate::findings::{FindingText, FindingKind};
+use crate::findings::{FindingKind, FindingText};
 use crate::lease::LeaseKeeper;
-use crate::order::{ReplayEnd, CrossCheckResult, AppendWork};
+use crate::order::{AppendWork, CrossCheckResult, ReplayEnd};
 use crate::random::HashState;
-use crate::receive::queue::{MessageBurst, ConnectionId, PublisherMessages, share_bytes};
+use crate::receive::queue::{ConnectionId, MessageBurst, PublisherMessages, share_bytes};
 use crate::receive::resolver::PublisherStream;
-use crate::replay::{ReplayUpdate, ReplayReport, Replayer};
+use crate::replay::{ReplayReport, ReplayUpdate, Replayer};
 use crate::settings::{IngestSettings, ModelSettings};
 use crate::translate::models::{Models, hash_rules};
 use crate::translate::{HashSettingsProbe, TranslateContext, Translator};
@@ -496,7 +496,9 @@ impl Publishers {
         if has_lease {
             self.wants_renewal |= known.has_update_for_lease();
         } else {
-            known.sequencer.apply_cross_check(CrossCheckResult::NobodyHears);
+            known
+                .sequencer
+                .apply_cross_check(CrossCheckResult::NobodyHears);
         }
 
         let ready = known.sequencer.ready_bytes();

@@ -20,16 +20,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::decode::parse_live;
-use crate::findings::{FindingText, FindingKind, Findings};
+use crate::findings::{FindingKind, FindingText, Findings};
 use crate::metrics::IngestMetrics;
 use crate::network::{self, Socket};
 use crate::translate::{PayloadReader, PayloadSettings, ReceivedMessage};
 use crate::zmtp::{
-    SharedMemoryBudget, ConnectingSide, Frames, MessageOrHeartbeat, MessageLimits, Reservation, SocketType, ZmtpConnection,
-    ZmtpError,
+    ConnectingSide, Frames, MessageLimits, MessageOrHeartbeat, Reservation, SharedMemoryBudget,
+    SocketType, ZmtpConnection, ZmtpError,
 };
-use queue::{MessageBurst, ConnectionId, ConnectionEvent, QueueSender, PublisherMessages};
-use resolver::{PublisherResolver, PublisherStream, LastStreamCache};
+use queue::{ConnectionEvent, ConnectionId, MessageBurst, PublisherMessages, QueueSender};
+use resolver::{LastStreamCache, PublisherResolver, PublisherStream};
 
 /// Time allowed for the TCP connection, and again for the ZMTP handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

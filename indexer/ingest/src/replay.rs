@@ -30,7 +30,9 @@ use crate::order::{ReplayEnd, ReplayRequest};
 use crate::random;
 use crate::settings::IngestSettings;
 use crate::translate::{PayloadReader, PayloadSettings, ReceivedMessage};
-use crate::zmtp::{SharedMemoryBudget, MessageLimits, Reservation, SocketType, ZmtpConnection, ZmtpError};
+use crate::zmtp::{
+    MessageLimits, Reservation, SharedMemoryBudget, SocketType, ZmtpConnection, ZmtpError,
+};
 use fairness::{PerHostLimit, ReplayWaitBudget};
 
 /// Capacity of the channel from replays to the driver.

@@ -37,7 +37,7 @@ use crate::metrics::IngestMetrics;
 use crate::settings::EngineKind;
 use crate::translate::pending::PendingMessage;
 use engine::{EngineTraits, KeySpaces};
-use groups::{GroupEventAction, GroupClassifier};
+use groups::{GroupClassifier, GroupEventAction};
 use hash_check::HashCheck;
 use hash_settings::FirstBlockHashes;
 pub(crate) use hash_settings::HashSettingsProbe;

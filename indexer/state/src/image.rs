@@ -247,7 +247,10 @@ fn uncertain_blocks_on(state: &PublisherState, medium: Medium) -> Vec<UncertainB
         uncertainty: table.uncertainty(id, medium),
     };
 
-    let mut images: Vec<_> = table.uncertain_blocks(medium, UncertaintyFlags::ALL).map(image_of).collect();
+    let mut images: Vec<_> = table
+        .uncertain_blocks(medium, UncertaintyFlags::ALL)
+        .map(image_of)
+        .collect();
     images.sort_unstable_by_key(|image| image.hash);
     images
 }

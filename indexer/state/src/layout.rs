@@ -18,7 +18,7 @@ mod markers;
 mod unplaced;
 
 use proto_model::{
-    CacheGroup, CacheLayout, Change, EngineHash, GroupNeeds, GroupStore, KeySpace, Medium,
+    CacheGroup, CacheLayout, Change, EngineHash, GroupBlocksStored, GroupNeeds, KeySpace, Medium,
     Placement, Profile, StoredBlock, Trust, marker_hash,
 };
 
@@ -77,7 +77,9 @@ impl ChangeApplier<'_, '_> {
     /// Reads a whole message before it is applied, because a store's meaning depends on the other groups.
     #[inline]
     pub(crate) fn learn_layout(&mut self, changes: &[Change]) {
-        if !self.state.sizes.is_hybrid && self.context.limits.supports_learning() && self.shows_groups(changes)
+        if !self.state.sizes.is_hybrid
+            && self.context.limits.supports_learning()
+            && self.shows_groups(changes)
         {
             self.state.sizes = BlockSizes::of_table(self.state);
         }
@@ -188,7 +190,12 @@ impl ChangeApplier<'_, '_> {
     }
 
     /// Recognizes a tail before its group's first whole block: nothing was missed, yet its parent is unknown.
-    fn is_early_tail(&self, store: &FullAttentionEvent<'_>, known_size: u32, changes: &[Change]) -> bool {
+    fn is_early_tail(
+        &self,
+        store: &FullAttentionEvent<'_>,
+        known_size: u32,
+        changes: &[Change],
+    ) -> bool {
         let state = &self.state;
         if store.blocks.len() > 1 || store.size == state.learning.block_size {
             return false;
@@ -214,7 +221,7 @@ impl ChangeApplier<'_, '_> {
 
     /// A store of full attention as one of markers, unless it has the index's blocks.
     #[inline]
-    pub(crate) fn as_markers(&self, change: &Change) -> Option<GroupStore> {
+    pub(crate) fn as_markers(&self, change: &Change) -> Option<GroupBlocksStored> {
         let sizes = &self.state.sizes;
         if !sizes.is_hybrid {
             return None;
@@ -227,7 +234,7 @@ impl ChangeApplier<'_, '_> {
             None if store.size == sizes.tail => GroupNeeds::Tail,
             _ => return None,
         };
-        Some(GroupStore {
+        Some(GroupBlocksStored {
             space: store.space,
             group: CacheGroup {
                 number: store.group,

@@ -26,7 +26,7 @@
 //! Only stores on the GPU open questions, because other tiers need not evict a chain from its end.
 //!
 //! Such a revalidation leaves the stale entries. They go with a *sweep*, a revalidation that
-//! scorers ask for when a medium [lists more than fits](proto_model::CacheFill):
+//! scorers ask for when a medium [lists more than fits](proto_model::CacheFillTracker):
 //!
 //! | step | module | rule |
 //! |---|---|---|
@@ -58,7 +58,10 @@ impl PublisherState {
 
         let has_proven_hashes = learning.has_proven_hashes;
         let phase = if self.trust < Trust::Partial {
-            let checks = learning.revalidations.iter().filter(|revalidation| revalidation.is_check(limits));
+            let checks = learning
+                .revalidations
+                .iter()
+                .filter(|revalidation| revalidation.is_check(limits));
             let slowest = checks
                 .map(|revalidation| revalidation.percent(has_proven_hashes, limits))
                 .min();

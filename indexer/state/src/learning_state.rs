@@ -63,11 +63,15 @@ impl LearningState {
     }
 
     pub(crate) fn revalidation(&self, medium: Medium) -> Option<&Revalidation> {
-        self.revalidations.iter().find(|revalidation| revalidation.medium == medium)
+        self.revalidations
+            .iter()
+            .find(|revalidation| revalidation.medium == medium)
     }
 
     pub(crate) fn revalidation_mut(&mut self, medium: Medium) -> Option<&mut Revalidation> {
-        self.revalidations.iter_mut().find(|revalidation| revalidation.medium == medium)
+        self.revalidations
+            .iter_mut()
+            .find(|revalidation| revalidation.medium == medium)
     }
 
     pub(crate) fn sweeps(&self, medium: Medium) -> bool {
@@ -76,7 +80,9 @@ impl LearningState {
 
     pub(crate) fn origin_of_parked(&self, id: u64, medium: Medium) -> BlockEvidence {
         match self.revalidation(medium) {
-            Some(revalidation) if revalidation.sweeps() && id < revalidation.first_parked => BlockEvidence::EventBeforeGap,
+            Some(revalidation) if revalidation.sweeps() && id < revalidation.first_parked => {
+                BlockEvidence::EventBeforeGap
+            }
             _ => BlockEvidence::Event,
         }
     }

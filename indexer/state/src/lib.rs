@@ -49,10 +49,10 @@ mod configure;
 mod deltas;
 mod drains;
 mod groups;
-mod learning;
-mod learning_state;
 mod image;
 mod layout;
+mod learning;
+mod learning_state;
 mod leases;
 mod limits;
 mod messages;
@@ -74,11 +74,11 @@ mod view;
 
 pub use block_sizes::BlockSizes;
 pub use deltas::KEYS_PER_DELTA;
-pub use learning_state::LearningState;
 pub use image::{
-    BlockImage, CopyImage, UncertainBlockImage, ImagePiece, PublisherImage, RouteKeyImage, RouteTableImage,
-    RunCopiesImage, RunImage,
+    BlockImage, CopyImage, ImagePiece, PublisherImage, RouteKeyImage, RouteTableImage,
+    RunCopiesImage, RunImage, UncertainBlockImage,
 };
+pub use learning_state::LearningState;
 pub use leases::StoredLeases;
 pub use limits::{Counters, StateLimits, StateStats};
 pub use parked::ParkedBlockCopy;

@@ -13,7 +13,10 @@ const PREFETCHED_MESSAGES: usize = 8;
 const FIRST_BLOCKS: usize = 4;
 
 /// Applies messages up to the first gap.
-pub(crate) fn apply_messages(changes: &mut ChangeApplier<'_, '_>, command: &EventsCommand) -> Outcome {
+pub(crate) fn apply_messages(
+    changes: &mut ChangeApplier<'_, '_>,
+    command: &EventsCommand,
+) -> Outcome {
     let mut outcome = Outcome::default();
     let mut upcoming = command.messages.chunks(PREFETCHED_MESSAGES);
 

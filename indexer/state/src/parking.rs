@@ -67,7 +67,8 @@ impl ChangeApplier<'_, '_> {
         } else {
             self.state.parked.len()
         };
-        let has_its_share = !limits.supports_learning() || parked >= limits.parked / self.context.publishers;
+        let has_its_share =
+            !limits.supports_learning() || parked >= limits.parked / self.context.publishers;
 
         parked >= limits.parked_per_publisher
             || (*self.context.parked_total >= limits.parked && has_its_share)

@@ -33,7 +33,7 @@ use crate::learning_state::LearningState;
 use crate::limits::{Counters, StateLimits};
 use crate::order::PublisherPosition;
 use crate::parked::ParkedBlockCopies;
-use crate::table::{SlotId, BlockTable};
+use crate::table::{BlockTable, SlotId};
 
 /// A key space of a publisher. Runs name it by its index in the publisher's list.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -170,7 +170,9 @@ impl Restorer {
                         .table
                         .find(block.hash.0)
                         .ok_or_else(|| expect("Runs"))?;
-                    state.table.set_uncertainty(id, block.medium, block.uncertainty);
+                    state
+                        .table
+                        .set_uncertainty(id, block.medium, block.uncertainty);
                 }
             }
 

@@ -36,7 +36,7 @@ use proto_model::{
 use crate::deltas::{DeltaWriter, HolderIdAllocator, KEYS_PER_DELTA};
 use crate::limits::StateLimits;
 pub(crate) use table::RouteTable;
-use table::{RouteTables, RouteOnlyPublishers};
+use table::{RouteOnlyPublishers, RouteTables};
 
 /// The medium of routed keys: engines compute into their GPU's cache.
 pub(crate) const MEDIUM: Medium = Medium::Gpu;

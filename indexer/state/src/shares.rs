@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use proto_model::{Change, Delta, EventsCommand, Medium, Outcome, Publisher, Rules, Trust};
 
-use crate::limits::{StateLimits, BlockUsageBounds};
+use crate::limits::{BlockUsageBounds, StateLimits};
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::state::State;
 

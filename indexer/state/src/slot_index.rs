@@ -150,7 +150,11 @@ impl<const FILL_MAX: usize, const GROWTH_PERCENT: usize> SlotIndex<FILL_MAX, GRO
     }
 
     #[inline(always)]
-    pub(crate) fn locate(&self, probe: Probe, matches: impl Fn(u32) -> bool) -> Option<EntryPosition> {
+    pub(crate) fn locate(
+        &self,
+        probe: Probe,
+        matches: impl Fn(u32) -> bool,
+    ) -> Option<EntryPosition> {
         let tag_mask = !self.slot_mask;
         let mut index = probe.home as usize;
         loop {

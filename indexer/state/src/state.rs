@@ -13,7 +13,7 @@ use crate::changes::ChangeApplier;
 use crate::deltas::{DeltaWriter, HolderIdAllocator};
 use crate::drains::StoredDrains;
 use crate::leases::StoredLeases;
-use crate::limits::{Counters, StateLimits, StateStats, BlockUsageBounds};
+use crate::limits::{BlockUsageBounds, Counters, StateLimits, StateStats};
 use crate::messages::{apply_messages, outcome_if_unknown, spaces_fit};
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::routes::RecordedRoutes;

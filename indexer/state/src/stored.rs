@@ -11,7 +11,7 @@ use crate::groups::GroupStoreOutcome;
 use crate::learning_state::BlockEvidence;
 use crate::parked::ParkedBlockCopy;
 use crate::publisher::KnownKeySpace;
-use crate::table::{Block, PREFETCHED_BLOCKS, SlotId, ChainSegment};
+use crate::table::{Block, ChainSegment, PREFETCHED_BLOCKS, SlotId};
 
 /// Where the copies of one change go.
 #[derive(Debug, Clone, Copy)]

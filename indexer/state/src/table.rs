@@ -18,7 +18,6 @@
 //! Where a block lies depends on the table's past, and a restored table has another layout than
 //! the one that was saved. So no delta may depend on the order of [`BlockTable::ids`].
 
-mod uncertainty;
 mod index;
 mod packed;
 mod run;
@@ -26,19 +25,20 @@ mod run_list;
 mod stretches;
 #[cfg(test)]
 mod tests;
+mod uncertainty;
 
 use std::collections::BTreeSet;
 
 use proto_model::{BlockKey, Medium};
 
-pub use self::uncertainty::UncertaintyFlags;
 pub(crate) use self::index::TableIndex;
 pub(crate) use self::packed::{BlocksWithCopyCount, PackedRun};
 pub(crate) use self::run::Block;
 use self::run::{TableRun, has, positions, set};
 pub(crate) use self::run_list::SlotId;
 use self::run_list::{RunList, RunNumber, SHORT_STRETCH, position_of, run_of, slot_id};
-pub(crate) use self::stretches::{PREFETCHED_BLOCKS, ChainSegment};
+pub(crate) use self::stretches::{ChainSegment, PREFETCHED_BLOCKS};
+pub use self::uncertainty::UncertaintyFlags;
 
 /// Most copies of one block on one medium in one group that are counted.
 pub(crate) const COPIES_MAX: u16 = 2047;

@@ -18,9 +18,9 @@ use openraft::{
 use proto_api::v1::RaftHeader;
 use proto_model::{
     Ancestry, BlockKey, CacheGroup, Change, Command, Configuration, DrainChange, DrainId,
-    DrainRecord, DrainedEndpoint, Endpoint, EngineHash, GroupNeeds, GroupBlocksStored, HistoryId, Holder,
-    Incarnation, IngestorId, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, LocalHash, Medium,
-    Placement, Publisher, Rank, Revision, Rules, Scope, StoredBlock, Timestamp,
+    DrainRecord, DrainedEndpoint, Endpoint, EngineHash, GroupBlocksStored, GroupNeeds, HistoryId,
+    Holder, Incarnation, IngestorId, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, LocalHash,
+    Medium, Placement, Publisher, Rank, Revision, Rules, Scope, StoredBlock, Timestamp,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -270,7 +270,8 @@ impl NodeHealth {
     /// Waits until the node fails, and returns the reason.
     pub(crate) async fn failure(&self) -> String {
         let mut ended = self.ended.subscribe();
-        let failed = |ended: &Option<NodeStopReason>| ended.as_ref().is_some_and(|ended| ended.failed);
+        let failed =
+            |ended: &Option<NodeStopReason>| ended.as_ref().is_some_and(|ended| ended.failed);
         // The sender lives as long as `self`, so waiting cannot fail.
         let _ = ended.wait_for(failed).await;
         self.ended().unwrap_or_default()

@@ -4,11 +4,11 @@
 //! through this module only, or simulations are not deterministic.
 
 use common_server::channel::Dialer;
-pub(crate) use common_server::channel::KeptChannel as Channel;
+pub(crate) use common_server::channel::ReconnectingChannel as Channel;
 use common_server::tls::TlsClient;
 use tonic::transport::Endpoint;
 
-use crate::disk::{NodeDisk, DiskSettings, OpenError};
+use crate::disk::{DiskSettings, NodeDisk, OpenError};
 use crate::settings::RaftSettings;
 
 /// A connection that is made on first use. `caller` is `None` for an operator's client.
@@ -22,6 +22,9 @@ pub(crate) fn connect(
 }
 
 /// Blocks.
-pub(crate) fn open_disk(node: &RaftSettings, settings: DiskSettings) -> Result<NodeDisk, OpenError> {
+pub(crate) fn open_disk(
+    node: &RaftSettings,
+    settings: DiskSettings,
+) -> Result<NodeDisk, OpenError> {
     NodeDisk::open(&node.data, settings, node.node_id)
 }

@@ -14,7 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use futures::future::BoxFuture;
-use indexer_store::{ConfigurationOffer, StateSettings, WatchedState, configuring, negotiate, read_directory};
+use indexer_store::{
+    ConfigurationOffer, StateSettings, WatchedState, configuring, negotiate, read_directory,
+};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{LogId, Membership, RaftLogReader, Snapshot, SnapshotMeta, StoredMembership};
 use proto_model::{HistoryId, Revision};

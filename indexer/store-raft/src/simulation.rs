@@ -53,7 +53,10 @@ fn run(seed: u64) -> SimulationOutcome {
 }
 
 /// The seed draws the nodes' settings, and every delay.
-fn simulate(seed: u64, steps: impl AsyncFnOnce(&mut Fleet) -> Result<(), Violation>) -> SimulationOutcome {
+fn simulate(
+    seed: u64,
+    steps: impl AsyncFnOnce(&mut Fleet) -> Result<(), Violation>,
+) -> SimulationOutcome {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build();
     let runtime = runtime.expect("a runtime");

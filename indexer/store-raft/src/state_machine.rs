@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use proto_model::{Batch, Revision};
 use tokio::sync::{Notify, Semaphore};
 
-use crate::disk::{NodeDisk, DiskError};
+use crate::disk::{DiskError, NodeDisk};
 use crate::health::NodeHealth;
 use crate::runtime;
 use crate::state_machine::position::LogPosition;

@@ -24,7 +24,7 @@ use tonic::service::Routes;
 
 use crate::admin::ClusterStatus;
 use crate::cluster::RaftGroupView;
-use crate::disk::{BACKUP, NodeDisk, DiskSettings, OpenError, RECOVERED_FROM};
+use crate::disk::{BACKUP, DiskSettings, NodeDisk, OpenError, RECOVERED_FROM};
 use crate::health::{NodeHealth, millis};
 use crate::leadership::elections::campaign;
 use crate::leadership::keep_alive::send_keep_alives;

@@ -27,7 +27,7 @@ use crate::master::MasterTracker;
 use crate::memory::make_room;
 use crate::metrics::{RedisMetrics, set};
 use crate::settings::RedisSettings;
-use crate::stored::{RedisKeyNames, CheckpointPieceWriter};
+use crate::stored::{CheckpointPieceWriter, RedisKeyNames};
 
 /// How often a process asks for another's lease, within the lease's TTL.
 const TRIES_PER_LEASE: u32 = 30;
@@ -46,7 +46,11 @@ pub(crate) struct Checkpointer {
 }
 
 impl Checkpointer {
-    pub(crate) fn new(settings: Arc<RedisSettings>, master: MasterTracker, metrics: RedisMetrics) -> Self {
+    pub(crate) fn new(
+        settings: Arc<RedisSettings>,
+        master: MasterTracker,
+        metrics: RedisMetrics,
+    ) -> Self {
         Self {
             keys: RedisKeyNames::new(&settings.prefix),
             link: MasterLink::new(Arc::clone(&settings), master, Duration::ZERO),

@@ -11,7 +11,10 @@ use crate::stored::RedisKeyNames;
 const LOADING_SECONDS: u64 = 600;
 
 /// Without this key, a checkpoint of 0.2.0 or before trims the stream that a loading process needs.
-pub(crate) async fn announce_loading(link: &MasterLink, keys: &RedisKeyNames) -> Result<(), LinkError> {
+pub(crate) async fn announce_loading(
+    link: &MasterLink,
+    keys: &RedisKeyNames,
+) -> Result<(), LinkError> {
     let mut set = redis::cmd("SET");
     set.arg(keys.loading()).arg(1);
     set.arg("EX").arg(LOADING_SECONDS);

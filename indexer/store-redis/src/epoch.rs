@@ -65,7 +65,11 @@ pub(crate) struct ActiveCheckpoint {
 
 /// Opens the history. Begins a new epoch if the server is not the one that the epoch
 /// began on, or if it is behind `seen`.
-pub(crate) async fn open(link: &MasterLink, keys: &RedisKeyNames, seen: Revision) -> Result<OpenedHistory, LinkError> {
+pub(crate) async fn open(
+    link: &MasterLink,
+    keys: &RedisKeyNames,
+    seen: Revision,
+) -> Result<OpenedHistory, LinkError> {
     // Reconnect, because the master may have changed.
     link.disconnect();
     let server = link.server().await?.identity.clone();

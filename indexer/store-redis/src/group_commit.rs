@@ -14,7 +14,7 @@ use proto_model::{Batch, Endpoint, HistoryId, Outcome, Revision, Rules};
 use redis::{Script, Value};
 use tokio::time::Instant;
 
-use self::headers::{EndpointHeaders, EndpointHeaderUpdate, HeaderCache};
+use self::headers::{EndpointHeaderUpdate, EndpointHeaders, HeaderCache};
 use self::order_check::{BatchOrderChecker, endpoints};
 use self::tail::FailoverResendBuffer;
 use crate::budget::StreamLimits;
@@ -337,7 +337,11 @@ impl GroupCommitter {
     }
 
     /// Replaces outdated headers in the cache by those that the script returned.
-    fn refresh_headers(&mut self, plan: CommitPlan, stale: Vec<(usize, Value)>) -> Result<(), LinkError> {
+    fn refresh_headers(
+        &mut self,
+        plan: CommitPlan,
+        stale: Vec<(usize, Value)>,
+    ) -> Result<(), LinkError> {
         for (index, fields) in stale {
             let write = plan.writes.get(index).ok_or(LinkError::Malformed {
                 what: "the number of an endpoint",
@@ -368,7 +372,12 @@ impl GroupCommitter {
     }
 
     /// Updates this writer's view of Redis after a commit, and returns each batch's result.
-    fn record_commit(&mut self, plan: CommitPlan, group: &[&EncodedBatch], done: &CommitReceipt) -> Vec<Appended> {
+    fn record_commit(
+        &mut self,
+        plan: CommitPlan,
+        group: &[&EncodedBatch],
+        done: &CommitReceipt,
+    ) -> Vec<Appended> {
         self.publishers = done.publishers;
 
         let version = done.revision.to_string();

@@ -59,7 +59,11 @@ impl std::fmt::Debug for MasterLink {
 
 impl MasterLink {
     /// A link whose commands may wait on the server for as long as `blocking`.
-    pub(crate) fn new(settings: Arc<RedisSettings>, master: MasterTracker, blocking: Duration) -> Self {
+    pub(crate) fn new(
+        settings: Arc<RedisSettings>,
+        master: MasterTracker,
+        blocking: Duration,
+    ) -> Self {
         Self {
             shared: Arc::new(LinkState {
                 settings,
@@ -149,7 +153,10 @@ impl MasterLink {
 
     /// Keeps the connection only if the name's new address leads to the same server, as with a
     /// service that has several proxies.
-    async fn follow_name(&self, mut connected: OpenMasterConnection) -> Result<OpenMasterConnection, LinkError> {
+    async fn follow_name(
+        &self,
+        mut connected: OpenMasterConnection,
+    ) -> Result<OpenMasterConnection, LinkError> {
         let at_new_address = self.connect().await?;
         if !at_new_address.server.is_same(&connected.server) {
             let address = &connected.address;
@@ -163,7 +170,10 @@ impl MasterLink {
     }
 
     /// Reads the server's `INFO` again, and drops the connection if that fails.
-    async fn with_fresh_info(&self, mut connected: OpenMasterConnection) -> Result<OpenMasterConnection, LinkError> {
+    async fn with_fresh_info(
+        &self,
+        mut connected: OpenMasterConnection,
+    ) -> Result<OpenMasterConnection, LinkError> {
         let reading = ServerInfo::read(&mut connected.connection);
         let server = self
             .while_master(&connected.address, reading)

@@ -10,7 +10,9 @@
 
 use std::sync::{Arc, LazyLock};
 
-use indexer_store::{AgreementFindings, StoreOccupancy, ConfigurationOffer, configuring, negotiate};
+use indexer_store::{
+    AgreementFindings, ConfigurationOffer, StoreOccupancy, configuring, negotiate,
+};
 use proto_model::{Configuration, HistoryId, Rules};
 use redis::Script;
 use tokio::time::{Instant, sleep};
@@ -129,11 +131,12 @@ impl ConfigurationNegotiator {
 
         let history = HistoryId(origin);
         let current_text = current_text.unwrap_or_default();
-        let current = offer(&current_text).map(|ConfigurationOffer { rules, blocks, .. }| Configuration {
-            history,
-            rules,
-            blocks,
-        });
+        let current =
+            offer(&current_text).map(|ConfigurationOffer { rules, blocks, .. }| Configuration {
+                history,
+                rules,
+                blocks,
+            });
         self.observe(epoch, current);
 
         let mut offers: Vec<_> = self.offers.iter().map(|(offer, _)| *offer).collect();
@@ -158,13 +161,18 @@ impl ConfigurationNegotiator {
         } else {
             self.follower.blocks()
         };
-        let Some(agreed) = negotiate(history, current, &offers, held.map(StoreOccupancy::of_blocks))
-        else {
+        let Some(agreed) = negotiate(
+            history,
+            current,
+            &offers,
+            held.map(StoreOccupancy::of_blocks),
+        ) else {
             return Ok(());
         };
 
         let youngest_ms = registered.iter().map(|process| process.uptime_ms).min();
-        let challenge = OldReleaseChallenge::new(self.settings.registration, youngest_ms.unwrap_or(0));
+        let challenge =
+            OldReleaseChallenge::new(self.settings.registration, youngest_ms.unwrap_or(0));
 
         let mut invocation = CONFIGURE.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.stream());
@@ -278,7 +286,10 @@ impl ConfigurationNegotiator {
     }
 }
 
-pub(crate) async fn rules_in_force(link: &MasterLink, keys: &RedisKeyNames) -> Result<Rules, LinkError> {
+pub(crate) async fn rules_in_force(
+    link: &MasterLink,
+    keys: &RedisKeyNames,
+) -> Result<Rules, LinkError> {
     let read = redis::Cmd::hget(keys.meta(), "configuration");
     let text: Option<String> = link.command(&read).await?;
 
@@ -290,7 +301,10 @@ pub(crate) async fn rules_in_force(link: &MasterLink, keys: &RedisKeyNames) -> R
 fn offer(text: &str) -> Option<ConfigurationOffer> {
     let mut numbers = text.split(' ');
     let rules = Rules(numbers.next()?.parse().ok()?);
-    Some(ConfigurationOffer::fixed(rules, numbers.next()?.parse().ok()?))
+    Some(ConfigurationOffer::fixed(
+        rules,
+        numbers.next()?.parse().ok()?,
+    ))
 }
 
 /// Reads `RULES BLOCKS RENEWED UPTIME default|set`, and ignores what follows. A process of 0.3.0 lacks

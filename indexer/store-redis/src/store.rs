@@ -60,7 +60,8 @@ impl RedisStore {
             let keys = RedisKeyNames::new(&settings.prefix);
 
             let master = MasterTracker::follow(&settings);
-            let new_link = || MasterLink::new(Arc::clone(&settings), master.clone(), Duration::ZERO);
+            let new_link =
+                || MasterLink::new(Arc::clone(&settings), master.clone(), Duration::ZERO);
             let link = new_link();
             let clock = new_link();
 

@@ -269,7 +269,8 @@ mod tests {
 
     #[test]
     fn an_older_format_is_a_finding_that_names_its_cause() {
-        let finding = |rules, in_force| ConfigurationOffer::fixed(rules, 1).format_finding(in_force);
+        let finding =
+            |rules, in_force| ConfigurationOffer::fixed(rules, 1).format_finding(in_force);
 
         for (offered, in_force, missing, cause) in [
             (
@@ -314,7 +315,8 @@ mod tests {
             (Some((2, 9)), [offer(2, 5), offer(2, 5)], Some((2, 5))),
         ] {
             let current = current.map(of);
-            let offers = offers.map(|offer| offer.unwrap_or_else(|| ConfigurationOffer::of_silent(current)));
+            let offers =
+                offers.map(|offer| offer.unwrap_or_else(|| ConfigurationOffer::of_silent(current)));
             let agreed = negotiate(HistoryId(1), current, &offers, None);
             assert_eq!(agreed, expected.map(of), "{current:?}, {offers:?}");
         }

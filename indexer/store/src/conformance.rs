@@ -15,9 +15,9 @@ mod concurrent;
 mod drains;
 mod edges;
 mod fleet;
-mod learning;
 mod ingestor;
 mod ingestors;
+mod learning;
 mod leases;
 mod make;
 mod reader;
@@ -50,13 +50,13 @@ pub use edges::{
     orphan_blocks_are_listed_once_their_parent_arrives,
     unfilled_gap_lowers_trust_and_counts_lost_messages,
 };
-pub use learning::{
-    Outage, ancestry_answer_of_maximum_length_is_accepted,
-    lora_adapter_churn_does_not_exhaust_key_spaces, cache_is_learned_after_missed_events,
-};
 pub use ingestors::{
     endpoints_removed_under_load_leave_the_others, gaps_given_up_by_several_ingestors_count_once,
     overlapping_ingestors_equal_a_single_ingestor, revisions_of_concurrent_writers_are_unique,
+};
+pub use learning::{
+    Outage, ancestry_answer_of_maximum_length_is_accepted, cache_is_learned_after_missed_events,
+    lora_adapter_churn_does_not_exhaust_key_spaces,
 };
 pub use leases::{
     an_outdated_renewal_changes_nothing, late_messages_stay_out_after_a_restart,

@@ -30,7 +30,7 @@ use loadtest_testbed::LIMIT;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use self::round::{OldAndNewCosts, ComparisonRound};
+use self::round::{ComparisonRound, OldAndNewCosts};
 use self::scorer_events::PromptShape;
 use self::workload::Workload;
 use crate::Report;

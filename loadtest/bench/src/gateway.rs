@@ -23,7 +23,9 @@ mod steady;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub(crate) use client::full;
-pub use client::{CompleteResponse, Body, Client, Failure, RequestBodySender, get, post, post_bytes, with_header};
+pub use client::{
+    Body, Client, CompleteResponse, Failure, RequestBodySender, get, post, post_bytes, with_header,
+};
 pub use clusters::{Cluster, Clusters};
 pub(crate) use deployment::start_gateway;
 pub use deployment::{EnvoyWithPicker, GatewaySetup};
@@ -32,10 +34,10 @@ pub use echo::{EchoEngine, RequestAtEngine};
 pub use envoy::{Envoy, EnvoyClusterKind};
 pub use index::{Fleet, start_index};
 pub(crate) use index::{TOKENIZER, caught_up, start_discoverable_engines, start_engines};
-pub use manifests::{Manifests, PickingMode, InferenceModelManifest};
+pub use manifests::{InferenceModelManifest, Manifests, PickingMode};
 pub use programs::Programs;
-pub use stack::{FrontEnd, InjectedOutage, FrontEndStack};
-pub use steady::{MakeRequest, ObservedResponse, ClosedLoopLoad};
+pub use stack::{FrontEnd, FrontEndStack, InjectedOutage};
+pub use steady::{ClosedLoopLoad, MakeRequest, ObservedResponse};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

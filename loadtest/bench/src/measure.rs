@@ -84,7 +84,10 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration> {
 }
 
 /// Runs slices forwards and backwards, as in A B B A, which cancels a steady drift of the machine's speed.
-async fn alternate<S: BenchmarkSubject>(sides: &mut [NamedSubject<S>], duration: Duration) -> Result<Vec<MeasuredCost>> {
+async fn alternate<S: BenchmarkSubject>(
+    sides: &mut [NamedSubject<S>],
+    duration: Duration,
+) -> Result<Vec<MeasuredCost>> {
     let started = Instant::now();
     let mut meters = Vec::new();
     for side in &*sides {

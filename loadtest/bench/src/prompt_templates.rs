@@ -8,7 +8,9 @@ use std::collections::HashMap;
 use anyhow::{Context as _, Result};
 use loadtest_engines::BLOCK_SIZE;
 
-use crate::publishers::{MessageMix, PROMPT_BLOCKS, UnsentMessage, messages_of_prompt, numbered_prompt};
+use crate::publishers::{
+    MessageMix, PROMPT_BLOCKS, UnsentMessage, messages_of_prompt, numbered_prompt,
+};
 
 /// Enough that a CPU cannot learn the sizes of all tokens, which would make decoding too cheap.
 const TEMPLATES: usize = 61;
@@ -92,8 +94,12 @@ impl EventMessageTemplate {
             let mut put =
                 |bytes: &[u8]| message.payload[*offset..][..bytes.len()].copy_from_slice(bytes);
             match *field {
-                OverwrittenField::StoredHash { block } => put(&block_hash(new, block).to_be_bytes()),
-                OverwrittenField::RemovedHash { block } => put(&block_hash(oldest, block).to_be_bytes()),
+                OverwrittenField::StoredHash { block } => {
+                    put(&block_hash(new, block).to_be_bytes())
+                }
+                OverwrittenField::RemovedHash { block } => {
+                    put(&block_hash(oldest, block).to_be_bytes())
+                }
                 OverwrittenField::Token => put(&(WIDE_TOKEN_MIN + new as u32).to_be_bytes()),
             }
         }
@@ -108,13 +114,19 @@ fn templates_of_prompt(
 ) -> Result<Vec<EventMessageTemplate>> {
     let mut encoded = HashMap::new();
     for (block, hash) in numbered_prompt(new).hashes().into_iter().enumerate() {
-        encoded.insert(hash.to_be_bytes().to_vec(), OverwrittenField::StoredHash { block });
+        encoded.insert(
+            hash.to_be_bytes().to_vec(),
+            OverwrittenField::StoredHash { block },
+        );
     }
     let removed = oldest
         .into_iter()
         .flat_map(|oldest| numbered_prompt(oldest).hashes());
     for (block, hash) in removed.enumerate() {
-        encoded.insert(hash.to_be_bytes().to_vec(), OverwrittenField::RemovedHash { block });
+        encoded.insert(
+            hash.to_be_bytes().to_vec(),
+            OverwrittenField::RemovedHash { block },
+        );
     }
     for block in numbered_prompt(new).tokens().chunks(BLOCK_SIZE) {
         let token = block.iter().find(|token| **token >= WIDE_TOKEN_MIN);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use loadtest_engines::{Engine, LosslessPublisher, LosslessConnection, Prompt, payload, stamp};
+use loadtest_engines::{Engine, LosslessConnection, LosslessPublisher, Prompt, payload, stamp};
 use simulator::engine::CacheEvent;
 use simulator::unix_time;
 

@@ -351,7 +351,8 @@ async fn more_cache(kvatlas: &Path, trace: Arc<Trace>, multiples: &[usize]) -> R
 /// Returns the engines' own hit rate in percent, and the gateway's sums.
 async fn replay(kvatlas: &Path, trace: &Arc<Trace>, times: usize) -> Result<(f64, Value)> {
     const CLIENTS: usize = 8;
-    let setup = SavingsTestbed::new(kvatlas, TRACE_ENGINES, times * TRACE_CACHE_TOKENS, 0.0).await?;
+    let setup =
+        SavingsTestbed::new(kvatlas, TRACE_ENGINES, times * TRACE_CACHE_TOKENS, 0.0).await?;
     let gateway = &setup.start("gateway", Role::Gateway, json!({})).await?;
     setup.until_counted(gateway).await?;
     let (mut prompts, mut cached) = (0, 0);

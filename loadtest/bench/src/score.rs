@@ -120,7 +120,11 @@ async fn latencies(args: &Args, world: &mut ScoreDeployment) -> Result<Report> {
         "echo p99 us",
     ];
     let mut report = Report::new(title, &columns);
-    let rows = [BackgroundEventLoad::None, BackgroundEventLoad::AtRate, BackgroundEventLoad::AsFastAsTaken];
+    let rows = [
+        BackgroundEventLoad::None,
+        BackgroundEventLoad::AtRate,
+        BackgroundEventLoad::AsFastAsTaken,
+    ];
     let mut sums = rows.map(|_| (0, 0.0, Times::default()));
     for _ in 0..args.turns {
         for (events, (sent, seconds, times)) in rows.iter().zip(&mut sums) {
@@ -151,7 +155,11 @@ async fn latencies(args: &Args, world: &mut ScoreDeployment) -> Result<Report> {
 type Times = (Vec<f64>, Vec<f64>);
 
 /// Returns the block events sent, the seconds taken, and the times of the calls.
-async fn round(args: &Args, world: &mut ScoreDeployment, events: BackgroundEventLoad) -> Result<(u64, f64, Times)> {
+async fn round(
+    args: &Args,
+    world: &mut ScoreDeployment,
+    events: BackgroundEventLoad,
+) -> Result<(u64, f64, Times)> {
     let time = args.seconds;
     let stop = Arc::new(AtomicBool::new(false));
     let requests = tokens(&world.prompts);
@@ -169,7 +177,9 @@ async fn round(args: &Args, world: &mut ScoreDeployment, events: BackgroundEvent
             0
         }
         BackgroundEventLoad::AtRate => world.fleet.send_paced(args.rate, time, |_, _| {}).await?,
-        BackgroundEventLoad::AsFastAsTaken => world.fleet.send_while(|_| started.elapsed() < time).await?,
+        BackgroundEventLoad::AsFastAsTaken => {
+            world.fleet.send_while(|_| started.elapsed() < time).await?
+        }
     };
     let seconds = started.elapsed().as_secs_f64();
     stop.store(true, Ordering::Relaxed);
@@ -237,7 +247,11 @@ async fn forms(args: &Args, world: &ScoreDeployment) -> Result<Report> {
 
 /// A scorer that has followed all events of a Raft store, beside one that started from a snapshot, and
 /// beside one with TLS. An index is fast only where the blocks of a chain arrived in their order.
-async fn replicated(args: &Args, program: &Path, placement: &ContextPlacement) -> Result<[Report; 2]> {
+async fn replicated(
+    args: &Args,
+    program: &Path,
+    placement: &ContextPlacement,
+) -> Result<[Report; 2]> {
     let prompts = placement.asked();
     let side = async |name: &str, kvatlas: &Deployment, requests: Requests, callers: usize| {
         verify(kvatlas, &prompts).await?;
@@ -296,7 +310,11 @@ const COST_COLUMNS: &[&str] = &[
 ];
 
 /// Callers share the cores with the server, so a rate is per second of the server's own CPU time.
-async fn add_costs(report: &mut Report, args: &Args, sides: &mut [NamedSubject<ClosedLoopCallers>]) -> Result<()> {
+async fn add_costs(
+    report: &mut Report,
+    args: &Args,
+    sides: &mut [NamedSubject<ClosedLoopCallers>],
+) -> Result<()> {
     let time = args.seconds * u32::try_from(args.turns * sides.len())?;
     let costs = measure(sides, time).await?;
 

@@ -21,7 +21,7 @@ use self::chats::{ChatArgs, ChatCallers};
 use self::cut_off::{ScorerPartition, history_bytes};
 use self::load::AchievedLoad;
 use crate::Report;
-use crate::publishers::{PublisherFleet, MODEL, MessageMix, PROMPT_BLOCKS};
+use crate::publishers::{MODEL, MessageMix, PROMPT_BLOCKS, PublisherFleet};
 use crate::report::name_of;
 use crate::store::{Deployment, ScorerView, StoreUnderTest};
 use crate::usage::{ProcessResourceUsage, machine, processor_seconds};
@@ -193,8 +193,14 @@ async fn full_fleet(
     let prompts_for = |blocks: usize| blocks.div_ceil(engines * PROMPT_BLOCKS).max(1);
     let prompts = prompts_for(args.memberships);
     let sharing = args.engines_per_connection.into();
-    let mut fleet =
-        PublisherFleet::with_new_prompts(&deployment.events, 0..engines, sharing, prompts, args.mix).await?;
+    let mut fleet = PublisherFleet::with_new_prompts(
+        &deployment.events,
+        0..engines,
+        sharing,
+        prompts,
+        args.mix,
+    )
+    .await?;
 
     for part in (0..prompts).step_by(prompts_for(FILL_STEP_BLOCKS)) {
         fleet.fill_to(part).await?;
@@ -333,13 +339,16 @@ impl Observations {
 
     /// Each process's last memory and disk.
     fn sizes(&self) -> String {
-        let each = self.processes.iter().map(|ProcessUsageSeries { name, last, .. }| {
-            format!(
-                "{name} {}/{}",
-                mib(last.resident_bytes),
-                mib(last.disk_bytes)
-            )
-        });
+        let each = self
+            .processes
+            .iter()
+            .map(|ProcessUsageSeries { name, last, .. }| {
+                format!(
+                    "{name} {}/{}",
+                    mib(last.resident_bytes),
+                    mib(last.disk_bytes)
+                )
+            });
         each.collect::<Vec<_>>().join(", ")
     }
 

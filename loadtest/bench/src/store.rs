@@ -16,7 +16,7 @@ use loadtest_testbed::Testbed;
 use tokio::task::JoinSet;
 
 use crate::Report;
-use crate::publishers::{PublisherFleet, MessageMix, now_micros};
+use crate::publishers::{MessageMix, PublisherFleet, now_micros};
 use crate::quantiles::Quantiles;
 use crate::report::name_of;
 use crate::usage::{ProcessResourceUsage, machine};
@@ -104,7 +104,8 @@ async fn measure(
     bed.cores = args.cores;
 
     let mut deployment = Deployment::start(store, bed).await?;
-    let mut fleet = PublisherFleet::connect(&deployment.events, 0..engines, PROMPTS_HELD, args.mix).await?;
+    let mut fleet =
+        PublisherFleet::connect(&deployment.events, 0..engines, PROMPTS_HELD, args.mix).await?;
     let mut scorer = deployment.view().await?;
     fleet.fill().await?;
     scorer.caught_up(&fleet).await.context("fill the caches")?;
@@ -152,7 +153,11 @@ async fn measure(
 }
 
 /// Each process's processor seconds for a million block events, and its bytes written for one.
-fn costs(before: &[(String, ProcessResourceUsage)], after: &[(String, ProcessResourceUsage)], events: u64) -> [String; 2] {
+fn costs(
+    before: &[(String, ProcessResourceUsage)],
+    after: &[(String, ProcessResourceUsage)],
+    events: u64,
+) -> [String; 2] {
     let mut processor = Vec::new();
     let mut written = Vec::new();
 
@@ -172,7 +177,8 @@ fn costs(before: &[(String, ProcessResourceUsage)], after: &[(String, ProcessRes
 /// are numbered from `first`.
 async fn beside_flood(deployment: &Deployment, first: usize, time: Duration) -> Result<Vec<f64>> {
     let mix = MessageMix::PREFILL_ONLY;
-    let engine = |number| PublisherFleet::connect(&deployment.events, number..number + 1, PROMPTS_HELD, mix);
+    let engine =
+        |number| PublisherFleet::connect(&deployment.events, number..number + 1, PROMPTS_HELD, mix);
     let (mut quiet, mut flood) = (engine(first).await?, engine(first + 1).await?);
     let scorer = deployment.view().await?;
     let mut flooding = JoinSet::new();

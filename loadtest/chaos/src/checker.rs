@@ -119,7 +119,11 @@ impl ScorerInvariantChecker {
                 self.violation("answer", &what);
             }
         }
-        let mut names: Vec<_> = answer.endpoints.iter().map(|endpoint| &endpoint.address).collect();
+        let mut names: Vec<_> = answer
+            .endpoints
+            .iter()
+            .map(|endpoint| &endpoint.address)
+            .collect();
         names.sort();
         names.dedup();
         if names.len() != answer.endpoints.len() {
@@ -140,9 +144,16 @@ impl ScorerInvariantChecker {
         if !self.same_process(seen, revision) {
             return Ok(());
         }
-        for endpoint in answer.endpoints.iter().filter(|endpoint| endpoint.matched_blocks > 0) {
+        for endpoint in answer
+            .endpoints
+            .iter()
+            .filter(|endpoint| endpoint.matched_blocks > 0)
+        {
             if endpoint.address != owner {
-                let what = format!("scores {} for a prompt that only {owner} ran", endpoint.address);
+                let what = format!(
+                    "scores {} for a prompt that only {owner} ran",
+                    endpoint.address
+                );
                 self.violation("I9", &what);
             } else if let Some(wrong) = seen.incarnations.scored(engine, incarnation, revision) {
                 let what = format!("{}: {wrong}", self.name);

@@ -156,11 +156,17 @@ pub(crate) fn is_transport_error(status: &Status) -> bool {
 
 /// Blocks matched by the endpoint with this address.
 pub(crate) fn matched(answer: &ScoreResponse, address: &str) -> u32 {
-    let found = answer.endpoints.iter().find(|endpoint| endpoint.address == address);
+    let found = answer
+        .endpoints
+        .iter()
+        .find(|endpoint| endpoint.address == address);
     found.map_or(0, |endpoint| endpoint.matched_blocks)
 }
 
 pub(crate) fn longest_match(answer: &ScoreResponse) -> u32 {
-    let matched = answer.endpoints.iter().map(|endpoint| endpoint.matched_blocks);
+    let matched = answer
+        .endpoints
+        .iter()
+        .map(|endpoint| endpoint.matched_blocks);
     matched.max().unwrap_or(0)
 }

@@ -156,7 +156,10 @@ impl SystemUnderTest {
             let (mut events, mut replay) = (ports.events, ports.replay);
             if self.settings.scenario == Scenario::SilentEngines {
                 for port in [&mut events, &mut replay] {
-                    let proxy = self.links.proxy(*port, NetworkParty::Engine(number)).await?;
+                    let proxy = self
+                        .links
+                        .proxy(*port, NetworkParty::Engine(number))
+                        .await?;
                     *port = proxy.address().port();
                     self.engine_proxies.push(proxy);
                 }
@@ -188,7 +191,8 @@ impl SystemUnderTest {
             if self.settings.injects(Scenario::StoreFull) {
                 ingestor.set_address(Port::Events, loopback(free_port().await?));
             }
-            let member = ProcessUnderTest::new(NetworkParty::Ingestor(index), ingestor, &self.links);
+            let member =
+                ProcessUnderTest::new(NetworkParty::Ingestor(index), ingestor, &self.links);
             self.ingestors.push(member);
         }
 
@@ -234,7 +238,11 @@ impl SystemUnderTest {
         server.set(json!({"models": [{"name": MODEL, "source": TOKENIZER}]}));
 
         let grpc = server.address(Port::Grpc).port();
-        let member = ProcessUnderTest::new(NetworkParty::Scorer(self.scorers.len()), server, &self.links);
+        let member = ProcessUnderTest::new(
+            NetworkParty::Scorer(self.scorers.len()),
+            server,
+            &self.links,
+        );
         self.scorers.push(Scorer { member, grpc });
     }
 

@@ -9,7 +9,7 @@ use std::fs;
 use std::sync::Arc;
 
 use anyhow::Result;
-use loadtest_engines::{Proxy, LinkQuality};
+use loadtest_engines::{LinkQuality, Proxy};
 use loadtest_testbed::{free_port, loopback};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -139,7 +139,12 @@ impl Links {
     }
 
     /// Who has made a new connection. `None` while no link to `to` has a fault.
-    fn source_during_fault(&self, client_port: u16, proxy_port: u16, to: NetworkParty) -> Option<NetworkParty> {
+    fn source_during_fault(
+        &self,
+        client_port: u16,
+        proxy_port: u16,
+        to: NetworkParty,
+    ) -> Option<NetworkParty> {
         let inner = self.inner.lock();
         let is_stale = inner.stale_dns.keys().any(|(_, target)| *target == to);
         if !is_stale && !inner.qualities.contains_key(&to) {
@@ -176,14 +181,23 @@ impl NetworkState {
 }
 
 impl Connection {
-    fn source(&mut self, sockets: &SocketTable, running: &HashMap<u32, NetworkParty>) -> NetworkParty {
+    fn source(
+        &mut self,
+        sockets: &SocketTable,
+        running: &HashMap<u32, NetworkParty>,
+    ) -> NetworkParty {
         *self.from.get_or_insert_with(|| {
             who_is_behind(sockets, self.client_port, self.proxy_port, running)
         })
     }
 }
 
-fn who_is_behind(table: &str, peer: u16, local: u16, running: &HashMap<u32, NetworkParty>) -> NetworkParty {
+fn who_is_behind(
+    table: &str,
+    peer: u16,
+    local: u16,
+    running: &HashMap<u32, NetworkParty>,
+) -> NetworkParty {
     let process = process_behind(table, peer, local, running.keys().copied());
     process.map_or(NetworkParty::Suite, |process| running[&process])
 }

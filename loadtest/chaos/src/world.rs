@@ -25,7 +25,7 @@ use crate::scenario::Scenario;
 use crate::scheduler::{self, SchedulerClient};
 use crate::second_name::{self, ComparedScorer};
 use crate::warm::WarmEngine;
-use crate::writer::{SharedAckTracker, ChainAppender};
+use crate::writer::{ChainAppender, SharedAckTracker};
 use crate::{Backend, Settings, recovery};
 
 /// Concurrent writers, each with a publisher of its own.
@@ -242,7 +242,11 @@ impl World {
     pub(crate) async fn await_convergence(&self) {
         self.step("learn the warm engine's cache");
         let limit = self.cluster.settings.settle_limit;
-        self.warm.lock().await.await_convergence(limit, &self.findings).await;
+        self.warm
+            .lock()
+            .await
+            .await_convergence(limit, &self.findings)
+            .await;
     }
 
     /// A process that has exited by itself is a violation.

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use rand::Rng;
 use rand::rngs::SmallRng;
-use simulator::engine::{CacheEvent, Extras, VllmVersion, Hasher, ChainedBlockHash, StoredBlockRun};
+use simulator::engine::{
+    CacheEvent, ChainedBlockHash, Extras, Hasher, StoredBlockRun, VllmVersion,
+};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Tokens per block of the simulated engines.

@@ -247,7 +247,11 @@ mod tests {
 
     #[test]
     fn chunks_queue_on_a_narrow_link() {
-        let (lane, now, delay) = (DirectionTraffic::default(), Instant::now(), Duration::from_millis(20));
+        let (lane, now, delay) = (
+            DirectionTraffic::default(),
+            Instant::now(),
+            Duration::from_millis(20),
+        );
         let pass = || {
             lane.pass(
                 now,

@@ -52,7 +52,10 @@ pub enum ProcessState {
 impl TestEngine {
     /// Lists one model, and answers the monitor's other queries with 404. Without a model's name,
     /// `script` gets these queries too.
-    pub async fn start<F>(model: &str, script: impl Fn(ReceivedRequest) -> F + Send + Sync + 'static) -> Self
+    pub async fn start<F>(
+        model: &str,
+        script: impl Fn(ReceivedRequest) -> F + Send + Sync + 'static,
+    ) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -63,7 +66,10 @@ impl TestEngine {
     }
 
     /// As [`start`](Self::start), for a test without a runtime.
-    pub fn on_thread<F>(model: &str, script: impl Fn(ReceivedRequest) -> F + Send + Sync + 'static) -> Self
+    pub fn on_thread<F>(
+        model: &str,
+        script: impl Fn(ReceivedRequest) -> F + Send + Sync + 'static,
+    ) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
     {

@@ -7,10 +7,10 @@
 //! ```
 //! A test that needs a cache, a scheduler or KV events takes the crate `simulator` instead.
 
-mod request;
 mod engine;
+mod request;
 mod serve;
 pub mod wire;
 
-pub use request::{ReceivedRequest, Connection, PATIENCE};
 pub use engine::{Answer, ProcessState, TestEngine};
+pub use request::{Connection, PATIENCE, ReceivedRequest};

@@ -12,11 +12,12 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::{Answer, ReceivedRequest, Connection, ProcessState};
+use crate::{Answer, Connection, ProcessState, ReceivedRequest};
 
 pub(crate) const METRICS: &str = "/metrics";
 
-type Script = Box<dyn Fn(ReceivedRequest) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
+type Script =
+    Box<dyn Fn(ReceivedRequest) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
 
 pub(crate) struct Server {
     address: SocketAddr,

@@ -61,7 +61,12 @@ pub async fn start_all(servers: &mut [Server]) -> Result<()> {
 
 /// The configuration.
 impl Server {
-    pub(crate) fn new(kind: ProgramKind, program: Program, folder: Arc<Folder>, limit: Duration) -> Self {
+    pub(crate) fn new(
+        kind: ProgramKind,
+        program: Program,
+        folder: Arc<Folder>,
+        limit: Duration,
+    ) -> Self {
         Self {
             program,
             settings: json!({}),

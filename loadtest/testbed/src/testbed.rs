@@ -78,7 +78,12 @@ impl Testbed {
     pub fn command(&self, name: &str, args: &[&str]) -> Server {
         let args = args.iter().map(|&arg| arg.to_owned());
         let program = Program::new(&self.kvatlas, self.folder(), name, args);
-        let mut server = Server::new(ProgramKind::Kvatlas, program, Arc::clone(&self.folder), self.limit);
+        let mut server = Server::new(
+            ProgramKind::Kvatlas,
+            program,
+            Arc::clone(&self.folder),
+            self.limit,
+        );
         server.cores = self.cores;
         server.set(self.settings.clone());
 
@@ -90,7 +95,12 @@ impl Testbed {
     /// Prepares another program, such as Envoy. It counts as ready when it listens at `address`.
     pub fn program(&self, name: &str, binary: &Path, address: SocketAddr) -> Server {
         let program = Program::new(binary, self.folder(), name, []);
-        let mut server = Server::new(ProgramKind::Other, program, Arc::clone(&self.folder), self.limit);
+        let mut server = Server::new(
+            ProgramKind::Other,
+            program,
+            Arc::clone(&self.folder),
+            self.limit,
+        );
         server.set_address(Port::Listen, address);
         server
     }

@@ -1,7 +1,8 @@
 //! What is needed only while processes of older releases share a store with newer ones.
 
 use crate::{
-    Batch, Change, Command, EventsCommand, Extras, GroupNeeds, GroupBlocksStored, KeySpace, Medium, Rules,
+    Batch, Change, Command, EventsCommand, Extras, GroupBlocksStored, GroupNeeds, KeySpace, Medium,
+    Rules,
 };
 
 impl KeySpace {

@@ -26,8 +26,8 @@ pub use ids::{
 };
 pub use keys::content::{ContentChain, LocalHash, SEED as CONTENT_SEED, opaque_local_hash};
 pub use keys::extras::{
-    CacheSalt, ExtraKey, ExtraKeyRef, MultimodalKeyForm, Lora, MediaItem, PromptContext, PromptExtras,
-    block_extras, event_extras,
+    CacheSalt, ExtraKey, ExtraKeyRef, Lora, MediaItem, MultimodalKeyForm, PromptContext,
+    PromptExtras, block_extras, event_extras,
 };
 pub use keys::group::{CacheGroup, GroupNeeds, marker_hash};
 pub use keys::inner::{AT_BLOCK_END, InnerMarkerInput, inner_marker_key};
@@ -36,7 +36,7 @@ pub use keys::prompt::{Coverage, UnknowableReason, content_keys, engine_keys, sg
 pub use keys::space::{Extras, KEY_VERSION, KeySpace, Profile, Scope};
 pub use keys::text::TextSpace;
 pub use medium::{Medium, MediumSet, UnknownMedium, tier_hash};
-pub use state::cache_fill::{CacheFillTracker, OverfullMedium, FillSample};
+pub use state::cache_fill::{CacheFillTracker, FillSample, OverfullMedium};
 pub use state::change::{
     Batch, Change, Command, Cursor, EventsCommand, Message, Outcome, Refusal, SequenceGap,
     StoredBlock,
@@ -47,6 +47,6 @@ pub use state::drain::{DrainChange, DrainId, DrainRecord, DrainedEndpoint};
 pub use state::group_store::{GroupBlocksStored, Placement};
 pub use state::learning::{Ancestry, Learning, LearningPhase, Question, Sweep};
 pub use state::lease::{
-    PublisherLeaseStatus, IngestorId, Lease, LeaseRenewal, LeaseTable, LeaseTerm, LeasedPublisher,
+    IngestorId, Lease, LeaseRenewal, LeaseTable, LeaseTerm, LeasedPublisher, PublisherLeaseStatus,
 };
 pub use state::route::{RouteKind, RouteRecorded, Source};

@@ -12,8 +12,8 @@ pub use scheme::HashScheme;
 use crate::engine::{EngineExtras, EngineHasher, sglang};
 use crate::{
     Ancestry, BlockKey, CacheSalt, ContentChain, Coverage, EngineHash, Extras, InnerMarkerInput,
-    MultimodalKeyForm, KeySpace, LocalHash, Lora, MediaItem, Profile, PromptContext, Publisher, Scope,
-    TokenId, content_keys, engine_keys, opaque_local_hash,
+    KeySpace, LocalHash, Lora, MediaItem, MultimodalKeyForm, Profile, PromptContext, Publisher,
+    Scope, TokenId, content_keys, engine_keys, opaque_local_hash,
 };
 
 /// A prompt, and the key space in which an engine may have stored it.

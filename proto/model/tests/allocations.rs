@@ -3,8 +3,8 @@
 use allocation_counter::measure;
 use proto_model::engine::{EngineHasher, HashAlgorithm, HashRules};
 use proto_model::{
-    BlockKey, Extras, MultimodalKeyForm, KeySpace, LocalHash, Profile, PromptContext, TokenId, content_keys,
-    engine_keys,
+    BlockKey, Extras, KeySpace, LocalHash, MultimodalKeyForm, Profile, PromptContext, TokenId,
+    content_keys, engine_keys,
 };
 
 const TOKENS: usize = 4_096;

@@ -11,7 +11,8 @@ mod pool;
 
 pub use drains::{DrainFollower, PoolLister, drain_routes};
 pub use listing::{
-    DrainAnswer, DrainProgress, EndpointListing, EndpointProblem, ListedLoad, ListedPeer, PoolListing,
+    DrainAnswer, DrainProgress, EndpointListing, EndpointProblem, ListedLoad, ListedPeer,
+    PoolListing,
 };
 pub use metrics::register_metrics;
 pub use pool::{EngineActionRequest, PoolAdmin};

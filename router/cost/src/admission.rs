@@ -84,7 +84,12 @@ impl NewContext {
     }
 
     /// A request that passes without room displaces the context that has paused longest.
-    pub fn may_pass(&self, demand: &EngineGroupDemand, others: OtherNewContexts, waited: Duration) -> bool {
+    pub fn may_pass(
+        &self,
+        demand: &EngineGroupDemand,
+        others: OtherNewContexts,
+        waited: Duration,
+    ) -> bool {
         // The work of reserved requests is not in the demand yet, so they take the time one by one.
         let has_time = others.reserved_tokens == 0 && demand.entering_share() < ENTERING_SHARE_MAX;
 

@@ -20,8 +20,8 @@ use hashbrown::HashMap;
 use self::other_parts::OtherPickerRequests;
 use self::own_part::OwnRequests;
 use crate::{
-    AdapterId, AdapterState, Adapters, ConversationHash, InFlightLoad, Load, NewContext, Policy,
-    PreviousTurn, SentRequestId, SentRequest, SentRequests, EndpointUsage,
+    AdapterId, AdapterState, Adapters, ConversationHash, EndpointUsage, InFlightLoad, Load,
+    NewContext, Policy, PreviousTurn, SentRequest, SentRequestId, SentRequests,
 };
 
 /// A picker tells the others at once that it has sent a request, but at most once in this time. The pause

@@ -42,17 +42,17 @@ pub use admission::{ADMISSION_INTERVAL, NewContext, OtherNewContexts, WAIT_MAX};
 pub use candidate::{Candidate, PrefixSharing, share_of_others};
 pub use capacity::{CapacityLearner, Counters, QueuePrecedence};
 pub use cost::Cost;
-pub use demand::{PickerBacklog, EngineGroupDemand, EngineInGroup};
+pub use demand::{EngineGroupDemand, EngineInGroup, PickerBacklog};
 pub use ledger::{
-    RequestLedger, Placement, PrefillEnd, RequestState, UPDATE_INTERVAL, URGENT_UPDATE_PAUSE,
+    Placement, PrefillEnd, RequestLedger, RequestState, UPDATE_INTERVAL, URGENT_UPDATE_PAUSE,
 };
 pub use load::{EngineCapacity, InFlightLoad, Load};
 pub use policy::Policy;
 pub use request::SelectionRequest;
-pub use select::{SelectionReason, Selection, SelectionError, WaitLimit, select, select_within};
+pub use select::{Selection, SelectionError, SelectionReason, WaitLimit, select, select_within};
 pub use sent::{
-    ConversationHash, FoundContext, PreviousTurn, ResumedContext, SentRequestId, SentRequest, SentRequests,
-    SharedPrefix, EndpointUsage,
+    ConversationHash, EndpointUsage, FoundContext, PreviousTurn, ResumedContext, SentRequest,
+    SentRequestId, SentRequests, SharedPrefix,
 };
 pub use shortlist::{COMPARED_WHOLE_MAX, LONGEST_PREFIXES, draw};
 pub use speed::{DecodeSpeed, PrefillSpeed};

@@ -6,7 +6,7 @@ mod wait_limit;
 
 use std::time::Duration;
 
-use self::ranking::{RankedCandidate, CheapestCandidates};
+use self::ranking::{CheapestCandidates, RankedCandidate};
 pub use self::wait_limit::WaitLimit;
 use crate::candidate::Candidate;
 use crate::cost::{Cost, CostModel, mean, peer};

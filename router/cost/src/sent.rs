@@ -15,9 +15,9 @@ use crate::capacity::QueuePrecedence;
 use crate::load::{InFlightLoad, Load};
 use crate::policy::Policy;
 use crate::sent::conversations::{ContextId, LiveConversations};
-use crate::sent::prefills::{PendingPrefills, EngineQueueSample};
+use crate::sent::prefills::{EngineQueueSample, PendingPrefills};
 use crate::sent::priorities::InFlightPriorities;
-use crate::sent::work::{RecentPrefillWork, PrefillWorkRates};
+use crate::sent::work::{PrefillWorkRates, RecentPrefillWork};
 use crate::speed::{PrefillSpeed, PrefillThroughput};
 
 /// Limits of the timestamps. No usable load sample is older.

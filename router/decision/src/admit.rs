@@ -32,7 +32,7 @@ use arc_swap::{ArcSwap, Guard};
 use router_cost::NewContext;
 use router_discovery::Strategy;
 use router_monitor::{Engines, PoolSnapshot, PromptSize};
-use router_openai::{BodyDecoder, Refused, Steering};
+use router_openai::{BodyDecoder, Refused, SteeringFields};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -43,14 +43,14 @@ use crate::memory::PickerMemory;
 use crate::memory::tenants::TenantPermit;
 use crate::objective::{ObjectiveRules, TtftObjective};
 use crate::request::prompt_hashes::PromptHashes;
-use crate::request::{BYTES_PER_TOKEN, ParsedRequest, BodyParseDepth, Requirements};
+use crate::request::{BYTES_PER_TOKEN, BodyParseDepth, ParsedRequest, Requirements};
 use crate::updates::{LiveViewTopic, UpdateNotifier};
 use crate::{
     DecisionStats, FlowControlSettings, PickerSettings, QueueOutcome, RouteRequest, Scorers,
 };
 
 pub(crate) use queue::FullCacheAction;
-pub(crate) use supply::{ModelAvailability, EligibleCaches, FreeCapacity, EngineSupply};
+pub(crate) use supply::{EligibleCaches, EngineSupply, FreeCapacity, ModelAvailability};
 pub use waiting::QueuedModel;
 pub(crate) use waiting::WaitingCounts;
 
@@ -151,7 +151,8 @@ impl Admitter {
 
     pub(crate) fn topics(&self) -> Vec<Box<dyn LiveViewTopic>> {
         let queue = &self.queue;
-        let mut topics: Vec<Box<dyn LiveViewTopic>> = vec![Box::new(QueueTopic::new(Arc::clone(queue)))];
+        let mut topics: Vec<Box<dyn LiveViewTopic>> =
+            vec![Box::new(QueueTopic::new(Arc::clone(queue)))];
         if self.flow_control().by_cache {
             topics.push(Box::new(queue.ages.clone()));
             topics.push(Box::new(queue.evictions.clone()));
@@ -364,7 +365,7 @@ impl Admitter {
             && let Some(body) = &route.body
         {
             // The box keeps this rare future from enlarging that of every request.
-            let reading = Steering::read(&self.decoder, &route.headers, body, route.deadline);
+            let reading = SteeringFields::read(&self.decoder, &route.headers, body, route.deadline);
             Box::pin(reading).await?.refuse_connecting()?;
         }
         Ok(())

@@ -72,7 +72,11 @@ impl Chooser {
     }
 
     /// `Some` if the request would add a conversation to the caches of this cluster.
-    pub(crate) fn new_context(&self, request: &Admitted<'_>, matched: &Matched) -> Option<NewContext> {
+    pub(crate) fn new_context(
+        &self,
+        request: &Admitted<'_>,
+        matched: &Matched,
+    ) -> Option<NewContext> {
         // The prompt of a client's own KV transfer has been computed, and a reservation computes none.
         let adds_nothing = !request.parsed.is_scored()
             || request.has_kv_transfer

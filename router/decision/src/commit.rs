@@ -31,8 +31,8 @@ use crate::memory::in_flight::InFlightTracker;
 use crate::prefix::{Matched, ScoredPrompt};
 use crate::scorer_client::DecisionReport;
 use crate::{
-    ClusterHop, DecisionStats, ObjectiveOutcome, P2pSource, PickerSettings, Prefill, Routed,
-    Scorers, KvTransferPlan, stable_hash,
+    ClusterHop, DecisionStats, KvTransferPlan, ObjectiveOutcome, P2pSource, PickerSettings,
+    Prefill, Routed, Scorers, stable_hash,
 };
 
 pub(crate) use report::RefusedRequestSummary;
@@ -282,7 +282,11 @@ fn transfers(
     }))
 }
 
-fn cluster_hop(request: &Admitted<'_>, eligible: &EligibleEngines, chosen: &Assignment) -> ClusterHop {
+fn cluster_hop(
+    request: &Admitted<'_>,
+    eligible: &EligibleEngines,
+    chosen: &Assignment,
+) -> ClusterHop {
     // Any healthy engine of this cluster will do if the peer is lost. The hash spreads the requests.
     let mut local_fallback = None;
     if chosen.engine().peer().is_some() {

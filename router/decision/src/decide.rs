@@ -17,7 +17,7 @@ use crate::{FatalRequests, KnownClient, OtherPickers, RouteRequest, ScoreError};
 pub use cluster_hop::{ClusterHop, LIMITED_HEADER};
 pub(crate) use routed::host_of;
 pub use routed::{
-    P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, Routed, SOURCE_HEADER, KvTransferPlan,
+    KvTransferPlan, P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, Routed, SOURCE_HEADER,
 };
 
 #[async_trait]

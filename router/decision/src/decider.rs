@@ -20,13 +20,13 @@ use crate::admit::{Admitted, Admitter, CacheRoomVerdict, FullCacheAction};
 use crate::choose::{Chooser, shared_p2p_port};
 use crate::commit::{Committer, RefusedRequestSummary, Requester};
 use crate::filter::Filter;
-use crate::live::{self, Backlogs, UpdateTaskInputs, OtherPickers};
+use crate::live::{self, Backlogs, OtherPickers, UpdateTaskInputs};
 use crate::memory::{PickerMemory, Placement, saved_prompts};
-use crate::needs::{ModelScalingSignal, AutoscalingInputs};
+use crate::needs::{AutoscalingInputs, ModelScalingSignal};
 use crate::prefix::{Matched, PrefixMatcher};
 use crate::{
-    Decide, DecisionStats, ContextsAtEngine, FatalRequests, KnownClient, PickerSettings, QueuedModel,
-    RouteRequest, Routed, ScoreError, Scorers,
+    ContextsAtEngine, Decide, DecisionStats, FatalRequests, KnownClient, PickerSettings,
+    QueuedModel, RouteRequest, Routed, ScoreError, Scorers,
 };
 
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -107,7 +107,8 @@ impl Decider {
         if matched.eligible.decode.iter().any(is_peer) {
             without_room = FullCacheAction::GoToPeer;
         }
-        self.admitter.reserve_room(request, new_context, without_room)
+        self.admitter
+            .reserve_room(request, new_context, without_room)
     }
 
     /// As [`Decide::decide`], but a request that would wait for room in the caches is refused. Its time until
@@ -428,7 +429,9 @@ struct PoolDecider {
 impl Decide for PoolDecider {
     async fn decide(&self, route: RouteRequest) -> Result<Routed, Refused> {
         let pool = Some(self.pool);
-        self.decider.decide_in(pool, route, FullCacheAction::Wait).await
+        self.decider
+            .decide_in(pool, route, FullCacheAction::Wait)
+            .await
     }
 
     fn refused(&self, request_id: &str, client: Option<&KnownClient>, kind: RefusedKind) {

@@ -30,7 +30,7 @@ use self::clusters::ClusterFilter;
 use self::eligible_set::{EligibleSet, EligibleSets};
 use self::p2p_sources::DrainedSources;
 use crate::PickerSettings;
-use crate::admit::{Admitted, ModelAvailability, EligibleCaches, FreeCapacity, EngineSupply};
+use crate::admit::{Admitted, EligibleCaches, EngineSupply, FreeCapacity, ModelAvailability};
 use crate::memory::PickerMemory;
 use crate::memory::multimodal::MultimodalItemIds;
 use crate::refusals::{model_away, no_endpoint};
@@ -86,7 +86,9 @@ impl Filter {
         let mut shortlist = Shortlist::new(self, set, requirements, request.hashes.conversation)?;
 
         shortlist.add_adapter_users(&request.parsed);
-        shortlist.add_multimodal_recipients(&MultimodalItemIds::of(&request.route, &request.parsed).omitted);
+        shortlist.add_multimodal_recipients(
+            &MultimodalItemIds::of(&request.route, &request.parsed).omitted,
+        );
         shortlist.add_recent_recipients(&request.hashes);
         Ok(shortlist)
     }

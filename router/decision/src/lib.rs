@@ -53,15 +53,15 @@ mod updates;
 
 pub use admit::QueuedModel;
 pub use decide::{
-    ClusterHop, Decide, LIMITED_HEADER, P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS,
-    Routed, SOURCE_HEADER, KvTransferPlan,
+    ClusterHop, Decide, KvTransferPlan, LIMITED_HEADER, P2pSource, PREFILL_HEADER, RANK_HEADER,
+    RANK_HEADERS, Routed, SOURCE_HEADER,
 };
 pub use decider::Decider;
 pub use departed::DepartedEndpointRemover;
 pub use filter::ContextsAtEngine;
 pub use hash::{TenantHash, stable_hash};
 pub use lifecycle::{
-    End, RoutingExplanation, Prefill, RequestEvent, ResponseObserver, can_transfer, needs_prefill,
+    End, Prefill, RequestEvent, ResponseObserver, RoutingExplanation, can_transfer, needs_prefill,
 };
 pub use live::OtherPickers;
 pub use memory::body_hash::BodyHash;
@@ -76,10 +76,10 @@ pub use request::{
 };
 pub use scorer_client::{REPORT_INTERVAL, ScoreError, ScorerApi, ScorerRequest, Scorers};
 pub use settings::{
-    FetchSettings, FlowControlSettings, PickerSettings, PoolSettings, ExtProcSettings, StrategyKind,
+    ExtProcSettings, FetchSettings, FlowControlSettings, PickerSettings, PoolSettings, StrategyKind,
 };
 pub use stats::{
-    DecisionStats, FallbackReason, DecisionMode, ModelStats, ObjectiveOutcome, PredictionStats,
+    DecisionMode, DecisionStats, FallbackReason, ModelStats, ObjectiveOutcome, PredictionStats,
     QueueOutcome, QueueStats, ScorerStats, StatsByModel,
 };
 

@@ -24,9 +24,9 @@ use crate::memory::prefixes::PendingPrefix;
 use crate::memory::tenants::TenantPermit;
 use crate::objective::TtftObjective;
 use crate::scorer_client::DecisionReport;
-use crate::{DecisionStats, DecisionMode, Scorers};
+use crate::{DecisionMode, DecisionStats, Scorers};
 
-pub use observer::{RoutingExplanation, RequestEvent, ResponseObserver};
+pub use observer::{RequestEvent, ResponseObserver, RoutingExplanation};
 pub use prefill::{Prefill, can_transfer, needs_prefill};
 pub(crate) use prefill::{PrefillPrompt, is_sglang, prefill_attempt};
 pub use router_openai::End;

@@ -22,8 +22,8 @@ mod adapters;
 mod attempts;
 mod backlogs;
 mod connector_probes;
-mod picker_queries;
 mod multimodal;
+mod picker_queries;
 mod prompts;
 mod requests;
 mod samples;
@@ -32,7 +32,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_live::{Exchange, Received, Update};
+use common_live::{ExchangeEvent, PickerExchange, ReceivedUpdate};
 use common_server::metrics::Gauge;
 use proto_api::v1::PickerNews;
 use router_cost::{UPDATE_INTERVAL, URGENT_UPDATE_PAUSE};
@@ -50,7 +50,7 @@ use crate::memory::fatal::FatalRequests;
 use crate::memory::in_flight::InFlightTracker;
 use crate::memory::multimodal::MultimodalItemLocations;
 use crate::memory::prefixes::PrefixMemory;
-use crate::updates::{UpdateOrigin, LiveViewTopic, UpdateNotifier};
+use crate::updates::{LiveViewTopic, UpdateNotifier, UpdateOrigin};
 use crate::{PickerSettings, Scorers, stable_hash};
 
 pub(crate) use backlogs::Backlogs;
@@ -98,7 +98,10 @@ pub(crate) fn start(
         scorers.stats().other_pickers_requests.clone(),
     )));
     topics.push(Box::new(SamplesTopic::new(keys(), member.id(), settings)));
-    topics.push(Box::new(MultimodalTopic::new(Arc::clone(parts.multimodal), keys())));
+    topics.push(Box::new(MultimodalTopic::new(
+        Arc::clone(parts.multimodal),
+        keys(),
+    )));
     topics.push(Box::new(AdaptersTopic::new(Arc::clone(engines))));
     topics.push(Box::new(FatalAttemptsTopic::new(
         Arc::clone(parts.fatal),
@@ -137,7 +140,7 @@ fn group_of(cluster: Option<&str>, engines: &Engines) -> u64 {
 }
 
 struct UpdateTask {
-    exchange: Exchange,
+    exchange: PickerExchange,
     topics: Vec<Box<dyn LiveViewTopic>>,
     others: Arc<OtherPickers>,
     engines: Arc<Engines>,
@@ -211,16 +214,16 @@ impl UpdateTask {
         });
     }
 
-    fn take(&mut self, received: Received) {
+    fn take(&mut self, received: ExchangeEvent) {
         match received {
-            Received::Whole(update) => self.read(update, true),
-            Received::Changes(update) => self.read(update, false),
-            Received::Direct(Update { from, content, .. }) => {
+            ExchangeEvent::Whole(update) => self.read(update, true),
+            ExchangeEvent::Changes(update) => self.read(update, false),
+            ExchangeEvent::Direct(ReceivedUpdate { from, content, .. }) => {
                 if let Some(update) = PickerNews::decoded(content) {
                     self.others.receive(from, update);
                 }
             }
-            Received::Ended(picker) => {
+            ExchangeEvent::Ended(picker) => {
                 for topic in self.topics.iter_mut().rev() {
                     topic.end_part(picker);
                 }
@@ -228,7 +231,7 @@ impl UpdateTask {
         }
     }
 
-    fn read(&mut self, update: Update, is_whole: bool) {
+    fn read(&mut self, update: ReceivedUpdate, is_whole: bool) {
         let origin = UpdateOrigin {
             picker: update.from,
             sent_at: update.sent_at,

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use router_cost::{PickerBacklog, EngineGroupDemand};
+use router_cost::{EngineGroupDemand, PickerBacklog};
 use router_monitor::{Engine, PoolSnapshot};
 
 use crate::filter::Filter;

@@ -32,7 +32,7 @@ use crate::admit::Admitted;
 use crate::filter::{EligibleEngines, Shortlist};
 use crate::memory::PickerMemory;
 use crate::request::BodyParseDepth;
-use crate::{DecisionStats, DecisionMode, PickerSettings, Scorers};
+use crate::{DecisionMode, DecisionStats, PickerSettings, Scorers};
 
 pub(crate) use holdings::ScoresByEndpoint;
 pub(crate) use scored::ScoredPrompt;

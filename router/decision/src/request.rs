@@ -14,8 +14,9 @@ use std::sync::Once;
 use bytes::Bytes;
 use router_discovery::PoolView;
 use router_openai::{
-    ApiPath, BodyDecoder, BodyFields, BodyText, MEDIA_BYTES, Member, ModelNameRestorer, Refused,
-    RefusedKind, TransferBodies, is_encoded, is_steering, parse_body, plain_path, text_bytes,
+    ApiPath, BodyDecoder, BodyFields, BodyMember, BodyText, MULTIMODAL_ITEM_BYTES,
+    ModelNameRestorer, Refused, RefusedKind, TransferBodies, is_encoded, is_steering, parse_body,
+    plain_path, text_bytes,
 };
 use serde::Deserialize;
 use tokio::time::Instant;
@@ -71,7 +72,7 @@ pub(crate) struct ParsedRequest<'a> {
     /// `None` where the body is not read.
     body: Option<ParsedBody<'a>>,
     pub(crate) model: ResolvedModel,
-    /// Bytes that an engine may have to compute. Each multimodal string counts as [`MEDIA_BYTES`].
+    /// Bytes that an engine may have to compute. Each multimodal string counts as [`MULTIMODAL_ITEM_BYTES`].
     pub(crate) bytes: usize,
 }
 
@@ -139,9 +140,9 @@ impl<'a> ParsedRequest<'a> {
 
         let bytes = match (&route.tokens, &body) {
             (Some(tokens), _) => tokens.ids_le.len(),
-            (None, Some(body)) => text_bytes(&body.text.bytes, &body.fields.media),
+            (None, Some(body)) => text_bytes(&body.text.bytes, &body.fields.multimodal_data),
             // The size of an upload or an unreadable body says nothing about its cost.
-            (None, None) => sent_body.map_or(0, Bytes::len).min(MEDIA_BYTES),
+            (None, None) => sent_body.map_or(0, Bytes::len).min(MULTIMODAL_ITEM_BYTES),
         };
 
         let mut request = Self {
@@ -179,7 +180,7 @@ impl<'a> ParsedRequest<'a> {
     }
 
     /// A short member's JSON, without the quotes of a string; `None` where it is missing or empty.
-    pub(crate) fn member(&self, member: Member) -> Option<&str> {
+    pub(crate) fn member(&self, member: BodyMember) -> Option<&str> {
         let (text, fields) = self.text()?;
         let json = str::from_utf8(&text[fields.at(member)?]).ok()?;
         let unquoted = json
@@ -205,11 +206,11 @@ impl<'a> ParsedRequest<'a> {
 
     /// The adapter that SGLang's field `lora_path` names.
     pub(crate) fn adapter(&self) -> Option<&str> {
-        self.member(Member::Adapter)
+        self.member(BodyMember::Adapter)
     }
 
     pub(crate) fn is_streamed(&self) -> bool {
-        match self.member(Member::Stream) {
+        match self.member(BodyMember::Stream) {
             Some(value) => value == "true",
             None => matches!(self.path, ApiPath::OllamaChat | ApiPath::OllamaGenerate),
         }
@@ -217,7 +218,7 @@ impl<'a> ParsedRequest<'a> {
 
     pub(crate) fn is_multimodal(&self) -> bool {
         self.text()
-            .is_some_and(|(_, fields)| fields.has_media_parts)
+            .is_some_and(|(_, fields)| fields.has_multimodal_parts)
     }
 
     /// The part of [`bytes`](Self::bytes) that follows the type of the prompt's first multimodal part. `None`
@@ -225,11 +226,15 @@ impl<'a> ParsedRequest<'a> {
     pub(crate) fn bytes_from_first_multimodal_item(&self) -> Option<usize> {
         let (text, fields) = self.text()?;
         let prompt = self.prompt_range()?;
-        let mut types = fields.media_types.iter();
+        let mut types = fields.multimodal_types.iter();
         let start = *types.find(|position| prompt.contains(position))?;
 
-        let strings_before = |end| fields.media.partition_point(|string| string.start < end);
-        let strings = &fields.media[strings_before(start)..strings_before(prompt.end)];
+        let strings_before = |end| {
+            fields
+                .multimodal_data
+                .partition_point(|string| string.start < end)
+        };
+        let strings = &fields.multimodal_data[strings_before(start)..strings_before(prompt.end)];
         Some(text_bytes(&text[start..prompt.end], strings))
     }
 
@@ -260,7 +265,7 @@ impl<'a> ParsedRequest<'a> {
 
     /// A client with its own `kv_transfer_params` is a router itself.
     pub(crate) fn has_transfer_params(&self) -> bool {
-        self.member(Member::TransferParams).is_some()
+        self.member(BodyMember::TransferParams).is_some()
     }
 
     /// Whether the client's `kv_transfer_params` name blocks of a prefill engine.
@@ -273,7 +278,7 @@ impl<'a> ParsedRequest<'a> {
         let Some((text, fields)) = self.text() else {
             return false;
         };
-        let Some(range) = fields.at(Member::TransferParams) else {
+        let Some(range) = fields.at(BodyMember::TransferParams) else {
             return false;
         };
 
@@ -302,10 +307,10 @@ impl<'a> ParsedRequest<'a> {
     /// Where the body has the prompt's messages, text or token ids.
     pub(crate) fn prompt_range(&self) -> Option<Range<usize>> {
         let members: &[_] = match self.path {
-            ApiPath::Chat | ApiPath::Messages | ApiPath::OllamaChat => &[Member::Messages],
-            ApiPath::Completion | ApiPath::OllamaGenerate => &[Member::Prompt],
-            ApiPath::Responses => &[Member::Input],
-            ApiPath::Generate => &[Member::TokenIds, Member::Text, Member::Prompt],
+            ApiPath::Chat | ApiPath::Messages | ApiPath::OllamaChat => &[BodyMember::Messages],
+            ApiPath::Completion | ApiPath::OllamaGenerate => &[BodyMember::Prompt],
+            ApiPath::Responses => &[BodyMember::Input],
+            ApiPath::Generate => &[BodyMember::TokenIds, BodyMember::Text, BodyMember::Prompt],
             ApiPath::Vertex | ApiPath::Named | ApiPath::Unknown => &[],
         };
 
@@ -319,14 +324,17 @@ impl<'a> ParsedRequest<'a> {
         let prompt = &text[self.prompt_range()?];
 
         let mut body = b"{".to_vec();
-        for (name, member) in [("cache_salt", Member::Salt), ("lora_path", Member::Adapter)] {
+        for (name, member) in [
+            ("cache_salt", BodyMember::Salt),
+            ("lora_path", BodyMember::Adapter),
+        ] {
             if let Some(range) = fields.at(member) {
                 body.extend([b"\"", name.as_bytes(), b"\":", &text[range], b","].concat());
             }
         }
 
         body.extend(br#""prompt":"#);
-        if let Some(system) = self.member(Member::System)
+        if let Some(system) = self.member(BodyMember::System)
             && let Some(rest) = prompt.strip_prefix(b"\"")
         {
             // SGLang joins the system text and the prompt in this way.
@@ -386,9 +394,9 @@ fn keep_named_model(model: &mut ResolvedModel, named: Option<&str>) {
 impl<'a> ParsedBody<'a> {
     /// The API to which engines pass this body of SageMaker's `/invocations`.
     fn invoked_path(&self) -> ApiPath {
-        if self.fields.at(Member::Messages).is_some() {
+        if self.fields.at(BodyMember::Messages).is_some() {
             ApiPath::Chat
-        } else if self.fields.at(Member::Prompt).is_some() {
+        } else if self.fields.at(BodyMember::Prompt).is_some() {
             ApiPath::Completion
         } else {
             ApiPath::Named

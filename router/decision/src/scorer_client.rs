@@ -28,7 +28,7 @@ pub use reporter::REPORT_INTERVAL;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_live::{Member, ScorerAddresses};
+use common_live::{LiveViewMember, ScorerAddresses};
 use proto_api::{Failure, FailureKind, v1};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
@@ -62,7 +62,7 @@ pub struct Scorers {
 #[derive(Debug)]
 struct ScorerClient {
     pool: ScorerPool,
-    member: Arc<Member>,
+    member: Arc<LiveViewMember>,
     hedging: Hedging,
     latency: LatencyByPromptSize,
     in_flight: Semaphore,
@@ -85,7 +85,7 @@ impl Scorers {
         );
         let mut channels = addresses.subscribe();
         let pool = ScorerPool::new(&channels.borrow_and_update());
-        let member = Member::start(settings.name.clone(), None, Some(addresses));
+        let member = LiveViewMember::start(settings.name.clone(), None, Some(addresses));
         let scorers = Self::of(pool, member, &settings, stop);
 
         let client = Arc::clone(&scorers.shared);
@@ -96,7 +96,7 @@ impl Scorers {
     /// Asks only the scorer of this process, without gRPC; addresses are not used.
     #[must_use]
     pub fn in_process(scorer: Arc<dyn ScorerApi>, settings: &PickerSettings) -> Self {
-        let member = Member::start(settings.name.clone(), scorer.hub(), None);
+        let member = LiveViewMember::start(settings.name.clone(), scorer.hub(), None);
         let pool = ScorerPool::in_process(scorer);
 
         let mut scorers = Self::of(pool, member, settings, CancellationToken::new());
@@ -106,7 +106,7 @@ impl Scorers {
 
     fn of(
         pool: ScorerPool,
-        member: Member,
+        member: LiveViewMember,
         settings: &PickerSettings,
         stop: CancellationToken,
     ) -> Self {
@@ -162,7 +162,7 @@ impl Scorers {
 
     /// This process in the live view.
     #[must_use]
-    pub fn member(&self) -> &Arc<Member> {
+    pub fn member(&self) -> &Arc<LiveViewMember> {
         &self.shared.member
     }
 

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use common_engine::{EngineKey, EngineKind, EngineScheme, is_server_name};
+use common_engine::{EngineApiKey, EngineKind, EngineScheme, is_server_name};
 use common_server::config::{
     HumanDuration, ListenAddress, ValidationErrors, host_port, human_duration,
 };
@@ -456,9 +456,9 @@ impl PickerSettings {
     pub fn monitor(&self, engine_key: Option<PathBuf>) -> MonitorSettings {
         let scrape_file = self.scrape.key_file.clone();
         let scrape_key =
-            scrape_file.map(|path| EngineKey::from_file("epp.scrape.key_file", Some(path)));
+            scrape_file.map(|path| EngineApiKey::from_file("epp.scrape.key_file", Some(path)));
         let gateway_key =
-            engine_key.map(|path| EngineKey::from_file("gateway.engine_key", Some(path)));
+            engine_key.map(|path| EngineApiKey::from_file("gateway.engine_key", Some(path)));
 
         MonitorSettings {
             key: gateway_key

@@ -15,7 +15,7 @@ use std::time::Duration;
 use common_server::metrics::{Counter, Gauge, Histogram, Registry, seconds_histogram};
 
 pub(crate) use labels::PickReason;
-pub use labels::{FallbackReason, DecisionMode};
+pub use labels::{DecisionMode, FallbackReason};
 pub use models::{ModelStats, StatsByModel};
 pub use objective::ObjectiveOutcome;
 pub use predictions::PredictionStats;

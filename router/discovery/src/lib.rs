@@ -24,8 +24,8 @@ mod view;
 
 pub use announced::{AnnouncedEngines, Announcement, RefusedAnnouncement};
 pub use control::{
-    DrainTarget, ENDPOINTS_MAX, EndpointLists, ListError, ListedBy, ListedEndpoint, PoolControl,
-    PoolControlError, DrainObservation, DrainedEnginePresence, UnknownCandidatePolicy,
+    DrainObservation, DrainTarget, DrainedEnginePresence, ENDPOINTS_MAX, EndpointLists, ListError,
+    ListedBy, ListedEndpoint, PoolControl, PoolControlError, UnknownCandidatePolicy,
 };
 pub use departures::Departure;
 pub use endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver, SystemResolver};
@@ -42,6 +42,6 @@ pub use rewrites::Rewrites;
 pub use several_pools::follow_several;
 pub use source::{Discovery, SourceError, SourceStatus};
 pub use view::{
-    Criticality, EstimatedRouting, ModelRule, UniqueEndpointKey, PoolView, Strategy, TargetModel,
-    PreciseRoutingPolicy,
+    Criticality, EstimatedRouting, ModelRule, PoolView, PreciseRoutingPolicy, Strategy,
+    TargetModel, UniqueEndpointKey,
 };

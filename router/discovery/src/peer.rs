@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use common_engine::{EngineClient, EngineApiKey, EngineLocation};
+use common_engine::{EngineApiKey, EngineClient, EngineLocation};
 use common_server::config::ValidationErrors;
 use http::{HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};

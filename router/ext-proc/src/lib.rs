@@ -7,4 +7,4 @@ mod server;
 mod stream;
 mod wire;
 
-pub use server::{ReadinessAndShutdown, Listeners, ServeError, Settings, StreamStats, serve};
+pub use server::{Listeners, ReadinessAndShutdown, ServeError, Settings, StreamStats, serve};

@@ -33,7 +33,7 @@ use health::Health;
 use limits::SharedServerState;
 use service::ExtProcService;
 
-pub use router_decision::ServeSettings as Settings;
+pub use router_decision::ExtProcSettings as Settings;
 pub use stats::StreamStats;
 
 /// Time for connections to close after the drain timeout.
@@ -163,7 +163,11 @@ async fn drain(
     sleep(CLOSE_GRACE).await;
 }
 
-fn ext_proc_router(context: Arc<SharedServerState>, settings: &Settings, health: &Health) -> Router {
+fn ext_proc_router(
+    context: Arc<SharedServerState>,
+    settings: &Settings,
+    health: &Health,
+) -> Router {
     // Many streams may wait unread. Each fills only its own small window, so the others continue.
     let http2 = Http2Settings {
         stream_window_bytes: 256 << 10,

@@ -28,13 +28,13 @@ mod response;
 mod subset;
 
 use bytes::Bytes;
-use router_decision::{End, ServeSettings};
+use router_decision::{End, ExtProcSettings};
 use router_openai::{ModelNameRestorer, Refused, RefusedKind};
 
 use crate::envoy::{BodyChunk, BodySendModes};
 pub(crate) use event::{
-    Action, BufferedRequest, Event, HeaderChanges, MessageToEnvoy, RequestHead, ResponseHead, Route,
-    ProtocolViolation,
+    Action, BufferedRequest, Event, HeaderChanges, MessageToEnvoy, ProtocolViolation, RequestHead,
+    ResponseHead, Route,
 };
 pub(crate) use response::served_address;
 
@@ -55,7 +55,7 @@ pub(crate) struct StreamSettings {
 }
 
 impl StreamSettings {
-    pub(crate) fn of(settings: &ServeSettings) -> Self {
+    pub(crate) fn of(settings: &ExtProcSettings) -> Self {
         Self {
             body_bytes_max: settings.body_bytes_max,
             destinations_max: settings.destinations_max,
@@ -147,9 +147,15 @@ impl Stream {
     fn configured(&mut self, protocol: BodySendModes, out: &mut Vec<Action>) {
         let accepted = [MODE_NONE, MODE_FULL_DUPLEX_STREAMED];
         if protocol.request_body != MODE_FULL_DUPLEX_STREAMED {
-            self.fail(ProtocolViolation::RequestBodyMode(protocol.request_body), out);
+            self.fail(
+                ProtocolViolation::RequestBodyMode(protocol.request_body),
+                out,
+            );
         } else if !accepted.contains(&protocol.response_body) {
-            self.fail(ProtocolViolation::ResponseBodyMode(protocol.response_body), out);
+            self.fail(
+                ProtocolViolation::ResponseBodyMode(protocol.response_body),
+                out,
+            );
         } else {
             self.headers_only = protocol.response_body == MODE_NONE;
         }

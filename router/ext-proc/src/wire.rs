@@ -11,10 +11,12 @@ use router_openai::{Headers, RefusalResponse, Refused};
 
 use crate::envoy::{
     AttributesEntry, BodyChunk, BodyMutation, CommonResponse, HeaderMutation, HeaderValue,
-    HeaderValueOption, HttpHeaders, HttpStatus, ImmediateResponse, Metadata, OVERWRITE,
-    HeadersOrBodyResponse, ProcessingRequest, ProcessingResponse,
+    HeaderValueOption, HeadersOrBodyResponse, HttpHeaders, HttpStatus, ImmediateResponse, Metadata,
+    OVERWRITE, ProcessingRequest, ProcessingResponse,
 };
-use crate::stream::{Event, HeaderChanges, MessageToEnvoy, RequestHead, ResponseHead, served_address};
+use crate::stream::{
+    Event, HeaderChanges, MessageToEnvoy, RequestHead, ResponseHead, served_address,
+};
 
 /// Where gateways look for the picked endpoint: a header, and a key of dynamic
 /// metadata, with the same value.

@@ -31,7 +31,7 @@ use crate::early_head::EarlyHead;
 use crate::own_answers::administration::ENGINES_HEADER;
 use crate::own_answers::cluster::KeySamplePermits;
 use crate::own_answers::{self, refusal};
-use crate::reach::{REACHED_HEADER, EnginesReached, forbid_retry};
+use crate::reach::{EnginesReached, REACHED_HEADER, forbid_retry};
 use crate::request::{EngineRequest, REQUEST_ID};
 use crate::respond::body::{ProxiedBody, ResponseBody};
 use crate::respond::browsers::{CorsPolicyCache, relocate};

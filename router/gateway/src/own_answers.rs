@@ -10,7 +10,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use router_monitor::GATEWAYS_HEADER;
-use router_openai::{Immediate, Refused};
+use router_openai::{RefusalResponse, Refused};
 use serde_json::Value;
 
 use crate::access_log::AccessLine;
@@ -37,7 +37,7 @@ impl Gateway {
 }
 
 pub(crate) fn refusal(refused: &Refused, path: &str) -> Response<Bytes> {
-    let immediate = Immediate::new(refused, path);
+    let immediate = RefusalResponse::new(refused, path);
 
     let mut response = Response::new(immediate.body.into());
     *response.status_mut() =

@@ -18,7 +18,7 @@ use std::mem::take;
 use std::sync::Arc;
 
 use router_decision::{
-    AllowedAttempt, RANK_HEADER, REWRITE_HEADER, RequestEvent, Routed, KvTransferPlan, model_away,
+    AllowedAttempt, KvTransferPlan, RANK_HEADER, REWRITE_HEADER, RequestEvent, Routed, model_away,
     no_prefill,
 };
 use router_monitor::{Attempt, Engine, EngineId, HealthTier};
@@ -27,13 +27,13 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::reach::{EnginesReached, forbids_retry};
-use crate::request::{RequestEdits, EngineRequest};
+use crate::request::{EngineRequest, RequestEdits};
 use crate::subset::{allows, unread_model};
 use connection::EngineError;
 use peers::origin_of;
 use retry_policy::{
-    AttemptPath, AttemptPlan, Destination, Failure, RetryAction, REACHED_MAX, Refusal, Reply, AttemptReport,
-    RequestFacts, RetryPolicy, PathSide, AttemptVerdict,
+    AttemptPath, AttemptPlan, AttemptReport, AttemptVerdict, Destination, Failure, PathSide,
+    REACHED_MAX, Refusal, Reply, RequestFacts, RetryAction, RetryPolicy,
 };
 use suspects::SuspectedFailures;
 use upstream::EngineAnswer;
@@ -235,7 +235,9 @@ impl<'a> Sender<'a> {
     async fn run(&mut self) -> Result<EngineAnswer, Refused> {
         let mut transfers = self.routed.transfers.take();
         let planned = self.planned_path(transfers.as_deref());
-        self.has_planned_transfer = planned.as_ref().is_some_and(|path| path.kv_source.is_some());
+        self.has_planned_transfer = planned
+            .as_ref()
+            .is_some_and(|path| path.kv_source.is_some());
 
         let planned = planned.filter(|path| self.can_send_to(&path.engine));
         let first_path = planned.or_else(|| self.take_next_path());
@@ -480,7 +482,10 @@ fn give_up_prefill(transfers: &mut Option<Box<KvTransferPlan>>) {
 
 fn log_failure(path: &EnginePath, side: PathSide, answered: &Answered) {
     let engine = path.part(side);
-    let kv_source = path.kv_source.as_ref().filter(|_| side != PathSide::KvSource);
+    let kv_source = path
+        .kv_source
+        .as_ref()
+        .filter(|_| side != PathSide::KvSource);
     let from = kv_source.map(|(_, kv_source)| tracing::field::display(kv_source));
 
     match answered {

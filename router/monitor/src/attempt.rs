@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::Engine;
-use crate::health::{Health, Outcome, PromptSize, AwaitedFirstToken};
+use crate::health::{AwaitedFirstToken, Health, Outcome, PromptSize};
 
 /// Dropping it is [`Outcome::Unknown`], except after [`abandon_on_drop`](Self::abandon_on_drop).
 pub struct Attempt {

@@ -10,7 +10,7 @@ mod peer;
 
 pub use allowed::AllowedClusters;
 pub(crate) use circles::GatewayLoopEvidence;
-pub use circles::{GatewayLoopError, GATEWAYS_HEADER, GatewayChain};
+pub use circles::{GATEWAYS_HEADER, GatewayChain, GatewayLoopError};
 pub use load::{ClusterLoad, LoadNotes, MeanLoad};
 pub use own_load::PickerLoad;
 pub use peer::Peer;

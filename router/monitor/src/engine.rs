@@ -17,8 +17,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use common_engine::{
-    CacheSize, EngineClient, EngineDescription, EngineKind, EngineRevision, Identity, KvConnector,
-    ModelList, WeightsRevision,
+    CacheSize, EngineClient, EngineDescription, EngineIdentity, EngineKind, EngineRevision,
+    KvConnector, ModelList, WeightsRevision,
 };
 use parking_lot::Mutex;
 use router_discovery::{PoolEndpoint, peer_client};
@@ -32,7 +32,7 @@ use self::ranks::RankNumbering;
 pub use self::responses::PollingGuard;
 use self::weights::ReportedWeights;
 use crate::engines::SharedPoolState;
-use crate::health::{ReportedActivity, CauseExplanation, Health};
+use crate::health::{CauseExplanation, Health, ReportedActivity};
 use crate::poll::{EarlyPoll, P2pPorts, ScrapeSharingState};
 use crate::{AdapterRecord, Cause, EngineLoad, EngineState, HealthTier, Peer, ScrapeFault};
 
@@ -97,7 +97,7 @@ pub struct Engine {
 #[derive(Debug, Default)]
 pub(crate) struct ProcessInfo {
     /// `None` before the first check has ended.
-    pub(crate) identity: Option<Identity>,
+    pub(crate) identity: Option<EngineIdentity>,
     /// False while `identity` only stands in for an answer.
     pub(crate) has_told_identity: bool,
     /// `None` if the next check has to query the identity.
@@ -127,7 +127,11 @@ pub(crate) struct ProcessInfo {
 }
 
 impl Engine {
-    pub(crate) fn new(id: EngineId, endpoint: Arc<PoolEndpoint>, shared: Arc<SharedPoolState>) -> Self {
+    pub(crate) fn new(
+        id: EngineId,
+        endpoint: Arc<PoolEndpoint>,
+        shared: Arc<SharedPoolState>,
+    ) -> Self {
         let peer = endpoint.peer.as_ref().map(Peer::new);
         let client = match &peer {
             Some(peer) => peer_client(endpoint.location(), peer.key.clone()),
@@ -468,7 +472,8 @@ impl Engine {
 
         self.note_wake(*last_cause, cause);
         self.publish_verdict(cause, tier);
-        self.is_likely_to_fail.store(health.is_likely_to_fail(), Relaxed);
+        self.is_likely_to_fail
+            .store(health.is_likely_to_fail(), Relaxed);
         self.has_refused_lately
             .store(health.failures.has_refused_lately(now), Relaxed);
         let cause_before = std::mem::replace(last_cause, cause);

@@ -41,7 +41,7 @@ use self::generation::GenerationChecks;
 pub(crate) use self::give_up::GIVEN_UP_AFTER;
 use self::prefill_rate::PrefillRate;
 use self::progress::Progress;
-pub(crate) use self::progress::{ABANDONED_AFTER, ReportedActivity, AwaitedFirstToken};
+pub(crate) use self::progress::{ABANDONED_AFTER, AwaitedFirstToken, ReportedActivity};
 pub use self::request::{Outcome, PromptSize};
 pub(crate) use self::stall::{DEGRADED_AFTER, MULTIMODAL_TIME};
 pub use self::state::{Cause, CauseExplanation, EngineState, HealthTier};

@@ -38,17 +38,17 @@ mod tests;
 
 pub use attempt::Attempt;
 pub use clusters::{
-    AllowedClusters, GatewayLoopError, ClusterLoad, GATEWAYS_HEADER, GatewayChain, LoadNotes, MeanLoad,
-    Peer, PickerLoad,
+    AllowedClusters, ClusterLoad, GATEWAYS_HEADER, GatewayChain, GatewayLoopError, LoadNotes,
+    MeanLoad, Peer, PickerLoad,
 };
 pub use engine::{DrainTimes, Engine, EngineId, PollingGuard};
 pub use engines::{
-    Administered, AdministeredEngines, EngineKeys, EngineOutcome, Engines, ScrapeStats,
-    NoSuchEngine, PoolSnapshot,
+    Administered, AdministeredEngines, EngineKeys, EngineOutcome, Engines, NoSuchEngine,
+    PoolSnapshot, ScrapeStats,
 };
 pub use health::{Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptSize};
 pub use kept_adapters::AdapterRecord;
-pub use metrics::{LocalCacheTotals, EngineLoad, ScrapeFault, ServedTotals};
+pub use metrics::{EngineLoad, LocalCacheTotals, ScrapeFault, ServedTotals};
 pub use paths::{ExpectedTransfer, PairWait, Path, PathFault, TransferKind};
 pub use poll::{KnownRequests, SampleExchange, SleepCounts};
 pub use settings::{MonitorSettings, ScrapeSettingsError};

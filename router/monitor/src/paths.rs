@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(crate) use self::connector_probes::ConnectorProbes;
-use self::evidence::{PathEvidence, BlamedPart};
+use self::evidence::{BlamedPart, PathEvidence};
 pub use self::evidence::{PathFault, TransferKind};
 pub use self::expected_transfer::ExpectedTransfer;
 pub use self::pair_wait::PairWait;

@@ -31,7 +31,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use common_engine::{Answer, CallError, EngineClient};
+use common_engine::{EngineCallError, EngineClient, EngineResponse};
 use futures::future::BoxFuture;
 use hashbrown::HashMap;
 use tokio::time::{Instant, sleep};
@@ -161,10 +161,10 @@ impl Engine {
         client: &EngineClient,
         path: &str,
         timeout: Duration,
-    ) -> Result<Answer, CallError> {
+    ) -> Result<EngineResponse, EngineCallError> {
         // A URL cannot have the zone of an IPv6 address.
         if matches!(self.id.address, SocketAddr::V6(address) if address.scope_id() != 0) {
-            return Err(CallError::Address);
+            return Err(EngineCallError::Address);
         }
 
         let sent_at = Instant::now();
@@ -172,7 +172,7 @@ impl Engine {
         let answer = client.get(path, timeout).await;
 
         match &answer {
-            Err(CallError::Connect(error)) => {
+            Err(EngineCallError::Connect(error)) => {
                 let is_refused = error.kind() == ErrorKind::ConnectionRefused;
                 let mut process = self.process.lock();
                 process.was_refused |= is_refused;
@@ -189,7 +189,7 @@ impl Engine {
                     self.observe(|health, _| health.contact.unreachable());
                 }
             }
-            Err(CallError::TimedOut { .. } | CallError::Head(_)) => {
+            Err(EngineCallError::TimedOut { .. } | EngineCallError::Head(_)) => {
                 self.observe(|health, _| health.contact.unanswered(sent_at, delay));
             }
             _ => {}

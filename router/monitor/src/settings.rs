@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use common_engine::{EngineKey, EngineKind};
+use common_engine::{EngineApiKey, EngineKind};
 use common_server::config::human_duration;
 use serde::{Deserialize, Serialize};
 
@@ -28,12 +28,12 @@ pub struct MonitorSettings {
     /// Reloaded on change.
     pub key_file: Option<PathBuf>,
     #[serde(skip)]
-    pub key: EngineKey,
+    pub key: EngineApiKey,
     #[serde(skip)]
-    pub metrics_key: EngineKey,
+    pub metrics_key: EngineApiKey,
     /// For the kinds of engines that have a key for administration.
     #[serde(skip)]
-    pub admin_key: EngineKey,
+    pub admin_key: EngineApiKey,
     /// The kind of all engines. `None`: each one's is learnt.
     #[serde(skip)]
     pub kind: Option<EngineKind>,
@@ -55,9 +55,9 @@ impl Default for MonitorSettings {
             timeout: Duration::from_secs(1),
             stale_after: Duration::from_secs(5),
             key_file: None,
-            key: EngineKey::None,
-            metrics_key: EngineKey::None,
-            admin_key: EngineKey::None,
+            key: EngineApiKey::None,
+            metrics_key: EngineApiKey::None,
+            admin_key: EngineApiKey::None,
             kind: None,
             server_name: None,
             region: None,

@@ -26,17 +26,25 @@ mod transfer_bodies;
 
 pub use encoding::{BodyDecoder, BodyText, is_encoded, parse_body};
 pub use headers::{CLIENT_HEADER, Headers};
-pub use refusal::{RefusalResponse, RESERVE, Refused, RefusedKind};
+pub use refusal::{RESERVE, RefusalResponse, Refused, RefusedKind};
 pub use request::body::{BodyError, BodyFields, BodyMember, MessagePosition};
-pub use request::multimodal::{MULTIMODAL_ITEM_BYTES, NamedMultimodalItem, text_bytes, with_hashed_multimodal_data};
+pub use request::multimodal::{
+    MULTIMODAL_ITEM_BYTES, NamedMultimodalItem, text_bytes, with_hashed_multimodal_data,
+};
 pub use request::path::{ApiPath, names_model, plain_path};
-pub use request::steering::{CLAIM_HEADERS, SteeringFields, control_headers, is_steering, steering_in};
+pub use request::steering::{
+    CLAIM_HEADERS, SteeringFields, control_headers, is_steering, steering_in,
+};
 pub use response::end::{End, ResponseFault};
 pub use response::first_events::{GenerationProgress, is_abort_without_output};
-pub use response::halves::{PrefillDecodeMerger, PREFILL_BYTES_MAX, PrefillResponseFields, TooLongToJoin};
+pub use response::halves::{
+    PREFILL_BYTES_MAX, PrefillDecodeMerger, PrefillResponseFields, TooLongToJoin,
+};
 pub use response::model_name::ModelNameRestorer;
 pub use response::sse::has_only_comments;
 pub use response::tap::ResponseTap;
 pub use response::usage::Usage;
 pub use text::{truncated, truncated_to};
-pub use transfer_bodies::{SglangBootstrapAddress, TransferBodies, TransferId, sglang_refusal_of_path};
+pub use transfer_bodies::{
+    SglangBootstrapAddress, TransferBodies, TransferId, sglang_refusal_of_path,
+};

@@ -229,7 +229,11 @@ impl TransferBodies {
     /// For SGLang's prefill and decode engine, in that order. They find each other by a new random
     /// number, which SGLang calls the bootstrap room.
     #[must_use]
-    pub fn in_bootstrap_room(&self, prefill: SglangBootstrapAddress, decode_rank: Option<u32>) -> [Bytes; 2] {
+    pub fn in_bootstrap_room(
+        &self,
+        prefill: SglangBootstrapAddress,
+        decode_rank: Option<u32>,
+    ) -> [Bytes; 2] {
         let room = rand::random_range(1..1_u64 << 62);
         let changes = |rank: Option<u32>| {
             json!({

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::candidates::ResolvedCandidates;
 use crate::place::PlacedRequest;
 use crate::prompt::Prompt;
-use crate::{PickRights, PickHandler, at_most};
+use crate::{PickHandler, PickRights, at_most};
 
 /// So many equal prompts of a batch stay together, however many engines are idle.
 const RUN_MIN: usize = 16;

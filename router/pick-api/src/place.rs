@@ -3,8 +3,8 @@
 use common_server::failed_calls::{CallKind, note_counted};
 use proto_api::{Failure, v1};
 use router_decision::{
-    Decide, P2pSource, Prefill, RANK_HEADER, RequestEvent, Routed, Subset, SubsetEntry, Transfers,
-    allowed, needs_prefill,
+    Decide, KvTransferPlan, P2pSource, Prefill, RANK_HEADER, RequestEvent, Routed, Subset,
+    SubsetEntry, allowed, needs_prefill,
 };
 use router_monitor::Engine;
 use router_openai::RefusedKind;
@@ -71,7 +71,10 @@ impl PickHandler {
     }
 
     /// Opens the ticket, whose TTL begins now.
-    pub(crate) fn issue(&self, PlacedRequest { answer, ticket }: PlacedRequest) -> v1::PickResponse {
+    pub(crate) fn issue(
+        &self,
+        PlacedRequest { answer, ticket }: PlacedRequest,
+    ) -> v1::PickResponse {
         let ticket = self.tickets.issue(ticket);
         v1::PickResponse { ticket, ..answer }
     }
@@ -219,7 +222,7 @@ fn picked_prefill(prefill: &Prefill) -> v1::PickPrefill {
     }
 }
 
-fn p2p_source(transfers: Option<Box<Transfers>>) -> Option<v1::PickSource> {
+fn p2p_source(transfers: Option<Box<KvTransferPlan>>) -> Option<v1::PickSource> {
     let transfers = transfers?;
     // With a prefill engine the P2P source is that engine's, and may be the first endpoint itself.
     if transfers.prefill.is_some() {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use futures::future::{BoxFuture, join_all};
 use proto_api::{Failure, limits, v1};
 
-use crate::{PickRights, PickHandler, at_most, invalid};
+use crate::{PickHandler, PickRights, at_most, invalid};
 
 /// A longer name of an endpoint is not passed on, which bounds the size of a message between pickers.
 const ENDPOINT_BYTES_MAX: usize = 512;

@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 use tower::limit::{ConcurrencyLimit, GlobalConcurrencyLimitLayer};
 use tower::{Layer, Service, ServiceBuilder, service_fn};
 
-use crate::{PickRights, PickHandler};
+use crate::{PickHandler, PickRights};
 
 /// The time for a gRPC message to arrive and for a batch to be placed. The wait in flow control is
 /// added to it.

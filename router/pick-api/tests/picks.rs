@@ -13,7 +13,7 @@ use router_discovery::{
     Discovery, PeerSettings, PoolControl, PoolEndpoint, PoolView, Strategy, SystemResolver,
 };
 use router_monitor::{Engines, MonitorSettings};
-use router_pick_api::{PICK_CHOICES, PickRights, PickHandler};
+use router_pick_api::{PICK_CHOICES, PickHandler, PickRights};
 use tokio::time::sleep;
 
 const ENGINES: [&str; 4] = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3", "127.0.0.1:4"];
@@ -251,13 +251,13 @@ async fn only_a_writers_reports_count_for_an_engines_health() {
             ..report(&pick, Event::Failed)
         };
         assert!(world.send(failed, rights));
-        assert_eq!(engine.has_trouble(), counts, "{status}");
+        assert_eq!(engine.is_likely_to_fail(), counts, "{status}");
     }
 
     for rights in [READER, WRITER] {
         let pick = world.pick(tokens(0..9)).await;
         assert!(world.send(report(&pick, Event::Done), rights));
-        assert_eq!(engine.has_trouble(), !rights.writes);
+        assert_eq!(engine.is_likely_to_fail(), !rights.writes);
     }
 }
 

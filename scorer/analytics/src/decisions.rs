@@ -14,8 +14,8 @@ use proto_api::DecisionCounter;
 use proto_api::v1::Decision;
 
 use crate::compat;
-use crate::counters::{EnginesWithHitCounters, EngineCounterIncrease};
-use crate::savings::{RoutedRequests, SentPrompts, SavingsTally};
+use crate::counters::{EngineCounterIncrease, EnginesWithHitCounters};
+use crate::savings::{RoutedRequests, SavingsTally, SentPrompts};
 use ring::DecisionRing;
 
 pub use filter::DecisionFilter;

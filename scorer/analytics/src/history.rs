@@ -12,7 +12,7 @@ use proto_api::v1::Decision;
 use serde::Serialize;
 
 use self::traffic::TrafficSums;
-use crate::counters::{EnginesWithHitCounters, EngineCounterIncrease, CounterSums};
+use crate::counters::{CounterSums, EngineCounterIncrease, EnginesWithHitCounters};
 
 /// How often engines' states are noted, in seconds.
 pub const SAMPLE_S: u64 = Resolution::FINE.step_s;
@@ -251,7 +251,13 @@ impl History {
     }
 
     /// The sum of the steps that begin in `from..to`. `resolution` is one of the subject's.
-    pub fn sum(&self, subject: SeriesScope<'_>, resolution: Resolution, from: u64, to: f64) -> DashboardDataPoint {
+    pub fn sum(
+        &self,
+        subject: SeriesScope<'_>,
+        resolution: Resolution,
+        from: u64,
+        to: f64,
+    ) -> DashboardDataPoint {
         let from = from - from % resolution.step_s;
         let mut figures = DashboardDataPoint {
             seconds: (to - from as f64).max(0.0),

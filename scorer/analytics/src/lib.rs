@@ -20,8 +20,8 @@ pub use counters::{EngineCounterIncrease, PromptTokenCounts};
 pub use decisions::{DecisionFilter, Decisions};
 pub use observed_index::{IndexView, ObservedIndex};
 pub use savings::{
-    Basis, Cause, EngineMetrics, EventSums, Hits, ModelSavings, MoreCache, ReasonShare,
-    RequesterShare, RoutedRequests, Savings, ComputedBlockCounter, SavingsTally, causes_in_words,
+    Basis, Cause, ComputedBlockCounter, EngineMetrics, EventSums, Hits, ModelSavings, MoreCache,
+    ReasonShare, RequesterShare, RoutedRequests, Savings, SavingsTally, causes_in_words,
     register_savings, span,
 };
-pub use seen_blocks::{SeenPrefixLengths, SeenBlocks};
+pub use seen_blocks::{SeenBlocks, SeenPrefixLengths};

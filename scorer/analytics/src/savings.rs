@@ -41,10 +41,10 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use more_cache::MoreCacheVerdict;
-use reasons::{CauseKind, CacheMissReason};
+use reasons::{CacheMissReason, CauseKind};
 use requesters::RequesterKind;
 use shares::{REQUESTS_MIN, is_routed_here, share};
-use tally::{SumKind, SavingsSums};
+use tally::{SavingsSums, SumKind};
 
 /// The keys, tenants or conversations that a cause lists.
 const LISTED_MAX: usize = 5;
@@ -222,7 +222,12 @@ impl Savings {
 }
 
 impl ModelSavings {
-    fn new(model: Option<String>, raw: &SavingsSums, remembered: Duration, has_events: bool) -> Self {
+    fn new(
+        model: Option<String>,
+        raw: &SavingsSums,
+        remembered: Duration,
+        has_events: bool,
+    ) -> Self {
         let sums = &raw.corrected();
         let engine_metrics = EngineMetrics::of(sums);
         let counted_hit_rate = engine_metrics.as_ref().map(|metrics| metrics.hit_rate);
@@ -265,7 +270,12 @@ impl Cause {
         causes
     }
 
-    fn of(kind: CauseKind, sums: &SavingsSums, raw: &SavingsSums, remembered: Duration) -> Option<Self> {
+    fn of(
+        kind: CauseKind,
+        sums: &SavingsSums,
+        raw: &SavingsSums,
+        remembered: Duration,
+    ) -> Option<Self> {
         let mut reasons: Vec<_> = kind.reasons().filter(|reason| sums[*reason] > 0).collect();
         reasons.sort_by_key(|reason| Reverse(sums[*reason]));
         let largest = *reasons.first()?;
@@ -356,7 +366,9 @@ fn detail(reason: CacheMissReason, sums: &SavingsSums, remembered: Duration) -> 
             let mean = span(Duration::from_secs(mean_unused_seconds(sums)?));
             format!("last used {mean} before, on average")
         }
-        CacheMissReason::Tools | CacheMissReason::SystemText | CacheMissReason::Messages => format!("most {}", text.detail?),
+        CacheMissReason::Tools | CacheMissReason::SystemText | CacheMissReason::Messages => {
+            format!("most {}", text.detail?)
+        }
         _ if sums[reason] == sums.of_cause(text.cause) => text.detail?.to_owned(),
         _ => format!("{} of them {}", sums[reason], text.detail?),
     })
@@ -364,7 +376,10 @@ fn detail(reason: CacheMissReason, sums: &SavingsSums, remembered: Duration) -> 
 
 /// The advice about evictions follows what the report says of larger caches.
 fn remedy(reason: CacheMissReason, sums: &SavingsSums) -> &'static str {
-    let is_from_counters = matches!(reason, CacheMissReason::NotReused | CacheMissReason::AmongOthers);
+    let is_from_counters = matches!(
+        reason,
+        CacheMissReason::NotReused | CacheMissReason::AmongOthers
+    );
     if is_from_counters && without_events::is_little_not_reused(sums) {
         return FOR_FEW_NOT_REUSED;
     }

@@ -4,7 +4,7 @@ use hashbrown::HashMap;
 
 use crate::intern;
 use crate::lanes;
-use crate::lanes::{HolderSetId, DecodedHolderSet};
+use crate::lanes::{DecodedHolderSet, HolderSetId};
 use crate::page::PAGE;
 use crate::shared::IndexRoot;
 

@@ -12,7 +12,7 @@ use crate::sharing::{MAX_SETS, sharing};
 use crate::sync::{Mutex, fence};
 use crate::table::SUB_TABLES;
 use crate::writer::Writer;
-use crate::{Match, Matches, Scratch, BlockSharingReport, TiedHolders};
+use crate::{BlockSharingReport, Match, Matches, Scratch, TiedHolders};
 
 /// Lock-free attempts of a lookup before it takes the writer's lock.
 const LOCK_FREE_ATTEMPTS: usize = 16;

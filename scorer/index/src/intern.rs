@@ -15,8 +15,8 @@ use hashbrown::hash_table::Entry;
 use proto_model::MediumSet;
 
 use crate::lanes;
-use crate::lanes::{HolderSetId, DecodedHolderSet};
-use crate::shared::{IndexRoot, SET_PAGE, HolderSetPage};
+use crate::lanes::{DecodedHolderSet, HolderSetId};
+use crate::shared::{HolderSetPage, IndexRoot, SET_PAGE};
 use crate::sync::{AtomicU64, spare_word};
 use edits::EditCache;
 use space::SetRecordAllocator;
@@ -74,16 +74,26 @@ impl HolderSetInterner {
 
     /// The set after an edit. A record that is new has no reference yet.
     #[inline]
-    pub(crate) fn edit(&mut self, root: &IndexRoot, set: HolderSetId, edit: HolderSetEdit) -> Result<HolderSetId, SetsFull> {
+    pub(crate) fn edit(
+        &mut self,
+        root: &IndexRoot,
+        set: HolderSetId,
+        edit: HolderSetEdit,
+    ) -> Result<HolderSetId, SetsFull> {
         // A set of at most one holder is encoded in its id, so these edits need no record.
         match (set.view(), edit) {
             (DecodedHolderSet::Empty, HolderSetEdit::Add { slot, medium }) => {
                 return Ok(HolderSetId::one(slot, MediumSet::EMPTY.with(medium)));
             }
-            (DecodedHolderSet::One { slot: only, media }, HolderSetEdit::Add { slot, medium }) if only == slot => {
+            (DecodedHolderSet::One { slot: only, media }, HolderSetEdit::Add { slot, medium })
+                if only == slot =>
+            {
                 return Ok(HolderSetId::one(slot, media.with(medium)));
             }
-            (DecodedHolderSet::One { slot: only, media }, HolderSetEdit::Remove { slot, medium }) => {
+            (
+                DecodedHolderSet::One { slot: only, media },
+                HolderSetEdit::Remove { slot, medium },
+            ) => {
                 if only != slot {
                     return Ok(set);
                 }

@@ -42,4 +42,4 @@ mod writer;
 
 pub use index::{HolderFilter, IndexLimits, IndexStats, PrefixIndex};
 pub use lookup::{Match, Matches, Scratch, TiedHolders};
-pub use sharing::{SharedBlocks, BlockSharingReport};
+pub use sharing::{BlockSharingReport, SharedBlocks};

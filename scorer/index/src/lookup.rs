@@ -252,7 +252,10 @@ impl<'a> PrefixWalk<'a> {
 
 /// Searches the table for the first of `keys`. Returns its likely slot too.
 #[inline]
-fn find_run<'a>(root: &'a IndexRoot, keys: &[BlockKey]) -> Result<Option<(u32, Run<'a>)>, TornRead> {
+fn find_run<'a>(
+    root: &'a IndexRoot,
+    keys: &[BlockKey],
+) -> Result<Option<(u32, Run<'a>)>, TornRead> {
     let hash = root.hash(keys[0].0);
     let Some(slot) = root.table[hash.sub].likely_slot(hash.tag) else {
         return Ok(None);
@@ -282,7 +285,12 @@ fn run_at<'a>(root: &'a IndexRoot, slot: u32, keys: &[BlockKey]) -> Option<Run<'
 }
 
 #[inline]
-fn group_at<'a>(root: &IndexRoot, page: &'a Page, first: usize, keys: &[BlockKey]) -> Option<Run<'a>> {
+fn group_at<'a>(
+    root: &IndexRoot,
+    page: &'a Page,
+    first: usize,
+    keys: &[BlockKey],
+) -> Option<Run<'a>> {
     let keys = keys.first_chunk()?;
     let set = page.group_set(first, || root.checksum.sum(keys))?;
     let offset = first + GROUP - 1;

@@ -131,7 +131,11 @@ impl Page {
 
     /// The common set of the group at `offset`, if it has one and its checksum is `sum`.
     #[inline]
-    pub(crate) fn group_set(&self, offset: usize, sum: impl FnOnce() -> u64) -> Option<HolderSetId> {
+    pub(crate) fn group_set(
+        &self,
+        offset: usize,
+        sum: impl FnOnce() -> u64,
+    ) -> Option<HolderSetId> {
         let set = self.common_set(offset);
         let is_same = || self.sums[offset / GROUP].load(Ordering::Relaxed) == sum();
         (set != HolderSetId::EMPTY && is_same()).then_some(set)
@@ -140,7 +144,12 @@ impl Page {
     /// How many of the `limit` slots from `offset` on are in whole groups with the common set `set`.
     /// Prefetches the checksums of these groups.
     #[inline]
-    pub(crate) fn blocks_with_common_set(&self, offset: usize, set: HolderSetId, limit: usize) -> usize {
+    pub(crate) fn blocks_with_common_set(
+        &self,
+        offset: usize,
+        set: HolderSetId,
+        limit: usize,
+    ) -> usize {
         let begin = offset / GROUP;
         let commons = &self.common[begin..GROUPS.min(begin + limit / GROUP)];
         let differs = |common: &AtomicU32| common.load(Ordering::Acquire) != set.0;
@@ -253,7 +262,11 @@ impl Page {
 
             let common = HolderSetId(self.common[group].load(Ordering::Relaxed));
             let agree = (first..first + GROUP).all(|offset| self.set(offset) == self.set(first));
-            let expected = if agree { self.set(first) } else { HolderSetId::EMPTY };
+            let expected = if agree {
+                self.set(first)
+            } else {
+                HolderSetId::EMPTY
+            };
             assert_eq!(common, expected, "settled: {group}");
         }
     }

@@ -9,7 +9,7 @@ use proto_model::processor::prefetch;
 use proto_model::{BlockKey, Holder, Medium, MediumSet};
 
 use crate::lanes;
-use crate::lanes::{HolderSetId, DecodedHolderSet};
+use crate::lanes::{DecodedHolderSet, HolderSetId};
 use crate::page::GroupChecksum;
 use crate::page::{PAGE, Page};
 use crate::sync::{ArcSwap, AtomicU32, AtomicU64, IS_LOOM, OnceLock, RwLock, fence};

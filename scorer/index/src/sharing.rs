@@ -41,7 +41,11 @@ struct RankedGroup {
 }
 
 /// Counts the sets of these records, as if they had only the holders that `counts` accepts.
-pub(crate) fn sharing(root: &IndexRoot, records: &[u32], counts: &dyn Fn(Holder) -> bool) -> BlockSharingReport {
+pub(crate) fn sharing(
+    root: &IndexRoot,
+    records: &[u32],
+    counts: &dyn Fn(Holder) -> bool,
+) -> BlockSharingReport {
     let mut shared_by_slot = vec![0; root.holder_slots.len()];
     let mut ranking: Vec<RankedGroup> = Vec::new();
     let mut slots = Vec::new();

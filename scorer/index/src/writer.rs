@@ -95,7 +95,9 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(limits: IndexLimits) -> Self {
-        let root = Arc::new(IndexRoot::new(RandomState::default().build_hasher().finish()));
+        let root = Arc::new(IndexRoot::new(
+            RandomState::default().build_hasher().finish(),
+        ));
         let mut writer = Self {
             limits,
             shared: Arc::new(SharedIndex::new(Arc::clone(&root))),
@@ -240,7 +242,8 @@ impl Writer {
 
     /// Does the share of deferred work that is due for storing `keys` keys.
     fn maintain_for_store(&mut self, keys: usize) {
-        let unpurged = self.ended_memberships + self.pass.as_ref().map_or(0, PurgePass::memberships);
+        let unpurged =
+            self.ended_memberships + self.pass.as_ref().map_or(0, PurgePass::memberships);
         let quarters = 4 * unpurged / (self.blocks as u64).max(1);
         let extra_slots = usize::try_from(quarters).unwrap_or(usize::MAX);
         let slots_per_key = extra_slots.saturating_add(1).min(PURGE_PER_STORE);

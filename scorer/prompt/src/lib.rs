@@ -34,7 +34,7 @@ pub use hub::{HubError, HubModel, HubSettings, Proxies};
 pub use json::JsonError;
 pub use library::{
     LOAD_MAX, LibraryError, LibrarySettings, LoadStall, LoadedModel, ModelLibrary, ModelLocation,
-    ModelSource, ModelReloadReport, UnlistedModelPolicy,
+    ModelReloadReport, ModelSource, UnlistedModelPolicy,
 };
 pub use limits::{RenderLimits, RequestLimits};
 pub use model::{HybridLayers, LoadError, Model, ModelFiles, PromptText};

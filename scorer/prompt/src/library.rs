@@ -359,7 +359,8 @@ impl ModelLibrary {
         slot: &ModelSlot,
         model: &HubModel,
     ) -> Result<PathBuf, LibraryError> {
-        let may_download = self.is_listed(name) || self.config.unlisted == UnlistedModelPolicy::Download;
+        let may_download =
+            self.is_listed(name) || self.config.unlisted == UnlistedModelPolicy::Download;
         let found = if may_download {
             let note_progress = || slot.set_hub_heard_at(Some((self.config.now)()));
             let fetched = self.config.hub.fetch_with_progress(model, &note_progress);

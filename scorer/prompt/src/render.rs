@@ -18,7 +18,7 @@ use minijinja::{Environment, Value};
 use serde_json::Value as Json;
 
 use self::syntax::{operators, shape, source};
-use crate::conversation::{CONTINUE_TAG, ChatRules, Conversation, PromptEnding, MultimodalMode};
+use crate::conversation::{CONTINUE_TAG, ChatRules, Conversation, MultimodalMode, PromptEnding};
 use crate::engine::Engine;
 use crate::limits::RenderLimits;
 use crate::long_texts;

@@ -31,7 +31,8 @@ const PROTECTED_SHARE: f64 = 0.5;
 
 #[derive(Debug)]
 pub(crate) struct TokenCache {
-    segments: Cache<SegmentKey, Arc<[u32]>, ByteWeighter, DefaultHashBuilder, SegmentEvictionCounter>,
+    segments:
+        Cache<SegmentKey, Arc<[u32]>, ByteWeighter, DefaultHashBuilder, SegmentEvictionCounter>,
     segment_bytes_max: u64,
     evictions: SegmentEvictionCounter,
     hits: AtomicU64,

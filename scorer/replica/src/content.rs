@@ -257,7 +257,11 @@ impl ReplicaContent {
         }
     }
 
-    fn change_questions(&self, publisher: &Publisher, change: impl FnOnce(&mut LearningQuestions, usize)) {
+    fn change_questions(
+        &self,
+        publisher: &Publisher,
+        change: impl FnOnce(&mut LearningQuestions, usize),
+    ) {
         let slot = self.directory().slot_of(publisher);
         if let Some(slot) = slot {
             change(&mut self.questions(), slot);

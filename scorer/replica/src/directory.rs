@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use hashbrown::HashMap;
 use proto_model::{
-    CacheFill, CacheLayout, Delta, Endpoint, FillSample, Holder, IngestorId, KeySpace, Learning,
-    Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, Medium, Publisher, PublisherStatus, Source,
-    SpaceAnnounced, Timestamp,
+    CacheFillTracker, CacheLayout, Delta, Endpoint, FillSample, Holder, IngestorId, KeySpace,
+    Learning, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, Medium, Publisher, PublisherStatus,
+    Source, SpaceAnnounced, Timestamp,
 };
 use slab::Slab;
 use tokio::time::Instant;
@@ -39,7 +39,7 @@ pub struct KnownPublisher {
     /// `None` if the index has missed none of its events, or cannot recover from that.
     pub learning: Option<Learning>,
     /// Of `holder`.
-    pub fill: CacheFill,
+    pub fill: CacheFillTracker,
     /// How many statuses in a row have had parked blocks.
     pub statuses_while_parked: u32,
     /// When the store last took a message of it, if this replica has followed that.
@@ -349,7 +349,7 @@ impl PublisherDirectory {
         }
     }
 
-    /// See [`CacheFill::note`].
+    /// See [`CacheFillTracker::note`].
     pub(crate) fn note_fill(
         &mut self,
         slot: usize,
@@ -417,7 +417,7 @@ impl PublisherDirectory {
 
         if source == Source::Confirmed {
             // The engine may have restarted with other groups and another size.
-            known.fill = CacheFill::default();
+            known.fill = CacheFillTracker::default();
             self.change_groups(slot, Vec::clear);
         }
 
@@ -495,7 +495,7 @@ impl PublisherDirectory {
             spaces: BTreeSet::new(),
             groups: AnnouncedGroups::default(),
             learning: None,
-            fill: CacheFill::default(),
+            fill: CacheFillTracker::default(),
             statuses_while_parked: 0,
             advanced_at: None,
             advanced_to: 0,

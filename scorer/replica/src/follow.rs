@@ -214,7 +214,11 @@ async fn follow_watch(
     }
 }
 
-fn has_room_again(content: &ReplicaContent, overflow: &mut OverflowReloadTrigger, now: Instant) -> bool {
+fn has_room_again(
+    content: &ReplicaContent,
+    overflow: &mut OverflowReloadTrigger,
+    now: Instant,
+) -> bool {
     if !content.has_overflowed() {
         return false;
     }

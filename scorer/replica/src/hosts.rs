@@ -47,7 +47,10 @@ impl PublishersByAddress {
         let (host, port) = host_and_port(address);
         let slots = |port: PortFilter<'_>| self.slots.get(&self.hash(host, port));
         let lists = match port {
-            Some(_) => [slots(PortFilter::Exactly(None)), slots(PortFilter::Exactly(port))],
+            Some(_) => [
+                slots(PortFilter::Exactly(None)),
+                slots(PortFilter::Exactly(port)),
+            ],
             None => [slots(PortFilter::Any), None],
         };
         lists.into_iter().flatten().flatten().copied()

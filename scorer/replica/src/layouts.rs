@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proto_model::{CacheLayout, GroupNeeds};
 
-use crate::directory::{PublisherDirectory, KnownPublisher};
+use crate::directory::{KnownPublisher, PublisherDirectory};
 
 /// A scorer that has seen the prompt answers a question well within this time.
 const PLACED_WITHIN: Duration = Duration::from_secs(2);

@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use proto_model::{Hearing, IngestorId, Lease, LeaseTerm, LeasedPublisher, Publisher, Timestamp};
+use proto_model::{
+    IngestorId, Lease, LeaseTerm, LeasedPublisher, Publisher, PublisherLeaseStatus, Timestamp,
+};
 use tokio::time::Instant;
 
 /// When the deltas that are being applied were current.
@@ -179,10 +181,10 @@ impl ReplicatedLeases {
         Some(now.saturating_duration_since(since)).filter(|age| *age > Lease::DURATION)
     }
 
-    /// As [`Hearing::unheard_for`], or else [`Self::unleased_for`].
+    /// As [`PublisherLeaseStatus::unheard_for`], or else [`Self::unleased_for`].
     #[inline]
     pub(crate) fn unheard_for(&self, naming: &PublisherLeases, now: Instant) -> Option<Duration> {
-        let mut hearing = Hearing::default();
+        let mut hearing = PublisherLeaseStatus::default();
         for (ingestor, unheard_since) in &*naming.entries {
             if let Some(renewed) = self.by_ingestor.get(ingestor) {
                 let elapsed = renewed

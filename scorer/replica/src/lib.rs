@@ -30,11 +30,12 @@ mod replica;
 mod replicas;
 mod settings;
 
-pub use content::{ReplicaContent, DeltaObserver, RevisionWentBack, RouteOnlyCounts};
-pub use directory::{PublisherDirectory, KnownPublisher};
+pub use content::{DeltaObserver, ReplicaContent, RevisionWentBack, RouteOnlyCounts};
+pub use directory::{KnownPublisher, PublisherDirectory};
 pub use layouts::InexactLayoutReason;
 pub use questions::{
-    SpaceQuestionSummary, LinkAttempts, QuestionUpdates, LearningQuestions, QuestionsVersion, UnlinkedPublisher,
+    LearningQuestions, LinkAttempts, QuestionUpdates, QuestionsVersion, SpaceQuestionSummary,
+    UnlinkedPublisher,
 };
 pub use replica::Replica;
 pub use replicas::{Replicas, ReplicasError, StoreFreshness};

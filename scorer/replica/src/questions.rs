@@ -324,7 +324,12 @@ impl LearningQuestions {
     }
 
     /// Notes that all schemes were tried on the first `depth` blocks of a chain of keys.
-    pub fn note_mismatches(&mut self, asked: &SpaceQuestionSummary, keys: &PromptChain, depth: usize) {
+    pub fn note_mismatches(
+        &mut self,
+        asked: &SpaceQuestionSummary,
+        keys: &PromptChain,
+        depth: usize,
+    ) {
         let Some(of_space) = self.spaces.get(&asked.space) else {
             return;
         };

@@ -56,7 +56,10 @@ impl Replica {
         let name = label.clone().unwrap_or_else(|| format!("store-{number}"));
         Arc::new(Self {
             name,
-            content: RwLock::new(Arc::new(ReplicaContent::new(memory.limits(), label.clone()))),
+            content: RwLock::new(Arc::new(ReplicaContent::new(
+                memory.limits(),
+                label.clone(),
+            ))),
             label,
             freshness: Freshness::new(),
             followers: Arc::default(),

@@ -9,7 +9,7 @@ use indexer_store::IndexWatch;
 use proto_api::v1::StoreStanding;
 use proto_api::{ReplicaState, limits};
 use proto_model::{Endpoint, EndpointError, Revision};
-use scorer_analytics::{SeenBlocks, ComputedBlockCounter};
+use scorer_analytics::{ComputedBlockCounter, SeenBlocks};
 use scorer_index::IndexLimits;
 use tokio::time::{Instant, timeout};
 

@@ -28,8 +28,8 @@ use scorer_prompt::{
     ServingSettings,
 };
 use scorer_server::{
-    FollowSettings, InstanceNames, ModelCatalog, ModelSettings, ModelsSettings, PromptTokenizers, Replica,
-    Scorer, ScorerMetrics, ScorerSettings, Scoring, Weights, http_routes,
+    FollowSettings, InstanceNames, ModelCatalog, ModelSettings, ModelsSettings, PromptTokenizers,
+    Replica, Scorer, ScorerMetrics, ScorerSettings, Scoring, Weights, http_routes,
 };
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;

@@ -35,7 +35,7 @@ use body::ReadBody;
 use bytes::ByteLimit;
 pub(crate) use bytes::Reservation;
 pub(crate) use queue::QueryArrival;
-use queue::{FairQueryQueue, ThreadPermit, PendingPermit};
+use queue::{FairQueryQueue, PendingPermit, ThreadPermit};
 
 /// A longer text is a large prompt. This is about 50,000 tokens, or a few milliseconds of tokenizing.
 pub(crate) const INLINE_BYTES: usize = 256 << 10;
@@ -103,7 +103,11 @@ impl Admission {
     }
 
     /// Queues a query whose message has been read.
-    pub(crate) fn enqueue(&self, bytes: usize, arrival: QueryArrival) -> Result<QueuedQuery, OverloadCause> {
+    pub(crate) fn enqueue(
+        &self,
+        bytes: usize,
+        arrival: QueryArrival,
+    ) -> Result<QueuedQuery, OverloadCause> {
         self.enqueue_reserved(self.queries.bytes.reserve(bytes)?, arrival)
     }
 

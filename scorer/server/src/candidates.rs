@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use hashbrown::{HashMap, HashSet};
 use proto_api::{Candidate, host_and_port};
 use proto_model::Publisher;
-use scorer_replica::{PublisherDirectory, KnownPublisher};
+use scorer_replica::{KnownPublisher, PublisherDirectory};
 
 use crate::view::DirectoryReadGuards;
 

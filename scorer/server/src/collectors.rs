@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use common_live::Hub;
+use common_live::LiveViewHub;
 use common_server::metrics::{Scrape, ScrapedMetric, ScrapedValue};
 use proto_api::ReplicaState;
 use proto_api::v1::{Trust, TrustReason};
@@ -264,7 +264,7 @@ pub(crate) fn read_token_cache(scrape: &mut Scrape, stats: &TokenCacheStats) {
     );
 }
 
-pub(crate) fn read_live_view(scrape: &mut Scrape, hub: &Hub) {
+pub(crate) fn read_live_view(scrape: &mut Scrape, hub: &LiveViewHub) {
     let traffic = hub.traffic();
 
     scrape.gauge(

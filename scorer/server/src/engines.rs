@@ -47,9 +47,9 @@ pub use probes::Probe;
 pub use registry::Engines;
 
 pub(crate) use agreement::{HitDifference, model_entry};
-pub(crate) use answers::{TokenizeHealth, TokenizeFailure};
+pub(crate) use answers::{TokenizeFailure, TokenizeHealth};
 pub(crate) use clients::{RECHECK_INTERVAL, TokenizeClient};
-pub(crate) use comparisons::{TokenMismatch, IdentifiedEngine, template_of};
+pub(crate) use comparisons::{IdentifiedEngine, TokenMismatch, template_of};
 pub(crate) use hybrid_caches::HybridCaches;
 pub(crate) use latency::PromptSizeClass;
 pub(crate) use model_engine::ModelEngine;

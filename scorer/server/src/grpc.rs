@@ -48,7 +48,7 @@ use crate::panics::panicked;
 use crate::routes::{LONG_WAITS_MAX, Routes};
 use crate::scorer::Scorer;
 use failures::timed_out;
-use health::{ReadinessLevel, PortHealth};
+use health::{PortHealth, ReadinessLevel};
 use port::GrpcPort;
 use queued::AdmissionLayer;
 use service::GrpcService;

@@ -160,7 +160,10 @@ impl ScoredPromptInbox {
             LearningPromptNeed::Unlikely => (IDLE_PROMPTS_MAX, IDLE_BYTES_MAX),
             LearningPromptNeed::Expected | LearningPromptNeed::Open => (PROMPTS_MAX, BYTES_MAX),
         };
-        let count_dropped = || self.dropped_early.inc_by((demand == LearningPromptNeed::Open).into());
+        let count_dropped = || {
+            self.dropped_early
+                .inc_by((demand == LearningPromptNeed::Open).into())
+        };
         if bytes > bytes_max {
             count_dropped();
             return;

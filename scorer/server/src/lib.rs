@@ -79,18 +79,20 @@ pub use http::{InstanceNames, json, record_route, routes as http_routes};
 pub use linking::link_blocks;
 pub use listing::{index_listing, stats as index_stats};
 pub use metrics::{Rpc, ScorerMetrics};
-pub use models::{ModelCatalog, ModelSettings, Models, ModelsSettings, PromptTokenizers, PromptsError};
+pub use models::{
+    ModelCatalog, ModelSettings, Models, ModelsSettings, PromptTokenizers, PromptsError,
+};
 pub use peers::{
-    SampleDensity, GatewaySource, KeySampler, PeerGateways, PeerSample, PeerSamples, SilentAndDepartedEngines,
-    SampleFailure, SampleSource, ScorerSource, follow_peer,
+    GatewaySource, KeySampler, PeerGateways, PeerSample, PeerSamples, SampleDensity, SampleFailure,
+    SampleSource, ScorerSource, SilentAndDepartedEngines, follow_peer,
 };
 pub use query_totals::QueryTotals;
 pub use routes::{RouteWriterTask, Routes};
 pub use runtime::ScoringRuntime;
 pub use scorer::Scorer;
 pub use scorer_replica::{
-    ReplicaContent, PublisherDirectory, FollowSettings, KnownPublisher, Replica, Replicas, ReplicasError,
-    RevisionWentBack,
+    FollowSettings, KnownPublisher, PublisherDirectory, Replica, ReplicaContent, Replicas,
+    ReplicasError, RevisionWentBack,
 };
 pub use scoring::{KeyCache, KeyCacheStats, ScoreOutcome, ScoredEndpoint, Scoring};
 pub use settings::{

@@ -34,7 +34,7 @@ use crate::metrics::ScorerMetrics;
 use crate::resolve::ModelNameResolver;
 use crate::routes::Routes;
 use crate::scorer::Scorer;
-use search::{FoundAncestors, AncestorSearch};
+use search::{AncestorSearch, FoundAncestors};
 
 /// How often old prompts are dropped, lost answers are noticed, and findings are renewed.
 const TICK: Duration = Duration::from_secs(1);

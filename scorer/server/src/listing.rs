@@ -13,7 +13,7 @@ use proto_api::v1::{
 use proto_api::{Candidate, Failure, FailureKind, limits};
 use proto_model::{LearningPhase, Publisher};
 use scorer_prompt::{HubError, LibraryError, LoadError, Model, with_causes};
-use scorer_replica::{ReplicaContent, KnownPublisher};
+use scorer_replica::{KnownPublisher, ReplicaContent};
 use serde::Deserialize;
 
 use crate::candidates::{CandidateSet, block_sizes};
@@ -167,7 +167,11 @@ impl ListCursor {
     }
 }
 
-fn endpoint_info(content: &ReplicaContent, known: &KnownPublisher, trust: EngineTrust) -> EndpointInfo {
+fn endpoint_info(
+    content: &ReplicaContent,
+    known: &KnownPublisher,
+    trust: EngineTrust,
+) -> EndpointInfo {
     let status = known.status.as_ref();
     let cursor = status.map(|status| status.cursor);
 

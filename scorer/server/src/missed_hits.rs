@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use proto_api::v1::Decision;
 use proto_model::{BlockKey, Source};
-use scorer_replica::{PublisherDirectory, KnownPublisher};
+use scorer_replica::{KnownPublisher, PublisherDirectory};
 
 use crate::resolve::{ModelNameResolver, ResolvedModelNames};
 use crate::upper_bound::UpperBoundEngines;

@@ -29,13 +29,14 @@ pub(crate) fn prepare(
 
     let selects_adapter = !matches!(input, Input::Responses(_));
     let parsed = resolver.models.prompts().parse(input, &query.document)?;
-    let target = match ResolvedModelNames::of_query(resolver, query, rendering, &parsed, selects_adapter) {
-        Ok(target) => target,
-        Err(error) => {
-            *unread = unread.take().or_else(|| parsed.into_plain_input());
-            return Err(error);
-        }
-    };
+    let target =
+        match ResolvedModelNames::of_query(resolver, query, rendering, &parsed, selects_adapter) {
+            Ok(target) => target,
+            Err(error) => {
+                *unread = unread.take().or_else(|| parsed.into_plain_input());
+                return Err(error);
+            }
+        };
     if let ParsedInput::Text(text) = &parsed
         && !resolver.models.is_loaded(&target.model)
     {
@@ -105,7 +106,8 @@ fn fail_early_without_tokenizer(
 
     let view = IndexReadView::of(&resolver.replicas);
     let rules = rendering.map(|rendering| rendering.rules);
-    let target = ResolvedModelNames::of_body(resolver, &view.directories(), model, None, false, rules)?;
+    let target =
+        ResolvedModelNames::of_body(resolver, &view.directories(), model, None, false, rules)?;
     let target = target.within(resolver, rendering);
     // A completion may bring its token ids.
     if !matches!(input, Input::Completion(_)) {

@@ -130,7 +130,9 @@ impl HitComparison {
 
         let api = APIS.iter().position(|api| *api == prediction.api)?;
         let view = IndexReadView::of(&resolver.replicas);
-        let target = ResolvedModelNames::resolve(resolver, &view.directories(), &decision.model, None).ok()?;
+        let target =
+            ResolvedModelNames::resolve(resolver, &view.directories(), &decision.model, None)
+                .ok()?;
         let model = target.model_at(&resolver.engines, &chosen.address);
         let rendering = resolver.engines.rendering_at(&model, &chosen.address);
 

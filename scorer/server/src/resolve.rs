@@ -87,7 +87,11 @@ impl ResolvedModelNames {
     }
 
     /// The same name for the engines of `rendering`. A resolved target is that of the largest part.
-    pub(crate) fn within(self, resolver: &ModelNameResolver, rendering: Option<&Rendering>) -> Self {
+    pub(crate) fn within(
+        self,
+        resolver: &ModelNameResolver,
+        rendering: Option<&Rendering>,
+    ) -> Self {
         match rendering.and_then(|rendering| rendering.part.as_ref()) {
             Some(part) => Self::new(resolver, self.queried, part, self.lora),
             None => self,
@@ -283,7 +287,11 @@ impl ResolvedModelNames {
 
 /// The part of a name that no engine here lists. Unless the name is configured, it takes the tokenizer of
 /// another name that a peer's engines list beside it.
-fn unlisted_part(resolver: &ModelNameResolver, catalog: &ModelCatalog, name: &str) -> ModelEngineGroup {
+fn unlisted_part(
+    resolver: &ModelNameResolver,
+    catalog: &ModelCatalog,
+    name: &str,
+) -> ModelEngineGroup {
     let mut part = ModelEngineGroup::unlisted(name);
     if catalog.find(name).is_none() {
         let mut with_tokenizer = catalog.models().filter(|model| model.source.is_some());
@@ -358,7 +366,11 @@ fn ambiguous(directories: &DirectoryReadGuards<'_>, lora: &str) -> ScoreError {
     }
 }
 
-fn unknown(catalog: &ModelCatalog, directories: &DirectoryReadGuards<'_>, model: &str) -> ScoreError {
+fn unknown(
+    catalog: &ModelCatalog,
+    directories: &DirectoryReadGuards<'_>,
+    model: &str,
+) -> ScoreError {
     let known = known(catalog, directories).into_iter();
     ScoreError::UnknownModel {
         model: model.chars().take(128).collect(),
@@ -366,7 +378,10 @@ fn unknown(catalog: &ModelCatalog, directories: &DirectoryReadGuards<'_>, model:
     }
 }
 
-fn known<'a>(catalog: &'a ModelCatalog, directories: &'a DirectoryReadGuards<'_>) -> BTreeSet<&'a str> {
+fn known<'a>(
+    catalog: &'a ModelCatalog,
+    directories: &'a DirectoryReadGuards<'_>,
+) -> BTreeSet<&'a str> {
     let configured = catalog.models().map(|model| model.name.as_str());
     directories.models().into_iter().chain(configured).collect()
 }

@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use common_engine::Descriptions;
-use common_live::Hub;
-use common_server::long_waits::LongWaits;
+use common_live::LiveViewHub;
+use common_server::long_waits::LongWaitLimiter;
 use common_server::metrics::Registry;
 use common_server::telemetry::SPANS;
 use futures::future::{BoxFuture, join_all};
@@ -16,22 +16,24 @@ use proto_api::{
     DecisionCounter, Failure, FailureKind, Input, InvalidQuery, PromptExtent, ReplicaState,
     ScoreQuery,
 };
-use scorer_analytics::{EngineCounterIncrease, Decisions, Savings, register_savings};
+use scorer_analytics::{Decisions, EngineCounterIncrease, Savings, register_savings};
 use scorer_prompt::LibraryError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
-use crate::admission::{Admission, QueryArrival, INLINE_BYTES};
+use crate::admission::{Admission, INLINE_BYTES, QueryArrival};
 use crate::collectors;
 use crate::compat::ReadingRelay;
-use crate::engine_tokens::{EngineBudget, EngineQuery, EngineTokenizer, EngineTokenizeReason, compare_tokens};
+use crate::engine_tokens::{
+    EngineBudget, EngineQuery, EngineTokenizeReason, EngineTokenizer, compare_tokens,
+};
 use crate::engines::{Engines, Rendering, follow_engines};
 use crate::error::{OverloadCause, ScoreError};
 use crate::metrics::{Rpc, ScorerMetrics};
 use crate::missed_hits::note_missed_hit;
 use crate::models::{Models, PromptsError};
-use crate::peers::{SampleDensity, KEYS_MAX, KeySampler};
+use crate::peers::{KEYS_MAX, KeySampler, SampleDensity};
 use crate::reported_hits::check_hits;
 use crate::resolve::ResolvedModelNames;
 use crate::scoring::{ScoreOutcome, ScoredEndpoint, Scoring, merge_renderings, renderings_for};
@@ -64,7 +66,7 @@ pub struct Scorer {
     sparse_sampler: KeySampler,
     /// Sees every reported decision, once it is set.
     pub counter: OnceLock<Arc<dyn DecisionCounter>>,
-    hub: Arc<Hub>,
+    hub: Arc<LiveViewHub>,
     readings: ReadingRelay,
     metrics: ScorerMetrics,
 }
@@ -74,7 +76,7 @@ pub struct Scorer {
 struct WaitLimits<'a> {
     timeout: Duration,
     arrival: QueryArrival,
-    stream_waits: Option<&'a LongWaits>,
+    stream_waits: Option<&'a LongWaitLimiter>,
 }
 
 impl WaitLimits<'_> {
@@ -87,8 +89,8 @@ impl WaitLimits<'_> {
 }
 
 /// A hub that passes the pickers' decisions to its scorer.
-fn hub_of(scorer: Weak<Scorer>) -> Arc<Hub> {
-    Hub::new(move |decisions| {
+fn hub_of(scorer: Weak<Scorer>) -> Arc<LiveViewHub> {
+    LiveViewHub::new(move |decisions| {
         if let Some(scorer) = scorer.upgrade() {
             scorer.report(decisions);
         }
@@ -183,7 +185,11 @@ impl Scorer {
 
     fn count_answer(&self, rpc: Rpc, outcome: &ScoreOutcome, elapsed: Duration) {
         let answer = &outcome.answer;
-        let own = outcome.scored_endpoints.iter().map(ScoredEndpoint::reusable_tokens).max();
+        let own = outcome
+            .scored_endpoints
+            .iter()
+            .map(ScoredEndpoint::reusable_tokens)
+            .max();
         let own = own.unwrap_or(0);
         self.scoring.peers().count_best_match(&answer.peers, own);
 
@@ -198,7 +204,12 @@ impl Scorer {
         let replicas = self.scoring.replicas();
         let view = IndexReadView::of(replicas);
         let base_model = |name: &str| {
-            let target = ResolvedModelNames::resolve(&self.scoring.resolver, &view.directories(), name, None);
+            let target = ResolvedModelNames::resolve(
+                &self.scoring.resolver,
+                &view.directories(),
+                name,
+                None,
+            );
             Some(target.ok()?.stored)
         };
 
@@ -226,7 +237,7 @@ impl Scorer {
     }
 
     /// This scorer's end of the live view.
-    pub fn hub(&self) -> &Arc<Hub> {
+    pub fn hub(&self) -> &Arc<LiveViewHub> {
         &self.hub
     }
 
@@ -344,7 +355,7 @@ impl Scorer {
         rpc: Rpc,
         query: Result<ScoreQuery, ScoreError>,
         arrival: QueryArrival,
-        stream_waits: Option<&'a LongWaits>,
+        stream_waits: Option<&'a LongWaitLimiter>,
     ) -> BoxFuture<'a, Result<ScoreOutcome, Failure>> {
         Box::pin(async move {
             let start = arrival.time;
@@ -473,7 +484,10 @@ impl Scorer {
         };
         let may_lack_events = |outcome: &ScoreOutcome| {
             !outcome.answer.unknown_candidates.is_empty()
-                || outcome.scored_endpoints.iter().any(ScoredEndpoint::is_routed_only)
+                || outcome
+                    .scored_endpoints
+                    .iter()
+                    .any(ScoredEndpoint::is_routed_only)
                 || (query.best_holders > 0 && has_route())
         };
 
@@ -540,7 +554,8 @@ impl Scorer {
             }
         }
 
-        let need = EngineTokenizeReason::of(self.engines(), query, rendering, input.kind(), &result);
+        let need =
+            EngineTokenizeReason::of(self.engines(), query, rendering, input.kind(), &result);
         let engine_query = need.and_then(|need| {
             EngineQuery::new(&self.engine_tokenizer, query, rendering, &input, need)
         });
@@ -687,7 +702,10 @@ fn needs_estimate(result: &Result<ScoreOutcome, ScoreError>) -> bool {
     match result {
         Ok(outcome) => {
             outcome.answer.prompt_extent() == PromptExtent::UntilMedia
-                || outcome.scored_endpoints.iter().any(ScoredEndpoint::has_incomplete_events)
+                || outcome
+                    .scored_endpoints
+                    .iter()
+                    .any(ScoredEndpoint::has_incomplete_events)
                 || has_no_events(outcome)
         }
         Err(error) => !Failure::from(error).retryable(),
@@ -696,8 +714,13 @@ fn needs_estimate(result: &Result<ScoreOutcome, ScoreError>) -> bool {
 
 /// Whether the answer is about endpoints, and none of them has published an event.
 fn has_no_events(outcome: &ScoreOutcome) -> bool {
-    let has_endpoints = !outcome.scored_endpoints.is_empty() || !outcome.answer.unknown_candidates.is_empty();
-    has_endpoints && outcome.scored_endpoints.iter().all(ScoredEndpoint::is_routed_only)
+    let has_endpoints =
+        !outcome.scored_endpoints.is_empty() || !outcome.answer.unknown_candidates.is_empty();
+    has_endpoints
+        && outcome
+            .scored_endpoints
+            .iter()
+            .all(ScoredEndpoint::is_routed_only)
 }
 
 /// Adds the estimate by text to an answer by tokens. If there is no such answer, the estimate takes

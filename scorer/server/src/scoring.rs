@@ -37,7 +37,7 @@ use scorer_replica::{KnownPublisher, Replicas};
 use crate::candidates::CandidateSet;
 use crate::engines::{Engines, ModelEngineGroup, Rendering, RenderingId};
 use crate::error::ScoreError;
-use crate::inbox::{ScoredPromptInbox, ResolvedPrompt, SeenPrompt};
+use crate::inbox::{ResolvedPrompt, ScoredPromptInbox, SeenPrompt};
 use crate::models::{ModelCatalog, Models, ModelsSettings, PreparedPrompt, PromptTokenizers};
 use crate::peers::PeerSamples;
 use crate::prepare::prepare;
@@ -45,10 +45,10 @@ use crate::resolve::{ModelNameResolver, ResolvedModelNames};
 use crate::settings::{EngineSettings, SharedTierSettings, Weights};
 use crate::trust::TrustInputs;
 use crate::view::{IndexReadView, Warnings};
-use answer::{BlockFormat, ScoreListBuilder, ScoreBasis, score_matches};
+use answer::{BlockFormat, ScoreBasis, ScoreListBuilder, score_matches};
 use estimate::Estimator;
-use keys::{KeyPlan, BlockKeyInputs, RouteKeyLists};
-use lookup::{BestHolders, HolderMatch, IndexQuery, CacheMissTracer};
+use keys::{BlockKeyInputs, KeyPlan, RouteKeyLists};
+use lookup::{BestHolders, CacheMissTracer, HolderMatch, IndexQuery};
 use peers::PeerLookup;
 use tiers::{SharedTier, TierLookup};
 
@@ -101,7 +101,11 @@ impl Scoring {
 
     pub fn with_engines(mut self, settings: EngineSettings) -> Self {
         let models = Arc::clone(&self.resolver.models);
-        self.resolver = Arc::new(ModelNameResolver::new(models, self.replicas().clone(), settings));
+        self.resolver = Arc::new(ModelNameResolver::new(
+            models,
+            self.replicas().clone(),
+            settings,
+        ));
         self
     }
 
@@ -363,7 +367,11 @@ impl Scoring {
         Ok(outcome)
     }
 
-    fn key_source<'a>(&'a self, target: &'a ResolvedModelNames, prepared: &'a PreparedPrompt) -> BlockKeyInputs<'a> {
+    fn key_source<'a>(
+        &'a self,
+        target: &'a ResolvedModelNames,
+        prepared: &'a PreparedPrompt,
+    ) -> BlockKeyInputs<'a> {
         BlockKeyInputs {
             target,
             prepared,
@@ -481,7 +489,12 @@ struct StoreScoreBuilder<'a> {
 }
 
 impl StoreScoreBuilder<'_> {
-    fn add(&self, store: &IndexQuery<'_>, matches: &[HolderMatch<'_>], listing: &mut ScoreListBuilder<'_>) {
+    fn add(
+        &self,
+        store: &IndexQuery<'_>,
+        matches: &[HolderMatch<'_>],
+        listing: &mut ScoreListBuilder<'_>,
+    ) {
         let directory = store.content.directory();
         let basis = ScoreBasis {
             weights: &self.scoring.weights.overridden(&self.query.weights),
@@ -507,7 +520,12 @@ impl StoreScoreBuilder<'_> {
                 named,
             };
             for plan in self.plans {
-                tiers.add(plan, shared_tiers, self.query.include_servable, &mut scored_endpoints);
+                tiers.add(
+                    plan,
+                    shared_tiers,
+                    self.query.include_servable,
+                    &mut scored_endpoints,
+                );
             }
         }
 

@@ -247,7 +247,8 @@ impl IndexedEngine {
             engine.has_blocks |= held.any(|blocks| blocks > 0);
         }
 
-        if UpperBoundEngines::of(engines, &model).is_some_and(|bounds| bounds.applies_to(&address)) {
+        if UpperBoundEngines::of(engines, &model).is_some_and(|bounds| bounds.applies_to(&address))
+        {
             engine.block_size = None;
         }
 

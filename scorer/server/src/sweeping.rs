@@ -1,7 +1,7 @@
 //! Starts the removal of stale index entries, which remain when an eviction event is missed.
 //!
 //! If the index lists more blocks for an engine than fit into its cache, the scorer asks the store
-//! for a sweep. [`CacheFill`](proto_model::CacheFill) has the exact rule. Every scorer asks, and a
+//! for a sweep. [`CacheFillTracker`](proto_model::CacheFillTracker) has the exact rule. Every scorer asks, and a
 //! store begins each sweep only once.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,8 +11,8 @@ use std::time::Duration;
 use common_engine::{CacheSize, tokens_in_blocks};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::future::{BoxFuture, select_all};
-use proto_model::{Command, Excess, LearningPhase, Medium, Publisher, Sweep};
-use scorer_replica::{ReplicaContent, KnownPublisher, Replicas};
+use proto_model::{Command, LearningPhase, Medium, OverfullMedium, Publisher, Sweep};
+use scorer_replica::{KnownPublisher, ReplicaContent, Replicas};
 use tokio::time::{Instant, sleep};
 
 use crate::engines::Engines;
@@ -61,12 +61,12 @@ struct StaleEntrySweeper {
     /// For each store, the sweeps that are logged and have not shown up in the index yet.
     logged: Vec<BTreeSet<(Publisher, Medium)>>,
     /// By the engine's address.
-    without_loss: BTreeMap<String, (Instant, Excess)>,
+    without_loss: BTreeMap<String, (Instant, OverfullMedium)>,
 }
 
 struct OverfullCache {
     sweep: Sweep,
-    excess: Excess,
+    excess: OverfullMedium,
     reported_size: Option<u64>,
     /// Under older rules, the check after a loss is a sweep already.
     is_checking: bool,

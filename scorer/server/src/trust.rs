@@ -9,7 +9,7 @@ use std::sync::Arc;
 use proto_api::ReplicaState;
 use proto_api::v1::{Trust, TrustReason};
 use proto_model::LearningPhase;
-use scorer_replica::{ReplicaContent, PublisherDirectory, KnownPublisher, InexactLayoutReason};
+use scorer_replica::{InexactLayoutReason, KnownPublisher, PublisherDirectory, ReplicaContent};
 use tokio::time::Instant;
 
 use crate::engines::{APIS, Engines, EnginesWithUnknownHashes, SilentPublishers};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::RwLockReadGuard;
 use proto_api::{ReplicaState, limits};
 use proto_model::{KeySpace, Publisher};
-use scorer_replica::{ReplicaContent, PublisherDirectory, Replicas, StoreFreshness};
+use scorer_replica::{PublisherDirectory, ReplicaContent, Replicas, StoreFreshness};
 
 /// The contents in the order of the stores, and their freshness before the first lookup. An answer
 /// may be newer than it reports, never older.

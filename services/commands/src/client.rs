@@ -242,7 +242,10 @@ impl ConnectionArgs {
                 "is a gateway, standalone or scorer running there? --config FILE, --http or --server names another address";
             not_reached(url, &with_causes(&error), otherwise)
         })?;
-        Ok(InterceptedService::new(channel, BearerTokenInterceptor(token)))
+        Ok(InterceptedService::new(
+            channel,
+            BearerTokenInterceptor(token),
+        ))
     }
 
     /// The value of `Authorization`.

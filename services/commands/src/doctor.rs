@@ -13,8 +13,8 @@ use anyhow::Result;
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::v1::{EndpointInfo, StatsRequest, StatsResponse};
 use services_overview::{
-    IndexCoverage, FindingInputs, FindingsAnswer, FleetLearning, IndexSummary, ListedProcess, SILENT_AFTER_S,
-    AnswerScope, TrustSummary, examine, examine_scorer,
+    AnswerScope, FindingInputs, FindingsAnswer, FleetLearning, IndexCoverage, IndexSummary,
+    ListedProcess, SILENT_AFTER_S, TrustSummary, examine, examine_scorer,
 };
 
 use crate::cli::{ConnectionArgs, DoctorArgs};

@@ -8,7 +8,7 @@ use router_admin::DrainAnswer;
 use services_config::{Config, ConfigArgs, Role};
 
 use crate::addresses::{configured_urls, first_listening, is_listening, url_with_port};
-use crate::cli::{ConnectionArgs, ClientCommand, PoolAction};
+use crate::cli::{ClientCommand, ConnectionArgs, PoolAction};
 use crate::why::percent_encoded;
 
 /// The manual's `gateway.admin_http` for a gateway that shares its host with a scorer.

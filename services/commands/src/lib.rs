@@ -19,7 +19,9 @@ mod store;
 mod table;
 mod why;
 
-pub use cli::{ConnectionArgs, Cli, ClientCommand, Command, DemoArgs, RoleFlags, StoreAction, StoreArgs};
+pub use cli::{
+    Cli, ClientCommand, Command, ConnectionArgs, DemoArgs, RoleFlags, StoreAction, StoreArgs,
+};
 pub use client::{AuthorizedChannel, index_client, list_endpoints, scorer_client, status_error};
 pub use progress::ProgressLine;
 pub use run::{run_client_command, run_store_action};

@@ -17,10 +17,10 @@ mod backlog;
 mod counters;
 mod engines;
 mod other_hashes;
-mod rate_limiter;
 mod picker;
 mod pools;
 mod processes;
+mod rate_limiter;
 mod status;
 
 pub use self::backlog::Backlog;
@@ -31,14 +31,15 @@ pub(crate) use self::counters::{
 pub use self::engines::EngineListReceiver;
 pub(crate) use self::engines::publish_engines;
 pub(crate) use self::other_hashes::follow_other_hashes;
-pub(crate) use self::rate_limiter::{StatusRateLimiter, STATUS_INTERVAL};
 pub(crate) use self::picker::ListedPools;
 pub use self::picker::PickerStatusSources;
 pub(crate) use self::pools::{PickerDisagreements, merge_pools};
 pub(crate) use self::processes::{
     AskingProcess, ClusterProcess, OtherProcesses, ProcessState, Processes,
 };
+pub(crate) use self::rate_limiter::{STATUS_INTERVAL, StatusRateLimiter};
 pub use self::status::ProcessDescription;
 pub(crate) use self::status::{
-    LifecyclePhase, PickerPools, ProcessStatus, SaturatedModel, ScorerStatus, Status, ThrashingModel,
+    LifecyclePhase, PickerPools, ProcessStatus, SaturatedModel, ScorerStatus, Status,
+    ThrashingModel,
 };

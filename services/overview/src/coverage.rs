@@ -321,7 +321,8 @@ fn mark_idle(
 
     let mut by_origin: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for engine in unindexed {
-        let (UnindexedReason::Missing(cause) | UnindexedReason::Estimated(cause)) = &engine.absence else {
+        let (UnindexedReason::Missing(cause) | UnindexedReason::Estimated(cause)) = &engine.absence
+        else {
             continue;
         };
         let host = Some(engine.address.ip());

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use proto_api::Candidate;
 use proto_api::v1::EndpointInfo;
 use router_admin::EndpointListing;
-use scorer_analytics::history::{EngineCount, History, RequestCount, Subject};
+use scorer_analytics::history::{EngineCount, History, RequestCount, SeriesScope};
 use serde::Serialize;
 
 use crate::cluster::InFlightFigures;
@@ -94,14 +94,14 @@ impl<'a> Fleet<'a> {
     }
 
     /// The requests under way. Only pickers know them.
-    pub(crate) fn requests(&self, subject: Subject<'_>) -> Option<InFlightFigures> {
+    pub(crate) fn requests(&self, subject: SeriesScope<'_>) -> Option<InFlightFigures> {
         let pool = self.evidence.pool.as_ref()?;
         let backlog = &self.evidence.backlog;
 
         match subject {
-            Subject::Fleet => Some(backlog.figures(&self.pooled, None)),
-            Subject::Model(model) => Some(backlog.figures(&self.pooled, Some(model))),
-            Subject::Engine(address) => {
+            SeriesScope::Fleet => Some(backlog.figures(&self.pooled, None)),
+            SeriesScope::Model(model) => Some(backlog.figures(&self.pooled, Some(model))),
+            SeriesScope::Engine(address) => {
                 let address = address.parse().ok()?;
                 let engine = pool
                     .endpoints
@@ -115,7 +115,7 @@ impl<'a> Fleet<'a> {
     /// Notes the engines and the requests under way, for every subject.
     pub(crate) fn note(&self, second: u64, history: &Mutex<History>) {
         // Requests take the history's lock too, so it is not held while figures are added up.
-        let note_requests = |subject: Subject<'_>, figures: Option<InFlightFigures>| {
+        let note_requests = |subject: SeriesScope<'_>, figures: Option<InFlightFigures>| {
             if let Some(figures) = figures {
                 let count = RequestCount {
                     waiting: figures.waiting_at_pickers + figures.waiting_in_engines,
@@ -131,21 +131,21 @@ impl<'a> Fleet<'a> {
         }
         for engine in self.evidence.pool.iter().flat_map(|pool| &pool.endpoints) {
             let address = engine.address.to_string();
-            note_requests(Subject::Engine(&address), requests_in(engine));
+            note_requests(SeriesScope::Engine(&address), requests_in(engine));
         }
     }
 
     /// The engines of the fleet and of each model, without drained ones.
-    fn engine_counts(&self) -> BTreeMap<Subject<'_>, EngineCount> {
-        let mut counts = BTreeMap::from([(Subject::Fleet, EngineCount::default())]);
+    fn engine_counts(&self) -> BTreeMap<SeriesScope<'_>, EngineCount> {
+        let mut counts = BTreeMap::from([(SeriesScope::Fleet, EngineCount::default())]);
         for engine in self
             .engines
             .iter()
             .filter(|engine| engine.state != "draining")
         {
             let is_up = matches!(engine.state.as_str(), "up" | "indexed" | "idle");
-            let models = engine.models.iter().map(|model| Subject::Model(model));
-            for subject in models.chain([Subject::Fleet]) {
+            let models = engine.models.iter().map(|model| SeriesScope::Model(model));
+            for subject in models.chain([SeriesScope::Fleet]) {
                 let count = counts.entry(subject).or_default();
                 count.all += 1;
                 if is_up {
@@ -307,9 +307,13 @@ mod tests {
             .map(|engine| (&*engine.name, &*engine.state))
             .collect();
         assert_eq!(engines, [("e", "up"), ("10.1.0.1:8000", "indexed")]);
-        for subject in [Subject::Fleet, Subject::Engine("10.0.0.1:8000")] {
+        for subject in [SeriesScope::Fleet, SeriesScope::Engine("10.0.0.1:8000")] {
             assert_eq!(fleet.requests(subject).unwrap().waiting_in_engines, 2);
         }
-        assert!(fleet.requests(Subject::Engine("10.1.0.1:8000")).is_none());
+        assert!(
+            fleet
+                .requests(SeriesScope::Engine("10.1.0.1:8000"))
+                .is_none()
+        );
     }
 }

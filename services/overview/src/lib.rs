@@ -24,16 +24,16 @@ mod relay;
 mod store_nodes;
 mod trust;
 
-pub use cluster::{Backlog, ProcessDescription, PickerStatusSources, EngineListReceiver};
-pub use comparison::{RoundRobinComparison, RequestMeasurement, PerRouter};
+pub use cluster::{Backlog, EngineListReceiver, PickerStatusSources, ProcessDescription};
+pub use comparison::{PerRouter, RequestMeasurement, RoundRobinComparison};
 pub use coverage::EngineCoverage;
 pub use dashboard::{
-    DashboardSettings, FindingsAnswer, IndexSummary, ListedProcess, ModelSummary, PeerSummary,
-    AnswerScope, dashboard_routes, is_dashboard_file,
+    AnswerScope, DashboardSettings, FindingsAnswer, IndexSummary, ListedProcess, ModelSummary,
+    PeerSummary, dashboard_routes, is_dashboard_file,
 };
 pub use findings::{
-    FindingInputs, SILENT_AFTER_S, SharedStoreCheck, examine, examine_pool_problems, examine_scorer,
-    not_ready, refuses_all_requests,
+    FindingInputs, SILENT_AFTER_S, SharedStoreCheck, examine, examine_pool_problems,
+    examine_scorer, not_ready, refuses_all_requests,
 };
 pub use history::HistoryRecorder;
 pub use learning::{CacheSizes, FleetLearning, PublisherLearning, learning_progress};

@@ -9,7 +9,7 @@ use common_live::LiveViewMember;
 use common_server::admin::Readiness;
 use common_server::diagnosis::{self, Diagnosis};
 use common_server::metrics::Metrics;
-use indexer_ingest::{IngestReport, Monitor};
+use indexer_ingest::{IngestReport, IngestorHandle};
 use parking_lot::Mutex;
 use proto_api::Failure;
 use proto_api::v1::ReplicaState;
@@ -20,14 +20,16 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{
-    AskingProcess, Backlog, ClusterProcess, PickerDisagreements, ProcessDescription, ListedPools, OtherProcesses,
-    LifecyclePhase, PickerStatusSources, ProcessStatus, Processes, ScrapedCounters, STATUS_INTERVAL, ScorerStatus, Status,
-    check_silences, follow_other_hashes, merge_pools,
+    AskingProcess, Backlog, ClusterProcess, LifecyclePhase, ListedPools, OtherProcesses,
+    PickerDisagreements, PickerStatusSources, ProcessDescription, ProcessStatus, Processes,
+    STATUS_INTERVAL, ScorerStatus, ScrapedCounters, Status, check_silences, follow_other_hashes,
+    merge_pools,
 };
 use crate::comparison::RoundRobinComparison;
 use crate::coverage::{AbsenceKey, EngineCoverage, MissingEnginesGauge};
 use crate::findings::{
-    self, FindingInputs, NamedStore, OverloadCheck, SILENT_AFTER_S, SharedStoreCheck, examine, not_ready,
+    self, FindingInputs, NamedStore, OverloadCheck, SILENT_AFTER_S, SharedStoreCheck, examine,
+    not_ready,
 };
 use crate::fleet::Fleet;
 use crate::history::HistoryRecorder;
@@ -58,7 +60,7 @@ pub struct OverviewParts {
     pub shared_store: Option<SharedStoreCheck>,
     /// Each medium is `cpu`, `disk` or `remote`.
     pub shared_tiers: Vec<SharedTierSettings>,
-    pub ingestor: Option<Monitor>,
+    pub ingestor: Option<IngestorHandle>,
     pub pool: Option<PickerStatusSources>,
     pub store_nodes: Arc<StoreNodes>,
     /// Set by `kvatlas demo --serve`.

@@ -9,7 +9,8 @@ use router_monitor::Engines;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::cluster::{
-    StatusRateLimiter, PickerStatusSources, STATUS_INTERVAL, publish_counters, publish_engines, publish_ingestor_counters,
+    PickerStatusSources, STATUS_INTERVAL, StatusRateLimiter, publish_counters, publish_engines,
+    publish_ingestor_counters,
 };
 use crate::overview::Overview;
 

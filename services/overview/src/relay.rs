@@ -3,7 +3,9 @@
 mod client;
 mod service;
 
-pub(crate) use self::client::{RelayFailure, ask_scorer, ask_scorer_for_pools, ask_scorer_while_not_ready};
+pub(crate) use self::client::{
+    RelayFailure, ask_scorer, ask_scorer_for_pools, ask_scorer_while_not_ready,
+};
 pub use self::service::{RelayAccessRules, add_relay_service};
 
 /// The routes whose answers are made of the processes' statuses.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::config::{EngineConfig, VllmVersion};
 use super::cpu_tier::{CachedTokens, CpuTier, SecondaryTier};
-use super::hash::{Hasher, ChainedBlockHash};
+use super::hash::{ChainedBlockHash, Hasher};
 use super::pool::{BlockId, Pool};
 use super::sequence::Sequence;
 use super::{CacheEvent, StoredBlockRun};

@@ -86,7 +86,8 @@ impl CpuTier {
         if links.len() > self.capacity {
             return false;
         }
-        let new: Vec<ChainedBlockHash> = links.iter().copied().filter(|it| !self.holds(it)).collect();
+        let new: Vec<ChainedBlockHash> =
+            links.iter().copied().filter(|it| !self.holds(it)).collect();
         self.insert(&new, &links.iter().copied().collect());
         self.announce(new);
         true

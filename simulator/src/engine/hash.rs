@@ -88,7 +88,12 @@ impl Hasher {
 
     /// The link of a full block. `parent` is the link of the block before it, none
     /// for a prompt's first block, which is also the one that a salt belongs to.
-    pub fn link(&self, parent: Option<&ChainedBlockHash>, tokens: &[u32], extras: &Extras) -> ChainedBlockHash {
+    pub fn link(
+        &self,
+        parent: Option<&ChainedBlockHash>,
+        tokens: &[u32],
+        extras: &Extras,
+    ) -> ChainedBlockHash {
         if self.is_pickled {
             let salt = extras.salt.as_deref().filter(|_| parent.is_none());
             let parent = parent.unwrap_or(&self.root);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::cpu_tier::{CachedTokens, SecondaryTier};
-use super::hash::{Extras, Hasher, ChainedBlockHash};
+use super::hash::{ChainedBlockHash, Extras, Hasher};
 use super::pool::BlockId;
 
 /// Chosen by the caller, and unique among the requests in flight.

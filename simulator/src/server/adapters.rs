@@ -25,7 +25,10 @@ pub(crate) fn routes() -> Router<Arc<SharedEngineState>> {
         .route("/v1/unload_lora_adapter", post(unload))
 }
 
-async fn load(State(shared): State<Arc<SharedEngineState>>, Json(it): Json<Adapter>) -> (StatusCode, String) {
+async fn load(
+    State(shared): State<Arc<SharedEngineState>>,
+    Json(it): Json<Adapter>,
+) -> (StatusCode, String) {
     let (name, path) = (it.lora_name, it.lora_path);
     let mut answer = (StatusCode::BAD_REQUEST, format!("'{name}' is loaded."));
     shared.loras.send_modify(|loras| {
@@ -38,7 +41,10 @@ async fn load(State(shared): State<Arc<SharedEngineState>>, Json(it): Json<Adapt
     answer
 }
 
-async fn unload(State(shared): State<Arc<SharedEngineState>>, Json(it): Json<Adapter>) -> StatusCode {
+async fn unload(
+    State(shared): State<Arc<SharedEngineState>>,
+    Json(it): Json<Adapter>,
+) -> StatusCode {
     let was_loaded = shared.loras.send_if_modified(|loras| {
         let before = loras.len();
         loras.retain(|lora| lora.name != it.lora_name);

@@ -12,8 +12,8 @@ use axum::response::{IntoResponse, Response};
 use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
 
-use super::disaggregation;
 use super::body::{self, Api, Params, Prompt};
+use super::disaggregation;
 use super::driver::Command;
 use super::ongoing::{InterruptionCause, OngoingRequest, TokenOutbox};
 use super::render;
@@ -150,7 +150,11 @@ fn check_faults(shared: &SharedEngineState, body: &[u8]) -> Result<(), ErrorRepl
 }
 
 /// A header that is not a number is ignored, as in vLLM.
-fn choose_rank(shared: &SharedEngineState, params: &Params, named: Option<String>) -> Result<usize, ErrorReply> {
+fn choose_rank(
+    shared: &SharedEngineState,
+    params: &Params,
+    named: Option<String>,
+) -> Result<usize, ErrorReply> {
     let Some(named) = named.and_then(|named| named.parse::<i64>().ok()) else {
         return Ok(shared.least_loaded_rank());
     };
@@ -164,7 +168,12 @@ fn choose_rank(shared: &SharedEngineState, params: &Params, named: Option<String
     })
 }
 
-fn check(shared: &SharedEngineState, rank: usize, params: &Params, prompt: &[u32]) -> Result<Extras, ErrorReply> {
+fn check(
+    shared: &SharedEngineState,
+    rank: usize,
+    params: &Params,
+    prompt: &[u32],
+) -> Result<Extras, ErrorReply> {
     let config = &shared.config;
     let model = params.model.as_deref().unwrap_or_default();
     let loras = shared.loras.borrow();
@@ -234,7 +243,9 @@ fn streamed(ongoing: OngoingRequest) -> Response {
         let ready = match ongoing.wait_beyond(sent).await {
             Ok(ready) => ready,
             Err(InterruptionCause::Cut) => return Err(cut().await),
-            Err(InterruptionCause::DeadCore) => return Ok(Some((ErrorReply::dead_core().events(), None))),
+            Err(InterruptionCause::DeadCore) => {
+                return Ok(Some((ErrorReply::dead_core().events(), None)));
+            }
         };
         let chunk = render::chunks(&ongoing, sent..ready);
         let state = (ready < ongoing.reply.length()).then_some((ongoing, ready));

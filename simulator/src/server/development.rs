@@ -12,7 +12,7 @@ use axum::{Json, Router};
 use serde_json::{Value, json};
 
 use super::driver::Command;
-use super::shared::{SleepState, SharedEngineState};
+use super::shared::{SharedEngineState, SleepState};
 
 type Engine = State<Arc<SharedEngineState>>;
 

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use super::answer::ErrorReply;
 use super::body::Params;
 use super::ongoing::OngoingRequest;
-use super::shared::{SleepState, SharedEngineState};
+use super::shared::{SharedEngineState, SleepState};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DisaggregationMode {
@@ -96,7 +96,8 @@ pub(crate) async fn receive(
         drop(activity.wait_for(|now| *now == SleepState::Awake).await);
         shared.core_responds().await;
         let is_named = |it: &TransferredBlocks| {
-            disaggregation == DisaggregationMode::SglangDecode || handed["remote_engine_id"] == it.incarnation
+            disaggregation == DisaggregationMode::SglangDecode
+                || handed["remote_engine_id"] == it.incarnation
         };
         let blocks = read(host, port, &id).await.filter(is_named);
         let blocks = blocks.ok_or_else(|| ErrorReply::failed_transfer(params))?;

@@ -12,11 +12,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::clock::Clock;
 use super::ongoing::{GenerationEnd, TokenOutbox};
-use super::shared::{SleepState, SharedEngineState};
+use super::shared::{SharedEngineState, SleepState};
 use super::tiers;
 use crate::engine::{
-    CacheEvent, Engine, VllmVersion, ChainedBlockHash, Load, Medium, RequestId, SecondaryTier, StepOutcome,
-    Submission, SubmitError,
+    CacheEvent, ChainedBlockHash, Engine, Load, Medium, RequestId, SecondaryTier, StepOutcome,
+    Submission, SubmitError, VllmVersion,
 };
 use crate::publisher::Publisher;
 use crate::{event_batch, unix_time};

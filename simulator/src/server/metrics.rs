@@ -13,8 +13,8 @@ use prometheus_client::registry::Registry;
 use super::DisaggregationMode;
 use super::ongoing::GenerationEnd;
 use super::rank::Rank;
-use super::shared::{SleepState, SharedEngineState};
-use crate::engine::{FirstTokenStats, VllmVersion, Load, Totals};
+use super::shared::{SharedEngineState, SleepState};
+use crate::engine::{FirstTokenStats, Load, Totals, VllmVersion};
 
 /// Upper bounds in seconds.
 const FIRST_TOKEN: [f64; 22] = [

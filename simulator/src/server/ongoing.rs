@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use super::disaggregation::ReceivedKvCache;
 use super::body::{Api, Params};
-use super::shared::{EngineCoreState, Faults, SharedEngineState, ActualCacheHit};
+use super::disaggregation::ReceivedKvCache;
+use super::shared::{ActualCacheHit, EngineCoreState, Faults, SharedEngineState};
 use super::tiers::named_source;
 use super::tokens::Reply;
 use crate::engine::{FirstTokenStats, GeneratedToken};
@@ -58,7 +58,10 @@ impl OngoingRequest {
             tokio::time::sleep(Duration::from_millis(faults.first_token_delay_ms)).await;
         }
         self.shared.thawed().await;
-        if matches!(progress.end, Some(GenerationEnd::Cut | GenerationEnd::Refused)) {
+        if matches!(
+            progress.end,
+            Some(GenerationEnd::Cut | GenerationEnd::Refused)
+        ) {
             return Err(InterruptionCause::Cut);
         }
         let faults = self.shared.faults.borrow();

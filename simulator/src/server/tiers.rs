@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use super::driver::Command;
 use super::shared::SharedEngineState;
 use super::{SimConfig, port_above};
-use crate::engine::{VllmVersion, ChainedBlockHash, SecondaryTier};
+use crate::engine::{ChainedBlockHash, SecondaryTier, VllmVersion};
 
 /// 256 KiB of KV cache at 100 Gbit/s.
 const TRANSFER_PER_TOKEN: Duration = Duration::from_micros(21);
@@ -144,7 +144,12 @@ fn file(folder: &Path, link: &ChainedBlockHash) -> PathBuf {
 impl P2p {
     /// 1 for each block that the source holds. vLLM notices the end of a session at once, but waits in
     /// vain for a new session with a dead engine or with itself. That gives `None`.
-    async fn ask(&self, source: &str, links: &[ChainedBlockHash], patience: Duration) -> Option<Vec<u8>> {
+    async fn ask(
+        &self,
+        source: &str,
+        links: &[ChainedBlockHash],
+        patience: Duration,
+    ) -> Option<Vec<u8>> {
         let sessions = || self.sessions.lock().expect("nothing panics with it");
         let stream = TcpStream::connect(source).await.ok();
         let stream = stream.filter(|it| it.peer_addr().ok() != Some(self.address));

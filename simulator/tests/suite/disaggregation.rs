@@ -79,7 +79,10 @@ async fn kv_transfer_from_dead_prefill_engine_fails_but_plain_request_works() {
 #[tokio::test]
 async fn sglang_disaggregation_needs_a_shared_bootstrap_room() {
     let prefill = start(DisaggregationMode::SglangPrefill { bootstrap_port: 0 }).await;
-    let (decode, alone) = (start(DisaggregationMode::SglangDecode).await, start(LONG).await);
+    let (decode, alone) = (
+        start(DisaggregationMode::SglangDecode).await,
+        start(LONG).await,
+    );
     assert_eq!(post(decode.address(), PATH, &plain()).await.0, 400);
     let mut body = plain();
     (body["bootstrap_host"], body["bootstrap_room"]) = ("127.0.0.1".into(), 7.into());

@@ -1,7 +1,7 @@
 //! The simulated engine: by itself, and from outside over real sockets.
 
-mod disaggregation;
 mod client;
+mod disaggregation;
 mod events;
 mod faults;
 mod openai;

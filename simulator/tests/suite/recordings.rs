@@ -12,7 +12,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use simulator::engine::{
-    Engine, EngineConfig, Extras, GeneratedToken, VllmVersion, Hasher, ChainedBlockHash, Lora, Submission,
+    ChainedBlockHash, Engine, EngineConfig, Extras, GeneratedToken, Hasher, Lora, Submission,
+    VllmVersion,
 };
 use simulator::event_batch;
 

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use simulator::{EngineSim, EventsEndpoint, SimConfig, SecondaryTiersConfig};
+use simulator::{EngineSim, EventsEndpoint, SecondaryTiersConfig, SimConfig};
 
 use crate::client::{cached, get, newest, post, send, until};
 use crate::events::replay;

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use super::{ProcessDeparture, LiveViewHub, PROCESSES_MAX};
+use super::{LiveViewHub, PROCESSES_MAX, ProcessDeparture};
 
 /// How often the store's drains are looked at.
 const INTERVAL: Duration = Duration::from_millis(100);

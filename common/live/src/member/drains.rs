@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::{ScorerLinkState, LiveViewMember};
+use super::{LiveViewMember, ScorerLinkState};
 use crate::{LiveViewHub, MESSAGE_BYTES_MAX, ScorerChannel};
 
 /// For all scorers together. It is longer than a scorer waits for its store, and shorter than a command
@@ -148,10 +148,14 @@ async fn change_at(
 
 fn why_no_scorer(links: &[(String, ScorerLinkState)]) -> String {
     let failed = links.iter().find_map(|(scorer, state)| match state {
-        ScorerLinkState::Failed(reason) => Some(format!("no scorer is reached ({scorer}: {reason})")),
+        ScorerLinkState::Failed(reason) => {
+            Some(format!("no scorer is reached ({scorer}: {reason})"))
+        }
         _ => None,
     });
-    let is_older = links.iter().any(|(_, state)| *state == ScorerLinkState::Older);
+    let is_older = links
+        .iter()
+        .any(|(_, state)| *state == ScorerLinkState::Older);
 
     match failed {
         Some(reason) => reason,

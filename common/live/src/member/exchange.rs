@@ -16,7 +16,7 @@ use proto_api::v1::{self, EnvelopeKind};
 use tokio::sync::mpsc;
 
 use super::SharedMemberState;
-use super::link::{StreamToScorer, LinkEvent};
+use super::link::{LinkEvent, StreamToScorer};
 
 pub struct PickerExchange {
     member: Arc<SharedMemberState>,
@@ -60,7 +60,11 @@ pub struct ReceivedUpdate {
 }
 
 impl PickerExchange {
-    pub(crate) fn new(member: Arc<SharedMemberState>, events: mpsc::Receiver<LinkEvent>, group: u64) -> Self {
+    pub(crate) fn new(
+        member: Arc<SharedMemberState>,
+        events: mpsc::Receiver<LinkEvent>,
+        group: u64,
+    ) -> Self {
         member.group.send_replace(Some(group));
         Self {
             member,
@@ -248,7 +252,8 @@ impl PickerExchange {
                 }
 
                 let epochs = (own.epoch, picker.epoch);
-                let is_same = |old: &&RelayPath| Arc::ptr_eq(&old.link, link) && old.epochs == epochs;
+                let is_same =
+                    |old: &&RelayPath| Arc::ptr_eq(&old.link, link) && old.epochs == epochs;
                 let unchanged = self.paths.get(&picker.id).filter(is_same);
                 paths.entry(picker.id).or_insert_with(|| RelayPath {
                     link: Arc::clone(link),

@@ -14,9 +14,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::{ScorerLinkEntry, ScorerLinkState, LiveViewMember, SharedMemberState};
+use super::{LiveViewMember, ScorerLinkEntry, ScorerLinkState, SharedMemberState};
 use crate::{
-    HEARTBEAT, LiveViewHub, MESSAGE_BYTES_MAX, SILENCE_MAX, ScorerChannel, ScorerStream, StatusSections,
+    HEARTBEAT, LiveViewHub, MESSAGE_BYTES_MAX, SILENCE_MAX, ScorerChannel, ScorerStream,
+    StatusSections,
 };
 
 /// A stream with this many unsent messages counts as broken.
@@ -76,7 +77,11 @@ impl StreamToScorer {
 }
 
 /// Joins the scorer again and again, until `stop`.
-pub(super) async fn keep(shared: Arc<SharedMemberState>, target: ScorerTarget, stop: CancellationToken) {
+pub(super) async fn keep(
+    shared: Arc<SharedMemberState>,
+    target: ScorerTarget,
+    stop: CancellationToken,
+) {
     let keeper = ScorerLinkTask {
         name: match &target {
             ScorerTarget::Own(_) => LiveViewMember::OWN_SCORER.to_owned(),
@@ -180,7 +185,11 @@ impl ScorerLinkTask {
     }
 
     /// Returns `Ok` only after `stop`.
-    async fn run(&self, link: &Arc<StreamToScorer>, incoming: &mut ScorerStream) -> Result<(), Status> {
+    async fn run(
+        &self,
+        link: &Arc<StreamToScorer>,
+        incoming: &mut ScorerStream,
+    ) -> Result<(), Status> {
         let mut status = self.shared.status.subscribe();
         let mut group = self.shared.group.subscribe();
         let mut drains = self.shared.drains.report.subscribe();

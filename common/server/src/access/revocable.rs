@@ -9,7 +9,7 @@ use axum::http::Response;
 use futures::future::BoxFuture;
 use hyper::body::{Body, Frame, SizeHint};
 
-use super::{RequestCredentials, Denied};
+use super::{Denied, RequestCredentials};
 
 /// The body of a protocol, which knows how that protocol refuses a client.
 pub trait RefusableBody: Body<Data = Bytes> + Unpin + Send + Sized + 'static {

@@ -67,7 +67,8 @@ impl<'de> Visitor<'de> for KeyPathVisitor<'_> {
                 return Ok(());
             }
         }
-        list.next_element_seed(KeyPathVisitor(&self.0[1..])).map(|_| ())
+        list.next_element_seed(KeyPathVisitor(&self.0[1..]))
+            .map(|_| ())
     }
 }
 

@@ -280,7 +280,11 @@ fn normalise(tree: Value, defaults: &Value) -> Value {
 
 /// Writes a setting into the tree and returns its path. Records an error if the setting does not
 /// fit.
-fn apply(tree: &mut Value, setting: &SettingOverride, errors: &mut ValidationErrors) -> Option<KeyPath> {
+fn apply(
+    tree: &mut Value,
+    setting: &SettingOverride,
+    errors: &mut ValidationErrors,
+) -> Option<KeyPath> {
     let mut wrong = |path: &str, saw: &str, want: &str| {
         errors.push_from(path, saw, want, setting.origin.clone());
         None

@@ -56,7 +56,11 @@ pub(super) struct RequestBody {
 
 impl RequestBody {
     /// Call when the request head has arrived: the timeouts start here.
-    pub(super) fn new(inner: Incoming, exchange: Arc<RequestActivity>, settings: &HttpSettings) -> Self {
+    pub(super) fn new(
+        inner: Incoming,
+        exchange: Arc<RequestActivity>,
+        settings: &HttpSettings,
+    ) -> Self {
         exchange.set_busy(inner.is_end_stream());
 
         let HttpSettings {

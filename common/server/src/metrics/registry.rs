@@ -79,7 +79,8 @@ impl Registry {
 
     /// Calls `read` at each scrape, for values that are kept elsewhere.
     pub fn collect(&mut self, read: impl Fn(&mut Scrape) + Send + Sync + 'static) {
-        self.entries.push(RegisteredMetric::Collected(Arc::new(read)));
+        self.entries
+            .push(RegisteredMetric::Collected(Arc::new(read)));
     }
 
     /// Also shows the metrics that `part` has so far, with the labels of this registry.

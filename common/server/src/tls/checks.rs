@@ -182,7 +182,9 @@ fn missing_usage(
 ) -> Option<Diagnosis> {
     let allowed = certificate.extended_key_usage().ok()??.value;
     let (is_allowed, side) = match usage {
-        CertificateUsage::Server | CertificateUsage::MutualServer => (allowed.server_auth, "server"),
+        CertificateUsage::Server | CertificateUsage::MutualServer => {
+            (allowed.server_auth, "server")
+        }
         CertificateUsage::Client => (allowed.client_auth, "client"),
     };
 
@@ -379,7 +381,11 @@ mod tests {
                 Some("issuer of certificate tls.crt"),
             ),
             (CertificateUsage::Server, 1, None),
-            (CertificateUsage::Client, 2, Some("client certificate tls.crt")),
+            (
+                CertificateUsage::Client,
+                2,
+                Some("client certificate tls.crt"),
+            ),
         ] {
             let own = Some((Path::new("tls.crt"), &chain[..length]));
             let checks = CertificateChecks::new(usage, own, Some((Path::new("ca.crt"), &roots)));

@@ -8,7 +8,8 @@ use super::forms::{Event, read_event};
 use super::reader::{MsgpackReader, ScratchBuffers, name};
 use super::tier::read_tier;
 use super::{
-    BatchError, BlockRemoved, BlockStored, EventError, EventProblem, FieldError, DecodeLimits, value,
+    BatchError, BlockRemoved, BlockStored, DecodeLimits, EventError, EventProblem, FieldError,
+    value,
 };
 
 /// Integer timestamps from here on are milliseconds (Mooncake's publisher). As seconds they would
@@ -238,7 +239,8 @@ impl<V: FnMut(DecodedItem<'_>)> BatchFields<V> {
                 Ok(Event::Removed { event, hashes_end }) => {
                     // An event with unknown fields is no template, because each must be counted.
                     if self.unknown_fields == unknown_before {
-                        eviction = RemovalTemplate::new(reader.since(start), hashes_end - start, &event);
+                        eviction =
+                            RemovalTemplate::new(reader.since(start), hashes_end - start, &event);
                     }
                     (self.visit)(DecodedItem::Removed(&event));
                     reader.spare.take_removed(event);

@@ -139,7 +139,11 @@ fn read_text<'a>(reader: &mut MsgpackReader<'a>) -> Result<&'a str, DecodeFailur
     }
 }
 
-fn owned(reader: &mut MsgpackReader<'_>, field: &'static str, length: usize) -> Result<String, DecodeFailure> {
+fn owned(
+    reader: &mut MsgpackReader<'_>,
+    field: &'static str,
+    length: usize,
+) -> Result<String, DecodeFailure> {
     let text = utf8(reader.take(length)?, field)?;
     reader.charge(text.len())?;
     Ok(text.to_owned())

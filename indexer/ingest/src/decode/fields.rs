@@ -11,7 +11,7 @@ use super::error::DecodeFailure;
 use super::extra::{read_extra_keys, read_salt};
 use super::reader::MsgpackReader;
 use super::value::{bounded_array, read_tokens};
-use super::{BlockRemoved, BlockStored, ExtraKeys, FieldError, CacheSpecKind, value};
+use super::{BlockRemoved, BlockStored, CacheSpecKind, ExtraKeys, FieldError, value};
 
 /// Everything that any event can say. `None` is absent or nil.
 #[derive(Default)]
@@ -49,7 +49,11 @@ impl EventFields {
 
     /// Reads the value of the field `name`; false, without moving, if there is
     /// no such field.
-    pub(super) fn read(&mut self, name: &[u8], reader: &mut MsgpackReader<'_>) -> Result<bool, DecodeFailure> {
+    pub(super) fn read(
+        &mut self,
+        name: &[u8],
+        reader: &mut MsgpackReader<'_>,
+    ) -> Result<bool, DecodeFailure> {
         match name {
             b"block_hashes" | b"seq_hashes" => self.read_hashes(reader)?,
             b"parent_block_hash" | b"parent_hash" => {
@@ -88,7 +92,11 @@ impl EventFields {
     }
 
     /// The fields that only the map form has.
-    fn read_newer(&mut self, name: &[u8], reader: &mut MsgpackReader<'_>) -> Result<bool, DecodeFailure> {
+    fn read_newer(
+        &mut self,
+        name: &[u8],
+        reader: &mut MsgpackReader<'_>,
+    ) -> Result<bool, DecodeFailure> {
         match name {
             b"lookahead_token_ids" => self.lookahead = LookaheadTokens::read(reader)?,
             b"cache_salt" => self.cache_salt = read_salt(reader)?,
@@ -144,7 +152,10 @@ impl EventFields {
         Ok(())
     }
 
-    pub(super) fn into_stored(mut self, reader: &mut MsgpackReader<'_>) -> Result<BlockStored, DecodeFailure> {
+    pub(super) fn into_stored(
+        mut self,
+        reader: &mut MsgpackReader<'_>,
+    ) -> Result<BlockStored, DecodeFailure> {
         reader.charge(size_of::<BlockStored>())?;
         let block_hashes = required(self.block_hashes.take(), "block_hashes")?;
         let token_ids = required(self.token_ids.take(), "token_ids")?;

@@ -150,7 +150,11 @@ fn read_map(
     finish(reader, tag.ok_or(EventProblem::NoTag)?, fields)
 }
 
-fn finish(reader: &mut MsgpackReader<'_>, tag: Tag, fields: EventFields) -> Result<Event, DecodeFailure> {
+fn finish(
+    reader: &mut MsgpackReader<'_>,
+    tag: Tag,
+    fields: EventFields,
+) -> Result<Event, DecodeFailure> {
     Ok(match tag {
         Tag::Stored => Event::Stored(fields.into_stored(reader)?),
         Tag::Removed => Event::Removed {

@@ -59,7 +59,11 @@ pub(super) struct MsgpackReader<'a> {
 }
 
 impl<'a> MsgpackReader<'a> {
-    pub(super) fn new(bytes: &'a [u8], limits: &'a DecodeLimits, spare: &'a mut ScratchBuffers) -> Self {
+    pub(super) fn new(
+        bytes: &'a [u8],
+        limits: &'a DecodeLimits,
+        spare: &'a mut ScratchBuffers,
+    ) -> Self {
         Self {
             bytes,
             position: 0,

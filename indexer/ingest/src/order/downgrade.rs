@@ -21,7 +21,7 @@ use proto_model::Cursor;
 use tokio::time::Instant;
 
 use super::work::AppendStep;
-use super::{SequencerNote, Sequencer, position};
+use super::{Sequencer, SequencerNote, position};
 
 /// What the other ingestors' leases say of a publisher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use proto_model::Trust;
 
 use super::work::{AppendStep, ResetCause};
-use super::{SequencerNote, Sequencer, SequencerPhase};
+use super::{Sequencer, SequencerNote, SequencerPhase};
 use crate::translate::pending::PendingMessage;
 
 impl Sequencer {

@@ -10,7 +10,7 @@ use proto_model::{Cursor, Outcome};
 use tokio::time::Instant;
 
 use super::work::AppendStep;
-use super::{Sequencer, SequencerPhase, AppendWork, has_same_messages};
+use super::{AppendWork, Sequencer, SequencerPhase, has_same_messages};
 use crate::translate::pending::PendingMessage;
 
 #[derive(Debug, Default)]

@@ -51,7 +51,9 @@ impl RecentLiveMessages {
         match verdict {
             LiveMessageVerdict::Duplicate => return verdict,
             LiveMessageVerdict::Pass => {}
-            LiveMessageVerdict::NewIncarnation | LiveMessageVerdict::ClockWentBack => *self = Self::default(),
+            LiveMessageVerdict::NewIncarnation | LiveMessageVerdict::ClockWentBack => {
+                *self = Self::default()
+            }
         }
         self.remember(sequence, timestamp, stream);
         verdict
@@ -123,7 +125,12 @@ impl RecentLiveMessages {
 mod tests {
     use super::*;
 
-    fn classify(order: &mut RecentLiveMessages, sequence: u64, time: u64, alone: bool) -> LiveMessageVerdict {
+    fn classify(
+        order: &mut RecentLiveMessages,
+        sequence: u64,
+        time: u64,
+        alone: bool,
+    ) -> LiveMessageVerdict {
         order.classify(sequence, Timestamp(time), None, alone)
     }
 
@@ -136,8 +143,14 @@ mod tests {
                 LiveMessageVerdict::Pass
             );
         }
-        assert_eq!(classify(&mut order, 2, 102, false), LiveMessageVerdict::Duplicate);
-        assert_eq!(classify(&mut order, 5, 105, false), LiveMessageVerdict::Pass);
+        assert_eq!(
+            classify(&mut order, 2, 102, false),
+            LiveMessageVerdict::Duplicate
+        );
+        assert_eq!(
+            classify(&mut order, 5, 105, false),
+            LiveMessageVerdict::Pass
+        );
     }
 
     #[test]
@@ -167,7 +180,10 @@ mod tests {
     fn unseen_old_sequence_is_a_restart_only_with_a_single_connection() {
         let mut order = RecentLiveMessages::default();
         classify(&mut order, 1000, 100, true);
-        assert_eq!(classify(&mut order, 3, 50, false), LiveMessageVerdict::Duplicate);
+        assert_eq!(
+            classify(&mut order, 3, 50, false),
+            LiveMessageVerdict::Duplicate
+        );
         assert_eq!(
             classify(&mut order, 3, 50, true),
             LiveMessageVerdict::ClockWentBack

@@ -3,7 +3,7 @@
 use proto_model::{Cursor, Message, SequenceGap, Timestamp, Trust};
 
 use super::work::{AppendStep, ResetCause};
-use super::{SequencerNote, ReplayEnd, ReplayRequest, Sequencer, SequencerPhase, StoredPosition};
+use super::{ReplayEnd, ReplayRequest, Sequencer, SequencerNote, SequencerPhase, StoredPosition};
 use crate::translate::pending::PendingMessage;
 
 /// The timestamp of a payload whose time could not be read.

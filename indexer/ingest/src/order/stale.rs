@@ -3,7 +3,7 @@
 use proto_model::{Cursor, Outcome};
 
 use super::work::AppendStep;
-use super::{SequencerNote, Sequencer, SequencerPhase, position};
+use super::{Sequencer, SequencerNote, SequencerPhase, position};
 use crate::translate::pending::PendingMessage;
 
 /// Tracks the resets that stale messages caused, until the publisher is past those messages.

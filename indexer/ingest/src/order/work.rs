@@ -70,9 +70,9 @@ impl Sequencer {
 
     fn next_work(&mut self, messages: usize, bytes: usize) -> Option<AppendWork> {
         match self.ready.front() {
-            Some(AppendStep::Message(_)) => {
-                Some(AppendWork::Messages(self.ready.next_messages(messages, bytes)))
-            }
+            Some(AppendStep::Message(_)) => Some(AppendWork::Messages(
+                self.ready.next_messages(messages, bytes),
+            )),
             Some(AppendStep::Gap { .. }) if self.rechecks_gap() => Some(AppendWork::AskCursor),
             Some(AppendStep::Gap { next }) => {
                 let work = AppendWork::Gap {

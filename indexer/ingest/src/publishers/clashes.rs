@@ -6,14 +6,18 @@ use proto_model::Publisher;
 
 use super::Publishers;
 use super::tracked::TrackedPublisher;
-use crate::findings::{FindingText, FindingKind, Findings};
+use crate::findings::{FindingKind, FindingText, Findings};
 use crate::receive::queue::ConnectionId;
 use crate::receive::resolver::PublisherStream;
 
 impl Publishers {
     /// Records that the publisher uses the stream's replay address. Returns whether another engine
     /// that is connected has the same address.
-    pub(super) fn claim_replay(&mut self, publisher: &Arc<Publisher>, stream: &PublisherStream) -> bool {
+    pub(super) fn claim_replay(
+        &mut self,
+        publisher: &Arc<Publisher>,
+        stream: &PublisherStream,
+    ) -> bool {
         let Some(address) = &stream.replay else {
             return false;
         };

@@ -149,9 +149,7 @@ impl Publishers {
     /// The publishers that are heard through silent connections.
     pub(crate) fn heard_idle_publishers(&self) -> Vec<Publisher> {
         let statuses = self.idle.statuses(&self.connections);
-        statuses
-            .map(|status| status.publisher.clone())
-            .collect()
+        statuses.map(|status| status.publisher.clone()).collect()
     }
 
     /// Drops the idle engines for which `has_ended` is true. They can be matched again.

@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 use super::resolver::PublisherResolver;
 use super::{HANDSHAKE_TIMEOUT, ReceiveContext};
 use crate::address::TcpAddress;
-use crate::findings::{FindingText, FindingKind};
+use crate::findings::{FindingKind, FindingText};
 use crate::network;
 use crate::random;
 use crate::zmtp::{ConnectingSide, ZmtpConnection, ZmtpError};

@@ -23,7 +23,7 @@ use super::resolver::PublisherStream;
 use crate::metrics::IngestMetrics;
 use crate::settings::IngestSettings;
 use crate::translate::ReceivedMessage;
-use crate::zmtp::{SharedMemoryBudget, ConnectingSide, Reservation};
+use crate::zmtp::{ConnectingSide, Reservation, SharedMemoryBudget};
 
 /// Bytes on the wire of one connection's messages that wait for a batch. A larger burst waits alone.
 const SHARE_BYTES: usize = 1 << 20;

@@ -225,7 +225,13 @@ impl PublisherResolver {
         Ok(())
     }
 
-    fn stream(&self, endpoint: Endpoint, model: String, rank: u32, remote: IpAddr) -> PublisherStream {
+    fn stream(
+        &self,
+        endpoint: Endpoint,
+        model: String,
+        rank: u32,
+        remote: IpAddr,
+    ) -> PublisherStream {
         let replay = match &self.replay {
             ReplaySocket::Absent => None,
             ReplaySocket::Address(address) => Some(address.clone()),

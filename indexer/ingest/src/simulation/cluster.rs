@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::checks::{ScoreAccuracyCheck, NeedlessDowngradeCheck};
+use self::checks::{NeedlessDowngradeCheck, ScoreAccuracyCheck};
 use self::server::EngineServer;
 use self::store_link::{BatchKind, LateBatches, StoreLink};
 use super::network::{Machine, Network, address_of, events_port};

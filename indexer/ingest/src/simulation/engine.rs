@@ -263,7 +263,10 @@ impl Engine {
     /// Stores the computed blocks on the GPU. All evictions are announced before the stores.
     fn store(&mut self, running: &mut RunningEngineRequest) {
         // SGLang's tree has a block once. Where hits are announced, events cannot show a second copy.
-        if matches!(self.design, EngineVariant::Sglang | EngineVariant::ReportsReuse) {
+        if matches!(
+            self.design,
+            EngineVariant::Sglang | EngineVariant::ReportsReuse
+        ) {
             let keys = &running.request.keys[running.chain.len()..running.computed_blocks];
             running
                 .chain
@@ -311,7 +314,13 @@ impl Engine {
         self.cpu.release(chain.into_iter());
     }
 
-    fn insert(&mut self, running: &RunningEngineRequest, medium: Medium, group: u16, block: usize) -> UsedCopy {
+    fn insert(
+        &mut self,
+        running: &RunningEngineRequest,
+        medium: Medium,
+        group: u16,
+        block: usize,
+    ) -> UsedCopy {
         let block = Block {
             key: running.request.key(group, block),
             hash: running.hashes[block],
@@ -331,7 +340,13 @@ impl Engine {
         copy
     }
 
-    fn announce(&mut self, running: &RunningEngineRequest, medium: Medium, group: u16, blocks: Range<usize>) {
+    fn announce(
+        &mut self,
+        running: &RunningEngineRequest,
+        medium: Medium,
+        group: u16,
+        blocks: Range<usize>,
+    ) {
         if blocks.is_empty() {
             return;
         }

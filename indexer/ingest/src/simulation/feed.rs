@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use proto_model::{Command, Outcome, Publisher};
 
-use crate::order::{ReplayEnd, ReplayRequest, Sequencer, SequencerSettings, AppendWork};
+use crate::order::{AppendWork, ReplayEnd, ReplayRequest, Sequencer, SequencerSettings};
 use crate::translate::pending::PendingMessage;
 
 /// What becomes of an append.
@@ -91,7 +91,11 @@ impl EngineEventFeed {
         }
     }
 
-    pub(super) fn append(&mut self, delivery: AppendDelivery, apply: impl FnOnce(&Command) -> Outcome) {
+    pub(super) fn append(
+        &mut self,
+        delivery: AppendDelivery,
+        apply: impl FnOnce(&Command) -> Outcome,
+    ) {
         let next = self.unacknowledged.take().or_else(|| {
             let publisher = self.publisher.clone();
             self.sequencer.take_command(publisher, "m", 3, 1 << 20)
@@ -105,7 +109,9 @@ impl EngineEventFeed {
         }
         let outcome = apply(&command);
         match delivery {
-            AppendDelivery::Acknowledged => self.sequencer.done(work.restored_from(command), &outcome),
+            AppendDelivery::Acknowledged => {
+                self.sequencer.done(work.restored_from(command), &outcome)
+            }
             _ => self.unacknowledged = Some((command, work)),
         }
     }

@@ -333,7 +333,10 @@ impl EngineUnderTest {
     }
 }
 
-fn member_of<'a>(members: &'a mut [EngineUnderTest], publisher: &Publisher) -> &'a mut EngineUnderTest {
+fn member_of<'a>(
+    members: &'a mut [EngineUnderTest],
+    publisher: &Publisher,
+) -> &'a mut EngineUnderTest {
     let member = members
         .iter_mut()
         .find(|member| member.publisher == *publisher);

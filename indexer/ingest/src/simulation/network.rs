@@ -99,7 +99,10 @@ impl Network {
         clippy::disallowed_methods,
         reason = "the engine accepts each connection at once"
     )]
-    pub(super) fn listen(&self, engine: usize) -> mpsc::UnboundedReceiver<AcceptedEngineConnection> {
+    pub(super) fn listen(
+        &self,
+        engine: usize,
+    ) -> mpsc::UnboundedReceiver<AcceptedEngineConnection> {
         let (sender, receiver) = mpsc::unbounded_channel();
         self.listeners.lock().insert(engine, sender);
         receiver

@@ -65,7 +65,9 @@ impl World {
 
         Self {
             random: Random(seed),
-            engines: (0..ENGINES).map(|index| EngineWithPrompts::new(index, kept)).collect(),
+            engines: (0..ENGINES)
+                .map(|index| EngineWithPrompts::new(index, kept))
+                .collect(),
             feeds: (0..INGESTORS)
                 .map(|_| {
                     (0..ENGINES)
@@ -152,7 +154,9 @@ impl World {
             for feeds in &mut self.feeds {
                 for (feed, engine) in feeds.iter_mut().zip(&self.engines) {
                     feed.receive(usize::MAX);
-                    feed.append(AppendDelivery::Acknowledged, |command| self.store.append(command));
+                    feed.append(AppendDelivery::Acknowledged, |command| {
+                        self.store.append(command)
+                    });
                     engine.replay(feed, usize::MAX);
                     idle &= feed.is_idle();
                 }

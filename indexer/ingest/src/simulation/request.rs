@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use proto_model::linking::LinkPrompt;
 use proto_model::{
-    BlockKey, CacheGroup, Coverage, Extras, ItemForm, KeySpace, Medium, Profile, PromptExtras,
-    TokenId, content_keys,
+    BlockKey, CacheGroup, Coverage, Extras, KeySpace, Medium, MultimodalKeyForm, Profile,
+    PromptExtras, TokenId, content_keys,
 };
 
 pub(super) const BLOCK_TOKENS: usize = 4;
@@ -41,7 +41,7 @@ impl Request {
             extras: Extras::Published,
         };
         let mut keys = Vec::new();
-        let form = ItemForm::default();
+        let form = MultimodalKeyForm::default();
         let coverage = content_keys(&space, form, None, &tokens, &extras.context(), &mut keys);
         assert_eq!(coverage, Coverage::Complete);
 

@@ -8,12 +8,13 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt};
 use indexer_store::{IndexWatch, WatchItem, WatchStream};
 use proto_model::{
-    Delta, Hearing, IngestorId, Lease, LeaseRenewal, Medium, Publisher, Revision, Trust,
+    Delta, IngestorId, Lease, LeaseRenewal, Medium, Publisher, PublisherLeaseStatus, Revision,
+    Trust,
 };
 use scorer_index::{IndexLimits, PrefixIndex, Scratch};
 use tokio::time::Instant;
 
-use super::replica::{Content, ReplicatedPublisher, Replica};
+use super::replica::{Content, Replica, ReplicatedPublisher};
 use super::request::Request;
 use super::store::Store;
 
@@ -169,7 +170,7 @@ impl Scorer {
             return since.elapsed() >= Lease::DURATION;
         }
 
-        let mut hearing = Hearing::default();
+        let mut hearing = PublisherLeaseStatus::default();
         for (lease, renewed_at) in self.leases.values() {
             if let Some(entry) = lease.entry_of(publisher) {
                 hearing.add(&lease.term, entry.unheard_since, renewed_at.elapsed());

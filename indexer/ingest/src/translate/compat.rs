@@ -6,7 +6,7 @@
 use proto_model::Change;
 
 use super::{TranslateContext, Translator};
-use crate::findings::{FindingText, FindingKind};
+use crate::findings::{FindingKind, FindingText};
 use crate::translate::pending::PendingMessage;
 
 impl Translator {

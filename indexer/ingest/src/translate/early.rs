@@ -55,7 +55,11 @@ impl EarlyOffloadedBlocks {
     }
 
     /// Keeps the copies if possible. Returns the outcome for the metric of events.
-    pub(super) fn keep(&mut self, kind: StoreEventAttributes, hashes: Vec<EngineHash>) -> &'static str {
+    pub(super) fn keep(
+        &mut self,
+        kind: StoreEventAttributes,
+        hashes: Vec<EngineHash>,
+    ) -> &'static str {
         let kept = &mut self.hashes[kind.medium as usize];
         let is_closed = self.is_closed || self.closed_media.contains(kind.medium);
         if is_closed || *kept + hashes.len() > HASHES_MAX {
@@ -70,7 +74,11 @@ impl EarlyOffloadedBlocks {
 
 impl Translator {
     /// Stores the waiting copies, before the first GPU blocks, which are of the kind `gpu`.
-    pub(super) fn store_early_copies(&mut self, gpu: &StoreEventAttributes, pending: &mut PendingMessage) {
+    pub(super) fn store_early_copies(
+        &mut self,
+        gpu: &StoreEventAttributes,
+        pending: &mut PendingMessage,
+    ) {
         self.early.is_closed = true;
         for (mut kind, hashes) in std::mem::take(&mut self.early.stores) {
             // Another group may yet turn out not to hold whole prefixes.

@@ -66,7 +66,9 @@ impl GroupClassifier {
         let now = match (&group.kind, before) {
             (Some(kind), _) if kind.is_prefix_complete() => PrefixCoverage::Complete,
             (Some(kind), _) => PrefixCoverage::Incomplete(needs(kind, group.window)),
-            (None, Some(known @ (PrefixCoverage::Complete | PrefixCoverage::Incomplete(_)))) => known,
+            (None, Some(known @ (PrefixCoverage::Complete | PrefixCoverage::Incomplete(_)))) => {
+                known
+            }
             (None, _) if complete => PrefixCoverage::AssumedComplete,
             (None, _) => PrefixCoverage::Incomplete(GroupNeeds::Unknown),
         };
@@ -78,11 +80,16 @@ impl GroupClassifier {
         }
 
         match (before, now) {
-            (_, PrefixCoverage::Complete | PrefixCoverage::AssumedComplete) => GroupEventAction::Index,
-            (Some(PrefixCoverage::Complete | PrefixCoverage::AssumedComplete), PrefixCoverage::Incomplete(needs)) => {
+            (_, PrefixCoverage::Complete | PrefixCoverage::AssumedComplete) => {
+                GroupEventAction::Index
+            }
+            (
+                Some(PrefixCoverage::Complete | PrefixCoverage::AssumedComplete),
+                PrefixCoverage::Incomplete(needs),
+            ) => GroupEventAction::Exclude(needs),
+            (None, PrefixCoverage::Incomplete(needs)) if !self.since_start => {
                 GroupEventAction::Exclude(needs)
             }
-            (None, PrefixCoverage::Incomplete(needs)) if !self.since_start => GroupEventAction::Exclude(needs),
             (_, PrefixCoverage::Incomplete(needs)) => GroupEventAction::Mark(needs),
         }
     }
@@ -182,7 +189,10 @@ mod tests {
         };
         let mut stored = |number, kind| groups.stored(&group(number, kind), true);
 
-        assert_eq!(stored(0, Some(CacheSpecKind::FullAttention)), GroupEventAction::Index);
+        assert_eq!(
+            stored(0, Some(CacheSpecKind::FullAttention)),
+            GroupEventAction::Index
+        );
         let window = GroupEventAction::Mark(GroupNeeds::Window(64));
         assert_eq!(stored(1, Some(CacheSpecKind::SlidingWindow)), window);
         assert_eq!(stored(1, None), window);
@@ -191,8 +201,14 @@ mod tests {
             GroupEventAction::Mark(GroupNeeds::State)
         );
         let other = CacheSpecKind::CrossAttention;
-        assert_eq!(stored(3, Some(other)), GroupEventAction::Mark(GroupNeeds::Unknown));
-        assert_eq!(groups.stored(&group(0, None), false), GroupEventAction::Index);
+        assert_eq!(
+            stored(3, Some(other)),
+            GroupEventAction::Mark(GroupNeeds::Unknown)
+        );
+        assert_eq!(
+            groups.stored(&group(0, None), false),
+            GroupEventAction::Index
+        );
 
         let removed: Vec<_> = (0..5).map(|number| groups.has_kept(number)).collect();
         assert_eq!(removed, [true, true, true, false, true]);
@@ -201,7 +217,10 @@ mod tests {
     #[test]
     fn cache_group_of_unknown_kind_stays_excluded() {
         let (mut groups, unknown) = (GroupClassifier::default(), GroupNeeds::Unknown);
-        assert_eq!(groups.stored(&group(2, None), true), GroupEventAction::Index);
+        assert_eq!(
+            groups.stored(&group(2, None), true),
+            GroupEventAction::Index
+        );
 
         assert_eq!(
             groups.stored(&group(2, None), false),

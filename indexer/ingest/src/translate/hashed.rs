@@ -16,8 +16,8 @@ use proto_model::{
 
 use super::lmcache;
 use crate::decode::{
-    BatchError, BlockRemoved, BlockStored, BlockWithTokens, EventError, ExtraKeys, DecodeLimits, ScratchBuffers, CacheSpecKind,
-    DecodedItem, decode_batch, payload_time,
+    BatchError, BlockRemoved, BlockStored, BlockWithTokens, CacheSpecKind, DecodeLimits,
+    DecodedItem, EventError, ExtraKeys, ScratchBuffers, decode_batch, payload_time,
 };
 
 /// A numbered message, read as far as possible.

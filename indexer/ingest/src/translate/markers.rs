@@ -1,7 +1,9 @@
 //! Translates the GPU's `BlockStored` events of KV-cache groups that keep only some blocks, such as
 //! sliding windows and Mamba states. Such blocks get their own kind of index entry, *markers*.
 
-use proto_model::{CacheGroup, Change, Extras, GroupNeeds, GroupStore, Medium, Placement, Profile};
+use proto_model::{
+    CacheGroup, Change, Extras, GroupBlocksStored, GroupNeeds, Medium, Placement, Profile,
+};
 
 use super::hashed::{HashedEvent, HashedStoreEvent, StoreEventAttributes, StoredBlocks};
 use super::placement::SparseEvent;
@@ -63,7 +65,7 @@ impl Translator {
         store: &HashedStoreEvent,
         group: CacheGroup,
         pending: &mut PendingMessage,
-    ) -> Vec<GroupStore> {
+    ) -> Vec<GroupBlocksStored> {
         let kind = &store.kind;
         let has_content_keys =
             self.model.profile == Profile::Content && kind.extras != Extras::Hidden;
@@ -71,7 +73,7 @@ impl Translator {
             return Vec::new();
         }
 
-        let mut run = GroupStore {
+        let mut run = GroupBlocksStored {
             space: pending.space_index(self.spaces.of(&self.model, kind)),
             group,
             parent: store.parent,

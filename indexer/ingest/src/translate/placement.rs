@@ -12,7 +12,9 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use proto_model::{Change, EngineHash, GroupStore, LocalHash, Medium, Placement, StoredBlock};
+use proto_model::{
+    Change, EngineHash, GroupBlocksStored, LocalHash, Medium, Placement, StoredBlock,
+};
 
 use super::hashed::hash_blocks;
 use crate::decode::{BlockStored, BlockWithTokens, ExtraKeys};
@@ -55,7 +57,11 @@ impl<'a> SparseEvent<'a> {
     }
 
     /// One store for each run, with the space and the group of `empty`.
-    pub(super) fn runs(&self, empty: &GroupStore, pending: &PendingMessage) -> Vec<GroupStore> {
+    pub(super) fn runs(
+        &self,
+        empty: &GroupBlocksStored,
+        pending: &PendingMessage,
+    ) -> Vec<GroupBlocksStored> {
         let hashes = &self.event.block_hashes;
         let indexes = hashes.iter().copied().zip(0..).collect();
         let full = self.full_store(&indexes, pending);
@@ -143,8 +149,8 @@ impl<'a> SparseEvent<'a> {
         &self,
         run: &AdjacentKeptBlocks,
         full: Option<FullAttentionBlocks<'_>>,
-        empty: &GroupStore,
-    ) -> Option<GroupStore> {
+        empty: &GroupBlocksStored,
+    ) -> Option<GroupBlocksStored> {
         let (first, parent) = match full {
             Some(full) => self.anchor_before(run.start, full)?,
             None => (0, self.event.parent_block_hash),
@@ -160,7 +166,7 @@ impl<'a> SparseEvent<'a> {
             .zip(run.start..)
             .map(|(index, position)| self.chunk(index, position));
         let chunks: Vec<_> = chunks.collect::<Option<_>>()?;
-        Some(GroupStore {
+        Some(GroupBlocksStored {
             parent,
             skipped: skipped.collect::<Option<_>>()?,
             blocks: hash_blocks(chunks.into_iter(), self.event.lora_name.as_deref()).collect(),
@@ -229,12 +235,12 @@ impl<'a> SparseEvent<'a> {
         })
     }
 
-    fn unplaced(&self, hashes: &[EngineHash], empty: &GroupStore) -> GroupStore {
+    fn unplaced(&self, hashes: &[EngineHash], empty: &GroupBlocksStored) -> GroupBlocksStored {
         let without_content = |hash: &EngineHash| StoredBlock {
             hash: *hash,
             local: LocalHash(0),
         };
-        GroupStore {
+        GroupBlocksStored {
             blocks: hashes.iter().map(without_content).collect(),
             placement: Placement::Unknown {
                 span: self.span as u32,

@@ -9,7 +9,7 @@ use super::hash_check::{HashCheck, HashVerdict};
 use super::hash_settings::HashComparison;
 use super::{TranslateContext, Translator};
 use crate::decode::{BlockStored, BlockWithTokens, ExtraKeys};
-use crate::findings::{FindingText, FindingKind};
+use crate::findings::{FindingKind, FindingText};
 
 impl Translator {
     pub(super) fn report_unreadable(

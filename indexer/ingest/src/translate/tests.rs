@@ -5,7 +5,7 @@ use super::hashed::HashedMessage;
 use super::models::Models;
 use super::*;
 use crate::ModelSettings;
-use crate::decode::{BlockRemoved, BlockStored, ExtraKeys, CacheSpecKind, DecodedItem};
+use crate::decode::{BlockRemoved, BlockStored, CacheSpecKind, DecodedItem, ExtraKeys};
 use crate::settings::MediumLifetimes;
 
 mod early;
@@ -393,7 +393,12 @@ fn other_cache_groups_are_stored_by_hash_in_their_own_space() {
             group_idx: Some(group),
             spec_kind: None,
         };
-        let entry = run(&mut translator, &context, 3, &[DecodedItem::Removed(&event)]);
+        let entry = run(
+            &mut translator,
+            &context,
+            3,
+            &[DecodedItem::Removed(&event)],
+        );
         entry.message.changes.len()
     };
     assert_eq!((removed(1), removed(2)), (1, 0));

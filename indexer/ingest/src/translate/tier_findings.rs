@@ -3,7 +3,7 @@
 use super::hashed::StoreEventAttributes;
 use super::{TranslateContext, Translator};
 use crate::decode::{EventError, InvalidTierEvent};
-use crate::findings::{FindingText, FindingKind};
+use crate::findings::{FindingKind, FindingText};
 
 const REPORT: &str = "report the connector and its version, or set models[].gpu_only";
 

@@ -199,7 +199,11 @@ impl Translator {
     }
 
     /// Stores blocks of a group that no GPU event has shown. Only the first group surely exists.
-    fn store_before_gpu(&mut self, store: HashedStoreEvent, pending: &mut PendingMessage) -> Translated {
+    fn store_before_gpu(
+        &mut self,
+        store: HashedStoreEvent,
+        pending: &mut PendingMessage,
+    ) -> Translated {
         if self.gpu_group(0).is_some() {
             return Err(TierProblem::UnknownGroup);
         }
@@ -213,7 +217,9 @@ impl Translator {
                 let store = HashedStoreEvent { blocks, ..store };
                 self.store_beside_gpu(store, size, Extras::default(), pending)
             }
-            (blocks, size) => self.store_by_tokens(HashedStoreEvent { blocks, ..store }, size, pending),
+            (blocks, size) => {
+                self.store_by_tokens(HashedStoreEvent { blocks, ..store }, size, pending)
+            }
         }
     }
 

@@ -14,8 +14,10 @@ use super::handshake::{
     GREETING_BYTES, SocketType, check_greeting, check_greeting_start, check_ready, has_heartbeats,
     opening,
 };
-use super::heartbeat::{HeartbeatAction, ConnectingSide, Heartbeat, MessageOrHeartbeat, PING, PONG};
-use super::{SharedMemoryBudget, Decoder, Frames, Item, MessageLimits, Reservation, ZmtpError};
+use super::heartbeat::{
+    ConnectingSide, Heartbeat, HeartbeatAction, MessageOrHeartbeat, PING, PONG,
+};
+use super::{Decoder, Frames, Item, MessageLimits, Reservation, SharedMemoryBudget, ZmtpError};
 use crate::network::Socket;
 
 /// Bytes of one read; large enough that a burst costs few calls.

@@ -1,7 +1,8 @@
 //! Decoded batches as lists of events.
 
 use indexer_ingest::decode::{
-    self, BatchError, BatchSummary, BlockRemoved, BlockStored, EventError, DecodeLimits, ScratchBuffers, DecodedItem,
+    self, BatchError, BatchSummary, BlockRemoved, BlockStored, DecodeLimits, DecodedItem,
+    EventError, ScratchBuffers,
 };
 use proto_model::{Medium, Timestamp};
 
@@ -39,7 +40,9 @@ pub(crate) fn decode_with(
     let mut events = Vec::new();
     let summary = decode::decode_batch(payload, limits, spare, |visit| match visit {
         DecodedItem::Begin(_) => events.clear(),
-        DecodedItem::Stored(event) => events.push(EngineEvent::BlockStored(Box::new(event.clone()))),
+        DecodedItem::Stored(event) => {
+            events.push(EngineEvent::BlockStored(Box::new(event.clone())))
+        }
         DecodedItem::Removed(event) => events.push(EngineEvent::BlockRemoved(event.clone())),
         DecodedItem::RemovedEach(event) => events.extend(event.block_hashes.iter().map(|hash| {
             EngineEvent::BlockRemoved(BlockRemoved {

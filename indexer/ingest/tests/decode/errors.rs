@@ -1,6 +1,6 @@
 //! Each way in which a payload, an event or a field can be wrong, by name.
 
-use indexer_ingest::decode::{BatchError, EventProblem, FieldError, DecodeLimits, payload_time};
+use indexer_ingest::decode::{BatchError, DecodeLimits, EventProblem, FieldError, payload_time};
 
 use crate::collect::{Decoded, EngineEvent, decode_batch};
 use crate::fabric::{Value, payload, stored_array, stored_with};

@@ -1,6 +1,6 @@
 //! The forms that an event can take, and what each of them means.
 
-use indexer_ingest::decode::{BlockStored, ExtraKeys, DecodeLimits, CacheSpecKind};
+use indexer_ingest::decode::{BlockStored, CacheSpecKind, DecodeLimits, ExtraKeys};
 use proto_model::{EngineHash, ExtraKey, Medium, Timestamp};
 
 use crate::collect::{Decoded, EngineEvent, decode_batch};

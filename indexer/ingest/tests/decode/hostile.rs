@@ -1,7 +1,7 @@
 //! Limits hold, whatever a message declares.
 
 use indexer_ingest::decode::{
-    BatchError, EventError, FieldError, DecodeLimits, Topic, parse_live, parse_replay,
+    BatchError, DecodeLimits, EventError, FieldError, Topic, parse_live, parse_replay,
 };
 use proptest::prelude::*;
 

@@ -3,7 +3,9 @@
 //! The totals were counted with Python's msgpack, not with this decoder.
 
 use bytes::Bytes;
-use indexer_ingest::decode::{ExtraKeys, DecodeLimits, ReplayFrame, Topic, parse_live, parse_replay};
+use indexer_ingest::decode::{
+    DecodeLimits, ExtraKeys, ReplayFrame, Topic, parse_live, parse_replay,
+};
 use serde_json::Value;
 
 use crate::collect::{Decoded, EngineEvent, decode_batch};

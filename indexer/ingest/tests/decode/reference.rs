@@ -12,7 +12,7 @@ mod event;
 #[path = "reference/values.rs"]
 mod values;
 
-use indexer_ingest::decode::{BatchError, EventError, FieldError, DecodeLimits};
+use indexer_ingest::decode::{BatchError, DecodeLimits, EventError, FieldError};
 use proto_model::Timestamp;
 use rmpv::ValueRef;
 use rmpv::decode::{Error, read_value_ref};

@@ -1,6 +1,6 @@
 //! What SGLang's own code encodes comes out as it was meant.
 
-use indexer_ingest::decode::{BlockStored, ExtraKeys, DecodeLimits};
+use indexer_ingest::decode::{BlockStored, DecodeLimits, ExtraKeys};
 use proto_model::engine::hash_of_tokens;
 use proto_model::{EngineHash, ExtraKey, Medium};
 

@@ -1,6 +1,6 @@
 //! What vLLM's own classes encode comes out as it was meant.
 
-use indexer_ingest::decode::{BlockRemoved, BlockStored, ExtraKeys, DecodeLimits, CacheSpecKind};
+use indexer_ingest::decode::{BlockRemoved, BlockStored, CacheSpecKind, DecodeLimits, ExtraKeys};
 use proto_model::{EngineHash, ExtraKey, Medium};
 use rmpv::Value as Packed;
 use serde_json::Value;

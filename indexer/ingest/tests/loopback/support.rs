@@ -9,7 +9,9 @@ use common_server::metrics::Registry;
 use futures::StreamExt;
 use indexer_ingest::{BindSettings, ConnectSettings, IngestSettings, Ingestor, TcpAddress};
 use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter, WatchItem};
-use proto_model::{Cursor, Delta, Endpoint, Hearing, Publisher, Rank, Timestamp, Trust};
+use proto_model::{
+    Cursor, Delta, Endpoint, Publisher, PublisherLeaseStatus, Rank, Timestamp, Trust,
+};
 use simulator::process::free_port;
 
 use crate::engine::Engine;
@@ -105,7 +107,7 @@ impl Rig {
         let publisher = publisher(engine);
         let mut cursor = self.store.cursor(&publisher)?;
 
-        let mut hearing = Hearing::default();
+        let mut hearing = PublisherLeaseStatus::default();
         for lease in self.store.leases() {
             if let Some(entry) = lease.entry_of(&publisher) {
                 hearing.add(&lease.term, entry.unheard_since, Duration::ZERO);

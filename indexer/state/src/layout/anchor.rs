@@ -32,7 +32,8 @@ impl ChangeApplier<'_, '_> {
     pub(super) fn change_anchor(&mut self, before: u32) {
         let anchor = self.state.sizes.anchor();
         let is_exact = self.state.trust == Trust::Exact;
-        let were_tails = before == self.state.sizes.tail && before != self.state.learning.block_size;
+        let were_tails =
+            before == self.state.sizes.tail && before != self.state.learning.block_size;
 
         let mut tails = Vec::new();
         if before > 0 {

@@ -2,8 +2,8 @@
 //! states. Their entries are *markers*, whose keys `proto/model/src/keys/inner.rs` describes.
 
 use proto_model::{
-    BlockKey, ContentChain, EngineHash, GroupNeeds, GroupStore, KeySpace, Medium, Placement, Trust,
-    inner_marker_key, marker_hash,
+    BlockKey, ContentChain, EngineHash, GroupBlocksStored, GroupNeeds, KeySpace, Medium, Placement,
+    Trust, inner_marker_key, marker_hash,
 };
 
 use crate::changes::{ChangeApplier, RemovalTarget};
@@ -34,7 +34,7 @@ impl BlockDestination {
 }
 
 impl ChangeApplier<'_, '_> {
-    pub(crate) fn stored_in_group(&mut self, store: &GroupStore) {
+    pub(crate) fn stored_in_group(&mut self, store: &GroupBlocksStored) {
         let group = store.group;
         if group.needs == GroupNeeds::Tail && !self.state.layout().has(GroupNeeds::State) {
             // Only a state lets a hit end at a tail.
@@ -51,7 +51,7 @@ impl ChangeApplier<'_, '_> {
     }
 
     /// `None` if there is no room for a key space.
-    fn add_markers(&mut self, store: &GroupStore) -> Option<()> {
+    fn add_markers(&mut self, store: &GroupBlocksStored) -> Option<()> {
         let space = &self.spaces[usize::from(store.space)];
         let of_group = space.of_group(store.group);
         let whole = BlockDestination::of_marker(self.intern(&of_group)?, store.group.number);
@@ -99,7 +99,7 @@ impl ChangeApplier<'_, '_> {
     }
 
     /// Adds blocks that follow each other.
-    fn add_chain(&mut self, store: &GroupStore, targets: MarkerTargets) {
+    fn add_chain(&mut self, store: &GroupBlocksStored, targets: MarkerTargets) {
         let target = targets.inner;
         let scope = self.space_at(target).scope;
         let mut parent = store.parent;
@@ -125,7 +125,7 @@ impl ChangeApplier<'_, '_> {
     }
 
     /// Adds blocks that lie anywhere within `span` blocks.
-    fn add_scattered(&mut self, store: &GroupStore, span: u32, targets: MarkerTargets) {
+    fn add_scattered(&mut self, store: &GroupBlocksStored, span: u32, targets: MarkerTargets) {
         let hashes = store.blocks.iter().map(|block| block.hash);
         let unplaced: Vec<_> = hashes
             .filter(|hash| !self.add_by_hash(*hash, targets))
@@ -217,7 +217,11 @@ impl ChangeApplier<'_, '_> {
     }
 
     /// Removes a copy that is neither a held nor a parked block. False if the removal is unexplained.
-    pub(crate) fn remove_tail_or_unplaced(&mut self, hash: EngineHash, removal: RemovalTarget) -> bool {
+    pub(crate) fn remove_tail_or_unplaced(
+        &mut self,
+        hash: EngineHash,
+        removal: RemovalTarget,
+    ) -> bool {
         let RemovalTarget { medium, group, .. } = removal;
         if !self.state.sizes.is_hybrid {
             return false;

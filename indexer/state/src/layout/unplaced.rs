@@ -49,7 +49,12 @@ impl ChangeApplier<'_, '_> {
     }
 
     /// Keeps blocks that lie within `span` blocks, and asks where.
-    pub(super) fn await_answer(&mut self, blocks: &[EngineHash], span: u32, target: BlockDestination) {
+    pub(super) fn await_answer(
+        &mut self,
+        blocks: &[EngineHash],
+        span: u32,
+        target: BlockDestination,
+    ) {
         let Some(last) = blocks.last() else {
             return;
         };
@@ -107,7 +112,12 @@ impl ChangeApplier<'_, '_> {
     }
 
     /// Gives a group's unplaced copies of a block the key that an answer has for it.
-    pub(crate) fn place_answered(&mut self, block: EngineHash, key: BlockKey, target: BlockDestination) {
+    pub(crate) fn place_answered(
+        &mut self,
+        block: EngineHash,
+        key: BlockKey,
+        target: BlockDestination,
+    ) {
         let marker = marker_hash(target.group, block);
         while self.state.unplaced.space_of(marker, target.group, GPU) == Some(target.space) {
             self.take_unplaced(marker, target.group);
@@ -121,7 +131,12 @@ impl ChangeApplier<'_, '_> {
     }
 
     /// Adds a copy of a block from an answer in an inner space.
-    pub(crate) fn add_answered(&mut self, block: EngineHash, key: BlockKey, target: BlockDestination) {
+    pub(crate) fn add_answered(
+        &mut self,
+        block: EngineHash,
+        key: BlockKey,
+        target: BlockDestination,
+    ) {
         let marker = marker_hash(target.group, block);
         if key != AT_BLOCK_END {
             return self.place(marker, key, target);

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use proto_model::{Ancestry, EngineHash, Medium, Profile, Trust, marker_hash};
 
 use crate::changes::ChangeApplier;
-use crate::learning_state::{BlockEvidence, OpenQuestion, Revalidation, QuestionKind};
+use crate::learning_state::{BlockEvidence, OpenQuestion, QuestionKind, Revalidation};
 use crate::stored::{BlockDestination, DerivedKey};
-use crate::table::{UncertaintyFlags, SlotId};
+use crate::table::{SlotId, UncertaintyFlags};
 
 const GPU: Medium = Medium::Gpu;
 
@@ -45,7 +45,9 @@ impl ChangeApplier<'_, '_> {
 
         self.context.counters.answers += 1;
         for AnsweredQuestion {
-            proof_block, question, ..
+            proof_block,
+            question,
+            ..
         } in answered
         {
             self.end_question(proof_block);
@@ -112,7 +114,12 @@ impl ChangeApplier<'_, '_> {
     }
 
     /// Counts stay as they are until the sweep, because a hole in this chain could not be repaired.
-    fn confirm_by_keys(&mut self, ancestry: &Ancestry, answered: &[AnsweredQuestion], deepest: &AnsweredQuestion) {
+    fn confirm_by_keys(
+        &mut self,
+        ancestry: &Ancestry,
+        answered: &[AnsweredQuestion],
+        deepest: &AnsweredQuestion,
+    ) {
         if !self.state.learning.sweeps(GPU) {
             return;
         }
@@ -133,13 +140,24 @@ impl ChangeApplier<'_, '_> {
             let markers = needed.map(|group| marker_hash(group.number, block));
             for hash in markers.chain([block]) {
                 if let Some(id) = table.find(hash.0) {
-                    table.set_uncertainty(id, GPU, table.uncertainty(id, GPU).without(UncertaintyFlags::UNCONFIRMED));
+                    table.set_uncertainty(
+                        id,
+                        GPU,
+                        table
+                            .uncertainty(id, GPU)
+                            .without(UncertaintyFlags::UNCONFIRMED),
+                    );
                 }
             }
         }
     }
 
-    fn link(&mut self, ancestry: &Ancestry, answered: &[AnsweredQuestion], deepest: &AnsweredQuestion) {
+    fn link(
+        &mut self,
+        ancestry: &Ancestry,
+        answered: &[AnsweredQuestion],
+        deepest: &AnsweredQuestion,
+    ) {
         let linked_before = self.context.counters.blocks_linked;
         let blocks = self.link_blocks(ancestry, deepest);
 
@@ -150,7 +168,11 @@ impl ChangeApplier<'_, '_> {
 
         // A block above an uncounted one may have lost its flag in a hole that a store has filled.
         let table = &self.state.table;
-        let is_flagged = |id: &SlotId| table.uncertainty(*id, GPU).contains(UncertaintyFlags::UNCOUNTED);
+        let is_flagged = |id: &SlotId| {
+            table
+                .uncertainty(*id, GPU)
+                .contains(UncertaintyFlags::UNCOUNTED)
+        };
         if let Some(last) = blocks.iter().rposition(|id| is_uncounted || is_flagged(id)) {
             for id in &blocks[..=last] {
                 self.state.confirm_uncounted(*id);

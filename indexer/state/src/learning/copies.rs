@@ -15,7 +15,7 @@ use crate::changes::RemovalTarget;
 use crate::groups::MARKERS;
 use crate::learning_state::{BlockEvidence, RevalidationKind};
 use crate::publisher::{ApplyContext, PublisherState};
-use crate::table::{UncertaintyFlags, SlotId};
+use crate::table::{SlotId, UncertaintyFlags};
 
 impl PublisherState {
     /// Counts one more copy, and updates the block's uncertainty flags. False if the count is at
@@ -33,7 +33,8 @@ impl PublisherState {
         }
 
         let before = self.table.uncertainty(id, medium);
-        let is_confirmed = self.table.has_copy(id, medium) && !before.contains(UncertaintyFlags::UNCONFIRMED);
+        let is_confirmed =
+            self.table.has_copy(id, medium) && !before.contains(UncertaintyFlags::UNCONFIRMED);
         let uncertainty = match origin {
             BlockEvidence::Event if self.may_be_overcounted(id, medium) => {
                 self.limit_copies(id, medium, 0);
@@ -57,7 +58,10 @@ impl PublisherState {
             self.limit_copies(id, medium, 1);
         }
 
-        let uncertainty = self.table.uncertainty(id, medium).without(UncertaintyFlags::UNCONFIRMED);
+        let uncertainty = self
+            .table
+            .uncertainty(id, medium)
+            .without(UncertaintyFlags::UNCONFIRMED);
         self.table
             .set_uncertainty(id, medium, uncertainty | UncertaintyFlags::UNCOUNTED);
     }
@@ -94,7 +98,9 @@ impl PublisherState {
         self.table.set_copies(id, column, medium, left);
 
         // An answer without hashes may have confirmed this copy, and the others may be stale entries.
-        if self.may_be_overcounted(id, medium) && !uncertainty.contains(UncertaintyFlags::UNCONFIRMED) {
+        if self.may_be_overcounted(id, medium)
+            && !uncertainty.contains(UncertaintyFlags::UNCONFIRMED)
+        {
             self.table
                 .set_uncertainty(id, medium, uncertainty | UncertaintyFlags::UNCONFIRMED);
             if medium == Medium::Gpu {
@@ -113,7 +119,10 @@ impl PublisherState {
 
     /// Drops all that answers may have added.
     pub(super) fn drop_uncounted_blocks(&mut self, context: &mut ApplyContext<'_>) {
-        let uncounted: Vec<_> = self.table.uncertain_blocks(Medium::Gpu, UncertaintyFlags::UNCOUNTED).collect();
+        let uncounted: Vec<_> = self
+            .table
+            .uncertain_blocks(Medium::Gpu, UncertaintyFlags::UNCOUNTED)
+            .collect();
         for id in &uncounted {
             self.limit_copies(*id, Medium::Gpu, 0);
         }
@@ -139,7 +148,10 @@ impl PublisherState {
 
         for marker in markers {
             if let Some(id) = self.table.find(marker.0)
-                && self.table.uncertainty(id, medium).contains(UncertaintyFlags::UNCOUNTED)
+                && self
+                    .table
+                    .uncertainty(id, medium)
+                    .contains(UncertaintyFlags::UNCOUNTED)
             {
                 self.table.set_copies(id, MARKERS, medium, 0);
                 self.update_member(id, medium, &mut context.deltas);

@@ -15,7 +15,7 @@ use proto_model::{
 
 use super::answers::{AnsweredQuestion, inferred};
 use crate::changes::ChangeApplier;
-use crate::learning_state::{OpenQuestion, Revalidation, QuestionKind};
+use crate::learning_state::{OpenQuestion, QuestionKind, Revalidation};
 use crate::stored::BlockDestination;
 
 /// A cache hit that a store has shown.
@@ -79,7 +79,11 @@ impl ChangeApplier<'_, '_> {
         }
     }
 
-    pub(super) fn answer_in_inner_space(&mut self, ancestry: &Ancestry, answered: &[AnsweredQuestion]) {
+    pub(super) fn answer_in_inner_space(
+        &mut self,
+        ancestry: &Ancestry,
+        answered: &[AnsweredQuestion],
+    ) {
         let Some(deepest) = answered.last() else {
             return;
         };

@@ -8,8 +8,8 @@
 use std::collections::VecDeque;
 
 use proto_model::{
-    BlockKey, CacheLayout, Delta, EngineHash, GroupNeeds, GroupStore, Medium, Profile, Publisher,
-    Question, StoredBlock, Trust, marker_hash,
+    BlockKey, CacheLayout, Delta, EngineHash, GroupBlocksStored, GroupNeeds, Medium, Profile,
+    Publisher, Question, StoredBlock, Trust, marker_hash,
 };
 
 use crate::changes::ChangeApplier;
@@ -58,7 +58,12 @@ impl ChangeApplier<'_, '_> {
     ) {
         if self.proves_ancestors(target)
             && !self.is_known(parent, target.group)
-            && self.state.learning.questions.proof_block_of(parent).is_none()
+            && self
+                .state
+                .learning
+                .questions
+                .proof_block_of(parent)
+                .is_none()
         {
             self.ask(parent, proof_block, target.space, None);
         }
@@ -68,7 +73,7 @@ impl ChangeApplier<'_, '_> {
     /// were never announced, so an unknown parent is a reason to ask only during a revalidation.
     pub(crate) fn check_window(
         &mut self,
-        store: &GroupStore,
+        store: &GroupBlocksStored,
         target: BlockDestination,
         layout: &CacheLayout,
     ) {
@@ -110,7 +115,12 @@ impl ChangeApplier<'_, '_> {
     }
 
     /// Asks for the keys of so many blocks up to an unplaced one.
-    pub(crate) fn ask_for_position(&mut self, block: EngineHash, blocks: u32, target: BlockDestination) {
+    pub(crate) fn ask_for_position(
+        &mut self,
+        block: EngineHash,
+        blocks: u32,
+        target: BlockDestination,
+    ) {
         let open = OpenQuestion {
             parent: self.space_at(target).scope.inner_name(block),
             key: None,
@@ -125,7 +135,11 @@ impl ChangeApplier<'_, '_> {
     }
 
     /// Asks for the inner markers of the hit that an answered question was about.
-    pub(super) fn ask_for_inner_markers(&mut self, answered: &OpenQuestion, target: BlockDestination) {
+    pub(super) fn ask_for_inner_markers(
+        &mut self,
+        answered: &OpenQuestion,
+        target: BlockDestination,
+    ) {
         let known = self.space_at(target);
         let open = OpenQuestion {
             parent: known.scope.inner_name(answered.parent),
@@ -150,8 +164,9 @@ impl ChangeApplier<'_, '_> {
     #[inline]
     fn gpu_block_size(&self, target: BlockDestination) -> Option<u32> {
         let known = &self.state.spaces[usize::from(target.space)];
-        let may_ask =
-            target.medium == Medium::Gpu && !known.is_group && self.context.limits.supports_learning();
+        let may_ask = target.medium == Medium::Gpu
+            && !known.is_group
+            && self.context.limits.supports_learning();
         may_ask.then_some(known.space.block_size)
     }
 
@@ -189,9 +204,12 @@ impl ChangeApplier<'_, '_> {
     fn is_unchecked(&self, parent: EngineHash, entry: EngineHash, group: u16) -> bool {
         let learning = &self.state.learning;
         learning.questions.lone_proof_blocks.contains_key(&parent)
-            || learning.revalidation(Medium::Gpu).is_some_and(|revalidation| {
-                !self.state.is_stored_in(revalidation, entry, group) && !revalidation.answered.contains(&parent)
-            })
+            || learning
+                .revalidation(Medium::Gpu)
+                .is_some_and(|revalidation| {
+                    !self.state.is_stored_in(revalidation, entry, group)
+                        && !revalidation.answered.contains(&parent)
+                })
     }
 
     /// An engine of which nothing was missed may load a parent from another tier without an event.
@@ -218,14 +236,20 @@ impl ChangeApplier<'_, '_> {
         markers_since: Option<u64>,
     ) {
         // A question that is only about markers needs no revalidation.
-        let lone_proof_block = self.state.learning.questions.lone_proof_blocks.remove(&parent);
+        let lone_proof_block = self
+            .state
+            .learning
+            .questions
+            .lone_proof_blocks
+            .remove(&parent);
         if lone_proof_block.is_none() {
             self.state.ensure_revalidation(self.context);
         }
 
         let questions = &self.state.learning.questions;
         let earlier = questions.iter().find(|(_, open)| open.parent == parent);
-        let earlier_hit = earlier.and_then(|(proof_block, open)| open.markers_since.and(Some(proof_block)));
+        let earlier_hit =
+            earlier.and_then(|(proof_block, open)| open.markers_since.and(Some(proof_block)));
         let sibling = lone_proof_block.unwrap_or(earlier_hit);
         let was_branch = earlier.is_some_and(|(_, open)| open.is_branch);
 
@@ -255,8 +279,8 @@ impl ChangeApplier<'_, '_> {
 
         let earlier_proof_block = questions.proof_block_of(open.parent);
         let mut is_new = true;
-        if let Some(earlier) =
-            earlier_proof_block.and_then(|proof_block| questions.by_proof_block.remove(&proof_block))
+        if let Some(earlier) = earlier_proof_block
+            .and_then(|proof_block| questions.by_proof_block.remove(&proof_block))
         {
             open.key = earlier.key;
             open.space = earlier.space;
@@ -322,7 +346,12 @@ impl ChangeApplier<'_, '_> {
 
     /// Ends the questions whose proof blocks the GPU evicts, and remembers the markers that it
     /// evicts.
-    pub(crate) fn follow_proof_blocks(&mut self, evicted: &[EngineHash], medium: Medium, group: u16) {
+    pub(crate) fn follow_proof_blocks(
+        &mut self,
+        evicted: &[EngineHash],
+        medium: Medium,
+        group: u16,
+    ) {
         if medium != Medium::Gpu || self.state.learning.questions.is_empty() {
             return;
         }
@@ -380,7 +409,8 @@ impl PublisherState {
 
     /// The unplaced copies go with their questions.
     pub(crate) fn close_all_questions(&mut self, context: &mut ApplyContext<'_>) {
-        while let Some((proof_block, _)) = self.learning.questions.by_proof_block.first_key_value() {
+        while let Some((proof_block, _)) = self.learning.questions.by_proof_block.first_key_value()
+        {
             self.close_question(*proof_block, context);
         }
         self.learning.questions.lone_proof_blocks.clear();

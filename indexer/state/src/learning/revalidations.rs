@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use proto_model::{EngineHash, Medium, Trust, tier_hash};
 
-use crate::learning_state::{LearningState, Revalidation, RevalidationKind, QuestionKind};
+use crate::learning_state::{LearningState, QuestionKind, Revalidation, RevalidationKind};
 use crate::limits::StateLimits;
 use crate::publisher::{ApplyContext, PublisherState};
 use crate::table::UncertaintyFlags;
@@ -81,7 +81,9 @@ impl PublisherState {
     fn recover_from(&mut self, trust: Trust, context: &mut ApplyContext<'_>) {
         match trust {
             Trust::Exact => {}
-            Trust::Partial => self.require_revalidation(Medium::Gpu, RevalidationKind::Linking, context),
+            Trust::Partial => {
+                self.require_revalidation(Medium::Gpu, RevalidationKind::Linking, context)
+            }
             _ if context.limits.sweeps_on_command() => {
                 // The removal of a proof block may have been missed.
                 self.close_all_questions(context);
@@ -124,7 +126,10 @@ impl PublisherState {
         context: &mut ApplyContext<'_>,
     ) {
         let (added, removed) = if kind == RevalidationKind::Sweeping {
-            (UncertaintyFlags::OLD | UncertaintyFlags::UNCONFIRMED, UncertaintyFlags::UNCOUNTED)
+            (
+                UncertaintyFlags::OLD | UncertaintyFlags::UNCONFIRMED,
+                UncertaintyFlags::UNCOUNTED,
+            )
         } else {
             (UncertaintyFlags::OLD, UncertaintyFlags::NONE)
         };
@@ -145,7 +150,9 @@ impl PublisherState {
         };
         let listed = members + parked_blocks.count() as u64;
 
-        self.learning.revalidations.retain(|revalidation| revalidation.medium != medium);
+        self.learning
+            .revalidations
+            .retain(|revalidation| revalidation.medium != medium);
         self.learning.revalidations.push(Revalidation {
             medium,
             kind,
@@ -194,10 +201,18 @@ impl PublisherState {
     }
 
     /// Whether the block is held or parked, and was stored during the revalidation.
-    pub(super) fn is_stored_in(&self, revalidation: &Revalidation, hash: EngineHash, group: u16) -> bool {
+    pub(super) fn is_stored_in(
+        &self,
+        revalidation: &Revalidation,
+        hash: EngineHash,
+        group: u16,
+    ) -> bool {
         let find = |hash: EngineHash| self.table.find_on(hash.0, revalidation.medium);
         if let Some(id) = find(hash).or_else(|| find(tier_hash(revalidation.medium, hash))) {
-            return !self.table.uncertainty(id, revalidation.medium).contains(UncertaintyFlags::OLD);
+            return !self
+                .table
+                .uncertainty(id, revalidation.medium)
+                .contains(UncertaintyFlags::OLD);
         }
 
         let oldest = self.parked.oldest_copy(hash, group, revalidation.medium);
@@ -215,8 +230,11 @@ impl PublisherState {
         }
 
         let revalidation = self.learning.revalidation(medium);
-        let was_check = revalidation.is_some_and(|revalidation| revalidation.is_check(context.limits));
-        self.learning.revalidations.retain(|revalidation| revalidation.medium != medium);
+        let was_check =
+            revalidation.is_some_and(|revalidation| revalidation.is_check(context.limits));
+        self.learning
+            .revalidations
+            .retain(|revalidation| revalidation.medium != medium);
         if was_check {
             self.raise_trust(context.limits);
         }
@@ -240,7 +258,9 @@ impl PublisherState {
 
     /// Raises the trust to `partial` unless another check is under way.
     fn raise_trust(&mut self, limits: &StateLimits) {
-        let is_awaited = |revalidation: &Revalidation| revalidation.is_check(limits) && self.holds_any(revalidation.medium);
+        let is_awaited = |revalidation: &Revalidation| {
+            revalidation.is_check(limits) && self.holds_any(revalidation.medium)
+        };
         let has_new_loss = self
             .learning
             .loss

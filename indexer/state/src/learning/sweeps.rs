@@ -60,7 +60,10 @@ impl PublisherState {
             .flat_map(|hash| [*hash, tier_hash(tier, *hash)])
         {
             if let Some(id) = self.table.find_on(hash.0, tier) {
-                let uncertainty = self.table.uncertainty(id, tier).without(UncertaintyFlags::UNCONFIRMED);
+                let uncertainty = self
+                    .table
+                    .uncertainty(id, tier)
+                    .without(UncertaintyFlags::UNCONFIRMED);
                 self.table.set_uncertainty(id, tier, uncertainty);
             }
         }
@@ -75,12 +78,23 @@ impl PublisherState {
             self.confirm_on(medium, &self.confirmed_on_gpu());
         }
 
-        let old: Vec<_> = self.table.uncertain_blocks(medium, UncertaintyFlags::OLD).collect();
+        let old: Vec<_> = self
+            .table
+            .uncertain_blocks(medium, UncertaintyFlags::OLD)
+            .collect();
         for id in old {
-            if self.table.uncertainty(id, medium).contains(UncertaintyFlags::UNCONFIRMED) {
+            if self
+                .table
+                .uncertainty(id, medium)
+                .contains(UncertaintyFlags::UNCONFIRMED)
+            {
                 self.limit_copies(id, medium, 0);
                 context.counters.blocks_swept += 1;
-            } else if !self.table.uncertainty(id, medium).contains(UncertaintyFlags::UNCOUNTED) {
+            } else if !self
+                .table
+                .uncertainty(id, medium)
+                .contains(UncertaintyFlags::UNCOUNTED)
+            {
                 // It was confirmed without a count. The engine has evicted any second copy by now.
                 self.limit_copies(id, medium, 1);
             }
@@ -92,7 +106,9 @@ impl PublisherState {
         let table = &self.table;
         let confirmed = table.ids().filter(|id| {
             table.has_copy(*id, Medium::Gpu)
-                && !table.uncertainty(*id, Medium::Gpu).contains(UncertaintyFlags::UNCONFIRMED)
+                && !table
+                    .uncertainty(*id, Medium::Gpu)
+                    .contains(UncertaintyFlags::UNCONFIRMED)
         });
         confirmed.map(|id| EngineHash(table.hash(id))).collect()
     }

@@ -74,7 +74,8 @@ impl Revalidation {
 
     pub(crate) fn successor(&self) -> Option<RevalidationKind> {
         let recounts = self.medium == Medium::Gpu && self.kind > RevalidationKind::Recounting;
-        self.next.max(recounts.then_some(RevalidationKind::Recounting))
+        self.next
+            .max(recounts.then_some(RevalidationKind::Recounting))
     }
 
     pub(crate) fn evictions_needed(&self, has_proven_hashes: bool) -> u64 {

@@ -306,7 +306,12 @@ impl TableRun {
 
 impl OptionalRunData {
     fn is_empty(&self) -> bool {
-        self.further.is_empty() && self.uncertainty.as_flattened().iter().all(|mask| *mask == 0)
+        self.further.is_empty()
+            && self
+                .uncertainty
+                .as_flattened()
+                .iter()
+                .all(|mask| *mask == 0)
     }
 }
 

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use super::run::{Block, RUN_BLOCKS, has};
 use super::run_list::{RunNumber, SlotId, position_of, run_of, slot_id};
-use super::{UncertaintyFlags, BlockTable};
+use super::{BlockTable, UncertaintyFlags};
 use crate::slot_index::Probe;
 
 /// The most blocks whose buckets are prefetched together: enough to wait for memory once, and few

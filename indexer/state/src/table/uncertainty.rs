@@ -67,7 +67,12 @@ impl BlockTable {
     }
 
     /// Has no effect on a block without a copy on the medium.
-    pub(crate) fn set_uncertainty(&mut self, id: SlotId, medium: Medium, uncertainty: UncertaintyFlags) {
+    pub(crate) fn set_uncertainty(
+        &mut self,
+        id: SlotId,
+        medium: Medium,
+        uncertainty: UncertaintyFlags,
+    ) {
         let run = &mut self.runs[run_of(id)];
         let mut masks = run.uncertainty(medium);
         for (bit, mask) in masks.iter_mut().enumerate() {
@@ -77,7 +82,12 @@ impl BlockTable {
     }
 
     /// Changes the flags of every block that has a copy on the medium.
-    pub(crate) fn change_all_uncertainty(&mut self, medium: Medium, added: UncertaintyFlags, removed: UncertaintyFlags) {
+    pub(crate) fn change_all_uncertainty(
+        &mut self,
+        medium: Medium,
+        added: UncertaintyFlags,
+        removed: UncertaintyFlags,
+    ) {
         for number in self.runs.numbers() {
             let before = self.runs[number].uncertainty(medium);
             let mut masks = before;
@@ -115,7 +125,10 @@ impl BlockTable {
                 sought.insert(key.0, index);
             }
         }
-        found.retain(|(_, id)| self.uncertainty(*id, Medium::Gpu).contains(UncertaintyFlags::OLD));
+        found.retain(|(_, id)| {
+            self.uncertainty(*id, Medium::Gpu)
+                .contains(UncertaintyFlags::OLD)
+        });
 
         // These keys are shared or absent, or the list is no chain. The result must not depend on
         // the table's layout even then.
@@ -127,7 +140,12 @@ impl BlockTable {
     }
 
     /// The blocks that have one of these flags, run by run.
-    pub(crate) fn uncertain_blocks(&self, medium: Medium, uncertainty: UncertaintyFlags) -> impl Iterator<Item = SlotId> {
-        self.runs.ids(move |run| uncertainty.select(run.uncertainty(medium)))
+    pub(crate) fn uncertain_blocks(
+        &self,
+        medium: Medium,
+        uncertainty: UncertaintyFlags,
+    ) -> impl Iterator<Item = SlotId> {
+        self.runs
+            .ids(move |run| uncertainty.select(run.uncertainty(medium)))
     }
 }

@@ -244,8 +244,8 @@ pub(super) fn read_slots(
         let value = database.get(SledTreeId::Log, &slot.to_be_bytes());
         let value = value.map_err(|error| error.to_string())?;
         let value = value.ok_or_else(|| format!("slot {slot} is empty"))?;
-        let piece =
-            LogEntryPiece::read(&value).ok_or_else(|| format!("the check of slot {slot} is wrong"))?;
+        let piece = LogEntryPiece::read(&value)
+            .ok_or_else(|| format!("the check of slot {slot} is wrong"))?;
         if (piece.index, piece.number) != (index, number) || piece.count as usize != slots.len() {
             return Err(format!(
                 "slot {slot} holds piece {} of entry {}",

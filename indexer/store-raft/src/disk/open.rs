@@ -19,7 +19,7 @@ use tokio::sync::{Notify, watch};
 
 use super::database::{Database, SNAPSHOTS, SledDatabase, SledTreeId};
 use super::error::{OpenError, io_error};
-use super::head::{self, RootRecord, DurableLogView, StoredSnapshot};
+use super::head::{self, DurableLogView, RootRecord, StoredSnapshot};
 use super::index::LogEntryIndex;
 use super::marker::{self, MarkerFile, sync_directory};
 use super::scan::LogScan;
@@ -201,8 +201,8 @@ impl DirectoryOpener<'_> {
         let read = self.catching_panics(|| database.get(SledTreeId::Node, head::KEY))?;
         let bytes = read.map_err(|error| self.sled_error(&error))?;
         let bytes = bytes.ok_or_else(|| self.damaged("the head is missing"))?;
-        let head =
-            RootRecord::decode(&bytes).ok_or_else(|| self.damaged("the check of the head is wrong"))?;
+        let head = RootRecord::decode(&bytes)
+            .ok_or_else(|| self.damaged("the check of the head is wrong"))?;
 
         if head.node != self.node {
             return Err(OpenError::Node {
@@ -234,7 +234,11 @@ impl DirectoryOpener<'_> {
         Ok(head)
     }
 
-    fn log(&self, database: &dyn Database, head: &RootRecord) -> Result<(LogEntryIndex, LogSlotAllocator), OpenError> {
+    fn log(
+        &self,
+        database: &dyn Database,
+        head: &RootRecord,
+    ) -> Result<(LogEntryIndex, LogSlotAllocator), OpenError> {
         let scan = self.catching_panics(|| LogScan::read(database, head))?;
         let scan = scan.map_err(|what| self.damaged(what))?;
 
@@ -273,7 +277,11 @@ impl DirectoryOpener<'_> {
             .map_err(io_error("clean up", &folder))
     }
 
-    fn load(self, database: Arc<dyn Database>, acknowledged: u64) -> Result<SharedStorage, OpenError> {
+    fn load(
+        self,
+        database: Arc<dyn Database>,
+        acknowledged: u64,
+    ) -> Result<SharedStorage, OpenError> {
         let head = self.head(&*database, acknowledged)?;
         let (index, slots) = self.log(&*database, &head)?;
 

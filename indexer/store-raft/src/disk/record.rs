@@ -159,7 +159,11 @@ mod tests {
         }
 
         for length in 0..piece.len() {
-            assert_eq!(LogEntryPiece::read(&piece[..length]), None, "cut at {length}");
+            assert_eq!(
+                LogEntryPiece::read(&piece[..length]),
+                None,
+                "cut at {length}"
+            );
         }
     }
 

@@ -84,7 +84,10 @@ impl ScannedLogEntry {
     }
 }
 
-fn index_of(entries: BTreeMap<u64, ScannedLogEntry>, head: &RootRecord) -> Result<LogEntryIndex, String> {
+fn index_of(
+    entries: BTreeMap<u64, ScannedLogEntry>,
+    head: &RootRecord,
+) -> Result<LogEntryIndex, String> {
     let mut index = LogEntryIndex::default();
     let mut next = head.first;
     for (log_index, found) in entries {
@@ -106,7 +109,11 @@ fn index_of(entries: BTreeMap<u64, ScannedLogEntry>, head: &RootRecord) -> Resul
 }
 
 /// Checks that the last entry has the log id that the head names.
-fn check_last(database: &dyn Database, index: &LogEntryIndex, head: &RootRecord) -> Result<(), String> {
+fn check_last(
+    database: &dyn Database,
+    index: &LogEntryIndex,
+    head: &RootRecord,
+) -> Result<(), String> {
     let Some(last) = head.last else {
         return Ok(());
     };

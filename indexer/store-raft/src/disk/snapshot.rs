@@ -20,7 +20,7 @@ use super::database::snapshot_path;
 use super::error::{DiskError, OpenError, io_error};
 use super::head::StoredSnapshot;
 use super::throttle::SnapshotWriteThrottle;
-use super::{NodeDisk, DiskSettings, compat};
+use super::{DiskSettings, NodeDisk, compat};
 use crate::runtime;
 use crate::types::{NodeId, SnapshotImage, TypeConfig};
 

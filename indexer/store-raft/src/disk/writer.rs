@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use super::NodeDisk;
 use super::database::{Database, SledTreeId};
 use super::error::DiskError;
-use super::head::{self, RootRecord, DurableLogView};
+use super::head::{self, DurableLogView, RootRecord};
 use super::index::EntrySlots;
 use super::record::{encode, pieces};
 use super::slots::LogSlotAllocator;

@@ -103,7 +103,10 @@ fn can_campaign(cluster: &RaftGroupView) -> bool {
 
 /// The answer to a candidate whose log ends at `last`. The membership plays no part, as in
 /// openraft's votes: this node may have missed the change that made the candidate a voter.
-pub(crate) fn reply_to_pre_vote(cluster: &RaftGroupView, last: Option<LogId<NodeId>>) -> PreVoteAnswer {
+pub(crate) fn reply_to_pre_vote(
+    cluster: &RaftGroupView,
+    last: Option<LogId<NodeId>>,
+) -> PreVoteAnswer {
     let lease = cluster.settings.tuning.election_timeout_min;
     let is_recent = |time: Instant| time.elapsed() < lease;
     let waits_for_disk =

@@ -85,7 +85,11 @@ pub(super) async fn exchange_keep_alives(cluster: &RaftGroupView) -> BTreeMap<No
     join_all(sent).await.into_iter().flatten().collect()
 }
 
-async fn send(cluster: &RaftGroupView, voter: &Member, vote: Vote<NodeId>) -> Result<Duration, Status> {
+async fn send(
+    cluster: &RaftGroupView,
+    voter: &Member,
+    vote: Vote<NodeId>,
+) -> Result<Duration, Status> {
     let (mut stub, call) = cluster.client.call(voter, wire::encode(&vote))?;
     let limit = cluster.settings.tuning.heartbeat_interval;
     let reply = within(limit, stub.keep_alive(call)).await?;

@@ -231,7 +231,10 @@ impl RaftMemberLink {
             }),
         };
 
-        let mut stub = self.links.client.stub(&self.target, ConnectionPurpose::Snapshot)?;
+        let mut stub = self
+            .links
+            .client
+            .stub(&self.target, ConnectionPurpose::Snapshot)?;
         let pieces = send_state(head, image.state);
         let reply = stub.install_snapshot(self.links.client.addressed(pieces, &self.target));
         wire::decode(&reply.await?.into_inner().payload)

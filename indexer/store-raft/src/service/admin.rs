@@ -59,7 +59,11 @@ impl StoreAdmin for AdminService {
         let caller = Caller::of(request.extensions());
         let member = request.into_inner().member.unwrap_or_default();
         let change = format!("store: join node {} at {}", member.node_id, member.address);
-        let changed = self.node.membership.join(member, JoinRequester::Operator).await;
+        let changed = self
+            .node
+            .membership
+            .join(member, JoinRequester::Operator)
+            .await;
         Ok(audited(&caller, &change, changed))
     }
 

@@ -67,7 +67,11 @@ pub(super) struct MountedVolume {
 }
 
 impl MountedVolume {
-    pub(super) fn new(machine: usize, volume: Arc<Mutex<Volume>>, trap: Option<PendingDiskFault>) -> Self {
+    pub(super) fn new(
+        machine: usize,
+        volume: Arc<Mutex<Volume>>,
+        trap: Option<PendingDiskFault>,
+    ) -> Self {
         Self {
             machine,
             volume,
@@ -103,7 +107,10 @@ impl MountedVolume {
             return Ok(());
         };
 
-        let snapshot = matches!(tree, Some(SledTreeId::EvenSnapshot | SledTreeId::OddSnapshot));
+        let snapshot = matches!(
+            tree,
+            Some(SledTreeId::EvenSnapshot | SledTreeId::OddSnapshot)
+        );
         if snapshot {
             trap.in_snapshot = false;
         }

@@ -212,7 +212,9 @@ fn healed(fleet: &Fleet) -> Result<(), Violation> {
     for id in fleet.current().into_keys() {
         let member = members.membership().get_node(&id).is_some();
         match removals.get(&id) {
-            Some(NodeRemovalStatus::Done) if member => return Err(format!("removed node {id} is back")),
+            Some(NodeRemovalStatus::Done) if member => {
+                return Err(format!("removed node {id} is back"));
+            }
             None if fleet.with_peers && !voters.contains(&id) => {
                 return Err(format!("node {id} of the peers does not vote"));
             }

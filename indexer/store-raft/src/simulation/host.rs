@@ -22,7 +22,7 @@ use super::Counts;
 use super::disk::MountedVolume;
 pub(crate) use super::network::Channel;
 use super::network::Network;
-use crate::disk::{NodeDisk, DiskSettings, OpenError};
+use crate::disk::{DiskSettings, NodeDisk, OpenError};
 use crate::settings::RaftSettings;
 
 /// Runs the work after a random delay, which stands for the time that it takes.
@@ -56,7 +56,10 @@ pub(crate) fn connect(
     }
 }
 
-pub(crate) fn open_disk(node: &RaftSettings, settings: DiskSettings) -> Result<NodeDisk, OpenError> {
+pub(crate) fn open_disk(
+    node: &RaftSettings,
+    settings: DiskSettings,
+) -> Result<NodeDisk, OpenError> {
     NodeDisk::on(world().mount(node), &settings, node.node_id)
 }
 

@@ -72,7 +72,10 @@ async fn give(
 ) -> bool {
     match command {
         Command::Remove(id) => {
-            removals.lock().entry(*id).or_insert(NodeRemovalStatus::Unknown);
+            removals
+                .lock()
+                .entry(*id)
+                .or_insert(NodeRemovalStatus::Unknown);
         }
         Command::Join(id, _) => {
             let mut removals = removals.lock();

@@ -16,7 +16,7 @@ use proto_model::{
     Outcome, Publisher, Rank, StoredBlock,
 };
 
-use super::headers::{EndpointHeaders, EndpointHeaderUpdate, HeaderCache, header_of, state_of};
+use super::headers::{EndpointHeaderUpdate, EndpointHeaders, HeaderCache, header_of, state_of};
 use crate::error::LinkError;
 
 /// Checks the batches of one group, in order.

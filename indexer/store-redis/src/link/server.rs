@@ -158,7 +158,10 @@ static PROBE: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("../scripts/probe.lua")));
 
 /// Tries the commands that appends, watches and checkpoints need later.
-pub(crate) async fn check_commands(link: &MasterLink, keys: &RedisKeyNames) -> Result<(), LinkError> {
+pub(crate) async fn check_commands(
+    link: &MasterLink,
+    keys: &RedisKeyNames,
+) -> Result<(), LinkError> {
     let mut invocation = PROBE.prepare_invoke();
     invocation.key(keys.probe());
     let refused = link.script(&mut invocation).await?.text()?;

@@ -45,7 +45,10 @@ impl SeedNode {
     }
 
     /// Keeps the connection unless there is an error, or the host name has moved.
-    pub(super) async fn ask(&mut self, settings: &RedisSettings) -> Result<MasterReport, LinkError> {
+    pub(super) async fn ask(
+        &mut self,
+        settings: &RedisSettings,
+    ) -> Result<MasterReport, LinkError> {
         let login = match &settings.topology {
             Topology::Sentinel { .. } => &settings.sentinel_login,
             _ => &settings.login,
@@ -100,13 +103,21 @@ impl SeedNodeConnection {
         })
     }
 
-    async fn ask_node(&mut self, prefix: &str, own_address: &str) -> Result<MasterReport, LinkError> {
+    async fn ask_node(
+        &mut self,
+        prefix: &str,
+        own_address: &str,
+    ) -> Result<MasterReport, LinkError> {
         let info: String = self.optional("CLUSTER", "INFO", None).await?;
         let epoch = info_field(&info, "cluster_current_epoch").and_then(|text| text.parse().ok());
 
-        let slot: i64 = command("CLUSTER", "KEYSLOT", Some(&RedisKeyNames::new(prefix).meta()))
-            .query_async(&mut self.connection)
-            .await?;
+        let slot: i64 = command(
+            "CLUSTER",
+            "KEYSLOT",
+            Some(&RedisKeyNames::new(prefix).meta()),
+        )
+        .query_async(&mut self.connection)
+        .await?;
         let mut ranges: Vec<Vec<Value>> = command("CLUSTER", "SLOTS", None)
             .query_async(&mut self.connection)
             .await?;

@@ -15,7 +15,7 @@ mod watch;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use common_server::channel::{ChannelPool, KeptChannel};
+use common_server::channel::{ChannelPool, ReconnectingChannel};
 use common_server::metrics::Registry;
 use proto_model::Batch;
 
@@ -55,7 +55,7 @@ pub struct RemoteStore {
 struct ClientState {
     settings: RemoteSettings,
     nodes: Nodes,
-    append_channels: ChannelPool<KeptChannel>,
+    append_channels: ChannelPool<ReconnectingChannel>,
     slow_link: SlowLink,
     metrics: ClientMetrics,
     warnings: ConnectionWarnings,

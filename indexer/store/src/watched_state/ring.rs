@@ -236,20 +236,32 @@ mod tests {
     fn ring_evicts_oldest_revision_and_raises_its_floor() {
         let item = size_of::<RevisionDeltas>();
         let mut ring = DeltaRing::new(Revision(10), None, &of_size(2 * item));
-        assert!(matches!(ring.after(Revision(10).into()), RingLookup::AtHead));
+        assert!(matches!(
+            ring.after(Revision(10).into()),
+            RingLookup::AtHead
+        ));
 
         for revision in 11..=13 {
             assert_eq!(ring.push(revision, Vec::new(), None), Revision(revision));
         }
 
         assert_eq!((ring.floor(), ring.head()), (Revision(11), Revision(13)));
-        assert!(matches!(ring.after(Revision(10).into()), RingLookup::Unknown));
+        assert!(matches!(
+            ring.after(Revision(10).into()),
+            RingLookup::Unknown
+        ));
         let RingLookup::Next(next) = ring.after(Revision(11).into()) else {
             panic!("12 is there")
         };
         assert_eq!(next.revision, Revision(12));
-        assert!(matches!(ring.after(Revision(13).into()), RingLookup::AtHead));
-        assert!(matches!(ring.after(Revision(14).into()), RingLookup::Unknown));
+        assert!(matches!(
+            ring.after(Revision(13).into()),
+            RingLookup::AtHead
+        ));
+        assert!(matches!(
+            ring.after(Revision(14).into()),
+            RingLookup::Unknown
+        ));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use serde_json::Value;
 use simulator::EngineSim;
 
 use super::routers::{start_measured_gateway, start_smg};
-use super::traffic::{PromptPattern, ChatTrafficShape};
+use super::traffic::{ChatTrafficShape, PromptPattern};
 use crate::gateway::command::world::{CHAT, HOST, MODEL};
 use crate::gateway::{Client, post, start_discoverable_engines};
 use crate::measure::BenchmarkSubject;
@@ -57,7 +57,11 @@ pub(super) struct ChatWorkload {
 
 impl ChatWorkload {
     /// Starts the router before simulated engines of its own.
-    pub(super) async fn start(router: RouterUnderTest, binary: &Path, traffic: ChatTrafficShape) -> Result<Self> {
+    pub(super) async fn start(
+        router: RouterUnderTest,
+        binary: &Path,
+        traffic: ChatTrafficShape,
+    ) -> Result<Self> {
         let cache_tokens = CACHE_TOKENS.max(CACHE_TOKENS_PER_WORD * traffic.words);
         let engines = start_discoverable_engines(ENGINES, MODEL, |config| {
             config.engine.block_size = BLOCK_SIZE;
@@ -77,7 +81,8 @@ impl ChatWorkload {
         };
 
         // Each engine caches the conversations' system prompt, which shows that its events arrive.
-        let first_turn = ChatTrafficShape::one_at_a_time(PromptPattern::NextTurns, traffic.words).body(0, 0);
+        let first_turn =
+            ChatTrafficShape::one_at_a_time(PromptPattern::NextTurns, traffic.words).body(0, 0);
         for engine in pool {
             chat(&mut Client::connect(engine).await?, &first_turn).await?;
         }
@@ -211,7 +216,9 @@ impl BenchmarkSubject for ChatWorkload {
         let not_up = metrics.sum("kvatlas_epp_engines_not_up", &[]);
         ensure!(not_up == 0.0, "{not_up} engines are not up");
 
-        if self.router == RouterUnderTest::Gateway && self.traffic.prompts == PromptPattern::NextTurns {
+        if self.router == RouterUnderTest::Gateway
+            && self.traffic.prompts == PromptPattern::NextTurns
+        {
             self.verify_hits().await?;
         }
         Ok(())
@@ -248,7 +255,8 @@ mod tests {
     async fn streamed_chats_have_the_tokens_that_were_asked_for() {
         for prompts in [PromptPattern::New, PromptPattern::NextTurns] {
             let traffic = ChatTrafficShape::streamed(prompts, 1_000, 2);
-            let start = ChatWorkload::start(RouterUnderTest::GatewayWithoutEvents, &KVATLAS, traffic);
+            let start =
+                ChatWorkload::start(RouterUnderTest::GatewayWithoutEvents, &KVATLAS, traffic);
             let mut chats = Box::pin(start).await.unwrap();
 
             // A whole conversation on each connection.

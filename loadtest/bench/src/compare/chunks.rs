@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::routers::start_measured_gateway;
 use crate::gateway::command::world::{CHAT, HOST, said};
-use crate::gateway::{CompleteResponse, Client, EchoEngine, post, with_header};
+use crate::gateway::{Client, CompleteResponse, EchoEngine, post, with_header};
 use crate::measure::BenchmarkSubject;
 
 /// A slice is one response of this many chunks.

@@ -7,7 +7,7 @@ use loadtest_testbed::{LIMIT, Signal};
 use tokio::time::timeout;
 
 use crate::measure::BenchmarkSubject;
-use crate::publishers::{PublisherFleet, MessageMix, PROMPT_BLOCKS, PreparedFleet};
+use crate::publishers::{MessageMix, PROMPT_BLOCKS, PreparedFleet, PublisherFleet};
 use crate::store::{Deployment, ScorerView};
 
 const ENGINES: usize = 32;

@@ -149,6 +149,9 @@ mod tests {
     #[test]
     fn verdict_is_unclear_with_too_few_or_scattered_rounds() {
         assert_eq!(RatioWithInterval::of(&[2.0]).verdict(0.02), Unclear);
-        assert_eq!(RatioWithInterval::of(&[0.8, 1.0, 1.25]).verdict(0.02), Unclear);
+        assert_eq!(
+            RatioWithInterval::of(&[0.8, 1.0, 1.25]).verdict(0.02),
+            Unclear
+        );
     }
 }

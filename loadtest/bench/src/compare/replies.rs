@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Result;
 use futures::future::try_join_all;
 
-use self::streams::{ProxyUnderTest, OpenStreamsWorkload};
+use self::streams::{OpenStreamsWorkload, ProxyUnderTest};
 use super::affinity;
 use super::ratio::{RatioWithInterval, geometric_mean};
 use super::round::measure_in_turn;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use crate::measure::{MeasuredCost, NamedSubject, BenchmarkSubject, measure};
+use crate::measure::{BenchmarkSubject, MeasuredCost, NamedSubject, measure};
 
 pub(super) struct ComparisonRound<'a> {
     pub(super) old: &'a Path,

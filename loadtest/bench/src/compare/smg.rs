@@ -10,7 +10,7 @@ use super::affinity;
 use super::chats::{ChatWorkload, RouterUnderTest};
 use super::ratio::{RatioWithInterval, geometric_mean};
 use super::round::measure_in_turn;
-use super::traffic::{PromptPattern, ChatTrafficShape};
+use super::traffic::{ChatTrafficShape, PromptPattern};
 use crate::Report;
 use crate::measure::{NamedSubject, parse_seconds};
 use crate::usage::machine;
@@ -100,11 +100,18 @@ impl RouterRatesRow {
     async fn add_round(&mut self, args: &Args, kvatlas: &Path, number: u16) -> Result<()> {
         let routers = [
             ("with events", RouterUnderTest::Gateway, kvatlas),
-            ("without events", RouterUnderTest::GatewayWithoutEvents, kvatlas),
+            (
+                "without events",
+                RouterUnderTest::GatewayWithoutEvents,
+                kvatlas,
+            ),
             ("smg", RouterUnderTest::Smg, &args.smg),
         ];
         let starts = routers.map(|(name, router, binary)| {
-            NamedSubject::start(name, Box::pin(ChatWorkload::start(router, binary, self.traffic)))
+            NamedSubject::start(
+                name,
+                Box::pin(ChatWorkload::start(router, binary, self.traffic)),
+            )
         });
         let mut sides = try_join_all(starts).await?;
 

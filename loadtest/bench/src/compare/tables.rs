@@ -2,7 +2,7 @@
 //! reported as a finding.
 
 use super::WorkloadCosts;
-use super::ratio::{RatioWithInterval, RatioVerdict, geometric_mean};
+use super::ratio::{RatioVerdict, RatioWithInterval, geometric_mean};
 use crate::Report;
 use crate::measure::MeasuredCost;
 use crate::report::name_of;

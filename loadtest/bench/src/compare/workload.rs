@@ -8,10 +8,10 @@ use super::Args;
 use super::chats::{ChatWorkload, RouterUnderTest};
 use super::chunks::StreamChunkWorkload;
 use super::events::KvEventWorkload;
-use super::round::{OldAndNewCosts, ComparisonRound};
+use super::round::{ComparisonRound, OldAndNewCosts};
 use super::scorer_events::{PromptShape, ScorerEventWorkload};
-use super::scores::{ScoreInputs, ScoreCallWorkload};
-use super::traffic::{PromptPattern, ChatTrafficShape};
+use super::scores::{ScoreCallWorkload, ScoreInputs};
+use super::traffic::{ChatTrafficShape, PromptPattern};
 use crate::gateway::EchoEngine;
 use crate::gateway::command::world::echoes;
 use crate::publishers::PreparedFleet;
@@ -55,12 +55,14 @@ impl Workload {
             Self::Event => PreparedWorkload::Events(KvEventWorkload::prepare(memberships)?),
             Self::ScorerEvent => PreparedWorkload::ScorerEvents(memberships, args.shape),
             Self::Score => PreparedWorkload::Scores(ScoreInputs::new(memberships)?),
-            Self::NewPrompt => {
-                PreparedWorkload::Chats(ChatTrafficShape::one_at_a_time(PromptPattern::New, PROMPT_WORDS))
-            }
-            Self::NextTurn => {
-                PreparedWorkload::Chats(ChatTrafficShape::one_at_a_time(PromptPattern::NextTurns, PROMPT_WORDS))
-            }
+            Self::NewPrompt => PreparedWorkload::Chats(ChatTrafficShape::one_at_a_time(
+                PromptPattern::New,
+                PROMPT_WORDS,
+            )),
+            Self::NextTurn => PreparedWorkload::Chats(ChatTrafficShape::one_at_a_time(
+                PromptPattern::NextTurns,
+                PROMPT_WORDS,
+            )),
             Self::Chunk => PreparedWorkload::Chunks,
             Self::LargePool => {
                 // Each engine has a listener, and up to three connections from each gateway.
@@ -74,20 +76,30 @@ impl Workload {
 impl PreparedWorkload {
     pub(super) async fn measure(&self, round: &ComparisonRound<'_>) -> Result<OldAndNewCosts> {
         match self {
-            Self::Events(fleet) => round.run(|binary| KvEventWorkload::start(binary, fleet)).await,
+            Self::Events(fleet) => {
+                round
+                    .run(|binary| KvEventWorkload::start(binary, fleet))
+                    .await
+            }
             Self::ScorerEvents(memberships, shape) => {
                 let start = |binary| ScorerEventWorkload::start(binary, *memberships, *shape);
                 round.run(start).await
             }
-            Self::Scores(inputs) => round.run(|binary| ScoreCallWorkload::start(binary, inputs)).await,
+            Self::Scores(inputs) => {
+                round
+                    .run(|binary| ScoreCallWorkload::start(binary, inputs))
+                    .await
+            }
             Self::Chats(traffic) => {
-                let start = |binary| ChatWorkload::start(RouterUnderTest::Gateway, binary, *traffic);
+                let start =
+                    |binary| ChatWorkload::start(RouterUnderTest::Gateway, binary, *traffic);
                 round.run(start).await
             }
             Self::Chunks => round.run(StreamChunkWorkload::start).await,
             Self::LargePool(engines) => {
                 let pool: Vec<_> = engines.iter().map(EchoEngine::address).collect();
-                let traffic = ChatTrafficShape::one_at_a_time(PromptPattern::New, SHORT_PROMPT_WORDS);
+                let traffic =
+                    ChatTrafficShape::one_at_a_time(PromptPattern::New, SHORT_PROMPT_WORDS);
                 let start = |binary| ChatWorkload::with_large_pool(binary, traffic, &pool);
                 round.run(start).await
             }

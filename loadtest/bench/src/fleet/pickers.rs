@@ -17,8 +17,8 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_live::Hub;
-use router_decision::{Decider, ModelNeed, PickerSettings, Scorers};
+use common_live::LiveViewHub;
+use router_decision::{Decider, ModelScalingSignal, PickerSettings, Scorers};
 use router_discovery::Strategy;
 use router_monitor::{EngineLoad, Engines};
 use tokio::runtime::Runtime;
@@ -165,7 +165,12 @@ impl Pickers {
     }
 
     /// Hands a request to a picker. Unless the request has to wait, [`Self::next_decision`] then has it.
-    pub(super) fn submit(&mut self, picker: usize, prompt: SimulatedRequest, index: &mut dyn Index) {
+    pub(super) fn submit(
+        &mut self,
+        picker: usize,
+        prompt: SimulatedRequest,
+        index: &mut dyn Index,
+    ) {
         let number = prompt.number;
         let deciders = Arc::clone(&self.deciders);
         let deciding = request::decide(deciders, picker, self.topology.pickers, prompt);
@@ -244,7 +249,7 @@ impl Pickers {
     pub(super) fn engines_needed(&self) -> f64 {
         let _context = self.runtime.enter();
         let needs = self.deciders[0].needs();
-        needs.iter().map(ModelNeed::engines_needed).sum()
+        needs.iter().map(ModelScalingSignal::engines_needed).sum()
     }
 
     /// The first picker's predictions of cached tokens, and those of them that were exact.
@@ -311,7 +316,7 @@ fn start_cluster(
         let engines = Arc::new(engines.expect("the studies keep the scrape settings valid"));
         pool.list_models(&engines);
 
-        let hub = has_live_view.then(|| Hub::new(drop));
+        let hub = has_live_view.then(|| LiveViewHub::new(drop));
         let scorer = SimulatedScorer {
             cluster,
             has_events: topology.has_events,

@@ -97,7 +97,9 @@ impl<'a> Replay<'a> {
             clients: Clients::new(trace, setup),
             transfers,
             engines,
-            members: (0..setup.engines).map(|_| InFlightBlockCounts::new(trace)).collect(),
+            members: (0..setup.engines)
+                .map(|_| InFlightBlockCounts::new(trace))
+                .collect(),
             views: vec![EngineView::default(); setup.engines],
             scraped_at: -SCRAPE_SECONDS,
             reported_at: f64::NEG_INFINITY,

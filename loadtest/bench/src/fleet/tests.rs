@@ -21,7 +21,7 @@ use crate::fleet::results::compare::{ours, theirs};
 use crate::fleet::routers::rivals::Rival;
 use crate::fleet::routers::router::{Arrival, Router};
 use crate::fleet::studies::own_trace::own_load;
-use crate::fleet::traffic::trace::{Request, ArrivalTiming, Trace, TraceBuilder};
+use crate::fleet::traffic::trace::{ArrivalTiming, Request, Trace, TraceBuilder};
 
 /// Conversations that share their first block, grow with each turn, and pause for some seconds.
 pub(crate) fn agents(sessions: u64, turns: u32, block_tokens: u32, timing: ArrivalTiming) -> Trace {

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use http::Request;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use loadtest_engines::{Proxy, LinkQuality};
+use loadtest_engines::{LinkQuality, Proxy};
 use loadtest_testbed::{LIMIT, Port, Role, Server, Testbed, eventually, free_ports, loopback};
 use serde_json::{Value, json};
 use simulator::engine::VllmVersion;

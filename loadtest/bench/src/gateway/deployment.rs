@@ -9,7 +9,9 @@ use loadtest_testbed::{Port, Role, Server, Testbed};
 use serde_json::{Value, json};
 
 use crate::gateway::programs::wait_for_ok;
-use crate::gateway::{CompleteResponse, Body, Client, Envoy, Manifests, EnvoyClusterKind, Programs, post};
+use crate::gateway::{
+    Body, Client, CompleteResponse, Envoy, EnvoyClusterKind, Manifests, Programs, post,
+};
 
 /// What a gateway is started with.
 #[derive(Debug, Clone)]

@@ -172,7 +172,10 @@ mod tests {
     fn envoy_template_has_every_placeholder_filled() {
         let engines = ["127.0.0.1:1", "[::1]:2"].map(|address| address.parse().unwrap());
         let ports = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        for pool in [EnvoyClusterKind::OriginalDst, EnvoyClusterKind::OverrideHost] {
+        for pool in [
+            EnvoyClusterKind::OriginalDst,
+            EnvoyClusterKind::OverrideHost,
+        ] {
             let setup = GatewaySetup::new(pool, Manifests::new(&engines, PickingMode::Load));
             let text = configuration(&setup, 9002, ports, Path::new("/a")).unwrap();
             assert!(text.contains("port_value: 9002"), "{text}");
@@ -184,7 +187,10 @@ mod tests {
     #[test]
     fn envoy_uses_tls_unless_the_picker_is_plaintext() {
         let ports = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let mut setup = GatewaySetup::new(EnvoyClusterKind::OriginalDst, Manifests::new(&[], PickingMode::Load));
+        let mut setup = GatewaySetup::new(
+            EnvoyClusterKind::OriginalDst,
+            Manifests::new(&[], PickingMode::Load),
+        );
         for (settings, tls) in [(vec![], 1), (vec![PLAIN_PICKER.to_owned()], 0)] {
             setup.settings = settings;
             let text = configuration(&setup, 9002, ports, Path::new("/a")).unwrap();

@@ -13,7 +13,8 @@ use crate::gateway::command::world::{CHAT, HOST, MODEL};
 use crate::gateway::index::{TOKENIZER, start_discoverable_engines};
 use crate::gateway::programs::wait_for_ok;
 use crate::gateway::{
-    Body, Client, Envoy, GatewaySetup, Manifests, PickingMode, EnvoyClusterKind, Programs, post, post_bytes,
+    Body, Client, Envoy, EnvoyClusterKind, GatewaySetup, Manifests, PickingMode, Programs, post,
+    post_bytes,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

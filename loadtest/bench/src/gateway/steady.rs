@@ -9,7 +9,7 @@ use anyhow::Result;
 use http::Request;
 use tokio::task::JoinSet;
 
-use crate::gateway::{CompleteResponse, Body, Client, lock};
+use crate::gateway::{Body, Client, CompleteResponse, lock};
 
 /// Answers beyond this many are not recorded until the others are taken.
 const OBSERVED_MAX: usize = 1 << 20;

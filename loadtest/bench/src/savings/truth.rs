@@ -6,7 +6,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::time::Instant;
 
 use serde_json::Value;
-use simulator::engine::{CacheEvent, Extras, VllmVersion, Hasher, ChainedBlockHash};
+use simulator::engine::{CacheEvent, ChainedBlockHash, Extras, Hasher, VllmVersion};
 
 use super::BLOCK_TOKENS;
 
@@ -34,7 +34,8 @@ impl MissCauseOracle {
             self.caches.entry(engine.to_owned()).or_default(),
             Instant::now(),
         );
-        let mut note = |link: &ChainedBlockHash, copies| cache.entry(*link).or_default().push((now, copies));
+        let mut note =
+            |link: &ChainedBlockHash, copies| cache.entry(*link).or_default().push((now, copies));
         for event in events {
             match event {
                 CacheEvent::Stored(run) => run.links.iter().for_each(|link| note(link, 1)),

@@ -22,7 +22,7 @@ use tonic::{Request, Status};
 use tonic_prost::{ProstCodec, ProstDecoder};
 
 use super::prompts::TestPrompt;
-use crate::gateway::{CompleteResponse, Client, post_bytes};
+use crate::gateway::{Client, CompleteResponse, post_bytes};
 use crate::publishers::MODEL;
 use crate::store::Deployment;
 
@@ -86,7 +86,10 @@ impl Caller {
     pub(crate) async fn score(&mut self, request: Bytes) -> Result<ScoreResponse> {
         self.0.ready().await?;
         let path = PathAndQuery::from_static("/kvatlas.v1.Scorer/Score");
-        let answer = self.0.unary(Request::new(request), path, PreEncodedCodec).await;
+        let answer = self
+            .0
+            .unary(Request::new(request), path, PreEncodedCodec)
+            .await;
         Ok(answer?.into_inner())
     }
 }
@@ -119,7 +122,11 @@ impl Encoder for PreEncodedCodec {
     }
 }
 
-pub(super) async fn query(client: &mut Client, path: &str, encoded: &Bytes) -> Result<CompleteResponse> {
+pub(super) async fn query(
+    client: &mut Client,
+    path: &str,
+    encoded: &Bytes,
+) -> Result<CompleteResponse> {
     let request = post_bytes("localhost", path, encoded.clone());
     let answer = client.ask(request).await?;
     ensure!(answer.status == 200, "{}: {}", answer.status, answer.text());
@@ -130,7 +137,8 @@ pub(super) async fn query(client: &mut Client, path: &str, encoded: &Bytes) -> R
 pub(crate) fn matched_tokens(answer: ScoreResponse) -> BTreeMap<String, u32> {
     let endpoints = answer.endpoints.into_iter();
     let held = endpoints.filter(|endpoint| endpoint.matched_tokens > 0);
-    held.map(|endpoint| (endpoint.address, endpoint.matched_tokens)).collect()
+    held.map(|endpoint| (endpoint.address, endpoint.matched_tokens))
+        .collect()
 }
 
 /// Waits until the newest scorer answers every prompt, in every form, with what the engines hold.

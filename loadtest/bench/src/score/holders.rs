@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use loadtest_engines::{BLOCK_SIZE, Engine, LosslessPublisher, LosslessConnection, local_hashes};
+use loadtest_engines::{BLOCK_SIZE, Engine, LosslessConnection, LosslessPublisher, local_hashes};
 use loadtest_testbed::{eventually, loopback};
 use serde_json::json;
-use simulator::engine::{CacheEvent, VllmVersion, ChainedBlockHash, StoredBlockRun};
+use simulator::engine::{CacheEvent, ChainedBlockHash, StoredBlockRun, VllmVersion};
 use simulator::{event_batch, unix_time};
 use tokio::net::TcpListener;
 
@@ -72,7 +72,10 @@ impl<'a> SharedPrefixFleet<'a> {
         Ok(connections)
     }
 
-    pub(super) async fn publish_to_dynamo(&self, http: SocketAddr) -> Result<Vec<LosslessConnection>> {
+    pub(super) async fn publish_to_dynamo(
+        &self,
+        http: SocketAddr,
+    ) -> Result<Vec<LosslessConnection>> {
         let listener = TcpListener::bind(loopback(0)).await?;
         let endpoint = format!("tcp://{}", listener.local_addr()?);
 

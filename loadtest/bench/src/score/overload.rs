@@ -16,7 +16,7 @@ use loadtest_testbed::{Certificates, Cgroup, Port, Role, Server, Testbed, raft_s
 use serde_json::json;
 
 use self::callers::{Callers, Target};
-use self::load::{Generator, CallOutcomeCounts, MeasurementWindow};
+use self::load::{CallOutcomeCounts, Generator, MeasurementWindow};
 use self::requests::{PromptKind, RequestSource, Transport};
 use super::holders::SharedPrefixFleet;
 use super::rate::{PreparedChats, prepare_dynamo, testbed_with_model};

@@ -6,7 +6,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use loadtest_engines::{BLOCK_SIZE, Population, Prompt, payload};
 
-use crate::publishers::{PublisherFleet, MessageMix};
+use crate::publishers::{MessageMix, PublisherFleet};
 
 /// Engines that hold one customer's context.
 const SHARING: usize = 8;
@@ -73,7 +73,8 @@ impl ContextPlacement {
     /// Connects the engines, and sends what they hold.
     pub(crate) async fn publish(&self, subscriber: &str) -> Result<PublisherFleet> {
         let mix = MessageMix::PREFILL_ONLY;
-        let mut fleet = PublisherFleet::connect(subscriber, 0..self.engines, CHURN_PROMPTS, mix).await?;
+        let mut fleet =
+            PublisherFleet::connect(subscriber, 0..self.engines, CHURN_PROMPTS, mix).await?;
         for (engine, message) in self.messages()? {
             fleet.publish(engine, message).await?;
         }

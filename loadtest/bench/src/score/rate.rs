@@ -182,7 +182,12 @@ impl ComparedServers {
     }
 
     /// A cell for each of [`SIDES`], which is empty if the side lacks this form.
-    async fn rates(&self, args: &Args, chats: &PreparedChats, form: ScoreCallFormat) -> Result<[String; SIDES.len()]> {
+    async fn rates(
+        &self,
+        args: &Args,
+        chats: &PreparedChats,
+        form: ScoreCallFormat,
+    ) -> Result<[String; SIDES.len()]> {
         let api = form.api();
         let mut called = Vec::new();
         for (name, kvatlas) in &self.kvatlas {
@@ -236,7 +241,11 @@ pub(super) async fn prepare_dynamo(bed: &Testbed, python: &Path) -> Result<Serve
 }
 
 async fn start_kvatlas(tokenizer: &Path, program: &Path) -> Result<Deployment> {
-    Deployment::start(StoreUnderTest::Embedded, testbed_with_model(tokenizer, program)?).await
+    Deployment::start(
+        StoreUnderTest::Embedded,
+        testbed_with_model(tokenizer, program)?,
+    )
+    .await
 }
 
 pub(super) fn testbed_with_model(tokenizer: &Path, program: &Path) -> Result<Testbed> {

@@ -59,7 +59,8 @@ pub(super) async fn sample_ages(
 }
 
 pub(super) fn caught_up_after(ages: &[AnswerAgeSample], time: Instant) -> Option<Instant> {
-    let is_current = |age: &&AnswerAgeSample| age.answered >= time && age.seconds < CAUGHT_UP_SECONDS;
+    let is_current =
+        |age: &&AnswerAgeSample| age.answered >= time && age.seconds < CAUGHT_UP_SECONDS;
     Some(ages.iter().find(is_current)?.answered)
 }
 
@@ -90,7 +91,11 @@ impl SnapshotTimes {
     }
 
     /// A row for each situation that has occurred.
-    pub(super) fn report(&self, ages: &[AnswerAgeSample], cut_off: Option<&Range<Instant>>) -> Report {
+    pub(super) fn report(
+        &self,
+        ages: &[AnswerAgeSample],
+        cut_off: Option<&Range<Instant>>,
+    ) -> Report {
         let count_before = |time| ages.partition_point(|age| age.answered < time);
         let [cut, restored, caught_up] = [
             cut_off.map(|time| time.start),
@@ -117,7 +122,8 @@ impl SnapshotTimes {
             }
         }
 
-        let quantiles = |ages: &[AnswerAgeSample]| Quantiles::of(ages.iter().map(|age| age.seconds).collect());
+        let quantiles =
+            |ages: &[AnswerAgeSample]| Quantiles::of(ages.iter().map(|age| age.seconds).collect());
         let usual = (!undisturbed.is_empty()).then(|| quantiles(&undisturbed).at(0.5));
         let situations: [(_, &[AnswerAgeSample]); _] = [
             ("no snapshot", &undisturbed),

@@ -314,7 +314,11 @@ impl ChatEngine {
         if held < new.len() {
             self.block_events += (new.len() - held) as u64;
             events.push(CacheEvent::Stored(StoredBlockRun {
-                links: new[held..].iter().copied().map(ChainedBlockHash::from).collect(),
+                links: new[held..]
+                    .iter()
+                    .copied()
+                    .map(ChainedBlockHash::from)
+                    .collect(),
                 parent: new[..held].last().copied().map(ChainedBlockHash::from),
                 tokens: tokens[held * BLOCK_SIZE..new.len() * BLOCK_SIZE].to_vec(),
                 extras: Arc::default(),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
-use loadtest_engines::{Proxy, LinkQuality};
+use loadtest_engines::{LinkQuality, Proxy};
 use loadtest_testbed::{
     Credentials, Port, Role, Server, Testbed, bootstrap, raft_store, redis_store, retry_promptly,
     start_all,
@@ -210,7 +210,10 @@ impl Deployment {
 }
 
 /// Returns the store's processes, and [`Deployment::source`].
-async fn prepare_store(store: StoreUnderTest, bed: &Testbed) -> Result<(Vec<Server>, Option<Value>)> {
+async fn prepare_store(
+    store: StoreUnderTest,
+    bed: &Testbed,
+) -> Result<(Vec<Server>, Option<Value>)> {
     Ok(match store {
         StoreUnderTest::Embedded | StoreUnderTest::EmbeddedDisk => {
             let mut standalone = bed.server("standalone", Role::Standalone).await?;
@@ -220,7 +223,11 @@ async fn prepare_store(store: StoreUnderTest, bed: &Testbed) -> Result<(Vec<Serv
             (vec![standalone], None)
         }
         StoreUnderTest::Raft | StoreUnderTest::RaftTls | StoreUnderTest::RaftSingle => {
-            let count = if store == StoreUnderTest::RaftSingle { 1 } else { NODES };
+            let count = if store == StoreUnderTest::RaftSingle {
+                1
+            } else {
+                NODES
+            };
             let nodes = bed.raft_nodes(count).await?;
             let source = raft_store(&nodes);
             (nodes, Some(source))

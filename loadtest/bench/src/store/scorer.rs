@@ -16,7 +16,7 @@ use proto_api::v1::{
     BlockKeys, EndpointInfo, ListEndpointsRequest, ScoreRequest, StatsRequest, Trust,
 };
 
-use crate::publishers::{PublisherFleet, MODEL};
+use crate::publishers::{MODEL, PublisherFleet};
 
 /// How long a scorer that is behind may make no progress.
 const STUCK_LIMIT: Duration = Duration::from_secs(60);
@@ -115,7 +115,10 @@ impl ScorerView {
 
     /// An engine whose messages have queued for seconds is not heard. It is heard again with the next
     /// heartbeat and renewal after the queue has emptied, which this waits for.
-    async fn heard_endpoints(&mut self, fleet: &PublisherFleet) -> Result<HashMap<String, EndpointInfo>> {
+    async fn heard_endpoints(
+        &mut self,
+        fleet: &PublisherFleet,
+    ) -> Result<HashMap<String, EndpointInfo>> {
         let deadline = Instant::now() + STUCK_LIMIT;
         loop {
             let listed = self.endpoints().await?;

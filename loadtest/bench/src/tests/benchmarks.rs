@@ -185,7 +185,8 @@ fn a_gateway_holds_many_streams_in_little_memory() {
 
 #[test]
 fn engines_stay_up_when_a_client_sends_only_bad_requests() {
-    let arguments = "gateway engine-faults --outages --false-alarms bad-requests --front-ends gateway";
+    let arguments =
+        "gateway engine-faults --outages --false-alarms bad-requests --front-ends gateway";
     let row = &tables(arguments)[1]["rows"][0];
     assert_eq!(row["states"], "up", "{row}");
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::{SystemUnderTest, StoreNode};
+use super::{StoreNode, SystemUnderTest};
 use crate::Backend;
 use crate::links::NetworkParty;
 use crate::member::ProcessUnderTest;
@@ -100,7 +100,8 @@ impl SystemUnderTest {
     pub(super) async fn prepare_redis_cluster(&mut self) -> Result<()> {
         let node = format!("cluster-enabled yes\ncluster-node-timeout {DOWN_AFTER_MS}");
         for machine in 1..=4 {
-            self.add_redis(NetworkParty::Node(machine), machine, &node).await?;
+            self.add_redis(NetworkParty::Node(machine), machine, &node)
+                .await?;
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use loadtest_testbed::retry;
 use tokio::time::{Instant, sleep};
 
 use super::outages::BEYOND_LEASE;
-use super::{ScenarioRng, SHORTAGE_RULE};
+use super::{SHORTAGE_RULE, ScenarioRng};
 use crate::Backend;
 use crate::cluster::slow_disk;
 use crate::recovery::appends;

@@ -10,12 +10,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use loadtest_engines::LosslessPublisher;
 use loadtest_testbed::Port;
-use simulator::engine::{CacheEvent, VllmVersion, ChainedBlockHash, StoredBlockRun};
+use simulator::engine::{CacheEvent, ChainedBlockHash, StoredBlockRun, VllmVersion};
 use simulator::{event_batch, unix_time};
 use tokio::time::{Instant, sleep};
 
 use super::processes::restart_each;
-use super::{ScenarioRng, SHORTAGE_RULE};
+use super::{SHORTAGE_RULE, ScenarioRng};
 use crate::client::Client;
 use crate::links::NetworkParty;
 use crate::world::World;
@@ -124,7 +124,13 @@ impl LargeEngine {
     }
 
     async fn publish(&mut self, event: CacheEvent) -> Result<()> {
-        let message = event_batch(VllmVersion::V0_32, unix_time().as_secs_f64(), 0, 1, &[event])?;
+        let message = event_batch(
+            VllmVersion::V0_32,
+            unix_time().as_secs_f64(),
+            0,
+            1,
+            &[event],
+        )?;
         self.feed.publish(message.into()).await
     }
 

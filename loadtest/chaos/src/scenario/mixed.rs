@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use super::{ScenarioRng, Scenario};
+use super::{Scenario, ScenarioRng};
 use crate::Backend;
 use crate::world::World;
 

@@ -128,5 +128,7 @@ fn cut_off(world: &World, victim: u64, kind: usize, quality: LinkQuality) {
 
 fn other_nodes(world: &World, except: u64) -> Vec<NetworkParty> {
     let ids = world.cluster.node_ids().into_iter();
-    ids.filter(|id| *id != except).map(NetworkParty::Node).collect()
+    ids.filter(|id| *id != except)
+        .map(NetworkParty::Node)
+        .collect()
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use loadtest_engines::{Prompt, LinkQuality};
+use loadtest_engines::{LinkQuality, Prompt};
 use tokio::time::{Instant, sleep_until};
 
 use super::ScenarioRng;
@@ -87,7 +87,10 @@ pub(super) async fn lagging_scorer(world: &mut World, dice: &mut ScenarioRng) ->
 
 fn set_links_to_store(world: &World, from: NetworkParty, quality: LinkQuality) {
     for id in world.cluster.node_ids() {
-        world.cluster.links.set(from, NetworkParty::Node(id), quality);
+        world
+            .cluster
+            .links
+            .set(from, NetworkParty::Node(id), quality);
     }
 }
 

@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 
 use super::outages::BEYOND_LEASE;
 use super::processes::any_member;
-use super::{ScenarioRng, SHORTAGE_RULE};
+use super::{SHORTAGE_RULE, ScenarioRng};
 use crate::client::Client;
 use crate::fleet::MODEL;
 use crate::member::ProcessUnderTest;

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
-use simulator::engine::{EngineConfig, VllmVersion, Lora};
+use simulator::engine::{EngineConfig, Lora, VllmVersion};
 use simulator::{
-    DisaggregationMode, EngineSim, EventsEndpoint, Faults, SimConfig, SecondaryTiersConfig, Tokenizer, port_above, start_worker,
+    DisaggregationMode, EngineSim, EventsEndpoint, Faults, SecondaryTiersConfig, SimConfig,
+    Tokenizer, port_above, start_worker,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
@@ -251,7 +252,11 @@ impl Args {
         })
     }
 
-    fn disaggregation(&self, listen: SocketAddr, number: u16) -> Result<Option<DisaggregationMode>> {
+    fn disaggregation(
+        &self,
+        listen: SocketAddr,
+        number: u16,
+    ) -> Result<Option<DisaggregationMode>> {
         let bootstrap_port = port_above((listen.ip(), self.bootstrap_port).into(), number)?.port();
         let lease = Duration::from_secs(self.lease_seconds);
         Ok(self.apart.as_deref().map(|form| match form {

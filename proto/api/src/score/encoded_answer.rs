@@ -7,8 +7,8 @@
 use bytes::{Buf, BufMut};
 use prost::{DecodeError, Message};
 
-use crate::v1::{EndpointScore, ScoreResponse};
 use crate::prost_internals::{DecodeContext, WireType, encode_key, encode_varint};
+use crate::v1::{EndpointScore, ScoreResponse};
 
 // The number of a field in `ScoreResponse`.
 const ENDPOINTS: u32 = 6;

@@ -4,8 +4,8 @@ use prost::bytes::{Buf, BufMut, Bytes};
 use prost::{DecodeError, Message};
 
 use crate::failure::{Failure, FailureKind};
-use crate::v1::ScoreRequest;
 use crate::prost_internals::{DecodeContext, WireType, skip_field};
+use crate::v1::ScoreRequest;
 
 /// Only for the request of a call. As a field of another message it would stay empty.
 #[derive(Default)]

@@ -7,8 +7,10 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::{DecodeError, Message};
 use proto_model::Batch;
 
+use crate::prost_internals::{
+    DecodeContext, WireType, decode_key, decode_varint, message, skip_field,
+};
 use crate::v1;
-use crate::prost_internals::{DecodeContext, WireType, decode_key, decode_varint, message, skip_field};
 
 /// The field of `AppendRequest`.
 const COMMANDS: u32 = 1;

@@ -6,9 +6,9 @@
 use bytes::{Buf, BufMut};
 use prost::DecodeError;
 
+use crate::prost_internals::{self, DecodeContext, WireType, message, uint64};
 use crate::v1::delta::Change;
 use crate::v1::{BlocksChanged, Delta, Fingerprint};
-use crate::prost_internals::{self, DecodeContext, WireType, message, uint64};
 
 /// Field numbers of `Changes`.
 const REVISION: u32 = 1;

@@ -10,7 +10,7 @@ use super::sink::Value;
 use super::tuple::{BlockHashTuple, ExtraKeyEncoding, ParentHashEncoding, Text};
 use super::{EngineDigest, EngineExtras, HashAlgorithm, HashRules, HashRulesError};
 use super::{LoraKey, LoraKeyError};
-use crate::{EngineHash, MultimodalKeyForm, Lora, TokenId};
+use crate::{EngineHash, Lora, MultimodalKeyForm, TokenId};
 
 /// Reproduces the block hashes of engines that share one set of [`HashRules`].
 #[derive(Debug, Clone)]
@@ -60,7 +60,9 @@ impl EngineHasher {
     pub fn item_form(&self) -> MultimodalKeyForm {
         match self.key_rule {
             ExtraKeyEncoding::Identifier => MultimodalKeyForm::Identifier,
-            ExtraKeyEncoding::IdentifierOffset | ExtraKeyEncoding::Tagged => MultimodalKeyForm::IdentifierOffset,
+            ExtraKeyEncoding::IdentifierOffset | ExtraKeyEncoding::Tagged => {
+                MultimodalKeyForm::IdentifierOffset
+            }
         }
     }
 

@@ -106,7 +106,11 @@ fn write_parent<S: PythonValueSink>(sink: &mut S, rule: ParentHashEncoding, pare
     }
 }
 
-fn write_extras<S: PythonValueSink>(sink: &mut S, rule: ExtraKeyEncoding, extras: &EngineExtras<'_>) {
+fn write_extras<S: PythonValueSink>(
+    sink: &mut S,
+    rule: ExtraKeyEncoding,
+    extras: &EngineExtras<'_>,
+) {
     let length = usize::from(extras.lora.is_some()) + extras.keys.len();
     if length == 0 {
         sink.none();
@@ -139,7 +143,9 @@ fn write_lora<S: PythonValueSink>(sink: &mut S, lora: LoraKey<'_>) {
 
 fn write_key<S: PythonValueSink>(sink: &mut S, rule: ExtraKeyEncoding, key: ExtraKeyRef<'_>) {
     match (rule, key) {
-        (ExtraKeyEncoding::Identifier, ExtraKeyRef::Item { identifier, .. }) => sink.text(identifier),
+        (ExtraKeyEncoding::Identifier, ExtraKeyRef::Item { identifier, .. }) => {
+            sink.text(identifier)
+        }
         (ExtraKeyEncoding::IdentifierOffset, ExtraKeyRef::Item { identifier, offset }) => {
             sink.open(2);
             sink.text(identifier);

@@ -242,7 +242,11 @@ pub(crate) struct ExtraKeyWalker<'a> {
 }
 
 impl<'a> ExtraKeyWalker<'a> {
-    pub(crate) fn new(context: &PromptContext<'a>, form: MultimodalKeyForm, block_size: u32) -> Self {
+    pub(crate) fn new(
+        context: &PromptContext<'a>,
+        form: MultimodalKeyForm,
+        block_size: u32,
+    ) -> Self {
         let block_size = u64::from(block_size);
         Self {
             context: *context,
@@ -274,7 +278,13 @@ impl<'a> ExtraKeyWalker<'a> {
     /// Mirrors vLLM's cursor over the items. The cursor passes an item at the block in which the
     /// item ends, and a block's scan stops at the first item that extends beyond the block. This
     /// differs from "all items that overlap the block" only if items overlap each other.
-    fn push_items(&mut self, start: u64, end: u64, lookahead: u64, keys: &mut Vec<ExtraKeyRef<'a>>) {
+    fn push_items(
+        &mut self,
+        start: u64,
+        end: u64,
+        lookahead: u64,
+        keys: &mut Vec<ExtraKeyRef<'a>>,
+    ) {
         let mut cursor = self.next_item;
         while let Some(item) = self.context.items.get(cursor) {
             let item_start = u64::from(item.offset);

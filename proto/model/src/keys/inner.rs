@@ -18,7 +18,7 @@ use super::extras::ExtraKeyWalker;
 use super::group::MARKER_SEED;
 use super::layout::lcm;
 use crate::{
-    BlockKey, CacheGroup, ContentChain, EngineHash, Extras, MultimodalKeyForm, KeySpace, LocalHash,
+    BlockKey, CacheGroup, ContentChain, EngineHash, Extras, KeySpace, LocalHash, MultimodalKeyForm,
     PromptContext, Scope, TokenId,
 };
 

@@ -4,8 +4,8 @@
 use super::extras::ExtraKeyWalker;
 use crate::engine::{EngineChain, EngineExtras, EngineHasher, LoraKeyError, sglang};
 use crate::{
-    BlockKey, ContentChain, EngineHash, ExtraKeyRef, Extras, MultimodalKeyForm, KeySpace, LocalHash,
-    PromptContext, TokenId, opaque_local_hash,
+    BlockKey, ContentChain, EngineHash, ExtraKeyRef, Extras, KeySpace, LocalHash,
+    MultimodalKeyForm, PromptContext, TokenId, opaque_local_hash,
 };
 
 /// How much of a prompt has keys.

@@ -107,7 +107,8 @@ impl CacheFillTracker {
             }
 
             let loss_affects_list = fill.had_blocks_at_loss || sample.can_link_orphans();
-            let is_size_frozen = loss_affects_list && fill.may_grow_by_stale_entries(medium, received);
+            let is_size_frozen =
+                loss_affects_list && fill.may_grow_by_stale_entries(medium, received);
             if !fill.is_sweeping && !is_size_frozen {
                 fill.most_listed = fill.most_listed.max(fill.listed);
             }

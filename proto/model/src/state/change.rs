@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Ancestry, Configuration, DrainChange, Endpoint, EngineHash, GroupBlocksStored, Incarnation, KeySpace,
-    LeaseRenewal, LocalHash, Medium, Publisher, Rank, RouteRecorded, Rules, StreamId, Sweep,
-    Timestamp, Trust,
+    Ancestry, Configuration, DrainChange, Endpoint, EngineHash, GroupBlocksStored, Incarnation,
+    KeySpace, LeaseRenewal, LocalHash, Medium, Publisher, Rank, RouteRecorded, Rules, StreamId,
+    Sweep, Timestamp, Trust,
 };
 
 /// Commands that are applied together, in order, as one revision.

@@ -5,8 +5,8 @@
 
 use proto_model::engine::{EngineHasher, HashRules};
 use proto_model::{
-    BlockKey, CacheSalt, Coverage, Extras, MultimodalKeyForm, KEY_VERSION, KeySpace, LocalHash, Lora,
-    MediaItem, Profile, PromptContext, block_extras, content_keys, engine_keys,
+    BlockKey, CacheSalt, Coverage, Extras, KEY_VERSION, KeySpace, LocalHash, Lora, MediaItem,
+    MultimodalKeyForm, Profile, PromptContext, block_extras, content_keys, engine_keys,
 };
 use serde::{Deserialize, Serialize};
 

@@ -3,8 +3,9 @@
 use proptest::prelude::*;
 use proto_model::engine::{EngineDigest, EngineExtras, EngineHasher, HashAlgorithm, HashRules};
 use proto_model::{
-    BlockKey, CacheSalt, ContentChain, Coverage, ExtraKey, Extras, MultimodalKeyForm, KeySpace, LocalHash,
-    MediaItem, Profile, PromptContext, block_extras, content_keys, engine_keys, opaque_local_hash,
+    BlockKey, CacheSalt, ContentChain, Coverage, ExtraKey, Extras, KeySpace, LocalHash, MediaItem,
+    MultimodalKeyForm, Profile, PromptContext, block_extras, content_keys, engine_keys,
+    opaque_local_hash,
 };
 
 /// A prompt with all that its keys depend on.

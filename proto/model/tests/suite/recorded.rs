@@ -8,9 +8,9 @@ use proto_model::engine::{
 };
 use proto_model::linking::{HashScheme, LinkPrompt, PromptChain};
 use proto_model::{
-    BlockKey, CacheSalt, ContentChain, Coverage, EngineHash, ExtraKey, ExtraKeyRef, Extras, KeySpace,
-    LocalHash, Lora, MediaItem, Profile, PromptContext, content_keys, engine_keys, event_extras,
-    opaque_local_hash,
+    BlockKey, CacheSalt, ContentChain, Coverage, EngineHash, ExtraKey, ExtraKeyRef, Extras,
+    KeySpace, LocalHash, Lora, MediaItem, Profile, PromptContext, content_keys, engine_keys,
+    event_extras, opaque_local_hash,
 };
 use serde_json::Value;
 

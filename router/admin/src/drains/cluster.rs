@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_live::{DrainUpdatesByScorer, ScorerLinkState, LiveViewMember};
+use common_live::{DrainUpdatesByScorer, LiveViewMember, ScorerLinkState};
 use parking_lot::Mutex;
 use proto_api::v1::{self, PickerPresence};
 use proto_model::{DrainChange, DrainId, DrainRecord, RouteRecorded};
@@ -157,7 +157,10 @@ impl ClusterDrains {
             ));
         }
         let links = self.member.links();
-        if links.iter().any(|(_, state)| *state == ScorerLinkState::Older) {
+        if links
+            .iter()
+            .any(|(_, state)| *state == ScorerLinkState::Older)
+        {
             problems.insert(
                 "a scorer is of an older release, so pickers of that release may be unseen. They \
                  ignore this drain: drain the engine at each one that serves this pool"

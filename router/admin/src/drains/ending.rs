@@ -45,7 +45,12 @@ pub(super) struct DrainEndTracker {
 }
 
 impl DrainEndTracker {
-    pub(super) fn observe(&mut self, sighting: DrainedEnginePresence, others: &OtherPickerReports, now: Instant) {
+    pub(super) fn observe(
+        &mut self,
+        sighting: DrainedEnginePresence,
+        others: &OtherPickerReports,
+        now: Instant,
+    ) {
         // The engine's successor may have requests by now, so the drain must not come back.
         if self.is_due {
             return;
@@ -64,8 +69,12 @@ impl DrainEndTracker {
                 self.was_present = true;
                 self.has_left && !(is_held_by_other && lasted >= SEEN_BY_ALL_WITHIN)
             }
-            DrainedEnginePresence::LeftOut => self.has_left || self.was_present || lasted >= LEFT_OUT_FOR,
-            DrainedEnginePresence::Unlisted => self.has_left || self.was_present || lasted >= UNLISTED_FOR,
+            DrainedEnginePresence::LeftOut => {
+                self.has_left || self.was_present || lasted >= LEFT_OUT_FOR
+            }
+            DrainedEnginePresence::Unlisted => {
+                self.has_left || self.was_present || lasted >= UNLISTED_FOR
+            }
             DrainedEnginePresence::EmptyPool => self.has_left || self.was_present,
             DrainedEnginePresence::Unknown => self.has_left,
         };

@@ -6,14 +6,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use common_live::{ScorerLinkState, LiveViewMember};
+use common_live::{LiveViewMember, ScorerLinkState};
 use common_server::audit::AUDIT;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proto_api::v1::{self, PickerPresence};
 use proto_model::DrainId;
 use router_decision::Decider;
-use router_discovery::{ListedEndpoint, PoolControl, DrainObservation};
+use router_discovery::{DrainObservation, ListedEndpoint, PoolControl};
 use router_monitor::{Engine, Engines, PoolSnapshot};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -260,7 +260,11 @@ impl DrainFollower {
 
     /// Returns whether this picker has requests at an address of the engine that is not listed any more,
     /// as that of a pod that is not ready.
-    fn track_unlisted_requests(&self, known: &mut FollowedDrain, sighted: &DrainObservation) -> bool {
+    fn track_unlisted_requests(
+        &self,
+        known: &mut FollowedDrain,
+        sighted: &DrainObservation,
+    ) -> bool {
         let endpoints = sighted.endpoints.iter();
         let listed: BTreeSet<_> = endpoints.map(|listed| listed.endpoint.address).collect();
 
@@ -375,7 +379,11 @@ fn is_used_by_other(pickers: &PickerDrainReports<'_>, drain: &PoolDrain, own_id:
     others.any(|picker| picker.presence != PickerPresence::Vanished && picker.may_use_engine())
 }
 
-fn others_of(pickers: &PickerDrainReports<'_>, drain: &PoolDrain, own_id: u64) -> OtherPickerReports {
+fn others_of(
+    pickers: &PickerDrainReports<'_>,
+    drain: &PoolDrain,
+    own_id: u64,
+) -> OtherPickerReports {
     let mut others = OtherPickerReports {
         are_uncertain: !pickers.is_complete,
         ..OtherPickerReports::default()

@@ -142,7 +142,12 @@ mod tests {
         PoolDrain::from_record(record).expect("readable")
     }
 
-    fn obeyed(memory: &mut RememberedDrains, stored: &[u64], restores: u64, now: Instant) -> Vec<u64> {
+    fn obeyed(
+        memory: &mut RememberedDrains,
+        stored: &[u64],
+        restores: u64,
+        now: Instant,
+    ) -> Vec<u64> {
         let stored = stored.iter().copied().map(drain).collect();
         let drains = memory.correct(stored, restores, now);
         ids(&drains).iter().map(|id| id.0).collect()

@@ -50,7 +50,10 @@ impl<'a> PickerDrainReports<'a> {
     }
 
     /// Without those that have left on purpose.
-    pub(super) fn of_drain(&self, drain: &PoolDrain) -> impl Iterator<Item = PickerDrainStatus<'a>> {
+    pub(super) fn of_drain(
+        &self,
+        drain: &PoolDrain,
+    ) -> impl Iterator<Item = PickerDrainStatus<'a>> {
         self.of_pool(&drain.pool, Some(drain.id))
     }
 

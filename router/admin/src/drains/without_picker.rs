@@ -47,7 +47,11 @@ struct SelectedEndpoint {
 
 /// The routes that change drains or tell their progress. `operators` are the networks from which a pool
 /// may be changed.
-pub fn drain_routes(member: Arc<LiveViewMember>, operators: Vec<IpNet>, pools: Arc<dyn PoolLister>) -> Router {
+pub fn drain_routes(
+    member: Arc<LiveViewMember>,
+    operators: Vec<IpNet>,
+    pools: Arc<dyn PoolLister>,
+) -> Router {
     let process = DrainHandler {
         cluster: ClusterDrains::new(member),
         operators,
@@ -117,7 +121,11 @@ async fn change(
 
 impl DrainHandler {
     /// The endpoints of all pools that match `id`. `extensions` identify the caller.
-    async fn select(&self, id: &str, extensions: Extensions) -> Result<Vec<SelectedEndpoint>, HttpError> {
+    async fn select(
+        &self,
+        id: &str,
+        extensions: Extensions,
+    ) -> Result<Vec<SelectedEndpoint>, HttpError> {
         let caller = Caller::of(&extensions);
         let pools = self.pools.list_pools(&caller).await?;
 
@@ -146,8 +154,9 @@ impl DrainHandler {
 
     async fn end(&self, id: &str, selected: &[SelectedEndpoint]) -> Result<(), HttpError> {
         let drains = self.stored_drains(id, selected);
-        let is_drained_at_pickers =
-            |endpoint: &SelectedEndpoint| endpoint.listing.drained && !endpoint.listing.is_terminating;
+        let is_drained_at_pickers = |endpoint: &SelectedEndpoint| {
+            endpoint.listing.drained && !endpoint.listing.is_terminating
+        };
         if drains.is_empty() && selected.iter().all(is_drained_at_pickers) {
             return Err((StatusCode::CONFLICT, ONLY_AT_PICKER.to_owned()));
         }

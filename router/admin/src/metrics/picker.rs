@@ -3,7 +3,7 @@
 use common_server::metrics::Scrape;
 use router_decision::Scorers;
 use router_discovery::SourceStatus;
-use router_monitor::{EngineState, Engines, LoadCounters, PoolSnapshot};
+use router_monitor::{EngineState, Engines, PoolSnapshot, ScrapeStats};
 
 use super::mean;
 
@@ -135,7 +135,7 @@ fn read_source_status(scrape: &mut Scrape, status: &SourceStatus) {
     );
 }
 
-fn read_scrapes(scrape: &mut Scrape, counters: &LoadCounters) {
+fn read_scrapes(scrape: &mut Scrape, counters: &ScrapeStats) {
     scrape.gauge(
         "kvatlas_epp_loads_fresh",
         "Endpoints whose load is known",

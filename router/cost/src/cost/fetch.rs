@@ -95,7 +95,10 @@ mod tests {
     #[test]
     fn kv_fetch_makes_a_spill_cheaper_but_not_free() {
         assert_eq!(reason(&pool(20_000, 1.0, 0)), SelectionReason::Prefix);
-        assert_eq!(reason(&pool(20_000, 1.0, HELD)), SelectionReason::Spill { from: 0 });
+        assert_eq!(
+            reason(&pool(20_000, 1.0, HELD)),
+            SelectionReason::Spill { from: 0 }
+        );
         assert_eq!(reason(&pool(2_000, 1.0, HELD)), SelectionReason::Prefix);
     }
 
@@ -116,7 +119,10 @@ mod tests {
             reason_with(&with_tier(1_200_000), &pool),
             SelectionReason::Spill { from: 0 }
         );
-        assert_eq!(reason_with(&with_tier(300_000), &pool), SelectionReason::Prefix);
+        assert_eq!(
+            reason_with(&with_tier(300_000), &pool),
+            SelectionReason::Prefix
+        );
     }
 
     #[test]

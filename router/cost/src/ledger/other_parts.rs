@@ -5,7 +5,9 @@ use std::time::Instant;
 
 use hashbrown::{HashMap, HashSet};
 
-use super::{LedgerEntry, IDLE_TTL, RequestLedger, Placement, PrefillEnd, EndpointRecords, RequestState};
+use super::{
+    EndpointRecords, IDLE_TTL, LedgerEntry, Placement, PrefillEnd, RequestLedger, RequestState,
+};
 use crate::SentRequests;
 
 /// Further requests of one picker count only through the engines' metrics.
@@ -48,12 +50,15 @@ impl<E: Copy + Eq + Hash> RequestLedger<E> {
     }
 
     fn apply(&mut self, picker: u64, states: &[RequestState<E>]) {
-        let part = self.others.entry(picker).or_insert_with(|| OtherPickerRequests {
-            in_flight: HashMap::new(),
-            interrupted: HashMap::new(),
-            highest_number: 0,
-            ended_at: None,
-        });
+        let part = self
+            .others
+            .entry(picker)
+            .or_insert_with(|| OtherPickerRequests {
+                in_flight: HashMap::new(),
+                interrupted: HashMap::new(),
+                highest_number: 0,
+                ended_at: None,
+            });
         part.ended_at = None;
 
         // The order decides which context a turn replaces, and which prompts have waited for others.

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use hashbrown::{HashMap, HashSet};
 
-use super::{LedgerEntry, RequestLedger, Placement, PrefillEnd, RequestState};
+use super::{LedgerEntry, Placement, PrefillEnd, RequestLedger, RequestState};
 use crate::SentRequest;
 
 /// The ended requests that are kept. They tell a picker that joins which conversations may go on.

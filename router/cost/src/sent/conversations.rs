@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 
-use super::{ConversationHash, FoundContext, PreviousTurn, ResumedContext, SentRequest, SharedPrefix};
+use super::{
+    ConversationHash, FoundContext, PreviousTurn, ResumedContext, SentRequest, SharedPrefix,
+};
 use crate::candidate::PrefixSharing;
 
 /// After this many usual pauses, a conversation counts half.
@@ -200,7 +202,8 @@ impl LiveConversations {
             return 0;
         };
 
-        let is_newer = |other: &&ConversationContext| !other.is_paused || other.seen_at >= kept.seen_at;
+        let is_newer =
+            |other: &&ConversationContext| !other.is_paused || other.seen_at >= kept.seen_at;
         let newer = self.contexts.values().filter(is_newer);
         let own_tokens = newer.map(|context| u64::from(context.tokens - context.shared.tokens));
         own_tokens.sum::<u64>() + u64::from(kept.shared.tokens)
@@ -211,7 +214,11 @@ impl LiveConversations {
         contexts.any(|(_, context)| !context.is_paused)
     }
 
-    fn continued_by(&self, conversation: ConversationHash, prompt_tokens: u32) -> Option<&ConversationContext> {
+    fn continued_by(
+        &self,
+        conversation: ConversationHash,
+        prompt_tokens: u32,
+    ) -> Option<&ConversationContext> {
         self.contexts
             .range(ids_of(conversation))
             .map(|(_, context)| context)
@@ -362,7 +369,11 @@ impl LiveConversations {
 }
 
 /// Counts a context's shared prefix, and returns the live tokens that no other context had brought.
-fn add_prefix(prefixes: &mut HashMap<u64, SharedPrefixTotals>, context: &ConversationContext, users: f64) -> f64 {
+fn add_prefix(
+    prefixes: &mut HashMap<u64, SharedPrefixTotals>,
+    context: &ConversationContext,
+    users: f64,
+) -> f64 {
     if context.shared.tokens == 0 {
         return 0.0;
     }

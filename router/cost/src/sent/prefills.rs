@@ -150,7 +150,12 @@ impl PendingPrefills {
 
     /// Ends the unstreamed prompts that the endpoint should have computed. `sent_since` requests are newer than
     /// the sample of `progress`.
-    pub(super) fn expire(&mut self, progress: Option<EngineQueueSample>, sent_since: u32, now: Instant) {
+    pub(super) fn expire(
+        &mut self,
+        progress: Option<EngineQueueSample>,
+        sent_since: u32,
+        now: Instant,
+    ) {
         while let Some((&number, &oldest)) = self.unstreamed.first_key_value() {
             let earlier_streams = self.streamed.range(..number).count() as u32;
             let begun_at = self.computes_since.unwrap_or(now).max(oldest.sent_at);

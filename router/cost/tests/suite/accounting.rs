@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use router_cost::{
-    AdapterId, AdapterState, Adapters, Candidate, ConversationHash, Load, Policy, SelectionReason,
-    Selection, SelectionRequest, SentRequestId, SentRequest, SentRequests, select,
+    AdapterId, AdapterState, Adapters, Candidate, ConversationHash, Load, Policy, Selection,
+    SelectionReason, SelectionRequest, SentRequest, SentRequestId, SentRequests, select,
 };
 
 /// Tokens that all prompts share, and those of one prompt.
@@ -110,7 +110,10 @@ fn at_low_load_a_prefix_stays_on_one_endpoint() {
         fleet.endpoints[home].0.end(id, fleet.now);
         let picked;
         (picked, id) = fleet.route(seed);
-        assert_eq!((picked.ranked[0], picked.reason), (home, SelectionReason::Prefix));
+        assert_eq!(
+            (picked.ranked[0], picked.reason),
+            (home, SelectionReason::Prefix)
+        );
     }
 }
 

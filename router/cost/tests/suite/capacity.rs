@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use router_cost::{
-    AdapterId, PickerBacklog, Candidate, CapacityLearner, Counters, EngineGroupDemand, Load, EngineInGroup, Policy,
-    SelectionError, SelectionRequest, SentRequestId, SentRequest, SentRequests, WaitLimit, select_within,
+    AdapterId, Candidate, CapacityLearner, Counters, EngineGroupDemand, EngineInGroup, Load,
+    PickerBacklog, Policy, SelectionError, SelectionRequest, SentRequest, SentRequestId,
+    SentRequests, WaitLimit, select_within,
 };
 
 const INTERVAL: Duration = Duration::from_millis(200);

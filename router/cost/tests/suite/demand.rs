@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use router_cost::{
-    PickerBacklog, ConversationHash, EngineGroupDemand, RequestLedger, Load, EngineInGroup, NewContext, OtherNewContexts, Placement,
-    Policy, PrefillEnd, SentRequest, SharedPrefix, WAIT_MAX,
+    ConversationHash, EngineGroupDemand, EngineInGroup, Load, NewContext, OtherNewContexts,
+    PickerBacklog, Placement, Policy, PrefillEnd, RequestLedger, SentRequest, SharedPrefix,
+    WAIT_MAX,
 };
 
 const ENGINES: usize = 2;

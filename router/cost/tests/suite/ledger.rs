@@ -4,7 +4,9 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
-use router_cost::{ConversationHash, InFlightLoad, RequestLedger, Placement, Policy, PrefillEnd, SentRequest};
+use router_cost::{
+    ConversationHash, InFlightLoad, Placement, Policy, PrefillEnd, RequestLedger, SentRequest,
+};
 
 const ENGINES: usize = 3;
 const PICKERS: usize = 3;
@@ -30,7 +32,12 @@ fn turn(conversation: u64, prompt_tokens: u32) -> SentRequest {
 }
 
 /// Decides as a picker does, which resumes the conversation at every candidate.
-fn send(ledger: &mut RequestLedger<usize>, engine: usize, request: SentRequest, now: Instant) -> u64 {
+fn send(
+    ledger: &mut RequestLedger<usize>,
+    engine: usize,
+    request: SentRequest,
+    now: Instant,
+) -> u64 {
     for candidate in 0..ENGINES {
         let conversation = request.conversation.unwrap();
         ledger.resume(

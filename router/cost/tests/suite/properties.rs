@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use router_cost::{
-    Candidate, DecodeSpeed, EngineCapacity, InFlightLoad, Load, Policy, SelectionReason, Selection,
-    SelectionError, SelectionRequest, select,
+    Candidate, DecodeSpeed, EngineCapacity, InFlightLoad, Load, Policy, Selection, SelectionError,
+    SelectionReason, SelectionRequest, select,
 };
 
 fn any_number() -> impl Strategy<Value = f64> {

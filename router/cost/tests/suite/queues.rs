@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use router_cost::{Candidate, InFlightLoad, Load, Policy, SelectionRequest, select, share_of_others};
+use router_cost::{
+    Candidate, InFlightLoad, Load, Policy, SelectionRequest, select, share_of_others,
+};
 
 const ENDPOINTS: usize = 8;
 const REQUESTS: usize = 10_000;

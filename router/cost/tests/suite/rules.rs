@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use router_cost::{
-    AdapterState, Candidate, DecodeSpeed, InFlightLoad, Load, Policy, SelectionReason, SelectionRequest,
-    PrefixSharing, select, share_of_others,
+    AdapterState, Candidate, DecodeSpeed, InFlightLoad, Load, Policy, PrefixSharing,
+    SelectionReason, SelectionRequest, select, share_of_others,
 };
 
 fn loaded(waiting: u32, running: u32) -> Candidate {
@@ -28,7 +28,11 @@ fn with_prefix(candidate: &Candidate, reusable_tokens: u32, prefix: f64) -> Cand
 }
 
 /// The first choice and its reason, which must not depend on the seed.
-fn first(policy: &Policy, prompt_tokens: u32, candidates: &[Candidate]) -> (usize, SelectionReason) {
+fn first(
+    policy: &Policy,
+    prompt_tokens: u32,
+    candidates: &[Candidate],
+) -> (usize, SelectionReason) {
     let with = |seed| {
         let request = SelectionRequest {
             prompt_tokens,
@@ -127,7 +131,10 @@ fn queued_prompt_costs_more_than_a_slightly_larger_batch() {
     let mut computing = loaded(0, 150);
     computing.in_flight.prefill_work = 1_000;
     let pool = [computing, loaded(0, 160)];
-    assert_eq!(first(&Policy::default(), 1_000, &pool), (1, SelectionReason::Load));
+    assert_eq!(
+        first(&Policy::default(), 1_000, &pool),
+        (1, SelectionReason::Load)
+    );
 }
 
 #[test]
@@ -171,7 +178,10 @@ fn long_prefix_is_copied_only_if_its_conversations_need_another_engine() {
 #[test]
 fn an_endpoint_without_metrics_counts_as_busy_as_the_others() {
     let holder = with_prefix(&loaded(3, 0), 720, 0.1);
-    assert_eq!(usual(&[holder, Candidate::default()]), (0, SelectionReason::Prefix));
+    assert_eq!(
+        usual(&[holder, Candidate::default()]),
+        (0, SelectionReason::Prefix)
+    );
 }
 
 #[test]
@@ -180,7 +190,10 @@ fn reusable_tokens_are_capped_at_the_prompt_length() {
     holder.in_flight.prefill_work = 5_000;
     let pool = [holder, loaded(0, 0)];
     let policy = Policy::default();
-    assert_eq!(first(&policy, 100, &pool), (1, SelectionReason::Spill { from: 0 }));
+    assert_eq!(
+        first(&policy, 100, &pool),
+        (1, SelectionReason::Spill { from: 0 })
+    );
     // Of a prompt of unknown length, what is held is what can be saved.
     assert_eq!(first(&policy, 0, &pool), (0, SelectionReason::Prefix));
 }
@@ -207,7 +220,10 @@ fn a_slower_engine_costs_more() {
     let mut stalled = loaded(0, 9);
     let speed = DecodeSpeed::default().after(100.0, 3.3, 10);
     stalled.load.as_mut().unwrap().decoding = speed.after(2_000.0, 2_000.0, 10);
-    assert_eq!(usual(&[decoding(0.03), stalled]), (1, SelectionReason::Load));
+    assert_eq!(
+        usual(&[decoding(0.03), stalled]),
+        (1, SelectionReason::Load)
+    );
 }
 
 #[test]
@@ -220,7 +236,10 @@ fn longer_replies_spill_from_a_cached_prefix_sooner() {
         })
     };
     assert_eq!(usual(&pool(40.0)), (0, SelectionReason::Prefix));
-    assert_eq!(usual(&pool(1_000.0)), (1, SelectionReason::Spill { from: 0 }));
+    assert_eq!(
+        usual(&pool(1_000.0)),
+        (1, SelectionReason::Spill { from: 0 })
+    );
 }
 
 #[test]

@@ -11,13 +11,13 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::cache_room::{CacheAdmission, RoomLocation, RoomSearch};
-use super::entry::{WaitReason, Entry};
+use super::entry::{Entry, WaitReason};
 use super::fair_shares::FairShares;
 use super::flow_lengths;
 use super::other_queues::{CompetingRequest, OtherPickerQueues, OtherQueuesInPass};
 use super::ready_flows::ReadyFlows;
 use super::request_queue::{FlowId, Position, RequestQueue};
-use super::supply::{FreeCapacity, EngineSupply};
+use super::supply::{EngineSupply, FreeCapacity};
 use crate::hash::{EnginesHash, RequirementsHash};
 use crate::memory::tenants::{LimitAccount, TenantAllowance, TenantPermit, TenantRequestTracker};
 use crate::{FlowControlSettings, stable_hash};
@@ -114,7 +114,11 @@ impl Dispatcher {
         }
     }
 
-    pub(super) fn reload(&mut self, settings: &FlowControlSettings, supply: &Arc<dyn EngineSupply>) {
+    pub(super) fn reload(
+        &mut self,
+        settings: &FlowControlSettings,
+        supply: &Arc<dyn EngineSupply>,
+    ) {
         self.supply = settings.enabled.then(|| Arc::clone(supply));
         self.queue.set_limits(settings.requests, settings.bytes);
         self.tenants.set_limits(settings);
@@ -198,7 +202,11 @@ impl Dispatcher {
     }
 
     /// The receiver completes when the request is admitted, and fails when it is displaced.
-    pub(super) fn push(&mut self, position: Position, entry: Entry) -> oneshot::Receiver<AdmissionGrant> {
+    pub(super) fn push(
+        &mut self,
+        position: Position,
+        entry: Entry,
+    ) -> oneshot::Receiver<AdmissionGrant> {
         self.contested.add(&entry);
         self.room.holds.add(&entry);
 
@@ -325,7 +333,8 @@ impl Dispatcher {
                 .map(|(flow, position)| self.find_ready(pass, flow, position..=position))
                 .collect();
             if let Some(ready) = still_ready {
-                let order = |ready: &ReadyRequest| pass.others.order_of(&ready.contender, &self.shares);
+                let order =
+                    |ready: &ReadyRequest| pass.others.order_of(&ready.contender, &self.shares);
                 return ready.into_iter().min_by_key(order);
             }
 
@@ -336,7 +345,12 @@ impl Dispatcher {
         }
     }
 
-    fn add_if_ready(&mut self, pass: &mut DispatchPass, flow: FlowId, among: impl RangeBounds<Position>) {
+    fn add_if_ready(
+        &mut self,
+        pass: &mut DispatchPass,
+        flow: FlowId,
+        among: impl RangeBounds<Position>,
+    ) {
         if let Some(ready) = self.find_ready(pass, flow, among) {
             pass.ready
                 .push(&ready.contender, ready.position, &pass.others, &self.shares);

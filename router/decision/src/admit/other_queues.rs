@@ -180,7 +180,11 @@ impl OtherQueuesInPass {
         self.timestamps.contains_key(&flow)
     }
 
-    pub(super) fn order_of(&self, request: &CompetingRequest, shares: &FairShares) -> AdmissionOrder {
+    pub(super) fn order_of(
+        &self,
+        request: &CompetingRequest,
+        shares: &FairShares,
+    ) -> AdmissionOrder {
         let CompetingRequest {
             flow, endpoints, ..
         } = *request;

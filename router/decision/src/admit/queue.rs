@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::cache_room::ages::RefusedRequestAges;
 use super::cache_room::evictions::EvictedContextsTopic;
-use super::dispatch::{Dispatcher, AdmissionGrant};
-use super::entry::{WaitReason, Entry};
+use super::dispatch::{AdmissionGrant, Dispatcher};
+use super::entry::{Entry, WaitReason};
 use super::request_queue::{FlowId, Position};
 use super::supply::EngineSupply;
 use super::waiting::QueuedRequestSummary;
@@ -97,7 +97,8 @@ impl Queue {
         notifier: &Arc<UpdateNotifier>,
     ) -> Self {
         let changes = Arc::clone(&memory.in_flight.changes);
-        let tenants = TenantRequestTracker::new(settings, Arc::clone(notifier), Arc::clone(&changes));
+        let tenants =
+            TenantRequestTracker::new(settings, Arc::clone(notifier), Arc::clone(&changes));
         let picker = scorers.member().id();
 
         Self {
@@ -196,7 +197,8 @@ impl Queue {
 
         // A further try would forget another context of the conversation. A request that is refused at once
         // may be tried at other engines next, one of which has its context.
-        let is_first_wait = !has_room && earlier_try.is_none() && without_room == FullCacheAction::Wait;
+        let is_first_wait =
+            !has_room && earlier_try.is_none() && without_room == FullCacheAction::Wait;
         if is_first_wait && let Some(conversation) = conversation {
             self.evictions.note(conversation, new_context.prompt_tokens);
             self.changes.notify_one();
@@ -211,7 +213,9 @@ impl Queue {
     pub(super) fn visit_waiting(&self, visit: &mut dyn FnMut(QueuedRequestSummary<'_>)) {
         for (position, request) in self.dispatcher.lock().queue.contents() {
             let entry = &request.entry;
-            let held = entry.new_context.filter(|_| entry.awaited == WaitReason::Room);
+            let held = entry
+                .new_context
+                .filter(|_| entry.awaited == WaitReason::Room);
             visit(QueuedRequestSummary {
                 requirements: &entry.requirements,
                 since: position.since,

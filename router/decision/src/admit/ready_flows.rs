@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use super::fair_shares::FairShares;
-use super::other_queues::{CompetingRequest, AdmissionOrder, OtherQueuesInPass};
+use super::other_queues::{AdmissionOrder, CompetingRequest, OtherQueuesInPass};
 use super::request_queue::{FlowId, Position};
 use crate::hash::{EnginesHash, TenantHash};
 

@@ -2,7 +2,7 @@
 
 use router_discovery::TargetModel;
 
-use super::supply::{ModelAvailability, EngineSupply};
+use super::supply::{EngineSupply, ModelAvailability};
 use crate::RouteRequest;
 use crate::request::{ParsedRequest, Requirements};
 

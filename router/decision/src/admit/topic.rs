@@ -6,7 +6,7 @@ use std::sync::Arc;
 use proto_api::v1::{PickerNews, QueueNews};
 
 use super::queue::Queue;
-use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
+use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
 pub(super) struct QueueTopic {
     queue: Arc<Queue>,

@@ -90,11 +90,14 @@ impl<'a> CachedPrefixes<'a> {
             Some(_) => EVENT_DELAY + self.prompt.index_age,
             None => self.memory.speculation(),
         };
-        let recalls = targets.iter().zip(&evidence).map(|(target, known)| RecallTarget {
-            engine: target.engine,
-            placement: target.remembered_at(),
-            computed_within: known.is_complete.then_some(bridged),
-        });
+        let recalls = targets
+            .iter()
+            .zip(&evidence)
+            .map(|(target, known)| RecallTarget {
+                engine: target.engine,
+                placement: target.remembered_at(),
+                computed_within: known.is_complete.then_some(bridged),
+            });
         let recalled = self.memory.recall(self.hashes, recalls, Instant::now());
 
         for (position, known) in evidence.iter_mut().enumerate() {
@@ -162,7 +165,7 @@ impl<'a> CachedPrefixes<'a> {
         let score = self.prompt.holdings.of(placement)?;
         let is_linked = self.prompt.is_exact()
             && score.learning() == v1::LearningPhase::Linking
-            && !score.has_doubtful_blocks()
+            && !score.has_suspect_blocks()
             && score.reusable_tokens > score.speculative_tokens;
         is_linked.then(|| self.indexed_tokens(placement))
     }
@@ -251,8 +254,9 @@ impl<'a> CachedPrefixes<'a> {
                 .by_medium
                 .map_or(score.reusable_tokens, |tokens| tokens.gpu);
             let offloaded = score.reusable_tokens.saturating_sub(on_gpu);
-            score.matched_blocks
-                .saturating_sub(score.speculative_tokens.saturating_add(offloaded) / list.block_size)
+            score.matched_blocks.saturating_sub(
+                score.speculative_tokens.saturating_add(offloaded) / list.block_size,
+            )
         });
 
         Some(PromptKeys {
@@ -280,7 +284,7 @@ impl<'a> CachedPrefixes<'a> {
             };
             evidence.speculative_tokens = score.speculative_tokens;
             evidence.is_complete = self.is_complete(score, placement);
-            evidence.is_suspect = score.has_doubtful_blocks();
+            evidence.is_suspect = score.has_suspect_blocks();
             evidence.block_size = NonZeroU32::new(score.block_size).filter(|_| prompt.is_exact());
         }
         evidence
@@ -358,7 +362,8 @@ fn one_step_longer(share: f64) -> f64 {
 
 /// The position of the endpoint that had the conversation's id last.
 fn last_turn(evidence: &[PrefixEvidence]) -> Option<usize> {
-    let with_age = |(position, known): (usize, &PrefixEvidence)| Some((known.recalled.id_age?, position));
+    let with_age =
+        |(position, known): (usize, &PrefixEvidence)| Some((known.recalled.id_age?, position));
     let (_, position) = evidence.iter().enumerate().filter_map(with_age).min()?;
     Some(position)
 }

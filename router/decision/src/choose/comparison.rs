@@ -16,7 +16,7 @@ use router_openai::{Refused, RefusedKind};
 use super::assignment::{Assignment, ComparedEndpoint};
 use super::cached_prefix::CachedPrefixes;
 use super::p2p::P2pSources;
-use super::ranks::{self, Rank, EngineOrRank};
+use super::ranks::{self, EngineOrRank, Rank};
 use super::{Chooser, peers};
 use crate::admit::Admitted;
 use crate::memory::Placement;
@@ -197,7 +197,11 @@ impl<'a> Comparison<'a> {
         engines.iter().flat_map(targets_of).collect()
     }
 
-    fn table<'e>(&self, targets: Vec<EngineOrRank<'e>>, records: &mut LockedLedger<'_>) -> CandidateTable<'e> {
+    fn table<'e>(
+        &self,
+        targets: Vec<EngineOrRank<'e>>,
+        records: &mut LockedLedger<'_>,
+    ) -> CandidateTable<'e> {
         CandidateTable {
             candidates: self.candidates(&targets, records),
             targets,

@@ -17,7 +17,7 @@ use crate::admit::Admitted;
 use crate::decide::host_of;
 use crate::filter::{EligibleEngines, can_fetch, can_serve};
 use crate::memory::in_flight::LockedLedger;
-use crate::prefix::{ScoresByEndpoint, Matched};
+use crate::prefix::{Matched, ScoresByEndpoint};
 use crate::{FetchSettings, P2pSource};
 
 /// The P2P sources of one prompt.

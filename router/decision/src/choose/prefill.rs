@@ -130,7 +130,12 @@ impl PrefillRules {
         Ok(Some(prefill))
     }
 
-    fn is_wanted(&self, request: &Admitted<'_>, eligible: &EligibleEngines, decode: &Assignment) -> bool {
+    fn is_wanted(
+        &self,
+        request: &Admitted<'_>,
+        eligible: &EligibleEngines,
+        decode: &Assignment,
+    ) -> bool {
         let engine = decode.engine();
         if !request.parsed.is_scored() || engine.peer().is_some() {
             return false;

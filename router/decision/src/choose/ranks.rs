@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use common_engine::RankRoute;
+use common_engine::RankHeaderRoute;
 use router_cost::{Candidate, Load, Policy};
 use router_monitor::{Engine, EngineLoad};
 use router_openai::ApiPath;
@@ -57,10 +57,10 @@ impl EngineOrRank<'_> {
     }
 }
 
-pub(super) fn route_of(path: ApiPath) -> RankRoute {
+pub(super) fn route_of(path: ApiPath) -> RankHeaderRoute {
     match path {
-        ApiPath::Responses => RankRoute::Responses,
-        _ => RankRoute::Other,
+        ApiPath::Responses => RankHeaderRoute::Responses,
+        _ => RankHeaderRoute::Other,
     }
 }
 
@@ -68,7 +68,7 @@ pub(super) fn route_of(path: ApiPath) -> RankRoute {
 pub(super) fn targets<'a>(
     engine: &'a Arc<Engine>,
     holdings: &ScoresByEndpoint,
-    route: RankRoute,
+    route: RankHeaderRoute,
 ) -> SmallVec<[EngineOrRank<'a>; 1]> {
     let sample = engine.load();
     let sample = sample.as_deref();

@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use proto_api::v1;
 use router_cost::Policy;
-use router_openai::{ApiPath, Member, RefusedKind, truncated};
+use router_openai::{ApiPath, BodyMember, RefusedKind, truncated};
 use tokio::time::Instant;
 
 use super::{Decision, Requester};
@@ -155,11 +155,11 @@ fn is_predicted_by_events(score: &v1::EndpointScore, choice: &Choice) -> bool {
 
 /// SGLang's events omit this field, although it separates caches as a salt does.
 pub(super) fn has_extra_key(request: &Admitted<'_>) -> bool {
-    request.parsed.member(Member::ExtraKey).is_some()
+    request.parsed.member(BodyMember::ExtraKey).is_some()
 }
 
 fn has_several_samples(request: &Admitted<'_>) -> bool {
-    let samples = request.parsed.member(Member::Samples);
+    let samples = request.parsed.member(BodyMember::Samples);
     samples.is_some_and(|samples| samples.parse().is_ok_and(|samples: f64| samples > 1.0))
 }
 
@@ -238,7 +238,9 @@ fn prediction(
         return None;
     }
 
-    let confirmed_tokens = score.reusable_tokens.saturating_sub(score.speculative_tokens);
+    let confirmed_tokens = score
+        .reusable_tokens
+        .saturating_sub(score.speculative_tokens);
     let confirmed_blocks = confirmed_tokens.checked_div(score.block_size)? as usize;
     let next_key = keys.and_then(|list| list.keys.get(confirmed_blocks).copied());
 

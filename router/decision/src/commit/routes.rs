@@ -11,9 +11,9 @@ use proto_api::v1;
 
 use crate::choose::{Assignment, Choice};
 use crate::memory::Placement;
-use crate::prefix::{ScoresByEndpoint, ScoredPrompt};
+use crate::prefix::{ScoredPrompt, ScoresByEndpoint};
 use crate::request::prompt_hashes::PromptHashes;
-use crate::{DecisionStats, DecisionMode, PickerSettings, Scorers};
+use crate::{DecisionMode, DecisionStats, PickerSettings, Scorers};
 
 /// A route is truncated to this many keys.
 const KEYS_MAX: usize = 65_536;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use router_cost::{AdapterId, InFlightLoad, Policy};
 use router_monitor::Engine;
 
-use super::eligible_set::{EligibleSet, EligibleRoleGroup};
+use super::eligible_set::{EligibleRoleGroup, EligibleSet};
 use super::{Filter, Shortlist};
 use crate::admit::FreeCapacity;
 use crate::memory::Placement;

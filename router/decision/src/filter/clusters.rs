@@ -206,7 +206,9 @@ fn fitness_of_peer(peer: &Engine, requirements: &Requirements, limits: &Policy) 
 
     match peer.health_tier() {
         _ if lacks_model => ClusterFitness::Unlisted,
-        _ if Path::to_peer(peer, model).is_some_and(|path| !path.is_usable()) => ClusterFitness::Failing,
+        _ if Path::to_peer(peer, model).is_some_and(|path| !path.is_usable()) => {
+            ClusterFitness::Failing
+        }
         HealthTier::Healthy if names_model && !load.is_full(limits) => ClusterFitness::Serves,
         HealthTier::Healthy | HealthTier::Degraded => ClusterFitness::IfNeeded,
         HealthTier::LastResort | HealthTier::Excluded => ClusterFitness::Failing,

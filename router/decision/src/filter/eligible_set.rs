@@ -71,7 +71,8 @@ impl EligibleSet {
         match rules::decode_engines(monitor, snapshot, requirements) {
             Ok(engines) => {
                 set.decode = EligibleRoleGroup::new(&engines);
-                set.prefill = EligibleRoleGroup::new(&rules::prefill_engines(snapshot, requirements));
+                set.prefill =
+                    EligibleRoleGroup::new(&rules::prefill_engines(snapshot, requirements));
             }
             Err(refused) => set.refusal = Some(refused),
         }

@@ -28,7 +28,7 @@ use router_cost::{AdapterId, ConversationHash};
 use router_monitor::{Engine, EngineId, HealthTier, PoolSnapshot};
 use router_openai::Refused;
 
-use super::eligible_set::{EligibleSet, EligibleRoleGroup};
+use super::eligible_set::{EligibleRoleGroup, EligibleSet};
 use super::{Filter, rules};
 use crate::SubsetEntry;
 use crate::hash::MultimodalItemHash;
@@ -247,7 +247,11 @@ impl<'a> Shortlist<'a> {
     }
 
     /// Both engines of a pair refuse a request whose multimodal items they lack.
-    fn keep_multimodal_recipients(&self, decode: &mut Vec<Arc<Engine>>, prefill: &mut Vec<Arc<Engine>>) {
+    fn keep_multimodal_recipients(
+        &self,
+        decode: &mut Vec<Arc<Engine>>,
+        prefill: &mut Vec<Arc<Engine>>,
+    ) {
         let holders = &self.multimodal_recipients;
         if holders.engines().next().is_none() {
             return;

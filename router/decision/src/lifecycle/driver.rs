@@ -9,9 +9,9 @@ use router_monitor::{
 use router_openai::End;
 
 use super::Committed;
-use super::machine::{Effect, RequestEnding, Machine};
-use super::observer::{RoutingExplanation, RequestEvent, ResponseObserver};
-use super::prediction::{FetchTokens, CacheHitPrediction, PrefillTokens};
+use super::machine::{Effect, Machine, RequestEnding};
+use super::observer::{RequestEvent, ResponseObserver, RoutingExplanation};
+use super::prediction::{CacheHitPrediction, FetchTokens, PrefillTokens};
 use super::summary::Summary;
 use crate::memory::in_flight::InFlightGuard;
 use crate::memory::prefixes::{PendingPrefix, PrefixInUse};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use common_engine::{EngineKind, KvConnector};
 use router_cost::SentRequest;
 use router_monitor::{Attempt, Engine, PromptSize};
-use router_openai::Bootstrap;
+use router_openai::SglangBootstrapAddress;
 use tokio::time::Instant;
 
 use crate::Scorers;
@@ -70,8 +70,8 @@ impl Prefill {
 
     /// Where SGLang's decode engine finds this engine.
     #[must_use]
-    pub fn bootstrap(&self) -> Bootstrap {
-        Bootstrap {
+    pub fn bootstrap(&self) -> SglangBootstrapAddress {
+        SglangBootstrapAddress {
             host: self.engine.id.address.ip(),
             port: self.engine.bootstrap_port(),
             rank: self.rank,

@@ -14,7 +14,7 @@ use crate::LOG_TARGET;
 use crate::objective::TtftObjective;
 use crate::scorer_client::DecisionReport;
 use crate::stats::ModelStats;
-use crate::{DecisionStats, DecisionMode, ObjectiveOutcome, Scorers};
+use crate::{DecisionMode, DecisionStats, ObjectiveOutcome, Scorers};
 
 pub(super) struct Summary {
     pub(super) request_id: String,
@@ -43,7 +43,12 @@ impl Summary {
     }
 
     /// Compares the predictions with the engine's figures, and writes the log line.
-    pub(super) fn count(&self, ending: RequestEnding, engine: &Arc<Engine>, prediction: &CacheHitPrediction) {
+    pub(super) fn count(
+        &self,
+        ending: RequestEnding,
+        engine: &Arc<Engine>,
+        prediction: &CacheHitPrediction,
+    ) {
         let RequestEnding { end, status, usage } = ending;
         let predicted = prediction.exact_at(engine);
         let cached = prediction.cached(usage);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proto_api::v1::{AdapterNews, PickerNews};
 use router_monitor::{AdapterRecord, Engines};
 
-use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
+use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
 pub(super) struct AdaptersTopic {
     engines: Arc<Engines>,

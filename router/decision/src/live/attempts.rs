@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::memory::body_hash::BodyHash;
 use crate::memory::fatal::{AttemptUpdate, FatalRequests};
-use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
+use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
 /// This picker may find an engine dead while the update is on its way.
 const TRANSIT_TIME: Duration = Duration::from_secs(1);

@@ -9,7 +9,7 @@ use proto_api::v1::{BacklogNews, ModelBacklog, PickerNews};
 use router_cost::PickerBacklog;
 use tokio::time::Instant;
 
-use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
+use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
 /// Counting visits every waiting request, so the others are told only this often.
 const INTERVAL: Duration = Duration::from_millis(250);

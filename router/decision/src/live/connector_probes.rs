@@ -6,7 +6,7 @@ use std::sync::Arc;
 use proto_api::v1::{ConnectorNews, PickerNews};
 use router_monitor::Engines;
 
-use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
+use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
 pub(super) struct ConnectorProbesTopic {
     engines: Arc<Engines>,

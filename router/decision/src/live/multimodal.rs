@@ -7,7 +7,7 @@ use router_monitor::EngineKeys;
 
 use crate::hash::MultimodalItemHash;
 use crate::memory::multimodal::{MultimodalItemLocations, MultimodalReceipt};
-use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
+use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
 pub(super) struct MultimodalTopic {
     memory: Arc<MultimodalItemLocations>,

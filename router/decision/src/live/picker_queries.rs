@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use common_live::Exchange;
+use common_live::PickerExchange;
 use parking_lot::Mutex;
 use proto_api::limits::PICK_REPORTS;
 use proto_api::v1::picker_question::Subject;
@@ -168,7 +168,7 @@ impl OtherPickers {
     }
 
     /// Sends the queries and answers that have gathered.
-    pub(super) fn send(&self, exchange: &Exchange) {
+    pub(super) fn send(&self, exchange: &PickerExchange) {
         let unsent = std::mem::take(&mut self.queries.lock().unsent);
         for (pickers, update) in unsent {
             exchange.send_to(&pickers, &update.encoded());

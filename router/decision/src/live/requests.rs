@@ -16,7 +16,7 @@ use super::prompts::OtherPickerPrompts;
 use crate::memory::Placement;
 use crate::memory::in_flight::InFlightTracker;
 use crate::memory::prefixes::PrefixMemory;
-use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
+use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
 /// What an update is taken to spend on the network, which no age shows.
 const NETWORK_TIME: Duration = Duration::from_millis(1);

@@ -8,7 +8,7 @@ use router_monitor::{EngineKeys, SampleExchange};
 use tokio::time::Instant;
 
 use crate::PickerSettings;
-use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
+use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
 /// Samples are sent this often within one interval between scrapes.
 const BATCHES_PER_INTERVAL: u32 = 4;

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use parking_lot::{Mutex, MutexGuard};
 use router_cost::{
-    AdapterId, Candidate, InFlightLoad, RequestLedger, Load, Policy, QueuePrecedence, PrefillEnd, SelectionRequest,
-    SentRequest, select, share_of_others,
+    AdapterId, Candidate, InFlightLoad, Load, Policy, PrefillEnd, QueuePrecedence, RequestLedger,
+    SelectionRequest, SentRequest, select, share_of_others,
 };
 use router_monitor::{Engine, EngineId, KnownRequests, PollingGuard};
 use tokio::sync::Notify;

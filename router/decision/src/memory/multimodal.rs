@@ -37,7 +37,7 @@ impl MultimodalItemIds {
             return ids;
         };
 
-        for item in &fields.named_media {
+        for item in &fields.named_multimodal_items {
             let id = MultimodalItemHash(xxh3_64_with_seed(
                 &body[item.uuid.clone()],
                 route.tenant().0,
@@ -78,7 +78,10 @@ impl MultimodalItemLocations {
     }
 
     /// `None` without items.
-    pub(crate) fn pending(self: &Arc<Self>, ids: Vec<MultimodalItemHash>) -> Option<Box<PendingMultimodalItems>> {
+    pub(crate) fn pending(
+        self: &Arc<Self>,
+        ids: Vec<MultimodalItemHash>,
+    ) -> Option<Box<PendingMultimodalItems>> {
         if ids.is_empty() {
             return None;
         }

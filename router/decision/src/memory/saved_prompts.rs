@@ -84,7 +84,8 @@ async fn save(
         queue.recv_many(&mut prompts, waiting).await;
 
         let path = Arc::clone(&file);
-        let task = tokio::task::spawn_blocking(move || append(&path, &prompts, WallClockAnchor::now()));
+        let task =
+            tokio::task::spawn_blocking(move || append(&path, &prompts, WallClockAnchor::now()));
         let saved = task.await.unwrap_or_else(|error| Err(error.into()));
 
         if let Err(error) = &saved

@@ -11,7 +11,7 @@ use quick_cache::unsync::Cache;
 use tokio::sync::Notify;
 
 use crate::hash::{EnginesHash, TenantHash};
-use crate::updates::{UpdateOrigin, UpdateNotifier};
+use crate::updates::{UpdateNotifier, UpdateOrigin};
 use crate::{FlowControlSettings, KeyLimit, stable_hash};
 
 /// Clients choose the tenants' names, so the number of means needs a limit.

@@ -4,7 +4,7 @@ use proto_api::v1::score_request::Input;
 use proto_api::{Failure, limits, v1};
 use router_cost::LONGEST_PREFIXES;
 use router_discovery::{EstimatedRouting, Strategy};
-use router_openai::{ApiPath, truncated_to, with_hashed_media};
+use router_openai::{ApiPath, truncated_to, with_hashed_multimodal_data};
 use tokio::time::Instant;
 
 use super::scored::{ScoredPrompt, TextMatch};
@@ -127,7 +127,8 @@ impl<'a, 's> Query<'a, 's> {
         let mut without_score =
             placements.filter(|placement| prompt.holdings.of(*placement).is_none());
         without_score.clone().count() > unknown_engines
-            && without_score.any(|placement| text_match.share(placement, &self.request.hashes) > 0.0)
+            && without_score
+                .any(|placement| text_match.share(placement, &self.request.hashes) > 0.0)
     }
 
     /// Asks about the shortlist. A partial one is first completed by the scorer's best holders, and
@@ -188,7 +189,8 @@ impl<'a, 's> Query<'a, 's> {
             }
         }
 
-        let is_enough = eligible_scores == all_scores || longest_blocks >= response.unlisted_blocks();
+        let is_enough =
+            eligible_scores == all_scores || longest_blocks >= response.unlisted_blocks();
         let by_text = response.by_text.as_deref_mut();
         is_enough && by_text.is_none_or(|by_text| self.add_best_holders(by_text))
     }
@@ -251,7 +253,7 @@ impl<'a, 's> Query<'a, 's> {
         let body = if !parsed.path.is_scored_as_sent() {
             parsed.as_completion().ok_or(FallbackReason::Unread)?.into()
         } else if text.len() > limits::PROMPT_BYTES {
-            with_hashed_media(text, &fields.media).into()
+            with_hashed_multimodal_data(text, &fields.multimodal_data).into()
         } else {
             text.clone()
         };

@@ -6,13 +6,13 @@ use std::time::Duration;
 use proto_api::v1;
 use router_discovery::EstimatedRouting;
 use router_monitor::{Engine, EngineId};
-use router_openai::MEDIA_BYTES;
+use router_openai::MULTIMODAL_ITEM_BYTES;
 
 use super::{ScoresByEndpoint, compat};
 use crate::memory::Placement;
 use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{BYTES_PER_TOKEN, ParsedRequest};
-use crate::{FallbackReason, DecisionMode};
+use crate::{DecisionMode, FallbackReason};
 
 /// Tokens that do not grow with the body: a template's own text, or an image behind a short URL. A
 /// scorer's token count is capped by this and [`TOKENS_PER_BYTE`].
@@ -89,7 +89,10 @@ impl ScoredPrompt {
             // The rest must add to the length, or every engine with the system prompt would seem to have
             // the image too. It is at least one image, which may be no more than a URL in the body.
             v1::PromptExtent::UntilMedia => {
-                let rest_bytes = request.bytes_from_first_multimodal_item().unwrap_or(0).max(MEDIA_BYTES);
+                let rest_bytes = request
+                    .bytes_from_first_multimodal_item()
+                    .unwrap_or(0)
+                    .max(MULTIMODAL_ITEM_BYTES);
                 let with_rest = counted_tokens.saturating_add(guessed_tokens(rest_bytes));
                 with_rest.max(guessed.prompt_tokens)
             }

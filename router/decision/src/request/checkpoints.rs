@@ -136,7 +136,13 @@ impl Checkpoints {
     }
 
     /// `text` is the part up to the checkpoint, and `prefix` the whole prompt up to there.
-    pub(super) fn add(&mut self, part: PromptSegment, text: &[u8], ends_part: bool, prefix: PrefixHash) {
+    pub(super) fn add(
+        &mut self,
+        part: PromptSegment,
+        text: &[u8],
+        ends_part: bool,
+        prefix: PrefixHash,
+    ) {
         let text = &text[text.len().saturating_sub(TEXT_BYTES)..];
         let checkpoint = PromptCheckpoint {
             prefix: prefix.hash,

@@ -27,7 +27,7 @@ use super::checkpoints::{Checkpoints, PromptSegment};
 use crate::hash::{RequestHash, TenantHash};
 use crate::{RouteRequest, stable_hash};
 use router_openai::ApiPath;
-use router_openai::{Member, Turn};
+use router_openai::{BodyMember, MessagePosition};
 
 /// Shorter prefixes are not hashed.
 const PREFIX_BYTES_MIN: usize = 256;
@@ -205,8 +205,8 @@ pub(crate) fn conversation_name<'a>(
     request: &'a ParsedRequest<'_>,
 ) -> Option<&'a str> {
     conversation_header(route)
-        .or_else(|| request.member(Member::SessionId))
-        .or_else(|| request.member(Member::CacheKey))
+        .or_else(|| request.member(BodyMember::SessionId))
+        .or_else(|| request.member(BodyMember::CacheKey))
 }
 
 fn id_in_header<'a>(route: &'a RouteRequest, name: &str) -> Option<&'a str> {
@@ -226,7 +226,7 @@ fn conversation_id(route: &RouteRequest, request: &ParsedRequest<'_>, scope: u64
 
 /// Where the user's messages before the first answer end. A long one after a short greeting belongs
 /// to them, because many conversations begin with the same greeting.
-fn opening_end(turns: &[Turn], prompt: &Range<usize>) -> Option<usize> {
+fn opening_end(turns: &[MessagePosition], prompt: &Range<usize>) -> Option<usize> {
     let turns = turns
         .iter()
         .filter(|turn| prompt.contains(&turn.at.start))
@@ -263,9 +263,9 @@ impl PrefixHasher {
 
         // The tags are bytes that no UTF-8 text has.
         for (tag, member) in [
-            (0xfa, Member::Adapter),
-            (0xfb, Member::Salt),
-            (0xfc, Member::ExtraKey),
+            (0xfa, BodyMember::Adapter),
+            (0xfb, BodyMember::Salt),
+            (0xfc, BodyMember::ExtraKey),
         ] {
             if let Some(value) = request.member(member) {
                 self.state.update(&[tag]);
@@ -280,9 +280,9 @@ impl PrefixHasher {
         let (body, fields) = request.text()?;
 
         for (member, kind) in [
-            (Member::Tools, PromptPart::Tool),
-            (Member::System, PromptPart::System),
-            (Member::Instructions, PromptPart::System),
+            (BodyMember::Tools, PromptPart::Tool),
+            (BodyMember::System, PromptPart::System),
+            (BodyMember::Instructions, PromptPart::System),
         ] {
             if let Some(range) = fields.at(member) {
                 let parts = PromptSegment::of(fields, range.clone(), kind);

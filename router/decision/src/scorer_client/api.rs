@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use common_live::{Hub, ScorerChannel};
+use common_live::{LiveViewHub, ScorerChannel};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use common_server::tls::TlsSettingNames;
 use proto_api::v1::index_client::IndexClient;
@@ -87,7 +87,7 @@ pub trait ScorerApi: Send + Sync + 'static {
     }
 
     /// The scorer's end of the live view, if the scorer is in this process.
-    fn hub(&self) -> Option<Arc<Hub>> {
+    fn hub(&self) -> Option<Arc<LiveViewHub>> {
         None
     }
 

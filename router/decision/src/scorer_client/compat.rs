@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_live::{LinkState, Member};
+use common_live::{LiveViewMember, ScorerLinkState};
 use common_server::backoff::Backoff;
 use hashbrown::HashMap;
 use proto_api::v1;
@@ -63,10 +63,10 @@ impl Scorers {
     }
 }
 
-fn has_only_older_scorers(member: &Member) -> bool {
+fn has_only_older_scorers(member: &LiveViewMember) -> bool {
     let links = member.links();
     let has = |wanted| links.iter().any(|(_, state)| *state == wanted);
-    has(LinkState::Older) && !has(LinkState::Joined)
+    has(ScorerLinkState::Older) && !has(ScorerLinkState::Joined)
 }
 
 async fn run(
@@ -95,7 +95,9 @@ async fn run(
         // All pickers of a group choose the same scorer.
         let chosen = nodes
             .iter()
-            .filter(|node| node.is_available() && relays.get(&node.name).is_none_or(SampleRelay::is_due))
+            .filter(|node| {
+                node.is_available() && relays.get(&node.name).is_none_or(SampleRelay::is_due)
+            })
             .min_by_key(|node| stable_hash(&(group, &node.name)));
         let Some(node) = chosen else {
             continue;

@@ -88,7 +88,7 @@ fn start<const N: usize>(capacities: [u32; N]) -> (Scorers, [Arc<LimitedScorer>;
     pool.set_nodes(nodes.collect());
 
     let settings = PickerSettings::default();
-    let member = Member::start(settings.name.clone(), None, None);
+    let member = LiveViewMember::start(settings.name.clone(), None, None);
     let client = Scorers::of(pool, member, &settings, CancellationToken::new());
     (client, scorers)
 }

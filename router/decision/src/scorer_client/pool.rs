@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use common_live::{Member, ScorerChannel};
+use common_live::{LiveViewMember, ScorerChannel};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -38,7 +38,7 @@ pub(super) struct ScorerPool {
 impl ScorerPool {
     /// A fixed pool of the scorer in this process.
     pub(super) fn in_process(scorer: Arc<dyn ScorerApi>) -> Self {
-        let node = ScorerNode::new(Member::OWN_SCORER.to_owned(), scorer);
+        let node = ScorerNode::new(LiveViewMember::OWN_SCORER.to_owned(), scorer);
         Self {
             nodes: ArcSwap::from_pointee(vec![node]),
             next: AtomicUsize::new(0),

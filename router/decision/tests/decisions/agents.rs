@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use common_live::Hub;
+use common_live::LiveViewHub;
 use router_cost::Load;
 use router_decision::{End, RequestEvent, RouteRequest, Routed};
 use router_discovery::Strategy;
@@ -63,7 +63,7 @@ async fn two_pickers(engines: u8) -> [Picker; 2] {
     let addresses = Vec::from_iter(addresses.iter().map(String::as_str));
     let view = pool(Strategy::Tracking(Default::default()), &addresses);
 
-    let hub = Hub::new(drop);
+    let hub = LiveViewHub::new(drop);
     let pickers = [(); 2].map(|()| joined(&hub, view.clone(), patient()));
     hear_each_other(&pickers).await;
     pickers

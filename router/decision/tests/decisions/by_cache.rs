@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_live::Hub;
+use common_live::LiveViewHub;
 use futures::future::{join, join_all, join3};
 use router_cost::Load;
 use router_decision::{
-    Decide, FlowControlSettings, KnownClient, ModelScalingSignal, PickerSettings, RequestEvent, Role,
-    RouteRequest, TenantHash,
+    Decide, FlowControlSettings, KnownClient, ModelScalingSignal, PickerSettings, RequestEvent,
+    Role, RouteRequest, TenantHash,
 };
-use router_discovery::{PoolView, Strategy, TrackingRouting};
+use router_discovery::{PoolView, PreciseRoutingPolicy, Strategy};
 use router_monitor::{EngineLoad, Outcome};
 use router_openai::{Refused, RefusedKind};
 use serde_json::json;
@@ -36,8 +36,8 @@ fn by_cache() -> FlowControlSettings {
 
 /// Pickers of one engine, which takes more than 8 s for a conversation's prompt.
 async fn pickers(count: usize, flow_control: FlowControlSettings) -> Vec<Picker> {
-    let hub = Hub::new(drop);
-    let view = pool(Strategy::Tracking(TrackingRouting::default()), &[A]);
+    let hub = LiveViewHub::new(drop);
+    let view = pool(Strategy::Tracking(PreciseRoutingPolicy::default()), &[A]);
     let mut settings = PickerSettings {
         flow_control,
         ..PickerSettings::default()
@@ -255,14 +255,17 @@ async fn shedding_a_turn_does_not_lower_cache_demand() {
 async fn a_burst_does_not_overfill_the_caches_of_a_large_pool() {
     let addresses = Vec::from_iter((1..=100).map(|host| format!("10.0.0.{host}:8000")));
     let addresses = Vec::from_iter(addresses.iter().map(String::as_str));
-    let view = pool(Strategy::Tracking(TrackingRouting::default()), &addresses);
+    let view = pool(
+        Strategy::Tracking(PreciseRoutingPolicy::default()),
+        &addresses,
+    );
     let mut settings = PickerSettings {
         flow_control: by_cache(),
         ..PickerSettings::default()
     };
     settings.policy.prefill_rate = 1;
 
-    let pickers = [joined(&Hub::new(drop), view, settings)];
+    let pickers = [joined(&LiveViewHub::new(drop), view, settings)];
     set_cache(&pickers, LARGE_CACHE);
     for _ in 0..20 {
         serve(&pickers[0], "resident").await.unwrap();

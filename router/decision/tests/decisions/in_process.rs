@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use common_live::Hub;
+use common_live::LiveViewHub;
 use proto_api::v1::score_request::Input;
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::{
@@ -27,7 +27,7 @@ struct OwnScorer {
     asked: Mutex<Vec<(v1::ScoreRequest, Option<Value>)>>,
     has_events: AtomicBool,
     recorded: Mutex<Vec<v1::RecordRouteRequest>>,
-    hub: Arc<Hub>,
+    hub: Arc<LiveViewHub>,
 }
 
 impl OwnScorer {
@@ -37,7 +37,7 @@ impl OwnScorer {
             asked: Mutex::default(),
             has_events: AtomicBool::new(false),
             recorded: Mutex::default(),
-            hub: Hub::new(drop),
+            hub: LiveViewHub::new(drop),
         })
     }
 }
@@ -80,7 +80,7 @@ impl ScorerApi for OwnScorer {
         Ok(())
     }
 
-    fn hub(&self) -> Option<Arc<Hub>> {
+    fn hub(&self) -> Option<Arc<LiveViewHub>> {
         Some(Arc::clone(&self.hub))
     }
 

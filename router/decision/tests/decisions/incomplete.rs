@@ -6,7 +6,7 @@ use router_decision::{RequestEvent, TokenPrompt};
 use router_monitor::EngineLoad;
 
 use crate::eventually;
-use crate::pool::{new_chat, post, endpoint_score, score_response};
+use crate::pool::{endpoint_score, new_chat, post, score_response};
 use crate::scorer_double::{Does, ScorerDouble};
 use crate::tracking::{answering, precise, seen_by_b};
 
@@ -155,7 +155,8 @@ async fn estimates_do_not_inflate_the_prediction_of_a_linked_prefix() {
 
 #[tokio::test]
 async fn estimated_route_is_recorded_only_for_an_incompletely_indexed_engine() {
-    let scorer = ScorerDouble::start(sent_to_b(score_response(vec![exact(A, 62), linking(0)]))).await;
+    let scorer =
+        ScorerDouble::start(sent_to_b(score_response(vec![exact(A, 62), linking(0)]))).await;
     let picker = precise(&scorer, &[A, B]);
 
     for tried in [&[A][..], &[A, B][..]] {
@@ -191,7 +192,8 @@ async fn estimated_route_names_the_rank_that_matched_by_text() {
 
 #[tokio::test]
 async fn token_ids_are_compared_with_events_and_estimates_in_one_query() {
-    let scorer = ScorerDouble::start(sent_to_b(score_response(vec![exact(A, 10), linking(0)]))).await;
+    let scorer =
+        ScorerDouble::start(sent_to_b(score_response(vec![exact(A, 10), linking(0)]))).await;
     let mut request = post("/v1/completions", r#"{"model":"m"}"#);
     request.tokens = Some(TokenPrompt {
         ids_le: [7, 0, 0, 0].repeat(512).into(),
@@ -211,7 +213,8 @@ async fn token_ids_are_compared_with_events_and_estimates_in_one_query() {
 async fn large_pool_finds_an_incompletely_indexed_engine_outside_the_shortlist() {
     let addresses = Vec::from_iter((1..=200).map(|host| format!("10.0.0.{host}:8000")));
     let addresses = Vec::from_iter(addresses.iter().map(String::as_str));
-    let scorer = ScorerDouble::start(sent_to_b(score_response(vec![exact(A, 62), linking(0)]))).await;
+    let scorer =
+        ScorerDouble::start(sent_to_b(score_response(vec![exact(A, 62), linking(0)]))).await;
     let picker = precise(&scorer, &addresses);
     picker.first(new_chat()).await;
 
@@ -241,7 +244,8 @@ async fn upper_bound_or_whole_block_match_counts_in_full_and_is_reported_as_inex
     ] {
         let mut bound = of_b(trust, LearningPhase::Unspecified, 60);
         bound.set_trust_reason(reason);
-        let scorer = ScorerDouble::start(sent_to_b(score_response(vec![exact(A, 40), bound.clone()]))).await;
+        let scorer =
+            ScorerDouble::start(sent_to_b(score_response(vec![exact(A, 40), bound.clone()]))).await;
         let picker = precise(&scorer, &[A, B]);
 
         assert_eq!(picker.first(new_chat()).await, B);

@@ -12,7 +12,7 @@ use router_discovery::{PeerSettings, PoolEndpoint, PoolView, Strategy};
 use router_monitor::{EngineLoad, Outcome};
 use router_openai::{Headers, RefusedKind};
 
-use crate::pool::{Picker, chat, patient, pool, post, endpoint_score, score_response};
+use crate::pool::{Picker, chat, endpoint_score, patient, pool, post, score_response};
 use crate::scorer_double::{Does, ScorerDouble};
 
 fn address(number: usize) -> String {
@@ -55,7 +55,11 @@ fn waiting(waiting: u32) -> EngineLoad {
 
 #[tokio::test]
 async fn large_pool_queries_a_shortlist_and_picks_the_scorers_best_match() {
-    let (scorer, picker) = picker(300, answer(vec![endpoint_score("10.0.2.7", 0, 60)], Some(0))).await;
+    let (scorer, picker) = picker(
+        300,
+        answer(vec![endpoint_score("10.0.2.7", 0, 60)], Some(0)),
+    )
+    .await;
     assert_eq!(picker.first(chat()).await, address(207));
     assert_eq!(questions(&scorer), [(16, 16)]);
     crate::eventually("a report", || scorer.last_decision().is_some()).await;
@@ -93,7 +97,8 @@ async fn request_for_another_region_has_only_the_peer_as_candidate() {
 
 #[tokio::test]
 async fn older_scorer_is_queried_with_all_candidates() {
-    let (scorer, picker) = picker(100, answer(vec![endpoint_score(&address(9), 0, 60)], None)).await;
+    let (scorer, picker) =
+        picker(100, answer(vec![endpoint_score(&address(9), 0, 60)], None)).await;
     for _ in 0..2 {
         assert_eq!(picker.first(chat()).await, address(9));
     }

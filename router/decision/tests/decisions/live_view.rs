@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use common_live::Hub;
+use common_live::LiveViewHub;
 use proto_api::v1::pick_report::Event;
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::{PickerSettings, ScorerApi, ScorerRequest, Scorers};
@@ -22,7 +22,7 @@ const ENGINES: [&str; 4] = [
 ];
 
 /// A scorer that has only the live view.
-struct HubOnly(Arc<Hub>);
+struct HubOnly(Arc<LiveViewHub>);
 
 #[async_trait]
 impl ScorerApi for HubOnly {
@@ -42,7 +42,7 @@ impl ScorerApi for HubOnly {
         Ok(())
     }
 
-    fn hub(&self) -> Option<Arc<Hub>> {
+    fn hub(&self) -> Option<Arc<LiveViewHub>> {
         Some(Arc::clone(&self.0))
     }
 
@@ -51,7 +51,7 @@ impl ScorerApi for HubOnly {
     }
 }
 
-pub(crate) fn joined(hub: &Arc<Hub>, view: PoolView, settings: PickerSettings) -> Picker {
+pub(crate) fn joined(hub: &Arc<LiveViewHub>, view: PoolView, settings: PickerSettings) -> Picker {
     let scorers = Scorers::in_process(Arc::new(HubOnly(Arc::clone(hub))), &settings);
     Picker::asking(view, scorers, settings)
 }
@@ -65,7 +65,7 @@ pub(crate) async fn hear_each_other(pickers: &[Picker]) {
     eventually("live view", || pickers.iter().all(hears_all)).await;
 }
 
-fn picker(hub: &Arc<Hub>) -> Picker {
+fn picker(hub: &Arc<LiveViewHub>) -> Picker {
     joined(
         hub,
         pool(Strategy::LoadOnly, &ENGINES),
@@ -81,7 +81,7 @@ pub(crate) fn in_flight(picker: &Picker) -> u32 {
 
 #[tokio::test]
 async fn a_picker_avoids_the_engines_that_others_have_just_used() {
-    let hub = Hub::new(drop);
+    let hub = LiveViewHub::new(drop);
     let pickers = [(); 4].map(|()| picker(&hub));
 
     let mut open = Vec::new();
@@ -106,7 +106,7 @@ async fn a_picker_avoids_the_engines_that_others_have_just_used() {
 
 #[tokio::test]
 async fn new_picker_counts_anothers_in_flight_requests_until_that_one_stops() {
-    let hub = Hub::new(drop);
+    let hub = LiveViewHub::new(drop);
     let first = picker(&hub);
     let request = first.route(chat()).await.unwrap();
 
@@ -121,7 +121,7 @@ async fn new_picker_counts_anothers_in_flight_requests_until_that_one_stops() {
 
 #[tokio::test]
 async fn pickers_of_another_pool_count_once_the_pools_are_the_same() {
-    let hub = Hub::new(drop);
+    let hub = LiveViewHub::new(drop);
     let view = pool(Strategy::LoadOnly, &ENGINES);
     let other_pool = PoolView {
         pool: "default/other".to_owned(),
@@ -147,7 +147,7 @@ async fn pickers_of_another_pool_count_once_the_pools_are_the_same() {
 
 #[tokio::test]
 async fn a_request_counts_once_its_engine_is_discovered() {
-    let hub = Hub::new(drop);
+    let hub = LiveViewHub::new(drop);
     let first = picker(&hub);
     let _request = first.route(chat()).await.unwrap();
 
@@ -165,7 +165,7 @@ async fn a_request_counts_once_its_engine_is_discovered() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stored_object_is_found_at_the_picker_that_knows_it() {
-    let hub = Hub::new(drop);
+    let hub = LiveViewHub::new(drop);
     let pickers = [(); 3].map(|()| picker(&hub));
     hear_each_other(&pickers).await;
 
@@ -180,7 +180,7 @@ async fn a_stored_object_is_found_at_the_picker_that_knows_it() {
 
 #[tokio::test(start_paused = true)]
 async fn pick_reports_are_forwarded_to_the_ticket_owner_with_the_callers_trust() {
-    let hub = Hub::new(drop);
+    let hub = LiveViewHub::new(drop);
     let pickers = [(); 3].map(|()| picker(&hub));
     hear_each_other(&pickers).await;
 

@@ -1,6 +1,6 @@
 //! A picture that is named by its `uuid` alone goes to an engine that has received it.
 
-use common_live::Hub;
+use common_live::LiveViewHub;
 use router_decision::{End, PickerSettings, RequestEvent, RouteRequest};
 use router_discovery::{PoolView, Strategy};
 use serde_json::{Value, json};
@@ -67,7 +67,7 @@ async fn multimodal_uuid_routes_to_the_engine_of_its_latest_upload_despite_load(
 
 #[tokio::test]
 async fn multimodal_uuid_location_reaches_other_pickers_including_later_ones() {
-    let hub = Hub::new(drop);
+    let hub = LiveViewHub::new(drop);
     let settings = PickerSettings {
         choices: 2,
         ..PickerSettings::default()

@@ -3,7 +3,7 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use common_live::Hub;
+use common_live::LiveViewHub;
 use futures::future::join_all;
 use router_cost::Load;
 use router_decision::{End, KnownClient, PickerSettings, RequestEvent, RouteRequest};
@@ -147,7 +147,7 @@ async fn the_queue_refuses_at_once_where_it_can_predict_and_otherwise_at_the_obj
 
 #[tokio::test(start_paused = true)]
 async fn the_predicted_wait_is_the_same_at_every_picker() {
-    let hub = Hub::new(drop);
+    let hub = LiveViewHub::new(drop);
     let mut settings = PickerSettings::default();
     settings.flow_control.enabled = true;
     let pickers =

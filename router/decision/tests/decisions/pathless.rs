@@ -1,9 +1,9 @@
 //! Requests from a gateway that sends no path.
 
-use router_discovery::{Strategy, TrackingRouting};
+use router_discovery::{PreciseRoutingPolicy, Strategy};
 use router_openai::Headers;
 
-use crate::pool::{Picker, patient, pool, post, endpoint_score, score_response};
+use crate::pool::{Picker, endpoint_score, patient, pool, post, score_response};
 use crate::scorer_double::{Does, ScorerDouble};
 
 const ENGINES: [&str; 3] = ["10.0.0.1:8000", "10.0.0.2:8000", "10.0.0.3:8000"];
@@ -12,7 +12,10 @@ const ENGINES: [&str; 3] = ["10.0.0.1:8000", "10.0.0.2:8000", "10.0.0.3:8000"];
 async fn request_without_a_path_is_routed_by_prefix_for_every_api() {
     let answer = score_response(vec![endpoint_score(ENGINES[1], 0, 60)]);
     let scorer = ScorerDouble::start(Does::Answer(Box::new(answer))).await;
-    let view = pool(Strategy::Tracking(TrackingRouting::default()), &ENGINES);
+    let view = pool(
+        Strategy::Tracking(PreciseRoutingPolicy::default()),
+        &ENGINES,
+    );
     let picker = Picker::with(view, &[&scorer], patient());
 
     for body in [

@@ -6,7 +6,7 @@ use router_decision::{KnownClient, PickerSettings};
 use router_discovery::Strategy;
 use router_openai::RefusedKind;
 
-use crate::pool::{Picker, pool, post, endpoint_score, score_response};
+use crate::pool::{Picker, endpoint_score, pool, post, score_response};
 use crate::tracking::{answering, precise};
 
 const A: &str = "10.0.0.1:8000";
@@ -66,7 +66,11 @@ async fn unknown_body_passes_on_generate_but_not_on_completions() {
 
 #[tokio::test]
 async fn generate_gets_its_rank_in_sglangs_header_too() {
-    let scorer = answering(score_response(vec![endpoint_score(A, 0, 2), endpoint_score(A, 3, 40)])).await;
+    let scorer = answering(score_response(vec![
+        endpoint_score(A, 0, 2),
+        endpoint_score(A, 3, 40),
+    ]))
+    .await;
     let picker = precise(&scorer, &[A]);
     let routed = picker.route(post("/generate", r#"{"text":"Hi"}"#)).await;
     let expected = ["x-data-parallel-rank", "x-override-routed-dp-rank"];

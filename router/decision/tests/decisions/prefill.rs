@@ -6,13 +6,13 @@ use std::time::Duration;
 use common_engine::EngineKind;
 use router_cost::Load;
 use router_decision::{End, PickerSettings, RANK_HEADER, RequestEvent, Routed};
-use router_discovery::{PoolView, Strategy, TrackingRouting};
+use router_discovery::{PoolView, PreciseRoutingPolicy, Strategy};
 use router_monitor::EngineLoad;
-use router_openai::{Headers, Immediate};
+use router_openai::{Headers, RefusalResponse};
 use tokio::time::Instant;
 
 use crate::eventually;
-use crate::pool::{Picker, chat, patient, pool, endpoint_score, score_response};
+use crate::pool::{Picker, chat, endpoint_score, patient, pool, score_response};
 use crate::revisions::{HERE, endpoints, list_roots};
 use crate::scorer_double::{Does, ScorerDouble};
 
@@ -36,7 +36,7 @@ async fn with_ranks(held: &[(&str, u32, u32)], settings: PickerSettings) -> (Pic
         .map(|(at, rank, blocks)| endpoint_score(at, *rank, *blocks));
     let answer = score_response(held.collect());
     let scorer = ScorerDouble::start(Does::Answer(Box::new(answer))).await;
-    let strategy = Strategy::Tracking(TrackingRouting::default());
+    let strategy = Strategy::Tracking(PreciseRoutingPolicy::default());
     let view = PoolView {
         prefill_endpoints: pool(Strategy::LoadOnly, &PREFILL).endpoints,
         ..pool(strategy, &DECODE)
@@ -150,10 +150,10 @@ async fn prefill_endpoints_are_never_chosen_for_decode() {
     assert!(refused.message.starts_with("only prefill"), "{refused}");
 }
 
-async fn preferring(picker: &Picker, preference: &'static str) -> Option<Immediate> {
+async fn preferring(picker: &Picker, preference: &'static str) -> Option<RefusalResponse> {
     let mut asked = chat();
     asked.headers = Headers::new([("Prefer".to_owned(), preference)]);
-    Some(Immediate::from(&picker.route(asked).await.err()?))
+    Some(RefusalResponse::from(&picker.route(asked).await.err()?))
 }
 
 #[tokio::test]

@@ -1,12 +1,12 @@
 //! Data-parallel ranks as candidates.
 
-use common_engine::{EngineKind, Identity, TransferRole};
+use common_engine::{EngineIdentity, EngineKind, TransferRole};
 use router_cost::Load;
 use router_decision::{End, RequestEvent, Routed};
-use router_discovery::{Strategy, TrackingRouting};
+use router_discovery::{PreciseRoutingPolicy, Strategy};
 use router_monitor::EngineLoad;
 
-use crate::pool::{Picker, STALE_AFTER, chat, patient, pool, post, endpoint_score, score_response};
+use crate::pool::{Picker, STALE_AFTER, chat, endpoint_score, patient, pool, post, score_response};
 use crate::scorer_double::ScorerDouble;
 use crate::tracking::answering;
 
@@ -14,7 +14,7 @@ const A: &str = "10.0.0.1:8000";
 
 /// One engine whose metrics name these ranks, each with its waiting requests.
 fn picker(scorer: &ScorerDouble, ranks: &[(u32, u32)]) -> Picker {
-    let view = pool(Strategy::Tracking(TrackingRouting::default()), &[A]);
+    let view = pool(Strategy::Tracking(PreciseRoutingPolicy::default()), &[A]);
     let picker = Picker::with(view, &[scorer], patient());
     let load = |waiting| Load {
         waiting,
@@ -38,7 +38,11 @@ async fn named(picker: &Picker) -> (Option<u32>, Routed) {
 
 #[tokio::test]
 async fn only_a_rank_that_the_engine_has_is_named_and_counted_from_0() {
-    let scorer = answering(score_response(vec![endpoint_score(A, 9, 2), endpoint_score(A, 13, 40)])).await;
+    let scorer = answering(score_response(vec![
+        endpoint_score(A, 9, 2),
+        endpoint_score(A, 13, 40),
+    ]))
+    .await;
     for (ranks, expected) in [
         (&[][..], Some(4)),
         (&[(8, 0), (9, 0), (13, 0)], Some(5)),
@@ -60,9 +64,9 @@ async fn a_rank_without_metrics_or_events_gets_requests() {
     answer.route_keys.clear();
     let scorer = answering(answer).await;
     let picker = picker(&scorer, &[]);
-    picker.engine(A).identified(Identity {
+    picker.engine(A).identified(EngineIdentity {
         ranks: 0..4,
-        ..Identity::default()
+        ..EngineIdentity::default()
     });
 
     let mut in_flight = Vec::new();
@@ -111,7 +115,11 @@ async fn multi_node_worker_gets_no_request_even_without_its_leader() {
 
 #[tokio::test]
 async fn rank_header_is_omitted_on_apis_where_the_vllm_version_ignores_it() {
-    let scorer = answering(score_response(vec![endpoint_score(A, 0, 0), endpoint_score(A, 1, 40)])).await;
+    let scorer = answering(score_response(vec![
+        endpoint_score(A, 0, 0),
+        endpoint_score(A, 1, 40),
+    ]))
+    .await;
     let responses = || post("/v1/responses", r#"{"model":"m","input":"hi"}"#);
     for (version, request, names_rank) in [
         ("0.32.0", responses(), false),
@@ -119,10 +127,10 @@ async fn rank_header_is_omitted_on_apis_where_the_vllm_version_ignores_it() {
         ("0.33.0", responses(), true),
     ] {
         let picker = picker(&scorer, &[(0, 0), (1, 0)]);
-        picker.engine(A).identified(Identity {
+        picker.engine(A).identified(EngineIdentity {
             kind: EngineKind::Vllm,
             version: Some(version.to_owned()),
-            ..Identity::default()
+            ..EngineIdentity::default()
         });
 
         let routed = picker.route(request).await.ok().unwrap();
@@ -133,12 +141,16 @@ async fn rank_header_is_omitted_on_apis_where_the_vllm_version_ignores_it() {
 #[tokio::test]
 async fn decode_only_engine_is_the_last_choice_in_a_pool_without_roles() {
     const B: &str = "10.0.0.2:8000";
-    let scorer = answering(score_response(vec![endpoint_score(A, 0, 40), endpoint_score(B, 0, 0)])).await;
-    let view = pool(Strategy::Tracking(TrackingRouting::default()), &[A, B]);
+    let scorer = answering(score_response(vec![
+        endpoint_score(A, 0, 40),
+        endpoint_score(B, 0, 0),
+    ]))
+    .await;
+    let view = pool(Strategy::Tracking(PreciseRoutingPolicy::default()), &[A, B]);
     let picker = Picker::with(view, &[&scorer], patient());
-    let decodes = Identity {
+    let decodes = EngineIdentity {
         role: Some(TransferRole::Decode),
-        ..Identity::default()
+        ..EngineIdentity::default()
     };
 
     picker.engine(A).identified(decodes.clone());
@@ -149,14 +161,22 @@ async fn decode_only_engine_is_the_last_choice_in_a_pool_without_roles() {
 
 #[tokio::test]
 async fn a_full_rank_does_not_draw_requests_with_a_short_prefix() {
-    let scorer = answering(score_response(vec![endpoint_score(A, 0, 2), endpoint_score(A, 1, 0)])).await;
+    let scorer = answering(score_response(vec![
+        endpoint_score(A, 0, 2),
+        endpoint_score(A, 1, 0),
+    ]))
+    .await;
     let picker = picker(&scorer, &[(0, 40), (1, 0)]);
     assert_eq!(named(&picker).await.0, Some(1));
 }
 
 #[tokio::test]
 async fn refused_local_rank_falls_back_to_the_global_rank_and_then_none() {
-    let scorer = answering(score_response(vec![endpoint_score(A, 4, 0), endpoint_score(A, 5, 40)])).await;
+    let scorer = answering(score_response(vec![
+        endpoint_score(A, 4, 0),
+        endpoint_score(A, 5, 40),
+    ]))
+    .await;
     for (status, expected) in [(400, [Some(1), Some(5), None]), (200, [Some(1); 3])] {
         let picker = picker(&scorer, &[(4, 0), (5, 0)]);
         for expected in expected {

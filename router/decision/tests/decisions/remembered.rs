@@ -6,12 +6,12 @@ use std::time::Duration;
 use proto_api::v1;
 use router_cost::Load;
 use router_decision::{End, PickerSettings, RequestEvent};
-use router_discovery::{EstimatedRouting, Strategy, TrackingRouting};
+use router_discovery::{EstimatedRouting, PreciseRoutingPolicy, Strategy};
 use router_monitor::EngineLoad;
 use router_openai::Headers;
 use tonic::Code;
 
-use crate::pool::{Picker, patient, pool, post, endpoint_score, score_response};
+use crate::pool::{Picker, endpoint_score, patient, pool, post, score_response};
 use crate::scorer_double::{Does, ScorerDouble};
 use crate::tracking::{answering, precise};
 
@@ -22,7 +22,7 @@ const B: &str = "10.0.0.2:8000";
 const CONVERSATIONS: usize = 20;
 
 fn tracking() -> Strategy {
-    Strategy::Tracking(TrackingRouting::default())
+    Strategy::Tracking(PreciseRoutingPolicy::default())
 }
 
 /// Where a turn went. The engine has answered it.

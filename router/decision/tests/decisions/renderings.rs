@@ -4,7 +4,7 @@ use proto_api::v1;
 use router_decision::{End, RequestEvent};
 
 use crate::eventually;
-use crate::pool::{chat, post, endpoint_score, score_response};
+use crate::pool::{chat, endpoint_score, post, score_response};
 use crate::scorer_double::Does;
 use crate::tracking::{answering, precise};
 

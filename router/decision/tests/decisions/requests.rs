@@ -62,7 +62,10 @@ async fn unparsed_bodies_are_routed_by_load() {
         assert_eq!(picker.first(asked).await, A);
     }
 
-    assert_eq!(picker.decider.stats().modes[DecisionMode::Load as usize].get(), 4);
+    assert_eq!(
+        picker.decider.stats().modes[DecisionMode::Load as usize].get(),
+        4
+    );
 }
 
 #[tokio::test]

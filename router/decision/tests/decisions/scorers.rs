@@ -156,7 +156,11 @@ async fn stale_store_drops_only_its_own_endpoints_from_a_score() {
     let scorer = ScorerDouble::start(Does::Answer(Box::new(v1::ScoreResponse {
         age_ms: 90_000,
         stores: vec![store("east", 10), store("west", 90_000)],
-        endpoints: vec![endpoint_score("west"), endpoint_score("east"), endpoint_score("named by no store")],
+        endpoints: vec![
+            endpoint_score("west"),
+            endpoint_score("east"),
+            endpoint_score("named by no store"),
+        ],
         ..Default::default()
     })))
     .await;

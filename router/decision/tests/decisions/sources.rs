@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::{EngineKind, Identity};
+use common_engine::{EngineIdentity, EngineKind};
 use proto_api::v1;
 use router_cost::Load;
 use router_decision::{End, PickerSettings, RequestEvent, RouteRequest, Routed, SOURCE_HEADER};
 use router_discovery::{Discovery, PoolControl, PoolView, Strategy, SystemResolver};
 use router_monitor::EngineLoad;
 use router_openai::{Headers, Usage};
-use router_pick_api::{PickRights, Picks};
+use router_pick_api::{PickHandler, PickRights};
 use serde_json::Value;
 
 use crate::eventually;
-use crate::pool::{Picker, chat, patient, pool, post, endpoint_score, score_response};
+use crate::pool::{Picker, chat, endpoint_score, patient, pool, post, score_response};
 use crate::renderings::rendering;
 use crate::revisions::{HERE, NEW, OLD, THERE, endpoints, list_roots};
 use crate::scorer_double::{Does, ScorerDouble};
@@ -141,7 +141,7 @@ async fn kv_fetch_uses_only_sources_with_the_best_matching_model_weights() {
         let (picker, _scorer) = fetching(view, vec![holding(HOLDER, 0)], |_| {}).await;
         list_roots(&picker, EngineKind::Vllm);
         for engine in picker.engines.current().all() {
-            engine.identified(Identity::default());
+            engine.identified(EngineIdentity::default());
         }
 
         let (_, source) = way(&picker, chat()).await;
@@ -178,7 +178,12 @@ async fn kv_source_is_omitted_where_a_fetch_cannot_work() {
     for (enabled, held, body, is_named) in [
         (true, [holding(HOLDER, 0), sized(16)], plain, true),
         (false, [holding(HOLDER, 0), sized(16)], plain, false),
-        (true, [endpoint_score(HOLDER, 0, 60), sized(16)], plain, false),
+        (
+            true,
+            [endpoint_score(HOLDER, 0, 60), sized(16)],
+            plain,
+            false,
+        ),
         (true, [holding(HOLDER, 0), sized(32)], plain, false),
         (true, [holding("10.0.0.9:8000", 0), sized(16)], plain, false),
         (true, [holding(HOLDER, 0), sized(16)], own, false),
@@ -244,7 +249,7 @@ async fn pick_api_omits_a_kv_source_meant_for_the_prefill_engine() {
             ..Default::default()
         };
         let (writes, adds) = (false, false);
-        let picks = Picks::new(Arc::new(picker.decider), control);
+        let picks = PickHandler::new(Arc::new(picker.decider), control);
 
         let pick = picks.pick(request, PickRights { writes, adds }).await;
         let named = pick.unwrap().source.map(|it| it.remote_host);

@@ -5,22 +5,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto_api::v1;
-use router_decision::{End, DecisionMode, PickerSettings, RequestEvent, RouteRequest, Subset, SubsetEntry};
-use router_discovery::{Strategy, TrackingRouting};
+use router_decision::{
+    DecisionMode, End, PickerSettings, RequestEvent, RouteRequest, Subset, SubsetEntry,
+};
+use router_discovery::{PreciseRoutingPolicy, Strategy};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::Code;
 
 use crate::eventually;
 use crate::in_process::completion;
-use crate::pool::{Picker, chat, fallbacks, new_chat, patient, pool, post, endpoint_score, score_response};
+use crate::pool::{
+    Picker, chat, endpoint_score, fallbacks, new_chat, patient, pool, post, score_response,
+};
 use crate::scorer_double::{Does, ScorerDouble};
 
 const A: &str = "10.0.0.1:8000";
 const B: &str = "10.0.0.2:8000";
 
 fn tracking() -> Strategy {
-    Strategy::Tracking(TrackingRouting::default())
+    Strategy::Tracking(PreciseRoutingPolicy::default())
 }
 
 pub(crate) fn precise(scorer: &ScorerDouble, addresses: &[&str]) -> Picker {
@@ -34,7 +38,11 @@ pub(crate) async fn answering(answer: v1::ScoreResponse) -> ScorerDouble {
 
 #[tokio::test]
 async fn the_endpoint_with_the_prefix_is_picked_and_recorded_under_its_own_name() {
-    let scorer = answering(score_response(vec![endpoint_score("10.0.0.2", 0, 40), endpoint_score("10.0.0.1", 0, 0)])).await;
+    let scorer = answering(score_response(vec![
+        endpoint_score("10.0.0.2", 0, 40),
+        endpoint_score("10.0.0.1", 0, 0),
+    ]))
+    .await;
     let picker = precise(&scorer, &[A, B]);
 
     let routed = picker.route(chat()).await.ok().unwrap();
@@ -81,7 +89,9 @@ async fn prefix_confirmed_by_kv_events_gets_no_speculative_route() {
     let picker = precise(&scorer, &[A]);
     picker.first(chat()).await;
 
-    scorer.does(Does::Answer(Box::new(score_response(vec![endpoint_score(A, 0, 55)]))));
+    scorer.does(Does::Answer(Box::new(score_response(vec![
+        endpoint_score(A, 0, 55),
+    ]))));
     picker.first(chat()).await;
 
     let mut speculative = endpoint_score(A, 0, 62);
@@ -95,7 +105,12 @@ async fn prefix_confirmed_by_kv_events_gets_no_speculative_route() {
 
 #[tokio::test]
 async fn rank_header_names_the_rank_with_the_longest_match() {
-    let scorer = answering(score_response(vec![endpoint_score(A, 0, 2), endpoint_score(A, 3, 40), endpoint_score(B, 0, 1)])).await;
+    let scorer = answering(score_response(vec![
+        endpoint_score(A, 0, 2),
+        endpoint_score(A, 3, 40),
+        endpoint_score(B, 0, 1),
+    ]))
+    .await;
     let picker = precise(&scorer, &[A, B]);
 
     let routed = picker.route(chat()).await.ok().unwrap();
@@ -111,7 +126,11 @@ async fn rank_header_names_the_rank_with_the_longest_match() {
 
 #[tokio::test]
 async fn an_engine_without_the_prefix_chooses_its_rank_itself() {
-    let scorer = answering(score_response(vec![endpoint_score(A, 0, 0), endpoint_score(A, 1, 0)])).await;
+    let scorer = answering(score_response(vec![
+        endpoint_score(A, 0, 0),
+        endpoint_score(A, 1, 0),
+    ]))
+    .await;
     let picker = precise(&scorer, &[A]);
     let routed = picker.route(chat()).await.ok().unwrap();
     assert!(routed.set_headers.is_empty());
@@ -121,7 +140,11 @@ async fn an_engine_without_the_prefix_chooses_its_rank_itself() {
 
 #[tokio::test]
 async fn fallbacks_follow_in_order() {
-    let scorer = answering(score_response(vec![endpoint_score(A, 0, 10), endpoint_score(B, 0, 50)])).await;
+    let scorer = answering(score_response(vec![
+        endpoint_score(A, 0, 10),
+        endpoint_score(B, 0, 50),
+    ]))
+    .await;
     let options = PickerSettings {
         choices: 2,
         ..patient()
@@ -264,7 +287,8 @@ fn long_chat() -> RouteRequest {
 
 #[tokio::test]
 async fn prompt_after_an_image_is_matched_by_text() {
-    let (scorer, picker) = picked_with_picture(vec![endpoint_score(A, 0, 12), endpoint_score(B, 0, 12)]).await;
+    let (scorer, picker) =
+        picked_with_picture(vec![endpoint_score(A, 0, 12), endpoint_score(B, 0, 12)]).await;
     for _ in 0..10 {
         assert_eq!(picker.first(long_chat()).await, B);
     }
@@ -402,7 +426,7 @@ async fn endpoint_that_leaves_during_scoring_is_not_picked() {
 async fn block_size_mismatch_with_the_policy_is_counted() {
     let scorer = answering(score_response(vec![endpoint_score(A, 0, 1)])).await;
     let mut view = pool(tracking(), &[A]);
-    view.strategy = Strategy::Tracking(TrackingRouting {
+    view.strategy = Strategy::Tracking(PreciseRoutingPolicy {
         block_size: Some(64),
         ..Default::default()
     });

@@ -11,7 +11,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::candidate_hosts::LOOKUPS_TIMEOUT;
 use super::{
-    CONCURRENT_LOOKUPS, ENDPOINTS_MAX, EndpointSources, ListedEndpoint, OperatorAddedEndpoint, PoolControl,
+    CONCURRENT_LOOKUPS, ENDPOINTS_MAX, EndpointSources, ListedEndpoint, OperatorAddedEndpoint,
+    PoolControl,
 };
 use crate::endpoint::{NamedEndpoint, PoolEndpoint};
 
@@ -94,7 +95,10 @@ impl PoolControl {
     }
 
     /// Leaves out the hosts that have no address in time.
-    async fn look_up(&self, missing: Vec<MissingCandidate>) -> Vec<(MissingCandidate, Vec<Arc<PoolEndpoint>>)> {
+    async fn look_up(
+        &self,
+        missing: Vec<MissingCandidate>,
+    ) -> Vec<(MissingCandidate, Vec<Arc<PoolEndpoint>>)> {
         let deadline = Instant::now() + LOOKUPS_TIMEOUT;
         let look_up = |candidate: MissingCandidate| async move {
             let lookup = candidate.endpoint.look_up(&self.shared.candidate_hosts);

@@ -60,7 +60,10 @@ impl PoolControl {
     }
 
     /// One for each target, in order.
-    pub fn sight<'a>(&self, targets: impl Iterator<Item = &'a DrainTarget>) -> Vec<DrainObservation> {
+    pub fn sight<'a>(
+        &self,
+        targets: impl Iterator<Item = &'a DrainTarget>,
+    ) -> Vec<DrainObservation> {
         let status = Arc::clone(&self.shared.status.borrow());
         let is_current = status.stale.is_none() && status.last_error.is_none();
 
@@ -115,7 +118,12 @@ impl EndpointSources {
             || is_peer()
     }
 
-    fn sighting(&self, target: &DrainTarget, all: &[ListedEndpoint], is_current: bool) -> DrainedEnginePresence {
+    fn sighting(
+        &self,
+        target: &DrainTarget,
+        all: &[ListedEndpoint],
+        is_current: bool,
+    ) -> DrainedEnginePresence {
         if self.has(target, all) {
             return DrainedEnginePresence::Present;
         }
@@ -211,7 +219,7 @@ mod tests {
     use std::sync::Arc;
 
     use crate::control::EndpointSources;
-    use crate::{DrainTarget, PoolEndpoint, PoolView, DrainedEnginePresence};
+    use crate::{DrainTarget, DrainedEnginePresence, PoolEndpoint, PoolView};
 
     const ADDRESS: &str = "10.0.0.1:80";
     const SPELLINGS: [&str; 7] = [

@@ -9,8 +9,8 @@ use super::FileSettings;
 use super::missing::MissingFiles;
 use super::read::FileContent;
 use crate::manifest::{
-    Document, ManifestError, ManifestErrors, ManifestOrigin, PoolChoice, ParsedDocument, ResolvedPool, documents,
-    is_about_routing, read_object, resolve,
+    Document, ManifestError, ManifestErrors, ManifestOrigin, ParsedDocument, PoolChoice,
+    ResolvedPool, documents, is_about_routing, read_object, resolve,
 };
 
 const DEFAULT_NAMESPACE: &str = "default";

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use super::KubernetesSettings;
 use super::follow::WatchedObject;
 use crate::manifest::{
-    InferencePool, Kind, ManifestError, ManifestErrors, PoolGroup, PoolRules, Readiness, ResolvedPool,
-    ResolvedEndpoint, Resource, ResourceName, Spec, add_workers, endpoints_of, rules_of,
+    InferencePool, Kind, ManifestError, ManifestErrors, PoolGroup, PoolRules, Readiness,
+    ResolvedEndpoint, ResolvedPool, Resource, ResourceName, Spec, add_workers, endpoints_of,
+    rules_of,
 };
 
 /// The objects of the cluster that concern one pool.

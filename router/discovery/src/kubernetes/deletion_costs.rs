@@ -192,7 +192,9 @@ async fn send(pods: Api<DynamicObject>, patches: Vec<PodPatch>) -> Result<(), Fa
                 "{message}; grant patch on pods, as the chart's modelServers.deletionCost does, or \
                  turn epp.pool.deletion_cost off"
             ),
-            Err(WatchFailure::Other(message)) => format!("the patch of {pod} has failed: {message}"),
+            Err(WatchFailure::Other(message)) => {
+                format!("the patch of {pod} has failed: {message}")
+            }
         };
         return Err(FailedPatch { pod, reason });
     }

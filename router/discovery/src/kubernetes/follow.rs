@@ -25,7 +25,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::KubernetesSettings;
 use crate::manifest::{
-    Kind, ManifestError, ManifestOrigin, PoolGroup, ParsedDocument, Resource, ResourceName, read_object,
+    Kind, ManifestError, ManifestOrigin, ParsedDocument, PoolGroup, Resource, ResourceName,
+    read_object,
 };
 
 const PAGE_SIZE: u32 = 500;
@@ -129,7 +130,9 @@ impl ResourceWatcher {
     /// Tells the driver of a failure, and waits until the next attempt is due.
     async fn report(&mut self, fault: WatchFailure) {
         let fault = match fault {
-            WatchFailure::Forbidden(reason) if self.forbidden_means_absent(&reason).await => WatchFailure::Absent,
+            WatchFailure::Forbidden(reason) if self.forbidden_means_absent(&reason).await => {
+                WatchFailure::Absent
+            }
             fault => fault,
         };
 
@@ -212,7 +215,9 @@ impl ResourceWatcher {
     async fn list(&mut self) -> Result<(), WatchFailure> {
         let (objects, version) = self.list_pages().await?;
         if version.is_empty() {
-            return Err(WatchFailure::Other("the list has no resourceVersion".to_owned()));
+            return Err(WatchFailure::Other(
+                "the list has no resourceVersion".to_owned(),
+            ));
         }
         self.progress = WatchProgress {
             version: Some(version),

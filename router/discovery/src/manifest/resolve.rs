@@ -121,7 +121,8 @@ pub(crate) fn rules_of<'r>(
                 rewrites.push((resource.kind, created, rules.as_slice()));
             }
             Spec::Objective(priority) => {
-                let has_precedence = resource.kind != Kind::Objective(RoutingApiGroup::Experimental);
+                let has_precedence =
+                    resource.kind != Kind::Objective(RoutingApiGroup::Experimental);
                 if has_precedence || !rules.objectives.contains_key(&name.name) {
                     rules.objectives.insert(name.name.clone(), *priority);
                 }

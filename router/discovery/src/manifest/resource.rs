@@ -249,7 +249,11 @@ pub(crate) struct ParsedDocument {
 
 /// Reads one manifest, or a list of them. Resources without a namespace get
 /// `namespace`.
-pub(crate) fn read_object(value: &Value, origin: ManifestOrigin, namespace: &str) -> ParsedDocument {
+pub(crate) fn read_object(
+    value: &Value,
+    origin: ManifestOrigin,
+    namespace: &str,
+) -> ParsedDocument {
     let report = DocumentErrors {
         origin,
         errors: RefCell::default(),

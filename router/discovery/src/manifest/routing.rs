@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::node::{ManifestFields, ManifestNode};
 use crate::view::{
-    Criticality, EstimatedRouting, ModelRule, Strategy, TargetModel, PreciseRoutingPolicy,
+    Criticality, EstimatedRouting, ModelRule, PreciseRoutingPolicy, Strategy, TargetModel,
 };
 
 /// The largest plausible block size, in tokens.

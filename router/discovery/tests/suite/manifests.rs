@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use folder::{Folder, manifest};
 use router_discovery::{
-    Criticality, EstimatedRouting, FileSettings, ModelRule, PoolEndpoint, PoolView, Strategy,
-    TargetModel, PreciseRoutingPolicy, follow_files,
+    Criticality, EstimatedRouting, FileSettings, ModelRule, PoolEndpoint, PoolView,
+    PreciseRoutingPolicy, Strategy, TargetModel, follow_files,
 };
 
 async fn view_of(settings: FileSettings) -> PoolView {

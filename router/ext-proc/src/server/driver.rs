@@ -16,11 +16,12 @@ use tonic::{Code, Status};
 
 use super::answers::{Answers, QueuedResponse};
 use super::limits::{BufferReservation, SharedServerState, StreamPermit};
-use super::messages::{HEADERS_BYTES_MAX, MessageError, GrpcMessageReader};
+use super::messages::{GrpcMessageReader, HEADERS_BYTES_MAX, MessageError};
 use crate::envoy::ProcessingRequest;
 use crate::guesses::EnvoyObserver;
 use crate::stream::{
-    Action, BufferedRequest, Event, MessageToEnvoy, Route, Stream, StreamSettings, ProtocolViolation, WaitsFor,
+    Action, BufferedRequest, Event, MessageToEnvoy, ProtocolViolation, Route, Stream,
+    StreamSettings, WaitsFor,
 };
 use crate::wire;
 
@@ -56,7 +57,11 @@ enum StreamInput {
 }
 
 impl StreamDriver {
-    pub(super) fn new(context: Arc<SharedServerState>, permit: StreamPermit, answers: Answers) -> Self {
+    pub(super) fn new(
+        context: Arc<SharedServerState>,
+        permit: StreamPermit,
+        answers: Answers,
+    ) -> Self {
         let stream = Stream::new(StreamSettings::of(&context.settings), rand::random());
         let now = Instant::now();
         Self {

@@ -87,7 +87,9 @@ impl MessageError {
         match self {
             Self::Disconnected => Event::Reset,
             Self::Crowded => Event::Overrun(ProtocolViolation::Crowded),
-            Self::Message(_) | Self::Headers | Self::Metadata => Event::Overrun(ProtocolViolation::TooLong),
+            Self::Message(_) | Self::Headers | Self::Metadata => {
+                Event::Overrun(ProtocolViolation::TooLong)
+            }
         }
     }
 }

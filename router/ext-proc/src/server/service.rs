@@ -109,7 +109,12 @@ fn trailers(status: &Status) -> Frame<Bytes> {
     Frame::trailers(headers)
 }
 
-async fn drive(context: Arc<SharedServerState>, permit: StreamPermit, body: Body, answers: Answers) {
+async fn drive(
+    context: Arc<SharedServerState>,
+    permit: StreamPermit,
+    body: Body,
+    answers: Answers,
+) {
     let mut incoming = GrpcMessageReader::new(body, &context);
     let driver = StreamDriver::new(context, permit, answers.clone());
     let driven = AssertUnwindSafe(driver.run(&mut incoming)).catch_unwind();

@@ -7,8 +7,8 @@ use router_decision::Subset;
 use router_openai::{Headers, Refused, RefusedKind, control_headers};
 
 use super::{
-    Action, BodyChunk, BufferedRequest, HeaderChanges, MessageToEnvoy, RequestHead, Route, Stream,
-    ProtocolViolation, body_answers, subset,
+    Action, BodyChunk, BufferedRequest, HeaderChanges, MessageToEnvoy, ProtocolViolation,
+    RequestHead, Route, Stream, body_answers, subset,
 };
 
 const REQUEST_ID: &str = "x-request-id";
@@ -97,7 +97,9 @@ impl Stream {
     }
 
     fn gathered(&mut self, ended_by: EndedBy, out: &mut Vec<Action>) {
-        if let RequestPhase::Gathering(gathering) = std::mem::replace(&mut self.request, RequestPhase::Over) {
+        if let RequestPhase::Gathering(gathering) =
+            std::mem::replace(&mut self.request, RequestPhase::Over)
+        {
             let Gathering { head, body } = *gathering;
             self.decide(head, body, ended_by, out);
         }

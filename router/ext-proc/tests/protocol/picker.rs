@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use router_decision::{
     Decide, End, KnownClient, RequestEvent, ResponseObserver, RouteRequest, Routed, Subset,
 };
-use router_ext_proc::{ReadinessAndShutdown, Listeners, ServeError, Settings, StreamStats, serve};
+use router_ext_proc::{Listeners, ReadinessAndShutdown, ServeError, Settings, StreamStats, serve};
 use router_openai::{Refused, RefusedKind, Usage};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use arc_swap::ArcSwapOption;
-use common_engine::EngineKey;
+use common_engine::EngineApiKey;
 use common_server::access::{bearer_token, digest};
 use common_server::config::{entries, read_text};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
@@ -48,7 +48,7 @@ pub struct Keys {
     clients_file: Option<PathBuf>,
     /// `None`: clients need no key.
     clients: ArcSwapOption<KeyTable>,
-    pub(crate) engines: EngineKey,
+    pub(crate) engines: EngineApiKey,
     findings: Diagnoses,
 }
 
@@ -203,14 +203,14 @@ impl Keys {
     pub fn read(clients: Option<PathBuf>, engines: Option<PathBuf>) -> Result<Self, KeysError> {
         let keys = Self {
             clients_file: clients,
-            engines: EngineKey::from_file("gateway.engine_key", engines.clone()),
+            engines: EngineApiKey::from_file("gateway.engine_key", engines.clone()),
             ..Self::default()
         };
 
         if let Some(path) = &keys.clients_file {
             keys.refresh(path, Ok(keys.load_at_start(path)?));
         }
-        if let (EngineKey::File(file), Some(path)) = (&keys.engines, engines) {
+        if let (EngineApiKey::File(file), Some(path)) = (&keys.engines, engines) {
             file.read().map_err(|source| unusable(&path, source))?;
         }
         Ok(keys)

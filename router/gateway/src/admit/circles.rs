@@ -3,7 +3,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use quick_cache::sync::Cache;
-use router_monitor::{GatewayLoopError, Engines, GatewayChain};
+use router_monitor::{Engines, GatewayChain, GatewayLoopError};
 use router_openai::{Refused, RefusedKind};
 
 /// `NUMBER;GATEWAYS`: a random number of the request, and the [`GatewayChain`] that it has passed. Clients
@@ -33,7 +33,11 @@ impl Default for ForwardingLoopGuard {
 }
 
 impl ForwardingLoopGuard {
-    pub(crate) fn admit(&self, headers: &HeaderMap, engines: &Engines) -> Result<VisitedGateways, Refused> {
+    pub(crate) fn admit(
+        &self,
+        headers: &HeaderMap,
+        engines: &Engines,
+    ) -> Result<VisitedGateways, Refused> {
         let (number, passed) = match read_via(headers) {
             Some((number, _)) if self.dead_ends.contains_key(&number) => {
                 return Err(refusal(GatewayLoopError::Returned));

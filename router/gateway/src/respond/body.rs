@@ -12,7 +12,8 @@ use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use router_decision::{AllowedAttempt, End, RequestEvent, ResponseObserver, Routed};
 use router_openai::{
-    AnswerJoiner, ModelNameRestorer, Progress, Refused, RefusedKind, ResponseFault, ResponseTap,
+    GenerationProgress, ModelNameRestorer, PrefillDecodeMerger, Refused, RefusedKind,
+    ResponseFault, ResponseTap,
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
@@ -48,7 +49,7 @@ pub(crate) struct ProxiedBody {
     observer: Option<Box<dyn ResponseObserver>>,
     allowed: Option<Box<AllowedAttempt>>,
     /// `None` where no prefill engine has a part in the answer.
-    joiner: Option<Box<AnswerJoiner>>,
+    joiner: Option<Box<PrefillDecodeMerger>>,
     tap: ResponseTap,
     /// `None` where the answer names the model as the client did.
     model_name: Option<ModelNameRestorer>,
@@ -90,7 +91,7 @@ impl ProxiedBody {
         let joiner = answer
             .prefill_half
             .filter(|_| head.status.is_success())
-            .and_then(|half| AnswerJoiner::for_response(half, header))
+            .and_then(|half| PrefillDecodeMerger::for_response(half, header))
             .map(Box::new);
         if model_name.is_some() || joiner.is_some() {
             head.headers.remove(CONTENT_LENGTH);
@@ -205,12 +206,13 @@ impl ProxiedBody {
     fn pass(&mut self, mut data: Bytes) -> Bytes {
         let progress = self.tap.feed(&data);
         match progress {
-            Progress::None => {}
-            Progress::Token => self.report(RequestEvent::Progressed),
-            Progress::Error(status) => self.report(RequestEvent::Responded(status)),
+            GenerationProgress::None => {}
+            GenerationProgress::Token => self.report(RequestEvent::Progressed),
+            GenerationProgress::Error(status) => self.report(RequestEvent::Responded(status)),
         }
         if let Some(connection) = &self.connection {
-            self.silence.heard(connection, progress != Progress::None);
+            self.silence
+                .heard(connection, progress != GenerationProgress::None);
         }
         self.line.bytes += data.len() as u64;
 

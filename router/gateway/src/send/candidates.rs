@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use common_engine::{EngineKind, WeightsMatch};
 use http::header::AUTHORIZATION;
-use router_decision::{Routed, KvTransferPlan, can_transfer, needs_prefill};
+use router_decision::{KvTransferPlan, Routed, can_transfer, needs_prefill};
 use router_monitor::{Engine, HealthTier, Path};
 
 use super::retry_policy::{Destination, KvSourceKind, PathStatus};

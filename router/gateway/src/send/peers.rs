@@ -7,7 +7,7 @@ use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, Engine, Peer};
 use router_openai::CLIENT_HEADER;
 
-use super::retry_policy::{ReplyOrigin, REACHED_MAX};
+use super::retry_policy::{REACHED_MAX, ReplyOrigin};
 use super::upstream::EngineAnswer;
 use crate::admit::api_keys::API_KEY;
 use crate::admit::key_line::{AllowedModels, KeyAttributes};
@@ -52,7 +52,9 @@ pub(crate) fn allowed_clusters(
 pub(super) fn origin_of(engine: &Engine, answer: &EngineAnswer) -> ReplyOrigin {
     let reached = answer.reached;
     if engine.peer().is_none() {
-        reached.map_or(ReplyOrigin::Engine, |reached| ReplyOrigin::ChainedGateway { reached })
+        reached.map_or(ReplyOrigin::Engine, |reached| ReplyOrigin::ChainedGateway {
+            reached,
+        })
     } else if answer.response.headers().contains_key(CLUSTER_HEADER) {
         ReplyOrigin::Peer { reached }
     } else {

@@ -13,7 +13,7 @@ use http::{HeaderValue, Request};
 use http_body_util::Full;
 use router_decision::{RequestEvent, needs_prefill};
 use router_monitor::Engine;
-use router_openai::{ApiPath, Progress, has_only_comments};
+use router_openai::{ApiPath, GenerationProgress, has_only_comments};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::aborted::mark_abort_as_unavailable;
@@ -169,7 +169,7 @@ impl Sender<'_> {
         if !unsent.is_empty() {
             answer.opening = [unsent, take(&mut answer.opening)].concat().into();
         }
-        if let Progress::Error(status) = Progress::of_opening(&answer.opening) {
+        if let GenerationProgress::Error(status) = GenerationProgress::of_opening(&answer.opening) {
             answer.status = status;
         }
         Ok(answer)
@@ -195,7 +195,7 @@ impl Sender<'_> {
             ApiPath::of(self.request.path.path()),
             ApiPath::Chat | ApiPath::Messages
         ) && opening.len() < OPENING_BYTES_MAX
-            && Progress::of_opening(opening) == Progress::None
+            && GenerationProgress::of_opening(opening) == GenerationProgress::None
     }
 
     fn offer_head(&mut self, engine: &Engine, answer: &EngineAnswer) {

@@ -23,7 +23,7 @@ use std::time::Duration;
 use router_monitor::{HealthTier, Outcome, PathFault};
 
 use report::AttemptResultKind;
-pub(super) use report::{Failure, ReplyOrigin, Reply, AttemptReport, PathSide};
+pub(super) use report::{AttemptReport, Failure, PathSide, Reply, ReplyOrigin};
 
 /// A request that crashes engines must not reach all of them. Another gateway gets one attempt fewer if
 /// the request could go elsewhere after it.
@@ -276,11 +276,17 @@ impl<E: Destination> RetryPolicy<E> {
         self.count(path, report, meaning);
 
         let step = match (&path.kv_source, report.side) {
-            (Some((KvSourceKind::Prefill | KvSourceKind::P2pSource, kv_source)), PathSide::KvSource) => {
-                self.optional_kv_source_failed(kv_source, report, meaning)
-            }
-            (Some((KvSourceKind::Prefill | KvSourceKind::P2pSource, _)), _) if report.may_be_about_transfer() => {
-                step(report.verdict_on_transfer(), RetryAction::RepeatWithoutKvSource)
+            (
+                Some((KvSourceKind::Prefill | KvSourceKind::P2pSource, kv_source)),
+                PathSide::KvSource,
+            ) => self.optional_kv_source_failed(kv_source, report, meaning),
+            (Some((KvSourceKind::Prefill | KvSourceKind::P2pSource, _)), _)
+                if report.may_be_about_transfer() =>
+            {
+                step(
+                    report.verdict_on_transfer(),
+                    RetryAction::RepeatWithoutKvSource,
+                )
             }
             _ if report.may_be_about_rank() => {
                 if report.side == PathSide::Engine {
@@ -315,11 +321,19 @@ impl<E: Destination> RetryPolicy<E> {
     }
 
     /// vLLM's prefill engine has not computed the prompt, and its decode engine has not been asked.
-    fn optional_kv_source_failed(&mut self, kv_source: &E, report: AttemptReport, meaning: AttemptResultKind) -> RetryStep {
+    fn optional_kv_source_failed(
+        &mut self,
+        kv_source: &E,
+        report: AttemptReport,
+        meaning: AttemptResultKind,
+    ) -> RetryStep {
         if report.may_be_about_rank() {
             return step(BLAMELESS, RetryAction::RepeatWithoutRank);
         }
-        if matches!(meaning, AttemptResultKind::Final | AttemptResultKind::NotHere(_)) {
+        if matches!(
+            meaning,
+            AttemptResultKind::Final | AttemptResultKind::NotHere(_)
+        ) {
             return step(BLAMELESS, RetryAction::RepeatWithoutKvSource);
         }
 
@@ -334,11 +348,18 @@ impl<E: Destination> RetryPolicy<E> {
         step(meaning.verdict_on_engine(), next)
     }
 
-    fn judge(&mut self, path: &AttemptPath<E>, report: AttemptReport, meaning: AttemptResultKind) -> RetryStep {
+    fn judge(
+        &mut self,
+        path: &AttemptPath<E>,
+        report: AttemptReport,
+        meaning: AttemptResultKind,
+    ) -> RetryStep {
         let next = match meaning {
             AttemptResultKind::Final => return step(AttemptVerdict::Open, RetryAction::End),
             AttemptResultKind::NoAnswer(Failure::Silent(_)) => RetryAction::End,
-            AttemptResultKind::NotHere(status) if report.is_refused_by_path() => RetryAction::BetterEngine(status),
+            AttemptResultKind::NotHere(status) if report.is_refused_by_path() => {
+                RetryAction::BetterEngine(status)
+            }
             _ => RetryAction::OtherPath,
         };
 
@@ -407,7 +428,9 @@ impl<E: Destination> RetryPolicy<E> {
                 self.refusal = Some(Refusal::Silent(limit));
                 return false;
             }
-            AttemptResultKind::NoAnswer(_) | AttemptResultKind::Failed(_) | AttemptResultKind::KeyRefused
+            AttemptResultKind::NoAnswer(_)
+            | AttemptResultKind::Failed(_)
+            | AttemptResultKind::KeyRefused
                 if report.side == PathSide::KvSource =>
             {
                 Some(Refusal::NoPrefill)

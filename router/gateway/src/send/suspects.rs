@@ -7,7 +7,7 @@ use std::sync::Arc;
 use router_monitor::{Attempt, Engine, Outcome, Path, PathFault};
 
 use super::EnginePath;
-use super::retry_policy::{KvSourceKind, AttemptVerdict, blame};
+use super::retry_policy::{AttemptVerdict, KvSourceKind, blame};
 
 #[derive(Default)]
 pub(super) struct SuspectedFailures {
@@ -33,7 +33,10 @@ impl SuspectedFailures {
         engine: &Engine,
         attempt: Option<Attempt>,
     ) {
-        if !matches!(verdict, AttemptVerdict::Ended(Outcome::Unknown | Outcome::Busy)) {
+        if !matches!(
+            verdict,
+            AttemptVerdict::Ended(Outcome::Unknown | Outcome::Busy)
+        ) {
             engine.check_soon();
         }
 
@@ -53,7 +56,8 @@ impl SuspectedFailures {
         // The success comes first, because it shows a partner with which an engine works. Fetches and
         // peers are judged by the rest of the request's life.
         if let Some(path) = served_by
-            && let Some((KvSourceKind::NeededPrefill | KvSourceKind::Prefill, prefill)) = &path.kv_source
+            && let Some((KvSourceKind::NeededPrefill | KvSourceKind::Prefill, prefill)) =
+                &path.kv_source
         {
             Path::prefill(prefill, &path.engine).worked();
         }

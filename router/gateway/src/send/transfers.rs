@@ -18,9 +18,9 @@ use bytes::Bytes;
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use http::{HeaderValue, Request};
 use http_body_util::Full;
-use router_decision::{Prefill, RANK_HEADER, RANK_HEADERS, RequestEvent, KvTransferPlan};
+use router_decision::{KvTransferPlan, Prefill, RANK_HEADER, RANK_HEADERS, RequestEvent};
 use router_monitor::PromptSize;
-use router_openai::{PREFILL_BYTES_MAX, PrefillHalf, TransferBodies};
+use router_openai::{PREFILL_BYTES_MAX, PrefillResponseFields, TransferBodies};
 use tokio::time::{Instant, timeout};
 
 use self::vllm::withdrawn;
@@ -40,7 +40,9 @@ impl Sender<'_> {
         source_kind: KvSourceKind,
         transfers: &mut KvTransferPlan,
     ) -> FinishedAttempt {
-        let suits = |bodies: &TransferBodies| source_kind == KvSourceKind::NeededPrefill || bodies.suit_vllm();
+        let suits = |bodies: &TransferBodies| {
+            source_kind == KvSourceKind::NeededPrefill || bodies.suit_vllm()
+        };
         let Some(bodies) = transfers.bodies().await.filter(suits) else {
             return withdrawn("the request needs one engine");
         };
@@ -147,7 +149,7 @@ async fn with_prefill_half(
     if let Ok(answer) = &mut answered
         && answer.is_success()
     {
-        answer.prefill_half = PrefillHalf::read(bodies, prefill_answer.into()).await;
+        answer.prefill_half = PrefillResponseFields::read(bodies, prefill_answer.into()).await;
     }
     answered
 }

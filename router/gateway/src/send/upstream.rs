@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use router_decision::AllowedAttempt;
 use router_monitor::{Engine, EngineId};
-use router_openai::{PrefillHalf, Progress};
+use router_openai::{GenerationProgress, PrefillResponseFields};
 use tokio::time::{Instant, timeout};
 
 use super::connection::{EngineConnection, EngineError};
@@ -57,7 +57,7 @@ pub(crate) struct EngineAnswer {
     /// When the request was sent. Comments in the opening do not end its wait for output.
     pub(crate) sent_at: Instant,
     /// What a prefill engine adds to this answer.
-    pub(crate) prefill_half: Option<Box<PrefillHalf>>,
+    pub(crate) prefill_half: Option<Box<PrefillResponseFields>>,
     /// Set for a success, during which the engine can still die.
     pub(crate) allowed: Option<Box<AllowedAttempt>>,
     pub(crate) connection: Box<EngineConnection>,
@@ -107,10 +107,10 @@ impl EngineAnswer {
                 return Ok(Some(STATUS_WITHOUT_TOKEN));
             }
 
-            match Progress::of_opening(&self.opening) {
-                Progress::None => {}
-                Progress::Token => break,
-                Progress::Error(status) => return Ok(Some(status)),
+            match GenerationProgress::of_opening(&self.opening) {
+                GenerationProgress::None => {}
+                GenerationProgress::Token => break,
+                GenerationProgress::Error(status) => return Ok(Some(status)),
             }
         }
         Ok(None)

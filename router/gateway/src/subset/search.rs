@@ -9,7 +9,7 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::EngineKey;
+use common_engine::EngineApiKey;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::{HeaderValue, StatusCode};
@@ -138,7 +138,11 @@ impl Default for SearchQueue {
 
 impl SearchQueue {
     /// Waits for a search of the whole fleet. `client` is a hash of who asks.
-    pub(super) async fn search(&self, query: StoredObjectQuery, client: u64) -> Result<ObjectLocation, Refused> {
+    pub(super) async fn search(
+        &self,
+        query: StoredObjectQuery,
+        client: u64,
+    ) -> Result<ObjectLocation, Refused> {
         let searched = async {
             let lane = Arc::clone(&self.lanes[client as usize % LANES]);
             let lane = lane.acquire_owned().await.ok()?;
@@ -215,7 +219,11 @@ impl Gateway {
     }
 
     /// Asks all of `engines` at once, outside the budget.
-    pub(super) async fn search_among(&self, engines: &[Arc<Engine>], query: &StoredObjectQuery) -> ObjectLocation {
+    pub(super) async fn search_among(
+        &self,
+        engines: &[Arc<Engine>],
+        query: &StoredObjectQuery,
+    ) -> ObjectLocation {
         let mut location = ObjectLocation::Nowhere;
 
         for path in &query.paths {
@@ -237,7 +245,9 @@ impl Gateway {
             while let Some((candidate, answer)) = lookups.next().await {
                 match answer {
                     ObjectLocation::At(_) => return answer,
-                    ObjectLocation::Unanswered | ObjectLocation::Unknown => unanswered.insert(candidate),
+                    ObjectLocation::Unanswered | ObjectLocation::Unknown => {
+                        unanswered.insert(candidate)
+                    }
                     ObjectLocation::Nowhere => answered.insert(candidate),
                 };
             }
@@ -248,7 +258,12 @@ impl Gateway {
         location
     }
 
-    async fn look_up(&self, engine: &Engine, path: &str, query: &StoredObjectQuery) -> ObjectLocation {
+    async fn look_up(
+        &self,
+        engine: &Engine,
+        path: &str,
+        query: &StoredObjectQuery,
+    ) -> ObjectLocation {
         if engine.is_lost_peer() {
             return ObjectLocation::Unanswered;
         }
@@ -256,8 +271,8 @@ impl Gateway {
         let has_own_key = engine.peer().is_some_and(|peer| self.has_other_key(peer));
         let mut client = match &query.key {
             _ if has_own_key => engine.client().clone(),
-            Some(key) => engine.client().with_key(EngineKey::Header(key.clone())),
-            None => engine.client().with_key(EngineKey::None),
+            Some(key) => engine.client().with_key(EngineApiKey::Header(key.clone())),
+            None => engine.client().with_key(EngineApiKey::None),
         };
         if let Some(via) = &query.via {
             client = client.with_header(VIA_HEADER, via.clone());

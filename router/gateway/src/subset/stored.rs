@@ -81,7 +81,10 @@ pub(crate) struct ObjectIdScanner {
 
 impl Gateway {
     /// Where the object is that the request's path or body names.
-    pub(crate) async fn locate_object(&self, request: &EngineRequest) -> Result<ObjectLocation, Refused> {
+    pub(crate) async fn locate_object(
+        &self,
+        request: &EngineRequest,
+    ) -> Result<ObjectLocation, Refused> {
         let Some((id, paths)) = named_object(request).await else {
             return Ok(ObjectLocation::Unknown);
         };
@@ -195,7 +198,11 @@ impl StoredObjects {
     }
 
     /// The result of a query, if no engine has to be asked for it.
-    pub(super) fn remembered(&self, query: &StoredObjectQuery, snapshot: &PoolSnapshot) -> Option<ObjectLocation> {
+    pub(super) fn remembered(
+        &self,
+        query: &StoredObjectQuery,
+        snapshot: &PoolSnapshot,
+    ) -> Option<ObjectLocation> {
         if let Some(engine) = self.known_engine(&query.id, snapshot) {
             return Some(ObjectLocation::At(engine));
         }

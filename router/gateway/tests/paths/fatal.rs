@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, OnceLock};
 
-use common_live::Hub;
+use common_live::LiveViewHub;
 use futures::future::join_all;
 use loadtest_scripted_engine::ProcessState::Running;
-use loadtest_scripted_engine::{Asked, TestEngine};
+use loadtest_scripted_engine::{ReceivedRequest, TestEngine};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -130,7 +130,7 @@ async fn copies_of_a_request_that_die_with_one_host_are_not_refused() {
 /// Gateways that share a scorer and eight engines.
 async fn start(gateways: usize) -> Vec<Site> {
     let engines = Vec::from_iter((1..=8).map(fragile_engine));
-    let hub = Hub::new(drop);
+    let hub = LiveViewHub::new(drop);
 
     let mut sites = Vec::new();
     for _ in 0..gateways {
@@ -156,7 +156,7 @@ fn fragile_engine(port: u16) -> TestEngine {
     itself.get_or_init(|| engine).clone()
 }
 
-async fn play(mut asked: Asked, engine: TestEngine) {
+async fn play(mut asked: ReceivedRequest, engine: TestEngine) {
     let script = asked.header("x-script").unwrap().to_owned();
     if script.starts_with("error") {
         asked.answer(500, "connection: close\r\n", "{}").await;

@@ -91,7 +91,9 @@ impl<'a> Inference<'a> {
     /// `None` if the connection ends.
     pub(crate) async fn serve(&self, stream: &mut DuplexStream) -> Option<()> {
         match self.visit.kv_source {
-            Some(kv_source) => self.log(&format!("is asked, and is to read from Engine({kv_source})")),
+            Some(kv_source) => self.log(&format!(
+                "is asked, and is to read from Engine({kv_source})"
+            )),
             None => self.log("is asked"),
         }
         self.keep_rid_until(Duration::MAX);
@@ -300,9 +302,10 @@ impl<'a> Inference<'a> {
         ];
 
         !reader.reads_from(&self.world.scenario.fleet.engines[kv_source])
-            || self
-                .world
-                .has(Part::Pair(kv_source, reader.id), FaultKind::RefusedHandshake)
+            || self.world.has(
+                Part::Pair(kv_source, reader.id),
+                FaultKind::RefusedHandshake,
+            )
             || refusing
                 .into_iter()
                 .any(|kind| self.world.has(Part::Engine(kv_source), kind))

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use common_live::Hub;
+use common_live::LiveViewHub;
 use proto_api::{Failure, v1};
 use router_decision::{ScorerApi, ScorerRequest};
 
@@ -16,7 +16,7 @@ const BLOCK_TOKENS: u32 = 16;
 
 pub(crate) struct FixedScorer {
     answer: v1::ScoreResponse,
-    pub(crate) hub: Option<Arc<Hub>>,
+    pub(crate) hub: Option<Arc<LiveViewHub>>,
 }
 
 impl FixedScorer {
@@ -52,7 +52,7 @@ impl ScorerApi for FixedScorer {
         Ok(self.answer.clone())
     }
 
-    fn hub(&self) -> Option<Arc<Hub>> {
+    fn hub(&self) -> Option<Arc<LiveViewHub>> {
         self.hub.clone()
     }
 

@@ -4,11 +4,11 @@ use std::future::{pending, ready};
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_live::Hub;
+use common_live::LiveViewHub;
 use futures::future::join_all;
 use loadtest_scripted_engine::ProcessState::{Frozen, Killed, PortClosed, Running, Terminated};
 use loadtest_scripted_engine::wire::{self, STREAM_END};
-use loadtest_scripted_engine::{Asked, TestEngine};
+use loadtest_scripted_engine::{ReceivedRequest, TestEngine};
 use router_decision::{Decider, PickerSettings, Scorers};
 use router_discovery::{PoolEndpoint, PoolView};
 use router_gateway::{Gateway, GatewaySettings, GatewayStats, Keys};
@@ -272,7 +272,7 @@ async fn a_client_that_leaves_a_queued_stream_ends_its_request() {
 
 #[tokio::test(start_paused = true)]
 async fn an_endpoint_that_is_a_gateway_keeps_its_requests_while_it_drains() {
-    let inner_gateway = |mut asked: Asked| async move {
+    let inner_gateway = |mut asked: ReceivedRequest| async move {
         match asked.path() {
             "/health" => {
                 asked
@@ -322,7 +322,7 @@ async fn higher_response_patience_survives_a_longer_freeze() {
 
 #[tokio::test(start_paused = true)]
 async fn long_prompt_from_another_gateway_defers_hang_detection() {
-    let hub = Hub::new(drop);
+    let hub = LiveViewHub::new(drop);
     let joined = || Options {
         hub: Some(Arc::clone(&hub)),
         ..Options::default()
@@ -394,7 +394,7 @@ async fn retry_of_a_queued_request_is_routed_by_current_load() {
 async fn abort_is_retried_only_at_arrival_and_without_output() {
     for (millis, text, retries) in [(1_500, "", 1), (1_500, "a", 0), (5_000, "", 0)] {
         for script in ["streamed", "unstreamed"] {
-            let aborts = move |mut asked: Asked| async move {
+            let aborts = move |mut asked: ReceivedRequest| async move {
                 let body =
                     json!({"choices": [{"text": text, "finish_reason": "abort"}]}).to_string();
                 if script == "streamed" {
@@ -433,7 +433,7 @@ fn engine_at(address: ([u8; 4], u16)) -> TestEngine {
     engine
 }
 
-async fn play(mut asked: Asked) {
+async fn play(mut asked: ReceivedRequest) {
     let script = asked.header("x-script").unwrap_or_default().to_owned();
     let is_first_engine = asked.header("host") == Some("127.0.0.1:1");
     if script.starts_with("unstreamed") {
@@ -503,7 +503,7 @@ pub(crate) struct Site {
 pub(crate) struct Options {
     pub(crate) gateway: GatewaySettings,
     pub(crate) picker: PickerSettings,
-    pub(crate) hub: Option<Arc<Hub>>,
+    pub(crate) hub: Option<Arc<LiveViewHub>>,
 }
 
 impl Site {

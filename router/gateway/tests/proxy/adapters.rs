@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use crate::peers::CHAT;
-use crate::world::{Asked, PATIENCE, TestEngine, TestGateway};
+use crate::world::{PATIENCE, ReceivedRequest, TestEngine, TestGateway};
 
 const ADAPTER: &str = r#"{"model":"sql"}"#;
 
@@ -15,7 +15,7 @@ const ADAPTER: &str = r#"{"model":"sql"}"#;
 static RESOLVING: Mutex<Vec<SocketAddr>> = Mutex::new(Vec::new());
 static LOADED: Mutex<Vec<SocketAddr>> = Mutex::new(Vec::new());
 
-async fn vllm(mut asked: Asked) {
+async fn vllm(mut asked: ReceivedRequest) {
     let address = asked.address;
     let is_in = |engines: &Mutex<Vec<SocketAddr>>| engines.lock().unwrap().contains(&address);
     let close = "connection: close\r\n";

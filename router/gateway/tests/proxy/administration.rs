@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::good;
 use crate::guard::keys;
-use crate::world::{Asked, TestEngine, TestGateway, nobody};
+use crate::world::{ReceivedRequest, TestEngine, TestGateway, nobody};
 
 const LOAD: &str = "POST /v1/load_lora_adapter";
 
@@ -72,10 +72,12 @@ async fn engines_header_selects_all_engines_a_model_or_one_address() {
 
 #[tokio::test]
 async fn admin_broadcast_reports_each_engines_outcome() {
-    let busy =
-        |mut asked: Asked| async move { asked.answer(200, "", r#"{"success":false}"#).await };
-    let refusing = |mut asked: Asked| async move { asked.answer(400, "", "no such path").await };
-    let closing = TestEngine::start("q", |_: Asked| async {}).await;
+    let busy = |mut asked: ReceivedRequest| async move {
+        asked.answer(200, "", r#"{"success":false}"#).await
+    };
+    let refusing =
+        |mut asked: ReceivedRequest| async move { asked.answer(400, "", "no such path").await };
+    let closing = TestEngine::start("q", |_: ReceivedRequest| async {}).await;
     let addresses = [
         TestEngine::start("q", good).await.address,
         TestEngine::start("q", busy).await.address,

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::fleet::Site;
 use crate::guard::keys;
 use crate::peers::CHAT;
-use crate::world::{Asked, TestEngine};
+use crate::world::{ReceivedRequest, TestEngine};
 use crate::{busy, cut, good};
 
 const BODY: &str = r#"{"model":"chat"}"#;
@@ -71,8 +71,9 @@ async fn configured_model_without_engines_is_listed_and_gets_503() {
         ..PickerSettings::default()
     })
     .await;
-    let refusing =
-        |mut asked: Asked| async move { asked.answer(404, "connection: close\r\n", "{}").await };
+    let refusing = |mut asked: ReceivedRequest| async move {
+        asked.answer(404, "connection: close\r\n", "{}").await
+    };
     let engine = TestEngine::start("v1", refusing).await;
     site.list(&[engine.address], &[]).await;
     site.gateway.engines.asked().await;

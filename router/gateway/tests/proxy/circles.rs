@@ -3,7 +3,7 @@
 use crate::fleet::{Site, eventually};
 use crate::good;
 use crate::peers::CHAT;
-use crate::world::{Asked, TestEngine, TestGateway};
+use crate::world::{ReceivedRequest, TestEngine, TestGateway};
 
 async fn sites(count: usize) -> Vec<Site> {
     futures::future::join_all((0..count).map(|_| Site::start())).await
@@ -60,7 +60,7 @@ async fn routing_loop_through_a_peer_is_refused() {
 
 #[tokio::test]
 async fn looped_request_is_not_forwarded_again_via_another_replica() {
-    async fn circle(mut asked: Asked) {
+    async fn circle(mut asked: ReceivedRequest) {
         asked.answer(508, "connection: close\r\n", "").await;
     }
     let next = TestEngine::start("q", circle).await;

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::world::{Asked, PATIENCE, TestEngine, TestGateway, until};
+use crate::world::{PATIENCE, ReceivedRequest, TestEngine, TestGateway, until};
 
 const BODY: &str = r#"{"prompt": "Hello", "model": "q", "stream": true}"#;
 const HANDED: &str = r#"{"kv_transfer_params":{"remote_block_ids":[[7]]}}"#;
@@ -27,7 +27,7 @@ const CLOSE: &str = "connection: close\r\n";
 /// Engines of one role, and the requests that any of them gets.
 struct Side {
     endpoints: Vec<Arc<PoolEndpoint>>,
-    requests: mpsc::Receiver<Asked>,
+    requests: mpsc::Receiver<ReceivedRequest>,
     engines: Vec<TestEngine>,
 }
 
@@ -61,13 +61,13 @@ impl Side {
         }
     }
 
-    async fn next(&mut self) -> Asked {
+    async fn next(&mut self) -> ReceivedRequest {
         let next = timeout(PATIENCE, self.requests.recv()).await;
         next.expect("no request").unwrap()
     }
 }
 
-async fn serve(mut asked: Asked, test: mpsc::Sender<Asked>) {
+async fn serve(mut asked: ReceivedRequest, test: mpsc::Sender<ReceivedRequest>) {
     match asked.path() {
         "/v1/completions" | "/generate" | "/invocations" | "/vertex_generate" => {
             drop(test.send(asked).await)
@@ -131,7 +131,7 @@ impl Apart {
     }
 
     /// The client, and the decode engine's request with vLLM's hand-over.
-    async fn handed_over(&mut self) -> (TcpStream, Asked) {
+    async fn handed_over(&mut self) -> (TcpStream, ReceivedRequest) {
         let client = self.send().await;
         let mut first = self.prefill.next().await;
         first.answer(200, CLOSE, HANDED).await;
@@ -159,23 +159,23 @@ impl Apart {
     }
 }
 
-fn body(asked: &Asked) -> Value {
+fn body(asked: &ReceivedRequest) -> Value {
     serde_json::from_str(&asked.body).unwrap()
 }
 
-fn params(asked: &Asked) -> Value {
+fn params(asked: &ReceivedRequest) -> Value {
     body(asked)["kv_transfer_params"].take()
 }
 
-fn transfer_id(asked: &Asked) -> String {
+fn transfer_id(asked: &ReceivedRequest) -> String {
     params(asked)["transfer_id"].as_str().unwrap().to_owned()
 }
 
-fn address(asked: &Asked) -> SocketAddr {
+fn address(asked: &ReceivedRequest) -> SocketAddr {
     asked.address
 }
 
-async fn answers(mut asked: Asked, client: &mut TcpStream) {
+async fn answers(mut asked: ReceivedRequest, client: &mut TcpStream) {
     asked.stream().await;
     asked.event("token").await;
     until(client, "data: token").await;

@@ -7,12 +7,12 @@ use router_gateway::{GatewaySettings, Keys};
 use router_monitor::EngineState;
 
 use crate::good;
-use crate::world::{Asked, TestEngine, TestGateway};
+use crate::world::{ReceivedRequest, TestEngine, TestGateway};
 
 #[tokio::test]
 async fn an_engine_that_has_worked_on_a_request_does_not_get_it_again() {
     static COMPUTED: AtomicUsize = AtomicUsize::new(0);
-    async fn cut_late(mut asked: Asked) {
+    async fn cut_late(mut asked: ReceivedRequest) {
         while asked.head.starts_with("GET") {
             asked.answer(200, "", "{}").await;
             let Some(next) = asked.next_request().await else {
@@ -33,7 +33,7 @@ async fn an_engine_that_has_worked_on_a_request_does_not_get_it_again() {
 
 #[tokio::test]
 async fn model_lists_are_fetched_with_the_first_clients_key() {
-    async fn keyed(mut asked: Asked) {
+    async fn keyed(mut asked: ReceivedRequest) {
         let has_key = asked.head.contains("Bearer secret");
         let status = if has_key { 200 } else { 401 };
         let models = r#"{"data":[{"id":"z"}]}"#;
@@ -74,7 +74,7 @@ async fn gateway_health_reports_a_hung_engine_with_a_short_silence_timeout() {
     assert!(health.ends_with("no engine answers\n"), "{health}");
 }
 
-async fn hang(mut asked: Asked) {
+async fn hang(mut asked: ReceivedRequest) {
     asked.closed().await;
 }
 
@@ -87,7 +87,7 @@ fn states(gateway: &TestGateway) -> Vec<EngineState> {
         .collect()
 }
 
-async fn fails(mut asked: Asked) {
+async fn fails(mut asked: ReceivedRequest) {
     asked.answer(500, "connection: close\r\n", "dead").await;
 }
 
@@ -104,7 +104,7 @@ async fn an_engine_that_only_fails_costs_no_request_and_is_left_out() {
 
 #[tokio::test]
 async fn requests_that_fail_everywhere_take_no_engine_out() {
-    async fn picky(asked: Asked) {
+    async fn picky(asked: ReceivedRequest) {
         match asked.body.contains("bad") {
             true => fails(asked).await,
             false => good(asked).await,
@@ -131,7 +131,7 @@ async fn requests_that_fail_everywhere_take_no_engine_out() {
 
 #[tokio::test]
 async fn unlisted_model_is_tried_at_an_engine_of_each_base_model() {
-    async fn unknown(mut asked: Asked) {
+    async fn unknown(mut asked: ReceivedRequest) {
         asked.answer(404, "connection: close\r\n", "its own").await;
     }
 
@@ -153,7 +153,7 @@ async fn unlisted_model_is_tried_at_an_engine_of_each_base_model() {
 
 #[tokio::test]
 async fn an_engine_that_breaks_its_answers_off_is_left_out() {
-    async fn one_event(mut asked: Asked) {
+    async fn one_event(mut asked: ReceivedRequest) {
         asked.stream().await;
         asked.event("{}").await;
     }
@@ -171,7 +171,7 @@ async fn an_engine_that_breaks_its_answers_off_is_left_out() {
 
 #[tokio::test]
 async fn a_retry_passes_over_engines_that_have_just_been_full() {
-    async fn full(mut asked: Asked) {
+    async fn full(mut asked: ReceivedRequest) {
         asked.answer(429, "connection: close\r\n", "full").await;
     }
     let mut engines = vec![TestEngine::start("q", good).await.address];

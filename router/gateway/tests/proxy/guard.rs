@@ -5,7 +5,7 @@ use router_gateway::{GatewaySettings, Keys};
 
 use crate::fleet::{Site, eventually};
 use crate::good;
-use crate::world::{Asked, TestEngine, TestGateway};
+use crate::world::{ReceivedRequest, TestEngine, TestGateway};
 
 pub(crate) fn keys(lines: &str) -> Keys {
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -137,10 +137,10 @@ async fn a_key_reaches_only_its_models() {
 
 #[tokio::test]
 async fn stored_objects_are_routed_to_their_engine_and_preflights_cause_no_lookup() {
-    async fn has_none(mut asked: Asked) {
+    async fn has_none(mut asked: ReceivedRequest) {
         asked.answer(404, "", "{}").await;
     }
-    async fn has_all(mut asked: Asked) {
+    async fn has_all(mut asked: ReceivedRequest) {
         let lacks = asked.head.starts_with("GET /v1/images/i-1 ");
         asked
             .answer(if lacks { 404 } else { 200 }, "", r#"{"id": "job-1"}"#)
@@ -183,7 +183,7 @@ async fn stored_objects_are_routed_to_their_engine_and_preflights_cause_no_looku
 #[tokio::test]
 async fn gateway_responses_allow_the_cors_origins_that_engines_allow() {
     /// Wants a key that the gateway lacks, as vLLM does with `--api-key`.
-    async fn allows_one(mut asked: Asked) {
+    async fn allows_one(mut asked: ReceivedRequest) {
         let allows = asked.head.contains("origin: https://chat.example");
         let (status, header) = match asked.head.starts_with("OPTIONS") {
             true if allows => (200, "access-control-allow-origin: https://chat.example\r\n"),
@@ -229,7 +229,7 @@ async fn gateway_responses_allow_the_cors_origins_that_engines_allow() {
 
 #[tokio::test]
 async fn redirect_stays_on_the_gateway_and_cross_origin_administration_is_refused() {
-    async fn redirects(mut asked: Asked) {
+    async fn redirects(mut asked: ReceivedRequest) {
         let own = asked.address;
         asked
             .answer(

@@ -8,7 +8,7 @@ use router_monitor::{AdapterRecord, Engine};
 use serde_json::{Value, json};
 
 use crate::fleet::{Site, eventually};
-use crate::world::{Asked, PATIENCE, TestEngine};
+use crate::world::{PATIENCE, ReceivedRequest, TestEngine};
 
 const LOAD: &str = "/v1/load_lora_adapter";
 const UNLOAD: &str = "/v1/unload_lora_adapter";
@@ -16,7 +16,7 @@ const SQL: &str = r#"{"lora_name":"sql","lora_path":"/sql","is_3d_lora_weight":t
 
 async fn vllm(base_model: &'static str) -> TestEngine {
     let has_adapter = Arc::new(AtomicBool::new(false));
-    TestEngine::start("", move |mut asked: Asked| {
+    TestEngine::start("", move |mut asked: ReceivedRequest| {
         if asked.head.starts_with("POST") {
             has_adapter.store(asked.head.contains(LOAD), Relaxed);
         }

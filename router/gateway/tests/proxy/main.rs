@@ -27,15 +27,15 @@ use router_gateway::{GatewaySettings, Keys};
 use router_openai::ResponseFault;
 use tokio::io::AsyncWriteExt;
 
-use world::{Asked, PATIENCE, TestEngine, TestGateway, nobody, until, until_end};
+use world::{PATIENCE, ReceivedRequest, TestEngine, TestGateway, nobody, until, until_end};
 
-async fn good(mut asked: Asked) {
+async fn good(mut asked: ReceivedRequest) {
     asked.answer(200, "", "good").await;
 }
 
-async fn cut(_: Asked) {}
+async fn cut(_: ReceivedRequest) {}
 
-async fn busy(mut asked: Asked) {
+async fn busy(mut asked: ReceivedRequest) {
     asked.answer(429, "retry-after: 7\r\n", "busy").await;
 }
 
@@ -110,7 +110,7 @@ async fn a_gateway_is_healthy_while_an_engine_answers() {
 
 #[tokio::test]
 async fn an_engine_stops_when_its_client_leaves() {
-    async fn wait(mut asked: Asked) {
+    async fn wait(mut asked: ReceivedRequest) {
         if asked.body.contains("stream") {
             asked.stream().await;
         }
@@ -143,7 +143,7 @@ async fn an_engine_stops_when_its_client_leaves() {
 
 #[tokio::test]
 async fn broken_stream_is_neither_terminated_cleanly_nor_retried() {
-    async fn one_event(mut asked: Asked) {
+    async fn one_event(mut asked: ReceivedRequest) {
         asked.stream().await;
         asked.event("one").await;
     }
@@ -165,7 +165,7 @@ async fn broken_stream_is_neither_terminated_cleanly_nor_retried() {
 
 #[tokio::test]
 async fn silent_engine_causes_keep_alive_comments_and_then_a_timeout() {
-    async fn silent(mut asked: Asked) {
+    async fn silent(mut asked: ReceivedRequest) {
         if asked.body.contains("stream") {
             asked.stream().await;
             asked.event("one").await;
@@ -198,13 +198,13 @@ async fn silent_engine_causes_keep_alive_comments_and_then_a_timeout() {
 
 #[tokio::test]
 async fn a_stored_response_is_found_on_the_engine_that_made_it() {
-    async fn respond(mut asked: Asked) {
+    async fn respond(mut asked: ReceivedRequest) {
         let made = asked.head.starts_with("POST /v1/responses ");
         let has = asked.head.contains("resp_of_b");
         let status = if made || has { 200 } else { 404 };
         asked.answer(status, "", r#"{"id":"resp_of_b"}"#).await;
     }
-    async fn has_none(mut asked: Asked) {
+    async fn has_none(mut asked: ReceivedRequest) {
         asked.answer(404, "", "{}").await;
     }
 
@@ -281,7 +281,7 @@ async fn clients_need_a_key_and_engines_get_their_own() {
 
 #[tokio::test]
 async fn websocket_is_tunnelled_and_administration_is_refused() {
-    async fn echo(mut asked: Asked) {
+    async fn echo(mut asked: ReceivedRequest) {
         assert!(asked.head.contains("upgrade: websocket"), "{}", asked.head);
         let head = "HTTP/1.1 101 x\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\nwelcome";
         asked.stream.write_all(head.as_bytes()).await.unwrap();
@@ -341,7 +341,7 @@ async fn bodies_beyond_the_limits_are_refused() {
 
 #[tokio::test]
 async fn a_shutdown_lets_answers_finish() {
-    async fn slow(mut asked: Asked) {
+    async fn slow(mut asked: ReceivedRequest) {
         asked.stream().await;
         asked.event("one").await;
         tokio::time::sleep(Duration::from_millis(300)).await;

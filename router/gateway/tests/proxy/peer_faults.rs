@@ -5,7 +5,7 @@ use router_monitor::EngineState;
 
 use crate::good;
 use crate::peers::{CHAT, broken, cluster, file, mock_peer, peer};
-use crate::world::{Asked, TestEngine};
+use crate::world::{ReceivedRequest, TestEngine};
 
 #[tokio::test]
 async fn a_failing_model_of_a_peer_is_avoided_and_its_other_model_is_not() {
@@ -34,7 +34,7 @@ async fn a_failing_model_of_a_peer_is_avoided_and_its_other_model_is_not() {
 
 #[tokio::test]
 async fn a_client_is_not_blamed_for_the_gateways_revoked_key() {
-    async fn revoked(mut asked: Asked) {
+    async fn revoked(mut asked: ReceivedRequest) {
         if !asked.head.starts_with("POST") {
             return mock_peer(asked, 0).await;
         }

@@ -17,7 +17,7 @@ use tokio::sync::{Notify, watch};
 use crate::fleet::eventually;
 use crate::good;
 use crate::peers::{CHAT, cluster, mock_peer, peer};
-use crate::world::{Asked, PATIENCE, TestEngine, TestGateway, until, until_end, view_of};
+use crate::world::{PATIENCE, ReceivedRequest, TestEngine, TestGateway, until, until_end, view_of};
 
 const FAR: &str = r#"{"model":"far"}"#;
 
@@ -154,7 +154,7 @@ async fn region_limited_request_behind_envoy_reaches_a_peer_only_if_no_fallback_
 #[tokio::test]
 async fn peer_added_before_a_retry_gets_the_hop_header() {
     static MAY_FAIL: Notify = Notify::const_new();
-    async fn fails_later(mut asked: Asked) {
+    async fn fails_later(mut asked: ReceivedRequest) {
         MAY_FAIL.notified().await;
         asked.answer(503, "connection: close\r\n", "").await;
     }

@@ -9,10 +9,10 @@ use tokio::net::TcpStream;
 
 use crate::fleet::{Site, eventually};
 use crate::peers::CHAT;
-use crate::world::{Asked, TestEngine};
+use crate::world::{ReceivedRequest, TestEngine};
 
 /// Has model `q` and its adapter `lora`. Never answers a request of [`keep_open`].
-async fn loaded(mut asked: Asked, waiting: u32, running: u32) {
+async fn loaded(mut asked: ReceivedRequest, waiting: u32, running: u32) {
     if asked.body.contains("endless") {
         return endless(asked).await;
     }
@@ -24,7 +24,7 @@ async fn loaded(mut asked: Asked, waiting: u32, running: u32) {
     asked.answer(200, "connection: close\r\n", &body).await;
 }
 
-async fn endless(_open: Asked) {
+async fn endless(_open: ReceivedRequest) {
     std::future::pending().await
 }
 

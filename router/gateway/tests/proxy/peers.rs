@@ -9,7 +9,7 @@ use router_discovery::PeerSettings;
 use router_gateway::{GatewaySettings, Keys};
 
 use crate::good;
-use crate::world::{Asked, PATIENCE, TestEngine, TestGateway};
+use crate::world::{PATIENCE, ReceivedRequest, TestEngine, TestGateway};
 
 pub(crate) const CHAT: &str = "POST /v1/chat/completions";
 
@@ -60,12 +60,12 @@ fn keys(clients: &tempfile::NamedTempFile) -> Keys {
     Keys::read(Some(clients.path().to_owned()), None).unwrap()
 }
 
-pub(crate) async fn broken(mut asked: Asked) {
+pub(crate) async fn broken(mut asked: ReceivedRequest) {
     asked.answer(500, "connection: close\r\n", "broken").await;
 }
 
 /// Answers as a peer's gateway would, with one engine of model `far` at this load.
-pub(crate) async fn mock_peer(mut asked: Asked, waiting: u32) {
+pub(crate) async fn mock_peer(mut asked: ReceivedRequest, waiting: u32) {
     let load = format!(r#"{{"ranks":1,"waiting":{waiting}}}"#);
     let body = match asked.head.split([' ', '?']).nth(1).unwrap_or_default() {
         "/kvatlas/load" => format!(r#"{{"models_hash":1,"all":{load},"models":{{"far":{load}}}}}"#),
@@ -186,7 +186,7 @@ async fn administration_for_all_engines_leaves_peers_out() {
 #[tokio::test]
 async fn a_request_leaves_a_peer_that_goes_silent_before_its_first_token() {
     static IS_CUT: AtomicBool = AtomicBool::new(false);
-    async fn cut_by_a_request(mut asked: Asked) {
+    async fn cut_by_a_request(mut asked: ReceivedRequest) {
         if asked.head.starts_with("POST") {
             IS_CUT.store(true, Ordering::Relaxed);
             asked.stream().await;
@@ -215,7 +215,7 @@ async fn a_request_leaves_a_peer_that_goes_silent_before_its_first_token() {
 
 #[tokio::test]
 async fn key_model_restrictions_apply_at_a_peer() {
-    async fn has_nothing(mut asked: Asked) {
+    async fn has_nothing(mut asked: ReceivedRequest) {
         asked.answer(404, "connection: close\r\n", "").await;
     }
 
@@ -309,10 +309,10 @@ async fn retries_are_limited_to_three_engines_across_all_clusters() {
 
 #[tokio::test]
 async fn an_object_that_a_peer_stores_is_found_through_any_gateway() {
-    async fn lacks(mut asked: Asked) {
+    async fn lacks(mut asked: ReceivedRequest) {
         asked.answer(404, "connection: close\r\n", "").await;
     }
-    async fn has(mut asked: Asked) {
+    async fn has(mut asked: ReceivedRequest) {
         asked.answer(200, "connection: close\r\n", "stored").await;
     }
 
@@ -334,7 +334,7 @@ async fn an_object_that_a_peer_stores_is_found_through_any_gateway() {
 
 #[tokio::test]
 async fn clients_can_read_the_mean_load_and_only_peers_the_cache_keys() {
-    async fn loaded(mut asked: Asked, load: &str) {
+    async fn loaded(mut asked: ReceivedRequest, load: &str) {
         let body = match asked.head.starts_with("GET /metrics") {
             true => load,
             false => r#"{"data":[{"id":"q"}]}"#,

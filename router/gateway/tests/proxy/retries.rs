@@ -8,7 +8,7 @@ use router_gateway::Keys;
 
 use crate::fleet::eventually;
 use crate::peers::{CHAT, broken, cluster, peer};
-use crate::world::{Asked, TestEngine, TestGateway, nobody};
+use crate::world::{ReceivedRequest, TestEngine, TestGateway, nobody};
 use crate::{busy, cut, good};
 
 const NO_RETRY: &str = "x-should-retry: false";
@@ -24,7 +24,7 @@ async fn engine(behavior: &str) -> TestEngine {
 }
 
 /// A stream fails behind its head, as at vLLM.
-async fn fatal(mut asked: Asked) {
+async fn fatal(mut asked: ReceivedRequest) {
     if !asked.body.contains("stream") {
         return broken(asked).await;
     }
@@ -34,7 +34,7 @@ async fn fatal(mut asked: Asked) {
     asked.end_stream().await;
 }
 
-async fn full(mut asked: Asked) {
+async fn full(mut asked: ReceivedRequest) {
     asked.answer(503, "connection: close\r\n", "full").await;
 }
 
@@ -121,7 +121,7 @@ async fn chained_gateway_leaves_a_try_for_the_next_one() {
 #[tokio::test]
 async fn copy_that_a_chained_gateway_may_have_passed_on_counts_as_an_attempt() {
     // Cuts a fatal request on a reused connection, and fails its second copy at two engines.
-    async fn inner(mut asked: Asked) {
+    async fn inner(mut asked: ReceivedRequest) {
         while !asked.body.contains("fatal") {
             asked.answer(200, "x-kvatlas-gateways: 1\r\n", "{}").await;
             let Some(next) = asked.next_request().await else {

@@ -5,9 +5,9 @@ use std::time::Duration;
 use router_gateway::{GatewaySettings, Keys};
 use tokio::io::AsyncWriteExt;
 
-use crate::world::{Asked, TestEngine, TestGateway, until, until_end};
+use crate::world::{ReceivedRequest, TestEngine, TestGateway, until, until_end};
 
-async fn endless(mut asked: Asked) {
+async fn endless(mut asked: ReceivedRequest) {
     if asked.head.contains("upgrade: websocket") {
         let head = "HTTP/1.1 101 x\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\nbegun";
         asked.stream.write_all(head.as_bytes()).await.unwrap();

@@ -7,14 +7,14 @@ use router_gateway::{GatewaySettings, Keys};
 use tokio::time::Instant;
 
 use crate::peers::peer;
-use crate::world::{Asked, PATIENCE, TestEngine, TestGateway, nobody};
+use crate::world::{PATIENCE, ReceivedRequest, TestEngine, TestGateway, nobody};
 
-async fn lacks(mut asked: Asked) {
+async fn lacks(mut asked: ReceivedRequest) {
     asked.answer(404, "connection: close\r\n", "{}").await;
 }
 
 /// Has every response whose id begins with `resp_held`.
-async fn holds(mut asked: Asked) {
+async fn holds(mut asked: ReceivedRequest) {
     if asked.head.contains("resp_held") || asked.body.contains("resp_held") {
         asked.answer(200, "connection: close\r\n", "held").await;
     } else {
@@ -69,7 +69,7 @@ async fn stored_response_lookup_asks_the_conversations_engine_first() {
 
 #[tokio::test]
 async fn stored_response_is_found_beyond_the_conversations_engine() {
-    async fn creates(mut asked: Asked) {
+    async fn creates(mut asked: ReceivedRequest) {
         if asked.body.contains("first turn") {
             asked.answer(200, "", r#"{"id":"resp_0"}"#).await;
         } else {
@@ -106,7 +106,7 @@ async fn lookup_miss_is_cached_per_api_key() {
 
 #[tokio::test]
 async fn lookup_error_is_not_cached_as_a_miss() {
-    let engine = TestEngine::start("q", |mut asked: Asked| async move {
+    let engine = TestEngine::start("q", |mut asked: ReceivedRequest| async move {
         asked.answer(503, "connection: close\r\n", "{}").await;
     })
     .await;
@@ -119,7 +119,7 @@ async fn lookup_error_is_not_cached_as_a_miss() {
 
 #[tokio::test]
 async fn an_object_is_not_called_missing_while_an_engine_does_not_answer() {
-    async fn has_a_route(mut asked: Asked) {
+    async fn has_a_route(mut asked: ReceivedRequest) {
         if asked.head.starts_with("POST /v1/audio/v2/speech ") {
             asked.answer(200, "connection: close\r\n", "spoken").await;
         } else {
@@ -189,7 +189,7 @@ async fn lookup_budget_holds_despite_cancelling_clients_and_serves_others() {
 
 #[tokio::test]
 async fn engine_404_refreshes_the_model_list_once_but_not_for_a_missing_stored_response() {
-    async fn refuses(mut asked: Asked) {
+    async fn refuses(mut asked: ReceivedRequest) {
         if asked.head.starts_with("GET /v1/models ") {
             let models = r#"{"data":[{"id":"q"}]}"#;
             asked.answer(200, "connection: close\r\n", models).await;

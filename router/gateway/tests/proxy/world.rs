@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-pub(crate) use loadtest_scripted_engine::{Asked, PATIENCE, TestEngine};
+pub(crate) use loadtest_scripted_engine::{PATIENCE, ReceivedRequest, TestEngine};
 use router_decision::{
     Decide, Decider, End, PickerSettings, RequestEvent, ResponseObserver, RouteRequest, Routed,
     Scorers, allowed,
 };
 use router_discovery::{
-    Discovery, PeerSettings, PoolEndpoint, PoolView, Strategy, TrackingRouting,
+    Discovery, PeerSettings, PoolEndpoint, PoolView, PreciseRoutingPolicy, Strategy,
 };
 use router_gateway::{Gateway, GatewaySettings, Keys};
 use router_monitor::{Engines, MonitorSettings};
@@ -80,7 +80,7 @@ pub(crate) fn view_of(engines: &[SocketAddr], peers: Vec<PeerSettings>) -> PoolV
         synced: true,
         endpoints: endpoints.collect(),
         peers: peers.map(Arc::new).collect(),
-        strategy: Strategy::Tracking(TrackingRouting::default()),
+        strategy: Strategy::Tracking(PreciseRoutingPolicy::default()),
         ..PoolView::default()
     }
 }

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use router_cost::{PickerBacklog, EngineCapacity, Policy};
+use router_cost::{EngineCapacity, PickerBacklog, Policy};
 
 use crate::{
     ClusterLoad, Engine, EngineId, EngineLoad, Engines, HealthTier, MeanLoad, PoolSnapshot,

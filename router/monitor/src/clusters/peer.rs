@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use common_engine::{Answer, CallError, EngineKey, ModelList};
+use common_engine::{EngineApiKey, EngineCallError, EngineResponse, ModelList};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use http::{HeaderValue, StatusCode};
 use parking_lot::Mutex;
@@ -31,7 +31,7 @@ const SELF_ADVICE: &str =
 /// What is known about a peer beside its [`Engine`].
 pub struct Peer {
     pub settings: Arc<PeerSettings>,
-    pub(crate) key: EngineKey,
+    pub(crate) key: EngineApiKey,
     /// See [`Engine::candidate_id`].
     pub(super) candidate_id: Mutex<Option<EngineId>>,
     sample: ArcSwapOption<PeerSample>,
@@ -273,8 +273,8 @@ impl PeerPoller<'_> {
         })
     }
 
-    fn note_whether_lost(&mut self, answer: &Result<Answer, CallError>) {
-        let is_refused = matches!(answer, Err(CallError::Connect(error)) if error.kind() == ErrorKind::ConnectionRefused);
+    fn note_whether_lost(&mut self, answer: &Result<EngineResponse, EngineCallError>) {
+        let is_refused = matches!(answer, Err(EngineCallError::Connect(error)) if error.kind() == ErrorKind::ConnectionRefused);
         self.peer.refuses_connections.store(is_refused, Relaxed);
 
         // A gateway that has closed its port may still finish its answers.
@@ -318,7 +318,7 @@ fn explains_waits(load: &ClusterLoad) -> bool {
     load.all.ranks > 0 && (is_busy || has_broken_model)
 }
 
-fn read_load(answer: Result<Answer, CallError>) -> Result<ClusterLoad, LoadFailure> {
+fn read_load(answer: Result<EngineResponse, EngineCallError>) -> Result<ClusterLoad, LoadFailure> {
     const NETWORK: &str =
         "check its gateway, the link, the URL's scheme, and that SSL_CERT_FILE has its authority";
     const OTHER: &str = "give the URL of the clients' port of `kvatlas gateway`, or upgrade it";

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::{Answer, Bytes, CallError};
+use common_engine::{Bytes, EngineCallError, EngineResponse};
 use common_server::diagnosis::with_causes;
 use futures::future::join_all;
 use http::header::AUTHORIZATION;
@@ -162,7 +162,7 @@ async fn send_with_either_key(
     request: Request<Bytes>,
     admin_key: Option<&HeaderValue>,
     timeout: Duration,
-) -> Result<Answer, CallError> {
+) -> Result<EngineResponse, EngineCallError> {
     if let Some(key) = admin_key
         && engine.kind().unwrap_or_default().traits().has_admin_key
     {
@@ -176,8 +176,8 @@ async fn send_with_either_key(
     engine.client().send_once(request, timeout).await
 }
 
-fn outcome(engine: &Engine, answer: Result<Answer, String>) -> EngineOutcome {
-    let json_or_text = |answer: &Answer| {
+fn outcome(engine: &Engine, answer: Result<EngineResponse, String>) -> EngineOutcome {
+    let json_or_text = |answer: &EngineResponse| {
         let body = &answer.body;
         serde_json::from_slice(body).unwrap_or_else(|_| String::from_utf8_lossy(body).into())
     };

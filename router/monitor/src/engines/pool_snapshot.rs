@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
-use router_discovery::{PoolEndpoint, PoolMemberKey, PoolView};
+use router_discovery::{PoolEndpoint, PoolView, UniqueEndpointKey};
 
 use super::SharedPoolState;
 use crate::{Engine, EngineId};
@@ -122,7 +122,7 @@ impl PoolSnapshot {
         let mut snapshots = Vec::new();
         for (index, pool) in pools.iter().enumerate() {
             let in_this_pool: HashSet<_> = pool.member_keys().collect();
-            let is_member = |key: &PoolMemberKey| {
+            let is_member = |key: &UniqueEndpointKey| {
                 in_this_pool.contains(key) || (index == 0 && !in_any_pool.contains(key))
             };
             snapshots.push(Arc::new(self.part(pool, is_member)));
@@ -130,7 +130,7 @@ impl PoolSnapshot {
         snapshots
     }
 
-    fn part(&self, pool: &PoolView, is_member: impl Fn(&PoolMemberKey) -> bool) -> Self {
+    fn part(&self, pool: &PoolView, is_member: impl Fn(&UniqueEndpointKey) -> bool) -> Self {
         let members = |endpoints: &[Arc<PoolEndpoint>], records: &[Arc<Engine>]| -> Vec<_> {
             let all = endpoints.iter().zip(records);
             all.filter(|(endpoint, _)| is_member(&endpoint.member_key()))

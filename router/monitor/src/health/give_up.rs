@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Health, MULTIMODAL_TIME, PoolRequestOutcomes, AwaitedFirstToken};
+use super::{AwaitedFirstToken, Health, MULTIMODAL_TIME, PoolRequestOutcomes};
 
 /// A request leaves an engine that has been silent for this long, or unhealthy without a sign of work.
 pub(crate) const GIVEN_UP_AFTER: Duration = Duration::from_secs(10);
@@ -73,7 +73,12 @@ impl Health {
     }
 
     /// Whether metrics that count tokens have stood still for `time` with running requests.
-    pub(crate) fn has_hung_for(&self, time: Duration, pool: &PoolRequestOutcomes, now: Instant) -> bool {
+    pub(crate) fn has_hung_for(
+        &self,
+        time: Duration,
+        pool: &PoolRequestOutcomes,
+        now: Instant,
+    ) -> bool {
         let since = self.progress.worked_at.max(self.progress.idle_at);
         self.progress.should_count_tokens() && self.is_past(since, time, pool, now)
     }

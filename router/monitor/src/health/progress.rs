@@ -82,7 +82,12 @@ impl Progress {
         waiting
     }
 
-    pub(crate) fn end_wait(&mut self, request: &AwaitedFirstToken, is_abandoned: bool, now: Instant) {
+    pub(crate) fn end_wait(
+        &mut self,
+        request: &AwaitedFirstToken,
+        is_abandoned: bool,
+        now: Instant,
+    ) {
         self.advance(now);
         self.waiting.remove(request);
 

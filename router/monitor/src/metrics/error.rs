@@ -1,12 +1,12 @@
 //! Why an engine's load could not be read.
 
-use common_engine::CallError;
+use common_engine::EngineCallError;
 
 /// Why a scrape failed. Every failure is retried.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ScrapeError {
     #[error(transparent)]
-    Call(#[from] CallError),
+    Call(#[from] EngineCallError),
     /// An answer without metrics. Redirects are not followed.
     #[error("status {status} instead of 200: is the engine serving /metrics on this port?")]
     Status { status: u16 },
@@ -69,8 +69,8 @@ impl ScrapeFault {
 impl ScrapeError {
     pub(crate) fn fault(&self) -> Option<ScrapeFault> {
         match self {
-            Self::Call(CallError::TimedOut { .. }) => Some(ScrapeFault::TimedOut),
-            Self::Call(CallError::TooLong { .. }) => Some(ScrapeFault::TooLong),
+            Self::Call(EngineCallError::TimedOut { .. }) => Some(ScrapeFault::TimedOut),
+            Self::Call(EngineCallError::TooLong { .. }) => Some(ScrapeFault::TooLong),
             Self::Status { status: 300..=399 } => Some(ScrapeFault::Redirected),
             Self::Status { status: 401 | 403 } => Some(ScrapeFault::Unauthorized),
             _ => None,
@@ -79,13 +79,13 @@ impl ScrapeError {
 
     pub(crate) fn kind_index(&self) -> usize {
         match self {
-            Self::Call(CallError::Address) => 0,
-            Self::Call(CallError::Connect(_)) => 1,
-            Self::Call(CallError::TimedOut { .. }) => 2,
-            Self::Call(CallError::Head(_)) => 3,
-            Self::Call(CallError::Body(_)) => 4,
+            Self::Call(EngineCallError::Address) => 0,
+            Self::Call(EngineCallError::Connect(_)) => 1,
+            Self::Call(EngineCallError::TimedOut { .. }) => 2,
+            Self::Call(EngineCallError::Head(_)) => 3,
+            Self::Call(EngineCallError::Body(_)) => 4,
             Self::Status { .. } => 5,
-            Self::Call(CallError::TooLong { .. }) => 6,
+            Self::Call(EngineCallError::TooLong { .. }) => 6,
             Self::Missing { .. } => 7,
             Self::Value { .. } => 8,
         }

@@ -63,7 +63,9 @@ pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, Scrap
         }
     }
 
-    kinds.iter_mut().for_each(EngineKindMetrics::fill_in_if_unused);
+    kinds
+        .iter_mut()
+        .for_each(EngineKindMetrics::fill_in_if_unused);
 
     // Without any load, the error names the missing metric as the engine's kind does.
     let kind = kinds
@@ -180,7 +182,12 @@ impl EngineKindMetrics {
             awake: MetricByRank::named("engine_sleep_state"),
             kv_tokens: MetricByRank::named("max_total_num_tokens"),
             external_hits: MetricByRank::named("external_prefix_cache_hits_total"),
-            work: names.work.iter().copied().map(MetricByRank::named).collect(),
+            work: names
+                .work
+                .iter()
+                .copied()
+                .map(MetricByRank::named)
+                .collect(),
             queues: names
                 .also_waiting
                 .iter()
@@ -272,7 +279,8 @@ impl EngineKindMetrics {
             ranks.push((*rank, rank_load));
         }
 
-        let has_counter = self.tokens.is_present() || self.work.iter().any(MetricByRank::is_present);
+        let has_counter =
+            self.tokens.is_present() || self.work.iter().any(MetricByRank::is_present);
         let external_hits = &self.external_hits;
         Ok(EngineLoad {
             ranks,
@@ -309,7 +317,12 @@ impl EngineKindMetrics {
             begun_requests,
             prefills: self.prefill.count.sum(),
             prefill_seconds: self.prefill.seconds.sum(),
-            prompt_tokens: self.prefill.prompt_tokens.iter().map(MetricByRank::sum).sum(),
+            prompt_tokens: self
+                .prefill
+                .prompt_tokens
+                .iter()
+                .map(MetricByRank::sum)
+                .sum(),
             computed_tokens: self.prefill.computed_tokens.sum(),
         }
     }

@@ -225,7 +225,10 @@ impl Engines {
         if setups.is_empty() {
             by_picker.remove(&picker);
         } else {
-            by_picker.insert(picker, setups.iter().copied().map(EngineSetupHash).collect());
+            by_picker.insert(
+                picker,
+                setups.iter().copied().map(EngineSetupHash).collect(),
+            );
         }
     }
 }

@@ -208,14 +208,17 @@ impl<E: Copy + Eq + Hash> PathEvidence<E> {
         weight: u32,
         now: Instant,
     ) -> &mut PartFailureRecord<E> {
-        let record = self.records.entry(part.clone()).or_insert_with(|| PartFailureRecord {
-            failures: 0,
-            weight: 0,
-            fault,
-            failed_at: now,
-            partners: Vec::new(),
-            next_probe: None,
-        });
+        let record = self
+            .records
+            .entry(part.clone())
+            .or_insert_with(|| PartFailureRecord {
+                failures: 0,
+                weight: 0,
+                fault,
+                failed_at: now,
+                partners: Vec::new(),
+                next_probe: None,
+            });
 
         record.failures = record.failures.saturating_add(1);
         record.weight = record.weight.saturating_add(weight);

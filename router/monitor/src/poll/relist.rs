@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use common_engine::EngineKey;
+use common_engine::EngineApiKey;
 use futures::future::join_all;
 use http::HeaderValue;
 use parking_lot::Mutex;
@@ -109,7 +109,7 @@ impl Engines {
         let client_key = if self.has_own_key() { None } else { client_key };
         let list_models = async |engine: &Engine| match &client_key {
             Some(key) => {
-                let client = engine.client().with_key(EngineKey::Header(key.clone()));
+                let client = engine.client().with_key(EngineApiKey::Header(key.clone()));
                 engine.list_models(&client).await
             }
             None => engine.list_models(engine.client()).await,
@@ -131,6 +131,6 @@ impl Engines {
     }
 
     fn has_own_key(&self) -> bool {
-        !matches!(self.shared.settings.key, EngineKey::None)
+        !matches!(self.shared.settings.key, EngineApiKey::None)
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::{Bytes, EngineKey, KvConnector, TransferRole};
+use common_engine::{Bytes, EngineApiKey, KvConnector, TransferRole};
 use http::{HeaderValue, Request};
 use loadtest_scripted_engine::{Answer, TestEngine};
 use router_discovery::{PoolEndpoint, PoolView};
@@ -79,7 +79,7 @@ async fn only_sglang_gets_the_admin_key_and_after_a_401_the_api_key() {
     let sglang = sglang("{}").await;
     sglang.route("/for_admins", 200, "");
     sglang.route("/for_users", 401, "");
-    let key = |key| EngineKey::Header(HeaderValue::from_static(key));
+    let key = |key| EngineApiKey::Header(HeaderValue::from_static(key));
     let settings = MonitorSettings {
         key: key("Bearer user"),
         admin_key: key("Bearer admin"),

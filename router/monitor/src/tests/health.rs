@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::health::{ReportedActivity, GenerationCheck, Health, PoolRequestOutcomes};
+use crate::health::{GenerationCheck, Health, PoolRequestOutcomes, ReportedActivity};
 use crate::{Cause, HealthTier, Outcome, PromptSize};
 
 struct Watched {

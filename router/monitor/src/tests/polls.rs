@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::{EngineKey, EngineKind, ModelList};
+use common_engine::{EngineApiKey, EngineKind, ModelList};
 use futures::FutureExt;
 use loadtest_scripted_engine::{Answer, TestEngine};
 use router_cost::{InFlightLoad, Load, Policy};
@@ -96,7 +96,7 @@ async fn scrapes_use_the_current_key_of_a_rotated_file() {
     let engine = TestEngine::with_metrics(Answer::Text(vllm(0, 0, 0.0))).await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "first\n").unwrap();
-    let metrics_key = EngineKey::from_file("key", Some(file.path().to_owned()));
+    let metrics_key = EngineApiKey::from_file("key", Some(file.path().to_owned()));
     let _pool = Pool::of(
         &[engine.address],
         MonitorSettings {

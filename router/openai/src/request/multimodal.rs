@@ -52,12 +52,16 @@ pub(crate) fn is_multimodal_data(text: &[u8]) -> bool {
         b'\\' => text[index + 1] == b'/',
         byte => byte.is_ascii_alphanumeric() || b"+/=-_".contains(&byte),
     };
-    text.len() > MULTIMODAL_ITEM_BYTES && (text.starts_with(b"data:") || (0..HEAD_BYTES).all(is_base64))
+    text.len() > MULTIMODAL_ITEM_BYTES
+        && (text.starts_with(b"data:") || (0..HEAD_BYTES).all(is_base64))
 }
 
 /// Bytes of a body that count as text.
 pub fn text_bytes(body: &[u8], multimodal_data: &[Range<usize>]) -> usize {
-    let beyond: usize = multimodal_data.iter().map(|range| range.len() - MULTIMODAL_ITEM_BYTES).sum();
+    let beyond: usize = multimodal_data
+        .iter()
+        .map(|range| range.len() - MULTIMODAL_ITEM_BYTES)
+        .sum();
     body.len() - beyond
 }
 
@@ -93,7 +97,10 @@ mod tests {
             (format!("iVBOR\\/{base64}"), true),
             (prose, false),
             ("\u{5317}".repeat(MULTIMODAL_ITEM_BYTES), false),
-            (format!("{}\\n", "x".repeat(76)).repeat(MULTIMODAL_ITEM_BYTES), false),
+            (
+                format!("{}\\n", "x".repeat(76)).repeat(MULTIMODAL_ITEM_BYTES),
+                false,
+            ),
         ] {
             assert_eq!(is_multimodal_data(text.as_bytes()), expected, "{text:.30}");
         }
@@ -106,9 +113,16 @@ mod tests {
         let second = 6 + 10_000 + 7;
         let multimodal_data = [6..10_006, second..second + 10_000];
         assert_eq!(&body[multimodal_data[1].clone()], picture);
-        assert_eq!(text_bytes(body.as_bytes(), &multimodal_data), body.len() - 2 * 5_904);
+        assert_eq!(
+            text_bytes(body.as_bytes(), &multimodal_data),
+            body.len() - 2 * 5_904
+        );
         let hash = "85757d9ef5868bb53472a6be8d81d1e3c398546b69b107141ad336053c40cb54";
-        let short = String::from_utf8(with_hashed_multimodal_data(body.as_bytes(), &multimodal_data)).unwrap();
+        let short = String::from_utf8(with_hashed_multimodal_data(
+            body.as_bytes(),
+            &multimodal_data,
+        ))
+        .unwrap();
         assert_eq!(short, format!(r#"{{"a":"{hash}","b":"{hash}"}}"#));
     }
 }

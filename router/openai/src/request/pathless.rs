@@ -5,7 +5,7 @@
 
 use memchr::memmem;
 
-use crate::{ApiPath, BodyFields, Headers, BodyMember};
+use crate::{ApiPath, BodyFields, BodyMember, Headers};
 
 impl ApiPath {
     /// `fields` must have been read from `body`.
@@ -17,7 +17,10 @@ impl ApiPath {
 
         if has(BodyMember::Messages) {
             // Anthropic requires `max_tokens`, except for counting tokens.
-            return match (is_anthropic(body, fields, headers), has(BodyMember::MaxTokens)) {
+            return match (
+                is_anthropic(body, fields, headers),
+                has(BodyMember::MaxTokens),
+            ) {
                 (true, true) => Self::Messages,
                 (true, false) => Self::Named,
                 (false, _) => Self::Chat,

@@ -184,13 +184,20 @@ mod tests {
 
         for stream in [stream.to_owned(), stream.replace('\n', "\r\n")] {
             let stream = stream.as_bytes();
-            let mut growing = (0..=stream.len()).map(|end| GenerationProgress::of_opening(&stream[..end]));
-            assert_eq!(growing.find(is_verdict).unwrap_or(GenerationProgress::None), whole);
+            let mut growing =
+                (0..=stream.len()).map(|end| GenerationProgress::of_opening(&stream[..end]));
+            assert_eq!(
+                growing.find(is_verdict).unwrap_or(GenerationProgress::None),
+                whole
+            );
 
             for length in [1, 7, 300] {
                 let mut opening = FirstEventBuffer::default();
                 let mut fed = stream.chunks(length).map(|piece| opening.feed(piece));
-                assert_eq!(fed.find(is_verdict).unwrap_or(GenerationProgress::None), whole);
+                assert_eq!(
+                    fed.find(is_verdict).unwrap_or(GenerationProgress::None),
+                    whole
+                );
             }
         }
         whole
@@ -245,7 +252,10 @@ mod tests {
     #[test]
     fn output_and_regular_ends_are_no_failure() {
         for name in ["v1.0.1-whole-echo.sse", "v1.0.1-whole-generate.sse"] {
-            assert_eq!(verdict(&recorded("sglang", name)), GenerationProgress::Token);
+            assert_eq!(
+                verdict(&recorded("sglang", name)),
+                GenerationProgress::Token
+            );
         }
 
         for data in [
@@ -290,7 +300,10 @@ mod tests {
             (r#"data: {"error":"out of memory"}"#, 500),
             ("event: error\ndata: no JSON", 500),
         ] {
-            assert_eq!(verdict(&format!("{event}\n\n")), GenerationProgress::Error(status));
+            assert_eq!(
+                verdict(&format!("{event}\n\n")),
+                GenerationProgress::Error(status)
+            );
         }
     }
 }

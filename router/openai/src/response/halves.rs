@@ -72,7 +72,9 @@ impl PrefillResponseFields {
         let answer = RawObject::parse(answer)?;
         half.cached_tokens = CachedTokens::read(&answer);
         if has_logprobs && path == ApiPath::Completion {
-            half.echoed = Some(EchoedPromptLogprobs::read(&elements(answer.get("choices")?)?)?);
+            half.echoed = Some(EchoedPromptLogprobs::read(&elements(
+                answer.get("choices")?,
+            )?)?);
         }
 
         let adds_something = half.cached_tokens.is_some() || half.echoed.is_some();

@@ -157,7 +157,10 @@ mod tests {
                 "event: response.created\ndata: {}\n\nevent: delta\ndata: {}\n\n",
                 GenerationProgress::Token,
             ),
-            ("data: {\"text\":\"error\"}\r\n\r\n", GenerationProgress::Token),
+            (
+                "data: {\"text\":\"error\"}\r\n\r\n",
+                GenerationProgress::Token,
+            ),
             (
                 "data: {\"error\": {\"code\": 400}}\n\ndata: [DONE]\n\n",
                 GenerationProgress::Error(400),
@@ -167,7 +170,11 @@ mod tests {
                 GenerationProgress::Error(500),
             ),
         ] {
-            assert_eq!(GenerationProgress::of_opening(piece.as_bytes()), expected, "{piece}");
+            assert_eq!(
+                GenerationProgress::of_opening(piece.as_bytes()),
+                expected,
+                "{piece}"
+            );
         }
     }
 
@@ -185,11 +192,18 @@ mod tests {
             " brief\"}}\n\nevent: response.in_progress\r\ndata: {",
             "}\r\n\r\n",
         ] {
-            assert_eq!(opening.feed(piece.as_bytes()), GenerationProgress::None, "{piece}");
+            assert_eq!(
+                opening.feed(piece.as_bytes()),
+                GenerationProgress::None,
+                "{piece}"
+            );
         }
 
         assert!(opening.0.len() < 4);
-        assert_eq!(opening.feed(b"event: delta\ndata: {}\n\n"), GenerationProgress::Token);
+        assert_eq!(
+            opening.feed(b"event: delta\ndata: {}\n\n"),
+            GenerationProgress::Token
+        );
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::end::{End, ResponseFault};
 use super::first_events::GenerationProgress;
 use super::last_events::StreamEndTracker;
-use super::sse::{LineAssembler, FirstEventBuffer, has_only_comments};
+use super::sse::{FirstEventBuffer, LineAssembler, has_only_comments};
 use super::usage::{BodyTail, Usage, in_line, media_type};
 use crate::encoding::{Coding, Inflater};
 use crate::{ApiPath, Refused};
@@ -84,13 +84,16 @@ impl ResponseTap {
 
     /// Whether a comment or an event may be added at this point of the body.
     pub fn may_insert(&self) -> bool {
-        let is_open = |events: &StreamEndTracker| events.is_between_events() && events.end().is_none();
+        let is_open =
+            |events: &StreamEndTracker| events.is_between_events() && events.end().is_none();
         !self.has_length && self.plain_events().is_some_and(is_open)
     }
 
     /// Whether an event has ended the stream, regularly or with an error.
     pub fn has_ended(&self) -> bool {
-        self.plain_events().and_then(StreamEndTracker::end).is_some()
+        self.plain_events()
+            .and_then(StreamEndTracker::end)
+            .is_some()
     }
 
     /// Whether a body that ends here is known to be incomplete.

@@ -423,7 +423,10 @@ mod tests {
         assert_eq!((ring.entries.len(), ring.running.len()), (3, 0));
         assert_eq!(
             ring.shortened_bytes,
-            ring.entries.values().map(EncodedDecision::bytes).sum::<usize>()
+            ring.entries
+                .values()
+                .map(EncodedDecision::bytes)
+                .sum::<usize>()
         );
         for number in 0..3_u64 {
             let found = of_request(&ring, number).unwrap();

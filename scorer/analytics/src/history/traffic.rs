@@ -3,7 +3,7 @@
 use proto_api::v1::{Decision, DecisionResult};
 use serde::Serialize;
 
-use crate::counters::{EngineCounterIncrease, CounterSums};
+use crate::counters::{CounterSums, EngineCounterIncrease};
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct TrafficSums {

@@ -17,9 +17,9 @@ use proto_api::v1::{
 };
 
 use super::hits::Basis;
-use super::reasons::{CauseKind, CacheMissReason};
-use super::sent_prompts::{SentPrefixMatch, SentPrompts, PrefixUsage};
-use super::tally::{SumKind, SavingsSums, SavingsTally};
+use super::reasons::{CacheMissReason, CauseKind};
+use super::sent_prompts::{PrefixUsage, SentPrefixMatch, SentPrompts};
+use super::tally::{SavingsSums, SavingsTally, SumKind};
 use crate::counters::CounterSums;
 
 /// The block size that is assumed where the engines' is unknown.
@@ -66,7 +66,8 @@ impl SentPrompts {
         let mut explanation = ComputedTokenReasons::new(cached, tokens.prompt);
 
         let checkpoints = PromptCheckpoint::unpack(checkpoints);
-        let own_use = PrefixUsage::of_request(decision, request.result, tokens, request.trace.obstacle());
+        let own_use =
+            PrefixUsage::of_request(decision, request.result, tokens, request.trace.obstacle());
         match self.compare(&checkpoints, own_use) {
             Some(comparison) => {
                 request.explain_by_index(&mut explanation);
@@ -194,10 +195,19 @@ impl<'a> AnsweredRequest<'a> {
         let is_retry = decision.endpoints[0].address != self.result.served_by;
         let confirmed = prediction.map_or(self.serving.cached_tokens, |it| it.confirmed_tokens);
         if is_retry {
-            explanation.up_to(held_anywhere, unless_ended(CacheMissReason::IneligibleHolder));
+            explanation.up_to(
+                held_anywhere,
+                unless_ended(CacheMissReason::IneligibleHolder),
+            );
         } else if held_anywhere > confirmed {
-            explanation.up_to(at_other_candidate.min(held_anywhere), CacheMissReason::BusyHolder);
-            explanation.up_to(held_anywhere, unless_ended(CacheMissReason::IneligibleHolder));
+            explanation.up_to(
+                at_other_candidate.min(held_anywhere),
+                CacheMissReason::BusyHolder,
+            );
+            explanation.up_to(
+                held_anywhere,
+                unless_ended(CacheMissReason::IneligibleHolder),
+            );
         }
 
         if at_other_candidate > expected {
@@ -206,7 +216,11 @@ impl<'a> AnsweredRequest<'a> {
     }
 
     /// Explains the tokens whose text was sent before, but whose blocks the index does not know.
-    fn explain_sent_text(&self, comparison: &SentPrefixMatch<'_>, explanation: &mut ComputedTokenReasons) {
+    fn explain_sent_text(
+        &self,
+        comparison: &SentPrefixMatch<'_>,
+        explanation: &mut ComputedTokenReasons,
+    ) {
         let start = explanation.end;
         let is_start_exact = self.decision.has_exact_events
             || (self.tokens.reported && Some(start) == self.tokens.cached);
@@ -217,15 +231,20 @@ impl<'a> AnsweredRequest<'a> {
 
         let reason = self.reason_of_sent_text(comparison, start, sent);
         let end = match reason {
-            CacheMissReason::Template | CacheMissReason::Truncated | CacheMissReason::PromptLogprobs => {
-                comparison.end_of_known_text(start)
-            }
+            CacheMissReason::Template
+            | CacheMissReason::Truncated
+            | CacheMissReason::PromptLogprobs => comparison.end_of_known_text(start),
             _ => sent,
         };
         explanation.up_to(end, reason);
     }
 
-    fn reason_of_sent_text(&self, comparison: &SentPrefixMatch<'_>, start: u32, sent: u32) -> CacheMissReason {
+    fn reason_of_sent_text(
+        &self,
+        comparison: &SentPrefixMatch<'_>,
+        start: u32,
+        sent: u32,
+    ) -> CacheMissReason {
         let trace = &self.trace;
         match trace.obstacle() {
             Obstacle::PromptLogprobs => return CacheMissReason::PromptLogprobs,

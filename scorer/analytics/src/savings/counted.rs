@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::reasons::CacheMissReason;
 use super::shares::share;
-use super::tally::{SumKind, SavingsSums};
+use super::tally::{SavingsSums, SumKind};
 use crate::counters::{CounterSums, PromptTokenCounts};
 
 /// The sums that hold a [`CounterSums`].
@@ -20,7 +20,11 @@ const STORED: [SumKind; 8] = [
 ];
 
 /// Where hits that no picker expected most likely were. All other reasons follow.
-const UNEXPECTED_HITS: [CacheMissReason; 3] = [CacheMissReason::NoEvents, CacheMissReason::SentElsewhere, CacheMissReason::New];
+const UNEXPECTED_HITS: [CacheMissReason; 3] = [
+    CacheMissReason::NoEvents,
+    CacheMissReason::SentElsewhere,
+    CacheMissReason::New,
+];
 
 /// What the engines' metrics tell, whoever routes.
 #[derive(Debug, Serialize, Deserialize)]
@@ -75,7 +79,10 @@ impl SavingsSums {
             counted: tokens(SumKind::CounterPrompt, SumKind::CounterCached),
             routed_requests: self[SumKind::CoveredRequests],
             known: tokens(SumKind::CoveredKnownPrompt, SumKind::CoveredKnownCached),
-            estimated: tokens(SumKind::CoveredEstimatedPrompt, SumKind::CoveredEstimatedCached),
+            estimated: tokens(
+                SumKind::CoveredEstimatedPrompt,
+                SumKind::CoveredEstimatedCached,
+            ),
         }
     }
 
@@ -143,7 +150,11 @@ mod tests {
             let corrected = sums.corrected();
 
             assert_eq!(corrected[SumKind::Cached], expected, "{case}");
-            assert_eq!(corrected[CacheMissReason::MissedHit], 600 - expected, "{case}");
+            assert_eq!(
+                corrected[CacheMissReason::MissedHit],
+                600 - expected,
+                "{case}"
+            );
         }
     }
 }

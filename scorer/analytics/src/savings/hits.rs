@@ -4,7 +4,7 @@
 use proto_api::v1::RequestTokens;
 use serde::{Deserialize, Serialize};
 
-use super::tally::{SumKind, SavingsSums};
+use super::tally::{SavingsSums, SumKind};
 use crate::counters::HitEstimateCorrection;
 
 /// How the cached tokens of a request are known, from the most reliable to the least.

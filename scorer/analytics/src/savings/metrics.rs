@@ -7,7 +7,7 @@ use common_server::metrics::{Registry, Scrape};
 use super::more_cache::TIMES;
 use super::reasons::CauseKind;
 use super::stored_blocks::ComputedBlockCounter;
-use super::tally::{SumKind, SavingsSums, SavingsTally};
+use super::tally::{SavingsSums, SavingsTally, SumKind};
 
 /// `requests` is the tally that [`Decisions::new`](crate::Decisions::new) gets.
 pub fn register_savings<'a>(

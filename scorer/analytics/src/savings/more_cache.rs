@@ -6,10 +6,14 @@ use serde::{Deserialize, Serialize};
 use super::hits;
 use super::reasons::CacheMissReason;
 use super::shares::{is_routed_here, share};
-use super::tally::{SumKind, SavingsSums};
+use super::tally::{SavingsSums, SumKind};
 
 /// The multiples of today's caches that are estimated.
-pub(super) const TIMES: [(u32, SumKind); 3] = [(2, SumKind::Within2), (4, SumKind::Within4), (8, SumKind::Within8)];
+pub(super) const TIMES: [(u32, SumKind); 3] = [
+    (2, SumKind::Within2),
+    (4, SumKind::Within4),
+    (8, SumKind::Within8),
+];
 
 /// The blocks of one prompt share their fate, so an estimate needs many prompts.
 const RECOMPUTATIONS_MIN: u64 = 10;

@@ -36,7 +36,11 @@ pub(super) struct IndexRepairFlags {
 impl RepairDetector {
     /// Call it once for each run of deltas up to a `status`, which is usually one command. A wrong
     /// verdict, as for the first closed question after a snapshot, affects only the count of that run.
-    pub(super) fn judge(&mut self, deltas: &[Delta], status: Option<&PublisherStatus>) -> IndexRepairFlags {
+    pub(super) fn judge(
+        &mut self,
+        deltas: &[Delta],
+        status: Option<&PublisherStatus>,
+    ) -> IndexRepairFlags {
         let mut repair = IndexRepairFlags::default();
         let mut closes_question = false;
 

@@ -95,7 +95,11 @@ impl SentPrompts {
 
     /// The last checkpoint whose prefix an earlier request had, as its index and its use. Searches
     /// from the end, so that a long conversation costs no more than its new turn.
-    fn longest_known(&self, checkpoints: &[PromptCheckpoint], began: Time) -> Option<(usize, PrefixUsage)> {
+    fn longest_known(
+        &self,
+        checkpoints: &[PromptCheckpoint],
+        began: Time,
+    ) -> Option<(usize, PrefixUsage)> {
         for (index, checkpoint) in checkpoints.iter().enumerate().rev() {
             let mut generations = self.generations.iter();
             let used = generations.find_map(|known| known.prefixes.get(&checkpoint.prefix));
@@ -288,8 +292,9 @@ impl SentPrefixMatch<'_> {
 
     /// Whether the known prefix was computed by an engine whose cache the index had not learned yet.
     pub(super) fn was_computed_while_learning(&self) -> bool {
-        self.earlier()
-            .is_some_and(|earlier| earlier.is_computed && earlier.coverage == IndexCoverage::Learning)
+        self.earlier().is_some_and(|earlier| {
+            earlier.is_computed && earlier.coverage == IndexCoverage::Learning
+        })
     }
 
     /// Whether an engine with exact events has computed the known prefix. An engine's events are

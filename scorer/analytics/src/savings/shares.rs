@@ -1,7 +1,7 @@
 //! Computes the ratios in the savings report, and says when a sum is large enough to draw
 //! conclusions from.
 
-use super::tally::{SumKind, SavingsSums};
+use super::tally::{SavingsSums, SumKind};
 
 /// With fewer requests, a few conversations decide every share.
 pub(super) const REQUESTS_MIN: u64 = 30;

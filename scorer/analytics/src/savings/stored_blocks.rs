@@ -21,7 +21,7 @@ use super::evicted::{EvictedBlocks, EvictedByModel, ModelSlot};
 use super::more_cache::TIMES;
 use super::repairs::{IndexRepairFlags, RepairDetector};
 use super::replay::ReplayDetector;
-use super::tally::{PendingSums, SumKind, SavingsTally};
+use super::tally::{PendingSums, SavingsTally, SumKind};
 use crate::observed_index::{IndexView, ObservedIndex};
 use crate::seen_blocks::SeenBlocks;
 
@@ -258,7 +258,11 @@ impl ComputedBlockCounter {
 
 impl BlockCounterState {
     /// The stream of a holder, with its model if that is known. `None` for routes.
-    fn stream_of(&mut self, holder: Holder, view: &impl IndexView) -> Option<&mut HolderEventStream> {
+    fn stream_of(
+        &mut self,
+        holder: Holder,
+        view: &impl IndexView,
+    ) -> Option<&mut HolderEventStream> {
         let stream = match self.streams.entry(holder) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(_) if !view.is_confirmed(holder) => return None,

@@ -8,9 +8,9 @@ use std::{array, mem};
 
 use parking_lot::Mutex;
 
-use super::reasons::{CauseKind, CacheMissReason};
-use super::requesters::{TokensByRequester, StoredRequester};
-use crate::counters::{EngineCounterIncrease, CounterSums, PromptTokenCounts};
+use super::reasons::{CacheMissReason, CauseKind};
+use super::requesters::{StoredRequester, TokensByRequester};
+use crate::counters::{CounterSums, EngineCounterIncrease, PromptTokenCounts};
 
 /// The most models with sums of their own in one hour. Further models are summed under [`OTHERS`].
 pub(super) const MODELS_MAX: usize = 64;
@@ -338,7 +338,12 @@ pub(super) struct PendingSums {
 impl PendingSums {
     /// The sums to add a message's values to. Those of another model go to `tally` first.
     #[inline]
-    pub(super) fn of(&mut self, model: &Arc<str>, tally: &SavingsTally, now: Instant) -> &mut SavingsSums {
+    pub(super) fn of(
+        &mut self,
+        model: &Arc<str>,
+        tally: &SavingsTally,
+        now: Instant,
+    ) -> &mut SavingsSums {
         if !self
             .model
             .as_ref()

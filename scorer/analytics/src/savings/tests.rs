@@ -16,7 +16,9 @@ use scorer_index::PrefixIndex;
 use super::evicted::EvictedBlocks;
 use super::more_cache::TIMES;
 use super::*;
-use crate::{EngineCounterIncrease, DecisionFilter, Decisions, IndexView, ObservedIndex, PromptTokenCounts};
+use crate::{
+    DecisionFilter, Decisions, EngineCounterIncrease, IndexView, ObservedIndex, PromptTokenCounts,
+};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -496,7 +498,11 @@ fn eviction_remedy_agrees_with_the_outlook_for_more_cache() {
     // Blocks: in the sample, outside of it, computed again within it, and called evicted.
     let table = [
         ([50, 0, 0, 0], MoreCacheVerdict::NoGain, None),
-        ([9_000, 0, 3, 3], MoreCacheVerdict::LittleGain, Some(FOR_LITTLE_GAIN)),
+        (
+            [9_000, 0, 3, 3],
+            MoreCacheVerdict::LittleGain,
+            Some(FOR_LITTLE_GAIN),
+        ),
         ([50, 750, 0, 0], MoreCacheVerdict::TooFewSamples, None),
         (
             [50, 750, 0, 7],

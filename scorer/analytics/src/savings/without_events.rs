@@ -3,7 +3,7 @@
 use super::hits;
 use super::reasons::CacheMissReason;
 use super::shares::{REQUESTS_MIN, share};
-use super::tally::{SumKind, SavingsSums};
+use super::tally::{SavingsSums, SumKind};
 
 /// Less than one in so many prompt tokens is within the error of an estimate from the text.
 const NOTABLE_PARTS: u64 = 50;
@@ -80,11 +80,14 @@ fn are_misses_known(sums: &SavingsSums) -> bool {
 
 /// The computed tokens that had been sent before, and for which no other cause is known.
 fn sent_and_missed(sums: &SavingsSums) -> u64 {
-    sums[CacheMissReason::NotReused] + sums[CacheMissReason::AmongOthers] + sums[CacheMissReason::NoEvents]
+    sums[CacheMissReason::NotReused]
+        + sums[CacheMissReason::AmongOthers]
+        + sums[CacheMissReason::NoEvents]
 }
 
 fn is_notable(tokens: u64, sums: &SavingsSums) -> bool {
-    let error = (sums[SumKind::Prompt] / NOTABLE_PARTS).max(PARTIAL_BLOCK_TOKENS * sums[SumKind::Requests]);
+    let error =
+        (sums[SumKind::Prompt] / NOTABLE_PARTS).max(PARTIAL_BLOCK_TOKENS * sums[SumKind::Requests]);
     tokens > error
 }
 

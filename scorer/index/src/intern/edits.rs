@@ -104,7 +104,8 @@ impl EditCache {
     /// Call before set ids are reused.
     pub(super) fn clear(&mut self) {
         if std::mem::take(&mut self.used) {
-            self.entries.fill((HolderSetId::EMPTY, 0, HolderSetId::EMPTY));
+            self.entries
+                .fill((HolderSetId::EMPTY, 0, HolderSetId::EMPTY));
         }
     }
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use proto_model::{Holder, Medium};
 
 use super::matching::MatchCollector;
-use crate::lanes::{HolderSetId, DecodedHolderSet};
+use crate::lanes::{DecodedHolderSet, HolderSetId};
 use crate::shared::{IndexRoot, TornRead};
 use crate::sync::AtomicU64;
 use crate::{HolderFilter, Match, lanes};
@@ -46,7 +46,11 @@ pub(crate) struct WalkPosition<'a> {
 }
 
 impl<'a> WalkPosition<'a> {
-    pub(crate) fn new(root: &'a IndexRoot, position: usize, collector: &'a mut MatchCollector) -> Self {
+    pub(crate) fn new(
+        root: &'a IndexRoot,
+        position: usize,
+        collector: &'a mut MatchCollector,
+    ) -> Self {
         Self {
             root,
             position: position as u32,
@@ -122,7 +126,11 @@ impl StillMatchingHolders {
 
     /// Continues with a block whose set differs. Holders that are not in the set are reported and
     /// drop out.
-    pub(crate) fn intersect(&mut self, set: HolderSetId, step: &mut WalkPosition<'_>) -> Result<(), TornRead> {
+    pub(crate) fn intersect(
+        &mut self,
+        set: HolderSetId,
+        step: &mut WalkPosition<'_>,
+    ) -> Result<(), TornRead> {
         match set.view() {
             DecodedHolderSet::Empty => self.finish(step),
             DecodedHolderSet::One { slot, media } => {

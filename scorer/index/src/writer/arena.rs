@@ -324,9 +324,17 @@ impl Arena {
         }
 
         let page = match seek {
-            PageSearchMode::Sparse | PageSearchMode::Aligned if self.free < self.present * PAGE / 4 => None,
-            PageSearchMode::Aligned => self.scan_for(SCAN, |_, meta| meta.free_groups() * GROUP >= PAGE / 8),
-            PageSearchMode::Sparse => self.scan_for(SCAN, |_, meta| usize::from(meta.free_count) >= PAGE / 8),
+            PageSearchMode::Sparse | PageSearchMode::Aligned
+                if self.free < self.present * PAGE / 4 =>
+            {
+                None
+            }
+            PageSearchMode::Aligned => {
+                self.scan_for(SCAN, |_, meta| meta.free_groups() * GROUP >= PAGE / 8)
+            }
+            PageSearchMode::Sparse => {
+                self.scan_for(SCAN, |_, meta| usize::from(meta.free_count) >= PAGE / 8)
+            }
             PageSearchMode::Packed => None,
             PageSearchMode::Any if self.free == 0 => None,
             PageSearchMode::Any => self

@@ -133,7 +133,9 @@ impl Writer {
         last: Option<u32>,
     ) -> Option<u32> {
         let keys = keys.get(start..)?.first_chunk()?;
-        let first = self.arena.next_group(Some(last?), PageSearchMode::Aligned)?;
+        let first = self
+            .arena
+            .next_group(Some(last?), PageSearchMode::Aligned)?;
         let set = self.sets.edit(&self.root, HolderSetId::EMPTY, edit).ok()?;
         let root = &*self.root;
         let (page, offset) = root.page(first).ok()?;

@@ -157,7 +157,11 @@ fn blocks_that_move_during_a_purge_are_purged() {
     for new_holder in 8..12 {
         index.apply(&began(new_holder));
         for key in some() {
-            assert_eq!(blocks_of(&index, new_holder, key..key + 1), 0, "block {key}");
+            assert_eq!(
+                blocks_of(&index, new_holder, key..key + 1),
+                0,
+                "block {key}"
+            );
         }
     }
     assert!(some().all(|key| blocks_of(&index, 3, key..key + 1) == 1));

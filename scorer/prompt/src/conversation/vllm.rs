@@ -8,8 +8,8 @@
 use serde_json::{Map, Value as Json, json};
 
 use super::{
-    CONTINUE_TAG, ChatRules, Conversation, PromptEnding, MultimodalMode, Turn, TurnContent, field, text_part,
-    tool_reference_part, with_joined_system,
+    CONTINUE_TAG, ChatRules, Conversation, MultimodalMode, PromptEnding, Turn, TurnContent, field,
+    text_part, tool_reference_part, with_joined_system,
 };
 use crate::engine::Engine;
 use crate::read::{

@@ -17,7 +17,10 @@ pub struct ModelReloadReport {
 impl ModelLibrary {
     /// Blocks while the successors of loaded models load, which keep answering until then. Other models load in
     /// the background.
-    pub fn set_sources(self: &Arc<Self>, sources: &BTreeMap<String, ModelSource>) -> ModelReloadReport {
+    pub fn set_sources(
+        self: &Arc<Self>,
+        sources: &BTreeMap<String, ModelSource>,
+    ) -> ModelReloadReport {
         let before = std::mem::replace(&mut *self.sources.write(), sources.clone());
 
         let mut changed: BTreeSet<_> = before.keys().chain(sources.keys()).cloned().collect();

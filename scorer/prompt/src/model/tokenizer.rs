@@ -10,7 +10,8 @@ use bitcannon::regexes::{CL100K, DEEPSEEK, GPT2, KIMI_K2, O200K, QWEN35, TEKKEN}
 use serde_json::{Value, json};
 use tokenizers::piece_normalizers::PrependScheme;
 use tokenizers::pipeline::{
-    Normalizer, PatternMatcher, PieceNormalizer, PreTokenize, PreTokenizer, PreTokenizerScratch, normalize_all,
+    Normalizer, PatternMatcher, PieceNormalizer, PreTokenize, PreTokenizer, PreTokenizerScratch,
+    normalize_all,
 };
 use tokenizers::pre_tokenizers::SplitPattern;
 use tokenizers::{EncodeOptions, SplitDelimiterBehavior, Tokenizer};

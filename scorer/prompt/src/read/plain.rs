@@ -202,8 +202,7 @@ fn push_part(bytes: &mut Vec<u8>, part: &Value) {
 /// The URL or data of a multimodal item: `{"url": …}`, a bare URL, or `{"data": …}` for audio.
 fn locator(item: &Value) -> Option<&str> {
     let field = |name| item.get(name).and_then(Value::as_str);
-    item
-        .as_str()
+    item.as_str()
         .or_else(|| field("url"))
         .or_else(|| field("data"))
 }

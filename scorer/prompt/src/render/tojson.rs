@@ -86,7 +86,12 @@ fn separators(value: &Value, indented: bool) -> Result<(String, String), Error> 
     }
 }
 
-fn write_value(out: &mut String, value: &Value, style: &JsonDumpsOptions, depth: usize) -> Result<(), Error> {
+fn write_value(
+    out: &mut String,
+    value: &Value,
+    style: &JsonDumpsOptions,
+    depth: usize,
+) -> Result<(), Error> {
     check_growth(out, depth)?;
     match value.kind() {
         ValueKind::None => out.push_str("null"),
@@ -109,7 +114,12 @@ fn push_display(out: &mut String, value: &Value) {
     let _ = write!(out, "{value}");
 }
 
-fn write_list(out: &mut String, value: &Value, style: &JsonDumpsOptions, depth: usize) -> Result<(), Error> {
+fn write_list(
+    out: &mut String,
+    value: &Value,
+    style: &JsonDumpsOptions,
+    depth: usize,
+) -> Result<(), Error> {
     let mut first = true;
     out.push('[');
     for item in value.try_iter()? {
@@ -120,7 +130,12 @@ fn write_list(out: &mut String, value: &Value, style: &JsonDumpsOptions, depth: 
     Ok(())
 }
 
-fn write_map(out: &mut String, value: &Value, style: &JsonDumpsOptions, depth: usize) -> Result<(), Error> {
+fn write_map(
+    out: &mut String,
+    value: &Value,
+    style: &JsonDumpsOptions,
+    depth: usize,
+) -> Result<(), Error> {
     let mut keys: Vec<Value> = value.try_iter()?.collect();
     if style.sorted {
         keys.sort();

@@ -25,11 +25,11 @@ use super::budget::EngineBudget;
 use super::publishers::PublisherClients;
 use super::selection::EngineSelection;
 use crate::engines::{
-    TokenizeHealth, EngineTokens, Engines, TokenizeFailure, PromptSizeClass, RenderRequest, Rendering,
-    RenderingId, RequestHash, TokenizeClient, TokenizeError,
+    EngineTokens, Engines, PromptSizeClass, RenderRequest, Rendering, RenderingId, RequestHash,
+    TokenizeClient, TokenizeError, TokenizeFailure, TokenizeHealth,
 };
 use crate::error::ScoreError;
-use crate::inbox::{ScoredPromptInbox, ResolvedPrompt, SeenPrompt};
+use crate::inbox::{ResolvedPrompt, ScoredPromptInbox, SeenPrompt};
 use crate::models::PreparedPrompt;
 use crate::resolve::{ModelNameResolver, ResolvedModelNames, model_in_body};
 use crate::scoring::ScoreOutcome;
@@ -101,7 +101,11 @@ impl Weighter<RequestHash, Arc<EngineTokens>> for ByteWeighter {
 }
 
 impl EngineTokenizer {
-    pub(crate) fn new(resolver: Arc<ModelNameResolver>, inbox: Arc<ScoredPromptInbox>, results: Counters<1>) -> Self {
+    pub(crate) fn new(
+        resolver: Arc<ModelNameResolver>,
+        inbox: Arc<ScoredPromptInbox>,
+        results: Counters<1>,
+    ) -> Self {
         Self {
             publishers: Arc::new(PublisherClients::new(Arc::clone(&resolver.engines))),
             resolver,
@@ -297,9 +301,9 @@ impl EngineQuery {
             return Ok(());
         }
 
-        self.note(Err(TokenizeFailure::of_query(&TokenizeError::ExpectedLate(
-            expected,
-        ))));
+        self.note(Err(TokenizeFailure::of_query(
+            &TokenizeError::ExpectedLate(expected),
+        )));
         Err(NoTokens::Skipped)
     }
 
@@ -461,7 +465,9 @@ fn target_of(
 
     let view = IndexReadView::of(&resolver.replicas);
     let rules = rendering.map(|rendering| rendering.rules);
-    if let Ok(target) = ResolvedModelNames::of_body(resolver, &view.directories(), &name, None, false, rules) {
+    if let Ok(target) =
+        ResolvedModelNames::of_body(resolver, &view.directories(), &name, None, false, rules)
+    {
         return Some(target.within(resolver, rendering));
     }
 
@@ -469,5 +475,10 @@ fn target_of(
     let (base, _, is_adapter) = served.find(&name)?;
     let part = served.names.expected_part(base)?;
     let lora = is_adapter.then(|| Lora::named(&name));
-    Some(ResolvedModelNames::new(resolver, base.to_owned(), part, lora))
+    Some(ResolvedModelNames::new(
+        resolver,
+        base.to_owned(),
+        part,
+        lora,
+    ))
 }

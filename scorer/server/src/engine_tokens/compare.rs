@@ -7,8 +7,8 @@ use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::TokenId;
 use tokio::time::Instant;
 
-use super::asking::{EngineQuery, EngineTokenizer, EngineTokenizeReason};
-use crate::engines::{TokenMismatch, IdentifiedEngine, Rendering, template_of};
+use super::asking::{EngineQuery, EngineTokenizeReason, EngineTokenizer};
+use crate::engines::{IdentifiedEngine, Rendering, TokenMismatch, template_of};
 use crate::scoring::ScoreOutcome;
 
 /// How long a comparison goes on to further engines.
@@ -28,9 +28,13 @@ pub(crate) fn compare_tokens(
     let Some(Ok(loaded)) = engines.models.library().known(&model) else {
         return;
     };
-    let Some(engine_query) =
-        EngineQuery::new(tokenizer, query, rendering, &input, EngineTokenizeReason::Comparison)
-    else {
+    let Some(engine_query) = EngineQuery::new(
+        tokenizer,
+        query,
+        rendering,
+        &input,
+        EngineTokenizeReason::Comparison,
+    ) else {
         return engines.comparisons.count("unanswered");
     };
     let rendered_as = engines.rendering_for(&model, rendering);

@@ -56,7 +56,11 @@ impl PublisherClients {
         location.url.scheme = settings.scheme.into();
         location.server_name.clone_from(&settings.server_name);
 
-        let client = Arc::new(TokenizeClient::new(location, self.engines.key.clone(), None));
+        let client = Arc::new(TokenizeClient::new(
+            location,
+            self.engines.key.clone(),
+            None,
+        ));
         clients.insert(address, (Arc::clone(&client), Instant::now()));
         client
     }

@@ -38,7 +38,9 @@ pub(crate) fn model_entry<'a, T>(
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct TokenizationAgreement(RwLock<BTreeMap<String, BTreeMap<RenderingId, RenderingAgreement>>>);
+pub(crate) struct TokenizationAgreement(
+    RwLock<BTreeMap<String, BTreeMap<RenderingId, RenderingAgreement>>>,
+);
 
 #[derive(Debug, Default)]
 struct RenderingAgreement {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::body::Bytes;
-use common_engine::{CallError, EngineClient};
+use common_engine::{EngineCallError, EngineClient};
 use http::StatusCode;
 use scorer_prompt::Engine;
 
@@ -19,7 +19,7 @@ const ANSWER_TIMEOUT_PER_MIB: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub enum TokenizeError {
     #[error(transparent)]
-    Call(#[from] CallError),
+    Call(#[from] EngineCallError),
     #[error("it answered {}", .0.as_u16())]
     Status(StatusCode),
     #[error(

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use common_engine::{EngineClient, EngineKey, EngineLocation};
+use common_engine::{EngineApiKey, EngineClient, EngineLocation};
 use http::{HeaderName, HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use scorer_prompt::Engine;
@@ -73,7 +73,11 @@ impl RenderApiSupport {
 
 impl TokenizeClient {
     /// Without a `version`, the engine is asked for it before its first prompt.
-    pub(crate) fn new(location: EngineLocation, key: EngineKey, version: Option<Engine>) -> Self {
+    pub(crate) fn new(
+        location: EngineLocation,
+        key: EngineApiKey,
+        version: Option<Engine>,
+    ) -> Self {
         Self {
             http: EngineClient::new(location, key),
             version: version.map_or_else(OnceLock::new, OnceLock::from),

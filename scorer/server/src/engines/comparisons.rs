@@ -158,7 +158,9 @@ impl TokenComparisons {
             before.identified.version == difference.identified.version
                 && before.template == difference.template
         };
-        let before = differences.get(model).and_then(SeenTokenMismatch::if_recent);
+        let before = differences
+            .get(model)
+            .and_then(SeenTokenMismatch::if_recent);
         if !before.is_some_and(is_logged) {
             tracing::warn!(model, %difference, "the engine tokenizes a request differently from \
                                                 KVAtlas, so cached prefixes are missed");

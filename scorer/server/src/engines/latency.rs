@@ -24,7 +24,10 @@ pub(crate) struct PromptSizeClass {
 impl PromptSizeClass {
     pub(crate) fn new(bytes: usize, is_multimodal: bool) -> Self {
         let size = bytes.max(SMALL_BYTES).saturating_pow(2).ilog2();
-        Self { size, is_multimodal }
+        Self {
+            size,
+            is_multimodal,
+        }
     }
 }
 
@@ -48,7 +51,11 @@ impl TokenizeLatency {
 
     /// Admits a prompt whose tokens may come by `deadline`, or that is due as a trial. The error is
     /// the least time that such prompts have taken lately.
-    pub(crate) fn admit(&mut self, class: PromptSizeClass, deadline: Instant) -> Result<(), Duration> {
+    pub(crate) fn admit(
+        &mut self,
+        class: PromptSizeClass,
+        deadline: Instant,
+    ) -> Result<(), Duration> {
         let now = Instant::now();
         let known = self.0.entry(class).or_default();
         let fastest = known.latest.into_iter().min().unwrap_or_default();

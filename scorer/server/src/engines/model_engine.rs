@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use common_engine::{EngineDescription, EngineKey, EngineKind};
+use common_engine::{EngineApiKey, EngineDescription, EngineKind};
 use parking_lot::Mutex;
 use scorer_prompt::Engine;
 use tokio::time::Instant;
@@ -35,7 +35,7 @@ pub(crate) struct ModelEngine {
 /// The engines' API key, and who is sent it.
 #[derive(Clone, Copy)]
 pub(super) struct ApiKeyPolicy<'a> {
-    pub(crate) key: &'a EngineKey,
+    pub(crate) key: &'a EngineApiKey,
     pub(super) includes_untrusted: bool,
 }
 
@@ -65,7 +65,7 @@ impl ModelEngine {
         let key = if membership == PoolMembership::Trusted || key_policy.includes_untrusted {
             key_policy.key.clone()
         } else {
-            EngineKey::None
+            EngineApiKey::None
         };
         let location = &description.location;
 

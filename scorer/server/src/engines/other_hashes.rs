@@ -15,7 +15,10 @@ pub(crate) struct EnginesWithUnknownHashes {
 }
 
 impl EnginesWithUnknownHashes {
-    pub(super) fn new(names_in_store: &HashSet<String>, directories: &DirectoryReadGuards<'_>) -> Self {
+    pub(super) fn new(
+        names_in_store: &HashSet<String>,
+        directories: &DirectoryReadGuards<'_>,
+    ) -> Self {
         let mut found = Self::default();
         if names_in_store.is_empty() {
             return found;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use common_engine::{EngineDescription, EngineKey};
+use common_engine::{EngineApiKey, EngineDescription};
 use parking_lot::{Mutex, RwLock};
 use proto_api::v1::ModelNames;
 use proto_api::{Candidate, Input, InvalidQuery};
@@ -38,7 +38,7 @@ pub struct Engines {
     /// All that is known of the engines of other clusters.
     pub(crate) peers: Arc<PeerSamples>,
     pub(crate) settings: EngineSettings,
-    pub(crate) key: EngineKey,
+    pub(crate) key: EngineApiKey,
     described: Mutex<DescribedEngines>,
     /// Until then, a scorer without descriptions expects some.
     descriptions_due: Mutex<Option<Instant>>,
@@ -54,7 +54,7 @@ pub struct Engines {
 impl Engines {
     pub(crate) fn new(settings: EngineSettings, models: Arc<Models>, replicas: Replicas) -> Self {
         Self {
-            key: EngineKey::from_file("scorer.engines.key_file", settings.key_file.clone()),
+            key: EngineApiKey::from_file("scorer.engines.key_file", settings.key_file.clone()),
             described: Mutex::default(),
             descriptions_due: Mutex::default(),
             served: RwLock::default(),

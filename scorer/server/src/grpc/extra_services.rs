@@ -14,7 +14,7 @@ use proto_api::{Failure, FailureKind};
 use tokio_util::sync::CancellationToken;
 
 use super::failures::GrpcError;
-use super::health::{ReadinessLevel, PortHealth};
+use super::health::{PortHealth, ReadinessLevel};
 use super::port::GrpcPort;
 use super::settings::GrpcSettings;
 

@@ -48,7 +48,10 @@ impl IndexerService for GrpcService {
             .score_arrived(Rpc::GetPodScores, query, arrival, None)
             .await?;
 
-        let listed = outcome.scored_endpoints.iter().map(|scored| &scored.publisher.endpoint);
+        let listed = outcome
+            .scored_endpoints
+            .iter()
+            .map(|scored| &scored.publisher.endpoint);
         let view = IndexReadView::of(scoring.replicas());
         let shared = SharedAddresses::among(&view.directories(), listed);
         let scores = pod_scores(&outcome, &candidates, scoring.weights(), &shared);
@@ -73,7 +76,11 @@ fn pod_scores(
         *best = best.max(score);
     };
 
-    for scored in outcome.scored_endpoints.iter().filter(|scored| scored.held.matched > 0) {
+    for scored in outcome
+        .scored_endpoints
+        .iter()
+        .filter(|scored| scored.held.matched > 0)
+    {
         let score = weighted_blocks(scored, weights);
         if set.is_all() {
             add(shared.name(&scored.publisher.endpoint).into_owned(), score);

@@ -11,7 +11,7 @@ use tower::{Layer, Service, ServiceExt};
 
 use super::failures::failed;
 use super::headers;
-use crate::admission::{QueryArrival, BodyFraming};
+use crate::admission::{BodyFraming, QueryArrival};
 use crate::scorer::Scorer;
 
 #[derive(Clone)]

@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use common_server::long_waits::LongWaits;
+use common_server::long_waits::LongWaitLimiter;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use proto_api::v1::ScoreRequest;
@@ -41,7 +41,7 @@ pub(super) struct ScoreResponseStream {
     running: JoinSet<Result<EncodedAnswer, Failure>>,
     /// Ends the stream when the other requests have their answers.
     error: Option<Status>,
-    waits: Arc<LongWaits>,
+    waits: Arc<LongWaitLimiter>,
     span: Span,
     _permit: OwnedSemaphorePermit,
 }
@@ -66,7 +66,7 @@ impl ScoreResponseStream {
             running: JoinSet::new(),
             error: None,
             // Half of the concurrent queries stay free for those that wait for no engine or model.
-            waits: Arc::new(LongWaits::new(scorer.settings().per_stream / 2)),
+            waits: Arc::new(LongWaitLimiter::new(scorer.settings().per_stream / 2)),
             span: Span::current(),
             scorer,
         })
@@ -178,7 +178,7 @@ impl Stream for ScoreResponseStream {
 
 struct StreamQuery {
     scorer: Arc<Scorer>,
-    waits: Arc<LongWaits>,
+    waits: Arc<LongWaitLimiter>,
     request_id: String,
     arrival: QueryArrival,
 }

@@ -101,7 +101,8 @@ impl SglRouterService {
         let directories = view.directories();
 
         let mut matches = Vec::new();
-        for ranks in scored_endpoints.chunk_by(|a, b| a.publisher.endpoint == b.publisher.endpoint) {
+        for ranks in scored_endpoints.chunk_by(|a, b| a.publisher.endpoint == b.publisher.endpoint)
+        {
             let endpoint = &ranks[0].publisher.endpoint;
             let blocks = blocks_at_every_rank(ranks, &directories);
             if blocks > 0 {

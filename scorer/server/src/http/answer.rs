@@ -13,7 +13,8 @@ pub(super) fn to_json(mut outcome: ScoreOutcome, request_id: String) -> Result<V
     let answer = to_string(&outcome.take_answer(request_id))?;
     let mut rest = answer.as_str();
 
-    let mut json = Vec::with_capacity(answer.len() + outcome.scored_endpoints.len() * USUAL_ENDPOINT_BYTES);
+    let mut json =
+        Vec::with_capacity(answer.len() + outcome.scored_endpoints.len() * USUAL_ENDPOINT_BYTES);
     json.extend(cut_after(&mut rest, r#""endpoints":["#, "")?);
     for (shared, run) in outcome.runs() {
         write_run(&mut json, shared, run)?;

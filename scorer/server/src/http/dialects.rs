@@ -63,7 +63,11 @@ async fn answer(
     }
 }
 
-fn reply(http: &ScorerHttpState, selection: &EndpointSelection, scored_endpoints: &[ScoredEndpoint]) -> Result<Response, HttpFailure> {
+fn reply(
+    http: &ScorerHttpState,
+    selection: &EndpointSelection,
+    scored_endpoints: &[ScoredEndpoint],
+) -> Result<Response, HttpFailure> {
     let mut scored_endpoints: Vec<_> = scored_endpoints
         .iter()
         .filter(|scored| selection.wants(scored, &http.instances))
@@ -77,10 +81,14 @@ fn reply(http: &ScorerHttpState, selection: &EndpointSelection, scored_endpoints
         scored_endpoints.retain(|scored| scored.held.matched > 0);
     }
 
-    let listed = scored_endpoints.iter().map(|scored| &scored.publisher.endpoint);
+    let listed = scored_endpoints
+        .iter()
+        .map(|scored| &scored.publisher.endpoint);
     let view = IndexReadView::of(http.scorer.scoring().replicas());
     let shared = SharedAddresses::among(&view.directories(), listed);
-    let counts = InstanceMatches::of(&scored_endpoints, |endpoint| http.instances.id(endpoint, &shared));
+    let counts = InstanceMatches::of(&scored_endpoints, |endpoint| {
+        http.instances.id(endpoint, &shared)
+    });
 
     match selection.dialect {
         Dialect::Dynamo => json::ok_response(&replies::dynamo(&scored_endpoints, &counts)),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_model::linking::HashScheme;
 use proto_model::{KeySpace, Lora, Medium};
-use scorer_replica::{ReplicaContent, KnownPublisher, UnlinkedPublisher};
+use scorer_replica::{KnownPublisher, ReplicaContent, UnlinkedPublisher};
 
 use crate::engines::Engines;
 

@@ -14,7 +14,8 @@ use tokio::time::Instant;
 
 use crate::error::ScoreError;
 use crate::inbox::{
-    BYTES_MAX, ScoredPromptInbox, PROMPT_TTL, PROMPTS_MAX, ResolvedPrompt, SeenPrompt, UnresolvedPrompt, prepared_bytes,
+    BYTES_MAX, PROMPT_TTL, PROMPTS_MAX, ResolvedPrompt, ScoredPromptInbox, SeenPrompt,
+    UnresolvedPrompt, prepared_bytes,
 };
 use crate::models::{PreparedPrompt, PromptsError};
 use crate::prepare::read_again;

@@ -13,7 +13,7 @@ use proto_api::KeyForm;
 use proto_model::engine::EngineHasher;
 use proto_model::linking::{HashScheme, LinkPrompt, PromptChain};
 use proto_model::{Ancestry, Lora, Profile, Publisher, Scope};
-use scorer_replica::{SpaceQuestionSummary, ReplicaContent, QuestionsVersion};
+use scorer_replica::{QuestionsVersion, ReplicaContent, SpaceQuestionSummary};
 
 use super::budget::CpuBudget;
 use super::recent::{PromptGroup, PromptSearchProgress, RecentPrompt, RecentPrompts};
@@ -122,7 +122,11 @@ impl AncestorSearch {
     }
 
     /// Gives each stage a time slice, and returns at the first answers. Blocks the thread.
-    pub(super) fn run(&mut self, inbox: &ScoredPromptInbox, resolver: &ModelNameResolver) -> TimeSliceResult {
+    pub(super) fn run(
+        &mut self,
+        inbox: &ScoredPromptInbox,
+        resolver: &ModelNameResolver,
+    ) -> TimeSliceResult {
         let mut slice = TimeSliceResult::default();
         for stage in HashSchemeStage::ALL {
             if !self.budgets[stage as usize].pause().is_zero() {
@@ -158,7 +162,12 @@ impl AncestorSearch {
         self.recent.count() > before
     }
 
-    fn run_stage(&mut self, engines: &Engines, stage: HashSchemeStage, slice: &mut TimeSliceResult) -> ControlFlow<()> {
+    fn run_stage(
+        &mut self,
+        engines: &Engines,
+        stage: HashSchemeStage,
+        slice: &mut TimeSliceResult,
+    ) -> ControlFlow<()> {
         let until = Instant::now() + TIME_SLICE;
         let catalog = engines.models.catalog();
         let groups = &mut self.recent.groups;
@@ -410,7 +419,12 @@ impl<'a> KeySpaceSearch<'a> {
         chains
     }
 
-    fn search_by_keys(&self, prepared: &PreparedPrompt, work: &mut PromptSearchProgress, slice: &mut TimeSliceResult) {
+    fn search_by_keys(
+        &self,
+        prepared: &PreparedPrompt,
+        work: &mut PromptSearchProgress,
+        slice: &mut TimeSliceResult,
+    ) {
         let keys = work
             .keys
             .get_or_insert_with(|| Arc::new(self.keys_of(prepared)));
@@ -486,7 +500,12 @@ impl<'a> KeySpaceSearch<'a> {
         }
     }
 
-    fn answer(&self, chain: &Arc<PromptChain>, scheme: Option<&HashScheme>, slice: &mut TimeSliceResult) {
+    fn answer(
+        &self,
+        chain: &Arc<PromptChain>,
+        scheme: Option<&HashScheme>,
+        slice: &mut TimeSliceResult,
+    ) {
         let found = self.content.questions().answer(&self.asked, chain, scheme);
         if found.is_empty() {
             return;

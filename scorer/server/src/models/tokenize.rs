@@ -199,7 +199,11 @@ impl PromptTokenizers {
     }
 
     /// Uses up `document`, which is the parsed body of `input` or empty.
-    pub(crate) fn parse(&self, input: Input, document: &Document) -> Result<ParsedInput, PromptsError> {
+    pub(crate) fn parse(
+        &self,
+        input: Input,
+        document: &Document,
+    ) -> Result<ParsedInput, PromptsError> {
         let field = input.kind();
         let (interface, bytes) = match input {
             Input::Text(text) => return Ok(ParsedInput::Text(text)),
@@ -250,7 +254,9 @@ impl PromptTokenizers {
                 let extent = extent_of(&request);
                 return Ok((PlainPrompt::of_completion(*request, max_bytes), extent));
             }
-            ParsedInput::Tokens(_) | ParsedInput::Keys(_) => return Err(PromptsError::NoText(kind)),
+            ParsedInput::Tokens(_) | ParsedInput::Keys(_) => {
+                return Err(PromptsError::NoText(kind));
+            }
         };
         Ok((plain, PromptExtent::Whole))
     }
@@ -272,7 +278,9 @@ impl PromptTokenizers {
                 TokenPrompt::new(PromptText::of_ids(Vec::new()), None, extras)
             }
             ParsedInput::Text(text) => self.prepare_text(model, rules, text, extras)?,
-            ParsedInput::Chat(field, body) => self.prepare_chat(model, rules, field, *body, extras)?,
+            ParsedInput::Chat(field, body) => {
+                self.prepare_chat(model, rules, field, *body, extras)?
+            }
             ParsedInput::Completion(request) => {
                 self.prepare_completion(model, rules, *request, extras)?
             }

@@ -13,7 +13,7 @@ use proto_api::v1;
 use proto_model::{BlockKey, Delta, Holder, KeySpace, Medium, MediumSet, Source};
 use scorer_replica::PublisherDirectory;
 
-use super::density::{SampleDensity, KeyFilter};
+use super::density::{KeyFilter, SampleDensity};
 
 /// The most keys of a sample: 24 MiB on the wire, for 1.6 billion tokens at the full density.
 pub(crate) const KEYS_MAX: usize = 6 << 20;

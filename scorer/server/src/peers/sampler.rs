@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use proto_api::v1;
 use proto_model::{Delta, Extras, Holder, LearningPhase, Medium, Publisher};
 use scorer_index::PrefixIndex;
-use scorer_replica::{ReplicaContent, DeltaObserver, KnownPublisher, Replica, Replicas};
+use scorer_replica::{DeltaObserver, KnownPublisher, Replica, ReplicaContent, Replicas};
 use tokio::sync::Notify;
 use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{Instant, sleep, timeout};
@@ -91,7 +91,10 @@ impl KeySampler {
     }
 
     /// Collects the sample whenever it is asked for. Never returns.
-    pub async fn run(&self, read_facts: impl Fn() -> SilentAndDepartedEngines + Send + Sync + 'static) {
+    pub async fn run(
+        &self,
+        read_facts: impl Fn() -> SilentAndDepartedEngines + Send + Sync + 'static,
+    ) {
         let read_facts: ReadFacts = Arc::new(read_facts);
 
         loop {
@@ -272,7 +275,11 @@ fn review_spaces(replicas: &Replicas, sample: &Mutex<LocalKeySample>) {
 }
 
 /// Leaves the unheard engines out of the sample, and counts the engines.
-fn review_engines(replicas: &Replicas, sample: &Mutex<LocalKeySample>, facts: &SilentAndDepartedEngines) {
+fn review_engines(
+    replicas: &Replicas,
+    sample: &Mutex<LocalKeySample>,
+    facts: &SilentAndDepartedEngines,
+) {
     let mut counts = v1::PeerEngines::default();
 
     for (store, replica) in replicas.iter().enumerate() {

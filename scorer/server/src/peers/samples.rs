@@ -348,8 +348,12 @@ impl PeerSamples {
     /// Counts an answer for the peer whose match is longer than `own_tokens` and than any other
     /// peer's. `scored_endpoints` are the answer's, best first.
     pub(crate) fn count_best_match(&self, scored_endpoints: &[v1::EndpointScore], own_tokens: u32) {
-        let Some(best) = scored_endpoints.first() else { return };
-        let second_tokens = scored_endpoints.get(1).map_or(0, |scored| scored.reusable_tokens);
+        let Some(best) = scored_endpoints.first() else {
+            return;
+        };
+        let second_tokens = scored_endpoints
+            .get(1)
+            .map_or(0, |scored| scored.reusable_tokens);
         if best.reusable_tokens <= own_tokens.max(second_tokens) {
             return;
         }

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use proto_api::{ReplicaState, RouteEndpoint};
 use proto_model::{Endpoint, EndpointError, Publisher, Rank};
-use scorer_replica::{PublisherDirectory, KnownPublisher, Replica, Replicas};
+use scorer_replica::{KnownPublisher, PublisherDirectory, Replica, Replicas};
 use tokio::time::Instant;
 
 use super::error::RouteError;
@@ -37,7 +37,11 @@ pub(super) fn store_of_route(
     }
 
     let presences = presences(replicas, endpoint);
-    let best = presences.iter().copied().max().unwrap_or(PresenceInStore::Absent);
+    let best = presences
+        .iter()
+        .copied()
+        .max()
+        .unwrap_or(PresenceInStore::Absent);
     match by_cluster {
         Ok(own) if presences[own] >= best.min(PresenceInStore::Unheard) => Ok(own),
         Err(error) if is_ambiguous(&presences) => Err(error),
@@ -72,7 +76,9 @@ pub(super) fn stores_of_removal(
         let is_removed = match own {
             None => presences[store] != PresenceInStore::Absent,
             // Another cluster's living engine may just share the address.
-            Some(own) => store == own || (has_departed && presences[own] < PresenceInStore::Unheard),
+            Some(own) => {
+                store == own || (has_departed && presences[own] < PresenceInStore::Unheard)
+            }
         };
         if is_removed {
             stores.push(store);

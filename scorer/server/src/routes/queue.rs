@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::long_waits::LongWaits;
+use common_server::long_waits::LongWaitLimiter;
 use indexer_store::{Appended, Backoff, IndexWriter};
 use proto_model::{Batch, Command, Revision};
 use tokio::sync::mpsc::error::TrySendError;
@@ -40,7 +40,7 @@ const COMMAND_BYTES: usize = 256;
 pub(super) struct StoreCommandQueue {
     jobs: mpsc::Sender<QueuedCommand>,
     bytes: Arc<Semaphore>,
-    callers: LongWaits,
+    callers: LongWaitLimiter,
     metrics: RouteMetrics,
 }
 
@@ -63,12 +63,15 @@ struct WaitingCall {
     _reservation: (OwnedSemaphorePermit, GaugeGuard),
 }
 
-pub(super) fn queue(long_waits_max: usize, metrics: RouteMetrics) -> (StoreCommandQueue, QueueWorker) {
+pub(super) fn queue(
+    long_waits_max: usize,
+    metrics: RouteMetrics,
+) -> (StoreCommandQueue, QueueWorker) {
     let (sender, receiver) = mpsc::channel(QUEUED_MAX);
     let queue = StoreCommandQueue {
         jobs: sender,
         bytes: Arc::new(Semaphore::new(BYTES_MAX)),
-        callers: LongWaits::new(long_waits_max),
+        callers: LongWaitLimiter::new(long_waits_max),
         metrics: metrics.clone(),
     };
     let work = QueueWorker {

@@ -16,7 +16,7 @@ use hashbrown::HashSet;
 use proto_api::v1::{EndpointScore, ScoreResponse};
 use proto_api::{Candidate, EncodedAnswer, PromptExtent, ScoreQuery, limits};
 use proto_model::{Medium, Publisher};
-use scorer_replica::{ReplicaContent, PublisherDirectory, KnownPublisher, Replicas};
+use scorer_replica::{KnownPublisher, PublisherDirectory, ReplicaContent, Replicas};
 
 use super::lookup::HolderMatch;
 use crate::candidates::CandidateSet;
@@ -42,7 +42,9 @@ impl ScoreOutcome {
         let mut answer = self.take_answer(request_id);
         answer.endpoints.reserve(self.scored_endpoints.len());
         for (shared, run) in self.runs() {
-            let scored_endpoints = run.iter().map(|scored| scored.identity().with(shared.clone()));
+            let scored_endpoints = run
+                .iter()
+                .map(|scored| scored.identity().with(shared.clone()));
             answer.endpoints.extend(scored_endpoints);
         }
         answer
@@ -59,8 +61,14 @@ impl ScoreOutcome {
 
     /// The answer without its `endpoints`.
     pub(crate) fn take_answer(&mut self, request_id: String) -> ScoreResponse {
-        let first_size = self.scored_endpoints.first().map_or(0, ScoredEndpoint::block_size);
-        let is_common = self.scored_endpoints.iter().all(|scored| scored.block_size() == first_size);
+        let first_size = self
+            .scored_endpoints
+            .first()
+            .map_or(0, ScoredEndpoint::block_size);
+        let is_common = self
+            .scored_endpoints
+            .iter()
+            .all(|scored| scored.block_size() == first_size);
         ScoreResponse {
             request_id,
             block_size: if is_common { first_size } else { 0 },
@@ -206,11 +214,17 @@ impl<'a> ScoreListBuilder<'a> {
         unmatched: impl Fn(&KnownPublisher) -> Option<ScoredEndpoint>,
     ) {
         // An endpoint that matched by a route only may not be known to serve the model.
-        for scored in scored_endpoints.iter().filter(|scored| scored.cursor.is_none()) {
+        for scored in scored_endpoints
+            .iter()
+            .filter(|scored| scored.cursor.is_none())
+        {
             self.set_seen(&scored.publisher);
         }
 
-        let listed: HashSet<_> = scored_endpoints.iter().map(|scored| Arc::as_ptr(&scored.publisher)).collect();
+        let listed: HashSet<_> = scored_endpoints
+            .iter()
+            .map(|scored| Arc::as_ptr(&scored.publisher))
+            .collect();
         scored_endpoints.reserve(self.candidates.len().saturating_sub(scored_endpoints.len()));
         for known in self.candidates.known(directory) {
             let is_listed = listed.contains(&Arc::as_ptr(&known.name));
@@ -218,7 +232,8 @@ impl<'a> ScoreListBuilder<'a> {
                 continue;
             }
 
-            let Some(scored) = unmatched(known).filter(|_| !known.name.endpoint.is_storage()) else {
+            let Some(scored) = unmatched(known).filter(|_| !known.name.endpoint.is_storage())
+            else {
                 continue;
             };
             self.set_seen(&known.name);
@@ -249,7 +264,11 @@ impl<'a> ScoreListBuilder<'a> {
         view: IndexReadView,
     ) -> ScoreOutcome {
         if replicas.may_share_names() {
-            shared_names::deduplicate(&view.directories(), &mut self.scored_endpoints, &mut self.warnings);
+            shared_names::deduplicate(
+                &view.directories(),
+                &mut self.scored_endpoints,
+                &mut self.warnings,
+            );
         }
         sort_and_limit(&mut self.scored_endpoints, query);
 
@@ -284,7 +303,8 @@ pub(crate) fn sort(scored_endpoints: &mut [ScoredEndpoint]) {
     // exploits.
     scored_endpoints.sort_by(|a, b| a.publisher.cmp(&b.publisher));
 
-    let tokens = |scored: &ScoredEndpoint| u64::from(scored.held.matched) * u64::from(scored.block_size());
+    let tokens =
+        |scored: &ScoredEndpoint| u64::from(scored.held.matched) * u64::from(scored.block_size());
     scored_endpoints.sort_by(|a, b| {
         let score = b.score.partial_cmp(&a.score).unwrap_or(Ordering::Equal);
         score.then_with(|| tokens(b).cmp(&tokens(a)))

@@ -102,8 +102,9 @@ impl Estimator<'_> {
         let mut listing = ScoreListBuilder::new(&candidates, None, query, warnings);
         for (content, found) in view.contents().iter().zip(found) {
             let directory = content.directory();
-            let scored =
-                |known: &KnownPublisher, blocks| ScoredEndpoint::of_text(known, format, blocks, prompt_blocks);
+            let scored = |known: &KnownPublisher, blocks| {
+                ScoredEndpoint::of_text(known, format, blocks, prompt_blocks)
+            };
             let matched = found.iter().filter_map(|found| {
                 let (known, source) = directory.holder(found.holder)?;
                 (source == Source::Estimated).then(|| scored(known, found.blocks))

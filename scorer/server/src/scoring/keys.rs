@@ -11,8 +11,8 @@ use proto_api::v1::{self, RouteKeys};
 use proto_api::{KeyForm, KeyList, limits};
 use proto_model::engine::EngineHasher;
 use proto_model::{
-    BlockKey, ContentChain, Coverage, EngineHash, Extras, ItemForm, KeySpace, LocalHash, Profile,
-    content_keys, engine_keys, sglang_keys,
+    BlockKey, ContentChain, Coverage, EngineHash, Extras, KeySpace, LocalHash, MultimodalKeyForm,
+    Profile, content_keys, engine_keys, sglang_keys,
 };
 use scorer_prompt::ModelLibrary;
 
@@ -25,7 +25,7 @@ use crate::view::Warnings;
 #[derive(Debug, Clone)]
 pub(crate) struct KeyPlan {
     pub(crate) space: Arc<KeySpace>,
-    pub(super) form: ItemForm,
+    pub(super) form: MultimodalKeyForm,
 }
 
 /// All ways in which endpoints may have keyed the prompt.
@@ -59,9 +59,12 @@ fn token_plans(
         Some(form) => vec![form],
         // A wrong form matches nothing, so trying both is safe.
         None if !prompt.extras.items.is_empty() => {
-            vec![ItemForm::IdentifierOffset, ItemForm::Identifier]
+            vec![
+                MultimodalKeyForm::IdentifierOffset,
+                MultimodalKeyForm::Identifier,
+            ]
         }
-        None => vec![ItemForm::default()],
+        None => vec![MultimodalKeyForm::default()],
     };
 
     let mut seen = BTreeSet::new();
@@ -109,7 +112,7 @@ fn engine_hash_plans(
         if space.profile == Profile::Engine && scopes.insert(space.scope().0) {
             plans.push(KeyPlan {
                 space: Arc::clone(space),
-                form: ItemForm::default(),
+                form: MultimodalKeyForm::default(),
             });
         }
     }
@@ -148,7 +151,7 @@ fn key_list_plans(
         if scopes.insert(scope) {
             plans.push(KeyPlan {
                 space: Arc::clone(space),
-                form: ItemForm::default(),
+                form: MultimodalKeyForm::default(),
             });
         }
     }

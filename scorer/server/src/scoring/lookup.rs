@@ -18,7 +18,7 @@ use std::cell::RefCell;
 use proto_model::BlockKey;
 use scorer_index::Match;
 
-use super::keys::{KeyPlan, BlockKeyInputs, RouteKeyLists};
+use super::keys::{BlockKeyInputs, KeyPlan, RouteKeyLists};
 use crate::view::{IndexReadView, Warnings};
 use matches::{LookupBuffers, add_matches};
 use trace::TraceInputs;

@@ -27,7 +27,7 @@ use crate::candidates::{CandidateSet, block_sizes};
 use crate::engines::{Engines, ModelEngineGroup, Rendering};
 use crate::error::ScoreError;
 use crate::models::PreparedPrompt;
-use crate::resolve::{NO_BLOCKS, ModelNameResolver, ResolvedModelNames, model_in_body};
+use crate::resolve::{ModelNameResolver, NO_BLOCKS, ResolvedModelNames, model_in_body};
 use crate::view::{IndexReadView, Warnings};
 
 /// See [`tokenize_short_rest`].
@@ -69,7 +69,8 @@ pub(crate) fn renderings_for(
     };
     // SGLang takes every name that vLLM takes.
     let rules = Some(Engine::Sglang(None));
-    let Ok(target) = ResolvedModelNames::of_body(resolver, &view.directories(), &name, None, false, rules)
+    let Ok(target) =
+        ResolvedModelNames::of_body(resolver, &view.directories(), &name, None, false, rules)
     else {
         return Vec::new();
     };
@@ -399,9 +400,17 @@ fn keep_older_freshness(answer: &mut ScoreResponse, other: &ScoreResponse) {
 
 /// Each rendering has brought as many best holders as were asked for. Ties go to named candidates, and
 /// then by the query's seed, as within one rendering.
-fn keep_best_holders(ScoreOutcome { scored_endpoints, answer, .. }: &mut ScoreOutcome, query: &ScoreQuery) {
+fn keep_best_holders(
+    ScoreOutcome {
+        scored_endpoints,
+        answer,
+        ..
+    }: &mut ScoreOutcome,
+    query: &ScoreQuery,
+) {
     let candidates = CandidateSet::new(&query.candidates);
-    let is_named = |scored: &ScoredEndpoint| candidates.matching(&scored.publisher).next().is_some();
+    let is_named =
+        |scored: &ScoredEndpoint| candidates.matching(&scored.publisher).next().is_some();
     let hasher = BuildHasherDefault::<DefaultHasher>::new();
     let seed = tie_seed(query);
     let tie = |scored: &ScoredEndpoint| {
@@ -411,7 +420,10 @@ fn keep_best_holders(ScoreOutcome { scored_endpoints, answer, .. }: &mut ScoreOu
         )
     };
 
-    let mut ranked: Vec<_> = scored_endpoints.iter().map(|scored| (scored, tie(scored))).collect();
+    let mut ranked: Vec<_> = scored_endpoints
+        .iter()
+        .map(|scored| (scored, tie(scored)))
+        .collect();
     ranked.sort_by(|(one, one_tie), (other, other_tie)| {
         other
             .score

@@ -8,7 +8,7 @@ use proto_api::v1;
 use proto_model::{BlockKey, KeySpace};
 
 use super::answer::ScoredEndpoint;
-use super::keys::{KeyPlan, BlockKeyInputs, plans};
+use super::keys::{BlockKeyInputs, KeyPlan, plans};
 use crate::error::ScoreError;
 use crate::models::PreparedPrompt;
 use crate::peers::{CURRENT_AGE_MAX, MatchBounds, PeerSample, PeerSamples, WantedModel};
@@ -110,12 +110,20 @@ impl PeerLookup {
     }
 
     /// A score for each peer with a match, best first. `own` are the scores of this cluster.
-    pub(super) fn scores(&self, source: &BlockKeyInputs<'_>, own: &[ScoredEndpoint]) -> Vec<v1::EndpointScore> {
+    pub(super) fn scores(
+        &self,
+        source: &BlockKeyInputs<'_>,
+        own: &[ScoredEndpoint],
+    ) -> Vec<v1::EndpointScore> {
         if self.plans.is_empty() {
             return Vec::new();
         }
 
-        let own_tokens = own.iter().map(ScoredEndpoint::reusable_tokens).max().unwrap_or(0);
+        let own_tokens = own
+            .iter()
+            .map(ScoredEndpoint::reusable_tokens)
+            .max()
+            .unwrap_or(0);
         let mut scored_endpoints = Vec::new();
         for plan in &self.plans {
             let prompt = prompt_keys(plan, source);

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use proto_api::Candidate;
 use proto_model::{BlockKey, Endpoint, Medium, Publisher, Rank};
-use scorer_replica::{PublisherDirectory, KnownPublisher};
+use scorer_replica::{KnownPublisher, PublisherDirectory};
 
-use super::answer::{BlockFormat, ScoredEndpoint, ScoreBasis};
-use super::keys::{KeyPlan, BlockKeyInputs};
+use super::answer::{BlockFormat, ScoreBasis, ScoredEndpoint};
+use super::keys::{BlockKeyInputs, KeyPlan};
 use super::lookup::{IndexQuery, ReuseLimits};
 use crate::candidates::CandidateSet;
 use crate::settings::SharedTierSettings;
@@ -104,7 +104,8 @@ impl TierLookup<'_> {
             let continues =
                 |range: &&Range<u32>| (range.start..=range.end).contains(&scored.held.matched);
             if let Some(range) = ranges.iter().find(continues) {
-                scored.held
+                scored
+                    .held
                     .extend(tier.medium, range.end, reuse.of_offloaded(range.end));
                 scored.score = self.basis.score(&scored.held, format.block_size);
             }
@@ -112,7 +113,12 @@ impl TierLookup<'_> {
     }
 
     /// Sets how many blocks each endpoint could serve as a P2P source.
-    fn set_servable(&self, plan: &KeyPlan, keys: &[BlockKey], scored_endpoints: &mut [ScoredEndpoint]) {
+    fn set_servable(
+        &self,
+        plan: &KeyPlan,
+        keys: &[BlockKey],
+        scored_endpoints: &mut [ScoredEndpoint],
+    ) {
         let index = self.query.content.index();
         let prefixes: HashMap<_, u32> = index
             .prefixes_on(keys, Medium::Cpu, self.query.filter.as_ref())
@@ -124,17 +130,28 @@ impl TierLookup<'_> {
             .collect();
 
         let format = Some(BlockFormat::from(&*plan.space));
-        for scored in scored_endpoints.iter_mut().filter(|scored| scored.format == format) {
+        for scored in scored_endpoints
+            .iter_mut()
+            .filter(|scored| scored.format == format)
+        {
             let blocks = prefixes.get(&scored.publisher).copied().unwrap_or(0);
             scored.held.servable = scored.held.servable.max(blocks.min(scored.held.reusable));
         }
     }
 
     /// Adds an empty score for each reader of the tier that has none.
-    fn add_readers(&self, plan: &KeyPlan, tier: &SharedTier, scored_endpoints: &mut Vec<ScoredEndpoint>) {
+    fn add_readers(
+        &self,
+        plan: &KeyPlan,
+        tier: &SharedTier,
+        scored_endpoints: &mut Vec<ScoredEndpoint>,
+    ) {
         let model = &plan.space.model;
         let format = BlockFormat::from(&*plan.space);
-        let listed: HashSet<_> = scored_endpoints.iter().map(|scored| Arc::clone(&scored.publisher)).collect();
+        let listed: HashSet<_> = scored_endpoints
+            .iter()
+            .map(|scored| Arc::clone(&scored.publisher))
+            .collect();
         let is_new_reader = |name: &Publisher| {
             tier.has(name) && !name.endpoint.is_storage() && !listed.contains(name)
         };

@@ -26,8 +26,8 @@ use scorer_prompt::{
     UnlistedModelPolicy,
 };
 use scorer_server::{
-    EngineSettings, FollowSettings, ModelCatalog, ModelSettings, ModelsSettings, PromptTokenizers, Replica,
-    Rpc, Scorer, ScorerMetrics, ScorerSettings, Scoring, Weights,
+    EngineSettings, FollowSettings, ModelCatalog, ModelSettings, ModelsSettings, PromptTokenizers,
+    Replica, Rpc, Scorer, ScorerMetrics, ScorerSettings, Scoring, Weights,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -286,7 +286,10 @@ pub(crate) fn reusable(answer: &ScoreResponse) -> Vec<(String, u32)> {
 }
 
 pub(crate) fn name_of(scored: &proto_api::v1::EndpointScore) -> Publisher {
-    publisher(&format!("{}/{}", scored.cluster, scored.address), scored.rank)
+    publisher(
+        &format!("{}/{}", scored.cluster, scored.address),
+        scored.rank,
+    )
 }
 
 pub(crate) fn by_medium(scored: &proto_api::v1::EndpointScore) -> [u32; 4] {

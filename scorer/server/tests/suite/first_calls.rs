@@ -110,7 +110,9 @@ async fn short_prompt_lists_its_candidates_with_a_score_of_zero() {
         let answer = client.score(request).await.expect(&name).into_inner();
 
         let scored_endpoints = answer.endpoints.iter();
-        let scored_endpoints: Vec<_> = scored_endpoints.map(|scored| (scored.reusable_tokens, scored.score)).collect();
+        let scored_endpoints: Vec<_> = scored_endpoints
+            .map(|scored| (scored.reusable_tokens, scored.score))
+            .collect();
         assert_eq!(scored_endpoints, [(0, 0.0)], "{name}");
         assert_eq!(answer.route_keys, [], "{name}");
     }

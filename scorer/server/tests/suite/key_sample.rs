@@ -15,7 +15,9 @@ use proto_model::{
     LearningPhase, LeaseTerm, LeasedPublisher, Medium, MediumSet, PublisherStatus, Revision,
     Source, SpaceAnnounced, Timestamp, Trust,
 };
-use scorer_server::{SampleDensity, KeySampler, ModelsSettings, SilentAndDepartedEngines, Replica, ScorerSettings};
+use scorer_server::{
+    KeySampler, ModelsSettings, Replica, SampleDensity, ScorerSettings, SilentAndDepartedEngines,
+};
 
 use crate::common::{World, publisher, space};
 

@@ -68,7 +68,11 @@ async fn endpoints_with_the_same_match_are_ordered_by_name_and_keep_their_own_tr
 
     let scored_endpoints = world.score_tokens("m", tokens(1, 17)).await.endpoints;
 
-    let listed = Vec::from_iter(scored_endpoints.iter().map(|scored| (scored.address.as_str(), scored.trust())));
+    let listed = Vec::from_iter(
+        scored_endpoints
+            .iter()
+            .map(|scored| (scored.address.as_str(), scored.trust())),
+    );
     assert_eq!(
         listed,
         [

@@ -49,10 +49,14 @@ pub(crate) fn renewal(ingestor: u64, number: u64, listed: &[(usize, bool)]) -> L
 async fn exact(world: &World) -> Vec<bool> {
     let answer = world.score_tokens("m", tokens(1, 9)).await;
     let scored_endpoints = answer.endpoints.iter();
-    let answered: Vec<_> = scored_endpoints.map(|scored| (scored.trust(), scored.unheard_ms > 0)).collect();
+    let answered: Vec<_> = scored_endpoints
+        .map(|scored| (scored.trust(), scored.unheard_ms > 0))
+        .collect();
 
     let (scored_endpoints, _) = index_listing(world.scorer.engines()).expect("listed");
-    let listed = scored_endpoints.iter().map(|scored| (scored.trust(), scored.unheard_ms > 0));
+    let listed = scored_endpoints
+        .iter()
+        .map(|scored| (scored.trust(), scored.unheard_ms > 0));
     assert!(listed.eq(answered.iter().copied()));
 
     let is_exact = |(trust, is_unheard)| {
@@ -213,7 +217,10 @@ async fn engine_with_an_expired_lease_is_listed_as_behind_only_while_its_events_
     let world = World::new().await;
     let behind = || {
         let (scored_endpoints, _) = index_listing(world.scorer.engines()).expect("listed");
-        scored_endpoints.iter().map(|scored| scored.behind).collect::<Vec<_>>()
+        scored_endpoints
+            .iter()
+            .map(|scored| scored.behind)
+            .collect::<Vec<_>>()
     };
     let heard = renewal(1, 1, &[(0, true), (1, true)]);
     let of_older_ingestors = renewal(IngestorId::OLDER.0, 1, &[(2, true)]);

@@ -170,7 +170,8 @@ impl<'a> WarmEngine<'a> {
         sleep(SOON).await;
 
         let mut scored_endpoints = answer.endpoints.iter();
-        scored_endpoints.find(|scored| scored.address == self.name.endpoint.address())
+        scored_endpoints
+            .find(|scored| scored.address == self.name.endpoint.address())
             .map_or(0, |scored| scored.reusable_tokens)
     }
 }

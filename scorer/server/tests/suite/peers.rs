@@ -281,7 +281,12 @@ async fn peer_of_0_3_0_is_matched_by_its_sparse_sample_beside_a_dense_one() {
     let answer = world.score_tokens("m", prompt()).await;
 
     assert_eq!(holders(&answer), "p0 p1");
-    assert!(answer.peers.iter().all(|scored| scored.reusable_tokens > 6_000));
+    assert!(
+        answer
+            .peers
+            .iter()
+            .all(|scored| scored.reusable_tokens > 6_000)
+    );
     assert_eq!(answer.peer_states[0].state(), PeerState::Live);
 }
 

@@ -1,6 +1,6 @@
 //! What recorded routes mean in answers.
 
-use crate::common::routes::{TURN_1, TURN_2, Route, chat};
+use crate::common::routes::{Route, TURN_1, TURN_2, chat};
 use crate::common::{World, name_of, publisher, reusable, space, stored, tokens};
 use proto_api::v1::Trust;
 use proto_api::{Estimation, FailureKind, Input, ScoreQuery, v1::ScoreResponse};
@@ -211,7 +211,11 @@ async fn endpoint_without_blocks_assumes_the_fleets_block_size() {
         .publish(&publisher("10.0.0.2", 0), &space, changes)
         .await;
     let answer = world.score(asked()).await.expect("an answer");
-    let sizes: Vec<_> = answer.endpoints.iter().map(|scored| scored.block_size).collect();
+    let sizes: Vec<_> = answer
+        .endpoints
+        .iter()
+        .map(|scored| scored.block_size)
+        .collect();
     assert_eq!((sizes, answer.route_keys[0].block_size), (vec![4, 4], 4));
 }
 

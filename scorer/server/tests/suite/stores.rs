@@ -15,7 +15,8 @@ use proto_model::Revision;
 
 fn all(text: &[(&str, u32)]) -> Vec<(String, u32)> {
     let scored_endpoints = text.iter();
-    scored_endpoints.map(|(name, tokens)| ((*name).to_owned(), *tokens))
+    scored_endpoints
+        .map(|(name, tokens)| ((*name).to_owned(), *tokens))
         .collect()
 }
 

@@ -45,7 +45,9 @@ async fn sharing_on(medium: &str, endpoints: &[&str]) -> World {
 async fn predicted(world: &World, query: ScoreQuery) -> String {
     let mut scored_endpoints = reusable(&world.score(query).await.expect("an answer"));
     scored_endpoints.sort();
-    let scored_endpoints = scored_endpoints.iter().map(|(name, tokens)| format!("{name}={tokens}"));
+    let scored_endpoints = scored_endpoints
+        .iter()
+        .map(|(name, tokens)| format!("{name}={tokens}"));
     Vec::from_iter(scored_endpoints).join(" ").replace("#0", "")
 }
 

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use axum::http::{HeaderValue, StatusCode, Uri};
-use common_engine::{BaseUrl, EngineCallError, EngineClient, EngineApiKey, EngineLocation, TlsFault};
+use common_engine::{
+    BaseUrl, EngineApiKey, EngineCallError, EngineClient, EngineLocation, TlsFault,
+};
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::v1::ScoreRequest;
 use proto_api::v1::score_request::Input;

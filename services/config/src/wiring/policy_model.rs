@@ -8,7 +8,7 @@ use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::future::BoxFuture;
 use proto_model::Profile;
 use proto_model::engine::HashAlgorithm;
-use router_discovery::{PoolView, Strategy, PreciseRoutingPolicy};
+use router_discovery::{PoolView, PreciseRoutingPolicy, Strategy};
 use scorer_prompt::{Engine, ModelLibrary};
 use tokio::sync::watch;
 

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use router_decision::{PickerSettings, StrategyKind};
 use router_discovery::{
-    EstimatedRouting, FileSettings, KubernetesSettings, NamedEndpoint, Strategy, PreciseRoutingPolicy,
+    EstimatedRouting, FileSettings, KubernetesSettings, NamedEndpoint, PreciseRoutingPolicy,
+    Strategy,
 };
 
 use crate::Config;

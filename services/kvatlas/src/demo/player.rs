@@ -9,7 +9,7 @@ use proto_api::v1::score_request::Input;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ScoreRequest, TokenIds};
 use services_commands::{
-    ConnectionArgs, AuthorizedChannel, index_client, list_endpoints, scorer_client, status_error,
+    AuthorizedChannel, ConnectionArgs, index_client, list_endpoints, scorer_client, status_error,
 };
 use zeromq::{Socket, SocketRecv, SocketSend, XPubSocket, ZmqMessage};
 
@@ -56,7 +56,9 @@ impl<'a> Player<'a> {
     pub(super) async fn start(standalone: &BoundAddresses, scenario: &'a Scenario) -> Result<Self> {
         let topic = format!("kv@{}@{}", scenario.address, scenario.model);
         let engine = RecordedEngine::connect(&standalone.events, &topic).await?;
-        let connection = ConnectionArgs::default().connect(&standalone.grpc_url).await?;
+        let connection = ConnectionArgs::default()
+            .connect(&standalone.grpc_url)
+            .await?;
         Ok(Self {
             scenario,
             engine,

@@ -81,7 +81,11 @@ impl DemoReport {
 }
 
 /// `shown` are rows with their verdicts.
-fn recording_json(scenario: &Scenario, shown: &[(&Prediction, &str)], counts: PredictionTally) -> Value {
+fn recording_json(
+    scenario: &Scenario,
+    shown: &[(&Prediction, &str)],
+    counts: PredictionTally,
+) -> Value {
     let rows = shown.iter().map(|(row, verdict)| {
         json!({
             "prompt": row.prompt,

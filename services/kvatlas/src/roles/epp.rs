@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use router_decision::Scorers;
-use router_ext_proc::{ReadinessAndShutdown, Listeners, Settings, StreamStats};
+use router_ext_proc::{Listeners, ReadinessAndShutdown, Settings, StreamStats};
 use services_config::{Config, Role};
 use tokio::net::TcpListener;
 use tokio::sync::watch;

@@ -27,7 +27,7 @@ use super::picker::{Picker, Pool, picker_settings};
 use super::process::ports::{bind_admin, bound_url};
 use super::scorer::TokenizerWaiter;
 use super::warm_up::{WarmUp, wait_briefly};
-use super::{Process, ConfigReloads, open_files};
+use super::{ConfigReloads, Process, open_files};
 
 /// The most engines that are tried for one request.
 const CHOICES: usize = 16;

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use axum::Router;
 use common_server::admin::ReadyGate;
 use common_server::metrics::{Metrics, Registry};
-use indexer_ingest::{Expiry, IngestSettings, Ingestor, Monitor};
+use indexer_ingest::{IngestSettings, Ingestor, IngestorHandle, PublisherExpiry};
 use indexer_store::MonitoredWriter;
 use proto_model::Publisher;
 use scorer_server::Replica;
@@ -21,7 +21,7 @@ use super::open_store::OpenStore;
 use super::overview::{self, RoleParts};
 use super::process::READINESS_TICK;
 use super::process::ports::{bind_http, bound_url};
-use super::{Process, ConfigReloads, open_files};
+use super::{ConfigReloads, Process, open_files};
 
 /// How often absent publishers are expired and a quiet store is probed.
 const UPKEEP_TICK: Duration = Duration::from_secs(1);
@@ -129,7 +129,7 @@ impl IngestorRole {
         }
     }
 
-    pub(super) fn monitor(&self) -> Monitor {
+    pub(super) fn monitor(&self) -> IngestorHandle {
         self.ingestor.monitor()
     }
 
@@ -144,7 +144,7 @@ impl IngestorRole {
             .replica
             .clone()
             .map(|replica| Box::new(move || stored_publishers(&replica)) as _);
-        let expiry = Expiry::new(config.ingest.forget_after, list_stored);
+        let expiry = PublisherExpiry::new(config.ingest.forget_after, list_stored);
         let is_remote = !self.store.is_embedded();
         let upkeep = upkeep(self.monitor(), Arc::clone(&self.writer), is_remote, expiry);
         process.spawn_until_stop("ingestor's upkeep", upkeep);
@@ -189,7 +189,7 @@ impl IngestorRole {
     }
 }
 
-async fn follow_models(monitor: Monitor, mut reloads: ConfigReloads) {
+async fn follow_models(monitor: IngestorHandle, mut reloads: ConfigReloads) {
     loop {
         let config = reloads.next().await;
         match services_config::ingest_settings(&config) {
@@ -213,10 +213,10 @@ fn stored_publishers(replica: &Replica) -> Vec<Publisher> {
 /// Probes a quiet store and expires absent publishers. Both may wait for the store, so they run
 /// outside the readiness loop. Never returns.
 async fn upkeep(
-    monitor: Monitor,
+    monitor: IngestorHandle,
     writer: Arc<MonitoredWriter>,
     is_remote: bool,
-    mut expiry: Expiry,
+    mut expiry: PublisherExpiry,
 ) {
     let mut tick = tokio::time::interval(UPKEEP_TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -6,14 +6,14 @@ use std::time::UNIX_EPOCH;
 
 use axum::Router;
 use common_live::{LiveViewMember, ScorerAddresses};
-use indexer_ingest::Monitor;
+use indexer_ingest::IngestorHandle;
 use indexer_store::Backend;
 use proto_model::Medium;
 use scorer_server::{Scorer, SharedTierSettings};
 use services_config::{Config, Role};
 use services_overview::{
-    RoundRobinComparison, DashboardSettings, ProcessDescription, Overview, OverviewParts, SharedStoreCheck, StoreNodes,
-    dashboard_routes, publish_status,
+    DashboardSettings, Overview, OverviewParts, ProcessDescription, RoundRobinComparison,
+    SharedStoreCheck, StoreNodes, dashboard_routes, publish_status,
 };
 
 use super::Process;
@@ -22,7 +22,7 @@ use super::picker::{Picker, host_name};
 #[derive(Default)]
 pub(super) struct RoleParts<'a> {
     pub(super) scorer: Option<Arc<Scorer>>,
-    pub(super) ingestor: Option<Monitor>,
+    pub(super) ingestor: Option<IngestorHandle>,
     pub(super) picker: Option<&'a Picker>,
     pub(super) store_nodes: Arc<StoreNodes>,
     pub(super) comparison: Option<Arc<RoundRobinComparison>>,
@@ -104,7 +104,11 @@ fn shared_store_check(config: &Config, role: Role) -> Option<SharedStoreCheck> {
 }
 
 /// The process's streams to the scorers of `epp.scorers`. A picker has opened them already.
-fn member(config: &Config, process: &Process, picker: Option<&Picker>) -> Option<Arc<LiveViewMember>> {
+fn member(
+    config: &Config,
+    process: &Process,
+    picker: Option<&Picker>,
+) -> Option<Arc<LiveViewMember>> {
     if config.epp.scorers.is_empty() {
         return None;
     }
@@ -118,5 +122,9 @@ fn member(config: &Config, process: &Process, picker: Option<&Picker>) -> Option
         config.access.token_file.clone(),
         process.roles.stop(),
     );
-    Some(Arc::new(LiveViewMember::start(host_name(), None, Some(addresses))))
+    Some(Arc::new(LiveViewMember::start(
+        host_name(),
+        None,
+        Some(addresses),
+    )))
 }

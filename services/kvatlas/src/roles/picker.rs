@@ -12,13 +12,13 @@ use axum::Router;
 use common_live::LiveViewMember;
 use common_server::admin::ReadyGate;
 use common_server::drain::IntoRoleResult;
-use indexer_ingest::Monitor;
+use indexer_ingest::IngestorHandle;
 use proto_api::v1::picker_server;
 use router_admin::{DrainFollower, PoolAdmin};
-use router_decision::{Decider, DepartureRemover, PickerSettings, Scorers};
+use router_decision::{Decider, DepartedEndpointRemover, PickerSettings, Scorers};
 use router_discovery::{Departure, PoolControl};
 use router_ext_proc::StreamStats;
-use router_pick_api::{PICK_CHOICES, PickService, PickHandler};
+use router_pick_api::{PICK_CHOICES, PickHandler, PickService};
 use scorer_server::{ExtraServices, GrpcSettings};
 use services_config::Config;
 use services_overview::PickerStatusSources;
@@ -27,7 +27,7 @@ use tokio::sync::{mpsc, watch};
 pub(super) use self::pick_http::routes_without_picker;
 pub(crate) use self::pool::{Pool, reload_pool};
 use super::process::ports::{bind_grpc, bound_url};
-use super::{Process, ConfigReloads};
+use super::{ConfigReloads, Process};
 
 pub(super) struct Picker {
     pool: Pool,
@@ -191,7 +191,7 @@ impl Picker {
         process.spawn_until_stop("picker's settings", following);
 
         if let Some(departures) = pool.departures {
-            let remover = DepartureRemover {
+            let remover = DepartedEndpointRemover {
                 scorers: Arc::clone(&self.scorers),
                 views: pool.discovery.views(),
                 cluster: self.cluster,
@@ -262,9 +262,9 @@ async fn follow_settings(decider: Arc<Decider>, control: PoolControl, mut reload
 
 /// Removes departed endpoints from the index, one at a time, until their source ends.
 async fn remove_departed(
-    remover: DepartureRemover,
+    remover: DepartedEndpointRemover,
     mut departures: mpsc::Receiver<Departure>,
-    ingestor: Option<Monitor>,
+    ingestor: Option<IngestorHandle>,
 ) {
     while let Some(departure) = departures.recv().await {
         let connected = match &ingestor {
@@ -275,7 +275,7 @@ async fn remove_departed(
     }
 }
 
-async fn connected_addresses(ingestor: &Monitor) -> BTreeSet<String> {
+async fn connected_addresses(ingestor: &IngestorHandle) -> BTreeSet<String> {
     ingestor
         .publishers()
         .await

@@ -21,11 +21,11 @@ use router_decision::ScorerApi;
 use scorer_index::IndexLimits;
 use scorer_prompt::ModelLibrary;
 use scorer_server::{
-    ExtraServices, FollowSettings, InstanceNames, ModelCatalog, Prompts, Replica, Replicas,
-    RouteWriting, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
+    ExtraServices, FollowSettings, InstanceNames, ModelCatalog, PromptTokenizers, Replica,
+    Replicas, RouteWriterTask, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
 };
 use services_config::{Config, Role};
-use services_overview::{RelayAccessRules, EngineListReceiver, add_relay_service};
+use services_overview::{EngineListReceiver, RelayAccessRules, add_relay_service};
 
 use self::in_process::InProcessScorer;
 use self::models::wait_for_tokenizers;
@@ -116,7 +116,7 @@ pub(crate) struct ScorerRole {
     runtime: ScoringRuntime,
     routes: Arc<Routes>,
     /// Appends routes to the stores; `None` if routes are refused.
-    route_writing: Option<RouteWriting>,
+    route_writing: Option<RouteWriterTask>,
     admission: RelayAccessRules,
     remote_engines: Arc<EngineListReceiver>,
     grpc: BoundPort,
@@ -268,7 +268,7 @@ impl ScorerRole {
         }
         let linking = scorer_server::link_blocks(&self.scorer, Arc::clone(&self.routes));
         process.spawn_until_stop("linking", linking);
-        let sweeping = scorer_server::sweep_ghosts(&self.scorer, Arc::clone(&self.routes));
+        let sweeping = scorer_server::sweep_stale_entries(&self.scorer, Arc::clone(&self.routes));
         process.spawn_until_stop("sweeping", sweeping);
         let reporting = scorer_server::report_unleased(&self.scorer, Arc::clone(&self.routes));
         process.spawn_until_stop("unleased publishers", reporting);
@@ -369,7 +369,7 @@ fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
     let library =
         ModelLibrary::new(models.with_sources(services_config::library_settings(config)?));
     let catalog = Arc::new(ModelCatalog::new(models));
-    let prompts = Prompts::new(Arc::new(library), section.request_limits());
+    let prompts = PromptTokenizers::new(Arc::new(library), section.request_limits());
 
     let mut engines = section.engines.clone();
     engines.cluster.clone_from(&config.cluster);

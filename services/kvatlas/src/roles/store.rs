@@ -25,7 +25,7 @@ use tonic::service::LayerExt;
 use super::overview::{self, RoleParts};
 use super::process::READINESS_TICK;
 use super::process::ports::{allowed_clients, bind_http, bound_url};
-use super::{Process, ConfigReloads};
+use super::{ConfigReloads, Process};
 
 /// Connections that are still open this long after the stop are closed.
 const CLOSE_AFTER: Duration = Duration::from_secs(3);

@@ -3,7 +3,7 @@
 use std::fs;
 
 use loadtest_scripted_engine::TestEngine;
-use loadtest_testbed::blocking::{Running, post, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, post, wait_for};
 use loadtest_testbed::{Certificates, Role};
 use serde_json::json;
 
@@ -59,7 +59,7 @@ fn access_control_enforces_client_rights_and_reports_tls_and_file_errors() {
     server.variable("HTTPS_PROXY", "http://127.0.0.2:1");
     server.variable("no_proxy", "");
     server.variable("NO_PROXY", ".svc, 127.0.0.0/31");
-    let standalone = Running::start(server);
+    let standalone = RunningKvatlas::start(server);
     assert!(standalone.http().starts_with("https://"));
 
     let ask = |path: &str, header: &str| {
@@ -107,7 +107,7 @@ fn access_control_enforces_client_rights_and_reports_tls_and_file_errors() {
         ];
         start(Role::GatewayWithoutIndex, &args)
     };
-    let chat = |gateway: &Running| {
+    let chat = |gateway: &RunningKvatlas| {
         let body =
             r#"{"model": "q", "messages": [{"role": "user", "content": "Hi, how are you?"}]}"#;
         let (status, answer) = post(&(gateway.listen() + "/chat/completions"), body);

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use loadtest_testbed::blocking::{Running, block_on, free_port, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, block_on, free_port, wait_for};
 use loadtest_testbed::{Port, Role, redis_store};
 
 use crate::gateway::engine;
@@ -89,7 +89,7 @@ fn panels_alerts_and_autoscalers_ask_for_metrics_that_exist() {
     block_on(redis.start());
     let mut on_redis = prepare(Role::Ingestor, &[]);
     on_redis.set(redis_store(redis.address(Port::Listen)));
-    let on_redis = Running::start(on_redis);
+    let on_redis = RunningKvatlas::start(on_redis);
     on_redis.ready();
 
     // The series of queries, routes and refusals begin with the first one.

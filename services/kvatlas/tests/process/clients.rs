@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use loadtest_testbed::Role;
-use loadtest_testbed::blocking::{Running, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, wait_for};
 use serde_json::{Value, json};
 
 use crate::programs::{python, start, text};
@@ -15,7 +15,7 @@ const MODEL: &str = "Qwen3-32B";
 const ENDPOINT: &str = "10.9.8.7:8000";
 
 /// A standalone with one engine's recording, and the recording's last request.
-fn fleet() -> (Running, Engine, Value) {
+fn fleet() -> (RunningKvatlas, Engine, Value) {
     let folder = recordings().join("model");
     let standalone = start(
         Role::Standalone,

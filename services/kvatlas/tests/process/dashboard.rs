@@ -3,7 +3,7 @@
 use std::fs;
 
 use loadtest_testbed::Role;
-use loadtest_testbed::blocking::{Running, free_address, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, free_address, wait_for};
 use serde_json::{Value, json};
 
 use crate::browser::Browser;
@@ -126,17 +126,17 @@ fn dashboard_prompt_lookup_shows_holders_and_detects_the_input_kind() {
     assert_eq!(input(r#"[{"role":"user"}]"#)[0], "chat");
 }
 
-fn gateway(engines: &[&str]) -> Running {
+fn gateway(engines: &[&str]) -> RunningKvatlas {
     let mut server = prepare(Role::Gateway, &[]);
     server.flags("--endpoint", engines);
 
-    let gateway = Running::start(server);
+    let gateway = RunningKvatlas::start(server);
     gateway.ready();
     gateway
 }
 
 /// The answer's status.
-fn send(gateway: &Running, id: &str, body: &str) -> u16 {
+fn send(gateway: &RunningKvatlas, id: &str, body: &str) -> u16 {
     let url = format!("{}/chat/completions", gateway.listen());
     let id = format!("x-request-id: {id}");
     curl(&url, &["--header", &id, "--data-binary", body]).0

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
-use loadtest_testbed::blocking::{KillOnDrop, Running, post, wait_for};
+use loadtest_testbed::blocking::{KillOnDrop, RunningKvatlas, post, wait_for};
 use loadtest_testbed::{Certificates, Role};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -62,18 +62,18 @@ impl Pool {
         std::fs::copy(self.certificates.ca(), self.folder.path().join("trusted")).expect("copied");
     }
 
-    fn gateway(&self, args: &[&str]) -> Running {
+    fn gateway(&self, args: &[&str]) -> RunningKvatlas {
         let manifests = format!("--manifests={}", self.folder.path().display());
         let mut server = prepare(Role::Gateway, &[args, &[&manifests]].concat());
         server.variable(
             "SSL_CERT_FILE",
             self.folder.path().join("trusted").display(),
         );
-        Running::start(server)
+        RunningKvatlas::start(server)
     }
 }
 
-fn wait_until_up(gateway: &Running) {
+fn wait_until_up(gateway: &RunningKvatlas) {
     wait_for("engine with a load", || {
         let pool: Value = gateway.get("/v1/pool").1.parse().ok()?;
         let engine = &pool["endpoints"][0];
@@ -82,7 +82,7 @@ fn wait_until_up(gateway: &Running) {
     });
 }
 
-fn wait_for_finding(gateway: &Running, seen: &str) {
+fn wait_for_finding(gateway: &RunningKvatlas, seen: &str) {
     wait_for(seen, || {
         gateway.get("/v1/pool").1.contains(seen).then_some(())
     });
@@ -96,7 +96,7 @@ fn chat() -> Value {
     json!({"model": "q", "messages": [{"role": "user", "content": "Hi"}]})
 }
 
-fn status_of_chat(gateway: &Running) -> u16 {
+fn status_of_chat(gateway: &RunningKvatlas) -> u16 {
     post(
         &format!("{}/chat/completions", gateway.listen()),
         &chat().to_string(),

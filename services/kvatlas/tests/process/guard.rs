@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::Stdio;
 
-use loadtest_testbed::blocking::{Running, get, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, get, wait_for};
 
 use crate::gateway::engine;
 use crate::programs::{curl, python, run, start_as_typed, text};
@@ -96,7 +96,7 @@ fn status(address: &str, method: &str, path: &str) -> String {
     status(address, method, location)
 }
 
-fn gateway(engine: &str, more: &[&str]) -> Running {
+fn gateway(engine: &str, more: &[&str]) -> RunningKvatlas {
     let own = ["gateway", "--endpoint", engine, "--listen", "127.0.0.1:0"];
     let free = ["--bind", "tcp://127.0.0.1:0", "--grpc", "127.0.0.1:0"];
     start_as_typed(&[&own[..], &free, more].concat())
@@ -148,7 +148,7 @@ fn no_spelling_of_a_path_reaches_a_fastapi_servers_administration() {
 #[test]
 fn doctor_warns_of_an_open_admin_port_and_private_flag_closes_it() {
     let engine = engine();
-    let is_warned = |gateway: &Running| {
+    let is_warned = |gateway: &RunningKvatlas| {
         let local = gateway
             .http()
             .replace("[::]", "127.0.0.1")

@@ -2,7 +2,7 @@
 //! each announce their own blocks, of which only one is prefix-complete.
 
 use loadtest_testbed::Role;
-use loadtest_testbed::blocking::Running;
+use loadtest_testbed::blocking::RunningKvatlas;
 
 use crate::programs::{parsed, run, start};
 use crate::publisher::{Engine, settled};
@@ -15,7 +15,7 @@ fn prompt() -> String {
     ids.join(",")
 }
 
-fn reusable(standalone: &Running) -> u64 {
+fn reusable(standalone: &RunningKvatlas) -> u64 {
     let asked = [
         "score",
         "--server",

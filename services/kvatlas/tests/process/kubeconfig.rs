@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 
 use loadtest_testbed::Role;
-use loadtest_testbed::blocking::{Running, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, wait_for};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
@@ -53,7 +53,7 @@ fn first_hop(has_proxy_url: bool, no_proxy: &str) -> Hop {
     picker.variable("HTTPS_PROXY", url("127.0.0.1", Hop::EnvironmentProxy));
     picker.variable("NO_PROXY", no_proxy);
     picker.variable("no_proxy", no_proxy);
-    let _picker = Running::start(picker);
+    let _picker = RunningKvatlas::start(picker);
 
     wait_for("a connection of the picker", || {
         hops.into_iter()

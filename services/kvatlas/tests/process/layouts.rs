@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use flate2::read::GzDecoder;
 use loadtest_testbed::Role;
-use loadtest_testbed::blocking::{Running, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, wait_for};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -162,7 +162,7 @@ fn write_model(folder: &Path, heading: &Value) {
 }
 
 struct Scorer {
-    standalone: Running,
+    standalone: RunningKvatlas,
     agent: Agent,
 }
 

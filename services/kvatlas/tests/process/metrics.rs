@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use loadtest_testbed::Role;
-use loadtest_testbed::blocking::{Running, free_address, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, free_address, wait_for};
 
 use crate::gateway::engine;
 use crate::programs::start;
 
 /// Types and series without their values, once the engine is up and its load is known.
-fn series(role: &Running) -> Vec<String> {
+fn series(role: &RunningKvatlas) -> Vec<String> {
     let metrics = wait_for("an engine that is up", || {
         let (_, metrics) = role.get("/metrics");
         let is_up = metrics.contains("kvatlas_epp_engines{state=\"up\"} 1");

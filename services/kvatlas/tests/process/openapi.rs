@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use loadtest_testbed::Role;
-use loadtest_testbed::blocking::{Running, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, wait_for};
 use serde_json::{Value, json};
 
 use crate::gateway::engine;
@@ -51,7 +51,7 @@ fn mistakes(spec: &Value, schema: &Value, value: &Value, at: &str) -> Vec<String
     found
 }
 
-fn send(process: &Running, method: &str, path: &str, body: Option<&str>) -> (u16, Value) {
+fn send(process: &RunningKvatlas, method: &str, path: &str, body: Option<&str>) -> (u16, Value) {
     let method = method.to_uppercase();
     let mut args = vec![
         "--request",

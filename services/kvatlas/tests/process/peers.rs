@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use loadtest_testbed::blocking::{Running, free_address, post, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, free_address, post, wait_for};
 use loadtest_testbed::{Certificates, Port, Role};
 use serde_json::{Value, json};
 
@@ -33,18 +33,18 @@ fn tls_peer_is_routed_to_and_sampled_only_if_its_ca_is_trusted() {
     far.set(json!({"gateway": {"certificates": folder.path(), "keys": file("keys")}}));
     far.variable("SSL_CERT_FILE", file("none.pem").display());
     let address = far.address(Port::Listen);
-    let _far = Running::start(far);
+    let _far = RunningKvatlas::start(far);
 
     let peer = format!("far=https://{address},key_file={}", file("key").display());
     let [trusting, wary] = [certificates.ca(), file("none.pem")].map(|authorities| {
         let mut near = prepare(Role::Gateway, &["--peer", &peer]);
         near.variable("SSL_CERT_FILE", authorities.display());
-        Running::start(near)
+        RunningKvatlas::start(near)
     });
 
     let status =
-        |near: &Running| post(&(near.listen() + "/chat/completions"), r#"{"model": "q"}"#).0;
-    let has = |near: &Running, path: &str, text: &str| near.get(path).1.contains(text);
+        |near: &RunningKvatlas| post(&(near.listen() + "/chat/completions"), r#"{"model": "q"}"#).0;
+    let has = |near: &RunningKvatlas, path: &str, text: &str| near.get(path).1.contains(text);
     let sample = "kvatlas_scorer_peer_keys{peer=\"far\"}";
     wait_for("an answer and a sample", || {
         (has(&trusting, "/metrics", sample) && status(&trusting) == 200).then_some(())
@@ -58,7 +58,7 @@ fn tls_peer_is_routed_to_and_sampled_only_if_its_ca_is_trusted() {
 }
 
 /// The index service of the cluster `far`, with an authority of its own. `folder` gets a peer's `token`.
-fn far_index(folder: &Path) -> (Running, Certificates) {
+fn far_index(folder: &Path) -> (RunningKvatlas, Certificates) {
     let certificates = Certificates::make(folder).expect("certificates");
     fs::write(folder.join("clients"), "sample token peers s4mple").expect("written");
     fs::write(folder.join("token"), "s4mple").expect("written");
@@ -66,7 +66,7 @@ fn far_index(folder: &Path) -> (Running, Certificates) {
     let mut far = prepare(Role::Standalone, &["--set", "cluster=far"]);
     far.settings["access"] = certificates.section(Certificates::NODE);
     far.settings["access"]["clients"] = json!(folder.join("clients"));
-    (Running::start(far), certificates)
+    (RunningKvatlas::start(far), certificates)
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn global_scorer_names_each_peer_misconfiguration_and_recovers_without_a_restart
     list_peers(mistakes.iter().map(|(peer, _)| peer).collect());
 
     let config = file("near.yaml").display().to_string();
-    let near = Running::start(prepare(Role::Scorer, &["--config", &config]));
+    let near = RunningKvatlas::start(prepare(Role::Scorer, &["--config", &config]));
     let doctor_with = |wanted: &str| {
         wait_for(wanted, || {
             let printed = text(&run(&["doctor", "--http", &near.http()]).stdout);

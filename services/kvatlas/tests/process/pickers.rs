@@ -4,18 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use loadtest_scripted_engine::TestEngine;
-use loadtest_testbed::blocking::{Running, free_address, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, free_address, wait_for};
 use loadtest_testbed::{Port, Role};
 use serde_json::{Value, json};
 
 use crate::gateway::engine;
 use crate::programs::{curl, run, start, text};
 
-fn metric(picker: &Running, name: &str) -> f64 {
+fn metric(picker: &RunningKvatlas, name: &str) -> f64 {
     picker.metric(name).expect(name)
 }
 
-fn picker(args: &[&str]) -> Running {
+fn picker(args: &[&str]) -> RunningKvatlas {
     let quick_end = ["--set", "epp.serve.drain_delay=0s"];
     start(Role::Picker, &[args, &quick_end].concat())
 }
@@ -27,8 +27,8 @@ fn pickers_share_load_scrapes_and_scrape_alone_without_the_scorer() {
     let scorer = whole.grpc().replace("http://", "");
     let thin = || picker(&["--endpoint", &engine, "--scorer", &scorer]);
     let mut pickers = vec![thin(), thin(), whole];
-    let own = |picker: &Running| metric(picker, "kvatlas_epp_scrapes_total");
-    let shared = |picker: &Running| metric(picker, "kvatlas_epp_scrapes_shared_total");
+    let own = |picker: &RunningKvatlas| metric(picker, "kvatlas_epp_scrapes_total");
+    let shared = |picker: &RunningKvatlas| metric(picker, "kvatlas_epp_scrapes_shared_total");
 
     wait_for("two pickers that take more loads than they read", || {
         let followers = pickers.iter().filter(|it| shared(it) > own(it));
@@ -91,7 +91,10 @@ fn one_picker_has_a_port_and_metrics_for_each_pool() {
 }
 
 /// A scorer at a port that stays when it is started again, and two pickers that ask it.
-fn scorer_and_pickers(front_end: Role, engines: &[String]) -> (Running, [Running; 2]) {
+fn scorer_and_pickers(
+    front_end: Role,
+    engines: &[String],
+) -> (RunningKvatlas, [RunningKvatlas; 2]) {
     let scorer = start(Role::Standalone, &[]);
     let grpc = scorer.server.address(Port::Grpc).to_string();
 
@@ -107,7 +110,7 @@ fn scorer_and_pickers(front_end: Role, engines: &[String]) -> (Running, [Running
     (scorer, pickers)
 }
 
-fn reaches(picker: &Running, name: &str, wanted: f64) {
+fn reaches(picker: &RunningKvatlas, name: &str, wanted: f64) {
     wait_for(name, || (metric(picker, name) == wanted).then_some(()));
 }
 
@@ -123,7 +126,7 @@ fn pick_ticket_counts_at_every_picker_and_can_be_ended_at_any() {
     let (mut scorer, [mut owner, other]) = scorer_and_pickers(Role::Picker, &[engine()]);
 
     let request = json!({"tokens": [1, 2, 3], "ttl_ms": 600_000});
-    let pick = |picker: &Running| post(&format!("{}/v1/pick", picker.http()), &request);
+    let pick = |picker: &RunningKvatlas| post(&format!("{}/v1/pick", picker.http()), &request);
     let first = pick(&owner);
     reaches(&other, OTHERS, 1.0);
 
@@ -166,7 +169,7 @@ fn a_stored_response_is_found_through_another_gateway_without_asking_engines() {
     let engines = ids.map(|id| storing_engine(id, Arc::clone(&lookups)));
     let (_scorer, gateways) = scorer_and_pickers(Role::GatewayWithoutIndex, &engines);
 
-    let url = |gateway: &Running| format!("{}/responses", gateway.listen());
+    let url = |gateway: &RunningKvatlas| format!("{}/responses", gateway.listen());
     let first = post(&url(&gateways[0]), &json!({"model": "q", "input": "a"}));
     let next_turn = json!({"model": "q", "input": "b", "previous_response_id": first["id"]});
 

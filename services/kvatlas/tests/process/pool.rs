@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use loadtest_testbed::blocking::{KillOnDrop, Running, free_address, wait_for};
+use loadtest_testbed::blocking::{KillOnDrop, RunningKvatlas, free_address, wait_for};
 use loadtest_testbed::{Certificates, Role};
 use serde_json::Value;
 
@@ -116,7 +116,7 @@ fn engines_loads_are_read_over_tls() {
     let url = format!("https://{address}/a");
     let mut server = prepare(Role::Picker, &["--endpoint", &url]);
     server.variable("SSL_CERT_FILE", certificates.ca().display());
-    let picker = Running::start(server);
+    let picker = RunningKvatlas::start(server);
     wait_for("a load", || {
         (picker.metric("kvatlas_epp_loads_fresh") == Some(1.0)).then_some(())
     });

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use loadtest_testbed::blocking::{Running, block_on};
+use loadtest_testbed::blocking::{RunningKvatlas, block_on};
 use loadtest_testbed::{Role, Server, Testbed};
 
 const KVATLAS: &str = env!("CARGO_BIN_EXE_kvatlas");
@@ -16,8 +16,8 @@ pub(crate) fn testbed() -> Testbed {
 }
 
 /// Starts a role on free ports, which it keeps when it restarts.
-pub(crate) fn start(role: Role, args: &[&str]) -> Running {
-    Running::start(prepare(role, args))
+pub(crate) fn start(role: Role, args: &[&str]) -> RunningKvatlas {
+    RunningKvatlas::start(prepare(role, args))
 }
 
 /// For a test that changes the server before its start.
@@ -28,10 +28,10 @@ pub(crate) fn prepare(role: Role, args: &[&str]) -> Server {
 }
 
 /// Starts a server with a whole command line, for tests of the flags for ports.
-pub(crate) fn start_as_typed(args: &[&str]) -> Running {
+pub(crate) fn start_as_typed(args: &[&str]) -> RunningKvatlas {
     let mut server = testbed().command("kvatlas", args);
     server.variable(OFFLINE, 1);
-    Running::start(server)
+    RunningKvatlas::start(server)
 }
 
 /// `kvatlas` with arguments, ready to be run.

@@ -6,7 +6,7 @@ use std::process::{ChildStdout, Stdio};
 use std::time::Duration;
 
 use loadtest_testbed::LIMIT;
-use loadtest_testbed::blocking::{KillOnDrop, Running, wait_within};
+use loadtest_testbed::blocking::{KillOnDrop, RunningKvatlas, wait_within};
 use serde_json::Value;
 
 use crate::programs::{parsed, python, run};
@@ -29,7 +29,7 @@ pub(crate) struct Engine {
 
 impl Engine {
     /// Publishes the whole recording of a server.
-    pub(crate) fn play(standalone: &Running, tag: &str, topic: &str) -> Self {
+    pub(crate) fn play(standalone: &RunningKvatlas, tag: &str, topic: &str) -> Self {
         let events = recordings().join(format!("traces/{tag}.events.jsonl"));
         let mut engine = Self::connect(&[standalone.events()], &events, topic, &[]);
         engine.listen();
@@ -37,7 +37,7 @@ impl Engine {
     }
 
     /// Connects, and publishes only what [`Engine::publish`] asks for.
-    pub(crate) fn stepwise(standalone: &Running, experiment: &str, topic: &str) -> Self {
+    pub(crate) fn stepwise(standalone: &RunningKvatlas, experiment: &str, topic: &str) -> Self {
         let events = recordings().join(format!("experiments/{experiment}.jsonl"));
         Self::connect(&[standalone.events()], &events, topic, &["--step"])
     }
@@ -78,7 +78,7 @@ impl Engine {
 }
 
 /// The one endpoint as `kvatlas endpoints` lists it, once the scorer has all that was published.
-pub(crate) fn settled(scorer: &Running, engine: &Engine) -> Value {
+pub(crate) fn settled(scorer: &RunningKvatlas, engine: &Engine) -> Value {
     listed_when(scorer, LIMIT, |endpoint| {
         endpoint["next_sequence"] == engine.published
     })
@@ -86,14 +86,18 @@ pub(crate) fn settled(scorer: &Running, engine: &Engine) -> Value {
 
 /// As [`settled`], but also waits for the ingestor's lease. After an outage of some seconds, the
 /// messages reach the store before the renewal that confirms them. The engine is `suspect` until then.
-pub(crate) fn recovered(scorer: &Running, engine: &Engine) -> Value {
+pub(crate) fn recovered(scorer: &RunningKvatlas, engine: &Engine) -> Value {
     settled(scorer, engine);
     listed_when(scorer, CONFIRMED_WITHIN, |endpoint| {
         endpoint["next_sequence"] == engine.published && endpoint["unheard_ms"].is_null()
     })
 }
 
-fn listed_when(scorer: &Running, limit: Duration, is_complete: impl Fn(&Value) -> bool) -> Value {
+fn listed_when(
+    scorer: &RunningKvatlas,
+    limit: Duration,
+    is_complete: impl Fn(&Value) -> bool,
+) -> Value {
     wait_within(limit, "complete endpoint", || {
         // A request costs far less than the command.
         let served: Value = scorer.get("/v1/endpoints").1.parse().ok()?;

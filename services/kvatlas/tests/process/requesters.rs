@@ -3,7 +3,7 @@
 use std::fs;
 
 use loadtest_testbed::Role;
-use loadtest_testbed::blocking::{Running, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, wait_for};
 use proto_api::label_of_conversation_id;
 use serde_json::{Value, json};
 
@@ -20,7 +20,7 @@ const REQUESTS: [(&str, &str, &str); 3] = [
 
 /// A gateway whose report has all [`REQUESTS`]. Its engine reports three prompt tokens for each, and
 /// no cached tokens.
-fn gateway_after_requests() -> (Running, tempfile::NamedTempFile) {
+fn gateway_after_requests() -> (RunningKvatlas, tempfile::NamedTempFile) {
     let keys = tempfile::NamedTempFile::new().expect("a file");
     let lines = "sk-ann name=ann tenant=lab\nsk-bob name=bob\n";
     fs::write(keys.path(), lines).expect("written");
@@ -55,7 +55,7 @@ fn gateway_after_requests() -> (Running, tempfile::NamedTempFile) {
     (gateway, keys)
 }
 
-fn read(gateway: &Running, path: &str) -> Value {
+fn read(gateway: &RunningKvatlas, path: &str) -> Value {
     let (_, body) = gateway.get(path);
     body.parse().expect("JSON")
 }

@@ -3,7 +3,7 @@
 use std::fs;
 
 use loadtest_testbed::Role;
-use loadtest_testbed::blocking::{Running, free_address, get, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, free_address, get, wait_for};
 
 use crate::programs::{prepare, run, start};
 use crate::publisher::{Engine, recordings, settled};
@@ -85,7 +85,7 @@ fn policy_added_after_startup_provides_its_tokenizer() {
     let path = folder.path().to_str().expect("UTF-8");
     let mut server = prepare(Role::StandaloneWithPicker, &["--manifests", path]);
     server.variable("HF_HUB_CACHE", path);
-    let standalone = Running::start(server);
+    let standalone = RunningKvatlas::start(server);
     let mut engine = Engine::stepwise(&standalone, "exp-dp", "kv@10.0.0.1:8000@Qwen3-32B");
     engine.publish(1);
     settled(&standalone, &engine);

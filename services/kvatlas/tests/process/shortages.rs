@@ -2,7 +2,7 @@
 
 use std::net::TcpStream;
 
-use loadtest_testbed::blocking::{Running, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, wait_for};
 use loadtest_testbed::{Port, Role};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
@@ -13,7 +13,7 @@ use crate::programs::prepare;
 fn shortage_of_open_files_is_reported_until_the_limit_is_lifted() {
     let mut server = prepare(Role::Standalone, &[]);
     server.args([format!("--set=store.data={}", server.data().display())]);
-    let standalone = Running::start(server);
+    let standalone = RunningKvatlas::start(server);
     standalone.ready();
     let process = Pid::from_raw(standalone.server.id().unwrap().cast_signed());
 
@@ -46,7 +46,7 @@ fn shortage_of_open_files_lowers_the_limits_on_clients() {
         kvatlas.to_str().unwrap(),
     ];
     server.program.args.splice(0..0, limited.map(str::to_owned));
-    let gateway = Running::start(server);
+    let gateway = RunningKvatlas::start(server);
     gateway.ready();
 
     let events = gateway.server.address(Port::Events);

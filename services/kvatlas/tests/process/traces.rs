@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use loadtest_testbed::Role;
-use loadtest_testbed::blocking::Running;
+use loadtest_testbed::blocking::RunningKvatlas;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
 };
@@ -109,7 +109,7 @@ fn one_trace_has_the_gateway_its_decision_and_the_scorer() {
         let mut server = prepare(role, args);
         // As operators of Kubernetes set it.
         server.variable("OTEL_EXPORTER_OTLP_ENDPOINT", &collector_url);
-        Running::start(server)
+        RunningKvatlas::start(server)
     };
 
     let mut scorer = start_traced(Role::Standalone, &[]);

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use common_live::{LiveViewHub, LiveViewMember, StatusSections};
 use router_monitor::{Engine, Engines};
-use scorer_analytics::{CounterGain, Tokens};
+use scorer_analytics::{EngineCounterIncrease, PromptTokenCounts};
 use scorer_server::{CacheCounters, CacheReading, Scorer, SilenceCheck};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::rate_limiter::STATUS_INTERVAL;
 use super::picker::PickerStatusSources;
+use super::rate_limiter::STATUS_INTERVAL;
 
 /// The sections of a process's status. Each is a [`ScrapedCounters`].
 const PICKER_SECTION: &str = "counters";
@@ -101,7 +101,9 @@ impl ScrapedCounters {
         let snapshot = pool.current();
         let mut engines: Vec<_> = snapshot
             .all()
-            .filter_map(|engine| EngineCounterSample::of(engine, decode_engines.contains(&engine.id.address)))
+            .filter_map(|engine| {
+                EngineCounterSample::of(engine, decode_engines.contains(&engine.id.address))
+            })
             .collect();
         engines.sort_by_key(|reading| reading.address);
 
@@ -193,7 +195,11 @@ pub(crate) async fn publish_counters(pool: &PickerStatusSources, member: &LiveVi
 }
 
 /// An ingestor's side. Never returns.
-pub(crate) async fn publish_ingestor_counters(pool: &Engines, cluster: &str, member: &LiveViewMember) {
+pub(crate) async fn publish_ingestor_counters(
+    pool: &Engines,
+    cluster: &str,
+    member: &LiveViewMember,
+) {
     let read = || ScrapedCounters::of_engines(pool, Some(cluster.to_owned()));
     publish(member, INGESTOR_SECTION, read).await;
 }
@@ -251,7 +257,11 @@ struct TrackedEngine {
 impl CounterTracker {
     /// Has an entry for every engine that is known, also if it has gained nothing. An engine's first
     /// reading is only a baseline, because the engine may have run for weeks.
-    pub(crate) fn gains(&mut self, now: u64, readings: &[(Reader, ScrapedCounters)]) -> Vec<CounterGain> {
+    pub(crate) fn gains(
+        &mut self,
+        now: u64,
+        readings: &[(Reader, ScrapedCounters)],
+    ) -> Vec<EngineCounterIncrease> {
         self.engines
             .retain(|_, engine| now < engine.accepted_at + READING_TTL_S);
 
@@ -333,19 +343,19 @@ impl TrackedEngine {
         gained
     }
 
-    fn gain(&self, now: u64, gained: Counters) -> CounterGain {
+    fn gain(&self, now: u64, gained: Counters) -> EngineCounterIncrease {
         let [requests, first_token_ms, prompt, cached] = gained;
         let decodes = self
             .decoded_at
             .is_some_and(|last| now < last + DECODE_TTL_S);
 
-        CounterGain {
+        EngineCounterIncrease {
             address: self.reading.address.to_string(),
             model: self.reading.model.clone(),
             counts_hits: self.reading.counts_hits && !self.reading.model.is_empty() && !decodes,
             requests,
             first_token_seconds: first_token_ms as f64 / 1000.0,
-            tokens: Tokens { prompt, cached },
+            tokens: PromptTokenCounts { prompt, cached },
         }
     }
 }

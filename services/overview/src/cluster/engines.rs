@@ -12,7 +12,7 @@ use common_engine::{
     BaseUrl, CacheSize, Descriptions, EngineDescription, EngineKind, EngineLocation,
     EngineRevision, ModelList, WeightsRevision,
 };
-use common_live::{LiveViewHub, KnownProcess, LiveViewMember, StatusSections};
+use common_live::{KnownProcess, LiveViewHub, LiveViewMember, StatusSections};
 use common_server::access::check_operator;
 use ipnet::IpNet;
 use parking_lot::Mutex;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use router_admin::{EndpointListing, PoolListing};
 
-use super::rate_limiter::{STATUS_INTERVAL, pools_pause_max};
 use super::processes::{ProcessState, Processes};
+use super::rate_limiter::{STATUS_INTERVAL, pools_pause_max};
 use super::status::{EndpointLoad, PickerPool};
 use crate::names::{FIXED_POOL, some_names};
 use crate::onsets::ProblemStartTimes;
@@ -186,7 +186,8 @@ impl PoolMerger<'_> {
 
         // Nearly always, every picker of the pool lists the endpoint, and in the same state.
         let by_picker = opinions.chunk_by(|one, other| one.source == other.source);
-        let agrees = |opinion: &PickerEndpointReport<'_>| opinion.endpoint.state == first.endpoint.state;
+        let agrees =
+            |opinion: &PickerEndpointReport<'_>| opinion.endpoint.state == first.endpoint.state;
         if by_picker.count() == self.picker_counts[first.source] && opinions.iter().all(agrees) {
             return None;
         }

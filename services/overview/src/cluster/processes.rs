@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use common_live::{DEPARTED_TTL, LiveViewHub, StatusSections};
 use parking_lot::Mutex;
 
-use super::status::{ProcessDescription, LifecyclePhase, Status};
+use super::status::{LifecyclePhase, ProcessDescription, Status};
 
 /// A process whose stream has broken gets this long to join again before it counts as vanished.
 const REJOIN_GRACE: Duration = Duration::from_secs(3);

@@ -159,7 +159,11 @@ fn coverage_skips_an_engine_that_is_loading_its_model() {
     let pool = picker(&json!({"cause": loading}));
 
     assert_eq!(
-        seen(&EngineCoverage::of(&[indexed("c", HEARD)], &reports, Some(&pool))),
+        seen(&EngineCoverage::of(
+            &[indexed("c", HEARD)],
+            &reports,
+            Some(&pool)
+        )),
         ""
     );
 }
@@ -168,7 +172,12 @@ fn coverage_skips_an_engine_that_is_loading_its_model() {
 fn index_entry_covers_only_its_own_engine_while_connected() {
     let is_missing = |cluster: &str, address: &str, report: Value| {
         let reports = [ingestor(&json!({}), &report)];
-        !seen(&EngineCoverage::of(&[indexed(cluster, address)], &reports, None)).is_empty()
+        !seen(&EngineCoverage::of(
+            &[indexed(cluster, address)],
+            &reports,
+            None,
+        ))
+        .is_empty()
     };
 
     assert!(!is_missing("c", OTHER, with_connections(1)));

@@ -14,11 +14,11 @@ use common_server::diagnosis::Diagnosis;
 use futures::future::BoxFuture;
 use proto_api::Failure;
 use router_admin::{PoolLister, PoolListing};
-use scorer_analytics::history::{Figures, History, Resolution, SAMPLE_S, Subject};
+use scorer_analytics::history::{DashboardDataPoint, History, Resolution, SAMPLE_S, SeriesScope};
 use serde::{Deserialize, Serialize};
 
 use super::answers::{
-    FindingsAnswer, IndexSummary, ListedProcess, PeerSummary, PoolsAnswer, AnswerScope,
+    AnswerScope, FindingsAnswer, IndexSummary, ListedProcess, PeerSummary, PoolsAnswer,
 };
 use crate::cluster::{AskingProcess, InFlightFigures, SaturatedModel};
 use crate::comparison::ComparisonFigures;
@@ -29,7 +29,9 @@ use crate::history::RECENT_S;
 use crate::index_history::IndexSeries;
 use crate::learning::FleetLearning;
 use crate::overview::Overview;
-use crate::relay::{RelayFailure, SCORER_ROUTES, ask_scorer, ask_scorer_for_pools, ask_scorer_while_not_ready};
+use crate::relay::{
+    RelayFailure, SCORER_ROUTES, ask_scorer, ask_scorer_for_pools, ask_scorer_while_not_ready,
+};
 
 type HttpError = (StatusCode, String);
 
@@ -71,11 +73,11 @@ struct OverviewParameters {
 }
 
 impl OverviewParameters {
-    fn subject(&self) -> Result<Subject<'_>, HttpError> {
+    fn subject(&self) -> Result<SeriesScope<'_>, HttpError> {
         match (&self.model, &self.engine) {
-            (None, None) => Ok(Subject::Fleet),
-            (Some(model), None) => Ok(Subject::Model(model)),
-            (None, Some(address)) => Ok(Subject::Engine(address)),
+            (None, None) => Ok(SeriesScope::Fleet),
+            (Some(model), None) => Ok(SeriesScope::Model(model)),
+            (None, Some(address)) => Ok(SeriesScope::Engine(address)),
             (Some(_), Some(_)) => {
                 let message = "the query has both model and engine; give at most one of them";
                 Err((StatusCode::BAD_REQUEST, message.to_owned()))
@@ -93,7 +95,7 @@ enum ChartTimeRange {
 }
 
 impl ChartTimeRange {
-    fn resolution(self, subject: Subject<'_>) -> Resolution {
+    fn resolution(self, subject: SeriesScope<'_>) -> Resolution {
         match self {
             Self::TenMinutes => subject.resolutions()[0],
             Self::Hour => Resolution::COARSE,
@@ -143,10 +145,10 @@ struct TrafficFigures {
     /// `decisions`, or `engines` while their counters stand in.
     source: &'static str,
     range: ChartTimeRange,
-    now: Figures,
-    total: Figures,
+    now: DashboardDataPoint,
+    total: DashboardDataPoint,
     /// Oldest first. The last one ended `age_seconds` ago.
-    steps: Vec<Figures>,
+    steps: Vec<DashboardDataPoint>,
     age_seconds: f64,
     models: Vec<ModelFigures>,
 }
@@ -154,8 +156,8 @@ struct TrafficFigures {
 #[derive(Serialize)]
 struct ModelFigures {
     name: String,
-    now: Figures,
-    total: Figures,
+    now: DashboardDataPoint,
+    total: DashboardDataPoint,
 }
 
 async fn get_findings(
@@ -271,7 +273,7 @@ async fn get_overview(
         parameters.range,
     );
 
-    let resolution = traffic.range.resolution(Subject::Fleet);
+    let resolution = traffic.range.resolution(SeriesScope::Fleet);
     let index = evidence.index.as_ref().map(|(_, stats)| IndexFigures {
         cluster: stats.cluster.clone(),
         state: stats.state().as_str_name()["REPLICA_STATE_".len()..].to_lowercase(),
@@ -309,7 +311,7 @@ async fn get_overview(
 fn traffic_figures(
     history: &History,
     uptime: Duration,
-    subject: Subject<'_>,
+    subject: SeriesScope<'_>,
     range: Option<ChartTimeRange>,
 ) -> TrafficFigures {
     let now = uptime.as_secs();
@@ -348,8 +350,8 @@ fn traffic_figures(
     let total = |subject| history.sum(subject, range.resolution(subject), from, end);
     let models = history.models().map(|name| ModelFigures {
         name: name.to_owned(),
-        now: recent(Subject::Model(name)),
-        total: total(Subject::Model(name)),
+        now: recent(SeriesScope::Model(name)),
+        total: total(SeriesScope::Model(name)),
     });
 
     TrafficFigures {

@@ -105,7 +105,7 @@ impl RefusalWindow {
 #[cfg(test)]
 mod tests {
     use proto_api::FailureKind;
-    use router_decision::Mode;
+    use router_decision::DecisionMode;
 
     use super::*;
 
@@ -145,8 +145,8 @@ mod tests {
     #[test]
     fn picker_reports_the_overload_that_its_throttling_hides_from_scorers() {
         let stats = DecisionStats::default();
-        stats.modes[Mode::Tracking as usize].inc_by(100);
-        stats.modes[Mode::Fallback as usize].inc_by(900);
+        stats.modes[DecisionMode::Tracking as usize].inc_by(100);
+        stats.modes[DecisionMode::Fallback as usize].inc_by(900);
         stats.fallbacks[FallbackReason::ScorerBusy as usize].inc_by(900);
 
         let finding = OverloadCheck::default().examine_picker(&stats).unwrap();

@@ -175,7 +175,9 @@ fn why_unreached<'a>(
         reason = match state {
             ScorerLinkState::Failed(reason) => reason,
             ScorerLinkState::Joining => "it does not answer",
-            ScorerLinkState::Joined | ScorerLinkState::Duplicate | ScorerLinkState::Older => return None,
+            ScorerLinkState::Joined | ScorerLinkState::Duplicate | ScorerLinkState::Older => {
+                return None;
+            }
         };
     }
     Some(reason)
@@ -184,7 +186,7 @@ fn why_unreached<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{ProcessDescription, LifecyclePhase, ProcessStatus, Status};
+    use crate::cluster::{LifecyclePhase, ProcessDescription, ProcessStatus, Status};
 
     fn process(name: &str, phase: LifecyclePhase, seen: &[&str]) -> ClusterProcess {
         let finding = |seen: &&str| Diagnosis {
@@ -252,7 +254,10 @@ mod tests {
             ["10.0.0.1:1", "10.0.0.2:1"].map(|text| text.parse().unwrap());
         let links = [
             (up.to_string(), ScorerLinkState::Joined),
-            (down.to_string(), ScorerLinkState::Failed("refused".to_owned())),
+            (
+                down.to_string(),
+                ScorerLinkState::Failed("refused".to_owned()),
+            ),
         ];
         let names = [
             ("both", vec![down, up]),

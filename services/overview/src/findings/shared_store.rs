@@ -119,7 +119,9 @@ mod tests {
     use indexer_ingest::ReportedEngine;
 
     use super::*;
-    use crate::cluster::{ClusterProcess, ProcessDescription, LifecyclePhase, ProcessStatus, Status};
+    use crate::cluster::{
+        ClusterProcess, LifecyclePhase, ProcessDescription, ProcessStatus, Status,
+    };
 
     const OWN: &str = "10.0.0.1:8000";
     const FOREIGN: &str = "10.0.0.2:8000";

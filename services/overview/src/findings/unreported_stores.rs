@@ -30,7 +30,7 @@ impl NamedStore {
         let mut stores = Vec::new();
         for replica in replicas
             .iter()
-            .filter(|replica| replica.trouble().is_none())
+            .filter(|replica| replica.store_failure().is_none())
         {
             let Some(label) = replica.label() else {
                 continue;

@@ -11,7 +11,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{Method, StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use common_live::{ScorerLinkState, LiveViewMember, ScorerChannel};
+use common_live::{LiveViewMember, ScorerChannel, ScorerLinkState};
 use common_server::access::Caller;
 use common_server::diagnosis::with_causes;
 use futures::StreamExt;
@@ -133,7 +133,11 @@ fn read_pools(answer: &RelayResponse) -> Result<PoolListing, (StatusCode, String
     })
 }
 
-async fn relay(overview: &Overview, caller: &Caller, uri: &Uri) -> Result<RelayResponse, RelayFailure> {
+async fn relay(
+    overview: &Overview,
+    caller: &Caller,
+    uri: &Uri,
+) -> Result<RelayResponse, RelayFailure> {
     let member = overview
         .parts
         .member
@@ -166,7 +170,9 @@ async fn relay(overview: &Overview, caller: &Caller, uri: &Uri) -> Result<RelayR
 /// published status is new enough for it.
 fn needs_status(path: &str, links: &[(String, ScorerLinkState)]) -> bool {
     if path == "/v1/overview" {
-        return !links.iter().any(|(_, state)| *state == ScorerLinkState::Joined);
+        return !links
+            .iter()
+            .any(|(_, state)| *state == ScorerLinkState::Joined);
     }
     STATUS_ROUTES.contains(&path)
 }
@@ -214,7 +220,10 @@ async fn ask_one_by_one(
         ScorerPreference::of(state_of(scorer), started_at_ms)
     });
 
-    let mut reason = if links.iter().any(|(_, state)| *state == ScorerLinkState::Older) {
+    let mut reason = if links
+        .iter()
+        .any(|(_, state)| *state == ScorerLinkState::Older)
+    {
         RelayFailure::Older
     } else {
         RelayFailure::NoAddress
@@ -238,7 +247,10 @@ async fn ask_one_by_one(
     }
 }
 
-async fn ask(scorer: Arc<ScorerChannel>, relayed: RelayRequest) -> Result<RelayResponse, RelayFailure> {
+async fn ask(
+    scorer: Arc<ScorerChannel>,
+    relayed: RelayRequest,
+) -> Result<RelayResponse, RelayFailure> {
     let mut client =
         OperatorsClient::new(scorer.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::super::config::{EngineConfig, VllmVersion};
-use super::super::hash::{Extras, Hasher, ChainedBlockHash};
+use super::super::hash::{ChainedBlockHash, Extras, Hasher};
 use super::super::sequence::{Sequence, Submission};
 use super::super::{CacheEvent, StoredBlockRun};
 use super::Cache;

@@ -135,9 +135,10 @@ fn replay_buffer_wrapping_during_the_first_replay_makes_trust_partial() {
     assert_eq!(next_and_trust(&state), (62, Trust::Partial));
     let notes = sequencer.take_notes();
     assert!(
-        !notes
-            .iter()
-            .any(|note| matches!(note, SequencerNote::GapGivenUp(_) | SequencerNote::ResetNeeded)),
+        !notes.iter().any(|note| matches!(
+            note,
+            SequencerNote::GapGivenUp(_) | SequencerNote::ResetNeeded
+        )),
         "{notes:?}"
     );
 }

@@ -113,7 +113,10 @@ impl World {
             Op::Append => self.append(),
             Op::Replay { messages, end } => self.serve_replay(messages, end),
         }
-        self.given_up |= self.sequencer.take_notes().contains(&SequencerNote::ReplayGivenUp);
+        self.given_up |= self
+            .sequencer
+            .take_notes()
+            .contains(&SequencerNote::ReplayGivenUp);
     }
 
     fn publish(&mut self, store: bool, delivered: bool) {

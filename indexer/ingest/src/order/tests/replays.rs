@@ -114,7 +114,11 @@ fn clock_set_back_resets_incarnation_after_cursor_is_read() {
 
     sequencer.live(entry(0, 50), true, true);
     let work = take(&mut sequencer).unwrap();
-    assert_eq!(work, AppendWork::AskCursor, "the state has not been heard yet");
+    assert_eq!(
+        work,
+        AppendWork::AskCursor,
+        "the state has not been heard yet"
+    );
 
     sequencer.done(work, &at(cursor(7, 3, 102)));
     let work = take(&mut sequencer).unwrap();

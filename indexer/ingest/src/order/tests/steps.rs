@@ -79,7 +79,9 @@ pub(super) fn replay(sequencer: &mut Sequencer, cursor: Option<Cursor>) -> Repla
 
 fn sequences(work: &AppendWork) -> Vec<u64> {
     match work {
-        AppendWork::Messages(entries) => entries.iter().map(|entry| entry.message.sequence).collect(),
+        AppendWork::Messages(entries) => {
+            entries.iter().map(|entry| entry.message.sequence).collect()
+        }
         other => panic!("expected events, got {other:?}"),
     }
 }

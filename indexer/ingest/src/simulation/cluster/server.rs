@@ -210,7 +210,11 @@ async fn accept(
     clippy::disallowed_methods,
     reason = "the simulated socket has no high-water mark"
 )]
-async fn serve(accepted: AcceptedEngineConnection, sockets: Arc<Mutex<Sockets>>, run: usize) -> Option<()> {
+async fn serve(
+    accepted: AcceptedEngineConnection,
+    sockets: Arc<Mutex<Sockets>>,
+    run: usize,
+) -> Option<()> {
     let mut stream = accepted.stream;
     let kind = if accepted.is_replay { "ROUTER" } else { "PUB" };
     shake_hands(&mut stream, kind).await?;

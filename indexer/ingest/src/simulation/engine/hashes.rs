@@ -3,7 +3,7 @@
 
 use proto_model::engine::{EngineExtras, EngineHasher, HashAlgorithm, HashRules};
 use proto_model::linking::HashScheme;
-use proto_model::{EngineHash, ExtraRef};
+use proto_model::{EngineHash, ExtraKeyRef};
 
 use crate::simulation::design::EngineVariant;
 use crate::simulation::request::{BLOCK_TOKENS, Request};
@@ -35,7 +35,7 @@ impl BlockHasher {
             .extras
             .salt
             .as_ref()
-            .map(|salt| ExtraRef::Text(salt.expose()));
+            .map(|salt| ExtraKeyRef::Text(salt.expose()));
         let mut extras = EngineExtras {
             lora: adapter.map(|lora| hasher.lora_key(lora).expect("it has a path")),
             keys: salt.as_slice(),

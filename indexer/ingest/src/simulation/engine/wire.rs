@@ -156,7 +156,13 @@ fn offloaded(design: EngineVariant, run: &StoredRun) -> Fields {
     fields
 }
 
-fn head(design: EngineVariant, tag: &str, medium: Medium, group: u16, hashes: &[EngineHash]) -> Fields {
+fn head(
+    design: EngineVariant,
+    tag: &str,
+    medium: Medium,
+    group: u16,
+    hashes: &[EngineHash],
+) -> Fields {
     let hashes = hashes.iter().map(|hash| number(design, *hash));
     let medium = if medium == Medium::Gpu { "GPU" } else { "CPU" };
 

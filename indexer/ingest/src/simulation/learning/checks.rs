@@ -108,7 +108,12 @@ impl Checks {
     }
 
     /// `deltas` are those of one answer.
-    pub(super) fn check_links(&mut self, engine: &Engine, known: &ReplicatedPublisher, deltas: &[Delta]) {
+    pub(super) fn check_links(
+        &mut self,
+        engine: &Engine,
+        known: &ReplicatedPublisher,
+        deltas: &[Delta],
+    ) {
         self.tally.answers += 1;
         for delta in deltas {
             let Delta::Stored { medium, keys, .. } = delta else {
@@ -120,12 +125,20 @@ impl Checks {
             self.tally.links += keys.len();
             let wrong = keys.iter().filter(is_wrong).count();
             self.tally.wrong_links += wrong;
-            self.require(wrong == 0 || !known.is_exact(), Violation::ExactWithStaleEntry);
+            self.require(
+                wrong == 0 || !known.is_exact(),
+                Violation::ExactWithStaleEntry,
+            );
         }
     }
 
     /// Checks the index as a request finds it, unless messages are still on their way.
-    pub(super) fn check_index(&mut self, engine: &Engine, known: &ReplicatedPublisher, request: &Request) {
+    pub(super) fn check_index(
+        &mut self,
+        engine: &Engine,
+        known: &ReplicatedPublisher,
+        request: &Request,
+    ) {
         if !known.is_complete() || !known.questions.is_empty() {
             self.learning_at = engine.turnovers();
         }

@@ -17,7 +17,8 @@ use crate::simulation::feed::{AppendDelivery, EngineEventFeed};
 use crate::translate::models::Models;
 use crate::translate::pending::PendingMessage;
 use crate::translate::{
-    OffloadedLimits, PayloadReader, PayloadSettings, HashSettingsProbe, TranslateContext, Translator,
+    HashSettingsProbe, OffloadedLimits, PayloadReader, PayloadSettings, TranslateContext,
+    Translator,
 };
 
 pub(super) struct Ingestor {
@@ -49,8 +50,9 @@ impl Ingestor {
     /// Appends and replays until nothing is left to do.
     pub(super) fn catch_up(&mut self, engine: &Engine, index: &mut Index) {
         for _ in 0..1_000 {
-            self.feed
-                .append(AppendDelivery::Acknowledged, |command| index.append(command));
+            self.feed.append(AppendDelivery::Acknowledged, |command| {
+                index.append(command)
+            });
             let read = |sequence| self.translation.read(engine, sequence);
             self.feed.replay(engine.replayable(), usize::MAX, read);
             if self.feed.is_idle() {
@@ -76,7 +78,12 @@ impl Translation {
                 keep_originals: Default::default(),
             }),
             translator: Translator::new(Arc::new(publisher.clone()), model),
-            context: TranslateContext::new(findings, metrics, HashSettingsProbe::default(), offloaded),
+            context: TranslateContext::new(
+                findings,
+                metrics,
+                HashSettingsProbe::default(),
+                offloaded,
+            ),
         }
     }
 

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use proto_model::{CacheFill, Delta, FillSample, Medium, Publisher, PublisherStatus, Sweep};
+use proto_model::{CacheFillTracker, Delta, FillSample, Medium, Publisher, PublisherStatus, Sweep};
 
 use crate::simulation::engine::Engine;
 use crate::simulation::replica::Replica;
 
 #[derive(Default)]
-pub(super) struct Sweeper(BTreeMap<Publisher, (CacheFill, PublisherStatus)>);
+pub(super) struct Sweeper(BTreeMap<Publisher, (CacheFillTracker, PublisherStatus)>);
 
 impl Sweeper {
     /// `replica` has the deltas, which are those of one command.

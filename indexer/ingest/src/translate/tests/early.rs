@@ -10,7 +10,12 @@ fn offloaded_copies_before_the_first_gpu_block_are_kept() {
     let computed = stored(&[1], 4);
     let after = |sequence, between: &[DecodedItem<'_>]| {
         let (mut translator, context) = (translator("e", ModelSettings::new("m")), context());
-        run(&mut translator, &context, 0, &[DecodedItem::Stored(&fetched)]);
+        run(
+            &mut translator,
+            &context,
+            0,
+            &[DecodedItem::Stored(&fetched)],
+        );
         run(&mut translator, &context, sequence, between);
         let events = [DecodedItem::Stored(&computed)];
         run(&mut translator, &context, sequence + 1, &events)
@@ -29,5 +34,8 @@ fn offloaded_copies_before_the_first_gpu_block_are_kept() {
     // After a gap or a clearing, the copy may be gone.
     assert_eq!(locals(&after(2, &[])).len(), 1);
     let medium = Some(Medium::Cpu);
-    assert_eq!(locals(&after(1, &[DecodedItem::Cleared { medium }])).len(), 1);
+    assert_eq!(
+        locals(&after(1, &[DecodedItem::Cleared { medium }])).len(),
+        1
+    );
 }

@@ -1,11 +1,11 @@
 //! A window in blocks of 4 tokens beside full attention in blocks of 16. A hash is its position.
 
-use proto_model::{GroupStore, Placement};
+use proto_model::{GroupBlocksStored, Placement};
 
 use super::*;
 
 /// What an ingestor makes of the first message that it hears.
-fn runs_of(window: &[u64], extra_keys: Vec<Vec<ExtraKey>>) -> Vec<GroupStore> {
+fn runs_of(window: &[u64], extra_keys: Vec<Vec<ExtraKey>>) -> Vec<GroupBlocksStored> {
     let window = BlockStored {
         group_idx: Some(1),
         spec_kind: Some(CacheSpecKind::SlidingWindow),

@@ -32,7 +32,13 @@ async fn oversized_ready_command_is_refused_from_its_header() {
     theirs.write_all(&header(6, 10_000)).await.unwrap();
 
     let timeout = Duration::from_secs(10);
-    let opening = ZmtpConnection::open(ours, SocketType::Sub, LIMITS, SharedMemoryBudget::new(MIB), timeout);
+    let opening = ZmtpConnection::open(
+        ours,
+        SocketType::Sub,
+        LIMITS,
+        SharedMemoryBudget::new(MIB),
+        timeout,
+    );
     let error = opening.await.unwrap_err();
 
     assert!(matches!(error, ZmtpError::TooLarge { limit: 8192, .. }));

@@ -1,7 +1,8 @@
 //! One event of the tree, in any form.
 
 use indexer_ingest::decode::{
-    BlockRemoved, BlockStored, EventProblem, ExtraKeys, FieldError, DecodeLimits, CacheSpecKind, InvalidTierEvent,
+    BlockRemoved, BlockStored, CacheSpecKind, DecodeLimits, EventProblem, ExtraKeys, FieldError,
+    InvalidTierEvent,
 };
 use proto_model::{EngineHash, ExtraKey, Medium, TokenId};
 use rmpv::ValueRef;

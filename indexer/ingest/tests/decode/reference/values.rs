@@ -1,6 +1,6 @@
 //! Texts, hashes, token ids and extra keys of the tree.
 
-use indexer_ingest::decode::{FieldError, DecodeLimits};
+use indexer_ingest::decode::{DecodeLimits, FieldError};
 use proto_model::{EngineHash, ExtraKey, TokenId};
 use rmpv::ValueRef;
 
@@ -91,7 +91,10 @@ pub(super) fn hash(
     Ok(EngineHash(number))
 }
 
-pub(super) fn hashes(value: &ValueRef<'_>, limits: &DecodeLimits) -> Result<Vec<EngineHash>, FieldError> {
+pub(super) fn hashes(
+    value: &ValueRef<'_>,
+    limits: &DecodeLimits,
+) -> Result<Vec<EngineHash>, FieldError> {
     let values = bounded(value, "block_hashes", limits.hashes)?;
     let hashes = values
         .iter()

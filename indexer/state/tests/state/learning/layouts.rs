@@ -40,7 +40,7 @@ fn blocks(hashes: &[u64]) -> Vec<StoredBlock> {
 }
 
 fn in_group(group: CacheGroup, parent: Option<u64>, skipped: &[u64], hashes: &[u64]) -> Change {
-    Change::StoredInGroup(Box::new(GroupStore {
+    Change::StoredInGroup(Box::new(GroupBlocksStored {
         space: SMALL,
         group,
         parent: parent.map(EngineHash),
@@ -332,7 +332,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         3 => full(space, 1, parent, &hashes),
         4 => in_group(WINDOW, parent, &[], &hashes),
         5 => in_group(STATE, parent, &[1], &hashes),
-        6 | 7 => Change::StoredInGroup(Box::new(GroupStore {
+        6 | 7 => Change::StoredInGroup(Box::new(GroupBlocksStored {
             space,
             group: STATE,
             parent: parent.map(EngineHash),

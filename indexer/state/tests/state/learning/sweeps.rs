@@ -40,7 +40,11 @@ fn sequence_gap_keeps_blocks_and_their_copy_counts() {
     assert_eq!(bench.trust(), Trust::Suspect);
 
     bench.turn_over(2);
-    assert_eq!(bench.trust(), Trust::Partial, "the tier has no revalidation");
+    assert_eq!(
+        bench.trust(),
+        Trust::Partial,
+        "the tier has no revalidation"
+    );
     assert_eq!(bench.matched(&[1, 2]), 2);
     assert!(bench.holds(Medium::Cpu, key(&[1])));
 }

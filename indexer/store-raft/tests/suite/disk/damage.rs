@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use indexer_store_raft::disk::{NodeDisk, DiskSettings, OpenError};
+use indexer_store_raft::disk::{DiskSettings, NodeDisk, OpenError};
 use openraft::storage::RaftLogStorage;
 use openraft::{RaftLogReader, Vote};
 use proto_model::Rules;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use indexer_store_raft::disk::{NodeDisk, DiskSettings};
+use indexer_store_raft::disk::{DiskSettings, NodeDisk};
 use indexer_store_raft::types::{NodeId, Proposal, TypeConfig};
 use openraft::storage::RaftLogStorageExt;
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, StorageError};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use indexer_store_raft::disk::{NodeDisk, DiskError, DiskSettings, OpenError};
+use indexer_store_raft::disk::{DiskError, DiskSettings, NodeDisk, OpenError};
 use indexer_store_raft::types::ClusterId;
 use openraft::storage::RaftLogStorage;
 use openraft::{RaftLogReader, Vote};

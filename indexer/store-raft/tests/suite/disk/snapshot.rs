@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use indexer_state::{State, StateLimits};
-use indexer_store_raft::disk::{NodeDisk, DiskError, OpenError};
+use indexer_store_raft::disk::{DiskError, NodeDisk, OpenError};
 use indexer_store_raft::types::{ClusterId, NodeId, RaftNode, SnapshotImage};
 use openraft::storage::RaftLogStorage;
 use openraft::{LogId, Snapshot, SnapshotMeta, StoredMembership};
@@ -80,7 +80,11 @@ pub(crate) fn state_under(rules: Rules, blocks: u64) -> State {
     state
 }
 
-pub(crate) async fn save(disk: &NodeDisk, upto: LogId<NodeId>, state: State) -> Result<(), DiskError> {
+pub(crate) async fn save(
+    disk: &NodeDisk,
+    upto: LogId<NodeId>,
+    state: State,
+) -> Result<(), DiskError> {
     let snapshot = Box::new(SnapshotImage {
         cluster: Some(CLUSTER),
         revision: Revision(upto.index),

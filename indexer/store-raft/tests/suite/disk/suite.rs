@@ -1,6 +1,6 @@
 //! openraft's suite for storages.
 
-use indexer_store_raft::disk::{NodeDisk, DiskSettings};
+use indexer_store_raft::disk::{DiskSettings, NodeDisk};
 use indexer_store_raft::types::{NodeId, TypeConfig};
 use openraft::StorageError;
 use openraft::testing::{StoreBuilder, Suite};

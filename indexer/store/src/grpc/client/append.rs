@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use common_server::channel::KeptChannel;
+use common_server::channel::ReconnectingChannel;
 use common_server::telemetry::inject_current;
 use proto_api::StoreFailure;
 use proto_api::v1::store_client::StoreClient;
@@ -168,7 +168,7 @@ impl AppendAttempts<'_> {
             None => settings.dialer(&self.target),
         };
         let channel = channels
-            .get_or_open(&self.target, || dialer().map(KeptChannel::new))
+            .get_or_open(&self.target, || dialer().map(ReconnectingChannel::new))
             .map_err(unavailable)?;
 
         let usual_limit = settings.append_attempt.min(self.time_left());
@@ -216,8 +216,12 @@ impl AppendAttempts<'_> {
         match failure {
             StoreFailure::NotLeader {
                 leader: Some(leader),
-            } if *leader != self.target && self.hints < HINTS_MAX => AppendRetryAction::Hint(leader.clone()),
-            StoreFailure::TooLarge { bytes, limit } => AppendRetryAction::GiveUp(self.too_large(*bytes, *limit)),
+            } if *leader != self.target && self.hints < HINTS_MAX => {
+                AppendRetryAction::Hint(leader.clone())
+            }
+            StoreFailure::TooLarge { bytes, limit } => {
+                AppendRetryAction::GiveUp(self.too_large(*bytes, *limit))
+            }
             StoreFailure::Invalid { message, .. } | StoreFailure::Refused { message } => {
                 AppendRetryAction::GiveUp(AppendError::Closed {
                     reason: format!("the batch was rejected: {message}"),

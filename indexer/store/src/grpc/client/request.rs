@@ -1,6 +1,6 @@
 //! Chooses the gRPC call that carries a batch: `Append`, or `ChangeDrains`.
 
-use common_server::channel::KeptChannel;
+use common_server::channel::ReconnectingChannel;
 use proto_api::v1::store_client::StoreClient;
 use proto_api::{AppendRequest, StoreFailure, v1};
 use proto_model::{Batch, Command};
@@ -35,7 +35,7 @@ impl BatchRequest {
 
     pub(super) async fn send(
         &self,
-        store: &mut StoreClient<InterceptedService<KeptChannel, ExpectedStore>>,
+        store: &mut StoreClient<InterceptedService<ReconnectingChannel, ExpectedStore>>,
         mut metadata: MetadataMap,
     ) -> Result<v1::AppendResponse, Status> {
         let extensions = Extensions::new();

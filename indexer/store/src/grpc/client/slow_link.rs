@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use common_server::channel::{ChannelPool, KeptChannel};
+use common_server::channel::{ChannelPool, ReconnectingChannel};
 use parking_lot::Mutex;
 
 /// The slowest rate at which one batch still arrives. An ingestor sends four at a time.
@@ -18,7 +18,7 @@ const LARGE_BYTES: usize = 2 * BYTES_PER_SECOND_MIN;
 #[derive(Debug, Default)]
 pub(super) struct SlowLink {
     node: Mutex<Option<String>>,
-    pub(super) channels: ChannelPool<KeptChannel>,
+    pub(super) channels: ChannelPool<ReconnectingChannel>,
 }
 
 impl SlowLink {

@@ -35,7 +35,10 @@ pub(super) const LAST_EVENTS: &str = concat!(
 );
 
 /// The engine hands each new stream to `opened`, and ends with `tasks`.
-pub(super) async fn start(opened: Sender<RequestBodySender>, tasks: &mut JoinSet<()>) -> Result<SocketAddr> {
+pub(super) async fn start(
+    opened: Sender<RequestBodySender>,
+    tasks: &mut JoinSet<()>,
+) -> Result<SocketAddr> {
     let listener = TcpListener::bind(loopback(0)).await?;
     let address = listener.local_addr()?;
     tasks.spawn(serve(listener, move |request| {

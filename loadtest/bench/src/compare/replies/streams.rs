@@ -17,7 +17,7 @@ use super::engine::{self, LAST_EVENTS, TOKEN_EVENT};
 use crate::compare::routers::{
     start_haproxy, start_measured_gateway, start_smg, start_vllm_router,
 };
-use crate::compare::traffic::{PromptPattern, ChatTrafficShape};
+use crate::compare::traffic::{ChatTrafficShape, PromptPattern};
 use crate::gateway::command::world::{CHAT, HOST};
 use crate::gateway::{Client, RequestBodySender, post};
 use crate::measure::BenchmarkSubject;
@@ -116,7 +116,8 @@ impl OpenStreamsWorkload {
     /// Sends a request, and passes its first token.
     async fn open(&mut self, mut client: Client, tokens_left: usize) -> Result<()> {
         self.requests += 1;
-        let mut body = ChatTrafficShape::streamed(PromptPattern::New, PROMPT_TOKENS, 1).body(0, self.requests);
+        let mut body =
+            ChatTrafficShape::streamed(PromptPattern::New, PROMPT_TOKENS, 1).body(0, self.requests);
         body["max_tokens"] = self.reply_tokens.into();
 
         let at_client = async {

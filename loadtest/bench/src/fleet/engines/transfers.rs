@@ -143,7 +143,11 @@ impl Transfers {
             request,
             source,
             fetcher,
-            stages: if waits { &STAGES } else { &[FetchStage::Transfer] },
+            stages: if waits {
+                &STAGES
+            } else {
+                &[FetchStage::Transfer]
+            },
             due: now,
             blocks: 0,
         });

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use common_live::{Hub, ScorerStream};
+use common_live::{LiveViewHub, ScorerStream};
 use proto_api::v1;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -43,7 +43,7 @@ pub(crate) struct RelayOptions {
 
 #[derive(Clone)]
 pub(super) struct RelayEnd {
-    pub(super) hub: Arc<Hub>,
+    pub(super) hub: Arc<LiveViewHub>,
     /// The id of the hub's picker.
     pub(super) picker: u64,
 }

@@ -8,7 +8,7 @@ use router_decision::{
     Decide as _, Decider, End, PREFILL_HEADER, RequestEvent, ResponseObserver, RouteRequest,
     Routed, Subset,
 };
-use router_openai::{Headers, Immediate, Refused, Usage};
+use router_openai::{Headers, RefusalResponse, Refused, Usage};
 use tokio::time::Instant;
 
 use super::pool::{number_at, number_in};
@@ -187,7 +187,7 @@ fn route_request(
 
 /// A picker that has passed the request on sees the peer's status.
 fn refusal(number: usize, refused: &Refused, in_flight: InFlight) -> DecidedRequest {
-    let response = Immediate::from(refused);
+    let response = RefusalResponse::from(refused);
     for mut observer in in_flight.observers {
         observer.on(RequestEvent::Responded(response.status));
         observer.finished(End::Complete, None);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use common_live::Hub;
+use common_live::LiveViewHub;
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::{ScorerApi, ScorerRequest, stable_hash};
 use tokio::sync::{mpsc, oneshot};
@@ -61,7 +61,7 @@ pub(super) struct SimulatedScorer {
     /// Several pickers record their routes in its index.
     pub(super) is_shared: bool,
     pub(super) names_best_holders: bool,
-    pub(super) hub: Option<Arc<Hub>>,
+    pub(super) hub: Option<Arc<LiveViewHub>>,
     pub(super) calls: mpsc::Sender<Call>,
 }
 
@@ -142,7 +142,7 @@ impl ScorerApi for SimulatedScorer {
         Ok(())
     }
 
-    fn hub(&self) -> Option<Arc<Hub>> {
+    fn hub(&self) -> Option<Arc<LiveViewHub>> {
         self.hub.clone()
     }
 
@@ -218,7 +218,11 @@ impl PrefixLookupResult {
             * self.block_tokens
     }
 
-    fn into_response(self, pool: &Pool, best_holders: Option<BestHoldersQuery>) -> v1::ScoreResponse {
+    fn into_response(
+        self,
+        pool: &Pool,
+        best_holders: Option<BestHoldersQuery>,
+    ) -> v1::ScoreResponse {
         let mut engines = pool.present();
         let unlisted_blocks = best_holders.map(|best| best.select(&mut engines, &self.held));
 

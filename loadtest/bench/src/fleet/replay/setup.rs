@@ -9,7 +9,7 @@ use simulator::engine::EngineConfig;
 use super::SCRAPE_SECONDS;
 use super::conditions::FleetConditions;
 use crate::fleet::pickers::{PICKERS_MAX, RelayOptions, Topology};
-use crate::fleet::traffic::trace::{Request, ArrivalTiming, Trace, hash_of};
+use crate::fleet::traffic::trace::{ArrivalTiming, Request, Trace, hash_of};
 
 /// Requests of one replay of sessions, unless a number is given.
 const SESSION_REQUESTS: usize = 6_000;

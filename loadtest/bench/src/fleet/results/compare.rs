@@ -270,7 +270,11 @@ fn tuned_rivals(trace: &Trace, setup: &ReplaySetup, seeds: &[u64]) -> Vec<(Rival
     tuned
 }
 
-fn mean_of(setup: &ReplaySetup, seeds: &[u64], replay: impl Fn(&ReplaySetup) -> Figures + Sync) -> Figures {
+fn mean_of(
+    setup: &ReplaySetup,
+    seeds: &[u64],
+    replay: impl Fn(&ReplaySetup) -> Figures + Sync,
+) -> Figures {
     let run = |seed: &u64| replay(&setup.with_seed(*seed));
     Figures::mean(&seeds.par_iter().map(run).collect::<Vec<_>>())
 }

@@ -110,7 +110,10 @@ impl Figures {
         Self::with_objective(sent, None)
     }
 
-    pub(crate) fn with_objective(sent: &[(&Request, ReplayedRequestResult)], objective: Option<f64>) -> Self {
+    pub(crate) fn with_objective(
+        sent: &[(&Request, ReplayedRequestResult)],
+        objective: Option<f64>,
+    ) -> Self {
         Self::of_part(sent, measured(sent), objective)
     }
 

@@ -90,7 +90,10 @@ pub(crate) fn report(groups: &[ComparisonGroup]) -> Option<Report> {
 
     let mut report = Report::new("Times as multiples of KVAtlas's, geometric means", &COLUMNS);
     for group in groups {
-        group.add_to(&mut report, Baseline::Policy(KvatlasVariant::NoEvents.name()));
+        group.add_to(
+            &mut report,
+            Baseline::Policy(KvatlasVariant::NoEvents.name()),
+        );
         group.add_to(&mut report, Baseline::BestRival);
         group.add_to(&mut report, Baseline::round_robin());
     }

@@ -93,7 +93,13 @@ impl<'a> TraceIndex<'a> {
         }
     }
 
-    fn lookup_text(&self, now: Duration, number: usize, keys: &[u64], engines: usize) -> PrefixLookupResult {
+    fn lookup_text(
+        &self,
+        now: Duration,
+        number: usize,
+        keys: &[u64],
+        engines: usize,
+    ) -> PrefixLookupResult {
         let mut held = vec![CachedPrefixBlocks::default(); engines];
         for (engine, routes) in &self.texts {
             held[*engine].routed = routes.matched(keys, now) as u32;

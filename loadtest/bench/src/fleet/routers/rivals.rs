@@ -180,7 +180,8 @@ impl<'a> RivalRouter<'a> {
     /// The cost of each choice; infinite for those that the policy rules out.
     fn costs(&self, request: &Request, all: &[RivalCandidate<'_>]) -> Vec<f64> {
         let prompt = f64::from(request.prompt_tokens);
-        let each = |cost: &dyn Fn(&RivalCandidate<'_>) -> f64| all.iter().map(cost).collect::<Vec<_>>();
+        let each =
+            |cost: &dyn Fn(&RivalCandidate<'_>) -> f64| all.iter().map(cost).collect::<Vec<_>>();
         let longest = range(&each(&|at| at.cached)).1;
         let by_match = || each(&|at| only(at.cached == longest, at.sent.requests));
         match self.rival {
@@ -320,7 +321,10 @@ impl Router<'_> for RivalRouter<'_> {
     fn observe(&mut self, engine: usize, output: ResponseEvent) {
         let prompt = self.trace.requests[output.request].prompt_tokens;
         let (sent, cached) = (&mut self.sent[engine], self.cached_tokens[output.request]);
-        if matches!(output.kind, ResponseEventKind::LastToken | ResponseEventKind::Aborted) {
+        if matches!(
+            output.kind,
+            ResponseEventKind::LastToken | ResponseEventKind::Aborted
+        ) {
             sent.requests -= 1.0;
             sent.context_tokens -= f64::from(prompt);
         }

@@ -8,8 +8,10 @@ use super::index::TraceIndex;
 use super::router::{Arrival, Router};
 use crate::fleet::engines::engine::{Engine, ResponseEvent, ResponseEventKind};
 use crate::fleet::engines::metrics::{Metrics, MetricsReader};
-use crate::fleet::pickers::{BYTES_PER_TOKEN, Decision, MODEL, Pickers, SimulatedRequest, Topology, text_of};
-use crate::fleet::replay::setup::{ClientOptions, RequestForm, ReplaySetup};
+use crate::fleet::pickers::{
+    BYTES_PER_TOKEN, Decision, MODEL, Pickers, SimulatedRequest, Topology, text_of,
+};
+use crate::fleet::replay::setup::{ClientOptions, ReplaySetup, RequestForm};
 use crate::fleet::traffic::trace::{Trace, hash_of};
 
 pub(crate) struct ShippedRouter<'a> {
@@ -32,7 +34,11 @@ impl<'a> ShippedRouter<'a> {
         Self::with_topology(trace, setup, setup.topology())
     }
 
-    pub(crate) fn with_topology(trace: &'a Trace, setup: &ReplaySetup, mut topology: Topology) -> Self {
+    pub(crate) fn with_topology(
+        trace: &'a Trace,
+        setup: &ReplaySetup,
+        mut topology: Topology,
+    ) -> Self {
         let adapters = trace.requests.iter().filter_map(|request| request.adapter);
         if let Some(last) = adapters.max() {
             topology.adapters = (0..=last).map(adapter_name).collect();

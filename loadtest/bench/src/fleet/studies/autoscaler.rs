@@ -68,7 +68,10 @@ impl Autoscaler {
         trace: &'a Trace,
         setup: &'a ReplaySetup,
         mut deployment: AutoscaledEngines,
-    ) -> (Vec<AutoscalerInterval>, Vec<(&'a Request, ReplayedRequestResult)>) {
+    ) -> (
+        Vec<AutoscalerInterval>,
+        Vec<(&'a Request, ReplayedRequestResult)>,
+    ) {
         let mut router = ShippedRouter::new(trace, setup);
         let mut replay = Replay::new(trace, setup, Transfers::default());
         for engine in deployment.serving..setup.engines {

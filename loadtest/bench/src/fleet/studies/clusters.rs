@@ -59,7 +59,10 @@ const CHOICES: [(ClusterPolicy, &str); 4] = [
     (ClusterPolicy::Peers, "KVAtlas"),
     (ClusterPolicy::AlwaysLocal, "always local"),
     (ClusterPolicy::LeastLoaded, "least loaded cluster"),
-    (ClusterPolicy::HashOfConversation, "hash of the conversation"),
+    (
+        ClusterPolicy::HashOfConversation,
+        "hash of the conversation",
+    ),
 ];
 
 struct MultiClusterRouter<'a> {
@@ -228,7 +231,7 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::traffic::trace::{Request, ArrivalTiming, TraceBuilder};
+    use crate::fleet::traffic::trace::{ArrivalTiming, Request, TraceBuilder};
 
     #[test]
     fn peer_clusters_cut_ttft_at_peak_load_and_get_few_requests_otherwise() {

@@ -11,11 +11,11 @@ use rayon::prelude::*;
 use crate::Report;
 use crate::fleet::engines::models::EngineModel::{Base, Fast, Large, Moe, Slow};
 use crate::fleet::replay::clients::WAVE_HEIGHT;
-use crate::fleet::replay::setup::{RequestForm, ReplaySetup};
+use crate::fleet::replay::setup::{ReplaySetup, RequestForm};
 use crate::fleet::results::compare::{KvatlasVariant, ours, theirs};
 use crate::fleet::results::figures::{Figures, LatencyMetric};
 use crate::fleet::routers::rivals::Rival;
-use crate::fleet::traffic::generator::{TrafficShapeOptions, TrafficShape, load_of_engine};
+use crate::fleet::traffic::generator::{TrafficShape, TrafficShapeOptions, load_of_engine};
 use crate::fleet::traffic::trace::{ArrivalTiming, Trace, hash_of};
 
 const COLUMNS: [&str; 6] = [
@@ -96,16 +96,22 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
     for ((number, outcome), description) in numbers.iter().zip(&outcomes).zip(descriptions) {
         outcome.add_to(&mut report, *number, description);
     }
-    report.note(summary(KvatlasVariant::ByLoad.name(), &outcomes, |outcome| {
-        &outcome.by_load
-    }));
+    report.note(summary(
+        KvatlasVariant::ByLoad.name(),
+        &outcomes,
+        |outcome| &outcome.by_load,
+    ));
     report.note(summary(Rival::Hashing.name(), &outcomes, |outcome| {
         &outcome.hashing
     }));
     Ok(report)
 }
 
-fn summary(policy: &str, outcomes: &[FiguresByPolicy], other: fn(&FiguresByPolicy) -> &Figures) -> String {
+fn summary(
+    policy: &str,
+    outcomes: &[FiguresByPolicy],
+    other: fn(&FiguresByPolicy) -> &Figures,
+) -> String {
     let ratios = outcomes.iter().map(|outcome| outcome.ratio(other(outcome)));
     let mean = (ratios.clone().map(f64::ln).sum::<f64>() / outcomes.len() as f64).exp();
     let worst = ratios.fold(0.0, f64::max);

@@ -24,7 +24,7 @@ use crate::fleet::results::compare::{self, Comparison, ComparisonOptions, Kvatla
 use crate::fleet::results::figures::LatencyMetric;
 use crate::fleet::results::summary::{self, ComparisonGroup};
 use crate::fleet::routers::rivals::Rival;
-use crate::fleet::traffic::generator::{TrafficShapeOptions, TrafficShape, load_of_engine};
+use crate::fleet::traffic::generator::{TrafficShape, TrafficShapeOptions, load_of_engine};
 use crate::fleet::traffic::trace::{ArrivalTiming, Trace, hash_of};
 
 /// Sessions take this many requests of each user to fill the caches.

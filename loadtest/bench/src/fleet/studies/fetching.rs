@@ -155,7 +155,12 @@ fn variants(hardware: TransferHardware) -> [FetchingVariant; 4] {
 }
 
 /// Bisects, beginning with the setup's load.
-fn most_users(trace: &Trace, mut setup: ReplaySetup, variant: &FetchingVariant, seeds: &[u64]) -> f64 {
+fn most_users(
+    trace: &Trace,
+    mut setup: ReplaySetup,
+    variant: &FetchingVariant,
+    seeds: &[u64],
+) -> f64 {
     let sessions = trace.requests.iter().filter(|it| !it.is_later_turn).count();
     let (mut carried, mut too_many) = (0.0, sessions as f64 + 1.0);
     while too_many - carried > 1.0 {
@@ -168,7 +173,12 @@ fn most_users(trace: &Trace, mut setup: ReplaySetup, variant: &FetchingVariant, 
     carried.max(1.0)
 }
 
-fn measure(trace: &Trace, setup: &ReplaySetup, variant: &FetchingVariant, seeds: &[u64]) -> Outcome {
+fn measure(
+    trace: &Trace,
+    setup: &ReplaySetup,
+    variant: &FetchingVariant,
+    seeds: &[u64],
+) -> Outcome {
     let run = |seed: &u64| {
         let setup = setup.with_seed(*seed);
         let mut topology = setup.topology();

@@ -19,7 +19,7 @@ use crate::fleet::routers::rivals::{Rival, RivalRouter};
 use crate::fleet::routers::router::Router;
 use crate::fleet::routers::shipped::ShippedRouter;
 use crate::fleet::traffic::generator::log_normal;
-use crate::fleet::traffic::trace::{Request, ArrivalTiming, Trace, TraceBuilder, hash_of};
+use crate::fleet::traffic::trace::{ArrivalTiming, Request, Trace, TraceBuilder, hash_of};
 
 pub(super) const NAME: &str = "llm-d's benchmark";
 

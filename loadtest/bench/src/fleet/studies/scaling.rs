@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use rayon::prelude::*;
 
-use super::autoscaler::{Autoscaler, AutoscaledEngines, PERIOD_SECONDS, Signal};
+use super::autoscaler::{AutoscaledEngines, Autoscaler, PERIOD_SECONDS, Signal};
 use crate::Report;
 use crate::fleet::engines::models::EngineModel;
 use crate::fleet::replay::setup::{PickerOptions, ReplaySetup};
 use crate::fleet::results::figures::{self, Figures};
-use crate::fleet::traffic::trace::{Request, ArrivalTiming, Trace};
+use crate::fleet::traffic::trace::{ArrivalTiming, Request, Trace};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

@@ -9,12 +9,12 @@ use rand::{Rng as _, SeedableRng as _};
 use rayon::prelude::*;
 use simulator::engine::EngineConfig;
 
-use super::autoscaler::{Autoscaler, AutoscaledEngines, AutoscalerInterval, Signal};
+use super::autoscaler::{AutoscaledEngines, Autoscaler, AutoscalerInterval, Signal};
 use crate::Report;
 use crate::fleet::engines::models::EngineModel;
 use crate::fleet::replay::setup::{PickerOptions, ReplaySetup};
 use crate::fleet::results::figures::Figures;
-use crate::fleet::traffic::generator::{TrafficShapeOptions, TrafficShape, load_of_engine};
+use crate::fleet::traffic::generator::{TrafficShape, TrafficShapeOptions, load_of_engine};
 use crate::fleet::traffic::trace::{ArrivalTiming, Trace, hash_of};
 
 const COLUMNS: [&str; 8] = [
@@ -94,7 +94,12 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
     );
     ensure!(args.engines > 0, "--engines is 0; give at least 1");
 
-    let mut rows: Vec<_> = args.seed.iter().copied().flat_map(SteadyLoadCase::all).collect();
+    let mut rows: Vec<_> = args
+        .seed
+        .iter()
+        .copied()
+        .flat_map(SteadyLoadCase::all)
+        .collect();
     rows.retain(|row| row.name().contains(&args.only));
     ensure!(!rows.is_empty(), "no row's name contains {:?}", args.only);
 
@@ -112,7 +117,11 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
 impl SteadyLoadCase {
     fn all(seed: u64) -> Vec<Self> {
         let mut rows = Vec::new();
-        for limit in [EngineBottleneck::Batch, EngineBottleneck::Cache, EngineBottleneck::Prefill] {
+        for limit in [
+            EngineBottleneck::Batch,
+            EngineBottleneck::Cache,
+            EngineBottleneck::Prefill,
+        ] {
             for has_users in [false, true] {
                 rows.extend([true, false].map(|is_streamed| Self {
                     limit,

@@ -8,13 +8,13 @@ use super::{agents, at_times, setup};
 use crate::fleet::engines::models::EngineModel;
 use crate::fleet::replay::conditions::BypassTraffic;
 use crate::fleet::replay::replay;
-use crate::fleet::replay::setup::{RequestForm, ReplaySetup};
+use crate::fleet::replay::setup::{ReplaySetup, RequestForm};
 use crate::fleet::results::compare::{KvatlasVariant, ours, theirs};
 use crate::fleet::results::figures::Figures;
 use crate::fleet::routers::rivals::Rival;
 use crate::fleet::routers::shipped::ShippedRouter;
-use crate::fleet::traffic::generator::{TrafficShapeOptions, TrafficShape};
-use crate::fleet::traffic::trace::{Request, ArrivalTiming, Trace, TraceBuilder, hash_of};
+use crate::fleet::traffic::generator::{TrafficShape, TrafficShapeOptions};
+use crate::fleet::traffic::trace::{ArrivalTiming, Request, Trace, TraceBuilder, hash_of};
 
 /// Ten users of agents, whose contexts fit into the caches.
 fn roomy() -> (Trace, ReplaySetup) {

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use serde_json::json;
 
-use crate::fleet::traffic::trace::{Request, ArrivalTiming, Trace};
+use crate::fleet::traffic::trace::{ArrivalTiming, Request, Trace};
 
 fn text_of(lines: &[serde_json::Value]) -> String {
     let lines: Vec<_> = lines.iter().map(ToString::to_string).collect();
@@ -95,7 +95,10 @@ fn mooncake_trace_is_sorted_by_time_and_later_turns_are_detected() {
         trace.requests.iter().map(seen).collect::<Vec<_>>(),
         expected
     );
-    assert_eq!(trace.timing, ArrivalTiming::Timestamps { tick_seconds: 0.0 });
+    assert_eq!(
+        trace.timing,
+        ArrivalTiming::Timestamps { tick_seconds: 0.0 }
+    );
 }
 
 #[test]

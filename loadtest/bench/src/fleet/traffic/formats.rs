@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::mooncake;
-use super::trace::{Request, ArrivalTiming, Trace, TraceBuilder, hash_of};
+use super::trace::{ArrivalTiming, Request, Trace, TraceBuilder, hash_of};
 
 /// An agent's session ends before its first longer prompt.
 const CONTEXT_TOKENS_MAX: u32 = 200_000;

@@ -7,7 +7,7 @@ use rand::Rng as _;
 use rand::rngs::SmallRng;
 use simulator::engine::EngineConfig;
 
-use super::trace::{Request, ArrivalTiming, Trace, TraceBuilder, hash_of};
+use super::trace::{ArrivalTiming, Request, Trace, TraceBuilder, hash_of};
 use crate::fleet::engines::engine::prefill_seconds;
 
 /// The share of a KV cache that running requests can use without being preempted.

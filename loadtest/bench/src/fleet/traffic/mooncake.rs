@@ -11,7 +11,7 @@ use jiff::tz::TimeZone;
 use serde_json::{Map, Value};
 
 use super::formats::{BLOCK_TOKENS, json_lines};
-use super::trace::{Request, ArrivalTiming, Trace, TraceBuilder, hash_of};
+use super::trace::{ArrivalTiming, Request, Trace, TraceBuilder, hash_of};
 
 /// A longer prompt is a mistake in the file.
 const TOKENS_MAX: f64 = (1 << 24) as f64;

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text, tracking};
-use crate::gateway::{Client, Fleet, EnvoyWithPicker, Programs, post, start_index, with_header};
+use crate::gateway::{Client, EnvoyWithPicker, Fleet, Programs, post, start_index, with_header};
 
 /// How it is run.
 #[derive(Debug, Clone, clap::Args)]

@@ -20,10 +20,10 @@ use crate::gateway::command::world::{
 use crate::gateway::envoy::PLAIN_PICKER;
 use crate::gateway::index::{TOKENIZER, start_index_on};
 use crate::gateway::{
-    EchoEngine, Envoy, EnvoyWithPicker, GatewaySetup, MakeRequest, Manifests, PickingMode, EnvoyClusterKind, Programs, ClosedLoopLoad,
-    post, start_gateway, start_index,
+    ClosedLoopLoad, EchoEngine, Envoy, EnvoyClusterKind, EnvoyWithPicker, GatewaySetup,
+    MakeRequest, Manifests, PickingMode, Programs, post, start_gateway, start_index,
 };
-use crate::measure::{NamedSubject, BenchmarkSubject, measure, parse_seconds};
+use crate::measure::{BenchmarkSubject, NamedSubject, measure, parse_seconds};
 use crate::report::name_of;
 use crate::usage::machine;
 
@@ -176,7 +176,9 @@ impl BenchmarkSubject for ClientLoad<'_> {
 
     async fn run_slice(&mut self) -> Result<u64> {
         let address = self.route.address;
-        for answer in ClosedLoopLoad::run(address, self.connections, self.slice, &self.prompts).await {
+        for answer in
+            ClosedLoopLoad::run(address, self.connections, self.slice, &self.prompts).await
+        {
             ensure!(answer.status == 200, "a request has failed: {answer:?}");
             self.latencies.push(answer.took);
         }
@@ -255,7 +257,11 @@ impl RunningProxySetup {
     }
 
     /// Envoy, with a standalone or with the picker that only names endpoints.
-    async fn without_epp(way: ProxySetup, programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
+    async fn without_epp(
+        way: ProxySetup,
+        programs: &Programs,
+        engines: &[SocketAddr],
+    ) -> Result<Self> {
         let bed = Testbed::new(&programs.kvatlas)?;
         let (picker, port) = if way == ProxySetup::Standalone {
             let mut picker = bed.server("standalone", Role::StandaloneWithPicker).await?;
@@ -270,7 +276,10 @@ impl RunningProxySetup {
             (picker.start(&bed).await?, Port::Listen)
         };
 
-        let setup = GatewaySetup::new(EnvoyClusterKind::OriginalDst, Manifests::new(engines, PickingMode::Load));
+        let setup = GatewaySetup::new(
+            EnvoyClusterKind::OriginalDst,
+            Manifests::new(engines, PickingMode::Load),
+        );
         let envoy = Envoy::start(programs, &setup, picker.address(port).port(), &bed).await?;
         envoy.picker_is_healthy().await?;
 
@@ -286,7 +295,11 @@ impl RunningProxySetup {
     }
 
     /// A picker and a scorer, either both with TLS or both without.
-    async fn with_access(way: ProxySetup, programs: &Programs, engines: &[SocketAddr]) -> Result<Self> {
+    async fn with_access(
+        way: ProxySetup,
+        programs: &Programs,
+        engines: &[SocketAddr],
+    ) -> Result<Self> {
         let mut bed = Testbed::new(&programs.kvatlas)?;
         let access = if way == ProxySetup::TrackingTls {
             let credentials = Credentials::make(bed.folder())?;

@@ -22,7 +22,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, raw, text};
-use crate::gateway::{Client, FrontEnd, InjectedOutage, Programs, FrontEndStack, post, with_header};
+use crate::gateway::{
+    Client, FrontEnd, FrontEndStack, InjectedOutage, Programs, post, with_header,
+};
 use crate::report::name_of;
 
 #[derive(Debug, clap::Args)]
@@ -115,7 +117,11 @@ async fn measure_outage(
     let (stack, load) = under_load(programs, front_end, outage.needs_development()).await?;
     let busiest = stack.engines.iter().max_by_key(|engine| requests(engine));
     let engine = busiest.unwrap_or(&stack.engines[0]);
-    let limit = Duration::from_secs(if outage == InjectedOutage::Stalled { 20 } else { 5 });
+    let limit = Duration::from_secs(if outage == InjectedOutage::Stalled {
+        20
+    } else {
+        5
+    });
 
     outage.begin(engine).await?;
     let began = Instant::now();
@@ -239,7 +245,9 @@ async fn cause(false_alarm: FalseAlarmTraffic, address: SocketAddr) -> Result<()
         number += 1;
         let messages = json!([{"role": "user", "content": text(20, number)}]);
         let request = match (false_alarm, number % 4) {
-            (FalseAlarmTraffic::FailingRequests, _) => FrontEndStack::question(&format!("{number} {POISON}")),
+            (FalseAlarmTraffic::FailingRequests, _) => {
+                FrontEndStack::question(&format!("{number} {POISON}"))
+            }
             (_, 0) => raw("{\"messages\": ["),
             (_, 1) => post(
                 HOST,

@@ -9,15 +9,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use loadtest_engines::{Proxy, LinkQuality};
+use loadtest_engines::{LinkQuality, Proxy};
 use loadtest_testbed::{Port, eventually};
 use tokio::sync::watch;
 
 use crate::Report;
-use crate::gateway::command::world::{CHAT, HOST, MODEL, EchoDeployment, decides_by, said, text};
+use crate::gateway::command::world::{CHAT, EchoDeployment, HOST, MODEL, decides_by, said, text};
 use crate::gateway::{
-    EchoEngine, MakeRequest, Manifests, PickingMode, ObservedResponse, Programs, ClosedLoopLoad, get, post, start_index,
-    with_header,
+    ClosedLoopLoad, EchoEngine, MakeRequest, Manifests, ObservedResponse, PickingMode, Programs,
+    get, post, start_index, with_header,
 };
 
 /// How it is run.

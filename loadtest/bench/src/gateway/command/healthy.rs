@@ -108,7 +108,10 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
 }
 
 /// Each phase begins when all requests of the one before have ended.
-async fn send_traffic(args: &Args, deployment: &Deployment) -> BTreeMap<TrafficPattern, TrafficTotals> {
+async fn send_traffic(
+    args: &Args,
+    deployment: &Deployment,
+) -> BTreeMap<TrafficPattern, TrafficTotals> {
     let began = Instant::now();
     let mut random = SmallRng::seed_from_u64(args.seed);
     let mut tallies = BTreeMap::<TrafficPattern, TrafficTotals>::new();

@@ -15,7 +15,7 @@ use loadtest_testbed::{Port, ResidentMemory, eventually};
 
 use self::streams::BackgroundStreams;
 use crate::Report;
-use crate::gateway::command::world::{MODEL, EchoDeployment, raw, said};
+use crate::gateway::command::world::{EchoDeployment, MODEL, raw, said};
 use crate::gateway::{Programs, start_index};
 use crate::usage::open_files;
 
@@ -170,7 +170,11 @@ impl PickerResourceUsage {
 }
 
 /// Waits until the picker's resource usage is back at `before`; a finding if it never is.
-async fn check_released(world: &EchoDeployment, before: PickerResourceUsage, report: &mut Report) -> Result<()> {
+async fn check_released(
+    world: &EchoDeployment,
+    before: PickerResourceUsage,
+    report: &mut Report,
+) -> Result<()> {
     let mut last = before;
     let back = eventually("the picker's own again", async || {
         last = PickerResourceUsage::of(world).await?;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use loadtest_engines::{Proxy, LinkQuality};
+use loadtest_engines::{LinkQuality, Proxy};
 use loadtest_testbed::{Port, Role, Server, Testbed, eventually};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use crate::Report;
 use crate::gateway::Programs;
 use crate::gateway::index::start_engines;
-use crate::publishers::{PublisherFleet, MessageMix};
+use crate::publishers::{MessageMix, PublisherFleet};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

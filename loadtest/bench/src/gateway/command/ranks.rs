@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text};
-use crate::gateway::{Client, FrontEnd, Programs, FrontEndStack, post, with_header};
+use crate::gateway::{Client, FrontEnd, FrontEndStack, Programs, post, with_header};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -119,7 +119,8 @@ fn usage(truths: &[ActualCacheHit]) -> (Vec<usize>, f64, f64) {
         *counts.entry((&truth.engine, truth.rank)).or_default() += 1;
     }
     let most = counts.values().max().copied().unwrap_or(0);
-    let sum = |tokens: fn(&ActualCacheHit) -> usize| truths.iter().map(tokens).sum::<usize>() as f64;
+    let sum =
+        |tokens: fn(&ActualCacheHit) -> usize| truths.iter().map(tokens).sum::<usize>() as f64;
     let hits = sum(|truth| truth.cached_tokens) / sum(|truth| truth.prompt_tokens);
     (
         counts.into_values().collect(),

@@ -12,7 +12,9 @@ use tokio::time::sleep;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text};
-use crate::gateway::{Fleet, MakeRequest, Programs, ClosedLoopLoad, post, start_gateway, start_index};
+use crate::gateway::{
+    ClosedLoopLoad, Fleet, MakeRequest, Programs, post, start_gateway, start_index,
+};
 use crate::usage::machine;
 
 const GATEWAYS: usize = 4;

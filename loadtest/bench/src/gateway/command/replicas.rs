@@ -145,7 +145,8 @@ async fn run_once(
     let after = LiveViewCostCounters::read(&index, &gateways).await?;
 
     let seconds = (after.time - before.time).as_secs_f64();
-    let per_second = |counter: fn(&LiveViewCostCounters) -> f64| (counter(&after) - counter(&before)) / seconds;
+    let per_second =
+        |counter: fn(&LiveViewCostCounters) -> f64| (counter(&after) - counter(&before)) / seconds;
     let gateway_seconds = after.gateway_seconds - before.gateway_seconds;
 
     let measured = traffic::after_warm_up(&served);

@@ -10,8 +10,8 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::gateway::{
-    Body, EchoEngine, EnvoyWithPicker, GatewaySetup, Manifests, PickingMode, EnvoyClusterKind, Programs, post, post_bytes,
-    with_header,
+    Body, EchoEngine, EnvoyClusterKind, EnvoyWithPicker, GatewaySetup, Manifests, PickingMode,
+    Programs, post, post_bytes, with_header,
 };
 use crate::usage::processor_seconds;
 

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::callers::{Callers, CallOutcome};
+use super::callers::{CallOutcome, Callers};
 use crate::quantiles::Quantiles;
 use crate::usage::processor_seconds;
 
@@ -74,7 +74,11 @@ impl Generator {
     }
 
     /// Each caller calls again as soon as it has a reply. On return no call is open.
-    pub(super) async fn closed_loop(&self, callers: usize, window: MeasurementWindow) -> Result<CallOutcomeCounts> {
+    pub(super) async fn closed_loop(
+        &self,
+        callers: usize,
+        window: MeasurementWindow,
+    ) -> Result<CallOutcomeCounts> {
         let (stop, is_stopped) = watch::channel(false);
         let mut tasks = JoinSet::new();
         for _ in 0..callers {

@@ -66,7 +66,11 @@ struct Template {
 
 impl RequestSource {
     /// `None` if the transport does not take such prompts.
-    pub(super) fn new(transport: Transport, prompt: PromptKind, chats: &PreparedChats) -> Option<Self> {
+    pub(super) fn new(
+        transport: Transport,
+        prompt: PromptKind,
+        chats: &PreparedChats,
+    ) -> Option<Self> {
         let mut templates = Vec::new();
         for (chat, ids) in chats.bodies.iter().zip(&chats.tokens) {
             // The user's message begins with the call's ID, so no cache has its tokens.

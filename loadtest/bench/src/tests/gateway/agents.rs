@@ -8,9 +8,10 @@ use serde_json::json;
 use simulator::engine::VllmVersion;
 
 use crate::gateway::{
-    Fleet, EnvoyWithPicker, GatewaySetup, Manifests, PickingMode, EnvoyClusterKind, TOKENIZER, caught_up, post,
+    EnvoyClusterKind, EnvoyWithPicker, Fleet, GatewaySetup, Manifests, PickingMode, TOKENIZER,
+    caught_up, post,
 };
-use crate::tests::gateway::agent::{Agent, RequestCompression, AgentApi};
+use crate::tests::gateway::agent::{Agent, AgentApi, RequestCompression};
 use crate::tests::gateway::bench::{CHAT, HOST, programs};
 use crate::tests::gateway::rounds::MODEL;
 
@@ -42,7 +43,10 @@ async fn gateway(index: &Server, speed: f64) -> (EnvoyWithPicker, Fleet) {
         setup.settings.extend(rarely.map(str::to_owned));
     }
 
-    (EnvoyWithPicker::start(programs(), &setup).await.unwrap(), fleet)
+    (
+        EnvoyWithPicker::start(programs(), &setup).await.unwrap(),
+        fleet,
+    )
 }
 
 /// Two agents for each interface, of which the second has a screenshot.

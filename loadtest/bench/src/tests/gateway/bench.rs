@@ -9,7 +9,8 @@ use loadtest_testbed::{Role, Server, Testbed, free_port, loopback};
 use serde_json::{Value, json};
 
 use crate::gateway::{
-    CompleteResponse, Body, EchoEngine, EnvoyWithPicker, GatewaySetup, Manifests, PickingMode, EnvoyClusterKind, Programs, RequestAtEngine, post,
+    Body, CompleteResponse, EchoEngine, EnvoyClusterKind, EnvoyWithPicker, GatewaySetup, Manifests,
+    PickingMode, Programs, RequestAtEngine, post,
 };
 use crate::tests::KVATLAS;
 

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use loadtest_testbed::{Metrics, Port, Role, Server, eventually};
 use serde_json::{Value, json};
 
-use crate::gateway::{CompleteResponse, Client, EchoEngine, EnvoyClusterKind, post};
-use crate::tests::gateway::bench::{EnvoyFixture, CHAT, HOST, echoes, said, testbed};
+use crate::gateway::{Client, CompleteResponse, EchoEngine, EnvoyClusterKind, post};
+use crate::tests::gateway::bench::{CHAT, EnvoyFixture, HOST, echoes, said, testbed};
 
 /// A conversation has about 2,000 tokens, so two do not fit into this cache.
 const SMALL_CACHE: u32 = 3_000;
@@ -20,7 +20,11 @@ fn turn_of(conversation: &str) -> Value {
 }
 
 /// `ask` sends a turn of the conversation that it is given. Metrics are at `http`.
-async fn waits_for_room(engine: &EchoEngine, http: SocketAddr, ask: impl AsyncFn(&str) -> CompleteResponse) {
+async fn waits_for_room(
+    engine: &EchoEngine,
+    http: SocketAddr,
+    ask: impl AsyncFn(&str) -> CompleteResponse,
+) {
     let reaches = async |name: &str, least: f64| {
         let has_reached = async || {
             let metrics = Metrics::read(http).await?;

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use loadtest_engines::{Proxy, LinkQuality};
+use loadtest_engines::{LinkQuality, Proxy};
 use loadtest_testbed::{Port, Role, Server, eventually};
 use serde_json::{Value, json};
 use simulator::{EngineSim, SimConfig};
 use tokio::sync::watch;
 
 use crate::gateway::{
-    CompleteResponse, Client, Clusters, EchoEngine, EnvoyWithPicker, GatewaySetup, Manifests, PickingMode, EnvoyClusterKind, get, post,
+    Client, Clusters, CompleteResponse, EchoEngine, EnvoyClusterKind, EnvoyWithPicker,
+    GatewaySetup, Manifests, PickingMode, get, post,
 };
 use crate::tests::gateway::bench::{CHAT, HOST, echoes, programs, said, testbed, with_header};
 
@@ -117,14 +118,17 @@ impl BehindEnvoy {
             .await
             .unwrap();
         let peers = json!([{"name": "ohio", "url": proxy.address(), "key_file": key}]);
-        let mut setup = GatewaySetup::new(pool, Manifests::new(&[engine.address()], PickingMode::Load));
+        let mut setup =
+            GatewaySetup::new(pool, Manifests::new(&[engine.address()], PickingMode::Load));
         setup.peers = vec![proxy.address()];
         setup.settings = vec![
             format!("epp.peers={peers}"),
             format!("epp.choices={choices}"),
             "epp.region=eu".to_owned(),
         ];
-        let gateway = EnvoyWithPicker::start(programs(), &setup.patient()).await.unwrap();
+        let gateway = EnvoyWithPicker::start(programs(), &setup.patient())
+            .await
+            .unwrap();
         let started = Self {
             gateway,
             engine,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use loadtest_testbed::eventually;
 use simulator::EngineSim;
 
-use crate::gateway::{Client, FrontEnd, InjectedOutage, FrontEndStack};
+use crate::gateway::{Client, FrontEnd, FrontEndStack, InjectedOutage};
 use crate::tests::gateway::bench::programs;
 
 /// Sends a new question. Returns whether it was answered before the client gave up.

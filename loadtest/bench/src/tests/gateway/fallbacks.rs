@@ -3,7 +3,7 @@
 use simulator::process::free_port;
 
 use crate::gateway::{EchoEngine, EnvoyClusterKind, post};
-use crate::tests::gateway::bench::{EnvoyFixture, CHAT, chat, echoes, marked, said, with_header};
+use crate::tests::gateway::bench::{CHAT, EnvoyFixture, chat, echoes, marked, said, with_header};
 use crate::tests::gateway::requests::{large, whole};
 
 const CHOICES: &str = "epp.choices=2";

@@ -7,7 +7,7 @@ use std::time::Duration;
 use loadtest_testbed::{Metrics, Port, eventually};
 use serde_json::json;
 
-use crate::gateway::{CompleteResponse, Client, EchoEngine, EnvoyClusterKind};
+use crate::gateway::{Client, CompleteResponse, EchoEngine, EnvoyClusterKind};
 use crate::tests::gateway::bench::{EnvoyFixture, chat, echoes, gateway_by_load, testbed};
 
 async fn saturated() -> Vec<EchoEngine> {
@@ -17,7 +17,11 @@ async fn saturated() -> Vec<EchoEngine> {
 }
 
 /// `asked` is answered, but not before the engine has room. Metrics are at `http`.
-async fn waits(engine: &EchoEngine, http: SocketAddr, asked: impl Future<Output = CompleteResponse>) {
+async fn waits(
+    engine: &EchoEngine,
+    http: SocketAddr,
+    asked: impl Future<Output = CompleteResponse>,
+) {
     let is_one = async |name: &str| {
         let metrics = Metrics::read(http).await?;
         anyhow::Ok((metrics.sum(name, &[]) == 1.0).then_some(()))

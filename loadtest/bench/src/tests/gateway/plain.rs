@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 
 use loadtest_testbed::free_port;
 
-use crate::gateway::{Client, EchoEngine, Envoy, GatewaySetup, Manifests, PickingMode, EnvoyClusterKind};
+use crate::gateway::{
+    Client, EchoEngine, Envoy, EnvoyClusterKind, GatewaySetup, Manifests, PickingMode,
+};
 use crate::tests::gateway::bench::{CHAT, HOST, addresses, chat, echoes, programs, said, testbed};
 
 async fn alone() -> (Vec<EchoEngine>, Envoy) {

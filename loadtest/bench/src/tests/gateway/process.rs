@@ -10,9 +10,9 @@ use serde_json::json;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::gateway::{CompleteResponse, Client, PickingMode, EnvoyClusterKind, post, start_index};
+use crate::gateway::{Client, CompleteResponse, EnvoyClusterKind, PickingMode, post, start_index};
 use crate::tests::gateway::bench::{
-    EnvoyFixture, CHAT, HOST, addresses, chat, echoes, marked, programs, with_header,
+    CHAT, EnvoyFixture, HOST, addresses, chat, echoes, marked, programs, with_header,
 };
 
 const READINESS: [&str; 4] = [

@@ -4,8 +4,10 @@
 use loadtest_testbed::eventually;
 use serde_json::json;
 
-use crate::gateway::{CompleteResponse, GatewaySetup, InferenceModelManifest, EnvoyClusterKind, post};
-use crate::tests::gateway::bench::{EnvoyFixture, CHAT, HOST, chat, marked, said};
+use crate::gateway::{
+    CompleteResponse, EnvoyClusterKind, GatewaySetup, InferenceModelManifest, post,
+};
+use crate::tests::gateway::bench::{CHAT, EnvoyFixture, HOST, chat, marked, said};
 use crate::tests::gateway::requests::whole;
 
 const SECRET: &str = "my-secret-prompt";

@@ -6,8 +6,12 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 
-use crate::gateway::{CompleteResponse, Body, RequestBodySender, PickingMode, EnvoyClusterKind, get, post};
-use crate::tests::gateway::bench::{EnvoyFixture, CHAT, HOST, chat, echoes, marked, said, with_header};
+use crate::gateway::{
+    Body, CompleteResponse, EnvoyClusterKind, PickingMode, RequestBodySender, get, post,
+};
+use crate::tests::gateway::bench::{
+    CHAT, EnvoyFixture, HOST, chat, echoes, marked, said, with_header,
+};
 
 #[tokio::test]
 async fn a_post_goes_where_the_picker_says_by_header() {
@@ -149,7 +153,10 @@ async fn concurrent_large_bodies_arrive_whole_over_http2() {
 
 #[tokio::test]
 async fn endpoints_may_have_ipv6_addresses() {
-    for pool in [EnvoyClusterKind::OriginalDst, EnvoyClusterKind::OverrideHost] {
+    for pool in [
+        EnvoyClusterKind::OriginalDst,
+        EnvoyClusterKind::OverrideHost,
+    ] {
         let engines = echoes(&["[::1]:0", "[::1]:0"]).await;
         let bench = EnvoyFixture::before(engines, pool, |_| {}).await;
         let answer = bench.ask(chat("ipv6")).await;

@@ -9,8 +9,8 @@ use hyper::body::Incoming;
 use loadtest_testbed::eventually;
 use serde_json::json;
 
-use crate::gateway::{CompleteResponse, Client, EnvoyClusterKind, post};
-use crate::tests::gateway::bench::{EnvoyFixture, CHAT, HOST, chat, marked, with_header};
+use crate::gateway::{Client, CompleteResponse, EnvoyClusterKind, post};
+use crate::tests::gateway::bench::{CHAT, EnvoyFixture, HOST, chat, marked, with_header};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -138,7 +138,10 @@ async fn engine_failure_in_mid_response_aborts_only_that_stream() {
 
 #[tokio::test]
 async fn picker_logs_the_serving_endpoint_status_and_cached_tokens() {
-    for pool in [EnvoyClusterKind::OriginalDst, EnvoyClusterKind::OverrideHost] {
+    for pool in [
+        EnvoyClusterKind::OriginalDst,
+        EnvoyClusterKind::OverrideHost,
+    ] {
         let bench = EnvoyFixture::start(pool).await;
         let answer = bench.ask(chat("served")).await;
         let seen = bench.assert_served(&answer, "served");

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::gateway::{GatewaySetup, InferenceModelManifest, EnvoyClusterKind, post};
-use crate::tests::gateway::bench::{EnvoyFixture, CHAT, HOST, marked};
+use crate::gateway::{EnvoyClusterKind, GatewaySetup, InferenceModelManifest, post};
+use crate::tests::gateway::bench::{CHAT, EnvoyFixture, HOST, marked};
 
 const MODELS: [InferenceModelManifest; 3] = [
     InferenceModelManifest {

@@ -6,8 +6,13 @@ use std::cell::Cell;
 use loadtest_testbed::{Port, Server, eventually};
 use serde_json::{Value, json};
 
-use crate::gateway::{Fleet, EnvoyWithPicker, GatewaySetup, Manifests, PickingMode, EnvoyClusterKind, post, start_index};
-use crate::tests::gateway::bench::{EnvoyFixture, CHAT, HOST, echoes, marked, programs, with_header};
+use crate::gateway::{
+    EnvoyClusterKind, EnvoyWithPicker, Fleet, GatewaySetup, Manifests, PickingMode, post,
+    start_index,
+};
+use crate::tests::gateway::bench::{
+    CHAT, EnvoyFixture, HOST, echoes, marked, programs, with_header,
+};
 
 pub(crate) const MODEL: &str = "Qwen3-32B";
 

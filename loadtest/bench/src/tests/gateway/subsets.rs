@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use http::Method;
 
 use crate::gateway::{EnvoyClusterKind, get, post};
-use crate::tests::gateway::bench::{EnvoyFixture, CHAT, HOST, chat, marked, said, with_header};
+use crate::tests::gateway::bench::{CHAT, EnvoyFixture, HOST, chat, marked, said, with_header};
 
 const TRIES: usize = 12;
 

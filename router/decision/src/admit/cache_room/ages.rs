@@ -14,7 +14,7 @@ use router_cost::WAIT_MAX;
 use tokio::time::Instant;
 
 use crate::hash::RequestHash;
-use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
+use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
 /// A request that is not tried again within this time begins a new wait.
 const RETRY_WITHIN: Duration = Duration::from_secs(120);

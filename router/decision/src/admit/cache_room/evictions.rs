@@ -11,7 +11,7 @@ use proto_api::v1::{EvictionNews, PickerNews};
 use router_cost::ConversationHash;
 
 use crate::memory::in_flight::InFlightTracker;
-use crate::updates::{ChangesLost, UpdateOrigin, LiveViewTopic};
+use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
 /// Further contexts in one update are left to fade at the other pickers.
 const UPDATES_MAX: usize = 1_024;

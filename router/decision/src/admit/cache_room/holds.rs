@@ -6,7 +6,7 @@
 use hashbrown::HashMap;
 use tokio::time::Instant;
 
-use crate::admit::entry::{WaitReason, Entry};
+use crate::admit::entry::{Entry, WaitReason};
 use crate::hash::EnginesHash;
 
 #[derive(Default)]

@@ -27,7 +27,12 @@ fn fact(engine: &Engine, hashes: &[u64], at: Instant) -> ConfirmedPrefix {
     }
 }
 
-fn recalled(memory: &PrefixMemory, engine: &Engine, hashes: &[u64], now: Instant) -> RememberedMatch {
+fn recalled(
+    memory: &PrefixMemory,
+    engine: &Engine,
+    hashes: &[u64],
+    now: Instant,
+) -> RememberedMatch {
     let recall = RecallTarget {
         engine,
         placement: Placement::whole(engine.id),

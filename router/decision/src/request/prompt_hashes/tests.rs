@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::*;
 use crate::Subset;
 use crate::request::BodyParseDepth;
-use router_openai::MEDIA_BYTES;
+use router_openai::MULTIMODAL_ITEM_BYTES;
 use router_openai::{BodyDecoder, Headers};
 
 const CHAT: &str = "/v1/chat/completions";
@@ -127,7 +127,7 @@ async fn prompt_hashes_read_only_the_end_of_an_image() {
     };
     let rest = "A".repeat(100_000);
     let plain = whole(format!("A{rest}")).await;
-    assert_eq!(plain.bytes, MEDIA_BYTES + 4);
+    assert_eq!(plain.bytes, MULTIMODAL_ITEM_BYTES + 4);
     assert_eq!(whole(format!("B{rest}")).await, plain);
     assert_ne!(whole(format!("{rest}B")).await, plain);
 }

@@ -3,7 +3,7 @@
 use std::num::NonZeroU32;
 use std::sync::Mutex;
 
-use common_live::Hub;
+use common_live::LiveViewHub;
 use router_decision::{End, RequestEvent};
 use router_openai::Usage;
 
@@ -25,7 +25,7 @@ struct Cluster {
 impl Cluster {
     /// For each picker, the number of requests with which it takes the engine to be saturated.
     async fn new(capacities: &[u32], flow_control: &FlowControlSettings) -> Self {
-        let hub = Hub::new(drop);
+        let hub = LiveViewHub::new(drop);
         let view = PoolView {
             objectives: [("urgent".to_owned(), 1)].into(),
             ..pool(Strategy::LoadOnly, &[A])

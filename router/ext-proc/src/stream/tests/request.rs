@@ -187,5 +187,8 @@ fn wrong_body_mode_or_message_order_fails_the_stream() {
     let early = stream().on(request_body(b"x", true));
     assert!(shape(&early).contains("Fail(NoHeaders)"));
     let twice = deciding(b"x").on(head(true));
-    assert!(matches!(twice[..], [Action::Fail(ProtocolViolation::HeadersTwice)]));
+    assert!(matches!(
+        twice[..],
+        [Action::Fail(ProtocolViolation::HeadersTwice)]
+    ));
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use router_monitor::{Outcome, PathFault};
 
-use super::{BLAMELESS, AttemptVerdict};
+use super::{AttemptVerdict, BLAMELESS};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AttemptReport {
@@ -106,7 +106,11 @@ impl AttemptReport {
             ) => reached,
             (_, Some(ReplyOrigin::ChainedGateway { reached })) => reached.max(1),
             // An older peer has used all its attempts, and at most one was kept from it.
-            (AttemptResultKind::Failed(status), Some(ReplyOrigin::Peer { .. })) if status != 503 => 2,
+            (AttemptResultKind::Failed(status), Some(ReplyOrigin::Peer { .. }))
+                if status != 503 =>
+            {
+                2
+            }
             (AttemptResultKind::NoAnswer(Failure::Unreachable | Failure::TransferWithdrawn), _)
             | (AttemptResultKind::Declined, _) => 0,
             _ => 1,
@@ -118,7 +122,10 @@ impl AttemptReport {
     }
 
     pub(super) fn went_to_peer(self) -> bool {
-        matches!(self.origin(), Some(ReplyOrigin::Peer { .. } | ReplyOrigin::Proxy))
+        matches!(
+            self.origin(),
+            Some(ReplyOrigin::Peer { .. } | ReplyOrigin::Proxy)
+        )
     }
 
     /// Whether [`AttemptResultKind::NotHere`] holds for the whole path. Both engines of a pair answer 400 to a
@@ -162,7 +169,9 @@ impl Reply {
         let is_about_settings = matches!(self.status, 401 | 403 | 413 | 414 | 431);
         match self.origin {
             ReplyOrigin::Engine | ReplyOrigin::ChainedGateway { .. } => false,
-            ReplyOrigin::Proxy => is_about_settings || (names_model && matches!(self.status, 300..500)),
+            ReplyOrigin::Proxy => {
+                is_about_settings || (names_model && matches!(self.status, 300..500))
+            }
             ReplyOrigin::Peer { reached } => {
                 is_about_settings || (reached == Some(0) && self.status >= 400)
             }
@@ -183,7 +192,9 @@ impl AttemptResultKind {
     pub(super) fn verdict_on_engine(self) -> AttemptVerdict {
         match self {
             Self::Busy => AttemptVerdict::Ended(Outcome::Busy),
-            Self::Failed(_) | Self::KeyRefused | Self::NoAnswer(Failure::Cut) => AttemptVerdict::Suspect,
+            Self::Failed(_) | Self::KeyRefused | Self::NoAnswer(Failure::Cut) => {
+                AttemptVerdict::Suspect
+            }
             Self::NoAnswer(Failure::Unreachable) => AttemptVerdict::Ended(Outcome::Unreachable),
             Self::NoAnswer(Failure::TimedOut | Failure::Silent(_)) => {
                 AttemptVerdict::Ended(Outcome::Abandoned)

@@ -101,7 +101,9 @@ fn play(request: RequestFacts, candidates: &str, results: &str) -> String {
         next_path = match step.next {
             RetryAction::RepeatWithoutRank => Some(current.path),
             RetryAction::RepeatWithoutKvSource => Some(AttemptPath::plain(current.path.engine)),
-            RetryAction::OtherPath | RetryAction::BetterEngine(_) => retry_policy.choose(candidates()),
+            RetryAction::OtherPath | RetryAction::BetterEngine(_) => {
+                retry_policy.choose(candidates())
+            }
             RetryAction::End => None,
         };
     }

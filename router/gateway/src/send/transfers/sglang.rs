@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use router_decision::{Prefill, RANK_HEADER, RequestEvent, KvTransferPlan};
+use router_decision::{KvTransferPlan, Prefill, RANK_HEADER, RequestEvent};
 use router_monitor::PairWait;
 use router_openai::TransferBodies;
 use tokio::time::{Instant, sleep, sleep_until, timeout};

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use router_decision::{P2pSource, PREFILL_HEADER, Prefill, RequestEvent, KvTransferPlan};
+use router_decision::{KvTransferPlan, P2pSource, PREFILL_HEADER, Prefill, RequestEvent};
 use router_monitor::{Engine, Outcome, Path, PathFault};
 use router_openai::{End, ResponseTap, TransferBodies, TransferId};
 use tokio::time::{Instant, timeout};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use common_live::Hub;
+use common_live::LiveViewHub;
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::{Decider, PickerSettings, ScorerApi, ScorerRequest, Scorers};
 use router_discovery::{Discovery, PoolEndpoint, PoolView, Strategy};
@@ -25,13 +25,13 @@ const SCRAPE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Knows no cached prefix.
 struct EmptyScorer {
-    hub: Arc<Hub>,
+    hub: Arc<LiveViewHub>,
     lost_at: Option<Instant>,
 }
 
 pub(super) fn start(scenario: &Scenario, cluster: usize, folder: &Path) -> Vec<(PickerId, Port)> {
     let scorer: Arc<dyn ScorerApi> = Arc::new(EmptyScorer {
-        hub: Hub::new(drop),
+        hub: LiveViewHub::new(drop),
         lost_at: scenario.scorers_lost_at.map(|time| Instant::now() + time),
     });
 
@@ -129,7 +129,7 @@ impl ScorerApi for EmptyScorer {
         self.lost_at.is_none_or(|time| Instant::now() < time)
     }
 
-    fn hub(&self) -> Option<Arc<Hub>> {
+    fn hub(&self) -> Option<Arc<LiveViewHub>> {
         Some(Arc::clone(&self.hub))
     }
 

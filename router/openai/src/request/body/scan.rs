@@ -84,7 +84,9 @@ pub(super) fn scan(json: &[u8]) -> Result<BodyScanResult, BodyError> {
                     // The types of content parts, and the fields of SGLang's and Ollama's own routes.
                     b"image" | b"images" | b"image_url" | b"image_data" | b"input_image"
                     | b"audio_url" | b"audio_data" | b"input_audio" | b"video_url"
-                    | b"video_data" | b"input_video" => found.note_multimodal_part(json, string.start),
+                    | b"video_data" | b"input_video" => {
+                        found.note_multimodal_part(json, string.start)
+                    }
                     b"uuid" if depth == PART_DEPTH => {
                         part_uuid = string_after_key(json, string.end).or(part_uuid);
                     }
@@ -112,7 +114,9 @@ pub(super) fn scan(json: &[u8]) -> Result<BodyScanResult, BodyError> {
                     && found.named_multimodal_items.len() < MULTIMODAL_PARTS_MAX
                 {
                     let part = &json[part_start..=position];
-                    found.named_multimodal_items.push(NamedMultimodalItem::new(uuid, part));
+                    found
+                        .named_multimodal_items
+                        .push(NamedMultimodalItem::new(uuid, part));
                 }
                 depth = depth.saturating_sub(1);
             }
@@ -168,7 +172,8 @@ impl BodyScanResult {
             // Clients move this member to the newest message.
             self.ignored.extend(cache_control_member(json, string));
         } else if is_multimodal_data(text) && value().is_none() {
-            self.ignored.push(string.start..string.end - MULTIMODAL_ITEM_BYTES);
+            self.ignored
+                .push(string.start..string.end - MULTIMODAL_ITEM_BYTES);
             self.multimodal_data.push(string);
         }
     }

@@ -77,7 +77,9 @@ fn several_members_are_set_at_once() {
 fn multimodal_data_is_found_in_nested_values_but_not_in_keys() {
     let picture = "iVBORw0K".repeat(1_000);
     let body = format!(r#"{{"a":[{{"{picture}":"{picture}"}},"{picture}"],"model":"m"}}"#);
-    let multimodal_data = BodyFields::read(body.as_bytes(), false).unwrap().multimodal_data;
+    let multimodal_data = BodyFields::read(body.as_bytes(), false)
+        .unwrap()
+        .multimodal_data;
     let seen: Vec<_> = multimodal_data.into_iter().map(|at| &body[at]).collect();
     assert_eq!(seen, [&picture, &picture], "names are none");
 }

@@ -21,7 +21,8 @@ async fn half((path, body): (ApiPath, &str), prefill: &str) -> Option<Box<Prefil
 
 async fn joiner(request: (ApiPath, &str), prefill: &str, kind: &str) -> PrefillDecodeMerger {
     let half = half(request, prefill).await.unwrap();
-    PrefillDecodeMerger::for_response(half, |name| (name == "content-type").then_some(kind)).unwrap()
+    PrefillDecodeMerger::for_response(half, |name| (name == "content-type").then_some(kind))
+        .unwrap()
 }
 
 /// The client's answer, which must not depend on how the decode engine's is cut.

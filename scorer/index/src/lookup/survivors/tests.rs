@@ -39,7 +39,9 @@ fn media(spread: BlockPlacement, holder: u32, dice: u32) -> MediumSet {
     match spread {
         BlockPlacement::All(medium) => MediumSet::EMPTY.with(medium),
         BlockPlacement::Most if dice.is_multiple_of(16) => MediumSet::EMPTY,
-        BlockPlacement::Moved if dice.is_multiple_of(16) => any.without(Medium::Gpu).with(Medium::Disk),
+        BlockPlacement::Moved if dice.is_multiple_of(16) => {
+            any.without(Medium::Gpu).with(Medium::Disk)
+        }
         BlockPlacement::Most | BlockPlacement::Moved => gpu,
         BlockPlacement::Any => any,
         BlockPlacement::One(only) if only == holder => any.with(Medium::Remote),

@@ -4,8 +4,8 @@
 use minijinja::machinery::parse;
 use serde_json::Value as Json;
 
-use crate::render::environment;
 use crate::engine::Engine;
+use crate::render::environment;
 use crate::serving::ContentFormat;
 
 impl ContentFormat {
@@ -160,7 +160,11 @@ impl<'a> TemplateAst<'a> {
     }
 
     /// The names that a `set` statement gives to the variable `name`.
-    fn aliases(self, assignment: &Json, name: &str) -> Result<Vec<String>, UnsupportedAssignTarget> {
+    fn aliases(
+        self,
+        assignment: &Json,
+        name: &str,
+    ) -> Result<Vec<String>, UnsupportedAssignTarget> {
         let follows_namespaces = self.engine.since(0, 33, 0);
         let target = &assignment["target"];
         let value = &assignment["expr"];

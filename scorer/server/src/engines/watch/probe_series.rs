@@ -8,7 +8,7 @@ use tokio::task::spawn_blocking;
 
 use crate::engines::call::TokenizeError;
 use crate::engines::clients::RenderApiSupport;
-use crate::engines::comparisons::{TokenMismatch, IdentifiedEngine, template_of};
+use crate::engines::comparisons::{IdentifiedEngine, TokenMismatch, template_of};
 use crate::engines::model_engine::ModelEngine;
 use crate::engines::probe_record::ProbeResult;
 use crate::engines::probes::Probe;

@@ -237,7 +237,8 @@ async fn probe(engines: &Arc<Engines>, engine: Arc<ModelEngine>) -> bool {
 
     let needs_engines = series.has_untokenized || template.differs();
     if needs_engines && engines.settings.asks_about_prompts() {
-        let answer = readiness.map_err(|error| TokenizeFailure::of_engine(&engine.client, &error, began));
+        let answer =
+            readiness.map_err(|error| TokenizeFailure::of_engine(&engine.client, &error, began));
         let id = RenderingId { rules, template };
         engines
             .agreement

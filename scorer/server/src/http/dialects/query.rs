@@ -224,7 +224,9 @@ impl EndpointSelection {
     pub(super) fn wants(&self, scored: &ScoredEndpoint, instances: &InstanceNames) -> bool {
         let endpoint = &scored.publisher.endpoint;
         (self.group == DEFAULT_GROUP || self.group == endpoint.cluster())
-            && self.block_size.is_none_or(|size| size == scored.block_size())
+            && self
+                .block_size
+                .is_none_or(|size| size == scored.block_size())
             && self
                 .instance
                 .as_ref()

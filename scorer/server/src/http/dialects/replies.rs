@@ -26,7 +26,10 @@ struct RankTokens<'a> {
 pub(super) struct InstanceMatches<'a>(Vec<RankTokens<'a>>);
 
 impl<'a> InstanceMatches<'a> {
-    pub(super) fn of(scored_endpoints: &[&'a ScoredEndpoint], id: impl Fn(&'a Endpoint) -> Cow<'a, str>) -> Self {
+    pub(super) fn of(
+        scored_endpoints: &[&'a ScoredEndpoint],
+        id: impl Fn(&'a Endpoint) -> Cow<'a, str>,
+    ) -> Self {
         let counted = scored_endpoints.iter().map(|scored| RankTokens {
             id: id(&scored.publisher.endpoint),
             rank: scored.publisher.rank.0,
@@ -149,7 +152,8 @@ impl Serialize for Instance<'_> {
 /// blocks.
 fn frequencies(scored_endpoints: &[&ScoredEndpoint]) -> Vec<u64> {
     let depths = || {
-        scored_endpoints.iter()
+        scored_endpoints
+            .iter()
             .map(|scored| scored.held.within[Medium::Gpu as usize] as usize)
     };
 

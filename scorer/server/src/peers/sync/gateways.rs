@@ -4,7 +4,7 @@
 use std::io;
 use std::time::Duration;
 
-use common_engine::{CallError, EngineClient};
+use common_engine::{EngineCallError, EngineClient};
 use common_server::diagnosis::with_causes;
 use proto_api::v1::KeySample;
 
@@ -38,7 +38,7 @@ enum ReadError {
     #[error(transparent)]
     Lookup(#[from] io::Error),
     #[error(transparent)]
-    Call(#[from] CallError),
+    Call(#[from] EngineCallError),
     #[error("status {status}: {message:.200}")]
     Refused { status: u16, message: String },
     #[error("a response that is not a sample of block keys")]

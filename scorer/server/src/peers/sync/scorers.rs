@@ -4,7 +4,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_live::{ScorerAddresses, ScorerChannel, WhichCluster};
+use common_live::{OwnOrPeerCluster, ScorerAddresses, ScorerChannel};
 use common_server::access::TokenFile;
 use common_server::diagnosis::with_causes;
 use common_server::tls::{ClientTls, TlsSettingNames};
@@ -58,7 +58,7 @@ impl ScorerSource {
             .token_file
             .clone()
             .map(|path| TokenFile::new("scorer.peers[].token_file", path));
-        let cluster = WhichCluster::Peer {
+        let cluster = OwnOrPeerCluster::Peer {
             server_name: peer.server_name.clone(),
         };
 

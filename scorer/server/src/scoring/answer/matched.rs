@@ -6,7 +6,7 @@
 
 use proto_model::{KeySpace, Medium, Source};
 use scorer_index::Match;
-use scorer_replica::{PublisherDirectory, KnownPublisher};
+use scorer_replica::{KnownPublisher, PublisherDirectory};
 
 use crate::scoring::lookup::HolderMatch;
 

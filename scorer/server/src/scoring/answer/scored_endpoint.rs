@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use proto_api::RowIdentity;
+use proto_api::EndpointScoreIdentity;
 use proto_api::v1::{self, EndpointScore, MediumTokens, Profile};
 use proto_model::{Cursor, KeySpace, LearningPhase, Publisher};
 use scorer_replica::KnownPublisher;
@@ -95,8 +95,8 @@ impl ScoredEndpoint {
     }
 
     #[inline]
-    pub(crate) fn identity(&self) -> RowIdentity<'_> {
-        RowIdentity {
+    pub(crate) fn identity(&self) -> EndpointScoreIdentity<'_> {
+        EndpointScoreIdentity {
             cluster: self.publisher.endpoint.cluster(),
             address: self.publisher.endpoint.address(),
             rank: self.publisher.rank.0,

@@ -74,7 +74,8 @@ fn shared_names(
 }
 
 fn by_score(a: &&ScoredEndpoint, b: &&ScoredEndpoint) -> Ordering {
-    let key = |scored: &ScoredEndpoint| (scored.score, scored.reusable_tokens(), scored.held.matched);
+    let key =
+        |scored: &ScoredEndpoint| (scored.score, scored.reusable_tokens(), scored.held.matched);
     key(a).partial_cmp(&key(b)).unwrap_or(Ordering::Equal)
 }
 

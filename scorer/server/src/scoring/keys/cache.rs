@@ -31,7 +31,8 @@ const CHUNK_OVERHEAD_BYTES: usize = 256;
 /// A bounded cache of the engine hashes of prompt chunks. Shared by all threads.
 #[derive(Debug)]
 pub struct KeyCache {
-    chunks: Cache<ChunkHash, Arc<HashedChunk>, ChunkWeight, DefaultHashBuilder, ChunkEvictionCounter>,
+    chunks:
+        Cache<ChunkHash, Arc<HashedChunk>, ChunkWeight, DefaultHashBuilder, ChunkEvictionCounter>,
     evictions: ChunkEvictionCounter,
     capacity_bytes: u64,
     hits: AtomicU64,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use proto_model::{Holder, KeySpace};
 use scorer_index::{HolderFilter, Match};
-use scorer_replica::{ReplicaContent, KnownPublisher};
+use scorer_replica::{KnownPublisher, ReplicaContent};
 
 use crate::candidates::CandidateSet;
 use crate::view::IndexReadView;

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use proto_model::{BlockKey, CacheLayout, GroupNeeds, Holder, LayoutGroup, Medium, Source, Trust};
 use scorer_index::{Match, Scratch};
-use scorer_replica::{PublisherDirectory, KnownPublisher};
+use scorer_replica::{KnownPublisher, PublisherDirectory};
 
 use super::index_query::{HolderMatch, IndexQuery};
 use super::markers::{KeyedPrompt, PromptMarkers};
 use super::reuse::ReuseLimits;
 use crate::models::PreparedPrompt;
-use crate::scoring::keys::{KeyPlan, BlockKeyInputs};
+use crate::scoring::keys::{BlockKeyInputs, KeyPlan};
 
 /// Holders by the length that is to be tried next.
 type ByLength = BTreeMap<usize, Vec<Holder>>;

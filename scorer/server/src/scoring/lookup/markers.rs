@@ -4,12 +4,14 @@
 use std::ops::Range;
 
 use hashbrown::HashMap;
-use proto_model::{BlockKey, Holder, InnerPrompt, KeySpace, LayoutGroup, Scope, inner_marker_key};
+use proto_model::{
+    BlockKey, Holder, InnerMarkerInput, KeySpace, LayoutGroup, Scope, inner_marker_key,
+};
 use scorer_index::Scratch;
 
 use super::index_query::IndexQuery;
 use crate::models::PreparedPrompt;
-use crate::scoring::keys::{KeyPlan, BlockKeyInputs};
+use crate::scoring::keys::{BlockKeyInputs, KeyPlan};
 
 type ByHolder = HashMap<Holder, usize>;
 
@@ -184,7 +186,7 @@ impl<'a> PromptMarkers<'a> {
         let PreparedPrompt::Tokens(prompt) = source.prepared else {
             return None;
         };
-        let prompt = InnerPrompt {
+        let prompt = InnerMarkerInput {
             tokens: prompt.text.ids(),
             context: &prompt.extras.context(),
             form: plan.form,

@@ -7,7 +7,7 @@ use scorer_index::{Match, Scratch};
 use super::index_query::{HolderMatch, IndexQuery};
 use super::layout::LayoutLookup;
 use super::reuse::ReuseLimits;
-use crate::scoring::keys::{KeyPlan, BlockKeyInputs};
+use crate::scoring::keys::{BlockKeyInputs, KeyPlan};
 
 /// The largest key buffer that a thread keeps between queries.
 const KEPT_KEYS: usize = 64 * 1024;

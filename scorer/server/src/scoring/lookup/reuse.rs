@@ -6,7 +6,7 @@ use scorer_index::PrefixIndex;
 use scorer_prompt::Engine;
 
 use super::index_query::HolderMatch;
-use crate::scoring::keys::{KeyPlan, BlockKeyInputs};
+use crate::scoring::keys::{BlockKeyInputs, KeyPlan};
 
 /// SGLang computes fewer tokens than this again, although its host tier has them.
 const SGLANG_LOADED_TOKENS_MIN: u32 = 10;

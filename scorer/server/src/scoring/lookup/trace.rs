@@ -14,7 +14,7 @@ use super::index_query::{HolderMatch, IndexQuery};
 use super::matches::{LookupBuffers, add_matches};
 use super::reuse::ReuseLimits;
 use crate::models::PreparedPrompt;
-use crate::scoring::keys::{KeyPlan, BlockKeyInputs};
+use crate::scoring::keys::{BlockKeyInputs, KeyPlan};
 
 /// So many of the last tokenised blocks decide whether tokenising goes on.
 const TAIL_BLOCKS: usize = 256;
@@ -106,7 +106,12 @@ impl<'a> CacheMissTracer<'a> {
     }
 
     /// `missing` are the keys after the `held` blocks.
-    fn reach(&self, traced: &TraceInputs<'_>, held: usize, missing: &[BlockKey]) -> KnownPrefixLengths {
+    fn reach(
+        &self,
+        traced: &TraceInputs<'_>,
+        held: usize,
+        missing: &[BlockKey],
+    ) -> KnownPrefixLengths {
         let seen_blocks = self.seen_by_store[traced.store];
         let found = seen_blocks.find(missing);
 

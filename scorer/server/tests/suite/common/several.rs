@@ -8,8 +8,8 @@ use proto_model::{Medium, Publisher};
 use scorer_index::IndexLimits;
 use scorer_prompt::{LibrarySettings, ModelLibrary, RequestLimits, UnlistedModelPolicy};
 use scorer_server::{
-    FollowSettings, ModelCatalog, PromptTokenizers, Replicas, Rpc, Scorer, ScorerMetrics, ScorerSettings,
-    Scoring, Weights,
+    FollowSettings, ModelCatalog, PromptTokenizers, Replicas, Rpc, Scorer, ScorerMetrics,
+    ScorerSettings, Scoring, Weights,
 };
 use tokio_util::sync::CancellationToken;
 

@@ -21,7 +21,9 @@ pub(crate) fn agreed_trust(scorer: &Scorer, answer: &ScoreResponse) -> Vec<Strin
 
     let mut agreed = Vec::new();
     for scored in &answer.endpoints {
-        let listed = listing.iter().find(|listed| listed.address == scored.address);
+        let listed = listing
+            .iter()
+            .find(|listed| listed.address == scored.address);
         let listed = listed.map(|listed| (listed.trust(), listed.trust_reason()));
         assert_eq!(listed, Some((scored.trust(), scored.trust_reason())));
 
@@ -44,7 +46,10 @@ pub(crate) async fn reason_of_miss(world: &World, prompt: Vec<TokenId>, engine: 
         ..ScoreQuery::new("m", Input::Tokens(prompt))
     };
     let answer = world.score(query).await.expect("an answer");
-    let own = answer.endpoints.iter().find(|scored| scored.address == engine);
+    let own = answer
+        .endpoints
+        .iter()
+        .find(|scored| scored.address == engine);
 
     world.scorer.report(vec![v1::Decision {
         number: answer.revision,

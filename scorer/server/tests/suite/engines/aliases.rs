@@ -62,9 +62,14 @@ async fn candidate_aliases_resolve_to_engines_and_are_echoed() {
         let answer = score(&world, name).await;
 
         let scored_endpoints = || answer.endpoints.iter();
-        let found: Vec<_> = scored_endpoints().map(|scored| scored.address.as_str()).collect();
+        let found: Vec<_> = scored_endpoints()
+            .map(|scored| scored.address.as_str())
+            .collect();
         assert_eq!(found.join(" "), addresses, "{name}");
-        assert!(scored_endpoints().all(|scored| scored.candidate == name && scored.reusable_tokens == 8));
+        assert!(
+            scored_endpoints()
+                .all(|scored| scored.candidate == name && scored.reusable_tokens == 8)
+        );
         assert!(answer.unknown_candidates.is_empty(), "{name}");
     }
 }

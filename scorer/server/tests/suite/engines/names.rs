@@ -92,7 +92,8 @@ fn among(engines: usize, query: ScoreQuery) -> ScoreQuery {
 
 fn scored_endpoints(answer: &ScoreResponse) -> Vec<(String, u32)> {
     let scored_endpoints = answer.endpoints.iter();
-    scored_endpoints.map(|scored| (scored.address.clone(), scored.reusable_tokens))
+    scored_endpoints
+        .map(|scored| (scored.address.clone(), scored.reusable_tokens))
         .collect()
 }
 
@@ -281,7 +282,10 @@ async fn rollout_renders_a_chat_with_the_template_of_each_version() {
 
     let answer = world.score(chat("chat")).await.unwrap();
 
-    assert_eq!(scored_endpoints(&answer), [(address(0), 16), (address(1), 16)]);
+    assert_eq!(
+        scored_endpoints(&answer),
+        [(address(0), 16), (address(1), 16)]
+    );
     assert_ne!(
         answer.renderings[0].token_ids,
         answer.renderings[1].token_ids
@@ -306,7 +310,10 @@ async fn rollout_gives_an_adapter_both_versions_and_each_engine_its_own_route_ke
     let after = world.score(query).await.unwrap();
 
     assert_eq!(of_new.addresses, [address(1)]);
-    assert_eq!(scored_endpoints(&after), [(address(1), 40), (address(0), 8)]);
+    assert_eq!(
+        scored_endpoints(&after),
+        [(address(1), 40), (address(0), 8)]
+    );
 }
 
 #[tokio::test(start_paused = true)]

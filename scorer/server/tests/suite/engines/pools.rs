@@ -199,7 +199,10 @@ async fn each_template_of_a_rollout_is_matched_with_its_own_tokens() {
             .endpoints
             .iter()
             .map(|scored| (scored.reusable_tokens, scored.trust()));
-        assert_eq!(scored_endpoints.collect::<Vec<_>>(), [(32, Trust::Exact); 3]);
+        assert_eq!(
+            scored_endpoints.collect::<Vec<_>>(),
+            [(32, Trust::Exact); 3]
+        );
         assert_eq!(
             engines[0].requests_with(SECRET),
             usize::from(!has_tokenizer)

@@ -232,8 +232,11 @@ impl Cluster {
                 "epp": {"endpoints": engines},
             });
             let program = self.program(&format!("ingestor-{number}"), "ingestor", settings)?;
-            self.members
-                .push(DemoProcess::new(program, http.to_string(), Some(http.port())));
+            self.members.push(DemoProcess::new(
+                program,
+                http.to_string(),
+                Some(http.port()),
+            ));
         }
         Ok(())
     }
@@ -247,8 +250,11 @@ impl Cluster {
 
         let is_on_loopback = reachable(&ports.http).starts_with("127.0.0.1:");
         let probe_port = is_on_loopback.then_some(ports.http.port());
-        self.members
-            .push(DemoProcess::new(program, reachable(&ports.grpc), probe_port));
+        self.members.push(DemoProcess::new(
+            program,
+            reachable(&ports.grpc),
+            probe_port,
+        ));
         Ok(())
     }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
-use simulator::engine::{EngineConfig, Generation};
+use simulator::engine::{EngineConfig, VllmVersion};
 use simulator::process::loopback;
 use simulator::{EngineSim, EventsEndpoint, SimConfig, Tokenizer};
 
@@ -44,7 +44,7 @@ impl Engines {
                 engine: EngineConfig {
                     block_size: BLOCK_SIZE,
                     kv_tokens: CACHE_TOKENS,
-                    generation: Generation::V0_32,
+                    generation: VllmVersion::V0_32,
                     ..EngineConfig::default()
                 },
                 events: Some(EventsEndpoint::Bind(loopback(0))),

@@ -8,7 +8,7 @@ use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ScoreRequest, ScoreResponse};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
-use services_commands::{ConnectionArgs, AuthorizedChannel, scorer_client, status_error};
+use services_commands::{AuthorizedChannel, ConnectionArgs, scorer_client, status_error};
 use tokio::time::sleep;
 
 use super::engines::{self, Engines};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use parking_lot::Mutex;
 use services_overview::PerRouter;
-use simulator::engine::{EngineConfig, Generation};
+use simulator::engine::{EngineConfig, VllmVersion};
 use simulator::{EngineSim, EventsEndpoint, SimConfig, Tokenizer};
 
 use crate::demo::MODEL;
@@ -97,7 +97,7 @@ fn engine_config(index: usize, tokenizer: &Arc<Tokenizer>) -> SimConfig {
         engine: EngineConfig {
             kv_tokens: CACHE_TOKENS,
             max_model_len: 16_384,
-            generation: Generation::V0_32,
+            generation: VllmVersion::V0_32,
             ..EngineConfig::default()
         },
         ..SimConfig::default()

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use router_admin::PoolAdmin;
 use services_overview::RoundRobinComparison;
-use simulator::{Core, Faults};
+use simulator::{EngineCoreState, Faults};
 use tokio::time::sleep;
 
 use super::fleets::{Fleets, engine_name};
@@ -79,7 +79,7 @@ impl Incident {
             Self::Crash => {
                 for engine in fleets.both(index) {
                     engine.set_faults(Faults {
-                        core: Core::Dead,
+                        core: EngineCoreState::Dead,
                         ..Faults::default()
                     });
                 }

@@ -7,7 +7,7 @@ use anyhow::Result;
 use futures::future::{join_all, try_join_all};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
-use services_overview::{RoundRobinComparison, PerRouter};
+use services_overview::{PerRouter, RoundRobinComparison};
 use simulator::EngineSim;
 use tokio::time::sleep;
 
@@ -38,7 +38,12 @@ impl Users {
     }
 
     /// Never returns.
-    pub(super) async fn chat(self, gateway_url: &str, fleets: &Fleets, comparison: &RoundRobinComparison) {
+    pub(super) async fn chat(
+        self,
+        gateway_url: &str,
+        fleets: &Fleets,
+        comparison: &RoundRobinComparison,
+    ) {
         let users = self.0.into_iter();
         join_all(users.map(|user| user.chat(gateway_url, fleets, comparison))).await;
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use common_engine::EngineDescription;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use indexer_ingest::{
-    EngineCondition, EngineOutage, EventSocket, Monitor, PoolEngine, RankSockets,
+    EngineCondition, EngineOutage, EventSocket, IngestorHandle, PoolEngine, RankSockets,
 };
 use router_discovery::PoolControl;
 use router_monitor::{Engine, EngineState, Engines, MonitorSettings, PoolSnapshot};
@@ -27,7 +27,7 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(5);
 /// Opens the pool for an ingestor without a picker, and follows its engines.
 pub(super) async fn follow_pool(
     mut config: Config,
-    monitor: Monitor,
+    monitor: IngestorHandle,
     overview: Arc<Overview>,
     reloads: ConfigReloads,
 ) {
@@ -110,7 +110,7 @@ async fn follow_endpoints(control: &PoolControl, mut reloads: ConfigReloads) {
 }
 
 /// Never returns.
-pub(crate) async fn follow_engines(engines: Arc<Engines>, monitor: Monitor) {
+pub(crate) async fn follow_engines(engines: Arc<Engines>, monitor: IngestorHandle) {
     let mut descriptions = engines.descriptions();
     let mut followed = None;
 

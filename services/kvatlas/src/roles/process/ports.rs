@@ -8,7 +8,7 @@ use axum::Router;
 use axum::http::Method;
 use axum::middleware::{from_fn_with_state, map_response};
 use common_server::access::{
-    AccountOfToken, AllowedClients, RequestOriginCheck, OperatorOnlyCalls, Right, TokenReviews,
+    AccountOfToken, AllowedClients, OperatorOnlyCalls, RequestOriginCheck, Right, TokenReviews,
 };
 use common_server::config::ListenAddress;
 use common_server::diagnosis::with_causes;

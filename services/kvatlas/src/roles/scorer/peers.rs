@@ -12,7 +12,7 @@ use scorer_server::{
 use services_config::Config;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::roles::{Process, ConfigReloads};
+use crate::roles::{ConfigReloads, Process};
 
 /// Another cluster, by the way in which its sample is read.
 #[derive(Clone, PartialEq, Eq)]

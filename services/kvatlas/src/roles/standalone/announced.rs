@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use indexer_ingest::{Description, FindingKind, Monitor};
+use indexer_ingest::{FindingKind, FindingText, IngestorHandle};
 use ipnet::IpNet;
 use router_discovery::{AnnouncedEngines, Announcement, PoolControl};
 use tokio_util::sync::CancellationToken;
@@ -12,7 +12,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until `stop`. The announced engines are remembered in `file`.
 pub(super) async fn follow(
-    ingestor: Monitor,
+    ingestor: IngestorHandle,
     pool: PoolControl,
     trusted: Vec<IpNet>,
     file: Option<PathBuf>,
@@ -26,7 +26,7 @@ pub(super) async fn follow(
         let announcements = announcements(&ingestor).await;
 
         for refusal in engines.update(&announcements, &silent_hosts).await {
-            let describe = || Description {
+            let describe = || FindingText {
                 seen: refusal.seen,
                 expected: refusal.expected,
                 advice: refusal.advice,
@@ -38,7 +38,7 @@ pub(super) async fn follow(
     }
 }
 
-async fn announcements(ingestor: &Monitor) -> Vec<Announcement> {
+async fn announcements(ingestor: &IngestorHandle) -> Vec<Announcement> {
     ingestor
         .publishers()
         .await

@@ -1,6 +1,6 @@
 //! Three nodes of a store, with ingestors, scorers and an engine around them.
 
-use loadtest_testbed::blocking::{Running, block_on, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, block_on, wait_for};
 use loadtest_testbed::{Port, Role, Server, Testbed};
 use serde_json::Value;
 
@@ -12,7 +12,7 @@ const TAG: &str = "v0.32.0-sha256_cbor";
 
 /// One node and where it is.
 pub(super) struct Node {
-    pub(super) process: Running,
+    pub(super) process: RunningKvatlas,
     pub(super) id: u64,
     pub(super) address: String,
 }
@@ -59,29 +59,29 @@ impl Cluster {
         self.nodes.push(Node {
             id: server.settings["store"]["node_id"].as_u64().expect("an ID"),
             address: server.address(Port::Listen).to_string(),
-            process: Running::start(server),
+            process: RunningKvatlas::start(server),
         });
     }
 
-    pub(super) fn ingestor(&self, more: &[&str]) -> Running {
+    pub(super) fn ingestor(&self, more: &[&str]) -> RunningKvatlas {
         self.start_client(prepare(Role::Ingestor, more))
     }
 
-    pub(super) fn scorer(&self, more: &[&str]) -> Running {
+    pub(super) fn scorer(&self, more: &[&str]) -> RunningKvatlas {
         self.start_client(prepare_scorer(more))
     }
 
     /// A scorer at a gRPC address that other processes were given before.
-    pub(super) fn scorer_at(&self, grpc: &str) -> Running {
+    pub(super) fn scorer_at(&self, grpc: &str) -> RunningKvatlas {
         let mut scorer = prepare_scorer(&[]);
         scorer.set_address(Port::Grpc, grpc.parse().expect("an address"));
         self.start_client(scorer)
     }
 
-    fn start_client(&self, mut server: Server) -> Running {
+    fn start_client(&self, mut server: Server) -> RunningKvatlas {
         let addresses = self.nodes.iter().map(|node| &node.address);
         server.flags("--store", addresses).args(&self.extra);
-        Running::start(server)
+        RunningKvatlas::start(server)
     }
 
     /// Where a node keeps its data.
@@ -133,7 +133,7 @@ pub(super) fn prepare_scorer(more: &[&str]) -> Server {
 }
 
 /// An engine that publishes to one or several ingestors as it is told.
-pub(super) fn engine(ingestors: &[&Running], address: &str, more: &[&str]) -> Engine {
+pub(super) fn engine(ingestors: &[&RunningKvatlas], address: &str, more: &[&str]) -> Engine {
     let events = recordings().join(format!("traces/{TAG}.events.jsonl"));
     let to: Vec<String> = ingestors.iter().map(|role| role.events()).collect();
     let topic = format!("kv@{address}@{MODEL}");
@@ -166,7 +166,7 @@ pub(super) fn recorded() -> u64 {
 }
 
 /// How many tokens of the recording's last prompt an endpoint holds.
-pub(super) fn reusable(scorer: &Running) -> u64 {
+pub(super) fn reusable(scorer: &RunningKvatlas) -> u64 {
     let (ids, _) = last_prompt();
     let ids: Vec<String> = ids.iter().map(u32::to_string).collect();
     let args = [

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use loadtest_scripted_engine::TestEngine;
 use loadtest_testbed::Role;
-use loadtest_testbed::blocking::{Running, free_address, post, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, free_address, post, wait_for};
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
@@ -39,7 +39,7 @@ fn ask(server: &str, path: &str, engine: &str) -> Value {
     answer.parse().expect("JSON")
 }
 
-fn ready_standalone(engine: &str) -> Running {
+fn ready_standalone(engine: &str) -> RunningKvatlas {
     let standalone = start(Role::StandaloneWithPicker, &["--endpoint", engine]);
     standalone.ready();
     standalone
@@ -89,8 +89,9 @@ fn new_scorer_knows_the_engines_of_a_running_one_as_soon_as_it_is_ready() {
     let running = store.scorer(&[]);
     let only_running = format!("epp.scorers={}", json!([running.grpc()]));
     let _ingestor = store.ingestor(&["--endpoint", &engine, "--set", &only_running]);
-    let length_at =
-        |scorer: &Running| ask(&scorer.http(), "/v1/score", &engine)["prompt_tokens"].as_u64();
+    let length_at = |scorer: &RunningKvatlas| {
+        ask(&scorer.http(), "/v1/score", &engine)["prompt_tokens"].as_u64()
+    };
     let length = wait_for("the running scorer's answer", || length_at(&running));
     running.ready();
 

@@ -5,7 +5,7 @@ mod support;
 use std::fs;
 use std::path::Path;
 
-use loadtest_testbed::blocking::{Running, free_address, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, free_address, wait_for};
 use loadtest_testbed::{Certificates, Role, Signal};
 
 use self::support::{
@@ -14,7 +14,7 @@ use self::support::{
 use super::cluster::Cluster;
 use crate::programs::{run, start, text};
 
-fn standalone(more: &[&str]) -> Running {
+fn standalone(more: &[&str]) -> RunningKvatlas {
     let standalone = start(Role::Standalone, more);
     standalone.ready();
     standalone
@@ -61,7 +61,7 @@ fn drain_applies_at_all_gateways_and_survives_restarting_every_process() {
     }
     assert!(!is_used(&drained, &gateways[1]), "without any scorer");
 
-    gateways.iter_mut().for_each(Running::kill);
+    gateways.iter_mut().for_each(RunningKvatlas::kill);
     cluster
         .nodes
         .iter_mut()
@@ -273,13 +273,13 @@ fn a_drain_ends_when_its_pod_has_left_all_pickers_and_no_new_pod_inherits_it() {
         let manifests = ["--manifests", file.to_str().expect("UTF-8")];
         gateway(&scorer_addresses(&[&scorer]), &manifests)
     });
-    let await_listed = |gateway: &Running, count: usize| {
+    let await_listed = |gateway: &RunningKvatlas, count: usize| {
         wait_for("the pool's change", || {
             let listed = progress(gateway, &drained)["endpoints"].as_array()?.len();
             (listed == count).then_some(())
         });
     };
-    let await_end = |gateway: &Running| {
+    let await_end = |gateway: &RunningKvatlas| {
         wait_for("the drain's end", || {
             (progress(gateway, &drained)["drain"]["shared"] == false).then_some(())
         });
@@ -401,7 +401,7 @@ fn shared_drain_needs_the_administer_right_at_scorer_and_store() {
         gateway(&scorer.grpc(), &more)
     });
 
-    let await_answer = |gateway: &Running, expected: &str| {
+    let await_answer = |gateway: &RunningKvatlas, expected: &str| {
         wait_for(expected, || {
             let said = pool(gateway, &["drain", &drained.address]);
             assert!(said.contains("only this picker"), "{said}");

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use loadtest_testbed::Port;
-use loadtest_testbed::blocking::{Running, get, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, get, wait_for};
 use serde_json::json;
 
 use super::cluster::{Cluster, engine};
@@ -173,7 +173,7 @@ fn a_deleted_snapshot_is_written_again_and_recover_names_a_missing_one() {
         text(&run(&[&["store", "recover", "--from", from], &own[..]].concat()).stderr)
     };
     recover(&backup, &recovered, "5");
-    let mut node = Running::start(server);
+    let mut node = RunningKvatlas::start(server);
     node.ready();
 
     let snapshots = Path::new(&recovered).join("snapshots");

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use loadtest_scripted_engine::TestEngine;
-use loadtest_testbed::blocking::{Running, free_address, get, post, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, free_address, get, post, wait_for};
 use loadtest_testbed::{Metrics, Port, Role, loopback};
 use serde_json::{Value, json};
 
@@ -61,9 +61,9 @@ impl LoadedEngine {
 /// Two processes of every role.
 struct Deployment {
     store: Cluster,
-    ingestors: [Running; 2],
-    scorers: [Running; 2],
-    gateways: [Running; 2],
+    ingestors: [RunningKvatlas; 2],
+    scorers: [RunningKvatlas; 2],
+    gateways: [RunningKvatlas; 2],
 }
 
 impl Deployment {
@@ -110,13 +110,13 @@ impl Deployment {
     }
 }
 
-fn gateway(engine: &str, flags: &[&str]) -> Running {
+fn gateway(engine: &str, flags: &[&str]) -> RunningKvatlas {
     let mut server = prepare(Role::GatewayWithoutIndex, flags);
     server.args(["--endpoint", engine, "--set", "gateway.drain_delay=1ms"]);
     // A successor gets another port, and so another name.
     server.set_address(Port::Http, loopback(0));
 
-    let gateway = Running::start(server);
+    let gateway = RunningKvatlas::start(server);
     gateway.ready();
     gateway
 }
@@ -143,7 +143,7 @@ fn states(url: &str) -> Vec<String> {
 }
 
 /// The port of a process, with which its name ends.
-fn name_end(role: &Running) -> String {
+fn name_end(role: &RunningKvatlas) -> String {
     let url = role.http();
     url[url.rfind(':').expect("a port")..].to_owned()
 }
@@ -311,11 +311,11 @@ fn unready_scorer_relays_the_overview_or_marks_it_as_partial() {
     first.flags("--scorer", [second.address(Port::Grpc)]);
     second.flags("--scorer", [first.address(Port::Grpc)]);
 
-    let first = Running::start(first);
+    let first = RunningKvatlas::start(first);
     assert!(overview(&first.http())["own_part_only"].is_string());
 
     // The second scorer answers itself, and does not pass the question back.
-    let _second = Running::start(second);
+    let _second = RunningKvatlas::start(second);
     let relayed = wait_for("the answer of the second scorer", || {
         let answer = overview(&first.http());
         (answer["is_relayed"] == true).then_some(answer)

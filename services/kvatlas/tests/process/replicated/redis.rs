@@ -1,6 +1,6 @@
 //! The same roles on Redis.
 
-use loadtest_testbed::blocking::{Running, block_on, wait_for};
+use loadtest_testbed::blocking::{RunningKvatlas, block_on, wait_for};
 use loadtest_testbed::{Port, Role, Server, redis_store};
 use serde_json::json;
 
@@ -28,18 +28,18 @@ impl Redis {
         }
     }
 
-    fn ingestor(&self) -> Running {
+    fn ingestor(&self) -> RunningKvatlas {
         self.start_client(prepare(Role::Ingestor, &[]))
     }
 
-    fn scorer(&self) -> Running {
+    fn scorer(&self) -> RunningKvatlas {
         self.start_client(prepare_scorer(&[]))
     }
 
-    fn start_client(&self, mut client: Server) -> Running {
+    fn start_client(&self, mut client: Server) -> RunningKvatlas {
         client.set(redis_store(self.server.address(Port::Listen)));
         client.set(json!({"store": {"redis": {"prefix": self.prefix}}}));
-        Running::start(client)
+        RunningKvatlas::start(client)
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use loadtest_testbed::blocking::{Running, free_port};
+use loadtest_testbed::blocking::{RunningKvatlas, free_port};
 use proto_api::v1::score_request::Input;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ReplicaState, ScoreRequest, ScoreResponse, TokenIds};
@@ -24,7 +24,7 @@ struct Client {
 }
 
 impl Client {
-    fn start(scorers: &[&Running]) -> Self {
+    fn start(scorers: &[&RunningKvatlas]) -> Self {
         let (stop, asked) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicU64::new(0)),

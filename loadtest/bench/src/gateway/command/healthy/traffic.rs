@@ -101,7 +101,9 @@ impl TrafficPattern {
         let mut chats = Vec::new();
         match self {
             Self::Burst => {
-                chats.extend((0..BURST_REQUESTS).map(|_| PlannedChat::new(MEDIUM_TOKENS, 1, random)));
+                chats.extend(
+                    (0..BURST_REQUESTS).map(|_| PlannedChat::new(MEDIUM_TOKENS, 1, random)),
+                );
             }
             Self::Multimodal => {
                 let count = random.random_range(6..=16);
@@ -162,7 +164,11 @@ impl PlannedChat {
 
         let mut request = post(HOST, CHAT, &body);
         if let Some(delay) = self.multimodal_delay {
-            request = with_header(request, MULTIMODAL_DELAY_HEADER, &delay.as_millis().to_string());
+            request = with_header(
+                request,
+                MULTIMODAL_DELAY_HEADER,
+                &delay.as_millis().to_string(),
+            );
         }
         let answer = Client::once(gateway, request).await?;
         ensure!(answer.status == 200, "{}: {}", answer.status, answer.text());

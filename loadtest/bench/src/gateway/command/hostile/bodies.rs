@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 
 use super::Statuses;
 use crate::gateway::Client;
-use crate::gateway::command::world::{MODEL, EchoDeployment, raw, said, text};
+use crate::gateway::command::world::{EchoDeployment, MODEL, raw, said, text};
 
 pub(crate) struct Case {
     pub(crate) name: &'static str,

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::thread::spawn;
 use std::time::Duration;
 
-use loadtest_scripted_engine::{Asked, TestEngine};
+use loadtest_scripted_engine::{ReceivedRequest, TestEngine};
 use loadtest_testbed::Role;
-use loadtest_testbed::blocking::{KillOnDrop, Running, get, post, wait_for};
+use loadtest_testbed::blocking::{KillOnDrop, RunningKvatlas, get, post, wait_for};
 use serde_json::{Value, json};
 
 use crate::programs::{kvatlas, run, start, text};
@@ -53,7 +53,7 @@ impl HoldingEngine {
     }
 
     /// Sends requests through the gateway until one arrives here.
-    pub(super) fn hold_request_of(&self, gateway: &Running) -> HeldRequest {
+    pub(super) fn hold_request_of(&self, gateway: &RunningKvatlas) -> HeldRequest {
         self.state.holds_next.store(true, SeqCst);
         let is_holding = || self.state.is_holding.load(SeqCst);
 
@@ -68,7 +68,7 @@ impl HoldingEngine {
     }
 }
 
-async fn answer(asked: Asked, state: Arc<EngineState>) {
+async fn answer(asked: ReceivedRequest, state: Arc<EngineState>) {
     if asked.path() == "/v1/chat/completions" {
         state.requests.fetch_add(1, SeqCst);
         if state.holds_next.swap(false, SeqCst) {
@@ -83,14 +83,14 @@ async fn answer(asked: Asked, state: Arc<EngineState>) {
 }
 
 /// The value of `--scorer` for these processes.
-pub(super) fn scorer_addresses(scorers: &[impl Borrow<Running>]) -> String {
+pub(super) fn scorer_addresses(scorers: &[impl Borrow<RunningKvatlas>]) -> String {
     let addresses = scorers.iter().map(|scorer| scorer.borrow().grpc());
     let addresses: Vec<_> = addresses.collect();
     addresses.join(", ").replace("http://", "")
 }
 
 /// A gateway that routes by load, and keeps its ports when it restarts.
-pub(super) fn gateway(scorers: &str, more: &[&str]) -> Running {
+pub(super) fn gateway(scorers: &str, more: &[&str]) -> RunningKvatlas {
     let scorers = format!("epp.scorers=[{scorers}]");
     let settings = [
         scorers.as_str(),
@@ -108,7 +108,7 @@ pub(super) fn gateway(scorers: &str, more: &[&str]) -> Running {
     role
 }
 
-fn chat(gateway: &Running) -> u16 {
+fn chat(gateway: &RunningKvatlas) -> u16 {
     chat_at(&gateway.listen())
 }
 
@@ -121,7 +121,7 @@ fn chat_at(url: &str) -> u16 {
 }
 
 /// Whether the gateway sends the engine any of a number of new requests. All must be answered.
-pub(super) fn is_used(engine: &HoldingEngine, gateway: &Running) -> bool {
+pub(super) fn is_used(engine: &HoldingEngine, gateway: &RunningKvatlas) -> bool {
     let before = engine.state.requests.load(SeqCst);
     (0..REQUESTS).any(|_| {
         assert_eq!(chat(gateway), 200);
@@ -130,20 +130,20 @@ pub(super) fn is_used(engine: &HoldingEngine, gateway: &Running) -> bool {
 }
 
 /// Runs `kvatlas pool` at a process, and returns all that it has said. It must succeed.
-pub(super) fn pool(process: &Running, args: &[&str]) -> String {
+pub(super) fn pool(process: &RunningKvatlas, args: &[&str]) -> String {
     let output = run(&[&["pool"], args, &["--http", &process.http()]].concat());
     let said = text(&output.stdout) + &text(&output.stderr);
     assert!(output.status.success(), "{args:?}: {said}");
     said
 }
 
-pub(super) fn start_waiting(process: &Running, engine: &HoldingEngine) -> KillOnDrop {
+pub(super) fn start_waiting(process: &RunningKvatlas, engine: &HoldingEngine) -> KillOnDrop {
     let url = process.http();
     let mut command = kvatlas(&["pool", "drain", &engine.address, "--wait", "--http", &url]);
     KillOnDrop::spawn(command.stdout(Stdio::null()))
 }
 
-pub(super) fn progress(process: &Running, engine: &HoldingEngine) -> Value {
+pub(super) fn progress(process: &RunningKvatlas, engine: &HoldingEngine) -> Value {
     let url = format!(
         "{}/v1/pool/drains?endpoint={}",
         process.http(),
@@ -154,7 +154,7 @@ pub(super) fn progress(process: &Running, engine: &HoldingEngine) -> Value {
     serde_json::from_str(&body).expect("JSON")
 }
 
-pub(super) fn awaited(process: &Running, engine: &HoldingEngine) -> Vec<String> {
+pub(super) fn awaited(process: &RunningKvatlas, engine: &HoldingEngine) -> Vec<String> {
     let names = progress(process, engine)["drain"]["awaited"].take();
     serde_json::from_value(names).expect("names")
 }
