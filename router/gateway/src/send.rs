@@ -344,6 +344,7 @@ impl<'a> Sender<'a> {
         if let Some(allowed) = allowed {
             match &mut answered {
                 Ok(answer) if answer.is_success() => answer.allowed = Some(Box::new(allowed)),
+                Ok(answer) if answer.is_proxy_unavailable() => allowed.failed_at(engine),
                 _ if self.retry_policy.shows_harm(report) => allowed.failed_at(engine),
                 _ => {}
             }

@@ -1,7 +1,7 @@
 //! Recognizes a request that a client sends again.
 
 use memchr::memchr_iter;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Some clients repeat a failed stream without streaming.
 const STREAM_MEMBERS: [&[u8]; 4] = [
@@ -10,6 +10,10 @@ const STREAM_MEMBERS: [&[u8]; 4] = [
     b"include_usage",
     b"continuous_usage_stats",
 ];
+
+/// The header has the time of the compression.
+const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+const GZIP_HEADER_BYTES: usize = 10;
 
 const PUNCTUATION: &[u8] = b"{}[]:, \t\r\n";
 
@@ -25,16 +29,28 @@ impl BodyHash {
     #[must_use]
     pub fn of(key_hash: u64, path: &str, body: &[u8]) -> Self {
         let mut sum = xxh3_64_with_seed(path.as_bytes(), key_hash);
+        if body.starts_with(GZIP_MAGIC)
+            && let Some(compressed) = body.get(GZIP_HEADER_BYTES..)
+        {
+            return Self(xxh3_64_with_seed(compressed, sum));
+        }
+
         let mut start = 0;
+        let mut previous_hash = 0;
         let mut is_stream_value = false;
 
         for end in memchr_iter(b'"', body).chain([body.len()]) {
             let piece = without_punctuation(&body[start..end]);
+            let follows_name = body.get(start) == Some(&b':');
             start = end + 1;
+
+            // A number is tied to its name, so that swapping two numbers makes another request.
+            let hash = xxh3_64_with_seed(piece, if follows_name { previous_hash } else { 0 });
+            previous_hash = if piece.is_empty() { 0 } else { hash };
 
             let is_stream_name = STREAM_MEMBERS.contains(&piece);
             if !(piece.is_empty() || is_stream_name || is_stream_value) {
-                sum = sum.wrapping_add(xxh3_64(piece));
+                sum = sum.wrapping_add(hash);
             }
             is_stream_value = is_stream_name;
         }
@@ -75,6 +91,7 @@ mod tests {
 
     #[test]
     fn body_hash_tells_keys_paths_and_prompts_apart() {
+        assert_ne!(hash(r#"{"n":9,"k":1}"#), hash(r#"{"n":1,"k":9}"#));
         assert_ne!(hash("{}"), BodyHash::of(2, "/", b"{}"));
         assert_ne!(hash("{}"), BodyHash::of(1, "/other", b"{}"));
         assert_ne!(
@@ -89,6 +106,14 @@ mod tests {
             hash(r#"{"n":1,"client_metadata":{"a":"{\"x\":0}","b":"y"}}"#),
             hash(r#"{"client_metadata":{"b":"y","a":"{\"x\":0}"},"n":1}"#)
         );
+    }
+
+    #[test]
+    fn body_hash_leaves_out_the_time_of_a_compression() {
+        let gzip =
+            |time, data| BodyHash::of(1, "/", &[0x1f, 0x8b, 8, 0, time, 0, 0, 0, 0, 3, data]);
+        assert_eq!(gzip(1, 7), gzip(2, 7));
+        assert_ne!(gzip(1, 7), gzip(1, 8));
     }
 
     #[test]

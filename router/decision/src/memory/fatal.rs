@@ -7,6 +7,9 @@
 //! - The monitor finds the engine dead. An error from an engine that lives on is forgotten.
 //!
 //! [`DEATHS_MAX`] deaths end the body's attempts. A success clears them, and so does [`REMEMBERED_FOR`].
+//!
+//! A death also fails the engine's other requests, whose retries may follow the fatal one from engine to
+//! engine. So an engine gets only one last attempt at a time, and a body makes only one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +35,9 @@ const DIES_WITHIN: Duration = Duration::from_secs(10);
 const VERDICT_WAIT: Duration = Duration::from_secs(2);
 const VERDICT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How long a last attempt waits for another, which may be an innocent one with a long response.
+const LAST_ATTEMPT_WAIT: Duration = Duration::from_secs(10);
+
 const BODIES_MAX: usize = 4_096;
 const FAILURES_PER_BODY_MAX: usize = 32;
 const UNSENT_MAX: usize = 1_024;
@@ -39,6 +45,7 @@ const UNSENT_MAX: usize = 1_024;
 /// The bodies with which engines have lately failed, at all gateways of the pool.
 pub struct FatalRequests {
     bodies: Mutex<HashMap<BodyHash, BodyRecord>>,
+    last_attempts: Mutex<HashMap<EngineId, BodyHash>>,
     unsent: Mutex<Vec<AttemptUpdate>>,
     notifier: Arc<UpdateNotifier>,
 }
@@ -50,6 +57,8 @@ pub struct AllowedAttempt {
     began_at: Instant,
     /// The engines that have answered a health check since `began_at`.
     proven_alive: Vec<EngineId>,
+    /// Its key in [`FatalRequests::last_attempts`].
+    last_attempt_at: Option<EngineId>,
 }
 
 /// For the other gateways.
@@ -79,6 +88,7 @@ impl FatalRequests {
     pub(super) fn new(notifier: Arc<UpdateNotifier>) -> Arc<Self> {
         Arc::new(Self {
             bodies: Mutex::default(),
+            last_attempts: Mutex::default(),
             unsent: Mutex::default(),
             notifier,
         })
@@ -102,6 +112,7 @@ impl FatalRequests {
             body,
             began_at: Instant::now(),
             proven_alive: Vec::new(),
+            last_attempt_at: None,
         };
 
         let has_failed = self.bodies.lock().contains_key(&body);
@@ -231,9 +242,19 @@ impl AllowedAttempt {
         engine: &Engine,
         helper: Option<&Engine>,
     ) -> Result<(), Refused> {
+        while self.began_at.elapsed() < LAST_ATTEMPT_WAIT
+            && self
+                .requests
+                .read(self.body, BodyRecord::has_one_attempt_left)
+                == Some(true)
+            && !self.begin_last_attempt(engine)
+        {
+            sleep(VERDICT_CHECK_INTERVAL).await;
+        }
+
+        let verdict_due = Instant::now() + VERDICT_WAIT;
         let must_wait = |record: &BodyRecord| record.awaits_verdict_before(engine);
-        while self.began_at.elapsed() < VERDICT_WAIT
-            && self.requests.read(self.body, must_wait) == Some(true)
+        while Instant::now() < verdict_due && self.requests.read(self.body, must_wait) == Some(true)
         {
             self.requests
                 .read(self.body, BodyRecord::check_engines_soon);
@@ -251,6 +272,26 @@ impl AllowedAttempt {
             }
         }
         Ok(())
+    }
+
+    /// Returns false while the engine or the body has another last attempt.
+    fn begin_last_attempt(&mut self, engine: &Engine) -> bool {
+        let mut running = self.requests.last_attempts.lock();
+        if running.contains_key(&engine.id) || running.values().any(|body| *body == self.body) {
+            return false;
+        }
+
+        running.insert(engine.id, self.body);
+        self.last_attempt_at = Some(engine.id);
+        true
+    }
+}
+
+impl Drop for AllowedAttempt {
+    fn drop(&mut self) {
+        if let Some(engine) = self.last_attempt_at {
+            self.requests.last_attempts.lock().remove(&engine);
+        }
     }
 }
 
@@ -296,6 +337,11 @@ impl BodyRecord {
                 || (failure.failed_at.elapsed() < VERDICT_WAIT && !failure.is_open_at(next))
         };
         self.deaths() < DEATHS_MAX && self.0.iter().filter(may_count).count() >= DEATHS_MAX
+    }
+
+    /// The newest failure may not have been found to be a death yet.
+    fn has_one_attempt_left(&self) -> bool {
+        self.deaths() > 0 && self.0.len() == DEATHS_MAX - 1
     }
 
     fn check_engines_soon(&self) {
@@ -349,5 +395,31 @@ mod tests {
         tokio::spawn(Arc::clone(&requests).settle_regularly());
         sleep(2 * DIES_WITHIN).await;
         assert!(requests.bodies.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn last_attempts_wait_for_each_other_at_one_engine_and_for_one_body() {
+        let requests = FatalRequests::new(Arc::default());
+        let engines = [1, 2].map(|port| Engine::at(([127, 0, 0, 1], port).into()));
+        let death = || EngineFailure {
+            engine: Arc::clone(&engines[0]),
+            sent_at: Instant::now(),
+            failed_at: Instant::now(),
+            is_death: true,
+        };
+        let records = [0, 1].map(|body| (BodyHash(body), BodyRecord(vec![death(), death()])));
+        requests.bodies.lock().extend(records);
+        let attempt = |body, engine: usize| {
+            let allowed = requests.allow(BodyHash(body), &engines[engine], None);
+            tokio::time::timeout(LAST_ATTEMPT_WAIT / 2, allowed)
+        };
+
+        let first = attempt(0, 0).await.unwrap();
+        assert!(attempt(1, 0).await.is_err());
+        assert!(attempt(0, 1).await.is_err());
+        assert!(attempt(1, 1).await.is_ok());
+
+        drop(first);
+        assert!(attempt(1, 0).await.is_ok());
     }
 }

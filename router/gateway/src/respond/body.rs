@@ -277,8 +277,7 @@ impl PassingBody {
         if let Some(allowed) = self.allowed.take() {
             match end {
                 End::Complete => allowed.served(),
-                End::Cancelled
-                | End::Failed(ResponseFault::Refused(_) | ResponseFault::Error(..500 | 503)) => {}
+                End::Cancelled | End::Failed(ResponseFault::Refused(_)) => {}
                 End::Failed(_) => allowed.failed_at(&self.upstream.engine),
             }
         }

@@ -70,6 +70,12 @@ impl EngineAnswer {
         self.status < 300
     }
 
+    /// Istio's sidecar reports its engine's crash as 503 in plain text. An engine that is full answers in JSON.
+    pub(super) fn is_proxy_unavailable(&self) -> bool {
+        let mut content_types = self.response.headers().get_all(CONTENT_TYPE).iter();
+        self.status == 503 && content_types.any(|value| value.as_bytes().starts_with(b"text/plain"))
+    }
+
     fn is_event_stream(&self) -> bool {
         let content_type = self.response.headers().get(CONTENT_TYPE);
         content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/event-stream"))

@@ -15,7 +15,13 @@ const REFUSAL: &str = "fatal_request";
 
 #[tokio::test(start_paused = true)]
 async fn fatal_request_kills_three_engines_however_often_it_is_sent() {
-    for script in ["crash", "error, then crash", "token, then crash"] {
+    for script in [
+        "crash",
+        "error, then crash",
+        "token, then crash",
+        "sidecar",
+        "abort",
+    ] {
         for gateways in [1, 2] {
             let sites = start(gateways).await;
 
@@ -160,6 +166,9 @@ async fn play(mut asked: Asked, engine: TestEngine) {
     let script = asked.header("x-script").unwrap().to_owned();
     if script.starts_with("error") {
         asked.answer(500, "connection: close\r\n", "{}").await;
+    } else if script == "sidecar" {
+        let headers = "content-type: text/plain\r\nconnection: close\r\n";
+        asked.answer(503, headers, "upstream connect error").await;
     } else if script != "crash" {
         asked.stream().await;
         asked.event(TOKEN).await;
@@ -172,7 +181,16 @@ async fn play(mut asked: Asked, engine: TestEngine) {
         }
         "serve slowly" => sleep(10 * SECOND).await,
         "error" => {}
-        "crash" => engine.kill(),
+        "crash" | "sidecar" => engine.kill(),
+        "abort" => {
+            asked
+                .event(r#"{"choices":[{"index":0,"delta":{},"finish_reason":"abort"}]}"#)
+                .await;
+            asked.event("[DONE]").await;
+            asked.end_stream().await;
+            sleep(SECOND / 2).await;
+            engine.kill();
+        }
         _ => {
             sleep(SECOND / 2).await;
             engine.kill();
