@@ -59,5 +59,5 @@ pub(crate) use render::{EngineTokens, RenderRequest, RequestHash};
 pub(crate) use renderings::{Rendering, RenderingId, Renderings};
 pub(crate) use served::BaseModel;
 pub(crate) use template::APIS;
-pub(crate) use unreported::UnreportedBlocks;
+pub(crate) use unreported::{IndexDuringSilence, UnreportedBlocks};
 pub(crate) use watch::follow as follow_engines;

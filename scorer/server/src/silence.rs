@@ -1,10 +1,10 @@
 //! Checks an engine's silence against its own counters. An open event socket proves nothing: SGLang has
 //! shipped caches that publish no event.
 //!
-//! | the index lists | evidence of unreported blocks, while no rank of the engine sends a message |
-//! |---|---|
-//! | no block, and has missed no event | a hit in the engine's prefix cache |
-//! | some blocks | prompts of which the engine has computed more than their ends |
+//! While no rank of an engine sends a message, two things are evidence of unreported blocks:
+//!
+//! - The engine computes more of its prompts than their last blocks.
+//! - It counts a cache hit, although the index lists no block of it and has missed no event.
 //!
 //! Counters and events arrive by different paths. So counting begins with a reading that is newer than the
 //! last message, and evidence must outlast a lease, after which a heard engine's events have arrived.
@@ -18,12 +18,16 @@ use proto_model::{Cursor, Lease, Publisher, Trust};
 use scorer_replica::KnownPublisher;
 use tokio::time::Instant;
 
-use crate::engines::{Engines, UnreportedBlocks};
+use crate::engines::{Engines, IndexDuringSilence, UnreportedBlocks};
 use crate::upper_bound::UpperBounds;
 use crate::view::View;
 
 /// An engine computes the last block of a cached prompt again, and with speculative decoding one more.
 const RECOMPUTED_BLOCKS: u64 = 2;
+
+/// The least block size that is assumed before an event has told it. Metrics may lack it, and context
+/// parallelism multiplies it.
+const ASSUMED_BLOCK_SIZE: u32 = 128;
 
 /// Less may be a few requests that were aborted, or that bypassed the cache.
 const PROMPTS_MIN: u64 = 4;
@@ -39,6 +43,8 @@ pub struct CacheReading {
     pub cluster: Option<String>,
     pub address: SocketAddr,
     pub ranks: usize,
+    /// 0 if the metrics do not tell it.
+    pub block_size: u32,
     /// The reading is no older than this.
     pub age_max: Duration,
     pub counters: CacheCounters,
@@ -65,7 +71,7 @@ pub struct SilenceCheck {
 
 #[derive(Debug, Clone, Copy)]
 struct Verdict {
-    silent_at: Cursor,
+    index: IndexDuringSilence,
     evidence: Evidence,
 }
 
@@ -81,7 +87,7 @@ struct Evidence {
 struct IndexedEngine {
     ranks: Vec<(Arc<Publisher>, Cursor)>,
     has_blocks: bool,
-    /// `None` if it is unknown, or if the engine also computes listed blocks again.
+    /// `None` if the engine also computes listed blocks again.
     block_size: Option<u32>,
 }
 
@@ -115,11 +121,11 @@ impl SilenceCheck {
         }
 
         self.verdicts
-            .retain(|name, verdict| is_same_incarnation(&view, name, &verdict.silent_at));
+            .retain(|name, verdict| is_same_incarnation(&view, name, &verdict.index.cursor));
         let cursors = self
             .verdicts
             .iter()
-            .map(|(name, verdict)| (Arc::clone(name), verdict.silent_at));
+            .map(|(name, verdict)| (Arc::clone(name), verdict.index));
         engines.set_unreported_blocks(UnreportedBlocks(cursors.collect()));
     }
 
@@ -133,14 +139,17 @@ impl SilenceCheck {
             let before = self.verdicts.get(name).copied();
 
             if let Some(evidence) = proven {
-                if before.is_none_or(|verdict| verdict.silent_at != *cursor) {
+                if before.is_none_or(|verdict| verdict.index.cursor != *cursor) {
                     tracing::warn!(
                         publisher = %name,
                         "the engine's counters show caching that no KV event has reported"
                     );
                 }
                 let verdict = Verdict {
-                    silent_at: *cursor,
+                    index: IndexDuringSilence {
+                        cursor: *cursor,
+                        had_blocks: silence.engine.has_blocks,
+                    },
                     evidence,
                 };
                 self.verdicts.insert(Arc::clone(name), verdict);
@@ -178,21 +187,21 @@ impl Silence {
             return;
         };
 
-        let shows_blocks = if self.engine.has_blocks {
-            let prompts = counters.prompts.saturating_sub(baseline.prompts);
-            let computed_tokens = counters
-                .computed_tokens
-                .saturating_sub(baseline.computed_tokens);
-            let new_tokens = self.engine.tokens_in_new_blocks(prompts, computed_tokens);
+        let prompts = counters.prompts.saturating_sub(baseline.prompts);
+        let computed_tokens = counters
+            .computed_tokens
+            .saturating_sub(baseline.computed_tokens);
+        let new_tokens = self.engine.tokens_in_new_blocks(prompts, computed_tokens);
 
-            // Hours of short prompts must not excuse the long ones after them.
-            if new_tokens == 0 {
-                self.baseline = Some(counters);
-            }
-            prompts >= PROMPTS_MIN && new_tokens >= TOKENS_MIN
-        } else {
-            counters.hit_tokens > baseline.hit_tokens && self.engine.has_missed_nothing()
-        };
+        // Hours of short prompts must not excuse the long ones after them.
+        if new_tokens == 0 {
+            self.baseline = Some(counters);
+        }
+
+        let has_impossible_hit =
+            counters.hit_tokens > baseline.hit_tokens && self.engine.is_exactly_empty();
+        let shows_blocks =
+            has_impossible_hit || (prompts >= PROMPTS_MIN && new_tokens >= TOKENS_MIN);
 
         self.evidence
             .take_if(|evidence| evidence.predates_restart(reading));
@@ -247,6 +256,8 @@ impl IndexedEngine {
             engine.has_blocks |= held.any(|blocks| blocks > 0);
         }
 
+        let assumed = reading.block_size.max(ASSUMED_BLOCK_SIZE);
+        engine.block_size.get_or_insert(assumed);
         if UpperBounds::of(engines, &model).is_some_and(|bounds| bounds.applies_to(&address)) {
             engine.block_size = None;
         }
@@ -266,10 +277,12 @@ impl IndexedEngine {
         })
     }
 
-    fn has_missed_nothing(&self) -> bool {
-        self.ranks
-            .iter()
-            .all(|(_, cursor)| cursor.trust == Trust::Exact)
+    fn is_exactly_empty(&self) -> bool {
+        !self.has_blocks
+            && self
+                .ranks
+                .iter()
+                .all(|(_, cursor)| cursor.trust == Trust::Exact)
     }
 }
 

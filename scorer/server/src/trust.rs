@@ -111,7 +111,7 @@ impl<'a> StoreTrust<'a> {
         let phase = known.learning.map(|learning| learning.phase);
         let unheard_ms = self.unheard_ms(known);
         let layout_gap = known.layout_gap(self.basis.model, &self.expected_groups);
-        let unreported = &self.basis.unreported;
+        let of_counters = self.basis.unreported.trust_max(known);
 
         let is_unheard = unheard_ms > 0;
         let is_partial = of_events == Trust::Partial;
@@ -130,7 +130,7 @@ impl<'a> StoreTrust<'a> {
         let limits = [
             (Trust::Suspect, TrustReason::Stale,        is_unheard && self.is_stale()),
             (Trust::Suspect, TrustReason::Unheard,      is_unheard),
-            (Trust::Suspect, TrustReason::UnreportedBlocks, unreported.is_still_silent(known)),
+            (Trust::Suspect, TrustReason::UnreportedBlocks, of_counters == Trust::Suspect),
             (Trust::Suspect, TrustReason::TooManyBlocks, is_swept && status.lost == 0),
             (Trust::Suspect, TrustReason::LostEvents,   of_events == Trust::Suspect),
             (Trust::Suspect, TrustReason::IndexFull,    self.has_overflowed),
@@ -140,7 +140,7 @@ impl<'a> StoreTrust<'a> {
             (Trust::Suspect, TrustReason::MissingGroup, layout_gap == Some(LayoutGap::MissingGroup)),
             (Trust::Partial, TrustReason::MissedEvents, is_partial && phase.is_none()),
             (Trust::Suspect, TrustReason::UpperBound,   is_upper_bound),
-            (Trust::Partial, TrustReason::UnreportedBlocks, unreported.exist_at(known)),
+            (Trust::Partial, TrustReason::UnreportedBlocks, of_counters == Trust::Partial),
             (Trust::Partial, TrustReason::Learning,     is_partial && phase != Some(LearningPhase::Done)),
             (Trust::Partial, TrustReason::WholeBlocks,  layout_gap == Some(LayoutGap::WholeBlocksOnly)),
             (Trust::Partial, TrustReason::Learned,      is_partial),

@@ -14,7 +14,8 @@ pub(crate) struct Capacity {
     rank_tokens: Option<f64>,
     /// `num_gpu_blocks`, which is the sum of all ranks.
     pub(crate) blocks: f64,
-    block_size: f64,
+    pub(crate) block_size: f64,
+    pub(crate) lacks_prefix_cache: bool,
     /// The tokens of each rank's CPU tier.
     tiers: BTreeMap<u32, u32>,
     pub(crate) adapters: Adapters,
@@ -68,6 +69,7 @@ impl Capacity {
         labels(rest, |name, value| match name {
             b"kv_cache_size_tokens" => self.rank_tokens = number(value),
             b"num_gpu_blocks" => self.blocks = number(value).unwrap_or(0.0),
+            b"enable_prefix_caching" => self.lacks_prefix_cache = value == b"False",
             b"block_size" => self.block_size = number(value).unwrap_or(0.0),
             _ => {}
         });

@@ -2,6 +2,7 @@
 
 use common_engine::{EngineKind, MetricNames};
 
+use super::capacity::Capacity;
 use super::series::{labels, number};
 
 /// Named alike in vLLM and SGLang: requests, their time to the first token, their prompts, and
@@ -36,6 +37,8 @@ pub struct Caching {
     pub prompts: f64,
     /// The cached tokens without those that vLLM's connectors have brought.
     pub local_hit_tokens: f64,
+    /// 0 if the metrics do not tell it.
+    pub block_size: u32,
 }
 
 #[derive(Debug, Default)]
@@ -67,7 +70,12 @@ impl ServedSums {
     }
 
     /// `None` for a kind that does not count cached tokens.
-    pub(crate) fn served(&self, kind: EngineKind, names: &MetricNames) -> Option<Served> {
+    pub(crate) fn served(
+        &self,
+        kind: EngineKind,
+        names: &MetricNames,
+        capacity: &Capacity,
+    ) -> Option<Served> {
         if names.cached_tokens[0].is_empty() {
             return None;
         }
@@ -80,22 +88,24 @@ impl ServedSums {
             prompt_tokens: prompts.unwrap_or(0.0),
             cached_tokens: cached.unwrap_or(0.0),
             counts_hits: cached.is_some() || names.omits_unused_counters,
-            caching: self.caching(kind),
+            caching: self.caching(kind, capacity),
         })
     }
 
-    fn caching(&self, kind: EngineKind) -> Option<Caching> {
+    fn caching(&self, kind: EngineKind, capacity: &Capacity) -> Option<Caching> {
         let [first_tokens, _, _, finished, cached, prefix_cache_hits] = self.sums;
         match kind {
             // SGLang counts a prompt when its request ends.
             EngineKind::Sglang if !self.is_decode_engine => Some(Caching {
                 prompts: finished.or(first_tokens)?,
                 local_hit_tokens: cached.unwrap_or(0.0),
+                block_size: 0,
             }),
             // Without `cached`, vLLM counts a hit long before its prompt, which then looks computed.
-            EngineKind::Vllm if cached.is_some() => Some(Caching {
+            EngineKind::Vllm if cached.is_some() && !capacity.lacks_prefix_cache => Some(Caching {
                 prompts: first_tokens?,
                 local_hit_tokens: prefix_cache_hits?,
+                block_size: capacity.block_size as u32,
             }),
             _ => None,
         }

@@ -278,7 +278,7 @@ impl KindMetrics {
             ranks,
             gpu_blocks: self.capacity.blocks as u32,
             adapters: self.capacity.adapters.clone(),
-            served: self.served.served(self.kind, self.names),
+            served: self.served.served(self.kind, self.names, &self.capacity),
             kind: Some(self.kind),
             external_hit_tokens: external_hits
                 .is_present()
@@ -295,7 +295,7 @@ impl KindMetrics {
         // First tokens also count the requests that are aborted later.
         let first_tokens = self
             .served
-            .served(self.kind, self.names)
+            .served(self.kind, self.names, &self.capacity)
             .map_or(0.0, |served| served.requests);
         let begun_requests = if first_tokens == 0.0 && self.finished_requests.is_present() {
             self.finished_requests.sum() + self.running.sum()

@@ -367,6 +367,8 @@ fn caching_counters_cover_only_the_engines_own_prefix_cache() {
 
     assert_eq!(caching(&vllm), Some((5.0, 16.0)));
     assert_eq!(caching(older_vllm), None);
+    let without_cache = r#"vllm:cache_config_info{enable_prefix_caching="False"} 1"#;
+    assert_eq!(caching(&format!("{vllm}\n{without_cache}")), None);
     assert_eq!(caching(sglang), Some((3.0, 7.0)));
     assert_eq!(caching(&sglang.replace("unified", "decode")), None);
 }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use common_engine::EngineDescription;
+use proto_api::v1::Trust;
 
 use super::described::PoolMembership;
 use super::registry::Engines;
@@ -20,7 +21,7 @@ impl Engines {
         for content in View::of(&self.replicas).contents() {
             let directory = content.directory();
             for known in directory.publishers() {
-                if unreported.is_still_silent(known) {
+                if unreported.trust_max(known) == Trust::Suspect {
                     facts.silent.insert(Arc::clone(&known.name));
                 }
             }

@@ -3,30 +3,36 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
+use proto_api::v1::Trust;
 use proto_model::{Cursor, Publisher};
 use scorer_replica::KnownPublisher;
 
-/// Each publisher's cursor during its silence.
 #[derive(Debug, Default)]
-pub(crate) struct UnreportedBlocks(pub(crate) HashMap<Arc<Publisher>, Cursor>);
+pub(crate) struct UnreportedBlocks(pub(crate) HashMap<Arc<Publisher>, IndexDuringSilence>);
+
+/// What the index had of a publisher while its engine cached without events.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct IndexDuringSilence {
+    pub(crate) cursor: Cursor,
+    pub(crate) had_blocks: bool,
+}
 
 impl UnreportedBlocks {
-    /// Whether the index lacks some blocks that the engine has cached since its start.
+    /// The highest trust that the publisher can have until its engine restarts.
     #[inline]
-    pub(crate) fn exist_at(&self, known: &KnownPublisher) -> bool {
-        self.messages_since(known).is_some()
-    }
+    pub(crate) fn trust_max(&self, known: &KnownPublisher) -> Trust {
+        let Some((silence, status)) = self.0.get(&known.name).zip(known.status.as_ref()) else {
+            return Trust::Exact;
+        };
 
-    #[inline]
-    pub(crate) fn is_still_silent(&self, known: &KnownPublisher) -> bool {
-        self.messages_since(known) == Some(0)
-    }
-
-    #[inline]
-    fn messages_since(&self, known: &KnownPublisher) -> Option<u64> {
-        let silent_at = self.0.get(&known.name)?;
-        let cursor = known.status.as_ref()?.cursor;
-        (silent_at.incarnation == cursor.incarnation)
-            .then(|| cursor.next.saturating_sub(silent_at.next))
+        let is_still_silent = status.cursor.next <= silence.cursor.next;
+        if status.cursor.incarnation != silence.cursor.incarnation {
+            Trust::Exact
+        } else if is_still_silent || silence.had_blocks {
+            // Evictions have gone unreported too.
+            Trust::Suspect
+        } else {
+            Trust::Partial
+        }
     }
 }

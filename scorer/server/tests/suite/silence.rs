@@ -47,7 +47,7 @@ async fn engine_that_stops_publishing_is_not_exact_again_before_its_restart() {
 
     engine.publish(0).await;
     engine.idle(60).await;
-    assert_eq!(engine.trust().await, ["partial unreported_blocks"]);
+    assert_eq!(engine.trust().await, ["suspect unreported_blocks"]);
 
     engine.restart().await;
     assert!(!engine.is_found_out());
@@ -77,10 +77,22 @@ async fn rest_short_prompts_and_hits_on_listed_blocks_lower_no_trust() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn engine_without_prefix_caching_has_no_unreported_blocks() {
+async fn engine_with_new_prompts_and_no_message_is_suspect_and_then_partial() {
     let mut engine = CheckedEngine::without_messages().await;
-    engine.serve(NEW, 60).await;
+
+    engine.serve(SHORT, 60).await;
     assert!(!engine.is_found_out());
+
+    engine.serve(NEW, 30).await;
+    assert!(engine.is_found_out());
+
+    let space = space("m", None, 16);
+    let first = vec![stored(&space, &tokens(1, 640), Medium::Gpu)];
+    engine
+        .world
+        .publish_at(&publisher(ADDRESS, 0), &space, 0, first)
+        .await;
+    assert_eq!(engine.trust().await, ["partial unreported_blocks"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -148,6 +160,7 @@ impl CheckedEngine {
                 cluster: None,
                 address: ADDRESS.parse().unwrap(),
                 ranks: 1,
+                block_size: 0,
                 age_max: Duration::from_secs(7),
                 counters: CacheCounters::default(),
             },

@@ -32,7 +32,7 @@ const SAMPLE_AGE_MAX: Duration = Duration::from_secs(5);
 /// A stream of the live view ends before a status takes this long.
 const TRANSIT_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// What the readings of a large pool may cost. An engine takes about 100 bytes.
+/// What the readings of a large pool may cost. An engine takes about 120 bytes.
 const SENT_BYTES_PER_S: f64 = 8_192.0;
 
 /// An engine is forgotten once no reading has been accepted for this long.
@@ -69,9 +69,21 @@ struct Reading {
     counts_hits: bool,
     #[serde(rename = "c")]
     counters: Counters,
-    /// Prompts, tokens of local hits, and ranks. `None` if the engine's silence cannot be checked.
+    /// `None` if the engine's silence cannot be checked.
     #[serde(rename = "k", skip_serializing_if = "Option::is_none")]
-    caching: Option<[u64; 3]>,
+    caching: Option<CachingFigures>,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct CachingFigures {
+    #[serde(rename = "p")]
+    prompts: u64,
+    #[serde(rename = "h")]
+    local_hit_tokens: u64,
+    #[serde(rename = "r")]
+    ranks: u32,
+    #[serde(rename = "b")]
+    block_size: u32,
 }
 
 /// Requests, the sum of their TTFTs in milliseconds, prompt tokens and cached tokens.
@@ -133,17 +145,18 @@ impl Readings {
 
     fn of_caches(&self) -> impl Iterator<Item = CacheReading> {
         self.engines.iter().take(ENGINES_MAX).filter_map(|reading| {
-            let [prompts, hit_tokens, ranks] = reading.caching?;
+            let caching = reading.caching?;
             let [_, _, prompt_tokens, cached_tokens] = reading.counters;
             Some(CacheReading {
                 cluster: self.cluster.clone(),
                 address: reading.address,
-                ranks: ranks as usize,
+                ranks: caching.ranks as usize,
+                block_size: caching.block_size,
                 age_max: SAMPLE_AGE_MAX + self.pause + TRANSIT_TIME_MAX,
                 counters: CacheCounters {
-                    prompts,
+                    prompts: caching.prompts,
                     computed_tokens: prompt_tokens.saturating_sub(cached_tokens),
-                    hit_tokens,
+                    hit_tokens: caching.local_hit_tokens,
                 },
             })
         })
@@ -160,12 +173,11 @@ impl Reading {
         let caching = served
             .caching
             .filter(|_| !only_decodes && sample.sampled_at.elapsed() <= SAMPLE_AGE_MAX)
-            .map(|caching| {
-                [
-                    caching.prompts as u64,
-                    caching.local_hit_tokens as u64,
-                    sample.rank_count().into(),
-                ]
+            .map(|caching| CachingFigures {
+                prompts: caching.prompts as u64,
+                local_hit_tokens: caching.local_hit_tokens as u64,
+                ranks: sample.rank_count(),
+                block_size: caching.block_size,
             });
 
         let models = engine.models();
@@ -402,7 +414,7 @@ mod tests {
 
         assert!(of_caches(older).is_empty());
         assert_eq!(
-            of_caches(&older.replace("50]", r#"50],"k":[2,16,1]"#)),
+            of_caches(&older.replace("50]", r#"50],"k":{"p":2,"h":16,"r":1,"b":16}"#)),
             [expected]
         );
     }

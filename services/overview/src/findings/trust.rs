@@ -58,9 +58,9 @@ fn lack_of_trust(
         TrustReason::UnreportedBlocks if endpoint.trust() == Trust::Partial => return None,
         TrustReason::UnreportedBlocks => (
             "a KV event for every block that the engine caches",
-            "its event socket is open, but its cache publishes nothing. Look for errors of the \
-             publisher in the engine's log, and restart or upgrade the engine. Until then Score \
-             misses its new prompts, and routing estimates them",
+            "its event socket was open while its cache published nothing. Check that its prefix cache \
+             is on, look for errors of the publisher in its log, and restart or upgrade the engine. \
+             Until then Score may miss its prompts, and routing estimates them",
         ),
         TrustReason::SharedName => (
             "one engine for each name",
