@@ -28,6 +28,8 @@ from replicated import (
 NAME = "qwen-scorer.default.svc"
 CHAT = {"model": MODEL, "messages": [{"role": "user", "content": PROMPT}], "max_tokens": 1}
 ACCESS_FLAGS = ["--set=access.certificate=ca.crt", "--set=access.key=tls.key", "--set=access.clients=clients"]
+# The scorers have no credentials for each other.
+ACCESS_FLAGS += ["--set=epp.scorers=[]"]
 # The Python program's three kinds of lines, and the Go program's, which begin with the date.
 RESULT_LINE = re.compile(rf"^(?:{ENGINE}|failed|not cached|\d+/).*\n", re.MULTILINE)
 WITHOUT_PROXY = dict.fromkeys(["grpc_proxy", "http_proxy", "https_proxy", "HTTPS_PROXY"], "")

@@ -9,26 +9,64 @@ import (
 
 	"google.golang.org/grpc/balancer"
 	"google.golang.org/grpc/balancer/base"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/resolver"
 )
 
-// This balancer is round robin that sends a retry to a server that the call has not tried.
-//
-// gRPC's own gives a retry whichever server is next. Among concurrent calls, all five attempts
-// of a call can then reach the one scorer that refuses.
 const balancerName = "kvatlas_round_robin"
 
 func init() {
-	balancer.Register(base.NewBalancerBuilder(balancerName, roundRobinBuilder{}, base.Config{HealthCheck: true}))
+	balancer.Register(balancerBuilder{})
 }
 
-type roundRobinBuilder struct{}
+type balancerBuilder struct{}
 
-func (roundRobinBuilder) Build(info base.PickerBuildInfo) balancer.Picker {
+func (balancerBuilder) Name() string { return balancerName }
+
+func (balancerBuilder) Build(conn balancer.ClientConn, options balancer.BuildOptions) balancer.Balancer {
+	servers := &serverPool{ClientConn: conn}
+	return base.NewBalancerBuilder(balancerName, servers, base.Config{HealthCheck: true}).Build(servers, options)
+}
+
+// serverPool builds the pickers of one connection, and counts the servers that will soon be ready.
+type serverPool struct {
+	balancer.ClientConn
+	// A server that has failed does not count until it has been ready again.
+	connecting atomic.Int32
+}
+
+func (p *serverPool) NewSubConn(
+	addresses []resolver.Address, options balancer.NewSubConnOptions,
+) (balancer.SubConn, error) {
+	var isCounted, hasFailed bool
+	notify := options.StateListener
+
+	// gRPC calls listeners one at a time.
+	options.StateListener = func(update balancer.SubConnState) {
+		switch update.ConnectivityState {
+		case connectivity.Idle, connectivity.Connecting:
+			if !isCounted && !hasFailed {
+				isCounted = true
+				p.connecting.Add(1)
+			}
+		default:
+			hasFailed = update.ConnectivityState != connectivity.Ready
+			if isCounted {
+				isCounted = false
+				p.connecting.Add(-1)
+			}
+		}
+		notify(update)
+	}
+	return p.ClientConn.NewSubConn(addresses, options)
+}
+
+func (p *serverPool) Build(info base.PickerBuildInfo) balancer.Picker {
 	if len(info.ReadySCs) == 0 {
 		return base.NewErrPicker(balancer.ErrNoSubConnAvailable)
 	}
 
-	picker := &roundRobin{}
+	picker := &roundRobin{pool: p}
 	for server := range info.ReadySCs {
 		picker.ready = append(picker.ready, server)
 	}
@@ -36,19 +74,32 @@ func (roundRobinBuilder) Build(info base.PickerBuildInfo) balancer.Picker {
 	return picker
 }
 
+// roundRobin sends a retry to a server that the call has not tried.
+//
+// gRPC's own round robin gives a retry whichever server is next. Among concurrent calls, all five
+// attempts of a call can then reach the one scorer that refuses.
 type roundRobin struct {
+	pool  *serverPool
 	ready []balancer.SubConn
 	calls atomic.Uint64
 }
 
 func (r *roundRobin) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
-	call, isUnary := info.Ctx.Value(attemptsKey{}).(*attempts)
-	if !isUnary {
+	// Streams have no attempts.
+	call, ok := info.Ctx.Value(attemptsKey{}).(*attempts)
+	if !ok {
 		return balancer.PickResult{SubConn: r.choose(nil)}, nil
 	}
 
-	call.mutex.Lock()
-	defer call.mutex.Unlock()
+	call.mu.Lock()
+	defer call.mu.Unlock()
+
+	// Servers end each connection after a minute, and five refusals can be faster than a new handshake.
+	// This error makes gRPC pick again when a server's state changes.
+	if r.pool.connecting.Load() > 0 && !slices.ContainsFunc(r.ready, call.hasNotTried) {
+		return balancer.PickResult{}, balancer.ErrNoSubConnAvailable
+	}
+
 	server := r.choose(call.tried)
 	call.tried = append(call.tried, server)
 	return balancer.PickResult{SubConn: server}, nil
@@ -70,8 +121,12 @@ func (r *roundRobin) choose(tried []balancer.SubConn) balancer.SubConn {
 
 // attempts lists the servers that one call has tried, oldest first.
 type attempts struct {
-	mutex sync.Mutex
+	mu    sync.Mutex
 	tried []balancer.SubConn
+}
+
+func (a *attempts) hasNotTried(server balancer.SubConn) bool {
+	return !slices.Contains(a.tried, server)
 }
 
 type attemptsKey struct{}

@@ -16,8 +16,6 @@ import (
 
 func newTransportCredentials(config Config) (credentials.TransportCredentials, error) {
 	switch {
-	case config.Insecure && config.CAFile != "":
-		return nil, errors.New("it is set together with Insecure; expected one of them")
 	case config.Insecure:
 		return insecure.NewCredentials(), nil
 	case config.CAFile == "":
@@ -28,7 +26,7 @@ func newTransportCredentials(config Config) (credentials.TransportCredentials, e
 	if err != nil {
 		return nil, err
 	}
-	return reloadingTLS{credentials.NewTLS(nil), roots}, nil
+	return reloadingTLS{TransportCredentials: credentials.NewTLS(nil), roots: roots}, nil
 }
 
 // reloadingTLS trusts the current content of a file, so that a new CA needs no restart.
@@ -44,7 +42,7 @@ func (r reloadingTLS) ClientHandshake(
 }
 
 func (r reloadingTLS) Clone() credentials.TransportCredentials {
-	return reloadingTLS{r.TransportCredentials.Clone(), r.roots}
+	return reloadingTLS{TransportCredentials: r.TransportCredentials.Clone(), roots: r.roots}
 }
 
 func parseCertificates(content []byte) (*x509.CertPool, error) {
@@ -84,7 +82,10 @@ type reloadingFile[T any] struct {
 
 func newReloadingFile[T any](path string, parse func([]byte) (T, error)) (*reloadingFile[T], error) {
 	file := &reloadingFile[T]{path: path, parse: parse}
-	return file, file.reload()
+	if err := file.reload(); err != nil {
+		return nil, err
+	}
+	return file, nil
 }
 
 func (f *reloadingFile[T]) current() T {

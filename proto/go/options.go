@@ -3,6 +3,7 @@ package kvatlas
 import (
 	"context"
 	_ "embed"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -14,10 +15,16 @@ import (
 )
 
 //go:embed service-config.json
-var serviceConfig string
+var sharedServiceConfig string
+
+// The clients of all languages share the file, so it names gRPC's own balancer.
+var serviceConfig = strings.Replace(sharedServiceConfig, "round_robin", balancerName, 1)
 
 // gRPC retries only requests that fit its buffer. This is the largest request that a scorer accepts.
 const retryBufferBytes = 8 << 20
+
+// This also limits how long a retry waits for a server that has lost its host.
+const connectTimeout = 5 * time.Second
 
 // Config says how to connect. The zero value uses TLS with the system's CAs, and no token.
 type Config struct {
@@ -45,8 +52,8 @@ type Config struct {
 //
 // The connection balances calls round-robin over the healthy servers. It retries Score and Record
 // at another scorer if one is down, overloaded or without its tokenizer, and the calls of
-// [PickerClient] if a picker is unavailable. A server that freezes or loses its host is left
-// within 15 s, and until then its share of the calls times out. Streams are not retried.
+// [PickerClient] if a picker is unavailable. A server that freezes or loses its host gets no more
+// calls after 15 s. Until then its share of the calls times out. Streams are not retried.
 //
 // DialOptions fails if a file is unusable. If a file becomes so later, as it may while it is
 // replaced, its last valid content is used.
@@ -54,6 +61,9 @@ type Config struct {
 // To change an option, append your own, such as [grpc.WithTransportCredentials] for a client
 // certificate.
 func DialOptions(config Config) ([]grpc.DialOption, error) {
+	if config.Insecure && config.CAFile != "" {
+		return nil, errors.New("kvatlas: CAFile is set together with Insecure; expected one of them")
+	}
 	transport, err := newTransportCredentials(config)
 	if err != nil {
 		return nil, fmt.Errorf("kvatlas: CAFile: %w", err)
@@ -68,12 +78,12 @@ func DialOptions(config Config) ([]grpc.DialOption, error) {
 		grpc.WithTransportCredentials(transport),
 		grpc.WithAuthority(config.ServerName),
 		grpc.WithResolvers(addressListResolver{}),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 20 * time.Second}),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: connectTimeout}),
 		// grpc-go allows no shorter time between pings.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}),
 		// Otherwise the first call waits for a lookup of TXT records.
 		grpc.WithDisableServiceConfig(),
-		grpc.WithDefaultServiceConfig(strings.Replace(serviceConfig, "round_robin", balancerName, 1)),
+		grpc.WithDefaultServiceConfig(serviceConfig),
 		grpc.WithDefaultCallOptions(grpc.MaxRetryRPCBufferSize(retryBufferBytes)),
 		grpc.WithChainUnaryInterceptor(config.intercept),
 	}
@@ -83,7 +93,7 @@ func DialOptions(config Config) ([]grpc.DialOption, error) {
 		if err != nil {
 			return nil, fmt.Errorf("kvatlas: TokenFile: %w", err)
 		}
-		options = append(options, grpc.WithPerRPCCredentials(tokenCredentials{token, !config.Insecure}))
+		options = append(options, grpc.WithPerRPCCredentials(tokenCredentials{token: token, needsTLS: !config.Insecure}))
 	}
 	return options, nil
 }

@@ -39,11 +39,7 @@ func TestZeroConfigRefusesPlainText(t *testing.T) {
 }
 
 func TestTimeoutEndsCallToSilentServer(t *testing.T) {
-	silent, err := net.Listen("tcp", "127.0.0.1:0")
-	check(t, err)
-	defer silent.Close()
-
-	conn := dial(t, Config{Timeout: time.Millisecond}, silent.Addr().String())
+	conn := dial(t, Config{Timeout: time.Millisecond}, listen(t).Addr().String())
 
 	checkError(t, callMock(conn, ""), "DeadlineExceeded")
 }
@@ -83,6 +79,27 @@ func TestRetriesOfLongPromptReachOnlyWillingScorerOfFive(t *testing.T) {
 	}
 }
 
+func TestRetryWaitsForConnectingScorerUntilItIsReadyOrFails(t *testing.T) {
+	for want, endHandshake := range map[codes.Code]func(net.Listener){
+		codes.OK:                func(slow net.Listener) { serveMock(t, slow) },
+		codes.ResourceExhausted: func(slow net.Listener) { slow.Close() },
+	} {
+		refusing, slow := startMock(t), listen(t)
+		refusing.refuses.Store(true)
+		conn := dial(t, Config{Insecure: true, Timeout: patience}, refusing.address, slow.Addr().String())
+
+		result := make(chan error)
+		go func() { result <- callMock(conn, "") }()
+		// Longer than the backoffs of all attempts.
+		time.Sleep(400 * time.Millisecond)
+		endHandshake(slow)
+
+		if err := <-result; status.Code(err) != want {
+			t.Errorf("got %v, want %v", err, want)
+		}
+	}
+}
+
 type mockScorer struct {
 	UnimplementedScorerServer
 	address   string
@@ -91,9 +108,18 @@ type mockScorer struct {
 	wasCalled atomic.Bool
 }
 
-func startMock(t *testing.T) *mockScorer {
+func listen(t *testing.T) net.Listener {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	check(t, err)
+	t.Cleanup(func() { listener.Close() })
+	return listener
+}
+
+func startMock(t *testing.T) *mockScorer {
+	return serveMock(t, listen(t))
+}
+
+func serveMock(t *testing.T, listener net.Listener) *mockScorer {
 	mock := &mockScorer{address: listener.Addr().String(), health: health.NewServer()}
 
 	server := grpc.NewServer()

@@ -29,7 +29,6 @@ func TestRealScorers(t *testing.T) {
 func (d deployment) testRefusingScorer(t *testing.T) {
 	const callers = 8
 	conn := dial(t, d.config, d.scorer, d.refusingScorer)
-	eventually(t, func() error { return d.checkScore(conn) })
 
 	var lost atomic.Int32
 	var group sync.WaitGroup

@@ -11,7 +11,7 @@ type Match struct {
 	// Endpoint is the row of the response.
 	Endpoint *EndpointScore
 
-	// Tokens is the row's ReusableTokens, or half of them if the blocks may be gone.
+	// Tokens is the row's ReusableTokens, weighed by its trust as [Matches] describes.
 	Tokens uint32
 }
 
@@ -21,7 +21,7 @@ func (m Match) String() string {
 }
 
 // Matches weighs the response's Endpoints by their trust, and returns them with the most tokens
-// first. The nil response of a failed call has no matches.
+// first. A row without reusable tokens is no match. The nil response of a failed call has none.
 //
 // A suspect row counts half, because its blocks may be gone. If that half beats every row that is
 // not in doubt, the row counts in full. Otherwise conversations would scatter whenever all engines
@@ -33,19 +33,19 @@ func (m Match) String() string {
 // Weigh the tokens against each engine's load, or a shared system prompt draws all requests to one.
 func Matches(response *ScoreResponse, isReady func(*EndpointScore) bool) []Match {
 	var matches []Match
-	var mostSureTokens uint32
+	var bestTrustedTokens uint32
 	for _, row := range response.GetEndpoints() {
-		if isReady != nil && !isReady(row) {
+		if row.GetReusableTokens() == 0 || (isReady != nil && !isReady(row)) {
 			continue
 		}
 		matches = append(matches, Match{Endpoint: row, Tokens: row.GetReusableTokens()})
 		if !hasDoubtfulBlocks(row) {
-			mostSureTokens = max(mostSureTokens, row.GetReusableTokens())
+			bestTrustedTokens = max(bestTrustedTokens, row.GetReusableTokens())
 		}
 	}
 
 	for i, match := range matches {
-		if half := match.Tokens / 2; hasDoubtfulBlocks(match.Endpoint) && half <= mostSureTokens {
+		if half := match.Tokens / 2; hasDoubtfulBlocks(match.Endpoint) && half <= bestTrustedTokens {
 			matches[i].Tokens = half
 		}
 	}

@@ -38,6 +38,14 @@ func TestMatchesHalveSuspectRowUnlessItsHalfBeatsEverySureRow(t *testing.T) {
 	}
 }
 
+func TestMatchesLeaveOutCandidateWithoutTokens(t *testing.T) {
+	response := &ScoreResponse{Endpoints: []*EndpointScore{{Trust: Trust_TRUST_EXACT}}}
+
+	if matches := Matches(response, nil); len(matches) != 0 {
+		t.Errorf("got %v", matches)
+	}
+}
+
 func TestMatchesOfFailedCallAreEmpty(t *testing.T) {
 	if matches := Matches(nil, nil); len(matches) != 0 {
 		t.Errorf("got %v", matches)
